@@ -5,21 +5,21 @@ use std::{env, fs};
 
 fn main() {
     println!("cargo:rerun-if-changed=schema");
-    let made = capnpc::CompilerCommand::new()
+    let generated = capnpc::CompilerCommand::new()
         .src_prefix("schema")
         .file("schema/control.capnp")
         .file("schema/host.capnp")
         .run();
-    if let Err(e) = made {
+    if let Err(e) = generated {
         eprintln!("ubs-capnp: {e}");
         eprintln!("ubs-capnp: is the Cap'n Proto compiler installed? Run `apt install capnproto`");
         std::process::exit(1);
     }
-    let made = env::var("OUT_DIR").expect("cargo sets it");
+    let generated = env::var("OUT_DIR").expect("cargo sets it");
     for file in ["control_capnp.rs", "host_capnp.rs"] {
-        let file = Path::new(&made).join(file);
+        let file = Path::new(&generated).join(file);
         let text = fs::read_to_string(&file).expect("capnpc has written it");
-        let lines: Vec<String> = text.lines().map(take_what_can_be_written).collect();
+        let lines: Vec<String> = text.lines().map(widen_setter).collect();
         fs::write(&file, lines.join("\n")).expect("the generated file is writable");
     }
 }
@@ -28,7 +28,7 @@ fn main() {
 ///
 /// capnpc's text setters already accept one, but its struct and list setters accept only a reader of another message.
 /// The function bodies are the same.
-fn take_what_can_be_written(line: &str) -> String {
+fn widen_setter(line: &str) -> String {
     let setter = line.trim_start().starts_with("pub fn set_") && line.contains("Result<()>");
     let Some((before, after)) = line.split_once("value: ").filter(|_| setter) else {
         return line.to_owned();

@@ -7,7 +7,7 @@
 (* Each record must be explained by one action of the model; no action is  *)
 (* silent. The field d lists the slices that metad knows after the record: *)
 (* NSID, volume, store, position, state, and the data on the store.        *)
-(* control/state/src/apply/reseat/test/world.rs simulates the stores and   *)
+(* control/state/src/apply/move_replica/test/world.rs simulates the stores and   *)
 (* the holders.                                                            *)
 (*                                                                          *)
 (*   action of the model   event          from                              *)

@@ -10,9 +10,9 @@ pub mod format;
 pub mod instant_restore;
 pub mod jobs;
 mod mechanism;
-pub mod reader;
 pub mod restore;
 pub mod schedule;
+pub mod snapshot_reader;
 #[cfg(test)]
 mod test_backups;
 #[cfg(test)]

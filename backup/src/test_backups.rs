@@ -2,11 +2,11 @@
 //! with known content.
 
 use crate::format::{
-    Cipher, Claim, Clock, Job, Lease, Place, Point, Sizes, Snapshot, Volume, VolumeOptions,
-    Waiting, Writer,
+    BackupRecord, BackupWriter, Cipher, Claim, Clock, Job, Lease, LeaseClock, SizeLimits, Snapshot,
+    Volume, VolumeOptions, VolumePrefix,
 };
 use crate::virtual_time::Time;
-use bucket::memory::Memory;
+use bucket::memory::MemoryBucket;
 use bucket::{Bucket, Fault, Page, Part};
 use bytes::Bytes;
 use futures::future::{Either, select};
@@ -16,7 +16,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 use uuid::Uuid;
 
-pub(crate) const PLACE: Place = Place {
+pub(crate) const PREFIX: VolumePrefix = VolumePrefix {
     cluster: Uuid::from_u128(1),
     volume: Uuid::from_u128(2),
 };
@@ -51,8 +51,8 @@ impl Clock for VirtualClock {
     }
 }
 
-impl Waiting for VirtualClock {
-    async fn pass(&self, time: Duration) {
+impl LeaseClock for VirtualClock {
+    async fn sleep_for(&self, time: Duration) {
         let ms = time.as_nanos().div_ceil(1_000_000);
         self.0.sleep(ms.try_into().unwrap()).await;
     }
@@ -61,7 +61,7 @@ impl Waiting for VirtualClock {
         false
     }
 
-    fn watches(&self, _: &Claim) {}
+    fn report_waiting_for(&self, _: &Claim) {}
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -73,7 +73,7 @@ pub(crate) struct Traffic {
 /// A bucket behind a network with latency. All downloads share the bandwidth, including those of clones.
 #[derive(Clone, Debug)]
 pub(crate) struct Network {
-    pub(crate) memory: Memory,
+    pub(crate) memory: MemoryBucket,
     pub(crate) clock: VirtualClock,
     pub(crate) latency: Duration,
     pub(crate) bytes_per_s: u64,
@@ -81,7 +81,7 @@ pub(crate) struct Network {
 }
 
 impl Network {
-    pub(crate) fn new(memory: &Memory, latency_ms: u64, bytes_per_s: u64) -> Self {
+    pub(crate) fn new(memory: &MemoryBucket, latency_ms: u64, bytes_per_s: u64) -> Self {
         Self {
             memory: memory.clone(),
             clock: VirtualClock::new(),
@@ -103,38 +103,40 @@ impl Network {
 
 impl Bucket for Network {
     async fn put(&self, name: &str, content: Bytes) -> Result<(), Fault> {
-        self.clock.pass(self.latency).await;
+        self.clock.sleep_for(self.latency).await;
         self.memory.put(name, content).await
     }
 
     async fn put_if_absent(&self, name: &str, content: Bytes) -> Result<(), Fault> {
-        self.clock.pass(self.latency).await;
+        self.clock.sleep_for(self.latency).await;
         self.memory.put_if_absent(name, content).await
     }
 
     async fn get(&self, name: &str, part: Part) -> Result<Bytes, Fault> {
-        self.clock.pass(self.latency).await;
+        self.clock.sleep_for(self.latency).await;
         let bytes = self.memory.get(name, part).await?;
         for packet in bytes.chunks(64 << 10) {
-            self.clock.pass(self.enqueue(packet.len() as u64)).await;
+            self.clock
+                .sleep_for(self.enqueue(packet.len() as u64))
+                .await;
         }
         Ok(bytes)
     }
 
     async fn list(&self, prefix: &str, after: &str) -> Result<Page, Fault> {
-        self.clock.pass(self.latency).await;
+        self.clock.sleep_for(self.latency).await;
         self.memory.list(prefix, after).await
     }
 
     async fn delete(&self, name: &str) -> Result<(), Fault> {
-        self.clock.pass(self.latency).await;
+        self.clock.sleep_for(self.latency).await;
         self.memory.delete(name).await
     }
 }
 
 pub(crate) fn volume(size_blocks: u64) -> Volume {
     Volume {
-        id: PLACE.volume,
+        id: PREFIX.volume,
         name: "v".into(),
         size_blocks,
         replicas: 1,
@@ -158,21 +160,21 @@ pub(crate) fn content(lba: u64, version: u32) -> Vec<u8> {
 
 /// A chain of backups of one volume.
 pub(crate) struct Chain {
-    pub(crate) memory: Memory,
+    pub(crate) memory: MemoryBucket,
     pub(crate) cipher: Cipher,
-    pub(crate) sizes: Sizes,
+    pub(crate) sizes: SizeLimits,
     pub(crate) size_blocks: u64,
     /// The version of each block that is not zero, in the newest backup.
     pub(crate) blocks: BTreeMap<u64, u32>,
-    newest: Option<(Job, Point)>,
+    newest: Option<(Job, BackupRecord)>,
 }
 
 impl Chain {
-    pub(crate) fn new(memory: Memory, size_blocks: u64) -> Self {
+    pub(crate) fn new(memory: MemoryBucket, size_blocks: u64) -> Self {
         Self {
             memory,
             cipher: Cipher::default(),
-            sizes: Sizes::default(),
+            sizes: SizeLimits::default(),
             size_blocks,
             blocks: BTreeMap::new(),
             newest: None,
@@ -192,18 +194,18 @@ impl Chain {
         self.blocks.retain(|_, version| *version != 0);
     }
 
-    async fn upload(&self, changes: &[(u64, u32)], clock: &VirtualClock) -> (Job, Point) {
+    async fn upload(&self, changes: &[(u64, u32)], clock: &VirtualClock) -> (Job, BackupRecord) {
         let claim = Claim {
-            what: "test".into(),
+            command: "test".into(),
             machine: String::new(),
             pid: 1,
-            life: String::new(),
+            process_identity: String::new(),
             began_unix_ms: 0,
         };
-        let lease = Lease::take(&self.memory, PLACE, &claim, 0, clock);
+        let lease = Lease::take(&self.memory, PREFIX, &claim, 0, clock);
         let lease = lease.await.unwrap();
-        let base = self.newest.as_ref().map(|(_, point)| point);
-        let writer = Writer::begin(&lease, &self.cipher, self.sizes, base);
+        let base = self.newest.as_ref().map(|(_, record)| record);
+        let writer = BackupWriter::begin(&lease, &self.cipher, self.sizes, base);
         let mut writer = writer.await.unwrap();
         for extent in changes.chunk_by(|a, b| a.0 / 16 == b.0 / 16) {
             let mask = extent.iter().fold(0, |all, (lba, _)| all | 1 << (lba % 16));
@@ -216,8 +218,8 @@ impl Chain {
             generation: lease.number(),
             created_unix_ms: 0,
         };
-        let point = writer.finish(volume(self.size_blocks), snapshot).await;
-        (lease.job(), point.unwrap())
+        let record = writer.finish(volume(self.size_blocks), snapshot).await;
+        (lease.job(), record.unwrap())
     }
 
     /// Returns the names of the packs (`'p'`) or maps (`'m'`), in ascending order.

@@ -4,8 +4,8 @@ use crate::{Bucket, Fault, Page, Part};
 use bytes::Bytes;
 use std::time::{Duration, Instant};
 
-const FIRST: Duration = Duration::from_millis(100);
-const LONGEST: Duration = Duration::from_secs(30);
+const PAUSE_FIRST: Duration = Duration::from_millis(100);
+const PAUSE_MAX: Duration = Duration::from_secs(30);
 /// An attempt counts toward the timeout with at most this duration. A longer one was making progress, or was queued.
 const ATTEMPT_COUNTED_MAX: Duration = Duration::from_secs(10);
 
@@ -21,14 +21,14 @@ impl Backoff {
     /// different seeds.
     pub fn new(seed: u64) -> Self {
         Self {
-            bound: FIRST,
+            bound: PAUSE_FIRST,
             random: fastrand::Rng::with_seed(seed),
         }
     }
 
     pub fn pause(&mut self) -> Duration {
         let bound = self.bound;
-        self.bound = (2 * bound).min(LONGEST);
+        self.bound = (2 * bound).min(PAUSE_MAX);
         bound.mul_f64(0.5 + self.random.f64() / 2.0)
     }
 }
@@ -53,14 +53,14 @@ impl Retries {
     }
 }
 
-/// A bucket that retries transient faults. After the timeout, a request fails with [`Fault::Away`].
+/// A bucket that retries transient faults. After the timeout, a request fails with [`Fault::Unreachable`].
 #[derive(Clone, Debug)]
-pub struct Patient<B> {
+pub struct Retrying<B> {
     inner: B,
     timeout: Duration,
 }
 
-impl<B: Bucket> Patient<B> {
+impl<B: Bucket> Retrying<B> {
     /// Wraps a bucket. The timeout limits the retries of each request, and never interrupts an attempt.
     pub const fn new(inner: B, timeout: Duration) -> Self {
         Self { inner, timeout }
@@ -78,20 +78,20 @@ impl<B: Bucket> Patient<B> {
         };
         loop {
             let began = Instant::now();
-            let why = match request().await {
-                Err(Fault::Again(why)) => why,
+            let reason = match request().await {
+                Err(Fault::Transient(reason)) => reason,
                 answered => return answered,
             };
             let Some(pause) = retries.failed(began.elapsed()) else {
-                return Err(Fault::Away(why));
+                return Err(Fault::Unreachable(reason));
             };
-            tracing::debug!("{why}; retrying in {} ms", pause.as_millis());
+            tracing::debug!("{reason}; retrying in {} ms", pause.as_millis());
             tokio::time::sleep(pause).await;
         }
     }
 }
 
-impl<B: Bucket> Bucket for Patient<B> {
+impl<B: Bucket> Bucket for Retrying<B> {
     async fn put(&self, name: &str, content: Bytes) -> Result<(), Fault> {
         self.retry(|| self.inner.put(name, content.clone())).await
     }
@@ -117,7 +117,7 @@ impl<B: Bucket> Bucket for Patient<B> {
 #[cfg(test)]
 mod test {
     use super::*;
-    use crate::memory::{Faults, Memory};
+    use crate::memory::{Faults, MemoryBucket};
 
     #[test]
     fn pauses_grow_to_30_seconds_and_have_jitter() {
@@ -126,8 +126,8 @@ mod test {
             (0..20).map(|_| backoff.pause()).collect::<Vec<_>>()
         };
         let of_one = pauses(1);
-        assert!(of_one[0] <= FIRST && of_one[0] >= FIRST / 2);
-        assert!(of_one[19] <= LONGEST && of_one[19] >= LONGEST / 2);
+        assert!(of_one[0] <= PAUSE_FIRST && of_one[0] >= PAUSE_FIRST / 2);
+        assert!(of_one[19] <= PAUSE_MAX && of_one[19] >= PAUSE_MAX / 2);
         assert_ne!(of_one, pauses(2));
         assert_eq!(of_one, pauses(1));
     }
@@ -159,11 +159,11 @@ mod test {
             lost: 10,
             ..Faults::default()
         };
-        let memory = Memory::new(7, faults);
-        let patient = Patient::new(memory.clone(), Duration::from_secs(60));
+        let memory = MemoryBucket::new(7, faults);
+        let retrying = Retrying::new(memory.clone(), Duration::from_secs(60));
         run(async {
             for name in ["a", "b", "c", "d"] {
-                patient.put(name, Bytes::from_static(b"x")).await.unwrap();
+                retrying.put(name, Bytes::from_static(b"x")).await.unwrap();
             }
         });
         assert_eq!(memory.objects().len(), 4);
@@ -176,8 +176,8 @@ mod test {
             busy: 100,
             ..Faults::default()
         };
-        let patient = Patient::new(Memory::new(1, faults), Duration::from_millis(200));
-        let said = run(patient.delete("a"));
-        assert_eq!(said, Err(Fault::Away("503 SlowDown".into())));
+        let retrying = Retrying::new(MemoryBucket::new(1, faults), Duration::from_millis(200));
+        let message = run(retrying.delete("a"));
+        assert_eq!(message, Err(Fault::Unreachable("503 SlowDown".into())));
     }
 }

@@ -5,10 +5,10 @@
 pub enum Fault {
     /// The server is busy, or the connection broke or stalled. The caller retries.
     #[error("{0}")]
-    Again(String),
+    Transient(String),
     /// Retries have failed for so long that the operator should know. A later retry may still succeed.
     #[error("the bucket is unreachable: {0}")]
-    Away(String),
+    Unreachable(String),
     /// The request fails until the operator changes something.
     #[error("{what}; {remedy}")]
     Refused {
@@ -29,10 +29,10 @@ pub enum Fault {
     #[error("{0}: it is truncated, or was replaced")]
     TooShort(String),
     #[error("{0} is not in the bucket")]
-    NotThere(String),
+    NotFound(String),
     /// An object of this name already exists. An earlier attempt of the same request may have created it.
     #[error("{0} already exists in the bucket")]
-    AlreadyThere(String),
+    AlreadyExists(String),
 }
 
 impl Fault {

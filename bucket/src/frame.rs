@@ -13,7 +13,7 @@ use bytes::Bytes;
 use uuid::Uuid;
 
 pub const HEADER_BYTES: usize = 64;
-pub const END_BYTES: usize = 12;
+pub const TRAILER_BYTES: usize = 12;
 
 const MAGIC: &[u8; 8] = b"UBSBUCKT";
 /// The newest version that this release reads. Version 2 is used by encrypted backups whose frame headers are encrypted
@@ -23,13 +23,13 @@ const VERSION: u16 = 2;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// A metadata backup: the state of metad.
-    Image = 1,
+    MetadataBackup = 1,
     /// Changed blocks of a volume.
     Pack = 2,
     /// The index that maps a volume's blocks to the frames in packs.
     Map = 3,
     /// The record that commits a volume backup.
-    Point = 4,
+    BackupRecord = 4,
     /// The record of how a lineage of the cluster began.
     Lineage = 5,
     /// A claim on a volume's backups, a reader's hold, or a marker such as a heartbeat or `void`.
@@ -42,24 +42,24 @@ pub struct Header {
     pub kind: Kind,
     pub cluster: Uuid,
     /// Identifies the key with which the object is encrypted. All zeroes if it is not encrypted.
-    pub salt: [u8; 32],
+    pub key_id: [u8; 32],
 }
 
 /// The reason why an object is corrupt, or is not the expected object.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Damage {
+pub enum FrameError {
     #[error(
         "it has {found} bytes instead of {expected}: it is truncated, or was not written by ublkstor"
     )]
     Length { found: u64, expected: u64 },
     #[error("it is not a ublkstor object")]
-    Foreign,
+    BadMagic,
     #[error(
         "it has format version {0}, but this program supports only up to {VERSION}; upgrade the program"
     )]
     Version(u16),
     #[error("it contains {found} instead of {expected}")]
-    Other { found: String, expected: String },
+    Mismatch { found: String, expected: String },
     #[error("its checksum is wrong")]
     Checksum,
 }
@@ -67,12 +67,12 @@ pub enum Damage {
 impl Header {
     /// Creates the header of an unencrypted object.
     pub const fn plain(kind: Kind, cluster: Uuid) -> Self {
-        let salt = [0; 32];
+        let key_id = [0; 32];
         Self {
             version: 1,
             kind,
             cluster,
-            salt,
+            key_id,
         }
     }
 
@@ -83,42 +83,42 @@ impl Header {
         bytes[8..10].copy_from_slice(&self.version.to_le_bytes());
         bytes[10..12].copy_from_slice(&(self.kind as u16).to_le_bytes());
         bytes[16..32].copy_from_slice(self.cluster.as_bytes());
-        bytes[32..].copy_from_slice(&self.salt);
+        bytes[32..].copy_from_slice(&self.key_id);
         bytes
     }
 
     /// Parses the header at the start of `object`, which may be only a part of the object. Only [`open`] verifies the
     /// checksum.
-    pub fn read(object: &[u8]) -> Result<Self, Damage> {
+    pub fn read(object: &[u8]) -> Result<Self, FrameError> {
         let Some(bytes) = object.first_chunk::<HEADER_BYTES>() else {
             let (found, expected) = (object.len() as u64, HEADER_BYTES as u64);
-            return Err(Damage::Length { found, expected });
+            return Err(FrameError::Length { found, expected });
         };
         if &bytes[..8] != MAGIC {
-            return Err(Damage::Foreign);
+            return Err(FrameError::BadMagic);
         }
         let version = u16::from_le_bytes([bytes[8], bytes[9]]);
         if !(1..=VERSION).contains(&version) {
-            return Err(Damage::Version(version));
+            return Err(FrameError::Version(version));
         }
         let number = u16::from_le_bytes([bytes[10], bytes[11]]);
         let kinds = [
-            Kind::Image,
+            Kind::MetadataBackup,
             Kind::Pack,
             Kind::Map,
-            Kind::Point,
+            Kind::BackupRecord,
             Kind::Lineage,
             Kind::Claim,
         ];
         let Some(kind) = kinds.into_iter().find(|kind| *kind as u16 == number) else {
             let (found, expected) = (format!("kind {number}"), "a known kind".into());
-            return Err(Damage::Other { found, expected });
+            return Err(FrameError::Mismatch { found, expected });
         };
         Ok(Self {
             version,
             kind,
             cluster: Uuid::from_bytes(bytes[16..32].try_into().expect("sixteen bytes")),
-            salt: bytes[32..].try_into().expect("32 bytes"),
+            key_id: bytes[32..].try_into().expect("32 bytes"),
         })
     }
 }
@@ -130,7 +130,7 @@ pub fn begin(header: &Header) -> Vec<u8> {
 
 /// Appends the trailer to an object that `begin` started.
 pub fn finish(mut object: Vec<u8>) -> Bytes {
-    let length = (object.len() + END_BYTES) as u64;
+    let length = (object.len() + TRAILER_BYTES) as u64;
     object.extend_from_slice(&length.to_le_bytes());
     let crc = crc_fast::crc32_iscsi(&object);
     object.extend_from_slice(&crc.to_le_bytes());
@@ -139,45 +139,45 @@ pub fn finish(mut object: Vec<u8>) -> Bytes {
 
 /// Verifies a complete object and returns its header and content. An object of another kind or cluster is also an
 /// error.
-pub fn open(object: &Bytes, kind: Kind, cluster: Uuid) -> Result<(Header, Bytes), Damage> {
+pub fn open(object: &Bytes, kind: Kind, cluster: Uuid) -> Result<(Header, Bytes), FrameError> {
     let header = Header::read(object)?;
     let length = object.len() as u64;
-    let shortest = HEADER_BYTES + END_BYTES;
+    let shortest = HEADER_BYTES + TRAILER_BYTES;
     let Some(content) = object.len().checked_sub(shortest) else {
         let (found, expected) = (length, shortest as u64);
-        return Err(Damage::Length { found, expected });
+        return Err(FrameError::Length { found, expected });
     };
     let (before, crc) = object
         .split_last_chunk::<4>()
         .expect("the length was checked");
-    let (_, said) = before
+    let (_, stored_length) = before
         .split_last_chunk::<8>()
         .expect("the length was checked");
-    let expected = u64::from_le_bytes(*said);
+    let expected = u64::from_le_bytes(*stored_length);
     if crc_fast::crc32_iscsi(before) != u32::from_le_bytes(*crc) {
         // The last bytes of a truncated object are not a trailer, so the length in them cannot be reported.
-        return Err(Damage::Checksum);
+        return Err(FrameError::Checksum);
     }
     if expected != length {
         let found = length;
-        return Err(Damage::Length { found, expected });
+        return Err(FrameError::Length { found, expected });
     }
     if header.kind != kind {
         let (found, expected) = (format!("{:?}", header.kind), format!("{kind:?}"));
-        return Err(Damage::Other { found, expected });
+        return Err(FrameError::Mismatch { found, expected });
     }
     if header.cluster != cluster {
         let found = format!("data of cluster {}", header.cluster);
         let expected = format!("data of cluster {cluster}");
-        return Err(Damage::Other { found, expected });
+        return Err(FrameError::Mismatch { found, expected });
     }
     let content = object.slice(HEADER_BYTES..HEADER_BYTES + content);
     Ok((header, content))
 }
 
 /// Returns the trailer of an object, for a writer that reads back only the trailer.
-pub fn end_of(object: &Bytes) -> Bytes {
-    object.slice(object.len().saturating_sub(END_BYTES)..)
+pub fn trailer_of(object: &Bytes) -> Bytes {
+    object.slice(object.len().saturating_sub(TRAILER_BYTES)..)
 }
 
 #[cfg(test)]
@@ -198,18 +198,21 @@ mod test {
         let (header, content) = open(&object, Kind::Pack, CLUSTER).unwrap();
         assert_eq!(header, Header::plain(Kind::Pack, CLUSTER));
         assert_eq!(&content[..], b"content");
-        assert_eq!(object.len(), HEADER_BYTES + 7 + END_BYTES);
-        assert_eq!(end_of(&object), object.slice(object.len() - END_BYTES..));
+        assert_eq!(object.len(), HEADER_BYTES + 7 + TRAILER_BYTES);
+        assert_eq!(
+            trailer_of(&object),
+            object.slice(object.len() - TRAILER_BYTES..)
+        );
     }
 
     #[test]
     fn every_flipped_bit_and_every_truncation_is_detected() {
         let object = object();
         for bit in 0..object.len() * 8 {
-            let mut harmed = object.to_vec();
-            harmed[bit / 8] ^= 1 << (bit % 8);
+            let mut corrupted = object.to_vec();
+            corrupted[bit / 8] ^= 1 << (bit % 8);
             assert!(
-                open(&harmed.into(), Kind::Pack, CLUSTER).is_err(),
+                open(&corrupted.into(), Kind::Pack, CLUSTER).is_err(),
                 "bit {bit}"
             );
         }

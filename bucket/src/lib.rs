@@ -11,16 +11,16 @@ mod backoff;
 pub mod config;
 mod fault;
 pub mod frame;
-pub mod images;
-mod listed;
+mod listing;
 pub mod memory;
+pub mod metadata_backups;
 #[cfg_attr(not(feature = "s3"), path = "s3_disabled.rs")]
 pub mod s3;
 
-pub use backoff::{Backoff, Patient};
+pub use backoff::{Backoff, Retrying};
 use bytes::Bytes;
 pub use fault::Fault;
-pub use listed::{list_all, uuids};
+pub use listing::{list_all, uuids};
 use std::ops::Range;
 
 /// The maximum size of an object that is written or read in one request.
@@ -31,7 +31,7 @@ pub trait Bucket: Send + Sync {
     /// Writes an object. It is durable when this returns.
     fn put(&self, name: &str, content: Bytes) -> impl Future<Output = Result<(), Fault>> + Send;
 
-    /// Writes an object, or returns [`Fault::AlreadyThere`] if it exists. Callers must not use this as a lock: some
+    /// Writes an object, or returns [`Fault::AlreadyExists`] if it exists. Callers must not use this as a lock: some
     /// servers have no conditional writes, and after a lost response the existing object may be the caller's own.
     fn put_if_absent(
         &self,
@@ -42,7 +42,7 @@ pub trait Bucket: Send + Sync {
     fn get(&self, name: &str, part: Part) -> impl Future<Output = Result<Bytes, Fault>> + Send;
 
     /// Lists one page of the names that begin with `prefix` and sort after `after`, in byte order. A listing may not
-    /// yet reflect recent writes and deletions. Only [`Page::more`] tells whether the listing has ended.
+    /// yet reflect recent writes and deletions. Only [`Page::has_more`] tells whether the listing has ended.
     fn list(&self, prefix: &str, after: &str) -> impl Future<Output = Result<Page, Fault>> + Send;
 
     /// Deletes an object. Deleting a missing object succeeds.
@@ -63,13 +63,13 @@ pub enum Part {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Page {
     /// The objects, in ascending order of their names.
-    pub found: Vec<Found>,
+    pub objects: Vec<ObjectInfo>,
     /// Whether another page follows.
-    pub more: bool,
+    pub has_more: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Found {
+pub struct ObjectInfo {
     /// The name under which the object was written.
     pub name: String,
     pub bytes: u64,

@@ -1,21 +1,21 @@
 //! An in-memory bucket for tests. It injects the faults of real S3 servers, chosen by a seed.
 
-use crate::{Bucket, Fault, Found, Page, Part, part_of};
+use crate::{Bucket, Fault, ObjectInfo, Page, Part, part_of};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// The number of names in a page of a listing. It is small, so that short tests see several pages.
-const PAGE: usize = 10;
+const PAGE_NAMES: usize = 10;
 /// How many changes a stale listing may lack.
-const STALE: usize = 8;
+const STALE_CHANGES_MAX: usize = 8;
 
 /// The faults to inject. Each number is a percentage of the requests.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Faults {
-    /// The request is not executed and fails with [`Fault::Again`].
+    /// The request is not executed and fails with [`Fault::Transient`].
     pub busy: u8,
-    /// The request is executed but its response is lost, so it also fails with [`Fault::Again`].
+    /// The request is executed but its response is lost, so it also fails with [`Fault::Transient`].
     pub lost: u8,
     /// A listing omits some recent changes.
     pub stale: u8,
@@ -25,7 +25,7 @@ pub struct Faults {
     pub undeletable: bool,
     /// A listing returns an empty page that is not the last.
     pub empty_pages: u8,
-    /// A GET reports [`Fault::NotThere`] for an object that exists.
+    /// A GET reports [`Fault::NotFound`] for an object that exists.
     pub false_not_found: u8,
     /// A GET of a missing object is refused, as Ceph does for a key that is limited to a prefix.
     pub forbids_missing: bool,
@@ -48,7 +48,7 @@ pub struct Requests {
 
 /// An in-memory bucket. Clones share the same objects.
 #[derive(Clone, Debug)]
-pub struct Memory(Arc<Mutex<Inner>>);
+pub struct MemoryBucket(Arc<Mutex<Inner>>);
 
 #[derive(Debug)]
 struct Inner {
@@ -58,17 +58,17 @@ struct Inner {
     changes: VecDeque<(String, Option<u64>)>,
     faults: Faults,
     random: fastrand::Rng,
-    away: bool,
+    offline: bool,
     requests: Requests,
 }
 
-impl Default for Memory {
+impl Default for MemoryBucket {
     fn default() -> Self {
         Self::new(0, Faults::default())
     }
 }
 
-impl Memory {
+impl MemoryBucket {
     /// Creates an empty bucket that injects these faults. The same seed and requests produce the same faults.
     pub fn new(seed: u64, faults: Faults) -> Self {
         Self(Arc::new(Mutex::new(Inner {
@@ -77,7 +77,7 @@ impl Memory {
             changes: VecDeque::new(),
             faults,
             random: fastrand::Rng::with_seed(seed),
-            away: false,
+            offline: false,
             requests: Requests::default(),
         })))
     }
@@ -91,10 +91,10 @@ impl Memory {
         self.inner().faults = faults;
     }
 
-    /// Takes the bucket offline or back online. While it is offline, every request fails with [`Fault::Away`] and has
+    /// Takes the bucket offline or back online. While it is offline, every request fails with [`Fault::Unreachable`] and has
     /// no effect.
-    pub fn set_away(&self, away: bool) {
-        self.inner().away = away;
+    pub fn set_offline(&self, offline: bool) {
+        self.inner().offline = offline;
     }
 
     /// Returns all objects, without injecting faults.
@@ -135,7 +135,7 @@ impl Inner {
         };
         let before = before.map(|content| content.len() as u64);
         self.changes.push_back((name.to_owned(), before));
-        if self.changes.len() > STALE {
+        if self.changes.len() > STALE_CHANGES_MAX {
             self.changes.pop_front();
         }
     }
@@ -146,7 +146,7 @@ impl Inner {
 
     /// Decides whether a fault happens. It draws no random number for a disabled fault, so that it does not change the
     /// seeded runs of other tests.
-    fn happens_if_on(&mut self, percent: u8) -> bool {
+    fn happens_if_enabled(&mut self, percent: u8) -> bool {
         percent > 0 && self.happens(percent)
     }
 
@@ -163,8 +163,8 @@ impl Inner {
     }
 
     fn read(&mut self, name: &str, part: Part) -> Result<Bytes, Fault> {
-        if self.happens_if_on(self.faults.false_not_found) {
-            return Err(Fault::NotThere(name.to_owned()));
+        if self.happens_if_enabled(self.faults.false_not_found) {
+            return Err(Fault::NotFound(name.to_owned()));
         }
         match self.objects.get(name) {
             Some(_) if self.archived.contains(name) => Err(Fault::Archived(name.to_owned())),
@@ -173,26 +173,26 @@ impl Inner {
                 let answer = format!("GET {name}: 403 AccessDenied");
                 Err(Fault::refused(answer, "allow this key to read"))
             }
-            None => Err(Fault::NotThere(name.to_owned())),
+            None => Err(Fault::NotFound(name.to_owned())),
         }
     }
 
     /// Executes a request, and injects faults before and after it.
-    fn carry_out<T>(
+    fn execute<T>(
         &mut self,
         count: fn(&mut Requests) -> &mut u64,
         work: impl FnOnce(&mut Self) -> Result<T, Fault>,
     ) -> Result<T, Fault> {
         *count(&mut self.requests) += 1;
-        if self.away {
-            return Err(Fault::Away("the server does not answer".into()));
+        if self.offline {
+            return Err(Fault::Unreachable("the server does not answer".into()));
         }
         if self.happens(self.faults.busy) {
-            return Err(Fault::Again("503 SlowDown".into()));
+            return Err(Fault::Transient("503 SlowDown".into()));
         }
         let done = work(self);
         if self.happens(self.faults.lost) {
-            return Err(Fault::Again("the connection was reset".into()));
+            return Err(Fault::Transient("the connection was reset".into()));
         }
         done
     }
@@ -205,8 +205,8 @@ impl Inner {
             .map(|(name, content)| (name.clone(), content.len() as u64))
             .collect();
         if self.happens(self.faults.stale) {
-            let lacks = self.random.usize(..=self.changes.len());
-            for (name, before) in self.changes.iter().rev().take(lacks) {
+            let omitted = self.random.usize(..=self.changes.len());
+            for (name, before) in self.changes.iter().rev().take(omitted) {
                 match before {
                     Some(bytes) => sizes.insert(name.clone(), *bytes),
                     None => sizes.remove(name),
@@ -217,20 +217,20 @@ impl Inner {
     }
 }
 
-impl Bucket for Memory {
+impl Bucket for MemoryBucket {
     async fn put(&self, name: &str, content: Bytes) -> Result<(), Fault> {
-        self.inner().carry_out(
+        self.inner().execute(
             |requests| &mut requests.puts,
             |inner| inner.write(name, content),
         )
     }
 
     async fn put_if_absent(&self, name: &str, content: Bytes) -> Result<(), Fault> {
-        self.inner().carry_out(
+        self.inner().execute(
             |requests| &mut requests.puts,
             |inner| {
                 if inner.objects.contains_key(name) && !inner.faults.unconditional {
-                    return Err(Fault::AlreadyThere(name.to_owned()));
+                    return Err(Fault::AlreadyExists(name.to_owned()));
                 }
                 inner.write(name, content)
             },
@@ -238,43 +238,49 @@ impl Bucket for Memory {
     }
 
     async fn get(&self, name: &str, part: Part) -> Result<Bytes, Fault> {
-        self.inner().carry_out(
+        self.inner().execute(
             |requests| &mut requests.gets,
             |inner| inner.read(name, part),
         )
     }
 
     async fn list(&self, prefix: &str, after: &str) -> Result<Page, Fault> {
-        self.inner().carry_out(
+        self.inner().execute(
             |requests| &mut requests.lists,
             |inner| {
-                if inner.happens_if_on(inner.faults.empty_pages) {
+                if inner.happens_if_enabled(inner.faults.empty_pages) {
                     let (found, more) = (Vec::new(), true);
-                    return Ok(Page { found, more });
+                    return Ok(Page {
+                        objects: found,
+                        has_more: more,
+                    });
                 }
                 let listed = inner.listed(prefix);
                 let mut names = listed
                     .into_iter()
                     .filter(|(name, _)| name.starts_with(prefix) && name.as_str() > after)
-                    .map(|(name, bytes)| Found {
+                    .map(|(name, bytes)| ObjectInfo {
                         archived: inner.archived.contains(&name),
                         name,
                         bytes,
                     });
-                let found = names.by_ref().take(PAGE).collect();
+                let found = names.by_ref().take(PAGE_NAMES).collect();
                 let more = names.next().is_some();
-                Ok(Page { found, more })
+                Ok(Page {
+                    objects: found,
+                    has_more: more,
+                })
             },
         )
     }
 
     async fn delete(&self, name: &str) -> Result<(), Fault> {
-        self.inner().carry_out(
+        self.inner().execute(
             |requests| &mut requests.deletes,
             |inner| {
                 if inner.faults.undeletable {
-                    let said = format!("DELETE {name}: 403 AccessDenied");
-                    return Err(Fault::refused(said, "allow this key to delete"));
+                    let message = format!("DELETE {name}: 403 AccessDenied");
+                    return Err(Fault::refused(message, "allow this key to delete"));
                 }
                 if inner.objects.contains_key(name) {
                     inner.change(name, None);
@@ -291,7 +297,7 @@ mod test {
     use crate::list_all;
     use futures::executor::block_on;
 
-    fn filled(bucket: &Memory, names: impl Iterator<Item = String>) {
+    fn filled(bucket: &MemoryBucket, names: impl Iterator<Item = String>) {
         for name in names {
             bucket.tamper(&name, Some(Bytes::from_static(b"0123456789")));
         }
@@ -300,10 +306,10 @@ mod test {
     #[test]
     fn objects_exist_until_they_are_deleted() {
         block_on(async {
-            let bucket = Memory::default();
+            let bucket = MemoryBucket::default();
             bucket.put("a", Bytes::from_static(b"one")).await.unwrap();
             let again = bucket.put_if_absent("a", Bytes::new()).await;
-            assert_eq!(again, Err(Fault::AlreadyThere("a".into())));
+            assert_eq!(again, Err(Fault::AlreadyExists("a".into())));
             assert_eq!(bucket.get("a", Part::All).await.unwrap(), "one");
             assert_eq!(bucket.get("a", Part::Range(1..2)).await.unwrap(), "n");
             assert_eq!(bucket.get("a", Part::Last(2)).await.unwrap(), "ne");
@@ -315,13 +321,13 @@ mod test {
             bucket.delete("a").await.unwrap();
             bucket.delete("a").await.unwrap();
             let gone = bucket.get("a", Part::All).await;
-            assert_eq!(gone, Err(Fault::NotThere("a".into())));
+            assert_eq!(gone, Err(Fault::NotFound("a".into())));
         });
     }
 
     #[test]
     fn a_listing_has_all_pages_in_order() {
-        let bucket = Memory::default();
+        let bucket = MemoryBucket::default();
         filled(&bucket, (0..35).map(|n| format!("x/{n:02}")));
         filled(&bucket, ["w".to_owned(), "y/1".to_owned()].into_iter());
         let found = block_on(list_all(&bucket, "x/")).unwrap();
@@ -342,25 +348,25 @@ mod test {
             unconditional: true,
             ..Faults::default()
         };
-        let bucket = Memory::new(1, faults);
+        let bucket = MemoryBucket::new(1, faults);
         let (mut busy, mut lost, mut stale) = (0, 0, 0);
         for n in 0..200 {
             let name = format!("{n:03}");
             let put = block_on(bucket.put_if_absent(&name, Bytes::new()));
             match (put, bucket.objects().contains_key(&name)) {
-                (Err(Fault::Again(_)), false) => busy += 1,
-                (Err(Fault::Again(_)), true) => lost += 1,
+                (Err(Fault::Transient(_)), false) => busy += 1,
+                (Err(Fault::Transient(_)), true) => lost += 1,
                 (Ok(()), true) => {
                     let page = block_on(bucket.list("", &format!("{:03}", n - 1)));
-                    stale += u32::from(page.is_ok_and(|page| page.found.is_empty()));
+                    stale += u32::from(page.is_ok_and(|page| page.objects.is_empty()));
                 }
                 other => panic!("{other:?}"),
             }
         }
         assert!(busy > 30 && lost > 20 && stale > 5, "{busy} {lost} {stale}");
-        bucket.set_away(true);
-        let away = block_on(bucket.delete("000"));
-        assert!(matches!(away, Err(Fault::Away(_))));
+        bucket.set_offline(true);
+        let offline = block_on(bucket.delete("000"));
+        assert!(matches!(offline, Err(Fault::Unreachable(_))));
         assert!(!bucket.objects().is_empty());
     }
 }

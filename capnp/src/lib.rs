@@ -28,8 +28,8 @@ mod generated {
     }
 }
 
+mod basic_types;
 pub mod wire;
-mod words;
 
 pub use generated::{control_capnp, host_capnp};
 

@@ -411,10 +411,10 @@ impl Kubernetes {
     }
 
     async fn changes(&self, target: String, since: Option<String>) -> Result<String, Status> {
-        let mut told = String::new();
-        let mut tell = |ranges: Vec<BlockMetadata>| {
+        let mut output = String::new();
+        let mut append = |ranges: Vec<BlockMetadata>| {
             for range in ranges {
-                told += &format!("{} {}\n", range.byte_offset, range.size_bytes);
+                output += &format!("{} {}\n", range.byte_offset, range.size_bytes);
             }
         };
         if let Some(base) = since {
@@ -426,7 +426,7 @@ impl Kubernetes {
             let ask = async |r| self.changes.clone().get_metadata_delta(r).await;
             let mut parts = self.call(asked, ask).await?;
             while let Some(part) = parts.message().await? {
-                tell(part.block_metadata);
+                append(part.block_metadata);
             }
         } else {
             let asked = GetMetadataAllocatedRequest {
@@ -436,10 +436,10 @@ impl Kubernetes {
             let ask = async |r| self.changes.clone().get_metadata_allocated(r).await;
             let mut parts = self.call(asked, ask).await?;
             while let Some(part) = parts.message().await? {
-                tell(part.block_metadata);
+                append(part.block_metadata);
             }
         }
-        Ok(told)
+        Ok(output)
     }
 
     async fn run(&self) -> Result<String, Status> {

@@ -10,20 +10,20 @@ use tokio::time::Instant;
 use tonic::{Request, Status};
 
 /// The timeout for a caller that sends no `grpc-timeout`.
-const USUAL: Duration = Duration::from_secs(50);
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(50);
 /// The driver responds this long before the caller's timeout, so that the error can say what the call was waiting for.
-const AHEAD: Duration = Duration::from_secs(1);
+const TIMEOUT_MARGIN: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Patience(Instant);
+pub(crate) struct Deadline(Instant);
 
-impl Patience {
+impl Deadline {
     /// Derives the deadline from the request's `grpc-timeout`.
     pub(crate) fn of<T>(request: &Request<T>) -> Self {
-        let said = request.metadata().get("grpc-timeout");
-        let said = said.and_then(|value| read_timeout(value.to_str().ok()?));
-        let wait = said.unwrap_or(USUAL);
-        Self(Instant::now() + wait.saturating_sub(AHEAD))
+        let header = request.metadata().get("grpc-timeout");
+        let header = header.and_then(|value| read_timeout(value.to_str().ok()?));
+        let wait = header.unwrap_or(DEFAULT_TIMEOUT);
+        Self(Instant::now() + wait.saturating_sub(TIMEOUT_MARGIN))
     }
 
     /// Limits the deadline to at most `wait` from now.
@@ -31,11 +31,11 @@ impl Patience {
         Self(self.0.min(Instant::now() + wait))
     }
 
-    pub(crate) fn is_over(self) -> bool {
+    pub(crate) fn has_passed(self) -> bool {
         Instant::now() >= self.0
     }
 
-    pub(crate) fn left(self) -> Duration {
+    pub(crate) fn remaining(self) -> Duration {
         self.0.saturating_duration_since(Instant::now())
     }
 }
@@ -56,7 +56,7 @@ fn read_timeout(text: &str) -> Option<Duration> {
 }
 
 /// Returns the value of a required field, or an error if it is empty.
-pub(crate) fn given<'a>(field: &str, value: &'a str) -> Result<&'a str, Status> {
+pub(crate) fn required<'a>(field: &str, value: &'a str) -> Result<&'a str, Status> {
     if value.is_empty() {
         return Err(Status::invalid_argument(format!("{field} is missing")));
     }
@@ -84,7 +84,7 @@ pub(crate) fn sizes(range: CapacityRange) -> Result<(u64, u64), Status> {
 }
 
 /// Validates a volume capability. Returns the requested file system, or `None` for a raw block device.
-pub(crate) fn usage(capability: &VolumeCapability) -> Result<Option<Fs>, Status> {
+pub(crate) fn requested_fs(capability: &VolumeCapability) -> Result<Option<Fs>, Status> {
     let mode = capability.access_mode.as_ref().map(|mode| mode.mode());
     match mode {
         Some(
@@ -120,7 +120,7 @@ pub(crate) const fn is_block(capability: &VolumeCapability) -> bool {
     matches!(capability.access_type, Some(AccessType::Block(_)))
 }
 
-pub(crate) fn is_alone(capability: &VolumeCapability) -> bool {
+pub(crate) fn is_single_pod(capability: &VolumeCapability) -> bool {
     let mode = capability.access_mode.as_ref().map(|mode| mode.mode());
     mode == Some(Mode::SingleNodeSingleWriter)
 }

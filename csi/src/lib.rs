@@ -12,8 +12,8 @@
 mod call;
 pub mod controller;
 pub mod core;
-mod desk;
 mod identity;
+mod local_executor;
 pub mod node;
 mod serve;
 

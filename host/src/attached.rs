@@ -8,10 +8,10 @@
 //! `Detaching`.
 
 use crate::core::{Request, VolumeEvent as HostEvent};
-use crate::front::{DeviceNews, FrontEnd};
+use crate::front_end::{DeviceEvent, FrontEnd};
 use crate::gate::Gate;
 use reactor::{Completion, Driver};
-use shardmap::generations::SnapshotNews;
+use shardmap::generations::SnapshotReport;
 use shardmap::grant::{AttachGrant as Granted, MembershipRequest};
 use shardmap::units::{StoreId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -48,31 +48,31 @@ pub enum Notice<S = Infallible> {
     /// Ask metad for a new in-sync set. The answer goes to [`AttachedVolumes::on_metad`].
     Membership(MembershipRequest),
     /// The progress of a snapshot, which metad must record under this epoch.
-    Snapshot(SnapshotNews),
+    Snapshot(SnapshotReport),
     Progress(VolumeId, Progress),
     /// The volume's resilver was aborted. It restarts as soon as possible.
-    ResilverDropped(VolumeId),
+    ResilverAborted(VolumeId),
     Resilvered(VolumeId, Resilvered),
     /// A value that [`FrontEnd::on_event`] has returned. It precedes the notices that the same event causes.
-    Seen(S),
+    Observed(S),
 }
 
 #[derive(Debug)]
 pub struct AttachedVolumes<F: FrontEnd> {
     gate: Gate,
     options: VolumeOptions,
-    front: F,
+    front_end: F,
     attached: BTreeMap<VolumeId, Attached>,
     events: Vec<VolumeEvent>,
-    notices: Vec<Notice<F::Seen>>,
+    notices: Vec<Notice<F::Observed>>,
 }
 
 impl<F: FrontEnd> AttachedVolumes<F> {
-    pub fn new(config: VolumesConfig, options: VolumeOptions, front: F) -> Self {
+    pub fn new(config: VolumesConfig, options: VolumeOptions, front_end: F) -> Self {
         Self {
             gate: Gate::new(Volumes::new(config)),
             options,
-            front,
+            front_end,
             attached: BTreeMap::new(),
             events: Vec::new(),
             notices: Vec::new(),
@@ -91,8 +91,8 @@ impl<F: FrontEnd> AttachedVolumes<F> {
         &mut self.gate
     }
 
-    pub const fn front_mut(&mut self) -> &mut F {
-        &mut self.front
+    pub const fn front_end_mut(&mut self) -> &mut F {
+        &mut self.front_end
     }
 
     /// Carries out a request of the host's state machine.
@@ -109,7 +109,7 @@ impl<F: FrontEnd> AttachedVolumes<F> {
                 self.volumes_mut().set_slices(io, volume, slices);
             }
         }
-        self.settle(io);
+        self.process_events(io);
     }
 
     /// Passes on metad's answer to [`Notice::Membership`].
@@ -119,34 +119,34 @@ impl<F: FrontEnd> AttachedVolumes<F> {
 
     pub fn on_completion(&mut self, io: &mut dyn Driver, completion: Completion) {
         self.gate.on_completion(io, completion, &mut self.events);
-        self.settle(io);
+        self.process_events(io);
     }
 
     pub fn on_device_completion(&mut self, io: &mut dyn Driver, completion: Completion) {
-        self.front.on_completion(io, &mut self.gate, completion);
-        self.settle(io);
+        self.front_end.on_completion(io, &mut self.gate, completion);
+        self.process_events(io);
     }
 
     /// Ends a reactor iteration, after all of its completions were handled.
-    pub fn on_turn_end(&mut self, io: &mut dyn Driver) {
+    pub fn on_iteration_end(&mut self, io: &mut dyn Driver) {
         // Events of the volumes may cause more commands, and none may be left unsent.
         loop {
-            self.front.on_turn_end(io, &mut self.gate);
-            self.settle(io);
-            self.gate.on_turn_end(io, &mut self.events);
+            self.front_end.on_iteration_end(io, &mut self.gate);
+            self.process_events(io);
+            self.gate.on_iteration_end(io, &mut self.events);
             if self.events.is_empty() {
                 return;
             }
-            self.settle(io);
+            self.process_events(io);
         }
     }
 
     /// Removes and returns the pending notices, in order.
-    pub fn take_notices(&mut self) -> Vec<Notice<F::Seen>> {
+    pub fn take_notices(&mut self) -> Vec<Notice<F::Observed>> {
         std::mem::take(&mut self.notices)
     }
 
-    fn tell(&mut self, volume: VolumeId, event: HostEvent) {
+    fn notify(&mut self, volume: VolumeId, event: HostEvent) {
         self.notices.push(Notice::Volume(volume, event));
     }
 
@@ -156,15 +156,15 @@ impl<F: FrontEnd> AttachedVolumes<F> {
             !self.attached.contains_key(&volume),
             "{volume} is already attached"
         );
-        let reserved = self.front.reserve(&granted);
+        let reserved = self.front_end.reserve(&granted);
         let mut grant = AttachGrant::new(granted, self.options);
-        let begun = reserved.and_then(|survived| {
-            grant.survived = survived;
+        let begun = reserved.and_then(|takeover| {
+            grant.takeover = takeover;
             self.gate.attach(io, &grant, sector_size)
         });
-        if let Err(why) = begun {
-            self.front.release(volume, true);
-            return self.tell(volume, HostEvent::AttachFailed(why));
+        if let Err(reason) = begun {
+            self.front_end.release(volume, true);
+            return self.notify(volume, HostEvent::AttachFailed(reason));
         }
         let attached = Attached {
             stage: Stage::Attaching,
@@ -179,7 +179,7 @@ impl<F: FrontEnd> AttachedVolumes<F> {
             return; // its final event is already on its way to the control thread
         };
         attached.stage = Stage::Leaving;
-        if !self.front.stop(io, &mut self.gate, volume) {
+        if !self.front_end.stop(io, &mut self.gate, volume) {
             attached.stage = Stage::Detaching;
             self.volumes_mut().detach(io, volume);
         }
@@ -201,14 +201,14 @@ impl<F: FrontEnd> AttachedVolumes<F> {
     }
 
     fn grow_device(&mut self, volume: VolumeId, size_blocks: u64) {
-        if let Err(why) = self.front.grow(volume, size_blocks) {
-            self.tell(volume, HostEvent::NotGrown(why));
+        if let Err(reason) = self.front_end.grow(volume, size_blocks) {
+            self.notify(volume, HostEvent::NotGrown(reason));
         }
     }
 
     /// Handles all pending events, including those that they cause, in the order in which they occurred.
-    fn settle(&mut self, io: &mut dyn Driver) {
-        self.see_devices(io);
+    fn process_events(&mut self, io: &mut dyn Driver) {
+        self.poll_devices(io);
         while !self.events.is_empty() {
             for event in std::mem::take(&mut self.events) {
                 if let VolumeEvent::AskMetad(ask) = event {
@@ -216,49 +216,49 @@ impl<F: FrontEnd> AttachedVolumes<F> {
                 } else {
                     self.on_event(io, event);
                 }
-                self.see_devices(io);
+                self.poll_devices(io);
             }
         }
     }
 
     fn on_event(&mut self, io: &mut dyn Driver, event: VolumeEvent) {
         let before = self.notices.len();
-        self.follow(io, &event);
-        if let Some(seen) = self.front.on_event(io, event) {
+        self.track_event(io, &event);
+        if let Some(observed) = self.front_end.on_event(io, event) {
             // Put it before the notices that the event has caused.
-            self.notices.insert(before, Notice::Seen(seen));
+            self.notices.insert(before, Notice::Observed(observed));
         }
     }
 
     /// Updates the attachment and queues notices for an event. The front end handles the completions of IO requests.
-    fn follow(&mut self, io: &mut dyn Driver, event: &VolumeEvent) {
+    fn track_event(&mut self, io: &mut dyn Driver, event: &VolumeEvent) {
         match event {
-            VolumeEvent::HostDone { .. } | VolumeEvent::Remember { .. } => {}
+            VolumeEvent::HostDone { .. } | VolumeEvent::SaveTakeoverState { .. } => {}
             VolumeEvent::AskMetad(_) => unreachable!("passed on as a notice"),
-            VolumeEvent::Attached { volume } => self.make_device(io, *volume),
+            VolumeEvent::Attached { volume } => self.create_device(io, *volume),
             VolumeEvent::AttachFailed {
                 volume,
-                why,
+                reason,
                 stores_needed,
-            } => self.attach_failed(*volume, *why, stores_needed),
+            } => self.attach_failed(*volume, *reason, stores_needed),
             VolumeEvent::Detached { volume } => {
                 self.attached.remove(volume);
-                self.front.release(*volume, false);
-                self.tell(*volume, HostEvent::Detached);
+                self.front_end.release(*volume, false);
+                self.notify(*volume, HostEvent::Detached);
             }
-            VolumeEvent::Failed { volume, why } => {
-                tracing::error!(%volume, why = %why, "the device returns IO errors from now on");
-                self.front.distrust(*volume); // no later process may take the device over
-                self.tell(*volume, HostEvent::Failed(why.to_string()));
+            VolumeEvent::Failed { volume, reason } => {
+                tracing::error!(%volume, why = %reason, "the device returns IO errors from now on");
+                self.front_end.forbid_takeover(*volume); // no later process may take the device over
+                self.notify(*volume, HostEvent::Failed(reason.to_string()));
             }
             VolumeEvent::Transition { volume, what } => {
                 if matches!(
                     what,
                     TraceEvent::DropRs { .. } | TraceEvent::DropCatchUp { .. }
                 ) {
-                    self.notices.push(Notice::ResilverDropped(*volume));
+                    self.notices.push(Notice::ResilverAborted(*volume));
                 }
-                self.tell_status(*volume);
+                self.notify_status(*volume);
             }
             VolumeEvent::Progress { volume, progress } => {
                 self.notices.push(Notice::Progress(*volume, *progress));
@@ -268,35 +268,35 @@ impl<F: FrontEnd> AttachedVolumes<F> {
                     moved = record.bytes_moved, ms = record.duration_ms, "resilvered");
                 self.notices.push(Notice::Resilvered(*volume, *record));
             }
-            VolumeEvent::Snapshot(news) => self.notices.push(Notice::Snapshot(*news)),
+            VolumeEvent::Snapshot(report) => self.notices.push(Notice::Snapshot(*report)),
         }
     }
 
     fn attach_failed(
         &mut self,
         volume: VolumeId,
-        why: AttachFault,
+        reason: AttachFault,
         stores_needed: &BTreeSet<StoreId>,
     ) {
         self.attached.remove(&volume);
-        let is_lost = why == AttachFault::DataLost;
-        let why = explain_attach(volume, why, stores_needed);
+        let is_lost = reason == AttachFault::DataLost;
+        let reason = explain_attach(volume, reason, stores_needed);
         let event = if is_lost {
             tracing::error!(
                 %volume,
-                why = why,
+                why = reason,
                 "the device of the previous process cannot be taken over and must fail"
             );
-            self.front.distrust(volume);
-            HostEvent::DeviceLost(why)
+            self.front_end.forbid_takeover(volume);
+            HostEvent::DeviceLost(reason)
         } else {
-            HostEvent::AttachFailed(why)
+            HostEvent::AttachFailed(reason)
         };
-        self.front.release(volume, true);
-        self.tell(volume, event);
+        self.front_end.release(volume, true);
+        self.notify(volume, event);
     }
 
-    fn make_device(&mut self, io: &mut dyn Driver, volume: VolumeId) {
+    fn create_device(&mut self, io: &mut dyn Driver, volume: VolumeId) {
         let Some(attached) = self.attached.get_mut(&volume) else {
             return;
         };
@@ -304,15 +304,15 @@ impl<F: FrontEnd> AttachedVolumes<F> {
             return;
         }
         attached.stage = Stage::Device;
-        let made = self.front.open(io, volume, attached.size_blocks);
-        if let Err(why) = made {
-            self.has_no_device(io, volume, why);
+        let made = self.front_end.open(io, volume, attached.size_blocks);
+        if let Err(reason) = made {
+            self.on_no_device(io, volume, reason);
         }
     }
 
-    fn has_no_device(&mut self, io: &mut dyn Driver, volume: VolumeId, why: String) {
-        tracing::error!(%volume, why = why, "the volume has no device");
-        self.tell(volume, HostEvent::NoDevice(why));
+    fn on_no_device(&mut self, io: &mut dyn Driver, volume: VolumeId, reason: String) {
+        tracing::error!(%volume, why = reason, "the volume has no device");
+        self.notify(volume, HostEvent::NoDevice(reason));
         self.leave(io, volume);
     }
 
@@ -324,18 +324,18 @@ impl<F: FrontEnd> AttachedVolumes<F> {
         }
     }
 
-    fn see_devices(&mut self, io: &mut dyn Driver) {
-        for news in self.front.take_news() {
-            self.on_device(io, news);
+    fn poll_devices(&mut self, io: &mut dyn Driver) {
+        for event in self.front_end.take_events() {
+            self.on_device(io, event);
         }
     }
 
-    fn on_device(&mut self, io: &mut dyn Driver, news: DeviceNews) {
-        match news {
-            DeviceNews::Live(volume, device) => {
+    fn on_device(&mut self, io: &mut dyn Driver, event: DeviceEvent) {
+        match event {
+            DeviceEvent::Live(volume, device) => {
                 tracing::info!(%volume, device, "live");
-                self.tell(volume, HostEvent::Live(device));
-                self.tell_status(volume);
+                self.notify(volume, HostEvent::Live(device));
+                self.notify_status(volume);
                 // The volume may have grown while the device was being created, or while no process served it.
                 if let Some(attached) = self.attached.get_mut(&volume) {
                     attached.is_live = true;
@@ -343,8 +343,8 @@ impl<F: FrontEnd> AttachedVolumes<F> {
                     self.grow_device(volume, size_blocks);
                 }
             }
-            DeviceNews::StopRefused(volume, why) => {
-                self.tell(volume, HostEvent::DetachRefused(why));
+            DeviceEvent::StopRefused(volume, reason) => {
+                self.notify(volume, HostEvent::DetachRefused(reason));
                 // The volume may have grown meanwhile.
                 if let Some(attached) = self.attached.get_mut(&volume) {
                     attached.stage = Stage::Device;
@@ -352,14 +352,16 @@ impl<F: FrontEnd> AttachedVolumes<F> {
                     self.grow_device(volume, size_blocks);
                 }
             }
-            DeviceNews::Gone(volume) => self.leave(io, volume),
-            DeviceNews::Grown(volume) => self.tell_status(volume),
-            DeviceNews::NotGrown(volume, why) => self.tell(volume, HostEvent::NotGrown(why)),
-            DeviceNews::Failed(volume, why) => self.has_no_device(io, volume, why),
+            DeviceEvent::Gone(volume) => self.leave(io, volume),
+            DeviceEvent::Grown(volume) => self.notify_status(volume),
+            DeviceEvent::NotGrown(volume, reason) => {
+                self.notify(volume, HostEvent::NotGrown(reason))
+            }
+            DeviceEvent::Failed(volume, reason) => self.on_no_device(io, volume, reason),
         }
     }
 
-    fn tell_status(&mut self, volume: VolumeId) {
+    fn notify_status(&mut self, volume: VolumeId) {
         let Some(status) = self.volumes().status(volume) else {
             return;
         };
@@ -368,9 +370,9 @@ impl<F: FrontEnd> AttachedVolumes<F> {
         let event = HostEvent::Status {
             serving: status.serving,
             out_of_sync: out.map(|(id, _)| *id).collect(),
-            to_compare: status.regions_to_reconcile,
+            to_reconcile: status.regions_to_reconcile,
         };
-        self.tell(volume, event);
+        self.notify(volume, event);
     }
 }
 

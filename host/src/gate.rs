@@ -136,7 +136,7 @@ impl Gate {
         };
         self.volumes
             .attach(io, grant)
-            .map_err(|why| why.to_string())?;
+            .map_err(|reason| reason.to_string())?;
         self.emulators
             .extend(emulator.map(|emulator| (grant.volume, emulator)));
         Ok(())
@@ -159,7 +159,7 @@ impl Gate {
         let op = op.into_blocks()?;
         let submitted = self.volumes.submit(io, HostRequest { volume, id, op });
         submitted.map_err(|refused| {
-            tracing::error!(%volume, why = %refused.why, "the volume refused a request");
+            tracing::error!(%volume, why = %refused.reason, "the volume refused a request");
             HostFault::NotAttached
         })
     }
@@ -176,14 +176,14 @@ impl Gate {
         self.filter(out);
     }
 
-    /// Ends a reactor iteration, as [`Volumes::on_turn_end`] does.
-    pub(crate) fn on_turn_end(&mut self, io: &mut dyn Driver, out: &mut Vec<VolumeEvent>) {
+    /// Ends a reactor iteration, as [`Volumes::on_iteration_end`] does.
+    pub(crate) fn on_iteration_end(&mut self, io: &mut dyn Driver, out: &mut Vec<VolumeEvent>) {
         // A part that ends may let another one start, and nothing may be left unsent.
         loop {
             for emulator in self.emulators.values_mut() {
                 emulator.start_ready(io, &mut self.volumes);
             }
-            self.volumes.on_turn_end(io, &mut self.unfiltered);
+            self.volumes.on_iteration_end(io, &mut self.unfiltered);
             if self.unfiltered.is_empty() {
                 return;
             }

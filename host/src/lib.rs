@@ -13,10 +13,10 @@
 
 mod attached;
 mod core;
-mod front;
+mod front_end;
 mod gate;
 
-pub use self::core::{Effect, Event, Host, Remembered, Request, VolumeEvent, trusted};
+pub use self::core::{Effect, Event, Host, Request, TakeoverState, VolumeEvent, trusted};
 pub use attached::{AttachedVolumes, Notice};
-pub use front::{DeviceNews, FrontEnd};
+pub use front_end::{DeviceEvent, FrontEnd};
 pub use gate::{DeviceOp, Gate};

@@ -11,9 +11,9 @@ use reactor::{Arena, BufMut};
 
 /// Counts of buffers, by size.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Held([u32; SLOT_BYTES.len()]);
+pub(crate) struct BufferCounts([u32; SLOT_BYTES.len()]);
 
-impl Held {
+impl BufferCounts {
     pub(crate) fn bytes(&self) -> u32 {
         self.0
             .iter()
@@ -48,12 +48,12 @@ pub(crate) fn take(
     export: ExportId,
 ) -> Option<BufMut> {
     let class = size_class(len_bytes);
-    let share = arena.guest_slot_count(len_bytes) / 2;
+    let share = arena.unreserved_slot_count(len_bytes) / 2;
     let free = share.saturating_sub(exports.held.0[class]);
     if exports.get_mut(export).held.0[class] >= free.max(1) {
         return None;
     }
-    let buffer = arena.take_as_guest(len_bytes)?;
+    let buffer = arena.take_unreserved(len_bytes)?;
     exports.held.add(len_bytes);
     exports.get_mut(export).held.add(len_bytes);
     Some(buffer)

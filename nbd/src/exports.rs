@@ -1,7 +1,7 @@
 //! The table of exports, and the rules by which a connection joins one.
 
 use crate::backend::{Backend, ExportId};
-use crate::budget::Held;
+use crate::budget::BufferCounts;
 use crate::limits::EXPORT_CONNECTIONS_MAX;
 use crate::proto::Geometry;
 use crate::proto::handshake::Directory;
@@ -50,7 +50,7 @@ pub(crate) struct Export {
     pub(crate) members: Vec<Member>,
     /// Pieces at the backend.
     pub(crate) pieces: u32,
-    pub(crate) held: Held,
+    pub(crate) held: BufferCounts,
     /// Whether the export is being removed. It accepts no new connections, and is removed when the last one ends.
     pub(crate) is_leaving: bool,
 }
@@ -61,7 +61,7 @@ impl Export {
             spec,
             members: Vec::new(),
             pieces: 0,
-            held: Held::default(),
+            held: BufferCounts::default(),
             is_leaving: false,
         }
     }
@@ -81,7 +81,7 @@ impl Export {
 pub(crate) struct Exports {
     pub(crate) all: BTreeMap<ExportId, Export>,
     /// The buffers of all exports.
-    pub(crate) held: Held,
+    pub(crate) held: BufferCounts,
 }
 
 impl Exports {

@@ -16,7 +16,7 @@ const KIND_REFUSED: u64 = 2;
 
 #[derive(Debug)]
 pub struct Server {
-    room: u8,
+    owner: u8,
     listeners: Vec<(Handle, Transport)>,
     /// The connections by index. A new connection takes the lowest free index.
     connections: BTreeMap<u32, Connection>,
@@ -28,10 +28,10 @@ pub struct Server {
 }
 
 impl Server {
-    /// Creates a server without listeners or exports. Its completions carry this `Token::room`.
-    pub fn new(room: u8) -> Self {
+    /// Creates a server without listeners or exports. Its completions carry this `Token::owner`.
+    pub fn new(owner: u8) -> Self {
         Self {
-            room,
+            owner,
             listeners: Vec::new(),
             connections: BTreeMap::new(),
             active: Vec::new(),
@@ -107,10 +107,10 @@ impl Server {
     }
 
     /// Submits the requests that have arrived in this reactor iteration, and sends the replies that are ready.
-    pub fn on_turn_end(&mut self, io: &mut dyn Driver, backend: &mut dyn Backend) {
+    pub fn on_iteration_end(&mut self, io: &mut dyn Driver, backend: &mut dyn Backend) {
         let mut active = std::mem::take(&mut self.active);
         // Remove finished connections first, because other connections may be waiting for them to end.
-        active.retain(|index| !self.remove_if_over(backend, *index));
+        active.retain(|index| !self.remove_if_finished(backend, *index));
         let mut shared = Shared {
             exports: &mut self.exports,
             backend,
@@ -134,7 +134,7 @@ impl Server {
 
     const fn token(&self, value: u64, index: u32) -> Token {
         Token {
-            room: self.room,
+            owner: self.owner,
             index,
             value,
         }
@@ -197,10 +197,10 @@ impl Server {
                     .insert(index, Connection::new(client, token, buffers, io.now_ns()));
                 self.activate(index);
             }
-            Err(why) => {
+            Err(reason) => {
                 tracing::warn!(
                     client = client.name,
-                    why = why,
+                    why = reason,
                     "refusing an NBD connection"
                 );
                 io.submit(self.token(KIND_REFUSED, 0), Op::close(client.handle));
@@ -208,8 +208,8 @@ impl Server {
         }
     }
 
-    fn remove_if_over(&mut self, backend: &mut dyn Backend, index: u32) -> bool {
-        if !self.connections[&index].is_over() {
+    fn remove_if_finished(&mut self, backend: &mut dyn Backend, index: u32) -> bool {
+        if !self.connections[&index].is_finished() {
             return false;
         }
         if let Some(export) = self.connections.remove(&index).and_then(|c| c.export()) {
@@ -240,10 +240,10 @@ fn buffers_for(io: &dyn Driver, index: u32) -> Option<[BufMut; 2]> {
     if index >= (arena.slot_count(SMALL_BUFFER_BYTES) / 4).max(1) {
         return None;
     }
-    let is_early = index < arena.guest_slot_count(PIECE_BYTES_MAX) / 8;
+    let is_early = index < arena.unreserved_slot_count(PIECE_BYTES_MAX) / 8;
     let large = is_early
-        .then(|| arena.take_as_guest(PIECE_BYTES_MAX))
+        .then(|| arena.take_unreserved(PIECE_BYTES_MAX))
         .flatten();
-    let receive = large.or_else(|| arena.take_as_guest(SMALL_BUFFER_BYTES))?;
-    Some([receive, arena.take_as_guest(SMALL_BUFFER_BYTES)?])
+    let receive = large.or_else(|| arena.take_unreserved(SMALL_BUFFER_BYTES))?;
+    Some([receive, arena.take_unreserved(SMALL_BUFFER_BYTES)?])
 }

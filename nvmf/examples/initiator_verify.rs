@@ -18,8 +18,8 @@ use std::net::SocketAddr;
 use std::process::ExitCode;
 use zerocopy::FromBytes;
 
-const ROOM_INITIATOR: u8 = 1;
-const ROOM_END: u8 = 2;
+const OWNER_INITIATOR: u8 = 1;
+const OWNER_END: u8 = 2;
 const BLOCK_BYTES: usize = 4096;
 /// The namespace is divided into cells of this many blocks. Each cell has at most one request in
 /// flight, so requests never overlap.
@@ -137,7 +137,7 @@ fn fill(block: &mut [u8], lba: u64, version: u64) {
 impl Verify {
     fn new(options: Options) -> Self {
         let name = "nqn.2026-01.io.ublkstor:clientd:initiator-verify".to_owned();
-        let mut config = Config::new(ROOM_INITIATOR, name, [0x42; 16]);
+        let mut config = Config::new(OWNER_INITIATOR, name, [0x42; 16]);
         config.queue_depth = u16::try_from(options.depth).expect("clamped").max(2);
         config.header_digest = options.hdgst;
         config.data_digest = options.ddgst;
@@ -182,8 +182,8 @@ impl Verify {
 
     fn on_event(&mut self, io: &mut dyn Driver, event: InitiatorEvent) {
         match event {
-            InitiatorEvent::Ready { association, facts } => {
-                eprintln!("ready: {facts:?}");
+            InitiatorEvent::Ready { association, info } => {
+                eprintln!("ready: {info:?}");
                 let nsid = self.options.nsid;
                 let request = Request::Identify {
                     nsid,
@@ -239,7 +239,7 @@ impl Verify {
         self.stage = Stage::Working;
         self.began_ns = io.now_ns();
         let end_ns = self.began_ns + self.options.seconds * 1_000_000_000;
-        let token = Token::of(ROOM_END);
+        let token = Token::of(OWNER_END);
         io.arm(token, end_ns);
     }
 
@@ -313,7 +313,7 @@ impl Verify {
         let slba = cell * CELL_BLOCKS + first;
         let blocks = u32::try_from(count).expect("at most 32");
         let fua = self.below(8) == 0;
-        let facts = *self.initiator.facts(self.association?)?;
+        let info = *self.initiator.info(self.association?)?;
         match self.below(100) {
             0..45 => {
                 let mut data = io.arena().take(blocks * 4096)?;
@@ -331,7 +331,7 @@ impl Verify {
                 };
                 Some((request, Some(self.version)))
             }
-            45..47 if facts.write_zeroes => {
+            45..47 if info.write_zeroes => {
                 let deallocate = self.below(2) == 0;
                 let request = Request::WriteZeroes {
                     nsid,
@@ -343,7 +343,7 @@ impl Verify {
                 };
                 Some((request, None))
             }
-            47..49 if facts.dataset_management => {
+            47..49 if info.dataset_management => {
                 let ranges = vec![(slba, blocks)];
                 Some((Request::Deallocate { nsid, ranges }, None))
             }
@@ -367,7 +367,7 @@ impl Verify {
             return;
         };
         let cells = self.versions.len() as u64 / CELL_BLOCKS;
-        while self.initiator.has_room(association) {
+        while self.initiator.has_capacity(association) {
             let (cell, made) = match self.stage {
                 Stage::Working => {
                     let mut cell = self.below(cells);
@@ -431,7 +431,7 @@ impl Verify {
 
 impl App for Verify {
     fn on_completion(&mut self, io: &mut dyn Driver, completion: Completion) {
-        if completion.token.room == ROOM_END {
+        if completion.token.owner == OWNER_END {
             assert!(matches!(completion.event, Event::Timer(_)));
             if self.options.loss {
                 return self.problem(io, "the association was not lost in time".to_owned());
@@ -449,9 +449,9 @@ impl App for Verify {
         self.events = events;
     }
 
-    fn on_turn_end(&mut self, io: &mut dyn Driver) {
+    fn on_iteration_end(&mut self, io: &mut dyn Driver) {
         self.submit(io);
-        self.initiator.on_turn_end(io);
+        self.initiator.on_iteration_end(io);
     }
 
     fn is_finished(&self) -> bool {

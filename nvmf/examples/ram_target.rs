@@ -31,11 +31,11 @@ impl App for Program {
         self.answer(io);
     }
 
-    fn on_turn_end(&mut self, io: &mut dyn Driver) {
-        self.target.on_turn_end(io, &mut self.ram);
+    fn on_iteration_end(&mut self, io: &mut dyn Driver) {
+        self.target.on_iteration_end(io, &mut self.ram);
         if !self.ram.replies.is_empty() {
             self.answer(io);
-            self.target.on_turn_end(io, &mut self.ram);
+            self.target.on_iteration_end(io, &mut self.ram);
         }
     }
 

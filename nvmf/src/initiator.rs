@@ -9,7 +9,7 @@
 //!   accesses their buffers, and before its single [`InitiatorEvent::Lost`].
 //!
 //! The initiator never retries or reconnects; the caller decides on that. The caller must pass the initiator's
-//! completions to [`Initiator::on_completion`], and must call [`Initiator::on_turn_end`] after each event loop
+//! completions to [`Initiator::on_completion`], and must call [`Initiator::on_iteration_end`] after each event loop
 //! iteration, because that is when data is sent.
 //!
 //! An idle association wakes only to send one Keep Alive per half keep-alive timeout.
@@ -22,22 +22,22 @@ use std::net::SocketAddr;
 
 mod association;
 mod connection;
-mod errand;
 pub mod limits;
+mod one_shot;
 mod receiver;
 mod request;
 mod sender;
 
-pub use crate::proto::host::Facts;
-use association::{Association, Purpose, World, unpack};
-pub use errand::{Errand, ErrandFault};
-use receiver::Loans;
+pub use crate::proto::host::AssociationInfo;
+use association::{Association, Context, Purpose, unpack};
+pub use one_shot::{OneShot, OneShotError};
+use receiver::StagingLoans;
 pub use request::{Failure, Reply, Request};
 
 /// The settings shared by all associations of an initiator.
 #[derive(Clone, Debug)]
 pub struct Config {
-    pub room: u8,
+    pub owner: u8,
     pub host_nqn: String,
     pub host_id: [u8; 16],
     /// Keep-alive timeout in milliseconds; zero for none.
@@ -55,9 +55,9 @@ pub struct Config {
 }
 
 impl Config {
-    pub fn new(room: u8, host_nqn: String, host_id: [u8; 16]) -> Self {
+    pub fn new(owner: u8, host_nqn: String, host_id: [u8; 16]) -> Self {
         Self {
-            room,
+            owner,
             host_nqn,
             host_id,
             kato_ms: 15_000,
@@ -95,12 +95,12 @@ pub struct AssociationId {
     /// Slot in the initiator's table.
     pub index: u32,
     /// The slot's generation: how many times it has been reused.
-    pub turn: u32,
+    pub generation: u32,
 }
 
 impl fmt::Display for AssociationId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}.{}", self.index, self.turn)
+        write!(f, "{}.{}", self.index, self.generation)
     }
 }
 
@@ -108,7 +108,7 @@ impl fmt::Display for AssociationId {
 pub enum InitiatorEvent {
     Ready {
         association: AssociationId,
-        facts: Facts,
+        info: AssociationInfo,
     },
     Done {
         association: AssociationId,
@@ -144,14 +144,14 @@ pub struct Counters {
     /// The received bytes that were copied from the staging buffer instead of being received in place.
     pub staged_bytes: u64,
     pub wrong_digests: u64,
-    pub breaches: u64,
+    pub violations: u64,
     pub associations_ready: u64,
     pub associations_lost: u64,
 }
 
 #[derive(Debug)]
-struct Place {
-    turn: u32,
+struct AssociationSlot {
+    generation: u32,
     association: Option<Box<Association>>,
 }
 
@@ -159,12 +159,12 @@ struct Place {
 #[derive(Debug)]
 pub struct Initiator {
     config: Config,
-    places: Vec<Place>,
+    slots: Vec<AssociationSlot>,
     free: Vec<u32>,
     /// Associations that have something to send.
     dirty: Vec<u32>,
     counters: Counters,
-    loans: Loans,
+    loans: StagingLoans,
 }
 
 impl Initiator {
@@ -175,11 +175,11 @@ impl Initiator {
         assert!((2..=crate::proto::host::QUEUE_DEPTH_MAX).contains(&config.queue_depth));
         Self {
             config,
-            places: Vec::new(),
+            slots: Vec::new(),
             free: Vec::new(),
             dirty: Vec::new(),
             counters: Counters::default(),
-            loans: Loans::default(),
+            loans: StagingLoans::default(),
         }
     }
 
@@ -196,30 +196,30 @@ impl Initiator {
     ) -> AssociationId {
         let index = self.free.pop().unwrap_or_else(|| {
             assert!(
-                self.places.len() < limits::ASSOCIATIONS_MAX,
+                self.slots.len() < limits::ASSOCIATIONS_MAX,
                 "too many associations"
             );
-            self.places.push(Place {
-                turn: 0,
+            self.slots.push(AssociationSlot {
+                generation: 0,
                 association: None,
             });
-            u32::try_from(self.places.len() - 1).expect("bounded")
+            u32::try_from(self.slots.len() - 1).expect("bounded")
         });
-        let place = &mut self.places[index as usize];
+        let slot = &mut self.slots[index as usize];
         let id = AssociationId {
             index,
-            turn: place.turn,
+            generation: slot.generation,
         };
         tracing::info!(association = %id, %to, subsystem = subsystem_nqn, "connecting");
         let config = self.config.host(subsystem_nqn);
-        let association = Box::new(Association::new(id, self.config.room, to, config));
-        let association = place.association.insert(association);
-        let mut world = World {
+        let association = Box::new(Association::new(id, self.config.owner, to, config));
+        let association = slot.association.insert(association);
+        let mut context = Context {
             events: &mut Vec::new(),
             counters: &mut self.counters,
             loans: &mut self.loans,
         };
-        association.step(io, HostEvent::Start, &mut world);
+        association.step(io, HostEvent::Start, &mut context);
         id
     }
 
@@ -235,18 +235,18 @@ impl Initiator {
         user: u64,
         request: Request,
     ) -> Result<(), Request> {
-        let Some(found) = find(&mut self.places, association) else {
+        let Some(found) = find(&mut self.slots, association) else {
             return Err(request);
         };
         // Submitting completes nothing, so it produces no event.
         let mut events = Vec::new();
-        let mut world = World {
+        let mut context = Context {
             events: &mut events,
             counters: &mut self.counters,
             loans: &mut self.loans,
         };
         let was_dirty = found.dirty;
-        let taken = found.submit(io, user, request, &mut world);
+        let taken = found.submit(io, user, request, &mut context);
         assert!(events.is_empty());
         if taken.is_err() {
             self.counters.refused_commands += 1;
@@ -259,17 +259,21 @@ impl Initiator {
     /// Aborts an association with a TCP reset. Its requests are returned, and then [`InitiatorEvent::Lost`] follows. A
     /// stale ID is ignored.
     pub fn abort(&mut self, io: &mut dyn Driver, association: AssociationId) {
-        if let Some(found) = find(&mut self.places, association) {
-            let mut world = World {
+        if let Some(found) = find(&mut self.slots, association) {
+            let mut context = Context {
                 events: &mut Vec::new(),
                 counters: &mut self.counters,
                 loans: &mut self.loans,
             };
-            found.step(io, HostEvent::Gone(LostReason::Aborted), &mut world);
+            found.step(
+                io,
+                HostEvent::Disconnected(LostReason::Aborted),
+                &mut context,
+            );
         }
     }
 
-    /// Handles a completion whose `Token::room` is the initiator's.
+    /// Handles a completion whose `Token::owner` is the initiator's.
     pub fn on_completion(
         &mut self,
         io: &mut dyn Driver,
@@ -277,46 +281,46 @@ impl Initiator {
         events: &mut Vec<InitiatorEvent>,
     ) {
         let Completion { token, event } = completion;
-        let (turn, queue, purpose) = unpack(token.value);
+        let (generation, queue, purpose) = unpack(token.value);
         let id = AssociationId {
             index: token.index,
-            turn,
+            generation,
         };
-        let Some(association) = find(&mut self.places, id) else {
+        let Some(association) = find(&mut self.slots, id) else {
             // An association is removed only after its sockets are closed and its timer is disarmed.
             unreachable!("initiator: {event:?} for association {id}, which has ended");
         };
         let was_dirty = association.dirty;
-        let mut world = World {
+        let mut context = Context {
             events,
             counters: &mut self.counters,
             loans: &mut self.loans,
         };
         match event {
             Event::Op { op, result } => {
-                association.on_op(io, queue, purpose, op, result, &mut world);
+                association.on_op(io, queue, purpose, op, result, &mut context);
             }
             Event::Timer(_) => {
                 assert_eq!(purpose, Purpose::Timer);
-                association.on_timer(io, &mut world);
+                association.on_timer(io, &mut context);
             }
             Event::Rung => unreachable!("initiator: it has no doorbell"),
         }
         if association.dirty && !was_dirty {
             self.dirty.push(id.index);
         }
-        if association.finish(io, &mut world) {
-            let place = &mut self.places[id.index as usize];
-            place.association = None;
-            place.turn = place.turn.wrapping_add(1);
+        if association.finish(io, &mut context) {
+            let slot = &mut self.slots[id.index as usize];
+            slot.association = None;
+            slot.generation = slot.generation.wrapping_add(1);
             self.free.push(id.index);
         }
     }
 
     /// Sends the PDUs queued during this event loop iteration, with one send per connection.
-    pub fn on_turn_end(&mut self, io: &mut dyn Driver) {
+    pub fn on_iteration_end(&mut self, io: &mut dyn Driver) {
         for index in self.dirty.drain(..) {
-            if let Some(association) = self.places[index as usize].association.as_mut()
+            if let Some(association) = self.slots[index as usize].association.as_mut()
                 && association.dirty
             {
                 association.flush(io, &mut self.counters);
@@ -325,20 +329,20 @@ impl Initiator {
     }
 
     /// Returns the capabilities of an association's controller, or `None` unless the association is ready.
-    pub fn facts(&self, association: AssociationId) -> Option<&Facts> {
-        self.get(association)?.host.facts()
+    pub fn info(&self, association: AssociationId) -> Option<&AssociationInfo> {
+        self.get(association)?.host.info()
     }
 
     /// Returns whether the association's IO queue would accept a request now.
-    pub fn has_room(&self, association: AssociationId) -> bool {
+    pub fn has_capacity(&self, association: AssociationId) -> bool {
         self.get(association)
-            .is_some_and(|found| found.host.has_room(QueueId::Io))
+            .is_some_and(|found| found.host.has_capacity(QueueId::Io))
     }
 
     /// Returns how many more requests a queue of the association would accept now.
-    pub fn room(&self, association: AssociationId, queue: QueueId) -> usize {
+    pub fn free_slots(&self, association: AssociationId, queue: QueueId) -> usize {
         self.get(association)
-            .map_or(0, |found| found.host.room(queue))
+            .map_or(0, |found| found.host.free_slots(queue))
     }
 
     pub fn in_flight(&self, association: AssociationId) -> usize {
@@ -352,23 +356,23 @@ impl Initiator {
 
     /// Returns true if the initiator has no associations in any state.
     pub fn is_idle(&self) -> bool {
-        self.free.len() == self.places.len()
+        self.free.len() == self.slots.len()
     }
 
     fn get(&self, id: AssociationId) -> Option<&Association> {
-        let place = self
-            .places
+        let slot = self
+            .slots
             .get(id.index as usize)
-            .filter(|place| place.turn == id.turn)?;
-        place.association.as_deref()
+            .filter(|slot| slot.generation == id.generation)?;
+        slot.association.as_deref()
     }
 }
 
-fn find(places: &mut [Place], id: AssociationId) -> Option<&mut Association> {
-    let place = places
+fn find(slots: &mut [AssociationSlot], id: AssociationId) -> Option<&mut Association> {
+    let slot = slots
         .get_mut(id.index as usize)
-        .filter(|place| place.turn == id.turn)?;
-    place.association.as_deref_mut()
+        .filter(|slot| slot.generation == id.generation)?;
+    slot.association.as_deref_mut()
 }
 
 #[cfg(test)]

@@ -5,11 +5,11 @@
 mod ram;
 
 #[cfg(test)]
-mod inside;
+mod both_ends;
 
 #[cfg(test)]
 mod test {
-    use super::inside::{BLOCKS, HOST, Inside, NQN, WATCHDOG};
+    use super::both_ends::{BLOCKS, BothEnds, HOST, NQN, WATCHDOG};
     use super::ram::NSID;
     use nvmf::initiator::{AssociationId, Failure, InitiatorEvent, Reply, Request};
     use nvmf::proto::fabrics::{CNTLID_DYNAMIC, ConnectCommand, ConnectData};
@@ -29,7 +29,7 @@ mod test {
     struct World {
         io: UringDriver,
         arena: ArenaConfig,
-        inside: Inside,
+        inside: BothEnds,
         at: SocketAddr,
     }
 
@@ -41,10 +41,10 @@ mod test {
                 ..UringConfig::default()
             })
             .unwrap();
-            let mut config = Inside::config();
+            let mut config = BothEnds::config();
             config.header_digest = digests.header;
             config.data_digest = digests.data;
-            let mut inside = Inside::new(config);
+            let mut inside = BothEnds::new(config);
             let at = inside
                 .target
                 .listen(&mut io, "127.0.0.1:0".parse().unwrap())
@@ -70,7 +70,7 @@ mod test {
                 let token = Token::of(WATCHDOG);
                 let at_ns = self.io.now_ns() + 30_000_000_000;
                 let dog = self.io.arm(token, at_ns);
-                self.io.turn(&mut self.inside);
+                self.io.run_once(&mut self.inside);
                 self.io.disarm(dog);
             }
         }
@@ -89,10 +89,10 @@ mod test {
         fn connect(&mut self) -> AssociationId {
             let id = self.inside.initiator.connect(&mut self.io, self.at, NQN);
             let event = self.event();
-            let InitiatorEvent::Ready { association, facts } = event else {
+            let InitiatorEvent::Ready { association, info } = event else {
                 panic!("{event:?}")
             };
-            assert_eq!((association, facts.inline_bytes), (id, 16 * 1024));
+            assert_eq!((association, info.in_capsule_bytes), (id, 16 * 1024));
             id
         }
 
@@ -110,10 +110,10 @@ mod test {
                 .is_ok()
         }
 
-        fn ask(&mut self, on: AssociationId, request: Request) -> Result<Reply, Failure> {
+        fn call(&mut self, on: AssociationId, request: Request) -> Result<Reply, Failure> {
             assert!(self.try_submit(on, 0, request));
-            // Requests submitted outside the event loop are sent only by `on_turn_end`.
-            self.inside.initiator.on_turn_end(&mut self.io);
+            // Requests submitted outside the event loop are sent only by `on_iteration_end`.
+            self.inside.initiator.on_iteration_end(&mut self.io);
             let event = self.event();
             let InitiatorEvent::Done { result, .. } = event else {
                 panic!("{event:?}")
@@ -166,16 +166,16 @@ mod test {
 
     /// Writes every block with requests of many sizes at a high queue depth, then reads all blocks back with different
     /// request boundaries.
-    fn storm(world: &mut World, on: AssociationId) {
+    fn write_and_read_all(world: &mut World, on: AssociationId) {
         let sizes = [1u32, 32, 3, 8, 16, 4, 5, 31];
         for (reading, skew) in [(false, 0), (true, 3)] {
             let mut next = 0u64;
-            let mut turn = skew;
+            let mut generation = skew;
             let mut outstanding = BTreeMap::new();
             while next < BLOCKS || !outstanding.is_empty() {
                 while next < BLOCKS && outstanding.len() < 48 && world.client_may_take() {
                     let left = u32::try_from(BLOCKS - next).unwrap();
-                    let blocks = sizes[turn % sizes.len()].min(left);
+                    let blocks = sizes[generation % sizes.len()].min(left);
                     let Some(request) = request(world, reading, next, blocks) else {
                         break;
                     };
@@ -184,9 +184,9 @@ mod test {
                     }
                     outstanding.insert(next, blocks);
                     next += u64::from(blocks);
-                    turn += 1;
+                    generation += 1;
                 }
-                world.inside.initiator.on_turn_end(&mut world.io);
+                world.inside.initiator.on_iteration_end(&mut world.io);
                 let InitiatorEvent::Done {
                     user,
                     request,
@@ -235,10 +235,10 @@ mod test {
         for dgst in 0..4 {
             let mut world = World::new([512, 64, 96], Digests::from_wire(dgst));
             let on = world.connect();
-            storm(&mut world, on);
+            write_and_read_all(&mut world, on);
             assert_eq!(world.inside.target.counters().data_digest_errors, 0);
             let counters = *world.inside.initiator.counters();
-            assert_eq!((counters.failed_commands, counters.breaches), (0, 0));
+            assert_eq!((counters.failed_commands, counters.violations), (0, 0));
             assert!(counters.sends < counters.pdus_sent, "nothing was gathered");
             world.stop();
         }
@@ -255,7 +255,7 @@ mod test {
                 assert!(world.try_submit(on[at], begun, request));
                 begun += 1;
             }
-            world.inside.initiator.on_turn_end(&mut world.io);
+            world.inside.initiator.on_iteration_end(&mut world.io);
             let InitiatorEvent::Done { result, .. } = world.event() else {
                 panic!("association lost");
             };
@@ -292,7 +292,7 @@ mod test {
         for slba in (0..BLOCKS).step_by(4) {
             let request = request(&world, true, slba, 4).unwrap();
             assert!(world.try_submit(on[0], slba, request));
-            world.inside.initiator.on_turn_end(&mut world.io);
+            world.inside.initiator.on_iteration_end(&mut world.io);
             let InitiatorEvent::Done {
                 request: Request::Read { into, .. },
                 ..
@@ -322,9 +322,11 @@ mod test {
                 let request = request(&world, false, user, 1).unwrap();
                 assert!(world.try_submit(on, user, request));
             }
-            world.inside.initiator.on_turn_end(&mut world.io);
+            world.inside.initiator.on_iteration_end(&mut world.io);
             world.inside.initiator.abort(&mut world.io, on);
-            world.until(|world| (world.inside.target.population() == (0, 0)).then_some(()));
+            world.until(|world| {
+                (world.inside.target.connection_and_association_counts() == (0, 0)).then_some(())
+            });
             let is_lost = |event: &InitiatorEvent| matches!(event, InitiatorEvent::Lost { .. });
             world.until(|world| world.inside.events.iter().any(is_lost).then_some(()));
             world.inside.events.clear();
@@ -336,7 +338,7 @@ mod test {
     fn a_small_arena_makes_commands_wait_and_loses_none() {
         let mut world = World::new([48, 12, 14], Digests::default());
         let on = world.connect();
-        storm(&mut world, on);
+        write_and_read_all(&mut world, on);
         let waits = world.inside.target.counters().buffer_waits;
         assert!(waits > 0, "the arena was meant to be too small");
         world.stop();
@@ -358,13 +360,13 @@ mod test {
         for len in [1, 128, 8192, 8193, 40_000, 65_536u32] {
             let marks: Vec<u8> = (0..len).map(|i| u8::try_from(i % 253).unwrap()).collect();
             let add = vendor(wire::opcode::ADD_MARKS, Some(marks.clone()), 0);
-            assert!(world.ask(on, add).is_ok());
-            let reply = world.ask(on, vendor(wire::opcode::READ_MARKS, None, 65_536));
+            assert!(world.call(on, add).is_ok());
+            let reply = world.call(on, vendor(wire::opcode::READ_MARKS, None, 65_536));
             let reply = reply.unwrap().data;
             let (data, padding) = reply.split_at(marks.len());
             assert!(data == marks && padding.iter().all(|b| *b == 0), "{len}");
         }
-        let refused = world.ask(on, vendor(wire::opcode::TICK, None, 0));
+        let refused = world.call(on, vendor(wire::opcode::TICK, None, 0));
         assert_eq!(refused, Err(Failure::Status(Status::NOT_OPEN)));
         world.stop();
     }
@@ -376,10 +378,14 @@ mod test {
         for _ in 0..3 {
             // The host sends an event request after setup and after each change. A round trip on the same queue ensures
             // that it has arrived.
-            assert!(world.ask(on, Request::Identify { nsid: 0, cns: 1 }).is_ok());
+            assert!(
+                world
+                    .call(on, Request::Identify { nsid: 0, cns: 1 })
+                    .is_ok()
+            );
             let World { io, inside, .. } = &mut world;
             inside.target.namespaces_changed(io);
-            inside.target.on_turn_end(io, &mut inside.ram);
+            inside.target.on_iteration_end(io, &mut inside.ram);
             let event = world.event();
             assert!(matches!(event, InitiatorEvent::NamespacesChanged { .. }));
         }
@@ -395,11 +401,13 @@ mod test {
             let request = request(&world, user % 2 == 0, user, 1).unwrap();
             assert!(world.try_submit(on, user, request));
         }
-        world.inside.initiator.on_turn_end(&mut world.io);
+        world.inside.initiator.on_iteration_end(&mut world.io);
         world.until(|world| (world.inside.ram.replies.len() == 8).then_some(()));
         world.inside.initiator.abort(&mut world.io, on);
         world.until(|world| world.inside.ram.associations.is_empty().then_some(()));
-        world.until(|world| (world.inside.target.population() == (0, 0)).then_some(()));
+        world.until(|world| {
+            (world.inside.target.connection_and_association_counts() == (0, 0)).then_some(())
+        });
         world.inside.hold = false;
         // The connection numbers are reused before the old replies are delivered.
         world.inside.events.clear();
@@ -410,7 +418,7 @@ mod test {
         });
         world.inside.events.drain(..=ready);
         assert_eq!(world.inside.target.counters().replies_dropped, 8);
-        storm(&mut world, again);
+        write_and_read_all(&mut world, again);
         world.stop();
     }
 
@@ -425,7 +433,7 @@ mod test {
                 let request = request(&world, user % 3 == 1, user * 32, blocks).unwrap();
                 assert!(world.try_submit(on, user, request));
             }
-            world.inside.initiator.on_turn_end(&mut world.io);
+            world.inside.initiator.on_iteration_end(&mut world.io);
             world.until(|world| (world.inside.ram.replies.len() > admitted).then_some(()));
             world.inside.target.stop(&mut world.io);
             let mut left: BTreeSet<u64> = (0..32).collect();
@@ -461,7 +469,7 @@ mod test {
                 let request = request(&world, (user + round) % 2 == 0, user * 32, 1).unwrap();
                 assert!(world.try_submit(on, user, request));
             }
-            world.inside.initiator.on_turn_end(&mut world.io);
+            world.inside.initiator.on_iteration_end(&mut world.io);
             for _ in 0..64 {
                 let event = world.event();
                 assert!(matches!(event, InitiatorEvent::Done { result: Ok(_), .. }));
@@ -527,10 +535,10 @@ mod test {
                 .inside
                 .target
                 .counters()
-                .breaches_of(Fes::SequenceError),
+                .violations_of(Fes::SequenceError),
             2
         );
-        assert!(world.ask(on, Request::Flush { nsid: NSID }).is_ok());
+        assert!(world.call(on, Request::Flush { nsid: NSID }).is_ok());
         world.stop();
     }
 
@@ -548,13 +556,15 @@ mod test {
             let bytes = bytes[..end].to_vec();
             world.with_peer(move |mut stream| stream.write_all(&bytes).unwrap());
         }
-        world.until(|world| (world.inside.target.population() == (2, 1)).then_some(()));
-        assert!(world.ask(on, Request::Flush { nsid: NSID }).is_ok());
+        world.until(|world| {
+            (world.inside.target.connection_and_association_counts() == (2, 1)).then_some(())
+        });
+        assert!(world.call(on, Request::Flush { nsid: NSID }).is_ok());
         world.stop();
     }
 
-    fn nothing() -> nvmf::proto::pdu::Fatal {
-        nvmf::proto::pdu::Fatal::field(0)
+    fn nothing() -> nvmf::proto::pdu::FatalError {
+        nvmf::proto::pdu::FatalError::field(0)
     }
 
     #[test]
@@ -593,8 +603,8 @@ mod test {
             assert!(written < 200_000, "the target never stopped listening");
             stream
         });
-        assert!(world.ask(on, Request::Flush { nsid: NSID }).is_ok());
-        storm(&mut world, on);
+        assert!(world.call(on, Request::Flush { nsid: NSID }).is_ok());
+        write_and_read_all(&mut world, on);
         drop(stream);
         world.stop();
     }

@@ -1,14 +1,14 @@
 //! Tests of the target and the initiator in simulation, for behaviour that takes hours or depends on rare timing.
 
 #[cfg(test)]
-mod inside;
+mod both_ends;
 #[cfg(test)]
 #[path = "../examples/ram/mod.rs"]
 mod ram;
 
 #[cfg(test)]
 mod test {
-    use super::inside::{Inside, NQN};
+    use super::both_ends::{BothEnds, NQN};
     use super::ram::NSID;
     use nvmf::initiator::{AssociationId, InitiatorEvent, Request};
     use reactor::sim::{NodeId, SimConfig, SimWorld};
@@ -21,8 +21,8 @@ mod test {
     struct Pair {
         world: SimWorld,
         nodes: (NodeId, NodeId),
-        server: Rc<RefCell<Inside>>,
-        client: Rc<RefCell<Inside>>,
+        server: Rc<RefCell<BothEnds>>,
+        client: Rc<RefCell<BothEnds>>,
     }
 
     /// Returns a server and a client that is connected to it.
@@ -31,16 +31,16 @@ mod test {
         let nodes = (world.add_node(), world.add_node());
         let at = SocketAddr::new(world.ip(nodes.0), 4420);
         let server = world.boot(nodes.0, |io| {
-            let mut inside = Inside::new(Inside::config());
+            let mut inside = BothEnds::new(BothEnds::config());
             inside.target.listen(io, at).unwrap();
             inside
         });
         let client = world.boot(nodes.1, |io| {
-            let mut inside = Inside::new(Inside::config());
+            let mut inside = BothEnds::new(BothEnds::config());
             inside.initiator.connect(io, at, NQN);
             inside
         });
-        let ready = |client: &Inside| matches!(client.events[..], [InitiatorEvent::Ready { .. }]);
+        let ready = |client: &BothEnds| matches!(client.events[..], [InitiatorEvent::Ready { .. }]);
         assert!(world.run_to(SECOND_NS, |_| ready(&client.borrow())));
         Pair {
             world,
@@ -54,7 +54,13 @@ mod test {
     fn an_idle_association_lives_for_hours() {
         let mut pair = pair(1);
         pair.world.run_for(6 * 3600 * SECOND_NS);
-        assert_eq!(pair.server.borrow().target.population(), (2, 1));
+        assert_eq!(
+            pair.server
+                .borrow()
+                .target
+                .connection_and_association_counts(),
+            (2, 1)
+        );
         assert_eq!(pair.client.borrow().events.len(), 1, "nothing but Ready");
     }
 
@@ -66,10 +72,17 @@ mod test {
         // The host's last Keep Alive was at most KATO/2 (7.5 s) ago, so the association lasts between 7.5 s and 17 s
         // longer.
         pair.world.run_for(7 * SECOND_NS);
-        assert_eq!(pair.server.borrow().target.population().1, 1);
+        assert_eq!(
+            pair.server
+                .borrow()
+                .target
+                .connection_and_association_counts()
+                .1,
+            1
+        );
         pair.world.run_for(11 * SECOND_NS);
         let server = pair.server.borrow();
-        assert_eq!(server.target.population(), (0, 0));
+        assert_eq!(server.target.connection_and_association_counts(), (0, 0));
         assert!(
             server.ram.associations.is_empty(),
             "the backend was notified"
@@ -81,7 +94,13 @@ mod test {
         let mut pair = pair(3);
         pair.world.crash(pair.nodes.1);
         pair.world.run_for(SECOND_NS);
-        assert_eq!(pair.server.borrow().target.population(), (0, 0));
+        assert_eq!(
+            pair.server
+                .borrow()
+                .target
+                .connection_and_association_counts(),
+            (0, 0)
+        );
     }
 
     /// A connection borrows a staging slot while it is busy. Reclaiming the slot must not harm the connection in any

@@ -13,7 +13,7 @@ pub trait App {
     /// Runs at the end of each iteration of the event loop, after all its completions. The
     /// app sends the data queued for each socket here, in one `Op::Send` per socket, so that a
     /// batch of replies costs one call.
-    fn on_turn_end(&mut self, io: &mut dyn Driver);
+    fn on_iteration_end(&mut self, io: &mut dyn Driver);
 
     /// Returns true once the app wants its event loop to end. The driver then drains the ops in
     /// flight.

@@ -139,10 +139,10 @@ struct Inner {
     windows: Box<[Cell<u32>]>,
     in_use_bytes: Cell<u64>,
     /// Per size class: the number of reserved slots, and the number of slots that are allocated with
-    /// `take_as_guest`.
+    /// `take_unreserved`.
     reserved: [Cell<u32>; SLOT_BYTES.len()],
-    with_guests: [Cell<u32>; SLOT_BYTES.len()],
-    is_guest: Box<[Cell<bool>]>,
+    unreserved_in_use: [Cell<u32>; SLOT_BYTES.len()],
+    is_unreserved: Box<[Cell<bool>]>,
 }
 
 impl Inner {
@@ -176,8 +176,8 @@ impl Inner {
             self.free[class].borrow_mut().push(slot);
             self.in_use_bytes
                 .set(self.in_use_bytes.get() - u64::from(SLOT_BYTES[class]));
-            if self.is_guest[slot as usize].replace(false) {
-                self.with_guests[class].set(self.with_guests[class].get() - 1);
+            if self.is_unreserved[slot as usize].replace(false) {
+                self.unreserved_in_use[class].set(self.unreserved_in_use[class].get() - 1);
             }
         }
     }
@@ -190,8 +190,8 @@ impl Inner {
         end - self.classes[class].first_slot
     }
 
-    fn has_room_for_guest(&self, class: usize) -> bool {
-        self.with_guests[class].get() + self.reserved[class].get() < self.count(class)
+    fn has_unreserved_slot(&self, class: usize) -> bool {
+        self.unreserved_in_use[class].get() + self.reserved[class].get() < self.count(class)
     }
 }
 
@@ -217,15 +217,15 @@ impl fmt::Debug for Arena {
 
 impl Arena {
     pub fn new(config: &ArenaConfig) -> Result<Self, SetupError> {
-        Ok(Self::cut(config, Mapping::new(config)?))
+        Ok(Self::from_mapping(config, Mapping::new(config)?))
     }
 
     /// Creates an arena for a simulated process, which runs for seconds and touches few of its pages.
     pub(crate) fn simulated(config: &ArenaConfig) -> Result<Self, SetupError> {
-        Ok(Self::cut(config, Mapping::simulated(config)?))
+        Ok(Self::from_mapping(config, Mapping::simulated(config)?))
     }
 
-    fn cut(config: &ArenaConfig, mapping: Mapping) -> Self {
+    fn from_mapping(config: &ArenaConfig, mapping: Mapping) -> Self {
         let mut classes = [Class {
             first_slot: 0,
             first_byte: 0,
@@ -256,12 +256,12 @@ impl Arena {
             windows,
             in_use_bytes: Cell::new(0),
             reserved: Default::default(),
-            with_guests: Default::default(),
-            is_guest: (0..slot).map(|_| Cell::new(false)).collect(),
+            unreserved_in_use: Default::default(),
+            is_unreserved: (0..slot).map(|_| Cell::new(false)).collect(),
         }))
     }
 
-    /// Reserves slots of each size that [`Self::take_as_guest`] may not allocate, replacing the previous reservation.
+    /// Reserves slots of each size that [`Self::take_unreserved`] may not allocate, replacing the previous reservation.
     /// If a size has too few slots, the remainder is reserved in the next larger size.
     ///
     /// If the arena is too small, nothing changes, and the error is the number of slots of the largest size that it
@@ -290,22 +290,22 @@ impl Arena {
     ///
     /// Panics if `len_bytes` is zero or larger than the largest slot.
     pub fn take(&self, len_bytes: u32) -> Option<BufMut> {
-        self.take_of(len_bytes, false)
+        self.take_slot(len_bytes, false)
     }
 
     /// Allocates like `take`, but never uses the slots that [`Self::reserve`] has reserved.
     ///
     /// This is for callers, such as a front end, that hold a buffer while they wait for other work that also needs
     /// buffers. The reservation keeps them from starving that work.
-    pub fn take_as_guest(&self, len_bytes: u32) -> Option<BufMut> {
-        self.take_of(len_bytes, true)
+    pub fn take_unreserved(&self, len_bytes: u32) -> Option<BufMut> {
+        self.take_slot(len_bytes, true)
     }
 
-    fn take_of(&self, len_bytes: u32, guest: bool) -> Option<BufMut> {
+    fn take_slot(&self, len_bytes: u32, unreserved: bool) -> Option<BufMut> {
         assert!(len_bytes > 0 && len_bytes <= SLOT_BYTES[SLOT_BYTES.len() - 1]);
         let inner = &self.0;
         for (class, slot_bytes) in SLOT_BYTES.iter().enumerate() {
-            if *slot_bytes < len_bytes || guest && !inner.has_room_for_guest(class) {
+            if *slot_bytes < len_bytes || unreserved && !inner.has_unreserved_slot(class) {
                 continue;
             }
             if let Some(slot) = inner.free[class].borrow_mut().pop() {
@@ -313,9 +313,9 @@ impl Arena {
                 inner
                     .in_use_bytes
                     .set(inner.in_use_bytes.get() + u64::from(*slot_bytes));
-                if guest {
-                    inner.is_guest[slot as usize].set(true);
-                    inner.with_guests[class].set(inner.with_guests[class].get() + 1);
+                if unreserved {
+                    inner.is_unreserved[slot as usize].set(true);
+                    inner.unreserved_in_use[class].set(inner.unreserved_in_use[class].get() + 1);
                 }
                 return Some(BufMut(Window {
                     arena: inner.clone(),
@@ -338,7 +338,7 @@ impl Arena {
     /// Returns how many slots of that size are not reserved.
     ///
     /// Panics if `len_bytes` is larger than the largest slot.
-    pub fn guest_slot_count(&self, len_bytes: u32) -> u32 {
+    pub fn unreserved_slot_count(&self, len_bytes: u32) -> u32 {
         let class = class_for(len_bytes);
         self.0.count(class) - self.0.reserved[class].get()
     }
@@ -557,7 +557,7 @@ mod test {
     }
 
     #[test]
-    fn guests_never_get_reserved_slots_in_any_allocation_order() {
+    fn take_unreserved_never_returns_a_reserved_slot_in_any_allocation_order() {
         let arena = Arena::new(&ArenaConfig::of([1, 1, 4])).unwrap();
         assert_eq!(arena.reserve([1, 0, 4]), Err(5));
         assert_eq!(
@@ -566,15 +566,15 @@ mod test {
             "one 16 KiB slot is reserved in the next size"
         );
         let held = arena.take(100_000).unwrap();
-        let mut guests: Vec<_> = (0..2).map(|_| arena.take_as_guest(1).unwrap()).collect();
-        assert!(arena.take_as_guest(1).is_none(), "one more is reserved");
+        let mut unreserved: Vec<_> = (0..2).map(|_| arena.take_unreserved(1).unwrap()).collect();
+        assert!(arena.take_unreserved(1).is_none(), "one more is reserved");
         drop(held);
         assert!(
-            arena.take_as_guest(1).is_none(),
+            arena.take_unreserved(1).is_none(),
             "the freed slot is reserved too"
         );
-        guests.pop();
-        assert!(arena.take_as_guest(1).is_some());
+        unreserved.pop();
+        assert!(arena.take_unreserved(1).is_some());
         let all: Vec<_> = std::iter::from_fn(|| arena.take(1)).collect();
         assert_eq!(all.len(), 5);
     }

@@ -64,7 +64,7 @@ impl Chaos {
 
     fn tick(io: &mut dyn Driver) {
         let token = Token {
-            room: 0,
+            owner: 0,
             index: 0,
             value: TICK,
         };
@@ -75,7 +75,7 @@ impl Chaos {
         let value = self.submitted;
         self.submitted += 1;
         let token = Token {
-            room: 0,
+            owner: 0,
             index: 0,
             value,
         };
@@ -254,7 +254,7 @@ impl App for Chaos {
         }
     }
 
-    fn on_turn_end(&mut self, _io: &mut dyn Driver) {}
+    fn on_iteration_end(&mut self, _io: &mut dyn Driver) {}
 
     fn is_finished(&self) -> bool {
         self.closing && self.live.is_empty()

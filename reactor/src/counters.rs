@@ -5,7 +5,7 @@ use std::ops::Add;
 /// Totals since the driver was created. They never decrease.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counters {
-    pub turns: u64,
+    pub iterations: u64,
     /// `io_uring_enter` calls.
     pub enters: u64,
     /// `io_uring_enter` calls that were allowed to sleep.
@@ -32,7 +32,7 @@ impl Add for Counters {
 
     fn add(self, other: Self) -> Self {
         Self {
-            turns: self.turns + other.turns,
+            iterations: self.iterations + other.iterations,
             enters: self.enters + other.enters,
             sleeps: self.sleeps + other.sleeps,
             sqes: self.sqes + other.sqes,

@@ -12,7 +12,7 @@ use std::sync::Arc;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Token {
     /// The shell that owns the completion. Each program assigns these numbers as constants.
-    pub room: u8,
+    pub owner: u8,
     /// The connection, store or device within that shell.
     pub index: u32,
     /// A value for the shell's own use, such as a command slot, a slot generation or a purpose.
@@ -21,9 +21,9 @@ pub struct Token {
 
 impl Token {
     /// Returns a token for a shell that needs neither an index nor a value.
-    pub const fn of(room: u8) -> Self {
+    pub const fn of(owner: u8) -> Self {
         Self {
-            room,
+            owner,
             index: 0,
             value: 0,
         }
@@ -36,7 +36,7 @@ pub struct Handle {
     /// Slot in the driver's table.
     pub index: u32,
     /// The slot's generation: how many times it has been reused.
-    pub turn: u32,
+    pub generation: u32,
 }
 
 /// A submitted op, for [`Driver::cancel`].
@@ -45,7 +45,7 @@ pub struct OpId {
     /// Slot in the op slab.
     pub index: u32,
     /// The slot's generation: how many times it has been reused.
-    pub turn: u32,
+    pub generation: u32,
 }
 
 /// An armed timer, for [`Driver::disarm`].
@@ -222,7 +222,7 @@ pub struct OpenFile {
 
 /// The properties of an opened file or block device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct FileFacts {
+pub struct FileInfo {
     pub kind: FileKind,
     pub size_bytes: u64,
     /// Whether completed writes may be lost without a flush. False only if the device reports a write-through cache.
@@ -297,7 +297,7 @@ pub trait Driver {
     fn local_addr(&self, handle: Handle) -> Option<SocketAddr>;
 
     /// Opens a backing file or block device.
-    fn open(&mut self, path: &Path, how: OpenFile) -> Result<(Handle, FileFacts), SetupError>;
+    fn open(&mut self, path: &Path, how: OpenFile) -> Result<(Handle, FileInfo), SetupError>;
 
     /// Returns the current size of an open file or block device, in bytes.
     fn size_bytes(&self, file: Handle) -> Result<u64, Errno>;

@@ -25,10 +25,10 @@ mod chaos;
 pub mod counters;
 pub mod driver;
 pub mod error;
+pub mod mailbox;
 #[cfg(test)]
 mod parity;
 pub mod probe;
-pub mod queue;
 pub mod sim;
 mod slab;
 pub mod thread;
@@ -39,11 +39,11 @@ pub use app::App;
 pub use arena::{Arena, ArenaConfig, Buf, BufMut};
 pub use counters::Counters;
 pub use driver::{
-    Completion, Done, Doorbell, Driver, Event, FileFacts, FileKind, Handle, Hangup, Op, OpId,
+    Completion, Done, Doorbell, Driver, Event, FileInfo, FileKind, Handle, Hangup, Op, OpId,
     OpenFile, SEND_PARTS_MAX, TimerId, Token,
 };
 pub use error::{Errno, SetupError};
+pub use mailbox::Mailbox;
 pub use probe::{Feature, Features};
-pub use queue::Mailbox;
-pub use thread::{Entrance, ReactorThread};
+pub use thread::{MailboxConfig, ReactorThread};
 pub use uring::{UringConfig, UringDriver};

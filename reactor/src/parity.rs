@@ -9,13 +9,13 @@ const SERVER: u8 = 1;
 const CLIENT: u8 = 2;
 const DISK: u8 = 3;
 const CLOCK: u8 = 4;
-const VISITOR: u8 = 5;
+const ERROR_CASES: u8 = 5;
 
 /// The number of bytes that the client sends and the server echoes.
 const ECHO_BYTES: usize = 300_000;
 const PIECE_BYTES: usize = 100_000;
 
-/// A set of independent actors, each with its own `Token::room`.
+/// A set of independent actors, each with its own `Token::owner`.
 struct Script {
     log: BTreeMap<u8, Vec<String>>,
     path: PathBuf,
@@ -30,9 +30,9 @@ struct Script {
     open_actors: u32,
 }
 
-fn token(room: u8, value: u64) -> Token {
+fn token(owner: u8, value: u64) -> Token {
     Token {
-        room,
+        owner,
         index: 0,
         value,
     }
@@ -95,12 +95,12 @@ impl Script {
         this
     }
 
-    fn note(&mut self, room: u8, line: String) {
-        self.log.entry(room).or_default().push(line);
+    fn note(&mut self, owner: u8, line: String) {
+        self.log.entry(owner).or_default().push(line);
     }
 
     /// Runs the server: accepts a connection, echoes until the stream ends, closes it, and starts
-    /// `visit`.
+    /// `start_error_cases`.
     fn on_server(&mut self, io: &mut dyn Driver, op: Op, result: Result<Done, Errno>) {
         match (op, result) {
             (Op::Accept { .. }, result) => {
@@ -136,7 +136,7 @@ impl Script {
             (Op::Close { .. }, result) => {
                 self.note(SERVER, format!("closed {result:?}"));
                 self.open_actors -= 1;
-                self.visit(io);
+                self.start_error_cases(io);
             }
             other => panic!("{other:?}"),
         }
@@ -224,21 +224,27 @@ impl Script {
 
     /// Starts the steps after the echo, which record the results of a cancelled receive, a reset
     /// connection and a closed listener.
-    fn visit(&mut self, io: &mut dyn Driver) {
+    fn start_error_cases(&mut self, io: &mut dyn Driver) {
         let listener = self.listener.unwrap();
         let to = io.local_addr(listener).unwrap();
-        io.submit(token(VISITOR, 0), Op::Accept { listener });
-        io.submit(token(VISITOR, 1), Op::Connect { to });
+        io.submit(token(ERROR_CASES, 0), Op::Accept { listener });
+        io.submit(token(ERROR_CASES, 1), Op::Connect { to });
     }
 
-    fn on_visitor(&mut self, io: &mut dyn Driver, value: u64, op: Op, result: Result<Done, Errno>) {
+    fn on_error_case(
+        &mut self,
+        io: &mut dyn Driver,
+        value: u64,
+        op: Op,
+        result: Result<Done, Errno>,
+    ) {
         if matches!(op, Op::Accept { .. }) && result.is_ok() {
             self.server = Some(socket_of(&result));
         } else if matches!(op, Op::Connect { .. }) && result.is_ok() {
             self.client = Some(socket_of(&result));
         } else {
             self.note(
-                VISITOR + u8::try_from(value).unwrap(),
+                ERROR_CASES + u8::try_from(value).unwrap(),
                 format!("{result:?}"),
             );
         }
@@ -249,7 +255,7 @@ impl Script {
                 };
                 let into = (io.arena().take(10).unwrap(), None);
                 let op = io.submit(
-                    token(VISITOR, 2),
+                    token(ERROR_CASES, 2),
                     Op::Recv {
                         socket: client,
                         into,
@@ -258,7 +264,7 @@ impl Script {
                 io.cancel(op);
                 let into = (io.arena().take(10).unwrap(), None);
                 io.submit(
-                    token(VISITOR, 3),
+                    token(ERROR_CASES, 3),
                     Op::Recv {
                         socket: server,
                         into,
@@ -267,17 +273,17 @@ impl Script {
             }
             2 => {
                 let handle = self.client.unwrap();
-                io.submit(token(VISITOR, 4), Op::reset(handle));
+                io.submit(token(ERROR_CASES, 4), Op::reset(handle));
             }
             3 => {
                 let handle = self.server.unwrap();
-                io.submit(token(VISITOR, 5), Op::close(handle));
+                io.submit(token(ERROR_CASES, 5), Op::close(handle));
                 let listener = self.listener.unwrap();
-                io.submit(token(VISITOR, 6), Op::Accept { listener });
+                io.submit(token(ERROR_CASES, 6), Op::Accept { listener });
                 let close = Op::close(listener);
-                io.submit(token(VISITOR, 7), close);
+                io.submit(token(ERROR_CASES, 7), close);
                 // This accept fails immediately, and its result is only logged.
-                io.submit(token(VISITOR, 8), Op::Accept { listener });
+                io.submit(token(ERROR_CASES, 8), Op::Accept { listener });
             }
             7 => self.open_actors -= 1,
             _ => {}
@@ -296,13 +302,13 @@ impl Script {
                 direct: true,
                 create_bytes: Some(64 * 1024),
             };
-            let (file, facts) = io.open(&self.path, how).unwrap();
-            let FileFacts {
+            let (file, info) = io.open(&self.path, how).unwrap();
+            let FileInfo {
                 kind,
                 size_bytes,
                 volatile_cache,
                 ..
-            } = facts;
+            } = info;
             self.note(DISK, format!("{kind:?} {size_bytes} {volatile_cache}"));
             let again = io.open(&self.path, how).unwrap_err();
             assert_eq!(io.size_bytes(file), Ok(size_bytes));
@@ -371,12 +377,12 @@ impl Script {
 
 impl App for Script {
     fn on_completion(&mut self, io: &mut dyn Driver, completion: Completion) {
-        let Token { room, value, .. } = completion.token;
-        match (room, completion.event) {
+        let Token { owner, value, .. } = completion.token;
+        match (owner, completion.event) {
             (SERVER, Event::Op { op, result }) => self.on_server(io, op, result),
             (CLIENT, Event::Op { op, result }) => self.on_client(io, op, result),
             (DISK, Event::Op { op, result }) => self.on_disk(io, op, result),
-            (VISITOR, Event::Op { op, result }) => self.on_visitor(io, value, op, result),
+            (ERROR_CASES, Event::Op { op, result }) => self.on_error_case(io, value, op, result),
             (CLOCK, Event::Timer(_)) => {
                 self.note(CLOCK, format!("timer {value}"));
                 self.timers_left -= 1;
@@ -384,11 +390,11 @@ impl App for Script {
                     self.open_actors -= 1;
                 }
             }
-            (_, event) => panic!("{event:?} for owner {room}"),
+            (_, event) => panic!("{event:?} for owner {owner}"),
         }
     }
 
-    fn on_turn_end(&mut self, _io: &mut dyn Driver) {}
+    fn on_iteration_end(&mut self, _io: &mut dyn Driver) {}
 
     fn is_finished(&self) -> bool {
         self.open_actors == 0

@@ -274,10 +274,10 @@ mod test {
 
     #[test]
     fn a_seccomp_filter_is_not_blamed_on_the_sysctl() {
-        let told = text(libc::EPERM, Some("0"));
+        let message = text(libc::EPERM, Some("0"));
         assert!(
-            told.contains("seccomp") && told.contains("Operation not permitted"),
-            "{told}"
+            message.contains("seccomp") && message.contains("Operation not permitted"),
+            "{message}"
         );
         assert!(text(libc::ENOSYS, Some("0")).contains("seccomp"));
     }
@@ -294,13 +294,13 @@ mod test {
 
     #[test]
     fn a_low_memlock_limit_names_both_numbers() {
-        let told = memlock_error(Errno(libc::ENOMEM), Some(8_388_608), 67_108_864).to_string();
+        let message = memlock_error(Errno(libc::ENOMEM), Some(8_388_608), 67_108_864).to_string();
         assert!(
-            told.contains("limit is 8388608 bytes for all processes of this user"),
-            "{told}"
+            message.contains("limit is 8388608 bytes for all processes of this user"),
+            "{message}"
         );
-        assert!(told.contains("arena needs 67108864"), "{told}");
-        assert!(told.contains("LimitMEMLOCK=infinity"), "{told}");
+        assert!(message.contains("arena needs 67108864"), "{message}");
+        assert!(message.contains("LimitMEMLOCK=infinity"), "{message}");
         let other = memlock_error(Errno(libc::EFAULT), Some(1), 4096).to_string();
         assert!(other.contains("register 4096 bytes"), "{other}");
         let unlimited = memlock_error(Errno(libc::ENOMEM), None, 4096).to_string();
@@ -313,8 +313,11 @@ mod test {
         let mut features = features(&ring);
         assert!(features.require().is_ok());
         features.set("driver commands", false);
-        let told = features.require().unwrap_err().to_string();
-        assert!(told.contains("driver commands needs Linux 5.19"), "{told}");
+        let message = features.require().unwrap_err().to_string();
+        assert!(
+            message.contains("driver commands needs Linux 5.19"),
+            "{message}"
+        );
     }
 
     #[test]

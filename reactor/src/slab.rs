@@ -10,13 +10,13 @@
 pub(crate) struct Key {
     pub(crate) index: u32,
     /// The slot's generation: how many times it has been reused.
-    pub(crate) turn: u32,
+    pub(crate) generation: u32,
 }
 
 impl Key {
     /// Encodes the key for the `user_data` field of an io_uring request.
     pub(crate) const fn to_u64(self) -> u64 {
-        (self.turn as u64) << 32 | self.index as u64
+        (self.generation as u64) << 32 | self.index as u64
     }
 
     /// The inverse of [`Key::to_u64`].
@@ -27,14 +27,14 @@ impl Key {
     pub(crate) const fn from_u64(raw: u64) -> Self {
         Self {
             index: raw as u32,
-            turn: (raw >> 32) as u32,
+            generation: (raw >> 32) as u32,
         }
     }
 }
 
 struct Slot<T> {
-    turn: u32,
-    thing: Option<T>,
+    generation: u32,
+    value: Option<T>,
 }
 
 /// A generational slab. Slots are allocated on first use, up to the limit.
@@ -58,55 +58,55 @@ impl<T> Slab<T> {
     }
 
     /// Inserts a value. If the slab is full, returns the value as the error.
-    pub(crate) fn insert(&mut self, thing: T) -> Result<Key, T> {
+    pub(crate) fn insert(&mut self, value: T) -> Result<Key, T> {
         let index = match self.free.pop() {
             Some(index) => index,
             None if self.slots.len() < self.limit as usize => {
                 self.slots.push(Slot {
-                    turn: 0,
-                    thing: None,
+                    generation: 0,
+                    value: None,
                 });
                 u32::try_from(self.slots.len() - 1).expect("below a u32 limit")
             }
-            None => return Err(thing),
+            None => return Err(value),
         };
         let slot = &mut self.slots[index as usize];
         assert!(
-            slot.thing.replace(thing).is_none(),
+            slot.value.replace(value).is_none(),
             "slab: slot {index} was on the free list"
         );
         Ok(Key {
             index,
-            turn: slot.turn,
+            generation: slot.generation,
         })
     }
 
     fn slot_mut(&mut self, key: Key) -> Option<&mut Slot<T>> {
         self.slots
             .get_mut(key.index as usize)
-            .filter(|slot| slot.turn == key.turn)
+            .filter(|slot| slot.generation == key.generation)
     }
 
     pub(crate) fn get(&self, key: Key) -> Option<&T> {
         let slot = self.slots.get(key.index as usize)?;
-        if slot.turn == key.turn {
-            slot.thing.as_ref()
+        if slot.generation == key.generation {
+            slot.value.as_ref()
         } else {
             None
         }
     }
 
     pub(crate) fn get_mut(&mut self, key: Key) -> Option<&mut T> {
-        self.slot_mut(key)?.thing.as_mut()
+        self.slot_mut(key)?.value.as_mut()
     }
 
     /// Removes a value. Returns `None` if the key is stale or unknown.
     pub(crate) fn remove(&mut self, key: Key) -> Option<T> {
         let slot = self.slot_mut(key)?;
-        let thing = slot.thing.take()?;
-        slot.turn = slot.turn.wrapping_add(1);
+        let value = slot.value.take()?;
+        slot.generation = slot.generation.wrapping_add(1);
         self.free.push(key.index);
-        Some(thing)
+        Some(value)
     }
 
     /// Returns all keys in use, in slot order.
@@ -116,13 +116,13 @@ impl<T> Slab<T> {
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = (Key, &T)> {
         self.slots.iter().zip(0u32..).filter_map(|(slot, index)| {
-            slot.thing.as_ref().map(|thing| {
+            slot.value.as_ref().map(|value| {
                 (
                     Key {
                         index,
-                        turn: slot.turn,
+                        generation: slot.generation,
                     },
-                    thing,
+                    value,
                 )
             })
         })
@@ -149,7 +149,7 @@ mod test {
     fn a_key_survives_a_round_trip_through_user_data() {
         let key = Key {
             index: 7,
-            turn: u32::MAX,
+            generation: u32::MAX,
         };
         assert_eq!(Key::from_u64(key.to_u64()), key);
         let slab = Slab::<u8>::new(4);
@@ -161,9 +161,9 @@ mod test {
         let mut slab = Slab::new(2);
         let a = slab.insert(1).unwrap();
         let b = slab.insert(2).unwrap();
-        slab.slots[a.index as usize].turn = u32::MAX;
+        slab.slots[a.index as usize].generation = u32::MAX;
         let a = Key {
-            turn: u32::MAX,
+            generation: u32::MAX,
             ..a
         };
         assert_eq!(slab.remove(a), Some(1));
@@ -171,7 +171,7 @@ mod test {
             slab.insert(3).unwrap(),
             Key {
                 index: a.index,
-                turn: 0
+                generation: 0
             }
         );
         assert_eq!((slab.get(b), slab.len()), (Some(&2), 2));

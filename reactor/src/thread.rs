@@ -4,7 +4,7 @@
 use crate::app::App;
 use crate::driver::{Driver, Token};
 use crate::error::{Errno, SetupError};
-use crate::queue::Mailbox;
+use crate::mailbox::Mailbox;
 use crate::uring::{UringConfig, UringDriver};
 use std::sync::mpsc;
 use std::thread::{Builder, JoinHandle};
@@ -20,7 +20,7 @@ pub struct ReactorThread<M> {
 
 /// The configuration of a reactor's mailbox.
 #[derive(Clone, Copy, Debug)]
-pub struct Entrance {
+pub struct MailboxConfig {
     /// The token with which the mailbox's doorbell is delivered.
     pub token: Token,
     /// The mailbox's capacity. Sending to a full mailbox returns the message to the sender.
@@ -32,14 +32,14 @@ impl<M: Send + 'static> ReactorThread<M> {
     pub fn start<A: App>(
         name: &str,
         config: UringConfig,
-        entrance: Entrance,
+        mailbox_config: MailboxConfig,
         make: impl FnOnce(&UringDriver, Mailbox<M>) -> A + Send + 'static,
     ) -> Result<Self, SetupError> {
-        let (started, told) = mpsc::channel();
+        let (started, receiver) = mpsc::channel();
         let run = move || {
             let made = UringDriver::new(config).and_then(|mut driver| {
-                let bell = driver.doorbell(entrance.token)?;
-                Ok((driver, Mailbox::new(entrance.messages_max, bell)))
+                let bell = driver.doorbell(mailbox_config.token)?;
+                Ok((driver, Mailbox::new(mailbox_config.messages_max, bell)))
             });
             let (mut driver, mailbox) = match made {
                 Ok(made) => made,
@@ -54,7 +54,7 @@ impl<M: Send + 'static> ReactorThread<M> {
             what: format!("start the thread {name}"),
             errno: Errno::of(&error),
         })?;
-        let mailbox = told
+        let mailbox = receiver
             .recv()
             .unwrap_or_else(|_| panic!("thread {name} panicked during startup"))?;
         Ok(Self { mailbox, thread })
@@ -78,13 +78,13 @@ mod test {
     impl App for Once {
         fn on_completion(&mut self, _: &mut dyn Driver, completion: Completion) {
             assert_eq!(completion.token, TOKEN);
-            while let Some(asker) = self.mailbox.recv() {
-                asker.send(thread::current().id()).unwrap();
+            while let Some(requester) = self.mailbox.recv() {
+                requester.send(thread::current().id()).unwrap();
                 self.over = true;
             }
         }
 
-        fn on_turn_end(&mut self, _: &mut dyn Driver) {}
+        fn on_iteration_end(&mut self, _: &mut dyn Driver) {}
 
         fn is_finished(&self) -> bool {
             self.over
@@ -100,7 +100,7 @@ mod test {
 
     #[test]
     fn two_reactors_run_on_separate_threads() {
-        let entrance = Entrance {
+        let mailbox_config = MailboxConfig {
             token: TOKEN,
             messages_max: 4,
         };
@@ -109,13 +109,13 @@ mod test {
                 mailbox,
                 over: false,
             };
-            ReactorThread::start(name, config(), entrance, make).unwrap()
+            ReactorThread::start(name, config(), mailbox_config, make).unwrap()
         };
         let ran_on = |reactor: ReactorThread<mpsc::Sender<ThreadId>>| {
-            let (asker, answer) = mpsc::channel();
+            let (requester, response) = mpsc::channel();
             let thread = reactor.thread.thread().id();
-            reactor.mailbox.send(asker).unwrap();
-            assert_eq!(answer.recv().unwrap(), thread);
+            reactor.mailbox.send(requester).unwrap();
+            assert_eq!(response.recv().unwrap(), thread);
             reactor.thread.join().unwrap();
             thread
         };
@@ -125,7 +125,7 @@ mod test {
 
     #[test]
     fn a_reactor_that_cannot_start_returns_an_error() {
-        let entrance = Entrance {
+        let mailbox_config = MailboxConfig {
             token: TOKEN,
             messages_max: 4,
         };
@@ -138,6 +138,6 @@ mod test {
             mailbox,
             over: false,
         };
-        assert!(ReactorThread::start("none", none, entrance, make).is_err());
+        assert!(ReactorThread::start("none", none, mailbox_config, make).is_err());
     }
 }

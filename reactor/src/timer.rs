@@ -74,7 +74,7 @@ mod test {
 
     fn token(value: u64) -> Token {
         Token {
-            room: 0,
+            owner: 0,
             index: 0,
             value,
         }

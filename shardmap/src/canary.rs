@@ -1,7 +1,7 @@
 //! Canaries: switches that each disable one safety mechanism of the cores, to prove that the simulator detects its
 //! absence.
 //!
-//! Only builds with debug assertions (tests and the simulator) have the switches. In a release build [`stands`], which
+//! Only builds with debug assertions (tests and the simulator) have the switches. In a release build [`enabled`], which
 //! returns whether a mechanism is enabled, is a constant, so the compiler removes the checks.
 //!
 //! The switches are the only global state of the cores. They are thread-local, because each simulated cluster runs on
@@ -36,7 +36,7 @@ mechanisms! {
     OpenDrain = "open-drain";
     /// Hazard: a write is acknowledged without a member before metad has recorded the removal of that member.
     /// Model: `FWitness`.
-    Witness = "witness";
+    DegradeBeforeAck = "witness";
     /// Hazard: a write without a durable write-intent bit is not reconciled. Model: `FMark`.
     Mark = "mark";
     /// Hazard: an attach ignores the write-intent bits.
@@ -55,7 +55,7 @@ mechanisms! {
     /// copies nor the stream of new writes include them. Model: `FInflight`.
     InflightWrites = "inflight-writes";
     /// Hazard: an out-of-sync store loses acknowledged writes with its cache, and rejoins without them. Model: `FLost`.
-    LostAgain = "lost-again";
+    RecopyLostWrites = "lost-again";
     /// Hazard: a resilver target keeps data that no other replica has, because only the target marked that region.
     /// Model: `FOwn`.
     OwnMarks = "own-marks";
@@ -63,14 +63,14 @@ mechanisms! {
     /// Model: `FOwnPresence`.
     OwnPresence = "own-presence";
     /// Hazard: data that an earlier resilver attempt left on the target is assumed to match the source.
-    KeptDigests = "kept-digests";
+    CompareExisting = "kept-digests";
     /// Hazard: a resilver target joins the in-sync set while the copied data is only in its cache. Model: `FJoinFl`.
     JoinFlush = "join-flush";
     /// Hazard: a blank store is mistaken for one that has all the data. Model: `FBlank`.
     Incomplete = "incomplete";
     /// Hazard: a store that has silently lost its data stays in the in-sync set, and the intact store is removed.
     /// Model: `FHear`.
-    Hear = "hear";
+    ProbeBeforeRemove = "hear";
     /// Hazard: a write is acknowledged before the last replica has it.
     AckAll = "ack-all";
     /// Hazard: a flush takes credit for writes that completed after it was sent.
@@ -99,7 +99,7 @@ mechanisms! {
     /// Hazard: a clone is created on an incomplete parent, and reads zeroes instead of the parent's data.
     CloneParent = "clone-parent";
     /// Hazard: a store that was reverted to an older image is treated as up to date.
-    Lives = "lives";
+    RevertDetection = "lives";
     /// Hazard: the superblock refers to metadata that a store growth has written but a power cut can still lose.
     GrowthFlush = "growth-flush";
     /// Hazard: a rollback is reported as complete, and a power cut then undoes part of it.
@@ -122,7 +122,7 @@ mechanisms! {
     Stamps = "stamps";
     /// Hazard: a store joins and becomes the only in-sync member before an older member has recorded the join. A
     /// restored metad and that older member then agree on a membership without it. Model: `FVouch`.
-    Vouch = "vouch";
+    StampOlderMember = "vouch";
     /// Hazard: a restored metad serves a volume at the size that it had in the metadata backup. Model: `FSize`.
     RestoredSize = "restored-size";
     /// Hazard: a restored metad deletes a volume that has left the trash since the metadata backup. Model: `FTrash`.
@@ -137,7 +137,7 @@ mechanisms! {
     /// Hazard: a restored metad abandons a group snapshot that has completed since the metadata backup.
     RestoredGroup = "restored-group";
     /// Hazard: a clientd takes over a device and trusts a store whose restart it did not observe.
-    Remembered = "remembered";
+    TakeoverIncarnations = "remembered";
     /// Hazard: the read-modify-write of a partial block undoes a concurrent write to other sectors of that block.
     RmwLock = "rmw-lock";
     /// Hazard: moves that cannot make progress occupy all slots of a store, and no other volume is repaired.
@@ -158,23 +158,23 @@ mechanisms! {
 
 #[cfg(not(debug_assertions))]
 #[inline(always)]
-pub const fn stands(_mechanism: Mechanism) -> bool {
+pub const fn enabled(_mechanism: Mechanism) -> bool {
     true
 }
 
 #[cfg(debug_assertions)]
 thread_local! {
-    static OFF: std::cell::Cell<u64> = const { std::cell::Cell::new(0) };
+    static DISABLED: std::cell::Cell<u64> = const { std::cell::Cell::new(0) };
 }
 
 #[cfg(debug_assertions)]
 #[inline]
-pub fn stands(mechanism: Mechanism) -> bool {
-    OFF.get() & (1 << mechanism as u64) == 0
+pub fn enabled(mechanism: Mechanism) -> bool {
+    DISABLED.get() & (1 << mechanism as u64) == 0
 }
 
 /// Disables one mechanism on this thread and enables all others. `None` enables all of them.
 #[cfg(debug_assertions)]
-pub fn switch_off(mechanism: Option<Mechanism>) {
-    OFF.set(mechanism.map_or(0, |m| 1 << m as u64));
+pub fn disable(mechanism: Option<Mechanism>) {
+    DISABLED.set(mechanism.map_or(0, |m| 1 << m as u64));
 }

@@ -45,7 +45,7 @@ pub enum SnapshotStep {
 
 /// A report on the progress of a snapshot, sent under the epoch of the volume's owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct SnapshotNews {
+pub struct SnapshotReport {
     pub volume: VolumeId,
     pub epoch: Epoch,
     pub generation: Generation,
@@ -133,10 +133,10 @@ impl VolumeGenerations {
     /// A store that has not responded may have begun the next generation, which has not received any write. So unless
     /// `all` stores have responded, the current head is ended, which keeps that generation number from being used for
     /// anything else.
-    pub fn found(members: &[&Self], others: &[&Self], all: bool) -> Self {
+    pub fn from_stores(members: &[&Self], others: &[&Self], all: bool) -> Self {
         let stores = || members.iter().chain(others);
         let head = stores().map(|s| s.head).max().unwrap_or(FIRST_GENERATION);
-        let kept = |g: &Generation| {
+        let retained = |g: &Generation| {
             let mut members = members.iter();
             members.all(|s| s.head <= *g || s.snapshots.contains_key(g))
         };
@@ -151,7 +151,7 @@ impl VolumeGenerations {
         let snapshots = stores().flat_map(|s| s.snapshots.keys().copied());
         let mut found = Self {
             head,
-            snapshots: snapshots.filter(kept).map(state).collect(),
+            snapshots: snapshots.filter(retained).map(state).collect(),
             hold: false,
         };
         if !all && found.pending().is_none() && found.snapshots.len() < SNAPSHOTS_MAX {
@@ -163,7 +163,7 @@ impl VolumeGenerations {
     /// Merges the generations that a restored metad has with those that were found on the stores. The result is
     /// what was found, plus any snapshot that no store had begun to create.
     #[must_use]
-    pub fn adopt(&self, found: &Self) -> Self {
+    pub fn merge_found(&self, found: &Self) -> Self {
         let ours = self.snapshots.iter().filter(|(g, _)| **g >= found.head);
         let snapshots = ours.chain(&found.snapshots);
         Self {
@@ -176,7 +176,7 @@ impl VolumeGenerations {
     /// Checks the invariants that metad maintains: the head is at least the first generation, all snapshots are below
     /// the head and within the limit, only the generation before the head can be pending, and `hold` requires a pending
     /// snapshot.
-    pub fn is_sound(&self) -> bool {
+    pub fn is_valid(&self) -> bool {
         let pending =
             |(_, state): &(&Generation, &SnapshotState)| **state == SnapshotState::Pending;
         let before_head = |(generation, _): (&Generation, _)| generation.0 + 1 == self.head.0;
@@ -200,7 +200,7 @@ mod test {
     }
 
     #[test]
-    fn what_the_stores_have_is_what_no_member_lacks() {
+    fn a_snapshot_that_any_member_has_deleted_stays_deleted() {
         use SnapshotState::{Complete, Pending};
         let backup = generations(4, &[(1, Complete), (2, Complete), (3, Complete)]);
         // Snapshot 2 was deleted and 5 is being created: one member has not begun 6, another has already completed 5.
@@ -216,17 +216,26 @@ mod test {
         let now = [(1, Complete), (3, Complete), (4, Complete), (5, Pending)];
         let now = generations(6, &now);
         for all in [false, true] {
-            let found = VolumeGenerations::found(&[&early, &late], &[], all);
-            assert_eq!(backup.adopt(&found), now);
+            let found = VolumeGenerations::from_stores(&[&early, &late], &[], all);
+            assert_eq!(backup.merge_found(&found), now);
         }
         // An out-of-sync store is the only one that has begun generation 6, or it has not responded and may have.
-        let mut whole = early.clone();
+        let mut expected = early.clone();
         let mut alone = early.clone();
         alone.begin(Generation(6));
-        assert_eq!(VolumeGenerations::found(&[&early], &[], true), whole);
-        whole.begin(Generation(6));
-        assert_eq!(VolumeGenerations::found(&[&early], &[&alone], true), whole);
-        assert_eq!(VolumeGenerations::found(&[&early], &[], false), whole);
+        assert_eq!(
+            VolumeGenerations::from_stores(&[&early], &[], true),
+            expected
+        );
+        expected.begin(Generation(6));
+        assert_eq!(
+            VolumeGenerations::from_stores(&[&early], &[&alone], true),
+            expected
+        );
+        assert_eq!(
+            VolumeGenerations::from_stores(&[&early], &[], false),
+            expected
+        );
     }
 
     #[test]
@@ -234,30 +243,30 @@ mod test {
         use SnapshotState::{Complete, Pending};
         let backup = generations(3, &[(1, Complete), (2, Pending)]);
         let stores = generations(2, &[(1, Complete)]);
-        let found = VolumeGenerations::found(&[&stores], &[], true);
-        assert_eq!(backup.adopt(&found), backup);
+        let found = VolumeGenerations::from_stores(&[&stores], &[], true);
+        assert_eq!(backup.merge_found(&found), backup);
         let done = generations(3, &[(1, Complete), (2, Complete)]);
-        let found = VolumeGenerations::found(&[&done], &[], true);
-        assert_eq!(backup.adopt(&found), done);
+        let found = VolumeGenerations::from_stores(&[&done], &[], true);
+        assert_eq!(backup.merge_found(&found), done);
     }
 
     #[test]
     fn only_the_generation_before_the_head_may_be_pending() {
         use SnapshotState::{Complete, Pending};
-        assert!(VolumeGenerations::default().is_sound());
+        assert!(VolumeGenerations::default().is_valid());
         let one = generations(5, &[(2, Complete), (4, Pending)]);
-        assert!(one.is_sound());
+        assert!(one.is_valid());
         assert_eq!(one.pending(), Some(Generation(4)));
         assert_eq!(one.complete().collect::<Vec<_>>(), [Generation(2)]);
-        assert!(!generations(5, &[(3, Pending)]).is_sound());
-        assert!(!generations(5, &[(5, Complete)]).is_sound());
-        assert!(!generations(5, &[(0, Complete)]).is_sound());
-        assert!(!generations(0, &[]).is_sound());
+        assert!(!generations(5, &[(3, Pending)]).is_valid());
+        assert!(!generations(5, &[(5, Complete)]).is_valid());
+        assert!(!generations(5, &[(0, Complete)]).is_valid());
+        assert!(!generations(0, &[]).is_valid());
         let held = |generations| VolumeGenerations {
             hold: true,
             ..generations
         };
-        assert!(held(one).is_sound());
-        assert!(!held(generations(5, &[(4, Complete)])).is_sound());
+        assert!(held(one).is_valid());
+        assert!(!held(generations(5, &[(4, Complete)])).is_valid());
     }
 }

@@ -3,10 +3,10 @@
 
 use crate::device::{SectorSize, Via};
 use crate::generations::{Rollback, VolumeGenerations};
-use crate::layer::Layer;
 use crate::level::Since;
 use crate::map::VolumeMap;
-use crate::units::{Epoch, Generation, Life, MembershipSeq, Nsid, ServerId, StoreId, VolumeId};
+use crate::replica_set::ReplicaSet;
+use crate::units::{Epoch, Generation, MembershipSeq, Nsid, OpenId, ServerId, StoreId, VolumeId};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -30,7 +30,7 @@ pub struct SliceAddress {
     /// The replica set that the slot belongs to.
     #[serde(with = "Since::<12>")]
     #[serde(rename = "layer")]
-    pub layer: Layer,
+    pub replica_set: ReplicaSet,
     /// The desired number of replicas of each shard. Zero means the number in the volume's shape.
     #[serde(with = "Since::<12>")]
     pub replicas: u8,
@@ -70,11 +70,11 @@ pub struct AttachGrant {
     /// reverted to an older image can detect it.
     #[serde(with = "Since::<12>")]
     #[serde(rename = "lives")]
-    pub lives: BTreeMap<StoreId, Life>,
+    pub open_ids: BTreeMap<StoreId, OpenId>,
     /// Stores that the operator has declared lost. An unverified membership can be verified without their response.
     #[serde(with = "Since::<12>")]
     #[serde(rename = "given_up")]
-    pub given_up: BTreeSet<StoreId>,
+    pub declared_lost: BTreeSet<StoreId>,
     #[serde(with = "Since::<13>")]
     pub via: Via,
     #[serde(with = "Since::<13>")]
@@ -83,7 +83,7 @@ pub struct AttachGrant {
 
 /// metad's response to a request to change the in-sync set.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum IsrAnswer {
+pub enum IsrResponse {
     /// The in-sync set is now as requested. Carries its version.
     Set(MembershipSeq),
     /// The volume is attached under a newer epoch, so the requester must stop.
@@ -108,12 +108,12 @@ pub struct MembershipRequest {
     pub new_isr: BTreeSet<StoreId>,
     /// Set if `new_isr` was read from the stores instead of being a requested change. Holds the rest of what they
     /// reported.
-    pub found: Option<Found>,
+    pub found: Option<StoreFindings>,
 }
 
 /// State read from the stores of a volume, which a metad restored from a backup may lack.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Found {
+pub struct StoreFindings {
     /// The newest version of the membership.
     pub seq: MembershipSeq,
     pub generations: VolumeGenerations,

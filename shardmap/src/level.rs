@@ -46,15 +46,15 @@ impl fmt::Display for Level {
 
 thread_local! {
     /// The level at which this thread is currently serializing or deserializing a record.
-    static OF_RECORD: Cell<Level> = const { Cell::new(Level::NEWEST) };
+    static RECORD_LEVEL: Cell<Level> = const { Cell::new(Level::NEWEST) };
 }
 
 /// Runs `work` so that it serializes and deserializes records at the given level. Outside such a call, records have all
 /// fields.
 pub fn at<T>(level: Level, work: impl FnOnce() -> T) -> T {
-    let before = OF_RECORD.replace(level);
+    let before = RECORD_LEVEL.replace(level);
     let done = work();
-    OF_RECORD.set(before);
+    RECORD_LEVEL.set(before);
     done
 }
 
@@ -70,7 +70,7 @@ impl<const LEVEL: u16> Since<LEVEL> {
         T: Serialize + Default + PartialEq,
         S: Serializer,
     {
-        let level = OF_RECORD.get();
+        let level = RECORD_LEVEL.get();
         if level.0 >= LEVEL {
             value.serialize(to)
         } else if *value == T::default() {
@@ -88,7 +88,7 @@ impl<const LEVEL: u16> Since<LEVEL> {
         T: Deserialize<'de> + Default,
         D: Deserializer<'de>,
     {
-        if OF_RECORD.get().0 >= LEVEL {
+        if RECORD_LEVEL.get().0 >= LEVEL {
             T::deserialize(from)
         } else {
             Ok(T::default())

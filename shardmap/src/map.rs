@@ -14,14 +14,14 @@
 //! An additional set can have a wider stride, which is a multiple of the first one. To spread a volume over more
 //! stores, metad adds such sets, and removes the old ones once the volume has all the new ones.
 
-use crate::layer::Layer;
 use crate::level::Since;
+use crate::replica_set::ReplicaSet;
 use crate::units::{BLOCK_BYTES, BlockRange, Lba, ShardIndex, StoreId};
 
 /// The store ID that marks a free replica slot.
-pub const NOBODY: StoreId = StoreId(0);
+pub const FREE_SLOT: StoreId = StoreId(0);
 /// The maximum number of replica slots. Stamps represent slots as the bits of one word.
-pub const SEATS_MAX: u16 = 64;
+pub const SLOTS_MAX: u16 = 64;
 
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -73,17 +73,17 @@ impl Shape {
     }
 
     /// Returns whether the slice in a replica slot holds the shard.
-    pub fn holds(self, seat: u16, shard: ShardIndex) -> bool {
-        self.positions_of(shard).any(|p| p == seat % self.stride)
+    pub fn holds(self, slot: u16, shard: ShardIndex) -> bool {
+        self.positions_of(shard).any(|p| p == slot % self.stride)
     }
 
     /// Returns the shape of one replica set of a volume with this shape.
-    pub fn of_layer(self, layer: Layer) -> Self {
-        if layer == Layer::FIRST {
+    pub fn of_replica_set(self, replica_set: ReplicaSet) -> Self {
+        if replica_set == ReplicaSet::FIRST {
             return self;
         }
         Self {
-            stride: self.stride * u16::from(layer.widening()),
+            stride: self.stride * u16::from(replica_set.stride_factor()),
             replicas: 1,
             layout: Layout::Ring,
             ..self
@@ -91,17 +91,17 @@ impl Shape {
     }
 
     /// Returns the shard group that a slot of a replica set holds.
-    pub fn place(self, layer: Layer, seat: u16) -> Place {
-        Place {
-            layer,
-            position: seat % self.of_layer(layer).stride,
+    pub fn shard_group(self, replica_set: ReplicaSet, slot: u16) -> ShardGroup {
+        ShardGroup {
+            replica_set,
+            position: slot % self.of_replica_set(replica_set).stride,
         }
     }
 
     /// Returns one period of shards: the distribution of replica sets with these stride multiples repeats after it, so
     /// these shards are representative of all.
-    fn round(self, widenings: impl Iterator<Item = u8>) -> Shards {
-        let all = widenings.map(u32::from).fold(1, least_common_multiple);
+    fn period(self, stride_factors: impl Iterator<Item = u8>) -> Shards {
+        let all = stride_factors.map(u32::from).fold(1, least_common_multiple);
         (0..u32::from(self.stride) * all).map(ShardIndex)
     }
 
@@ -124,9 +124,9 @@ fn least_common_multiple(a: u32, b: u32) -> u32 {
 
 /// A shard group, identified by a replica set and a position. Stores in the same group hold the same shards.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Place {
+pub struct ShardGroup {
     #[serde(rename = "layer")]
-    pub layer: Layer,
+    pub replica_set: ReplicaSet,
     /// The position, which is less than the stride of the replica set.
     pub position: u16,
 }
@@ -137,185 +137,207 @@ pub struct VolumeMap {
     pub size_blocks: u64,
     /// The distribution rule of the first replica set. There are at least `shape.stride` replica slots.
     pub shape: Shape,
-    /// The store in each replica slot, or [`NOBODY`] if the slot is free.
+    /// The store in each replica slot, or [`FREE_SLOT`] if the slot is free.
     pub stores: Vec<StoreId>,
     /// The replica set of each slot. Slots past the end of this list belong to the first set.
     #[serde(with = "Since::<12>")]
     #[serde(rename = "layers")]
-    pub layers: Vec<Layer>,
+    pub replica_sets: Vec<ReplicaSet>,
     /// The desired number of replicas per shard, if the operator has changed it. Zero means the original number.
     #[serde(with = "Since::<12>")]
     #[serde(rename = "wanted")]
-    pub wanted: u8,
+    pub desired_replicas: u8,
     /// The desired stride as a multiple of the original stride, if the operator has changed it. Zero means 1.
     #[serde(with = "Since::<12>")]
     #[serde(rename = "widened")]
-    pub widened: u8,
+    pub desired_stride_factor: u8,
 }
 
 impl VolumeMap {
     /// Returns the desired number of replicas per shard.
     pub const fn replicas(&self) -> u8 {
-        match self.wanted {
+        match self.desired_replicas {
             0 => self.shape.replicas,
-            wanted => wanted,
+            desired_replicas => desired_replicas,
         }
     }
 
     /// Returns the desired number of stores per replica set.
     pub const fn stride(&self) -> u16 {
-        self.shape.stride * self.widening() as u16
+        self.shape.stride * self.stride_factor() as u16
     }
 
     /// Returns the desired stride as a multiple of the original stride.
-    pub const fn widening(&self) -> u8 {
-        match self.widened {
+    pub const fn stride_factor(&self) -> u8 {
+        match self.desired_stride_factor {
             0 => 1,
             times => times,
         }
     }
 
     /// Returns one period of shards: the distribution of the volume's replica sets repeats after it.
-    pub fn round(&self) -> Shards {
-        let layers = self.layers.iter().map(|layer| layer.widening());
-        self.shape.round(layers.chain([self.widening()]))
+    pub fn period(&self) -> Shards {
+        let replica_sets = self
+            .replica_sets
+            .iter()
+            .map(|replica_set| replica_set.stride_factor());
+        self.shape
+            .period(replica_sets.chain([self.stride_factor()]))
     }
 
-    /// Returns the shards of `round` that exist. A small volume has fewer shards than one period.
-    pub fn round_there(&self) -> impl Iterator<Item = ShardIndex> + Clone + use<> {
-        let there = self.shard_count();
-        self.round().take_while(move |shard| shard.0 < there)
+    /// Returns the shards of `period` that exist. A small volume has fewer shards than one period.
+    pub fn existing_period(&self) -> impl Iterator<Item = ShardIndex> + Clone + use<> {
+        let shard_count = self.shard_count();
+        self.period().take_while(move |shard| shard.0 < shard_count)
     }
 
     /// Iterates over the occupied replica slots and their stores.
-    pub fn seats(&self) -> impl Iterator<Item = (u16, StoreId)> + '_ {
-        let seats = (0..).zip(self.stores.iter().copied());
-        seats.filter(|(_, store)| *store != NOBODY)
+    pub fn slots(&self) -> impl Iterator<Item = (u16, StoreId)> + '_ {
+        let slots = (0..).zip(self.stores.iter().copied());
+        slots.filter(|(_, store)| *store != FREE_SLOT)
     }
 
     /// Returns the shard group of a replica slot.
-    pub fn place_of(&self, seat: u16) -> Place {
-        let layer = self.layers.get(usize::from(seat));
-        self.shape.place(layer.copied().unwrap_or_default(), seat)
+    pub fn group_of_slot(&self, slot: u16) -> ShardGroup {
+        let replica_set = self.replica_sets.get(usize::from(slot));
+        self.shape
+            .shard_group(replica_set.copied().unwrap_or_default(), slot)
     }
 
     /// Returns whether a shard group contains the shard.
-    pub fn holds(&self, place: Place, shard: ShardIndex) -> bool {
-        let shape = self.shape.of_layer(place.layer);
-        shape.holds(place.position, shard)
+    pub fn holds(&self, group: ShardGroup, shard: ShardIndex) -> bool {
+        let shape = self.shape.of_replica_set(group.replica_set);
+        shape.holds(group.position, shard)
     }
 
     /// Returns whether two shard groups have a shard in common.
-    pub fn overlap(&self, one: Place, other: Place) -> bool {
-        let widenings = [one, other].map(|place| place.layer.widening());
-        if widenings[0] == widenings[1] && one.layer.min(other.layer) != Layer::FIRST {
+    pub fn overlap(&self, one: ShardGroup, other: ShardGroup) -> bool {
+        let stride_factors = [one, other].map(|group| group.replica_set.stride_factor());
+        if stride_factors[0] == stride_factors[1]
+            && one.replica_set.min(other.replica_set) != ReplicaSet::FIRST
+        {
             return one.position == other.position; // a replica set has each shard once
         }
-        let mut shards = self.shape.round(widenings.into_iter());
+        let mut shards = self.shape.period(stride_factors.into_iter());
         shards.any(|shard| self.holds(one, shard) && self.holds(other, shard))
     }
 
     /// Returns whether the stores of two shard groups must be in different failure domains. They must be if the groups
     /// share a shard and have the same stride. Replicas with a different stride are replacements, so they may share a
     /// domain with the replicas that they replace.
-    pub fn are_apart(&self, one: Place, other: Place) -> bool {
-        one.layer.widening() == other.layer.widening() && self.overlap(one, other)
+    pub fn need_distinct_domains(&self, one: ShardGroup, other: ShardGroup) -> bool {
+        one.replica_set.stride_factor() == other.replica_set.stride_factor()
+            && self.overlap(one, other)
     }
 
     /// Counts the replicas of a shard that are guaranteed to be in different failure domains, among the shard groups
     /// that `counts` accepts. This is the largest number of them that have the same stride.
-    pub fn replicas_apart(&self, shard: ShardIndex, counts: impl Fn(Place) -> bool) -> usize {
+    pub fn replicas_in_distinct_domains(
+        &self,
+        shard: ShardIndex,
+        counts: impl Fn(ShardGroup) -> bool,
+    ) -> usize {
         let mut by_stride = BTreeMap::<u8, usize>::new();
-        for place in self.places_of(shard).filter(|place| counts(*place)) {
-            *by_stride.entry(place.layer.widening()).or_default() += 1;
+        for group in self.groups_of_shard(shard).filter(|group| counts(*group)) {
+            *by_stride
+                .entry(group.replica_set.stride_factor())
+                .or_default() += 1;
         }
         by_stride.into_values().max().unwrap_or_default()
     }
 
     /// Returns the stores that hold a shard group: one, or more while the volume moves.
-    pub fn stores_at(&self, place: Place) -> impl Iterator<Item = StoreId> + '_ {
-        let seats = self
-            .seats()
-            .filter(move |(seat, _)| self.place_of(*seat) == place);
-        seats.map(|(_, store)| store)
+    pub fn stores_of_group(&self, group: ShardGroup) -> impl Iterator<Item = StoreId> + '_ {
+        let slots = self
+            .slots()
+            .filter(move |(slot, _)| self.group_of_slot(*slot) == group);
+        slots.map(|(_, store)| store)
     }
 
     /// Returns the shard groups that contain a shard, in replica order.
-    pub fn places_of(&self, shard: ShardIndex) -> impl Iterator<Item = Place> + '_ {
+    pub fn groups_of_shard(&self, shard: ShardIndex) -> impl Iterator<Item = ShardGroup> + '_ {
         let first = self.shape.positions_of(shard);
-        let first = first.map(|position| Place {
-            layer: Layer::FIRST,
+        let first = first.map(|position| ShardGroup {
+            replica_set: ReplicaSet::FIRST,
             position,
         });
-        let further: BTreeSet<Layer> = self.layers.iter().copied().collect();
-        let further = further.into_iter().filter(|layer| *layer != Layer::FIRST);
-        let further = further.flat_map(move |layer| {
-            let shape = self.shape.of_layer(layer);
+        let additional: BTreeSet<ReplicaSet> = self.replica_sets.iter().copied().collect();
+        let additional = additional
+            .into_iter()
+            .filter(|replica_set| *replica_set != ReplicaSet::FIRST);
+        let additional = additional.flat_map(move |replica_set| {
+            let shape = self.shape.of_replica_set(replica_set);
             let positions = shape.positions_of(shard);
-            positions.map(move |position| Place { layer, position })
+            positions.map(move |position| ShardGroup {
+                replica_set,
+                position,
+            })
         });
-        first.chain(further)
+        first.chain(additional)
     }
 
     /// Returns the stores that hold the shard, in replica order.
     pub fn stores_of(&self, shard: ShardIndex) -> impl Iterator<Item = StoreId> + '_ {
-        let places = self.places_of(shard);
-        places.flat_map(|place| self.stores_at(place))
+        let groups = self.groups_of_shard(shard);
+        groups.flat_map(|group| self.stores_of_group(group))
     }
 
     /// Returns the store at each position of the first replica set, in order. Returns `None` if any shard group is held
     /// by more than one store.
-    pub fn settled(&self) -> Option<Vec<StoreId>> {
+    pub fn stores_by_position(&self) -> Option<Vec<StoreId>> {
         let at = |position| {
-            self.stores_at(Place {
-                layer: Layer::FIRST,
+            self.stores_of_group(ShardGroup {
+                replica_set: ReplicaSet::FIRST,
                 position,
             })
         };
-        let settled = self.is_settled();
+        let settled = self.has_one_store_per_group();
         settled.then(|| (0..self.shape.stride).flat_map(at).collect())
     }
 
     /// Returns whether every shard group is held by at most one store.
-    pub fn is_settled(&self) -> bool {
-        let places = self.seats().map(|(seat, _)| self.place_of(seat));
-        let places: BTreeSet<Place> = places.collect();
-        places.len() == self.seats().count()
+    pub fn has_one_store_per_group(&self) -> bool {
+        let groups = self.slots().map(|(slot, _)| self.group_of_slot(slot));
+        let groups: BTreeSet<ShardGroup> = groups.collect();
+        groups.len() == self.slots().count()
     }
 
-    pub fn seat_of(&self, store: StoreId) -> Option<u16> {
-        let mut seats = self.seats();
-        seats.find_map(|(seat, other)| (other == store).then_some(seat))
+    pub fn slot_of(&self, store: StoreId) -> Option<u16> {
+        let mut slots = self.slots();
+        slots.find_map(|(slot, other)| (other == store).then_some(slot))
     }
 
     /// Returns the shard group that a store holds.
-    pub fn place_of_store(&self, store: StoreId) -> Option<Place> {
-        self.seat_of(store).map(|seat| self.place_of(seat))
+    pub fn group_of_store(&self, store: StoreId) -> Option<ShardGroup> {
+        self.slot_of(store).map(|slot| self.group_of_slot(slot))
     }
 
     /// Assigns a free replica slot to a store, in the given replica set.
-    pub fn seat(&mut self, seat: u16, store: StoreId, layer: Layer) {
-        let at = usize::from(seat);
-        self.stores.resize(self.stores.len().max(at + 1), NOBODY);
-        self.layers
-            .resize(self.layers.len().max(at + 1), Layer::FIRST);
-        (self.stores[at], self.layers[at]) = (store, layer);
-        self.forget_first_layer();
+    pub fn assign_slot(&mut self, slot: u16, store: StoreId, replica_set: ReplicaSet) {
+        let at = usize::from(slot);
+        self.stores.resize(self.stores.len().max(at + 1), FREE_SLOT);
+        self.replica_sets
+            .resize(self.replica_sets.len().max(at + 1), ReplicaSet::FIRST);
+        (self.stores[at], self.replica_sets[at]) = (store, replica_set);
+        self.trim_replica_sets();
     }
 
     /// Frees a replica slot.
-    pub fn free(&mut self, seat: u16) {
-        self.seat(seat, NOBODY, Layer::FIRST);
+    pub fn free_slot(&mut self, slot: u16) {
+        self.assign_slot(slot, FREE_SLOT, ReplicaSet::FIRST);
     }
 
-    fn forget_first_layer(&mut self) {
-        let last = self.layers.iter().rposition(|layer| *layer != Layer::FIRST);
-        self.layers.truncate(last.map_or(0, |last| last + 1));
+    fn trim_replica_sets(&mut self) {
+        let last = self
+            .replica_sets
+            .iter()
+            .rposition(|replica_set| *replica_set != ReplicaSet::FIRST);
+        self.replica_sets.truncate(last.map_or(0, |last| last + 1));
     }
 
     /// Removes trailing free slots beyond the stride.
     pub fn trim(&mut self) {
-        let taken = self.stores.iter().rposition(|store| *store != NOBODY);
+        let taken = self.stores.iter().rposition(|store| *store != FREE_SLOT);
         let taken = taken.map_or(0, |last| last + 1);
         self.stores
             .truncate(taken.max(usize::from(self.shape.stride)));
@@ -360,12 +382,12 @@ mod test {
         ) {
             prop_assume!(u16::from(r) <= stride);
             let layout = if ring { Layout::Ring } else { Layout::Block };
-            let mut homes: Vec<_> =
+            let mut positions: Vec<_> =
                 shape(stride, r, layout).positions_of(ShardIndex(shard)).collect();
-            prop_assert!(homes.iter().all(|p| *p < stride));
-            homes.sort_unstable();
-            homes.dedup();
-            prop_assert_eq!(homes.len(), usize::from(r));
+            prop_assert!(positions.iter().all(|p| *p < stride));
+            positions.sort_unstable();
+            positions.dedup();
+            prop_assert_eq!(positions.len(), usize::from(r));
         }
     }
 
@@ -375,18 +397,24 @@ mod test {
             size_blocks: 16_384 * 9,
             shape: shape(3, 2, Layout::Ring),
             stores: [1, 2, 3, 0, 4].map(StoreId).to_vec(),
-            layers: Vec::new(),
-            wanted: 0,
-            widened: 0,
+            replica_sets: Vec::new(),
+            desired_replicas: 0,
+            desired_stride_factor: 0,
         };
         let of = |map: &VolumeMap, shard| map.stores_of(ShardIndex(shard)).collect::<Vec<_>>();
         assert_eq!(of(&map, 0), [1, 2, 4].map(StoreId));
         assert_eq!(of(&map, 2), [3, 1].map(StoreId));
-        assert_eq!((map.settled(), map.seat_of(StoreId(4))), (None, Some(4)));
-        map.stores[1] = NOBODY;
+        assert_eq!(
+            (map.stores_by_position(), map.slot_of(StoreId(4))),
+            (None, Some(4))
+        );
+        map.stores[1] = FREE_SLOT;
         assert_eq!(of(&map, 1), [4, 3].map(StoreId));
-        assert_eq!(map.settled(), Some([1, 4, 3].map(StoreId).to_vec()));
-        assert_eq!(map.seat_of(NOBODY), None);
+        assert_eq!(
+            map.stores_by_position(),
+            Some([1, 4, 3].map(StoreId).to_vec())
+        );
+        assert_eq!(map.slot_of(FREE_SLOT), None);
     }
 
     /// A volume with two replicas on three stores gets a third replica: each store receives the shards that it lacked.
@@ -396,39 +424,39 @@ mod test {
             size_blocks: 16_384 * 9,
             shape: shape(3, 2, Layout::Ring),
             stores: [1, 2, 3].map(StoreId).to_vec(),
-            layers: Vec::new(),
-            wanted: 3,
-            widened: 0,
+            replica_sets: Vec::new(),
+            desired_replicas: 3,
+            desired_stride_factor: 0,
         };
-        let again = |store| StoreId(store).parts().nth(1).unwrap();
-        let lacks = [(3, again(3)), (4, again(1)), (5, again(2))];
-        for (seat, store) in lacks {
-            map.seat(seat, store, Layer(1));
+        let alias = |store| StoreId(store).with_aliases().nth(1).unwrap();
+        let lacks = [(3, alias(3)), (4, alias(1)), (5, alias(2))];
+        for (slot, store) in lacks {
+            map.assign_slot(slot, store, ReplicaSet(1));
         }
-        for shard in map.round() {
-            let disks: BTreeSet<_> = map.stores_of(shard).map(StoreId::disk).collect();
+        for shard in map.period() {
+            let disks: BTreeSet<_> = map.stores_of(shard).map(StoreId::real_id).collect();
             assert_eq!((map.stores_of(shard).count(), disks.len()), (3, 3));
         }
-        let place = |layer, position| Place {
-            layer: Layer(layer),
+        let group = |replica_set, position| ShardGroup {
+            replica_set: ReplicaSet(replica_set),
             position,
         };
-        assert!(map.overlap(place(0, 0), place(1, 2)) && !map.overlap(place(0, 0), place(1, 1)));
-        assert!(map.is_settled());
-        for (seat, _) in lacks {
-            map.free(seat);
+        assert!(map.overlap(group(0, 0), group(1, 2)) && !map.overlap(group(0, 0), group(1, 1)));
+        assert!(map.has_one_store_per_group());
+        for (slot, _) in lacks {
+            map.free_slot(slot);
         }
         map.trim();
-        assert_eq!((map.stores.len(), map.layers.len()), (3, 0));
-        assert_eq!(again(7).to_string(), "store-7");
+        assert_eq!((map.stores.len(), map.replica_sets.len()), (3, 0));
+        assert_eq!(alias(7).to_string(), "store-7");
     }
 
     #[test]
     fn block_layout_uses_only_the_fixed_groups() {
         let shape = shape(6, 3, Layout::Block);
         for shard in 0..100 {
-            let homes: Vec<_> = shape.positions_of(ShardIndex(shard)).collect();
-            assert!(homes == [0, 1, 2] || homes == [3, 4, 5]);
+            let positions: Vec<_> = shape.positions_of(ShardIndex(shard)).collect();
+            assert!(positions == [0, 1, 2] || positions == [3, 4, 5]);
         }
     }
 }

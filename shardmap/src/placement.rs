@@ -17,10 +17,10 @@
 //! The stores of a set are in different failure domains. If there are too few domains for that, at least the replicas
 //! of each shard are.
 
-mod shared;
+mod shared_domains;
 
 use crate::map::{Layout, Shape};
-use crate::units::{BLOCK_BYTES, ServerId, ShardIndex, StoreId, in_units};
+use crate::units::{BLOCK_BYTES, ServerId, ShardIndex, StoreId, format_bytes};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The maximum number of stores in one stride set.
@@ -38,9 +38,9 @@ pub struct Candidate {
     /// The store's failure domain under the volume's rule. Replicas of one shard never share a domain.
     pub domain: String,
     /// Bytes that can still be provisioned for slices.
-    pub room_bytes: u64,
+    pub available_bytes: u64,
     /// Bytes that are already provisioned.
-    pub promised_bytes: u64,
+    pub provisioned_bytes: u64,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -54,7 +54,7 @@ pub struct KnownSet {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Wish {
+pub struct PlacementRequest {
     pub size_blocks: u64,
     pub shard_blocks: u32,
     pub replicas: u8,
@@ -64,7 +64,7 @@ pub struct Wish {
     pub layout: Layout,
     /// Use the placement rules of level 12 and later: neighbours in a set are on different servers where possible,
     /// volumes start at the emptiest part of their set, and a set can have more stores than there are failure domains.
-    pub even: bool,
+    pub balanced: bool,
     pub last_shard: LastShard,
 }
 
@@ -90,7 +90,7 @@ pub struct Choice {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum NoPlace {
+pub enum PlacementError {
     #[error("{needed} distinct failure domains are needed and {found} have a usable store")]
     TooFewDomains { needed: u16, found: u16 },
     /// There are fewer stores than the stride, or too many of them are in one failure domain.
@@ -107,9 +107,9 @@ pub enum NoPlace {
     #[error(
         "each store would have to provision {}, but only {found} of the {needed} required stores have that much \
          free capacity",
-        in_units(*needed_bytes)
+        format_bytes(*needed_bytes)
     )]
-    NoRoom {
+    NoCapacity {
         needed_bytes: u64,
         found: u16,
         needed: u16,
@@ -121,53 +121,65 @@ pub enum NoPlace {
 /// Chooses the stores of a new volume. If the request names no stride and too few stores have free capacity, tries
 /// narrower strides.
 pub fn choose(
-    wish: Wish,
+    request: PlacementRequest,
     candidates: &[Candidate],
     catalogue: &[KnownSet],
-) -> Result<Choice, NoPlace> {
-    let widest = choose_as_wide(wish, candidates, catalogue);
-    let Err(NoPlace::NoRoom { needed, .. }) = widest else {
+) -> Result<Choice, PlacementError> {
+    let widest = choose_with_stride(request, candidates, catalogue);
+    let Err(PlacementError::NoCapacity { needed, .. }) = widest else {
         return widest;
     };
-    if !wish.even || wish.stride.is_some() {
+    if !request.balanced || request.stride.is_some() {
         return widest;
     }
-    let replicas = u16::from(wish.replicas);
-    let is_whole = |stride: &u16| wish.layout == Layout::Ring || stride.is_multiple_of(replicas);
-    let mut narrower = (replicas..needed).rev().filter(is_whole);
+    let replicas = u16::from(request.replicas);
+    let fits_layout =
+        |stride: &u16| request.layout == Layout::Ring || stride.is_multiple_of(replicas);
+    let mut narrower = (replicas..needed).rev().filter(fits_layout);
     let found = narrower.find_map(|stride| {
         let stride = Some(stride);
-        choose_as_wide(Wish { stride, ..wish }, candidates, catalogue).ok()
+        choose_with_stride(
+            PlacementRequest { stride, ..request },
+            candidates,
+            catalogue,
+        )
+        .ok()
     });
     found.map_or(widest, Ok)
 }
 
-fn choose_as_wide(
-    wish: Wish,
+fn choose_with_stride(
+    request: PlacementRequest,
     candidates: &[Candidate],
     catalogue: &[KnownSet],
-) -> Result<Choice, NoPlace> {
+) -> Result<Choice, PlacementError> {
     let domains: BTreeSet<&str> = candidates.iter().map(|c| c.domain.as_str()).collect();
     let found = u16::try_from(domains.len()).unwrap_or(u16::MAX);
-    let shape = shape_for(wish, found)?;
-    let shares = found < shape.stride;
-    if shares {
-        shared::check(wish, shape, candidates)?;
+    let shape = shape_for(request, found)?;
+    let shares_domains = found < shape.stride;
+    if shares_domains {
+        shared_domains::check(request, shape, candidates)?;
     }
-    let slice_bytes = slice_bytes(shape, wish.size_blocks, wish.last_shard);
+    let slice_bytes = slice_bytes(shape, request.size_blocks, request.last_shard);
     let need = slice_bytes.iter().copied().max().unwrap_or(0);
-    let roomy: Vec<&Candidate> = candidates.iter().filter(|c| c.room_bytes >= need).collect();
+    let with_capacity: Vec<&Candidate> = candidates
+        .iter()
+        .filter(|c| c.available_bytes >= need)
+        .collect();
     let taken: BTreeSet<StoreId> = catalogue
         .iter()
         .filter(|s| s.same_rule)
         .flat_map(|s| s.stores.iter().copied())
         .collect();
 
-    let untouched = roomy.iter().copied().filter(|c| !taken.contains(&c.store));
+    let untouched = with_capacity
+        .iter()
+        .copied()
+        .filter(|c| !taken.contains(&c.store));
     let fresh = |from: &mut dyn Iterator<Item = &Candidate>| {
-        let stores = match (wish.even, shares) {
-            (true, true) => shared::shared_set(from, shape),
-            (true, false) => even_set(from, shape.stride),
+        let stores = match (request.balanced, shares_domains) {
+            (true, true) => shared_domains::shared_set(from, shape),
+            (true, false) => balanced_set(from, shape.stride),
             (false, _) => fresh_set(from, shape.stride),
         };
         stores.map(|stores| (None, stores))
@@ -175,21 +187,22 @@ fn choose_as_wide(
     // Each overlapping set adds copysets. Requiring an unused store keeps the number of such sets at or below the
     // number of stores.
     let with_untouched = || {
-        let (new, stores) = fresh(&mut roomy.iter().copied()).filter(|_| wish.even)?;
+        let (new, stores) =
+            fresh(&mut with_capacity.iter().copied()).filter(|_| request.balanced)?;
         let any = stores.iter().any(|store| !taken.contains(store));
         any.then_some((new, stores))
     };
     let known = || {
-        let set = emptiest_known(&roomy, catalogue, wish, shape, shares)?;
+        let set = emptiest_known(&with_capacity, catalogue, request, shape, shares_domains)?;
         Some((Some(set.id), set.stores.clone()))
     };
     let found = fresh(&mut untouched.into_iter())
         .or_else(with_untouched)
         .or_else(known)
-        .or_else(|| fresh(&mut roomy.iter().copied()));
+        .or_else(|| fresh(&mut with_capacity.iter().copied()));
     if let Some((reused, mut stores)) = found {
-        if wish.even {
-            begin_where_empty(&mut stores, shape, &slice_bytes, &roomy);
+        if request.balanced {
+            rotate_to_emptiest(&mut stores, shape, &slice_bytes, &with_capacity);
         }
         return Ok(Choice {
             reused,
@@ -198,50 +211,55 @@ fn choose_as_wide(
             slice_bytes,
         });
     }
-    let with_room: BTreeSet<&str> = roomy.iter().map(|c| c.domain.as_str()).collect();
-    let found = if shares { roomy.len() } else { with_room.len() };
-    Err(NoPlace::NoRoom {
+    let domains_with_capacity: BTreeSet<&str> =
+        with_capacity.iter().map(|c| c.domain.as_str()).collect();
+    let found = if shares_domains {
+        with_capacity.len()
+    } else {
+        domains_with_capacity.len()
+    };
+    Err(PlacementError::NoCapacity {
         needed_bytes: need,
         found: u16::try_from(found).unwrap_or(u16::MAX),
         needed: shape.stride,
     })
 }
 
-fn shape_for(wish: Wish, domains: u16) -> Result<Shape, NoPlace> {
-    let replicas = u16::from(wish.replicas);
+fn shape_for(request: PlacementRequest, domains: u16) -> Result<Shape, PlacementError> {
+    let replicas = u16::from(request.replicas);
     assert!(
-        wish.replicas >= 1 && wish.replicas <= REPLICAS_MAX,
+        request.replicas >= 1 && request.replicas <= REPLICAS_MAX,
         "{} replicas",
-        wish.replicas
+        request.replicas
     );
-    let stride = wish.stride.unwrap_or_else(|| {
+    let stride = request.stride.unwrap_or_else(|| {
         // Spreading unreplicated data over many stores would only make its loss more likely.
         let widest = if replicas == 1 { 1 } else { replicas * 2 };
         let wide = domains.min(widest).max(replicas);
-        match wish.layout {
+        match request.layout {
             Layout::Ring => wide,
             Layout::Block => wide / replicas * replicas,
         }
     });
-    let grouped = wish.layout == Layout::Ring || stride.is_multiple_of(replicas);
+    let grouped = request.layout == Layout::Ring || stride.is_multiple_of(replicas);
     if stride < replicas || stride > STRIDE_MAX || !grouped {
-        return Err(NoPlace::BadStride {
+        return Err(PlacementError::BadStride {
             stride,
-            replicas: wish.replicas,
+            replicas: request.replicas,
         });
     }
-    let needed = if wish.even { replicas } else { stride };
+    let needed = if request.balanced { replicas } else { stride };
     if domains < needed {
-        return Err(NoPlace::TooFewDomains {
+        return Err(PlacementError::TooFewDomains {
             needed,
             found: domains,
         });
     }
     Ok(Shape {
-        shard_blocks: wish.shard_blocks,
+        shard_blocks: request.shard_blocks,
         stride,
-        replicas: wish.replicas,
-        layout: wish.layout,
+        replicas: request.replicas,
+        layout: request.layout,
     })
 }
 
@@ -275,18 +293,21 @@ fn best_of_domains<'a>(candidates: &mut dyn Iterator<Item = &'a Candidate>) -> V
     let mut best: BTreeMap<&str, &Candidate> = BTreeMap::new();
     for c in candidates {
         let best = best.entry(&c.domain).or_insert(c);
-        if (c.promised_bytes, c.store) < (best.promised_bytes, best.store) {
+        if (c.provisioned_bytes, c.store) < (best.provisioned_bytes, best.store) {
             *best = c;
         }
     }
     let mut best: Vec<&Candidate> = best.into_values().collect();
-    best.sort_by_key(|c| (c.promised_bytes, c.store));
+    best.sort_by_key(|c| (c.provisioned_bytes, c.store));
     best
 }
 
 /// Builds a set in rounds. Each round takes the emptiest remaining store of each server, and is ordered by server. The
 /// replicas of a shard are neighbours in the set, so they are on different servers if there are enough servers.
-fn even_set(candidates: &mut dyn Iterator<Item = &Candidate>, stride: u16) -> Option<Vec<StoreId>> {
+fn balanced_set(
+    candidates: &mut dyn Iterator<Item = &Candidate>,
+    stride: u16,
+) -> Option<Vec<StoreId>> {
     let mut of_server: BTreeMap<ServerId, usize> = BTreeMap::new();
     let mut rounds: BTreeMap<usize, Vec<(ServerId, StoreId)>> = BTreeMap::new();
     for c in best_of_domains(candidates) {
@@ -306,24 +327,24 @@ fn even_set(candidates: &mut dyn Iterator<Item = &Candidate>, stride: u16) -> Op
 
 /// Rotates the set so that the fullest store that the volume uses ends up as empty as possible. A rotation keeps
 /// together the stores that share a shard, so it adds no copysets.
-fn begin_where_empty(
+fn rotate_to_emptiest(
     stores: &mut [StoreId],
     shape: Shape,
     slice_bytes: &[u64],
     candidates: &[&Candidate],
 ) {
-    let promised: BTreeMap<StoreId, u64> = candidates
+    let provisioned: BTreeMap<StoreId, u64> = candidates
         .iter()
-        .map(|c| (c.store, c.promised_bytes))
+        .map(|c| (c.store, c.provisioned_bytes))
         .collect();
     let step = match shape.layout {
         Layout::Ring => 1,
         Layout::Block => usize::from(shape.replicas),
     };
     let fullest = |begin: &usize| {
-        let turned = stores.iter().cycle().skip(*begin);
-        let then = turned.zip(slice_bytes).filter(|(_, bytes)| **bytes > 0);
-        then.map(|(store, bytes)| promised.get(store).unwrap_or(&0) + bytes)
+        let rotated = stores.iter().cycle().skip(*begin);
+        let then = rotated.zip(slice_bytes).filter(|(_, bytes)| **bytes > 0);
+        then.map(|(store, bytes)| provisioned.get(store).unwrap_or(&0) + bytes)
             .max()
     };
     let begin = (0..stores.len()).step_by(step).min_by_key(fullest);
@@ -345,13 +366,14 @@ fn fresh_set(
 }
 
 fn emptiest_known<'a>(
-    roomy: &[&Candidate],
+    with_capacity: &[&Candidate],
     catalogue: &'a [KnownSet],
-    wish: Wish,
+    request: PlacementRequest,
     shape: Shape,
-    shares: bool,
+    shares_domains: bool,
 ) -> Option<&'a KnownSet> {
-    let by_store: BTreeMap<StoreId, &Candidate> = roomy.iter().map(|c| (c.store, *c)).collect();
+    let by_store: BTreeMap<StoreId, &Candidate> =
+        with_capacity.iter().map(|c| (c.store, *c)).collect();
     catalogue
         .iter()
         .filter(|set| set.same_rule && set.stores.len() == usize::from(shape.stride))
@@ -365,18 +387,18 @@ fn emptiest_known<'a>(
             // A store may have changed its failure domain since the set was created, so check the domains again.
             let domains: Vec<&str> = members.iter().map(|c| c.domain.as_str()).collect();
             let distinct = domains.iter().collect::<BTreeSet<_>>().len();
-            let is_sound = match shares {
-                true => shared::are_apart(shape, &domains),
+            let is_valid = match shares_domains {
+                true => shared_domains::has_distinct_domains(shape, &domains),
                 false => distinct == members.len(),
             };
-            let promised = members.iter().map(|c| c.promised_bytes);
+            let provisioned = members.iter().map(|c| c.provisioned_bytes);
             // Overlapping sets can share their fullest store, so the sum distinguishes them better than the maximum.
-            let fill = if wish.even {
-                promised.sum()
+            let fill = if request.balanced {
+                provisioned.sum()
             } else {
-                promised.max()?
+                provisioned.max()?
             };
-            is_sound.then_some((fill, set.id, set))
+            is_valid.then_some((fill, set.id, set))
         })
         .min_by_key(|(fill, id, _): &(u64, _, _)| (*fill, *id))
         .map(|(_, _, set)| set)

@@ -24,7 +24,7 @@ const _: () = assert!(EXTENT_BYTES.is_multiple_of(BLOCK_BYTES));
 const _: () = assert!(REGION_BYTES.is_multiple_of(EXTENT_BYTES as u64));
 
 /// Formats a byte count for display, for example `1.5 GiB`.
-pub fn in_units(bytes: u64) -> impl fmt::Display {
+pub fn format_bytes(bytes: u64) -> impl fmt::Display {
     bytesize::ByteSize::b(bytes).display().iec()
 }
 
@@ -64,32 +64,32 @@ number!(
 /// The ID of a store (one backing device). metad assigns it and never reuses it.
 ///
 /// A store that holds several parts of one volume is a member of that volume once per part: first under its own ID,
-/// then under alias IDs. [`Self::disk`] maps an alias back to the real ID.
+/// then under alias IDs. [`Self::real_id`] maps an alias back to the real ID.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 pub struct StoreId(pub u32);
 
 /// Real store IDs are below this value. Aliases add multiples of it.
-const FURTHER_PARTS: u32 = 1 << 24;
+const ALIAS_STEP: u32 = 1 << 24;
 
 impl StoreId {
     /// Returns the real ID of the store, for an alias or for the ID itself.
-    pub const fn disk(self) -> Self {
-        Self(self.0 % FURTHER_PARTS)
+    pub const fn real_id(self) -> Self {
+        Self(self.0 % ALIAS_STEP)
     }
 
     /// Iterates over the IDs that the store uses for its parts of one volume: its real ID, then its aliases.
-    pub fn parts(self) -> impl Iterator<Item = Self> {
-        let first = self.disk().0;
-        (0..=u32::MAX / FURTHER_PARTS).map(move |part| Self(first + part * FURTHER_PARTS))
+    pub fn with_aliases(self) -> impl Iterator<Item = Self> {
+        let first = self.real_id().0;
+        (0..=u32::MAX / ALIAS_STEP).map(move |part| Self(first + part * ALIAS_STEP))
     }
 }
 
 /// Shows the real ID that operators know, even for an alias.
 impl fmt::Display for StoreId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "store-{}", self.disk().0)
+        write!(f, "store-{}", self.real_id().0)
     }
 }
 number!(
@@ -114,7 +114,7 @@ number!(
     /// An open ID: identifies one opening or one clean stop of a store. The high 32 bits increase and the low 32 bits
     /// are random. Zero means unknown. metad and clients remember the last open ID, which lets them detect later that
     /// the store was reverted to an older image.
-    Life(u64), "open ID "
+    OpenId(u64), "open ID "
 );
 number!(
     /// A position in a volume's sequence of snapshots. The head generation receives writes.

@@ -2,13 +2,13 @@
 //! that addresses a store instead of a slice.
 
 use crate::wire::opcode::GROW_STORE;
-use crate::wire::{Field, Frame, Malformed, PROTOCOL_VERSION, Reader, Writer, head, take_head};
+use crate::wire::{Field, Frame, Malformed, PROTOCOL_VERSION, Reader, Writer, header, take_header};
 
 /// The minimum number of added bytes for which a store grows.
 pub const BYTES_MIN: u64 = 16 << 20;
 /// The maximum number of times that a store can grow.
 pub const TIMES_MAX: u32 = 84;
-const ANSWER_BYTES: u32 = 48;
+const RESPONSE_BYTES: u32 = 48;
 
 /// The size of a store before and after a growth.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -38,7 +38,7 @@ pub enum GrowthFault {
         "the store has already grown {TIMES_MAX} times, which is the maximum; prepare an additional store, or \
          wipe this one and prepare it again"
     )]
-    TooOften,
+    TooManyGrowths,
     #[error(
         "the device has {device_bytes} bytes; one store holds at most 256 TiB, so prepare another store on the \
          remaining space"
@@ -56,20 +56,20 @@ pub enum GrowthFault {
 pub type Outcome = Result<Growth, GrowthFault>;
 
 /// Encodes a request to grow the store with this UUID.
-pub fn ask(store: [u8; 16]) -> Frame {
+pub fn encode_request(store: [u8; 16]) -> Frame {
     let mut out = Writer::default();
     store.put(out.words());
-    out.finish(GROW_STORE, ANSWER_BYTES)
+    out.finish(GROW_STORE, RESPONSE_BYTES)
 }
 
 /// Decodes a request and returns the UUID of the store to grow.
-pub fn asked(cdw10_15: [u32; 6]) -> Result<[u8; 16], Malformed> {
+pub fn decode_request(cdw10_15: [u32; 6]) -> Result<[u8; 16], Malformed> {
     let from = Reader::new(GROW_STORE, cdw10_15, &[])?;
     Field::take(&mut from.words()?)
 }
 
 /// Encodes the response. Fields that are unknown, or irrelevant to the error, are zero.
-pub fn answer(outcome: &Outcome) -> Vec<u8> {
+pub fn encode_response(outcome: &Outcome) -> Vec<u8> {
     let (refusal, sizes, errno) = match *outcome {
         Ok(growth) => {
             let device = [growth.device_bytes_before, growth.device_bytes];
@@ -84,13 +84,13 @@ pub fn answer(outcome: &Outcome) -> Vec<u8> {
             device_bytes,
             used_bytes,
         }) => (2, [[used_bytes, device_bytes], [0; 2]], 0),
-        Err(GrowthFault::TooOften) => (3, [[0; 2]; 2], 0),
+        Err(GrowthFault::TooManyGrowths) => (3, [[0; 2]; 2], 0),
         Err(GrowthFault::TooLarge { device_bytes }) => (4, [[0, device_bytes], [0; 2]], 0),
         Err(GrowthFault::Running) => (5, [[0; 2]; 2], 0),
         Err(GrowthFault::Device { errno }) => (6, [[0; 2]; 2], errno.unsigned_abs()),
     };
     let mut data = Vec::new();
-    head(0, refusal).put(&mut data);
+    header(0, refusal).put(&mut data);
     sizes
         .as_flattened()
         .iter()
@@ -99,10 +99,10 @@ pub fn answer(outcome: &Outcome) -> Vec<u8> {
     data
 }
 
-/// Decodes the output of [`answer`].
-pub fn read(mut data: &[u8]) -> Result<Outcome, Malformed> {
+/// Decodes the output of [`encode_response`].
+pub fn decode_response(mut data: &[u8]) -> Result<Outcome, Malformed> {
     let from = &mut data;
-    let (version, _, refusal) = take_head(from)?;
+    let (version, _, refusal) = take_header(from)?;
     if version != PROTOCOL_VERSION {
         return Err(Malformed::Version);
     }
@@ -124,7 +124,7 @@ pub fn read(mut data: &[u8]) -> Result<Outcome, Malformed> {
             device_bytes,
             used_bytes,
         },
-        3 => GrowthFault::TooOften,
+        3 => GrowthFault::TooManyGrowths,
         4 => GrowthFault::TooLarge { device_bytes },
         5 => GrowthFault::Running,
         6 => GrowthFault::Device {
@@ -141,14 +141,14 @@ mod test {
     #[test]
     fn a_grow_request_carries_the_store_uuid() {
         let store = std::array::from_fn(|byte| u8::try_from(byte + 1).unwrap());
-        let frame = ask(store);
+        let frame = encode_request(store);
         let words = [0x0403_0201, 0x0807_0605, 0x0c0b_0a09, 0x100f_0e0d];
         let [a, b, c, d] = words;
         assert_eq!(frame.cdw10_15, [2, a, b, c, d, 0]);
         assert_eq!((frame.opcode, frame.data), (0xe2, None));
         assert_eq!(frame.reply_len_bytes, 48);
-        assert_eq!(asked(frame.cdw10_15), Ok(store));
-        assert_eq!(asked([1, 0, 0, 0, 0, 0]), Err(Malformed::Version));
+        assert_eq!(decode_request(frame.cdw10_15), Ok(store));
+        assert_eq!(decode_request([1, 0, 0, 0, 0, 0]), Err(Malformed::Version));
     }
 
     #[test]
@@ -172,7 +172,7 @@ mod test {
             (Ok(grown), [0, 1, 2, 3, 4, 0]),
             (Err(too_little), [1, 6, 7, 0, 0, 0]),
             (Err(shrank), [2, 6, 7, 0, 0, 0]),
-            (Err(GrowthFault::TooOften), [3, 0, 0, 0, 0, 0]),
+            (Err(GrowthFault::TooManyGrowths), [3, 0, 0, 0, 0, 0]),
             (
                 Err(GrowthFault::TooLarge { device_bytes }),
                 [4, 0, 7, 0, 0, 0],
@@ -181,17 +181,17 @@ mod test {
             (Err(GrowthFault::Device { errno: 5 }), [6, 0, 0, 0, 0, 5]),
         ];
         for (outcome, [refusal, sizes @ .., errno]) in outcomes {
-            let data = answer(&outcome);
+            let data = encode_response(&outcome);
             let words = data.as_chunks().0.iter();
             let words: Vec<u64> = words.map(|word| u64::from_le_bytes(*word)).collect();
             let [a, b, c, d] = sizes;
             assert_eq!(words, [2 | refusal << 32, a, b, c, d, errno]);
-            assert_eq!(read(&data), Ok(outcome));
+            assert_eq!(decode_response(&data), Ok(outcome));
         }
-        assert_eq!(read(&[2, 0, 0]), Err(Malformed::Length));
-        assert_eq!(read(&[0; 48]), Err(Malformed::Version));
-        let mut unknown = answer(&Ok(grown));
+        assert_eq!(decode_response(&[2, 0, 0]), Err(Malformed::Length));
+        assert_eq!(decode_response(&[0; 48]), Err(Malformed::Version));
+        let mut unknown = encode_response(&Ok(grown));
         unknown[4] = 7;
-        assert_eq!(read(&unknown), Err(Malformed::Field));
+        assert_eq!(decode_response(&unknown), Err(Malformed::Field));
     }
 }

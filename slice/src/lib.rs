@@ -1,7 +1,7 @@
 //! The commands that a slice accepts, and their responses and errors. A slice is the part of a volume that one store
 //! holds.
 //!
-//! [`Command`], [`Answer`] and [`Fault`] are the only definition of this interface. The volume's owner, the store,
+//! [`Command`], [`Response`] and [`Fault`] are the only definition of this interface. The volume's owner, the store,
 //! `storaged` and `ubsctl` all use these types. [`wire`] defines their encoding as NVMe commands.
 
 pub mod growth;
@@ -14,7 +14,7 @@ use roaring::RoaringBitmap;
 use shardmap::dirty::{BlockSet, RegionSet};
 use shardmap::generations::VolumeGenerations;
 use shardmap::units::{
-    BlockRange, Epoch, Generation, Incarnation, Lba, Life, MembershipSeq, REGION_BLOCKS,
+    BlockRange, Epoch, Generation, Incarnation, Lba, MembershipSeq, OpenId, REGION_BLOCKS,
     RegionIndex, WriteTick,
 };
 use std::convert::Infallible;
@@ -47,7 +47,7 @@ pub enum Command<R, W, L = Infallible> {
     },
     /// Records a block of a generation as lost, because no replica has its content. Reads of the block fail until it is
     /// written again.
-    Lose(Lba, Generation),
+    MarkLost(Lba, Generation),
     Flush,
     OpenSlice {
         epoch: Epoch,
@@ -61,7 +61,7 @@ pub enum Command<R, W, L = Infallible> {
     /// Clears the write-intent bits of regions that were last written more than `idle_ticks` before `tick`. If more
     /// than `keep_max` bits would remain, it also clears those of other regions last written before `tick`, until
     /// `keep_max` remain.
-    Stable {
+    ClearMarks {
         /// A tick that was obtained earlier in this session.
         tick: WriteTick,
         /// How many ticks a region must have been idle.
@@ -87,7 +87,7 @@ pub enum Command<R, W, L = Infallible> {
         upto: Generation,
         /// Also includes the blocks that a clone inherits from its parents. Applies only if `after` is zero. Copying a
         /// slice needs only the slice's own blocks.
-        shown: bool,
+        with_parents: bool,
     },
     /// Computes one digest per 64 KiB of the range, as it reads in the given generation.
     Hash(BlockRange, Generation),
@@ -128,7 +128,7 @@ pub struct Stamp {
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct SliceFacts {
+pub struct SliceStatus {
     pub clean: bool,
     /// The slice must be resilvered before it may be trusted.
     pub incomplete: bool,
@@ -152,7 +152,7 @@ pub struct SliceFacts {
     pub snapshot_count: u32,
     /// The store's open ID, which the client sends back when it next opens the slice. Zero if the store does not report
     /// one.
-    pub life: Life,
+    pub open_id: OpenId,
     /// The size of the volume that the slice was created or grown for, in blocks. Release 0.2 and earlier report 0.
     pub size_blocks: u64,
 }
@@ -212,12 +212,12 @@ pub struct RollbackCost {
 /// A store's successful response. `P` represents a set of present blocks. `L` is the type of the responses to local
 /// commands.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Answer<P = BlockSet, L = Infallible> {
+pub enum Response<P = BlockSet, L = Infallible> {
     Done,
     /// The response to [`Command::OpenSlice`].
     Opened(Incarnation),
     /// The response to [`Command::SliceState`].
-    Facts(SliceFacts),
+    Status(SliceStatus),
     /// The response to a [`Command::Read`] into a copy buffer: whether every byte is zero.
     Copied {
         all_zero: bool,
@@ -231,7 +231,7 @@ pub enum Answer<P = BlockSet, L = Infallible> {
     Presence(P),
     /// The response to [`Command::Hash`].
     Hashes(Vec<u64>),
-    /// The response to [`Command::Stable`]: the number of write-intent bits that remain.
+    /// The response to [`Command::ClearMarks`]: the number of write-intent bits that remain.
     MarksLeft(u64),
     /// The response to [`Command::ReadGenerations`].
     Generations(VolumeGenerations),
@@ -267,7 +267,7 @@ pub enum Fault {
     /// The volume is being restored from a backup, and the data has not been fetched yet. The store has already waited
     /// for it and timed out.
     #[error("the block has not been restored from the backup yet")]
-    Awaited,
+    NotRestoredYet,
 }
 
 impl Fault {
@@ -282,7 +282,7 @@ impl Fault {
             0x081 => Self::NoSpace,
             0x705 => Self::Incomplete,
             0x704 => Self::Refused,
-            0x709 => Self::Awaited,
+            0x709 => Self::NotRestoredYet,
             // The slice may be about to be created, or its store about to be opened.
             0x00b => Self::Transient,
             _ if dnr => Self::Refused,

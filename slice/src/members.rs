@@ -3,18 +3,18 @@
 use std::fmt;
 
 /// The maximum number of stores of a volume. Stamps represent positions as the bits of one word.
-pub const STRIDE_MAX: usize = 64;
+pub const MEMBERS_MAX: usize = 64;
 
-/// A store's position in the volume's stride set, below [`STRIDE_MAX`].
+/// A store's position in the volume's stride set, below [`MEMBERS_MAX`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Position(u8);
 
 impl Position {
-    /// Creates a position. Panics if `index` is [`STRIDE_MAX`] or more.
+    /// Creates a position. Panics if `index` is [`MEMBERS_MAX`] or more.
     pub fn new(index: usize) -> Self {
         assert!(
-            index < STRIDE_MAX,
-            "position {index} of at most {STRIDE_MAX} stores"
+            index < MEMBERS_MAX,
+            "position {index} of at most {MEMBERS_MAX} stores"
         );
         Self(u8::try_from(index).expect("below 64"))
     }

@@ -3,14 +3,14 @@
 //! The table below is the only list of opcodes, and both the encoder and the decoder are generated from it.
 //! `docs/internals/protocol.md` describes the same bytes.
 
-mod answers;
 mod field;
+mod responses;
 #[cfg(test)]
 mod test;
 
 use crate::Command;
-pub(crate) use field::{Field, Reader, Writer, head, take_head};
-use shardmap::units::{BLOCK_BYTES, BlockRange, EXTENT_BLOCKS, Life, VolumeId};
+pub(crate) use field::{Field, Reader, Writer, header, take_header};
+use shardmap::units::{BLOCK_BYTES, BlockRange, EXTENT_BLOCKS, OpenId, VolumeId};
 
 /// The protocol version of this release.
 pub const PROTOCOL_VERSION: u16 = 2;
@@ -141,9 +141,9 @@ commands! {
     /// Sets write-intent bits, durably before it responds.
     0xc9 ADD_MARKS bytes AddMarks(regions);
     /// Reads which blocks have been written or zeroed.
-    0xca READ_PRESENCE words ReadPresence { from, regions, after, upto, shown } -> DATA_BYTES_MAX;
+    0xca READ_PRESENCE words ReadPresence { from, regions, after, upto, with_parents } -> DATA_BYTES_MAX;
     /// Clears the write-intent bits of idle regions. Result: the number of bits that remain.
-    0xcc STABLE words Stable { tick, idle_ticks, keep_max };
+    0xcc STABLE words ClearMarks { tick, idle_ticks, keep_max };
     /// Persists a membership and clears the `incomplete` flag before it responds.
     0xcd COMPLETE_SLICE record CompleteSlice(stamp);
     /// Computes one digest per 64 KiB.
@@ -159,7 +159,7 @@ commands! {
     /// Reads one block, for another server that is healing its replica.
     0xda READ_REPLICA words ReadReplica(lba, generation) -> BLOCK_BYTES;
     /// Records one block as lost, like NVMe's Write Uncorrectable.
-    0xdc LOSE_BLOCK words Lose(lba, generation);
+    0xdc LOSE_BLOCK words MarkLost(lba, generation);
     /// Reads the space usage. Result: the extent at which to continue.
     0xde READ_SPACE words ReadSpace { from } -> DATA_BYTES_MAX;
     /// Reads the space that a rollback needs. Result: the extent at which to continue.
@@ -184,17 +184,17 @@ pub struct Opener {
     /// The proof of the attachment that metad gave the client.
     pub ticket: [u8; 32],
     /// The store's known open IDs. Older clients do not send them.
-    pub known: Option<KnownLives>,
+    pub known: Option<KnownOpenIds>,
 }
 
 /// Open IDs that the store must have in its history. If it lacks one, it was reverted to an older image. Zero means
 /// that none is known.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct KnownLives {
+pub struct KnownOpenIds {
     /// The last open ID that the store reported to the client while the client had the slice open.
-    pub heard: Life,
+    pub from_store: OpenId,
     /// The last open ID that was reported to metad.
-    pub told: Life,
+    pub from_metad: OpenId,
 }
 
 impl Opener {
@@ -204,8 +204,8 @@ impl Opener {
         self.volume.put(data);
         self.ticket.put(data);
         if let Some(known) = self.known {
-            known.heard.put(data);
-            known.told.put(data);
+            known.from_store.put(data);
+            known.from_metad.put(data);
         }
     }
 
@@ -213,9 +213,12 @@ impl Opener {
     pub fn read(open: &[u8]) -> Result<Self, Malformed> {
         let from = &mut open.get(16..).ok_or(Malformed::Length)?;
         let (volume, ticket) = (Field::take(from)?, Field::take(from)?);
-        let known = Field::take(from).and_then(|heard| {
-            let told = Field::take(from)?;
-            Ok(KnownLives { heard, told })
+        let known = Field::take(from).and_then(|from_store| {
+            let from_metad = Field::take(from)?;
+            Ok(KnownOpenIds {
+                from_store,
+                from_metad,
+            })
         });
         Ok(Self {
             volume,

@@ -1,9 +1,9 @@
 //! The interface between storaged and a store: requests, replies and events.
 
 use crate::core::errors::StoreFault;
-use crate::core::facts::{OpenFacts, Rot, SliceSpec};
 use crate::core::format::geometry::GROWTH_BYTES_MIN;
-use crate::core::io::Answer;
+use crate::core::io::Response;
+use crate::core::status::{BadBlock, OpenStatus, SliceSpec};
 use reactor::{Buf, BufMut};
 use shardmap::dirty::BlockSet;
 use shardmap::units::{BlockRange, Generation, Lba, Nsid};
@@ -45,7 +45,7 @@ pub enum LocalOp {
     /// in the background.
     DropGeneration(Generation),
     /// Repairs a corrupt block with data from another replica. The block is durably overwritten in place if the data
-    /// matches its checksum. The response is `LocalAnswer::Healed`.
+    /// matches its checksum. The response is `LocalResponse::Healed`.
     Heal {
         lba: Lba,
         /// The generation that wrote the block, or a later generation that reads the same block. Zero means the head.
@@ -55,8 +55,8 @@ pub enum LocalOp {
     },
     /// Tells a slice that is being restored which blocks of a range the backup contains. Ranges may be sent in any
     /// order, and more than once. The response is
-    /// `LocalAnswer::Awaited`.
-    Expect {
+    /// `LocalResponse::Missing`.
+    DeclareBackupBlocks {
         /// The range. It may reach beyond the end of the slice.
         range: std::ops::Range<Lba>,
         /// The blocks in that range that the backup contains.
@@ -64,16 +64,16 @@ pub enum LocalOp {
     },
     /// Writes up to 32 blocks from the backup into the slice's first snapshot. The request is skipped if none of them
     /// is missing.
-    Arrive {
+    RestoreBlocks {
         /// The blocks to write.
         range: BlockRange,
         /// Their content.
         data: Buf,
     },
     /// Ends the restore, after which the slice is an ordinary one. Fails until all blocks of the backup are durable.
-    Arrived,
+    FinishRestore,
     /// Grows the store into the added space of an enlarged device. The request's slice is ignored. The growth is
-    /// durable when the store responds with `LocalAnswer::Grown`.
+    /// durable when the store responds with `LocalResponse::Grown`.
     Grow,
 }
 
@@ -81,12 +81,12 @@ pub enum LocalOp {
 pub enum StoreReply {
     Read(BufMut),
     /// The response to any command that returns no buffer.
-    Said(Answer),
+    Response(Response),
 }
 
 #[derive(Debug)]
 pub enum StoreEvent {
-    Opened(Box<OpenFacts>),
+    Opened(Box<OpenStatus>),
     /// The store could not be opened, and its device has been closed.
     OpenFailed(StoreFault),
     Reply {
@@ -94,8 +94,8 @@ pub enum StoreEvent {
         result: Result<StoreReply, StoreFault>,
     },
     /// The scrub found an extent with corrupt or unreadable blocks.
-    Rotten {
-        blocks: Vec<Rot>,
+    Corrupt {
+        blocks: Vec<BadBlock>,
     },
     /// The store has failed, and writes that it acknowledged may be lost. Every request fails with this fault from now
     /// on, and [`StoreEvent::Released`] follows when the device is closed. Reopening the store starts a new

@@ -2,7 +2,7 @@
 //! path.
 
 use crate::core::CoreCounts;
-use crate::scrub::ScrubCounters;
+use crate::scrub_pacing::ScrubCounters;
 
 /// A latency histogram: bucket `i` counts operations of `[2^i, 2^(i+1))` nanoseconds.
 #[derive(Clone, Debug)]
@@ -23,7 +23,7 @@ impl Default for Latency {
 }
 
 impl Latency {
-    pub(crate) fn note(&mut self, ns: u64) {
+    pub(crate) fn record(&mut self, ns: u64) {
         let bucket = (63 - ns.max(1).leading_zeros()).min(39);
         self.buckets[bucket as usize] += 1;
         self.count += 1;
@@ -52,7 +52,7 @@ pub struct Counters {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Sort {
+pub(crate) enum OpKind {
     Read,
     Write,
     Zero,
@@ -61,7 +61,7 @@ pub(crate) enum Sort {
 }
 
 impl Counters {
-    pub(crate) fn note(&mut self, sort: Sort, bytes: u64, took_ns: u64, ok: bool) {
+    pub(crate) fn record(&mut self, kind: OpKind, bytes: u64, took_ns: u64, ok: bool) {
         if !ok {
             self.faults += 1;
             return;
@@ -69,21 +69,21 @@ impl Counters {
         let count = |n: &mut u64, latency: Option<&mut Latency>| {
             *n += 1;
             if let Some(latency) = latency {
-                latency.note(took_ns);
+                latency.record(took_ns);
             }
         };
-        match sort {
-            Sort::Read => {
+        match kind {
+            OpKind::Read => {
                 self.read_bytes += bytes;
                 count(&mut self.reads, Some(&mut self.read_latency));
             }
-            Sort::Write => {
+            OpKind::Write => {
                 self.write_bytes += bytes;
                 count(&mut self.writes, Some(&mut self.write_latency));
             }
-            Sort::Zero => count(&mut self.zeroes, None),
-            Sort::Flush => count(&mut self.flushes, Some(&mut self.flush_latency)),
-            Sort::Control => {}
+            OpKind::Zero => count(&mut self.zeroes, None),
+            OpKind::Flush => count(&mut self.flushes, Some(&mut self.flush_latency)),
+            OpKind::Control => {}
         }
     }
 }
@@ -96,7 +96,7 @@ mod test {
     fn buckets_are_powers_of_two() {
         let mut latency = Latency::default();
         for ns in [0, 1, 2, 1023, 1024, u64::MAX] {
-            latency.note(ns);
+            latency.record(ns);
         }
         assert_eq!((latency.buckets[0], latency.buckets[1]), (2, 1));
         assert_eq!(

@@ -10,7 +10,7 @@ const EIO: i32 = 5;
 
 /// The context that the shell keeps for an outstanding device operation.
 #[derive(Debug)]
-pub(crate) enum Note {
+pub(crate) enum OpContext {
     ReadPart {
         command: CommandId,
         part: usize,
@@ -69,22 +69,22 @@ impl MetaJob {
 }
 
 impl Store {
-    pub(crate) fn start(&mut self, io: &mut dyn Driver, id: IoId, note: Note, op: Op) {
+    pub(crate) fn start(&mut self, io: &mut dyn Driver, id: IoId, context: OpContext, op: Op) {
         let index = id.0 as usize;
-        if self.notes.len() <= index {
-            self.notes.resize_with(index + 1, || None);
+        if self.contexts.len() <= index {
+            self.contexts.resize_with(index + 1, || None);
         }
         assert!(
-            self.notes[index].replace(note).is_none(),
+            self.contexts[index].replace(context).is_none(),
             "io {index} is outstanding"
         );
         let token = Token {
-            room: self.room,
+            owner: self.token_owner,
             index: self.index,
             value: id.0.into(),
         };
         if self.in_flight == 0 {
-            self.heard_ns = io.now_ns();
+            self.last_completion_ns = io.now_ns();
         }
         if self.in_flight < DEVICE_OPS_MAX {
             self.in_flight += 1;
@@ -125,7 +125,7 @@ impl Store {
             offset_bytes: job.from_bytes,
             into,
         };
-        self.start(io, job.id, Note::CopyRead { to_bytes, rest }, op);
+        self.start(io, job.id, OpContext::CopyRead { to_bytes, rest }, op);
     }
 
     /// Writes the data of a copy to its destination after it was read.
@@ -146,7 +146,7 @@ impl Store {
             from: whole.slice(0, len_bytes),
             durable: false,
         };
-        self.start(io, id, Note::CopyWrite { whole }, op);
+        self.start(io, id, OpContext::CopyWrite { whole }, op);
     }
 
     /// Reads a checksum block. Checksum blocks have their own buffers, so they never delay other metadata.
@@ -156,7 +156,7 @@ impl Store {
             offset_bytes,
             into: self.buffers.take_checksums(),
         };
-        self.start(io, id, Note::MetaRead { rest: None }, op);
+        self.start(io, id, OpContext::MetaRead { rest: None }, op);
     }
 
     pub(crate) fn write_checksums(
@@ -175,7 +175,7 @@ impl Store {
             from: whole.slice(0, whole.len_bytes()),
             durable: false,
         };
-        self.start(io, id, Note::MetaWrite { whole }, op);
+        self.start(io, id, OpContext::MetaWrite { whole }, op);
     }
 
     /// Starts queued metadata operations while buffers are available.
@@ -199,7 +199,7 @@ impl Store {
                         into,
                     };
                     let rest = Some(buffer);
-                    self.start(io, id, Note::MetaRead { rest }, op);
+                    self.start(io, id, OpContext::MetaRead { rest }, op);
                 }
                 MetaJob::Write {
                     id,
@@ -217,7 +217,7 @@ impl Store {
                         from,
                         durable,
                     };
-                    self.start(io, id, Note::MetaWrite { whole }, op);
+                    self.start(io, id, OpContext::MetaWrite { whole }, op);
                 }
             }
         }

@@ -26,30 +26,31 @@ mod buffers;
 pub mod core;
 pub mod counters;
 mod device;
-mod examine;
 pub mod hash;
-mod hashing;
+mod hash_requests;
 pub mod limits;
+mod offline;
 pub mod prepare;
-mod scrub;
+mod scrub_pacing;
 mod signature;
 mod store;
 #[cfg(test)]
 mod test;
 
+pub use crate::core::data_cursor::Cursor;
 pub use crate::core::errors::{OpenFault, StoreFault};
-pub use crate::core::facts::{
-    Growth, GrowthFault, Healed, OpenFacts, Parent, Rot, SliceSpec, SliceState, Stamp, StoreUsage,
+pub use crate::core::format::open_history::OpenIdMatch;
+pub use crate::core::io::{LocalResponse, Response};
+pub use crate::core::revert_detection::RevertCheck;
+pub use crate::core::slice_usage::SliceUsage;
+pub use crate::core::status::{
+    BadBlock, Growth, GrowthFault, HealOutcome, OpenStatus, Parent, SliceSpec, SliceState, Stamp,
+    StoreUsage,
 };
-pub use crate::core::format::lives::Kinship;
-pub use crate::core::io::{Answer, LocalAnswer};
-pub use crate::core::lives::Witness;
-pub use crate::core::survey::Spot;
-pub use crate::core::tally::Tally;
 pub use api::{LocalOp, PrepareOptions, StoreEvent, StoreInfo, StoreOp, StoreReply, StoreRequest};
 pub use buffers::SLOTS;
 pub use counters::Counters;
-pub use examine::{Examined, Verified};
+pub use offline::{OfflineStore, Verified};
 pub use prepare::PrepareError;
-pub use scrub::{ScrubCounters, ScrubPace};
+pub use scrub_pacing::{ScrubCounters, ScrubPace};
 pub use store::Store;

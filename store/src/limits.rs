@@ -38,7 +38,7 @@ pub const MERGE_STEPS_MAX: usize = 256;
 pub const SPACE_WAIT_MS: u64 = 2000;
 /// One in this many extents is reserved for complete slices, so that a resilver or restore cannot make writes to
 /// in-sync replicas fail. The alert `UblkstorStoreFull` fires before only the reserve is left.
-pub const KEPT_FOR_WHOLE_SHARE: u32 = 40;
+pub const RESERVE_DIVISOR: u32 = 40;
 /// The maximum number of extents that a merge copies before it writes their checksums together. Writes to any of them
 /// wait for the whole batch, so the number is small.
 pub const MERGE_COPIES_MAX: usize = 8;
@@ -73,7 +73,7 @@ pub const TRIM_SORTED_MAX: usize = 16 * TRIM_EXTENTS_MAX as usize;
 /// The maximum number of untrimmed extents in the reuse pool (4 GiB).
 pub const POOL_EXTENTS_MAX: u32 = 65_536;
 /// The pool also holds at most one in this many extents of the store.
-pub const POOL_SHARE: u32 = 32;
+pub const POOL_DIVISOR: u32 = 32;
 /// The maximum size of one metadata read while the store opens.
 pub const META_READ_BYTES_MAX: u32 = 128 * 1024;
 pub const META_READS_MAX: usize = 2;

@@ -2,15 +2,15 @@
 //! must never run on a reactor.
 
 use crate::api::{PrepareOptions, StoreInfo};
-use crate::core::errors::{OpenFault, StoreFault, give_up};
-use crate::core::facts::OpenFacts;
+use crate::core::errors::{OpenFault, StoreFault, wipe_advice};
 use crate::core::format::geometry::{
-    DEVICE_BYTES_MIN, Geometry, JOURNAL_BYTES_RANGE, Misfit, SUPERBLOCK_OFFSETS,
+    DEVICE_BYTES_MIN, Geometry, JOURNAL_BYTES_RANGE, LayoutError, SUPERBLOCK_OFFSETS,
 };
 use crate::core::format::superblock::{SUPERBLOCK_BYTES, Superblock};
-use crate::core::format::{Corrupt, VERSION, directory, tracts};
+use crate::core::format::{Corrupt, VERSION, directory, segments};
 use crate::core::io::{Effect, Event};
-use crate::core::lives::Witness;
+use crate::core::revert_detection::RevertCheck;
+use crate::core::status::OpenStatus;
 use crate::core::{Core, CoreConfig};
 use crate::signature::{HEAD_BYTES, TAIL_BYTES, find};
 use crate::store::Store;
@@ -84,12 +84,12 @@ pub enum PrepareError {
     )]
     Version { path: String, found: u16 },
     #[error(
-        "{path}: the segment table is corrupt ({why}); {}",
-        give_up(.path)
+        "{path}: the segment table is corrupt ({reason}); {}",
+        wipe_advice(.path)
     )]
-    TractsDamaged { path: String, why: &'static str },
-    #[error("{path}: both superblocks are corrupt ({why})")]
-    Damaged { path: String, why: &'static str },
+    SegmentTableCorrupt { path: String, reason: &'static str },
+    #[error("{path}: both superblocks are corrupt ({reason})")]
+    SuperblockCorrupt { path: String, reason: &'static str },
 }
 
 /// How many bytes at each end of a device are zeroed when it is prepared.
@@ -118,7 +118,7 @@ impl Target<'_> {
     }
 
     /// Returns a description of the file system or other known content on the device, if any.
-    fn occupant(&self) -> Result<Option<&'static str>, PrepareError> {
+    fn existing_signature(&self) -> Result<Option<&'static str>, PrepareError> {
         let tail_at = self.bytes.saturating_sub(TAIL_BYTES as u64);
         let (head, tail) = (self.read(0, HEAD_BYTES)?, self.read(tail_at, TAIL_BYTES)?);
         Ok(find(&head, &tail))
@@ -145,7 +145,7 @@ impl Store {
             .journal_bytes
             .unwrap_or(Geometry::journal_bytes_default(found_bytes));
         let geometry = plan(path, found_bytes, journal_bytes, options.checksums)?;
-        if let Some(what) = target.occupant()?.filter(|_| !options.wipe) {
+        if let Some(what) = target.existing_signature()?.filter(|_| !options.wipe) {
             return Err(PrepareError::Occupied { path: name(), what });
         }
         let sb = Superblock::new(
@@ -159,9 +159,9 @@ impl Store {
 
     /// Checks that a device or file is not in use and has no known signature, so that preparing it would lose nothing.
     /// This call blocks and changes nothing.
-    pub fn vacancy(path: &Path) -> Result<(), PrepareError> {
+    pub fn check_unused(path: &Path) -> Result<(), PrepareError> {
         let target = open_target(path, Access::Claim, None)?;
-        match target.occupant()? {
+        match target.existing_signature()? {
             None => Ok(()),
             Some(what) => Err(PrepareError::Occupied {
                 path: target.name(),
@@ -223,9 +223,9 @@ impl Store {
                     found,
                 })
             }
-            Err(corrupt) => Err(PrepareError::Damaged {
+            Err(corrupt) => Err(PrepareError::SuperblockCorrupt {
                 path: target.name(),
-                why: corrupt.why(),
+                reason: corrupt.description(),
             }),
         }
     }
@@ -234,13 +234,13 @@ impl Store {
 impl Store {
     /// Reads and checks all metadata of a store that is not in use (fsck). It runs the code that opens a store, but
     /// writes nothing. This call blocks.
-    pub fn check(path: &Path) -> Result<OpenFacts, StoreFault> {
-        open_checked(path).map(|(_, _, facts)| facts)
+    pub fn check(path: &Path) -> Result<OpenStatus, StoreFault> {
+        open_checked(path).map(|(_, _, status)| status)
     }
 }
 
 /// Opens a store in check-only mode, and returns its core, its device and its status.
-pub(crate) fn open_checked(path: &Path) -> Result<(Core, File, OpenFacts), StoreFault> {
+pub(crate) fn open_checked(path: &Path) -> Result<(Core, File, OpenStatus), StoreFault> {
     let setup = |e: &dyn std::fmt::Display| OpenFault::Setup {
         path: path.display().to_string(),
         reason: e.to_string(),
@@ -262,7 +262,7 @@ pub(crate) fn open_checked(path: &Path) -> Result<(Core, File, OpenFacts), Store
         can_sweep: false,
         trim_blocks_io: false,
         check_only: true,
-        witness: Witness::default(),
+        revert_check: RevertCheck::default(),
     });
     let mut effects = VecDeque::new();
     let mut out = Vec::new();
@@ -285,7 +285,7 @@ pub(crate) fn open_checked(path: &Path) -> Result<(Core, File, OpenFacts), Store
                 };
                 core.step(Moment(0), event, &mut out);
             }
-            Some(Effect::Opened(facts)) => return Ok((core, target.file, *facts)),
+            Some(Effect::Opened(status)) => return Ok((core, target.file, *status)),
             Some(Effect::OpenFailed(fault)) => return Err(fault),
             other => unreachable!("a check only reads, not {other:?}"),
         }
@@ -456,14 +456,14 @@ fn plan(
     checksums: bool,
 ) -> Result<Geometry, PrepareError> {
     let path = path.display().to_string();
-    Geometry::plan(found_bytes, journal_bytes, checksums).map_err(|misfit| match misfit {
-        Misfit::TooSmall => PrepareError::TooSmall {
+    Geometry::plan(found_bytes, journal_bytes, checksums).map_err(|error| match error {
+        LayoutError::TooSmall => PrepareError::TooSmall {
             path,
             found_bytes,
             journal_bytes,
         },
-        Misfit::TooLarge => PrepareError::TooLarge { path, found_bytes },
-        Misfit::Journal => PrepareError::Journal {
+        LayoutError::TooLarge => PrepareError::TooLarge { path, found_bytes },
+        LayoutError::Journal => PrepareError::Journal {
             path,
             found_bytes: journal_bytes,
         },
@@ -509,10 +509,10 @@ fn write_store(target: &Target<'_>, sb: &Superblock) -> Result<(), PrepareError>
 /// Builds the summary of a store, reading its segment table first if it has grown.
 fn inspect_growths(target: &Target<'_>, mut sb: Superblock) -> Result<StoreInfo, PrepareError> {
     if sb.growths > 0 {
-        let bytes = target.read(tracts::table_offset(sb.growths), SUPERBLOCK_BYTES)?;
-        let damaged = |corrupt: Corrupt| PrepareError::TractsDamaged {
+        let bytes = target.read(segments::table_offset(sb.growths), SUPERBLOCK_BYTES)?;
+        let damaged = |corrupt: Corrupt| PrepareError::SegmentTableCorrupt {
             path: target.name(),
-            why: corrupt.why(),
+            reason: corrupt.description(),
         };
         sb.complete(&bytes).map_err(damaged)?;
     }

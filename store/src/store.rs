@@ -3,24 +3,24 @@
 
 use crate::api::{LocalOp, StoreEvent, StoreOp, StoreReply, StoreRequest};
 use crate::buffers::Buffers;
+use crate::core::data_cursor::Cursor;
 use crate::core::errors::{OpenFault, StoreFault};
-use crate::core::facts::{OpenFacts, SliceState, StoreUsage};
-use crate::core::format::lives::Kinship;
-use crate::core::io::{Answer, Command, CommandId, Effect, Event as CoreEvent, IoId, Local};
-use crate::core::lives::Witness;
-use crate::core::survey::Spot;
-use crate::core::tally::Tally;
+use crate::core::format::open_history::OpenIdMatch;
+use crate::core::io::{Command, CommandId, Effect, Event as CoreEvent, IoId, Local, Response};
+use crate::core::revert_detection::RevertCheck;
+use crate::core::slice_usage::SliceUsage;
+use crate::core::status::{OpenStatus, SliceState, StoreUsage};
 use crate::core::{Core, CoreConfig};
-use crate::counters::{Counters, Sort};
-use crate::device::{CopyJob, MetaJob, Note, full_length};
+use crate::counters::{Counters, OpKind};
+use crate::device::{CopyJob, MetaJob, OpContext, full_length};
 use crate::hash::block_checksum;
-use crate::hashing::HashJob;
+use crate::hash_requests::HashJob;
 use crate::limits::COMMANDS_MAX;
-use crate::scrub::Scrub;
-use reactor::{Buf, BufMut, Completion, Driver, Event, FileFacts, FileKind, Handle, Op};
+use crate::scrub_pacing::Scrub;
+use reactor::{Buf, BufMut, Completion, Driver, Event, FileInfo, FileKind, Handle, Op};
 use reactor::{OpenFile, Token};
 use shardmap::generations::VolumeGenerations;
-use shardmap::units::{BLOCK_BYTES, BlockRange, Blocks, Generation, Lba, Life, Moment, Nsid};
+use shardmap::units::{BLOCK_BYTES, BlockRange, Blocks, Generation, Lba, Moment, Nsid, OpenId};
 use smallvec::SmallVec;
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -71,7 +71,7 @@ pub(crate) enum Owner {
 #[derive(Debug)]
 pub(crate) struct Slot {
     pub(crate) owner: Owner,
-    pub(crate) sort: Sort,
+    pub(crate) kind: OpKind,
     pub(crate) bytes: u64,
     pub(crate) since_ns: u64,
     pub(crate) body: Body,
@@ -98,13 +98,13 @@ impl From<Ending> for StoreEvent {
 #[derive(Debug)]
 pub struct Store {
     pub(crate) core: Core,
-    pub(crate) room: u8,
+    pub(crate) token_owner: u8,
     pub(crate) index: u32,
     pub(crate) file: Handle,
-    facts: FileFacts,
+    file_info: FileInfo,
     slots: Vec<Option<Slot>>,
     free: Vec<u32>,
-    pub(crate) notes: Vec<Option<Note>>,
+    pub(crate) contexts: Vec<Option<OpContext>>,
     pub(crate) buffers: Buffers,
     /// Metadata effects that wait for a buffer.
     pub(crate) meta: VecDeque<MetaJob>,
@@ -114,7 +114,7 @@ pub struct Store {
     pub(crate) queue: VecDeque<(Token, Op)>,
     pub(crate) in_flight: usize,
     /// The time of the last completion, or of the first submission after the device was idle.
-    pub(crate) heard_ns: u64,
+    pub(crate) last_completion_ns: u64,
     pub(crate) hashes: VecDeque<HashJob>,
     /// The unused rest of the hash buffer while a short piece is being read.
     pub(crate) hash_rest: Option<BufMut>,
@@ -138,23 +138,23 @@ impl Store {
         cluster: Uuid,
         out: &mut Vec<StoreEvent>,
     ) -> Result<Self, StoreFault> {
-        Self::open_known(io, at, path, (cluster, Witness::default()), out)
+        Self::open_with_revert_check(io, at, path, (cluster, RevertCheck::default()), out)
     }
 
     /// Makes a store on a file keep all its blocks, instead of punching holes where space is freed. Call this right
     /// after opening.
     pub fn keep_file_blocks(&mut self) {
-        if self.facts.kind == FileKind::File {
+        if self.file_info.kind == FileKind::File {
             self.core.disable_trims();
         }
     }
 
     /// Like [`Self::open`], but also takes the known open IDs, to detect a revert to an older image.
-    pub fn open_known(
+    pub fn open_with_revert_check(
         io: &mut dyn Driver,
-        (room, index): (u8, u32),
+        (token_owner, index): (u8, u32),
         path: &Path,
-        (cluster, witness): (Uuid, Witness),
+        (cluster, revert_check): (Uuid, RevertCheck),
         out: &mut Vec<StoreEvent>,
     ) -> Result<Self, StoreFault> {
         let name = path.display().to_string();
@@ -164,47 +164,47 @@ impl Store {
             direct: true,
             create_bytes: None,
         };
-        let (file, facts) = io.open(path, how).map_err(|e| OpenFault::Setup {
+        let (file, file_info) = io.open(path, how).map_err(|e| OpenFault::Setup {
             path: name.clone(),
             reason: e.to_string(),
         })?;
         let Some(buffers) = Buffers::new(io.arena()) else {
             let token = Token {
-                room,
+                owner: token_owner,
                 index,
                 value: CLOSE,
             };
             io.submit(token, Op::close(file));
             return Err(OpenFault::NoBuffers { path: name }.into());
         };
-        let is_file = facts.kind == FileKind::File;
+        let is_file = file_info.kind == FileKind::File;
         let core = Core::new(CoreConfig {
             path: name,
             cluster: Some(cluster.into_bytes()),
-            device_bytes: facts.size_bytes,
-            volatile_cache: facts.volatile_cache,
-            can_trim: facts.can_discard,
+            device_bytes: file_info.size_bytes,
+            volatile_cache: file_info.volatile_cache,
+            can_trim: file_info.can_discard,
             // A file keeps the reservation of the space that was never written.
-            can_sweep: facts.can_discard && !is_file && !facts.discard_may_write,
+            can_sweep: file_info.can_discard && !is_file && !file_info.discard_may_write,
             trim_blocks_io: is_file,
             check_only: false,
-            witness,
+            revert_check,
         });
         let mut store = Self {
             core,
-            room,
+            token_owner,
             index,
             file,
-            facts,
+            file_info,
             slots: Vec::new(),
             free: Vec::new(),
-            notes: Vec::new(),
+            contexts: Vec::new(),
             buffers,
             meta: VecDeque::new(),
             copies: VecDeque::new(),
             queue: VecDeque::new(),
             in_flight: 0,
-            heard_ns: 0,
+            last_completion_ns: 0,
             hashes: VecDeque::new(),
             hash_rest: None,
             scrub: Scrub::default(),
@@ -220,8 +220,8 @@ impl Store {
     }
 
     /// Returns the properties of the device, as the driver detected them.
-    pub const fn device(&self) -> &FileFacts {
-        &self.facts
+    pub const fn device(&self) -> &FileInfo {
+        &self.file_info
     }
 
     /// Iterates over all slices in order of namespace ID.
@@ -235,7 +235,7 @@ impl Store {
 
     /// Returns the device offset from which a generation (zero means the head) would read a block, or `None` if the
     /// block reads as zeroes. For test checkers that compare replicas by reading the devices directly.
-    pub fn place_of(
+    pub fn device_offset(
         &self,
         nsid: Nsid,
         lba: Lba,
@@ -263,9 +263,9 @@ impl Store {
     }
 
     /// Returns the range that a command needs if its data has not been restored from the backup yet. The command would
-    /// currently fail with [`StoreFault::Awaited`].
-    pub fn awaited_by(&self, slice: Nsid, op: &StoreOp) -> Option<BlockRange> {
-        self.core.awaited_by(slice, op)
+    /// currently fail with [`StoreFault::NotRestoredYet`].
+    pub fn missing_range_for(&self, slice: Nsid, op: &StoreOp) -> Option<BlockRange> {
+        self.core.missing_range_for(slice, op)
     }
 
     /// Returns the generations of a slice.
@@ -279,17 +279,17 @@ impl Store {
     }
 
     /// Returns how an open ID relates to the store's history, which reveals whether the store was reverted.
-    pub fn kinship(&self, life: Life) -> Kinship {
-        self.core.kinship(life)
+    pub fn match_open_id(&self, open_id: OpenId) -> OpenIdMatch {
+        self.core.match_open_id(open_id)
     }
 
     /// Returns the open ID of the current opening or, after a clean stop, of that stop.
-    pub fn life(&self) -> Life {
-        self.core.life()
+    pub fn open_id(&self) -> OpenId {
+        self.core.open_id()
     }
 
     /// Returns whether a command slot is free. Without one, a command fails with [`StoreFault::Busy`].
-    pub const fn has_room(&self) -> bool {
+    pub const fn has_free_slot(&self) -> bool {
         // One slot is reserved for the hash request at the front of the queue.
         self.slots.len() - self.free.len() + 1 < COMMANDS_MAX
     }
@@ -305,20 +305,20 @@ impl Store {
     }
 
     /// Returns how long the device has had operations in flight without completing any.
-    pub const fn silent_ns(&self, now_ns: u64) -> u64 {
+    pub const fn stalled_ns(&self, now_ns: u64) -> u64 {
         if self.in_flight == 0 {
             return 0;
         }
-        now_ns.saturating_sub(self.heard_ns)
+        now_ns.saturating_sub(self.last_completion_ns)
     }
 
     pub fn usage(&self) -> StoreUsage {
         self.core.usage()
     }
 
-    /// Counts the allocated space per slice, starting at `from` and doing about `looks` units of work.
-    pub fn tally(&self, from: Spot, looks: usize) -> Tally {
-        self.core.tally(from, looks)
+    /// Counts the allocated space per slice, starting at `from` and doing about `budget` units of work.
+    pub fn slice_usage(&self, from: Cursor, budget: usize) -> SliceUsage {
+        self.core.slice_usage(from, budget)
     }
 
     pub fn counters(&self) -> Counters {
@@ -352,9 +352,9 @@ impl Store {
         }
         let size = || io.size_bytes(self.file).map_err(|errno| errno.0);
         let (command, mut body) = split(op, size);
-        let (sort, bytes) = sort_of(&command);
+        let (kind, bytes) = kind_of(&command);
         if !body.fits(bytes) {
-            body = match own_block(io, &command, bytes) {
+            body = match allocate_block(io, &command, bytes) {
                 Ok(block) => block,
                 Err(fault) => {
                     let result = Err(fault);
@@ -365,7 +365,7 @@ impl Store {
         let since_ns = io.now_ns();
         let slot = Slot {
             owner: Owner::Request(id),
-            sort,
+            kind,
             bytes,
             since_ns,
             body,
@@ -399,12 +399,12 @@ impl Store {
         let since_ns = io.now_ns();
         let slot = Slot {
             owner: Owner::Hash,
-            sort: Sort::Control,
+            kind: OpKind::Control,
             bytes: 0,
             since_ns,
             body: Body::read(into),
         };
-        let id = self.reserve_beyond(slot);
+        let id = self.reserve_unchecked(slot);
         let command = Command::Hash(range, generation);
         self.step(
             io,
@@ -419,10 +419,10 @@ impl Store {
     }
 
     fn reserve(&mut self, slot: Slot) -> Option<CommandId> {
-        self.has_room().then(|| self.reserve_beyond(slot))
+        self.has_free_slot().then(|| self.reserve_unchecked(slot))
     }
 
-    pub(crate) fn reserve_beyond(&mut self, slot: Slot) -> CommandId {
+    pub(crate) fn reserve_unchecked(&mut self, slot: Slot) -> CommandId {
         let index = self.free.pop().unwrap_or_else(|| {
             self.slots.push(None);
             u32::try_from(self.slots.len() - 1).expect("bounded by COMMANDS_MAX")
@@ -449,17 +449,19 @@ impl Store {
             return; // dropping the operation releases its buffers
         }
         self.in_flight -= 1;
-        self.heard_ns = io.now_ns();
+        self.last_completion_ns = io.now_ns();
         let id = IoId(u32::try_from(completion.token.value).expect("our own token"));
-        let note = self.notes[id.0 as usize].take().expect("an op ends once");
+        let context = self.contexts[id.0 as usize]
+            .take()
+            .expect("an op ends once");
         let result = full_length(&op, result);
-        match (note, op) {
-            (Note::ReadPart { command, part }, Op::Read { into, .. }) => {
+        match (context, op) {
+            (OpContext::ReadPart { command, part }, Op::Read { into, .. }) => {
                 let sums = self.sums_of(result, into.bytes());
                 self.parts(command)[part] = Some(into);
-                self.moved(io, id, result, sums, out);
+                self.on_transfer_done(io, id, result, sums, out);
             }
-            (Note::MetaRead { rest }, Op::Read { mut into, .. }) => {
+            (OpContext::MetaRead { rest }, Op::Read { mut into, .. }) => {
                 match result {
                     Ok(()) => {
                         let event = CoreEvent::MetaRead {
@@ -475,12 +477,12 @@ impl Store {
                 }
                 self.buffers.put(into);
             }
-            (Note::Data, Op::Write { from, .. }) => {
+            (OpContext::Data, Op::Write { from, .. }) => {
                 let sums = self.sums_of(result, from.bytes());
                 drop(from);
-                self.moved(io, id, result, sums, out);
+                self.on_transfer_done(io, id, result, sums, out);
             }
-            (Note::CopyRead { to_bytes, rest }, Op::Read { mut into, .. }) => match result {
+            (OpContext::CopyRead { to_bytes, rest }, Op::Read { mut into, .. }) => match result {
                 Ok(()) => self.write_copy(io, id, to_bytes, into, rest),
                 Err(_) => {
                     into.join(rest);
@@ -488,14 +490,14 @@ impl Store {
                     self.step(io, CoreEvent::IoDone { io: id, result }, out);
                 }
             },
-            (Note::CopyWrite { whole }, Op::Write { from, .. }) => {
+            (OpContext::CopyWrite { whole }, Op::Write { from, .. }) => {
                 let sums = self.sums_of(result, from.bytes());
                 drop(from);
                 let whole = whole.try_unfreeze();
                 self.buffers.copy = Some(whole.expect("the op has returned its window"));
-                self.moved(io, id, result, sums, out);
+                self.on_transfer_done(io, id, result, sums, out);
             }
-            (Note::MetaWrite { whole }, Op::Write { from, .. }) => {
+            (OpContext::MetaWrite { whole }, Op::Write { from, .. }) => {
                 drop(from);
                 self.buffers.put_shared(whole);
                 self.step(io, CoreEvent::IoDone { io: id, result }, out);
@@ -505,11 +507,11 @@ impl Store {
                 self.step(io, CoreEvent::IoDone { io: id, result }, out);
             }
         }
-        self.go_on(io, out);
+        self.start_waiting(io, out);
     }
 
     /// Starts the work that was waiting for a buffer or for a free device queue slot.
-    fn go_on(&mut self, io: &mut dyn Driver, out: &mut Vec<StoreEvent>) {
+    fn start_waiting(&mut self, io: &mut dyn Driver, out: &mut Vec<StoreEvent>) {
         self.start_meta(io);
         self.start_copies(io);
         self.start_queued(io);
@@ -527,7 +529,7 @@ impl Store {
     }
 
     /// Reports a finished data transfer to the core.
-    fn moved(
+    fn on_transfer_done(
         &mut self,
         io: &mut dyn Driver,
         id: IoId,
@@ -575,13 +577,18 @@ impl Store {
         }
         self.effects = effects;
         if let Some(fault) = self.poisoned.clone() {
-            self.give_up(io, &fault, out);
+            self.shut_down_poisoned(io, &fault, out);
         }
     }
 
     /// Shuts down a poisoned store. It fails all waiting requests, issues no new IO, and closes the device once the
     /// operations in flight have finished.
-    fn give_up(&mut self, io: &mut dyn Driver, fault: &StoreFault, out: &mut Vec<StoreEvent>) {
+    fn shut_down_poisoned(
+        &mut self,
+        io: &mut dyn Driver,
+        fault: &StoreFault,
+        out: &mut Vec<StoreEvent>,
+    ) {
         self.stop_scrub(io);
         self.scrub = Scrub::default();
         self.free.clear();
@@ -625,7 +632,7 @@ impl Store {
                 self.start_copies(io);
             }
             Effect::Flush { io: id } => {
-                self.start(io, id, Note::Plain, Op::Flush { file: self.file });
+                self.start(io, id, OpContext::Plain, Op::Flush { file: self.file });
             }
             Effect::Discard {
                 io: id,
@@ -637,10 +644,10 @@ impl Store {
                     offset_bytes,
                     len_bytes,
                 };
-                self.start(io, id, Note::Plain, op);
+                self.start(io, id, OpContext::Plain, op);
             }
-            Effect::Answer { command, result } => self.answer(io, command, result, out),
-            Effect::Opened(facts) => self.on_opened(io, facts, out),
+            Effect::Respond { command, result } => self.respond(io, command, result, out),
+            Effect::Opened(status) => self.on_opened(io, status, out),
             Effect::OpenFailed(fault) => self.close(io, Ending::Failed(fault)),
             Effect::Poisoned(fault) => {
                 self.poisoned = Some(fault.clone());
@@ -713,7 +720,7 @@ impl Store {
                 offset_bytes,
                 into,
             };
-            self.start(io, id, Note::ReadPart { command, part }, op);
+            self.start(io, id, OpContext::ReadPart { command, part }, op);
         }
         if let &Effect::FillZero {
             command, blocks, ..
@@ -736,7 +743,7 @@ impl Store {
             self.start(
                 io,
                 id,
-                Note::Data,
+                OpContext::Data,
                 Op::Write {
                     file,
                     offset_bytes,
@@ -747,9 +754,14 @@ impl Store {
         }
     }
 
-    fn on_opened(&mut self, io: &mut dyn Driver, facts: Box<OpenFacts>, out: &mut Vec<StoreEvent>) {
+    fn on_opened(
+        &mut self,
+        io: &mut dyn Driver,
+        status: Box<OpenStatus>,
+        out: &mut Vec<StoreEvent>,
+    ) {
         self.opened = true;
-        out.push(StoreEvent::Opened(facts));
+        out.push(StoreEvent::Opened(status));
         if self.stop_wanted {
             self.step(io, CoreEvent::Stop, out);
         }
@@ -769,7 +781,7 @@ impl Store {
     fn close(&mut self, io: &mut dyn Driver, ending: Ending) {
         self.ending = Some(ending);
         let token = Token {
-            room: self.room,
+            owner: self.token_owner,
             index: self.index,
             value: CLOSE,
         };
@@ -798,11 +810,11 @@ impl Store {
         (rest.split_to(blocks * BLOCK_BYTES), parts.len() - 1)
     }
 
-    fn answer(
+    fn respond(
         &mut self,
         io: &mut dyn Driver,
         command: CommandId,
-        result: Result<Answer, StoreFault>,
+        result: Result<Response, StoreFault>,
         out: &mut Vec<StoreEvent>,
     ) {
         let slot = self.slots[command.0 as usize]
@@ -820,10 +832,10 @@ impl Store {
         };
         let took_ns = io.now_ns().saturating_sub(slot.since_ns);
         self.counters
-            .note(slot.sort, slot.bytes, took_ns, result.is_ok());
-        let result = result.map(|answer| match buffer {
+            .record(slot.kind, slot.bytes, took_ns, result.is_ok());
+        let result = result.map(|response| match buffer {
             Some(buffer) => StoreReply::Read(buffer),
-            None => StoreReply::Said(answer),
+            None => StoreReply::Response(response),
         });
         out.push(StoreEvent::Reply { id, result });
     }
@@ -864,12 +876,14 @@ fn split(op: StoreOp, device_bytes: impl FnOnce() -> Result<u64, i32>) -> (Comma
                 sum,
             }
         }
-        LocalOp::Expect { range, blocks } => Local::Expect { range, blocks },
-        LocalOp::Arrive { range, data } => {
-            body.set(Body::Write(data));
-            Local::Arrive(range)
+        LocalOp::DeclareBackupBlocks { range, blocks } => {
+            Local::DeclareBackupBlocks { range, blocks }
         }
-        LocalOp::Arrived => Local::Arrived,
+        LocalOp::RestoreBlocks { range, data } => {
+            body.set(Body::Write(data));
+            Local::RestoreBlocks(range)
+        }
+        LocalOp::FinishRestore => Local::FinishRestore,
     };
     let read = |into| body.set(Body::read(into));
     let command = op.map(read, |from| body.set(Body::Write(from)), local);
@@ -877,37 +891,37 @@ fn split(op: StoreOp, device_bytes: impl FnOnce() -> Result<u64, i32>) -> (Comma
 }
 
 /// Returns the counter category of a command and the number of bytes that it transfers.
-fn sort_of(command: &Command) -> (Sort, u64) {
+fn kind_of(command: &Command) -> (OpKind, u64) {
     if let Command::Write { range, .. } = command {
-        (Sort::Write, range.len_bytes())
+        (OpKind::Write, range.len_bytes())
     } else if let Command::Read { range, .. } = command {
-        (Sort::Read, range.len_bytes())
+        (OpKind::Read, range.len_bytes())
     } else if let Command::Flush = command {
-        (Sort::Flush, 0)
+        (OpKind::Flush, 0)
     } else if let Command::Zero { .. } = command {
-        (Sort::Zero, 0)
-    } else if let Command::Lose(..) = command {
-        (Sort::Write, BLOCK_BYTES.into())
+        (OpKind::Zero, 0)
+    } else if let Command::MarkLost(..) = command {
+        (OpKind::Write, BLOCK_BYTES.into())
     } else if let Command::ReadReplica(..) | Command::Local(Local::Heal { .. }) = command {
-        (Sort::Control, BLOCK_BYTES.into())
-    } else if let Command::Local(Local::Arrive(range)) = command {
-        (Sort::Control, range.len_bytes())
+        (OpKind::Control, BLOCK_BYTES.into())
+    } else if let Command::Local(Local::RestoreBlocks(range)) = command {
+        (OpKind::Control, range.len_bytes())
     } else {
-        (Sort::Control, 0)
+        (OpKind::Control, 0)
     }
 }
 
-/// Allocates the buffer for `ReadReplica` and `Lose`, which come without one. For `Lose` it is filled with zeroes. Any
+/// Allocates the buffer for `ReadReplica` and `MarkLost`, which come without one. For `MarkLost` it is filled with zeroes. Any
 /// other command that gets here has a buffer of the wrong length, and fails.
-fn own_block(io: &dyn Driver, command: &Command, bytes: u64) -> Result<Body, StoreFault> {
-    let loses = matches!(command, Command::Lose(..));
-    if !loses && !matches!(command, Command::ReadReplica(..)) {
+fn allocate_block(io: &dyn Driver, command: &Command, bytes: u64) -> Result<Body, StoreFault> {
+    let marks_lost = matches!(command, Command::MarkLost(..));
+    if !marks_lost && !matches!(command, Command::ReadReplica(..)) {
         let blocks = u32::try_from(bytes / u64::from(BLOCK_BYTES)).unwrap_or(u32::MAX);
         let max = crate::limits::IO_BLOCKS_MAX;
         return Err(StoreFault::TooLong { blocks, max });
     }
     let mut block = io.arena().take(BLOCK_BYTES).ok_or(StoreFault::NoBuffer)?;
-    if !loses {
+    if !marks_lost {
         return Ok(Body::read(block));
     }
     block.bytes_mut().fill(0);

@@ -5,8 +5,8 @@ mod stored;
 
 use crate::hash::content_hash;
 use crate::{
-    Answer, LocalAnswer, LocalOp, PrepareOptions, SliceSpec, Stamp, Store, StoreEvent, StoreFault,
-    StoreOp, StoreReply, StoreRequest,
+    LocalOp, LocalResponse, PrepareOptions, Response, SliceSpec, Stamp, Store, StoreEvent,
+    StoreFault, StoreOp, StoreReply, StoreRequest,
 };
 use reactor::{App, ArenaConfig, BufMut, Completion, Driver, UringConfig, UringDriver};
 use shardmap::map::Shape;
@@ -28,7 +28,7 @@ impl App for Inbox {
     fn on_completion(&mut self, _io: &mut dyn Driver, completion: Completion) {
         self.0.push_back(completion);
     }
-    fn on_turn_end(&mut self, _io: &mut dyn Driver) {}
+    fn on_iteration_end(&mut self, _io: &mut dyn Driver) {}
     fn is_finished(&self) -> bool {
         false
     }
@@ -76,7 +76,7 @@ fn spec(nsid: u32) -> SliceSpec {
         size_blocks: BLOCKS,
         shape: Shape::single(1024),
         parent: None,
-        arriving: false,
+        restoring: false,
         position: 0,
         open_access: false,
     }
@@ -118,7 +118,7 @@ impl Rig {
             StoreEvent::OpenFailed(fault) => Err(fault),
             StoreEvent::Opened(_)
             | StoreEvent::Reply { .. }
-            | StoreEvent::Rotten { .. }
+            | StoreEvent::Corrupt { .. }
             | StoreEvent::Poisoned(_)
             | StoreEvent::Released
             | StoreEvent::Stopped => Ok(rig),
@@ -130,9 +130,9 @@ impl Rig {
             if let Some(at) = self.events.iter().position(&wanted) {
                 return self.events.remove(at);
             }
-            self.io.turn(&mut self.inbox);
+            self.io.run_once(&mut self.inbox);
             while let Some(completion) = self.inbox.0.pop_front() {
-                assert_eq!((completion.token.room, completion.token.index), (1, 7));
+                assert_eq!((completion.token.owner, completion.token.index), (1, 7));
                 self.store
                     .on_completion(&mut self.io, completion, &mut self.events);
             }
@@ -168,7 +168,7 @@ impl Rig {
     fn open_session(&mut self, nsid: u32, epoch: u64) -> crate::SliceState {
         let epoch = Epoch(epoch);
         match self.run(nsid, StoreOp::OpenSlice { epoch }) {
-            Ok(StoreReply::Said(Answer::Opened(_))) => self.store.slice(Nsid(nsid)).unwrap(),
+            Ok(StoreReply::Response(Response::Opened(_))) => self.store.slice(Nsid(nsid)).unwrap(),
             other => panic!("{other:?}"),
         }
     }
@@ -271,7 +271,10 @@ fn churn(rig: &mut Rig, nsid: u32, model: &mut BTreeMap<u64, u64>, rounds: u64) 
             }
         }
         for id in ids {
-            assert!(matches!(rig.reply(id), Ok(StoreReply::Said(Answer::Done))));
+            assert!(matches!(
+                rig.reply(id),
+                Ok(StoreReply::Response(Response::Done))
+            ));
         }
     }
 }
@@ -283,7 +286,7 @@ fn flushed_data_is_intact_after_a_stop_and_after_a_kill() {
     let mut rig = Rig::open(&path).unwrap();
     assert!(matches!(
         rig.run(4, create(spec(4))),
-        Ok(StoreReply::Said(Answer::Done))
+        Ok(StoreReply::Response(Response::Done))
     ));
     assert_eq!(rig.open_session(4, 1).incarnation, Incarnation(1));
     let mut model = BTreeMap::new();
@@ -302,7 +305,7 @@ fn flushed_data_is_intact_after_a_stop_and_after_a_kill() {
     churn(&mut rig, 4, &mut model, 60);
     assert!(matches!(
         rig.run(4, StoreOp::Flush),
-        Ok(StoreReply::Said(Answer::Done))
+        Ok(StoreReply::Response(Response::Done))
     ));
     drop(rig);
 
@@ -322,7 +325,7 @@ fn hashes_write_intent_bits_and_presence_describe_a_replica() {
     let mut rig = opened(&path, 1);
     let op = rig.write_op(1030, 20, 5, false);
     rig.run(4, op).unwrap();
-    let Ok(StoreReply::Said(Answer::Hashes(hashes))) =
+    let Ok(StoreReply::Response(Response::Hashes(hashes))) =
         rig.run(4, StoreOp::Hash(range(1008, 64), Generation(0)))
     else {
         panic!("no hashes")
@@ -340,7 +343,7 @@ fn hashes_write_intent_bits_and_presence_describe_a_replica() {
     assert_eq!((hashes[0], hashes[3]), (blank, blank));
     assert_eq!(hashes[1], content_hash(&content));
     assert!(hashes.len() == 4 && hashes[2] != blank);
-    let Ok(StoreReply::Said(Answer::Marks(regions, None))) = rig.run(
+    let Ok(StoreReply::Response(Response::Marks(regions, None))) = rig.run(
         4,
         StoreOp::ReadMarks {
             from: RegionIndex(0),
@@ -354,9 +357,9 @@ fn hashes_write_intent_bits_and_presence_describe_a_replica() {
         regions: 2,
         after: Generation(0),
         upto: Generation(0),
-        shown: false,
+        with_parents: false,
     };
-    let Ok(StoreReply::Said(Answer::Presence(Presence {
+    let Ok(StoreReply::Response(Response::Presence(Presence {
         blocks, next: None, ..
     }))) = rig.run(4, presence)
     else {
@@ -401,7 +404,7 @@ fn a_hash_may_end_inside_an_extent_before_the_end_of_the_slice() {
     let op = rig.write_op(0, 32, 5, false);
     rig.run(4, op).unwrap();
     let hashed = rig.run(4, StoreOp::Hash(range(16, 11), Generation(0)));
-    let Ok(StoreReply::Said(Answer::Hashes(hashes))) = hashed else {
+    let Ok(StoreReply::Response(Response::Hashes(hashes))) = hashed else {
         panic!("no hashes")
     };
     let content: Vec<u8> = (16..27).flat_map(|lba| pattern(lba, 5)).collect();
@@ -459,7 +462,7 @@ fn a_running_store_grows_into_an_enlarged_file() {
     let file = std::fs::OpenOptions::new().write(true).open(&path).unwrap();
     file.set_len(128 << 20).unwrap();
     assert_eq!(Store::inspect(&path).unwrap().unused_bytes(), 64 << 20);
-    let Ok(StoreReply::Said(Answer::Local(LocalAnswer::Grown(grown)))) =
+    let Ok(StoreReply::Response(Response::Local(LocalResponse::Grown(grown)))) =
         rig.run(0, StoreOp::Local(LocalOp::Grow))
     else {
         panic!("it grows")
@@ -476,8 +479,8 @@ fn a_running_store_grows_into_an_enlarged_file() {
     }
     rig.run(4, StoreOp::Flush).unwrap();
     drop(rig);
-    let facts = Store::check(&path).unwrap();
-    assert_eq!(facts.capacity_bytes, grown.capacity_bytes);
+    let status = Store::check(&path).unwrap();
+    assert_eq!(status.capacity_bytes, grown.capacity_bytes);
     let mut rig = Rig::open(&path).unwrap();
     rig.open_session(4, 2);
     for start in (0..large.size_blocks).step_by(32) {
@@ -507,9 +510,9 @@ fn a_check_reads_everything_and_changes_nothing() {
     assert!(busy.to_string().contains("in use"), "{busy}");
     rig.stop();
     let before = std::fs::read(&path).unwrap();
-    let facts = Store::check(&path).unwrap();
-    assert!(facts.clean && facts.slices[0].used_blocks == used);
-    assert_eq!(facts.capacity_bytes - facts.free_bytes, used * 4096);
+    let status = Store::check(&path).unwrap();
+    assert!(status.clean && status.slices[0].used_blocks == used);
+    assert_eq!(status.capacity_bytes - status.free_bytes, used * 4096);
     assert!(std::fs::read(&path).unwrap() == before);
     // A single flipped bit in the journal is detected.
     let at = before
@@ -535,21 +538,21 @@ fn a_stopped_or_killed_store_can_be_examined_and_is_not_changed() {
     rig.open_session(5, 1);
     let write = rig.write_op(14, 6, 77, true);
     rig.run(5, write).unwrap();
-    let in_use = crate::Examined::open(&path).unwrap_err().to_string();
+    let in_use = crate::OfflineStore::open(&path).unwrap_err().to_string();
     assert!(in_use.contains("in use"), "{in_use}");
     drop(rig); // without a stop: as if killed
     let before = std::fs::read(&path).unwrap();
-    let examined = crate::Examined::open(&path).unwrap();
-    let slices: Vec<Nsid> = examined.slices().map(|s| s.spec.nsid).collect();
+    let offline = crate::OfflineStore::open(&path).unwrap();
+    let slices: Vec<Nsid> = offline.slices().map(|s| s.spec.nsid).collect();
     assert_eq!(slices, [Nsid(5)]);
     let mut seen = vec![1; 16 * 4096];
-    examined.read(Nsid(5), range(8, 16), &mut seen).unwrap();
+    offline.read(Nsid(5), range(8, 16), &mut seen).unwrap();
     for (lba, block) in (8..).zip(seen.chunks(4096)) {
         let written = (14..20).contains(&lba);
         let want = if written { pattern(lba, 77) } else { [0; 4096] };
         assert!(block == want, "lba {lba}");
     }
-    let beyond = examined.read(Nsid(5), range(BLOCKS - 8, 16), &mut seen);
+    let beyond = offline.read(Nsid(5), range(BLOCKS - 8, 16), &mut seen);
     assert!(
         matches!(beyond, Err(StoreFault::OutOfRange { .. })),
         "{beyond:?}"

@@ -23,8 +23,8 @@ fn main() -> ExitCode {
             println!("ublk features {mask:#x}: {}", names.join(" "));
             ExitCode::SUCCESS
         }
-        Err(why) => {
-            eprintln!("ublk: {why}");
+        Err(reason) => {
+            eprintln!("ublk: {reason}");
             ExitCode::FAILURE
         }
     }

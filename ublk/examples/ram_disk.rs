@@ -27,7 +27,7 @@ use ublk::{Device, DeviceConfig, DeviceError, DeviceSpec, Fault, RequestOp, TagI
 
 const BLOCK_BYTES: u64 = ublk::limits::BLOCK_BYTES as u64;
 const ZERO_BLOCK: [u8; ublk::limits::BLOCK_BYTES as usize] = [0; _];
-const MARK: u64 = 0x7261_6d5f_6469_736b;
+const OWNER_TAG: u64 = 0x7261_6d5f_6469_736b;
 
 const DEVICE: u8 = 1;
 const SIGNAL: u8 = 2;
@@ -96,7 +96,7 @@ struct Counters {
 }
 
 #[derive(Default)]
-struct Wishes {
+struct SignalFlags {
     stop: AtomicBool,
     grow: AtomicBool,
 }
@@ -108,7 +108,7 @@ struct RamDisk {
     /// Delayed requests, by timer ID.
     held: BTreeMap<u64, (TagIndex, RequestOp)>,
     counters: Counters,
-    wishes: Arc<Wishes>,
+    flags: Arc<SignalFlags>,
     ended: Option<ExitCode>,
 }
 
@@ -116,7 +116,7 @@ impl RamDisk {
     fn create(
         options: &Options,
         io: &mut dyn Driver,
-        wishes: Arc<Wishes>,
+        flags: Arc<SignalFlags>,
     ) -> Result<Self, DeviceError> {
         let size_bytes = options.size_mib << 20;
         let fresh = options.recover.is_none();
@@ -136,16 +136,16 @@ impl RamDisk {
             queue_depth: options.depth,
             read_only: false,
             boundary_blocks: None,
-            mark: MARK,
+            owner_tag: OWNER_TAG,
         };
         let device = match options.recover {
-            Some(id) => Device::recover(io, DEVICE, 0, id, MARK)?,
+            Some(id) => Device::recover(io, DEVICE, 0, id, OWNER_TAG)?,
             None => {
                 content.set_len(size_bytes).expect("space for the content");
                 Device::create(
                     io,
                     DeviceConfig {
-                        room: DEVICE,
+                        owner: DEVICE,
                         index: 0,
                         spec,
                     },
@@ -158,7 +158,7 @@ impl RamDisk {
             delay_ns: options.delay_us * 1000,
             held: BTreeMap::new(),
             counters: Counters::default(),
-            wishes,
+            flags,
             ended: None,
         })
     }
@@ -266,10 +266,10 @@ impl RamDisk {
 
     fn on_signal(&mut self, io: &mut dyn Driver) {
         let mut events = Vec::new();
-        if self.wishes.stop.swap(false, Ordering::Relaxed) {
+        if self.flags.stop.swap(false, Ordering::Relaxed) {
             self.device.stop(io, false, &mut events);
         }
-        if self.wishes.grow.swap(false, Ordering::Relaxed) {
+        if self.flags.grow.swap(false, Ordering::Relaxed) {
             let size_blocks = self.device.size_blocks() * 2;
             self.content
                 .set_len(size_blocks * BLOCK_BYTES)
@@ -284,7 +284,7 @@ impl RamDisk {
 
 impl App for RamDisk {
     fn on_completion(&mut self, io: &mut dyn Driver, completion: Completion) {
-        match (completion.token.room, &completion.event) {
+        match (completion.token.owner, &completion.event) {
             (SIGNAL, _) => self.on_signal(io),
             (DELAY, Event::Timer(TimerId(timer))) => {
                 let (tag, op) = self.held.remove(timer).expect("armed for a request");
@@ -298,9 +298,9 @@ impl App for RamDisk {
         }
     }
 
-    fn on_turn_end(&mut self, io: &mut dyn Driver) {
+    fn on_iteration_end(&mut self, io: &mut dyn Driver) {
         let mut events = Vec::new();
-        self.device.on_turn_end(io, &mut events);
+        self.device.on_iteration_end(io, &mut events);
         self.handle(io, events);
     }
 
@@ -314,25 +314,25 @@ fn say(line: &str) {
     std::io::stdout().flush().expect("stdout");
 }
 
-fn watch_signals(io: &mut dyn Driver) -> Result<Arc<Wishes>, DeviceError> {
+fn watch_signals(io: &mut dyn Driver) -> Result<Arc<SignalFlags>, DeviceError> {
     use signal_hook::consts::{SIGINT, SIGTERM, SIGUSR1};
-    let wishes = Arc::new(Wishes::default());
+    let flags = Arc::new(SignalFlags::default());
     let bell = io.doorbell(Token::of(SIGNAL))?;
     let mut signals =
         signal_hook::iterator::Signals::new([SIGTERM, SIGINT, SIGUSR1]).expect("three signals");
-    let wanted = Arc::clone(&wishes);
+    let wanted = Arc::clone(&flags);
     std::thread::spawn(move || {
         for signal in signals.forever() {
-            let wish = if signal == SIGUSR1 {
+            let flag = if signal == SIGUSR1 {
                 &wanted.grow
             } else {
                 &wanted.stop
             };
-            wish.store(true, Ordering::Relaxed);
+            flag.store(true, Ordering::Relaxed);
             bell.ring();
         }
     });
-    Ok(wishes)
+    Ok(flags)
 }
 
 fn run(options: &Options) -> Result<ExitCode, DeviceError> {
@@ -344,8 +344,8 @@ fn run(options: &Options) -> Result<ExitCode, DeviceError> {
         ..UringConfig::default()
     };
     let mut driver = UringDriver::new(config)?;
-    let wishes = watch_signals(&mut driver)?;
-    let mut disk = RamDisk::create(options, &mut driver, wishes)?;
+    let flags = watch_signals(&mut driver)?;
+    let mut disk = RamDisk::create(options, &mut driver, flags)?;
     driver.run(&mut disk);
     Ok(disk.ended.expect("run until the end"))
 }
@@ -353,8 +353,8 @@ fn run(options: &Options) -> Result<ExitCode, DeviceError> {
 fn main() -> ExitCode {
     let options = match Options::parse() {
         Ok(options) => options,
-        Err(why) => {
-            eprintln!("ram_disk: {why}");
+        Err(reason) => {
+            eprintln!("ram_disk: {reason}");
             return ExitCode::from(2);
         }
     };

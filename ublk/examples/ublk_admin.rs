@@ -19,8 +19,8 @@ fn run(words: &[&str]) -> Result<ExitCode, ControlError> {
         ["delete", n] if let Some(id) = number(n) => Control::open()?.delete(id)?,
         ["begin", n] if let Some(id) = number(n) => {
             let mut control = Control::open()?;
-            let mark = control.info(id)?.mark;
-            control.start_recovery(id, mark)?;
+            let owner_tag = control.info(id)?.owner_tag;
+            control.start_recovery(id, owner_tag)?;
         }
         _ => {
             eprintln!("usage: ublk_admin list | stop N [force] | delete N | begin N");

@@ -60,7 +60,7 @@ impl Command {
     /// Returns the command's timeout, or `None` if the command waits for other processes. A start waits for the daemon
     /// and reads the partition table through it, a stop waits for requests to complete, and a delete waits for the
     /// device to be closed.
-    const fn patience(self) -> Option<Duration> {
+    const fn timeout(self) -> Option<Duration> {
         match self {
             Self::StartDev
             | Self::StopDev
@@ -112,7 +112,7 @@ pub struct DeviceSpec {
     pub boundary_blocks: Option<u32>,
     /// An identifier that the owner chooses and the kernel stores with the device. A restarted daemon uses it to
     /// distinguish its device from another program's device with the same number.
-    pub mark: u64,
+    pub owner_tag: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -135,8 +135,8 @@ pub struct DeviceInfo {
     pub queue_depth: u16,
     /// Process id of the daemon, if it has or had one.
     pub daemon_pid: Option<i32>,
-    /// As given in [`DeviceSpec::mark`].
-    pub mark: u64,
+    /// As given in [`DeviceSpec::owner_tag`].
+    pub owner_tag: u64,
     /// The feature flags (`uapi::F_*`) that are in effect.
     pub flags: u64,
 }
@@ -154,7 +154,7 @@ impl From<DevInfo> for DeviceInfo {
             queue_count: raw.nr_hw_queues,
             queue_depth: raw.queue_depth,
             daemon_pid: (raw.ublksrv_pid > 0).then_some(raw.ublksrv_pid),
-            mark: raw.ublksrv_flags,
+            owner_tag: raw.ublksrv_flags,
             flags: raw.flags,
         }
     }
@@ -171,7 +171,7 @@ pub fn char_path(device: u32) -> PathBuf {
 }
 
 /// The features that the driver must support.
-const NEEDED: [(u64, &str); 4] = [
+const REQUIRED_FEATURES: [(u64, &str); 4] = [
     (uapi::F_CMD_IOCTL_ENCODE, "CMD_IOCTL_ENCODE"),
     (uapi::F_USER_COPY, "USER_COPY"),
     (uapi::F_USER_RECOVERY, "USER_RECOVERY"),
@@ -179,7 +179,7 @@ const NEEDED: [(u64, &str); 4] = [
 ];
 
 /// Optional features, which are enabled if the driver supports them.
-const WANTED: u64 = uapi::F_UPDATE_SIZE | uapi::F_SAFE_STOP_DEV;
+const OPTIONAL_FEATURES: u64 = uapi::F_UPDATE_SIZE | uapi::F_SAFE_STOP_DEV;
 
 /// An open `/dev/ublk-control`.
 #[derive(Debug)]
@@ -206,8 +206,8 @@ impl Control {
                 .map_or_else(|_| "?".to_owned(), |value| value.trim().to_owned()),
         })?;
         let mut control = Self { ring, features: 0 };
-        control.features = control.ask_features()?;
-        let missing: Vec<_> = NEEDED
+        control.features = control.query_features()?;
+        let missing: Vec<_> = REQUIRED_FEATURES
             .iter()
             .filter(|(flag, _)| control.features & flag == 0)
             .map(|(_, name)| *name)
@@ -226,7 +226,7 @@ impl Control {
         self.features
     }
 
-    fn ask_features(&mut self) -> Result<u64, ControlError> {
+    fn query_features(&mut self) -> Result<u64, ControlError> {
         let answer = self.run(Command::GetFeatures, uapi::ANY_DEVICE, 0, vec![0; 8]);
         features_of(answer)
     }
@@ -240,8 +240,9 @@ impl Control {
             queue_depth: spec.queue_depth,
             max_io_buf_bytes: IO_BYTES_MAX,
             dev_id: id,
-            flags: NEEDED.iter().map(|(flag, _)| flag).sum::<u64>() | self.features & WANTED,
-            ublksrv_flags: spec.mark,
+            flags: REQUIRED_FEATURES.iter().map(|(flag, _)| flag).sum::<u64>()
+                | self.features & OPTIONAL_FEATURES,
+            ublksrv_flags: spec.owner_tag,
             ..DevInfo::default()
         };
         let bytes = self.run(Command::AddDev, id, 0, wanted.as_bytes().to_vec())?;
@@ -276,10 +277,10 @@ impl Control {
         if force {
             return self.run(Command::StopDev, device, 0, Vec::new()).map(drop);
         }
-        let patience = Duration::from_millis(STOP_WAIT_MS);
+        let timeout = Duration::from_millis(STOP_WAIT_MS);
         if self.info(device)?.flags & uapi::F_SAFE_STOP_DEV != 0 {
             return retry(
-                patience,
+                timeout,
                 || {
                     self.run(Command::TryStopDev, device, 0, Vec::new())
                         .map(drop)
@@ -303,7 +304,7 @@ impl Control {
                 Ok(_) | Err(_) => Ok(()),
             }
         };
-        retry(patience, probe, |_| true)?;
+        retry(timeout, probe, |_| true)?;
         self.run(Command::StopDev, device, 0, Vec::new()).map(drop)
     }
 
@@ -313,8 +314,8 @@ impl Control {
     }
 
     pub fn info(&mut self, device: u32) -> Result<DeviceInfo, ControlError> {
-        let room = vec![0; size_of::<DevInfo>()];
-        let bytes = self.run(Command::GetDevInfo, device, 0, room)?;
+        let buffer = vec![0; size_of::<DevInfo>()];
+        let bytes = self.run(Command::GetDevInfo, device, 0, buffer)?;
         Ok(DevInfo::read_from_bytes(&bytes)
             .expect("the buffer keeps its length")
             .into())
@@ -323,13 +324,13 @@ impl Control {
     /// Returns the size of a device, in blocks of 4 KiB.
     pub fn size_blocks(&mut self, device: u32) -> Result<u64, ControlError> {
         let len_bytes = u32::try_from(size_of::<Params>()).expect("80");
-        let room = Params {
+        let buffer = Params {
             len_bytes,
             ..Params::default()
         }
         .as_bytes()
         .to_vec();
-        let bytes = self.run(Command::GetParams, device, 0, room)?;
+        let bytes = self.run(Command::GetParams, device, 0, buffer)?;
         let basic = Params::read_from_bytes(&bytes)
             .expect("the buffer keeps its length")
             .basic;
@@ -339,7 +340,7 @@ impl Control {
             .map(u64::from)
             .contains(&block_bytes);
         if !is_known || io_bytes > u64::from(IO_BYTES_MAX) {
-            return Err(ControlError::Shape {
+            return Err(ControlError::UnsupportedGeometry {
                 device,
                 block_bytes,
                 io_bytes,
@@ -381,8 +382,8 @@ impl Control {
             data,
             ..CtrlCmd::default()
         };
-        let patience = command.patience();
-        let answer = self.ring.call(command.number(), head, payload, patience);
+        let timeout = command.timeout();
+        let answer = self.ring.call(command.number(), head, payload, timeout);
         answer
             .map(|(_, payload)| payload)
             .map_err(|fault| match fault {
@@ -391,7 +392,7 @@ impl Control {
                     device: DeviceName(device),
                     errno,
                 },
-                CallFault::NoAnswer => ControlError::NoAnswer {
+                CallFault::Timeout => ControlError::Timeout {
                     command,
                     device: DeviceName(device),
                     seconds: CONTROL_ANSWER_SECONDS,
@@ -506,13 +507,13 @@ fn errno_of(error: &std::io::Error) -> Errno {
     Errno(error.raw_os_error().unwrap_or(libc::EIO))
 }
 
-/// Repeats `attempt` until it succeeds, fails permanently, or the timeout `patience` expires.
+/// Repeats `attempt` until it succeeds, fails permanently, or the timeout `timeout` expires.
 fn retry<T>(
-    patience: Duration,
+    timeout: Duration,
     mut attempt: impl FnMut() -> Result<T, ControlError>,
     is_transient: impl Fn(&ControlError) -> bool,
 ) -> Result<T, ControlError> {
-    let deadline = Instant::now() + patience;
+    let deadline = Instant::now() + timeout;
     loop {
         match attempt() {
             Err(error) if is_transient(&error) && Instant::now() < deadline => {
@@ -535,7 +536,7 @@ mod test {
         queue_depth: 128,
         read_only: false,
         boundary_blocks: Some(16_384),
-        mark: 7,
+        owner_tag: 7,
     };
 
     #[test]

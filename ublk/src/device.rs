@@ -1,5 +1,5 @@
 //! `Device`: a ublk block device on a reactor. It is the shell that performs the IO for the state machines [`Tags`] and
-//! [`Life`], and makes no decisions itself.
+//! [`Lifecycle`], and makes no decisions itself.
 //!
 //! The device emits [`UblkEvent::Request`] as soon as its tags are fetched, which is *before* [`UblkEvent::Live`],
 //! because the kernel reads the partition table during the start and waits for the result. The owner completes each
@@ -9,19 +9,19 @@
 //! draining the reactor. The kernel keeps the disk and its requests for [`Device::recover`]. Fetches end only when the
 //! device stops or the process exits.
 
-mod serving;
+mod request_io;
 
 use crate::control::{DeviceInfo, DeviceSpec, block_path};
+use crate::control_job::{Job, JobResult, Prepared};
 use crate::error::{ControlError, DeviceError};
-use crate::job::{Answer, Job, Prepared};
-use crate::life::{Life, LifeEffect, LifeEvent, Origin, Phase, Report};
+use crate::lifecycle::{Lifecycle, LifecycleEffect, LifecycleEvent, Origin, Phase, Report};
 use crate::limits::{BLOCK_BYTES, BLOCK_SECTORS, QUEUE_DEPTH_MAX, QUEUES_MAX, SECTOR_BYTES};
+use crate::request_path::{TagEffect, TagEvent, TagIndex, Tags};
 use crate::status::Fault;
 use crate::sys::Descriptors;
-use crate::tag::{TagEffect, TagEvent, TagIndex, Tags};
 use reactor::driver::Doorbell;
 use reactor::{Buf, BufMut, Completion, Done, Driver, Errno, Event, Op, Token};
-use serving::{Payload, Purpose, Serving};
+use request_io::{Payload, Purpose, Serving};
 use std::os::fd::AsFd;
 use std::path::PathBuf;
 use std::sync::mpsc::{Receiver, Sender, channel};
@@ -90,8 +90,8 @@ pub enum UblkEvent {
 
 #[derive(Clone, Copy, Debug)]
 pub struct DeviceConfig {
-    /// `Token::room` of its completions.
-    pub room: u8,
+    /// `Token::owner` of its completions.
+    pub owner: u8,
     /// `Token::index` of its completions.
     pub index: u32,
     pub spec: DeviceSpec,
@@ -99,19 +99,19 @@ pub struct DeviceConfig {
 
 #[derive(Debug)]
 pub struct Device {
-    room: u8,
+    owner: u8,
     index: u32,
-    life: Life,
+    lifecycle: Lifecycle,
     info: Option<DeviceInfo>,
     size_blocks: u64,
     prepared: Option<Prepared>,
     serving: Option<Serving>,
     failure: Option<DeviceError>,
-    answers: Receiver<Answer>,
-    answer_to: Sender<Answer>,
+    answers: Receiver<JobResult>,
+    answer_to: Sender<JobResult>,
     bell: Doorbell,
     /// Starts a control job. Tests replace it and supply the results themselves.
-    start_job: fn(Job, Sender<Answer>, Doorbell),
+    start_job: fn(Job, Sender<JobResult>, Doorbell),
     /// Whether a resize is in progress. Only one may run at a time.
     is_growing: bool,
     /// The `force` flag of a stop that is deferred until the resize ends. Linux 6.16 to 6.18 can crash if a stop and a
@@ -124,34 +124,43 @@ impl Device {
     /// Starts creating a device. [`UblkEvent::Live`] or [`UblkEvent::Failed`] follows.
     pub fn create(io: &mut dyn Driver, config: DeviceConfig) -> Result<Self, DeviceError> {
         check(&config.spec)?;
-        let device = Self::new(io, config.room, config.index, Origin::Created)?;
+        let device = Self::new(io, config.owner, config.index, Origin::Created)?;
         device.run(Job::Create(config.spec));
         Ok(device)
     }
 
-    /// Starts recovering the device of a dead process. `mark` must equal the device's [`DeviceSpec::mark`].
+    /// Starts recovering the device of a dead process. `owner_tag` must equal the device's [`DeviceSpec::owner_tag`].
     /// [`UblkEvent::Live`] or [`UblkEvent::Failed`] follows. The kernel reissues the requests that the dead process had
     /// not completed, so a write may run twice.
     pub fn recover(
         io: &mut dyn Driver,
-        room: u8,
+        owner: u8,
         index: u32,
         device: u32,
-        mark: u64,
+        owner_tag: u64,
     ) -> Result<Self, DeviceError> {
-        let recovered = Self::new(io, room, index, Origin::Recovered)?;
-        recovered.run(Job::Recover { device, mark });
+        let recovered = Self::new(io, owner, index, Origin::Recovered)?;
+        recovered.run(Job::Recover { device, owner_tag });
         Ok(recovered)
     }
 
-    fn new(io: &mut dyn Driver, room: u8, index: u32, origin: Origin) -> Result<Self, DeviceError> {
+    fn new(
+        io: &mut dyn Driver,
+        owner: u8,
+        index: u32,
+        origin: Origin,
+    ) -> Result<Self, DeviceError> {
         let value = Purpose::Bell.value(TagIndex(0));
-        let bell = io.doorbell(Token { room, index, value })?;
+        let bell = io.doorbell(Token {
+            owner,
+            index,
+            value,
+        })?;
         let (answer_to, answers) = channel();
         Ok(Self {
-            room,
+            owner,
             index,
-            life: Life::new(origin),
+            lifecycle: Lifecycle::new(origin),
             info: None,
             size_blocks: 0,
             prepared: None,
@@ -173,7 +182,7 @@ impl Device {
     }
 
     pub fn phase(&self) -> Phase {
-        self.life.phase()
+        self.lifecycle.phase()
     }
 
     /// Returns the size in blocks, or zero while it is unknown.
@@ -188,7 +197,7 @@ impl Device {
         if self.is_growing {
             self.stop_after_growth = Some(self.stop_after_growth.unwrap_or(false) | force);
         } else {
-            self.live(io, LifeEvent::StopAsked { force }, out);
+            self.step_lifecycle(io, LifecycleEvent::StopRequested { force }, out);
         }
     }
 
@@ -199,7 +208,7 @@ impl Device {
             let size_bytes = size_blocks.saturating_mul(u64::from(BLOCK_BYTES));
             Err(DeviceError::Resize { size_bytes, rule })
         };
-        if self.life.phase() != Phase::Live {
+        if self.lifecycle.phase() != Phase::Live {
             return refused("it is not live");
         }
         if size_blocks < self.size_blocks {
@@ -235,12 +244,12 @@ impl Device {
         match (purpose, completion.event) {
             (Purpose::Bell, Event::Rung) => {
                 while let Ok(answer) = self.answers.try_recv() {
-                    self.on_answer(io, answer, out);
+                    self.on_job_result(io, answer, out);
                 }
             }
             (Purpose::Command, Event::Op { result, .. }) => {
                 let event = self.command_ended(tag, result);
-                self.tags(io, event, out);
+                self.step_tags(io, event, out);
             }
             (
                 Purpose::CopyIn,
@@ -250,8 +259,8 @@ impl Device {
                 },
             ) => {
                 let complete = result == Ok(Done::Bytes(into.len_bytes()));
-                self.keep(tag, Payload::Full(into.freeze()));
-                self.tags(io, TagEvent::CopiedIn { tag, complete }, out);
+                self.store_payload(tag, Payload::Full(into.freeze()));
+                self.step_tags(io, TagEvent::CopiedIn { tag, complete }, out);
             }
             (
                 Purpose::CopyOut,
@@ -261,22 +270,24 @@ impl Device {
                 },
             ) => {
                 let complete = result == Ok(Done::Bytes(from.len_bytes()));
-                self.tags(io, TagEvent::CopiedOut { tag, complete }, out);
+                self.step_tags(io, TagEvent::CopiedOut { tag, complete }, out);
             }
-            (Purpose::Close, Event::Op { .. }) => self.live(io, LifeEvent::Closed, out),
+            (Purpose::Close, Event::Op { .. }) => {
+                self.step_lifecycle(io, LifecycleEvent::Closed, out)
+            }
             (purpose, event) => panic!("ublk: {event:?} is unexpected for {purpose:?}"),
         }
     }
 
-    /// Retries the requests that wait for a buffer, at the end of an event loop iteration. Call it before `on_turn_end`
+    /// Retries the requests that wait for a buffer, at the end of an event loop iteration. Call it before `on_iteration_end`
     /// of the shells that send, so that they send these requests in the same iteration.
-    pub fn on_turn_end(&mut self, io: &mut dyn Driver, out: &mut Vec<UblkEvent>) {
+    pub fn on_iteration_end(&mut self, io: &mut dyn Driver, out: &mut Vec<UblkEvent>) {
         if self
             .serving
             .as_ref()
-            .is_some_and(|serving| serving.tags.wanting_count() > 0)
+            .is_some_and(|serving| serving.tags.waiting_count() > 0)
         {
-            self.tags(io, TagEvent::TurnEnded, out);
+            self.step_tags(io, TagEvent::IterationEnded, out);
         }
     }
 
@@ -290,29 +301,29 @@ impl Device {
         data: Option<Buf>,
     ) {
         if let Some(data) = data {
-            self.keep(tag, Payload::Full(data));
+            self.store_payload(tag, Payload::Full(data));
         }
         let mut out = Vec::new();
-        self.tags(io, TagEvent::Answered { tag, result }, &mut out);
+        self.step_tags(io, TagEvent::Completed { tag, result }, &mut out);
         assert!(out.is_empty(), "a completion causes no event");
     }
 
-    fn on_answer(&mut self, io: &mut dyn Driver, answer: Answer, out: &mut Vec<UblkEvent>) {
+    fn on_job_result(&mut self, io: &mut dyn Driver, answer: JobResult, out: &mut Vec<UblkEvent>) {
         let event = match answer {
-            Answer::Prepared(Ok(prepared)) => {
+            JobResult::Prepared(Ok(prepared)) => {
                 self.info = Some(prepared.info);
                 self.size_blocks = prepared.size_blocks;
                 self.prepared = Some(prepared);
-                LifeEvent::Prepared
+                LifecycleEvent::Prepared
             }
-            Answer::Prepared(Err(e)) => self.fail(e, LifeEvent::PrepareFailed),
-            Answer::Started(Ok(())) => LifeEvent::Started,
-            Answer::Started(Err(e)) => self.fail(e, LifeEvent::StartFailed),
-            Answer::Stopped(Ok(())) => LifeEvent::StopDone,
-            Answer::Stopped(Err(e)) => self.fail(e, LifeEvent::StopFailed),
-            Answer::Removed(Ok(())) => LifeEvent::Removed,
-            Answer::Removed(Err(e)) => self.fail(e, LifeEvent::RemoveFailed),
-            Answer::Grown {
+            JobResult::Prepared(Err(e)) => self.fail(e, LifecycleEvent::PrepareFailed),
+            JobResult::Started(Ok(())) => LifecycleEvent::Started,
+            JobResult::Started(Err(e)) => self.fail(e, LifecycleEvent::StartFailed),
+            JobResult::Stopped(Ok(())) => LifecycleEvent::StopDone,
+            JobResult::Stopped(Err(e)) => self.fail(e, LifecycleEvent::StopFailed),
+            JobResult::Removed(Ok(())) => LifecycleEvent::Removed,
+            JobResult::Removed(Err(e)) => self.fail(e, LifecycleEvent::RemoveFailed),
+            JobResult::Grown {
                 size_blocks,
                 result,
             } => {
@@ -325,60 +336,65 @@ impl Device {
                     Err(error) => UblkEvent::GrowFailed { error },
                 });
                 match self.stop_after_growth.take() {
-                    Some(force) => LifeEvent::StopAsked { force },
+                    Some(force) => LifecycleEvent::StopRequested { force },
                     None => return,
                 }
             }
         };
-        self.live(io, event, out);
+        self.step_lifecycle(io, event, out);
     }
 
     /// Records `error` unless an earlier failure is recorded, and returns `event`. The first failure is the one to
     /// report.
-    fn fail(&mut self, error: impl Into<DeviceError>, event: LifeEvent) -> LifeEvent {
+    fn fail(&mut self, error: impl Into<DeviceError>, event: LifecycleEvent) -> LifecycleEvent {
         self.failure.get_or_insert(error.into());
         event
     }
 
-    fn live(&mut self, io: &mut dyn Driver, event: LifeEvent, out: &mut Vec<UblkEvent>) {
-        let from = self.life.phase();
+    fn step_lifecycle(
+        &mut self,
+        io: &mut dyn Driver,
+        event: LifecycleEvent,
+        out: &mut Vec<UblkEvent>,
+    ) {
+        let from = self.lifecycle.phase();
         let mut effects = Vec::new();
-        self.life.step(event, &mut effects);
-        let to = self.life.phase();
+        self.lifecycle.step(event, &mut effects);
+        let to = self.lifecycle.phase();
         if from != to {
             tracing::info!(device = self.id(), ?from, ?to, why = ?event, "ublk");
         }
         for effect in effects {
             match effect {
-                LifeEffect::Open => {
+                LifecycleEffect::Open => {
                     let event = match self.open(io) {
-                        Ok(()) => LifeEvent::Opened,
-                        Err(error) => self.fail(error, LifeEvent::OpenFailed),
+                        Ok(()) => LifecycleEvent::Opened,
+                        Err(error) => self.fail(error, LifecycleEvent::OpenFailed),
                     };
-                    self.live(io, event, out);
+                    self.step_lifecycle(io, event, out);
                 }
-                LifeEffect::Fetch => self.tags(io, TagEvent::Mapped, out),
-                LifeEffect::RunStart => {
-                    let origin = self.life.origin();
+                LifecycleEffect::Fetch => self.step_tags(io, TagEvent::Mapped, out),
+                LifecycleEffect::RunStart => {
+                    let origin = self.lifecycle.origin();
                     self.run(Job::Start {
                         device: self.known_id(),
                         origin,
                     });
                 }
-                LifeEffect::RunStop { force } => {
+                LifecycleEffect::RunStop { force } => {
                     self.run(Job::Stop {
                         device: self.known_id(),
                         force,
                     });
                 }
-                LifeEffect::Close => {
+                LifecycleEffect::Close => {
                     let serving = self.serving.take().expect("closed once");
                     self.submit(io, Purpose::Close, TagIndex(0), Op::close(serving.handle));
                 }
-                LifeEffect::RunRemove => self.run(Job::Remove {
+                LifecycleEffect::RunRemove => self.run(Job::Remove {
                     device: self.known_id(),
                 }),
-                LifeEffect::Report(report) => self.report(report, out),
+                LifecycleEffect::Report(report) => self.report(report, out),
             }
         }
     }
@@ -398,7 +414,7 @@ impl Device {
             }
             (Report::Failed, Some(error)) => UblkEvent::Failed {
                 error,
-                must_exit: self.life.phase() == Phase::Stranded,
+                must_exit: self.lifecycle.phase() == Phase::Stranded,
             },
             (report, failure) => panic!("ublk: {report:?} because of {failure:?}"),
         });
@@ -435,7 +451,7 @@ impl Device {
 
     fn submit(&self, io: &mut dyn Driver, purpose: Purpose, tag: TagIndex, op: Op) {
         let token = Token {
-            room: self.room,
+            owner: self.owner,
             index: self.index,
             value: purpose.value(tag),
         };

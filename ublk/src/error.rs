@@ -40,7 +40,7 @@ pub enum ControlError {
         "ublk {command} of device {device} timed out after {seconds} s: the driver hangs or has crashed; see \
          `dmesg | grep -i ublk`, then reboot this host into another kernel"
     )]
-    NoAnswer {
+    Timeout {
         command: Command,
         device: DeviceName,
         seconds: u64,
@@ -70,7 +70,7 @@ pub enum ControlError {
         "ublk device {device} belongs to another program (owner tag {found:#x}, expected {wanted:#x}); create a \
          new device"
     )]
-    Foreign {
+    WrongOwner {
         device: u32,
         found: u64,
         wanted: u64,
@@ -79,7 +79,7 @@ pub enum ControlError {
         "ublk device {device} has blocks of {block_bytes} bytes and IOs of {io_bytes} bytes; this \
          version serves 512 or 4096 and at most 131072: stop the device and create a new one"
     )]
-    Shape {
+    UnsupportedGeometry {
         device: u32,
         block_bytes: u64,
         io_bytes: u64,

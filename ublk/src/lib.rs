@@ -8,21 +8,21 @@
 //! libublk is not used at run time (see ADR 0003). A test checks [`uapi`] against its bindings.
 
 pub mod control;
+mod control_job;
+pub mod deadlock_protection;
 pub mod device;
 pub mod error;
-pub mod hygiene;
-mod job;
-pub mod life;
+pub mod lifecycle;
 pub mod limits;
+pub mod request_path;
 pub mod status;
 #[allow(unsafe_code, reason = "this module holds all unsafe code of the crate")]
 mod sys;
-pub mod tag;
 pub mod uapi;
 
 pub use control::{Control, DeviceInfo, DeviceSpec, DeviceState, char_path, queues_max};
+pub use deadlock_protection::protect_process;
 pub use device::{Device, DeviceConfig, RequestOp, UblkEvent};
 pub use error::{ControlError, DeviceError};
-pub use hygiene::protect_process;
+pub use request_path::TagIndex;
 pub use status::Fault;
-pub use tag::TagIndex;

@@ -33,7 +33,7 @@ pub(crate) enum CallFault {
     /// The driver or the ring returned an error.
     Refused(Errno),
     /// The command timed out. It may still take effect.
-    NoAnswer,
+    Timeout,
 }
 
 /// Creates a ring, without an SQ index array if the kernel supports that (Linux 6.6). When the first ring with such an
@@ -58,13 +58,13 @@ impl ControlRing {
     }
 
     /// Runs one command with `payload` as its buffer. Returns the result and the buffer as the driver left it.
-    /// `patience` is the timeout; `None` waits indefinitely.
+    /// `timeout` is the timeout; `None` waits indefinitely.
     pub(crate) fn call(
         &mut self,
         number: u32,
         mut command: CtrlCmd,
         payload: Vec<u8>,
-        patience: Option<Duration>,
+        timeout: Option<Duration>,
     ) -> Result<(i32, Vec<u8>), CallFault> {
         // The driver may use the buffer until the command completes. If no completion is seen, the buffer is leaked.
         let mut payload = ManuallyDrop::new(payload);
@@ -74,7 +74,7 @@ impl ControlRing {
         }
         self.sequence += 1;
         self.push(number, &command);
-        let result = self.wait(patience)?;
+        let result = self.wait(timeout)?;
         let payload = ManuallyDrop::into_inner(payload);
         if result < 0 {
             Err(CallFault::Refused(Errno(-result)))
@@ -98,8 +98,8 @@ impl ControlRing {
     }
 
     /// Waits for the completion of the latest command.
-    fn wait(&mut self, patience: Option<Duration>) -> Result<i32, CallFault> {
-        let limit = patience.map(types::Timespec::from);
+    fn wait(&mut self, timeout: Option<Duration>) -> Result<i32, CallFault> {
+        let limit = timeout.map(types::Timespec::from);
         let args = match &limit {
             Some(limit) => types::SubmitArgs::new().timespec(limit),
             None => types::SubmitArgs::new(),
@@ -116,7 +116,7 @@ impl ControlRing {
             }
             match entered.map_err(|e| e.raw_os_error().unwrap_or(libc::EIO)) {
                 Ok(_) | Err(libc::EINTR | libc::EAGAIN | libc::EBUSY) => {}
-                Err(libc::ETIME) => return Err(CallFault::NoAnswer),
+                Err(libc::ETIME) => return Err(CallFault::Timeout),
                 Err(code) => return Err(CallFault::Refused(Errno(code))),
             }
         }
@@ -195,7 +195,7 @@ impl Drop for Descriptors {
 
 /// Fetches every tag of a device once, then closes the ring and the descriptor, which ends the fetches. Their results
 /// are ignored.
-pub(crate) fn fetch_and_let_go(device: OwnedFd, queue_count: u16, depth: u16) -> io::Result<()> {
+pub(crate) fn fetch_all_and_close(device: OwnedFd, queue_count: u16, depth: u16) -> io::Result<()> {
     let mut ring: IoUring = small_ring(64)?;
     for (q_id, tag) in (0..queue_count).flat_map(|q| (0..depth).map(move |t| (q, t))) {
         let command = IoCmd {

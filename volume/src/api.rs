@@ -5,11 +5,11 @@ use crate::core::{
     AttachFault, FailReason, HostFault, PresentBlocks, Progress, Resilvered, StoreState, TraceEvent,
 };
 use reactor::{Buf, BufMut};
-use shardmap::generations::{SnapshotNews, VolumeGenerations};
-use shardmap::grant::{AttachGrant as Granted, IsrAnswer, MembershipRequest, SliceAddress};
+use shardmap::generations::{SnapshotReport, VolumeGenerations};
+use shardmap::grant::{AttachGrant as Granted, IsrResponse, MembershipRequest, SliceAddress};
 use shardmap::map::VolumeMap;
 use shardmap::units::{
-    BlockRange, Epoch, Generation, Incarnation, Life, MembershipSeq, Nsid, RegionIndex, StoreId,
+    BlockRange, Epoch, Generation, Incarnation, MembershipSeq, Nsid, OpenId, RegionIndex, StoreId,
     VolumeId,
 };
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,7 +23,7 @@ pub struct SlicePath {
     /// The NVMe subsystem of the slice's storaged. Slices with the same address and subsystem share an association.
     pub subsystem_nqn: String,
     /// The store's last open ID that metad has recorded, or zero if there is none.
-    pub life: Life,
+    pub open_id: OpenId,
     pub leaving: bool,
 }
 
@@ -33,7 +33,7 @@ impl From<SliceAddress> for SlicePath {
             nsid: slice.nsid,
             address: slice.address,
             subsystem_nqn: slice.subsystem_nqn,
-            life: Life::default(),
+            open_id: OpenId::default(),
             leaving: slice.leaving,
         }
     }
@@ -51,10 +51,10 @@ pub struct AttachGrant {
     /// sync.
     pub verified: bool,
     /// Stores that were declared lost. The attach does not wait for their stamps.
-    pub given_up: BTreeSet<StoreId>,
-    /// `Some` if the application or device outlived the previous client. Holds the last [`VolumeEvent::Remember`] of
+    pub declared_lost: BTreeSet<StoreId>,
+    /// `Some` if the application or device outlived the previous client. Holds the last [`VolumeEvent::SaveTakeoverState`] of
     /// that client; a store is trusted only if it still has the incarnation listed here.
-    pub survived: Option<BTreeMap<StoreId, Incarnation>>,
+    pub takeover: Option<BTreeMap<StoreId, Incarnation>>,
     pub generations: VolumeGenerations,
     /// Proof for the stores that metad issued the epoch.
     pub ticket: [u8; 32],
@@ -69,11 +69,11 @@ pub struct AttachGrant {
 impl AttachGrant {
     /// Combines metad's grant with the program's options. The minimum number of in-sync stores always comes from metad.
     pub fn new(granted: Granted, options: VolumeOptions) -> Self {
-        let lives = granted.lives;
+        let open_ids = granted.open_ids;
         let path = |slice: SliceAddress| {
             let store = slice.store;
             let mut path = SlicePath::from(slice);
-            path.life = lives.get(&store).copied().unwrap_or_default();
+            path.open_id = open_ids.get(&store).copied().unwrap_or_default();
             (store, path)
         };
         Self {
@@ -83,8 +83,8 @@ impl AttachGrant {
             seq: granted.seq,
             isr: granted.isr,
             verified: granted.verified,
-            given_up: granted.given_up,
-            survived: None,
+            declared_lost: granted.declared_lost,
+            takeover: None,
             generations: granted.generations,
             ticket: [0; 32],
             slices: granted.slices.into_iter().map(path).collect(),
@@ -202,14 +202,14 @@ pub enum HostOp {
 
 /// The error for a rejected request. It returns the request to the caller.
 #[derive(Debug, thiserror::Error)]
-#[error("the host request was rejected: {}", .why)]
-pub struct NotTaken {
+#[error("the host request was rejected: {}", .reason)]
+pub struct Rejected {
     pub request: HostRequest,
-    pub why: NotTakenWhy,
+    pub reason: RejectReason,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum NotTakenWhy {
+pub enum RejectReason {
     #[error("the volume is not attached on this host")]
     UnknownVolume,
     /// [`crate::limits::HOST_OPS_MAX`] requests are outstanding. Retry after one has completed.
@@ -261,14 +261,14 @@ pub enum MetadVerdict {
 
 impl MetadAnswer {
     /// Converts metad's reply to a membership request. `None` means that metad did not answer.
-    pub fn of(ask: MembershipRequest, answer: Option<IsrAnswer>) -> Self {
+    pub fn of(ask: MembershipRequest, answer: Option<IsrResponse>) -> Self {
         let verdict = match answer {
-            Some(IsrAnswer::Set(seq)) => MetadVerdict::Committed {
+            Some(IsrResponse::Set(seq)) => MetadVerdict::Committed {
                 seq,
                 isr: ask.new_isr,
             },
-            Some(IsrAnswer::Stale { seq, isr }) => MetadVerdict::Stale { seq, isr },
-            Some(IsrAnswer::Fenced { .. }) => MetadVerdict::Fenced,
+            Some(IsrResponse::Stale { seq, isr }) => MetadVerdict::Stale { seq, isr },
+            Some(IsrResponse::Fenced { .. }) => MetadVerdict::Fenced,
             None => MetadVerdict::Unknown,
         };
         Self {
@@ -282,21 +282,21 @@ impl MetadAnswer {
 
 /// Returns a message for the operator that says why an attach failed and how to fix it. For `stores`, see
 /// [`VolumeEvent::AttachFailed`].
-pub fn explain_attach(volume: VolumeId, why: AttachFault, stores: &BTreeSet<StoreId>) -> String {
+pub fn explain_attach(volume: VolumeId, reason: AttachFault, stores: &BTreeSet<StoreId>) -> String {
     if stores.is_empty() {
-        return why.to_string();
+        return reason.to_string();
     }
-    if let AttachFault::Forgotten(_) = why {
-        let stores: Vec<String> = stores.iter().map(|s| s.disk().to_string()).collect();
+    if let AttachFault::UnknownStores(_) = reason {
+        let stores: Vec<String> = stores.iter().map(|s| s.real_id().to_string()).collect();
         let stores = stores.join(" ");
         return format!(
-            "{why}; if they are lost, `ubsctl store give-up {stores} --volume {volume}` lets the volume attach \
+            "{reason}; if they are lost, `ubsctl store give-up {stores} --volume {volume}` lets the volume attach \
              with the remaining stores"
         );
     }
     let stores: Vec<String> = stores.iter().map(ToString::to_string).collect();
     format!(
-        "{why}; bring at least one of these stores online: {}",
+        "{reason}; bring at least one of these stores online: {}",
         stores.join(", ")
     )
 }
@@ -314,16 +314,16 @@ pub enum VolumeEvent {
     Attached { volume: VolumeId },
     AttachFailed {
         volume: VolumeId,
-        why: AttachFault,
-        /// Depending on `why`: the stores of which at least one must come back, or the stores to declare lost.
+        reason: AttachFault,
+        /// Depending on `reason`: the stores of which at least one must come back, or the stores to declare lost.
         stores_needed: BTreeSet<StoreId>,
     },
     /// The caller must ask metad to record a new in-sync set under this epoch, or to record as verified the membership
     /// found on the stores. The answer goes to `Volumes::on_metad`. A retry has the same request number.
     AskMetad(MembershipRequest),
-    /// The takeover state for [`AttachGrant::survived`]. The caller must save it where it survives a restart of the
+    /// The takeover state for [`AttachGrant::takeover`]. The caller must save it where it survives a restart of the
     /// process but not a reboot, and must save the first one before it creates the device.
-    Remember {
+    SaveTakeoverState {
         volume: VolumeId,
         epoch: Epoch,
         /// The stores that hold every acknowledged write, for as long as they keep these incarnations.
@@ -331,11 +331,14 @@ pub enum VolumeEvent {
     },
     /// The caller must report the progress of a snapshot to metad under this epoch, and retry until metad answers. The
     /// event is repeated if metad turns out not to have recorded it, so the report must be idempotent.
-    Snapshot(SnapshotNews),
+    Snapshot(SnapshotReport),
     /// A clean detach has finished and the volume is removed from this client. The caller must report that to metad.
     Detached { volume: VolumeId },
     /// The device must fail. All requests return errors until `Volumes::detach` is called.
-    Failed { volume: VolumeId, why: FailReason },
+    Failed {
+        volume: VolumeId,
+        reason: FailReason,
+    },
     Progress {
         volume: VolumeId,
         progress: Progress,
@@ -359,11 +362,11 @@ pub struct VolumeStatus {
     pub regions_to_reconcile: u64,
     /// A progress counter for resilvers. It increases with every copy and with every range that is scanned for blocks
     /// to copy.
-    pub moves: u64,
+    pub resilver_steps: u64,
     /// The number of consecutive resilver attempts that were aborted without lasting progress.
-    pub vain_attempts: u32,
+    pub failed_attempts: u32,
     /// The number of in-sync stores that the volume is moving away from.
-    pub leavers: u32,
+    pub leaving_stores: u32,
     pub stores: BTreeMap<StoreId, StoreStatus>,
     pub counters: VolumeCounters,
 }
@@ -406,10 +409,10 @@ mod test {
     #[test]
     fn the_error_for_stores_unknown_to_metad_names_the_command_that_declares_them_lost() {
         let stores = [StoreId(1), StoreId(3)].into();
-        let why = AttachFault::Forgotten(Members::EMPTY);
-        let said = explain_attach(VolumeId([0; 16]), why, &stores);
+        let reason = AttachFault::UnknownStores(Members::EMPTY);
+        let message = explain_attach(VolumeId([0; 16]), reason, &stores);
         let command =
             "`ubsctl store give-up store-1 store-3 --volume 00000000-0000-0000-0000-000000000000`";
-        assert!(said.contains(command), "{said}");
+        assert!(message.contains(command), "{message}");
     }
 }

@@ -11,12 +11,12 @@ pub mod limits;
 pub mod shell;
 
 pub use api::{
-    AttachGrant, HostBuffer, HostOp, HostRequest, MetadAnswer, MetadVerdict, NotTaken, NotTakenWhy,
-    SlicePath, StoreStatus, ViewGrant, VolumeCounters, VolumeEvent, VolumeOptions, VolumeStatus,
-    explain_attach,
+    AttachGrant, HostBuffer, HostOp, HostRequest, MetadAnswer, MetadVerdict, RejectReason,
+    Rejected, SlicePath, StoreStatus, ViewGrant, VolumeCounters, VolumeEvent, VolumeOptions,
+    VolumeStatus, explain_attach,
 };
 pub use core::{
-    AttachFault, CommandFacts, CommandKind, FailReason, HostFault, PresentBlocks, Progress,
+    AttachFault, CommandKind, CommandTrace, FailReason, HostFault, PresentBlocks, Progress,
     Resilvered, StoreState, TraceEvent,
 };
 pub use shell::{GrantFault, Volumes, VolumesConfig, is_zero};

@@ -13,9 +13,9 @@ pub const HOST_OPS_MAX: usize = 1024;
 pub const COPY_BLOCKS_MAX: u32 = IO_BLOCKS_MAX;
 /// How long a request to a view may wait for a store that answers, in milliseconds. A backup gets the error before its
 /// reader times out, and a restart of a server causes no error.
-pub const VIEW_WAIT_MS: u64 = 30_000;
+pub const VIEW_TIMEOUT_MS: u64 = 30_000;
 /// How long a host read may wait for blocks that are still being restored from a backup, in milliseconds.
-pub const AWAITED_MS: u64 = 30_000;
+pub const RESTORE_TIMEOUT_MS: u64 = 30_000;
 /// The maximum number of resilver copies in flight per volume while the host is idle. Each holds one large arena slot.
 pub const COPIES_MAX: usize = 8;
 /// The maximum number of resilver copies in flight per volume while the host has outstanding requests.
@@ -29,7 +29,7 @@ pub const REPAIRS_MAX: usize = 4;
 /// compare after a crash.
 pub const MARKS_MAX: u32 = 4_096;
 /// The minimum interval between two passes that run early because there are too many write-intent bits.
-pub const STABLE_PAUSE_MS: u64 = 2_000;
+pub const CLEAR_INTERVAL_MIN_MS: u64 = 2_000;
 /// The number of regions in one presence query (64 MiB, which is a bitmap of at most 2 KiB).
 pub const PRESENCE_REGIONS: u32 = 16;
 /// The maximum number of write-intent bits sent to a store in one command. A store accepts 16 384 bits and a bitmap of

@@ -1,10 +1,10 @@
 //! The backup catalog: lists the backups in a bucket and reads their records.
 
 use super::inventory::Inventory;
-use super::job_states::{Jobs, State};
+use super::job_states::{JobState, JobStates};
 use super::listing::get_listed;
-use super::point::{self, Point};
-use super::{BackupError, Cipher, Job, Lease, Object, Place};
+use super::record::{self, BackupRecord};
+use super::{BackupError, Cipher, Job, Lease, Object, VolumePrefix};
 use bucket::frame::Kind;
 use bucket::{Bucket, Fault, uuids};
 use futures::future::ready;
@@ -15,10 +15,10 @@ const REQUESTS_MAX: usize = 8;
 
 /// A backup in the bucket.
 #[derive(Debug)]
-pub struct Stored {
+pub struct StoredBackup {
     pub job: Job,
     /// Its record, or why that cannot be read.
-    pub point: Result<Point, BackupError>,
+    pub record: Result<BackupRecord, BackupError>,
     /// Whether a new backup would be encrypted in the same way, and could therefore share its data.
     pub same_key: bool,
     /// `None` if the record is corrupt or archived.
@@ -35,57 +35,63 @@ pub enum Encryption {
 }
 
 /// Returns all volumes that have objects in the bucket.
-pub async fn places(bucket: &impl Bucket) -> Result<Vec<Place>, Fault> {
-    let mut places = Vec::new();
+pub async fn list_volume_prefixes(bucket: &impl Bucket) -> Result<Vec<VolumePrefix>, Fault> {
+    let mut prefixes = Vec::new();
     for cluster in uuids(bucket, "").await? {
         let volumes = uuids(bucket, &format!("{cluster}/vol/")).await?;
-        places.extend(volumes.into_iter().map(|volume| Place { cluster, volume }));
+        prefixes.extend(
+            volumes
+                .into_iter()
+                .map(|volume| VolumePrefix { cluster, volume }),
+        );
     }
-    Ok(places)
+    Ok(prefixes)
 }
 
 /// Returns the jobs that have created a volume's backups, oldest first.
-pub async fn complete_jobs(bucket: &impl Bucket, place: &Place) -> Result<Vec<Job>, Fault> {
-    let jobs = Jobs::list(bucket, place).await?;
-    Ok(jobs.in_state(State::Complete).collect())
+pub async fn complete_jobs(bucket: &impl Bucket, prefix: &VolumePrefix) -> Result<Vec<Job>, Fault> {
+    let jobs = JobStates::list(bucket, prefix).await?;
+    Ok(jobs.in_state(JobState::Complete).collect())
 }
 
 /// Returns the backups of a volume, oldest first. Their layers are left out, because they are large.
-pub async fn points(
+pub async fn list_backups(
     bucket: &impl Bucket,
-    place: &Place,
+    prefix: &VolumePrefix,
     cipher: &Cipher,
-) -> Result<Vec<Stored>, BackupError> {
-    summaries(bucket, place, complete_jobs(bucket, place).await?, cipher).await
+) -> Result<Vec<StoredBackup>, BackupError> {
+    summaries(bucket, prefix, complete_jobs(bucket, prefix).await?, cipher).await
 }
 
 /// Returns the newest backup of a volume, without its layers.
-pub async fn newest(
+pub async fn newest_backup(
     bucket: &impl Bucket,
-    place: &Place,
+    prefix: &VolumePrefix,
     cipher: &Cipher,
-) -> Result<Option<Stored>, BackupError> {
-    let last = complete_jobs(bucket, place).await?.pop();
-    Ok(summaries(bucket, place, Vec::from_iter(last), cipher)
+) -> Result<Option<StoredBackup>, BackupError> {
+    let last = complete_jobs(bucket, prefix).await?.pop();
+    Ok(summaries(bucket, prefix, Vec::from_iter(last), cipher)
         .await?
         .pop())
 }
 
 /// Reads the whole record of one backup. Returns `None` if the record does not exist.
-pub async fn stored(
+pub async fn read_backup(
     bucket: &impl Bucket,
-    place: &Place,
+    prefix: &VolumePrefix,
     job: Job,
     cipher: &Cipher,
-) -> Result<Option<Stored>, BackupError> {
-    let name = place.name(job, Object::Point);
+) -> Result<Option<StoredBackup>, BackupError> {
+    let name = prefix.name(job, Object::Record);
     let decoded = match get_listed(bucket, &name).await {
         Ok(None) => return Ok(None),
-        Ok(Some(object)) => point::read(Kind::Point, place.cluster, &name, cipher, &object),
-        Err(why @ (BackupError::Damaged { .. } | BackupError::Bucket(Fault::Archived(_)))) => {
-            Err(why)
+        Ok(Some(object)) => {
+            record::read(Kind::BackupRecord, prefix.cluster, &name, cipher, &object)
         }
-        Err(why) => return Err(why),
+        Err(reason @ (BackupError::Corrupt { .. } | BackupError::Bucket(Fault::Archived(_)))) => {
+            Err(reason)
+        }
+        Err(reason) => return Err(reason),
     };
     let encryption = match &decoded {
         Ok((_, used)) if used.has_key() => Some(Encryption::ThisKey),
@@ -94,24 +100,24 @@ pub async fn stored(
         Err(_) => None,
     };
     let same_key = decoded.as_ref();
-    Ok(Some(Stored {
+    Ok(Some(StoredBackup {
         job,
-        same_key: same_key.is_ok_and(|(_, used)| used.mark() == cipher.mark()),
-        point: decoded.map(|(point, _)| point),
+        same_key: same_key.is_ok_and(|(_, used)| used.key_id() == cipher.key_id()),
+        record: decoded.map(|(record, _)| record),
         encryption,
     }))
 }
 
 async fn summaries(
     bucket: &impl Bucket,
-    place: &Place,
+    prefix: &VolumePrefix,
     jobs: Vec<Job>,
     cipher: &Cipher,
-) -> Result<Vec<Stored>, BackupError> {
+) -> Result<Vec<StoredBackup>, BackupError> {
     let read = |job| async move {
-        let mut found = stored(bucket, place, job, cipher).await?;
-        if let Some(Ok(point)) = found.as_mut().map(|found| &mut found.point) {
-            point.layers = Vec::new();
+        let mut found = read_backup(bucket, prefix, job, cipher).await?;
+        if let Some(Ok(record)) = found.as_mut().map(|found| &mut found.record) {
+            record.layers = Vec::new();
         }
         Ok::<_, BackupError>(found)
     };
@@ -123,24 +129,30 @@ async fn summaries(
 
 impl<B: Bucket> Lease<'_, B> {
     /// Returns the jobs of the backups that existed when the lease was taken, oldest first.
-    pub fn complete(&self) -> Vec<Job> {
-        self.jobs.in_state(State::Complete).collect()
+    pub fn complete_jobs(&self) -> Vec<Job> {
+        self.jobs.in_state(JobState::Complete).collect()
     }
 
     /// Returns the backups that existed when the lease was taken, without their layers.
-    pub async fn summaries(&self, cipher: &Cipher) -> Result<Vec<Stored>, BackupError> {
-        summaries(self.bucket, &self.place, self.complete(), cipher).await
+    pub async fn summaries(&self, cipher: &Cipher) -> Result<Vec<StoredBackup>, BackupError> {
+        summaries(self.bucket, &self.prefix, self.complete_jobs(), cipher).await
     }
 
     /// Reads the complete record of one backup, including its layers.
-    pub async fn read_point(&self, job: Job, cipher: &Cipher) -> Result<Point, BackupError> {
-        let found = stored(self.bucket, &self.place, job, cipher).await?;
-        found.ok_or_else(|| self.missing(job, Object::Point))?.point
+    pub async fn read_record(
+        &self,
+        job: Job,
+        cipher: &Cipher,
+    ) -> Result<BackupRecord, BackupError> {
+        let found = read_backup(self.bucket, &self.prefix, job, cipher).await?;
+        found
+            .ok_or_else(|| self.missing_object_error(job, Object::Record))?
+            .record
     }
 
-    pub(super) fn missing(&self, job: Job, object: Object) -> BackupError {
-        BackupError::damaged(
-            &self.place.name(job, object),
+    pub(super) fn missing_object_error(&self, job: Job, object: Object) -> BackupError {
+        BackupError::corrupt(
+            &self.prefix.name(job, object),
             "it was deleted after it was listed",
         )
     }
@@ -151,14 +163,16 @@ impl<B: Bucket> Lease<'_, B> {
         job: Job,
         cipher: &Cipher,
     ) -> Result<Option<String>, BackupError> {
-        let point = self.read_point(job, cipher).await?;
-        let inventory = Inventory::list(self.bucket, &self.place).await?;
-        if inventory.jobs.state(job) != State::Complete {
+        let record = self.read_record(job, cipher).await?;
+        let inventory = Inventory::list(self.bucket, &self.prefix).await?;
+        if inventory.jobs.state(job) != JobState::Complete {
             return Ok(Some("it has been deleted".into()));
         }
-        let audit = inventory.audit(&point.layers);
+        let audit = inventory.audit(&record.layers);
         let loss = audit.lost_map.or(audit.lost_pack);
-        let is_short = point.usage.is_some_and(|u| audit.pack_bytes < u.pack_bytes);
+        let is_short = record
+            .usage
+            .is_some_and(|u| audit.pack_bytes < u.pack_bytes);
         let truncated = || is_short.then(|| "one of its packs is truncated".to_owned());
         Ok(loss.map(|loss| loss.to_string()).or_else(truncated))
     }

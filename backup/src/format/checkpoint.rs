@@ -6,7 +6,7 @@
 
 use super::lease::delete_if_allowed;
 use super::listing::get_listed;
-use super::point::{self, Point, Snapshot, Volume};
+use super::record::{self, BackupRecord, Snapshot, Volume};
 use super::{BackupError, Cipher, Job, Lease, Object};
 use bucket::frame::Kind;
 use bucket::{Bucket, Fault, list_all};
@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 #[serde(rename_all = "camelCase")]
 pub struct Checkpoint {
     #[serde(rename = "point")]
-    pub point: Point,
+    pub record: BackupRecord,
     /// The layers cover the blocks below this one. It is a multiple of the size of a map page.
     pub end_block: u64,
 }
@@ -24,7 +24,7 @@ pub struct Checkpoint {
 impl Checkpoint {
     /// Creates a checkpoint without data, which only records the snapshot that a job has created.
     pub fn empty(volume: Volume, snapshot: Snapshot) -> Self {
-        let point = Point {
+        let record = BackupRecord {
             volume,
             snapshot,
             sent_bytes: 0,
@@ -33,7 +33,7 @@ impl Checkpoint {
             schedule: None,
         };
         Self {
-            point,
+            record,
             end_block: 0,
         }
     }
@@ -45,7 +45,7 @@ pub struct SavedCheckpoint {
     pub job: Job,
     number: u32,
     /// The checkpoint's record, without its layers.
-    pub point: Point,
+    pub record: BackupRecord,
     /// Whether the checkpoint has data and is encrypted as a new backup would be.
     pub resumable: bool,
 }
@@ -63,9 +63,15 @@ impl<B: Bucket> Lease<'_, B> {
             state.checkpoints += 1;
             state.checkpoints - 1
         };
-        let name = |number| self.place.name(self.job, Object::Checkpoint(number));
-        let cluster = self.place.cluster;
-        let object = point::write(Kind::Point, cluster, &name(number), cipher, checkpoint);
+        let name = |number| self.prefix.name(self.job, Object::Checkpoint(number));
+        let cluster = self.prefix.cluster;
+        let object = record::write(
+            Kind::BackupRecord,
+            cluster,
+            &name(number),
+            cipher,
+            checkpoint,
+        );
         self.bucket.put(&name(number), object).await?;
         self.state().is_resumable = checkpoint.end_block > 0;
         if let Some(previous) = number.checked_sub(1) {
@@ -88,16 +94,16 @@ impl<B: Bucket> Lease<'_, B> {
             };
             let (mut checkpoint, used) = match self.get_checkpoint(job, number, cipher).await {
                 // An unusable checkpoint only means that its data is sent again.
-                Err(BackupError::Damaged { .. } | BackupError::Key { .. })
+                Err(BackupError::Corrupt { .. } | BackupError::Key { .. })
                 | Err(BackupError::Bucket(Fault::Archived(_))) => continue,
                 result => result?,
             };
-            checkpoint.point.layers = Vec::new();
+            checkpoint.record.layers = Vec::new();
             all.push(SavedCheckpoint {
                 job,
                 number,
-                point: checkpoint.point,
-                resumable: checkpoint.end_block > 0 && used.mark() == cipher.mark(),
+                record: checkpoint.record,
+                resumable: checkpoint.end_block > 0 && used.key_id() == cipher.key_id(),
             });
         }
         Ok(all)
@@ -120,17 +126,24 @@ impl<B: Bucket> Lease<'_, B> {
         number: u32,
         cipher: &Cipher,
     ) -> Result<(Checkpoint, Cipher), BackupError> {
-        let name = self.place.name(job, Object::Checkpoint(number));
+        let name = self.prefix.name(job, Object::Checkpoint(number));
         let object = get_listed(self.bucket, &name).await?;
-        let object = object.ok_or_else(|| self.missing(job, Object::Checkpoint(number)))?;
-        point::read(Kind::Point, self.place.cluster, &name, cipher, &object)
+        let object =
+            object.ok_or_else(|| self.missing_object_error(job, Object::Checkpoint(number)))?;
+        record::read(
+            Kind::BackupRecord,
+            self.prefix.cluster,
+            &name,
+            cipher,
+            &object,
+        )
     }
 
     /// Returns the numbers of a job's checkpoints, in ascending order.
     pub(super) async fn checkpoint_numbers(&self, job: Job) -> Result<Vec<u32>, Fault> {
-        let found = list_all(self.bucket, &self.place.checkpoints(job)).await?;
+        let found = list_all(self.bucket, &self.prefix.checkpoints_path(job)).await?;
         let numbers = found.iter().filter_map(|found| {
-            let (_, Object::Checkpoint(number)) = self.place.parse(&found.name)? else {
+            let (_, Object::Checkpoint(number)) = self.prefix.parse(&found.name)? else {
                 return None;
             };
             Some(number)

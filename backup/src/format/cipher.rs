@@ -23,7 +23,7 @@ pub struct Cipher(Option<Key>);
 struct Key {
     prk: Prk,
     /// Identifies the key in the header of each object.
-    mark: [u8; 32],
+    key_id: [u8; 32],
 }
 
 impl fmt::Debug for Cipher {
@@ -39,16 +39,16 @@ impl fmt::Debug for Cipher {
 impl Cipher {
     pub fn read(key_file: &Path) -> io::Result<Self> {
         let mut key = Vec::new();
-        let most = *KEY_BYTES.end() as u64 + 1;
+        let bytes_max = *KEY_BYTES.end() as u64 + 1;
         std::fs::File::open(key_file)?
-            .take(most)
+            .take(bytes_max)
             .read_to_end(&mut key)?;
         if !KEY_BYTES.contains(&key.len()) {
-            let (least, most) = KEY_BYTES.into_inner();
-            let why = format!(
-                "a key must have {least} to {most} bytes; create one with `head -c 32 /dev/urandom > FILE`"
+            let (bytes_min, bytes_max) = KEY_BYTES.into_inner();
+            let reason = format!(
+                "a key must have {bytes_min} to {bytes_max} bytes; create one with `head -c 32 /dev/urandom > FILE`"
             );
-            return Err(io::Error::new(io::ErrorKind::InvalidData, why));
+            return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
         }
         Ok(Self::with_key(&key))
     }
@@ -56,14 +56,14 @@ impl Cipher {
     pub fn with_key(key: &[u8]) -> Self {
         // Both strings are part of the stored format. Changing one makes all encrypted backups unreadable.
         let prk = Salt::new(HKDF_SHA256, b"ublkstor backups").extract(key);
-        let mut mark = [0; 32];
-        expand(&prk, b"mark", &mut mark);
-        Self(Some(Key { prk, mark }))
+        let mut key_id = [0; 32];
+        expand(&prk, b"mark", &mut key_id);
+        Self(Some(Key { prk, key_id }))
     }
 
     /// Returns the identifier of the key, or zeroes without a key.
-    pub fn mark(&self) -> [u8; 32] {
-        self.0.as_ref().map_or([0; 32], |key| key.mark)
+    pub fn key_id(&self) -> [u8; 32] {
+        self.0.as_ref().map_or([0; 32], |key| key.key_id)
     }
 
     pub const fn has_key(&self) -> bool {
@@ -75,16 +75,16 @@ impl Cipher {
     pub(super) fn header(&self, kind: Kind, cluster: Uuid) -> Header {
         Header {
             version: if self.has_key() { 2 } else { 1 },
-            salt: self.mark(),
+            key_id: self.key_id(),
             ..Header::plain(kind, cluster)
         }
     }
 
     /// Returns the cipher for an existing object and for all objects that it refers to: `self`, or no encryption.
-    pub(super) fn of(&self, name: &str, header: &Header) -> Result<Self, BackupError> {
+    pub(super) fn for_header(&self, name: &str, header: &Header) -> Result<Self, BackupError> {
         let problem = match &self.0 {
-            _ if header.salt == [0; 32] => return Ok(Self(None)),
-            Some(key) if header.salt == key.mark => return Ok(self.clone()),
+            _ if header.key_id == [0; 32] => return Ok(Self(None)),
+            Some(key) if header.key_id == key.key_id => return Ok(self.clone()),
             None => "and the bucket file names no key; set `key_file`",
             Some(_) => "but not with the key in `key_file`; set the right key in the bucket file",
         };
@@ -93,8 +93,8 @@ impl Cipher {
     }
 
     /// Derives the key for one object.
-    pub(super) fn seal(&self, name: &str) -> Seal {
-        Seal(self.0.as_ref().map(|key| {
+    pub(super) fn for_object(&self, name: &str) -> ObjectCipher {
+        ObjectCipher(self.0.as_ref().map(|key| {
             let mut bytes = [0; 32];
             expand(&key.prk, name.as_bytes(), &mut bytes);
             LessSafeKey::new(UnboundKey::new(&AES_256_GCM, &bytes).expect("32 bytes"))
@@ -110,16 +110,16 @@ fn expand(prk: &Prk, what: &[u8], into: &mut [u8; 32]) {
     okm.fill(into).expect("the output is as long as the digest");
 }
 
-/// Encrypts and decrypts the pieces of one object. See [`Cipher::seal`].
-pub(super) struct Seal(Option<LessSafeKey>);
+/// Encrypts and decrypts the pieces of one object. See [`Cipher::for_object`].
+pub(super) struct ObjectCipher(Option<LessSafeKey>);
 
-impl Seal {
+impl ObjectCipher {
     pub(super) const fn has_key(&self) -> bool {
         self.0.is_some()
     }
 
     /// Encrypts the piece that begins at offset `at`, and appends its tag.
-    pub(super) fn close(&self, at: u64, piece: &mut Vec<u8>) {
+    pub(super) fn encrypt(&self, at: u64, piece: &mut Vec<u8>) {
         if let Some(key) = &self.0 {
             let sealed = key.seal_in_place_append_tag(nonce(at), Aad::empty(), piece);
             sealed.expect("an object is smaller than 64 GiB");
@@ -127,7 +127,7 @@ impl Seal {
     }
 
     /// Encrypts an object in place from offset `at` to its end, and appends the tag.
-    pub(super) fn close_tail(&self, object: &mut Vec<u8>, at: usize) {
+    pub(super) fn encrypt_tail(&self, object: &mut Vec<u8>, at: usize) {
         if let Some(key) = &self.0 {
             let tag =
                 key.seal_in_place_separate_tag(nonce(at as u64), Aad::empty(), &mut object[at..]);
@@ -136,7 +136,7 @@ impl Seal {
     }
 
     /// Decrypts a piece. Returns `None` if it fails authentication.
-    pub(super) fn open(&self, at: u64, piece: &[u8]) -> Option<Vec<u8>> {
+    pub(super) fn decrypt(&self, at: u64, piece: &[u8]) -> Option<Vec<u8>> {
         let mut piece = piece.to_vec();
         if let Some(key) = &self.0 {
             let opened = key.open_in_place(nonce(at), Aad::empty(), &mut piece);
@@ -161,24 +161,29 @@ mod test {
     fn decryption_needs_the_same_key_name_and_offset() {
         let cipher = Cipher::with_key(&[7; 32]);
         let mut piece = b"hush".to_vec();
-        cipher.seal("a").close(64, &mut piece);
+        cipher.for_object("a").encrypt(64, &mut piece);
         assert_eq!(piece.len(), 4 + 16);
         assert_ne!(&piece[..4], b"hush");
-        assert_eq!(cipher.seal("a").open(64, &piece).unwrap(), b"hush");
-        assert_eq!(cipher.seal("b").open(64, &piece), None);
-        assert_eq!(cipher.seal("a").open(65, &piece), None);
-        assert_eq!(Cipher::with_key(&[8; 32]).seal("a").open(64, &piece), None);
+        assert_eq!(cipher.for_object("a").decrypt(64, &piece).unwrap(), b"hush");
+        assert_eq!(cipher.for_object("b").decrypt(64, &piece), None);
+        assert_eq!(cipher.for_object("a").decrypt(65, &piece), None);
+        assert_eq!(
+            Cipher::with_key(&[8; 32])
+                .for_object("a")
+                .decrypt(64, &piece),
+            None
+        );
         piece[0] ^= 1;
-        assert_eq!(cipher.seal("a").open(64, &piece), None);
+        assert_eq!(cipher.for_object("a").decrypt(64, &piece), None);
         let mut plain = b"hush".to_vec();
-        Cipher::default().seal("a").close(64, &mut plain);
+        Cipher::default().for_object("a").encrypt(64, &mut plain);
         assert_eq!(plain, b"hush");
     }
 
     #[test]
     fn a_wrong_or_missing_key_is_reported() {
         let of = |cipher: &Cipher| Header {
-            salt: cipher.mark(),
+            key_id: cipher.key_id(),
             ..Header::plain(Kind::Pack, Uuid::nil())
         };
         let (none, one, two) = (
@@ -190,12 +195,12 @@ mod test {
             (&none, of(&one), "names no key"),
             (&two, of(&one), "not with the key"),
         ] {
-            let said = cipher.of("x", &header).unwrap_err().to_string();
-            assert!(said.contains(part), "{said}");
+            let message = cipher.for_header("x", &header).unwrap_err().to_string();
+            assert!(message.contains(part), "{message}");
         }
         for (cipher, written) in [(&none, &none), (&one, &one), (&one, &none)] {
-            let found = cipher.of("x", &of(written)).unwrap();
-            assert_eq!(found.mark(), written.mark());
+            let found = cipher.for_header("x", &of(written)).unwrap();
+            assert_eq!(found.key_id(), written.key_id());
         }
     }
 
@@ -204,12 +209,12 @@ mod test {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("key");
         std::fs::write(&path, [7; 31]).unwrap();
-        let said = Cipher::read(&path).unwrap_err().to_string();
-        assert!(said.contains("32 to 4096"), "{said}");
+        let message = Cipher::read(&path).unwrap_err().to_string();
+        assert!(message.contains("32 to 4096"), "{message}");
         std::fs::write(&path, [7; 32]).unwrap();
         assert_eq!(
-            Cipher::read(&path).unwrap().mark(),
-            Cipher::with_key(&[7; 32]).mark()
+            Cipher::read(&path).unwrap().key_id(),
+            Cipher::with_key(&[7; 32]).key_id()
         );
     }
 }

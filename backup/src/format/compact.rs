@@ -4,15 +4,15 @@
 //! It makes two passes over the maps. The first measures how much of each pack is live, and the second writes the
 //! layer.
 
-use super::inventory::{Inventory, Loss};
+use super::inventory::{Inventory, LostObject};
 use super::map::{Entry, Piece};
-use super::point::Usage;
-use super::read::Reader;
-use super::source::{Source, read_blocks};
-use super::{BackupError, Job, Object, Writer};
-use crate::reader::READS_MAX;
+use super::read::BackupReader;
+use super::record::Usage;
+use super::source::{BackupSource, read_blocks};
+use super::{BackupError, BackupWriter, Job, Object};
+use crate::snapshot_reader::READS_MAX;
 use bucket::Bucket;
-use bucket::frame::{END_BYTES, HEADER_BYTES};
+use bucket::frame::{HEADER_BYTES, TRAILER_BYTES};
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use shardmap::units::EXTENT_BLOCKS;
 use std::collections::BTreeMap;
@@ -36,14 +36,14 @@ impl Usage {
 
 /// A pack that has live data.
 #[derive(Clone, Copy, Debug)]
-struct PackUse {
+struct PackUsage {
     bytes: u64,
     live_bytes: u64,
 }
 
-impl PackUse {
+impl PackUsage {
     fn garbage_bytes(self) -> u64 {
-        let used = self.live_bytes + (HEADER_BYTES + END_BYTES) as u64;
+        let used = self.live_bytes + (HEADER_BYTES + TRAILER_BYTES) as u64;
         self.bytes.saturating_sub(used)
     }
 
@@ -54,7 +54,7 @@ impl PackUse {
 }
 
 /// Returns the lowest rank of the packs to keep. The sparsest packs are dropped until the garbage is within the target.
-fn lowest_rank(packs: impl Iterator<Item = PackUse>, resent_bytes: u64) -> u64 {
+fn lowest_rank(packs: impl Iterator<Item = PackUsage>, resent_bytes: u64) -> u64 {
     let mut garbage_by_rank: BTreeMap<u64, u64> = BTreeMap::new();
     let mut live_bytes = resent_bytes;
     for pack in packs {
@@ -72,7 +72,7 @@ fn lowest_rank(packs: impl Iterator<Item = PackUse>, resent_bytes: u64) -> u64 {
 }
 
 /// The result of the first pass.
-pub(super) struct Survey {
+pub(super) struct CompactionPlan {
     inventory: Inventory,
     /// The live bytes of each object, in the order of the inventory.
     live_bytes: BTreeMap<Job, Vec<u32>>,
@@ -80,17 +80,17 @@ pub(super) struct Survey {
     resent_bytes: u64,
     lowest_rank: u64,
     /// The first lost pack that had live data.
-    pub(super) loss: Option<Loss>,
+    pub(super) loss: Option<LostObject>,
 }
 
-impl Survey {
+impl CompactionPlan {
     /// Runs the first pass, which reads all maps of a backup.
-    pub(super) async fn of<B: Bucket>(
-        reader: &Reader<'_, B>,
+    pub(super) async fn scan<B: Bucket>(
+        reader: &BackupReader<'_, B>,
         inventory: Inventory,
     ) -> Result<Self, BackupError> {
         let jobs = inventory.objects.iter();
-        let mut survey = Self {
+        let mut plan = Self {
             live_bytes: jobs.map(|(job, all)| (*job, vec![0; all.len()])).collect(),
             inventory,
             resent_bytes: 0,
@@ -102,17 +102,17 @@ impl Survey {
             for pieces in extents(&group) {
                 let is_scattered = pieces.len() > PIECES_MAX;
                 for piece in pieces {
-                    survey.count(piece, is_scattered);
+                    plan.count(piece, is_scattered);
                 }
             }
         }
-        survey.lowest_rank = lowest_rank(survey.packs(), survey.resent_bytes);
-        Ok(survey)
+        plan.lowest_rank = lowest_rank(plan.packs(), plan.resent_bytes);
+        Ok(plan)
     }
 
     /// Returns the index of a piece's pack in the inventory and the pack's size, or why the piece cannot be read.
     fn locate(&self, piece: &Piece) -> Result<(usize, u32), super::LossKind> {
-        let end = u64::from(piece.frame.offset + piece.frame.length) + END_BYTES as u64;
+        let end = u64::from(piece.frame.offset + piece.frame.length) + TRAILER_BYTES as u64;
         self.inventory
             .find(piece.job, Object::Pack(piece.pack), end)
     }
@@ -140,11 +140,11 @@ impl Survey {
         }
     }
 
-    fn packs(&self) -> impl Iterator<Item = PackUse> {
+    fn packs(&self) -> impl Iterator<Item = PackUsage> {
         let listed = self.inventory.objects.values().flatten();
         let all = listed.zip(self.live_bytes.values().flatten());
         let used = all.filter(|(_, live_bytes)| **live_bytes > 0);
-        used.map(|(listed, live_bytes)| PackUse {
+        used.map(|(listed, live_bytes)| PackUsage {
             bytes: listed.bytes.into(),
             live_bytes: (*live_bytes).into(),
         })
@@ -153,7 +153,7 @@ impl Survey {
     /// Returns whether the new layer refers to this piece instead of sending its blocks again.
     fn keeps(&self, piece: &Piece) -> bool {
         self.locate(piece).is_ok_and(|(index, bytes)| {
-            let pack = PackUse {
+            let pack = PackUsage {
                 bytes: bytes.into(),
                 live_bytes: self.live_bytes[&piece.job][index].into(),
             };
@@ -172,16 +172,16 @@ impl Survey {
 
     /// Runs the second pass, which writes the merged layer. If it fails on a corrupt map, the writer is left with an
     /// incomplete layer and no others.
-    pub(super) async fn rewrite<B: Bucket, S: Source>(
+    pub(super) async fn rewrite<B: Bucket, S: BackupSource>(
         &self,
-        reader: &Reader<'_, impl Bucket>,
-        writer: &mut Writer<'_, B>,
+        reader: &BackupReader<'_, impl Bucket>,
+        writer: &mut BackupWriter<'_, B>,
         source: &S,
         progress: &dyn Fn(u64, u64),
     ) -> Result<Result<(), BackupError>, S::Error> {
         writer.replace_layers(self.usage());
         let mut groups = pin!(reader.live_pieces());
-        while let Some(group) = writer.sender.during(groups.next()).await? {
+        while let Some(group) = writer.uploads.during(groups.next()).await? {
             let pieces = match group {
                 Ok(pieces) => pieces,
                 Err(unreadable) => return Ok(Err(unreadable)),
@@ -196,7 +196,7 @@ impl Survey {
             });
             let mut steps = pin!(steps.buffered(READS_MAX));
             while let Some((extent, kept, blocks, data)) =
-                writer.sender.during(steps.try_next()).await??
+                writer.uploads.during(steps.try_next()).await??
             {
                 for piece in kept {
                     let (zero, piece) = (0, Some(*piece));
@@ -226,7 +226,7 @@ mod test {
 
     #[test]
     fn only_the_sparsest_packs_are_dropped() {
-        let pack = |percent: u64| PackUse {
+        let pack = |percent: u64| PackUsage {
             bytes: 1_000_000,
             live_bytes: percent * 10_000,
         };

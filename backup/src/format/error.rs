@@ -11,7 +11,7 @@ pub enum BackupError {
     #[error(
         "{object} in the bucket is corrupt or missing: {what}; backups that do not need it are not affected"
     )]
-    Damaged { object: String, what: String },
+    Corrupt { object: String, what: String },
     #[error("{object} in the bucket is encrypted, {problem}")]
     Key {
         object: String,
@@ -30,8 +30,8 @@ pub enum BackupError {
 }
 
 impl BackupError {
-    pub(super) fn damaged(object: &str, what: impl ToString) -> Self {
+    pub(super) fn corrupt(object: &str, what: impl ToString) -> Self {
         let (object, what) = (object.to_owned(), what.to_string());
-        Self::Damaged { object, what }
+        Self::Corrupt { object, what }
     }
 }

@@ -7,12 +7,12 @@
 //! An instant restore needs its backup even while its servers cannot reach the bucket. Its hold is durable: it names a
 //! time until which it is valid without heartbeats.
 
-use super::lease::{counts, delete_if_allowed, shows_life, system_random};
+use super::lease::{delete_if_allowed, has_heartbeat, is_valid_job, system_random};
 use super::listing::{exists, get_listed};
-use super::point::{self, Claim};
-use super::{BackupError, Cipher, Job, Object, Place, Waiting};
+use super::record::{self, Claim};
+use super::{BackupError, Cipher, Job, LeaseClock, Object, VolumePrefix};
 use bucket::frame::Kind;
-use bucket::{Bucket, Fault, Found, list_all};
+use bucket::{Bucket, Fault, ObjectInfo, list_all};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -25,7 +25,7 @@ const DURABLE_HOLD: Duration = Duration::from_secs(72 * 3600);
 /// The record in a hold object.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Held {
+struct HoldRecord {
     #[serde(flatten)]
     reader: Claim,
     /// The end of a durable hold, by the reader's clock. Zero for a hold that depends on heartbeats.
@@ -35,7 +35,7 @@ struct Held {
 
 /// A deleted backup that is still being read.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Reading {
+pub struct ActiveReader {
     pub job: Job,
     /// `None` if the hold object cannot be read.
     pub reader: Option<Claim>,
@@ -43,8 +43,8 @@ pub struct Reading {
     pub until_unix_ms: u64,
 }
 
-impl Reading {
-    pub(super) const fn by_unknown_reader(job: Job) -> Self {
+impl ActiveReader {
+    pub(super) const fn unknown(job: Job) -> Self {
         Self {
             job,
             reader: None,
@@ -62,92 +62,92 @@ fn unix_ms(time: SystemTime) -> u64 {
 #[derive(Debug)]
 pub struct Hold<'a, B> {
     bucket: &'a B,
-    place: Place,
+    prefix: VolumePrefix,
     job: Job,
     reader: Claim,
-    who: u64,
+    reader_id: u64,
     is_durable: bool,
-    beats: AtomicU32,
+    heartbeats: AtomicU32,
 }
 
 impl<'a, B: Bucket> Hold<'a, B> {
     /// Takes a hold that depends on heartbeats.
     pub async fn take(
         bucket: &'a B,
-        place: Place,
+        prefix: VolumePrefix,
         job: Job,
         reader: Claim,
     ) -> Result<Self, BackupError> {
         let hold = Self {
             bucket,
-            place,
+            prefix,
             job,
             reader,
             // A test must repeat exactly with the same seed.
-            who: if cfg!(test) {
+            reader_id: if cfg!(test) {
                 fastrand::u64(..)
             } else {
                 system_random()
             },
             is_durable: false,
-            beats: AtomicU32::new(0),
+            heartbeats: AtomicU32::new(0),
         };
         hold.heartbeat().await?;
-        if counts(bucket, &place, job).await? {
+        if is_valid_job(bucket, &prefix, job).await? {
             return Ok(hold);
         }
-        Err(hold.end().await)
+        Err(hold.release_deleted().await)
     }
 
     /// Takes or renews a durable hold for an instant restore. The backup may have been deleted since the first call;
     /// its data stays until [`Self::release_durable`], which the caller calls when the volume is complete or deleted.
-    /// `who` identifies the reader, and must be the same in each call.
+    /// `reader_id` identifies the reader, and must be the same in each call.
     ///
     /// At the first call the backup must exist or have another durable hold. Otherwise a sweep may be deleting it.
     pub async fn take_durable(
         bucket: &'a B,
-        place: Place,
+        prefix: VolumePrefix,
         job: Job,
         reader: Claim,
-        who: u64,
+        reader_id: u64,
     ) -> Result<Self, BackupError> {
-        let before = list_all(bucket, &Self::prefix(&place, job, who)).await?;
-        let number = |found: &Found| match place.parse(&found.name)? {
-            (_, Object::Reader(_, number)) => Some(number),
-            (_, Object::Beat(_) | Object::Claim | Object::Map(_) | Object::Pack(_))
-            | (_, Object::Checkpoint(_) | Object::Point | Object::Void) => None,
+        let before = list_all(bucket, &Self::reader_prefix(&prefix, job, reader_id)).await?;
+        let number = |found: &ObjectInfo| match prefix.parse(&found.name)? {
+            (_, Object::Hold(_, number)) => Some(number),
+            (_, Object::Heartbeat(_) | Object::Claim | Object::Map(_) | Object::Pack(_))
+            | (_, Object::Checkpoint(_) | Object::Record | Object::Void) => None,
         };
         let last = before.iter().filter_map(number).max();
         let next = last.map_or(0, |last| last.saturating_add(1));
         let mut hold = Self {
             bucket,
-            place,
+            prefix,
             job,
             reader,
-            who,
-            is_durable: durable_until(bucket, &place, &before).await? > 0,
-            beats: AtomicU32::new(next),
+            reader_id,
+            is_durable: durable_until(bucket, &prefix, &before).await? > 0,
+            heartbeats: AtomicU32::new(next),
         };
         hold.heartbeat().await?;
         for found in before {
             delete_if_allowed(bucket, &found.name).await?;
         }
         if !hold.is_durable {
-            if !hold.is_kept().await? {
-                return Err(hold.end().await);
+            if !hold.is_backup_retained().await? {
+                return Err(hold.release_deleted().await);
             }
             hold.is_durable = true;
             hold.heartbeat().await?;
         }
-        match exists(bucket, &place.name(job, Object::Point)).await? {
+        match exists(bucket, &prefix.name(job, Object::Record)).await? {
             true => Ok(hold),
-            false => Err(hold.end().await),
+            false => Err(hold.release_deleted().await),
         }
     }
 
     /// Releases the hold on a deleted backup and returns the error to report. That error is the deletion, even if the
     /// access key lacks the permission to delete the hold.
-    async fn end(self) -> BackupError {
+    async fn release_deleted(self) -> BackupError {
         match self.release().await {
             Ok(()) | Err(BackupError::Bucket(Fault::Refused { .. })) => BackupError::Deleted,
             Err(error) => error,
@@ -155,28 +155,28 @@ impl<'a, B: Bucket> Hold<'a, B> {
     }
 
     /// Returns whether the backup exists or has a durable hold. A concurrent sweep sees either that hold or this one.
-    async fn is_kept(&self) -> Result<bool, BackupError> {
-        if counts(self.bucket, &self.place, self.job).await? {
+    async fn is_backup_retained(&self) -> Result<bool, BackupError> {
+        if is_valid_job(self.bucket, &self.prefix, self.job).await? {
             return Ok(true);
         }
-        let readers = list_all(self.bucket, &self.place.readers(self.job)).await?;
-        let until = durable_until(self.bucket, &self.place, &readers).await?;
+        let readers = list_all(self.bucket, &self.prefix.holds_path(self.job)).await?;
+        let until = durable_until(self.bucket, &self.prefix, &readers).await?;
         Ok(until > unix_ms(SystemTime::now()))
     }
 
     fn name(&self, number: u32) -> String {
-        let object = Object::Reader(self.who, number);
-        self.place.name(self.job, object)
+        let object = Object::Hold(self.reader_id, number);
+        self.prefix.name(self.job, object)
     }
 
     /// Returns the prefix of one reader's hold objects.
-    fn prefix(place: &Place, job: Job, who: u64) -> String {
-        format!("{}{who:016x}-", place.readers(job))
+    fn reader_prefix(prefix: &VolumePrefix, job: Job, reader_id: u64) -> String {
+        format!("{}{reader_id:016x}-", prefix.holds_path(job))
     }
 
     /// Renews the hold. See [`super::with_heartbeats`].
     pub async fn heartbeat(&self) -> Result<(), BackupError> {
-        let number = self.beats.fetch_add(1, Ordering::Relaxed);
+        let number = self.heartbeats.fetch_add(1, Ordering::Relaxed);
         let name = self.name(number);
         self.bucket.put(&name, self.object(&name)).await?;
         if let Some(before) = number.checked_sub(1) {
@@ -190,28 +190,28 @@ impl<'a, B: Bucket> Hold<'a, B> {
         let until = self
             .is_durable
             .then(|| unix_ms(SystemTime::now() + DURABLE_HOLD));
-        let held = Held {
+        let held = HoldRecord {
             reader: self.reader.clone(),
             until_unix_ms: until.unwrap_or(0),
         };
-        point::write(Kind::Claim, self.place.cluster, name, &none, &held)
+        record::write(Kind::Claim, self.prefix.cluster, name, &none, &held)
     }
 
     /// Releases the hold.
     /// If this fails, a sweep waits until the hold has expired.
     pub async fn release(self) -> Result<(), BackupError> {
-        Self::release_durable(self.bucket, self.place, self.job, self.who).await
+        Self::release_durable(self.bucket, self.prefix, self.job, self.reader_id).await
     }
 
     /// Releases a hold that was taken with [`Self::take_durable`].
     pub async fn release_durable(
         bucket: &B,
-        place: Place,
+        prefix: VolumePrefix,
         job: Job,
-        who: u64,
+        reader_id: u64,
     ) -> Result<(), BackupError> {
         // The listing also finds objects whose PUT was not acknowledged.
-        for found in list_all(bucket, &Self::prefix(&place, job, who)).await? {
+        for found in list_all(bucket, &Self::reader_prefix(&prefix, job, reader_id)).await? {
             bucket.delete(&found.name).await?;
         }
         Ok(())
@@ -221,8 +221,8 @@ impl<'a, B: Bucket> Hold<'a, B> {
 /// Returns the end of the longest durable hold among these, or zero if none is durable.
 async fn durable_until(
     bucket: &impl Bucket,
-    place: &Place,
-    readers: &[Found],
+    prefix: &VolumePrefix,
+    readers: &[ObjectInfo],
 ) -> Result<u64, BackupError> {
     let mut until = 0;
     for found in readers {
@@ -230,7 +230,8 @@ async fn durable_until(
             continue;
         };
         let (name, plain) = (&found.name, &Cipher::default());
-        if let Ok((held, _)) = point::read::<Held>(Kind::Claim, place.cluster, name, plain, &object)
+        if let Ok((held, _)) =
+            record::read::<HoldRecord>(Kind::Claim, prefix.cluster, name, plain, &object)
         {
             until = until.max(held.until_unix_ms);
         }
@@ -241,58 +242,59 @@ async fn durable_until(
 /// Returns the hold objects of these backups.
 pub(super) async fn hold_objects(
     bucket: &impl Bucket,
-    place: &Place,
+    prefix: &VolumePrefix,
     jobs: impl Iterator<Item = Job>,
 ) -> Result<BTreeMap<String, Job>, Fault> {
     let mut objects = BTreeMap::new();
     for job in jobs {
-        let found = list_all(bucket, &place.readers(job)).await?;
+        let found = list_all(bucket, &prefix.holds_path(job)).await?;
         objects.extend(found.into_iter().map(|found| (found.name, job)));
     }
     Ok(objects)
 }
 
 /// Returns the reader of a deleted backup, if it has one.
-pub(super) async fn reading(
+pub(super) async fn active_reader(
     bucket: &impl Bucket,
-    place: &Place,
+    prefix: &VolumePrefix,
     job: Job,
-    waiting: &impl Waiting,
-) -> Result<Option<Reading>, BackupError> {
-    let holds = place.readers(job);
-    let now = unix_ms(waiting.now().1);
-    let mut may_live = None;
+    clock: &impl LeaseClock,
+) -> Result<Option<ActiveReader>, BackupError> {
+    let holds = prefix.holds_path(job);
+    let now = unix_ms(clock.now().1);
+    let mut may_be_alive = None;
     for found in list_all(bucket, &holds).await? {
-        let mut reading = Reading::by_unknown_reader(job);
+        let mut active = ActiveReader::unknown(job);
         let object = match get_listed(bucket, &found.name).await {
             Ok(Some(object)) => object,
             // The reader has just renewed its hold, or has finished. The next sweep finds out which.
-            Ok(None) => return Ok(Some(reading)),
+            Ok(None) => return Ok(Some(active)),
             Err(BackupError::Bucket(Fault::Archived(_))) => Bytes::new(),
             Err(error) => return Err(error),
         };
         let (name, plain) = (&found.name, &Cipher::default());
         // An unreadable hold object still shows that there is a reader.
-        if let Ok((held, _)) = point::read::<Held>(Kind::Claim, place.cluster, name, plain, &object)
+        if let Ok((held, _)) =
+            record::read::<HoldRecord>(Kind::Claim, prefix.cluster, name, plain, &object)
         {
-            if held.until_unix_ms <= now && waiting.is_dead(&held.reader) {
+            if held.until_unix_ms <= now && clock.is_dead(&held.reader) {
                 continue;
             }
-            reading.until_unix_ms = held.until_unix_ms;
-            reading.reader = Some(held.reader);
+            active.until_unix_ms = held.until_unix_ms;
+            active.reader = Some(held.reader);
         }
-        if reading.until_unix_ms > now {
-            return Ok(Some(reading));
+        if active.until_unix_ms > now {
+            return Ok(Some(active));
         }
-        may_live = Some(reading);
+        may_be_alive = Some(active);
     }
-    let Some(reading) = may_live else {
+    let Some(active) = may_be_alive else {
         return Ok(None);
     };
-    if let Some(reader) = &reading.reader {
-        waiting.watches(reader);
+    if let Some(reader) = &active.reader {
+        clock.report_waiting_for(reader);
     }
-    let lives =
-        shows_life(bucket, &holds, waiting).await? && !list_all(bucket, &holds).await?.is_empty();
-    Ok(lives.then_some(reading))
+    let is_alive =
+        has_heartbeat(bucket, &holds, clock).await? && !list_all(bucket, &holds).await?.is_empty();
+    Ok(is_alive.then_some(active))
 }

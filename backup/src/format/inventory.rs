@@ -1,19 +1,19 @@
 //! An inventory of a volume's objects, built from one listing. Comparing it with the objects that a backup needs
 //! reveals missing, truncated and archived objects.
 
-use super::job_states::Jobs;
+use super::job_states::JobStates;
 use super::listing::next_page;
-use super::point::{Layer, Needed};
-use super::{Job, Object, Place};
+use super::record::{Layer, ReferencedObjects};
+use super::{Job, Object, VolumePrefix};
 use crate::mechanism::{Mechanism, enabled};
-use bucket::frame::END_BYTES;
+use bucket::frame::TRAILER_BYTES;
 use bucket::{Bucket, Fault};
 use std::collections::BTreeMap;
 use std::fmt;
 
 /// An object that a backup needs and that the bucket cannot deliver.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Loss {
+pub struct LostObject {
     pub object: String,
     pub kind: LossKind,
 }
@@ -26,7 +26,7 @@ pub enum LossKind {
     Corrupt,
 }
 
-impl fmt::Display for Loss {
+impl fmt::Display for LostObject {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let kind = match self.kind {
             LossKind::Missing => "missing",
@@ -40,7 +40,7 @@ impl fmt::Display for Loss {
 
 /// A listed object. Its name is not stored, to save memory: a large volume has millions of objects.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Listed {
+pub(super) struct ListedObject {
     pub(super) object: Object,
     pub(super) bytes: u32,
     archived: bool,
@@ -49,42 +49,42 @@ pub(super) struct Listed {
 /// The objects of a volume. Objects with unrecognized names are left out, so no job can delete them.
 #[derive(Debug)]
 pub(super) struct Inventory {
-    place: Place,
+    prefix: VolumePrefix,
     /// The objects of each job, sorted.
-    pub(super) objects: BTreeMap<Job, Vec<Listed>>,
-    pub(super) jobs: Jobs,
+    pub(super) objects: BTreeMap<Job, Vec<ListedObject>>,
+    pub(super) jobs: JobStates,
 }
 
 /// The result of comparing a backup with an [`Inventory`].
 #[derive(Debug, Default)]
 pub(super) struct Audit {
-    pub(super) lost_map: Option<Loss>,
+    pub(super) lost_map: Option<LostObject>,
     /// A truncated pack does not appear here. It changes `pack_bytes`.
-    pub(super) lost_pack: Option<Loss>,
+    pub(super) lost_pack: Option<LostObject>,
     /// The total size of the packs that the backup needs.
     pub(super) pack_bytes: u64,
 }
 
 impl Inventory {
-    pub(super) async fn list(bucket: &impl Bucket, place: &Place) -> Result<Self, Fault> {
-        let mut objects: BTreeMap<Job, Vec<Listed>> = BTreeMap::new();
-        let mut jobs = Jobs::default();
-        let (path, mut after) = (place.prefix(), String::new());
+    pub(super) async fn list(bucket: &impl Bucket, prefix: &VolumePrefix) -> Result<Self, Fault> {
+        let mut objects: BTreeMap<Job, Vec<ListedObject>> = BTreeMap::new();
+        let mut jobs = JobStates::default();
+        let (path, mut after) = (prefix.path(), String::new());
         loop {
             let mut page = next_page(bucket, &path, &after).await?;
-            for found in &page.found {
-                let Some((job, object)) = place.parse(&found.name) else {
+            for found in &page.objects {
+                let Some((job, object)) = prefix.parse(&found.name) else {
                     continue;
                 };
                 jobs.insert(job, object);
-                objects.entry(job).or_default().push(Listed {
+                objects.entry(job).or_default().push(ListedObject {
                     object,
                     bytes: u32::try_from(found.bytes).unwrap_or(u32::MAX),
                     archived: found.archived && enabled(Mechanism::ArchiveCheck),
                 });
             }
-            match page.found.pop() {
-                Some(last) if page.more => after = last.name,
+            match page.objects.pop() {
+                Some(last) if page.has_more => after = last.name,
                 Some(_) | None => break,
             }
         }
@@ -93,7 +93,7 @@ impl Inventory {
             listed.shrink_to_fit();
         }
         Ok(Self {
-            place: *place,
+            prefix: *prefix,
             objects,
             jobs,
         })
@@ -119,9 +119,9 @@ impl Inventory {
         }
     }
 
-    pub(super) fn loss(&self, job: Job, object: Object, kind: LossKind) -> Loss {
-        let object = self.place.name(job, object);
-        Loss { object, kind }
+    pub(super) fn loss(&self, job: Job, object: Object, kind: LossKind) -> LostObject {
+        let object = self.prefix.name(job, object);
+        LostObject { object, kind }
     }
 
     pub(super) fn audit(&self, layers: &[Layer]) -> Audit {
@@ -129,12 +129,12 @@ impl Inventory {
         for map in layers.iter().flat_map(|layer| &layer.maps) {
             let object = Object::Map(map.number);
             let end = u64::from(map.directory_offset) + u64::from(map.directory_bytes);
-            if let Err(kind) = self.find(map.job, object, end + END_BYTES as u64) {
+            if let Err(kind) = self.find(map.job, object, end + TRAILER_BYTES as u64) {
                 audit.lost_map = Some(self.loss(map.job, object, kind));
                 break;
             }
         }
-        let mut needed = Needed::default();
+        let mut needed = ReferencedObjects::default();
         needed.add(layers);
         for (job, number) in needed.packs() {
             let object = Object::Pack(number);

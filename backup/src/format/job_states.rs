@@ -1,22 +1,22 @@
 //! The state of each job of a volume, as a listing shows it.
 
 use super::listing::next_page;
-use super::{Job, Object, Place};
+use super::{Job, Object, VolumePrefix};
 use bucket::{Bucket, Fault};
 use std::collections::BTreeMap;
 
 /// Records which objects a job has, apart from heartbeats, maps and packs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Seen {
+struct JobObjects {
     claim: bool,
-    point: bool,
+    record: bool,
     reader: bool,
     checkpoint: bool,
     void: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum State {
+pub(super) enum JobState {
     /// The job has created a backup, which has not been deleted.
     Complete,
     /// The job is running, or has died.
@@ -24,7 +24,7 @@ pub(super) enum State {
     /// The job has failed or its backup was deleted, and no sweep has finished since.
     Void,
     /// Only maps and packs remain, which later backups may need.
-    Gone,
+    DataOnly,
 }
 
 /// The jobs of a volume.
@@ -32,27 +32,27 @@ pub(super) enum State {
 /// A backup exists while its job has a claim, a record and no void marker. Each is a single object, so a backup appears
 /// and disappears atomically, and a job that has lost its lease cannot create one.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Jobs(BTreeMap<Job, Seen>);
+pub(super) struct JobStates(BTreeMap<Job, JobObjects>);
 
-impl Jobs {
+impl JobStates {
     /// Lists the jobs of a volume, skipping over their maps and packs.
-    pub(super) async fn list(bucket: &impl Bucket, place: &Place) -> Result<Self, Fault> {
-        let (mut jobs, path) = (Self::default(), place.prefix());
+    pub(super) async fn list(bucket: &impl Bucket, prefix: &VolumePrefix) -> Result<Self, Fault> {
+        let (mut jobs, path) = (Self::default(), prefix.path());
         let mut after = String::new();
         loop {
             let page = next_page(bucket, &path, &after).await?;
-            let Some(last) = page.found.last() else {
+            let Some(last) = page.objects.last() else {
                 return Ok(jobs);
             };
-            after = match place.parse(&last.name) {
+            after = match prefix.parse(&last.name) {
                 Some((job, Object::Claim | Object::Map(_) | Object::Pack(_))) => {
-                    place.after_packs(job)
+                    prefix.after_packs(job)
                 }
                 Some(_) | None => last.name.clone(),
             };
-            let ours = page.found.iter().filter_map(|f| place.parse(&f.name));
+            let ours = page.objects.iter().filter_map(|f| prefix.parse(&f.name));
             ours.for_each(|(job, object)| jobs.insert(job, object));
-            if !page.more {
+            if !page.has_more {
                 return Ok(jobs);
             }
         }
@@ -62,25 +62,25 @@ impl Jobs {
         let seen = self.0.entry(job).or_default();
         match object {
             Object::Claim => seen.claim = true,
-            Object::Point => seen.point = true,
-            Object::Reader(..) => seen.reader = true,
+            Object::Record => seen.record = true,
+            Object::Hold(..) => seen.reader = true,
             Object::Checkpoint(_) => seen.checkpoint = true,
             Object::Void => seen.void = true,
-            Object::Beat(_) | Object::Map(_) | Object::Pack(_) => {}
+            Object::Heartbeat(_) | Object::Map(_) | Object::Pack(_) => {}
         }
     }
 
-    pub(super) fn state(&self, job: Job) -> State {
+    pub(super) fn state(&self, job: Job) -> JobState {
         match self.0.get(&job).copied().unwrap_or_default() {
-            Seen { void: true, .. } => State::Void,
-            Seen {
+            JobObjects { void: true, .. } => JobState::Void,
+            JobObjects {
                 claim: true,
-                point: true,
+                record: true,
                 ..
-            } => State::Complete,
-            Seen { claim: true, .. } => State::Open,
-            Seen { point: true, .. } => State::Void,
-            Seen { .. } => State::Gone,
+            } => JobState::Complete,
+            JobObjects { claim: true, .. } => JobState::Open,
+            JobObjects { record: true, .. } => JobState::Void,
+            JobObjects { .. } => JobState::DataOnly,
         }
     }
 
@@ -89,19 +89,20 @@ impl Jobs {
         for (job, other) in other.0.iter().filter(|(_, other)| !other.void) {
             let seen = self.0.entry(*job).or_default();
             seen.claim |= other.claim;
-            seen.point |= other.point;
+            seen.record |= other.record;
         }
     }
 
     /// Returns the jobs in a state, oldest first.
-    pub(super) fn in_state(&self, state: State) -> impl DoubleEndedIterator<Item = Job> {
+    pub(super) fn in_state(&self, state: JobState) -> impl DoubleEndedIterator<Item = Job> {
         let jobs = self.0.keys().copied();
         jobs.filter(move |job| self.state(*job) == state)
     }
 
     /// Returns the deleted backups that may still have a reader.
     pub(super) fn void_with_readers(&self) -> impl Iterator<Item = Job> {
-        self.in_state(State::Void).filter(|job| self.0[job].reader)
+        self.in_state(JobState::Void)
+            .filter(|job| self.0[job].reader)
     }
 
     pub(super) fn with_checkpoints(&self) -> impl Iterator<Item = Job> {
@@ -111,11 +112,12 @@ impl Jobs {
 
     /// Returns whether some job has failed before it wrote its record.
     pub(super) fn has_failed(&self) -> bool {
-        self.in_state(State::Void).any(|job| !self.0[&job].point)
+        self.in_state(JobState::Void)
+            .any(|job| !self.0[&job].record)
     }
 
     /// Returns whether another job has the same number or a higher one.
-    pub(super) fn is_overtaken(&self, job: Job) -> bool {
+    pub(super) fn has_same_or_higher_number(&self, job: Job) -> bool {
         let mut others = self.0.keys().rev();
         others.any(|other| *other != job && other.number >= job.number)
     }

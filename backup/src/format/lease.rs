@@ -8,10 +8,10 @@
 //! claims, and frees their data only if a later listing shows no running job. A job that starts after that listing
 //! cannot see the removed backups, so it does not build on them.
 
-use super::job_states::{Jobs, State};
+use super::job_states::{JobState, JobStates};
 use super::listing::{exists, fingerprint, get_listed};
-use super::point::{self, Claim, ClaimRecord};
-use super::{BackupError, Cipher, Job, Object, Place};
+use super::record::{self, Claim, ClaimRecord};
+use super::{BackupError, Cipher, Job, Object, VolumePrefix};
 use crate::mechanism::{Mechanism, enabled};
 use bucket::frame::{self, Header, Kind};
 use bucket::{Bucket, Fault};
@@ -41,15 +41,15 @@ pub trait Clock: std::fmt::Debug + Sync {
 }
 
 /// What a job needs from its program to wait for other jobs.
-pub trait Waiting: Clock {
+pub trait LeaseClock: Clock {
     /// Sleeps for the given time.
-    fn pass(&self, time: Duration) -> impl Future<Output = ()> + Send;
+    fn sleep_for(&self, time: Duration) -> impl Future<Output = ()> + Send;
 
     /// Returns whether the process that wrote a claim is known to have exited.
     fn is_dead(&self, other: &Claim) -> bool;
 
     /// Reports that the job will wait up to a minute for a heartbeat of another process.
-    fn watches(&self, other: &Claim);
+    fn report_waiting_for(&self, other: &Claim);
 
     /// Returns the random part of a job's name. Encryption keys are derived from it, so only tests override this
     /// method.
@@ -67,10 +67,10 @@ pub(super) fn system_random() -> u64 {
 #[derive(Debug)]
 pub struct Lease<'a, B> {
     pub(super) bucket: &'a B,
-    pub(super) place: Place,
+    pub(super) prefix: VolumePrefix,
     pub(super) job: Job,
     /// The jobs that existed when the lease was taken.
-    pub(super) jobs: Jobs,
+    pub(super) jobs: JobStates,
     /// `false` if the bucket was too full to accept the claim.
     pub(super) has_claim: bool,
     pub(super) clock: &'a dyn Clock,
@@ -92,21 +92,21 @@ pub(super) struct LeaseState {
 }
 
 impl<'a, B: Bucket> Lease<'a, B> {
-    /// Takes the lease, unless a live job holds it. The job's number is higher than `above`.
+    /// Takes the lease, unless a live job holds it. The job's number is higher than `number_above`.
     pub async fn take(
         bucket: &'a B,
-        place: Place,
+        prefix: VolumePrefix,
         claim: &Claim,
-        above: u32,
-        waiting: &'a impl Waiting,
+        number_above: u32,
+        clock: &'a impl LeaseClock,
     ) -> Result<Self, BackupError> {
         let (claim, schedule) = (claim.clone(), None);
         Self::take_with(
             bucket,
-            place,
+            prefix,
             &ClaimRecord { claim, schedule },
-            above,
-            waiting,
+            number_above,
+            clock,
         )
         .await
     }
@@ -114,78 +114,78 @@ impl<'a, B: Bucket> Lease<'a, B> {
     /// Takes the lease like [`Self::take`], for a job that a named schedule may have started.
     pub async fn take_with(
         bucket: &'a B,
-        place: Place,
+        prefix: VolumePrefix,
         claim: &ClaimRecord,
-        above: u32,
-        waiting: &'a impl Waiting,
+        number_above: u32,
+        clock: &'a impl LeaseClock,
     ) -> Result<Self, BackupError> {
         for _ in 0..ATTEMPTS_MAX {
-            let before = Jobs::list(bucket, &place).await?;
+            let before = JobStates::list(bucket, &prefix).await?;
             let job = Job {
-                number: before.next_number().max(above.saturating_add(1)),
-                random: waiting.random(),
+                number: before.next_number().max(number_above.saturating_add(1)),
+                random: clock.random(),
             };
-            let began = waiting.now();
-            let name = place.name(job, Object::Claim);
+            let began = clock.now();
+            let name = prefix.name(job, Object::Claim);
             let plain = Cipher::default();
-            let object = point::write(Kind::Claim, place.cluster, &name, &plain, claim);
+            let object = record::write(Kind::Claim, prefix.cluster, &name, &plain, claim);
             bucket.put(&name, object).await?;
-            let jobs = Jobs::list(bucket, &place).await?;
-            if jobs.state(job) != State::Open {
-                withdraw(bucket, &place, job).await?;
-                let why = "the bucket does not list an object that was just written";
+            let jobs = JobStates::list(bucket, &prefix).await?;
+            if jobs.state(job) != JobState::Open {
+                withdraw(bucket, &prefix, job).await?;
+                let reason = "the bucket does not list an object that was just written";
                 let remedy =
                     "use a server with consistent listings, such as S3, MinIO, Ceph or Garage";
-                return Err(Fault::refused(why, remedy).into());
+                return Err(Fault::refused(reason, remedy).into());
             }
-            let other = jobs.in_state(State::Open).find(|other| *other != job);
+            let other = jobs.in_state(JobState::Open).find(|other| *other != job);
             // Another job may have used the number between the two listings, and finished.
-            if other.is_none() && !jobs.is_overtaken(job) {
-                return Ok(Self::new(bucket, place, job, jobs, waiting, began));
+            if other.is_none() && !jobs.has_same_or_higher_number(job) {
+                return Ok(Self::new(bucket, prefix, job, jobs, clock, began));
             }
-            withdraw(bucket, &place, job).await?;
+            withdraw(bucket, &prefix, job).await?;
             if let Some(other) = other {
-                take_over(bucket, &place, other, waiting).await?;
-                let pause = Duration::from_millis(waiting.random() % 500);
-                waiting.pass(pause).await;
+                take_over(bucket, &prefix, other, clock).await?;
+                let pause = Duration::from_millis(clock.random() % 500);
+                clock.sleep_for(pause).await;
             }
         }
-        let why =
+        let reason =
             format!("other jobs took the lease on this volume's backups {ATTEMPTS_MAX} times");
-        Err(Fault::refused(why, "run the command again when they have finished").into())
+        Err(Fault::refused(reason, "run the command again when they have finished").into())
     }
 
     /// Takes the lease for a job that only deletes. This also works if the bucket is full.
     pub async fn take_to_delete(
         bucket: &'a B,
-        place: Place,
+        prefix: VolumePrefix,
         claim: &Claim,
-        waiting: &'a impl Waiting,
+        clock: &'a impl LeaseClock,
     ) -> Result<Self, BackupError> {
-        match Self::take(bucket, place, claim, 0, waiting).await {
+        match Self::take(bucket, prefix, claim, 0, clock).await {
             Err(BackupError::Bucket(Fault::Full(_))) if enabled(Mechanism::DeleteWhenFull) => {}
             taken => return taken,
         }
-        let before = Jobs::list(bucket, &place).await?;
-        for other in before.in_state(State::Open) {
-            take_over(bucket, &place, other, waiting).await?;
+        let before = JobStates::list(bucket, &prefix).await?;
+        for other in before.in_state(JobState::Open) {
+            take_over(bucket, &prefix, other, clock).await?;
         }
-        let jobs = Jobs::list(bucket, &place).await?;
+        let jobs = JobStates::list(bucket, &prefix).await?;
         let job = Job {
             number: jobs.next_number(),
-            random: waiting.random(),
+            random: clock.random(),
         };
         Ok(Self {
             has_claim: false,
-            ..Self::new(bucket, place, job, jobs, waiting, waiting.now())
+            ..Self::new(bucket, prefix, job, jobs, clock, clock.now())
         })
     }
 
     fn new(
         bucket: &'a B,
-        place: Place,
+        prefix: VolumePrefix,
         job: Job,
-        jobs: Jobs,
+        jobs: JobStates,
         clock: &'a dyn Clock,
         confirmed: (Instant, SystemTime),
     ) -> Self {
@@ -200,7 +200,7 @@ impl<'a, B: Bucket> Lease<'a, B> {
         };
         Self {
             bucket,
-            place,
+            prefix,
             job,
             jobs,
             has_claim: true,
@@ -228,8 +228,8 @@ impl<'a, B: Bucket> Lease<'a, B> {
             return Ok(());
         }
         let number = self.state().heartbeats;
-        let name = |number| self.place.name(self.job, Object::Beat(number));
-        match self.bucket.put(&name(number), marker(&self.place)).await {
+        let name = |number| self.prefix.name(self.job, Object::Heartbeat(number));
+        match self.bucket.put(&name(number), marker(&self.prefix)).await {
             // A deletion must continue in a full bucket. If another job takes over, the confirmation fails.
             Err(Fault::Full(_)) => return self.confirm().await,
             written => written?,
@@ -244,7 +244,7 @@ impl<'a, B: Bucket> Lease<'a, B> {
     /// Checks that no other job has taken over the lease.
     pub async fn confirm(&self) -> Result<(), BackupError> {
         let began = self.clock.now();
-        if self.has_claim && !counts(self.bucket, &self.place, self.job).await? {
+        if self.has_claim && !is_valid_job(self.bucket, &self.prefix, self.job).await? {
             return Err(BackupError::TakenOver);
         }
         self.state().confirmed = began;
@@ -264,7 +264,7 @@ impl<'a, B: Bucket> Lease<'a, B> {
 
     /// Returns the claim of another job, or `None` if it cannot be read.
     pub async fn claim_of(&self, job: Job) -> Result<Option<ClaimRecord>, BackupError> {
-        read_claim(self.bucket, &self.place, job).await
+        read_claim(self.bucket, &self.prefix, job).await
     }
 
     /// Deletes backups. Their data stays until [`Self::sweep`]. After an error, some of them may still exist.
@@ -274,7 +274,7 @@ impl<'a, B: Bucket> Lease<'a, B> {
     ) -> Result<(), BackupError> {
         for job in jobs {
             self.confirm_if_stale().await?;
-            void(self.bucket, &self.place, job).await?;
+            mark_void(self.bucket, &self.prefix, job).await?;
             self.state().deleted.insert(job);
         }
         Ok(())
@@ -291,12 +291,12 @@ impl<'a, B: Bucket> Lease<'a, B> {
             let state = self.state();
             let checkpoint = state.checkpoints.checked_sub(1).map(Object::Checkpoint);
             [
-                state.heartbeats.checked_sub(1).map(Object::Beat),
+                state.heartbeats.checked_sub(1).map(Object::Heartbeat),
                 checkpoint,
             ]
         };
         for object in temporary.into_iter().flatten() {
-            let name = self.place.name(self.job, object);
+            let name = self.prefix.name(self.job, object);
             self.bucket.delete(&name).await?;
         }
         Ok(())
@@ -308,10 +308,10 @@ impl<'a, B: Bucket> Lease<'a, B> {
             return Ok(());
         }
         let cleaned = self.delete_temporary_objects().await;
-        let claim = self.place.name(self.job, Object::Claim);
+        let claim = self.prefix.name(self.job, Object::Claim);
         let deleted = self.bucket.delete(&claim).await;
         if let Err(Fault::Refused { .. }) = deleted {
-            void(self.bucket, &self.place, self.job).await?;
+            mark_void(self.bucket, &self.prefix, self.job).await?;
         }
         Ok(cleaned.and(deleted)?)
     }
@@ -326,7 +326,7 @@ impl<'a, B: Bucket> Lease<'a, B> {
     pub async fn abandon(self) -> Result<(), BackupError> {
         let has_written = self.state().has_written;
         if has_written {
-            Ok(void(self.bucket, &self.place, self.job).await?)
+            Ok(mark_void(self.bucket, &self.prefix, self.job).await?)
         } else {
             self.release().await
         }
@@ -334,18 +334,18 @@ impl<'a, B: Bucket> Lease<'a, B> {
 }
 
 /// Withdraws a claim. If the access key lacks the permission to delete, marks the job as void instead.
-async fn withdraw(bucket: &impl Bucket, place: &Place, job: Job) -> Result<(), Fault> {
-    match bucket.delete(&place.name(job, Object::Claim)).await {
-        Err(Fault::Refused { .. }) => void(bucket, place, job).await,
+async fn withdraw(bucket: &impl Bucket, prefix: &VolumePrefix, job: Job) -> Result<(), Fault> {
+    match bucket.delete(&prefix.name(job, Object::Claim)).await {
+        Err(Fault::Refused { .. }) => mark_void(bucket, prefix, job).await,
         done => done,
     }
 }
 
 /// Invalidates a job and its backup. In a full bucket, deleting the claim has the same effect.
-async fn void(bucket: &impl Bucket, place: &Place, job: Job) -> Result<(), Fault> {
-    let name = place.name(job, Object::Void);
-    match bucket.put(&name, marker(place)).await {
-        Err(Fault::Full(_)) => bucket.delete(&place.name(job, Object::Claim)).await,
+async fn mark_void(bucket: &impl Bucket, prefix: &VolumePrefix, job: Job) -> Result<(), Fault> {
+    let name = prefix.name(job, Object::Void);
+    match bucket.put(&name, marker(prefix)).await {
+        Err(Fault::Full(_)) => bucket.delete(&prefix.name(job, Object::Claim)).await,
         done => done,
     }
 }
@@ -361,13 +361,13 @@ pub(super) async fn delete_if_allowed(bucket: &impl Bucket, name: &str) -> Resul
 
 /// Runs `work` and calls `heartbeat` at intervals. A failed heartbeat aborts the work.
 pub async fn with_heartbeats<T, E: From<BackupError>>(
-    waiting: &impl Waiting,
+    clock: &impl LeaseClock,
     heartbeat: impl AsyncFn() -> Result<(), BackupError>,
     work: impl Future<Output = Result<T, E>>,
 ) -> Result<T, E> {
     let heartbeats = async {
         loop {
-            waiting.pass(HEARTBEAT_INTERVAL).await;
+            clock.sleep_for(HEARTBEAT_INTERVAL).await;
             if let Err(error) = heartbeat().await {
                 return error;
             }
@@ -380,27 +380,31 @@ pub async fn with_heartbeats<T, E: From<BackupError>>(
 }
 
 /// Returns whether a job has a claim and is not void.
-pub(super) async fn counts(bucket: &impl Bucket, place: &Place, job: Job) -> Result<bool, Fault> {
+pub(super) async fn is_valid_job(
+    bucket: &impl Bucket,
+    prefix: &VolumePrefix,
+    job: Job,
+) -> Result<bool, Fault> {
     // A sweep deletes the claim before the void marker, so this order cannot miss both changes.
-    Ok(!exists(bucket, &place.name(job, Object::Void)).await?
-        && exists(bucket, &place.name(job, Object::Claim)).await?)
+    Ok(!exists(bucket, &prefix.name(job, Object::Void)).await?
+        && exists(bucket, &prefix.name(job, Object::Claim)).await?)
 }
 
 /// Returns the content of a marker object, which carries information only in its name.
-fn marker(place: &Place) -> bytes::Bytes {
-    frame::finish(frame::begin(&Header::plain(Kind::Claim, place.cluster)))
+fn marker(prefix: &VolumePrefix) -> bytes::Bytes {
+    frame::finish(frame::begin(&Header::plain(Kind::Claim, prefix.cluster)))
 }
 
 /// Returns whether the objects below a prefix change within the lease timeout.
-pub(super) async fn shows_life(
+pub(super) async fn has_heartbeat(
     bucket: &impl Bucket,
     prefix: &str,
-    waiting: &impl Waiting,
+    clock: &impl LeaseClock,
 ) -> Result<bool, Fault> {
     let before = fingerprint(bucket, prefix).await?;
     let mut waited = Duration::ZERO;
     while waited < LEASE_TIMEOUT {
-        waiting.pass(POLL_INTERVAL).await;
+        clock.sleep_for(POLL_INTERVAL).await;
         waited += POLL_INTERVAL;
         if fingerprint(bucket, prefix).await? != before {
             return Ok(true);
@@ -412,16 +416,16 @@ pub(super) async fn shows_life(
 /// Reads a job's claim. Returns `None` if the claim is missing, corrupt or archived.
 async fn read_claim(
     bucket: &impl Bucket,
-    place: &Place,
+    prefix: &VolumePrefix,
     job: Job,
 ) -> Result<Option<ClaimRecord>, BackupError> {
-    let name = place.name(job, Object::Claim);
+    let name = prefix.name(job, Object::Claim);
     let object = match get_listed(bucket, &name).await {
-        Err(BackupError::Damaged { .. } | BackupError::Bucket(Fault::Archived(_))) => None,
+        Err(BackupError::Corrupt { .. } | BackupError::Bucket(Fault::Archived(_))) => None,
         result => result?,
     };
     let plain = Cipher::default();
-    let read = |object| point::read(Kind::Claim, place.cluster, &name, &plain, &object).ok();
+    let read = |object| record::read(Kind::Claim, prefix.cluster, &name, &plain, &object).ok();
     Ok(object.and_then(read).map(|(claim, _)| claim))
 }
 
@@ -431,28 +435,28 @@ async fn read_claim(
 /// [`BackupError::Busy`] if the job is alive.
 async fn take_over(
     bucket: &impl Bucket,
-    place: &Place,
+    prefix: &VolumePrefix,
     other: Job,
-    waiting: &impl Waiting,
+    clock: &impl LeaseClock,
 ) -> Result<(), BackupError> {
     let is_open = || async {
-        let jobs = Jobs::list(bucket, place).await;
-        jobs.map(|jobs| jobs.state(other) == State::Open)
+        let jobs = JobStates::list(bucket, prefix).await;
+        jobs.map(|jobs| jobs.state(other) == JobState::Open)
     };
-    let claim = match read_claim(bucket, place, other).await? {
+    let claim = match read_claim(bucket, prefix, other).await? {
         Some(record) => record.claim,
         None if is_open().await? => Claim::unreadable(),
         None => return Ok(()),
     };
-    let is_alive = !waiting.is_dead(&claim) && {
-        waiting.watches(&claim);
-        shows_life(bucket, &place.of_job(other), waiting).await?
+    let is_alive = !clock.is_dead(&claim) && {
+        clock.report_waiting_for(&claim);
+        has_heartbeat(bucket, &prefix.job_path(other), clock).await?
     };
     match (is_open().await?, is_alive) {
         (false, _) => Ok(()),
         (true, true) => Err(BackupError::Busy(Box::new(claim))),
         // Listing all jobs takes time, in which the job may have committed.
-        (true, false) if exists(bucket, &place.name(other, Object::Point)).await? => Ok(()),
-        (true, false) => Ok(void(bucket, place, other).await?),
+        (true, false) if exists(bucket, &prefix.name(other, Object::Record)).await? => Ok(()),
+        (true, false) => Ok(mark_void(bucket, prefix, other).await?),
     }
 }

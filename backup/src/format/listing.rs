@@ -21,11 +21,11 @@ pub(super) async fn next_page(
 ) -> Result<Page, Fault> {
     for _ in 0..EMPTY_PAGES_MAX {
         let page = bucket.list(prefix, after).await?;
-        if !page.more || !page.found.is_empty() || !enabled(Mechanism::CompleteListing) {
+        if !page.has_more || !page.objects.is_empty() || !enabled(Mechanism::CompleteListing) {
             return Ok(page);
         }
     }
-    Err(Fault::Away(format!(
+    Err(Fault::Unreachable(format!(
         "the listing of {prefix} does not continue after {after:?}"
     )))
 }
@@ -33,7 +33,7 @@ pub(super) async fn next_page(
 pub(super) async fn exists(bucket: &impl Bucket, name: &str) -> Result<bool, Fault> {
     // A name sorts before all longer names that begin with it, so the first page decides.
     let page = next_page(bucket, name, "").await?;
-    Ok(page.found.iter().any(|found| found.name == name))
+    Ok(page.objects.iter().any(|found| found.name == name))
 }
 
 /// Returns a checksum of the names below a prefix.
@@ -41,8 +41,8 @@ pub(super) async fn fingerprint(bucket: &impl Bucket, prefix: &str) -> Result<u3
     let (mut checksum, mut after) = (0, String::new());
     loop {
         let page = next_page(bucket, prefix, &after).await?;
-        let is_last = !page.more || page.found.is_empty();
-        for found in page.found {
+        let is_last = !page.has_more || page.objects.is_empty();
+        for found in page.objects {
             checksum = crc32c::crc32c_append(checksum, found.name.as_bytes());
             after = found.name;
         }
@@ -57,38 +57,38 @@ pub(super) async fn get_listed(
     bucket: &impl Bucket,
     name: &str,
 ) -> Result<Option<Bytes>, BackupError> {
-    match Confirming(bucket).get(name, Part::All).await {
-        Err(Fault::NotThere(_))
+    match ConfirmingBucket(bucket).get(name, Part::All).await {
+        Err(Fault::NotFound(_))
             if enabled(Mechanism::ConfirmNotFound) && exists(bucket, name).await? =>
         {
             let what = "it is listed, but reading it returns \"not found\"";
-            Err(BackupError::damaged(name, what))
+            Err(BackupError::corrupt(name, what))
         }
-        Err(Fault::NotThere(_)) => Ok(None),
+        Err(Fault::NotFound(_)) => Ok(None),
         result => Ok(Some(result?)),
     }
 }
 
 /// A bucket that checks a failed GET against a listing. It repeats the request if the object is listed, and reports a
-/// refusal as [`Fault::NotThere`] if it is not.
+/// refusal as [`Fault::NotFound`] if it is not.
 #[derive(Debug)]
-pub(super) struct Confirming<'a, B>(pub(super) &'a B);
+pub(super) struct ConfirmingBucket<'a, B>(pub(super) &'a B);
 
-impl<B: Bucket> Bucket for Confirming<'_, B> {
+impl<B: Bucket> Bucket for ConfirmingBucket<'_, B> {
     async fn get(&self, name: &str, part: Part) -> Result<Bytes, Fault> {
         for _ in 0..GETS_MAX {
             let fault = match self.0.get(name, part.clone()).await {
-                Err(fault @ (Fault::NotThere(_) | Fault::Refused { .. })) => fault,
+                Err(fault @ (Fault::NotFound(_) | Fault::Refused { .. })) => fault,
                 result => return result,
             };
             if !enabled(Mechanism::ConfirmNotFound) || !exists(self.0, name).await? {
                 break;
             }
-            if !matches!(fault, Fault::NotThere(_)) {
+            if !matches!(fault, Fault::NotFound(_)) {
                 return Err(fault);
             }
         }
-        Err(Fault::NotThere(name.to_owned()))
+        Err(Fault::NotFound(name.to_owned()))
     }
 
     async fn put(&self, name: &str, content: Bytes) -> Result<(), Fault> {

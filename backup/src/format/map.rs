@@ -2,8 +2,8 @@
 //! so that a reader can fetch one page with one request.
 
 use super::Job;
-use super::cipher::Seal;
-use super::pack::{Codec, Frame, expand, squeeze};
+use super::cipher::ObjectCipher;
+use super::pack::{Codec, Frame, compress, decompress};
 use bucket::frame::{self, Header};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -55,7 +55,7 @@ const _: () = assert!(ENTRY_BYTES == 32 && DIRECTORY_ENTRY_BYTES == 24);
 /// Consecutive packs of a job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Packs {
+pub struct PackRun {
     pub job: Job,
     pub first: u32,
     pub count: u32,
@@ -74,7 +74,7 @@ pub struct Map {
     /// CRC32C of the directory.
     pub directory_crc: u32,
     /// The packs that the map refers to. Each entry stores an index into this sequence.
-    pub packs: Vec<Packs>,
+    pub packs: Vec<PackRun>,
 }
 
 /// Some blocks of an extent, which are zero or in one frame.
@@ -100,7 +100,7 @@ impl Entry {
     }
 
     /// Returns the blocks that the entry covers.
-    pub(super) fn known(&self) -> u16 {
+    pub(super) fn covered(&self) -> u16 {
         self.blocks() | self.zero
     }
 
@@ -115,7 +115,7 @@ impl Entry {
             zero: self.zero.into(),
             lost: 0.into(),
             frame: frame.map_or(0, |frame| frame.blocks).into(),
-            pack: short(self.piece.map_or(0, index)).into(),
+            pack: to_u32(self.piece.map_or(0, index)).into(),
             offset: of(|frame| frame.offset),
             length: of(|frame| frame.length),
             digest: of(|frame| frame.digest),
@@ -140,15 +140,15 @@ pub(super) fn page_of(extent: u64) -> u32 {
 /// Writes a map; entries come in the order of their extents.
 pub(super) struct MapWriter {
     header: Header,
-    seal: Seal,
+    object_cipher: ObjectCipher,
     entries: Vec<Entry>,
 }
 
 impl MapWriter {
-    pub(super) fn new(header: &Header, seal: Seal) -> Self {
+    pub(super) fn new(header: &Header, object_cipher: ObjectCipher) -> Self {
         Self {
             header: *header,
-            seal,
+            object_cipher,
             entries: Vec::new(),
         }
     }
@@ -178,22 +178,22 @@ impl MapWriter {
         let directory = pages.map(|page| self.append_page(&mut object, page, &packs));
         let mut directory = Vec::from_iter(directory).as_bytes().to_vec();
         let offset = object.len();
-        self.seal.close(offset as u64, &mut directory);
+        self.object_cipher.encrypt(offset as u64, &mut directory);
         object.extend_from_slice(&directory);
         let runs = packs
             .chunk_by(|a, b| (a.0, a.1 + 1) == *b)
-            .map(|run| Packs {
+            .map(|run| PackRun {
                 job: run[0].0,
                 first: run[0].1,
-                count: short(run.len()),
+                count: to_u32(run.len()),
             });
         let map = Map {
             job,
             number,
             first_page,
             last_page,
-            directory_offset: short(offset),
-            directory_bytes: short(directory.len()),
+            directory_offset: to_u32(offset),
+            directory_bytes: to_u32(directory.len()),
             directory_crc: crc32c::crc32c(&directory),
             packs: runs.collect(),
         };
@@ -207,15 +207,15 @@ impl MapWriter {
         packs: &[(Job, u32)],
     ) -> PageRecord {
         let records = Vec::from_iter(entries.iter().map(|entry| entry.record(packs)));
-        let (codec, mut bytes) = squeeze(records.as_bytes());
+        let (codec, mut bytes) = compress(records.as_bytes());
         let offset = object.len();
-        self.seal.close(offset as u64, &mut bytes);
+        self.object_cipher.encrypt(offset as u64, &mut bytes);
         object.extend_from_slice(&bytes);
         PageRecord {
             page: page_of(entries[0].extent).into(),
-            offset: short(offset).into(),
-            length: short(bytes.len()).into(),
-            entries: short(entries.len()).into(),
+            offset: to_u32(offset).into(),
+            length: to_u32(bytes.len()).into(),
+            entries: to_u32(entries.len()).into(),
             checksum: crc32c::crc32c(&bytes).into(),
             codec: (codec as u16).into(),
             reserved: 0.into(),
@@ -223,7 +223,7 @@ impl MapWriter {
     }
 }
 
-fn short(length: usize) -> u32 {
+fn to_u32(length: usize) -> u32 {
     u32::try_from(length).expect("a map is smaller than 4 GiB")
 }
 
@@ -246,12 +246,12 @@ impl Map {
     pub(super) fn read_directory(
         &self,
         bytes: &[u8],
-        seal: &Seal,
+        object_cipher: &ObjectCipher,
     ) -> Result<Directory, &'static str> {
         if crc32c::crc32c(bytes) != self.directory_crc {
             return Err("its directory has a wrong checksum");
         }
-        let bytes = seal.open(self.directory_offset.into(), bytes);
+        let bytes = object_cipher.decrypt(self.directory_offset.into(), bytes);
         let bytes = bytes.ok_or("its directory fails authentication")?;
         let pages =
             <[PageRecord]>::ref_from_bytes(&bytes).map_err(|_| "its directory is truncated")?;
@@ -268,7 +268,7 @@ impl Map {
         if count > PACKS_MAX {
             return Err("it refers to too many packs");
         }
-        let each = |packs: &Packs| {
+        let each = |packs: &PackRun| {
             let (job, first) = (packs.job, packs.first);
             (0..packs.count).map(move |n| (job, first.saturating_add(n)))
         };
@@ -301,7 +301,7 @@ impl Directory {
         &self,
         record: &PageRecord,
         bytes: &[u8],
-        seal: &Seal,
+        object_cipher: &ObjectCipher,
     ) -> Result<Vec<Entry>, &'static str> {
         if crc32c::crc32c(bytes) != record.checksum.get() {
             return Err("a page has a wrong checksum");
@@ -309,14 +309,14 @@ impl Directory {
         let count = record.entries.get() as usize;
         let codec = Codec::read(record.codec.get()).filter(|_| count <= PAGE_ENTRIES_MAX);
         let codec = codec.ok_or("a page has an unknown compression or is too long")?;
-        let bytes = seal.open(record.offset.get().into(), bytes);
+        let bytes = object_cipher.decrypt(record.offset.get().into(), bytes);
         let bytes = bytes.ok_or("a page fails authentication")?;
-        let bytes =
-            expand(codec, &bytes, count * ENTRY_BYTES).ok_or("a page cannot be decompressed")?;
+        let bytes = decompress(codec, &bytes, count * ENTRY_BYTES)
+            .ok_or("a page cannot be decompressed")?;
         let records = <[EntryRecord]>::ref_from_bytes(&bytes).map_err(|_| "a page is truncated")?;
         let mut entries: Vec<Entry> = Vec::with_capacity(count);
         // The blocks that earlier entries of the same extent cover.
-        let mut known = 0;
+        let mut covered = 0;
         for one in records {
             let entry = self
                 .entry(one)
@@ -324,12 +324,12 @@ impl Directory {
             match entries.last() {
                 Some(last) if last.extent == entry.extent => {}
                 Some(last) if last.extent > entry.extent => return Err("a page is not sorted"),
-                _ => known = 0,
+                _ => covered = 0,
             }
-            if page_of(entry.extent) != record.page.get() || known & entry.known() != 0 {
+            if page_of(entry.extent) != record.page.get() || covered & entry.covered() != 0 {
                 return Err("entries overlap, or are in the wrong page");
             }
-            known |= entry.known();
+            covered |= entry.covered();
             entries.push(entry);
         }
         Ok(entries)
@@ -338,8 +338,8 @@ impl Directory {
     fn entry(&self, record: &EntryRecord) -> Option<Entry> {
         let (blocks, frame) = (record.blocks.get(), record.frame.get());
         let (extent, zero) = (record.extent.get(), record.zero.get());
-        let is_sane = blocks & (zero | !frame) == 0 && record.lost.get() == 0;
-        if !is_sane || extent / PAGE_EXTENTS > u32::MAX.into() {
+        let is_valid = blocks & (zero | !frame) == 0 && record.lost.get() == 0;
+        if !is_valid || extent / PAGE_EXTENTS > u32::MAX.into() {
             return None;
         }
         let piece = if blocks == 0 {
@@ -413,10 +413,10 @@ mod test {
 
     fn written(entries: &[Entry], cipher: &Cipher) -> (Bytes, Map) {
         let header = Header {
-            salt: cipher.mark(),
+            key_id: cipher.key_id(),
             ..Header::plain(Kind::Map, Uuid::nil())
         };
-        let mut map = MapWriter::new(&header, cipher.seal("m"));
+        let mut map = MapWriter::new(&header, cipher.for_object("m"));
         entries.iter().for_each(|entry| map.push(entry));
         map.finish(JOB, 0).unwrap()
     }
@@ -426,12 +426,12 @@ mod test {
             let range = usize::try_from(range.start).unwrap()..usize::try_from(range.end).unwrap();
             object.get(range).ok_or("cut off")
         };
-        let seal = cipher.seal("m");
-        let directory = map.read_directory(part(map.directory()?)?, &seal)?;
+        let object_cipher = cipher.for_object("m");
+        let directory = map.read_directory(part(map.directory()?)?, &object_cipher)?;
         let mut all = Vec::new();
         for page in directory.pages() {
             let record = directory.find(page).unwrap();
-            all.extend(directory.read_page(record, part(record.range())?, &seal)?);
+            all.extend(directory.read_page(record, part(record.range())?, &object_cipher)?);
         }
         Ok(all)
     }
@@ -465,11 +465,11 @@ mod test {
         let cipher = Cipher::default();
         let entries = [entry(3, 5, 1, 2), entry(1024, 7, 0xff, 0)];
         let (object, map) = written(&entries, &cipher);
-        let end = object.len() - frame::END_BYTES;
+        let end = object.len() - frame::TRAILER_BYTES;
         for bit in frame::HEADER_BYTES * 8..end * 8 {
-            let mut harmed = object.to_vec();
-            harmed[bit / 8] ^= 1 << (bit % 8);
-            assert!(read(&harmed.into(), &map, &cipher).is_err(), "bit {bit}");
+            let mut corrupted = object.to_vec();
+            corrupted[bit / 8] ^= 1 << (bit % 8);
+            assert!(read(&corrupted.into(), &map, &cipher).is_err(), "bit {bit}");
         }
     }
 

@@ -13,7 +13,7 @@
 //! void        the job failed, or its backup was deleted      until a sweep has deleted the rest
 //! ```
 //!
-//! A [`Lease`] lets one job at a time change a volume's backups. [`upload()`] creates a backup, and a [`Reader`] reads
+//! A [`Lease`] lets one job at a time change a volume's backups. [`upload()`] creates a backup, and a [`BackupReader`] reads
 //! one while a [`Hold`] protects it. [`Lease::mark_deleted`] deletes backups, and [`Lease::sweep`] frees their data.
 //! `docs/internals/formats.md` specifies the byte layout.
 
@@ -30,28 +30,31 @@ mod listing;
 mod map;
 mod name;
 mod pack;
-mod point;
 mod read;
-mod send;
+mod record;
 mod source;
 mod sweep;
 #[cfg(test)]
 mod test;
 mod upload;
+mod upload_queue;
 mod write;
 
-pub use catalog::{Encryption, Stored, complete_jobs, newest, places, points, stored};
+pub use catalog::{
+    Encryption, StoredBackup, complete_jobs, list_backups, list_volume_prefixes, newest_backup,
+    read_backup,
+};
 pub use checkpoint::{Checkpoint, SavedCheckpoint};
 pub use cipher::Cipher;
 pub use error::BackupError;
-pub use hold::{Hold, Reading};
-pub use inventory::{Loss, LossKind};
-pub use lease::{Clock, Lease, Waiting, with_heartbeats};
-pub use map::{Map, Packs};
-pub use name::{Address, Job, Object, Place};
-pub use point::{Claim, ClaimRecord, Layer, Point, Snapshot, Usage, Volume, VolumeOptions};
-pub use read::{Batch, Blocks, Fetched, Page, Reader};
-pub use source::Source;
-pub use sweep::Swept;
-pub use upload::{Plan, Report, Start, Uploaded, upload};
-pub use write::{Sizes, Writer};
+pub use hold::{ActiveReader, Hold};
+pub use inventory::{LossKind, LostObject};
+pub use lease::{Clock, Lease, LeaseClock, with_heartbeats};
+pub use map::{Map, PackRun};
+pub use name::{BackupAddress, Job, Object, VolumePrefix};
+pub use read::{BackupReader, Batch, Blocks, Fetched, Page};
+pub use record::{BackupRecord, Claim, ClaimRecord, Layer, Snapshot, Usage, Volume, VolumeOptions};
+pub use source::BackupSource;
+pub use sweep::SweepResult;
+pub use upload::{BackupBase, UploadPlan, UploadReport, Uploaded, upload};
+pub use write::{BackupWriter, SizeLimits};

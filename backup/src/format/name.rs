@@ -62,7 +62,7 @@ impl FromStr for Job {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Object {
     /// A heartbeat.
-    Beat(u32),
+    Heartbeat(u32),
     /// Identifies the process that runs the job.
     Claim,
     /// Maps blocks to frames.
@@ -70,9 +70,9 @@ pub enum Object {
     /// Frames of blocks.
     Pack(u32),
     /// The record that commits the backup.
-    Point,
+    Record,
     /// A hold: the reader's ID, and the number of its heartbeat.
-    Reader(u64, u32),
+    Hold(u64, u32),
     /// The progress of a full backup.
     Checkpoint(u32),
     /// The job has failed, or its backup was deleted.
@@ -82,12 +82,12 @@ pub enum Object {
 impl fmt::Display for Object {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Beat(number) => write!(f, "b{number:08}"),
+            Self::Heartbeat(number) => write!(f, "b{number:08}"),
             Self::Claim => write!(f, "claim"),
             Self::Map(number) => write!(f, "m{number:08}"),
             Self::Pack(number) => write!(f, "p{number:08}"),
-            Self::Point => write!(f, "point"),
-            Self::Reader(who, number) => write!(f, "r{who:016x}-{number:08}"),
+            Self::Record => write!(f, "point"),
+            Self::Hold(reader_id, number) => write!(f, "r{reader_id:016x}-{number:08}"),
             Self::Checkpoint(number) => write!(f, "s{number:08}"),
             Self::Void => write!(f, "void"),
         }
@@ -100,15 +100,15 @@ impl FromStr for Object {
     fn from_str(text: &str) -> Result<Self, ()> {
         let number = || text.get(1..).and_then(|digits| digits.parse().ok());
         let reader = || {
-            let (who, number) = text.get(1..)?.split_once('-')?;
-            let who = u64::from_str_radix(who, 16).ok()?;
-            Some(Self::Reader(who, number.parse().ok()?))
+            let (reader_id, number) = text.get(1..)?.split_once('-')?;
+            let reader_id = u64::from_str_radix(reader_id, 16).ok()?;
+            Some(Self::Hold(reader_id, number.parse().ok()?))
         };
         let object = match (text, text.as_bytes().first()) {
             ("claim", _) => Some(Self::Claim),
-            ("point", _) => Some(Self::Point),
+            ("point", _) => Some(Self::Record),
             ("void", _) => Some(Self::Void),
-            (_, Some(b'b')) => number().map(Self::Beat),
+            (_, Some(b'b')) => number().map(Self::Heartbeat),
             (_, Some(b'm')) => number().map(Self::Map),
             (_, Some(b'p')) => number().map(Self::Pack),
             (_, Some(b'r')) => reader(),
@@ -122,23 +122,27 @@ impl FromStr for Object {
 /// Identifies a backup in metad: `BUCKET:CLUSTER/vol/VOLUME/JOB`, where `BUCKET` is the name of the bucket
 /// file.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Address {
+pub struct BackupAddress {
     /// Name of the bucket's file.
     pub bucket: String,
     /// The volume that was backed up.
-    pub place: Place,
+    pub prefix: VolumePrefix,
     /// The job that created the backup.
     pub job: Job,
 }
 
-impl fmt::Display for Address {
+impl fmt::Display for BackupAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { bucket, place, job } = self;
-        write!(f, "{bucket}:{}{job}", place.prefix())
+        let Self {
+            bucket,
+            prefix,
+            job,
+        } = self;
+        write!(f, "{bucket}:{}{job}", prefix.path())
     }
 }
 
-impl FromStr for Address {
+impl FromStr for BackupAddress {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -147,13 +151,13 @@ impl FromStr for Address {
             let [cluster, "vol", volume, job] = path.split('/').collect::<Vec<_>>()[..] else {
                 return None;
             };
-            let place = Place {
+            let prefix = VolumePrefix {
                 cluster: cluster.parse().ok()?,
                 volume: volume.parse().ok()?,
             };
             Some(Self {
                 bucket: bucket.to_owned(),
-                place,
+                prefix,
                 job: job.parse().ok()?,
             })
         };
@@ -163,47 +167,47 @@ impl FromStr for Address {
 
 /// The prefix of one volume's backups.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Place {
+pub struct VolumePrefix {
     /// The cluster that had the volume.
     pub cluster: Uuid,
     pub volume: Uuid,
 }
 
-impl Place {
+impl VolumePrefix {
     /// Returns the prefix of the volume's objects.
-    pub fn prefix(&self) -> String {
+    pub fn path(&self) -> String {
         format!("{}/vol/{}/", self.cluster, self.volume)
     }
 
     /// Returns the prefix of a job's objects.
-    pub fn of_job(&self, job: Job) -> String {
-        format!("{}{job}/", self.prefix())
+    pub fn job_path(&self, job: Job) -> String {
+        format!("{}{job}/", self.path())
     }
 
     pub fn name(&self, job: Job, object: Object) -> String {
-        format!("{}{object}", self.of_job(job))
+        format!("{}{object}", self.job_path(job))
     }
 
     /// Parses an object name; the inverse of [`Self::name`]. Returns `None` for a name that is not part of this
     /// volume's backups.
     pub fn parse(&self, name: &str) -> Option<(Job, Object)> {
-        let (job, object) = name.strip_prefix(&self.prefix())?.split_once('/')?;
+        let (job, object) = name.strip_prefix(&self.path())?.split_once('/')?;
         Some((job.parse().ok()?, object.parse().ok()?))
     }
 
-    /// Returns the prefix of a job's [`Object::Reader`] objects.
-    pub(super) fn readers(&self, job: Job) -> String {
-        format!("{}r", self.of_job(job))
+    /// Returns the prefix of a job's [`Object::Hold`] objects.
+    pub(super) fn holds_path(&self, job: Job) -> String {
+        format!("{}r", self.job_path(job))
     }
 
     /// Returns the prefix of a job's checkpoints.
-    pub(super) fn checkpoints(&self, job: Job) -> String {
-        format!("{}s", self.of_job(job))
+    pub(super) fn checkpoints_path(&self, job: Job) -> String {
+        format!("{}s", self.job_path(job))
     }
 
     /// Returns a name that sorts after all maps and packs of a job, and before its record.
     pub(super) fn after_packs(&self, job: Job) -> String {
-        format!("{}p:", self.of_job(job))
+        format!("{}p:", self.job_path(job))
     }
 }
 
@@ -213,20 +217,20 @@ mod test {
 
     #[test]
     fn names_sort_in_object_order_and_parse_back() {
-        let place = Place {
+        let prefix = VolumePrefix {
             cluster: Uuid::from_u128(1),
             volume: Uuid::from_u128(2),
         };
         let objects = [
-            Object::Beat(3),
+            Object::Heartbeat(3),
             Object::Claim,
             Object::Map(0),
             Object::Pack(9),
             Object::Pack(10),
-            Object::Point,
-            Object::Reader(7, 9),
-            Object::Reader(7, 10),
-            Object::Reader(u64::MAX, 0),
+            Object::Record,
+            Object::Hold(7, 9),
+            Object::Hold(7, 10),
+            Object::Hold(u64::MAX, 0),
             Object::Checkpoint(2),
             Object::Void,
         ];
@@ -236,35 +240,35 @@ mod test {
             .into_iter()
             .flat_map(|job| objects.map(|object| (job, object)))
             .collect();
-        let names: Vec<_> = all.iter().map(|(job, o)| place.name(*job, *o)).collect();
+        let names: Vec<_> = all.iter().map(|(job, o)| prefix.name(*job, *o)).collect();
         assert!(names.is_sorted());
         let back: Vec<_> = names
             .iter()
-            .map(|name| place.parse(name).unwrap())
+            .map(|name| prefix.parse(name).unwrap())
             .collect();
         assert_eq!(back, all);
         for job in jobs {
-            let hop = place.after_packs(job);
-            assert!(place.name(job, Object::Pack(u32::MAX)) < hop);
-            assert!(hop < place.name(job, Object::Point));
+            let hop = prefix.after_packs(job);
+            assert!(prefix.name(job, Object::Pack(u32::MAX)) < hop);
+            assert!(hop < prefix.name(job, Object::Record));
         }
     }
 
     #[test]
     fn foreign_names_are_not_parsed() {
-        let place = Place {
+        let prefix = VolumePrefix {
             cluster: Uuid::nil(),
             volume: Uuid::nil(),
         };
-        let good = place.name(
+        let good = prefix.name(
             Job {
                 number: 1,
                 random: 2,
             },
             Object::Pack(3),
         );
-        assert!(place.parse(&good).is_some());
-        let strange = [
+        assert!(prefix.parse(&good).is_some());
+        let foreign = [
             good.replace("p00000003", "p3"),
             good.replace("p00000003", "p+0000003"),
             good.replace("p00000003", "q00000003"),
@@ -275,8 +279,8 @@ mod test {
             good.replace("/vol/", "/vole/"),
             format!("{good}/x"),
         ];
-        for name in strange {
-            assert_eq!(place.parse(&name), None, "{name}");
+        for name in foreign {
+            assert_eq!(prefix.parse(&name), None, "{name}");
         }
     }
 }

@@ -9,8 +9,8 @@ mod directories;
 mod page;
 
 use super::map::{Map, Piece};
-use super::point::{self, Point};
-use super::{BackupError, Cipher, Job, Object, Place};
+use super::record::{self, BackupRecord};
+use super::{BackupError, Cipher, Job, Object, VolumePrefix};
 pub use batch::{Batch, Blocks, Fetched};
 use bucket::frame::Kind;
 use bucket::{Bucket, Fault, Part};
@@ -38,82 +38,82 @@ type BatchResult = Result<Vec<Blocks>, BackupError>;
 
 /// A backup that is open for reading.
 #[derive(Debug)]
-pub struct Reader<'a, B> {
+pub struct BackupReader<'a, B> {
     bucket: &'a B,
-    place: Place,
+    prefix: VolumePrefix,
     cipher: Cipher,
-    point: Arc<Point>,
+    record: Arc<BackupRecord>,
     directories: Directories,
 }
 
-pub(super) async fn read_point(
+pub(super) async fn read_record(
     bucket: &impl Bucket,
-    place: &Place,
+    prefix: &VolumePrefix,
     job: Job,
     cipher: &Cipher,
-) -> Result<(Point, Cipher), BackupError> {
-    let name = place.name(job, Object::Point);
+) -> Result<(BackupRecord, Cipher), BackupError> {
+    let name = prefix.name(job, Object::Record);
     let object = bucket.get(&name, Part::All).await?;
-    point::read(Kind::Point, place.cluster, &name, cipher, &object)
+    record::read(Kind::BackupRecord, prefix.cluster, &name, cipher, &object)
 }
 
-impl<'a, B: Bucket> Reader<'a, B> {
+impl<'a, B: Bucket> BackupReader<'a, B> {
     /// Opens the backup that `job` made, with one request.
     pub async fn open(
         bucket: &'a B,
-        place: Place,
+        prefix: VolumePrefix,
         job: Job,
         cipher: &Cipher,
     ) -> Result<Self, BackupError> {
-        let (point, cipher) = read_point(bucket, &place, job, cipher).await?;
-        Self::of(bucket, place, point, cipher).await
+        let (record, cipher) = read_record(bucket, &prefix, job, cipher).await?;
+        Self::from_record(bucket, prefix, record, cipher).await
     }
 
-    pub(super) async fn of(
+    pub(super) async fn from_record(
         bucket: &'a B,
-        place: Place,
-        point: Point,
+        prefix: VolumePrefix,
+        record: BackupRecord,
         cipher: Cipher,
     ) -> Result<Self, BackupError> {
         Ok(Self {
             bucket,
-            place,
+            prefix,
             cipher,
-            point: Arc::new(point),
+            record: Arc::new(record),
             directories: Directories::default(),
         })
     }
 
     /// Returns a reader of the same backup that sends its requests through `bucket`. The two readers never wait for
     /// each other.
-    pub fn through<'b, C>(&self, bucket: &'b C) -> Reader<'b, C> {
-        Reader {
+    pub fn with_bucket<'b, C>(&self, bucket: &'b C) -> BackupReader<'b, C> {
+        BackupReader {
             bucket,
-            place: self.place,
+            prefix: self.prefix,
             cipher: self.cipher.clone(),
-            point: Arc::clone(&self.point),
+            record: Arc::clone(&self.record),
             directories: Directories::default(),
         }
     }
 
-    pub fn point(&self) -> &Point {
-        &self.point
+    pub fn record(&self) -> &BackupRecord {
+        &self.record
     }
 
     /// Returns all maps. Those of the newest layer come first.
     fn maps(&self) -> impl Iterator<Item = &Map> {
-        self.point.layers.iter().flat_map(|layer| &layer.maps)
+        self.record.layers.iter().flat_map(|layer| &layer.maps)
     }
 
     fn map_name(&self, map: &Map) -> String {
-        self.place.name(map.job, Object::Map(map.number))
+        self.prefix.name(map.job, Object::Map(map.number))
     }
 
     /// Reads part of an object that the backup depends on. A truncated or missing object is an error.
     async fn get_range(&self, name: &str, range: Range<u64>) -> Result<Bytes, BackupError> {
         match self.bucket.get(name, Part::Range(range)).await {
-            Err(Fault::TooShort(what)) => Err(BackupError::damaged(name, what)),
-            Err(Fault::NotThere(_)) => Err(BackupError::damaged(name, "it does not exist")),
+            Err(Fault::TooShort(what)) => Err(BackupError::corrupt(name, what)),
+            Err(Fault::NotFound(_)) => Err(BackupError::corrupt(name, "it does not exist")),
             result => Ok(result?),
         }
     }
@@ -130,14 +130,14 @@ impl<'a, B: Bucket> Reader<'a, B> {
 
     /// Fetches neighbouring frames of one pack with one request.
     async fn read_run(&self, run: Vec<Piece>) -> Result<batch::Decoded, BackupError> {
-        let name = self.place.name(run[0].job, Object::Pack(run[0].pack));
+        let name = self.prefix.name(run[0].job, Object::Pack(run[0].pack));
         let bytes = match self.get_range(&name, batch::byte_range(&run)).await {
-            Err(error) if error.is_damage() => return Ok(batch::Decoded::damaged(error)),
+            Err(error) if error.is_object_error() => return Ok(batch::Decoded::failed(error)),
             bytes => bytes?,
         };
-        let seal = self.cipher.seal(&name);
+        let object_cipher = self.cipher.for_object(&name);
         let is_large = batch::is_worth_a_thread(&run);
-        let decode = move || batch::decode(&name, &seal, &run, &bytes);
+        let decode = move || batch::decode(&name, &object_cipher, &run, &bytes);
         // Decode large runs on another thread: while the runtime's thread decodes, all connections stall.
         match tokio::runtime::Handle::try_current() {
             Ok(runtime) if is_large => {
@@ -212,10 +212,10 @@ impl<'a, B: Bucket> Reader<'a, B> {
 
 impl BackupError {
     /// Returns whether the error concerns one object, so that the rest of the backup may still be readable.
-    pub const fn is_damage(&self) -> bool {
+    pub const fn is_object_error(&self) -> bool {
         matches!(
             self,
-            Self::Damaged { .. } | Self::Key { .. } | Self::Bucket(Fault::Archived(_))
+            Self::Corrupt { .. } | Self::Key { .. } | Self::Bucket(Fault::Archived(_))
         )
     }
 }

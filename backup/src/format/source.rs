@@ -5,13 +5,13 @@ use futures::stream::Stream;
 use shardmap::dirty::BlockSet;
 use shardmap::units::{BLOCK_BYTES, BlockRange, Blocks, EXTENT_BLOCKS, Generation, Lba};
 
-pub trait Source {
+pub trait BackupSource {
     type Error: From<BackupError>;
 
     /// Returns the blocks from `from` on that may differ from the snapshot of generation `after`. For generation 0
     /// these are the blocks that may not be zero. The sets come in ascending order, and no extent is split between two
     /// of them.
-    fn changes(
+    fn changed_blocks(
         &self,
         after: Generation,
         from: Lba,
@@ -39,7 +39,7 @@ pub(super) fn extents(set: BlockSet) -> impl Iterator<Item = (u64, u16)> {
 }
 
 /// Reads some blocks of an extent with at most one request.
-pub(super) async fn read_blocks<S: Source>(
+pub(super) async fn read_blocks<S: BackupSource>(
     source: &S,
     extent: u64,
     blocks: u16,

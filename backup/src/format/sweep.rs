@@ -1,10 +1,10 @@
 //! Garbage collection of a volume's backups: a sweep deletes the objects that no backup needs.
 
-use super::catalog::stored;
+use super::catalog::read_backup;
 use super::inventory::Inventory;
-use super::job_states::{Jobs, State};
-use super::point::Needed;
-use super::{BackupError, Cipher, Job, Lease, Object, Reading, Waiting, hold};
+use super::job_states::{JobState, JobStates};
+use super::record::ReferencedObjects;
+use super::{ActiveReader, BackupError, Cipher, Job, Lease, LeaseClock, Object, hold};
 use crate::mechanism::{Mechanism, enabled};
 use bucket::{Bucket, Fault};
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
@@ -16,31 +16,31 @@ const REQUESTS_MAX: usize = 8;
 const RECORDS_MAX: usize = 4;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Swept {
+pub struct SweepResult {
     pub objects: u64,
     pub bytes: u64,
     /// Deleted backups whose data stays because they are being read.
-    pub read: Vec<Reading>,
+    pub active_readers: Vec<ActiveReader>,
     /// The newest backup that is encrypted with an unknown key. The data of all jobs up to this one stays.
     pub other_key: Option<Job>,
 }
 
 /// Decides which objects a sweep retains.
-struct Keep {
-    jobs: Jobs,
+struct RetainedSet {
+    jobs: JobStates,
     /// The number of the sweeping job.
     number: u32,
-    needed: Needed,
+    needed: ReferencedObjects,
     /// Deleted backups that are being read.
-    read: BTreeSet<Job>,
+    being_read: BTreeSet<Job>,
     other_key: Option<Job>,
 }
 
-impl Keep {
-    fn keeps(&self, job: Job, object: Object) -> bool {
+impl RetainedSet {
+    fn retains(&self, job: Job, object: Object) -> bool {
         let state = self.jobs.state(job);
         // The job is running, or began after this one.
-        if state == State::Open || (job.number >= self.number && state != State::Void) {
+        if state == JobState::Open || (job.number >= self.number && state != JobState::Void) {
             return true;
         }
         // A backup shares data only with earlier jobs.
@@ -48,10 +48,10 @@ impl Keep {
         match object {
             Object::Map(number) => may_be_needed || self.needed.has_map(job, number),
             Object::Pack(number) => may_be_needed || self.needed.has_pack(job, number),
-            Object::Beat(_) | Object::Checkpoint(_) => false,
+            Object::Heartbeat(_) | Object::Checkpoint(_) => false,
             // A complete job may have become void since the listing, and must stay void.
-            Object::Claim | Object::Point | Object::Reader(..) | Object::Void => {
-                state == State::Complete || self.read.contains(&job)
+            Object::Claim | Object::Record | Object::Hold(..) | Object::Void => {
+                state == JobState::Complete || self.being_read.contains(&job)
             }
         }
     }
@@ -61,9 +61,9 @@ impl Keep {
 /// sweep is repeated.
 fn phase(object: Object) -> usize {
     match object {
-        Object::Beat(_) | Object::Checkpoint(_) | Object::Map(_) | Object::Pack(_) => 0,
-        Object::Claim | Object::Reader(..) => 0,
-        Object::Point => 1,
+        Object::Heartbeat(_) | Object::Checkpoint(_) | Object::Map(_) | Object::Pack(_) => 0,
+        Object::Claim | Object::Hold(..) => 0,
+        Object::Record => 1,
         Object::Void => 2,
     }
 }
@@ -71,7 +71,7 @@ fn phase(object: Object) -> usize {
 impl<B: Bucket> Lease<'_, B> {
     /// Returns whether earlier jobs have left something to sweep.
     pub fn has_leftovers(&self) -> bool {
-        let mut leftovers = self.jobs.in_state(State::Void);
+        let mut leftovers = self.jobs.in_state(JobState::Void);
         leftovers.next().is_some() || self.jobs.with_checkpoints().next().is_some()
     }
 
@@ -87,42 +87,44 @@ impl<B: Bucket> Lease<'_, B> {
     pub async fn sweep(
         &self,
         cipher: &Cipher,
-        waiting: &impl Waiting,
-    ) -> Result<Swept, BackupError> {
-        let (bucket, place) = (self.bucket, &self.place);
+        clock: &impl LeaseClock,
+    ) -> Result<SweepResult, BackupError> {
+        let (bucket, prefix) = (self.bucket, &self.prefix);
         // A job that begins later must not resume from data that this sweep deletes.
         self.delete_checkpoints().await?;
-        let mut jobs = Jobs::list(bucket, place).await?;
-        self.confirm_alone(&jobs).await?;
+        let mut jobs = JobStates::list(bucket, prefix).await?;
+        self.confirm_no_other_job(&jobs).await?;
         jobs.add_live(&self.jobs);
         for job in &self.state().deleted {
             jobs.insert(*job, Object::Void);
         }
-        let holds = hold::hold_objects(bucket, place, jobs.void_with_readers()).await?;
-        let mut swept = Swept::default();
+        let holds = hold::hold_objects(bucket, prefix, jobs.void_with_readers()).await?;
+        let mut swept = SweepResult::default();
         for job in jobs.void_with_readers() {
-            let reading = hold::reading(bucket, place, job, waiting).await?;
-            swept.read.extend(reading);
+            let reader = hold::active_reader(bucket, prefix, job, clock).await?;
+            swept.active_readers.extend(reader);
         }
-        let inventory = Inventory::list(bucket, place).await?;
+        let inventory = Inventory::list(bucket, prefix).await?;
         jobs.add_live(&inventory.jobs);
-        let keep = self.keep(jobs, &swept.read, cipher).await?;
+        let keep = self
+            .retained_set(jobs, &swept.active_readers, cipher)
+            .await?;
         swept.other_key = keep.other_key;
         // A reader that sent no heartbeat for a long time may have renewed its hold in the meantime.
-        let now = Jobs::list(bucket, place).await?;
-        let now = hold::hold_objects(bucket, place, now.void_with_readers()).await?;
+        let now = JobStates::list(bucket, prefix).await?;
+        let now = hold::hold_objects(bucket, prefix, now.void_with_readers()).await?;
         let mut new = now
             .into_iter()
             .filter(|(name, _)| !holds.contains_key(name));
-        if let Some((_, job)) = new.find(|(_, job)| !keep.read.contains(job)) {
-            swept.read.push(Reading::by_unknown_reader(job));
+        if let Some((_, job)) = new.find(|(_, job)| !keep.being_read.contains(job)) {
+            swept.active_readers.push(ActiveReader::unknown(job));
             return Ok(swept);
         }
         for current in 0..3 {
             let all = inventory.objects.iter();
             let all = all.flat_map(|(job, all)| all.iter().map(move |listed| (*job, *listed)));
             let garbage = all.filter(|(job, listed)| {
-                phase(listed.object) == current && !keep.keeps(*job, listed.object)
+                phase(listed.object) == current && !keep.retains(*job, listed.object)
             });
             let deletions = garbage.map(|(job, listed)| {
                 swept.objects += 1;
@@ -145,43 +147,50 @@ impl<B: Bucket> Lease<'_, B> {
     }
 
     /// Checks that no job is running that could build on what this one deletes.
-    async fn confirm_alone(&self, jobs: &Jobs) -> Result<(), BackupError> {
-        if !self.has_claim && jobs.in_state(State::Open).next().is_some() {
-            let why = "another job has started on the backups of this volume";
-            return Err(Fault::refused(why, "run the command again").into());
+    async fn confirm_no_other_job(&self, jobs: &JobStates) -> Result<(), BackupError> {
+        if !self.has_claim && jobs.in_state(JobState::Open).next().is_some() {
+            let reason = "another job has started on the backups of this volume";
+            return Err(Fault::refused(reason, "run the command again").into());
         }
         self.confirm().await
     }
 
     /// Reads the records of all backups that exist or are being read.
-    async fn keep(
+    async fn retained_set(
         &self,
-        jobs: Jobs,
-        readings: &[Reading],
+        jobs: JobStates,
+        readers: &[ActiveReader],
         cipher: &Cipher,
-    ) -> Result<Keep, BackupError> {
-        let read: BTreeSet<Job> = readings.iter().map(|reading| reading.job).collect();
-        let live = jobs.in_state(State::Complete).chain(read.iter().copied());
+    ) -> Result<RetainedSet, BackupError> {
+        let read: BTreeSet<Job> = readers.iter().map(|reader| reader.job).collect();
+        let live = jobs
+            .in_state(JobState::Complete)
+            .chain(read.iter().copied());
         let live: Vec<Job> = live.collect();
-        let mut keep = Keep {
+        let mut keep = RetainedSet {
             jobs,
             number: self.job.number,
-            needed: Needed::default(),
-            read,
+            needed: ReferencedObjects::default(),
+            being_read: read,
             other_key: None,
         };
-        let get = |job| async move { (job, stored(self.bucket, &self.place, job, cipher).await) };
+        let get = |job| async move {
+            (
+                job,
+                read_backup(self.bucket, &self.prefix, job, cipher).await,
+            )
+        };
         let mut records = stream::iter(live).map(get).buffer_unordered(RECORDS_MAX);
         while let Some((job, found)) = records.next().await {
-            match found?.map(|found| found.point) {
-                Some(Ok(point)) => keep.needed.add(&point.layers),
+            match found?.map(|found| found.record) {
+                Some(Ok(record)) => keep.needed.add(&record.layers),
                 Some(Err(BackupError::Key { .. })) => {
                     keep.other_key = keep.other_key.max(Some(job));
                 }
-                None if keep.read.contains(&job) => {}
+                None if keep.being_read.contains(&job) => {}
                 Some(Err(_)) | None if !enabled(Mechanism::StopAtUnreadable) => {}
-                Some(Err(why)) => return Err(why),
-                None => return Err(self.missing(job, Object::Point)),
+                Some(Err(reason)) => return Err(reason),
+                None => return Err(self.missing_object_error(job, Object::Record)),
             }
         }
         Ok(keep)
@@ -189,7 +198,7 @@ impl<B: Bucket> Lease<'_, B> {
 
     async fn delete(&self, job: Job, object: Object) -> Result<(), BackupError> {
         self.confirm_if_stale().await?;
-        Ok(self.bucket.delete(&self.place.name(job, object)).await?)
+        Ok(self.bucket.delete(&self.prefix.name(job, object)).await?)
     }
 }
 
@@ -200,19 +209,19 @@ mod test {
     #[test]
     fn the_objects_of_a_job_that_began_after_the_listing_are_kept() {
         let job = |number| Job { number, random: 7 };
-        let mut jobs = Jobs::default();
+        let mut jobs = JobStates::default();
         jobs.insert(job(3), Object::Claim);
-        jobs.insert(job(3), Object::Point);
-        let keep = Keep {
+        jobs.insert(job(3), Object::Record);
+        let keep = RetainedSet {
             jobs,
             number: 4,
-            needed: Needed::default(),
-            read: BTreeSet::new(),
+            needed: ReferencedObjects::default(),
+            being_read: BTreeSet::new(),
             other_key: None,
         };
-        assert!(!keep.keeps(job(2), Object::Pack(1)));
-        assert!(keep.keeps(job(3), Object::Claim));
-        assert!(keep.keeps(job(4), Object::Claim));
-        assert!(keep.keeps(job(4), Object::Pack(1)));
+        assert!(!keep.retains(job(2), Object::Pack(1)));
+        assert!(keep.retains(job(3), Object::Claim));
+        assert!(keep.retains(job(4), Object::Claim));
+        assert!(keep.retains(job(4), Object::Pack(1)));
     }
 }

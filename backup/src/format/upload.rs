@@ -1,15 +1,18 @@
 //! Uploads a full or incremental backup of a snapshot, and checks that the bucket has every object that it needs.
 
 use super::checkpoint::Checkpoint;
-use super::compact::Survey;
-use super::inventory::{Audit, Inventory, Loss, LossKind};
-use super::listing::Confirming;
+use super::compact::CompactionPlan;
+use super::inventory::{Audit, Inventory, LossKind, LostObject};
+use super::listing::ConfirmingBucket;
 use super::map::PAGE_EXTENTS;
-use super::point::Usage;
-use super::source::{Source, extents, read_blocks};
-use super::{BackupError, Cipher, Lease, Point, Reader, Sizes, Snapshot, Volume, Writer};
+use super::record::Usage;
+use super::source::{BackupSource, extents, read_blocks};
+use super::{
+    BackupError, BackupReader, BackupRecord, BackupWriter, Cipher, Lease, SizeLimits, Snapshot,
+    Volume,
+};
 use crate::mechanism::{Mechanism, enabled};
-use crate::reader::READS_MAX;
+use crate::snapshot_reader::READS_MAX;
 use bucket::{Bucket, Fault};
 use futures::future::ready;
 use futures::stream::{self, TryStreamExt as _};
@@ -27,27 +30,27 @@ const CHECKPOINT_FRACTION: u32 = 32;
 
 /// What a backup builds on.
 #[derive(Debug)]
-pub enum Start {
+pub enum BackupBase {
     Full,
     /// An earlier backup with the same key, whose snapshot still exists.
-    Incremental(Point),
+    Incremental(BackupRecord),
     /// A checkpoint with the same key, whose snapshot still exists.
     Resume(Checkpoint),
 }
 
 #[derive(Debug)]
-pub struct Plan {
+pub struct UploadPlan {
     pub volume: Volume,
     pub snapshot: Snapshot,
-    pub start: Start,
-    pub sizes: Sizes,
+    pub base: BackupBase,
+    pub sizes: SizeLimits,
 }
 
 /// What an upload had to do besides sending the changes.
 #[derive(Debug, Default)]
-pub struct Report {
+pub struct UploadReport {
     /// The first object that the bucket was found to have lost.
-    pub loss: Option<Loss>,
+    pub loss: Option<LostObject>,
     /// A map was lost, so all data was sent again.
     pub restarted: bool,
     pub compacted: bool,
@@ -56,43 +59,43 @@ pub struct Report {
 /// A backup whose data is in the bucket. It does not exist until it is committed.
 #[derive(Debug)]
 pub struct Uploaded<'a, B> {
-    writer: Writer<'a, B>,
+    writer: BackupWriter<'a, B>,
     volume: Volume,
     snapshot: Snapshot,
 }
 
 impl<B: Bucket> Uploaded<'_, B> {
-    /// Sets [`Point::schedule`].
+    /// Sets [`BackupRecord::schedule`].
     #[must_use]
-    pub fn made_by(mut self, schedule: Option<String>) -> Self {
+    pub fn with_schedule(mut self, schedule: Option<String>) -> Self {
         self.writer.schedule = schedule;
         self
     }
 
     /// Writes the backup record. The caller then calls [`Lease::finish`].
-    pub async fn commit(self) -> Result<Point, BackupError> {
+    pub async fn commit(self) -> Result<BackupRecord, BackupError> {
         self.writer.finish(self.volume, self.snapshot).await
     }
 }
 
 /// Uploads a snapshot. `progress` receives the current block and the number of bytes sent.
-pub async fn upload<'a, B: Bucket, S: Source>(
+pub async fn upload<'a, B: Bucket, S: BackupSource>(
     lease: &'a Lease<'a, B>,
     cipher: &Cipher,
-    plan: Plan,
+    plan: UploadPlan,
     source: &S,
     progress: &dyn Fn(u64, u64),
-) -> Result<(Uploaded<'a, B>, Report), S::Error> {
+) -> Result<(Uploaded<'a, B>, UploadReport), S::Error> {
     let size_blocks = plan.volume.size_blocks;
     // Below `base_end` only the changes since the base are sent, and from there on all data.
-    let (base, base_end) = match plan.start {
-        Start::Full => (None, 0),
-        Start::Incremental(point) => (Some(point), size_blocks),
-        Start::Resume(checkpoint) => (Some(checkpoint.point), checkpoint.end_block),
+    let (base, base_end) = match plan.base {
+        BackupBase::Full => (None, 0),
+        BackupBase::Incremental(record) => (Some(record), size_blocks),
+        BackupBase::Resume(checkpoint) => (Some(checkpoint.record), checkpoint.end_block),
     };
-    let mut writer = Writer::begin(lease, cipher, plan.sizes, base.as_ref()).await?;
+    let mut writer = BackupWriter::begin(lease, cipher, plan.sizes, base.as_ref()).await?;
     writer.layers_end_block = writer.layers_end_block.min(base_end);
-    let since = base.map(|point| Generation(point.snapshot.generation));
+    let since = base.map(|record| Generation(record.snapshot.generation));
     let mut upload = Upload {
         backup: Uploaded {
             writer,
@@ -101,7 +104,7 @@ pub async fn upload<'a, B: Bucket, S: Source>(
         },
         source,
         progress,
-        report: Report::default(),
+        report: UploadReport::default(),
     };
     if since.is_some() {
         upload.send(since, 0..base_end).await?;
@@ -115,10 +118,10 @@ struct Upload<'a, 'b, B, S> {
     backup: Uploaded<'a, B>,
     source: &'b S,
     progress: &'b dyn Fn(u64, u64),
-    report: Report,
+    report: UploadReport,
 }
 
-impl<B: Bucket, S: Source> Upload<'_, '_, B, S> {
+impl<B: Bucket, S: BackupSource> Upload<'_, '_, B, S> {
     /// Sends the changes since a generation. Without one, it sends all data and saves checkpoints.
     async fn send(&mut self, since: Option<Generation>, range: Range<u64>) -> Result<(), S::Error> {
         if range.is_empty() {
@@ -127,7 +130,7 @@ impl<B: Bucket, S: Source> Upload<'_, '_, B, S> {
         let (source, unit) = (self.source, u64::from(EXTENT_BLOCKS));
         let (start, end) = (range.start, range.end);
         let reads = source
-            .changes(since.unwrap_or(Generation(0)), Lba(start))
+            .changed_blocks(since.unwrap_or(Generation(0)), Lba(start))
             .map_ok(|set| stream::iter(extents(set).map(Ok::<_, S::Error>)))
             .try_flatten()
             .try_skip_while(|(extent, _)| ready(Ok(extent * unit < start)))
@@ -146,7 +149,7 @@ impl<B: Bucket, S: Source> Upload<'_, '_, B, S> {
         let began = clock.now().0;
         let mut checkpoint_due = CHECKPOINT_INTERVAL;
         let mut last_page = None;
-        while let Some((extent, blocks, data)) = writer.sender.during(reads.try_next()).await?? {
+        while let Some((extent, blocks, data)) = writer.uploads.during(reads.try_next()).await?? {
             let page = extent / PAGE_EXTENTS;
             let starts_page = last_page.replace(page).is_some_and(|last| last != page);
             if since.is_none() && starts_page && clock.now().0 - began >= checkpoint_due {
@@ -166,7 +169,7 @@ impl<B: Bucket, S: Source> Upload<'_, '_, B, S> {
         for repairs in 0..=REPAIRS_MAX {
             let writer = &mut self.backup.writer;
             writer.end_layer().await?;
-            let inventory = Inventory::list(writer.lease.bucket, &writer.lease.place).await;
+            let inventory = Inventory::list(writer.lease.bucket, &writer.lease.prefix).await;
             let inventory = inventory.map_err(BackupError::from)?;
             let audit = inventory.audit(&writer.layers);
             let is_intact = is_intact(&audit, writer.usage);
@@ -190,31 +193,30 @@ impl<B: Bucket, S: Source> Upload<'_, '_, B, S> {
         }
         let loss = self.report.loss.as_ref();
         let loss = loss.map_or("the sizes of packs change".into(), ToString::to_string);
-        let why = format!("the bucket keeps losing objects while the backup runs: {loss}");
+        let reason = format!("the bucket keeps losing objects while the backup runs: {loss}");
         let remedy = "check its lifecycle rules and the server's disks, and run the backup again";
-        Err(BackupError::from(Fault::refused(why, remedy)).into())
+        Err(BackupError::from(Fault::refused(reason, remedy)).into())
     }
 
     /// Returns the map that could not be read, if there is one.
-    async fn compact(&mut self, inventory: Inventory) -> Result<Option<Loss>, S::Error> {
+    async fn compact(&mut self, inventory: Inventory) -> Result<Option<LostObject>, S::Error> {
         let Uploaded {
             writer,
             volume,
             snapshot,
         } = &mut self.backup;
-        let (lease, point) = (writer.lease, writer.point(volume, snapshot));
+        let (lease, record) = (writer.lease, writer.record(volume, snapshot));
         let cipher = writer.cipher.clone();
-        let bucket = Confirming(lease.bucket);
-        let surveyed = async {
-            let reader = Reader::of(&bucket, lease.place, point, cipher).await?;
-            let survey = Survey::of(&reader, inventory).await?;
-            Ok::<_, BackupError>((reader, survey))
+        let bucket = ConfirmingBucket(lease.bucket);
+        let planned = async {
+            let reader = BackupReader::from_record(&bucket, lease.prefix, record, cipher).await?;
+            let plan = CompactionPlan::scan(&reader, inventory).await?;
+            Ok::<_, BackupError>((reader, plan))
         };
-        let result = match surveyed.await {
-            Ok((reader, mut survey)) => {
-                self.report.loss = self.report.loss.take().or(survey.loss.take());
-                survey
-                    .rewrite(&reader, writer, self.source, self.progress)
+        let result = match planned.await {
+            Ok((reader, mut plan)) => {
+                self.report.loss = self.report.loss.take().or(plan.loss.take());
+                plan.rewrite(&reader, writer, self.source, self.progress)
                     .await?
             }
             Err(error) => Err(error),
@@ -224,15 +226,15 @@ impl<B: Bucket, S: Source> Upload<'_, '_, B, S> {
                 self.report.compacted = true;
                 return Ok(None);
             }
-            Err(BackupError::Damaged { object, .. }) => (object, LossKind::Corrupt),
+            Err(BackupError::Corrupt { object, .. }) => (object, LossKind::Corrupt),
             Err(BackupError::Bucket(Fault::Archived(object))) => (object, LossKind::Archived),
             Err(error) => return Err(error.into()),
         };
-        Ok(Some(Loss { object, kind }))
+        Ok(Some(LostObject { object, kind }))
     }
 
     /// Sends all data. Without a map it is unknown which blocks its layer had.
-    async fn restart(&mut self, loss: Loss) -> Result<(), S::Error> {
+    async fn restart(&mut self, loss: LostObject) -> Result<(), S::Error> {
         self.report.loss.get_or_insert(loss);
         self.report.restarted = true;
         self.backup.writer.end_layer().await?;

@@ -2,8 +2,8 @@
 
 use super::checkpoint::Checkpoint;
 use super::map::{Entry, Piece};
-use super::point::{self, Layer, Point, Snapshot, Usage, Volume};
-use super::send::{Maps, Sender, put};
+use super::record::{self, BackupRecord, Layer, Snapshot, Usage, Volume};
+use super::upload_queue::{LayerWriter, UploadQueue, put};
 use super::{BackupError, Cipher, Lease, Object, pack};
 use bucket::frame::{self, Kind};
 use bucket::{Bucket, Fault};
@@ -11,7 +11,7 @@ use shardmap::units::{BLOCK_BYTES, EXTENT_BLOCKS};
 
 /// Size limits. Only tests use other values than the default.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Sizes {
+pub struct SizeLimits {
     /// The maximum size of a pack.
     pub pack_bytes: usize,
     /// A map ends with the page in which it reaches this many entries.
@@ -19,25 +19,25 @@ pub struct Sizes {
     /// A backup with more layers is compacted.
     pub layers: usize,
     /// The maximum number of concurrent uploads.
-    pub sending: usize,
+    pub uploads_max: usize,
 }
 
-impl Default for Sizes {
+impl Default for SizeLimits {
     fn default() -> Self {
         Self {
             pack_bytes: 8 << 20,
             map_entries: 1 << 17,
             layers: 16,
-            sending: 4,
+            uploads_max: 4,
         }
     }
 }
 
 /// A backup that is being written. It adds a layer on top of existing ones.
-pub struct Writer<'a, B> {
+pub struct BackupWriter<'a, B> {
     pub(super) lease: &'a Lease<'a, B>,
     pub(super) cipher: Cipher,
-    pub(super) sizes: Sizes,
+    pub(super) sizes: SizeLimits,
     /// The layers below the one that is being written, newest first.
     pub(super) layers: Vec<Layer>,
     /// These layers have no data at or after this block.
@@ -45,25 +45,25 @@ pub struct Writer<'a, B> {
     /// The pack usage, including the layer that is being written.
     pub(super) usage: Option<Usage>,
     pub(super) schedule: Option<String>,
-    pub(super) sender: Sender<'a, B>,
+    pub(super) uploads: UploadQueue<'a, B>,
     pack: Vec<u8>,
     packs: u32,
-    maps: Maps,
+    maps: LayerWriter,
 }
 
-impl<B> std::fmt::Debug for Writer<'_, B> {
+impl<B> std::fmt::Debug for BackupWriter<'_, B> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "Writer({} packs)", self.packs)
     }
 }
 
-impl<'a, B: Bucket> Writer<'a, B> {
+impl<'a, B: Bucket> BackupWriter<'a, B> {
     /// Begins a full backup, or an incremental backup on top of `base`, which must have the same key.
     pub async fn begin(
         lease: &'a Lease<'a, B>,
         cipher: &Cipher,
-        sizes: Sizes,
-        base: Option<&Point>,
+        sizes: SizeLimits,
+        base: Option<&BackupRecord>,
     ) -> Result<Self, BackupError> {
         lease.confirm_if_stale().await?;
         lease.state().has_written = true;
@@ -71,14 +71,14 @@ impl<'a, B: Bucket> Writer<'a, B> {
             lease,
             cipher: cipher.clone(),
             sizes,
-            layers: base.map_or(Vec::new(), |point| point.layers.clone()),
-            layers_end_block: base.map_or(0, |point| point.volume.size_blocks),
-            usage: base.map_or(Some(Usage::default()), |point| point.usage),
+            layers: base.map_or(Vec::new(), |record| record.layers.clone()),
+            layers_end_block: base.map_or(0, |record| record.volume.size_blocks),
+            usage: base.map_or(Some(Usage::default()), |record| record.usage),
             schedule: None,
-            sender: Sender::new(lease.bucket, sizes.sending),
+            uploads: UploadQueue::new(lease.bucket, sizes.uploads_max),
             pack: Vec::new(),
             packs: 0,
-            maps: Maps::new(lease.place, lease.job, cipher.clone(), sizes.map_entries),
+            maps: LayerWriter::new(lease.prefix, lease.job, cipher.clone(), sizes.map_entries),
         })
     }
 
@@ -94,7 +94,7 @@ impl<'a, B: Bucket> Writer<'a, B> {
             0 => None,
             stored if zero == 0 => Some(self.pack(extent, stored, data).await?),
             stored => {
-                let data = pack::choose(&data.to_vec().into(), blocks, stored);
+                let data = pack::select_blocks(&data.to_vec().into(), blocks, stored);
                 Some(self.pack(extent, stored, &data).await?)
             }
         };
@@ -113,17 +113,17 @@ impl<'a, B: Bucket> Writer<'a, B> {
     }
 
     pub(super) async fn push(&mut self, entry: &Entry) -> Result<(), BackupError> {
-        if entry.known() != 0
+        if entry.covered() != 0
             && let Some(map) = self.maps.push(entry)
         {
-            self.sender.send(map).await?;
+            self.uploads.send(map).await?;
         }
-        self.sender.poll()
+        self.uploads.poll()
     }
 
     fn pack_name(&self) -> String {
         let object = Object::Pack(self.packs);
-        self.lease.place.name(self.lease.job, object)
+        self.lease.prefix.name(self.lease.job, object)
     }
 
     async fn pack(&mut self, extent: u64, blocks: u16, data: &[u8]) -> Result<Piece, BackupError> {
@@ -131,15 +131,15 @@ impl<'a, B: Bucket> Writer<'a, B> {
             self.end_pack().await?;
         }
         if self.pack.is_empty() {
-            let header = self.cipher.header(Kind::Pack, self.lease.place.cluster);
+            let header = self.cipher.header(Kind::Pack, self.lease.prefix.cluster);
             self.pack = frame::begin(&header);
             self.pack.reserve_exact(self.sizes.pack_bytes);
         }
-        let seal = self.cipher.seal(&self.pack_name());
+        let object_cipher = self.cipher.for_object(&self.pack_name());
         Ok(Piece {
             job: self.lease.job,
             pack: self.packs,
-            frame: pack::append(&mut self.pack, &seal, extent, blocks, data),
+            frame: pack::append(&mut self.pack, &object_cipher, extent, blocks, data),
             blocks,
         })
     }
@@ -154,20 +154,20 @@ impl<'a, B: Bucket> Writer<'a, B> {
         if let Some(usage) = &mut self.usage {
             usage.pack_bytes += object.len() as u64;
         }
-        self.sender.send((name, object)).await
+        self.uploads.send((name, object)).await
     }
 
     pub fn sent_bytes(&self) -> u64 {
-        self.sender.sent_bytes
+        self.uploads.sent_bytes
     }
 
     /// Uploads everything that has been added.
     async fn flush(&mut self) -> Result<(), BackupError> {
         self.end_pack().await?;
         if let Some(map) = self.maps.end() {
-            self.sender.send(map).await?;
+            self.uploads.send(map).await?;
         }
-        self.sender.finish().await
+        self.uploads.finish().await
     }
 
     /// Completes the current layer, and puts it on top of the others.
@@ -189,11 +189,11 @@ impl<'a, B: Bucket> Writer<'a, B> {
     }
 
     /// Builds the backup record from the completed layers.
-    pub(super) fn point(&self, volume: &Volume, snapshot: &Snapshot) -> Point {
-        Point {
+    pub(super) fn record(&self, volume: &Volume, snapshot: &Snapshot) -> BackupRecord {
+        BackupRecord {
             volume: volume.clone(),
             snapshot: snapshot.clone(),
-            sent_bytes: self.sender.sent_bytes,
+            sent_bytes: self.uploads.sent_bytes,
             layers: self.layers.clone(),
             usage: self.usage,
             schedule: self.schedule.clone(),
@@ -208,11 +208,11 @@ impl<'a, B: Bucket> Writer<'a, B> {
         end_block: u64,
     ) -> Result<(), BackupError> {
         self.flush().await?;
-        let mut point = self.point(volume, snapshot);
+        let mut record = self.record(volume, snapshot);
         let maps = self.maps.done.clone();
-        point.layers.insert(0, Layer { maps });
-        point.layers.retain(|layer| !layer.maps.is_empty());
-        let checkpoint = Checkpoint { point, end_block };
+        record.layers.insert(0, Layer { maps });
+        record.layers.retain(|layer| !layer.maps.is_empty());
+        let checkpoint = Checkpoint { record, end_block };
         self.lease.save_checkpoint(&checkpoint, &self.cipher).await
     }
 
@@ -222,22 +222,24 @@ impl<'a, B: Bucket> Writer<'a, B> {
         mut self,
         volume: Volume,
         snapshot: Snapshot,
-    ) -> Result<Point, BackupError> {
+    ) -> Result<BackupRecord, BackupError> {
         self.end_layer().await?;
-        let (lease, point) = (self.lease, self.point(&volume, &snapshot));
+        let (lease, record) = (self.lease, self.record(&volume, &snapshot));
         lease.confirm().await?;
-        let name = lease.place.name(lease.job, Object::Point);
-        let cluster = lease.place.cluster;
-        let object = point::write(Kind::Point, cluster, &name, &self.cipher, &point);
+        let name = lease.prefix.name(lease.job, Object::Record);
+        let cluster = lease.prefix.cluster;
+        let object = record::write(Kind::BackupRecord, cluster, &name, &self.cipher, &record);
         // Once the record is written the lease has ended, and another job may delete the backup.
         lease.state().may_have_committed = true;
         let written = put(lease.bucket, name, object).await;
         // After a timeout the record may exist. Any other error means that it is absent or unusable.
-        lease.state().may_have_committed =
-            matches!(written, Ok(()) | Err(BackupError::Bucket(Fault::Away(_))));
+        lease.state().may_have_committed = matches!(
+            written,
+            Ok(()) | Err(BackupError::Bucket(Fault::Unreachable(_)))
+        );
         match lease.confirm().await {
             Err(BackupError::TakenOver) => Err(BackupError::Deleted),
-            confirmed => written.and(confirmed).map(|()| point),
+            confirmed => written.and(confirmed).map(|()| record),
         }
     }
 }

@@ -40,7 +40,7 @@ impl Default for Budget {
 
 /// One bucket's part of the budget. All queues are first in, first out.
 #[derive(Debug)]
-pub(super) struct Share {
+pub(super) struct BucketBudget {
     server: Arc<Budget>,
     connections: Semaphore,
     background: Semaphore,
@@ -65,7 +65,7 @@ async fn acquire(semaphore: &Semaphore) -> SemaphorePermit<'_> {
         .expect("the semaphore is never closed")
 }
 
-impl Share {
+impl BucketBudget {
     pub(super) fn new(server: Arc<Budget>, connections: usize) -> Self {
         let background = (connections / 2).clamp(1, BUCKET_BACKGROUND_MAX);
         Self {

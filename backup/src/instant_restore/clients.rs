@@ -1,6 +1,6 @@
 //! One client per bucket, shared by all restores of a server.
 
-use super::budget::{Budget, Share};
+use super::budget::{BucketBudget, Budget};
 use crate::format::Cipher;
 use bucket::Bucket;
 use bucket::config::BucketConfig;
@@ -61,7 +61,7 @@ impl Connector for BucketFiles {
 pub(super) struct Client<B> {
     pub(super) name: String,
     pub(super) bucket: B,
-    pub(super) share: Share,
+    pub(super) share: BucketBudget,
 }
 
 type ClientOf<C> = Client<<C as Connector>::Client>;
@@ -95,8 +95,8 @@ impl<C: Connector> Clients<C> {
         let bucket = self.connector.connect(&settings.config);
         let client = Arc::new(Client {
             name: name.to_owned(),
-            bucket: bucket.map_err(|why| format!("bucket {name}: {why}"))?,
-            share: Share::new(Arc::clone(&self.budget), settings.connections),
+            bucket: bucket.map_err(|reason| format!("bucket {name}: {reason}"))?,
+            share: BucketBudget::new(Arc::clone(&self.budget), settings.connections),
         });
         by_name.insert(name.to_owned(), (settings.config, Arc::downgrade(&client)));
         Ok((client, settings.cipher))

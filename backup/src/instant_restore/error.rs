@@ -37,10 +37,10 @@ pub(super) enum Error {
 }
 
 impl Error {
-    pub(super) fn of(bucket: &str, error: BackupError) -> Self {
+    pub(super) fn from_backup_error(bucket: &str, error: BackupError) -> Self {
         let bucket = bucket.to_owned();
-        if let BackupError::Bucket(Fault::Again(why) | Fault::Away(why)) = error {
-            Self::Unreachable(bucket, why)
+        if let BackupError::Bucket(Fault::Transient(reason) | Fault::Unreachable(reason)) = error {
+            Self::Unreachable(bucket, reason)
         } else if matches!(error, BackupError::Deleted) {
             Self::Deleted(bucket)
         } else {

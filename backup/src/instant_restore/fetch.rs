@@ -1,12 +1,12 @@
 //! Copies an open backup into a slice: the blocks that hosts wait for at once, and the rest in the background.
 
 use super::Target;
-use super::budget::Share;
+use super::budget::BucketBudget;
 use super::clients::Client;
 use super::error::Error;
 use super::slice::next_read;
 use super::status::Status;
-use crate::format::{BackupError, Batch, Blocks, Page, Reader};
+use crate::format::{BackupError, BackupReader, Batch, Blocks, Page};
 use bucket::Bucket;
 use control_state::DesiredSlice;
 use futures::stream::{self, FuturesUnordered, StreamExt as _, TryStreamExt as _};
@@ -41,17 +41,17 @@ const WRITES_MAX: usize = 16;
 type CachedPage = Rc<OnceCell<Page>>;
 
 pub(super) struct Fetcher<'a, B, T> {
-    background: Reader<'a, B>,
-    urgent: Reader<'a, B>,
+    background: BackupReader<'a, B>,
+    urgent: BackupReader<'a, B>,
     bucket: &'a str,
-    share: &'a Share,
+    share: &'a BucketBudget,
     slice: &'a DesiredSlice,
     target: &'a T,
     status: &'a Status,
     /// Pages that are declared to the slice. The most recently used one comes first.
     pages: RefCell<VecDeque<(u32, CachedPage)>>,
     /// The first corrupt or missing object that the background fetch has skipped.
-    damage: RefCell<Option<BackupError>>,
+    object_error: RefCell<Option<BackupError>>,
     /// Held for reading while blocks are written. The slice cannot finish during a write.
     writing: RwLock<()>,
     failed_read: Notify,
@@ -78,7 +78,7 @@ fn blocks_to_fetch(range: BlockRange, in_flight: &[Range<u64>]) -> Option<Range<
 
 impl<'a, B: Bucket, T: Target> Fetcher<'a, B, T> {
     pub(super) fn new<C>(
-        [background, urgent]: [Reader<'a, B>; 2],
+        [background, urgent]: [BackupReader<'a, B>; 2],
         client: &'a Client<C>,
         slice: &'a DesiredSlice,
         target: &'a T,
@@ -93,14 +93,14 @@ impl<'a, B: Bucket, T: Target> Fetcher<'a, B, T> {
             target,
             status,
             pages: RefCell::default(),
-            damage: RefCell::default(),
+            object_error: RefCell::default(),
             writing: RwLock::default(),
             failed_read: Notify::new(),
         }
     }
 
     fn error(&self, error: BackupError) -> Error {
-        Error::of(self.bucket, error)
+        Error::from_backup_error(self.bucket, error)
     }
 
     fn holds(&self, lba: Lba) -> bool {
@@ -148,8 +148,8 @@ impl<'a, B: Bucket, T: Target> Fetcher<'a, B, T> {
                 .await?;
             let is_wanted = |run: BlockRange| blocks.contains(&run.start().0);
             let batch = page.batch(|_, run| is_wanted(run) && self.holds(run.start()));
-            if let Some(damage) = self.copy(&self.urgent, batch).await? {
-                return Err(self.error(damage));
+            if let Some(object_error) = self.copy(&self.urgent, batch).await? {
+                return Err(self.error(object_error));
             }
         }
         Ok(())
@@ -184,23 +184,23 @@ impl<'a, B: Bucket, T: Target> Fetcher<'a, B, T> {
         let batches = groups.map_ok(|batches| stream::iter(batches).map(Ok::<_, Error>));
         let copy = |batch| async move {
             let _memory = self.share.reserve_batch().await;
-            if let Some(damage) = self.copy(&self.background, batch).await? {
-                self.skip(damage);
+            if let Some(object_error) = self.copy(&self.background, batch).await? {
+                self.skip(object_error);
             }
             Ok(())
         };
         (batches.try_flatten())
             .try_for_each_concurrent(BATCHES_MAX, copy)
             .await?;
-        if let Some(damage) = self.damage.take() {
-            return Err(self.error(damage));
+        if let Some(object_error) = self.object_error.take() {
+            return Err(self.error(object_error));
         }
         let _no_writes = self.writing.write().await;
         Ok(self.target.finish().await?)
     }
 
-    fn skip(&self, damage: BackupError) {
-        self.damage.borrow_mut().get_or_insert(damage);
+    fn skip(&self, object_error: BackupError) {
+        self.object_error.borrow_mut().get_or_insert(object_error);
     }
 
     /// Declares the whole backup to the slice, except for corrupt pages. Returns the pages of which data is missing.
@@ -216,8 +216,8 @@ impl<'a, B: Bucket, T: Target> Fetcher<'a, B, T> {
                 // The backup has nothing for this slice between the previous page and this one.
                 let (end, blocks) = match page {
                     Ok(page) => (range.end, page.blocks()),
-                    Err(damage) => {
-                        self.skip(damage);
+                    Err(object_error) => {
+                        self.skip(object_error);
                         (range.start, BlockSet::new())
                     }
                 };
@@ -252,7 +252,7 @@ impl<'a, B: Bucket, T: Target> Fetcher<'a, B, T> {
                     let missing = self.target.declare(range, page.blocks()).await?;
                     batches.push(page.batch(|_, run| missing.intersects(run)));
                 }
-                Err(damage) => self.skip(damage),
+                Err(object_error) => self.skip(object_error),
             }
         }
         Ok(Batch::concat(batches.into_iter()).split(BATCH_BYTES))
@@ -261,7 +261,7 @@ impl<'a, B: Bucket, T: Target> Fetcher<'a, B, T> {
     /// Copies the readable part of a batch to the slice. Returns the error of the unreadable part, if any.
     async fn copy(
         &self,
-        reader: &Reader<'_, B>,
+        reader: &BackupReader<'_, B>,
         batch: Batch,
     ) -> Result<Option<BackupError>, Error> {
         let fetched = reader.read(batch).await;
@@ -276,6 +276,6 @@ impl<'a, B: Bucket, T: Target> Fetcher<'a, B, T> {
         runs.map(Ok)
             .try_for_each_concurrent(WRITES_MAX, write)
             .await?;
-        Ok(fetched.damage)
+        Ok(fetched.object_error)
     }
 }

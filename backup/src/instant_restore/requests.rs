@@ -4,7 +4,7 @@ use super::budget::Priority;
 use super::clients::Client;
 use super::error::Error;
 use super::status::Status;
-use crate::format::Waiting;
+use crate::format::LeaseClock;
 use bucket::{Backoff, Bucket, Fault, Page, Part};
 use bytes::Bytes;
 use std::time::Duration;
@@ -22,7 +22,7 @@ pub(super) struct Requests<'a, B, W> {
     pub(super) clock: &'a W,
 }
 
-impl<B: Bucket, W: Waiting> Requests<'_, B, W> {
+impl<B: Bucket, W: LeaseClock> Requests<'_, B, W> {
     async fn retry<T, F>(&self, request: impl Fn() -> F + Send + Sync) -> Result<T, Fault>
     where
         T: Send,
@@ -36,14 +36,16 @@ impl<B: Bucket, W: Waiting> Requests<'_, B, W> {
                 let result = request().await;
                 (result, self.clock.now().0.duration_since(began))
             };
-            let (why, took) = match self.client.share.run(self.priority, timed).await {
-                (Err(Fault::Again(why) | Fault::Away(why)), took) => (why, took),
+            let (reason, took) = match self.client.share.run(self.priority, timed).await {
+                (Err(Fault::Transient(reason) | Fault::Unreachable(reason)), took) => {
+                    (reason, took)
+                }
                 (result, _) => {
                     self.status.bucket_answered();
                     return result;
                 }
             };
-            let error = Error::Unreachable(self.client.name.clone(), why.clone());
+            let error = Error::Unreachable(self.client.name.clone(), reason.clone());
             self.status.request_failed(&error);
             let pause = match self.priority {
                 Priority::Urgent => backoff.pause().min(URGENT_PAUSE_MAX),
@@ -51,15 +53,15 @@ impl<B: Bucket, W: Waiting> Requests<'_, B, W> {
             };
             let total = failing_for.map_or(pause, |before| before + took + pause);
             if total > RETRY_TIMEOUT {
-                return Err(Fault::Away(why));
+                return Err(Fault::Unreachable(reason));
             }
             failing_for = Some(total);
-            self.clock.pass(pause).await;
+            self.clock.sleep_for(pause).await;
         }
     }
 }
 
-impl<B: Bucket, W: Waiting> Bucket for Requests<'_, B, W> {
+impl<B: Bucket, W: LeaseClock> Bucket for Requests<'_, B, W> {
     async fn put(&self, name: &str, content: Bytes) -> Result<(), Fault> {
         let bucket = &self.client.bucket;
         self.retry(|| bucket.put(name, content.clone())).await

@@ -7,7 +7,9 @@ use super::error::Error;
 use super::fetch::Fetcher;
 use super::requests::Requests;
 use super::status::{Status, Statuses};
-use crate::format::{Address, BackupError, Claim, Clock, Hold, Reader, Waiting, with_heartbeats};
+use crate::format::{
+    BackupAddress, BackupError, BackupReader, Claim, Clock, Hold, LeaseClock, with_heartbeats,
+};
 use bucket::{Bucket, Fault};
 use control_api::wall_clock::unix_ms;
 use control_state::DesiredSlice;
@@ -26,8 +28,8 @@ pub struct SystemClock;
 
 impl Clock for SystemClock {}
 
-impl Waiting for SystemClock {
-    async fn pass(&self, time: Duration) {
+impl LeaseClock for SystemClock {
+    async fn sleep_for(&self, time: Duration) {
         tokio::time::sleep(time).await;
     }
 
@@ -35,7 +37,7 @@ impl Waiting for SystemClock {
         false
     }
 
-    fn watches(&self, _: &Claim) {}
+    fn report_waiting_for(&self, _: &Claim) {}
 }
 
 /// Runs the instant restores of a server, on one thread.
@@ -53,7 +55,7 @@ impl<C: Connector, W> std::fmt::Debug for Restorer<C, W> {
     }
 }
 
-impl<C: Connector, W: Waiting> Restorer<C, W> {
+impl<C: Connector, W: LeaseClock> Restorer<C, W> {
     pub fn new(server: String, connector: C, clock: W, statuses: Statuses) -> Self {
         Self {
             server,
@@ -88,8 +90,8 @@ impl<C: Connector, W: Waiting> Restorer<C, W> {
                 Outcome::Deleted => break restore.status.deleted(),
             }
         }
-        if let Err(why) = restore.release_backup().await {
-            tracing::info!(why = %why, "cannot release the backup; it stays protected from deletion for three days");
+        if let Err(reason) = restore.release_backup().await {
+            tracing::info!(why = %reason, "cannot release the backup; it stays protected from deletion for three days");
         }
     }
 }
@@ -115,7 +117,7 @@ struct SliceRestore<'a, C: Connector, W, T> {
     pause: Cell<Duration>,
 }
 
-impl<C: Connector, W: Waiting, T: Target> SliceRestore<'_, C, W, T> {
+impl<C: Connector, W: LeaseClock, T: Target> SliceRestore<'_, C, W, T> {
     fn requests<'r>(
         &'r self,
         client: &'r Client<C::Client>,
@@ -132,16 +134,16 @@ impl<C: Connector, W: Waiting, T: Target> SliceRestore<'_, C, W, T> {
     /// Makes one attempt to restore the slice. Fails if the backup cannot be opened. After a later error, host reads
     /// are still served until the next attempt.
     async fn attempt(&self, reads: &mut Receiver<BlockRange>) -> Result<Outcome, Error> {
-        let address: Address = self.slice.backup.parse().map_err(Error::Config)?;
+        let address: BackupAddress = self.slice.backup.parse().map_err(Error::Config)?;
         let opened = self.restorer.clients.open(&address.bucket);
         let (client, cipher) = opened.map_err(Error::Config)?;
         let urgent = self.requests(&client, Priority::Urgent);
         let background = self.requests(&client, Priority::Background);
-        let failed = |error| Error::of(&address.bucket, error);
+        let failed = |error| Error::from_backup_error(&address.bucket, error);
         let hold = self.protect(&urgent, &address).await.map_err(failed)?;
         let work = async {
-            let reader = Reader::open(&urgent, address.place, address.job, &cipher).await?;
-            let readers = [reader.through(&background), reader];
+            let reader = BackupReader::open(&urgent, address.prefix, address.job, &cipher).await?;
+            let readers = [reader.with_bucket(&background), reader];
             let fetcher = Fetcher::new(readers, &client, self.slice, self.target, &self.status);
             let complete = async {
                 match fetcher.fetch_all().await {
@@ -158,9 +160,9 @@ impl<C: Connector, W: Waiting, T: Target> SliceRestore<'_, C, W, T> {
         };
         let renew = async || {
             if let Some(hold) = &hold
-                && let Err(why) = hold.heartbeat().await
+                && let Err(reason) = hold.heartbeat().await
             {
-                tracing::debug!(why = %why, "cannot renew the protection of the backup");
+                tracing::debug!(why = %reason, "cannot renew the protection of the backup");
             }
             Ok(())
         };
@@ -172,17 +174,17 @@ impl<C: Connector, W: Waiting, T: Target> SliceRestore<'_, C, W, T> {
     async fn protect<'b, B: Bucket>(
         &self,
         bucket: &'b B,
-        address: &Address,
+        address: &BackupAddress,
     ) -> Result<Option<Hold<'b, B>>, BackupError> {
         let claim = Claim {
-            what: "backup restore --instant".into(),
+            command: "backup restore --instant".into(),
             machine: self.restorer.server.clone(),
             pid: std::process::id(),
-            life: String::new(),
+            process_identity: String::new(),
             began_unix_ms: unix_ms(),
         };
         let id = reader_id(self.slice);
-        match Hold::take_durable(bucket, address.place, address.job, claim, id).await {
+        match Hold::take_durable(bucket, address.prefix, address.job, claim, id).await {
             // A read-only key or a full bucket must not prevent a restore.
             Err(BackupError::Bucket(Fault::Refused { .. } | Fault::Full(_))) => Ok(None),
             hold => hold.map(Some),
@@ -197,21 +199,25 @@ impl<C: Connector, W: Waiting, T: Target> SliceRestore<'_, C, W, T> {
         self.status.failed(error);
         let pause = self.pause.replace((2 * self.pause.get()).min(PAUSE_MAX));
         let clock = &self.restorer.clock;
-        clock.pass(PAUSE_MIN).await;
+        clock.sleep_for(PAUSE_MIN).await;
         tokio::select! {
             biased;
-            () = clock.pass(pause - PAUSE_MIN) => {}
+            () = clock.sleep_for(pause - PAUSE_MIN) => {}
             _ = demand => {}
         }
         Outcome::Retry
     }
 
     async fn release_backup(&self) -> Result<(), Error> {
-        let Address { bucket, place, job } = self.slice.backup.parse().map_err(Error::Config)?;
+        let BackupAddress {
+            bucket,
+            prefix,
+            job,
+        } = self.slice.backup.parse().map_err(Error::Config)?;
         let (client, _) = self.restorer.clients.open(&bucket).map_err(Error::Config)?;
         let requests = self.requests(&client, Priority::Urgent);
-        let released = Hold::release_durable(&requests, place, job, reader_id(self.slice)).await;
-        released.map_err(|error| Error::of(&bucket, error))
+        let released = Hold::release_durable(&requests, prefix, job, reader_id(self.slice)).await;
+        released.map_err(|error| Error::from_backup_error(&bucket, error))
     }
 }
 

@@ -68,13 +68,13 @@ impl State {
     }
 
     fn reported_problem(&self, now_unix_ms: u64) -> Option<NotRestored> {
-        let lasts =
+        let is_reportable =
             |p: &&Problem| !p.is_retrying || p.since_unix_ms + REPORT_DELAY_MS <= now_unix_ms;
-        let problem = self.problem.as_ref().filter(lasts)?;
+        let problem = self.problem.as_ref().filter(is_reportable)?;
         Some(NotRestored {
             volume: self.volume,
             since_unix_ms: problem.since_unix_ms,
-            why: problem.message.clone(),
+            reason: problem.message.clone(),
         })
     }
 }
@@ -121,12 +121,12 @@ impl Statuses {
             let blocks = [state.done_blocks, state.total_blocks];
             let [done, total] = blocks.map(|blocks| blocks * u64::from(BLOCK_BYTES));
             match state.phase {
-                Phase::Deleted => log.give_up(state.volume, now_unix_ms),
+                Phase::Deleted => log.abort(state.volume, now_unix_ms),
                 Phase::Complete => log.complete(key, (done, total), now_unix_ms),
                 // `backup restore` takes the first report as proof that the server can read the backup.
                 Phase::Running if total > 0 => {
                     let rate = done / state.began.elapsed().as_secs().max(1);
-                    log.moved(key, (done, total), rate, now_unix_ms);
+                    log.on_progress(key, (done, total), rate, now_unix_ms);
                 }
                 Phase::Running => {}
             }
@@ -145,7 +145,7 @@ impl Statuses {
     /// Returns the current problems of the restores on a store.
     pub fn problems(&self, store: StoreId, now_unix_ms: u64) -> Vec<NotRestored> {
         let inner = self.lock();
-        let states = inner.slices.values().filter(|s| s.store.disk() == store);
+        let states = inner.slices.values().filter(|s| s.store.real_id() == store);
         states
             .filter_map(|state| state.reported_problem(now_unix_ms))
             .collect()
@@ -197,10 +197,10 @@ impl Status {
     /// Records that an attempt, or a fetch for a host, has failed.
     pub(super) fn failed(&self, error: &Error) {
         self.update(|state| {
-            let (why, problem) = (error.to_string(), state.problem.as_ref());
-            if problem.is_none_or(|p| p.is_retrying || p.message != why) {
+            let (reason, problem) = (error.to_string(), state.problem.as_ref());
+            if problem.is_none_or(|p| p.is_retrying || p.message != reason) {
                 let (volume, nsid) = (state.volume, self.nsid);
-                tracing::warn!(%volume, %nsid, why = why, "instant restore failed, and will be retried");
+                tracing::warn!(%volume, %nsid, why = reason, "instant restore failed, and will be retried");
             }
             state.set_problem(error, false);
         });
@@ -233,8 +233,8 @@ mod test {
         (all, status)
     }
 
-    fn unreachable(why: &str) -> Error {
-        Error::Unreachable("b".into(), why.into())
+    fn unreachable(reason: &str) -> Error {
+        Error::Unreachable("b".into(), reason.into())
     }
 
     fn problem(all: &Statuses, in_ms: u64) -> Option<NotRestored> {
@@ -248,12 +248,12 @@ mod test {
         status.request_failed(&unreachable("refused"));
         assert_eq!(all.problems(StoreId(1), before), []);
         let first = problem(&all, REPORT_DELAY_MS).unwrap();
-        assert!(first.why.contains("refused"));
+        assert!(first.reason.contains("refused"));
         assert_eq!(all.take_events(), []);
         status.failed(&unreachable("timed out"));
         status.request_failed(&unreachable("refused"));
         let second = problem(&all, 0).unwrap();
-        assert!(second.why.contains("timed out"));
+        assert!(second.reason.contains("timed out"));
         assert_eq!(second.since_unix_ms, first.since_unix_ms);
         assert_eq!((all.take_events().len(), all.take_events().len()), (1, 0));
         status.bucket_answered();
@@ -287,7 +287,7 @@ mod test {
         status.failed(&Error::Config("no key".into()));
         status.request_failed(&unreachable("refused"));
         status.bucket_answered();
-        assert_eq!(problem(&all, 0).unwrap().why, "no key");
+        assert_eq!(problem(&all, 0).unwrap().reason, "no key");
         status.attempt_began();
         assert_eq!(problem(&all, REPORT_DELAY_MS), None);
     }

@@ -2,9 +2,9 @@
 //! it receives.
 
 use super::*;
-use crate::format::{Address, Cipher, Page, Waiting as _};
-use crate::test_backups::{Chain, Network, PLACE, VirtualClock, content};
-use bucket::memory::{Faults, Memory};
+use crate::format::{BackupAddress, Cipher, LeaseClock as _, Page};
+use crate::test_backups::{Chain, Network, PREFIX, VirtualClock, content};
+use bucket::memory::{Faults, MemoryBucket};
 use control_state::DesiredSlice;
 use futures::future::{self, Either, join, join_all};
 use shardmap::map::{Layout, Shape};
@@ -67,8 +67,8 @@ impl Connector for Buckets<'_> {
         self.connects.set(self.connects.get() + 1);
         let mut network = self.network.clone();
         if bucket != "b" {
-            (network.memory, network.latency) = (Memory::default(), seconds(10));
-            network.memory.set_away(true);
+            (network.memory, network.latency) = (MemoryBucket::default(), seconds(10));
+            network.memory.set_offline(true);
         }
         Ok(network)
     }
@@ -103,9 +103,9 @@ struct Slice<'a> {
 
 impl<'a> Slice<'a> {
     fn new(chain: &'a Chain, network: &Network, nsid: u32) -> Self {
-        let address = Address {
+        let address = BackupAddress {
             bucket: "b".into(),
-            place: PLACE,
+            prefix: PREFIX,
             job: chain.job(),
         };
         Self {
@@ -161,7 +161,7 @@ impl<'a> Slice<'a> {
                 let reads = self.reads.borrow();
                 reads.as_ref().unwrap().try_send(block(lba)).unwrap();
             }
-            self.clock.pass(Duration::from_millis(10)).await;
+            self.clock.sleep_for(Duration::from_millis(10)).await;
         }
         None
     }
@@ -189,7 +189,7 @@ impl Target for Slice<'_> {
     }
 
     async fn write(&self, range: BlockRange, data: Bytes) -> Result<(), StoreError> {
-        self.clock.pass(Duration::from_micros(100)).await;
+        self.clock.sleep_for(Duration::from_micros(100)).await;
         self.check()?;
         if self.is_full.get() {
             return Err(StoreError::Full);
@@ -226,7 +226,7 @@ async fn during<T>(background: impl Future, test: impl Future<Output = T>) -> T 
 }
 
 fn dense_chain(mebibytes: u64) -> Chain {
-    let mut chain = Chain::new(Memory::default(), mebibytes << 8);
+    let mut chain = Chain::new(MemoryBucket::default(), mebibytes << 8);
     chain.back_up((0..mebibytes << 8).map(|lba| (lba, 1)));
     chain
 }
@@ -239,7 +239,7 @@ fn holds_left(chain: &Chain) -> usize {
 #[test]
 fn the_first_read_anywhere_in_a_tebibyte_with_16_increments_takes_less_than_2_s() {
     const PAGES: u64 = (1 << 28) / Page::BLOCKS;
-    let mut chain = Chain::new(Memory::default(), 1 << 28);
+    let mut chain = Chain::new(MemoryBucket::default(), 1 << 28);
     // As many maps as a full backup of 1 TiB has.
     (chain.sizes.map_entries, chain.sizes.layers) = (128, 17);
     chain.back_up((0..PAGES).map(|page| (page * Page::BLOCKS, 2)));
@@ -260,7 +260,7 @@ fn the_first_read_anywhere_in_a_tebibyte_with_16_increments_takes_less_than_2_s(
         let (server, _) = server(&chain, &network, &connects);
         let slice = Slice::new(&chain, &network, 7);
         let read = async {
-            network.clock.pass(seconds(delay_s)).await;
+            network.clock.sleep_for(seconds(delay_s)).await;
             slice.read(lba).await
         };
         let took = network.clock.run(during(slice.restore(&server), read));
@@ -277,7 +277,7 @@ fn twelve_restores_on_a_slow_network_share_one_client_and_serve_reads_first() {
     let (server, statuses) = server(&chain, &network, &connects);
     let slices: Vec<_> = (1..=12).map(|n| Slice::new(&chain, &network, n)).collect();
     let reads = async {
-        network.clock.pass(seconds(20)).await;
+        network.clock.sleep_for(seconds(20)).await;
         for lba in [4000, 3000, 2000] {
             let took = slices[11].read(lba).await;
             assert!(took.is_some_and(|took| took < seconds(10)), "{took:?}");
@@ -307,16 +307,16 @@ fn an_unreachable_bucket_does_not_delay_a_restore_from_another() {
     network.clock.run(during(dead, async {
         healthy.restore(&server).await;
         assert!(network.clock.elapsed() < seconds(2));
-        network.clock.pass(seconds(300)).await;
+        network.clock.sleep_for(seconds(300)).await;
     }));
     let events = statuses.take_events();
     assert!(events[0].1.contains("bucket dead cannot be reached"));
 }
 
 #[test]
-fn damage_is_reported_and_all_other_blocks_are_restored() {
+fn corruption_is_reported_and_all_other_blocks_are_restored() {
     for kind in ['p', 'm'] {
-        let mut chain = Chain::new(Memory::default(), 3 * Page::BLOCKS);
+        let mut chain = Chain::new(MemoryBucket::default(), 3 * Page::BLOCKS);
         let lbas = [0, 16, Page::BLOCKS, 2 * Page::BLOCKS];
         chain.back_up(lbas.map(|lba| (lba, 1)));
         // The first frame of the pack, or the first page of the map.
@@ -330,8 +330,8 @@ fn damage_is_reported_and_all_other_blocks_are_restored() {
         assert_eq!((read, slice.is_finished.get()), (None, false));
         let intact = if kind == 'p' { &lbas[1..] } else { &lbas[2..] };
         assert_eq!(Vec::from_iter(slice.written.take()), intact);
-        let (_, why) = statuses.take_events().remove(0);
-        assert!(why.contains(&chain.objects(kind)[0]), "{why}");
+        let (_, reason) = statuses.take_events().remove(0);
+        assert!(reason.contains(&chain.objects(kind)[0]), "{reason}");
     }
 }
 
@@ -343,7 +343,7 @@ fn the_backup_is_protected_until_the_slice_is_deleted() {
     let slice = Slice::new(&chain, &network, 7);
     slice.is_full.set(true);
     network.clock.run(join(slice.restore(&server), async {
-        network.clock.pass(seconds(100)).await;
+        network.clock.sleep_for(seconds(100)).await;
         assert!(
             statuses.take_events()[0]
                 .1
@@ -357,16 +357,16 @@ fn the_backup_is_protected_until_the_slice_is_deleted() {
 
 fn random_chain(seed: u64, random: &mut fastrand::Rng) -> Chain {
     let size_blocks = random.u64(1024..40 * Page::BLOCKS);
-    let mut chain = Chain::new(Memory::new(seed, Faults::default()), size_blocks);
+    let mut chain = Chain::new(MemoryBucket::new(seed, Faults::default()), size_blocks);
     (chain.sizes.pack_bytes, chain.sizes.map_entries) = (256 << 10, random.usize(1..100));
     if random.bool() {
         chain.cipher = Cipher::with_key(&[7; 32]);
     }
-    let places: Vec<u64> = (0..40).map(|_| random.u64(..size_blocks - 64)).collect();
+    let prefixes: Vec<u64> = (0..40).map(|_| random.u64(..size_blocks - 64)).collect();
     for layer in 1..=random.u32(1..6) {
         let mut changes = Vec::new();
         for _ in 0..random.u32(..25) {
-            let start = random.choice(&places).unwrap() + random.u64(..32);
+            let start = random.choice(&prefixes).unwrap() + random.u64(..32);
             let version = if random.u8(..5) == 0 { 0 } else { layer };
             changes.extend((start..start + random.u64(1..32)).map(|lba| (lba, version)));
         }
@@ -376,9 +376,9 @@ fn random_chain(seed: u64, random: &mut fastrand::Rng) -> Chain {
 }
 
 /// Injects bucket outages and a full store while a host reads. After the faults end, every read must succeed.
-async fn disturb(slice: &Slice<'_>, network: &Network, random: &mut fastrand::Rng) {
+async fn inject_faults(slice: &Slice<'_>, network: &Network, random: &mut fastrand::Rng) {
     for round in (0..4).rev() {
-        network.memory.set_away(round > 0 && random.u8(..3) == 0);
+        network.memory.set_offline(round > 0 && random.u8(..3) == 0);
         slice.is_full.set(round > 0 && random.u8(..4) == 0);
         let has_data = random.choice(Vec::from_iter(slice.chain.blocks.keys().copied()));
         let anywhere = random.u64(..slice.chain.size_blocks);
@@ -389,7 +389,10 @@ async fn disturb(slice: &Slice<'_>, network: &Network, random: &mut fastrand::Rn
             }
         }
         let pause_ms = random.choice([10, 300, 70_000]).unwrap();
-        network.clock.pass(Duration::from_millis(pause_ms)).await;
+        network
+            .clock
+            .sleep_for(Duration::from_millis(pause_ms))
+            .await;
     }
 }
 
@@ -419,10 +422,10 @@ fn a_slice_gets_exactly_its_blocks_despite_faults_outages_and_restarts() {
             layout: Layout::Ring,
         };
         let clock = &network.clock;
-        let crash = clock.pass(Duration::from_millis(random.u64(..2000)));
+        let crash = clock.sleep_for(Duration::from_millis(random.u64(..2000)));
         clock.run(during(slice.restore(&server), crash));
         clock.run(join(slice.restore(&server), async {
-            disturb(&slice, &network, &mut random).await;
+            inject_faults(&slice, &network, &mut random).await;
         }));
         assert!(slice.is_finished.get());
         retried += u32::from(clock.elapsed() > seconds(30) && connects.get() > 3);

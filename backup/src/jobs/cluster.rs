@@ -1,7 +1,7 @@
 //! The interface through which backup jobs access a cluster.
 
 use super::JobError;
-use crate::format::{Address, Snapshot, Source, Volume};
+use crate::format::{BackupAddress, BackupSource, Snapshot, Volume};
 use shardmap::device::SectorSize;
 use std::collections::BTreeMap;
 use uuid::Uuid;
@@ -15,7 +15,7 @@ pub struct VolumeInfo {
     /// Why the volume cannot be backed up, if it cannot.
     pub unsupported: Option<String>,
     /// The backup that an instant restore of this volume still reads.
-    pub restores_from: Option<Address>,
+    pub restores_from: Option<BackupAddress>,
     /// For each bucket, the number of the last backup that metad has recorded.
     pub last_backups: BTreeMap<String, u32>,
 }
@@ -42,7 +42,7 @@ pub struct SnapshotInfo {
 
 /// The cluster operations that backup jobs use. Volumes are identified by their UUIDs.
 pub trait Cluster {
-    type Source: Source<Error = JobError>;
+    type Source: BackupSource<Error = JobError>;
 
     fn uuid(&self) -> impl Future<Output = Result<Uuid, JobError>>;
 

@@ -1,14 +1,14 @@
 //! The job that creates a full or incremental backup of a volume.
 
 use super::find::StoredVolume;
-use super::prune::{Deleted, after_backup};
+use super::prune::{DeletedBackups, after_backup};
 use super::{
     Cluster, JobError, Owner, Progress, Repository, Retention, Runtime, SnapshotInfo, encryption,
     snapshots,
 };
 use crate::format::{
-    BackupError, Checkpoint, Claim, ClaimRecord, Lease, Loss, Place, Plan, Point, Sizes, Snapshot,
-    Start, Stored, Volume, upload, with_heartbeats,
+    BackupBase, BackupError, BackupRecord, Checkpoint, Claim, ClaimRecord, Lease, LostObject,
+    SizeLimits, Snapshot, StoredBackup, UploadPlan, Volume, VolumePrefix, upload, with_heartbeats,
 };
 use crate::mechanism::{Mechanism, enabled};
 use bucket::{Bucket, Fault};
@@ -30,7 +30,7 @@ pub struct CreateOptions<'a> {
     pub still_wanted: LocalBoxFuture<'a, Result<bool, JobError>>,
     /// Aborts the upload when it completes.
     pub interrupt: LocalBoxFuture<'a, ()>,
-    pub sizes: Sizes,
+    pub sizes: SizeLimits,
     /// The named schedule that makes the backup.
     pub schedule: Option<String>,
     /// Records the backup in metad. The scheduler does that itself, after it has verified the backup.
@@ -47,7 +47,7 @@ impl CreateOptions<'_> {
             retention: None,
             still_wanted: ready(Ok(true)).boxed_local(),
             interrupt: pending().boxed_local(),
-            sizes: Sizes::default(),
+            sizes: SizeLimits::default(),
             schedule: None,
             record: true,
         }
@@ -62,7 +62,7 @@ impl std::fmt::Debug for CreateOptions<'_> {
 
 #[derive(Debug)]
 pub enum Outcome {
-    Created(Box<Created>),
+    CreatedBackup(Box<CreatedBackup>),
     /// Another job holds the lease on the volume's backups.
     Busy(Box<Claim>),
     /// [`CreateOptions::still_wanted`] returned `false`.
@@ -70,18 +70,18 @@ pub enum Outcome {
 }
 
 #[derive(Debug)]
-pub struct Created {
-    pub place: Place,
+pub struct CreatedBackup {
+    pub prefix: VolumePrefix,
     pub job: crate::format::Job,
-    pub point: Point,
+    pub record: BackupRecord,
     /// The number of the backup that this one is an increment of.
-    pub since: Option<u32>,
+    pub base_number: Option<u32>,
     /// The job continued an interrupted full backup.
     pub resumed: bool,
     /// The first object that the bucket was found to have lost. This backup does not need it.
-    pub repaired: Option<Loss>,
+    pub repaired: Option<LostObject>,
     /// What retention deleted. The backup is complete even if this is an error.
-    pub pruned: Result<Deleted, JobError>,
+    pub pruned: Result<DeletedBackups, JobError>,
 }
 
 /// Takes a snapshot of a volume and uploads it.
@@ -92,35 +92,37 @@ pub async fn create<B: Bucket>(
     options: CreateOptions<'_>,
 ) -> Result<Outcome, JobError> {
     let volume = cluster.volume(options.volume).await?;
-    if let Some(why) = volume.unsupported {
-        return Err(JobError::Unsafe(why));
+    if let Some(reason) = volume.unsupported {
+        return Err(JobError::Unsafe(reason));
     }
-    let place = Place {
+    let prefix = VolumePrefix {
         cluster: cluster.uuid().await?,
         volume: options.volume,
     };
-    let existing = cluster.snapshots(place.volume).await?;
+    let existing = cluster.snapshots(prefix.volume).await?;
     let last_recorded = volume
         .last_backups
         .get(&repository.name)
         .copied()
         .unwrap_or(0);
     // A number is not used again, even if its backup was deleted or lost.
-    let above = snapshots::highest_number(&repository.name, &existing).max(last_recorded);
+    let number_above = snapshots::highest_number(&repository.name, &existing).max(last_recorded);
     let claim = ClaimRecord {
         claim: runtime.claim("backup create"),
         schedule: options.schedule.clone(),
     };
-    let lease = match Lease::take_with(&repository.bucket, place, &claim, above, runtime).await {
+    let lease = match Lease::take_with(&repository.bucket, prefix, &claim, number_above, runtime)
+        .await
+    {
         Err(BackupError::Busy(holder)) => return Ok(Outcome::Busy(holder)),
-        lease => lease.map_err(|why| with_remedy(why.into(), repository, &volume.record))?,
+        lease => lease.map_err(|reason| with_remedy(reason.into(), repository, &volume.record))?,
     };
     let job = CreateJob {
         repository,
         cluster,
         runtime,
         lease,
-        place,
+        prefix,
         volume: volume.record,
         last_recorded,
         snapshot: RefCell::new(None),
@@ -146,7 +148,7 @@ struct CreateJob<'a, B, C, R> {
     cluster: &'a C,
     runtime: &'a R,
     lease: Lease<'a, B>,
-    place: Place,
+    prefix: VolumePrefix,
     volume: Volume,
     /// The number of the last backup that metad has recorded, or 0.
     last_recorded: u32,
@@ -155,17 +157,17 @@ struct CreateJob<'a, B, C, R> {
 }
 
 /// The backups, checkpoints and snapshots of earlier jobs that this job uses.
-struct Previous {
-    start: Start,
-    /// The number of the backup in [`Start::Incremental`].
-    base: Option<u32>,
+struct ChosenBase {
+    start: BackupBase,
+    /// The number of the backup in [`BackupBase::Incremental`].
+    base_number: Option<u32>,
     /// Snapshots that are needed until this backup is complete.
     retained: Vec<Snapshot>,
 }
 
 /// A complete backup, before the cleanup.
 struct Committed {
-    created: Created,
+    created: CreatedBackup,
     obsolete_snapshots: Vec<Snapshot>,
     left_garbage: bool,
     record: bool,
@@ -196,7 +198,7 @@ impl<B: Bucket, C: Cluster, R: Runtime> CreateJob<'_, B, C, R> {
         match result {
             Ok(Some(committed)) => {
                 let created = self.clean_up(committed, retention).await;
-                Ok(Outcome::Created(Box::new(created)))
+                Ok(Outcome::CreatedBackup(Box::new(created)))
             }
             Ok(None) => {
                 self.abort().await;
@@ -218,7 +220,7 @@ impl<B: Bucket, C: Cluster, R: Runtime> CreateJob<'_, B, C, R> {
         let cipher = &self.repository.cipher;
         let backups = self.lease.summaries(cipher).await?;
         if !options.allow_key_change && enabled(Mechanism::KeyCheck) {
-            encryption::check(self.repository, self.place, &backups).await?;
+            encryption::check_key_unchanged(self.repository, self.prefix, &backups).await?;
         }
         if backups.last().map_or(0, |newest| newest.job.number) < self.last_recorded {
             self.runtime.warning(&format!(
@@ -227,20 +229,20 @@ impl<B: Bucket, C: Cluster, R: Runtime> CreateJob<'_, B, C, R> {
                 self.volume.name, self.last_recorded, self.repository.name
             ));
         }
-        let previous = self.prepare(&backups, options.full).await?;
-        let resumed = matches!(previous.start, Start::Resume(_));
+        let previous = self.choose_incremental_base(&backups, options.full).await?;
+        let resumed = matches!(previous.start, BackupBase::Resume(_));
         // The data of failed jobs must not use up the quota that this one needs.
         if !resumed
             && self.lease.has_failed_jobs()
-            && let Err(why) = self.lease.sweep(cipher, self.runtime).await
+            && let Err(reason) = self.lease.sweep(cipher, self.runtime).await
         {
-            let text = format!("cannot delete the data of failed backups: {why}");
+            let text = format!("cannot delete the data of failed backups: {reason}");
             self.runtime.warning(&text);
         }
         let snapshot = self.take_snapshot().await?;
         let opening = self
             .cluster
-            .open_snapshot(self.place.volume, &snapshot.record);
+            .open_snapshot(self.prefix.volume, &snapshot.record);
         let (mut volume, source) = opening.await?;
         volume.sector_size = snapshot.sector_size;
         let size_blocks = volume.size_blocks;
@@ -251,22 +253,22 @@ impl<B: Bucket, C: Cluster, R: Runtime> CreateJob<'_, B, C, R> {
                 sent_bytes,
             });
         };
-        let plan = Plan {
+        let plan = UploadPlan {
             volume,
             snapshot: snapshot.record.clone(),
-            start: previous.start,
+            base: previous.start,
             sizes: options.sizes,
         };
         let (uploaded, report) = upload(&self.lease, cipher, plan, &source, &progress).await?;
         self.check_still_exists(&snapshot.record).await?;
-        let created = Created {
-            place: self.place,
+        let created = CreatedBackup {
+            prefix: self.prefix,
             job: self.lease.job(),
-            point: uploaded.made_by(options.schedule).commit().await?,
-            since: previous.base.filter(|_| !report.restarted),
+            record: uploaded.with_schedule(options.schedule).commit().await?,
+            base_number: previous.base_number.filter(|_| !report.restarted),
             resumed: resumed && !report.restarted,
             repaired: report.loss,
-            pruned: Ok(Deleted::default()),
+            pruned: Ok(DeletedBackups::default()),
         };
         Ok(Some(Committed {
             created,
@@ -277,56 +279,60 @@ impl<B: Bucket, C: Cluster, R: Runtime> CreateJob<'_, B, C, R> {
     }
 
     /// Chooses the base of an incremental or resumed backup, and deletes the snapshots that earlier jobs left behind.
-    async fn prepare(&self, backups: &[Stored], full: bool) -> Result<Previous, JobError> {
+    async fn choose_incremental_base(
+        &self,
+        backups: &[StoredBackup],
+        full: bool,
+    ) -> Result<ChosenBase, JobError> {
         let Repository { name, cipher, .. } = self.repository;
         let checkpoints = self.lease.checkpoints(cipher).await?;
-        let points = backups.iter().filter_map(|b| b.point.as_ref().ok());
-        let points = points.chain(checkpoints.iter().map(|saved| &saved.point));
-        let recorded: Vec<&Snapshot> = points.map(|point| &point.snapshot).collect();
-        let mut owned = self.cluster.snapshots(self.place.volume).await?;
+        let records = backups.iter().filter_map(|b| b.record.as_ref().ok());
+        let records = records.chain(checkpoints.iter().map(|saved| &saved.record));
+        let recorded: Vec<&Snapshot> = records.map(|record| &record.snapshot).collect();
+        let mut owned = self.cluster.snapshots(self.prefix.volume).await?;
         owned.retain(|snapshot| snapshots::is_owned(name, snapshot, &recorded));
         // If another job has taken over, its snapshot may be in the list.
         self.lease.confirm().await?;
 
         let exists = |wanted: &Snapshot| owned.iter().any(|s| !s.pending && s.record == *wanted);
         let base = backups.iter().rev().find_map(|backup| {
-            let point = backup.point.as_ref().ok()?;
-            (backup.same_key && exists(&point.snapshot)).then_some((backup.job, &point.snapshot))
+            let record = backup.record.as_ref().ok()?;
+            (backup.same_key && exists(&record.snapshot)).then_some((backup.job, &record.snapshot))
         });
         let newest = backups.last().map(|backup| backup.job);
         let checkpoint = checkpoints.iter().rev().find(|saved| {
-            saved.resumable && Some(saved.job) > newest && exists(&saved.point.snapshot)
+            saved.resumable && Some(saved.job) > newest && exists(&saved.record.snapshot)
         });
         let checkpoint = checkpoint.filter(|_| enabled(Mechanism::Resume));
         let retained = base.map(|(_, snapshot)| snapshot).into_iter();
-        let retained = retained.chain(checkpoint.map(|saved| &saved.point.snapshot));
+        let retained = retained.chain(checkpoint.map(|saved| &saved.record.snapshot));
         let retained: Vec<Snapshot> = retained.cloned().collect();
         let unused = owned.iter().map(|snapshot| &snapshot.record);
         let unused = unused.filter(|snapshot| !retained.contains(snapshot));
-        snapshots::delete_all(self.cluster, self.runtime, self.place.volume, unused).await;
+        snapshots::delete_all(self.cluster, self.runtime, self.prefix.volume, unused).await;
 
         let (start, base) = match (checkpoint, base) {
             (Some(saved), _) => {
                 let checkpoint = self.lease.read_checkpoint(saved, cipher).await?;
-                (Start::Resume(checkpoint), None)
+                (BackupBase::Resume(checkpoint), None)
             }
             (None, Some((job, _))) if !full => {
-                let point = self.lease.read_point(job, cipher).await?;
-                (Start::Incremental(point), Some(job.number))
+                let record = self.lease.read_record(job, cipher).await?;
+                (BackupBase::Incremental(record), Some(job.number))
             }
-            (None, _) => (Start::Full, None),
+            (None, _) => (BackupBase::Full, None),
         };
-        Ok(Previous {
+        Ok(ChosenBase {
             start,
-            base,
+            base_number: base,
             retained,
         })
     }
 
     async fn take_snapshot(&self) -> Result<SnapshotInfo, JobError> {
-        let (volume, bucket) = (self.place.volume, &self.repository.name);
+        let (volume, bucket) = (self.prefix.volume, &self.repository.name);
         let existing = self.cluster.snapshots(volume).await?;
-        let name = snapshots::free_name(bucket, self.lease.number(), &existing);
+        let name = snapshots::unused_name(bucket, self.lease.number(), &existing);
         let snapshot = self.cluster.create_snapshot(volume, &name, bucket).await?;
         self.snapshot.replace(Some(snapshot.record.clone()));
         if snapshot.owner == Owner::Unrecorded {
@@ -341,7 +347,7 @@ impl<B: Bucket, C: Cluster, R: Runtime> CreateJob<'_, B, C, R> {
     /// Fails if the snapshot has been deleted. The stores reclaim the blocks of a deleted snapshot, so data that was
     /// read from one cannot be trusted.
     async fn check_still_exists(&self, snapshot: &Snapshot) -> Result<(), JobError> {
-        let existing = self.cluster.snapshots(self.place.volume).await?;
+        let existing = self.cluster.snapshots(self.prefix.volume).await?;
         if existing.iter().any(|other| other.record == *snapshot)
             || !enabled(Mechanism::SnapshotCheck)
         {
@@ -366,33 +372,37 @@ impl<B: Bucket, C: Cluster, R: Runtime> CreateJob<'_, B, C, R> {
         }
         let snapshot = self.snapshot.into_inner();
         let unused = snapshot.filter(|_| !self.lease.is_resumable());
-        snapshots::delete_all(self.cluster, self.runtime, self.place.volume, &unused).await;
-        if let Err(why) = self.lease.abandon().await {
-            let text = format!("cannot release the lease; the next job takes it over: {why}");
+        snapshots::delete_all(self.cluster, self.runtime, self.prefix.volume, &unused).await;
+        if let Err(reason) = self.lease.abandon().await {
+            let text = format!("cannot release the lease; the next job takes it over: {reason}");
             self.runtime.warning(&text);
         }
     }
 
     /// Records the backup, deletes obsolete snapshots and applies retention. This runs after the commit, so an error
     /// here does not make the backup fail.
-    async fn clean_up(&self, committed: Committed, retention: Option<Retention<'_>>) -> Created {
+    async fn clean_up(
+        &self,
+        committed: Committed,
+        retention: Option<Retention<'_>>,
+    ) -> CreatedBackup {
         let mut created = committed.created;
-        let (volume, bucket) = (self.place.volume, &self.repository.name);
-        let warn = |what: &str, why: JobError| {
-            let text = format!("the backup is complete, but {what}: {why}");
+        let (volume, bucket) = (self.prefix.volume, &self.repository.name);
+        let warn = |what: &str, reason: JobError| {
+            let text = format!("the backup is complete, but {what}: {reason}");
             self.runtime.warning(&text);
         };
-        if let Err(why) = self.lease.finish().await {
-            warn("its temporary objects were not deleted", why.into());
+        if let Err(reason) = self.lease.finish().await {
+            warn("its temporary objects were not deleted", reason.into());
         }
-        let (number, time) = (created.job.number, created.point.snapshot.created_unix_ms);
+        let (number, time) = (created.job.number, created.record.snapshot.created_unix_ms);
         if committed.record
-            && let Err(why) = self
+            && let Err(reason) = self
                 .cluster
                 .record_backup(volume, bucket, number, time)
                 .await
         {
-            warn("metad has not recorded it", why);
+            warn("metad has not recorded it", reason);
         }
         if let Some(loss) = &created.repaired {
             let text = format!(
@@ -401,17 +411,19 @@ impl<B: Bucket, C: Cluster, R: Runtime> CreateJob<'_, B, C, R> {
                 self.volume.name
             );
             self.runtime.warning(&text);
-            if let Err(why) = self.cluster.raise_event(volume, &text).await {
-                warn("no event reports the lost object", why);
+            if let Err(reason) = self.cluster.raise_event(volume, &text).await {
+                warn("no event reports the lost object", reason);
             }
         }
         let obsolete = &committed.obsolete_snapshots;
         snapshots::delete_all(self.cluster, self.runtime, volume, obsolete).await;
         if retention.is_some() || committed.left_garbage || self.lease.has_leftovers() {
-            let target = StoredVolume::new(self.place, self.volume.name.clone());
+            let target = StoredVolume::new(self.prefix, self.volume.name.clone());
             let (repository, cluster) = (self.repository, self.cluster);
             match after_backup(repository, cluster, self.runtime, &target, retention).await {
-                Err(why) if retention.is_none() => warn("unused objects were not deleted", why),
+                Err(reason) if retention.is_none() => {
+                    warn("unused objects were not deleted", reason)
+                }
                 pruned => created.pruned = pruned,
             }
         }

@@ -1,7 +1,7 @@
 //! Prevents a machine with a missing or wrong `key_file` from changing how a volume's backups are encrypted.
 
 use super::{JobError, Repository};
-use crate::format::{Encryption, Place, Stored, newest};
+use crate::format::{Encryption, StoredBackup, VolumePrefix, newest_backup};
 use bucket::{Bucket, uuids};
 
 /// How many other volumes are examined before the first backup of a volume.
@@ -9,10 +9,10 @@ const OTHER_VOLUMES_MAX: usize = 8;
 
 /// Fails if a new backup would drop encryption or use another key. Turning encryption on is allowed.
 /// `backups` are those of the volume, oldest first.
-pub(super) async fn check(
+pub(super) async fn check_key_unchanged(
     repository: &Repository<impl Bucket>,
-    place: Place,
-    backups: &[Stored],
+    prefix: VolumePrefix,
+    backups: &[StoredBackup],
 ) -> Result<(), JobError> {
     let has_key = repository.cipher.has_key();
     let latest = backups.iter().rev().find_map(|backup| backup.encryption);
@@ -27,7 +27,7 @@ pub(super) async fn check(
         (None, false) if !backups.is_empty() => {
             "the backups of this volume cannot be read and may be encrypted, but `key_file` is not set"
         }
-        (None, false) if others_are_encrypted(repository, place).await? => {
+        (None, false) if others_are_encrypted(repository, prefix).await? => {
             "the backups of this cluster's other volumes are encrypted, but `key_file` is not set"
         }
         (None, false) => return Ok(()),
@@ -46,14 +46,14 @@ pub(super) async fn check(
 /// Returns whether a sample of the cluster's other volumes has encrypted backups and no unencrypted ones.
 async fn others_are_encrypted(
     repository: &Repository<impl Bucket>,
-    place: Place,
+    prefix: VolumePrefix,
 ) -> Result<bool, JobError> {
     let Repository { bucket, cipher, .. } = repository;
-    let volumes = uuids(bucket, &format!("{}/vol/", place.cluster)).await?;
-    let others = volumes.into_iter().filter(|other| *other != place.volume);
+    let volumes = uuids(bucket, &format!("{}/vol/", prefix.cluster)).await?;
+    let others = volumes.into_iter().filter(|other| *other != prefix.volume);
     let mut encrypted = false;
     for volume in others.take(OTHER_VOLUMES_MAX) {
-        let latest = newest(bucket, &Place { volume, ..place }, cipher).await?;
+        let latest = newest_backup(bucket, &VolumePrefix { volume, ..prefix }, cipher).await?;
         match latest.and_then(|backup| backup.encryption) {
             Some(Encryption::None) => return Ok(false),
             Some(Encryption::ThisKey | Encryption::OtherKey) => encrypted = true,

@@ -28,11 +28,11 @@ impl From<bucket::Fault> for JobError {
     }
 }
 
-impl From<crate::reader::Fault> for JobError {
-    fn from(fault: crate::reader::Fault) -> Self {
+impl From<crate::snapshot_reader::Fault> for JobError {
+    fn from(fault: crate::snapshot_reader::Fault) -> Self {
         match fault {
-            crate::reader::Fault::Metad(error) => Self::Metad(error),
-            crate::reader::Fault::Storageds(why) => Self::Failed(why),
+            crate::snapshot_reader::Fault::Metad(error) => Self::Metad(error),
+            crate::snapshot_reader::Fault::StorageServers(reason) => Self::Failed(reason),
         }
     }
 }

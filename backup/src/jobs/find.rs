@@ -5,7 +5,8 @@
 
 use super::{Cluster, JobError, Repository, VolumeInfo};
 use crate::format::{
-    BackupError, Job, Place, Point, Stored, complete_jobs, newest, places, stored,
+    BackupError, BackupRecord, Job, StoredBackup, VolumePrefix, complete_jobs,
+    list_volume_prefixes, newest_backup, read_backup,
 };
 use crate::mechanism::{Mechanism, enabled};
 use bucket::Bucket;
@@ -129,7 +130,7 @@ impl BackupName {
 /// A volume that has objects in the bucket.
 #[derive(Clone, Debug)]
 pub struct StoredVolume {
-    pub place: Place,
+    pub prefix: VolumePrefix,
     /// Its name at its latest readable backup, or its UUID if there is none.
     pub name: String,
     /// The time of its latest backup, or zero if that is unknown.
@@ -139,30 +140,30 @@ pub struct StoredVolume {
     /// `false` if the bucket has only the data of failed or deleted backups.
     has_backups: bool,
     /// Other volumes in the bucket that had the name by which this one was found.
-    namesakes: Vec<Self>,
+    same_name: Vec<Self>,
 }
 
 impl StoredVolume {
-    pub fn new(place: Place, name: String) -> Self {
+    pub fn new(prefix: VolumePrefix, name: String) -> Self {
         Self {
-            place,
+            prefix,
             name,
             newest_unix_ms: 0,
             unreadable: None,
             has_backups: true,
-            namesakes: Vec::new(),
+            same_name: Vec::new(),
         }
     }
 
     /// Returns a warning for the operator if the name could also have meant an earlier volume.
     pub fn ambiguity(&self) -> Option<String> {
-        (!self.namesakes.is_empty()).then(|| {
+        (!self.same_name.is_empty()).then(|| {
             format!(
                 "{} is the current volume, {}; the bucket also has backups of other volumes that had this name, \
                  which need their UUID: {}",
                 self.name,
-                self.place.volume,
-                list_uuids(self.namesakes.clone())
+                self.prefix.volume,
+                list_uuids(self.same_name.clone())
             )
         })
     }
@@ -173,15 +174,15 @@ impl StoredVolume {
         bucket: &impl Bucket,
         name: &BackupName,
     ) -> Result<(), JobError> {
-        for other in &self.namesakes {
-            let jobs = complete_jobs(bucket, &other.place).await?;
+        for other in &self.same_name {
+            let jobs = complete_jobs(bucket, &other.prefix).await?;
             if name
                 .id
                 .is_some_and(|id| jobs.iter().any(|job| id.matches(*job)))
             {
                 return Err(JobError::Usage(format!(
                     "{name} is ambiguous; use the UUID of the current volume, {}, or of the earlier one, {}",
-                    self.place.volume, other.place.volume
+                    self.prefix.volume, other.prefix.volume
                 )));
             }
         }
@@ -192,7 +193,7 @@ impl StoredVolume {
     pub fn unique_name(&self, all: &[Self]) -> String {
         match all.iter().filter(|other| other.name == self.name).count() {
             0 | 1 => self.name.clone(),
-            _ => self.place.volume.to_string(),
+            _ => self.prefix.volume.to_string(),
         }
     }
 }
@@ -211,34 +212,36 @@ impl ClusterVolumes {
         })
     }
 
-    pub(super) fn has(&self, place: Place) -> bool {
-        let is_it = |volume: &VolumeInfo| volume.record.id == place.volume && !volume.deleted;
-        place.cluster == self.uuid && self.volumes.iter().any(is_it)
+    pub(super) fn has(&self, prefix: VolumePrefix) -> bool {
+        let is_it = |volume: &VolumeInfo| volume.record.id == prefix.volume && !volume.deleted;
+        prefix.cluster == self.uuid && self.volumes.iter().any(is_it)
     }
 }
 
-async fn with_objects(repository: &Repository<impl Bucket>) -> Result<Vec<StoredVolume>, JobError> {
-    let look_up = |place: Place| async move {
-        let unnamed = StoredVolume::new(place, place.volume.to_string());
-        let newest = newest(&repository.bucket, &place, &repository.cipher).await?;
-        Ok::<_, JobError>(match newest.map(|backup| backup.point) {
-            Some(Ok(point)) => StoredVolume {
-                name: point.volume.name,
-                newest_unix_ms: point.snapshot.created_unix_ms,
+async fn volumes_with_objects(
+    repository: &Repository<impl Bucket>,
+) -> Result<Vec<StoredVolume>, JobError> {
+    let look_up = |prefix: VolumePrefix| async move {
+        let unnamed = StoredVolume::new(prefix, prefix.volume.to_string());
+        let newest = newest_backup(&repository.bucket, &prefix, &repository.cipher).await?;
+        Ok::<_, JobError>(match newest.map(|backup| backup.record) {
+            Some(Ok(record)) => StoredVolume {
+                name: record.volume.name,
+                newest_unix_ms: record.snapshot.created_unix_ms,
                 ..unnamed
             },
-            Some(Err(why @ BackupError::Key { .. })) => StoredVolume {
-                unreadable: Some(why.to_string()),
+            Some(Err(reason @ BackupError::Key { .. })) => StoredVolume {
+                unreadable: Some(reason.to_string()),
                 ..unnamed
             },
-            Some(Err(why)) => match older_point(repository, &place).await? {
-                Some(point) => StoredVolume {
-                    name: point.volume.name,
-                    newest_unix_ms: point.snapshot.created_unix_ms,
+            Some(Err(reason)) => match older_record(repository, &prefix).await? {
+                Some(record) => StoredVolume {
+                    name: record.volume.name,
+                    newest_unix_ms: record.snapshot.created_unix_ms,
                     ..unnamed
                 },
                 None => StoredVolume {
-                    unreadable: Some(why.to_string()),
+                    unreadable: Some(reason.to_string()),
                     ..unnamed
                 },
             },
@@ -248,23 +251,23 @@ async fn with_objects(repository: &Repository<impl Bucket>) -> Result<Vec<Stored
             },
         })
     };
-    let places = places(&repository.bucket).await?;
-    let found = stream::iter(places).map(look_up).buffered(LOOKUPS_MAX);
+    let prefixes = list_volume_prefixes(&repository.bucket).await?;
+    let found = stream::iter(prefixes).map(look_up).buffered(LOOKUPS_MAX);
     found.try_collect().await
 }
 
 /// Returns the record of a recent backup that can be read, so that one corrupt record does not hide the name of a
 /// volume.
-async fn older_point(
+async fn older_record(
     repository: &Repository<impl Bucket>,
-    place: &Place,
-) -> Result<Option<Point>, JobError> {
+    prefix: &VolumePrefix,
+) -> Result<Option<BackupRecord>, JobError> {
     let Repository { bucket, cipher, .. } = repository;
-    let jobs = complete_jobs(bucket, place).await?;
+    let jobs = complete_jobs(bucket, prefix).await?;
     for job in jobs.into_iter().rev().skip(1).take(OLDER_RECORDS_MAX) {
-        let found = stored(bucket, place, job, cipher).await?;
-        if let Some(point) = found.and_then(|backup| backup.point.ok()) {
-            return Ok(Some(point));
+        let found = read_backup(bucket, prefix, job, cipher).await?;
+        if let Some(record) = found.and_then(|backup| backup.record.ok()) {
+            return Ok(Some(record));
         }
     }
     Ok(None)
@@ -272,7 +275,7 @@ async fn older_point(
 
 /// Returns all volumes that have backups in the bucket.
 pub async fn volumes(repository: &Repository<impl Bucket>) -> Result<Vec<StoredVolume>, JobError> {
-    let mut all = with_objects(repository).await?;
+    let mut all = volumes_with_objects(repository).await?;
     all.retain(|volume| volume.has_backups);
     Ok(all)
 }
@@ -290,52 +293,54 @@ pub async fn backup(
     repository: &Repository<impl Bucket>,
     name: &BackupName,
     cluster: &[VolumeInfo],
-) -> Result<(StoredVolume, Stored), JobError> {
+) -> Result<(StoredVolume, StoredBackup), JobError> {
     let Repository { bucket, cipher, .. } = repository;
     let all = volumes(repository).await?;
     let volume = resolve(all, &name.volume, &repository.name, cluster)?;
-    let jobs = complete_jobs(bucket, &volume.place).await?;
+    let jobs = complete_jobs(bucket, &volume.prefix).await?;
     let job = name.select(&jobs, &repository.name)?;
-    let found = stored(bucket, &volume.place, job, cipher).await?;
+    let found = read_backup(bucket, &volume.prefix, job, cipher).await?;
     let found = found.ok_or_else(|| name.not_found(&repository.name))?;
     Ok((volume, found))
 }
 
 /// Finds the volume whose backups a job deletes.
-pub(super) async fn volume_to_change(
+pub(super) async fn volume_for_deletion(
     repository: &Repository<impl Bucket>,
     wanted: &str,
     cluster: Option<&ClusterVolumes>,
 ) -> Result<StoredVolume, JobError> {
-    let all = with_objects(repository).await?;
-    resolve_to_change(all, wanted, &repository.name, cluster)
+    let all = volumes_with_objects(repository).await?;
+    resolve_for_deletion(all, wanted, &repository.name, cluster)
 }
 
-fn resolve_to_change(
+fn resolve_for_deletion(
     mut all: Vec<StoredVolume>,
     wanted: &str,
     bucket: &str,
     cluster: Option<&ClusterVolumes>,
 ) -> Result<StoredVolume, JobError> {
-    let is_ours = |volume: &StoredVolume| cluster.is_some_and(|c| c.uuid == volume.place.cluster);
+    let is_ours = |volume: &StoredVolume| cluster.is_some_and(|c| c.uuid == volume.prefix.cluster);
     // If two clusters have a volume with the same UUID, ours is found first.
     all.sort_by_key(|volume| !is_ours(volume));
-    let one_cluster = all.iter().all(|v| v.place.cluster == all[0].place.cluster);
+    let one_cluster = all
+        .iter()
+        .all(|v| v.prefix.cluster == all[0].prefix.cluster);
     let volumes = cluster.map_or(&[][..], |cluster| &cluster.volumes);
     let found = resolve(all, wanted, bucket, volumes)?;
-    let by_uuid = Uuid::try_parse(wanted) == Ok(found.place.volume);
+    let by_uuid = Uuid::try_parse(wanted) == Ok(found.prefix.volume);
     let is_certain = by_uuid || is_ours(&found) || (cluster.is_none() && one_cluster);
     if is_certain || !enabled(Mechanism::ClusterCheck) {
         return Ok(found);
     }
-    let doubt = match cluster {
+    let conflict = match cluster {
         Some(_) => "not to this one",
         None => "and the bucket also has backups of other clusters",
     };
     Err(JobError::Unsafe(format!(
-        "the backups of {wanted} in bucket {bucket} belong to cluster {}, {doubt}; to delete them, name the \
+        "the backups of {wanted} in bucket {bucket} belong to cluster {}, {conflict}; to delete them, name the \
          volume by its UUID, {}",
-        found.place.cluster, found.place.volume
+        found.prefix.cluster, found.prefix.volume
     )))
 }
 
@@ -356,11 +361,11 @@ fn resolve(
             ))),
         };
     };
-    if let Some(found) = all.iter().find(|v| v.place.volume == live.record.id) {
-        let is_namesake = |v: &&StoredVolume| v.name == wanted && v.place != found.place;
+    if let Some(found) = all.iter().find(|v| v.prefix.volume == live.record.id) {
+        let has_same_name = |v: &&StoredVolume| v.name == wanted && v.prefix != found.prefix;
         return Ok(StoredVolume {
-            namesakes: all.iter().filter(is_namesake).cloned().collect(),
-            ..StoredVolume::new(found.place, live.record.name.clone())
+            same_name: all.iter().filter(has_same_name).cloned().collect(),
+            ..StoredVolume::new(found.prefix, live.record.name.clone())
         });
     }
     let others = named(all, wanted, bucket)?;
@@ -378,14 +383,14 @@ fn named(
 ) -> Result<Vec<StoredVolume>, JobError> {
     let unreadable = all.iter().find_map(|volume| volume.unreadable.clone());
     let uuid = Uuid::try_parse(wanted).ok();
-    all.retain(|volume| volume.name == wanted || Some(volume.place.volume) == uuid);
+    all.retain(|volume| volume.name == wanted || Some(volume.prefix.volume) == uuid);
     if all.is_empty() {
-        let but = unreadable.map_or(String::new(), |why| {
-            format!(" under that name, but the names of some volumes cannot be read ({why}); check key_file, or \
+        let hint = unreadable.map_or(String::new(), |reason| {
+            format!(" under that name, but the names of some volumes cannot be read ({reason}); check key_file, or \
              use the UUID")
         });
         return Err(JobError::NotFound(format!(
-            "bucket {bucket} has no backup of a volume {wanted}{but}; see `ubsctl backup ls --bucket {bucket}`"
+            "bucket {bucket} has no backup of a volume {wanted}{hint}; see `ubsctl backup ls --bucket {bucket}`"
         )));
     }
     Ok(all)
@@ -395,21 +400,21 @@ fn named(
 fn list_uuids(mut all: Vec<StoredVolume>) -> String {
     all.sort_by_key(|volume| std::cmp::Reverse(volume.newest_unix_ms));
     let each = all.iter().map(|volume| {
-        let newest = time(volume.newest_unix_ms);
-        format!("{} (newest backup: {newest})", volume.place.volume)
+        let newest = format_time(volume.newest_unix_ms);
+        format!("{} (newest backup: {newest})", volume.prefix.volume)
     });
     each.collect::<Vec<_>>().join(", ")
 }
 
-pub(super) fn time(unix_ms: u64) -> String {
+pub(super) fn format_time(unix_ms: u64) -> String {
     let ms = i64::try_from(unix_ms).unwrap_or(i64::MAX);
     jiff::Timestamp::from_millisecond(ms)
         .map_or_else(|_| unix_ms.to_string(), |time| format!("{time:.3}"))
 }
 
 /// Returns the name of a backup, such as `data@12`.
-pub fn full_name(point: &Point, number: u32) -> String {
-    format!("{}@{number}", point.volume.name)
+pub fn full_name(record: &BackupRecord, number: u32) -> String {
+    format!("{}@{number}", record.volume.name)
 }
 
 #[cfg(test)]
@@ -419,7 +424,7 @@ mod test {
 
     fn stored(cluster: u128, volume: u128, name: &str) -> StoredVolume {
         let (cluster, volume) = (Uuid::from_u128(cluster), Uuid::from_u128(volume));
-        StoredVolume::new(Place { cluster, volume }, name.into())
+        StoredVolume::new(VolumePrefix { cluster, volume }, name.into())
     }
 
     fn live(volume: u128, name: &str) -> VolumeInfo {
@@ -444,7 +449,7 @@ mod test {
     fn a_name_means_the_live_volume_and_never_a_deleted_one_of_that_name() {
         let find = |all: Vec<StoredVolume>, wanted: &str, cluster: &[VolumeInfo]| {
             let found = resolve(all, wanted, "site", cluster);
-            found.map(|found| (found.place.volume.as_u128(), found.name))
+            found.map(|found| (found.prefix.volume.as_u128(), found.name))
         };
         let (old, new) = (|| vec![stored(0, 1, "data")], [live(2, "data")]);
         let refused = find(old(), "data", &new).unwrap_err();
@@ -483,7 +488,7 @@ mod test {
             volumes: Vec::new(),
         };
         let all = || vec![stored(8, 1, "theirs"), stored(7, 2, "ours")];
-        let find = |all, wanted: &str, cluster| resolve_to_change(all, wanted, "site", cluster);
+        let find = |all, wanted: &str, cluster| resolve_for_deletion(all, wanted, "site", cluster);
         let uuid = Uuid::from_u128(1).to_string();
         for cluster in [Some(&ours), None] {
             let refused = find(all(), "theirs", cluster).unwrap_err();

@@ -1,8 +1,8 @@
 //! Implements [`Cluster`] for a real cluster: metad provides the metadata, and the snapshot reader provides the data.
 
 use super::{Cluster, JobError, Owner, SnapshotInfo, VolumeInfo};
-use crate::format::{Snapshot, Source, Volume, VolumeOptions};
-use crate::reader::Reader;
+use crate::format::{BackupSource, Snapshot, Volume, VolumeOptions};
+use crate::snapshot_reader::SnapshotReader;
 use control_api::client::MetadClient;
 use control_api::{Filter, SnapshotView, VolumeView};
 use control_state::{Command, SnapshotOwner, Subject, VolumeChange};
@@ -53,7 +53,7 @@ impl MetadCluster {
         })
     }
 
-    async fn until_complete(
+    async fn wait_until_complete(
         &self,
         volume: Uuid,
         snapshot: &Snapshot,
@@ -113,7 +113,8 @@ impl Cluster for MetadCluster {
         volume: Uuid,
         snapshot: &Snapshot,
     ) -> Result<(Volume, SnapshotSource), JobError> {
-        let complete = tokio::time::timeout(self.timeout, self.until_complete(volume, snapshot));
+        let complete =
+            tokio::time::timeout(self.timeout, self.wait_until_complete(volume, snapshot));
         let complete = complete.await;
         // The volume may have grown during the wait.
         let view = self.volume_view(volume).await?;
@@ -124,7 +125,7 @@ impl Cluster for MetadCluster {
                 view.name, snapshot.name
             )));
         };
-        let reader = Reader::open(&self.client, self.timeout, &view, &complete?).await?;
+        let reader = SnapshotReader::open(&self.client, self.timeout, &view, &complete?).await?;
         Ok((volume_record(&view), SnapshotSource(reader)))
     }
 
@@ -158,26 +159,26 @@ impl Cluster for MetadCluster {
 
 /// A snapshot that is read from the storage servers.
 #[derive(Debug)]
-pub struct SnapshotSource(Reader);
+pub struct SnapshotSource(SnapshotReader);
 
-impl Source for SnapshotSource {
+impl BackupSource for SnapshotSource {
     type Error = JobError;
 
-    fn changes(
+    fn changed_blocks(
         &self,
         after: Generation,
         from: Lba,
     ) -> impl Stream<Item = Result<BlockSet, JobError>> {
-        let changes = self.0.changes(after, from);
+        let changes = self.0.changed_blocks(after, from);
         changes.map_ok(|item| item.blocks).map_err(JobError::from)
     }
 
     async fn read(&self, range: BlockRange) -> Result<Vec<u8>, JobError> {
-        self.0.read(range).await.map_err(|why| {
+        self.0.read(range).await.map_err(|reason| {
             let (offset, bytes) = (range.offset_bytes(), range.blocks().0 * BLOCK_BYTES);
             JobError::Failed(format!(
                 "no backup was made, because {bytes} bytes at offset {offset} of the volume cannot be read: \
-                 {why}; run the backup again. A permanent medium error is cleared by overwriting the blocks, and \
+                 {reason}; run the backup again. A permanent medium error is cleared by overwriting the blocks, and \
                  earlier backups may have their data"
             ))
         })
@@ -210,7 +211,7 @@ impl TryFrom<&VolumeView> for VolumeInfo {
             last_backups: view
                 .backups
                 .iter()
-                .map(|b| (b.bucket.clone(), b.last_point))
+                .map(|b| (b.bucket.clone(), b.last_backup))
                 .collect(),
         })
     }

@@ -19,11 +19,11 @@ mod snapshots;
 mod test;
 
 pub use cluster::{Cluster, Owner, SnapshotInfo, VolumeInfo};
-pub use create::{CreateOptions, Created, Outcome, create};
+pub use create::{CreateOptions, CreatedBackup, Outcome, create};
 pub use error::JobError;
 pub use metad_cluster::{MetadCluster, SnapshotSource};
 pub(crate) use prune::after_backup;
-pub use prune::{Deleted, delete, prune};
-pub use repository::{Remote, Repository, with_hold};
+pub use prune::{DeletedBackups, delete, prune};
+pub use repository::{Repository, RetryingS3, with_hold};
 pub use retention::{BackupTime, Retention, keep_newest};
-pub use runtime::{Observer, Process, Progress, Runtime, machine};
+pub use runtime::{Observer, Process, Progress, Runtime, host_name};

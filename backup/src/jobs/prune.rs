@@ -1,15 +1,17 @@
 //! The jobs that delete backups, either individually or by applying a retention policy.
 
-use super::find::{self, BackupName, ClusterVolumes, StoredVolume, time};
+use super::find::{self, BackupName, ClusterVolumes, StoredVolume, format_time};
 use super::{BackupTime, Cluster, JobError, Repository, Retention, Runtime, snapshots};
-use crate::format::{BackupError, Job, Lease, Reading, Snapshot, Stored, Swept, with_heartbeats};
+use crate::format::{
+    ActiveReader, BackupError, Job, Lease, Snapshot, StoredBackup, SweepResult, with_heartbeats,
+};
 use crate::mechanism::{Mechanism, enabled};
 use bucket::Bucket;
 use std::collections::BTreeSet;
 
 /// The backups that a job deleted, and the space that it freed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Deleted {
+pub struct DeletedBackups {
     /// The name of the volume.
     pub volume: String,
     pub numbers: Vec<u32>,
@@ -17,7 +19,7 @@ pub struct Deleted {
     pub freed_bytes: u64,
 }
 
-impl Deleted {
+impl DeletedBackups {
     /// Returns the names of the deleted backups, such as `data@12`.
     pub fn names(&self) -> Vec<String> {
         let name = |number| format!("{}@{number}", self.volume);
@@ -43,12 +45,12 @@ pub async fn delete<C: Cluster>(
     cluster: Option<&C>,
     runtime: &impl Runtime,
     name: &BackupName,
-) -> Result<Deleted, JobError> {
+) -> Result<DeletedBackups, JobError> {
     let known = match cluster {
         Some(cluster) => Some(ClusterVolumes::of(cluster).await?),
         None => None,
     };
-    let volume = find::volume_to_change(repository, &name.volume, known.as_ref()).await?;
+    let volume = find::volume_for_deletion(repository, &name.volume, known.as_ref()).await?;
     volume.check_unambiguous(&repository.bucket, name).await?;
     let job = DeleteJob {
         repository,
@@ -66,9 +68,9 @@ pub async fn prune(
     runtime: &impl Runtime,
     volume: &str,
     retention: Retention<'_>,
-) -> Result<Deleted, JobError> {
+) -> Result<DeletedBackups, JobError> {
     let known = ClusterVolumes::of(cluster).await?;
-    let volume = find::volume_to_change(repository, volume, Some(&known)).await?;
+    let volume = find::volume_for_deletion(repository, volume, Some(&known)).await?;
     let job = DeleteJob {
         repository,
         cluster: Some((cluster, &known)),
@@ -85,7 +87,7 @@ pub(crate) async fn after_backup(
     runtime: &impl Runtime,
     volume: &StoredVolume,
     retention: Option<Retention<'_>>,
-) -> Result<Deleted, JobError> {
+) -> Result<DeletedBackups, JobError> {
     let known = ClusterVolumes::of(cluster).await?;
     let job = DeleteJob {
         repository,
@@ -105,9 +107,13 @@ struct DeleteJob<'a, B, C, R> {
 }
 
 impl<B: Bucket, C: Cluster, R: Runtime> DeleteJob<'_, B, C, R> {
-    async fn run(&self, what: &str, selection: Selection<'_>) -> Result<Deleted, JobError> {
-        let (bucket, claim) = (&self.repository.bucket, self.runtime.claim(what));
-        let lease = Lease::take_to_delete(bucket, self.volume.place, &claim, self.runtime).await?;
+    async fn run(
+        &self,
+        command: &str,
+        selection: Selection<'_>,
+    ) -> Result<DeletedBackups, JobError> {
+        let (bucket, claim) = (&self.repository.bucket, self.runtime.claim(command));
+        let lease = Lease::take_to_delete(bucket, self.volume.prefix, &claim, self.runtime).await?;
         let heartbeat = async || lease.heartbeat().await;
         let deleted =
             with_heartbeats(self.runtime, heartbeat, self.delete(&lease, selection)).await;
@@ -122,27 +128,27 @@ impl<B: Bucket, C: Cluster, R: Runtime> DeleteJob<'_, B, C, R> {
         &self,
         lease: &Lease<'_, B>,
         selection: Selection<'_>,
-    ) -> Result<Deleted, JobError> {
+    ) -> Result<DeletedBackups, JobError> {
         let cipher = &self.repository.cipher;
         let backups = lease.summaries(cipher).await?;
         let jobs = self.select(lease, &backups, selection).await?;
         let snapshots = self.snapshots_of(lease, &backups, &jobs).await?;
         lease.mark_deleted(jobs.iter().copied()).await?;
         if let Some((cluster, _)) = self.cluster {
-            let volume = self.volume.place.volume;
+            let volume = self.volume.prefix.volume;
             snapshots::delete_all(cluster, self.runtime, volume, &snapshots).await;
         }
         let swept = match lease.sweep(cipher, self.runtime).await {
-            Err(why @ BackupError::Damaged { .. }) => {
+            Err(reason @ BackupError::Corrupt { .. }) => {
                 return Err(JobError::Failed(format!(
-                    "no space was freed, because a remaining backup cannot be read: {why}; find it with `ubsctl \
+                    "no space was freed, because a remaining backup cannot be read: {reason}; find it with `ubsctl \
                      backup ls` and remove it with `ubsctl backup delete`"
                 )));
             }
             swept => swept?,
         };
         self.report_retained_data(&swept);
-        Ok(Deleted {
+        Ok(DeletedBackups {
             volume: self.volume.name.clone(),
             numbers: jobs.iter().map(|job| job.number).collect(),
             freed_objects: swept.objects,
@@ -153,12 +159,14 @@ impl<B: Bucket, C: Cluster, R: Runtime> DeleteJob<'_, B, C, R> {
     async fn select(
         &self,
         lease: &Lease<'_, B>,
-        backups: &[Stored],
+        backups: &[StoredBackup],
         selection: Selection<'_>,
     ) -> Result<Vec<Job>, JobError> {
         let jobs = match selection {
             Selection::Nothing => Vec::new(),
-            Selection::One(name) => vec![name.select(&lease.complete(), &self.repository.name)?],
+            Selection::One(name) => {
+                vec![name.select(&lease.complete_jobs(), &self.repository.name)?]
+            }
             Selection::Expired(retention) => self.expired(lease, backups, retention).await?,
             Selection::ExpiredAndUnused(retention) => {
                 let mut jobs = self.expired(lease, backups, retention).await?;
@@ -183,7 +191,7 @@ impl<B: Bucket, C: Cluster, R: Runtime> DeleteJob<'_, B, C, R> {
     async fn expired(
         &self,
         lease: &Lease<'_, B>,
-        backups: &[Stored],
+        backups: &[StoredBackup],
         retention: Retention<'_>,
     ) -> Result<Vec<Job>, JobError> {
         let Some((newest, older)) = backups.split_last() else {
@@ -195,9 +203,9 @@ impl<B: Bucket, C: Cluster, R: Runtime> DeleteJob<'_, B, C, R> {
         if expired.is_empty() || !enabled(Mechanism::NewestCheck) {
             return Ok(expired);
         }
-        let problem = match &newest.point {
+        let problem = match &newest.record {
             Ok(_) => lease.find_loss(newest.job, &self.repository.cipher).await?,
-            Err(why) => Some(why.to_string()),
+            Err(reason) => Some(reason.to_string()),
         };
         problem.map_or(Ok(expired), |problem| {
             Err(JobError::Unsafe(format!(
@@ -214,7 +222,7 @@ impl<B: Bucket, C: Cluster, R: Runtime> DeleteJob<'_, B, C, R> {
         let (_, known) = self.cluster?;
         let restored = known.volumes.iter().find(|volume| {
             let from = volume.restores_from.as_ref();
-            from.is_some_and(|from| (from.place, from.job) == (self.volume.place, job))
+            from.is_some_and(|from| (from.prefix, from.job) == (self.volume.prefix, job))
         });
         restored.map(|volume| volume.record.name.as_str())
     }
@@ -223,21 +231,21 @@ impl<B: Bucket, C: Cluster, R: Runtime> DeleteJob<'_, B, C, R> {
     async fn snapshots_of(
         &self,
         lease: &Lease<'_, B>,
-        backups: &[Stored],
+        backups: &[StoredBackup],
         jobs: &[Job],
     ) -> Result<Vec<Snapshot>, JobError> {
-        let place = self.volume.place;
-        let Some((cluster, _)) = self.cluster.filter(|(_, known)| known.has(place)) else {
+        let prefix = self.volume.prefix;
+        let Some((cluster, _)) = self.cluster.filter(|(_, known)| known.has(prefix)) else {
             return Ok(Vec::new());
         };
-        let complete = lease.complete();
+        let complete = lease.complete_jobs();
         let mut checkpoints = lease.checkpoints(&self.repository.cipher).await?;
         checkpoints.retain(|saved| !complete.contains(&saved.job));
         let deleted = backups.iter().filter(|backup| jobs.contains(&backup.job));
-        let points = deleted.filter_map(|backup| backup.point.as_ref().ok());
-        let points = points.chain(checkpoints.iter().map(|saved| &saved.point));
-        let recorded: Vec<&Snapshot> = points.map(|point| &point.snapshot).collect();
-        let mut all = cluster.snapshots(place.volume).await?;
+        let records = deleted.filter_map(|backup| backup.record.as_ref().ok());
+        let records = records.chain(checkpoints.iter().map(|saved| &saved.record));
+        let recorded: Vec<&Snapshot> = records.map(|record| &record.snapshot).collect();
+        let mut all = cluster.snapshots(prefix.volume).await?;
         all.retain(|snapshot| {
             recorded.contains(&&snapshot.record)
                 && snapshots::is_owned(&self.repository.name, snapshot, &recorded)
@@ -245,10 +253,10 @@ impl<B: Bucket, C: Cluster, R: Runtime> DeleteJob<'_, B, C, R> {
         Ok(all.into_iter().map(|snapshot| snapshot.record).collect())
     }
 
-    fn report_retained_data(&self, swept: &Swept) {
+    fn report_retained_data(&self, swept: &SweepResult) {
         let name = &self.volume.name;
-        for reading in &swept.read {
-            self.runtime.warning(&still_read(name, reading));
+        for active in &swept.active_readers {
+            self.runtime.warning(&still_read_warning(name, active));
         }
         if let Some(job) = swept.other_key {
             self.runtime.warning(&format!(
@@ -264,13 +272,16 @@ impl<B: Bucket, C: Cluster, R: Runtime> DeleteJob<'_, B, C, R> {
 /// time and the schedule.
 async fn retained(
     lease: &Lease<'_, impl Bucket>,
-    backups: &[Stored],
+    backups: &[StoredBackup],
     retention: Retention<'_>,
 ) -> Result<BTreeSet<u32>, JobError> {
     let mut times = Vec::new();
     for backup in backups {
-        let (created_unix_ms, schedule) = match &backup.point {
-            Ok(point) => (Some(point.snapshot.created_unix_ms), point.schedule.clone()),
+        let (created_unix_ms, schedule) = match &backup.record {
+            Ok(backup_record) => (
+                Some(backup_record.snapshot.created_unix_ms),
+                backup_record.schedule.clone(),
+            ),
             Err(_) => match lease.claim_of(backup.job).await? {
                 Some(record) => (Some(record.claim.began_unix_ms), record.schedule),
                 None => (None, None),
@@ -293,19 +304,19 @@ async fn retained(
 }
 
 /// Explains why a deleted backup still takes space.
-fn still_read(volume: &str, reading: &Reading) -> String {
-    let reader = reading.reader.as_ref();
+fn still_read_warning(volume: &str, active: &ActiveReader) -> String {
+    let reader = active.reader.as_ref();
     let reader = reader.map_or_else(|| "another process".into(), ToString::to_string);
-    let until = match reading.until_unix_ms {
+    let until = match active.until_unix_ms {
         0 => String::new(),
         ms => format!(
             ", or after {} if the reader does not renew its hold",
-            time(ms)
+            format_time(ms)
         ),
     };
     format!(
         "{reader} still reads the deleted backup {volume}@{}; a later backup or prune frees its data when the \
          reader has finished{until}",
-        reading.job.number
+        active.job.number
     )
 }

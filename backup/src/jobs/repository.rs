@@ -1,16 +1,16 @@
 //! A backup repository: an open bucket with its encryption key.
 
 use super::{JobError, Runtime};
-use crate::format::{BackupError, Cipher, Hold, Job, Place, with_heartbeats};
+use crate::format::{BackupError, Cipher, Hold, Job, VolumePrefix, with_heartbeats};
 use bucket::config::BucketConfig;
 use bucket::s3::S3;
-use bucket::{Bucket, Fault, Patient};
+use bucket::{Bucket, Fault, Retrying};
 use std::path::Path;
 use std::time::Duration;
 
 /// A bucket together with its name and its encryption key.
 #[derive(Debug)]
-pub struct Repository<B = Remote> {
+pub struct Repository<B = RetryingS3> {
     /// The name of the bucket file, without `.toml`.
     pub name: String,
     pub bucket: B,
@@ -18,7 +18,7 @@ pub struct Repository<B = Remote> {
 }
 
 /// An S3 client that retries failed requests.
-pub type Remote = Patient<S3>;
+pub type RetryingS3 = Retrying<S3>;
 
 impl Repository {
     /// Reads the bucket file `NAME.toml` in `directory`, and its key file. Requests are retried for `timeout`.
@@ -34,7 +34,7 @@ impl Repository {
         let client = S3::new(&config).map_err(|e| JobError::Failed(e.to_string()))?;
         Ok(Self {
             name: name.to_owned(),
-            bucket: Patient::new(client, timeout),
+            bucket: Retrying::new(client, timeout),
             cipher,
         })
     }
@@ -45,11 +45,11 @@ impl Repository {
 pub async fn with_hold<T, E: From<BackupError>>(
     repository: &Repository<impl Bucket>,
     runtime: &impl Runtime,
-    (place, job): (Place, Job),
-    what: &str,
+    (prefix, job): (VolumePrefix, Job),
+    command: &str,
     work: impl Future<Output = Result<T, E>>,
 ) -> Result<T, E> {
-    let hold = match Hold::take(&repository.bucket, place, job, runtime.claim(what)).await {
+    let hold = match Hold::take(&repository.bucket, prefix, job, runtime.claim(command)).await {
         Ok(hold) => hold,
         Err(BackupError::Bucket(fault @ (Fault::Refused { .. } | Fault::Full(_)))) => {
             runtime.warning(&format!(
@@ -61,17 +61,17 @@ pub async fn with_hold<T, E: From<BackupError>>(
     };
     // A failed heartbeat does not stop the work: if data is deleted, the read itself fails.
     let heartbeat = async || {
-        if let Err(why) = hold.heartbeat().await {
+        if let Err(reason) = hold.heartbeat().await {
             runtime.warning(&format!(
-                "cannot renew the protection of this backup against deletion: {why}"
+                "cannot renew the protection of this backup against deletion: {reason}"
             ));
         }
         Ok(())
     };
     let result = with_heartbeats(runtime, heartbeat, work).await;
-    if let Err(why) = hold.release().await {
+    if let Err(reason) = hold.release().await {
         runtime.warning(&format!(
-            "cannot release this backup, so deleting it will take a minute longer: {why}"
+            "cannot release this backup, so deleting it will take a minute longer: {reason}"
         ));
     }
     result

@@ -1,6 +1,6 @@
 //! What a job needs from the program that runs it: a clock, an identity, and a receiver for progress and warnings.
 
-use crate::format::{Claim, Clock, Waiting};
+use crate::format::{Claim, Clock, LeaseClock};
 use rustix::io::Errno;
 use rustix::process::{Pid, test_kill_process};
 use std::fmt::Debug;
@@ -23,9 +23,9 @@ pub trait Observer: Debug + Sync {
     fn progress(&self, _progress: Progress) {}
 }
 
-pub trait Runtime: Waiting + Observer {
-    /// Describes this process to other jobs. `what` is the command, such as `backup create`.
-    fn claim(&self, what: &str) -> Claim;
+pub trait Runtime: LeaseClock + Observer {
+    /// Describes this process to other jobs. `command` is the command, such as `backup create`.
+    fn claim(&self, command: &str) -> Claim;
 }
 
 /// The runtime of a real process, with its observer. It needs tokio's timer.
@@ -44,20 +44,20 @@ impl<O: Observer> Observer for Process<O> {
 
 impl<O: Observer> Clock for Process<O> {}
 
-impl<O: Observer> Waiting for Process<O> {
-    async fn pass(&self, time: Duration) {
+impl<O: Observer> LeaseClock for Process<O> {
+    async fn sleep_for(&self, time: Duration) {
         tokio::time::sleep(time).await;
     }
 
     fn is_dead(&self, other: &Claim) -> bool {
-        let Some((namespace, started)) = other.life.rsplit_once(' ') else {
+        let Some((namespace, started)) = other.process_identity.rsplit_once(' ') else {
             return false;
         };
         pid_namespace().as_deref() == Some(namespace)
             && has_exited(other.pid, started, start_time(other.pid).as_deref())
     }
 
-    fn watches(&self, other: &Claim) {
+    fn report_waiting_for(&self, other: &Claim) {
         self.warning(&format!(
             "{other} was using the backups of this volume; waiting up to a minute to see whether it is still running"
         ));
@@ -65,23 +65,24 @@ impl<O: Observer> Waiting for Process<O> {
 }
 
 impl<O: Observer> Runtime for Process<O> {
-    fn claim(&self, what: &str) -> Claim {
+    fn claim(&self, command: &str) -> Claim {
         let pid = std::process::id();
-        let life = pid_namespace().zip(start_time(pid));
-        let life = life.map(|(namespace, started)| format!("{namespace} {started}"));
+        let process_identity = pid_namespace().zip(start_time(pid));
+        let process_identity =
+            process_identity.map(|(namespace, started)| format!("{namespace} {started}"));
         let now = SystemTime::now().duration_since(UNIX_EPOCH);
         Claim {
-            what: what.to_owned(),
-            machine: machine(),
+            command: command.to_owned(),
+            machine: host_name(),
             pid,
-            life: life.unwrap_or_default(),
+            process_identity: process_identity.unwrap_or_default(),
             began_unix_ms: u64::try_from(now.unwrap_or_default().as_millis()).unwrap_or(u64::MAX),
         }
     }
 }
 
 /// Returns the host name of this machine.
-pub fn machine() -> String {
+pub fn host_name() -> String {
     rustix::system::uname().nodename().to_string_lossy().into()
 }
 
@@ -133,14 +134,14 @@ mod test {
         let pid = exited.id();
         let started = start_time(pid).unwrap();
         exited.wait().unwrap();
-        for (life, dead) in [
+        for (process_identity, dead) in [
             (format!("{} {started}", pid_namespace().unwrap()), true),
             (format!("another-machine {started}"), false),
             (String::new(), false),
         ] {
             let other = Claim {
                 pid,
-                life,
+                process_identity,
                 ..me.clone()
             };
             assert_eq!(process.is_dead(&other), dead, "{other:?}");

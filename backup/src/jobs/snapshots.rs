@@ -10,7 +10,7 @@ fn name_prefix(bucket: &str) -> String {
 }
 
 /// Returns `backup-BUCKET-NUMBER`, with a suffix if another snapshot has that name.
-pub(super) fn free_name(bucket: &str, number: u32, existing: &[SnapshotInfo]) -> String {
+pub(super) fn unused_name(bucket: &str, number: u32, existing: &[SnapshotInfo]) -> String {
     let plain = format!("{}{number}", name_prefix(bucket));
     let with_suffix = (1..=existing.len()).map(|suffix| format!("{plain}-{suffix}"));
     let mut names = std::iter::once(plain.clone()).chain(with_suffix);
@@ -50,8 +50,11 @@ pub(super) async fn delete_all(
     snapshots: impl IntoIterator<Item = &Snapshot>,
 ) {
     for snapshot in snapshots {
-        if let Err(why) = cluster.delete_snapshot(volume, snapshot).await {
-            observer.warning(&format!("cannot delete snapshot {}: {why}", snapshot.name));
+        if let Err(reason) = cluster.delete_snapshot(volume, snapshot).await {
+            observer.warning(&format!(
+                "cannot delete snapshot {}: {reason}",
+                snapshot.name
+            ));
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Reads a backup as a raw disk image.
 
 use super::Progress;
-use crate::format::{BackupError, Blocks, Reader};
+use crate::format::{BackupError, BackupReader, Blocks};
 use bucket::Bucket;
 use bytes::Bytes;
 
@@ -11,7 +11,7 @@ use bytes::Bytes;
 /// # Errors
 /// Returns the first error from `write` or from reading the backup. The image is then incomplete.
 pub async fn export<E: From<BackupError>>(
-    reader: &Reader<'_, impl Bucket>,
+    reader: &BackupReader<'_, impl Bucket>,
     mut write: impl AsyncFnMut(u64, Bytes) -> Result<(), E>,
     mut on_progress: impl FnMut(Progress),
 ) -> Result<u64, E> {

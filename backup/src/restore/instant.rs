@@ -1,7 +1,7 @@
 //! Starts an instant restore: creates a volume whose storage servers fetch the backup.
 
 use super::Plan;
-use crate::format::Address;
+use crate::format::BackupAddress;
 use crate::jobs::{JobError, Observer};
 use control_api::client::MetadClient;
 use control_api::{Filter, StoreView};
@@ -17,7 +17,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 pub async fn start_instant(
     client: &MetadClient,
     plan: &Plan,
-    backup: &Address,
+    backup: &BackupAddress,
 ) -> Result<(), JobError> {
     let volume = plan.volume.clone();
     let id = client.restore_volume(volume, backup.to_string()).await?;
@@ -25,9 +25,9 @@ pub async fn start_instant(
         return Ok(());
     }
     let labels = VolumeChange::Label(plan.labels.clone());
-    client.change_volume(id, labels).await.map_err(|why| {
+    client.change_volume(id, labels).await.map_err(|reason| {
         JobError::Failed(format!(
-            "volume {} is being restored, but its labels were not set: {why}; set them with `ubsctl volume label`",
+            "volume {} is being restored, but its labels were not set: {reason}; set them with `ubsctl volume label`",
             plan.volume.name
         ))
     })
@@ -56,9 +56,9 @@ pub async fn wait_for_servers(
         }
         let resilvers = client.resilvers(Filter::default()).await?;
         let stores = client.stores(Filter::default()).await?.list;
-        if let Some((store, why)) = stores.iter().find_map(|store| problem(store, id)) {
+        if let Some((store, reason)) = stores.iter().find_map(|store| problem(store, id)) {
             return Err(JobError::Failed(format!(
-                "volume {name} was created, but {} on {} reports: {why}; the restore continues when that is fixed",
+                "volume {name} was created, but {} on {} reports: {reason}; the restore continues when that is fixed",
                 store.id, store.server_name
             )));
         }
@@ -77,5 +77,5 @@ pub async fn wait_for_servers(
 fn problem(store: &StoreView, volume: VolumeId) -> Option<(&StoreView, &str)> {
     let mut problems = store.report.iter().flat_map(|report| &report.not_restored);
     let problem = problems.find(|problem| problem.volume == volume)?;
-    Some((store, &problem.why))
+    Some((store, &problem.reason))
 }

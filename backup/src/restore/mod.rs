@@ -5,7 +5,7 @@
 //! ([`crate::instant_restore`]).
 
 mod export;
-mod fill;
+mod full;
 mod instant;
 mod options;
 mod plan;
@@ -17,7 +17,7 @@ mod volume_writer;
 
 use crate::format::Blocks;
 pub use export::export;
-pub use fill::fill;
+pub use full::fill;
 pub use instant::{start_instant, wait_for_servers};
 pub use options::{Overrides, check_labels};
 pub use plan::{Mode, Plan, plan};

@@ -34,7 +34,7 @@ pub fn check_labels(labels: &BTreeMap<String, String>) -> Result<(), JobError> {
     }
     for (key, value) in labels {
         let checked = check_name("label", key).and_then(|()| check_name("label value", value));
-        checked.map_err(|why| JobError::Usage(why.to_string()))?;
+        checked.map_err(|reason| JobError::Usage(reason.to_string()))?;
     }
     Ok(())
 }

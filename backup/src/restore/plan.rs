@@ -2,7 +2,7 @@
 
 use super::Overrides;
 use super::space::{self, ByStore, Footprint};
-use crate::format::Reader;
+use crate::format::BackupReader;
 use crate::jobs::{JobError, Observer};
 use bucket::Bucket;
 use control_api::client::MetadClient;
@@ -43,7 +43,7 @@ pub struct Plan {
 /// The cluster cannot place such a volume, or its stores lack the space ([`JobError::Unsafe`]).
 pub async fn plan(
     client: &MetadClient,
-    reader: &Reader<'_, impl Bucket>,
+    reader: &BackupReader<'_, impl Bucket>,
     name: &str,
     overrides: &Overrides,
     mode: Mode,
@@ -55,13 +55,13 @@ pub async fn plan(
                 .into(),
         ));
     }
-    let stored = &reader.point().volume;
+    let stored = &reader.record().volume;
     let mut volume = overrides.volume(stored, VolumeId(Uuid::new_v4().into_bytes()), name)?;
     let labels = overrides.labels(stored);
     super::check_labels(&labels)?;
     let create = Command::CreateVolume(volume.clone());
     client.check_level(&create).await?;
-    let placement = place(client, &volume, overrides, observer).await?;
+    let placement = plan_placement(client, &volume, overrides, observer).await?;
     volume.stride = Some(placement.shape.stride);
     if stored.options.domain.is_none() && overrides.domain.is_none() {
         observer.warning(&format!(
@@ -81,7 +81,7 @@ pub async fn plan(
 
 /// Asks metad for a placement. The recorded stride affects performance, not redundancy, so it is dropped if this
 /// cluster is too small for it.
-async fn place(
+async fn plan_placement(
     client: &MetadClient,
     volume: &NewVolume,
     overrides: &Overrides,
@@ -114,7 +114,7 @@ async fn place(
 
 async fn check_space(
     client: &MetadClient,
-    reader: &Reader<'_, impl Bucket>,
+    reader: &BackupReader<'_, impl Bucket>,
     plan: &mut Plan,
     mode: Mode,
 ) -> Result<(), JobError> {
@@ -129,14 +129,14 @@ async fn check_space(
         let usage = Usage::read(client).await?;
         let mut provisioned = ByStore::new();
         for (store, bytes) in placement.stores.iter().zip(&placement.slice_bytes) {
-            *provisioned.entry(store.disk()).or_default() += bytes;
+            *provisioned.entry(store.real_id()).or_default() += bytes;
         }
         if usage.shortage(&provisioned).is_none() {
             return Ok(());
         }
         match Footprint::upper_bound(reader, shape).await {
             Ok(bound) if usage.shortage(&by_store(&bound)).is_none() => return Ok(()),
-            Err(error) if !error.is_damage() => return Err(error.into()),
+            Err(error) if !error.is_object_error() => return Err(error.into()),
             Ok(_) | Err(_) => {}
         }
     }
@@ -173,7 +173,7 @@ impl Usage {
             for report in running.iter().map(|view| &view.report) {
                 if volumes.iter().any(|volume| volume.id == report.volume) {
                     let left = report.total_bytes.saturating_sub(report.done_bytes);
-                    *pending.entry(report.store.disk()).or_default() += left;
+                    *pending.entry(report.store.real_id()).or_default() += left;
                 }
             }
         }

@@ -1,12 +1,12 @@
 //! The space that a restore needs in each store, and whether the stores have it.
 
-use crate::format::{BackupError, Page, Reader};
+use crate::format::{BackupError, BackupReader, Page};
 use bucket::Bucket;
 use control_api::StoreView;
 use futures::stream::TryStreamExt as _;
 use shardmap::map::Shape;
 use shardmap::units::{
-    BLOCK_BYTES, EXTENT_BLOCKS, EXTENT_BYTES, Lba, ShardIndex, StoreId, in_units,
+    BLOCK_BYTES, EXTENT_BLOCKS, EXTENT_BYTES, Lba, ShardIndex, StoreId, format_bytes,
 };
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -41,7 +41,7 @@ impl Footprint {
 
     /// Computes the exact footprint from all maps. Corrupt pages are left out, because they cannot be restored.
     pub(super) async fn exact(
-        reader: &Reader<'_, impl Bucket>,
+        reader: &BackupReader<'_, impl Bucket>,
         shape: Shape,
     ) -> Result<Self, BackupError> {
         let mut footprint = Self::empty(shape);
@@ -57,7 +57,7 @@ impl Footprint {
 
     /// Computes an upper bound of the footprint from the directories of the maps alone.
     pub(super) async fn upper_bound(
-        reader: &Reader<'_, impl Bucket>,
+        reader: &BackupReader<'_, impl Bucket>,
         shape: Shape,
     ) -> Result<Self, BackupError> {
         let mut footprint = Self::empty(shape);
@@ -88,7 +88,7 @@ impl Footprint {
         let mut needs = ByStore::new();
         for (shard, bytes) in (0..).zip(&self.bytes) {
             for store in stores_of(ShardIndex(shard)) {
-                *needs.entry(store.disk()).or_default() += bytes;
+                *needs.entry(store.real_id()).or_default() += bytes;
             }
         }
         needs
@@ -98,7 +98,7 @@ impl Footprint {
 /// Describes the stores that lack space, if there are any. `pending` is what other restores are about to write.
 /// A store that has not reported its usage is not checked.
 pub(super) fn shortage(needs: &ByStore, pending: &ByStore, stores: &[StoreView]) -> Option<String> {
-    let lacks = stores.iter().filter_map(|store| {
+    let shortages = stores.iter().filter_map(|store| {
         let needed = *needs.get(&store.id).filter(|needed| **needed > 0)?;
         let (report, name) = (store.report.as_ref()?, &store.server_name);
         if report.metadata_percent >= METADATA_PERCENT_MAX {
@@ -110,11 +110,12 @@ pub(super) fn shortage(needs: &ByStore, pending: &ByStore, stores: &[StoreView])
         }
         let taken = report.used_bytes + pending.get(&store.id).unwrap_or(&0);
         let free = available_bytes(report.size_bytes, taken);
-        let [needs, has] = [needed.div_ceil(1 << 20), free >> 20].map(|mib| in_units(mib << 20));
+        let [needs, has] =
+            [needed.div_ceil(1 << 20), free >> 20].map(|mib| format_bytes(mib << 20));
         (needed > free).then(|| format!("{} on {name} needs {needs} and has {has}", store.id))
     });
-    let lacks: Vec<String> = lacks.collect();
-    (!lacks.is_empty()).then(|| lacks.join(", "))
+    let shortages: Vec<String> = shortages.collect();
+    (!shortages.is_empty()).then(|| shortages.join(", "))
 }
 
 const fn available_bytes(size_bytes: u64, used_bytes: u64) -> u64 {

@@ -2,11 +2,11 @@
 
 use super::space::Footprint;
 use super::*;
-use crate::format::{BackupError, Page, Reader, Waiting as _};
-use crate::test_backups::{Chain, Network, PLACE, content};
+use crate::format::{BackupError, BackupReader, LeaseClock as _, Page};
+use crate::test_backups::{Chain, Network, PREFIX, content};
 use bucket::Bucket;
 use bucket::frame::HEADER_BYTES;
-use bucket::memory::Memory;
+use bucket::memory::MemoryBucket;
 use bytes::Bytes;
 use futures::executor::block_on;
 use shardmap::map::{Layout, Shape};
@@ -14,15 +14,15 @@ use shardmap::units::StoreId;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-async fn open<'a, B: Bucket>(chain: &Chain, bucket: &'a B) -> Reader<'a, B> {
-    let reader = Reader::open(bucket, PLACE, chain.job(), &chain.cipher);
+async fn open<'a, B: Bucket>(chain: &Chain, bucket: &'a B) -> BackupReader<'a, B> {
+    let reader = BackupReader::open(bucket, PREFIX, chain.job(), &chain.cipher);
     reader.await.unwrap()
 }
 
 /// Creates a backup with one block in each of 40 pages, and an incremental backup that changes one block and erases
 /// another.
 fn sparse_chain(size_blocks: u64) -> Chain {
-    let mut chain = Chain::new(Memory::default(), size_blocks);
+    let mut chain = Chain::new(MemoryBucket::default(), size_blocks);
     let step = size_blocks / 40;
     chain.back_up((0..40).map(|n| (n * step, 1)));
     chain.back_up([(step, 0), (2 * step, 2), (2 * step + 1, 2)]);
@@ -49,13 +49,13 @@ fn an_export_of_a_sparse_pebibyte_is_exact_and_takes_few_requests() {
 
 #[test]
 fn a_stalled_consumer_lets_requests_end_and_limits_the_read_ahead() {
-    let mut chain = Chain::new(Memory::default(), 200 * Page::BLOCKS);
+    let mut chain = Chain::new(MemoryBucket::default(), 200 * Page::BLOCKS);
     // Each group of 16 pages is one batch, with 64 KiB.
     chain.back_up((0..200).map(|page| (page * Page::BLOCKS, 1)));
     let network = Network::new(&chain.memory, 40, 1 << 20);
     let mut received = Vec::new();
     let stall = async |_| {
-        network.clock.pass(Duration::from_secs(60)).await;
+        network.clock.sleep_for(Duration::from_secs(60)).await;
         received.push(network.traffic.lock().unwrap().bytes >> 16);
         Ok::<_, BackupError>(())
     };
@@ -65,12 +65,12 @@ fn a_stalled_consumer_lets_requests_end_and_limits_the_read_ahead() {
 }
 
 #[test]
-fn verification_continues_after_damage() {
+fn verification_continues_after_a_corrupt_object() {
     let chain = sparse_chain(40 * Page::BLOCKS);
     let verify = || {
         let reader = block_on(open(&chain, &chain.memory));
         let verified = block_on(verify_all(&reader, drop, |_| {})).unwrap();
-        (verified.read_bytes / 4096, verified.damaged_parts)
+        (verified.read_bytes / 4096, verified.unreadable_parts)
     };
     assert_eq!(verify(), (40, 0));
     chain.corrupt(&chain.objects('m')[0], HEADER_BYTES + 3);
@@ -81,13 +81,13 @@ fn verification_continues_after_damage() {
 
 #[test]
 fn a_sample_is_bounded_and_finds_the_loss_of_what_an_earlier_backup_uploaded() {
-    let mut chain = Chain::new(Memory::default(), 2000 * Page::BLOCKS);
+    let mut chain = Chain::new(MemoryBucket::default(), 2000 * Page::BLOCKS);
     chain.back_up((0..2000).map(|page| (page * Page::BLOCKS, 2)));
     chain.back_up([(5, 1)]);
     let sample = |seed| {
         block_on(verify_sample(
             &chain.memory,
-            PLACE,
+            PREFIX,
             chain.job(),
             &chain.cipher,
             SAMPLE_EXTENTS,
@@ -110,15 +110,15 @@ fn a_sample_is_bounded_and_finds_the_loss_of_what_an_earlier_backup_uploaded() {
 
 #[test]
 fn a_sample_of_an_empty_backup_reads_nothing() {
-    let mut chain = Chain::new(Memory::default(), 1024);
+    let mut chain = Chain::new(MemoryBucket::default(), 1024);
     chain.back_up([]);
-    let sample = verify_sample(&chain.memory, PLACE, chain.job(), &chain.cipher, 64, 0);
+    let sample = verify_sample(&chain.memory, PREFIX, chain.job(), &chain.cipher, 64, 0);
     assert_eq!(block_on(sample).unwrap(), Verified::default());
 }
 
 #[test]
 fn the_footprint_counts_whole_extents_on_the_stores_of_their_shards() {
-    let mut chain = Chain::new(Memory::default(), 4 * Page::BLOCKS);
+    let mut chain = Chain::new(MemoryBucket::default(), 4 * Page::BLOCKS);
     // Two extents in shard 0, one in shard 1, and one in shard 2 that is erased again.
     chain.back_up([0, 1, 16, 1024, 2048].map(|lba| (lba, 1)));
     chain.back_up([(1, 2), (2048, 0)]);

@@ -1,7 +1,7 @@
 //! Verifies that a backup can be read: all of it, or a random sample.
 
 use super::Progress;
-use crate::format::{BackupError, Cipher, Job, Place, Reader};
+use crate::format::{BackupError, BackupReader, Cipher, Job, VolumePrefix};
 use bucket::Bucket;
 use std::collections::BTreeMap;
 
@@ -16,7 +16,7 @@ pub struct Verified {
     /// Bytes of volume data that were read and found correct.
     pub read_bytes: u64,
     /// Parts of the backup that are corrupt, missing or archived. Always zero for a sample.
-    pub damaged_parts: u64,
+    pub unreadable_parts: u64,
 }
 
 /// Reads up to `extents` randomly chosen extents of the backup `job`, and checks them as a restore does.
@@ -25,16 +25,16 @@ pub struct Verified {
 /// of requests does not depend on the size of the volume. The same `seed` chooses the same extents.
 ///
 /// # Errors
-/// The first object that is corrupt or missing ([`BackupError::Damaged`]), or a failure of the bucket.
+/// The first object that is corrupt or missing ([`BackupError::Corrupt`]), or a failure of the bucket.
 pub async fn verify_sample(
     bucket: &impl Bucket,
-    place: Place,
+    prefix: VolumePrefix,
     job: Job,
     cipher: &Cipher,
     extents: usize,
     seed: u64,
 ) -> Result<Verified, BackupError> {
-    let reader = Reader::open(bucket, place, job, cipher).await?;
+    let reader = BackupReader::open(bucket, prefix, job, cipher).await?;
     let mut random = fastrand::Rng::with_seed(seed);
     let draws = extents.min(SAMPLE_PAGES_MAX);
     let mut extents_by_page: BTreeMap<u32, usize> = BTreeMap::new();
@@ -55,25 +55,25 @@ pub async fn verify_sample(
     Ok(verified)
 }
 
-/// Reads the whole backup. Each unreadable part is passed to `on_damage`, and the verification continues.
+/// Reads the whole backup. Each unreadable part is passed to `on_object_error`, and the verification continues.
 ///
 /// # Errors
 /// A failure of the bucket.
 pub async fn verify_all(
-    reader: &Reader<'_, impl Bucket>,
+    reader: &BackupReader<'_, impl Bucket>,
     mut on_progress: impl FnMut(Progress),
-    mut on_damage: impl FnMut(&BackupError),
+    mut on_object_error: impl FnMut(&BackupError),
 ) -> Result<Verified, BackupError> {
-    let (mut progress, mut damaged_parts) = (Progress::default(), 0);
+    let (mut progress, mut unreadable_parts) = (Progress::default(), 0);
     let check = async |batch: Result<Vec<_>, BackupError>| {
         match batch {
             Ok(blocks) => {
                 progress.advance(&blocks);
                 on_progress(progress);
             }
-            Err(error) if error.is_damage() => {
-                damaged_parts += 1;
-                on_damage(&error);
+            Err(error) if error.is_object_error() => {
+                unreadable_parts += 1;
+                on_object_error(&error);
             }
             Err(error) => return Err(error),
         }
@@ -82,6 +82,6 @@ pub async fn verify_all(
     reader.read_all(check).await?;
     Ok(Verified {
         read_bytes: progress.data_bytes,
-        damaged_parts,
+        unreadable_parts,
     })
 }

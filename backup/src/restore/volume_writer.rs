@@ -1,7 +1,7 @@
 //! Writes to a volume without a block device. This process acts as the volume's host, with a reactor on its own thread.
 
 use crate::jobs::JobError;
-use crate::reader::volume_thread::{self, Handler, Started, ThreadState};
+use crate::snapshot_reader::volume_thread::{self, Handler, Started, ThreadState};
 use bytes::Bytes;
 use control_api::client::{MetadClient, MetadError};
 use control_state::HostId;
@@ -18,7 +18,7 @@ use volume::{
 };
 
 /// The maximum number of requests that may wait for the reactor.
-const ORDERS_MAX: usize = 64;
+const REQUESTS_MAX: usize = 64;
 /// The maximum number of attach attempts while the storage servers do not know this host yet.
 const ATTEMPTS_MAX: u32 = 50;
 const ATTEMPT_PAUSE: Duration = Duration::from_millis(200);
@@ -28,7 +28,7 @@ const ENDED: &str =
 
 type Reply = oneshot::Sender<Result<(), String>>;
 
-enum Order {
+enum WriterRequest {
     Write(BlockRange, Bytes, Reply),
     Flush(Reply),
     Metad(MetadAnswer),
@@ -45,14 +45,14 @@ struct Attachment {
 
 impl Attachment {
     async fn grant(&mut self) -> Result<shardmap::grant::AttachGrant, MetadError> {
-        self.client.want_attached(self.volume, self.host).await?;
+        self.client.request_attach(self.volume, self.host).await?;
         let granted = attach(&self.client, self.volume, self.host).await?;
         self.epoch = Some(granted.epoch);
         Ok(granted)
     }
 
     async fn release(self) -> Result<(), JobError> {
-        self.client.want_detached(self.volume).await?;
+        self.client.request_detach(self.volume).await?;
         if let Some(epoch) = self.epoch {
             self.client.detach(self.volume, epoch).await?;
         }
@@ -96,10 +96,10 @@ impl VolumeWriter {
         };
         match Thread::start(&mut attachment, host, timeout).await {
             Ok(thread) => Ok(Self { attachment, thread }),
-            Err(why) => match attachment.release().await {
-                Ok(()) => Err(why),
+            Err(reason) => match attachment.release().await {
+                Ok(()) => Err(reason),
                 Err(also) => Err(JobError::Failed(format!(
-                    "{why}; the new volume stays attached: {also}"
+                    "{reason}; the new volume stays attached: {also}"
                 ))),
             },
         }
@@ -107,24 +107,24 @@ impl VolumeWriter {
 
     /// Writes at most 32 blocks. Fewer than 64 operations may be in flight.
     pub async fn write(&self, range: BlockRange, bytes: Bytes) -> Result<(), JobError> {
-        let order = |reply| Order::Write(range, bytes, reply);
-        self.thread.call(order).await
+        let request = |reply| WriterRequest::Write(range, bytes, reply);
+        self.thread.call(request).await
     }
 
     pub async fn flush(&self) -> Result<(), JobError> {
-        self.thread.call(Order::Flush).await
+        self.thread.call(WriterRequest::Flush).await
     }
 
     pub async fn detach(self) -> Result<(), JobError> {
-        let detached = self.thread.call(Order::Detach).await;
+        let detached = self.thread.call(WriterRequest::Detach).await;
         let released = self.attachment.release().await;
         detached.and(released)
     }
 }
 
 struct Thread {
-    orders: Mailbox<Order>,
-    asking: AbortHandle,
+    requests: Mailbox<WriterRequest>,
+    membership_task: AbortHandle,
 }
 
 impl Thread {
@@ -138,26 +138,30 @@ impl Thread {
             ..VolumeOptions::default()
         };
         let grant = AttachGrant::new(attachment.grant().await?, options);
-        let (ask, asked) = mpsc::unbounded_channel();
-        let (started, orders) = oneshot::channel();
+        let (membership, membership_requests) = mpsc::unbounded_channel();
+        let (started, requests) = oneshot::channel();
         let (reply, attached) = oneshot::channel();
         let (host_nqn, host_id) = (host.nqn.clone(), host.uuid.into_bytes());
-        std::thread::spawn(move || run(&grant, host_nqn, host_id, ask, reply, started));
+        std::thread::spawn(move || run(&grant, host_nqn, host_id, membership, reply, started));
         let broken = |_| JobError::Failed(ENDED.into());
-        let orders = orders.await.map_err(broken)?.map_err(JobError::Failed)?;
-        let answers = answer(attachment.client.clone(), asked, orders.clone());
+        let requests = requests.await.map_err(broken)?.map_err(JobError::Failed)?;
+        let answers = forward_membership_requests(
+            attachment.client.clone(),
+            membership_requests,
+            requests.clone(),
+        );
         let writer = Self {
-            orders,
-            asking: tokio::task::spawn_local(answers).abort_handle(),
+            requests,
+            membership_task: tokio::task::spawn_local(answers).abort_handle(),
         };
         attached.await.map_err(broken)?.map_err(write_failed)?;
         Ok(writer)
     }
 
-    async fn call(&self, order: impl FnOnce(Reply) -> Order) -> Result<(), JobError> {
+    async fn call(&self, request: impl FnOnce(Reply) -> WriterRequest) -> Result<(), JobError> {
         let (reply, result) = oneshot::channel();
-        if self.orders.send(order(reply)).is_err() {
-            unreachable!("fewer than {ORDERS_MAX} requests are in flight");
+        if self.requests.send(request(reply)).is_err() {
+            unreachable!("fewer than {REQUESTS_MAX} requests are in flight");
         }
         let result = result.await.map_err(|_| JobError::Failed(ENDED.into()))?;
         result.map_err(write_failed)
@@ -166,12 +170,12 @@ impl Thread {
 
 impl Drop for Thread {
     fn drop(&mut self) {
-        self.asking.abort();
+        self.membership_task.abort();
     }
 }
 
-fn write_failed(why: String) -> JobError {
-    JobError::Failed(format!("cannot write to the new volume: {why}"))
+fn write_failed(reason: String) -> JobError {
+    JobError::Failed(format!("cannot write to the new volume: {reason}"))
 }
 
 fn describe(fault: HostFault) -> String {
@@ -199,34 +203,34 @@ async fn attach(
     }
 }
 
-async fn answer(
+async fn forward_membership_requests(
     client: MetadClient,
-    mut asked: mpsc::UnboundedReceiver<MembershipRequest>,
-    orders: Mailbox<Order>,
+    mut membership_requests: mpsc::UnboundedReceiver<MembershipRequest>,
+    requests: Mailbox<WriterRequest>,
 ) {
-    while let Some(ask) = asked.recv().await {
-        let answer = client.change_membership(&ask).await;
-        let answer = MetadAnswer::of(ask, answer.ok());
-        if orders.send(Order::Metad(answer)).is_err() {
+    while let Some(request) = membership_requests.recv().await {
+        let reply = client.change_membership(&request).await;
+        let reply = MetadAnswer::of(request, reply.ok());
+        if requests.send(WriterRequest::Metad(reply)).is_err() {
             return; // the reactor thread no longer empties its queue
         }
     }
 }
 
-type Asks = mpsc::UnboundedSender<MembershipRequest>;
+type MembershipSender = mpsc::UnboundedSender<MembershipRequest>;
 
 /// Runs the reactor thread until the volume is detached.
 fn run(
     grant: &AttachGrant,
     host_nqn: String,
     host_id: [u8; 16],
-    ask: Asks,
+    membership: MembershipSender,
     attached: Reply,
-    started: Started<Order>,
+    started: Started<WriterRequest>,
 ) {
-    let handler = Writing {
+    let handler = WriterHandler {
         volume: grant.volume,
-        ask,
+        membership,
         attached: Some(attached),
         detached: None,
         waiting_for_buffer: VecDeque::new(),
@@ -238,16 +242,16 @@ fn run(
         host_nqn,
         host_id,
         [64, 48, 32],
-        ORDERS_MAX,
+        REQUESTS_MAX,
         open,
         started,
         handler,
     );
 }
 
-struct Writing {
+struct WriterHandler {
     volume: VolumeId,
-    ask: Asks,
+    membership: MembershipSender,
     attached: Option<Reply>,
     detached: Option<Reply>,
     waiting_for_buffer: VecDeque<(BlockRange, Bytes, Reply)>,
@@ -255,37 +259,37 @@ struct Writing {
     next_id: u64,
 }
 
-impl Writing {
+impl WriterHandler {
     fn begin(&mut self, state: &mut ThreadState, io: &mut dyn Driver, op: HostOp, reply: Reply) {
         self.next_id += 1;
         let (volume, id) = (self.volume, self.next_id);
         match state.volumes.submit(io, HostRequest { volume, id, op }) {
             Ok(()) => drop(self.in_flight.insert(id, reply)),
-            Err(refused) => drop(reply.send(Err(refused.why.to_string()))),
+            Err(refused) => drop(reply.send(Err(refused.reason.to_string()))),
         }
     }
 
     /// Reports the result of the attach or detach once the volume is no longer attached, and ends the thread.
-    fn end(&mut self, state: &mut ThreadState, how: Result<(), String>) {
+    fn end(&mut self, state: &mut ThreadState, result: Result<(), String>) {
         let reply = self.attached.take().or_else(|| self.detached.take());
         if let Some(reply) = reply {
-            drop(reply.send(how)); // the caller may have been cancelled
+            drop(reply.send(result)); // the caller may have been cancelled
         }
         state.finished = true;
     }
 }
 
-impl Handler for Writing {
-    type Request = Order;
+impl Handler for WriterHandler {
+    type Request = WriterRequest;
 
-    fn on_request(&mut self, state: &mut ThreadState, io: &mut dyn Driver, order: Order) {
-        match order {
-            Order::Write(range, bytes, reply) => {
+    fn on_request(&mut self, state: &mut ThreadState, io: &mut dyn Driver, request: WriterRequest) {
+        match request {
+            WriterRequest::Write(range, bytes, reply) => {
                 self.waiting_for_buffer.push_back((range, bytes, reply))
             }
-            Order::Flush(reply) => self.begin(state, io, HostOp::Flush, reply),
-            Order::Metad(answer) => state.volumes.on_metad(io, answer),
-            Order::Detach(reply) => {
+            WriterRequest::Flush(reply) => self.begin(state, io, HostOp::Flush, reply),
+            WriterRequest::Metad(response) => state.volumes.on_metad(io, response),
+            WriterRequest::Detach(reply) => {
                 self.detached = Some(reply);
                 if !state.volumes.detach(io, self.volume) {
                     self.end(state, Err("the attachment was lost earlier".into()));
@@ -324,14 +328,14 @@ impl Handler for Writing {
                     .expect("a request completes once");
                 drop(reply.send(result.map_err(describe)));
             }
-            VolumeEvent::AttachFailed { why, .. } => self.end(state, Err(why.to_string())),
+            VolumeEvent::AttachFailed { reason, .. } => self.end(state, Err(reason.to_string())),
             // Writes fail from now on, and the volume is then detached.
             VolumeEvent::Failed { .. } => {}
             VolumeEvent::Detached { .. } => self.end(state, Ok(())),
-            VolumeEvent::AskMetad(ask) => drop(self.ask.send(ask)),
+            VolumeEvent::AskMetad(request) => drop(self.membership.send(request)),
             // A snapshot that is requested meanwhile is completed by the next holder of the volume.
             VolumeEvent::Snapshot(_)
-            | VolumeEvent::Remember { .. }
+            | VolumeEvent::SaveTakeoverState { .. }
             | VolumeEvent::Progress { .. }
             | VolumeEvent::Resilvered { .. }
             | VolumeEvent::Transition { .. } => {}

@@ -1,6 +1,6 @@
 //! What the scheduler needs from the cluster, the buckets and the machine that it runs on.
 
-use super::core::{Ending, Job, Policy, Task};
+use super::core::{Job, Policy, RunResult, Task};
 use control_api::SnapshotView;
 use control_api::client::MetadError;
 use control_state::Command;
@@ -18,20 +18,23 @@ pub struct Observation {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
 pub struct RunError {
-    pub ending: Ending,
+    pub run_result: RunResult,
     pub message: String,
 }
 
 impl RunError {
-    pub fn new(ending: Ending, message: impl ToString) -> Self {
+    pub fn new(run_result: RunResult, message: impl ToString) -> Self {
         let message = message.to_string();
-        Self { ending, message }
+        Self {
+            run_result,
+            message,
+        }
     }
 }
 
 impl From<MetadError> for RunError {
     fn from(error: MetadError) -> Self {
-        Self::new(Ending::Failed, error)
+        Self::new(RunResult::Failed, error)
     }
 }
 
@@ -92,7 +95,7 @@ pub trait Environment {
         job: &Job,
     ) -> impl Future<Output = Result<(Self::Backup, u32, u64), RunError>>;
 
-    /// Reads a sample of the data that the backup depends on. A corrupt object is an error with [`Ending::Corrupt`].
+    /// Reads a sample of the data that the backup depends on. A corrupt object is an error with [`RunResult::Corrupt`].
     fn verify(&self, backup: &Self::Backup) -> impl Future<Output = Result<(), RunError>>;
 
     /// Deletes the task's expired backups if there is a policy, and reports the verified backup to the program.

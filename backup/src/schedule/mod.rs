@@ -1,20 +1,20 @@
 //! The scheduler for backups and snapshots, which `ubsctl backup run` calls.
 //!
 //! [`core`] makes the decisions without IO. The [`Runner`] performs them in an [`Environment`]: programs use
-//! [`Live`], and the tests use a model in virtual time. Any number of runners may work on one cluster, because metad
+//! [`RealEnvironment`], and the tests use a model in virtual time. Any number of runners may work on one cluster, because metad
 //! grants each run to one of them.
 
 pub mod core;
 mod environment;
-mod live;
 mod prune;
+mod real_environment;
 mod run;
 mod runner;
 #[cfg(test)]
 mod test;
 
 pub use environment::{Environment, Event, Observation, RunError};
-pub use live::{Listener, Live, find_zone, observe};
 pub use prune::kept_backups;
+pub use real_environment::{Listener, RealEnvironment, find_zone, observe};
 pub use run::failure_note_prefix;
 pub use runner::{Runner, Summary};

@@ -1,6 +1,6 @@
 //! One run of one task: take the lease, make the backup or snapshot, apply retention, and record the outcome.
 
-use super::core::{Ending, Job, Policy, Task, TaskKey};
+use super::core::{Job, Policy, RunResult, Task, TaskKey};
 use super::{Environment, Event, RunError};
 use control_api::client::MetadError;
 use control_state::{
@@ -28,8 +28,8 @@ impl Leases {
     pub(super) async fn release_all(&self, env: &impl Environment) {
         let held: Vec<TaskKey> = self.0.borrow().keys().cloned().collect();
         for key in held {
-            if let Err(why) = self.end(env, key, RunOutcome::Cancelled).await {
-                let text = format!("cannot release a run, so its lease has to expire: {why}");
+            if let Err(reason) = self.end(env, key, RunOutcome::Cancelled).await {
+                let text = format!("cannot release a run, so its lease has to expire: {reason}");
                 return env.report(Event::Warning(&text));
             }
         }
@@ -52,7 +52,7 @@ impl Leases {
         };
         match env.command(Command::ChangeVolume { volume, change }).await {
             // The schedule or the volume was deleted during the run.
-            Err(why) if why.refusal() == Some(RefusalCode::NotFound) => Ok(()),
+            Err(reason) if reason.refusal() == Some(RefusalCode::NotFound) => Ok(()),
             ended => ended,
         }
     }
@@ -68,7 +68,7 @@ pub(super) struct Run<'a, E> {
 }
 
 /// A backup or snapshot that was made.
-struct Made {
+struct RunOutput {
     /// The number of the backup; 0 for a snapshot.
     number: u32,
     retention: Result<(), RunError>,
@@ -79,34 +79,35 @@ impl<E: Environment> Run<'_, E> {
     pub(super) async fn perform(&self) -> Result<Option<String>, RunError> {
         let task = &self.job.task;
         self.begin().await?;
-        let made = match select(pin!(self.work()), pin!(self.renew())).await {
-            Either::Left((made, _)) => made,
+        let output = match select(pin!(self.work()), pin!(self.renew())).await {
+            Either::Left((output, _)) => output,
             Either::Right(((), work)) => work.await,
         };
-        let outcome = match &made {
-            Ok(made) => RunOutcome::Succeeded(made.number),
-            Err(error) if error.ending == Ending::Skipped => RunOutcome::Cancelled,
-            Err(error) => RunOutcome::Failed(shortened(&error.message)),
+        let outcome = match &output {
+            Ok(output) => RunOutcome::Succeeded(output.number),
+            Err(error) if error.run_result == RunResult::Skipped => RunOutcome::Cancelled,
+            Err(error) => RunOutcome::Failed(truncate_note(&error.message)),
         };
-        if let (RunOutcome::Failed(why), Some(bucket), false) =
+        if let (RunOutcome::Failed(reason), Some(bucket), false) =
             (&outcome, task.bucket(), task.is_leased)
         {
             let (prefix, machine) = (failure_note_prefix(bucket), self.env.machine());
-            self.note(&format!("{prefix}{machine}: {why}")).await;
+            self.record_event(&format!("{prefix}{machine}: {reason}"))
+                .await;
         }
         let ended = self.leases.end(self.env, task.key(), outcome).await;
-        let made = made?;
-        ended.map_err(|why| {
+        let output = output?;
+        ended.map_err(|reason| {
             RunError::new(
-                Ending::Failed,
-                format!("metad has not recorded the run: {why}"),
+                RunResult::Failed,
+                format!("metad has not recorded the run: {reason}"),
             )
         })?;
-        let Err(why) = made.retention else {
+        let Err(reason) = output.retention else {
             return Ok(None);
         };
-        let text = format!("{task} succeeded, but its retention failed: {why}");
-        self.note(&text).await;
+        let text = format!("{task} succeeded, but its retention failed: {reason}");
+        self.record_event(&text).await;
         Ok(Some(text))
     }
 
@@ -136,15 +137,15 @@ impl<E: Environment> Run<'_, E> {
                 self.leases.0.borrow_mut().insert(task.key(), version + 1);
                 Ok(())
             }
-            Err(why)
+            Err(reason)
                 if matches!(
-                    why.refusal(),
+                    reason.refusal(),
                     Some(RefusalCode::StillUsed | RefusalCode::NotFound)
                 ) =>
             {
-                Err(RunError::new(Ending::Skipped, why))
+                Err(RunError::new(RunResult::Skipped, reason))
             }
-            Err(why) => Err(why.into()),
+            Err(reason) => Err(reason.into()),
         }
     }
 
@@ -158,24 +159,24 @@ impl<E: Environment> Run<'_, E> {
         loop {
             self.env.sleep(RENEW_EVERY).await;
             let (schedule, version) = (task.record.schedule.clone(), task.record.version + 1);
-            if let Err(why) = self
+            if let Err(reason) = self
                 .change(VolumeChange::RenewRun { schedule, version })
                 .await
             {
                 self.env.report(Event::Warning(&format!(
-                    "cannot renew the lease on {task}: {why}"
+                    "cannot renew the lease on {task}: {reason}"
                 )));
-                if why.refusal().is_some() {
+                if reason.refusal().is_some() {
                     return;
                 }
             }
         }
     }
 
-    async fn work(&self) -> Result<Made, RunError> {
+    async fn work(&self) -> Result<RunOutput, RunError> {
         let task = &self.job.task;
-        if let Some(why) = self.job.obstacle.clone().or_else(|| task.zone_error()) {
-            return Err(RunError::new(Ending::BucketFailed, why));
+        if let Some(reason) = self.job.obstacle.clone().or_else(|| task.zone_error()) {
+            return Err(RunError::new(RunResult::BucketFailed, reason));
         }
         match task.bucket() {
             Some(bucket) => self.back_up(bucket).await,
@@ -183,12 +184,12 @@ impl<E: Environment> Run<'_, E> {
         }
     }
 
-    async fn back_up(&self, bucket: &str) -> Result<Made, RunError> {
+    async fn back_up(&self, bucket: &str) -> Result<RunOutput, RunError> {
         let task = &self.job.task;
         let (backup, number, at_unix_ms) = self.env.create_backup(&self.job).await?;
         if let Err(error) = self.env.verify(&backup).await {
             let name = format!("{}@{number}", task.volume_name);
-            let message = if error.ending == Ending::Corrupt {
+            let message = if error.run_result == RunResult::Corrupt {
                 self.discard_base(bucket).await;
                 format!(
                     "backup {name} failed verification, and the next backup will be full: {error}"
@@ -196,13 +197,13 @@ impl<E: Environment> Run<'_, E> {
             } else {
                 format!("backup {name} could not be verified: {error}")
             };
-            return Err(RunError::new(error.ending, message));
+            return Err(RunError::new(error.run_result, message));
         }
         if task.name.is_none() {
-            let (bucket, point) = (bucket.to_owned(), number);
+            let (bucket, record) = (bucket.to_owned(), number);
             self.change(VolumeChange::BackedUp {
                 bucket,
-                point,
+                point: record,
                 at_unix_ms,
             })
             .await?;
@@ -211,7 +212,7 @@ impl<E: Environment> Run<'_, E> {
         let usable = policy.as_ref().ok().and_then(Option::as_ref);
         let pruned = self.env.finish_backup(task, backup, usable).await;
         let retention = policy.and(pruned);
-        Ok(Made { number, retention })
+        Ok(RunOutput { number, retention })
     }
 
     /// Deletes the base snapshot, so that the next backup is full whichever machine or command makes it.
@@ -230,13 +231,13 @@ impl<E: Environment> Run<'_, E> {
             }
             Ok::<(), MetadError>(())
         };
-        if let Err(why) = discard.await {
-            let text = format!("cannot delete the base snapshot of a corrupt backup: {why}");
+        if let Err(reason) = discard.await {
+            let text = format!("cannot delete the base snapshot of a corrupt backup: {reason}");
             self.env.report(Event::Warning(&text));
         }
     }
 
-    async fn snapshot(&self) -> Result<Made, RunError> {
+    async fn snapshot(&self) -> Result<RunOutput, RunError> {
         let task = &self.job.task;
         let existing = self.env.snapshots(task.volume).await?;
         let taken: Vec<&str> = existing.iter().map(|s| s.name.as_str()).collect();
@@ -250,7 +251,7 @@ impl<E: Environment> Run<'_, E> {
             name,
             deleted,
         });
-        Ok(Made {
+        Ok(RunOutput {
             number: 0,
             retention,
         })
@@ -278,14 +279,14 @@ impl<E: Environment> Run<'_, E> {
                 .await
             {
                 Ok(()) => deleted.push(snapshot.name),
-                Err(why) if why.refusal().is_none() => return Err(why.into()),
+                Err(reason) if reason.refusal().is_none() => return Err(reason.into()),
                 // A view or a rollback uses it, or it is already deleted. A later run tries again.
-                Err(why)
+                Err(reason)
                     if matches!(
-                        why.refusal(),
+                        reason.refusal(),
                         Some(RefusalCode::StillUsed | RefusalCode::NotFound)
                     ) => {}
-                Err(why) => result = Err(why.into()),
+                Err(reason) => result = Err(reason.into()),
             }
         }
         result
@@ -309,15 +310,15 @@ impl<E: Environment> Run<'_, E> {
         }))
     }
 
-    async fn note(&self, text: &str) {
-        let (subject, text) = (Subject::Volume(self.job.task.volume), shortened(text));
-        if let Err(why) = self.env.command(Command::Note { subject, text }).await {
+    async fn record_event(&self, text: &str) {
+        let (subject, text) = (Subject::Volume(self.job.task.volume), truncate_note(text));
+        if let Err(reason) = self.env.command(Command::Note { subject, text }).await {
             self.env
-                .report(Event::Warning(&format!("cannot record an event: {why}")));
+                .report(Event::Warning(&format!("cannot record an event: {reason}")));
         }
     }
 }
 
-fn shortened(text: &str) -> String {
+fn truncate_note(text: &str) -> String {
     text[..text.floor_char_boundary(limits::NOTE_BYTES_MAX)].to_owned()
 }

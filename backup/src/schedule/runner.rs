@@ -1,6 +1,6 @@
 //! The loop of the scheduler: observe the cluster, start the jobs that the planner allows, and collect their results.
 
-use super::core::{Ending, Now, Planner, Task};
+use super::core::{ClockReading, Planner, RunResult, Task};
 use super::run::{Leases, Run};
 use super::{Environment, Event, Observation, RunError};
 use control_api::client::MetadError;
@@ -11,7 +11,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 /// The time between two observations of the cluster.
-pub(super) const POLL: Duration = Duration::from_secs(15);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(15);
 
 /// The result of a single pass over the tasks.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -51,7 +51,7 @@ struct Pass<'a, E> {
     planner: Planner,
     pending: FuturesUnordered<LocalBoxFuture<'a, Step>>,
     /// The last observation's clocks.
-    now: Option<Now>,
+    now: Option<ClockReading>,
     /// The obstacles of the last observation. Each is reported once.
     obstacles: Vec<String>,
 }
@@ -120,11 +120,11 @@ impl<E: Environment> Pass<'_, E> {
                 Step::Observed(observation) => {
                     match observation {
                         Ok(observation) => self.plan(&observation),
-                        Err(why) => {
-                            env.report(Event::Warning(&format!("cannot read the schedules: {why}")))
-                        }
+                        Err(reason) => env.report(Event::Warning(&format!(
+                            "cannot read the schedules: {reason}"
+                        ))),
                     }
-                    self.pending.push(observe(POLL));
+                    self.pending.push(observe(POLL_INTERVAL));
                 }
                 Step::Ended(task, result) => {
                     if let Some(failure) = self.finish(&task, result) {
@@ -153,7 +153,7 @@ impl<E: Environment> Pass<'_, E> {
         while let Some(Step::Ended(task, result)) = self.pending.next().await {
             match &result {
                 Ok(_) => summary.succeeded += 1,
-                Err(error) if error.ending == Ending::Skipped => {
+                Err(error) if error.run_result == RunResult::Skipped => {
                     summary.busy.push(format!("{task}: {error}"))
                 }
                 Err(_) => {}
@@ -169,9 +169,9 @@ impl<E: Environment> Pass<'_, E> {
         Ok(summary)
     }
 
-    fn read_clocks(&mut self, observation: &Observation) -> Now {
+    fn read_clocks(&mut self, observation: &Observation) -> ClockReading {
         let env = self.runner.env;
-        *self.now.insert(Now {
+        *self.now.insert(ClockReading {
             leader_unix_ms: observation.leader_unix_ms,
             local_unix_ms: env.local_unix_ms(),
             elapsed: env.elapsed(),
@@ -196,7 +196,10 @@ impl<E: Environment> Pass<'_, E> {
             }
             Some(obstacle)
         });
-        for new in obstacles.iter().filter(|why| !self.obstacles.contains(why)) {
+        for new in obstacles
+            .iter()
+            .filter(|reason| !self.obstacles.contains(reason))
+        {
             env.report(Event::Warning(&format!(
                 "this machine leaves some runs to other machines: {new}"
             )));
@@ -234,13 +237,14 @@ impl<E: Environment> Pass<'_, E> {
 
     /// Reports the end of a run to the planner. Returns the failure message, if there is one.
     fn finish(&mut self, task: &Task, result: Result<Option<String>, RunError>) -> Option<String> {
-        let ending = result
+        let run_result = result
             .as_ref()
-            .map_or_else(|error| error.ending, |_| Ending::Succeeded);
-        self.planner.finish(task, ending, self.runner.env.elapsed());
+            .map_or_else(|error| error.run_result, |_| RunResult::Succeeded);
+        self.planner
+            .finish(task, run_result, self.runner.env.elapsed());
         match result {
             Ok(retention_failure) => retention_failure,
-            Err(_) if ending == Ending::Skipped => None,
+            Err(_) if run_result == RunResult::Skipped => None,
             Err(error) => Some(format!("{task} failed: {error}")),
         }
     }

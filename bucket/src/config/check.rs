@@ -9,7 +9,7 @@ type Invalid = (&'static str, String);
 
 impl BucketConfig {
     pub(super) fn check(&self) -> Result<(), Invalid> {
-        self.check_words()?;
+        self.check_no_whitespace()?;
         self.check_location()?;
         self.credentials()?;
         if !(1..=64).contains(&self.connections) {
@@ -83,7 +83,7 @@ impl BucketConfig {
         })
     }
 
-    fn check_words(&self) -> Result<(), Invalid> {
+    fn check_no_whitespace(&self) -> Result<(), Invalid> {
         for (key, value) in [
             ("region", Some(self.region.as_str())),
             ("bucket", Some(self.bucket.as_str())),

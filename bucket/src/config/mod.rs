@@ -123,7 +123,7 @@ pub enum ConfigError {
     #[error(
         "{path} contains a secret but has mode {mode:04o}; run chmod 0600 {path} (or 0640, if its group must read it)"
     )]
-    Open { path: PathBuf, mode: u32 },
+    InsecureMode { path: PathBuf, mode: u32 },
     /// Invalid TOML, an unknown or missing key, or a value of the wrong type.
     #[error("{path}, line {line}: {what}")]
     Malformed {
@@ -154,7 +154,7 @@ impl BucketConfig {
                 source,
             })?;
         if mode & FORBIDDEN_MODE != 0 {
-            return Err(ConfigError::Open { path, mode });
+            return Err(ConfigError::InsecureMode { path, mode });
         }
         // The full text of the error quotes the line, which may hold a secret.
         let mut config: Self = toml::from_str(&text).map_err(|error| {

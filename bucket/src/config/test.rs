@@ -32,10 +32,10 @@ fn a_minimal_file_loads_and_debug_output_hides_its_secret() {
 #[test]
 fn a_file_that_others_may_read_is_refused() {
     for mode in [0o660, 0o604, 0o644, 0o620] {
-        let said = load(GOOD, mode).unwrap_err();
+        let message = load(GOOD, mode).unwrap_err();
         assert!(
-            said.contains("chmod 0600 ") && said.contains("b.toml"),
-            "{said}"
+            message.contains("chmod 0600 ") && message.contains("b.toml"),
+            "{message}"
         );
     }
     for mode in [0o400, 0o440, 0o640] {
@@ -72,12 +72,12 @@ fn errors_name_the_key_and_never_show_the_secret() {
         (GOOD.replace("\"hush-hush\"", "hush-hush"), "line 7"),
     ];
     for (text, part) in cases {
-        let said = load(&text, 0o600).unwrap_err();
+        let message = load(&text, 0o600).unwrap_err();
         assert!(
-            said.contains(part) && said.contains("b.toml"),
-            "{part}: {said}"
+            message.contains(part) && message.contains("b.toml"),
+            "{part}: {message}"
         );
-        assert!(!said.contains("hush"), "{said}");
+        assert!(!message.contains("hush"), "{message}");
     }
     for local in ["127.0.0.1:9000", "localhost", "[::1]:1"] {
         let text = GOOD.replace("https://s3.example", &format!("http://{local}"));
@@ -90,11 +90,11 @@ fn errors_name_the_key_and_never_show_the_secret() {
 #[test]
 fn a_bucket_name_cannot_escape_the_directory() {
     for name in ["", "../b", "a/b", "B", "a.b"] {
-        let said = BucketConfig::load(Path::new("/nonexistent"), name).unwrap_err();
-        assert!(matches!(said, ConfigError::Name(_)), "{name}: {said}");
+        let message = BucketConfig::load(Path::new("/nonexistent"), name).unwrap_err();
+        assert!(matches!(message, ConfigError::Name(_)), "{name}: {message}");
     }
-    let said = BucketConfig::load(Path::new("/nonexistent"), "b").unwrap_err();
-    assert!(said.to_string().contains("/nonexistent/b.toml"));
+    let message = BucketConfig::load(Path::new("/nonexistent"), "b").unwrap_err();
+    assert!(message.to_string().contains("/nonexistent/b.toml"));
 }
 
 #[test]

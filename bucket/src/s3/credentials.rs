@@ -134,7 +134,7 @@ impl WebIdentity {
         let response = response.map_err(|error| without_response(&what, &error))?;
         if response.status().is_success() {
             return session(&response, now).ok_or_else(|| {
-                Fault::Again(format!(
+                Fault::Transient(format!(
                     "{what}: the response has no credentials; check `sts_endpoint` in the \
                  bucket file"
                 ))
@@ -143,7 +143,7 @@ impl WebIdentity {
         let error = ErrorResponse::read(&response);
         let message = format!("{what}: {error}");
         if error.is_transient() || response.status().as_u16() == 404 {
-            return Err(Fault::Again(message));
+            return Err(Fault::Transient(message));
         }
         let remedy = "check `web_identity_token_file`, `role_arn` and `sts_endpoint` in the bucket file, and the trust \
                       policy of the role";

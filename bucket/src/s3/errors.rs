@@ -38,7 +38,7 @@ impl Failure {
             Some(response) if !response.status().is_success() => {
                 Self::Response(ErrorResponse::read(response))
             }
-            Some(_) => Self::Fault(Fault::Again(format!(
+            Some(_) => Self::Fault(Fault::Transient(format!(
                 "{what}: the response is not valid S3 ({}); check `endpoint` in the bucket file",
                 describe(error)
             ))),
@@ -64,8 +64,8 @@ pub(super) fn without_response(what: &str, error: &(dyn Error + 'static)) -> Fau
     let cause = describe(error);
     let message = format!("{what}: {cause}");
     let tls = causes(error).find_map(|cause| cause.downcast_ref::<rustls::Error>());
-    if let Some(rustls::Error::InvalidCertificate(why)) = tls {
-        let remedy = if *why == rustls::CertificateError::UnknownIssuer {
+    if let Some(rustls::Error::InvalidCertificate(reason)) = tls {
+        let remedy = if *reason == rustls::CertificateError::UnknownIssuer {
             "set `ca_file` in the bucket file to the certificate of the server's CA, or install ca-certificates"
         } else {
             "check the server's certificate, `endpoint` and `ca_file` in the bucket file, and the clock of this machine"
@@ -76,7 +76,7 @@ pub(super) fn without_response(what: &str, error: &(dyn Error + 'static)) -> Fau
     if cause.contains("proxy authorization required") {
         return Fault::refused(message, PROXY_REMEDY);
     }
-    Fault::Again(message)
+    Fault::Transient(message)
 }
 
 /// Iterates over an error and its causes. `io::Error::source` skips the error that it wraps, so that one is taken
@@ -193,7 +193,7 @@ impl ErrorResponse {
     pub(super) fn fault(&self, what: &str, name: Option<&str>) -> Fault {
         let message = format!("{what}: {self}");
         match (self.status, self.code.as_str(), name) {
-            (404, "NoSuchKey", Some(name)) => Fault::NotThere(name.to_owned()),
+            (404, "NoSuchKey", Some(name)) => Fault::NotFound(name.to_owned()),
             (_, "InvalidObjectState", Some(name)) => Fault::Archived(name.to_owned()),
             (416, _, Some(_)) => Fault::TooShort(message),
             (_, "NoSuchBucket", _) => Fault::refused(
@@ -202,10 +202,10 @@ impl ErrorResponse {
             ),
             _ if self.is_full() => Fault::Full(message),
             // A proxy without a route answers 404 too. That says nothing about the object.
-            (404, ..) => Fault::Again(format!(
+            (404, ..) => Fault::Transient(format!(
                 "{message}, which is not an answer of S3 about an object; check `endpoint` in the bucket file"
             )),
-            _ if self.is_transient() => Fault::Again(message),
+            _ if self.is_transient() => Fault::Transient(message),
             _ => Fault::refused(message, self.remedy()),
         }
     }

@@ -1,6 +1,6 @@
 //! Builds a [`Page`] from `ListObjectsV2` responses. A listing is complete or it is an error.
 
-use crate::{Found, Page};
+use crate::{ObjectInfo, Page};
 use aws_sdk_s3::config::interceptors::AfterDeserializationInterceptorContextRef;
 use aws_sdk_s3::config::{ConfigBag, Intercept, RuntimeComponents};
 use aws_sdk_s3::error::BoxError;
@@ -20,7 +20,7 @@ pub(super) struct Listing<'a> {
     root: &'a str,
     prefix: &'a str,
     after: &'a str,
-    found: Vec<Found>,
+    objects: Vec<ObjectInfo>,
     sorted: bool,
     token: Option<String>,
     tokens_seen: BTreeSet<String>,
@@ -32,7 +32,7 @@ impl<'a> Listing<'a> {
             root,
             prefix,
             after,
-            found: Vec::new(),
+            objects: Vec::new(),
             sorted: true,
             token: None,
             tokens_seen: BTreeSet::new(),
@@ -49,27 +49,34 @@ impl<'a> Listing<'a> {
         let encoded = output.encoding_type() == Some(&EncodingType::Url);
         for object in output.contents() {
             if let Some(found) = self.entry(object, encoded)? {
-                self.sorted &= self.found.last().is_none_or(|last| last.name < found.name);
-                self.found.push(found);
+                self.sorted &= self
+                    .objects
+                    .last()
+                    .is_none_or(|last| last.name < found.name);
+                self.objects.push(found);
             }
         }
         let token = output
             .next_continuation_token()
             .filter(|token| !token.is_empty());
-        let more = output.is_truncated().or(token.map(|_| true));
-        let more = more.ok_or("the response does not say whether the listing is complete")?;
+        let has_more = output.is_truncated().or(token.map(|_| true));
+        let has_more =
+            has_more.ok_or("the response does not say whether the listing is complete")?;
         // The caller continues after the last name. That skips nothing only if the server sorts by bytes.
-        if !more || (self.sorted && !self.found.is_empty()) {
-            let mut found = std::mem::take(&mut self.found);
+        if !has_more || (self.sorted && !self.objects.is_empty()) {
+            let mut found = std::mem::take(&mut self.objects);
             found.sort_by(|a, b| a.name.cmp(&b.name));
             found.dedup_by(|a, b| a.name == b.name);
-            return Ok(Some(Page { found, more }));
+            return Ok(Some(Page {
+                objects: found,
+                has_more,
+            }));
         }
         let token = token.ok_or("the listing is truncated and has no continuation token")?;
         if !self.tokens_seen.insert(token.to_owned()) {
             return Err("the server repeats a continuation token".into());
         }
-        if self.tokens_seen.len() > RESPONSES_MAX || self.found.len() > OBJECTS_MAX {
+        if self.tokens_seen.len() > RESPONSES_MAX || self.objects.len() > OBJECTS_MAX {
             return Err(format!(
                 "the listing has not ended after {} responses",
                 self.tokens_seen.len()
@@ -80,7 +87,7 @@ impl<'a> Listing<'a> {
     }
 
     /// Returns `None` for entries that cannot be objects of ublkstor, such as the folder markers of web consoles.
-    fn entry(&self, object: &Object, encoded: bool) -> Result<Option<Found>, String> {
+    fn entry(&self, object: &Object, encoded: bool) -> Result<Option<ObjectInfo>, String> {
         let mut key = object.key().ok_or("an object has no key")?.to_owned();
         // Some servers encode keys and do not say so.
         if encoded || !key.starts_with(self.root) {
@@ -108,7 +115,7 @@ impl<'a> Listing<'a> {
             ));
         }
         let bytes = object.size().and_then(|size| u64::try_from(size).ok());
-        Ok(Some(Found {
+        Ok(Some(ObjectInfo {
             name: name.to_owned(),
             bytes: bytes.ok_or_else(|| format!("{key:?} has no size"))?,
             archived: object

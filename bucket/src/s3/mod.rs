@@ -1,6 +1,6 @@
 //! A bucket on an S3 server, through `aws-sdk-s3`.
 //!
-//! Each method of [`Bucket`] makes one attempt; [`crate::Patient`] retries. `sdk.rs` configures the SDK,
+//! Each method of [`Bucket`] makes one attempt; [`crate::Retrying`] retries. `sdk.rs` configures the SDK,
 //! `transport.rs` applies the timeouts, and `errors.rs` turns failures into [`Fault`]s.
 
 mod credentials;
@@ -95,7 +95,9 @@ impl S3 {
             && response.is_expired_token()
             && self.credentials.discard().await
         {
-            return Err(Failure::Fault(Fault::Again(format!("{what}: {response}"))));
+            return Err(Failure::Fault(Fault::Transient(format!(
+                "{what}: {response}"
+            ))));
         }
         Err(failure)
     }
@@ -111,7 +113,7 @@ impl S3 {
             let content = content.clone();
             let digest = tokio::task::spawn_blocking(move || content_md5(&content)).await;
             let digest =
-                digest.map_err(|e| Failure::Fault(Fault::Again(format!("{what}: {e}"))))?;
+                digest.map_err(|e| Failure::Fault(Fault::Transient(format!("{what}: {e}"))))?;
             let permit = self.large_uploads.acquire().await;
             (digest, Some(permit.expect("the semaphore is never closed")))
         } else {
@@ -145,15 +147,15 @@ impl S3 {
     /// Checks whether an object exists by listing it, which also works where a GET of a missing object is denied.
     async fn exists(&self, name: &str) -> Result<bool, Fault> {
         let page = self.list_page(name, "").await?;
-        Ok(page.found.iter().any(|found| found.name == name))
+        Ok(page.objects.iter().any(|found| found.name == name))
     }
 
     /// Determines whether a denied GET means a missing object. Some servers answer 403 instead of 404 if the access key
     /// may list only below a prefix.
     async fn missing_or_denied(&self, what: &str, name: &str, response: &ErrorResponse) -> Fault {
         match self.exists(name).await {
-            Ok(false) => Fault::NotThere(name.to_owned()),
-            Err(fault @ Fault::Again(_)) => fault,
+            Ok(false) => Fault::NotFound(name.to_owned()),
+            Err(fault @ Fault::Transient(_)) => fault,
             Ok(true) | Err(_) => response.fault(what, Some(name)),
         }
     }
@@ -173,14 +175,14 @@ impl S3 {
                 // The server has no conditional writes. Check first; two writers may then both succeed.
                 Err(Failure::Response(response)) if if_absent && response.is_not_implemented() => {
                     if self.exists(name).await? {
-                        return Err(Fault::AlreadyThere(name.to_owned()));
+                        return Err(Fault::AlreadyExists(name.to_owned()));
                     }
                     self.upload(&what, name, content, false).await
                 }
                 Err(Failure::Response(response))
                     if if_absent && response.is_precondition_failed() =>
                 {
-                    return Err(Fault::AlreadyThere(name.to_owned()));
+                    return Err(Fault::AlreadyExists(name.to_owned()));
                 }
                 result => result,
             };
@@ -209,7 +211,7 @@ impl S3 {
             };
             // The transport has read the body into one buffer, so this neither waits nor copies.
             let body = output.body.collect().await;
-            let body = body.map_err(|e| Fault::Again(format!("{what}: {e}")))?;
+            let body = body.map_err(|e| Fault::Transient(format!("{what}: {e}")))?;
             range::extract(
                 name,
                 part,
@@ -245,9 +247,9 @@ impl S3 {
                 match listing.add(&output) {
                     Ok(Some(page)) => return Ok(page),
                     Ok(None) => {}
-                    Err(why) => {
+                    Err(reason) => {
                         let remedy = "use a server that implements ListObjectsV2 as Amazon S3 does";
-                        return Err(Fault::refused(format!("{what}: {why}"), remedy));
+                        return Err(Fault::refused(format!("{what}: {reason}"), remedy));
                     }
                 }
             }
@@ -264,7 +266,7 @@ impl S3 {
                 .key(self.key(name));
             let result = self.send(&what, request.send()).await;
             match result.map_err(|failure| failure.fault(&what, Some(name))) {
-                Ok(_) | Err(Fault::NotThere(_)) => Ok(()),
+                Ok(_) | Err(Fault::NotFound(_)) => Ok(()),
                 Err(fault) => Err(fault),
             }
         })

@@ -35,7 +35,7 @@ pub(super) fn extract(
     };
     let mismatch = || {
         let bytes = body.len();
-        Fault::Again(format!(
+        Fault::Transient(format!(
             "reading {name}: the server sent {bytes} bytes as {content_range:?}, which was not requested"
         ))
     };

@@ -37,7 +37,7 @@ pub(super) fn client(
         .credentials_provider(credentials)
         // The provider has its own cache.
         .identity_cache(IdentityCache::no_cache())
-        // `Patient` retries, and `Transport` times out.
+        // `Retrying` retries, and `Transport` times out.
         .retry_config(RetryConfig::disabled())
         .timeout_config(TimeoutConfig::disabled())
         .stalled_stream_protection(StalledStreamProtectionConfig::disabled())

@@ -14,9 +14,9 @@ const CA_FILE_BYTES_MAX: u64 = 4 << 20;
 pub(super) fn context(config: &BucketConfig) -> io::Result<TlsContext> {
     let mut trusted = TrustStore::empty();
     if let Some(path) = &config.ca_file {
-        let pem = read_ca_file(path).map_err(|why| {
+        let pem = read_ca_file(path).map_err(|reason| {
             io::Error::other(format!(
-                "cannot use ca_file {}: {why}; it must hold certificates in PEM format",
+                "cannot use ca_file {}: {reason}; it must hold certificates in PEM format",
                 path.display()
             ))
         })?;

@@ -121,7 +121,7 @@ async fn read_body(
     mut response: HttpResponse,
     progress: &Progress,
 ) -> Result<HttpResponse, ConnectorError> {
-    let invalid = |why: String| ConnectorError::other(why.into(), None);
+    let invalid = |reason: String| ConnectorError::other(reason.into(), None);
     let too_large = || {
         invalid(format!(
             "the response is larger than {} MiB",

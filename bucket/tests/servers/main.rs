@@ -3,6 +3,6 @@
 
 #[cfg(test)]
 mod test {
-    mod claims;
+    mod conformance;
     mod proxy;
 }

@@ -23,7 +23,7 @@ impl Field {
             (None, Some(ident)) => ident.clone(),
             (None, None) => Ident::new("value", field.span()),
         };
-        let whole = written(&field.ty);
+        let whole = ungroup(&field.ty);
         let inner = inside_option(whole);
         Ok(Self {
             rust: field.ident.clone(),
@@ -112,9 +112,9 @@ fn get(name: &Ident) -> TokenStream {
 }
 
 /// Removes the invisible groups that wrap a type that was passed through another macro.
-fn written(of: &Type) -> &Type {
+fn ungroup(of: &Type) -> &Type {
     if let Type::Group(group) = of {
-        written(&group.elem)
+        ungroup(&group.elem)
     } else {
         of
     }

@@ -40,7 +40,7 @@ fn tokens(made: syn::Result<proc_macro2::TokenStream>) -> TokenStream {
 /// Derives the conversions between a type and its message in the schema.
 #[proc_macro_derive(Wire, attributes(wire))]
 pub fn derive(input: TokenStream) -> TokenStream {
-    tokens(syn::parse(input).and_then(|input| message::translate(&input)))
+    tokens(syn::parse(input).and_then(|input| message::derive_conversions(&input)))
 }
 
 /// Derives the same conversions for types of other crates. Their definitions are repeated as the macro's input, with
@@ -50,7 +50,7 @@ pub fn foreign(input: TokenStream) -> TokenStream {
     let all = |input: ParseStream<'_>| {
         let mut made = proc_macro2::TokenStream::new();
         while !input.is_empty() {
-            made.extend(message::translate(&input.parse::<DeriveInput>()?)?);
+            made.extend(message::derive_conversions(&input.parse::<DeriveInput>()?)?);
         }
         Ok(made)
     };

@@ -6,21 +6,21 @@ use proc_macro2::TokenStream;
 use quote::{format_ident, quote, quote_spanned};
 use syn::{Data, DataEnum, DataStruct, DeriveInput, Fields, Ident, Path, Type, Variant};
 
-pub(crate) fn translate(input: &DeriveInput) -> syn::Result<TokenStream> {
+pub(crate) fn derive_conversions(input: &DeriveInput) -> syn::Result<TokenStream> {
     let options = Options::of(&input.attrs)?;
     let schema = options.schema.clone().map_or_else(
         || format_ident!("control_capnp"),
         |schema| format_ident!("{schema}_capnp"),
     );
-    let named = |usual: Ident| {
-        let name = options.name.clone().unwrap_or_else(|| usual.into());
+    let named = |default_name: Ident| {
+        let name = options.name.clone().unwrap_or_else(|| default_name.into());
         syn::parse_quote!(ubs_capnp::#schema::#name)
     };
     match &input.data {
         Data::Struct(DataStruct {
             fields: Fields::Unnamed(fields),
             ..
-        }) => Ok(number(&input.ident, &fields.unnamed[0].ty)),
+        }) => Ok(newtype(&input.ident, &fields.unnamed[0].ty)),
         Data::Struct(data) => {
             let fields = data.fields.iter().map(Field::of);
             let fields: Vec<Field> = fields.collect::<syn::Result<_>>()?;
@@ -42,7 +42,7 @@ pub(crate) fn translate(input: &DeriveInput) -> syn::Result<TokenStream> {
             ))
         }
         Data::Enum(data) if data.variants.iter().all(|v| v.fields.is_empty()) => {
-            word(&input.ident, data, &named(input.ident.clone()))
+            plain_enum(&input.ident, data, &named(input.ident.clone()))
         }
         Data::Enum(data) => {
             let path = named(snake(&input.ident));
@@ -94,7 +94,7 @@ fn message(
 }
 
 /// Generates the conversions for a newtype, which is encoded like the value that it wraps.
-fn number(of: &Ident, inner: &Type) -> TokenStream {
+fn newtype(of: &Ident, inner: &Type) -> TokenStream {
     quote! {
         impl ubs_capnp::wire::Wire for #of {
             type Put<'a> = <#inner as ubs_capnp::wire::Wire>::Put<'a>;
@@ -116,7 +116,7 @@ fn number(of: &Ident, inner: &Type) -> TokenStream {
 }
 
 /// Generates the conversions for an enum without data, which maps to an enum of the schema.
-fn word(of: &Ident, data: &DataEnum, path: &Path) -> syn::Result<TokenStream> {
+fn plain_enum(of: &Ident, data: &DataEnum, path: &Path) -> syn::Result<TokenStream> {
     let ours: Vec<&Ident> = data.variants.iter().map(|v| &v.ident).collect();
     let theirs = data.variants.iter().map(schema_name);
     let theirs: Vec<Ident> = theirs.collect::<syn::Result<_>>()?;

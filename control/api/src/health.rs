@@ -5,7 +5,7 @@
 
 use crate::{BackupView, Liveness, SliceView, VolumeHealth, VolumeReport, VolumeView};
 use control_state::{Phase, RunRecord, Schedule};
-use shardmap::map::Place;
+use shardmap::map::ShardGroup;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -131,7 +131,7 @@ pub fn assess(volume: &VolumeView) -> Option<Assessment> {
         false => available,
     };
     let cause =
-        why_unavailable(volume, possible).or_else(|| why_degraded(volume, available, possible));
+        unavailable_cause(volume, possible).or_else(|| degraded_cause(volume, available, possible));
     Some(Assessment {
         available,
         wanted,
@@ -139,7 +139,7 @@ pub fn assess(volume: &VolumeView) -> Option<Assessment> {
     })
 }
 
-fn why_unavailable(volume: &VolumeView, replicas: u8) -> Option<Cause> {
+fn unavailable_cause(volume: &VolumeView, replicas: u8) -> Option<Cause> {
     let is_view = !volume.shows.is_empty();
     let blocks_creation =
         |s: &SliceView| s.in_sync && !s.confirmed && s.liveness >= Liveness::Suspect;
@@ -177,7 +177,7 @@ pub fn awaits_acceptance(volume: &VolumeView) -> bool {
 /// Why the last attempt to open the volume failed, if it is still unverified after a restore of metad.
 pub fn verification_failure(volume: &VolumeView) -> Option<&str> {
     let report = volume.report.as_ref()?;
-    let is_current = volume.doubt.is_some() && volume.holder_liveness == Liveness::Online;
+    let is_current = volume.unverified.is_some() && volume.holder_liveness == Liveness::Online;
     // A host retries a failed attach, and reports the reason meanwhile.
     let is_retrying = report.health == VolumeHealth::Attaching && !report.note.is_empty();
     let has_failed = is_retrying || report.health == VolumeHealth::Failed;
@@ -190,7 +190,7 @@ pub fn blocking_growth(volume: &VolumeView) -> impl Iterator<Item = &SliceView> 
     slices.filter(|s| s.size_blocks < volume.growing_to && s.liveness >= Liveness::Suspect)
 }
 
-fn why_degraded(volume: &VolumeView, available: u8, possible: u8) -> Option<Cause> {
+fn degraded_cause(volume: &VolumeView, available: u8, possible: u8) -> Option<Cause> {
     let wanted = volume.map.replicas();
     let is_writable = volume.shows.is_empty();
     if blocking_growth(volume).next().is_some() {
@@ -201,7 +201,7 @@ fn why_degraded(volume: &VolumeView, available: u8, possible: u8) -> Option<Caus
         Some(Cause::StoreFull)
     } else if !volume.restores_from.is_empty() {
         Some(Cause::Restoring)
-    } else if volume.doubt.is_some() {
+    } else if volume.unverified.is_some() {
         Some(Cause::Unverified)
     } else {
         (available < wanted).then_some(Cause::NotReported)
@@ -214,11 +214,11 @@ pub fn in_sync_replicas(
     counts: impl Fn(&SliceView) -> bool,
 ) -> impl Iterator<Item = usize> {
     let slices = volume.slices.iter().filter(move |s| s.in_sync && counts(s));
-    let places = slices.map(|s| volume.map.shape.place(s.layer, s.position));
-    let places: BTreeSet<Place> = places.collect();
-    let is_counted = move |place| places.contains(&place);
-    let shards = volume.map.round_there();
-    shards.map(move |shard| volume.map.replicas_apart(shard, &is_counted))
+    let shard_groups = slices.map(|s| volume.map.shape.shard_group(s.layer, s.position));
+    let shard_groups: BTreeSet<ShardGroup> = shard_groups.collect();
+    let is_counted = move |shard_group| shard_groups.contains(&shard_group);
+    let shards = volume.map.existing_period();
+    shards.map(move |shard| volume.map.replicas_in_distinct_domains(shard, &is_counted))
 }
 
 /// Returns whether a named schedule has not succeeded for two periods, as in the alert `UblkstorScheduleLate`.

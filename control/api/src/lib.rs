@@ -4,10 +4,10 @@
 #[cfg(test)]
 #[path = "../../state/src/test/commands.rs"]
 mod any_command;
-pub mod changes;
 pub mod client;
 pub mod health;
 pub mod host;
+pub mod incremental_updates;
 pub mod link;
 mod question;
 mod upgrade;
@@ -15,21 +15,23 @@ pub mod wall_clock;
 mod wire;
 
 pub use question::{
-    Answer, AttachmentDesire, Filter, Listing, PlannedCommand, Question, Resilvers, SliceDesire,
-    Versioned,
+    Answer, Filter, HostDesiredState, Listing, PlannedCommand, Question, Resilvers,
+    ServerDesiredState, Versioned,
 };
 pub use upgrade::{ProgramKind, ProgramView, UpgradeView};
 
 use control_state::{
-    ClientId, Content, HostId, Origin, Phase, RunRecord, Schedule, SnapshotOwner, SpaceLimits,
-    Standing, Trash,
+    AdminState, ClientId, Content, HostId, Origin, Phase, RunRecord, Schedule, SnapshotOwner,
+    SpaceLimits, Trash,
 };
 use serde::Serialize;
 use shardmap::device::{SectorSize, Via};
-use shardmap::layer::Layer;
 use shardmap::level::Level;
 use shardmap::map::{Shape, VolumeMap};
-use shardmap::units::{Epoch, Generation, Life, MembershipSeq, Nsid, ServerId, StoreId, VolumeId};
+use shardmap::replica_set::ReplicaSet;
+use shardmap::units::{
+    Epoch, Generation, MembershipSeq, Nsid, OpenId, ServerId, StoreId, VolumeId,
+};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use ubs_capnp::Wire;
@@ -59,25 +61,25 @@ pub enum Stage {
 /// A reason to distrust the data on a member's disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Wire)]
 #[wire(name = member_facts::Doubt)]
-pub enum Doubt {
+pub enum DirectoryState {
     #[default]
     #[serde(rename = "None")]
     #[wire(name = None)]
-    None,
+    Normal,
     /// Its data directory was reverted to an old image, and was moved aside.
     #[serde(rename = "SetBack")]
     #[wire(name = SetBack)]
-    SetBack,
+    Reverted,
     /// Its log has diverged: it has committed entries that the leader does not have.
     #[serde(rename = "Parted")]
     #[wire(name = Parted)]
-    Parted,
+    Diverged,
 }
 
 /// The status that a member reports to other members.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Wire)]
 #[wire(name = member_facts)]
-pub struct MemberFacts {
+pub struct MemberInfo {
     pub id: u64,
     pub stage: Stage,
     /// The cluster that it belongs to, or nil if it is blank.
@@ -85,7 +87,7 @@ pub struct MemberFacts {
     /// Its incarnation, which increases each time it starts again with an empty directory.
     #[serde(rename = "life")]
     #[wire(name = life)]
-    pub life: u16,
+    pub incarnation: u16,
     /// Its lineage. 0 means that its release does not support incarnations.
     pub lineage: u16,
     /// A number that changes each time the process starts. The same number at two addresses means one process.
@@ -96,16 +98,16 @@ pub struct MemberFacts {
     pub last_index: u64,
     #[serde(skip)]
     #[wire(name = doubt)]
-    pub doubt: Doubt,
+    pub directory_state: DirectoryState,
 }
 
 /// A member's local view of the cluster, which it gives without contacting other members.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Wire)]
 pub struct MemberStatus {
     /// The member's identity and stage.
-    #[wire(name = facts, flat(id, stage, cluster, life = life, lineage, start, last_index, doubt = doubt))]
+    #[wire(name = facts, flat(id, stage, cluster, incarnation = life, lineage, start, last_index, directory_state = doubt))]
     #[serde(rename = "facts")]
-    pub facts: MemberFacts,
+    pub info: MemberInfo,
     /// "leader", "follower", "candidate", "learner", or "waiting".
     pub role: String,
     pub term: u64,
@@ -126,7 +128,7 @@ pub struct MemberStatus {
     /// The newest level that its program supports.
     #[wire(name = knows, by = wire::knows)]
     #[serde(rename = "knows")]
-    pub knows: Level,
+    pub max_level: Level,
 }
 
 /// A member of metad as the leader sees it.
@@ -138,7 +140,7 @@ pub struct MemberView {
     /// Its incarnation, which increases each time it starts again with an empty directory.
     #[serde(rename = "life")]
     #[wire(name = life)]
-    pub life: u16,
+    pub incarnation: u16,
     /// "leader", "follower", "learner", or "waiting".
     pub role: String,
     /// A problem or a pending change, or empty.
@@ -237,7 +239,7 @@ pub struct NotRestored {
     /// A message for the operator: the problem, a semicolon, and the remedy.
     #[serde(rename = "why")]
     #[wire(name = why)]
-    pub why: String,
+    pub reason: String,
 }
 
 /// The progress of a store's scrub since its storaged opened the store.
@@ -331,8 +333,8 @@ pub struct Report {
     pub client: Option<ClientId>,
     /// Version of the contents within the run.
     #[wire(name = turn)]
-    pub turn: u64,
-    /// `None` for a heartbeat, which confirms that the contents of this version are still current.
+    pub version: u64,
+    /// `Normal` for a heartbeat, which confirms that the contents of this version are still current.
     #[wire(flag = contents, flat(stores, volumes, resilvers))]
     pub contents: Option<ReportContents>,
 }
@@ -377,13 +379,13 @@ pub struct ServerView {
     /// Its admin state.
     #[serde(rename = "standing")]
     #[wire(name = standing)]
-    pub standing: Standing,
+    pub admin_state: AdminState,
     pub liveness: Liveness,
     pub stores: u32,
     /// When its maintenance mode expires, in milliseconds since 1970. 0 means that it is not in maintenance mode.
     #[serde(rename = "paused_until_unix_ms")]
     #[wire(name = paused_until_unix_ms)]
-    pub paused_until_unix_ms: u64,
+    pub maintenance_until_unix_ms: u64,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Wire)]
@@ -396,23 +398,23 @@ pub struct StoreView {
     pub size_bytes: u64,
     #[serde(rename = "promised_bytes")]
     #[wire(name = promised_bytes)]
-    pub promised_bytes: u64,
+    pub provisioned_bytes: u64,
     pub slices: u32,
     /// The liveness of its server.
     pub liveness: Liveness,
     /// Its storaged's last report to this leader.
     #[wire(flag = reported)]
     pub report: Option<StoreReport>,
-    /// The last open ID that the store reported, for its storaged to check. Zero means none yet. `None` means that
+    /// The last open ID that the store reported, for its storaged to check. Zero means none yet. `Normal` means that
     /// metad does not record open IDs, because the cluster's upgrade is not finished.
     #[serde(skip)]
     #[wire(name = life, flag = keeps_lives)]
-    pub life: Option<Life>,
+    pub open_id: Option<OpenId>,
     /// The store's own admin state. That of its server also applies.
     #[serde(rename = "standing")]
     #[wire(name = standing)]
-    pub standing: Standing,
-    /// The store's address. An older metad sends `None`, which means the server's address.
+    pub admin_state: AdminState,
+    /// The store's address. An older metad sends `Normal`, which means the server's address.
     pub address: Option<SocketAddr>,
     /// For an offline store, the seconds until its replicas are replaced. 0 means that the replacement has begun.
     #[wire(flag = is_replaced)]
@@ -453,7 +455,7 @@ pub struct SliceView {
     /// lost.
     pub joining: bool,
     /// The replica set of its slot.
-    pub layer: Layer,
+    pub layer: ReplicaSet,
     /// The liveness of its server. A faulted store is offline.
     pub liveness: Liveness,
     /// See [`StoreReport::is_full`].
@@ -492,7 +494,7 @@ pub struct VolumeView {
     /// The name of the server that is assigned its offline resilver, or empty.
     #[serde(rename = "maintained_by")]
     #[wire(name = maintained_by)]
-    pub maintained_by: String,
+    pub resilver_server: String,
     pub head: Generation,
     pub snapshots: u32,
     /// The name of the pending snapshot, or empty.
@@ -526,7 +528,7 @@ pub struct VolumeView {
     /// Set while the volume is unverified after a restore or recovery of metad.
     #[wire(name = doubt, flag = is_doubtful)]
     #[serde(rename = "doubt")]
-    pub doubt: Option<VolumeDoubt>,
+    pub unverified: Option<VerificationBlockers>,
     /// The front end requested for the current attachment.
     pub via: Via,
     pub sector_size: SectorSize,
@@ -551,7 +553,7 @@ pub struct SchedulesView {
 /// What prevents the verification of a volume. If both lists are empty, it is about to be verified.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Wire)]
 #[wire(name = volume_doubt)]
-pub struct VolumeDoubt {
+pub struct VerificationBlockers {
     /// Stores whose stamps are needed, and that do not answer.
     pub awaited: Vec<StoreId>,
     /// Hosts that may still be using the volume from before the restore.
@@ -572,7 +574,7 @@ pub struct BackupView {
     /// The number of the latest backup, or 0 if there is none.
     #[serde(rename = "last_point")]
     #[wire(name = last_point)]
-    pub last_point: u32,
+    pub last_backup: u32,
     /// When the snapshot of the latest backup was taken.
     pub last_unix_ms: u64,
 }
@@ -603,11 +605,11 @@ impl BackupView {
 impl VolumeView {
     /// Returns whether the volume is deleted, even if it can still be restored. Another volume may then use its name.
     pub fn is_deleted(&self) -> bool {
-        self.phase == Phase::Deleting || self.is_put_away()
+        self.phase == Phase::Deleting || self.is_restorable()
     }
 
     /// Returns whether the volume is in the trash or retired, so that it can be restored.
-    pub const fn is_put_away(&self) -> bool {
+    pub const fn is_restorable(&self) -> bool {
         self.trash.is_some() || self.retired
     }
 }

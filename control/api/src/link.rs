@@ -39,7 +39,7 @@ pub fn server_reader_options() -> ReaderOptions {
 }
 
 /// Sets `TCP_NODELAY`, and enables keepalives so that an idle connection also detects a dead peer.
-pub fn tune(stream: &TcpStream) -> io::Result<()> {
+pub fn set_socket_options(stream: &TcpStream) -> io::Result<()> {
     use rustix::net::sockopt;
     stream.set_nodelay(true)?;
     sockopt::set_socket_keepalive(stream, true)?;
@@ -79,12 +79,12 @@ impl std::fmt::Debug for Entrance {
 
 impl Link {
     /// Connects to a member, with a timeout. Needs a `LocalSet`.
-    pub async fn connect(address: &str, within: Duration) -> io::Result<Self> {
+    pub async fn connect(address: &str, timeout: Duration) -> io::Result<Self> {
         let late = || io::Error::new(io::ErrorKind::TimedOut, "connection timed out");
-        let stream = tokio::time::timeout(within, TcpStream::connect(address))
+        let stream = tokio::time::timeout(timeout, TcpStream::connect(address))
             .await
             .map_err(|_| late())??;
-        tune(&stream)?;
+        set_socket_options(&stream)?;
         let socket = stream.peer_addr()?;
         let (reader, writer) = halves(stream);
         let network = twoparty::VatNetwork::new(

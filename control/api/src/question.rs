@@ -7,8 +7,8 @@ use super::{
 };
 use crate::health::HealthSummary;
 use control_state::{
-    ClientId, Command, Copies, DesiredAttachment, DesiredMaintenance, DesiredSlice, EventRecord,
-    HostId, NewVolume, Refusal, Reply,
+    ClientId, Command, DesiredAttachment, DesiredOfflineResilver, DesiredSlice, EventRecord,
+    HostId, NewVolume, Refusal, Replication, Reply,
 };
 use shardmap::units::{Nsid, ServerId, StoreId, VolumeId};
 use std::collections::BTreeSet;
@@ -33,7 +33,7 @@ pub struct Listing {
     pub after: String,
     /// The approximate page size. 0 means no limit.
     #[wire(name = most)]
-    pub most: u32,
+    pub limit: u32,
 }
 
 impl From<Filter> for Listing {
@@ -58,14 +58,14 @@ pub struct Versioned<T> {
 
 /// The desired state of a storaged: the slices that it should hold or remove, and its other work.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct SliceDesire {
+pub struct ServerDesiredState {
     /// The index from which the next watch continues.
     pub index: u64,
     pub slices: Vec<DesiredSlice>,
     /// The NQNs of the hosts that it should admit.
     pub host_nqns: Vec<String>,
     /// The offline resilvers that it should run.
-    pub maintenance: Vec<DesiredMaintenance>,
+    pub offline_resilvers: Vec<DesiredOfflineResilver>,
     /// Identifies the contents of the full list, on any member. 0 means that metad is too old to send it.
     pub token: u64,
     /// This is an incremental update. Entries that are neither listed nor gone are as in the client's previous list.
@@ -75,12 +75,12 @@ pub struct SliceDesire {
     /// The hosts that were removed from the previous list.
     pub gone_nqns: Vec<String>,
     /// The offline resilvers that were removed from the previous list.
-    pub gone_maintenance: BTreeSet<VolumeId>,
+    pub gone_offline_resilvers: BTreeSet<VolumeId>,
 }
 
 /// The desired state of a clientd: the volumes that it should attach or detach.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct AttachmentDesire {
+pub struct HostDesiredState {
     /// The index from which the next watch continues.
     pub index: u64,
     pub volumes: Vec<DesiredAttachment>,
@@ -200,7 +200,7 @@ questions! {
         even: bool,
         /// Also plan the moves that this change of a volume's replicas would cause.
         #[wire(flat(replicas, volume, domain, stride))]
-        copies: Option<Copies>,
+        copies: Option<Replication>,
     } -> Moves(Vec<MoveView>);
     /// The inconsistencies of the replicated state.
     Fsck -> Fsck(Vec<String>);
@@ -216,23 +216,23 @@ questions! {
         server: ServerId,
         /// The index of the last answer. 0 means answer at once.
         after: u64,
-        /// The [`SliceDesire::token`] of the list that the client has, or 0 if it has none.
+        /// The [`ServerDesiredState::token`] of the list that the client has, or 0 if it has none.
         known: u64,
     } -> Slices(
         #[wire(flat(
-            index, slices, host_nqns, maintenance = maintenance, token, changes, gone_slices, gone_nqns,
-            gone_maintenance = gone_maintenance
+            index, slices, host_nqns, offline_resilvers = maintenance, token, changes, gone_slices, gone_nqns,
+            gone_offline_resilvers = gone_maintenance
         ))]
-        SliceDesire
+        ServerDesiredState
     );
     /// The desired state of a host's clientd, once it is newer than `after`.
     WatchAttachments {
         host: HostId,
         /// The index of the last answer. 0 means answer at once.
         after: u64,
-        /// The [`AttachmentDesire::token`] of the list that the client has, or 0 if it has none.
+        /// The [`HostDesiredState::token`] of the list that the client has, or 0 if it has none.
         known: u64,
-    } -> Attachments(#[wire(flat(index, volumes = list, token, changes, gone))] AttachmentDesire);
+    } -> Attachments(#[wire(flat(index, volumes = list, token, changes, gone))] HostDesiredState);
     /// A report or a heartbeat. The answer is false if this leader lacks the contents, and the daemon must send them.
     Report(Report) -> Reported(bool);
     /// The level that each daemon supports.

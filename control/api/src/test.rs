@@ -1,6 +1,6 @@
 //! Tests that every message survives a round trip, and still means what it meant to earlier releases.
 
-mod filled;
+mod generator;
 
 use super::*;
 use crate::any_command::any_command;
@@ -10,7 +10,7 @@ use capnp::introspect::{Introspect, TypeVariant};
 use capnp::message::{Builder, HeapAllocator, Reader, ReaderOptions, SegmentArray};
 use capnp::schema::StructSchema;
 use control_state::{ClientId, RefusalCode};
-use filled::{Filler, ways};
+use generator::{Filler, ways};
 use proptest::prelude::*;
 use ubs_capnp::wire::{Decoded, Message, Wire};
 use ubs_capnp::{control_capnp, host_capnp};
@@ -21,7 +21,7 @@ use ubs_capnp::{control_capnp, host_capnp};
 const RECORDED: &str = include_str!("test/recorded.txt");
 
 /// A decoded value in `Debug` format, and its encoding.
-type Understood = (String, Vec<u8>);
+type RoundTrip = (String, Vec<u8>);
 
 /// The first field value. It is above all levels, because a level below the first one would not survive a round trip.
 const FIRST_NUMBER: u32 = 20;
@@ -33,7 +33,7 @@ struct Root {
     /// Builds the message's nth variation.
     filled: fn(usize) -> Vec<u8>,
     /// Decodes the message and encodes it again.
-    again: fn(&[u8]) -> Decoded<Understood>,
+    reencode: fn(&[u8]) -> Decoded<RoundTrip>,
     /// Formats the message as text, with the names of its fields.
     text: fn(&[u8]) -> String,
 }
@@ -50,7 +50,7 @@ macro_rules! root {
                 Filler(FIRST_NUMBER).fill(root.downcast(), way);
                 canonical(&message)
             },
-            again: |bytes| {
+            reencode: |bytes| {
                 let value = <$of>::read(reader(&[bytes]).get_root()?)?;
                 let mut message = Builder::new_default();
                 value.write(message.init_root());
@@ -69,7 +69,7 @@ macro_rules! root {
 const ROOTS: [Root; 4] = [
     root!("question", Question, control_capnp::question),
     root!("answer", Answer, control_capnp::answer),
-    root!("facts", MemberFacts, control_capnp::member_facts),
+    root!("facts", MemberInfo, control_capnp::member_facts),
     root!("host", HostState, host_capnp::host_state),
 ];
 
@@ -95,7 +95,7 @@ fn every_field_of_every_message_survives() {
     for root in ROOTS {
         for way in 0..ways((root.schema)()) {
             let filled = (root.filled)(way);
-            let (value, again) = (root.again)(&filled).unwrap();
+            let (value, again) = (root.reencode)(&filled).unwrap();
             let (before, after) = ((root.text)(&filled), (root.text)(&again));
             assert_eq!(before, after, "{value}");
             assert!(filled == again, "{value}");
@@ -120,7 +120,7 @@ fn messages_mean_what_they_meant_to_earlier_releases() {
         let digits = (0..bytes.len()).step_by(2).map(|i| &bytes[i..i + 2]);
         let bytes: Vec<u8> = digits.map(|d| u8::from_str_radix(d, 16).unwrap()).collect();
         let root = ROOTS.iter().find(|root| root.name == name).unwrap();
-        let (value, again) = (root.again)(&bytes).unwrap();
+        let (value, again) = (root.reencode)(&bytes).unwrap();
         assert!(has_all(&value, meaning), "meant {meaning}\nmeans {value}");
         let (before, after) = ((root.text)(&bytes), (root.text)(&again));
         assert!(has_all(&after, &before), "was {before}\nis  {after}");
@@ -163,7 +163,7 @@ fn the_age_of_a_backup_ignores_a_time_that_a_wrong_clock_recorded() {
         every_s: 60,
         keep: 0,
         since_unix_ms: 1_000,
-        last_point: 1,
+        last_backup: 1,
         last_unix_ms: 5_000,
     };
     assert_eq!(backups.age_ms(64_999), 59_999);

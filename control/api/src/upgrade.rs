@@ -31,7 +31,7 @@ pub struct ProgramView {
     /// The newest level that it supports. `None` if it has not reported to this leader.
     #[serde(rename = "knows")]
     #[wire(name = knows)]
-    pub knows: Option<Level>,
+    pub max_level: Option<Level>,
 }
 
 impl fmt::Display for ProgramView {
@@ -42,7 +42,7 @@ impl fmt::Display for ProgramView {
             ProgramKind::Server => write!(f, "server {name}")?,
             ProgramKind::Host => write!(f, "host {name}")?,
         }
-        match self.knows {
+        match self.max_level {
             Some(level) => write!(f, " ({}) supports {level}", self.version),
             None if self.kind == ProgramKind::Member => f.write_str(" does not answer"),
             None => f.write_str(" has not reported"),
@@ -58,7 +58,7 @@ pub struct UpgradeView {
     /// The newest level that the leader supports.
     #[serde(rename = "knows")]
     #[wire(name = knows)]
-    pub knows: Level,
+    pub max_level: Level,
     /// All daemons of the cluster.
     pub programs: Vec<ProgramView>,
 }
@@ -67,11 +67,11 @@ impl UpgradeView {
     /// Iterates over the daemons that are not known to support a level.
     pub fn behind(&self, level: Level) -> impl Iterator<Item = &ProgramView> {
         let programs = self.programs.iter();
-        programs.filter(move |p| p.knows.is_none_or(|known| known < level))
+        programs.filter(move |p| p.max_level.is_none_or(|known| known < level))
     }
 
     /// Refuses a level unless every daemon supports it, except for the servers and members that are left out.
-    pub fn check_known(
+    pub fn check_supported(
         &self,
         level: Level,
         without: &BTreeSet<ServerId>,

@@ -42,7 +42,7 @@ pub(super) mod knows {
     use super::*;
 
     pub(crate) fn put(of: &MemberStatus, mut to: wire::member_status::Builder<'_>) {
-        to.set_knows(of.knows.0);
+        to.set_knows(of.max_level.0);
     }
 
     pub(crate) fn get(from: wire::member_status::Reader<'_>) -> Decoded<Level> {

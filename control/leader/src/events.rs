@@ -12,11 +12,11 @@ pub(crate) enum Event {
     ResilverBegan(ResilverReport),
     ResilverEnded(ResilverReport),
     /// The leader refused a second process with the identity of a live daemon.
-    TwinRefused(Reporter),
+    DuplicateRefused(Reporter),
     /// The leader refused this server a store that another server serves.
     CopyRefused(StoreId, ServerId),
     /// The automatic replacement of a store began.
-    Replaced(StoreId),
+    StoreReplacementBegan(StoreId),
 }
 
 impl Leader {
@@ -40,7 +40,7 @@ fn describe(state: &State, event: &Event) -> (Subject, String) {
             };
             (subject, format!("{name} {what}"))
         }
-        Event::TwinRefused(daemon) => {
+        Event::DuplicateRefused(daemon) => {
             let (subject, name) = daemon_name(state, *daemon);
             let what = "a second process with its identity was refused: was its machine copied?";
             (subject, format!("{name}: {what}"))
@@ -52,7 +52,7 @@ fn describe(state: &State, event: &Event) -> (Subject, String) {
             );
             (Subject::Store(*store), text)
         }
-        Event::Replaced(store) => {
+        Event::StoreReplacementBegan(store) => {
             let name = state.store_name(*store);
             let text = format!(
                 "{name} has been offline for too long: its replicas are being replaced on other stores"

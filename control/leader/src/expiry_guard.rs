@@ -4,7 +4,7 @@
 //! passes between the decision and the commit. The leader therefore allows only the first of the two decisions.
 
 use control_state::{Command, Refusal, RefusalCode, State, Trash, VolumeChange};
-use shardmap::canary::{Mechanism, stands};
+use shardmap::canary::{Mechanism, enabled};
 use shardmap::units::{Moment, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -34,7 +34,7 @@ impl ExpiryGuard {
         else {
             return Ok(());
         };
-        if self.expiring.contains(volume) && stands(Mechanism::ExpiryGuard) {
+        if self.expiring.contains(volume) && enabled(Mechanism::ExpiryGuard) {
             let name = state.volume_name(*volume);
             return Err(Refusal::new(
                 RefusalCode::NotReady,
@@ -79,11 +79,11 @@ mod test {
     use crate::fixtures::with_volume_in_trash;
     use crate::{Config, Leader, Outcome, Time};
     use control_state::ClientId;
-    use control_state::fixtures::{Cluster0, VOL};
+    use control_state::fixtures::{TestCluster, VOL};
     use uuid::Uuid;
 
     /// Builds a leader, and a volume whose retention has expired.
-    fn expired() -> (Leader, Cluster0) {
+    fn expired() -> (Leader, TestCluster) {
         let leader = Leader::new(Config::default(), Moment(0));
         (leader, with_volume_in_trash())
     }

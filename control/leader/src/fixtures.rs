@@ -1,14 +1,14 @@
 //! Setup that the tests of this crate share.
 
 use crate::LeaderView;
-use crate::health::Health;
+use crate::health_reports::HealthReports;
 use control_api::{Report, ReportContents, Reporter, StoreReport};
-use control_state::fixtures::{Cluster0, VOL};
+use control_state::fixtures::{TestCluster, VOL};
 use control_state::{Command, State, VolumeChange};
 use shardmap::units::{Moment, ServerId};
 use uuid::Uuid;
 
-pub(crate) fn view<'a>(state: &'a State, health: &'a Health, now_ms: u64) -> LeaderView<'a> {
+pub(crate) fn view<'a>(state: &'a State, health: &'a HealthReports, now_ms: u64) -> LeaderView<'a> {
     let now = Moment(0).plus_ms(now_ms);
     LeaderView { state, health, now }
 }
@@ -19,7 +19,7 @@ pub(crate) const fn first_report(from: Reporter, contents: ReportContents) -> Re
         from,
         run: Uuid::nil(),
         client: None,
-        turn: 1,
+        version: 1,
         contents: Some(contents),
     }
 }
@@ -33,8 +33,8 @@ pub(crate) fn server_report(server: u32, stores: Vec<StoreReport>) -> Report {
 }
 
 /// Builds three servers, and a volume that stays in the trash for one second.
-pub(crate) fn with_volume_in_trash() -> Cluster0 {
-    let mut it = Cluster0::with_servers(3);
+pub(crate) fn with_volume_in_trash() -> TestCluster {
+    let mut it = TestCluster::with_servers(3);
     it.ready_volume();
     let change = VolumeChange::Trash {
         with_snapshots: true,

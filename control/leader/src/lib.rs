@@ -17,13 +17,12 @@
 //! A store is replaced in three steps. `store_outages.rs` measures how long it has been offline, `store_replacement.rs`
 //! decides when that is too long, and `moves.rs` then moves its replicas to other stores.
 
-mod admission;
-mod duties;
+mod command_admission;
 mod events;
 mod expiry_guard;
 #[cfg(test)]
 mod fixtures;
-mod health;
+mod health_reports;
 mod listings;
 mod lost_history;
 mod maintenance_mode;
@@ -31,27 +30,28 @@ pub mod members;
 mod move_progress;
 mod moves;
 mod offline_resilver;
-mod outages;
-mod page;
-mod replacement;
+mod pagination;
+mod periodic_duties;
 mod retained_snapshots;
-mod set_back;
-mod trash;
+mod reverted_stores;
+mod store_outages;
+mod store_replacement;
+mod trash_expiry;
 pub mod upgrade;
 
-pub use duties::Outcome;
 pub use listings::{ClusterHealth, backup_view};
 pub use lost_history::HistoryCheck;
-pub use page::Page;
+pub use pagination::Page;
+pub use periodic_duties::Outcome;
 pub use upgrade::Program;
 
 use control_api::Report;
 use control_state::{Refusal, State};
-use duties::Timetable;
 use events::Event;
 use expiry_guard::ExpiryGuard;
-use health::Health;
+use health_reports::HealthReports;
 use members::Members;
+use periodic_duties::DutySchedule;
 use shardmap::units::Moment;
 use std::rc::Rc;
 
@@ -96,8 +96,8 @@ pub struct Connection<'a> {
 /// Everything that a leader keeps in memory during one term.
 #[derive(Debug)]
 pub struct Leader {
-    health: Health,
-    timetable: Timetable,
+    health: HealthReports,
+    schedule: DutySchedule,
     members: Members,
     expiry_guard: ExpiryGuard,
     /// The driver takes these after every call, so they do not accumulate.
@@ -108,20 +108,20 @@ pub struct Leader {
 #[derive(Clone, Copy, Debug)]
 pub struct LeaderView<'a> {
     pub state: &'a State,
-    health: &'a Health,
+    health: &'a HealthReports,
     now: Moment,
 }
 
 impl Leader {
     /// Starts a term. Daemons could not report to this leader before, so their timeouts start at `now`.
     pub fn new(config: Config, now: Moment) -> Self {
-        let mut health = Health::new(config.suspect_after_ms, config.offline_after_ms);
+        let mut health = HealthReports::new(config.suspect_after_ms, config.offline_after_ms);
         health.begin(now);
         let mut members = Members::new(config.rejoin_after_ms);
         members.begin(now);
         Self {
             health,
-            timetable: Timetable::new(now),
+            schedule: DutySchedule::new(now),
             members,
             expiry_guard: ExpiryGuard::default(),
             events: Vec::new(),
@@ -136,14 +136,15 @@ impl Leader {
         connection: Connection<'_>,
         report: Report,
     ) -> Result<bool, Refusal> {
-        Health::check(&report).map_err(|why| Refusal::invalid(why, "send a smaller report"))?;
+        HealthReports::check(&report)
+            .map_err(|reason| Refusal::invalid(reason, "send a smaller report"))?;
         if let Some(client) = report.client {
             self.admit_process(state, now, report.from, client)?;
         }
         self.health.on_program(report.from, connection.program);
         let (is_known, events) = self.health.on_report(now, connection.id, report);
         self.events.extend(events);
-        self.timetable.expect_report(self.health.suspect_at(now));
+        self.schedule.expect_report(self.health.suspect_at(now));
         Ok(is_known)
     }
 

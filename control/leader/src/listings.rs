@@ -7,14 +7,14 @@ use control_api::{
     ServerView, SliceView, SnapshotView, StoreReport, StoreView, VolumeView,
 };
 use control_state::apply::{place_volume, plan_volume};
-use control_state::desire::slices_read;
+use control_state::desired_state::slices_read;
 use control_state::limits;
-use control_state::query::newcomers;
+use control_state::query::joining_replicas;
 use control_state::{
-    Backups, Host, HostId, NewVolume, Refusal, RefusalCode, Server, Slice, SliceMark, Store,
-    Volume, VolumeMark,
+    Backups, Host, HostId, NewVolume, Refusal, RefusalCode, Server, Slice, SliceKey, Store, Volume,
+    VolumeKey,
 };
-use shardmap::canary::{Mechanism, stands};
+use shardmap::canary::{Mechanism, enabled};
 use shardmap::generations::SnapshotState;
 use shardmap::level::Level;
 use shardmap::placement::forecast;
@@ -32,7 +32,7 @@ pub fn backup_view((bucket, backups): (&String, &Backups)) -> BackupView {
         every_s: backups.every_s,
         keep: backups.keep,
         since_unix_ms: backups.since_unix_ms,
-        last_point: backups.last_point,
+        last_backup: backups.last_backup,
         last_unix_ms: backups.last_unix_ms,
     }
 }
@@ -64,7 +64,7 @@ impl LeaderView<'_> {
     pub fn servers(&self, name: &str, page: Page<'_>) -> Listed<ServerView> {
         let is_uuid = |(_, s): &(&ServerId, &Server)| s.uuid.to_string() == name;
         let servers = resolve(&self.state.servers, name, is_uuid, |s| &s.name);
-        let (servers, next) = page.cut(servers, |_| 1)?;
+        let (servers, next) = page.select(servers, |_| 1)?;
         let mut stores: BTreeMap<ServerId, u32> = BTreeMap::new();
         for store in self.state.stores.values() {
             *stores.entry(store.server).or_default() += 1;
@@ -76,10 +76,10 @@ impl LeaderView<'_> {
             address: s.address,
             subsystem_nqn: s.subsystem_nqn.clone(),
             labels: s.labels.clone(),
-            standing: s.standing,
+            admin_state: s.admin_state,
             liveness: self.server_liveness(id),
             stores: stores.get(&id).copied().unwrap_or(0),
-            paused_until_unix_ms: s.paused_until_unix_ms,
+            maintenance_until_unix_ms: s.maintenance_until_unix_ms,
         });
         Some((views.collect(), next))
     }
@@ -97,26 +97,26 @@ impl LeaderView<'_> {
     }
 
     pub fn stores(&self, name: &str, page: Page<'_>) -> Listed<StoreView> {
-        let keeps_lives = self.state.level() >= Level(12);
+        let records_open_ids = self.state.level() >= Level(12);
         let stores = self.state.stores.iter().filter(|(id, s)| {
             name.is_empty() || id.to_string() == name || s.uuid.to_string() == name
         });
-        let (stores, next) = page.cut(stores.map(|(id, s)| (*id, s)), |_| 1)?;
-        let replaced_in_ns = self.replaced_in_ns();
+        let (stores, next) = page.select(stores.map(|(id, s)| (*id, s)), |_| 1)?;
+        let replaced_in_ns = self.ns_until_replacement();
         let view = |(id, s): (StoreId, &Store)| {
-            let here = || self.state.slices.with(SliceMark::Store(id));
+            let here = || self.state.slices.by_key(SliceKey::Store(id));
             StoreView {
                 id,
                 uuid: s.uuid,
                 server: s.server,
                 server_name: self.state.server_name(s.server),
                 size_bytes: s.size_bytes,
-                promised_bytes: here().map(|(_, slice)| slice.promised_bytes).sum(),
+                provisioned_bytes: here().map(|(_, slice)| slice.provisioned_bytes).sum(),
                 slices: count(here().filter(|(_, slice)| !slice.dropped)),
                 liveness: self.server_liveness(s.server),
                 report: self.store_report(id, s.server),
-                life: keeps_lives.then_some(s.life),
-                standing: s.standing,
+                open_id: records_open_ids.then_some(s.open_id),
+                admin_state: s.admin_state,
                 address: self.state.address_of(s),
                 replaced_in_s: replaced_in_ns.get(&id).map(|ns| ns.div_ceil(1_000_000_000)),
             }
@@ -127,7 +127,7 @@ impl LeaderView<'_> {
     pub fn hosts(&self, name: &str, page: Page<'_>) -> Listed<HostView> {
         let is_uuid = |(_, h): &(&HostId, &Host)| h.uuid.to_string() == name;
         let hosts = resolve(&self.state.hosts, name, is_uuid, |h| &h.name);
-        let (hosts, next) = page.cut(hosts, |_| 1)?;
+        let (hosts, next) = page.select(hosts, |_| 1)?;
         let holds = |(_, v): &(&VolumeId, &Volume), id| v.attachment.is_some_and(|a| a.host == id);
         let views = hosts.into_iter().map(|(id, h)| HostView {
             id,
@@ -142,7 +142,7 @@ impl LeaderView<'_> {
             volumes: count(
                 self.state
                     .volumes
-                    .with(VolumeMark::Host(id))
+                    .by_key(VolumeKey::Host(id))
                     .filter(|volume| holds(volume, id)),
             ),
             standard: h.is_standard(),
@@ -151,7 +151,7 @@ impl LeaderView<'_> {
     }
 
     pub fn volumes(&self, name: &str, page: Page<'_>) -> Listed<VolumeView> {
-        let (volumes, next) = page.cut(self.volumes_named(name), |_| 1)?;
+        let (volumes, next) = page.select(self.volumes_named(name), |_| 1)?;
         let volumes = volumes.into_iter();
         Some((volumes.map(|(id, v)| self.volume(id, v)).collect(), next))
     }
@@ -175,7 +175,7 @@ impl LeaderView<'_> {
         {
             return vec![(id, volume)];
         }
-        let found = all.with(VolumeMark::Name(name.to_owned()));
+        let found = all.by_key(VolumeKey::Name(name.to_owned()));
         let mut found: Vec<_> = found.map(|(id, v)| (*id, v)).collect();
         found.sort_by_key(|(_, v)| v.is_deleted());
         found
@@ -184,18 +184,18 @@ impl LeaderView<'_> {
     fn volume(&self, id: VolumeId, volume: &Volume) -> VolumeView {
         let host = |id| self.state.host_name(id);
         let holder = volume.attachment.map(|a| a.host);
-        let maintainer = volume.maintenance.map(|m| m.server);
+        let resilver_server = volume.offline_resilver.map(|m| m.server);
         let user = holder.or(volume.desired);
         let user = user.filter(|_| volume.rollback.is_none()); // the desired host waits for the rollback
         let host_or_server = user.map(Reporter::Host);
-        let reporter = host_or_server.or(maintainer.map(Reporter::Server));
+        let reporter = host_or_server.or(resilver_server.map(Reporter::Server));
         let domain = self.state.domain_of(volume);
         VolumeView {
             id,
             name: volume.name.clone(),
-            map: match volume.map.wanted {
-                0 => volume.resting_map(),
-                _ => volume.resting_seats(),
+            map: match volume.map.desired_replicas {
+                0 => volume.settled_map(),
+                _ => volume.settled_slots(),
             },
             set: volume.set.0,
             min_in_sync: volume.min_in_sync,
@@ -210,7 +210,7 @@ impl LeaderView<'_> {
             report: reporter.and_then(|r| self.health.volume(r, id)).cloned(),
             holder_liveness: reporter
                 .map_or(Liveness::Unknown, |r| self.health.liveness(self.now, r)),
-            maintained_by: maintainer
+            resilver_server: resilver_server
                 .map(|server| self.state.server_name(server))
                 .unwrap_or_default(),
             head: volume.head,
@@ -240,12 +240,12 @@ impl LeaderView<'_> {
             begins_with: volume.clone_of,
             domain: domain.map(ToString::to_string).unwrap_or_default(),
             restores_from: volume
-                .arriving
+                .instant_restore
                 .as_ref()
                 .map(|arriving| arriving.backup.clone())
                 .unwrap_or_default(),
             backups: volume.backups.iter().map(backup_view).collect(),
-            doubt: self.doubt(id, volume),
+            unverified: self.verification_blockers(id, volume),
             via: volume.via,
             sector_size: volume.sector_size,
             runs: volume.runs.values().cloned().collect(),
@@ -269,12 +269,12 @@ impl LeaderView<'_> {
             None => (name, None),
         };
         let volumes = self.volumes_named(volume);
-        let (volumes, next) = page.cut(volumes, |v| v.snapshots.len())?;
+        let (volumes, next) = page.select(volumes, |v| v.snapshots.len())?;
         let all = volumes
             .into_iter()
             .flat_map(|(id, v)| v.snapshots.iter().map(move |s| (id, v, s)));
         let ours = all.filter(|(_, _, (_, s))| only.is_none_or(|name| s.name == name));
-        let ours = ours.filter(|(_, _, (_, s))| !s.abandoned);
+        let ours = ours.filter(|(_, _, (_, s))| !s.aborted);
         let views = ours.map(|(id, v, (generation, s))| SnapshotView {
             volume: id,
             volume_name: v.name.clone(),
@@ -292,8 +292,8 @@ impl LeaderView<'_> {
     /// Lists a volume's slices. A store that was reverted to an old image is shown as out of sync, even while it is
     /// still in the in-sync set.
     fn slices(&self, volume: &Volume) -> Vec<SliceView> {
-        let in_sync = &volume.isr - &volume.set_back;
-        let joining: Vec<StoreId> = newcomers(volume).collect();
+        let in_sync = &volume.isr - &volume.reverted_stores;
+        let joining: Vec<StoreId> = joining_replicas(volume).collect();
         let slices = slices_read(self.state, volume).iter().filter_map(|nsid| {
             let slice = self.state.slices.get(nsid)?;
             let store = self.state.store(slice.store)?;
@@ -310,14 +310,14 @@ impl LeaderView<'_> {
                 in_sync: in_sync.contains(&slice.store),
                 leaving: volume.leaving.contains(&slice.store),
                 joining: joining.contains(&slice.store),
-                layer: volume.map.place_of(slice.position).layer,
-                liveness: match stands(Mechanism::ReplicaLiveness) {
-                    true => self.store_liveness(slice.store.disk(), store.server),
+                layer: volume.map.group_of_slot(slice.position).replica_set,
+                liveness: match enabled(Mechanism::ReplicaLiveness) {
+                    true => self.store_liveness(slice.store.real_id(), store.server),
                     false => Liveness::Online,
                 },
                 full: self
                     .health
-                    .reported_store(store.server, slice.store.disk())
+                    .reported_store(store.server, slice.store.real_id())
                     .is_some_and(StoreReport::is_full),
                 restore_blocked: self.is_restore_blocked(slice, store.server),
             })
@@ -328,7 +328,7 @@ impl LeaderView<'_> {
     /// Returns whether a slice still lacks data of an instant restore, and its storaged cannot fetch it from the
     /// bucket.
     pub(crate) fn is_restore_blocked(&self, slice: &Slice, server: ServerId) -> bool {
-        let report = self.health.reported_store(server, slice.store.disk());
+        let report = self.health.reported_store(server, slice.store.real_id());
         report.is_some_and(|r| {
             r.not_restored
                 .iter()
@@ -357,7 +357,10 @@ impl LeaderView<'_> {
     }
 
     pub fn running_resilvers(&self) -> Vec<ResilverView> {
-        self.health.running().map(|r| self.resilver(r)).collect()
+        self.health
+            .running_resilvers()
+            .map(|r| self.resilver(r))
+            .collect()
     }
 
     /// Returns the ended resilvers, oldest first.
@@ -375,26 +378,26 @@ impl LeaderView<'_> {
 
     /// Returns the stores that must get no new replicas: faulted, above the high-water mark, or on a server that does
     /// not report.
-    pub fn avoid(&self) -> BTreeSet<StoreId> {
+    pub fn stores_to_avoid(&self) -> BTreeSet<StoreId> {
         let high_water = self.state.space_limits().high_water_percent;
         let full = self.health.full_stores(high_water);
         let stores = self.state.stores.iter();
         let lost = stores.filter(|(id, s)| self.health.is_faulted(self.now, s.server, **id));
-        self.silent()
+        self.silent_stores()
             .chain(full)
             .chain(lost.map(|(id, _)| *id))
             .collect()
     }
 
     /// Iterates over the stores of servers that are suspect or offline.
-    pub(crate) fn silent(&self) -> impl Iterator<Item = StoreId> {
+    pub(crate) fn silent_stores(&self) -> impl Iterator<Item = StoreId> {
         let stores = self.state.stores.iter();
         let silent = stores.filter(|(_, s)| self.server_liveness(s.server) >= Liveness::Suspect);
         silent.map(|(id, _)| *id)
     }
 
     /// Returns the size of the largest volume with these settings that can be placed.
-    pub fn room(&self, new: &NewVolume) -> Result<u64, Refusal> {
+    pub fn largest_volume_bytes(&self, new: &NewVolume) -> Result<u64, Refusal> {
         let fits = |size_bytes: u64| {
             let new = NewVolume {
                 size_bytes,
@@ -477,19 +480,19 @@ fn count<T>(items: impl Iterator<Item = T>) -> u32 {
 mod test {
     use super::*;
     use crate::fixtures::{server_report, view};
-    use crate::health::Health;
+    use crate::health_reports::HealthReports;
     use control_api::StoreHealth;
     use control_state::Command;
-    use control_state::fixtures::{Cluster0, VOL};
+    use control_state::fixtures::{TestCluster, VOL};
     use shardmap::units::Moment;
 
     #[test]
     fn a_reverted_store_is_not_listed_as_in_sync() {
-        let mut it = Cluster0::with_servers(3);
+        let mut it = TestCluster::with_servers(3);
         it.ready_volume();
         let store = StoreId(2);
-        it.run(Command::ReportSetBack { store });
-        let health = Health::new(10, 30);
+        it.run(Command::ReportReverted { store });
+        let health = HealthReports::new(10, 30);
         let view = view(&it.state, &health, 0);
         let seen = view.volumes("", Page::ALL).unwrap().0.remove(0).slices;
         let seen: Vec<bool> = seen.iter().map(|slice| slice.in_sync).collect();
@@ -498,10 +501,12 @@ mod test {
 
     #[test]
     fn the_largest_reported_size_fits_and_one_more_shard_does_not() {
-        let mut it = Cluster0::with_servers(3);
+        let mut it = TestCluster::with_servers(3);
         let kind = control_state::fixtures::volume("v");
-        let health = Health::new(10, 30);
-        let size_bytes = view(&it.state, &health, 0).room(&kind).unwrap();
+        let health = HealthReports::new(10, 30);
+        let size_bytes = view(&it.state, &health, 0)
+            .largest_volume_bytes(&kind)
+            .unwrap();
         let of_size = |size_bytes| {
             Command::CreateVolume(NewVolume {
                 size_bytes,
@@ -516,24 +521,27 @@ mod test {
             replicas: 4,
             ..kind
         };
-        assert_eq!(view(&it.state, &health, 0).room(&four), Ok(0));
+        assert_eq!(
+            view(&it.state, &health, 0).largest_volume_bytes(&four),
+            Ok(0)
+        );
     }
 
     /// The server reports only its other store, so this disk is missing.
     #[test]
     fn a_store_that_its_server_does_not_report_gets_no_new_slices() {
-        let mut it = Cluster0::with_servers(3);
+        let mut it = TestCluster::with_servers(3);
         it.run(control_state::fixtures::store(4, 1));
-        let mut health = Health::new(10, 30);
-        let says = |stores: &[(u32, StoreHealth)]| {
-            let said = stores.iter().map(|(store, health)| StoreReport {
+        let mut health = HealthReports::new(10, 30);
+        let report_of = |stores: &[(u32, StoreHealth)]| {
+            let reported = stores.iter().map(|(store, health)| StoreReport {
                 store: StoreId(*store),
                 health: *health,
                 ..StoreReport::default()
             });
-            server_report(1, said.collect())
+            server_report(1, reported.collect())
         };
-        for (said, avoid) in [
+        for (reported, avoid) in [
             (
                 &[(1, StoreHealth::Online), (4, StoreHealth::Online)][..],
                 &[][..],
@@ -541,9 +549,13 @@ mod test {
             (&[(4, StoreHealth::Online)], &[1]),
             (&[(1, StoreHealth::Online), (4, StoreHealth::Faulted)], &[4]),
         ] {
-            health.on_report(Moment(0), 1, says(said));
-            let avoided = view(&it.state, &health, 0).avoid();
-            assert_eq!(avoided, control_state::fixtures::stores(avoid), "{said:?}");
+            health.on_report(Moment(0), 1, report_of(reported));
+            let avoided = view(&it.state, &health, 0).stores_to_avoid();
+            assert_eq!(
+                avoided,
+                control_state::fixtures::stores(avoid),
+                "{reported:?}"
+            );
         }
     }
 

@@ -87,7 +87,7 @@ fn describe(state: &State, daemon: Reporter) -> String {
 mod test {
     use super::*;
     use crate::fixtures::with_volume_in_trash;
-    use control_state::fixtures::{VOL, asks};
+    use control_state::fixtures::{VOL, requests};
 
     fn watch(check: &mut HistoryCheck, state: &State, server: u32, ahead: u64) {
         let id = ServerId(server);
@@ -96,7 +96,7 @@ mod test {
     }
 
     fn expires(check: &mut HistoryCheck, state: &State, now_ms: u64) -> bool {
-        let mut commands = vec![asks::delete(VOL, true)];
+        let mut commands = vec![requests::delete(VOL, true)];
         check.postpone_expiries(state, Moment(0).plus_ms(now_ms), &mut commands);
         !commands.is_empty()
     }

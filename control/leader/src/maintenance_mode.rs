@@ -2,7 +2,7 @@
 
 use crate::LeaderView;
 use control_api::Liveness;
-use control_state::{Command, SliceMark};
+use control_state::{Command, SliceKey};
 use shardmap::level::Level;
 use shardmap::units::{Nsid, ServerId};
 use std::collections::BTreeSet;
@@ -14,8 +14,8 @@ pub(crate) const UNREADABLE_MAX: usize = 4096;
 impl LeaderView<'_> {
     pub(crate) fn end_maintenance_mode(&self, unix_ms: u64) -> Vec<Command> {
         let servers = self.state.servers.iter();
-        let due = servers.filter(|(_, s)| (1..=unix_ms).contains(&s.paused_until_unix_ms));
-        let ends = due.map(|(id, _)| Command::PauseServer {
+        let due = servers.filter(|(_, s)| (1..=unix_ms).contains(&s.maintenance_until_unix_ms));
+        let ends = due.map(|(id, _)| Command::SetMaintenanceMode {
             server: *id,
             until_unix_ms: 0,
             silent: BTreeSet::new(),
@@ -27,12 +27,15 @@ impl LeaderView<'_> {
     /// Returns the servers and slices that do not count when `server` enters maintenance mode. If there are more than
     /// `slices_max` such slices, their servers are listed instead. That can refuse a safe request, but never admits an
     /// unsafe one.
-    pub(crate) fn unavailable_beside(
+    pub(crate) fn unavailable_peers(
         &self,
         server: ServerId,
         slices_max: usize,
     ) -> (BTreeSet<ServerId>, BTreeSet<Nsid>) {
-        let (mut servers, slices) = (self.servers_not_online(), self.unreadable_beside(server));
+        let (mut servers, slices) = (
+            self.servers_not_online(),
+            self.unreadable_peer_slices(server),
+        );
         if slices.len() <= slices_max {
             return (servers, slices);
         }
@@ -46,7 +49,7 @@ impl LeaderView<'_> {
     /// Returns the slices of a server's volumes that cannot be read although their own server is online: the store is
     /// faulted, or an instant restore cannot reach its bucket. Empty below level 13, where the command cannot carry
     /// them.
-    fn unreadable_beside(&self, server: ServerId) -> BTreeSet<Nsid> {
+    fn unreadable_peer_slices(&self, server: ServerId) -> BTreeSet<Nsid> {
         let state = self.state;
         if state.level() < Level(13) {
             return BTreeSet::new();
@@ -55,17 +58,17 @@ impl LeaderView<'_> {
             .stores
             .iter()
             .filter(|(_, store)| store.server == server);
-        let slices = stores.flat_map(|(id, _)| state.slices.with(SliceMark::Store(*id)));
-        let beside = slices.flat_map(|(_, slice)| &state.volumes[&slice.volume].slices);
+        let slices = stores.flat_map(|(id, _)| state.slices.by_key(SliceKey::Store(*id)));
+        let peers = slices.flat_map(|(_, slice)| &state.volumes[&slice.volume].slices);
         let is_unreadable = |nsid: &Nsid| {
             let slice = &state.slices[nsid];
             state.store(slice.store).is_some_and(|store| {
                 self.health
-                    .is_faulted(self.now, store.server, slice.store.disk())
+                    .is_faulted(self.now, store.server, slice.store.real_id())
                     || self.is_restore_blocked(slice, store.server)
             })
         };
-        beside.copied().filter(is_unreadable).collect()
+        peers.copied().filter(is_unreadable).collect()
     }
 
     /// Returns the servers that are suspect or offline, or have not reported to this leader yet.
@@ -81,15 +84,15 @@ impl LeaderView<'_> {
 mod test {
     use super::*;
     use crate::fixtures::{server_report, view};
-    use crate::health::Health;
+    use crate::health_reports::HealthReports;
     use control_api::{NotRestored, StoreHealth, StoreReport};
-    use control_state::fixtures::{Cluster0, VOL};
+    use control_state::fixtures::{TestCluster, VOL};
     use control_state::{Reply, VolumeChange};
     use shardmap::units::{Moment, StoreId};
 
     /// Builds the leader's memory with servers 1 and 2 healthy, and with `third` as the report of server 3's store.
-    fn health_with(third: &StoreReport) -> Health {
-        let mut health = Health::new(10, 30);
+    fn health_with(third: &StoreReport) -> HealthReports {
+        let mut health = HealthReports::new(10, 30);
         for id in 1..=3 {
             let store = if id == 3 {
                 third.clone()
@@ -117,7 +120,7 @@ mod test {
         let not_restored = vec![NotRestored {
             volume: VOL,
             since_unix_ms: 1,
-            why: "no bucket".into(),
+            reason: "no bucket".into(),
         }];
         let blocked = StoreReport {
             not_restored,
@@ -128,17 +131,17 @@ mod test {
             (faulted(), false),
             (blocked, false),
         ] {
-            let mut it = Cluster0::with_servers(3);
+            let mut it = TestCluster::with_servers(3);
             it.ready_volume();
             let health = &health_with(&third);
             let accepted = [1, 2].map(|id| {
-                let mut pause = Command::PauseServer {
+                let mut pause = Command::SetMaintenanceMode {
                     server: ServerId(id),
                     until_unix_ms: 1,
                     silent: BTreeSet::new(),
                     unreadable: BTreeSet::new(),
                 };
-                view(&it.state, health, 0).complete(&mut pause);
+                view(&it.state, health, 0).add_observations(&mut pause);
                 it.run(pause) == Reply::Done
             });
             assert_eq!(accepted, [true, may_stop_both], "{third:?}");
@@ -147,9 +150,9 @@ mod test {
 
     #[test]
     fn an_offline_resilver_does_not_wait_for_a_dead_store_that_the_volume_leaves() {
-        let mut it = Cluster0::with_servers(3);
+        let mut it = TestCluster::with_servers(3);
         it.ready_volume();
-        let change = VolumeChange::Copies {
+        let change = VolumeChange::Replication {
             replicas: 1,
             domain: control_state::Domain::Server,
             stride: 0,
@@ -159,22 +162,26 @@ mod test {
             change,
         });
         let health = &health_with(&faulted());
-        assert!(view(&it.state, health, 0).may_maintain(VOL).is_err());
+        assert!(
+            view(&it.state, health, 0)
+                .check_offline_resilver(VOL)
+                .is_err()
+        );
         for command in view(&it.state, health, 0).advance_moves() {
             it.run(command);
         }
         let view = view(&it.state, health, 0);
-        assert_eq!(view.may_maintain(VOL), Ok(()));
-        assert_eq!(view.not_awaited(VOL), [StoreId(3)].into());
+        assert_eq!(view.check_offline_resilver(VOL), Ok(()));
+        assert_eq!(view.stores_not_awaited(VOL), [StoreId(3)].into());
     }
 
     #[test]
     fn too_many_unreadable_slices_are_replaced_by_their_servers() {
-        let mut it = Cluster0::with_servers(3);
+        let mut it = TestCluster::with_servers(3);
         it.ready_volume();
         it.second_volume();
         let health = health_with(&faulted());
-        let listed = |max| view(&it.state, &health, 0).unavailable_beside(ServerId(1), max);
+        let listed = |max| view(&it.state, &health, 0).unavailable_peers(ServerId(1), max);
         assert_eq!((listed(2).0.len(), listed(2).1.len()), (0, 2));
         assert_eq!(listed(1), ([ServerId(3)].into(), BTreeSet::new()));
     }

@@ -3,7 +3,7 @@
 
 use control_api::{Reporter, ResilverReport};
 use control_state::placement::moves::is_moving;
-use control_state::query::newcomers;
+use control_state::query::joining_replicas;
 use control_state::{State, Volume};
 use shardmap::units::{Moment, StoreId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,7 +33,7 @@ pub(crate) struct MoveProgress {
 /// Returns the daemon that resilvers a volume.
 fn worker(volume: &Volume) -> Option<Reporter> {
     let host = volume.user().map(Reporter::Host);
-    host.or(volume.maintenance.map(|m| Reporter::Server(m.server)))
+    host.or(volume.offline_resilver.map(|m| Reporter::Server(m.server)))
 }
 
 impl MoveProgress {
@@ -41,7 +41,7 @@ impl MoveProgress {
     pub(crate) fn observe(&mut self, state: &State, now: Moment, running: &[ResilverReport]) {
         let is_behind = |(id, store): &(VolumeId, StoreId)| {
             let volume = state.volumes.get(id);
-            volume.is_some_and(|v| v.out_of_sync().any(|s| s.disk() == store.disk()))
+            volume.is_some_and(|v| v.out_of_sync().any(|s| s.real_id() == store.real_id()))
         };
         self.furthest.retain(|resilver, _| is_behind(resilver));
         let mut advanced = BTreeSet::new();
@@ -61,7 +61,7 @@ impl MoveProgress {
             .collect();
         let mut before = std::mem::take(&mut self.moving);
         for (id, volume) in state.volumes.iter().filter(|(_, v)| is_moving(v)) {
-            let targets: Vec<StoreId> = newcomers(volume).collect();
+            let targets: Vec<StoreId> = joining_replicas(volume).collect();
             if targets.is_empty() {
                 continue;
             }
@@ -95,15 +95,15 @@ impl MoveProgress {
 mod test {
     use super::*;
     use control_api::ResilverOutcome;
-    use control_state::fixtures::{Cluster0, VOL, server, store};
+    use control_state::fixtures::{TestCluster, VOL, server, store};
     use control_state::{Command, VolumeChange};
     use shardmap::units::Generation;
 
     const TARGET: StoreId = StoreId(4);
 
     /// Builds two volumes that move to store 4. The first is attached on host 1.
-    fn two_moves(second_host: u32) -> (Cluster0, VolumeId) {
-        let mut it = Cluster0::with_servers(3);
+    fn two_moves(second_host: u32) -> (TestCluster, VolumeId) {
+        let mut it = TestCluster::with_servers(3);
         it.ready_volume();
         let second = it.second_volume();
         it.run(server(4));

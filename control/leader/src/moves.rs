@@ -1,15 +1,17 @@
 //! Moves replicas off stores that are drained or replaced, and between stores during a rebalance.
 
 use crate::LeaderView;
-use crate::health::Health;
+use crate::health_reports::HealthReports;
 use control_api::{Liveness, MoveStage, MoveView, Reporter, ResilverReport, StoreReport};
 use control_state::limits::HELD_SLICES_MAX;
-use control_state::placement::copies;
-use control_state::placement::moves::{Fill, Move, Seen, Step, is_moving, moves, newcomers_on};
-use control_state::{
-    Command, Copies, HostId, NewSpaceLimits, Phase, Refusal, State, Subject, Volume,
+use control_state::placement::moves::{
+    Move, MoveStatus, PlanInput, Usage, is_moving, joining_replicas_on, moves,
 };
-use shardmap::map::NOBODY;
+use control_state::placement::replication;
+use control_state::{
+    Command, HostId, NewSpaceLimits, Phase, Refusal, Replication, State, Subject, Volume,
+};
+use shardmap::map::FREE_SLOT;
 use shardmap::units::{Moment, StoreId, VolumeId};
 use std::collections::BTreeSet;
 
@@ -20,7 +22,7 @@ const CHANGES_PER_ROUND: usize = 64;
 const TARGET_TIMEOUT_NS: u64 = 15 * 60 * 1_000_000_000;
 
 /// A store with less than 1/39 of its space free cannot take a joining replica. The store itself reserves slightly less
-/// for in-sync replicas (`KEPT_FOR_WHOLE_SHARE`), and may be about to reach that limit.
+/// for in-sync replicas (`RESERVE_DIVISOR`), and may be about to reach that limit.
 const FULL_SHARE: u64 = 39;
 /// The same limit for metadata, which scattered writes exhaust first.
 const FULL_METADATA_PERCENT: u8 = 98;
@@ -32,13 +34,13 @@ fn is_full(report: &StoreReport) -> bool {
 }
 
 /// Records which volumes are moving, which of them make progress, and which have filled their target store.
-pub(crate) fn track(health: &mut Health, state: &State, now: Moment) {
+pub(crate) fn track_moves(health: &mut HealthReports, state: &State, now: Moment) {
     // A volume that fills its target must not be sent there again, or it would move in circles.
-    let too_large = newcomers_on(state, &LeaderView { state, health, now }.full());
-    health.note_too_small(now, too_large);
+    let too_large = joining_replicas_on(state, &LeaderView { state, health, now }.full_stores());
+    health.record_too_small(now, too_large);
     let moving = state.volumes.iter().filter(|(_, v)| is_moving(v));
-    health.note_moving(now, moving.map(|(id, _)| *id).collect());
-    let running: Vec<ResilverReport> = health.running().copied().collect();
+    health.record_moving(now, moving.map(|(id, _)| *id).collect());
+    let running: Vec<ResilverReport> = health.running_resilvers().copied().collect();
     health.move_progress.observe(state, now, &running);
 }
 
@@ -57,8 +59,8 @@ fn end_rebalance() -> Vec<Command> {
 impl LeaderView<'_> {
     /// Starts and finishes the moves that are ready for it, or ends a rebalance that has nothing left to do.
     pub(crate) fn advance_moves(&self) -> Vec<Command> {
-        let all = moves(self.state, &self.seen());
-        if all.is_empty() && self.is_even() {
+        let all = moves(self.state, &self.plan_input());
+        if all.is_empty() && self.is_rebalance_done() {
             return end_rebalance();
         }
         let changes = all.into_iter().filter_map(|m| {
@@ -70,13 +72,13 @@ impl LeaderView<'_> {
 
     /// Returns whether a rebalance is in progress and need not wait for any store that could still give or take a
     /// replica.
-    fn is_even(&self) -> bool {
+    fn is_rebalance_done(&self) -> bool {
         if !self.state.space_limits().even_out {
             return false;
         }
-        let replaced = self.replaced();
+        let replaced = self.stores_to_replace();
         let mut volumes = self.state.volumes.values();
-        self.silent().all(|store| replaced.contains(&store))
+        self.silent_stores().all(|store| replaced.contains(&store))
             && !volumes.any(|volume| volume.out_of_sync().any(|store| self.is_available(store)))
     }
 
@@ -86,16 +88,16 @@ impl LeaderView<'_> {
         &self,
         empty: &BTreeSet<StoreId>,
         even: bool,
-        copies: Option<Copies>,
+        copies: Option<Replication>,
     ) -> Result<Vec<MoveView>, Refusal> {
         if let Some(copies) = &copies {
-            copies::check(self.state, copies)?;
+            replication::check(self.state, copies)?;
         }
-        let seen = self.seen();
-        let seen = Seen {
-            empty: &seen.empty | empty,
-            even,
-            copies,
+        let seen = self.plan_input();
+        let seen = PlanInput {
+            to_drain: &seen.to_drain | empty,
+            rebalance: even,
+            replication: copies,
             thorough: true,
             ..seen
         };
@@ -103,7 +105,7 @@ impl LeaderView<'_> {
         Ok(all.iter().map(|m| self.move_view(m, &seen.full)).collect())
     }
 
-    fn seen(&self) -> Seen {
+    fn plan_input(&self) -> PlanInput {
         let reports = self.health.stores();
         let held = |r: &StoreReport| {
             let slices = r.held.iter().take(HELD_SLICES_MAX);
@@ -112,7 +114,7 @@ impl LeaderView<'_> {
             held
         };
         let high_water = u64::from(self.state.space_limits().high_water_percent);
-        let fill = |r: &StoreReport| Fill {
+        let fill = |r: &StoreReport| Usage {
             used: r.used_bytes,
             free: (r.size_bytes / 100 * high_water).saturating_sub(r.used_bytes),
             held: held(r),
@@ -120,27 +122,27 @@ impl LeaderView<'_> {
         let stores = self.state.stores.keys();
         let lost =
             stores.filter(|id| self.health.outages.offline_ns(self.now, **id) >= TARGET_TIMEOUT_NS);
-        let replaced = self.replaced();
-        Seen {
+        let replaced = self.stores_to_replace();
+        PlanInput {
             lost: lost.copied().chain(replaced.iter().copied()).collect(),
-            avoid: self.avoid(),
-            even: false,
-            copies: None,
+            avoid: self.stores_to_avoid(),
+            rebalance: false,
+            replication: None,
             thorough: false,
-            empty: replaced,
-            full: self.full(),
-            stranded: self.stranded(),
+            to_drain: replaced,
+            full: self.full_stores(),
+            stranded: self.volumes_of_offline_hosts(),
             stalled: self.stalled(),
-            unreachable: self.stores_from(Liveness::Suspect),
-            offline: self.stores_from(Liveness::Offline),
+            unreachable: self.stores_with_liveness_from(Liveness::Suspect),
+            offline: self.stores_with_liveness_from(Liveness::Offline),
             moved: self.health.moved(),
             too_small: self.health.too_small(self.now),
-            fill: reports.iter().map(|(id, r)| (*id, fill(r))).collect(),
+            usage: reports.iter().map(|(id, r)| (*id, fill(r))).collect(),
         }
     }
 
     /// Returns the stores whose liveness is this or worse. A faulted store is offline.
-    pub(crate) fn stores_from(&self, least: Liveness) -> BTreeSet<StoreId> {
+    pub(crate) fn stores_with_liveness_from(&self, least: Liveness) -> BTreeSet<StoreId> {
         let stores = self.state.stores.iter();
         let found = stores.filter(|(id, store)| self.store_liveness(**id, store.server) >= least);
         found.map(|(id, _)| *id).collect()
@@ -159,15 +161,15 @@ impl LeaderView<'_> {
     }
 
     /// Returns the volumes whose host has stopped reporting and is offline.
-    fn stranded(&self) -> BTreeSet<VolumeId> {
+    fn volumes_of_offline_hosts(&self) -> BTreeSet<VolumeId> {
         let volumes = self.state.volumes.iter();
-        let stranded = volumes.filter(|(_, v)| self.silent_host(v).is_some());
+        let stranded = volumes.filter(|(_, v)| self.offline_host(v).is_some());
         stranded.map(|(id, _)| *id).collect()
     }
 
     /// Returns the volume's host if it is offline. A host that has never reported to this leader does not count: it may
     /// be a client that sends no reports.
-    fn silent_host(&self, volume: &Volume) -> Option<HostId> {
+    fn offline_host(&self, volume: &Volume) -> Option<HostId> {
         let host = volume.attachment?.host;
         let of = Reporter::Host(host);
         let is_silent = self.health.liveness(self.now, of) == Liveness::Offline;
@@ -175,14 +177,14 @@ impl LeaderView<'_> {
     }
 
     /// Returns the stores that have no free capacity for a joining replica.
-    pub(crate) fn full(&self) -> BTreeSet<StoreId> {
+    pub(crate) fn full_stores(&self) -> BTreeSet<StoreId> {
         let reports = self.health.stores().into_iter();
         let full = reports.filter(|(_, report)| is_full(report));
         full.map(|(id, _)| id).collect()
     }
 
     /// Explains why a running move makes no progress; empty if nothing blocks it.
-    fn waits_for(&self, m: &Move, to: StoreId, full: &BTreeSet<StoreId>) -> String {
+    fn blocked_reason(&self, m: &Move, to: StoreId, full: &BTreeSet<StoreId>) -> String {
         let volume = &self.state.volumes[&m.volume];
         if let Some(silent) = self.waits_for_host(volume) {
             return silent;
@@ -197,7 +199,7 @@ impl LeaderView<'_> {
                 false => format!("copied; leaves when {} is in sync", behind.join(", ")),
             };
         }
-        let offline_ns = self.health.outages.offline_ns(self.now, to.disk());
+        let offline_ns = self.health.outages.offline_ns(self.now, to.real_id());
         if offline_ns > 0 {
             let name = self.state.store_name(to);
             let minutes = TARGET_TIMEOUT_NS
@@ -206,20 +208,20 @@ impl LeaderView<'_> {
             return format!(
                 "{name} is offline: another target is chosen in {minutes} min, or immediately after `ubsctl store \
                  evacuate {} --partly`",
-                to.disk()
+                to.real_id()
             );
         }
-        if full.contains(&to.disk()) {
+        if full.contains(&to.real_id()) {
             let name = self.state.store_name(to);
             return format!("{name} is full: grow it, or delete snapshots or volumes on it");
         }
-        match self.may_maintain(m.volume) {
+        match self.check_offline_resilver(m.volume) {
             Err(refusal) if volume.attachment.is_none() => {
-                let from = m.from.disk();
+                let from = m.from.real_id();
                 let is_awaited = volume.isr.contains(&m.from) && !self.is_available(m.from);
-                let cure =
+                let remedy =
                     format!("; if it is permanently lost, run `ubsctl store give-up {from}`");
-                refusal.sentence + if is_awaited { &cure } else { "" }
+                refusal.sentence + if is_awaited { &remedy } else { "" }
             }
             _ if self.health.move_progress.is_stalled(self.now, m.volume) => {
                 format!(
@@ -232,7 +234,7 @@ impl LeaderView<'_> {
     }
 
     fn waits_for_host(&self, volume: &Volume) -> Option<String> {
-        let host = self.state.host_name(self.silent_host(volume)?);
+        let host = self.state.host_name(self.offline_host(volume)?);
         let name = &volume.name;
         Some(format!(
             "it is attached on host {host}, which is offline; if the host is permanently lost, run `ubsctl volume \
@@ -245,52 +247,52 @@ impl LeaderView<'_> {
         if let Some(silent) = self.waits_for_host(volume) {
             return silent;
         }
-        let turn = if volume.clone_of.is_some() {
+        let reason = if volume.clone_of.is_some() {
             "after its parent volume"
         } else if self.state.clones_of(m.volume, None).next().is_some() {
             "with its clones"
         } else {
             "after others"
         };
-        turn.to_owned()
+        reason.to_owned()
     }
 
     fn move_view(&self, m: &Move, full: &BTreeSet<StoreId>) -> MoveView {
         let is_new = self.state.volumes[&m.volume].phase == Phase::Creating;
         let (stage, to, note) = match &m.step {
-            Step::Next(NOBODY) if is_new => (
+            MoveStatus::Next(FREE_SLOT) if is_new => (
                 MoveStage::Next,
                 None,
                 "the new volume starts without it".into(),
             ),
-            Step::Running(NOBODY) => (MoveStage::Running, None, "about to leave".into()),
-            Step::Next(NOBODY) => (MoveStage::Next, None, "not needed".into()),
-            Step::Running(to) => {
-                let note = self.waits_for(m, *to, full);
+            MoveStatus::Running(FREE_SLOT) => (MoveStage::Running, None, "about to leave".into()),
+            MoveStatus::Next(FREE_SLOT) => (MoveStage::Next, None, "not needed".into()),
+            MoveStatus::Running(to) => {
+                let note = self.blocked_reason(m, *to, full);
                 (MoveStage::Running, Some(*to), note)
             }
-            Step::Next(to) if m.is_copied(self.state) => {
+            MoveStatus::Next(to) if m.is_copied(self.state) => {
                 let was_in_sync = self.state.volumes[&m.volume].isr.contains(&m.from);
                 let copied = if was_in_sync { "copied; " } else { "" };
                 let note = format!("{copied}about to leave");
                 (MoveStage::Running, Some(*to), note)
             }
-            Step::Next(to) => (MoveStage::Next, Some(*to), String::new()),
-            Step::Waits => (MoveStage::Waits, None, self.queue_reason(m)),
-            Step::Stuck(why) => (MoveStage::Stuck, None, why.to_string()),
+            MoveStatus::Next(to) => (MoveStage::Next, Some(*to), String::new()),
+            MoveStatus::Waits => (MoveStage::Waits, None, self.queue_reason(m)),
+            MoveStatus::Stuck(reason) => (MoveStage::Stuck, None, reason.to_string()),
         };
-        let mut running = self.health.running();
+        let mut running = self.health.running_resilvers();
         let is_this = |r: &&ResilverReport| r.volume == m.volume && Some(r.store) == to;
         let copied = running.find(|r| stage == MoveStage::Running && is_this(r));
         MoveView {
             volume: m.volume,
             volume_name: self.state.volume_name(m.volume),
-            from: m.from.disk(),
+            from: m.from.real_id(),
             from_name: match m.from {
-                NOBODY => String::new(),
+                FREE_SLOT => String::new(),
                 from => self.state.store_name(from),
             },
-            to: to.map(StoreId::disk),
+            to: to.map(StoreId::real_id),
             to_name: to.map(|to| self.state.store_name(to)).unwrap_or_default(),
             bytes: m.bytes,
             stage,
@@ -306,13 +308,13 @@ impl LeaderView<'_> {
 mod test {
     use super::*;
     use crate::fixtures::server_report;
-    use control_state::fixtures::{Cluster0, asks, server, store, volume};
-    use control_state::{NewVolume, Standing, VolumeChange};
+    use control_state::fixtures::{TestCluster, requests, server, store, volume};
+    use control_state::{AdminState, NewVolume, VolumeChange};
     use shardmap::units::ServerId;
 
     /// Builds three volumes that must leave server 1. The first two have begun to move to server 4.
-    fn two_running_moves() -> Cluster0 {
-        let mut it = Cluster0::with_servers(3);
+    fn two_running_moves() -> TestCluster {
+        let mut it = TestCluster::with_servers(3);
         for i in 1..=3 {
             it.run(Command::CreateVolume(NewVolume {
                 id: VolumeId([i; 16]),
@@ -322,9 +324,9 @@ mod test {
         it.confirm_all();
         it.run(server(4));
         it.run(store(4, 4));
-        it.run(Command::SetServerStanding {
+        it.run(Command::SetServerAdminState {
             server: ServerId(1),
-            standing: Standing::Draining,
+            admin_state: AdminState::Draining,
         });
         for volume in [1, 2].map(|i| VolumeId([i; 16])) {
             let change = VolumeChange::Move {
@@ -339,7 +341,7 @@ mod test {
     /// Returns whether a leader that has tracked the moves for this long begins another one. Only the servers report to
     /// it.
     fn begins_a_move(state: &State, after_ms: u64) -> bool {
-        let mut health = Health::new(10, 30);
+        let mut health = HealthReports::new(10, 30);
         for id in 1..=4 {
             let stores = vec![StoreReport {
                 store: StoreId(id),
@@ -349,8 +351,8 @@ mod test {
             health.on_report(Moment(0), 1, server_report(id, stores));
         }
         let now = Moment(0).plus_ms(after_ms);
-        track(&mut health, state, Moment(0));
-        track(&mut health, state, now);
+        track_moves(&mut health, state, Moment(0));
+        track_moves(&mut health, state, now);
         let health = &health;
         !LeaderView { state, health, now }.advance_moves().is_empty()
     }
@@ -365,8 +367,8 @@ mod test {
     #[test]
     fn a_host_that_died_with_the_previous_leader_occupies_no_slot() {
         let mut it = two_running_moves();
-        it.run(asks::desire(VolumeId([1; 16]), 1));
-        it.run(asks::attach(VolumeId([1; 16]), 1));
+        it.run(requests::request_attach(VolumeId([1; 16]), 1));
+        it.run(requests::attach(VolumeId([1; 16]), 1));
         assert!(!begins_a_move(&it.state, 29), "it may still report");
         assert!(begins_a_move(&it.state, 30));
     }

@@ -4,7 +4,7 @@
 //! now, and whether another one should take over.
 
 use crate::LeaderView;
-use control_api::{Liveness, Reporter, StoreHealth, VolumeDoubt};
+use control_api::{Liveness, Reporter, StoreHealth, VerificationBlockers};
 use control_state::{Command, HostId, Refusal, RefusalCode, Volume};
 use shardmap::units::{ServerId, StoreId, VolumeId};
 use std::collections::BTreeSet;
@@ -15,15 +15,15 @@ const ASSIGNED_PER_ROUND: usize = 64;
 impl LeaderView<'_> {
     /// Refuses a storaged that could only wait, because each attempt costs an epoch and two events. That is the case if
     /// an in-sync store that is needed does not report, or if the only work is a resilver and no target reports.
-    pub(crate) fn may_maintain(&self, id: VolumeId) -> Result<(), Refusal> {
+    pub(crate) fn check_offline_resilver(&self, id: VolumeId) -> Result<(), Refusal> {
         let Some(volume) = self.state.volumes.get(&id) else {
             return Ok(()); // refused by the state machine
         };
         if volume.rollback.is_some() {
             return Ok(()); // the operator waits for the rollback, so it proceeds without offline stores
         }
-        let not_now = |why: String| {
-            let sentence = format!("volume {}: {why}", volume.name);
+        let not_now = |reason: String| {
+            let sentence = format!("volume {}: {reason}", volume.name);
             let remedy = "see `ubsctl store ls` for offline or faulted stores; the resilver is retried automatically";
             Err(Refusal::new(RefusalCode::NotReady, sentence, remedy))
         };
@@ -40,9 +40,9 @@ impl LeaderView<'_> {
             );
             return Err(Refusal::new(RefusalCode::NotReady, sentence, remedy));
         }
-        let mut gone = volume.given_up.clone();
+        let mut gone = volume.declared_lost.clone();
         if volume.verified {
-            gone.extend(self.not_awaited(id));
+            gone.extend(self.stores_not_awaited(id));
         }
         let mut offline = volume
             .isr
@@ -50,7 +50,7 @@ impl LeaderView<'_> {
             .filter(|store| !self.is_available(**store));
         let all_offline = offline.clone().count() == volume.isr.len();
         if let Some(offline) = offline
-            .find(|store| all_offline || !gone.contains(store) && !gone.contains(&store.disk()))
+            .find(|store| all_offline || !gone.contains(store) && !gone.contains(&store.real_id()))
         {
             if self.can_snapshot_degraded(volume) {
                 return Ok(());
@@ -58,7 +58,7 @@ impl LeaderView<'_> {
             let name = self.state.store_name(*offline);
             return not_now(format!("in-sync {name} does not report"));
         }
-        if !volume.lacks_copies_alone() {
+        if !volume.needs_only_resilver() {
             return Ok(());
         }
         let mut behind = volume.out_of_sync().peekable();
@@ -81,7 +81,7 @@ impl LeaderView<'_> {
     /// Returns the stores that an offline resilver of this volume does not wait for: those that are being replaced, and
     /// unreachable ones that the volume is leaving anyway. A replaced store that keeps returning for a moment is not
     /// awaited either, because every attempt might coincide with such a moment. It stays in sync if it answers.
-    pub(crate) fn not_awaited(&self, id: VolumeId) -> BTreeSet<StoreId> {
+    pub(crate) fn stores_not_awaited(&self, id: VolumeId) -> BTreeSet<StoreId> {
         let leaving = self
             .state
             .volumes
@@ -90,8 +90,8 @@ impl LeaderView<'_> {
             .flat_map(|v| &v.leaving);
         let unreachable = leaving.filter(|store| !self.is_available(**store));
         unreachable
-            .map(|store| store.disk())
-            .chain(self.replaced())
+            .map(|store| store.real_id())
+            .chain(self.stores_to_replace())
             .chain(self.health.outages.unstable())
             .collect()
     }
@@ -102,10 +102,14 @@ impl LeaderView<'_> {
         let map = &volume.map;
         let reports = |store: StoreId| volume.isr.contains(&store) && self.is_available(store);
         let has_minimum = |shard| {
-            let replicas = map.replicas_apart(shard, |place| map.stores_at(place).any(reports));
+            let replicas = map.replicas_in_distinct_domains(shard, |shard_group| {
+                map.stores_of_group(shard_group).any(reports)
+            });
             replicas >= usize::from(volume.min_in_sync.max(1))
         };
-        volume.verified && volume.has_unfinished_snapshot() && map.round_there().all(has_minimum)
+        volume.verified
+            && volume.has_unfinished_snapshot()
+            && map.existing_period().all(has_minimum)
     }
 
     /// Returns the refusal for a target store that has not created its slice yet.
@@ -113,9 +117,9 @@ impl LeaderView<'_> {
         let (name, on) = (&volume.name, self.state.store_name(store));
         let parent = volume.clone_of.filter(|of| {
             let of = self.state.volumes.get(&of.volume);
-            of.is_some_and(|of| of.out_of_sync().any(|s| s.disk() == store.disk()))
+            of.is_some_and(|of| of.out_of_sync().any(|s| s.real_id() == store.real_id()))
         });
-        let why = match parent {
+        let reason = match parent {
             Some(of) => format!(
                 "volume {name} is a clone of {}, which is resilvered to {on} first",
                 self.state.snapshot_name(of)
@@ -123,7 +127,7 @@ impl LeaderView<'_> {
             None => format!("{on} has not created its slice of volume {name} yet"),
         };
         let remedy = "wait; it is retried automatically (`ubsctl resilver ls`)";
-        Refusal::new(RefusalCode::NotReady, why, remedy)
+        Refusal::new(RefusalCode::NotReady, reason, remedy)
     }
 
     /// Iterates over the hosts that may be using an unverified volume. After a restore of metad, a host may still use a
@@ -140,12 +144,16 @@ impl LeaderView<'_> {
     }
 
     /// Returns what an unverified volume waits for after a restore of metad.
-    pub(crate) fn doubt(&self, id: VolumeId, volume: &Volume) -> Option<VolumeDoubt> {
+    pub(crate) fn verification_blockers(
+        &self,
+        id: VolumeId,
+        volume: &Volume,
+    ) -> Option<VerificationBlockers> {
         if volume.verified {
             return None;
         }
         let is_gone = |store: &StoreId| {
-            volume.given_up.contains(store) || volume.given_up.contains(&store.disk())
+            volume.declared_lost.contains(store) || volume.declared_lost.contains(&store.real_id())
         };
         let serves = |store: &StoreId| {
             let server = self.state.store(*store).map(|s| s.server);
@@ -156,12 +164,12 @@ impl LeaderView<'_> {
             .isr
             .iter()
             .filter(|store| !serves(store) && !is_gone(store));
-        let awaited: BTreeSet<StoreId> = awaited.map(|store| store.disk()).collect();
+        let awaited: BTreeSet<StoreId> = awaited.map(|store| store.real_id()).collect();
         // A host that has the volume attached verifies it itself.
         let users = self
             .possible_users(id, volume)
             .filter(|_| volume.attachment.is_none());
-        Some(VolumeDoubt {
+        Some(VerificationBlockers {
             awaited: awaited.into_iter().collect(),
             users: users.map(|host| self.state.host_name(host)).collect(),
         })
@@ -171,8 +179,8 @@ impl LeaderView<'_> {
     pub(crate) fn is_available(&self, store: StoreId) -> bool {
         let server = self.state.store(store).map(|s| s.server);
         server.is_some_and(|server| {
-            let said = self.health.reported_store(server, store.disk());
-            let is_faulted = said.is_some_and(|r| r.health == StoreHealth::Faulted);
+            let reported = self.health.reported_store(server, store.real_id());
+            let is_faulted = reported.is_some_and(|r| r.health == StoreHealth::Faulted);
             self.server_liveness(server) < Liveness::Suspect && !is_faulted
         })
     }
@@ -181,11 +189,11 @@ impl LeaderView<'_> {
     /// reassigned as soon as its storaged is suspect. So is a volume on a server with a store that is being replaced: a
     /// server that keeps restarting may never be silent for long enough to count as offline.
     pub(crate) fn reassign_resilvers(&self) -> Vec<Command> {
-        let replaced = self.replaced().into_iter();
+        let replaced = self.stores_to_replace().into_iter();
         let failing = replaced.filter_map(|store| Some(self.state.store(store)?.server));
         let failing: BTreeSet<ServerId> = failing.collect();
         let reassigned = self.state.volumes.iter().filter_map(|(id, volume)| {
-            let server = volume.maintenance?.server;
+            let server = volume.offline_resilver?.server;
             let threshold = if volume.has_unfinished_snapshot() || failing.contains(&server) {
                 Liveness::Suspect
             } else {
@@ -194,16 +202,16 @@ impl LeaderView<'_> {
             if self.server_liveness(server) < threshold {
                 return None;
             }
-            Some(Command::AssignMaintenance {
+            Some(Command::AssignOfflineResilver {
                 volume: *id,
-                server: self.successor(volume)?,
+                server: self.next_resilver_server(volume)?,
             })
         });
         reassigned.take(ASSIGNED_PER_ROUND).collect()
     }
 
     /// Returns the first server that reports and has an in-sync store of the volume.
-    fn successor(&self, volume: &Volume) -> Option<ServerId> {
+    fn next_resilver_server(&self, volume: &Volume) -> Option<ServerId> {
         let stores = volume.isr.iter();
         let mut servers = stores.filter_map(|s| Some(self.state.store(*s)?.server));
         servers.find(|s| self.server_liveness(*s) == Liveness::Online)
@@ -214,10 +222,10 @@ impl LeaderView<'_> {
 mod test {
     use super::*;
     use crate::fixtures::{first_report, view};
-    use crate::health::Health;
+    use crate::health_reports::HealthReports;
     use control_api::{Report, ReportContents, VolumeHealth, VolumeReport};
     use control_state::Origin;
-    use control_state::fixtures::{Cluster0, VOL, asks, stores};
+    use control_state::fixtures::{TestCluster, VOL, requests, stores};
     use shardmap::units::{Generation, Moment};
 
     fn report(host: u32, volumes: &[VolumeId]) -> Report {
@@ -235,15 +243,16 @@ mod test {
     }
 
     #[test]
-    fn after_a_restore_hosts_are_heard_before_a_storaged_takes_what_they_may_use() {
-        let mut it = Cluster0::with_servers(3);
+    fn after_a_restore_an_offline_resilver_waits_for_the_reports_of_all_hosts() {
+        let mut it = TestCluster::with_servers(3);
         it.ready_volume();
         it.run(Command::BeginLineage { lineage: 2 });
-        let mut health = Health::new(10, 30);
+        let mut health = HealthReports::new(10, 30);
         let mut after_report = |host: u32, volumes: &[VolumeId]| {
             health.on_report(Moment(0), 1, report(host, volumes));
             let view = view(&it.state, &health, 0);
-            view.may_maintain(VOL).map_err(|refusal| refusal.sentence)
+            view.check_offline_resilver(VOL)
+                .map_err(|refusal| refusal.sentence)
         };
         let second_is_silent = after_report(1, &[]).unwrap_err();
         assert!(second_is_silent.contains("host h2"), "{second_is_silent}");
@@ -255,13 +264,13 @@ mod test {
     #[test]
     fn a_parent_is_resilvered_before_its_clone() {
         const CLONE: VolumeId = VolumeId([9; 16]);
-        let mut it = Cluster0::with_servers(3);
+        let mut it = TestCluster::with_servers(3);
         it.ready_volume();
         let epoch = it.attach(1).epoch;
-        it.run(asks::snapshot(&[VOL], "mon"));
-        it.run(asks::complete(VOL, epoch, 1));
+        it.run(requests::snapshot(&[VOL], "mon"));
+        it.run(requests::complete(VOL, epoch, 1));
         let seq = it.state.volumes[&VOL].seq;
-        it.run(asks::set_isr(VOL, epoch, seq.0, stores(&[1, 2])));
+        it.run(requests::set_isr(VOL, epoch, seq.0, stores(&[1, 2])));
         it.run(Command::CreateClone {
             id: CLONE,
             name: "c".into(),
@@ -271,17 +280,18 @@ mod test {
             },
             avoid: BTreeSet::new(),
         });
-        let health = Health::new(10, 30);
-        let may = |it: &Cluster0| {
+        let health = HealthReports::new(10, 30);
+        let may = |it: &TestCluster| {
             let view = view(&it.state, &health, 0);
-            view.may_maintain(CLONE).map_err(|refusal| refusal.sentence)
+            view.check_offline_resilver(CLONE)
+                .map_err(|refusal| refusal.sentence)
         };
         let slices = it.state.volumes[&CLONE].slices.clone();
         it.confirm(slices[0]);
         it.confirm(slices[1]);
         let no_slice = may(&it).unwrap_err();
         assert!(no_slice.contains("is a clone of v@mon"), "{no_slice}");
-        let leaves = |it: &mut Cluster0, store| {
+        let leaves = |it: &mut TestCluster, store| {
             let clone = it.state.volumes.get_mut(&CLONE).expect("made");
             clone.leaving = store;
         };

@@ -20,7 +20,7 @@ impl LeaderView<'_> {
             .into_iter()
             .map(|(volume, generation)| Command::ChangeVolume {
                 volume,
-                change: VolumeChange::DropKept(generation),
+                change: VolumeChange::DropRetained(generation),
             });
         drops.collect()
     }
@@ -34,13 +34,19 @@ impl LeaderView<'_> {
         id: VolumeId,
         snapshot: Generation,
     ) -> Option<Command> {
-        if !self.state.volumes.get(&id)?.kept.contains_key(&snapshot) {
+        if !self
+            .state
+            .volumes
+            .get(&id)?
+            .retained
+            .contains_key(&snapshot)
+        {
             return self.deferred_deletion(id, snapshot);
         }
         let has_clones = self.state.clones_of(id, Some(snapshot)).next().is_some();
         (!has_clones && self.state.level() >= Level(12)).then_some(Command::ChangeVolume {
             volume: id,
-            change: VolumeChange::DropKept(snapshot),
+            change: VolumeChange::DropRetained(snapshot),
         })
     }
 
@@ -50,26 +56,27 @@ impl LeaderView<'_> {
         let copying = self.health.resilver_generation(self.now, id)?;
         let is_retained = self.state.level() >= Level(12)
             && needs(volume, copying, snapshot)
-            && may_retain(volume, &self.full());
+            && may_retain(volume, &self.full_stores());
         is_retained.then_some(Command::ChangeVolume {
             volume: id,
-            change: VolumeChange::DeleteLater(snapshot),
+            change: VolumeChange::DeleteAndRetain(snapshot),
         })
     }
 
     fn unneeded(&self) -> Vec<(VolumeId, Generation)> {
-        let full = self.full();
+        let full = self.full_stores();
         let volumes = self.state.volumes.iter().filter(|(_, v)| v.verified);
-        let kept = volumes.flat_map(|(id, v)| v.kept.keys().map(move |kept| (*id, v, *kept)));
-        let unneeded = kept.filter(|(id, volume, kept)| {
+        let retained =
+            volumes.flat_map(|(id, v)| v.retained.keys().map(move |retained| (*id, v, *retained)));
+        let unneeded = retained.filter(|(id, volume, retained)| {
             let is_needed = match self.health.resilver_generation(self.now, *id) {
-                Some(copying) => needs(volume, copying, *kept),
+                Some(copying) => needs(volume, copying, *retained),
                 None => self.health.may_have_unreported_resilvers(self.now),
             };
-            let mut clones = self.state.clones_of(*id, Some(*kept));
+            let mut clones = self.state.clones_of(*id, Some(*retained));
             !(is_needed && may_retain(volume, &full)) && clones.next().is_none()
         });
-        let unneeded = unneeded.map(|(id, _, kept)| (id, kept));
+        let unneeded = unneeded.map(|(id, _, retained)| (id, retained));
         unneeded.take(DROPPED_PER_ROUND).collect()
     }
 }
@@ -83,8 +90,8 @@ fn needs(volume: &Volume, copying: Generation, snapshot: Generation) -> bool {
 /// Returns whether a volume may retain snapshots for a resilver. Nothing is retained on a full store, because the
 /// operator deletes snapshots there to free space.
 fn may_retain(volume: &Volume, full: &BTreeSet<StoreId>) -> bool {
-    let is_full = |(_, store): (u16, StoreId)| full.contains(&store.disk());
-    volume.out_of_sync().next().is_some() && !volume.map.seats().any(is_full)
+    let is_full = |(_, store): (u16, StoreId)| full.contains(&store.real_id());
+    volume.out_of_sync().next().is_some() && !volume.map.slots().any(is_full)
 }
 
 #[cfg(test)]

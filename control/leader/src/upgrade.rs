@@ -14,14 +14,14 @@ pub struct Program {
     /// Its name and version, such as `storaged/0.1.0`.
     pub name: String,
     /// The newest level that it supports.
-    pub knows: Level,
+    pub max_level: Level,
 }
 
 impl Program {
-    /// Describes a connected program. `knows` is 0 if the program did not state a level.
-    pub fn new(name: String, knows: u16) -> Self {
-        let knows = Level(knows).max(Level::FIRST);
-        Self { name, knows }
+    /// Describes a connected program. `max_level` is 0 if the program did not state a level.
+    pub fn new(name: String, max_level: u16) -> Self {
+        let max_level = Level(max_level).max(Level::FIRST);
+        Self { name, max_level }
     }
 
     /// Returns whether the program is storaged or clientd, as opposed to a tool.
@@ -33,20 +33,20 @@ impl Program {
 
 /// Returns the level at which a new cluster starts: the highest one that all its members support.
 pub fn first_level(members: &[ProgramView]) -> Level {
-    let known = members.iter().map(|m| m.knows.unwrap_or(Level::FIRST));
+    let known = members.iter().map(|m| m.max_level.unwrap_or(Level::FIRST));
     known.min().unwrap_or(Level::FIRST)
 }
 
 /// Refuses a daemon that does not support the cluster's level, because it would misinterpret the answers.
 pub fn check_program(level: Level, of: &Program, question: &Question) -> Result<(), Refusal> {
-    if of.knows >= level || !is_of_daemon(question) {
+    if of.max_level >= level || !is_of_daemon(question) {
         return Ok(());
     }
     Err(Refusal::new(
         RefusalCode::Schema,
         format!(
             "{} supports only {}, but the cluster is at {level}",
-            of.name, of.knows
+            of.name, of.max_level
         ),
         "install the release that metad runs",
     ))
@@ -87,7 +87,7 @@ impl LeaderView<'_> {
                 id: id.into(),
                 name: name.to_owned(),
                 version: program.map(|p| p.name.clone()).unwrap_or_default(),
-                knows: program.map(|p| p.knows),
+                max_level: program.map(|p| p.max_level),
             }
         };
         let servers = self.state.servers.iter();
@@ -101,7 +101,7 @@ impl LeaderView<'_> {
 
     /// Refuses a command that raises the level if that would lock out a member or daemon that is in use. `member` is the
     /// leader's own id.
-    pub fn may_raise(
+    pub fn check_level_raise(
         &self,
         member: u64,
         upgrade: &UpgradeView,
@@ -115,18 +115,18 @@ impl LeaderView<'_> {
         else {
             return Ok(());
         };
-        if *level > upgrade.knows {
+        if *level > upgrade.max_level {
             return Err(Refusal::new(
                 RefusalCode::Schema,
                 format!(
                     "member {member} of metad supports {}, not {level}",
-                    upgrade.knows
+                    upgrade.max_level
                 ),
                 "install the newer release on all members first",
             ));
         }
         let is_excluded_but_online = |p: &&ProgramView| match p.kind {
-            ProgramKind::Member => without_members.contains(&p.id) && p.knows.is_some(),
+            ProgramKind::Member => without_members.contains(&p.id) && p.max_level.is_some(),
             ProgramKind::Server => without
                 .iter()
                 .any(|id| u64::from(id.0) == p.id && self.server_liveness(*id) == Liveness::Online),
@@ -139,7 +139,7 @@ impl LeaderView<'_> {
                 "install the newer release there; only offline servers and members can be excluded",
             ));
         }
-        upgrade.check_known(*level, without, without_members)?;
+        upgrade.check_supported(*level, without, without_members)?;
         self.try_raise(*level, command)
     }
 

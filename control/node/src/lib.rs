@@ -12,6 +12,6 @@ mod server;
 
 pub use control_leader::ClusterHealth;
 pub use server::{
-    Image, ImageFacts, Node, NodeConfig, Quorum, RecoverError, Restore, RestoreError, Sealed,
-    StartError, listen, plant, recover,
+    BackupSummary, EncodedBackup, MetadataBackup, Node, NodeConfig, Quorum, RecoverError, Restore,
+    RestoreError, StartError, listen, prepare_directory, recover,
 };

@@ -1,17 +1,19 @@
 //! The commands of metad's replicated state machine, its replies, and the changes that it reports as events.
 
-use super::model::{Content, Domain, HostId, Origin, Rollback, SpaceLimits, Standing};
+use super::model::{AdminState, Content, Domain, HostId, Origin, Rollback, SpaceLimits};
 use super::refusal::Refusal;
 use super::schedule::{RunOutcome, Schedule, SnapshotOwner};
 use super::wire;
 use serde::{Deserialize, Serialize};
 use shardmap::device::{SectorSize, Via};
-use shardmap::generations::{SnapshotNews, SnapshotStep};
-use shardmap::grant::Found;
+use shardmap::generations::{SnapshotReport, SnapshotStep};
+use shardmap::grant::StoreFindings;
 pub use shardmap::grant::{AttachGrant, SliceAddress};
 use shardmap::level::{self, Level, Since};
-use shardmap::map::{Layout, Place};
-use shardmap::units::{Epoch, Generation, Life, MembershipSeq, Nsid, ServerId, StoreId, VolumeId};
+use shardmap::map::{Layout, ShardGroup};
+use shardmap::units::{
+    Epoch, Generation, MembershipSeq, Nsid, OpenId, ServerId, StoreId, VolumeId,
+};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use ubs_capnp::Wire;
@@ -208,14 +210,12 @@ pub enum Command {
         nsid: Nsid,
     },
     /// Set a server's admin state: active, cordoned or draining.
-    #[serde(rename = "SetServerStanding")]
     #[wire(name = SetServerStanding)]
-    SetServerStanding {
+    SetServerAdminState {
         server: ServerId,
         /// The new admin state.
-        #[serde(rename = "standing")]
         #[wire(name = standing)]
-        standing: Standing,
+        admin_state: AdminState,
     },
     /// Add an event to the event log for something outside the replicated state, such as liveness or a resilver.
     Note {
@@ -251,14 +251,13 @@ pub enum Command {
         seq: MembershipSeq,
         /// The newest membership version that was found (at least `seq`), the generations and the size.
         #[wire(flat(seq = found_seq, generations, size_blocks))]
-        found: Found,
+        found: StoreFindings,
         /// The in-sync set of that version. All of its stores have responded.
         isr: BTreeSet<StoreId>,
     },
     /// Attach a detached volume to a storaged for an offline resilver. This issues a new epoch.
-    #[serde(rename = "Maintain")]
     #[wire(name = Maintain)]
-    Maintain {
+    BeginOfflineResilver {
         volume: VolumeId,
         /// The storaged's server.
         server: ServerId,
@@ -267,9 +266,8 @@ pub enum Command {
         without: BTreeSet<StoreId>,
     },
     /// Reassign a volume's offline resilver, because the assigned server is offline.
-    #[serde(rename = "AssignMaintenance")]
     #[wire(name = AssignMaintenance)]
-    AssignMaintenance {
+    AssignOfflineResilver {
         volume: VolumeId,
         /// The new server, which must have an in-sync store of the volume.
         server: ServerId,
@@ -354,19 +352,16 @@ pub enum Command {
         without_members: BTreeSet<u64>,
     },
     /// Record a store's current open ID. A store that later returns without that ID in its history was reverted.
-    #[serde(rename = "WitnessStore")]
     #[wire(name = WitnessStore)]
-    WitnessStore {
+    RecordOpenId {
         store: StoreId,
-        #[serde(rename = "life")]
         #[wire(name = life)]
-        life: Life,
+        open_id: OpenId,
     },
     /// Report that a store was reverted to an old image. Its slices count as lost, except those that are the last
     /// in-sync replica.
-    #[serde(rename = "ReportSetBack")]
     #[wire(name = ReportSetBack)]
-    ReportSetBack {
+    ReportReverted {
         store: StoreId,
     },
     /// Change a volume's record: its name, labels, placement or another property.
@@ -375,19 +370,16 @@ pub enum Command {
         change: VolumeChange,
     },
     /// Declare a store permanently lost, so that volumes no longer wait for it.
-    #[serde(rename = "GiveUpStore")]
     #[wire(name = GiveUpStore)]
-    GiveUpStore {
+    DeclareStoreLost {
         store: StoreId,
     },
-    #[serde(rename = "SetStoreStanding")]
     #[wire(name = SetStoreStanding)]
-    SetStoreStanding {
+    SetStoreAdminState {
         store: StoreId,
         /// The new admin state.
-        #[serde(rename = "standing")]
         #[wire(name = standing)]
-        standing: Standing,
+        admin_state: AdminState,
     },
     /// Add a metad member, change its address, or remove it.
     SetMember {
@@ -395,14 +387,12 @@ pub enum Command {
         /// The member's `host:port`, or empty to remove it.
         address: String,
         /// The member's latest incarnation. The leader fills this in.
-        #[serde(rename = "over")]
         #[wire(name = over)]
-        over: u16,
+        last_incarnation: u16,
     },
     /// Put a server in maintenance mode, or take it out.
-    #[serde(rename = "PauseServer")]
     #[wire(name = PauseServer)]
-    PauseServer {
+    SetMaintenanceMode {
         server: ServerId,
         /// When maintenance mode expires, in milliseconds since 1970. 0 ends it now.
         until_unix_ms: u64,
@@ -422,9 +412,8 @@ pub enum Command {
     },
     /// Report that a store needs no more data for an instant restore. Either it has fetched everything, or its slice
     /// was created again and will be resilvered.
-    #[serde(rename = "SliceArrived")]
     #[wire(name = SliceArrived)]
-    SliceArrived {
+    SliceRestored {
         /// The reporting store.
         store: StoreId,
         /// The store's slice of the volume.
@@ -486,9 +475,8 @@ pub enum VolumeChange {
         to: StoreId,
     },
     /// Set the number of replicas, their failure domain and the stride.
-    #[serde(rename = "Copies")]
     #[wire(name = Copies)]
-    Copies {
+    Replication {
         /// The number of replicas of each shard.
         replicas: u8,
         /// The failure domain that must differ between the replicas of a shard.
@@ -497,22 +485,18 @@ pub enum VolumeChange {
         stride: u16,
     },
     /// Add a missing replica.
-    #[serde(rename = "Fill")]
     #[wire(name = Fill)]
-    Fill {
+    AddReplica {
         /// A shard group that has no store.
-        #[wire(flat(layer = layer, position))]
-        #[serde(rename = "place")]
-        #[wire(name = place)]
-        place: Place,
+        #[wire(flat(replica_set = layer, position))]
+        shard_group: ShardGroup,
         /// The store that receives the replica.
         to: StoreId,
     },
     /// Remove a replica whose shards all have enough other replicas. A volume that is being created only stops waiting
     /// for the store.
-    #[serde(rename = "Spare")]
     #[wire(name = Spare)]
-    Spare(StoreId),
+    RemoveReplica(StoreId),
     /// Schedule automatic backups to a bucket.
     Schedule {
         /// The name of the bucket's configuration file.
@@ -533,26 +517,21 @@ pub enum VolumeChange {
     },
     /// For an unverified volume: stop waiting for this store, and for stores that joined its shard group after the
     /// metadata backup and that the restored metad therefore does not know.
-    #[serde(rename = "GiveUp")]
     #[wire(name = GiveUp)]
-    GiveUp(StoreId),
+    DeclareLost(StoreId),
     /// Delete this snapshot, but retain its data because a resilver is copying it.
-    #[serde(rename = "DeleteLater")]
     #[wire(name = DeleteLater)]
-    DeleteLater(Generation),
+    DeleteAndRetain(Generation),
     /// Drop a retained snapshot that no resilver needs any more.
-    #[serde(rename = "DropKept")]
     #[wire(name = DropKept)]
-    DropKept(Generation),
+    DropRetained(Generation),
     /// Move some of a store's shards to another store, because no single store can take all of them.
     Split {
         /// A store of the volume.
         from: StoreId,
         /// A shard group that has no store.
-        #[wire(flat(layer = layer, position))]
-        #[serde(rename = "place")]
-        #[wire(name = place)]
-        place: Place,
+        #[wire(flat(replica_set = layer, position))]
+        shard_group: ShardGroup,
         /// A store that has no replica of these shards.
         to: StoreId,
     },
@@ -591,7 +570,7 @@ pub enum VolumeChange {
 
 /// The requested replication of a volume: the number of replicas, their failure domain and the stride.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Copies {
+pub struct Replication {
     /// The number of replicas of each shard.
     pub replicas: u8,
     /// The volume to change.
@@ -624,7 +603,9 @@ impl Command {
             return false;
         };
         match (level.0, self) {
-            (..=11, Self::SetServerStanding { standing, .. }) => *standing != Standing::Draining,
+            (..=11, Self::SetServerAdminState { admin_state, .. }) => {
+                *admin_state != AdminState::Draining
+            }
             (..=11, _) => variant < COMMANDS_AT_11,
             (12, Self::ChangeVolume { change, .. }) => {
                 variant_at(level, change).is_some_and(|change| change < VOLUME_CHANGES_AT_12)
@@ -689,7 +670,7 @@ pub enum Change {
     /// A known server's name, address, NQN or labels changed.
     ServerChanged(ServerId),
     /// The operator changed a server's admin state.
-    ServerStanding(ServerId, Standing),
+    ServerAdminState(ServerId, AdminState),
     StoreRegistered(StoreId),
     /// A known store's size, server or address changed.
     StoreChanged(StoreId),
@@ -733,10 +714,10 @@ pub enum Change {
     /// An in-sync store reported that it has lost its slice of the volume.
     SliceBlank(VolumeId, StoreId),
     /// A storaged began an offline resilver.
-    MaintenanceBegan(VolumeId, ServerId, Epoch),
+    OfflineResilverBegan(VolumeId, ServerId, Epoch),
     /// The storaged released the volume, or the offline resilver was reassigned.
-    MaintenanceEnded(VolumeId, ServerId),
-    Snapshot(VolumeId, String, SnapshotFate),
+    OfflineResilverEnded(VolumeId, ServerId),
+    Snapshot(VolumeId, String, SnapshotEvent),
     /// A view of a snapshot is ready.
     ViewCreated(VolumeId),
     /// The volume's slices are growing to this volume size, in bytes.
@@ -748,12 +729,12 @@ pub enum Change {
     /// A clone of a snapshot waits for its slices.
     CloneCreated(VolumeId),
     /// The rollback to the snapshot of this name began or ended.
-    Rollback(VolumeId, String, RollbackFate),
+    Rollback(VolumeId, String, RollbackEvent),
     /// The cluster now runs at this level.
     LevelRaised(Level),
-    VolumeChanged(VolumeId, VolumeNews),
+    VolumeChanged(VolumeId, VolumeEvent),
     /// The operator changed a store's admin state.
-    StoreStanding(StoreId, Standing),
+    StoreAdminState(StoreId, AdminState),
     Schedule(String, ScheduleEvent),
 }
 
@@ -767,7 +748,7 @@ pub enum ScheduleEvent {
 
 /// An event about a change to a volume's record.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum VolumeNews {
+pub enum VolumeEvent {
     /// The volume was renamed. This is its previous name.
     Renamed(String),
     Labelled,
@@ -784,13 +765,13 @@ pub enum VolumeNews {
     /// The volume has left this store.
     Moved(StoreId),
     /// The requested number of replicas, their failure domain or the stride changed.
-    Copies(u8, Domain),
+    Replication(u8, Domain),
     /// This store is receiving a missing replica.
-    Filling(StoreId),
+    AddingReplica(StoreId),
     /// The replica on this store is no longer needed.
-    Spared(StoreId),
+    RemovingReplica(StoreId),
     /// The instant restore is complete, and the volume no longer needs its backup.
-    Arrived,
+    InstantRestoreCompleted,
     /// Automatic backups to this bucket were enabled or disabled.
     Scheduled(String, bool),
     /// The backup with this number was made in this bucket.
@@ -809,18 +790,18 @@ pub enum VolumeNews {
 
 /// A stage of a rollback.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RollbackFate {
+pub enum RollbackEvent {
     /// The rollback began. No host can attach the volume until it ends.
     Begun,
     /// The volume has the contents of the snapshot.
     Completed,
     /// metad was restored from a backup, so it is unknown whether the rollback completed.
-    Abandoned,
+    Aborted,
 }
 
 /// A stage in the lifetime of a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SnapshotFate {
+pub enum SnapshotEvent {
     /// The snapshot was requested and is pending.
     Begun,
     /// The snapshot was found on the stores after metad was restored from a backup that lacked it.
@@ -828,15 +809,15 @@ pub enum SnapshotFate {
     Completed,
     Deleted,
     /// The snapshot was deleted, and is retained for its clones.
-    Kept,
+    RetainedForClones,
     /// The retained snapshot was dropped, because its last clone is gone.
     Released,
     /// The group snapshot was aborted, because its volumes could not be cut at the same moment.
-    Abandoned,
+    Aborted,
     /// The snapshot was deleted, and is retained for a resilver that is copying it.
-    KeptForCopy,
+    RetainedForResilver,
     /// The retained snapshot was dropped, because no resilver needs it any more.
-    Copied,
+    ReleasedByResilver,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Wire)]
@@ -853,14 +834,14 @@ pub struct EventRecord {
     pub text: String,
 }
 
-impl From<SnapshotNews> for Command {
-    fn from(news: SnapshotNews) -> Self {
-        let SnapshotNews {
+impl From<SnapshotReport> for Command {
+    fn from(report: SnapshotReport) -> Self {
+        let SnapshotReport {
             volume,
             epoch,
             generation,
             step,
-        } = news;
+        } = report;
         match step {
             SnapshotStep::Held => Self::HoldSnapshot {
                 volume,

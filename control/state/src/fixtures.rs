@@ -2,7 +2,7 @@
 //!
 //! This module is always compiled: a cargo feature would make `cargo test` build every dependent crate a second time.
 
-pub mod asks;
+pub mod requests;
 
 use crate::*;
 use shardmap::level::Level;
@@ -12,7 +12,7 @@ use uuid::Uuid;
 
 /// A state with one client that numbers its commands.
 #[derive(Clone, Debug)]
-pub struct Cluster0 {
+pub struct TestCluster {
     pub state: State,
     /// The level at which commands are proposed.
     pub level: Level,
@@ -22,7 +22,7 @@ pub struct Cluster0 {
     pub sequence: u64,
 }
 
-impl Default for Cluster0 {
+impl Default for TestCluster {
     fn default() -> Self {
         Self {
             state: State::default(),
@@ -35,13 +35,14 @@ impl Default for Cluster0 {
 
 fn desired_slices(state: &State) -> BTreeMap<Nsid, DesiredSlice> {
     let servers = state.servers.keys();
-    let slices = servers.flat_map(|server| desire::slices_of_server(state, *server));
+    let slices = servers.flat_map(|server| desired_state::slices_of_server(state, *server));
     slices.map(|slice| (slice.nsid, slice)).collect()
 }
 
 /// The leader sends only the slices that the journal names, so the journal must name every slice that a command changed.
 fn check_changed_slices(before: &BTreeMap<Nsid, DesiredSlice>, state: &State) {
-    let Some(named) = desire::slices_changed_after(state, state.applied_index - 1, usize::MAX)
+    let Some(named) =
+        desired_state::slices_changed_after(state, state.applied_index - 1, usize::MAX)
     else {
         return;
     };
@@ -55,7 +56,7 @@ fn check_changed_slices(before: &BTreeMap<Nsid, DesiredSlice>, state: &State) {
 pub const CLUSTER: Uuid = Uuid::from_u128(0xc1);
 pub const VOL: VolumeId = VolumeId([7; 16]);
 
-impl Cluster0 {
+impl TestCluster {
     /// Builds a cluster of two hosts and `n` servers, each with one 64 GiB store.
     pub fn with_servers(n: u32) -> Self {
         Self::at_level(Level::NEWEST, n)
@@ -145,7 +146,7 @@ impl Cluster0 {
 
     /// Deletes the volume and confirms the removal of its slices, as the storageds would.
     pub fn delete(&mut self, volume: VolumeId) {
-        self.run(asks::delete(volume, false));
+        self.run(requests::delete(volume, false));
         let slices = self.state.slices.iter();
         let its = slices.filter(|(_, s)| s.volume == volume);
         let its: Vec<_> = its.map(|(nsid, s)| (*nsid, s.store)).collect();
@@ -164,15 +165,15 @@ impl Cluster0 {
     }
 
     /// Runs an offline resilver of a detached volume, which applies `change` to its in-sync set.
-    pub fn maintain<T>(
+    pub fn run_offline_resilver<T>(
         &mut self,
         volume: VolumeId,
         change: impl FnOnce(&mut BTreeSet<StoreId>) -> T,
     ) {
-        let wanted = self.state.volumes[&volume].maintenance;
+        let wanted = self.state.volumes[&volume].offline_resilver;
         let server = wanted.expect("the volume needs an offline resilver").server;
         let without = BTreeSet::new();
-        self.run(Command::Maintain {
+        self.run(Command::BeginOfflineResilver {
             volume,
             server,
             without,
@@ -184,7 +185,7 @@ impl Cluster0 {
             ..
         } = self.state.volumes[&volume].clone();
         change(&mut new_isr);
-        self.run(asks::set_isr(volume, epoch, seq.0, new_isr));
+        self.run(requests::set_isr(volume, epoch, seq.0, new_isr));
         self.run(Command::Detach { volume, epoch });
     }
 
@@ -193,12 +194,12 @@ impl Cluster0 {
     }
 
     pub fn attach_volume(&mut self, volume: VolumeId, host: u32) -> AttachGrant {
-        self.run(asks::desire(volume, host));
-        self.granted(asks::attach(volume, host))
+        self.run(requests::request_attach(volume, host));
+        self.granted(requests::attach(volume, host))
     }
 
-    pub fn granted(&mut self, ask: Command) -> AttachGrant {
-        let reply = self.run(ask);
+    pub fn granted(&mut self, command: Command) -> AttachGrant {
+        let reply = self.run(command);
         let Reply::Granted(grant) = reply else {
             panic!("not granted: {reply:?}")
         };

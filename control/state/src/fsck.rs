@@ -2,8 +2,8 @@
 //! `ubsctl meta fsck`, and when a member has loaded a Raft snapshot.
 
 use super::limits;
-use super::model::{Part, PartStep, Phase, Slice, State, Volume};
-use crate::query::{is_turned, maintenance_of, shard_without};
+use super::model::{GroupPart, GroupStep, Phase, Slice, State, Volume};
+use crate::query::{is_rotation, offline_resilver_of, shard_without};
 use shardmap::device::{SectorSize, Via};
 use shardmap::generations::SnapshotState;
 use shardmap::level::Level;
@@ -22,7 +22,7 @@ pub struct Finding {
 pub fn fsck(state: &State) -> Vec<Finding> {
     let mut found = Findings(Vec::new());
     check_identities(state, &mut found);
-    check_minted(state, &mut found);
+    check_last_ids(state, &mut found);
     check_catalogue(state, &mut found);
     for (id, volume) in state.volumes.iter() {
         check_volume(state, *id, volume, &mut found);
@@ -31,11 +31,11 @@ pub fn fsck(state: &State) -> Vec<Finding> {
     check_slices(state, &mut found);
     check_bounds(state, &mut found);
     let indexes = [
-        ("volumes", state.volumes.is_sound()),
-        ("slices", state.slices.is_sound()),
+        ("volumes", state.volumes.is_consistent()),
+        ("slices", state.slices.is_consistent()),
     ];
-    for (what, is_sound) in indexes {
-        found.unless(is_sound, || {
+    for (what, is_consistent) in indexes {
+        found.unless(is_consistent, || {
             format!("the index of {what} does not match the records")
         });
     }
@@ -77,8 +77,8 @@ fn check_identities(state: &State, found: &mut Findings) {
     });
 }
 
-fn check_minted(state: &State, found: &mut Findings) {
-    let m = state.minted;
+fn check_last_ids(state: &State, found: &mut Findings) {
+    let m = state.last_ids;
     let last = |id: Option<u32>| id.unwrap_or(0);
     let ids = [
         (
@@ -107,9 +107,9 @@ fn check_minted(state: &State, found: &mut Findings) {
             m.nsid,
         ),
     ];
-    for (what, used, minted) in ids {
-        found.unless(used <= minted, || {
-            format!("{what} {used} is in use, but the last assigned ID is {minted}")
+    for (what, used, last_id) in ids {
+        found.unless(used <= last_id, || {
+            format!("{what} {used} is in use, but the last assigned ID is {last_id}")
         });
     }
     for store in state.stores.values() {
@@ -131,30 +131,33 @@ fn check_catalogue(state: &State, found: &mut Findings) {
     }
 }
 
-fn check_seats(state: &State, volume: &Volume, found: &mut Findings) {
+fn check_slots(state: &State, volume: &Volume, found: &mut Findings) {
     let name = &volume.name;
     let map = &volume.map;
-    let mut shards = map.round();
+    let mut shards = map.period();
     found.unless(shards.all(|s| map.stores_of(s).next().is_some()), || {
         format!("volume {name}: some shard is on none of {:?}", map.stores)
     });
-    let mut on_their_way = volume.leaving.union(&volume.coming);
-    found.unless(on_their_way.all(|s| map.seat_of(*s).is_some()), || {
+    let mut moving = volume.leaving.union(&volume.joining);
+    found.unless(moving.all(|s| map.slot_of(*s).is_some()), || {
         format!("volume {name}: a joining or leaving store has no replica slot")
     });
-    found.unless(volume.coming.is_disjoint(&volume.isr), || {
+    found.unless(volume.joining.is_disjoint(&volume.isr), || {
         format!("volume {name}: an in-sync store is still marked as joining")
     });
     found.unique(
         &format!("stores of volume {name}"),
-        volume.map.seats().map(|(_, store)| store),
+        volume.map.slots().map(|(_, store)| store),
     );
     // A volume that is being deleted may have lost its stride set when one of its stores was removed.
     let set = state.sets.get(&volume.set);
     found.unless(
         set.map_or(volume.phase == Phase::Deleting, |s| {
-            let settled = volume.map.settled().filter(|_| volume.leaving.is_empty());
-            settled.is_none_or(|stores| is_turned(&s.stores, &stores))
+            let settled = volume
+                .map
+                .stores_by_position()
+                .filter(|_| volume.leaving.is_empty());
+            settled.is_none_or(|stores| is_rotation(&s.stores, &stores))
         }),
         || format!("volume {name}: its stores are not those of {}", volume.set),
     );
@@ -166,14 +169,14 @@ fn check_seats(state: &State, volume: &Volume, found: &mut Findings) {
 
 fn check_volume(state: &State, id: VolumeId, volume: &Volume, found: &mut Findings) {
     let name = &volume.name;
-    check_seats(state, volume, found);
+    check_slots(state, volume, found);
     found.unless(shard_without(&volume.map, &volume.isr).is_none(), || {
         format!("volume {name}: some shard has no in-sync replica")
     });
     found.unless(
         volume.phase == Phase::Deleting
             || volume.origin.is_some()
-            || volume.slices.len() == volume.map.seats().count(),
+            || volume.slices.len() == volume.map.slots().count(),
         || {
             format!(
                 "volume {name}: slices {:?} do not match its stores",
@@ -182,17 +185,19 @@ fn check_volume(state: &State, id: VolumeId, volume: &Volume, found: &mut Findin
         },
     );
     let used = volume.desired.is_some() || volume.attachment.is_some();
-    found.unless(!volume.is_put_away() || !used, || {
+    found.unless(!volume.is_restorable() || !used, || {
         format!("volume {name} was deleted, but a host still uses it")
     });
-    let shown = !volume.snapshots.is_empty() || !volume.kept.is_empty();
+    let shown = !volume.snapshots.is_empty() || !volume.retained.is_empty();
     found.unless(
         !volume.retired || shown || volume.phase == Phase::Deleting,
         || format!("volume {name} is retired, but has no snapshots"),
     );
-    let parts = volume.parts().filter(|_| volume.phase != Phase::Deleting);
-    for (seat, store, nsid) in parts {
-        let its = |s: &Slice| (s.volume, s.store, s.position) == (id, store, seat);
+    let parts = volume
+        .slices_by_slot()
+        .filter(|_| volume.phase != Phase::Deleting);
+    for (slot, store, nsid) in parts {
+        let its = |s: &Slice| (s.volume, s.store, s.position) == (id, store, slot);
         found.unless(state.slices.get(&nsid).is_some_and(its), || {
             format!("volume {name}: {nsid} is not its slice on {store}")
         });
@@ -208,12 +213,12 @@ fn check_volume(state: &State, id: VolumeId, volume: &Volume, found: &mut Findin
     });
     check_origin(state, volume, found);
     check_clone(state, volume, found);
-    check_kept(state, (id, volume), found);
+    check_retained(state, (id, volume), found);
     check_growth(state, volume, found);
     check_snapshots(volume, found);
     check_holder(state, volume, found);
     check_device(state, volume, found);
-    check_maintenance(state, (id, volume), found);
+    check_offline_resilver(state, (id, volume), found);
 }
 
 fn check_device(state: &State, volume: &Volume, found: &mut Findings) {
@@ -221,7 +226,7 @@ fn check_device(state: &State, volume: &Volume, found: &mut Findings) {
     found.unless(via == Via::Auto || volume.user().is_some(), || {
         format!("volume {name} is not in use, but has the front end {via}")
     });
-    let snapshots = volume.snapshots.values().chain(volume.kept.values());
+    let snapshots = volume.snapshots.values().chain(volume.retained.values());
     let mut sizes = snapshots.map(|s| s.sector_size).chain([volume.sector_size]);
     let is_emulated = sizes.any(|size| size != SectorSize::Bytes4096);
     found.unless(!(is_emulated && volume.open_access), || {
@@ -234,26 +239,29 @@ fn check_device(state: &State, volume: &Volume, found: &mut Findings) {
     );
 }
 
-fn check_maintenance(state: &State, (id, volume): (VolumeId, &Volume), found: &mut Findings) {
+fn check_offline_resilver(state: &State, (id, volume): (VolumeId, &Volume), found: &mut Findings) {
     let name = &volume.name;
-    let now = maintenance_of(state, state.applied_index, (id, volume));
-    found.unless(volume.maintenance.is_some() == now.is_some(), || {
+    let now = offline_resilver_of(state, state.applied_index, (id, volume));
+    found.unless(volume.offline_resilver.is_some() == now.is_some(), || {
         let is = volume
-            .maintenance
+            .offline_resilver
             .map_or("no server".into(), |m| m.server.to_string());
         format!("volume {name}: its offline resilver is assigned to {is}, which does not match its state")
     });
-    let Some(maintenance) = volume.maintenance else {
+    let Some(offline_resilver) = volume.offline_resilver else {
         return;
     };
-    let server = maintenance.server;
+    let server = offline_resilver.server;
     found.unless(state.servers.contains_key(&server), || {
         format!("volume {name}: to be resilvered by unknown {server}")
     });
-    found.unless(maintenance.epoch.is_none_or(|e| e == volume.epoch), || {
-        let newest = volume.epoch;
-        format!("volume {name}: resilvered by {server} under an epoch other than {newest}")
-    });
+    found.unless(
+        offline_resilver.epoch.is_none_or(|e| e == volume.epoch),
+        || {
+            let newest = volume.epoch;
+            format!("volume {name}: resilvered by {server} under an epoch other than {newest}")
+        },
+    );
 }
 
 fn check_origin(state: &State, volume: &Volume, found: &mut Findings) {
@@ -283,22 +291,24 @@ fn check_clone(state: &State, clone: &Volume, found: &mut Findings) {
         return;
     };
     let snapshot = of.snapshots.get(&origin.generation);
-    let snapshot = snapshot.or_else(|| of.kept.get(&origin.generation));
+    let snapshot = snapshot.or_else(|| of.retained.get(&origin.generation));
     let complete = snapshot.is_some_and(|s| s.state == SnapshotState::Complete);
     // A restored metad may learn that the snapshot and its clones were deleted after the backup.
     let is_gone = snapshot.is_none() && clone.phase == Phase::Deleting;
     found.unless(complete || is_gone && state.level() >= Level(13), || {
         format!("clone {name}: its parent's snapshot is missing or incomplete")
     });
-    let beside = |(seat, store, nsid): (u16, StoreId, Nsid)| {
-        let place = clone.map.place_of(seat);
-        let mut parts = of.parts();
-        parts.any(|(of_seat, other, parent)| {
-            other.disk() == store.disk() && of.map.place_of(of_seat) == place && parent < nsid
+    let beside = |(slot, store, nsid): (u16, StoreId, Nsid)| {
+        let shard_group = clone.map.group_of_slot(slot);
+        let mut parts = of.slices_by_slot();
+        parts.any(|(of_slot, other, parent)| {
+            other.real_id() == store.real_id()
+                && of.map.group_of_slot(of_slot) == shard_group
+                && parent < nsid
         })
     };
-    let lies_there = clone.phase == Phase::Deleting || clone.parts().all(beside);
-    found.unless(lies_there && clone.map.shape == of.map.shape, || {
+    let is_with_parent = clone.phase == Phase::Deleting || clone.slices_by_slot().all(beside);
+    found.unless(is_with_parent && clone.map.shape == of.map.shape, || {
         format!(
             "clone {name}: its slices are not on the same stores as those of {}, or are older",
             of.name
@@ -306,8 +316,8 @@ fn check_clone(state: &State, clone: &Volume, found: &mut Findings) {
     });
 }
 
-fn check_kept(state: &State, (id, volume): (VolumeId, &Volume), found: &mut Findings) {
-    for (generation, kept) in &volume.kept {
+fn check_retained(state: &State, (id, volume): (VolumeId, &Volume), found: &mut Findings) {
+    for (generation, kept) in &volume.retained {
         let mut clones = state.clones_of(id, Some(*generation));
         let named = volume.snapshots.contains_key(generation);
         let is_needed = clones.next().is_some() || state.level() >= Level(12); // by a resilver
@@ -331,7 +341,7 @@ fn check_groups(state: &State, found: &mut Findings) {
         found.unless(parts.len() > 1 && parts.iter().all(Option::is_some), || {
             format!("group snapshot {group} has too few parts, or one is missing")
         });
-        let cut = |p: &Option<Part>| p.is_some_and(|p| p.step >= PartStep::Cut);
+        let cut = |p: &Option<GroupPart>| p.is_some_and(|p| p.step >= GroupStep::Cut);
         let some_cut = parts.iter().any(cut);
         found.unless(!some_cut || parts.iter().all(cut), || {
             format!("group snapshot {group} is cut in some volumes only")
@@ -340,20 +350,20 @@ fn check_groups(state: &State, found: &mut Findings) {
     for (id, volume) in state.volumes.iter() {
         for (generation, snapshot) in &volume.snapshots {
             let pending = snapshot.state == SnapshotState::Pending;
-            found.unless(pending || !snapshot.abandoned, || {
+            found.unless(pending || !snapshot.aborted, || {
                 format!("snapshot {generation} of volume {id} is both complete and aborted")
             });
             let Some(part) = snapshot.part else { continue };
             let group = state.groups.get(&part.group);
             let listed = group.and_then(|members| members.get(id)) == Some(generation);
-            found.unless(pending && listed && !snapshot.abandoned, || {
+            found.unless(pending && listed && !snapshot.aborted, || {
                 format!("snapshot {generation} of volume {id} is not a pending part of its group")
             });
             let holder = volume.holder_epoch();
-            let is_unused = part.step == PartStep::Held && volume.attachment.is_none();
-            let idle = part.holder.is_none() && (part.step >= PartStep::Cut || is_unused);
-            let spoken_for = idle || part.step == PartStep::Whole || holder == part.holder;
-            found.unless(spoken_for, || {
+            let is_unused = part.step == GroupStep::Held && volume.attachment.is_none();
+            let idle = part.holder.is_none() && (part.step >= GroupStep::Cut || is_unused);
+            let has_holder = idle || part.step == GroupStep::Complete || holder == part.holder;
+            found.unless(has_holder, || {
                 format!("snapshot {generation} of volume {id} waits for a holder that is gone")
             });
         }
@@ -376,7 +386,7 @@ fn check_growth(state: &State, volume: &Volume, found: &mut Findings) {
 
 fn check_snapshots(volume: &Volume, found: &mut Findings) {
     let name = &volume.name;
-    found.unless(volume.generations().is_sound(), || {
+    found.unless(volume.generations().is_valid(), || {
         format!(
             "volume {name}: its snapshots do not fit its head, {}",
             volume.head
@@ -471,11 +481,11 @@ fn check_bounds(state: &State, found: &mut Findings) {
         next = index;
     }
     found.unless(
-        state.events.is_empty() || next == state.minted.event,
+        state.events.is_empty() || next == state.last_ids.event,
         || {
             format!(
                 "the last event is {next}, but the last assigned index is {}",
-                state.minted.event
+                state.last_ids.event
             )
         },
     );

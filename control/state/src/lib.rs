@@ -10,12 +10,12 @@
 
 pub mod apply;
 pub mod command;
-pub mod desire;
+pub mod desired_state;
 #[doc(hidden)]
 pub mod fixtures;
 pub mod fsck;
+mod indexes;
 pub mod limits;
-mod marks;
 pub mod model;
 pub mod placement;
 pub mod query;
@@ -28,18 +28,18 @@ mod wording;
 
 pub use apply::{Woken, apply, apply_and_wake, apply_restore, check_labels_of, check_name};
 pub use command::{
-    AttachGrant, Change, ClientId, Command, Copies, Envelope, EventRecord, NewHost, NewServer,
-    NewSpaceLimits, NewStore, NewVolume, Reply, RollbackFate, ScheduleEvent, SliceAddress,
-    SnapshotFate, Subject, VolumeChange, VolumeNews,
+    AttachGrant, Change, ClientId, Command, Envelope, EventRecord, NewHost, NewServer,
+    NewSpaceLimits, NewStore, NewVolume, Replication, Reply, RollbackEvent, ScheduleEvent,
+    SliceAddress, SnapshotEvent, Subject, VolumeChange, VolumeEvent,
 };
-pub use desire::{DesiredAttachment, DesiredMaintenance, DesiredSlice, SliceParent};
+pub use desired_state::{DesiredAttachment, DesiredOfflineResilver, DesiredSlice, SliceParent};
 pub use fsck::{Finding, fsck};
-pub use marks::{SliceMark, VolumeMark};
+pub use indexes::{SliceKey, VolumeKey};
 pub use model::{
-    Arriving, Attachment, Backups, CLIENTD_NQN_PREFIX, Cluster, Content, Domain, Host, HostId,
-    Maintenance, MemberWish, Origin, Phase, READER_HOST_NQN_PREFIX, Rollback,
-    STORAGED_HOST_NQN_PREFIX, Server, SetId, Slice, Snapshot, SpaceLimits, Standing, State, Store,
-    StrideSet, Trash, Volume, reader_host_nqn, storaged_host_nqn,
+    AdminState, Attachment, Backups, CLIENTD_NQN_PREFIX, Cluster, Content, DesiredMember, Domain,
+    Host, HostId, InstantRestore, OfflineResilver, Origin, Phase, READER_HOST_NQN_PREFIX, Rollback,
+    STORAGED_HOST_NQN_PREFIX, Server, SetId, Slice, Snapshot, SpaceLimits, State, Store, StrideSet,
+    Trash, Volume, reader_host_nqn, storaged_host_nqn,
 };
 pub use refusal::{Refusal, RefusalCode};
 pub use schedule::{

@@ -84,7 +84,7 @@ pub const HIGH_WATER_PERCENT_RANGE: RangeInclusive<u32> = 1..=100;
 /// The longest duration that the operator may set for anything, in seconds: ten years.
 pub const TIME_S_MAX: u64 = 3650 * 24 * 3600;
 /// The longest maintenance mode, in seconds. It is limited because the server's replicas are not replaced meanwhile.
-pub const PAUSE_S_MAX: u64 = 7 * 24 * 3600;
+pub const MAINTENANCE_S_MAX: u64 = 7 * 24 * 3600;
 /// The default time that a store may be offline before its replicas are replaced, in seconds. It is longer than a
 /// reboot or the exchange of a hardware part takes.
 pub const REPLACE_AFTER_S_DEFAULT: u64 = 3600;

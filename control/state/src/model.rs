@@ -3,18 +3,20 @@
 //! Only `apply` changes them. All maps are ordered, so that iteration is the same on every member.
 
 use super::command::{ClientId, EventRecord, Reply};
+use super::indexes::{SliceKey, VolumeKey};
 use super::limits;
-use super::marks::{SliceMark, VolumeMark};
 use super::schedule::{RunRecord, Schedule, SnapshotOwner};
 use super::table::Table;
 use serde::{Deserialize, Serialize};
 use shardmap::device::{SectorSize, Via};
 pub use shardmap::generations::Rollback;
 use shardmap::generations::{SnapshotState, VolumeGenerations};
-use shardmap::layer::Layer;
 use shardmap::level::{Level, Since};
-use shardmap::map::{NOBODY, Place, VolumeMap};
-use shardmap::units::{Epoch, Generation, Life, MembershipSeq, Nsid, ServerId, StoreId, VolumeId};
+use shardmap::map::{FREE_SLOT, ShardGroup, VolumeMap};
+use shardmap::replica_set::ReplicaSet;
+use shardmap::units::{
+    Epoch, Generation, MembershipSeq, Nsid, OpenId, ServerId, StoreId, VolumeId,
+};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
 use std::net::SocketAddr;
@@ -60,8 +62,7 @@ pub struct State {
     pub volumes: Table<VolumeId, Volume>,
     pub slices: Table<Nsid, Slice>,
     /// The last ID that was assigned of each kind.
-    #[serde(rename = "minted")]
-    pub minted: Minted,
+    pub last_ids: LastIds,
     /// The pending group snapshots, by group number.
     pub groups: BTreeMap<u64, BTreeMap<VolumeId, Generation>>,
     /// Recent replies to each client, so that a retried command is not applied twice.
@@ -85,7 +86,7 @@ pub struct Cluster {
     /// The desired state of metad members, by ID, as set by commands. A member without an entry stays in the group if
     /// it is already in it, and joins if the configuration files list it.
     #[serde(with = "Since::<12>")]
-    pub members: BTreeMap<u64, MemberWish>,
+    pub members: BTreeMap<u64, DesiredMember>,
     /// The named schedules, by name.
     #[serde(with = "Since::<13>")]
     pub schedules: BTreeMap<String, Schedule>,
@@ -96,13 +97,12 @@ pub struct Cluster {
 
 /// The desired state of a metad member.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct MemberWish {
+pub struct DesiredMember {
     /// The address at which it should be a member, or empty if it should be removed.
     pub address: String,
     /// Its incarnations up to this one may have ended. A data directory of such an incarnation cannot rejoin once the
     /// Raft membership no longer lists it.
-    #[serde(rename = "over")]
-    pub over: u16,
+    pub last_incarnation: u16,
 }
 
 /// The cluster's settings for space: limits, trash retention, replacement and rebalancing.
@@ -125,7 +125,7 @@ pub struct SpaceLimits {
 
 impl SpaceLimits {
     /// Gives the settings that a level adds the defaults of a new cluster, when the cluster reaches that level.
-    pub(super) fn reach(&mut self, before: Level, now: Level) {
+    pub(super) fn apply_level_defaults(&mut self, before: Level, now: Level) {
         if before < Level(12) && now >= Level(12) {
             self.replace_after_s = limits::REPLACE_AFTER_S_DEFAULT;
         }
@@ -146,7 +146,7 @@ impl Default for SpaceLimits {
 
 /// The last ID that was assigned of each kind. IDs start at 1 and are never reused.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Minted {
+pub struct LastIds {
     pub server: u32,
     pub store: u32,
     pub host: u32,
@@ -164,7 +164,7 @@ pub struct Minted {
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Wire,
 )]
 #[wire(name = Standing)]
-pub enum Standing {
+pub enum AdminState {
     /// Accepts new slices.
     #[default]
     Active,
@@ -184,8 +184,7 @@ pub struct Server {
     pub subsystem_nqn: String,
     /// Failure-domain and other labels.
     pub labels: BTreeMap<String, String>,
-    #[serde(rename = "standing")]
-    pub standing: Standing,
+    pub admin_state: AdminState,
     /// When the desired state of its storaged last changed: the log index, with the lineage in the high bits.
     pub desired_index: u64,
     /// The level was raised without this server. Its stores are not used until a storaged that supports the level
@@ -194,21 +193,20 @@ pub struct Server {
     pub left_out: bool,
     /// When its maintenance mode expires, in milliseconds since 1970. 0 means that it is not in maintenance mode.
     #[serde(with = "Since::<12>")]
-    #[serde(rename = "paused_until_unix_ms")]
-    pub paused_until_unix_ms: u64,
+    pub maintenance_until_unix_ms: u64,
 }
 
 impl Server {
     /// Returns the effective admin state. A server in maintenance mode is at least cordoned, so it receives no new
     /// slices and its replicas are not replaced.
-    fn standing(&self) -> Standing {
-        let is_paused = self.paused_until_unix_ms > 0;
-        let least = if is_paused {
-            Standing::Cordoned
+    fn admin_state(&self) -> AdminState {
+        let is_in_maintenance = self.maintenance_until_unix_ms > 0;
+        let least = if is_in_maintenance {
+            AdminState::Cordoned
         } else {
-            Standing::Active
+            AdminState::Active
         };
-        self.standing.max(least)
+        self.admin_state.max(least)
     }
 }
 
@@ -222,12 +220,10 @@ pub struct Store {
     pub size_bytes: u64,
     /// The last open ID that the store reported, or zero if it has reported none.
     #[serde(with = "Since::<12>")]
-    #[serde(rename = "life")]
-    pub life: Life,
+    pub open_id: OpenId,
     /// The store's own admin state. That of its server also applies.
     #[serde(with = "Since::<12>")]
-    #[serde(rename = "standing")]
-    pub standing: Standing,
+    pub admin_state: AdminState,
     /// The store's own address, if it differs from its server's because the server has several reactors.
     #[serde(with = "Since::<12>")]
     pub address: Option<SocketAddr>,
@@ -324,7 +320,7 @@ pub struct Attachment {
 
 /// The offline resilver of a detached volume, and the storaged that is assigned to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Maintenance {
+pub struct OfflineResilver {
     pub server: ServerId,
     /// The epoch that was issued to the storaged, while it holds the volume. It is also the volume's epoch.
     pub epoch: Option<Epoch>,
@@ -334,7 +330,7 @@ pub struct Maintenance {
     pub blank: bool,
 }
 
-/// What a volume is known to contain. Only a volume that is [`Content::Unmade`] may be formatted.
+/// What a volume is known to contain. Only a volume that is [`Content::Empty`] may be formatted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Wire)]
 pub enum Content {
     /// The volume may contain any data.
@@ -343,7 +339,7 @@ pub enum Content {
     /// No host has ever been allowed to write to the volume.
     #[serde(rename = "Unmade")]
     #[wire(name = Unmade)]
-    Unmade,
+    Empty,
     /// An ext4 file system.
     Ext4,
     /// An XFS file system.
@@ -367,10 +363,9 @@ pub struct Snapshot {
     pub created_unix_ms: u64,
     pub state: SnapshotState,
     /// Its progress in a group snapshot, while the group is pending.
-    pub part: Option<Part>,
+    pub part: Option<GroupPart>,
     /// Its group snapshot was aborted, so it is deleted as soon as it completes.
-    #[serde(rename = "abandoned")]
-    pub abandoned: bool,
+    pub aborted: bool,
     #[serde(with = "Since::<12>")]
     pub content: Content,
     /// The volume's sector size when the snapshot was taken. Clones, views, backups and rollbacks use it.
@@ -382,17 +377,17 @@ pub struct Snapshot {
 
 /// One volume's part in a pending group snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Part {
+pub struct GroupPart {
     pub group: u64,
     /// The epoch that may hold writes and complete this part: that of the holder when the group was created, or else of
     /// the first holder before the cut. If this is `None`, any holder may complete the part.
     pub holder: Option<Epoch>,
-    pub step: PartStep,
+    pub step: GroupStep,
 }
 
 /// The progress of one volume's part in a group snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum PartStep {
+pub enum GroupStep {
     /// Writes of the volume may still belong to the snapshot.
     Waiting,
     /// The holder starts no new write.
@@ -400,8 +395,7 @@ pub enum PartStep {
     /// All volumes were held at once. Writes resume, and do not belong to the snapshot.
     Cut,
     /// Complete on the stores.
-    #[serde(rename = "Whole")]
-    Whole,
+    Complete,
 }
 
 /// The snapshot that a view shows, or that a clone starts from.
@@ -449,8 +443,7 @@ pub struct Volume {
     pub verified: bool,
     /// The offline resilver that the volume needs. `None` while a host has or should have the volume, and when all
     /// replicas are in sync and no snapshot is pending.
-    #[serde(rename = "maintenance")]
-    pub maintenance: Option<Maintenance>,
+    pub offline_resilver: Option<OfflineResilver>,
     /// The generation that receives writes. It only increases.
     pub head: Generation,
     /// The snapshots, by generation. A generation before the head that is missing here was deleted.
@@ -460,22 +453,18 @@ pub struct Volume {
     /// For a clone, the snapshot of its parent that it started from.
     pub clone_of: Option<Origin>,
     /// Retained snapshots: deleted, but still needed by a clone or a resilver.
-    #[serde(rename = "kept")]
-    pub kept: BTreeMap<Generation, Snapshot>,
+    pub retained: BTreeMap<Generation, Snapshot>,
     /// The volume is unfenced: its previous host may still be writing until another holder opens the stores. Cleared
     /// when a snapshot completes, which shows that this has happened.
-    #[serde(rename = "forsaken")]
-    pub forsaken: bool,
+    pub unfenced: bool,
     /// The rollback that is in progress.
     pub rollback: Option<Rollback>,
     /// Stores that were reverted to an old image and have not left the in-sync set yet.
     #[serde(with = "Since::<12>")]
-    #[serde(rename = "set_back")]
-    pub set_back: BTreeSet<StoreId>,
+    pub reverted_stores: BTreeSet<StoreId>,
     /// Stores that were declared lost while the volume is unverified.
     #[serde(with = "Since::<12>")]
-    #[serde(rename = "given_up")]
-    pub given_up: BTreeSet<StoreId>,
+    pub declared_lost: BTreeSet<StoreId>,
     /// Labels by which operators and schedules select the volume.
     #[serde(with = "Since::<12>")]
     pub labels: BTreeMap<String, String>,
@@ -496,17 +485,14 @@ pub struct Volume {
     pub leaving: BTreeSet<StoreId>,
     /// Stores that are receiving missing replicas and have never been in sync.
     #[serde(with = "Since::<12>")]
-    #[serde(rename = "coming")]
-    pub coming: BTreeSet<StoreId>,
+    pub joining: BTreeSet<StoreId>,
     /// The last alias of each store that the volume has added or left. A new replica on the store gets a later alias,
     /// because the holder may not know of the change yet and may still refer to the old replica.
     #[serde(with = "Since::<12>")]
-    #[serde(rename = "left")]
-    pub left: BTreeMap<StoreId, StoreId>,
+    pub last_alias: BTreeMap<StoreId, StoreId>,
     /// The instant restore that is in progress.
     #[serde(with = "Since::<12>")]
-    #[serde(rename = "arriving")]
-    pub arriving: Option<Arriving>,
+    pub instant_restore: Option<InstantRestore>,
     /// The volume's backups, by bucket name.
     #[serde(with = "Since::<12>")]
     pub backups: BTreeMap<String, Backups>,
@@ -534,15 +520,14 @@ pub struct Backups {
     /// When the schedule was created, by the leader's wall clock, in milliseconds since 1970.
     pub since_unix_ms: u64,
     /// The number of the latest backup, or 0 if there is none.
-    #[serde(rename = "last_point")]
-    pub last_point: u32,
+    pub last_backup: u32,
     /// When the snapshot of the latest backup was taken.
     pub last_unix_ms: u64,
 }
 
 /// An instant restore in progress. The backup's data becomes the volume's first snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Arriving {
+pub struct InstantRestore {
     /// The location of the backup. See [`Command::RestoreVolume`](super::Command::RestoreVolume).
     pub backup: String,
     /// Stores that have not fetched all of the backup yet.
@@ -552,11 +537,11 @@ pub struct Arriving {
 impl Volume {
     /// Returns whether the volume is deleted, even if it can still be restored. Another volume may then use its name.
     pub fn is_deleted(&self) -> bool {
-        self.phase == Phase::Deleting || self.is_put_away()
+        self.phase == Phase::Deleting || self.is_restorable()
     }
 
     /// Returns whether the volume is in the trash or retired: deleted, but with its data kept.
-    pub fn is_put_away(&self) -> bool {
+    pub fn is_restorable(&self) -> bool {
         self.trash.is_some() || self.retired
     }
 
@@ -579,8 +564,8 @@ impl Volume {
 
     /// Returns the holder's epoch, if the volume has a holder.
     pub fn holder_epoch(&self) -> Option<Epoch> {
-        let maintained = self.maintenance.and_then(|m| m.epoch);
-        self.attachment.map(|a| a.epoch).or(maintained)
+        let resilver_epoch = self.offline_resilver.and_then(|m| m.epoch);
+        self.attachment.map(|a| a.epoch).or(resilver_epoch)
     }
 
     /// Returns the next epoch to issue in the given lineage.
@@ -591,11 +576,11 @@ impl Volume {
 
     /// Returns the head and the snapshots as the data path sees them, including retained snapshots.
     pub fn generations(&self) -> VolumeGenerations {
-        let snapshots = self.snapshots.iter().chain(&self.kept);
+        let snapshots = self.snapshots.iter().chain(&self.retained);
         VolumeGenerations {
             head: self.head,
             snapshots: snapshots.map(|(g, s)| (*g, s.state)).collect(),
-            hold: self.pending_part().is_some_and(|p| p.step < PartStep::Cut),
+            hold: self.pending_part().is_some_and(|p| p.step < GroupStep::Cut),
         }
     }
 
@@ -608,16 +593,16 @@ impl Volume {
     }
 
     /// Returns the volume's part in a pending group snapshot.
-    pub fn pending_part(&self) -> Option<Part> {
+    pub fn pending_part(&self) -> Option<GroupPart> {
         self.pending_snapshot().and_then(|(_, s)| s.part)
     }
 
     /// Returns whether there is a snapshot that the holder still has to complete.
     pub fn has_unfinished_snapshot(&self) -> bool {
-        let whole = self
+        let is_complete = self
             .pending_part()
-            .is_some_and(|p| p.step == PartStep::Whole);
-        self.pending_snapshot().is_some() && !whole
+            .is_some_and(|p| p.step == GroupStep::Complete);
+        self.pending_snapshot().is_some() && !is_complete
     }
 
     pub fn snapshot_named(&self, name: &str) -> Option<(Generation, &Snapshot)> {
@@ -627,42 +612,49 @@ impl Volume {
 
     /// Picks one store for each shard group, ignoring moves in progress. Prefers a store that is in sync, and then one
     /// that is not leaving. Omits shard groups whose stores are all leaving.
-    fn resting(&self) -> BTreeMap<Place, StoreId> {
-        let mut resting = BTreeMap::new();
-        for (seat, store) in self.map.seats() {
-            let worth = |s: &StoreId| (self.isr.contains(s), !self.leaving.contains(s));
-            let best = resting.entry(self.map.place_of(seat)).or_insert(store);
-            if worth(&store) >= worth(best) {
+    fn settled_stores(&self) -> BTreeMap<ShardGroup, StoreId> {
+        let mut settled_stores = BTreeMap::new();
+        for (slot, store) in self.map.slots() {
+            let rank = |s: &StoreId| (self.isr.contains(s), !self.leaving.contains(s));
+            let best = settled_stores
+                .entry(self.map.group_of_slot(slot))
+                .or_insert(store);
+            if rank(&store) >= rank(best) {
                 *best = store;
             }
         }
-        resting.retain(|place, _| !self.is_left(*place));
-        resting
+        settled_stores.retain(|shard_group, _| !self.is_group_leaving(*shard_group));
+        settled_stores
     }
 
     /// Returns the volume map with one store at each position of the first replica set, ignoring moves in progress.
-    pub fn resting_map(&self) -> VolumeMap {
-        let resting = self.resting();
+    pub fn settled_map(&self) -> VolumeMap {
+        let settled_stores = self.settled_stores();
         let at = |position| {
-            let layer = Layer::FIRST;
-            resting.get(&Place { layer, position }).copied()
+            let replica_set = ReplicaSet::FIRST;
+            settled_stores
+                .get(&ShardGroup {
+                    replica_set,
+                    position,
+                })
+                .copied()
         };
         let positions = 0..self.map.shape.stride;
         VolumeMap {
-            stores: positions.map(|p| at(p).unwrap_or(NOBODY)).collect(),
-            layers: Vec::new(),
+            stores: positions.map(|p| at(p).unwrap_or(FREE_SLOT)).collect(),
+            replica_sets: Vec::new(),
             ..self.map.clone()
         }
     }
 
-    /// Like `resting_map`, but for all replica sets and with each store in its current slot. A new clone is placed on
+    /// Like `settled_map`, but for all replica sets and with each store in its current slot. A new clone is placed on
     /// this map.
-    pub fn resting_seats(&self) -> VolumeMap {
-        let resting: BTreeSet<StoreId> = self.resting().into_values().collect();
+    pub fn settled_slots(&self) -> VolumeMap {
+        let settled_stores: BTreeSet<StoreId> = self.settled_stores().into_values().collect();
         let mut map = self.map.clone();
-        for (seat, store) in self.map.seats() {
-            if !resting.contains(&store) {
-                map.free(seat);
+        for (slot, store) in self.map.slots() {
+            if !settled_stores.contains(&store) {
+                map.free_slot(slot);
             }
         }
         map.trim();
@@ -670,45 +662,45 @@ impl Volume {
     }
 
     /// Returns whether all stores of a shard group are leaving.
-    pub fn is_left(&self, place: Place) -> bool {
-        let mut there = self.map.stores_at(place);
+    pub fn is_group_leaving(&self, shard_group: ShardGroup) -> bool {
+        let mut there = self.map.stores_of_group(shard_group);
         there.all(|store| self.leaving.contains(&store))
     }
 
     /// Returns the alias under which `other`, a clone or the parent, has the same shard group on the same disk as
     /// `store`.
-    pub fn beside(&self, store: StoreId, other: &Self) -> Option<StoreId> {
-        let place = self.map.place_of_store(store)?;
-        let mut there = other.map.stores_at(place);
-        there.find(|theirs| theirs.disk() == store.disk())
+    pub fn alias_in(&self, store: StoreId, other: &Self) -> Option<StoreId> {
+        let shard_group = self.map.group_of_store(store)?;
+        let mut there = other.map.stores_of_group(shard_group);
+        there.find(|theirs| theirs.real_id() == store.real_id())
     }
 
     /// Iterates over the aliases under which a disk holds replicas of the volume.
-    pub fn parts_on(&self, disk: StoreId) -> impl Iterator<Item = StoreId> + '_ {
-        let stores = self.map.seats().map(|(_, store)| store);
-        stores.filter(move |store| store.disk() == disk)
+    pub fn aliases_on(&self, disk: StoreId) -> impl Iterator<Item = StoreId> + '_ {
+        let stores = self.map.slots().map(|(_, store)| store);
+        stores.filter(move |store| store.real_id() == disk)
     }
 
     /// Iterates over the replica slot, store and NSID of each slice. The result is not valid while the volume is being
     /// deleted.
-    pub fn parts(&self) -> impl Iterator<Item = (u16, StoreId, Nsid)> + '_ {
-        let seats = self.map.seats().zip(&self.slices);
-        seats.map(|((seat, store), nsid)| (seat, store, *nsid))
+    pub fn slices_by_slot(&self) -> impl Iterator<Item = (u16, StoreId, Nsid)> + '_ {
+        let slots = self.map.slots().zip(&self.slices);
+        slots.map(|((slot, store), nsid)| (slot, store, *nsid))
     }
 
     /// Returns whether copying data to stale replicas is the only work left for an offline resilver.
-    pub fn lacks_copies_alone(&self) -> bool {
+    pub fn needs_only_resilver(&self) -> bool {
         self.verified
             && !self.has_unfinished_snapshot()
             && self.rollback.is_none()
-            && self.set_back.is_empty()
-            && self.maintenance.is_none_or(|m| !m.blank)
+            && self.reverted_stores.is_empty()
+            && self.offline_resilver.is_none_or(|m| !m.blank)
             && self.leaving.is_disjoint(&self.isr)
     }
 
     /// Iterates over the volume's stores that are not in the in-sync set.
     pub fn out_of_sync(&self) -> impl Iterator<Item = StoreId> + '_ {
-        let stores = self.map.seats().map(|(_, store)| store);
+        let stores = self.map.slots().map(|(_, store)| store);
         stores.filter(|s| !self.isr.contains(s))
     }
 }
@@ -722,8 +714,7 @@ pub struct Slice {
     /// The replica slot.
     pub position: u16,
     /// The provisioned size: the number of bytes that the slice can grow to.
-    #[serde(rename = "promised_bytes")]
-    pub promised_bytes: u64,
+    pub provisioned_bytes: u64,
     /// The slice exists: its storaged confirmed it, or a holder added it to the in-sync set.
     pub confirmed: bool,
     /// The volume size that the slice covers, in blocks, as last reported by its storaged.
@@ -762,7 +753,7 @@ impl State {
 
     /// Finds a volume by name. Returns a deleted volume only if no live one has the name.
     pub fn volume_named(&self, name: &str) -> Option<(VolumeId, &Volume)> {
-        let mut named = self.volumes.with(VolumeMark::Name(name.to_owned()));
+        let mut named = self.volumes.by_key(VolumeKey::Name(name.to_owned()));
         let first = named.next()?;
         let best = if first.1.is_deleted() {
             named.find(|(_, v)| !v.is_deleted()).unwrap_or(first)
@@ -797,19 +788,19 @@ impl State {
 
     /// Counts the snapshots of all volumes, including retained snapshots.
     pub fn snapshot_count(&self) -> usize {
-        let of = |v: &Volume| v.snapshots.len() + v.kept.len();
+        let of = |v: &Volume| v.snapshots.len() + v.retained.len();
         self.volumes.values().map(of).sum()
     }
 
     /// Iterates over the names of a group's volumes whose part is incomplete and not past `step`.
-    pub fn behind_in_group(&self, group: u64, step: PartStep) -> impl Iterator<Item = &String> {
+    pub fn behind_in_group(&self, group: u64, step: GroupStep) -> impl Iterator<Item = &String> {
         let members = self.groups.get(&group).into_iter().flatten();
         let volumes = members.filter_map(|(id, _)| self.volumes.get(id));
-        let far = move |v: &&Volume| {
+        let is_behind = move |v: &&Volume| {
             let part = v.pending_part();
-            part.is_some_and(|p| p.step <= step && p.step < PartStep::Whole)
+            part.is_some_and(|p| p.step <= step && p.step < GroupStep::Complete)
         };
-        volumes.filter(far).map(|v| &v.name)
+        volumes.filter(is_behind).map(|v| &v.name)
     }
 
     /// Iterates over the clones of one snapshot, or of all snapshots of the volume. Includes clones that are being
@@ -819,30 +810,30 @@ impl State {
         volume: VolumeId,
         generation: Option<Generation>,
     ) -> impl Iterator<Item = &Volume> {
-        let begins = move |o: Origin| {
+        let starts_from = move |o: Origin| {
             o.volume == volume && generation.is_none_or(|wanted| wanted == o.generation)
         };
-        let volumes = self.volumes.with(VolumeMark::Origin(volume));
+        let volumes = self.volumes.by_key(VolumeKey::Origin(volume));
         let volumes = volumes.map(|(_, v)| v);
-        volumes.filter(move |v| v.clone_of.is_some_and(begins))
+        volumes.filter(move |v| v.clone_of.is_some_and(starts_from))
     }
 
     /// Returns whether a store has created its slice of a volume. A clone's slice is created only when the parent's
     /// snapshot is complete on that store.
     pub fn has_slice(&self, volume: &Volume, store: StoreId) -> bool {
-        let mut parts = volume.parts();
+        let mut parts = volume.slices_by_slot();
         parts.any(|(_, s, nsid)| s == store && self.slices[&nsid].confirmed)
     }
 
     /// Returns whether the stores should remove a volume's slices: it is being deleted, and its clones are gone.
-    pub fn is_to_go(&self, id: VolumeId) -> bool {
+    pub fn should_remove_slices(&self, id: VolumeId) -> bool {
         let deleting = |v: &Volume| v.phase == Phase::Deleting;
         self.volumes.get(&id).is_some_and(deleting) && self.clones_of(id, None).next().is_none()
     }
 
     /// Finds a store by its ID or by one of its aliases.
     pub fn store(&self, id: StoreId) -> Option<&Store> {
-        self.stores.get(&id.disk())
+        self.stores.get(&id.real_id())
     }
 
     /// Returns the failure domain of a volume.
@@ -851,9 +842,11 @@ impl State {
     }
 
     /// Returns a store's effective admin state: the stricter of its own and its server's.
-    pub fn standing_of(&self, store: &Store) -> Standing {
+    pub fn admin_state_of(&self, store: &Store) -> AdminState {
         let server = self.servers.get(&store.server);
-        server.map_or(store.standing, |s| s.standing().max(store.standing))
+        server.map_or(store.admin_state, |s| {
+            s.admin_state().max(store.admin_state)
+        })
     }
 
     /// Returns a store's address, or `None` if its server was removed.
@@ -863,10 +856,10 @@ impl State {
     }
 
     /// Returns the provisioned bytes of each store. Stores without slices are omitted.
-    pub fn promised_bytes(&self) -> BTreeMap<StoreId, u64> {
-        let of_store = |(mark, bytes)| match mark {
-            SliceMark::Store(store) => Some((store, bytes)),
-            SliceMark::LeftBy(_) => None,
+    pub fn provisioned_bytes(&self) -> BTreeMap<StoreId, u64> {
+        let of_store = |(key, bytes)| match key {
+            SliceKey::Store(store) => Some((store, bytes)),
+            SliceKey::LeftBy(_) => None,
         };
         self.slices.totals().filter_map(of_store).collect()
     }
@@ -877,7 +870,7 @@ impl State {
     }
 
     /// Returns how many bytes may be provisioned on a store of this size.
-    pub fn promisable_bytes(&self, size_bytes: u64) -> u64 {
+    pub fn provisionable_bytes(&self, size_bytes: u64) -> u64 {
         let percent = self.space_limits().overcommit_percent;
         u64::try_from(u128::from(size_bytes) * u128::from(percent) / 100).unwrap_or(u64::MAX)
     }

@@ -26,13 +26,13 @@ pub trait Id: Copy + Ord + fmt::Debug {
 /// A value that a table can hold.
 pub trait Record: Clone {
     /// A secondary index key.
-    type Mark: Clone + Ord + fmt::Debug;
+    type Key: Clone + Ord + fmt::Debug;
 
     /// Returns all of the record's current index keys.
-    fn marks(&self) -> Vec<Self::Mark>;
+    fn index_keys(&self) -> Vec<Self::Key>;
 
     /// Returns an amount that the table sums under an index key ([`Table::totals`]).
-    fn amount(&self) -> Option<(Self::Mark, u64)> {
+    fn amount(&self) -> Option<(Self::Key, u64)> {
         None
     }
 }
@@ -40,14 +40,14 @@ pub trait Record: Clone {
 /// What the index knows about a record that may have changed since.
 #[derive(Clone)]
 struct Indexed<M> {
-    marks: Vec<M>,
+    index_keys: Vec<M>,
     amount: Option<(M, u64)>,
 }
 
 impl<M> Indexed<M> {
-    fn of<V: Record<Mark = M>>(record: Option<&V>) -> Self {
+    fn of<V: Record<Key = M>>(record: Option<&V>) -> Self {
         Self {
-            marks: record.map(V::marks).unwrap_or_default(),
+            index_keys: record.map(V::index_keys).unwrap_or_default(),
             amount: record.and_then(V::amount),
         }
     }
@@ -56,18 +56,18 @@ impl<M> Indexed<M> {
 /// For each index key, the number of records that have an amount under it, and the sum of these amounts.
 type Totals<M> = BTreeMap<M, (usize, u64)>;
 
-fn add_to<M: Ord>(totals: &mut Totals<M>, (mark, amount): (M, u64)) {
-    let (count, sum) = totals.entry(mark).or_default();
+fn add_to<M: Ord>(totals: &mut Totals<M>, (key, amount): (M, u64)) {
+    let (count, sum) = totals.entry(key).or_default();
     *count += 1;
     *sum += amount;
 }
 
-fn subtract_from<M: Ord>(totals: &mut Totals<M>, (mark, amount): (M, u64)) {
-    let (count, sum) = totals.get_mut(&mark).expect("the amount was added");
+fn subtract_from<M: Ord>(totals: &mut Totals<M>, (key, amount): (M, u64)) {
+    let (count, sum) = totals.get_mut(&key).expect("the amount was added");
     *count -= 1;
     *sum -= amount;
     if *count == 0 {
-        totals.remove(&mark);
+        totals.remove(&key);
     }
 }
 
@@ -77,11 +77,11 @@ pub struct Table<K: Id, V: Record> {
     chunks: BTreeMap<u32, Arc<BTreeMap<K, V>>>,
     len: usize,
     /// The secondary index. If it is `None`, queries scan all records.
-    index: Option<BTreeSet<(V::Mark, K)>>,
+    index: Option<BTreeSet<(V::Key, K)>>,
     /// Records that may have changed since the last reindex, with the keys that the index has for them.
-    changed: BTreeMap<K, Indexed<V::Mark>>,
+    changed: BTreeMap<K, Indexed<V::Key>>,
     /// Part of the index, and valid only with it.
-    totals: Totals<V::Mark>,
+    totals: Totals<V::Key>,
     /// The latest changes with their log indexes, oldest first. Valid only with the index.
     journal: VecDeque<(u64, K)>,
     /// The journal has every change after this log index.
@@ -147,14 +147,14 @@ impl<K: Id, V: Record> Table<K, V> {
     pub fn remove(&mut self, id: &K) -> Option<V> {
         let chunk = self.chunks.get_mut(&id.chunk())?;
         let chunk = Arc::make_mut(chunk);
-        let gone = chunk.remove(id)?;
+        let removed = chunk.remove(id)?;
         if chunk.is_empty() {
             self.chunks.remove(&id.chunk());
         }
         self.len -= 1;
-        let indexed = || Indexed::of(Some(&gone));
+        let indexed = || Indexed::of(Some(&removed));
         self.changed.entry(*id).or_insert_with(indexed);
-        Some(gone)
+        Some(removed)
     }
 
     /// Iterates over all IDs and records, in order of ID.
@@ -186,12 +186,12 @@ impl<K: Id, V: Record> Table<K, V> {
     }
 
     /// Iterates over the records that have an index key, in order of ID.
-    pub fn with(&self, mark: V::Mark) -> impl Iterator<Item = (&K, &V)> {
+    pub fn by_key(&self, key: V::Key) -> impl Iterator<Item = (&K, &V)> {
         let ids: BTreeSet<K> = match &self.index {
             None => self.keys().copied().collect(),
             Some(index) => {
-                let from = index.range((mark.clone(), K::FIRST)..);
-                let found = from.take_while(|(other, _)| *other == mark);
+                let from = index.range((key.clone(), K::FIRST)..);
+                let found = from.take_while(|(other, _)| *other == key);
                 found
                     .map(|(_, id)| *id)
                     .chain(self.changed.keys().copied())
@@ -202,19 +202,19 @@ impl<K: Id, V: Record> Table<K, V> {
             let chunk = self.chunks.get(&id.chunk())?;
             chunk.get_key_value(&id)
         });
-        let is_sure = move |id: &K| self.index.is_some() && !self.changed.contains_key(id);
-        records.filter(move |(id, record)| is_sure(id) || record.marks().contains(&mark))
+        let is_indexed = move |id: &K| self.index.is_some() && !self.changed.contains_key(id);
+        records.filter(move |(id, record)| is_indexed(id) || record.index_keys().contains(&key))
     }
 
     /// Returns the sum of [`Record::amount`] for each index key. With an index, the cost does not depend on the number
     /// of records.
-    pub fn totals(&self) -> impl Iterator<Item = (V::Mark, u64)> {
+    pub fn totals(&self) -> impl Iterator<Item = (V::Key, u64)> {
         let totals = if self.index.is_some() && self.changed.is_empty() {
             self.totals.clone()
         } else {
             self.fresh_totals()
         };
-        totals.into_iter().map(|(mark, (_, sum))| (mark, sum))
+        totals.into_iter().map(|(key, (_, sum))| (key, sum))
     }
 
     /// Returns the IDs of the records that entries after `log_index` may have added, changed or removed, possibly with
@@ -237,7 +237,7 @@ impl<K: Id, V: Record> Table<K, V> {
     }
 
     /// Updates the index after the entry at `log_index`. Returns the index keys that records have gained or lost.
-    pub(super) fn reindex(&mut self, log_index: u64) -> Vec<V::Mark> {
+    pub(super) fn reindex(&mut self, log_index: u64) -> Vec<V::Key> {
         let changed = std::mem::take(&mut self.changed);
         let Some(mut index) = self.index.take() else {
             self.index = Some(self.fresh_index());
@@ -248,13 +248,21 @@ impl<K: Id, V: Record> Table<K, V> {
         let mut moved = Vec::new();
         for (id, before) in changed {
             let now = Indexed::of(self.get(&id));
-            for mark in before.marks.iter().filter(|m| !now.marks.contains(m)) {
-                index.remove(&(mark.clone(), id));
-                moved.push(mark.clone());
+            for key in before
+                .index_keys
+                .iter()
+                .filter(|m| !now.index_keys.contains(m))
+            {
+                index.remove(&(key.clone(), id));
+                moved.push(key.clone());
             }
-            for mark in now.marks.into_iter().filter(|m| !before.marks.contains(m)) {
-                index.insert((mark.clone(), id));
-                moved.push(mark);
+            for key in now
+                .index_keys
+                .into_iter()
+                .filter(|m| !before.index_keys.contains(m))
+            {
+                index.insert((key.clone(), id));
+                moved.push(key);
             }
             if let Some(amount) = before.amount {
                 subtract_from(&mut self.totals, amount);
@@ -268,7 +276,7 @@ impl<K: Id, V: Record> Table<K, V> {
         moved
     }
 
-    fn fresh_totals(&self) -> Totals<V::Mark> {
+    fn fresh_totals(&self) -> Totals<V::Key> {
         let mut totals = Totals::new();
         for amount in self.values().filter_map(V::amount) {
             add_to(&mut totals, amount);
@@ -276,18 +284,18 @@ impl<K: Id, V: Record> Table<K, V> {
         totals
     }
 
-    fn fresh_index(&self) -> BTreeSet<(V::Mark, K)> {
+    fn fresh_index(&self) -> BTreeSet<(V::Key, K)> {
         let all = self.iter();
-        all.flat_map(|(id, record)| record.marks().into_iter().map(|mark| (mark, *id)))
+        all.flat_map(|(id, record)| record.index_keys().into_iter().map(|key| (key, *id)))
             .collect()
     }
 
     /// Returns whether the index, if there is one, matches the records.
-    pub(super) fn is_sound(&self) -> bool {
+    pub(super) fn is_consistent(&self) -> bool {
         let Some(index) = &self.index else {
             return true;
         };
-        let is_up_to_date = |(_, id): &&(V::Mark, K)| !self.changed.contains_key(id);
+        let is_up_to_date = |(_, id): &&(V::Key, K)| !self.changed.contains_key(id);
         let fresh = self.fresh_index();
         let has_right_totals = !self.changed.is_empty() || self.totals == self.fresh_totals();
         has_right_totals
@@ -298,7 +306,7 @@ impl<K: Id, V: Record> Table<K, V> {
     }
 
     /// Returns a copy without the index, for serialisation.
-    pub(super) fn bare(&self) -> Self {
+    pub(super) fn without_index(&self) -> Self {
         Self {
             chunks: self.chunks.clone(),
             len: self.len,
@@ -388,9 +396,9 @@ mod test {
 
     /// A number is indexed by its last two digits.
     impl Record for u32 {
-        type Mark = u32;
+        type Key = u32;
 
-        fn marks(&self) -> Vec<u32> {
+        fn index_keys(&self) -> Vec<u32> {
             vec![self % 10, self / 10 % 10]
         }
 
@@ -420,7 +428,7 @@ mod test {
     }
 
     #[derive(Clone, Debug)]
-    enum Deed {
+    enum Operation {
         Insert(u16, u32),
         Remove(u16),
         Change(u16, u32),
@@ -429,15 +437,15 @@ mod test {
         Copy,
     }
 
-    fn any_deed() -> impl Strategy<Value = Deed> {
+    fn any_operation() -> impl Strategy<Value = Operation> {
         let (id, record) = (0u16..20, 0u32..100);
         prop_oneof![
-            4 => (id.clone(), record.clone()).prop_map(|(id, to)| Deed::Insert(id, to)),
-            2 => id.clone().prop_map(Deed::Remove),
-            4 => (id, record).prop_map(|(id, to)| Deed::Change(id, to)),
-            1 => Just(Deed::ChangeAll),
-            2 => Just(Deed::Reindex),
-            1 => Just(Deed::Copy),
+            4 => (id.clone(), record.clone()).prop_map(|(id, to)| Operation::Insert(id, to)),
+            2 => id.clone().prop_map(Operation::Remove),
+            4 => (id, record).prop_map(|(id, to)| Operation::Change(id, to)),
+            1 => Just(Operation::ChangeAll),
+            2 => Just(Operation::Reindex),
+            1 => Just(Operation::Copy),
         ]
     }
 
@@ -445,35 +453,35 @@ mod test {
         /// After any operations the table equals a plain map, index queries match a full scan, and copies are
         /// unchanged.
         #[test]
-        fn a_table_is_a_map_with_a_lookup(deeds in prop::collection::vec(any_deed(), 0..60)) {
+        fn a_table_is_a_map_with_a_lookup(operations in prop::collection::vec(any_operation(), 0..60)) {
             let (mut table, mut map) = (Table::<u16, u32>::default(), BTreeMap::new());
-            let mut copies = Vec::new();
-            for deed in deeds {
-                match deed {
-                    Deed::Insert(id, to) => prop_assert_eq!(table.insert(id, to), map.insert(id, to)),
-                    Deed::Remove(id) => prop_assert_eq!(table.remove(&id), map.remove(&id)),
-                    Deed::Change(id, to) => {
+            let mut replication = Vec::new();
+            for operation in operations {
+                match operation {
+                    Operation::Insert(id, to) => prop_assert_eq!(table.insert(id, to), map.insert(id, to)),
+                    Operation::Remove(id) => prop_assert_eq!(table.remove(&id), map.remove(&id)),
+                    Operation::Change(id, to) => {
                         table.get_mut(&id).into_iter().for_each(|record| *record = to);
                         map.entry(id).and_modify(|record| *record = to);
                     }
-                    Deed::ChangeAll => {
+                    Operation::ChangeAll => {
                         table.values_mut().for_each(|record| *record = 99 - *record);
                         map.values_mut().for_each(|record| *record = 99 - *record);
                     }
-                    Deed::Reindex => drop(table.reindex(0)),
-                    Deed::Copy => copies.push((table.bare(), map.clone())),
+                    Operation::Reindex => drop(table.reindex(0)),
+                    Operation::Copy => replication.push((table.without_index(), map.clone())),
                 }
-                prop_assert!(table.is_sound());
+                prop_assert!(table.is_consistent());
                 prop_assert_eq!((table.len(), table.is_empty()), (map.len(), map.is_empty()));
                 prop_assert!(table.iter().eq(map.iter()));
                 prop_assert!(table.after(Some(7)).eq(map.range(8..)));
                 prop_assert_eq!(table.last_key_value(), map.last_key_value());
-                for mark in 0..10 {
-                    let here = |(_, record): &(&u16, &u32)| record.marks().contains(&mark);
-                    prop_assert!(table.with(mark).eq(map.iter().filter(here)), "{}", mark);
+                for key in 0..10 {
+                    let here = |(_, record): &(&u16, &u32)| record.index_keys().contains(&key);
+                    prop_assert!(table.by_key(key).eq(map.iter().filter(here)), "{}", key);
                 }
             }
-            for (copy, then) in &copies {
+            for (copy, then) in &replication {
                 prop_assert!(copy.iter().eq(then.iter()));
             }
             let bytes = postcard::to_stdvec(&table).unwrap();
@@ -486,8 +494,8 @@ mod test {
     fn a_corrupt_index_is_detected() {
         let mut table: Table<u16, u32> = [(1, 12), (9, 34)].into_iter().collect();
         table.reindex(0);
-        assert!(table.is_sound());
+        assert!(table.is_consistent());
         table.index.as_mut().unwrap().remove(&(3, 9));
-        assert!(!table.is_sound());
+        assert!(!table.is_consistent());
     }
 }

@@ -3,7 +3,7 @@
 mod commands;
 mod history;
 
-use super::desire::{attachments_of_host, slices_of_server};
+use super::desired_state::{attachments_of_host, slices_of_server};
 use super::*;
 pub(crate) use crate::fixtures::*;
 use SnapshotState::{Complete, Pending};
@@ -18,7 +18,7 @@ use uuid::Uuid;
 
 #[test]
 fn commands_are_refused_before_the_cluster_is_initialised() {
-    let mut it = Cluster0::default();
+    let mut it = TestCluster::default();
     assert_eq!(it.refused(server(1)), RefusalCode::NotInitialised);
     assert_eq!(
         it.run(Command::InitCluster {
@@ -43,7 +43,7 @@ fn commands_are_refused_before_the_cluster_is_initialised() {
 
 #[test]
 fn a_store_of_another_cluster_is_refused() {
-    let mut it = Cluster0::with_servers(1);
+    let mut it = TestCluster::with_servers(1);
     let foreign = NewStore {
         cluster: Uuid::from_u128(99),
         server: ServerId(1),
@@ -59,14 +59,14 @@ fn a_store_of_another_cluster_is_refused() {
 
 #[test]
 fn a_volume_is_ready_only_when_every_slice_is_confirmed() {
-    let mut it = Cluster0::with_servers(3);
+    let mut it = TestCluster::with_servers(3);
     it.run(Command::CreateVolume(volume("v")));
     let slices: Vec<_> = it.state.slices.iter().map(|(n, s)| (*n, s.store)).collect();
     assert_eq!(slices.len(), 3);
-    it.run(asks::desire(VOL, 1));
+    it.run(requests::request_attach(VOL, 1));
     for (nsid, _) in &slices {
         assert_eq!(it.state.volumes[&VOL].phase, Phase::Creating);
-        let attach = asks::attach(VOL, 1);
+        let attach = requests::attach(VOL, 1);
         assert_eq!(it.refused(attach), RefusalCode::NotReady);
         it.confirm(*nsid);
     }
@@ -79,16 +79,16 @@ fn a_volume_that_is_smaller_than_a_shard_is_provisioned_with_its_own_size_from_l
     let mut small = volume("small");
     small.size_bytes = small.shard_bytes / 4;
     for (level, bytes) in [(12, small.shard_bytes), (13, small.size_bytes)] {
-        let mut it = Cluster0::at_level(Level(level), 3);
+        let mut it = TestCluster::at_level(Level(level), 3);
         it.run(Command::CreateVolume(small.clone()));
-        let provisioned: Vec<u64> = it.state.promised_bytes().into_values().collect();
+        let provisioned: Vec<u64> = it.state.provisioned_bytes().into_values().collect();
         assert_eq!(provisioned, [bytes; 3]);
     }
 }
 
 #[test]
 fn bad_volumes_are_refused_by_kind() {
-    let mut it = Cluster0::with_servers(3);
+    let mut it = TestCluster::with_servers(3);
     it.ready_volume();
     let other = |f: &dyn Fn(&mut NewVolume)| {
         let mut v = volume("w");
@@ -149,13 +149,13 @@ fn bad_volumes_are_refused_by_kind() {
 
 #[test]
 fn a_standard_host_is_admitted_and_attaches_nothing() {
-    let mut it = Cluster0::with_servers(3);
+    let mut it = TestCluster::with_servers(3);
     it.ready_volume();
     let woken = it.state.servers[&ServerId(1)].desired_index;
     assert_eq!(it.run(standard_host(1)), Reply::Host(HostId(3)));
     assert!(it.state.servers[&ServerId(1)].desired_index > woken);
     let nqn = "nqn.2014-08.org.nvmexpress:uuid:1".to_owned();
-    assert!(desire::known_hosts(&it.state).contains(&nqn));
+    assert!(desired_state::known_hosts(&it.state).contains(&nqn));
     assert_eq!(
         it.run(standard_host(1)),
         Reply::Host(HostId(3)),
@@ -176,15 +176,15 @@ fn a_standard_host_is_admitted_and_attaches_nothing() {
     assert_eq!(it.refused(with("x", "web1")), RefusalCode::Invalid);
     let clientd = "nqn.2026-01.io.ublkstor:clientd:77";
     assert_eq!(it.refused(with("x", clientd)), RefusalCode::Invalid);
-    let attach = asks::desire(VOL, 3);
+    let attach = requests::request_attach(VOL, 3);
     assert_eq!(it.refused(attach), RefusalCode::Invalid);
     assert_eq!(it.run(Command::RemoveHost { host: HostId(3) }), Reply::Done);
-    assert!(!desire::known_hosts(&it.state).contains(&nqn));
+    assert!(!desired_state::known_hosts(&it.state).contains(&nqn));
 }
 
 #[test]
 fn a_host_with_a_volume_cannot_be_removed() {
-    let mut it = Cluster0::with_servers(3);
+    let mut it = TestCluster::with_servers(3);
     it.ready_volume();
     let grant = it.attach(1);
     let forget = Command::RemoveHost { host: HostId(1) };
@@ -203,7 +203,7 @@ fn a_host_with_a_volume_cannot_be_removed() {
 /// A volume could otherwise not be deleted after the loss of one of its stores.
 #[test]
 fn a_lost_store_can_be_removed_once_it_holds_no_live_volume() {
-    let mut it = Cluster0::with_servers(3);
+    let mut it = TestCluster::with_servers(3);
     it.ready_volume();
     let forget = Command::RemoveStore { store: StoreId(3) };
     assert_eq!(it.refused(forget.clone()), RefusalCode::StillUsed);
@@ -219,7 +219,7 @@ fn a_lost_store_can_be_removed_once_it_holds_no_live_volume() {
         assert!(!advice.contains("volume delete"), "{advice}");
         assert!(advice.contains("server of this cluster"), "{advice}");
     }
-    it.run(asks::delete(VOL, false));
+    it.run(requests::delete(VOL, false));
     let there: Vec<_> = it.state.slices.iter().map(|(n, s)| (*n, s.store)).collect();
     for (nsid, store) in there.into_iter().filter(|(_, s)| *s != StoreId(3)) {
         it.run(Command::ConfirmSliceGone { store, nsid });
@@ -238,19 +238,19 @@ fn a_lost_store_can_be_removed_once_it_holds_no_live_volume() {
 
 #[test]
 fn a_cordoned_server_receives_no_new_slices() {
-    let mut it = Cluster0::with_servers(3);
-    let cordon = Command::SetServerStanding {
+    let mut it = TestCluster::with_servers(3);
+    let cordon = Command::SetServerAdminState {
         server: ServerId(2),
-        standing: Standing::Cordoned,
+        admin_state: AdminState::Cordoned,
     };
     it.run(cordon);
     assert_eq!(
         it.refused(Command::CreateVolume(volume("v"))),
         RefusalCode::TooFewServers
     );
-    it.run(Command::SetServerStanding {
+    it.run(Command::SetServerAdminState {
         server: ServerId(2),
-        standing: Standing::Active,
+        admin_state: AdminState::Active,
     });
     assert_eq!(
         it.run(Command::CreateVolume(volume("v"))),
@@ -260,7 +260,7 @@ fn a_cordoned_server_receives_no_new_slices() {
 
 #[test]
 fn volumes_share_the_catalogue() {
-    let mut it = Cluster0::with_servers(3);
+    let mut it = TestCluster::with_servers(3);
     it.ready_volume();
     let mut second = volume("w");
     second.id = VolumeId([8; 16]);
@@ -274,12 +274,12 @@ fn volumes_share_the_catalogue() {
 
 #[test]
 fn a_second_attach_is_refused_until_the_holder_detaches() {
-    let mut it = Cluster0::with_servers(3);
+    let mut it = TestCluster::with_servers(3);
     it.ready_volume();
     let first = it.attach(1);
     assert_eq!(first.slices.len(), 3);
     assert_eq!(first.isr, stores(&[1, 2, 3]));
-    let steal = asks::desire(VOL, 2);
+    let steal = requests::request_attach(VOL, 2);
     assert_eq!(it.refused(steal.clone()), RefusalCode::AttachedElsewhere);
     it.run(Command::ClearDesiredAttachment { volume: VOL });
     assert_eq!(it.refused(steal), RefusalCode::AttachedElsewhere);
@@ -289,7 +289,7 @@ fn a_second_attach_is_refused_until_the_holder_detaches() {
         "it is told to detach"
     );
     assert_eq!(
-        it.refused(asks::delete(VOL, false)),
+        it.refused(requests::delete(VOL, false)),
         RefusalCode::StillAttached
     );
     it.run(Command::Detach {
@@ -301,13 +301,13 @@ fn a_second_attach_is_refused_until_the_holder_detaches() {
 
 #[test]
 fn a_host_learns_of_a_forced_detach_even_if_it_should_attach_again() {
-    let mut it = Cluster0::with_servers(3);
+    let mut it = TestCluster::with_servers(3);
     it.ready_volume();
     let first = it.attach(1).epoch;
-    let told = |it: &Cluster0| attachments_of_host(&it.state, HostId(1))[0].clone();
+    let told = |it: &TestCluster| attachments_of_host(&it.state, HostId(1))[0].clone();
     assert!(!told(&it).has_ended(first));
     it.run(Command::ForceDetach { volume: VOL });
-    it.run(asks::desire(VOL, 1));
+    it.run(requests::request_attach(VOL, 1));
     let then = told(&it);
     assert!(then.wanted && then.has_ended(first));
     let second = it.attach(1).epoch;
@@ -320,15 +320,15 @@ fn a_host_learns_of_a_forced_detach_even_if_it_should_attach_again() {
 
 #[test]
 fn an_attach_that_was_not_requested_is_refused() {
-    let mut it = Cluster0::with_servers(3);
+    let mut it = TestCluster::with_servers(3);
     it.ready_volume();
-    let attach = asks::attach(VOL, 1);
+    let attach = requests::attach(VOL, 1);
     assert_eq!(it.refused(attach), RefusalCode::NotDesired);
 }
 
 #[test]
 fn the_same_host_attaching_again_gets_a_newer_epoch() {
-    let mut it = Cluster0::with_servers(3);
+    let mut it = TestCluster::with_servers(3);
     it.ready_volume();
     let first = it.attach(1);
     let second = it.attach(1);
@@ -348,10 +348,10 @@ fn the_same_host_attaching_again_gets_a_newer_epoch() {
 
 #[test]
 fn only_the_holder_with_the_current_version_can_change_the_membership() {
-    let mut it = Cluster0::with_servers(3);
+    let mut it = TestCluster::with_servers(3);
     it.ready_volume();
     let grant = it.attach(1);
-    let set = |epoch: Epoch, seq: u64, isr: &[u32]| asks::set_isr(VOL, epoch, seq, stores(isr));
+    let set = |epoch: Epoch, seq: u64, isr: &[u32]| requests::set_isr(VOL, epoch, seq, stores(isr));
     let seq = grant.seq.0;
     assert_eq!(
         it.run(set(grant.epoch, seq, &[1, 2])),
@@ -395,14 +395,14 @@ fn only_the_holder_with_the_current_version_can_change_the_membership() {
 
 #[test]
 fn every_shard_keeps_a_replica_in_a_wide_set() {
-    let mut it = Cluster0::with_servers(6);
+    let mut it = TestCluster::with_servers(6);
     let mut wide = volume("v");
     wide.replicas = 2;
     wide.stride = Some(6);
     it.run(Command::CreateVolume(wide));
     it.confirm_all();
     let grant = it.attach(1);
-    let set = |isr: &[u32]| asks::set_isr(VOL, grant.epoch, grant.seq.0, stores(isr));
+    let set = |isr: &[u32]| requests::set_isr(VOL, grant.epoch, grant.seq.0, stores(isr));
     assert_eq!(
         it.refused(set(&[1, 2, 5, 6])),
         RefusalCode::LastReplica,
@@ -413,18 +413,18 @@ fn every_shard_keeps_a_replica_in_a_wide_set() {
 
 #[test]
 fn a_deleted_volume_frees_its_name_at_once_and_is_removed_with_its_last_slice() {
-    let mut it = Cluster0::with_servers(3);
+    let mut it = TestCluster::with_servers(3);
     it.ready_volume();
-    it.run(asks::delete(VOL, false));
+    it.run(requests::delete(VOL, false));
     assert!(
         slices_of_server(&it.state, ServerId(2))
             .iter()
             .all(|s| s.remove)
     );
-    let mut heir = volume("v");
-    heir.id = VolumeId([8; 16]);
+    let mut replacement = volume("v");
+    replacement.id = VolumeId([8; 16]);
     assert!(matches!(
-        it.run(Command::CreateVolume(heir)),
+        it.run(Command::CreateVolume(replacement)),
         Reply::Volume(_)
     ));
     let old: Vec<_> = it
@@ -463,7 +463,7 @@ fn a_deleted_volume_frees_its_name_at_once_and_is_removed_with_its_last_slice() 
 
 #[test]
 fn a_moved_server_wakes_the_holders_of_its_volumes() {
-    let mut it = Cluster0::with_servers(3);
+    let mut it = TestCluster::with_servers(3);
     it.ready_volume();
     it.attach(1);
     let before = it.state.hosts[&HostId(1)].desired_index;
@@ -484,11 +484,11 @@ fn a_moved_server_wakes_the_holders_of_its_volumes() {
 
 #[test]
 fn holders_are_sent_to_the_address_of_a_store_if_it_has_one() {
-    let mut it = Cluster0::with_servers(3);
+    let mut it = TestCluster::with_servers(3);
     it.ready_volume();
     it.attach(1);
-    let reached = |it: &Cluster0| {
-        let slices = desire::slice_addresses(&it.state, &it.state.volumes[&VOL]);
+    let reached = |it: &TestCluster| {
+        let slices = desired_state::slice_addresses(&it.state, &it.state.volumes[&VOL]);
         let slices = slices.into_iter().map(|s| (s.store, s.address));
         slices.collect::<BTreeMap<_, _>>()
     };
@@ -512,10 +512,10 @@ fn holders_are_sent_to_the_address_of_a_store_if_it_has_one() {
 
 #[test]
 fn a_retried_command_gets_the_same_reply() {
-    let mut it = Cluster0::with_servers(3);
+    let mut it = TestCluster::with_servers(3);
     it.ready_volume();
-    it.run(asks::desire(VOL, 1));
-    let attach = asks::attach(VOL, 1);
+    it.run(requests::request_attach(VOL, 1));
+    let attach = requests::attach(VOL, 1);
     let first = it.run_as(5, 1, attach.clone());
     let events = it.state.events.len();
     assert_eq!(it.run_as(5, 1, attach.clone()), first);
@@ -525,7 +525,7 @@ fn a_retried_command_gets_the_same_reply() {
 
 #[test]
 fn a_sequence_number_older_than_the_remembered_replies_is_refused() {
-    let mut it = Cluster0::with_servers(3);
+    let mut it = TestCluster::with_servers(3);
     let note = || Command::Note {
         subject: Subject::Cluster,
         text: "x".into(),
@@ -541,7 +541,7 @@ fn a_sequence_number_older_than_the_remembered_replies_is_refused() {
 
 #[test]
 fn a_retry_is_recognised_however_many_commands_follow_it() {
-    let mut it = Cluster0::with_servers(3);
+    let mut it = TestCluster::with_servers(3);
     let note = |text: u64| Command::Note {
         subject: Subject::Cluster,
         text: text.to_string(),
@@ -567,7 +567,7 @@ fn a_retry_is_recognised_however_many_commands_follow_it() {
 
 #[test]
 fn the_event_log_is_bounded_and_numbered_without_gaps() {
-    let mut it = Cluster0::with_servers(1);
+    let mut it = TestCluster::with_servers(1);
     for i in 0..limits::EVENTS_MAX + 10 {
         let text = i.to_string();
         it.run(Command::Note {
@@ -604,7 +604,7 @@ proptest! {
     fn any_history_keeps_the_state_sound(
         history in proptest::collection::vec((any_command(), any::<bool>(), any::<bool>()), 1..150),
     ) {
-        let mut it = Cluster0::with_servers(3);
+        let mut it = TestCluster::with_servers(3);
         for (command, confirm, repeat) in history {
             let before = it.state.clone();
             let reply = it.run(command.clone());
@@ -612,8 +612,8 @@ proptest! {
                 let Some(after) = it.state.volumes.get(id) else { continue };
                 prop_assert!(after.epoch >= volume.epoch && after.seq >= volume.seq);
                 let changed_hands = after.attachment.map(|a| a.host) != volume.attachment.map(|a| a.host);
-                let maintained = after.maintenance.is_some();
-                prop_assert!(!maintained || after.attachment.is_none() && after.desired.is_none());
+                let resilver_epoch = after.offline_resilver.is_some();
+                prop_assert!(!resilver_epoch || after.attachment.is_none() && after.desired.is_none());
                 let freed = after.attachment.is_none() || volume.attachment.is_none();
                 prop_assert!(!changed_hands || freed, "taken from a holder in one step");
                 let device = |v: &Volume| (v.via, v.sector_size);
@@ -640,7 +640,7 @@ proptest! {
         history in proptest::collection::vec(any_command(), 1..60),
     ) {
         let run = || {
-            let mut it = Cluster0::with_servers(3);
+            let mut it = TestCluster::with_servers(3);
             let replies: Vec<Reply> = history.iter().map(|c| it.run(c.clone())).collect();
             (postcard::to_stdvec(&it.state).unwrap(), replies)
         };
@@ -650,7 +650,7 @@ proptest! {
 
 #[test]
 fn a_repeated_attach_by_the_same_host_keeps_held_since() {
-    let mut it = Cluster0::with_servers(3);
+    let mut it = TestCluster::with_servers(3);
     it.ready_volume();
     let first = it.attach(1);
     let again = it.attach(1);
@@ -676,7 +676,7 @@ fn put_snapshots(state: &mut State, head: u32, snapshots: &[(u32, SnapshotState,
             created_unix_ms: 1,
             state: *state,
             part: None,
-            abandoned: false,
+            aborted: false,
             content: Content::Unknown,
             sector_size: SectorSize::default(),
             owner: SnapshotOwner::User,
@@ -687,7 +687,7 @@ fn put_snapshots(state: &mut State, head: u32, snapshots: &[(u32, SnapshotState,
 
 #[test]
 fn fsck_detects_each_kind_of_corruption() {
-    let mut it = Cluster0::with_servers(3);
+    let mut it = TestCluster::with_servers(3);
     it.ready_volume();
     it.attach(1);
     type Break = fn(&mut State);
@@ -699,7 +699,7 @@ fn fsck_detects_each_kind_of_corruption() {
         |s| {
             s.slices.remove(&Nsid(1));
         },
-        |s| s.minted.nsid = 1,
+        |s| s.last_ids.nsid = 1,
         |s| s.hosts.retain(|id, _| id.0 != 1),
         |s| s.servers.get_mut(&ServerId(1)).unwrap().name = "s2".into(),
         |s| {
@@ -710,13 +710,13 @@ fn fsck_detects_each_kind_of_corruption() {
         |s| put_snapshots(s, 3, &[(1, Complete, "a"), (2, Complete, "a")]),
         |s| put_snapshots(s, 3, &[(1, Pending, "a")]),
         |s| {
-            let of = |server| Maintenance {
+            let of = |server| OfflineResilver {
                 server,
                 epoch: None,
                 due_index: 1,
                 blank: false,
             };
-            s.volumes.get_mut(&VOL).unwrap().maintenance = Some(of(ServerId(1)));
+            s.volumes.get_mut(&VOL).unwrap().offline_resilver = Some(of(ServerId(1)));
         },
     ];
     for (i, harm) in breaks.into_iter().enumerate() {

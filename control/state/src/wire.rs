@@ -2,7 +2,7 @@
 //! a `#[wire]` attribute.
 
 use super::command::{Command, NewSpaceLimits};
-use super::desire::DesiredSlice;
+use super::desired_state::DesiredSlice;
 use super::refusal::RefusalCode;
 use shardmap::generations::VolumeGenerations;
 use shardmap::units::VolumeId;

@@ -38,6 +38,6 @@ mod test {
     #[test]
     fn the_interface_keeps_the_options() {
         let command = super::Cli::command().name("ubs-csi-controller");
-        interface::keep("ubs-csi-controller.txt", &interface::command_line(&command));
+        interface::assert_compatible("ubs-csi-controller.txt", &interface::command_line(&command));
     }
 }

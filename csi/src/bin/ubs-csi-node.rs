@@ -34,6 +34,6 @@ mod test {
     #[test]
     fn the_interface_keeps_the_options() {
         let command = super::Cli::command().name("ubs-csi-node");
-        interface::keep("ubs-csi-node.txt", &interface::command_line(&command));
+        interface::assert_compatible("ubs-csi-node.txt", &interface::command_line(&command));
     }
 }

@@ -1,10 +1,10 @@
 //! The CSI `GroupController` service: crash-consistent snapshots of several volumes.
 
-use super::metad::{named, pursue, status};
-use super::snapshots::{self, origin, present, shown, time};
+use super::metad::{named, reconcile, status};
+use super::snapshots::{self, origin, present, time, to_csi_snapshot};
 use super::volumes::size_of;
 use super::{Answer, Controller};
-use crate::call::{Patience, given};
+use crate::call::{Deadline, required};
 use crate::core::{group, names};
 use crate::proto::group_controller_server::GroupController;
 use crate::proto::group_controller_service_capability::{self, Rpc, rpc};
@@ -43,9 +43,9 @@ impl GroupController for Controller {
         &self,
         request: Request<CreateVolumeGroupSnapshotRequest>,
     ) -> Answer<CreateVolumeGroupSnapshotResponse> {
-        let patience = Patience::of(&request);
+        let deadline = Deadline::of(&request);
         let request = request.into_inner();
-        let name = names::group_name(given("name", &request.name)?);
+        let name = names::group_name(required("name", &request.name)?);
         if request.source_volume_ids.is_empty() {
             return Err(Status::invalid_argument("source_volume_ids are missing"));
         }
@@ -57,7 +57,7 @@ impl GroupController for Controller {
         let volumes: BTreeSet<VolumeId> = volumes.collect::<Result<_, _>>()?;
         let made = self
             .metad
-            .run(move |client| create(client, patience, name, volumes));
+            .run(move |client| create(client, deadline, name, volumes));
         let group_snapshot = Some(made.await?);
         Ok(Response::new(CreateVolumeGroupSnapshotResponse {
             group_snapshot,
@@ -68,13 +68,13 @@ impl GroupController for Controller {
         &self,
         request: Request<DeleteVolumeGroupSnapshotRequest>,
     ) -> Answer<DeleteVolumeGroupSnapshotResponse> {
-        let patience = Patience::of(&request);
+        let deadline = Deadline::of(&request);
         let request = request.into_inner();
-        let group = given("group_snapshot_id", &request.group_snapshot_id)?.to_owned();
+        let group = required("group_snapshot_id", &request.group_snapshot_id)?.to_owned();
         let work = async move |client: MetadClient| {
             let members = members(&client, &group, &request.snapshot_ids).await;
             let members = members.map_err(status)?.iter().map(origin).collect();
-            snapshots::delete(client, patience, members).await
+            snapshots::delete(client, deadline, members).await
         };
         self.metad.run(work).await?;
         Ok(Response::new(DeleteVolumeGroupSnapshotResponse {}))
@@ -85,14 +85,14 @@ impl GroupController for Controller {
         request: Request<GetVolumeGroupSnapshotRequest>,
     ) -> Answer<GetVolumeGroupSnapshotResponse> {
         let request = request.into_inner();
-        let group = given("group_snapshot_id", &request.group_snapshot_id)?.to_owned();
+        let group = required("group_snapshot_id", &request.group_snapshot_id)?.to_owned();
         let work = async move |client: MetadClient| {
             let members = members(&client, &group, &request.snapshot_ids).await;
             let members = members.map_err(status)?;
             if members.is_empty() || members.len() < request.snapshot_ids.len() {
-                let why =
+                let reason =
                     format!("there is no group {group}, or some of its snapshots are missing");
-                return Err(Status::not_found(why));
+                return Err(Status::not_found(reason));
             }
             show(&client, group, &members).await.map_err(status)
         };
@@ -105,20 +105,20 @@ impl GroupController for Controller {
 
 async fn create(
     client: MetadClient,
-    patience: Patience,
+    deadline: Deadline,
     name: String,
     volumes: BTreeSet<VolumeId>,
 ) -> Result<VolumeGroupSnapshot, Status> {
-    let look = async || {
+    let observe = async || {
         let mut present = Vec::new();
         for volume in &volumes {
             present.extend(client.volumes(named(volume)).await?.list);
         }
-        let named_so = client.snapshots(named(format!("@{name}"))).await?.list;
-        Ok((present, named_so))
+        let same_name = client.snapshots(named(format!("@{name}"))).await?.list;
+        Ok((present, same_name))
     };
     let decide = |seen: &(Vec<_>, Vec<_>)| group::create(&name, &volumes, &seen.0, &seen.1);
-    let made = pursue(&client, patience, look, decide).await?;
+    let made = reconcile(&client, deadline, observe, decide).await?;
     show(&client, name, &made).await.map_err(status)
 }
 
@@ -131,8 +131,8 @@ async fn members(
 ) -> Result<Vec<SnapshotView>, MetadError> {
     if ids.is_empty() {
         let is_group = !names::group_of(group).is_empty();
-        let named_so = client.snapshots(named(format!("@{group}"))).await?.list;
-        return Ok(if is_group { named_so } else { Vec::new() });
+        let same_name = client.snapshots(named(format!("@{group}"))).await?.list;
+        return Ok(if is_group { same_name } else { Vec::new() });
     }
     let ids: Vec<Origin> = ids.iter().filter_map(|id| names::snapshot_of(id)).collect();
     present(client, &ids).await
@@ -146,7 +146,7 @@ async fn show(
     let mut snapshots = Vec::new();
     for member in members {
         let size_bytes = size_of(client, origin(member)).await?;
-        let mut snapshot = shown(member, size_bytes);
+        let mut snapshot = to_csi_snapshot(member, size_bytes);
         snapshot.group_snapshot_id.clone_from(&group);
         snapshots.push(snapshot);
     }

@@ -1,6 +1,6 @@
 //! The controller's access to metad: lookups, error mapping, and the loop that reconciles metad's state with a request.
 
-use crate::call::Patience;
+use crate::call::Deadline;
 use crate::core::{Next, names};
 use control_api::client::{MetadClient, MetadError};
 use control_api::{Filter, HostView, SnapshotView, VolumeView};
@@ -10,42 +10,42 @@ use std::time::Duration;
 use tonic::{Code, Status};
 
 /// The poll interval. A call may wait for something that changes no state in metad, such as a host going offline.
-const AGAIN: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// A name that no volume can have.
-const NOBODY: &str = "-";
+const IMPOSSIBLE_NAME: &str = "-";
 
-/// Reconciles a request: reads the state with `look`, asks `decide` for the next step and performs it, until the call
+/// Reconciles a request: reads the state with `observe`, asks `decide` for the next step and performs it, until the call
 /// has a result or its deadline passes.
-pub(super) async fn pursue<Seen, Reply>(
+pub(super) async fn reconcile<Observed, Reply>(
     client: &MetadClient,
-    patience: Patience,
-    look: impl AsyncFn() -> Result<Seen, MetadError>,
-    decide: impl Fn(&Seen) -> Next<Command, Reply>,
+    deadline: Deadline,
+    observe: impl AsyncFn() -> Result<Observed, MetadError>,
+    decide: impl Fn(&Observed) -> Next<Command, Reply>,
 ) -> Result<Reply, Status> {
     let mut version = 0;
     loop {
-        let why = match decide(&look().await.map_err(status)?) {
+        let reason = match decide(&observe().await.map_err(status)?) {
             Next::Done(reply) => return Ok(reply),
-            Next::Refuse(code, why) => return Err(Status::new(code, why)),
-            Next::Wait(why) => why,
+            Next::Refuse(code, reason) => return Err(Status::new(code, reason)),
+            Next::Wait(reason) => reason,
             Next::Do(command) => match client.command(command.clone()).await {
-                Ok(_) if !patience.is_over() => continue,
+                Ok(_) if !deadline.has_passed() => continue,
                 Ok(_) => "the operation is in progress".to_owned(),
-                Err(MetadError::Refused(refusal)) if may_pass(&command, refusal.code) => {
+                Err(MetadError::Refused(refusal)) if is_transient(&command, refusal.code) => {
                     refusal.to_string()
                 }
                 Err(error) => return Err(status(error)),
             },
         };
-        if patience.is_over() {
-            return Err(Status::aborted(why));
+        if deadline.has_passed() {
+            return Err(Status::aborted(reason));
         }
         version = changed(client, version).await;
     }
 }
 
 /// Returns whether a refusal may be transient, because a concurrent call won a race or something is not ready yet.
-fn may_pass(command: &Command, code: RefusalCode) -> bool {
+fn is_transient(command: &Command, code: RefusalCode) -> bool {
     let by_force = matches!(
         command,
         Command::ChangeVolume {
@@ -62,10 +62,10 @@ fn may_pass(command: &Command, code: RefusalCode) -> bool {
 /// Waits briefly for metad's state to change, and returns the latest known version.
 async fn changed(client: &MetadClient, version: u64) -> u64 {
     let filter = Filter {
-        name: NOBODY.into(),
+        name: IMPOSSIBLE_NAME.into(),
         version,
     };
-    match tokio::time::timeout(AGAIN, client.volumes(filter)).await {
+    match tokio::time::timeout(POLL_INTERVAL, client.volumes(filter)).await {
         Ok(Ok(seen)) => seen.version,
         Ok(Err(_)) | Err(_) => version,
     }
@@ -114,7 +114,7 @@ pub(super) async fn volume(
 }
 
 /// Looks up a volume by the ID string that a caller sent. An invalid ID matches no volume.
-pub(super) async fn volume_called(
+pub(super) async fn volume_by_id_text(
     client: &MetadClient,
     id: &str,
 ) -> Result<Option<VolumeView>, MetadError> {
@@ -126,7 +126,7 @@ pub(super) async fn volume_called(
 
 /// Looks up a volume by its ID string. Fails with `NotFound` if it is missing or deleted.
 pub(super) async fn existing(client: &MetadClient, id: &str) -> Result<VolumeView, Status> {
-    let found = volume_called(client, id).await.map_err(status)?;
+    let found = volume_by_id_text(client, id).await.map_err(status)?;
     let found = found.filter(|v| !v.is_deleted());
     found.ok_or_else(|| Status::not_found(format!("there is no volume {id}")))
 }

@@ -1,17 +1,17 @@
 //! The CSI `Controller` service, which the Kubernetes sidecars call to manage volumes, snapshots and attachments.
 
-mod changes;
+mod changed_blocks;
 mod groups;
 mod metad;
 mod snapshots;
 mod volumes;
 
-use crate::call::{Patience, given, is_block, usage};
+use crate::call::{Deadline, is_block, requested_fs, required};
 use crate::core::params::{Attributes, Class};
 use crate::core::stage::is_encrypted;
 use crate::core::{attach, delete, names};
-use crate::desk::Desk;
 use crate::identity::Driver;
+use crate::local_executor::LocalExecutor;
 use crate::proto::controller_server::ControllerServer;
 use crate::proto::controller_service_capability::{self, Rpc, rpc};
 use crate::proto::group_controller_server::GroupControllerServer;
@@ -29,13 +29,13 @@ type Answer<T> = Result<Response<T>, Status>;
 /// Implements the controller's gRPC services.
 #[derive(Debug)]
 struct Controller {
-    metad: Desk<MetadClient>,
+    metad: LocalExecutor<MetadClient>,
 }
 
 /// Builds the gRPC services of the controller. Must be called inside a `LocalSet`.
 pub fn services(metad: MetadClient) -> Router {
     let controller = Arc::new(Controller {
-        metad: Desk::open(metad),
+        metad: LocalExecutor::open(metad),
     });
     Server::builder()
         .add_service(IdentityServer::new(Driver))
@@ -83,9 +83,9 @@ impl controller_server::Controller for Controller {
         &self,
         request: Request<CreateVolumeRequest>,
     ) -> Answer<CreateVolumeResponse> {
-        let patience = Patience::of(&request);
-        let wanted = volumes::Wanted::read(request.into_inner())?;
-        let work = move |client| volumes::create(client, patience, wanted);
+        let deadline = Deadline::of(&request);
+        let wanted = volumes::CreateRequest::read(request.into_inner())?;
+        let work = move |client| volumes::create(client, deadline, wanted);
         let volume = Some(self.metad.run(work).await?);
         Ok(Response::new(CreateVolumeResponse { volume }))
     }
@@ -94,12 +94,12 @@ impl controller_server::Controller for Controller {
         &self,
         request: Request<DeleteVolumeRequest>,
     ) -> Answer<DeleteVolumeResponse> {
-        let patience = Patience::of(&request);
+        let deadline = Deadline::of(&request);
         let request = request.into_inner();
-        if let Some(id) = names::volume_id(given("volume_id", &request.volume_id)?) {
+        if let Some(id) = names::volume_id(required("volume_id", &request.volume_id)?) {
             let work = async move |client: MetadClient| {
-                let look = async || metad::volume(&client, id).await;
-                metad::pursue(&client, patience, look, |v| delete::delete(v.as_ref())).await
+                let observe = async || metad::volume(&client, id).await;
+                metad::reconcile(&client, deadline, observe, |v| delete::delete(v.as_ref())).await
             };
             self.metad.run(work).await?;
         }
@@ -110,21 +110,23 @@ impl controller_server::Controller for Controller {
         &self,
         request: Request<ControllerPublishVolumeRequest>,
     ) -> Answer<ControllerPublishVolumeResponse> {
-        let patience = Patience::of(&request);
+        let deadline = Deadline::of(&request);
         let request = request.into_inner();
-        let volume = given("volume_id", &request.volume_id)?.to_owned();
-        let node = given("node_id", &request.node_id)?.to_owned();
+        let volume = required("volume_id", &request.volume_id)?.to_owned();
+        let node = required("node_id", &request.node_id)?.to_owned();
         let capability = request.volume_capability.as_ref();
-        usage(capability.ok_or_else(|| Status::invalid_argument("volume_capability is missing"))?)?;
+        requested_fs(
+            capability.ok_or_else(|| Status::invalid_argument("volume_capability is missing"))?,
+        )?;
         let work = async move |client: MetadClient| {
-            let look = async || {
-                let found = metad::volume_called(&client, &volume).await?;
+            let observe = async || {
+                let found = metad::volume_by_id_text(&client, &volume).await?;
                 Ok((found, metad::host(&client, &node).await?))
             };
             let decide = |seen: &(Option<_>, Option<_>)| {
                 attach::attach(seen.0.as_ref(), seen.1.as_ref(), (&volume, &node))
             };
-            metad::pursue(&client, patience, look, decide).await
+            metad::reconcile(&client, deadline, observe, decide).await
         };
         self.metad.run(work).await?;
         Ok(Response::new(ControllerPublishVolumeResponse::default()))
@@ -134,10 +136,10 @@ impl controller_server::Controller for Controller {
         &self,
         request: Request<ControllerUnpublishVolumeRequest>,
     ) -> Answer<ControllerUnpublishVolumeResponse> {
-        let patience = Patience::of(&request);
+        let deadline = Deadline::of(&request);
         let request = request.into_inner();
-        if let Some(id) = names::volume_id(given("volume_id", &request.volume_id)?) {
-            let work = move |client| volumes::detach(client, patience, id, request.node_id);
+        if let Some(id) = names::volume_id(required("volume_id", &request.volume_id)?) {
+            let work = move |client| volumes::detach(client, deadline, id, request.node_id);
             self.metad.run(work).await?;
         }
         Ok(Response::new(ControllerUnpublishVolumeResponse {}))
@@ -148,17 +150,18 @@ impl controller_server::Controller for Controller {
         request: Request<ValidateVolumeCapabilitiesRequest>,
     ) -> Answer<ValidateVolumeCapabilitiesResponse> {
         let request = request.into_inner();
-        let volume = given("volume_id", &request.volume_id)?.to_owned();
+        let volume = required("volume_id", &request.volume_id)?.to_owned();
         if request.volume_capabilities.is_empty() {
             return Err(Status::invalid_argument("volume_capabilities are missing"));
         }
         self.metad
             .run(async move |client: MetadClient| metad::existing(&client, &volume).await)
             .await?;
-        let wrong = request
-            .volume_capabilities
-            .iter()
-            .find_map(|capability| usage(capability).err().map(|e| e.message().to_owned()));
+        let wrong = request.volume_capabilities.iter().find_map(|capability| {
+            requested_fs(capability)
+                .err()
+                .map(|e| e.message().to_owned())
+        });
         let wrong = wrong
             .or_else(|| Class::read(&request.parameters).err())
             .or_else(|| Attributes::read(&request.mutable_parameters).err());
@@ -187,7 +190,7 @@ impl controller_server::Controller for Controller {
         &self,
         request: Request<ControllerGetVolumeRequest>,
     ) -> Answer<ControllerGetVolumeResponse> {
-        let volume = given("volume_id", &request.get_ref().volume_id)?.to_owned();
+        let volume = required("volume_id", &request.get_ref().volume_id)?.to_owned();
         let shown = self.metad.run(|client| volumes::show(client, volume));
         Ok(Response::new(shown.await?))
     }
@@ -198,8 +201,8 @@ impl controller_server::Controller for Controller {
     ) -> Answer<GetCapacityResponse> {
         let request = request.into_inner();
         let class = Class::read(&request.parameters).map_err(Status::invalid_argument)?;
-        let room = |client| volumes::room(client, class, request.accessible_topology);
-        let bytes = self.metad.run(room).await?;
+        let capacity = |client| volumes::capacity(client, class, request.accessible_topology);
+        let bytes = self.metad.run(capacity).await?;
         Ok(Response::new(GetCapacityResponse {
             available_capacity: bytes,
             maximum_volume_size: Some(bytes),
@@ -211,17 +214,17 @@ impl controller_server::Controller for Controller {
         &self,
         request: Request<ControllerExpandVolumeRequest>,
     ) -> Answer<ControllerExpandVolumeResponse> {
-        let patience = Patience::of(&request);
+        let deadline = Deadline::of(&request);
         let request = request.into_inner();
-        let volume = given("volume_id", &request.volume_id)?.to_owned();
+        let volume = required("volume_id", &request.volume_id)?.to_owned();
         let range = request.capacity_range;
         let range = range.ok_or_else(|| Status::invalid_argument("capacity_range is missing"))?;
         let sizes = crate::call::sizes(range)?;
         let is_block = request.volume_capability.as_ref().is_some_and(is_block);
         let work = async move |client: MetadClient| {
-            let look = async || metad::volume_called(&client, &volume).await;
+            let observe = async || metad::volume_by_id_text(&client, &volume).await;
             let decide = |seen: &Option<_>| attach::expand(seen.as_ref(), &volume, sizes);
-            let size_bytes = metad::pursue(&client, patience, look, decide).await?;
+            let size_bytes = metad::reconcile(&client, deadline, observe, decide).await?;
             let content = metad::existing(&client, &volume).await?.content;
             Ok((size_bytes, is_encrypted(content) == Some(true)))
         };
@@ -237,13 +240,13 @@ impl controller_server::Controller for Controller {
         &self,
         request: Request<ControllerModifyVolumeRequest>,
     ) -> Answer<ControllerModifyVolumeResponse> {
-        let patience = Patience::of(&request);
+        let deadline = Deadline::of(&request);
         let request = request.into_inner();
-        let volume = given("volume_id", &request.volume_id)?.to_owned();
+        let volume = required("volume_id", &request.volume_id)?.to_owned();
         let wanted = Attributes::read(&request.mutable_parameters);
         let modified = self
             .metad
-            .run(move |client| volumes::modify(client, patience, volume, wanted));
+            .run(move |client| volumes::modify(client, deadline, volume, wanted));
         modified.await?;
         Ok(Response::new(ControllerModifyVolumeResponse {}))
     }
@@ -252,13 +255,13 @@ impl controller_server::Controller for Controller {
         &self,
         request: Request<CreateSnapshotRequest>,
     ) -> Answer<CreateSnapshotResponse> {
-        let patience = Patience::of(&request);
+        let deadline = Deadline::of(&request);
         let request = request.into_inner();
-        let volume = given("source_volume_id", &request.source_volume_id)?.to_owned();
-        let name = names::name(given("name", &request.name)?);
+        let volume = required("source_volume_id", &request.source_volume_id)?.to_owned();
+        let name = names::name(required("name", &request.name)?);
         let made = self
             .metad
-            .run(move |client| snapshots::create(client, patience, volume, name));
+            .run(move |client| snapshots::create(client, deadline, volume, name));
         let snapshot = Some(made.await?);
         Ok(Response::new(CreateSnapshotResponse { snapshot }))
     }
@@ -267,10 +270,10 @@ impl controller_server::Controller for Controller {
         &self,
         request: Request<DeleteSnapshotRequest>,
     ) -> Answer<DeleteSnapshotResponse> {
-        let patience = Patience::of(&request);
-        let id = given("snapshot_id", &request.get_ref().snapshot_id)?;
+        let deadline = Deadline::of(&request);
+        let id = required("snapshot_id", &request.get_ref().snapshot_id)?;
         if let Some(snapshot) = names::snapshot_of(id) {
-            let work = move |client| snapshots::delete(client, patience, vec![snapshot]);
+            let work = move |client| snapshots::delete(client, deadline, vec![snapshot]);
             self.metad.run(work).await?;
         }
         Ok(Response::new(DeleteSnapshotResponse {}))
@@ -289,7 +292,7 @@ impl controller_server::Controller for Controller {
         &self,
         request: Request<GetSnapshotRequest>,
     ) -> Answer<GetSnapshotResponse> {
-        let id = given("snapshot_id", &request.get_ref().snapshot_id)?.to_owned();
+        let id = required("snapshot_id", &request.get_ref().snapshot_id)?.to_owned();
         let shown = self.metad.run(|client| snapshots::show(client, id));
         let snapshot = Some(shown.await?);
         Ok(Response::new(GetSnapshotResponse { snapshot }))

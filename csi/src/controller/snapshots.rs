@@ -1,8 +1,8 @@
 //! The controller's calls for snapshots of single volumes.
 
-use super::metad::{self, named, pursue, signed, status, volume_called};
-use super::volumes::{most, size_of, wrong_token};
-use crate::call::Patience;
+use super::metad::{self, named, reconcile, signed, status, volume_by_id_text};
+use super::volumes::{page_limit, size_of, wrong_token};
+use crate::call::Deadline;
 use crate::core::list::page;
 use crate::core::{names, snapshot};
 use crate::proto::{
@@ -25,7 +25,7 @@ pub(super) const fn origin(snapshot: &SnapshotView) -> Origin {
 
 /// Converts a snapshot to its CSI form. `size_bytes` is the current size of its volume, which is the minimum size of a
 /// volume that is created from the snapshot.
-pub(super) fn shown(snapshot: &SnapshotView, size_bytes: u64) -> Snapshot {
+pub(super) fn to_csi_snapshot(snapshot: &SnapshotView, size_bytes: u64) -> Snapshot {
     Snapshot {
         size_bytes: signed(size_bytes),
         snapshot_id: names::snapshot_id(origin(snapshot)),
@@ -45,22 +45,22 @@ pub(super) fn time(unix_ms: u64) -> Timestamp {
 
 pub(super) async fn create(
     client: MetadClient,
-    patience: Patience,
+    deadline: Deadline,
     volume: String,
     name: String,
 ) -> Result<Snapshot, Status> {
     let Some(id) = names::volume_id(&volume) else {
         return Err(Status::not_found(format!("there is no volume {volume}")));
     };
-    let look = async || {
-        let of = volume_called(&client, &volume).await?;
-        let named_so = client.snapshots(named(format!("@{name}"))).await?.list;
-        Ok((of, named_so))
+    let observe = async || {
+        let of = volume_by_id_text(&client, &volume).await?;
+        let same_name = client.snapshots(named(format!("@{name}"))).await?.list;
+        Ok((of, same_name))
     };
     let decide = |seen: &(Option<_>, Vec<_>)| snapshot::create(&name, id, seen.0.as_ref(), &seen.1);
-    let made = pursue(&client, patience, look, decide).await?;
+    let made = reconcile(&client, deadline, observe, decide).await?;
     let size_bytes = size_of(&client, origin(&made)).await.map_err(status)?;
-    Ok(shown(&made, size_bytes))
+    Ok(to_csi_snapshot(&made, size_bytes))
 }
 
 /// Returns those of the `wanted` snapshots that exist.
@@ -77,11 +77,11 @@ pub(super) async fn present(
 
 pub(super) async fn delete(
     client: MetadClient,
-    patience: Patience,
+    deadline: Deadline,
     snapshots: Vec<Origin>,
 ) -> Result<(), Status> {
-    let look = async || present(&client, &snapshots).await;
-    pursue(&client, patience, look, |left| snapshot::delete(left)).await
+    let observe = async || present(&client, &snapshots).await;
+    reconcile(&client, deadline, observe, |left| snapshot::delete(left)).await
 }
 
 pub(super) async fn show(client: MetadClient, id: String) -> Result<Snapshot, Status> {
@@ -89,7 +89,7 @@ pub(super) async fn show(client: MetadClient, id: String) -> Result<Snapshot, St
     let wanted = names::snapshot_of(&id).ok_or_else(not_found)?;
     let found = metad::snapshot(&client, wanted).await.map_err(status)?;
     let size_bytes = size_of(&client, wanted).await.map_err(status)?;
-    Ok(shown(&found.ok_or_else(not_found)?, size_bytes))
+    Ok(to_csi_snapshot(&found.ok_or_else(not_found)?, size_bytes))
 }
 
 pub(super) async fn list(
@@ -106,7 +106,7 @@ pub(super) async fn list(
         all.into_iter(),
         key,
         after.as_ref(),
-        most(request.max_entries)?,
+        page_limit(request.max_entries)?,
     );
     let last = page.items.last().filter(|_| page.has_more);
     let next_token = last.map_or(String::new(), |s| names::snapshot_id(origin(s)));
@@ -114,7 +114,10 @@ pub(super) async fn list(
     let volumes = volumes.iter().map(|v| (v.id, v.map.size_bytes()));
     let sizes: BTreeMap<VolumeId, u64> = volumes.collect();
     let entry = |s: &SnapshotView| list_snapshots_response::Entry {
-        snapshot: Some(shown(s, sizes.get(&s.volume).copied().unwrap_or(0))),
+        snapshot: Some(to_csi_snapshot(
+            s,
+            sizes.get(&s.volume).copied().unwrap_or(0),
+        )),
     };
     Ok(ListSnapshotsResponse {
         entries: page.items.iter().map(entry).collect(),

@@ -1,10 +1,10 @@
 //! The controller's calls for volumes: translates between CSI messages and metad's commands and views.
 
-use super::metad::{self, existing, named, pursue, signed, status};
+use super::metad::{self, existing, named, reconcile, signed, status};
 use crate::TOPOLOGY;
-use crate::call::{Patience, given, sizes, usage};
-use crate::core::attach::{self, Place};
-use crate::core::create::{Claim, Seen, Source, clear, create as create_next};
+use crate::call::{Deadline, requested_fs, required, sizes};
+use crate::core::attach::{self, DetachFrom};
+use crate::core::create::{Claim, Observed, Source, clean_up, create as create_next};
 use crate::core::list::{condition, page};
 use crate::core::modify;
 use crate::core::names;
@@ -26,7 +26,7 @@ use tonic::{Code, Status};
 use uuid::Uuid;
 
 /// The default size for a claim that specifies none.
-const USUAL_BYTES: u64 = 1 << 30;
+const DEFAULT_BYTES: u64 = 1 << 30;
 /// The smallest file system that `mkfs.xfs` creates.
 const XFS_BYTES_MIN: u64 = 300 << 20;
 /// The size of the LUKS header at the start of an encrypted volume.
@@ -34,40 +34,40 @@ const LUKS_BYTES: u64 = 16 << 20;
 
 /// A validated `CreateVolume` request.
 #[derive(Debug)]
-pub(super) struct Wanted {
+pub(super) struct CreateRequest {
     claim: Claim,
     source: Option<VolumeContentSource>,
     /// The topologies from which the volume must be accessible. Empty means no restriction.
-    places: Vec<Topology>,
+    topologies: Vec<Topology>,
 }
 
-impl Wanted {
+impl CreateRequest {
     pub(super) fn read(request: CreateVolumeRequest) -> Result<Self, Status> {
-        let name = names::name(given("name", &request.name)?);
+        let name = names::name(required("name", &request.name)?);
         if request.volume_capabilities.is_empty() {
             return Err(Status::invalid_argument("volume_capabilities are missing"));
         }
-        let usages = request.volume_capabilities.iter().map(usage);
+        let usages = request.volume_capabilities.iter().map(requested_fs);
         let usages: Vec<Option<Fs>> = usages.collect::<Result<_, _>>()?;
         let mut class = Class::read(&request.parameters).map_err(Status::invalid_argument)?;
         let attributes = Attributes::read(&request.mutable_parameters);
         let attributes = attributes.map_err(Status::invalid_argument)?;
-        attributes.put_into(&mut class);
-        let (least, most_bytes) = sizes(request.capacity_range.unwrap_or_default())?;
+        attributes.apply_to(&mut class);
+        let (least, max_bytes) = sizes(request.capacity_range.unwrap_or_default())?;
         let is_copy = request.volume_content_source.is_some();
-        let least_bytes = match least {
+        let min_bytes = match least {
             0 if is_copy => 0, // as large as its source
-            0 => USUAL_BYTES.min(most_bytes),
+            0 => DEFAULT_BYTES.min(max_bytes),
             some => some.max(limits::VOLUME_BYTES_MIN),
         };
-        if least_bytes > 0 {
-            check_room(least_bytes, &class, &usages)?;
+        if min_bytes > 0 {
+            check_minimum_size(min_bytes, &class, &usages)?;
         }
-        let places = request.accessibility_requirements.unwrap_or_default();
+        let topologies = request.accessibility_requirements.unwrap_or_default();
         let claim = Claim {
             name,
-            least_bytes,
-            most_bytes,
+            min_bytes,
+            max_bytes,
             class,
             attributes,
             labels: params::labels(&request.parameters),
@@ -81,13 +81,13 @@ impl Wanted {
         Ok(Self {
             claim,
             source: request.volume_content_source,
-            places: places.requisite,
+            topologies: topologies.requisite,
         })
     }
 }
 
 /// Checks that the volume is large enough for its file system and its LUKS header.
-fn check_room(bytes: u64, class: &Class, usages: &[Option<Fs>]) -> Result<(), Status> {
+fn check_minimum_size(bytes: u64, class: &Class, usages: &[Option<Fs>]) -> Result<(), Status> {
     let header = if class.encrypted { LUKS_BYTES } else { 0 };
     let xfs_bytes = XFS_BYTES_MIN + header;
     if usages.contains(&Some(Fs::Xfs)) && bytes < xfs_bytes {
@@ -105,17 +105,17 @@ fn check_room(bytes: u64, class: &Class, usages: &[Option<Fs>]) -> Result<(), St
 }
 
 /// Parses the snapshot or volume that a new volume is cloned from.
-fn source(said: &VolumeContentSource) -> Result<Source, Status> {
+fn source(content_source: &VolumeContentSource) -> Result<Source, Status> {
     let not_found = |kind: &str, id: &str| Status::not_found(format!("there is no {kind} {id}"));
-    match &said.r#type {
+    match &content_source.r#type {
         Some(SourceType::Snapshot(SnapshotSource { snapshot_id })) => {
-            let snapshot = names::snapshot_of(given("snapshot_id", snapshot_id)?);
+            let snapshot = names::snapshot_of(required("snapshot_id", snapshot_id)?);
             snapshot
                 .map(Source::Snapshot)
                 .ok_or_else(|| not_found("snapshot", snapshot_id))
         }
         Some(SourceType::Volume(VolumeSource { volume_id })) => {
-            let volume = names::volume_id(given("volume_id", volume_id)?);
+            let volume = names::volume_id(required("volume_id", volume_id)?);
             volume
                 .map(Source::Volume)
                 .ok_or_else(|| not_found("volume", volume_id))
@@ -133,35 +133,39 @@ fn topology(cluster: Uuid) -> Topology {
 }
 
 /// Returns whether the cluster's volumes are accessible from this topology.
-fn reaches(cluster: Uuid, place: &Topology) -> bool {
-    let wanted = place.segments.get(TOPOLOGY);
+fn is_accessible_from(cluster: Uuid, location: &Topology) -> bool {
+    let wanted = location.segments.get(TOPOLOGY);
     wanted.is_none_or(|wanted| *wanted == cluster.to_string())
 }
 
 pub(super) async fn create(
     client: MetadClient,
-    patience: Patience,
-    wanted: Wanted,
+    deadline: Deadline,
+    wanted: CreateRequest,
 ) -> Result<Volume, Status> {
     let cluster = client.cluster().await.map_err(status)?.uuid;
-    let Wanted {
+    let CreateRequest {
         claim,
         source,
-        places,
+        topologies,
     } = &wanted;
-    if !places.is_empty() && !places.iter().any(|place| reaches(cluster, place)) {
+    if !topologies.is_empty()
+        && !topologies
+            .iter()
+            .any(|location| is_accessible_from(cluster, location))
+    {
         return Err(Status::resource_exhausted(format!(
             "volumes of cluster {cluster} are not accessible from the requested topology; use nodes whose label \
              {TOPOLOGY} is {cluster}"
         )));
     }
-    let look = async || look(&client, claim).await;
-    let made = pursue(&client, patience, &look, |seen| create_next(claim, seen)).await;
+    let observe = async || observe(&client, claim).await;
+    let made = reconcile(&client, deadline, &observe, |seen| create_next(claim, seen)).await;
     let volume = match made {
         Ok(volume) => volume,
         // The caller may not retry after a final refusal, so delete what the call has created.
         Err(refused) if claim.source.is_some() && is_final(refused.code()) => {
-            pursue(&client, patience, &look, |seen| clear(claim, seen)).await?;
+            reconcile(&client, deadline, &observe, |seen| clean_up(claim, seen)).await?;
             return Err(refused);
         }
         Err(other) => return Err(other),
@@ -169,7 +173,7 @@ pub(super) async fn create(
     Ok(Volume {
         content_source: source.clone(),
         volume_context: params::context(claim.class.encrypted),
-        ..shown(&volume, cluster)
+        ..to_csi_volume(&volume, cluster)
     })
 }
 
@@ -180,12 +184,12 @@ fn is_final(code: Code) -> bool {
     )
 }
 
-async fn look(client: &MetadClient, claim: &Claim) -> Result<Seen, MetadError> {
-    let named_so = client.volumes(named(&claim.name)).await?.list;
+async fn observe(client: &MetadClient, claim: &Claim) -> Result<Observed, MetadError> {
+    let same_name = client.volumes(named(&claim.name)).await?.list;
     let is_it = |v: &VolumeView| v.name == claim.name && !v.is_deleted();
-    let mut seen = Seen {
-        made: named_so.into_iter().find(is_it),
-        ..Seen::default()
+    let mut seen = Observed {
+        existing: same_name.into_iter().find(is_it),
+        ..Observed::default()
     };
     match claim.source {
         None => {}
@@ -205,24 +209,24 @@ async fn look(client: &MetadClient, claim: &Claim) -> Result<Seen, MetadError> {
 
 pub(super) async fn detach(
     client: MetadClient,
-    patience: Patience,
+    deadline: Deadline,
     volume: VolumeId,
     node: String,
 ) -> Result<(), Status> {
     let host = metad::host(&client, &node).await.map_err(status)?;
     let from = match &host {
-        Some(host) => Place::Host(host),
-        None if node.is_empty() => Place::Anywhere,
+        Some(host) => DetachFrom::Host(host),
+        None if node.is_empty() => DetachFrom::AnyHost,
         None => return Ok(()), // an unknown host has no attached volume
     };
-    let look = async || metad::volume(&client, volume).await;
-    pursue(&client, patience, look, |v| {
+    let observe = async || metad::volume(&client, volume).await;
+    reconcile(&client, deadline, observe, |v| {
         attach::detach(v.as_ref(), from)
     })
     .await
 }
 
-fn shown(volume: &VolumeView, cluster: Uuid) -> Volume {
+fn to_csi_volume(volume: &VolumeView, cluster: Uuid) -> Volume {
     Volume {
         capacity_bytes: signed(volume.map.size_bytes()),
         volume_id: volume.id.to_string(),
@@ -260,11 +264,16 @@ pub(super) async fn list(
     let all = client.volumes(named("")).await.map_err(status)?.list;
     let ours = |v: &VolumeView| !v.is_deleted() && !v.open_access && v.shows.is_empty();
     let all = all.into_iter().filter(ours);
-    let page = page(all, |v| v.id, after.as_ref(), most(request.max_entries)?);
+    let page = page(
+        all,
+        |v| v.id,
+        after.as_ref(),
+        page_limit(request.max_entries)?,
+    );
     let last = page.items.last().filter(|_| page.has_more);
     let next_token = last.map_or(String::new(), |v| v.id.to_string());
     let entry = |volume: &VolumeView| list_volumes_response::Entry {
-        volume: Some(shown(volume, cluster)),
+        volume: Some(to_csi_volume(volume, cluster)),
         status: Some(list_volumes_response::VolumeStatus {
             published_node_ids: published(volume),
             volume_condition: Some(condition_of(volume)),
@@ -284,7 +293,7 @@ pub(super) fn wrong_token(token: &str) -> Status {
     ))
 }
 
-pub(super) fn most(entries: i32) -> Result<Option<NonZeroUsize>, Status> {
+pub(super) fn page_limit(entries: i32) -> Result<Option<NonZeroUsize>, Status> {
     let wrong = |_| Status::invalid_argument(format!("max_entries is {entries}"));
     Ok(NonZeroUsize::new(usize::try_from(entries).map_err(wrong)?))
 }
@@ -300,24 +309,24 @@ pub(super) async fn show(
         volume_condition: Some(condition_of(&volume)),
     };
     Ok(ControllerGetVolumeResponse {
-        volume: Some(shown(&volume, cluster)),
+        volume: Some(to_csi_volume(&volume, cluster)),
         status: Some(state),
     })
 }
 
 /// Returns the size of the largest volume of this class that could be created.
-pub(super) async fn room(
+pub(super) async fn capacity(
     client: MetadClient,
     class: Class,
-    place: Option<Topology>,
+    location: Option<Topology>,
 ) -> Result<i64, Status> {
     let cluster = client.cluster().await.map_err(status)?.uuid;
-    if place.is_some_and(|place| !reaches(cluster, &place)) {
+    if location.is_some_and(|location| !is_accessible_from(cluster, &location)) {
         return Ok(0);
     }
     let id = VolumeId(Uuid::new_v4().into_bytes());
     let asked = class.volume(id, "room".into(), limits::VOLUME_BYTES_MIN);
-    let bytes = client.room(asked).await.map_err(status)?;
+    let bytes = client.largest_volume_bytes(asked).await.map_err(status)?;
     Ok(signed(bytes))
 }
 
@@ -325,7 +334,7 @@ pub(super) async fn room(
 /// call continues in the cluster, and the caller retries the call.
 pub(super) async fn modify(
     client: MetadClient,
-    patience: Patience,
+    deadline: Deadline,
     id: String,
     wanted: Result<Attributes, String>,
 ) -> Result<(), Status> {
@@ -336,8 +345,8 @@ pub(super) async fn modify(
         None => Vec::new(),
     };
     modify::check(&volume, wanted, &planned).map_err(Status::invalid_argument)?;
-    let look = async || {
-        let moves = match wanted.changes_copies() {
+    let observe = async || {
+        let moves = match wanted.changes_replication() {
             true => client.moves(BTreeSet::new(), false).await?,
             false => Vec::new(),
         };
@@ -345,7 +354,7 @@ pub(super) async fn modify(
     };
     let decide =
         |(moves, volume): &(Vec<_>, Option<_>)| modify::modify(volume.as_ref(), &id, wanted, moves);
-    pursue(&client, patience, look, decide).await
+    reconcile(&client, deadline, observe, decide).await
 }
 
 /// Maps refusals of the requested attributes to `InvalidArgument`, the only CSI code for them. Kubernetes then marks

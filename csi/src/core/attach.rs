@@ -19,9 +19,9 @@ pub fn attach(
     let Some(host) = host else {
         return Next::not_found("host", asked.1);
     };
-    let places = [&volume.held_by, &volume.desired_on];
-    let elsewhere = |place: &&&String| !place.is_empty() && **place != &host.name;
-    if let Some(other) = places.iter().find(elsewhere) {
+    let host_names = [&volume.held_by, &volume.desired_on];
+    let elsewhere = |host_name: &&&String| !host_name.is_empty() && **host_name != &host.name;
+    if let Some(other) = host_names.iter().find(elsewhere) {
         let name = &volume.name;
         return Next::Refuse(
             Code::FailedPrecondition,
@@ -55,23 +55,23 @@ pub fn attach(
 
 /// The host from which a volume is to be detached.
 #[derive(Clone, Copy, Debug)]
-pub enum Place<'a> {
+pub enum DetachFrom<'a> {
     /// Whichever host has the volume.
-    Anywhere,
+    AnyHost,
     Host(&'a HostView),
 }
 
-impl Place<'_> {
-    fn means(self, place: &str) -> bool {
+impl DetachFrom<'_> {
+    fn matches(self, host_name: &str) -> bool {
         match self {
-            Self::Anywhere => !place.is_empty(),
-            Self::Host(host) => host.name == place,
+            Self::AnyHost => !host_name.is_empty(),
+            Self::Host(host) => host.name == host_name,
         }
     }
 
     const fn id(self) -> Option<HostId> {
         match self {
-            Self::Anywhere => None,
+            Self::AnyHost => None,
             Self::Host(host) => Some(host.id),
         }
     }
@@ -79,7 +79,7 @@ impl Place<'_> {
 
 /// Returns the next step to detach a volume from a host. A late retry for a previous host does not detach the volume
 /// from its current host.
-pub fn detach(volume: Option<&VolumeView>, from: Place<'_>) -> Next<Command, ()> {
+pub fn detach(volume: Option<&VolumeView>, from: DetachFrom<'_>) -> Next<Command, ()> {
     let Some(volume) = volume else {
         return Next::Done(());
     };
@@ -90,10 +90,10 @@ pub fn detach(volume: Option<&VolumeView>, from: Place<'_>) -> Next<Command, ()>
             change: VolumeChange::Release { host, force },
         })
     };
-    if from.means(&volume.published_on) || from.means(&volume.desired_on) {
+    if from.matches(&volume.published_on) || from.matches(&volume.desired_on) {
         return release(false);
     }
-    if !from.means(&volume.held_by) {
+    if !from.matches(&volume.held_by) {
         return Next::Done(());
     }
     if volume.holder_liveness != Liveness::Online {
@@ -112,27 +112,27 @@ pub fn detach(volume: Option<&VolumeView>, from: Place<'_>) -> Next<Command, ()>
     ))
 }
 
-/// Returns the next step to expand a volume to at least `least_bytes`. The result is the volume's actual size.
+/// Returns the next step to expand a volume to at least `min_bytes`. The result is the volume's actual size.
 pub fn expand(
     volume: Option<&VolumeView>,
     asked: &str,
-    (least_bytes, most_bytes): (u64, u64),
+    (min_bytes, max_bytes): (u64, u64),
 ) -> Next<Command, u64> {
     let Some(volume) = volume.filter(|v| !v.is_deleted()) else {
         return Next::not_found("volume", asked);
     };
     let size_bytes = volume.map.size_bytes();
-    if size_bytes > most_bytes {
+    if size_bytes > max_bytes {
         return Next::Refuse(
             Code::OutOfRange,
             format!(
-                "volume {} has {size_bytes} bytes and cannot shrink to {most_bytes}; raise the limit",
+                "volume {} has {size_bytes} bytes and cannot shrink to {max_bytes}; raise the limit",
                 volume.name
             ),
         );
     }
-    if size_bytes >= least_bytes {
+    if size_bytes >= min_bytes {
         return Next::Done(size_bytes);
     }
-    super::create::grow(volume, least_bytes)
+    super::create::grow(volume, min_bytes)
 }

@@ -22,9 +22,9 @@ pub struct Claim {
     /// The name of the volume, in a form that metad accepts.
     pub name: String,
     /// The minimum size, a multiple of the block size.
-    pub least_bytes: u64,
+    pub min_bytes: u64,
     /// The maximum size, or `u64::MAX` for no limit.
-    pub most_bytes: u64,
+    pub max_bytes: u64,
     /// The StorageClass, with the attributes already applied.
     pub class: Class,
     pub attributes: Attributes,
@@ -43,9 +43,9 @@ pub enum Source {
 
 /// The objects in metad that relate to a claim.
 #[derive(Clone, Debug, Default)]
-pub struct Seen {
+pub struct Observed {
     /// The volume with the claim's name, unless it is deleted.
-    pub made: Option<VolumeView>,
+    pub existing: Option<VolumeView>,
     /// The source volume, or the volume of the source snapshot.
     pub origin: Option<VolumeView>,
     /// The source snapshot, or the snapshot of the source volume that was created for this claim.
@@ -53,23 +53,23 @@ pub struct Seen {
 }
 
 /// Returns the next step to create the volume.
-pub fn create(claim: &Claim, seen: &Seen) -> Next<Command, VolumeView> {
-    match (&seen.made, claim.source) {
+pub fn create(claim: &Claim, seen: &Observed) -> Next<Command, VolumeView> {
+    match (&seen.existing, claim.source) {
         (Some(made), _) => finish(claim, seen, made),
         (None, Some(source)) => clone(claim, source, seen),
         (None, None) => {
             let (name, class) = (claim.name.clone(), &claim.class);
-            let new = class.volume(claim.id, name, claim.least_bytes);
+            let new = class.volume(claim.id, name, claim.min_bytes);
             Next::Do(Command::CreateVolume(new))
         }
     }
 }
 
 /// Returns the next step for a volume that already exists under the claim's name.
-fn finish(claim: &Claim, seen: &Seen, made: &VolumeView) -> Next<Command, VolumeView> {
+fn finish(claim: &Claim, seen: &Observed, made: &VolumeView) -> Next<Command, VolumeView> {
     let (volume, size_bytes) = (made.id, made.map.size_bytes());
-    if !is_the_same(claim, made) {
-        let why = format!(
+    if !matches_claim(claim, made) {
+        let reason = format!(
             "volume {} already exists, with {size_bytes} bytes and {}-byte sectors{}; delete it, or use another name",
             made.name,
             made.sector_size,
@@ -79,13 +79,13 @@ fn finish(claim: &Claim, seen: &Seen, made: &VolumeView) -> Next<Command, Volume
                 format!(", as a clone of {}", made.clone_of)
             }
         );
-        return Next::Refuse(Code::AlreadyExists, why);
+        return Next::Refuse(Code::AlreadyExists, reason);
     }
     if made.phase != Phase::Ready {
         return Next::Wait(waits_for_slices(made));
     }
-    if size_bytes < claim.least_bytes {
-        return grow(made, claim.least_bytes);
+    if size_bytes < claim.min_bytes {
+        return grow(made, claim.min_bytes);
     }
     if let (Some(Source::Volume(_)), Some(snapshot)) = (claim.source, &seen.snapshot) {
         return Next::Do(delete_snapshot(snapshot));
@@ -105,10 +105,10 @@ fn finish(claim: &Claim, seen: &Seen, made: &VolumeView) -> Next<Command, Volume
 
 /// Returns whether an earlier call for this claim may have created the volume. A clone may still be smaller than
 /// claimed, because it is expanded afterwards.
-fn is_the_same(claim: &Claim, made: &VolumeView) -> bool {
+fn matches_claim(claim: &Claim, made: &VolumeView) -> bool {
     let size_bytes = made.map.size_bytes();
     let same_source = match (claim.source, made.begins_with) {
-        (None, None) => size_bytes >= claim.least_bytes,
+        (None, None) => size_bytes >= claim.min_bytes,
         (Some(Source::Snapshot(of)), Some(origin)) => of == origin,
         (Some(Source::Volume(of)), Some(origin)) => of == origin.volume,
         (None, Some(_)) | (Some(_), None) => false,
@@ -117,7 +117,7 @@ fn is_the_same(claim: &Claim, made: &VolumeView) -> bool {
         .class
         .sector_size
         .is_none_or(|size| size == made.sector_size);
-    same_source && same_sectors && size_bytes <= claim.most_bytes
+    same_source && same_sectors && size_bytes <= claim.max_bytes
 }
 
 /// Explains which servers have not yet created the slices of a volume that is not ready.
@@ -153,7 +153,7 @@ fn delete_snapshot(snapshot: &SnapshotView) -> Command {
 }
 
 /// Returns the next step to clone the source, while no volume has the claim's name yet.
-fn clone(claim: &Claim, source: Source, seen: &Seen) -> Next<Command, VolumeView> {
+fn clone(claim: &Claim, source: Source, seen: &Observed) -> Next<Command, VolumeView> {
     let gone = |of: &VolumeView| matches!(source, Source::Volume(_)) && of.is_deleted();
     let Some(of) = seen.origin.as_ref().filter(|of| !gone(of)) else {
         return match source {
@@ -163,21 +163,21 @@ fn clone(claim: &Claim, source: Source, seen: &Seen) -> Next<Command, VolumeView
         };
     };
     let content = seen.snapshot.as_ref().map_or(of.content, |s| s.content);
-    let covered = is_encrypted(content).filter(|is| *is != claim.class.encrypted);
-    let covered = covered.map(|is| covered_otherwise(of, is));
-    if let Some(why) = differs(claim, of)
-        .or(covered)
-        .or_else(|| other_sector_size(claim, of, seen))
+    let encryption = is_encrypted(content).filter(|is| *is != claim.class.encrypted);
+    let encryption = encryption.map(|is| encryption_mismatch(of, is));
+    if let Some(reason) = layout_mismatch(claim, of)
+        .or(encryption)
+        .or_else(|| sector_size_mismatch(claim, of, seen))
     {
-        return Next::Refuse(Code::InvalidArgument, why);
+        return Next::Refuse(Code::InvalidArgument, reason);
     }
-    if of.map.size_bytes() > claim.most_bytes {
-        let (has, most) = (of.map.size_bytes(), claim.most_bytes);
-        let why = format!(
+    if of.map.size_bytes() > claim.max_bytes {
+        let (has, most) = (of.map.size_bytes(), claim.max_bytes);
+        let reason = format!(
             "volume {} has {has} bytes, and the claim allows {most}; raise its limit",
             of.name
         );
-        return Next::Refuse(Code::OutOfRange, why);
+        return Next::Refuse(Code::OutOfRange, reason);
     }
     let Some(snapshot) = &seen.snapshot else {
         return match source {
@@ -206,7 +206,7 @@ fn clone(claim: &Claim, source: Source, seen: &Seen) -> Next<Command, VolumeView
 
 /// Returns an error message if the class asks for a layout that a clone cannot have. A clone has the layout of its
 /// source, whose replicas and stride may have been modified since it was created from its class.
-fn differs(claim: &Claim, of: &VolumeView) -> Option<String> {
+fn layout_mismatch(claim: &Claim, of: &VolumeView) -> Option<String> {
     let (class, attributes, shape) = (&claim.class, claim.attributes, of.map.shape);
     let Shape {
         shard_blocks,
@@ -220,14 +220,16 @@ fn differs(claim: &Claim, of: &VolumeView) -> Option<String> {
     let other_stride = |s| s != stride && Some(s) != had_stride;
     let shard_bytes = u64::from(shard_blocks) * u64::from(BLOCK_BYTES);
     let wanted_domain = class.domain.as_ref().map(ToString::to_string);
-    let said = [
+    let checks = [
         ("replicas", class.replicas.is_some_and(other_replicas)),
         ("shard", class.shard_bytes.is_some_and(|s| s != shard_bytes)),
         ("stride", class.stride.is_some_and(other_stride)),
         ("layout", class.layout.is_some_and(|l| l != layout)),
         ("domain", wanted_domain.is_some_and(|d| d != of.domain)),
     ];
-    let (key, _) = said.into_iter().find(|(_, differs)| *differs)?;
+    let (key, _) = checks
+        .into_iter()
+        .find(|(_, layout_mismatch)| *layout_mismatch)?;
     Some(format!(
         "a clone of volume {} has the layout of its source: {replicas} replicas, shards of {shard_bytes} bytes, on \
          {stride} stores, domain {}; the class sets a different value for {key}: use a class that sets the same \
@@ -238,7 +240,7 @@ fn differs(claim: &Claim, of: &VolumeView) -> Option<String> {
 
 /// Returns an error message if the class asks for another sector size than that of the snapshot, which a clone
 /// inherits.
-fn other_sector_size(claim: &Claim, of: &VolumeView, seen: &Seen) -> Option<String> {
+fn sector_size_mismatch(claim: &Claim, of: &VolumeView, seen: &Observed) -> Option<String> {
     let inherited = seen
         .snapshot
         .as_ref()
@@ -253,7 +255,7 @@ fn other_sector_size(claim: &Claim, of: &VolumeView, seen: &Seen) -> Option<Stri
 
 /// Builds the error message for a class whose encryption differs from that of the source. A clone has the keys of its
 /// source.
-fn covered_otherwise(of: &VolumeView, is_encrypted: bool) -> String {
+fn encryption_mismatch(of: &VolumeView, is_encrypted: bool) -> String {
     let (is, class) = if is_encrypted {
         (
             "encrypted",
@@ -270,12 +272,12 @@ fn covered_otherwise(of: &VolumeView, is_encrypted: bool) -> String {
 
 /// Returns the next step to clean up after a claim that metad has refused. It deletes a clone that cannot grow to the
 /// claimed size, and the snapshot that was created for it. The caller may never send the claim again.
-pub fn clear(claim: &Claim, seen: &Seen) -> Next<Command, ()> {
+pub fn clean_up(claim: &Claim, seen: &Observed) -> Next<Command, ()> {
     let half_made = |v: &&VolumeView| {
-        let begun = claim.source.is_some() && is_the_same(claim, v);
-        begun && v.map.size_bytes() < claim.least_bytes && v.published_on.is_empty()
+        let begun = claim.source.is_some() && matches_claim(claim, v);
+        begun && v.map.size_bytes() < claim.min_bytes && v.published_on.is_empty()
     };
-    if let Some(volume) = seen.made.as_ref().filter(half_made) {
+    if let Some(volume) = seen.existing.as_ref().filter(half_made) {
         return Next::Do(Command::DeleteVolume {
             volume: volume.id,
             with_snapshots: false,

@@ -17,15 +17,15 @@ pub fn page<T, K: Ord>(
     all: impl Iterator<Item = T>,
     key: impl Fn(&T) -> K,
     after: Option<&K>,
-    most: Option<NonZeroUsize>,
+    limit: Option<NonZeroUsize>,
 ) -> Page<T> {
     let mut items: Vec<T> = all
         .filter(|item| after.is_none_or(|after| key(item) > *after))
         .collect();
     items.sort_by_key(&key);
-    let most = most.map_or(items.len(), NonZeroUsize::get);
-    let has_more = items.len() > most;
-    items.truncate(most);
+    let limit = limit.map_or(items.len(), NonZeroUsize::get);
+    let has_more = items.len() > limit;
+    items.truncate(limit);
     Page { items, has_more }
 }
 
@@ -56,14 +56,14 @@ mod test {
     #[test]
     fn pages_have_every_item_once() {
         let all = [5, 1, 4, 2, 3];
-        for most in 1..7 {
+        for limit in 1..7 {
             let (mut seen, mut after) = (Vec::new(), None);
             loop {
                 let page = page(
                     all.into_iter(),
                     |n| *n,
                     after.as_ref(),
-                    NonZeroUsize::new(most),
+                    NonZeroUsize::new(limit),
                 );
                 after = page.items.last().copied();
                 seen.extend(page.items);
@@ -71,7 +71,7 @@ mod test {
                     break;
                 }
             }
-            assert_eq!(seen, [1, 2, 3, 4, 5], "{most} at a time");
+            assert_eq!(seen, [1, 2, 3, 4, 5], "{limit} at a time");
         }
         let whole = page(all.into_iter(), |n| *n, Some(&3), None);
         assert_eq!((whole.items, whole.has_more), (vec![4, 5], false));

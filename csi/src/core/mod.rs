@@ -19,16 +19,16 @@ pub use tonic::Code;
 
 /// The next step of a call.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Next<Deed, Reply> {
+pub enum Next<Action, Reply> {
     /// Perform this action, then read the state again.
-    Do(Deed),
+    Do(Action),
     /// Read the state again when something has changed. The message says what the call is waiting for.
     Wait(String),
     Done(Reply),
     Refuse(Code, String),
 }
 
-impl<Deed, Reply> Next<Deed, Reply> {
+impl<Action, Reply> Next<Action, Reply> {
     /// Refuses a call because its volume, snapshot or host does not exist.
     fn not_found(kind: &str, name: impl std::fmt::Display) -> Self {
         Self::Refuse(Code::NotFound, format!("there is no {kind} {name}"))

@@ -6,13 +6,13 @@
 use super::Next;
 use super::params::{Attributes, domain};
 use control_api::{MoveStage, MoveView, VolumeView};
-use control_state::{Command, Copies, VolumeChange};
-use shardmap::map::NOBODY;
+use control_state::{Command, Replication, VolumeChange};
+use shardmap::map::FREE_SLOT;
 
 /// Returns the requested replicas and stride, or `None` if the volume already has them.
-pub fn copies(volume: &VolumeView, wanted: Attributes) -> Option<Copies> {
+pub fn copies(volume: &VolumeView, wanted: Attributes) -> Option<Replication> {
     let (replicas, stride) = (volume.map.replicas(), volume.map.stride());
-    let copies = Copies {
+    let copies = Replication {
         replicas: wanted.replicas.unwrap_or(replicas),
         volume: volume.id,
         domain: domain(&volume.domain),
@@ -33,8 +33,8 @@ pub fn check(volume: &VolumeView, wanted: Attributes, planned: &[MoveView]) -> R
              use a class whose minInSync is at most {replicas}"
         ));
     }
-    let mut lacking = planned.iter().filter(|m| is_lacking(volume, m));
-    match lacking.find(|m| m.stage == MoveStage::Stuck) {
+    let mut missing = planned.iter().filter(|m| adds_replica(volume, m));
+    match missing.find(|m| m.stage == MoveStage::Stuck) {
         None => Ok(()),
         Some(stuck) => Err(format!(
             "volume {name} cannot get its new replicas: {}",
@@ -57,36 +57,36 @@ pub fn modify(
         let volume = volume.id;
         Next::Do(Command::ChangeVolume { volume, change })
     };
-    let held_below = wanted.min_in_sync.unwrap_or(volume.min_in_sync);
-    if held_below < volume.min_in_sync {
-        return change(VolumeChange::MinInSync(held_below));
+    let min_in_sync = wanted.min_in_sync.unwrap_or(volume.min_in_sync);
+    if min_in_sync < volume.min_in_sync {
+        return change(VolumeChange::MinInSync(min_in_sync));
     }
     if let Some(copies) = copies(volume, wanted) {
-        return change(VolumeChange::Copies {
+        return change(VolumeChange::Replication {
             replicas: copies.replicas,
             domain: copies.domain,
             stride: copies.stride,
         });
     }
-    let lacking: Vec<&MoveView> = moves.iter().filter(|m| is_lacking(volume, m)).collect();
-    if wanted.changes_copies() && !lacking.is_empty() {
-        let note = lacking.iter().map(|m| m.note.as_str());
+    let missing: Vec<&MoveView> = moves.iter().filter(|m| adds_replica(volume, m)).collect();
+    if wanted.changes_replication() && !missing.is_empty() {
+        let note = missing.iter().map(|m| m.note.as_str());
         let note = note.filter(|note| !note.is_empty()).take(1);
         let note: String = note.map(|note| format!(" ({note})")).collect();
         return Next::Wait(format!(
             "volume {} stays usable while its replicas are added, and {} slices are still missing{note}; `ubsctl \
              moves` shows the progress",
             volume.name,
-            lacking.len()
+            missing.len()
         ));
     }
-    if held_below > volume.min_in_sync {
-        return change(VolumeChange::MinInSync(held_below));
+    if min_in_sync > volume.min_in_sync {
+        return change(VolumeChange::MinInSync(min_in_sync));
     }
     Next::Done(())
 }
 
 /// Returns whether a move adds a replica to the volume, as opposed to relocating an existing one.
-fn is_lacking(volume: &VolumeView, part: &MoveView) -> bool {
-    part.volume == volume.id && part.from == NOBODY
+fn adds_replica(volume: &VolumeView, part: &MoveView) -> bool {
+    part.volume == volume.id && part.from == FREE_SLOT
 }

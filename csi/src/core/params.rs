@@ -13,7 +13,7 @@ const KEYS: &str = "replicas, minInSync, shard, stride, layout, domain, sectorSi
 /// The only parameter that is also passed to the nodes, in the volume context.
 const ENCRYPTED: &str = "encrypted";
 /// The prefix of the parameters that the sidecars add.
-const ADDED: &str = "csi.storage.k8s.io/";
+const SIDECAR_PREFIX: &str = "csi.storage.k8s.io/";
 /// The sidecars' parameters that become volume labels, each with the key of its label.
 const LABELS: [(&str, &str); 2] = [
     ("csi.storage.k8s.io/pvc/name", "claim"),
@@ -43,7 +43,10 @@ pub struct Class {
 impl Class {
     pub fn read(parameters: &BTreeMap<String, String>) -> Result<Self, String> {
         let mut class = Self::default();
-        for (key, value) in parameters.iter().filter(|(key, _)| !key.starts_with(ADDED)) {
+        for (key, value) in parameters
+            .iter()
+            .filter(|(key, _)| !key.starts_with(SIDECAR_PREFIX))
+        {
             class.set(key, value)?;
         }
         Ok(class)
@@ -55,7 +58,7 @@ impl Class {
             "minInSync" => self.min_in_sync = Some(number(key, value)?),
             "stride" => self.stride = Some(number(key, value)?),
             "shard" => {
-                let bytes = size::parse(value).map_err(|why| format!("{key}: {why}"))?;
+                let bytes = size::parse(value).map_err(|reason| format!("{key}: {reason}"))?;
                 self.shard_bytes = Some(bytes);
             }
             "layout" => {
@@ -76,7 +79,7 @@ impl Class {
                     || format!("{key}: {value:?} is not supported; use \"512\" or \"4096\"");
                 self.sector_size = Some(size.ok_or_else(unsupported)?);
             }
-            ENCRYPTED => self.encrypted = truth(key, value)?,
+            ENCRYPTED => self.encrypted = boolean(key, value)?,
             _ => {
                 return Err(format!(
                     "a StorageClass has no parameter {key:?}; the valid parameters are {KEYS}"
@@ -103,17 +106,17 @@ impl Class {
 
 /// Builds the volume context, which Kubernetes passes to the node each time a pod gets the volume.
 pub fn context(is_encrypted: bool) -> BTreeMap<String, String> {
-    let said = is_encrypted.then(|| (ENCRYPTED.to_owned(), "true".to_owned()));
-    said.into_iter().collect()
+    let text = is_encrypted.then(|| (ENCRYPTED.to_owned(), "true".to_owned()));
+    text.into_iter().collect()
 }
 
 /// Reads the encryption flag that [`context`] wrote. Keys that other components add are ignored.
 pub fn is_encrypted(context: &BTreeMap<String, String>) -> Result<bool, String> {
     let value = context.get(ENCRYPTED);
-    value.map_or(Ok(false), |value| truth(ENCRYPTED, value))
+    value.map_or(Ok(false), |value| boolean(ENCRYPTED, value))
 }
 
-fn truth(key: &str, value: &str) -> Result<bool, String> {
+fn boolean(key: &str, value: &str) -> Result<bool, String> {
     let read = value.parse();
     read.map_err(|_| format!("{key}: {value:?} is neither \"true\" nor \"false\""))
 }
@@ -130,7 +133,10 @@ pub struct Attributes {
 impl Attributes {
     pub fn read(parameters: &BTreeMap<String, String>) -> Result<Self, String> {
         let mut attributes = Self::default();
-        for (key, value) in parameters.iter().filter(|(key, _)| !key.starts_with(ADDED)) {
+        for (key, value) in parameters
+            .iter()
+            .filter(|(key, _)| !key.starts_with(SIDECAR_PREFIX))
+        {
             match key.as_str() {
                 "replicas" => {
                     let replicas: NonZeroU8 = number(key, value)?;
@@ -150,12 +156,12 @@ impl Attributes {
     }
 
     /// Returns whether the attributes set the number of replicas or the stride.
-    pub const fn changes_copies(self) -> bool {
+    pub const fn changes_replication(self) -> bool {
         self.replicas.is_some() || self.stride.is_some()
     }
 
     /// Applies the attributes to the class, so that a new volume is created with them.
-    pub fn put_into(self, class: &mut Class) {
+    pub fn apply_to(self, class: &mut Class) {
         class.replicas = self.replicas.or(class.replicas);
         class.min_in_sync = self.min_in_sync.or(class.min_in_sync);
         class.stride = self.stride.map(Into::into).or(class.stride);
@@ -266,12 +272,12 @@ mod test {
         there.extend(LABELS.map(|(key, label)| format!("volume label {label} from {key}")));
         there.insert(format!("driver {}", crate::DRIVER));
         there.insert(format!("topology key {}", crate::TOPOLOGY));
-        interface::keep("csi-parameters.txt", &there);
+        interface::assert_compatible("csi-parameters.txt", &there);
     }
 
     #[test]
     fn errors_name_the_invalid_parameter_and_the_valid_choices() {
-        for (key, value, said) in [
+        for (key, value, text) in [
             ("replica", "2", "minInSync"),
             ("replicas", "two", "replicas"),
             ("replicas", "300", "replicas"),
@@ -280,20 +286,20 @@ mod test {
             ("sectorSize", "1024", "4096"),
             ("encrypted", "yes", "true"),
         ] {
-            let why = Class::read(&map(&[(key, value)])).unwrap_err();
+            let reason = Class::read(&map(&[(key, value)])).unwrap_err();
             assert!(
-                why.contains(said) && why.contains(value) || why.contains(key),
-                "{why}"
+                reason.contains(text) && reason.contains(value) || reason.contains(key),
+                "{reason}"
             );
         }
-        for (key, value, said) in [
+        for (key, value, text) in [
             ("iops", "5", "minInSync"),
             ("layout", "ring", "stride"),
             ("replicas", "two", "\"two\""),
             ("stride", "0", "\"0\""),
         ] {
-            let why = Attributes::read(&map(&[(key, value)])).unwrap_err();
-            assert!(why.contains(said) && why.contains(key), "{why}");
+            let reason = Attributes::read(&map(&[(key, value)])).unwrap_err();
+            assert!(reason.contains(text) && reason.contains(key), "{reason}");
         }
     }
 
@@ -310,7 +316,7 @@ mod test {
             min_in_sync: Some(2),
             ..Class::default()
         };
-        attributes.put_into(&mut class);
+        attributes.apply_to(&mut class);
         let new = class.volume(VolumeId([1; 16]), "v".into(), 1 << 30);
         assert_eq!((new.replicas, new.min_in_sync, new.stride), (2, 2, Some(6)));
         assert_eq!(Attributes::read(&map(&[])), Ok(Attributes::default()));

@@ -3,7 +3,7 @@
 use super::{Code, Next};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum At {
+pub enum TargetState {
     Nothing,
     Volume,
     /// Something else is mounted there, such as the volume's previous device.
@@ -11,19 +11,19 @@ pub enum At {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Deed {
+pub enum Action {
     Unmount,
     Bind,
 }
 
 /// Returns the next step to publish the volume at a pod's path. `others` holds the paths at which other pods have it,
-/// and `alone` forbids such pods (ReadWriteOncePod).
-pub fn publish(at_target: At, others: &[String], alone: bool) -> Next<Deed, ()> {
+/// and `single_pod` forbids such pods (ReadWriteOncePod).
+pub fn publish(at_target: TargetState, others: &[String], single_pod: bool) -> Next<Action, ()> {
     match at_target {
-        At::Volume => Next::Done(()),
-        At::Other => Next::Do(Deed::Unmount),
-        At::Nothing => match others.first().filter(|_| alone) {
-            None => Next::Do(Deed::Bind),
+        TargetState::Volume => Next::Done(()),
+        TargetState::Other => Next::Do(Action::Unmount),
+        TargetState::Nothing => match others.first().filter(|_| single_pod) {
+            None => Next::Do(Action::Bind),
             Some(other) => Next::Refuse(
                 Code::FailedPrecondition,
                 format!(
@@ -42,15 +42,22 @@ mod test {
     #[test]
     fn publishing_binds_the_volume_and_enforces_single_pod_access() {
         let others = ["/pods/a".to_owned()];
-        for (alone, others) in [(false, &others[..]), (true, &[]), (false, &[])] {
-            assert_eq!(publish(At::Nothing, others, alone), Next::Do(Deed::Bind));
+        for (single_pod, others) in [(false, &others[..]), (true, &[]), (false, &[])] {
+            assert_eq!(
+                publish(TargetState::Nothing, others, single_pod),
+                Next::Do(Action::Bind)
+            );
         }
-        let Next::Refuse(Code::FailedPrecondition, why) = publish(At::Nothing, &others, true)
+        let Next::Refuse(Code::FailedPrecondition, reason) =
+            publish(TargetState::Nothing, &others, true)
         else {
             panic!("a second pod gets it")
         };
-        assert!(why.contains("/pods/a"), "{why}");
-        assert_eq!(publish(At::Volume, &others, true), Next::Done(()));
-        assert_eq!(publish(At::Other, &others, true), Next::Do(Deed::Unmount));
+        assert!(reason.contains("/pods/a"), "{reason}");
+        assert_eq!(publish(TargetState::Volume, &others, true), Next::Done(()));
+        assert_eq!(
+            publish(TargetState::Other, &others, true),
+            Next::Do(Action::Unmount)
+        );
     }
 }

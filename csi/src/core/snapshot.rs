@@ -71,21 +71,21 @@ pub fn base(
 ) -> Result<SnapshotView, (Code, String)> {
     let target_name = format!("{}@{}", target.volume_name, target.name);
     if base.volume != target.volume {
-        let why =
+        let reason =
             format!("the base is not a snapshot of the volume of {target_name}; name one that is");
-        return Err((Code::InvalidArgument, why));
+        return Err((Code::InvalidArgument, reason));
     }
     if base.generation >= target.generation {
-        let why = format!("the base is not earlier than {target_name}; swap them");
-        return Err((Code::InvalidArgument, why));
+        let reason = format!("the base is not earlier than {target_name}; swap them");
+        return Err((Code::InvalidArgument, reason));
     }
     let complete = of_volume.iter().filter(|s| !s.pending);
     let earlier = complete.filter(|s| s.generation <= base.generation);
     let nearest = earlier.max_by_key(|s| s.generation);
     nearest.cloned().ok_or_else(|| {
-        let why = format!(
+        let reason = format!(
             "the base was deleted, and no snapshot before it is left to compare {target_name} with; make a full backup"
         );
-        (Code::FailedPrecondition, why)
+        (Code::FailedPrecondition, reason)
     })
 }

@@ -8,7 +8,7 @@
 //! | no device yet | wait |
 //! | mounted or mapped from a previous device | unmount, close the mapping |
 //! | mounted | grow the file system to the size of its device |
-//! | to be encrypted, and not open | set up or open LUKS; see `cover` |
+//! | to be encrypted, and not open | set up or open LUKS; see `encryption_step` |
 //! | never given to a pod | format, record that in metad, then mount |
 //! | a file system that the driver created | check and mount it |
 //! | unknown content, or previously a raw device | mount the file system that is detected, or refuse |
@@ -62,7 +62,7 @@ impl Fs {
 
 /// The major and minor number of a block device. The kernel does not reuse a number while a mount or a mapping still
 /// refers to the device.
-pub type Number = (u32, u32);
+pub type DeviceNumber = (u32, u32);
 
 #[derive(Clone, Copy, Debug)]
 pub struct Wanted {
@@ -77,22 +77,22 @@ pub struct Wanted {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Mapping {
     /// The device number of the mapping itself.
-    pub number: Number,
+    pub number: DeviceNumber,
     /// Whether the mapping is on top of the volume's current device.
     pub is_current: bool,
 }
 
 /// The observed state of a volume on a node.
 #[derive(Clone, Debug, Default)]
-pub struct Seen {
+pub struct Observed {
     /// The state that clientd reports, or `None` if clientd does not know the volume.
     pub volume: Option<HeldVolume>,
     /// The volume's block device, if it exists.
-    pub device: Option<Number>,
+    pub device: Option<DeviceNumber>,
     /// The volume's LUKS mapping, if one is open.
     pub mapping: Option<Mapping>,
     /// The device whose file system is mounted at the staging path.
-    pub mounted: Option<Number>,
+    pub mounted: Option<DeviceNumber>,
     /// The steps that this call has completed.
     pub done: Done,
 }
@@ -125,7 +125,7 @@ impl Done {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Deed {
+pub enum Action {
     /// Unmount the staging path.
     Unmount,
     Close,
@@ -139,7 +139,7 @@ pub enum Deed {
     Format(Fs),
     /// Record the volume's content type in metad, before a pod gets the volume.
     Record(Content),
-    Find,
+    Probe,
     /// Check the file system and repair the effects of a power loss.
     Check(Fs),
     /// Mount the file system at the staging path.
@@ -148,7 +148,7 @@ pub enum Deed {
     Grow,
 }
 
-pub fn stage(wanted: Wanted, seen: &Seen) -> Next<Deed, ()> {
+pub fn stage(wanted: Wanted, seen: &Observed) -> Next<Action, ()> {
     let Some(volume) = &seen.volume else {
         return Next::Wait(
             "clientd has not been asked to attach the volume on this host; `ubsctl volume show` shows where it \
@@ -158,43 +158,43 @@ pub fn stage(wanted: Wanted, seen: &Seen) -> Next<Deed, ()> {
     };
     let has_failed = volume.report.health == VolumeHealth::Failed;
     if (has_failed || !volume.wanted)
-        && let Some(deed) = take_away(seen)
+        && let Some(action) = release_step(seen)
     {
-        return Next::Do(deed);
+        return Next::Do(action);
     }
     if has_failed && volume.epoch != Epoch(0) && seen.done.renewed != Some(volume.epoch) {
-        return Next::Do(Deed::Renew);
+        return Next::Do(Action::Renew);
     }
     let reported = &volume.report.device;
     if volume.wanted && !reported.is_empty() && !reported.starts_with('/') {
         return Next::Refuse(Code::FailedPrecondition, not_a_block_device(reported));
     }
     let Some(device) = seen.device.filter(|_| volume.wanted && !has_failed) else {
-        return Next::Wait(waits(volume));
+        return Next::Wait(wait_reason(volume));
     };
     let shown = seen.mapping.map_or(device, |mapping| mapping.number);
     let is_old = seen.mapping.is_some_and(|mapping| !mapping.is_current)
         || seen.mounted.is_some_and(|mounted| mounted != shown);
-    if is_old && let Some(deed) = take_away(seen) {
-        return Next::Do(deed);
+    if is_old && let Some(action) = release_step(seen) {
+        return Next::Do(action);
     }
     if seen.mounted.is_some() && wanted.fs.is_some() {
         return if seen.done.grown {
             Next::Done(())
         } else {
-            Next::Do(Deed::Grow)
+            Next::Do(Action::Grow)
         };
     }
     let content = seen.done.recorded.unwrap_or(volume.content);
-    if let Some(next) = cover(wanted, content, seen) {
+    if let Some(next) = encryption_step(wanted, content, seen) {
         return next;
     }
     match (wanted.fs, seen.mapping) {
         (Some(fs), _) => mount(fs, content, seen),
         (None, None) if content == Content::Raw => Next::Done(()),
         (None, Some(_)) if content == Content::LuksRaw => Next::Done(()),
-        (None, None) => Next::Do(Deed::Record(Content::Raw)),
-        (None, Some(_)) => Next::Do(Deed::Record(Content::LuksRaw)),
+        (None, None) => Next::Do(Action::Record(Content::Raw)),
+        (None, Some(_)) => Next::Do(Action::Record(Content::LuksRaw)),
     }
 }
 
@@ -206,28 +206,28 @@ fn not_a_block_device(uri: &str) -> String {
 }
 
 /// Returns the next step to release a device, from the top down: first the mount, then the mapping.
-fn take_away(seen: &Seen) -> Option<Deed> {
-    let unmount = seen.mounted.map(|_| Deed::Unmount);
-    unmount.or(seen.mapping.map(|_| Deed::Close))
+fn release_step(seen: &Observed) -> Option<Action> {
+    let unmount = seen.mounted.map(|_| Action::Unmount);
+    unmount.or(seen.mapping.map(|_| Action::Close))
 }
 
 /// Explains why a volume has no usable device.
-fn waits(volume: &HeldVolume) -> String {
+fn wait_reason(volume: &HeldVolume) -> String {
     let note = &volume.report.note;
-    let why = if !volume.wanted {
+    let reason = if !volume.wanted {
         "it is being detached from this host"
     } else if note.is_empty() {
         "clientd is attaching it"
     } else {
         note
     };
-    format!("the volume has no device yet: {why}")
+    format!("the volume has no device yet: {reason}")
 }
 
 /// Returns whether a volume is encrypted, or `None` if its content is unknown or it has never been written.
 pub const fn is_encrypted(content: Content) -> Option<bool> {
     match content {
-        Content::Unknown | Content::Unmade => None,
+        Content::Unknown | Content::Empty => None,
         Content::Ext4 | Content::Xfs | Content::Raw => Some(false),
         Content::LuksExt4 | Content::LuksXfs | Content::LuksRaw => Some(true),
     }
@@ -238,7 +238,7 @@ pub const fn is_encrypted(content: Content) -> Option<bool> {
 ///
 /// A volume that no pod has used gets a new LUKS header in every call until its content is recorded, because an earlier
 /// call may have died partway.
-fn cover(wanted: Wanted, content: Content, seen: &Seen) -> Option<Next<Deed, ()>> {
+fn encryption_step(wanted: Wanted, content: Content, seen: &Observed) -> Option<Next<Action, ()>> {
     if !is_encrypted(content).unwrap_or(wanted.encrypted) {
         return if wanted.encrypted {
             Some(Next::Refuse(
@@ -248,13 +248,13 @@ fn cover(wanted: Wanted, content: Content, seen: &Seen) -> Option<Next<Deed, ()>
                     .to_owned(),
             ))
         } else {
-            seen.mapping.map(|_| Next::Do(Deed::Close))
+            seen.mapping.map(|_| Next::Do(Action::Close))
         };
     }
-    let is_new = content == Content::Unmade && !seen.done.encrypted;
+    let is_new = content == Content::Empty && !seen.done.encrypted;
     match seen.mapping {
         Some(_) if !is_new => None,
-        _ if wanted.has_key => Some(Next::Do(if is_new { Deed::Encrypt } else { Deed::Open })),
+        _ if wanted.has_key => Some(Next::Do(if is_new { Action::Encrypt } else { Action::Open })),
         Some(_) => Some(Next::Wait(
             "clientd has not received the volume's content type from metad yet".to_owned(),
         )),
@@ -268,24 +268,24 @@ fn cover(wanted: Wanted, content: Content, seen: &Seen) -> Option<Next<Deed, ()>
 }
 
 /// Returns the next step to mount a device that exists and is not mounted.
-fn mount(wanted: Fs, content: Content, seen: &Seen) -> Next<Deed, ()> {
+fn mount(wanted: Fs, content: Content, seen: &Observed) -> Next<Action, ()> {
     let there = |fs| {
-        let deed = if seen.done.checked {
-            Deed::Mount(fs)
+        let action = if seen.done.checked {
+            Action::Mount(fs)
         } else {
-            Deed::Check(fs)
+            Action::Check(fs)
         };
-        Next::Do(deed)
+        Next::Do(action)
     };
     match content {
-        Content::Unmade if seen.done.formatted => {
-            Next::Do(Deed::Record(wanted.content(seen.mapping.is_some())))
+        Content::Empty if seen.done.formatted => {
+            Next::Do(Action::Record(wanted.content(seen.mapping.is_some())))
         }
-        Content::Unmade => Next::Do(Deed::Format(wanted)),
+        Content::Empty => Next::Do(Action::Format(wanted)),
         Content::Ext4 | Content::LuksExt4 => there(Fs::Ext4),
         Content::Xfs | Content::LuksXfs => there(Fs::Xfs),
         Content::Unknown | Content::Raw | Content::LuksRaw => match seen.done.found.as_deref() {
-            None => Next::Do(Deed::Find),
+            None => Next::Do(Action::Probe),
             Some("ext4") => there(Fs::Ext4),
             Some("xfs") => there(Fs::Xfs),
             Some(other) => Next::Refuse(Code::FailedPrecondition, no_file_system(other)),

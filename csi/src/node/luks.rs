@@ -19,7 +19,7 @@ const WRONG_KEY: i32 = 2;
 const BUSY: i32 = 5;
 /// The memory cost of the key derivation, in KiB. Opening a volume needs this much, and a small node may open several
 /// volumes at once.
-const GUESS_KIB: &str = "65536";
+const PBKDF_MEMORY_KIB: &str = "65536";
 
 /// The passphrase of a volume. Debug output does not show it.
 #[derive(Clone)]
@@ -111,7 +111,7 @@ pub(super) async fn encrypt(device: &Path, key: &Key) -> Result<(), Status> {
         "--batch-mode",
         "--key-file=-",
         "--pbkdf-memory",
-        GUESS_KIB,
+        PBKDF_MEMORY_KIB,
     ];
     let args = options.map(OsStr::new).into_iter();
     let args: Vec<&OsStr> = args.chain([device.as_os_str()]).collect();
@@ -177,9 +177,9 @@ mod test {
         assert_eq!(format!("{key:?}"), "Some(Key)");
         assert!(Key::of(secrets(&[])).unwrap().is_none());
         for wrong in [("passphrase", ""), ("password", "hush")] {
-            let why = Key::of(secrets(&[wrong])).unwrap_err();
-            assert!(why.message().contains("passphrase"), "{why}");
-            assert!(!why.message().contains("hush"), "{why}");
+            let reason = Key::of(secrets(&[wrong])).unwrap_err();
+            assert!(reason.message().contains("passphrase"), "{reason}");
+            assert!(!reason.message().contains("hush"), "{reason}");
         }
     }
 

@@ -2,21 +2,22 @@
 
 mod luks;
 mod mounts;
+mod operations;
 mod programs;
 mod staging;
-mod work;
 
 use crate::TOPOLOGY;
-use crate::call::{Patience, given, is_alone, is_block, usage};
+use crate::call::{Deadline, is_block, is_single_pod, requested_fs, required};
 use crate::core::params::is_encrypted;
-use crate::desk::Desk;
 use crate::identity::Driver;
+use crate::local_executor::LocalExecutor;
 use crate::proto::identity_server::IdentityServer;
 use crate::proto::node_server::NodeServer;
 use crate::proto::node_service_capability::{self, Rpc, rpc};
 use crate::proto::volume_capability::AccessType;
 use crate::proto::*;
 use luks::Key;
+use operations::{Expansion, Operations, Publishing};
 use staging::Staging;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -24,19 +25,18 @@ use std::rc::Rc;
 use tonic::transport::Server;
 use tonic::transport::server::Router;
 use tonic::{Request, Response, Status};
-use work::{Expansion, Publishing, Work};
 
 type Answer<T> = Result<Response<T>, Status>;
 
 /// Implements the node's gRPC service.
 #[derive(Debug)]
 struct Node {
-    work: Desk<Rc<Work>>,
+    work: LocalExecutor<Rc<Operations>>,
 }
 
 /// Builds the gRPC services of a node whose clientd listens at `host`. Must be called inside a `LocalSet`.
 pub fn services(host: PathBuf) -> Router {
-    let work = Desk::open(Rc::new(Work::new(host)));
+    let work = LocalExecutor::open(Rc::new(Operations::new(host)));
     Server::builder()
         .add_service(IdentityServer::new(Driver))
         .add_service(NodeServer::new(Node { work }))
@@ -52,27 +52,27 @@ const CAPABILITIES: [rpc::Type; 5] = [
 ];
 
 /// The request fields that kubelet sends both when it stages a volume and when it publishes the volume for a pod.
-struct Said {
+struct StagingFields {
     path: String,
     capability: Option<VolumeCapability>,
     context: BTreeMap<String, String>,
     secrets: BTreeMap<String, String>,
 }
 
-fn staging(said: Said) -> Result<Staging, Status> {
+fn staging(fields: StagingFields) -> Result<Staging, Status> {
     let missing = || Status::invalid_argument("volume_capability is missing");
-    let capability = said.capability.ok_or_else(missing)?;
-    let fs = usage(&capability)?;
+    let capability = fields.capability.ok_or_else(missing)?;
+    let fs = requested_fs(&capability)?;
     let options = match capability.access_type {
         Some(AccessType::Mount(mount)) => mount.mount_flags,
         Some(AccessType::Block(_)) | None => Vec::new(),
     };
     Ok(Staging {
         fs,
-        path: said.path.into(),
+        path: fields.path.into(),
         options,
-        encrypted: is_encrypted(&said.context).map_err(Status::invalid_argument)?,
-        key: Key::of(said.secrets)?,
+        encrypted: is_encrypted(&fields.context).map_err(Status::invalid_argument)?,
+        key: Key::of(fields.secrets)?,
     })
 }
 
@@ -107,11 +107,11 @@ impl node_server::Node for Node {
         &self,
         request: Request<NodeStageVolumeRequest>,
     ) -> Answer<NodeStageVolumeResponse> {
-        let patience = Patience::of(&request);
+        let deadline = Deadline::of(&request);
         let request = request.into_inner();
-        let volume = given("volume_id", &request.volume_id)?.to_owned();
-        given("staging_target_path", &request.staging_target_path)?;
-        let staging = staging(Said {
+        let volume = required("volume_id", &request.volume_id)?.to_owned();
+        required("staging_target_path", &request.staging_target_path)?;
+        let staging = staging(StagingFields {
             path: request.staging_target_path,
             capability: request.volume_capability,
             context: request.volume_context,
@@ -119,7 +119,7 @@ impl node_server::Node for Node {
         })?;
         let staged = self
             .work
-            .run(move |work| async move { work.stage(patience, volume, staging).await });
+            .run(move |work| async move { work.stage(deadline, volume, staging).await });
         staged.await?;
         Ok(Response::new(NodeStageVolumeResponse {}))
     }
@@ -129,8 +129,11 @@ impl node_server::Node for Node {
         request: Request<NodeUnstageVolumeRequest>,
     ) -> Answer<NodeUnstageVolumeResponse> {
         let request = request.into_inner();
-        let volume = given("volume_id", &request.volume_id)?.to_owned();
-        let path = PathBuf::from(given("staging_target_path", &request.staging_target_path)?);
+        let volume = required("volume_id", &request.volume_id)?.to_owned();
+        let path = PathBuf::from(required(
+            "staging_target_path",
+            &request.staging_target_path,
+        )?);
         let unstaged = self
             .work
             .run(move |work| async move { work.unstage(volume, path).await });
@@ -142,30 +145,33 @@ impl node_server::Node for Node {
         &self,
         request: Request<NodePublishVolumeRequest>,
     ) -> Answer<NodePublishVolumeResponse> {
-        let patience = Patience::of(&request);
+        let deadline = Deadline::of(&request);
         let request = request.into_inner();
-        let volume = given("volume_id", &request.volume_id)?.to_owned();
-        let target = PathBuf::from(given("target_path", &request.target_path)?);
-        let alone = request.volume_capability.as_ref().is_some_and(is_alone);
-        let staging = staging(Said {
+        let volume = required("volume_id", &request.volume_id)?.to_owned();
+        let target = PathBuf::from(required("target_path", &request.target_path)?);
+        let single_pod = request
+            .volume_capability
+            .as_ref()
+            .is_some_and(is_single_pod);
+        let staging = staging(StagingFields {
             path: request.staging_target_path,
             capability: request.volume_capability,
             context: request.volume_context,
             secrets: request.secrets,
         })?;
-        given(
+        required(
             "staging_target_path",
             staging.path.to_str().unwrap_or_default(),
         )?;
         let publishing = Publishing {
             staging,
             target,
-            alone,
+            single_pod,
             read_only: request.readonly,
         };
         let published = self
             .work
-            .run(move |work| async move { work.publish(patience, volume, publishing).await });
+            .run(move |work| async move { work.publish(deadline, volume, publishing).await });
         published.await?;
         Ok(Response::new(NodePublishVolumeResponse {}))
     }
@@ -175,8 +181,8 @@ impl node_server::Node for Node {
         request: Request<NodeUnpublishVolumeRequest>,
     ) -> Answer<NodeUnpublishVolumeResponse> {
         let request = request.into_inner();
-        let volume = given("volume_id", &request.volume_id)?.to_owned();
-        let target = PathBuf::from(given("target_path", &request.target_path)?);
+        let volume = required("volume_id", &request.volume_id)?.to_owned();
+        let target = PathBuf::from(required("target_path", &request.target_path)?);
         let unpublished = self
             .work
             .run(move |work| async move { work.unpublish(volume, target).await });
@@ -189,8 +195,8 @@ impl node_server::Node for Node {
         request: Request<NodeGetVolumeStatsRequest>,
     ) -> Answer<NodeGetVolumeStatsResponse> {
         let request = request.into_inner();
-        let volume = given("volume_id", &request.volume_id)?.to_owned();
-        let path = PathBuf::from(given("volume_path", &request.volume_path)?);
+        let volume = required("volume_id", &request.volume_id)?.to_owned();
+        let path = PathBuf::from(required("volume_path", &request.volume_path)?);
         let usage = self
             .work
             .run(move |work| async move { work.usage(volume, path).await });
@@ -201,19 +207,19 @@ impl node_server::Node for Node {
         &self,
         request: Request<NodeExpandVolumeRequest>,
     ) -> Answer<NodeExpandVolumeResponse> {
-        let patience = Patience::of(&request);
+        let deadline = Deadline::of(&request);
         let request = request.into_inner();
-        let volume = given("volume_id", &request.volume_id)?.to_owned();
-        let path = PathBuf::from(given("volume_path", &request.volume_path)?);
-        let (least_bytes, _) = crate::call::sizes(request.capacity_range.unwrap_or_default())?;
+        let volume = required("volume_id", &request.volume_id)?.to_owned();
+        let path = PathBuf::from(required("volume_path", &request.volume_path)?);
+        let (min_bytes, _) = crate::call::sizes(request.capacity_range.unwrap_or_default())?;
         let wanted = Expansion {
             path,
             is_block: request.volume_capability.as_ref().is_some_and(is_block),
-            least_bytes,
+            min_bytes,
         };
         let expanded = self
             .work
-            .run(move |work| async move { work.expand(patience, volume, wanted).await });
+            .run(move |work| async move { work.expand(deadline, volume, wanted).await });
         let capacity_bytes = i64::try_from(expanded.await?).unwrap_or(i64::MAX);
         Ok(Response::new(NodeExpandVolumeResponse { capacity_bytes }))
     }

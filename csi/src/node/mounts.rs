@@ -1,7 +1,7 @@
 //! Reads the mount table and identifies block devices.
 
-use crate::core::publish::At;
-use crate::core::stage::Number;
+use crate::core::publish::TargetState;
+use crate::core::stage::DeviceNumber;
 use rustix::fs::{FileType, major, minor};
 use std::fs::File;
 use std::io::{self, Seek as _, SeekFrom};
@@ -12,10 +12,10 @@ use std::path::{Path, PathBuf};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Mount {
     /// The device number of the mounted file system.
-    pub(super) number: Number,
+    pub(super) number: DeviceNumber,
     /// The block device, if this is a bind mount of a device node. It is identified by number, because a device may
     /// have several names.
-    shown: Option<Number>,
+    shown: Option<DeviceNumber>,
     pub(super) path: PathBuf,
     pub(super) kind: String,
 }
@@ -43,11 +43,11 @@ impl Mounts {
     }
 
     /// Returns whether the device, something else or nothing is mounted at a pod's path.
-    pub(super) fn shows(&self, path: &Path, device: &Device) -> At {
+    pub(super) fn shows(&self, path: &Path, device: &Device) -> TargetState {
         match self.at(path) {
-            None => At::Nothing,
-            Some(mount) if mount.shows(device) => At::Volume,
-            Some(_) => At::Other,
+            None => TargetState::Nothing,
+            Some(mount) if mount.shows(device) => TargetState::Volume,
+            Some(_) => TargetState::Other,
         }
     }
 
@@ -116,7 +116,7 @@ fn unescape(word: &str) -> PathBuf {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Device {
     pub(super) path: PathBuf,
-    pub(super) number: Number,
+    pub(super) number: DeviceNumber,
 }
 
 impl Device {
@@ -159,11 +159,15 @@ broken line";
         mounts.0[2].shown = Some((98, 7));
         let (zero, one) = (device("ublkb0", 0), device("ublkb1", 7));
         let at = |path, device| mounts.shows(Path::new(path), device);
-        assert_eq!(at("/mnt one", &zero), At::Volume);
-        assert_eq!(at("/pods/a", &zero), At::Other, "the newest is on top");
-        assert_eq!(at("/pods/b", &one), At::Volume, "a device as such");
-        assert_eq!(at("/pods/b", &zero), At::Other);
-        assert_eq!(at("/pods/c", &zero), At::Nothing);
+        assert_eq!(at("/mnt one", &zero), TargetState::Volume);
+        assert_eq!(
+            at("/pods/a", &zero),
+            TargetState::Other,
+            "the newest is on top"
+        );
+        assert_eq!(at("/pods/b", &one), TargetState::Volume, "a device as such");
+        assert_eq!(at("/pods/b", &zero), TargetState::Other);
+        assert_eq!(at("/pods/c", &zero), TargetState::Nothing);
         let staged = Path::new("/mnt one");
         assert_eq!(mounts.others(&zero, [staged, staged]), ["/pods/a"]);
     }

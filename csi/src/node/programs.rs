@@ -18,7 +18,7 @@ pub(super) async fn run(program: &str, args: &[&OsStr], input: &str) -> Result<O
     let mut command = Command::new(program);
     command.args(args);
     let input = input.to_owned();
-    let ended = tokio::task::spawn_blocking(move || tell(command, &input)).await;
+    let ended = tokio::task::spawn_blocking(move || run_with_input(command, &input)).await;
     let ended = ended.map_err(|error| Status::internal(error.to_string()))?;
     ended.map_err(|error| {
         Status::internal(format!(
@@ -27,7 +27,7 @@ pub(super) async fn run(program: &str, args: &[&OsStr], input: &str) -> Result<O
     })
 }
 
-fn tell(mut command: Command, input: &str) -> io::Result<Output> {
+fn run_with_input(mut command: Command, input: &str) -> io::Result<Output> {
     let command = command.stdin(Stdio::piped());
     let mut child = command
         .stdout(Stdio::piped())
@@ -44,12 +44,12 @@ fn tell(mut command: Command, input: &str) -> io::Result<Output> {
 
 /// Builds the error for a failed program from its command line, its exit status and its output.
 pub(super) fn failed(program: &str, args: &[&OsStr], ended: &Output) -> Status {
-    let said = [&ended.stderr, &ended.stdout].map(|said| String::from_utf8_lossy(said));
-    let said = said.iter().find(|said| !said.trim().is_empty());
-    let said = said.map_or("nothing", |said| said.trim());
+    let output = [&ended.stderr, &ended.stdout].map(|output| String::from_utf8_lossy(output));
+    let output = output.iter().find(|output| !output.trim().is_empty());
+    let output = output.map_or("nothing", |output| output.trim());
     let args = args.join(OsStr::new(" "));
     Status::internal(format!(
-        "{program} {} failed ({}): {said}",
+        "{program} {} failed ({}): {output}",
         args.display(),
         ended.status
     ))
@@ -89,7 +89,7 @@ pub(super) async fn check(fs: Fs, device: &Path) -> Result<(), Status> {
 }
 
 /// Detects the type of a device's content. Returns an empty string if nothing is recognized.
-pub(super) async fn find(device: &Path) -> Result<String, Status> {
+pub(super) async fn probe(device: &Path) -> Result<String, Status> {
     let args = ["-p", "-s", "TYPE", "-o", "value"].map(OsStr::new);
     let args: Vec<&OsStr> = args.into_iter().chain([device.as_os_str()]).collect();
     let ended = run("blkid", &args, "").await?;
@@ -114,8 +114,8 @@ pub(super) async fn mount(
     all.extend(options.iter().map(String::as_str));
     let all = all.join(",");
     let args = ["-t", fs.name(), "-o", &all].map(OsStr::new);
-    let places = [device.as_os_str(), at.as_os_str()];
-    let args: Vec<&OsStr> = args.into_iter().chain(places).collect();
+    let paths = [device.as_os_str(), at.as_os_str()];
+    let args: Vec<&OsStr> = args.into_iter().chain(paths).collect();
     succeed("mount", &args, "").await
 }
 
@@ -128,8 +128,8 @@ pub(super) async fn bind(from: &Path, to: &Path, read_only: bool) -> Result<(), 
         "bind,_netdev"
     };
     let args = ["-o", options].map(OsStr::new);
-    let places = [from.as_os_str(), to.as_os_str()];
-    let args: Vec<&OsStr> = args.into_iter().chain(places).collect();
+    let paths = [from.as_os_str(), to.as_os_str()];
+    let args: Vec<&OsStr> = args.into_iter().chain(paths).collect();
     succeed("mount", &args, "").await
 }
 
@@ -140,10 +140,10 @@ pub(super) async fn unmount(path: &Path) -> Result<(), Status> {
     if ended.status.success() {
         return Ok(());
     }
-    let why = failed("umount", &args, &ended);
+    let reason = failed("umount", &args, &ended);
     Err(Status::failed_precondition(format!(
         "{}; stop the process that uses it",
-        why.message()
+        reason.message()
     )))
 }
 

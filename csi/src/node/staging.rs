@@ -2,11 +2,11 @@
 
 use super::luks::{self, Key, Mapped};
 use super::mounts::{Device, Mounts};
+use super::operations::{Operations, clientd_unavailable, device_of, failed, mapped, mounts};
 use super::programs;
-use super::work::{Work, away, device_of, failed, mapped, mounts};
-use crate::call::Patience;
+use crate::call::Deadline;
 use crate::core::Next;
-use crate::core::stage::{self, Deed, Done, Fs, Mapping, Seen, Wanted};
+use crate::core::stage::{self, Action, Done, Fs, Mapping, Observed, Wanted};
 use control_api::host::HeldVolume;
 use std::fs;
 use std::io;
@@ -61,11 +61,11 @@ impl Subject<'_> {
     }
 }
 
-impl Work {
+impl Operations {
     /// Stages the volume, and returns the device that pods write to.
     pub(super) async fn staged(
         &self,
-        patience: Patience,
+        deadline: Deadline,
         volume: &str,
         staging: &Staging,
     ) -> Result<Device, Status> {
@@ -76,10 +76,10 @@ impl Work {
             has_key: staging.key.is_some(),
         };
         loop {
-            let (turn, held) = self.held(volume).await?;
+            let (version, held) = self.held(volume).await?;
             let below = held.as_ref().and_then(device_of);
             let mapped = mapped(volume, below.as_ref())?;
-            let seen = Seen {
+            let seen = Observed {
                 device: below.as_ref().map(|d| d.number),
                 mapping: mapped.as_ref().map(|open| Mapping {
                     number: open.device.number,
@@ -89,22 +89,22 @@ impl Work {
                 volume: held,
                 done: done.clone(),
             };
-            let why = match (stage::stage(wanted, &seen), seen.volume) {
-                (Next::Refuse(code, why), _) => return Err(Status::new(code, why)),
+            let reason = match (stage::stage(wanted, &seen), seen.volume) {
+                (Next::Refuse(code, reason), _) => return Err(Status::new(code, reason)),
                 (Next::Done(()), _) => {
                     let device = mapped.map(|open| open.device).or(below);
                     return Ok(device.expect("it is staged"));
                 }
-                (Next::Wait(why), _) => why,
-                (Next::Do(deed), held) => {
+                (Next::Wait(reason), _) => reason,
+                (Next::Do(action), held) => {
                     let of = Subject {
                         held: held.expect("an action is chosen only for a known volume"),
                         below,
                         mapped,
                         staging,
                     };
-                    let is_done = self.carry_out(deed, &of, &mut done).await?;
-                    if is_done && (done.is_unrecorded() || !patience.is_over()) {
+                    let is_done = self.perform(action, &of, &mut done).await?;
+                    if is_done && (done.is_unrecorded() || !deadline.has_passed()) {
                         continue;
                     }
                     format!(
@@ -112,33 +112,37 @@ impl Work {
                     )
                 }
             };
-            if patience.is_over() {
-                return Err(Status::aborted(why));
+            if deadline.has_passed() {
+                return Err(Status::aborted(reason));
             }
-            self.news(turn).await?;
+            self.wait_for_update(version).await?;
         }
     }
 
     /// Performs one action. Returns `false` if metad does not allow it now, in which case the caller must read the
     /// state again.
-    async fn carry_out(
+    async fn perform(
         &self,
-        deed: Deed,
+        action: Action,
         of: &Subject<'_>,
         done: &mut Done,
     ) -> Result<bool, Status> {
         let (volume, epoch, path) = (of.held.report.volume, of.held.epoch, &of.staging.path);
         let device = &of.held.report.device;
-        tracing::info!(%volume, device, path = %path.display(), ?deed, "staging");
-        let silent = |error: io::Error| away(self.socket(), error);
-        match deed {
-            Deed::Unmount => programs::unmount(path).await?,
-            Deed::Close => of.close().await?,
-            Deed::Renew => {
-                self.clientd().await?.renew(volume).await.map_err(silent)?;
+        tracing::info!(%volume, device, path = %path.display(), ?action, "staging");
+        let unavailable = |error: io::Error| clientd_unavailable(self.socket(), error);
+        match action {
+            Action::Unmount => programs::unmount(path).await?,
+            Action::Close => of.close().await?,
+            Action::Renew => {
+                self.clientd()
+                    .await?
+                    .renew(volume)
+                    .await
+                    .map_err(unavailable)?;
                 done.renewed = Some(epoch);
             }
-            Deed::Encrypt => {
+            Action::Encrypt => {
                 if !self.may_format(&of.held).await? {
                     return Ok(false);
                 }
@@ -146,32 +150,32 @@ impl Work {
                 luks::encrypt(of.below(), of.key()).await?;
                 done.encrypted = true;
             }
-            Deed::Open => luks::open(&volume.to_string(), of.below(), of.key()).await?,
-            Deed::Format(fs) => {
+            Action::Open => luks::open(&volume.to_string(), of.below(), of.key()).await?,
+            Action::Format(fs) => {
                 if !self.may_format(&of.held).await? {
                     return Ok(false);
                 }
                 programs::format(fs, of.device()).await?;
                 done.formatted = true;
             }
-            Deed::Record(content) => {
+            Action::Record(content) => {
                 let clientd = self.clientd().await?;
                 let ours = clientd.record(volume, epoch, content).await;
-                if !ours.map_err(silent)? {
+                if !ours.map_err(unavailable)? {
                     return Ok(false);
                 }
                 done.recorded = Some(content);
             }
-            Deed::Find => done.found = Some(programs::find(of.device()).await?),
-            Deed::Check(fs) => {
+            Action::Probe => done.found = Some(programs::probe(of.device()).await?),
+            Action::Check(fs) => {
                 programs::check(fs, of.device()).await?;
                 done.checked = true;
             }
-            Deed::Mount(fs) => {
+            Action::Mount(fs) => {
                 fs::create_dir_all(path).map_err(|e| failed("create", path, &e))?;
                 programs::mount(fs, of.device(), path, &of.staging.options).await?;
             }
-            Deed::Grow => {
+            Action::Grow => {
                 grow(of.mapped.as_ref(), of.device(), path).await?;
                 done.grown = true;
             }
@@ -184,7 +188,7 @@ impl Work {
     async fn may_format(&self, held: &HeldVolume) -> Result<bool, Status> {
         let clientd = self.clientd().await?;
         let may = clientd.may_format(held.report.volume, held.epoch).await;
-        may.map_err(|error| away(self.socket(), error))
+        may.map_err(|error| clientd_unavailable(self.socket(), error))
     }
 }
 

@@ -5,10 +5,10 @@
 mod test {
     mod disks;
     mod hosts;
+    mod invalid_calls;
     mod lab;
     mod node;
-    mod others;
+    mod sanity;
     mod snapshots;
     mod volumes;
-    mod wrong;
 }

@@ -7,35 +7,35 @@ use reactor::sim::{NodeId, SimConfig, SimWorld};
 use shardmap::device::{SectorSize, Via};
 use shardmap::generations::VolumeGenerations;
 use shardmap::grant::SliceAddress;
-use shardmap::layer::Layer;
 use shardmap::map::{Shape, VolumeMap};
+use shardmap::replica_set::ReplicaSet;
 use shardmap::units::{Epoch, Incarnation, MembershipSeq, Nsid, ServerId};
 use std::cell::RefCell;
 use std::rc::Rc;
 
 const VOLUME: VolumeId = VolumeId([7; 16]);
-const ROOM_VOLUMES: u8 = 1;
+const OWNER_VOLUMES: u8 = 1;
 
 #[derive(Debug, PartialEq, Eq)]
-enum Asked {
+enum Call {
     Reserve,
-    Release { is_left: bool },
+    Release { keep_device: bool },
 }
 
 #[derive(Debug, Default)]
-struct Front {
+struct MockFrontEnd {
     is_full: bool,
-    asked: Vec<Asked>,
+    calls: Vec<Call>,
 }
 
-impl FrontEnd for Front {
-    type Seen = Infallible;
+impl FrontEnd for MockFrontEnd {
+    type Observed = Infallible;
 
     fn reserve(&mut self, _: &Granted) -> Result<Option<BTreeMap<StoreId, Incarnation>>, String> {
         if self.is_full {
             return Err("no capacity".into());
         }
-        self.asked.push(Asked::Reserve);
+        self.calls.push(Call::Reserve);
         Ok(None)
     }
 
@@ -51,12 +51,12 @@ impl FrontEnd for Front {
         false
     }
 
-    fn distrust(&mut self, _: VolumeId) {
+    fn forbid_takeover(&mut self, _: VolumeId) {
         panic!("no store has lost anything")
     }
 
-    fn release(&mut self, _: VolumeId, is_left: bool) {
-        self.asked.push(Asked::Release { is_left });
+    fn release(&mut self, _: VolumeId, keep_device: bool) {
+        self.calls.push(Call::Release { keep_device });
     }
 
     fn on_event(&mut self, _: &mut dyn Driver, _: VolumeEvent) -> Option<Infallible> {
@@ -65,22 +65,22 @@ impl FrontEnd for Front {
 
     fn on_completion(&mut self, _: &mut dyn Driver, _: &mut Gate, _: Completion) {}
 
-    fn on_turn_end(&mut self, _: &mut dyn Driver, _: &mut Gate) {}
+    fn on_iteration_end(&mut self, _: &mut dyn Driver, _: &mut Gate) {}
 
-    fn take_news(&mut self) -> Vec<DeviceNews> {
+    fn take_events(&mut self) -> Vec<DeviceEvent> {
         Vec::new()
     }
 }
 
-struct Program(AttachedVolumes<Front>);
+struct Program(AttachedVolumes<MockFrontEnd>);
 
 impl App for Program {
     fn on_completion(&mut self, io: &mut dyn Driver, completion: Completion) {
         self.0.on_completion(io, completion);
     }
 
-    fn on_turn_end(&mut self, io: &mut dyn Driver) {
-        self.0.on_turn_end(io);
+    fn on_iteration_end(&mut self, io: &mut dyn Driver) {
+        self.0.on_iteration_end(io);
     }
 
     fn is_finished(&self) -> bool {
@@ -88,26 +88,30 @@ impl App for Program {
     }
 }
 
-struct Scene {
+struct Fixture {
     world: SimWorld,
     node: NodeId,
     program: Rc<RefCell<Program>>,
 }
 
-impl Scene {
-    fn new(front: Front) -> Self {
+impl Fixture {
+    fn new(front_end: MockFrontEnd) -> Self {
         let mut world = SimWorld::new(SimConfig::seeded(1));
         let node = world.add_node();
         let config = VolumesConfig {
-            room: ROOM_VOLUMES,
-            initiator: initiator::Config::new(ROOM_VOLUMES + 1, "nqn.2026-01.test".into(), [1; 16]),
+            owner: OWNER_VOLUMES,
+            initiator: initiator::Config::new(
+                OWNER_VOLUMES + 1,
+                "nqn.2026-01.test".into(),
+                [1; 16],
+            ),
             seed: 1,
         };
         let options = VolumeOptions {
             attach_wait_ms: 1_000,
             ..VolumeOptions::default()
         };
-        let attached = AttachedVolumes::new(config, options, front);
+        let attached = AttachedVolumes::new(config, options, front_end);
         let program = world.boot(node, |_| Program(attached));
         Self {
             world,
@@ -123,19 +127,19 @@ impl Scene {
         self.world.on(self.node, ask);
         self.world.run_for(10_000_000_000);
         let notices = self.program.borrow_mut().0.take_notices();
-        let words = notices.into_iter().map(|notice| {
+        let events = notices.into_iter().map(|notice| {
             let Notice::Volume(VOLUME, event) = notice else {
                 panic!("{notice:?}");
             };
             event
         });
-        words
+        events
             .filter(|event| !matches!(event, HostEvent::Status { .. }))
             .collect()
     }
 
-    fn asked(&self) -> Vec<Asked> {
-        std::mem::take(&mut self.program.borrow_mut().0.front.asked)
+    fn calls(&self) -> Vec<Call> {
+        std::mem::take(&mut self.program.borrow_mut().0.front_end.calls)
     }
 }
 
@@ -149,9 +153,9 @@ fn attach() -> Request {
             size_blocks: 1024,
             shape: Shape::single(1024),
             stores: vec![store],
-            layers: Vec::new(),
-            wanted: 0,
-            widened: 0,
+            replica_sets: Vec::new(),
+            desired_replicas: 0,
+            desired_stride_factor: 0,
         },
         epoch: Epoch(1),
         seq: MembershipSeq(1),
@@ -169,14 +173,14 @@ fn attach() -> Request {
             subsystem_nqn: "nqn".into(),
             leaving: false,
             joining: false,
-            layer: Layer::FIRST,
+            replica_set: ReplicaSet::FIRST,
             replicas: 0,
             min_in_sync: 0,
         }],
         view: None,
         rollback: None,
-        lives: [].into(),
-        given_up: [].into(),
+        open_ids: [].into(),
+        declared_lost: [].into(),
         via: Via::default(),
         sector_size: SectorSize::default(),
     }))
@@ -184,23 +188,26 @@ fn attach() -> Request {
 
 #[test]
 fn a_volume_is_not_attached_if_the_front_end_cannot_reserve_a_device() {
-    let mut scene = Scene::new(Front {
+    let mut fixture = Fixture::new(MockFrontEnd {
         is_full: true,
-        ..Front::default()
+        ..MockFrontEnd::default()
     });
-    let told = scene.ask(attach());
-    assert_eq!(told, [HostEvent::AttachFailed("no capacity".into())]);
-    assert_eq!(scene.program.borrow().0.volumes().list().count(), 0);
+    let events = fixture.ask(attach());
+    assert_eq!(events, [HostEvent::AttachFailed("no capacity".into())]);
+    assert_eq!(fixture.program.borrow().0.volumes().list().count(), 0);
 }
 
 #[test]
 fn a_failed_attach_releases_its_reservation_and_keeps_a_leftover_device() {
-    let mut scene = Scene::new(Front::default());
+    let mut fixture = Fixture::new(MockFrontEnd::default());
     for _ in 0..2 {
-        let told = scene.ask(attach());
-        assert!(matches!(told[..], [HostEvent::AttachFailed(_)]), "{told:?}");
-        let released = Asked::Release { is_left: true };
-        assert_eq!(scene.asked(), [Asked::Reserve, released]);
+        let events = fixture.ask(attach());
+        assert!(
+            matches!(events[..], [HostEvent::AttachFailed(_)]),
+            "{events:?}"
+        );
+        let released = Call::Release { keep_device: true };
+        assert_eq!(fixture.calls(), [Call::Reserve, released]);
     }
-    assert_eq!(scene.ask(Request::Detach), [], "it is not attached");
+    assert_eq!(fixture.ask(Request::Detach), [], "it is not attached");
 }

@@ -4,7 +4,7 @@
 //! to the block in between. So a partial write waits for earlier overlapping writes, and later ones wait for it.
 //! Writes of whole blocks do not wait for each other here; the volume's range lock orders those.
 
-use shardmap::canary::{Mechanism, stands};
+use shardmap::canary::{Mechanism, enabled};
 use shardmap::units::BlockRange;
 use std::collections::VecDeque;
 
@@ -21,7 +21,7 @@ impl Entry {
     fn conflicts(&self, other: &Self) -> bool {
         (self.is_partial || other.is_partial)
             && self.blocks.overlaps(other.blocks)
-            && stands(Mechanism::RmwLock)
+            && enabled(Mechanism::RmwLock)
     }
 }
 

@@ -46,14 +46,14 @@ pub enum VolumeEvent {
         serving: bool,
         out_of_sync: Vec<StoreId>,
         /// The number of regions that must be reconciled before stores are resilvered.
-        to_compare: u64,
+        to_reconcile: u64,
     },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Effect {
     /// Ask metad to grant the attach. Ends in [`VolumeEvent::Granted`] or [`VolumeEvent::NotGranted`].
-    Ask(VolumeId),
+    RequestAttach(VolumeId),
     /// Report the detach to metad, and retry until it answers. Ends in [`VolumeEvent::Released`].
     Release(VolumeId, Epoch),
     /// Remove the volume's device if an earlier process left one, because programs that have it open would hang

@@ -2,7 +2,7 @@
 //! attach, retry, take over and detach.
 
 use super::event::{Effect, Event, Request, VolumeEvent};
-use super::held::{Attachment, Held, Stage};
+use super::volume_state::{Attachment, Stage, VolumeState};
 use control_api::{VolumeHealth, VolumeReport};
 use control_state::DesiredAttachment;
 use shardmap::grant::AttachGrant;
@@ -13,17 +13,17 @@ use std::collections::{BTreeMap, BTreeSet};
 #[derive(Clone, Debug, Default)]
 pub struct Host {
     desired: BTreeMap<VolumeId, DesiredAttachment>,
-    held: BTreeMap<VolumeId, Held>,
+    volumes: BTreeMap<VolumeId, VolumeState>,
     /// Volumes that may have a device of an earlier process. The list is kept until metad has sent the desired state.
-    left_behind: Vec<VolumeId>,
+    leftovers: Vec<VolumeId>,
 }
 
 impl Host {
-    /// Creates a host without attachments. `left_behind` lists the volumes for which earlier processes may have left
+    /// Creates a host without attachments. `leftovers` lists the volumes for which earlier processes may have left
     /// devices.
-    pub fn new(left_behind: Vec<VolumeId>) -> Self {
+    pub fn new(leftovers: Vec<VolumeId>) -> Self {
         Self {
-            left_behind,
+            leftovers,
             ..Self::default()
         }
     }
@@ -39,23 +39,25 @@ impl Host {
 
     /// Returns when the caller must next deliver [`Event::Due`].
     pub fn next_due(&self) -> Option<Moment> {
-        self.held.values().filter_map(|held| held.due).min()
+        self.volumes.values().filter_map(|state| state.due).min()
     }
 
     pub fn reports(&self) -> Vec<VolumeReport> {
-        let report = |(volume, held): (&VolumeId, &Held)| VolumeReport {
+        let report = |(volume, state): (&VolumeId, &VolumeState)| VolumeReport {
             volume: *volume,
-            health: held.health,
-            device: held.device.clone(),
-            note: held.note(),
+            health: state.health,
+            device: state.device.clone(),
+            note: state.note(),
         };
-        self.held.iter().map(report).collect()
+        self.volumes.iter().map(report).collect()
     }
 
     pub fn attached(&self, volume: VolumeId) -> Option<Epoch> {
-        match &self.held.get(&volume)?.stage {
-            Stage::Here(attachment) => Some(attachment.epoch),
-            Stage::Asking | Stage::Clearing(_) | Stage::Releasing(_) | Stage::Pausing => None,
+        match &self.volumes.get(&volume)?.stage {
+            Stage::Attached(attachment) => Some(attachment.epoch),
+            Stage::Requesting | Stage::Clearing(_) | Stage::Releasing(_) | Stage::BackingOff => {
+                None
+            }
         }
     }
 
@@ -67,7 +69,7 @@ impl Host {
 
     /// Returns whether the volume stays attached as it is. If its attachment was ended, it is detached first even if it
     /// is to be attached again, and no program should start to use it meanwhile.
-    pub fn is_to_stay(&self, volume: VolumeId) -> bool {
+    pub fn stays_attached(&self, volume: VolumeId) -> bool {
         let attached = self.attached(volume);
         attached.map_or_else(
             || self.is_wanted(volume),
@@ -88,7 +90,7 @@ impl Host {
 
     fn on_desired(&mut self, desired: Vec<DesiredAttachment>, out: &mut Vec<Effect>) {
         self.desired = desired.into_iter().map(|d| (d.volume, d)).collect();
-        for volume in std::mem::take(&mut self.left_behind) {
+        for volume in std::mem::take(&mut self.leftovers) {
             // If metad lists the volume for this host, its device is taken over, or removed before the detach is
             // reported.
             let ours = |d: &DesiredAttachment| d.wanted || d.epoch.is_some();
@@ -96,18 +98,18 @@ impl Host {
                 self.clear(volume, None, out);
             }
         }
-        let volumes = self.held.keys().chain(self.desired.keys());
+        let volumes = self.volumes.keys().chain(self.desired.keys());
         let volumes: BTreeSet<VolumeId> = volumes.copied().collect();
         for volume in volumes {
-            self.pursue(volume, out);
+            self.converge(volume, out);
         }
     }
 
     /// Takes the next step towards the volume's desired state, unless an operation is in progress.
-    fn pursue(&mut self, volume: VolumeId, out: &mut Vec<Effect>) {
-        match self.held.get(&volume).map(|held| &held.stage) {
+    fn converge(&mut self, volume: VolumeId, out: &mut Vec<Effect>) {
+        match self.volumes.get(&volume).map(|state| &state.stage) {
             None => self.begin(volume, out),
-            Some(Stage::Here(attachment)) => {
+            Some(Stage::Attached(attachment)) => {
                 let epoch = attachment.epoch;
                 if self.may_stay(volume, epoch) {
                     self.stay(volume, out);
@@ -116,7 +118,9 @@ impl Host {
                 }
             }
             // These stages end by an answer or a timer.
-            Some(Stage::Asking | Stage::Clearing(_) | Stage::Releasing(_) | Stage::Pausing) => {}
+            Some(
+                Stage::Requesting | Stage::Clearing(_) | Stage::Releasing(_) | Stage::BackingOff,
+            ) => {}
         }
     }
 
@@ -130,24 +134,24 @@ impl Host {
                 self.clear(volume, Some(epoch), out);
             }
         } else if desired.ready {
-            let held = Held::new(Stage::Asking, VolumeHealth::Attaching);
-            self.held.insert(volume, held);
-            out.push(Effect::Ask(volume));
+            let state = VolumeState::new(Stage::Requesting, VolumeHealth::Attaching);
+            self.volumes.insert(volume, state);
+            out.push(Effect::RequestAttach(volume));
         }
     }
 
     fn stay(&mut self, volume: VolumeId, out: &mut Vec<Effect>) {
-        if let Some(held) = self.held.get_mut(&volume) {
-            held.forget_refusal();
+        if let Some(state) = self.volumes.get_mut(&volume) {
+            state.forget_refusal();
         }
         self.pass_changes(volume, out);
     }
 
     fn leave(&mut self, volume: VolumeId, out: &mut Vec<Effect>) {
-        let Some(held) = self.held.get_mut(&volume) else {
+        let Some(state) = self.volumes.get_mut(&volume) else {
             return;
         };
-        held.health = VolumeHealth::Detaching;
+        state.health = VolumeHealth::Detaching;
         out.push(Effect::Request(volume, Request::Detach));
         // The volume's outstanding requests may wait for a resilver, which can copy only snapshots that still exist.
         // But an ended attachment must not complete a snapshot, which may belong to a rollback.
@@ -164,82 +168,85 @@ impl Host {
     fn pass_changes(&mut self, volume: VolumeId, out: &mut Vec<Effect>) {
         self.pass_generations(volume, out);
         self.pass_slices(volume, out);
-        let Some((desired, here)) = self.here(volume) else {
+        let Some((desired, attachment)) = self.attachment(volume) else {
             return;
         };
-        if here.size_blocks < desired.size_blocks {
-            here.size_blocks = desired.size_blocks;
-            here.not_grown = None;
-            out.push(Effect::Request(volume, Request::Grow(here.size_blocks)));
+        if attachment.size_blocks < desired.size_blocks {
+            attachment.size_blocks = desired.size_blocks;
+            attachment.not_grown = None;
+            out.push(Effect::Request(
+                volume,
+                Request::Grow(attachment.size_blocks),
+            ));
         }
     }
 
     /// Passes metad's generations to the volume, which ignores outdated ones. While a snapshot is pending they are
     /// passed every time, because the report of its completion may have been lost.
     fn pass_generations(&mut self, volume: VolumeId, out: &mut Vec<Effect>) {
-        let Some((desired, here)) = self.here(volume) else {
+        let Some((desired, attachment)) = self.attachment(volume) else {
             return;
         };
-        if desired.newest.lineage() < here.epoch.lineage() {
+        if desired.newest.lineage() < attachment.epoch.lineage() {
             return; // metad was restored since; these snapshots may not exist
         }
         if desired.unverified {
             return; // the stores may have newer ones, which the volume may know already
         }
         let now = &desired.generations;
-        if now.pending().is_some() || here.generations.as_ref() != Some(now) {
-            here.generations = Some(now.clone());
+        if now.pending().is_some() || attachment.generations.as_ref() != Some(now) {
+            attachment.generations = Some(now.clone());
             out.push(Effect::Request(volume, Request::Generations(now.clone())));
         }
     }
 
     /// Passes the addresses of the slices to the volume if they have changed.
     fn pass_slices(&mut self, volume: VolumeId, out: &mut Vec<Effect>) {
-        let Some((desired, here)) = self.here(volume) else {
+        let Some((desired, attachment)) = self.attachment(volume) else {
             return;
         };
         // A desired state that predates the grant has older addresses than the grant.
-        if desired.newest >= here.epoch && here.slices != desired.slices {
-            here.slices.clone_from(&desired.slices);
+        if desired.newest >= attachment.epoch && attachment.slices != desired.slices {
+            attachment.slices.clone_from(&desired.slices);
             let slices = desired.slices.clone();
             out.push(Effect::Request(volume, Request::Slices(slices)));
         }
     }
 
     /// Returns the desired state and the attachment of a volume that the front end has.
-    fn here(&mut self, volume: VolumeId) -> Option<(&DesiredAttachment, &mut Attachment)> {
+    fn attachment(&mut self, volume: VolumeId) -> Option<(&DesiredAttachment, &mut Attachment)> {
         let desired = self.desired.get(&volume)?;
-        Some((desired, self.held.get_mut(&volume)?.attachment()?))
+        Some((desired, self.volumes.get_mut(&volume)?.attachment()?))
     }
 
     /// Removes the device that an earlier process left, so that programs that have it open do not hang. If `epoch` is
     /// set, the detach is then reported to metad.
     fn clear(&mut self, volume: VolumeId, epoch: Option<Epoch>, out: &mut Vec<Effect>) {
         let stage = Stage::Clearing(epoch);
-        if let Some(held) = self.held.get_mut(&volume) {
-            held.enter(stage, None);
+        if let Some(state) = self.volumes.get_mut(&volume) {
+            state.enter(stage, None);
         } else {
-            let held = Held::new(stage, VolumeHealth::Detaching);
-            self.held.insert(volume, held);
+            let state = VolumeState::new(stage, VolumeHealth::Detaching);
+            self.volumes.insert(volume, state);
         }
         out.push(Effect::Clear(volume));
     }
 
     fn release(&mut self, volume: VolumeId, epoch: Epoch, out: &mut Vec<Effect>) {
-        if let Some(held) = self.held.get_mut(&volume) {
-            held.enter(Stage::Releasing(epoch), None);
+        if let Some(state) = self.volumes.get_mut(&volume) {
+            state.enter(Stage::Releasing(epoch), None);
             out.push(Effect::Release(volume, epoch));
         }
     }
 
     /// Schedules another attach after a backoff.
-    fn pause(&mut self, now: Moment, volume: VolumeId, why: String) {
-        if let Some(held) = self.held.get_mut(&volume) {
-            let due = held.attach_pauses.end_of_next(now);
-            held.enter(Stage::Pausing, Some(due));
-            held.health = VolumeHealth::Attaching;
-            held.note = why;
-            held.device.clear();
+    fn back_off(&mut self, now: Moment, volume: VolumeId, reason: String) {
+        if let Some(state) = self.volumes.get_mut(&volume) {
+            let due = state.attach_backoff.end_of_next(now);
+            state.enter(Stage::BackingOff, Some(due));
+            state.health = VolumeHealth::Attaching;
+            state.note = reason;
+            state.device.clear();
         }
     }
 
@@ -248,11 +255,11 @@ impl Host {
         &mut self,
         now: Moment,
         volume: VolumeId,
-        why: String,
+        reason: String,
         out: &mut Vec<Effect>,
     ) {
         if self.is_wanted(volume) {
-            return self.pause(now, volume, why);
+            return self.back_off(now, volume, reason);
         }
         let known = self.desired.get(&volume).and_then(|d| d.epoch);
         let epoch = self.attached(volume).or(known);
@@ -260,40 +267,40 @@ impl Host {
     }
 
     fn on_due(&mut self, now: Moment, out: &mut Vec<Effect>) {
-        let due = |held: &Held| held.due.is_some_and(|due| due <= now);
-        let volumes = self.held.iter_mut().filter(|(_, held)| due(held));
+        let due = |state: &VolumeState| state.due.is_some_and(|due| due <= now);
+        let volumes = self.volumes.iter_mut().filter(|(_, state)| due(state));
         let volumes: Vec<VolumeId> = volumes
-            .map(|(volume, held)| {
-                held.due = None;
+            .map(|(volume, state)| {
+                state.due = None;
                 *volume
             })
             .collect();
         for volume in volumes {
-            self.go_on(volume, out);
+            self.retry(volume, out);
         }
     }
 
     /// Retries the current stage after its backoff has expired.
-    fn go_on(&mut self, volume: VolumeId, out: &mut Vec<Effect>) {
+    fn retry(&mut self, volume: VolumeId, out: &mut Vec<Effect>) {
         let stays = self
             .attached(volume)
             .is_some_and(|epoch| self.may_stay(volume, epoch));
         let wanted = self.is_wanted(volume);
-        let Some(held) = self.held.get_mut(&volume) else {
+        let Some(state) = self.volumes.get_mut(&volume) else {
             return;
         };
-        match &held.stage {
-            Stage::Pausing if wanted => {
-                held.enter(Stage::Asking, None);
-                out.push(Effect::Ask(volume));
+        match &state.stage {
+            Stage::BackingOff if wanted => {
+                state.enter(Stage::Requesting, None);
+                out.push(Effect::RequestAttach(volume));
             }
-            Stage::Pausing => {
+            Stage::BackingOff => {
                 let epoch = self.desired.get(&volume).and_then(|d| d.epoch);
                 self.clear(volume, epoch, out);
             }
             Stage::Clearing(_) => out.push(Effect::Clear(volume)),
-            Stage::Here(_) if !stays => out.push(Effect::Request(volume, Request::Detach)),
-            Stage::Here(_) | Stage::Asking | Stage::Releasing(_) => {}
+            Stage::Attached(_) if !stays => out.push(Effect::Request(volume, Request::Detach)),
+            Stage::Attached(_) | Stage::Requesting | Stage::Releasing(_) => {}
         }
     }
 
@@ -304,51 +311,51 @@ impl Host {
         event: VolumeEvent,
         out: &mut Vec<Effect>,
     ) {
-        let Some(held) = self.held.get_mut(&volume) else {
+        let Some(state) = self.volumes.get_mut(&volume) else {
             return;
         };
         match event {
             VolumeEvent::Granted(grant) => self.on_granted(now, *grant, out),
-            VolumeEvent::NotGranted(why) | VolumeEvent::AttachFailed(why) => {
-                self.on_not_attached(now, volume, why, out);
+            VolumeEvent::NotGranted(reason) | VolumeEvent::AttachFailed(reason) => {
+                self.on_not_attached(now, volume, reason, out);
             }
             VolumeEvent::Released => self.on_released(now, volume, out),
             VolumeEvent::Cleared(result) => self.on_cleared(now, volume, result, out),
-            VolumeEvent::Live(device) => held.on_live(device),
-            VolumeEvent::DeviceLost(why) => {
-                (held.health, held.note) = (VolumeHealth::Failed, why);
+            VolumeEvent::Live(device) => state.on_live(device),
+            VolumeEvent::DeviceLost(reason) => {
+                (state.health, state.note) = (VolumeHealth::Failed, reason);
                 let epoch = self.attached(volume);
                 self.clear(volume, epoch, out);
             }
-            VolumeEvent::NoDevice(why) => {
-                held.note.clone_from(&why);
-                held.no_device = Some(why);
+            VolumeEvent::NoDevice(reason) => {
+                state.note.clone_from(&reason);
+                state.no_device = Some(reason);
             }
-            VolumeEvent::DetachRefused(why) => self.on_detach_refused(now, volume, why),
+            VolumeEvent::DetachRefused(reason) => self.on_detach_refused(now, volume, reason),
             VolumeEvent::Detached => {
                 if let Some(epoch) = self.attached(volume) {
                     self.release(volume, epoch, out);
                 }
             }
-            VolumeEvent::NotGrown(why) => {
-                if let Some(here) = held.attachment() {
-                    here.not_grown = Some(why);
+            VolumeEvent::NotGrown(reason) => {
+                if let Some(attachment) = state.attachment() {
+                    attachment.not_grown = Some(reason);
                 }
             }
-            VolumeEvent::Failed(why) => {
-                (held.health, held.note) = (VolumeHealth::Failed, why);
-                if let Some(here) = held.attachment() {
-                    here.failed = true;
+            VolumeEvent::Failed(reason) => {
+                (state.health, state.note) = (VolumeHealth::Failed, reason);
+                if let Some(attachment) = state.attachment() {
+                    attachment.failed = true;
                 }
             }
             VolumeEvent::Status {
                 serving,
                 out_of_sync,
-                to_compare,
+                to_reconcile,
             } => {
                 // While the host retries an attach, the note keeps the reason of the last failure.
-                let is_attaching = !serving && held.health == VolumeHealth::Attaching;
-                if !held.has_failed() && !is_attaching {
+                let is_attaching = !serving && state.health == VolumeHealth::Attaching;
+                if !state.has_failed() && !is_attaching {
                     // A joining replica that replaces another store does not make the volume degraded.
                     let slices = self.desired.get(&volume).map(|d| &d.slices[..]);
                     let slices = slices.unwrap_or_default();
@@ -356,10 +363,10 @@ impl Host {
                         |store: &StoreId| slices.iter().any(|s| s.store == *store && s.joining);
                     let missing: Vec<StoreId> =
                         out_of_sync.into_iter().filter(|s| !joins(s)).collect();
-                    (held.health, held.note) = health_of(serving, &missing);
-                    if serving && to_compare > 0 {
-                        held.note = format!(
-                            "reconciling the replicas after an unclean detach: {to_compare} regions of 4 MiB remain"
+                    (state.health, state.note) = health_of(serving, &missing);
+                    if serving && to_reconcile > 0 {
+                        state.note = format!(
+                            "reconciling the replicas after an unclean detach: {to_reconcile} regions of 4 MiB remain"
                         );
                     }
                 }
@@ -373,13 +380,13 @@ impl Host {
         // know, or say that the volume is no longer wanted here.
         let desired = self.desired.get(&volume);
         if desired.is_some_and(|d| d.has_ended(epoch)) {
-            let why = "it was detached by force before the grant arrived";
-            return self.pause(now, volume, why.to_owned());
+            let reason = "it was detached by force before the grant arrived";
+            return self.back_off(now, volume, reason.to_owned());
         }
-        let Some(held) = self.held.get_mut(&volume) else {
+        let Some(state) = self.volumes.get_mut(&volume) else {
             return;
         };
-        held.enter(Stage::Here(Attachment::new(&grant)), None);
+        state.enter(Stage::Attached(Attachment::new(&grant)), None);
         out.push(Effect::Request(volume, Request::Attach(Box::new(grant))));
         if self.is_wanted(volume) {
             self.pass_changes(volume, out);
@@ -395,16 +402,16 @@ impl Host {
         result: Result<(), String>,
         out: &mut Vec<Effect>,
     ) {
-        let Some(held) = self.held.get_mut(&volume) else {
+        let Some(state) = self.volumes.get_mut(&volume) else {
             return;
         };
-        let Stage::Clearing(epoch) = held.stage else {
+        let Stage::Clearing(epoch) = state.stage else {
             return;
         };
         match (result, epoch) {
-            (Err(why), _) => {
-                held.note = why;
-                held.due = Some(held.detach_pauses.end_of_next(now));
+            (Err(reason), _) => {
+                state.note = reason;
+                state.due = Some(state.detach_backoff.end_of_next(now));
             }
             (Ok(()), Some(epoch)) => self.release(volume, epoch, out),
             (Ok(()), None) => self.on_gone(now, volume, out),
@@ -413,7 +420,8 @@ impl Host {
 
     /// Handles metad's confirmation of a detach. The stored desired state is older, so its epoch is cleared.
     fn on_released(&mut self, now: Moment, volume: VolumeId, out: &mut Vec<Effect>) {
-        let Some(Stage::Releasing(epoch)) = self.held.get(&volume).map(|held| &held.stage) else {
+        let Some(Stage::Releasing(epoch)) = self.volumes.get(&volume).map(|state| &state.stage)
+        else {
             return;
         };
         if let Some(desired) = self
@@ -428,30 +436,30 @@ impl Host {
 
     fn on_gone(&mut self, now: Moment, volume: VolumeId, out: &mut Vec<Effect>) {
         if self.is_wanted(volume) {
-            let why = self
-                .held
+            let reason = self
+                .volumes
                 .get_mut(&volume)
-                .and_then(|held| held.no_device.take());
-            return self.pause(
+                .and_then(|state| state.no_device.take());
+            return self.back_off(
                 now,
                 volume,
-                why.unwrap_or_else(|| "it was detached".to_owned()),
+                reason.unwrap_or_else(|| "it was detached".to_owned()),
             );
         }
-        self.held.remove(&volume);
-        self.pursue(volume, out);
+        self.volumes.remove(&volume);
+        self.converge(volume, out);
     }
 
     /// Records why a detach was refused, and retries it after a backoff.
-    fn on_detach_refused(&mut self, now: Moment, volume: VolumeId, why: String) {
+    fn on_detach_refused(&mut self, now: Moment, volume: VolumeId, reason: String) {
         let Some(epoch) = self.attached(volume) else {
             return;
         };
         let stays = self.may_stay(volume, epoch);
-        let Some(held) = self.held.get_mut(&volume) else {
+        let Some(state) = self.volumes.get_mut(&volume) else {
             return;
         };
-        held.health = if held.has_failed() {
+        state.health = if state.has_failed() {
             VolumeHealth::Failed
         } else {
             VolumeHealth::Online
@@ -459,11 +467,11 @@ impl Host {
         if stays {
             return;
         }
-        if held.due.is_none() {
-            held.due = Some(held.detach_pauses.end_of_next(now));
+        if state.due.is_none() {
+            state.due = Some(state.detach_backoff.end_of_next(now));
         }
-        if let Some(here) = held.attachment() {
-            here.refusal = Some(why);
+        if let Some(attachment) = state.attachment() {
+            attachment.refusal = Some(reason);
         }
     }
 }

@@ -2,13 +2,13 @@
 
 pub(crate) mod block_locks;
 mod event;
-mod held;
 mod host;
 pub(crate) mod sectors;
 mod takeover;
 #[cfg(test)]
 mod test;
+mod volume_state;
 
 pub use event::{Effect, Event, Request, VolumeEvent};
 pub use host::Host;
-pub use takeover::{Remembered, trusted};
+pub use takeover::{TakeoverState, trusted};

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 /// The takeover state that a process saves for its successor while it serves a volume.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Remembered {
+pub struct TakeoverState {
     pub epoch: Epoch,
     /// The stores that hold every acknowledged write, each with the incarnation that holds them.
     pub stores: BTreeMap<StoreId, Incarnation>,
@@ -16,8 +16,8 @@ pub struct Remembered {
 /// interruption since the epoch `held_since`. Returns `None` if the saved state is older than that; the device must
 /// then fail.
 pub fn trusted(
-    remembered: &Remembered,
+    saved: &TakeoverState,
     held_since: Epoch,
 ) -> Option<&BTreeMap<StoreId, Incarnation>> {
-    (remembered.epoch >= held_since).then_some(&remembered.stores)
+    (saved.epoch >= held_since).then_some(&saved.stores)
 }

@@ -11,7 +11,7 @@ use reactor::{Buf, BufMut, Driver};
 use shardmap::device::SectorSize;
 use shardmap::units::{BLOCK_BYTES, VolumeId};
 use std::collections::{BTreeMap, VecDeque};
-use volume::{HostBuffer, HostFault, HostOp, HostRequest, NotTakenWhy, VolumeEvent, Volumes};
+use volume::{HostBuffer, HostFault, HostOp, HostRequest, RejectReason, VolumeEvent, Volumes};
 
 /// The maximum number of parts of one request. A part's ID is its request's number times this, plus its index.
 const PARTS: u64 = 3;
@@ -63,7 +63,7 @@ pub(super) struct Emulator {
 
 impl Emulator {
     pub(super) fn new(io: &dyn Driver, volume: VolumeId) -> Result<Self, String> {
-        let spare = io.arena().take_as_guest(BLOCK_BYTES);
+        let spare = io.arena().take_unreserved(BLOCK_BYTES);
         let spare = spare.ok_or(
             "no buffer is free for 512-byte sectors; \
              if this persists, raise arena.slots_4k in clientd.toml",
@@ -126,8 +126,10 @@ impl Emulator {
             let volume = self.volume;
             if let Err(refused) = volumes.submit(io, HostRequest { volume, id, op }) {
                 // If the volume is gone, the event that says so is on its way and fails the request.
-                let can_wait =
-                    matches!(refused.why, NotTakenWhy::Full | NotTakenWhy::UnknownVolume);
+                let can_wait = matches!(
+                    refused.reason,
+                    RejectReason::Full | RejectReason::UnknownVolume
+                );
                 assert!(can_wait, "{refused}");
                 return self.ready.push_front((id, refused.request.op));
             }
@@ -135,7 +137,7 @@ impl Emulator {
     }
 
     fn take_scratch(&mut self, io: &dyn Driver) -> Option<BufMut> {
-        io.arena().take_as_guest(BLOCK_BYTES).or_else(|| {
+        io.arena().take_unreserved(BLOCK_BYTES).or_else(|| {
             // A send to a replica that was removed may still hold the spare buffer.
             let unshared = self.spare.take()?.try_unfreeze();
             unshared.map_err(|shared| self.spare = Some(shared)).ok()

@@ -6,7 +6,7 @@
 
 use super::outbox::Outbox;
 use crate::backend::Outcome;
-use crate::budget::Held;
+use crate::budget::BufferCounts;
 use crate::proto::reply::{self, Fault};
 use crate::proto::request::{Command, Request};
 use reactor::Buf;
@@ -111,8 +111,8 @@ impl InFlight {
         &mut self,
         (key, index): (u32, u16),
         result: Result<Outcome<'_>, Fault>,
-    ) -> Held {
-        let mut freed = Held::default();
+    ) -> BufferCounts {
+        let mut freed = BufferCounts::default();
         let entry = self
             .entries
             .get_mut(&key)
@@ -180,8 +180,8 @@ impl InFlight {
     }
 
     /// Discards the replies of a closed connection. Returns the payload buffers that are now free.
-    pub(super) fn abandon(&mut self) -> Held {
-        let mut freed = Held::default();
+    pub(super) fn abandon(&mut self) -> BufferCounts {
+        let mut freed = BufferCounts::default();
         for entry in self.entries.values_mut() {
             entry.fault = Some(Fault::Io);
             entry.drop_data(&mut freed);
@@ -191,7 +191,7 @@ impl InFlight {
 }
 
 impl Entry {
-    fn drop_data(&mut self, freed: &mut Held) {
+    fn drop_data(&mut self, freed: &mut BufferCounts) {
         for (buffer_bytes, state) in &mut self.pieces {
             if matches!(state, State::Read(_)) {
                 *state = State::Ended;

@@ -115,7 +115,7 @@ impl Connection {
     }
 
     /// Returns whether the socket is closed and no piece is at the backend.
-    pub(crate) fn is_over(&self) -> bool {
+    pub(crate) fn is_finished(&self) -> bool {
         self.socket == Socket::Closed && self.session().is_none_or(|session| session.pieces == 0)
     }
 
@@ -148,8 +148,10 @@ impl Connection {
             } => self.socket = Socket::Closed,
             Event::Timer(_) => {
                 self.timer = None;
-                if let Some((_, why)) = self.deadline().filter(|(at_ns, _)| *at_ns <= io.now_ns()) {
-                    self.drop_client(io, exports, &why);
+                if let Some((_, reason)) =
+                    self.deadline().filter(|(at_ns, _)| *at_ns <= io.now_ns())
+                {
+                    self.drop_client(io, exports, &reason);
                 }
             }
             other @ (Event::Op { .. } | Event::Rung) => unreachable!("nbd: {other:?}"),
@@ -180,7 +182,7 @@ impl Connection {
         let mut pause = None;
         if self.socket == Socket::Open {
             match self.receive(io, shared) {
-                Ok(why) => pause = Some(why),
+                Ok(reason) => pause = Some(reason),
                 Err(violation) => self.drop_client(io, shared.exports, &violation),
             }
             self.reply(io, shared.exports);
@@ -271,9 +273,9 @@ impl Connection {
             (&mut self.phase, self.socket)
             && session.in_flight.reply(&mut self.outbox).is_err()
         {
-            let why = "a large read failed after its reply had begun; the error cannot be reported without \
+            let reason = "a large read failed after its reply had begun; the error cannot be reported without \
              structured replies";
-            self.drop_client(io, exports, &why);
+            self.drop_client(io, exports, &reason);
         }
     }
 
@@ -328,7 +330,7 @@ impl Connection {
             .into_iter()
             .chain(unsent)
             .min()
-            .map(|(since_ns, why)| (since_ns + STALL_NS, why))
+            .map(|(since_ns, reason)| (since_ns + STALL_NS, reason))
     }
 
     fn on_socket_ended(
@@ -338,10 +340,11 @@ impl Connection {
         error: Option<Errno>,
     ) {
         if self.socket == Socket::Open && self.export().is_some() {
-            let why = error.map_or_else(|| "end of stream".to_owned(), |errno| errno.to_string());
+            let reason =
+                error.map_or_else(|| "end of stream".to_owned(), |errno| errno.to_string());
             tracing::info!(
                 client = self.client.name,
-                why = why,
+                why = reason,
                 "NBD client left without a disconnect request"
             );
         }
@@ -352,9 +355,9 @@ impl Connection {
         &mut self,
         io: &mut dyn Driver,
         exports: &mut Exports,
-        why: &dyn std::fmt::Display,
+        reason: &dyn std::fmt::Display,
     ) {
-        tracing::warn!(client = self.client.name, why = %why, "closing an NBD connection");
+        tracing::warn!(client = self.client.name, why = %reason, "closing an NBD connection");
         self.close(io, exports);
     }
 

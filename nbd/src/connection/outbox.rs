@@ -1,6 +1,6 @@
 //! The send queue of a connection. Headers are copied into one buffer per send; the payload of reads is not copied.
 
-use crate::budget::Held;
+use crate::budget::BufferCounts;
 use crate::limits::{BACKLOG_BYTES_MAX, SEND_BYTES_MAX};
 use reactor::{Buf, BufMut, SEND_PARTS_MAX};
 use std::collections::VecDeque;
@@ -18,7 +18,7 @@ pub(super) struct Outbox {
     /// `None` while a send operation owns the list.
     parts: Option<Vec<Buf>>,
     /// The payloads of the send in flight.
-    sending: Held,
+    sending: BufferCounts,
 }
 
 impl Outbox {
@@ -29,7 +29,7 @@ impl Outbox {
             payloads: VecDeque::new(),
             buffer: Some(buffer.freeze()),
             parts: Some(Vec::new()),
-            sending: Held::default(),
+            sending: BufferCounts::default(),
         }
     }
 
@@ -91,16 +91,16 @@ impl Outbox {
     }
 
     /// Records the end of a send. Returns the payload buffers that are now free.
-    pub(super) fn on_sent(&mut self, mut parts: Vec<Buf>) -> Held {
+    pub(super) fn on_sent(&mut self, mut parts: Vec<Buf>) -> BufferCounts {
         parts.clear();
         self.parts = Some(parts);
         std::mem::take(&mut self.sending)
     }
 
     /// Drops what has not been sent. Returns the payload buffers that are free now.
-    pub(super) fn clear(&mut self) -> Held {
+    pub(super) fn clear(&mut self) -> BufferCounts {
         self.headers.clear();
-        let mut freed = Held::default();
+        let mut freed = BufferCounts::default();
         self.payloads
             .drain(..)
             .for_each(|(_, data)| freed.add(data.len_bytes()));

@@ -5,7 +5,7 @@ use super::inbox::Inbox;
 use super::outbox::Outbox;
 use super::{Pause, Shared};
 use crate::backend::{ExportId, Outcome, Piece, PieceId};
-use crate::budget::{self, Held};
+use crate::budget::{self, BufferCounts};
 use crate::exports::{Exports, Transport};
 use crate::limits::{CONNECTION_BUFFER_BYTES_MAX, CONNECTION_PIECES_MAX, EXPORT_PIECES_MAX};
 use crate::proto::reply::Fault;
@@ -47,7 +47,7 @@ pub(super) struct Session {
     pub(super) in_flight: InFlight,
     /// Pieces at the backend.
     pub(super) pieces: u32,
-    held: Held,
+    held: BufferCounts,
 }
 
 impl Session {
@@ -68,7 +68,7 @@ impl Session {
             filling: None,
             in_flight: InFlight::new(terms.structured_replies),
             pieces: 0,
-            held: Held::default(),
+            held: BufferCounts::default(),
         }
     }
 
@@ -253,7 +253,7 @@ impl Session {
     }
 
     /// Subtracts freed buffers from the budgets of the connection, the export and the server.
-    pub(super) fn release(&mut self, exports: &mut Exports, freed: Held) {
+    pub(super) fn release(&mut self, exports: &mut Exports, freed: BufferCounts) {
         self.held.subtract(freed);
         exports.held.subtract(freed);
         exports.get_mut(self.export).held.subtract(freed);

@@ -203,7 +203,7 @@ impl Handshake {
         if replies.option == OPT_GO {
             exports
                 .join(name)
-                .map_err(|why| Refusal(REP_ERR_POLICY, why))?;
+                .map_err(|reason| Refusal(REP_ERR_POLICY, reason))?;
             progress = self.agree(name, geometry);
         }
         replies.push(
@@ -225,8 +225,8 @@ impl Handshake {
         exports: &mut dyn Directory,
         out: &mut Vec<u8>,
     ) -> Result<Progress, Violation> {
-        let geometry =
-            describe(exports, name).map_err(|Refusal(_, why)| Violation::ExportRefused(why))?;
+        let geometry = describe(exports, name)
+            .map_err(|Refusal(_, reason)| Violation::ExportRefused(reason))?;
         exports.join(name).map_err(Violation::ExportRefused)?;
         out.extend(size_and_flags(geometry));
         if client_flags & CLIENT_NO_ZEROES == 0 {
@@ -276,10 +276,10 @@ impl Handshake {
 fn describe(exports: &dyn Directory, name: &[u8]) -> Result<Geometry, Refusal> {
     exports.describe(name).ok_or_else(|| {
         let shown = name[..name.len().min(128)].escape_ascii();
-        let why = format!(
+        let reason = format!(
             "no volume \"{shown}\" is exported at this address; see `ubsctl volume explain NAME`"
         );
-        Refusal(REP_ERR_UNKNOWN, why)
+        Refusal(REP_ERR_UNKNOWN, reason)
     })
 }
 

@@ -129,7 +129,7 @@ fn shake(rig: &mut Rig, prng: &mut Prng, bad: [usize; 2], may_fail: bool) {
                 let fails = may_fail && prng.chance(1, 10);
                 rig.complete(nth, if fails { Err(Fault::Io) } else { Ok(()) });
             }
-            _ => _ = rig.turn(),
+            _ => _ = rig.run_once(),
         }
     }
     rig.io.receive_bytes = usize::MAX;

@@ -3,7 +3,7 @@
 
 use crate::{Backend, ExportId, ExportSpec, Fault, Outcome, Piece, PieceId, Server, Transport};
 use reactor::{
-    Arena, ArenaConfig, Completion, Counters, Done, Doorbell, Driver, Errno, Event, FileFacts,
+    Arena, ArenaConfig, Completion, Counters, Done, Doorbell, Driver, Errno, Event, FileInfo,
     Handle, Hangup, Op, OpId, OpenFile, SetupError, TimerId, Token,
 };
 use std::collections::{BTreeMap, VecDeque};
@@ -44,7 +44,13 @@ impl Io {
         match op {
             Op::Accept { listener } => {
                 let index = self.backlog[listener.index as usize].pop_front()?;
-                let (handle, peer) = (Handle { index, turn: 0 }, ([127, 0, 0, 1], 4000).into());
+                let (handle, peer) = (
+                    Handle {
+                        index,
+                        generation: 0,
+                    },
+                    ([127, 0, 0, 1], 4000).into(),
+                );
                 Some(Ok(Done::Socket { handle, peer }))
             }
             Op::Recv { socket, .. } | Op::Send { socket, .. }
@@ -119,7 +125,10 @@ impl Driver for Io {
         }
         self.ops.push((token, op));
         assert!(self.ops.len() <= crate::limits::OPS_MAX as usize);
-        OpId { index: 0, turn: 0 }
+        OpId {
+            index: 0,
+            generation: 0,
+        }
     }
     fn cancel(&mut self, _: OpId) {
         unreachable!("the server closes instead")
@@ -138,7 +147,7 @@ impl Driver for Io {
     fn local_addr(&self, _: Handle) -> Option<SocketAddr> {
         None
     }
-    fn open(&mut self, _: &Path, _: OpenFile) -> Result<(Handle, FileFacts), SetupError> {
+    fn open(&mut self, _: &Path, _: OpenFile) -> Result<(Handle, FileInfo), SetupError> {
         unreachable!("no files")
     }
     fn size_bytes(&self, _: Handle) -> Result<u64, Errno> {
@@ -243,8 +252,22 @@ impl Rig {
             receive_bytes: usize::MAX,
         };
         let mut server = Server::new(1);
-        server.listen(&mut io, Handle { index: 0, turn: 0 }, Transport::Unix);
-        server.listen(&mut io, Handle { index: 1, turn: 0 }, Transport::Tcp);
+        server.listen(
+            &mut io,
+            Handle {
+                index: 0,
+                generation: 0,
+            },
+            Transport::Unix,
+        );
+        server.listen(
+            &mut io,
+            Handle {
+                index: 1,
+                generation: 0,
+            },
+            Transport::Tcp,
+        );
         let [disk, ..] = ["disk", "other", "large", "view", "remote"].map(|name| {
             server.add_export(ExportSpec {
                 name: name.to_owned(),
@@ -277,14 +300,14 @@ impl Rig {
     }
 
     /// Runs one reactor iteration. Returns whether anything had completed; a real reactor would have slept otherwise.
-    pub(super) fn turn(&mut self) -> bool {
+    pub(super) fn run_once(&mut self) -> bool {
         let completions = self.io.completions();
         let is_awake = !completions.is_empty();
         for completion in completions {
             self.server.on_completion(&mut self.io, completion);
         }
         if is_awake {
-            self.server.on_turn_end(&mut self.io, &mut self.memory);
+            self.server.on_iteration_end(&mut self.io, &mut self.memory);
         }
         is_awake
     }
@@ -292,7 +315,7 @@ impl Rig {
     /// Runs until the server sleeps. The backend completes nothing.
     pub(super) fn run(&mut self) {
         assert!(
-            (0..10_000_000).any(|_| !self.turn()),
+            (0..10_000_000).any(|_| !self.run_once()),
             "the server never sleeps"
         );
     }
@@ -319,7 +342,7 @@ impl Rig {
             self.server
                 .on_completion(&mut self.io, Completion { token, event });
         }
-        self.server.on_turn_end(&mut self.io, &mut self.memory);
+        self.server.on_iteration_end(&mut self.io, &mut self.memory);
         self.run();
     }
 
@@ -374,7 +397,7 @@ impl Rig {
                     .complete(id, Ok(Outcome::Allocation(&next_data)));
             }
         }
-        self.server.on_turn_end(&mut self.io, &mut self.memory);
+        self.server.on_iteration_end(&mut self.io, &mut self.memory);
     }
 
     /// Closes every client, and checks that the server keeps nothing.

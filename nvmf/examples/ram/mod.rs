@@ -2,7 +2,7 @@
 //! The example and the integration tests share it.
 
 use nvmf::target::{
-    AssociationId, Command, CommandKind, NamespaceFacts, Namespaces, Reply, ReplyData, Status,
+    AssociationId, Command, CommandKind, NamespaceInfo, Namespaces, Reply, ReplyData, Status,
 };
 use reactor::Driver;
 
@@ -91,9 +91,9 @@ impl Namespaces for Ram {
         vec![NSID]
     }
 
-    fn identify(&self, nsid: u32) -> Option<NamespaceFacts> {
+    fn identify(&self, nsid: u32) -> Option<NamespaceInfo> {
         let size_blocks = (self.memory.len() / BLOCK_BYTES) as u64;
-        (nsid == NSID).then_some(NamespaceFacts {
+        (nsid == NSID).then_some(NamespaceInfo {
             size_blocks,
             used_blocks: size_blocks,
             nguid: *b"ublkstor ram dsk",
@@ -126,7 +126,7 @@ impl Namespaces for Ram {
         self.associations.push(association);
     }
 
-    fn on_association_gone(&mut self, _io: &mut dyn Driver, association: AssociationId) {
+    fn on_association_ended(&mut self, _io: &mut dyn Driver, association: AssociationId) {
         self.associations.retain(|known| *known != association);
     }
 }

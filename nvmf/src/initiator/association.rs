@@ -3,14 +3,14 @@
 
 use super::connection::{Connection, Pending, Socket};
 use super::limits::TERMINATE_NS;
-use super::receiver::{Expect, Incoming, Loans, Receiver};
+use super::receiver::{Expect, Incoming, Receiver, StagingLoans};
 use super::request::{Failure, Reply, Request};
 use super::sender::{Body, Sender};
 use super::{AssociationId, Counters, InitiatorEvent};
 use crate::proto::host::{
     Effect, Event, Host, HostConfig, LostReason, Outbox, Outcome, Payload, Phase, QueueId, SlotId,
 };
-use crate::proto::pdu::{COMMON_BYTES, CommonHeader, DIGEST_BYTES, Fatal, Header, Role};
+use crate::proto::pdu::{COMMON_BYTES, CommonHeader, DIGEST_BYTES, FatalError, Header, Role};
 use crate::proto::pdu::{digest_matches, term_req};
 use reactor::{Buf, BufMut, Done, Driver, Errno, Handle, Op, TimerId, Token};
 use std::net::SocketAddr;
@@ -37,15 +37,15 @@ impl Purpose {
 }
 
 /// Packs the association's slot generation, the queue and the purpose into a `Token::value`.
-pub(super) fn pack(turn: u32, queue: QueueId, purpose: Purpose) -> u64 {
-    u64::from(turn) << 16 | u64::from(queue.qid()) << 8 | purpose as u64
+pub(super) fn pack(generation: u32, queue: QueueId, purpose: Purpose) -> u64 {
+    u64::from(generation) << 16 | u64::from(queue.qid()) << 8 | purpose as u64
 }
 
 pub(super) fn unpack(value: u64) -> (u32, QueueId, Purpose) {
     let [purpose, queue, t0, t1, t2, t3, ..] = value.to_le_bytes();
-    let turn = u32::from_le_bytes([t0, t1, t2, t3]);
+    let generation = u32::from_le_bytes([t0, t1, t2, t3]);
     (
-        turn,
+        generation,
         QueueId::ALL[usize::from(queue)],
         Purpose::ALL[usize::from(purpose)],
     )
@@ -60,7 +60,7 @@ struct Ending {
 #[derive(Debug)]
 pub(super) struct Association {
     pub(super) id: AssociationId,
-    room: u8,
+    owner: u8,
     to: SocketAddr,
     pub(super) host: Host,
     outbox: Outbox,
@@ -70,14 +70,14 @@ pub(super) struct Association {
     /// Whether a connection has data to send at the end of this event loop iteration.
     pub(super) dirty: bool,
     /// The header that violated the protocol, to be quoted in the terminate request.
-    offender: Vec<u8>,
+    offending_header: Vec<u8>,
 }
 
 impl Association {
-    pub(super) fn new(id: AssociationId, room: u8, to: SocketAddr, config: HostConfig) -> Self {
+    pub(super) fn new(id: AssociationId, owner: u8, to: SocketAddr, config: HostConfig) -> Self {
         Self {
             id,
-            room,
+            owner,
             to,
             host: Host::new(config),
             outbox: Outbox::new(),
@@ -85,42 +85,47 @@ impl Association {
             timer: None,
             ending: None,
             dirty: false,
-            offender: Vec::new(),
+            offending_header: Vec::new(),
         }
     }
 
     fn token(&self, queue: QueueId, purpose: Purpose) -> Token {
         Token {
-            room: self.room,
+            owner: self.owner,
             index: self.id.index,
-            value: pack(self.id.turn, queue, purpose),
+            value: pack(self.id.generation, queue, purpose),
         }
     }
 
     /// Passes an event to the state machine and performs its effects.
-    pub(super) fn step(&mut self, io: &mut dyn Driver, event: Event<'_>, world: &mut World<'_>) {
+    pub(super) fn step(
+        &mut self,
+        io: &mut dyn Driver,
+        event: Event<'_>,
+        context: &mut Context<'_>,
+    ) {
         let before = self.host.phase();
         let mut outbox = std::mem::take(&mut self.outbox);
         self.host.step(io.now_ns(), event, &mut outbox);
-        self.perform_all(io, outbox, world);
-        self.note(before);
+        self.perform_all(io, outbox, context);
+        self.log_phase_change(before);
     }
 
-    fn note(&self, before: Phase) {
+    fn log_phase_change(&self, before: Phase) {
         let after = self.host.phase();
         if before != after {
             tracing::debug!(association = %self.id, to = %self.to, from = ?before, now = ?after);
         }
     }
 
-    fn perform_all(&mut self, io: &mut dyn Driver, mut outbox: Outbox, world: &mut World<'_>) {
+    fn perform_all(&mut self, io: &mut dyn Driver, mut outbox: Outbox, context: &mut Context<'_>) {
         for effect in outbox.drain(..) {
-            self.perform(io, effect, world);
+            self.perform(io, effect, context);
         }
         self.outbox = outbox;
     }
 
-    fn perform(&mut self, io: &mut dyn Driver, effect: Effect, world: &mut World<'_>) {
+    fn perform(&mut self, io: &mut dyn Driver, effect: Effect, context: &mut Context<'_>) {
         match effect {
             Effect::Open { queue } => {
                 let token = self.token(queue, Purpose::Open);
@@ -131,7 +136,7 @@ impl Association {
                 queue,
                 header,
                 payload,
-            } => self.enqueue(queue, header, payload, world),
+            } => self.enqueue(queue, header, payload, context),
             Effect::Receive {
                 slot,
                 start_bytes,
@@ -147,18 +152,18 @@ impl Association {
                 };
                 self.connections[slot.queue.index()].expect(incoming);
             }
-            Effect::Complete { slot, outcome } => self.complete(slot, outcome, world),
-            Effect::Ready(facts) => {
-                tracing::info!(association = %self.id, to = %self.to, facts = ?facts, "ready");
-                world.counters.associations_ready += 1;
-                world.events.push(InitiatorEvent::Ready {
+            Effect::Complete { slot, outcome } => self.complete(slot, outcome, context),
+            Effect::Ready(info) => {
+                tracing::info!(association = %self.id, to = %self.to, facts = ?info, "ready");
+                context.counters.associations_ready += 1;
+                context.events.push(InitiatorEvent::Ready {
                     association: self.id,
-                    facts,
+                    info,
                 });
             }
             Effect::NamespacesChanged => {
                 tracing::info!(association = %self.id, to = %self.to, "namespaces changed");
-                world.events.push(InitiatorEvent::NamespacesChanged {
+                context.events.push(InitiatorEvent::NamespacesChanged {
                     association: self.id,
                 });
             }
@@ -168,11 +173,17 @@ impl Association {
                 }
                 self.timer = Some(io.arm(self.token(QueueId::Admin, Purpose::Timer), at_ns));
             }
-            Effect::Lose { reason, terminate } => self.lose(io, reason, terminate, world),
+            Effect::Lost { reason, terminate } => self.on_lost(io, reason, terminate, context),
         }
     }
 
-    fn enqueue(&mut self, queue: QueueId, header: Header, payload: Payload, world: &mut World<'_>) {
+    fn enqueue(
+        &mut self,
+        queue: QueueId,
+        header: Header,
+        payload: Payload,
+        context: &mut Context<'_>,
+    ) {
         let connection = &mut self.connections[queue.index()];
         let body = match payload {
             Payload::None => Body::None,
@@ -182,13 +193,13 @@ impl Association {
                 start_bytes,
                 len_bytes,
             } => {
-                world.counters.sent_bytes += u64::from(len_bytes);
+                context.counters.sent_bytes += u64::from(len_bytes);
                 let pending = connection.pending[usize::from(index)].as_ref();
                 let pending = pending.expect("initiator: data of a command not in flight");
                 Body::Window(pending.window(start_bytes, len_bytes))
             }
         };
-        world.counters.pdus_sent += 1;
+        context.counters.pdus_sent += 1;
         connection.sender().push(header, body);
         self.dirty = true;
     }
@@ -199,10 +210,10 @@ impl Association {
         io: &mut dyn Driver,
         user: u64,
         request: Request,
-        world: &mut World<'_>,
+        context: &mut Context<'_>,
     ) -> Result<(), Request> {
         let queue = request.queue();
-        if !self.host.has_room(queue) {
+        if !self.host.has_capacity(queue) {
             return Err(request);
         }
         let command = request.command();
@@ -213,7 +224,7 @@ impl Association {
         let index = self.host.admit(io.now_ns(), command, &mut outbox);
         let index = usize::from(index.expect("initiator: the queue has a free slot"));
         let connection = &mut self.connections[queue.index()];
-        connection.due.add(&request);
+        connection.pending_reads.add(&request);
         let pending = &mut connection.pending;
         if pending.len() <= index {
             pending.resize_with(index + 1, || None);
@@ -227,24 +238,26 @@ impl Association {
             request,
             staged,
         });
-        self.perform_all(io, outbox, world);
-        let inline_bytes = self.host.inline_bytes(queue);
+        self.perform_all(io, outbox, context);
+        let in_capsule_bytes = self.host.in_capsule_bytes(queue);
         let staged = &mut self.connections[queue.index()].pending[index];
         let staged = &mut staged.as_mut().expect("the slot was just filled").staged;
         // In-capsule data is already queued and no R2T will ask for it. Drop this reference, so
         // that the buffer is freed once it is sent.
-        *staged = staged.take().filter(|data| data.len_bytes() > inline_bytes);
-        world.counters.commands += 1;
+        *staged = staged
+            .take()
+            .filter(|data| data.len_bytes() > in_capsule_bytes);
+        context.counters.commands += 1;
         Ok(())
     }
 
-    fn complete(&mut self, slot: SlotId, outcome: Outcome, world: &mut World<'_>) {
+    fn complete(&mut self, slot: SlotId, outcome: Outcome, context: &mut Context<'_>) {
         let connection = &mut self.connections[slot.queue.index()];
         let index = usize::from(slot.index);
         let pending = connection.pending[index].take();
         let Pending { user, request, .. } =
             pending.expect("initiator: completion of a command that is not in flight");
-        connection.due.remove(&request);
+        connection.pending_reads.remove(&request);
         let mut data = Vec::new();
         if slot.queue == QueueId::Admin && outcome.received_bytes > 0 {
             data = std::mem::take(&mut connection.collected[index]);
@@ -255,11 +268,11 @@ impl Association {
                 data,
             })
         } else {
-            world.counters.failed_commands += 1;
+            context.counters.failed_commands += 1;
             Err(Failure::Status(outcome.status))
         };
         let association = self.id;
-        world.events.push(InitiatorEvent::Done {
+        context.events.push(InitiatorEvent::Done {
             association,
             user,
             request,
@@ -283,10 +296,10 @@ impl Association {
         }
     }
 
-    pub(super) fn on_timer(&mut self, io: &mut dyn Driver, world: &mut World<'_>) {
+    pub(super) fn on_timer(&mut self, io: &mut dyn Driver, context: &mut Context<'_>) {
         self.timer = None;
         if self.ending.is_none() {
-            return self.step(io, Event::Timer, world);
+            return self.step(io, Event::Timer, context);
         }
         for queue in QueueId::ALL {
             if let Socket::Terminating(handle) = self.connections[queue.index()].socket {
@@ -302,15 +315,15 @@ impl Association {
         purpose: Purpose,
         op: Op,
         result: Result<Done, Errno>,
-        world: &mut World<'_>,
+        context: &mut Context<'_>,
     ) {
         match (purpose, op) {
-            (Purpose::Open, Op::Connect { .. }) => self.on_opened(io, queue, result, world),
+            (Purpose::Open, Op::Connect { .. }) => self.on_opened(io, queue, result, context),
             (Purpose::Receive, Op::Recv { into, .. }) => {
-                self.on_received(io, queue, into, result, world);
+                self.on_received(io, queue, into, result, context);
             }
             (Purpose::Send, Op::Send { parts, .. }) => {
-                self.on_sent(io, queue, parts, result, world)
+                self.on_sent(io, queue, parts, result, context)
             }
             (Purpose::Close, Op::Close { .. }) => {
                 self.connections[queue.index()].socket = Socket::Closed;
@@ -324,7 +337,7 @@ impl Association {
         io: &mut dyn Driver,
         queue: QueueId,
         result: Result<Done, Errno>,
-        world: &mut World<'_>,
+        context: &mut Context<'_>,
     ) {
         let handle = match result {
             Ok(Done::Socket { handle, .. }) => handle,
@@ -333,8 +346,8 @@ impl Association {
                 self.connections[queue.index()].socket = Socket::Closed;
                 return self.step(
                     io,
-                    Event::Gone(LostReason::OpenFailed { queue, errno }),
-                    world,
+                    Event::Disconnected(LostReason::OpenFailed { queue, errno }),
+                    context,
                 );
             }
         };
@@ -344,11 +357,15 @@ impl Association {
         }
         let halves = Sender::new(io.arena()).zip(Receiver::new(io.arena()));
         if halves.is_none() {
-            return self.step(io, Event::Gone(LostReason::NoBuffers { queue }), world);
+            return self.step(
+                io,
+                Event::Disconnected(LostReason::NoBuffers { queue }),
+                context,
+            );
         }
         self.connections[queue.index()].halves = halves;
-        self.step(io, Event::Opened { queue }, world);
-        self.receive(io, queue, world);
+        self.step(io, Event::Opened { queue }, context);
+        self.receive(io, queue, context);
     }
 
     fn on_sent(
@@ -357,15 +374,19 @@ impl Association {
         queue: QueueId,
         parts: Vec<Buf>,
         result: Result<Done, Errno>,
-        world: &mut World<'_>,
+        context: &mut Context<'_>,
     ) {
         let connection = &mut self.connections[queue.index()];
-        connection.sender().ended(parts);
+        connection.sender().on_sent(parts);
         match connection.socket {
             Socket::Open(_) => match result {
                 Ok(_) => self.dirty = true,
                 Err(Errno(errno)) => {
-                    self.step(io, Event::Gone(LostReason::Socket { queue, errno }), world);
+                    self.step(
+                        io,
+                        Event::Disconnected(LostReason::Socket { queue, errno }),
+                        context,
+                    );
                 }
             },
             Socket::Terminating(handle) => self.close(io, queue, handle, false),
@@ -379,7 +400,7 @@ impl Association {
         queue: QueueId,
         into: (BufMut, Option<BufMut>),
         result: Result<Done, Errno>,
-        world: &mut World<'_>,
+        context: &mut Context<'_>,
     ) {
         let bytes = match result {
             Ok(Done::Bytes(bytes)) => bytes,
@@ -390,29 +411,31 @@ impl Association {
         if self.ending.is_some() {
             return;
         }
-        let gone = match result {
+        let lost = match result {
             Ok(Done::Bytes(0)) => Some(LostReason::PeerClosed { queue }),
             Err(Errno(errno)) => Some(LostReason::Socket { queue, errno }),
             Ok(_) => None,
         };
-        if let Some(reason) = gone {
-            return self.step(io, Event::Gone(reason), world);
+        if let Some(reason) = lost {
+            return self.step(io, Event::Disconnected(reason), context);
         }
-        self.parse(io, queue, world);
-        self.receive(io, queue, world);
+        self.parse(io, queue, context);
+        self.receive(io, queue, context);
     }
 
     /// Submits the connection's next receive. An open connection always has one in flight.
-    fn receive(&mut self, io: &mut dyn Driver, queue: QueueId, world: &mut World<'_>) {
+    fn receive(&mut self, io: &mut dyn Driver, queue: QueueId, context: &mut Context<'_>) {
         let connection = &mut self.connections[queue.index()];
         let Socket::Open(socket) = connection.socket else {
             return;
         };
         if let Some((_, receiver)) = &mut connection.halves {
-            world.loans.settle(io.arena(), receiver, &connection.due);
+            context
+                .loans
+                .adjust(io.arena(), receiver, &connection.pending_reads);
         }
         let into = connection.lend();
-        world.counters.receives += 1;
+        context.counters.receives += 1;
         io.submit(
             self.token(queue, Purpose::Receive),
             Op::Recv { socket, into },
@@ -420,12 +443,12 @@ impl Association {
     }
 
     /// Parses PDUs from the staging buffer until it needs more bytes.
-    fn parse(&mut self, io: &mut dyn Driver, queue: QueueId, world: &mut World<'_>) {
+    fn parse(&mut self, io: &mut dyn Driver, queue: QueueId, context: &mut Context<'_>) {
         while self.ending.is_none() {
             let more = match self.connections[queue.index()].receiver().expect {
-                Expect::Header => self.parse_header(io, queue, world),
-                Expect::Data(incoming) => self.parse_data(io, queue, incoming, world),
-                Expect::Digest(incoming) => self.parse_digest(io, queue, incoming, world),
+                Expect::Header => self.parse_header(io, queue, context),
+                Expect::Data(incoming) => self.parse_data(io, queue, incoming, context),
+                Expect::Digest(incoming) => self.parse_digest(io, queue, incoming, context),
             };
             if !more {
                 break;
@@ -433,44 +456,49 @@ impl Association {
         }
     }
 
-    fn parse_header(&mut self, io: &mut dyn Driver, queue: QueueId, world: &mut World<'_>) -> bool {
+    fn parse_header(
+        &mut self,
+        io: &mut dyn Driver,
+        queue: QueueId,
+        context: &mut Context<'_>,
+    ) -> bool {
         let receiver = self.connections[queue.index()].receiver();
         let bytes = receiver.unparsed();
         let Ok((common, _)) = CommonHeader::read_from_prefix(bytes) else {
             return false;
         };
-        let extent = match self.host.measure(queue, &common) {
-            Ok(extent) => extent,
+        let layout = match self.host.check_header(queue, &common) {
+            Ok(layout) => layout,
             Err(fatal) => {
-                self.offender = bytes[..COMMON_BYTES as usize].to_vec();
-                self.step(io, Event::Breach { queue, fatal }, world);
+                self.offending_header = bytes[..COMMON_BYTES as usize].to_vec();
+                self.step(io, Event::ProtocolViolation { queue, fatal }, context);
                 return false;
             }
         };
-        let Some(bytes) = bytes.get(..extent.header_bytes as usize) else {
+        let Some(bytes) = bytes.get(..layout.header_bytes as usize) else {
             return false;
         };
-        world.counters.pdus_received += 1;
+        context.counters.pdus_received += 1;
         let before = self.host.phase();
         let mut outbox = std::mem::take(&mut self.outbox);
         self.host.step(
             io.now_ns(),
             Event::Header {
                 queue,
-                extent,
+                layout,
                 bytes,
             },
             &mut outbox,
         );
-        if let Some(Effect::Lose {
+        if let Some(Effect::Lost {
             terminate: Some(_), ..
         }) = outbox.last()
         {
-            self.offender = bytes.to_vec();
+            self.offending_header = bytes.to_vec();
         }
-        receiver.consume(extent.header_bytes);
-        self.perform_all(io, outbox, world);
-        self.note(before);
+        receiver.consume(layout.header_bytes);
+        self.perform_all(io, outbox, context);
+        self.log_phase_change(before);
         true
     }
 
@@ -479,7 +507,7 @@ impl Association {
         io: &mut dyn Driver,
         queue: QueueId,
         mut incoming: Incoming,
-        world: &mut World<'_>,
+        context: &mut Context<'_>,
     ) -> bool {
         let connection = &mut self.connections[queue.index()];
         let staged = connection.receiver().unparsed().len();
@@ -488,7 +516,7 @@ impl Association {
             .min(u32::try_from(staged).expect("staging is small"));
         if take > 0 {
             connection.move_data(&incoming, take);
-            world.counters.staged_bytes += u64::from(take);
+            context.counters.staged_bytes += u64::from(take);
             incoming.got_bytes += take;
         }
         connection.receiver().expect = Expect::Data(incoming);
@@ -498,7 +526,7 @@ impl Association {
         if incoming.digest {
             connection.receiver().expect = Expect::Digest(incoming);
         } else {
-            self.data_received(io, queue, incoming, true, world);
+            self.data_received(io, queue, incoming, true, context);
         }
         true
     }
@@ -508,7 +536,7 @@ impl Association {
         io: &mut dyn Driver,
         queue: QueueId,
         incoming: Incoming,
-        world: &mut World<'_>,
+        context: &mut Context<'_>,
     ) -> bool {
         let connection = &mut self.connections[queue.index()];
         let Some(received) = connection.receiver().unparsed().first_chunk() else {
@@ -517,8 +545,8 @@ impl Association {
         let received = u32::from_le_bytes(*received);
         connection.receiver().consume(DIGEST_BYTES);
         let intact = digest_matches(received, connection.data_digest(&incoming));
-        world.counters.wrong_digests += u64::from(!intact);
-        self.data_received(io, queue, incoming, intact, world);
+        context.counters.wrong_digests += u64::from(!intact);
+        self.data_received(io, queue, incoming, intact, context);
         true
     }
 
@@ -528,9 +556,9 @@ impl Association {
         queue: QueueId,
         incoming: Incoming,
         intact: bool,
-        world: &mut World<'_>,
+        context: &mut Context<'_>,
     ) {
-        world.counters.received_bytes += u64::from(incoming.len_bytes);
+        context.counters.received_bytes += u64::from(incoming.len_bytes);
         let connection = &mut self.connections[queue.index()];
         connection.receiver().expect = Expect::Header;
         let index = usize::from(incoming.slot.index);
@@ -548,19 +576,19 @@ impl Association {
         if queue == QueueId::Admin {
             self.connections[0].collected[index] = data;
         }
-        self.perform_all(io, outbox, world);
+        self.perform_all(io, outbox, context);
     }
 
-    fn lose(
+    fn on_lost(
         &mut self,
         io: &mut dyn Driver,
         reason: LostReason,
-        terminate: Option<(QueueId, Fatal)>,
-        world: &mut World<'_>,
+        terminate: Option<(QueueId, FatalError)>,
+        context: &mut Context<'_>,
     ) {
         tracing::info!(association = %self.id, to = %self.to, %reason, "lost");
-        world.counters.associations_lost += 1;
-        world.counters.breaches += u64::from(terminate.is_some());
+        context.counters.associations_lost += 1;
+        context.counters.violations += u64::from(terminate.is_some());
         if let Some(timer) = self.timer.take() {
             io.disarm(timer);
         }
@@ -589,11 +617,11 @@ impl Association {
         io: &mut dyn Driver,
         queue: QueueId,
         socket: Handle,
-        fatal: Fatal,
+        fatal: FatalError,
     ) -> bool {
-        let request = term_req(Role::Host, fatal, &self.offender);
+        let request = term_req(Role::Host, fatal, &self.offending_header);
         let connection = &mut self.connections[queue.index()];
-        let Some(parts) = connection.sender().only(&request) else {
+        let Some(parts) = connection.sender().replace_with(&request) else {
             return false;
         };
         connection.socket = Socket::Terminating(socket);
@@ -613,7 +641,7 @@ impl Association {
 
     /// Finishes a lost association once both connections are closed: returns all outstanding
     /// requests, then reports the loss. Returns true if the association has ended.
-    pub(super) fn finish(&mut self, io: &mut dyn Driver, world: &mut World<'_>) -> bool {
+    pub(super) fn finish(&mut self, io: &mut dyn Driver, context: &mut Context<'_>) -> bool {
         let closed = |connection: &Connection| matches!(connection.socket, Socket::Closed);
         if self.ending.is_none() || !self.connections.iter().all(closed) {
             return false;
@@ -624,11 +652,11 @@ impl Association {
         let association = self.id;
         for connection in &mut self.connections {
             if let Some((_, receiver)) = &connection.halves {
-                world.loans.forget(receiver);
+                context.loans.release(receiver);
             }
             for Pending { user, request, .. } in connection.pending.drain(..).flatten() {
                 let result = Err(Failure::ConnectionLost);
-                world.events.push(InitiatorEvent::Done {
+                context.events.push(InitiatorEvent::Done {
                     association,
                     user,
                     request,
@@ -637,7 +665,7 @@ impl Association {
             }
         }
         let reason = self.ending.take().expect("checked above").reason;
-        world.events.push(InitiatorEvent::Lost {
+        context.events.push(InitiatorEvent::Lost {
             association,
             reason,
         });
@@ -647,8 +675,8 @@ impl Association {
 
 /// The initiator's state that an association may change.
 #[derive(Debug)]
-pub(super) struct World<'a> {
+pub(super) struct Context<'a> {
     pub(super) events: &'a mut Vec<InitiatorEvent>,
     pub(super) counters: &'a mut Counters,
-    pub(super) loans: &'a mut Loans,
+    pub(super) loans: &'a mut StagingLoans,
 }

@@ -1,7 +1,7 @@
 //! One of an association's two TCP connections: its socket, its sender and receiver, and its
 //! requests in flight.
 
-use super::receiver::{Due, Expect, Incoming, Receiver};
+use super::receiver::{Expect, Incoming, PendingReadBytes, Receiver};
 use super::request::Request;
 use super::sender::Sender;
 use crate::proto::host::QueueId;
@@ -30,7 +30,7 @@ pub(super) struct Connection {
     pub(super) halves: Option<(Sender, Receiver)>,
     /// The requests in flight, by slot index.
     pub(super) pending: Vec<Option<Pending>>,
-    pub(super) due: Due,
+    pub(super) pending_reads: PendingReadBytes,
     /// The data received for admin commands, by slot index.
     pub(super) collected: Vec<Vec<u8>>,
 }
@@ -60,7 +60,7 @@ impl Connection {
             socket: Socket::Unopened,
             halves: None,
             pending: Vec::new(),
-            due: Due::default(),
+            pending_reads: PendingReadBytes::default(),
             collected: Vec::new(),
         }
     }

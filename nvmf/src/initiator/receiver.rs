@@ -111,14 +111,14 @@ impl Receiver {
 
 /// The total payload size of the reads in flight, in bytes.
 #[derive(Debug, Default)]
-pub(super) struct Due {
+pub(super) struct PendingReadBytes {
     /// The total for reads that are small enough to be copied out of the staging buffer.
     small: u32,
     /// The total for larger reads, which would fill a staging buffer of any size.
     large: u32,
 }
 
-impl Due {
+impl PendingReadBytes {
     fn of(&mut self, request: &Request) -> Option<(&mut u32, u32)> {
         let Request::Read { blocks, .. } = request else {
             return None;
@@ -136,37 +136,42 @@ impl Due {
     }
 
     pub(super) fn add(&mut self, request: &Request) {
-        if let Some((due, bytes)) = self.of(request) {
-            *due += bytes;
+        if let Some((pending, bytes)) = self.of(request) {
+            *pending += bytes;
         }
     }
 
     pub(super) fn remove(&mut self, request: &Request) {
-        if let Some((due, bytes)) = self.of(request) {
-            *due -= bytes;
+        if let Some((pending, bytes)) = self.of(request) {
+            *pending -= bytes;
         }
     }
 }
 
 /// The number of connections that have borrowed a large staging slot from the arena.
 #[derive(Debug, Default)]
-pub(super) struct Loans(u32);
+pub(super) struct StagingLoans(u32);
 
-impl Loans {
+impl StagingLoans {
     /// Lends the receiver a large staging slot or takes it back, according to the reads in flight. Call it before each
     /// receive, so that an idle connection holds no large slot.
-    pub(super) fn settle(&mut self, arena: &Arena, receiver: &mut Receiver, due: &Due) {
-        let most = arena.guest_slot_count(STAGING_BYTES_LENT) / STAGING_SHARE;
-        let wanted = due.large == 0 && due.small > STAGING_BYTES;
+    pub(super) fn adjust(
+        &mut self,
+        arena: &Arena,
+        receiver: &mut Receiver,
+        pending: &PendingReadBytes,
+    ) {
+        let limit = arena.unreserved_slot_count(STAGING_BYTES_LENT) / STAGING_SHARE;
+        let wanted = pending.large == 0 && pending.small > STAGING_BYTES;
         if receiver.own.is_some() {
-            if !wanted || self.0 > most {
+            if !wanted || self.0 > limit {
                 let own = receiver.own.take().expect("checked above");
                 receiver.move_to(own);
                 self.0 -= 1;
             }
         } else if wanted
-            && self.0 < most
-            && let Some(slot) = arena.take_as_guest(STAGING_BYTES_LENT)
+            && self.0 < limit
+            && let Some(slot) = arena.take_unreserved(STAGING_BYTES_LENT)
         {
             receiver.own = Some(receiver.move_to(slot));
             self.0 += 1;
@@ -174,7 +179,7 @@ impl Loans {
     }
 
     /// Ends the loan of a closed connection, whose staging buffer is about to be dropped.
-    pub(super) fn forget(&mut self, receiver: &Receiver) {
+    pub(super) fn release(&mut self, receiver: &Receiver) {
         self.0 -= u32::from(receiver.own.is_some());
     }
 }
@@ -195,53 +200,53 @@ mod test {
     }
 
     /// Simulates receiving `bytes`, and returns the size of the window that was offered.
-    fn hear(receiver: &mut Receiver, bytes: &[u8]) -> u32 {
+    fn receive(receiver: &mut Receiver, bytes: &[u8]) -> u32 {
         let mut window = receiver.lend();
-        let room = window.len_bytes();
+        let free_bytes = window.len_bytes();
         window.bytes_mut()[..bytes.len()].copy_from_slice(bytes);
         receiver.take_back(window, u32::try_from(bytes.len()).unwrap());
-        room
+        free_bytes
     }
 
     #[test]
     fn a_connection_borrows_a_large_slot_while_many_small_reads_are_in_flight() {
         let arena = Arena::new(&ArenaConfig::of([8, 2, 9])).unwrap();
-        let (mut loans, mut due) = (Loans::default(), Due::default());
+        let (mut loans, mut pending) = (StagingLoans::default(), PendingReadBytes::default());
         let mut receiver = Receiver::new(&arena).unwrap();
         let small = read(&arena, 1);
         for _ in 0..4 {
-            due.add(&small);
+            pending.add(&small);
         }
-        loans.settle(&arena, &mut receiver, &due);
-        assert_eq!(hear(&mut receiver, b"head"), STAGING_BYTES);
-        due.add(&small);
-        loans.settle(&arena, &mut receiver, &due);
-        assert_eq!(hear(&mut receiver, b"er"), STAGING_BYTES_LENT - 4);
+        loans.adjust(&arena, &mut receiver, &pending);
+        assert_eq!(receive(&mut receiver, b"head"), STAGING_BYTES);
+        pending.add(&small);
+        loans.adjust(&arena, &mut receiver, &pending);
+        assert_eq!(receive(&mut receiver, b"er"), STAGING_BYTES_LENT - 4);
 
         let large = read(&arena, 32);
-        due.add(&large);
-        loans.settle(&arena, &mut receiver, &due);
-        assert_eq!(hear(&mut receiver, b" of"), STAGING_BYTES - 6);
-        due.remove(&large);
-        loans.settle(&arena, &mut receiver, &due);
-        assert_eq!(hear(&mut receiver, b" an"), STAGING_BYTES_LENT - 9);
-        due.remove(&small);
-        loans.settle(&arena, &mut receiver, &due);
-        assert_eq!(hear(&mut receiver, b"swer"), STAGING_BYTES - 12);
+        pending.add(&large);
+        loans.adjust(&arena, &mut receiver, &pending);
+        assert_eq!(receive(&mut receiver, b" of"), STAGING_BYTES - 6);
+        pending.remove(&large);
+        loans.adjust(&arena, &mut receiver, &pending);
+        assert_eq!(receive(&mut receiver, b" an"), STAGING_BYTES_LENT - 9);
+        pending.remove(&small);
+        loans.adjust(&arena, &mut receiver, &pending);
+        assert_eq!(receive(&mut receiver, b"swer"), STAGING_BYTES - 12);
         assert_eq!(receiver.unparsed(), b"header of answer");
     }
 
     #[test]
     fn most_large_slots_are_left_for_payloads() {
         let arena = Arena::new(&ArenaConfig::of([1, 3, 9])).unwrap();
-        let (mut loans, mut due) = (Loans::default(), Due::default());
+        let (mut loans, mut pending) = (StagingLoans::default(), PendingReadBytes::default());
         let small = read(&arena, 1);
-        (0..5).for_each(|_| due.add(&small));
+        (0..5).for_each(|_| pending.add(&small));
         let mut all: Vec<_> = (0..3).map(|_| Receiver::new(&arena).unwrap()).collect();
         let have = |all: &[Receiver]| all.iter().filter(|it| it.own.is_some()).count();
         let mut settle = |all: &mut [Receiver]| {
             for receiver in all {
-                loans.settle(&arena, receiver, &due);
+                loans.adjust(&arena, receiver, &pending);
             }
         };
         settle(&mut all);

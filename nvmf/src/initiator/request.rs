@@ -107,7 +107,9 @@ impl Request {
     /// limits documented on its fields.
     pub(super) fn command(&self) -> Command {
         let (sqe, transfer) = match self {
-            Self::Read { .. } | Self::Write { .. } | Self::WriteZeroes { .. } => self.on_range(),
+            Self::Read { .. } | Self::Write { .. } | Self::WriteZeroes { .. } => {
+                self.range_command()
+            }
             Self::Flush { nsid } => (Sqe::new(io::FLUSH, 0, *nsid), Transfer::Nothing),
             Self::Deallocate { nsid, ranges } => deallocate(*nsid, ranges.len()),
             Self::Vendor { nsid, frame } => {
@@ -127,7 +129,7 @@ impl Request {
         }
     }
 
-    fn on_range(&self) -> (Sqe, Transfer) {
+    fn range_command(&self) -> (Sqe, Transfer) {
         let (opcode, nsid, slba, blocks, flags) = match *self {
             Self::Read {
                 nsid, slba, blocks, ..

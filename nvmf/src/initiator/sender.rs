@@ -84,24 +84,24 @@ impl Sender {
             let Some((header, body)) = self.waiting.pop_front() else {
                 break;
             };
-            used = self.place(framing, &mut page, used, &header, body);
+            used = self.append_pdu(framing, &mut page, used, &header, body);
         }
-        Some(self.seal(page))
+        Some(self.finish_parts(page))
     }
 
     /// Drops all queued PDUs and builds a send of only `bytes`. Returns `None` if a send is in
     /// flight.
-    pub(super) fn only(&mut self, bytes: &[u8]) -> Option<Vec<Buf>> {
+    pub(super) fn replace_with(&mut self, bytes: &[u8]) -> Option<Vec<Buf>> {
         let mut page = self.page.take()?;
         self.waiting.clear();
         page.bytes_mut()[..bytes.len()].copy_from_slice(bytes);
         let len_bytes = u32::try_from(bytes.len()).expect("fits the page");
         self.pieces.push(Piece::Page(0, len_bytes));
-        Some(self.seal(page))
+        Some(self.finish_parts(page))
     }
 
     /// Takes back the vector and the header page of a completed send, for reuse.
-    pub(super) fn ended(&mut self, mut parts: Vec<Buf>) {
+    pub(super) fn on_sent(&mut self, mut parts: Vec<Buf>) {
         parts.clear();
         self.parts = parts;
         let page = self
@@ -114,7 +114,7 @@ impl Sender {
         );
     }
 
-    fn place(
+    fn append_pdu(
         &mut self,
         framing: Framing,
         page: &mut BufMut,
@@ -124,15 +124,15 @@ impl Sender {
     ) -> u32 {
         let data = body.bytes();
         let data_bytes = u32::try_from(data.len()).expect("at most 128 KiB");
-        let room = &mut page.bytes_mut()[at as usize..];
-        let mut written = framing.encode(header, data_bytes, room);
+        let free = &mut page.bytes_mut()[at as usize..];
+        let mut written = framing.encode(header, data_bytes, free);
         let with_digest = framing.digests.data && data_bytes > 0 && header.kind().has_digests();
         let trailer = with_digest.then(|| digest(data).to_le_bytes());
         let mut from = at;
         match body {
             Body::None => {}
             Body::Connect(data) => {
-                room[written..written + data.as_bytes().len()].copy_from_slice(data.as_bytes());
+                free[written..written + data.as_bytes().len()].copy_from_slice(data.as_bytes());
                 written += data.as_bytes().len();
             }
             Body::Window(window) => {
@@ -143,7 +143,7 @@ impl Sender {
             }
         }
         if let Some(trailer) = trailer {
-            room[written..written + 4].copy_from_slice(&trailer);
+            free[written..written + 4].copy_from_slice(&trailer);
             written += 4;
         }
         let end = at + u32::try_from(written).expect("within the page");
@@ -160,7 +160,7 @@ impl Sender {
         }
     }
 
-    fn seal(&mut self, page: BufMut) -> Vec<Buf> {
+    fn finish_parts(&mut self, page: BufMut) -> Vec<Buf> {
         let page = page.freeze();
         let mut parts = std::mem::take(&mut self.parts);
         assert!(parts.is_empty() && self.pieces.len() <= SEND_PARTS_MAX);

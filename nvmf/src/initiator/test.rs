@@ -2,16 +2,16 @@
 
 use super::*;
 use crate::proto::status::Status;
-use model::{Knobs, Model};
+use mock_target::{MockOptions, MockTarget};
 use reactor::uring::{UringConfig, UringDriver};
 use reactor::{App, ArenaConfig, Token};
 use std::collections::BTreeMap;
 
 mod io;
 mod loss;
-mod model;
+mod mock_target;
 
-const ROOM: u8 = 3;
+const OWNER: u8 = 3;
 const WATCHDOG: u8 = 9;
 const NQN: &str = "nqn.2026-01.io.ublkstor:storaged:test";
 
@@ -24,15 +24,15 @@ struct Inbox {
 impl App for Inbox {
     fn on_completion(&mut self, io: &mut dyn Driver, completion: Completion) {
         assert_ne!(
-            completion.token.room, WATCHDOG,
+            completion.token.owner, WATCHDOG,
             "nothing happened for half a minute"
         );
         self.initiator
             .on_completion(io, completion, &mut self.events);
     }
 
-    fn on_turn_end(&mut self, io: &mut dyn Driver) {
-        self.initiator.on_turn_end(io);
+    fn on_iteration_end(&mut self, io: &mut dyn Driver) {
+        self.initiator.on_iteration_end(io);
     }
 
     fn is_finished(&self) -> bool {
@@ -47,7 +47,11 @@ struct World {
 }
 
 fn config() -> Config {
-    let mut config = Config::new(ROOM, "nqn.2026-01.io.ublkstor:clientd:test".into(), [9; 16]);
+    let mut config = Config::new(
+        OWNER,
+        "nqn.2026-01.io.ublkstor:clientd:test".into(),
+        [9; 16],
+    );
     config.queue_depth = 32;
     config
 }
@@ -71,7 +75,7 @@ impl World {
     }
 
     /// Returns a world with a ready association to the given mock target.
-    fn ready(config: Config, model: &Model) -> (Self, AssociationId) {
+    fn ready(config: Config, model: &MockTarget) -> (Self, AssociationId) {
         let mut world = Self::new(config);
         let id = world.connect(model);
         match world.next() {
@@ -80,7 +84,7 @@ impl World {
         }
     }
 
-    fn connect(&mut self, model: &Model) -> AssociationId {
+    fn connect(&mut self, model: &MockTarget) -> AssociationId {
         self.inbox.initiator.connect(&mut self.io, model.at, NQN)
     }
 
@@ -90,9 +94,9 @@ impl World {
         let token = Token::of(WATCHDOG);
         let watchdog = self.io.arm(token, at_ns);
         // Send the requests that were submitted outside the event loop.
-        self.inbox.on_turn_end(&mut self.io);
+        self.inbox.on_iteration_end(&mut self.io);
         while self.inbox.events.is_empty() {
-            self.io.turn(&mut self.inbox);
+            self.io.run_once(&mut self.inbox);
         }
         self.io.disarm(watchdog);
         self.inbox.events.remove(0)
@@ -103,7 +107,7 @@ impl World {
         taken.unwrap_or_else(|request| panic!("refused: {request:?}"));
     }
 
-    fn ask(&mut self, to: AssociationId, request: Request) -> (Request, Result<Reply, Failure>) {
+    fn call(&mut self, to: AssociationId, request: Request) -> (Request, Result<Reply, Failure>) {
         self.submit(to, 7, request);
         match self.next() {
             InitiatorEvent::Done {

@@ -5,9 +5,9 @@
 //! and the timeouts. It holds no payload. The shell keeps the data, and [`Effect::Send`] and
 //! [`Effect::Receive`] tell it which bytes of which command to transfer.
 //!
-//! Every admitted command ends in exactly one [`Effect::Complete`], unless [`Effect::Lose`] comes
+//! Every admitted command ends in exactly one [`Effect::Complete`], unless [`Effect::Lost`] comes
 //! first. In that case, the shell closes both connections and returns the outstanding commands. No
-//! effect follows `Lose`.
+//! effect follows `Lost`.
 //!
 //! ```text
 //! Idle ─► Opening ─► Initializing ─► Connecting ─► ReadingCapabilities ─► Enabling ─► AwaitingReady
@@ -19,7 +19,7 @@
 //! Sources: NVMe/TCP transport §3, NVMe over Fabrics (Base 2.x) §3.1 and §6.
 
 use super::fabrics::ConnectData;
-use super::pdu::{CommonHeader, Digests, Extent, Fatal, Framing, Header, Role};
+use super::pdu::{CommonHeader, Digests, FatalError, Framing, Header, PduLayout, Role};
 use super::sqe::Sqe;
 use super::status::Status;
 
@@ -44,7 +44,7 @@ pub const ADMIN_COMMANDS_MAX: u16 = 16;
 /// and the changed-namespaces log.
 const ADMIN_SLOTS: u16 = ADMIN_COMMANDS_MAX + 4;
 /// Admin commands may carry this much in the capsule, whatever IOCCSZ says (NVMe-oF §2.1).
-pub const ADMIN_INLINE_BYTES: u32 = 8192;
+pub const ADMIN_IN_CAPSULE_BYTES: u32 = 8192;
 pub const ADMIN_BYTES_MAX: u32 = 64 * 1024;
 /// The smallest MAXH2CDATA that a controller may advertise.
 pub const MAXH2CDATA_MIN: u32 = 4096;
@@ -138,11 +138,11 @@ pub enum Event<'a> {
     Opened {
         queue: QueueId,
     },
-    /// A whole header arrived, digest and padding included; `extent` is from [`Host::measure`].
+    /// A whole header arrived, digest and padding included; `layout` is from [`Host::check_header`].
     Header {
         queue: QueueId,
-        /// The result of `measure`.
-        extent: Extent,
+        /// The result of `check_header`.
+        layout: PduLayout,
         /// `extent.header_bytes` bytes.
         bytes: &'a [u8],
     },
@@ -154,13 +154,13 @@ pub enum Event<'a> {
         /// All data of this command so far. It is read only on the admin queue.
         data: &'a [u8],
     },
-    /// [`Host::measure`] rejected the received header as a protocol violation.
-    Breach {
+    /// [`Host::check_header`] rejected the received header as a protocol violation.
+    ProtocolViolation {
         queue: QueueId,
-        fatal: Fatal,
+        fatal: FatalError,
     },
     /// A connection was lost, or the caller aborts the association.
-    Gone(LostReason),
+    Disconnected(LostReason),
     /// The timer of the last [`Effect::Arm`] has fired.
     Timer,
 }
@@ -189,7 +189,7 @@ impl Payload {
 
 #[derive(Clone, Debug, PartialEq)]
 pub enum Effect {
-    /// Connect a socket for this queue; answer with [`Event::Opened`] or [`Event::Gone`].
+    /// Connect a socket for this queue; answer with [`Event::Opened`] or [`Event::Disconnected`].
     Open { queue: QueueId },
     /// Send a PDU, after all earlier ones of this queue.
     Send {
@@ -210,17 +210,17 @@ pub enum Effect {
     /// A command of the caller has completed.
     Complete { slot: SlotId, outcome: Outcome },
     /// Set-up is complete: commands are admitted from now on.
-    Ready(Facts),
+    Ready(AssociationInfo),
     /// Namespaces were added, removed or changed.
     NamespacesChanged,
     /// Arm the timer, replacing the previous one.
     Arm { at_ns: u64 },
     /// The association has ended. Send a terminate request if possible, close both connections, and
     /// return all outstanding commands. No effect follows.
-    Lose {
+    Lost {
         reason: LostReason,
         /// The connection on which the controller violated the protocol, and the error.
-        terminate: Option<(QueueId, Fatal)>,
+        terminate: Option<(QueueId, FatalError)>,
     },
 }
 
@@ -235,18 +235,18 @@ pub struct Outcome {
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Facts {
+pub struct AssociationInfo {
     pub cntlid: u16,
     /// The maximum number of IO commands in flight.
     pub queue_depth: u16,
     /// Writes up to this many bytes go in the capsule.
-    pub inline_bytes: u32,
+    pub in_capsule_bytes: u32,
     pub transfer_bytes_max: u32,
     /// Whether completed writes need a flush or FUA to be durable.
     pub write_cache: bool,
     pub write_zeroes: bool,
     pub dataset_management: bool,
-    pub announces_changes: bool,
+    pub namespace_change_events: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -262,7 +262,7 @@ pub enum LostReason {
     #[error("the controller terminated the connection: status {fes}, information {fei:#x}")]
     PeerTerminated { fes: u16, fei: u32 },
     #[error("the controller violated the protocol on the {queue:?} queue: {fatal}")]
-    Breach { queue: QueueId, fatal: Fatal },
+    ProtocolViolation { queue: QueueId, fatal: FatalError },
     /// A data digest was wrong and the stream cannot be trusted without header digests.
     #[error("wrong data digest on the {queue:?} queue")]
     DataDigest { queue: QueueId },
@@ -274,7 +274,7 @@ pub enum LostReason {
         status: Status,
     },
     #[error("unsuitable controller: {0}")]
-    Unsuitable(#[from] Unsuitable),
+    UnsuitableController(#[from] UnsuitableController),
     #[error("connection setup timed out in phase {phase:?}")]
     ConnectTimeout { phase: Phase },
     #[error(
@@ -291,7 +291,7 @@ pub enum LostReason {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Unsuitable {
+pub enum UnsuitableController {
     #[error("the negotiated digests are {0:?}")]
     Digests(Digests),
     #[error("controller id {identify} in Identify, {connect} in Connect")]
@@ -324,7 +324,7 @@ pub enum Phase {
     Idle,
     Opening(QueueId),
     /// Waiting for the response to ICReq.
-    Greeting(QueueId),
+    Initializing(QueueId),
     /// Waiting for the response to Connect.
     Connecting(QueueId),
     /// Waiting for the value of CAP.
@@ -348,13 +348,13 @@ pub type Outbox = Vec<Effect>;
 /// The state of one queue.
 #[derive(Debug)]
 struct Queue {
-    greeted: bool,
+    initialized: bool,
     slots: Slots,
     transmit: Framing,
     /// The framing of incoming PDUs. HPDA is zero.
     receive: Framing,
     maxh2cdata_bytes: u32,
-    inline_bytes: u32,
+    in_capsule_bytes: u32,
     receiving: Option<Receiving>,
 }
 
@@ -367,14 +367,14 @@ struct Receiving {
 }
 
 impl Queue {
-    fn new(depth: u16, inline_bytes: u32) -> Self {
+    fn new(depth: u16, in_capsule_bytes: u32) -> Self {
         Self {
-            greeted: false,
+            initialized: false,
             slots: Slots::new(depth),
             transmit: Framing::default(),
             receive: Framing::default(),
             maxh2cdata_bytes: MAXH2CDATA_MIN,
-            inline_bytes,
+            in_capsule_bytes,
             receiving: None,
         }
     }
@@ -385,7 +385,7 @@ pub struct Host {
     config: HostConfig,
     phase: Phase,
     queues: [Queue; 2],
-    facts: Facts,
+    info: AssociationInfo,
     /// Whether any command resets the controller's keep-alive timer (traffic-based keep-alive).
     traffic_keeps_alive: bool,
     admin_commands: u16,
@@ -401,19 +401,19 @@ impl Host {
     /// Panics if the queue depth is outside `2..=QUEUE_DEPTH_MAX`.
     pub fn new(config: HostConfig) -> Self {
         assert!((2..=QUEUE_DEPTH_MAX).contains(&config.queue_depth));
-        let facts = Facts {
+        let info = AssociationInfo {
             queue_depth: config.queue_depth,
             transfer_bytes_max: IO_BYTES_MAX,
             write_cache: true,
-            ..Facts::default()
+            ..AssociationInfo::default()
         };
         Self {
             phase: Phase::Idle,
             queues: [
-                Queue::new(ADMIN_SLOTS, ADMIN_INLINE_BYTES),
+                Queue::new(ADMIN_SLOTS, ADMIN_IN_CAPSULE_BYTES),
                 Queue::new(1, 0),
             ],
-            facts,
+            info,
             traffic_keeps_alive: false,
             admin_commands: 0,
             started_ns: 0,
@@ -429,8 +429,8 @@ impl Host {
     }
 
     /// Returns the controller's capabilities, or `None` unless the association is ready.
-    pub fn facts(&self) -> Option<&Facts> {
-        (self.phase == Phase::Ready).then_some(&self.facts)
+    pub fn info(&self) -> Option<&AssociationInfo> {
+        (self.phase == Phase::Ready).then_some(&self.info)
     }
 
     /// Returns the framing of outgoing PDUs on this queue.
@@ -439,23 +439,23 @@ impl Host {
     }
 
     /// Returns whether [`Host::admit`] would accept a command for this queue.
-    pub fn has_room(&self, queue: QueueId) -> bool {
-        self.room(queue) > 0
+    pub fn has_capacity(&self, queue: QueueId) -> bool {
+        self.free_slots(queue) > 0
     }
 
     /// Returns how many commands [`Host::admit`] would accept for this queue now.
-    pub fn room(&self, queue: QueueId) -> usize {
+    pub fn free_slots(&self, queue: QueueId) -> usize {
         match queue {
             _ if self.phase != Phase::Ready => 0,
             QueueId::Admin => usize::from(ADMIN_COMMANDS_MAX - self.admin_commands),
-            QueueId::Io => self.queues[1].slots.room(),
+            QueueId::Io => self.queues[1].slots.free_slots(),
         }
     }
 
     /// Returns the maximum length of in-capsule data on this queue. The controller requests longer
     /// data by R2T.
-    pub fn inline_bytes(&self, queue: QueueId) -> u32 {
-        self.queues[queue.index()].inline_bytes
+    pub fn in_capsule_bytes(&self, queue: QueueId) -> u32 {
+        self.queues[queue.index()].in_capsule_bytes
     }
 
     /// Returns the number of commands in flight on this queue, including the state machine's own.
@@ -464,8 +464,12 @@ impl Host {
     }
 
     /// Checks the common header of the next PDU and returns the PDU's layout. The caller must
-    /// report a [`Fatal`] error with [`Event::Breach`].
-    pub fn measure(&self, queue: QueueId, common: &CommonHeader) -> Result<Extent, Fatal> {
+    /// report a [`Fatal`] error with [`Event::ProtocolViolation`].
+    pub fn check_header(
+        &self,
+        queue: QueueId,
+        common: &CommonHeader,
+    ) -> Result<PduLayout, FatalError> {
         self.queues[queue.index()]
             .receive
             .check(common, Role::Controller, IO_BYTES_MAX)
@@ -480,13 +484,13 @@ impl Host {
         let before = out.len();
         match event {
             Event::Start => self.start(now_ns, out),
-            Event::Opened { queue } => self.greet(queue, out),
+            Event::Opened { queue } => self.send_icreq(queue, out),
             Event::Header {
                 queue,
-                extent,
+                layout,
                 bytes,
             } => {
-                self.on_header(now_ns, queue, &extent, bytes, out);
+                self.on_header(now_ns, queue, &layout, bytes, out);
             }
             Event::DataReceived {
                 queue,
@@ -495,8 +499,8 @@ impl Host {
             } => {
                 self.on_data(now_ns, queue, intact, data, out);
             }
-            Event::Breach { queue, fatal } => self.breach(queue, fatal, out),
-            Event::Gone(reason) => self.lose(reason, None, out),
+            Event::ProtocolViolation { queue, fatal } => self.violation(queue, fatal, out),
+            Event::Disconnected(reason) => self.end_association(reason, None, out),
             Event::Timer => self.on_timer(now_ns, out),
         }
         assert!(
@@ -510,15 +514,20 @@ impl Host {
         &mut self.queues[queue.index()]
     }
 
-    fn lose(&mut self, reason: LostReason, terminate: Option<(QueueId, Fatal)>, out: &mut Outbox) {
+    fn end_association(
+        &mut self,
+        reason: LostReason,
+        terminate: Option<(QueueId, FatalError)>,
+        out: &mut Outbox,
+    ) {
         assert_ne!(self.phase, Phase::Lost, "host: lost twice");
         self.phase = Phase::Lost;
-        out.push(Effect::Lose { reason, terminate });
+        out.push(Effect::Lost { reason, terminate });
     }
 
-    fn breach(&mut self, queue: QueueId, fatal: Fatal, out: &mut Outbox) {
-        self.lose(
-            LostReason::Breach { queue, fatal },
+    fn violation(&mut self, queue: QueueId, fatal: FatalError, out: &mut Outbox) {
+        self.end_association(
+            LostReason::ProtocolViolation { queue, fatal },
             Some((queue, fatal)),
             out,
         );

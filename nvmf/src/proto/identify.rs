@@ -156,7 +156,7 @@ pub fn padded<const N: usize>(text: &str) -> [u8; N] {
 
 /// The parts of the Identify Controller data that differ between controllers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ControllerFacts<'a> {
+pub struct ControllerInfo<'a> {
     pub cntlid: u16,
     /// A discovery controller has no IO queues and no namespaces.
     pub discovery: bool,
@@ -172,13 +172,13 @@ pub struct ControllerFacts<'a> {
 
 impl IdentifyController {
     /// Builds the Identify Controller data for one of this target's controllers.
-    pub fn new(facts: &ControllerFacts<'_>) -> Self {
+    pub fn new(info: &ControllerInfo<'_>) -> Self {
         let mut data = Self {
-            sn: padded(facts.serial),
+            sn: padded(info.serial),
             mn: padded("ublkstor"),
-            fr: padded(facts.firmware),
-            mdts: facts.mdts,
-            cntlid: facts.cntlid.into(),
+            fr: padded(info.firmware),
+            mdts: info.mdts,
+            cntlid: info.cntlid.into(),
             ver: VERSION_1_4.into(),
             ctratt: U32::new(1 | 1 << 6),
             acl: 3,
@@ -186,14 +186,14 @@ impl IdentifyController {
             frmw: 1 << 1 | 1,
             lpa: 1 << 2,
             kas: U16::new(10),
-            maxcmd: facts.queue_depth.into(),
+            maxcmd: info.queue_depth.into(),
             sgls: U32::new(1 | 1 << 20),
             iorcsz: U32::new(1),
             msdbd: 1,
             ..Self::new_zeroed()
         };
-        data.subnqn[..facts.subnqn.len()].copy_from_slice(facts.subnqn.as_bytes());
-        if facts.discovery {
+        data.subnqn[..info.subnqn.len()].copy_from_slice(info.subnqn.as_bytes());
+        if info.discovery {
             data.cntrltype = CNTRLTYPE_DISCOVERY;
             data.oaes = EVENT_DISCOVERY_CHANGED.into();
             data.ioccsz = U32::new(4);
@@ -206,10 +206,10 @@ impl IdentifyController {
         data.sqes = 0x66;
         data.cqes = 0x44;
         data.nn = u32::MAX.wrapping_sub(1).into();
-        data.mnan = facts.namespaces_max.into();
+        data.mnan = info.namespaces_max.into();
         data.oncs = (ONCS_DATASET_MANAGEMENT | ONCS_WRITE_ZEROES).into();
         data.vwc = 0b101;
-        data.ioccsz = (4 + facts.in_capsule_bytes / 16).into();
+        data.ioccsz = (4 + info.in_capsule_bytes / 16).into();
         data
     }
 }
@@ -294,7 +294,7 @@ pub const LBADS: u8 = 12;
 pub const BLOCK_BYTES: u32 = 1 << LBADS;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct NamespaceFacts {
+pub struct NamespaceInfo {
     pub size_blocks: u64,
     pub used_blocks: u64,
     pub nguid: [u8; 16],
@@ -307,16 +307,16 @@ pub struct NamespaceFacts {
 
 impl IdentifyNamespace {
     /// Builds the Identify Namespace data for one of this target's namespaces.
-    pub fn new(facts: &NamespaceFacts) -> Self {
+    pub fn new(info: &NamespaceInfo) -> Self {
         Self {
-            nsze: facts.size_blocks.into(),
-            ncap: facts.size_blocks.into(),
-            nuse: facts.used_blocks.into(),
-            nsfeat: u8::from(facts.thin) | 1 << 4,
+            nsze: info.size_blocks.into(),
+            ncap: info.size_blocks.into(),
+            nuse: info.used_blocks.into(),
+            nsfeat: u8::from(info.thin) | 1 << 4,
             nmic: 1,
             dlfeat: 0b1001,
-            npdg: (facts.deallocate_blocks.max(1) - 1).into(),
-            nguid: facts.nguid,
+            npdg: (info.deallocate_blocks.max(1) - 1).into(),
+            nguid: info.nguid,
             lbaf0_lbads: LBADS,
             ..Self::new_zeroed()
         }
@@ -324,9 +324,9 @@ impl IdentifyNamespace {
 }
 
 /// Builds the namespace identification descriptors (CNS 03h): NGUID, UUID and the NVM command set.
-pub fn descriptors(facts: &NamespaceFacts) -> Vec<u8> {
+pub fn descriptors(info: &NamespaceInfo) -> Vec<u8> {
     let mut out = Vec::with_capacity(IDENTIFY_BYTES as usize);
-    for (kind, id) in [(2, &facts.nguid[..]), (3, &facts.uuid[..]), (4, &[0][..])] {
+    for (kind, id) in [(2, &info.nguid[..]), (3, &info.uuid[..]), (4, &[0][..])] {
         if kind != 4 && id.iter().all(|byte| *byte == 0) {
             continue;
         }
@@ -367,7 +367,7 @@ pub fn read_list(data: &[u8]) -> impl Iterator<Item = u32> {
 mod test {
     use super::*;
 
-    const FACTS: NamespaceFacts = NamespaceFacts {
+    const INFO: NamespaceInfo = NamespaceInfo {
         size_blocks: 1000,
         used_blocks: 10,
         nguid: [7; 16],
@@ -378,7 +378,7 @@ mod test {
 
     #[test]
     fn identify_controller_has_the_fields_that_the_linux_host_requires() {
-        let facts = ControllerFacts {
+        let info = ControllerInfo {
             cntlid: 5,
             discovery: false,
             subnqn: "nqn.2026-01.io.ublkstor:storaged:x",
@@ -389,7 +389,7 @@ mod test {
             queue_depth: 128,
             namespaces_max: 1024,
         };
-        let data = IdentifyController::new(&facts);
+        let data = IdentifyController::new(&info);
         let bytes = data.as_bytes();
         assert_eq!(bytes[4..9], *b"abc  ");
         assert_eq!(bytes[320..322], [10, 0]); // KAS
@@ -398,9 +398,9 @@ mod test {
         assert_eq!(bytes[536] & 3, 1);
         assert_eq!((bytes[512], bytes[513]), (0x66, 0x44));
         assert_eq!(bytes[525], 0b101); // has a write cache; Flush takes one namespace
-        let discovery = IdentifyController::new(&ControllerFacts {
+        let discovery = IdentifyController::new(&ControllerInfo {
             discovery: true,
-            ..facts
+            ..info
         });
         assert_eq!(
             (discovery.cntrltype, discovery.sqes, discovery.nn.get()),
@@ -410,7 +410,7 @@ mod test {
 
     #[test]
     fn descriptors_end_with_a_zero_length() {
-        let data = descriptors(&FACTS);
+        let data = descriptors(&INFO);
         assert_eq!(data.len(), 4096);
         assert_eq!(data[..4], [2, 16, 0, 0]);
         assert_eq!(data[20..24], [3, 16, 0, 0]);
@@ -429,7 +429,7 @@ mod test {
 
     #[test]
     fn identify_namespace_reports_size_and_block_size() {
-        let data = IdentifyNamespace::new(&FACTS);
+        let data = IdentifyNamespace::new(&INFO);
         let bytes = data.as_bytes();
         assert_eq!(bytes[..2], [0xe8, 3]);
         assert_eq!(bytes[130], 12);

@@ -63,7 +63,7 @@ impl LogRequest {
 
     /// Returns the requested range of `page`, padded with zeroes to the requested length but at most `len_bytes_max`.
     /// Returns `None` if the offset is unaligned or beyond the page.
-    pub fn cut(&self, page: &[u8], len_bytes_max: u32) -> Option<Vec<u8>> {
+    pub fn extract(&self, page: &[u8], len_bytes_max: u32) -> Option<Vec<u8>> {
         let start = usize::try_from(self.offset_bytes)
             .ok()
             .filter(|at| *at <= page.len())?;
@@ -228,9 +228,9 @@ fn padded_zero<const N: usize>(text: &str) -> [u8; N] {
 }
 
 /// Builds the discovery page. It lists the discovery subsystem and the IO subsystem at `at`, and the IO subsystem again
-/// at each of `more_ports`.
-pub fn discovery(genctr: u64, subnqn: &str, at: SocketAddr, more_ports: &[u16]) -> Vec<u8> {
-    let ports = [at.port()].into_iter().chain(more_ports.iter().copied());
+/// at each of `other_ports`.
+pub fn discovery(genctr: u64, subnqn: &str, at: SocketAddr, other_ports: &[u16]) -> Vec<u8> {
+    let ports = [at.port()].into_iter().chain(other_ports.iter().copied());
     let io =
         ports.map(|port| DiscoveryRecord::new(SUBTYPE_NVM, subnqn, SocketAddr::new(at.ip(), port)));
     let itself = DiscoveryRecord::new(SUBTYPE_CURRENT_DISCOVERY, DISCOVERY_NQN, at);
@@ -268,7 +268,7 @@ mod test {
                 offset_bytes,
                 len_bytes,
             }
-            .cut(&page, 128)
+            .extract(&page, 128)
         };
         assert_eq!(cut(60, 8).unwrap(), [60, 61, 62, 63, 0, 0, 0, 0]);
         assert_eq!(cut(64, 4).unwrap(), [0; 4]);

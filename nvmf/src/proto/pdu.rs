@@ -12,7 +12,7 @@ use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes, KnownLayout, Unaligne
 
 mod framing;
 
-pub use framing::{Extent, Framing};
+pub use framing::{Framing, PduLayout};
 
 /// The type of a PDU.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -359,12 +359,12 @@ impl Fes {
 /// error and closes the connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("fatal transport error {fes:?}, information {fei:#x}")]
-pub struct Fatal {
+pub struct FatalError {
     pub fes: Fes,
     pub fei: u32,
 }
 
-impl Fatal {
+impl FatalError {
     /// Returns the error for an invalid header field at this byte offset of the PDU.
     pub const fn field(offset: u32) -> Self {
         Self {
@@ -450,15 +450,15 @@ impl Header {
 
     /// Decodes a header whose common part passed [`Framing::check`], and verifies its digest if it
     /// has one. `bytes` must be the first `extent.header_bytes` bytes of the PDU.
-    pub fn decode(framing: Framing, extent: &Extent, bytes: &[u8]) -> Result<Self, Fatal> {
-        let kind = extent.kind;
+    pub fn decode(framing: Framing, layout: &PduLayout, bytes: &[u8]) -> Result<Self, FatalError> {
+        let kind = layout.kind;
         let hlen = usize::from(kind.hlen_bytes());
-        assert!(bytes.len() == extent.header_bytes as usize && bytes.len() >= hlen);
+        assert!(bytes.len() == layout.header_bytes as usize && bytes.len() >= hlen);
         if framing.header_digest_bytes(kind) != 0 {
             let received: [u8; 4] = bytes[hlen..hlen + 4].try_into().expect("four bytes");
             let received = u32::from_le_bytes(received);
             if !digest_matches(received, digest(&bytes[..hlen])) {
-                return Err(Fatal {
+                return Err(FatalError {
                     fes: Fes::HeaderDigest,
                     fei: received,
                 });
@@ -489,7 +489,7 @@ impl Header {
 }
 
 /// Encodes a terminate request: its header, and up to 128 bytes of the PDU that caused it.
-pub fn term_req(from: Role, fatal: Fatal, offender: &[u8]) -> Vec<u8> {
+pub fn term_req(from: Role, fatal: FatalError, offending_header: &[u8]) -> Vec<u8> {
     let body = TermReq {
         fes: (fatal.fes as u16).into(),
         fei: fatal.fei.into(),
@@ -499,7 +499,7 @@ pub fn term_req(from: Role, fatal: Fatal, offender: &[u8]) -> Vec<u8> {
         Role::Host => Header::H2cTermReq(body),
         Role::Controller => Header::C2hTermReq(body),
     };
-    let quoted = &offender[..offender.len().min(128)];
+    let quoted = &offending_header[..offending_header.len().min(128)];
     let mut out = vec![0; HEADER_BYTES_MAX];
     let quoted_bytes = u32::try_from(quoted.len()).expect("at most 128");
     let written = Framing::default().encode(&header, quoted_bytes, &mut out);

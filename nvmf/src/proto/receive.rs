@@ -4,7 +4,7 @@
 //! payload remains, its owner chooses the destination, and the shell moves the bytes. The shell computes data digests
 //! over the destination buffer.
 
-use super::pdu::{CommonHeader, Extent, Fatal, Framing, HEADER_BYTES_MAX, Header, Role};
+use super::pdu::{CommonHeader, FatalError, Framing, HEADER_BYTES_MAX, Header, PduLayout, Role};
 use zerocopy::FromBytes;
 
 /// What the stream must deliver next.
@@ -30,7 +30,7 @@ pub enum Progress {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
     Common,
-    Rest(Extent),
+    Rest(PduLayout),
     Payload { left_bytes: u32, digest: bool },
     Digest,
 }
@@ -67,8 +67,8 @@ impl Receiver {
     pub fn wanted(&self) -> Wanted {
         match self.state {
             State::Common => Wanted::Header { len_bytes: 8 },
-            State::Rest(extent) => Wanted::Header {
-                len_bytes: extent.header_bytes - 8,
+            State::Rest(layout) => Wanted::Header {
+                len_bytes: layout.header_bytes - 8,
             },
             State::Payload { left_bytes, .. } => Wanted::Payload { left_bytes },
             State::Digest => Wanted::Digest,
@@ -76,8 +76,8 @@ impl Receiver {
     }
 
     /// Consumes the requested header bytes. Returns `None` if the rest of the header is still needed. Nothing may be
-    /// received after a [`Fatal`] error. Panics unless `bytes` has the length that [`Receiver::wanted`] returned.
-    pub fn header(&mut self, bytes: &[u8]) -> Result<Option<(Header, Extent)>, Fatal> {
+    /// received after a [`FatalError`] error. Panics unless `bytes` has the length that [`Receiver::wanted`] returned.
+    pub fn header(&mut self, bytes: &[u8]) -> Result<Option<(Header, PduLayout)>, FatalError> {
         let Wanted::Header { len_bytes } = self.wanted() else {
             panic!("receive: header bytes in the middle of {:?}", self.state);
         };
@@ -87,24 +87,24 @@ impl Receiver {
         }
         self.header[self.have..self.have + bytes.len()].copy_from_slice(bytes);
         self.have += bytes.len();
-        let State::Rest(extent) = self.state else {
+        let State::Rest(layout) = self.state else {
             let common = CommonHeader::read_from_bytes(bytes).expect("eight bytes");
-            let extent = self
+            let layout = self
                 .framing
                 .check(&common, self.sender, self.data_bytes_max)?;
-            self.state = State::Rest(extent);
+            self.state = State::Rest(layout);
             return Ok(None);
         };
-        let header = Header::decode(self.framing, &extent, &self.header[..self.have])?;
-        self.state = if extent.data_bytes > 0 {
+        let header = Header::decode(self.framing, &layout, &self.header[..self.have])?;
+        self.state = if layout.data_bytes > 0 {
             State::Payload {
-                left_bytes: extent.data_bytes,
-                digest: extent.data_digest,
+                left_bytes: layout.data_bytes,
+                digest: layout.data_digest,
             }
         } else {
             State::Common
         };
-        Ok(Some((header, extent)))
+        Ok(Some((header, layout)))
     }
 
     /// Records that `len_bytes` of payload were stored.
@@ -172,8 +172,8 @@ mod test {
         assert_eq!(receiver.wanted(), Wanted::Header { len_bytes: 8 });
         assert_eq!(receiver.header(&out[..8]), Ok(None));
         assert_eq!(receiver.wanted(), Wanted::Header { len_bytes: 20 });
-        let (seen, extent) = receiver.header(&out[8..28]).unwrap().unwrap();
-        assert_eq!((seen, extent.data_bytes), (header, 100));
+        let (seen, layout) = receiver.header(&out[8..28]).unwrap().unwrap();
+        assert_eq!((seen, layout.data_bytes), (header, 100));
         assert_eq!(receiver.payload(99), Progress::More);
         assert_eq!(receiver.wanted(), Wanted::Payload { left_bytes: 1 });
         assert_eq!(receiver.payload(1), Progress::DigestFollows);

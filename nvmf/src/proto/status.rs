@@ -87,7 +87,7 @@ statuses! {
     BLOCK_LOST = (0x7, 0x08, true), "block lost by a failed write";
     PROTOCOL_VERSION = (0x7, 0x07, true), "vendor protocol version not supported";
     /// The block is still being fetched from a backup. The host should retry.
-    BLOCK_AWAITED = (0x7, 0x09, false), "block not yet restored from the backup";
+    BLOCK_NOT_RESTORED = (0x7, 0x09, false), "block not yet restored from the backup";
 }
 
 impl Status {

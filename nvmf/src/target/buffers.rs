@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Waiter {
     pub(super) connection: u32,
-    pub(super) turn: u32,
+    pub(super) generation: u32,
     pub(super) slot: u16,
     pub(super) len_bytes: u32,
     pub(super) purpose: BufferUse,
@@ -76,7 +76,7 @@ impl Buffers {
     }
 
     /// Removes the waiters of a connection.
-    pub(super) fn forget(&mut self, connection: u32) {
+    pub(super) fn remove_waiters(&mut self, connection: u32) {
         self.urgent.retain(|waiter| waiter.connection != connection);
         self.grants.retain(|waiter| waiter.connection != connection);
     }
@@ -108,7 +108,7 @@ mod test {
     fn waiter(slot: u16, purpose: BufferUse) -> Waiter {
         Waiter {
             connection: 0,
-            turn: 0,
+            generation: 0,
             slot,
             len_bytes: 4096,
             purpose,
@@ -146,7 +146,7 @@ mod test {
         drop(held);
         assert!(buffers.take(&arena, waiter(2, BufferUse::Read)).is_none());
         assert_eq!(buffers.next(&arena).unwrap().0.slot, 1);
-        buffers.forget(0);
+        buffers.remove_waiters(0);
         assert!(buffers.next(&arena).is_none());
     }
 }

@@ -1,8 +1,8 @@
 //! The interface between the target and its storage backend: the `Namespaces` trait, commands and
 //! replies.
 
-use crate::proto::controller::{AssociationId, Work};
-use crate::proto::identify::NamespaceFacts;
+use crate::proto::controller::{AssociationId, BackendOp};
+use crate::proto::identify::NamespaceInfo;
 use crate::proto::sqe::{CDW12_DEALLOCATE, CDW12_FUA, Direction, DsmRange, Sqe};
 use crate::proto::status::Status;
 use reactor::{Buf, BufMut, Driver};
@@ -18,7 +18,7 @@ pub trait Namespaces {
     fn list(&self, host_nqn: &str) -> Vec<u32>;
 
     /// Returns a namespace's properties, or `None` if it does not exist.
-    fn identify(&self, nsid: u32) -> Option<NamespaceFacts>;
+    fn identify(&self, nsid: u32) -> Option<NamespaceInfo>;
 
     /// Starts a command, which the backend must answer exactly once with `Target::reply`. The
     /// target has checked that the block range does not overflow and matches the data's length. The
@@ -32,14 +32,14 @@ pub trait Namespaces {
 
     /// Reports that an association has ended, which closes its sessions. The backend must still
     /// answer its outstanding commands, and the target drops those replies.
-    fn on_association_gone(&mut self, io: &mut dyn Driver, association: AssociationId);
+    fn on_association_ended(&mut self, io: &mut dyn Driver, association: AssociationId);
 }
 
 /// Identifies a command from [`Namespaces::admit`] until its reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CommandId {
     pub(super) connection: u32,
-    pub(super) turn: u32,
+    pub(super) generation: u32,
     pub(super) slot: u16,
 }
 
@@ -119,7 +119,7 @@ pub enum ReplyData {
 
 /// Converts an admitted NVMe command and its buffer into a command for the backend.
 pub(super) fn kind_of(
-    work: Work,
+    work: BackendOp,
     sqe: &Sqe,
     buffer: Option<BufMut>,
     len_bytes: u32,
@@ -128,13 +128,13 @@ pub(super) fn kind_of(
     let fua = sqe.cdw(12) & CDW12_FUA != 0;
     let has_buffer = "the protocol took a buffer for it";
     match work {
-        Work::Read => CommandKind::Read {
+        BackendOp::Read => CommandKind::Read {
             slba,
             blocks,
             into: buffer.expect(has_buffer),
             tag: sqe.cdw(14),
         },
-        Work::Write => {
+        BackendOp::Write => {
             let data = buffer.expect(has_buffer).freeze();
             CommandKind::Write {
                 slba,
@@ -144,8 +144,8 @@ pub(super) fn kind_of(
                 tag: sqe.cdw(13),
             }
         }
-        Work::Flush => CommandKind::Flush,
-        Work::WriteZeroes => {
+        BackendOp::Flush => CommandKind::Flush,
+        BackendOp::WriteZeroes => {
             let deallocate = sqe.cdw(12) & CDW12_DEALLOCATE != 0;
             CommandKind::WriteZeroes {
                 slba,
@@ -155,7 +155,7 @@ pub(super) fn kind_of(
                 tag: sqe.cdw(13),
             }
         }
-        Work::Deallocate => {
+        BackendOp::Deallocate => {
             let count = usize::try_from(sqe.cdw(10) & 0xff).expect("eight bits") + 1;
             let data = buffer.expect(has_buffer);
             let ranges = data
@@ -170,7 +170,7 @@ pub(super) fn kind_of(
                 ranges: ranges.collect(),
             }
         }
-        Work::Vendor => {
+        BackendOp::Vendor => {
             let to_host = Direction::of_opcode(sqe.opcode) == Direction::ToHost;
             CommandKind::Vendor {
                 opcode: sqe.opcode,

@@ -1,6 +1,6 @@
 //! The target's activity and error counters.
 
-use crate::proto::pdu::{Fatal, Fes};
+use crate::proto::pdu::{FatalError, Fes};
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TargetCounters {
@@ -21,16 +21,16 @@ pub struct TargetCounters {
     pub data_digest_errors: u64,
     pub buffer_waits: u64,
     /// Connections ended because of a protocol violation, indexed by [`Fes`] (1 to 6).
-    pub breaches: [u64; 7],
+    pub violations: [u64; 7],
 }
 
 impl TargetCounters {
-    pub(super) fn count_breach(&mut self, fatal: Fatal) {
-        self.breaches[usize::from(fatal.fes as u16)] += 1;
+    pub(super) fn count_violation(&mut self, fatal: FatalError) {
+        self.violations[usize::from(fatal.fes as u16)] += 1;
     }
 
     /// Returns the number of connections that were ended with this error status.
-    pub fn breaches_of(&self, fes: Fes) -> u64 {
-        self.breaches[usize::from(fes as u16)]
+    pub fn violations_of(&self, fes: Fes) -> u64 {
+        self.violations[usize::from(fes as u16)]
     }
 }

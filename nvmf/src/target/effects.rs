@@ -5,30 +5,30 @@ use super::command::kind_of;
 use super::sender::Payload;
 use super::{Command, CommandId, Namespaces, Target};
 use crate::proto::controller::{
-    Answer, AssociationId, BufferUse, CloseReason, Effect, Event, Inquiry, Outgoing,
+    AssociationId, BufferUse, CloseReason, Effect, Event, IdentifyQuery, Outgoing, Response,
 };
 use crate::proto::fabrics::{ConnectData, nqn};
 use crate::proto::identify::{IDENTIFY_BYTES, IdentifyNamespace, active_list, descriptors};
-use crate::proto::pdu::{Fatal, Header};
+use crate::proto::pdu::{FatalError, Header};
 use crate::proto::status::Status;
 use reactor::{BufMut, Driver};
 use zerocopy::{FromBytes, IntoBytes};
 
 impl Target {
     /// Performs the queued effects, and any that they cause, until none is left.
-    pub(super) fn carry_out(&mut self, io: &mut dyn Driver, namespaces: &mut dyn Namespaces) {
+    pub(super) fn perform_effects(&mut self, io: &mut dyn Driver, namespaces: &mut dyn Namespaces) {
         while !self.effects.is_empty() {
             let spare = std::mem::take(&mut self.effects_spare);
             let mut batch = std::mem::replace(&mut self.effects, spare);
             for effect in batch.drain(..) {
-                self.carry_out_one(io, namespaces, effect);
+                self.perform_effect(io, namespaces, effect);
             }
             self.effects_spare = batch;
         }
     }
 
     /// Performs the effects of a reply, which must all be sends.
-    pub(super) fn carry_out_sends(&mut self) {
+    pub(super) fn perform_sends(&mut self) {
         let mut batch = std::mem::take(&mut self.effects);
         for effect in batch.drain(..) {
             let Effect::Send {
@@ -44,7 +44,7 @@ impl Target {
         self.effects = batch;
     }
 
-    fn carry_out_one(
+    fn perform_effect(
         &mut self,
         io: &mut dyn Driver,
         namespaces: &mut dyn Namespaces,
@@ -69,12 +69,12 @@ impl Target {
                 len_bytes,
                 purpose,
             } => {
-                let turn = self.link_mut(connection).turn;
+                let generation = self.link_mut(connection).generation;
                 self.take_buffer(
                     io,
                     Waiter {
                         connection,
-                        turn,
+                        generation,
                         slot,
                         len_bytes,
                         purpose,
@@ -82,45 +82,47 @@ impl Target {
                 );
             }
             Effect::ReleaseBuffer { connection, slot } => {
-                drop(self.buffer_of(connection, slot));
+                drop(self.take_slot_buffer(connection, slot));
             }
-            Effect::Inspect { .. } | Effect::Inquire { .. } | Effect::Admit { .. } => {
-                self.ask_backend(io, namespaces, effect);
+            Effect::ReadConnectData { .. } | Effect::Identify { .. } | Effect::Admit { .. } => {
+                self.call_backend(io, namespaces, effect);
             }
             Effect::Close {
                 connection,
                 reset,
-                why,
+                reason,
             } => {
-                self.close_because(io, connection, reset, why);
+                self.close_with_reason(io, connection, reset, reason);
             }
-            Effect::Began { association } => self.began(namespaces, association),
-            Effect::Gone {
+            Effect::AssociationStarted { association } => {
+                self.on_association_started(namespaces, association)
+            }
+            Effect::AssociationEnded {
                 association,
                 host_nqn,
-                why,
+                reason,
             } => {
                 let id = association.0;
-                tracing::info!(association = id, host = %host_nqn, why = ?why, "association gone");
-                namespaces.on_association_gone(io, association);
+                tracing::info!(association = id, host = %host_nqn, why = ?reason, "association gone");
+                namespaces.on_association_ended(io, association);
             }
         }
     }
 
-    fn ask_backend(
+    fn call_backend(
         &mut self,
         io: &mut dyn Driver,
         namespaces: &mut dyn Namespaces,
         effect: Effect,
     ) {
         match effect {
-            Effect::Inspect { connection, slot } => {
-                self.inspect(io, namespaces, connection, slot);
+            Effect::ReadConnectData { connection, slot } => {
+                self.read_connect_data(io, namespaces, connection, slot);
             }
-            Effect::Inquire {
+            Effect::Identify {
                 connection,
                 slot,
-                inquiry,
+                query,
                 nsid,
                 len_bytes_max,
             } => {
@@ -128,21 +130,21 @@ impl Target {
                     .core
                     .host_of(connection)
                     .expect("Identify needs an association");
-                let answer = inquire(namespaces, host, inquiry, nsid, len_bytes_max);
-                self.step(io, connection, Event::Replied { slot, answer });
+                let response = identify(namespaces, host, query, nsid, len_bytes_max);
+                self.step(io, connection, Event::Replied { slot, response });
             }
             Effect::Admit {
                 connection,
                 slot,
                 association,
-                work,
+                op: work,
                 sqe,
                 len_bytes,
             } => {
-                let buffer = self.buffer_of(connection, slot);
+                let buffer = self.take_slot_buffer(connection, slot);
                 let id = CommandId {
                     connection,
-                    turn: self.link_mut(connection).turn,
+                    generation: self.link_mut(connection).generation,
                     slot,
                 };
                 let kind = kind_of(work, &sqe, buffer, len_bytes);
@@ -163,8 +165,10 @@ impl Target {
             | Effect::TakeBuffer { .. }
             | Effect::ReleaseBuffer { .. }
             | Effect::Close { .. }
-            | Effect::Began { .. }
-            | Effect::Gone { .. } => unreachable!("{effect:?} is not a call to the backend"),
+            | Effect::AssociationStarted { .. }
+            | Effect::AssociationEnded { .. } => {
+                unreachable!("{effect:?} is not a call to the backend")
+            }
         }
     }
 
@@ -175,23 +179,33 @@ impl Target {
         }
     }
 
-    fn close_because(&mut self, io: &mut dyn Driver, on: u32, reset: bool, why: CloseReason) {
-        if why != CloseReason::PeerGone {
+    fn close_with_reason(
+        &mut self,
+        io: &mut dyn Driver,
+        on: u32,
+        reset: bool,
+        reason: CloseReason,
+    ) {
+        if reason != CloseReason::PeerClosed {
             let peer = self.link_mut(on).peer;
-            tracing::info!(%peer, why = ?why, "connection closed");
+            tracing::info!(%peer, why = ?reason, "connection closed");
         }
         self.close(io, on, reset);
     }
 
-    fn terminate(&mut self, connection: u32, bytes: Vec<u8>, fatal: Fatal) {
-        self.counters.count_breach(fatal);
+    fn terminate(&mut self, connection: u32, bytes: Vec<u8>, fatal: FatalError) {
+        self.counters.count_violation(fatal);
         let link = self.link_mut(connection);
         link.sender.push_raw(bytes);
         tracing::info!(peer = %link.peer, %fatal, "connection terminated");
-        self.mark(connection);
+        self.mark_dirty(connection);
     }
 
-    fn began(&mut self, namespaces: &mut dyn Namespaces, association: AssociationId) {
+    fn on_association_started(
+        &mut self,
+        namespaces: &mut dyn Namespaces,
+        association: AssociationId,
+    ) {
         self.counters.associations_begun += 1;
         let host = self.core.host_nqn(association).unwrap_or_default();
         tracing::info!(association = association.0, %host, "association begun");
@@ -210,14 +224,14 @@ impl Target {
             Outgoing::Slot { slot, .. } => Payload::Buf(link.held.take_full(slot)),
         };
         link.sender.push(pdu, framing, payload);
-        self.mark(connection);
+        self.mark_dirty(connection);
     }
 
     /// Gives a command its buffer, unless its connection has closed in the meantime.
     pub(super) fn buffer_ready(&mut self, io: &mut dyn Driver, waiter: Waiter, buffer: BufMut) {
         let Waiter {
             connection,
-            turn,
+            generation,
             slot,
             len_bytes,
             purpose,
@@ -225,7 +239,7 @@ impl Target {
         let granted = purpose == BufferUse::R2t;
         let alive = self.links[connection as usize]
             .as_ref()
-            .is_some_and(|l| l.turn == turn);
+            .is_some_and(|l| l.generation == generation);
         if !alive || !self.core.is_open(connection) {
             if granted {
                 self.buffers.grant_ended(len_bytes);
@@ -239,7 +253,7 @@ impl Target {
     }
 
     /// Takes the command's buffer, if it has one, and releases its R2T quota.
-    fn buffer_of(&mut self, connection: u32, slot: u16) -> Option<BufMut> {
+    fn take_slot_buffer(&mut self, connection: u32, slot: u16) -> Option<BufMut> {
         let (buffer, granted) = self.link_mut(connection).held.take_empty(slot)?;
         if granted {
             self.buffers.grant_ended(buffer.len_bytes());
@@ -247,14 +261,16 @@ impl Target {
         Some(buffer)
     }
 
-    fn inspect(
+    fn read_connect_data(
         &mut self,
         io: &mut dyn Driver,
         namespaces: &mut dyn Namespaces,
         connection: u32,
         slot: u16,
     ) {
-        let buffer = self.buffer_of(connection, slot).expect("Connect has data");
+        let buffer = self
+            .take_slot_buffer(connection, slot)
+            .expect("Connect has data");
         let host_allowed = ConnectData::ref_from_bytes(buffer.bytes())
             .ok()
             .and_then(|data| nqn(&data.hostnqn))
@@ -269,31 +285,31 @@ impl Target {
 }
 
 /// Answers an Identify command from the backend's metadata.
-fn inquire(
+fn identify(
     namespaces: &mut dyn Namespaces,
     host: &str,
-    inquiry: Inquiry,
+    query: IdentifyQuery,
     nsid: u32,
     len_bytes_max: u32,
-) -> Answer {
+) -> Response {
     let visible = namespaces.list(host);
-    let facts = || {
+    let info = || {
         visible
             .contains(&nsid)
             .then(|| namespaces.identify(nsid))
             .flatten()
     };
-    let data = match inquiry {
-        Inquiry::List { above } => Some(active_list(&visible, above)),
+    let data = match query {
+        IdentifyQuery::List { above } => Some(active_list(&visible, above)),
         // An inactive namespace is all zero, not an error.
-        Inquiry::Namespace => Some(facts().map_or_else(
+        IdentifyQuery::Namespace => Some(info().map_or_else(
             || vec![0; IDENTIFY_BYTES as usize],
-            |facts| IdentifyNamespace::new(&facts).as_bytes().to_vec(),
+            |info| IdentifyNamespace::new(&info).as_bytes().to_vec(),
         )),
-        Inquiry::Descriptors => facts().map(|facts| descriptors(&facts)),
+        IdentifyQuery::Descriptors => info().map(|info| descriptors(&info)),
     };
     data.map_or(Status::INVALID_NAMESPACE.into(), |mut data| {
         data.truncate(len_bytes_max as usize);
-        Answer::data(Outgoing::Bytes(data))
+        Response::data(Outgoing::Bytes(data))
     })
 }

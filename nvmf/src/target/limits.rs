@@ -16,7 +16,7 @@ pub const STAGING_BYTES_LENT: u32 = 128 * 1024;
 pub const STAGING_SHARE: u32 = 4;
 /// The interval at which borrowed staging buffers are reclaimed from connections that have not
 /// needed them.
-pub const STAGING_LOOK_NS: u64 = 1_000_000_000;
+pub const STAGING_RECLAIM_NS: u64 = 1_000_000_000;
 /// The most that one receive stages while R2T data is expected, so that little of a large payload
 /// has to be copied.
 pub const STAGING_BYTES_BUSY: u32 = 4 * 1024;

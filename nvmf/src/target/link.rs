@@ -10,13 +10,13 @@ pub(super) struct Link {
     pub(super) socket: Handle,
     pub(super) peer: SocketAddr,
     /// The generation of the connection number: how many times it has been reused.
-    pub(super) turn: u32,
+    pub(super) generation: u32,
     pub(super) receiver: Receiver,
     /// The most recent receive op.
     pub(super) receiving: Option<OpId>,
     /// Whether that receive was cancelled to reclaim its staging slot, and not because the
     /// connection is closing.
-    pub(super) recalled: bool,
+    pub(super) reclaiming: bool,
     pub(super) sender: Sender,
     pub(super) held: HeldBuffers,
     /// Whether the link is in the list to be flushed at the end of the event loop iteration.
@@ -27,7 +27,7 @@ pub(super) struct Link {
 
 /// The buffer of a command slot.
 #[derive(Debug)]
-enum Held {
+enum SlotBuffer {
     Nothing,
     /// A buffer to receive or read into. `granted` means that it counts towards the R2T quota.
     Empty {
@@ -35,7 +35,7 @@ enum Held {
         granted: bool,
     },
     /// The buffer is lent to a receive in flight.
-    Away {
+    Lent {
         granted: bool,
     },
     /// Data for the host.
@@ -44,31 +44,31 @@ enum Held {
 
 /// The buffers of a connection's commands, by slot.
 #[derive(Debug, Default)]
-pub(super) struct HeldBuffers(Vec<Held>);
+pub(super) struct HeldBuffers(Vec<SlotBuffer>);
 
 impl HeldBuffers {
     /// Stores a buffer that the slot's command will receive or read into.
     pub(super) fn hold_empty(&mut self, slot: u16, buffer: BufMut, granted: bool) {
-        let before = self.swap(slot, Held::Empty { buffer, granted });
+        let before = self.swap(slot, SlotBuffer::Empty { buffer, granted });
         assert!(
-            matches!(before, Held::Nothing),
+            matches!(before, SlotBuffer::Nothing),
             "slot {slot} held {before:?}"
         );
     }
 
     /// Stores the data of the slot's reply.
     pub(super) fn hold_full(&mut self, slot: u16, buf: Buf) {
-        let before = self.swap(slot, Held::Full(buf));
+        let before = self.swap(slot, SlotBuffer::Full(buf));
         assert!(
-            matches!(before, Held::Nothing),
+            matches!(before, SlotBuffer::Nothing),
             "slot {slot} held {before:?}"
         );
     }
 
     /// Takes the data of the slot's reply.
     pub(super) fn take_full(&mut self, slot: u16) -> Buf {
-        let held = self.swap(slot, Held::Nothing);
-        let Held::Full(buf) = held else {
+        let held = self.swap(slot, SlotBuffer::Nothing);
+        let SlotBuffer::Full(buf) = held else {
             panic!("slot {slot} held {held:?}")
         };
         buf
@@ -76,10 +76,10 @@ impl HeldBuffers {
 
     /// Takes the slot's buffer, if it has one, and returns it with its `granted` flag.
     pub(super) fn take_empty(&mut self, slot: u16) -> Option<(BufMut, bool)> {
-        match self.swap(slot, Held::Nothing) {
-            Held::Empty { buffer, granted } => Some((buffer, granted)),
-            Held::Nothing | Held::Full(_) => None,
-            Held::Away { .. } => panic!("slot {slot} is being received into"),
+        match self.swap(slot, SlotBuffer::Nothing) {
+            SlotBuffer::Empty { buffer, granted } => Some((buffer, granted)),
+            SlotBuffer::Nothing | SlotBuffer::Full(_) => None,
+            SlotBuffer::Lent { .. } => panic!("slot {slot} is being received into"),
         }
     }
 
@@ -87,7 +87,7 @@ impl HeldBuffers {
     /// has lent it to a receive.
     pub(super) fn buffer_mut(&mut self, slot: u16) -> &mut BufMut {
         let held = &mut self.0[usize::from(slot)];
-        let Held::Empty { buffer, .. } = held else {
+        let SlotBuffer::Empty { buffer, .. } = held else {
             panic!("slot {slot} held {held:?}")
         };
         buffer
@@ -95,13 +95,13 @@ impl HeldBuffers {
 
     pub(super) fn lend(&mut self, slot: u16) -> BufMut {
         let (buffer, granted) = self.take_empty(slot).expect("payload has a buffer");
-        self.swap(slot, Held::Away { granted });
+        self.swap(slot, SlotBuffer::Lent { granted });
         buffer
     }
 
     pub(super) fn give_back(&mut self, slot: u16, buffer: BufMut) {
-        let held = self.swap(slot, Held::Nothing);
-        let Held::Away { granted } = held else {
+        let held = self.swap(slot, SlotBuffer::Nothing);
+        let SlotBuffer::Lent { granted } = held else {
             panic!("slot {slot} held {held:?}")
         };
         self.hold_empty(slot, buffer, granted);
@@ -110,21 +110,21 @@ impl HeldBuffers {
     /// Drops all buffers and returns the R2T quota that they held, in bytes. No receive may be in
     /// flight.
     pub(super) fn clear(&mut self) -> u32 {
-        let granted = |held: Held| match held {
-            Held::Empty {
+        let granted = |held: SlotBuffer| match held {
+            SlotBuffer::Empty {
                 buffer,
                 granted: true,
             } => buffer.len_bytes(),
-            Held::Empty { .. } | Held::Nothing | Held::Full(_) => 0,
-            Held::Away { .. } => panic!("cleared during a receive"),
+            SlotBuffer::Empty { .. } | SlotBuffer::Nothing | SlotBuffer::Full(_) => 0,
+            SlotBuffer::Lent { .. } => panic!("cleared during a receive"),
         };
         self.0.drain(..).map(granted).sum()
     }
 
-    fn swap(&mut self, slot: u16, held: Held) -> Held {
+    fn swap(&mut self, slot: u16, held: SlotBuffer) -> SlotBuffer {
         let index = usize::from(slot);
         if self.0.len() <= index {
-            self.0.resize_with(index + 1, || Held::Nothing);
+            self.0.resize_with(index + 1, || SlotBuffer::Nothing);
         }
         std::mem::replace(&mut self.0[index], held)
     }
@@ -134,7 +134,7 @@ impl Link {
     pub(super) fn new(
         socket: Handle,
         peer: SocketAddr,
-        turn: u32,
+        generation: u32,
         receiver: Receiver,
         sender: Sender,
     ) -> Self {
@@ -142,10 +142,10 @@ impl Link {
         Self {
             socket,
             peer,
-            turn,
+            generation,
             receiver,
             receiving: None,
-            recalled: false,
+            reclaiming: false,
             sender,
             held,
             dirty: false,

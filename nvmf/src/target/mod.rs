@@ -5,7 +5,7 @@
 //! for [`Core`], and effects into ops. Large payloads are received directly into the buffer that the backend writes
 //! from. Outgoing PDUs are batched into one send per socket and event loop iteration.
 //!
-//! The program must route completions for [`TargetConfig::room`] here, call [`Target::on_turn_end`] after each
+//! The program must route completions for [`TargetConfig::owner`] here, call [`Target::on_iteration_end`] after each
 //! iteration, and answer every command from [`Namespaces::admit`] with [`Target::reply`].
 
 mod buffers;
@@ -19,13 +19,13 @@ mod sender;
 mod staging;
 
 pub use crate::proto::controller::{AssociationId, Identity};
-pub use crate::proto::identify::NamespaceFacts;
+pub use crate::proto::identify::NamespaceInfo;
 pub use crate::proto::status::Status;
 pub use command::{Command, CommandId, CommandKind, Namespaces, Reply, ReplyData};
 pub use counters::TargetCounters;
 
 use crate::proto::controller::limits::{CNTLID_MAX, CONNECTIONS_MAX};
-use crate::proto::controller::{Answer, Core, Effect, Event, Need, Outgoing};
+use crate::proto::controller::{Core, Effect, Event, Need, Outgoing, Response};
 use crate::proto::pdu::{digest, digest_matches};
 use buffers::Buffers;
 use limits::{ACCEPT_RETRY_NS, GRANTED_BYTES_MAX_DEFAULT};
@@ -33,32 +33,32 @@ use link::Link;
 use reactor::{BufMut, Completion, Done, Driver, Errno, Handle, Op, SetupError, TimerId, Token};
 use receiver::Receiver;
 use sender::Sender;
-use staging::Loans;
+use staging::StagingLoans;
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TargetConfig {
-    /// The `Token::room` of all its ops and timers.
-    pub room: u8,
+    /// The `Token::owner` of all its ops and timers.
+    pub owner: u8,
     pub identity: Identity,
     /// The limit on bytes requested by R2T and not yet received. It should be at most half of the arena.
     pub granted_bytes_max: u64,
     /// The range from which it assigns controller IDs.
     pub cntlids: RangeInclusive<u16>,
     /// The ports of the other targets of the same subsystem.
-    pub more_ports: Vec<u16>,
+    pub other_ports: Vec<u16>,
 }
 
 impl TargetConfig {
     /// Returns the default configuration for this identity.
-    pub fn new(room: u8, identity: Identity) -> Self {
+    pub fn new(owner: u8, identity: Identity) -> Self {
         Self {
-            room,
+            owner,
             identity,
             granted_bytes_max: GRANTED_BYTES_MAX_DEFAULT,
             cntlids: 1..=CNTLID_MAX,
-            more_ports: Vec::new(),
+            other_ports: Vec::new(),
         }
     }
 
@@ -66,7 +66,7 @@ impl TargetConfig {
     /// Each gets its own range of controller IDs, so that a host connected to several never sees a duplicate. Each
     /// lists the others' fixed ports in its discovery log.
     #[must_use]
-    pub fn one_of(mut self, nth: usize, ports: &[u16]) -> Self {
+    pub fn in_subsystem(mut self, nth: usize, ports: &[u16]) -> Self {
         let of_each = usize::from(CNTLID_MAX) / ports.len();
         let id = |n: usize| u16::try_from(n).expect("at most CNTLID_MAX");
         self.cntlids = id(1 + nth * of_each)..=id((nth + 1) * of_each);
@@ -74,7 +74,7 @@ impl TargetConfig {
             .iter()
             .enumerate()
             .filter(|(n, port)| *n != nth && **port > 0);
-        self.more_ports = others.map(|(_, port)| *port).collect();
+        self.other_ports = others.map(|(_, port)| *port).collect();
         self
     }
 }
@@ -88,8 +88,8 @@ enum Purpose {
     Accept,
     Listener,
     Deadline,
-    AcceptAgain,
-    Look,
+    RetryAccept,
+    ReclaimStaging,
 }
 
 impl Purpose {
@@ -100,8 +100,8 @@ impl Purpose {
         Self::Accept,
         Self::Listener,
         Self::Deadline,
-        Self::AcceptAgain,
-        Self::Look,
+        Self::RetryAccept,
+        Self::ReclaimStaging,
     ];
 
     fn of(token: Token) -> Self {
@@ -120,11 +120,11 @@ pub struct Target {
     stopping: bool,
     links: Vec<Option<Link>>,
     free: Vec<u32>,
-    turns: Vec<u32>,
+    generations: Vec<u32>,
     /// The links to flush at the end of the event loop iteration.
     dirty: Vec<u32>,
     buffers: Buffers,
-    loans: Loans,
+    loans: StagingLoans,
     timer: Option<TimerId>,
     effects: Vec<Effect>,
     effects_spare: Vec<Effect>,
@@ -135,16 +135,16 @@ impl Target {
     pub fn new(config: TargetConfig) -> Self {
         Self {
             core: Core::with_cntlids(config.identity.clone(), config.cntlids.clone())
-                .also_at(config.more_ports.clone()),
+                .with_other_ports(config.other_ports.clone()),
             buffers: Buffers::new(config.granted_bytes_max),
-            loans: Loans::default(),
+            loans: StagingLoans::default(),
             config,
             listener: None,
             accepting: false,
             stopping: false,
             links: Vec::new(),
             free: Vec::new(),
-            turns: Vec::new(),
+            generations: Vec::new(),
             dirty: Vec::new(),
             timer: None,
             effects: Vec::new(),
@@ -190,7 +190,7 @@ impl Target {
     }
 
     /// Returns the numbers of open connections and of associations.
-    pub fn population(&self) -> (usize, usize) {
+    pub fn connection_and_association_counts(&self) -> (usize, usize) {
         (
             self.links.iter().flatten().count(),
             self.core.association_count(),
@@ -215,9 +215,9 @@ impl Target {
             (Purpose::Deadline, reactor::Event::Timer(_)) => {
                 self.timer = None;
                 self.core.on_time(io.now_ns(), &mut self.effects);
-                self.carry_out(io, namespaces);
+                self.perform_effects(io, namespaces);
             }
-            (Purpose::Look, reactor::Event::Timer(_)) => self.look_at_loans(io),
+            (Purpose::ReclaimStaging, reactor::Event::Timer(_)) => self.reclaim_idle_loans(io),
             (_, reactor::Event::Timer(_)) => self.accept(io),
             (purpose, reactor::Event::Rung) => unreachable!("{purpose:?}: no doorbell here"),
         }
@@ -237,7 +237,7 @@ impl Target {
             .links
             .get(id.connection as usize)
             .and_then(Option::as_ref);
-        if open.is_none_or(|l| l.turn != id.turn) || !self.core.is_open(id.connection) {
+        if open.is_none_or(|l| l.generation != id.generation) || !self.core.is_open(id.connection) {
             self.counters.replies_dropped += 1;
             return;
         }
@@ -262,34 +262,34 @@ impl Target {
             }
             ReplyData::None | ReplyData::Buf(_) | ReplyData::Bytes(_) => Outgoing::None,
         };
-        let answer = Answer {
+        let response = Response {
             status,
             result,
             data,
         };
         let event = Event::Replied {
             slot: id.slot,
-            answer,
+            response,
         };
         self.core
             .step(io.now_ns(), id.connection, event, &mut self.effects);
-        self.carry_out_sends();
+        self.perform_sends();
     }
 
     /// Notifies subscribed hosts that namespaces were added, removed or changed.
     pub fn namespaces_changed(&mut self, io: &mut dyn Driver) {
         let _ = io;
         self.core.on_namespaces_changed(&mut self.effects);
-        self.carry_out_sends();
+        self.perform_sends();
     }
 
     /// Ends an event loop iteration: gives freed buffers to waiting commands, sends the queued PDUs, and updates the
     /// timer.
-    pub fn on_turn_end(&mut self, io: &mut dyn Driver, namespaces: &mut dyn Namespaces) {
+    pub fn on_iteration_end(&mut self, io: &mut dyn Driver, namespaces: &mut dyn Namespaces) {
         while let Some((waiter, buffer)) = self.buffers.next(io.arena()) {
             self.buffer_ready(io, waiter, buffer);
-            self.carry_out(io, namespaces);
-            self.pump(io, namespaces, waiter.connection);
+            self.perform_effects(io, namespaces);
+            self.process_input(io, namespaces, waiter.connection);
         }
         let mut dirty = std::mem::take(&mut self.dirty);
         for connection in dirty.drain(..) {
@@ -309,7 +309,7 @@ impl Target {
 
     fn token(&self, connection: u32, purpose: Purpose) -> Token {
         Token {
-            room: self.config.room,
+            owner: self.config.owner,
             index: connection,
             value: purpose as u64,
         }
@@ -346,10 +346,10 @@ impl Target {
                 let link = self.link_mut(connection);
                 link.sender.on_sent(parts);
                 if result.is_err() {
-                    return self.peer_gone(io, namespaces, connection);
+                    return self.on_peer_closed(io, namespaces, connection);
                 }
-                self.mark(connection);
-                self.pump(io, namespaces, connection);
+                self.mark_dirty(connection);
+                self.process_input(io, namespaces, connection);
             }
             (Purpose::Close, Op::Close { .. }) => self.closed(io, namespaces, connection),
             (Purpose::Accept, Op::Accept { .. }) => self.accepted(io, result),
@@ -371,22 +371,22 @@ impl Target {
             Ok(_) | Err(_) => 0,
         };
         let link = self.link_mut(connection);
-        let recalled = std::mem::take(&mut link.recalled);
+        let reclaiming = std::mem::take(&mut link.reclaiming);
         if let Some((slot, buffer, filled)) = link.receiver.on_received(into, len_bytes) {
             link.held.give_back(slot, buffer);
             if filled > 0 {
                 self.step(io, connection, Event::Payload { len_bytes: filled });
                 self.counters.received_bytes += u64::from(filled);
-                self.carry_out(io, namespaces);
+                self.perform_effects(io, namespaces);
             }
         }
-        if recalled {
+        if reclaiming {
             self.end_loan(connection);
         }
-        if len_bytes == 0 && !(recalled && result == Err(Errno::CANCELED)) {
-            return self.peer_gone(io, namespaces, connection);
+        if len_bytes == 0 && !(reclaiming && result == Err(Errno::CANCELED)) {
+            return self.on_peer_closed(io, namespaces, connection);
         }
-        self.pump(io, namespaces, connection);
+        self.process_input(io, namespaces, connection);
     }
 
     fn accepted(&mut self, io: &mut dyn Driver, result: Result<Done, Errno>) {
@@ -403,7 +403,7 @@ impl Target {
             Err(errno) => {
                 tracing::warn!(%errno, "accept failed");
                 io.arm(
-                    self.token(0, Purpose::AcceptAgain),
+                    self.token(0, Purpose::RetryAccept),
                     io.now_ns() + ACCEPT_RETRY_NS,
                 );
             }
@@ -419,11 +419,11 @@ impl Target {
         };
         let connection = self.free.pop().unwrap_or_else(|| {
             self.links.push(None);
-            self.turns.push(0);
+            self.generations.push(0);
             index(self.links.len() - 1)
         });
-        let turn = self.turns[connection as usize];
-        let link = Link::new(socket, peer, turn, receiver, Sender::new(page));
+        let generation = self.generations[connection as usize];
+        let link = Link::new(socket, peer, generation, receiver, Sender::new(page));
         self.links[connection as usize] = Some(link);
         self.counters.connections_accepted += 1;
         let local = io.local_addr(socket).unwrap_or(peer);
@@ -437,19 +437,24 @@ impl Target {
     }
 
     /// Feeds the staged bytes to the state machine, then starts a receive if it needs more.
-    fn pump(&mut self, io: &mut dyn Driver, namespaces: &mut dyn Namespaces, connection: u32) {
+    fn process_input(
+        &mut self,
+        io: &mut dyn Driver,
+        namespaces: &mut dyn Namespaces,
+        connection: u32,
+    ) {
         while self.links[connection as usize]
             .as_ref()
             .is_some_and(|l| !l.closing)
-            && self.pump_once(io, connection)
+            && self.process_staged(io, connection)
         {
-            self.carry_out(io, namespaces);
+            self.perform_effects(io, namespaces);
         }
         self.receive(io, connection);
     }
 
     /// Produces one event from the staged bytes. Returns false if there are not enough of them.
-    fn pump_once(&mut self, io: &mut dyn Driver, connection: u32) -> bool {
+    fn process_staged(&mut self, io: &mut dyn Driver, connection: u32) -> bool {
         let need = self.core.need(connection);
         let link = self.links[connection as usize]
             .as_mut()
@@ -506,7 +511,7 @@ impl Target {
     }
 
     /// Marks the link as having data to send.
-    fn mark(&mut self, connection: u32) {
+    fn mark_dirty(&mut self, connection: u32) {
         let link = self.links[connection as usize]
             .as_mut()
             .expect("an open link");
@@ -534,15 +539,15 @@ impl Target {
                 self.counters.sent_bytes += len;
                 io.submit(token, Op::Send { socket, parts });
             }
-            None if was_idle && link.sender.has_queued() => self.mark(connection),
+            None if was_idle && link.sender.has_queued() => self.mark_dirty(connection),
             None => {}
         }
     }
 
-    fn peer_gone(&mut self, io: &mut dyn Driver, namespaces: &mut dyn Namespaces, on: u32) {
+    fn on_peer_closed(&mut self, io: &mut dyn Driver, namespaces: &mut dyn Namespaces, on: u32) {
         if self.core.is_open(on) {
-            self.step(io, on, Event::PeerGone);
-            self.carry_out(io, namespaces);
+            self.step(io, on, Event::PeerClosed);
+            self.perform_effects(io, namespaces);
         } else {
             self.close(io, on, false);
         }
@@ -555,7 +560,7 @@ impl Target {
         };
         if !link.closing {
             link.closing = true;
-            self.buffers.forget(connection);
+            self.buffers.remove_waiters(connection);
             io.submit(
                 token,
                 Op::Close {
@@ -568,14 +573,14 @@ impl Target {
 
     fn closed(&mut self, io: &mut dyn Driver, namespaces: &mut dyn Namespaces, connection: u32) {
         self.step(io, connection, Event::Closed);
-        self.carry_out(io, namespaces);
+        self.perform_effects(io, namespaces);
         let mut link = self.links[connection as usize]
             .take()
             .expect("an open link");
         self.buffers.grant_ended(link.held.clear());
-        self.loans.forget(&link.receiver);
-        let turn = &mut self.turns[connection as usize];
-        *turn = turn.wrapping_add(1);
+        self.loans.release(&link.receiver);
+        let generation = &mut self.generations[connection as usize];
+        *generation = generation.wrapping_add(1);
         self.free.push(connection);
         self.accept(io);
     }

@@ -7,7 +7,7 @@ use reactor::{Arena, BufMut, Handle, Op};
 /// A receive directly into a command's buffer: the command's slot, and the parts of the buffer before and after the
 /// receive window.
 #[derive(Debug)]
-struct Aimed {
+struct DirectReceive {
     slot: u16,
     before: BufMut,
     after: BufMut,
@@ -24,10 +24,10 @@ pub(super) struct Receiver {
     /// The unconsumed range of the staging slot: `[start, end)`.
     start: usize,
     end: usize,
-    aimed: Option<Aimed>,
+    direct: Option<DirectReceive>,
     in_flight: bool,
     /// Whether a receive delivered enough bytes to fill the connection's own staging slot.
-    short: bool,
+    was_full: bool,
 }
 
 impl Receiver {
@@ -38,9 +38,9 @@ impl Receiver {
             own: None,
             start: 0,
             end: 0,
-            aimed: None,
+            direct: None,
             in_flight: false,
-            short: false,
+            was_full: false,
         })
     }
 
@@ -49,8 +49,8 @@ impl Receiver {
     }
 
     /// Returns whether the connection's own staging slot was, or would have been, too small since the last call.
-    pub(super) fn take_short(&mut self) -> bool {
-        std::mem::take(&mut self.short)
+    pub(super) fn take_was_full(&mut self) -> bool {
+        std::mem::take(&mut self.was_full)
     }
 
     /// Returns whether the connection has borrowed a staging slot.
@@ -113,7 +113,7 @@ impl Receiver {
     }
 
     /// Builds a receive into `[offset, offset + len)` of a command's buffer, followed by the staging buffer.
-    pub(super) fn receive_aimed(
+    pub(super) fn receive_direct(
         &mut self,
         socket: Handle,
         slot: u16,
@@ -124,7 +124,7 @@ impl Receiver {
     ) -> Op {
         let before = buffer.split_to(offset_bytes);
         let window = buffer.split_to(len_bytes);
-        self.aimed = Some(Aimed {
+        self.direct = Some(DirectReceive {
             slot,
             before,
             after: buffer,
@@ -165,9 +165,9 @@ impl Receiver {
         assert!(self.in_flight);
         self.in_flight = false;
         let (first, second) = into;
-        let (landed, window, staged_bytes) = match self.aimed.take() {
+        let (landed, window, staged_bytes) = match self.direct.take() {
             None => (None, first, len_bytes),
-            Some(Aimed {
+            Some(DirectReceive {
                 slot,
                 before: mut buffer,
                 after,
@@ -181,7 +181,7 @@ impl Receiver {
         };
         let staging = self.staging.as_mut().expect("the part before the window");
         let behind = self.behind.take().expect("the part after the window");
-        self.short |= behind.is_empty() && staged_bytes >= window.len_bytes().min(STAGING_BYTES);
+        self.was_full |= behind.is_empty() && staged_bytes >= window.len_bytes().min(STAGING_BYTES);
         staging.join(window);
         staging.join(behind);
         self.end += staged_bytes as usize;
@@ -195,7 +195,10 @@ mod test {
     use super::*;
     use reactor::ArenaConfig;
 
-    const SOCKET: Handle = Handle { index: 0, turn: 0 };
+    const SOCKET: Handle = Handle {
+        index: 0,
+        generation: 0,
+    };
 
     #[test]
     fn payload_goes_to_the_commands_buffer_and_the_rest_is_staged() {
@@ -211,7 +214,7 @@ mod test {
         assert_eq!(receiver.staged(), b"789");
 
         let buffer = arena.take(4096).unwrap();
-        let op = receiver.receive_aimed(SOCKET, 5, buffer, 100, 1000, true);
+        let op = receiver.receive_direct(SOCKET, 5, buffer, 100, 1000, true);
         let Op::Recv {
             into: (mut first, Some(mut second)),
             ..
@@ -231,7 +234,7 @@ mod test {
         assert_eq!(receiver.staged(), b"789ab");
     }
     /// Simulates receiving `len_bytes` into the staging buffer.
-    fn hear(receiver: &mut Receiver, len_bytes: usize, busy: bool) {
+    fn receive(receiver: &mut Receiver, len_bytes: usize, busy: bool) {
         let Op::Recv { mut into, .. } = receiver.receive_staged(SOCKET, busy) else {
             panic!()
         };
@@ -247,21 +250,21 @@ mod test {
         let arena = Arena::new(&ArenaConfig::of([0, 1, 1])).unwrap();
         let mut receiver = Receiver::new(&arena).unwrap();
         let own = STAGING_BYTES as usize;
-        hear(&mut receiver, own - 1, false);
-        assert!(!receiver.take_short());
+        receive(&mut receiver, own - 1, false);
+        assert!(!receiver.take_was_full());
         receiver.consume(own - 10);
-        hear(&mut receiver, STAGING_BYTES_BUSY as usize, true);
-        assert!(!receiver.take_short(), "a limited window does not count");
+        receive(&mut receiver, STAGING_BYTES_BUSY as usize, true);
+        assert!(!receiver.take_was_full(), "a limited window does not count");
         receiver.consume(9 + STAGING_BYTES_BUSY as usize);
-        hear(&mut receiver, own, false);
-        assert!(receiver.take_short() && !receiver.take_short());
+        receive(&mut receiver, own, false);
+        assert!(receiver.take_was_full() && !receiver.take_was_full());
 
         receiver.consume(own - 5);
         let tail = receiver.staged().to_vec();
         receiver.borrow(arena.take(STAGING_BYTES_LENT).unwrap());
         assert_eq!(receiver.staged(), tail);
-        hear(&mut receiver, own, false);
-        assert!(receiver.take_short(), "it would not have fitted before");
+        receive(&mut receiver, own, false);
+        assert!(receiver.take_was_full(), "it would not have fitted before");
         assert!(receiver.give_back().is_none(), "it does not fit now");
         assert!(receiver.has_loan());
         receiver.consume(own);

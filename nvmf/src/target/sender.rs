@@ -113,13 +113,13 @@ impl Sender {
             .page
             .take()
             .expect("the page is present while no send is in flight");
-        let mut run = Run {
+        let mut run = SendBuilder {
             rest: page,
             fill_bytes: 0,
             parts: std::mem::take(&mut self.parts),
         };
         while let Some(item) = self.queue.front_mut() {
-            if run.parts.len() >= PARTS_FULL || run.room_bytes() < ITEM_BYTES_MAX {
+            if run.parts.len() >= PARTS_FULL || run.free_bytes() < ITEM_BYTES_MAX {
                 break;
             }
             if !make_sendable(item, arena) {
@@ -182,14 +182,14 @@ fn make_sendable(item: &mut Item, arena: &Arena) -> bool {
 }
 
 /// Builds the parts of a send, merging consecutive bytes of the header page into one part.
-struct Run {
+struct SendBuilder {
     rest: BufMut,
     fill_bytes: u32,
     parts: Vec<Buf>,
 }
 
-impl Run {
-    fn room_bytes(&self) -> u32 {
+impl SendBuilder {
+    fn free_bytes(&self) -> u32 {
         self.rest.len_bytes() - self.fill_bytes
     }
 

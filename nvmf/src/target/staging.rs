@@ -5,33 +5,33 @@
 //! a current borrower returns its slot, so the loans rotate. A timer reclaims unneeded loans every second, and runs
 //! only while there are loans.
 
-use super::limits::{STAGING_BYTES_LENT, STAGING_LOOK_NS, STAGING_SHARE};
+use super::limits::{STAGING_BYTES_LENT, STAGING_RECLAIM_NS, STAGING_SHARE};
 use super::receiver::Receiver;
 use super::{Purpose, Target};
 use crate::proto::controller::Need;
 use reactor::{Arena, BufMut, Driver};
 
 #[derive(Debug, Default)]
-pub(super) struct Loans {
+pub(super) struct StagingLoans {
     lent: u32,
     /// Whether a connection needed a loan when none was available.
-    missed: bool,
+    has_waiter: bool,
     /// Whether the reclaim timer is armed.
-    looking: bool,
+    timer_armed: bool,
 }
 
-impl Loans {
+impl StagingLoans {
     /// Lends the receiver a large staging slot if it needs one, or reclaims its loan if another connection is waiting.
-    fn settle(&mut self, arena: &Arena, receiver: &mut Receiver) {
+    fn adjust(&mut self, arena: &Arena, receiver: &mut Receiver) {
         if receiver.has_loan() {
-            if self.missed {
-                self.missed = false;
+            if self.has_waiter {
+                self.has_waiter = false;
                 self.end(receiver);
             }
-        } else if receiver.take_short() {
+        } else if receiver.take_was_full() {
             match self.lend(arena) {
                 Some(loan) => receiver.borrow(loan),
-                None => self.missed = true,
+                None => self.has_waiter = true,
             }
         }
     }
@@ -53,7 +53,7 @@ impl Loans {
     }
 
     /// Ends the loan of a closed connection, whose staging buffer is about to be dropped.
-    pub(super) fn forget(&mut self, receiver: &Receiver) {
+    pub(super) fn release(&mut self, receiver: &Receiver) {
         self.lent -= u32::from(receiver.has_loan());
     }
 }
@@ -72,7 +72,7 @@ impl Target {
         if need == Need::Buffer {
             return;
         }
-        self.loans.settle(io.arena(), &mut link.receiver);
+        self.loans.adjust(io.arena(), &mut link.receiver);
         let socket = link.socket;
         // While R2T data is expected, stage little, so that most of it is received without a copy.
         let busy = self.core.expects_data(connection);
@@ -84,7 +84,7 @@ impl Target {
             } => {
                 let buffer = link.held.lend(slot);
                 link.receiver
-                    .receive_aimed(socket, slot, buffer, offset_bytes, len_bytes, busy)
+                    .receive_direct(socket, slot, buffer, offset_bytes, len_bytes, busy)
             }
             Need::Header { .. }
             | Need::Payload { slot: None, .. }
@@ -94,14 +94,14 @@ impl Target {
         };
         self.counters.receives += 1;
         link.receiving = Some(io.submit(token, op));
-        self.look_later(io);
+        self.arm_reclaim_timer(io);
     }
 
-    fn look_later(&mut self, io: &mut dyn Driver) {
-        if self.loans.lent > 0 && !self.loans.looking {
-            self.loans.looking = true;
-            let at_ns = io.now_ns() + STAGING_LOOK_NS;
-            io.arm(self.token(0, Purpose::Look), at_ns);
+    fn arm_reclaim_timer(&mut self, io: &mut dyn Driver) {
+        if self.loans.lent > 0 && !self.loans.timer_armed {
+            self.loans.timer_armed = true;
+            let at_ns = io.now_ns() + STAGING_RECLAIM_NS;
+            io.arm(self.token(0, Purpose::ReclaimStaging), at_ns);
         }
     }
 
@@ -114,18 +114,18 @@ impl Target {
 
     /// Reclaims the loans of connections that have not needed them since the last check. An idle connection has its
     /// slot in a pending receive, which is cancelled and then restarted.
-    pub(super) fn look_at_loans(&mut self, io: &mut dyn Driver) {
-        self.loans.looking = false;
+    pub(super) fn reclaim_idle_loans(&mut self, io: &mut dyn Driver) {
+        self.loans.timer_armed = false;
         for link in self.links.iter_mut().flatten() {
-            if !link.receiver.has_loan() || link.receiver.take_short() || link.closing {
+            if !link.receiver.has_loan() || link.receiver.take_was_full() || link.closing {
                 continue;
             }
             self.loans.end(&mut link.receiver);
             if link.receiver.is_in_flight() {
-                link.recalled = true;
+                link.reclaiming = true;
                 io.cancel(link.receiving.expect("in flight"));
             }
         }
-        self.look_later(io);
+        self.arm_reclaim_timer(io);
     }
 }

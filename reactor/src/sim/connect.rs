@@ -1,7 +1,7 @@
 //! Simulated TCP connection setup: connect, the listen backlog and accept.
 
 use super::net::{End, Link, LinkEnd, Side};
-use super::state::{Action, Place, SimHandle, State, slot};
+use super::state::{Action, HandleKind, SimHandle, State, slot};
 use crate::driver::{Done, Handle};
 use crate::error::Errno;
 use crate::slab::Key;
@@ -21,14 +21,14 @@ impl State {
             Self::ip(node)
         };
         let port = self.free_port(node);
-        let life = self.nodes[node].life;
+        let incarnation = self.nodes[node].incarnation;
         let at_ns = self.now_ns + self.latency_ns();
         let from = SocketAddr::new(ip, port);
         self.schedule(
             at_ns,
             Action::Syn {
                 node,
-                life,
+                incarnation,
                 key,
                 from,
                 to,
@@ -45,7 +45,7 @@ impl State {
     pub(super) fn on_syn(&mut self, action: Action) {
         let Action::Syn {
             node,
-            life,
+            incarnation,
             key,
             from,
             to,
@@ -54,26 +54,26 @@ impl State {
             unreachable!("a syn")
         };
         let Some(target) = self.node_at(node, to.ip()) else {
-            return self.answer_syn(node, life, key, Err(Errno::CONNECTION_REFUSED));
+            return self.answer_syn(node, incarnation, key, Err(Errno::CONNECTION_REFUSED));
         };
         if self.partitions.contains(&(node, target)) {
             let held = Action::Syn {
                 node,
-                life,
+                incarnation,
                 key,
                 from,
                 to,
             };
             return self.held.push(((node, target), held));
         }
-        if self.nodes[target].dark {
-            if self.is_alive(node, life) && self.undecided(node, key).is_some() {
+        if self.nodes[target].powered_off {
+            if self.is_alive(node, incarnation) && self.pending_op(node, key).is_some() {
                 let at_ns = self.now_ns + CONNECT_TIMEOUT_NS;
                 self.schedule(
                     at_ns,
                     Action::SynAnswer {
                         node,
-                        life,
+                        incarnation,
                         key,
                         link: Err(Errno(libc::ETIMEDOUT)),
                     },
@@ -82,35 +82,35 @@ impl State {
             return;
         }
         let Some(listener) = self.listener(target, to.port()) else {
-            return self.answer_syn(node, life, key, Err(Errno::CONNECTION_REFUSED));
+            return self.answer_syn(node, incarnation, key, Err(Errno::CONNECTION_REFUSED));
         };
         let id = self.next_link;
         self.next_link += 1;
         let link = Link {
-            near: Side::new(node),
-            far: Side::new(target),
-            near_address: from,
-            far_address: to,
+            client: Side::new(node),
+            server: Side::new(target),
+            client_address: from,
+            server_address: to,
         };
         self.links.insert(id, link);
         let open = self.nodes[target]
             .handles
             .get_mut(slot(listener))
             .expect("just found");
-        let Place::Listener { backlog, .. } = &mut open.place else {
+        let HandleKind::Listener { backlog, .. } = &mut open.kind else {
             unreachable!("a listener")
         };
         backlog.push_back(id);
         self.serve_accepts(target, listener);
-        self.answer_syn(node, life, key, Ok(id));
+        self.answer_syn(node, incarnation, key, Ok(id));
     }
 
-    fn answer_syn(&mut self, node: usize, life: u32, key: Key, link: Result<u64, Errno>) {
+    fn answer_syn(&mut self, node: usize, incarnation: u32, key: Key, link: Result<u64, Errno>) {
         let at_ns = self.now_ns + self.latency_ns();
         if let Some(side) = link.ok().and_then(|link| {
             self.side(LinkEnd {
                 link,
-                end: End::Near,
+                end: End::Client,
             })
         }) {
             // Data that the accepting end sends in the meantime arrives after the answer.
@@ -120,7 +120,7 @@ impl State {
             at_ns,
             Action::SynAnswer {
                 node,
-                life,
+                incarnation,
                 key,
                 link,
             },
@@ -129,11 +129,11 @@ impl State {
 
     fn listener(&self, node: usize, port: u16) -> Option<Handle> {
         let found = self.nodes[node].handles.iter().find(|(_, open)| {
-            let Place::Listener {
+            let HandleKind::Listener {
                 port: bound,
                 backlog,
                 ..
-            } = &open.place
+            } = &open.kind
             else {
                 return false;
             };
@@ -141,30 +141,30 @@ impl State {
         });
         found.map(|(key, _)| Handle {
             index: key.index,
-            turn: key.turn,
+            generation: key.generation,
         })
     }
 
     pub(super) fn on_syn_answer(
         &mut self,
         node: usize,
-        life: u32,
+        incarnation: u32,
         key: Key,
         link: Result<u64, Errno>,
     ) {
-        let wanted = self.is_alive(node, life) && self.undecided(node, key).is_some();
+        let wanted = self.is_alive(node, incarnation) && self.pending_op(node, key).is_some();
         match link.map(|link| LinkEnd {
             link,
-            end: End::Near,
+            end: End::Client,
         }) {
             Ok(near) if wanted => {
                 let link = &self.links[&near.link];
-                let (local, peer) = (link.near_address, link.far_address);
+                let (local, peer) = (link.client_address, link.server_address);
                 let result = self.add_socket(node, near, local, peer);
-                self.decide(node, key, result);
+                self.set_result(node, key, result);
             }
             Ok(near) => self.close_end(near, true),
-            Err(errno) if wanted => self.decide(node, key, Err(errno)),
+            Err(errno) if wanted => self.set_result(node, key, Err(errno)),
             Err(_) => {}
         }
     }
@@ -177,7 +177,7 @@ impl State {
         peer: SocketAddr,
     ) -> Result<Done, Errno> {
         let open = SimHandle {
-            place: Place::Socket(end),
+            kind: HandleKind::Socket(end),
             local: Some(local),
             in_flight: 0,
             closing: None,
@@ -187,7 +187,7 @@ impl State {
             Ok(key) => Ok(Done::Socket {
                 handle: Handle {
                     index: key.index,
-                    turn: key.turn,
+                    generation: key.generation,
                 },
                 peer,
             }),
@@ -204,9 +204,9 @@ impl State {
                 .handles
                 .get_mut(slot(listener))
                 .expect("sim: open");
-            let Place::Listener {
+            let HandleKind::Listener {
                 backlog, accepts, ..
-            } = &mut open.place
+            } = &mut open.kind
             else {
                 unreachable!("checked at submission")
             };
@@ -218,14 +218,14 @@ impl State {
             let addresses = self
                 .links
                 .get(&link)
-                .map(|l| (l.far_address, l.near_address));
+                .map(|l| (l.server_address, l.client_address));
             let (local, peer) = addresses.expect("sim: links in a backlog exist");
             let end = LinkEnd {
                 link,
-                end: End::Far,
+                end: End::Server,
             };
             let result = self.add_socket(node, end, local, peer);
-            self.decide(node, key, result);
+            self.set_result(node, key, result);
         }
     }
 }

@@ -1,7 +1,7 @@
 //! A simulated disk with a volatile write cache, power loss, torn writes and fault injection.
 
 use super::prng::Prng;
-use crate::driver::{FileFacts, FileKind};
+use crate::driver::{FileInfo, FileKind};
 use crate::error::Errno;
 use crate::slab::Key;
 use std::collections::BTreeMap;
@@ -127,7 +127,7 @@ impl Tear {
         let to = (offset_bytes + bytes.len() as u64).min(end);
         if from < to {
             let at = |start: u64| {
-                let at = |place: u64| usize::try_from(place - start).expect("inside");
+                let at = |position: u64| usize::try_from(position - start).expect("inside");
                 at(from)..at(to)
             };
             durable[at(self.offset_bytes)].copy_from_slice(&bytes[at(offset_bytes)]);
@@ -157,7 +157,7 @@ pub struct Disk {
     /// The latency range of an op, if it differs from the default.
     pub(super) delay_ns: Option<(u64, u64)>,
     /// `(n, latency range)`: one op in `n` has this latency instead, and later ops overtake it.
-    pub(super) laggards: Option<(u64, (u64, u64))>,
+    pub(super) latency_outliers: Option<(u64, (u64, u64))>,
     /// The latency range of writes, if they are slowed down. Other ops overtake them.
     pub(super) slow_writes_ns: Option<(u64, u64)>,
     /// Whether the disk is open exclusively.
@@ -192,14 +192,14 @@ impl Disk {
             stuck: false,
             waiting: Vec::new(),
             delay_ns: None,
-            laggards: None,
+            latency_outliers: None,
             slow_writes_ns: None,
             locked: false,
         }
     }
 
-    pub(super) fn facts(&self, direct: bool) -> FileFacts {
-        FileFacts {
+    pub(super) fn info(&self, direct: bool) -> FileInfo {
+        FileInfo {
             kind: self.kind,
             size_bytes: self.size_bytes,
             volatile_cache: self.volatile_cache,
@@ -214,7 +214,7 @@ impl Disk {
     }
 
     /// Grows the disk durably, as an operator would.
-    pub fn enlarge(&mut self, size_bytes: u64) {
+    pub fn grow(&mut self, size_bytes: u64) {
         assert!(size_bytes >= self.size_bytes);
         self.size_bytes = size_bytes;
     }
@@ -231,9 +231,9 @@ impl Disk {
     }
 
     /// Writes immediately and durably, ignoring injected faults. Tests use it to set a disk's initial content.
-    pub fn imprint(&mut self, offset_bytes: u64, bytes: &[u8]) {
+    pub fn preload(&mut self, offset_bytes: u64, bytes: &[u8]) {
         assert!(offset_bytes + bytes.len() as u64 <= self.size_bytes);
-        self.mend(offset_bytes, bytes.len() as u64);
+        self.clear_tears(offset_bytes, bytes.len() as u64);
         self.now.write(offset_bytes, bytes);
         self.durable.write(offset_bytes, bytes);
     }
@@ -244,18 +244,18 @@ impl Disk {
     }
 
     /// Reverts the disk to an image taken earlier from this or another disk.
-    pub fn set_back(&mut self, image: &Image) {
+    pub fn revert_to(&mut self, image: &Image) {
         (self.now, self.durable) = (image.0.clone(), image.0.clone());
         self.log.clear();
         self.tears.clear();
     }
 
     /// Clears all pending injected faults.
-    pub fn forgive(&mut self) {
+    pub fn clear_faults(&mut self) {
         self.faults.clear();
     }
 
-    pub fn is_to_fail(&self, kind: FaultKind) -> bool {
+    pub fn has_pending_fault(&self, kind: FaultKind) -> bool {
         self.faults.iter().any(|f| f.kind == kind && f.times > 0)
     }
 
@@ -264,7 +264,7 @@ impl Disk {
     }
 
     /// Flips one bit of a stored byte, to simulate silent corruption (bit rot).
-    pub fn rot(&mut self, offset_bytes: u64) {
+    pub fn flip_bit(&mut self, offset_bytes: u64) {
         for pages in [&mut self.now, &mut self.durable] {
             let mut byte = [0];
             pages.read(offset_bytes, &mut byte);
@@ -287,7 +287,7 @@ impl Disk {
         self.log.len()
     }
 
-    fn strike(&mut self, kind: FaultKind, offset: u64, len: u64) -> Result<(), Errno> {
+    fn check_fault(&mut self, kind: FaultKind, offset: u64, len: u64) -> Result<(), Errno> {
         let hit = self.faults.iter_mut().find(|fault| {
             let range = &fault.range_bytes;
             let touched = offset < range.end && range.start < offset + len.max(1);
@@ -304,7 +304,7 @@ impl Disk {
 
     /// Reads into `into` and returns the byte count, which is short at the end of the disk.
     pub(super) fn read(&mut self, offset: u64, into: &mut [u8]) -> Result<u32, Errno> {
-        self.strike(FaultKind::Read, offset, into.len() as u64)?;
+        self.check_fault(FaultKind::Read, offset, into.len() as u64)?;
         let left = self.size_bytes.saturating_sub(offset);
         let count = usize::try_from(left).unwrap_or(usize::MAX).min(into.len());
         self.now.read(offset, &mut into[..count]);
@@ -318,11 +318,11 @@ impl Disk {
         durable: bool,
         prng: &mut Prng,
     ) -> Result<(), Errno> {
-        let struck = self.strike(FaultKind::Write, offset, from.len() as u64);
-        if struck.is_err() && self.tears_failed_writes && prng.chance(2, 3) {
+        let injected = self.check_fault(FaultKind::Write, offset, from.len() as u64);
+        if injected.is_err() && self.tears_failed_writes && prng.chance(2, 3) {
             self.tear(offset, from, prng);
         }
-        struck?;
+        injected?;
         if offset + from.len() as u64 > self.size_bytes {
             if self.kind == FileKind::BlockDevice {
                 return Err(Errno::NO_SPACE);
@@ -362,7 +362,7 @@ impl Disk {
 
     /// Undoes the partial effects of failed writes. Pages for whose byte offset `keep` returns true stay torn, and
     /// pages that were overwritten since are not changed.
-    pub fn untear(&mut self, mut keep: impl FnMut(u64) -> bool) {
+    pub fn undo_torn_writes(&mut self, mut keep: impl FnMut(u64) -> bool) {
         let tears = std::mem::take(&mut self.tears).into_iter();
         let (kept, gone): (_, Vec<Tear>) = tears.partition(|tear| keep(tear.offset_bytes));
         // A page may have been torn more than once, so undo in reverse order.
@@ -375,7 +375,7 @@ impl Disk {
     }
 
     /// Removes the tear records of a range that is being overwritten, even if the new bytes are identical.
-    fn mend(&mut self, offset: u64, len: u64) {
+    fn clear_tears(&mut self, offset: u64, len: u64) {
         let apart = |t: &Tear| {
             let end = t.offset_bytes + t.before[0].len() as u64;
             end <= offset || offset + len <= t.offset_bytes
@@ -385,7 +385,7 @@ impl Disk {
 
     /// Writes without checking for injected faults or the end of the disk.
     fn put(&mut self, offset: u64, from: &[u8], durable: bool) {
-        self.mend(offset, from.len() as u64);
+        self.clear_tears(offset, from.len() as u64);
         self.now.write(offset, from);
         if durable || !self.volatile_cache {
             self.durable.write(offset, from);
@@ -414,7 +414,7 @@ impl Disk {
 
     /// Zeroes the range or leaves it unchanged, because the content of a discarded range is undefined.
     pub(super) fn discard(&mut self, at: u64, len: u64, prng: &mut Prng) -> Result<(), Errno> {
-        self.strike(FaultKind::Write, at, len)?;
+        self.check_fault(FaultKind::Write, at, len)?;
         let end = at
             .checked_add(len)
             .filter(|end| *end <= self.size_bytes)
@@ -422,7 +422,7 @@ impl Disk {
         if self.kind == FileKind::BlockDevice && prng.chance(1, 2) {
             return Ok(());
         }
-        self.mend(at, len);
+        self.clear_tears(at, len);
         self.now.zero(at, end - at);
         if self.volatile_cache {
             self.log(at, Change::Zero { len_bytes: len });
@@ -433,14 +433,16 @@ impl Disk {
     }
 
     /// Returns the log position up to which a flush submitted now must make changes durable.
-    pub(super) fn flush_mark(&self) -> u64 {
+    pub(super) fn flush_position(&self) -> u64 {
         self.next_sequence
     }
 
-    /// Makes durable exactly the changes that had completed before `mark`.
-    pub(super) fn flush(&mut self, mark: u64) -> Result<(), Errno> {
-        self.strike(FaultKind::Flush, 0, 0)?;
-        let covered = self.log.partition_point(|entry| entry.sequence < mark);
+    /// Makes durable exactly the changes that had completed before `flush_position`.
+    pub(super) fn flush(&mut self, flush_position: u64) -> Result<(), Errno> {
+        self.check_fault(FaultKind::Flush, 0, 0)?;
+        let covered = self
+            .log
+            .partition_point(|entry| entry.sequence < flush_position);
         for entry in self.log.drain(..covered) {
             match entry.change {
                 Change::Write { bytes, .. } => {
@@ -464,7 +466,7 @@ impl Disk {
     }
 
     /// Handles a write that was in flight when its process died: it is applied completely or not at all.
-    pub(super) fn write_of_the_dead(&mut self, at: u64, from: &[u8], prng: &mut Prng) {
+    pub(super) fn apply_orphaned_write(&mut self, at: u64, from: &[u8], prng: &mut Prng) {
         if prng.chance(1, 2) && at + from.len() as u64 <= self.size_bytes {
             self.put(at, from, false);
         }
@@ -473,12 +475,12 @@ impl Disk {
     /// Simulates a power cut: each change that is not yet durable is kept, lost or torn at sector boundaries.
     pub(super) fn power_cut(&mut self, prng: &mut Prng) {
         for entry in std::mem::take(&mut self.log) {
-            let luck = prng.below(4);
+            let outcome = prng.below(4);
             match entry.change {
-                Change::Write { bytes, durable } if durable || luck == 0 => {
+                Change::Write { bytes, durable } if durable || outcome == 0 => {
                     self.durable.write(entry.offset_bytes, &bytes);
                 }
-                Change::Write { bytes, .. } if luck == 1 => {
+                Change::Write { bytes, .. } if outcome == 1 => {
                     for (sector, index) in bytes.chunks(self.sector_bytes).zip(0u64..) {
                         if prng.chance(1, 2) {
                             let at = entry.offset_bytes + index * self.sector_bytes as u64;
@@ -486,7 +488,7 @@ impl Disk {
                         }
                     }
                 }
-                Change::Zero { len_bytes } if luck == 0 => {
+                Change::Zero { len_bytes } if outcome == 0 => {
                     self.durable.zero(entry.offset_bytes, len_bytes);
                 }
                 Change::Write { .. } | Change::Zero { .. } => {}
@@ -522,15 +524,15 @@ mod test {
     }
 
     #[test]
-    fn what_was_flushed_survives_every_power_cut() {
+    fn flushed_data_survives_every_power_cut() {
         for seed in 0..50 {
             let mut prng = Prng::new(seed);
             let mut disk = disk();
             disk.write(0, &[1; 8192], false, &mut Prng::new(1)).unwrap();
-            let mark = disk.flush_mark();
+            let flush_position = disk.flush_position();
             disk.write(8192, &[2; 4096], false, &mut Prng::new(1))
                 .unwrap();
-            disk.flush(mark).unwrap();
+            disk.flush(flush_position).unwrap();
             assert_eq!(disk.unflushed_count(), 1);
             disk.power_cut(&mut prng);
             assert_eq!(at(&disk, 0, 8192), [1; 8192]);
@@ -566,7 +568,7 @@ mod test {
             disk.write(0, &[1; 4096], false, &mut Prng::new(1)).unwrap();
             disk.write(0, &[2; 4096], true, &mut Prng::new(1)).unwrap();
             if seed % 2 == 0 {
-                disk.flush(disk.flush_mark()).unwrap();
+                disk.flush(disk.flush_position()).unwrap();
             }
             disk.power_cut(&mut Prng::new(seed));
             assert_eq!(at(&disk, 0, 4096), [2; 4096], "seed {seed}");
@@ -590,8 +592,8 @@ mod test {
         assert_eq!(disk.read(8192, &mut into), Ok(4096));
         assert_eq!(disk.read(7000, &mut into), Err(Errno::IO));
         assert_eq!(disk.read(7000, &mut into), Ok(4096));
-        assert_eq!(disk.flush(disk.flush_mark()), Err(Errno::IO));
-        assert_eq!(disk.flush(disk.flush_mark()), Ok(()));
+        assert_eq!(disk.flush(disk.flush_position()), Err(Errno::IO));
+        assert_eq!(disk.flush(disk.flush_position()), Ok(()));
     }
 
     #[test]
@@ -630,7 +632,7 @@ mod test {
             assert!(seed >= 20 || left == [0; 8192]);
             torn += u32::from(left != [0; 8192] && left != [1; 8192]);
             assert!(disk.is_torn(0) || left == [0; 8192]);
-            disk.untear(|offset| offset == 4096);
+            disk.undo_torn_writes(|offset| offset == 4096);
             assert_eq!(at(&disk, 0, 4096), [0; 4096]);
             assert_eq!(at(&disk, 4096, 4096), left[4096..]);
         }
@@ -652,8 +654,8 @@ mod test {
             });
             let failed = disk.write(0, &[2; 12288], false, &mut Prng::new(seed));
             assert_eq!(failed, Err(Errno::IO));
-            disk.flush(disk.flush_mark()).unwrap();
-            disk.untear(|_| false);
+            disk.flush(disk.flush_position()).unwrap();
+            disk.undo_torn_writes(|_| false);
             disk.power_cut(&mut Prng::new(seed));
             assert_eq!(at(&disk, 4096, 8192), [1; 8192]);
         }

@@ -1,11 +1,11 @@
 //! `SimDriver`: the `Driver` implementation through which a node's app uses the simulated world.
 
 use super::disk::Disk;
-use super::state::{Action, Place, SimHandle, SimOp, State, slot};
+use super::state::{Action, HandleKind, SimHandle, SimOp, State, slot};
 use crate::arena::Arena;
 use crate::counters::Counters;
 use crate::driver::{
-    Doorbell, Driver, FileFacts, FileKind, Handle, Op, OpId, OpenFile, SEND_PARTS_MAX, TimerId,
+    Doorbell, Driver, FileInfo, FileKind, Handle, Op, OpId, OpenFile, SEND_PARTS_MAX, TimerId,
     Token, handle_of, total_bytes,
 };
 use crate::error::{Errno, SetupError};
@@ -39,12 +39,12 @@ fn call(what: String, errno: i32) -> SetupError {
     }
 }
 
-fn fits(op: &Op, place: &Place) -> bool {
+fn fits(op: &Op, kind: &HandleKind) -> bool {
     match op {
-        Op::Accept { .. } => matches!(place, Place::Listener { .. }),
-        Op::Recv { .. } | Op::Send { .. } => matches!(place, Place::Socket(_)),
+        Op::Accept { .. } => matches!(kind, HandleKind::Listener { .. }),
+        Op::Recv { .. } | Op::Send { .. } => matches!(kind, HandleKind::Socket(_)),
         Op::Read { .. } | Op::Write { .. } | Op::Flush { .. } | Op::Discard { .. } => {
-            matches!(place, Place::File(_))
+            matches!(kind, HandleKind::File(_))
         }
         Op::Command { .. } => false,
         Op::Connect { .. } | Op::Close { .. } => true,
@@ -74,17 +74,17 @@ impl State {
         }
         open.in_flight += 1;
         op.counted = true;
-        if !fits(&op.op, &open.place) {
+        if !fits(&op.op, &open.kind) {
             return Err(Errno::NOT_SUPPORTED);
         }
         let sending = matches!(op.op, Op::Send { .. });
         let writing = matches!(op.op, Op::Write { .. });
-        match &mut open.place {
-            Place::Listener { accepts, .. } => {
+        match &mut open.kind {
+            HandleKind::Listener { accepts, .. } => {
                 accepts.push_back(key);
                 self.serve_accepts(node, handle);
             }
-            Place::Socket(end) => {
+            HandleKind::Socket(end) => {
                 let end = *end;
                 if sending {
                     self.send(node, key, end)
@@ -92,12 +92,12 @@ impl State {
                     self.recv(key, end)
                 }
             }
-            Place::File(path) => {
-                op.mark = it.disks[path].flush_mark();
-                let life = it.life;
+            HandleKind::File(path) => {
+                op.flush_position = it.disks[path].flush_position();
+                let incarnation = it.incarnation;
                 let disk = &it.disks[path];
                 let mut delay_ns = disk.delay_ns.unwrap_or(self.config.disk_ns);
-                if let Some((one_in, slow_ns)) = disk.laggards
+                if let Some((one_in, slow_ns)) = disk.latency_outliers
                     && self.prng.chance(1, one_in)
                 {
                     delay_ns = slow_ns;
@@ -106,7 +106,14 @@ impl State {
                     delay_ns = slow_ns;
                 }
                 let at_ns = self.now_ns + self.draw(delay_ns);
-                self.schedule(at_ns, Action::Disk { node, life, key });
+                self.schedule(
+                    at_ns,
+                    Action::Disk {
+                        node,
+                        incarnation,
+                        key,
+                    },
+                );
             }
         }
         Ok(())
@@ -119,13 +126,13 @@ impl State {
             at.port()
         };
         let taken = self.nodes[node].handles.iter().any(|(_, open)| {
-            matches!(&open.place, Place::Listener { port: bound, .. } if *bound == port)
+            matches!(&open.kind, HandleKind::Listener { port: bound, .. } if *bound == port)
         });
         if taken {
             return Err(call(format!("listen on {at}"), libc::EADDRINUSE));
         }
         let open = SimHandle {
-            place: Place::Listener {
+            kind: HandleKind::Listener {
                 port,
                 backlog: [].into(),
                 accepts: [].into(),
@@ -139,7 +146,7 @@ impl State {
         let key = inserted.map_err(|_| call(format!("listen on {at}"), libc::EMFILE))?;
         Ok(Handle {
             index: key.index,
-            turn: key.turn,
+            generation: key.generation,
         })
     }
 
@@ -148,7 +155,7 @@ impl State {
         node: usize,
         path: &Path,
         how: OpenFile,
-    ) -> Result<(Handle, FileFacts), SetupError> {
+    ) -> Result<(Handle, FileInfo), SetupError> {
         let failed = |what: &str, errno| call(format!("{what} {}", path.display()), errno);
         let it = &mut self.nodes[node];
         if let Some(bytes) = how.create_bytes.filter(|_| !it.disks.contains_key(path)) {
@@ -162,9 +169,9 @@ impl State {
         if how.exclusive && disk.locked {
             return Err(failed("lock (another process has it open)", libc::EBUSY));
         }
-        let facts = disk.facts(how.direct);
+        let info = disk.info(how.direct);
         let open = SimHandle {
-            place: Place::File(path.to_owned()),
+            kind: HandleKind::File(path.to_owned()),
             local: None,
             in_flight: 0,
             closing: None,
@@ -178,9 +185,9 @@ impl State {
         Ok((
             Handle {
                 index: key.index,
-                turn: key.turn,
+                generation: key.generation,
             },
-            facts,
+            info,
         ))
     }
 }
@@ -222,18 +229,18 @@ impl Driver for SimDriver {
             token,
             op,
             counted: false,
-            decided: false,
-            mark: 0,
+            has_result: false,
+            flush_position: 0,
         });
         let Ok(key) = inserted else {
             panic!("reactor: more ops in flight than the limit")
         };
         if let Err(errno) = state.start(self.node, key) {
-            state.decide(self.node, key, Err(errno));
+            state.set_result(self.node, key, Err(errno));
         }
         OpId {
             index: key.index,
-            turn: key.turn,
+            generation: key.generation,
         }
     }
 
@@ -242,7 +249,7 @@ impl Driver for SimDriver {
             self.node,
             Key {
                 index: op.index,
-                turn: op.turn,
+                generation: op.generation,
             },
         );
     }
@@ -272,15 +279,15 @@ impl Driver for SimDriver {
             .local
     }
 
-    fn open(&mut self, path: &Path, how: OpenFile) -> Result<(Handle, FileFacts), SetupError> {
+    fn open(&mut self, path: &Path, how: OpenFile) -> Result<(Handle, FileInfo), SetupError> {
         self.state.borrow_mut().open_disk(self.node, path, how)
     }
 
     fn size_bytes(&self, file: Handle) -> Result<u64, Errno> {
         let state = self.state.borrow();
         let node = &state.nodes[self.node];
-        match node.handles.get(slot(file)).map(|open| &open.place) {
-            Some(Place::File(path)) => Ok(node.disks[path].size_bytes()),
+        match node.handles.get(slot(file)).map(|open| &open.kind) {
+            Some(HandleKind::File(path)) => Ok(node.disks[path].size_bytes()),
             Some(_) | None => Err(Errno::BAD_HANDLE),
         }
     }
@@ -295,7 +302,7 @@ impl Driver for SimDriver {
     fn doorbell(&mut self, token: Token) -> Result<Doorbell, SetupError> {
         let rung = Arc::new(AtomicBool::new(false));
         self.state.borrow_mut().nodes[self.node]
-            .bells
+            .doorbells
             .push((token, rung.clone()));
         Ok(Doorbell::new(move || rung.store(true, SeqCst)))
     }

@@ -47,7 +47,7 @@ pub struct SimConfig {
     pub disk_ns: (u64, u64),
     /// The delay until a node handles a ready completion. It handles everything that is ready by then in one event loop
     /// iteration.
-    pub turn_ns: (u64, u64),
+    pub iteration_ns: (u64, u64),
 }
 
 impl SimConfig {
@@ -61,7 +61,7 @@ impl SimConfig {
             timers_max: 16 * 1024,
             net_ns: (20_000, 200_000),
             disk_ns: (10_000, 150_000),
-            turn_ns: (0, 5_000),
+            iteration_ns: (0, 5_000),
         }
     }
 }
@@ -133,8 +133,8 @@ impl SimWorld {
             let mut state = self.state.borrow_mut();
             let it = &mut state.nodes[node.0];
             it.running = true;
-            it.dark = false;
-            state.disown_lost(node.0);
+            it.powered_off = false;
+            state.reset_lost_connections(node.0);
             state.nodes[node.0].arena.unwrap_or(state.config.arena)
         };
         let arena = Arena::simulated(&config).expect("memory for a small arena");
@@ -149,7 +149,7 @@ impl SimWorld {
             driver,
             app: app.clone(),
         });
-        self.turn(node);
+        self.run_iteration(node);
         app
     }
 
@@ -163,13 +163,16 @@ impl SimWorld {
     }
 
     /// Runs `act` with the node's driver, as if it were part of the node's program, and then calls the app's
-    /// `on_turn_end`. Panics if the node runs no process.
+    /// `on_iteration_end`. Panics if the node runs no process.
     pub fn on<R>(&mut self, node: NodeId, act: impl FnOnce(&mut dyn Driver) -> R) -> R {
         let process = self.processes[node.0]
             .as_mut()
             .expect("sim: the node runs no process");
         let result = act(&mut process.driver);
-        process.app.borrow_mut().on_turn_end(&mut process.driver);
+        process
+            .app
+            .borrow_mut()
+            .on_iteration_end(&mut process.driver);
         self.end_if_finished(node);
         result
     }
@@ -178,16 +181,16 @@ impl SimWorld {
     /// and each write in flight may or may not be applied.
     pub fn crash(&mut self, node: NodeId) {
         self.processes[node.0] = None;
-        self.state.borrow_mut().end_life(node.0, false);
+        self.state.borrow_mut().end_process(node.0, false);
     }
 
     /// Cuts the power. Peers get no notification, and writes in volatile caches may be lost or torn.
     pub fn power_cut(&mut self, node: NodeId) {
         self.processes[node.0] = None;
         let mut state = self.state.borrow_mut();
-        state.end_life(node.0, true);
+        state.end_process(node.0, true);
         let State { nodes, prng, .. } = &mut *state;
-        nodes[node.0].dark = true;
+        nodes[node.0].powered_off = true;
         for disk in nodes[node.0].disks.values_mut() {
             disk.power_cut(prng);
         }
@@ -228,10 +231,17 @@ impl SimWorld {
         drop(disk);
         let mut state = self.state.borrow_mut();
         let disk_ns = state.config.disk_ns;
-        for (life, key) in waiting {
+        for (incarnation, key) in waiting {
             let at_ns = state.now_ns + state.draw(disk_ns);
             let node = node.0;
-            state.schedule(at_ns, Action::Disk { node, life, key });
+            state.schedule(
+                at_ns,
+                Action::Disk {
+                    node,
+                    incarnation,
+                    key,
+                },
+            );
         }
     }
 
@@ -242,14 +252,14 @@ impl SimWorld {
 
     /// Simulates a device that retries internally. With `(one_in, delay_ns)`, one op in `one_in` takes `delay_ns`
     /// nanoseconds, and later ops overtake it. `None` turns this off.
-    pub fn set_disk_laggards(
+    pub fn set_disk_latency_outliers(
         &mut self,
         node: NodeId,
         path: &Path,
-        laggards: Option<(u64, (u64, u64))>,
+        latency_outliers: Option<(u64, (u64, u64))>,
     ) {
-        assert!(laggards.is_none_or(|(one_in, _)| one_in > 0));
-        self.disk(node, path).laggards = laggards;
+        assert!(latency_outliers.is_none_or(|(one_in, _)| one_in > 0));
+        self.disk(node, path).latency_outliers = latency_outliers;
     }
 
     /// Sets the latency range of writes to the disk, in nanoseconds. Other ops that are submitted later overtake them.
@@ -265,19 +275,19 @@ impl SimWorld {
 
     /// Suspends the process on a node (`SIGSTOP`). It does not run and its timers do not fire, but the kernel keeps
     /// receiving data and performing the ops already submitted.
-    pub fn stop(&mut self, node: NodeId) {
+    pub fn suspend(&mut self, node: NodeId) {
         assert!(self.is_running(node));
-        self.state.borrow_mut().nodes[node.0].stopped = true;
+        self.state.borrow_mut().nodes[node.0].suspended = true;
     }
 
-    pub fn is_stopped(&self, node: NodeId) -> bool {
-        self.state.borrow().nodes[node.0].stopped
+    pub fn is_suspended(&self, node: NodeId) -> bool {
+        self.state.borrow().nodes[node.0].suspended
     }
 
     /// Resumes a suspended process (`SIGCONT`), which then handles the events that arrived in the meantime.
-    pub fn go_on(&mut self, node: NodeId) {
+    pub fn resume(&mut self, node: NodeId) {
         let mut state = self.state.borrow_mut();
-        state.nodes[node.0].stopped = false;
+        state.nodes[node.0].suspended = false;
         state.wake(node.0);
     }
 
@@ -302,21 +312,21 @@ impl SimWorld {
         self.state.borrow_mut().nodes[node.0].clock.jumped_ns += by_ns;
     }
 
-    /// Blocks all traffic between two nodes until [`SimWorld::heal`], which delivers the held traffic.
+    /// Blocks all traffic between two nodes until [`SimWorld::heal_partition`], which delivers the held traffic.
     pub fn partition(&mut self, a: NodeId, b: NodeId) {
         self.partition_one_way(a, b);
         self.partition_one_way(b, a);
     }
 
-    /// Blocks traffic from `from` to `to` until [`SimWorld::heal`]. The opposite direction still works.
+    /// Blocks traffic from `from` to `to` until [`SimWorld::heal_partition`]. The opposite direction still works.
     pub fn partition_one_way(&mut self, from: NodeId, to: NodeId) {
         self.state.borrow_mut().partitions.insert((from.0, to.0));
     }
 
-    pub fn heal(&mut self, a: NodeId, b: NodeId) {
+    pub fn heal_partition(&mut self, a: NodeId, b: NodeId) {
         let mut state = self.state.borrow_mut();
-        for way in [(a.0, b.0), (b.0, a.0)] {
-            state.partitions.remove(&way);
+        for direction in [(a.0, b.0), (b.0, a.0)] {
+            state.partitions.remove(&direction);
         }
         let held = std::mem::take(&mut state.held);
         let (free, held) = held
@@ -375,9 +385,9 @@ impl SimWorld {
     }
 
     fn step_until(&mut self, limit_ns: u64) -> bool {
-        let turn = {
+        let node_to_run = {
             let mut state = self.state.borrow_mut();
-            state.notice_bells();
+            state.poll_doorbells();
             let Some((at_ns, timer)) = state.next().filter(|(at_ns, _)| *at_ns <= limit_ns) else {
                 return false;
             };
@@ -385,18 +395,18 @@ impl SimWorld {
             match timer {
                 Some(node) => Some(node),
                 None => {
-                    let (_, action) = state.agenda.pop_first().expect("just seen");
+                    let (_, action) = state.event_queue.pop_first().expect("just seen");
                     Self::apply(&mut state, action)
                 }
             }
         };
-        if let Some(node) = turn {
-            self.turn(NodeId(node));
+        if let Some(node) = node_to_run {
+            self.run_iteration(NodeId(node));
         }
         true
     }
 
-    /// Performs an action. For `Action::Turn`, returns the node that must run next.
+    /// Performs an action. For `Action::Iterate`, returns the node that must run next.
     fn apply(state: &mut State, action: Action) -> Option<usize> {
         let action = match action {
             Action::Arrive { end, .. } | Action::Fin { end } | Action::Reset { end } => {
@@ -405,35 +415,39 @@ impl SimWorld {
             Action::SynAnswer { link: Ok(link), .. } => state.hold(
                 LinkEnd {
                     link,
-                    end: End::Near,
+                    end: End::Client,
                 },
                 action,
             )?,
-            other @ (Action::Turn { .. }
+            other @ (Action::Iterate { .. }
             | Action::Disk { .. }
             | Action::Syn { .. }
             | Action::SynAnswer { link: Err(_), .. }) => other,
         };
         match action {
-            Action::Turn { node, life } => {
-                if !state.is_alive(node, life) {
+            Action::Iterate { node, incarnation } => {
+                if !state.is_alive(node, incarnation) {
                     return None;
                 }
-                if state.nodes[node].stopped {
-                    state.nodes[node].turn_scheduled = false;
+                if state.nodes[node].suspended {
+                    state.nodes[node].iteration_scheduled = false;
                     return None;
                 }
                 return Some(node);
             }
-            Action::Disk { node, life, key } => state.on_disk(node, life, key),
+            Action::Disk {
+                node,
+                incarnation,
+                key,
+            } => state.on_disk(node, incarnation, key),
             syn @ Action::Syn { .. } => state.on_syn(syn),
             Action::SynAnswer {
                 node,
-                life,
+                incarnation,
                 key,
                 link,
             } => {
-                state.on_syn_answer(node, life, key, link);
+                state.on_syn_answer(node, incarnation, key, link);
             }
             Action::Arrive { end, bytes } => state.on_arrive(end, &bytes),
             Action::Fin { end } => state.on_fin(end),
@@ -443,10 +457,10 @@ impl SimWorld {
     }
 
     /// Runs one event loop iteration of a node: delivers completed ops, then doorbells, then timers.
-    fn turn(&mut self, node: NodeId) {
+    fn run_iteration(&mut self, node: NodeId) {
         let ready = {
             let mut state = self.state.borrow_mut();
-            state.nodes[node.0].turn_scheduled = false;
+            state.nodes[node.0].iteration_scheduled = false;
             state.nodes[node.0].ready.len()
         };
         for _ in 0..ready {
@@ -455,7 +469,7 @@ impl SimWorld {
             self.deliver(node, op.token, Event::Op { op: op.op, result });
         }
         loop {
-            let rung = self.state.borrow_mut().take_bell(node.0);
+            let rung = self.state.borrow_mut().take_doorbell(node.0);
             let Some(token) = rung else { break };
             self.deliver(node, token, Event::Rung);
         }
@@ -467,7 +481,10 @@ impl SimWorld {
         let Some(process) = &mut self.processes[node.0] else {
             return;
         };
-        process.app.borrow_mut().on_turn_end(&mut process.driver);
+        process
+            .app
+            .borrow_mut()
+            .on_iteration_end(&mut process.driver);
         if !self.state.borrow().nodes[node.0].ready.is_empty() {
             self.state.borrow_mut().wake(node.0);
         }
@@ -504,20 +521,24 @@ impl SimWorld {
         }
         if state.nodes[node.0].ops.len() == 0 {
             self.processes[node.0] = None;
-            state.end_life(node.0, false);
+            state.end_process(node.0, false);
         }
     }
 }
 
 /// Formats a completion for the transcript, without buffer contents.
 fn summary(token: Token, event: &Event) -> String {
-    let Token { room, index, value } = token;
+    let Token {
+        owner,
+        index,
+        value,
+    } = token;
     let what = match event {
         Event::Op { op, result } => format!("{} {result:?}", name(op)),
         Event::Timer(_) => "Timer".to_owned(),
         Event::Rung => "Rung".to_owned(),
     };
-    format!("{room}/{index}/{value} {what}")
+    format!("{owner}/{index}/{value} {what}")
 }
 
 fn name(op: &Op) -> &'static str {

@@ -16,9 +16,9 @@ const SEGMENT_BYTES: usize = 64 * 1024;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum End {
     /// The end that connected.
-    Near,
+    Client,
     /// The end that accepted.
-    Far,
+    Server,
 }
 
 /// Identifies one end of a particular link.
@@ -31,8 +31,8 @@ pub(super) struct LinkEnd {
 impl LinkEnd {
     const fn other(self) -> Self {
         let end = match self.end {
-            End::Near => End::Far,
-            End::Far => End::Near,
+            End::Client => End::Server,
+            End::Server => End::Client,
         };
         Self {
             link: self.link,
@@ -42,7 +42,7 @@ impl LinkEnd {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Life {
+enum EndState {
     Open,
     /// Closed by its process or kernel. Incoming data is answered with a reset.
     Closed,
@@ -52,7 +52,7 @@ enum Life {
 
 pub(super) struct Side {
     node: usize,
-    life: Life,
+    state: EndState,
     arrived: VecDeque<u8>,
     /// Bytes that the other side has sent and that are still in transit.
     on_wire_bytes: usize,
@@ -70,7 +70,7 @@ impl Side {
     pub(super) fn new(node: usize) -> Self {
         Self {
             node,
-            life: Life::Open,
+            state: EndState::Open,
             arrived: VecDeque::new(),
             on_wire_bytes: 0,
             end_of_stream: false,
@@ -84,17 +84,17 @@ impl Side {
 }
 
 pub(super) struct Link {
-    pub(super) near: Side,
-    pub(super) far: Side,
-    pub(super) near_address: SocketAddr,
-    pub(super) far_address: SocketAddr,
+    pub(super) client: Side,
+    pub(super) server: Side,
+    pub(super) client_address: SocketAddr,
+    pub(super) server_address: SocketAddr,
 }
 
 impl Link {
     fn side(&mut self, end: End) -> &mut Side {
         match end {
-            End::Near => &mut self.near,
-            End::Far => &mut self.far,
+            End::Client => &mut self.client,
+            End::Server => &mut self.server,
         }
     }
 }
@@ -111,15 +111,15 @@ impl State {
     /// Returns the two nodes of a link, lower index first.
     fn nodes_of(&self, link: u64) -> Option<(usize, usize)> {
         let link = self.links.get(&link)?;
-        Some(pair(link.near.node, link.far.node))
+        Some(pair(link.client.node, link.server.node))
     }
 
     /// Returns the source and destination nodes of the traffic towards an end.
-    fn way_to(&self, end: LinkEnd) -> Option<(usize, usize)> {
+    fn direction_to(&self, end: LinkEnd) -> Option<(usize, usize)> {
         let link = self.links.get(&end.link)?;
         Some(match end.end {
-            End::Near => (link.far.node, link.near.node),
-            End::Far => (link.near.node, link.far.node),
+            End::Client => (link.server.node, link.client.node),
+            End::Server => (link.client.node, link.server.node),
         })
     }
 
@@ -132,9 +132,9 @@ impl State {
         let side = link
             .expect("sim: an open socket has its link")
             .side(end.end);
-        if let Some(told) = &mut side.aborted {
-            let errno = told.take().unwrap_or(Errno(libc::EPIPE));
-            return self.decide(node, key, Err(errno));
+        if let Some(error) = &mut side.aborted {
+            let errno = error.take().unwrap_or(Errno(libc::EPIPE));
+            return self.set_result(node, key, Err(errno));
         }
         assert!(
             side.sending.is_none(),
@@ -153,9 +153,9 @@ impl State {
             let Some(to) = self.side(end.other()) else {
                 return;
             };
-            let room = WINDOW_BYTES.saturating_sub(to.on_wire_bytes + to.arrived.len());
+            let free_bytes = WINDOW_BYTES.saturating_sub(to.on_wire_bytes + to.arrived.len());
             let from = self.side(end).expect("links have two ends");
-            let most = room.min(from.queued.len()).min(SEGMENT_BYTES);
+            let most = free_bytes.min(from.queued.len()).min(SEGMENT_BYTES);
             if most == 0 {
                 break;
             }
@@ -183,7 +183,7 @@ impl State {
         {
             let node = from.node;
             let total = total_bytes(&self.nodes[node].ops.get(key).expect("in flight").op);
-            self.decide(node, key, Ok(Done::Bytes(total)));
+            self.set_result(node, key, Ok(Done::Bytes(total)));
         }
     }
 
@@ -214,8 +214,8 @@ impl State {
             let Some(key) = side.recvs.front().copied() else {
                 return;
             };
-            let result = if let Some(told) = &mut side.aborted {
-                told.take().map_or(Ok(Done::Bytes(0)), Err)
+            let result = if let Some(error) = &mut side.aborted {
+                error.take().map_or(Ok(Done::Bytes(0)), Err)
             } else if !side.arrived.is_empty() {
                 let bytes = std::mem::take(&mut side.arrived);
                 let (count, rest) = self.fill(node, key, bytes);
@@ -227,7 +227,7 @@ impl State {
                 return;
             };
             self.side(end).expect("as above").recvs.pop_front();
-            self.decide(node, key, result);
+            self.set_result(node, key, result);
             self.pump(end.other());
         }
     }
@@ -273,9 +273,9 @@ impl State {
     /// Holds the action back and returns `None` if a partition blocks it. Otherwise returns the
     /// action.
     pub(super) fn hold(&mut self, end: LinkEnd, action: Action) -> Option<Action> {
-        match self.way_to(end) {
-            Some(way) if self.partitions.contains(&way) => {
-                self.held.push((way, action));
+        match self.direction_to(end) {
+            Some(direction) if self.partitions.contains(&direction) => {
+                self.held.push((direction, action));
                 None
             }
             _ => Some(action),
@@ -286,23 +286,23 @@ impl State {
         let Some(node) = self.side(end).map(|side| side.node) else {
             return;
         };
-        let dark = self.nodes[node].dark;
+        let powered_off = self.nodes[node].powered_off;
         let side = self.side(end).expect("just seen");
-        match side.life {
-            Life::Open => {
+        match side.state {
+            EndState::Open => {
                 side.on_wire_bytes -= bytes.len();
                 if side.aborted.is_none() {
                     side.arrived.extend(bytes);
                     self.serve_recvs(end);
                 }
             }
-            Life::Closed => {
+            EndState::Closed => {
                 side.on_wire_bytes -= bytes.len();
                 self.send_reset(end);
             }
-            Life::Lost if !dark => self.send_reset(end),
+            EndState::Lost if !powered_off => self.send_reset(end),
             // Never acknowledged, so it stays in the sender's window.
-            Life::Lost => {}
+            EndState::Lost => {}
         }
     }
 
@@ -325,7 +325,7 @@ impl State {
         side.aborted = Some(Some(Errno::CONNECTION_RESET));
         let node = side.node;
         if let Some(key) = sending {
-            self.decide(node, key, Err(Errno::CONNECTION_RESET));
+            self.set_result(node, key, Err(Errno::CONNECTION_RESET));
         }
         self.serve_recvs(end);
     }
@@ -344,10 +344,10 @@ impl State {
     /// Closes one end of a link. The close is a reset if `reset` is set or unread bytes are
     /// discarded, and graceful otherwise.
     pub(super) fn close_end(&mut self, end: LinkEnd, reset: bool) {
-        let Some(side) = self.side(end).filter(|side| side.life == Life::Open) else {
+        let Some(side) = self.side(end).filter(|side| side.state == EndState::Open) else {
             return;
         };
-        side.life = Life::Closed;
+        side.state = EndState::Closed;
         side.recvs.clear();
         side.sending = None;
         side.queued.clear();
@@ -371,8 +371,8 @@ impl State {
 
     /// Marks an end as lost because its node lost power.
     pub(super) fn lose_end(&mut self, end: LinkEnd) {
-        if let Some(side) = self.side(end).filter(|side| side.life == Life::Open) {
-            side.life = Life::Lost;
+        if let Some(side) = self.side(end).filter(|side| side.state == EndState::Open) {
+            side.state = EndState::Lost;
             side.recvs.clear();
             side.sending = None;
             side.queued.clear();
@@ -382,14 +382,14 @@ impl State {
 
     /// Resets the old connections of a rebooted node on which peers have data in transit, because
     /// the node no longer knows those connections.
-    pub(super) fn disown_lost(&mut self, node: usize) {
+    pub(super) fn reset_lost_connections(&mut self, node: usize) {
         let all = self
             .links
             .keys()
-            .flat_map(|&link| [End::Near, End::Far].map(|end| LinkEnd { link, end }));
+            .flat_map(|&link| [End::Client, End::Server].map(|end| LinkEnd { link, end }));
         for end in all.collect::<Vec<_>>() {
             let side = self.side(end).expect("listed");
-            if side.node == node && side.life == Life::Lost && side.on_wire_bytes > 0 {
+            if side.node == node && side.state == EndState::Lost && side.on_wire_bytes > 0 {
                 self.send_reset(end);
             }
         }
@@ -402,7 +402,7 @@ impl State {
             .filter(|link| self.nodes_of(*link) == Some(nodes))
             .collect();
         for link in links {
-            for end in [End::Near, End::Far] {
+            for end in [End::Client, End::Server] {
                 let at_ns = self.now_ns;
                 self.schedule(
                     at_ns,
@@ -415,10 +415,9 @@ impl State {
     }
 
     fn forget_closed(&mut self, link: u64) {
-        let both = self
-            .links
-            .get(&link)
-            .is_some_and(|link| link.near.life != Life::Open && link.far.life != Life::Open);
+        let both = self.links.get(&link).is_some_and(|link| {
+            link.client.state != EndState::Open && link.server.state != EndState::Open
+        });
         if both {
             self.links.remove(&link);
         }

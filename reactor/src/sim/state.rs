@@ -19,19 +19,19 @@ use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 #[derive(Debug)]
 pub(super) enum Action {
     /// A node runs one iteration of its event loop.
-    Turn {
+    Iterate {
         node: usize,
-        life: u32,
+        incarnation: u32,
     },
     Disk {
         node: usize,
-        life: u32,
+        incarnation: u32,
         key: Key,
     },
     /// A connection request reaches its destination.
     Syn {
         node: usize,
-        life: u32,
+        incarnation: u32,
         key: Key,
         from: SocketAddr,
         to: SocketAddr,
@@ -39,7 +39,7 @@ pub(super) enum Action {
     /// The answer to a connection request.
     SynAnswer {
         node: usize,
-        life: u32,
+        incarnation: u32,
         key: Key,
         link: Result<u64, Errno>,
     },
@@ -62,12 +62,12 @@ pub(super) struct SimOp {
     /// Whether the op is included in its handle's `in_flight` count.
     pub(super) counted: bool,
     /// Whether its result is determined and waits for delivery.
-    pub(super) decided: bool,
+    pub(super) has_result: bool,
     /// For a flush: the position in the disk's log up to which it makes changes durable.
-    pub(super) mark: u64,
+    pub(super) flush_position: u64,
 }
 
-pub(super) enum Place {
+pub(super) enum HandleKind {
     Listener {
         port: u16,
         backlog: VecDeque<u64>,
@@ -78,7 +78,7 @@ pub(super) enum Place {
 }
 
 pub(super) struct SimHandle {
-    pub(super) place: Place,
+    pub(super) kind: HandleKind,
     pub(super) local: Option<SocketAddr>,
     /// The number of ops on this handle whose completions have not been delivered.
     pub(super) in_flight: u32,
@@ -119,19 +119,19 @@ impl Clock {
 pub(super) struct Node {
     pub(super) running: bool,
     /// The node is powered off, so it does not even refuse connections.
-    pub(super) dark: bool,
+    pub(super) powered_off: bool,
     /// Its process is suspended (`SIGSTOP`), while its kernel keeps running.
-    pub(super) stopped: bool,
+    pub(super) suspended: bool,
     pub(super) clock: Clock,
     /// The arena for its processes, if it differs from the world's default.
     pub(super) arena: Option<ArenaConfig>,
-    pub(super) life: u32,
+    pub(super) incarnation: u32,
     pub(super) ops: Slab<SimOp>,
     pub(super) handles: Slab<SimHandle>,
     pub(super) timers: Timers,
     pub(super) ready: VecDeque<(Key, Result<Done, Errno>)>,
-    pub(super) bells: Vec<(Token, Arc<AtomicBool>)>,
-    pub(super) turn_scheduled: bool,
+    pub(super) doorbells: Vec<(Token, Arc<AtomicBool>)>,
+    pub(super) iteration_scheduled: bool,
     pub(super) draining: bool,
     pub(super) next_port: u16,
     /// Its backing files and devices, which outlive its processes.
@@ -142,7 +142,7 @@ pub(super) struct State {
     pub(super) config: SimConfig,
     pub(super) now_ns: u64,
     next_sequence: u64,
-    pub(super) agenda: BTreeMap<(u64, u64), Action>,
+    pub(super) event_queue: BTreeMap<(u64, u64), Action>,
     pub(super) prng: Prng,
     pub(super) nodes: Vec<Node>,
     pub(super) links: BTreeMap<u64, Link>,
@@ -159,7 +159,7 @@ impl State {
             config,
             now_ns: 0,
             next_sequence: 0,
-            agenda: BTreeMap::new(),
+            event_queue: BTreeMap::new(),
             nodes: Vec::new(),
             links: BTreeMap::new(),
             next_link: 0,
@@ -171,17 +171,17 @@ impl State {
     pub(super) fn add_node(&mut self) -> usize {
         self.nodes.push(Node {
             running: false,
-            dark: false,
-            stopped: false,
+            powered_off: false,
+            suspended: false,
             clock: Clock::default(),
             arena: None,
-            life: 0,
+            incarnation: 0,
             ops: Slab::new(self.config.ops_max),
             handles: Slab::new(self.config.handles_max),
             timers: Timers::new(self.config.timers_max),
             ready: VecDeque::new(),
-            bells: Vec::new(),
-            turn_scheduled: false,
+            doorbells: Vec::new(),
+            iteration_scheduled: false,
             draining: false,
             next_port: 40_000,
             disks: BTreeMap::new(),
@@ -208,7 +208,7 @@ impl State {
         let sequence = self.next_sequence;
         self.next_sequence += 1;
         assert!(at_ns >= self.now_ns, "sim: an action in the past");
-        assert!(self.agenda.insert((at_ns, sequence), action).is_none());
+        assert!(self.event_queue.insert((at_ns, sequence), action).is_none());
     }
 
     pub(super) fn draw(&mut self, range: (u64, u64)) -> u64 {
@@ -218,34 +218,37 @@ impl State {
     /// Schedules an event loop iteration for the node, unless it is not running or has one scheduled.
     pub(super) fn wake(&mut self, node: usize) {
         let it = &mut self.nodes[node];
-        if it.running && !it.turn_scheduled && !it.stopped {
-            it.turn_scheduled = true;
-            let life = it.life;
-            let at_ns = self.now_ns + self.draw(self.config.turn_ns);
-            self.schedule(at_ns, Action::Turn { node, life });
+        if it.running && !it.iteration_scheduled && !it.suspended {
+            it.iteration_scheduled = true;
+            let incarnation = it.incarnation;
+            let at_ns = self.now_ns + self.draw(self.config.iteration_ns);
+            self.schedule(at_ns, Action::Iterate { node, incarnation });
         }
     }
 
     /// Sets an op's result. The node's next event loop iteration delivers it.
-    pub(super) fn decide(&mut self, node: usize, key: Key, result: Result<Done, Errno>) {
+    pub(super) fn set_result(&mut self, node: usize, key: Key, result: Result<Done, Errno>) {
         let it = &mut self.nodes[node];
         let op = it
             .ops
             .get_mut(key)
             .expect("sim: pending ops are in the slab");
-        assert!(!op.decided, "sim: an op gets only one result");
-        op.decided = true;
+        assert!(!op.has_result, "sim: an op gets only one result");
+        op.has_result = true;
         it.ready.push_back((key, result));
         self.wake(node);
     }
 
-    pub(super) fn is_alive(&self, node: usize, life: u32) -> bool {
-        self.nodes[node].running && self.nodes[node].life == life
+    pub(super) fn is_alive(&self, node: usize, incarnation: u32) -> bool {
+        self.nodes[node].running && self.nodes[node].incarnation == incarnation
     }
 
     /// Returns the op if it still exists and has no result yet.
-    pub(super) fn undecided(&mut self, node: usize, key: Key) -> Option<&mut SimOp> {
-        self.nodes[node].ops.get_mut(key).filter(|op| !op.decided)
+    pub(super) fn pending_op(&mut self, node: usize, key: Key) -> Option<&mut SimOp> {
+        self.nodes[node]
+            .ops
+            .get_mut(key)
+            .filter(|op| !op.has_result)
     }
 
     /// Removes the next completed op, and finishes a close that was waiting for it.
@@ -270,12 +273,12 @@ impl State {
     pub(super) fn begin_close(&mut self, node: usize, key: Key, handle: Handle, reset: bool) {
         let open = self.nodes[node].handles.get_mut(slot(handle));
         let Some(open) = open.filter(|open| open.closing.is_none()) else {
-            return self.decide(node, key, Err(Errno::BAD_HANDLE));
+            return self.set_result(node, key, Err(Errno::BAD_HANDLE));
         };
         open.closing = Some(key);
         let idle = open.in_flight == 0;
         self.cancel_all_on(node, handle);
-        if let Place::Socket(end) = self.place(node, handle) {
+        if let HandleKind::Socket(end) = self.handle_kind(node, handle) {
             let end = *end;
             self.close_end(end, reset);
         }
@@ -284,12 +287,12 @@ impl State {
         }
     }
 
-    pub(super) fn place(&self, node: usize, handle: Handle) -> &Place {
+    pub(super) fn handle_kind(&self, node: usize, handle: Handle) -> &HandleKind {
         &self.nodes[node]
             .handles
             .get(slot(handle))
             .expect("sim: an open handle")
-            .place
+            .kind
     }
 
     fn cancel_all_on(&mut self, node: usize, handle: Handle) {
@@ -308,25 +311,25 @@ impl State {
             .expect("sim: open until now");
         let key = open.closing.expect("sim: only closing handles are closed");
         self.release(node, open);
-        self.decide(node, key, Ok(Done::Nothing));
+        self.set_result(node, key, Ok(Done::Nothing));
     }
 
     /// Releases a closed descriptor's resources, as the kernel would.
     fn release(&mut self, node: usize, open: SimHandle) {
-        match open.place {
-            Place::Listener { backlog, .. } => {
+        match open.kind {
+            HandleKind::Listener { backlog, .. } => {
                 for link in backlog {
                     self.close_end(
                         LinkEnd {
                             link,
-                            end: End::Far,
+                            end: End::Server,
                         },
                         true,
                     );
                 }
             }
-            Place::Socket(end) => self.close_end(end, false),
-            Place::File(path) => {
+            HandleKind::Socket(end) => self.close_end(end, false),
+            HandleKind::File(path) => {
                 let disk = self.nodes[node]
                     .disks
                     .get_mut(&path)
@@ -338,21 +341,22 @@ impl State {
 
     /// Cancels a network op. File ops cannot be cancelled and run to completion.
     pub(super) fn cancel(&mut self, node: usize, key: Key) {
-        let Some(op) = self.undecided(node, key) else {
+        let Some(op) = self.pending_op(node, key) else {
             return;
         };
         match &op.op {
             Op::Accept { listener } => {
                 let listener = *listener;
                 let open = self.nodes[node].handles.get_mut(slot(listener));
-                let Place::Listener { accepts, .. } = &mut open.expect("sim: open").place else {
+                let HandleKind::Listener { accepts, .. } = &mut open.expect("sim: open").kind
+                else {
                     unreachable!("accepts are on listeners")
                 };
                 accepts.retain(|waiting| *waiting != key);
             }
             Op::Recv { socket, .. } | Op::Send { socket, .. } => {
                 let socket = *socket;
-                let Place::Socket(end) = self.place(node, socket) else {
+                let HandleKind::Socket(end) = self.handle_kind(node, socket) else {
                     unreachable!("checked at submission")
                 };
                 let end = *end;
@@ -366,7 +370,7 @@ impl State {
             | Op::Command { .. }
             | Op::Close { .. } => return,
         }
-        self.decide(node, key, Err(Errno::CANCELED));
+        self.set_result(node, key, Err(Errno::CANCELED));
     }
 
     /// Cancels every op that can be cancelled. The others complete normally.
@@ -377,16 +381,16 @@ impl State {
         }
     }
 
-    /// Cleans up after a process has ended, as the kernel would. With `quietly` (a power cut), peers are not notified.
-    pub(super) fn end_life(&mut self, node: usize, quietly: bool) {
+    /// Cleans up after a process has ended, as the kernel would. With `power_cut` (a power cut), peers are not notified.
+    pub(super) fn end_process(&mut self, node: usize, power_cut: bool) {
         let it = &mut self.nodes[node];
         it.running = false;
-        it.stopped = false;
-        it.turn_scheduled = false;
+        it.suspended = false;
+        it.iteration_scheduled = false;
         it.draining = false;
-        it.life += 1;
+        it.incarnation += 1;
         it.ready.clear();
-        it.bells.clear();
+        it.doorbells.clear();
         it.timers = Timers::new(self.config.timers_max);
         let ops = std::mem::replace(&mut it.ops, Slab::new(self.config.ops_max));
         let handles = std::mem::replace(&mut it.handles, Slab::new(self.config.handles_max));
@@ -400,40 +404,40 @@ impl State {
             else {
                 continue;
             };
-            let Some(Place::File(path)) = handles.get(slot(*file)).map(|h| &h.place) else {
+            let Some(HandleKind::File(path)) = handles.get(slot(*file)).map(|h| &h.kind) else {
                 continue;
             };
             let disk = it
                 .disks
                 .get_mut(path)
                 .expect("sim: disks are never removed");
-            if !op.decided {
-                disk.write_of_the_dead(*offset_bytes, from.bytes(), &mut self.prng);
+            if !op.has_result {
+                disk.apply_orphaned_write(*offset_bytes, from.bytes(), &mut self.prng);
             }
         }
         let mut handles = handles;
         for key in handles.keys() {
             let open = handles.remove(key).expect("listed");
-            match (&open.place, quietly) {
-                (Place::Socket(end), true) => self.lose_end(*end),
-                (Place::Listener { backlog, .. }, true) => {
+            match (&open.kind, power_cut) {
+                (HandleKind::Socket(end), true) => self.lose_end(*end),
+                (HandleKind::Listener { backlog, .. }, true) => {
                     for link in backlog.clone() {
                         self.lose_end(LinkEnd {
                             link,
-                            end: End::Far,
+                            end: End::Server,
                         });
                     }
                 }
-                (Place::File(_), _) | (_, false) => self.release(node, open),
+                (HandleKind::File(_), _) | (_, false) => self.release(node, open),
             }
         }
     }
 
     /// Wakes the nodes whose doorbells were rung by other threads or by the harness.
-    pub(super) fn notice_bells(&mut self) {
+    pub(super) fn poll_doorbells(&mut self) {
         for node in 0..self.nodes.len() {
             if self.nodes[node]
-                .bells
+                .doorbells
                 .iter()
                 .any(|(_, rung)| rung.load(SeqCst))
             {
@@ -442,9 +446,9 @@ impl State {
         }
     }
 
-    pub(super) fn take_bell(&mut self, node: usize) -> Option<Token> {
-        let mut bells = self.nodes[node].bells.iter();
-        bells
+    pub(super) fn take_doorbell(&mut self, node: usize) -> Option<Token> {
+        let mut doorbells = self.nodes[node].doorbells.iter();
+        doorbells
             .find(|(_, rung)| rung.swap(false, SeqCst))
             .map(|(token, _)| *token)
     }
@@ -456,32 +460,32 @@ impl State {
 
     /// Returns the time of the next event and, if it is a timer, the node that owns it.
     pub(super) fn next(&self) -> Option<(u64, Option<usize>)> {
-        let agenda = self
-            .agenda
+        let event_queue = self
+            .event_queue
             .first_key_value()
             .map(|((at_ns, _), _)| (*at_ns, None));
         let timers = self.nodes.iter().enumerate();
         let timer = timers
-            .filter(|(_, node)| !node.stopped)
+            .filter(|(_, node)| !node.suspended)
             .filter_map(|(n, node)| {
                 let at_ns = node.timers.next_ns()?;
                 Some((at_ns.saturating_sub(node.clock.jumped_ns), Some(n)))
             })
             .min();
-        match (agenda, timer) {
+        match (event_queue, timer) {
             (Some(action), Some(timer)) => Some(if timer.0 < action.0 { timer } else { action }),
             (some, None) | (None, some) => some,
         }
     }
 
-    pub(super) fn on_disk(&mut self, node: usize, life: u32, key: Key) {
-        if !self.is_alive(node, life) || self.undecided(node, key).is_none() {
+    pub(super) fn on_disk(&mut self, node: usize, incarnation: u32, key: Key) {
+        if !self.is_alive(node, incarnation) || self.pending_op(node, key).is_none() {
             return;
         }
         let it = &mut self.nodes[node];
         let op = it.ops.get_mut(key).expect("just seen");
         let file = handle_of(&op.op).expect("file ops have a file");
-        let Place::File(path) = &it.handles.get(slot(file)).expect("sim: open").place else {
+        let HandleKind::File(path) = &it.handles.get(slot(file)).expect("sim: open").kind else {
             unreachable!("checked at submission")
         };
         let disk = it
@@ -489,7 +493,7 @@ impl State {
             .get_mut(path)
             .expect("sim: disks are never removed");
         if disk.stuck {
-            return disk.waiting.push((life, key));
+            return disk.waiting.push((incarnation, key));
         }
         let result = match &mut op.op {
             Op::Read {
@@ -503,7 +507,7 @@ impl State {
             } => disk
                 .write(*offset_bytes, from.bytes(), *durable, &mut self.prng)
                 .map(|()| Done::Bytes(from.len_bytes())),
-            Op::Flush { .. } => disk.flush(op.mark).map(|()| Done::Nothing),
+            Op::Flush { .. } => disk.flush(op.flush_position).map(|()| Done::Nothing),
             Op::Discard {
                 offset_bytes,
                 len_bytes,
@@ -518,13 +522,13 @@ impl State {
             | Op::Command { .. }
             | Op::Close { .. } => unreachable!("not a file op"),
         };
-        self.decide(node, key, result);
+        self.set_result(node, key, result);
     }
 }
 
 pub(super) const fn slot(handle: Handle) -> Key {
     Key {
         index: handle.index,
-        turn: handle.turn,
+        generation: handle.generation,
     }
 }

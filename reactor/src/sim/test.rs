@@ -45,7 +45,7 @@ impl App for Server {
             _ => {}
         }
     }
-    fn on_turn_end(&mut self, _io: &mut dyn Driver) {}
+    fn on_iteration_end(&mut self, _io: &mut dyn Driver) {}
     fn is_finished(&self) -> bool {
         false
     }
@@ -62,7 +62,7 @@ impl App for Inbox {
     fn on_completion(&mut self, _io: &mut dyn Driver, completion: Completion) {
         self.arrived.push(completion);
     }
-    fn on_turn_end(&mut self, _io: &mut dyn Driver) {}
+    fn on_iteration_end(&mut self, _io: &mut dyn Driver) {}
     fn is_finished(&self) -> bool {
         self.finished
     }
@@ -70,7 +70,7 @@ impl App for Inbox {
 
 fn token(value: u64) -> Token {
     Token {
-        room: 0,
+        owner: 0,
         index: 0,
         value,
     }
@@ -329,7 +329,7 @@ fn a_partition_delays_data_without_losing_it() {
     assert!(bench.result_within(6, 60 * SECOND).is_none());
     bench.result_within(5, SECOND).unwrap().1.unwrap();
     bench.send(5, socket, b"two");
-    bench.world.heal(bench.node, server);
+    bench.world.heal_partition(bench.node, server);
     let mut got = Vec::new();
     while got.len() < 6 {
         let (op, result) = bench.result_within(6, SECOND).unwrap();
@@ -478,7 +478,7 @@ fn injected_disk_faults_fail_corrupt_or_hang_io() {
     });
     assert_eq!(bench.write(file, 0, &[1; 4096]), Err(Errno::IO));
     assert!(bench.write(file, 0, &[1; 4096]).is_ok());
-    bench.world.disk(bench.node, path).rot(7);
+    bench.world.disk(bench.node, path).flip_bit(7);
     assert_eq!(bench.read(file, 0)[7], 0x11);
     bench.world.set_stuck(bench.node, path, true);
     bench.submit(5, Op::Flush { file });

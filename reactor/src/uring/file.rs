@@ -1,6 +1,6 @@
 //! Opens and creates backing files and block devices, and detects their size, write cache and discard support.
 
-use crate::driver::{FileFacts, FileKind, OpenFile};
+use crate::driver::{FileInfo, FileKind, OpenFile};
 use crate::error::{Errno, SetupError};
 use rustix::fs::{self, FallocateFlags, FileType, FlockOperation, Mode, OFlags, SeekFrom};
 use rustix::io::Errno as Os;
@@ -8,7 +8,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-pub(super) fn open(path: &Path, how: OpenFile) -> Result<(OwnedFd, FileFacts), SetupError> {
+pub(super) fn open(path: &Path, how: OpenFile) -> Result<(OwnedFd, FileInfo), SetupError> {
     let (fd, direct) = open_or_create(path, how)?;
     let failed = |what: &str, errno: Os| call(what, path, errno);
     let stat = fs::fstat(&fd).map_err(|e| failed("examine", e))?;
@@ -24,13 +24,13 @@ pub(super) fn open(path: &Path, how: OpenFile) -> Result<(OwnedFd, FileFacts), S
     };
     if how.exclusive && kind == FileKind::File {
         let lock = || fs::flock(&fd, FlockOperation::NonBlockingLockExclusive);
-        patiently(lock).map_err(|e| {
+        retry_while_busy(lock).map_err(|e| {
             let errno = if e == Os::WOULDBLOCK { Os::BUSY } else { e };
             failed("lock (another process has it open)", errno)
         })?;
     }
     if kind == FileKind::File {
-        never_wait(&fd).map_err(|e| failed("set flags of", e))?;
+        set_nonblocking_on_tmpfs(&fd).map_err(|e| failed("set flags of", e))?;
     }
     let size_bytes = size(fd.as_fd()).map_err(|e| failed("size", e))?;
     let queue = queue_folder(stat.st_rdev);
@@ -40,7 +40,7 @@ pub(super) fn open(path: &Path, how: OpenFile) -> Result<(OwnedFd, FileFacts), S
     };
     Ok((
         fd,
-        FileFacts {
+        FileInfo {
             kind,
             size_bytes,
             volatile_cache,
@@ -54,7 +54,7 @@ pub(super) fn open(path: &Path, how: OpenFile) -> Result<(OwnedFd, FileFacts), S
 /// Sets `O_NONBLOCK` on a tmpfs file. IO on tmpfs is a memory copy that does not block, but tmpfs does not advertise
 /// this, so io_uring would pass every request to a kernel worker thread. The flag prevents that and has no other effect
 /// on a regular file.
-fn never_wait(fd: &OwnedFd) -> Result<(), Os> {
+fn set_nonblocking_on_tmpfs(fd: &OwnedFd) -> Result<(), Os> {
     const TMPFS: i64 = 0x0102_1994;
     if fs::fstatfs(fd)?.f_type == TMPFS {
         fs::fcntl_setfl(fd, fs::fcntl_getfl(fd)? | OFlags::NONBLOCK)?;
@@ -77,7 +77,7 @@ fn call(what: &str, path: &Path, errno: Os) -> SetupError {
 /// Retries for about 0.2 s while a file is busy. A file can stay held briefly after it is closed: until the kernel's
 /// worker threads have released its last request, or until a child process between `fork` and `exec` has closed its
 /// copies of our descriptors.
-fn patiently<T>(mut attempt: impl FnMut() -> Result<T, Os>) -> Result<T, Os> {
+fn retry_while_busy<T>(mut attempt: impl FnMut() -> Result<T, Os>) -> Result<T, Os> {
     const TRIES: u32 = 100;
     const PAUSE: Duration = Duration::from_millis(2);
     for _ in 1..TRIES {
@@ -104,7 +104,7 @@ fn open_or_create(path: &Path, how: OpenFile) -> Result<(OwnedFd, bool), SetupEr
     } else {
         OFlags::empty()
     };
-    match patiently(|| open_direct(path, access | claim, how.direct)) {
+    match retry_while_busy(|| open_direct(path, access | claim, how.direct)) {
         Err(Os::NOENT) => match how.create_bytes {
             Some(bytes) => create(path, bytes, how.direct),
             None => Err(call("open", path, Os::NOENT)),
@@ -200,17 +200,17 @@ mod test {
     #[test]
     fn a_busy_file_is_retried_a_limited_number_of_times() {
         let mut tries = 0;
-        let released = patiently(|| {
+        let released = retry_while_busy(|| {
             tries += 1;
             if tries < 5 { Err(Os::BUSY) } else { Ok(()) }
         });
         assert_eq!((released, tries), (Ok(()), 5));
         assert_eq!(
-            patiently(|| Err::<(), _>(Os::WOULDBLOCK)),
+            retry_while_busy(|| Err::<(), _>(Os::WOULDBLOCK)),
             Err(Os::WOULDBLOCK)
         );
         let mut tries = 0;
-        let missing = patiently(|| {
+        let missing = retry_while_busy(|| {
             tries += 1;
             Err::<(), _>(Os::NOENT)
         });

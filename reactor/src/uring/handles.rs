@@ -70,7 +70,7 @@ pub(super) struct Handles(pub(super) Slab<Open>);
 pub(super) const fn key(handle: Handle) -> Key {
     Key {
         index: handle.index,
-        turn: handle.turn,
+        generation: handle.generation,
     }
 }
 

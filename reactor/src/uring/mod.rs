@@ -4,13 +4,13 @@
 //! iteration queued, sleeps until an op completes or the earliest timer is due, and runs the kernel's deferred work. An
 //! op stays in a slab from submission until its last CQE, and owns all memory that the kernel may access in that time.
 
-mod area;
-mod bell;
+mod doorbell;
 mod file;
-mod flight;
 mod handles;
+mod in_flight;
 mod ops;
 mod ring;
+mod scratch;
 mod shutdown;
 mod sleep;
 mod socket;
@@ -22,18 +22,18 @@ use crate::app::App;
 use crate::arena::{Arena, ArenaConfig};
 use crate::counters::Counters;
 use crate::driver::{
-    Completion, Done, Doorbell, Driver, Event, FileFacts, FileKind, Handle, Hangup, Op, OpId,
+    Completion, Done, Doorbell, Driver, Event, FileInfo, FileKind, Handle, Hangup, Op, OpId,
     OpenFile, TimerId, Token,
 };
 use crate::error::{Errno, SetupError};
 use crate::probe::{self, Features};
 use crate::slab::{Key, Slab};
 use crate::timer::Timers;
-use area::AreaPool;
-use bell::Bells;
-use flight::{Flight, Place};
+use doorbell::Doorbells;
 use handles::{Handles, Kind};
+use in_flight::{InFlightOp, OpState};
 use ring::Ring;
+use scratch::ScratchPool;
 use spin::Spin;
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -44,13 +44,13 @@ use std::time::Instant;
 /// The `user_data` of cancel requests, whose own results are ignored.
 const CANCEL_TAG: u64 = Key {
     index: u32::MAX,
-    turn: 0,
+    generation: 0,
 }
 .to_u64();
 /// `user_data` of the poll on the doorbells' eventfd.
-const BELL_TAG: u64 = Key {
+const DOORBELL_TAG: u64 = Key {
     index: u32::MAX,
-    turn: 1,
+    generation: 1,
 }
 .to_u64();
 
@@ -93,20 +93,20 @@ pub struct UringDriver {
     // Declared first so that it is dropped first: the ring must not outlive the registered memory and files.
     ring: Ring,
     handles: Handles,
-    ops: Slab<Flight>,
-    areas: AreaPool,
+    ops: Slab<InFlightOp>,
+    scratch_pool: ScratchPool,
     arena: Arena,
     arena_base: usize,
     timers: Timers,
-    bells: Bells,
-    bell_armed: bool,
+    doorbells: Doorbells,
+    doorbell_armed: bool,
     /// Ops whose results are determined, in delivery order.
     ready: VecDeque<(Key, Result<Done, Errno>)>,
     origin: Instant,
     now_ns: u64,
     spin: Spin,
     ops_total: u64,
-    turns: u64,
+    iterations: u64,
     continued: u64,
     stale_cqes: u64,
     wakeups: u64,
@@ -146,21 +146,21 @@ impl UringDriver {
             ring,
             handles: Handles(Slab::new(config.handles_max)),
             ops: Slab::new(config.ops_max),
-            areas: AreaPool::new(),
+            scratch_pool: ScratchPool::new(),
             arena,
             arena_base,
             timers: Timers::new(config.timers_max),
-            bells: Bells::new().map_err(|errno| SetupError::Call {
+            doorbells: Doorbells::new().map_err(|errno| SetupError::Call {
                 what: "create an eventfd for doorbells".to_owned(),
                 errno: errno.into(),
             })?,
-            bell_armed: false,
+            doorbell_armed: false,
             ready: VecDeque::new(),
             origin: Instant::now(),
             now_ns: 0,
             spin: Spin::new(config.spin_us),
             ops_total: 0,
-            turns: 0,
+            iterations: 0,
             continued: 0,
             stale_cqes: 0,
             wakeups: 0,
@@ -183,18 +183,18 @@ impl UringDriver {
     /// returns. Ops submitted during that drain fail immediately with [`Errno::CANCELED`].
     pub fn run(&mut self, app: &mut (impl App + ?Sized)) {
         while !app.is_finished() {
-            self.turn(app);
+            self.run_once(app);
         }
         self.drain(app);
     }
 
     /// Runs one iteration of the event loop: sleeps until there are events, then delivers them.
-    pub fn turn(&mut self, app: &mut (impl App + ?Sized)) {
-        self.turn_within(app, None);
+    pub fn run_once(&mut self, app: &mut (impl App + ?Sized)) {
+        self.run_once_within(app, None);
     }
 
-    fn turn_within(&mut self, app: &mut (impl App + ?Sized), at_most_ns: Option<u64>) {
-        self.turns += 1;
+    fn run_once_within(&mut self, app: &mut (impl App + ?Sized), at_most_ns: Option<u64>) {
+        self.iterations += 1;
         self.enter(at_most_ns);
         self.ring.reap();
         for _ in 0..self.ring.arrived.len() {
@@ -210,8 +210,8 @@ impl UringDriver {
             let completion = self.retire(key, result);
             app.on_completion(self, completion);
         }
-        for index in 0..self.bells.len() {
-            if let Some(token) = self.bells.take(index) {
+        for index in 0..self.doorbells.len() {
+            if let Some(token) = self.doorbells.take(index) {
                 app.on_completion(
                     self,
                     Completion {
@@ -230,7 +230,7 @@ impl UringDriver {
                 },
             );
         }
-        app.on_turn_end(self);
+        app.on_iteration_end(self);
     }
 
     fn clock_ns(&self) -> u64 {
@@ -245,7 +245,7 @@ impl Driver for UringDriver {
 
     fn counters(&self) -> Counters {
         Counters {
-            turns: self.turns,
+            iterations: self.iterations,
             stale_cqes: self.stale_cqes,
             wakeups: self.wakeups,
             ops: self.ops_total,
@@ -260,33 +260,33 @@ impl Driver for UringDriver {
 
     fn submit(&mut self, token: Token, op: Op) -> OpId {
         self.ops_total += 1;
-        let flight = Flight {
+        let in_flight = InFlightOp {
             token,
             op,
-            place: Place::Kernel,
+            state: OpState::Kernel,
             stopping: false,
-            moved_bytes: 0,
+            transferred_bytes: 0,
             direct: false,
             discard_command: false,
-            area: None,
+            scratch: None,
             connecting: None,
         };
-        let Ok(key) = self.ops.insert(flight) else {
+        let Ok(key) = self.ops.insert(in_flight) else {
             panic!("reactor: more than {} ops in flight", self.config.ops_max)
         };
         if let Err(errno) = self.start(key) {
-            self.decide(key, Err(errno));
+            self.set_result(key, Err(errno));
         }
         OpId {
             index: key.index,
-            turn: key.turn,
+            generation: key.generation,
         }
     }
 
     fn cancel(&mut self, op: OpId) {
         self.cancel_key(Key {
             index: op.index,
-            turn: op.turn,
+            generation: op.generation,
         });
     }
 
@@ -312,13 +312,13 @@ impl Driver for UringDriver {
         socket::local_addr(self.handles.get(handle)?.fd.as_fd())
     }
 
-    fn open(&mut self, path: &Path, how: OpenFile) -> Result<(Handle, FileFacts), SetupError> {
-        let (fd, mut facts) = file::open(path, how)?;
+    fn open(&mut self, path: &Path, how: OpenFile) -> Result<(Handle, FileInfo), SetupError> {
+        let (fd, mut info) = file::open(path, how)?;
         let discard_command = self.ring.features.has(probe::BLOCK_DISCARD);
-        facts.discard_may_write = facts.kind == FileKind::BlockDevice && !discard_command;
-        let kind = match facts.kind {
+        info.discard_may_write = info.kind == FileKind::BlockDevice && !discard_command;
+        let kind = match info.kind {
             FileKind::File => Kind::File {
-                direct: facts.direct,
+                direct: info.direct,
             },
             FileKind::BlockDevice => Kind::BlockDevice { discard_command },
         };
@@ -326,7 +326,7 @@ impl Driver for UringDriver {
             what: format!("open {}", path.display()),
             errno,
         })?;
-        Ok((handle, facts))
+        Ok((handle, info))
     }
 
     fn size_bytes(&self, file: Handle) -> Result<u64, Errno> {
@@ -352,6 +352,6 @@ impl Driver for UringDriver {
     }
 
     fn doorbell(&mut self, token: Token) -> Result<Doorbell, SetupError> {
-        Ok(self.bells.add(token))
+        Ok(self.doorbells.add(token))
     }
 }

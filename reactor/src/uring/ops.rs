@@ -1,10 +1,10 @@
 //! The lifecycle of an op in the `uring` driver: submission, completion and cancellation, and the
 //! opening and closing of handles.
 
-use super::flight::{Place, Verdict};
 use super::handles::{self, Closing, Kind, Open, Target};
+use super::in_flight::{NextStep, OpState};
 use super::ring::Cqe;
-use super::{BELL_TAG, CANCEL_TAG, UringDriver, socket};
+use super::{CANCEL_TAG, DOORBELL_TAG, UringDriver, socket};
 use crate::driver::{Completion, Done, Event, Handle, Op, SEND_PARTS_MAX, handle_of, total_bytes};
 use crate::error::Errno;
 use crate::slab::Key;
@@ -15,54 +15,54 @@ impl UringDriver {
     pub(super) fn on_cqe(&mut self, cqe: Cqe) -> Option<Completion> {
         match cqe.user_data {
             CANCEL_TAG => return None,
-            BELL_TAG => {
-                self.bell_armed = cqe.more;
+            DOORBELL_TAG => {
+                self.doorbell_armed = cqe.more;
                 self.wakeups += 1;
                 return None;
             }
             _ => {}
         }
         let key = Key::from_u64(cqe.user_data);
-        let Some(flight) = self.ops.get_mut(key).filter(|f| f.place == Place::Kernel) else {
+        let Some(in_flight) = self.ops.get_mut(key).filter(|f| f.state == OpState::Kernel) else {
             self.stale_cqes += 1;
             return None;
         };
-        let result = match flight.judge(cqe.result) {
-            Verdict::End(result) => result,
-            Verdict::Again => {
+        let result = match in_flight.on_cqe(cqe.result) {
+            NextStep::End(result) => result,
+            NextStep::Again => {
                 self.continued += 1;
-                self.push_flight(key);
+                self.push_op(key);
                 return None;
             }
-            Verdict::DiscardByFallocate => {
+            NextStep::DiscardByFallocate => {
                 self.forget_discard_command(key);
-                self.push_flight(key);
+                self.push_op(key);
                 return None;
             }
-            Verdict::Accepted(fd) => {
+            NextStep::Accepted(fd) => {
                 let peer = socket::accepted(fd.as_fd());
                 self.adopt_as(fd, Kind::Socket)
                     .map(|handle| Done::Socket { handle, peer })
             }
-            Verdict::Connected => self.connected(key),
+            NextStep::Connected => self.connected(key),
         };
         Some(self.retire(key, result))
     }
 
     fn connected(&mut self, key: Key) -> Result<Done, Errno> {
-        let flight = self.ops.get_mut(key).expect("just found");
-        let Op::Connect { to: peer } = flight.op else {
+        let in_flight = self.ops.get_mut(key).expect("just found");
+        let Op::Connect { to: peer } = in_flight.op else {
             unreachable!("only a connect completes as connected")
         };
-        let fd = flight.connecting.take().expect("kept since submission");
+        let fd = in_flight.connecting.take().expect("kept since submission");
         self.adopt_as(fd, Kind::Socket)
             .map(|handle| Done::Socket { handle, peer })
     }
 
     fn forget_discard_command(&mut self, key: Key) {
-        let flight = self.ops.get_mut(key).expect("just found");
-        flight.discard_command = false;
-        let handle = handle_of(&flight.op).expect("a discard has a file");
+        let in_flight = self.ops.get_mut(key).expect("just found");
+        in_flight.discard_command = false;
+        let handle = handle_of(&in_flight.op).expect("a discard has a file");
         if let Some(open) = self.handles.get_mut(handle) {
             open.kind = Kind::BlockDevice {
                 discard_command: false,
@@ -85,30 +85,30 @@ impl UringDriver {
             .0
             .insert(open)
             .map_err(|_| Errno::TOO_MANY_HANDLES)?;
-        let fixed = self.ring.fix_file(key.index, raw);
+        let fixed = self.ring.register_file(key.index, raw);
         self.handles.0.get_mut(key).expect("just inserted").fixed = fixed;
         Ok(Handle {
             index: key.index,
-            turn: key.turn,
+            generation: key.generation,
         })
     }
 
     /// Removes an op from the slab and builds its completion. Finishes a close that was waiting for
     /// it.
     pub(super) fn retire(&mut self, key: Key, result: Result<Done, Errno>) -> Completion {
-        let flight = self.ops.remove(key).expect("an op is retired once");
-        if let Some(area) = flight.area {
-            self.areas.give_back(area);
+        let in_flight = self.ops.remove(key).expect("an op is retired once");
+        if let Some(scratch) = in_flight.scratch {
+            self.scratch_pool.release(scratch);
         }
-        if flight.place == Place::Kernel
-            && let Some(handle) = handle_of(&flight.op)
+        if in_flight.state == OpState::Kernel
+            && let Some(handle) = handle_of(&in_flight.op)
         {
             let open = self
                 .handles
                 .get_mut(handle)
                 .expect("open while ops are on it");
             open.in_kernel -= 1;
-            if matches!(flight.op, Op::Send { .. }) {
+            if matches!(in_flight.op, Op::Send { .. }) {
                 open.sending = false;
             }
             if open.in_kernel == 0 && open.closing.is_some() {
@@ -116,9 +116,9 @@ impl UringDriver {
             }
         }
         Completion {
-            token: flight.token,
+            token: in_flight.token,
             event: Event::Op {
-                op: flight.op,
+                op: in_flight.op,
                 result,
             },
         }
@@ -137,34 +137,34 @@ impl UringDriver {
             "uring: closing a handle with ops in flight"
         );
         if open.fixed {
-            self.ring.unfix_file(handle.index);
+            self.ring.unregister_file(handle.index);
         }
         if closing.reset && open.kind == Kind::Socket {
             socket::reset_on_close(open.fd.as_fd());
         }
         drop(open.fd);
-        self.decide(closing.op, Ok(Done::Nothing));
+        self.set_result(closing.op, Ok(Done::Nothing));
     }
 
-    pub(super) fn decide(&mut self, key: Key, result: Result<Done, Errno>) {
-        let flight = self.ops.get_mut(key).expect("pending ops are in the slab");
-        flight.place = Place::Ready;
+    pub(super) fn set_result(&mut self, key: Key, result: Result<Done, Errno>) {
+        let in_flight = self.ops.get_mut(key).expect("pending ops are in the slab");
+        in_flight.state = OpState::Ready;
         self.ready.push_back((key, result));
     }
 
     /// Queues a new op for the kernel. If this returns an error, the op completes with that error.
     pub(super) fn start(&mut self, key: Key) -> Result<(), Errno> {
-        let flight = self.ops.get_mut(key).expect("just inserted");
-        if let Op::Close { handle, reset } = flight.op {
+        let in_flight = self.ops.get_mut(key).expect("just inserted");
+        if let Op::Close { handle, reset } = in_flight.op {
             return self.begin_close(handle, Closing { op: key, reset });
         }
         if self.draining {
             return Err(Errno::CANCELED);
         }
-        match &flight.op {
-            Op::Connect { to } => flight.connecting = Some(socket::for_connect(to)?),
+        match &in_flight.op {
+            Op::Connect { to } => in_flight.connecting = Some(socket::for_connect(to)?),
             Op::Send { parts, .. } => assert!((1..=SEND_PARTS_MAX).contains(&parts.len())),
-            Op::Recv { .. } => assert!(total_bytes(&flight.op) > 0, "an empty receive"),
+            Op::Recv { .. } => assert!(total_bytes(&in_flight.op) > 0, "an empty receive"),
             Op::Accept { .. }
             | Op::Read { .. }
             | Op::Write { .. }
@@ -173,32 +173,32 @@ impl UringDriver {
             | Op::Command { .. }
             | Op::Close { .. } => {}
         }
-        if let Some(handle) = handle_of(&flight.op) {
+        if let Some(handle) = handle_of(&in_flight.op) {
             let open = self.handles.get_mut(handle).ok_or(Errno::BAD_HANDLE)?;
             if open.closing.is_some() {
                 return Err(Errno::BAD_HANDLE);
             }
             open.in_kernel += 1;
-            if matches!(flight.op, Op::Send { .. }) {
+            if matches!(in_flight.op, Op::Send { .. }) {
                 assert!(!open.sending, "reactor: two sends in flight on one socket");
                 open.sending = true;
             }
-            flight.direct = matches!(open.kind, Kind::File { direct: true });
-            flight.discard_command = matches!(flight.op, Op::Discard { .. })
+            in_flight.direct = matches!(open.kind, Kind::File { direct: true });
+            in_flight.discard_command = matches!(in_flight.op, Op::Discard { .. })
                 && open.kind
                     == (Kind::BlockDevice {
                         discard_command: true,
                     });
         }
-        self.push_flight(key);
+        self.push_op(key);
         Ok(())
     }
 
     /// Queues the SQE for an op, or for its remainder after a partial completion.
-    fn push_flight(&mut self, key: Key) {
-        let flight = self.ops.get_mut(key).expect("in flight");
-        flight.place = Place::Kernel;
-        let mut target = match handle_of(&flight.op) {
+    fn push_op(&mut self, key: Key) {
+        let in_flight = self.ops.get_mut(key).expect("in flight");
+        in_flight.state = OpState::Kernel;
+        let mut target = match handle_of(&in_flight.op) {
             Some(handle) => self
                 .handles
                 .target(handle)
@@ -210,11 +210,11 @@ impl UringDriver {
             },
         };
         target.fixed_memory &= self.ring.has_fixed_buffers();
-        let entry = flight
-            .sqe(target, &mut self.areas, self.arena_base)
+        let entry = in_flight
+            .sqe(target, &mut self.scratch_pool, self.arena_base)
             .user_data(key.to_u64());
-        // SAFETY: the entry points into windows and scratch memory that `flight` owns. The slab keeps
-        // `flight` until its final CQE has been handled, or leaks it (see `shutdown`). Windows stay
+        // SAFETY: the entry points into windows and scratch memory that `in_flight` owns. The slab keeps
+        // `in_flight` until its final CQE has been handled, or leaks it (see `shutdown`). Windows stay
         // at the same address in the mapping when the slab moves its entries. A `BufMut` is the
         // only window over its bytes and a `Buf` is never written, so nothing aliases.
         unsafe { self.ring.push(&entry) };
@@ -227,7 +227,7 @@ impl UringDriver {
         }
         open.closing = Some(closing);
         let idle = open.in_kernel == 0;
-        self.ops.get_mut(closing.op).expect("just inserted").place = Place::Closing;
+        self.ops.get_mut(closing.op).expect("just inserted").state = OpState::Closing;
         if idle {
             self.finish_close(handle);
             return Ok(());
@@ -245,16 +245,16 @@ impl UringDriver {
     /// Marks every op on the handle as stopping, so that partial transfers are not continued.
     fn stop_all_on(&mut self, handle: Handle) {
         for key in self.ops.keys() {
-            let flight = self.ops.get_mut(key).expect("listed");
-            flight.stopping |= handle_of(&flight.op) == Some(handle);
+            let in_flight = self.ops.get_mut(key).expect("listed");
+            in_flight.stopping |= handle_of(&in_flight.op) == Some(handle);
         }
     }
 
     pub(super) fn cancel_key(&mut self, key: Key) {
-        let Some(flight) = self.ops.get_mut(key).filter(|f| f.place == Place::Kernel) else {
+        let Some(in_flight) = self.ops.get_mut(key).filter(|f| f.state == OpState::Kernel) else {
             return;
         };
-        flight.stopping = true;
+        in_flight.stopping = true;
         let what = types::CancelBuilder::user_data(key.to_u64());
         let cancel = opcode::AsyncCancel2::new(what)
             .build()

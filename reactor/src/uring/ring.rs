@@ -182,7 +182,7 @@ impl Ring {
     }
 
     /// Adds a descriptor to the registered file table. Returns true if ops may use the slot.
-    pub(super) fn fix_file(&mut self, slot: u32, fd: RawFd) -> bool {
+    pub(super) fn register_file(&mut self, slot: u32, fd: RawFd) -> bool {
         self.fixed_files
             && self
                 .ring
@@ -192,7 +192,7 @@ impl Ring {
     }
 
     /// Removes a descriptor from the registered file table.
-    pub(super) fn unfix_file(&mut self, slot: u32) {
+    pub(super) fn unregister_file(&mut self, slot: u32) {
         let gone = self.ring.submitter().register_files_update(slot, &[-1]);
         assert!(
             gone.is_ok(),

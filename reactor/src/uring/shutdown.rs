@@ -2,7 +2,7 @@
 //! memory before it is freed.
 
 use super::UringDriver;
-use super::flight::{Flight, Place};
+use super::in_flight::{InFlightOp, OpState};
 use crate::app::App;
 use crate::driver::Op;
 use crate::error::Errno;
@@ -14,8 +14,8 @@ const ROUND_NS: u64 = 50_000_000;
 /// Returns whether the kernel may still access our memory or descriptors for this op. Device
 /// commands are excluded: their payload is in the SQE, and a device may keep them until the ring is
 /// closed.
-fn must_return(flight: &Flight) -> bool {
-    flight.place == Place::Kernel && !matches!(flight.op, Op::Command { .. })
+fn must_return(in_flight: &InFlightOp) -> bool {
+    in_flight.state == OpState::Kernel && !matches!(in_flight.op, Op::Command { .. })
 }
 
 impl UringDriver {
@@ -25,14 +25,14 @@ impl UringDriver {
         let deadline_ns = self.drain_deadline_ns();
         while (self.waits_for_kernel() || !self.ready.is_empty()) && self.clock_ns() < deadline_ns {
             self.cancel_everything();
-            self.turn_within(app, Some(ROUND_NS));
+            self.run_once_within(app, Some(ROUND_NS));
         }
         for key in self.ops.keys() {
-            let given_up = self
+            let abandoned = self
                 .ops
                 .get(key)
                 .is_some_and(|f| matches!(f.op, Op::Command { .. }));
-            if given_up {
+            if abandoned {
                 let completion = self.retire(key, Err(Errno::CANCELED));
                 app.on_completion(self, completion);
             }
@@ -56,7 +56,7 @@ impl UringDriver {
     }
 
     fn waits_for_kernel(&self) -> bool {
-        self.ops.iter().any(|(_, flight)| must_return(flight))
+        self.ops.iter().any(|(_, in_flight)| must_return(in_flight))
     }
 
     fn cancel_everything(&mut self) {

@@ -1,20 +1,20 @@
 //! How the event loop waits: the sleep timeout, and the optional busy polling before it sleeps.
 
 use super::ring::Wait;
-use super::{BELL_TAG, UringDriver};
+use super::{DOORBELL_TAG, UringDriver};
 use io_uring::{opcode, types};
 use std::os::fd::AsRawFd;
 
 impl UringDriver {
     /// Submits, sleeps if there is nothing to deliver, and samples the clock.
     pub(super) fn enter(&mut self, at_most_ns: Option<u64>) {
-        self.arm_bell();
+        self.arm_doorbell();
         let wait = self.wait(at_most_ns);
         if wait == Wait::No {
             self.ring.enter(Wait::No);
         } else {
             let start_ns = self.clock_ns();
-            if !self.look(start_ns, wait) {
+            if !self.busy_poll(start_ns, wait) {
                 self.sleep(at_most_ns);
             }
             self.spin.waited(self.clock_ns() - start_ns);
@@ -23,19 +23,19 @@ impl UringDriver {
     }
 
     fn sleep(&mut self, at_most_ns: Option<u64>) {
-        let awaited = self.bells.park();
-        let wait = if awaited {
+        let may_sleep = self.doorbells.park();
+        let wait = if may_sleep {
             self.wait(at_most_ns)
         } else {
             Wait::No
         };
         self.ring.enter(wait);
-        self.bells.unpark();
+        self.doorbells.unpark();
     }
 
     /// Busy-polls for completions, and returns true if there is something to handle. The kernel
     /// sets a flag in the ring when it has deferred work, so polling needs no system call.
-    fn look(&mut self, start_ns: u64, wait: Wait) -> bool {
+    fn busy_poll(&mut self, start_ns: u64, wait: Wait) -> bool {
         let Some(spin_ns) = self.spin.begin() else {
             return false;
         };
@@ -50,7 +50,7 @@ impl UringDriver {
                 self.ring.enter(Wait::No);
                 break true;
             }
-            if self.bells.any_rung() {
+            if self.doorbells.any_rung() {
                 break true;
             }
             if self.clock_ns() >= until_ns {
@@ -58,7 +58,7 @@ impl UringDriver {
             }
             std::hint::spin_loop();
         };
-        self.spin.looked(found, self.clock_ns() - start_ns);
+        self.spin.record_poll(found, self.clock_ns() - start_ns);
         found
     }
 
@@ -78,18 +78,18 @@ impl UringDriver {
 
     /// Arms the multishot poll on the doorbells' eventfd, unless it is armed. The poll ends only if
     /// the completion queue overflows.
-    fn arm_bell(&mut self) {
-        if self.bell_armed || self.bells.len() == 0 {
+    fn arm_doorbell(&mut self) {
+        if self.doorbell_armed || self.doorbells.len() == 0 {
             return;
         }
         let readable = u32::from(libc::POLLIN.unsigned_abs());
-        let fd = types::Fd(self.bells.event().as_raw_fd());
+        let fd = types::Fd(self.doorbells.event().as_raw_fd());
         let entry = opcode::PollAdd::new(fd, readable)
             .multi(true)
             .build()
-            .user_data(BELL_TAG);
+            .user_data(DOORBELL_TAG);
         // SAFETY: a poll points to no memory.
         unsafe { self.ring.push(&entry) };
-        self.bell_armed = true;
+        self.doorbell_armed = true;
     }
 }

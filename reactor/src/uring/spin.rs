@@ -2,11 +2,11 @@
 //!
 //! Polling helps while completions arrive within about the time that a sleeping thread needs to
 //! wake, and no other thread needs the CPU. Both conditions are inferred from earlier polls. An
-//! unsuccessful poll makes polling less frequent, down to one in [`REST_WAITS_MAX`] waits, and a
+//! unsuccessful poll makes polling less frequent, down to one in [`SKIPPED_WAITS_MAX`] waits, and a
 //! successful poll makes it more frequent again.
 
 /// The maximum number of waits that skip polling after an unsuccessful poll.
-const REST_WAITS_MAX: u32 = 1024;
+const SKIPPED_WAITS_MAX: u32 = 1024;
 
 /// The state of adaptive busy polling.
 #[derive(Debug)]
@@ -16,10 +16,10 @@ pub(super) struct Spin {
     /// The duration of the last wait, including both polling and sleeping.
     waited_ns: u64,
     /// The number of upcoming waits that skip polling.
-    rest_waits: u32,
-    /// The backoff level. An unsuccessful poll roughly doubles it and copies it to `rest_waits`; a
+    skipped_waits: u32,
+    /// The backoff level. An unsuccessful poll roughly doubles it and copies it to `skipped_waits`; a
     /// successful poll decrements it.
-    doubt: u32,
+    backoff: u32,
 }
 
 impl Spin {
@@ -27,8 +27,8 @@ impl Spin {
         Self {
             spin_ns: u64::from(spin_us) * 1000,
             waited_ns: u64::MAX,
-            rest_waits: 0,
-            doubt: 0,
+            skipped_waits: 0,
+            backoff: 0,
         }
     }
 
@@ -38,8 +38,8 @@ impl Spin {
         if self.spin_ns == 0 || self.waited_ns > 2 * self.spin_ns {
             return None;
         }
-        if self.rest_waits > 0 {
-            self.rest_waits -= 1;
+        if self.skipped_waits > 0 {
+            self.skipped_waits -= 1;
             return None;
         }
         Some(self.spin_ns)
@@ -47,12 +47,12 @@ impl Spin {
 
     /// Records the outcome of a poll. A poll that exceeded its time limit was preempted by another
     /// thread that needs the CPU, so it counts as unsuccessful.
-    pub(super) fn looked(&mut self, found: bool, took_ns: u64) {
+    pub(super) fn record_poll(&mut self, found: bool, took_ns: u64) {
         if found && took_ns <= self.spin_ns {
-            self.doubt = self.doubt.saturating_sub(1);
+            self.backoff = self.backoff.saturating_sub(1);
         } else {
-            self.doubt = (2 * self.doubt + 2).min(REST_WAITS_MAX);
-            self.rest_waits = self.doubt;
+            self.backoff = (2 * self.backoff + 2).min(SKIPPED_WAITS_MAX);
+            self.skipped_waits = self.backoff;
         }
     }
 
@@ -67,17 +67,17 @@ mod test {
 
     /// Simulates `waits` waits and returns how many of them polled. `ends` gives each poll's
     /// outcome.
-    fn looks(spin: &mut Spin, waits: u32, mut ends: impl FnMut(u32) -> (bool, u64)) -> u32 {
-        let mut looks = 0;
+    fn polls(spin: &mut Spin, waits: u32, mut ends: impl FnMut(u32) -> (bool, u64)) -> u32 {
+        let mut polls = 0;
         for _ in 0..waits {
             if spin.begin().is_some() {
-                let (found, took_ns) = ends(looks);
-                spin.looked(found, took_ns);
-                looks += 1;
+                let (found, took_ns) = ends(polls);
+                spin.record_poll(found, took_ns);
+                polls += 1;
             }
             spin.waited(30_000);
         }
-        looks
+        polls
     }
 
     #[test]
@@ -97,15 +97,15 @@ mod test {
     fn successful_polling_continues_and_unsuccessful_polling_backs_off() {
         let mut spin = Spin::new(20);
         spin.waited(0);
-        assert_eq!(looks(&mut spin, 10_000, |_| (true, 9_000)), 10_000);
+        assert_eq!(polls(&mut spin, 10_000, |_| (true, 9_000)), 10_000);
         // Polling continues if only one poll in ten is unsuccessful.
-        let most = looks(&mut spin, 10_000, |look| (look % 10 != 0, 9_000));
+        let most = polls(&mut spin, 10_000, |nth| (nth % 10 != 0, 9_000));
         assert!(most > 5_000, "{most}");
-        assert!(looks(&mut spin, 10_000, |_| (false, 20_000)) < 30);
+        assert!(polls(&mut spin, 10_000, |_| (false, 20_000)) < 30);
         // These polls find a completion, but only after being preempted.
-        assert!(looks(&mut spin, 10_000, |_| (true, 3_000_000)) < 30);
+        assert!(polls(&mut spin, 10_000, |_| (true, 3_000_000)) < 30);
         assert!(
-            looks(&mut spin, 10_000, |_| (true, 9_000)) > 1_000,
+            polls(&mut spin, 10_000, |_| (true, 9_000)) > 1_000,
             "polling resumes when it succeeds again"
         );
     }

@@ -1,7 +1,7 @@
 //! Tests of the `uring` driver against the running kernel.
 
-mod bells;
 mod devices;
+mod doorbells;
 mod files;
 mod shutdown;
 mod sockets;
@@ -16,7 +16,7 @@ use crate::driver::SEND_PARTS_MAX;
 pub(super) struct Inbox {
     pub(super) arrived: VecDeque<Completion>,
     pub(super) finished: bool,
-    pub(super) turn_ends: u64,
+    pub(super) iteration_ends: u64,
 }
 
 impl App for Inbox {
@@ -24,8 +24,8 @@ impl App for Inbox {
         self.arrived.push_back(completion);
     }
 
-    fn on_turn_end(&mut self, _io: &mut dyn Driver) {
-        self.turn_ends += 1;
+    fn on_iteration_end(&mut self, _io: &mut dyn Driver) {
+        self.iteration_ends += 1;
     }
 
     fn is_finished(&self) -> bool {
@@ -59,7 +59,7 @@ pub(super) fn config() -> UringConfig {
 
 pub(super) fn token(value: u64) -> Token {
     Token {
-        room: 1,
+        owner: 1,
         index: 2,
         value,
     }
@@ -89,7 +89,7 @@ impl Bench {
             if let Some(index) = found {
                 return self.inbox.arrived.remove(index).unwrap().event;
             }
-            self.io.turn(&mut self.inbox);
+            self.io.run_once(&mut self.inbox);
         }
     }
 

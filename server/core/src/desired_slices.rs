@@ -1,10 +1,10 @@
 //! Reconciles the slices on a server's stores with metad's desired state: creates, grows and removes slices, and
 //! confirms the results to metad.
 
-use crate::event::{Bringing, Request, SliceEnd};
+use crate::event::{Request, SliceOutcome, SliceRestore};
 use crate::inventory::Inventory;
 use control_state::{Command, DesiredSlice};
-use shardmap::canary::{Mechanism, stands};
+use shardmap::canary::{Mechanism, enabled};
 use shardmap::generations::{FIRST_GENERATION, VolumeGenerations};
 use shardmap::units::{BLOCK_BYTES, Nsid, StoreId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,18 +12,18 @@ use store::{Parent, SliceSpec, SliceState};
 
 /// The maximum number of slices that are being created or removed at once. A store accepts a limited number of commands
 /// and must also serve its hosts, so further requests wait here.
-const ORDERED_MAX: usize = 64;
+const IN_FLIGHT_MAX: usize = 64;
 
 /// Tracks the difference between the desired slices and the requests that the stores have carried out.
 #[derive(Debug, Default)]
-pub(crate) struct Wanted {
+pub(crate) struct DesiredSlices {
     /// The ID of the store at each index, or `None` if it is not open or not registered.
     ids: Vec<Option<StoreId>>,
     /// The complete desired state from metad.
     desired: BTreeMap<Nsid, DesiredSlice>,
     /// The size of each slice whose confirmation metad has accepted. The latest desired state may not reflect it yet.
     /// If such a slice is missing, its disk was replaced by a blank one.
-    told: BTreeMap<Nsid, u64>,
+    confirmed: BTreeMap<Nsid, u64>,
     /// The desired slices that must be checked, because they may need a request.
     due: BTreeSet<Nsid>,
     /// Due slices that are to be removed. They come last, so that a new volume does not wait for a mass deletion.
@@ -33,9 +33,9 @@ pub(crate) struct Wanted {
     /// A request that follows the one just returned for the same slice.
     next: Option<Request>,
     /// The size last requested for each existing slice, so that the request is repeated only to grow it.
-    made: BTreeMap<Nsid, u64>,
+    created: BTreeMap<Nsid, u64>,
     /// The slices with a request in flight, each with the index of its store.
-    ordered: BTreeMap<Nsid, (usize, DesiredSlice)>,
+    in_flight: BTreeMap<Nsid, (usize, DesiredSlice)>,
     /// The slices whose request in flight dates from before a restore of metad. The request is repeated.
     outdated: BTreeSet<Nsid>,
     /// Slices of clones that cannot be created until their parent is complete on the store.
@@ -45,7 +45,7 @@ pub(crate) struct Wanted {
     /// The generations that metad listed for each slice when it was last checked.
     generations: BTreeMap<Nsid, VolumeGenerations>,
     /// Existing slices whose instant restore must be started.
-    arriving: Vec<Bringing>,
+    restores: Vec<SliceRestore>,
     inventory: Inventory,
     /// Whether metad has sent a list yet.
     has_list: bool,
@@ -55,7 +55,7 @@ pub(crate) struct Wanted {
     commands: Vec<Command>,
 }
 
-impl Wanted {
+impl DesiredSlices {
     /// Records that the store at this index is open and has this ID. If that is new, its slices are checked again.
     pub(crate) fn registered(&mut self, store_index: usize, id: StoreId) {
         if self.ids.len() <= store_index {
@@ -66,7 +66,7 @@ impl Wanted {
         }
         let here = self.desired.values().filter(|s| s.store == id);
         for nsid in here.map(|s| s.nsid) {
-            self.made.remove(&nsid);
+            self.created.remove(&nsid);
             self.generations.remove(&nsid);
             self.removed.remove(&nsid);
             self.due.insert(nsid);
@@ -89,18 +89,19 @@ impl Wanted {
     }
 
     /// Records that the store at this index is out of service.
-    pub(crate) fn is_gone(&mut self, store_index: usize) {
+    pub(crate) fn on_store_closed(&mut self, store_index: usize) {
         if let Some(id) = self.ids.get_mut(store_index) {
             *id = None;
         }
     }
 
     /// Replaces the desired state. [`Self::next_request`] returns the resulting requests.
-    pub(crate) fn want(&mut self, slices: Vec<DesiredSlice>) {
+    pub(crate) fn set_desired(&mut self, slices: Vec<DesiredSlice>) {
         // Waiting clones that are still desired are requested again, and may have to wait again.
         self.waiting.clear();
         self.desired = slices.into_iter().map(|s| (s.nsid, s)).collect();
-        self.told.retain(|nsid, _| self.desired.contains_key(nsid));
+        self.confirmed
+            .retain(|nsid, _| self.desired.contains_key(nsid));
         let is_listed = |nsid: &Nsid| self.desired.get(nsid).is_some_and(|slice| slice.remove);
         self.removed.retain(is_listed);
         self.due_removals.clear();
@@ -112,12 +113,12 @@ impl Wanted {
     }
 
     /// Records that metad has refused to grow a volume to the size of its slice. [`Self::retry`] asks again.
-    pub(crate) fn growth_refused(&mut self, volume: VolumeId, size_bytes: u64, why: &str) {
+    pub(crate) fn growth_refused(&mut self, volume: VolumeId, size_bytes: u64, reason: &str) {
         if is_smaller(&self.desired, volume, size_bytes) {
-            let why = format!(
-                "volume {volume} is smaller than its replica here, and metad refuses to grow it: {why}"
+            let reason = format!(
+                "volume {volume} is smaller than its replica here, and metad refuses to grow it: {reason}"
             );
-            self.refused_growths.insert(volume, (size_bytes, why));
+            self.refused_growths.insert(volume, (size_bytes, reason));
         }
     }
 
@@ -126,8 +127,8 @@ impl Wanted {
     }
 
     /// Records that metad has accepted the confirmation of a slice with this size.
-    pub(crate) fn is_known(&mut self, nsid: Nsid, size_blocks: u64) {
-        self.told.insert(nsid, size_blocks);
+    pub(crate) fn on_confirmed(&mut self, nsid: Nsid, size_blocks: u64) {
+        self.confirmed.insert(nsid, size_blocks);
     }
 
     /// Records that metad refused the confirmation of a removal. The removal is repeated if the next list still has the
@@ -140,10 +141,10 @@ impl Wanted {
     /// confirmation.
     pub(crate) fn begin_lineage(&mut self) {
         self.removed.clear();
-        self.told.clear();
-        self.made.clear();
+        self.confirmed.clear();
+        self.created.clear();
         self.generations.clear();
-        self.outdated = self.ordered.keys().copied().collect();
+        self.outdated = self.in_flight.keys().copied().collect();
     }
 
     /// Retries the refused requests. They may succeed now, for example because space was freed.
@@ -157,7 +158,7 @@ impl Wanted {
 
     /// Returns why the last attempt to create or remove a slice was refused.
     pub(crate) fn refusal_of(&self, nsid: Nsid) -> Option<&str> {
-        self.refused.get(&nsid).map(|(_, why)| why.as_str())
+        self.refused.get(&nsid).map(|(_, reason)| reason.as_str())
     }
 
     pub(crate) fn has_refusals(&self) -> bool {
@@ -171,17 +172,17 @@ impl Wanted {
             let mut slices = self.desired.values().filter(|s| s.store == store);
             slices.find_map(|s| Some(&self.refused_growths.get(&s.volume)?.1))
         };
-        let refusal = here.next().map(|(_, why)| why);
+        let refusal = here.next().map(|(_, reason)| reason);
         refusal.or_else(growth).map(String::as_str)
     }
 
     /// Returns the next request that leads to the desired state, or `None` if there is nothing to send until the next
     /// event.
     pub(crate) fn next_request(&mut self) -> Option<Request> {
-        if let Some(order) = self.next.take() {
-            return Some(order);
+        if let Some(request) = self.next.take() {
+            return Some(request);
         }
-        while self.ordered.len() < ORDERED_MAX {
+        while self.in_flight.len() < IN_FLIGHT_MAX {
             let nsid = self.next_due()?;
             let Some(mut slice) = self.desired.get(&nsid).cloned() else {
                 continue;
@@ -189,14 +190,14 @@ impl Wanted {
             if self.skip_conflicting(&slice) {
                 continue;
             }
-            if let Some(told) = self.told.get(&nsid) {
+            if let Some(confirmed_blocks) = self.confirmed.get(&nsid) {
                 slice.confirmed = true;
-                slice.has_blocks = slice.has_blocks.max(*told);
+                slice.has_blocks = slice.has_blocks.max(*confirmed_blocks);
             }
-            self.next = self.drop_order(&slice);
-            let order = self.order(slice).or_else(|| self.next.take());
-            if order.is_some() {
-                return order;
+            self.next = self.drop_request(&slice);
+            let request = self.request_for(slice).or_else(|| self.next.take());
+            if request.is_some() {
+                return request;
             }
         }
         None
@@ -211,12 +212,12 @@ impl Wanted {
             return false;
         };
         if !slice.remove {
-            let why = format!(
+            let reason = format!(
                 "{nsid} of volume {} cannot be created, because a replica of volume {owner} from before a restore of metad \
                  has that id; delete the new volume and create it again",
                 slice.volume
             );
-            self.refused.insert(nsid, (slice.store, why));
+            self.refused.insert(nsid, (slice.store, reason));
         } else if self.removed.insert(nsid) {
             self.refused.remove(&nsid);
             self.commands.push(gone(slice.store, nsid));
@@ -235,7 +236,7 @@ impl Wanted {
     }
 
     /// Returns a request to drop deleted generations, if the store may not know of all deletions yet.
-    fn drop_order(&mut self, slice: &DesiredSlice) -> Option<Request> {
+    fn drop_request(&mut self, slice: &DesiredSlice) -> Option<Request> {
         let nsid = slice.nsid;
         if slice.remove {
             self.generations.remove(&nsid);
@@ -258,17 +259,17 @@ impl Wanted {
         self.ids.iter().position(|id| *id == Some(slice.store))
     }
 
-    fn order(&mut self, slice: DesiredSlice) -> Option<Request> {
+    fn request_for(&mut self, slice: DesiredSlice) -> Option<Request> {
         let store_index = self.index_of(&slice)?;
-        if self.ordered.contains_key(&slice.nsid)
+        if self.in_flight.contains_key(&slice.nsid)
             || (slice.remove && self.removed.contains(&slice.nsid))
         {
             return None;
         }
         let nsid = slice.nsid;
-        let order = if slice.remove {
+        let request = if slice.remove {
             Request::Remove { store_index, nsid }
-        } else if self.made.get(&nsid) != Some(&slice.size_blocks) {
+        } else if self.created.get(&nsid) != Some(&slice.size_blocks) {
             let spec = SliceSpec {
                 nsid,
                 volume: slice.volume,
@@ -280,7 +281,7 @@ impl Wanted {
                     nsid: p.nsid,
                     generation: p.generation,
                 }),
-                arriving: !slice.backup.is_empty(),
+                restoring: !slice.backup.is_empty(),
             };
             Request::Create {
                 store_index,
@@ -290,21 +291,21 @@ impl Wanted {
         } else {
             return None;
         };
-        self.ordered.insert(nsid, (store_index, slice));
-        Some(order)
+        self.in_flight.insert(nsid, (store_index, slice));
+        Some(request)
     }
 
     /// Holds back a clone's slice whose parent is not complete on the store, until [`Self::parent_changed`].
-    pub(crate) fn waits(&mut self, nsid: Nsid) {
-        if let Some(slice) = self.end_order(nsid) {
+    pub(crate) fn wait_for_parent(&mut self, nsid: Nsid) {
+        if let Some(slice) = self.end_request(nsid) {
             self.waiting.insert(nsid, slice);
         }
     }
 
     /// Ends the request in flight and returns the slice as it was requested. Returns `None` if the answer does not
     /// count, because metad was restored in the meantime.
-    fn end_order(&mut self, nsid: Nsid) -> Option<DesiredSlice> {
-        let (_, slice) = self.ordered.remove(&nsid)?;
+    fn end_request(&mut self, nsid: Nsid) -> Option<DesiredSlice> {
+        let (_, slice) = self.in_flight.remove(&nsid)?;
         if self.outdated.remove(&nsid) {
             self.due.insert(nsid);
             return None;
@@ -320,63 +321,65 @@ impl Wanted {
     }
 
     /// Handles a store's answer to a request, and returns the commands to send to metad.
-    pub(crate) fn done(&mut self, nsid: Nsid, end: &SliceEnd) -> Vec<Command> {
-        if let Some((store_index, slice)) = self.ordered.get(&nsid) {
-            match end {
-                SliceEnd::Made { .. } => self.inventory.insert(*store_index, nsid, slice.volume),
-                SliceEnd::Removed => self.inventory.remove(*store_index, nsid),
-                SliceEnd::Refused(_) => {}
+    pub(crate) fn done(&mut self, nsid: Nsid, outcome: &SliceOutcome) -> Vec<Command> {
+        if let Some((store_index, slice)) = self.in_flight.get(&nsid) {
+            match outcome {
+                SliceOutcome::Created { .. } => {
+                    self.inventory.insert(*store_index, nsid, slice.volume)
+                }
+                SliceOutcome::Removed => self.inventory.remove(*store_index, nsid),
+                SliceOutcome::Refused(_) => {}
             }
         }
-        let Some(slice) = self.end_order(nsid) else {
+        let Some(slice) = self.end_request(nsid) else {
             return Vec::new();
         };
         self.refused.remove(&nsid);
-        let (incomplete, arriving, size_blocks) = match end {
-            SliceEnd::Refused(why) => {
-                self.refused.insert(nsid, (slice.store, why.clone()));
+        let (incomplete, restoring, size_blocks) = match outcome {
+            SliceOutcome::Refused(reason) => {
+                self.refused.insert(nsid, (slice.store, reason.clone()));
                 return Vec::new();
             }
-            SliceEnd::Removed => {
-                self.made.remove(&nsid);
-                if stands(Mechanism::RemoveOnce) {
+            SliceOutcome::Removed => {
+                self.created.remove(&nsid);
+                if enabled(Mechanism::RemoveOnce) {
                     self.removed.insert(nsid);
                 }
                 return vec![gone(slice.store, nsid)];
             }
-            SliceEnd::Made {
+            SliceOutcome::Created {
                 incomplete,
-                arriving,
+                restoring,
                 size_blocks,
-            } => (*incomplete, *arriving, *size_blocks),
+            } => (*incomplete, *restoring, *size_blocks),
         };
-        self.made.insert(nsid, slice.size_blocks);
+        self.created.insert(nsid, slice.size_blocks);
         // The desired size may have grown in the meantime.
         self.due.insert(nsid);
-        let news = !slice.confirmed || slice.has_blocks < slice.size_blocks;
-        let is_made = news.then(|| made(slice.store, nsid, slice.size_blocks));
+        let is_unconfirmed = !slice.confirmed || slice.has_blocks < slice.size_blocks;
+        let created = is_unconfirmed.then(|| confirm_created(slice.store, nsid, slice.size_blocks));
         // A clone's slice that is created late is incomplete too, but it never existed, so nothing was lost.
         let lost = incomplete && slice.has_blocks > 0;
-        let is_blank = lost.then(|| blank(slice.store, nsid));
-        let has_arrived = !arriving && !slice.backup.is_empty();
-        let has_arrived = has_arrived.then(|| arrived(slice.store, nsid));
+        let is_blank = lost.then(|| report_blank(slice.store, nsid));
+        let restored = !restoring && !slice.backup.is_empty();
+        let restored = restored.then(|| report_restored(slice.store, nsid));
         let is_larger = (size_blocks > slice.size_blocks).then(|| grow(slice.volume, size_blocks));
-        if arriving && let Some(store_index) = self.index_of(&slice) {
-            self.arriving.push(Bringing { store_index, slice });
+        if restoring && let Some(store_index) = self.index_of(&slice) {
+            self.restores.push(SliceRestore { store_index, slice });
         }
-        let told = is_made.into_iter().chain(is_blank).chain(has_arrived);
-        told.chain(is_larger).collect()
+        let commands = created.into_iter().chain(is_blank).chain(restored);
+        commands.chain(is_larger).collect()
     }
 
     /// Takes the slices whose instant restore must be started or restarted.
-    pub(crate) fn take_arriving(&mut self) -> Vec<Bringing> {
-        std::mem::take(&mut self.arriving)
+    pub(crate) fn take_restores(&mut self) -> Vec<SliceRestore> {
+        std::mem::take(&mut self.restores)
     }
 
     /// Returns the command that reports the end of a slice's instant restore, if the slice is still desired.
-    pub(crate) fn has_arrived(&self, nsid: Nsid) -> Option<Command> {
+    pub(crate) fn restored_command(&self, nsid: Nsid) -> Option<Command> {
         let slice = self.desired.get(&nsid)?;
-        Some(arrived(slice.store, nsid))
+        Some(report_restored(slice.store, nsid))
     }
 }
 
@@ -387,7 +390,7 @@ fn is_smaller(desired: &BTreeMap<Nsid, DesiredSlice>, volume: VolumeId, size_byt
 }
 
 /// Confirms that the slice exists, for a volume of `size_blocks` blocks.
-const fn made(store: StoreId, nsid: Nsid, size_blocks: u64) -> Command {
+const fn confirm_created(store: StoreId, nsid: Nsid, size_blocks: u64) -> Command {
     Command::ConfirmSlice {
         store,
         nsid,
@@ -402,13 +405,13 @@ fn grow(volume: VolumeId, size_blocks: u64) -> Command {
 }
 
 /// Reports that a slice existed before and has lost its data.
-const fn blank(store: StoreId, nsid: Nsid) -> Command {
+const fn report_blank(store: StoreId, nsid: Nsid) -> Command {
     Command::ReportBlankSlice { store, nsid }
 }
 
 /// Reports that the instant restore of a slice has finished, so that the slice no longer needs the backup.
-const fn arrived(store: StoreId, nsid: Nsid) -> Command {
-    Command::SliceArrived { store, nsid }
+const fn report_restored(store: StoreId, nsid: Nsid) -> Command {
+    Command::SliceRestored { store, nsid }
 }
 
 /// Confirms the removal of a slice.
@@ -433,13 +436,13 @@ mod test {
     use shardmap::units::Generation;
     use uuid::Uuid;
 
-    const WHOLE: SliceEnd = made_anew(false);
+    const COMPLETE: SliceOutcome = created(false);
 
-    const fn made_anew(incomplete: bool) -> SliceEnd {
-        let arriving = false;
-        SliceEnd::Made {
+    const fn created(incomplete: bool) -> SliceOutcome {
+        let restoring = false;
+        SliceOutcome::Created {
             incomplete,
-            arriving,
+            restoring,
             size_blocks: 4096,
         }
     }
@@ -463,58 +466,66 @@ mod test {
         }
     }
 
-    fn wanted() -> Wanted {
-        let mut wanted = Wanted::default();
-        wanted.registered(1, StoreId(4));
-        wanted
+    fn desired_slices() -> DesiredSlices {
+        let mut desired_slices = DesiredSlices::default();
+        desired_slices.registered(1, StoreId(4));
+        desired_slices
     }
 
-    impl Wanted {
-        fn due_orders(&mut self) -> Vec<Request> {
+    impl DesiredSlices {
+        fn due_requests(&mut self) -> Vec<Request> {
             std::iter::from_fn(|| self.next_request()).collect()
         }
 
-        fn orders(&mut self, slices: Vec<DesiredSlice>) -> Vec<Request> {
-            self.want(slices);
-            self.due_orders()
+        fn requests(&mut self, slices: Vec<DesiredSlice>) -> Vec<Request> {
+            self.set_desired(slices);
+            self.due_requests()
         }
     }
 
     #[test]
     fn thousands_of_slices_are_requested_in_bounded_batches() {
-        let mut wanted = wanted();
-        wanted.want((1..=5000).map(|nsid| desired(nsid, true)).collect());
-        let mut ordered = 0;
+        let mut desired_slices = desired_slices();
+        desired_slices.set_desired((1..=5000).map(|nsid| desired(nsid, true)).collect());
+        let mut in_flight = 0;
         loop {
-            let orders = wanted.due_orders();
-            if orders.is_empty() {
+            let requests = desired_slices.due_requests();
+            if requests.is_empty() {
                 break;
             }
-            assert!(orders.len() <= ORDERED_MAX);
-            for order in orders {
-                let Request::Create { spec, .. } = order else {
-                    panic!("{order:?}")
+            assert!(requests.len() <= IN_FLIGHT_MAX);
+            for request in requests {
+                let Request::Create { spec, .. } = request else {
+                    panic!("{request:?}")
                 };
-                assert_eq!(wanted.done(spec.nsid, &WHOLE), []);
-                ordered += 1;
+                assert_eq!(desired_slices.done(spec.nsid, &COMPLETE), []);
+                in_flight += 1;
             }
         }
-        assert_eq!(ordered, 5000);
+        assert_eq!(in_flight, 5000);
     }
 
     #[test]
     fn the_slices_of_a_reopened_store_are_checked_again() {
-        let mut wanted = wanted();
-        assert_eq!(wanted.orders(vec![desired(5, true)]).len(), 1);
-        wanted.done(Nsid(5), &WHOLE);
-        wanted.is_gone(1);
+        let mut desired_slices = desired_slices();
+        assert_eq!(desired_slices.requests(vec![desired(5, true)]).len(), 1);
+        desired_slices.done(Nsid(5), &COMPLETE);
+        desired_slices.on_store_closed(1);
         let more = vec![desired(5, true), desired(6, false)];
-        assert_eq!(wanted.orders(more).len(), 0, "the store is out of service");
-        wanted.registered(1, StoreId(4));
-        assert_eq!(wanted.due_orders().len(), 2, "it may have lost the first");
-        wanted.registered(1, StoreId(4));
         assert_eq!(
-            wanted.due_orders().len(),
+            desired_slices.requests(more).len(),
+            0,
+            "the store is out of service"
+        );
+        desired_slices.registered(1, StoreId(4));
+        assert_eq!(
+            desired_slices.due_requests().len(),
+            2,
+            "it may have lost the first"
+        );
+        desired_slices.registered(1, StoreId(4));
+        assert_eq!(
+            desired_slices.due_requests().len(),
             0,
             "a repeated registration changes nothing"
         );
@@ -522,114 +533,128 @@ mod test {
 
     #[test]
     fn a_confirmed_slice_is_not_requested_as_a_new_one() {
-        let orders = wanted().orders(vec![desired(5, true), desired(6, false)]);
-        let ordered: Vec<_> = orders
+        let requests = desired_slices().requests(vec![desired(5, true), desired(6, false)]);
+        let in_flight: Vec<_> = requests
             .into_iter()
-            .map(|order| {
+            .map(|request| {
                 let Request::Create {
                     store_index,
                     spec,
                     confirmed,
-                } = order
+                } = request
                 else {
-                    panic!("{order:?}")
+                    panic!("{request:?}")
                 };
                 (store_index, spec.nsid.0, confirmed)
             })
             .collect();
-        assert_eq!(ordered, [(1, 5, true), (1, 6, false)]);
+        assert_eq!(in_flight, [(1, 5, true), (1, 6, false)]);
     }
 
     #[test]
     fn a_slice_is_requested_again_only_to_grow() {
-        let mut wanted = wanted();
-        assert_eq!(wanted.orders(vec![desired(5, false)]).len(), 1);
+        let mut desired_slices = desired_slices();
+        assert_eq!(desired_slices.requests(vec![desired(5, false)]).len(), 1);
         assert_eq!(
-            wanted.orders(vec![desired(5, false)]).len(),
+            desired_slices.requests(vec![desired(5, false)]).len(),
             0,
             "the request is in flight"
         );
-        let told = wanted.done(Nsid(5), &WHOLE);
-        assert_eq!(told, [made(StoreId(4), Nsid(5), 4096)]);
-        assert_eq!(wanted.orders(vec![desired(5, true)]).len(), 0, "there");
+        let commands = desired_slices.done(Nsid(5), &COMPLETE);
+        assert_eq!(commands, [confirm_created(StoreId(4), Nsid(5), 4096)]);
+        assert_eq!(
+            desired_slices.requests(vec![desired(5, true)]).len(),
+            0,
+            "there"
+        );
         let larger = DesiredSlice {
             size_blocks: 8192,
             ..desired(5, true)
         };
-        assert_eq!(wanted.orders(vec![larger]).len(), 1);
-        let told = wanted.done(Nsid(5), &WHOLE);
-        assert_eq!(told, [made(StoreId(4), Nsid(5), 8192)], "grown");
+        assert_eq!(desired_slices.requests(vec![larger]).len(), 1);
+        let commands = desired_slices.done(Nsid(5), &COMPLETE);
+        assert_eq!(
+            commands,
+            [confirm_created(StoreId(4), Nsid(5), 8192)],
+            "grown"
+        );
     }
 
     /// The backup is from before the confirmations. The second slice is still being created when metad is restored.
     #[test]
     fn every_slice_is_confirmed_again_in_a_new_lineage() {
-        let mut wanted = wanted();
+        let mut desired_slices = desired_slices();
         let first = vec![desired(5, false), desired(6, true)];
-        assert_eq!(wanted.orders(first).len(), 2);
-        wanted.done(Nsid(5), &WHOLE);
-        wanted.is_known(Nsid(5), 4096);
-        wanted.begin_lineage();
+        assert_eq!(desired_slices.requests(first).len(), 2);
+        desired_slices.done(Nsid(5), &COMPLETE);
+        desired_slices.on_confirmed(Nsid(5), 4096);
+        desired_slices.begin_lineage();
         let restored = [5, 6].map(|nsid| DesiredSlice {
             has_blocks: 0,
             ..desired(nsid, true)
         });
-        assert_eq!(wanted.orders(restored.into()).len(), 1);
-        assert_eq!(wanted.done(Nsid(6), &WHOLE), []);
-        assert_eq!(wanted.due_orders().len(), 1);
+        assert_eq!(desired_slices.requests(restored.into()).len(), 1);
+        assert_eq!(desired_slices.done(Nsid(6), &COMPLETE), []);
+        assert_eq!(desired_slices.due_requests().len(), 1);
         for nsid in [Nsid(5), Nsid(6)] {
-            assert_eq!(wanted.done(nsid, &WHOLE), [made(StoreId(4), nsid, 4096)]);
+            assert_eq!(
+                desired_slices.done(nsid, &COMPLETE),
+                [confirm_created(StoreId(4), nsid, 4096)]
+            );
         }
-        assert_eq!(wanted.due_orders().len(), 0);
+        assert_eq!(desired_slices.due_requests().len(), 0);
     }
 
     #[test]
     fn a_slice_that_is_larger_than_its_volume_makes_metad_grow_the_volume() {
-        let mut wanted = wanted();
-        let larger = SliceEnd::Made {
+        let mut desired_slices = desired_slices();
+        let larger = SliceOutcome::Created {
             incomplete: false,
-            arriving: false,
+            restoring: false,
             size_blocks: 8192,
         };
         let slice = desired(5, true);
-        wanted.orders(vec![slice.clone()]);
-        assert_eq!(wanted.done(Nsid(5), &larger), [grow(slice.volume, 8192)]);
-        assert_eq!(wanted.due_orders().len(), 0);
-        wanted.orders(vec![DesiredSlice {
+        desired_slices.requests(vec![slice.clone()]);
+        assert_eq!(
+            desired_slices.done(Nsid(5), &larger),
+            [grow(slice.volume, 8192)]
+        );
+        assert_eq!(desired_slices.due_requests().len(), 0);
+        desired_slices.requests(vec![DesiredSlice {
             size_blocks: 8192,
             ..slice
         }]);
-        let told = wanted.done(Nsid(5), &larger);
-        assert_eq!(told, [made(StoreId(4), Nsid(5), 8192)]);
+        let commands = desired_slices.done(Nsid(5), &larger);
+        assert_eq!(commands, [confirm_created(StoreId(4), Nsid(5), 8192)]);
     }
 
     /// metad sends the list again only when the desired state has changed.
     #[test]
     fn a_lost_slice_is_not_mistaken_for_a_new_one() {
-        let mut wanted = wanted();
-        wanted.orders(vec![desired(5, false)]);
-        wanted.done(Nsid(5), &WHOLE);
-        wanted.is_known(Nsid(5), 4096);
-        wanted.is_gone(1);
-        wanted.registered(1, StoreId(4));
-        let orders = wanted.due_orders();
+        let mut desired_slices = desired_slices();
+        desired_slices.requests(vec![desired(5, false)]);
+        desired_slices.done(Nsid(5), &COMPLETE);
+        desired_slices.on_confirmed(Nsid(5), 4096);
+        desired_slices.on_store_closed(1);
+        desired_slices.registered(1, StoreId(4));
+        let requests = desired_slices.due_requests();
         assert!(
             matches!(
-                &orders[..],
+                &requests[..],
                 [Request::Create {
                     confirmed: true,
                     ..
                 }]
             ),
-            "{orders:?}"
+            "{requests:?}"
         );
-        let told = wanted.done(Nsid(5), &made_anew(true));
-        assert_eq!(told, [blank(StoreId(4), Nsid(5))]);
+        let commands = desired_slices.done(Nsid(5), &created(true));
+        assert_eq!(commands, [report_blank(StoreId(4), Nsid(5))]);
     }
 
     #[test]
     fn a_blank_slice_is_reported_as_lost_only_if_it_existed_before() {
-        let mut wanted = wanted();
+        let mut desired_slices = desired_slices();
         let (lost, larger) = (desired(5, true), desired(6, true));
         let larger = DesiredSlice {
             size_blocks: 8192,
@@ -639,15 +664,15 @@ mod test {
             has_blocks: 0,
             ..desired(7, true)
         };
-        wanted.orders(vec![lost, larger, late, desired(8, true)]);
-        let made = |nsid, blocks| super::made(StoreId(4), Nsid(nsid), blocks);
-        let blank = |nsid| super::blank(StoreId(4), Nsid(nsid));
-        let mut done = |nsid, incomplete| wanted.done(Nsid(nsid), &made_anew(incomplete));
-        assert_eq!(done(5, true), [blank(5)]);
-        assert_eq!(done(6, true), [made(6, 8192), blank(6)]);
+        desired_slices.requests(vec![lost, larger, late, desired(8, true)]);
+        let confirm_created = |nsid, blocks| super::confirm_created(StoreId(4), Nsid(nsid), blocks);
+        let report_blank = |nsid| super::report_blank(StoreId(4), Nsid(nsid));
+        let mut done = |nsid, incomplete| desired_slices.done(Nsid(nsid), &created(incomplete));
+        assert_eq!(done(5, true), [report_blank(5)]);
+        assert_eq!(done(6, true), [confirm_created(6, 8192), report_blank(6)]);
         assert_eq!(
             done(7, true),
-            [made(7, 4096)],
+            [confirm_created(7, 4096)],
             "a clone's slice that never existed"
         );
         assert_eq!(done(8, false), [], "whole");
@@ -661,14 +686,14 @@ mod test {
         }
     }
 
-    fn drops(orders: Vec<Request>) -> usize {
+    fn drops(requests: Vec<Request>) -> usize {
         let is_drop = |o: &&Request| matches!(o, Request::KeepGenerations { .. });
-        orders.iter().filter(is_drop).count()
+        requests.iter().filter(is_drop).count()
     }
 
     #[test]
     fn generations_are_sent_to_a_store_only_after_a_deletion() {
-        let mut wanted = wanted();
+        let mut desired_slices = desired_slices();
         let steps: [(u32, &[u32], usize); 7] = [
             (1, &[], 0),
             (2, &[1], 0),
@@ -679,52 +704,55 @@ mod test {
             (6, &[1, 3, 5], 1),
             (7, &[1, 3, 5, 6], 0),
         ];
-        for (head, snapshots, told) in steps {
-            let orders = wanted.orders(vec![with_generations(head, snapshots)]);
-            assert_eq!(drops(orders), told, "{head} {snapshots:?}");
+        for (head, snapshots, commands) in steps {
+            let requests = desired_slices.requests(vec![with_generations(head, snapshots)]);
+            assert_eq!(drops(requests), commands, "{head} {snapshots:?}");
         }
         let unsure = DesiredSlice {
             generations: None,
             ..with_generations(7, &[])
         };
-        assert_eq!(drops(wanted.orders(vec![unsure])), 0);
+        assert_eq!(drops(desired_slices.requests(vec![unsure])), 0);
         // After a restart the history is unknown, so deleted generations may still be on the store.
-        let mut again = super::test::wanted();
-        assert_eq!(drops(again.orders(vec![with_generations(7, &[1])])), 1);
+        let mut again = super::test::desired_slices();
+        assert_eq!(drops(again.requests(vec![with_generations(7, &[1])])), 1);
     }
 
     #[test]
     fn an_instant_restore_is_started_and_its_end_is_reported_to_metad() {
-        let mut wanted = wanted();
+        let mut desired_slices = desired_slices();
         let restored = |confirmed| DesiredSlice {
             backup: "site/12".into(),
             ..desired(5, confirmed)
         };
-        let orders = wanted.orders(vec![restored(false)]);
+        let requests = desired_slices.requests(vec![restored(false)]);
         assert!(
-            matches!(&orders[..], [Request::Create { spec, .. }] if spec.arriving),
-            "{orders:?}"
+            matches!(&requests[..], [Request::Create { spec, .. }] if spec.restoring),
+            "{requests:?}"
         );
-        let arriving = SliceEnd::Made {
+        let restoring = SliceOutcome::Created {
             incomplete: false,
-            arriving: true,
+            restoring: true,
             size_blocks: 4096,
         };
-        assert_eq!(wanted.done(Nsid(5), &arriving).len(), 1);
-        let bring = wanted.take_arriving();
-        assert_eq!((bring.len(), bring[0].store_index), (1, 1));
-        let told = arrived(StoreId(4), Nsid(5));
-        assert_eq!(wanted.has_arrived(Nsid(5)), Some(told.clone()));
+        assert_eq!(desired_slices.done(Nsid(5), &restoring).len(), 1);
+        let restores = desired_slices.take_restores();
+        assert_eq!((restores.len(), restores[0].store_index), (1, 1));
+        let commands = report_restored(StoreId(4), Nsid(5));
+        assert_eq!(
+            desired_slices.restored_command(Nsid(5)),
+            Some(commands.clone())
+        );
         // A lost slice is resilvered from other replicas instead, and a restore may have finished before a restart.
-        let mut again = super::test::wanted();
-        again.orders(vec![restored(true)]);
-        assert_eq!(again.done(Nsid(5), &WHOLE), [told]);
-        assert_eq!(again.take_arriving(), []);
+        let mut again = super::test::desired_slices();
+        again.requests(vec![restored(true)]);
+        assert_eq!(again.done(Nsid(5), &COMPLETE), [commands]);
+        assert_eq!(again.take_restores(), []);
     }
 
     #[test]
     fn a_clone_waits_for_its_parent() {
-        let mut wanted = wanted();
+        let mut desired_slices = desired_slices();
         let clone = DesiredSlice {
             parent: Some(SliceParent {
                 nsid: Nsid(5),
@@ -732,65 +760,73 @@ mod test {
             }),
             ..desired(6, false)
         };
-        let orders = wanted.orders(vec![desired(5, true), clone.clone()]);
-        let Request::Create { spec, .. } = &orders[1] else {
-            panic!("{orders:?}")
+        let requests = desired_slices.requests(vec![desired(5, true), clone.clone()]);
+        let Request::Create { spec, .. } = &requests[1] else {
+            panic!("{requests:?}")
         };
         let parent = Parent {
             nsid: Nsid(5),
             generation: Generation(2),
         };
         assert_eq!(spec.parent, Some(parent));
-        wanted.done(Nsid(5), &WHOLE);
-        wanted.waits(Nsid(6));
+        desired_slices.done(Nsid(5), &COMPLETE);
+        desired_slices.wait_for_parent(Nsid(6));
         let mut after = |parent| {
-            wanted.parent_changed(Nsid(parent));
-            wanted.due_orders().len()
+            desired_slices.parent_changed(Nsid(parent));
+            desired_slices.due_requests().len()
         };
         assert_eq!(after(4), 0);
         assert_eq!(after(5), 1);
         assert_eq!(after(5), 0, "the request is in flight");
-        wanted.waits(Nsid(6));
+        desired_slices.wait_for_parent(Nsid(6));
         let gone = DesiredSlice {
             remove: true,
             ..clone
         };
-        let orders = wanted.orders(vec![gone]);
+        let requests = desired_slices.requests(vec![gone]);
         assert!(matches!(
-            orders[..],
+            requests[..],
             [Request::Remove { nsid: Nsid(6), .. }]
         ));
-        wanted.parent_changed(Nsid(5));
-        assert_eq!(wanted.due_orders().len(), 0, "not wanted any more");
+        desired_slices.parent_changed(Nsid(5));
+        assert_eq!(
+            desired_slices.due_requests().len(),
+            0,
+            "not wanted any more"
+        );
     }
 
     #[test]
     fn a_refused_request_is_retried() {
-        let mut wanted = wanted();
-        assert_eq!(wanted.orders(vec![desired(5, false)]).len(), 1);
+        let mut desired_slices = desired_slices();
+        assert_eq!(desired_slices.requests(vec![desired(5, false)]).len(), 1);
         assert_eq!(
-            wanted.done(Nsid(5), &SliceEnd::Refused("no room".into())),
+            desired_slices.done(Nsid(5), &SliceOutcome::Refused("no room".into())),
             []
         );
-        assert_eq!(wanted.refusal_on(StoreId(4)), Some("no room"));
-        assert_eq!(wanted.refusal_on(StoreId(5)), None);
-        assert_eq!(wanted.due_orders().len(), 0);
-        wanted.retry();
-        assert_eq!(wanted.due_orders().len(), 1);
-        assert_eq!(wanted.done(Nsid(5), &WHOLE).len(), 1);
-        assert_eq!(wanted.refusal_on(StoreId(4)), None);
-        wanted.retry();
-        assert_eq!(wanted.due_orders().len(), 0);
+        assert_eq!(desired_slices.refusal_on(StoreId(4)), Some("no room"));
+        assert_eq!(desired_slices.refusal_on(StoreId(5)), None);
+        assert_eq!(desired_slices.due_requests().len(), 0);
+        desired_slices.retry();
+        assert_eq!(desired_slices.due_requests().len(), 1);
+        assert_eq!(desired_slices.done(Nsid(5), &COMPLETE).len(), 1);
+        assert_eq!(desired_slices.refusal_on(StoreId(4)), None);
+        desired_slices.retry();
+        assert_eq!(desired_slices.due_requests().len(), 0);
         let gone = DesiredSlice {
             remove: true,
             ..desired(6, true)
         };
-        assert_eq!(wanted.orders(vec![gone.clone()]).len(), 1);
-        wanted.done(Nsid(6), &SliceEnd::Refused("it has clones".into()));
-        assert_eq!(wanted.orders(vec![]).len(), 0);
-        assert_eq!(wanted.refusal_on(StoreId(4)), None, "not wanted any more");
-        assert_eq!(wanted.orders(vec![gone]).len(), 1);
-        let told = wanted.done(Nsid(6), &SliceEnd::Removed);
-        assert_eq!(told, [super::gone(StoreId(4), Nsid(6))]);
+        assert_eq!(desired_slices.requests(vec![gone.clone()]).len(), 1);
+        desired_slices.done(Nsid(6), &SliceOutcome::Refused("it has clones".into()));
+        assert_eq!(desired_slices.requests(vec![]).len(), 0);
+        assert_eq!(
+            desired_slices.refusal_on(StoreId(4)),
+            None,
+            "not wanted any more"
+        );
+        assert_eq!(desired_slices.requests(vec![gone]).len(), 1);
+        let commands = desired_slices.done(Nsid(6), &SliceOutcome::Removed);
+        assert_eq!(commands, [super::gone(StoreId(4), Nsid(6))]);
     }
 }

@@ -1,23 +1,23 @@
 //! The life cycle of each configured store: probing its device, opening it, registering it with metad, and handling
 //! failures, duplicate disks and disks that were reverted to an older image.
 
-use crate::event::{Effect, Registered, Request, StoreNews};
-use crate::metad_queue::Errand;
+use crate::event::{Effect, RegisteredStore, Request, StoreUpdate};
+use crate::metad_queue::MetadRequest;
 use crate::reopen::Fault;
 use crate::server::Server;
 use control_state::{Command, NewStore, Refusal};
 use shardmap::level::Level;
-use shardmap::units::{Life, Moment, Nsid, StoreId};
+use shardmap::units::{Moment, Nsid, OpenId, StoreId};
 use std::collections::BTreeSet;
 use std::path::PathBuf;
-use store::{OpenFacts, Witness};
+use store::{OpenStatus, RevertCheck};
 use uuid::Uuid;
 
 #[derive(Debug, Default)]
 pub(crate) struct Disk {
     path: PathBuf,
     /// The result of opening the store, while it is open.
-    pub(crate) facts: Option<OpenFacts>,
+    pub(crate) open_status: Option<OpenStatus>,
     /// Why the store is not open or does not respond.
     pub(crate) failure: Option<String>,
     /// The store on this device, or the one that last opened here.
@@ -26,9 +26,9 @@ pub(crate) struct Disk {
     pub(crate) found: Option<Option<Uuid>>,
     pub(crate) id: Option<StoreId>,
     /// For a reverted store, the slices that metad allows it to keep at the next open.
-    kept: Option<BTreeSet<Nsid>>,
+    retained_slices: Option<BTreeSet<Nsid>>,
     /// The index of another disk that holds the same store and serves it, if the probe found a duplicate.
-    pub(crate) copies: Option<usize>,
+    pub(crate) duplicate_of: Option<usize>,
 }
 
 impl Disk {
@@ -42,7 +42,7 @@ impl Disk {
 
 impl Server {
     /// Handles a finished probe by opening the store. If the probe identified no store, the open reports what is wrong.
-    pub(crate) fn on_looked(
+    pub(crate) fn on_probed(
         &mut self,
         now: Moment,
         index: usize,
@@ -51,23 +51,26 @@ impl Server {
         out: &mut Vec<Effect>,
     ) {
         self.disks[index].found = Some(found);
-        self.disks[index].copies = None;
-        if let Some(first) = found.and_then(|store| self.first_with(store, index)) {
-            return self.refuse_copy(now, index, first, out);
+        self.disks[index].duplicate_of = None;
+        if let Some(first) = found.and_then(|store| self.preferred_disk(store, index)) {
+            return self.refuse_duplicate(now, index, first, out);
         }
         let disk = &mut self.disks[index];
         let store = found.or_else(|| self.stores.get(&disk.path).copied());
         if disk.store != store {
-            (disk.store, disk.id, disk.kept) = (store, None, None);
+            (disk.store, disk.id, disk.retained_slices) = (store, None, None);
         }
-        let lives = self.lives.iter().map(|(store, life)| (*store, *life));
-        let known = lives.chain(self.doubts.iter().copied());
-        let witness = Witness {
+        let open_ids = self
+            .open_ids
+            .iter()
+            .map(|(store, open_id)| (*store, *open_id));
+        let known = open_ids.chain(self.unknown_open_ids.iter().copied());
+        let witness = RevertCheck {
             random,
             known: known
-                .map(|(store, life)| (store.into_bytes(), life))
+                .map(|(store, open_id)| (store.into_bytes(), open_id))
                 .collect(),
-            kept: disk.kept.take(),
+            retained: disk.retained_slices.take(),
         };
         out.push(Effect::Request(Request::Open {
             store_index: index,
@@ -77,58 +80,61 @@ impl Server {
     }
 
     /// Finds another disk that holds the same store and takes precedence, because it is in use or opened last.
-    fn first_with(&self, store: Uuid, index: usize) -> Option<usize> {
+    fn preferred_disk(&self, store: Uuid, index: usize) -> Option<usize> {
         let was_last = |i: usize| self.stores.get(&self.disks[i].path) == Some(&store);
         let precedes = |i: usize| match self.disks[i].found {
             Some(found) if found != Some(store) => false,
-            Some(_) if self.fates.is_in_use(i) => true,
+            Some(_) if self.reopen_schedule.is_in_use(i) => true,
             Some(_) | None => was_last(i) && !was_last(index),
         };
         (0..self.disks.len()).find(|i| *i != index && precedes(*i))
     }
 
     /// Refuses to open a duplicate. Only one of two disks with the same store is served, so the other becomes stale.
-    fn refuse_copy(&mut self, now: Moment, index: usize, first: usize, out: &mut Vec<Effect>) {
+    fn refuse_duplicate(&mut self, now: Moment, index: usize, first: usize, out: &mut Vec<Effect>) {
         if self.disks[first].found.is_none() {
             // The other disk is still being probed, and the two may have swapped paths.
-            return self.fates.failed(index, Fault::Absent, now);
+            return self.reopen_schedule.failed(index, Fault::Absent, now);
         }
-        self.fates.failed(index, Fault::Medium, now);
+        self.reopen_schedule.failed(index, Fault::Medium, now);
         let path = |i: usize| self.disks[i].path.display();
-        let why = format!(
+        let reason = format!(
             "{} has the same store as {}; if it is a copy, erase it (`ubsctl store prepare --wipe`) or remove it \
              from storaged.toml",
             path(index),
             path(first)
         );
-        self.say_not_opened(index, &why, out);
+        self.log_not_opened(index, &reason, out);
         // metad has one record for this store, and it belongs to the other disk.
         let disk = &mut self.disks[index];
-        (disk.store, disk.id, disk.failure) = (None, None, Some(why));
-        disk.copies = Some(first);
+        (disk.store, disk.id, disk.failure) = (None, None, Some(reason));
+        disk.duplicate_of = Some(first);
     }
 
     /// Returns a warning if another disk holds the same store, because the disk that is served may be the wrong one.
-    pub fn doubt_about(&self, index: usize) -> Option<&str> {
-        let copy = self.disks.iter().find(|disk| disk.copies == Some(index));
+    pub fn duplicate_warning(&self, index: usize) -> Option<&str> {
+        let copy = self
+            .disks
+            .iter()
+            .find(|disk| disk.duplicate_of == Some(index));
         copy.and_then(|disk| disk.failure.as_deref())
     }
 
     /// A store that does not open recommends `store prepare`, because it does not know what was at its path before.
     /// That would create a second, empty store. If a store was there, `store replace` refills the disk instead.
-    fn with_remedy_for_known_store(&self, index: usize, why: String) -> String {
+    fn with_remedy_for_known_store(&self, index: usize, reason: String) -> String {
         match self.stores.get(&self.disks[index].path) {
-            Some(store) => why.replace(
+            Some(store) => reason.replace(
                 "ubsctl store prepare",
                 &format!("ubsctl store replace {store}"),
             ),
-            None => why,
+            None => reason,
         }
     }
 
-    fn say_not_opened(&self, index: usize, why: &String, out: &mut Vec<Effect>) {
-        if self.disks[index].failure.as_ref() != Some(why) {
-            out.push(Effect::NotOpened(why.clone()));
+    fn log_not_opened(&self, index: usize, reason: &String, out: &mut Vec<Effect>) {
+        if self.disks[index].failure.as_ref() != Some(reason) {
+            out.push(Effect::NotOpened(reason.clone()));
         }
     }
 
@@ -136,49 +142,53 @@ impl Server {
         &mut self,
         now: Moment,
         index: usize,
-        news: StoreNews,
+        update: StoreUpdate,
         out: &mut Vec<Effect>,
     ) {
-        match news {
-            StoreNews::Opened(facts) => {
-                self.fates.opened(index, now);
-                self.on_opened(index, *facts, out);
+        match update {
+            StoreUpdate::Opened(open_status) => {
+                self.reopen_schedule.opened(index, now);
+                self.on_opened(index, *open_status, out);
             }
-            StoreNews::Failed(fault, why) => {
-                let why = self.with_remedy_for_known_store(index, why);
-                self.say_not_opened(index, &why, out);
+            StoreUpdate::Failed(fault, reason) => {
+                let reason = self.with_remedy_for_known_store(index, reason);
+                self.log_not_opened(index, &reason, out);
                 self.on_failed(now, index, fault);
-                self.is_out(index, why);
+                self.mark_out_of_service(index, reason);
             }
-            StoreNews::Poisoned(why) => {
-                self.fates.poisoned(index, now);
-                self.is_out(index, format!("out of service, will be reopened: {why}"));
+            StoreUpdate::Poisoned(reason) => {
+                self.reopen_schedule.poisoned(index, now);
+                self.mark_out_of_service(
+                    index,
+                    format!("out of service, will be reopened: {reason}"),
+                );
             }
-            StoreNews::Released => self.fates.released(index, now),
-            StoreNews::Doubted(life) => self.on_doubted(index, life, out),
-            StoreNews::Recalled(life) => {
+            StoreUpdate::Released => self.reopen_schedule.released(index, now),
+            StoreUpdate::UnknownOpenId(open_id) => self.on_unknown_open_id(index, open_id, out),
+            StoreUpdate::OpenIdConfirmed(open_id) => {
                 if let Some(store) = self.disks[index].id {
-                    let command = Command::WitnessStore { store, life };
-                    self.errands.add(Errand::Tell(command));
+                    let command = Command::RecordOpenId { store, open_id };
+                    self.metad_queue.push_back(MetadRequest::Command(command));
                 }
             }
-            StoreNews::Stopped(life) => {
-                self.fates.closed(index, now);
+            StoreUpdate::Stopped(open_id) => {
+                self.reopen_schedule.closed(index, now);
                 if let Some(store) = self.disks[index].store {
-                    self.remember_life(store, life, out);
+                    self.save_open_id(store, open_id, out);
                 }
             }
-            StoreNews::Silent(silent) => {
-                let why = "the device does not answer; the store accepts no requests until it does";
+            StoreUpdate::Unresponsive(silent) => {
+                let reason =
+                    "the device does not answer; the store accepts no requests until it does";
                 let disk = &mut self.disks[index];
                 // A store that is out of service stays so, whether or not its device responds.
-                if disk.facts.is_some() {
-                    disk.failure = silent.then(|| why.to_owned());
+                if disk.open_status.is_some() {
+                    disk.failure = silent.then(|| reason.to_owned());
                 }
             }
-            StoreNews::Grown(growth) => {
-                if let Some(facts) = &mut self.disks[index].facts {
-                    facts.capacity_bytes = growth.capacity_bytes;
+            StoreUpdate::Grown(growth) => {
+                if let Some(open_status) = &mut self.disks[index].open_status {
+                    open_status.capacity_bytes = growth.capacity_bytes;
                 }
                 self.register_store(index);
             }
@@ -188,53 +198,57 @@ impl Server {
     fn on_failed(&mut self, now: Moment, index: usize, fault: Fault) {
         let found = self.disks[index].found.flatten();
         match (fault, found) {
-            (Fault::SetBack, Some(store)) => self.errands.add(Errand::SetBack(index, store)),
+            (Fault::Reverted, Some(store)) => self
+                .metad_queue
+                .push_back(MetadRequest::FindReverted(index, store)),
             // A probe must identify the store before metad can be asked about it.
-            (Fault::SetBack, None) => return self.fates.failed(index, Fault::Medium, now),
+            (Fault::Reverted, None) => {
+                return self.reopen_schedule.failed(index, Fault::Medium, now);
+            }
             (Fault::Absent | Fault::Medium, _) => {}
         }
-        self.fates.failed(index, fault, now);
+        self.reopen_schedule.failed(index, fault, now);
     }
 
-    fn on_opened(&mut self, index: usize, facts: OpenFacts, out: &mut Vec<Effect>) {
-        let store = Uuid::from_bytes(facts.store);
+    fn on_opened(&mut self, index: usize, open_status: OpenStatus, out: &mut Vec<Effect>) {
+        let store = Uuid::from_bytes(open_status.store);
         let path = &self.disks[index].path;
         if self.stores.insert(path.clone(), store) != Some(store) {
             // The store may have been at another path before.
             self.stores.retain(|p, other| p == path || *other != store);
-            out.push(Effect::KeepStores(self.stores.clone()));
+            out.push(Effect::SaveStores(self.stores.clone()));
         }
-        self.doubts.retain(|(of, _)| *of != store);
-        self.remember_life(store, facts.life, out);
-        self.wanted.opened(index, &facts.slices);
+        self.unknown_open_ids.retain(|(of, _)| *of != store);
+        self.save_open_id(store, open_status.open_id, out);
+        self.slices.opened(index, &open_status.slices);
         let disk = &mut self.disks[index];
         if disk.store.replace(store) != Some(store) {
             disk.id = None;
         }
-        (disk.facts, disk.failure) = (Some(facts), None);
+        (disk.open_status, disk.failure) = (Some(open_status), None);
         self.register_store(index);
     }
 
-    fn remember_life(&mut self, store: Uuid, life: Life, out: &mut Vec<Effect>) {
-        self.lives.insert(store, life);
-        out.push(Effect::KeepLives(self.lives.clone()));
+    fn save_open_id(&mut self, store: Uuid, open_id: OpenId, out: &mut Vec<Effect>) {
+        self.open_ids.insert(store, open_id);
+        out.push(Effect::SaveOpenIds(self.open_ids.clone()));
     }
 
     /// Records that the store is out of service, and why.
-    fn is_out(&mut self, index: usize, why: String) {
+    fn mark_out_of_service(&mut self, index: usize, reason: String) {
         let disk = &mut self.disks[index];
-        (disk.facts, disk.failure) = (None, Some(why));
-        self.wanted.is_gone(index);
+        (disk.open_status, disk.failure) = (None, Some(reason));
+        self.slices.on_store_closed(index);
         self.register_store(index);
     }
 
     /// Closes a store that turned out to be reverted, so that it reopens with the open ID that it did not recognise.
-    fn on_doubted(&mut self, index: usize, life: Life, out: &mut Vec<Effect>) {
-        let doubt = self.disks[index].store.map(|store| (store, life));
-        if doubt.is_some_and(|doubt| self.doubts.insert(doubt)) {
-            self.fates.closing(index);
-            let why = "reverted to an older state; reopening";
-            self.is_out(index, why.to_owned());
+    fn on_unknown_open_id(&mut self, index: usize, open_id: OpenId, out: &mut Vec<Effect>) {
+        let unknown = self.disks[index].store.map(|store| (store, open_id));
+        if unknown.is_some_and(|unknown| self.unknown_open_ids.insert(unknown)) {
+            self.reopen_schedule.closing(index);
+            let reason = "reverted to an older state; reopening";
+            self.mark_out_of_service(index, reason.to_owned());
             let request = Request::Close { store_index: index };
             out.push(Effect::Request(request));
         } // otherwise it is already stopping
@@ -245,26 +259,28 @@ impl Server {
     pub(crate) fn register_store(&mut self, index: usize) {
         let Some(server) = self.id() else { return };
         let disk = &self.disks[index];
-        if let Some(facts) = &disk.facts {
+        if let Some(open_status) = &disk.open_status {
             let new = NewStore {
                 cluster: self.cluster,
                 server,
-                uuid: Uuid::from_bytes(facts.store),
-                size_bytes: facts.capacity_bytes,
+                uuid: Uuid::from_bytes(open_status.store),
+                size_bytes: open_status.capacity_bytes,
                 address: self.reactors.address_of(index),
             };
-            self.errands.add(Errand::Store(index, new));
+            self.metad_queue
+                .push_back(MetadRequest::RegisterStore(index, new));
         } else if let Some(store) = disk.store
             && disk.id.is_none()
             && disk.failure.is_some()
         {
-            self.errands.add(Errand::Name(index, store));
+            self.metad_queue
+                .push_back(MetadRequest::FindStoreId(index, store));
         }
     }
 
     /// Registers again the stores that are open but have no ID from metad.
     pub(crate) fn register_refused_stores(&mut self) {
-        let refused = |disk: &Disk| disk.facts.is_some() && disk.id.is_none();
+        let refused = |disk: &Disk| disk.open_status.is_some() && disk.id.is_none();
         let indexes = (0..self.disks.len()).filter(|index| refused(&self.disks[*index]));
         let indexes: Vec<usize> = indexes.collect();
         indexes
@@ -272,14 +288,14 @@ impl Server {
             .for_each(|index| self.register_store(index));
     }
 
-    /// Handles the registration of a store that was open when the request was sent. `life` is the open ID that metad
+    /// Handles the registration of a store that was open when the request was sent. `open_id` is the open ID that metad
     /// has recorded for it.
     pub(crate) fn on_store_registered(
         &mut self,
         index: usize,
         store: Uuid,
         id: StoreId,
-        life: Option<Life>,
+        open_id: Option<OpenId>,
         out: &mut Vec<Effect>,
     ) {
         if self.disks[index].store != Some(store) {
@@ -289,17 +305,20 @@ impl Server {
         let others = self.disks.iter_mut().filter(|disk| disk.id == Some(id));
         others.for_each(|disk| disk.id = None);
         self.disks[index].id = Some(id);
-        if self.disks[index].facts.is_some() {
-            self.wanted.registered(index, id);
+        if self.disks[index].open_status.is_some() {
+            self.slices.registered(index, id);
         }
-        if let Some(life) = life {
+        if let Some(open_id) = open_id {
             let store_index = index;
-            out.push(Effect::Request(Request::Recall { store_index, life }));
+            out.push(Effect::Request(Request::CheckOpenId {
+                store_index,
+                open_id,
+            }));
         }
     }
 
     /// Records metad's ID for a store that failed to open.
-    pub(crate) fn on_named(&mut self, index: usize, store: Uuid, id: StoreId) {
+    pub(crate) fn on_store_id(&mut self, index: usize, store: Uuid, id: StoreId) {
         // The store may have opened on another disk in the meantime.
         let is_taken = self.disks.iter().any(|disk| disk.id == Some(id));
         if !is_taken && self.disks[index].store == Some(store) {
@@ -308,42 +327,43 @@ impl Server {
     }
 
     /// Handles metad's record of a reverted store. If metad does not know the store, it has no slices to keep.
-    pub(crate) fn on_set_back_known(
+    pub(crate) fn on_reverted_found(
         &mut self,
         now: Moment,
         index: usize,
-        known: Option<Registered>,
+        known: Option<RegisteredStore>,
         out: &mut Vec<Effect>,
     ) {
         match known {
-            None => self.open_set_back(now, index, BTreeSet::new()),
-            Some(known) if known.life.is_some() => {
-                self.errands.add_next(Errand::Ruling(index, known.id));
+            None => self.allow_reverted(now, index, BTreeSet::new()),
+            Some(known) if known.open_id.is_some() => {
+                self.metad_queue
+                    .push_front(MetadRequest::ReportReverted(index, known.id));
             }
             Some(_) => {
-                let why = Refusal::finish_upgrade(Level::FIRST).to_string();
-                self.leave_set_back(now, index, why, out);
+                let reason = Refusal::finish_upgrade(Level::FIRST).to_string();
+                self.defer_reverted(now, index, reason, out);
             }
         }
     }
 
     /// Allows a reverted store to open. It keeps the slices in `kept`, and all others count as lost.
-    pub(crate) fn open_set_back(&mut self, now: Moment, index: usize, kept: BTreeSet<Nsid>) {
-        self.disks[index].kept = Some(kept);
-        self.fates.closed(index, now);
+    pub(crate) fn allow_reverted(&mut self, now: Moment, index: usize, kept: BTreeSet<Nsid>) {
+        self.disks[index].retained_slices = Some(kept);
+        self.reopen_schedule.closed(index, now);
     }
 
     /// Leaves a reverted store closed for now, and schedules a retry.
-    pub(crate) fn leave_set_back(
+    pub(crate) fn defer_reverted(
         &mut self,
         now: Moment,
         index: usize,
-        why: String,
+        reason: String,
         out: &mut Vec<Effect>,
     ) {
-        let why = format!("reverted to an older state: {why}");
-        self.say_not_opened(index, &why, out);
-        self.disks[index].failure = Some(why);
-        self.fates.released(index, now);
+        let reason = format!("reverted to an older state: {reason}");
+        self.log_not_opened(index, &reason, out);
+        self.disks[index].failure = Some(reason);
+        self.reopen_schedule.released(index, now);
     }
 }

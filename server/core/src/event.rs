@@ -3,31 +3,31 @@
 use crate::reopen::Fault;
 use control_state::{Command, DesiredSlice, NewServer, Reply};
 use shardmap::generations::VolumeGenerations;
-use shardmap::units::{Life, Nsid, ServerId, StoreId};
+use shardmap::units::{Nsid, OpenId, ServerId, StoreId};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use store::{Growth, OpenFacts, SliceSpec, Witness};
+use store::{Growth, OpenStatus, RevertCheck, SliceSpec};
 use uuid::Uuid;
 
 #[derive(Clone, Debug)]
 pub enum Event {
     /// The time given by [`crate::Server::next_due`] has been reached.
     Due,
-    /// The result of the probe that [`Effect::Look`] requested.
-    Looked {
+    /// The result of the probe that [`Effect::Probe`] requested.
+    Probed {
         store_index: usize,
         /// The store on the device, if it belongs to this cluster.
         store: Option<Uuid>,
-        /// New random numbers, for [`Witness::random`].
+        /// New random numbers, for [`RevertCheck::random`].
         random: [u32; 2],
     },
-    Store(usize, StoreNews),
-    Slice(Nsid, SliceNews),
+    Store(usize, StoreUpdate),
+    Slice(Nsid, SliceUpdate),
     /// A reactor accepts connections from hosts. Each reactor answers [`Request::Listen`] with this event.
     Listening {
         reactor: usize,
         /// The server's registration for metad, with the address of this reactor.
-        us: NewServer,
+        registration: NewServer,
     },
     /// metad's answer to [`Effect::Ask`].
     Answer(Answer),
@@ -43,9 +43,9 @@ pub enum Event {
 
 /// An event of a store. The strings are messages for the operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum StoreNews {
+pub enum StoreUpdate {
     /// The store is in service. Completes [`Request::Open`].
-    Opened(Box<OpenFacts>),
+    Opened(Box<OpenStatus>),
     /// The store failed to open. Completes [`Request::Open`].
     Failed(Fault, String),
     /// The store may have lost acknowledged writes and is out of service. Clients learn this only from a new
@@ -55,37 +55,37 @@ pub enum StoreNews {
     Released,
     /// metad or a client knows an open ID that the store does not recognise. The store was reverted, and must be
     /// reopened with that knowledge.
-    Doubted(Life),
+    UnknownOpenId(OpenId),
     /// The store recognises the open ID in question. The value is its current open ID.
-    Recalled(Life),
+    OpenIdConfirmed(OpenId),
     /// The store stopped cleanly. The value is the open ID of that stop.
-    Stopped(Life),
+    Stopped(OpenId),
     /// The device stopped responding (`true`) or responds again. In between, the store accepts no requests.
-    Silent(bool),
+    Unresponsive(bool),
     /// The store has grown into the space that was added to its device.
     Grown(Growth),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum SliceNews {
+pub enum SliceUpdate {
     /// The outcome of [`Request::Create`] or [`Request::Remove`].
-    Done(SliceEnd),
+    Done(SliceOutcome),
     /// A clone's slice cannot be created yet, because its parent is not complete on this store. Completes
     /// [`Request::Create`].
     CloneWaits,
     /// The slice has become complete, or has completed another snapshot.
     Changed,
-    /// The instant restore of the slice has finished. Completes [`Effect::Bring`].
-    Arrived,
+    /// The instant restore of the slice has finished. Completes [`Effect::StartRestore`].
+    Restored,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum SliceEnd {
-    Made {
+pub enum SliceOutcome {
+    Created {
         /// The slice was created blank, and its resilver has not finished.
         incomplete: bool,
         /// An instant restore is still filling the slice.
-        arriving: bool,
+        restoring: bool,
         /// Its size in blocks. It exceeds the requested size if metad was restored from before a growth.
         size_blocks: u64,
     },
@@ -97,49 +97,49 @@ pub enum SliceEnd {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Answer {
     Reply(Reply),
-    /// The answer to [`Question::Find`]. `None` means that metad does not know the store.
-    Found(Option<Registered>),
+    /// The answer to [`MetadCall::FindStore`]. `None` means that metad does not know the store.
+    Found(Option<RegisteredStore>),
     /// metad refused the command or query for this reason.
     Refused(String),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Registered {
+pub struct RegisteredStore {
     pub id: StoreId,
     /// The server on which the store was last registered.
     pub server: ServerId,
     /// The last open ID that the store reported, or zero if it has reported none. `None` means that metad records no
     /// open IDs, because the cluster's upgrade is not finished.
-    pub life: Option<Life>,
+    pub open_id: Option<OpenId>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Effect {
-    /// Probe the device to identify its store. Completed by [`Event::Looked`].
-    Look(usize),
+    /// Probe the device to identify its store. Completed by [`Event::Probed`].
+    Probe(usize),
     /// Send a request to the reactor that owns the store.
     Request(Request),
     /// Ask metad, and retry until it answers. Completed by [`Event::Answer`]; only one question is in flight at a time.
-    Ask(Question),
+    CallMetad(MetadCall),
     /// Save for the next start which store last opened at each path.
-    KeepStores(BTreeMap<PathBuf, Uuid>),
+    SaveStores(BTreeMap<PathBuf, Uuid>),
     /// Save for the next start the last open ID of each store.
-    KeepLives(BTreeMap<Uuid, Life>),
+    SaveOpenIds(BTreeMap<Uuid, OpenId>),
     /// Save for the next start the hosts that may connect.
-    KeepHosts(Vec<String>),
-    /// Start the instant restore of a slice, or restart it if it is running. Completed by [`SliceNews::Arrived`].
-    Bring(Box<Bringing>),
+    SaveHosts(Vec<String>),
+    /// Start the instant restore of a slice, or restart it if it is running. Completed by [`SliceUpdate::Restored`].
+    StartRestore(Box<SliceRestore>),
     /// Log why a store failed to open. Emitted once for each reason.
     NotOpened(String),
     /// Log why a slice could not be created or removed. Emitted once for each reason.
     SliceRefused(Nsid, String),
     /// Exit the process with this error.
-    End(String),
+    Exit(String),
 }
 
 /// A slice that an instant restore fills from a backup.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Bringing {
+pub struct SliceRestore {
     /// The index of its store.
     pub store_index: usize,
     /// The desired state of the slice.
@@ -148,45 +148,45 @@ pub struct Bringing {
 
 /// A request to metad.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Question {
+pub enum MetadCall {
     /// Executes a command.
     Command(Command),
     /// Looks up metad's record of a store.
-    Find(Uuid),
+    FindStore(Uuid),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Request {
-    /// Open a closed store. Completed by [`StoreNews::Opened`] or [`StoreNews::Failed`].
+    /// Open a closed store. Completed by [`StoreUpdate::Opened`] or [`StoreUpdate::Failed`].
     Open {
         store_index: usize,
         /// The cluster that the store must belong to.
         cluster: Uuid,
         /// The known open IDs of stores, which reveal a reverted disk.
-        witness: Witness,
+        witness: RevertCheck,
     },
-    /// Stop a store cleanly. Completed by [`StoreNews::Stopped`].
+    /// Stop a store cleanly. Completed by [`StoreUpdate::Stopped`].
     Close {
         store_index: usize,
     },
     /// Check that a store recognises an open ID that metad has recorded. If the store is open, this is completed by
-    /// [`StoreNews::Recalled`] or [`StoreNews::Doubted`].
-    Recall {
+    /// [`StoreUpdate::OpenIdConfirmed`] or [`StoreUpdate::UnknownOpenId`].
+    CheckOpenId {
         store_index: usize,
         /// Zero if no open ID is recorded.
-        life: Life,
+        open_id: OpenId,
     },
     /// Accept connections from hosts. Completed by one [`Event::Listening`] from each reactor.
     Listen,
-    /// Create or grow a slice. A larger slice keeps its size. Completed by [`SliceNews::Done`] or
-    /// [`SliceNews::CloneWaits`].
+    /// Create or grow a slice. A larger slice keeps its size. Completed by [`SliceUpdate::Done`] or
+    /// [`SliceUpdate::CloneWaits`].
     Create {
         store_index: usize,
         spec: SliceSpec,
         /// The slice has existed before. If it is missing, it was lost, and the new slice must be resilvered.
         confirmed: bool,
     },
-    /// Remove a slice. Completed by [`SliceNews::Done`].
+    /// Remove a slice. Completed by [`SliceUpdate::Done`].
     Remove {
         store_index: usize,
         nsid: Nsid,
@@ -207,7 +207,7 @@ impl Request {
         match self {
             Self::Open { store_index, .. }
             | Self::Close { store_index }
-            | Self::Recall { store_index, .. }
+            | Self::CheckOpenId { store_index, .. }
             | Self::Create { store_index, .. }
             | Self::Remove { store_index, .. }
             | Self::KeepGenerations { store_index, .. } => Some(*store_index),

@@ -18,24 +18,24 @@ use shardmap::map::Shape;
 use shardmap::units::{Generation, Lba, Moment, Nsid, VolumeId};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use store::{Healed, Rot};
+use store::{BadBlock, HealOutcome};
 
 /// The maximum number of corrupt blocks that are remembered per store. The next scrub finds any others again.
 pub const FINDINGS_MAX: usize = 1024;
 /// How long healing waits after a host's read has found a corrupt block, because the host rewrites the block if it can.
 pub const LEFT_TO_HOST_MS: u64 = 10_000;
 /// The first and the longest delay before a failed repair is retried.
-const PAUSE_MS: (u64, u64) = (5_000, 300_000);
+const BACKOFF_MS: (u64, u64) = (5_000, 300_000);
 /// The pause between two blocks, which limits healing to 200 blocks per second.
 const PACE_MS: u64 = 5;
 /// The timeout for the control thread's lookup of a volume's replicas.
-const ANSWER_MS: u64 = 60_000;
+const LOOKUP_TIMEOUT_MS: u64 = 60_000;
 /// How long the list of a volume's replicas is cached.
 const REPLICAS_AGE_MS: u64 = 30_000;
 
 /// The location of a block on this server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Place {
+pub struct BlockLocation {
     /// The index of the store in the configuration.
     pub store_index: usize,
     pub nsid: Nsid,
@@ -65,55 +65,55 @@ pub struct Replicas {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Reread the local block, then call [`Healing::on_looked`].
-    Look(Place),
+    /// Reread the local block, then call [`Healing::on_reread`].
+    Reread(BlockLocation),
     /// Ask metad for the volume's slices, then call [`Healing::on_replicas`].
-    Ask(VolumeId),
+    FindReplicas(VolumeId),
     /// Read the block from this replica, then call [`Healing::on_fetched`].
-    Fetch(Place, Replica),
-    /// Pass the fetched block to the local store, then call [`Healing::on_offered`].
-    Offer(Place),
+    Fetch(BlockLocation, Replica),
+    /// Pass the fetched block to the local store, then call [`Healing::on_rewritten`].
+    Rewrite(BlockLocation),
 }
 
 /// The result of rereading the local block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Looked {
+pub enum RereadResult {
     /// The block matches its checksum, or has no known checksum.
-    Sound,
+    Intact,
     /// The block is corrupt or unreadable.
-    Spoiled,
+    Corrupt,
     /// The slice or the block no longer exists.
-    Gone,
+    Freed,
     /// The block cannot be read now, because there is no buffer or the store is stopping or busy.
-    Later,
+    Busy,
 }
 
 /// The result of reading the block from another replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fetched {
+pub enum FetchResult {
     /// The data was received.
-    Here,
+    Received,
     /// The replica cannot supply the block.
     Refused,
     /// The replica does not respond.
-    Away,
+    Unreachable,
 }
 
 /// The outcome for a corrupt block, for the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum End {
+pub enum Outcome {
     /// The block was rewritten from another replica.
     Healed,
     /// Another write has already replaced the corrupt data.
-    Sound,
+    Intact,
     /// The block is no longer in use.
-    Gone,
+    Freed,
     /// The block remains corrupt, for this reason.
-    Stays(&'static str),
+    Postponed(&'static str),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Finder {
+pub enum FoundBy {
     Scrub,
     /// A client's read.
     Read,
@@ -127,11 +127,11 @@ pub struct HealCounters {
     /// Blocks healed from another replica.
     pub healed: u64,
     /// Corrupt blocks that needed no repair, because they had been overwritten or freed.
-    pub moot: u64,
+    pub no_longer_needed: u64,
     /// Fetched copies that did not match the local checksum.
-    pub other_content: u64,
+    pub checksum_mismatches: u64,
     /// Fetches that a replica refused or did not answer.
-    pub unread: u64,
+    pub fetches_failed: u64,
     /// Failed attempts to heal a block.
     pub failed: u64,
 }
@@ -140,30 +140,30 @@ pub struct HealCounters {
 struct Finding {
     volume: VolumeId,
     not_before: Moment,
-    pause_ms: u64,
-    why: &'static str,
+    backoff_ms: u64,
+    reason: &'static str,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
-    Looking,
-    Asking,
+    Rereading,
+    FindingReplicas,
     Fetching,
-    Offering,
+    Rewriting,
 }
 
 #[derive(Debug)]
-struct Work {
-    place: Place,
+struct Repair {
+    location: BlockLocation,
     stage: Stage,
     since: Moment,
     /// The number of slices that were tried or skipped. `answered` says whether any of them returned data.
-    asked: usize,
+    tried: usize,
     answered: bool,
 }
 
 #[derive(Debug)]
-struct Known {
+struct CachedReplicas {
     volume: VolumeId,
     at: Moment,
     replicas: Replicas,
@@ -171,28 +171,34 @@ struct Known {
 
 #[derive(Debug, Default)]
 pub struct Healing {
-    findings: BTreeMap<Place, Finding>,
+    findings: BTreeMap<BlockLocation, Finding>,
     /// The number of findings on each store.
     counts: BTreeMap<usize, usize>,
     /// When the earliest finding may be tried. It is cached so that most reactor iterations only compare the time.
     due: Option<Moment>,
-    work: Option<Work>,
-    known: Option<Known>,
+    repair: Option<Repair>,
+    cached: Option<CachedReplicas>,
     not_before: Moment,
-    ends: Vec<(Place, VolumeId, End)>,
+    outcomes: Vec<(BlockLocation, VolumeId, Outcome)>,
     counters: HealCounters,
 }
 
 impl Healing {
     /// Records a corrupt block. Returns true if it was added, and false if it was known or the limit is reached.
-    pub fn on_found(&mut self, now: Moment, store_index: usize, rot: &Rot, by: Finder) -> bool {
-        let place = Place {
+    pub fn on_found(
+        &mut self,
+        now: Moment,
+        store_index: usize,
+        rot: &BadBlock,
+        by: FoundBy,
+    ) -> bool {
+        let location = BlockLocation {
             store_index,
             nsid: rot.nsid,
             generation: rot.generation,
             lba: rot.lba,
         };
-        if self.findings.contains_key(&place) {
+        if self.findings.contains_key(&location) {
             return false;
         }
         if self.findings_of(store_index) >= FINDINGS_MAX {
@@ -201,16 +207,16 @@ impl Healing {
         }
         self.counters.found += 1;
         let wait_ms = match by {
-            Finder::Scrub => 0,
-            Finder::Read => LEFT_TO_HOST_MS,
+            FoundBy::Scrub => 0,
+            FoundBy::Read => LEFT_TO_HOST_MS,
         };
         let finding = Finding {
             volume: rot.volume,
             not_before: now.plus_ms(wait_ms),
-            pause_ms: PAUSE_MS.0,
-            why: "",
+            backoff_ms: BACKOFF_MS.0,
+            reason: "",
         };
-        self.findings.insert(place, finding);
+        self.findings.insert(location, finding);
         *self.counts.entry(store_index).or_default() += 1;
         self.refresh();
         true
@@ -231,20 +237,23 @@ impl Healing {
     }
 
     /// Takes the outcomes since the last call.
-    pub fn take_ends(&mut self) -> Vec<(Place, VolumeId, End)> {
-        std::mem::take(&mut self.ends)
+    pub fn take_outcomes(&mut self) -> Vec<(BlockLocation, VolumeId, Outcome)> {
+        std::mem::take(&mut self.outcomes)
     }
 
     /// Returns whether a repair is in progress.
-    pub const fn is_working(&self) -> bool {
-        self.work.is_some()
+    pub const fn is_repairing(&self) -> bool {
+        self.repair.is_some()
     }
 
     /// Starts the next repair that is due, or times out the lookup of replicas. Call it after a new finding too.
     pub fn on_time(&mut self, now: Moment) -> Option<Step> {
-        match &self.work {
+        match &self.repair {
             None => self.next(now),
-            Some(work) if work.stage == Stage::Asking && now >= work.since.plus_ms(ANSWER_MS) => {
+            Some(repair)
+                if repair.stage == Stage::FindingReplicas
+                    && now >= repair.since.plus_ms(LOOKUP_TIMEOUT_MS) =>
+            {
                 self.postpone(now, "cannot get the volume's replicas from metad")
             }
             Some(_) => None,
@@ -253,30 +262,32 @@ impl Healing {
 
     /// Returns when [`Self::on_time`] must be called next.
     pub fn next_deadline(&self) -> Option<Moment> {
-        match &self.work {
+        match &self.repair {
             None => self.due,
-            Some(work) if work.stage == Stage::Asking => Some(work.since.plus_ms(ANSWER_MS)),
+            Some(repair) if repair.stage == Stage::FindingReplicas => {
+                Some(repair.since.plus_ms(LOOKUP_TIMEOUT_MS))
+            }
             Some(_) => None,
         }
     }
 
     /// Handles the result of rereading the local block.
-    pub fn on_looked(&mut self, now: Moment, looked: Looked) -> Option<Step> {
-        let place = self.at(Stage::Looking)?;
-        match looked {
-            Looked::Sound => self.strike(now, End::Sound),
-            Looked::Gone => self.strike(now, End::Gone),
-            Looked::Later => self.postpone(now, "its store is busy"),
-            Looked::Spoiled => {
-                let volume = self.findings[&place].volume;
-                let fresh = self.known.as_ref().is_some_and(|known| {
-                    known.volume == volume && now < known.at.plus_ms(REPLICAS_AGE_MS)
+    pub fn on_reread(&mut self, now: Moment, result: RereadResult) -> Option<Step> {
+        let location = self.location_in_stage(Stage::Rereading)?;
+        match result {
+            RereadResult::Intact => self.remove_finding(now, Outcome::Intact),
+            RereadResult::Freed => self.remove_finding(now, Outcome::Freed),
+            RereadResult::Busy => self.postpone(now, "its store is busy"),
+            RereadResult::Corrupt => {
+                let volume = self.findings[&location].volume;
+                let fresh = self.cached.as_ref().is_some_and(|cached| {
+                    cached.volume == volume && now < cached.at.plus_ms(REPLICAS_AGE_MS)
                 });
                 if fresh {
                     return self.fetch(now);
                 }
-                self.go(now, Stage::Asking);
-                Some(Step::Ask(volume))
+                self.enter_stage(now, Stage::FindingReplicas);
+                Some(Step::FindReplicas(volume))
             }
         }
     }
@@ -288,14 +299,14 @@ impl Healing {
         volume: VolumeId,
         replicas: Option<Replicas>,
     ) -> Option<Step> {
-        let place = self.at(Stage::Asking)?;
-        if self.findings[&place].volume != volume {
+        let location = self.location_in_stage(Stage::FindingReplicas)?;
+        if self.findings[&location].volume != volume {
             return None; // the answer to a lookup that has timed out
         }
         let Some(replicas) = replicas else {
             return self.postpone(now, "cannot get the volume's replicas from metad");
         };
-        self.known = Some(Known {
+        self.cached = Some(CachedReplicas {
             volume,
             at: now,
             replicas,
@@ -304,104 +315,112 @@ impl Healing {
     }
 
     /// Handles the result of reading another replica.
-    pub fn on_fetched(&mut self, now: Moment, fetched: Fetched) -> Option<Step> {
-        let place = self.at(Stage::Fetching)?;
+    pub fn on_fetched(&mut self, now: Moment, fetched: FetchResult) -> Option<Step> {
+        let location = self.location_in_stage(Stage::Fetching)?;
         match fetched {
-            Fetched::Here => {
-                self.go(now, Stage::Offering);
-                Some(Step::Offer(place))
+            FetchResult::Received => {
+                self.enter_stage(now, Stage::Rewriting);
+                Some(Step::Rewrite(location))
             }
-            Fetched::Refused | Fetched::Away => {
-                self.counters.unread += 1;
+            FetchResult::Refused | FetchResult::Unreachable => {
+                self.counters.fetches_failed += 1;
                 self.fetch(now)
             }
         }
     }
 
     /// Handles the store's verdict on the fetched data. `None` means that the store could not check or write it.
-    pub fn on_offered(&mut self, now: Moment, healed: Option<Healed>) -> Option<Step> {
-        self.at(Stage::Offering)?;
+    pub fn on_rewritten(&mut self, now: Moment, healed: Option<HealOutcome>) -> Option<Step> {
+        self.location_in_stage(Stage::Rewriting)?;
         match healed {
-            Some(Healed::Written) => self.strike(now, End::Healed),
-            Some(Healed::Gone) => self.strike(now, End::Gone),
-            Some(Healed::Unknown) => self.postpone(now, "the block has no known checksum"),
+            Some(HealOutcome::Written) => self.remove_finding(now, Outcome::Healed),
+            Some(HealOutcome::Unmapped) => self.remove_finding(now, Outcome::Freed),
+            Some(HealOutcome::ChecksumUnknown) => {
+                self.postpone(now, "the block has no known checksum")
+            }
             None => self.postpone(now, "its store could not write it"),
-            Some(Healed::Other) => {
-                self.counters.other_content += 1;
-                if let Some(work) = &mut self.work {
-                    work.answered = true;
+            Some(HealOutcome::Mismatch) => {
+                self.counters.checksum_mismatches += 1;
+                if let Some(repair) = &mut self.repair {
+                    repair.answered = true;
                 }
                 self.fetch(now)
             }
         }
     }
 
-    fn at(&self, stage: Stage) -> Option<Place> {
-        let work = self.work.as_ref().filter(|work| work.stage == stage)?;
-        Some(work.place)
+    fn location_in_stage(&self, stage: Stage) -> Option<BlockLocation> {
+        let repair = self
+            .repair
+            .as_ref()
+            .filter(|repair| repair.stage == stage)?;
+        Some(repair.location)
     }
 
-    fn go(&mut self, now: Moment, stage: Stage) {
-        let work = self.work.as_mut().expect("a repair is in progress");
-        (work.stage, work.since) = (stage, now);
+    fn enter_stage(&mut self, now: Moment, stage: Stage) {
+        let repair = self.repair.as_mut().expect("a repair is in progress");
+        (repair.stage, repair.since) = (stage, now);
     }
 
     /// Fetches from the next replica that holds the block's shard, or postpones the repair if none is left.
     fn fetch(&mut self, now: Moment) -> Option<Step> {
-        let (work, known) = (self.work.as_mut()?, self.known.as_ref()?);
-        let place = work.place;
-        let shape = known.replicas.shape;
-        let shard = shape.shard_of(place.lba);
-        let has = |r: &Replica| r.nsid != place.nsid && r.shape.holds(r.position, shard);
-        let mut left = known.replicas.slices.iter().enumerate().skip(work.asked);
+        let (repair, cached) = (self.repair.as_mut()?, self.cached.as_ref()?);
+        let location = repair.location;
+        let shape = cached.replicas.shape;
+        let shard = shape.shard_of(location.lba);
+        let has = |r: &Replica| r.nsid != location.nsid && r.shape.holds(r.position, shard);
+        let mut left = cached.replicas.slices.iter().enumerate().skip(repair.tried);
         if let Some((nth, replica)) = left.find(|(_, replica)| has(replica)) {
-            work.asked = nth + 1;
-            let step = Step::Fetch(place, replica.clone());
-            self.go(now, Stage::Fetching);
+            repair.tried = nth + 1;
+            let step = Step::Fetch(location, replica.clone());
+            self.enter_stage(now, Stage::Fetching);
             return Some(step);
         }
-        let why = match work.answered {
+        let reason = match repair.answered {
             true => "no other replica has data with the expected checksum",
             false => "no other replica can be read",
         };
-        self.postpone(now, why)
+        self.postpone(now, reason)
     }
 
-    fn strike(&mut self, now: Moment, end: End) -> Option<Step> {
-        let work = self.work.take().expect("a repair is in progress");
+    fn remove_finding(&mut self, now: Moment, outcome: Outcome) -> Option<Step> {
+        let repair = self.repair.take().expect("a repair is in progress");
         let finding = self
             .findings
-            .remove(&work.place)
+            .remove(&repair.location)
             .expect("a repair has a finding");
-        match end {
-            End::Healed => self.counters.healed += 1,
-            End::Sound | End::Gone | End::Stays(_) => self.counters.moot += 1,
+        match outcome {
+            Outcome::Healed => self.counters.healed += 1,
+            Outcome::Intact | Outcome::Freed | Outcome::Postponed(_) => {
+                self.counters.no_longer_needed += 1
+            }
         }
-        self.ends.push((work.place, finding.volume, end));
-        let count = self.counts.get_mut(&work.place.store_index);
+        self.outcomes
+            .push((repair.location, finding.volume, outcome));
+        let count = self.counts.get_mut(&repair.location.store_index);
         *count.expect("it was counted") -= 1;
-        self.rest(now)
+        self.pause_and_continue(now)
     }
 
     /// Keeps the finding and schedules a retry with backoff.
-    fn postpone(&mut self, now: Moment, why: &'static str) -> Option<Step> {
-        let work = self.work.take().expect("a repair is in progress");
+    fn postpone(&mut self, now: Moment, reason: &'static str) -> Option<Step> {
+        let repair = self.repair.take().expect("a repair is in progress");
         let finding = self
             .findings
-            .get_mut(&work.place)
+            .get_mut(&repair.location)
             .expect("a repair has a finding");
         self.counters.failed += 1;
-        finding.not_before = now.plus_ms(finding.pause_ms);
-        finding.pause_ms = (finding.pause_ms * 2).min(PAUSE_MS.1);
-        if finding.why != why {
-            finding.why = why;
-            self.ends
-                .push((work.place, finding.volume, End::Stays(why)));
+        finding.not_before = now.plus_ms(finding.backoff_ms);
+        finding.backoff_ms = (finding.backoff_ms * 2).min(BACKOFF_MS.1);
+        if finding.reason != reason {
+            finding.reason = reason;
+            self.outcomes
+                .push((repair.location, finding.volume, Outcome::Postponed(reason)));
         }
-        self.rest(now)
+        self.pause_and_continue(now)
     }
 
-    fn rest(&mut self, now: Moment) -> Option<Step> {
+    fn pause_and_continue(&mut self, now: Moment) -> Option<Step> {
         self.not_before = now.plus_ms(PACE_MS);
         self.refresh();
         self.next(now)
@@ -409,20 +428,20 @@ impl Healing {
 
     /// Starts the repair of the block that has waited longest, unless a repair is in progress.
     fn next(&mut self, now: Moment) -> Option<Step> {
-        if self.work.is_some() || self.due.is_none_or(|due| now < due) {
+        if self.repair.is_some() || self.due.is_none_or(|due| now < due) {
             return None;
         }
         let ready = self.findings.iter().filter(|(_, f)| f.not_before <= now);
-        let (place, _) = ready.min_by_key(|(place, f)| (f.not_before, **place))?;
-        let place = *place;
-        self.work = Some(Work {
-            place,
-            stage: Stage::Looking,
+        let (location, _) = ready.min_by_key(|(location, f)| (f.not_before, **location))?;
+        let location = *location;
+        self.repair = Some(Repair {
+            location,
+            stage: Stage::Rereading,
             since: now,
-            asked: 0,
+            tried: 0,
             answered: false,
         });
-        Some(Step::Look(place))
+        Some(Step::Reread(location))
     }
 }
 

@@ -34,9 +34,10 @@ pub mod snapshot_gc;
 mod test;
 
 pub use event::{
-    Answer, Bringing, Effect, Event, Question, Registered, Request, SliceEnd, SliceNews, StoreNews,
+    Answer, Effect, Event, MetadCall, RegisteredStore, Request, SliceOutcome, SliceRestore,
+    SliceUpdate, StoreUpdate,
 };
 pub use list_index::SavedListIndex;
 pub use reactors::reactor_of;
 pub use reopen::Fault;
-pub use server::{Memory, Parts, Server};
+pub use server::{SavedState, Server, ServerConfig};

@@ -12,28 +12,28 @@
 //!                 | refused: retry later   | the attachment failed ------^
 //! ```
 
-use control_state::desire::{is_of_lost_history, was_restored_between};
-use control_state::{DesiredMaintenance, Rollback};
+use control_state::desired_state::{is_of_earlier_lineage, was_restored_between};
+use control_state::{DesiredOfflineResilver, Rollback};
 use shardmap::generations::VolumeGenerations;
 use shardmap::units::{Epoch, Generation, Moment, StoreId, VolumeId};
 use std::collections::BTreeMap;
 use volume::{StoreState, VolumeStatus};
 
 /// The interval at which the status of an attached volume is polled, in milliseconds.
-pub const LOOK_MS: u64 = 5_000;
+pub const POLL_MS: u64 = 5_000;
 /// How long to wait for a volume's end event after the reactor has stopped listing the volume.
-const WORD_MS: u64 = 1_000;
+const END_EVENT_WAIT_MS: u64 = 1_000;
 /// A volume is released after this long without progress, because it is waiting for something that is offline.
-pub const STILL_MS: u64 = 60_000;
+pub const STALL_TIMEOUT_MS: u64 = 60_000;
 /// The shorter timeout for a volume that has not been able to open any of its out-of-sync stores.
-const AWAY_MS: u64 = 10_000;
+const OFFLINE_TIMEOUT_MS: u64 = 10_000;
 /// The timeout for a volume that only waits for stores to leave after a move. They leave at once unless too few other
 /// replicas are in sync. It also applies to a volume that has changed and copies nothing, because it may have a new
 /// target.
-const LEAVE_MS: u64 = 5_000;
+const LEAVE_TIMEOUT_MS: u64 = 5_000;
 /// After this many consecutive failed attempts to resilver a store, the volume yields its slot to another volume. The
 /// store does not accept the missing data, for example because it is full.
-const VAIN_ATTEMPTS: u32 = 3;
+const FAILED_ATTEMPTS_MAX: u32 = 3;
 /// The maximum number of volumes that are attached for a snapshot at once. A snapshot is quick, but needs some buffers
 /// after an unclean detach. The volumes of a group snapshot hold their writes for each other, so they must be attached
 /// together.
@@ -42,59 +42,59 @@ pub const SNAPSHOTS_AT_A_TIME: usize = 8;
 /// blocks.
 pub const RETRIED_AT_A_TIME: usize = 8;
 /// The first and the longest delay before an unfinished volume is retried.
-const PAUSE_MS: (u64, u64) = (1_000, 300_000);
+const BACKOFF_MS: (u64, u64) = (1_000, 300_000);
 /// The longest delay after a refusal by metad. The request is cheap for metad.
-const REFUSED_PAUSE_MS_MAX: u64 = 30_000;
+const REFUSED_BACKOFF_MS_MAX: u64 = 30_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Ask metad for the volume, then call [`Maintenance::on_granted`] or [`Maintenance::on_refused`].
-    Ask(VolumeId),
-    Host(VolumeId),
-    /// Poll the reactor for the volume's status, then call [`Maintenance::on_status`].
-    Look(VolumeId),
-    /// Ask the reactor to detach the volume, then call [`Maintenance::on_ended`].
-    LetGo(VolumeId),
-    /// Ask the reactor to drop the volume at once, as a crash would, then call [`Maintenance::on_ended`].
+    /// Ask metad for the volume, then call [`ResilverScheduler::on_granted`] or [`ResilverScheduler::on_refused`].
+    Request(VolumeId),
+    Attach(VolumeId),
+    /// Poll the reactor for the volume's status, then call [`ResilverScheduler::on_status`].
+    Poll(VolumeId),
+    /// Ask the reactor to detach the volume, then call [`ResilverScheduler::on_ended`].
+    Detach(VolumeId),
+    /// Ask the reactor to drop the volume at once, as a crash would, then call [`ResilverScheduler::on_ended`].
     Abandon(VolumeId),
-    /// Tell metad that the volume is detached, then call [`Maintenance::on_told`].
-    TellGone(VolumeId, Epoch),
+    /// Tell metad that the volume is detached, then call [`ResilverScheduler::on_detach_recorded`].
+    ReportDetached(VolumeId, Epoch),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Ending {
-    LetGo,
+pub enum AttachmentEnd {
+    Detached,
     Fenced,
     Failed(String),
 }
 
 /// The job for which a volume is attached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Errand {
+enum Job {
     /// Resilvering replicas, at a limited rate.
-    Copies,
+    Resilver,
     /// Periodically retrying the resilver of a store that has refused data. When the store accepts data again, the
-    /// volume needs the slot of [`Self::Copies`], because the rate limit applies to one volume.
-    Retries,
+    /// volume needs the slot of [`Self::Resilver`], because the rate limit applies to one volume.
+    Retry,
     /// Completing a snapshot.
     Snapshot,
     /// Rolling back. A user is waiting to attach the volume.
     Rollback,
 }
 
-impl Errand {
+impl Job {
     /// Returns how many volumes may be attached for this job at once.
-    const fn room(self) -> usize {
+    const fn slots(self) -> usize {
         match self {
-            Self::Copies | Self::Rollback => 1,
-            Self::Retries => RETRIED_AT_A_TIME,
+            Self::Resilver | Self::Rollback => 1,
+            Self::Retry => RETRIED_AT_A_TIME,
             Self::Snapshot => SNAPSHOTS_AT_A_TIME,
         }
     }
 }
 
 #[derive(Debug)]
-struct Wanted {
+struct Assigned {
     name: String,
     generations: VolumeGenerations,
     /// The generations come from a metadata backup and have not been checked against the stores.
@@ -102,7 +102,7 @@ struct Wanted {
     rollback: Option<Rollback>,
     due_index: u64,
     not_before: Moment,
-    pause_ms: u64,
+    backoff_ms: u64,
     /// A snapshot that metad has recorded as complete for this volume. It may still be pending, if it waits for other
     /// volumes of its group.
     recorded: Option<Generation>,
@@ -112,106 +112,106 @@ struct Wanted {
     verification_failure: Option<String>,
 }
 
-impl Wanted {
+impl Assigned {
     fn has_unfinished_snapshot(&self) -> bool {
         let pending = self.generations.pending();
         pending.is_some() && pending != self.recorded
     }
 
-    fn errand(&self) -> Errand {
+    fn job(&self) -> Job {
         if self.rollback.is_some() {
-            Errand::Rollback
+            Job::Rollback
         } else if self.has_unfinished_snapshot() {
-            Errand::Snapshot
+            Job::Snapshot
         } else {
-            Errand::Copies
+            Job::Resilver
         }
     }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
-    Asking,
-    Here,
-    Leaving,
-    Telling,
+    Requesting,
+    Attached,
+    Detaching,
+    Reporting,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Parting {
+enum ReleaseReason {
     /// The job is finished, a different job is needed, or another volume has the slot.
     Done,
     /// A store does not accept the data that it lacks.
-    InVain,
+    StoreRefuses,
     /// A store cannot leave after a move, because too few other replicas are in sync.
-    Missed,
+    CannotLeave,
     /// The volume makes no progress.
-    Still,
+    Stalled,
 }
 
 #[derive(Debug)]
 struct Work {
-    errand: Errand,
-    /// The [`Wanted::due_index`] at the time when the volume was requested.
+    job: Job,
+    /// The [`Assigned::due_index`] at the time when the volume was requested.
     due_index: u64,
     stage: Stage,
     epoch: Epoch,
     /// The rollback that this attachment performs.
     rollback: Option<Rollback>,
-    look_at: Moment,
-    /// The volume's state at its last progress. `moved_at` is the time of that progress.
-    sight: Sight,
-    moved_at: Moment,
+    poll_at: Moment,
+    /// The volume's state at its last progress. `progressed_at` is the time of that progress.
+    progress: ProgressMarker,
+    progressed_at: Moment,
     /// When the reactor was first found not to have the volume.
     missing_since: Option<Moment>,
     /// Why the volume is being released.
-    parting: Parting,
+    release_reason: ReleaseReason,
 }
 
 impl Work {
-    fn is_here(&self) -> bool {
-        matches!(self.stage, Stage::Here | Stage::Leaving)
+    fn is_attached(&self) -> bool {
+        matches!(self.stage, Stage::Attached | Stage::Detaching)
     }
 
     /// Returns whether the volume has changed in metad since it was requested. It may have a new store, which the
     /// current attachment does not learn about.
-    fn is_changed(&self, wanted: &Wanted) -> bool {
-        wanted.due_index > self.due_index && !wanted.has_unfinished_snapshot()
+    fn is_changed(&self, assigned: &Assigned) -> bool {
+        assigned.due_index > self.due_index && !assigned.has_unfinished_snapshot()
     }
 
-    fn is_outdated(&self, wanted: &Wanted) -> bool {
-        self.errand == Errand::Retries && self.is_changed(wanted)
+    fn is_outdated(&self, assigned: &Assigned) -> bool {
+        self.job == Job::Retry && self.is_changed(assigned)
     }
 
-    fn leave(&mut self, now: Moment, parting: Parting) {
-        (self.stage, self.moved_at) = (Stage::Leaving, now);
-        self.parting = parting;
+    fn start_detach(&mut self, now: Moment, release_reason: ReleaseReason) {
+        (self.stage, self.progressed_at) = (Stage::Detaching, now);
+        self.release_reason = release_reason;
     }
 }
 
 /// The parts of a volume's status whose change counts as progress.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct Sight {
+struct ProgressMarker {
     serving: bool,
     regions_to_reconcile: u64,
     moves: u64,
     stores: BTreeMap<StoreId, StoreState>,
 }
 
-impl Sight {
+impl ProgressMarker {
     fn of(status: &VolumeStatus) -> Self {
         let stores = status.stores.iter();
         Self {
             serving: status.serving,
             regions_to_reconcile: status.regions_to_reconcile,
-            moves: status.moves,
+            moves: status.resilver_steps,
             stores: stores.map(|(id, s)| (*id, s.state)).collect(),
         }
     }
 }
 
 /// Returns whether all in-sync stores are reconciled and have completed all snapshots.
-fn is_equal(status: &VolumeStatus) -> bool {
+fn is_reconciled(status: &VolumeStatus) -> bool {
     let complete = status.generations.pending().is_none();
     status.serving && status.regions_to_reconcile == 0 && complete
 }
@@ -222,7 +222,7 @@ fn is_in_sync(status: &VolumeStatus) -> bool {
 }
 
 /// Returns whether a store is being resilvered.
-fn copies(status: &VolumeStatus) -> bool {
+fn is_resilvering(status: &VolumeStatus) -> bool {
     let mut stores = status.stores.values();
     stores.any(|s| s.state == StoreState::Resilvering)
 }
@@ -237,97 +237,103 @@ fn lacks_targets(status: &VolumeStatus) -> bool {
 }
 
 /// Returns whether the out-of-sync stores keep refusing the data that they lack.
-fn is_in_vain(status: &VolumeStatus) -> bool {
-    status.vain_attempts >= VAIN_ATTEMPTS && !copies(status)
+fn store_refuses_data(status: &VolumeStatus) -> bool {
+    status.failed_attempts >= FAILED_ATTEMPTS_MAX && !is_resilvering(status)
 }
 
 /// Returns whether a store is being resilvered and accepts the data. A mere attempt copies almost nothing.
-fn is_copied(status: &VolumeStatus) -> bool {
-    status.vain_attempts < VAIN_ATTEMPTS && copies(status)
+fn store_accepts_data(status: &VolumeStatus) -> bool {
+    status.failed_attempts < FAILED_ATTEMPTS_MAX && is_resilvering(status)
 }
 
-const IN_VAIN: &str = "an out-of-sync store does not accept the missing data";
-const MISSED: &str =
+const NOTE_STORE_REFUSES: &str = "an out-of-sync store does not accept the missing data";
+const NOTE_CANNOT_LEAVE: &str =
     "the source store of a move cannot be removed: too few other replicas are in sync";
 /// `ubsctl` recognises this note by its first word.
-const COMPARING: &str =
+const NOTE_RECONCILING: &str =
     "comparing replicas first, where writes were in flight when the last client ended";
 
 /// Describes the reconciliation that precedes a resilver, for the operator. The text is empty if there is none.
-fn comparing(regions: u64) -> String {
+fn reconcile_note(regions: u64) -> String {
     match regions {
         0 => String::new(),
-        n => format!("{COMPARING}: {n} regions of 4 MiB"),
+        n => format!("{NOTE_RECONCILING}: {n} regions of 4 MiB"),
     }
 }
 
 #[derive(Debug, Default)]
-pub struct Maintenance {
-    wanted: BTreeMap<VolumeId, Wanted>,
+pub struct ResilverScheduler {
+    assigned: BTreeMap<VolumeId, Assigned>,
     work: BTreeMap<VolumeId, Work>,
 }
 
-impl Maintenance {
+impl ResilverScheduler {
     /// Replaces the list of volumes that metad has assigned to this server.
-    pub fn on_desire(&mut self, now: Moment, desired: Vec<DesiredMaintenance>) -> Vec<Step> {
-        let mut before = std::mem::take(&mut self.wanted);
+    pub fn on_desired(&mut self, now: Moment, desired: Vec<DesiredOfflineResilver>) -> Vec<Step> {
+        let mut before = std::mem::take(&mut self.assigned);
         for d in desired {
             let known = before.remove(&d.volume);
-            let same_history = |w: &&Wanted| !was_restored_between(w.due_index, d.due_index);
+            let same_history = |w: &&Assigned| !was_restored_between(w.due_index, d.due_index);
             let recorded = known.as_ref().filter(same_history);
             let recorded = recorded.and_then(|w| w.recorded);
             let failure = known.as_ref().filter(same_history);
             let failure = failure.and_then(|w| w.verification_failure.clone());
             let known = known.filter(|w| w.due_index >= d.due_index);
-            let mut wanted = known.unwrap_or(Wanted {
+            let mut assigned = known.unwrap_or(Assigned {
                 name: d.name,
                 generations: VolumeGenerations::default(),
                 unverified: false,
                 rollback: None,
                 due_index: d.due_index,
                 not_before: now,
-                pause_ms: PAUSE_MS.0,
+                backoff_ms: BACKOFF_MS.0,
                 recorded,
                 note: String::new(),
                 verification_failure: None,
             });
-            wanted.verification_failure = failure.filter(|_| d.unverified);
-            if wanted.rollback.is_some() && d.rollback.is_none() {
-                wanted.note.clear(); // the rollback's progress is obsolete
+            assigned.verification_failure = failure.filter(|_| d.unverified);
+            if assigned.rollback.is_some() && d.rollback.is_none() {
+                assigned.note.clear(); // the rollback's progress is obsolete
             }
-            (wanted.generations, wanted.unverified) = (d.generations, d.unverified);
-            wanted.rollback = d.rollback;
-            self.wanted.insert(d.volume, wanted);
+            (assigned.generations, assigned.unverified) = (d.generations, d.unverified);
+            assigned.rollback = d.rollback;
+            self.assigned.insert(d.volume, assigned);
         }
-        let mut steps = self.let_go_unwanted(now);
+        let mut steps = self.detach_unassigned(now);
         steps.extend(self.next(now));
-        steps.extend(self.hurry());
+        steps.extend(self.poll_snapshots());
         steps
     }
 
     /// Releases the volumes that are no longer assigned. Also releases, to attach them again, those whose rollback has
     /// changed, and those with a refusing store that have changed at all, because they may have a new store.
-    fn let_go_unwanted(&mut self, now: Moment) -> Vec<Step> {
-        let here = self.work.iter_mut().filter(|(_, w)| w.stage == Stage::Here);
-        let gone = here.filter(|(volume, work)| {
-            let wanted = self.wanted.get(*volume);
-            wanted.is_none_or(|wanted| wanted.rollback != work.rollback || work.is_outdated(wanted))
+    fn detach_unassigned(&mut self, now: Moment) -> Vec<Step> {
+        let attached = self
+            .work
+            .iter_mut()
+            .filter(|(_, w)| w.stage == Stage::Attached);
+        let gone = attached.filter(|(volume, work)| {
+            let assigned = self.assigned.get(*volume);
+            assigned.is_none_or(|assigned| {
+                assigned.rollback != work.rollback || work.is_outdated(assigned)
+            })
         });
-        let let_go = |(volume, work): (&VolumeId, &mut Work)| {
-            work.leave(now, Parting::Done);
-            Step::LetGo(*volume)
+        let detach = |(volume, work): (&VolumeId, &mut Work)| {
+            work.start_detach(now, ReleaseReason::Done);
+            Step::Detach(*volume)
         };
-        gone.map(let_go).collect()
+        gone.map(detach).collect()
     }
 
     /// Lists the attached volumes with their latest generations from metad. These are also sent to the reactor right
     /// after a grant, because a snapshot may have been deleted while the grant was in flight.
     pub fn generations(&self) -> impl Iterator<Item = (VolumeId, &VolumeGenerations)> {
-        let here = self.work.iter().filter(|(_, work)| work.is_here());
-        here.filter_map(|(volume, work)| {
-            let wanted = self.wanted.get(volume)?;
-            let is_known = !wanted.unverified && !is_of_lost_history(wanted.due_index, work.epoch);
-            is_known.then_some((*volume, &wanted.generations))
+        let attached = self.work.iter().filter(|(_, work)| work.is_attached());
+        attached.filter_map(|(volume, work)| {
+            let assigned = self.assigned.get(volume)?;
+            let is_known =
+                !assigned.unverified && !is_of_earlier_lineage(assigned.due_index, work.epoch);
+            is_known.then_some((*volume, &assigned.generations))
         })
     }
 
@@ -342,68 +348,68 @@ impl Maintenance {
         // A rollback may have begun since the volume was requested, and only one may run at a time.
         let rolls = |(other, w): (&VolumeId, &Work)| *other != volume && w.rollback.is_some();
         let is_free = rollback.is_none() || !self.work.iter().any(rolls);
-        let is_wanted = self.wanted.contains_key(&volume) && is_free;
+        let is_assigned = self.assigned.contains_key(&volume) && is_free;
         if !is_free {
-            self.pause(
+            self.back_off(
                 now,
                 volume,
-                PAUSE_MS.0,
+                BACKOFF_MS.0,
                 "another volume is being rolled back",
             );
         }
-        let Some(work) = self.at(volume, Stage::Asking) else {
+        let Some(work) = self.at(volume, Stage::Requesting) else {
             return Vec::new();
         };
         work.epoch = epoch;
-        work.moved_at = now;
-        work.look_at = now.plus_ms(LOOK_MS);
-        if is_wanted {
-            (work.stage, work.rollback) = (Stage::Here, rollback);
+        work.progressed_at = now;
+        work.poll_at = now.plus_ms(POLL_MS);
+        if is_assigned {
+            (work.stage, work.rollback) = (Stage::Attached, rollback);
             if rollback.is_some() {
-                work.errand = Errand::Rollback;
+                work.job = Job::Rollback;
             }
-            return vec![Step::Host(volume)];
+            return vec![Step::Attach(volume)];
         }
-        work.stage = Stage::Telling;
-        vec![Step::TellGone(volume, epoch)]
+        work.stage = Stage::Reporting;
+        vec![Step::ReportDetached(volume, epoch)]
     }
 
-    pub fn on_refused(&mut self, now: Moment, volume: VolumeId, why: &str) -> Vec<Step> {
-        if self.at(volume, Stage::Asking).is_none() {
+    pub fn on_refused(&mut self, now: Moment, volume: VolumeId, reason: &str) -> Vec<Step> {
+        if self.at(volume, Stage::Requesting).is_none() {
             return Vec::new();
         }
         self.work.remove(&volume);
-        self.pause(now, volume, REFUSED_PAUSE_MS_MAX, why);
+        self.back_off(now, volume, REFUSED_BACKOFF_MS_MAX, reason);
         self.next(now)
     }
 
     /// The volumes that are unverified after a restore of metad and could not be opened, each with the reason.
     pub fn verification_failures(&self) -> impl Iterator<Item = (VolumeId, &str)> {
-        let wanted = self.wanted.iter();
-        wanted.filter_map(|(volume, w)| Some((*volume, w.verification_failure.as_deref()?)))
+        let assigned = self.assigned.iter();
+        assigned.filter_map(|(volume, w)| Some((*volume, w.verification_failure.as_deref()?)))
     }
 
     /// metad has recorded that a snapshot is complete here.
     pub fn on_recorded(&mut self, volume: VolumeId, snapshot: Generation) -> Vec<Step> {
-        if let Some(wanted) = self.wanted.get_mut(&volume) {
-            wanted.recorded = Some(snapshot);
+        if let Some(assigned) = self.assigned.get_mut(&volume) {
+            assigned.recorded = Some(snapshot);
         }
-        self.hurry()
+        self.poll_snapshots()
     }
 
     /// Polls all volumes that are attached for a snapshot, if other volumes wait for their slots. Otherwise a finished
     /// volume stays until its next poll, because before level 12 a group snapshot is aborted if it begins while one of
     /// its volumes is detaching.
-    fn hurry(&self) -> Vec<Step> {
-        let waits = |(id, wanted): (&VolumeId, &Wanted)| {
-            !self.work.contains_key(id) && wanted.errand() == Errand::Snapshot
+    fn poll_snapshots(&self) -> Vec<Step> {
+        let waits = |(id, assigned): (&VolumeId, &Assigned)| {
+            !self.work.contains_key(id) && assigned.job() == Job::Snapshot
         };
-        if self.has_room(Errand::Snapshot) || !self.wanted.iter().any(waits) {
+        if self.has_free_slot(Job::Snapshot) || !self.assigned.iter().any(waits) {
             return Vec::new();
         }
-        let same = |w: &Work| w.stage == Stage::Here && w.errand == Errand::Snapshot;
-        let here = self.work.iter().filter(|(_, work)| same(work));
-        here.map(|(volume, _)| Step::Look(*volume)).collect()
+        let same = |w: &Work| w.stage == Stage::Attached && w.job == Job::Snapshot;
+        let attached = self.work.iter().filter(|(_, work)| same(work));
+        attached.map(|(volume, _)| Step::Poll(*volume)).collect()
     }
 
     /// Handles a polled status. `None` means that the reactor does not have the volume.
@@ -413,164 +419,179 @@ impl Maintenance {
         volume: VolumeId,
         status: Option<&VolumeStatus>,
     ) -> Vec<Step> {
-        let Some(work) = self.work.get_mut(&volume).filter(|w| w.is_here()) else {
+        let Some(work) = self.work.get_mut(&volume).filter(|w| w.is_attached()) else {
             return Vec::new();
         };
         let Some(status) = status else {
             let since = *work.missing_since.get_or_insert(now);
-            if now < since.plus_ms(WORD_MS) {
+            if now < since.plus_ms(END_EVENT_WAIT_MS) {
                 return Vec::new(); // the end event is probably in flight
             }
             return self.on_ended(
                 now,
                 volume,
-                &Ending::Failed("the result of the last attempt was lost".into()),
+                &AttachmentEnd::Failed("the result of the last attempt was lost".into()),
             );
         };
-        if work.stage == Stage::Leaving {
-            if now < work.moved_at.plus_ms(STILL_MS) {
+        if work.stage == Stage::Detaching {
+            if now < work.progressed_at.plus_ms(STALL_TIMEOUT_MS) {
                 return Vec::new();
             }
             // The detach may never finish, because a store that is lost now is not reopened.
-            work.moved_at = now;
+            work.progressed_at = now;
             return vec![Step::Abandon(volume)];
         }
-        if let (Some(wanted), None) = (self.wanted.get_mut(&volume), work.rollback) {
-            let note = comparing(status.regions_to_reconcile);
-            if !note.is_empty() || wanted.note.starts_with(COMPARING) {
-                wanted.note = note;
+        if let (Some(assigned), None) = (self.assigned.get_mut(&volume), work.rollback) {
+            let note = reconcile_note(status.regions_to_reconcile);
+            if !note.is_empty() || assigned.note.starts_with(NOTE_RECONCILING) {
+                assigned.note = note;
             }
         }
-        let sight = Sight::of(status);
-        if sight != work.sight {
-            (work.sight, work.moved_at) = (sight, now);
+        let progress = ProgressMarker::of(status);
+        if progress != work.progress {
+            (work.progress, work.progressed_at) = (progress, now);
         }
-        if self.makes_room(volume, status) {
+        if self.yield_slot(volume, status) {
             return self.next(now);
         }
-        let Some(parting) = self.parting(now, volume, status) else {
+        let Some(release_reason) = self.release_reason(now, volume, status) else {
             return Vec::new();
         };
-        let work = self.at(volume, Stage::Here).expect("just seen");
-        work.leave(now, parting);
-        vec![Step::LetGo(volume)]
+        let work = self.at(volume, Stage::Attached).expect("just seen");
+        work.start_detach(now, release_reason);
+        vec![Step::Detach(volume)]
     }
 
     /// Moves a volume whose store refuses data to a retry slot, so that it stays attached while another volume is
     /// resilvered. Returns whether it did.
-    fn makes_room(&mut self, volume: VolumeId, status: &VolumeStatus) -> bool {
-        let (work, wanted) = (&self.work[&volume], self.wanted.get(&volume));
-        let stays =
-            work.errand == Errand::Copies && !wanted.is_some_and(|wanted| work.is_changed(wanted));
-        if !stays || !is_in_vain(status) || !self.has_room(Errand::Retries) {
+    fn yield_slot(&mut self, volume: VolumeId, status: &VolumeStatus) -> bool {
+        let (work, assigned) = (&self.work[&volume], self.assigned.get(&volume));
+        let stays = work.job == Job::Resilver
+            && !assigned.is_some_and(|assigned| work.is_changed(assigned));
+        if !stays || !store_refuses_data(status) || !self.has_free_slot(Job::Retry) {
             return false;
         }
-        self.work.get_mut(&volume).expect("just seen").errand = Errand::Retries;
-        if let Some(wanted) = self.wanted.get_mut(&volume) {
-            IN_VAIN.clone_into(&mut wanted.note);
+        self.work.get_mut(&volume).expect("just seen").job = Job::Retry;
+        if let Some(assigned) = self.assigned.get_mut(&volume) {
+            NOTE_STORE_REFUSES.clone_into(&mut assigned.note);
         }
         true
     }
 
     /// Decides whether to release an attached volume, and why. A finished volume stays until metad has recorded its
     /// result, which could not be recorded under this epoch after the release.
-    fn parting(&mut self, now: Moment, volume: VolumeId, status: &VolumeStatus) -> Option<Parting> {
-        let wanted = self.wanted.get(&volume);
-        let unrecorded = wanted.is_some_and(Wanted::has_unfinished_snapshot);
+    fn release_reason(
+        &mut self,
+        now: Moment,
+        volume: VolumeId,
+        status: &VolumeStatus,
+    ) -> Option<ReleaseReason> {
+        let assigned = self.assigned.get(&volume);
+        let unrecorded = assigned.is_some_and(Assigned::has_unfinished_snapshot);
         let work = &self.work[&volume];
-        let still_for = |ms: u64| now >= work.moved_at.plus_ms(ms);
-        let is_equal = !unrecorded && work.rollback.is_none() && is_equal(status);
-        if is_equal && is_in_sync(status) {
-            return match status.leavers {
-                0 => Some(Parting::Done),
-                _ => still_for(LEAVE_MS).then_some(Parting::Missed),
+        let stalled_for = |ms: u64| now >= work.progressed_at.plus_ms(ms);
+        let is_reconciled = !unrecorded && work.rollback.is_none() && is_reconciled(status);
+        if is_reconciled && is_in_sync(status) {
+            return match status.leaving_stores {
+                0 => Some(ReleaseReason::Done),
+                _ => stalled_for(LEAVE_TIMEOUT_MS).then_some(ReleaseReason::CannotLeave),
             };
         }
-        let is_changed = wanted.is_some_and(|wanted| work.is_changed(wanted));
-        let waits = !copies(status) && (is_in_vain(status) || still_for(LEAVE_MS));
-        if work.errand == Errand::Copies && is_changed && waits {
-            return Some(Parting::Done);
+        let is_changed = assigned.is_some_and(|assigned| work.is_changed(assigned));
+        let waits = !is_resilvering(status)
+            && (store_refuses_data(status) || stalled_for(LEAVE_TIMEOUT_MS));
+        if work.job == Job::Resilver && is_changed && waits {
+            return Some(ReleaseReason::Done);
         }
-        if work.errand == Errand::Copies && is_in_vain(status) {
-            return Some(Parting::InVain);
+        if work.job == Job::Resilver && store_refuses_data(status) {
+            return Some(ReleaseReason::StoreRefuses);
         }
-        if work.errand == Errand::Retries && !unrecorded && is_copied(status) {
-            return (!self.stays_for_copies(volume)).then_some(Parting::Done);
+        if work.job == Job::Retry && !unrecorded && store_accepts_data(status) {
+            return (!self.take_resilver_slot(volume)).then_some(ReleaseReason::Done);
         }
-        let patience = if is_equal && lacks_targets(status) {
-            AWAY_MS
+        let timeout_ms = if is_reconciled && lacks_targets(status) {
+            OFFLINE_TIMEOUT_MS
         } else {
-            STILL_MS
+            STALL_TIMEOUT_MS
         };
-        if still_for(patience) {
-            return Some(Parting::Still);
+        if stalled_for(timeout_ms) {
+            return Some(ReleaseReason::Stalled);
         }
-        let is_visit = matches!(work.errand, Errand::Snapshot | Errand::Rollback);
-        (is_equal && is_visit && !self.stays_for_copies(volume)).then_some(Parting::Done)
+        let is_short_job = matches!(work.job, Job::Snapshot | Job::Rollback);
+        (is_reconciled && is_short_job && !self.take_resilver_slot(volume))
+            .then_some(ReleaseReason::Done)
     }
 
     /// Gives the resilver slot to a volume that was attached for another job, if the slot is free. Returns whether it
     /// did.
-    fn stays_for_copies(&mut self, volume: VolumeId) -> bool {
-        let has_room = self.has_room(Errand::Copies);
-        if has_room {
-            self.work.get_mut(&volume).expect("just seen").errand = Errand::Copies;
+    fn take_resilver_slot(&mut self, volume: VolumeId) -> bool {
+        let has_free_slot = self.has_free_slot(Job::Resilver);
+        if has_free_slot {
+            self.work.get_mut(&volume).expect("just seen").job = Job::Resilver;
         }
-        has_room
+        has_free_slot
     }
 
-    pub fn on_rolling(&mut self, now: Moment, volume: VolumeId, percent: u64) {
-        let Some(work) = self.at(volume, Stage::Here) else {
+    pub fn on_rollback_progress(&mut self, now: Moment, volume: VolumeId, percent: u64) {
+        let Some(work) = self.at(volume, Stage::Attached) else {
             return;
         };
-        work.moved_at = now;
-        if let Some(wanted) = self.wanted.get_mut(&volume) {
-            wanted.note = format!("rolling back, {percent} %");
+        work.progressed_at = now;
+        if let Some(assigned) = self.assigned.get_mut(&volume) {
+            assigned.note = format!("rolling back, {percent} %");
         }
     }
 
     /// Handles the end of a volume's attachment on the reactor.
-    pub fn on_ended(&mut self, now: Moment, volume: VolumeId, how: &Ending) -> Vec<Step> {
-        let work = self.work.get_mut(&volume).filter(|w| w.is_here());
+    pub fn on_ended(&mut self, now: Moment, volume: VolumeId, how: &AttachmentEnd) -> Vec<Step> {
+        let work = self.work.get_mut(&volume).filter(|w| w.is_attached());
         let Some(work) = work else {
             return Vec::new();
         };
-        let (parting, epoch, rollback) = (work.parting, work.epoch, work.rollback);
-        let wanted = self.wanted.get(&volume).and_then(|w| w.rollback);
-        let is_rolled_back = rollback.is_some() && wanted != rollback;
-        work.stage = Stage::Telling;
+        let (release_reason, epoch, rollback) = (work.release_reason, work.epoch, work.rollback);
+        let assigned = self.assigned.get(&volume).and_then(|w| w.rollback);
+        let is_rolled_back = rollback.is_some() && assigned != rollback;
+        work.stage = Stage::Reporting;
         match how {
             // metad already knows the new holder.
-            Ending::Fenced => {
+            AttachmentEnd::Fenced => {
                 self.work.remove(&volume);
-                self.pause(
+                self.back_off(
                     now,
                     volume,
-                    PAUSE_MS.1,
+                    BACKOFF_MS.1,
                     "another host or server has attached it",
                 );
                 return self.next(now);
             }
-            Ending::LetGo if is_rolled_back => self.pause(now, volume, PAUSE_MS.0, ""),
-            Ending::LetGo => match parting {
-                Parting::Done => self.pause(now, volume, PAUSE_MS.0, ""),
-                Parting::InVain => self.pause(now, volume, PAUSE_MS.1, IN_VAIN),
-                Parting::Missed => self.pause(now, volume, PAUSE_MS.1, MISSED),
-                Parting::Still => self.pause(now, volume, PAUSE_MS.1, "a store is offline"),
-            },
-            Ending::Failed(why) => {
-                if let Some(wanted) = self.wanted.get_mut(&volume).filter(|w| w.unverified) {
-                    wanted.verification_failure = Some(why.clone());
+            AttachmentEnd::Detached if is_rolled_back => {
+                self.back_off(now, volume, BACKOFF_MS.0, "")
+            }
+            AttachmentEnd::Detached => match release_reason {
+                ReleaseReason::Done => self.back_off(now, volume, BACKOFF_MS.0, ""),
+                ReleaseReason::StoreRefuses => {
+                    self.back_off(now, volume, BACKOFF_MS.1, NOTE_STORE_REFUSES)
                 }
-                self.pause(now, volume, PAUSE_MS.1, why);
+                ReleaseReason::CannotLeave => {
+                    self.back_off(now, volume, BACKOFF_MS.1, NOTE_CANNOT_LEAVE)
+                }
+                ReleaseReason::Stalled => {
+                    self.back_off(now, volume, BACKOFF_MS.1, "a store is offline")
+                }
+            },
+            AttachmentEnd::Failed(reason) => {
+                if let Some(assigned) = self.assigned.get_mut(&volume).filter(|w| w.unverified) {
+                    assigned.verification_failure = Some(reason.clone());
+                }
+                self.back_off(now, volume, BACKOFF_MS.1, reason);
             }
         }
-        vec![Step::TellGone(volume, epoch)]
+        vec![Step::ReportDetached(volume, epoch)]
     }
 
     /// Handles metad's confirmation that the volume is detached.
-    pub fn on_told(&mut self, now: Moment, volume: VolumeId) -> Vec<Step> {
-        if self.at(volume, Stage::Telling).is_none() {
+    pub fn on_detach_recorded(&mut self, now: Moment, volume: VolumeId) -> Vec<Step> {
+        if self.at(volume, Stage::Reporting).is_none() {
             return Vec::new();
         }
         self.work.remove(&volume);
@@ -578,59 +599,59 @@ impl Maintenance {
     }
 
     pub fn on_time(&mut self, now: Moment) -> Vec<Step> {
-        let here = self.work.iter_mut().filter(|(_, work)| work.is_here());
-        let due = here.filter(|(_, work)| work.look_at <= now);
-        let look = |(volume, work): (&VolumeId, &mut Work)| {
-            work.look_at = now.plus_ms(LOOK_MS);
-            Step::Look(*volume)
+        let attached = self.work.iter_mut().filter(|(_, work)| work.is_attached());
+        let due = attached.filter(|(_, work)| work.poll_at <= now);
+        let poll = |(volume, work): (&VolumeId, &mut Work)| {
+            work.poll_at = now.plus_ms(POLL_MS);
+            Step::Poll(*volume)
         };
-        let mut steps: Vec<Step> = due.map(look).collect();
+        let mut steps: Vec<Step> = due.map(poll).collect();
         steps.extend(self.next(now));
         steps
     }
 
     /// Returns when [`Self::on_time`] must be called next.
     pub fn next_deadline(&self) -> Option<Moment> {
-        let here = self.work.values().filter(|work| work.is_here());
-        let looks = here.map(|work| work.look_at);
-        let takes = self.waiting().map(|(_, wanted)| wanted.not_before);
-        looks.chain(takes).min()
+        let attached = self.work.values().filter(|work| work.is_attached());
+        let polls = attached.map(|work| work.poll_at);
+        let takes = self.waiting().map(|(_, assigned)| assigned.not_before);
+        polls.chain(takes).min()
     }
 
     /// Lists the assigned volumes, each with the reason why it is not finished. Active volumes come first.
     pub fn notes(&self) -> impl Iterator<Item = (VolumeId, &str)> {
-        let at_work = |id: &VolumeId| self.work.contains_key(id);
-        let first = self.wanted.iter().filter(move |(id, _)| at_work(id));
-        let rest = self.wanted.iter().filter(move |(id, _)| !at_work(id));
+        let is_active = |id: &VolumeId| self.work.contains_key(id);
+        let first = self.assigned.iter().filter(move |(id, _)| is_active(id));
+        let rest = self.assigned.iter().filter(move |(id, _)| !is_active(id));
         first.chain(rest).map(|(id, w)| (*id, w.note.as_str()))
     }
 
     pub fn name(&self, volume: VolumeId) -> Option<&str> {
-        self.wanted.get(&volume).map(|w| w.name.as_str())
+        self.assigned.get(&volume).map(|w| w.name.as_str())
     }
 
     fn at(&mut self, volume: VolumeId, stage: Stage) -> Option<&mut Work> {
         self.work.get_mut(&volume).filter(|w| w.stage == stage)
     }
 
-    fn pause(&mut self, now: Moment, volume: VolumeId, pause_ms_max: u64, why: &str) {
-        if let Some(wanted) = self.wanted.get_mut(&volume) {
-            wanted.not_before = now.plus_ms(wanted.pause_ms.min(pause_ms_max));
-            wanted.pause_ms = (wanted.pause_ms * 2).min(PAUSE_MS.1);
-            why.clone_into(&mut wanted.note);
+    fn back_off(&mut self, now: Moment, volume: VolumeId, backoff_ms_max: u64, reason: &str) {
+        if let Some(assigned) = self.assigned.get_mut(&volume) {
+            assigned.not_before = now.plus_ms(assigned.backoff_ms.min(backoff_ms_max));
+            assigned.backoff_ms = (assigned.backoff_ms * 2).min(BACKOFF_MS.1);
+            reason.clone_into(&mut assigned.note);
         }
     }
 
-    fn has_room(&self, errand: Errand) -> bool {
-        let same = self.work.values().filter(|work| work.errand == errand);
-        same.count() < errand.room()
+    fn has_free_slot(&self, job: Job) -> bool {
+        let same = self.work.values().filter(|work| work.job == job);
+        same.count() < job.slots()
     }
 
     /// Lists the volumes that have a free slot, whether or not their backoff has expired.
-    fn waiting(&self) -> impl Iterator<Item = (&VolumeId, &Wanted)> {
+    fn waiting(&self) -> impl Iterator<Item = (&VolumeId, &Assigned)> {
         let idle = |id: &VolumeId| !self.work.contains_key(id);
-        let wanted = self.wanted.iter();
-        wanted.filter(move |(id, wanted)| idle(id) && self.has_room(wanted.errand()))
+        let assigned = self.assigned.iter();
+        assigned.filter(move |(id, assigned)| idle(id) && self.has_free_slot(assigned.job()))
     }
 
     /// Requests the volumes that have waited longest, until the slots are full.
@@ -638,24 +659,24 @@ impl Maintenance {
         let mut steps = Vec::new();
         loop {
             let ready = self.waiting().filter(|(_, w)| w.not_before <= now);
-            let Some((volume, wanted)) = ready.min_by_key(|(id, w)| (w.not_before, **id)) else {
+            let Some((volume, assigned)) = ready.min_by_key(|(id, w)| (w.not_before, **id)) else {
                 return steps;
             };
             let volume = *volume;
             let work = Work {
-                errand: wanted.errand(),
-                due_index: wanted.due_index,
-                stage: Stage::Asking,
+                job: assigned.job(),
+                due_index: assigned.due_index,
+                stage: Stage::Requesting,
                 epoch: Epoch(0),
                 rollback: None,
-                look_at: now,
-                sight: Sight::default(),
-                moved_at: now,
+                poll_at: now,
+                progress: ProgressMarker::default(),
+                progressed_at: now,
                 missing_since: None,
-                parting: Parting::Still,
+                release_reason: ReleaseReason::Stalled,
             };
             self.work.insert(volume, work);
-            steps.push(Step::Ask(volume));
+            steps.push(Step::Request(volume));
         }
     }
 }

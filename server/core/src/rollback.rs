@@ -10,7 +10,7 @@
 //!
 //! A restarted rollback repeats all the work. That is harmless, because neither snapshot ever changes.
 
-use shardmap::canary::{Mechanism, stands};
+use shardmap::canary::{Mechanism, enabled};
 use shardmap::dirty::BlockSet;
 use shardmap::units::{BlockRange, Lba, REGION_BLOCKS, RegionIndex};
 use std::collections::BTreeMap;
@@ -22,18 +22,18 @@ const WINDOW_BLOCKS: u64 = (PRESENCE_REGIONS * REGION_BLOCKS) as u64;
 
 /// An operation that the caller must perform and answer exactly once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Ask {
-    /// List the blocks of the window that may differ between `before` and `to`, then call [`Rolling::on_blocks`].
-    Differing(RegionIndex),
-    /// List the blocks of the window that have data in `to`, then call [`Rolling::on_blocks`].
-    Shown(RegionIndex),
-    /// Read a piece of `to`, then call [`Rolling::on_read`]. Call [`Rolling::put_back`] if no buffer is free.
+pub enum Operation {
+    /// List the blocks of the window that may differ between `before` and `to`, then call [`RollbackPlan::on_blocks`].
+    ListChanged(RegionIndex),
+    /// List the blocks of the window that have data in `to`, then call [`RollbackPlan::on_blocks`].
+    ListPresent(RegionIndex),
+    /// Read a piece of `to`, then call [`RollbackPlan::on_read`]. Call [`RollbackPlan::put_back`] if no buffer is free.
     Read(u64, BlockRange),
-    /// Write the piece that was read to the volume, then call [`Rolling::on_written`].
+    /// Write the piece that was read to the volume, then call [`RollbackPlan::on_written`].
     Write(u64, BlockRange),
-    /// Zero a piece of the volume, then call [`Rolling::on_written`].
+    /// Zero a piece of the volume, then call [`RollbackPlan::on_written`].
     Zero(u64, BlockRange),
-    /// Flush the volume, then call [`Rolling::on_flushed`].
+    /// Flush the volume, then call [`RollbackPlan::on_flushed`].
     Flush,
 }
 
@@ -55,11 +55,11 @@ struct Piece {
 #[derive(Clone, Debug, PartialEq)]
 enum Stage {
     /// The differing blocks of the window must be listed.
-    ToLook,
-    Looking,
+    ToListChanged,
+    ListingChanged,
     /// These blocks of the window differ. The blocks of `to` must be listed next.
-    ToSee(BlockSet),
-    Seeing(BlockSet),
+    ToListPresent(BlockSet),
+    ListingPresent(BlockSet),
     /// The blocks of the window that remain to be copied, and those that remain to be zeroed.
     Copying(BlockSet, BlockSet),
     ToFlush,
@@ -68,7 +68,7 @@ enum Stage {
 }
 
 #[derive(Debug)]
-pub struct Rolling {
+pub struct RollbackPlan {
     size_blocks: u64,
     /// The first region of the current window.
     window: RegionIndex,
@@ -77,13 +77,13 @@ pub struct Rolling {
     next_piece: u64,
 }
 
-impl Rolling {
+impl RollbackPlan {
     /// Creates a rollback that starts at the first window.
     pub fn new(size_blocks: u64) -> Self {
         Self {
             size_blocks,
             window: RegionIndex(0),
-            stage: Stage::ToLook,
+            stage: Stage::ToListChanged,
             pieces: BTreeMap::new(),
             next_piece: 0,
         }
@@ -102,36 +102,38 @@ impl Rolling {
     }
 
     /// Returns the next operation, if one can start now.
-    pub fn next_ask(&mut self) -> Option<Ask> {
+    pub fn next_operation(&mut self) -> Option<Operation> {
         match &mut self.stage {
-            Stage::ToLook => {
-                self.stage = Stage::Looking;
-                Some(Ask::Differing(self.window))
+            Stage::ToListChanged => {
+                self.stage = Stage::ListingChanged;
+                Some(Operation::ListChanged(self.window))
             }
-            Stage::ToSee(differing) => {
-                self.stage = Stage::Seeing(std::mem::take(differing));
-                Some(Ask::Shown(self.window))
+            Stage::ToListPresent(differing) => {
+                self.stage = Stage::ListingPresent(std::mem::take(differing));
+                Some(Operation::ListPresent(self.window))
             }
-            Stage::Copying(..) => self.next_of_pieces(),
+            Stage::Copying(..) => self.next_piece_operation(),
             Stage::ToFlush => {
                 self.stage = Stage::Flushing;
-                Some(Ask::Flush)
+                Some(Operation::Flush)
             }
-            Stage::Looking | Stage::Seeing(_) | Stage::Flushing | Stage::Done => None,
+            Stage::ListingChanged | Stage::ListingPresent(_) | Stage::Flushing | Stage::Done => {
+                None
+            }
         }
     }
 
-    fn next_of_pieces(&mut self) -> Option<Ask> {
+    fn next_piece_operation(&mut self) -> Option<Operation> {
         let waits = |p: &Piece| !matches!(p.step, Step::Reading | Step::Writing);
         if let Some((id, piece)) = self.pieces.iter_mut().find(|(_, p)| waits(p)) {
-            let (ask, step): (fn(u64, BlockRange) -> Ask, _) = match piece.step {
-                Step::ToRead => (Ask::Read, Step::Reading),
-                Step::ToWrite => (Ask::Write, Step::Writing),
-                Step::ToZero => (Ask::Zero, Step::Writing),
+            let (operation, step): (fn(u64, BlockRange) -> Operation, _) = match piece.step {
+                Step::ToRead => (Operation::Read, Step::Reading),
+                Step::ToWrite => (Operation::Write, Step::Writing),
+                Step::ToZero => (Operation::Zero, Step::Writing),
                 Step::Reading | Step::Writing => unreachable!("the piece is not in flight"),
             };
             piece.step = step;
-            return Some(ask(*id, piece.range));
+            return Some(operation(*id, piece.range));
         }
         let Stage::Copying(to_copy, to_zero) = &mut self.stage else {
             return None;
@@ -139,36 +141,36 @@ impl Rolling {
         if self.pieces.len() >= PIECES_MAX {
             return None;
         }
-        let (ask, step, range): (fn(u64, BlockRange) -> Ask, _, _) =
+        let (operation, step, range): (fn(u64, BlockRange) -> Operation, _, _) =
             if let Some(run) = to_copy.first_run(Lba(0), COPY_BLOCKS_MAX) {
                 to_copy.remove(run);
-                (Ask::Read, Step::Reading, run)
+                (Operation::Read, Step::Reading, run)
             } else {
                 let run = to_zero.first_run(Lba(0), ZERO_BLOCKS_MAX)?;
                 to_zero.remove(run);
-                (Ask::Zero, Step::Writing, run)
+                (Operation::Zero, Step::Writing, run)
             };
         self.next_piece += 1;
         self.pieces.insert(self.next_piece, Piece { range, step });
-        Some(ask(self.next_piece, range))
+        Some(operation(self.next_piece, range))
     }
 
-    /// Handles the answer to [`Ask::Differing`] or [`Ask::Shown`].
+    /// Handles the answer to [`Operation::ListChanged`] or [`Operation::ListPresent`].
     pub fn on_blocks(&mut self, mut blocks: BlockSet) {
-        match std::mem::replace(&mut self.stage, Stage::ToLook) {
-            Stage::Looking if blocks.is_empty() => self.advance(),
-            Stage::Looking => self.stage = Stage::ToSee(blocks),
-            Stage::Seeing(differing) => {
+        match std::mem::replace(&mut self.stage, Stage::ToListChanged) {
+            Stage::ListingChanged if blocks.is_empty() => self.advance(),
+            Stage::ListingChanged => self.stage = Stage::ToListPresent(blocks),
+            Stage::ListingPresent(differing) => {
                 let mut to_zero = differing.clone();
                 to_zero.subtract(&blocks);
-                if !stands(Mechanism::RollbackZero) {
+                if !enabled(Mechanism::RollbackZero) {
                     to_zero.clear();
                 }
                 blocks.intersect(&differing);
                 self.stage = Stage::Copying(blocks, to_zero);
             }
-            stage @ (Stage::ToLook
-            | Stage::ToSee(_)
+            stage @ (Stage::ToListChanged
+            | Stage::ToListPresent(_)
             | Stage::Copying(..)
             | Stage::ToFlush
             | Stage::Flushing
@@ -179,15 +181,15 @@ impl Rolling {
     /// Handles a completed read. A piece that is all zeroes is zeroed instead of written, so that it takes no space.
     pub fn on_read(&mut self, id: u64, is_zero: bool) {
         let next = if is_zero { Step::ToZero } else { Step::ToWrite };
-        self.piece_steps(id, Step::Reading, next);
+        self.set_piece_step(id, Step::Reading, next);
     }
 
     /// Returns a piece that cannot be read now, so that it is requested again.
     pub fn put_back(&mut self, id: u64) {
-        self.piece_steps(id, Step::Reading, Step::ToRead);
+        self.set_piece_step(id, Step::Reading, Step::ToRead);
     }
 
-    fn piece_steps(&mut self, id: u64, from: Step, to: Step) {
+    fn set_piece_step(&mut self, id: u64, from: Step, to: Step) {
         let piece = self.pieces.get_mut(&id).expect("the piece is in flight");
         assert_eq!(piece.step, from, "piece {id}");
         piece.step = to;
@@ -214,12 +216,12 @@ impl Rolling {
         let next = self.window.0 + PRESENCE_REGIONS;
         self.window = RegionIndex(next);
         let start = u64::from(next) * u64::from(REGION_BLOCKS);
-        self.stage = if start >= self.size_blocks && !stands(Mechanism::RollbackFlush) {
+        self.stage = if start >= self.size_blocks && !enabled(Mechanism::RollbackFlush) {
             Stage::Done
         } else if start >= self.size_blocks {
             Stage::ToFlush
         } else {
-            Stage::ToLook
+            Stage::ToListChanged
         };
     }
 }

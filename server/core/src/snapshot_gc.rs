@@ -10,10 +10,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// A request to the store that holds a slice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Ask {
-    /// List the slice's generations, then call [`Tidy::found`].
-    Read(Nsid),
-    /// Drop a generation, then call [`Tidy::dropped`] or [`Tidy::refused`].
+pub enum GcRequest {
+    /// List the slice's generations, then call [`SnapshotGc::on_listed`].
+    List(Nsid),
+    /// Drop a generation, then call [`SnapshotGc::dropped`] or [`SnapshotGc::refused`].
     Drop(Nsid, Generation),
 }
 
@@ -25,30 +25,30 @@ pub struct DropCounters {
 }
 
 #[derive(Debug, Default)]
-pub struct Tidy {
-    wanted: BTreeMap<Nsid, VolumeGenerations>,
+pub struct SnapshotGc {
+    desired: BTreeMap<Nsid, VolumeGenerations>,
     due: BTreeSet<Nsid>,
     drops: BTreeSet<(Nsid, Generation)>,
     pub counters: DropCounters,
 }
 
-impl Tidy {
+impl SnapshotGc {
     /// Sets the generations that metad lists for a slice.
-    pub fn want(&mut self, nsid: Nsid, generations: VolumeGenerations) {
-        self.wanted.insert(nsid, generations);
+    pub fn set_desired(&mut self, nsid: Nsid, generations: VolumeGenerations) {
+        self.desired.insert(nsid, generations);
         self.due.insert(nsid);
     }
 
     /// Checks a slice again after it or one of its generations was completed, because a refused drop may now succeed.
     pub fn completed(&mut self, nsid: Nsid) {
-        if self.wanted.contains_key(&nsid) {
+        if self.desired.contains_key(&nsid) {
             self.due.insert(nsid);
         }
     }
 
     /// Forgets a slice that was removed.
     pub fn forget(&mut self, nsid: Nsid) {
-        self.wanted.remove(&nsid);
+        self.desired.remove(&nsid);
         self.due.remove(&nsid);
     }
 
@@ -57,13 +57,13 @@ impl Tidy {
     /// This includes incomplete slices, because during a slow resilver the store would otherwise fill with short-lived
     /// snapshots. A drop does not change the contents of other generations. A client that is copying a dropped snapshot
     /// is refused, and continues with the remaining ones.
-    pub fn found(&mut self, nsid: Nsid, has: &VolumeGenerations) {
-        let Some(wanted) = self.wanted.get(&nsid) else {
+    pub fn on_listed(&mut self, nsid: Nsid, has: &VolumeGenerations) {
+        let Some(desired) = self.desired.get(&nsid) else {
             return;
         };
         // A snapshot that is still pending here was completed and deleted while the store was offline. It will never be
         // completed here, so it is dropped too.
-        let deleted = |g: &&Generation| **g < wanted.head && !wanted.snapshots.contains_key(g);
+        let deleted = |g: &&Generation| **g < desired.head && !desired.snapshots.contains_key(g);
         let deleted = has.snapshots.keys().filter(deleted);
         self.drops.extend(deleted.map(|g| (nsid, *g)));
     }
@@ -79,11 +79,11 @@ impl Tidy {
     }
 
     /// Returns the next request to send. Drops come first.
-    pub fn next_request(&mut self) -> Option<Ask> {
+    pub fn next_request(&mut self) -> Option<GcRequest> {
         if let Some((nsid, generation)) = self.drops.pop_first() {
-            return Some(Ask::Drop(nsid, generation));
+            return Some(GcRequest::Drop(nsid, generation));
         }
-        self.due.pop_first().map(Ask::Read)
+        self.due.pop_first().map(GcRequest::List)
     }
 }
 
@@ -94,7 +94,7 @@ mod test {
 
     const N: Nsid = Nsid(7);
 
-    fn wanted(head: u32, snapshots: &[u32]) -> VolumeGenerations {
+    fn desired(head: u32, snapshots: &[u32]) -> VolumeGenerations {
         VolumeGenerations::of(
             head,
             snapshots.iter().map(|g| (*g, SnapshotState::Complete)),
@@ -111,42 +111,42 @@ mod test {
         VolumeGenerations::of(head.unsigned_abs(), snapshots.iter().map(state))
     }
 
-    fn asked(tidy: &mut Tidy) -> Vec<Ask> {
-        std::iter::from_fn(|| tidy.next_request()).collect()
+    fn requests(gc: &mut SnapshotGc) -> Vec<GcRequest> {
+        std::iter::from_fn(|| gc.next_request()).collect()
     }
 
-    fn drop_of(generation: u32) -> Ask {
-        Ask::Drop(N, Generation(generation))
+    fn drop_of(generation: u32) -> GcRequest {
+        GcRequest::Drop(N, Generation(generation))
     }
 
     #[test]
     fn only_generations_that_metad_has_deleted_are_dropped() {
-        let mut tidy = Tidy::default();
-        tidy.want(N, wanted(6, &[2, 5]));
-        assert_eq!(asked(&mut tidy), [Ask::Read(N)]);
-        tidy.found(N, &has(&[1, 2, 3, 5, 6]));
-        assert_eq!(asked(&mut tidy), [drop_of(1), drop_of(3)]);
-        tidy.dropped();
-        tidy.refused();
+        let mut gc = SnapshotGc::default();
+        gc.set_desired(N, desired(6, &[2, 5]));
+        assert_eq!(requests(&mut gc), [GcRequest::List(N)]);
+        gc.on_listed(N, &has(&[1, 2, 3, 5, 6]));
+        assert_eq!(requests(&mut gc), [drop_of(1), drop_of(3)]);
+        gc.dropped();
+        gc.refused();
         let counted = DropCounters {
             dropped: 1,
             refused: 1,
         };
-        assert_eq!(tidy.counters, counted);
+        assert_eq!(gc.counters, counted);
     }
 
     #[test]
     fn the_stores_head_and_generations_from_metads_head_onwards_are_kept() {
-        let mut tidy = Tidy::default();
-        tidy.want(N, wanted(4, &[]));
-        assert_eq!(asked(&mut tidy), [Ask::Read(N)]);
-        tidy.found(N, &has(&[3]));
-        assert_eq!(asked(&mut tidy), [], "it is behind: 3 is its head");
-        tidy.completed(N);
-        assert_eq!(asked(&mut tidy), [Ask::Read(N)]);
-        tidy.found(N, &has(&[3, -4, 5]));
+        let mut gc = SnapshotGc::default();
+        gc.set_desired(N, desired(4, &[]));
+        assert_eq!(requests(&mut gc), [GcRequest::List(N)]);
+        gc.on_listed(N, &has(&[3]));
+        assert_eq!(requests(&mut gc), [], "it is behind: 3 is its head");
+        gc.completed(N);
+        assert_eq!(requests(&mut gc), [GcRequest::List(N)]);
+        gc.on_listed(N, &has(&[3, -4, 5]));
         assert_eq!(
-            asked(&mut tidy),
+            requests(&mut gc),
             [drop_of(3)],
             "metad's list is older than generation 4"
         );
@@ -154,21 +154,21 @@ mod test {
 
     #[test]
     fn a_deleted_snapshot_that_is_still_pending_on_the_store_is_dropped() {
-        let mut tidy = Tidy::default();
-        tidy.want(N, wanted(6, &[5]));
-        assert_eq!(asked(&mut tidy), [Ask::Read(N)]);
-        tidy.found(N, &has(&[-3, -5, 6]));
-        assert_eq!(asked(&mut tidy), [drop_of(3)]);
+        let mut gc = SnapshotGc::default();
+        gc.set_desired(N, desired(6, &[5]));
+        assert_eq!(requests(&mut gc), [GcRequest::List(N)]);
+        gc.on_listed(N, &has(&[-3, -5, 6]));
+        assert_eq!(requests(&mut gc), [drop_of(3)]);
     }
 
     #[test]
     fn a_removed_slice_is_forgotten() {
-        let mut tidy = Tidy::default();
-        tidy.want(N, wanted(4, &[]));
-        assert_eq!(asked(&mut tidy), [Ask::Read(N)]);
-        tidy.forget(N);
-        tidy.completed(N);
-        tidy.found(N, &has(&[3, 4]));
-        assert_eq!(asked(&mut tidy), []);
+        let mut gc = SnapshotGc::default();
+        gc.set_desired(N, desired(4, &[]));
+        assert_eq!(requests(&mut gc), [GcRequest::List(N)]);
+        gc.forget(N);
+        gc.completed(N);
+        gc.on_listed(N, &has(&[3, 4]));
+        assert_eq!(requests(&mut gc), []);
     }
 }

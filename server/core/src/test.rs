@@ -5,15 +5,15 @@ mod restored_metad;
 
 use crate::reopen::Fault;
 use crate::{
-    Answer, Effect, Event, Memory, Parts, Question, Registered, Request, Server, SliceEnd,
-    SliceNews, StoreNews,
+    Answer, Effect, Event, MetadCall, RegisteredStore, Request, SavedState, Server, ServerConfig,
+    SliceOutcome, SliceUpdate, StoreUpdate,
 };
 use control_state::{Command, DesiredSlice, NewServer, NewStore, Refusal, RefusalCode, Reply};
 use shardmap::map::Shape;
-use shardmap::units::{Incarnation, Life, Moment, Nsid, ServerId, StoreId, VolumeId};
+use shardmap::units::{Incarnation, Moment, Nsid, OpenId, ServerId, StoreId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
-use store::{OpenFacts, Witness};
+use store::{OpenStatus, RevertCheck};
 use uuid::Uuid;
 
 const CLUSTER: Uuid = Uuid::from_u128(1);
@@ -21,7 +21,7 @@ const A: Uuid = Uuid::from_u128(0xa);
 const B: Uuid = Uuid::from_u128(0xb);
 const US: ServerId = ServerId(3);
 
-struct Scene {
+struct Fixture {
     server: Server,
     now: Moment,
 }
@@ -30,16 +30,16 @@ fn path(index: usize) -> PathBuf {
     PathBuf::from(format!("/dev/{index}"))
 }
 
-fn facts(store: Uuid, life: u64) -> OpenFacts {
-    OpenFacts {
+fn open_status(store: Uuid, open_id: u64) -> OpenStatus {
+    OpenStatus {
         store: store.into_bytes(),
         cluster: CLUSTER.into_bytes(),
         incarnation: Incarnation(1),
         lost_at: Incarnation(0),
         clean: true,
-        life: Life(life),
-        set_back: false,
-        superblocks_whole: 2,
+        open_id: OpenId(open_id),
+        reverted: false,
+        valid_superblocks: 2,
         capacity_bytes: 1 << 30,
         free_bytes: 1 << 30,
         replayed: 0,
@@ -48,7 +48,7 @@ fn facts(store: Uuid, life: u64) -> OpenFacts {
     }
 }
 
-fn introduction() -> NewServer {
+fn new_server() -> NewServer {
     NewServer {
         cluster: Some(CLUSTER),
         uuid: Uuid::from_u128(2),
@@ -61,20 +61,24 @@ fn introduction() -> NewServer {
 
 /// Returns the event that says that a reactor accepts connections.
 fn listening(reactor: usize) -> Event {
-    let mut us = introduction();
-    us.address
-        .set_port(us.address.port() + u16::try_from(reactor).unwrap());
-    Event::Listening { reactor, us }
+    let mut registration = new_server();
+    registration
+        .address
+        .set_port(registration.address.port() + u16::try_from(reactor).unwrap());
+    Event::Listening {
+        reactor,
+        registration,
+    }
 }
 
 fn is_listen(effect: &Effect) -> bool {
     *effect == Effect::Request(Request::Listen)
 }
 
-fn asked(effects: &[Effect]) -> Vec<&Question> {
+fn asked(effects: &[Effect]) -> Vec<&MetadCall> {
     let asked = effects.iter().filter_map(|effect| {
-        if let Effect::Ask(question) = effect {
-            Some(question)
+        if let Effect::CallMetad(call) = effect {
+            Some(call)
         } else {
             None
         }
@@ -82,7 +86,7 @@ fn asked(effects: &[Effect]) -> Vec<&Question> {
     asked.collect()
 }
 
-fn opening(effects: &[Effect]) -> Option<&Witness> {
+fn opening(effects: &[Effect]) -> Option<&RevertCheck> {
     effects.iter().find_map(|effect| {
         if let Effect::Request(Request::Open { witness, .. }) = effect {
             Some(witness)
@@ -92,44 +96,44 @@ fn opening(effects: &[Effect]) -> Option<&Witness> {
     })
 }
 
-fn lives(of: &Witness) -> Vec<(Uuid, u64)> {
+fn open_ids(of: &RevertCheck) -> Vec<(Uuid, u64)> {
     let known = of.known.iter();
     known
-        .map(|(store, life)| (Uuid::from_bytes(*store), life.0))
+        .map(|(store, open_id)| (Uuid::from_bytes(*store), open_id.0))
         .collect()
 }
 
-impl Scene {
-    fn begin(disks: usize, memory: Memory) -> (Self, Vec<Effect>) {
-        Self::begin_on(1, disks, memory)
+impl Fixture {
+    fn begin(disks: usize, saved_state: SavedState) -> (Self, Vec<Effect>) {
+        Self::begin_on(1, disks, saved_state)
     }
 
-    fn begin_on(reactors: usize, disks: usize, memory: Memory) -> (Self, Vec<Effect>) {
+    fn begin_on(reactors: usize, disks: usize, saved_state: SavedState) -> (Self, Vec<Effect>) {
         let (now, mut out) = (Moment::default(), Vec::new());
-        let parts = Parts {
+        let config = ServerConfig {
             cluster: CLUSTER,
             paths: (0..disks).map(path).collect(),
             reactors,
         };
-        let server = Server::begin(now, parts, memory, &mut out);
+        let server = Server::begin(now, config, saved_state, &mut out);
         (Self { server, now }, out)
     }
 
-    /// Creates a server whose only store is open and registered. metad has recorded `life` as the store's open ID.
-    fn serving(life: u64) -> Self {
-        let (mut scene, _) = Self::begin(1, Memory::default());
-        scene.look(0, Some(A));
-        scene.open(0, A, life);
-        scene.step(listening(0));
-        scene.reply(Reply::Server(US));
-        scene.reply(Reply::Store(StoreId(7)));
-        let recalled = scene.find(Some(Life(life)));
-        let recall = Request::Recall {
+    /// Creates a server whose only store is open and registered. metad has recorded `open_id` as the store's open ID.
+    fn serving(open_id: u64) -> Self {
+        let (mut fixture, _) = Self::begin(1, SavedState::default());
+        fixture.probe(0, Some(A));
+        fixture.open(0, A, open_id);
+        fixture.step(listening(0));
+        fixture.reply(Reply::Server(US));
+        fixture.reply(Reply::Store(StoreId(7)));
+        let effects = fixture.find(Some(OpenId(open_id)));
+        let check = Request::CheckOpenId {
             store_index: 0,
-            life: Life(life),
+            open_id: OpenId(open_id),
         };
-        assert_eq!(recalled, [Effect::Request(recall)]);
-        scene
+        assert_eq!(effects, [Effect::Request(check)]);
+        fixture
     }
 
     fn step(&mut self, event: Event) -> Vec<Effect> {
@@ -138,20 +142,23 @@ impl Scene {
         out
     }
 
-    fn store(&mut self, index: usize, news: StoreNews) -> Vec<Effect> {
-        self.step(Event::Store(index, news))
+    fn store(&mut self, index: usize, update: StoreUpdate) -> Vec<Effect> {
+        self.step(Event::Store(index, update))
     }
 
-    fn look(&mut self, store_index: usize, store: Option<Uuid>) -> Vec<Effect> {
-        self.step(Event::Looked {
+    fn probe(&mut self, store_index: usize, store: Option<Uuid>) -> Vec<Effect> {
+        self.step(Event::Probed {
             store_index,
             store,
             random: [1, 2],
         })
     }
 
-    fn open(&mut self, index: usize, store: Uuid, life: u64) -> Vec<Effect> {
-        self.store(index, StoreNews::Opened(Box::new(facts(store, life))))
+    fn open(&mut self, index: usize, store: Uuid, open_id: u64) -> Vec<Effect> {
+        self.store(
+            index,
+            StoreUpdate::Opened(Box::new(open_status(store, open_id))),
+        )
     }
 
     fn reply(&mut self, reply: Reply) -> Vec<Effect> {
@@ -159,9 +166,13 @@ impl Scene {
     }
 
     /// Answers the pending lookup: metad knows the store, on this server.
-    fn find(&mut self, life: Option<Life>) -> Vec<Effect> {
+    fn find(&mut self, open_id: Option<OpenId>) -> Vec<Effect> {
         let (id, server) = (StoreId(7), US);
-        let known = Registered { id, server, life };
+        let known = RegisteredStore {
+            id,
+            server,
+            open_id,
+        };
         self.step(Event::Answer(Answer::Found(Some(known))))
     }
 
@@ -180,20 +191,20 @@ impl Scene {
 
 #[test]
 fn the_server_registers_before_its_stores_one_request_at_a_time() {
-    let (mut scene, begun) = Scene::begin(2, Memory::default());
+    let (mut fixture, begun) = Fixture::begin(2, SavedState::default());
     let hosts = Effect::Request(Request::Hosts(Vec::new()));
-    assert_eq!(begun, [hosts, Effect::Look(0), Effect::Look(1)]);
-    scene.look(0, Some(A));
-    scene.look(1, Some(B));
-    assert!(!scene.open(0, A, 5).iter().any(is_listen));
-    assert!(scene.open(1, B, 6).iter().any(is_listen));
-    let us = Question::Command(Command::RegisterServer(introduction()));
-    assert_eq!(asked(&scene.step(listening(0))), [&us]);
+    assert_eq!(begun, [hosts, Effect::Probe(0), Effect::Probe(1)]);
+    fixture.probe(0, Some(A));
+    fixture.probe(1, Some(B));
+    assert!(!fixture.open(0, A, 5).iter().any(is_listen));
+    assert!(fixture.open(1, B, 6).iter().any(is_listen));
+    let registration = MetadCall::Command(Command::RegisterServer(new_server()));
+    assert_eq!(asked(&fixture.step(listening(0))), [&registration]);
     // Only one request to metad is in flight at a time.
-    assert_eq!(scene.store(1, StoreNews::Silent(true)), []);
+    assert_eq!(fixture.store(1, StoreUpdate::Unresponsive(true)), []);
 
     let of = |uuid| {
-        Question::Command(Command::RegisterStore(NewStore {
+        MetadCall::Command(Command::RegisterStore(NewStore {
             cluster: CLUSTER,
             server: US,
             uuid,
@@ -201,32 +212,32 @@ fn the_server_registers_before_its_stores_one_request_at_a_time() {
             address: None,
         }))
     };
-    assert_eq!(asked(&scene.reply(Reply::Server(US))), [&of(A)]);
-    let found = scene.reply(Reply::Store(StoreId(7)));
-    assert_eq!(asked(&found), [&Question::Find(A)]);
-    assert_eq!(asked(&scene.find(Some(Life(5)))), [&of(B)]);
-    let found = scene.reply(Reply::Store(StoreId(8)));
-    assert_eq!(asked(&found), [&Question::Find(B)]);
-    assert_eq!(asked(&scene.find(Some(Life(6)))).len(), 0);
+    assert_eq!(asked(&fixture.reply(Reply::Server(US))), [&of(A)]);
+    let found = fixture.reply(Reply::Store(StoreId(7)));
+    assert_eq!(asked(&found), [&MetadCall::FindStore(A)]);
+    assert_eq!(asked(&fixture.find(Some(OpenId(5)))), [&of(B)]);
+    let found = fixture.reply(Reply::Store(StoreId(8)));
+    assert_eq!(asked(&found), [&MetadCall::FindStore(B)]);
+    assert_eq!(asked(&fixture.find(Some(OpenId(6)))).len(), 0);
     let silent = "the device does not answer; the store accepts no requests until it does";
     let reports = [(0, StoreId(7), None), (1, StoreId(8), Some(silent))];
-    assert_eq!(scene.reports(), reports);
+    assert_eq!(fixture.reports(), reports);
 
     // Each store's open ID is reported, but only after the previous request was answered.
     assert_eq!(
-        asked(&scene.store(0, StoreNews::Recalled(Life(5)))).len(),
+        asked(&fixture.store(0, StoreUpdate::OpenIdConfirmed(OpenId(5)))).len(),
         1
     );
     assert_eq!(
-        asked(&scene.store(1, StoreNews::Recalled(Life(6)))).len(),
+        asked(&fixture.store(1, StoreUpdate::OpenIdConfirmed(OpenId(6)))).len(),
         0
     );
-    let witness = Command::WitnessStore {
+    let witness = Command::RecordOpenId {
         store: StoreId(8),
-        life: Life(6),
+        open_id: OpenId(6),
     };
-    let next = scene.reply(Reply::Done);
-    assert_eq!(asked(&next), [&Question::Command(witness)]);
+    let next = fixture.reply(Reply::Done);
+    assert_eq!(asked(&next), [&MetadCall::Command(witness)]);
 }
 
 #[test]
@@ -235,144 +246,156 @@ fn hosts_are_admitted_after_a_timeout_if_a_disk_is_slow() {
         ("nqn.2026-01.io.ublkstor:clientd:1", 10_000),
         ("nqn.2014-08.org.nvmexpress:uuid:1", 60_000),
     ] {
-        let memory = Memory {
+        let saved_state = SavedState {
             hosts: vec![host.to_owned()],
-            ..Memory::default()
+            ..SavedState::default()
         };
-        let (mut scene, _) = Scene::begin(2, memory);
-        scene.look(0, Some(A));
-        assert!(!scene.open(0, A, 5).iter().any(is_listen));
-        assert!(scene.wait(wait_ms).iter().any(is_listen), "{host}");
-        assert_eq!(scene.server.next_due(), None);
-        scene.look(1, Some(B));
-        assert!(!scene.open(1, B, 5).iter().any(is_listen), "once");
+        let (mut fixture, _) = Fixture::begin(2, saved_state);
+        fixture.probe(0, Some(A));
+        assert!(!fixture.open(0, A, 5).iter().any(is_listen));
+        assert!(fixture.wait(wait_ms).iter().any(is_listen), "{host}");
+        assert_eq!(fixture.server.next_due(), None);
+        fixture.probe(1, Some(B));
+        assert!(!fixture.open(1, B, 5).iter().any(is_listen), "once");
     }
 }
 
 #[test]
 fn a_reverted_store_is_reopened_with_the_open_ids_that_others_know() {
-    let mut scene = Scene::serving(5);
+    let mut fixture = Fixture::serving(5);
     let close = Effect::Request(Request::Close { store_index: 0 });
-    assert_eq!(scene.store(0, StoreNews::Doubted(Life(9))), [close]);
-    assert_eq!(scene.store(0, StoreNews::Doubted(Life(9))), []);
-    let stopped = scene.store(0, StoreNews::Stopped(Life(6)));
-    assert!(stopped.contains(&Effect::Look(0)));
-    let looked = scene.look(0, Some(A));
-    assert_eq!(lives(opening(&looked).unwrap()), [(A, 6), (A, 9)]);
+    assert_eq!(
+        fixture.store(0, StoreUpdate::UnknownOpenId(OpenId(9))),
+        [close]
+    );
+    assert_eq!(fixture.store(0, StoreUpdate::UnknownOpenId(OpenId(9))), []);
+    let stopped = fixture.store(0, StoreUpdate::Stopped(OpenId(6)));
+    assert!(stopped.contains(&Effect::Probe(0)));
+    let probed = fixture.probe(0, Some(A));
+    assert_eq!(open_ids(opening(&probed).unwrap()), [(A, 6), (A, 9)]);
 
-    let failed = scene.store(0, StoreNews::Failed(Fault::SetBack, "reverted".into()));
-    assert_eq!(asked(&failed), [&Question::Find(A)]);
-    let ruling = Question::Command(Command::ReportSetBack { store: StoreId(7) });
-    assert_eq!(asked(&scene.find(Some(Life(9)))), [&ruling]);
+    let failed = fixture.store(0, StoreUpdate::Failed(Fault::Reverted, "reverted".into()));
+    assert_eq!(asked(&failed), [&MetadCall::FindStore(A)]);
+    let report = MetadCall::Command(Command::ReportReverted { store: StoreId(7) });
+    assert_eq!(asked(&fixture.find(Some(OpenId(9)))), [&report]);
     let kept = BTreeSet::from([Nsid(4)]);
-    assert_eq!(scene.reply(Reply::Kept(kept.clone())), [Effect::Look(0)]);
-    let looked = scene.look(0, Some(A));
-    assert_eq!(opening(&looked).unwrap().kept, Some(kept));
-    scene.open(0, A, 10);
-    assert_eq!(scene.reports(), [(0, StoreId(7), None)]);
+    assert_eq!(fixture.reply(Reply::Kept(kept.clone())), [Effect::Probe(0)]);
+    let probed = fixture.probe(0, Some(A));
+    assert_eq!(opening(&probed).unwrap().retained, Some(kept));
+    fixture.open(0, A, 10);
+    assert_eq!(fixture.reports(), [(0, StoreId(7), None)]);
 
     // The reopened store has accounted for the unknown open ID, so it is not presented again.
-    scene.store(0, StoreNews::Poisoned("broken".into()));
-    scene.store(0, StoreNews::Released);
-    assert_eq!(scene.wait(1000), [Effect::Look(0)]);
-    let looked = scene.look(0, Some(A));
-    let witness = opening(&looked).unwrap();
-    assert_eq!((lives(witness), &witness.kept), (vec![(A, 10)], &None));
+    fixture.store(0, StoreUpdate::Poisoned("broken".into()));
+    fixture.store(0, StoreUpdate::Released);
+    assert_eq!(fixture.wait(1000), [Effect::Probe(0)]);
+    let probed = fixture.probe(0, Some(A));
+    let witness = opening(&probed).unwrap();
+    assert_eq!(
+        (open_ids(witness), &witness.retained),
+        (vec![(A, 10)], &None)
+    );
 }
 
 #[test]
 fn a_reverted_store_opens_only_if_metad_allows_it() {
     let refused = Refusal::new(RefusalCode::LastReplica, "the last copy", "");
     let refused = Answer::Refused(refused.to_string());
-    let known = |life| {
+    let known = |open_id| {
         let (id, server) = (StoreId(7), US);
-        Answer::Found(Some(Registered { id, server, life }))
+        Answer::Found(Some(RegisteredStore {
+            id,
+            server,
+            open_id,
+        }))
     };
     let cases: [(&[Answer], Option<&str>); 3] = [
         (&[Answer::Found(None)], None),
         (&[known(None)], Some("finish the upgrade first")),
-        (&[known(Some(Life(9))), refused], Some("the last copy")),
+        (&[known(Some(OpenId(9))), refused], Some("the last copy")),
     ];
-    for (answers, why) in cases {
-        let lives = BTreeMap::from([(A, Life(9))]);
-        let memory = Memory {
-            lives,
-            ..Memory::default()
+    for (answers, reason) in cases {
+        let open_ids = BTreeMap::from([(A, OpenId(9))]);
+        let saved_state = SavedState {
+            open_ids,
+            ..SavedState::default()
         };
-        let (mut scene, _) = Scene::begin(1, memory);
-        scene.look(0, Some(A));
-        scene.store(0, StoreNews::Failed(Fault::SetBack, "reverted".into()));
-        let last = answers.iter().map(|a| scene.step(Event::Answer(a.clone())));
+        let (mut fixture, _) = Fixture::begin(1, saved_state);
+        fixture.probe(0, Some(A));
+        fixture.store(0, StoreUpdate::Failed(Fault::Reverted, "reverted".into()));
+        let last = answers
+            .iter()
+            .map(|a| fixture.step(Event::Answer(a.clone())));
         let last = last.last().unwrap();
-        let Some(why) = why else {
-            assert!(last.contains(&Effect::Look(0)));
-            let looked = scene.look(0, Some(A));
-            assert_eq!(opening(&looked).unwrap().kept, Some(BTreeSet::new()));
+        let Some(reason) = reason else {
+            assert!(last.contains(&Effect::Probe(0)));
+            let probed = fixture.probe(0, Some(A));
+            assert_eq!(opening(&probed).unwrap().retained, Some(BTreeSet::new()));
             continue;
         };
         assert!(
-            matches!(&last[..], [Effect::NotOpened(said)] if said.contains(why)),
+            matches!(&last[..], [Effect::NotOpened(message)] if message.contains(reason)),
             "{last:?}"
         );
-        assert!(scene.wait(1000).contains(&Effect::Look(0)));
+        assert!(fixture.wait(1000).contains(&Effect::Probe(0)));
     }
 }
 
 #[test]
 fn metad_is_not_asked_about_an_unidentified_store() {
     let stores = BTreeMap::from([(path(0), B)]);
-    let memory = Memory {
+    let saved_state = SavedState {
         stores,
-        ..Memory::default()
+        ..SavedState::default()
     };
-    let (mut scene, _) = Scene::begin(1, memory);
-    scene.look(0, None);
-    let failed = scene.store(0, StoreNews::Failed(Fault::SetBack, "reverted".into()));
+    let (mut fixture, _) = Fixture::begin(1, saved_state);
+    fixture.probe(0, None);
+    let failed = fixture.store(0, StoreUpdate::Failed(Fault::Reverted, "reverted".into()));
     assert_eq!(
         asked(&failed).len(),
         0,
         "the disk may hold another store now"
     );
-    assert!(scene.wait(1000).contains(&Effect::Look(0)));
+    assert!(fixture.wait(1000).contains(&Effect::Probe(0)));
 }
 
 #[test]
 fn of_a_disk_and_its_copy_the_one_that_served_last_is_served() {
-    let memory = Memory {
+    let saved_state = SavedState {
         stores: BTreeMap::from([(path(1), A)]),
-        ..Memory::default()
+        ..SavedState::default()
     };
-    let (mut scene, _) = Scene::begin(2, memory.clone());
+    let (mut fixture, _) = Fixture::begin(2, saved_state.clone());
     // The copy is probed first, and waits for the probe of the original.
-    assert!(opening(&scene.look(0, Some(A))).is_none());
-    assert!(opening(&scene.look(1, Some(A))).is_some());
-    scene.open(1, A, 5);
-    assert_eq!(scene.wait(1000), [Effect::Look(0)]);
-    let refused = scene.look(0, Some(A));
+    assert!(opening(&fixture.probe(0, Some(A))).is_none());
+    assert!(opening(&fixture.probe(1, Some(A))).is_some());
+    fixture.open(1, A, 5);
+    assert_eq!(fixture.wait(1000), [Effect::Probe(0)]);
+    let refused = fixture.probe(0, Some(A));
     assert!(
-        matches!(&refused[..], [Effect::NotOpened(why)] if why.starts_with("/dev/0 has the same store as /dev/1"))
+        matches!(&refused[..], [Effect::NotOpened(reason)] if reason.starts_with("/dev/0 has the same store as /dev/1"))
     );
-    let doubt = |scene: &Scene| scene.server.doubt_about(1).map(str::to_owned);
-    assert!(doubt(&scene).is_some_and(|why| why.starts_with("/dev/0 has")));
+    let warning = |fixture: &Fixture| fixture.server.duplicate_warning(1).map(str::to_owned);
+    assert!(warning(&fixture).is_some_and(|reason| reason.starts_with("/dev/0 has")));
     // The reason is logged only once.
-    scene.wait(2000);
-    assert_eq!(scene.look(0, Some(A)), []);
-    scene.wait(4000);
-    scene.look(0, None);
-    assert_eq!(doubt(&scene), None);
+    fixture.wait(2000);
+    assert_eq!(fixture.probe(0, Some(A)), []);
+    fixture.wait(4000);
+    fixture.probe(0, None);
+    assert_eq!(warning(&fixture), None);
 
     // Without the original, the copy counts as a disk that has moved.
-    let (mut scene, _) = Scene::begin(2, memory);
-    scene.look(1, None);
-    assert!(opening(&scene.look(0, Some(A))).is_some());
-    let opened = scene.open(0, A, 5);
+    let (mut fixture, _) = Fixture::begin(2, saved_state);
+    fixture.probe(1, None);
+    assert!(opening(&fixture.probe(0, Some(A))).is_some());
+    let opened = fixture.open(0, A, 5);
     let moved = BTreeMap::from([(path(0), A)]);
-    assert!(opened.contains(&Effect::KeepStores(moved)));
+    assert!(opened.contains(&Effect::SaveStores(moved)));
 }
 
 #[test]
 fn the_server_registers_again_with_a_restored_metad_and_must_get_the_same_id() {
-    let mut scene = Scene::serving(5);
+    let mut fixture = Fixture::serving(5);
     let desired = |lineage: u64| Event::Desired {
         index: lineage << 48 | 9,
         slices: Vec::new(),
@@ -380,111 +403,121 @@ fn the_server_registers_again_with_a_restored_metad_and_must_get_the_same_id() {
     };
     let hosts = vec!["h".to_owned()];
     let kept = [
-        Effect::KeepHosts(hosts.clone()),
+        Effect::SaveHosts(hosts.clone()),
         Effect::Request(Request::Hosts(hosts)),
     ];
-    assert_eq!(scene.step(desired(0)), kept);
-    assert_eq!(scene.server.seen(), 9);
-    let again = scene.step(desired(1));
-    let us = Question::Command(Command::RegisterServer(introduction()));
-    assert_eq!(asked(&again), [&us]);
-    let store = scene.reply(Reply::Server(US));
+    assert_eq!(fixture.step(desired(0)), kept);
+    assert_eq!(fixture.server.desired_index(), 9);
+    let again = fixture.step(desired(1));
+    let registration = MetadCall::Command(Command::RegisterServer(new_server()));
+    assert_eq!(asked(&again), [&registration]);
+    let store = fixture.reply(Reply::Server(US));
     assert!(matches!(
         asked(&store)[..],
-        [Question::Command(Command::RegisterStore(_))]
+        [MetadCall::Command(Command::RegisterStore(_))]
     ));
-    scene.reply(Reply::Store(StoreId(7)));
-    scene.find(None);
+    fixture.reply(Reply::Store(StoreId(7)));
+    fixture.find(None);
 
-    scene.step(desired(2));
-    let other = scene.reply(Reply::Server(ServerId(4)));
-    assert!(matches!(&other[0], Effect::End(why) if why.contains("server-4, and not as server-3")));
+    fixture.step(desired(2));
+    let other = fixture.reply(Reply::Server(ServerId(4)));
+    assert!(
+        matches!(&other[0], Effect::Exit(reason) if reason.contains("server-4, and not as server-3"))
+    );
 }
 
 #[test]
 fn stores_register_with_their_reactors_address_once_all_reactors_listen() {
-    let (mut scene, _) = Scene::begin_on(2, 2, Memory::default());
+    let (mut fixture, _) = Fixture::begin_on(2, 2, SavedState::default());
     for (index, store) in [(0, A), (1, B)] {
-        scene.look(index, Some(store));
-        scene.open(index, store, 5);
+        fixture.probe(index, Some(store));
+        fixture.open(index, store, 5);
     }
-    assert_eq!(asked(&scene.step(listening(1))), [] as [&Question; 0]);
-    let us = Question::Command(Command::RegisterServer(introduction()));
-    assert_eq!(asked(&scene.step(listening(0))), [&us]);
+    assert_eq!(asked(&fixture.step(listening(1))), [] as [&MetadCall; 0]);
+    let registration = MetadCall::Command(Command::RegisterServer(new_server()));
+    assert_eq!(asked(&fixture.step(listening(0))), [&registration]);
     let address_in = |effects: &[Effect]| match asked(effects)[..] {
-        [Question::Command(Command::RegisterStore(new))] => new.address,
+        [MetadCall::Command(Command::RegisterStore(new))] => new.address,
         _ => panic!("{effects:?}"),
     };
     assert_eq!(
-        address_in(&scene.reply(Reply::Server(US))),
+        address_in(&fixture.reply(Reply::Server(US))),
         None,
         "the server's"
     );
-    scene.reply(Reply::Store(StoreId(7)));
-    let second = address_in(&scene.find(None));
+    fixture.reply(Reply::Store(StoreId(7)));
+    let second = address_in(&fixture.find(None));
     assert_eq!(second, Some("10.0.0.1:4421".parse().unwrap()));
 }
 
 #[test]
 fn a_server_exits_if_metad_refuses_its_registration() {
-    let (mut scene, _) = Scene::begin(1, Memory::default());
-    scene.step(listening(0));
-    let refused = scene.step(Event::Answer(Answer::Refused("its name is taken".into())));
-    let why = "metad refused this server: its name is taken";
-    assert_eq!(refused, [Effect::End(why.to_owned())]);
+    let (mut fixture, _) = Fixture::begin(1, SavedState::default());
+    fixture.step(listening(0));
+    let refused = fixture.step(Event::Answer(Answer::Refused("its name is taken".into())));
+    let reason = "metad refused this server: its name is taken";
+    assert_eq!(refused, [Effect::Exit(reason.to_owned())]);
 }
 
 #[test]
 fn a_poisoned_store_stays_out_of_service_when_its_device_responds() {
-    let mut scene = Scene::serving(5);
-    scene.store(0, StoreNews::Poisoned("broken".into()));
-    scene.store(0, StoreNews::Silent(false));
-    let why = "out of service, will be reopened: broken";
-    assert_eq!(scene.reports(), [(0, StoreId(7), Some(why))]);
-    assert_eq!(scene.server.next_due(), None, "its device is not released");
+    let mut fixture = Fixture::serving(5);
+    fixture.store(0, StoreUpdate::Poisoned("broken".into()));
+    fixture.store(0, StoreUpdate::Unresponsive(false));
+    let reason = "out of service, will be reopened: broken";
+    assert_eq!(fixture.reports(), [(0, StoreId(7), Some(reason))]);
+    assert_eq!(
+        fixture.server.next_due(),
+        None,
+        "its device is not released"
+    );
 }
 
 #[test]
 fn a_disk_that_moves_to_another_path_keeps_its_store_id() {
-    let (mut scene, _) = Scene::begin(2, Memory::default());
-    scene.look(0, Some(A));
-    scene.look(1, None);
-    scene.open(0, A, 5);
-    scene.store(1, StoreNews::Failed(Fault::Absent, "absent".into()));
-    scene.step(listening(0));
-    scene.reply(Reply::Server(US));
-    scene.reply(Reply::Store(StoreId(7)));
-    scene.find(None);
-    scene.store(0, StoreNews::Poisoned("pulled".into()));
-    scene.store(0, StoreNews::Released);
-    scene.wait(1000);
-    scene.look(0, None);
-    scene.store(0, StoreNews::Failed(Fault::Absent, "absent".into()));
-    assert_eq!(scene.reports().len(), 1, "it is faulted, and not forgotten");
-    scene.look(1, Some(A));
-    scene.open(1, A, 6);
-    scene.reply(Reply::Store(StoreId(7)));
-    scene.find(None);
-    assert_eq!(scene.reports(), [(1, StoreId(7), None)]);
+    let (mut fixture, _) = Fixture::begin(2, SavedState::default());
+    fixture.probe(0, Some(A));
+    fixture.probe(1, None);
+    fixture.open(0, A, 5);
+    fixture.store(1, StoreUpdate::Failed(Fault::Absent, "absent".into()));
+    fixture.step(listening(0));
+    fixture.reply(Reply::Server(US));
+    fixture.reply(Reply::Store(StoreId(7)));
+    fixture.find(None);
+    fixture.store(0, StoreUpdate::Poisoned("pulled".into()));
+    fixture.store(0, StoreUpdate::Released);
+    fixture.wait(1000);
+    fixture.probe(0, None);
+    fixture.store(0, StoreUpdate::Failed(Fault::Absent, "absent".into()));
+    assert_eq!(
+        fixture.reports().len(),
+        1,
+        "it is faulted, and not forgotten"
+    );
+    fixture.probe(1, Some(A));
+    fixture.open(1, A, 6);
+    fixture.reply(Reply::Store(StoreId(7)));
+    fixture.find(None);
+    assert_eq!(fixture.reports(), [(1, StoreId(7), None)]);
 }
 
 #[test]
 fn a_blank_disk_is_to_be_replaced_if_a_store_was_at_its_path_and_prepared_otherwise() {
-    let (mut scene, _) = Scene::begin(2, Memory::default());
-    scene.look(0, Some(A));
-    scene.look(1, None);
-    scene.open(0, A, 5);
+    let (mut fixture, _) = Fixture::begin(2, SavedState::default());
+    fixture.probe(0, Some(A));
+    fixture.probe(1, None);
+    fixture.open(0, A, 5);
     let blank = || {
-        let why = store::OpenFault::NotAStore { path: "/d".into() };
-        StoreNews::Failed(Fault::Medium, why.to_string())
+        let reason = store::OpenFault::NotAStore { path: "/d".into() };
+        StoreUpdate::Failed(Fault::Medium, reason.to_string())
     };
-    let new = format!("{:?}", scene.store(1, blank()));
+    let new = format!("{:?}", fixture.store(1, blank()));
     assert!(new.contains("`ubsctl store prepare /d`"), "{new}");
-    scene.store(0, StoreNews::Poisoned("pulled".into()));
-    scene.store(0, StoreNews::Released);
-    scene.wait(1000);
-    scene.look(0, None);
-    let known = format!("{:?}", scene.store(0, blank()));
+    fixture.store(0, StoreUpdate::Poisoned("pulled".into()));
+    fixture.store(0, StoreUpdate::Released);
+    fixture.wait(1000);
+    fixture.probe(0, None);
+    let known = format!("{:?}", fixture.store(0, blank()));
     assert!(
         known.contains(&format!("`ubsctl store replace {A} /d`")),
         "{known}"
@@ -493,7 +526,7 @@ fn a_blank_disk_is_to_be_replaced_if_a_store_was_at_its_path_and_prepared_otherw
 
 #[test]
 fn a_slice_is_created_on_the_assigned_store_and_confirmed() {
-    let mut scene = Scene::serving(5);
+    let mut fixture = Fixture::serving(5);
     let slice = DesiredSlice {
         store: StoreId(7),
         store_uuid: A,
@@ -510,40 +543,40 @@ fn a_slice_is_created_on_the_assigned_store_and_confirmed() {
         generations: None,
         backup: String::new(),
     };
-    let wanted = scene.step(Event::Desired {
+    let wanted = fixture.step(Event::Desired {
         index: 9,
         slices: vec![slice],
         host_nqns: Vec::new(),
     });
     let made = |e: &Effect| matches!(e, Effect::Request(Request::Create { store_index: 0, .. }));
     assert!(wanted.iter().any(made), "{wanted:?}");
-    let end = SliceEnd::Made {
+    let end = SliceOutcome::Created {
         incomplete: false,
-        arriving: false,
+        restoring: false,
         size_blocks: 4096,
     };
-    let done = scene.step(Event::Slice(Nsid(4), SliceNews::Done(end)));
+    let done = fixture.step(Event::Slice(Nsid(4), SliceUpdate::Done(end)));
     let confirm = Command::ConfirmSlice {
         store: StoreId(7),
         nsid: Nsid(4),
         size_blocks: 4096,
     };
-    assert_eq!(asked(&done), [&Question::Command(confirm)]);
+    assert_eq!(asked(&done), [&MetadCall::Command(confirm)]);
 }
 
 #[test]
 fn a_refused_store_registration_is_retried() {
-    let (mut scene, _) = Scene::begin(1, Memory::default());
-    scene.look(0, Some(A));
-    scene.open(0, A, 5);
-    scene.step(listening(0));
-    scene.reply(Reply::Server(US));
+    let (mut fixture, _) = Fixture::begin(1, SavedState::default());
+    fixture.probe(0, Some(A));
+    fixture.open(0, A, 5);
+    fixture.step(listening(0));
+    fixture.reply(Reply::Server(US));
     let served = "store-7 is served by s2";
-    let refused = scene.step(Event::Answer(Answer::Refused(served.into())));
+    let refused = fixture.step(Event::Answer(Answer::Refused(served.into())));
     assert_eq!(refused, []);
-    let again = scene.wait(30_000);
+    let again = fixture.wait(30_000);
     assert!(matches!(
         asked(&again)[..],
-        [Question::Command(Command::RegisterStore(_))]
+        [MetadCall::Command(Command::RegisterStore(_))]
     ));
 }

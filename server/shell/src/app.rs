@@ -2,13 +2,13 @@
 //! resilvers and the healer, and exchanges messages with the control thread.
 
 use crate::heal::Healer;
-use crate::messages::{Figures, News, Order, Tell};
-use crate::namespaces::{Notable, Slices};
-use crate::offline_resilver::Hosting;
-use crate::store_stats::Fill;
+use crate::messages::{EventSender, ReactorEvent, ReactorRequest, ReactorState};
+use crate::namespaces::{AppEvent, Slices};
+use crate::offline_resilver::OfflineVolumes;
+use crate::store_stats::StoreStats;
 use crate::tokens::{
-    ROOM_CONTROL, ROOM_HEALER, ROOM_HEALER_INITIATOR, ROOM_INITIATOR, ROOM_STORE, ROOM_TARGET,
-    ROOM_VOLUMES,
+    OWNER_CONTROL, OWNER_HEALER, OWNER_HEALER_INITIATOR, OWNER_INITIATOR, OWNER_STORE,
+    OWNER_TARGET, OWNER_VOLUMES,
 };
 use nvmf::target::Target;
 use reactor::{App, Completion, Driver, Mailbox};
@@ -17,8 +17,8 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use storaged_core::heal::Healing;
-use storaged_core::{Request, SliceNews, StoreNews};
-use store::{ScrubPace, Witness};
+use storaged_core::{Request, SliceUpdate, StoreUpdate};
+use store::{RevertCheck, ScrubPace};
 use uuid::Uuid;
 
 /// The phase of the daemon, from start to shutdown.
@@ -37,15 +37,15 @@ enum Stage {
 pub struct Storaged {
     paths: Vec<PathBuf>,
     listen: SocketAddr,
-    orders: Mailbox<Order>,
-    news: Tell,
+    requests: Mailbox<ReactorRequest>,
+    event_sender: EventSender,
     target: Target,
-    hosting: Hosting,
+    offline_volumes: OfflineVolumes,
     slices: Slices,
     healer: Option<Healer>,
     stage: Stage,
     /// Whether the control thread still receives events. If it does not, the stores are closed as for a normal stop.
-    is_heard: bool,
+    control_is_alive: bool,
 }
 
 impl fmt::Debug for Storaged {
@@ -61,40 +61,40 @@ impl Storaged {
     /// Creates the application for the stores at `paths`, served by `target` at `listen`. Stores open only when the
     /// control thread requests it.
     ///
-    /// `fills` has one entry for each store. The target's completion owner must be [`ROOM_TARGET`], and the doorbell of
-    /// `orders` must have the token [`CONTROL_TOKEN`](crate::CONTROL_TOKEN).
+    /// `store_stats` has one entry for each store. The target's completion owner must be [`OWNER_TARGET`], and the doorbell of
+    /// `requests` must have the token [`CONTROL_TOKEN`](crate::CONTROL_TOKEN).
     pub fn new(
-        (paths, fills): (Vec<PathBuf>, Arc<[Fill]>),
+        (paths, store_stats): (Vec<PathBuf>, Arc<[StoreStats]>),
         (listen, target): (SocketAddr, Target),
-        hosting: Hosting,
-        orders: Mailbox<Order>,
-        news: Tell,
+        offline_volumes: OfflineVolumes,
+        requests: Mailbox<ReactorRequest>,
+        event_sender: EventSender,
     ) -> Self {
-        assert_eq!(paths.len(), fills.len(), "statistics for each store");
+        assert_eq!(paths.len(), store_stats.len(), "statistics for each store");
         Self {
             paths,
             listen,
-            orders,
-            news,
+            requests,
+            event_sender,
             target,
-            hosting,
-            slices: Slices::new(fills),
+            offline_volumes,
+            slices: Slices::new(store_stats),
             healer: None,
             stage: Stage::Waiting,
-            is_heard: true,
+            control_is_alive: true,
         }
     }
 
     /// Sets the pace at which each store is scrubbed once it is open.
     #[must_use]
-    pub fn scrubbed(mut self, pace: Option<ScrubPace>) -> Self {
-        self.slices.scrub_at(pace);
+    pub fn with_scrub(mut self, pace: Option<ScrubPace>) -> Self {
+        self.slices.set_scrub_pace(pace);
         self
     }
 
     /// Sets whether stores on files punch holes where space is freed. They do by default.
     #[must_use]
-    pub const fn trimming_files(mut self, trim_files: bool) -> Self {
+    pub const fn with_trim_files(mut self, trim_files: bool) -> Self {
         self.slices.trim_files = trim_files;
         self
     }
@@ -102,15 +102,15 @@ impl Storaged {
     /// Enables the healing of corrupt blocks from replicas on other servers. `server` is the identity with which this
     /// server connects to them.
     #[must_use]
-    pub fn healed(mut self, server: Uuid) -> Self {
+    pub fn with_healing(mut self, server: Uuid) -> Self {
         self.healer = Some(Healer::new(server));
         self
     }
 
-    /// Reports every command that a store executes as [`News::Performed`], for runs that are checked against the TLA+
+    /// Reports every command that a store executes as [`ReactorEvent::Executed`], for runs that are checked against the TLA+
     /// models.
     #[must_use]
-    pub fn recording_commands(mut self) -> Self {
+    pub fn with_command_trace(mut self) -> Self {
         self.slices.record_commands();
         self
     }
@@ -125,41 +125,46 @@ impl Storaged {
     }
 
     /// Returns the volumes that are attached here for an offline resilver.
-    pub fn hosting(&self) -> &Hosting {
-        &self.hosting
+    pub fn offline_volumes(&self) -> &OfflineVolumes {
+        &self.offline_volumes
     }
 
-    fn on_order(&mut self, io: &mut dyn Driver, order: Order) {
-        match order {
-            Order::Request(request) => self.on_request(io, request),
-            Order::Maintain(grant, rollback) => self.hosting.begin(io, &grant, rollback),
-            Order::LetGo(volume) => self.hosting.let_go(io, volume),
-            Order::Abandon(volume) => {
-                let why = "it could not be detached cleanly".into();
-                self.hosting.abandon(io, volume, why);
+    fn on_message(&mut self, io: &mut dyn Driver, message: ReactorRequest) {
+        match message {
+            ReactorRequest::Server(request) => self.on_server_request(io, request),
+            ReactorRequest::Attach(grant, rollback) => {
+                self.offline_volumes.attach(io, &grant, rollback)
             }
-            Order::Generations(volume, generations) => {
-                self.hosting.set_generations(io, volume, generations);
+            ReactorRequest::Detach(volume) => self.offline_volumes.detach(io, volume),
+            ReactorRequest::Abandon(volume) => {
+                let reason = "it could not be detached cleanly".into();
+                self.offline_volumes.abandon(io, volume, reason);
             }
-            Order::Metad(answer) => self.hosting.on_metad(io, answer),
-            Order::Replicas(volume, replicas) => {
+            ReactorRequest::Generations(volume, generations) => {
+                self.offline_volumes
+                    .set_generations(io, volume, generations);
+            }
+            ReactorRequest::Metad(answer) => self.offline_volumes.on_metad(io, answer),
+            ReactorRequest::Replicas(volume, replicas) => {
                 if let Some(healer) = &mut self.healer {
                     healer.on_replicas(io, &mut self.slices, volume, replicas);
                 }
             }
-            Order::Bring(brought) => self.slices.bring(io, brought),
-            Order::Look(look) => (look.0)(Figures {
+            ReactorRequest::Restore(restore_request) => {
+                self.slices.submit_restore(io, restore_request)
+            }
+            ReactorRequest::Inspect(inspect) => (inspect.0)(ReactorState {
                 slices: &self.slices,
                 target: &self.target,
-                hosting: &self.hosting,
+                offline_volumes: &self.offline_volumes,
                 healing: self.healer.as_ref().map(Healer::healing),
                 reactor: io.counters(),
             }),
-            Order::Stop => self.stop(io),
+            ReactorRequest::Stop => self.stop(io),
         }
     }
 
-    fn on_request(&mut self, io: &mut dyn Driver, request: Request) {
+    fn on_server_request(&mut self, io: &mut dyn Driver, request: Request) {
         match request {
             Request::Open {
                 store_index,
@@ -167,9 +172,15 @@ impl Storaged {
                 witness,
             } => self.open(io, store_index, (cluster, witness)),
             Request::Close { store_index } => self.slices.close(io, store_index),
-            Request::Recall { store_index, life } => {
-                if let Some(life) = self.slices.recall(store_index, life) {
-                    self.tell(News::Store(store_index, StoreNews::Recalled(life)));
+            Request::CheckOpenId {
+                store_index,
+                open_id,
+            } => {
+                if let Some(open_id) = self.slices.check_open_id(store_index, open_id) {
+                    self.send_event(ReactorEvent::Store(
+                        store_index,
+                        StoreUpdate::OpenIdConfirmed(open_id),
+                    ));
                 }
             }
             Request::Listen => self.listen(io),
@@ -193,10 +204,11 @@ impl Storaged {
         }
     }
 
-    fn open(&mut self, io: &mut dyn Driver, store_index: usize, whose: (Uuid, Witness)) {
+    fn open(&mut self, io: &mut dyn Driver, store_index: usize, identity: (Uuid, RevertCheck)) {
         if matches!(self.stage, Stage::Waiting | Stage::Serving) {
             let path = &self.paths[store_index];
-            self.slices.open(io, ROOM_STORE, store_index, path, whose);
+            self.slices
+                .open(io, OWNER_STORE, store_index, path, identity);
         }
     }
 
@@ -208,7 +220,7 @@ impl Storaged {
             Ok(address) => {
                 tracing::info!(%address, "listening");
                 self.stage = Stage::Serving;
-                self.tell(News::Listening { address });
+                self.send_event(ReactorEvent::Listening { address });
             }
             Err(error) => panic!("{error}"),
         }
@@ -232,34 +244,34 @@ impl Storaged {
         }
     }
 
-    fn on_notable(&mut self, io: &mut dyn Driver, notable: Notable) {
-        match notable {
-            Notable::Store(store_index, news) => {
-                log(&self.paths[store_index], &news);
-                if let StoreNews::Opened(_) = news {
+    fn on_app_event(&mut self, io: &mut dyn Driver, app_event: AppEvent) {
+        match app_event {
+            AppEvent::Store(store_index, event) => {
+                log(&self.paths[store_index], &event);
+                if let StoreUpdate::Opened(_) = event {
                     self.slices.scrub(io, store_index);
                     // Standard hosts may have scanned the namespaces before the store opened.
                     self.target.namespaces_changed(io);
                 }
-                self.tell(News::Store(store_index, news));
+                self.send_event(ReactorEvent::Store(store_index, event));
                 self.finish_if_closed();
             }
-            Notable::Slice(nsid, news) => {
-                if let SliceNews::Done(_) = &news {
+            AppEvent::Slice(nsid, event) => {
+                if let SliceUpdate::Done(_) = &event {
                     self.target.namespaces_changed(io);
-                } else if news == SliceNews::CloneWaits {
+                } else if event == SliceUpdate::CloneWaits {
                     tracing::info!(%nsid, "a clone's slice waits until its parent snapshot is complete on this store");
                 }
-                self.tell(News::Slice(nsid, news));
+                self.send_event(ReactorEvent::Slice(nsid, event));
             }
-            Notable::Performed(performed) => self.tell(News::Performed(performed)),
+            AppEvent::Executed(executed) => self.send_event(ReactorEvent::Executed(executed)),
         }
     }
 
-    fn tell(&mut self, news: News) {
-        if !(self.news)(news) && self.is_heard {
+    fn send_event(&mut self, event: ReactorEvent) {
+        if !(self.event_sender)(event) && self.control_is_alive {
             tracing::error!("the control thread has ended; stopping");
-            self.is_heard = false;
+            self.control_is_alive = false;
         }
     }
 
@@ -274,93 +286,95 @@ impl Storaged {
     fn heal(&mut self, io: &mut dyn Driver) -> bool {
         let serving = self.is_serving();
         let Some(healer) = &mut self.healer else {
-            self.slices.log_found();
+            self.slices.log_corrupt_blocks();
             return false;
         };
         if !serving {
             return false;
         }
-        let asked = healer.settle(io, &mut self.slices);
+        let lookup = healer.process_events(io, &mut self.slices);
         let any = self.slices.has_events();
-        if let Some(volume) = asked {
-            self.tell(News::FindReplicas(volume));
+        if let Some(volume) = lookup {
+            self.send_event(ReactorEvent::FindReplicas(volume));
         }
         any
     }
 
-    fn settle(&mut self, io: &mut dyn Driver) {
-        for news in self.hosting.take_news() {
-            self.tell(News::Maintenance(news));
+    fn process_events(&mut self, io: &mut dyn Driver) {
+        for event in self.offline_volumes.take_outbox() {
+            self.send_event(ReactorEvent::OfflineResilver(event));
         }
         loop {
-            while let Some(notable) = self.slices.next_notable() {
-                self.on_notable(io, notable);
+            while let Some(app_event) = self.slices.next_app_event() {
+                self.on_app_event(io, app_event);
             }
             // A store may answer these requests at once, which produces more events.
             let mut any = self.slices.submit_queued(io);
-            any |= self.slices.deallocate(io) || self.slices.tidy(io);
-            any |= self.slices.submit_arrived(io) || self.slices.put_off_awaited(io);
+            any |= self.slices.deallocate(io) || self.slices.collect_snapshots(io);
+            any |= self.slices.submit_unblocked(io) || self.slices.expire_waiting(io);
             if !any && !self.heal(io) {
                 break;
             }
         }
-        for (nsid, range) in self.slices.take_awaited() {
-            self.tell(News::Awaited(nsid, range));
+        for (nsid, range) in self.slices.take_needed_blocks() {
+            self.send_event(ReactorEvent::BlocksNeeded(nsid, range));
         }
         for reply in self.slices.take_replies() {
             self.target.reply(io, reply);
         }
-        if !self.is_heard {
+        if !self.control_is_alive {
             self.stop(io);
         }
     }
 }
 
 /// Logs the changes in a store's state that an operator needs to see.
-fn log(path: &Path, news: &StoreNews) {
+fn log(path: &Path, event: &StoreUpdate) {
     let path = path.display();
-    match news {
-        StoreNews::Opened(facts) => {
-            let uuid = Uuid::from_bytes(facts.store);
-            tracing::info!(%path, %uuid, incarnation = facts.incarnation.0, clean = facts.clean,
-                slices = facts.slices.len(), replayed = facts.replayed, "store open");
-            if facts.set_back && facts.slices.is_empty() {
+    match event {
+        StoreUpdate::Opened(open_status) => {
+            let uuid = Uuid::from_bytes(open_status.store);
+            tracing::info!(%path, %uuid, incarnation = open_status.incarnation.0, clean = open_status.clean,
+                slices = open_status.slices.len(), replayed = open_status.replayed, "store open");
+            if open_status.reverted && open_status.slices.is_empty() {
                 tracing::warn!(%path, "an empty store replaces one that was in service; \
                     it will be resilvered from the other replicas");
-            } else if facts.set_back {
+            } else if open_status.reverted {
                 tracing::error!(%path, "the store was reverted to an older state; \
                     slices that have other replicas will be resilvered");
             }
-            if facts.clean && facts.superblocks_whole < 2 {
+            if open_status.clean && open_status.valid_superblocks < 2 {
                 tracing::warn!(%path, "one copy of the superblock was corrupt and has been rewritten");
             }
         }
-        StoreNews::Poisoned(why) => tracing::error!(%path, why = why, "store out of service"),
-        StoreNews::Silent(true) => {
+        StoreUpdate::Poisoned(reason) => {
+            tracing::error!(%path, why = reason, "store out of service")
+        }
+        StoreUpdate::Unresponsive(true) => {
             tracing::error!(%path, "the device does not answer; the store accepts no requests until it does");
         }
-        StoreNews::Silent(false) => tracing::info!(%path, "the device answers again"),
-        StoreNews::Stopped(_) => tracing::info!(%path, "store closed, clean"),
-        StoreNews::Grown(growth) => {
+        StoreUpdate::Unresponsive(false) => tracing::info!(%path, "the device answers again"),
+        StoreUpdate::Stopped(_) => tracing::info!(%path, "store closed, clean"),
+        StoreUpdate::Grown(growth) => {
             tracing::info!(%path, before = growth.capacity_bytes_before, bytes = growth.capacity_bytes,
                 device = growth.device_bytes, "store grown");
         }
         // The control thread logs these, once for each reason.
-        StoreNews::Failed(..)
-        | StoreNews::Released
-        | StoreNews::Doubted(_)
-        | StoreNews::Recalled(_) => {}
+        StoreUpdate::Failed(..)
+        | StoreUpdate::Released
+        | StoreUpdate::UnknownOpenId(_)
+        | StoreUpdate::OpenIdConfirmed(_) => {}
     }
 }
 
 impl App for Storaged {
     fn on_completion(&mut self, io: &mut dyn Driver, completion: Completion) {
-        match completion.token.room {
-            ROOM_TARGET => self.target.on_completion(io, &mut self.slices, completion),
-            ROOM_STORE => self.slices.on_completion(io, completion),
-            ROOM_VOLUMES | ROOM_INITIATOR if !self.is_serving() => {}
-            ROOM_VOLUMES | ROOM_INITIATOR => self.hosting.on_completion(io, completion),
-            ROOM_HEALER | ROOM_HEALER_INITIATOR => {
+        match completion.token.owner {
+            OWNER_TARGET => self.target.on_completion(io, &mut self.slices, completion),
+            OWNER_STORE => self.slices.on_completion(io, completion),
+            OWNER_VOLUMES | OWNER_INITIATOR if !self.is_serving() => {}
+            OWNER_VOLUMES | OWNER_INITIATOR => self.offline_volumes.on_completion(io, completion),
+            OWNER_HEALER | OWNER_HEALER_INITIATOR => {
                 let healer = self
                     .healer
                     .as_mut()
@@ -369,25 +383,25 @@ impl App for Storaged {
                     healer.on_completion(io, &mut self.slices, completion);
                 }
             }
-            ROOM_CONTROL => {
-                while let Some(order) = self.orders.recv() {
-                    self.on_order(io, order);
+            OWNER_CONTROL => {
+                while let Some(request) = self.requests.recv() {
+                    self.on_message(io, request);
                 }
             }
-            room => unreachable!("no completion owner {room} in storaged"),
+            owner => unreachable!("no completion owner {owner} in storaged"),
         }
-        self.settle(io);
+        self.process_events(io);
     }
 
-    fn on_turn_end(&mut self, io: &mut dyn Driver) {
+    fn on_iteration_end(&mut self, io: &mut dyn Driver) {
         if self.is_serving() {
-            self.hosting.on_turn_end(io);
+            self.offline_volumes.on_turn_end(io);
             if let Some(healer) = &mut self.healer {
                 healer.on_turn_end(io);
             }
         }
-        self.target.on_turn_end(io, &mut self.slices);
-        self.settle(io);
+        self.target.on_iteration_end(io, &mut self.slices);
+        self.process_events(io);
         self.slices
             .publish_all(self.healer.as_ref().map(Healer::healing));
     }

@@ -6,15 +6,15 @@ use store::{StoreOp, StoreRequest};
 
 /// A command that a store has executed, and whose reply is about to be sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Performed {
+pub struct ExecutedCommand {
     pub nsid: Nsid,
     pub association: u64,
-    pub what: Deed,
+    pub action: StoreAction,
 }
 
 /// The store actions that the models represent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Deed {
+pub enum StoreAction {
     Opened(Epoch),
     /// Blocks of the head or of a pending snapshot were written or zeroed.
     Wrote(BlockRange),
@@ -26,7 +26,7 @@ pub enum Deed {
     Stable,
 }
 
-impl Deed {
+impl StoreAction {
     /// Returns the action that a command performs, or `None` if the models do not represent it.
     pub(crate) fn of(op: &StoreOp) -> Option<Self> {
         if let StoreOp::Write { range, .. } | StoreOp::Zero { range, .. } = op {
@@ -39,7 +39,7 @@ impl Deed {
             Some(Self::Stamped)
         } else if let StoreOp::CompleteSlice(_) = op {
             Some(Self::Completed)
-        } else if let StoreOp::Stable { .. } = op {
+        } else if let StoreOp::ClearMarks { .. } = op {
             Some(Self::Stable)
         } else {
             None
@@ -49,22 +49,22 @@ impl Deed {
 
 /// The recorded requests that are in flight, by their ID.
 #[derive(Debug, Default)]
-pub(crate) struct Watch(BTreeMap<u64, Performed>);
+pub(crate) struct CommandTrace(BTreeMap<u64, ExecutedCommand>);
 
-impl Watch {
+impl CommandTrace {
     pub(crate) fn begin(&mut self, request: &StoreRequest) {
-        if let Some(what) = Deed::of(&request.op) {
-            let performed = Performed {
+        if let Some(action) = StoreAction::of(&request.op) {
+            let executed = ExecutedCommand {
                 nsid: request.slice,
                 association: request.association,
-                what,
+                action,
             };
-            self.0.insert(request.id, performed);
+            self.0.insert(request.id, executed);
         }
     }
 
     /// Ends a request, and returns its record if it succeeded.
-    pub(crate) fn end(&mut self, id: u64, fine: bool) -> Option<Performed> {
-        self.0.remove(&id).filter(|_| fine)
+    pub(crate) fn end(&mut self, id: u64, succeeded: bool) -> Option<ExecutedCommand> {
+        self.0.remove(&id).filter(|_| succeeded)
     }
 }

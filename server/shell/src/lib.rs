@@ -2,7 +2,7 @@
 //! healing of corrupt blocks and for offline resilvers and rollbacks. [`storaged_core`] makes the decisions.
 //!
 //! The storaged program adds a control thread for metad, metrics and signals, and the simulator adds its own. Both send
-//! requests ([`Order`]) to the reactor and receive events ([`News`]) from it. Nothing in this library
+//! requests ([`ReactorRequest`]) to the reactor and receive events ([`ReactorEvent`]) from it. Nothing in this library
 //! blocks or depends on an async runtime.
 
 mod app;
@@ -18,13 +18,13 @@ mod store_stats;
 mod tokens;
 
 pub use app::Storaged;
-pub use command_trace::{Deed, Performed};
-pub use messages::{Figures, Look, News, Order, Tell};
+pub use command_trace::{ExecutedCommand, StoreAction};
+pub use messages::{EventSender, Inspect, ReactorEvent, ReactorRequest, ReactorState};
 pub use namespaces::Slices;
-pub use offline_resilver::{Hosting, MaintenanceCounters, MaintenanceNews};
-pub use restore_request::{Brought, Part, Told};
-pub use store_stats::Fill;
-pub use tokens::{CONTROL_TOKEN, ROOM_TARGET};
+pub use offline_resilver::{OfflineResilverCounters, OfflineResilverEvent, OfflineVolumes};
+pub use restore_request::{RestoreCallback, RestoreRequest, RestoreStep};
+pub use store_stats::StoreStats;
+pub use tokens::{CONTROL_TOKEN, OWNER_TARGET};
 
 use uuid::Uuid;
 

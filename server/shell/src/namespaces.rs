@@ -13,105 +13,105 @@ mod store_events;
 mod store_lifecycle;
 mod target;
 
-pub(crate) use self::heal::{Found, HealAnswer};
+pub(crate) use self::heal::{CorruptBlock, HealAnswer};
 
-use self::instant_restore::Arriving;
-use self::pending::{Group, Pending};
-use crate::command_trace::{Performed, Watch};
-use crate::store_stats::Fill;
+use self::instant_restore::Restores;
+use self::pending::{Deallocation, Pending};
+use crate::command_trace::{CommandTrace, ExecutedCommand};
+use crate::store_stats::StoreStats;
 use nvmf::target::{AssociationId, Reply};
 use reactor::{Completion, Driver};
 use shardmap::units::Nsid;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use storaged_core::heal::Healing;
-use storaged_core::snapshot_gc::Tidy;
-use storaged_core::{SliceNews, StoreNews};
+use storaged_core::snapshot_gc::SnapshotGc;
+use storaged_core::{SliceUpdate, StoreUpdate};
 use store::{LocalOp, ScrubPace, SliceState, Store, StoreEvent, StoreFault, StoreOp, StoreRequest};
 
 /// Marks the IDs of the control thread's requests, to distinguish their answers from those for the target.
 const CONTROL_BIT: u64 = 1 << 63;
 /// Marks the requests that tell a store that an association has ended. Their answers are ignored.
-const FAREWELL_BIT: u64 = 1 << 62;
+const DISCONNECT_BIT: u64 = 1 << 62;
 /// Marks the requests that drop deleted generations. The ID also holds the NSID shifted left by one, and 1 for a drop
 /// or 0 for a listing.
-const TIDY_BIT: u64 = 1 << 61;
+const GC_BIT: u64 = 1 << 61;
 
 /// Marks the healer's requests. The lowest bit is 1 for a write of fetched data and 0 for a reread.
 const HEAL_BIT: u64 = 1 << 60;
 /// Marks the requests of instant restores.
-const BRING_BIT: u64 = 1 << 59;
-const ANY_BIT: u64 = CONTROL_BIT | FAREWELL_BIT | TIDY_BIT | HEAL_BIT | BRING_BIT;
+const RESTORE_BIT: u64 = 1 << 59;
+const ANY_BIT: u64 = CONTROL_BIT | DISCONNECT_BIT | GC_BIT | HEAL_BIT | RESTORE_BIT;
 
 /// The stores of one reactor, with their slices as namespaces.
 #[derive(Debug, Default)]
 pub struct Slices {
     /// The stores by their index in the configuration. `None` means that the store is not open on this reactor.
     stores: Vec<Option<Store>>,
-    fills: Arc<[Fill]>,
+    store_stats: Arc<[StoreStats]>,
     /// The index of the store that holds each slice, even while that store is out of service.
-    homes: BTreeMap<u32, usize>,
+    store_of_slice: BTreeMap<u32, usize>,
     /// Slices that standard hosts use.
     standard: BTreeSet<u32>,
     /// The last state of those slices whose stores are out of service. A standard host removes its device if the
     /// namespace disappears.
-    away: BTreeMap<u32, SliceState>,
+    offline_slices: BTreeMap<u32, SliceState>,
     /// The stores whose devices have stopped responding.
-    silent: BTreeSet<usize>,
+    unresponsive: BTreeSet<usize>,
     /// Events that the application has not taken yet.
-    notables: VecDeque<Notable>,
+    app_events: VecDeque<AppEvent>,
     hosts: BTreeSet<String>,
-    guests: BTreeMap<AssociationId, String>,
+    host_nqns: BTreeMap<AssociationId, String>,
     pending: BTreeMap<u64, Pending>,
     /// Host requests that wait until their store has capacity, by store. This is the backpressure on many hosts.
     queued: BTreeMap<usize, VecDeque<StoreRequest>>,
-    groups: BTreeMap<u64, Group>,
+    deallocations: BTreeMap<u64, Deallocation>,
     /// The groups that have parts left to submit.
-    groups_due: BTreeSet<u64>,
-    next_group: u64,
+    deallocations_due: BTreeSet<u64>,
+    next_deallocation: u64,
     next_id: u64,
-    tidy: Tidy,
+    gc: SnapshotGc,
     /// Whether stores on files punch holes where space is freed.
     pub(crate) trim_files: bool,
     /// The number of garbage collection requests in flight.
-    tidying: usize,
+    gc_in_flight: usize,
     /// Clients and slices for which the client has seen data that no replica has any more, after a store was reverted.
-    estranged: BTreeSet<(AssociationId, u32)>,
+    ahead_of_store: BTreeSet<(AssociationId, u32)>,
     /// The slices that clones wait for. `changed` has those of them that have changed since.
-    awaited: BTreeSet<Nsid>,
+    awaited_parents: BTreeSet<Nsid>,
     changed: BTreeSet<Nsid>,
     /// The slices that instant restores are filling, and the requests that wait for their data.
-    arriving: Arriving,
+    restores: Restores,
     /// The pace of the scrub, or `None` if it is disabled.
-    pace: Option<ScrubPace>,
+    scrub_pace: Option<ScrubPace>,
     /// Store events that are not handled yet, each with the index of its store.
     events: VecDeque<(usize, StoreEvent)>,
     scratch: Vec<StoreEvent>,
     replies: Vec<Reply>,
     /// Corrupt blocks that the healer has not taken yet.
-    found: Vec<Found>,
+    corrupt_blocks: Vec<CorruptBlock>,
     heal_answers: VecDeque<HealAnswer>,
     /// Present only if executed commands are recorded.
-    watch: Option<Watch>,
+    trace: Option<CommandTrace>,
 }
 
 /// A store event that the application must handle, other than a reply for the target.
 #[derive(Debug)]
-pub(crate) enum Notable {
+pub(crate) enum AppEvent {
     /// An event of the store with this index.
-    Store(usize, StoreNews),
+    Store(usize, StoreUpdate),
     /// An event of a slice that the control thread has requested.
-    Slice(Nsid, SliceNews),
+    Slice(Nsid, SliceUpdate),
     /// A store has executed a command.
-    Performed(Performed),
+    Executed(ExecutedCommand),
 }
 
 impl Slices {
     /// Creates the table with no store open.
-    pub(crate) fn new(fills: Arc<[Fill]>) -> Self {
+    pub(crate) fn new(store_stats: Arc<[StoreStats]>) -> Self {
         Self {
-            stores: fills.iter().map(|_| None).collect(),
-            fills,
+            stores: store_stats.iter().map(|_| None).collect(),
+            store_stats,
             trim_files: true,
             ..Self::default()
         }
@@ -125,32 +125,32 @@ impl Slices {
             .filter_map(|(i, s)| Some((i, s.as_ref()?)))
     }
 
-    /// Enables reporting each executed command as [`Notable::Performed`].
+    /// Enables reporting each executed command as [`AppEvent::Executed`].
     pub(crate) fn record_commands(&mut self) {
-        self.watch = Some(Watch::default());
+        self.trace = Some(CommandTrace::default());
     }
 
     /// Sets the hosts that may connect. Returns true if a connected host is no longer among them.
     pub(crate) fn admit_hosts(&mut self, nqns: Vec<String>) -> bool {
         self.hosts = nqns.into_iter().collect();
-        self.guests.values().any(|nqn| !self.hosts.contains(nqn))
+        self.host_nqns.values().any(|nqn| !self.hosts.contains(nqn))
     }
 
     /// Passes the completion of a device operation to its store.
     pub(crate) fn on_completion(&mut self, io: &mut dyn Driver, completion: Completion) {
         let index = completion.token.index as usize;
-        if !self.silent.is_empty() && self.silent.remove(&index) {
-            let silent = Notable::Store(index, StoreNews::Silent(false));
-            self.notables.push_back(silent);
+        if !self.unresponsive.is_empty() && self.unresponsive.remove(&index) {
+            let unresponsive = AppEvent::Store(index, StoreUpdate::Unresponsive(false));
+            self.app_events.push_back(unresponsive);
         }
         let mut events = std::mem::take(&mut self.scratch);
         if let Some(store) = &mut self.stores[index] {
             store.on_completion(io, completion, &mut events);
         }
-        self.keep(index, events);
+        self.queue_events(index, events);
     }
 
-    fn keep(&mut self, index: usize, mut events: Vec<StoreEvent>) {
+    fn queue_events(&mut self, index: usize, mut events: Vec<StoreEvent>) {
         self.events.extend(events.drain(..).map(|e| (index, e)));
         self.scratch = events;
     }
@@ -167,7 +167,7 @@ impl Slices {
                 });
             }
         }
-        self.keep(index, events);
+        self.queue_events(index, events);
     }
 
     /// Submits a request that comes from storaged itself rather than from a host.
@@ -207,24 +207,24 @@ impl Slices {
 
     fn publish(&self, index: usize) {
         if let Some(store) = &self.stores[index] {
-            self.fills[index].publish(store.usage());
-            self.fills[index].publish_scrub(store.scrub_counters());
+            self.store_stats[index].publish(store.usage());
+            self.store_stats[index].publish_scrub(store.scrub_counters());
         }
     }
 
     pub(crate) fn publish_all(&self, healing: Option<&Healing>) {
         for (index, _) in self.stores() {
             self.publish(index);
-            let spoiled = healing.map_or(0, |h| h.findings_of(index));
-            self.fills[index].publish_spoiled(spoiled as u64);
+            let corrupt = healing.map_or(0, |h| h.findings_of(index));
+            self.store_stats[index].publish_corrupt(corrupt as u64);
         }
     }
 
     fn slice(&self, nsid: u32) -> Option<SliceState> {
-        let home = *self.homes.get(&nsid)?;
-        match &self.stores[home] {
+        let store_index = *self.store_of_slice.get(&nsid)?;
+        match &self.stores[store_index] {
             Some(store) => store.slice(Nsid(nsid)),
-            None => self.away.get(&nsid).copied(),
+            None => self.offline_slices.get(&nsid).copied(),
         }
     }
 }

@@ -26,16 +26,16 @@ pub(crate) fn status_of(fault: &StoreFault) -> Status {
         StoreFault::ShardNotHere { .. } => Status::SHARD_NOT_HERE,
         StoreFault::Incomplete { .. } => Status::SLICE_INCOMPLETE,
         StoreFault::NoSpace { .. }
-        | StoreFault::KeptForWhole { .. }
+        | StoreFault::ReserveReached { .. }
         | StoreFault::NoPages { .. }
         | StoreFault::TooManyLost { .. }
         | StoreFault::TooManySnapshots { .. } => Status::CAPACITY_EXCEEDED,
         StoreFault::Lost { .. } => Status::BLOCK_LOST,
         // After a read error the client reads another replica and rewrites this one. Corrupt blocks need the same.
-        StoreFault::Medium { what: "read", .. } | StoreFault::Rotten { .. } => {
+        StoreFault::Medium { what: "read", .. } | StoreFault::Corrupt { .. } => {
             Status::UNRECOVERED_READ
         }
-        StoreFault::Awaited { .. } => Status::BLOCK_AWAITED,
+        StoreFault::NotRestoredYet { .. } => Status::BLOCK_NOT_RESTORED,
         StoreFault::Medium { .. } => Status::WRITE_FAULT,
         // The reply to a growth request carries the details of this error.
         StoreFault::Growth(_) => Status::INVALID_FIELD,
@@ -65,8 +65,8 @@ mod test {
     fn a_fenced_client_learns_that_it_is_fenced_and_not_that_the_path_is_bad() {
         let fault = StoreFault::Fenced {
             nsid: Nsid(1),
-            ours: Epoch(2),
-            theirs: Epoch(1),
+            current: Epoch(2),
+            requested: Epoch(1),
         };
         assert_eq!(status_of(&fault), Status::SESSION_REVOKED);
         assert_eq!(
@@ -85,13 +85,13 @@ mod test {
         };
         assert_eq!(status_of(&medium("read")), Status::UNRECOVERED_READ);
         assert_eq!(status_of(&medium("write")), Status::WRITE_FAULT);
-        let rotten = StoreFault::Rotten {
+        let corrupt = StoreFault::Corrupt {
             nsid: Nsid(1),
             lba: Lba(7),
             written: 1,
             read: 2,
         };
-        assert_eq!(status_of(&rotten), Status::UNRECOVERED_READ);
+        assert_eq!(status_of(&corrupt), Status::UNRECOVERED_READ);
     }
 
     const fn libc_eio() -> i32 {

@@ -2,16 +2,16 @@
 //! replication client, to resilver it, complete a snapshot or roll it back. It reaches its own slices over the network,
 //! like all others.
 
-use crate::rollback::{self, Roller, Told};
-use crate::tokens::{ROOM_INITIATOR, ROOM_VOLUMES};
+use crate::rollback::{self, RollbackEvent, RollbackRunner};
+use crate::tokens::{OWNER_INITIATOR, OWNER_VOLUMES};
 use control_state::{Rollback, storaged_host_nqn};
 use nvmf::initiator;
 use reactor::{Completion, Driver};
-use shardmap::generations::{SnapshotNews, VolumeGenerations};
+use shardmap::generations::{SnapshotReport, VolumeGenerations};
 use shardmap::grant::MembershipRequest;
 use shardmap::units::{Epoch, VolumeId};
 use std::collections::BTreeMap;
-use storaged_core::offline_resilver::{Ending, RETRIED_AT_A_TIME, SNAPSHOTS_AT_A_TIME};
+use storaged_core::offline_resilver::{AttachmentEnd, RETRIED_AT_A_TIME, SNAPSHOTS_AT_A_TIME};
 use uuid::Uuid;
 use volume::limits::{COPIES_MAX, RECONCILE_COPIES_MAX};
 use volume::{
@@ -48,7 +48,7 @@ pub fn options(resilver_bytes_per_s_max: u64, grant: &control_state::AttachGrant
 
 /// An event of a volume that is attached for an offline resilver.
 #[derive(Debug)]
-pub enum MaintenanceNews {
+pub enum OfflineResilverEvent {
     /// The volume's status has changed.
     Changed {
         volume: VolumeId,
@@ -58,7 +58,7 @@ pub enum MaintenanceNews {
     /// Asks metad to change the in-sync set. The answer returns as [`Order::Metad`](crate::Order::Metad).
     AskMetad(MembershipRequest),
     /// The progress of a snapshot, which metad must record under the given epoch.
-    Snapshot(SnapshotNews),
+    Snapshot(SnapshotReport),
     Progress {
         volume: VolumeId,
         progress: Progress,
@@ -67,7 +67,7 @@ pub enum MaintenanceNews {
         volume: VolumeId,
         record: Resilvered,
     },
-    Rolling {
+    RollbackProgress {
         volume: VolumeId,
         /// The progress of the rollback, in percent.
         percent: u64,
@@ -80,14 +80,14 @@ pub enum MaintenanceNews {
     },
     Ended {
         volume: VolumeId,
-        how: Ending,
+        how: AttachmentEnd,
     },
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct MaintenanceCounters {
+pub struct OfflineResilverCounters {
     pub begun: u64,
-    pub let_go: u64,
+    pub detached: u64,
     /// Volumes that another holder took over.
     pub fenced: u64,
     pub failed: u64,
@@ -99,50 +99,52 @@ pub struct MaintenanceCounters {
 
 /// The volumes that this server has attached for an offline resilver, a snapshot or a rollback.
 #[derive(Debug)]
-pub struct Hosting {
+pub struct OfflineVolumes {
     volumes: Volumes,
     events: Vec<VolumeEvent>,
-    news: Vec<MaintenanceNews>,
-    roller: Roller,
+    outbox: Vec<OfflineResilverEvent>,
+    rollback_runner: RollbackRunner,
     /// The failure to report for each volume that is being detached after an error.
-    failed: BTreeMap<VolumeId, Ending>,
-    counters: MaintenanceCounters,
+    failed: BTreeMap<VolumeId, AttachmentEnd>,
+    counters: OfflineResilverCounters,
 }
 
-impl Hosting {
+impl OfflineVolumes {
     /// Creates the client with no volumes. `server` is the identity with which this server connects to the stores.
     pub fn new(server: Uuid) -> Self {
         let host_nqn = storaged_host_nqn(server);
         let (seed, _) = server.as_u64_pair();
         let volumes = Volumes::new(VolumesConfig {
-            room: ROOM_VOLUMES,
-            initiator: initiator::Config::new(ROOM_INITIATOR, host_nqn, *server.as_bytes()),
+            owner: OWNER_VOLUMES,
+            initiator: initiator::Config::new(OWNER_INITIATOR, host_nqn, *server.as_bytes()),
             seed,
         });
         Self {
             volumes,
             events: Vec::new(),
-            news: Vec::new(),
-            roller: Roller::default(),
+            outbox: Vec::new(),
+            rollback_runner: RollbackRunner::default(),
             failed: BTreeMap::new(),
-            counters: MaintenanceCounters::default(),
+            counters: OfflineResilverCounters::default(),
         }
     }
 
-    pub fn counters(&self) -> MaintenanceCounters {
+    pub fn counters(&self) -> OfflineResilverCounters {
         self.counters
     }
 
     /// Lists the attached volumes, without the snapshot views that rollbacks use.
     pub fn list(&self) -> impl Iterator<Item = VolumeId> + '_ {
-        self.volumes.list().filter(|id| !self.roller.has_view(*id))
+        self.volumes
+            .list()
+            .filter(|id| !self.rollback_runner.has_view(*id))
     }
 
     pub fn status(&self, volume: VolumeId) -> Option<VolumeStatus> {
         self.volumes.status(volume)
     }
 
-    pub(crate) fn begin(
+    pub(crate) fn attach(
         &mut self,
         io: &mut dyn Driver,
         grant: &AttachGrant,
@@ -150,28 +152,28 @@ impl Hosting {
     ) {
         self.counters.begun += 1;
         if let Err(fault) = self.volumes.attach(io, grant) {
-            return self.ended(grant.volume, Ending::Failed(fault.to_string()));
+            return self.ended(grant.volume, AttachmentEnd::Failed(fault.to_string()));
         }
         if let Some(rollback) = rollback {
-            self.roller.begin(grant, rollback);
+            self.rollback_runner.begin(grant, rollback);
         }
     }
 
     /// Detaches a volume. One with an unfinished rollback is abandoned at once, because its writes may be held for as
     /// long as a store is offline.
-    pub(crate) fn let_go(&mut self, io: &mut dyn Driver, volume: VolumeId) {
-        if self.roller.end(io, &mut self.volumes, volume) {
+    pub(crate) fn detach(&mut self, io: &mut dyn Driver, volume: VolumeId) {
+        if self.rollback_runner.end(io, &mut self.volumes, volume) {
             return self.abandon(io, volume, "not rolled back yet".into());
         }
         if !self.volumes.detach(io, volume) {
-            self.ended(volume, Ending::LetGo);
+            self.ended(volume, AttachmentEnd::Detached);
         }
     }
 
-    pub(crate) fn abandon(&mut self, io: &mut dyn Driver, volume: VolumeId, why: String) {
+    pub(crate) fn abandon(&mut self, io: &mut dyn Driver, volume: VolumeId, reason: String) {
         if self.volumes.abandon(io, volume) {
             let failed = self.failed.entry(volume);
-            failed.or_insert(Ending::Failed(why));
+            failed.or_insert(AttachmentEnd::Failed(reason));
         }
     }
 
@@ -183,11 +185,11 @@ impl Hosting {
         volume: VolumeId,
         generations: VolumeGenerations,
     ) {
-        if self.roller.stops_for(volume, &generations) {
+        if self.rollback_runner.stops_for(volume, &generations) {
             return;
         }
         self.volumes.set_generations(io, volume, generations);
-        self.roller.go_on(io, &mut self.volumes);
+        self.rollback_runner.advance(io, &mut self.volumes);
     }
 
     pub(crate) fn on_metad(&mut self, io: &mut dyn Driver, answer: MetadAnswer) {
@@ -196,128 +198,139 @@ impl Hosting {
 
     pub(crate) fn on_completion(&mut self, io: &mut dyn Driver, completion: Completion) {
         self.volumes.on_completion(io, completion, &mut self.events);
-        self.settle(io);
+        self.process_events(io);
     }
 
     pub(crate) fn on_turn_end(&mut self, io: &mut dyn Driver) {
-        self.roller.retry(io, &mut self.volumes);
+        self.rollback_runner.retry(io, &mut self.volumes);
         // Handling an event may give the volumes more to send, and nothing may be left unsent.
         loop {
-            self.volumes.on_turn_end(io, &mut self.events);
+            self.volumes.on_iteration_end(io, &mut self.events);
             if self.events.is_empty() {
                 return;
             }
-            self.settle(io);
+            self.process_events(io);
         }
     }
 
-    pub(crate) fn take_news(&mut self) -> Vec<MaintenanceNews> {
-        std::mem::take(&mut self.news)
+    pub(crate) fn take_outbox(&mut self) -> Vec<OfflineResilverEvent> {
+        std::mem::take(&mut self.outbox)
     }
 
-    fn settle(&mut self, io: &mut dyn Driver) {
+    fn process_events(&mut self, io: &mut dyn Driver) {
         for event in std::mem::take(&mut self.events) {
             self.on_event(io, event);
         }
-        self.roller.go_on(io, &mut self.volumes);
-        for (volume, told) in self.roller.take_told() {
-            self.on_rolled(io, volume, told);
+        self.rollback_runner.advance(io, &mut self.volumes);
+        for (volume, rollback_event) in self.rollback_runner.take_events() {
+            self.on_rollback_event(io, volume, rollback_event);
         }
     }
 
-    fn on_rolled(&mut self, io: &mut dyn Driver, volume: VolumeId, told: Told) {
-        match told {
-            Told::Progress(percent) => {
-                let news = MaintenanceNews::Rolling { volume, percent };
-                self.news.push(news);
+    fn on_rollback_event(
+        &mut self,
+        io: &mut dyn Driver,
+        volume: VolumeId,
+        rollback_event: RollbackEvent,
+    ) {
+        match rollback_event {
+            RollbackEvent::Progress(percent) => {
+                let event = OfflineResilverEvent::RollbackProgress { volume, percent };
+                self.outbox.push(event);
             }
-            Told::Done(epoch, rollback) => {
+            RollbackEvent::Done(epoch, rollback) => {
                 self.counters.rollbacks += 1;
-                self.news.push(MaintenanceNews::RolledBack {
+                self.outbox.push(OfflineResilverEvent::RolledBack {
                     volume,
                     epoch,
                     rollback,
                 });
             }
-            Told::Failed(why) => self.abandon(io, volume, format!("not rolled back: {why}")),
+            RollbackEvent::Failed(reason) => {
+                self.abandon(io, volume, format!("not rolled back: {reason}"))
+            }
         }
     }
 
-    fn ended(&mut self, volume: VolumeId, how: Ending) {
+    fn ended(&mut self, volume: VolumeId, how: AttachmentEnd) {
         match &how {
-            Ending::LetGo => self.counters.let_go += 1,
-            Ending::Fenced => self.counters.fenced += 1,
-            Ending::Failed(_) => self.counters.failed += 1,
+            AttachmentEnd::Detached => self.counters.detached += 1,
+            AttachmentEnd::Fenced => self.counters.fenced += 1,
+            AttachmentEnd::Failed(_) => self.counters.failed += 1,
         }
-        self.news.push(MaintenanceNews::Ended { volume, how });
+        self.outbox
+            .push(OfflineResilverEvent::Ended { volume, how });
     }
 
     fn on_event(&mut self, io: &mut dyn Driver, event: VolumeEvent) {
-        let Some(event) = self.roller.on_event(io, &mut self.volumes, event) else {
+        let Some(event) = self.rollback_runner.on_event(io, &mut self.volumes, event) else {
             return;
         };
         match event {
             VolumeEvent::HostDone { .. } => {
                 unreachable!("only a rollback submits requests to these volumes")
             }
-            VolumeEvent::Remember { .. } => {} // there is no device to take over
+            VolumeEvent::SaveTakeoverState { .. } => {} // there is no device to take over
             VolumeEvent::Attached { volume } => {
-                self.news
-                    .push(MaintenanceNews::Changed { volume, what: None });
+                self.outbox
+                    .push(OfflineResilverEvent::Changed { volume, what: None });
             }
             VolumeEvent::Transition { volume, what } => {
                 let what = Some(what);
-                self.news.push(MaintenanceNews::Changed { volume, what });
+                self.outbox
+                    .push(OfflineResilverEvent::Changed { volume, what });
             }
             VolumeEvent::AttachFailed {
                 volume,
-                why,
+                reason,
                 stores_needed,
             } => {
-                self.roller.end(io, &mut self.volumes, volume);
-                let how = match why {
-                    AttachFault::Fenced => Ending::Fenced,
-                    AttachFault::Detached => Ending::LetGo,
+                self.rollback_runner.end(io, &mut self.volumes, volume);
+                let how = match reason {
+                    AttachFault::Fenced => AttachmentEnd::Fenced,
+                    AttachFault::Detached => AttachmentEnd::Detached,
                     AttachFault::StoresNeeded(_)
-                    | AttachFault::Forgotten(_)
-                    | AttachFault::MembersAway(_)
+                    | AttachFault::UnknownStores(_)
+                    | AttachFault::MembersOffline(_)
                     | AttachFault::Membership
                     | AttachFault::MetadBehind
                     | AttachFault::Grown(_)
                     | AttachFault::DataLost => {
-                        Ending::Failed(explain_attach(volume, why, &stores_needed))
+                        AttachmentEnd::Failed(explain_attach(volume, reason, &stores_needed))
                     }
                 };
                 self.ended(volume, how);
             }
-            VolumeEvent::Failed { volume, why } => {
-                let how = match why {
-                    FailReason::Fenced => Ending::Fenced,
+            VolumeEvent::Failed { volume, reason } => {
+                let how = match reason {
+                    FailReason::Fenced => AttachmentEnd::Fenced,
                     FailReason::DataLost | FailReason::Membership => {
-                        Ending::Failed(why.to_string())
+                        AttachmentEnd::Failed(reason.to_string())
                     }
                 };
                 self.failed.insert(volume, how);
-                self.roller.end(io, &mut self.volumes, volume);
+                self.rollback_runner.end(io, &mut self.volumes, volume);
                 self.volumes.detach(io, volume);
             }
             VolumeEvent::Detached { volume } => {
-                self.roller.end(io, &mut self.volumes, volume);
+                self.rollback_runner.end(io, &mut self.volumes, volume);
                 let how = self.failed.remove(&volume);
-                self.ended(volume, how.unwrap_or(Ending::LetGo));
+                self.ended(volume, how.unwrap_or(AttachmentEnd::Detached));
             }
             VolumeEvent::Progress { volume, progress } => {
-                self.news
-                    .push(MaintenanceNews::Progress { volume, progress });
+                self.outbox
+                    .push(OfflineResilverEvent::Progress { volume, progress });
             }
             VolumeEvent::Resilvered { volume, record } => {
                 self.counters.resilvers += 1;
                 self.counters.resilvered_bytes += record.bytes_moved;
-                self.news
-                    .push(MaintenanceNews::Resilvered { volume, record });
+                self.outbox
+                    .push(OfflineResilverEvent::Resilvered { volume, record });
             }
-            VolumeEvent::Snapshot(news) => self.news.push(MaintenanceNews::Snapshot(news)),
-            VolumeEvent::AskMetad(ask) => self.news.push(MaintenanceNews::AskMetad(ask)),
+            VolumeEvent::Snapshot(report) => {
+                self.outbox.push(OfflineResilverEvent::Snapshot(report))
+            }
+            VolumeEvent::AskMetad(ask) => self.outbox.push(OfflineResilverEvent::AskMetad(ask)),
         }
     }
 }

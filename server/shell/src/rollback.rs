@@ -6,7 +6,7 @@ use reactor::{Buf, Driver};
 use shardmap::generations::{SnapshotState, VolumeGenerations};
 use shardmap::units::{BLOCK_BYTES, BlockRange, Epoch, Generation, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
-use storaged_core::rollback::{Ask, PIECES_MAX, Rolling};
+use storaged_core::rollback::{Operation, PIECES_MAX, RollbackPlan};
 use volume::{
     AttachFault, AttachGrant, HostBuffer, HostFault, HostOp, HostRequest, ViewGrant, VolumeEvent,
     Volumes,
@@ -20,7 +20,7 @@ const NO_PIECE: u64 = 0;
 const PROGRESS_NS: u64 = 1_000_000_000;
 
 #[derive(Debug)]
-pub(crate) enum Told {
+pub(crate) enum RollbackEvent {
     /// The progress, in percent.
     Progress(u64),
     /// The rollback has completed durably, under this epoch.
@@ -34,10 +34,10 @@ enum Stage {
     Waiting,
     /// Waiting for this many views to open.
     Opening(u8),
-    Rolling(Rolling),
+    Running(RollbackPlan),
     Done,
     /// The rollback has failed or was superseded.
-    Over,
+    Aborted,
 }
 
 #[derive(Debug)]
@@ -47,14 +47,14 @@ struct Job {
     stage: Stage,
     /// The data of pieces that have been read and not yet written.
     read: BTreeMap<u64, Buf>,
-    told_at_ns: u64,
+    reported_at_ns: u64,
 }
 
 impl Job {
     /// Derives the local ID of the view of one of the two snapshots.
     fn view_id(&self, generation: Generation) -> VolumeId {
-        let mark = if generation == self.rollback.to { 1 } else { 2 };
-        VolumeId(self.grant.volume.0.map(|byte| byte ^ mark))
+        let mask = if generation == self.rollback.to { 1 } else { 2 };
+        VolumeId(self.grant.volume.0.map(|byte| byte ^ mask))
     }
 
     fn views(&self) -> [VolumeId; 2] {
@@ -73,14 +73,14 @@ impl Job {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Roller {
+pub(crate) struct RollbackRunner {
     job: Option<Job>,
     /// The views that are open, opening or closing.
     views: BTreeSet<VolumeId>,
-    told: Vec<(VolumeId, Told)>,
+    events: Vec<(VolumeId, RollbackEvent)>,
 }
 
-impl Roller {
+impl RollbackRunner {
     /// Starts a rollback of the volume that is being attached with this grant.
     pub(crate) fn begin(&mut self, grant: &AttachGrant, rollback: Rollback) {
         self.job = Some(Job {
@@ -88,7 +88,7 @@ impl Roller {
             rollback,
             stage: Stage::Waiting,
             read: BTreeMap::new(),
-            told_at_ns: 0,
+            reported_at_ns: 0,
         });
     }
 
@@ -100,7 +100,7 @@ impl Roller {
         let Some(job) = job.filter(|j| j.grant.generations.head != now.head) else {
             return false;
         };
-        job.stage = Stage::Over;
+        job.stage = Stage::Aborted;
         true
     }
 
@@ -124,11 +124,11 @@ impl Roller {
     }
 
     /// Takes the events since the last call, each with its volume.
-    pub(crate) fn take_told(&mut self) -> Vec<(VolumeId, Told)> {
-        std::mem::take(&mut self.told)
+    pub(crate) fn take_events(&mut self) -> Vec<(VolumeId, RollbackEvent)> {
+        std::mem::take(&mut self.events)
     }
 
-    /// Handles the events that belong to the rollback and returns all others. Call [`Self::go_on`] afterwards.
+    /// Handles the events that belong to the rollback and returns all others. Call [`Self::advance`] afterwards.
     pub(crate) fn on_event(
         &mut self,
         io: &mut dyn Driver,
@@ -149,9 +149,9 @@ impl Roller {
                 self.on_view_open();
                 None
             }
-            VolumeEvent::AttachFailed { volume, why, .. } if self.views.remove(&volume) => {
-                if why != AttachFault::Detached {
-                    self.fail(io, volumes, format!("a snapshot cannot be read: {why}"));
+            VolumeEvent::AttachFailed { volume, reason, .. } if self.views.remove(&volume) => {
+                if reason != AttachFault::Detached {
+                    self.fail(io, volumes, format!("a snapshot cannot be read: {reason}"));
                 }
                 None
             }
@@ -160,7 +160,7 @@ impl Roller {
             event @ (VolumeEvent::Attached { .. }
             | VolumeEvent::AttachFailed { .. }
             | VolumeEvent::AskMetad(_)
-            | VolumeEvent::Remember { .. }
+            | VolumeEvent::SaveTakeoverState { .. }
             | VolumeEvent::Snapshot(_)
             | VolumeEvent::Detached { .. }
             | VolumeEvent::Failed { .. }
@@ -176,26 +176,26 @@ impl Roller {
             Stage::Opening(left @ 2..) => *left -= 1,
             Stage::Opening(_) => {
                 let size_blocks = job.grant.map.size_blocks;
-                job.stage = Stage::Rolling(Rolling::new(size_blocks));
+                job.stage = Stage::Running(RollbackPlan::new(size_blocks));
             }
-            Stage::Waiting | Stage::Rolling(_) | Stage::Done | Stage::Over => {}
+            Stage::Waiting | Stage::Running(_) | Stage::Done | Stage::Aborted => {}
         }
     }
 
     /// Retries the reads that found no free buffer.
     pub(crate) fn retry(&mut self, io: &mut dyn Driver, volumes: &mut Volumes) {
-        if matches!(&self.job, Some(job) if matches!(job.stage, Stage::Rolling(_))) {
-            self.roll(io, volumes);
+        if matches!(&self.job, Some(job) if matches!(job.stage, Stage::Running(_))) {
+            self.submit_operations(io, volumes);
         }
     }
 
     /// Advances the rollback after a change in the volume's state.
-    pub(crate) fn go_on(&mut self, io: &mut dyn Driver, volumes: &mut Volumes) {
+    pub(crate) fn advance(&mut self, io: &mut dyn Driver, volumes: &mut Volumes) {
         let Some(job) = &mut self.job else { return };
         match &mut job.stage {
             Stage::Waiting => self.open(io, volumes),
-            Stage::Rolling(_) => self.roll(io, volumes),
-            Stage::Opening(_) | Stage::Done | Stage::Over => {}
+            Stage::Running(_) => self.submit_operations(io, volumes),
+            Stage::Opening(_) | Stage::Done | Stage::Aborted => {}
         }
     }
 
@@ -221,38 +221,38 @@ impl Roller {
         }
     }
 
-    fn roll(&mut self, io: &mut dyn Driver, volumes: &mut Volumes) {
+    fn submit_operations(&mut self, io: &mut dyn Driver, volumes: &mut Volumes) {
         while let Some(job) = &mut self.job
-            && let Stage::Rolling(rolling) = &mut job.stage
-            && let Some(ask) = rolling.next_ask()
+            && let Stage::Running(plan) = &mut job.stage
+            && let Some(operation) = plan.next_operation()
         {
             let (to, before) = (job.rollback.to, job.rollback.before);
-            let (id, op, of) = match ask {
-                Ask::Differing(from) => {
+            let (id, op, of) = match operation {
+                Operation::ListChanged(from) => {
                     let op = HostOp::Changes { from, after: to };
                     (NO_PIECE, op, job.view_id(before))
                 }
-                Ask::Shown(from) => {
+                Operation::ListPresent(from) => {
                     let after = Generation(0);
                     (NO_PIECE, HostOp::Changes { from, after }, job.view_id(to))
                 }
-                Ask::Read(id, range) => {
+                Operation::Read(id, range) => {
                     let Some(into) = io.arena().take(len_bytes(range)) else {
-                        return rolling.put_back(id); // retried when a buffer is free
+                        return plan.put_back(id); // retried when a buffer is free
                     };
                     (id, HostOp::Read { range, into }, job.view_id(to))
                 }
-                Ask::Write(id, range) => {
+                Operation::Write(id, range) => {
                     let data = job.read.remove(&id).expect("it was read");
                     let fua = false;
                     (id, HostOp::Write { range, data, fua }, job.grant.volume)
                 }
-                Ask::Zero(id, range) => (id, HostOp::Discard { range }, job.grant.volume),
-                Ask::Flush => (NO_PIECE, HostOp::Flush, job.grant.volume),
+                Operation::Zero(id, range) => (id, HostOp::Discard { range }, job.grant.volume),
+                Operation::Flush => (NO_PIECE, HostOp::Flush, job.grant.volume),
             };
             let request = HostRequest { volume: of, id, op };
             if let Err(refused) = volumes.submit(io, request) {
-                return self.fail(io, volumes, refused.why.to_string());
+                return self.fail(io, volumes, refused.reason.to_string());
             }
         }
     }
@@ -268,7 +268,7 @@ impl Roller {
     ) {
         let Some(job) = &mut self.job else { return };
         let is_ours = of == job.grant.volume || job.views().contains(&of);
-        let Stage::Rolling(rolling) = &mut job.stage else {
+        let Stage::Running(plan) = &mut job.stage else {
             return; // the rollback has failed in the meantime
         };
         if !is_ours {
@@ -283,37 +283,38 @@ impl Roller {
             return self.fail(io, volumes, format!("{what}: {fault}"));
         }
         match buffer {
-            HostBuffer::Changes(found) => rolling.on_blocks(found.blocks),
+            HostBuffer::Changes(found) => plan.on_blocks(found.blocks),
             HostBuffer::Read(data) => {
                 let is_zero = volume::is_zero(data.bytes());
                 if !is_zero {
                     job.read.insert(id, data.freeze());
                 }
-                rolling.on_read(id, is_zero);
+                plan.on_read(id, is_zero);
             }
-            HostBuffer::Write(_) | HostBuffer::None if id != NO_PIECE => rolling.on_written(id),
-            HostBuffer::Write(_) | HostBuffer::None => rolling.on_flushed(),
+            HostBuffer::Write(_) | HostBuffer::None if id != NO_PIECE => plan.on_written(id),
+            HostBuffer::Write(_) | HostBuffer::None => plan.on_flushed(),
         }
-        if rolling.is_done() {
-            let done = Told::Done(job.grant.epoch, job.rollback);
-            self.told.push((job.grant.volume, done));
+        if plan.is_done() {
+            let done = RollbackEvent::Done(job.grant.epoch, job.rollback);
+            self.events.push((job.grant.volume, done));
             job.stage = Stage::Done;
             return close(io, volumes, job);
         }
         let now_ns = io.now_ns();
-        if now_ns >= job.told_at_ns + PROGRESS_NS {
-            job.told_at_ns = now_ns;
-            let told = Told::Progress(rolling.percent());
-            self.told.push((job.grant.volume, told));
+        if now_ns >= job.reported_at_ns + PROGRESS_NS {
+            job.reported_at_ns = now_ns;
+            let event = RollbackEvent::Progress(plan.percent());
+            self.events.push((job.grant.volume, event));
         }
     }
 
-    fn fail(&mut self, io: &mut dyn Driver, volumes: &mut Volumes, why: String) {
+    fn fail(&mut self, io: &mut dyn Driver, volumes: &mut Volumes, reason: String) {
         let Some(job) = &mut self.job else { return };
-        job.stage = Stage::Over;
+        job.stage = Stage::Aborted;
         job.read.clear();
         close(io, volumes, job);
-        self.told.push((job.grant.volume, Told::Failed(why)));
+        self.events
+            .push((job.grant.volume, RollbackEvent::Failed(reason)));
     }
 }
 

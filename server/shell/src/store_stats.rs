@@ -6,23 +6,23 @@ use store::{ScrubCounters, StoreUsage};
 /// A store's usage statistics. The reactor publishes them as they change, and the control thread reads them for its
 /// reports without waking the reactor.
 #[derive(Debug, Default)]
-pub struct Fill {
+pub struct StoreStats {
     used_bytes: AtomicU64,
     capacity_bytes: AtomicU64,
     metadata_percent: AtomicU8,
-    spoiled_blocks: AtomicU64,
-    scrub: ScrubFigures,
+    corrupt_blocks: AtomicU64,
+    scrub: ScrubStats,
 }
 
 /// The scrub statistics that are reported to metad.
 #[derive(Debug, Default)]
-struct ScrubFigures {
+struct ScrubStats {
     passes: AtomicU64,
     pass_blocks: AtomicU64,
     bad_blocks: AtomicU64,
 }
 
-impl Fill {
+impl StoreStats {
     /// Publishes the space usage. Called by the reactor.
     pub(crate) fn publish(&self, usage: StoreUsage) {
         // The values are only reported, and each is valid by itself, so they need no ordering.
@@ -36,13 +36,13 @@ impl Fill {
     }
 
     /// Publishes the number of corrupt blocks that are not healed yet. Called by the reactor.
-    pub(crate) fn publish_spoiled(&self, blocks: u64) {
-        self.spoiled_blocks.store(blocks, Ordering::Relaxed);
+    pub(crate) fn publish_corrupt(&self, blocks: u64) {
+        self.corrupt_blocks.store(blocks, Ordering::Relaxed);
     }
 
     /// Publishes the scrub statistics. Called by the reactor.
     pub(crate) fn publish_scrub(&self, scrub: ScrubCounters) {
-        let bad = scrub.unreadable + scrub.rotten;
+        let bad = scrub.unreadable + scrub.corrupt;
         self.scrub.passes.store(scrub.passes, Ordering::Relaxed);
         self.scrub
             .pass_blocks
@@ -52,7 +52,7 @@ impl Fill {
 
     /// Returns the number of completed scrub passes, of blocks read in the current pass, and of bad blocks found.
     pub fn scrub(&self) -> (u64, u64, u64) {
-        let read = |figure: &AtomicU64| figure.load(Ordering::Relaxed);
+        let read = |value: &AtomicU64| value.load(Ordering::Relaxed);
         let scrub = &self.scrub;
         (
             read(&scrub.passes),
@@ -62,8 +62,8 @@ impl Fill {
     }
 
     /// Returns the number of corrupt blocks that are not healed yet.
-    pub fn spoiled_blocks(&self) -> u64 {
-        self.spoiled_blocks.load(Ordering::Relaxed)
+    pub fn corrupt_blocks(&self) -> u64 {
+        self.corrupt_blocks.load(Ordering::Relaxed)
     }
 
     /// Returns the percentage of the store's metadata pages that are in use.
@@ -71,7 +71,7 @@ impl Fill {
         self.metadata_percent.load(Ordering::Relaxed)
     }
 
-    pub fn read(&self) -> (u64, u64) {
+    pub fn used_and_capacity(&self) -> (u64, u64) {
         (
             self.used_bytes.load(Ordering::Relaxed),
             self.capacity_bytes.load(Ordering::Relaxed),

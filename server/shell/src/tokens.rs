@@ -3,19 +3,19 @@
 use reactor::Token;
 
 /// The NVMe/TCP target.
-pub const ROOM_TARGET: u8 = 1;
+pub const OWNER_TARGET: u8 = 1;
 /// The stores. The token's index is the index of the store.
-pub(crate) const ROOM_STORE: u8 = 2;
+pub(crate) const OWNER_STORE: u8 = 2;
 /// Wake-ups from the control thread.
-pub(crate) const ROOM_CONTROL: u8 = 3;
+pub(crate) const OWNER_CONTROL: u8 = 3;
 /// The timers of the volumes that are attached for an offline resilver.
-pub(crate) const ROOM_VOLUMES: u8 = 4;
+pub(crate) const OWNER_VOLUMES: u8 = 4;
 /// The associations of those volumes.
-pub(crate) const ROOM_INITIATOR: u8 = 5;
+pub(crate) const OWNER_INITIATOR: u8 = 5;
 /// The healer's timer.
-pub(crate) const ROOM_HEALER: u8 = 6;
+pub(crate) const OWNER_HEALER: u8 = 6;
 /// The healer's associations.
-pub(crate) const ROOM_HEALER_INITIATOR: u8 = 7;
+pub(crate) const OWNER_HEALER_INITIATOR: u8 = 7;
 
 /// The token of the doorbell with which the control thread wakes a reactor.
-pub const CONTROL_TOKEN: Token = Token::of(ROOM_CONTROL);
+pub const CONTROL_TOKEN: Token = Token::of(OWNER_CONTROL);

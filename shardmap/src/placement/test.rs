@@ -3,24 +3,24 @@ use proptest::prelude::*;
 
 const SHARD_BLOCKS: u32 = 16_384;
 
-fn store(id: u32, server: u32, promised_bytes: u64) -> Candidate {
+fn store(id: u32, server: u32, provisioned_bytes: u64) -> Candidate {
     Candidate {
         store: StoreId(id),
         server: ServerId(server),
         domain: format!("server-{server}"),
-        room_bytes: (1 << 40) - promised_bytes,
-        promised_bytes,
+        available_bytes: (1 << 40) - provisioned_bytes,
+        provisioned_bytes,
     }
 }
 
-fn wish(replicas: u8, stride: Option<u16>, layout: Layout) -> Wish {
-    Wish {
+fn request(replicas: u8, stride: Option<u16>, layout: Layout) -> PlacementRequest {
+    PlacementRequest {
         size_blocks: 1 << 20,
         shard_blocks: SHARD_BLOCKS,
         replicas,
         stride,
         layout,
-        even: true,
+        balanced: true,
         last_shard: LastShard::Exact,
     }
 }
@@ -36,11 +36,11 @@ fn known(id: u32, stores: &[u32]) -> KnownSet {
 #[test]
 fn three_servers_give_the_only_set_and_the_next_volume_shares_it() {
     let stores = [store(1, 1, 0), store(2, 2, 0), store(3, 3, 0)];
-    let first = choose(wish(3, None, Layout::Ring), &stores, &[]).unwrap();
+    let first = choose(request(3, None, Layout::Ring), &stores, &[]).unwrap();
     assert_eq!(first.reused, None);
     assert_eq!(first.stores, [StoreId(1), StoreId(2), StoreId(3)]);
     let second = choose(
-        wish(3, None, Layout::Ring),
+        request(3, None, Layout::Ring),
         &stores,
         &[known(7, &[1, 2, 3])],
     )
@@ -53,8 +53,8 @@ fn three_servers_give_the_only_set_and_the_next_volume_shares_it() {
 fn two_stores_of_one_server_are_never_in_one_set() {
     let stores = [store(1, 1, 0), store(2, 1, 0), store(3, 2, 0)];
     assert_eq!(
-        choose(wish(3, None, Layout::Ring), &stores, &[]),
-        Err(NoPlace::TooFewDomains {
+        choose(request(3, None, Layout::Ring), &stores, &[]),
+        Err(PlacementError::TooFewDomains {
             needed: 3,
             found: 2
         })
@@ -81,15 +81,18 @@ fn a_set_can_have_more_stores_than_domains_if_each_shard_has_distinct_domains() 
                     vec![1, 1, 1, 1, 9],
                 ] {
                     let stores = servers(&disks);
-                    let choice = match choose(wish(replicas, Some(stride), layout), &stores, &[]) {
+                    let choice = match choose(request(replicas, Some(stride), layout), &stores, &[])
+                    {
                         Ok(choice) => choice,
-                        Err(NoPlace::TooFewStores { largest, .. }) => {
+                        Err(PlacementError::TooFewStores { largest, .. }) => {
                             assert!(largest < stride);
-                            let smaller = wish(replicas, Some(largest), layout);
+                            let smaller = request(replicas, Some(largest), layout);
                             choose(smaller, &stores, &[]).unwrap()
                         }
-                        Err(NoPlace::BadStride { .. } | NoPlace::TooFewDomains { .. }) => continue,
-                        Err(no) => panic!("{no}"),
+                        Err(
+                            PlacementError::BadStride { .. } | PlacementError::TooFewDomains { .. },
+                        ) => continue,
+                        Err(error) => panic!("{error}"),
                     };
                     made += 1;
                     let distinct: BTreeSet<_> = choice.stores.iter().collect();
@@ -106,16 +109,16 @@ fn a_set_can_have_more_stores_than_domains_if_each_shard_has_distinct_domains() 
     }
     assert!(made > 200, "{made}");
     // The next volume reuses the set. The placement of an older release cannot create such a set.
-    let (stores, wide) = (servers(&[2, 2, 2]), wish(3, Some(6), Layout::Ring));
+    let (stores, wide) = (servers(&[2, 2, 2]), request(3, Some(6), Layout::Ring));
     let (_, choices) = fill(wide, stores.clone(), 2);
     assert_eq!(choices[1].reused, Some(0));
-    let before = Wish {
-        even: false,
+    let before = PlacementRequest {
+        balanced: false,
         ..wide
     };
     assert_eq!(
         choose(before, &stores, &[]),
-        Err(NoPlace::TooFewDomains {
+        Err(PlacementError::TooFewDomains {
             needed: 6,
             found: 3
         })
@@ -123,43 +126,50 @@ fn a_set_can_have_more_stores_than_domains_if_each_shard_has_distinct_domains() 
 }
 
 /// Creates `volumes` volumes in sequence. Returns the bytes then provisioned on each store, and the choices.
-fn fill(wish: Wish, mut stores: Vec<Candidate>, volumes: usize) -> (Vec<u64>, Vec<Choice>) {
+fn fill(
+    request: PlacementRequest,
+    mut stores: Vec<Candidate>,
+    volumes: usize,
+) -> (Vec<u64>, Vec<Choice>) {
     let mut catalogue = Vec::new();
     let mut choices = Vec::new();
     for _ in 0..volumes {
-        let choice = choose(wish, &stores, &catalogue).unwrap();
+        let choice = choose(request, &stores, &catalogue).unwrap();
         if choice.reused.is_none() {
             let ids: Vec<u32> = choice.stores.iter().map(|s| s.0).collect();
             catalogue.push(known(u32::try_from(catalogue.len()).unwrap(), &ids));
         }
         for (store, bytes) in choice.stores.iter().zip(&choice.slice_bytes) {
             let one = stores.iter_mut().find(|c| c.store == *store).unwrap();
-            one.promised_bytes += bytes;
-            one.room_bytes -= bytes;
+            one.provisioned_bytes += bytes;
+            one.available_bytes -= bytes;
         }
         choices.push(choice);
     }
-    (stores.iter().map(|c| c.promised_bytes).collect(), choices)
+    (
+        stores.iter().map(|c| c.provisioned_bytes).collect(),
+        choices,
+    )
 }
 
 #[test]
 fn small_volumes_fill_all_stores_evenly() {
     for layout in [Layout::Ring, Layout::Block] {
-        let one_shard = Wish {
+        let one_shard = PlacementRequest {
             size_blocks: 100,
-            ..wish(3, None, layout)
+            ..request(3, None, layout)
         };
         let six = || (1..=6).map(|i| store(i, i, 0)).collect();
-        let (promised, _) = fill(one_shard, six(), 10);
+        let (provisioned, _) = fill(one_shard, six(), 10);
         let shard_bytes = u64::from(SHARD_BLOCKS) * u64::from(BLOCK_BYTES);
-        assert_eq!(promised, [5 * shard_bytes; 6], "{layout:?}");
+        assert_eq!(provisioned, [5 * shard_bytes; 6], "{layout:?}");
         // The placement of the first release, which still applies at its level.
-        let first = Wish {
-            even: false,
+        let first = PlacementRequest {
+            balanced: false,
             ..one_shard
         };
-        let (promised, _) = fill(first, six(), 10);
-        assert_eq!(promised[3..], [0; 3]);
+        let (provisioned, _) = fill(first, six(), 10);
+        assert_eq!(provisioned[3..], [0; 3]);
     }
 }
 
@@ -168,10 +178,10 @@ fn small_volumes_fill_all_stores_evenly() {
 fn leftover_stores_do_not_stay_empty() {
     for (servers, replicas) in [(9, 3), (7, 3), (6, 2), (5, 2)] {
         let stores = || (1..=servers).map(|i| store(i, i, 0)).collect();
-        let (promised, choices) = fill(wish(replicas, None, Layout::Ring), stores(), 60);
-        let (least, most) = (promised.iter().min(), promised.iter().max());
+        let (provisioned, choices) = fill(request(replicas, None, Layout::Ring), stores(), 60);
+        let (least, most) = (provisioned.iter().min(), provisioned.iter().max());
         let (least, most) = (least.unwrap(), most.unwrap());
-        assert!(*most <= least * 3, "{servers} servers: {promised:?}");
+        assert!(*most <= least * 3, "{servers} servers: {provisioned:?}");
         let sets = choices.iter().filter(|choice| choice.reused.is_none());
         assert!(sets.count() <= 2, "{servers} servers");
     }
@@ -181,15 +191,17 @@ fn leftover_stores_do_not_stay_empty() {
 #[test]
 fn a_volume_gets_a_narrower_stride_if_the_other_stores_are_full() {
     let mut stores: Vec<_> = (1..=6).map(|i| store(i, i, 0)).collect();
-    stores[..4].iter_mut().for_each(|full| full.room_bytes = 10);
+    stores[..4]
+        .iter_mut()
+        .for_each(|full| full.available_bytes = 10);
     let sets = [known(0, &[1, 2, 3, 4])];
-    let choice = choose(wish(2, None, Layout::Ring), &stores, &sets).unwrap();
+    let choice = choose(request(2, None, Layout::Ring), &stores, &sets).unwrap();
     assert_eq!(choice.stores, [StoreId(5), StoreId(6)]);
     stores.push(store(7, 7, 0));
-    let choice = choose(wish(2, None, Layout::Ring), &stores, &sets).unwrap();
+    let choice = choose(request(2, None, Layout::Ring), &stores, &sets).unwrap();
     assert_eq!(choice.shape.stride, 3);
-    let refused = choose(wish(2, Some(4), Layout::Ring), &stores, &sets);
-    assert!(matches!(refused, Err(NoPlace::NoRoom { .. })));
+    let refused = choose(request(2, Some(4), Layout::Ring), &stores, &sets);
+    assert!(matches!(refused, Err(PlacementError::NoCapacity { .. })));
 }
 
 #[test]
@@ -198,7 +210,7 @@ fn replicas_on_several_stores_of_few_servers_are_on_different_servers() {
         domain: format!("store-{i}"),
         ..store(i, i.div_ceil(3), 0)
     });
-    let (_, choices) = fill(wish(2, None, Layout::Ring), stores.collect(), 8);
+    let (_, choices) = fill(request(2, None, Layout::Ring), stores.collect(), 8);
     for choice in choices {
         for shard in 0..16 {
             let of_shard = choice.shape.positions_of(ShardIndex(shard));
@@ -212,7 +224,7 @@ fn replicas_on_several_stores_of_few_servers_are_on_different_servers() {
 fn a_disjoint_set_is_preferred_to_sharing() {
     let stores: Vec<_> = (1..=6).map(|i| store(i, i, 0)).collect();
     let choice = choose(
-        wish(3, Some(3), Layout::Ring),
+        request(3, Some(3), Layout::Ring),
         &stores,
         &[known(0, &[1, 2, 3])],
     )
@@ -227,22 +239,22 @@ fn the_emptier_of_two_sets_is_shared() {
         .map(|i| store(i, i, if i <= 3 { 1 << 30 } else { 0 }))
         .collect();
     let sets = [known(0, &[1, 2, 3]), known(1, &[4, 5, 6])];
-    let choice = choose(wish(3, Some(3), Layout::Ring), &stores, &sets).unwrap();
+    let choice = choose(request(3, Some(3), Layout::Ring), &stores, &sets).unwrap();
     assert_eq!(choice.reused, Some(1));
 }
 
 #[test]
 fn a_set_with_a_full_store_is_not_shared_and_the_error_has_the_numbers() {
     let mut stores = vec![store(1, 1, 0), store(2, 2, 0), store(3, 3, 0)];
-    stores[2].room_bytes = 10;
+    stores[2].available_bytes = 10;
     let refused = choose(
-        wish(3, None, Layout::Ring),
+        request(3, None, Layout::Ring),
         &stores,
         &[known(0, &[1, 2, 3])],
     );
     assert_eq!(
         refused,
-        Err(NoPlace::NoRoom {
+        Err(PlacementError::NoCapacity {
             needed_bytes: 1 << 32,
             found: 2,
             needed: 3
@@ -254,8 +266,8 @@ fn a_set_with_a_full_store_is_not_shared_and_the_error_has_the_numbers() {
 fn block_layout_refuses_a_stride_that_is_not_whole_groups() {
     let stores: Vec<_> = (1..=6).map(|i| store(i, i, 0)).collect();
     assert_eq!(
-        choose(wish(3, Some(5), Layout::Block), &stores, &[]),
-        Err(NoPlace::BadStride {
+        choose(request(3, Some(5), Layout::Block), &stores, &[]),
+        Err(PlacementError::BadStride {
             stride: 5,
             replicas: 3
         })
@@ -266,7 +278,7 @@ fn block_layout_refuses_a_stride_that_is_not_whole_groups() {
 fn the_forecast_counts_copysets_over_server_tuples() {
     let stores: Vec<_> = (1..=6).map(|i| store(i, i, 0)).collect();
     let servers: Vec<_> = (1..=6).map(ServerId).collect();
-    let ring = choose(wish(3, Some(6), Layout::Ring), &stores, &[]).unwrap();
+    let ring = choose(request(3, Some(6), Layout::Ring), &stores, &[]).unwrap();
     let seen = forecast(&ring, &servers, 12);
     assert_eq!(seen.copysets, 6);
     assert_eq!(seen.loss_probability[..2], [0.0, 0.0]);
@@ -274,14 +286,14 @@ fn the_forecast_counts_copysets_over_server_tuples() {
         (seen.loss_probability[2] - 6.0 / 220.0).abs() < 1e-12,
         "C(12,3) = 220"
     );
-    let block = choose(wish(3, Some(6), Layout::Block), &stores, &[]).unwrap();
+    let block = choose(request(3, Some(6), Layout::Block), &stores, &[]).unwrap();
     assert!((forecast(&block, &servers, 12).loss_probability[2] - 2.0 / 220.0).abs() < 1e-12);
 }
 
 #[test]
 fn one_replica_is_lost_with_its_server() {
     let stores: Vec<_> = (1..=4).map(|i| store(i, i, 0)).collect();
-    let choice = choose(wish(1, Some(1), Layout::Ring), &stores, &[]).unwrap();
+    let choice = choose(request(1, Some(1), Layout::Ring), &stores, &[]).unwrap();
     let seen = forecast(&choice, &[ServerId(1)], 4);
     assert!((seen.loss_probability[0] - 0.25).abs() < 1e-12);
     assert!((seen.loss_probability[2] - 0.75).abs() < 1e-12);
@@ -291,32 +303,32 @@ proptest! {
     #[test]
     fn replicas_are_on_stores_in_distinct_domains_with_enough_capacity(
         servers in 1u32..12, per_server in 1u32..4, replicas in 1u8..=5,
-        stride in proptest::option::of(1u16..30), ring: bool, promised in 0u64..1 << 41,
+        stride in proptest::option::of(1u16..30), ring: bool, provisioned in 0u64..1 << 41,
     ) {
         let layout = if ring { Layout::Ring } else { Layout::Block };
         let stores: Vec<_> = (0..servers * per_server)
             .map(|i| {
                 let mut s = store(i + 1, i % servers, 0);
-                s.promised_bytes = promised.rotate_left(i) % (1 << 40);
-                s.room_bytes = (1 << 40) - s.promised_bytes;
+                s.provisioned_bytes = provisioned.rotate_left(i) % (1 << 40);
+                s.available_bytes = (1 << 40) - s.provisioned_bytes;
                 s
             })
             .collect();
         let sets = [known(0, &[1, 2, 3]), known(1, &[2, 3])];
-        let wish = wish(replicas, stride, layout);
-        let Ok(choice) = choose(wish, &stores, &sets) else { return Ok(()) };
+        let request = request(replicas, stride, layout);
+        let Ok(choice) = choose(request, &stores, &sets) else { return Ok(()) };
         prop_assert_eq!(choice.stores.len(), usize::from(choice.shape.stride));
         let mut domains = Vec::new();
         for (position, id) in choice.stores.iter().enumerate() {
             let s = stores.iter().find(|s| s.store == *id).unwrap();
             domains.push(&s.domain);
-            prop_assert!(s.room_bytes >= choice.slice_bytes[position]);
+            prop_assert!(s.available_bytes >= choice.slice_bytes[position]);
         }
         for shard in (0..u32::from(choice.shape.stride)).map(ShardIndex) {
             let of_shard = choice.shape.positions_of(shard).map(|p| domains[usize::from(p)]);
             prop_assert_eq!(of_shard.collect::<BTreeSet<_>>().len(), usize::from(replicas));
         }
-        prop_assert_eq!(choose(wish, &stores, &sets).unwrap(), choice);
+        prop_assert_eq!(choose(request, &stores, &sets).unwrap(), choice);
     }
 
     #[test]

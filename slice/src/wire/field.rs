@@ -5,7 +5,7 @@ use super::{Frame, Malformed, PROTOCOL_VERSION};
 use crate::{Members, Stamp};
 use shardmap::dirty::RegionSet;
 use shardmap::units::{
-    BlockRange, Blocks, Epoch, Generation, Incarnation, Lba, Life, MembershipSeq, RegionIndex,
+    BlockRange, Blocks, Epoch, Generation, Incarnation, Lba, MembershipSeq, OpenId, RegionIndex,
     VolumeId, WriteTick,
 };
 
@@ -39,7 +39,7 @@ macro_rules! numbers {
 }
 numbers!(
     u32, u64;
-    Epoch, Generation, Incarnation, Lba, Life, Members, MembershipSeq, RegionIndex, VolumeId, WriteTick
+    Epoch, Generation, Incarnation, Lba, OpenId, Members, MembershipSeq, RegionIndex, VolumeId, WriteTick
 );
 
 impl<const N: usize> Field for [u8; N] {
@@ -103,17 +103,17 @@ impl Field for RegionSet {
 }
 
 /// Builds the header of a record: the protocol version, flags, and a number whose meaning depends on the record.
-pub(crate) fn head(flags: u16, number: u32) -> u64 {
+pub(crate) fn header(flags: u16, number: u32) -> u64 {
     u64::from(PROTOCOL_VERSION) | u64::from(flags) << 16 | u64::from(number) << 32
 }
 
 /// Decodes the header of a record into version, flags and number.
-pub(crate) fn take_head(from: &mut &[u8]) -> Result<(u16, u16, u32), Malformed> {
+pub(crate) fn take_header(from: &mut &[u8]) -> Result<(u16, u16, u32), Malformed> {
     let half = |from: &mut &[u8]| Ok(u16::from_le_bytes(Field::take(from)?));
     Ok((half(from)?, half(from)?, Field::take(from)?))
 }
 
-/// Collects the fields of a command by location: in CDW11 onwards, in data after a [`head`], or in plain data.
+/// Collects the fields of a command by location: in CDW11 onwards, in data after a [`header`], or in plain data.
 #[derive(Default)]
 pub(crate) struct Writer {
     words: Vec<u8>,
@@ -126,7 +126,7 @@ impl Writer {
     }
 
     pub(crate) fn record(&mut self) -> &mut Vec<u8> {
-        head(0, 0).put(&mut self.data);
+        header(0, 0).put(&mut self.data);
         &mut self.data
     }
 
@@ -140,10 +140,10 @@ impl Writer {
         for (cdw, word) in cdw10_15[1..].iter_mut().zip(self.words.as_chunks().0) {
             *cdw = u32::from_le_bytes(*word);
         }
-        // The `shown` flag (include a clone's parents) is encoded in the opcode. It applies only if `after` is zero.
-        let shown = std::mem::take(&mut cdw10_15[5]) != 0 && cdw10_15[3] == 0;
+        // The `with_parents` flag (include a clone's parents) is encoded in the opcode. It applies only if `after` is zero.
+        let with_parents = std::mem::take(&mut cdw10_15[5]) != 0 && cdw10_15[3] == 0;
         Frame {
-            opcode: if shown { READ_SHOWN } else { opcode },
+            opcode: if with_parents { READ_SHOWN } else { opcode },
             cdw10_15,
             data: (!self.data.is_empty()).then_some(self.data),
             reply_len_bytes,

@@ -1,24 +1,24 @@
 use super::*;
-use crate::{Answer, Fault, Members, Presence, RollbackCost, SliceFacts, SliceSpace, Stamp};
+use crate::{Fault, Members, Presence, Response, RollbackCost, SliceSpace, SliceStatus, Stamp};
 use shardmap::generations::{SnapshotState, VolumeGenerations};
 use shardmap::units::{
     Blocks, Epoch, Generation, Incarnation, Lba, MembershipSeq, RegionIndex, WriteTick,
 };
 
-type Asked = Command<(), ()>;
-type Told = Answer<Presence>;
+type TestCommand = Command<(), ()>;
+type TestResponse = Response<Presence>;
 
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-fn presence(after: u32, shown: bool) -> Asked {
+fn presence(after: u32, with_parents: bool) -> TestCommand {
     Command::ReadPresence {
         from: RegionIndex(3),
         regions: 16,
         after: Generation(after),
         upto: Generation(6),
-        shown,
+        with_parents,
     }
 }
 
@@ -33,7 +33,7 @@ fn commands_encode_to_the_expected_bytes() {
         members: Members(7),
     };
     let stamp_bytes = "0200000000000000060504030201000005000000000000000700000000000000";
-    let stable = Command::Stable {
+    let clear_marks = Command::ClearMarks {
         tick: WriteTick(7 << 32 | 8),
         idle_ticks: 9,
         keep_max: 10,
@@ -41,7 +41,7 @@ fn commands_encode_to_the_expected_bytes() {
     let from = RegionIndex(12);
     let regions = [RegionIndex(4), RegionIndex(70_000)];
     let epoch = Epoch(0x0a0b);
-    let all: [(Asked, u8, [u32; 4], &str, u32); _] = [
+    let all: [(TestCommand, u8, [u32; 4], &str, u32); _] = [
         (
             Command::OpenSlice { epoch },
             0xc1,
@@ -64,7 +64,7 @@ fn commands_encode_to_the_expected_bytes() {
         (presence(5, false), 0xca, [3, 16, 5, 6], "", 65536),
         (presence(0, false), 0xca, [3, 16, 0, 6], "", 65536),
         (presence(0, true), 0xd6, [3, 16, 0, 6], "", 65536),
-        (stable, 0xcc, [8, 7, 9, 10], "", 0),
+        (clear_marks, 0xcc, [8, 7, 9, 10], "", 0),
         (Command::CompleteSlice(stamp), 0xcd, [0; 4], stamp_bytes, 0),
         (
             Command::Hash(range, Generation(2)),
@@ -97,7 +97,7 @@ fn commands_encode_to_the_expected_bytes() {
             4096,
         ),
         (
-            Command::Lose(Lba(2 << 32 | 1), Generation(3)),
+            Command::MarkLost(Lba(2 << 32 | 1), Generation(3)),
             0xdc,
             [1, 2, 3, 0],
             "",
@@ -139,19 +139,22 @@ fn commands_encode_to_the_expected_bytes() {
         let direction = u8::from(!data.is_empty()) | u8::from(reply_len_bytes > 0) << 1;
         assert_eq!(opcode & 3, direction, "{command:?}");
         let data = frame.data.unwrap_or_default();
-        assert_eq!(Asked::read(opcode, frame.cdw10_15, &data), Ok(command));
+        assert_eq!(
+            TestCommand::read(opcode, frame.cdw10_15, &data),
+            Ok(command)
+        );
     }
     // A clone's parents cannot be included when `after` is set.
     assert_eq!(presence(5, true).frame(), presence(5, false).frame());
     assert_eq!(
-        Asked::read(0xd6, [2, 3, 16, 5, 6, 0], &[]),
+        TestCommand::read(0xd6, [2, 3, 16, 5, 6, 0], &[]),
         Ok(presence(0, true))
     );
 }
 
 #[test]
 fn open_slice_carries_the_volume_the_ticket_and_the_known_open_ids() {
-    let command: Asked = Command::OpenSlice { epoch: Epoch(3) };
+    let command: TestCommand = Command::OpenSlice { epoch: Epoch(3) };
     let mut opener = Opener {
         volume: VolumeId([7; 16]),
         ticket: [9; 32],
@@ -166,8 +169,11 @@ fn open_slice_carries_the_volume_the_ticket_and_the_known_open_ids() {
     assert_eq!(hex(&sent(&opener)), old);
     assert_eq!(Opener::read(&sent(&opener)), Ok(opener));
     assert_eq!(Opener::read(&sent(&opener)[..63]), Err(Malformed::Length));
-    let [heard, told] = [0x0102, 0x0304].map(Life);
-    opener.known = Some(KnownLives { heard, told });
+    let [from_store, from_metad] = [0x0102, 0x0304].map(OpenId);
+    opener.known = Some(KnownOpenIds {
+        from_store,
+        from_metad,
+    });
     assert_eq!(
         hex(&sent(&opener)),
         old + "02010000000000000403000000000000"
@@ -177,7 +183,8 @@ fn open_slice_carries_the_volume_the_ticket_and_the_known_open_ids() {
 
 #[test]
 fn each_kind_of_malformed_command_has_its_own_error() {
-    let read = |opcode, version, data: &[u8]| Asked::read(opcode, [version, 0, 0, 0, 0, 0], data);
+    let read =
+        |opcode, version, data: &[u8]| TestCommand::read(opcode, [version, 0, 0, 0, 0, 0], data);
     assert_eq!(read(opcode::TICK, 1, &[]), Err(Malformed::Version));
     assert_eq!(read(0xc3, 2, &[]), Err(Malformed::Opcode));
     assert_eq!(read(opcode::GROW_STORE, 2, &[]), Err(Malformed::Opcode));
@@ -196,7 +203,7 @@ fn each_kind_of_malformed_command_has_its_own_error() {
 #[test]
 #[allow(clippy::too_many_lines, reason = "one case per response")]
 fn responses_encode_to_the_expected_bytes() {
-    let facts = SliceFacts {
+    let status = SliceStatus {
         clean: true,
         incomplete: true,
         incarnation: Incarnation(0x0102),
@@ -209,10 +216,10 @@ fn responses_encode_to_the_expected_bytes() {
         mark_count: u32::MAX,
         tick: WriteTick(0x0708_090a_0b0c),
         snapshot_count: 2,
-        life: Life(0x0809),
+        open_id: OpenId(0x0809),
         size_blocks: 0x090a,
     };
-    let facts_bytes = "0200030000000000020100000000000003020000000000000403000000000000\
+    let status_bytes = "0200030000000000020100000000000003020000000000000403000000000000\
         0504000000000000050000000000000007000000000000000900000\
         0ffffffff0c0b0a0908070000020000000908000000000000"
         .to_owned()
@@ -241,7 +248,7 @@ fn responses_encode_to_the_expected_bytes() {
         free_pages: 4,
         next: Some(9),
     };
-    let stable = Command::Stable {
+    let clear_marks = Command::ClearMarks {
         tick: WriteTick(1),
         idle_ticks: 0,
         keep_max: 0,
@@ -250,45 +257,55 @@ fn responses_encode_to_the_expected_bytes() {
         from: RegionIndex(0),
     };
     let two_chunks = BlockRange::new(Lba(16), Blocks(32)).unwrap();
-    let all: [(Asked, Told, u64, &str); _] = [
-        (Command::CloseSlice, Answer::Done, 0, ""),
+    let all: [(TestCommand, TestResponse, u64, &str); _] = [
+        (Command::CloseSlice, Response::Done, 0, ""),
         (
             Command::OpenSlice { epoch: Epoch(1) },
-            Answer::Opened(Incarnation(0x102)),
+            Response::Opened(Incarnation(0x102)),
             0x102,
             "",
         ),
-        (Command::SliceState, Answer::Facts(facts), 0, &facts_bytes),
-        (Command::Tick, Answer::Tick(WriteTick(1 << 40)), 1 << 40, ""),
-        (stable, Answer::MarksLeft(12), 12, ""),
-        (marks(), Answer::Marks(regions(), None), 0, regions_bytes),
+        (
+            Command::SliceState,
+            Response::Status(status),
+            0,
+            &status_bytes,
+        ),
+        (
+            Command::Tick,
+            Response::Tick(WriteTick(1 << 40)),
+            1 << 40,
+            "",
+        ),
+        (clear_marks, Response::MarksLeft(12), 12, ""),
+        (marks(), Response::Marks(regions(), None), 0, regions_bytes),
         (
             marks(),
-            Answer::Marks(regions(), Some(RegionIndex(0))),
+            Response::Marks(regions(), Some(RegionIndex(0))),
             1,
             regions_bytes,
         ),
         (
             presence(5, false),
-            Answer::Presence(found),
+            Response::Presence(found),
             17,
             "3a30000001000000000004001000000000000100020003002823",
         ),
         (
             Command::Hash(two_chunks, Generation(0)),
-            Answer::Hashes(vec![1, 2 << 56]),
+            Response::Hashes(vec![1, 2 << 56]),
             0,
             "01000000000000000000000000000002",
         ),
         (
             Command::ReadGenerations,
-            Answer::Generations(generations),
+            Response::Generations(generations),
             0,
             "020000000000000003000000010000000400000000000000",
         ),
         (
             Command::ReadSpace { from: 0 },
-            Answer::Space(space),
+            Response::Space(space),
             77 << 32,
             "0200000002000000010000000000000002000000000000000300000000000000\
              0400000000000000000001000000000005000000000000000000020000000000",
@@ -298,31 +315,40 @@ fn responses_encode_to_the_expected_bytes() {
                 from: 0,
                 to: Generation(7),
             },
-            Answer::Cost(cost),
+            Response::Cost(cost),
             9,
             "02000000000000000100000000000000020000000000000003000000000000000400000000000000",
         ),
     ];
-    for (command, answer, result, bytes) in all {
-        let (said, mut data) = answer.encode();
-        assert_eq!((said, hex(&data).as_str()), (result, bytes), "{answer:?}");
+    for (command, response, result, bytes) in all {
+        let (encoded_result, mut data) = response.encode();
+        assert_eq!(
+            (encoded_result, hex(&data).as_str()),
+            (result, bytes),
+            "{response:?}"
+        );
         let has_data = !data.is_empty();
         data.resize(data.len() + 64, 0);
         assert_eq!(
-            command.answer(result, &data).as_ref(),
-            Ok(&answer),
+            command.decode_response(result, &data).as_ref(),
+            Ok(&response),
             "padded"
         );
         if has_data {
-            let cut = command.answer::<Presence, std::convert::Infallible>(result, &data[..3]);
-            assert!(cut.is_err(), "{answer:?}");
+            let cut =
+                command.decode_response::<Presence, std::convert::Infallible>(result, &data[..3]);
+            assert!(cut.is_err(), "{response:?}");
         }
     }
-    assert!(marks().answer::<Presence, ()>(1 << 33, &[]).is_err());
+    assert!(
+        marks()
+            .decode_response::<Presence, ()>(1 << 33, &[])
+            .is_err()
+    );
 }
 
 /// Parses a hexadecimal number in the manual's notation at the start of a table cell.
-fn coded(cell: &str, digits: usize) -> Option<u16> {
+fn parse_hex(cell: &str, digits: usize) -> Option<u16> {
     let code = cell.split(' ').next()?.strip_suffix('h')?;
     let number = u16::from_str_radix(code, 16).ok();
     number.filter(|_| code.len() == digits)
@@ -336,10 +362,10 @@ fn the_manual_has_the_same_opcodes_and_statuses() {
         let cells: Vec<_> = row.split('|').map(str::trim).collect();
         match cells[..] {
             ["", code, name, _, _, _, _, ""] => {
-                opcodes.extend(coded(code, 2).map(|opcode| (opcode, name.to_lowercase())));
+                opcodes.extend(parse_hex(code, 2).map(|opcode| (opcode, name.to_lowercase())));
             }
             ["", status, dnr, _, meaning, ""] => {
-                let Some(code) = coded(status, 3) else {
+                let Some(code) = parse_hex(status, 3) else {
                     continue;
                 };
                 let fault = Fault::of_status(code, dnr == "yes");
@@ -351,7 +377,7 @@ fn the_manual_has_the_same_opcodes_and_statuses() {
                     Fault::Incomplete => "incomplete",
                     Fault::Refused => "refused",
                     Fault::Transient => "transient",
-                    Fault::Awaited => "awaited",
+                    Fault::NotRestoredYet => "awaited",
                 };
                 assert!(meaning.starts_with(words), "{status}: {fault:?}");
                 statuses += 1;

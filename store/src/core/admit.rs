@@ -30,7 +30,7 @@ impl Core {
             None => self.admit(id, nsid, association, command, out),
         };
         if let Err(fault) = result {
-            out.push(Effect::answer(id, Err(fault)));
+            out.push(Effect::respond(id, Err(fault)));
         }
     }
 
@@ -46,7 +46,7 @@ impl Core {
         if needs_session(&command) {
             let slice = self.slices.get(&nsid.0);
             let slice = slice.ok_or(StoreFault::UnknownSlice { nsid })?;
-            if !slice.is_of_a_snapshot(&command) {
+            if !slice.reads_only_snapshots(&command) {
                 slice.admit(association)?;
             }
         }
@@ -66,9 +66,9 @@ impl Core {
                 generation,
                 ..
             } => self.admit_write(id, nsid, range, generation, fua, false, out),
-            Command::Lose(lba, generation) => {
+            Command::MarkLost(lba, generation) => {
                 let block = self.slices[&nsid.0].check_block(lba)?;
-                self.check_room_for_lost()?;
+                self.check_space_for_lost()?;
                 self.admit_write(id, nsid, block, generation, true, true, out)
             }
             Command::Zero {
@@ -89,11 +89,11 @@ impl Core {
             Command::CompleteSlice(stamp) => self.stamp(id, nsid, stamp, true),
             Command::SetIncomplete => self.set_incomplete(id, nsid),
             Command::Tick => self.tick(id, nsid, out),
-            Command::Stable {
+            Command::ClearMarks {
                 tick,
                 idle_ticks,
                 keep_max,
-            } => self.stable(id, nsid, tick, idle_ticks, keep_max, out),
+            } => self.clear_marks(id, nsid, tick, idle_ticks, keep_max, out),
             Command::AddMarks(regions) => self.add_marks(id, nsid, &regions, out),
             Command::ReadMarks { from } => self.read_marks(id, nsid, from, out),
             Command::ReadPresence {
@@ -101,8 +101,8 @@ impl Core {
                 regions,
                 after,
                 upto,
-                shown,
-            } => self.read_presence(id, nsid, after, upto, shown, (from, regions), out),
+                with_parents,
+            } => self.read_presence(id, nsid, after, upto, with_parents, (from, regions), out),
             Command::ReadGenerations => self.read_generations(id, nsid, out),
             Command::BeginGeneration(generation) => {
                 self.change_generations(id, nsid, Change::Begin(generation.0), out)
@@ -140,9 +140,11 @@ impl Core {
                 generation,
                 sum,
             } => self.heal(id, nsid, lba, generation, sum, out),
-            Local::Expect { range, blocks } => self.expect(id, nsid, range, &blocks, out),
-            Local::Arrive(range) => self.arrive(id, nsid, range, out),
-            Local::Arrived => self.end_arrival(id, nsid, out),
+            Local::DeclareBackupBlocks { range, blocks } => {
+                self.declare_backup_blocks(id, nsid, range, &blocks, out)
+            }
+            Local::RestoreBlocks(range) => self.restore_blocks(id, nsid, range, out),
+            Local::FinishRestore => self.finish_restore(id, nsid, out),
             Local::Scrub => {
                 self.scrub(id, out);
                 Ok(())
@@ -165,7 +167,7 @@ impl Core {
             return Err(StoreFault::Incomplete { nsid });
         }
         let generation = slice.check_readable(generation)?;
-        slice.check_arrived(range, generation)?;
+        slice.check_restored(range, generation)?;
         self.activate(id, nsid.0, Kind::Read { compare });
         self.start_read(id, nsid.0, range, generation, out);
         Ok(())
@@ -178,7 +180,7 @@ impl Core {
         range: BlockRange,
         generation: Generation,
         fua: bool,
-        loses: bool,
+        marks_lost: bool,
         out: &mut Outbox,
     ) -> Result<(), StoreFault> {
         let slice = &self.slices[&nsid.0];
@@ -196,8 +198,8 @@ impl Core {
                 fua,
                 durable: false,
                 first,
-                loses,
-                arrives: false,
+                marks_lost,
+                restores: false,
             },
         );
         self.begin_after(id, wait, out);

@@ -27,7 +27,7 @@ pub(super) const fn known_lanes(states: u32) -> u32 {
 }
 
 /// Overlays two cells' states: a block that is absent in `newer` takes its state from `older`.
-pub(super) const fn seen_through(newer: u32, older: u32) -> u32 {
+pub(super) const fn overlay(newer: u32, older: u32) -> u32 {
     newer | (older & !(known_lanes(newer) * 3))
 }
 
@@ -47,7 +47,7 @@ pub(super) struct Cell {
 
 impl Cell {
     /// Returns whether the cell is empty, as if the generation had never touched the extent.
-    pub(super) const fn is_nothing(self) -> bool {
+    pub(super) const fn is_empty(self) -> bool {
         self.physical.is_none() && self.states == uniform(ABSENT)
     }
 }
@@ -55,7 +55,7 @@ impl Cell {
 /// Returns the result of merging an older cell into a newer one. If both have a physical extent, the newer cell keeps
 /// its own, and the caller must copy the blocks that it lacks.
 pub(super) fn inherited(newer: Cell, older: Cell) -> Cell {
-    let states = seen_through(newer.states, older.states);
+    let states = overlay(newer.states, older.states);
     let inherits = present_lanes(states) != present_lanes(newer.states);
     let physical = newer.physical.or(older.physical.filter(|_| inherits));
     Cell { physical, states }

@@ -9,7 +9,7 @@
 //! durable. Replay may also apply older records to such a page again; see `Leaf::replay`.
 
 use super::Core;
-use super::format::directory::{self, PAGES_PER_DIRECTORY_PAGE, PagePlace};
+use super::format::directory::{self, PAGES_PER_DIRECTORY_PAGE, PageCopy};
 use super::format::page::{MARK_REGIONS, PageImage, PageKind};
 use super::io::{Effect, IoKind, Outbox};
 use super::journal::Tail;
@@ -38,7 +38,7 @@ pub(super) struct Checkpoint {
     directory: VecDeque<u32>,
     /// Directory pages that were written to their alternate copy.
     flips: Vec<u32>,
-    staged: BTreeMap<u32, PagePlace>,
+    staged: BTreeMap<u32, PageCopy>,
     in_flight: usize,
 }
 
@@ -99,7 +99,7 @@ impl Core {
             if checkpoint.stage == Stage::Superblock {
                 // If a superblock write is in flight for the failed-block list, its completion commits the checkpoint.
                 if !self.failed.is_writing() {
-                    self.switch(out);
+                    self.commit_checkpoint(out);
                 }
                 return;
             }
@@ -132,28 +132,28 @@ impl Core {
     /// Captures the current content of a page for the running checkpoint.
     fn capture(&mut self, page: u32) -> Option<(u64, Vec<u8>)> {
         let of = self.pages.capture(page);
-        let (place, captured) = match of {
-            None => (PagePlace::Free, None),
+        let (copy, captured) = match of {
+            None => (PageCopy::Free, None),
             Some(of) => {
-                let place = match self.pages.place(page) {
-                    PagePlace::At(current) => 1 - current,
-                    PagePlace::Free => 0,
+                let copy = match self.pages.current_copy(page) {
+                    PageCopy::At(current) => 1 - current,
+                    PageCopy::Free => 0,
                 };
-                let offset = self.sb.geometry.page_offset(page, place);
-                let bytes = self.image(page, of).seal();
-                (PagePlace::At(place), Some((offset, bytes)))
+                let offset = self.sb.geometry.page_offset(page, copy);
+                let bytes = self.image(page, of).finish();
+                (PageCopy::At(copy), Some((offset, bytes)))
             }
         };
         let checkpoint = self.checkpoint.as_mut().expect("running");
-        checkpoint.staged.insert(page, place);
+        checkpoint.staged.insert(page, copy);
         captured
     }
 
     /// Adds a cells page if the cell does not fit. That moves cells between pages, and a running checkpoint must not
     /// see them in both pages or in neither, so the affected pages are captured first.
-    pub(super) fn make_room(&mut self, nsid: u32, number: u32, key: CellKey) {
+    pub(super) fn make_space(&mut self, nsid: u32, number: u32, key: CellKey) {
         let leaf = &self.slices[&nsid].leaves[&number];
-        if leaf.has_room(key, 1) {
+        if leaf.has_space(key, 1) {
             return;
         }
         let page = self.pages.next_free().expect("counted before");
@@ -183,12 +183,16 @@ impl Core {
             let first = index * PAGES_PER_DIRECTORY_PAGE;
             let end = (first + PAGES_PER_DIRECTORY_PAGE).min(self.pages.count());
             let (staged, pages) = (&checkpoint.staged, &self.pages);
-            let places =
-                (first..end).map(|p| staged.get(&p).copied().unwrap_or_else(|| pages.place(p)));
+            let copies = (first..end).map(|p| {
+                staged
+                    .get(&p)
+                    .copied()
+                    .unwrap_or_else(|| pages.current_copy(p))
+            });
             let (store, number) = (self.sb.store, self.sb.checkpoint + 1);
-            let bytes = directory::encode(store, index, number, places);
-            let place = 1 - self.sb.directory_place(index);
-            let offset = self.sb.geometry.directory_page_offset(index, place);
+            let bytes = directory::encode(store, index, number, copies);
+            let copy = 1 - self.sb.directory_copy(index);
+            let offset = self.sb.geometry.directory_page_offset(index, copy);
             self.write_checkpoint(offset, bytes, out);
         }
     }
@@ -214,13 +218,13 @@ impl Core {
     }
 
     /// Returns whether the checkpoint is writing the superblock, or is waiting to do so.
-    pub(super) fn is_switching(&self) -> bool {
+    pub(super) fn is_committing_checkpoint(&self) -> bool {
         let checkpoint = self.checkpoint.as_ref();
         checkpoint.is_some_and(|c| c.stage == Stage::Superblock)
     }
 
     /// Commits the checkpoint by writing the superblock. Its pages and directory are already durable.
-    pub(super) fn switch(&mut self, out: &mut Outbox) {
+    pub(super) fn commit_checkpoint(&mut self, out: &mut Outbox) {
         let checkpoint = self.checkpoint.as_ref().expect("running");
         self.sb.checkpoint += 1;
         self.sb.tail_sequence = checkpoint.tail.sequence;
@@ -237,8 +241,8 @@ impl Core {
             .take()
             .expect("its superblock write was in flight");
         assert_eq!(checkpoint.stage, Stage::Superblock);
-        for (page, place) in checkpoint.staged {
-            self.pages.set_place(page, place);
+        for (page, copy) in checkpoint.staged {
+            self.pages.set_current_copy(page, copy);
         }
         self.journal.move_tail(checkpoint.tail);
         self.counts.checkpoints += 1;
@@ -257,7 +261,7 @@ impl Core {
         let slice = &self.slices[&of_slice];
         match of {
             PageOf::Slice(_) => {
-                let generations = slice.generations_on_medium();
+                let generations = slice.generations_on_disk();
                 let head = slice.page_head(PageKind::Slice, generations.head(), (0, 0));
                 let mut image = PageImage::new(store, page, number, &head);
                 for (slot, (snapshot, pending)) in generations.snapshots().iter().enumerate() {
@@ -303,7 +307,7 @@ impl Core {
     }
 }
 
-fn directory_pages_of(staged: &BTreeMap<u32, PagePlace>) -> VecDeque<u32> {
+fn directory_pages_of(staged: &BTreeMap<u32, PageCopy>) -> VecDeque<u32> {
     let mut pages: VecDeque<u32> = VecDeque::new();
     for page in staged.keys() {
         let index = page / PAGES_PER_DIRECTORY_PAGE;

@@ -1,15 +1,15 @@
 //! Control commands: creating and deleting slices, membership stamps, ticks, write-intent bits and presence queries.
 
 use super::cell::known_lanes;
-use super::checksums::Then;
+use super::checksum_cache::AfterWrite;
 use super::errors::StoreFault;
-use super::facts::{SliceSpec, Stamp};
 use super::format::entry::{Entry, spec_error};
-use super::io::{Answer, CommandId, Effect, Outbox};
+use super::io::{CommandId, Effect, Outbox, Response};
 use super::journal::Ticket;
 use super::leaf::Leaf;
 use super::pages::PageOf;
 use super::slice::Slice;
+use super::status::{SliceSpec, Stamp};
 use super::{Core, Kind, Waiter};
 use crate::limits::{MARKS_PER_CALL_MAX, PRESENCE_REGIONS_MAX, SLICES_MAX};
 use roaring::RoaringBitmap;
@@ -30,14 +30,14 @@ impl Core {
         out: &mut Outbox,
     ) -> Result<(), StoreFault> {
         let nsid = spec.nsid;
-        let there = self.slices.get(&nsid.0).map(|slice| slice.spec.arriving);
-        let incomplete = incomplete && there.is_none();
+        let existing = self.slices.get(&nsid.0).map(|slice| slice.spec.restoring);
+        let incomplete = incomplete && existing.is_none();
         // An incomplete slice is resilvered from other replicas instead of restored, and a finished restore never
         // restarts.
-        let arriving = there.unwrap_or(spec.arriving && !incomplete);
-        let spec = SliceSpec { arriving, ..spec };
-        if let Some(why) = spec_error(&spec) {
-            return Err(StoreFault::BadSpec { nsid, why });
+        let restoring = existing.unwrap_or(spec.restoring && !incomplete);
+        let spec = SliceSpec { restoring, ..spec };
+        if let Some(reason) = spec_error(&spec) {
+            return Err(StoreFault::BadSpec { nsid, reason });
         }
         if let Some(slice) = self.slices.get_mut(&nsid.0) {
             let grown = SliceSpec {
@@ -53,8 +53,8 @@ impl Core {
             if slice.spec == spec {
                 // The journal entry that created the slice may not be durable yet.
                 match self.journal.newest_pending() {
-                    Some(ticket) => self.wait_for(ticket, Waiter::Answer(id, Answer::Done)),
-                    None => out.push(Effect::answer(id, Ok(Answer::Done))),
+                    Some(ticket) => self.wait_for(ticket, Waiter::Respond(id, Response::Done)),
+                    None => out.push(Effect::respond(id, Ok(Response::Done))),
                 }
                 return Ok(());
             }
@@ -73,7 +73,7 @@ impl Core {
             self.slices.insert(nsid.0, slice);
         }
         let ticket = self.journal.append(&Entry::Slice { spec, incomplete });
-        self.wait_for(ticket, Waiter::Answer(id, Answer::Done));
+        self.wait_for(ticket, Waiter::Respond(id, Response::Done));
         Ok(())
     }
 
@@ -91,23 +91,23 @@ impl Core {
     ) -> Result<(), StoreFault> {
         let Some(slice) = self.slices.get(&nsid.0) else {
             match self.journal.newest_pending() {
-                Some(ticket) => self.wait_for(ticket, Waiter::Answer(id, Answer::Done)),
-                None => out.push(Effect::answer(id, Ok(Answer::Done))),
+                Some(ticket) => self.wait_for(ticket, Waiter::Respond(id, Response::Done)),
+                None => out.push(Effect::respond(id, Ok(Response::Done))),
             }
             return Ok(());
         };
         if slice.removing.is_some() {
             return Err(StoreFault::UnknownSlice { nsid });
         }
-        self.check_not_shown(nsid, None)?;
+        self.check_no_clones(nsid, None)?;
         let slice = self.slices.get_mut(&nsid.0).expect("just seen");
         slice.session = None;
         if let Some(opening) = slice.opening.take() {
             let result = Err(StoreFault::UnknownSlice { nsid });
-            out.push(Effect::answer(opening.command, result));
+            out.push(Effect::respond(opening.command, result));
         }
-        let turn = slice.drain.next_turn();
-        slice.removing = Some((id, turn));
+        let interval = slice.drain.next_interval();
+        slice.removing = Some((id, interval));
         self.on_drained(nsid.0, out);
         Ok(())
     }
@@ -117,10 +117,10 @@ impl Core {
         let slice = self.slices.get_mut(&nsid.0).expect("being removed");
         for command in slice.changes.take_waiting() {
             let result = Err(StoreFault::UnknownSlice { nsid });
-            out.push(Effect::Answer { command, result });
+            out.push(Effect::Respond { command, result });
         }
         let ticket = self.drop_slice(nsid);
-        self.wait_for(ticket, Waiter::Answer(command, Answer::Done));
+        self.wait_for(ticket, Waiter::Respond(command, Response::Done));
     }
 
     /// Removes a slice from memory and journals its deletion. Its space is reclaimed once the returned ticket is
@@ -152,7 +152,7 @@ impl Core {
         out: &mut Outbox,
     ) -> Result<(), StoreFault> {
         let state = self.slice(nsid).ok_or(StoreFault::UnknownSlice { nsid })?;
-        out.push(Effect::answer(id, Ok(Answer::Facts(state.facts()))));
+        out.push(Effect::respond(id, Ok(Response::Status(state.status()))));
         Ok(())
     }
 
@@ -161,7 +161,7 @@ impl Core {
         let slice = self.slices.get(&nsid.0).expect("admitted");
         self.pages.touch(slice.page);
         let ticket = self.journal.append(entry);
-        self.activate(id, nsid.0, Kind::Entry(Answer::Done));
+        self.activate(id, nsid.0, Kind::Entry(Response::Done));
         self.wait_for(ticket, Waiter::Finish(id));
     }
 
@@ -185,7 +185,7 @@ impl Core {
     }
 
     pub(super) fn set_incomplete(&mut self, id: CommandId, nsid: Nsid) -> Result<(), StoreFault> {
-        self.check_not_shown(nsid, None)?;
+        self.check_no_clones(nsid, None)?;
         self.slices.get_mut(&nsid.0).expect("admitted").incomplete = true;
         self.wait_for_entry(id, nsid, &Entry::Incomplete(nsid, true));
         Ok(())
@@ -199,12 +199,12 @@ impl Core {
     ) -> Result<(), StoreFault> {
         let slice = self.slices.get_mut(&nsid.0).expect("admitted");
         slice.tick += 1;
-        let result = Ok(Answer::Tick(WriteTick(slice.tick)));
-        out.push(Effect::answer(id, result));
+        let result = Ok(Response::Tick(WriteTick(slice.tick)));
+        out.push(Effect::respond(id, result));
         Ok(())
     }
 
-    pub(super) fn stable(
+    pub(super) fn clear_marks(
         &mut self,
         id: CommandId,
         nsid: Nsid,
@@ -216,47 +216,50 @@ impl Core {
         let slice = &self.slices[&nsid.0];
         let first = slice.session.map_or(self.first_tick(), |s| s.first_tick);
         if tick.0 < first || tick.0 > slice.tick {
-            return Err(StoreFault::UnknownTick { nsid, asked: tick });
+            return Err(StoreFault::UnknownTick {
+                nsid,
+                requested: tick,
+            });
         }
         let idle_since = tick.0.saturating_sub(idle_ticks.into());
         let keep_max = if keep_max == 0 { u32::MAX } else { keep_max };
         let regions = self.settled_regions(nsid.0, idle_since, tick.0, keep_max);
         let tick = tick.0;
-        self.activate(id, nsid.0, Kind::Stable { regions, tick });
-        self.begin_stable(id, out);
+        self.activate(id, nsid.0, Kind::ClearMarks { regions, tick });
+        self.begin_clear_marks(id, out);
         Ok(())
     }
 
     /// Makes the checksums of the regions durable, which must happen before their write-intent bits are cleared.
-    fn begin_stable(&mut self, id: CommandId, out: &mut Outbox) {
+    fn begin_clear_marks(&mut self, id: CommandId, out: &mut Outbox) {
         let active = self.active[id.0 as usize].as_ref().expect("just admitted");
-        let Kind::Stable { regions, .. } = &active.kind else {
+        let Kind::ClearMarks { regions, .. } = &active.kind else {
             unreachable!("admitted as such")
         };
         match &mut self.checksums {
             Some(checksums) if !regions.is_empty() => {
                 let slice = &self.slices[&active.nsid];
                 let extents = regions.iter().flat_map(|r| slice.physical_of(*r));
-                checksums.start_batch(extents, true, Then::Unmark(id));
+                checksums.start_batch(extents, true, AfterWrite::Unmark(id));
             }
-            Some(_) | None => self.finish_stable(id, out),
+            Some(_) | None => self.finish_clear_marks(id, out),
         }
     }
 
     /// Clears the write-intent bits of the regions that have not been written in the meantime.
-    pub(super) fn finish_stable(&mut self, id: CommandId, out: &mut Outbox) {
+    pub(super) fn finish_clear_marks(&mut self, id: CommandId, out: &mut Outbox) {
         let active = self.active_mut(id);
         let nsid = active.nsid;
-        let Kind::Stable { regions, tick } = &mut active.kind else {
+        let Kind::ClearMarks { regions, tick } = &mut active.kind else {
             unreachable!("admitted as such")
         };
         let (regions, tick) = (std::mem::take(regions), *tick);
         let (ticket, marks_left) = self.unmark(nsid, regions, tick);
-        let answer = Answer::MarksLeft(marks_left);
+        let response = Response::MarksLeft(marks_left);
         match ticket {
-            None => self.finish(id, Ok(answer), out),
+            None => self.finish(id, Ok(response), out),
             Some(ticket) => {
-                self.active_mut(id).kind = Kind::Entry(answer);
+                self.active_mut(id).kind = Kind::Entry(response);
                 self.wait_for(ticket, Waiter::Finish(id));
             }
         }
@@ -283,9 +286,9 @@ impl Core {
             slice.regions.entry(region.0).or_default().last_tick = tick;
         }
         match self.mark(nsid.0, regions.iter().map(|region| region.0))? {
-            None => out.push(Effect::answer(id, Ok(Answer::Done))),
+            None => out.push(Effect::respond(id, Ok(Response::Done))),
             Some(ticket) => {
-                self.activate(id, nsid.0, Kind::Entry(Answer::Done));
+                self.activate(id, nsid.0, Kind::Entry(Response::Done));
                 self.wait_for(ticket, Waiter::Finish(id));
             }
         }
@@ -307,11 +310,14 @@ impl Core {
         let next = all
             .select(u32::try_from(MARKS_PER_CALL_MAX).expect("small"))
             .map(RegionIndex);
-        out.push(Effect::answer(id, Ok(Answer::Marks(regions.into(), next))));
+        out.push(Effect::respond(
+            id,
+            Ok(Response::Marks(regions.into(), next)),
+        ));
         Ok(())
     }
 
-    /// Reports the blocks written or zeroed by the generations after `after`, up to `upto`. If `shown` is set and
+    /// Reports the blocks written or zeroed by the generations after `after`, up to `upto`. If `with_parents` is set and
     /// `after` is zero, it also includes the blocks of a clone's parents.
     pub(super) fn read_presence(
         &mut self,
@@ -319,7 +325,7 @@ impl Core {
         nsid: Nsid,
         after: Generation,
         upto: Generation,
-        shown: bool,
+        with_parents: bool,
         window: (RegionIndex, u32),
         out: &mut Outbox,
     ) -> Result<(), StoreFault> {
@@ -330,29 +336,29 @@ impl Core {
             slice.check_readable(after)?;
         }
         let own = (slice, after.0 + 1..=last);
-        let mut layers: Layers<'_> = [own].into_iter().collect();
-        if shown && after.0 == 0 {
-            let parents = self.lineage(nsid.0, last).into_iter().skip(1);
-            layers.extend(parents.map(|(slice, generation)| (slice, 1..=generation)));
+        let mut sources: Sources<'_> = [own].into_iter().collect();
+        if with_parents && after.0 == 0 {
+            let parents = self.parent_chain(nsid.0, last).into_iter().skip(1);
+            sources.extend(parents.map(|(slice, generation)| (slice, 1..=generation)));
         }
-        let mut answer = read_cells(&layers, window)?;
+        let mut response = read_cells(&sources, window)?;
         if after.0 == 0 {
-            slice.add_awaited(window, &mut answer)?;
+            slice.add_missing(window, &mut response)?;
         }
-        out.push(Effect::answer(id, Ok(Answer::Presence(answer))));
+        out.push(Effect::respond(id, Ok(Response::Presence(response))));
         Ok(())
     }
 }
 
 /// Slices with a range of generations each: the slice itself first, then its parents.
-type Layers<'a> = SmallVec<[(&'a Slice, RangeInclusive<u32>); 2]>;
+type Sources<'a> = SmallVec<[(&'a Slice, RangeInclusive<u32>); 2]>;
 
 /// Collects the blocks in a window of regions that these generations have written or zeroed.
 fn read_cells(
-    layers: &[(&Slice, RangeInclusive<u32>)],
+    sources: &[(&Slice, RangeInclusive<u32>)],
     (from, regions): (RegionIndex, u32),
 ) -> Result<Presence, StoreFault> {
-    let (slice, _) = layers.first().expect("the slice itself");
+    let (slice, _) = sources.first().expect("the slice itself");
     if regions == 0 || regions > PRESENCE_REGIONS_MAX {
         return Err(StoreFault::TooLong {
             blocks: regions,
@@ -370,7 +376,7 @@ fn read_cells(
     let mut at = start;
     while at < end.min(size_blocks) {
         let (leaf, index) = slice.locate(Lba(at));
-        let known = layers.iter().fold(0, |known, (slice, generations)| {
+        let known = sources.iter().fold(0, |known, (slice, generations)| {
             let leaf = slice.leaves.get(&leaf);
             known | leaf.map_or(0, |l| known_lanes(l.states(index, generations)))
         });
@@ -382,8 +388,8 @@ fn read_cells(
         at += u64::from(EXTENT_BLOCKS);
     }
     let (leaf, _) = slice.locate(Lba(end));
-    let later = layers.iter().filter_map(|(slice, generations)| {
-        let known = |leaf: &Leaf| !leaf.layers_in(generations).is_empty();
+    let later = sources.iter().filter_map(|(slice, generations)| {
+        let known = |leaf: &Leaf| !leaf.generation_counts_in(generations).is_empty();
         let mut later = slice.leaves.range(leaf..).filter(|(_, leaf)| known(leaf));
         later.next().map(|(number, _)| *number)
     });

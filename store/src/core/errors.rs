@@ -1,6 +1,6 @@
 //! The errors of a store: why a command failed, or why the store did not open.
 
-use super::facts::{GrowthFault, Parent};
+use super::status::{GrowthFault, Parent};
 use shardmap::units::{BlockRange, Epoch, Generation, Lba, Nsid, ShardIndex, WriteTick};
 
 /// The reason why a command, an open or the whole store failed. The message includes all relevant numbers.
@@ -19,13 +19,13 @@ pub enum StoreFault {
     /// A clone on this store depends on the data that the command would remove.
     #[error("{nsid} is the parent of the clone {clone} on this store; remove the clone first")]
     HasClones { nsid: Nsid, clone: Nsid },
-    #[error("{nsid}: invalid slice description: {why}")]
-    BadSpec { nsid: Nsid, why: &'static str },
-    #[error("{nsid}: {theirs} is fenced, because {ours} has opened the slice")]
+    #[error("{nsid}: invalid slice description: {reason}")]
+    BadSpec { nsid: Nsid, reason: &'static str },
+    #[error("{nsid}: {requested} is fenced, because {current} has opened the slice")]
     Fenced {
         nsid: Nsid,
-        ours: Epoch,
-        theirs: Epoch,
+        current: Epoch,
+        requested: Epoch,
     },
     #[error("{nsid}: the session was revoked by a newer one")]
     SessionRevoked { nsid: Nsid },
@@ -40,19 +40,19 @@ pub enum StoreFault {
     #[error("{nsid} is incomplete and must be resilvered before it is read")]
     Incomplete { nsid: Nsid },
     #[error("{lba} of {nsid} has not been restored from the backup yet")]
-    Awaited { nsid: Nsid, lba: Lba },
-    #[error("{nsid}: writes go to {head}, not {asked}")]
+    NotRestoredYet { nsid: Nsid, lba: Lba },
+    #[error("{nsid}: writes go to {head}, not {requested}")]
     WrongGeneration {
         nsid: Nsid,
         head: Generation,
-        asked: Generation,
+        requested: Generation,
     },
-    #[error("{nsid} has no {asked}")]
-    UnknownGeneration { nsid: Nsid, asked: Generation },
+    #[error("{nsid} has no {requested}")]
+    UnknownGeneration { nsid: Nsid, requested: Generation },
     #[error("{nsid} has {max} snapshots, which is the maximum; delete a snapshot first")]
     TooManySnapshots { nsid: Nsid, max: usize },
-    #[error("{nsid}: {asked} was not issued to this session")]
-    UnknownTick { nsid: Nsid, asked: WriteTick },
+    #[error("{nsid}: {requested} was not issued to this session")]
+    UnknownTick { nsid: Nsid, requested: WriteTick },
     #[error(
         "the store is full: {needed} extents of 64 KiB needed, {free} free; delete volumes or snapshots, add a \
          store, or enlarge its device and run `ubsctl store grow`"
@@ -64,7 +64,7 @@ pub enum StoreFault {
          is being resilvered or restored; delete volumes or snapshots on the store, or enlarge its device and \
          run `ubsctl store grow`"
     )]
-    KeptForWhole { free: u32 },
+    ReserveReached { free: u32 },
     #[error(
         "the store has used all {pages} metadata pages; delete snapshots or volumes, or grow it"
     )]
@@ -88,7 +88,7 @@ pub enum StoreFault {
     #[error(
         "{lba} of {nsid} is corrupt on the device: its checksum is {read:08x}, but {written:08x} was written"
     )]
-    Rotten {
+    Corrupt {
         nsid: Nsid,
         lba: Lba,
         written: u32,
@@ -111,7 +111,7 @@ pub enum StoreFault {
 }
 
 /// Returns the remedy for a store that is too damaged to open: wipe it, if other replicas exist.
-pub(crate) fn give_up(path: &str) -> String {
+pub(crate) fn wipe_advice(path: &str) -> String {
     format!(
         "if each of its volumes has another replica in sync (`ubsctl volume explain`), erase the store with \
          `ubsctl store prepare --wipe {path}`"
@@ -128,15 +128,15 @@ pub enum OpenFault {
     NotAStore { path: String },
     #[error(
         "{path}: both superblocks are corrupt; {}",
-        give_up(.path)
+        wipe_advice(.path)
     )]
-    SuperblockDamaged { path: String },
+    SuperblockCorrupt { path: String },
     /// The store was reverted to an older image. It opens only after metad has reported which of its slices cannot be
     /// resilvered from other replicas.
     #[error(
         "{path}: reverted to an older image; the store opens once metad has reported which slices have other replicas"
     )]
-    SetBack { path: String },
+    Reverted { path: String },
     #[error(
         "{path}: reverted to an older image, and none of its {pages} metadata pages is free for the \
          write-intent bits of the retained slices"
@@ -169,22 +169,22 @@ pub enum OpenFault {
         then_bytes: u64,
     },
     #[error(
-        "{path}: {what} {index} is corrupt ({why}); {}",
-        give_up(.path)
+        "{path}: {what} {index} is corrupt ({reason}); {}",
+        wipe_advice(.path)
     )]
-    Damaged {
+    MetadataCorrupt {
         path: String,
         what: &'static str,
         index: u64,
-        why: &'static str,
+        reason: &'static str,
     },
     /// A journal record that was durable is no longer readable: an acknowledged change is lost.
     #[error(
         "{path}: journal record {sequence} is corrupt although record {proof} proves that it was \
          durable; {}",
-        give_up(.path)
+        wipe_advice(.path)
     )]
-    JournalDamaged {
+    JournalCorrupt {
         path: String,
         sequence: u64,
         proof: u64,

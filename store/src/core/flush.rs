@@ -5,11 +5,11 @@
 
 use super::format::NO_EXTENT;
 use super::format::entry::{Entry, ExtentChange};
-use super::io::{Answer, CommandId, Effect, IoKind, Outbox};
-use super::reclaim::Way;
+use super::io::{CommandId, Effect, IoKind, Outbox, Response};
+use super::reclaim::Destination;
 use super::{Core, Phase, Waiter};
 use crate::limits::CHANGES_UNFLUSHED_MAX;
-use shardmap::canary::{Mechanism, stands};
+use shardmap::canary::{Mechanism, enabled};
 use shardmap::units::{EXTENT_BLOCKS, Generation, Lba, Nsid};
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -35,7 +35,7 @@ struct Run {
     /// The number of writes that had completed when the run began.
     covers: u64,
     /// The failed-block list's clock when the run began. Repairs up to that time are durable when the run ends.
-    mended: u64,
+    repaired: u64,
 }
 
 /// The state of flush processing.
@@ -53,7 +53,7 @@ pub(super) struct Flusher {
     waiting: Vec<CommandId>,
     wanted: bool,
     /// A failed block was repaired since the last run began.
-    mended: bool,
+    repaired: bool,
 }
 
 impl Flusher {
@@ -63,8 +63,8 @@ impl Flusher {
     }
 
     /// Records that a failed block was overwritten or unmapped.
-    pub(super) const fn note_mended(&mut self) {
-        self.mended = true;
+    pub(super) const fn note_repaired(&mut self) {
+        self.repaired = true;
     }
 
     /// Requests a flush run although no command is waiting for one.
@@ -137,7 +137,7 @@ impl Flusher {
 
     fn has_work(&self) -> bool {
         let changed = !self.open.is_empty() || !self.freed.is_empty();
-        self.completed > self.flushed || changed || self.mended
+        self.completed > self.flushed || changed || self.repaired
     }
 
     fn wants_run(&self) -> bool {
@@ -159,11 +159,11 @@ impl Core {
     /// Completes a command once all writes that have completed so far are durable.
     pub(super) fn join_flush(&mut self, id: CommandId, out: &mut Outbox) {
         let flusher = &mut self.flusher;
-        let nothing_new = flusher.open.is_empty() && flusher.freed.is_empty() && !flusher.mended;
+        let nothing_new = flusher.open.is_empty() && flusher.freed.is_empty() && !flusher.repaired;
         let has_work = flusher.has_work();
         match &mut flusher.run {
             Some(run) if nothing_new && run.covers == flusher.completed => run.waiters.push(id),
-            None if !has_work => self.finish(id, Ok(Answer::Done), out),
+            None if !has_work => self.finish(id, Ok(Response::Done), out),
             Some(_) | None => flusher.waiting.push(id),
         }
     }
@@ -173,16 +173,16 @@ impl Core {
         if flusher.run.is_some() || !flusher.wants_run() {
             return;
         }
-        (flusher.wanted, flusher.mended) = (false, false);
+        (flusher.wanted, flusher.repaired) = (false, false);
         let run = Run {
             waiters: std::mem::take(&mut flusher.waiting),
             changes: std::mem::take(&mut flusher.open),
             freed: std::mem::take(&mut flusher.freed),
             covers: flusher.completed,
-            mended: self.failed.now(),
+            repaired: self.failed.now(),
         };
         flusher.run = Some(run);
-        if flusher.completed > flusher.flushed && stands(Mechanism::DeviceFlush) {
+        if flusher.completed > flusher.flushed && enabled(Mechanism::DeviceFlush) {
             self.counts.flushes += 1;
             let io = self.ios.start(IoKind::Flush);
             out.push(Effect::Flush { io });
@@ -223,7 +223,7 @@ impl Core {
     /// failed-block list.
     pub(super) fn finish_flush_run(&mut self, out: &mut Outbox) {
         let run = self.flusher.run.as_ref().expect("running");
-        if !self.failed.forget(run.mended) {
+        if !self.failed.unlist_durable(run.repaired) {
             self.end_flush_run(out);
         }
     }
@@ -231,9 +231,9 @@ impl Core {
     pub(super) fn end_flush_run(&mut self, out: &mut Outbox) {
         let run = self.flusher.run.take().expect("running");
         for id in run.waiters {
-            self.finish(id, Ok(Answer::Done), out);
+            self.finish(id, Ok(Response::Done), out);
         }
-        self.quarantine(run.freed.into(), Way::Device, out);
+        self.quarantine(run.freed.into(), Destination::Device, out);
         self.merge.ready = true;
         self.retry_parked(out);
     }

@@ -12,11 +12,11 @@
 use super::errors::StoreFault;
 use super::format::entry::Entry;
 use super::format::page::PAGE_SNAPSHOTS;
-use super::io::{Answer, Command, CommandId, Effect, Outbox};
+use super::io::{Command, CommandId, Effect, Outbox, Response};
 use super::journal::Ticket;
 use super::slice::Slice;
 use super::{Core, Waiter};
-use shardmap::canary::{Mechanism, stands};
+use shardmap::canary::{Mechanism, enabled};
 use shardmap::generations::{SnapshotState, VolumeGenerations};
 use shardmap::units::{Generation, Nsid};
 use std::collections::{BTreeMap, VecDeque};
@@ -80,14 +80,14 @@ impl Generations {
 
     /// Returns the generation that owns the cells written in `generation`: that generation itself or, if it was
     /// deleted, the next one that exists.
-    pub(super) fn heir(&self, generation: u32) -> u32 {
+    pub(super) fn owner_of(&self, generation: u32) -> u32 {
         let next = self.snapshots.range(generation..).next();
-        next.map_or(self.head, |(heir, _)| *heir)
+        next.map_or(self.head, |(owner, _)| *owner)
     }
 
     /// Returns the generations whose cells `generation` owns and may modify: itself and the deleted generations
     /// directly before it.
-    pub(super) fn own(&self, generation: u32) -> RangeInclusive<u32> {
+    pub(super) fn owned_by(&self, generation: u32) -> RangeInclusive<u32> {
         let before = self.snapshots.range(..generation).next_back();
         before.map_or(1, |(before, _)| before + 1)..=generation
     }
@@ -96,9 +96,9 @@ impl Generations {
     /// inherited them.
     pub(super) fn inherited(&self) -> impl Iterator<Item = RangeInclusive<u32>> + '_ {
         let snapshots = || self.snapshots.keys().rev().copied();
-        let heirs = iter::once(self.head).chain(snapshots());
+        let owners = iter::once(self.head).chain(snapshots());
         let before = snapshots().chain([0]);
-        let ranges = heirs.zip(before).map(|(heir, before)| before + 1..=heir);
+        let ranges = owners.zip(before).map(|(owner, before)| before + 1..=owner);
         ranges.filter(|own| own.start() < own.end())
     }
 
@@ -158,23 +158,23 @@ impl Changes {
 
 impl Slice {
     /// Returns the generation that a read, write or zero addresses. Zero means the head.
-    pub(super) fn resolve(&self, asked: Generation) -> u32 {
-        let unknown = asked.0 > self.generations.head() && !stands(Mechanism::BeginAll);
-        if asked.0 == 0 || unknown {
+    pub(super) fn resolve(&self, requested: Generation) -> u32 {
+        let unknown = requested.0 > self.generations.head() && !enabled(Mechanism::BeginAll);
+        if requested.0 == 0 || unknown {
             self.generations.head()
         } else {
-            asked.0
+            requested.0
         }
     }
 
-    pub(super) fn check_readable(&self, asked: Generation) -> Result<u32, StoreFault> {
-        let generation = self.resolve(asked);
+    pub(super) fn check_readable(&self, requested: Generation) -> Result<u32, StoreFault> {
+        let generation = self.resolve(requested);
         if self.generations.has(generation) {
             Ok(generation)
         } else {
             Err(StoreFault::UnknownGeneration {
                 nsid: self.spec.nsid,
-                asked,
+                requested,
             })
         }
     }
@@ -187,7 +187,7 @@ impl Slice {
     }
 
     /// Returns whether a command reads only complete snapshots, in which case it needs no session.
-    pub(super) fn is_of_a_snapshot(&self, command: &Command) -> bool {
+    pub(super) fn reads_only_snapshots(&self, command: &Command) -> bool {
         if let Command::Read { generation, .. } | Command::Hash(_, generation) = command {
             self.has_complete(*generation)
         } else if let Command::ReadPresence { after, upto, .. } = command {
@@ -200,8 +200,8 @@ impl Slice {
     /// Checks that a generation accepts writes, and returns its number. The head and pending snapshots do. Normally
     /// only the snapshot before the head is pending, but a store that was offline can have several. An incomplete slice
     /// accepts writes to any of its snapshots.
-    pub(super) fn check_writable(&self, asked: Generation) -> Result<u32, StoreFault> {
-        let generation = self.resolve(asked);
+    pub(super) fn check_writable(&self, requested: Generation) -> Result<u32, StoreFault> {
+        let generation = self.resolve(requested);
         let snapshot = self.generations.snapshots().get(&generation);
         let writable = snapshot.map_or(generation == self.generations.head(), |pending| {
             *pending || self.incomplete
@@ -212,37 +212,37 @@ impl Slice {
             Err(StoreFault::WrongGeneration {
                 nsid: self.spec.nsid,
                 head: Generation(self.generations.head()),
-                asked,
+                requested,
             })
         }
     }
 
     /// Responds to a change that is now durable or was already in effect. A snapshot completion first waits for earlier
     /// commands to finish.
-    fn answer_changed(&mut self, change: Change, id: CommandId, out: &mut Outbox) {
+    fn respond_to_change(&mut self, change: Change, id: CommandId, out: &mut Outbox) {
         if let Change::Complete(_) = change {
-            let turn = self.drain.next_turn();
-            self.changes.completing.push((id, turn));
-            self.answer_completing(out);
+            let interval = self.drain.next_interval();
+            self.changes.completing.push((id, interval));
+            self.respond_to_completions(out);
         } else {
-            out.push(Effect::answer(id, Ok(Answer::Done)));
+            out.push(Effect::respond(id, Ok(Response::Done)));
         }
     }
 
     /// Responds to the snapshot completions whose earlier commands have all finished.
-    pub(super) fn answer_completing(&mut self, out: &mut Outbox) {
+    pub(super) fn respond_to_completions(&mut self, out: &mut Outbox) {
         let drain = &self.drain;
-        self.changes.completing.retain(|(command, turn)| {
-            let over = drain.is_over(*turn);
+        self.changes.completing.retain(|(command, interval)| {
+            let over = drain.is_drained(*interval);
             if over {
-                out.push(Effect::answer(*command, Ok(Answer::Done)));
+                out.push(Effect::respond(*command, Ok(Response::Done)));
             }
             !over
         });
     }
 
     /// Returns the generations as they will be on disk once the change in flight is durable.
-    pub(super) fn generations_on_medium(&self) -> Generations {
+    pub(super) fn generations_on_disk(&self) -> Generations {
         let mut generations = self.generations.clone();
         if let Some((change, ..)) = self.changes.running {
             generations.apply(change);
@@ -254,16 +254,20 @@ impl Slice {
     fn check_change(&self, change: Change) -> Result<bool, StoreFault> {
         let nsid = self.spec.nsid;
         let generations = &self.generations;
-        let unknown = |asked| StoreFault::UnknownGeneration {
+        let unknown = |requested| StoreFault::UnknownGeneration {
             nsid,
-            asked: Generation(asked),
+            requested: Generation(requested),
         };
         match change {
             Change::Begin(head) if head == generations.head() => Ok(false),
             Change::Begin(head) => {
                 if head < generations.head() {
-                    let (head, asked) = (Generation(generations.head()), Generation(head));
-                    Err(StoreFault::WrongGeneration { nsid, head, asked })
+                    let (head, requested) = (Generation(generations.head()), Generation(head));
+                    Err(StoreFault::WrongGeneration {
+                        nsid,
+                        head,
+                        requested,
+                    })
                 } else if generations.snapshots().len() >= PAGE_SNAPSHOTS {
                     let max = PAGE_SNAPSHOTS;
                     Err(StoreFault::TooManySnapshots { nsid, max })
@@ -320,8 +324,8 @@ impl Core {
             };
             let slice = self.slices.get_mut(&nsid.0).expect("has changes");
             match allowed.and_then(|()| slice.check_change(change)) {
-                Err(fault) => out.push(Effect::answer(id, Err(fault))),
-                Ok(false) => slice.answer_changed(change, id, out),
+                Err(fault) => out.push(Effect::respond(id, Err(fault))),
+                Ok(false) => slice.respond_to_change(change, id, out),
                 Ok(true) => {
                     self.pages.touch(slice.page);
                     let ticket = self.journal.append(&change.entry(nsid));
@@ -347,7 +351,7 @@ impl Core {
             return;
         };
         slice.generations.apply(change);
-        slice.answer_changed(change, id, out);
+        slice.respond_to_change(change, id, out);
         if let Change::Drop(generation) = change {
             self.inherit(nsid, generation);
         }
@@ -381,7 +385,7 @@ impl Core {
     ) -> Result<(), StoreFault> {
         let generations = self.generations_of(nsid);
         let generations = generations.ok_or(StoreFault::UnknownSlice { nsid })?;
-        out.push(Effect::answer(id, Ok(Answer::Generations(generations))));
+        out.push(Effect::respond(id, Ok(Response::Generations(generations))));
         Ok(())
     }
 }

@@ -12,14 +12,14 @@
 
 use super::Core;
 use super::errors::StoreFault;
-use super::facts::{Growth, GrowthFault};
-use super::format::geometry::{Geometry, Misfit};
-use super::format::tracts::{self, GROWTHS_MAX};
-use super::format::{directory, directory::PagePlace};
-use super::io::{Answer, CommandId, Effect, IoKind, LocalAnswer, Outbox};
-use super::verify::checksums_limit;
+use super::format::geometry::{Geometry, LayoutError};
+use super::format::segments::{self, GROWTHS_MAX};
+use super::format::{directory, directory::PageCopy};
+use super::io::{CommandId, Effect, IoKind, LocalResponse, Outbox, Response};
+use super::status::{Growth, GrowthFault};
+use super::verify_checksums::checksums_limit;
 use crate::limits::CHECKPOINT_WRITES_MAX;
-use shardmap::canary::{Mechanism, stands};
+use shardmap::canary::{Mechanism, enabled};
 use std::collections::VecDeque;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,7 +36,7 @@ pub(super) struct Growing {
     command: CommandId,
     stage: Stage,
     geometry: Geometry,
-    facts: Growth,
+    sizes: Growth,
     /// The remaining writes, as byte offset and content.
     writes: VecDeque<(u64, Vec<u8>)>,
     in_flight: usize,
@@ -64,17 +64,17 @@ impl Core {
             }
             .into());
         }
-        let geometry = now.grown(device_bytes).map_err(|misfit| match misfit {
-            Misfit::TooSmall => GrowthFault::TooLittle {
+        let geometry = now.grown(device_bytes).map_err(|error| match error {
+            LayoutError::TooSmall => GrowthFault::TooLittle {
                 device_bytes,
                 used_bytes,
             },
-            Misfit::TooLarge | Misfit::Journal => GrowthFault::TooLarge { device_bytes },
+            LayoutError::TooLarge | LayoutError::Journal => GrowthFault::TooLarge { device_bytes },
         })?;
         if self.sb.growths >= GROWTHS_MAX {
-            return Err(GrowthFault::TooOften.into());
+            return Err(GrowthFault::TooManyGrowths.into());
         }
-        let facts = Growth {
+        let sizes = Growth {
             device_bytes_before: used_bytes,
             device_bytes,
             capacity_bytes_before: now.capacity_bytes(),
@@ -85,7 +85,7 @@ impl Core {
             stage: Stage::Waiting,
             writes: self.writes_of_growth(&geometry),
             geometry,
-            facts,
+            sizes,
             in_flight: 0,
             failed: None,
         });
@@ -97,15 +97,15 @@ impl Core {
     fn writes_of_growth(&self, grown: &Geometry) -> VecDeque<(u64, Vec<u8>)> {
         let (store, checkpoint) = (self.sb.store, self.sb.checkpoint);
         let table = (
-            tracts::table_offset(self.sb.growths + 1),
-            tracts::encode(store, grown.growths()),
+            segments::table_offset(self.sb.growths + 1),
+            segments::encode(store, grown.growths()),
         );
         let indexes = self.sb.geometry.directory_pages()..grown.directory_pages();
         let pages = indexes.map(|index| {
-            let free = std::iter::empty::<PagePlace>();
+            let free = std::iter::empty::<PageCopy>();
             let bytes = directory::encode(store, index, checkpoint, free);
-            let place = self.sb.directory_place(index);
-            (grown.directory_page_offset(index, place), bytes)
+            let copy = self.sb.directory_copy(index);
+            (grown.directory_page_offset(index, copy), bytes)
         });
         std::iter::once(table).chain(pages).collect()
     }
@@ -145,7 +145,7 @@ impl Core {
         }
         match growing.failed {
             Some(errno) => self.end_growth(Err(GrowthFault::Device { errno }.into()), out),
-            None if !stands(Mechanism::GrowthFlush) => {
+            None if !enabled(Mechanism::GrowthFlush) => {
                 growing.stage = Stage::Ready;
                 self.continue_growth(out);
             }
@@ -175,7 +175,7 @@ impl Core {
     }
 
     /// Returns whether the superblock write in flight commits a growth.
-    pub(super) fn is_growth_switching(&self) -> bool {
+    pub(super) fn is_committing_growth(&self) -> bool {
         let growing = self.growing.as_ref();
         growing.is_some_and(|g| g.stage == Stage::Superblock)
     }
@@ -188,18 +188,18 @@ impl Core {
         if let Some(checksums) = &mut self.checksums {
             checksums.set_limit(checksums_limit(geometry));
         }
-        let facts = self
+        let sizes = self
             .growing
             .as_ref()
             .expect("its superblock write was in flight")
-            .facts;
-        self.end_growth(Ok(Answer::Local(LocalAnswer::Grown(facts))), out);
+            .sizes;
+        self.end_growth(Ok(Response::Local(LocalResponse::Grown(sizes))), out);
         self.retry_parked(out);
     }
 
-    pub(super) fn end_growth(&mut self, result: Result<Answer, StoreFault>, out: &mut Outbox) {
+    pub(super) fn end_growth(&mut self, result: Result<Response, StoreFault>, out: &mut Outbox) {
         if let Some(Growing { command, .. }) = self.growing.take() {
-            out.push(Effect::Answer { command, result });
+            out.push(Effect::Respond { command, result });
         }
     }
 }

@@ -1,13 +1,13 @@
 //! The inputs and outputs of the store's core: commands, events and effects.
 
-use super::checksums::Span;
+use super::checksum_cache::Span;
 use super::errors::StoreFault;
-use super::facts::{Growth, Healed, OpenFacts, Scrubbed, SliceSpec};
+use super::status::{Growth, HealOutcome, OpenStatus, Scrubbed, SliceSpec};
 use shardmap::dirty::BlockSet;
 use shardmap::units::{BlockRange, Generation, Lba, Nsid};
 use slice::Presence;
 
-/// Identifies a command by its slot in the shell's table. The slot is free again after [`Effect::Answer`].
+/// Identifies a command by its slot in the shell's table. The slot is free again after [`Effect::Respond`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CommandId(pub u32);
 
@@ -41,13 +41,13 @@ pub enum Local {
         /// [`block_checksum`](crate::hash::block_checksum) of the bytes.
         sum: u32,
     },
-    Expect {
+    DeclareBackupBlocks {
         range: std::ops::Range<Lba>,
         blocks: BlockSet,
     },
     /// Writes blocks that were fetched from a backup. The shell holds the data, as for a write.
-    Arrive(BlockRange),
-    Arrived,
+    RestoreBlocks(BlockRange),
+    FinishRestore,
     /// Reads the next cell of the scrub into an extent-sized buffer. The shell issues this command itself.
     Scrub,
 }
@@ -155,11 +155,11 @@ pub enum Effect {
         len_bytes: u64,
     },
     /// The command has finished, and its slot is free.
-    Answer {
+    Respond {
         command: CommandId,
-        result: Result<Answer, StoreFault>,
+        result: Result<Response, StoreFault>,
     },
-    Opened(Box<OpenFacts>),
+    Opened(Box<OpenStatus>),
     /// The store cannot be opened. No further effects follow.
     OpenFailed(StoreFault),
     /// Acknowledged writes that were not flushed can no longer be trusted. The store must be reopened.
@@ -172,36 +172,36 @@ pub enum Effect {
 pub type Outbox = Vec<Effect>;
 
 /// A successful response to a command.
-pub type Answer = slice::Answer<Presence, LocalAnswer>;
+pub type Response = slice::Response<Presence, LocalResponse>;
 
 impl Effect {
-    pub(crate) const fn answer(command: CommandId, result: Result<Answer, StoreFault>) -> Self {
-        Self::Answer { command, result }
+    pub(crate) const fn respond(command: CommandId, result: Result<Response, StoreFault>) -> Self {
+        Self::Respond { command, result }
     }
 }
 
 /// A successful response to a [`Local`] command.
 #[derive(Clone, Debug, PartialEq)]
-pub enum LocalAnswer {
+pub enum LocalResponse {
     /// The result of scrubbing one cell. `None` means that the pass is complete and the next one starts from the
     /// beginning.
     Scrubbed(Option<Scrubbed>),
     /// The outcome of a heal.
-    Healed(Healed),
+    Healed(HealOutcome),
     /// The size of the store before and after it grew.
     Grown(Growth),
     /// The expected blocks that have not been restored yet.
-    Awaited(BlockSet),
+    Missing(BlockSet),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum IoKind {
-    /// A read or write for a command. `turn` is its interval in the data drain: an extent that is freed later is not
+    /// A read or write for a command. `interval` is its interval in the data drain: an extent that is freed later is not
     /// reused until this operation has finished.
     Data {
         command: CommandId,
         lba: Lba,
-        turn: u64,
+        interval: u64,
         span: Span,
         /// The checksum cache's clock when the operation began.
         since: u64,
@@ -216,13 +216,13 @@ pub(super) enum IoKind {
     Checkpoint,
     Superblock,
     /// A write of one copy of the open history.
-    Lives,
+    OpenHistory,
     /// A metadata write of a growth, to a location that is not in use yet.
     Growth,
     GrowthFlush,
-    /// A part of the copy that a merge makes. `turn` is its interval in the data drain.
+    /// A part of the copy that a merge makes. `interval` is its interval in the data drain.
     Copy {
-        turn: u64,
+        interval: u64,
         from: Span,
         to: Span,
         since: u64,
@@ -273,36 +273,36 @@ impl IoTable {
 /// point, while new ones keep starting.
 #[derive(Debug, Default)]
 pub(super) struct Drain {
-    turn: u64,
+    interval: u64,
     counts: std::collections::BTreeMap<u64, u32>,
 }
 
 impl Drain {
     /// Registers an operation and returns its interval, which the caller later passes to [`leave`](Self::leave).
     pub(super) fn enter(&mut self) -> u64 {
-        *self.counts.entry(self.turn).or_insert(0) += 1;
-        self.turn
+        *self.counts.entry(self.interval).or_insert(0) += 1;
+        self.interval
     }
 
-    pub(super) fn leave(&mut self, turn: u64) {
-        let count = self.counts.get_mut(&turn).expect("entered before");
+    pub(super) fn leave(&mut self, interval: u64) {
+        let count = self.counts.get_mut(&interval).expect("entered before");
         *count -= 1;
         if *count == 0 {
-            self.counts.remove(&turn);
+            self.counts.remove(&interval);
         }
     }
 
     /// Starts a new interval and returns the one that has just ended.
-    pub(super) fn next_turn(&mut self) -> u64 {
-        self.turn += 1;
-        self.turn - 1
+    pub(super) fn next_interval(&mut self) -> u64 {
+        self.interval += 1;
+        self.interval - 1
     }
 
     /// Returns whether all operations of this interval and of earlier ones have finished.
-    pub(super) fn is_over(&self, turn: u64) -> bool {
+    pub(super) fn is_drained(&self, interval: u64) -> bool {
         self.counts
             .keys()
             .next()
-            .is_none_or(|oldest| *oldest > turn)
+            .is_none_or(|oldest| *oldest > interval)
     }
 }

@@ -106,11 +106,11 @@ impl Journal {
             incarnation,
         };
         let mut bytes = encode(store, head, &draft.entries);
-        let room = self.ring_bytes - self.head.offset;
+        let bytes_to_end = self.ring_bytes - self.head.offset;
         let mut parts = Vec::with_capacity(1);
         let at = JOURNAL_OFFSET + self.head.offset;
-        if len > room {
-            let rest = bytes.split_off(usize::try_from(room).expect("below a record"));
+        if len > bytes_to_end {
+            let rest = bytes.split_off(usize::try_from(bytes_to_end).expect("below a record"));
             parts.push((at, bytes));
             parts.push((JOURNAL_OFFSET, rest));
         } else {

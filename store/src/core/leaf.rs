@@ -9,7 +9,7 @@
 //! bytes per cell, both in memory and on disk.
 
 use super::cell::{
-    Cell, inherited, known_lanes, lanes, present_lanes, seen_through, uniform, with_state,
+    Cell, inherited, known_lanes, lanes, overlay, present_lanes, uniform, with_state,
 };
 use super::format::NO_EXTENT;
 use super::format::entry::ExtentChange;
@@ -81,10 +81,10 @@ impl Chunk {
         };
         let extents = usize::from(highest - lowest) + 1;
         let passed = usize::from(last.0.saturating_add(1).saturating_sub(lowest)).min(extents);
-        let (before, behind) = self.cells.split_at(self.cells.len() * passed / extents);
+        let (before, after) = self.cells.split_at(self.cells.len() * passed / extents);
         let is_later = |c: &CellRecord| rank(key_of(c)) > rank(last);
         match count_from_end(before, is_later) {
-            0 => before.len() + count_from_start(behind, |c| !is_later(c)),
+            0 => before.len() + count_from_start(after, |c| !is_later(c)),
             later => before.len() - later,
         }
     }
@@ -97,11 +97,11 @@ impl Chunk {
             states: cell.states,
         };
         match self.find(key) {
-            Ok(at) if cell.is_nothing() => {
+            Ok(at) if cell.is_empty() => {
                 self.cells.remove(at);
             }
             Ok(at) => self.cells[at] = record,
-            Err(_) if cell.is_nothing() => {}
+            Err(_) if cell.is_empty() => {}
             Err(at) => {
                 assert!(
                     self.cells.len() < PAGE_CELLS,
@@ -151,12 +151,12 @@ pub(super) struct Cells<'a> {
 
 impl Cells<'_> {
     /// Returns the next cell when the current page is exhausted. It is the base's cell or lies in another page.
-    fn turn_page(&mut self) -> Option<(u32, Cell)> {
+    fn next_page(&mut self) -> Option<(u32, Cell)> {
         while let Some(upto) = self.upto {
             if upto == self.leaf.base {
                 self.upto = upto.checked_sub(1);
                 let cell = self.leaf.base_cell(self.index);
-                if !cell.is_nothing() {
+                if !cell.is_empty() {
                     return Some((upto, cell));
                 }
             } else {
@@ -191,7 +191,7 @@ impl Iterator for Cells<'_> {
     fn next(&mut self) -> Option<(u32, Cell)> {
         match self.run.next_back() {
             Some(record) => Some(item_of(record)),
-            None => self.turn_page(),
+            None => self.next_page(),
         }
     }
 
@@ -203,7 +203,7 @@ impl Iterator for Cells<'_> {
             if let Some(found) = run.rfind(&mut is_it) {
                 return Some(found);
             }
-            let next = self.turn_page()?;
+            let next = self.next_page()?;
             if is_it(&next) {
                 return Some(next);
             }
@@ -212,12 +212,12 @@ impl Iterator for Cells<'_> {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Layer {
+pub(super) struct GenerationCounts {
     pub(super) generation: u32,
     /// The number of extents for which this generation has a cell.
     pub(super) cells: u16,
     /// How many of those cells have a physical extent.
-    pub(super) bound: u16,
+    pub(super) allocated: u16,
 }
 
 /// The extent map of one part of a shard.
@@ -235,7 +235,7 @@ pub(super) struct Leaf {
     /// The number of first writes in flight per cell. A pinned cell must keep its physical extent.
     pins: BTreeMap<CellKey, u16>,
     /// Generations that have cells here, ascending.
-    layers: Vec<Layer>,
+    generation_counts: Vec<GenerationCounts>,
 }
 
 impl Leaf {
@@ -247,7 +247,7 @@ impl Leaf {
             mixed: BTreeMap::new(),
             chunks: BTreeMap::new(),
             pins: BTreeMap::new(),
-            layers: Vec::new(),
+            generation_counts: Vec::new(),
         }
     }
 
@@ -257,9 +257,9 @@ impl Leaf {
         let mut leaf = Self::new(page, 0, base);
         // This is already correct for extents that are entirely present or entirely absent.
         leaf.entries = physical.iter().map(|physical| physical.get()).collect();
-        let (mut cells, mut bound) = (0, 0);
+        let (mut cells, mut allocated) = (0, 0);
         for (entry, states) in leaf.entries.iter().zip(states) {
-            bound += u16::from(*entry != NO_EXTENT);
+            allocated += u16::from(*entry != NO_EXTENT);
             cells += u16::from((*entry != NO_EXTENT) | (states.get() != uniform(ABSENT)));
         }
         for (index, states) in (0..).zip(states) {
@@ -270,10 +270,10 @@ impl Leaf {
             }
         }
         if cells > 0 {
-            leaf.layers.push(Layer {
+            leaf.generation_counts.push(GenerationCounts {
                 generation: base,
                 cells,
-                bound,
+                allocated,
             });
         }
         leaf
@@ -287,21 +287,27 @@ impl Leaf {
         self.base
     }
 
-    pub(super) fn layers(&self) -> &[Layer] {
-        &self.layers
+    pub(super) fn generation_counts(&self) -> &[GenerationCounts] {
+        &self.generation_counts
     }
 
-    pub(super) fn layers_in(&self, generations: &RangeInclusive<u32>) -> &[Layer] {
+    pub(super) fn generation_counts_in(
+        &self,
+        generations: &RangeInclusive<u32>,
+    ) -> &[GenerationCounts] {
         let first = self
-            .layers
+            .generation_counts
             .partition_point(|l| l.generation < *generations.start());
-        let rest = &self.layers[first..];
+        let rest = &self.generation_counts[first..];
         &rest[..rest.partition_point(|l| l.generation <= *generations.end())]
     }
 
     /// Returns the number of physical extents that the leaf uses, across all generations.
-    pub(super) fn bound(&self) -> u32 {
-        self.layers.iter().map(|l| u32::from(l.bound)).sum()
+    pub(super) fn allocated(&self) -> u32 {
+        self.generation_counts
+            .iter()
+            .map(|l| u32::from(l.allocated))
+            .sum()
     }
 
     fn base_cell(&self, index: u16) -> Cell {
@@ -367,12 +373,12 @@ impl Leaf {
             if generation < *generations.start() || known_lanes(states) == uniform(PRESENT) {
                 break;
             }
-            states = seen_through(states, cell.states);
+            states = overlay(states, cell.states);
         }
         states
     }
 
-    /// Sets a cell. There must be space for it: see [`Self::has_room`].
+    /// Sets a cell. There must be space for it: see [`Self::has_space`].
     pub(super) fn set(&mut self, key: CellKey, cell: Cell) {
         let Cell { physical, states } = cell;
         assert!(
@@ -387,7 +393,7 @@ impl Leaf {
             chunk.set(key, cell);
         } else {
             assert!(
-                cell.is_nothing(),
+                cell.is_empty(),
                 "the caller did not make space for the cell"
             );
         }
@@ -407,42 +413,41 @@ impl Leaf {
         }
     }
 
-    fn find_layer(&self, generation: u32) -> Result<usize, usize> {
-        self.layers
+    fn find_counts(&self, generation: u32) -> Result<usize, usize> {
+        self.generation_counts
             .binary_search_by_key(&generation, |l| l.generation)
     }
 
     fn count(&mut self, generation: u32, before: Cell, after: Cell) {
-        let at = self.find_layer(generation).unwrap_or_else(|at| {
-            let (cells, bound) = (0, 0);
-            let layer = Layer {
+        let at = self.find_counts(generation).unwrap_or_else(|at| {
+            let (cells, allocated) = (0, 0);
+            let counts = GenerationCounts {
                 generation,
                 cells,
-                bound,
+                allocated,
             };
-            self.layers.insert(at, layer);
+            self.generation_counts.insert(at, counts);
             at
         });
-        let layer = &mut self.layers[at];
-        layer.cells =
-            layer.cells + u16::from(!after.is_nothing()) - u16::from(!before.is_nothing());
-        layer.bound = layer.bound + u16::from(after.physical.is_some())
+        let counts = &mut self.generation_counts[at];
+        counts.cells = counts.cells + u16::from(!after.is_empty()) - u16::from(!before.is_empty());
+        counts.allocated = counts.allocated + u16::from(after.physical.is_some())
             - u16::from(before.physical.is_some());
-        if layer.cells == 0 {
-            self.layers.remove(at);
+        if counts.cells == 0 {
+            self.generation_counts.remove(at);
         }
     }
 
     /// Returns whether `cells` new cells fit at a key without adding a page.
-    pub(super) fn has_room(&self, key: CellKey, cells: usize) -> bool {
+    pub(super) fn has_space(&self, key: CellKey, cells: usize) -> bool {
         let chunk = self.chunks.range(..=key).next_back();
         key.1 == self.base || chunk.is_some_and(|(_, c)| c.cells.len() + cells <= PAGE_CELLS)
     }
 
     /// Returns the minimum number of additional pages needed for `cells` new cells outside the base generation.
-    pub(super) fn pages_lacking(&self, cells: usize) -> usize {
-        let there: usize = self.chunks.values().map(|chunk| chunk.cells.len()).sum();
-        let needed = (there + cells).div_ceil(PAGE_CELLS);
+    pub(super) fn pages_needed(&self, cells: usize) -> usize {
+        let existing: usize = self.chunks.values().map(|chunk| chunk.cells.len()).sum();
+        let needed = (existing + cells).div_ceil(PAGE_CELLS);
         needed.saturating_sub(self.chunks.len())
     }
 
@@ -517,7 +522,7 @@ impl Leaf {
     pub(super) fn load_cells(&mut self, pages: Vec<CellsPage>) -> Result<(), u32> {
         let (extents, base) = (self.entries.len(), self.base);
         let is_possible = |c: &CellRecord| {
-            usize::from(c.index) < extents && c.generation != base && !cell_of(c).is_nothing()
+            usize::from(c.index) < extents && c.generation != base && !cell_of(c).is_empty()
         };
         let mut last = None;
         for (page, cells) in pages {
@@ -540,24 +545,24 @@ impl Leaf {
         let mut generations: Vec<u32> = records().map(|c| c.generation).collect();
         generations.sort_unstable();
         let of_one = generations.chunk_by(|a, b| a == b);
-        let mut layers: Vec<Layer> = of_one
+        let mut generation_counts: Vec<GenerationCounts> = of_one
             .map(|own| {
                 let cells = u16::try_from(own.len()).expect("one per extent");
-                Layer {
+                GenerationCounts {
                     generation: own[0],
                     cells,
-                    bound: cells,
+                    allocated: cells,
                 }
             })
             .collect();
         for cell in records().filter(|c| c.physical == NO_EXTENT) {
-            let at = layers.partition_point(|l| l.generation < cell.generation);
-            layers[at].bound -= 1;
+            let at = generation_counts.partition_point(|l| l.generation < cell.generation);
+            generation_counts[at].allocated -= 1;
         }
-        layers.append(&mut self.layers);
-        layers.sort_unstable_by_key(|l| l.generation);
-        layers.shrink_to_fit();
-        self.layers = layers;
+        generation_counts.append(&mut self.generation_counts);
+        generation_counts.sort_unstable_by_key(|l| l.generation);
+        generation_counts.shrink_to_fit();
+        self.generation_counts = generation_counts;
     }
 
     pub(super) fn pin(&mut self, key: CellKey) {
@@ -608,7 +613,7 @@ impl Leaf {
     /// older one.
     pub(super) fn merge(&mut self, index: u16, from: u32, to: u32) -> Result<Option<u32>, ()> {
         let (older, newer) = (self.get((index, from)), self.get((index, to)));
-        if older.is_nothing() {
+        if older.is_empty() {
             return Ok(None);
         }
         let merged = inherited(newer, older);
@@ -625,7 +630,7 @@ impl Leaf {
     pub(super) fn extents_with(&self, generation: u32) -> Vec<u16> {
         if generation == self.base {
             let all = 0..self.extents();
-            return all.filter(|i| !self.base_cell(*i).is_nothing()).collect();
+            return all.filter(|i| !self.base_cell(*i).is_empty()).collect();
         }
         let cells = self.chunks.values().flat_map(|c| &c.cells);
         let own = cells.filter(|c| c.generation == generation);
@@ -637,7 +642,7 @@ impl Leaf {
         // Listing the base's cells is more expensive, so list those of the other generation.
         let (listed, other) = if a == self.base { (b, a) } else { (a, b) };
         let mut both = self.extents_with(listed);
-        both.retain(|index| !self.get((*index, other)).is_nothing());
+        both.retain(|index| !self.get((*index, other)).is_empty());
         both
     }
 
@@ -656,8 +661,8 @@ impl Leaf {
         if self.base == from {
             self.absorb_into_base(to);
             self.base = to;
-            if let Ok(at) = self.find_layer(from) {
-                self.layers[at].generation = to;
+            if let Ok(at) = self.find_counts(from) {
+                self.generation_counts[at].generation = to;
             }
         } else if self.base == to {
             self.absorb_into_base(from);
@@ -671,7 +676,7 @@ impl Leaf {
         for index in self.extents_with(generation) {
             let cell = self.get((index, generation));
             let in_base = self.base_cell(index);
-            assert!(in_base.is_nothing(), "two cells of one extent");
+            assert!(in_base.is_empty(), "two cells of one extent");
             self.set((index, generation), Cell::default());
             self.set((index, self.base), cell);
         }
@@ -680,18 +685,18 @@ impl Leaf {
     /// Renames generation `from` to `to` when both are in cells pages. No cell lies between them, so the order is
     /// preserved.
     fn rename(&mut self, from: u32, to: u32) {
-        let Ok(at) = self.find_layer(from) else {
+        let Ok(at) = self.find_counts(from) else {
             return;
         };
-        let gone = self.layers.remove(at);
-        match self.find_layer(to) {
+        let gone = self.generation_counts.remove(at);
+        match self.find_counts(to) {
             Ok(at) => {
-                self.layers[at].cells += gone.cells;
-                self.layers[at].bound += gone.bound;
+                self.generation_counts[at].cells += gone.cells;
+                self.generation_counts[at].allocated += gone.allocated;
             }
-            Err(at) => self.layers.insert(
+            Err(at) => self.generation_counts.insert(
                 at,
-                Layer {
+                GenerationCounts {
                     generation: to,
                     ..gone
                 },
@@ -734,7 +739,7 @@ mod test {
     }
 
     fn set(leaf: &mut Leaf, key: CellKey, cell: Cell, next_page: &mut u32) {
-        if !leaf.has_room(key, 1) {
+        if !leaf.has_space(key, 1) {
             *next_page += 1;
             leaf.add_page(key, *next_page);
         }
@@ -767,7 +772,7 @@ mod test {
                     leaf.join_pages();
                 }
             }
-            model.retain(|_, cell| !cell.is_nothing());
+            model.retain(|_, cell| !cell.is_empty());
             for index in 0..64 {
                 let want: Vec<_> = model
                     .range((index, 0)..=(index, upto))
@@ -783,15 +788,15 @@ mod test {
                 let others = want.iter().any(|(g, _)| *g >= from && *g != 5);
                 prop_assert_eq!(leaf.has_another((index, 5), from..=upto), others);
                 let seen = want.iter().filter(|(g, _)| *g >= from);
-                let states = seen.fold(0, |s, (_, cell)| seen_through(s, cell.states));
+                let states = seen.fold(0, |s, (_, cell)| overlay(s, cell.states));
                 prop_assert_eq!(leaf.states(index, &(from..=upto)), states);
             }
-            let bound = model.values().filter(|c| c.physical.is_some()).count();
-            prop_assert_eq!(leaf.bound() as usize, bound);
-            prop_assert_eq!(leaf.physical().count(), bound);
-            let cells: usize = leaf.layers().iter().map(|l| usize::from(l.cells)).sum();
+            let allocated = model.values().filter(|c| c.physical.is_some()).count();
+            prop_assert_eq!(leaf.allocated() as usize, allocated);
+            prop_assert_eq!(leaf.physical().count(), allocated);
+            let cells: usize = leaf.generation_counts().iter().map(|l| usize::from(l.cells)).sum();
             prop_assert_eq!(cells, model.len());
-            prop_assert!(leaf.layers().is_sorted_by_key(|l| l.generation));
+            prop_assert!(leaf.generation_counts().is_sorted_by_key(|l| l.generation));
             // The leaf can be reloaded from its pages.
             let base: Vec<_> = (0..64).map(|index| leaf.get((index, 5))).collect();
             let words = |of: fn(&Cell) -> u32| -> Vec<U32> {
@@ -804,7 +809,7 @@ mod test {
             let pages: Vec<_> = pages.filter(|(_, cells)| !cells.is_empty()).collect();
             prop_assert!(pages.iter().all(|(_, cells)| cells.len() <= PAGE_CELLS));
             prop_assert_eq!(again.load_cells(pages), Ok(()));
-            prop_assert_eq!(again.layers(), leaf.layers());
+            prop_assert_eq!(again.generation_counts(), leaf.generation_counts());
             for index in 0..64 {
                 prop_assert!(again.cells(index, 99).eq(leaf.cells(index, 99)));
             }
@@ -833,8 +838,8 @@ mod test {
             let (mut leaf, mut next_page) = (leaf(), PAGE);
             let mut model = cells;
             model.iter().for_each(|(key, cell)| set(&mut leaf, *key, *cell, &mut next_page));
-            model.retain(|_, cell| !cell.is_nothing());
-            let pairs: Vec<_> = leaf.layers().windows(2).map(|w| (w[0].generation, w[1].generation)).collect();
+            model.retain(|_, cell| !cell.is_empty());
+            let pairs: Vec<_> = leaf.generation_counts().windows(2).map(|w| (w[0].generation, w[1].generation)).collect();
             prop_assume!(!pairs.is_empty());
             let (from, to) = *nth.get(&pairs);
             for index in leaf.extents_of_both(from, to) {
@@ -851,9 +856,9 @@ mod test {
             for (key, cell) in &model {
                 prop_assert_eq!(leaf.get(*key), *cell);
             }
-            let counted: usize = leaf.layers().iter().map(|l| usize::from(l.cells)).sum();
+            let counted: usize = leaf.generation_counts().iter().map(|l| usize::from(l.cells)).sum();
             prop_assert_eq!(counted, model.len());
-            prop_assert_eq!(leaf.find_layer(from).ok(), None);
+            prop_assert_eq!(leaf.find_counts(from).ok(), None);
         }
     }
 

@@ -1,7 +1,7 @@
 //! Merges deleted snapshots into the next generation, to reclaim their space.
 //!
 //! When a snapshot is deleted, the next generation owns its cells immediately, because a lookup takes the newest cell
-//! regardless of which generation wrote it (see `Generations::own`). Only the space remains to be reclaimed. Where a
+//! regardless of which generation wrote it (see `Generations::owned_by`). Only the space remains to be reclaimed. Where a
 //! generation owns two cells of one extent, the older is merged into the newer. This changes only the map if one
 //! physical extent is enough, and otherwise copies the blocks that the newer cell lacks. No step changes what any
 //! generation reads, so a crash between any two steps is safe.
@@ -11,7 +11,7 @@
 //! space for them, so a checkpoint never waits for a step that is itself waiting for the checkpoint.
 
 use super::cell::{Cell, known_lanes, present_lanes};
-use super::checksums::{Asker, Check, Span, Then};
+use super::checksum_cache::{AfterWrite, Check, Requester, Span};
 use super::format::entry::{Entry, Merge as MergeEntry};
 use super::io::{Effect, IoKind, Outbox};
 use super::leaf::{CellKey, Leaf};
@@ -41,7 +41,7 @@ impl Merging {
 
     /// Schedules another attempt for an extent whose copy failed, because its blocks may have been repaired. Returns
     /// false if no copy had failed there.
-    pub(super) fn may_try_again(&mut self, leaf: u32, index: u16) -> bool {
+    pub(super) fn retry_extent(&mut self, leaf: u32, index: u16) -> bool {
         let failed = self.failed.remove(&(leaf, index)).is_some();
         if failed {
             self.leaves.insert(leaf);
@@ -51,7 +51,7 @@ impl Merging {
 
     /// Schedules another attempt for all failed copies, since the errors may have been transient. Called when a
     /// snapshot is deleted.
-    fn try_all_again(&mut self) {
+    fn retry_all(&mut self) {
         let failed = std::mem::take(&mut self.failed);
         self.leaves.extend(failed.into_keys().map(|(leaf, _)| leaf));
     }
@@ -73,7 +73,7 @@ struct Copy {
 struct Copying {
     nsid: u32,
     /// The batch's interval in the slice's drain.
-    turn: u64,
+    interval: u64,
     copies: Vec<Copy>,
     ios: u32,
 }
@@ -104,7 +104,9 @@ impl Merge {
     /// Schedules a merge if a changed cell's generation owns another cell of the same extent, because one may now hide
     /// the other.
     pub(super) fn cell_changed(&mut self, slice: &mut Slice, number: u32, key: CellKey) {
-        let own = slice.generations.own(slice.generations.heir(key.1));
+        let own = slice
+            .generations
+            .owned_by(slice.generations.owner_of(key.1));
         if slice.leaves[&number].has_another(key, own) {
             slice.merging.changed(number, key.0);
             self.slices.insert(slice.spec.nsid.0);
@@ -128,15 +130,18 @@ enum Outcome {
 
 /// Returns the newest pair of generations in a leaf of which the newer has inherited the older. `inherited` is ordered
 /// newest first, and is walked in step with the leaf's generations, because each list can have a thousand entries.
-fn heirs(inherited: impl Iterator<Item = RangeInclusive<u32>>, leaf: &Leaf) -> Option<(u32, u32)> {
-    let mut layers = leaf.layers();
+fn newest_merge_pair(
+    inherited: impl Iterator<Item = RangeInclusive<u32>>,
+    leaf: &Leaf,
+) -> Option<(u32, u32)> {
+    let mut counts = leaf.generation_counts();
     for own in inherited {
-        while let [rest @ .., newest] = layers
+        while let [rest @ .., newest] = counts
             && newest.generation > *own.end()
         {
-            layers = rest;
+            counts = rest;
         }
-        let [.., older, newer] = layers else {
+        let [.., older, newer] = counts else {
             return None;
         };
         if own.contains(&older.generation) {
@@ -148,12 +153,12 @@ fn heirs(inherited: impl Iterator<Item = RangeInclusive<u32>>, leaf: &Leaf) -> O
 
 /// Returns the blocks that are present in the older cell and absent in the newer, as two-bit lanes with the low bit
 /// set.
-const fn lacked(older: Cell, newer: Cell) -> u32 {
+const fn blocks_to_copy(older: Cell, newer: Cell) -> u32 {
     present_lanes(older.states) & !known_lanes(newer.states)
 }
 
 /// Frees the cells pages that a leaf no longer needs.
-fn give_back(leaf: &mut Leaf, pages: &mut Pages) {
+fn free_unused_pages(leaf: &mut Leaf, pages: &mut Pages) {
     for (free, grew) in leaf.join_pages() {
         pages.release(free);
         if let Some(page) = grew {
@@ -166,24 +171,27 @@ impl Core {
     /// Schedules the merges after a snapshot was deleted and the next generation has inherited its cells.
     pub(super) fn inherit(&mut self, nsid: u32, generation: u32) {
         let slice = self.slices.get_mut(&nsid).expect("had the snapshot");
-        let own = slice.generations.own(slice.generations.heir(generation));
+        let own = slice
+            .generations
+            .owned_by(slice.generations.owner_of(generation));
         let leaves = slice.leaves.iter();
-        let two = leaves.filter(|(_, leaf)| leaf.layers_in(&own).len() > 1);
+        let two = leaves.filter(|(_, leaf)| leaf.generation_counts_in(&own).len() > 1);
         let two: Vec<u32> = two.map(|(number, _)| *number).collect();
         slice.merging.leaves.extend(two);
-        slice.merging.try_all_again();
+        slice.merging.retry_all();
         self.merge.slices.insert(nsid);
-        self.merge.after = Some(self.data.next_turn());
+        self.merge.after = Some(self.data.next_interval());
         self.merge.ready = true;
     }
 
     /// Resumes unfinished merges after the store was opened.
     pub(super) fn resume_merges(&mut self) {
-        self.tidy_all();
+        self.compact_all_pages();
         for (nsid, slice) in &mut self.slices {
             let inherited: Vec<_> = slice.generations.inherited().collect();
             let leaves = slice.leaves.iter();
-            let unfinished = leaves.filter(|(_, l)| heirs(inherited.iter().cloned(), l).is_some());
+            let unfinished =
+                leaves.filter(|(_, l)| newest_merge_pair(inherited.iter().cloned(), l).is_some());
             let unfinished: Vec<u32> = unfinished.map(|(number, _)| *number).collect();
             slice.merging.leaves.extend(unfinished);
             if !slice.merging.leaves.is_empty() {
@@ -206,7 +214,7 @@ impl Core {
     }
 
     /// Returns whether merges may still free extents, either those in progress or those that wait for a flush.
-    pub(super) fn merging_goes_on(&self) -> bool {
+    pub(super) fn merges_may_free_space(&self) -> bool {
         let merge = &self.merge;
         let may_begin = merge.ready || !self.flusher.is_settled();
         merge.unsettled || merge.copying.is_some() || !merge.slices.is_empty() && may_begin
@@ -218,7 +226,10 @@ impl Core {
         if !self.merge.ready || busy || full || self.checkpoint.is_some() {
             return;
         }
-        let may_begin = self.merge.after.is_none_or(|turn| self.data.is_over(turn));
+        let may_begin = self
+            .merge
+            .after
+            .is_none_or(|interval| self.data.is_drained(interval));
         if !matches!(self.phase, Phase::Serving) || !may_begin {
             return;
         }
@@ -282,8 +293,8 @@ impl Core {
         loop {
             let slice = &self.slices[&nsid];
             let leaf = &slice.leaves[&number];
-            let Some((from, to)) = heirs(slice.generations.inherited(), leaf) else {
-                self.tidy(nsid, number);
+            let Some((from, to)) = newest_merge_pair(slice.generations.inherited(), leaf) else {
+                self.compact_pages(nsid, number);
                 return Outcome::Done;
             };
             let mut both = leaf.extents_of_both(from, to);
@@ -339,7 +350,7 @@ impl Core {
             return Outcome::Blocked;
         }
         let (older, newer) = (leaf.get((index, from)), leaf.get((index, to)));
-        if lacked(older, newer) != 0 && newer.physical.is_some() {
+        if blocks_to_copy(older, newer) != 0 && newer.physical.is_some() {
             return Outcome::Busy;
         }
         for generation in [from, to] {
@@ -382,7 +393,7 @@ impl Core {
 
     /// Reassigns all cells of a generation in a leaf to the next generation. No extent may have a cell in both.
     pub(super) fn move_cells(&mut self, nsid: u32, number: u32, from: u32, to: u32) {
-        self.tidy(nsid, number);
+        self.compact_pages(nsid, number);
         let slice = self.slices.get_mut(&nsid).expect("has the leaf");
         let leaf = slice.leaves.get_mut(&number).expect("is there");
         let changed = leaf.pages_with(from, to);
@@ -400,20 +411,20 @@ impl Core {
         }));
     }
 
-    fn tidy(&mut self, nsid: u32, number: u32) {
+    fn compact_pages(&mut self, nsid: u32, number: u32) {
         assert!(
             self.checkpoint.is_none(),
             "pages must not be compacted during a checkpoint"
         );
         let slice = self.slices.get_mut(&nsid).expect("being merged");
         let leaf = slice.leaves.get_mut(&number).expect("being merged");
-        give_back(leaf, &mut self.pages);
+        free_unused_pages(leaf, &mut self.pages);
     }
 
     /// Compacts the cells pages of all leaves. Replay needs this, because compaction is not journaled.
-    pub(super) fn tidy_all(&mut self) {
+    pub(super) fn compact_all_pages(&mut self) {
         let leaves = self.slices.values_mut().flat_map(|s| s.leaves.values_mut());
-        leaves.for_each(|leaf| give_back(leaf, &mut self.pages));
+        leaves.for_each(|leaf| free_unused_pages(leaf, &mut self.pages));
     }
 
     /// Starts copying blocks from the older cells to the newer ones. The copies count as first writes of the newer
@@ -428,7 +439,7 @@ impl Core {
         out: &mut Outbox,
     ) {
         let slice = self.slices.get_mut(&nsid).expect("being merged");
-        let turn = slice.drain.enter();
+        let interval = slice.drain.enter();
         let (mut copies, mut ios) = (Vec::new(), 0);
         for index in indexes {
             let copy = self.start_copy(nsid, number, *index, from, to, &mut ios, out);
@@ -436,7 +447,7 @@ impl Core {
         }
         self.merge.copying = Some(Copying {
             nsid,
-            turn,
+            interval,
             copies,
             ios,
         });
@@ -460,7 +471,7 @@ impl Core {
         let offset = |cell| self.sb.geometry.extent_offset(physical(cell));
         let (source, target) = (offset(older), offset(newer));
         leaf.pin((index, to));
-        let wanted = lacked(older, newer);
+        let wanted = blocks_to_copy(older, newer);
         let blocks = (0..EXTENT_BLOCKS).filter(|b| wanted >> (2 * b) & 1 != 0);
         let mut runs: Vec<(u32, u32)> = Vec::new();
         for block in blocks.clone() {
@@ -471,13 +482,13 @@ impl Core {
         }
         for (first, count) in runs {
             *ios += 1;
-            let turn = self.data.enter();
+            let interval = self.data.enter();
             let at = u64::from(first) * u64::from(BLOCK_BYTES);
             let (from, to) = (self.span(source + at, count), self.span(target + at, count));
             let since = self.begin_io(from, false);
             self.begin_io(to, true);
             let io = self.ios.start(IoKind::Copy {
-                turn,
+                interval,
                 from,
                 to,
                 since,
@@ -513,14 +524,14 @@ impl Core {
         out: &mut Outbox,
     ) {
         let Some(checksums) = &mut self.checksums else {
-            let whole = self.failed.mask(from) == 0; // without checksums, a failed block is bad
-            return self.on_copied(from, result.is_ok() && whole, out);
+            let intact = self.failed.mask(from) == 0; // without checksums, a failed block is bad
+            return self.on_copied(from, result.is_ok() && intact, out);
         };
         checksums.end_write(to, result.ok());
         match result {
             Ok(sums) if !matches!(self.phase, Phase::Poisoned(_)) => {
                 let check = Check {
-                    asker: Asker::Copy,
+                    requester: Requester::Copy,
                     span: from,
                     since,
                 };
@@ -551,21 +562,21 @@ impl Core {
             // The region may have no write-intent bit, so the checksums must be written before the map refers to the
             // blocks.
             Some(checksums) if !good.is_empty() => {
-                checksums.start_batch(good.into_iter(), false, Then::Copied);
+                checksums.start_batch(good.into_iter(), false, AfterWrite::Copied);
             }
-            Some(_) | None => self.settle_copies(out),
+            Some(_) | None => self.finish_copies(out),
         }
     }
 
     /// Finishes a batch of copies: records the successful ones in the map, and remembers those that failed.
-    pub(super) fn settle_copies(&mut self, out: &mut Outbox) {
+    pub(super) fn finish_copies(&mut self, out: &mut Outbox) {
         let done = self.merge.copying.take().expect("just copied");
         if self.config.volatile_cache {
             self.flusher.note_write();
         }
         for copy in done.copies {
             let (write, failed) = (copy.write, copy.failed);
-            self.settle(done.nsid, write, !failed);
+            self.finish_first_write(done.nsid, write, !failed);
             if failed {
                 let slice = self.slices.get_mut(&done.nsid).expect("waits for the copy");
                 let (index, to) = write.key;
@@ -575,7 +586,7 @@ impl Core {
             self.counts.cells_copied += u64::from(!failed);
         }
         let slice = self.slices.get_mut(&done.nsid).expect("waits for the copy");
-        slice.drain.leave(done.turn);
+        slice.drain.leave(done.interval);
         self.merge.ready = true;
         self.on_drained(done.nsid, out);
         self.retry_parked(out);
@@ -612,7 +623,7 @@ mod test {
             let newest_first: Vec<u32> = written.iter().rev().copied().collect();
             let pairs = newest_first.windows(2).map(|pair| (pair[1], pair[0]));
             let mut alone = pairs.filter(|(older, newer)| snapshots.range(older..newer).next().is_none());
-            prop_assert_eq!(heirs(generations.inherited(), &leaf), alone.next());
+            prop_assert_eq!(newest_merge_pair(generations.inherited(), &leaf), alone.next());
         }
     }
 }

@@ -18,65 +18,65 @@
 //! ```
 
 pub mod errors;
-pub mod facts;
 pub mod format;
 pub mod io;
+pub mod status;
 
-mod account;
 mod admit;
-mod arrive;
-mod busy;
+mod allocator;
 mod cell;
 mod checkpoint;
-mod checksums;
+mod checksum_cache;
+mod clones;
 mod control;
-mod cost;
-mod failed;
+mod corrupt_block_repair;
+pub mod data_cursor;
+mod failed_blocks;
 mod flush;
 mod generations;
 mod grow;
-mod heal;
+mod in_flight;
+mod instant_restore;
 mod journal;
 mod leaf;
-mod lineage;
-pub mod lives;
-mod marks;
 mod merge;
 mod open;
 mod pages;
 mod read;
 mod reclaim;
 mod replay;
+pub mod revert_detection;
+mod rollback_cost;
 mod scrub;
 mod session;
 mod slice;
-mod space;
+pub mod slice_usage;
+mod space_accounting;
 mod stop;
-pub mod survey;
-pub mod tally;
-mod verify;
+mod verify_checksums;
 mod write;
+mod write_intent;
 mod zero;
 
 #[cfg(test)]
 mod test;
 
-use self::checksums::Checksums;
+use self::allocator::Allocator;
+use self::checksum_cache::Checksums;
 use self::errors::StoreFault;
-use self::facts::{SliceState, StoreUsage};
-use self::failed::Failed;
+use self::failed_blocks::FailedBlocks;
 use self::flush::Flusher;
-use self::format::lives::Lives;
+use self::format::open_history::OpenHistory;
 use self::format::superblock::Superblock;
-use self::io::{Answer, CommandId, Drain, Effect, Event, IoId, IoKind, IoTable, Outbox};
+use self::io::{CommandId, Drain, Effect, Event, IoId, IoKind, IoTable, Outbox, Response};
 use self::journal::{Journal, Ticket};
 use self::leaf::CellKey;
 use self::pages::Pages;
-use self::reclaim::{Reclaim, Way};
+use self::reclaim::{Destination, Reclaim};
 use self::slice::Slice;
-use self::space::Space;
+use self::status::{SliceState, StoreUsage};
 use crate::limits::COMMANDS_MAX;
-use shardmap::units::{BlockRange, EXTENT_BYTES, Lba, Life, Moment, Nsid};
+use shardmap::units::{BlockRange, EXTENT_BYTES, Lba, Moment, Nsid, OpenId};
 use smallvec::SmallVec;
 use std::collections::BTreeMap;
 
@@ -99,7 +99,7 @@ pub struct CoreConfig {
     /// status that a real open would report, or [`Effect::OpenFailed`].
     pub check_only: bool,
     /// The open IDs that are known outside the store, used to detect a revert to an older image.
-    pub witness: lives::Witness,
+    pub revert_check: revert_detection::RevertCheck,
 }
 
 #[derive(Debug)]
@@ -133,9 +133,9 @@ enum Kind {
         durable: bool,
         first: SmallVec<[FirstWrite; 3]>,
         /// The write records a lost block: no replica has the content, and the data is only a filler.
-        loses: bool,
+        marks_lost: bool,
         /// The write belongs to the snapshot that is being restored from a backup.
-        arrives: bool,
+        restores: bool,
     },
     Zero {
         range: BlockRange,
@@ -147,14 +147,14 @@ enum Kind {
     Flush,
     /// Waits for the checksums of `regions` to be durable, then clears their write-intent bits. The regions were last
     /// written before `tick`.
-    Stable {
+    ClearMarks {
         regions: Vec<u32>,
         tick: u64,
     },
     Scrub(scrub::Scrubbing),
-    Heal(heal::Healing),
+    Heal(corrupt_block_repair::Healing),
     /// Waits only for a journal entry.
-    Entry(Answer),
+    Entry(Response),
 }
 
 /// A command that was admitted under a session (or open access).
@@ -162,12 +162,12 @@ enum Kind {
 struct Active {
     nsid: u32,
     /// The command's interval in the slice's [`Drain`].
-    turn: u64,
+    interval: u64,
     kind: Kind,
     ios: u32,
     fault: Option<StoreFault>,
     /// The command added blocks to the failed-block list, so it must wait until that list is durable.
-    noted: bool,
+    listed_failed: bool,
     /// When the command first found too little free space.
     short_since: Option<Moment>,
 }
@@ -184,7 +184,7 @@ enum Waiter {
     /// An admitted command is done.
     Finish(CommandId),
     /// A control command is done.
-    Answer(CommandId, Answer),
+    Respond(CommandId, Response),
     /// A session that is being opened may proceed.
     Open(Nsid),
     /// The flush run is complete.
@@ -196,7 +196,7 @@ enum Waiter {
     /// A step of a merge is durable.
     Merged,
     /// The slices of a reverted store are durably marked as incomplete.
-    Disowned,
+    Invalidated,
 }
 
 /// The state machine of a store.
@@ -210,16 +210,16 @@ pub struct Core {
     /// The superblock copy that is written first in the next update, which is the one that is not current.
     sb_next: usize,
     /// The bytes for the second superblock copy, while the first is being written.
-    sb_again: Option<Vec<u8>>,
+    sb_second_copy: Option<Vec<u8>>,
     was_clean: bool,
-    lives: Lives,
+    open_history: OpenHistory,
     /// The bytes for the second copy of the open history, while the first is being written.
-    lives_again: Option<Vec<u8>>,
+    open_history_second_copy: Option<Vec<u8>>,
     /// Set while a reverted store is being opened: the open IDs that are missing from its history, and the status to
     /// report when the open completes.
-    set_back: Option<(Vec<Life>, Box<facts::OpenFacts>)>,
+    reverted: Option<(Vec<OpenId>, Box<status::OpenStatus>)>,
     slices: BTreeMap<u32, Slice>,
-    space: Space,
+    space: Allocator,
     pages: Pages,
     journal: Journal,
     waiters: BTreeMap<(Ticket, u64), Waiter>,
@@ -230,7 +230,7 @@ pub struct Core {
     growing: Option<grow::Growing>,
     merge: merge::Merge,
     checksums: Option<Checksums>,
-    failed: Failed,
+    failed: FailedBlocks,
     /// The slice and block that a heal is currently overwriting.
     healing: Option<(u32, Lba)>,
     /// All checksums are durable, so the clean stop may proceed.
@@ -269,7 +269,7 @@ pub struct CoreCounts {
     /// Blocks that were read and had no known checksum, or were being written.
     pub blocks_unverified: u64,
     /// Corrupt blocks: blocks that were read and did not match their checksum.
-    pub blocks_rotten: u64,
+    pub blocks_corrupt: u64,
     /// Corrupt blocks that were repaired with data from another replica.
     pub blocks_healed: u64,
     pub checksum_blocks_read: u64,
@@ -306,7 +306,7 @@ impl Core {
         if !matches!(self.phase, Phase::Serving | Phase::Stopping(_)) {
             return;
         }
-        self.continue_returning(out);
+        self.continue_releasing(out);
         self.pump_checksums(out);
         self.start_flush_run(out);
         self.start_journal_record(out);
@@ -328,21 +328,21 @@ impl Core {
                 IoKind::Data {
                     command,
                     lba,
-                    turn,
+                    interval,
                     span,
                     since,
                     began,
                 },
                 _,
             ) => {
-                self.data.leave(turn);
+                self.data.leave(interval);
                 self.note_outcome(command, lba, span, began, result, out);
                 self.on_data_io(command, lba, span, since, sums, out);
                 self.release_drained(out);
             }
             (
                 IoKind::Copy {
-                    turn,
+                    interval,
                     from,
                     to,
                     since,
@@ -350,21 +350,21 @@ impl Core {
                 },
                 _,
             ) => {
-                self.data.leave(turn);
+                self.data.leave(interval);
                 if result.is_ok() {
-                    self.mend(to, began);
+                    self.mark_repaired(to, began);
                 }
                 self.on_copy_io(from, to, since, sums, out);
                 self.release_drained(out);
             }
-            (IoKind::ChecksumsRead(home), Err(errno)) => {
-                self.on_checksums_read(home, Err(errno), out);
+            (IoKind::ChecksumsRead(checksum_block), Err(errno)) => {
+                self.on_checksums_read(checksum_block, Err(errno), out);
             }
-            (IoKind::ChecksumsRead(home), Ok(())) => {
-                unreachable!("checksum block {home} without bytes")
+            (IoKind::ChecksumsRead(checksum_block), Ok(())) => {
+                unreachable!("checksum block {checksum_block} without bytes")
             }
-            (IoKind::ChecksumsWrite(home), result) => {
-                self.on_checksums_io(Some(home), result, out);
+            (IoKind::ChecksumsWrite(checksum_block), result) => {
+                self.on_checksums_io(Some(checksum_block), result, out);
             }
             (IoKind::ChecksumsFlush, result) => self.on_checksums_io(None, result, out),
             (IoKind::Flush, Ok(())) => self.on_flushed(out),
@@ -377,10 +377,10 @@ impl Core {
             (IoKind::GrowthFlush, Ok(())) => self.on_growth_flushed(),
             (IoKind::GrowthFlush, Err(errno)) => self.poison("device flush", errno, out),
             (IoKind::Superblock, result) => self.on_superblock(result, out),
-            (IoKind::Lives, result) => self.on_lives_written(result, out),
+            (IoKind::OpenHistory, result) => self.on_open_history_written(result, out),
             (IoKind::Trim { first, count }, _) => self.on_trimmed(first, count, out),
             (IoKind::Open(what), Ok(())) => unreachable!("open read {what} without bytes"),
-            (IoKind::Open(number), Err(errno)) => self.on_unread(number, errno, out),
+            (IoKind::Open(number), Err(errno)) => self.on_meta_read_failed(number, errno, out),
             (IoKind::OpenFlush, Err(errno)) => self.open_io_failed(errno, out),
             (IoKind::OpenFlush, Ok(())) => self.on_open_flushed(out),
         }
@@ -396,10 +396,10 @@ impl Core {
             return;
         }
         self.sb_next = 1 - self.sb_next;
-        if let Some(bytes) = self.sb_again.take() {
+        if let Some(bytes) = self.sb_second_copy.take() {
             return self.write_superblock_copy(bytes, out);
         }
-        if self.is_growth_switching() {
+        if self.is_committing_growth() {
             return self.finish_growth(out);
         }
         if self.failed.is_writing() {
@@ -420,7 +420,7 @@ impl Core {
         self.sb.failed = self.failed.list();
         self.sb.proven = self.journal.proven();
         let bytes = self.sb.encode();
-        self.sb_again = Some(bytes.clone());
+        self.sb_second_copy = Some(bytes.clone());
         self.write_superblock_copy(bytes, out);
     }
 
@@ -444,13 +444,13 @@ impl Core {
         let fault = StoreFault::Poisoned { what, errno };
         self.phase = Phase::Poisoned(fault.clone());
         out.push(Effect::Poisoned(fault.clone()));
-        self.sb_again = None;
+        self.sb_second_copy = None;
         self.parked.clear();
-        self.failed.give_up();
+        self.failed.drop_waiters();
         self.end_growth(Err(fault.clone()), out);
         for (_, waiter) in std::mem::take(&mut self.waiters) {
-            if let Waiter::Answer(command, _) = waiter {
-                out.push(Effect::answer(command, Err(fault.clone())));
+            if let Waiter::Respond(command, _) = waiter {
+                out.push(Effect::respond(command, Err(fault.clone())));
             }
         }
         for slice in self.slices.values_mut() {
@@ -462,11 +462,11 @@ impl Core {
                 .map(|(c, _)| c)
                 .chain(slice.changes.take_waiting());
             for command in waiting.into_iter().chain(closing) {
-                out.push(Effect::answer(command, Err(fault.clone())));
+                out.push(Effect::respond(command, Err(fault.clone())));
             }
         }
         // Commands with device operations in flight get their response when those operations finish.
-        self.give_up_checks();
+        self.abort_checks();
         for index in 0..self.active.len() {
             if self.active[index].as_ref().is_some_and(|a| a.ios == 0) {
                 let id = CommandId(u32::try_from(index).expect("bounded"));
@@ -476,18 +476,18 @@ impl Core {
     }
 
     fn activate(&mut self, id: CommandId, nsid: u32, kind: Kind) {
-        let turn = self.slices.get_mut(&nsid).expect("admitted").drain.enter();
+        let interval = self.slices.get_mut(&nsid).expect("admitted").drain.enter();
         let index = id.0 as usize;
         if self.active.len() <= index {
             self.active.resize_with(index + 1, || None);
         }
         let active = Active {
             nsid,
-            turn,
+            interval,
             kind,
             ios: 0,
             fault: None,
-            noted: false,
+            listed_failed: false,
             short_since: None,
         };
         assert!(
@@ -504,7 +504,7 @@ impl Core {
     }
 
     /// Completes an admitted command and sends its response.
-    fn finish(&mut self, id: CommandId, result: Result<Answer, StoreFault>, out: &mut Outbox) {
+    fn finish(&mut self, id: CommandId, result: Result<Response, StoreFault>, out: &mut Outbox) {
         let active = self.active[id.0 as usize]
             .take()
             .expect("a command ends once");
@@ -513,19 +513,21 @@ impl Core {
             active.ios, 0,
             "response sent with device operations in flight"
         );
-        let landed = result.is_ok();
-        out.push(Effect::answer(id, result));
+        let succeeded = result.is_ok();
+        out.push(Effect::respond(id, result));
         let slice = self
             .slices
             .get_mut(&active.nsid)
             .expect("outlives its commands");
         match &active.kind {
-            Kind::Write { range, arrives, .. } => {
+            Kind::Write {
+                range, restores, ..
+            } => {
                 for region in range.regions() {
                     slice.leave_region(region.0);
                 }
-                if *arrives {
-                    slice.arrival.landed(*range, landed);
+                if *restores {
+                    slice.restore.on_write_done(*range, succeeded);
                 }
             }
             Kind::Zero { marked, .. } => marked.iter().for_each(|r| slice.leave_region(*r)),
@@ -533,16 +535,16 @@ impl Core {
             | Kind::Scrub(_)
             | Kind::Heal(_)
             | Kind::Flush
-            | Kind::Stable { .. }
+            | Kind::ClearMarks { .. }
             | Kind::Entry(_) => {}
         }
-        slice.drain.leave(active.turn);
+        slice.drain.leave(active.interval);
         self.on_drained(active.nsid, out);
     }
 
     /// Registers a device operation of a command. It covers `blocks` blocks, starting at block `lba` of the volume.
     fn start_data(&mut self, command: CommandId, lba: Lba, offset_bytes: u64, blocks: u32) -> IoId {
-        let turn = self.data.enter();
+        let interval = self.data.enter();
         let active = self.active_mut(command);
         active.ios += 1;
         let writes = matches!(active.kind, Kind::Write { .. });
@@ -552,7 +554,7 @@ impl Core {
         self.ios.start(IoKind::Data {
             command,
             lba,
-            turn,
+            interval,
             span,
             since,
             began,
@@ -588,7 +590,7 @@ impl Core {
         } else if matches!(active.kind, Kind::Scrub(_)) {
             self.finish_scrub(id, out);
         } else {
-            let result = fault.map_or(Ok(Answer::Done), Err);
+            let result = fault.map_or(Ok(Response::Done), Err);
             self.finish(id, result, out);
         }
     }
@@ -633,27 +635,27 @@ impl Core {
             Waiter::Marked { nsid, regions } => self.on_marked(nsid, &regions),
             Waiter::Begin(id) => self.begin(id, out),
             Waiter::Finish(id) => {
-                let answer = match &self.active_mut(id).kind {
-                    Kind::Entry(answer) => answer.clone(),
+                let response = match &self.active_mut(id).kind {
+                    Kind::Entry(response) => response.clone(),
                     Kind::Read { .. }
                     | Kind::Write { .. }
                     | Kind::Zero { .. }
                     | Kind::Scrub(_)
                     | Kind::Heal(_)
-                    | Kind::Stable { .. }
-                    | Kind::Flush => Answer::Done,
+                    | Kind::ClearMarks { .. }
+                    | Kind::Flush => Response::Done,
                 };
-                self.finish(id, Ok(answer), out);
+                self.finish(id, Ok(response), out);
             }
-            Waiter::Answer(command, answer) => {
-                out.push(Effect::answer(command, Ok(answer)));
+            Waiter::Respond(command, response) => {
+                out.push(Effect::respond(command, Ok(response)));
             }
             Waiter::Open(nsid) => self.on_drained(nsid.0, out),
             Waiter::Flushed => self.finish_flush_run(out),
-            Waiter::Freed(extents) => self.quarantine(extents, Way::Pool, out),
+            Waiter::Freed(extents) => self.quarantine(extents, Destination::Pool, out),
             Waiter::Changed(nsid) => self.on_changed(nsid.0, out),
             Waiter::Merged => self.on_merged(),
-            Waiter::Disowned => self.on_disowned(out),
+            Waiter::Invalidated => self.on_invalidated(out),
         }
     }
 
@@ -674,7 +676,7 @@ impl Core {
     }
 
     fn state_of(&self, slice: &Slice) -> SliceState {
-        slice.state(&self.sb, self.lives.last(), self.was_clean)
+        slice.state(&self.sb, self.open_history.last(), self.was_clean)
     }
 
     /// Returns the store's UUID, which is all zeroes until the superblock has been read.

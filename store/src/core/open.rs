@@ -5,28 +5,28 @@
 //! superblock that marks the store as in use. Nothing is served or written until all metadata has been checked. `fsck`
 //! runs the same code without the flush and the writes.
 
+use super::allocator::Allocator;
 use super::errors::OpenFault;
-use super::facts::OpenFacts;
-use super::format::directory::{self, PAGES_PER_DIRECTORY_PAGE, PagePlace};
+use super::format::directory::{self, PAGES_PER_DIRECTORY_PAGE, PageCopy};
 use super::format::geometry::{DEVICE_BYTES_MIN, Geometry, JOURNAL_OFFSET, SUPERBLOCK_OFFSETS};
-use super::format::lives::{LIVES_OFFSETS, Lives, number};
+use super::format::open_history::{OPEN_HISTORY_OFFSETS, OpenHistory, number};
 use super::format::page::{CellRecord, MARK_REGIONS, PAGE_BYTES, PageKind, PageView};
 use super::format::superblock::{SUPERBLOCK_BYTES, Superblock};
-use super::format::{Corrupt, NO_EXTENT, VERSION, tracts};
+use super::format::{Corrupt, NO_EXTENT, VERSION, segments};
 use super::generations::Generations;
 use super::io::{Effect, IoId, IoKind, IoTable, Outbox};
 use super::journal::{Journal, Tail};
 use super::leaf::{CellsPage, Leaf};
-use super::lives::NoPages;
 use super::pages::{PageOf, Pages};
 use super::replay::{JournalReader, Next};
+use super::revert_detection::NoPages;
 use super::slice::Slice;
-use super::space::Space;
-use super::verify::checksums_of;
+use super::status::OpenStatus;
+use super::verify_checksums::checksums_of;
 use super::{Core, CoreConfig, CoreCounts, Drain, Flusher, Phase, Reclaim, Waiter};
 use crate::limits::{META_READ_BYTES_MAX, META_READS_MAX};
 use roaring::RoaringBitmap;
-use shardmap::units::{BLOCK_BYTES, Epoch, Incarnation, Life, Moment};
+use shardmap::units::{BLOCK_BYTES, Epoch, Incarnation, Moment, OpenId};
 use std::collections::{BTreeMap, VecDeque};
 use zerocopy::little_endian::U32;
 
@@ -34,13 +34,13 @@ use zerocopy::little_endian::U32;
 #[derive(Clone, Copy, Debug)]
 enum What {
     Superblock(usize),
-    Lives(usize),
-    Tracts,
+    OpenHistory(usize),
+    Segments,
     Directory(u32),
     /// Consecutive pages, starting at `first`, that are all current in the same copy.
     Pages {
         first: u32,
-        place: u8,
+        copy: u8,
     },
     Journal,
 }
@@ -59,14 +59,14 @@ pub(super) struct Opening {
     next_number: u64,
     /// The two superblock copies. An unreadable copy is empty.
     supers: [Vec<u8>; 2],
-    superblock_unread: bool,
-    lives_unread: bool,
-    superblocks_whole: usize,
+    superblock_unreadable: bool,
+    open_history_unreadable: bool,
+    valid_superblocks: usize,
     /// The two copies of the open history. An unreadable copy is empty.
-    lives: [Vec<u8>; 2],
+    open_history: [Vec<u8>; 2],
     /// Open IDs that are known outside the store but missing from its history.
-    foreign: Vec<Life>,
-    places: BTreeMap<u32, PagePlace>,
+    foreign: Vec<OpenId>,
+    copies: BTreeMap<u32, PageCopy>,
     /// Leaves, cells and write-intent bits are held here until all slices have been loaded.
     leaves: BTreeMap<(u32, u32), Leaf>,
     cells: BTreeMap<(u32, u32), Vec<CellsPage>>,
@@ -83,7 +83,7 @@ pub(super) struct Opening {
 enum Stage {
     #[default]
     Superblocks,
-    Tracts,
+    Segments,
     Directory,
     Pages,
     Journal,
@@ -104,13 +104,13 @@ impl Core {
             phase: Phase::Opening(Box::default()),
             sb: Superblock::new([0; 16], [0; 16], nothing.clone()),
             sb_next: 0,
-            sb_again: None,
+            sb_second_copy: None,
             was_clean: false,
-            lives: Lives::default(),
-            lives_again: None,
-            set_back: None,
+            open_history: OpenHistory::default(),
+            open_history_second_copy: None,
+            reverted: None,
             slices: BTreeMap::new(),
-            space: Space::new(nothing.extents()),
+            space: Allocator::new(nothing.extents()),
             pages: Pages::new(nothing.pages()),
             journal: Journal::new(nothing.journal_bytes, tail, tail, 0),
             waiters: BTreeMap::new(),
@@ -121,7 +121,7 @@ impl Core {
             growing: None,
             merge: super::merge::Merge::default(),
             checksums: None,
-            failed: super::failed::Failed::default(),
+            failed: super::failed_blocks::FailedBlocks::default(),
             healing: None,
             checksums_stopped: false,
             ios: IoTable::default(),
@@ -152,9 +152,9 @@ impl Core {
             };
             self.opening().queue.push_back(read);
         }
-        for (place, offset_bytes) in LIVES_OFFSETS.into_iter().enumerate() {
+        for (nth, offset_bytes) in OPEN_HISTORY_OFFSETS.into_iter().enumerate() {
             self.opening().queue.push_back(MetaRead {
-                what: What::Lives(place),
+                what: What::OpenHistory(nth),
                 offset_bytes,
                 len_bytes: BLOCK_BYTES,
             });
@@ -189,8 +189,8 @@ impl Core {
 
     pub(super) fn on_meta_read(&mut self, io: IoId, bytes: &[u8], out: &mut Outbox) {
         let kind = self.ios.end(io);
-        if let IoKind::ChecksumsRead(home) = kind {
-            return self.on_checksums_read(home, Ok(bytes), out);
+        if let IoKind::ChecksumsRead(checksum_block) = kind {
+            return self.on_checksums_read(checksum_block, Ok(bytes), out);
         }
         let IoKind::Open(number) = kind else {
             unreachable!("metadata is read by open only")
@@ -201,17 +201,17 @@ impl Core {
         let read = opening.in_flight.remove(&number).expect("asked for");
         assert_eq!(bytes.len(), read.len_bytes as usize);
         let result = match read.what {
-            What::Superblock(copy) => {
-                opening.supers[copy] = bytes.to_vec();
+            What::Superblock(nth) => {
+                opening.supers[nth] = bytes.to_vec();
                 Ok(())
             }
-            What::Lives(place) => {
-                opening.lives[place] = bytes.to_vec();
+            What::OpenHistory(copy) => {
+                opening.open_history[copy] = bytes.to_vec();
                 Ok(())
             }
-            What::Tracts => self.load_tracts(bytes),
+            What::Segments => self.load_segments(bytes),
             What::Directory(index) => self.load_directory(index, bytes),
-            What::Pages { first, place } => self.load_pages(first, place, bytes),
+            What::Pages { first, copy } => self.load_pages(first, copy, bytes),
             What::Journal => self.replay_chunk(bytes),
         };
         let result = result.and_then(|()| self.next_stage(out));
@@ -231,9 +231,9 @@ impl Core {
             match opening.stage {
                 Stage::Superblocks => {
                     self.choose_superblock()?;
-                    self.opening().stage = Stage::Tracts;
+                    self.opening().stage = Stage::Segments;
                 }
-                Stage::Tracts => {
+                Stage::Segments => {
                     self.queue_directory();
                     self.opening().stage = Stage::Directory;
                 }
@@ -256,9 +256,9 @@ impl Core {
                 Stage::Journal => {
                     self.finish_replay()?;
                     self.rebuild_space()?;
-                    self.forget_unshown();
-                    self.doubt_marked();
-                    self.take_over(out);
+                    self.unlist_unmapped();
+                    self.distrust_marked();
+                    self.mark_in_use(out);
                     return Ok(());
                 }
             }
@@ -268,8 +268,8 @@ impl Core {
     fn choose_superblock(&mut self) -> Result<(), OpenFault> {
         let path = self.config.path.clone();
         let supers = std::mem::take(&mut self.opening().supers);
-        let whole = supers.iter().filter(|s| Superblock::decode(s).is_ok());
-        self.opening().superblocks_whole = whole.count();
+        let valid = supers.iter().filter(|s| Superblock::decode(s).is_ok());
+        self.opening().valid_superblocks = valid.count();
         let [a, b] = supers;
         let (sb, copy) = Superblock::choose(&a, &b).map_err(|corrupt| {
             let version = Superblock::peek_version(&a).max(Superblock::peek_version(&b));
@@ -287,7 +287,7 @@ impl Core {
                 | Corrupt::OtherStore
                 | Corrupt::Misplaced
                 | Corrupt::Value
-                | Corrupt::Length => OpenFault::SuperblockDamaged { path: path.clone() },
+                | Corrupt::Length => OpenFault::SuperblockCorrupt { path: path.clone() },
             }
         })?;
         if let Some(wanted) = self.config.cluster.filter(|c| *c != sb.cluster) {
@@ -311,11 +311,11 @@ impl Core {
         }
         self.sb_next = 1 - copy;
         self.was_clean = sb.clean;
-        let lives = std::mem::take(&mut self.opening().lives);
-        self.lives = Lives::choose(&lives, sb.store);
+        let open_history = std::mem::take(&mut self.opening().open_history);
+        self.open_history = OpenHistory::choose(&open_history, sb.store);
         if sb.growths > 0 {
-            let offset_bytes = tracts::table_offset(sb.growths);
-            let what = What::Tracts;
+            let offset_bytes = segments::table_offset(sb.growths);
+            let what = What::Segments;
             let read = MetaRead {
                 what,
                 offset_bytes,
@@ -324,53 +324,54 @@ impl Core {
             self.opening().queue.push_back(read);
         }
         // Keep capacity and free space consistent, in case usage is queried while the store opens.
-        self.space = Space::new(sb.geometry.extents());
+        self.space = Allocator::new(sb.geometry.extents());
         self.sb = sb;
         Ok(())
     }
 
-    fn load_tracts(&mut self, bytes: &[u8]) -> Result<(), OpenFault> {
+    fn load_segments(&mut self, bytes: &[u8]) -> Result<(), OpenFault> {
         let growths = self.sb.growths.into();
         let complete = self.sb.complete(bytes);
-        complete.map_err(|corrupt| self.damaged("segment table of growth", growths, corrupt))
+        complete
+            .map_err(|corrupt| self.corruption_fault("segment table of growth", growths, corrupt))
     }
 
     /// Queues the reads of the directory, now that the full layout is known.
     fn queue_directory(&mut self) {
         let geometry = &self.sb.geometry;
-        self.space = Space::new(geometry.extents());
+        self.space = Allocator::new(geometry.extents());
         self.pages = Pages::new(geometry.pages());
         self.checksums = checksums_of(geometry);
-        self.failed = super::failed::Failed::load(&self.sb.failed);
+        self.failed = super::failed_blocks::FailedBlocks::load(&self.sb.failed);
         for index in 0..geometry.directory_pages() {
-            let place = self.sb.directory_place(index);
+            let copy = self.sb.directory_copy(index);
             let read = MetaRead {
                 what: What::Directory(index),
-                offset_bytes: self.sb.geometry.directory_page_offset(index, place),
+                offset_bytes: self.sb.geometry.directory_page_offset(index, copy),
                 len_bytes: BLOCK_BYTES,
             };
             self.opening().queue.push_back(read);
         }
     }
 
-    fn damaged(&self, what: &'static str, index: u64, corrupt: Corrupt) -> OpenFault {
-        OpenFault::Damaged {
+    fn corruption_fault(&self, what: &'static str, index: u64, corrupt: Corrupt) -> OpenFault {
+        OpenFault::MetadataCorrupt {
             path: self.config.path.clone(),
             what,
             index,
-            why: corrupt.why(),
+            reason: corrupt.description(),
         }
     }
 
     fn load_directory(&mut self, index: u32, bytes: &[u8]) -> Result<(), OpenFault> {
-        let places = directory::decode(bytes, self.sb.store, index)
-            .map_err(|corrupt| self.damaged("directory page", index.into(), corrupt))?;
+        let copies = directory::decode(bytes, self.sb.store, index)
+            .map_err(|corrupt| self.corruption_fault("directory page", index.into(), corrupt))?;
         let (count, first) = (self.sb.geometry.pages(), index * PAGES_PER_DIRECTORY_PAGE);
-        for (page, place) in (first..).zip(places).filter(|(_, p)| *p != PagePlace::Free) {
+        for (page, copy) in (first..).zip(copies).filter(|(_, p)| *p != PageCopy::Free) {
             if page >= count {
-                return Err(self.damaged("directory page", index.into(), Corrupt::Value));
+                return Err(self.corruption_fault("directory page", index.into(), Corrupt::Value));
             }
-            self.opening().places.insert(page, place);
+            self.opening().copies.insert(page, copy);
         }
         Ok(())
     }
@@ -379,23 +380,20 @@ impl Core {
     fn queue_pages(&mut self) {
         let geometry = self.sb.geometry.clone();
         let opening = self.opening();
-        for (page, place) in &opening.places {
-            let PagePlace::At(place) = *place else {
+        for (page, copy) in &opening.copies {
+            let PageCopy::At(copy) = *copy else {
                 continue;
             };
-            let offset_bytes = geometry.page_offset(*page, place);
+            let offset_bytes = geometry.page_offset(*page, copy);
             if let Some(last) = opening.queue.back_mut()
                 && last.offset_bytes + u64::from(last.len_bytes) == offset_bytes
-                && matches!(last.what, What::Pages { place: p, .. } if p == place)
+                && matches!(last.what, What::Pages { copy: p, .. } if p == copy)
                 && last.len_bytes + PAGE_BYTES <= META_READ_BYTES_MAX
             {
                 last.len_bytes += PAGE_BYTES;
                 continue;
             }
-            let what = What::Pages {
-                first: *page,
-                place,
-            };
+            let what = What::Pages { first: *page, copy };
             opening.queue.push_back(MetaRead {
                 what,
                 offset_bytes,
@@ -404,15 +402,15 @@ impl Core {
         }
     }
 
-    fn load_pages(&mut self, first: u32, place: u8, bytes: &[u8]) -> Result<(), OpenFault> {
+    fn load_pages(&mut self, first: u32, copy: u8, bytes: &[u8]) -> Result<(), OpenFault> {
         for (page, bytes) in (first..).zip(bytes.chunks_exact(PAGE_BYTES as usize)) {
-            self.load_page(page, place, bytes)
-                .map_err(|corrupt| self.damaged("metadata page", page.into(), corrupt))?;
+            self.load_page(page, copy, bytes)
+                .map_err(|corrupt| self.corruption_fault("metadata page", page.into(), corrupt))?;
         }
         Ok(())
     }
 
-    fn load_page(&mut self, page: u32, place: u8, bytes: &[u8]) -> Result<(), Corrupt> {
+    fn load_page(&mut self, page: u32, copy: u8, bytes: &[u8]) -> Result<(), Corrupt> {
         let view = PageView::open(bytes, self.sb.store, page)?;
         let head = &view.head;
         let nsid = head.spec.nsid.0;
@@ -458,7 +456,7 @@ impl Core {
             }
         };
         self.opening().pages_read += 1;
-        self.pages.load(page, of, PagePlace::At(place));
+        self.pages.load(page, of, PageCopy::At(copy));
         Ok(())
     }
 
@@ -506,7 +504,7 @@ impl Core {
         let first = pages.first().map_or(Ok(()), |(page, _)| Err(*page));
         let leaf = slice.leaves.get_mut(&number);
         let loaded = leaf.map_or(first, |leaf| leaf.load_cells(pages));
-        loaded.map_err(|page| self.damaged("metadata page", page.into(), Corrupt::Value))
+        loaded.map_err(|page| self.corruption_fault("metadata page", page.into(), Corrupt::Value))
     }
 
     fn orphan(&mut self, nsid: u32, page: u32) {
@@ -545,13 +543,14 @@ impl Core {
             match reader.next_record() {
                 Next::Record { sequence, entries } => {
                     self.opening().replayed += 1;
-                    self.replay_entries(&entries)
-                        .map_err(|corrupt| self.damaged("journal record", sequence, corrupt))?;
+                    self.replay_entries(&entries).map_err(|corrupt| {
+                        self.corruption_fault("journal record", sequence, corrupt)
+                    })?;
                 }
                 Next::More => break,
-                Next::Damaged { sequence, proof } => {
+                Next::Corrupt { sequence, proof } => {
                     let path = self.config.path.clone();
-                    return Err(OpenFault::JournalDamaged {
+                    return Err(OpenFault::JournalCorrupt {
                         path,
                         sequence,
                         proof,
@@ -569,7 +568,7 @@ impl Core {
         let head = reader.head();
         if self.sb.proven >= head.sequence {
             let (path, sequence) = (self.config.path.clone(), head.sequence);
-            return Err(OpenFault::JournalDamaged {
+            return Err(OpenFault::JournalCorrupt {
                 path,
                 sequence,
                 proof: self.sb.proven,
@@ -582,26 +581,34 @@ impl Core {
         let ring_bytes = self.sb.geometry.journal_bytes;
         self.journal = Journal::new(ring_bytes, tail, head, head.sequence - 1);
         if let Some(page) = self.opening().orphans.values().flatten().next().copied() {
-            return Err(self.damaged("metadata page", page.into(), Corrupt::Value));
+            return Err(self.corruption_fault("metadata page", page.into(), Corrupt::Value));
         }
-        self.check_layers()
+        self.check_generations()
     }
 
     /// Checks that no cell belongs to a generation that has not begun, and that every clone has a valid parent.
-    fn check_layers(&self) -> Result<(), OpenFault> {
+    fn check_generations(&self) -> Result<(), OpenFault> {
         for slice in self.slices.values() {
             let begun = 1..=slice.generations.head();
-            let wrong = slice
-                .leaves
-                .values()
-                .find(|leaf| !leaf.layers().iter().all(|l| begun.contains(&l.generation)));
+            let wrong = slice.leaves.values().find(|leaf| {
+                !leaf
+                    .generation_counts()
+                    .iter()
+                    .all(|l| begun.contains(&l.generation))
+            });
             if let Some(leaf) = wrong {
-                return Err(self.damaged("metadata page", leaf.page.into(), Corrupt::Value));
+                return Err(self.corruption_fault(
+                    "metadata page",
+                    leaf.page.into(),
+                    Corrupt::Value,
+                ));
             }
         }
         // Every clone must have a valid parent.
-        match self.lost_parent() {
-            Some(slice) => Err(self.damaged("metadata page", slice.page.into(), Corrupt::Value)),
+        match self.clone_with_invalid_parent() {
+            Some(slice) => {
+                Err(self.corruption_fault("metadata page", slice.page.into(), Corrupt::Value))
+            }
             None => Ok(()),
         }
     }
@@ -618,32 +625,32 @@ impl Core {
         });
         match twice {
             None => Ok(()),
-            Some(extent) => Err(OpenFault::Damaged {
+            Some(extent) => Err(OpenFault::MetadataCorrupt {
                 path: self.config.path.clone(),
                 what: "extent",
                 index: extent.into(),
-                why: "referenced twice or out of range",
+                reason: "referenced twice or out of range",
             }),
         }
     }
 
     /// Takes the store into use after all metadata has been validated. What was read may only be in the device's cache,
     /// so it is flushed before the superblock marks the store as in use.
-    fn take_over(&mut self, out: &mut Outbox) {
-        let foreign = self.foreign_lives();
-        let set_back = !foreign.is_empty();
-        if set_back && self.config.witness.kept.is_none() {
+    fn mark_in_use(&mut self, out: &mut Outbox) {
+        let foreign = self.unknown_open_ids();
+        let reverted = !foreign.is_empty();
+        if reverted && self.config.revert_check.retained.is_none() {
             let path = self.config.path.clone();
-            return self.fail_open(OpenFault::SetBack { path }, out);
+            return self.fail_open(OpenFault::Reverted { path }, out);
         }
-        let [random, _] = self.config.witness.random;
-        let before = number(self.lives.last());
-        self.lives.begin(random, &foreign);
+        let [random, _] = self.config.revert_check.random;
+        let before = number(self.open_history.last());
+        self.open_history.begin(random, &foreign);
         self.opening().foreign = foreign;
-        if set_back {
+        if reverted {
             // The next incarnation may already have been used in the lost history. Each open ID used at most one
             // incarnation, so advance by as much as the open ID has advanced.
-            self.sb.incarnation += (number(self.lives.last()) - before).max(1);
+            self.sb.incarnation += (number(self.open_history.last()) - before).max(1);
             self.sb.lost_at = self.sb.incarnation;
         } else if !self.was_clean {
             self.sb.incarnation += 1;
@@ -657,12 +664,12 @@ impl Core {
             let io = self.ios.start(IoKind::OpenFlush);
             out.push(Effect::Flush { io });
         } else {
-            self.write_lives(out);
+            self.write_open_history(out);
         }
     }
 
     pub(super) fn on_open_flushed(&mut self, out: &mut Outbox) {
-        self.write_lives(out);
+        self.write_open_history(out);
     }
 
     pub(super) fn finish_open(&mut self, out: &mut Outbox) {
@@ -670,9 +677,9 @@ impl Core {
         let tick = self.first_tick();
         self.slices.values_mut().for_each(|s| s.tick = tick);
         self.phase = Phase::Serving;
-        let set_back = !opening.foreign.is_empty();
-        let disowned = match set_back.then(|| self.disown_slices()).transpose() {
-            Ok(disowned) => disowned,
+        let reverted = !opening.foreign.is_empty();
+        let invalidated = match reverted.then(|| self.invalidate_slices()).transpose() {
+            Ok(invalidated) => invalidated,
             Err(NoPages) => {
                 let (path, pages) = (self.config.path.clone(), self.pages.count());
                 return self.fail_open(OpenFault::NoPages { path, pages }, out);
@@ -681,44 +688,44 @@ impl Core {
         self.resume_merges();
         self.start_sweep();
         let usage = self.usage();
-        let facts = Box::new(OpenFacts {
+        let status = Box::new(OpenStatus {
             store: self.sb.store,
             cluster: self.sb.cluster,
             incarnation: Incarnation(self.sb.incarnation),
             lost_at: Incarnation(self.sb.lost_at),
             clean: self.was_clean,
-            life: self.life(),
-            set_back,
-            superblocks_whole: opening.superblocks_whole,
+            open_id: self.open_id(),
+            reverted,
+            valid_superblocks: opening.valid_superblocks,
             capacity_bytes: usage.capacity_bytes,
             free_bytes: usage.free_bytes,
             replayed: opening.replayed,
             pages: opening.pages_read,
             slices: self.slices().collect(),
         });
-        let Some(disowned) = disowned else {
-            return out.push(Effect::Opened(facts));
+        let Some(invalidated) = invalidated else {
+            return out.push(Effect::Opened(status));
         };
-        self.set_back = Some((opening.foreign, facts));
-        match disowned {
-            Some(ticket) => self.wait_for(ticket, Waiter::Disowned),
-            None => self.on_disowned(out),
+        self.reverted = Some((opening.foreign, status));
+        match invalidated {
+            Some(ticket) => self.wait_for(ticket, Waiter::Invalidated),
+            None => self.on_invalidated(out),
         }
     }
 
     /// Handles a failed metadata read. One readable copy of the superblock, and one of the open history, is enough. If
     /// both copies of the history are unreadable the open fails, because a transient error would otherwise look like a
     /// revert.
-    pub(super) fn on_unread(&mut self, number: u64, errno: i32, out: &mut Outbox) {
+    pub(super) fn on_meta_read_failed(&mut self, number: u64, errno: i32, out: &mut Outbox) {
         let Phase::Opening(opening) = &mut self.phase else {
             return;
         };
-        let spare = match opening.in_flight[&number].what {
-            What::Superblock(_) => !std::mem::replace(&mut opening.superblock_unread, true),
-            What::Lives(_) => !std::mem::replace(&mut opening.lives_unread, true),
-            What::Tracts | What::Directory(_) | What::Pages { .. } | What::Journal => false,
+        let has_other_copy = match opening.in_flight[&number].what {
+            What::Superblock(_) => !std::mem::replace(&mut opening.superblock_unreadable, true),
+            What::OpenHistory(_) => !std::mem::replace(&mut opening.open_history_unreadable, true),
+            What::Segments | What::Directory(_) | What::Pages { .. } | What::Journal => false,
         };
-        if !spare {
+        if !has_other_copy {
             return self.open_io_failed(errno, out);
         }
         opening.in_flight.remove(&number);
@@ -764,8 +771,8 @@ fn load_leaf(
     let is_empty = beyond.iter().all(|e| e.get() == NO_EXTENT)
         && states_beyond.iter().all(|states| states.get() == 0);
     // Counting all invalid extents is faster than stopping at the first.
-    let strange = |e: &&U32| (e.get() >= extents) & (e.get() != NO_EXTENT);
-    if !is_empty || here.iter().filter(strange).count() > 0 {
+    let is_invalid = |e: &&U32| (e.get() >= extents) & (e.get() != NO_EXTENT);
+    if !is_empty || here.iter().filter(is_invalid).count() > 0 {
         return Err(Corrupt::Value);
     }
     Ok(Leaf::load(page, view.head.generation, here, states))

@@ -1,6 +1,6 @@
 //! The table of metadata pages: what each page holds, which copy is current, and which pages are dirty.
 
-use super::format::directory::PagePlace;
+use super::format::directory::PageCopy;
 use std::collections::BTreeSet;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -17,7 +17,7 @@ pub(super) enum PageOf {
 #[derive(Clone, Copy, Debug)]
 struct Slot {
     of: Option<PageOf>,
-    place: PagePlace,
+    copy: PageCopy,
 }
 
 #[derive(Debug)]
@@ -36,7 +36,7 @@ impl Pages {
             slots: vec![
                 Slot {
                     of: None,
-                    place: PagePlace::Free
+                    copy: PageCopy::Free
                 };
                 count as usize
             ],
@@ -51,7 +51,7 @@ impl Pages {
         let before = self.count();
         let slot = Slot {
             of: None,
-            place: PagePlace::Free,
+            copy: PageCopy::Free,
         };
         self.slots.resize(count as usize, slot);
         self.free.append(&mut (before..count).collect());
@@ -59,12 +59,9 @@ impl Pages {
     }
 
     /// Registers a page that was read while the store opens. It holds `of`, and its current copy is `place`.
-    pub(super) fn load(&mut self, page: u32, of: PageOf, place: PagePlace) {
+    pub(super) fn load(&mut self, page: u32, of: PageOf, copy: PageCopy) {
         assert!(self.free.remove(&page), "page {page} loaded twice");
-        self.slots[page as usize] = Slot {
-            of: Some(of),
-            place,
-        };
+        self.slots[page as usize] = Slot { of: Some(of), copy };
     }
 
     /// Returns how many pages are still available for extent maps.
@@ -112,12 +109,12 @@ impl Pages {
         self.slots[page as usize].of
     }
 
-    pub(super) fn place(&self, page: u32) -> PagePlace {
-        self.slots[page as usize].place
+    pub(super) fn current_copy(&self, page: u32) -> PageCopy {
+        self.slots[page as usize].copy
     }
 
-    pub(super) fn set_place(&mut self, page: u32, place: PagePlace) {
-        self.slots[page as usize].place = place;
+    pub(super) fn set_current_copy(&mut self, page: u32, copy: PageCopy) {
+        self.slots[page as usize].copy = copy;
     }
 
     pub(super) fn count(&self) -> u32 {

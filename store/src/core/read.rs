@@ -4,7 +4,7 @@ use super::Core;
 use super::cell::{known_lanes, lanes, present_lanes};
 use super::errors::StoreFault;
 use super::format::geometry::Geometry;
-use super::io::{Answer, CommandId, Effect, Outbox};
+use super::io::{CommandId, Effect, Outbox, Response};
 use super::slice::Slice;
 use super::write::mask_of;
 use crate::limits::IO_BLOCKS_MAX;
@@ -28,7 +28,7 @@ impl Run {
             (None, None) => true,
             (Some(a), Some(b)) => {
                 let end = a + u64::from(self.blocks) * u64::from(BLOCK_BYTES);
-                end == b && !geometry.is_seam(b)
+                end == b && !geometry.is_checksum_boundary(b)
             }
             (None, Some(_)) | (Some(_), None) => false,
         };
@@ -42,10 +42,10 @@ impl Run {
 /// Returns the physical extent that holds each block of `piece`, which lies within one extent. Each block comes from
 /// the first slice of the chain, and the newest cell of that slice, in which it is not absent. Entries for blocks
 /// outside `piece` are meaningless.
-pub(super) fn sources(lineage: &[(&Slice, u32)], piece: BlockRange) -> [Option<u32>; 16] {
+pub(super) fn sources(parent_chain: &[(&Slice, u32)], piece: BlockRange) -> [Option<u32>; 16] {
     let (lba, all) = (piece.start(), lanes(mask_of(piece)));
     let (mut sources, mut wanted) = ([None; 16], all);
-    for (slice, generation) in lineage {
+    for (slice, generation) in parent_chain {
         let (leaf, index) = slice.locate(lba);
         let Some(leaf) = slice.leaves.get(&leaf) else {
             continue;
@@ -114,7 +114,7 @@ impl Core {
             }
         }
         if !touches_device {
-            self.finish(id, Ok(Answer::Done), out);
+            self.finish(id, Ok(Response::Done), out);
         }
     }
 
@@ -139,11 +139,11 @@ impl Core {
     }
 
     fn plan_read(&self, nsid: u32, range: BlockRange, generation: u32) -> SmallVec<[Run; 4]> {
-        let lineage = self.lineage(nsid, generation);
+        let parent_chain = self.parent_chain(nsid, generation);
         let mut runs: SmallVec<[Run; 4]> = SmallVec::new();
         let mut at_blocks = 0;
         for piece in range.split_at_multiples(EXTENT_BLOCKS) {
-            let sources = sources(&lineage, piece);
+            let sources = sources(&parent_chain, piece);
             let first = u32::try_from(piece.start().0 % u64::from(EXTENT_BLOCKS)).expect("small");
             for block in first..first + piece.blocks().0 {
                 let source = sources[block as usize].map(|extent| {

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque, btree_map};
 
 /// What happens to a freed extent once no IO can reach it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Way {
+pub(super) enum Destination {
     /// A host discarded the extent, so it is trimmed on the device.
     Device,
     /// A merge or a deletion freed the extent. It goes into the pool, because the next generation will need extents. If
@@ -71,9 +71,9 @@ pub(super) struct Reclaim {
     pub(super) waiting: u64,
     /// Extents that are durably freed, but on which device operations of the given drain interval may still be in
     /// flight.
-    draining: VecDeque<(u64, Freed, Way)>,
+    draining: VecDeque<(u64, Freed, Destination)>,
     /// Extents that no IO can reach. They are released in batches, as the trim queue has space.
-    returning: VecDeque<(Freed, Way)>,
+    releasing: VecDeque<(Freed, Destination)>,
     trim: BTreeSet<u32>,
     trims: usize,
     /// Free extents below this one may be untrimmed, because an earlier run of the store can end with extents in the
@@ -99,55 +99,57 @@ impl Core {
     }
 
     /// Holds durably freed extents until the device operations that began earlier have finished.
-    pub(super) fn quarantine(&mut self, freed: Freed, way: Way, out: &mut Outbox) {
+    pub(super) fn quarantine(&mut self, freed: Freed, destination: Destination, out: &mut Outbox) {
         if freed.is_empty() {
             return;
         }
-        let turn = self.data.next_turn();
-        self.reclaim.draining.push_back((turn, freed, way));
+        let interval = self.data.next_interval();
+        self.reclaim
+            .draining
+            .push_back((interval, freed, destination));
         self.release_drained(out);
     }
 
     pub(super) fn release_drained(&mut self, out: &mut Outbox) {
-        while let Some((turn, ..)) = self.reclaim.draining.front() {
-            if !self.data.is_over(*turn) {
+        while let Some((interval, ..)) = self.reclaim.draining.front() {
+            if !self.data.is_drained(*interval) {
                 break;
             }
-            let (_, freed, way) = self.reclaim.draining.pop_front().expect("just seen");
-            self.reclaim.returning.push_back((freed, way));
+            let (_, freed, destination) = self.reclaim.draining.pop_front().expect("just seen");
+            self.reclaim.releasing.push_back((freed, destination));
         }
-        self.continue_returning(out);
+        self.continue_releasing(out);
     }
 
     /// Releases the next batch of freed extents. Called after every event.
-    pub(super) fn continue_returning(&mut self, out: &mut Outbox) {
-        if !self.reclaim.returning.is_empty() && self.give_some_back() {
+    pub(super) fn continue_releasing(&mut self, out: &mut Outbox) {
+        if !self.reclaim.releasing.is_empty() && self.release_batch() {
             self.retry_parked(out);
         }
     }
 
     /// Releases a bounded batch of extents, stopping while the trim queue is full. Returns whether any extent became
     /// allocatable.
-    fn give_some_back(&mut self) -> bool {
+    fn release_batch(&mut self) -> bool {
         let (mut released, mut steps) = (false, 0);
         while self.reclaim.trim.len() < TRIM_SORTED_MAX
             && steps < TRIM_SORTED_MAX
-            && let Some((extents, way)) = self.reclaim.returning.front_mut()
+            && let Some((extents, destination)) = self.reclaim.releasing.front_mut()
         {
-            let way = *way;
+            let destination = *destination;
             steps += 1;
             match extents.next() {
-                Some(extent) => released |= self.give_back(extent, way),
-                None => drop(self.reclaim.returning.pop_front()),
+                Some(extent) => released |= self.release_extent(extent, destination),
+                None => drop(self.reclaim.releasing.pop_front()),
             }
         }
         released
     }
 
     /// Puts one extent into the pool, the trim queue or the free bitmap. Returns whether it is now allocatable.
-    fn give_back(&mut self, extent: u32, way: Way) -> bool {
-        self.mend_extent(extent, u16::MAX);
-        if way == Way::Pool && self.space.has_room_in_pool() {
+    fn release_extent(&mut self, extent: u32, destination: Destination) -> bool {
+        self.unlist_extent(extent, u16::MAX);
+        if destination == Destination::Pool && self.space.pool_has_space() {
             self.space.recycle(extent);
         } else if self.config.can_trim {
             self.reclaim.trim.insert(extent);
@@ -192,7 +194,7 @@ impl Core {
             return TRIMS_MAX;
         }
         // Extents cannot be allocated until they are trimmed. A resilver runs out first, because it may not use the reserve.
-        let is_short = u64::from(self.space.free_while_filled()) < self.reclaim.waiting;
+        let is_short = u64::from(self.space.free_above_reserve()) < self.reclaim.waiting;
         // A busy store may have millions of holes left to punch, and a clean stop must not wait for them.
         let is_due = matches!(self.phase, Phase::Serving) && (self.active_count == 0 || is_short);
         usize::from(is_due || !self.parked.is_empty())
@@ -205,7 +207,7 @@ impl Core {
             let mut count = 1;
             while count < TRIM_EXTENTS_MAX
                 && self.reclaim.trim.contains(&(first + count))
-                && self.sb.geometry.is_behind_the_last(first + count)
+                && self.sb.geometry.follows_previous_extent(first + count)
             {
                 self.reclaim.trim.remove(&(first + count));
                 count += 1;
@@ -229,7 +231,7 @@ impl Core {
             self.space.release(extent);
             self.reclaim.waiting -= 1;
         }
-        self.give_some_back();
+        self.release_batch();
         self.retry_parked(out);
     }
 }

@@ -26,7 +26,7 @@ pub(super) enum Next {
     /// The reader needs more data, or has reached the end of the ring.
     More,
     /// Record `sequence` is corrupt, although record `proof` shows that it was durable.
-    Damaged {
+    Corrupt {
         sequence: u64,
         proof: u64,
     },
@@ -117,7 +117,7 @@ impl JournalReader {
             }
             self.ended.get_or_insert(self.at);
             if head.sequence > self.expected && head.proven >= self.expected {
-                return Next::Damaged {
+                return Next::Corrupt {
                     sequence: self.expected,
                     proof: head.sequence,
                 };
@@ -257,7 +257,7 @@ impl Core {
             slice.leaves.insert(number, leaf);
         }
         let key = (index, change.generation);
-        self.replay_room(change.nsid, number, key)?;
+        self.replay_make_space(change.nsid, number, key)?;
         let slice = self.slices.get_mut(&change.nsid).expect("just seen");
         let leaf = slice.leaves.get_mut(&number).expect("just made");
         leaf.replay(key, change);
@@ -265,10 +265,10 @@ impl Core {
         Ok(())
     }
 
-    fn replay_room(&mut self, nsid: u32, number: u32, key: CellKey) -> Result<(), Corrupt> {
-        if !self.slices[&nsid].leaves[&number].has_room(key, 1) {
+    fn replay_make_space(&mut self, nsid: u32, number: u32, key: CellKey) -> Result<(), Corrupt> {
+        if !self.slices[&nsid].leaves[&number].has_space(key, 1) {
             self.find_page()?;
-            self.make_room(nsid, number, key);
+            self.make_space(nsid, number, key);
         }
         Ok(())
     }
@@ -282,7 +282,7 @@ impl Core {
     /// frees those pages only when it needs one.
     fn find_page(&mut self) -> Result<(), Corrupt> {
         if self.pages.next_free().is_none() {
-            self.tidy_all();
+            self.compact_all_pages();
         }
         self.pages.next_free().map(|_| ()).ok_or(Corrupt::Value)
     }
@@ -312,7 +312,7 @@ impl Core {
         }
         let leaf = slice.leaves.get(&number).ok_or(Corrupt::Value)?;
         if merge.count == extents && leaf.extents_of_both(from, to).is_empty() {
-            if !leaf.layers_in(&(from + 1..=to - 1)).is_empty() {
+            if !leaf.generation_counts_in(&(from + 1..=to - 1)).is_empty() {
                 return Err(Corrupt::Value);
             }
             self.move_cells(nsid, number, from, to);
@@ -320,7 +320,7 @@ impl Core {
         }
         let last = first + u16::try_from(merge.count - 1).expect("in the leaf");
         for index in first..=last {
-            self.replay_room(nsid, number, (index, to))?;
+            self.replay_make_space(nsid, number, (index, to))?;
             let slice = self.slices.get_mut(&nsid).expect("just seen");
             let leaf = slice.leaves.get_mut(&number).expect("just seen");
             leaf.merge(index, from, to).map_err(|()| Corrupt::Value)?;

@@ -3,10 +3,10 @@
 //! The core scrubs one cell each time the shell asks. The position is stored in the superblock, so after a restart the
 //! scrub resumes from the last checkpoint or clean stop.
 
-use super::checksums::Verdict;
-use super::facts::Scrubbed;
-use super::io::{Answer, CommandId, Effect, LocalAnswer, Outbox};
-use super::survey::Spot;
+use super::checksum_cache::VerifyResult;
+use super::data_cursor::Cursor;
+use super::io::{CommandId, Effect, LocalResponse, Outbox, Response};
+use super::status::Scrubbed;
 use super::{Core, Kind};
 use shardmap::units::{BLOCK_BYTES, EXTENT_BLOCKS, Lba, REGION_BLOCKS};
 
@@ -15,35 +15,35 @@ pub(super) struct Scrubbing {
     /// Set unknown checksums from the data. This is off while the region is marked, because the replicas may then
     /// differ, and this replica cannot decide which content is correct.
     pub(super) learn: bool,
-    tally: Scrubbed,
+    totals: Scrubbed,
 }
 
 impl Core {
     /// Scrubs the next cell, or reports that the pass is complete.
     pub(super) fn scrub(&mut self, id: CommandId, out: &mut Outbox) {
-        let Some(found) = self.next_data(self.sb.scrub) else {
-            self.sb.scrub = Spot::default();
-            let result = Ok(Answer::Local(LocalAnswer::Scrubbed(None)));
-            return out.push(Effect::answer(id, result));
+        let Some(cell) = self.next_data(self.sb.scrub) else {
+            self.sb.scrub = Cursor::default();
+            let result = Ok(Response::Local(LocalResponse::Scrubbed(None)));
+            return out.push(Effect::respond(id, result));
         };
-        self.sb.scrub = found.spot.after();
-        let nsid = found.spot.nsid;
-        let first = found.spot.extent * u64::from(EXTENT_BLOCKS);
+        self.sb.scrub = cell.cursor.after();
+        let nsid = cell.cursor.nsid;
+        let first = cell.cursor.extent * u64::from(EXTENT_BLOCKS);
         let slice = &self.slices[&nsid];
         let region = u32::try_from(first / u64::from(REGION_BLOCKS)).expect("in the volume");
         let marked = slice.marks.contains(region) || slice.marking.contains_key(&region);
         let scrubbing = Scrubbing {
             learn: !marked,
-            tally: Scrubbed {
-                extent: Some(self.rot_at(found, 0)),
+            totals: Scrubbed {
+                extent: Some(self.bad_block_at(cell, 0)),
                 ..Scrubbed::default()
             },
         };
         self.activate(id, nsid, Kind::Scrub(scrubbing));
         let mut at_blocks = 0;
-        for (start, blocks) in found.runs() {
+        for (start, blocks) in cell.runs() {
             let within = u64::from(start) * u64::from(BLOCK_BYTES);
-            let offset_bytes = self.sb.geometry.extent_offset(found.physical) + within;
+            let offset_bytes = self.sb.geometry.extent_offset(cell.physical) + within;
             let lba = Lba(first + u64::from(start));
             self.read_data(id, at_blocks, lba, offset_bytes, blocks, out);
             at_blocks += blocks;
@@ -56,34 +56,34 @@ impl Core {
         id: CommandId,
         lba: Lba,
         blocks: u32,
-        verdict: Option<&Verdict>,
+        verified: Option<&VerifyResult>,
     ) {
         let Kind::Scrub(scrubbing) = &mut self.active_mut(id).kind else {
             unreachable!("the command is a scrub")
         };
-        let tally = &mut scrubbing.tally;
-        tally.blocks += u64::from(blocks);
-        let bad = match verdict {
+        let totals = &mut scrubbing.totals;
+        totals.blocks += u64::from(blocks);
+        let bad = match verified {
             None => {
-                tally.unreadable += u64::from(blocks);
+                totals.unreadable += u64::from(blocks);
                 (1 << blocks) - 1
             }
-            Some(verdict) => {
-                tally.unknown += u64::from(verdict.unknown);
-                tally.unreadable += u64::from(verdict.failed);
-                tally.rotten += u64::from(verdict.bad - verdict.failed);
-                verdict.bad_blocks
+            Some(verified) => {
+                totals.unknown += u64::from(verified.unknown);
+                totals.unreadable += u64::from(verified.failed);
+                totals.corrupt += u64::from(verified.bad - verified.failed);
+                verified.bad_blocks
             }
         };
         let at = lba.0 % u64::from(EXTENT_BLOCKS);
-        tally.bad |= u16::try_from(bad << at).expect("a run stays in its extent");
+        totals.bad |= u16::try_from(bad << at).expect("a run stays in its extent");
     }
 
     pub(super) fn finish_scrub(&mut self, id: CommandId, out: &mut Outbox) {
         let Kind::Scrub(scrubbing) = &self.active_mut(id).kind else {
             unreachable!("a scrub")
         };
-        let answer = Answer::Local(LocalAnswer::Scrubbed(Some(scrubbing.tally)));
-        self.finish(id, Ok(answer), out);
+        let response = Response::Local(LocalResponse::Scrubbed(Some(scrubbing.totals)));
+        self.finish(id, Ok(response), out);
     }
 }

@@ -3,10 +3,10 @@
 
 use super::errors::StoreFault;
 use super::format::entry::Entry;
-use super::io::{Answer, CommandId, Effect, Outbox};
+use super::io::{CommandId, Effect, Outbox, Response};
 use super::slice::{Opening, Session};
 use super::{Core, Waiter};
-use shardmap::canary::{Mechanism, stands};
+use shardmap::canary::{Mechanism, enabled};
 use shardmap::units::{Epoch, Incarnation, Nsid};
 
 impl Core {
@@ -23,11 +23,11 @@ impl Core {
             .get_mut(&nsid.0)
             .filter(|s| s.removing.is_none());
         let slice = slice.ok_or(StoreFault::UnknownSlice { nsid })?;
-        if epoch < slice.epoch && stands(Mechanism::EpochFence) {
+        if epoch < slice.epoch && enabled(Mechanism::EpochFence) {
             return Err(StoreFault::Fenced {
                 nsid,
-                ours: slice.epoch,
-                theirs: epoch,
+                current: slice.epoch,
+                requested: epoch,
             });
         }
         if let Some(older) = slice.session.take() {
@@ -36,10 +36,10 @@ impl Core {
         if let Some(older) = slice.opening.take() {
             slice.revoked.insert(older.association);
             let result = Err(StoreFault::SessionRevoked { nsid });
-            out.push(Effect::answer(older.command, result));
+            out.push(Effect::respond(older.command, result));
         }
         slice.revoked.remove(&association);
-        let turn = slice.drain.next_turn();
+        let interval = slice.drain.next_interval();
         let mut ticket = None;
         if epoch > slice.epoch {
             slice.epoch = epoch;
@@ -52,7 +52,7 @@ impl Core {
         slice.opening = Some(Opening {
             command: id,
             association,
-            turn,
+            interval,
             ticket,
         });
         if let Some(ticket) = ticket {
@@ -77,8 +77,8 @@ impl Core {
             return Err(StoreFault::NotOpen { nsid });
         }
         slice.session = None;
-        let turn = slice.drain.next_turn();
-        slice.closing.push((id, turn));
+        let interval = slice.drain.next_interval();
+        slice.closing.push((id, interval));
         self.on_drained(nsid.0, out);
         Ok(())
     }
@@ -98,10 +98,10 @@ impl Core {
             if slice.opening.is_some_and(|o| o.association == association) {
                 let command = slice.opening.take().expect("just seen").command;
                 let result = Err(StoreFault::NotOpen { nsid: Nsid(*nsid) });
-                out.push(Effect::Answer { command, result });
+                out.push(Effect::Respond { command, result });
             }
         }
-        out.push(Effect::answer(id, Ok(Answer::Done)));
+        out.push(Effect::respond(id, Ok(Response::Done)));
         Ok(())
     }
 
@@ -115,17 +115,17 @@ impl Core {
         if !waits && slice.closing.is_empty() && !slice.changes.is_completing() {
             return;
         }
-        slice.answer_completing(out);
+        slice.respond_to_completions(out);
         let drain = &slice.drain;
-        slice.closing.retain(|(command, turn)| {
-            let over = drain.is_over(*turn);
+        slice.closing.retain(|(command, interval)| {
+            let over = drain.is_drained(*interval);
             if over {
-                out.push(Effect::answer(*command, Ok(Answer::Done)));
+                out.push(Effect::respond(*command, Ok(Response::Done)));
             }
             !over
         });
         if let Some(opening) = slice.opening
-            && (slice.drain.is_over(opening.turn) || !stands(Mechanism::OpenDrain))
+            && (slice.drain.is_drained(opening.interval) || !enabled(Mechanism::OpenDrain))
             && opening.ticket.is_none_or(|t| self.journal.is_durable(t))
         {
             slice.tick += 1;
@@ -134,12 +134,12 @@ impl Core {
                 association: opening.association,
                 first_tick: slice.tick,
             });
-            let result = Ok(Answer::Opened(Incarnation(self.sb.incarnation)));
-            out.push(Effect::answer(opening.command, result));
+            let result = Ok(Response::Opened(Incarnation(self.sb.incarnation)));
+            out.push(Effect::respond(opening.command, result));
         }
         let slice = self.slices.get(&nsid).expect("still here");
-        if let Some((command, turn)) = slice.removing
-            && slice.drain.is_over(turn)
+        if let Some((command, interval)) = slice.removing
+            && slice.drain.is_drained(interval)
         {
             self.finish_removal(Nsid(nsid), command, out);
         }

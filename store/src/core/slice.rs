@@ -1,18 +1,18 @@
 //! The in-memory state of a slice: extent map, generations, write-intent bits and session.
 
-use super::arrive::{self, Arrival};
 use super::errors::StoreFault;
-use super::facts::{SliceSpec, SliceState, Stamp};
 use super::format::page::{LEAF_BLOCKS, PageHead, PageKind};
 use super::format::superblock::Superblock;
 use super::generations::{Changes, Generations};
+use super::instant_restore::{self, RestoreProgress};
 use super::io::{CommandId, Drain};
 use super::journal::Ticket;
 use super::leaf::Leaf;
 use super::merge::Merging;
+use super::status::{SliceSpec, SliceState, Stamp};
 use roaring::RoaringBitmap;
-use shardmap::canary::{Mechanism, stands};
-use shardmap::units::{BlockRange, Epoch, Generation, Incarnation, Life, ShardIndex, WriteTick};
+use shardmap::canary::{Mechanism, enabled};
+use shardmap::units::{BlockRange, Epoch, Generation, Incarnation, OpenId, ShardIndex, WriteTick};
 use shardmap::units::{EXTENT_BLOCKS, Lba};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,13 +29,13 @@ pub(super) struct Session {
 pub(super) struct Opening {
     pub(super) command: CommandId,
     pub(super) association: u64,
-    pub(super) turn: u64,
+    pub(super) interval: u64,
     pub(super) ticket: Option<Ticket>,
 }
 
 /// The write activity of a region since the store was opened.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct RegionNote {
+pub(super) struct RegionActivity {
     pub(super) last_tick: u64,
     pub(super) in_flight: u32,
 }
@@ -51,14 +51,14 @@ pub(super) struct Slice {
     pub(super) changes: Changes,
     pub(super) merging: Merging,
     /// The progress of the restore, while the slice is being restored from a backup.
-    pub(super) arrival: Arrival,
+    pub(super) restore: RestoreProgress,
     pub(super) leaves: BTreeMap<u32, Leaf>,
     pub(super) marks: RoaringBitmap,
     /// Write-intent bits whose journal entries are not durable yet.
     pub(super) marking: BTreeMap<u32, Ticket>,
     /// The metadata page for each window of write-intent bits.
     pub(super) mark_pages: BTreeMap<u32, u32>,
-    pub(super) regions: BTreeMap<u32, RegionNote>,
+    pub(super) regions: BTreeMap<u32, RegionActivity>,
     pub(super) tick: u64,
     pub(super) session: Option<Session>,
     pub(super) opening: Option<Opening>,
@@ -78,14 +78,14 @@ impl Slice {
             epoch: Epoch(0),
             stamp: Stamp::default(),
             incomplete: false,
-            generations: if spec.arriving {
-                arrive::begun()
+            generations: if spec.restoring {
+                instant_restore::initial_generations()
             } else {
                 Generations::default()
             },
             changes: Changes::default(),
             merging: Merging::default(),
-            arrival: Arrival::default(),
+            restore: RestoreProgress::default(),
             leaves: BTreeMap::new(),
             marks: RoaringBitmap::new(),
             marking: BTreeMap::new(),
@@ -153,7 +153,7 @@ impl Slice {
             return Err(StoreFault::UnknownSlice { nsid });
         }
         let current = self.session.is_some_and(|s| s.association == association);
-        if current || self.spec.open_access || !stands(Mechanism::SessionFence) {
+        if current || self.spec.open_access || !enabled(Mechanism::SessionFence) {
             Ok(())
         } else if self.revoked.contains(&association) {
             Err(StoreFault::SessionRevoked { nsid })
@@ -190,11 +190,11 @@ impl Slice {
     }
 
     pub(super) fn used_extents(&self) -> u64 {
-        self.leaves.values().map(|l| u64::from(l.bound())).sum()
+        self.leaves.values().map(|l| u64::from(l.allocated())).sum()
     }
 
     /// Returns the slice's status. `clean` is whether the store's previous stop was clean.
-    pub(super) fn state(&self, sb: &Superblock, life: Life, clean: bool) -> SliceState {
+    pub(super) fn state(&self, sb: &Superblock, open_id: OpenId, clean: bool) -> SliceState {
         SliceState {
             spec: self.spec,
             epoch: self.epoch,
@@ -207,7 +207,7 @@ impl Slice {
             incarnation: Incarnation(sb.incarnation),
             lost_at: Incarnation(sb.lost_at),
             clean,
-            life,
+            open_id,
             used_blocks: self.used_extents() * u64::from(EXTENT_BLOCKS),
         }
     }

@@ -3,13 +3,13 @@
 
 use super::Core;
 use super::Phase;
-use super::checksums::{Checksums, Then};
+use super::checksum_cache::{AfterWrite, Checksums};
 use super::io::{Effect, Outbox};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Stage {
     Draining,
-    Lives,
+    OpenHistory,
     Superblock,
 }
 
@@ -53,7 +53,7 @@ impl Core {
             && !self.checksums_stopped
         {
             if checksums.is_idle() {
-                checksums.start_batch_of_all(Then::Stop);
+                checksums.start_batch_of_all(AfterWrite::Stop);
                 self.pump_checksums(out);
             }
             if !self.checksums_stopped {
@@ -61,11 +61,14 @@ impl Core {
             }
         }
         // Untrusted checksums that were never loaded must stay untrusted after the next open.
-        self.sb.doubt = self.checksums.as_ref().is_some_and(Checksums::has_doubts);
-        self.phase = Phase::Stopping(Stage::Lives);
-        let [_, random] = self.config.witness.random;
-        self.lives.begin(random, &[]);
-        self.write_lives(out);
+        self.sb.untrusted_checksums = self
+            .checksums
+            .as_ref()
+            .is_some_and(Checksums::has_untrusted);
+        self.phase = Phase::Stopping(Stage::OpenHistory);
+        let [_, random] = self.config.revert_check.random;
+        self.open_history.begin(random, &[]);
+        self.write_open_history(out);
     }
 
     pub(super) fn write_clean_superblock(&mut self, out: &mut Outbox) {

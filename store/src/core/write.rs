@@ -5,17 +5,17 @@
 //! Data of older generations is never modified or copied: blocks that are absent in a new cell are still read from
 //! them.
 
+use super::allocator::Allocated;
 use super::cell::{Cell, lanes, present_lanes, with_state};
 use super::errors::StoreFault;
 use super::format::NO_EXTENT;
 use super::format::page::PRESENT;
-use super::io::{Answer, CommandId, Effect, Outbox};
+use super::io::{CommandId, Effect, Outbox, Response};
 use super::leaf::{CellKey, Leaf};
 use super::pages::PageOf;
 use super::slice::Slice;
-use super::space::Allocated;
 use super::{Core, FirstWrite, Kind, Phase};
-use crate::limits::{KEPT_FOR_WHOLE_SHARE, SPACE_WAIT_MS};
+use crate::limits::{RESERVE_DIVISOR, SPACE_WAIT_MS};
 use shardmap::units::{BLOCK_BYTES, BlockRange, EXTENT_BLOCKS, Lba};
 use smallvec::SmallVec;
 
@@ -44,7 +44,7 @@ impl Slice {
     /// Returns the cell that receives a generation's write to an extent: the newest cell that the generation owns, or a
     /// new one.
     pub(super) fn target(&self, leaf: &Leaf, index: u16, generation: u32) -> (CellKey, Cell) {
-        let own = self.generations.own(generation);
+        let own = self.generations.owned_by(generation);
         if let Some((owner, cell)) = leaf.newest(index, own.clone()) {
             return ((index, owner), cell);
         }
@@ -69,7 +69,7 @@ impl Core {
             | Kind::Scrub(_)
             | Kind::Heal(_)
             | Kind::Flush
-            | Kind::Stable { .. }
+            | Kind::ClearMarks { .. }
             | Kind::Entry(_) => {
                 unreachable!("only writes and zeroes wait to begin")
             }
@@ -86,7 +86,7 @@ impl Core {
                 Some(leaf) => {
                     let (key, cell) = slice.target(leaf, index, generation);
                     // A write has up to three pieces, and all may add a cell to the same page.
-                    let new = cell.is_nothing() && !leaf.has_room(key, 3);
+                    let new = cell.is_empty() && !leaf.has_space(key, 3);
                     needs.pages += usize::from(new);
                     cell
                 }
@@ -112,9 +112,9 @@ impl Core {
     /// Returns whether a resilver or a restore would take space that is reserved for the writes of hosts.
     fn takes_the_reserve(&self, id: CommandId, needs: &Needs) -> bool {
         let active = self.active[id.0 as usize].as_ref().expect("it is active");
-        let takes_extents = needs.extents > self.space.free_while_filled();
-        if matches!(active.kind, Kind::Write { arrives: true, .. }) {
-            let reserved = (self.pages.count() / KEPT_FOR_WHOLE_SHARE) as usize;
+        let takes_extents = needs.extents > self.space.free_above_reserve();
+        if matches!(active.kind, Kind::Write { restores: true, .. }) {
+            let reserved = (self.pages.count() / RESERVE_DIVISOR) as usize;
             let free_pages = self.pages.free_for_leaves().saturating_sub(reserved);
             return takes_extents || needs.pages > free_pages;
         }
@@ -134,7 +134,7 @@ impl Core {
             self.parked.push_back(id);
             return;
         }
-        if !fua && let Some(offset_bytes) = self.place_of_whole(nsid, range, generation) {
+        if !fua && let Some(offset_bytes) = self.overwrite_offset(nsid, range, generation) {
             self.counts.overwrites += 1;
             let run = (0, range.blocks().0, offset_bytes);
             return self.write_run(id, range, run, false, out);
@@ -142,11 +142,11 @@ impl Core {
         let needs = self.needs(nsid, range, generation);
         let (free, needed) = (self.space.free(), needs.extents);
         if self.takes_the_reserve(id, &needs) {
-            return self.finish(id, Err(StoreFault::KeptForWhole { free }), out);
+            return self.finish(id, Err(StoreFault::ReserveReached { free }), out);
         }
         let no_pages = needs.pages > self.pages.free_for_leaves();
-        let on_its_way = needed > free && self.reclaim.waiting > 0;
-        if on_its_way || (needed > free || no_pages) && self.may_wait_for_space(id) {
+        let space_pending = needed > free && self.reclaim.waiting > 0;
+        if space_pending || (needed > free || no_pages) && self.may_wait_for_space(id) {
             return self.park_for_space(id);
         }
         if needed > free {
@@ -167,7 +167,7 @@ impl Core {
         }
         let commit = fua && (needs.first || needs.pending || needs.failed);
         let durable = fua && !commit && self.config.volatile_cache;
-        let (first, runs) = self.place(nsid, range, generation);
+        let (first, runs) = self.allocate_range(nsid, range, generation);
         if let Kind::Write {
             fua,
             durable: d,
@@ -185,7 +185,7 @@ impl Core {
     /// Returns the device offset of the range if it can simply be overwritten: it lies in one extent that the
     /// generation owns, and all its blocks are present and not in the failed-block list. This is the fast path, since
     /// most writes are small overwrites.
-    fn place_of_whole(&self, nsid: u32, range: BlockRange, generation: u32) -> Option<u64> {
+    fn overwrite_offset(&self, nsid: u32, range: BlockRange, generation: u32) -> Option<u64> {
         let within = range.start().0 % u64::from(EXTENT_BLOCKS);
         if within + u64::from(range.blocks().0) > u64::from(EXTENT_BLOCKS) {
             return None;
@@ -194,9 +194,9 @@ impl Core {
         let (leaf, index) = slice.locate(range.start());
         let (_, cell) = slice.target(slice.leaves.get(&leaf)?, index, generation);
         let (extent, mask) = (cell.physical?, mask_of(range));
-        let is_whole = present_lanes(cell.states) & lanes(mask) == lanes(mask);
+        let all_present = present_lanes(cell.states) & lanes(mask) == lanes(mask);
         let offset = || self.sb.geometry.extent_offset(extent) + within * u64::from(BLOCK_BYTES);
-        (is_whole && !self.failed.has(extent, mask)).then(offset)
+        (all_present && !self.failed.has(extent, mask)).then(offset)
     }
 
     /// Issues the device write for one run of a command's blocks.
@@ -232,12 +232,12 @@ impl Core {
         let now = self.now;
         let since = *self.active_mut(id).short_since.get_or_insert(now);
         let serving = matches!(self.phase, Phase::Serving);
-        serving && self.merging_goes_on() && now < since.plus_ms(SPACE_WAIT_MS)
+        serving && self.merges_may_free_space() && now < since.plus_ms(SPACE_WAIT_MS)
     }
 
     /// Allocates the missing physical extents for a range. Returns its first writes and its runs on the device.
     #[allow(clippy::type_complexity, reason = "two local lists")]
-    fn place(
+    fn allocate_range(
         &mut self,
         nsid: u32,
         range: BlockRange,
@@ -251,8 +251,8 @@ impl Core {
             self.require_leaf(nsid, number, generation);
             let slice = &self.slices[&nsid];
             let (key, cell) = slice.target(&slice.leaves[&number], index, generation);
-            if cell.is_nothing() {
-                self.make_room(nsid, number, key);
+            if cell.is_empty() {
+                self.make_space(nsid, number, key);
             }
             let slice = self.slices.get_mut(&nsid).expect("admitted");
             let leaf = slice.leaves.get_mut(&number).expect("required");
@@ -284,7 +284,7 @@ impl Core {
             match runs.last_mut() {
                 Some((_, blocks, at))
                     if *at + u64::from(*blocks * BLOCK_BYTES) == offset
-                        && !self.sb.geometry.is_seam(offset) =>
+                        && !self.sb.geometry.is_checksum_boundary(offset) =>
                 {
                     *blocks += piece.blocks().0;
                 }
@@ -318,33 +318,33 @@ impl Core {
             fua: commit,
             durable,
             first,
-            arrives,
+            restores,
             ..
         } = &mut active.kind
         else {
             unreachable!("the command is a write")
         };
-        if *arrives && fault.is_none() {
-            return self.land(id, out);
+        if *restores && fault.is_none() {
+            return self.on_restored_write(id, out);
         }
         let (commit, durable, first) = (*commit, *durable, std::mem::take(first));
         if !durable && self.config.volatile_cache {
             self.flusher.note_write();
         }
         for first in first {
-            self.settle(nsid, first, fault.is_none());
+            self.finish_first_write(nsid, first, fault.is_none());
         }
         match fault {
             Some(fault) => self.finish_failed(id, fault, out),
-            None if self.active_mut(id).noted => self.finish_noted(id),
+            None if self.active_mut(id).listed_failed => self.finish_when_listed(id),
             None if commit => self.join_flush(id, out),
-            None => self.finish(id, Ok(Answer::Done), out),
+            None => self.finish(id, Ok(Response::Done), out),
         }
     }
 
     /// Updates the map after a first write. If it succeeded, the blocks become present. If it failed, the extent is
     /// freed unless it is still in use.
-    pub(super) fn settle(&mut self, nsid: u32, write: FirstWrite, landed: bool) {
+    pub(super) fn finish_first_write(&mut self, nsid: u32, write: FirstWrite, succeeded: bool) {
         let FirstWrite { leaf, key, mask } = write;
         let slice = self.slices.get_mut(&nsid).expect("outlives its commands");
         let extent = (nsid, slice.extent_number(leaf, key.0), key.1);
@@ -357,7 +357,7 @@ impl Core {
         let Cell { physical, states } = leaf.get(key);
         let named = physical.expect("pinned until now");
         let page = leaf.page_of(key);
-        if landed {
+        if succeeded {
             let states = with_state(states, mask, PRESENT);
             leaf.set(key, Cell { physical, states });
             self.flusher.record(extent, named, mask, 0);

@@ -2,16 +2,16 @@
 //! generations. A discard also frees extents that no longer hold data.
 
 use super::cell::{Cell, lanes, present_lanes, with_state};
+use super::clones::{ParentChain, visible_states};
 use super::errors::StoreFault;
 use super::format::NO_EXTENT;
 use super::format::page::ZERO;
-use super::io::{Answer, CommandId, Outbox};
-use super::lineage::{Lineage, shown};
+use super::io::{CommandId, Outbox, Response};
 use super::slice::Slice;
 use super::write::mask_of;
 use super::{Active, Core, Kind};
 use crate::limits::ZERO_BLOCKS_MAX;
-use shardmap::canary::{Mechanism, stands};
+use shardmap::canary::{Mechanism, enabled};
 use shardmap::units::{BlockRange, EXTENT_BLOCKS, Generation, Nsid, REGION_BLOCKS};
 use smallvec::SmallVec;
 
@@ -19,23 +19,23 @@ use smallvec::SmallVec;
 /// Yields `(leaf, extent, blocks)`. The rest of the range is absent in all generations or already zero, so it needs no
 /// change.
 fn present_pieces<'a>(
-    lineage: &'a Lineage<'_>,
+    parent_chain: &'a ParentChain<'_>,
     range: BlockRange,
 ) -> impl Iterator<Item = (u32, u16, BlockRange)> + 'a {
-    let slice = lineage[0].0;
+    let slice = parent_chain[0].0;
     let has_leaf = move |part: &BlockRange| {
         let (leaf, _) = slice.locate(part.start());
-        let mut slices = lineage.iter();
-        slice.spec.arriving || slices.any(|(slice, _)| slice.leaves.contains_key(&leaf))
+        let mut slices = parent_chain.iter();
+        slice.spec.restoring || slices.any(|(slice, _)| slice.leaves.contains_key(&leaf))
     };
     range
         .split_at_multiples(slice.leaf_blocks())
         .filter(has_leaf)
         .flat_map(|part| part.split_at_multiples(EXTENT_BLOCKS))
         .filter(move |piece| {
-            let states = shown(lineage, piece.start());
+            let states = visible_states(parent_chain, piece.start());
             present_lanes(states) & lanes(mask_of(*piece)) != 0
-                || slice.awaited(*piece, states) != 0
+                || slice.missing(*piece, states) != 0
         })
         .map(move |piece| {
             let (leaf, index) = slice.locate(piece.start());
@@ -49,9 +49,9 @@ fn region_of(piece: BlockRange) -> u32 {
 }
 
 /// Returns the regions of the range that contain data. Only these change, so only these need a write-intent bit.
-fn changed_regions(lineage: &Lineage<'_>, range: BlockRange) -> SmallVec<[u32; 2]> {
+fn changed_regions(parent_chain: &ParentChain<'_>, range: BlockRange) -> SmallVec<[u32; 2]> {
     let mut changed = SmallVec::<[u32; 2]>::new();
-    for (_, _, piece) in present_pieces(lineage, range) {
+    for (_, _, piece) in present_pieces(parent_chain, range) {
         let region = region_of(piece);
         if changed.last() != Some(&region) {
             changed.push(region);
@@ -62,20 +62,20 @@ fn changed_regions(lineage: &Lineage<'_>, range: BlockRange) -> SmallVec<[u32; 2
 
 /// Iterates over the pieces whose extent is still allocated but holds no data, because it was zeroed without
 /// deallocation. Freeing such an extent does not change what reads return.
-fn kept_pieces<'a>(
-    lineage: &'a Lineage<'_>,
+fn empty_allocated_pieces<'a>(
+    parent_chain: &'a ParentChain<'_>,
     range: BlockRange,
 ) -> impl Iterator<Item = (u32, u16, BlockRange)> + 'a {
-    let (slice, generation) = lineage[0];
+    let (slice, generation) = parent_chain[0];
     range
         .split_at_multiples(EXTENT_BLOCKS)
         .filter_map(move |piece| {
             let (number, index) = slice.locate(piece.start());
             let leaf = slice.leaves.get(&number)?;
-            let shown = present_lanes(shown(lineage, piece.start()));
+            let visible_states = present_lanes(visible_states(parent_chain, piece.start()));
             let (_, cell) = slice.target(leaf, index, generation);
             let kept = cell.physical.is_some() && present_lanes(cell.states) == 0;
-            (kept && shown & lanes(mask_of(piece)) == 0).then_some((number, index, piece))
+            (kept && visible_states & lanes(mask_of(piece)) == 0).then_some((number, index, piece))
         })
 }
 
@@ -89,7 +89,7 @@ fn pages_for(
         // A clone without a leaf here gets a new one with this generation as its base, which needs no cells page.
         slice.leaves.get(leaf).is_some_and(|leaf| {
             let (key, cell) = slice.target(leaf, *index, generation);
-            cell.is_nothing() && key.1 != leaf.base()
+            cell.is_empty() && key.1 != leaf.base()
         })
     };
     let mut new_leaves: Vec<u32> = pieces.iter().map(|(leaf, ..)| *leaf).collect();
@@ -119,12 +119,12 @@ impl Core {
         let slice = &self.slices[&nsid.0];
         slice.check_range(range, ZERO_BLOCKS_MAX)?;
         let generation = slice.check_writable(generation)?;
-        let marked: SmallVec<[u32; 2]> = if slice.incomplete && stands(Mechanism::ZeroMark) {
+        let marked: SmallVec<[u32; 2]> = if slice.incomplete && enabled(Mechanism::ZeroMark) {
             // An incomplete slice may lack data that other replicas hold here. Even if nothing changes locally, it may
             // now differ from replicas that have not zeroed the range yet. Model: `ResilverRecovery`, `FZeroMark`.
             range.regions().map(|r| r.0).collect()
         } else {
-            changed_regions(&self.lineage(nsid.0, generation), range)
+            changed_regions(&self.parent_chain(nsid.0, generation), range)
         };
         let wait = self.require_marks(nsid.0, &marked)?;
         let kind = Kind::Zero {
@@ -162,16 +162,16 @@ impl Core {
             return;
         }
         let (pieces, needed) = {
-            let lineage = self.lineage(nsid, generation);
+            let parent_chain = self.parent_chain(nsid, generation);
             // A block that became present while the write-intent bits were being written belongs to a concurrent
             // command. Either order of the two commands is valid, so it need not be zeroed.
-            let mut pieces: Vec<_> = present_pieces(&lineage, range)
+            let mut pieces: Vec<_> = present_pieces(&parent_chain, range)
                 .filter(|(_, _, piece)| marked.contains(&region_of(*piece)))
                 .collect();
             if deallocate {
-                pieces.extend(kept_pieces(&lineage, range));
+                pieces.extend(empty_allocated_pieces(&parent_chain, range));
             }
-            let needed = pages_for(lineage[0], range, &pieces);
+            let needed = pages_for(parent_chain[0], range, &pieces);
             (pieces, needed)
         };
         if needed > self.pages.free_for_leaves() {
@@ -187,7 +187,7 @@ impl Core {
         if fua {
             self.join_flush(id, out);
         } else {
-            self.finish(id, Ok(Answer::Done), out);
+            self.finish(id, Ok(Response::Done), out);
         }
     }
 
@@ -203,15 +203,15 @@ impl Core {
         self.require_leaf(nsid, number, generation);
         let slice = &self.slices[&nsid];
         let (key, cell) = slice.target(&slice.leaves[&number], index, generation);
-        if cell.is_nothing() {
-            self.make_room(nsid, number, key);
+        if cell.is_empty() {
+            self.make_space(nsid, number, key);
         }
         let slice = self.slices.get_mut(&nsid).expect("admitted");
         let extent = (nsid, slice.extent_number(number, index), key.1);
         let leaf = slice.leaves.get_mut(&number).expect("just seen");
         let states = with_state(cell.states, mask, ZERO);
-        let told = stands(Mechanism::ZeroEntry);
-        let release = deallocate && present_lanes(states) == 0 && !leaf.is_pinned(key) && told;
+        let journaled = enabled(Mechanism::ZeroEntry);
+        let release = deallocate && present_lanes(states) == 0 && !leaf.is_pinned(key) && journaled;
         let physical = cell.physical.filter(|_| !release);
         leaf.set(key, Cell { physical, states });
         self.pages.touch(leaf.page_of(key));
@@ -219,18 +219,18 @@ impl Core {
         // unused after a crash.
         let waits = present_lanes(states) == 0 && leaf.is_pinned(key);
         let named = physical.filter(|_| !waits).unwrap_or(NO_EXTENT);
-        if told {
+        if journaled {
             self.flusher.record(extent, named, 0, mask);
         }
-        let mended = cell.physical.filter(|_| told);
+        let repaired = cell.physical.filter(|_| journaled);
         if let Some(extent) = cell.physical.filter(|_| release) {
             self.flusher.freed.push(extent);
             self.reclaim.waiting += 1;
             self.counts.extents_freed += 1;
         }
         self.merge.cell_changed(slice, number, key);
-        if let Some(extent) = mended {
-            self.mend_extent(extent, mask);
+        if let Some(extent) = repaired {
+            self.unlist_extent(extent, mask);
         }
     }
 }

@@ -4,9 +4,9 @@ use super::*;
 use std::os::unix::fs::FileExt;
 
 /// Corrupts a block by flipping one bit directly in the file.
-fn spoil(path: &Path, rig: &Rig, lba: u64) {
-    let place = rig.store.place_of(Nsid(4), Lba(lba), Generation(0));
-    let at = place.unwrap().expect("present") + 1234;
+fn flip_bit(path: &Path, rig: &Rig, lba: u64) {
+    let offset = rig.store.device_offset(Nsid(4), Lba(lba), Generation(0));
+    let at = offset.unwrap().expect("present") + 1234;
     let mut how = std::fs::OpenOptions::new();
     let file = how.read(true).write(true).open(path).unwrap();
     let mut byte = [0];
@@ -22,17 +22,17 @@ fn a_flipped_bit_fails_reads_even_after_a_restart_until_the_block_is_rewritten()
     let mut rig = opened(&path, 1);
     let write = rig.write_op(0, 32, 5, true);
     rig.run(4, write).unwrap();
-    spoil(&path, &rig, 9);
-    let rotten = |rig: &mut Rig| {
+    flip_bit(&path, &rig, 9);
+    let assert_corrupt = |rig: &mut Rig| {
         let fault = rig.read(4, 0, 32).unwrap_err();
-        assert!(matches!(fault, StoreFault::Rotten { lba: Lba(9), .. }));
+        assert!(matches!(fault, StoreFault::Corrupt { lba: Lba(9), .. }));
     };
-    rotten(&mut rig);
+    assert_corrupt(&mut rig);
     let hash = StoreOp::Hash(range(0, 32), Generation(0));
-    assert!(matches!(rig.run(4, hash), Err(StoreFault::Rotten { .. })));
+    assert!(matches!(rig.run(4, hash), Err(StoreFault::Corrupt { .. })));
     rig.stop();
     let mut rig = opened(&path, 2);
-    rotten(&mut rig);
+    assert_corrupt(&mut rig);
     rig.read(4, 10, 22).unwrap();
     let write = rig.write_op(9, 1, 5, false);
     rig.run(4, write).unwrap();
@@ -40,7 +40,7 @@ fn a_flipped_bit_fails_reads_even_after_a_restart_until_the_block_is_rewritten()
     let wanted: Vec<u8> = (0..32).flat_map(|lba| pattern(lba, 5)).collect();
     assert!(content == wanted);
     let counters = rig.store.counters();
-    assert_eq!(counters.core.blocks_rotten, 1);
+    assert_eq!(counters.core.blocks_corrupt, 1);
     rig.stop();
 }
 
@@ -52,7 +52,7 @@ fn a_store_without_checksums_does_not_detect_corruption() {
     let mut rig = opened(&path, 1);
     let write = rig.write_op(0, 32, 5, true);
     rig.run(4, write).unwrap();
-    spoil(&path, &rig, 9);
+    flip_bit(&path, &rig, 9);
     assert!(rig.read(4, 9, 1).unwrap() != pattern(9, 5));
     rig.stop();
 }
@@ -143,29 +143,29 @@ fn an_offline_verification_finds_each_corrupt_block_of_each_generation() {
     let write = rig.write_op(3, 2, 6, true);
     rig.run(4, write).unwrap();
     let verify = |path: &Path| {
-        let examined = crate::Examined::open(path).unwrap();
-        let mut told = 0;
-        let verified = examined.verify(&mut |blocks| told = blocks);
-        assert_eq!(told, verified.blocks);
+        let offline = crate::OfflineStore::open(path).unwrap();
+        let mut reported = 0;
+        let verified = offline.verify(&mut |blocks| reported = blocks);
+        assert_eq!(reported, verified.blocks);
         verified
     };
     rig.stop();
-    let sound = verify(&path);
-    assert_eq!((sound.blocks, sound.unknown), (34, 0));
-    assert!(sound.found.is_empty());
+    let intact = verify(&path);
+    assert_eq!((intact.blocks, intact.unknown), (34, 0));
+    assert!(intact.bad_blocks.is_empty());
     let rig = opened(&path, 2);
-    spoil(&path, &rig, 3);
-    spoil(&path, &rig, 20);
+    flip_bit(&path, &rig, 3);
+    flip_bit(&path, &rig, 20);
     rig.stop();
-    let spoiled = verify(&path);
-    assert_eq!((spoiled.rotten, spoiled.unreadable), (2, 0));
-    let found = spoiled.found.iter();
+    let corrupted = verify(&path);
+    assert_eq!((corrupted.corrupt, corrupted.unreadable), (2, 0));
+    let found = corrupted.bad_blocks.iter();
     let found: Vec<_> = found.map(|r| (r.nsid.0, r.generation.0, r.lba.0)).collect();
     assert_eq!(found, [(4, 2, 3), (4, 1, 20)]);
     // After a kill, the checksums of marked regions are unknown.
     drop(opened(&path, 3));
     let after = verify(&path);
-    assert_eq!((after.blocks, after.unknown, after.rotten), (34, 34, 0));
+    assert_eq!((after.blocks, after.unknown, after.corrupt), (34, 34, 0));
 }
 
 #[test]
@@ -175,11 +175,14 @@ fn an_offline_verification_reports_a_block_on_the_failed_list() {
     let mut rig = opened(&path, 1);
     let write = rig.write_op(0, 32, 5, true);
     rig.run(4, write).unwrap();
-    rig.run(4, StoreOp::Lose(Lba(19), Generation(0))).unwrap();
+    rig.run(4, StoreOp::MarkLost(Lba(19), Generation(0)))
+        .unwrap();
     rig.stop();
-    let verified = crate::Examined::open(&path).unwrap().verify(&mut |_| {});
-    assert_eq!((verified.unreadable, verified.rotten), (1, 0));
-    let found: Vec<_> = verified.found.iter().map(|r| r.lba.0).collect();
+    let verified = crate::OfflineStore::open(&path)
+        .unwrap()
+        .verify(&mut |_| {});
+    assert_eq!((verified.unreadable, verified.corrupt), (1, 0));
+    let found: Vec<_> = verified.bad_blocks.iter().map(|r| r.lba.0).collect();
     assert_eq!(found, [19]);
 }
 
@@ -190,21 +193,21 @@ fn a_scrub_finds_corruption_that_no_client_reads() {
     let mut rig = opened(&path, 1);
     let write = rig.write_op(0, 32, 5, true);
     rig.run(4, write).unwrap();
-    spoil(&path, &rig, 20);
+    flip_bit(&path, &rig, 20);
     let pace = crate::ScrubPace {
         period: std::time::Duration::from_millis(1),
         bytes_per_s_max: 64 << 20,
     };
     rig.store.scrub(&mut rig.io, pace);
-    let event = rig.until(|e| matches!(e, StoreEvent::Rotten { .. }));
-    let StoreEvent::Rotten { blocks } = event else {
+    let event = rig.until(|e| matches!(e, StoreEvent::Corrupt { .. }));
+    let StoreEvent::Corrupt { blocks } = event else {
         panic!("just asked for")
     };
-    let places: Vec<_> = blocks.iter().map(|rot| (rot.nsid, rot.lba)).collect();
-    assert_eq!(places, [(Nsid(4), Lba(20))]);
+    let locations: Vec<_> = blocks.iter().map(|block| (block.nsid, block.lba)).collect();
+    assert_eq!(locations, [(Nsid(4), Lba(20))]);
     let counters = rig.store.counters().scrub;
     assert!(
-        counters.blocks >= 32 && counters.rotten >= 1,
+        counters.blocks >= 32 && counters.corrupt >= 1,
         "{counters:?}"
     );
     rig.stop();
@@ -217,11 +220,14 @@ fn data_from_another_replica_heals_a_block_only_if_its_checksum_matches() {
     let mut rig = opened(&path, 1);
     let write = rig.write_op(0, 32, 5, true);
     rig.run(4, write).unwrap();
-    spoil(&path, &rig, 20);
+    flip_bit(&path, &rig, 20);
     let (lba, generation) = (Lba(20), Generation(0));
     let read = |rig: &mut Rig| rig.run(4, StoreOp::ReadReplica(lba, generation));
-    assert!(matches!(read(&mut rig), Err(StoreFault::Rotten { .. })));
-    for (version, healed) in [(6, crate::Healed::Other), (5, crate::Healed::Written)] {
+    assert!(matches!(read(&mut rig), Err(StoreFault::Corrupt { .. })));
+    for (version, healed) in [
+        (6, crate::HealOutcome::Mismatch),
+        (5, crate::HealOutcome::Written),
+    ] {
         let mut data = rig.io.arena().take(4096).unwrap();
         data.bytes_mut().copy_from_slice(&pattern(20, version));
         let data = data.freeze();
@@ -232,7 +238,7 @@ fn data_from_another_replica_heals_a_block_only_if_its_checksum_matches() {
         });
         let reply = rig.run(4, heal).unwrap();
         assert!(
-            matches!(reply, StoreReply::Said(Answer::Local(LocalAnswer::Healed(h))) if h == healed)
+            matches!(reply, StoreReply::Response(Response::Local(LocalResponse::Healed(h))) if h == healed)
         );
     }
     assert!(read(&mut rig).is_ok());

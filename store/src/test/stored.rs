@@ -40,8 +40,8 @@ fn failed_blocks_of_earlier_releases_stay_failed_until_they_are_written() {
                 assert!(rig.read(4, lba, 1).unwrap() == pattern(lba, 1), "{lba}");
             }
         }
-        let mend = rig.write_op(4, 2, 2, true);
-        rig.run(4, mend).unwrap();
+        let repair = rig.write_op(4, 2, 2, true);
+        rig.run(4, repair).unwrap();
         rig.stop();
         let mut rig = Rig::open(&path).unwrap();
         rig.open_session(4, 3);
@@ -61,7 +61,7 @@ fn stored_data() {
     let write = rig.write_op(0, WRITTEN, 1, true);
     rig.run(4, write).unwrap();
     for lba in FAILED {
-        let lose = StoreOp::Lose(Lba(lba), Generation(0));
+        let lose = StoreOp::MarkLost(Lba(lba), Generation(0));
         rig.run(4, lose).unwrap();
     }
     rig.stop();

@@ -6,41 +6,41 @@ mod volume;
 pub(crate) use target::{TargetEngine, TargetOptions};
 pub(crate) use volume::{VolumeEngine, VolumeOptions};
 
-use crate::pattern::Way;
+use crate::pattern::Direction;
 use reactor::{Buf, BufMut, Completion, Driver};
 
 /// The completion owner for the load generator's timers and mailbox.
-pub(crate) const ROOM_LOAD: u8 = 1;
-pub(crate) const ROOM_INITIATOR: u8 = 2;
+pub(crate) const OWNER_LOAD: u8 = 1;
+pub(crate) const OWNER_INITIATOR: u8 = 2;
 /// The completion owner for the volume core's timers.
-pub(crate) const ROOM_VOLUMES: u8 = 3;
+pub(crate) const OWNER_VOLUMES: u8 = 3;
 
 /// The type of a request, with its buffer. Buffers are reused.
 #[derive(Debug)]
-pub(crate) enum Body {
+pub(crate) enum Payload {
     Read(BufMut),
     Write(Buf),
     /// A flush, which makes all completed writes durable and has no buffer.
     Flush,
 }
 
-impl Body {
+impl Payload {
     /// Returns the direction of the request. A flush counts as part of the write before it.
-    pub(crate) const fn way(&self) -> Way {
+    pub(crate) const fn direction(&self) -> Direction {
         match self {
-            Self::Read(_) => Way::Read,
-            Self::Write(_) | Self::Flush => Way::Write,
+            Self::Read(_) => Direction::Read,
+            Self::Write(_) | Self::Flush => Direction::Write,
         }
     }
 }
 
 #[derive(Debug)]
-pub(crate) struct Ask {
+pub(crate) struct IoRequest {
     /// The request's slot, which is returned with its completion.
     pub(crate) slot: u32,
     pub(crate) lba: u64,
     pub(crate) blocks: u32,
-    pub(crate) body: Body,
+    pub(crate) payload: Payload,
 }
 
 #[derive(Debug)]
@@ -50,7 +50,7 @@ pub(crate) enum EngineEvent {
     },
     Done {
         slot: u32,
-        body: Body,
+        payload: Payload,
         fault: Option<String>,
     },
     /// The volume has learned of a pending snapshot.
@@ -64,9 +64,9 @@ pub(crate) enum EngineEvent {
         bytes_missed: u64,
         bytes_moved: u64,
     },
-    Broken(String),
+    Failed(String),
     /// The engine has closed everything after `stop`.
-    Gone,
+    Stopped,
 }
 
 /// The interface between the load generator and the storage under test.
@@ -76,13 +76,13 @@ pub(crate) trait Engine {
     /// Returns the number of connections. Slots are assigned to them round-robin.
     fn connections(&self) -> u32;
 
-    /// Starts connecting. The result is [`EngineEvent::Ready`] or [`EngineEvent::Broken`].
+    /// Starts connecting. The result is [`EngineEvent::Ready`] or [`EngineEvent::Failed`].
     fn start(&mut self, io: &mut dyn Driver, out: &mut Vec<EngineEvent>);
 
     /// Starts a request. If the queue is full, returns the request so that it can be retried later.
-    fn submit(&mut self, io: &mut dyn Driver, ask: Ask) -> Result<(), Ask>;
+    fn submit(&mut self, io: &mut dyn Driver, request: IoRequest) -> Result<(), IoRequest>;
 
-    /// Handles a completion that does not belong to [`ROOM_LOAD`].
+    /// Handles a completion that does not belong to [`OWNER_LOAD`].
     fn on_completion(
         &mut self,
         io: &mut dyn Driver,
@@ -90,11 +90,11 @@ pub(crate) trait Engine {
         out: &mut Vec<EngineEvent>,
     );
 
-    fn on_rung(&mut self, _io: &mut dyn Driver, _out: &mut Vec<EngineEvent>) {}
+    fn on_doorbell(&mut self, _io: &mut dyn Driver, _out: &mut Vec<EngineEvent>) {}
 
     /// Sends the requests that were batched during this reactor iteration.
-    fn on_turn_end(&mut self, io: &mut dyn Driver, out: &mut Vec<EngineEvent>);
+    fn on_iteration_end(&mut self, io: &mut dyn Driver, out: &mut Vec<EngineEvent>);
 
-    /// Disconnects or detaches once the load has ended. The result is [`EngineEvent::Gone`].
+    /// Disconnects or detaches once the load has ended. The result is [`EngineEvent::Stopped`].
     fn stop(&mut self, io: &mut dyn Driver, out: &mut Vec<EngineEvent>);
 }

@@ -1,8 +1,8 @@
 //! `ubs-bench idle`: measures the CPU time and the wake-ups that attached but unused volumes cost.
 
 use crate::cpu;
-use crate::engine::{ROOM_INITIATOR, ROOM_LOAD, ROOM_VOLUMES, VolumeOptions};
-use crate::metad::{Metad, Request, Word};
+use crate::engine::{OWNER_INITIATOR, OWNER_LOAD, OWNER_VOLUMES, VolumeOptions};
+use crate::metad::{Metad, MetadMessage, Request};
 use anyhow::{Context, Result, bail};
 use clap::Args;
 use nvmf::initiator;
@@ -14,11 +14,11 @@ use std::time::Duration;
 use volume::{AttachGrant, VolumeEvent, Volumes, VolumesConfig};
 
 /// The capacity of the mailbox from the metad threads to the reactor.
-const WORDS_MAX: usize = 64;
+const MAILBOX_CAPACITY: usize = 64;
 const VOLUMES_MAX: usize = 1000;
 const TIMER_STAGE: u64 = 0;
 /// The timeout for attaching all volumes, and for detaching them.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Options of `ubs-bench idle`.
 #[derive(Clone, Debug, Args)]
@@ -103,23 +103,23 @@ pub(crate) fn run(options: &IdleOptions) -> Result<Idle> {
         bail!("at most {VOLUMES_MAX} volumes");
     }
     let mut driver = UringDriver::new(UringConfig::default()).context("cannot start io_uring")?;
-    let mut holder = Holder::take(options, &mut driver)?;
-    let held = holder.held.len();
-    holder.wait(&mut driver, PATIENCE, |it| it.attached == held)?;
+    let mut idle_volumes = IdleVolumes::attach(options, &mut driver)?;
+    let held = idle_volumes.held.len();
+    idle_volumes.wait(&mut driver, TIMEOUT, |it| it.attached == held)?;
     let settle = Duration::from_secs_f64(options.settle);
-    holder.wait(&mut driver, settle, |_| false)?;
-    let before = look(options)?;
+    idle_volumes.wait(&mut driver, settle, |_| false)?;
+    let before = sample(options)?;
     let (began_ns, enters) = (driver.now_ns(), driver.counters().enters);
-    holder.wait(
+    idle_volumes.wait(
         &mut driver,
         Duration::from_secs_f64(options.seconds),
         |_| false,
     )?;
     let elapsed_ns = driver.now_ns() - began_ns;
     let enters = driver.counters().enters - enters;
-    let after = look(options)?;
-    holder.let_go(&mut driver)?;
-    driver.run(&mut holder);
+    let after = sample(options)?;
+    idle_volumes.detach(&mut driver)?;
+    driver.run(&mut idle_volumes);
     let cost = |(name, (cpu_ns, switches)): (String, (u64, u64))| {
         let (cpu_ns_before, switches_before) = before[&name];
         let spent = Duration::from_nanos(cpu_ns - cpu_ns_before);
@@ -138,31 +138,31 @@ pub(crate) fn run(options: &IdleOptions) -> Result<Idle> {
 }
 
 /// Samples the CPU time in nanoseconds and the voluntary context switches of every process.
-fn look(options: &IdleOptions) -> Result<BTreeMap<String, (u64, u64)>> {
+fn sample(options: &IdleOptions) -> Result<BTreeMap<String, (u64, u64)>> {
     let ours = ("volumes".to_owned(), std::process::id());
     let all = options.peers.iter().cloned().chain([ours]);
     all.map(|(name, pid)| Ok((name, (cpu::process_ns(pid)?, cpu::voluntary_switches(pid)?))))
         .collect()
 }
 
-struct Holder {
+struct IdleVolumes {
     volumes: Volumes,
     held: BTreeMap<VolumeId, (AttachGrant, Metad)>,
-    words: Mailbox<Word>,
+    mailbox: Mailbox<MetadMessage>,
     attached: usize,
     detached: usize,
     /// The timer of the current wait has fired.
-    rung: bool,
+    timer_fired: bool,
     problem: Option<String>,
     events: Vec<VolumeEvent>,
 }
 
-impl Holder {
-    fn take(options: &IdleOptions, driver: &mut UringDriver) -> Result<Self> {
-        let bell = driver
+impl IdleVolumes {
+    fn attach(options: &IdleOptions, driver: &mut UringDriver) -> Result<Self> {
+        let doorbell = driver
             .doorbell(token(1))
             .context("cannot create a doorbell")?;
-        let words = Mailbox::new(WORDS_MAX, bell);
+        let mailbox = Mailbox::new(MAILBOX_CAPACITY, doorbell);
         let mut held = BTreeMap::new();
         let (mut identity, mut registered) = (None, None);
         for name in &options.volumes {
@@ -172,16 +172,16 @@ impl Holder {
                 host: options.host.clone(),
                 snapshot_every: None,
             };
-            let (metad, taken) = Metad::take(&one, registered, words.clone())
+            let (metad, attachment) = Metad::attach(&one, registered, mailbox.clone())
                 .with_context(|| format!("cannot attach volume {name}"))?;
-            registered.get_or_insert(taken.host);
-            identity.get_or_insert((taken.host_nqn, taken.host_id));
-            held.insert(taken.grant.volume, (taken.grant, metad));
+            registered.get_or_insert(attachment.host);
+            identity.get_or_insert((attachment.host_nqn, attachment.host_id));
+            held.insert(attachment.grant.volume, (attachment.grant, metad));
         }
         let (nqn, id) = identity.context("no volumes")?;
         let mut volumes = Volumes::new(VolumesConfig {
-            room: ROOM_VOLUMES,
-            initiator: initiator::Config::new(ROOM_INITIATOR, nqn, id),
+            owner: OWNER_VOLUMES,
+            initiator: initiator::Config::new(OWNER_INITIATOR, nqn, id),
             seed: 1,
         });
         for (grant, _) in held.values() {
@@ -190,10 +190,10 @@ impl Holder {
         Ok(Self {
             volumes,
             held,
-            words,
+            mailbox,
             attached: 0,
             detached: 0,
-            rung: false,
+            timer_fired: false,
             problem: None,
             events: Vec::new(),
         })
@@ -206,11 +206,11 @@ impl Holder {
         time: Duration,
         until: impl Fn(&Self) -> bool,
     ) -> Result<()> {
-        self.rung = false;
+        self.timer_fired = false;
         let time_ns = u64::try_from(time.as_nanos()).expect("less than centuries");
         let timer = driver.arm(token(TIMER_STAGE), driver.now_ns() + time_ns);
-        while !self.rung && !until(self) && self.problem.is_none() {
-            driver.turn(self);
+        while !self.timer_fired && !until(self) && self.problem.is_none() {
+            driver.run_once(self);
         }
         driver.disarm(timer);
         match self.problem.take() {
@@ -219,14 +219,14 @@ impl Holder {
         }
     }
 
-    fn let_go(&mut self, driver: &mut UringDriver) -> Result<()> {
+    fn detach(&mut self, driver: &mut UringDriver) -> Result<()> {
         for volume in self.held.keys() {
             self.volumes.detach(driver, *volume);
         }
         let held = self.held.len();
-        self.wait(driver, PATIENCE, |it| it.detached == held)?;
+        self.wait(driver, TIMEOUT, |it| it.detached == held)?;
         for (grant, metad) in self.held.values_mut() {
-            metad.let_go(grant.epoch);
+            metad.detach(grant.epoch);
         }
         if self.detached < held {
             bail!("{} of {held} volumes did not detach", held - self.detached);
@@ -239,24 +239,26 @@ impl Holder {
             match event {
                 VolumeEvent::Attached { .. } => self.attached += 1,
                 VolumeEvent::Detached { .. } => self.detached += 1,
-                VolumeEvent::AskMetad(ask) if ask.found.is_some() => {
+                VolumeEvent::AskMetad(request) if request.found.is_some() => {
                     self.problem
-                        .get_or_insert(format!("volume {} is not verified", ask.volume));
+                        .get_or_insert(format!("volume {} is not verified", request.volume));
                 }
-                VolumeEvent::AskMetad(ask) => {
-                    self.held[&ask.volume].1.send(Request::Membership(ask));
+                VolumeEvent::AskMetad(request) => {
+                    self.held[&request.volume]
+                        .1
+                        .send(Request::Membership(request));
                 }
-                VolumeEvent::AttachFailed { volume, why, .. } => {
+                VolumeEvent::AttachFailed { volume, reason, .. } => {
                     self.problem
-                        .get_or_insert(format!("cannot attach {volume}: {why}"));
+                        .get_or_insert(format!("cannot attach {volume}: {reason}"));
                 }
-                VolumeEvent::Failed { volume, why } => {
+                VolumeEvent::Failed { volume, reason } => {
                     self.problem
-                        .get_or_insert(format!("volume {volume} failed: {why}"));
+                        .get_or_insert(format!("volume {volume} failed: {reason}"));
                 }
                 // The volumes get no IO, and the benchmark keeps no state beyond its run.
                 VolumeEvent::HostDone { .. }
-                | VolumeEvent::Remember { .. }
+                | VolumeEvent::SaveTakeoverState { .. }
                 | VolumeEvent::Snapshot(_)
                 | VolumeEvent::Progress { .. }
                 | VolumeEvent::Resilvered { .. }
@@ -266,16 +268,16 @@ impl Holder {
     }
 }
 
-impl App for Holder {
+impl App for IdleVolumes {
     fn on_completion(&mut self, io: &mut dyn Driver, completion: Completion) {
-        match (completion.token.room, &completion.event) {
-            (ROOM_LOAD, Event::Timer(_)) => self.rung = true,
-            (ROOM_LOAD, _) => {
-                while let Some(word) = self.words.recv() {
-                    match word {
-                        Word::Answer(answer) => self.volumes.on_metad(io, answer),
-                        Word::Generations(_) => unreachable!("no snapshots are made here"),
-                        Word::Slices(volume, slices) => {
+        match (completion.token.owner, &completion.event) {
+            (OWNER_LOAD, Event::Timer(_)) => self.timer_fired = true,
+            (OWNER_LOAD, _) => {
+                while let Some(message) = self.mailbox.recv() {
+                    match message {
+                        MetadMessage::Answer(answer) => self.volumes.on_metad(io, answer),
+                        MetadMessage::Generations(_) => unreachable!("no snapshots are made here"),
+                        MetadMessage::Slices(volume, slices) => {
                             self.volumes.set_slices(io, volume, slices);
                         }
                     }
@@ -286,8 +288,8 @@ impl App for Holder {
         self.on_events();
     }
 
-    fn on_turn_end(&mut self, io: &mut dyn Driver) {
-        self.volumes.on_turn_end(io, &mut self.events);
+    fn on_iteration_end(&mut self, io: &mut dyn Driver) {
+        self.volumes.on_iteration_end(io, &mut self.events);
         self.on_events();
     }
 
@@ -298,7 +300,7 @@ impl App for Holder {
 
 const fn token(value: u64) -> Token {
     Token {
-        room: ROOM_LOAD,
+        owner: OWNER_LOAD,
         index: 0,
         value,
     }

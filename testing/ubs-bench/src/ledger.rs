@@ -11,7 +11,7 @@ const WORD_BYTES: usize = 8;
 const BLOCK_BYTES: usize = 4096;
 /// This bit of a version is set while the last write has not succeeded. Each block of the range may then contain that
 /// write or an earlier one.
-const UNSURE: u32 = 1 << 31;
+const UNCONFIRMED: u32 = 1 << 31;
 
 /// The version of each range, which is the number of writes to it. A range with version 0 contains zeroes.
 #[derive(Debug)]
@@ -25,17 +25,17 @@ pub(crate) struct Ledger {
 
 impl Ledger {
     /// Loads the ledger of an earlier run. Without a file, assumes that the volume contains only zeroes.
-    pub(crate) fn open(path: &Path, io_blocks: u32, places_count: u64) -> Result<Self> {
-        let places_count = usize::try_from(places_count)?;
-        let mut versions = vec![0; places_count];
+    pub(crate) fn open(path: &Path, io_blocks: u32, range_count: u64) -> Result<Self> {
+        let range_count = usize::try_from(range_count)?;
+        let mut versions = vec![0; range_count];
         if path.exists() {
             let bytes = std::fs::read(path).with_context(|| path.display().to_string())?;
             let mut words = bytes.as_chunks().0.iter().map(|w| u32::from_le_bytes(*w));
             let was = words.next().unwrap_or_default();
             versions = words.collect();
-            if was != io_blocks || versions.len() != places_count {
+            if was != io_blocks || versions.len() != range_count {
                 bail!(
-                    "{} records {} ranges of {was} blocks, but this run has {places_count} ranges \
+                    "{} records {} ranges of {was} blocks, but this run has {range_count} ranges \
                      of {io_blocks} blocks; use the same --bs and --size, or another file for \
                      another volume",
                     path.display(),
@@ -46,26 +46,26 @@ impl Ledger {
         Ok(Self {
             path: path.to_owned(),
             io_blocks,
-            busy: vec![false; places_count],
+            busy: vec![false; range_count],
             versions,
         })
     }
 
-    fn place(&self, lba: u64) -> usize {
+    fn range_index(&self, lba: u64) -> usize {
         usize::try_from(lba / u64::from(self.io_blocks)).expect("the range is within the volume")
     }
 
     /// Reserves a range for one request. Returns false if it already has a request in flight.
-    pub(crate) fn take(&mut self, lba: u64) -> bool {
-        let place = self.place(lba);
-        !std::mem::replace(&mut self.busy[place], true)
+    pub(crate) fn reserve(&mut self, lba: u64) -> bool {
+        let index = self.range_index(lba);
+        !std::mem::replace(&mut self.busy[index], true)
     }
 
     /// Fills `data` for the next write to a range, with contents that the range has never had.
     pub(crate) fn fill(&mut self, lba: u64, data: &mut [u8]) {
-        let place = self.place(lba);
-        let version = (self.versions[place] & !UNSURE) + 1;
-        self.versions[place] = version | UNSURE;
+        let index = self.range_index(lba);
+        let version = (self.versions[index] & !UNCONFIRMED) + 1;
+        self.versions[index] = version | UNCONFIRMED;
         let words = content(lba, version);
         for (to, word) in data.as_chunks_mut::<WORD_BYTES>().0.iter_mut().zip(words) {
             *to = word.to_le_bytes();
@@ -73,19 +73,19 @@ impl Ledger {
     }
 
     /// Releases a range after its request has succeeded.
-    pub(crate) fn give_back(&mut self, lba: u64, wrote: bool) {
-        let place = self.place(lba);
-        self.busy[place] = false;
+    pub(crate) fn release(&mut self, lba: u64, wrote: bool) {
+        let index = self.range_index(lba);
+        self.busy[index] = false;
         if wrote {
-            self.versions[place] &= !UNSURE;
+            self.versions[index] &= !UNCONFIRMED;
         }
     }
 
     /// Verifies the data that was read from a range. Returns a description of the first mismatch, if any.
-    pub(crate) fn judge(&self, lba: u64, data: &[u8]) -> Option<String> {
-        let version = self.versions[self.place(lba)];
-        if version & UNSURE != 0 {
-            return judge_unsure(lba, version & !UNSURE, data);
+    pub(crate) fn verify(&self, lba: u64, data: &[u8]) -> Option<String> {
+        let version = self.versions[self.range_index(lba)];
+        if version & UNCONFIRMED != 0 {
+            return verify_unconfirmed(lba, version & !UNCONFIRMED, data);
         }
         let found = data.as_chunks::<WORD_BYTES>().0;
         let found = found.iter().map(|w| u64::from_le_bytes(*w));
@@ -106,7 +106,7 @@ impl Ledger {
 }
 
 /// Verifies a range whose last writes may be missing or torn. Each block must match some version up to `newest`.
-fn judge_unsure(lba: u64, newest: u32, data: &[u8]) -> Option<String> {
+fn verify_unconfirmed(lba: u64, newest: u32, data: &[u8]) -> Option<String> {
     let found: Vec<&[u8]> = data.chunks(BLOCK_BYTES).collect();
     let mut known = vec![false; found.len()];
     for version in (0..=newest).rev() {
@@ -149,23 +149,23 @@ mod test {
         let path = dir.path().join("ledger");
         let mut ledger = Ledger::open(&path, 2, 8).unwrap();
         let mut writes = [[0; 8192]; 3];
-        assert_eq!(ledger.judge(4, &writes[0]), None, "zeroes at first");
-        assert!(ledger.take(4) && !ledger.take(4));
+        assert_eq!(ledger.verify(4, &writes[0]), None, "zeroes at first");
+        assert!(ledger.reserve(4) && !ledger.reserve(4));
         ledger.fill(4, &mut writes[0]);
         ledger.fill(4, &mut writes[1]);
         ledger.fill(6, &mut writes[2]);
-        ledger.give_back(6, true);
-        ledger.give_back(4, true);
-        assert!(ledger.take(4));
+        ledger.release(6, true);
+        ledger.release(4, true);
+        assert!(ledger.reserve(4));
         ledger.save().unwrap();
         let ledger = Ledger::open(&path, 2, 8).unwrap();
-        assert_eq!(ledger.judge(4, &writes[1]), None);
+        assert_eq!(ledger.verify(4, &writes[1]), None);
         for wrong in [&[0; 8192], &writes[0], &writes[2]] {
-            assert!(ledger.judge(4, wrong).is_some());
+            assert!(ledger.verify(4, wrong).is_some());
         }
         writes[1][8191] ^= 1;
-        let said = ledger.judge(4, &writes[1]).unwrap();
-        assert!(said.contains("block 4, byte 8184"), "{said}");
+        let message = ledger.verify(4, &writes[1]).unwrap();
+        assert!(message.contains("block 4, byte 8184"), "{message}");
         assert!(Ledger::open(&path, 1, 16).is_err());
     }
 
@@ -176,21 +176,21 @@ mod test {
         let mut ledger = Ledger::open(&path, 2, 8).unwrap();
         let mut writes = [[0; 8192]; 3];
         ledger.fill(4, &mut writes[0]);
-        ledger.give_back(4, true);
+        ledger.release(4, true);
         ledger.fill(4, &mut writes[1]);
         ledger.save().unwrap();
         let mut ledger = Ledger::open(&path, 2, 8).unwrap();
         let mut torn = writes[0];
         torn[4096..].copy_from_slice(&writes[1][4096..]);
         for possible in [&writes[0], &writes[1], &torn] {
-            assert_eq!(ledger.judge(4, possible), None);
+            assert_eq!(ledger.verify(4, possible), None);
         }
         torn[5000] ^= 1;
-        let said = ledger.judge(4, &torn).unwrap();
-        assert!(said.contains("block 4, byte 4096"), "{said}");
+        let message = ledger.verify(4, &torn).unwrap();
+        assert!(message.contains("block 4, byte 4096"), "{message}");
         ledger.fill(4, &mut writes[2]);
-        ledger.give_back(4, true);
-        assert_eq!(ledger.judge(4, &writes[2]), None);
-        assert!(ledger.judge(4, &writes[1]).is_some());
+        ledger.release(4, true);
+        assert_eq!(ledger.verify(4, &writes[2]), None);
+        assert!(ledger.verify(4, &writes[1]).is_some());
     }
 }

@@ -1,11 +1,11 @@
 //! The closed-loop load generator: keeps a fixed number of requests in flight, and starts one for each completion.
 
 use crate::cpu;
-use crate::engine::{Ask, Body, Engine, EngineEvent, ROOM_LOAD};
+use crate::engine::{Engine, EngineEvent, IoRequest, OWNER_LOAD, Payload};
 use crate::ledger::Ledger;
 use crate::options::LoadOptions;
-use crate::outcome::{Gauges, Outcome, Tally};
-use crate::pattern::{Pattern, Way, splitmix64};
+use crate::outcome::{Counters, Outcome, Stats};
+use crate::pattern::{Direction, Pattern, splitmix64};
 use anyhow::{Context, Result, bail};
 use reactor::{App, ArenaConfig, Completion, Driver, Event, Token, UringConfig, UringDriver};
 use signal_hook::consts::{SIGINT, SIGTERM};
@@ -16,7 +16,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 const BLOCK_BYTES: u32 = 4096;
 /// The timeout for an engine to become ready, and to stop.
-const PATIENCE_NS: u64 = 30_000_000_000;
+const TIMEOUT_NS: u64 = 30_000_000_000;
 
 /// The phase of a load. Phases only advance, and an error skips to `Stopping`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,7 +34,7 @@ enum Stage {
 const TIMER_READY: u64 = 0;
 const TIMER_RAMPED: u64 = 1;
 const TIMER_MEASURED: u64 = 2;
-const TIMER_LET_GO: u64 = 3;
+const TIMER_STOP: u64 = 3;
 
 /// The state of one of the `iodepth` concurrent requests.
 #[derive(Debug, Default)]
@@ -42,8 +42,8 @@ struct Slot {
     since_ns: u64,
     lba: u64,
     /// The buffers that are not in use. A request takes the one for its direction.
-    read: Option<Body>,
-    write: Option<Body>,
+    read: Option<Payload>,
+    write: Option<Payload>,
 }
 
 #[derive(Debug)]
@@ -55,13 +55,13 @@ struct Load<E> {
     ledger: Option<Ledger>,
     slots: Vec<Slot>,
     /// Requests that wait because the engine's queue was full.
-    parked: Vec<Ask>,
+    parked: Vec<IoRequest>,
     in_flight: u32,
     /// With `--once`, the number of requests that remain to be started.
     left: Option<u64>,
     /// The number of writes since the last flush was requested.
     unflushed: u32,
-    tally: Tally,
+    stats: Stats,
     events: Vec<EngineEvent>,
     problem: Option<String>,
 }
@@ -76,22 +76,22 @@ pub(crate) fn run<E: Engine>(
     if let Some(cpu) = options.cpu {
         cpu::pin(cpu)?;
     }
-    let told_to_end = ends_in_order().context("cannot catch signals")?;
+    let stop_requested = register_stop_signals().context("cannot catch signals")?;
     let mut driver = UringDriver::new(config(&options)).context("cannot start io_uring")?;
     let mut load = Load::new(make(&mut driver)?, options);
     load.begin(&mut driver);
-    let (mut begin, mut end) = (Gauges::default(), None);
+    let (mut begin, mut end) = (Counters::default(), None);
     while load.stage != Stage::Over {
         let before = load.stage;
-        driver.turn(&mut load);
-        if load.stage == Stage::Measuring && told_to_end.load(Ordering::Relaxed) {
+        driver.run_once(&mut load);
+        if load.stage == Stage::Measuring && stop_requested.load(Ordering::Relaxed) {
             load.stage = Stage::Draining;
         }
         if before != load.stage {
             match load.stage {
-                Stage::Measuring => begin = load.gauges(&driver)?,
+                Stage::Measuring => begin = load.sample_counters(&driver)?,
                 Stage::Draining if before == Stage::Measuring => {
-                    end = Some(load.gauges(&driver)?);
+                    end = Some(load.sample_counters(&driver)?);
                 }
                 Stage::Starting
                 | Stage::Ramping
@@ -112,25 +112,25 @@ pub(crate) fn run<E: Engine>(
     if let Some(problem) = load.problem {
         let unsaved = saved
             .err()
-            .map(|why| format!("; cannot save the --verify file: {why:#}"));
+            .map(|reason| format!("; cannot save the --verify file: {reason:#}"));
         bail!("{problem}{}", unsaved.unwrap_or_default());
     }
     saved?;
     let end = end.context("the load ended before anything was measured")?;
     let processors = cpu::processors()?;
     Ok(load
-        .tally
+        .stats
         .outcome(E::NAME, &load.options, begin, end, processors))
 }
 
 /// Returns a flag that the first Ctrl-C or SIGTERM sets. A second signal terminates the process immediately.
-fn ends_in_order() -> io::Result<Arc<AtomicBool>> {
-    let told = Arc::new(AtomicBool::new(false));
+fn register_stop_signals() -> io::Result<Arc<AtomicBool>> {
+    let requested = Arc::new(AtomicBool::new(false));
     for signal in [SIGINT, SIGTERM] {
-        flag::register_conditional_shutdown(signal, 128 + signal, Arc::clone(&told))?;
-        flag::register(signal, Arc::clone(&told))?;
+        flag::register_conditional_shutdown(signal, 128 + signal, Arc::clone(&requested))?;
+        flag::register(signal, Arc::clone(&requested))?;
     }
-    Ok(told)
+    Ok(requested)
 }
 
 fn config(options: &LoadOptions) -> UringConfig {
@@ -163,7 +163,7 @@ impl<E: Engine> Load<E> {
             in_flight: 0,
             left: None,
             unflushed: 0,
-            tally: Tally::new(connections),
+            stats: Stats::new(connections),
             events: Vec::new(),
             problem: None,
             options,
@@ -171,18 +171,18 @@ impl<E: Engine> Load<E> {
     }
 
     fn begin(&mut self, io: &mut dyn Driver) {
-        arm(io, TIMER_READY, PATIENCE_NS);
+        arm(io, TIMER_READY, TIMEOUT_NS);
         let mut events = std::mem::take(&mut self.events);
         self.engine.start(io, &mut events);
         self.take_events(io, events);
     }
 
-    fn gauges(&self, driver: &UringDriver) -> Result<Gauges> {
+    fn sample_counters(&self, driver: &UringDriver) -> Result<Counters> {
         let mut peer_cpu_ns = 0;
         for pid in &self.options.peer_pid {
             peer_cpu_ns += cpu::process_ns(*pid)?;
         }
-        Ok(Gauges {
+        Ok(Counters {
             at_ns: driver.now_ns(),
             own_cpu_ns: cpu::process_ns(std::process::id())?,
             peer_cpu_ns,
@@ -197,21 +197,25 @@ impl<E: Engine> Load<E> {
             for event in events.drain(..) {
                 match event {
                     EngineEvent::Ready { size_blocks } => self.on_ready(io, size_blocks),
-                    EngineEvent::Done { slot, body, fault } => self.on_done(io, slot, body, fault),
-                    EngineEvent::SnapshotBegan => self.tally.snapshot_began(io.now_ns()),
+                    EngineEvent::Done {
+                        slot,
+                        payload,
+                        fault,
+                    } => self.on_done(io, slot, payload, fault),
+                    EngineEvent::SnapshotBegan => self.stats.snapshot_began(io.now_ns()),
                     EngineEvent::SnapshotEnded => {
                         let counts = self.stage == Stage::Measuring;
-                        self.tally.snapshot_ended(io.now_ns(), counts);
+                        self.stats.snapshot_ended(io.now_ns(), counts);
                     }
-                    EngineEvent::ResilverBegan => self.tally.resilver_began(io.now_ns()),
+                    EngineEvent::ResilverBegan => self.stats.resilver_began(io.now_ns()),
                     EngineEvent::ResilverEnded {
                         bytes_missed,
                         bytes_moved,
                     } => self
-                        .tally
+                        .stats
                         .resilver_ended(io.now_ns(), bytes_missed, bytes_moved),
-                    EngineEvent::Broken(why) => self.fail(io, why),
-                    EngineEvent::Gone => self.stage = Stage::Over,
+                    EngineEvent::Failed(reason) => self.fail(io, reason),
+                    EngineEvent::Stopped => self.stage = Stage::Over,
                 }
             }
             // Continue with the events that the handlers have produced.
@@ -220,8 +224,8 @@ impl<E: Engine> Load<E> {
         self.events = events;
     }
 
-    fn fail(&mut self, io: &mut dyn Driver, why: String) {
-        self.problem.get_or_insert(why);
+    fn fail(&mut self, io: &mut dyn Driver, reason: String) {
+        self.problem.get_or_insert(reason);
         self.stop(io);
     }
 
@@ -231,7 +235,7 @@ impl<E: Engine> Load<E> {
         }
         self.stage = Stage::Stopping;
         self.parked.clear();
-        arm(io, TIMER_LET_GO, PATIENCE_NS);
+        arm(io, TIMER_STOP, TIMEOUT_NS);
         self.engine.stop(io, &mut self.events);
     }
 
@@ -244,9 +248,9 @@ impl<E: Engine> Load<E> {
             .size
             .map_or(size_blocks, |bytes| bytes / u64::from(BLOCK_BYTES));
         if wanted > size_blocks {
-            let why =
+            let reason =
                 format!("--size needs {wanted} blocks, but the device has only {size_blocks}");
-            return self.fail(io, why);
+            return self.fail(io, reason);
         }
         let io_blocks = options.bs / BLOCK_BYTES;
         let pattern = Pattern::new(
@@ -257,27 +261,28 @@ impl<E: Engine> Load<E> {
             options.seed,
         );
         let Some(pattern) = pattern else {
-            let why = format!("a request of {io_blocks} blocks does not fit into {wanted} blocks");
-            return self.fail(io, why);
+            let reason =
+                format!("a request of {io_blocks} blocks does not fit into {wanted} blocks");
+            return self.fail(io, reason);
         };
-        let places_count = pattern.places_count();
+        let range_count = pattern.range_count();
         if let Some(path) = &options.verify {
-            if places_count <= u64::from(options.iodepth) {
-                let why = format!(
+            if range_count <= u64::from(options.iodepth) {
+                let reason = format!(
                     "--verify needs more ranges than --iodepth, but there are only \
-                         {places_count}; use a smaller --bs"
+                         {range_count}; use a smaller --bs"
                 );
-                return self.fail(io, why);
+                return self.fail(io, reason);
             }
-            match Ledger::open(path, io_blocks, places_count) {
+            match Ledger::open(path, io_blocks, range_count) {
                 Ok(ledger) => self.ledger = Some(ledger),
-                Err(why) => return self.fail(io, format!("{why:#}")),
+                Err(reason) => return self.fail(io, format!("{reason:#}")),
             }
         }
-        self.left = options.once.then_some(places_count);
+        self.left = options.once.then_some(range_count);
         self.pattern = Some(pattern);
-        if let Err(why) = self.make_slots(io) {
-            return self.fail(io, why);
+        if let Err(reason) = self.make_slots(io) {
+            return self.fail(io, reason);
         }
         if self.options.once {
             self.stage = Stage::Measuring;
@@ -299,21 +304,21 @@ impl<E: Engine> Load<E> {
         };
         let take = || {
             io.arena()
-                .take_as_guest(options.bs)
+                .take_unreserved(options.bs)
                 .ok_or("the buffer arena is too small")
         };
         let mut state = options.seed;
         for _ in 0..options.iodepth {
             let mut slot = Slot::default();
             if reads {
-                slot.read = Some(Body::Read(take()?));
+                slot.read = Some(Payload::Read(take()?));
             }
             if writes {
                 let mut data = take()?;
                 for word in data.bytes_mut().chunks_exact_mut(8) {
                     word.copy_from_slice(&splitmix64(&mut state).to_le_bytes());
                 }
-                slot.write = Some(Body::Write(data.freeze()));
+                slot.write = Some(Payload::Write(data.freeze()));
             }
             self.slots.push(slot);
         }
@@ -339,43 +344,43 @@ impl<E: Engine> Load<E> {
             .pattern
             .as_mut()
             .expect("the pattern is created when the engine is ready");
-        let (way, lba) = match &mut self.ledger {
+        let (direction, lba) = match &mut self.ledger {
             None => pattern.next(),
             Some(ledger) => loop {
                 let next = pattern.next();
-                if ledger.take(next.1) {
+                if ledger.reserve(next.1) {
                     break next;
                 }
             },
         };
-        let place = &mut self.slots[slot as usize];
-        let mut body = match way {
-            Way::Read => place.read.take(),
-            Way::Write => place.write.take(),
+        let slot_state = &mut self.slots[slot as usize];
+        let mut payload = match direction {
+            Direction::Read => slot_state.read.take(),
+            Direction::Write => slot_state.write.take(),
         };
-        if let (Some(ledger), Way::Write) = (&mut self.ledger, way) {
-            drop(body);
+        if let (Some(ledger), Direction::Write) = (&mut self.ledger, direction) {
+            drop(payload);
             let mut data = io
                 .arena()
                 .take(self.options.bs)
                 .expect("the previous buffer was just freed");
             ledger.fill(lba, data.bytes_mut());
-            body = Some(Body::Write(data.freeze()));
+            payload = Some(Payload::Write(data.freeze()));
         }
-        (place.lba, place.since_ns) = (lba, io.now_ns());
-        let ask = Ask {
+        (slot_state.lba, slot_state.since_ns) = (lba, io.now_ns());
+        let request = IoRequest {
             slot,
             lba,
             blocks: self.options.bs / BLOCK_BYTES,
-            body: body.expect("a free slot has its buffers"),
+            payload: payload.expect("a free slot has its buffers"),
         };
-        self.submit(io, ask);
+        self.submit(io, request);
     }
 
-    fn submit(&mut self, io: &mut dyn Driver, ask: Ask) {
+    fn submit(&mut self, io: &mut dyn Driver, request: IoRequest) {
         self.in_flight += 1;
-        if let Err(ask) = self.engine.submit(io, ask) {
-            self.parked.push(ask);
+        if let Err(request) = self.engine.submit(io, request) {
+            self.parked.push(request);
         }
     }
 
@@ -388,51 +393,56 @@ impl<E: Engine> Load<E> {
         self.unflushed == 0
     }
 
-    fn on_done(&mut self, io: &mut dyn Driver, slot: u32, body: Body, fault: Option<String>) {
+    fn on_done(&mut self, io: &mut dyn Driver, slot: u32, payload: Payload, fault: Option<String>) {
         self.in_flight -= 1;
         let now_ns = io.now_ns();
-        let place = &mut self.slots[slot as usize];
-        let (way, since_ns) = (body.way(), place.since_ns);
-        let (wrote, flushed) = (matches!(body, Body::Write(_)), matches!(body, Body::Flush));
-        let lba = place.lba;
-        let wrong = match (&self.ledger, &body) {
-            (Some(ledger), Body::Read(data)) if fault.is_none() => ledger.judge(lba, data.bytes()),
+        let slot_state = &mut self.slots[slot as usize];
+        let (direction, since_ns) = (payload.direction(), slot_state.since_ns);
+        let (wrote, flushed) = (
+            matches!(payload, Payload::Write(_)),
+            matches!(payload, Payload::Flush),
+        );
+        let lba = slot_state.lba;
+        let wrong = match (&self.ledger, &payload) {
+            (Some(ledger), Payload::Read(data)) if fault.is_none() => {
+                ledger.verify(lba, data.bytes())
+            }
             _ => None,
         };
-        match body {
-            Body::Read(_) => place.read = Some(body),
-            Body::Write(_) => place.write = Some(body),
-            Body::Flush => {}
+        match payload {
+            Payload::Read(_) => slot_state.read = Some(payload),
+            Payload::Write(_) => slot_state.write = Some(payload),
+            Payload::Flush => {}
         }
-        if let Some(why) = fault {
+        if let Some(reason) = fault {
             // Requests that are aborted by the stop do not count as failures.
             if self.stage != Stage::Stopping {
-                self.tally.failed += 1;
-                self.fail(io, format!("a request failed: {why}"));
+                self.stats.failed += 1;
+                self.fail(io, format!("a request failed: {reason}"));
             }
             return;
         }
-        if let Some(why) = wrong {
-            self.tally.failed += 1;
-            return self.fail(io, why);
+        if let Some(reason) = wrong {
+            self.stats.failed += 1;
+            return self.fail(io, reason);
         }
         if let Some(ledger) = &mut self.ledger
             && !flushed
         {
-            ledger.give_back(lba, wrote);
+            ledger.release(lba, wrote);
         }
         if wrote && self.is_working() && self.wants_flush() {
-            let ask = Ask {
+            let request = IoRequest {
                 slot,
                 lba: 0,
                 blocks: 1,
-                body: Body::Flush,
+                payload: Payload::Flush,
             };
-            return self.submit(io, ask);
+            return self.submit(io, request);
         }
         if self.stage == Stage::Measuring {
             let connection = (slot % self.engine.connections()) as usize;
-            self.tally.note(way, since_ns, now_ns, connection);
+            self.stats.record(direction, since_ns, now_ns, connection);
         }
         self.start(io, slot);
         if self.left == Some(0) && self.stage == Stage::Measuring && self.in_flight == 0 {
@@ -453,7 +463,7 @@ impl<E: Engine> Load<E> {
                     format!("the {} did not become ready within 30 s", E::NAME),
                 );
             }
-            (TIMER_LET_GO, Stage::Stopping) => {
+            (TIMER_STOP, Stage::Stopping) => {
                 self.problem
                     .get_or_insert_with(|| format!("the {} did not stop within 30 s", E::NAME));
                 self.stage = Stage::Over;
@@ -463,9 +473,9 @@ impl<E: Engine> Load<E> {
     }
 
     fn retry_parked(&mut self, io: &mut dyn Driver) {
-        for ask in std::mem::take(&mut self.parked) {
-            if let Err(ask) = self.engine.submit(io, ask) {
-                self.parked.push(ask);
+        for request in std::mem::take(&mut self.parked) {
+            if let Err(request) = self.engine.submit(io, request) {
+                self.parked.push(request);
             }
         }
     }
@@ -474,20 +484,20 @@ impl<E: Engine> Load<E> {
 impl<E: Engine> App for Load<E> {
     fn on_completion(&mut self, io: &mut dyn Driver, completion: Completion) {
         let mut events = std::mem::take(&mut self.events);
-        match (completion.token.room, &completion.event) {
-            (ROOM_LOAD, Event::Timer(_)) => self.on_timer(io, completion.token.value),
-            (ROOM_LOAD, _) => self.engine.on_rung(io, &mut events),
+        match (completion.token.owner, &completion.event) {
+            (OWNER_LOAD, Event::Timer(_)) => self.on_timer(io, completion.token.value),
+            (OWNER_LOAD, _) => self.engine.on_doorbell(io, &mut events),
             _ => self.engine.on_completion(io, completion, &mut events),
         }
         self.take_events(io, events);
     }
 
-    fn on_turn_end(&mut self, io: &mut dyn Driver) {
+    fn on_iteration_end(&mut self, io: &mut dyn Driver) {
         if !self.parked.is_empty() {
             self.retry_parked(io);
         }
         let mut events = std::mem::take(&mut self.events);
-        self.engine.on_turn_end(io, &mut events);
+        self.engine.on_iteration_end(io, &mut events);
         self.take_events(io, events);
     }
 
@@ -500,7 +510,7 @@ fn arm(io: &mut dyn Driver, value: u64, in_ns: u64) {
     let at_ns = io.now_ns() + in_ns;
     io.arm(
         Token {
-            room: ROOM_LOAD,
+            owner: OWNER_LOAD,
             index: 0,
             value,
         },

@@ -23,7 +23,9 @@ use options::LoadOptions;
 use serde::Serialize;
 use serve::ServeOptions;
 use std::process::ExitCode;
-use suite::{BucketOptions, CrowdOptions, OpenOptions, ScaleOptions, StoreOptions, SuiteOptions};
+use suite::{
+    BucketOptions, MockDaemonOptions, OpenOptions, ScaleOptions, StoreOptions, SuiteOptions,
+};
 
 #[derive(Debug, Parser)]
 #[command(
@@ -69,7 +71,7 @@ enum Verb {
     #[command(hide = true)]
     OpenStore(OpenOptions),
     #[command(hide = true, name = "crowd")]
-    Crowd(CrowdOptions),
+    MockDaemons(MockDaemonOptions),
     /// Measure the data path and metad against their performance targets, and write a report
     Suite(SuiteOptions),
 }
@@ -79,8 +81,8 @@ fn main() -> ExitCode {
     let done = init_logging(&cli.log).and_then(|()| run(cli.verb));
     match done {
         Ok(()) => ExitCode::SUCCESS,
-        Err(why) => {
-            eprintln!("ubs-bench: {why:#}");
+        Err(reason) => {
+            eprintln!("ubs-bench: {reason:#}");
             ExitCode::from(1)
         }
     }
@@ -115,7 +117,7 @@ fn run(verb: Verb) -> Result<()> {
         Verb::Bucket(options) => suite::run_bucket(&options),
         Verb::Scale(options) => suite::run_scale(&options),
         Verb::OpenStore(options) => suite::open_store(&options),
-        Verb::Crowd(options) => suite::play_crowd(&options),
+        Verb::MockDaemons(options) => suite::run_mock_daemons(&options),
         Verb::Suite(options) => suite::run(&options),
     }
 }

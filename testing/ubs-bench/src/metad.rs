@@ -6,7 +6,7 @@ use control_api::client::{ClientConfig, MetadClient, MetadError};
 use control_api::{Filter, Reporter};
 use control_state::{HostId, NewHost};
 use reactor::Mailbox;
-use shardmap::generations::{SnapshotNews, VolumeGenerations};
+use shardmap::generations::{SnapshotReport, VolumeGenerations};
 use shardmap::grant::{MembershipRequest, SliceAddress};
 use shardmap::units::{Epoch, Generation, VolumeId};
 use std::thread::JoinHandle;
@@ -21,7 +21,7 @@ const ATTEMPTS_MAX: u32 = 50;
 const ATTEMPT_PAUSE: Duration = Duration::from_millis(200);
 
 #[derive(Debug)]
-pub(crate) enum Word {
+pub(crate) enum MetadMessage {
     /// The response to [`Request::Membership`].
     Answer(MetadAnswer),
     /// The volume's current head generation and snapshots.
@@ -36,13 +36,13 @@ pub(crate) enum Request {
     /// Changes the in-sync set. The response arrives through the mailbox.
     Membership(MembershipRequest),
     /// Reports the progress of a snapshot. There is no response.
-    Snapshot(SnapshotNews),
+    Snapshot(SnapshotReport),
     /// Detaches the volume. The thread then exits.
     Detach(Epoch),
 }
 
 #[derive(Debug)]
-pub(crate) struct Taken {
+pub(crate) struct Attachment {
     pub(crate) grant: AttachGrant,
     slices: Vec<SliceAddress>,
     pub(crate) host: HostId,
@@ -58,13 +58,13 @@ pub(crate) struct Metad {
 
 impl Metad {
     /// Starts the thread, which attaches the volume. It first registers a host, unless `registered` names one.
-    pub(crate) fn take(
+    pub(crate) fn attach(
         options: &VolumeOptions,
         registered: Option<HostId>,
-        words: Mailbox<Word>,
-    ) -> Result<(Self, Taken)> {
-        let (requests, requests_in) = mpsc::channel(REQUESTS_MAX);
-        let (taken, taken_in) = std::sync::mpsc::sync_channel(1);
+        mailbox: Mailbox<MetadMessage>,
+    ) -> Result<(Self, Attachment)> {
+        let (requests, requests_rx) = mpsc::channel(REQUESTS_MAX);
+        let (attachment, attachment_rx) = std::sync::mpsc::sync_channel(1);
         let options = options.clone();
         let body = move || {
             let runtime = tokio::runtime::Builder::new_current_thread()
@@ -74,13 +74,13 @@ impl Metad {
             let set = tokio::task::LocalSet::new();
             set.block_on(
                 &runtime,
-                serve(options, registered, taken, requests_in, words),
+                serve(options, registered, attachment, requests_rx, mailbox),
             );
         };
         let thread = std::thread::Builder::new()
             .name("metad".into())
             .spawn(body)?;
-        let grant = taken_in.recv().context("the metad thread died")??;
+        let grant = attachment_rx.recv().context("the metad thread died")??;
         Ok((
             Self {
                 requests,
@@ -98,7 +98,7 @@ impl Metad {
     }
 
     /// Reports the detach to metad, and waits for the thread to finish.
-    pub(crate) fn let_go(&mut self, epoch: Epoch) {
+    pub(crate) fn detach(&mut self, epoch: Epoch) {
         self.send(Request::Detach(epoch));
         if let Some(thread) = self.thread.take()
             && thread.join().is_err()
@@ -111,16 +111,22 @@ impl Metad {
 async fn serve(
     options: VolumeOptions,
     registered: Option<HostId>,
-    taken: std::sync::mpsc::SyncSender<Result<Taken>>,
+    attachment: std::sync::mpsc::SyncSender<Result<Attachment>>,
     mut requests: mpsc::Receiver<Request>,
-    words: Mailbox<Word>,
+    mailbox: Mailbox<MetadMessage>,
 ) {
     let program = concat!("ubs-bench/", env!("CARGO_PKG_VERSION"));
     let client = MetadClient::new(ClientConfig::new(options.metad.clone(), program));
     let attached = attach(&client, &options, registered).await;
     let ours = attached.as_ref().ok();
-    let ours = ours.map(|taken| (taken.grant.volume, taken.host, taken.slices.clone()));
-    if taken.send(attached).is_err() {
+    let ours = ours.map(|attachment| {
+        (
+            attachment.grant.volume,
+            attachment.host,
+            attachment.slices.clone(),
+        )
+    });
+    if attachment.send(attached).is_err() {
         return;
     }
     let Some((volume, host, slices)) = ours else {
@@ -136,34 +142,37 @@ async fn serve(
         volume,
         host,
         slices,
-        words.clone(),
+        mailbox.clone(),
     ));
     if let Some(every) = options.snapshot_every {
-        let (client, words) = (client.clone(), words.clone());
+        let (client, mailbox) = (client.clone(), mailbox.clone());
         // The task ends when this function returns.
         tokio::task::spawn_local(async move {
             let every = Duration::from_secs_f64(every);
-            if let Err(why) = make_snapshots(&client, volume, host, every, &words).await {
+            if let Err(why) = take_snapshots(&client, volume, host, every, &mailbox).await {
                 tracing::warn!(%why, "stopped taking snapshots");
             }
         });
     }
     while let Some(request) = requests.recv().await {
         match request {
-            Request::Membership(ask) => {
-                let answer = client.change_membership(&ask).await;
-                send(&words, Word::Answer(MetadAnswer::of(ask, answer.ok())));
+            Request::Membership(change) => {
+                let answer = client.change_membership(&change).await;
+                send(
+                    &mailbox,
+                    MetadMessage::Answer(MetadAnswer::of(change, answer.ok())),
+                );
             }
-            Request::Snapshot(news) => {
-                client.record_snapshot(news).await; // the client logs any failure
+            Request::Snapshot(report) => {
+                client.record_snapshot(report).await; // the client logs any failure
             }
             Request::Detach(epoch) => return detach(&client, volume, epoch).await,
         }
     }
 }
 
-fn send(words: &Mailbox<Word>, word: Word) {
-    if words.send(word).is_err() {
+fn send(mailbox: &Mailbox<MetadMessage>, message: MetadMessage) {
+    if mailbox.send(message).is_err() {
         tracing::warn!("the reactor's mailbox is full");
     }
 }
@@ -174,32 +183,32 @@ async fn follow_slices(
     volume: VolumeId,
     host: HostId,
     mut slices: Vec<SliceAddress>,
-    words: Mailbox<Word>,
+    mailbox: Mailbox<MetadMessage>,
 ) {
     let mut after = 0;
     loop {
-        let desire = match client.watch_attachments(host, after).await {
-            Ok(desire) => desire,
+        let desired = match client.watch_attachments(host, after).await {
+            Ok(desired) => desired,
             Err(why) => return tracing::warn!(%why, "stopped following the addresses of stores"),
         };
-        after = desire.index;
-        let ours = desire.volumes.into_iter().find(|v| v.volume == volume);
+        after = desired.index;
+        let ours = desired.volumes.into_iter().find(|v| v.volume == volume);
         let Some(ours) = ours else { return };
         if ours.slices != slices {
             slices.clone_from(&ours.slices);
-            send(&words, Word::Slices(volume, ours.slices));
+            send(&mailbox, MetadMessage::Slices(volume, ours.slices));
         }
     }
 }
 
 /// Takes a snapshot at every interval, and forwards the new generations to the reactor. When the snapshot is complete,
 /// deletes the previous snapshot of this run.
-async fn make_snapshots(
+async fn take_snapshots(
     client: &MetadClient,
     volume: VolumeId,
     host: HostId,
     every: Duration,
-    words: &Mailbox<Word>,
+    mailbox: &Mailbox<MetadMessage>,
 ) -> Result<(), MetadError> {
     let run = Uuid::new_v4().simple();
     let mut due = tokio::time::interval(every);
@@ -212,12 +221,12 @@ async fn make_snapshots(
         client.create_snapshot([volume].into(), name).await?;
         let mut created: Option<Generation> = None;
         loop {
-            let desire = client.watch_attachments(host, after).await?;
-            after = desire.index;
-            let ours = desire.volumes.into_iter().find(|v| v.volume == volume);
+            let desired = client.watch_attachments(host, after).await?;
+            after = desired.index;
+            let ours = desired.volumes.into_iter().find(|v| v.volume == volume);
             let Some(ours) = ours else { return Ok(()) };
             let pending = ours.generations.pending();
-            send(words, Word::Generations(ours.generations));
+            send(mailbox, MetadMessage::Generations(ours.generations));
             // Only one snapshot can be pending, and only this host can complete it.
             created = created.or(pending);
             if let (Some(created), None) = (created, pending) {
@@ -231,7 +240,7 @@ async fn make_snapshots(
 }
 
 async fn detach(client: &MetadClient, volume: VolumeId, epoch: Epoch) {
-    if let Err(why) = client.want_detached(volume).await {
+    if let Err(why) = client.request_detach(volume).await {
         tracing::warn!(%why, "cannot request the detach from metad");
     }
     if let Err(why) = client.detach(volume, epoch).await {
@@ -243,7 +252,7 @@ async fn attach(
     client: &MetadClient,
     options: &VolumeOptions,
     registered: Option<HostId>,
-) -> Result<Taken> {
+) -> Result<Attachment> {
     // The same name gives the same identity, so that repeated runs do not accumulate hosts.
     let uuid = Uuid::from_u128(name_hash(&options.host));
     let host_nqn = format!("nqn.2026-01.io.ublkstor:clientd:{uuid}");
@@ -266,7 +275,7 @@ async fn attach(
     let found = client.volumes(filter).await?.list;
     let volume = found.first().map(|view| view.id);
     let volume = volume.ok_or_else(|| anyhow!("there is no volume \"{}\"", options.volume))?;
-    client.want_attached(volume, host).await?;
+    client.request_attach(volume, host).await?;
     let mut attempts = 0;
     let grant = loop {
         match client.attach(volume, host).await {
@@ -278,7 +287,7 @@ async fn attach(
         }
         tokio::time::sleep(ATTEMPT_PAUSE).await;
     };
-    Ok(Taken {
+    Ok(Attachment {
         slices: grant.slices.clone(),
         grant: AttachGrant::new(grant, Knobs::default()),
         host,

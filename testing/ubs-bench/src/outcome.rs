@@ -1,7 +1,7 @@
 //! Collects the statistics of a load, and presents them as JSON or as a table.
 
 use crate::options::LoadOptions;
-use crate::pattern::{Rw, Way};
+use crate::pattern::{Direction, Rw};
 use hdrhistogram::Histogram;
 use serde::{Deserialize, Serialize};
 use tabled::builder::Builder;
@@ -65,7 +65,7 @@ pub(crate) struct SnapshotsOutcome {
     pub(crate) p99_us_during: f64,
     pub(crate) max_us_during: f64,
     #[serde(rename = "p99_us_beside")]
-    pub(crate) p99_us_beside: f64,
+    pub(crate) p99_us_outside: f64,
 }
 
 /// The size and duration of a resilver, and its effect on the load.
@@ -107,30 +107,30 @@ impl Outcome {
 
 /// The statistics that are collected as requests complete.
 #[derive(Debug)]
-pub(crate) struct Tally {
+pub(crate) struct Stats {
     reads: Histogram<u64>,
     writes: Histogram<u64>,
     per_connection: Vec<u64>,
     last_ns: Option<u64>,
     longest_gap_ns: u64,
     pub(crate) failed: u64,
-    resilver: Option<ResilverTally>,
-    snapshots: SnapshotTally,
+    resilver: Option<ResilverStats>,
+    snapshots: SnapshotStats,
 }
 
 /// The durations of snapshots, and the request latencies during and outside them.
 #[derive(Debug)]
-struct SnapshotTally {
+struct SnapshotStats {
     /// The start time of the snapshot in progress.
     began_ns: Option<u64>,
     times: Histogram<u64>,
     during: Histogram<u64>,
-    beside: Histogram<u64>,
+    outside: Histogram<u64>,
 }
 
 /// Latencies during a resilver and after it.
 #[derive(Debug)]
-struct ResilverTally {
+struct ResilverStats {
     began_ns: u64,
     ended: Option<ResilverEnd>,
     during: Histogram<u64>,
@@ -146,7 +146,7 @@ struct ResilverEnd {
 
 /// The counters that are sampled at the start and at the end of the measurement.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Gauges {
+pub(crate) struct Counters {
     pub(crate) at_ns: u64,
     pub(crate) own_cpu_ns: u64,
     pub(crate) peer_cpu_ns: u64,
@@ -154,7 +154,7 @@ pub(crate) struct Gauges {
     pub(crate) enters: u64,
 }
 
-impl Tally {
+impl Stats {
     pub(crate) fn new(connections: u32) -> Self {
         Self {
             reads: latencies(),
@@ -164,11 +164,11 @@ impl Tally {
             longest_gap_ns: 0,
             failed: 0,
             resilver: None,
-            snapshots: SnapshotTally {
+            snapshots: SnapshotStats {
                 began_ns: None,
                 times: latencies(),
                 during: latencies(),
-                beside: latencies(),
+                outside: latencies(),
             },
         }
     }
@@ -188,7 +188,7 @@ impl Tally {
 
     /// Records the start of a resilver.
     pub(crate) fn resilver_began(&mut self, now_ns: u64) {
-        self.resilver = Some(ResilverTally {
+        self.resilver = Some(ResilverStats {
             began_ns: now_ns,
             ended: None,
             during: latencies(),
@@ -208,7 +208,13 @@ impl Tally {
     }
 
     /// Records the completion of a request that started at `since_ns`.
-    pub(crate) fn note(&mut self, way: Way, since_ns: u64, now_ns: u64, connection: usize) {
+    pub(crate) fn record(
+        &mut self,
+        direction: Direction,
+        since_ns: u64,
+        now_ns: u64,
+        connection: usize,
+    ) {
         let gap_ns = self.last_ns.map_or(0, |last_ns| now_ns - last_ns);
         self.longest_gap_ns = self.longest_gap_ns.max(gap_ns);
         self.last_ns = Some(now_ns);
@@ -223,12 +229,12 @@ impl Tally {
         }
         let into = match self.snapshots.began_ns {
             Some(_) => &mut self.snapshots.during,
-            None => &mut self.snapshots.beside,
+            None => &mut self.snapshots.outside,
         };
         into.saturating_record(latency_ns.max(1));
-        match way {
-            Way::Read => self.reads.saturating_record(latency_ns.max(1)),
-            Way::Write => self.writes.saturating_record(latency_ns.max(1)),
+        match direction {
+            Direction::Read => self.reads.saturating_record(latency_ns.max(1)),
+            Direction::Write => self.writes.saturating_record(latency_ns.max(1)),
         }
     }
 
@@ -241,8 +247,8 @@ impl Tally {
         &self,
         engine: &str,
         options: &LoadOptions,
-        begin: Gauges,
-        end: Gauges,
+        begin: Counters,
+        end: Counters,
         processors: usize,
     ) -> Outcome {
         let seconds = float(end.at_ns - begin.at_ns) / 1e9;
@@ -295,7 +301,7 @@ impl Tally {
     }
 }
 
-impl ResilverTally {
+impl ResilverStats {
     fn outcome(&self, until_ns: u64) -> Option<ResilverOutcome> {
         let ended = self.ended?;
         let during_s = float(ended.at_ns - self.began_ns) / 1e9;
@@ -314,7 +320,7 @@ impl ResilverTally {
     }
 }
 
-impl SnapshotTally {
+impl SnapshotStats {
     /// Returns the snapshot statistics, or `None` if no snapshot was counted.
     fn outcome(&self) -> Option<SnapshotsOutcome> {
         let p99_us = |of: &Histogram<u64>| float(of.value_at_percentile(99.0)) / 1e3;
@@ -324,7 +330,7 @@ impl SnapshotTally {
             max_ms: float(self.times.max()) / 1e6,
             p99_us_during: p99_us(&self.during),
             max_us_during: float(self.during.max()) / 1e3,
-            p99_us_beside: p99_us(&self.beside),
+            p99_us_outside: p99_us(&self.outside),
         })
     }
 }
@@ -367,7 +373,7 @@ pub(crate) fn table(outcome: &Outcome) -> String {
         format!(
             "\n{} snapshots: p50 {:.2} ms, max {:.2} ms; p99 of requests meanwhile {:.1} µs, max \
              {:.1} µs; p99 outside snapshots {:.1} µs",
-            s.count, s.p50_ms, s.max_ms, s.p99_us_during, s.max_us_during, s.p99_us_beside
+            s.count, s.p50_ms, s.max_ms, s.p99_us_during, s.max_us_during, s.p99_us_outside
         )
     });
     format!(
@@ -408,19 +414,19 @@ mod test {
 
     fn sample() -> Outcome {
         let options = options(&["--rw", "randrw", "--bs", "8k", "--peer-pid", "1"]);
-        let mut tally = Tally::new(2);
+        let mut stats = Stats::new(2);
         for n in 1..=1000u64 {
-            tally.note(Way::Read, 0, n * 1000, usize::from(n > 400));
+            stats.record(Direction::Read, 0, n * 1000, usize::from(n > 400));
         }
-        tally.note(Way::Write, 8_995_000, 9_000_000, 0);
-        let end = Gauges {
+        stats.record(Direction::Write, 8_995_000, 9_000_000, 0);
+        let end = Counters {
             at_ns: 2_000_000_000,
             own_cpu_ns: 1001 * 2000,
             peer_cpu_ns: 1001 * 500,
             busy_ns: 1001 * 2500 + 1_000_000_000,
             enters: 2002,
         };
-        tally.outcome("target", &options, Gauges::default(), end, 2)
+        stats.outcome("target", &options, Counters::default(), end, 2)
     }
 
     #[test]
@@ -448,21 +454,22 @@ mod test {
     #[test]
     fn requests_during_and_after_a_resilver_are_counted_separately() {
         let options = options(&["--rw", "randwrite"]);
-        let mut tally = Tally::new(1);
-        tally.note(Way::Write, 0, 50_000, 0);
-        tally.resilver_began(1_000_000_000);
-        tally.note(Way::Write, 1_000_000_000, 1_000_200_000, 0);
-        let end = Gauges {
+        let mut stats = Stats::new(1);
+        stats.record(Direction::Write, 0, 50_000, 0);
+        stats.resilver_began(1_000_000_000);
+        stats.record(Direction::Write, 1_000_000_000, 1_000_200_000, 0);
+        let end = Counters {
             at_ns: 4_000_000_000,
-            ..Gauges::default()
+            ..Counters::default()
         };
-        let outcome = |tally: &Tally| tally.outcome("volume", &options, Gauges::default(), end, 2);
-        assert_eq!(outcome(&tally).resilver, None, "it has not ended");
-        tally.resilver_ended(2_000_000_000, 4096, 8192);
+        let outcome =
+            |stats: &Stats| stats.outcome("volume", &options, Counters::default(), end, 2);
+        assert_eq!(outcome(&stats).resilver, None, "it has not ended");
+        stats.resilver_ended(2_000_000_000, 4096, 8192);
         for _ in 0..4 {
-            tally.note(Way::Write, 2_000_000_000, 2_000_100_000, 0);
+            stats.record(Direction::Write, 2_000_000_000, 2_000_100_000, 0);
         }
-        let found = outcome(&tally).resilver.unwrap();
+        let found = outcome(&stats).resilver.unwrap();
         assert_eq!((found.bytes_missed, found.bytes_moved), (4096, 8192));
         assert!((found.seconds - 1.0).abs() < 1e-9);
         assert!((found.iops_during - 1.0).abs() < 1e-9);
@@ -473,41 +480,41 @@ mod test {
     #[test]
     fn requests_during_and_outside_a_snapshot_are_counted_separately() {
         let options = options(&["--rw", "randwrite"]);
-        let mut tally = Tally::new(1);
-        let (begin, end) = (Gauges::default(), Gauges::default());
-        let outcome = |tally: &Tally| tally.outcome("volume", &options, begin, end, 2).snapshots;
-        tally.note(Way::Write, 0, 50_000, 0);
-        tally.snapshot_began(1_000_000);
-        tally.note(Way::Write, 1_000_000, 1_200_000, 0);
-        tally.snapshot_began(1_300_000);
-        assert_eq!(outcome(&tally), None, "it has not ended");
-        tally.snapshot_ended(3_000_000, true);
-        tally.snapshot_ended(4_000_000, true);
-        tally.note(Way::Write, 5_000_000, 5_100_000, 0);
-        let found = outcome(&tally).unwrap();
+        let mut stats = Stats::new(1);
+        let (begin, end) = (Counters::default(), Counters::default());
+        let outcome = |stats: &Stats| stats.outcome("volume", &options, begin, end, 2).snapshots;
+        stats.record(Direction::Write, 0, 50_000, 0);
+        stats.snapshot_began(1_000_000);
+        stats.record(Direction::Write, 1_000_000, 1_200_000, 0);
+        stats.snapshot_began(1_300_000);
+        assert_eq!(outcome(&stats), None, "it has not ended");
+        stats.snapshot_ended(3_000_000, true);
+        stats.snapshot_ended(4_000_000, true);
+        stats.record(Direction::Write, 5_000_000, 5_100_000, 0);
+        let found = outcome(&stats).unwrap();
         assert_eq!(found.count, 1);
         assert!((found.p50_ms - 2.0).abs() < 0.01);
         assert!((found.p99_us_during - 200.0).abs() < 1.0);
-        assert!((found.p99_us_beside - 100.0).abs() < 1.0);
+        assert!((found.p99_us_outside - 100.0).abs() < 1.0);
     }
 
     #[test]
     fn a_snapshot_that_ends_outside_the_measured_time_does_not_count() {
         let options = options(&["--rw", "randwrite"]);
-        let mut tally = Tally::new(1);
-        let (begin, end) = (Gauges::default(), Gauges::default());
-        let outcome = |tally: &Tally| tally.outcome("volume", &options, begin, end, 2).snapshots;
-        tally.snapshot_began(1_000_000);
-        tally.snapshot_ended(9_000_000, false);
-        assert_eq!(outcome(&tally), None);
+        let mut stats = Stats::new(1);
+        let (begin, end) = (Counters::default(), Counters::default());
+        let outcome = |stats: &Stats| stats.outcome("volume", &options, begin, end, 2).snapshots;
+        stats.snapshot_began(1_000_000);
+        stats.snapshot_ended(9_000_000, false);
+        assert_eq!(outcome(&stats), None);
         // The snapshot has ended although it was not counted, so this request is outside any snapshot.
-        tally.note(Way::Write, 10_000_000, 10_100_000, 0);
-        tally.snapshot_began(11_000_000);
-        tally.snapshot_ended(13_000_000, true);
-        let found = outcome(&tally).unwrap();
+        stats.record(Direction::Write, 10_000_000, 10_100_000, 0);
+        stats.snapshot_began(11_000_000);
+        stats.snapshot_ended(13_000_000, true);
+        let found = outcome(&stats).unwrap();
         assert_eq!(found.count, 1);
         assert!((found.max_ms - 2.0).abs() < 0.01);
-        assert!((found.p99_us_beside - 100.0).abs() < 1.0);
+        assert!((found.p99_us_outside - 100.0).abs() < 1.0);
     }
 
     #[test]
@@ -521,11 +528,11 @@ mod test {
     #[test]
     fn a_run_without_completions_does_not_divide_by_zero() {
         let options = options(&[]);
-        let end = Gauges {
+        let end = Counters {
             at_ns: 1,
-            ..Gauges::default()
+            ..Counters::default()
         };
-        let seen = Tally::new(1).outcome("target", &options, Gauges::default(), end, 2);
+        let seen = Stats::new(1).outcome("target", &options, Counters::default(), end, 2);
         assert!(seen.iops == 0.0 && seen.enters_per_io == 0.0 && seen.read_us.is_none());
     }
 }

@@ -40,7 +40,7 @@ impl Rw {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Way {
+pub(crate) enum Direction {
     Read,
     Write,
 }
@@ -50,8 +50,8 @@ pub(crate) struct Pattern {
     rw: Rw,
     read_percent: u8,
     io_blocks: u64,
-    places_count: u64,
-    next_place: u64,
+    range_count: u64,
+    next_index: u64,
     state: u64,
 }
 
@@ -66,40 +66,44 @@ impl Pattern {
         seed: u64,
     ) -> Option<Self> {
         let io_blocks = u64::from(io_blocks);
-        let places_count = size_blocks.checked_div(io_blocks)?;
-        (places_count > 0).then_some(Self {
+        let range_count = size_blocks.checked_div(io_blocks)?;
+        (range_count > 0).then_some(Self {
             rw,
             read_percent,
             io_blocks,
-            places_count,
-            next_place: 0,
+            range_count,
+            next_index: 0,
             state: seed,
         })
     }
 
     /// Returns the direction and the first block of the next request.
-    pub(crate) fn next(&mut self) -> (Way, u64) {
-        let place = if self.rw.is_random() {
-            self.below(self.places_count)
+    pub(crate) fn next(&mut self) -> (Direction, u64) {
+        let index = if self.rw.is_random() {
+            self.below(self.range_count)
         } else {
-            let place = self.next_place;
-            self.next_place = (place + 1) % self.places_count;
-            place
+            let index = self.next_index;
+            self.next_index = (index + 1) % self.range_count;
+            index
         };
-        let way = match self.rw {
-            Rw::Read | Rw::RandRead => Way::Read,
-            Rw::Write | Rw::RandWrite => Way::Write,
+        let direction = match self.rw {
+            Rw::Read | Rw::RandRead => Direction::Read,
+            Rw::Write | Rw::RandWrite => Direction::Write,
             Rw::RandMix => {
                 let reads = self.below(100) < u64::from(self.read_percent);
-                if reads { Way::Read } else { Way::Write }
+                if reads {
+                    Direction::Read
+                } else {
+                    Direction::Write
+                }
             }
         };
-        (way, place * self.io_blocks)
+        (direction, index * self.io_blocks)
     }
 
     /// Returns the number of requests that cover the range once.
-    pub(crate) const fn places_count(&self) -> u64 {
-        self.places_count
+    pub(crate) const fn range_count(&self) -> u64 {
+        self.range_count
     }
 
     /// Returns a random number below `n`. Multiply-shift has a negligible bias.
@@ -122,7 +126,7 @@ pub(crate) fn splitmix64(state: &mut u64) -> u64 {
 mod test {
     use super::*;
 
-    fn first(rw: Rw, seed: u64, count: usize) -> Vec<(Way, u64)> {
+    fn first(rw: Rw, seed: u64, count: usize) -> Vec<(Direction, u64)> {
         let mut pattern = Pattern::new(rw, 70, 4, 403, seed).expect("one request fits");
         (0..count).map(|_| pattern.next()).collect()
     }
@@ -145,14 +149,19 @@ mod test {
     #[test]
     fn sequential_requests_cover_the_range_and_wrap_around() {
         let seen = first(Rw::Write, 1, 101);
-        let wanted = (0..100).chain([0]).map(|place| (Way::Write, place * 4));
+        let wanted = (0..100)
+            .chain([0])
+            .map(|index| (Direction::Write, index * 4));
         assert_eq!(seen, wanted.collect::<Vec<_>>());
     }
 
     #[test]
     fn a_mix_has_the_requested_share_of_reads() {
         let seen = first(Rw::RandMix, 3, 10_000);
-        let reads = seen.iter().filter(|(way, _)| *way == Way::Read).count();
+        let reads = seen
+            .iter()
+            .filter(|(direction, _)| *direction == Direction::Read)
+            .count();
         assert!((6500..7500).contains(&reads), "{reads}");
     }
 

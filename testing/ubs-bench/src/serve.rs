@@ -8,7 +8,7 @@ use crate::cpu;
 use anyhow::{Context, Result, anyhow, bail};
 use clap::{Args, ValueEnum};
 use nvmf::target::{
-    AssociationId, Command, CommandId, CommandKind, Identity, NamespaceFacts, Namespaces, Reply,
+    AssociationId, Command, CommandId, CommandKind, Identity, NamespaceInfo, Namespaces, Reply,
     ReplyData, Status, Target, TargetConfig,
 };
 use reactor::{App, Completion, Driver, Mailbox, Token, UringConfig, UringDriver};
@@ -27,9 +27,9 @@ use store::{
 };
 use uuid::Uuid;
 
-const ROOM_TARGET: u8 = 1;
-const ROOM_STORE: u8 = 2;
-const ROOM_INPUT: u8 = 3;
+const OWNER_TARGET: u8 = 1;
+const OWNER_STORE: u8 = 2;
+const OWNER_INPUT: u8 = 3;
 /// The cluster ID of the stores that this server creates.
 const CLUSTER: Uuid = Uuid::from_u128(0xbe);
 /// This bit of a request ID marks the store request that creates the slice.
@@ -138,7 +138,7 @@ pub(crate) fn run(options: ServeOptions) -> Result<()> {
         .collect();
     // Each reactor drops its sender when it has sent its mailbox or has failed, which ends the iteration below.
     drop(entered);
-    listen_to_input(inputs.iter().collect())?;
+    read_stdin(inputs.iter().collect())?;
     for reactor in reactors {
         let ended = reactor.join();
         ended.map_err(|_| anyhow!("a reactor panicked; see above"))??;
@@ -169,8 +169,8 @@ impl ServeOptions {
 fn store_bytes(memory: &mut [u8], data: &[u8]) {
     const PIECE_BYTES: usize = 2048;
     assert_eq!(memory.len(), data.len());
-    let places = memory.chunks_mut(PIECE_BYTES);
-    for (to, from) in places.zip(data.chunks(PIECE_BYTES)) {
+    let pieces = memory.chunks_mut(PIECE_BYTES);
+    for (to, from) in pieces.zip(data.chunks(PIECE_BYTES)) {
         to.copy_from_slice(from);
     }
 }
@@ -181,14 +181,14 @@ fn serve(options: ServeOptions, entered: mpsc::Sender<Mailbox<Input>>) -> Result
         ..UringConfig::default()
     };
     let mut driver = UringDriver::new(config).context("cannot start io_uring")?;
-    let token = Token::of(ROOM_INPUT);
+    let token = Token::of(OWNER_INPUT);
     let input = Mailbox::new(16, driver.doorbell(token)?);
     entered.send(input.clone())?;
     drop(entered);
     let mut server = Server::new(&mut driver, options, input)?;
-    server.settle(&mut driver);
+    server.handle_events(&mut driver);
     while server.stage != Stage::Over {
-        driver.turn(&mut server);
+        driver.run_once(&mut server);
         if std::mem::take(&mut server.counters_wanted) {
             let counters = ServeCounters {
                 enters: driver.counters().enters,
@@ -202,7 +202,7 @@ fn serve(options: ServeOptions, entered: mpsc::Sender<Mailbox<Input>>) -> Result
     server.problem.map_or(Ok(()), |problem| bail!(problem))
 }
 
-fn listen_to_input(inputs: Vec<Mailbox<Input>>) -> Result<()> {
+fn read_stdin(inputs: Vec<Mailbox<Input>>) -> Result<()> {
     let body = move || {
         let ask = |input: &Mailbox<Input>| input.send(Input::Counters).is_ok();
         for line in std::io::stdin().lock().lines() {
@@ -239,7 +239,7 @@ impl Server {
                     };
                     Store::prepare(path, &prepare)?;
                 }
-                let at = (ROOM_STORE, 0);
+                let at = (OWNER_STORE, 0);
                 Disk::Store(Box::new(Store::open(io, at, path, CLUSTER, &mut events)?))
             }
         };
@@ -250,7 +250,7 @@ impl Server {
         };
         let in_memory = matches!(disk, Disk::Ram(_));
         let mut server = Self {
-            target: Target::new(TargetConfig::new(ROOM_TARGET, identity)),
+            target: Target::new(TargetConfig::new(OWNER_TARGET, identity)),
             served: Served {
                 disk,
                 size_blocks: options.size / u64::from(BLOCK_BYTES),
@@ -277,17 +277,17 @@ impl Server {
                 self.stage = Stage::Serving;
                 println!("listening on {bound} nqn {}", self.options.nqn);
             }
-            Err(why) => self.fail(why.to_string()),
+            Err(reason) => self.fail(reason.to_string()),
         }
     }
 
-    fn fail(&mut self, why: String) {
-        self.problem.get_or_insert(why);
+    fn fail(&mut self, reason: String) {
+        self.problem.get_or_insert(reason);
         self.stage = Stage::Over;
     }
 
     /// Handles the store's events, and passes its replies to the target.
-    fn settle(&mut self, io: &mut dyn Driver) {
+    fn handle_events(&mut self, io: &mut dyn Driver) {
         while !self.served.events.is_empty() {
             for event in std::mem::take(&mut self.served.events) {
                 match event {
@@ -300,7 +300,7 @@ impl Server {
                     StoreEvent::OpenFailed(fault) | StoreEvent::Poisoned(fault) => {
                         self.fail(fault.to_string());
                     }
-                    StoreEvent::Rotten { blocks } => {
+                    StoreEvent::Corrupt { blocks } => {
                         let first = blocks.first().map(ToString::to_string);
                         self.fail(first.unwrap_or_default());
                     }
@@ -325,9 +325,9 @@ impl Server {
 
 impl App for Server {
     fn on_completion(&mut self, io: &mut dyn Driver, completion: Completion) {
-        match completion.token.room {
-            ROOM_TARGET => self.target.on_completion(io, &mut self.served, completion),
-            ROOM_STORE => {
+        match completion.token.owner {
+            OWNER_TARGET => self.target.on_completion(io, &mut self.served, completion),
+            OWNER_STORE => {
                 let Disk::Store(store) = &mut self.served.disk else {
                     unreachable!("no store was opened")
                 };
@@ -342,14 +342,14 @@ impl App for Server {
                 }
             }
         }
-        self.settle(io);
+        self.handle_events(io);
     }
 
-    fn on_turn_end(&mut self, io: &mut dyn Driver) {
-        self.target.on_turn_end(io, &mut self.served);
+    fn on_iteration_end(&mut self, io: &mut dyn Driver) {
+        self.target.on_iteration_end(io, &mut self.served);
         if !self.served.replies.is_empty() || !self.served.events.is_empty() {
-            self.settle(io);
-            self.target.on_turn_end(io, &mut self.served);
+            self.handle_events(io);
+            self.target.on_iteration_end(io, &mut self.served);
         }
     }
 
@@ -368,9 +368,9 @@ impl Served {
             position: 0,
             open_access: true,
             parent: None,
-            arriving: false,
+            restoring: false,
         };
-        self.ask(
+        self.submit(
             io,
             CREATE_BIT,
             0,
@@ -381,7 +381,7 @@ impl Served {
         );
     }
 
-    fn ask(&mut self, io: &mut dyn Driver, id: u64, association: u64, op: StoreOp) {
+    fn submit(&mut self, io: &mut dyn Driver, id: u64, association: u64, op: StoreOp) {
         let Disk::Store(store) = &mut self.disk else {
             unreachable!("the namespace is backed by a store")
         };
@@ -505,8 +505,8 @@ impl Namespaces for Served {
         vec![1]
     }
 
-    fn identify(&self, nsid: u32) -> Option<NamespaceFacts> {
-        (nsid == 1).then_some(NamespaceFacts {
+    fn identify(&self, nsid: u32) -> Option<NamespaceInfo> {
+        (nsid == 1).then_some(NamespaceInfo {
             size_blocks: self.size_blocks,
             used_blocks: self.size_blocks,
             nguid: [0xbe; 16],
@@ -544,17 +544,17 @@ impl Namespaces for Served {
             let number = self.next_id;
             self.next_id = (number + 1) & !CREATE_BIT;
             self.pending.insert(number, id);
-            self.ask(io, number, association.0, op);
+            self.submit(io, number, association.0, op);
         } else {
             self.replies.push(refused(Status::INVALID_OPCODE));
         }
     }
 
-    fn on_association_gone(&mut self, io: &mut dyn Driver, association: AssociationId) {
+    fn on_association_ended(&mut self, io: &mut dyn Driver, association: AssociationId) {
         if matches!(self.disk, Disk::Store(_)) {
             let number = self.next_id;
             self.next_id = (number + 1) & !CREATE_BIT;
-            self.ask(
+            self.submit(
                 io,
                 number,
                 association.0,

@@ -62,8 +62,8 @@ mod test {
     }
 
     fn report(of: &Output) -> Value {
-        let words = String::from_utf8_lossy(&of.stderr);
-        assert!(of.status.success(), "{words}");
+        let stderr = String::from_utf8_lossy(&of.stderr);
+        assert!(of.status.success(), "{stderr}");
         serde_json::from_slice(&of.stdout).unwrap()
     }
 
@@ -113,19 +113,19 @@ mod test {
         let dir = tempfile::tempdir().unwrap();
         let ledger = dir.path().join("ledger");
         let server = Server::start(&["--backing", "ram"]);
-        let judged = ["--verify", ledger.to_str().unwrap(), "--iodepth", "8"];
-        report(&server.load(&[&judged[..], &["--rw", "write", "--once"]].concat()));
+        let verified = ["--verify", ledger.to_str().unwrap(), "--iodepth", "8"];
+        report(&server.load(&[&verified[..], &["--rw", "write", "--once"]].concat()));
         let times = ["--runtime", "0.2", "--ramp-time", "0", "--rw", "randrw"];
-        report(&server.load(&[&judged[..], &times[..]].concat()));
-        let all = [&judged[..], &["--rw", "read", "--once"]].concat();
+        report(&server.load(&[&verified[..], &times[..]].concat()));
+        let all = [&verified[..], &["--rw", "read", "--once"]].concat();
         assert_eq!(report(&server.load(&all))["ios"], 2048);
         let once = ["--rw", "write", "--once", "--size", "4k"];
         report(&server.load(&once));
         let seen = server.load(&all);
-        let words = String::from_utf8_lossy(&seen.stderr);
+        let stderr = String::from_utf8_lossy(&seen.stderr);
         assert!(
-            !seen.status.success() && words.contains("wrong data at block 0"),
-            "{words}"
+            !seen.status.success() && stderr.contains("wrong data at block 0"),
+            "{stderr}"
         );
         server.end();
     }
@@ -147,10 +147,10 @@ mod test {
         server.child.kill().unwrap();
         server.child.wait().unwrap();
         let ended = load.wait_with_output().unwrap();
-        let words = String::from_utf8_lossy(&ended.stderr);
-        assert_eq!(ended.status.code(), Some(1), "{words}");
+        let stderr = String::from_utf8_lossy(&ended.stderr);
+        assert_eq!(ended.status.code(), Some(1), "{stderr}");
         let kept = std::fs::read(&ledger).unwrap();
-        assert!(kept[4..].iter().any(|byte| *byte != 0), "{words}");
+        assert!(kept[4..].iter().any(|byte| *byte != 0), "{stderr}");
     }
 
     #[test]
@@ -165,14 +165,14 @@ mod test {
             (&["--peer-pid", "4194305"], "no process 4194305"),
         ] {
             let seen = server.load(options);
-            let words = String::from_utf8_lossy(&seen.stderr);
-            assert!(!seen.status.success() && words.contains(word), "{words}");
+            let stderr = String::from_utf8_lossy(&seen.stderr);
+            assert!(!seen.status.success() && stderr.contains(word), "{stderr}");
         }
         server.end();
-        let nobody = Command::new(PROGRAM)
+        let no_server = Command::new(PROGRAM)
             .args(["target", "127.0.0.1:1", "--nqn", NQN])
             .output()
             .unwrap();
-        assert!(!nobody.status.success());
+        assert!(!no_server.status.success());
     }
 }

@@ -3,11 +3,11 @@
 //! A canary counts as caught only if a guarantee is violated. A hang or a panic does not count, because it would also
 //! be found without checking any guarantee.
 
-use crate::run::{Finding, run};
+use crate::run::{FindingKind, run};
 use crate::runner::run_one;
 use anyhow::{Context, Result, bail};
 use clap::Args;
-use shardmap::canary::{Mechanism, switch_off};
+use shardmap::canary::{Mechanism, disable};
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Mutex;
@@ -46,7 +46,7 @@ pub(crate) fn run_canaries(canary: &Canary) -> Result<bool> {
     let named = |m: &&Mechanism| Some(m.name()) == canary.name.as_deref();
     let seeds = canary.first..canary.first + canary.seeds;
     let known = match &canary.known {
-        Some(path) => known_of(path, &seeds)?,
+        Some(path) => load_known_seeds(path, &seeds)?,
         None => BTreeMap::new(),
     };
     let chosen: Vec<Mechanism> = if canary.all {
@@ -62,14 +62,14 @@ pub(crate) fn run_canaries(canary: &Canary) -> Result<bool> {
         );
     }
     if let (Some(seed), [one]) = (canary.seed, &chosen[..]) {
-        switch_off(Some(*one));
+        disable(Some(*one));
         return Ok(!run_one(seed, canary.trace));
     }
     let mut caught = 0;
     for mechanism in &chosen {
-        let of_it = known.get(mechanism.name()).map_or(&[][..], Vec::as_slice);
-        let others = seeds.clone().filter(|seed| !of_it.contains(seed));
-        let order: Vec<u64> = of_it.iter().copied().chain(others).collect();
+        let known_seeds = known.get(mechanism.name()).map_or(&[][..], Vec::as_slice);
+        let others = seeds.clone().filter(|seed| !known_seeds.contains(seed));
+        let order: Vec<u64> = known_seeds.iter().copied().chain(others).collect();
         caught += usize::from(is_caught(*mechanism, &order, canary.jobs));
     }
     println!("{caught} of {} canaries caught", chosen.len());
@@ -77,7 +77,10 @@ pub(crate) fn run_canaries(canary: &Canary) -> Result<bool> {
 }
 
 /// Loads the seeds that are known to catch each canary. They get no special allowance, so they must lie within `seeds`.
-fn known_of(path: &std::path::Path, seeds: &Range<u64>) -> Result<BTreeMap<String, Vec<u64>>> {
+fn load_known_seeds(
+    path: &std::path::Path,
+    seeds: &Range<u64>,
+) -> Result<BTreeMap<String, Vec<u64>>> {
     let text =
         std::fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
     let lines = text.lines().map(str::trim);
@@ -119,7 +122,7 @@ fn is_caught(mechanism: Mechanism, seeds: &[u64], jobs: Option<usize>) -> bool {
     std::thread::scope(|scope| {
         for _ in 0..jobs.unwrap_or(cores).max(1) {
             scope.spawn(|| {
-                switch_off(Some(mechanism));
+                disable(Some(mechanism));
                 while caught
                     .lock()
                     .expect("no thread panics while it holds the lock")
@@ -127,10 +130,10 @@ fn is_caught(mechanism: Mechanism, seeds: &[u64], jobs: Option<usize>) -> bool {
                     && let Some(seed) = seeds.get(next.fetch_add(1, Ordering::Relaxed))
                 {
                     let outcome = run(*seed, false);
-                    let Some(found) = outcome.found else {
+                    let Some(found) = outcome.finding else {
                         continue;
                     };
-                    if outcome.kind == Finding::Broken {
+                    if outcome.kind == FindingKind::Violation {
                         let mut caught = caught
                             .lock()
                             .expect("no thread panics while it holds the lock");

@@ -4,12 +4,12 @@
 //! something is attempted, never whether it is safe.
 
 use crate::plan::index;
-use crate::rare::Rare;
+use crate::rare_paths::Rare;
 use crate::sim::{Party, Sim, Task};
 use reactor::sim::Prng;
 
 /// A salt that gives clock jumps a random stream of their own.
-const JUMP_SEED: u64 = 0x6a75_6d70_0000_0000;
+const JUMP_SALT: u64 = 0x6a75_6d70_0000_0000;
 /// The seeds, modulo 16, in which clocks jump. This residue had no known seeds when the fault was added.
 const JUMP_SEED_RESIDUE: u64 = 14;
 const PAUSE_NS: (u64, u64) = (1_000_000_000, 40_000_000_000);
@@ -21,26 +21,26 @@ const JUMPS_NS: [(u64, u64); 3] = [
 ];
 
 /// Decides when clocks jump.
-pub(crate) struct Jumps(Option<Prng>);
+pub(crate) struct ClockJumps(Option<Prng>);
 
-impl Jumps {
+impl ClockJumps {
     pub(crate) fn draw(seed: u64) -> Self {
         let jumps = seed % 16 == JUMP_SEED_RESIDUE;
-        Self(jumps.then(|| Prng::new(seed ^ JUMP_SEED)))
+        Self(jumps.then(|| Prng::new(seed ^ JUMP_SALT)))
     }
 }
 
 impl Sim {
     /// Schedules the next possible clock jump.
-    pub(crate) fn jump_later(&mut self) {
+    pub(crate) fn schedule_clock_jump(&mut self) {
         if let Some(prng) = &mut self.jumps.0 {
             let pause_ns = prng.within(PAUSE_NS.0, PAUSE_NS.1);
-            self.schedule(pause_ns, Task::Jump);
+            self.schedule(pause_ns, Task::ClockJump);
         }
     }
 
-    pub(crate) fn on_jump(&mut self) {
-        if self.calm || self.recorder.is_some() {
+    pub(crate) fn on_clock_jump(&mut self) {
+        if self.faults_ended || self.recorder.is_some() {
             return;
         }
         let prng = self.jumps.0.as_mut().expect("this seed has clock jumps");
@@ -53,7 +53,7 @@ impl Sim {
         };
         let nodes = self.nodes_of(nth);
         if nodes.iter().all(|node| self.world.is_running(*node)) {
-            self.trouble(format_args!(
+            self.log_fault(format_args!(
                 "the clock of {party:?} jumps by {} ms",
                 by_ns / 1_000_000
             ));
@@ -62,6 +62,6 @@ impl Sim {
                 self.world.jump_clock(node, by_ns);
             }
         }
-        self.jump_later();
+        self.schedule_clock_jump();
     }
 }

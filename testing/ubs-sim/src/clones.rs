@@ -4,24 +4,24 @@
 //! crash, are lost, return and merge neighbouring generations, and after the snapshot itself is deleted. A store that
 //! was offline gets the clone's slice from its storaged, and an offline resilver fills it.
 
-mod lines;
+mod chains;
 
-use crate::log::Log;
 use crate::metad::{VOLUME, replicas_of};
 use crate::plan::index;
-use crate::rare::Rare;
+use crate::rare_paths::Rare;
 use crate::sim::Sim;
 use crate::snapshots::Snapshot;
-use crate::visits::Visits;
+use crate::visitor::Visits;
+use crate::write_log::WriteLog;
+use chains::Chains;
 use control_state::{Command, NewSpaceLimits, Origin, Phase, Refusal, RefusalCode, Reply, Volume};
-use lines::Lines;
 use reactor::sim::{Prng, SimWorld};
 use shardmap::units::{Generation, Nsid, StoreId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 use ubs_verify::Oracle;
 
 /// A salt that gives clone operations a random stream of their own.
-const CLONE_SEED: u64 = 0x636c_6f6e_6573_0000;
+const CLONE_SALT: u64 = 0x636c_6f6e_6573_0000;
 /// The seeds, modulo 16, in which clones are created, provided that there are snapshots.
 const CLONE_SEEDS: [u64; 4] = [7, 10, 13, 15];
 /// The maximum number of clones at a time.
@@ -30,13 +30,13 @@ const CLONES_MAX: usize = 3;
 const OVERCOMMIT_PERCENT: u32 = 1_000;
 /// The virtual seconds within which a clone must be fully replicated after its parent is. storaged's backoff after a
 /// failure is up to 300 s.
-const WHOLE_S: u64 = 700;
+const REPLICATED_S: u64 = 700;
 
 struct Clone {
-    of: Origin,
+    origin: Origin,
     oracle: Oracle,
     /// The writes to the clone, timed by its oracle's clock.
-    log: Log,
+    log: WriteLog,
     /// The clone's own snapshots, in runs with clones of clones.
     snapshots: BTreeMap<Generation, Snapshot>,
 }
@@ -44,23 +44,23 @@ struct Clone {
 /// The simulated user who manages clones, and the existing clones.
 pub(crate) struct Clones {
     user: Prng,
-    made: u32,
+    created: u32,
     all: BTreeMap<VolumeId, Clone>,
     /// The host that attaches clones, in runs that create them.
     pub(crate) visits: Option<Visits>,
     /// Present in runs with clones of clones.
-    lines: Option<Lines>,
+    chains: Option<Chains>,
 }
 
 impl Clones {
     pub(crate) fn draw(seed: u64, world: &mut SimWorld) -> Self {
         let are_made = CLONE_SEEDS.contains(&(seed % 16));
         Self {
-            user: Prng::new(seed ^ CLONE_SEED),
-            made: 0,
+            user: Prng::new(seed ^ CLONE_SALT),
+            created: 0,
             all: BTreeMap::new(),
             visits: are_made.then(|| Visits::new(seed, world)),
-            lines: Lines::draw(seed),
+            chains: Chains::draw(seed),
         }
     }
 
@@ -70,7 +70,7 @@ impl Clones {
     }
 
     /// Returns the write log of an existing clone.
-    pub(crate) fn log_of(&mut self, id: VolumeId) -> &mut Log {
+    pub(crate) fn write_log_of(&mut self, id: VolumeId) -> &mut WriteLog {
         &mut self.all.get_mut(&id).expect("the clone exists").log
     }
 
@@ -97,7 +97,7 @@ impl Sim {
         if self.backups.is_some() {
             // The oracle for clones of clones does not follow the snapshots that a restore of metad renames or brings
             // back.
-            self.clones.lines = None;
+            self.clones.chains = None;
         }
         if self.has_clones() || self.has_neighbours() {
             let limits = Command::SetSpaceLimits(NewSpaceLimits {
@@ -116,11 +116,11 @@ impl Sim {
 
     /// Runs the clone part of the snapshot user's step: checks all clones, and may create, attach or delete one.
     pub(crate) fn use_clones(&mut self) {
-        if !self.has_clones() || !self.metad.up || self.calm {
+        if !self.has_clones() || !self.metad.up || self.faults_ended {
             return;
         }
-        if self.clones.lines.is_some() {
-            return self.use_lines();
+        if self.clones.chains.is_some() {
+            return self.use_chains();
         }
         self.check_clones("while in use");
         let complete = self.deletable_snapshots();
@@ -139,7 +139,7 @@ impl Sim {
             self.delete_clone(id);
         } else if !complete.is_empty() && user.chance(1, 2) {
             let (volume, generation) = (VOLUME, complete[index(user, complete.len())]);
-            self.make_clone(Origin { volume, generation });
+            self.create_clone(Origin { volume, generation });
         }
     }
 
@@ -148,25 +148,25 @@ impl Sim {
     fn image_to_clone(&mut self, of: Origin) -> Option<BTreeMap<u64, u64>> {
         let when = "when it is cloned";
         let (image, log) = if of.volume == VOLUME {
-            (self.image_of(of.generation, when)?, &self.log)
+            (self.image_of(of.generation, when)?, &self.write_log)
         } else {
             let image = self.check_clone_snapshot(of.volume, of.generation, when)?;
             (image, &self.clones.all[&of.volume].log)
         };
-        let is_seen = log.touched().all(|block| image.contains_key(&block));
-        is_seen.then_some(image)
+        let is_readable = log.touched().all(|block| image.contains_key(&block));
+        is_readable.then_some(image)
     }
 
-    fn make_clone(&mut self, origin: Origin) {
+    fn create_clone(&mut self, origin: Origin) {
         let Some(image) = self.image_to_clone(origin) else {
             return; // a later step tries again
         };
-        self.clones.made += 1;
-        let name = format!("clone{}", self.clones.made);
+        self.clones.created += 1;
+        let name = format!("clone{}", self.clones.created);
         let mut id = *b"simulated clone ";
-        id[12..].copy_from_slice(&self.clones.made.to_be_bytes());
+        id[12..].copy_from_slice(&self.clones.created.to_be_bytes());
         let id = VolumeId(id);
-        let reply = self.tell_metad(Command::CreateClone {
+        let reply = self.execute(Command::CreateClone {
             id,
             name,
             origin,
@@ -174,7 +174,7 @@ impl Sim {
         });
         if reply == Reply::Volume(id) {
             self.rare.note(Rare::Cloned);
-            self.note_line(origin);
+            self.count_clone_depth(origin);
             self.clones.all.insert(id, Clone::new(origin, &image));
             return;
         }
@@ -183,9 +183,9 @@ impl Sim {
         let moves = |r: &Refusal| self.has_moves() && r.code == RefusalCode::NotReady;
         let deep = |r: &Refusal| r.code == RefusalCode::Limit && self.is_deepest(origin.volume);
         if matches!(&reply, Reply::Refused(r) if full(r) || moves(r) || deep(r)) {
-            return self.say(format_args!("cannot clone {origin:?}: {reply:?}"));
+            return self.log(format_args!("cannot clone {origin:?}: {reply:?}"));
         }
-        self.find(format!("cannot clone {origin:?}: {reply:?}"));
+        self.fail(format!("cannot clone {origin:?}: {reply:?}"));
     }
 
     /// Deletes a clone. It is no longer checked, even if its slices are removed only later.
@@ -193,12 +193,12 @@ impl Sim {
         if self.clones.attached() == Some(id) {
             self.end_visit();
         }
-        let reply = self.tell_metad(Command::DeleteVolume {
+        let reply = self.execute(Command::DeleteVolume {
             volume: id,
-            with_snapshots: self.clones.lines.is_some() || self.backups.is_some(),
+            with_snapshots: self.clones.chains.is_some() || self.backups.is_some(),
         });
         if reply != Reply::Done {
-            return self.find(format!("cannot delete a clone: {reply:?}"));
+            return self.fail(format!("cannot delete a clone: {reply:?}"));
         }
         self.clones.all.remove(&id);
     }
@@ -210,8 +210,12 @@ impl Sim {
             generation: of,
         };
         let all = self.clones.all.iter();
-        let ids: Vec<VolumeId> = all.filter(|(_, c)| c.of == of).map(|(id, _)| *id).collect();
-        ids.into_iter().for_each(|id| self.delete_line(id));
+        let ids: Vec<VolumeId> = all
+            .filter(|(_, c)| c.origin == of)
+            .map(|(id, _)| *id)
+            .collect();
+        ids.into_iter()
+            .for_each(|id| self.delete_with_descendants(id));
     }
 
     /// Checks every detached clone on every reachable in-sync store. Each block must hold the snapshot's data or a
@@ -223,14 +227,14 @@ impl Sim {
             .all
             .iter()
             .filter(|(id, _)| Some(**id) != attached);
-        let found = all.filter_map(|(id, clone)| self.look_at_clone(*id, clone).err());
-        if let Some(why) = found.collect::<Vec<_>>().first() {
-            self.find(format!("{when}: {why}"));
+        let found = all.filter_map(|(id, clone)| self.verify_clone(*id, clone).err());
+        if let Some(reason) = found.collect::<Vec<_>>().first() {
+            self.fail(format!("{when}: {reason}"));
         }
     }
 
     /// Returns whether a block is a failed block on this store, in the volume itself or in any of its ancestors.
-    pub(crate) fn has_failed_under(
+    pub(crate) fn has_failed_in_chain(
         &self,
         volume: &Volume,
         (store, nsid): (StoreId, Nsid),
@@ -242,10 +246,10 @@ impl Sim {
         while let Some(origin) = above.clone_of {
             let of = &self.metad.state.volumes[&origin.volume];
             // Each volume has its own member IDs for its stores.
-            let theirs = above.beside(ours, of);
-            let mut parts = of.parts().map(|(_, store, nsid)| (store, nsid));
-            let beside = parts.find(|(store, _)| Some(*store) == theirs);
-            let (theirs, parent) = beside.ok_or_else(|| {
+            let theirs = above.alias_in(ours, of);
+            let mut parts = of.slices_by_slot().map(|(_, store, nsid)| (store, nsid));
+            let same_store = parts.find(|(store, _)| Some(*store) == theirs);
+            let (theirs, parent) = same_store.ok_or_else(|| {
                 format!("{nsid} on {store} has no parent slice on the same store")
             })?;
             failed |= self.has_failed(theirs, parent, block, origin.generation);
@@ -254,22 +258,30 @@ impl Sim {
         Ok(failed)
     }
 
-    fn look_at_clone(&self, id: VolumeId, clone: &Clone) -> Result<(), String> {
+    fn verify_clone(&self, id: VolumeId, clone: &Clone) -> Result<(), String> {
         let volume = &self.metad.state.volumes[&id];
         if !volume.verified {
             return Ok(()); // the recorded in-sync set may be outdated, and is not used
         }
-        let blocks: BTreeSet<u64> = self.log.touched().chain(clone.oracle.touched()).collect();
+        let blocks: BTreeSet<u64> = self
+            .write_log
+            .touched()
+            .chain(clone.oracle.touched())
+            .collect();
         for block in blocks {
             for (store, nsid) in replicas_of(volume, block) {
-                let failed = self.has_failed_under(volume, (store, nsid), block, Generation(0))?;
-                let whole = self.slice_facts(store, nsid) == Some(false);
-                if !whole || !volume.isr.contains(&store) || failed {
+                let failed =
+                    self.has_failed_in_chain(volume, (store, nsid), block, Generation(0))?;
+                let is_complete = self.slice_is_incomplete(store, nsid) == Some(false);
+                if !is_complete || !volume.isr.contains(&store) || failed {
                     continue;
                 }
                 let value = self.peek(store, nsid, block, Generation(0))?;
                 clone.oracle.may_survive(block, value).map_err(|illegal| {
-                    format!("{} of {:?} on {store}: {illegal}", volume.name, clone.of)
+                    format!(
+                        "{} of {:?} on {store}: {illegal}",
+                        volume.name, clone.origin
+                    )
                 })?;
             }
         }
@@ -277,81 +289,82 @@ impl Sim {
     }
 
     /// Returns whether all slices of all clones exist and are in sync, so that a store may be lost safely.
-    pub(crate) fn clones_are_whole(&self) -> bool {
+    pub(crate) fn clones_are_replicated(&self) -> bool {
         let volumes = self.metad.state.volumes.iter();
         let mut clones = volumes.filter(|(id, _)| **id != VOLUME);
-        clones.all(|(_, volume)| self.is_whole_clone(volume))
+        clones.all(|(_, volume)| self.is_replicated_clone(volume))
     }
 
-    fn is_whole_clone(&self, volume: &Volume) -> bool {
-        let mut parts = volume.parts();
+    fn is_replicated_clone(&self, volume: &Volume) -> bool {
+        let mut parts = volume.slices_by_slot();
         volume.phase == Phase::Ready
             && volume.verified
             && volume.out_of_sync().next().is_none()
-            && parts.all(|(_, store, nsid)| self.slice_facts(store, nsid) == Some(false))
+            && parts.all(|(_, store, nsid)| self.slice_is_incomplete(store, nsid) == Some(false))
     }
 
     /// Runs the final check of the clones: all must become fully replicated and have the right contents. Then deletes
     /// them.
-    pub(crate) fn prove_clones(&mut self) {
+    pub(crate) fn check_clones_at_end(&mut self) {
         let others = self.metad.state.volumes.len() > 1;
-        if !others || self.found.is_some() {
+        if !others || self.finding.is_some() {
             return;
         }
-        let seconds = WHOLE_S + self.plan.copies_s() * self.clones.count();
-        self.must(seconds, "the clones are fully replicated", |sim| {
+        let seconds = REPLICATED_S + self.plan.resilver_s() * self.clones.count();
+        self.wait_for(seconds, "the clones are fully replicated", |sim| {
             let volumes = &sim.metad.state.volumes;
             let mut clones = sim.clones.all.keys();
             clones.all(|id| {
                 let volume = &volumes[id];
-                sim.is_whole_clone(volume) && sim.generations_are_equal(volume)
+                sim.is_replicated_clone(volume) && sim.generations_are_equal(volume)
             })
         });
         for id in self.clones.all.keys().copied().collect::<Vec<_>>() {
-            self.prove_clone(id);
+            self.check_clone_at_end(id);
         }
         self.check_clones("at the end");
         self.check_clone_snapshots("at the end");
         while let Some(id) = self.clones.all.keys().next().copied()
-            && self.found.is_none()
+            && self.finding.is_none()
         {
-            self.delete_line(id);
+            self.delete_with_descendants(id);
         }
-        self.must_soon("the clones are deleted", |sim| {
+        self.wait_briefly("the clones are deleted", |sim| {
             sim.metad.state.volumes.len() == 1
         });
     }
 
     /// Attaches a clone and reads all of it, then checks that its replicas are equal.
-    fn prove_clone(&mut self, id: VolumeId) {
-        self.must_soon("all clones are detached", |sim| {
+    fn check_clone_at_end(&mut self, id: VolumeId) {
+        self.wait_briefly("all clones are detached", |sim| {
             sim.clones.attached().is_none()
         });
-        if self.found.is_some() {
+        if self.finding.is_some() {
             return;
         }
-        let before = self.visits().in_order;
+        let before = self.visits().clean_detaches;
         self.attach_clone(id, 0);
-        self.must_soon("a clone is read and detached", |sim| {
+        self.wait_briefly("a clone is read and detached", |sim| {
             let visits = sim.clones.visits.as_ref();
-            visits.is_some_and(|visits| visits.in_order > before && visits.attached().is_none())
+            visits
+                .is_some_and(|visits| visits.clean_detaches > before && visits.attached().is_none())
         });
         let blocks = self.clones.oracle_of(id).touched();
         let volume = self.metad.state.volumes[&id].clone();
-        self.prove_equal(&volume, blocks);
+        self.check_equal(&volume, blocks);
     }
 }
 
 impl Clone {
     /// Creates the model of a clone that starts with the snapshot's contents.
     fn new(of: Origin, image: &BTreeMap<u64, u64>) -> Self {
-        let mut log = Log::default();
+        let mut log = WriteLog::default();
         for (block, value) in image.iter().filter(|(_, value)| **value != 0) {
             log.issued(*value, Some(*value), (*block, *block + 1), 0);
         }
         Self {
-            of,
-            oracle: shows(image),
+            origin: of,
+            oracle: oracle_from_image(image),
             log,
             snapshots: BTreeMap::new(),
         }
@@ -359,10 +372,10 @@ impl Clone {
 }
 
 /// Returns an oracle that starts with the contents of a snapshot.
-pub(crate) fn shows(image: &BTreeMap<u64, u64>) -> Oracle {
+pub(crate) fn oracle_from_image(image: &BTreeMap<u64, u64>) -> Oracle {
     let mut oracle = Oracle::default();
     for (block, value) in image.iter().filter(|(_, value)| **value != 0) {
-        let (issued, completed) = (oracle.stamp(), oracle.stamp());
+        let (issued, completed) = (oracle.tick(), oracle.tick());
         oracle.write_issued(*block, *value, issued);
         oracle.write_completed(*block, issued, completed, true);
     }

@@ -1,6 +1,6 @@
 //! The simulated disks of storage servers. Each sits in a *bay*, holds one store and has its own faults.
 
-use crate::deaths::Death;
+use crate::disk_failures::DiskFailure;
 use crate::losses::Losses;
 use crate::plan::{DEVICE_BYTES, Plan, index};
 use crate::sim::Sim;
@@ -16,7 +16,7 @@ use uuid::Uuid;
 
 /// A salt that gives the number of disks a random stream of its own. With this value, the servers of the known seeds
 /// (`seeds.txt`, `canaries.txt` and those checked against the models) keep one disk each.
-const RACK_SEED: u64 = 0x7261_636b_7653_43fe;
+const DISK_SALT: u64 = 0x7261_636b_7653_43fe;
 /// One in this many small clusters has servers with several disks. A large cluster would have too many stores.
 const SEVERAL_IN: u64 = 4;
 const SERVERS_MAX: usize = 5;
@@ -28,13 +28,13 @@ pub(crate) const SHARED_DISKS: u64 = 3;
 const DOUBLINGS: u64 = 3;
 
 /// A salt that gives the number of reactors a random stream of its own.
-const REACTOR_SEED: u64 = 0x7265_6163_746f_7273;
+const REACTOR_SALT: u64 = 0x7265_6163_746f_7273;
 
 /// The paths of a server's disks, as in its configuration.
 const PATHS: [&str; 4] = ["/store", "/store1", "/store2", "/store3"];
 
 #[derive(Debug)]
-pub(crate) struct Racks {
+pub(crate) struct DiskLayout {
     /// The sizes of the disks in bytes, by server.
     pub(crate) sizes: Vec<Vec<u64>>,
     /// The failure domain, which no two replicas of a shard may share.
@@ -43,13 +43,13 @@ pub(crate) struct Racks {
     pub(crate) reactors: usize,
 }
 
-impl Racks {
+impl DiskLayout {
     /// Chooses the disks of all servers. In most seeds each server has one.
     pub(crate) fn draw(seed: u64, plan: &mut Plan, losses: Option<&mut Losses>) -> Self {
         if let Some(losses) = losses {
             return losses.draw_disks();
         }
-        let mut prng = Prng::new(seed ^ RACK_SEED);
+        let mut prng = Prng::new(seed ^ DISK_SALT);
         if plan.servers > SERVERS_MAX || !prng.chance(1, SEVERAL_IN) {
             return Self {
                 sizes: vec![vec![DEVICE_BYTES]; plan.servers],
@@ -74,7 +74,7 @@ impl Racks {
             } else {
                 Domain::Server
             },
-            reactors: if Prng::new(seed ^ REACTOR_SEED).chance(1, 2) {
+            reactors: if Prng::new(seed ^ REACTOR_SALT).chance(1, 2) {
                 2
             } else {
                 1
@@ -124,9 +124,9 @@ pub(crate) struct Disk {
     /// When the store last stopped uncleanly.
     pub(crate) lost_at_ns: Option<u64>,
     /// The last attempt to open the store was made while its disk might fail.
-    pub(crate) in_trouble: bool,
+    pub(crate) may_fail: bool,
     /// Set while every operation on the disk fails.
-    pub(crate) death: Option<Death>,
+    pub(crate) failure: Option<DiskFailure>,
 }
 
 impl Disk {
@@ -160,16 +160,16 @@ impl Sim {
     /// Picks a random bay of a server, with a preference for those that the main volume uses.
     pub(crate) fn any_bay_of(&mut self, server: usize) -> Bay {
         let mut bays = self.bays_of(server);
-        let often = self.bay_chance.chance(1, 2);
-        let stores = &self.recorded().map.stores;
+        let often = self.bay_prng.chance(1, 2);
+        let stores = &self.main_volume().map.stores;
         let is_used = |bay: &Bay| {
             let store = self.disk(*bay).store;
-            store.is_some_and(|store| stores.iter().any(|s| s.disk() == store))
+            store.is_some_and(|store| stores.iter().any(|s| s.real_id() == store))
         };
         if often && bays.iter().any(is_used) {
             bays.retain(is_used);
         }
-        bays[index(&mut self.bay_chance, bays.len())]
+        bays[index(&mut self.bay_prng, bays.len())]
     }
 
     pub(crate) fn disk(&self, bay: Bay) -> &Disk {
@@ -199,13 +199,13 @@ impl Sim {
     }
 
     /// Swaps two disks. Neither may be in use.
-    pub(crate) fn exchange(&mut self, one: Bay, other: Bay) {
-        let nothing = Medium::new(FileKind::File, 0, true);
-        let medium = std::mem::replace(&mut *self.medium_mut(one), nothing);
+    pub(crate) fn swap_bays(&mut self, one: Bay, other: Bay) {
+        let placeholder = Medium::new(FileKind::File, 0, true);
+        let medium = std::mem::replace(&mut *self.medium_mut(one), placeholder);
         let medium = std::mem::replace(&mut *self.medium_mut(other), medium);
         *self.medium_mut(one) = medium;
-        let nothing = Disk::new(Uuid::nil(), 0);
-        let disk = std::mem::replace(self.disk_mut(one), nothing);
+        let placeholder = Disk::new(Uuid::nil(), 0);
+        let disk = std::mem::replace(self.disk_mut(one), placeholder);
         let disk = std::mem::replace(self.disk_mut(other), disk);
         *self.disk_mut(one) = disk;
     }
@@ -216,7 +216,7 @@ impl Sim {
             let disk = it
                 .disks
                 .iter()
-                .position(|disk| disk.store == Some(store.disk()))?;
+                .position(|disk| disk.store == Some(store.real_id()))?;
             Some(Bay { server, disk })
         })
     }
@@ -227,7 +227,7 @@ impl Sim {
 
     /// Returns whether any server holds several replicas of a shard.
     pub(crate) fn replicas_share_a_server(&self) -> bool {
-        let map = &self.recorded().map;
+        let map = &self.main_volume().map;
         let mut shards = (0..map.shard_count()).map(ShardIndex);
         shards.any(|shard| {
             let mut seen = BTreeSet::new();

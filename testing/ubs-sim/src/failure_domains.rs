@@ -3,16 +3,16 @@
 //!
 //! The rule is computed here and not by metad's functions, so that a fault in those is noticed.
 
-use crate::rare::Rare;
+use crate::rare_paths::Rare;
 use crate::sim::Sim;
 use control_state::{Domain, Phase, Slice, State, Volume};
 use shardmap::units::{Nsid, StoreId};
 
 /// Returns the failure domain of a store under a rule, or `None` if its server lacks the label.
 pub(crate) fn domain_of(state: &State, rule: &Domain, store: StoreId) -> Option<String> {
-    let server = state.stores.get(&store.disk())?.server;
+    let server = state.stores.get(&store.real_id())?.server;
     match rule {
-        Domain::Store => Some(store.disk().to_string()),
+        Domain::Store => Some(store.real_id().to_string()),
         Domain::Server => Some(server.to_string()),
         Domain::Label(key) => state.servers[&server].labels.get(key).cloned(),
     }
@@ -25,11 +25,13 @@ fn violation(state: &State, rule: &Domain, volume: &Volume, slice: &Slice) -> Op
     let Some(ours) = domain_of(state, rule, store) else {
         return Some(format!("{store} is in no failure domain"));
     };
-    let place = map.place_of(slice.position);
-    let shards = map.round().filter(|shard| map.holds(place, *shard));
-    let places = shards.flat_map(|shard| map.places_of(shard));
-    let places = places.filter(|at| *at != place && at.layer.widening() == place.layer.widening());
-    let stores = places.flat_map(|at| map.stores_at(at));
+    let place = map.group_of_slot(slice.position);
+    let shards = map.period().filter(|shard| map.holds(place, *shard));
+    let places = shards.flat_map(|shard| map.groups_of_shard(shard));
+    let places = places.filter(|at| {
+        *at != place && at.replica_set.stride_factor() == place.replica_set.stride_factor()
+    });
+    let stores = places.flat_map(|at| map.stores_of_group(at));
     let mut staying = stores.filter(|other| !volume.leaving.contains(other));
     let other = staying.find(|other| domain_of(state, rule, *other).as_ref() == Some(&ours))?;
     Some(format!("{store} and {other} are both in {ours}"))
@@ -40,7 +42,7 @@ impl Sim {
     pub(crate) fn requested_domain(&self, volume: &Volume) -> Domain {
         let requested = self.losses.as_ref().map(|_| {
             let of_neighbour = self.neighbours.domain_of(&volume.name);
-            of_neighbour.unwrap_or(&self.racks.domain)
+            of_neighbour.unwrap_or(&self.disk_layout.domain)
         });
         let rule = requested.or_else(|| self.metad.state.domain_of(volume));
         rule.cloned().unwrap_or_default()
@@ -48,7 +50,7 @@ impl Sim {
 
     /// Checks the slices that the last command has created. `minted_before` is the last slice number before it.
     pub(crate) fn check_failure_domains(&mut self, minted_before: u32) {
-        for nsid in (minted_before + 1..=self.metad.state.minted.nsid).map(Nsid) {
+        for nsid in (minted_before + 1..=self.metad.state.last_ids.nsid).map(Nsid) {
             let state = &self.metad.state;
             let Some(slice) = state.slices.get(&nsid) else {
                 continue;
@@ -65,10 +67,10 @@ impl Sim {
                 Phase::Ready | Phase::RollingBack | Phase::Deleting => Rare::MovedByRack,
             };
             self.rare.add(rare, by_rack.into());
-            if let Some(why) = violation(state, &rule, volume, slice) {
+            if let Some(reason) = violation(state, &rule, volume, slice) {
                 let name = &volume.name;
-                self.find(format!(
-                    "volume {name} violates its failure domain ({rule}): {why}"
+                self.fail(format!(
+                    "volume {name} violates its failure domain ({rule}): {reason}"
                 ));
             }
         }

@@ -2,7 +2,7 @@
 
 use crate::disks::Bay;
 use crate::plan::index;
-use crate::rare::Rare;
+use crate::rare_paths::Rare;
 use crate::sim::{Party, Sim, Task};
 use control_state::{Command, Volume};
 use reactor::Errno;
@@ -12,33 +12,33 @@ use std::collections::BTreeSet;
 use volume::StoreState;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Ease {
+pub(crate) enum FaultEnd {
     /// Packet delays return to normal.
     Net,
     /// A network partition between two machines ends.
-    Heal(usize, usize),
+    Partition(usize, usize),
     /// A slow disk returns to normal speed.
-    Disk(Bay),
+    SlowDisk(Bay),
     /// A hanging disk responds again.
-    Unstick(Bay),
+    StuckDisk(Bay),
     /// A disk stops delaying individual operations.
-    Laggards(Bay),
+    DelayedOps(Bay),
     /// A failed disk works again, unless its store has noticed the failure.
-    Death(Bay),
-    GoOn(usize),
+    DiskFailure(Bay),
+    Suspension(usize),
     /// metad returns after an outage.
     Metad,
     /// metad's replies are no longer lost.
-    Answers,
+    LostReplies,
     /// A party can reach metad again.
-    Uncut(Party),
+    MetadPartition(Party),
     /// The operator requests the detached volume on a host again.
-    Wanted,
+    Detached,
 }
 
 /// A critical moment that a fault can wait for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Prey {
+pub(crate) enum CriticalMoment {
     Write,
     /// The client is changing the membership, resilvering a store or joining it.
     Change,
@@ -53,32 +53,32 @@ pub(crate) enum Prey {
 const SECOND_NS: u64 = 1_000_000_000;
 const NET_NS: (u64, u64) = (20_000, 200_000);
 
-type Strike = fn(&mut Sim);
+type InjectFn = fn(&mut Sim);
 
 /// The kinds of fault, with their weights.
-const KINDS: &[(u64, Strike)] = &[
+const KINDS: &[(u64, InjectFn)] = &[
     (16, Sim::kill_a_store),
     (7, Sim::cut_a_store),
     (3, Sim::cut_all_stores),
     (3, Sim::cut_some_stores),
     (5, Sim::stop_a_store),
     (6, Sim::kill_a_client),
-    (6, Sim::make_a_zombie),
+    (6, Sim::supersede_client),
     (3, Sim::pause_a_client),
     (5, Sim::move_the_volume),
-    (8, Sim::leave_the_volume),
+    (8, Sim::detach_for_a_while),
     (9, Sim::reset_connections),
     (8, Sim::partition),
-    (4, Sim::storm),
+    (4, Sim::delay_packets),
     (5, Sim::slow_disk),
     (4, Sim::stuck_disk),
-    (8, Sim::hold_ops),
+    (8, Sim::delay_ops),
     (4, Sim::read_errors),
     (4, Sim::write_errors),
     (1, Sim::flush_error),
     (5, Sim::metad_down),
     (4, Sim::change_leader),
-    (4, Sim::lose_answers),
+    (4, Sim::lose_replies),
     (4, Sim::cut_from_metad),
     (4, Sim::wipe_a_store),
 ];
@@ -86,113 +86,115 @@ const KINDS: &[(u64, Strike)] = &[
 impl Sim {
     /// Injects a fault, now or at the next critical moment, and schedules the next one.
     pub(crate) fn on_fault(&mut self) {
-        if self.calm {
+        if self.faults_ended {
             return;
         }
-        match self.fate.below(8) {
-            0..=2 => self.strike(),
-            3 | 4 => self.lie_in_wait(Prey::Write),
-            5 => self.lie_in_wait(Prey::Change),
-            6 => self.lie_in_wait(Prey::Clean),
-            _ => self.lie_in_wait(Prey::Attach),
+        match self.fault_prng.below(8) {
+            0..=2 => self.inject_any(),
+            3 | 4 => self.inject_at(CriticalMoment::Write),
+            5 => self.inject_at(CriticalMoment::Change),
+            6 => self.inject_at(CriticalMoment::Clean),
+            _ => self.inject_at(CriticalMoment::Attach),
         }
         // Faults often come in bursts.
         let mean_ns = self.plan.fault_every_ms * 1_000_000;
-        let pause = if self.fate.chance(1, 3) {
-            self.fate.within(0, mean_ns / 10)
+        let pause = if self.fault_prng.chance(1, 3) {
+            self.fault_prng.within(0, mean_ns / 10)
         } else {
-            self.fate.within(mean_ns / 10, mean_ns * 2)
+            self.fault_prng.within(mean_ns / 10, mean_ns * 2)
         };
         self.schedule(pause, Task::Fault);
     }
 
     /// Makes a fault wait for a critical moment. If one is waiting for that moment already, injects the fault now.
-    fn lie_in_wait(&mut self, prey: Prey) {
-        if !self.lurking.insert(prey) {
-            self.strike();
+    fn inject_at(&mut self, moment: CriticalMoment) {
+        if !self.waiting_faults.insert(moment) {
+            self.inject_any();
         }
     }
 
     /// Announces a critical moment, which may trigger a waiting fault.
-    pub(crate) fn pass(&mut self, prey: Prey) {
-        self.user_sees(prey);
-        self.script_sees(prey);
-        let odds = match prey {
-            Prey::Write => 8,
-            Prey::Change => 3,
-            Prey::Clean | Prey::Attach | Prey::Reconcile => 1,
+    pub(crate) fn on_moment(&mut self, moment: CriticalMoment) {
+        self.notify_user(moment);
+        self.notify_script(moment);
+        let odds = match moment {
+            CriticalMoment::Write => 8,
+            CriticalMoment::Change => 3,
+            CriticalMoment::Clean | CriticalMoment::Attach | CriticalMoment::Reconcile => 1,
         };
-        if self.lurking.contains(&prey) && self.fate.chance(1, odds) {
-            self.lurking.remove(&prey);
-            let most_ns = match prey {
-                Prey::Reconcile => 800_000_000,
-                Prey::Attach => 100_000,
-                Prey::Write | Prey::Change | Prey::Clean => {
-                    [100_000, 1_000_000, 30_000_000][index(&mut self.fate, 3)]
+        if self.waiting_faults.contains(&moment) && self.fault_prng.chance(1, odds) {
+            self.waiting_faults.remove(&moment);
+            let most_ns = match moment {
+                CriticalMoment::Reconcile => 800_000_000,
+                CriticalMoment::Attach => 100_000,
+                CriticalMoment::Write | CriticalMoment::Change | CriticalMoment::Clean => {
+                    [100_000, 1_000_000, 30_000_000][index(&mut self.fault_prng, 3)]
                 }
             };
-            let pause = self.fate.within(0, most_ns);
-            self.schedule(pause, Task::Strike(prey));
+            let pause = self.fault_prng.within(0, most_ns);
+            self.schedule(pause, Task::TimedFault(moment));
         }
     }
 
     /// Injects a fault that was waiting for this moment, preferring those that would do the most harm now.
-    pub(crate) fn on_strike(&mut self, prey: Prey) {
-        if self.calm {
+    pub(crate) fn on_timed_fault(&mut self, moment: CriticalMoment) {
+        if self.faults_ended {
             return;
         }
-        let likely = self.fate.chance(2, 3);
-        match prey {
+        let likely = self.fault_prng.chance(2, 3);
+        match moment {
             // A slow cleaning pass leaves the writes made during it in the caches when it ends.
-            Prey::Clean if !likely => {
-                self.hold_all_ops(8);
-                self.lurking.insert(Prey::Clean);
+            CriticalMoment::Clean if !likely => {
+                self.delay_all_ops(8);
+                self.waiting_faults.insert(CriticalMoment::Clean);
             }
             // The servers return quickly, so no store is removed and any differences persist.
-            Prey::Clean => {
+            CriticalMoment::Clean => {
                 let servers = self.some_servers();
                 self.cut_stores(servers, true, 1);
             }
-            Prey::Write if !likely => {
+            CriticalMoment::Write if !likely => {
                 let servers = self.some_servers();
                 self.cut_stores(servers, true, 1);
-                self.lurking.insert(Prey::Attach);
+                self.waiting_faults.insert(CriticalMoment::Attach);
             }
-            Prey::Attach if likely => {
-                self.hold_all_ops(3);
-                self.lurking.insert(Prey::Reconcile);
+            CriticalMoment::Attach if likely => {
+                self.delay_all_ops(3);
+                self.waiting_faults.insert(CriticalMoment::Reconcile);
             }
-            Prey::Reconcile => {
+            CriticalMoment::Reconcile => {
                 self.reset_a_member();
                 if likely {
-                    let pause = self.fate.within(0, 500_000_000);
-                    self.schedule(pause, Task::Strike(Prey::Reconcile));
+                    let pause = self.fault_prng.within(0, 500_000_000);
+                    self.schedule(pause, Task::TimedFault(CriticalMoment::Reconcile));
                 }
             }
-            Prey::Change if !likely => self.leave_the_volume(),
-            Prey::Write | Prey::Change | Prey::Attach => self.strike(),
+            CriticalMoment::Change if !likely => self.detach_for_a_while(),
+            CriticalMoment::Write | CriticalMoment::Change | CriticalMoment::Attach => {
+                self.inject_any()
+            }
         }
     }
 
     /// Injects a random fault.
-    fn strike(&mut self) {
+    fn inject_any(&mut self) {
         let total = KINDS.iter().map(|(weight, _)| weight).sum();
-        let mut luck = self.fate.below(total);
-        for (weight, strike) in KINDS {
-            if luck < *weight {
-                return strike(self);
+        let mut roll = self.fault_prng.below(total);
+        for (weight, inject) in KINDS {
+            if roll < *weight {
+                return inject(self);
             }
-            luck -= weight;
+            roll -= weight;
         }
     }
 
-    pub(crate) fn trouble(&mut self, what: std::fmt::Arguments<'_>) {
+    pub(crate) fn log_fault(&mut self, what: std::fmt::Arguments<'_>) {
         self.faults_count += 1;
-        self.say(format_args!("FAULT {what}"));
+        self.log(format_args!("FAULT {what}"));
     }
 
     fn any_server(&mut self) -> usize {
-        index(&mut self.fate, self.servers.len())
+        index(&mut self.fault_prng, self.servers.len())
     }
 
     fn any_disk(&mut self) -> Bay {
@@ -203,22 +205,22 @@ impl Sim {
     /// Draws a duration of at most `most_s` seconds, usually a much shorter one.
     fn duration_ns(&mut self, most_s: u64) -> u64 {
         let most_ns = most_s * SECOND_NS;
-        match self.fate.below(3) {
-            0 => self.fate.within(1_000_000, most_ns / 50),
-            1 => self.fate.within(1_000_000, most_ns / 5),
-            _ => self.fate.within(1_000_000, most_ns),
+        match self.fault_prng.below(3) {
+            0 => self.fault_prng.within(1_000_000, most_ns / 50),
+            1 => self.fault_prng.within(1_000_000, most_ns / 5),
+            _ => self.fault_prng.within(1_000_000, most_ns),
         }
     }
 
-    fn ease_later(&mut self, most_s: u64, ease: Ease) {
+    fn end_fault_later(&mut self, most_s: u64, end: FaultEnd) {
         let after = self.duration_ns(most_s);
-        self.schedule(after, Task::Ease(ease));
+        self.schedule(after, Task::EndFault(end));
     }
 
     fn kill_a_store(&mut self) {
         let index = self.any_server();
         if self.servers[index].is_up() {
-            self.trouble(format_args!("server {index}: kill -9"));
+            self.log_fault(format_args!("server {index}: kill -9"));
             self.rare.note(Rare::StoreKilled);
             self.crash_server(index);
             let after = self.duration_ns(20);
@@ -228,7 +230,7 @@ impl Sim {
 
     fn cut_a_store(&mut self) {
         let index = self.any_server();
-        self.trouble(format_args!("server {index}: power cut"));
+        self.log_fault(format_args!("server {index}: power cut"));
         self.rare.note(Rare::PowerLost);
         self.cut_server(index);
         let after = self.duration_ns(30);
@@ -237,8 +239,8 @@ impl Sim {
 
     fn cut_all_stores(&mut self) {
         self.rare.note(Rare::PowerLostEverywhere);
-        let hosts_too = self.fate.chance(1, 2);
-        if hosts_too && self.plan.one_room {
+        let hosts_too = self.fault_prng.chance(1, 2);
+        if hosts_too && self.plan.shared_power {
             return self.cut_everything();
         }
         self.cut_stores((0..self.servers.len()).collect(), hosts_too, 20);
@@ -249,24 +251,24 @@ impl Sim {
         self.rare.note(Rare::PoweredOnTogether);
         self.metad.up = false;
         self.cut_stores((0..self.servers.len()).collect(), true, 1);
-        let last = self.fate.within(SECOND_NS, 30 * SECOND_NS);
-        self.schedule(last, Task::Ease(Ease::Metad));
+        let last = self.fault_prng.within(SECOND_NS, 30 * SECOND_NS);
+        self.schedule(last, Task::EndFault(FaultEnd::Metad));
     }
 
     /// Cuts the power of a random subset of the servers, as a blown fuse would.
     fn cut_some_stores(&mut self) {
-        let hosts_too = self.fate.chance(1, 2);
+        let hosts_too = self.fault_prng.chance(1, 2);
         let servers = self.some_servers();
         self.cut_stores(servers, hosts_too, 20);
     }
 
     fn some_servers(&mut self) -> Vec<usize> {
         let all = 0..self.servers.len();
-        all.filter(|_| self.fate.chance(1, 2)).collect()
+        all.filter(|_| self.fault_prng.chance(1, 2)).collect()
     }
 
     fn cut_stores(&mut self, servers: Vec<usize>, hosts_too: bool, most_s: u64) {
-        self.trouble(format_args!(
+        self.log_fault(format_args!(
             "servers {servers:?}: power cut, hosts too {hosts_too}"
         ));
         for index in servers {
@@ -288,26 +290,26 @@ impl Sim {
         let index = self.any_server();
         let server = &self.servers[index];
         if server.listening && !server.stopping {
-            self.trouble(format_args!("server {index}: clean stop requested"));
+            self.log_fault(format_args!("server {index}: clean stop requested"));
             self.stop_server(index);
             let after = self.duration_ns(10);
             self.schedule(after, Task::Boot(Party::Server(index)));
         }
     }
 
-    pub(crate) fn the_client(&self) -> Option<usize> {
+    pub(crate) fn current_client(&self) -> Option<usize> {
         let era = self.oracle.era();
         self.hosts.iter().position(|h| h.serving == Some(era))
     }
 
     fn kill_a_client(&mut self) {
-        let index = match self.the_client() {
-            Some(index) if self.fate.chance(3, 4) => index,
-            _ => index(&mut self.fate, self.hosts.len()),
+        let index = match self.current_client() {
+            Some(index) if self.fault_prng.chance(3, 4) => index,
+            _ => index(&mut self.fault_prng, self.hosts.len()),
         };
         if self.hosts[index].is_up() {
-            let power = self.fate.chance(1, 3);
-            self.trouble(format_args!("host {index}: killed, power {power}"));
+            let power = self.fault_prng.chance(1, 3);
+            self.log_fault(format_args!("host {index}: killed, power {power}"));
             self.crash_host(index, power);
             let after = self.duration_ns(10);
             self.schedule(after, Task::Boot(Party::Host(index)));
@@ -316,50 +318,51 @@ impl Sim {
 
     /// Suspends the client or cuts it off from metad, and forces its volume onto another host. The old client resumes
     /// later.
-    fn make_a_zombie(&mut self) {
-        let Some(zombie) = self.the_client() else {
+    fn supersede_client(&mut self) {
+        let Some(old_holder) = self.current_client() else {
             return;
         };
-        if self.hosts.len() < 2 || self.world.is_stopped(self.hosts[zombie].node) {
+        if self.hosts.len() < 2 || self.world.is_suspended(self.hosts[old_holder].node) {
             return;
         }
-        let heir = (zombie + 1 + index(&mut self.fate, self.hosts.len() - 1)) % self.hosts.len();
-        let partitioned = self.fate.chance(1, 3);
-        self.trouble(format_args!(
-            "host {zombie}: superseded by host {heir}, cut off from metad instead of stopped {partitioned}"
+        let successor =
+            (old_holder + 1 + index(&mut self.fault_prng, self.hosts.len() - 1)) % self.hosts.len();
+        let partitioned = self.fault_prng.chance(1, 3);
+        self.log_fault(format_args!(
+            "host {old_holder}: superseded by host {successor}, cut off from metad instead of stopped {partitioned}"
         ));
         if partitioned {
-            self.metad.cut.insert(Party::Host(zombie));
-            self.ease_later(40, Ease::Uncut(Party::Host(zombie)));
+            self.metad.unreachable_from.insert(Party::Host(old_holder));
+            self.end_fault_later(40, FaultEnd::MetadPartition(Party::Host(old_holder)));
         } else {
-            self.stop_host(zombie);
-            self.ease_later(40, Ease::GoOn(zombie));
+            self.suspend_host(old_holder);
+            self.end_fault_later(40, FaultEnd::Suspension(old_holder));
         }
-        self.give_volume_to(heir, true);
+        self.move_volume_to(successor, true);
     }
 
     fn pause_a_client(&mut self) {
-        let Some(index) = self.the_client() else {
+        let Some(index) = self.current_client() else {
             return;
         };
-        self.trouble(format_args!("host {index}: suspended"));
-        self.stop_host(index);
-        self.ease_later(20, Ease::GoOn(index));
+        self.log_fault(format_args!("host {index}: suspended"));
+        self.suspend_host(index);
+        self.end_fault_later(20, FaultEnd::Suspension(index));
     }
 
     fn move_the_volume(&mut self) {
-        let to = index(&mut self.fate, self.hosts.len());
-        self.trouble(format_args!("the volume moves to host {to}"));
-        self.give_volume_to(to, false);
+        let to = index(&mut self.fault_prng, self.hosts.len());
+        self.log_fault(format_args!("the volume moves to host {to}"));
+        self.move_volume_to(to, false);
     }
 
     /// Leaves the volume detached for a while: after a clean detach, a forced detach, or the death of its client.
-    fn leave_the_volume(&mut self) {
-        if !self.operator.todo.is_empty() || self.recorded().desired.is_none() {
+    fn detach_for_a_while(&mut self) {
+        if !self.operator.todo.is_empty() || self.main_volume().desired.is_none() {
             return;
         }
-        let how = self.fate.below(3);
-        self.trouble(format_args!(
+        let how = self.fault_prng.below(3);
+        self.log_fault(format_args!(
             "the volume is detached for a while, variant {how}"
         ));
         let volume = crate::metad::VOLUME;
@@ -367,7 +370,7 @@ impl Sim {
             0 => Command::ClearDesiredAttachment { volume },
             _ => Command::ForceDetach { volume },
         };
-        if let Some(client) = self.the_client().filter(|_| how == 1) {
+        if let Some(client) = self.current_client().filter(|_| how == 1) {
             self.crash_host(client, false);
             let after = self.duration_ns(10);
             self.schedule(after, Task::Boot(Party::Host(client)));
@@ -375,33 +378,33 @@ impl Sim {
         self.operator.todo.push_back(command);
         self.operator.idle = true;
         self.operate();
-        self.ease_later(90, Ease::Wanted);
+        self.end_fault_later(90, FaultEnd::Detached);
     }
 
     /// Has the operator detach the volume cleanly, and request it again after `idle_ns`.
-    pub(crate) fn leave_for(&mut self, idle_ns: u64) {
+    pub(crate) fn detach_for(&mut self, idle_ns: u64) {
         let volume = crate::metad::VOLUME;
         let detach = Command::ClearDesiredAttachment { volume };
         self.operator.todo.push_back(detach);
         self.operator.idle = true;
         self.operate();
-        self.schedule(idle_ns, Task::Ease(Ease::Wanted));
+        self.schedule(idle_ns, Task::EndFault(FaultEnd::Detached));
     }
 
     /// Ends the detached period by requesting the volume on a random host.
-    fn want_the_volume(&mut self) {
+    fn request_attach(&mut self) {
         if !std::mem::take(&mut self.operator.idle) {
             return;
         }
-        let host = index(&mut self.fate, self.hosts.len());
+        let host = index(&mut self.fault_prng, self.hosts.len());
         let Some(id) = self.hosts[host].id else {
             self.operator.idle = true;
-            return self.schedule(SECOND_NS / 2, Task::Ease(Ease::Wanted));
+            return self.schedule(SECOND_NS / 2, Task::EndFault(FaultEnd::Detached));
         };
         let volume = crate::metad::VOLUME;
         let command = Command::SetDesiredAttachment { volume, host: id };
         self.operator.todo.push_back(command);
-        self.operator.goal = host;
+        self.operator.target_host = host;
         self.operate();
     }
 
@@ -423,22 +426,22 @@ impl Sim {
     /// Picks a server and a client: a host, or the server that runs the volume's offline resilver.
     fn any_pair(&mut self) -> (usize, usize) {
         let server = self.any_server();
-        let upkeeper = self.the_upkeeper().filter(|other| *other != server);
-        if let Some(other) = upkeeper
-            && self.fate.chance(3, 4)
+        let resilverer = self.resilvering_server().filter(|other| *other != server);
+        if let Some(other) = resilverer
+            && self.fault_prng.chance(3, 4)
         {
             return (server, other);
         }
-        let host = match self.the_client() {
-            Some(host) if self.fate.chance(3, 4) => host,
-            _ => index(&mut self.fate, self.hosts.len()),
+        let host = match self.current_client() {
+            Some(host) if self.fault_prng.chance(3, 4) => host,
+            _ => index(&mut self.fault_prng, self.hosts.len()),
         };
         (server, self.servers.len() + host)
     }
 
     fn reset_connections(&mut self) {
         let (a, b) = self.any_pair();
-        self.trouble(format_args!(
+        self.log_fault(format_args!(
             "connections between nodes {a} and {b} are reset"
         ));
         for (a, b) in self.between(a, b) {
@@ -448,17 +451,19 @@ impl Sim {
 
     /// Resets the client's connections to one member, which may be the source of a copy.
     fn reset_a_member(&mut self) {
-        let client = self.the_client().map(|host| self.hosts[host].node);
+        let client = self.current_client().map(|host| self.hosts[host].node);
         // An offline resilver runs on the first reactor.
-        let upkeeper = self.the_upkeeper().map(|server| self.nodes_of(server)[0]);
-        let Some(client) = upkeeper.or(client) else {
+        let resilverer = self
+            .resilvering_server()
+            .map(|server| self.nodes_of(server)[0]);
+        let Some(client) = resilverer.or(client) else {
             return;
         };
-        let members: Vec<StoreId> = self.recorded().isr.iter().copied().collect();
-        let store = members[index(&mut self.fate, members.len())];
+        let members: Vec<StoreId> = self.main_volume().isr.iter().copied().collect();
+        let store = members[index(&mut self.fault_prng, members.len())];
         let bay = self.bay_of(store);
         let server = bay.server;
-        self.trouble(format_args!(
+        self.log_fault(format_args!(
             "connections between the client and server {server} are reset"
         ));
         let (node, _) = self.device(bay);
@@ -467,79 +472,79 @@ impl Sim {
 
     fn partition(&mut self) {
         let (a, b) = self.any_pair();
-        let way = self.fate.below(3);
-        self.trouble(format_args!(
-            "nodes {a} and {b} are partitioned, direction {way}"
+        let direction = self.fault_prng.below(3);
+        self.log_fault(format_args!(
+            "nodes {a} and {b} are partitioned, direction {direction}"
         ));
         for (a, b) in self.between(a, b) {
-            match way {
+            match direction {
                 0 => self.world.partition(a, b),
                 1 => self.world.partition_one_way(a, b),
                 _ => self.world.partition_one_way(b, a),
             }
         }
-        self.ease_later(30, Ease::Heal(a, b));
+        self.end_fault_later(30, FaultEnd::Partition(a, b));
     }
 
-    fn storm(&mut self) {
-        let most = [2_000_000, 20_000_000, 300_000_000][index(&mut self.fate, 3)];
-        self.trouble(format_args!("packets take up to {} ms", most / 1_000_000));
+    fn delay_packets(&mut self) {
+        let most = [2_000_000, 20_000_000, 300_000_000][index(&mut self.fault_prng, 3)];
+        self.log_fault(format_args!("packets take up to {} ms", most / 1_000_000));
         self.world.set_net_delay((20_000, most));
-        self.ease_later(8, Ease::Net);
+        self.end_fault_later(8, FaultEnd::Net);
     }
 
     fn slow_disk(&mut self) {
         let bay = self.any_disk();
-        let most = self.fate.within(1_000_000, 60_000_000);
-        self.trouble(format_args!(
+        let most = self.fault_prng.within(1_000_000, 60_000_000);
+        self.log_fault(format_args!(
             "server {bay}: disk takes up to {} ms",
             most / 1_000_000
         ));
         let (node, path) = self.device(bay);
         self.world.set_disk_delay(node, path, Some((100_000, most)));
-        self.ease_later(15, Ease::Disk(bay));
+        self.end_fault_later(15, FaultEnd::SlowDisk(bay));
     }
 
     fn stuck_disk(&mut self) {
         let bay = self.any_disk();
-        self.trouble(format_args!("server {bay}: disk is stuck"));
+        self.log_fault(format_args!("server {bay}: disk is stuck"));
         let (node, path) = self.device(bay);
         self.world.set_stuck(node, path, true);
-        self.ease_later(20, Ease::Unstick(bay));
+        self.end_fault_later(20, FaultEnd::StuckDisk(bay));
     }
 
     /// Simulates a device that retries internally: some operations take very long, and later ones overtake them.
-    fn hold_ops(&mut self) {
+    fn delay_ops(&mut self) {
         let bay = self.any_disk();
-        let one_in = [2, 8, 40][index(&mut self.fate, 3)];
-        let most = self.fate.within(20, 8_000);
-        self.hold_ops_of(bay, one_in, most, 20);
+        let one_in = [2, 8, 40][index(&mut self.fault_prng, 3)];
+        let most = self.fault_prng.within(20, 8_000);
+        self.delay_ops_of(bay, one_in, most, 20);
     }
 
-    fn hold_all_ops(&mut self, one_in: u64) {
+    fn delay_all_ops(&mut self, one_in: u64) {
         for bay in self.bays() {
-            let most = self.fate.within(20, 2_000);
-            self.hold_ops_of(bay, one_in, most, 5);
+            let most = self.fault_prng.within(20, 2_000);
+            self.delay_ops_of(bay, one_in, most, 5);
         }
     }
 
-    fn hold_ops_of(&mut self, bay: Bay, one_in: u64, most: u64, ease_s: u64) {
-        self.trouble(format_args!(
+    fn delay_ops_of(&mut self, bay: Bay, one_in: u64, most: u64, duration_s: u64) {
+        self.log_fault(format_args!(
             "server {bay}: one op of its disk in {one_in} takes up to {most} ms"
         ));
         let (node, path) = self.device(bay);
         let held = (1_000_000, most * 1_000_000);
         self.world
-            .set_disk_laggards(node, path, Some((one_in, held)));
-        self.ease_later(ease_s, Ease::Laggards(bay));
+            .set_disk_latency_outliers(node, path, Some((one_in, held)));
+        self.end_fault_later(duration_s, FaultEnd::DelayedOps(bay));
     }
 
     fn disk_errors(&mut self, kind: FaultKind, times: u32) {
         let bay = self.any_disk();
         if kind == FaultKind::Read {
-            self.unspoil(bay, false);
+            self.undo_corruption(bay, false);
         }
-        self.trouble(format_args!("server {bay}: {times} {kind:?} errors"));
+        self.log_fault(format_args!("server {bay}: {times} {kind:?} errors"));
         let fault = Fault {
             kind,
             range_bytes: 0..self.medium(bay).size_bytes(),
@@ -550,12 +555,12 @@ impl Sim {
     }
 
     fn read_errors(&mut self) {
-        let times = self.fate.within(1, 6);
+        let times = self.fault_prng.within(1, 6);
         self.disk_errors(FaultKind::Read, u32::try_from(times).expect("small"));
     }
 
     fn write_errors(&mut self) {
-        let times = self.fate.within(1, 3);
+        let times = self.fault_prng.within(1, 3);
         self.disk_errors(FaultKind::Write, u32::try_from(times).expect("small"));
     }
 
@@ -564,25 +569,25 @@ impl Sim {
     }
 
     fn metad_down(&mut self) {
-        self.trouble(format_args!("metad is down"));
+        self.log_fault(format_args!("metad is down"));
         self.metad.up = false;
-        self.ease_later(30, Ease::Metad);
+        self.end_fault_later(30, FaultEnd::Metad);
     }
 
-    fn lose_answers(&mut self) {
-        self.trouble(format_args!("metad's replies are lost"));
+    fn lose_replies(&mut self) {
+        self.log_fault(format_args!("metad's replies are lost"));
         self.metad.lossy = true;
-        self.ease_later(30, Ease::Answers);
+        self.end_fault_later(30, FaultEnd::LostReplies);
     }
 
     fn cut_from_metad(&mut self) {
-        let party = match self.the_client() {
-            Some(host) if self.fate.chance(1, 2) => Party::Host(host),
+        let party = match self.current_client() {
+            Some(host) if self.fault_prng.chance(1, 2) => Party::Host(host),
             _ => Party::Server(self.any_server()),
         };
-        self.trouble(format_args!("{party:?} is cut off from metad"));
-        self.metad.cut.insert(party);
-        self.ease_later(20, Ease::Uncut(party));
+        self.log_fault(format_args!("{party:?} is cut off from metad"));
+        self.metad.unreachable_from.insert(party);
+        self.end_fault_later(20, FaultEnd::MetadPartition(party));
     }
 
     /// Replaces the disk of one store with a blank one that has the same identity.
@@ -590,26 +595,26 @@ impl Sim {
     /// This is done only while the disks of all other in-sync stores are intact, because only that case is guaranteed.
     /// A store counts as removed as soon as metad is asked to remove it.
     fn wipe_a_store(&mut self) {
-        let seats = self.recorded().map.seats();
-        let all: Vec<Bay> = seats.map(|(_, store)| self.bay_of(store)).collect();
-        let bay = all[index(&mut self.fate, all.len())];
+        let slots = self.main_volume().map.slots();
+        let all: Vec<Bay> = slots.map(|(_, store)| self.bay_of(store)).collect();
+        let bay = all[index(&mut self.fault_prng, all.len())];
         let after = self.duration_ns(10);
-        if self.wipe(bay, (after, after)) && self.fate.chance(1, 3) {
-            self.crash_beside(bay.server, &all);
+        if self.wipe(bay, (after, after)) && self.fault_prng.chance(1, 3) {
+            self.crash_another_server(bay.server, &all);
         }
     }
 
     /// Crashes another server of the volume, which keeps its disk. The loss of the first disk is still undetected at
     /// that point, because its connections appear to be alive.
-    fn crash_beside(&mut self, lost: usize, all: &[Bay]) {
+    fn crash_another_server(&mut self, lost: usize, all: &[Bay]) {
         let servers = all.iter().map(|bay| bay.server);
         let others: Vec<usize> = servers.filter(|server| *server != lost).collect();
         if others.is_empty() {
             return;
         }
-        let other = others[index(&mut self.fate, others.len())];
+        let other = others[index(&mut self.fault_prng, others.len())];
         if self.servers[other].is_up() {
-            self.trouble(format_args!(
+            self.log_fault(format_args!(
                 "server {other}: kill -9 before the disk loss is detected"
             ));
             self.rare.note(Rare::StoreKilled);
@@ -620,27 +625,27 @@ impl Sim {
     }
 
     /// Returns whether the disk of one store may be lost now.
-    pub(crate) fn may_lose_a_medium(&self) -> bool {
-        let volume = self.recorded();
-        let whole = volume.out_of_sync().next().is_none()
+    pub(crate) fn may_lose_a_disk(&self) -> bool {
+        let volume = self.main_volume();
+        let is_complete = volume.out_of_sync().next().is_none()
             && self.no_slice_is_incomplete()
-            && !self.membership_is_asked_for();
+            && !self.membership_is_changing();
         let mut volumes = self.metad.state.volumes.values();
         // Until the membership is verified, it is unknown which stores are in sync.
-        volumes.all(has_two_copies)
+        volumes.all(has_two_replicas)
             && self.losses.is_none()
             && volume.verified
-            && whole
-            && self.clones_are_whole()
-            && !self.has_dead_disks()
-            && self.wiped.is_none_or(|at| volume.seq > at)
-            && has_two_copies(&self.without_suspects())
+            && is_complete
+            && self.clones_are_replicated()
+            && !self.has_failed_disks()
+            && self.wiped_at_seq.is_none_or(|at| volume.seq > at)
+            && has_two_replicas(&self.without_suspects())
     }
 
     /// Returns the volume without the stores that any client suspects of having lost writes, because their data does
     /// not count.
     fn without_suspects(&self) -> Volume {
-        let mut volume = self.recorded().clone();
+        let mut volume = self.main_volume().clone();
         for status in (0..self.hosts.len()).filter_map(|host| self.status_of(host)) {
             let stores = status.stores.iter();
             let suspects = stores.filter(|(_, store)| store.state == StoreState::Suspect);
@@ -651,17 +656,17 @@ impl Sim {
 
     /// Replaces the disk in this bay with a blank one. Returns false if no disk may be lost now.
     pub(crate) fn wipe(&mut self, bay: Bay, back_ns: (u64, u64)) -> bool {
-        if !self.may_lose_a_medium() {
+        if !self.may_lose_a_disk() {
             return false;
         }
-        let seq = self.recorded().seq;
-        self.unspoil_all();
-        self.trouble(format_args!(
+        let seq = self.main_volume().seq;
+        self.undo_all_corruption();
+        self.log_fault(format_args!(
             "server {bay}: its disk is lost and replaced by a blank one"
         ));
         self.rare.note(Rare::StoreWiped);
         // The in-sync set must change before the next loss, because this store has to leave and rejoin.
-        self.wiped = Some(seq);
+        self.wiped_at_seq = Some(seq);
         self.cut_server(bay.server);
         self.give_blank_store(bay);
         self.forget_image(bay);
@@ -672,84 +677,88 @@ impl Sim {
 
     /// Returns whether every slice of the volume exists and is complete. This is false while a store is offline.
     pub(crate) fn no_slice_is_incomplete(&self) -> bool {
-        let volume = self.recorded();
-        let mut parts = volume.parts();
-        parts.all(|(_, store, nsid)| self.slice_facts(store, nsid) == Some(false))
+        let volume = self.main_volume();
+        let mut parts = volume.slices_by_slot();
+        parts.all(|(_, store, nsid)| self.slice_is_incomplete(store, nsid) == Some(false))
     }
 
     /// Returns whether a store reports its slice as incomplete.
     pub(crate) fn is_incomplete(&self, store: StoreId, nsid: shardmap::units::Nsid) -> bool {
-        self.slice_facts(store, nsid) == Some(true)
+        self.slice_is_incomplete(store, nsid) == Some(true)
     }
 
     /// Returns whether a slice is incomplete, or `None` if it is missing or its store is offline.
-    pub(crate) fn slice_facts(&self, store: StoreId, nsid: shardmap::units::Nsid) -> Option<bool> {
+    pub(crate) fn slice_is_incomplete(
+        &self,
+        store: StoreId,
+        nsid: shardmap::units::Nsid,
+    ) -> Option<bool> {
         let slice = self.with_store(store, |s| s.slice(nsid))??;
         Some(slice.incomplete)
     }
 
-    pub(crate) fn on_ease(&mut self, ease: Ease) {
-        self.say(format_args!("fault ends: {ease:?}"));
-        match ease {
-            Ease::Net => self.world.set_net_delay(NET_NS),
-            Ease::Heal(a, b) => {
+    pub(crate) fn end_fault(&mut self, end: FaultEnd) {
+        self.log(format_args!("fault ends: {end:?}"));
+        match end {
+            FaultEnd::Net => self.world.set_net_delay(NET_NS),
+            FaultEnd::Partition(a, b) => {
                 for (a, b) in self.between(a, b) {
-                    self.world.heal(a, b);
+                    self.world.heal_partition(a, b);
                 }
             }
-            Ease::Disk(bay) => {
+            FaultEnd::SlowDisk(bay) => {
                 let (node, path) = self.device(bay);
                 self.world.set_disk_delay(node, path, None);
             }
-            Ease::Unstick(bay) => {
+            FaultEnd::StuckDisk(bay) => {
                 let (node, path) = self.device(bay);
                 self.world.set_stuck(node, path, false);
             }
-            Ease::Laggards(bay) => {
+            FaultEnd::DelayedOps(bay) => {
                 let (node, path) = self.device(bay);
-                self.world.set_disk_laggards(node, path, None);
+                self.world.set_disk_latency_outliers(node, path, None);
             }
-            Ease::Death(bay) => self.forget_death(bay),
-            Ease::GoOn(index) => self.host_goes_on(index),
-            Ease::Metad => self.metad_returns(),
-            Ease::Answers => self.metad.lossy = false,
-            Ease::Uncut(party) => {
-                self.metad.cut.remove(&party);
+            FaultEnd::DiskFailure(bay) => self.end_unnoticed_failure(bay),
+            FaultEnd::Suspension(index) => self.resume_host(index),
+            FaultEnd::Metad => self.end_metad_outage(),
+            FaultEnd::LostReplies => self.metad.lossy = false,
+            FaultEnd::MetadPartition(party) => {
+                self.metad.unreachable_from.remove(&party);
             }
-            Ease::Wanted => self.want_the_volume(),
+            FaultEnd::Detached => self.request_attach(),
         }
     }
 
-    pub(crate) fn ease_all(&mut self) {
-        self.calm = true;
-        self.say(format_args!("all faults end"));
+    pub(crate) fn end_all_faults(&mut self) {
+        self.faults_ended = true;
+        self.log(format_args!("all faults end"));
         self.end_script();
-        for ease in [Ease::Net, Ease::Metad, Ease::Answers] {
-            self.on_ease(ease);
+        for end in [FaultEnd::Net, FaultEnd::Metad, FaultEnd::LostReplies] {
+            self.end_fault(end);
         }
-        self.metad.cut.clear();
+        self.metad.unreachable_from.clear();
         for server in 0..self.servers.len() {
             for other in 0..self.servers.len() + self.hosts.len() {
-                self.on_ease(Ease::Heal(server, other));
+                self.end_fault(FaultEnd::Partition(server, other));
             }
             for bay in self.bays_of(server) {
-                self.on_ease(Ease::Disk(bay));
-                self.on_ease(Ease::Unstick(bay));
-                self.on_ease(Ease::Laggards(bay));
-                self.revive(bay);
-                self.medium_mut(bay).forgive();
+                self.end_fault(FaultEnd::SlowDisk(bay));
+                self.end_fault(FaultEnd::StuckDisk(bay));
+                self.end_fault(FaultEnd::DelayedOps(bay));
+                self.recover_disk(bay);
+                self.medium_mut(bay).clear_faults();
             }
             self.schedule(0, Task::Boot(Party::Server(server)));
         }
         for host in 0..self.hosts.len() {
-            self.host_goes_on(host);
+            self.resume_host(host);
             self.schedule(0, Task::Boot(Party::Host(host)));
         }
-        self.on_ease(Ease::Wanted);
+        self.end_fault(FaultEnd::Detached);
     }
 
     /// Has the operator move the volume to a host, after a clean or a forced detach.
-    pub(crate) fn give_volume_to(&mut self, host: usize, force: bool) {
+    pub(crate) fn move_volume_to(&mut self, host: usize, force: bool) {
         if !self.operator.todo.is_empty() {
             return;
         }
@@ -766,38 +775,38 @@ impl Sim {
         self.operator
             .todo
             .push_back(Command::SetDesiredAttachment { volume, host: id });
-        (self.operator.goal, self.operator.idle) = (host, false);
+        (self.operator.target_host, self.operator.idle) = (host, false);
         self.operate();
     }
 
     /// Detaches and reattaches a failed device. A clientd that cannot finish a detach is restarted, and its successor
     /// takes over the device.
-    pub(crate) fn on_replug(&mut self, host: usize) {
+    pub(crate) fn on_reattach(&mut self, host: usize) {
         if self.is_stuck(host) {
-            self.say(format_args!("operator: restarts host {host}'s clientd"));
+            self.log(format_args!("operator: restarts host {host}'s clientd"));
             self.rare.note(Rare::StuckWhenEnded);
             self.crash_host(host, false);
             return self.schedule(SECOND_NS, Task::Boot(Party::Host(host)));
         }
         let it = &self.hosts[host];
-        if !it.failed || it.attached().is_none() || it.left_at_ns.is_some() {
+        if !it.failed || it.attached().is_none() || it.detaching_since_ns.is_some() {
             return;
         }
-        if it.id == self.recorded().desired {
-            self.give_volume_to(host, false);
+        if it.id == self.main_volume().desired {
+            self.move_volume_to(host, false);
         }
         // Repeat until the device is gone, because the operator may be busy or the host may not have been notified.
-        let life = self.hosts[host].life;
-        self.schedule(3 * SECOND_NS, Task::Replug(Party::Host(host), life));
+        let boot_id = self.hosts[host].boot_id;
+        self.schedule(3 * SECOND_NS, Task::Reattach(Party::Host(host), boot_id));
     }
 }
 
 /// Returns whether each shard is in sync on at least two disks. A clone may have fewer replicas than its parent.
-fn has_two_copies(volume: &Volume) -> bool {
-    let mut shards = volume.map.round();
+fn has_two_replicas(volume: &Volume) -> bool {
+    let mut shards = volume.map.period();
     shards.all(|shard| {
         let stores = volume.map.stores_of(shard);
         let members = stores.filter(|store| volume.isr.contains(store));
-        members.map(StoreId::disk).collect::<BTreeSet<_>>().len() > 1
+        members.map(StoreId::real_id).collect::<BTreeSet<_>>().len() > 1
     })
 }

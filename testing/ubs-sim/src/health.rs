@@ -1,6 +1,6 @@
 //! Checks in every seed that the leader never reports a volume as healthy while one of its replicas is missing.
 
-use crate::rare::Rare;
+use crate::rare_paths::Rare;
 use crate::sim::{Sim, Task};
 use control_api::health::{Health, assess};
 use control_leader::Page;
@@ -38,9 +38,9 @@ impl Sim {
                 Some(Health::Degraded) => self.rare.note(Rare::ReportedDegraded),
                 Some(Health::Unavailable) => self.rare.note(Rare::ReportedUnavailable),
                 Some(Health::Healthy) => {
-                    self.say_how_it_is(id);
+                    self.log_volume_state(id);
                     let name = self.metad.state.volume_name(id);
-                    self.find(format!(
+                    self.fail(format!(
                         "volume {name} lacks a replica, and the leader reports it as healthy"
                     ));
                 }
@@ -59,10 +59,10 @@ impl Sim {
         };
         let map = &volume.map;
         let is_short = |shard| {
-            let places = map.places_of(shard);
-            let available = places.filter(|place| map.stores_at(*place).any(counts));
+            let places = map.groups_of_shard(shard);
+            let available = places.filter(|place| map.stores_of_group(*place).any(counts));
             available.count() < usize::from(map.replicas())
         };
-        volume.phase != Phase::Deleting && map.round_there().any(is_short)
+        volume.phase != Phase::Deleting && map.existing_period().any(is_short)
     }
 }

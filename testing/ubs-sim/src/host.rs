@@ -1,23 +1,23 @@
 //! A simulated host: the real volume shell on a simulated machine, and the handling of its events.
 
-use crate::device::{Device, Front};
-use crate::faults::Prey;
-use crate::metad::{Ask, VOLUME, Why};
-use crate::neighbours::subject_of;
+use crate::device::{Device, SimFrontEnd};
+use crate::faults::CriticalMoment;
+use crate::metad::{MetadRequest, Purpose, VOLUME};
+use crate::neighbours::volume_of;
 use crate::plan::Plan;
-use crate::rare::Rare;
+use crate::rare_paths::Rare;
 use crate::reports::Reporting;
-use crate::sim::{Item, Party, Sim, Task};
+use crate::sim::{InboxEvent, Party, Sim, Task};
 use crate::workload::InFlight;
 use control_state::{
     CLIENTD_NQN_PREFIX, Command, DesiredAttachment, HostId, NewHost, RefusalCode, Reply,
 };
-use host::{AttachedVolumes, Gate, Notice, Remembered, Request, VolumeEvent as Happened};
+use host::{AttachedVolumes, Gate, Notice, Request, TakeoverState, VolumeEvent as Happened};
 use nvmf::initiator;
 use reactor::sim::NodeId;
 use reactor::{App, Completion, Driver};
 use shardmap::grant::MembershipRequest;
-use shardmap::map::NOBODY;
+use shardmap::map::FREE_SLOT;
 use shardmap::units::{Epoch, Incarnation, StoreId, VolumeId};
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,24 +28,24 @@ use volume::{
     Volumes, VolumesConfig,
 };
 
-const ROOM_VOLUMES: u8 = 1;
-const ROOM_INITIATOR: u8 = 2;
+const OWNER_VOLUMES: u8 = 1;
+const OWNER_INITIATOR: u8 = 2;
 
 /// clientd without ublk. The workload submits the requests and receives the events.
 pub(crate) struct Client {
-    attached: AttachedVolumes<Front>,
-    tell: Box<dyn FnMut(Notice<VolumeEvent>)>,
+    attached: AttachedVolumes<SimFrontEnd>,
+    notify: Box<dyn FnMut(Notice<VolumeEvent>)>,
 }
 
 impl Client {
     pub(crate) fn new(
         config: VolumesConfig,
         options: VolumeOptions,
-        tell: impl FnMut(Notice<VolumeEvent>) + 'static,
+        notify: impl FnMut(Notice<VolumeEvent>) + 'static,
     ) -> Self {
         Self {
-            attached: AttachedVolumes::new(config, options, Front::default()),
-            tell: Box::new(tell),
+            attached: AttachedVolumes::new(config, options, SimFrontEnd::default()),
+            notify: Box::new(notify),
         }
     }
 
@@ -61,37 +61,37 @@ impl Client {
         self.attached.gate_mut()
     }
 
-    /// Carries out a request of the host's state machine. `survived` applies to the attach of a volume that still has a
+    /// Carries out a request of the host's state machine. `takeover` applies to the attach of a volume that still has a
     /// device.
     fn request(
         &mut self,
         io: &mut dyn Driver,
         volume: VolumeId,
         request: Request,
-        survived: Option<BTreeMap<StoreId, Incarnation>>,
+        takeover: Option<BTreeMap<StoreId, Incarnation>>,
     ) {
-        self.attached.front_mut().survived = survived;
+        self.attached.front_end_mut().takeover = takeover;
         self.attached.request(io, volume, request);
-        self.pass_on();
+        self.forward_notices();
     }
 
-    fn pass_on(&mut self) {
+    fn forward_notices(&mut self) {
         self.attached
             .take_notices()
             .into_iter()
-            .for_each(&mut self.tell);
+            .for_each(&mut self.notify);
     }
 }
 
 impl App for Client {
     fn on_completion(&mut self, io: &mut dyn Driver, completion: Completion) {
         self.attached.on_completion(io, completion);
-        self.pass_on();
+        self.forward_notices();
     }
 
-    fn on_turn_end(&mut self, io: &mut dyn Driver) {
-        self.attached.on_turn_end(io);
-        self.pass_on();
+    fn on_iteration_end(&mut self, io: &mut dyn Driver) {
+        self.attached.on_iteration_end(io);
+        self.forward_notices();
     }
 
     fn is_finished(&self) -> bool {
@@ -103,23 +103,23 @@ impl App for Client {
 pub(crate) struct Host {
     pub(crate) node: NodeId,
     pub(crate) uuid: Uuid,
-    pub(crate) life: u32,
+    pub(crate) boot_id: u32,
     pub(crate) app: Option<Rc<RefCell<Client>>>,
     pub(crate) id: Option<HostId>,
-    pub(crate) seen: u64,
-    pub(crate) looking: bool,
+    pub(crate) seen_index: u64,
+    pub(crate) update_due: bool,
     /// The state machine that decides about the volumes, as in clientd.
     pub(crate) control: host::Host,
     pub(crate) reporting: Reporting,
     /// The next scheduled deadline of `control`.
     pub(crate) due_ns: Option<u64>,
     pub(crate) granted_at_ns: u64,
-    pub(crate) left_at_ns: Option<u64>,
+    pub(crate) detaching_since_ns: Option<u64>,
     /// The kernel's block device for the volume.
     pub(crate) device: Option<Device>,
     /// The record that clientd keeps for its successor: which stores can be trusted, as of which attachment. `None`
     /// means that the device must not be taken over.
-    pub(crate) remembered: Option<Remembered>,
+    pub(crate) takeover_state: Option<TakeoverState>,
     /// The in-sync set as the client last knew it.
     pub(crate) isr: BTreeSet<StoreId>,
     /// The oracle's era in which the host serves the volume, if it does.
@@ -144,10 +144,10 @@ pub(crate) struct Host {
 }
 
 /// The clearing of write-intent bits is a critical moment only if a write was issued within this time.
-const LATELY_NS: u64 = 30_000_000;
+const RECENT_WRITE_NS: u64 = 30_000_000;
 
 /// Returns the critical moment that a trace event represents, if any.
-pub(crate) fn prey_of(what: TraceEvent) -> Option<Prey> {
+pub(crate) fn critical_moment_of(what: TraceEvent) -> Option<CriticalMoment> {
     match what {
         TraceEvent::Propose { .. }
         | TraceEvent::Join { .. }
@@ -155,14 +155,14 @@ pub(crate) fn prey_of(what: TraceEvent) -> Option<Prey> {
         | TraceEvent::StartRs { .. }
         | TraceEvent::Planned { .. }
         | TraceEvent::RsFlush { .. }
-        | TraceEvent::Begun { .. }
-        | TraceEvent::Sealed { .. }
+        | TraceEvent::HeadBegun { .. }
+        | TraceEvent::SnapshotDurable { .. }
         | TraceEvent::CatchUp { .. }
         | TraceEvent::DropCatchUp { .. }
         | TraceEvent::CaughtUp { .. }
-        | TraceEvent::Shows { .. } => Some(Prey::Change),
-        TraceEvent::Stable => Some(Prey::Clean),
-        TraceEvent::Establish { regions: 1.. } => Some(Prey::Reconcile),
+        | TraceEvent::ViewSource { .. } => Some(CriticalMoment::Change),
+        TraceEvent::Stable => Some(CriticalMoment::Clean),
+        TraceEvent::Establish { regions: 1.. } => Some(CriticalMoment::Reconcile),
         TraceEvent::Establish { regions: 0 }
         | TraceEvent::Open { .. }
         | TraceEvent::ConnBreak { .. }
@@ -173,7 +173,7 @@ pub(crate) fn prey_of(what: TraceEvent) -> Option<Prey> {
         | TraceEvent::Lost { .. }
         | TraceEvent::Stamp { .. }
         | TraceEvent::Sent(_)
-        | TraceEvent::Heard(_)
+        | TraceEvent::Answered(_)
         | TraceEvent::Reconciled
         | TraceEvent::DropRs { .. }
         | TraceEvent::Resilvered(_) => None,
@@ -194,10 +194,10 @@ pub(crate) fn volumes_config(plan: &Plan, uuid: Uuid, seed: u64) -> VolumesConfi
         queue_depth: plan.queue_depth,
         header_digest: plan.header_digest,
         data_digest: plan.data_digest,
-        ..initiator::Config::new(ROOM_INITIATOR, nqn(uuid), uuid.into_bytes())
+        ..initiator::Config::new(OWNER_INITIATOR, nqn(uuid), uuid.into_bytes())
     };
     VolumesConfig {
-        room: ROOM_VOLUMES,
+        owner: OWNER_VOLUMES,
         initiator,
         seed,
     }
@@ -228,7 +228,7 @@ impl Host {
     /// Resets the state that belongs to one attachment.
     pub(crate) fn forget_attachment(&mut self) {
         (self.serving, self.failed, self.reconciling) = (None, false, false);
-        self.left_at_ns = None;
+        self.detaching_since_ns = None;
         self.resilvering = None;
         self.catching_up = 0;
         self.dropped.clear();
@@ -243,36 +243,36 @@ impl Sim {
         }
         let (ahead_ns, fast_ppm) = self.draw_clock();
         let host = &mut self.hosts[index];
-        host.life += 1;
-        (host.looking, host.seen, host.id) = (false, 0, None);
+        host.boot_id += 1;
+        (host.update_due, host.seen_index, host.id) = (false, 0, None);
         let left_behind = host.device.iter().map(|_| VOLUME);
         host.control = host::Host::new(left_behind.collect());
         (host.due_ns, host.reporting) = (None, Reporting::default());
         host.forget_attachment();
         host.desired = None;
         host.deferred.clear();
-        let (node, life, uuid) = (host.node, host.life, host.uuid);
-        let seed = u64::from(life) << 8 | index as u64;
+        let (node, boot_id, uuid) = (host.node, host.boot_id, host.uuid);
+        let seed = u64::from(boot_id) << 8 | index as u64;
         let (config, options) = (volumes_config(&self.plan, uuid, seed), self.plan.options);
         let inbox = self.inbox.clone();
         self.world.set_clock(node, ahead_ns, fast_ppm);
         let app = self.world.boot(node, |_| {
             Client::new(config, options, move |notice| {
-                inbox.put(Item::Host(index, life, notice))
+                inbox.put(InboxEvent::Host(index, boot_id, notice))
             })
         });
         if self.recorder.is_some() {
             app.borrow_mut().volumes_mut().record_commands();
         }
         self.hosts[index].app = Some(app);
-        self.say(format_args!("host {index}: boots"));
+        self.log(format_args!("host {index}: boots"));
         let new = NewHost {
             uuid,
             name: format!("c{index}"),
             host_nqn: nqn(uuid),
         };
         let command = Command::RegisterHost(new);
-        self.ask(Party::Host(index), Why::RegisterHost, command);
+        self.send_to_metad(Party::Host(index), Purpose::RegisterHost, command);
     }
 
     /// Kills clientd, whose device survives, or cuts the host's power. Other machines cannot tell the two apart.
@@ -284,8 +284,8 @@ impl Sim {
             self.rare.note(Rare::ClientKilled);
         }
         self.note_attachment_over(index);
-        self.record_gone(index);
-        self.neighbours_lose(index);
+        self.record_client_gone(index);
+        self.end_neighbours_on(index);
         let host = &mut self.hosts[index];
         host.app = None;
         host.forget_attachment();
@@ -295,7 +295,7 @@ impl Sim {
         } else {
             self.world.crash(self.hosts[index].node);
         }
-        self.forget_asks(Party::Host(index));
+        self.drop_requests(Party::Host(index));
     }
 
     fn note_attachment_over(&mut self, index: usize) {
@@ -308,38 +308,38 @@ impl Sim {
     }
 
     /// Suspends the process, like `SIGSTOP`.
-    pub(crate) fn stop_host(&mut self, index: usize) {
-        self.world.stop(self.hosts[index].node);
+    pub(crate) fn suspend_host(&mut self, index: usize) {
+        self.world.suspend(self.hosts[index].node);
     }
 
     /// Resumes a suspended process.
-    pub(crate) fn host_goes_on(&mut self, index: usize) {
+    pub(crate) fn resume_host(&mut self, index: usize) {
         let host = &mut self.hosts[index];
-        if !host.is_up() || !self.world.is_stopped(host.node) {
+        if !host.is_up() || !self.world.is_suspended(host.node) {
             return;
         }
         let deferred = std::mem::take(&mut host.deferred);
         let old = host.serving.is_some_and(|era| era < self.oracle.era());
-        self.world.go_on(self.hosts[index].node);
+        self.world.resume(self.hosts[index].node);
         if old {
-            self.rare.note(Rare::ZombieWokeUp);
+            self.rare.note(Rare::SupersededResumed);
         }
         for task in deferred {
             // A process that resumes after a long suspension does not learn everything at once.
-            let looks = matches!(&task, Task::Look(..));
-            let most_ns = if looks { 8_000_000_000 } else { 1_000_000 };
-            let delay = self.control.within(0, most_ns);
+            let is_update = matches!(&task, Task::DesiredState(..));
+            let most_ns = if is_update { 8_000_000_000 } else { 1_000_000 };
+            let delay = self.control_prng.within(0, most_ns);
             self.schedule(delay, task);
         }
     }
 
     /// Passes a request to the host's client. Returns whether the client is running and has the volume afterwards.
-    pub(crate) fn request(
+    pub(crate) fn submit_to_client(
         &mut self,
         index: usize,
         volume: VolumeId,
         request: Request,
-        survived: Option<BTreeMap<StoreId, Incarnation>>,
+        takeover: Option<BTreeMap<StoreId, Incarnation>>,
     ) -> bool {
         let host = &self.hosts[index];
         let Some(app) = host.app.clone() else {
@@ -347,7 +347,7 @@ impl Sim {
         };
         self.world.on(host.node, |io| {
             let mut client = app.borrow_mut();
-            client.request(io, volume, request, survived);
+            client.request(io, volume, request, takeover);
             client.volumes().list().any(|other| other == volume)
         })
     }
@@ -366,19 +366,22 @@ impl Sim {
         )
     }
 
-    pub(crate) fn on_host_reply(&mut self, index: usize, ask: Ask, reply: Reply) {
-        match (ask.why, reply) {
-            (Why::RegisterHost, Reply::Host(id)) => {
+    pub(crate) fn on_host_reply(&mut self, index: usize, sent: MetadRequest, reply: Reply) {
+        match (sent.purpose, reply) {
+            (Purpose::RegisterHost, Reply::Host(id)) => {
                 self.hosts[index].id = Some(id);
-                self.look_soon(Party::Host(index));
+                self.send_desired_soon(Party::Host(index));
                 self.report_soon(Party::Host(index));
             }
-            (Why::Attach | Why::Detach(_), reply) => self.on_holding_reply(index, &ask, reply),
+            (Purpose::Attach | Purpose::Detach(_), reply) => {
+                self.on_attachment_reply(index, &sent, reply)
+            }
             // The step was recorded, or this host no longer holds the volume.
-            (Why::Snapshot, Reply::Done | Reply::Fenced { .. }) => {}
+            (Purpose::Snapshot, Reply::Done | Reply::Fenced { .. }) => {}
             // The volume or the snapshot was deleted in the meantime.
-            (Why::Snapshot, Reply::Refused(refusal)) if refusal.code == RefusalCode::NotFound => {}
-            (Why::Isr(request), reply) => {
+            (Purpose::Snapshot, Reply::Refused(refusal))
+                if refusal.code == RefusalCode::NotFound => {}
+            (Purpose::Isr(request), reply) => {
                 let (Command::SetIsr {
                     volume,
                     epoch,
@@ -390,7 +393,7 @@ impl Sim {
                     epoch,
                     isr: new_isr,
                     ..
-                }) = ask.command
+                }) = sent.command
                 else {
                     unreachable!("the request changes an in-sync set")
                 };
@@ -398,7 +401,9 @@ impl Sim {
                     self.answer_isr(index, volume, epoch, request, verdict);
                 }
             }
-            (why, reply) => self.find(format!("host {index}: {why:?} answered by {reply:?}")),
+            (purpose, reply) => {
+                self.fail(format!("host {index}: {purpose:?} answered by {reply:?}"))
+            }
         }
     }
 
@@ -409,7 +414,7 @@ impl Sim {
             Reply::Fenced { .. } => Some(MetadVerdict::Fenced),
             // As in clientd, a refusal counts as an unknown outcome.
             Reply::Refused(refusal) => {
-                self.say(format_args!("metad refuses: {refusal}"));
+                self.log(format_args!("metad refuses: {refusal}"));
                 Some(MetadVerdict::Unknown)
             }
             other @ (Reply::Done
@@ -419,7 +424,7 @@ impl Sim {
             | Reply::Volume(_)
             | Reply::Granted(_)
             | Reply::Kept(_)) => {
-                self.find(format!("SetIsr answered by {other:?}"));
+                self.fail(format!("SetIsr answered by {other:?}"));
                 None
             }
         }
@@ -446,21 +451,21 @@ impl Sim {
     pub(crate) fn on_notice(&mut self, index: usize, notice: Notice<VolumeEvent>) {
         self.log_resilver_of_host(index, &notice);
         match notice {
-            Notice::Seen(event) => match subject_of(&event) {
+            Notice::Observed(event) => match volume_of(&event) {
                 VOLUME => self.on_volume_event(index, event),
-                other => self.on_beside(index, other, event),
+                other => self.on_neighbour_event(index, other, event),
             },
             Notice::Volume(volume, event) => {
                 match (&event, volume) {
                     (Happened::Live(_), VOLUME) => self.on_live(index),
-                    (Happened::Live(_), other) => self.on_beside_live(index, other),
+                    (Happened::Live(_), other) => self.on_neighbour_live(index, other),
                     _ => {}
                 }
-                self.host_hears(index, volume, event);
+                self.step_host_volume(index, volume, event);
             }
-            Notice::Membership(request) => self.ask_about_membership(Party::Host(index), request),
-            Notice::Snapshot(news) => self.tell_of_snapshot(Party::Host(index), news),
-            Notice::Progress(..) | Notice::ResilverDropped(_) | Notice::Resilvered(..) => {}
+            Notice::Membership(request) => self.request_membership(Party::Host(index), request),
+            Notice::Snapshot(report) => self.report_snapshot(Party::Host(index), report),
+            Notice::Progress(..) | Notice::ResilverAborted(_) | Notice::Resilvered(..) => {}
         }
     }
 
@@ -471,20 +476,22 @@ impl Sim {
                 id, result, buffer, ..
             } => self.on_done(index, id, result, &buffer),
             VolumeEvent::AttachFailed {
-                why, stores_needed, ..
+                reason,
+                stores_needed,
+                ..
             } => {
-                self.say(format_args!("host {index}: {why} {stores_needed:?}"));
+                self.log(format_args!("host {index}: {reason} {stores_needed:?}"));
                 self.rare.note(Rare::AttachFailed);
                 self.note_attachment_over(index);
-                if why == AttachFault::DataLost {
-                    self.device_is_lost(index);
+                if reason == AttachFault::DataLost {
+                    self.on_takeover_failed(index);
                 }
             }
             VolumeEvent::Detached { .. } => self.on_detached(index),
-            VolumeEvent::Failed { why, .. } => self.on_failed(index, why),
+            VolumeEvent::Failed { reason, .. } => self.on_failed(index, reason),
             VolumeEvent::AskMetad(_) => unreachable!("this event arrives as a notice"),
-            VolumeEvent::Remember { epoch, stores, .. } => {
-                self.hosts[index].remembered = Some(Remembered { epoch, stores });
+            VolumeEvent::SaveTakeoverState { epoch, stores, .. } => {
+                self.hosts[index].takeover_state = Some(TakeoverState { epoch, stores });
             }
             // These arrive separately as notices, or need no handling.
             VolumeEvent::Attached { .. }
@@ -492,14 +499,14 @@ impl Sim {
             | VolumeEvent::Progress { .. }
             | VolumeEvent::Resilvered { .. } => {}
             VolumeEvent::Transition {
-                what: TraceEvent::Sent(_) | TraceEvent::Heard(_),
+                what: TraceEvent::Sent(_) | TraceEvent::Answered(_),
                 ..
             } => {} // for the recorder
             VolumeEvent::Transition { what, .. } => self.on_transition(index, what),
         }
     }
 
-    pub(crate) fn ask_about_membership(&mut self, party: Party, request: MembershipRequest) {
+    pub(crate) fn request_membership(&mut self, party: Party, request: MembershipRequest) {
         let MembershipRequest {
             volume,
             request,
@@ -509,7 +516,7 @@ impl Sim {
             found,
         } = request;
         let command = if let Some(found) = found {
-            self.say(format_args!(
+            self.log(format_args!(
                 "{party:?}: has found {new_isr:?} and {found:?}"
             ));
             self.note_found(&new_isr);
@@ -521,7 +528,7 @@ impl Sim {
                 isr: new_isr,
             }
         } else {
-            self.say(format_args!(
+            self.log(format_args!(
                 "{party:?}: proposes {new_isr:?} after {seq:?}"
             ));
             Command::SetIsr {
@@ -531,14 +538,14 @@ impl Sim {
                 new_isr,
             }
         };
-        self.ask(party, Why::Isr(request), command);
+        self.send_to_metad(party, Purpose::Isr(request), command);
     }
 
     fn on_live(&mut self, index: usize) {
-        let era = self.device_serves(index);
+        let era = self.on_device_serving(index);
         let host = &mut self.hosts[index];
         host.serving = Some(era);
-        self.say(format_args!("host {index}: attached, era {era}"));
+        self.log(format_args!("host {index}: attached, era {era}"));
         self.plan_reading(index);
         self.work_soon(index);
     }
@@ -547,11 +554,11 @@ impl Sim {
         self.note_attachment_over(index);
         let host = &mut self.hosts[index];
         let clean = !host.failed && host.serving == Some(self.oracle.era());
-        if host.left_at_ns.is_none() {
-            return self.find(format!("host {index}: detached without being asked to"));
+        if host.detaching_since_ns.is_none() {
+            return self.fail(format!("host {index}: detached without being asked to"));
         }
         host.forget_attachment();
-        self.say(format_args!("host {index}: detached, clean {clean}"));
+        self.log(format_args!("host {index}: detached, clean {clean}"));
         if clean {
             self.oracle.end_era();
             self.rare.note(Rare::Detached);
@@ -559,43 +566,43 @@ impl Sim {
         self.remove_device(index);
     }
 
-    fn on_failed(&mut self, index: usize, why: FailReason) {
-        self.say(format_args!("host {index}: device failed: {why}"));
+    fn on_failed(&mut self, index: usize, reason: FailReason) {
+        self.log(format_args!("host {index}: device failed: {reason}"));
         let host = &mut self.hosts[index];
         host.failed = true;
-        host.remembered = None;
+        host.takeover_state = None;
         let Some(epoch) = host.attached() else {
-            return self.find(format!("host {index}: failed without a volume"));
+            return self.fail(format!("host {index}: failed without a volume"));
         };
-        match why {
+        match reason {
             FailReason::Fenced => {
                 self.rare.note(Rare::Fenced);
-                if self.recorded().epoch == epoch {
-                    self.find(format!(
+                if self.main_volume().epoch == epoch {
+                    self.fail(format!(
                         "host {index}: fenced although no newer epoch was granted"
                     ));
                 }
             }
             FailReason::DataLost => {
                 self.rare.note(Rare::DataLost);
-                self.judge_data_lost(index);
+                self.check_data_was_lost(index);
             }
             FailReason::Membership => {
-                self.find(format!(
+                self.fail(format!(
                     "host {index}: the membership changed without its request"
                 ));
             }
         }
-        let pause = self.control.within(500_000_000, 3_000_000_000);
-        let life = self.hosts[index].life;
-        self.schedule(pause, Task::Replug(Party::Host(index), life));
+        let pause = self.control_prng.within(500_000_000, 3_000_000_000);
+        let boot_id = self.hosts[index].boot_id;
+        self.schedule(pause, Task::Reattach(Party::Host(index), boot_id));
     }
 
     /// Checks that a device's failure for lost data was justified: every in-sync store of some shard must have lost its
     /// volatile state during the attachment. The in-sync set is the client's, which may be outdated.
-    pub(crate) fn judge_data_lost(&mut self, index: usize) {
+    pub(crate) fn check_data_was_lost(&mut self, index: usize) {
         let since_ns = self.hosts[index].granted_at_ns;
-        let volume = self.recorded();
+        let volume = self.main_volume();
         let isr = &self.hosts[index].isr;
         let shards = (0..volume.map.shard_count()).map(shardmap::units::ShardIndex);
         let lost = |store: &StoreId| {
@@ -607,23 +614,23 @@ impl Sim {
             members.all(|s| lost(&s))
         });
         if !all_lost.any(|lost| lost) {
-            self.find(format!(
+            self.fail(format!(
                 "host {index}: the device failed with a data loss, but no data was lost"
             ));
         }
     }
 
     fn on_transition(&mut self, index: usize, what: TraceEvent) {
-        self.say(format_args!("host {index}: {what:?}"));
-        self.script_sees_event(what);
-        if let Some(prey) = prey_of(what) {
+        self.log(format_args!("host {index}: {what:?}"));
+        self.script_on_event(what);
+        if let Some(moment) = critical_moment_of(what) {
             let quiet_ns = self.world.now_ns() - self.wrote_at_ns;
-            if prey != Prey::Clean || quiet_ns < LATELY_NS {
-                self.pass(prey);
+            if moment != CriticalMoment::Clean || quiet_ns < RECENT_WRITE_NS {
+                self.on_moment(moment);
             }
         }
         let up = self.metad.up;
-        let stores = self.recorded().map.stores.clone();
+        let stores = self.main_volume().map.stores.clone();
         let host = &mut self.hosts[index];
         let rare = &mut self.rare;
         match what {
@@ -638,7 +645,7 @@ impl Sim {
             }
             TraceEvent::Learn { isr, .. } | TraceEvent::Verify { isr, .. } => {
                 let members = isr.iter().filter_map(|at| stores.get(at.index()).copied());
-                host.isr = members.filter(|store| *store != NOBODY).collect();
+                host.isr = members.filter(|store| *store != FREE_SLOT).collect();
             }
             TraceEvent::Suspect { .. } => rare.note(Rare::Suspect),
             TraceEvent::Join { .. } => rare.note(Rare::Joined),
@@ -653,34 +660,34 @@ impl Sim {
             TraceEvent::StartRs { store } => {
                 host.resilvering = Some(store);
                 if host.dropped.contains(&store) {
-                    rare.note(Rare::ResilverAgain);
+                    rare.note(Rare::ResilverRestarted);
                 }
             }
             TraceEvent::DropRs { store } => {
                 host.resilvering = None;
                 host.dropped.insert(store);
-                rare.note(Rare::ResilverDropped);
+                rare.note(Rare::ResilverAborted);
             }
             TraceEvent::Resilvered(_) => {
                 host.resilvering = None;
                 rare.note(Rare::Resilvered);
             }
-            TraceEvent::Stable => rare.note(Rare::Stable),
+            TraceEvent::Stable => rare.note(Rare::MarksCleared),
             TraceEvent::Lost { .. } => rare.note(Rare::LostCopied),
             TraceEvent::Open { .. }
             | TraceEvent::ConnBreak { .. }
             | TraceEvent::Sent(_)
-            | TraceEvent::Heard(_)
+            | TraceEvent::Answered(_)
             | TraceEvent::Stamp { .. }
             | TraceEvent::Planned { .. }
             | TraceEvent::RsFlush { .. }
             | TraceEvent::Slow { .. }
-            | TraceEvent::Begun { .. }
-            | TraceEvent::Sealed { .. }
+            | TraceEvent::HeadBegun { .. }
+            | TraceEvent::SnapshotDurable { .. }
             | TraceEvent::CatchUp { .. }
             | TraceEvent::DropCatchUp { .. }
             | TraceEvent::CaughtUp { .. }
-            | TraceEvent::Shows { .. }
+            | TraceEvent::ViewSource { .. }
             | TraceEvent::Repaired { .. } => self.note_catch_up(index, what),
         }
     }

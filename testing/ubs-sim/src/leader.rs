@@ -3,15 +3,15 @@
 //! Each of the leader's commands takes time to commit, so other commands can come between a decision and its effect. A
 //! new leader starts with the same state and no memory.
 
-use crate::rare::Rare;
+use crate::rare_paths::Rare;
 use crate::sim::{Sim, Task};
 use control_leader::{Config, Leader, LeaderView, Outcome, Time};
-use control_state::{ClientId, Command, Refusal, Reply, Standing, State, VolumeChange};
+use control_state::{AdminState, ClientId, Command, Refusal, Reply, State, VolumeChange};
 use reactor::sim::Prng;
 use shardmap::units::Moment;
 use std::collections::VecDeque;
 
-const LEADER_SEED: u64 = 0x6c65_6164_6572_0000;
+const LEADER_SALT: u64 = 0x6c65_6164_6572_0000;
 /// The default interval between two heartbeats of a daemon.
 const HEARTBEAT_MS: u64 = 5_000;
 /// Half of the clusters divide that interval and the leader's timeouts by this number, so that short outages exceed
@@ -37,13 +37,13 @@ pub(crate) struct Leadership {
 
 impl Leadership {
     pub(crate) fn draw(seed: u64) -> Self {
-        let mut prng = Prng::new(seed ^ LEADER_SEED);
+        let mut prng = Prng::new(seed ^ LEADER_SALT);
         let divisor = if prng.chance(1, 2) { FASTER } else { 1 };
-        let usual = Config::default();
+        let defaults = Config::default();
         let config = Config {
-            suspect_after_ms: usual.suspect_after_ms / divisor,
-            offline_after_ms: usual.offline_after_ms / divisor,
-            ..usual
+            suspect_after_ms: defaults.suspect_after_ms / divisor,
+            offline_after_ms: defaults.offline_after_ms / divisor,
+            ..defaults
         };
         Self {
             policy: Leader::new(config, Moment(0)),
@@ -87,14 +87,14 @@ impl Sim {
     /// Makes another member the leader at once.
     pub(crate) fn change_leader(&mut self) {
         if self.metad.up {
-            self.trouble(format_args!("metad has a new leader"));
+            self.log_fault(format_args!("metad has a new leader"));
             self.rare.note(Rare::LeaderChanged);
             self.begin_term();
         }
     }
 
     /// Restores metad's quorum after an outage.
-    pub(crate) fn metad_returns(&mut self) {
+    pub(crate) fn end_metad_outage(&mut self) {
         if !std::mem::replace(&mut self.metad.up, true) {
             self.begin_term();
         }
@@ -122,13 +122,13 @@ impl Sim {
     pub(crate) fn admit(&mut self, client: ClientId, command: &mut Command) -> Result<(), Refusal> {
         let admitted =
             self.with_leader(|leader, state, time| leader.admit(state, time.now, client, command));
-        if let Command::Maintain {
+        if let Command::BeginOfflineResilver {
             volume, without, ..
         } = command
             && let Some(volume) = self.metad.state.volumes.get(volume)
         {
-            let omits = volume.isr.iter().any(|s| without.contains(&s.disk()));
-            self.rare.add(Rare::GivenUp, omits.into());
+            let omits = volume.isr.iter().any(|s| without.contains(&s.real_id()));
+            self.rare.add(Rare::DeclaredLost, omits.into());
         }
         admitted
     }
@@ -175,12 +175,12 @@ impl Sim {
     }
 
     fn commit_for_leader(&mut self, command: Command) {
-        self.say(format_args!("leader: {command:?}"));
+        self.log(format_args!("leader: {command:?}"));
         self.check_expiry(&command);
         let rare = self.rare_path_of(&command);
         let reply = self.commit(command);
         if let Reply::Refused(refusal) = reply {
-            self.say(format_args!("leader: refused: {refusal}"));
+            self.log(format_args!("leader: refused: {refusal}"));
         } else if let Some(rare) = rare {
             self.rare.note(rare);
         }
@@ -188,15 +188,15 @@ impl Sim {
 
     fn rare_path_of(&self, command: &Command) -> Option<Rare> {
         let state = &self.metad.state;
-        if let Command::AssignMaintenance { volume, .. } = command {
-            let was_granted = state.volumes.get(volume)?.maintenance?.epoch.is_some();
-            return was_granted.then_some(Rare::MaintenanceMoved);
+        if let Command::AssignOfflineResilver { volume, .. } = command {
+            let was_granted = state.volumes.get(volume)?.offline_resilver?.epoch.is_some();
+            return was_granted.then_some(Rare::OfflineReassigned);
         }
         let Command::ChangeVolume { change, .. } = command else {
             return matches!(command, Command::DeleteVolume { .. }).then_some(Rare::TrashExpired);
         };
         if let VolumeChange::Move { from, .. } = change {
-            let is_drained = state.standing_of(state.store(*from)?) == Standing::Draining;
+            let is_drained = state.admin_state_of(state.store(*from)?) == AdminState::Draining;
             return Some(if is_drained {
                 Rare::Drained
             } else {

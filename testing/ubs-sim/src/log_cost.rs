@@ -3,7 +3,7 @@
 //! A quiet cluster writes none. Creating or deleting a volume costs a constant number, plus one for each of its slices.
 
 use crate::metad::VOLUME;
-use crate::rare::Rare;
+use crate::rare_paths::Rare;
 use crate::sim::{Party, Sim};
 use control_state::{Command, NewVolume, Origin, Phase, Reply, VolumeChange};
 use shardmap::units::VolumeId;
@@ -28,23 +28,23 @@ fn restore(volume: VolumeId) -> Command {
 
 impl Sim {
     /// Checks that the log stops growing once the cluster has recovered.
-    pub(crate) fn prove_log_is_quiet(&mut self) {
+    pub(crate) fn check_log_is_quiet(&mut self) {
         let is_quiet =
             (0..SETTLE_PERIODS).any(|_| self.entries_during(|sim| sim.run_for(QUIET_S)) == 0);
         if !is_quiet {
-            self.find("the log keeps growing in a quiet cluster".into());
+            self.fail("the log keeps growing in a quiet cluster".into());
         }
     }
 
     /// Runs before the first attach and the first fault, while nothing else writes to the log.
-    pub(crate) fn prove_log_cost_of_a_batch(&mut self) {
+    pub(crate) fn check_log_cost_of_a_batch(&mut self) {
         let is_alone = self.metad.state.volumes.len() == 1 && self.recorder.is_none();
         if !is_alone || !self.leader.has_batch {
             return;
         }
-        self.calm = true;
+        self.faults_ended = true;
         self.count_entries_of_a_batch();
-        self.calm = false;
+        self.faults_ended = false;
     }
 
     fn count_entries_of_a_batch(&mut self) {
@@ -64,7 +64,7 @@ impl Sim {
         let deleted = self.entries_during(|sim| sim.expire_batch(others));
         let of_others = slices - self.metad.state.volumes[parent].slices.len() as u64;
         self.check_cost("deleting a batch", deleted, 2 * volumes + of_others);
-        self.prove_quiet_while_a_clone_delays_expiry(*parent);
+        self.check_quiet_while_a_clone_delays_expiry(*parent);
         self.rare.note(Rare::BatchDeleted);
     }
 
@@ -75,9 +75,9 @@ impl Sim {
     }
 
     fn check_cost(&mut self, what: &str, entries: u64, limit: u64) {
-        self.say(format_args!("{what}: {entries} log entries of {limit}"));
+        self.log(format_args!("{what}: {entries} log entries of {limit}"));
         if entries > limit {
-            self.find(format!(
+            self.fail(format!(
                 "{what} costs {entries} log entries; the limit is {limit}"
             ));
         }
@@ -92,27 +92,27 @@ impl Sim {
     fn create_batch(&mut self) {
         for number in 0..BATCH {
             let like = self.new_volume();
-            self.tell_metad(Command::CreateVolume(NewVolume {
+            self.execute(Command::CreateVolume(NewVolume {
                 id: batch_volume(number),
                 name: format!("batch{number}"),
                 size_bytes: 2 * like.shard_bytes,
                 ..like
             }));
         }
-        self.must_become_ready();
+        self.wait_until_ready();
     }
 
-    fn must_become_ready(&mut self) {
-        self.must_soon("new volumes are ready", |sim| {
+    fn wait_until_ready(&mut self) {
+        self.wait_briefly("new volumes are ready", |sim| {
             let state = &sim.metad.state;
             state.volumes.values().all(|v| v.phase == Phase::Ready)
                 && state.slices.iter().all(|(_, slice)| slice.confirmed)
         });
     }
 
-    fn must_accept(&mut self, command: Command) {
-        if let Reply::Refused(refusal) = self.tell_metad(command) {
-            self.find(format!("a command on the batch is refused: {refusal}"));
+    fn execute_for_batch(&mut self, command: Command) {
+        if let Reply::Refused(refusal) = self.execute(command) {
+            self.fail(format!("a command on the batch is refused: {refusal}"));
         }
     }
 
@@ -122,7 +122,7 @@ impl Sim {
             with_snapshots,
             keep_s,
         };
-        self.must_accept(Command::ChangeVolume { volume, change });
+        self.execute_for_batch(Command::ChangeVolume { volume, change });
     }
 
     /// The volumes expire together. The operator restores two of them just as the leader deletes them: the leader
@@ -131,54 +131,54 @@ impl Sim {
         volumes.iter().for_each(|id| self.trash(*id, 1));
         if let [_, .., early, late] = *volumes {
             let admitted = self.admit(self.client_of(Party::Operator), &mut restore(early));
-            self.must_soon("the trash expires", |sim| sim.leader.is_proposing());
+            self.wait_briefly("the trash expires", |sim| sim.leader.is_proposing());
             if admitted.is_ok() {
                 self.commit(restore(early));
             }
-            self.tell_metad(restore(late));
-            self.must_soon("the leader is done", |sim| !sim.leader.is_proposing());
-            self.must_accept(Command::DeleteVolume {
+            self.execute(restore(late));
+            self.wait_briefly("the leader is done", |sim| !sim.leader.is_proposing());
+            self.execute_for_batch(Command::DeleteVolume {
                 volume: early,
                 with_snapshots: true,
             });
         }
-        self.must_soon("the batch is deleted", |sim| {
+        self.wait_briefly("the batch is deleted", |sim| {
             let mut ids = volumes.iter();
             ids.all(|id| !sim.metad.state.volumes.contains_key(id)) && !sim.has_open_confirmations()
         });
     }
 
     fn has_open_confirmations(&self) -> bool {
-        let mut asks = self.asks.values();
-        asks.any(|ask| matches!(ask.command, Command::ConfirmSliceGone { .. }))
+        let mut requests = self.requests.values();
+        requests.any(|request| matches!(request.command, Command::ConfirmSliceGone { .. }))
     }
 
     /// Checks that an expired volume waits in the trash for its clone, without the leader trying to delete it in every
     /// round.
-    fn prove_quiet_while_a_clone_delays_expiry(&mut self, parent: VolumeId) {
-        if self.found.is_some() {
+    fn check_quiet_while_a_clone_delays_expiry(&mut self, parent: VolumeId) {
+        if self.finding.is_some() {
             return;
         }
         let origin = Origin {
             volume: parent,
             generation: self.metad.state.volumes[&parent].head,
         };
-        self.must_accept(Command::CreateSnapshot {
+        self.execute_for_batch(Command::CreateSnapshot {
             volumes: [parent].into(),
             name: "base".into(),
         });
-        self.must_soon("the snapshot is complete", |sim| {
+        self.wait_briefly("the snapshot is complete", |sim| {
             let volume = &sim.metad.state.volumes[&parent];
-            volume.pending_snapshot().is_none() && volume.maintenance.is_none()
+            volume.pending_snapshot().is_none() && volume.offline_resilver.is_none()
         });
         let clone = batch_volume(BATCH);
-        let created = self.tell_metad(Command::CreateClone {
+        let created = self.execute(Command::CreateClone {
             id: clone,
             name: "batch-clone".into(),
             origin,
             avoid: [].into(),
         });
-        self.must_become_ready();
+        self.wait_until_ready();
         let has_clone = created == Reply::Volume(clone); // the stores may lack the capacity
         if has_clone {
             self.trash(clone, QUIET_S + 2);
@@ -190,6 +190,6 @@ impl Sim {
             self.check_cost("waiting for a clone in the trash", entries, 0);
             self.rare.note(Rare::ExpiryDelayed);
         }
-        self.must_soon("the trash is emptied", |sim| sim.batch().is_empty());
+        self.wait_briefly("the trash is emptied", |sim| sim.batch().is_empty());
     }
 }

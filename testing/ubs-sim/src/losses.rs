@@ -6,9 +6,9 @@
 mod crash_loop;
 mod recovery;
 
-use crate::disks::Racks;
+use crate::disks::DiskLayout;
 use crate::plan::{DEVICE_BYTES, Plan, index};
-use crate::rare::Rare;
+use crate::rare_paths::Rare;
 use crate::sim::{Sim, Task};
 use control_state::{Command, Domain, NewSpaceLimits, Phase, Reply, Volume};
 use reactor::sim::Prng;
@@ -16,7 +16,7 @@ use shardmap::map::Layout;
 use shardmap::units::{StoreId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 
-const LOSS_SEED: u64 = 0x6c6f_7373_6573_0000;
+const LOSS_SALT: u64 = 0x6c6f_7373_6573_0000;
 /// Every seed that is a multiple of this number has losses. It is odd, so these seeds are combined with all scenarios
 /// that are chosen modulo 16.
 const SEED_PERIOD: u64 = 7;
@@ -71,7 +71,7 @@ impl Losses {
         if !seed.is_multiple_of(SEED_PERIOD) {
             return None;
         }
-        let mut prng = Prng::new(seed ^ LOSS_SEED);
+        let mut prng = Prng::new(seed ^ LOSS_SALT);
         let rack_count = usize::from(REPLICAS_MAX) + index(&mut prng, 2);
         let labelled = 5 + index(&mut prng, 2);
         let mut racks: Vec<_> = (0..labelled).map(|n| Some(n % rack_count)).collect();
@@ -99,10 +99,10 @@ impl Losses {
     }
 
     /// Chooses the disks of the servers, and the failure domain of the main volume.
-    pub(crate) fn draw_disks(&mut self) -> Racks {
+    pub(crate) fn draw_disks(&mut self) -> DiskLayout {
         let most = if self.prng.chance(1, 4) { 2 } else { 1 };
         let disks = |_| vec![2 * DEVICE_BYTES; 1 + index(&mut self.prng, most)];
-        Racks {
+        DiskLayout {
             sizes: (0..self.racks.len()).map(disks).collect(),
             domain: draw_domain(&mut self.prng),
             reactors: 1,
@@ -155,7 +155,7 @@ impl Sim {
     /// yet.
     fn has_lost_data(&self, volume: &Volume) -> bool {
         let survives = |store| volume.isr.contains(&store) && !self.is_on_lost_server(store);
-        let mut shards = volume.map.round_there();
+        let mut shards = volume.map.existing_period();
         volume.phase != Phase::Creating
             && shards.any(|shard| !volume.map.stores_of(shard).any(survives))
     }
@@ -178,7 +178,7 @@ impl Sim {
         let Some(losses) = &self.losses else {
             return;
         };
-        let reply = self.tell_metad(Command::SetSpaceLimits(NewSpaceLimits {
+        let reply = self.execute(Command::SetSpaceLimits(NewSpaceLimits {
             replace_after_s: Some(losses.replace_after_s),
             ..NewSpaceLimits::default()
         }));
@@ -194,12 +194,12 @@ impl Sim {
     pub(crate) fn on_loss_task(&mut self, task: LossTask) {
         match task {
             LossTask::Flap(server) => self.flap(server),
-            _ if self.calm => {}
+            _ if self.faults_ended => {}
             LossTask::Choose => self.choose_loss(),
             LossTask::Lose(server) if self.may_lose_server(server) => self.lose_server(server),
             LossTask::Lose(_) => self.schedule(RETRY_NS, Task::Loss(LossTask::Choose)),
             LossTask::Interrupt(server) => {
-                self.trouble(format_args!("server {server}: power cut in a race"));
+                self.log_fault(format_args!("server {server}: power cut in a race"));
                 self.cut_server(server);
                 self.restart_server(server, DOWN_NS);
             }
@@ -225,8 +225,8 @@ impl Sim {
     }
 
     fn servers_of(&self, id: VolumeId) -> Vec<usize> {
-        let seats = self.metad.state.volumes[&id].map.seats();
-        seats.map(|(_, store)| self.bay_of(store).server).collect()
+        let slots = self.metad.state.volumes[&id].map.slots();
+        slots.map(|(_, store)| self.bay_of(store).server).collect()
     }
 
     fn sole_replicas_on(&self, server: usize) -> usize {
@@ -261,7 +261,7 @@ impl Sim {
         let mut replicated = volumes.filter(|v| v.map.replicas() > 1 && v.phase != Phase::Deleting);
         !self.server_is_lost(server)
             && losses.racks_without(server) >= usize::from(REPLICAS_MAX)
-            && !self.membership_is_asked_for()
+            && !self.membership_is_changing()
             && replicated.all(|volume| self.survives_loss_of(server, volume))
     }
 
@@ -274,15 +274,15 @@ impl Sim {
                 && !volume.leaving.contains(&store)
         };
         let survives = |place| {
-            let stores = || volume.map.stores_at(place);
+            let stores = || volume.map.stores_of_group(place);
             stores().all(remains) && stores().any(|store| volume.isr.contains(&store))
         };
-        let mut shards = volume.map.round();
-        shards.all(|shard| volume.map.places_of(shard).any(survives))
+        let mut shards = volume.map.period();
+        shards.all(|shard| volume.map.groups_of_shard(shard).any(survives))
     }
 
     fn lose_server(&mut self, server: usize) {
-        self.trouble(format_args!("server {server}: lost permanently"));
+        self.log_fault(format_args!("server {server}: lost permanently"));
         self.rare.note(Rare::ServerLost);
         self.count_interrupted_changes(server);
         self.cut_server(server);
@@ -321,7 +321,7 @@ impl Sim {
     fn lose_busiest_host(&mut self) {
         let attached = |host: &usize| self.hosts[*host].control.reports().len();
         let host = (0..self.hosts.len()).max_by_key(attached).expect("hosts");
-        self.trouble(format_args!("host {host}: lost permanently"));
+        self.log_fault(format_args!("host {host}: lost permanently"));
         self.rare.note(Rare::HostLost);
         self.crash_host(host, true);
         self.remove_device(host); // clientd may have been down already

@@ -10,43 +10,43 @@ mod addresses;
 mod canary;
 mod clocks;
 mod clones;
-mod deaths;
+mod corruption;
 mod device;
+mod disk_failures;
 mod disks;
 mod failure_domains;
 mod faults;
 mod growth;
 mod health;
-mod holding;
 mod host;
+mod host_control;
 mod leader;
-mod log;
 mod log_cost;
 mod losses;
 mod metad;
+mod metad_restore;
 mod moves;
 mod neighbours;
+mod offline_resilver;
 mod plan;
-mod rare;
+mod rare_paths;
 mod recorder;
 mod reports;
-mod restore;
+mod reverted_disks;
 mod rollbacks;
-mod rotting;
 mod run;
 mod runner;
 mod scripts;
 mod server;
-mod serving;
-mod set_back;
+mod server_control;
 mod sim;
 mod snapshots;
 mod stamp;
 mod timeline;
 mod trash;
-mod upkeep;
-mod visits;
+mod visitor;
 mod workload;
+mod write_log;
 
 use clap::{Args, Parser, Subcommand};
 use std::process::ExitCode;
@@ -121,7 +121,7 @@ pub(crate) struct Record {
 
 fn main() -> ExitCode {
     let cli = Cli::parse();
-    runner::keep_panics_quiet();
+    runner::silence_panics();
     let ended = match (cli.verb, cli.one.seed) {
         (Some(Verb::Run(many)), _) => runner::run_many(&many),
         (Some(Verb::Record(record)), _) => runner::run_recorded(&record),

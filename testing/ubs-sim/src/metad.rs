@@ -2,11 +2,11 @@
 //! lost and repeated. Every command passes the real leader first (`leader.rs`). An outage loses the leader's memory,
 //! but no state.
 
-use crate::rare::Rare;
+use crate::rare_paths::Rare;
 use crate::sim::{Party, Sim, Task};
 use crate::snapshots::generation_of;
 use control_state::{
-    Change, ClientId, Command, Envelope, HostId, RefusalCode, Reply, SnapshotFate, State, Volume,
+    Change, ClientId, Command, Envelope, HostId, RefusalCode, Reply, SnapshotEvent, State, Volume,
     apply,
 };
 use shardmap::level::Level;
@@ -19,7 +19,7 @@ pub(crate) struct Metad {
     pub(crate) state: State,
     pub(crate) up: bool,
     pub(crate) lossy: bool,
-    pub(crate) cut: BTreeSet<Party>,
+    pub(crate) unreachable_from: BTreeSet<Party>,
     pub(crate) index: u64,
 }
 
@@ -59,20 +59,20 @@ impl Metad {
 
 /// Tests whether a reply is a refusal with one of the expected codes.
 pub(crate) trait Refused {
-    fn is_refused(&self, why: &[RefusalCode]) -> bool;
+    fn is_refused(&self, codes: &[RefusalCode]) -> bool;
 }
 
 impl Refused for Reply {
-    fn is_refused(&self, why: &[RefusalCode]) -> bool {
-        matches!(self, Self::Refused(refusal) if why.contains(&refusal.code))
+    fn is_refused(&self, codes: &[RefusalCode]) -> bool {
+        matches!(self, Self::Refused(refusal) if codes.contains(&refusal.code))
     }
 }
 
 /// The purpose of a request, which determines how its reply is handled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Why {
+pub(crate) enum Purpose {
     /// A server's request about itself or its stores.
-    Errand,
+    ServerRequest,
     RegisterHost,
     Attach,
     Detach(Epoch),
@@ -80,22 +80,22 @@ pub(crate) enum Why {
     Isr(u64),
     Snapshot,
     RolledBack,
-    Maintain,
-    Operate,
+    OfflineResilver,
+    Operator,
 }
 
 /// A request to metad that has not been answered yet.
 #[derive(Clone, Debug)]
-pub(crate) struct Ask {
+pub(crate) struct MetadRequest {
     pub(crate) party: Party,
     client: ClientId,
     /// The client's sequence number, or `None` while an older request must be answered first.
     sequence: Option<u64>,
     pub(crate) command: Command,
-    pub(crate) why: Why,
+    pub(crate) purpose: Purpose,
 }
 
-impl Ask {
+impl MetadRequest {
     const fn is_registration(&self) -> bool {
         matches!(
             self.command,
@@ -105,24 +105,24 @@ impl Ask {
 }
 
 /// The pause before a daemon repeats a registration that the leader has refused.
-const REGISTER_AGAIN_NS: u64 = 2_000_000_000;
+const REGISTER_RETRY_NS: u64 = 2_000_000_000;
 /// How long a party waits for a reply before it repeats the request.
-const PATIENCE_NS: (u64, u64) = (1_000_000_000, 2_000_000_000);
+const REPLY_TIMEOUT_NS: (u64, u64) = (1_000_000_000, 2_000_000_000);
 
 impl Sim {
     /// Sends a command to metad, and repeats it until it is answered or the party's process ends.
-    pub(crate) fn ask(&mut self, party: Party, why: Why, command: Command) {
-        let id = self.next_ask;
-        self.next_ask += 1;
-        let ask = Ask {
+    pub(crate) fn send_to_metad(&mut self, party: Party, purpose: Purpose, command: Command) {
+        let id = self.next_request;
+        self.next_request += 1;
+        let request = MetadRequest {
             party,
             client: self.client_of(party),
             sequence: None,
             command,
-            why,
+            purpose,
         };
-        self.asks.insert(id, ask);
-        self.send_ask(id);
+        self.requests.insert(id, request);
+        self.send_request(id);
     }
 
     /// Returns the identity under which a party's current process sends commands.
@@ -132,61 +132,62 @@ impl Sim {
             Party::Server(i) => 1_000 + i as u128,
             Party::Host(i) => 2_000 + i as u128,
         };
-        let life = u128::from(self.life_of(party));
-        ClientId(Uuid::from_u128(number << 64 | life << 32 | 7))
+        let boot_id = u128::from(self.boot_id_of(party));
+        ClientId(Uuid::from_u128(number << 64 | boot_id << 32 | 7))
     }
 
     pub(crate) fn reaches_metad(&self, party: Party) -> bool {
-        self.metad.up && !self.metad.cut.contains(&party)
+        self.metad.up && !self.metad.unreachable_from.contains(&party)
     }
 
-    fn send_ask(&mut self, id: u64) {
-        let ask = self.asks.get_mut(&id).expect("not answered yet");
-        if ask.sequence.is_none() {
-            ask.sequence = self.sequences.entry(ask.client).or_default().begin();
+    fn send_request(&mut self, id: u64) {
+        let request = self.requests.get_mut(&id).expect("not answered yet");
+        if request.sequence.is_none() {
+            request.sequence = self.sequences.entry(request.client).or_default().begin();
         }
-        let ask = ask.clone();
-        let (there, again) = (
+        let request = request.clone();
+        let (delay_ns, timeout_ns) = (
             self.control_delay_ns(),
-            self.control.within(PATIENCE_NS.0, PATIENCE_NS.1),
+            self.control_prng
+                .within(REPLY_TIMEOUT_NS.0, REPLY_TIMEOUT_NS.1),
         );
-        if ask.sequence.is_some() {
-            self.schedule(there, Task::MetadHears(id, Box::new(ask)));
+        if request.sequence.is_some() {
+            self.schedule(delay_ns, Task::RequestArrives(id, Box::new(request)));
         }
-        self.schedule(again, Task::AskAgain(id));
+        self.schedule(timeout_ns, Task::RequestTimeout(id));
     }
 
     pub(crate) fn control_delay_ns(&mut self) -> u64 {
-        let slow = self.control.chance(1, 20);
-        self.control
+        let slow = self.control_prng.chance(1, 20);
+        self.control_prng
             .within(200_000, if slow { 300_000_000 } else { 5_000_000 })
     }
 
-    pub(crate) fn on_metad_hears(&mut self, id: u64, mut ask: Ask) {
-        if !self.reaches_metad(ask.party) {
+    pub(crate) fn on_request_arrives(&mut self, id: u64, mut request: MetadRequest) {
+        if !self.reaches_metad(request.party) {
             return;
         }
         // The network is assumed not to deliver the registration of a process after that of its successor.
-        let is_over = !self.asks.contains_key(&id);
-        if is_over && matches!(ask.command, Command::RegisterServer(_)) {
+        let is_over = !self.requests.contains_key(&id);
+        if is_over && matches!(request.command, Command::RegisterServer(_)) {
             return;
         }
-        let reply = match self.admit(ask.client, &mut ask.command) {
+        let reply = match self.admit(request.client, &mut request.command) {
             Ok(()) => {
-                let sequence = ask.sequence.expect("it was sent");
-                self.metad_applies(ask.client, sequence, ask.command)
+                let sequence = request.sequence.expect("it was sent");
+                self.apply_command(request.client, sequence, request.command)
             }
             Err(refusal) => Reply::Refused(refusal),
         };
-        if self.metad.lossy && self.control.chance(1, 2) {
-            self.rare.note(Rare::AnswerLost);
+        if self.metad.lossy && self.control_prng.chance(1, 2) {
+            self.rare.note(Rare::ReplyLost);
             return;
         }
         let back = self.control_delay_ns();
-        self.schedule(back, Task::AskerHears(id, Box::new(reply)));
+        self.schedule(back, Task::ReplyArrives(id, Box::new(reply)));
     }
 
-    fn metad_applies(&mut self, client: ClientId, sequence: u64, command: Command) -> Reply {
+    fn apply_command(&mut self, client: ClientId, sequence: u64, command: Command) -> Reply {
         let now_ns = self.world.now_ns();
         let leaving = |sim: &Self| {
             sim.metad
@@ -196,11 +197,11 @@ impl Sim {
                 .map(|v| v.leaving.len())
         };
         let before = leaving(self);
-        let minted = self.metad.state.minted.nsid;
+        let minted = self.metad.state.last_ids.nsid;
         let (reply, changes) = self.metad.apply(now_ns, client, sequence, command);
         self.check_failure_domains(minted);
         if leaving(self) > before {
-            self.unspoil_last_copies();
+            self.undo_last_copy_corruption();
         }
         self.record_applied(&reply, &changes);
         self.check_verification(&changes);
@@ -209,54 +210,54 @@ impl Sim {
             self.on_generations_found();
         }
         for change in changes {
-            self.timeline.say(now_ns, format_args!("metad: {change:?}"));
-            if let Change::Snapshot(volume, name, fate) = &change {
-                self.on_snapshot_change(*volume, name, *fate);
+            self.timeline.log(now_ns, format_args!("metad: {change:?}"));
+            if let Change::Snapshot(volume, name, outcome) = &change {
+                self.on_snapshot_change(*volume, name, *outcome);
             }
             if let Change::Detached(VOLUME, _) = &change {
-                self.on_detached_in_order();
+                self.on_clean_detach();
             } else if let Change::Detached(other, host) = &change {
-                self.neighbour_left(*other, *host);
+                self.on_neighbour_detached(*other, *host);
             }
-            if let Change::Rollback(VOLUME, _, fate) = &change {
-                self.on_rollback_change(*fate);
+            if let Change::Rollback(VOLUME, _, outcome) = &change {
+                self.on_rollback_change(*outcome);
             }
             if let Change::IsrChanged { volume, joined, .. } = &change {
-                self.on_set_change(*volume, joined);
+                self.on_isr_change(*volume, joined);
             }
         }
-        self.tell_watchers();
+        self.notify_watchers();
         reply
     }
 
-    fn on_snapshot_change(&mut self, volume: VolumeId, name: &str, fate: SnapshotFate) {
-        if volume == VOLUME && fate == SnapshotFate::Completed {
+    fn on_snapshot_change(&mut self, volume: VolumeId, name: &str, outcome: SnapshotEvent) {
+        if volume == VOLUME && outcome == SnapshotEvent::Completed {
             self.on_snapshot_complete(generation_of(name));
         }
         if self.clones.has(volume) {
-            self.on_clone_snapshot(volume, name, fate);
+            self.on_clone_snapshot(volume, name, outcome);
         } else if self.neighbours.has(volume) {
-            match fate {
-                SnapshotFate::Completed => self.on_group_complete(name),
-                SnapshotFate::Abandoned => self.on_group_abandoned(name),
-                SnapshotFate::Begun
-                | SnapshotFate::Found
-                | SnapshotFate::Kept
-                | SnapshotFate::KeptForCopy
-                | SnapshotFate::Copied
-                | SnapshotFate::Released
-                | SnapshotFate::Deleted => {}
+            match outcome {
+                SnapshotEvent::Completed => self.on_group_complete(name),
+                SnapshotEvent::Aborted => self.on_group_aborted(name),
+                SnapshotEvent::Begun
+                | SnapshotEvent::Found
+                | SnapshotEvent::RetainedForClones
+                | SnapshotEvent::RetainedForResilver
+                | SnapshotEvent::ReleasedByResilver
+                | SnapshotEvent::Released
+                | SnapshotEvent::Deleted => {}
             }
         }
-        let kept = u64::from(fate == SnapshotFate::Kept);
-        self.rare.add(Rare::KeptForClone, kept);
-        let kept = u64::from(fate == SnapshotFate::KeptForCopy);
-        self.rare.add(Rare::KeptForCopy, kept);
+        let kept = u64::from(outcome == SnapshotEvent::RetainedForClones);
+        self.rare.add(Rare::RetainedForClone, kept);
+        let kept = u64::from(outcome == SnapshotEvent::RetainedForResilver);
+        self.rare.add(Rare::RetainedForResilver, kept);
     }
 
-    fn on_set_change(&mut self, volume: VolumeId, joined: &[StoreId]) {
+    fn on_isr_change(&mut self, volume: VolumeId, joined: &[StoreId]) {
         if volume == VOLUME {
-            self.script_sees_set(joined);
+            self.script_on_join(joined);
         } else if !self.neighbours.has(volume) {
             let joined = joined.len() as u64;
             self.rare.add(Rare::CloneResilvered, joined);
@@ -264,7 +265,7 @@ impl Sim {
     }
 
     /// Sends a command that reaches the leader at once.
-    pub(crate) fn tell_metad(&mut self, mut command: Command) -> Reply {
+    pub(crate) fn execute(&mut self, mut command: Command) -> Reply {
         match self.admit(self.client_of(Party::Operator), &mut command) {
             Ok(()) => self.commit(command),
             Err(refusal) => Reply::Refused(refusal),
@@ -274,58 +275,59 @@ impl Sim {
     /// Appends a command to the log, and applies it.
     pub(crate) fn commit(&mut self, command: Command) -> Reply {
         let (client, sequence) = (ClientId(Uuid::from_u128(1)), self.metad.index + 1);
-        self.metad_applies(client, sequence, command)
+        self.apply_command(client, sequence, command)
     }
 
     /// Removes a request, so that it is no longer repeated.
-    fn end_ask(&mut self, id: u64) -> Option<Ask> {
-        let ask = self.asks.remove(&id)?;
-        if let (Some(number), Some(sequence)) = (ask.sequence, self.sequences.get_mut(&ask.client))
+    fn end_request(&mut self, id: u64) -> Option<MetadRequest> {
+        let request = self.requests.remove(&id)?;
+        if let (Some(number), Some(sequence)) =
+            (request.sequence, self.sequences.get_mut(&request.client))
         {
             sequence.end(number);
         }
-        Some(ask)
+        Some(request)
     }
 
-    pub(crate) fn on_asker_hears(&mut self, id: u64, reply: Reply) {
-        let Some(ask) = self.end_ask(id) else {
+    pub(crate) fn on_reply_arrives(&mut self, id: u64, reply: Reply) {
+        let Some(request) = self.end_request(id) else {
             return;
         };
-        if ask.is_registration() && reply.is_refused(&[RefusalCode::StillUsed]) {
-            return self.register_again(ask);
+        if request.is_registration() && reply.is_refused(&[RefusalCode::StillUsed]) {
+            return self.register_again(request);
         }
-        match ask.party {
+        match request.party {
             Party::Operator => self.on_operator_reply(&reply),
-            Party::Server(index) => self.on_server_reply(index, &ask, reply),
-            Party::Host(index) => self.on_host_reply(index, ask, reply),
+            Party::Server(index) => self.on_server_reply(index, &request, reply),
+            Party::Host(index) => self.on_host_reply(index, request, reply),
         }
     }
 
     /// Retries a registration, as `MetadClient` does, because the leader still considers the daemon's previous process
     /// alive.
-    fn register_again(&mut self, mut ask: Ask) {
-        self.say(format_args!("{:?}: is not registered yet", ask.party));
+    fn register_again(&mut self, mut request: MetadRequest) {
+        self.log(format_args!("{:?}: is not registered yet", request.party));
         self.rare.note(Rare::RegistrationDeferred);
-        let id = self.next_ask;
-        self.next_ask += 1;
-        ask.sequence = None;
-        self.asks.insert(id, ask);
-        self.schedule(REGISTER_AGAIN_NS, Task::AskAgain(id));
+        let id = self.next_request;
+        self.next_request += 1;
+        request.sequence = None;
+        self.requests.insert(id, request);
+        self.schedule(REGISTER_RETRY_NS, Task::RequestTimeout(id));
     }
 
-    pub(crate) fn on_ask_again(&mut self, id: u64) {
-        let Some(ask) = self.asks.get(&id) else {
+    pub(crate) fn on_request_timeout(&mut self, id: u64) {
+        let Some(pending) = self.requests.get(&id) else {
             return;
         };
-        self.rare.note(Rare::AskedAgain);
+        self.rare.note(Rare::RequestRepeated);
         // Sometimes report an unknown outcome instead. The volume then retries by itself, possibly with a different
         // request.
-        if let (Why::Isr(request), party) = (ask.why, ask.party)
+        if let (Purpose::Isr(request), party) = (pending.purpose, pending.party)
             && let Command::SetIsr { volume, epoch, .. }
-            | Command::VerifyMembership { volume, epoch, .. } = ask.command
-            && self.control.chance(1, 2)
+            | Command::VerifyMembership { volume, epoch, .. } = pending.command
+            && self.control_prng.chance(1, 2)
         {
-            self.end_ask(id);
+            self.end_request(id);
             let unknown = volume::MetadVerdict::Unknown;
             return match party {
                 Party::Host(index) => self.answer_isr(index, volume, epoch, request, unknown),
@@ -335,72 +337,72 @@ impl Sim {
                 Party::Operator => unreachable!("the operator attaches no volumes"),
             };
         }
-        self.send_ask(id);
+        self.send_request(id);
     }
 
     /// Returns whether a request to change an in-sync set is in flight.
-    pub(crate) fn membership_is_asked_for(&self) -> bool {
-        let isr = |ask: &Ask| matches!(ask.why, Why::Isr(_));
-        self.asks.values().any(isr) || self.messages_to_metad().any(isr)
+    pub(crate) fn membership_is_changing(&self) -> bool {
+        let isr = |request: &MetadRequest| matches!(request.purpose, Purpose::Isr(_));
+        self.requests.values().any(isr) || self.messages_to_metad().any(isr)
     }
 
     /// Drops the pending requests of a party whose process has ended.
-    pub(crate) fn forget_asks(&mut self, party: Party) {
-        self.asks.retain(|_, ask| ask.party != party);
+    pub(crate) fn drop_requests(&mut self, party: Party) {
+        self.requests.retain(|_, request| request.party != party);
         self.end_reports(party);
     }
 
     /// Schedules the notification of servers and hosts whose desired state has changed.
-    fn tell_watchers(&mut self) {
+    fn notify_watchers(&mut self) {
         let state = &self.metad.state;
         let mut due = Vec::new();
         for (index, server) in self.servers.iter_mut().enumerate() {
-            let news = server.control.as_ref().is_some_and(|control| {
+            let has_changed = server.control.as_ref().is_some_and(|control| {
                 let known = control.id().and_then(|id| state.servers.get(&id));
-                known.is_some_and(|s| s.desired_index > control.seen())
+                known.is_some_and(|s| s.desired_index > control.desired_index())
             });
-            if news && !server.looking {
-                server.looking = true;
-                due.push((Party::Server(index), server.life));
+            if has_changed && !server.update_due {
+                server.update_due = true;
+                due.push((Party::Server(index), server.boot_id));
             }
         }
         for (index, host) in self.hosts.iter_mut().enumerate() {
             let known = host.id.and_then(|id| state.hosts.get(&id));
-            if known.is_some_and(|h| h.desired_index > host.seen) && !host.looking {
-                host.looking = true;
-                due.push((Party::Host(index), host.life));
+            if known.is_some_and(|h| h.desired_index > host.seen_index) && !host.update_due {
+                host.update_due = true;
+                due.push((Party::Host(index), host.boot_id));
             }
         }
-        for (party, life) in due {
+        for (party, boot_id) in due {
             let delay = self.control_delay_ns();
-            self.schedule(delay, Task::Look(party, life));
+            self.schedule(delay, Task::DesiredState(party, boot_id));
         }
     }
 
     /// Schedules the delivery of a party's desired state.
-    pub(crate) fn look_soon(&mut self, party: Party) {
+    pub(crate) fn send_desired_soon(&mut self, party: Party) {
         match party {
-            Party::Server(index) => self.servers[index].looking = true,
-            Party::Host(index) => self.hosts[index].looking = true,
+            Party::Server(index) => self.servers[index].update_due = true,
+            Party::Host(index) => self.hosts[index].update_due = true,
             Party::Operator => return,
         }
-        let (delay, life) = (self.control_delay_ns(), self.life_of(party));
-        self.schedule(delay, Task::Look(party, life));
+        let (delay, boot_id) = (self.control_delay_ns(), self.boot_id_of(party));
+        self.schedule(delay, Task::DesiredState(party, boot_id));
     }
 
-    pub(crate) fn on_look(&mut self, party: Party) {
+    pub(crate) fn on_desired_state(&mut self, party: Party) {
         if !self.reaches_metad(party) {
-            let life = self.life_of(party);
-            return self.schedule(500_000_000, Task::Look(party, life));
+            let boot_id = self.boot_id_of(party);
+            return self.schedule(500_000_000, Task::DesiredState(party, boot_id));
         }
         match party {
-            Party::Server(index) => self.on_server_look(index),
-            Party::Host(index) => self.on_host_look(index),
+            Party::Server(index) => self.on_server_desired_state(index),
+            Party::Host(index) => self.on_host_desired_state(index),
             Party::Operator => {}
         }
     }
 
-    pub(crate) fn recorded(&self) -> &Volume {
+    pub(crate) fn main_volume(&self) -> &Volume {
         &self.metad.state.volumes[&self.volume]
     }
 }
@@ -413,8 +415,8 @@ pub(crate) fn replicas_of(
     let map = &volume.map;
     let shard = map.shape.shard_of(Lba(block));
     let parts = volume
-        .parts()
-        .filter(move |(seat, ..)| map.holds(map.place_of(*seat), shard));
+        .slices_by_slot()
+        .filter(move |(slot, ..)| map.holds(map.group_of_slot(*slot), shard));
     parts.map(|(_, store, nsid)| (store, nsid))
 }
 

@@ -4,17 +4,17 @@
 
 use crate::metad::VOLUME;
 use crate::plan::index;
-use crate::rare::Rare;
+use crate::rare_paths::Rare;
 use crate::sim::{Sim, Task};
 use control_api::{MoveStage, MoveView};
-use control_state::{Command, Domain, NewSpaceLimits, Reply, Standing, VolumeChange};
+use control_state::{AdminState, Command, Domain, NewSpaceLimits, Reply, VolumeChange};
 use reactor::sim::Prng;
 use shardmap::units::{StoreId, VolumeId};
 use std::collections::BTreeSet;
 
 /// Salts that give moves and drains random streams of their own.
-const MOVE_SEED: u64 = 0x6d6f_7665_7300_0000;
-const DRAIN_SEED: u64 = 0x6472_6169_6e00_0000;
+const MOVE_SALT: u64 = 0x6d6f_7665_7300_0000;
+const DRAIN_SALT: u64 = 0x6472_6169_6e00_0000;
 /// One seed in this many has such an operator.
 const ONE_IN: u64 = 4;
 const PAUSE_NS: (u64, u64) = (500_000_000, 40_000_000_000);
@@ -26,7 +26,7 @@ const REPLACE_AFTER_S: (u64, u64) = (1, 10);
 const DRAINED_MAX: usize = 2;
 
 /// How many times the final check waits for the requested moves to finish.
-const LOOKS: u32 = 60;
+const WAITS_MAX: u32 = 60;
 
 /// The operator who requests the moves.
 pub(crate) struct Moves {
@@ -37,8 +37,8 @@ pub(crate) struct Moves {
 
 impl Moves {
     pub(crate) fn draw(seed: u64) -> Option<Self> {
-        let mut prng = Prng::new(seed ^ MOVE_SEED);
-        let drains = Prng::new(seed ^ DRAIN_SEED).chance(1, DRAINS_ONE_IN);
+        let mut prng = Prng::new(seed ^ MOVE_SALT);
+        let drains = Prng::new(seed ^ DRAIN_SALT).chance(1, DRAINS_ONE_IN);
         prng.chance(1, ONE_IN).then_some(Self {
             prng,
             drained: drains.then(BTreeSet::new),
@@ -57,14 +57,14 @@ impl Sim {
             return;
         };
         let replace_after_s = Some(moves.prng.within(REPLACE_AFTER_S.0, REPLACE_AFTER_S.1));
-        self.tell_metad(Command::SetSpaceLimits(NewSpaceLimits {
+        self.execute(Command::SetSpaceLimits(NewSpaceLimits {
             replace_after_s,
             ..NewSpaceLimits::default()
         }));
-        self.move_later();
+        self.schedule_move();
     }
 
-    fn move_later(&mut self) {
+    fn schedule_move(&mut self) {
         if let Some(moves) = &mut self.moves {
             let pause = moves.prng.within(PAUSE_NS.0, PAUSE_NS.1);
             self.schedule(pause, Task::Move);
@@ -73,11 +73,11 @@ impl Sim {
 
     pub(crate) fn on_move(&mut self) {
         match self.drained() {
-            _ if self.calm => return, // the last request continues
+            _ if self.faults_ended => return, // the last request continues
             Some(_) => self.drain(),
             None => self.change_volume(),
         }
-        self.move_later();
+        self.schedule_move();
     }
 
     fn drained(&self) -> Option<&BTreeSet<StoreId>> {
@@ -86,8 +86,8 @@ impl Sim {
 
     /// Sometimes starts draining a store of the volume, or cancels a drain at whatever stage it has reached.
     fn drain(&mut self) {
-        let seats = self.recorded().map.seats();
-        let ours: Vec<StoreId> = seats.map(|(_, store)| store.disk()).collect();
+        let slots = self.main_volume().map.slots();
+        let ours: Vec<StoreId> = slots.map(|(_, store)| store.real_id()).collect();
         let Some(Moves {
             prng,
             drained: Some(drained),
@@ -99,28 +99,28 @@ impl Sim {
         if !self.metad.up || prng.chance(1, 2) {
             return;
         }
-        let (store, standing) = if index(prng, DRAINED_MAX) < drained.len() {
+        let (store, admin_state) = if index(prng, DRAINED_MAX) < drained.len() {
             let store = *drained
                 .iter()
                 .nth(index(prng, drained.len()))
                 .expect("the index is in range");
             drained.remove(&store);
-            (store, Standing::Active)
+            (store, AdminState::Active)
         } else {
             let store = ours[index(prng, ours.len())];
             drained.insert(store);
-            (store, Standing::Draining)
+            (store, AdminState::Draining)
         };
-        self.trouble(format_args!("the operator sets {store} to {standing:?}"));
-        self.tell_metad(Command::SetStoreStanding { store, standing });
+        self.log_fault(format_args!("the operator sets {store} to {admin_state:?}"));
+        self.execute(Command::SetStoreAdminState { store, admin_state });
     }
 
     /// Requests a random move, or a different number of replicas and stride. metad refuses what is not allowed.
     fn change_volume(&mut self) {
         let stores: Vec<StoreId> = self.metad.state.stores.keys().copied().collect();
-        let map = &self.recorded().map;
+        let map = &self.main_volume().map;
         let first = map.shape.stride;
-        let ours: Vec<StoreId> = map.seats().map(|(_, store)| store).collect();
+        let ours: Vec<StoreId> = map.slots().map(|(_, store)| store).collect();
         let Some(Moves { prng, .. }) = &mut self.moves else {
             return;
         };
@@ -130,13 +130,20 @@ impl Sim {
         let (change, rare) = if prng.chance(1, 3) {
             let replicas = u8::try_from(replicas).expect("few");
             let widening = prng.within(0, 3);
-            let change = VolumeChange::Copies {
+            let change = VolumeChange::Replication {
                 replicas,
                 domain: Domain::Server,
                 stride: first * u16::try_from(widening).expect("few"),
             };
             let is_wide = widening > 1;
-            (change, if is_wide { Rare::Spread } else { Rare::Copies })
+            (
+                change,
+                if is_wide {
+                    Rare::StrideIncreased
+                } else {
+                    Rare::ReplicasChanged
+                },
+            )
         } else {
             (VolumeChange::Move { from, to }, Rare::Moved)
         };
@@ -144,59 +151,59 @@ impl Sim {
             volume: VOLUME,
             change: change.clone(),
         };
-        if self.metad.up && self.tell_metad(command) == Reply::Done {
-            self.trouble(format_args!("the operator requests {change:?}"));
+        if self.metad.up && self.execute(command) == Reply::Done {
+            self.log_fault(format_args!("the operator requests {change:?}"));
             self.rare.note(rare);
         }
     }
 
     /// Checks that the last requested changes and drains finish, as far as capacity allows. Then cordons all stores, so
     /// that the volume stays where it is. Returns false if no move was pending.
-    pub(crate) fn prove_copies_come(&mut self) -> bool {
-        let mut comes = false;
-        for _ in 0..LOOKS {
-            if self.found.is_some() || !self.copies_come() {
+    pub(crate) fn check_moves_finish(&mut self) -> bool {
+        let mut was_pending = false;
+        for _ in 0..WAITS_MAX {
+            if self.finding.is_some() || !self.has_pending_moves() {
                 break;
             }
-            comes = true;
+            was_pending = true;
             self.run_for(PAUSE_NS.1 / 1_000_000_000);
         }
-        if self.found.is_none() && self.copies_come() {
+        if self.finding.is_none() && self.has_pending_moves() {
             let plan = self.plan_of_moves();
             let volumes: BTreeSet<VolumeId> = plan.iter().map(|m| m.volume).collect();
-            volumes.into_iter().for_each(|id| self.say_how_it_is(id));
-            self.find(format!("the moves do not finish: {plan:?}"));
+            volumes.into_iter().for_each(|id| self.log_volume_state(id));
+            self.fail(format!("the moves do not finish: {plan:?}"));
         }
         if self.has_moves() {
             for store in self.metad.state.stores.keys().copied().collect::<Vec<_>>() {
-                let standing = Standing::Cordoned;
-                self.tell_metad(Command::SetStoreStanding { store, standing });
+                let admin_state = AdminState::Cordoned;
+                self.execute(Command::SetStoreAdminState { store, admin_state });
             }
         }
-        comes
+        was_pending
     }
 
-    pub(crate) fn say_how_it_is(&mut self, volume: VolumeId) {
+    pub(crate) fn log_volume_state(&mut self, volume: VolumeId) {
         let record = format!("{:?}", self.metad.state.volumes[&volume]);
-        self.say(format_args!("metad has {record}"));
+        self.log(format_args!("metad has {record}"));
         for planned in self.plan_of_moves() {
-            self.say(format_args!("the leader lists {planned:?}"));
+            self.log(format_args!("the leader lists {planned:?}"));
         }
         for index in 0..self.hosts.len() {
             let app = self.hosts[index].app.clone();
             if let Some(status) = app.and_then(|app| app.borrow().volumes().status(volume)) {
-                self.say(format_args!("host {index} has {status:?}"));
+                self.log(format_args!("host {index} has {status:?}"));
             }
         }
     }
 
     /// Returns whether a replica is being added or removed, or is about to be. A move that has no target does not
     /// count.
-    fn copies_come(&self) -> bool {
+    fn has_pending_moves(&self) -> bool {
         let plan = self.plan_of_moves();
-        let goes_on = |m: &MoveView| matches!(m.stage, MoveStage::Running | MoveStage::Next);
+        let is_running = |m: &MoveView| matches!(m.stage, MoveStage::Running | MoveStage::Next);
         let waits = |m: &MoveView| m.stage == MoveStage::Waits;
-        plan.iter().any(goes_on) || !plan.is_empty() && plan.iter().all(waits)
+        plan.iter().any(is_running) || !plan.is_empty() && plan.iter().all(waits)
     }
 
     /// Returns the moves that the leader lists.

@@ -3,28 +3,28 @@
 //!
 //! Each neighbour has its own oracle. Its requests end with its clientd; only the main volume's device is taken over.
 
+mod clones;
 mod groups;
-mod lives;
+mod instant_restore;
+mod lifecycle;
 mod mixed;
-mod offspring;
-mod restored;
 mod sectors;
 mod sparse;
 
-use crate::holding::SOON_NS;
+use crate::host_control::SOON_NS;
 use crate::plan::index;
-use crate::rare::Rare;
+use crate::rare_paths::Rare;
 use crate::run::runs_of;
 use crate::sim::{Sim, Task};
-use crate::workload::{InFlight, Kind, judge, request_of};
+use crate::workload::{InFlight, Kind, check_completion, request_of};
+use clones::NeighbourClones;
 use control_state::{Command, HostId};
 use groups::Groups;
+use instant_restore::InstantRestores;
 use mixed::Mixed;
-use offspring::Offspring;
 use reactor::sim::Prng;
-use restored::Restored;
 use sectors::{SECTOR_SEED, SECTORS};
-use shardmap::generations::SnapshotNews;
+use shardmap::generations::SnapshotReport;
 use shardmap::grant::{AttachGrant, MembershipRequest};
 use shardmap::units::{Generation, VolumeId};
 use sparse::Sparse;
@@ -33,7 +33,7 @@ use ubs_verify::Oracle;
 use volume::{HostBuffer, HostFault, VolumeEvent};
 
 /// A salt that gives neighbours a random stream of their own.
-const NEIGHBOUR_SEED: u64 = 0x6e65_6967_6862_0000;
+const NEIGHBOUR_SALT: u64 = 0x6e65_6967_6862_0000;
 /// The seeds, modulo 16, that have a few neighbours.
 const NEIGHBOUR_SEEDS: [u64; 3] = [1, 3, 11];
 const FEW: (u64, u64) = (1, 3);
@@ -43,17 +43,17 @@ const CROWD: u64 = 15;
 /// The number of volumes on one host that counts as the rare path `ManyVolumes`.
 const CROWDED: usize = 10;
 /// Half of the clean detaches are followed by a new attach within this time.
-const AGAIN_NS: u64 = 50_000_000;
+const REATTACH_NS: u64 = 50_000_000;
 /// The pause between two actions on neighbours.
 const PAUSE_NS: (u64, u64) = (10_000_000, 400_000_000);
 /// One action in this many grows a neighbour, and as many delete one.
-const RARELY: u64 = 300;
+const CHANGE_ONE_IN: u64 = 300;
 /// The number of blocks in use at the start and at the end of a neighbour. `DEPTH` limits its outstanding requests.
 const BLOCKS: (u64, u64) = (24, 8);
 const DEPTH: usize = 3;
 /// The virtual seconds within which a neighbour must be fully replicated after the main volume is. storaged's backoff
 /// after a failure is up to 300 s.
-const WHOLE_S: u64 = 700;
+const REPLICATED_S: u64 = 700;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Served {
@@ -69,7 +69,7 @@ struct Neighbour {
     ops: BTreeMap<u64, InFlight>,
     to_read: Vec<(u64, u64)>,
     /// When the volume was last detached cleanly.
-    left_at_ns: Option<u64>,
+    detached_at_ns: Option<u64>,
     size_blocks: u64,
     growths: u32,
 }
@@ -77,7 +77,7 @@ struct Neighbour {
 impl Neighbour {
     /// Returns the blocks of a request that the oracle must track. A large discard skips those that were never written,
     /// because they are zero before and after.
-    fn blocks_to_note(&self, op: &InFlight) -> Vec<u64> {
+    fn blocks_to_track(&self, op: &InFlight) -> Vec<u64> {
         let range = op.start..op.end;
         if !op.is_large() {
             return range.collect();
@@ -93,16 +93,16 @@ pub(crate) struct Neighbours {
     prng: Prng,
     /// The number of neighbours that exist at a time.
     count: u64,
-    made: u64,
+    created: u64,
     all: BTreeMap<VolumeId, Neighbour>,
     /// Present in runs with group snapshots.
     groups: Option<Groups>,
     /// Present in runs that clone neighbours.
-    offspring: Option<Offspring>,
+    clones: Option<NeighbourClones>,
     /// Present in runs whose neighbours are far larger than their stores.
     sparse: Option<Sparse>,
     /// Present in runs whose neighbours start as instant restores.
-    restored: Option<Restored>,
+    instant_restores: Option<InstantRestores>,
     /// The neighbours have 512-byte sectors, and their requests and oracles count sectors instead of blocks.
     in_sectors: bool,
     /// Present in runs whose neighbours differ in replicas and failure domains.
@@ -118,7 +118,7 @@ fn volume_id(number: u64) -> VolumeId {
 
 impl Neighbours {
     pub(crate) fn draw(seed: u64) -> Self {
-        let mut prng = Prng::new(seed ^ NEIGHBOUR_SEED);
+        let mut prng = Prng::new(seed ^ NEIGHBOUR_SALT);
         let in_sectors = seed % 16 == SECTOR_SEED;
         let count = match seed % 16 {
             CROWD_SEED => CROWD,
@@ -136,10 +136,10 @@ impl Neighbours {
         Self {
             prng,
             count,
-            made: 0,
+            created: 0,
             all: BTreeMap::new(),
-            offspring: Offspring::draw(seed).filter(|_| groups.is_some()),
-            restored: Restored::draw(seed).filter(|_| in_blocks && groups.is_none()),
+            clones: NeighbourClones::draw(seed).filter(|_| groups.is_some()),
+            instant_restores: InstantRestores::draw(seed).filter(|_| in_blocks && groups.is_none()),
             groups,
             sparse: Sparse::draw(seed).filter(|_| in_blocks),
             in_sectors,
@@ -166,7 +166,7 @@ impl Neighbours {
     }
 }
 
-pub(crate) fn subject_of(event: &VolumeEvent) -> VolumeId {
+pub(crate) fn volume_of(event: &VolumeEvent) -> VolumeId {
     match event {
         VolumeEvent::HostDone { volume, .. }
         | VolumeEvent::Attached { volume }
@@ -174,10 +174,10 @@ pub(crate) fn subject_of(event: &VolumeEvent) -> VolumeId {
         | VolumeEvent::Detached { volume }
         | VolumeEvent::Failed { volume, .. }
         | VolumeEvent::AskMetad(MembershipRequest { volume, .. })
-        | VolumeEvent::Remember { volume, .. }
+        | VolumeEvent::SaveTakeoverState { volume, .. }
         | VolumeEvent::Progress { volume, .. }
         | VolumeEvent::Resilvered { volume, .. }
-        | VolumeEvent::Snapshot(SnapshotNews { volume, .. })
+        | VolumeEvent::Snapshot(SnapshotReport { volume, .. })
         | VolumeEvent::Transition { volume, .. } => *volume,
     }
 }
@@ -187,14 +187,14 @@ impl Sim {
         self.neighbours.count > 0 && self.recorder.is_none()
     }
 
-    pub(crate) fn make_neighbours(&mut self) {
+    pub(crate) fn create_neighbours(&mut self) {
         if self.backups.is_some() {
             // The oracle for groups does not follow the snapshots that a restore of metad renames or brings back.
-            (self.neighbours.groups, self.neighbours.offspring) = (None, None);
+            (self.neighbours.groups, self.neighbours.clones) = (None, None);
         }
         if self.has_neighbours() {
             self.allow_sparse();
-            (0..self.neighbours.count).for_each(|_| self.make_neighbour());
+            (0..self.neighbours.count).for_each(|_| self.create_neighbour());
         }
     }
 
@@ -209,8 +209,8 @@ impl Sim {
             .expect("the neighbour exists")
     }
 
-    pub(crate) fn neighbours_later(&mut self) {
-        if self.has_neighbours() && !self.calm {
+    pub(crate) fn schedule_neighbours(&mut self) {
+        if self.has_neighbours() && !self.faults_ended {
             let pause_ns = self.neighbours.prng.within(PAUSE_NS.0, PAUSE_NS.1);
             self.schedule(pause_ns, Task::Neighbours);
         }
@@ -219,10 +219,10 @@ impl Sim {
     /// Runs one action on a random neighbour: IO, a growth, a deletion, an attach or a detach.
     pub(crate) fn on_neighbours_time(&mut self) {
         if self.metad.up && (self.neighbours.all.len() as u64) < self.neighbours.count {
-            self.make_neighbour();
+            self.create_neighbour();
         }
         if self.neighbours.all.is_empty() {
-            return self.neighbours_later();
+            return self.schedule_neighbours();
         }
         let id = self.neighbours.any();
         self.maybe_change_replicas(id);
@@ -230,8 +230,8 @@ impl Sim {
         let odds = if wanted { 40 } else { 4 };
         let prng = &mut self.neighbours.prng;
         let (grows, ends, moves) = (
-            prng.chance(1, RARELY),
-            prng.chance(1, RARELY),
+            prng.chance(1, CHANGE_ONE_IN),
+            prng.chance(1, CHANGE_ONE_IN),
             prng.chance(1, odds),
         );
         if !(grows || ends || moves) {
@@ -240,14 +240,14 @@ impl Sim {
             // The operator waits.
         } else if grows {
             self.grow_neighbour(id);
-        } else if ends && self.set_backs.is_none() && !self.must_be_kept(id) {
+        } else if ends && self.reverts.is_none() && !self.must_not_be_deleted(id) {
             // Not with reverted disks: such a disk would keep the deleted slice, because slices that metad does not
             // know are never removed.
             self.replace_neighbour(id);
         } else {
             self.move_neighbour(id);
         }
-        self.neighbours_later();
+        self.schedule_neighbours();
     }
 
     fn move_neighbour(&mut self, volume: VolumeId) {
@@ -263,30 +263,30 @@ impl Sim {
             (None, Some(host)) => Command::SetDesiredAttachment { volume, host },
             (None, None) => return,
         };
-        let reply = self.tell_metad(command); // refused as long as another host has it
-        self.say(format_args!("operator: a neighbour moves: {reply:?}"));
+        let reply = self.execute(command); // refused as long as another host has it
+        self.log(format_args!("operator: a neighbour moves: {reply:?}"));
     }
 
     /// Handles a detach that metad has recorded. If the volume is a neighbour, the same host may request it again at
     /// once.
-    pub(crate) fn neighbour_left(&mut self, volume: VolumeId, host: HostId) {
+    pub(crate) fn on_neighbour_detached(&mut self, volume: VolumeId, host: HostId) {
         let now_ns = self.world.now_ns();
         let Some(neighbour) = self.neighbours.all.get_mut(&volume) else {
             return;
         };
-        neighbour.left_at_ns = Some(now_ns);
+        neighbour.detached_at_ns = Some(now_ns);
         let prng = &mut self.neighbours.prng;
-        if !self.calm && prng.chance(1, 2) {
-            let soon = prng.within(0, AGAIN_NS);
+        if !self.faults_ended && prng.chance(1, 2) {
+            let soon = prng.within(0, REATTACH_NS);
             let again = Command::SetDesiredAttachment { volume, host };
-            self.schedule(soon, Task::Again(Box::new(again)));
+            self.schedule(soon, Task::ReattachNeighbour(Box::new(again)));
         }
     }
 
     /// Requests the attachment again. Another host may have been requested first, or metad may be offline.
-    pub(crate) fn want_again(&mut self, command: Command) {
-        if self.metad.up && !self.calm {
-            self.tell_metad(command);
+    pub(crate) fn reattach_neighbour(&mut self, command: Command) {
+        if self.metad.up && !self.faults_ended {
+            self.execute(command);
         }
     }
 
@@ -295,11 +295,11 @@ impl Sim {
         let Some(served) = neighbour.served else {
             return;
         };
-        if neighbour.ops.len() >= DEPTH || self.world.is_stopped(self.hosts[served.host].node) {
+        if neighbour.ops.len() >= DEPTH || self.world.is_suspended(self.hosts[served.host].node) {
             return;
         }
         if let Some(range) = self.neighbour(id).to_read.pop() {
-            return self.start_beside(id, served, Kind::Read, range);
+            return self.start_neighbour_io(id, served, Kind::Read, range);
         }
         if self.neighbours.in_sectors {
             return self.work_in_sectors(id, served);
@@ -320,10 +320,16 @@ impl Sim {
             _ => (Kind::Write { fua: false }, (start, end)),
         };
         let (kind, range) = self.spread(id, (kind, range));
-        self.start_beside(id, served, kind, range);
+        self.start_neighbour_io(id, served, kind, range);
     }
 
-    fn start_beside(&mut self, volume: VolumeId, served: Served, kind: Kind, range: (u64, u64)) {
+    fn start_neighbour_io(
+        &mut self,
+        volume: VolumeId,
+        served: Served,
+        kind: Kind,
+        range: (u64, u64),
+    ) {
         let id = self.next_op;
         self.next_op += 1;
         let (start, end) = range;
@@ -331,7 +337,7 @@ impl Sim {
             kind,
             start,
             end,
-            issued: self.neighbour(volume).oracle.stamp(),
+            issued: self.neighbour(volume).oracle.tick(),
             era: served.era,
             earliest: Generation(0), // reads use the head
             no_unmap: id.is_multiple_of(2),
@@ -340,22 +346,22 @@ impl Sim {
         if others.any(|other| op.is_large() || other.is_large()) {
             return;
         }
-        let is_taken = if self.neighbours.in_sectors {
+        let is_accepted = if self.neighbours.in_sectors {
             self.submit_sectors(served.host, volume, id, &op)
         } else {
-            let taken = self.on_host(served.host, |io, volumes| {
+            let accepted = self.on_host(served.host, |io, volumes| {
                 let request = request_of(io, volume, id, &op)?;
                 volumes.submit(io, request).ok()
             });
-            taken.flatten().is_some()
+            accepted.flatten().is_some()
         };
-        if !is_taken {
+        if !is_accepted {
             return;
         }
-        self.say(format_args!("neighbour: #{id} {kind:?} [{start}, {end})"));
+        self.log(format_args!("neighbour: #{id} {kind:?} [{start}, {end})"));
         let neighbour = self.neighbour(volume);
-        if let Some(value) = op.leaves(id) {
-            let blocks = neighbour.blocks_to_note(&op);
+        if let Some(value) = op.written_value(id) {
+            let blocks = neighbour.blocks_to_track(&op);
             let oracle = &mut neighbour.oracle;
             let noted = blocks.iter();
             noted.for_each(|block| oracle.write_issued(*block, value, op.issued));
@@ -367,37 +373,37 @@ impl Sim {
     }
 
     /// Handles the grant of a neighbour, just before its host attaches it.
-    pub(crate) fn is_granted_beside(&mut self, host: usize, grant: &AttachGrant) {
+    pub(crate) fn on_neighbour_granted(&mut self, host: usize, grant: &AttachGrant) {
         let (volume, epoch) = (grant.volume, grant.epoch);
-        self.say(format_args!(
+        self.log(format_args!(
             "host {host}: granted {volume} under {epoch:?}"
         ));
         let now_ns = self.world.now_ns();
         let soon = |at_ns: u64| now_ns < at_ns + SOON_NS;
         if let Some(neighbour) = self.neighbours.all.get_mut(&volume) {
             neighbour.size_blocks = grant.map.size_blocks;
-            if neighbour.left_at_ns.is_some_and(soon) {
-                self.rare.note(Rare::BesideAgainSoon);
+            if neighbour.detached_at_ns.is_some_and(soon) {
+                self.rare.note(Rare::NeighbourReattachedSoon);
             }
         }
     }
 
     /// Records that a neighbour's host has learned of its growth.
-    pub(crate) fn beside_has_grown(&mut self, volume: VolumeId, size_blocks: u64) {
+    pub(crate) fn on_neighbour_grown(&mut self, volume: VolumeId, size_blocks: u64) {
         if let Some(neighbour) = self.neighbours.all.get_mut(&volume) {
             neighbour.size_blocks = size_blocks;
         }
     }
 
     /// Handles a host's event for a neighbour, which may have been deleted by now.
-    pub(crate) fn on_beside(&mut self, host: usize, id: VolumeId, event: VolumeEvent) {
+    pub(crate) fn on_neighbour_event(&mut self, host: usize, id: VolumeId, event: VolumeEvent) {
         match event {
             VolumeEvent::HostDone {
                 id: op,
                 result,
                 buffer,
                 ..
-            } => self.on_beside_done(id, op, result, &buffer),
+            } => self.on_neighbour_done(id, op, result, &buffer),
             VolumeEvent::Detached { .. } => {
                 if let Some(neighbour) = self.neighbours.all.get_mut(&id)
                     && let Some(served) = neighbour.served.take_if(|served| served.host == host)
@@ -405,7 +411,7 @@ impl Sim {
                 {
                     neighbour.oracle.end_era();
                     if let Some(groups) = &mut self.neighbours.groups {
-                        groups.ends_in_order(id);
+                        groups.on_clean_detach(id);
                     }
                 }
             }
@@ -414,13 +420,13 @@ impl Sim {
                     && let Some(_) = neighbour.served.take_if(|served| served.host == host)
                     && let Some(groups) = &mut self.neighbours.groups
                 {
-                    groups.is_lost(id);
+                    groups.on_client_lost(id);
                 }
             }
             VolumeEvent::Attached { .. }
             | VolumeEvent::AttachFailed { .. }
             | VolumeEvent::AskMetad(_)
-            | VolumeEvent::Remember { .. }
+            | VolumeEvent::SaveTakeoverState { .. }
             | VolumeEvent::Snapshot(_)
             | VolumeEvent::Progress { .. }
             | VolumeEvent::Resilvered { .. }
@@ -428,7 +434,7 @@ impl Sim {
         }
     }
 
-    pub(crate) fn on_beside_live(&mut self, host: usize, id: VolumeId) {
+    pub(crate) fn on_neighbour_live(&mut self, host: usize, id: VolumeId) {
         let here = |n: &&Neighbour| n.served.is_some_and(|served| served.host == host);
         let others = self.neighbours.all.values().filter(here).count();
         if others > 0 || self.hosts[host].serving.is_some() {
@@ -444,12 +450,12 @@ impl Sim {
             neighbour.to_read = runs_of(&neighbour.oracle.touched());
             let epoch = self.hosts[host].control.attached(id);
             if let Some((groups, epoch)) = self.neighbours.groups.as_mut().zip(epoch) {
-                groups.begins(id, epoch);
+                groups.on_serving(id, epoch);
             }
         }
     }
 
-    fn on_beside_done(
+    fn on_neighbour_done(
         &mut self,
         volume: VolumeId,
         id: u64,
@@ -463,19 +469,19 @@ impl Sim {
         let Some(op) = neighbour.ops.remove(&id) else {
             return;
         };
-        let blocks = neighbour.blocks_to_note(&op);
+        let blocks = neighbour.blocks_to_track(&op);
         let oracle = &mut neighbour.oracle;
-        let now = oracle.stamp();
-        let judged = if self.neighbours.in_sectors && op.kind == Kind::Read && result.is_ok() {
+        let now = oracle.tick();
+        let checked = if self.neighbours.in_sectors && op.kind == Kind::Read && result.is_ok() {
             sectors::check_read(oracle, &op, buffer)
         } else {
-            judge(oracle, &op, now, result.is_ok(), buffer, blocks)
+            check_completion(oracle, &op, now, result.is_ok(), buffer, blocks)
         };
-        self.say(format_args!("neighbour: #{id} {result:?}"));
-        if let Err(why) = judged {
-            self.find(format!("neighbour: #{id} of {volume}: {why}"));
+        self.log(format_args!("neighbour: #{id} {result:?}"));
+        if let Err(reason) = checked {
+            self.fail(format!("neighbour: #{id} of {volume}: {reason}"));
         }
-        if result.is_ok() && op.leaves(id).is_some() {
+        if result.is_ok() && op.written_value(id).is_some() {
             if let Some(groups) = &mut self.neighbours.groups {
                 groups.completed(id);
             }
@@ -484,13 +490,13 @@ impl Sim {
     }
 
     /// Ends the neighbours' attachments and requests on a host whose clientd has died.
-    pub(crate) fn neighbours_lose(&mut self, host: usize) {
+    pub(crate) fn end_neighbours_on(&mut self, host: usize) {
         for (id, neighbour) in &mut self.neighbours.all {
             let lost = neighbour.served.take_if(|served| served.host == host);
             if lost.is_some() {
                 neighbour.ops.clear();
                 if let Some(groups) = &mut self.neighbours.groups {
-                    groups.is_lost(*id);
+                    groups.on_client_lost(*id);
                 }
             }
         }
@@ -498,32 +504,32 @@ impl Sim {
 
     /// Runs the final check of the neighbours: each must serve, hold the right data and be equal on all replicas. Then
     /// deletes them.
-    pub(crate) fn prove_neighbours(&mut self) {
+    pub(crate) fn check_neighbours(&mut self) {
         if !self.has_neighbours() {
             return;
         }
         let mut ids = self.neighbour_ids();
-        if self.neighbours.offspring.is_some() {
+        if self.neighbours.clones.is_some() {
             ids.reverse(); // clones come after their parents
         }
         // A volume whose device has failed is not resilvered until it is detached, and neither are its clones.
         for volume in ids.iter().copied() {
-            self.tell_metad(Command::ForceDetach { volume });
+            self.execute(Command::ForceDetach { volume });
         }
         for id in ids {
-            self.prove_neighbour(id);
+            self.check_neighbour(id);
         }
     }
 
-    fn prove_neighbour(&mut self, volume: VolumeId) {
-        if self.found.is_some() {
+    fn check_neighbour(&mut self, volume: VolumeId) {
+        if self.finding.is_some() {
             return;
         }
         let host = self.hosts[0].id.expect("all hosts are registered");
-        self.tell_metad(Command::ForceDetach { volume });
-        self.tell_metad(Command::SetDesiredAttachment { volume, host });
-        let seconds = WHOLE_S + self.plan.copies_s();
-        self.must(
+        self.execute(Command::ForceDetach { volume });
+        self.execute(Command::SetDesiredAttachment { volume, host });
+        let seconds = REPLICATED_S + self.plan.resilver_s();
+        self.wait_for(
             seconds,
             "a neighbour serves IO and is fully replicated",
             |sim| {
@@ -535,8 +541,8 @@ impl Sim {
                     && status.is_some_and(|status| status.serving);
                 let same = epoch.is_some() && epoch == sim.hosts[0].control.attached(volume);
                 let pending = record.pending_snapshot().is_some();
-                let whole = !pending && record.arriving.is_none();
-                served && same && whole && record.out_of_sync().next().is_none()
+                let is_complete = !pending && record.instant_restore.is_none();
+                served && same && is_complete && record.out_of_sync().next().is_none()
             },
         );
         let Some(served) = self.neighbour(volume).served else {
@@ -558,36 +564,36 @@ impl Sim {
             .map(|(start, end)| (Kind::Write { fua: false }, (start * unit, end * unit)));
         let reads = runs_of(&touched).into_iter().map(|run| (Kind::Read, run));
         for (kind, run) in writes.chain(reads) {
-            self.start_beside(volume, served, kind, run);
-            self.must_soon("a neighbour is written and read", |s| {
+            self.start_neighbour_io(volume, served, kind, run);
+            self.wait_briefly("a neighbour is written and read", |s| {
                 s.neighbours.all[&volume].ops.is_empty()
             });
         }
-        self.prove_detached_neighbour(volume, blocks);
+        self.check_detached_neighbour(volume, blocks);
     }
 
     /// Detaches a neighbour, compares these blocks on all replicas, and deletes it.
-    fn prove_detached_neighbour(&mut self, volume: VolumeId, blocks: Vec<u64>) {
-        self.tell_metad(Command::ClearDesiredAttachment { volume });
-        self.must_soon("a neighbour is detached", |sim| {
+    fn check_detached_neighbour(&mut self, volume: VolumeId, blocks: Vec<u64>) {
+        self.execute(Command::ClearDesiredAttachment { volume });
+        self.wait_briefly("a neighbour is detached", |sim| {
             sim.metad.state.volumes[&volume].attachment.is_none()
         });
-        if self.found.is_some() {
+        if self.finding.is_some() {
             return;
         }
         let record = self.metad.state.volumes[&volume].clone();
         if self.neighbours.in_sectors {
-            self.prove_equal_bytes(&record, &blocks);
+            self.check_equal_bytes(&record, &blocks);
         } else {
-            self.prove_equal(&record, blocks);
+            self.check_equal(&record, blocks);
         }
-        self.prove_parts_of(volume);
+        self.check_parts_of(volume);
         let with_snapshots = self.backups.is_some(); // a restore may have added some
-        self.tell_metad(Command::DeleteVolume {
+        self.execute(Command::DeleteVolume {
             volume,
             with_snapshots,
         });
-        self.must_soon("a neighbour is deleted", |sim| {
+        self.wait_briefly("a neighbour is deleted", |sim| {
             !sim.metad.state.volumes.contains_key(&volume)
         });
     }

@@ -8,11 +8,11 @@ use shardmap::units::{EXTENT_BLOCKS, REGION_BLOCKS, REGION_BYTES};
 use volume::VolumeOptions;
 
 /// Salts that give later additions random streams of their own, so that seeds without them stay unchanged.
-const ALONE_SEED: u64 = 0x61_6c6f_6e65_0000;
-const SIZE_SEED: u64 = 0x7369_7a65_0000_0000;
-const DEPTH_SEED: u64 = 0x6465_6570_0000_0000;
-const QUEUE_SEED: u64 = 0x7175_6575_6500_0000;
-const ROOM_SEED: u64 = 0x726f_6f6d_0000_0000;
+const DETACHED_SALT: u64 = 0x61_6c6f_6e65_0000;
+const SIZE_SALT: u64 = 0x7369_7a65_0000_0000;
+const DEPTH_SALT: u64 = 0x6465_6570_0000_0000;
+const QUEUE_SALT: u64 = 0x7175_6575_6500_0000;
+const POWER_SALT: u64 = 0x726f_6f6d_0000_0000;
 
 /// The size of a store's device in bytes, or the smallest size if they differ.
 pub(crate) const DEVICE_BYTES: u64 = 64 << 20;
@@ -20,7 +20,7 @@ pub(crate) const DEVICE_BYTES: u64 = 64 << 20;
 pub(crate) const JOURNAL_BYTES: u64 = 1 << 20;
 
 /// The limit on commands in flight to a server: clientd's default. `SHORT_QUEUES` are small enough to be reached.
-const USUAL_QUEUE: u16 = 128;
+const DEFAULT_QUEUE: u16 = 128;
 const SHORT_QUEUES: [u16; 3] = [2, 8, 24];
 
 /// Buffer counts that leave fewer buffers than a deep queue has requests, after a few servers and volumes take theirs.
@@ -40,14 +40,14 @@ const STEADY_NS: (u64, u64) = (5_000_000, 200_000_000);
 
 /// How much of the volume a workload uses.
 #[derive(Clone, Copy, Debug)]
-struct Reach {
+struct Footprint {
     spots: usize,
     spread_blocks: u64,
     sizes: usize,
 }
 
-const fn reach(spots: usize, spread_blocks: u64, sizes: usize) -> Reach {
-    Reach {
+const fn footprint(spots: usize, spread_blocks: u64, sizes: usize) -> Footprint {
+    Footprint {
         spots,
         spread_blocks,
         sizes,
@@ -55,13 +55,13 @@ const fn reach(spots: usize, spread_blocks: u64, sizes: usize) -> Reach {
 }
 
 /// The access patterns: many hot spots; a few blocks that are rewritten constantly; many chunks of a few regions.
-const REACHES: [Reach; 6] = [
-    reach(usize::MAX, 20, 5),
-    reach(usize::MAX, 20, 5),
-    reach(usize::MAX, 20, 5),
-    reach(1, 4, 3),
-    reach(3, 4, 3),
-    reach(2, 300, 3),
+const FOOTPRINTS: [Footprint; 6] = [
+    footprint(usize::MAX, 20, 5),
+    footprint(usize::MAX, 20, 5),
+    footprint(usize::MAX, 20, 5),
+    footprint(1, 4, 3),
+    footprint(3, 4, 3),
+    footprint(2, 300, 3),
 ];
 
 /// The percentage of each kind of request.
@@ -129,17 +129,17 @@ pub(crate) struct Plan {
     pub(crate) kato_ms: u32,
     pub(crate) deadline_ms: u32,
     /// metad loses power together with all other machines.
-    pub(crate) one_room: bool,
+    pub(crate) shared_power: bool,
     pub(crate) fault_every_ms: u64,
     /// The mean pause between two actions of the user who manages snapshots, or `None` if there are no snapshots.
     pub(crate) snapshot_every_ms: Option<u64>,
     /// At the end, the volume must recover while it is detached, before a host attaches it again.
-    pub(crate) heals_alone: bool,
+    pub(crate) recovers_detached: bool,
 }
 
 impl Plan {
     /// Returns how many seconds the resilver rate limit needs to fill all stores but one, one after another.
-    pub(crate) fn copies_s(&self) -> u64 {
+    pub(crate) fn resilver_s(&self) -> u64 {
         let stride = u64::from(self.stride);
         let of_one_store = self.size_bytes * u64::from(self.replicas) / stride;
         let bytes = (stride - 1) * of_one_store;
@@ -151,11 +151,11 @@ impl Plan {
 
     pub(crate) fn of(seed: u64, prng: &mut Prng) -> Self {
         let mut plan = Self::draw(prng);
-        plan.heals_alone = Prng::new(seed ^ ALONE_SEED).chance(1, 3);
-        plan.enlarge(&mut Prng::new(seed ^ SIZE_SEED));
-        plan.deepen(&mut Prng::new(seed ^ DEPTH_SEED));
-        plan.narrow(&mut Prng::new(seed ^ QUEUE_SEED));
-        plan.one_room = Prng::new(seed ^ ROOM_SEED).chance(1, 4);
+        plan.recovers_detached = Prng::new(seed ^ DETACHED_SALT).chance(1, 3);
+        plan.enlarge(&mut Prng::new(seed ^ SIZE_SALT));
+        plan.deepen(&mut Prng::new(seed ^ DEPTH_SALT));
+        plan.narrow(&mut Prng::new(seed ^ QUEUE_SALT));
+        plan.shared_power = Prng::new(seed ^ POWER_SALT).chance(1, 4);
         plan
     }
 
@@ -187,8 +187,8 @@ impl Plan {
             stable_period_ms: pick(prng, &[30, 400, 2_000, 10_000]),
         };
         let mut hot = hot_spots(prng, size_bytes, shard_bytes);
-        let reach = REACHES[index(prng, REACHES.len())];
-        hot.truncate(reach.spots);
+        let footprint = FOOTPRINTS[index(prng, FOOTPRINTS.len())];
+        hot.truncate(footprint.spots);
         let steady = prng.chance(1, 4);
         let mix = MIXES[index(prng, MIXES.len())];
         Self {
@@ -202,22 +202,22 @@ impl Plan {
             options,
             depth: usize::try_from(prng.within(1, 12)).expect("small"),
             host_buffers: None,
-            queue_depth: USUAL_QUEUE,
+            queue_depth: DEFAULT_QUEUE,
             mix,
             reads_first: mix.read > 0 && prng.chance(1, 2),
             think_ns: if steady { STEADY_NS } else { THINK_NS },
             pause_ns: if steady { STEADY_NS } else { PAUSE_NS },
             hot,
-            spread_blocks: reach.spread_blocks,
-            sizes: reach.sizes,
+            spread_blocks: footprint.spread_blocks,
+            sizes: footprint.sizes,
             header_digest: prng.chance(1, 4),
             data_digest: prng.chance(1, 4),
             kato_ms: u32::try_from(pick(prng, &[2_000, 5_000, 15_000])).expect("small"),
             deadline_ms: u32::try_from(pick(prng, &[1_000, 3_000, 8_000])).expect("small"),
-            one_room: false,
+            shared_power: false,
             fault_every_ms: pick(prng, &[3_000, 4_000, 5_000, 10_000]),
             snapshot_every_ms: None,
-            heals_alone: false,
+            recovers_detached: false,
         }
     }
 

@@ -16,10 +16,10 @@ use clap::ValueEnum;
 use shardmap::units::{BlockRange, Generation, Lba, StoreId};
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
-use volume::{CommandFacts, StoreState, TraceEvent, VolumeEvent};
+use volume::{CommandTrace, StoreState, TraceEvent, VolumeEvent};
 
 /// The reason for ending a trace when a store's contents cannot be read.
-const HIDDEN: &str = "the contents of a store cannot be read";
+const UNREADABLE: &str = "the contents of a store cannot be read";
 
 /// The model against which a run is checked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -32,20 +32,20 @@ pub(crate) enum Model {
 
 /// A client event that the models represent, restricted to the stores of the block's shard.
 #[derive(Debug)]
-enum Seen {
+enum ClientEvent {
     Opened(StoreId),
-    Broke(StoreId),
-    Asks(BTreeSet<StoreId>),
-    AsksToJoin(StoreId, BTreeSet<StoreId>),
-    Learnt(BTreeSet<StoreId>),
+    Disconnected(StoreId),
+    Proposes(BTreeSet<StoreId>),
+    ProposesJoin(StoreId, BTreeSet<StoreId>),
+    Learned(BTreeSet<StoreId>),
     /// All blocks are equal on all members.
     Serves,
     StartsResilver(StoreId),
     Planned(StoreId),
     DropsTarget(StoreId),
     Stable,
-    Sent(CommandFacts),
-    Heard(CommandFacts),
+    Sent(CommandTrace),
+    Answered(CommandTrace),
 }
 
 /// Records a run for one of the models.
@@ -57,7 +57,7 @@ pub(crate) enum Recorder {
 
 /// The trace so far, and the state that both recorders share.
 #[derive(Debug)]
-struct Story {
+struct Trace {
     block: u64,
     events_max: usize,
     /// The TLA+ records of the trace, without their closing bracket.
@@ -69,7 +69,7 @@ struct Story {
     ended: Option<&'static str>,
 }
 
-impl Story {
+impl Trace {
     fn log(&mut self, action: &str, fields: &str) {
         if self.ended.is_some() {
             return;
@@ -84,8 +84,8 @@ impl Story {
         }
     }
 
-    fn end(&mut self, why: &'static str) {
-        self.ended.get_or_insert(why);
+    fn end(&mut self, reason: &'static str) {
+        self.ended.get_or_insert(reason);
     }
 
     fn name(&self, store: StoreId) -> String {
@@ -109,14 +109,14 @@ impl Story {
         at.map_or(0, |n| n + 1)
     }
 
-    fn is_hit(&self, range: Option<BlockRange>) -> bool {
+    fn covers_block(&self, range: Option<BlockRange>) -> bool {
         range.is_some_and(|r| (r.start().0..r.end().0).contains(&self.block))
     }
 }
 
 impl Recorder {
     pub(crate) fn new(model: Model, block: u64, events_max: usize) -> Self {
-        let story = Story {
+        let trace = Trace {
             block,
             events_max,
             lines: Vec::new(),
@@ -125,22 +125,22 @@ impl Recorder {
             ended: None,
         };
         match model {
-            Model::Resilver => Self::Resilver(ResilverRecorder::new(story)),
-            Model::Shard => Self::Shard(ShardRecorder::new(story)),
+            Model::Resilver => Self::Resilver(ResilverRecorder::new(trace)),
+            Model::Shard => Self::Shard(ShardRecorder::new(trace)),
         }
     }
 
-    const fn story(&self) -> &Story {
+    const fn trace(&self) -> &Trace {
         match self {
-            Self::Resilver(it) => &it.story,
-            Self::Shard(it) => &it.story,
+            Self::Resilver(it) => &it.trace,
+            Self::Shard(it) => &it.trace,
         }
     }
 
-    const fn story_mut(&mut self) -> &mut Story {
+    const fn trace_mut(&mut self) -> &mut Trace {
         match self {
-            Self::Resilver(it) => &mut it.story,
-            Self::Shard(it) => &mut it.story,
+            Self::Resilver(it) => &mut it.trace,
+            Self::Shard(it) => &mut it.trace,
         }
     }
 
@@ -150,7 +150,7 @@ impl Recorder {
     }
 
     pub(crate) const fn has_ended(&self) -> bool {
-        self.story().ended.is_some()
+        self.trace().ended.is_some()
     }
 
     /// Returns the trace and the reason why it ends.
@@ -158,18 +158,18 @@ impl Recorder {
         if let Self::Shard(shard) = &mut self {
             shard.complete();
         }
-        let story = self.story_mut();
-        let lines = std::mem::take(&mut story.lines).into_iter();
-        let why = story.ended.unwrap_or("the run has ended");
-        (lines.map(|line| line + "]").collect(), why)
+        let trace = self.trace_mut();
+        let lines = std::mem::take(&mut trace.lines).into_iter();
+        let reason = trace.ended.unwrap_or("the run has ended");
+        (lines.map(|line| line + "]").collect(), reason)
     }
 }
 
 /// The hooks through which the simulation reports events to the recorder.
 impl Sim {
-    fn story(&mut self) -> Option<&mut Story> {
-        let story = self.recorder.as_deref_mut().map(Recorder::story_mut);
-        story.filter(|s| s.ended.is_none())
+    fn trace(&mut self) -> Option<&mut Trace> {
+        let trace = self.recorder.as_deref_mut().map(Recorder::trace_mut);
+        trace.filter(|s| s.ended.is_none())
     }
 
     /// Records that a host was granted the volume.
@@ -180,26 +180,26 @@ impl Sim {
 
     /// Ends the trace, because a restore of metad is not a step of the models.
     pub(crate) fn record_restore(&mut self) {
-        self.end_story("metad was restored from a backup");
+        self.end_trace("metad was restored from a backup");
     }
 
     /// Ends the trace, because the models' clients trust no unflushed data, as a takeover does.
     pub(crate) fn record_take_over(&mut self) {
-        self.end_story("a clientd takes over the device of another");
+        self.end_trace("a clientd takes over the device of another");
     }
 
     /// Ends the trace, because the models have no offline resilver.
-    pub(crate) fn record_upkeep(&mut self) {
-        self.end_story("a storaged runs an offline resilver");
+    pub(crate) fn record_offline_resilver(&mut self) {
+        self.end_trace("a storaged runs an offline resilver");
     }
 
-    fn end_story(&mut self, why: &'static str) {
-        if let Some(story) = self.story() {
-            story.end(why);
+    fn end_trace(&mut self, reason: &'static str) {
+        if let Some(trace) = self.trace() {
+            trace.end(reason);
         }
     }
 
-    pub(crate) fn record_gone(&mut self, host: usize) {
+    pub(crate) fn record_client_gone(&mut self, host: usize) {
         self.resilver_gone(host);
         self.shard_gone(host);
     }
@@ -208,21 +208,21 @@ impl Sim {
     pub(crate) fn record_crash(&mut self, bay: Bay) {
         let store = self.disk(bay).store;
         let value = self.value_on(store);
-        let of_shard = |s: &StoreId| self.story().is_some_and(|story| story.stores.contains(s));
+        let of_shard = |s: &StoreId| self.trace().is_some_and(|trace| trace.stores.contains(s));
         if let Some(store) = store.filter(of_shard) {
             match value {
                 Some(value) => {
                     self.resilver_crash(store, value);
                     self.shard_crash(store, value);
                 }
-                None => self.end_story(HIDDEN),
+                None => self.end_trace(UNREADABLE),
             }
         }
     }
 
     pub(crate) fn record_loss(&mut self, bay: Bay) {
         let store = self.disk(bay).store;
-        let of_shard = |s: &StoreId| self.story().is_some_and(|story| story.stores.contains(s));
+        let of_shard = |s: &StoreId| self.trace().is_some_and(|trace| trace.stores.contains(s));
         if let Some(store) = store.filter(of_shard) {
             self.resilver_loss(store);
             self.shard_loss(store);
@@ -231,7 +231,7 @@ impl Sim {
 
     /// Records a volume's event. Must be called before any other handler sees the event.
     pub(crate) fn record_event(&mut self, host: usize, event: &VolumeEvent) {
-        if self.story().is_none() {
+        if self.trace().is_none() {
             return;
         }
         match event {
@@ -250,17 +250,17 @@ impl Sim {
                 self.shard_done(host, &request);
             }
             VolumeEvent::Transition { what, .. } => {
-                if let Some(seen) = self.seen_of(*what) {
-                    self.resilver_sees(host, &seen);
-                    self.shard_sees(host, &seen);
+                if let Some(seen) = self.client_event_of(*what) {
+                    self.resilver_on_event(host, &seen);
+                    self.shard_on_event(host, &seen);
                 }
             }
             VolumeEvent::Detached { .. }
             | VolumeEvent::AttachFailed { .. }
-            | VolumeEvent::Failed { .. } => self.record_gone(host),
+            | VolumeEvent::Failed { .. } => self.record_client_gone(host),
             VolumeEvent::Attached { .. }
             | VolumeEvent::AskMetad(_)
-            | VolumeEvent::Remember { .. }
+            | VolumeEvent::SaveTakeoverState { .. }
             | VolumeEvent::Snapshot(_)
             | VolumeEvent::Progress { .. }
             | VolumeEvent::Resilvered { .. } => {}
@@ -268,28 +268,30 @@ impl Sim {
     }
 
     /// Converts a trace event. Returns `None` if it concerns other shards or is covered by other events.
-    fn seen_of(&self, what: TraceEvent) -> Option<Seen> {
-        let ours = &self.recorder.as_ref()?.story().stores;
-        let all = &self.recorded().map.stores;
+    fn client_event_of(&self, what: TraceEvent) -> Option<ClientEvent> {
+        let ours = &self.recorder.as_ref()?.trace().stores;
+        let all = &self.main_volume().map.stores;
         let among = |members: volume::core::Members| -> BTreeSet<StoreId> {
             let stores = members.iter().filter_map(|at| all.get(at.index()).copied());
             stores.filter(|s| ours.contains(s)).collect()
         };
         let (store, seen) = match what {
-            TraceEvent::Open { store, .. } => (store, Seen::Opened(store)),
-            TraceEvent::ConnBreak { store } => (store, Seen::Broke(store)),
-            TraceEvent::StartRs { store } => (store, Seen::StartsResilver(store)),
-            TraceEvent::Planned { store, .. } => (store, Seen::Planned(store)),
-            TraceEvent::DropRs { store } => (store, Seen::DropsTarget(store)),
-            TraceEvent::Sent(facts) => (facts.store, Seen::Sent(facts)),
-            TraceEvent::Heard(facts) => (facts.store, Seen::Heard(facts)),
-            TraceEvent::Propose { isr } => return Some(Seen::Asks(among(isr))),
-            TraceEvent::Join { store, isr } => return Some(Seen::AsksToJoin(store, among(isr))),
-            TraceEvent::Learn { isr, .. } => return Some(Seen::Learnt(among(isr))),
-            TraceEvent::Establish { regions: 0 } | TraceEvent::Reconciled => {
-                return Some(Seen::Serves);
+            TraceEvent::Open { store, .. } => (store, ClientEvent::Opened(store)),
+            TraceEvent::ConnBreak { store } => (store, ClientEvent::Disconnected(store)),
+            TraceEvent::StartRs { store } => (store, ClientEvent::StartsResilver(store)),
+            TraceEvent::Planned { store, .. } => (store, ClientEvent::Planned(store)),
+            TraceEvent::DropRs { store } => (store, ClientEvent::DropsTarget(store)),
+            TraceEvent::Sent(command) => (command.store, ClientEvent::Sent(command)),
+            TraceEvent::Answered(command) => (command.store, ClientEvent::Answered(command)),
+            TraceEvent::Propose { isr } => return Some(ClientEvent::Proposes(among(isr))),
+            TraceEvent::Join { store, isr } => {
+                return Some(ClientEvent::ProposesJoin(store, among(isr)));
             }
-            TraceEvent::Stable => return Some(Seen::Stable),
+            TraceEvent::Learn { isr, .. } => return Some(ClientEvent::Learned(among(isr))),
+            TraceEvent::Establish { regions: 0 } | TraceEvent::Reconciled => {
+                return Some(ClientEvent::Serves);
+            }
+            TraceEvent::Stable => return Some(ClientEvent::Stable),
             TraceEvent::Suspect { .. }
             | TraceEvent::Verify { .. }
             | TraceEvent::Slow { .. }
@@ -299,33 +301,35 @@ impl Sim {
             | TraceEvent::Establish { .. }
             | TraceEvent::RsFlush { .. }
             | TraceEvent::Resilvered(_)
-            | TraceEvent::Begun { .. }
-            | TraceEvent::Sealed { .. }
+            | TraceEvent::HeadBegun { .. }
+            | TraceEvent::SnapshotDurable { .. }
             | TraceEvent::CatchUp { .. }
             | TraceEvent::DropCatchUp { .. }
             | TraceEvent::CaughtUp { .. }
-            | TraceEvent::Shows { .. } => return None,
+            | TraceEvent::ViewSource { .. } => return None,
         };
         ours.contains(&store).then_some(seen)
     }
 
     fn stores_of_block(&self) -> Vec<StoreId> {
-        let block = self.recorder.as_ref().map_or(0, |r| r.story().block);
-        let map = &self.recorded().map;
+        let block = self.recorder.as_ref().map_or(0, |r| r.trace().block);
+        let map = &self.main_volume().map;
         map.stores_of(map.shape.shard_of(Lba(block))).collect()
     }
 
     /// Returns the number of the write that a store holds for the block, if the store can be read.
     fn value_on(&mut self, store: Option<StoreId>) -> Option<usize> {
-        let (story, store) = (self.recorder.as_ref()?.story(), store?);
-        let volume = self.recorded();
-        let (.., nsid) = volume.parts().find(|(_, other, _)| *other == store)?;
-        let block = story.block;
+        let (trace, store) = (self.recorder.as_ref()?.trace(), store?);
+        let volume = self.main_volume();
+        let (.., nsid) = volume
+            .slices_by_slot()
+            .find(|(_, other, _)| *other == store)?;
+        let block = trace.block;
         if self.with_store(store, |it| it.slice(nsid).is_none()) == Some(true) {
-            return Some(story.number(0)); // the slice is not recreated yet
+            return Some(trace.number(0)); // the slice is not recreated yet
         }
         let value = self.peek(store, nsid, block, Generation(0)).ok()?; // the store may be offline
-        Some(story.number(value))
+        Some(trace.number(value))
     }
 
     /// Returns, as a TLA+ boolean, whether a host considers a store suspect after opening a session with it.

@@ -14,8 +14,8 @@ use host::Notice;
 use shardmap::level::Level;
 use shardmap::units::{StoreId, VolumeId};
 use std::rc::Rc;
-use storaged_shell::MaintenanceNews;
-use store::Spot;
+use storaged_shell::OfflineResilverEvent;
+use store::Cursor;
 use uuid::Uuid;
 use volume::{Progress, Resilvered, TraceEvent, VolumeEvent};
 
@@ -30,8 +30,8 @@ pub(crate) struct Reporting {
     resilvers: ResilverLog,
     contents: ReportContents,
     /// The version of `contents`, and the last version that the leader has acknowledged.
-    turn: u64,
-    known_turn: Option<u64>,
+    version: u64,
+    acknowledged_version: Option<u64>,
     next_heartbeat_ns: u64,
     /// When the process reports next. Any other [`Task::Report`] is obsolete.
     due_ns: Option<u64>,
@@ -56,7 +56,7 @@ impl Sim {
         let reporting = self.reporting(party);
         if reporting.due_ns.is_none_or(|due| due > at_ns) {
             reporting.due_ns = Some(at_ns);
-            self.schedule(pause_ns, Task::Report(party, self.life_of(party)));
+            self.schedule(pause_ns, Task::Report(party, self.boot_id_of(party)));
         }
     }
 
@@ -92,9 +92,11 @@ impl Sim {
         let heartbeat_ns = self.leader.heartbeat_ms * 1_000_000;
         let reporting = self.reporting(party);
         if reporting.contents != contents {
-            (reporting.contents, reporting.turn) = (contents, reporting.turn + 1);
+            (reporting.contents, reporting.version) = (contents, reporting.version + 1);
         }
-        if reporting.known_turn != Some(reporting.turn) || now_ns >= reporting.next_heartbeat_ns {
+        if reporting.acknowledged_version != Some(reporting.version)
+            || now_ns >= reporting.next_heartbeat_ns
+        {
             reporting.next_heartbeat_ns = now_ns + heartbeat_ns;
             if self.reaches_metad(party) {
                 self.send_report(party, from);
@@ -107,13 +109,13 @@ impl Sim {
     fn send_report(&mut self, party: Party, from: Reporter) {
         let (client, id) = (self.client_of(party), self.connection_of(party));
         let reporting = self.reporting(party);
-        let turn = reporting.turn;
-        let is_new = reporting.known_turn != Some(turn);
+        let version = reporting.version;
+        let is_new = reporting.acknowledged_version != Some(version);
         let report = Report {
             from,
             run: Uuid::from_u64_pair(0, id),
             client: Some(client),
-            turn,
+            version,
             contents: is_new.then(|| reporting.contents.clone()),
         };
         let name = match from {
@@ -125,13 +127,13 @@ impl Sim {
             leader.on_report(state, time.now, Connection { id, program }, report)
         });
         match answer {
-            Ok(true) => self.reporting(party).known_turn = Some(turn),
+            Ok(true) => self.reporting(party).acknowledged_version = Some(version),
             Ok(false) => {
-                self.reporting(party).known_turn = None;
+                self.reporting(party).acknowledged_version = None;
                 let pause_ns = self.leader.prng.within(200_000, 5_000_000);
                 self.report_within(party, pause_ns);
             }
-            Err(refusal) => self.say(format_args!("{party:?}: report refused: {refusal}")),
+            Err(refusal) => self.log(format_args!("{party:?}: report refused: {refusal}")),
         }
     }
 
@@ -155,24 +157,27 @@ impl Sim {
         let server = &self.servers[index];
         let control = server.control.as_ref()?;
         let stores = control.reports().map(|(disk, store, failure)| {
-            let fill = &server.fills[disk];
-            let (used_bytes, size_bytes) = fill.read();
+            let stats = &server.stats[disk];
+            let (used_bytes, size_bytes) = stats.used_and_capacity();
             StoreReport {
                 store,
                 health: failure.map_or(StoreHealth::Online, |_| StoreHealth::Faulted),
                 used_bytes,
                 size_bytes,
-                metadata_percent: fill.metadata_percent(),
+                metadata_percent: stats.metadata_percent(),
                 held: self.held_on(store),
                 ..StoreReport::default()
             }
         });
-        let volumes = server.upkeep.volumes().map(|volume| VolumeReport {
-            volume,
-            health: VolumeHealth::Degraded,
-            device: String::new(),
-            note: String::new(),
-        });
+        let volumes = server
+            .offline_resilver
+            .volumes()
+            .map(|volume| VolumeReport {
+                volume,
+                health: VolumeHealth::Degraded,
+                device: String::new(),
+                note: String::new(),
+            });
         let from = Reporter::Server(control.id()?);
         let contents = ReportContents {
             stores: stores.collect(),
@@ -183,8 +188,8 @@ impl Sim {
     }
 
     fn held_on(&self, store: StoreId) -> Vec<HeldSlice> {
-        let tally = self.with_store(store, |it| it.tally(Spot::default(), usize::MAX));
-        let held = tally.unwrap_or_default().held.into_iter();
+        let tally = self.with_store(store, |it| it.slice_usage(Cursor::default(), usize::MAX));
+        let held = tally.unwrap_or_default().allocated_bytes.into_iter();
         held.map(|(nsid, bytes)| HeldSlice { nsid, bytes })
             .collect()
     }
@@ -196,9 +201,12 @@ impl Sim {
         match notice {
             Notice::Progress(volume, progress) => log_progress(log, *volume, progress, unix_ms),
             Notice::Resilvered(volume, record) => log_end(log, *volume, record, unix_ms),
-            Notice::ResilverDropped(volume)
-            | Notice::Volume(volume, host::VolumeEvent::Detached) => log.give_up(*volume, unix_ms),
-            Notice::Volume(..) | Notice::Seen(_) | Notice::Membership(_) | Notice::Snapshot(_) => {
+            Notice::ResilverAborted(volume)
+            | Notice::Volume(volume, host::VolumeEvent::Detached) => log.abort(*volume, unix_ms),
+            Notice::Volume(..)
+            | Notice::Observed(_)
+            | Notice::Membership(_)
+            | Notice::Snapshot(_) => {
                 return;
             }
         }
@@ -206,26 +214,26 @@ impl Sim {
     }
 
     /// Records the progress of a server's offline resilvers, as storaged does.
-    pub(crate) fn log_resilver_of_server(&mut self, index: usize, news: &MaintenanceNews) {
+    pub(crate) fn log_resilver_of_server(&mut self, index: usize, event: &OfflineResilverEvent) {
         let unix_ms = self.time().unix_ms;
         let log = &mut self.servers[index].reporting.resilvers;
-        match news {
-            MaintenanceNews::Progress { volume, progress } => {
+        match event {
+            OfflineResilverEvent::Progress { volume, progress } => {
                 log_progress(log, *volume, progress, unix_ms);
             }
-            MaintenanceNews::Resilvered { volume, record } => {
+            OfflineResilverEvent::Resilvered { volume, record } => {
                 log_end(log, *volume, record, unix_ms)
             }
-            MaintenanceNews::Ended { volume, .. }
-            | MaintenanceNews::Changed {
+            OfflineResilverEvent::Ended { volume, .. }
+            | OfflineResilverEvent::Changed {
                 volume,
                 what: Some(TraceEvent::DropRs { .. } | TraceEvent::DropCatchUp { .. }),
-            } => log.give_up(*volume, unix_ms),
-            MaintenanceNews::Changed { .. }
-            | MaintenanceNews::AskMetad(_)
-            | MaintenanceNews::Snapshot(_)
-            | MaintenanceNews::Rolling { .. }
-            | MaintenanceNews::RolledBack { .. } => return,
+            } => log.abort(*volume, unix_ms),
+            OfflineResilverEvent::Changed { .. }
+            | OfflineResilverEvent::AskMetad(_)
+            | OfflineResilverEvent::Snapshot(_)
+            | OfflineResilverEvent::RollbackProgress { .. }
+            | OfflineResilverEvent::RolledBack { .. } => return,
         }
         self.report_soon(Party::Server(index));
     }
@@ -234,7 +242,7 @@ impl Sim {
 fn log_progress(log: &mut ResilverLog, volume: VolumeId, progress: &Progress, unix_ms: u64) {
     let moved = (progress.bytes_done, progress.bytes_total);
     let (of, rate) = ((volume, progress.store), progress.bytes_per_s);
-    log.given(of, progress.generation, (moved, rate), unix_ms);
+    log.on_holder_progress(of, progress.generation, (moved, rate), unix_ms);
 }
 
 fn log_end(log: &mut ResilverLog, volume: VolumeId, record: &Resilvered, unix_ms: u64) {

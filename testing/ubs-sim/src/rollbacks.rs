@@ -5,19 +5,19 @@
 //! when the snapshot of the previous contents is complete, by which time all earlier clients are fenced. It is finished
 //! and durable when metad records it. Every in-sync store must then have the snapshot's contents.
 
-use crate::faults::Prey;
-use crate::metad::{VOLUME, Why, replicas_of};
+use crate::faults::CriticalMoment;
+use crate::metad::{Purpose, VOLUME, replicas_of};
 use crate::plan::index;
-use crate::rare::Rare;
+use crate::rare_paths::Rare;
 use crate::sim::{Party, Sim, Task};
 use crate::snapshots::SNAPSHOTS_MAX;
-use control_state::{Command, Phase, Reply, Rollback, RollbackFate};
+use control_state::{Command, Phase, Reply, Rollback, RollbackEvent};
 use reactor::sim::Prng;
 use shardmap::units::{Epoch, Generation};
 use std::collections::BTreeMap;
 
 /// A salt that gives rollbacks a random stream of their own.
-const ROLLBACK_SEED: u64 = 0x726f_6c6c_6261_636b;
+const ROLLBACK_SALT: u64 = 0x726f_6c6c_6261_636b;
 /// One seed in this many has rollbacks.
 const ONE_IN: u64 = 2;
 const PAUSE_NS: (u64, u64) = (5_000_000_000, 90_000_000_000);
@@ -36,7 +36,7 @@ struct Current {
 
 #[derive(Debug)]
 pub(crate) struct Rollbacks {
-    chance: Prng,
+    prng: Prng,
     current: Option<Current>,
     /// A rollback that a restored metad has forgotten, and that its storaged may still be performing.
     forgotten: Option<Current>,
@@ -45,9 +45,9 @@ pub(crate) struct Rollbacks {
 impl Rollbacks {
     /// Enables rollbacks in some seeds.
     pub(crate) fn draw(seed: u64) -> Option<Self> {
-        let mut chance = Prng::new(seed ^ ROLLBACK_SEED);
-        chance.chance(1, ONE_IN).then_some(Self {
-            chance,
+        let mut prng = Prng::new(seed ^ ROLLBACK_SALT);
+        prng.chance(1, ONE_IN).then_some(Self {
+            prng,
             current: None,
             forgotten: None,
         })
@@ -55,20 +55,20 @@ impl Rollbacks {
 }
 
 impl Sim {
-    pub(crate) fn roll_back_later(&mut self) {
+    pub(crate) fn schedule_rollback(&mut self) {
         if let Some(rollbacks) = &mut self.rollbacks {
-            let pause = rollbacks.chance.within(PAUSE_NS.0, PAUSE_NS.1);
+            let pause = rollbacks.prng.within(PAUSE_NS.0, PAUSE_NS.1);
             self.schedule(pause, Task::RollBack);
         }
     }
 
     pub(crate) fn on_roll_back(&mut self) {
         // The models have no rollbacks, so recorded runs skip them.
-        if self.calm || self.recorder.is_some() {
+        if self.faults_ended || self.recorder.is_some() {
             return;
         }
-        self.roll_back_later();
-        let volume = self.recorded();
+        self.schedule_rollback();
+        let volume = self.main_volume();
         if !self.metad.up || !volume.verified || volume.pending_snapshot().is_some() {
             return;
         }
@@ -77,7 +77,7 @@ impl Sim {
         let Some(rollbacks) = &mut self.rollbacks else {
             return;
         };
-        let (one_in_3, one_in_6) = (rollbacks.chance.chance(1, 3), rollbacks.chance.chance(1, 6));
+        let (one_in_3, one_in_6) = (rollbacks.prng.chance(1, 3), rollbacks.prng.chance(1, 6));
         match phase {
             Phase::Ready if unused => self.roll_back_to_any(),
             Phase::RollingBack if one_in_6 => self.roll_back_to_any(),
@@ -88,11 +88,11 @@ impl Sim {
 
     fn detach_to_roll_back(&mut self) {
         let rollbacks = self.rollbacks.as_mut().expect("this seed has rollbacks");
-        let idle_ns = rollbacks.chance.within(IDLE_NS.0, IDLE_NS.1);
+        let idle_ns = rollbacks.prng.within(IDLE_NS.0, IDLE_NS.1);
         if self.operator.idle || !self.operator.todo.is_empty() {
             return;
         }
-        self.leave_for(idle_ns);
+        self.detach_for(idle_ns);
         self.schedule(SOON_NS, Task::RollBack);
     }
 
@@ -103,10 +103,10 @@ impl Sim {
         if complete.is_empty() {
             return;
         }
-        let nth = index(&mut rollbacks.chance, complete.len());
+        let nth = index(&mut rollbacks.prng, complete.len());
         let to = complete.swap_remove(nth);
         if complete.len() >= SNAPSHOTS_MAX {
-            let nth = index(&mut rollbacks.chance, complete.len());
+            let nth = index(&mut rollbacks.prng, complete.len());
             self.delete_snapshot(complete[nth]);
         }
         self.roll_back(to);
@@ -117,7 +117,11 @@ impl Sim {
             return;
         };
         // The contents may be unreadable now, because stores are offline. A later step tries again.
-        if self.log.touched().any(|block| !image.contains_key(&block)) {
+        if self
+            .write_log
+            .touched()
+            .any(|block| !image.contains_key(&block))
+        {
             return;
         }
         let before = self.note_snapshot();
@@ -126,17 +130,17 @@ impl Sim {
             to,
             keep_as: crate::snapshots::name_of(before),
         };
-        let reply = self.tell_metad(command);
+        let reply = self.execute(command);
         if reply != Reply::Done {
-            return self.find(format!("cannot roll back to {to}: {reply:?}"));
+            return self.fail(format!("cannot roll back to {to}: {reply:?}"));
         }
-        self.say(format_args!(
+        self.log(format_args!(
             "the user rolls back to {to} and keeps the previous contents as {before}"
         ));
         if let Some((at, blocks)) = self.take_rollback().and_then(|current| current.issued) {
             self.rare.note(Rare::RollbackReplaced);
             self.members_may_differ(); // the replaced rollback may have reached only some stores
-            let now = self.oracle.stamp();
+            let now = self.oracle.tick();
             for block in blocks {
                 self.oracle.write_failed(block, at, now);
             }
@@ -170,7 +174,7 @@ impl Sim {
         let Some(current) = all.find(begins) else {
             return;
         };
-        let (at, blocks) = (self.oracle.stamp(), self.oracle.touched());
+        let (at, blocks) = (self.oracle.tick(), self.oracle.touched());
         for block in &blocks {
             let value = current.image.get(block).copied().unwrap_or(0);
             self.oracle.write_issued(*block, value, at);
@@ -179,30 +183,30 @@ impl Sim {
     }
 
     /// Returns whether a rollback may be writing to the detached volume.
-    pub(crate) fn is_rolling(&self) -> bool {
+    pub(crate) fn is_rolling_back(&self) -> bool {
         let current = self.rollbacks.as_ref().and_then(|r| r.current.as_ref());
         current.is_some_and(|current| current.issued.is_some())
     }
 
     /// Forwards a storaged's report of a finished rollback to metad.
-    pub(crate) fn tell_rolled_back(&mut self, server: usize, epoch: Epoch, rollback: Rollback) {
-        self.say(format_args!(
+    pub(crate) fn report_rolled_back(&mut self, server: usize, epoch: Epoch, rollback: Rollback) {
+        self.log(format_args!(
             "server {server}: has rolled back {rollback:?}"
         ));
-        self.pass(Prey::Change);
+        self.on_moment(CriticalMoment::Change);
         let command = Command::CompleteRollback {
             volume: VOLUME,
             epoch,
             rollback,
         };
-        self.ask(Party::Server(server), Why::RolledBack, command);
+        self.send_to_metad(Party::Server(server), Purpose::RolledBack, command);
     }
 
     /// Handles a change in the state of a rollback in metad.
-    pub(crate) fn on_rollback_change(&mut self, fate: RollbackFate) {
-        match fate {
-            RollbackFate::Begun => {}
-            RollbackFate::Abandoned => {
+    pub(crate) fn on_rollback_change(&mut self, outcome: RollbackEvent) {
+        match outcome {
+            RollbackEvent::Begun => {}
+            RollbackEvent::Aborted => {
                 self.rare.note(Rare::RollbackAbandoned);
                 // The rollback's writes may be partly applied, now or later.
                 let forgotten = self.take_rollback();
@@ -210,40 +214,40 @@ impl Sim {
                     rollbacks.forgotten = forgotten;
                 }
             }
-            RollbackFate::Completed => self.on_rolled_back(),
+            RollbackEvent::Completed => self.on_rolled_back(),
         }
     }
 
     fn on_rolled_back(&mut self) {
         self.rare.note(Rare::RolledBack);
         let Some(current) = self.take_rollback() else {
-            return self.find("a rollback completed that the user never requested".into());
+            return self.fail("a rollback completed that the user never requested".into());
         };
         let Some((at, blocks)) = current.issued else {
             return self
-                .find("a rollback completed before the snapshot of the previous contents".into());
+                .fail("a rollback completed before the snapshot of the previous contents".into());
         };
-        let now = self.oracle.stamp();
+        let now = self.oracle.tick();
         for block in blocks {
             self.oracle.write_completed(block, at, now, true);
         }
-        let volume = self.recorded().clone();
+        let volume = self.main_volume().clone();
         for block in self.oracle.touched() {
             let wanted = current.image.get(&block).copied().unwrap_or(0);
             for (store, nsid) in replicas_of(&volume, block) {
-                let whole = self.slice_facts(store, nsid) == Some(false);
+                let is_complete = self.slice_is_incomplete(store, nsid) == Some(false);
                 let failed = self.has_failed(store, nsid, block, Generation(0));
-                if !volume.isr.contains(&store) || !whole || failed {
+                if !volume.isr.contains(&store) || !is_complete || failed {
                     continue;
                 }
                 match self.peek(store, nsid, block, Generation(0)) {
                     Ok(value) if value == wanted => {}
                     Ok(value) => {
-                        return self.find(format!(
+                        return self.fail(format!(
                             "rolled back, and block {block} is {value} on {store}, not {wanted}"
                         ));
                     }
-                    Err(why) => return self.find(format!("rolled back: {why}")),
+                    Err(reason) => return self.fail(format!("rolled back: {reason}")),
                 }
             }
         }
@@ -251,8 +255,8 @@ impl Sim {
 
     /// Checks that a running rollback finishes, after deleting the other snapshots to free space. A rollback to a
     /// snapshot with an unreadable block is undone instead.
-    pub(crate) fn prove_rollback_ends(&mut self, seconds: u64) {
-        let rollback = self.recorded().rollback;
+    pub(crate) fn check_rollback_ends(&mut self, seconds: u64) {
+        let rollback = self.main_volume().rollback;
         if rollback.is_some() {
             for generation in self.deletable_snapshots() {
                 self.delete_clones_of(generation);
@@ -262,15 +266,15 @@ impl Sim {
         if let Some(rollback) = rollback
             && !self.failed_blocks(rollback.to).is_empty()
         {
-            self.must(
+            self.wait_for(
                 seconds,
                 "the snapshot of the previous contents is complete",
-                |s| s.recorded().pending_snapshot().is_none(),
+                |s| s.main_volume().pending_snapshot().is_none(),
             );
             self.roll_back(rollback.before);
         }
-        self.must(seconds, "the rollback ends", |s| {
-            s.recorded().rollback.is_none()
+        self.wait_for(seconds, "the rollback ends", |s| {
+            s.main_volume().rollback.is_none()
         });
     }
 }

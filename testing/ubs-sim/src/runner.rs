@@ -1,6 +1,6 @@
 //! Runs seeds on all cores and reports the results.
 
-use crate::rare::{Counts, Rare};
+use crate::rare_paths::{Counts, Rare};
 use crate::run::{Outcome, run};
 use crate::{Many, Record};
 use anyhow::{Context, Result};
@@ -12,30 +12,30 @@ use std::time::Instant;
 /// With at least this many seeds, a required rare path that no seed took is a failure.
 const SEEDS_FOR_COVERAGE: u64 = 200;
 /// The number of seeds between two progress messages.
-const SEEDS_BETWEEN_WORDS: u64 = 200;
+const PROGRESS_EVERY: u64 = 200;
 
 thread_local! {
-    static PANIC_PLACE: RefCell<String> = const { RefCell::new(String::new()) };
+    static PANIC_LOCATION: RefCell<String> = const { RefCell::new(String::new()) };
 }
 
 /// Silences the panic hook. Panics of simulated processes are findings, which are reported with their seed.
-pub(crate) fn keep_panics_quiet() {
+pub(crate) fn silence_panics() {
     std::panic::set_hook(Box::new(|info| {
-        let place = info.location().map(ToString::to_string);
-        PANIC_PLACE.with_borrow_mut(|kept| *kept = place.unwrap_or_default());
+        let location = info.location().map(ToString::to_string);
+        PANIC_LOCATION.with_borrow_mut(|kept| *kept = location.unwrap_or_default());
     }));
 }
 
 /// Takes the source location of this thread's last panic.
-pub(crate) fn take_panic_place() -> String {
-    PANIC_PLACE.with_borrow_mut(std::mem::take)
+pub(crate) fn take_panic_location() -> String {
+    PANIC_LOCATION.with_borrow_mut(std::mem::take)
 }
 
 /// Runs one seed and prints the result. Returns true if nothing was found.
 pub(crate) fn run_one(seed: u64, trace: bool) -> bool {
     let began = Instant::now();
     let outcome = run(seed, trace);
-    let verdict = match &outcome.found {
+    let verdict = match &outcome.finding {
         None => "nothing found".to_owned(),
         Some(what) => format!("FAILED, {:?}: {what}", outcome.kind),
     };
@@ -50,7 +50,7 @@ pub(crate) fn run_one(seed: u64, trace: bool) -> bool {
     if !trace {
         outcome.tail.iter().for_each(|line| println!("    {line}"));
     }
-    outcome.found.is_none()
+    outcome.finding.is_none()
 }
 
 #[allow(clippy::cast_precision_loss, reason = "the value is only displayed")]
@@ -61,21 +61,21 @@ fn seconds(ns: u64) -> f64 {
 /// Prints the traces with one record per line and an empty line after each run. Diagnostics go to standard error.
 /// Returns true if nothing was found.
 pub(crate) fn run_recorded(record: &Record) -> Result<bool> {
-    let mut fine = true;
+    let mut passed = true;
     for seed in &record.seeds {
         match crate::run::record(*seed, record) {
-            Ok((lines, why)) => {
-                eprintln!("seed {seed}: {} events: {why}", lines.len());
+            Ok((lines, reason)) => {
+                eprintln!("seed {seed}: {} events: {reason}", lines.len());
                 lines.iter().for_each(|line| println!("{line}"));
                 println!();
             }
             Err(found) => {
                 eprintln!("seed {seed}: {found}");
-                fine = false;
+                passed = false;
             }
         }
     }
-    Ok(fine)
+    Ok(passed)
 }
 
 #[derive(Debug, Default)]
@@ -95,7 +95,7 @@ impl Summary {
         self.faults += outcome.faults;
         self.ops += outcome.ops;
         self.rare.merge(&outcome.rare);
-        if let Some(found) = &outcome.found {
+        if let Some(found) = &outcome.finding {
             self.failed.push((outcome.seed, found.clone()));
         }
     }
@@ -104,7 +104,7 @@ impl Summary {
 /// Runs many seeds and prints a summary. Returns true if nothing was found and no required rare path is missing.
 pub(crate) fn run_many(many: &Many) -> Result<bool> {
     let mut seeds = match &many.file {
-        Some(path) => seeds_of(path)?,
+        Some(path) => load_seeds(path)?,
         None => Vec::new(),
     };
     seeds.extend(many.first..many.first + many.seeds);
@@ -122,14 +122,14 @@ pub(crate) fn run_many(many: &Many) -> Result<bool> {
                     && let Some(seed) = seeds.get(next.fetch_add(1, Ordering::Relaxed))
                 {
                     let outcome = run(*seed, false);
-                    if let Some(found) = &outcome.found {
+                    if let Some(found) = &outcome.finding {
                         eprintln!("seed {seed}: {found}\n    replay: {}", replay(*seed));
                     }
                     let mut summary = summary
                         .lock()
                         .expect("no thread panics while it holds the lock");
                     summary.add(&outcome);
-                    if summary.seeds.is_multiple_of(SEEDS_BETWEEN_WORDS) {
+                    if summary.seeds.is_multiple_of(PROGRESS_EVERY) {
                         eprintln!("{} of {} seeds", summary.seeds, seeds.len());
                     }
                 }
@@ -159,7 +159,7 @@ fn replay(seed: u64) -> String {
     format!("cargo run -q -p ubs-sim -- --seed {seed} --trace")
 }
 
-fn seeds_of(path: &std::path::Path) -> Result<Vec<u64>> {
+fn load_seeds(path: &std::path::Path) -> Result<Vec<u64>> {
     let text =
         std::fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
     let lines = text.lines().map(str::trim);

@@ -1,12 +1,12 @@
 //! Scripted fault sequences. Some hazards need several faults in a row at the right moments, which random injection
 //! almost never produces.
 //!
-//! * *Abandoned reconciliation source* (`AbandonedChoice`): a member misses a write, the client dies, and the next
+//! * *Abandoned reconciliation source* (`AbandonedSource`): a member misses a write, the client dies, and the next
 //!   client reconciles. Copies from its first source are delayed in the target's disk while that source is lost and
 //!   returns.
 //! * *Zeroing that only a blank store has* (`ZeroToBlank`): a zeroing is issued after the sources' write-intent bits
 //!   were read and before the resilver ends. The sources do not apply it, and then they and the client are lost.
-//! * *New member left alone* (`NewcomerAlone`): a store joins, and all older members are lost before they are stamped.
+//! * *New member left alone* (`NewMemberAlone`): a store joins, and all older members are lost before they are stamped.
 //!   Then the new member is lost, and metad is restored from a backup that is older than the join.
 //! * *Block lost everywhere* (`LostBlock`): the next write of a block fails on every disk that has it. Stores that are
 //!   out of sync, or are removed because of the failure, must rejoin without the block.
@@ -14,10 +14,10 @@
 //!   store, and then the client and all stores are lost. That store returns after the others have continued without it.
 
 use crate::disks::Bay;
-use crate::faults::Prey;
+use crate::faults::CriticalMoment;
 use crate::metad::replicas_of;
 use crate::plan::index;
-use crate::rare::Rare;
+use crate::rare_paths::Rare;
 use crate::sim::{Party, Sim, Task};
 use crate::workload::Kind;
 use reactor::Errno;
@@ -30,32 +30,32 @@ const MS: u64 = 1_000_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Script {
-    AbandonedChoice,
+    AbandonedSource,
     ZeroToBlank,
-    NewcomerAlone,
+    NewMemberAlone,
     LostBlock,
     StrandedWrite,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Scene {
+enum ScriptStep {
     #[default]
     Idle,
     /// Writes to this disk are delayed. Its server's power and the client are lost next.
-    Missing(Bay),
+    MissingWrite(Bay),
     /// The script waits for the next client.
-    Awaited,
+    AwaitingClient,
     /// The client is reconciling, and copies to this disk are delayed in it.
-    Compared(Bay),
+    Reconciling(Bay),
     /// Hosts issue no IO until all write-intent bits are cleared.
-    Hushed,
+    Quiet,
     Blank(Bay),
     /// This blank store is being resilvered, and zeroings are issued.
     Zeroing(Bay),
     /// This store has just joined, and the older members are offline.
     Alone(Bay),
     /// The write-intent bits have just been cleared.
-    Cleaned,
+    MarksCleared,
     /// Only this disk applies the writes that are issued now.
     Stranding(Bay),
     /// The script waits for this store to return. Hosts issue no IO, so that nothing else marks its region.
@@ -66,41 +66,41 @@ enum Scene {
 
 #[derive(Debug)]
 pub(crate) struct Scripts {
-    chance: Prng,
+    prng: Prng,
     script: Option<Script>,
-    scene: Scene,
+    step: ScriptStep,
     /// The earliest start of the next script, which is also the timeout of the current step.
     next_ns: u64,
     /// The next client reads everything.
-    pub(crate) look_at_all: bool,
+    pub(crate) read_all: bool,
 }
 
 impl Scripts {
-    pub(crate) fn draw(mut chance: Prng) -> Self {
+    pub(crate) fn draw(mut prng: Prng) -> Self {
         let all = [
             None,
-            Some(Script::AbandonedChoice),
+            Some(Script::AbandonedSource),
             Some(Script::ZeroToBlank),
         ];
-        let script = all[index(&mut chance, all.len())];
-        let newcomer = script.is_none() && chance.chance(1, 2);
-        let script = script.or(newcomer.then_some(Script::NewcomerAlone));
-        let loses = script.is_none() && chance.chance(1, 2);
+        let script = all[index(&mut prng, all.len())];
+        let new_member = script.is_none() && prng.chance(1, 2);
+        let script = script.or(new_member.then_some(Script::NewMemberAlone));
+        let loses = script.is_none() && prng.chance(1, 2);
         let script = script.or(loses.then_some(Script::LostBlock));
-        let strands = script.is_none() && chance.chance(2, 3);
+        let strands = script.is_none() && prng.chance(2, 3);
         let script = script.or(strands.then_some(Script::StrandedWrite));
         Self {
-            chance,
+            prng,
             script,
-            scene: Scene::Idle,
+            step: ScriptStep::Idle,
             next_ns: 5_000 * MS,
-            look_at_all: false,
+            read_all: false,
         }
     }
 
     /// Returns whether this run's script restores metad.
     pub(crate) fn restores(&self) -> bool {
-        self.script == Some(Script::NewcomerAlone)
+        self.script == Some(Script::NewMemberAlone)
     }
 }
 
@@ -108,12 +108,12 @@ impl Sim {
     /// Returns whether the script requires hosts to issue no IO now.
     pub(crate) fn is_quiet(&mut self) -> bool {
         let quiet = matches!(
-            self.scripts.scene,
-            Scene::Hushed
-                | Scene::Blank(_)
-                | Scene::Zeroing(..)
-                | Scene::Stranded(_)
-                | Scene::Returned
+            self.scripts.step,
+            ScriptStep::Quiet
+                | ScriptStep::Blank(_)
+                | ScriptStep::Zeroing(..)
+                | ScriptStep::Stranded(_)
+                | ScriptStep::Returned
         );
         if quiet && self.world.now_ns() >= self.scripts.next_ns {
             self.end_script(); // the awaited event did not occur
@@ -123,65 +123,74 @@ impl Sim {
     }
 
     fn script_after(&mut self, ms: (u64, u64)) {
-        let pause = self.scripts.chance.within(ms.0 * MS, ms.1 * MS);
-        self.schedule(pause, Task::Script(self.scripts.scene_number()));
+        let pause = self.scripts.prng.within(ms.0 * MS, ms.1 * MS);
+        self.schedule(pause, Task::Script(self.scripts.step_number()));
     }
 
     /// Announces a critical moment, at which a script may begin.
-    pub(crate) fn script_sees(&mut self, prey: Prey) {
+    pub(crate) fn notify_script(&mut self, moment: CriticalMoment) {
         let now = self.world.now_ns();
-        if !self.calm && prey == Prey::Write && self.scripts.scene == Scene::Cleaned {
+        if !self.faults_ended
+            && moment == CriticalMoment::Write
+            && self.scripts.step == ScriptStep::MarksCleared
+        {
             return self.strand_a_write();
         }
-        if self.calm || now < self.scripts.next_ns {
+        if self.faults_ended || now < self.scripts.next_ns {
             return;
         }
-        if self.scripts.scene != Scene::Idle {
+        if self.scripts.step != ScriptStep::Idle {
             self.end_script();
         }
-        match (self.scripts.script, prey) {
-            (Some(Script::AbandonedChoice), Prey::Write) if self.scripts.chance.chance(1, 20) => {
+        match (self.scripts.script, moment) {
+            (Some(Script::AbandonedSource), CriticalMoment::Write)
+                if self.scripts.prng.chance(1, 20) =>
+            {
                 self.miss_a_write();
             }
-            (Some(Script::LostBlock), Prey::Write) if self.scripts.chance.chance(1, 4) => {
+            (Some(Script::LostBlock), CriticalMoment::Write) if self.scripts.prng.chance(1, 4) => {
                 self.lose_a_block();
             }
-            (Some(Script::ZeroToBlank), Prey::Clean) => self.begin_scene(Scene::Hushed),
-            (Some(Script::StrandedWrite), Prey::Clean) => self.begin_scene(Scene::Cleaned),
+            (Some(Script::ZeroToBlank), CriticalMoment::Clean) => {
+                self.begin_step(ScriptStep::Quiet)
+            }
+            (Some(Script::StrandedWrite), CriticalMoment::Clean) => {
+                self.begin_step(ScriptStep::MarksCleared)
+            }
             (Some(_) | None, _) => {}
         }
     }
 
-    fn begin_scene(&mut self, scene: Scene) {
-        self.scripts.scene = scene;
+    fn begin_step(&mut self, step: ScriptStep) {
+        self.scripts.step = step;
         self.scripts.next_ns = self.world.now_ns() + 10_000 * MS;
-        self.say(format_args!("script: {scene:?}"));
+        self.log(format_args!("script: {step:?}"));
     }
 
     /// Continues the script, unless the step that scheduled this task has ended.
     pub(crate) fn on_script(&mut self, of: u64) {
-        if self.calm || of != self.scripts.scene_number() {
+        if self.faults_ended || of != self.scripts.step_number() {
             return;
         }
-        match self.scripts.scene {
-            Scene::Idle
-            | Scene::Awaited
-            | Scene::Hushed
-            | Scene::Blank(_)
-            | Scene::Cleaned
-            | Scene::Stranded(_)
-            | Scene::Returned => {}
-            Scene::Stranding(server) => self.lose_all_with_the_stranded(server),
-            Scene::Missing(server) => self.lose_what_was_missed(server),
-            Scene::Compared(target) => self.lose_the_source(target),
-            Scene::Zeroing(_) => self.send_a_zero(),
-            Scene::Alone(newcomer) => self.forget_the_newcomer(newcomer),
+        match self.scripts.step {
+            ScriptStep::Idle
+            | ScriptStep::AwaitingClient
+            | ScriptStep::Quiet
+            | ScriptStep::Blank(_)
+            | ScriptStep::MarksCleared
+            | ScriptStep::Stranded(_)
+            | ScriptStep::Returned => {}
+            ScriptStep::Stranding(server) => self.lose_all_after_stranding(server),
+            ScriptStep::MissingWrite(server) => self.lose_missed_write(server),
+            ScriptStep::Reconciling(target) => self.lose_the_source(target),
+            ScriptStep::Zeroing(_) => self.send_a_zero(),
+            ScriptStep::Alone(new_member) => self.lose_new_member_and_restore(new_member),
         }
     }
 
     /// Returns the bays of the volume's in-sync stores, in ascending order of the stores.
     fn members(&self) -> Vec<Bay> {
-        let isr = self.recorded().isr.iter();
+        let isr = self.main_volume().isr.iter();
         isr.map(|store| self.bay_of(*store)).collect()
     }
 
@@ -190,28 +199,30 @@ impl Sim {
         for bay in self.bays() {
             let (node, path) = self.device(bay);
             self.world.set_slow_writes(node, path, None);
-            if self.scripts.scene != Scene::Idle {
+            if self.scripts.step != ScriptStep::Idle {
                 self.world.set_disk_delay(node, path, None);
             }
         }
-        if self.scripts.scene != Scene::Idle {
-            self.begin_scene(Scene::Idle);
+        if self.scripts.step != ScriptStep::Idle {
+            self.begin_step(ScriptStep::Idle);
         }
     }
 
     /// Makes the next write of one block fail on every in-sync disk.
     fn lose_a_block(&mut self) {
-        let touched: Vec<u64> = self.log.touched().collect();
+        let touched: Vec<u64> = self.write_log.touched().collect();
         if touched.is_empty() {
             return;
         }
-        self.begin_scene(Scene::Idle);
+        self.begin_step(ScriptStep::Idle);
         self.faults_count += 1;
-        let block = touched[index(&mut self.scripts.chance, touched.len())];
-        let volume = self.recorded().clone();
+        let block = touched[index(&mut self.scripts.prng, touched.len())];
+        let volume = self.main_volume().clone();
         for (store, nsid) in replicas_of(&volume, block) {
-            let place = self.with_store(store, |it| it.place_of(nsid, Lba(block), Generation(0)));
-            let Some(Ok(Some(offset))) = place.filter(|_| volume.isr.contains(&store)) else {
+            let location = self.with_store(store, |it| {
+                it.device_offset(nsid, Lba(block), Generation(0))
+            });
+            let Some(Ok(Some(offset))) = location.filter(|_| volume.isr.contains(&store)) else {
                 continue;
             };
             let fault = Fault {
@@ -229,26 +240,26 @@ impl Sim {
         if members.len() < 2 {
             return;
         }
-        let bay = members[index(&mut self.scripts.chance, members.len())];
+        let bay = members[index(&mut self.scripts.prng, members.len())];
         self.faults_count += 1;
-        self.begin_scene(Scene::Missing(bay));
+        self.begin_step(ScriptStep::MissingWrite(bay));
         let (node, path) = self.device(bay);
         let slow_ns = (2_000 * MS, 5_000 * MS);
         self.world.set_slow_writes(node, path, Some(slow_ns));
         self.script_after((1, 30));
     }
 
-    fn lose_what_was_missed(&mut self, bay: Bay) {
+    fn lose_missed_write(&mut self, bay: Bay) {
         self.faults_count += 1;
         let (node, path) = self.device(bay);
         self.world.set_slow_writes(node, path, None);
-        self.begin_scene(Scene::Awaited);
+        self.begin_step(ScriptStep::AwaitingClient);
         self.cut_server(bay.server);
         self.restart_server(bay.server, (10 * MS, 100 * MS));
         for host in 0..self.hosts.len() {
             if self.hosts[host].serving.is_some() {
                 self.crash_host(host, false);
-                let after = self.scripts.chance.within(100 * MS, 300 * MS);
+                let after = self.scripts.prng.within(100 * MS, 300 * MS);
                 self.schedule(after, Task::Boot(Party::Host(host)));
             }
         }
@@ -260,10 +271,10 @@ impl Sim {
         if members.len() < 2 {
             return self.end_script();
         }
-        let lonely = members[index(&mut self.scripts.chance, members.len())];
+        let stranded = members[index(&mut self.scripts.prng, members.len())];
         self.faults_count += 1;
-        self.begin_scene(Scene::Stranding(lonely));
-        for other in members.into_iter().filter(|other| *other != lonely) {
+        self.begin_step(ScriptStep::Stranding(stranded));
+        for other in members.into_iter().filter(|other| *other != stranded) {
             let slow_ns = (2_000 * MS, 5_000 * MS);
             let (node, path) = self.device(other);
             self.world.set_slow_writes(node, path, Some(slow_ns));
@@ -271,23 +282,23 @@ impl Sim {
         self.script_after((3, 30));
     }
 
-    fn lose_all_with_the_stranded(&mut self, lonely: Bay) {
+    fn lose_all_after_stranding(&mut self, stranded: Bay) {
         self.end_script();
-        self.lose_all_but(lonely.server, (10 * MS, 100 * MS));
-        self.crash_server(lonely.server);
-        self.restart_server(lonely.server, (4_000 * MS, 6_000 * MS));
-        self.begin_scene(Scene::Stranded(lonely));
+        self.lose_all_but(stranded.server, (10 * MS, 100 * MS));
+        self.crash_server(stranded.server);
+        self.restart_server(stranded.server, (4_000 * MS, 6_000 * MS));
+        self.begin_step(ScriptStep::Stranded(stranded));
     }
 
     /// Delays the copies to one member, while a client reconciles.
-    fn wait_in_the_disk(&mut self) {
+    fn delay_copies(&mut self) {
         let members = self.members();
         if members.len() < 2 {
             return self.end_script();
         }
-        let target = members[index(&mut self.scripts.chance, members.len())];
+        let target = members[index(&mut self.scripts.prng, members.len())];
         self.faults_count += 1;
-        self.begin_scene(Scene::Compared(target));
+        self.begin_step(ScriptStep::Reconciling(target));
         let (node, path) = self.device(target);
         // This disk answers last, so another store becomes the source.
         let later_ns = (MS, 3 * MS);
@@ -302,7 +313,7 @@ impl Sim {
             return self.end_script();
         };
         self.end_script();
-        self.rare.note(Rare::ChoiceAbandoned);
+        self.rare.note(Rare::SourceAbandoned);
         for member in self.members() {
             if member != target {
                 self.faults_count += 1;
@@ -311,119 +322,124 @@ impl Sim {
                 // This disk now answers later than the target.
                 let later_ns = (5 * MS, 20 * MS);
                 self.world.set_disk_delay(node, path, Some(later_ns));
-                let after = self.scripts.chance.within(200 * MS, 400 * MS);
-                self.schedule(after, Task::Ease(crate::faults::Ease::Disk(member)));
+                let after = self.scripts.prng.within(200 * MS, 400 * MS);
+                self.schedule(
+                    after,
+                    Task::EndFault(crate::faults::FaultEnd::SlowDisk(member)),
+                );
             }
         }
     }
 
-    fn lose_a_disk_in_quiet(&mut self) {
+    fn wipe_while_quiet(&mut self) {
         let members = self.members();
         if self.has_marks()
             || members.len() < 2
-            || members.len() < self.recorded().map.seats().count()
+            || members.len() < self.main_volume().map.slots().count()
         {
             return;
         }
-        let bay = members[index(&mut self.scripts.chance, members.len())];
+        let bay = members[index(&mut self.scripts.prng, members.len())];
         if self.wipe(bay, (10 * MS, 100 * MS)) {
-            self.begin_scene(Scene::Blank(bay));
+            self.begin_step(ScriptStep::Blank(bay));
         }
     }
 
     /// Returns whether any store of the volume has a write-intent bit set, or cannot be inspected.
     fn has_marks(&self) -> bool {
-        let volume = self.recorded();
+        let volume = self.main_volume();
         let marks = |(_, store, nsid): (u16, StoreId, Nsid)| {
             let slice = self.with_store(store, |it| it.slice(nsid))??;
             Some(slice.mark_count)
         };
-        volume.parts().any(|part| marks(part) != Some(0))
+        volume.slices_by_slot().any(|part| marks(part) != Some(0))
     }
 
     /// Issues zeroings while the sources' write-intent bits are being read. A zeroing after the reply is not among
     /// those bits, and one before the block's copy need not be copied.
-    fn zero_it(&mut self, bay: Bay) {
-        self.begin_scene(Scene::Zeroing(bay));
+    fn start_zeroing(&mut self, bay: Bay) {
+        self.begin_step(ScriptStep::Zeroing(bay));
         for member in self.members() {
             let slow_ns = (500 * MS, 2_000 * MS);
             let (node, path) = self.device(member);
             self.world.set_slow_writes(node, path, Some(slow_ns));
         }
         for _ in 0..3 {
-            let pause = self.scripts.chance.within(MS / 8, MS / 2);
-            self.schedule(pause, Task::Script(self.scripts.scene_number()));
+            let pause = self.scripts.prng.within(MS / 8, MS / 2);
+            self.schedule(pause, Task::Script(self.scripts.step_number()));
         }
     }
 
     fn send_a_zero(&mut self) {
-        let touched = self.log.touched();
+        let touched = self.write_log.touched();
         let touched: Vec<u64> = touched.filter(|block| self.holds_data(*block)).collect();
         let (Some(host), false) = (self.holder(), touched.is_empty()) else {
             return;
         };
-        let block = touched[index(&mut self.scripts.chance, touched.len())];
+        let block = touched[index(&mut self.scripts.prng, touched.len())];
         let extent = u64::from(EXTENT_BLOCKS);
         let start = block / extent * extent;
         let end = (start + extent).min(self.plan.size_blocks());
         let era = self.oracle.era();
-        self.start(host, era, Kind::Zero { fua: false }, (start, end));
+        self.start_io(host, era, Kind::Zero { fua: false }, (start, end));
     }
 
     /// Returns whether any in-sync member has data in this block.
     fn holds_data(&self, block: u64) -> bool {
-        let volume = self.recorded();
-        volume.parts().any(|(_, store, nsid)| {
+        let volume = self.main_volume();
+        volume.slices_by_slot().any(|(_, store, nsid)| {
             let member = volume.isr.contains(&store);
-            let place = self.with_store(store, |it| it.place_of(nsid, Lba(block), Generation(0)));
-            member && matches!(place, Some(Ok(Some(_))))
+            let location = self.with_store(store, |it| {
+                it.device_offset(nsid, Lba(block), Generation(0))
+            });
+            member && matches!(location, Some(Ok(Some(_))))
         })
     }
 
     /// Handles a join that metad has recorded. A script may now crash the client and the other members, which alone
     /// could report what happened.
-    pub(crate) fn script_sees_set(&mut self, joined: &[StoreId]) {
+    pub(crate) fn script_on_join(&mut self, joined: &[StoreId]) {
         let [store] = joined else {
             return;
         };
         let joined = self.bay_of(*store);
-        match self.scripts.scene {
-            Scene::Zeroing(bay) if bay == joined => {
+        match self.scripts.step {
+            ScriptStep::Zeroing(bay) if bay == joined => {
                 self.rare.note(Rare::ZeroedWhileJoining);
                 self.end_script();
-                self.scripts.look_at_all = true;
+                self.scripts.read_all = true;
                 self.lose_all_but(joined.server, (10 * MS, 100 * MS));
             }
-            Scene::Stranded(bay) if bay == joined => {
+            ScriptStep::Stranded(bay) if bay == joined => {
                 self.rare.note(Rare::Stranded);
-                self.begin_scene(Scene::Returned);
+                self.begin_step(ScriptStep::Returned);
             }
-            Scene::Idle => self.leave_alone(*store),
-            Scene::Missing(_)
-            | Scene::Awaited
-            | Scene::Compared(_)
-            | Scene::Hushed
-            | Scene::Blank(_)
-            | Scene::Zeroing(_)
-            | Scene::Alone(_)
-            | Scene::Cleaned
-            | Scene::Stranding(_)
-            | Scene::Stranded(_)
-            | Scene::Returned => {}
+            ScriptStep::Idle => self.leave_alone(*store),
+            ScriptStep::MissingWrite(_)
+            | ScriptStep::AwaitingClient
+            | ScriptStep::Reconciling(_)
+            | ScriptStep::Quiet
+            | ScriptStep::Blank(_)
+            | ScriptStep::Zeroing(_)
+            | ScriptStep::Alone(_)
+            | ScriptStep::MarksCleared
+            | ScriptStep::Stranding(_)
+            | ScriptStep::Stranded(_)
+            | ScriptStep::Returned => {}
         }
     }
 
-    fn newcomer_is_due(&self) -> bool {
-        let idle = !self.calm && self.scripts.scene == Scene::Idle;
+    fn new_member_script_is_due(&self) -> bool {
+        let idle = !self.faults_ended && self.scripts.step == ScriptStep::Idle;
         idle && self.scripts.restores() && self.world.now_ns() >= self.scripts.next_ns
     }
 
     /// Leaves a newly joined store as the only member for some seconds, before any older member knows of it.
-    fn leave_alone(&mut self, newcomer: StoreId) {
-        if self.newcomer_is_due() && self.backup_lacks(newcomer) {
-            let bay = self.bay_of(newcomer);
+    fn leave_alone(&mut self, new_member: StoreId) {
+        if self.new_member_script_is_due() && self.backup_lacks(new_member) {
+            let bay = self.bay_of(new_member);
             self.rare.note(Rare::LeftAlone);
-            self.begin_scene(Scene::Alone(bay));
+            self.begin_step(ScriptStep::Alone(bay));
             self.lose_all_but(bay.server, (9_000 * MS, 11_000 * MS));
             self.script_after((5_000, 7_000));
         }
@@ -447,29 +463,35 @@ impl Sim {
         }
     }
 
-    fn forget_the_newcomer(&mut self, newcomer: Bay) {
+    fn lose_new_member_and_restore(&mut self, new_member: Bay) {
         self.end_script();
         self.faults_count += 1;
-        self.cut_server(newcomer.server);
-        self.restart_server(newcomer.server, (12_000 * MS, 20_000 * MS));
+        self.cut_server(new_member.server);
+        self.restart_server(new_member.server, (12_000 * MS, 20_000 * MS));
         self.on_restore();
     }
 
     /// Handles a client's trace event, before the rest of the simulation reacts to it.
-    pub(crate) fn script_sees_event(&mut self, what: TraceEvent) {
-        if self.calm {
+    pub(crate) fn script_on_event(&mut self, what: TraceEvent) {
+        if self.faults_ended {
             return;
         }
-        match (self.scripts.scene, what) {
-            (Scene::Idle, TraceEvent::StartRs { .. }) if self.newcomer_is_due() => self.back_up(),
-            (Scene::Awaited, TraceEvent::Establish { regions: 1.. }) => self.wait_in_the_disk(),
-            (_, TraceEvent::Establish { .. }) if self.scripts.look_at_all => {
-                self.prove_unmarked_equal();
+        match (self.scripts.step, what) {
+            (ScriptStep::Idle, TraceEvent::StartRs { .. }) if self.new_member_script_is_due() => {
+                self.back_up()
             }
-            (Scene::Hushed, TraceEvent::Stable) => self.lose_a_disk_in_quiet(),
-            (Scene::Returned, TraceEvent::Stable) => self.prove_unmarked_equal(),
-            (Scene::Blank(bay), TraceEvent::StartRs { store }) if self.bay_of(store) == bay => {
-                self.zero_it(bay);
+            (ScriptStep::AwaitingClient, TraceEvent::Establish { regions: 1.. }) => {
+                self.delay_copies()
+            }
+            (_, TraceEvent::Establish { .. }) if self.scripts.read_all => {
+                self.check_unmarked_equal();
+            }
+            (ScriptStep::Quiet, TraceEvent::Stable) => self.wipe_while_quiet(),
+            (ScriptStep::Returned, TraceEvent::Stable) => self.check_unmarked_equal(),
+            (ScriptStep::Blank(bay), TraceEvent::StartRs { store })
+                if self.bay_of(store) == bay =>
+            {
+                self.start_zeroing(bay);
             }
             (_, _) => {}
         }
@@ -478,21 +500,21 @@ impl Sim {
 
 impl Scripts {
     /// Returns a number that identifies the current step, so that tasks scheduled for an earlier one are ignored.
-    const fn scene_number(&self) -> u64 {
-        let scene = match self.scene {
-            Scene::Idle => 0,
-            Scene::Missing(_) => 1,
-            Scene::Awaited => 2,
-            Scene::Compared(_) => 3,
-            Scene::Blank(_) => 4,
-            Scene::Zeroing(..) => 5,
-            Scene::Hushed => 6,
-            Scene::Alone(_) => 7,
-            Scene::Cleaned => 8,
-            Scene::Stranding(_) => 9,
-            Scene::Stranded(_) => 10,
-            Scene::Returned => 11,
+    const fn step_number(&self) -> u64 {
+        let step = match self.step {
+            ScriptStep::Idle => 0,
+            ScriptStep::MissingWrite(_) => 1,
+            ScriptStep::AwaitingClient => 2,
+            ScriptStep::Reconciling(_) => 3,
+            ScriptStep::Blank(_) => 4,
+            ScriptStep::Zeroing(..) => 5,
+            ScriptStep::Quiet => 6,
+            ScriptStep::Alone(_) => 7,
+            ScriptStep::MarksCleared => 8,
+            ScriptStep::Stranding(_) => 9,
+            ScriptStep::Stranded(_) => 10,
+            ScriptStep::Returned => 11,
         };
-        self.next_ns << 4 | scene
+        self.next_ns << 4 | step
     }
 }

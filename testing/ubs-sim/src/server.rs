@@ -2,11 +2,11 @@
 //! thread.
 
 use crate::disks::{self, Bay, Disk};
+use crate::offline_resilver::OfflineResilverState;
 use crate::plan::JOURNAL_BYTES;
-use crate::rare::Rare;
+use crate::rare_paths::Rare;
 use crate::reports::Reporting;
-use crate::sim::{CLUSTER, Item, Party, Sim, Task};
-use crate::upkeep::Upkeep;
+use crate::sim::{CLUSTER, InboxEvent, Party, Sim, Task};
 use nvmf::target::{Target, TargetConfig};
 use reactor::sim::{Disk as Medium, NodeId};
 use reactor::{FileKind, Mailbox};
@@ -16,13 +16,13 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
-use storaged_core::{Bringing, Memory, reactor_of};
-use storaged_shell::{CONTROL_TOKEN, Fill, Order, ROOM_TARGET, Storaged};
+use storaged_core::{SavedState, SliceRestore, reactor_of};
+use storaged_shell::{CONTROL_TOKEN, OWNER_TARGET, ReactorRequest, Storaged, StoreStats};
 use store::{PrepareOptions, ScrubPace, Store};
 use uuid::Uuid;
 
 const PORT: u16 = 4420;
-const ORDERS_MAX: usize = 256;
+const REQUESTS_MAX: usize = 256;
 
 /// A server's reactor. The simulated world treats it as a node of its own, which starts and stops with the server's
 /// others.
@@ -30,7 +30,7 @@ pub(crate) struct Reactor {
     pub(crate) node: NodeId,
     /// The application, while the process runs.
     app: Option<Rc<RefCell<Storaged>>>,
-    orders: Option<Mailbox<Order>>,
+    requests: Option<Mailbox<ReactorRequest>>,
 }
 
 #[derive(Default)]
@@ -39,27 +39,27 @@ pub(crate) struct Server {
     pub(crate) port: u16,
     pub(crate) uuid: Uuid,
     pub(crate) disks: Vec<Disk>,
-    pub(crate) life: u32,
+    pub(crate) boot_id: u32,
     /// The state machine that decides about the stores, as in storaged, while the process runs.
     pub(crate) control: Option<storaged_core::Server>,
     /// The next scheduled deadline of `control`.
     pub(crate) due_ns: Option<u64>,
-    pub(crate) memory: Memory,
+    pub(crate) saved_state: SavedState,
     pub(crate) openings: u32,
     pub(crate) id: Option<ServerId>,
-    pub(crate) looking: bool,
+    pub(crate) update_due: bool,
     /// The server accepts connections.
     pub(crate) listening: bool,
     pub(crate) stopping: bool,
     /// When the process stopped, if it is not running.
     pub(crate) down_since_ns: Option<u64>,
     /// The server's offline resilvers.
-    pub(crate) upkeep: Upkeep,
+    pub(crate) offline_resilver: OfflineResilverState,
     pub(crate) reporting: Reporting,
     /// The usage of each store, as its reactor publishes it.
-    pub(crate) fills: Arc<[Fill]>,
+    pub(crate) stats: Arc<[StoreStats]>,
     /// The slices whose instant restore is unfinished.
-    pub(crate) bringing: BTreeMap<Nsid, Bringing>,
+    pub(crate) restoring: BTreeMap<Nsid, SliceRestore>,
 }
 
 impl Server {
@@ -71,7 +71,7 @@ impl Server {
         let reactor = |node| Reactor {
             node,
             app: None,
-            orders: None,
+            requests: None,
         };
         Self {
             reactors: nodes.into_iter().map(reactor).collect(),
@@ -102,17 +102,17 @@ impl Server {
     }
 
     /// Returns whether the current process is registered with metad.
-    pub(crate) fn is_known(&self) -> bool {
+    pub(crate) fn is_registered(&self) -> bool {
         let control = self.control.as_ref();
         control.is_some_and(|control| control.id().is_some())
     }
 
     /// Swaps the identities of two stopped servers. The saved open IDs stay with the disk, because they may be the only
     /// evidence that it was reverted.
-    pub(crate) fn trade_identities(&mut self, other: &mut Self) {
+    pub(crate) fn swap_identities(&mut self, other: &mut Self) {
         std::mem::swap(&mut self.uuid, &mut other.uuid);
         std::mem::swap(&mut self.id, &mut other.id);
-        std::mem::swap(&mut self.memory.hosts, &mut other.memory.hosts);
+        std::mem::swap(&mut self.saved_state.hosts, &mut other.saved_state.hosts);
     }
 }
 
@@ -128,7 +128,7 @@ impl Sim {
     /// Replaces the disk in a bay with one that holds a blank store.
     pub(crate) fn give_blank_store(&mut self, bay: Bay) {
         self.disk_mut(bay).capacity_bytes = 0;
-        let kind = if self.control.chance(1, 2) {
+        let kind = if self.control_prng.chance(1, 2) {
             FileKind::BlockDevice
         } else {
             FileKind::File
@@ -144,7 +144,7 @@ impl Sim {
         disk.set_sector_bytes(BLOCK_BYTES as usize);
         disk.tear_failed_writes();
         for (offset, bytes) in image {
-            disk.imprint(offset, &bytes);
+            disk.preload(offset, &bytes);
         }
         *self.medium_mut(bay) = disk;
     }
@@ -157,78 +157,78 @@ impl Sim {
         let (ahead_ns, fast_ppm) = self.draw_clock();
         self.draw_address(index);
         let server = &mut self.servers[index];
-        server.life += 1;
+        server.boot_id += 1;
         server.down_since_ns = None;
-        (server.looking, server.listening, server.stopping) = (false, false, false);
-        (server.due_ns, server.upkeep) = (None, Upkeep::default());
-        server.bringing.clear();
+        (server.update_due, server.listening, server.stopping) = (false, false, false);
+        (server.due_ns, server.offline_resilver) = (None, OfflineResilverState::default());
+        server.restoring.clear();
         server.reporting = Reporting::default();
-        server.fills = server.disks.iter().map(|_| Fill::default()).collect();
+        server.stats = server.disks.iter().map(|_| StoreStats::default()).collect();
         for reactor in 0..server.reactors.len() {
             self.boot_reactor(index, reactor, (ahead_ns, fast_ppm));
         }
-        self.say(format_args!("server {index}: boots"));
-        self.begin_to_serve(index);
+        self.log(format_args!("server {index}: boots"));
+        self.start_control(index);
     }
 
     /// Starts one reactor, with its own target for its disks.
     fn boot_reactor(&mut self, index: usize, reactor: usize, clock: (u64, u32)) {
         let server = &self.servers[index];
-        let (life, uuid, port) = (server.life, server.uuid, server.port);
+        let (boot_id, uuid, port) = (server.boot_id, server.uuid, server.port);
         let (disks, count) = (server.disks.len(), server.reactors.len());
         let node = server.reactors[reactor].node;
         let listen = SocketAddr::new(self.world.ip(node), port);
-        let (inbox, fills) = (self.inbox.clone(), Arc::clone(&server.fills));
-        let heals = self.rotting.is_on();
+        let (inbox, stats) = (self.inbox.clone(), Arc::clone(&server.stats));
+        let heals = self.corruption.is_enabled();
         let records = self.recorder.as_ref().is_some_and(|r| r.needs_stores());
-        let mut orders = None;
+        let mut requests = None;
         self.world.set_clock(node, clock.0, clock.1);
         let app = self.world.boot(node, |io| {
-            let bell = io
+            let doorbell = io
                 .doorbell(CONTROL_TOKEN)
                 .expect("a simulated doorbell cannot fail");
-            let mailbox = Mailbox::new(ORDERS_MAX, bell);
-            orders = Some(mailbox.clone());
+            let mailbox = Mailbox::new(REQUESTS_MAX, doorbell);
+            requests = Some(mailbox.clone());
             let config = TargetConfig {
                 granted_bytes_max: 2 << 20,
-                ..TargetConfig::new(ROOM_TARGET, storaged_shell::subsystem(uuid))
+                ..TargetConfig::new(OWNER_TARGET, storaged_shell::subsystem(uuid))
             };
-            let target = Target::new(config.one_of(reactor, &vec![port; count]));
-            let send_event = move |news| {
-                inbox.put(Item::Server(index, life, (reactor, news)));
+            let target = Target::new(config.in_subsystem(reactor, &vec![port; count]));
+            let send_event = move |event| {
+                inbox.put(InboxEvent::Server(index, boot_id, (reactor, event)));
                 true
             };
             let storaged = Storaged::new(
-                (disks::paths(disks), fills),
+                (disks::paths(disks), stats),
                 (listen, target),
-                storaged_shell::Hosting::new(uuid),
+                storaged_shell::OfflineVolumes::new(uuid),
                 mailbox,
                 Box::new(send_event),
             )
-            .scrubbed(Some(ScrubPace {
+            .with_scrub(Some(ScrubPace {
                 period: std::time::Duration::from_secs(20),
                 bytes_per_s_max: 4 << 20,
             }));
             let storaged = if heals {
-                storaged.healed(uuid)
+                storaged.with_healing(uuid)
             } else {
                 storaged
             };
             if records {
-                storaged.recording_commands()
+                storaged.with_command_trace()
             } else {
                 storaged
             }
         });
         let reactor = &mut self.servers[index].reactors[reactor];
-        (reactor.app, reactor.orders) = (Some(app), orders);
+        (reactor.app, reactor.requests) = (Some(app), requests);
     }
 
-    pub(crate) fn order(&mut self, index: usize, order: Order) {
+    pub(crate) fn send_to_reactors(&mut self, index: usize, request: ReactorRequest) {
         let reactors = &self.servers[index].reactors;
-        for (reactor, order) in order.deal(reactors.len()) {
-            if let Some(orders) = &reactors[reactor].orders {
-                orders.send(order).expect("the mailbox is not full");
+        for (reactor, request) in request.route(reactors.len()) {
+            if let Some(requests) = &reactors[reactor].requests {
+                requests.send(request).expect("the mailbox is not full");
             }
         }
     }
@@ -238,14 +238,14 @@ impl Sim {
     pub(crate) fn with_store<R>(
         &self,
         store: StoreId,
-        look: impl FnOnce(&Store) -> R,
+        inspect: impl FnOnce(&Store) -> R,
     ) -> Option<R> {
         let bay = self.find_bay(store)?;
         let server = &self.servers[bay.server];
-        server.control.as_ref()?.facts(bay.disk)?;
+        server.control.as_ref()?.open_status(bay.disk)?;
         let app = server.reactor_of(bay.disk).app.as_ref()?.borrow();
         let (_, store) = app.slices().stores().find(|(at, _)| *at == bay.disk)?;
-        Some(look(store))
+        Some(inspect(store))
     }
 
     /// Counts what a store has merged. In a run without injected corruption, a checksum mismatch is a false alarm and
@@ -256,84 +256,84 @@ impl Sim {
         if let Some(counts) = counts {
             let merged = counts.cells_moved + counts.cells_copied;
             self.rare.add(Rare::Merged, merged);
-            if counts.blocks_rotten > 0 && !self.rotting.is_on() {
-                let rotten = counts.blocks_rotten;
-                self.find(format!(
-                    "server {bay}: {rotten} intact blocks were reported as corrupt"
+            if counts.blocks_corrupt > 0 && !self.corruption.is_enabled() {
+                let corrupt = counts.blocks_corrupt;
+                self.fail(format!(
+                    "server {bay}: {corrupt} intact blocks were reported as corrupt"
                 ));
             }
         }
     }
 
     /// Cleans up after a server's process has ended.
-    fn server_is_down(&mut self, index: usize, in_order: bool) {
+    fn on_server_down(&mut self, index: usize, clean: bool) {
         let bays = self.bays_of(index);
         bays.iter().for_each(|bay| self.note_counts(*bay));
         self.note_healing(index);
         let server = &mut self.servers[index];
         for reactor in &mut server.reactors {
-            (reactor.app, reactor.orders) = (None, None);
+            (reactor.app, reactor.requests) = (None, None);
         }
         server.control = None;
         server.down_since_ns.get_or_insert(self.world.now_ns());
         (server.listening, server.stopping) = (false, false);
-        if !in_order {
-            bays.into_iter().for_each(|bay| self.store_is_lost(bay));
+        if !clean {
+            bays.into_iter().for_each(|bay| self.on_unclean_stop(bay));
         }
-        self.forget_asks(Party::Server(index));
+        self.drop_requests(Party::Server(index));
     }
 
     /// Records that a store may have lost its unflushed writes.
-    pub(crate) fn store_is_lost(&mut self, bay: Bay) {
+    pub(crate) fn on_unclean_stop(&mut self, bay: Bay) {
         self.disk_mut(bay).lost_at_ns = Some(self.world.now_ns());
         self.record_cut(bay);
     }
 
     /// Undoes the corruption and the torn writes on the disks of a dying server. `corruption.rs` explains why.
-    fn settle_disks(&mut self, index: usize, power: bool) {
+    fn undo_disk_damage(&mut self, index: usize, power: bool) {
         for bay in self.bays_of(index) {
-            self.untear(bay);
-            self.unspoil(bay, power);
+            self.undo_torn_writes(bay);
+            self.undo_corruption(bay, power);
         }
     }
 
     /// Kills the process, like `kill -9`.
     pub(crate) fn crash_server(&mut self, index: usize) {
         if self.servers[index].is_up() {
-            self.settle_disks(index, false);
+            self.undo_disk_damage(index, false);
             for node in self.nodes_of(index) {
                 self.world.crash(node);
             }
-            self.server_is_down(index, false);
+            self.on_server_down(index, false);
         }
     }
 
     /// Cuts the server's power.
     pub(crate) fn cut_server(&mut self, index: usize) {
-        self.settle_disks(index, true);
+        self.undo_disk_damage(index, true);
         for node in self.nodes_of(index) {
             self.world.power_cut(node);
         }
-        self.server_is_down(index, false);
+        self.on_server_down(index, false);
     }
 
     /// Requests a clean stop. The process exits when its stores are closed.
     pub(crate) fn stop_server(&mut self, index: usize) {
         self.servers[index].stopping = true;
-        self.order(index, Order::Stop);
+        self.send_to_reactors(index, ReactorRequest::Stop);
     }
 
     pub(crate) fn reap_servers(&mut self) {
         for index in 0..self.servers.len() {
             let server = &self.servers[index];
             if server.stopping && !server.nodes().any(|node| self.world.is_running(node)) {
-                self.say(format_args!("server {index}: stopped cleanly"));
+                self.log(format_args!("server {index}: stopped cleanly"));
                 // The checksums of marked regions are not durable (docs/known-gaps.md).
                 for bay in self.bays_of(index) {
-                    self.unspoil(bay, false);
-                    self.keep_or_set_back(bay);
+                    self.undo_corruption(bay, false);
+                    self.save_image_or_revert(bay);
                 }
-                self.server_is_down(index, true);
+                self.on_server_down(index, true);
                 self.rare.note(Rare::StoreStopped);
                 self.restart_server(index, (1_000_000, 8_000_000_000));
             }
@@ -342,22 +342,22 @@ impl Sim {
 
     /// Reverts the data directory too, by forgetting a store's open ID. This is done only if metad knows the current
     /// open ID, since it is then the only witness. Returns whether it was done.
-    pub(crate) fn forget_life(&mut self, bay: Bay) -> bool {
+    pub(crate) fn forget_open_id(&mut self, bay: Bay) -> bool {
         let server = &mut self.servers[bay.server];
         let disk = &server.disks[bay.disk];
         let stores = &self.metad.state.stores;
-        let told = disk.store.and_then(|id| Some(stores.get(&id)?.life));
+        let recorded = disk.store.and_then(|id| Some(stores.get(&id)?.open_id));
         let control = server.control.as_ref();
-        let facts = control.and_then(|control| control.facts(bay.disk));
-        let is_known = told.is_some() && facts.map(|facts| facts.life) == told;
+        let status = control.and_then(|control| control.open_status(bay.disk));
+        let is_known = recorded.is_some() && status.map(|status| status.open_id) == recorded;
         if is_known {
-            server.memory.lives.remove(&disk.uuid);
+            server.saved_state.open_ids.remove(&disk.uuid);
         }
         is_known
     }
 
     pub(crate) fn restart_server(&mut self, index: usize, after_ns: (u64, u64)) {
-        let pause = self.control.within(after_ns.0, after_ns.1);
+        let pause = self.control_prng.within(after_ns.0, after_ns.1);
         self.schedule(pause, Task::Boot(Party::Server(index)));
     }
 }

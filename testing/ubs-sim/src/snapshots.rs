@@ -3,20 +3,20 @@
 //! The permitted contents of a snapshot are noted when metad commits it. Its actual contents are read when metad
 //! records it as complete, and at every later check. They must never change, and must be equal on every in-sync store.
 
-use crate::faults::Prey;
-use crate::log::Log;
-use crate::metad::{VOLUME, Why, replicas_of};
+use crate::faults::CriticalMoment;
+use crate::metad::{Purpose, VOLUME, replicas_of};
 use crate::plan::index;
-use crate::rare::Rare;
+use crate::rare_paths::Rare;
 use crate::sim::{Party, Sim, Task};
 use crate::stamp::HEAD;
 use crate::workload::Kind;
+use crate::write_log::WriteLog;
 use control_state::{Command, Reply, Volume};
 use reactor::sim::Prng;
-use shardmap::generations::{SnapshotNews, SnapshotStep, VolumeGenerations};
+use shardmap::generations::{SnapshotReport, SnapshotStep, VolumeGenerations};
 use shardmap::units::{EXTENT_BYTES, Generation, Nsid, StoreId};
 use std::collections::BTreeMap;
-use ubs_verify::MayShow;
+use ubs_verify::SnapshotCandidates;
 
 /// The maximum number of snapshots of the volume.
 pub(crate) const SNAPSHOTS_MAX: usize = 4;
@@ -24,15 +24,15 @@ pub(crate) const SNAPSHOTS_MAX: usize = 4;
 const DISCARD_BLOCKS: usize = 1024;
 
 /// The maximum number of blocks of a volume. In a log with several volumes, each starts at a multiple of this.
-pub(crate) const PLACES: u64 = 1 << 40;
+pub(crate) const ADDRESSES_PER_VOLUME: u64 = 1 << 40;
 
 #[derive(Debug)]
 pub(crate) struct Snapshot {
     /// The address in the log of the volume's first block. All blocks in this struct use the log's addresses.
     first: u64,
     /// The permitted values of each block. Any other block is zero. A write issued since is permitted too.
-    may: BTreeMap<u64, MayShow>,
-    made: u64,
+    candidates: BTreeMap<u64, SnapshotCandidates>,
+    created: u64,
     /// The era in which the snapshot was begun.
     pub(crate) era: u32,
     /// When the snapshot was completed, and whether a single client both began and completed it.
@@ -46,7 +46,7 @@ pub(crate) struct Snapshot {
 pub(crate) struct Snapshots {
     user: Prng,
     /// The critical moment for which the user's next action is waiting.
-    lurking: Option<Prey>,
+    waiting_for: Option<CriticalMoment>,
     all: BTreeMap<Generation, Snapshot>,
     /// The deleted snapshots. A restored metad finds one again if no store has dropped it yet.
     deleted: BTreeMap<Generation, Snapshot>,
@@ -56,7 +56,7 @@ impl Snapshots {
     pub(crate) fn new(user: Prng) -> Self {
         Self {
             user,
-            lurking: None,
+            waiting_for: None,
             all: BTreeMap::new(),
             deleted: BTreeMap::new(),
         }
@@ -70,14 +70,14 @@ impl Snapshots {
 
 impl Sim {
     /// Forwards a holder's report on the progress of a snapshot to metad.
-    pub(crate) fn tell_of_snapshot(&mut self, party: Party, news: SnapshotNews) {
-        let SnapshotNews {
+    pub(crate) fn report_snapshot(&mut self, party: Party, report: SnapshotReport) {
+        let SnapshotReport {
             volume,
             generation,
             step,
             ..
-        } = news;
-        self.say(format_args!("{party:?}: {volume} {generation} {step:?}"));
+        } = report;
+        self.log(format_args!("{party:?}: {volume} {generation} {step:?}"));
         if let SnapshotStep::Complete { .. } = step
             && volume == VOLUME
         {
@@ -86,7 +86,7 @@ impl Sim {
         if step == SnapshotStep::Deleted && volume == VOLUME {
             return self.delete_again(generation);
         }
-        self.ask(party, Why::Snapshot, Command::from(news));
+        self.send_to_metad(party, Purpose::Snapshot, Command::from(report));
     }
 
     /// Returns the number of snapshots that a blank store must receive.
@@ -100,7 +100,7 @@ impl Sim {
     }
 
     /// Schedules the user's next action.
-    pub(crate) fn user_pauses(&mut self) {
+    pub(crate) fn schedule_user(&mut self) {
         if let Some(mean_ms) = self.plan.snapshot_every_ms {
             let mean_ns = mean_ms * 1_000_000;
             let pause = self.snapshots.user.within(mean_ns / 20, mean_ns * 2);
@@ -110,27 +110,33 @@ impl Sim {
 
     /// Runs the user's action, now or at the next critical moment.
     pub(crate) fn on_user(&mut self) {
-        if self.calm {
+        if self.faults_ended {
             return;
         }
-        let prey = match self.snapshots.user.below(6) {
-            0..=2 => Some(Prey::Write),
-            3 => Some(Prey::Change),
-            4 => Some(Prey::Attach),
+        let moment = match self.snapshots.user.below(6) {
+            0..=2 => Some(CriticalMoment::Write),
+            3 => Some(CriticalMoment::Change),
+            4 => Some(CriticalMoment::Attach),
             _ => None,
         };
-        match prey {
-            Some(prey) if self.snapshots.lurking.is_none() => self.snapshots.lurking = Some(prey),
+        match moment {
+            Some(moment) if self.snapshots.waiting_for.is_none() => {
+                self.snapshots.waiting_for = Some(moment)
+            }
             Some(_) | None => self.use_snapshots(),
         }
-        self.user_pauses();
+        self.schedule_user();
     }
 
     /// Announces a critical moment, for which the user may be waiting.
-    pub(crate) fn user_sees(&mut self, prey: Prey) {
-        let odds = if prey == Prey::Write { 8 } else { 2 };
-        if self.snapshots.lurking == Some(prey) && self.snapshots.user.chance(1, odds) {
-            self.snapshots.lurking = None;
+    pub(crate) fn notify_user(&mut self, moment: CriticalMoment) {
+        let odds = if moment == CriticalMoment::Write {
+            8
+        } else {
+            2
+        };
+        if self.snapshots.waiting_for == Some(moment) && self.snapshots.user.chance(1, odds) {
+            self.snapshots.waiting_for = None;
             let most_ns = [100_000, 1_000_000, 30_000_000][index(&mut self.snapshots.user, 3)];
             let pause = self.snapshots.user.within(0, most_ns);
             self.schedule(pause, Task::UserActs);
@@ -139,7 +145,7 @@ impl Sim {
 
     /// Creates or deletes a snapshot. Does nothing while metad is offline.
     pub(crate) fn use_snapshots(&mut self) {
-        if !self.metad.up || self.calm || !self.recorded().verified {
+        if !self.metad.up || self.faults_ended || !self.main_volume().verified {
             return;
         }
         self.use_clones();
@@ -148,16 +154,17 @@ impl Sim {
         if !complete.is_empty() && (complete.len() >= SNAPSHOTS_MAX || user.chance(1, 3)) {
             let which = complete[index(user, complete.len())];
             self.delete_snapshot(which);
-        } else if self.recorded().pending_snapshot().is_none() && self.recorded().rollback.is_none()
+        } else if self.main_volume().pending_snapshot().is_none()
+            && self.main_volume().rollback.is_none()
         {
-            self.make_snapshot();
+            self.create_snapshot();
         }
     }
 
     /// Returns the complete snapshots that the user may delete, which excludes retained ones and those that a rollback
     /// reads.
     pub(crate) fn deletable_snapshots(&self) -> Vec<Generation> {
-        let volume = self.recorded();
+        let volume = self.main_volume();
         let complete = volume.generations();
         let all = complete.complete();
         let reads = |g: &Generation| {
@@ -165,7 +172,7 @@ impl Sim {
                 .rollback
                 .is_some_and(|r| r.to == *g || r.before == *g)
         };
-        all.filter(|g| !volume.kept.contains_key(g) && !reads(g))
+        all.filter(|g| !volume.retained.contains_key(g) && !reads(g))
             .collect()
     }
 
@@ -177,12 +184,12 @@ impl Sim {
     ) -> Option<BTreeMap<u64, u64>> {
         self.check_snapshot(generation, when);
         let snapshot = self.snapshots.all.get(&generation)?;
-        self.found.is_none().then(|| snapshot.image.clone())
+        self.finding.is_none().then(|| snapshot.image.clone())
     }
 
     /// Notes the permitted contents of the next snapshot, and returns its generation.
     pub(crate) fn note_snapshot(&mut self) -> Generation {
-        let generation = self.recorded().head;
+        let generation = self.main_volume().head;
         self.note_snapshot_as(generation);
         generation
     }
@@ -191,12 +198,12 @@ impl Sim {
     /// begun is gone. If not all stores have answered, there is a new one.
     pub(crate) fn on_generations_found(&mut self) {
         self.end_forgotten_rollback();
-        let mut found = self.recorded().generations();
+        let mut found = self.main_volume().generations();
         self.snapshots
             .all
             .retain(|g, _| found.snapshots.contains_key(g));
-        let kept = &self.recorded().kept; // they stay deleted
-        found.snapshots.retain(|g, _| !kept.contains_key(g));
+        let retained = &self.main_volume().retained; // they stay deleted
+        found.snapshots.retain(|g, _| !retained.contains_key(g));
         for generation in found.snapshots.keys() {
             if self.snapshots.all.contains_key(generation) {
                 continue;
@@ -215,21 +222,21 @@ impl Sim {
     }
 
     fn note_snapshot_as(&mut self, generation: Generation) {
-        let may = self.oracle.may_show();
-        let snapshot = Snapshot::new(0, may, self.oracle.stamp(), self.oracle.era());
+        let candidates = self.oracle.snapshot_candidates();
+        let snapshot = Snapshot::new(0, candidates, self.oracle.tick(), self.oracle.era());
         self.snapshots.all.insert(generation, snapshot);
-        self.rare.note(Rare::SnapshotMade);
+        self.rare.note(Rare::SnapshotCreated);
     }
 
-    fn make_snapshot(&mut self) {
+    fn create_snapshot(&mut self) {
         let generation = self.note_snapshot();
         let command = Command::CreateSnapshot {
             volumes: [VOLUME].into(),
             name: name_of(generation),
         };
-        let reply = self.tell_metad(command);
+        let reply = self.execute(command);
         if reply != Reply::Done {
-            self.find(format!(
+            self.fail(format!(
                 "cannot create the snapshot {generation}: {reply:?}"
             ));
         }
@@ -239,17 +246,17 @@ impl Sim {
         self.check_snapshot(generation, "when it is deleted");
         let (snapshot, volume) = (generation, VOLUME);
         let command = Command::DeleteSnapshot { volume, generation };
-        let reply = self.tell_metad(command);
+        let reply = self.execute(command);
         if reply != Reply::Done {
-            return self.find(format!("cannot delete {snapshot}: {reply:?}"));
+            return self.fail(format!("cannot delete {snapshot}: {reply:?}"));
         }
         let deleted = self.snapshots.all.remove(&generation);
         self.snapshots
             .deleted
             .extend(deleted.map(|snapshot| (generation, snapshot)));
-        let away = |(_, store): (u16, StoreId)| self.with_store(store, |_| ()).is_none();
-        let volume = self.recorded();
-        if volume.map.seats().any(away) || volume.out_of_sync().next().is_some() {
+        let is_offline = |(_, store): (u16, StoreId)| self.with_store(store, |_| ()).is_none();
+        let volume = self.main_volume();
+        if volume.map.slots().any(is_offline) || volume.out_of_sync().next().is_some() {
             self.rare.note(Rare::SnapshotDeletedWithoutAll);
             // An out-of-sync store never receives the whole snapshot. If metad is restored before that store has
             // dropped it, it may reappear.
@@ -261,13 +268,13 @@ impl Sim {
 
     /// Deletes again a snapshot that a restored metad found on some stores, but that another store has dropped.
     fn delete_again(&mut self, generation: Generation) {
-        if self.recorded().verified && self.recorded().kept.contains_key(&generation) {
+        if self.main_volume().verified && self.main_volume().retained.contains_key(&generation) {
             let volume = VOLUME;
-            self.tell_metad(Command::DeleteSnapshot { volume, generation });
+            self.execute(Command::DeleteSnapshot { volume, generation });
             return;
         }
         // If metad was restored again, it learns of the deletion at the next attach.
-        if !self.recorded().verified || !self.deletable_snapshots().contains(&generation) {
+        if !self.main_volume().verified || !self.deletable_snapshots().contains(&generation) {
             return;
         }
         self.rare.note(Rare::SnapshotGoneAgain);
@@ -292,21 +299,21 @@ impl Sim {
     pub(crate) fn on_snapshot_complete(&mut self, generation: Generation) {
         let era = self.oracle.era();
         // A storaged serves no host, so it begins no era, but it counts as a different client.
-        let by_storaged = self.recorded().attachment.is_none();
+        let by_storaged = self.main_volume().attachment.is_none();
         if by_storaged {
-            self.rare.note(Rare::MaintenanceSnapshot);
+            self.rare.note(Rare::OfflineSnapshot);
         }
-        let made = self
+        let created = self
             .snapshots
             .all
             .get(&generation)
             .expect("the user created the snapshot")
             .era;
-        self.complete_snapshot(generation, made == era && !by_storaged);
+        self.complete_snapshot(generation, created == era && !by_storaged);
     }
 
     fn complete_snapshot(&mut self, generation: Generation, one_client: bool) {
-        let now = self.oracle.stamp();
+        let now = self.oracle.tick();
         let snapshot = self
             .snapshots
             .all
@@ -322,12 +329,13 @@ impl Sim {
             self.rare.note(Rare::SnapshotResumed);
         }
         self.check_snapshot(generation, "when it is complete");
-        if one_client && self.found.is_none() {
+        if one_client && self.finding.is_none() {
             let snapshot = &self.snapshots.all[&generation];
             // Writes that were lost before the era began may be missing.
             let since = self.eras.get(&snapshot.era).copied().unwrap_or(0);
-            if let Err(why) = is_a_moment(&snapshot.image, |_| since, &self.log) {
-                self.find(format!("{generation}: {why}"));
+            if let Err(reason) = check_crash_consistent(&snapshot.image, |_| since, &self.write_log)
+            {
+                self.fail(format!("{generation}: {reason}"));
             }
         }
     }
@@ -344,45 +352,49 @@ impl Sim {
             return;
         };
         if snapshot.completed.is_some()
-            && let Err(why) =
-                self.look_at_snapshot(self.recorded(), generation, &mut snapshot, &self.log)
+            && let Err(reason) = self.verify_snapshot(
+                self.main_volume(),
+                generation,
+                &mut snapshot,
+                &self.write_log,
+            )
         {
-            self.find(format!("{generation} {when}: {why}"));
+            self.fail(format!("{generation} {when}: {reason}"));
         }
         self.snapshots.all.insert(generation, snapshot);
     }
 
-    pub(crate) fn look_at_snapshot(
+    pub(crate) fn verify_snapshot(
         &self,
         volume: &Volume,
         generation: Generation,
         snapshot: &mut Snapshot,
-        log: &Log,
+        log: &WriteLog,
     ) -> Result<(), String> {
-        let set_back = |store| self.is_set_back_unnoticed(volume, store);
+        let is_reverted = |store| self.is_revert_undetected(volume, store);
         let first = snapshot.first;
-        for place in log.touched_in(first..first + PLACES) {
-            let block = place - first;
+        for address in log.touched_in(first..first + ADDRESSES_PER_VOLUME) {
+            let block = address - first;
             for (store, nsid) in replicas_of(volume, block) {
-                let whole = self.slice_facts(store, nsid) == Some(false);
-                if !volume.isr.contains(&store) || !whole || set_back(store) {
+                let is_complete = self.slice_is_incomplete(store, nsid) == Some(false);
+                if !volume.isr.contains(&store) || !is_complete || is_reverted(store) {
                     continue;
                 }
-                if self.has_failed_under(volume, (store, nsid), block, generation)? {
+                if self.has_failed_in_chain(volume, (store, nsid), block, generation)? {
                     continue;
                 }
                 // A clone also shows blocks of its parent, whose generations are unrelated to its own.
                 let stamped = volume.clone_of.map_or(generation, |_| HEAD);
                 let value = self.peek_as(stamped, (store, nsid), block, generation)?;
-                let seen = snapshot.image.get(&place).copied();
+                let seen = snapshot.image.get(&address).copied();
                 if seen.is_some_and(|seen| seen != value) {
                     return Err(format!(
                         "block {block} is {value} on {store}, and was {seen:?}"
                     ));
                 }
                 if seen.is_none() {
-                    snapshot.judge(place, value, log)?;
-                    snapshot.image.insert(place, value);
+                    snapshot.check_value(address, value, log)?;
+                    snapshot.image.insert(address, value);
                 }
             }
         }
@@ -390,12 +402,12 @@ impl Sim {
     }
 
     /// Checks that every store of the volume eventually has exactly the snapshots that metad has.
-    pub(crate) fn prove_generations_equal(&mut self) {
-        self.must_soon("every store has exactly metad's snapshots", |sim| {
-            sim.generations_are_equal(sim.recorded())
+    pub(crate) fn check_generations_equal(&mut self) {
+        self.wait_briefly("every store has exactly metad's snapshots", |sim| {
+            sim.generations_are_equal(sim.main_volume())
         });
-        if self.found.is_some() {
-            self.say_generations();
+        if self.finding.is_some() {
+            self.log_generations();
         }
         self.check_snapshots("at the end");
     }
@@ -403,60 +415,60 @@ impl Sim {
     /// Returns whether every store of a volume has exactly the generations that metad has.
     pub(crate) fn generations_are_equal(&self, volume: &Volume) -> bool {
         let wanted = volume.generations();
-        let parts = volume.parts();
+        let parts = volume.slices_by_slot();
         let mut found = parts.map(|(_, store, nsid)| self.generations_of(store, nsid));
         found.all(|found| found.as_ref() == Some(&wanted))
     }
 
     /// Writes the generations and the usage of the volume's stores to the timeline.
-    fn say_generations(&mut self) {
-        let volume = self.recorded().clone();
+    fn log_generations(&mut self) {
+        let volume = self.main_volume().clone();
         let wanted = volume.generations();
-        self.say(format_args!("metad has {wanted:?}"));
-        for (_, store, nsid) in volume.parts() {
+        self.log(format_args!("metad has {wanted:?}"));
+        for (_, store, nsid) in volume.slices_by_slot() {
             let has = self.generations_of(store, nsid);
             let used = self.used_extents(store);
-            self.say(format_args!("{store} has {has:?}, uses {used:?} extents"));
+            self.log(format_args!("{store} has {has:?}, uses {used:?} extents"));
         }
     }
 
     /// Checks that no space stays allocated after all snapshots are deleted and the volume is discarded.
-    pub(crate) fn prove_space_comes_back(&mut self) {
+    pub(crate) fn check_space_is_reclaimed(&mut self) {
         let all: Vec<_> = self.snapshots.all.keys().copied().collect();
         for generation in all {
-            if self.found.is_none() && !self.recorded().kept.contains_key(&generation) {
+            if self.finding.is_none() && !self.main_volume().retained.contains_key(&generation) {
                 self.delete_snapshot(generation);
             }
         }
-        self.must_soon("the leader drops the retained snapshots", |sim| {
-            sim.recorded().kept.is_empty()
+        self.wait_briefly("the leader drops the retained snapshots", |sim| {
+            sim.main_volume().retained.is_empty()
         });
-        self.prove_generations_equal();
+        self.check_generations_equal();
         self.discard_everything();
         // A reverted store may again have a slice that had moved away, and nothing removes it.
-        let may_stay = self.set_backs.is_some() && self.has_moves();
-        self.must_soon("the space of all deleted data is reclaimed", |sim| {
-            let mut seats = sim.recorded().map.seats();
-            may_stay || seats.all(|(_, store)| sim.used_extents(store) == Some(0))
+        let may_stay = self.reverts.is_some() && self.has_moves();
+        self.wait_briefly("the space of all deleted data is reclaimed", |sim| {
+            let mut slots = sim.main_volume().map.slots();
+            may_stay || slots.all(|(_, store)| sim.used_extents(store) == Some(0))
         });
-        if self.found.is_some() {
-            self.say_generations();
+        if self.finding.is_some() {
+            self.log_generations();
         }
-        self.prove_replicas_equal();
+        self.check_replicas_equal();
     }
 
     fn discard_everything(&mut self) {
-        let Some(host) = self.holder().filter(|_| self.found.is_none()) else {
+        let Some(host) = self.holder().filter(|_| self.finding.is_none()) else {
             return;
         };
         let (era, size) = (self.oracle.era(), self.plan.size_blocks());
         for start in (0..size).step_by(DISCARD_BLOCKS) {
             let end = size.min(start + DISCARD_BLOCKS as u64);
-            if !self.start(host, era, Kind::Discard, (start, end)) {
-                return self.find(format!("the discard of [{start}, {end}) was not accepted"));
+            if !self.start_io(host, era, Kind::Discard, (start, end)) {
+                return self.fail(format!("the discard of [{start}, {end}) was not accepted"));
             }
         }
-        self.must_soon("the discards complete", |s| s.hosts[host].ops.is_empty());
+        self.wait_briefly("the discards complete", |s| s.hosts[host].ops.is_empty());
         self.read_everything();
     }
 
@@ -483,13 +495,20 @@ pub(crate) fn generation_of(name: &str) -> Generation {
 }
 
 impl Snapshot {
-    /// Creates the model of a snapshot that is begun at the time `made` of the log, in `era`.
-    pub(crate) fn new(first: u64, may: BTreeMap<u64, MayShow>, made: u64, era: u32) -> Self {
-        let may = may.into_iter().map(|(block, may)| (first + block, may));
+    /// Creates the model of a snapshot that is begun at the time `created` of the log, in `era`.
+    pub(crate) fn new(
+        first: u64,
+        candidates: BTreeMap<u64, SnapshotCandidates>,
+        created: u64,
+        era: u32,
+    ) -> Self {
+        let candidates = candidates
+            .into_iter()
+            .map(|(block, candidates)| (first + block, candidates));
         Self {
             first,
-            may: may.collect(),
-            made,
+            candidates: candidates.collect(),
+            created,
             era,
             completed: None,
             image: BTreeMap::new(),
@@ -497,17 +516,21 @@ impl Snapshot {
     }
 
     /// Checks that a block's value was present when the snapshot was begun, or was written before it was complete.
-    fn judge(&self, block: u64, value: u64, log: &Log) -> Result<(), String> {
+    fn check_value(&self, block: u64, value: u64, log: &WriteLog) -> Result<(), String> {
         let (completed, one_client) = self.completed.expect("only complete snapshots are checked");
-        let may = self.may.get(&block).map(|m| &m[usize::from(!one_client)]);
-        let before = may.map_or(value == 0, |may| may.contains(&value));
+        let candidates = self
+            .candidates
+            .get(&block)
+            .map(|m| &m[usize::from(!one_client)]);
+        let before = candidates.map_or(value == 0, |candidates| candidates.contains(&value));
         let mut later = log.of_block(block);
-        if before || later.any(|w| w.value == value && w.issued > self.made && w.issued < completed)
+        if before
+            || later.any(|w| w.value == value && w.issued > self.created && w.issued < completed)
         {
             return Ok(());
         }
         Err(format!(
-            "block {block} contains {value}; legal values: {may:?}"
+            "block {block} contains {value}; legal values: {candidates:?}"
         ))
     }
 }
@@ -517,10 +540,10 @@ impl Snapshot {
 ///
 /// Zeroings are indistinguishable, so a zero is not attributed to a request. `since` gives the time from which no write
 /// of a block can have been lost.
-pub(crate) fn is_a_moment(
+pub(crate) fn check_crash_consistent(
     image: &BTreeMap<u64, u64>,
     since: impl Fn(u64) -> u64,
-    log: &Log,
+    log: &WriteLog,
 ) -> Result<(), String> {
     let shown = |block: u64| image.get(&block).and_then(|value| log.by_value(*value));
     let moment = image.keys().filter_map(|b| shown(*b)).map(|w| w.issued);
@@ -532,7 +555,7 @@ pub(crate) fn is_a_moment(
         let Some(written) = shown(*block) else {
             continue;
         };
-        let missed = |w: &&crate::log::Written| {
+        let missed = |w: &&crate::write_log::LoggedWrite| {
             w.issued >= since(*block) && w.issued > written.completed && w.completed < moment
         };
         if let Some(missed) = log.of_block(*block).find(missed) {
@@ -540,16 +563,16 @@ pub(crate) fn is_a_moment(
                 "block {block} contains {written:?} and lacks {missed:?}, which completed before {moment}"
             ));
         }
-        if written.issued >= since(*block) && written.is_sure() && !written.in_pieces {
+        if written.issued >= since(*block) && written.has_completed() && !written.reissued {
             requests.insert(written.value, written);
         }
     }
-    for whole in requests.values() {
-        for block in whole.start..whole.end {
-            let older = shown(block).filter(|w| w.completed < whole.issued);
+    for request in requests.values() {
+        for block in request.start..request.end {
+            let older = shown(block).filter(|w| w.completed < request.issued);
             if let Some(older) = older {
                 return Err(format!(
-                    "the snapshot has only part of {whole:?}: block {block} contains {older:?}"
+                    "the snapshot has only part of {request:?}: block {block} contains {older:?}"
                 ));
             }
         }
@@ -562,8 +585,8 @@ mod test {
     use super::*;
 
     /// Returns a log with one write to each of two blocks in sequence, followed by one write to both.
-    fn log() -> Log {
-        let mut log = Log::default();
+    fn log() -> WriteLog {
+        let mut log = WriteLog::default();
         log.issued(1, Some(1), (7, 8), 10);
         log.completed(1, 11);
         log.issued(2, Some(2), (8, 9), 12);
@@ -574,7 +597,7 @@ mod test {
     }
 
     fn verdict(image: [(u64, u64); 2], since: u64) -> bool {
-        is_a_moment(&image.into(), |_| since, &log()).is_ok()
+        check_crash_consistent(&image.into(), |_| since, &log()).is_ok()
     }
 
     #[test]
@@ -590,12 +613,12 @@ mod test {
 
     #[test]
     fn a_write_without_its_predecessor_is_detected() {
-        let mut log = Log::default();
+        let mut log = WriteLog::default();
         for (value, block) in [(1, 7), (2, 7), (3, 8)] {
             log.issued(value, Some(value), (block, block + 1), value * 10);
             log.completed(value, value * 10 + 1);
         }
-        let shows = |first| is_a_moment(&[(7, first), (8, 3)].into(), |_| 0, &log);
+        let shows = |first| check_crash_consistent(&[(7, first), (8, 3)].into(), |_| 0, &log);
         assert!(shows(2).is_ok());
         assert!(shows(1).is_err());
     }

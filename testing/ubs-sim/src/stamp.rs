@@ -29,7 +29,7 @@ pub(crate) fn fill(bytes: &mut [u8], lba: u64, sequence: u64, earliest: Generati
 
 /// Returns the ID of the write that produced a block of `generation`, or zero if the block reads as zeroes. Any other
 /// content is returned as an error, including a write that began after the generation had ended.
-pub(crate) fn sequence_of(block: &[u8], lba: u64, generation: Generation) -> Result<u64, Content> {
+pub(crate) fn write_id_of(block: &[u8], lba: u64, generation: Generation) -> Result<u64, Content> {
     let is_late = |found: &Stamp| generation != HEAD && found.generation > generation;
     match Content::of(block) {
         Content::Zero => Ok(0),
@@ -49,7 +49,7 @@ mod test {
     #[test]
     fn a_stamp_identifies_the_block_and_its_write() {
         let mut bytes = vec![0; 8192];
-        let of = |block: &[u8], lba| sequence_of(block, lba, HEAD);
+        let of = |block: &[u8], lba| write_id_of(block, lba, HEAD);
         assert_eq!(of(&bytes[..4096], 7), Ok(0));
         fill(&mut bytes, 7, 3, Generation(1));
         assert_eq!(of(&bytes[..4096], 7), Ok(3));
@@ -66,7 +66,7 @@ mod test {
         let mut block = vec![0; 4096];
         fill(&mut block, 7, 3, Generation(5));
         let late = Err(Content::Stamped(stamp(7, 3, Generation(5))));
-        assert_eq!(sequence_of(&block, 7, Generation(4)), late);
-        assert_eq!(sequence_of(&block, 7, Generation(5)), Ok(3));
+        assert_eq!(write_id_of(&block, 7, Generation(4)), late);
+        assert_eq!(write_id_of(&block, 7, Generation(5)), Ok(3));
     }
 }

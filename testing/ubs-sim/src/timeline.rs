@@ -28,7 +28,7 @@ impl Timeline {
         }
     }
 
-    pub(crate) fn say(&mut self, now_ns: u64, what: fmt::Arguments<'_>) {
+    pub(crate) fn log(&mut self, now_ns: u64, what: fmt::Arguments<'_>) {
         self.line.clear();
         let (s, us) = (now_ns / 1_000_000_000, now_ns / 1_000 % 1_000_000);
         write!(self.line, "{s:4}.{us:06} {what}").expect("writing to a String cannot fail");

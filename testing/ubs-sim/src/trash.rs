@@ -13,7 +13,7 @@ impl Sim {
             return;
         };
         if self.is_in_use(*volume) {
-            return self.find(format!(
+            return self.fail(format!(
                 "the leader deletes volume {volume}, which is in use"
             ));
         }
@@ -24,15 +24,15 @@ impl Sim {
         let unix_ms = self.time().unix_ms;
         if volume.trash.is_none_or(|t| t.until_unix_ms > unix_ms) {
             let name = &volume.name;
-            self.find(format!(
+            self.fail(format!(
                 "the leader deletes volume {name}, which has not expired in the trash"
             ));
         }
     }
 
-    pub(crate) fn prove_trash_expires(&mut self) {
+    pub(crate) fn check_trash_expires(&mut self) {
         // A volume expires one round after its clones.
-        self.must(RETENTION_S_MAX + 60, "the trash is emptied", |sim| {
+        self.wait_for(RETENTION_S_MAX + 60, "the trash is emptied", |sim| {
             let mut volumes = sim.metad.state.volumes.values();
             volumes.all(|volume| volume.trash.is_none())
         });

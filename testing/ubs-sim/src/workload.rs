@@ -1,9 +1,9 @@
 //! The workload: generates the hosts' requests to the main volume, and checks their results against the oracle.
 
-use crate::faults::Prey;
+use crate::faults::CriticalMoment;
 use crate::metad::VOLUME;
 use crate::plan::index;
-use crate::rare::Rare;
+use crate::rare_paths::Rare;
 use crate::run::runs_of;
 use crate::sim::{Party, Sim, Task};
 use crate::stamp;
@@ -44,7 +44,7 @@ impl InFlight {
 
 impl InFlight {
     /// Returns the value that the request writes: its ID, or zero for a zeroing. Returns `None` for a read or a flush.
-    pub(crate) const fn leaves(&self, id: u64) -> Option<u64> {
+    pub(crate) const fn written_value(&self, id: u64) -> Option<u64> {
         match self.kind {
             Kind::Write { .. } => Some(id),
             Kind::Zero { .. } | Kind::Discard => Some(0),
@@ -66,10 +66,10 @@ pub(crate) fn request_of(
         Kind::Flush => HostOp::Flush,
         Kind::Read => HostOp::Read {
             range,
-            into: io.arena().take_as_guest(blocks * BLOCK_BYTES)?,
+            into: io.arena().take_unreserved(blocks * BLOCK_BYTES)?,
         },
         Kind::Write { fua } => {
-            let mut data = io.arena().take_as_guest(blocks * BLOCK_BYTES)?;
+            let mut data = io.arena().take_unreserved(blocks * BLOCK_BYTES)?;
             stamp::fill(data.bytes_mut(), op.start, id, op.earliest);
             HostOp::Write {
                 range,
@@ -88,7 +88,7 @@ pub(crate) fn request_of(
 }
 
 /// Reports to an oracle how a request of its current era has ended, for the given `blocks`.
-pub(crate) fn judge(
+pub(crate) fn check_completion(
     oracle: &mut Oracle,
     op: &InFlight,
     now: u64,
@@ -98,7 +98,7 @@ pub(crate) fn judge(
 ) -> Result<(), String> {
     let issued = op.issued;
     match (op.kind, is_ok) {
-        (Kind::Read, true) => return judge_read(oracle, op, buffer),
+        (Kind::Read, true) => return check_read(oracle, op, buffer),
         (Kind::Flush, true) => oracle.flush_completed(issued),
         (Kind::Read | Kind::Flush, false) => {}
         (Kind::Write { fua } | Kind::Zero { fua }, true) => {
@@ -117,13 +117,13 @@ pub(crate) fn judge(
     Ok(())
 }
 
-fn judge_read(oracle: &mut Oracle, op: &InFlight, buffer: &HostBuffer) -> Result<(), String> {
+fn check_read(oracle: &mut Oracle, op: &InFlight, buffer: &HostBuffer) -> Result<(), String> {
     let HostBuffer::Read(data) = buffer else {
         return Err("the read completed without its buffer".into());
     };
     for (block, bytes) in (op.start..op.end).zip(data.bytes().chunks_exact(4096)) {
-        let value = stamp::sequence_of(bytes, block, stamp::HEAD);
-        let value = value.map_err(|broken| format!("block {block} is {broken}"))?;
+        let value = stamp::write_id_of(bytes, block, stamp::HEAD);
+        let value = value.map_err(|content| format!("block {block} is {content}"))?;
         let read = oracle.read(block, value, op.issued);
         read.map_err(|illegal| illegal.to_string())?;
     }
@@ -140,35 +140,35 @@ const QUIET_NS: u64 = 50_000_000;
 
 impl Sim {
     pub(crate) fn work_soon(&mut self, host: usize) {
-        let life = self.hosts[host].life;
-        self.schedule(0, Task::Work(Party::Host(host), life));
+        let boot_id = self.hosts[host].boot_id;
+        self.schedule(0, Task::Work(Party::Host(host), boot_id));
     }
 
     /// Refills the host's queue, and schedules the next refill.
     pub(crate) fn on_work(&mut self, host: usize) {
         let it = &self.hosts[host];
-        let Some(era) = it.serving.filter(|_| !it.failed && !self.calm) else {
+        let Some(era) = it.serving.filter(|_| !it.failed && !self.faults_ended) else {
             return;
         };
         if it.burst_left == 0 {
-            let burst = self.load.within(BURST.0, BURST.1);
+            let burst = self.load_prng.within(BURST.0, BURST.1);
             self.hosts[host].burst_left = u32::try_from(burst).expect("small");
         }
         if self.is_quiet() {
-            let life = self.hosts[host].life;
-            return self.schedule(QUIET_NS, Task::Work(Party::Host(host), life));
+            let boot_id = self.hosts[host].boot_id;
+            return self.schedule(QUIET_NS, Task::Work(Party::Host(host), boot_id));
         }
         let left = usize::try_from(self.hosts[host].burst_left).expect("small");
-        let room = self.plan.depth.saturating_sub(self.hosts[host].ops.len());
-        let room = room.min(left.max(SHALLOW));
-        let some = if room == 0 {
+        let free_slots = self.plan.depth.saturating_sub(self.hosts[host].ops.len());
+        let free_slots = free_slots.min(left.max(SHALLOW));
+        let some = if free_slots == 0 {
             0
         } else {
-            1 + index(&mut self.load, room)
+            1 + index(&mut self.load_prng, free_slots)
         };
         for _ in 0..some {
             if let Some(range) = self.hosts[host].to_read.pop() {
-                self.start(host, era, Kind::Read, range);
+                self.start_io(host, era, Kind::Read, range);
             } else {
                 self.issue(host, era);
             }
@@ -182,15 +182,15 @@ impl Sim {
         } else {
             self.plan.think_ns
         };
-        let life = it.life;
-        let pause = self.load.within(pause.0, pause.1);
-        self.schedule(pause, Task::Work(Party::Host(host), life));
+        let boot_id = it.boot_id;
+        let pause = self.load_prng.within(pause.0, pause.1);
+        self.schedule(pause, Task::Work(Party::Host(host), boot_id));
     }
 
     /// Plans the reads of a host that has just attached. Each block is read twice: the first read settles its value,
     /// which must then stay.
     pub(crate) fn plan_reading(&mut self, host: usize) {
-        let look = std::mem::take(&mut self.scripts.look_at_all) && self.plan.mix.read > 0;
+        let look = std::mem::take(&mut self.scripts.read_all) && self.plan.mix.read > 0;
         if self.plan.reads_first || look {
             let runs = runs_of(&self.oracle.touched());
             self.hosts[host].to_read = [runs.clone(), runs].concat();
@@ -201,9 +201,11 @@ impl Sim {
         let kind = self.draw_kind();
         let (start, end) = match kind {
             Kind::Flush => (0, 0),
-            Kind::Read | Kind::Write { .. } | Kind::Zero { .. } | Kind::Discard => self.place(kind),
+            Kind::Read | Kind::Write { .. } | Kind::Zero { .. } | Kind::Discard => {
+                self.draw_range(kind)
+            }
         };
-        self.start(host, era, kind, (start, end));
+        self.start_io(host, era, kind, (start, end));
     }
 
     fn draw_kind(&mut self) -> Kind {
@@ -216,34 +218,37 @@ impl Sim {
             (mix.flush, Kind::Flush),
         ];
         let total = kinds.iter().map(|(share, _)| share).sum();
-        let mut luck = self.load.below(total);
+        let mut roll = self.load_prng.below(total);
         for (share, kind) in kinds {
-            if luck < share {
-                let fua = kind == Kind::Zero { fua: false } && self.load.chance(1, 6);
+            if roll < share {
+                let fua = kind == Kind::Zero { fua: false } && self.load_prng.chance(1, 6);
                 return if fua { Kind::Zero { fua } } else { kind };
             }
-            luck -= share;
+            roll -= share;
         }
         unreachable!("the random number is below the sum of the shares")
     }
 
-    fn place(&mut self, kind: Kind) -> (u64, u64) {
+    fn draw_range(&mut self, kind: Kind) -> (u64, u64) {
         let size = self.plan.size_blocks();
-        let spot = self.plan.hot[index(&mut self.load, self.plan.hot.len())];
-        let start = (spot + self.load.below(self.plan.spread_blocks)).min(size - 1);
-        let most = [1, 2, 4, 8, 32][index(&mut self.load, self.plan.sizes)];
-        let mut blocks = self.load.within(1, most);
+        let spot = self.plan.hot[index(&mut self.load_prng, self.plan.hot.len())];
+        let start = (spot + self.load_prng.below(self.plan.spread_blocks)).min(size - 1);
+        let most = [1, 2, 4, 8, 32][index(&mut self.load_prng, self.plan.sizes)];
+        let mut blocks = self.load_prng.within(1, most);
         let mut start = start;
-        if matches!(kind, Kind::Zero { .. }) && self.load.chance(1, 3) {
+        if matches!(kind, Kind::Zero { .. }) && self.load_prng.chance(1, 3) {
             // Align to extents, so that whole extents are freed.
             let extent = u64::from(EXTENT_BLOCKS);
-            (start, blocks) = (start / extent * extent, extent * self.load.within(1, 3));
+            (start, blocks) = (
+                start / extent * extent,
+                extent * self.load_prng.within(1, 3),
+            );
         }
         (start, (start + blocks).min(size))
     }
 
     /// Issues one request. Returns false if it was not accepted.
-    pub(crate) fn start(
+    pub(crate) fn start_io(
         &mut self,
         host: usize,
         era: u32,
@@ -252,8 +257,8 @@ impl Sim {
     ) -> bool {
         let id = self.next_op;
         self.next_op += 1;
-        let no_unmap = self.load.chance(1, 3);
-        let discard = self.load.chance(1, 2);
+        let no_unmap = self.load_prng.chance(1, 3);
+        let discard = self.load_prng.chance(1, 2);
         let kind = if discard && kind == (Kind::Zero { fua: false }) {
             Kind::Discard
         } else {
@@ -263,7 +268,7 @@ impl Sim {
             kind,
             start,
             end,
-            issued: self.oracle.stamp(),
+            issued: self.oracle.tick(),
             era,
             earliest: self.earliest_generation(),
             no_unmap,
@@ -273,7 +278,7 @@ impl Sim {
             return false;
         }
         let current = era == self.oracle.era();
-        let value = op.leaves(id);
+        let value = op.written_value(id);
         if let (Some(value), true) = (value, current) {
             self.note_issued(id, value, (start, end), op.issued);
         }
@@ -285,10 +290,10 @@ impl Sim {
         if self.hosts[host].ops.len() > usize::from(self.plan.queue_depth) {
             self.rare.note(Rare::ShortQueue);
         }
-        self.say(format_args!("host {host}: #{id} {kind:?} [{start}, {end})"));
+        self.log(format_args!("host {host}: #{id} {kind:?} [{start}, {end})"));
         if value.is_some() && current {
             self.wrote_at_ns = self.world.now_ns();
-            self.pass(Prey::Write);
+            self.on_moment(CriticalMoment::Write);
         }
         true
     }
@@ -296,7 +301,7 @@ impl Sim {
     /// Submits a request to clientd. Returns false if it was not accepted.
     pub(crate) fn submit(&mut self, host: usize, id: u64, op: &InFlight) -> bool {
         let mut starved = false;
-        let taken = self.on_host(host, |io, volumes| {
+        let accepted = self.on_host(host, |io, volumes| {
             let request = request_of(io, VOLUME, id, op);
             starved = request.is_none();
             volumes.submit(io, request?).ok()
@@ -304,24 +309,24 @@ impl Sim {
         if starved {
             self.rare.note(Rare::NoBuffer);
         }
-        taken == Some(Some(()))
+        accepted == Some(Some(()))
     }
 
     /// Records the start of a write or a zeroing (value 0) of the current era.
     fn note_issued(&mut self, id: u64, value: u64, (start, end): (u64, u64), issued: u64) {
-        for block in self.blocks_to_note(start..end) {
+        for block in self.blocks_to_track(start..end) {
             self.oracle.write_issued(block, value, issued);
         }
-        if !self.calm {
+        if !self.faults_ended {
             let data = (value != 0).then_some(value);
-            self.log.issued(id, data, (start, end), issued);
+            self.write_log.issued(id, data, (start, end), issued);
         }
     }
 
     /// Returns the blocks that the oracle must track. The final discard skips those that were never written, because
     /// they are zero before and after.
-    fn blocks_to_note(&self, range: Range<u64>) -> Vec<u64> {
-        let noted = |block: &u64| !self.calm || self.log.was_written(*block);
+    fn blocks_to_track(&self, range: Range<u64>) -> Vec<u64> {
+        let noted = |block: &u64| !self.faults_ended || self.write_log.was_written(*block);
         range.filter(noted).collect()
     }
 
@@ -333,17 +338,17 @@ impl Sim {
         buffer: &HostBuffer,
     ) {
         let Some(op) = self.hosts[host].ops.remove(&id) else {
-            return self.find(format!("host {host}: #{id} completed twice"));
+            return self.fail(format!("host {host}: #{id} completed twice"));
         };
         match &result {
-            Ok(()) => self.say(format_args!("host {host}: #{id} done")),
-            Err(fault) => self.say(format_args!("host {host}: #{id} {fault}")),
+            Ok(()) => self.log(format_args!("host {host}: #{id} done")),
+            Err(fault) => self.log(format_args!("host {host}: #{id} {fault}")),
         }
         if result == Err(HostFault::Medium) {
             self.rare.note(Rare::MediumFault);
         }
         if result == Err(HostFault::Range) {
-            return self.find(format!(
+            return self.fail(format!(
                 "host {host}: #{id} {op:?} is refused as out of range"
             ));
         }
@@ -362,24 +367,24 @@ impl Sim {
         result: Result<(), HostFault>,
         buffer: &HostBuffer,
     ) {
-        let now = self.oracle.stamp();
-        let changes = op.leaves(id).is_some();
+        let now = self.oracle.tick();
+        let changes = op.written_value(id).is_some();
         if changes && self.began_superseded(op) {
             if result.is_ok() {
                 let kind = op.kind;
-                self.find(format!(
+                self.fail(format!(
                     "host {host} is superseded by a storaged, and its #{id} {kind:?} is acknowledged"
                 ));
             }
-            self.rare.note(Rare::ZombieRefusedByUpkeep);
+            self.rare.note(Rare::OfflineFencedWrite);
         }
         if changes && result.is_ok() {
-            self.log.completed(id, now);
+            self.write_log.completed(id, now);
         }
-        let blocks = self.blocks_to_note(op.start..op.end);
-        let judged = judge(&mut self.oracle, op, now, result.is_ok(), buffer, blocks);
-        if let Err(why) = judged {
-            self.find(format!("host {host}: #{id}: {why}"));
+        let blocks = self.blocks_to_track(op.start..op.end);
+        let checked = check_completion(&mut self.oracle, op, now, result.is_ok(), buffer, blocks);
+        if let Err(reason) = checked {
+            self.fail(format!("host {host}: #{id}: {reason}"));
         }
     }
 
@@ -395,7 +400,7 @@ impl Sim {
         let late = self.began_superseded(op);
         match (op.kind, result) {
             (Kind::Write { .. } | Kind::Zero { .. } | Kind::Discard, Ok(())) if late => {
-                self.find(format!(
+                self.fail(format!(
                     "host {host} is superseded, and its #{id} {:?} is acknowledged",
                     op.kind
                 ));
@@ -403,14 +408,14 @@ impl Sim {
             // This is allowed if everything that the flush covers was durable, which the new era must then show.
             (Kind::Flush, Ok(())) if op.era + 1 == self.oracle.era() => {
                 if let Err(illegal) = self.oracle.late_flush_completed(op.issued) {
-                    self.find(format!(
+                    self.fail(format!(
                         "flush #{id} of a superseded client was durable, yet {illegal}"
                     ));
                 }
             }
             (Kind::Write { .. } | Kind::Zero { .. } | Kind::Discard | Kind::Flush, Err(_)) => {
                 if late {
-                    self.rare.note(Rare::ZombieRefused);
+                    self.rare.note(Rare::SupersededWriteRefused);
                 }
             }
             // The data may be stale, but it must come from a real write.
@@ -423,17 +428,19 @@ impl Sim {
     /// Returns whether the request began after its client was superseded.
     fn began_superseded(&self, op: &InFlight) -> bool {
         let next = self.eras.get(&(op.era + 1));
-        let moments = next.into_iter().chain(self.upkept.superseded.get(&op.era));
+        let moments = next
+            .into_iter()
+            .chain(self.offline_resilvers.superseded.get(&op.era));
         moments.into_iter().any(|began| op.issued > *began)
     }
 
     fn check_stamps(&mut self, host: usize, id: u64, op: &InFlight, buffer: &HostBuffer) {
         let HostBuffer::Read(data) = buffer else {
-            return self.find(format!("host {host}: #{id} completed without its buffer"));
+            return self.fail(format!("host {host}: #{id} completed without its buffer"));
         };
         for (block, bytes) in (op.start..op.end).zip(data.bytes().chunks_exact(4096)) {
-            if let Err(broken) = stamp::sequence_of(bytes, block, stamp::HEAD) {
-                return self.find(format!("host {host}: #{id} block {block} is {broken}"));
+            if let Err(content) = stamp::write_id_of(bytes, block, stamp::HEAD) {
+                return self.fail(format!("host {host}: #{id} block {block} is {content}"));
             }
         }
     }

@@ -38,7 +38,7 @@ impl Device {
         let mut parts = [IoSliceMut::new(bytes)];
         let offset = range.offset_bytes();
         let got = preadv2(&self.file, &mut parts, offset, ReadWriteFlags::empty())?;
-        whole(got, wanted)
+        check_length(got, wanted)
     }
 
     pub(crate) fn write(&self, range: BlockRange, from: &Buffer, fua: bool) -> Result<(), Errno> {
@@ -50,7 +50,7 @@ impl Device {
         };
         let parts = [IoSlice::new(bytes)];
         let done = pwritev2(&self.file, &parts, range.offset_bytes(), flags)?;
-        whole(done, bytes.len())
+        check_length(done, bytes.len())
     }
 
     /// Discards a range so that it reads as zeroes.
@@ -65,7 +65,7 @@ impl Device {
 }
 
 /// Treats a short read or write as an IO error.
-fn whole(done: usize, wanted: usize) -> Result<(), Errno> {
+fn check_length(done: usize, wanted: usize) -> Result<(), Errno> {
     if done == wanted {
         Ok(())
     } else {

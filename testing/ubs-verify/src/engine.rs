@@ -1,16 +1,16 @@
 //! The IO worker threads. Each takes the next request, saves it in the journal, performs it, and records the result.
 
 use crate::device::{Buffer, Device};
-use crate::pattern::{Pattern, Wish};
+use crate::journal_file::JournalFile;
+use crate::pattern::{Pattern, Request};
 use crate::report::Report;
-use crate::sink::Saved;
 use anyhow::{Context, Result};
 use rustix::io::Errno;
 use shardmap::units::{BLOCK_BYTES, BlockRange, Generation, Lba};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
-use ubs_verify::{Action, Content, Ending, OpId, Stamp};
+use ubs_verify::{Action, Completion, Content, OpId, Stamp};
 
 /// The longest time that a worker sleeps before it checks for a signal.
 const SIGNAL_POLL: Duration = Duration::from_millis(200);
@@ -19,7 +19,7 @@ const TRIES_MAX: usize = 16;
 
 /// The limits of a run: its concurrency, its rate and when it stops.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Bounds {
+pub(crate) struct Limits {
     pub(crate) depth: u16,
     /// The volume's snapshot generation, as far as it is known.
     pub(crate) generation: Generation,
@@ -35,7 +35,7 @@ pub(crate) struct Bounds {
 }
 
 struct State {
-    saved: Saved,
+    journal_file: JournalFile,
     pattern: Pattern,
     busy: Vec<BlockRange>,
     report: Report,
@@ -48,7 +48,7 @@ struct State {
 
 struct Engine<'a> {
     device: &'a Device,
-    bounds: Bounds,
+    limits: Limits,
     began: Instant,
     stop: &'a AtomicBool,
     state: Mutex<State>,
@@ -57,7 +57,7 @@ struct Engine<'a> {
 
 struct Job {
     op: OpId,
-    wish: Wish,
+    request: Request,
     began: Instant,
 }
 
@@ -65,19 +65,19 @@ struct Job {
 /// are not returned as errors.
 pub(crate) fn work(
     device: &Device,
-    saved: Saved,
+    journal_file: JournalFile,
     pattern: Pattern,
-    bounds: Bounds,
+    limits: Limits,
     stop: &Arc<AtomicBool>,
-) -> Result<(Saved, Report)> {
+) -> Result<(JournalFile, Report)> {
     let began = Instant::now();
     let engine = Engine {
         device,
-        bounds,
+        limits,
         began,
         stop,
         state: Mutex::new(State {
-            saved,
+            journal_file,
             pattern,
             busy: Vec::new(),
             report: Report::default(),
@@ -90,7 +90,7 @@ pub(crate) fn work(
         finished: Condvar::new(),
     };
     std::thread::scope(|scope| {
-        for _ in 0..bounds.depth {
+        for _ in 0..limits.depth {
             scope.spawn(|| engine.worker());
         }
     });
@@ -98,21 +98,21 @@ pub(crate) fn work(
     if let Some(failure) = state.failure {
         return Err(failure);
     }
-    state.saved.save()?;
+    state.journal_file.save()?;
     state.report.seconds = began.elapsed().as_secs_f64();
-    Ok((state.saved, state.report))
+    Ok((state.journal_file, state.report))
 }
 
 impl Engine<'_> {
     fn worker(&self) {
-        let mut buffer = Buffer::new(self.bounds.io_blocks);
+        let mut buffer = Buffer::new(self.limits.io_blocks);
         while let Some(job) = self.next_job() {
-            if let Wish::Write(range, _) = job.wish {
+            if let Request::Write(range, _) = job.request {
                 self.fill(job.op, range, &mut buffer);
             }
-            let result = self.perform(job.wish, &mut buffer);
-            let found = match (job.wish, result) {
-                (Wish::Read(range), Ok(())) => contents(range, &buffer),
+            let result = self.perform(job.request, &mut buffer);
+            let found = match (job.request, result) {
+                (Request::Read(range), Ok(())) => contents(range, &buffer),
                 _ => Vec::new(),
             };
             self.ended(&job, result, &found);
@@ -136,12 +136,12 @@ impl Engine<'_> {
                 state = self.wait(state, wait);
                 continue;
             }
-            let Some(wish) = state.free_wish() else {
+            let Some(request) = state.next_disjoint_request() else {
                 state = self.wait(state, SIGNAL_POLL);
                 continue;
             };
-            state.next_slot = now.max(state.next_slot + self.bounds.interval);
-            return state.begin(wish, self.bounds.generation);
+            state.next_slot = now.max(state.next_slot + self.limits.interval);
+            return state.begin(request, self.limits.generation);
         }
     }
 
@@ -151,9 +151,9 @@ impl Engine<'_> {
     }
 
     fn is_over(&self, state: &mut State, now: Instant) -> bool {
-        let enough = self.bounds.ops_max.is_some_and(|max| state.issued >= max);
+        let enough = self.limits.ops_max.is_some_and(|max| state.issued >= max);
         let late = self
-            .bounds
+            .limits
             .duration_max
             .is_some_and(|max| now - self.began >= max);
         state.stopping |= enough || late || self.stop.load(Ordering::Relaxed);
@@ -161,7 +161,13 @@ impl Engine<'_> {
     }
 
     fn fill(&self, op: OpId, range: BlockRange, buffer: &mut Buffer) {
-        let volume = self.lock().saved.journal.history().subject().volume;
+        let volume = self
+            .lock()
+            .journal_file
+            .journal
+            .history()
+            .volume_info()
+            .volume;
         let blocks = buffer
             .bytes_mut(range)
             .chunks_exact_mut(BLOCK_BYTES as usize);
@@ -170,19 +176,19 @@ impl Engine<'_> {
                 volume,
                 lba: Lba(lba),
                 seq: op.seq,
-                generation: self.bounds.generation,
+                generation: self.limits.generation,
                 writer: op.writer,
             };
             stamp.fill(block);
         }
     }
 
-    fn perform(&self, wish: Wish, buffer: &mut Buffer) -> Result<(), Errno> {
-        match wish {
-            Wish::Read(range) => self.device.read(range, buffer),
-            Wish::Write(range, fua) => self.device.write(range, buffer, fua),
-            Wish::Zero(range) => self.device.zero(range),
-            Wish::Flush => self.device.flush(),
+    fn perform(&self, request: Request, buffer: &mut Buffer) -> Result<(), Errno> {
+        match request {
+            Request::Read(range) => self.device.read(range, buffer),
+            Request::Write(range, fua) => self.device.write(range, buffer, fua),
+            Request::Zero(range) => self.device.zero(range),
+            Request::Flush => self.device.flush(),
         }
     }
 
@@ -191,29 +197,29 @@ impl Engine<'_> {
         let state = &mut *state;
         let now = Instant::now();
         for (lba, content) in found {
-            let verdict = state.saved.journal.judge(job.op, *lba, content);
-            state.stopping |= self.bounds.stop_at_wrong && !verdict.is_legal();
-            state.report.judged(lba.0, &verdict);
+            let verdict = state.journal_file.journal.check_read(job.op, *lba, content);
+            state.stopping |= self.limits.stop_at_wrong && !verdict.is_legal();
+            state.report.record_verdict(lba.0, &verdict);
         }
         let how = if result.is_ok() {
-            Ending::Ok
+            Completion::Ok
         } else {
-            Ending::Failed
+            Completion::Failed
         };
-        let told = state.saved.journal.end(job.op, how);
-        assert_eq!(told, Ok(()), "each request completes once");
-        if let Some(range) = job.wish.range() {
+        let ended = state.journal_file.journal.end(job.op, how);
+        assert_eq!(ended, Ok(()), "each request completes once");
+        if let Some(range) = job.request.range() {
             state.busy.retain(|other| *other != range);
         }
         if let Err(errno) = result {
             let at = (now - self.began).as_secs_f64();
-            let what = format!("{:?} failed after {at:.3} s: {errno}", job.wish);
-            state.report.failed(what);
-            state.stopping |= state.report.io_errors >= self.bounds.errors_max;
+            let what = format!("{:?} failed after {at:.3} s: {errno}", job.request);
+            state.report.record_io_error(what);
+            state.stopping |= state.report.io_errors >= self.limits.errors_max;
         } else {
-            state.count(job.wish, now - job.began, now);
+            state.count(job.request, now - job.began, now);
         }
-        if job.wish == Wish::Flush {
+        if job.request == Request::Flush {
             state.save();
         }
         self.finished.notify_all();
@@ -222,51 +228,54 @@ impl Engine<'_> {
 
 impl State {
     /// Generates the next request that overlaps no request in flight.
-    fn free_wish(&mut self) -> Option<Wish> {
+    fn next_disjoint_request(&mut self) -> Option<Request> {
         for _ in 0..TRIES_MAX {
-            let wish = self.pattern.next();
-            let met = |r: BlockRange| self.busy.iter().any(|other| other.overlaps(r));
-            if !wish.range().is_some_and(met) {
-                return Some(wish);
+            let request = self.pattern.next();
+            let overlaps = |r: BlockRange| self.busy.iter().any(|other| other.overlaps(r));
+            if !request.range().is_some_and(overlaps) {
+                return Some(request);
             }
         }
         None
     }
 
     /// Saves a request in the journal. Only then may it be sent to the device.
-    fn begin(&mut self, wish: Wish, generation: Generation) -> Option<Job> {
-        let action = match wish {
-            Wish::Read(range) => Action::Read { range },
-            Wish::Write(range, fua) => Action::Write {
+    fn begin(&mut self, request: Request, generation: Generation) -> Option<Job> {
+        let action = match request {
+            Request::Read(range) => Action::Read { range },
+            Request::Write(range, fua) => Action::Write {
                 range,
                 generation,
                 fua,
             },
-            Wish::Zero(range) => Action::Zero { range, fua: false },
-            Wish::Flush => Action::Flush,
+            Request::Zero(range) => Action::Zero { range, fua: false },
+            Request::Flush => Action::Flush,
         };
         self.issued += 1;
-        self.busy.extend(wish.range());
-        let op = self.saved.journal.issue(self.saved.writer, action);
+        self.busy.extend(request.range());
+        let op = self
+            .journal_file
+            .journal
+            .issue(self.journal_file.writer, action);
         self.save();
         let began = Instant::now();
-        (self.failure.is_none()).then_some(Job { op, wish, began })
+        (self.failure.is_none()).then_some(Job { op, request, began })
     }
 
     fn save(&mut self) {
-        if let Err(why) = self.saved.save().context("the run cannot continue") {
+        if let Err(reason) = self.journal_file.save().context("the run cannot continue") {
             self.stopping = true;
-            self.failure.get_or_insert(why);
+            self.failure.get_or_insert(reason);
         }
     }
 
-    fn count(&mut self, wish: Wish, took: Duration, now: Instant) {
+    fn count(&mut self, request: Request, took: Duration, now: Instant) {
         let report = &mut self.report;
-        match wish {
-            Wish::Read(_) => report.reads += 1,
-            Wish::Write(..) => report.writes += 1,
-            Wish::Zero(_) => report.zeroes += 1,
-            Wish::Flush => report.flushes += 1,
+        match request {
+            Request::Read(_) => report.reads += 1,
+            Request::Write(..) => report.writes += 1,
+            Request::Zero(_) => report.zeroes += 1,
+            Request::Flush => report.flushes += 1,
         }
         report.longest_io = report.longest_io.max(took);
         report.longest_gap = report.longest_gap.max(now - self.last_done);

@@ -21,11 +21,11 @@ pub mod core;
 pub mod limits;
 
 pub use crate::core::compare::{Comparison, Difference};
-pub use crate::core::history::{Breach, History};
+pub use crate::core::history::{History, Violation};
 pub use crate::core::journal::{Journal, JournalFault, Loaded};
-pub use crate::core::oracle::{Illegal, MayShow, Oracle};
+pub use crate::core::oracle::{Illegal, Oracle, SnapshotCandidates};
 pub use crate::core::record::{
-    Action, Ending, Handover, Initial, OpId, Record, Sight, Subject, WriterId,
+    Action, Completion, Handover, Initial, Observation, OpId, Record, VolumeInfo, WriterId,
 };
 pub use crate::core::stamp::{Content, Stamp};
 pub use crate::core::verdict::{Verdict, VerdictKind};

@@ -2,22 +2,22 @@
 
 mod device;
 mod engine;
+mod journal_file;
 mod options;
 mod pattern;
 mod replicas;
 mod report;
-mod sink;
 
 use anyhow::{Context, Result, bail};
 use clap::Parser;
 use device::Device;
-use engine::Bounds;
-use options::{Check, Cli, Load, On, Output, Verb, Where};
+use engine::Limits;
+use journal_file::{JournalFile, JournalOptions};
+use options::{AccessPattern, Check, Cli, Load, Output, TargetArgs, Verb};
 use pattern::{Mix, Pattern};
 use report::Report;
 use shardmap::units::Generation;
 use signal_hook::consts::{SIGINT, SIGTERM};
-use sink::{Beginning, Saved};
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -28,8 +28,8 @@ const CHECK_BLOCKS: u32 = 32;
 
 fn main() -> ExitCode {
     let cli = Cli::parse();
-    run(cli).unwrap_or_else(|why| {
-        eprintln!("ubs-verify: {why:#}");
+    run(cli).unwrap_or_else(|reason| {
+        eprintln!("ubs-verify: {reason:#}");
         ExitCode::from(2)
     })
 }
@@ -72,8 +72,8 @@ fn write(load: &Load, read: bool, output: Output) -> Result<ExitCode> {
             load.on.device.display()
         );
     }
-    let how = beginning(&load.on, &device, load.fresh);
-    let saved = Saved::open(&load.on.journal, how, false)?;
+    let how = journal_options(&load.on, &device, load.fresh);
+    let journal_file = JournalFile::open(&load.on.journal, how, false)?;
     let mix = Mix {
         read_percent: if read { load.read_percent } else { 0 },
         zero_percent: load.zero_percent,
@@ -82,7 +82,7 @@ fn write(load: &Load, read: bool, output: Output) -> Result<ExitCode> {
     };
     let pattern = Pattern::new(load.pattern, mix, size_blocks, load.io_blocks, load.seed);
     let some = |n: u64| (n > 0).then_some(n);
-    let bounds = Bounds {
+    let limits = Limits {
         depth: load.on.depth,
         generation: Generation(load.generation),
         io_blocks: load.io_blocks,
@@ -94,31 +94,31 @@ fn write(load: &Load, read: bool, output: Output) -> Result<ExitCode> {
         errors_max: load.on.errors_max,
         stop_at_wrong: true,
     };
-    let obeyed = saved.obeyed.clone();
-    let (saved, mut report) = engine::work(&device, saved, pattern, bounds, &stop)?;
-    report.obeyed = obeyed;
+    let fencing_violations = journal_file.fencing_violations.clone();
+    let (journal_file, mut report) = engine::work(&device, journal_file, pattern, limits, &stop)?;
+    report.fencing_violations = fencing_violations;
     report.show(output);
     if !read || report.wrong_blocks() > 0 || report.io_errors > 0 {
         return Ok(report.exit_code());
     }
-    let report = read_all(&device, saved, &load.on)?;
+    let report = read_all(&device, journal_file, &load.on)?;
     report.show(output);
     Ok(report.exit_code())
 }
 
 fn check(check: &Check, output: Output) -> Result<ExitCode> {
     let device = Device::open(&check.on.device, false)?;
-    let how = beginning(&check.on, &device, false);
-    let saved = Saved::open(&check.on.journal, how, true)?;
-    let obeyed = saved.obeyed.clone();
-    let mut report = read_all(&device, saved, &check.on)?;
-    report.obeyed = obeyed;
+    let how = journal_options(&check.on, &device, false);
+    let journal_file = JournalFile::open(&check.on.journal, how, true)?;
+    let fencing_violations = journal_file.fencing_violations.clone();
+    let mut report = read_all(&device, journal_file, &check.on)?;
+    report.fencing_violations = fencing_violations;
     report.show(output);
     Ok(report.exit_code())
 }
 
-fn beginning(on: &On, device: &Device, fresh: bool) -> Beginning {
-    Beginning {
+fn journal_options(on: &TargetArgs, device: &Device, fresh: bool) -> JournalOptions {
+    JournalOptions {
         size_blocks: device.size_blocks,
         fresh,
         handover: on.since.into(),
@@ -126,16 +126,16 @@ fn beginning(on: &On, device: &Device, fresh: bool) -> Beginning {
 }
 
 /// Reads and checks every block that the journal covers.
-fn read_all(device: &Device, saved: Saved, on: &On) -> Result<Report> {
+fn read_all(device: &Device, journal_file: JournalFile, on: &TargetArgs) -> Result<Report> {
     let mix = Mix {
         read_percent: 100,
         zero_percent: 0,
         fua_percent: 0,
         flush_every: 0,
     };
-    let size_blocks = saved.journal.history().subject().size_blocks;
-    let pattern = Pattern::new(Where::Sequential, mix, size_blocks, CHECK_BLOCKS, 0);
-    let bounds = Bounds {
+    let size_blocks = journal_file.journal.history().volume_info().size_blocks;
+    let pattern = Pattern::new(AccessPattern::Sequential, mix, size_blocks, CHECK_BLOCKS, 0);
+    let limits = Limits {
         depth: on.depth,
         generation: Generation(0), // nothing is written
         io_blocks: CHECK_BLOCKS,
@@ -145,7 +145,7 @@ fn read_all(device: &Device, saved: Saved, on: &On) -> Result<Report> {
         errors_max: on.errors_max,
         stop_at_wrong: false,
     };
-    let (_, report) = engine::work(device, saved, pattern, bounds, &Arc::default())?;
+    let (_, report) = engine::work(device, journal_file, pattern, limits, &Arc::default())?;
     Ok(report)
 }
 
@@ -157,6 +157,6 @@ mod test {
     #[test]
     fn the_interface_keeps_verbs_and_options() {
         let there = interface::command_line(&Cli::command());
-        interface::keep("ubs-verify.txt", &there);
+        interface::assert_compatible("ubs-verify.txt", &there);
     }
 }

@@ -41,7 +41,7 @@ pub(crate) enum Verb {
 
 /// The options that `write`, `run` and `check` share.
 #[derive(Clone, Debug, Args)]
-pub(crate) struct On {
+pub(crate) struct TargetArgs {
     /// Test this block device or file
     pub(crate) device: PathBuf,
     /// Keep the journal here: in a file that the tested failure cannot affect, or in a character device or pipe, which
@@ -83,7 +83,7 @@ impl From<HandoverArg> for Handover {
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Load {
     #[command(flatten)]
-    pub(crate) on: On,
+    pub(crate) on: TargetArgs,
     /// Stop after this many seconds; 0 means no limit
     #[arg(long, default_value_t = 0)]
     pub(crate) seconds: u64,
@@ -94,8 +94,8 @@ pub(crate) struct Load {
     #[arg(long, default_value_t = 0)]
     pub(crate) rate: u32,
     /// Choose the addresses of requests with this access pattern
-    #[arg(long, value_enum, default_value_t = Where::Random)]
-    pub(crate) pattern: Where,
+    #[arg(long, value_enum, default_value_t = AccessPattern::Random)]
+    pub(crate) pattern: AccessPattern,
     /// Use only this many 4 KiB blocks at the start of the device; 0 means the whole device
     #[arg(long, default_value_t = 0, value_name = "BLOCKS")]
     pub(crate) blocks: u64,
@@ -127,7 +127,7 @@ pub(crate) struct Load {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Where {
+pub(crate) enum AccessPattern {
     /// Random addresses
     Random,
     /// Consecutive addresses, wrapping around at the end
@@ -139,7 +139,7 @@ pub(crate) enum Where {
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Check {
     #[command(flatten)]
-    pub(crate) on: On,
+    pub(crate) on: TargetArgs,
 }
 
 #[derive(Clone, Debug, Args)]

@@ -1,6 +1,6 @@
 //! The request generator. It is seeded, so that runs can be repeated.
 
-use crate::options::Where;
+use crate::options::AccessPattern;
 use shardmap::units::{BlockRange, Blocks, Lba};
 
 /// The proportions of the request types.
@@ -14,14 +14,14 @@ pub(crate) struct Mix {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Wish {
+pub(crate) enum Request {
     Read(BlockRange),
     Write(BlockRange, bool),
     Zero(BlockRange),
     Flush,
 }
 
-impl Wish {
+impl Request {
     pub(crate) const fn range(self) -> Option<BlockRange> {
         match self {
             Self::Read(range) | Self::Write(range, _) | Self::Zero(range) => Some(range),
@@ -32,7 +32,7 @@ impl Wish {
 
 #[derive(Clone, Debug)]
 pub(crate) struct Pattern {
-    place: Where,
+    access: AccessPattern,
     mix: Mix,
     size_blocks: u64,
     io_blocks: u32,
@@ -44,13 +44,19 @@ pub(crate) struct Pattern {
 impl Pattern {
     /// Creates a generator of requests of up to `io_blocks` blocks within the first `size_blocks` blocks. Both must be
     /// at least 1.
-    pub(crate) fn new(place: Where, mix: Mix, size_blocks: u64, io_blocks: u32, seed: u64) -> Self {
+    pub(crate) fn new(
+        access: AccessPattern,
+        mix: Mix,
+        size_blocks: u64,
+        io_blocks: u32,
+        seed: u64,
+    ) -> Self {
         assert!(
             size_blocks > 0 && io_blocks > 0,
             "at least one request fits"
         );
         Self {
-            place,
+            access,
             mix,
             size_blocks,
             io_blocks,
@@ -60,38 +66,38 @@ impl Pattern {
         }
     }
 
-    pub(crate) fn next(&mut self) -> Wish {
+    pub(crate) fn next(&mut self) -> Request {
         if self.mix.flush_every > 0 && self.writes_since_flush >= self.mix.flush_every {
             self.writes_since_flush = 0;
-            return Wish::Flush;
+            return Request::Flush;
         }
         let range = self.next_range();
-        if self.one_of_hundred() < self.mix.read_percent.into() {
-            return Wish::Read(range);
+        if self.draw_percent() < self.mix.read_percent.into() {
+            return Request::Read(range);
         }
         self.writes_since_flush += 1;
-        if self.one_of_hundred() < self.mix.zero_percent.into() {
-            return Wish::Zero(range);
+        if self.draw_percent() < self.mix.zero_percent.into() {
+            return Request::Zero(range);
         }
-        let fua = self.one_of_hundred() < self.mix.fua_percent.into();
-        Wish::Write(range, fua)
+        let fua = self.draw_percent() < self.mix.fua_percent.into();
+        Request::Write(range, fua)
     }
 
     fn next_range(&mut self) -> BlockRange {
         let size = self.size_blocks;
-        let (start, blocks) = match self.place {
-            Where::Sequential => {
+        let (start, blocks) = match self.access {
+            AccessPattern::Sequential => {
                 let start = self.next_lba;
                 let blocks = u64::from(self.io_blocks).min(size - start);
                 self.next_lba = (start + blocks) % size;
                 (start, blocks)
             }
-            Where::Random => {
+            AccessPattern::Random => {
                 let start = self.below(size);
                 (start, self.length().min(size - start))
             }
-            Where::Hot => {
-                let hot = self.one_of_hundred() < 90;
+            AccessPattern::Hot => {
+                let hot = self.draw_percent() < 90;
                 let start = self.below(if hot { (size / 20).max(1) } else { size });
                 (start, self.length().min(size - start))
             }
@@ -104,7 +110,7 @@ impl Pattern {
         1 + self.below(self.io_blocks.into())
     }
 
-    fn one_of_hundred(&mut self) -> u64 {
+    fn draw_percent(&mut self) -> u64 {
         self.below(100)
     }
 
@@ -128,18 +134,22 @@ mod test {
 
     #[test]
     fn requests_stay_in_range_and_a_seed_repeats_them() {
-        for place in [Where::Random, Where::Sequential, Where::Hot] {
-            let wishes = |seed| {
-                let mut pattern = Pattern::new(place, MIX, 77, 8, seed);
+        for access in [
+            AccessPattern::Random,
+            AccessPattern::Sequential,
+            AccessPattern::Hot,
+        ] {
+            let requests = |seed| {
+                let mut pattern = Pattern::new(access, MIX, 77, 8, seed);
                 (0..2000).map(|_| pattern.next()).collect::<Vec<_>>()
             };
-            assert_eq!(wishes(3), wishes(3));
-            let inside = |w: &Wish| {
+            assert_eq!(requests(3), requests(3));
+            let inside = |w: &Request| {
                 w.range()
                     .is_none_or(|r| r.end().0 <= 77 && r.blocks().0 <= 8)
             };
-            assert!(wishes(3).iter().all(inside), "{place:?}");
-            assert!(wishes(3).contains(&Wish::Flush));
+            assert!(requests(3).iter().all(inside), "{access:?}");
+            assert!(requests(3).contains(&Request::Flush));
         }
     }
 
@@ -150,11 +160,11 @@ mod test {
             flush_every: 0,
             ..MIX
         };
-        let mut pattern = Pattern::new(Where::Sequential, mix, 70, 32, 1);
+        let mut pattern = Pattern::new(AccessPattern::Sequential, mix, 70, 32, 1);
         let starts = [(0, 32), (32, 32), (64, 6), (0, 32)];
         for (start, blocks) in starts {
             let range = BlockRange::new(Lba(start), Blocks(blocks)).unwrap();
-            assert_eq!(pattern.next(), Wish::Read(range));
+            assert_eq!(pattern.next(), Request::Read(range));
         }
     }
 }

@@ -5,12 +5,12 @@ use anyhow::{Context, Result, bail};
 use serde_json::json;
 use shardmap::units::{BLOCK_BYTES, BlockRange, Blocks, EXTENT_BLOCKS, Lba, ShardIndex, VolumeId};
 use std::process::ExitCode;
-use store::{Examined, SliceState};
+use store::{OfflineStore, SliceState};
 use ubs_verify::Comparison;
 
 struct Replica {
     name: String,
-    store: Examined,
+    store: OfflineStore,
     slice: SliceState,
 }
 
@@ -19,7 +19,7 @@ pub(crate) fn compare(options: &Compare, output: Output) -> Result<ExitCode> {
     let mut replicas = Vec::new();
     for path in &options.stores {
         let name = path.display().to_string();
-        let store = Examined::open(path)?;
+        let store = OfflineStore::open(path)?;
         let slice = store.slices().find(|s| s.spec.volume == volume);
         let Some(slice) = slice else {
             eprintln!("{name}: has no slice of volume {volume}");
@@ -27,7 +27,7 @@ pub(crate) fn compare(options: &Compare, output: Output) -> Result<ExitCode> {
         };
         replicas.push(Replica { name, store, slice });
     }
-    let (trusted, stale) = sort_out(replicas);
+    let (trusted, stale) = partition_in_sync(replicas);
     for replica in &stale {
         eprintln!("{}: not in sync, not compared", replica.name);
     }
@@ -44,7 +44,7 @@ pub(crate) fn compare(options: &Compare, output: Output) -> Result<ExitCode> {
 }
 
 /// Splits the replicas into those that are complete and in sync according to the newest membership stamp, and the rest.
-fn sort_out(replicas: Vec<Replica>) -> (Vec<Replica>, Vec<Replica>) {
+fn partition_in_sync(replicas: Vec<Replica>) -> (Vec<Replica>, Vec<Replica>) {
     let newest = replicas.iter().map(|r| r.slice.stamp).max_by_key(|s| s.seq);
     let Some(newest) = newest else {
         return (replicas, Vec::new());
@@ -89,7 +89,7 @@ fn show(comparison: &Comparison<String>, replicas: &[Replica], output: Output) {
     let (compared, differing) = (comparison.blocks_compared, comparison.blocks_differing);
     let rows = comparison.first.iter().flat_map(|d| {
         let lba = d.lba.0;
-        d.held
+        d.contents
             .iter()
             .map(move |(name, content)| (lba, name, content.to_string()))
     });

@@ -9,7 +9,7 @@ use tabled::settings::Style;
 use ubs_verify::{OpId, Verdict, VerdictKind};
 
 /// The number of messages that are stored for wrong blocks, and for IO errors. Further ones are only counted.
-const SENTENCES_MAX: usize = 16;
+const MESSAGES_MAX: usize = 16;
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Report {
@@ -21,24 +21,24 @@ pub(crate) struct Report {
     pub(crate) io_errors: u64,
     pub(crate) longest_io: Duration,
     pub(crate) longest_gap: Duration,
-    pub(crate) obeyed: Vec<OpId>,
+    pub(crate) fencing_violations: Vec<OpId>,
     verdicts: [u64; VerdictKind::ALL.len()],
     wrong: Vec<String>,
     errors: Vec<String>,
 }
 
 impl Report {
-    pub(crate) fn judged(&mut self, lba: u64, verdict: &Verdict) {
+    pub(crate) fn record_verdict(&mut self, lba: u64, verdict: &Verdict) {
         let at = VerdictKind::ALL.iter().position(|k| *k == verdict.kind);
         self.verdicts[at.expect("all kinds")] += 1;
-        if !verdict.is_legal() && self.wrong.len() < SENTENCES_MAX {
+        if !verdict.is_legal() && self.wrong.len() < MESSAGES_MAX {
             self.wrong.push(format!("lba {lba}: {verdict}"));
         }
     }
 
-    pub(crate) fn failed(&mut self, what: String) {
+    pub(crate) fn record_io_error(&mut self, what: String) {
         self.io_errors += 1;
-        if self.errors.len() < SENTENCES_MAX {
+        if self.errors.len() < MESSAGES_MAX {
             self.errors.push(what);
         }
     }
@@ -49,7 +49,7 @@ impl Report {
     }
 
     pub(crate) fn exit_code(&self) -> ExitCode {
-        if self.wrong_blocks() > 0 || !self.obeyed.is_empty() {
+        if self.wrong_blocks() > 0 || !self.fencing_violations.is_empty() {
             ExitCode::from(1)
         } else if self.io_errors > 0 {
             ExitCode::from(3)
@@ -94,8 +94,12 @@ impl Report {
         counts.insert("wrongBlocks".to_owned(), self.wrong_blocks().into());
         counts.insert("wrong".to_owned(), json!(self.wrong));
         counts.insert("errors".to_owned(), json!(self.errors));
-        let obeyed: Vec<String> = self.obeyed.iter().map(OpId::to_string).collect();
-        counts.insert("fencedButObeyed".to_owned(), json!(obeyed));
+        let fencing_violations: Vec<String> = self
+            .fencing_violations
+            .iter()
+            .map(OpId::to_string)
+            .collect();
+        counts.insert("fencedButObeyed".to_owned(), json!(fencing_violations));
         counts.into()
     }
 
@@ -121,7 +125,7 @@ impl Report {
             text.push_str(line);
             text.push('\n');
         }
-        for op in &self.obeyed {
+        for op in &self.fencing_violations {
             text.push_str(&format!(
                 "{op} was issued after its writer was fenced, and succeeded\n"
             ));

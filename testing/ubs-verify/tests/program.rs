@@ -29,7 +29,7 @@ fn report(output: &Output) -> serde_json::Value {
     let text = String::from_utf8_lossy(&output.stdout);
     let documents = serde_json::Deserializer::from_str(&text).into_iter();
     let last = documents.last().expect("a report");
-    last.unwrap_or_else(|why| panic!("{why}: {text}"))
+    last.unwrap_or_else(|reason| panic!("{reason}: {text}"))
 }
 
 fn device() -> tempfile::TempDir {
@@ -129,7 +129,7 @@ fn swapped_and_corrupt_blocks_are_reported() {
 #[test]
 fn a_command_that_cannot_run_reports_the_reason() {
     let dir = device();
-    for (arguments, why) in [
+    for (arguments, reason) in [
         (
             &["check", "dev", "--journal", "none"][..],
             "cannot be read back",
@@ -143,7 +143,7 @@ fn a_command_that_cannot_run_reports_the_reason() {
         let seen = verify(dir.path(), arguments);
         let text = String::from_utf8_lossy(&seen.stderr).into_owned();
         assert!(
-            code(&seen) == 2 && text.contains(why),
+            code(&seen) == 2 && text.contains(reason),
             "{arguments:?}: {text}"
         );
     }

@@ -18,10 +18,10 @@ pub fn command_line(program: &Command) -> Lines {
 }
 
 /// Parses the line of a subcommand into the subcommand's path and its required arguments.
-pub(crate) fn needs(line: &str) -> Option<(&str, BTreeSet<&str>)> {
-    let (who, what) = line.split_once(NEEDS)?;
+pub(crate) fn parse_required(line: &str) -> Option<(&str, BTreeSet<&str>)> {
+    let (verb, what) = line.split_once(NEEDS)?;
     let what = what.split(' ').filter(|word| *word != NOTHING);
-    Some((who, what.collect()))
+    Some((verb, what.collect()))
 }
 
 fn add(command: &Command, path: &str, lines: &mut Lines) {
@@ -51,8 +51,8 @@ fn add(command: &Command, path: &str, lines: &mut Lines) {
 
 /// Returns all names of an option, or the position of a positional argument.
 fn names(arg: &Arg) -> Vec<String> {
-    if let Some(place) = arg.get_index() {
-        return vec![place.to_string()];
+    if let Some(position) = arg.get_index() {
+        return vec![position.to_string()];
     }
     let long = arg
         .get_long()

@@ -6,11 +6,11 @@ use toml::{Table, Value};
 /// Checks that a program accepts `file`, a configuration in this crate's directory. `print` must load the file as the
 /// program does, and return the effective configuration with all defaults.
 #[track_caller]
-pub fn keep_configuration(file: &str, print: impl FnOnce(&Path) -> Result<String, String>) {
+pub fn assert_config_accepted(file: &str, print: impl FnOnce(&Path) -> Result<String, String>) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(file);
-    let printed = print(&path).unwrap_or_else(|why| {
+    let printed = print(&path).unwrap_or_else(|reason| {
         panic!(
-            "a configuration with the keys of earlier releases is refused:\n  {why}\n\
+            "a configuration with the keys of earlier releases is refused:\n  {reason}\n\
              Existing installations have such files. Keep accepting the key, as an alias if it \
              was renamed."
         )

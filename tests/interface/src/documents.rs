@@ -18,7 +18,7 @@ pub fn keys(verb: &str, document: &Value) -> Lines {
     lines
 }
 
-fn add(value: &Value, path: &str, tell: &mut impl FnMut(String)) {
+fn add(value: &Value, path: &str, emit: &mut impl FnMut(String)) {
     let kind = match value {
         Value::Null => "?",
         Value::Bool(_) => "yes or no",
@@ -27,7 +27,7 @@ fn add(value: &Value, path: &str, tell: &mut impl FnMut(String)) {
         Value::Array(items) => {
             items
                 .iter()
-                .for_each(|item| add(item, &format!("{path}[]"), tell));
+                .for_each(|item| add(item, &format!("{path}[]"), emit));
             "list"
         }
         Value::Object(fields) => {
@@ -35,13 +35,13 @@ fn add(value: &Value, path: &str, tell: &mut impl FnMut(String)) {
                 .iter()
                 .any(|name| path.ends_with(&format!(".{name}")));
             for (key, value) in fields.iter().filter(|_| !is_table) {
-                add(value, &format!("{path}.{key}"), tell);
+                add(value, &format!("{path}.{key}"), emit);
             }
             "object"
         }
     };
     if !path.is_empty() {
-        tell(format!("{path} {kind}"));
+        emit(format!("{path} {kind}"));
     }
 }
 

@@ -3,7 +3,7 @@
 use crate::Lines;
 
 /// Labels whose values are part of the interface. The values of other labels are data.
-const WORDS: [&str; 2] = ["kind", "program"];
+const ENUM_LABELS: [&str; 2] = ["kind", "program"];
 
 /// Returns one line per metric of an OpenMetrics response, with the program, the metric's name and its labels.
 pub fn metrics(program: &str, text: &str) -> Lines {
@@ -20,7 +20,7 @@ fn without_data(name: &str) -> String {
     };
     // None of our label values contains a comma.
     let labels = labels.split(',').map(|label| match label.split_once('=') {
-        Some((key, _)) if !WORDS.contains(&key) => key,
+        Some((key, _)) if !ENUM_LABELS.contains(&key) => key,
         _ => label,
     });
     let mut labels: Vec<&str> = labels.collect();

@@ -1,6 +1,6 @@
 //! Checks the wire compatibility of the Cap'n Proto schemas: released fields keep their names, ordinals and types.
 
-use crate::{Lines, keep};
+use crate::{Lines, assert_compatible};
 use capnp::message::ReaderOptions;
 use capnp::schema_capnp::{code_generator_request, field, node, type_};
 use capnp::serialize;
@@ -13,12 +13,12 @@ type Names = BTreeMap<u64, String>;
 
 #[test]
 fn the_interface_keeps_the_schema() {
-    keep("schema.txt", &compile("control.capnp"));
+    assert_compatible("schema.txt", &compile("control.capnp"));
 }
 
 #[test]
 fn the_interface_keeps_the_schema_of_the_host_socket() {
-    keep("schema-host.txt", &compile("host.capnp"));
+    assert_compatible("schema-host.txt", &compile("host.capnp"));
 }
 
 fn compile(schema: &str) -> Lines {
@@ -76,7 +76,7 @@ fn lines(request: code_generator_request::Reader<'_>) -> capnp::Result<Lines> {
 
 /// Returns a field's name, ordinal and type, and its discriminant if it is a member of a union.
 fn describe(field: field::Reader<'_>, names: &Names) -> capnp::Result<String> {
-    let place = match field.get_ordinal().which()? {
+    let ordinal = match field.get_ordinal().which()? {
         field::ordinal::Explicit(number) => format!(" @{number}"),
         field::ordinal::Implicit(()) => String::new(),
     };
@@ -89,7 +89,7 @@ fn describe(field: field::Reader<'_>, names: &Names) -> capnp::Result<String> {
         number => format!(", case {number}"),
     };
     let name = field.get_name()?.to_str()?;
-    Ok(format!("{name}{place}: {kind}{case}"))
+    Ok(format!("{name}{ordinal}: {kind}{case}"))
 }
 
 fn type_name(of: type_::Reader<'_>, names: &Names) -> capnp::Result<String> {

@@ -52,7 +52,7 @@ const TOOLS: &[&str] = &[
     "xargs",
 ];
 /// Tools that are included if the host has them. A script that needs one declares `tool=NAME`.
-const TOOLS_IF_THERE: &[&str] = &[
+const OPTIONAL_TOOLS: &[&str] = &[
     "bash",
     "dmsetup",
     "findmnt",
@@ -121,8 +121,8 @@ pub fn build(kernel: &Kernel, spec: &Spec, work: &Path, image: &Path) -> Result<
     for program in &spec.programs {
         tree.add_program(program)?;
     }
-    for placed in &spec.files {
-        tree.add_file(&placed.source, &placed.target)?;
+    for file in &spec.files {
+        tree.add_file(&file.source, &file.target)?;
     }
     tree.add_modules(kernel, spec)?;
     tree.write("usr/lib/ubs/agent.sh", AGENT, 0o755)?;
@@ -223,18 +223,18 @@ impl Tree {
     }
 
     /// Returns the host path for a file of the guest, and creates its parent directory.
-    fn place(&self, at: impl AsRef<Path>) -> Result<PathBuf> {
+    fn host_path(&self, at: impl AsRef<Path>) -> Result<PathBuf> {
         let at = at.as_ref();
-        let place = inside(&self.root, at)?;
-        let parent = place
+        let host_path = resolve_in_root(&self.root, at)?;
+        let parent = host_path
             .parent()
             .with_context(|| format!("{} has no parent directory", at.display()))?;
         fs::create_dir_all(parent)?;
-        Ok(place)
+        Ok(host_path)
     }
 
     fn write(&self, at: &str, text: &str, mode: u32) -> Result<()> {
-        let path = self.place(at)?;
+        let path = self.host_path(at)?;
         fs::write(&path, text)?;
         fs::set_permissions(&path, fs::Permissions::from_mode(mode))?;
         Ok(())
@@ -248,7 +248,7 @@ impl Tree {
         for name in required {
             self.add_elf(&tool(name)?, &format!("usr/sbin/{name}"), false)?;
         }
-        for name in TOOLS_IF_THERE {
+        for name in OPTIONAL_TOOLS {
             if let Some(path) = find_program(name) {
                 self.add_elf(&path, &format!("usr/sbin/{name}"), false)?;
             }
@@ -285,14 +285,14 @@ impl Tree {
     }
 
     fn add_file(&mut self, source: &Path, target: &str) -> Result<()> {
-        let to = self.place(target)?;
+        let to = self.host_path(target)?;
         fs::copy(source, &to).with_context(|| format!("cannot copy {}", source.display()))?;
         Ok(())
     }
 
     /// Copies an executable and the shared libraries that it loads. `strip` removes its symbols.
     fn add_elf(&mut self, source: &Path, at: &str, strip: bool) -> Result<()> {
-        let to = self.place(at)?;
+        let to = self.host_path(at)?;
         let head = fs::read(source).with_context(|| format!("cannot read {}", source.display()))?;
         if strip && head.starts_with(b"\x7fELF") {
             output(Command::new("strip").arg("-o").arg(&to).arg(source))?;
@@ -304,10 +304,10 @@ impl Tree {
             if !self.libraries.insert(library.clone()) {
                 continue;
             }
-            let place = self.place(&library)?;
+            let host_path = self.host_path(&library)?;
             // A Debian guest keeps its own libraries, which are compatible with each other.
-            if !place.exists() {
-                fs::copy(&library, &place)
+            if !host_path.exists() {
+                fs::copy(&library, &host_path)
                     .with_context(|| format!("cannot copy {}", library.display()))?;
             }
         }
@@ -333,8 +333,8 @@ impl Tree {
             files.extend(module_files(kernel, name)?);
         }
         for file in &files {
-            let inside = file.strip_prefix(kernel.modules())?;
-            unpack_module(file, &to.join(inside))?;
+            let relative = file.strip_prefix(kernel.modules())?;
+            unpack_module(file, &to.join(relative))?;
         }
         output(
             Command::new("depmod")
@@ -351,7 +351,7 @@ const LINKS_MAX: usize = 40;
 
 /// Resolves the guest path `at` to a host path. Symbolic links resolve inside `root`, as they will in the guest. Debian
 /// has absolute links, including the one to the dynamic loader, and following them would overwrite host files.
-fn inside(root: &Path, at: &Path) -> Result<PathBuf> {
+fn resolve_in_root(root: &Path, at: &Path) -> Result<PathBuf> {
     let parts = |path: &Path| -> Vec<OsString> {
         let named = |c: &Component<'_>| matches!(c, Component::Normal(_) | Component::ParentDir);
         let parts = path.components().filter(named);
@@ -510,9 +510,9 @@ fn tree_bytes(dir: &Path) -> Result<u64> {
     let mut sum = 0;
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
-        let facts = entry.metadata()?;
-        sum += 4096 + facts.len().next_multiple_of(4096);
-        if facts.is_dir() {
+        let metadata = entry.metadata()?;
+        sum += 4096 + metadata.len().next_multiple_of(4096);
+        if metadata.is_dir() {
             sum += tree_bytes(&entry.path())?;
         }
     }
@@ -551,15 +551,15 @@ mod test {
         ] {
             symlink(target, root.join(link)).expect("a link");
         }
-        for (at, place) in [
+        for (at, host_path) in [
             ("/lib64/ld.so", "usr/lib/x86/ld.so"),
             ("usr/up/new/file", "run/new/file"),
             ("/../etc/passwd", "etc/passwd"),
         ] {
-            let found = inside(root, Path::new(at)).expect("the path resolves");
-            assert_eq!(found, root.join(place), "{at}");
+            let found = resolve_in_root(root, Path::new(at)).expect("the path resolves");
+            assert_eq!(found, root.join(host_path), "{at}");
         }
-        assert!(inside(root, Path::new("/round/file")).is_err());
+        assert!(resolve_in_root(root, Path::new("/round/file")).is_err());
     }
 
     #[test]

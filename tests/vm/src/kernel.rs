@@ -59,7 +59,7 @@ pub fn resolve(suite: Suite) -> Result<Kernel> {
         .and_then(|release| cache.fetch(&release))
     {
         Ok(kernel) => return Ok(kernel),
-        Err(why) => why,
+        Err(reason) => reason,
     };
     let kernel = cache.newest_cached().with_context(|| {
         format!(
@@ -141,7 +141,7 @@ impl Cache {
                 "APT::Update::Error-Mode=any",
             ])) {
                 Ok(_) => return Ok(fs::write(&stamp, mirror)?),
-                Err(why) => last = Some(why),
+                Err(reason) => last = Some(reason),
             }
         }
         Err(last.context("the host's apt sources contain no Debian mirror")?)
@@ -206,7 +206,7 @@ impl Cache {
             apt.args(["-q", "download"]).args(names).current_dir(to);
             match output(&mut apt) {
                 Ok(_) => return Ok(()),
-                Err(why) => last = Some(why),
+                Err(reason) => last = Some(reason),
             }
         }
         Err(last.context("no download attempt was made")?)
@@ -247,10 +247,10 @@ pub(crate) fn unpack_debs(from: &Path, root: &Path) -> Result<()> {
 /// Unpacks a kernel's packages, and gives old and new packaging the same layout.
 fn unpack(from: &Path, root: &Path, release: &str) -> Result<()> {
     unpack_debs(from, root)?;
-    let old_place = root.join("lib/modules");
-    if old_place.exists() {
+    let old_path = root.join("lib/modules");
+    if old_path.exists() {
         fs::create_dir_all(root.join("usr/lib"))?;
-        fs::rename(old_place, root.join("usr/lib/modules"))?;
+        fs::rename(old_path, root.join("usr/lib/modules"))?;
     }
     let modules = root.join("usr/lib/modules").join(release);
     ensure!(

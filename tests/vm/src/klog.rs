@@ -1,7 +1,7 @@
 //! Scans the guest's kernel log for panics, warnings and hung tasks. Such a line fails the test.
 
 /// Prefixes of kernel messages after which the guest's results cannot be trusted.
-const COMPLAINTS: &[&str] = &[
+const KERNEL_ERRORS: &[&str] = &[
     "Kernel panic",
     "kernel BUG at",
     "BUG: ",
@@ -17,16 +17,16 @@ const COMPLAINTS: &[&str] = &[
 ];
 
 /// Hung task messages. They begin with the task's name, so they are matched anywhere in the line.
-const COMPLAINTS_ANYWHERE: &[&str] =
+const KERNEL_ERRORS_ANYWHERE: &[&str] =
     &["blocked for more than", "blocked in I/O wait for more than"];
 
 /// Returns the lines of a kernel log (console or `dmesg`) that fail a test.
-pub fn complaints(log: &str) -> Vec<&str> {
+pub fn kernel_errors(log: &str) -> Vec<&str> {
     log.lines()
         .filter(|line| {
             let message = message_of(line);
-            COMPLAINTS.iter().any(|c| message.starts_with(c))
-                || COMPLAINTS_ANYWHERE.iter().any(|c| message.contains(c))
+            KERNEL_ERRORS.iter().any(|c| message.starts_with(c))
+                || KERNEL_ERRORS_ANYWHERE.iter().any(|c| message.contains(c))
         })
         .collect()
 }
@@ -47,7 +47,7 @@ fn message_of(line: &str) -> &str {
 
 #[cfg(test)]
 mod test {
-    use super::complaints;
+    use super::kernel_errors;
 
     #[test]
     fn kernel_errors_are_found_with_or_without_a_timestamp() {
@@ -59,7 +59,7 @@ mod test {
             "[  9.1][  T123] watchdog: BUG: soft lockup - CPU#0 stuck for 26s!",
             "[  1.0] Oops: Oops: 0000 [#1] SMP",
         ] {
-            assert_eq!(complaints(line).len(), 1, "{line}");
+            assert_eq!(kernel_errors(line).len(), 1, "{line}");
         }
     }
 
@@ -67,6 +67,6 @@ mod test {
     fn ordinary_messages_are_not_reported() {
         let log = "[    0.1] Linux version 7.0\n[ 1.0] ublk: debug: no WARNING: here\n\
                    [    2.0] nvme nvme1: creating 2 I/O queues.\nDEBUG: fine\n";
-        assert_eq!(complaints(log), Vec::<&str>::new());
+        assert_eq!(kernel_errors(log), Vec::<&str>::new());
     }
 }

@@ -7,18 +7,18 @@ use std::time::Duration;
 use anyhow::{Result, bail};
 use clap::{Args, Parser, Subcommand};
 use vmtest::script::{self, Script};
-use vmtest::spec::{Placed, parse_size};
+use vmtest::spec::{GuestFile, parse_size};
 use vmtest::{Disk, Spec, Vm, kernel};
 
 #[derive(Debug, Parser)]
 #[command(about = "Runs scripts and programs on a real kernel inside QEMU")]
 struct Cli {
     #[command(subcommand)]
-    command: What,
+    command: Verb,
 }
 
 #[derive(Debug, Subcommand)]
-enum What {
+enum Verb {
     /// Boot a guest and run the scripts in order. Exits with 0 if all of them pass.
     Run(Box<Run>),
     /// Download the kernel if needed, and print its release and path.
@@ -35,7 +35,7 @@ struct Run {
     bin: Vec<PathBuf>,
     /// Copy this file to the guest.
     #[arg(long, value_name = "SRC:DST", num_args = 1..)]
-    file: Vec<Placed>,
+    file: Vec<GuestFile>,
     /// Add a data disk: SIZE[,serial=NAME][,block=4096][,file=PATH].
     #[arg(long, num_args = 1..)]
     disk: Vec<Disk>,
@@ -63,11 +63,11 @@ struct Run {
 
 fn main() -> ExitCode {
     let done = match Cli::parse().command {
-        What::Run(run) => run_scripts(*run),
-        What::Kernel => show_kernel(),
+        Verb::Run(run) => run_scripts(*run),
+        Verb::Kernel => show_kernel(),
     };
-    done.unwrap_or_else(|why| {
-        eprintln!("vmtest: {why:#}");
+    done.unwrap_or_else(|reason| {
+        eprintln!("vmtest: {reason:#}");
         ExitCode::from(2)
     })
 }
@@ -79,8 +79,8 @@ fn show_kernel() -> Result<ExitCode> {
 }
 
 fn run_scripts(run: Run) -> Result<ExitCode> {
-    if let Some(why) = vmtest::missing_programs() {
-        bail!("{why}");
+    if let Some(reason) = vmtest::missing_programs() {
+        bail!("{reason}");
     }
     let load = |path: &PathBuf| Script::load(path, &run.workspace);
     let scripts = run.script.iter().map(load).collect::<Result<Vec<_>>>()?;
@@ -126,7 +126,7 @@ fn run_scripts(run: Run) -> Result<ExitCode> {
         if !seen.passed() {
             eprintln!("--- kernel log of {} ---\n{}", script.name, seen.kernel_log);
         }
-        for line in &seen.complaints {
+        for line in &seen.kernel_errors {
             eprintln!("vm: kernel error: {line}");
         }
         let word = if seen.passed() { "ok" } else { "FAILED" };

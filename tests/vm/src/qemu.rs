@@ -78,7 +78,7 @@ pub(crate) struct Files {
 
 impl Files {
     pub(crate) fn in_folder(dir: &Path, spec: &Spec) -> Self {
-        let place = |d: &crate::spec::Disk| dir.join(format!("disk-{}.raw", d.serial));
+        let default_path = |d: &crate::spec::Disk| dir.join(format!("disk-{}.raw", d.serial));
         Self {
             root_image: spec
                 .root_image
@@ -87,7 +87,7 @@ impl Files {
             disks: spec
                 .disks
                 .iter()
-                .map(|d| d.file.clone().unwrap_or_else(|| place(d)))
+                .map(|d| d.file.clone().unwrap_or_else(|| default_path(d)))
                 .collect(),
             streams: spec
                 .streams
@@ -141,7 +141,7 @@ impl Drop for Qemu {
     fn drop(&mut self) {
         match pidfd_send_signal(&self.pidfd, Signal::KILL) {
             Ok(()) | Err(Errno::SRCH) => {} // SRCH: it has already exited
-            Err(why) => eprintln!("vm: cannot kill QEMU: {why}"),
+            Err(reason) => eprintln!("vm: cannot kill QEMU: {reason}"),
         }
         if let Some(reaper) = self.reaper.take() {
             drop(reaper.join());
@@ -162,7 +162,7 @@ fn reap(
             // Wake an accept that still waits for the QEMU that has exited. Without a listener this fails harmlessly.
             drop(UnixStream::connect(control));
         }
-        Err(why) => drop(started.send(Err(why))),
+        Err(reason) => drop(started.send(Err(reason))),
     }
 }
 

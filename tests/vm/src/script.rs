@@ -56,13 +56,13 @@ pub struct Script {
 /// The line that separates two parts of a script.
 const CUT: &str = "# vm: cut\n";
 /// Environment variables of the host with this prefix are exported to scripts.
-const PASSED_ON: &str = "UBS_TEST_";
+const EXPORTED_PREFIX: &str = "UBS_TEST_";
 
 impl Script {
     /// Splits the script at its power cuts. A script without a cut has one part.
     pub fn parts(&self) -> Vec<String> {
         let variables: String = std::env::vars()
-            .filter(|(name, _)| name.starts_with(PASSED_ON))
+            .filter(|(name, _)| name.starts_with(EXPORTED_PREFIX))
             .map(|(name, value)| format!("export {name}='{}'\n", value.replace('\'', "")))
             .collect();
         let parts = self.text.split(CUT);

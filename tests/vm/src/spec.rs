@@ -83,13 +83,13 @@ pub fn parse_size(text: &str) -> Result<u64> {
 
 /// A host file and its destination in the guest.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Placed {
+pub struct GuestFile {
     pub source: PathBuf,
     /// Absolute path in the guest.
     pub target: String,
 }
 
-impl FromStr for Placed {
+impl FromStr for GuestFile {
     type Err = anyhow::Error;
 
     /// Parses `SOURCE:/TARGET`.
@@ -113,7 +113,7 @@ pub struct Spec {
     pub root_image: Option<PathBuf>,
     /// Our programs. They are stripped and copied to `/usr/bin` under their file names, with their libraries.
     pub programs: Vec<PathBuf>,
-    pub files: Vec<Placed>,
+    pub files: Vec<GuestFile>,
     /// Host tools to include in addition to the default ones. A missing tool is an error.
     pub tools: Vec<String>,
     /// Kernel modules to include in addition to the default ones. An unknown module is an error.
@@ -228,9 +228,9 @@ mod test {
 
     #[test]
     fn a_placed_file_needs_an_absolute_target() {
-        assert!("a.toml:/etc/a.toml".parse::<Placed>().is_ok());
+        assert!("a.toml:/etc/a.toml".parse::<GuestFile>().is_ok());
         for bad in ["a.toml", "a.toml:etc/a.toml", ":/etc/a"] {
-            assert!(bad.parse::<Placed>().is_err(), "{bad:?} was accepted");
+            assert!(bad.parse::<GuestFile>().is_err(), "{bad:?} was accepted");
         }
     }
 }

@@ -12,9 +12,9 @@ use crate::kernel::{cache_home, output, unpack_debs};
 /// Looks for a program in the PATH, and then in the system directories.
 pub(crate) fn find_program(name: &str) -> Option<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let beside = ["/usr/sbin", "/sbin", "/usr/bin", "/bin"].map(PathBuf::from);
+    let system_dirs = ["/usr/sbin", "/sbin", "/usr/bin", "/bin"].map(PathBuf::from);
     std::env::split_paths(&path)
-        .chain(beside)
+        .chain(system_dirs)
         .map(|dir| dir.join(name))
         .find(|p| fs::metadata(p).is_ok_and(|m| m.is_file() && m.permissions().mode() & 0o111 != 0))
 }
@@ -41,15 +41,15 @@ pub(crate) fn tool(name: &str) -> Result<PathBuf> {
 
 /// Builds a tool from crates.io, in the same cache as the S3 servers of `tests/conform/s3.sh`.
 fn built_tool(name: &str, published: &str, features: &str) -> Result<PathBuf> {
-    let place = cache_home()?.join("ublkstor/s3");
-    let program = place.join("bin").join(name);
+    let root = cache_home()?.join("ublkstor/s3");
+    let program = root.join("bin").join(name);
     if !program.exists() {
         eprintln!("vm: building {published} (once)");
         let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
         let mut install = Command::new(cargo);
         install.args(["install", "-q", "--locked", "--features", features]);
-        install.arg("--root").arg(&place);
-        install.arg("--target-dir").arg(place.join("build"));
+        install.arg("--root").arg(&root);
+        install.arg("--target-dir").arg(root.join("build"));
         output(install.arg(published))
             .with_context(|| format!("{name} is not installed, and cannot be built"))?;
     }
@@ -60,8 +60,8 @@ fn built_tool(name: &str, published: &str, features: &str) -> Result<PathBuf> {
 fn unpacked_tool(name: &str, package: &str) -> Result<PathBuf> {
     let cache = cache_home()?.join("ublkstor/vm/tools");
     fs::create_dir_all(&cache)?;
-    let place = cache.join(package);
-    if !place.exists() {
+    let root = cache.join(package);
+    if !root.exists() {
         let work = tempfile::tempdir_in(&cache)?;
         output(
             Command::new("apt-get")
@@ -73,12 +73,12 @@ fn unpacked_tool(name: &str, package: &str) -> Result<PathBuf> {
         })?;
         let unpacked = work.path().join("root");
         unpack_debs(work.path(), &unpacked)?;
-        if let Err(why) = fs::rename(&unpacked, &place) {
-            ensure!(place.exists(), "cannot cache {package}: {why}"); // a concurrent run cached it first
+        if let Err(reason) = fs::rename(&unpacked, &root) {
+            ensure!(root.exists(), "cannot cache {package}: {reason}"); // a concurrent run cached it first
         }
     }
-    let places = ["usr/sbin", "sbin", "usr/bin", "bin"].map(|dir| place.join(dir).join(name));
-    places
+    let candidates = ["usr/sbin", "sbin", "usr/bin", "bin"].map(|dir| root.join(dir).join(name));
+    candidates
         .into_iter()
         .find(|p| p.is_file())
         .with_context(|| format!("package {package} does not contain {name}"))

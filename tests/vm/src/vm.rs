@@ -12,7 +12,7 @@ use tempfile::TempDir;
 
 use crate::kernel::Kernel;
 use crate::qemu::{Accel, Files, Qemu};
-use crate::spec::{Placed, Spec};
+use crate::spec::{GuestFile, Spec};
 use crate::{image, klog};
 
 /// A boot takes 10 s on a busy two-core machine. A guest that is not ready after this time is considered hung.
@@ -44,14 +44,14 @@ pub struct Outcome {
     /// What the kernel logged while the script ran.
     pub kernel_log: String,
     /// The lines of the kernel log that fail any test.
-    pub complaints: Vec<String>,
+    pub kernel_errors: Vec<String>,
     pub took: Duration,
 }
 
 impl Outcome {
     /// Returns true if the exit code is 0 and the kernel logged no error.
     pub fn passed(&self) -> bool {
-        self.status == 0 && self.complaints.is_empty()
+        self.status == 0 && self.kernel_errors.is_empty()
     }
 }
 
@@ -90,10 +90,10 @@ impl Vm {
         for (accel, limit) in attempts {
             match Self::boot_once(kernel, &spec, accel, limit * slower) {
                 Ok(vm) => return Ok(vm),
-                Err(Attempt::Useless(why)) => return Err(why),
-                Err(Attempt::Silent(why)) => {
-                    eprintln!("vm: the guest did not boot ({accel:?}): {why:#}");
-                    last = Some(why);
+                Err(BootError::Fatal(reason)) => return Err(reason),
+                Err(BootError::NoResponse(reason)) => {
+                    eprintln!("vm: the guest did not boot ({accel:?}): {reason:#}");
+                    last = Some(reason);
                 }
             }
         }
@@ -105,7 +105,7 @@ impl Vm {
         spec: &Spec,
         accel: Accel,
         limit: Duration,
-    ) -> Result<Self, Attempt> {
+    ) -> Result<Self, BootError> {
         let folder = tempfile::Builder::new().prefix("ubs-vm-").tempdir()?;
         let files = Files::in_folder(folder.path(), spec);
         if spec.root_image.is_none() {
@@ -135,7 +135,7 @@ impl Vm {
         };
         match vm.read_until(b"READY\n", Instant::now() + limit, false) {
             Ok(_) => Ok(vm),
-            Err(why) => Err(Attempt::Silent(vm.with_console(&why))),
+            Err(reason) => Err(BootError::NoResponse(vm.with_console(&reason))),
         }
     }
 
@@ -152,7 +152,7 @@ impl Vm {
     /// Returns the console log so far: the boot messages and all later kernel output.
     pub fn console(&self) -> String {
         fs::read(&self.files.console).map_or_else(
-            |why| format!("(no console log: {why})"),
+            |reason| format!("(no console log: {reason})"),
             |bytes| String::from_utf8_lossy(&bytes).into_owned(),
         )
     }
@@ -175,12 +175,12 @@ impl Vm {
         let result = self.exchange(script, &nonce, limit, deadline);
         let (status, output, kernel_log) = match result {
             Ok(parts) => parts,
-            Err(why) => {
+            Err(reason) => {
                 self.lost = true;
-                return Err(self.with_console(&why));
+                return Err(self.with_console(&reason));
             }
         };
-        let complaints = klog::complaints(&kernel_log)
+        let kernel_errors = klog::kernel_errors(&kernel_log)
             .into_iter()
             .map(str::to_owned)
             .collect();
@@ -188,7 +188,7 @@ impl Vm {
             status,
             output,
             kernel_log,
-            complaints,
+            kernel_errors,
             took: began.elapsed(),
         })
     }
@@ -203,11 +203,11 @@ impl Vm {
         let deadline = began + limit + GUEST_GRACE;
         self.send(script, "part", limit)?;
         let output = self.read_until(b"\n@", deadline, self.echo);
-        let output = output.map_err(|why| self.with_console(&why))?;
+        let output = output.map_err(|reason| self.with_console(&reason))?;
         let output = String::from_utf8_lossy(&output).into_owned();
         match self.read_until(b"\n", deadline, false)?.as_slice() {
             b"cut" => {}
-            b"reboot" => self.wait_for_the_end()?,
+            b"reboot" => self.wait_for_exit()?,
             _ => bail!("the script ended before it cut the power or rebooted: {output}"),
         }
         self.lost = true;
@@ -215,7 +215,7 @@ impl Vm {
     }
 
     /// Waits for QEMU to exit, which it does instead of rebooting the guest.
-    fn wait_for_the_end(&mut self) -> Result<()> {
+    fn wait_for_exit(&mut self) -> Result<()> {
         let deadline = Instant::now() + REBOOT_LIMIT;
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
@@ -223,14 +223,17 @@ impl Vm {
                 Ok(_) => {}
                 Err(RecvTimeoutError::Disconnected) => break,
                 Err(RecvTimeoutError::Timeout) => {
-                    let why = anyhow::anyhow!("the guest did not reboot in time");
-                    return Err(self.with_console(&why));
+                    let reason = anyhow::anyhow!("the guest did not reboot in time");
+                    return Err(self.with_console(&reason));
                 }
             }
         }
         let console = self.console();
-        let complaints = klog::complaints(&console);
-        ensure!(complaints.is_empty(), "before the reboot: {complaints:?}");
+        let kernel_errors = klog::kernel_errors(&console);
+        ensure!(
+            kernel_errors.is_empty(),
+            "before the reboot: {kernel_errors:?}"
+        );
         Ok(())
     }
 
@@ -304,25 +307,27 @@ impl Vm {
                 Ok(())
             }
             Err(RecvTimeoutError::Timeout) => {
-                bail!("the guest stopped responding; {}", self.said())
+                bail!("the guest stopped responding; {}", self.pending_output())
             }
-            Err(RecvTimeoutError::Disconnected) => bail!("the guest died; {}", self.said()),
+            Err(RecvTimeoutError::Disconnected) => {
+                bail!("the guest died; {}", self.pending_output())
+            }
         }
     }
 
-    fn said(&self) -> String {
+    fn pending_output(&self) -> String {
         format!(
             "its last output: {}",
             String::from_utf8_lossy(&self.pending)
         )
     }
 
-    fn with_console(&self, why: &anyhow::Error) -> anyhow::Error {
+    fn with_console(&self, reason: &anyhow::Error) -> anyhow::Error {
         let console = self.console();
         let lines: Vec<&str> = console.lines().collect();
         let tail = lines[lines.len().saturating_sub(CONSOLE_TAIL_LINES)..].join("\n");
         let stderr = fs::read_to_string(&self.files.stderr).unwrap_or_default();
-        anyhow::anyhow!("{why:#}\n--- console ---\n{tail}\n--- qemu ---\n{stderr}")
+        anyhow::anyhow!("{reason:#}\n--- console ---\n{tail}\n--- qemu ---\n{stderr}")
     }
 }
 
@@ -363,7 +368,7 @@ pub fn run_with_cuts(
         drop(vm);
         spec.files.retain(|f| !f.target.starts_with(STREAMS));
         for name in &spec.streams {
-            spec.files.push(Placed {
+            spec.files.push(GuestFile {
                 source: kept.path().join(name),
                 target: format!("{STREAMS}{name}"),
             });
@@ -377,15 +382,15 @@ pub fn run_with_cuts(
     Ok(seen)
 }
 
-/// Why a boot attempt failed. Only a `Silent` guest is worth another attempt.
-enum Attempt {
-    Silent(anyhow::Error),
-    Useless(anyhow::Error),
+/// Why a boot attempt failed. Only a `NoResponse` guest is worth another attempt.
+enum BootError {
+    NoResponse(anyhow::Error),
+    Fatal(anyhow::Error),
 }
 
-impl<E: Into<anyhow::Error>> From<E> for Attempt {
-    fn from(why: E) -> Self {
-        Self::Useless(why.into())
+impl<E: Into<anyhow::Error>> From<E> for BootError {
+    fn from(reason: E) -> Self {
+        Self::Fatal(reason.into())
     }
 }
 

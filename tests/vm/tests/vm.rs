@@ -23,8 +23,8 @@ fn main() {
     } else {
         usable_kernel()
     };
-    if let (Err(why), false) = (&kernel, arguments.list) {
-        println!("vm: {} scripts skipped: {why}", scripts.len());
+    if let (Err(reason), false) = (&kernel, arguments.list) {
+        println!("vm: {} scripts skipped: {reason}", scripts.len());
     }
     let ignored = !arguments.list && kernel.is_err() && !required();
     let shared = Arc::new(Mutex::new(None));
@@ -42,8 +42,9 @@ fn main() {
         .with_ignored_flag(ignored)
     });
     let mut trials: Vec<Trial> = trials.collect();
-    let judge = move || Ok(what_must_fail_fails(&kernel?).map_err(|why| format!("{why:#}"))?);
-    trials.push(Trial::test("harness_fails_what_must_fail", judge).with_ignored_flag(ignored));
+    let self_test =
+        move || Ok(what_must_fail_fails(&kernel?).map_err(|reason| format!("{reason:#}"))?);
+    trials.push(Trial::test("harness_fails_what_must_fail", self_test).with_ignored_flag(ignored));
     let conclusion = libtest_mimic::run(&arguments, trials);
     drop(shared.lock().map(|mut shared| shared.take())); // exit() drops nothing
     if let (false, late @ 1..) = (ignored, conclusion.num_ignored) {
@@ -83,10 +84,13 @@ fn what_must_fail_fails(kernel: &Kernel) -> anyhow::Result<()> {
         "a good script: {seen:?}"
     );
     let lost = vm.run("echo c > /proc/sysrq-trigger", 30 * second);
-    let told = lost.err().map(|why| format!("{why:#}")).unwrap_or_default();
+    let message = lost
+        .err()
+        .map(|reason| format!("{reason:#}"))
+        .unwrap_or_default();
     ensure!(
-        told.contains("Kernel panic") && vm.is_lost(),
-        "a panic: {told:?}"
+        message.contains("Kernel panic") && vm.is_lost(),
+        "a panic: {message:?}"
     );
     Ok(())
 }
@@ -100,7 +104,11 @@ fn required() -> bool {
 fn time_allowed() -> Option<Duration> {
     let seconds = std::env::var("UBS_VM_SECONDS").ok()?;
     let parsed = seconds.parse().map(Duration::from_secs);
-    Some(parsed.unwrap_or_else(|why| panic!("UBS_VM_SECONDS={seconds}: {why}; a number is needed")))
+    Some(
+        parsed.unwrap_or_else(|reason| {
+            panic!("UBS_VM_SECONDS={seconds}: {reason}; a number is needed")
+        }),
+    )
 }
 
 fn workspace() -> PathBuf {
@@ -111,15 +119,15 @@ fn workspace() -> PathBuf {
 fn load_scripts() -> Arc<Vec<Script>> {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("scripts");
     let mut scripts =
-        script::load_folder(&dir, &workspace()).unwrap_or_else(|why| panic!("{why:#}"));
+        script::load_folder(&dir, &workspace()).unwrap_or_else(|reason| panic!("{reason:#}"));
     scripts.sort_by(|a, b| (a.alone, &a.spec, &a.name).cmp(&(b.alone, &b.spec, &b.name)));
     Arc::new(scripts)
 }
 
 fn usable_kernel() -> Result<Kernel, String> {
     match vmtest::missing_programs() {
-        Some(why) => Err(why),
-        None => kernel::resolve(Suite::from_env()).map_err(|why| format!("{why:#}")),
+        Some(reason) => Err(reason),
+        None => kernel::resolve(Suite::from_env()).map_err(|reason| format!("{reason:#}")),
     }
 }
 
@@ -134,13 +142,13 @@ fn run(
 ) -> Result<(), Failed> {
     let seen = match script.parts().as_slice() {
         [whole] => {
-            let at_hand = shared
+            let reusable = shared
                 .as_ref()
                 .is_some_and(|(spec, vm)| *spec == script.spec && !vm.is_lost());
-            if script.alone || !at_hand {
+            if script.alone || !reusable {
                 *shared = None; // stop the previous guest before this one starts
                 let vm = Vm::boot(kernel, &spec_of(script, all)?);
-                let vm = vm.map_err(|why| format!("{why:#}"))?;
+                let vm = vm.map_err(|reason| format!("{reason:#}"))?;
                 *shared = Some((script.spec.clone(), vm));
             }
             let Some((_, vm)) = shared.as_mut() else {
@@ -154,17 +162,17 @@ fn run(
             vmtest::run_with_cuts(kernel, &spec, parts, script.limit, false)
         }
     };
-    let seen = seen.map_err(|why| format!("{why:#}"))?;
+    let seen = seen.map_err(|reason| format!("{reason:#}"))?;
     if script.alone || !seen.passed() {
         *shared = None; // a failed script may leave anything behind
     }
     if seen.passed() {
         return Ok(());
     }
-    let complaints = seen.complaints.join("\n");
+    let kernel_errors = seen.kernel_errors.join("\n");
     let (status, output, log) = (seen.status, &seen.output, &seen.kernel_log);
     Err(format!(
-        "exit code {status}\n{output}\n--- kernel ---\n{log}\n--- kernel errors ---\n{complaints}"
+        "exit code {status}\n{output}\n--- kernel ---\n{log}\n--- kernel errors ---\n{kernel_errors}"
     )
     .into())
 }
@@ -180,7 +188,7 @@ fn spec_of(script: &Script, all: &[Script]) -> Result<Spec, Failed> {
         .collect();
     let builds: Vec<_> = builds.into_iter().collect();
     let programs =
-        script::build_programs(&workspace(), &builds).map_err(|why| format!("{why:#}"))?;
+        script::build_programs(&workspace(), &builds).map_err(|reason| format!("{reason:#}"))?;
     Ok(Spec {
         programs,
         ..script.spec.clone()

@@ -1,7 +1,7 @@
 //! The reactor thread of clientd. It routes completions to the attached volumes and their devices, and exchanges
 //! messages with the control thread.
 
-use crate::bridge::{ControlSender, ToReactor};
+use crate::channels::{ControlSender, ToReactor};
 use crate::front_ends::FrontEnds;
 use crate::metrics;
 use host::AttachedVolumes;
@@ -9,26 +9,26 @@ use reactor::{App, Completion, Driver, Event, Mailbox, Token};
 use std::sync::Arc;
 
 /// The retry interval for messages that did not fit into the channel to the control thread.
-const ROOM_PAUSE_NS: u64 = 5_000_000;
+const RETRY_INTERVAL_NS: u64 = 5_000_000;
 
 /// The completion owner of the volumes' timers.
-pub(crate) const ROOM_VOLUMES: u8 = 1;
+pub(crate) const OWNER_VOLUMES: u8 = 1;
 /// The completion owner of the volumes' NVMe/TCP associations.
-pub(crate) const ROOM_INITIATOR: u8 = 2;
+pub(crate) const OWNER_INITIATOR: u8 = 2;
 /// The completion owner of the ublk devices. The token's index identifies the device.
-pub(crate) const ROOM_DISKS: u8 = 3;
+pub(crate) const OWNER_UBLK: u8 = 3;
 /// The completion owner of the control thread's doorbell.
-pub(crate) const ROOM_CONTROL: u8 = 4;
+pub(crate) const OWNER_CONTROL: u8 = 4;
 /// The completion owner of the NBD server.
-pub(crate) const ROOM_NBD: u8 = 5;
+pub(crate) const OWNER_NBD: u8 = 5;
 
-pub(crate) const CONTROL_TOKEN: Token = Token::of(ROOM_CONTROL);
+pub(crate) const CONTROL_TOKEN: Token = Token::of(OWNER_CONTROL);
 
 pub(crate) struct Clientd {
     requests: Arc<Mailbox<ToReactor>>,
     control: ControlSender,
     /// A timer is armed to retry the messages to the control thread.
-    looks_for_room: bool,
+    retry_armed: bool,
     attached: AttachedVolumes<FrontEnds>,
 }
 
@@ -42,7 +42,7 @@ impl Clientd {
         Self {
             requests,
             control,
-            looks_for_room: false,
+            retry_armed: false,
             attached,
         }
     }
@@ -50,7 +50,7 @@ impl Clientd {
     fn on_control(&mut self, io: &mut dyn Driver, message: ToReactor) {
         match message {
             ToReactor::Volume(volume, request) => self.attached.request(io, volume, request),
-            ToReactor::Wanted(volumes) => self.attached.front_mut().exports.set_wanted(&volumes),
+            ToReactor::Wanted(volumes) => self.attached.front_end_mut().nbd.set_wanted(&volumes),
             ToReactor::Metad(answer) => self.attached.on_metad(io, answer),
             ToReactor::Metrics(answer) => {
                 let registry = metrics::registry(self.attached.volumes(), io.counters());
@@ -59,7 +59,7 @@ impl Clientd {
         }
     }
 
-    fn tell(&mut self) {
+    fn send_notices(&mut self) {
         for notice in self.attached.take_notices() {
             self.control.send(notice);
         }
@@ -67,34 +67,34 @@ impl Clientd {
 
     /// Sends the queued messages to the control thread. If its channel is still full, arms a timer to retry.
     fn flush(&mut self, io: &mut dyn Driver) {
-        if !self.control.flush() && !self.looks_for_room {
-            self.looks_for_room = true;
-            io.arm(CONTROL_TOKEN, io.now_ns() + ROOM_PAUSE_NS);
+        if !self.control.flush() && !self.retry_armed {
+            self.retry_armed = true;
+            io.arm(CONTROL_TOKEN, io.now_ns() + RETRY_INTERVAL_NS);
         }
     }
 }
 
 impl App for Clientd {
     fn on_completion(&mut self, io: &mut dyn Driver, completion: Completion) {
-        match completion.token.room {
-            ROOM_VOLUMES | ROOM_INITIATOR => self.attached.on_completion(io, completion),
-            ROOM_DISKS | ROOM_NBD => self.attached.on_device_completion(io, completion),
-            ROOM_CONTROL if matches!(completion.event, Event::Timer(_)) => {
-                self.looks_for_room = false;
+        match completion.token.owner {
+            OWNER_VOLUMES | OWNER_INITIATOR => self.attached.on_completion(io, completion),
+            OWNER_UBLK | OWNER_NBD => self.attached.on_device_completion(io, completion),
+            OWNER_CONTROL if matches!(completion.event, Event::Timer(_)) => {
+                self.retry_armed = false;
             }
-            ROOM_CONTROL => {
+            OWNER_CONTROL => {
                 while let Some(message) = self.requests.recv() {
                     self.on_control(io, message);
                 }
             }
-            room => unreachable!("unknown completion owner {room}"),
+            owner => unreachable!("unknown completion owner {owner}"),
         }
-        self.tell();
+        self.send_notices();
     }
 
-    fn on_turn_end(&mut self, io: &mut dyn Driver) {
-        self.attached.on_turn_end(io);
-        self.tell();
+    fn on_iteration_end(&mut self, io: &mut dyn Driver) {
+        self.attached.on_iteration_end(io);
+        self.send_notices();
         self.flush(io);
     }
 

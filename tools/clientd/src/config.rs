@@ -3,7 +3,7 @@
 //! `make reference` copies the doc comments of the fields to `docs/reference/configuration.md`.
 
 use control_state::check_name;
-use daemon::config::{ArenaConfig, Config, Senseless, check_metrics_listen, check_spin};
+use daemon::config::{ArenaConfig, Config, InvalidValue, check_metrics_listen, check_spin};
 use input::Address;
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
@@ -45,28 +45,32 @@ pub(crate) struct ClientdConfig {
     pub(crate) paths: Paths,
     /// The timeouts and limits of each attached volume.
     #[serde(default)]
-    pub(crate) volume: VolumeKnobs,
+    pub(crate) volume: VolumeConfig,
     /// The block devices.
     #[serde(default)]
-    pub(crate) ublk: UblkKnobs,
+    pub(crate) ublk: UblkConfig,
     /// The NBD server.
     #[serde(default)]
     pub(crate) nbd: NbdConfig,
 }
 
 impl ClientdConfig {
-    fn check_paths_and_ports(&self) -> Result<(), Senseless> {
+    fn check_paths_and_ports(&self) -> Result<(), InvalidValue> {
         let socket = self.nbd_socket();
         if socket.file_name().is_none() || socket.as_os_str().len() > SOCKET_PATH_BYTES_MAX {
             let remedy = format!(
                 "use the path of a socket with at most {SOCKET_PATH_BYTES_MAX} bytes; the default is in runtime_dir"
             );
-            return Err(Senseless::new("nbd.socket", format!("{socket:?}"), &remedy));
+            return Err(InvalidValue::new(
+                "nbd.socket",
+                format!("{socket:?}"),
+                &remedy,
+            ));
         }
         if self.runtime_dir == self.data_dir {
             let remedy =
                 "it is the same as data_dir; use a separate directory that is emptied at reboot";
-            return Err(Senseless::new(
+            return Err(InvalidValue::new(
                 "runtime_dir",
                 self.runtime_dir.display(),
                 remedy,
@@ -125,7 +129,7 @@ impl Default for Paths {
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-pub(crate) struct VolumeKnobs {
+pub(crate) struct VolumeConfig {
     /// How long a store may be disconnected before the volume continues without it, 0 to 600 000.
     pub(crate) degrade_grace_ms: u64,
     /// How long an attach waits for stores, 100 to 600 000.
@@ -141,7 +145,7 @@ pub(crate) struct VolumeKnobs {
     pub(crate) stable_period_ms: u64,
 }
 
-impl Default for VolumeKnobs {
+impl Default for VolumeConfig {
     fn default() -> Self {
         let usual = VolumeOptions::default();
         Self {
@@ -154,7 +158,7 @@ impl Default for VolumeKnobs {
     }
 }
 
-impl VolumeKnobs {
+impl VolumeConfig {
     /// Converts the settings into the options of a volume.
     pub(crate) fn options(&self) -> VolumeOptions {
         VolumeOptions {
@@ -170,7 +174,7 @@ impl VolumeKnobs {
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-pub(crate) struct UblkKnobs {
+pub(crate) struct UblkConfig {
     /// With `false`, clientd needs no privileges and serves only [NBD](../operating/nbd.md). Detach all volumes before
     /// you change it.
     pub(crate) enabled: bool,
@@ -180,7 +184,7 @@ pub(crate) struct UblkKnobs {
     pub(crate) queue_depth: u16,
 }
 
-impl Default for UblkKnobs {
+impl Default for UblkConfig {
     fn default() -> Self {
         Self {
             enabled: true,
@@ -190,12 +194,12 @@ impl Default for UblkKnobs {
     }
 }
 
-impl UblkKnobs {
-    fn check(&self) -> Result<(), Senseless> {
+impl UblkConfig {
+    fn check(&self) -> Result<(), InvalidValue> {
         let [count_max, depth_max] = [ublk::limits::QUEUES_MAX, ublk::limits::QUEUE_DEPTH_MAX];
         if !(1..=count_max).contains(&self.queue_count) {
             let remedy = format!("use 1 to {count_max}");
-            return Err(Senseless::new(
+            return Err(InvalidValue::new(
                 "ublk.queue_count",
                 self.queue_count,
                 &remedy,
@@ -203,7 +207,7 @@ impl UblkKnobs {
         }
         if !(1..=depth_max).contains(&self.queue_depth) {
             let remedy = format!("use 1 to {depth_max}");
-            return Err(Senseless::new(
+            return Err(InvalidValue::new(
                 "ublk.queue_depth",
                 self.queue_depth,
                 &remedy,
@@ -217,7 +221,7 @@ impl UblkKnobs {
                 "that is {requests} requests, and a volume accepts at most {requests_max}; lower queue_depth or \
                  queue_count"
             );
-            return Err(Senseless::new("ublk.queue_depth", found, &remedy));
+            return Err(InvalidValue::new("ublk.queue_depth", found, &remedy));
         }
         Ok(())
     }
@@ -238,10 +242,10 @@ pub(crate) struct NbdConfig {
 }
 
 impl NbdConfig {
-    fn check(&self) -> Result<(), Senseless> {
+    fn check(&self) -> Result<(), InvalidValue> {
         match self.listen {
             Some(listen) if !listen.ip().is_loopback() && !self.allow_plaintext_network => {
-                Err(Senseless::new(
+                Err(InvalidValue::new(
                     "nbd.listen",
                     listen,
                     "any machine that reaches this address could read and write the exported volumes; use a loopback \
@@ -254,25 +258,25 @@ impl NbdConfig {
 }
 
 impl Config for ClientdConfig {
-    fn check(&self) -> Result<(), Senseless> {
+    fn check(&self) -> Result<(), InvalidValue> {
         let within = |key: &str, value: u64, min: u64, max: u64| {
             let good = (min..=max).contains(&value);
             let remedy = format!("use {min} to {max}");
             if good {
                 Ok(())
             } else {
-                Err(Senseless::new(key, value, &remedy))
+                Err(InvalidValue::new(key, value, &remedy))
             }
         };
         if let Err(no) = check_name("host", &self.name) {
-            return Err(Senseless::new(
+            return Err(InvalidValue::new(
                 "name",
                 format!("{:?}", self.name),
                 &no.remedy,
             ));
         }
         if self.metad.is_empty() {
-            return Err(Senseless::new(
+            return Err(InvalidValue::new(
                 "metad",
                 "[]",
                 "name at least one metad address",
@@ -323,12 +327,12 @@ mod test {
     fn the_interface_keeps_the_options_of_all_daemons() {
         use clap::CommandFactory as _;
         let daemon = daemon::Cli::command().name("daemon");
-        interface::keep("daemons.txt", &interface::command_line(&daemon));
+        interface::assert_compatible("daemons.txt", &interface::command_line(&daemon));
     }
 
     #[test]
     fn the_interface_keeps_the_configuration() {
-        interface::keep_configuration("clientd.toml", |path| {
+        interface::assert_config_accepted("clientd.toml", |path| {
             let config: ClientdConfig = daemon::config::load(path).map_err(|e| e.to_string())?;
             toml::to_string(&config).map_err(|e| e.to_string())
         });
@@ -355,7 +359,7 @@ mod test {
         assert_eq!(config.name, machine_name());
     }
 
-    fn refused(text: &str) -> Option<Senseless> {
+    fn refused(text: &str) -> Option<InvalidValue> {
         let config = toml::from_str::<ClientdConfig>(text).unwrap();
         config.check().err()
     }

@@ -1,12 +1,12 @@
 //! The control thread of clientd. It runs the [`Host`] state machine and carries out its effects: calls to metad,
 //! requests to the reactor, and the removal of leftover devices.
 
-use crate::bridge::{self, ControlReceiver, ToReactor};
+use crate::channels::{self, ControlReceiver, ToReactor};
 use crate::config::ClientdConfig;
-use crate::disks::{devices_max, mark_of};
-use crate::left_behind;
-use crate::numbers::{Keeper, Numbers, number_of};
-use crate::survival::Survival;
+use crate::device_numbers::{DeviceNumbers, NumberWriter, number_of};
+use crate::leftover_devices;
+use crate::takeover_state::TakeoverStore;
+use crate::ublk_front_end::{devices_max, owner_tag_of};
 use anyhow::{Context, Result};
 use control_api::client::{
     ClientConfig, MembershipRequest, MetadClient, MetadError, ReportHandle, ResilverLog,
@@ -32,7 +32,7 @@ use volume::MetadAnswer;
 /// The maximum number of queued results of background tasks.
 const ANSWERS_MAX: usize = 256;
 /// The maximum number of queued requests from other programs to recreate a device.
-const RENEWALS_MAX: usize = 16;
+const RECREATE_REQUESTS_MAX: usize = 16;
 
 pub(crate) struct Control {
     config: ClientdConfig,
@@ -45,16 +45,16 @@ pub(crate) struct Control {
     started: Instant,
     resilvers: ResilverLog,
     /// The device number of each volume, which is kept across reboots.
-    numbers: Numbers,
-    keeper: Keeper,
+    numbers: DeviceNumbers,
+    number_writer: NumberWriter,
     answers: mpsc::Sender<(VolumeId, VolumeEvent)>,
     answers_in: mpsc::Receiver<(VolumeId, VolumeEvent)>,
     /// The last desired state from metad.
     desired: Vec<DesiredAttachment>,
     /// Volumes that are being detached although they are wanted, so that their device is recreated.
-    renewing: BTreeSet<VolumeId>,
+    recreating: BTreeSet<VolumeId>,
     /// The state that is published to other programs on this host.
-    shown: watch::Sender<HostState>,
+    published: watch::Sender<HostState>,
 }
 
 impl Control {
@@ -62,7 +62,7 @@ impl Control {
     pub(crate) fn new(
         config: ClientdConfig,
         identity: Identity,
-        numbers: Numbers,
+        numbers: DeviceNumbers,
         to_reactor: Arc<Mailbox<ToReactor>>,
         from_reactor: ControlReceiver,
     ) -> Result<Self> {
@@ -70,8 +70,8 @@ impl Control {
         let mut client_config =
             ClientConfig::new(members, concat!("clientd/", env!("CARGO_PKG_VERSION")));
         client_config.heartbeat_ms = config.report_interval_ms;
-        let left_behind = Survival::new(&config.runtime_dir).volumes();
-        let left_behind = left_behind.unwrap_or_else(|error| {
+        let leftover = TakeoverStore::new(&config.runtime_dir).volumes();
+        let leftover = leftover.unwrap_or_else(|error| {
             tracing::error!(
                 %error,
                 dir = %config.runtime_dir.display(),
@@ -80,23 +80,23 @@ impl Control {
             Vec::new()
         });
         let (answers, answers_in) = mpsc::channel(ANSWERS_MAX);
-        let keeper = Keeper::start(config.data_dir.clone())?;
+        let number_writer = NumberWriter::start(config.data_dir.clone())?;
         Ok(Self {
             client: MetadClient::new(client_config),
             config,
             identity,
             to_reactor,
             from_reactor,
-            host: Host::new(left_behind),
+            host: Host::new(leftover),
             started: Instant::now(),
             resilvers: ResilverLog::default(),
             numbers,
-            keeper,
+            number_writer,
             answers,
             answers_in,
             desired: Vec::new(),
-            renewing: BTreeSet::new(),
-            shown: watch::Sender::default(),
+            recreating: BTreeSet::new(),
+            published: watch::Sender::default(),
         })
     }
 
@@ -106,7 +106,7 @@ impl Control {
         service::notify_ready("waiting for metad");
         let (id, cluster) = self.register().await?;
         service::notify_status("registered");
-        let mut renewals = self.serve_programs(cluster)?;
+        let mut recreate_requests = self.serve_local_socket(cluster)?;
         let reporter = self.client.reporter(Reporter::Host(id));
         let client = self.client.clone();
         let watch = client.watch_attachments(id, 0);
@@ -114,16 +114,16 @@ impl Control {
         loop {
             let due = self.host.next_due();
             let event = tokio::select! {
-                desire = &mut watch => {
-                    let desire = desire.context("metad ended the watch")?;
-                    watch.set(client.watch_attachments(id, desire.index));
-                    self.desired = desire.volumes;
-                    bridge::send(&self.to_reactor, ToReactor::Wanted(wanted_of(&self.desired))).await;
-                    Some(self.wish())
+                update = &mut watch => {
+                    let update = update.context("metad ended the watch")?;
+                    watch.set(client.watch_attachments(id, update.index));
+                    self.desired = update.volumes;
+                    channels::send(&self.to_reactor, ToReactor::Wanted(wanted_of(&self.desired))).await;
+                    Some(self.desired_event())
                 }
-                Some(volume) = renewals.recv() => {
-                    self.renewing.insert(volume);
-                    Some(self.wish())
+                Some(volume) = recreate_requests.recv() => {
+                    self.recreating.insert(volume);
+                    Some(self.desired_event())
                 }
                 message = self.from_reactor.recv() => match message {
                     Some(message) => self.on_message(message),
@@ -135,64 +135,64 @@ impl Control {
             if let Some(event) = event {
                 self.step(id, event).await;
             }
-            if self.forget_renewed() {
-                self.step(id, self.wish()).await;
+            if self.forget_recreated() {
+                self.step(id, self.desired_event()).await;
             }
             self.report(&reporter);
-            self.show();
+            self.publish();
         }
     }
 
     /// Serves the local socket for other programs on this host. Returns the channel of their requests to recreate
     /// devices.
-    fn serve_programs(&self, cluster: Uuid) -> Result<mpsc::Receiver<VolumeId>> {
-        self.shown.send_modify(|shown| {
-            shown.name.clone_from(&self.config.name);
-            shown.cluster = cluster;
-            shown.devices_max = devices_max(&self.config.ublk);
+    fn serve_local_socket(&self, cluster: Uuid) -> Result<mpsc::Receiver<VolumeId>> {
+        self.published.send_modify(|published| {
+            published.name.clone_from(&self.config.name);
+            published.cluster = cluster;
+            published.devices_max = devices_max(&self.config.ublk);
         });
-        let (renewals, renewed) = mpsc::channel(RENEWALS_MAX);
+        let (recreate_requests, receiver) = mpsc::channel(RECREATE_REQUESTS_MAX);
         let server = HostServer {
             client: self.client.clone(),
-            state: self.shown.subscribe(),
-            renewals,
+            state: self.published.subscribe(),
+            renewals: recreate_requests,
         };
         let socket = self.config.runtime_dir.join(SOCKET);
         let listening = server.listen(&socket);
         listening.with_context(|| format!("cannot listen at {}", socket.display()))?;
-        Ok(renewed)
+        Ok(receiver)
     }
 
     /// Returns metad's desired state as an event. Volumes whose device is to be recreated count as unwanted, so that
     /// they are detached first.
-    fn wish(&self) -> Event {
+    fn desired_event(&self) -> Event {
         let mut desired = self.desired.clone();
         for volume in &mut desired {
-            volume.wanted &= !self.renewing.contains(&volume.volume);
+            volume.wanted &= !self.recreating.contains(&volume.volume);
         }
         Event::Desired(desired)
     }
 
     /// Lets volumes be attached again once their old device is gone. Returns true if there were any.
-    fn forget_renewed(&mut self) -> bool {
-        if self.renewing.is_empty() {
+    fn forget_recreated(&mut self) -> bool {
+        if self.recreating.is_empty() {
             return false;
         }
-        let before = self.renewing.len();
+        let before = self.recreating.len();
         let held = self.host.reports();
         let is_held = |volume: &VolumeId| held.iter().any(|r| r.volume == *volume);
-        self.renewing.retain(is_held);
-        self.renewing.len() < before
+        self.recreating.retain(is_held);
+        self.recreating.len() < before
     }
 
     /// Publishes the state of the volumes to other programs on this host, if it has changed.
-    fn show(&self) {
+    fn publish(&self) {
         let volumes = held_volumes(&self.host, &self.desired);
-        self.shown.send_if_modified(|shown| {
-            let changed = shown.volumes != volumes || shown.turn == 0;
+        self.published.send_if_modified(|published| {
+            let changed = published.volumes != volumes || published.version == 0;
             if changed {
-                shown.turn += 1;
-                shown.volumes = volumes;
+                published.version += 1;
+                published.volumes = volumes;
             }
             changed
         });
@@ -233,11 +233,11 @@ impl Control {
         self.host.step(now, event, &mut effects);
         for effect in effects {
             match effect {
-                Effect::Ask(volume) => self.ask(id, volume),
+                Effect::RequestAttach(volume) => self.request_attach(id, volume),
                 Effect::Release(volume, epoch) => self.release(volume, epoch),
                 Effect::Clear(volume) => self.clear(volume),
                 Effect::Request(volume, request) => {
-                    bridge::send(&self.to_reactor, ToReactor::Volume(volume, request)).await;
+                    channels::send(&self.to_reactor, ToReactor::Volume(volume, request)).await;
                 }
             }
         }
@@ -247,20 +247,20 @@ impl Control {
     fn note_numbers(&mut self, event: &Event) {
         let changed = match event {
             Event::Volume(volume, VolumeEvent::Live(device)) => {
-                number_of(device).is_some_and(|number| self.numbers.keep(*volume, number))
+                number_of(device).is_some_and(|number| self.numbers.set(*volume, number))
             }
             Event::Desired(desired) => {
                 let wanted = wanted_of(desired);
-                self.numbers.keep_only(|volume| wanted.contains(&volume))
+                self.numbers.retain(|volume| wanted.contains(&volume))
             }
             Event::Volume(..) | Event::Due => false,
         };
         if changed {
-            self.keeper.keep(&self.numbers);
+            self.number_writer.save(&self.numbers);
         }
     }
 
-    fn ask(&self, id: HostId, volume: VolumeId) {
+    fn request_attach(&self, id: HostId, volume: VolumeId) {
         let client = self.client.clone();
         self.answer(volume, async move {
             match client.attach(volume, id).await {
@@ -274,22 +274,23 @@ impl Control {
     fn release(&self, volume: VolumeId, epoch: Epoch) {
         let client = self.client.clone();
         self.answer(volume, async move {
-            tell_gone(&client, volume, epoch).await;
+            report_detach(&client, volume, epoch).await;
             VolumeEvent::Released
         });
     }
 
     /// Removes the device that an earlier clientd left, if there is one.
     fn clear(&self, volume: VolumeId) {
-        let mark = self
+        let owner_tag = self
             .config
             .ublk
             .enabled
-            .then(|| mark_of(self.identity.uuid, volume));
+            .then(|| owner_tag_of(self.identity.uuid, volume));
         let runtime_dir = self.config.runtime_dir.clone();
         self.answer(volume, async move {
             // The driver may block for a long time on a device with outstanding requests.
-            let removed = tokio::task::spawn_blocking(move || remove(mark, volume, runtime_dir));
+            let removed =
+                tokio::task::spawn_blocking(move || remove(owner_tag, volume, runtime_dir));
             let removed = removed.await;
             VolumeEvent::Cleared(removed.unwrap_or_else(|error| Err(error.to_string())))
         });
@@ -310,28 +311,32 @@ impl Control {
         match message {
             Notice::Volume(volume, event) => {
                 if event == VolumeEvent::Detached {
-                    self.resilvers.give_up(volume, unix_ms());
+                    self.resilvers.abort(volume, unix_ms());
                 }
                 return Some(Event::Volume(volume, event));
             }
             Notice::Membership(request) => self.ask_for_membership(request),
-            Notice::Snapshot(news) => {
+            Notice::Snapshot(report) => {
                 let client = self.client.clone();
-                tokio::task::spawn_local(async move { client.record_snapshot(news).await });
+                tokio::task::spawn_local(async move { client.record_snapshot(report).await });
             }
             Notice::Progress(volume, progress) => {
                 let moved = (progress.bytes_done, progress.bytes_total);
                 let (of, rate) = ((volume, progress.store), progress.bytes_per_s);
-                self.resilvers
-                    .given(of, progress.generation, (moved, rate), unix_ms());
+                self.resilvers.on_holder_progress(
+                    of,
+                    progress.generation,
+                    (moved, rate),
+                    unix_ms(),
+                );
             }
-            Notice::ResilverDropped(volume) => self.resilvers.give_up(volume, unix_ms()),
+            Notice::ResilverAborted(volume) => self.resilvers.abort(volume, unix_ms()),
             Notice::Resilvered(volume, record) => {
                 let moved = (record.bytes_moved, record.bytes_missed);
                 self.resilvers
                     .complete((volume, record.store), moved, unix_ms());
             }
-            Notice::Seen(never) => match never {},
+            Notice::Observed(never) => match never {},
         }
         None
     }
@@ -345,7 +350,7 @@ impl Control {
                 tracing::warn!(%error, "metad did not change the in-sync set");
             }
             let answer = MetadAnswer::of(ask, answer.ok());
-            bridge::send(&to_reactor, ToReactor::Metad(answer)).await;
+            channels::send(&to_reactor, ToReactor::Metad(answer)).await;
         });
     }
 
@@ -380,7 +385,7 @@ fn held_volumes(host: &Host, desired: &[DesiredAttachment]) -> Vec<HeldVolume> {
         let desired = desired.iter().find(|d| d.volume == report.volume);
         HeldVolume {
             epoch: host.attached(report.volume).unwrap_or_default(),
-            wanted: host.is_to_stay(report.volume),
+            wanted: host.stays_attached(report.volume),
             content: desired.map(|d| d.content).unwrap_or_default(),
             report,
         }
@@ -401,23 +406,25 @@ async fn sleep_until(started: Instant, due: Option<Moment>) {
     }
 }
 
-/// Removes a leftover device and its takeover state. `mark` is `None` if ublk is disabled, because clientd may then
+/// Removes a leftover device and its takeover state. `owner_tag` is `None` if ublk is disabled, because clientd may then
 /// lack the permission to use the driver.
-fn remove(mark: Option<u64>, volume: VolumeId, runtime_dir: PathBuf) -> Result<(), String> {
-    mark.map_or(Ok(()), left_behind::remove)?;
-    Survival::new(&runtime_dir).forget(volume);
+fn remove(owner_tag: Option<u64>, volume: VolumeId, runtime_dir: PathBuf) -> Result<(), String> {
+    owner_tag.map_or(Ok(()), leftover_devices::remove)?;
+    TakeoverStore::new(&runtime_dir).forget(volume);
     Ok(())
 }
 
 /// Logs the events that explain to the operator why a volume is not attached or not detached.
 fn log(volume: VolumeId, event: &VolumeEvent) {
     match event {
-        VolumeEvent::NotGranted(why) | VolumeEvent::AttachFailed(why) => {
-            tracing::warn!(%volume, why = why, "not attached; trying again");
+        VolumeEvent::NotGranted(reason) | VolumeEvent::AttachFailed(reason) => {
+            tracing::warn!(%volume, why = reason, "not attached; trying again");
         }
-        VolumeEvent::DetachRefused(why) => tracing::warn!(%volume, why = why, "detach refused"),
-        VolumeEvent::Cleared(Err(why)) => {
-            tracing::warn!(%volume, why = why, "cannot remove the device of an earlier clientd");
+        VolumeEvent::DetachRefused(reason) => {
+            tracing::warn!(%volume, why = reason, "detach refused")
+        }
+        VolumeEvent::Cleared(Err(reason)) => {
+            tracing::warn!(%volume, why = reason, "cannot remove the device of an earlier clientd");
         }
         // These are logged where they occur.
         VolumeEvent::Granted(_)
@@ -433,7 +440,7 @@ fn log(volume: VolumeId, event: &VolumeEvent) {
     }
 }
 
-async fn tell_gone(client: &MetadClient, volume: VolumeId, epoch: Epoch) {
+async fn report_detach(client: &MetadClient, volume: VolumeId, epoch: Epoch) {
     loop {
         match client.detach(volume, epoch).await {
             Err(error @ MetadError::Unreachable { .. }) => {

@@ -1,9 +1,9 @@
 //! Sends each attachment to the front end that serves it: ublk or NBD.
 
-use crate::app::ROOM_DISKS;
-use crate::disks::Disks;
-use crate::exports::Exports;
-use host::{DeviceNews, FrontEnd, Gate};
+use crate::app::OWNER_UBLK;
+use crate::nbd_front_end::NbdFrontEnd;
+use crate::ublk_front_end::UblkFrontEnd;
+use host::{DeviceEvent, FrontEnd, Gate};
 use reactor::{Completion, Driver};
 use shardmap::device::Via;
 use shardmap::grant::AttachGrant;
@@ -14,28 +14,28 @@ use volume::VolumeEvent;
 
 #[derive(Debug)]
 pub(crate) struct FrontEnds {
-    disks: Disks,
-    pub(crate) exports: Exports,
+    ublk: UblkFrontEnd,
+    pub(crate) nbd: NbdFrontEnd,
     has_ublk: bool,
     /// The volumes that are reserved at the NBD front end.
     exported: BTreeSet<VolumeId>,
 }
 
 impl FrontEnds {
-    pub(crate) const fn new(disks: Disks, exports: Exports, has_ublk: bool) -> Self {
+    pub(crate) const fn new(disks: UblkFrontEnd, exports: NbdFrontEnd, has_ublk: bool) -> Self {
         Self {
-            disks,
-            exports,
+            ublk: disks,
+            nbd: exports,
             has_ublk,
             exported: BTreeSet::new(),
         }
     }
 
-    fn of(&mut self, volume: VolumeId) -> &mut dyn FrontEnd<Seen = Infallible> {
+    fn of(&mut self, volume: VolumeId) -> &mut dyn FrontEnd<Observed = Infallible> {
         if self.exported.contains(&volume) {
-            &mut self.exports
+            &mut self.nbd
         } else {
-            &mut self.disks
+            &mut self.ublk
         }
     }
 }
@@ -55,7 +55,7 @@ fn is_nbd(via: Via, has_ublk: bool) -> Result<bool, String> {
 }
 
 impl FrontEnd for FrontEnds {
-    type Seen = Infallible;
+    type Observed = Infallible;
 
     fn reserve(
         &mut self,
@@ -65,10 +65,10 @@ impl FrontEnd for FrontEnds {
         // have stale state, and must never be served again as if nothing had happened.
         let volume = granted.volume;
         if is_nbd(granted.via, self.has_ublk)? {
-            self.disks.distrust_if_left_behind(volume);
+            self.ublk.forbid_takeover_of_leftover(volume);
             self.exported.insert(volume);
         } else {
-            self.exports.distrust(volume);
+            self.nbd.forbid_takeover(volume);
         }
         self.of(volume).reserve(granted)
     }
@@ -90,18 +90,19 @@ impl FrontEnd for FrontEnds {
         self.of(volume).stop(io, gate, volume)
     }
 
-    fn distrust(&mut self, volume: VolumeId) {
-        self.of(volume).distrust(volume);
+    fn forbid_takeover(&mut self, volume: VolumeId) {
+        self.of(volume).forbid_takeover(volume);
     }
 
-    fn release(&mut self, volume: VolumeId, is_left: bool) {
-        self.of(volume).release(volume, is_left);
+    fn release(&mut self, volume: VolumeId, keep_device: bool) {
+        self.of(volume).release(volume, keep_device);
         self.exported.remove(&volume);
     }
 
     fn on_event(&mut self, io: &mut dyn Driver, event: VolumeEvent) -> Option<Infallible> {
         // Neither front end has a use for other events.
-        let (VolumeEvent::HostDone { volume, .. } | VolumeEvent::Remember { volume, .. }) = event
+        let (VolumeEvent::HostDone { volume, .. } | VolumeEvent::SaveTakeoverState { volume, .. }) =
+            event
         else {
             return None;
         };
@@ -109,21 +110,21 @@ impl FrontEnd for FrontEnds {
     }
 
     fn on_completion(&mut self, io: &mut dyn Driver, gate: &mut Gate, completion: Completion) {
-        match completion.token.room {
-            ROOM_DISKS => self.disks.on_completion(io, gate, completion),
-            _ => self.exports.on_completion(io, gate, completion),
+        match completion.token.owner {
+            OWNER_UBLK => self.ublk.on_completion(io, gate, completion),
+            _ => self.nbd.on_completion(io, gate, completion),
         }
     }
 
-    fn on_turn_end(&mut self, io: &mut dyn Driver, gate: &mut Gate) {
-        self.disks.on_turn_end(io, gate);
-        self.exports.on_turn_end(io, gate);
+    fn on_iteration_end(&mut self, io: &mut dyn Driver, gate: &mut Gate) {
+        self.ublk.on_iteration_end(io, gate);
+        self.nbd.on_iteration_end(io, gate);
     }
 
-    fn take_news(&mut self) -> Vec<DeviceNews> {
-        let mut news = self.disks.take_news();
-        news.append(&mut self.exports.take_news());
-        news
+    fn take_events(&mut self) -> Vec<DeviceEvent> {
+        let mut device_events = self.ublk.take_events();
+        device_events.append(&mut self.nbd.take_events());
+        device_events
     }
 }
 

@@ -2,33 +2,33 @@
 //! control thread.
 
 mod app;
-mod bridge;
+mod channels;
 mod config;
 mod control;
-mod disks;
-mod exports;
+mod device_numbers;
 mod front_ends;
-mod left_behind;
+mod leftover_devices;
 mod metrics;
-mod numbers;
+mod nbd_front_end;
 mod shutdown;
-mod survival;
+mod takeover_state;
+mod ublk_front_end;
 mod udev;
 
-use crate::app::{CONTROL_TOKEN, Clientd, ROOM_DISKS, ROOM_INITIATOR, ROOM_NBD, ROOM_VOLUMES};
-use crate::bridge::{ControlReceiver, ControlSender, TO_CONTROL_MAX, TO_REACTOR_MAX, ToReactor};
+use crate::app::{CONTROL_TOKEN, Clientd, OWNER_INITIATOR, OWNER_NBD, OWNER_UBLK, OWNER_VOLUMES};
+use crate::channels::{ControlReceiver, ControlSender, TO_CONTROL_MAX, TO_REACTOR_MAX, ToReactor};
 use crate::config::ClientdConfig;
 use crate::control::Control;
-use crate::disks::Disks;
-use crate::exports::Exports;
+use crate::device_numbers::DeviceNumbers;
 use crate::front_ends::FrontEnds;
-use crate::numbers::Numbers;
-use crate::survival::Survival;
+use crate::nbd_front_end::NbdFrontEnd;
+use crate::takeover_state::TakeoverStore;
+use crate::ublk_front_end::UblkFrontEnd;
 use crate::udev::Udev;
 use anyhow::{Context, Result};
 use clap::Parser as _;
+use daemon::dir_lock::DirLock;
 use daemon::identity::Identity;
-use daemon::own::OwnDir;
 use daemon::{Cli, service};
 use host::AttachedVolumes;
 use nvmf::initiator::Config as InitiatorConfig;
@@ -52,7 +52,7 @@ pub(crate) fn host_nqn(host: Uuid) -> String {
 /// Serve ublkstor volumes on this host as block devices or NBD exports
 #[derive(clap::Parser)]
 #[command(name = "clientd", version)]
-struct Line {
+struct Args {
     #[command(flatten)]
     common: Cli,
     /// Fail the remaining block devices if the host is shutting down, so that they cannot block the shutdown (run by
@@ -63,10 +63,10 @@ struct Line {
 
 fn main() -> ExitCode {
     service::abort_on_panic();
-    let Line {
+    let Args {
         common: cli,
         after_stop,
-    } = Line::parse();
+    } = Args::parse();
     let config: ClientdConfig = match daemon::config::load_or_exit(&cli) {
         Ok(config) => config,
         Err(code) => return code,
@@ -89,15 +89,15 @@ fn main() -> ExitCode {
 fn serve(config: ClientdConfig) -> Result<()> {
     let runtime_dir = &config.runtime_dir;
     let _own = [
-        OwnDir::take(&config.data_dir)?,
-        OwnDir::take(runtime_dir).context("runtime_dir")?,
+        DirLock::acquire(&config.data_dir)?,
+        DirLock::acquire(runtime_dir).context("runtime_dir")?,
     ];
     if config.ublk.enabled {
         protect_process(&config)?;
     }
     let identity = Identity::load_or_create(&config.data_dir)?;
     let ring = UringConfig {
-        ops_max: disks::REQUESTS_MAX + nbd::limits::OPS_MAX + OTHER_OPS_MAX,
+        ops_max: ublk_front_end::REQUESTS_MAX + nbd::limits::OPS_MAX + OTHER_OPS_MAX,
         spin_us: config.spin_us,
         arena: config.arena.to_reactor(),
         ..UringConfig::default()
@@ -110,23 +110,23 @@ fn serve(config: ClientdConfig) -> Result<()> {
 
     let (seed, _) = identity.uuid.as_u64_pair();
     let volumes = VolumesConfig {
-        room: ROOM_VOLUMES,
+        owner: OWNER_VOLUMES,
         initiator: initiator(&config, identity.uuid),
         seed,
     };
-    let numbers = Numbers::load(&config.data_dir)?;
+    let numbers = DeviceNumbers::load(&config.data_dir)?;
     let udev = Udev::new(&config.runtime_dir);
-    let survival = Survival::new(&config.runtime_dir);
-    let knobs = config.ublk.clone();
-    let disks = Disks::new(
-        ROOM_DISKS,
+    let takeover = TakeoverStore::new(&config.runtime_dir);
+    let settings = config.ublk.clone();
+    let disks = UblkFrontEnd::new(
+        OWNER_UBLK,
         identity.uuid,
-        knobs,
+        settings,
         numbers.clone(),
         udev,
-        survival,
+        takeover,
     );
-    let exports = Exports::new(&mut driver, ROOM_NBD, &config)?;
+    let exports = NbdFrontEnd::new(&mut driver, OWNER_NBD, &config)?;
     let front_ends = FrontEnds::new(disks, exports, config.ublk.enabled);
     let attached = AttachedVolumes::new(volumes, config.volume.options(), front_ends);
     let control = ControlSender::new(to_control);
@@ -164,7 +164,7 @@ fn protect_process(config: &ClientdConfig) -> Result<()> {
 }
 
 fn initiator(config: &ClientdConfig, host: Uuid) -> InitiatorConfig {
-    let mut initiator = InitiatorConfig::new(ROOM_INITIATOR, host_nqn(host), *host.as_bytes());
+    let mut initiator = InitiatorConfig::new(OWNER_INITIATOR, host_nqn(host), *host.as_bytes());
     initiator.kato_ms = config.paths.keep_alive_ms;
     initiator.header_digest = config.paths.header_digest;
     initiator.data_digest = config.paths.data_digest;
@@ -176,7 +176,7 @@ fn initiator(config: &ClientdConfig, host: Uuid) -> InitiatorConfig {
 fn run_control(
     config: ClientdConfig,
     identity: Identity,
-    numbers: Numbers,
+    numbers: DeviceNumbers,
     to_reactor: Arc<Mailbox<ToReactor>>,
     from_reactor: ControlReceiver,
 ) -> Result<()> {
@@ -215,7 +215,7 @@ fn run_control(
 
 async fn scrape(to_reactor: &Mailbox<ToReactor>) -> prometheus_client::registry::Registry {
     let (answer, answered) = oneshot::channel();
-    bridge::send(to_reactor, ToReactor::Metrics(answer)).await;
+    channels::send(to_reactor, ToReactor::Metrics(answer)).await;
     answered.await.unwrap_or_default()
 }
 
@@ -225,7 +225,7 @@ mod test {
 
     #[test]
     fn the_reference_describes_the_options() {
-        interface::reference::check_daemon_options(super::Line::command(), super::Cli::command())
+        interface::reference::check_daemon_options(super::Args::command(), super::Cli::command())
             .unwrap();
     }
 }

@@ -146,7 +146,7 @@ mod test {
     use reactor::{ArenaConfig, UringConfig, UringDriver};
     use shardmap::generations::VolumeGenerations;
     use shardmap::map::{Shape, VolumeMap};
-    use shardmap::units::{Epoch, Life, MembershipSeq, Nsid, StoreId, VolumeId};
+    use shardmap::units::{Epoch, MembershipSeq, Nsid, OpenId, StoreId, VolumeId};
     use volume::{AttachGrant, SlicePath, VolumeOptions, VolumesConfig};
 
     const STORE: StoreId = StoreId(1);
@@ -158,7 +158,7 @@ mod test {
             nsid: Nsid(1),
             address: ([127, 0, 0, 1], 1).into(),
             subsystem_nqn: "nqn.2026-01.io.ublkstor:storaged:1".into(),
-            life: Life::default(),
+            open_id: OpenId::default(),
             leaving: false,
         };
         AttachGrant {
@@ -167,16 +167,16 @@ mod test {
                 size_blocks: 1024,
                 shape,
                 stores: vec![STORE],
-                layers: Vec::new(),
-                wanted: 0,
-                widened: 0,
+                replica_sets: Vec::new(),
+                desired_replicas: 0,
+                desired_stride_factor: 0,
             },
             epoch: Epoch(1),
             seq: MembershipSeq(1),
             isr: [STORE].into(),
             verified: true,
-            given_up: [].into(),
-            survived: None,
+            declared_lost: [].into(),
+            takeover: None,
             generations: VolumeGenerations::default(),
             ticket: [0; 32],
             slices: [(STORE, path)].into(),
@@ -195,7 +195,7 @@ mod test {
         let mut driver = UringDriver::new(config).unwrap();
         let initiator = nvmf::initiator::Config::new(1, "nqn.x".into(), [1; 16]);
         let mut volumes = Volumes::new(VolumesConfig {
-            room: 2,
+            owner: 2,
             initiator,
             seed: 1,
         });
@@ -205,6 +205,6 @@ mod test {
         prometheus_client::encoding::text::encode(&mut text, &registry).unwrap();
         assert_eq!(text.matches("le=\"+Inf\"").count(), 3, "{text}");
         let there = interface::metrics("clientd", &text);
-        interface::keep("metrics-clientd.txt", &there);
+        interface::assert_compatible("metrics-clientd.txt", &there);
     }
 }

@@ -4,30 +4,30 @@
 //! stacked on top of them, such as encrypted and logical volumes, and would hang forever.
 
 use crate::config::ClientdConfig;
-use crate::disks::mark_of;
-use crate::left_behind;
-use crate::survival::Survival;
+use crate::leftover_devices;
+use crate::takeover_state::TakeoverStore;
+use crate::ublk_front_end::owner_tag_of;
 use anyhow::{Context, Result};
 use daemon::identity::Identity;
 use std::process::Command;
 
 /// Fails the remaining devices if the host is shutting down.
 pub(crate) fn after_stop(config: &ClientdConfig) -> Result<()> {
-    if !host_stops()? {
+    if !is_shutting_down()? {
         return Ok(());
     }
     let host = Identity::load_or_create(&config.data_dir)?.uuid;
-    for volume in Survival::new(&config.runtime_dir).volumes()? {
-        if let Err(why) = left_behind::fail(mark_of(host, volume)) {
-            tracing::error!(%volume, why = why, "cannot stop the device; it may block the shutdown");
+    for volume in TakeoverStore::new(&config.runtime_dir).volumes()? {
+        if let Err(reason) = leftover_devices::fail(owner_tag_of(host, volume)) {
+            tracing::error!(%volume, why = reason, "cannot stop the device; it may block the shutdown");
         }
     }
     Ok(())
 }
 
-fn host_stops() -> Result<bool> {
+fn is_shutting_down() -> Result<bool> {
     // systemctl exits with a nonzero code during a shutdown, so only its output is checked.
-    let said = Command::new("systemctl").arg("is-system-running").output();
-    let said = said.context("cannot ask systemctl whether the host is shutting down")?;
-    Ok(said.stdout.trim_ascii() == b"stopping")
+    let output = Command::new("systemctl").arg("is-system-running").output();
+    let output = output.context("cannot ask systemctl whether the host is shutting down")?;
+    Ok(output.stdout.trim_ascii() == b"stopping")
 }

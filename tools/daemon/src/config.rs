@@ -49,7 +49,7 @@ pub enum ConfigError {
     #[error(transparent)]
     File(#[from] input::FileError),
     #[error("{path}: {key} = {value}: {remedy}")]
-    Senseless {
+    InvalidValue {
         path: PathBuf,
         key: String,
         value: String,
@@ -59,13 +59,13 @@ pub enum ConfigError {
 
 /// A value that parses but is invalid. The loader adds the path of the file.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Senseless {
+pub struct InvalidValue {
     pub key: String,
     pub value: String,
     pub remedy: String,
 }
 
-impl Senseless {
+impl InvalidValue {
     /// Creates the error from the key, its value and the remedy.
     pub fn new(key: &str, value: impl std::fmt::Display, remedy: &str) -> Self {
         Self {
@@ -78,14 +78,14 @@ impl Senseless {
 
 pub trait Config: DeserializeOwned + Serialize {
     /// Checks the constraints that types cannot express: ranges, and relations between keys.
-    fn check(&self) -> Result<(), Senseless>;
+    fn check(&self) -> Result<(), InvalidValue>;
 }
 
 pub fn load<C: Config>(path: &Path) -> Result<C, ConfigError> {
     let config: C = input::read_toml(path)?;
     match config.check() {
         Ok(()) => Ok(config),
-        Err(Senseless { key, value, remedy }) => Err(ConfigError::Senseless {
+        Err(InvalidValue { key, value, remedy }) => Err(ConfigError::InvalidValue {
             path: path.to_owned(),
             key,
             value,
@@ -138,13 +138,13 @@ pub struct ArenaConfig {
 
 impl Default for ArenaConfig {
     fn default() -> Self {
-        let usual = reactor::ArenaConfig::default();
-        let [slots_4k, slots_16k, slots_128k] = usual.slot_counts;
+        let defaults = reactor::ArenaConfig::default();
+        let [slots_4k, slots_16k, slots_128k] = defaults.slot_counts;
         Self {
             slots_4k,
             slots_16k,
             slots_128k,
-            huge_pages: usual.huge_pages,
+            huge_pages: defaults.huge_pages,
         }
     }
 }
@@ -159,7 +159,7 @@ impl ArenaConfig {
     }
 
     /// Checks that the arena is large enough for one connection and one store to make progress, and is not too large.
-    pub fn check(&self) -> Result<(), Senseless> {
+    pub fn check(&self) -> Result<(), InvalidValue> {
         let is_enough = self.slots_4k >= 64 && self.slots_16k >= 16 && self.slots_128k >= 16;
         if is_enough && self.to_reactor().len_bytes() <= ARENA_BYTES_MAX {
             return Ok(());
@@ -168,7 +168,7 @@ impl ArenaConfig {
             "{} x 4k, {} x 16k, {} x 128k",
             self.slots_4k, self.slots_16k, self.slots_128k
         );
-        Err(Senseless::new(
+        Err(InvalidValue::new(
             "arena",
             found,
             "use at least 64 x 4k, 16 x 16k and 16 x 128k, and at most 1 TiB in all",
@@ -184,14 +184,14 @@ pub fn check_metrics_listen(
     metrics: SocketAddr,
     key: &str,
     other: SocketAddr,
-) -> Result<(), Senseless> {
+) -> Result<(), InvalidValue> {
     let covers = |wide: SocketAddr, narrow: SocketAddr| {
         wide.ip().is_unspecified() && (wide.is_ipv6() || narrow.is_ipv4())
     };
     let same_ip = metrics.ip() == other.ip() || covers(metrics, other) || covers(other, metrics);
     if same_ip && metrics.port() == other.port() && other.port() != 0 {
         let remedy = format!("`{key}` uses that port; choose another one");
-        return Err(Senseless::new("metrics_listen", metrics, &remedy));
+        return Err(InvalidValue::new("metrics_listen", metrics, &remedy));
     }
     Ok(())
 }
@@ -200,12 +200,12 @@ pub fn check_metrics_listen(
 const SPIN_US_MAX: u32 = 1000;
 
 /// Checks `spin_us`, which both storaged and clientd have.
-pub fn check_spin(spin_us: u32) -> Result<(), Senseless> {
+pub fn check_spin(spin_us: u32) -> Result<(), InvalidValue> {
     if spin_us <= SPIN_US_MAX {
         return Ok(());
     }
     let remedy = "use 1 to 1000, or 0 to sleep at once";
-    Err(Senseless::new("spin_us", spin_us, remedy))
+    Err(InvalidValue::new("spin_us", spin_us, remedy))
 }
 
 #[cfg(test)]
@@ -219,9 +219,9 @@ mod test {
     }
 
     impl Config for Sample {
-        fn check(&self) -> Result<(), Senseless> {
+        fn check(&self) -> Result<(), InvalidValue> {
             if self.queue_depth == 0 {
-                return Err(Senseless::new("queue_depth", 0, "use 1 to 4096"));
+                return Err(InvalidValue::new("queue_depth", 0, "use 1 to 4096"));
             }
             Ok(())
         }

@@ -2,12 +2,12 @@
 
 /// Converts the text. Each metric family takes the name of its samples, and only help lines, type lines and samples are
 /// kept.
-pub(crate) fn classic(openmetrics: &str) -> String {
+pub(crate) fn to_prometheus_text(openmetrics: &str) -> String {
     let mut text = String::with_capacity(openmetrics.len());
     let mut help = None;
     for line in openmetrics.lines() {
-        if let Some(said) = line.strip_prefix("# HELP ") {
-            help = said.split_once(' ').map(|(_, help)| help);
+        if let Some(rest) = line.strip_prefix("# HELP ") {
+            help = rest.split_once(' ').map(|(_, help)| help);
         } else if let Some((name, kind)) = family(line) {
             let (suffix, kind) = match kind {
                 "counter" => ("_total", kind),
@@ -44,6 +44,6 @@ mod test {
         let expected = "# HELP a_bytes Room.\n# TYPE a_bytes gauge\na_bytes{k=\"x y\"} 7\n\
             # HELP a_build_info Version of it.\n# TYPE a_build_info gauge\na_build_info{v=\"1\"} 1\n\
             # HELP a_reads_total Reads.\n# TYPE a_reads_total counter\na_reads_total 3\n";
-        assert_eq!(classic(openmetrics), expected);
+        assert_eq!(to_prometheus_text(openmetrics), expected);
     }
 }

@@ -2,10 +2,10 @@
 //! serving `/metrics`, and stopping on a signal. Nothing here is specific to one daemon.
 
 pub mod config;
+pub mod dir_lock;
 mod exposition;
 pub mod identity;
 pub mod metrics;
-pub mod own;
 pub mod service;
 
 pub use config::{Cli, ConfigError};

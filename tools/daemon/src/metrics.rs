@@ -65,7 +65,7 @@ where
         tokio::select! {
             Some(()) = connections.next() => {}
             accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => match accepted {
-                Ok((stream, peer)) => connections.push(converse(stream, peer, &gather, &page)),
+                Ok((stream, peer)) => connections.push(serve_connection(stream, peer, &gather, &page)),
                 Err(error) => {
                     // The process is out of descriptors or memory. Pause, so that the daemon's own work takes priority.
                     tracing::warn!(%error, "metrics: cannot accept");
@@ -76,7 +76,7 @@ where
     }
 }
 
-async fn converse<F, G>(
+async fn serve_connection<F, G>(
     stream: TcpStream,
     peer: SocketAddr,
     gather: &F,
@@ -88,10 +88,10 @@ async fn converse<F, G>(
     let service =
         service_fn(async |request| Ok::<_, Infallible>(answer(request, gather, page).await));
     let mut http = http1::Builder::new();
-    let talk = http
+    let connection = http
         .keep_alive(false)
         .serve_connection(TokioIo::new(stream), service);
-    match tokio::time::timeout(DEADLINE, talk).await {
+    match tokio::time::timeout(DEADLINE, connection).await {
         Ok(Ok(())) => {}
         Ok(Err(error)) => tracing::debug!(%peer, %error, "metrics: request failed"),
         Err(_) => tracing::debug!(%peer, "metrics: request took too long"),
@@ -102,7 +102,7 @@ async fn converse<F, G>(
 pub fn register_reactor(registry: &mut Registry, c: reactor::Counters) {
     let events = Family::<[(&'static str, &'static str); 1], Counter>::default();
     for (kind, value) in [
-        ("turns", c.turns),
+        ("turns", c.iterations),
         ("enters", c.enters),
         ("sleeps", c.sleeps),
         ("sqes", c.sqes),
@@ -154,7 +154,7 @@ fn metrics(registry: &Registry, modern: bool) -> Response<Full<Bytes>> {
         }
         Ok(text) => {
             let kind = "text/plain; version=0.0.4; charset=utf-8";
-            respond(StatusCode::OK, kind, exposition::classic(&text))
+            respond(StatusCode::OK, kind, exposition::to_prometheus_text(&text))
         }
         Err(error) => respond(
             StatusCode::INTERNAL_SERVER_ERROR,

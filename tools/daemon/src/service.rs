@@ -39,9 +39,9 @@ pub(crate) fn log_filter(text: &str) -> Result<EnvFilter, String> {
 /// Makes a panic in any thread abort the process, because a daemon must not keep running after it has lost a thread or
 /// a task. Release builds abort anyway; test builds would unwind.
 pub fn abort_on_panic() {
-    let tell = std::panic::take_hook();
+    let previous_hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |info| {
-        tell(info);
+        previous_hook(info);
         std::process::abort();
     }));
 }

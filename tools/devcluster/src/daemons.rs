@@ -1,7 +1,7 @@
 //! Generates the ports, directories and configuration files of a development cluster's daemons.
 
 use crate::plan::{Daemon, FrontEnd, Kind, Plan};
-use crate::{Fault, trying};
+use crate::{Fault, with_context};
 use std::fmt::Write as _;
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
@@ -27,7 +27,7 @@ fn free_ports(count: usize, taken: &[SocketAddr]) -> Result<Vec<SocketAddr>, Fau
     let enough = (free.len() == count)
         .then_some(free)
         .ok_or(ErrorKind::AddrNotAvailable.into());
-    trying(
+    with_context(
         format!("find {count} free ports in {PORTS:?} on loopback"),
         enough,
     )
@@ -115,12 +115,12 @@ fn daemon(
 
 fn write_config(dir: &Path, daemon: &Daemon, text: &str) -> Result<(), Fault> {
     let data = dir.join(&daemon.name);
-    trying(
+    with_context(
         format!("create {}", data.display()),
         std::fs::create_dir_all(&data),
     )?;
     let path = &daemon.config;
-    trying(
+    with_context(
         format!("write {}", path.display()),
         std::fs::write(path, text),
     )

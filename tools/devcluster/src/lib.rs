@@ -7,7 +7,7 @@ mod plan;
 mod process;
 
 pub use plan::{Daemon, FrontEnd, Kind, Plan};
-pub use process::Alive;
+pub use process::ProcessIdentity;
 
 use std::collections::BTreeSet;
 use std::io;
@@ -44,7 +44,7 @@ pub enum Fault {
         "{stores} stores of {} MiB do not fit into {dir}: {} MiB are free; use a smaller \
          --store-bytes or another --dir", store_bytes >> 20, free_bytes >> 20
     )]
-    NoRoom {
+    NoSpace {
         dir: PathBuf,
         stores: u16,
         store_bytes: u64,
@@ -83,7 +83,7 @@ pub enum Fault {
 }
 
 /// Adds a description of the attempted operation to an IO error.
-pub(crate) fn trying<T>(what: impl Into<String>, result: io::Result<T>) -> Result<T, Fault> {
+pub(crate) fn with_context<T>(what: impl Into<String>, result: io::Result<T>) -> Result<T, Fault> {
     result.map_err(|source| Fault::System {
         what: what.into(),
         source,
@@ -116,11 +116,11 @@ impl Cluster {
                 return Err(Fault::NoProgram { program });
             }
         }
-        trying(
+        with_context(
             format!("create {}", plan.dir.display()),
             std::fs::create_dir_all(&plan.dir),
         )?;
-        let dir = trying(
+        let dir = with_context(
             format!("find {}", plan.dir.display()),
             plan.dir.canonicalize(),
         )?;
@@ -128,7 +128,7 @@ impl Cluster {
         if plan.clientd.is_some() && socket.as_os_str().len() > SOCKET_PATH_BYTES_MAX {
             return Err(Fault::SocketPathTooLong { socket });
         }
-        has_room(&dir, plan, plan.storageds)?;
+        check_free_space(&dir, plan, plan.storageds)?;
         let daemons = daemons::lay_out(&dir, plan)?;
         let cluster = Self { dir, daemons };
         cluster.save()?;
@@ -144,7 +144,7 @@ impl Cluster {
         if missing == 0 {
             return Ok(Vec::new());
         }
-        has_room(&self.dir, plan, missing)?;
+        check_free_space(&self.dir, plan, missing)?;
         let new = daemons::lay_out_more(&self.dir, plan, &self.daemons)?;
         let names = new.iter().map(|d| d.name.clone()).collect();
         self.daemons.extend(new);
@@ -176,7 +176,7 @@ impl Cluster {
                 path: path.clone(),
                 source,
             })?;
-        let dir = trying(format!("find {}", dir.display()), dir.canonicalize())?;
+        let dir = with_context(format!("find {}", dir.display()), dir.canonicalize())?;
         let made_in = daemons.iter().filter_map(|d| d.config.parent());
         if let Some(of) = made_in.into_iter().find(|made_in| *made_in != dir) {
             let of = of.to_owned();
@@ -214,7 +214,7 @@ impl Cluster {
                 return Err(Fault::Ended {
                     name,
                     log: ended.log.clone(),
-                    words: ended.last_words().unwrap_or_default(),
+                    words: ended.last_log_line().unwrap_or_default(),
                 });
             }
             self.start(&name)?;
@@ -252,13 +252,13 @@ impl Cluster {
         self.end(name, process::Signal::Kill, KILL_DEADLINE)
     }
 
-    fn end(&mut self, name: &str, how: process::Signal, within: Duration) -> Result<bool, Fault> {
+    fn end(&mut self, name: &str, how: process::Signal, timeout: Duration) -> Result<bool, Fault> {
         let at = self.position(name)?;
         let Some(alive) = self.daemons[at].alive() else {
             return Ok(false);
         };
         process::signal(alive, how)?;
-        self.wait_gone(at, alive, how, within)?;
+        self.wait_gone(at, alive, how, timeout)?;
         self.daemons[at].process = None;
         self.save()?;
         Ok(true)
@@ -267,18 +267,18 @@ impl Cluster {
     fn wait_gone(
         &self,
         at: usize,
-        process: Alive,
+        process: ProcessIdentity,
         how: process::Signal,
-        within: Duration,
+        timeout: Duration,
     ) -> Result<(), Fault> {
-        if process::wait_gone(process, Instant::now() + within)? {
+        if process::wait_gone(process, Instant::now() + timeout)? {
             return Ok(());
         }
         Err(Fault::Stuck {
             name: self.daemons[at].name.clone(),
             pid: process.pid,
             signal: how.name(),
-            seconds: within.as_secs(),
+            seconds: timeout.as_secs(),
             log: self.daemons[at].log.clone(),
         })
     }
@@ -306,11 +306,11 @@ impl Cluster {
                 path: path.clone(),
                 source,
             })?;
-        trying(
+        with_context(
             format!("write {}", draft.display()),
             std::fs::write(&draft, text),
         )?;
-        trying(
+        with_context(
             format!("rename {}", draft.display()),
             std::fs::rename(&draft, &path),
         )
@@ -320,15 +320,15 @@ impl Cluster {
 const STATE_FILE: &str = "cluster.json";
 
 /// Checks that the directory's file system has enough free space for the stores of this many storageds.
-fn has_room(dir: &Path, plan: &Plan, storageds: u8) -> Result<(), Fault> {
-    let room = trying(
+fn check_free_space(dir: &Path, plan: &Plan, storageds: u8) -> Result<(), Fault> {
+    let stats = with_context(
         format!("check the free space in {}", dir.display()),
         rustix::fs::statvfs(dir).map_err(io::Error::from),
     )?;
-    let free_bytes = room.f_bavail.saturating_mul(room.f_frsize);
+    let free_bytes = stats.f_bavail.saturating_mul(stats.f_frsize);
     let stores = u16::from(storageds) * u16::from(plan.stores);
     if free_bytes < u64::from(stores).saturating_mul(plan.store_bytes) {
-        return Err(Fault::NoRoom {
+        return Err(Fault::NoSpace {
             dir: dir.to_owned(),
             stores,
             store_bytes: plan.store_bytes,
@@ -501,7 +501,7 @@ mod test {
             clientd: None,
         };
         let fault = Cluster::create(&plan).unwrap_err();
-        assert!(matches!(fault, Fault::NoRoom { stores: 6, .. }), "{fault}");
+        assert!(matches!(fault, Fault::NoSpace { stores: 6, .. }), "{fault}");
         assert_eq!(std::fs::read_dir(&cluster).unwrap().count(), 0);
     }
 }

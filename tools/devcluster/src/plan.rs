@@ -1,6 +1,6 @@
 //! Describes a development cluster: the plan from which it is created, and its daemons.
 
-use crate::process::Alive;
+use crate::process::ProcessIdentity;
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -64,19 +64,19 @@ pub struct Daemon {
     /// The address at which it serves `/metrics`.
     pub metrics: SocketAddr,
     /// Its most recently started process, if any.
-    pub process: Option<Alive>,
+    pub process: Option<ProcessIdentity>,
 }
 
 impl Daemon {
     /// Returns the last non-empty line of the daemon's log.
-    pub fn last_words(&self) -> Option<String> {
+    pub fn last_log_line(&self) -> Option<String> {
         let text = std::fs::read_to_string(&self.log).ok()?;
         let last = text.lines().rev().find(|line| !line.trim().is_empty())?;
         Some(last.to_owned())
     }
 
     /// Returns the process if it is still running. Another process that has reused its ID does not count.
-    pub fn alive(&self) -> Option<Alive> {
+    pub fn alive(&self) -> Option<ProcessIdentity> {
         self.process.filter(|alive| alive.is_running())
     }
 }

@@ -2,7 +2,7 @@
 //! that reuses their ID.
 
 use crate::plan::Daemon;
-use crate::{Fault, trying};
+use crate::{Fault, with_context};
 use rustix::process::{Pid, PidfdFlags, Signal as Sig, pidfd_open, pidfd_send_signal};
 use serde::{Deserialize, Serialize};
 use std::fs::File;
@@ -13,7 +13,7 @@ use std::time::Instant;
 
 /// Identifies a process. Its start time distinguishes it from a later process with the same ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Alive {
+pub struct ProcessIdentity {
     pub pid: i32,
     /// Start time in clock ticks since boot (field 22 of `/proc/PID/stat`).
     pub started_ticks: u64,
@@ -35,7 +35,7 @@ impl Signal {
     }
 }
 
-impl Alive {
+impl ProcessIdentity {
     /// Returns whether this exact process is still running. A zombie does not count.
     pub fn is_running(self) -> bool {
         matches!(stat_of(self.pid), Some((started, state))
@@ -55,10 +55,10 @@ fn stat_of(pid: i32) -> Option<(u64, char)> {
 }
 
 /// Starts a daemon in its own process group, with its output redirected to its log.
-pub(crate) fn spawn(daemon: &Daemon) -> Result<Alive, Fault> {
+pub(crate) fn spawn(daemon: &Daemon) -> Result<ProcessIdentity, Fault> {
     let open = File::options().create(true).append(true).open(&daemon.log);
-    let log = trying(format!("open {}", daemon.log.display()), open)?;
-    let copy = trying("duplicate the log's descriptor", log.try_clone())?;
+    let log = with_context(format!("open {}", daemon.log.display()), open)?;
+    let copy = with_context("duplicate the log's descriptor", log.try_clone())?;
     let spawned = Command::new(&daemon.program)
         .arg("--config")
         .arg(&daemon.config)
@@ -67,12 +67,12 @@ pub(crate) fn spawn(daemon: &Daemon) -> Result<Alive, Fault> {
         .stderr(log)
         .process_group(0)
         .spawn();
-    let child = trying(format!("start {}", daemon.program.display()), spawned)?;
+    let child = with_context(format!("start {}", daemon.program.display()), spawned)?;
     let pid = i32::try_from(child.id()).expect("process ids fit i32");
     let started_ticks = stat_of(pid).map_or(0, |(started, _)| started);
     // Reap the child if it exits while this process runs; otherwise init reaps it.
     reap_in_background(child);
-    Ok(Alive { pid, started_ticks })
+    Ok(ProcessIdentity { pid, started_ticks })
 }
 
 fn reap_in_background(mut child: std::process::Child) {
@@ -83,7 +83,7 @@ fn reap_in_background(mut child: std::process::Child) {
 }
 
 /// Opens a pidfd for the process. Returns `None` if the process has exited and has been reaped.
-fn pidfd(of: Alive) -> Option<OwnedFd> {
+fn pidfd(of: ProcessIdentity) -> Option<OwnedFd> {
     let pid = Pid::from_raw(of.pid)?;
     let fd = pidfd_open(pid, PidfdFlags::empty()).ok()?;
     // Compare the start time after opening the descriptor, which from then on refers to this exact process.
@@ -91,7 +91,7 @@ fn pidfd(of: Alive) -> Option<OwnedFd> {
     (started == of.started_ticks).then_some(fd)
 }
 
-pub(crate) fn signal(alive: Alive, how: Signal) -> Result<(), Fault> {
+pub(crate) fn signal(alive: ProcessIdentity, how: Signal) -> Result<(), Fault> {
     let Some(fd) = pidfd(alive) else {
         return Ok(());
     };
@@ -100,7 +100,7 @@ pub(crate) fn signal(alive: Alive, how: Signal) -> Result<(), Fault> {
         Signal::Kill => Sig::KILL,
     };
     let sent = pidfd_send_signal(&fd, sig).map_err(std::io::Error::from);
-    trying(
+    with_context(
         format!("send {} to process {}", how.name(), alive.pid),
         sent,
     )
@@ -108,7 +108,7 @@ pub(crate) fn signal(alive: Alive, how: Signal) -> Result<(), Fault> {
 
 /// Waits until all threads of the process have exited. Returns `false` at the deadline. The main thread may exit long
 /// before the last thread, and the process keeps its ports and locks until then.
-pub(crate) fn wait_gone(alive: Alive, deadline: Instant) -> Result<bool, Fault> {
+pub(crate) fn wait_gone(alive: ProcessIdentity, deadline: Instant) -> Result<bool, Fault> {
     use rustix::event::{PollFd, PollFlags, Timespec, poll};
     let Some(fd) = pidfd(alive) else {
         return Ok(true);
@@ -120,7 +120,7 @@ pub(crate) fn wait_gone(alive: Alive, deadline: Instant) -> Result<bool, Fault> 
     };
     let mut fds = [PollFd::new(&fd, PollFlags::IN)];
     let polled = poll(&mut fds, Some(&limit)).map_err(std::io::Error::from);
-    let ended = trying(format!("wait for process {}", alive.pid), polled)?;
+    let ended = with_context(format!("wait for process {}", alive.pid), polled)?;
     Ok(ended > 0)
 }
 
@@ -152,7 +152,7 @@ mod test {
         let dir = tempfile::tempdir().unwrap();
         let alive = spawn(&sleeper(dir.path())).unwrap();
         assert!(alive.is_running());
-        let impostor = Alive {
+        let impostor = ProcessIdentity {
             started_ticks: alive.started_ticks + 1,
             ..alive
         };

@@ -13,10 +13,10 @@ pub fn to_json(address: &str, status: &Result<MemberStatus, MetadError>) -> Valu
         }
     };
     json!({
-        "id": s.facts.id,
+        "id": s.info.id,
         "address": address,
-        "stage": format!("{:?}", s.facts.stage),
-        "cluster": s.facts.cluster,
+        "stage": format!("{:?}", s.info.stage),
+        "cluster": s.info.cluster,
         "role": s.role,
         "term": s.term,
         "leader": s.leader,

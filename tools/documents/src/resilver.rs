@@ -22,7 +22,7 @@ pub fn to_json(r: &ResilverView) -> Value {
     json!({
         "volume": r.volume_name,
         "volumeId": report.volume.to_string(),
-        "store": report.store.disk().0,
+        "store": report.store.real_id().0,
         "storeName": r.store_name,
         "state": state(r),
         "doneBytes": report.done_bytes,

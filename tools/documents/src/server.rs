@@ -1,19 +1,19 @@
 //! The state and the JSON document of a storage server.
 
 use control_api::ServerView;
-use control_state::Standing;
+use control_state::AdminState;
 use serde_json::{Value, json};
 
 /// Returns the server's liveness and admin state, such as `online` or `suspect,cordoned`.
 pub fn state(s: &ServerView) -> String {
     let live = format!("{:?}", s.liveness).to_lowercase();
-    match s.standing {
-        Standing::Active | Standing::Cordoned if s.paused_until_unix_ms > 0 => {
+    match s.admin_state {
+        AdminState::Active | AdminState::Cordoned if s.maintenance_until_unix_ms > 0 => {
             format!("{live},maintenance")
         }
-        Standing::Active => live,
-        Standing::Cordoned => format!("{live},cordoned"),
-        Standing::Draining => format!("{live},draining"),
+        AdminState::Active => live,
+        AdminState::Cordoned => format!("{live},cordoned"),
+        AdminState::Draining => format!("{live},draining"),
     }
 }
 
@@ -26,10 +26,10 @@ pub fn to_json(s: &ServerView) -> Value {
         "address": s.address.to_string(),
         "subsystemNqn": s.subsystem_nqn,
         "labels": s.labels,
-        "cordoned": s.standing != Standing::Active,
-        "draining": s.standing == Standing::Draining,
+        "cordoned": s.admin_state != AdminState::Active,
+        "draining": s.admin_state == AdminState::Draining,
         "liveness": format!("{:?}", s.liveness).to_lowercase(),
         "stores": s.stores,
-        "maintenanceUntilUnixMs": s.paused_until_unix_ms,
+        "maintenanceUntilUnixMs": s.maintenance_until_unix_ms,
     })
 }

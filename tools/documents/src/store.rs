@@ -1,7 +1,7 @@
 //! The state and the JSON document of a store.
 
 use control_api::{Liveness, StoreView};
-use control_state::Standing;
+use control_state::AdminState;
 use serde_json::{Value, json};
 
 /// Returns the store's health, such as `online` or `faulted`, or its server's liveness if the server is not reporting.
@@ -11,10 +11,10 @@ pub fn state(s: &StoreView) -> String {
         (Some(report), Liveness::Online) => format!("{:?}", report.health).to_lowercase(),
         (_, liveness) => format!("{liveness:?}").to_lowercase(),
     };
-    match s.standing {
-        Standing::Active => is,
-        Standing::Cordoned => format!("{is},cordoned"),
-        Standing::Draining => format!("{is},draining"),
+    match s.admin_state {
+        AdminState::Active => is,
+        AdminState::Cordoned => format!("{is},cordoned"),
+        AdminState::Draining => format!("{is},draining"),
     }
 }
 
@@ -31,10 +31,10 @@ pub fn to_json(s: &StoreView) -> Value {
         "sizeBytes": s.size_bytes,
         "usedBytes": s.report.as_ref().map(|r| r.used_bytes),
         "metadataPercent": s.report.as_ref().map(|r| r.metadata_percent),
-        "promisedBytes": s.promised_bytes,
+        "promisedBytes": s.provisioned_bytes,
         "slices": s.slices,
-        "cordoned": s.standing != Standing::Active,
-        "draining": s.standing == Standing::Draining,
+        "cordoned": s.admin_state != AdminState::Active,
+        "draining": s.admin_state == AdminState::Draining,
         "replacedInSeconds": s.replaced_in_s,
         "scrub": s.report.as_ref().map(|r| json!({
             "passBytes": r.scrub.pass_bytes,

@@ -109,7 +109,7 @@ pub fn to_json(v: &VolumeView) -> Value {
         .map(|s| {
             json!({
                 "nsid": s.nsid.0,
-                "store": s.store.disk().0,
+                "store": s.store.real_id().0,
                 "server": s.server_name,
                 "address": s.address.to_string(),
                 "position": s.position,
@@ -139,7 +139,7 @@ pub fn to_json(v: &VolumeView) -> Value {
         "desiredOn": v.desired_on,
         "attachedOn": v.held_by,
         "via": v.via.name(),
-        "maintainedBy": v.maintained_by,
+        "maintainedBy": v.resilver_server,
         "device": v.report.as_ref().map(|r| r.device.clone()),
         "note": v.report.as_ref().map(|r| r.note.clone()),
         "epoch": v.epoch.0,

@@ -55,7 +55,7 @@ pub fn read_toml<T: DeserializeOwned>(path: &Path) -> Result<T, FileError> {
     let text = text.strip_prefix('\u{feff}').unwrap_or(&text);
     toml::from_str(text).map_err(|source| FileError::Malformed {
         path: path_owned(),
-        hint: deceptive(text, source.span()) + numeric(source.message()),
+        hint: look_alike_hint(text, source.span()) + ip_address_hint(source.message()),
         source: Box::new(source),
     })
 }
@@ -85,7 +85,7 @@ fn encoding(bytes: &[u8]) -> &'static str {
 }
 
 /// Returns a hint that names the first look-alike or invisible character on the lines of the error.
-fn deceptive(text: &str, at: Option<Range<usize>>) -> String {
+fn look_alike_hint(text: &str, at: Option<Range<usize>>) -> String {
     let Some(at) = at else {
         return String::new();
     };
@@ -107,7 +107,7 @@ fn deceptive(text: &str, at: Option<Range<usize>>) -> String {
 
 /// Returns a hint for a host name where an IP address is required. A daemon advertises its listen address to others,
 /// and a machine's own name often resolves to 127.0.1.1 on that machine.
-fn numeric(message: &str) -> &'static str {
+fn ip_address_hint(message: &str) -> &'static str {
     if message.contains("socket address") {
         "write IP:PORT here, such as 192.0.2.1:4420: a host name may resolve to 127.0.1.1 on this machine, which \
          other machines cannot reach\n"

@@ -5,7 +5,7 @@
 use control_api::MemberAddress;
 use control_node::NodeConfig;
 use control_state::{check_name, limits};
-use daemon::config::{Config, Senseless, check_metrics_listen};
+use daemon::config::{Config, InvalidValue, check_metrics_listen};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -82,13 +82,13 @@ impl RaftConfig {
     /// Returns the bounds of the election timeout. A bound that has its default value is raised to suit a long
     /// heartbeat interval or a high lower bound.
     fn elections_ms(&self) -> (u64, u64) {
-        let usual = Self::default();
+        let defaults = Self::default();
         let min = match self.election_min_ms {
-            min if min == usual.election_min_ms => min.max(2 * self.heartbeat_ms),
+            min if min == defaults.election_min_ms => min.max(2 * self.heartbeat_ms),
             min => min,
         };
         let max = match self.election_max_ms {
-            max if max == usual.election_max_ms => max.max(min + min / 3),
+            max if max == defaults.election_max_ms => max.max(min + min / 3),
             max => max,
         };
         (min, max)
@@ -140,9 +140,9 @@ fn default_metrics_listen() -> SocketAddr {
 }
 
 impl Config for MetadConfig {
-    fn check(&self) -> Result<(), Senseless> {
+    fn check(&self) -> Result<(), InvalidValue> {
         if !self.listen.ip().is_loopback() && !self.allow_plaintext_network {
-            return Err(Senseless::new(
+            return Err(InvalidValue::new(
                 "listen",
                 self.listen,
                 "other machines can reach this address and the RPC is not encrypted; use a loopback address, or set \
@@ -150,10 +150,10 @@ impl Config for MetadConfig {
             ));
         }
         if let Err(refusal) = check_name("cluster", &self.cluster_name)
-            && self.begins_the_cluster()
+            && self.creates_the_cluster()
         {
             let name = format!("{:?}", self.cluster_name);
-            return Err(Senseless::new("cluster_name", name, &refusal.remedy));
+            return Err(InvalidValue::new("cluster_name", name, &refusal.remedy));
         }
         check_metrics_listen(self.metrics_listen, "listen", self.listen)?;
         self.check_members()?;
@@ -163,16 +163,20 @@ impl Config for MetadConfig {
 }
 
 impl MetadConfig {
-    fn check_members(&self) -> Result<(), Senseless> {
+    fn check_members(&self) -> Result<(), InvalidValue> {
         let count = self.member.len();
         if ![1, 3, 5].contains(&count) {
             let remedy = "list 1, 3 or 5 [[member]], the same on every member";
-            return Err(Senseless::new("member", format!("{count} entries"), remedy));
+            return Err(InvalidValue::new(
+                "member",
+                format!("{count} entries"),
+                remedy,
+            ));
         }
         let ids: BTreeSet<u64> = self.member.iter().map(|m| m.id).collect();
         if ids.len() != count || !ids.iter().all(|id| limits::MEMBER_ID_RANGE.contains(id)) {
             let found = format!("{:?}", self.member.iter().map(|m| m.id).collect::<Vec<_>>());
-            return Err(Senseless::new(
+            return Err(InvalidValue::new(
                 "member.id",
                 found,
                 "use different numbers from 1, below 2^48",
@@ -180,7 +184,7 @@ impl MetadConfig {
         }
         if !ids.contains(&self.node_id) {
             let remedy = "it must be the id of one [[member]]";
-            return Err(Senseless::new("node_id", self.node_id, remedy));
+            return Err(InvalidValue::new("node_id", self.node_id, remedy));
         }
         let mut addresses = BTreeSet::new();
         for MemberConfig { address, .. } in &self.member {
@@ -188,33 +192,33 @@ impl MetadConfig {
             let is_host = !host.is_empty() && !host.contains([' ', '/']);
             if !is_host || !matches!(port.parse::<u16>(), Ok(1..)) {
                 let remedy = "use host:port, as other machines reach it";
-                return Err(Senseless::new("member.address", address, remedy));
+                return Err(InvalidValue::new("member.address", address, remedy));
             }
             if !addresses.insert(address) {
                 let remedy = "two members have this address; give each its own";
-                return Err(Senseless::new("member.address", address, remedy));
+                return Err(InvalidValue::new("member.address", address, remedy));
             }
         }
         Ok(())
     }
 
     /// Timeouts are converted to nanoseconds and added to clocks, which must not overflow.
-    fn check_timeouts_are_bounded(&self) -> Result<(), Senseless> {
+    fn check_timeouts_are_bounded(&self) -> Result<(), InvalidValue> {
         let timeouts = [
             ("raft.election_min_ms", self.raft.election_min_ms),
             ("raft.election_max_ms", self.raft.election_max_ms),
             ("liveness.offline_after_ms", self.liveness.offline_after_ms),
         ];
         match timeouts.into_iter().find(|(_, ms)| *ms > TIMEOUT_MS_MAX) {
-            Some((key, ms)) => Err(Senseless::new(key, ms, "use at most one year")),
+            Some((key, ms)) => Err(InvalidValue::new(key, ms, "use at most one year")),
             None => Ok(()),
         }
     }
 
-    fn check_times(&self) -> Result<(), Senseless> {
+    fn check_times(&self) -> Result<(), InvalidValue> {
         let raft = &self.raft;
         if !(10..=60_000).contains(&raft.heartbeat_ms) {
-            return Err(Senseless::new(
+            return Err(InvalidValue::new(
                 "raft.heartbeat_ms",
                 raft.heartbeat_ms,
                 "use 10 to 60000",
@@ -222,7 +226,7 @@ impl MetadConfig {
         }
         let (election_min_ms, election_max_ms) = raft.elections_ms();
         if election_min_ms < 2 * raft.heartbeat_ms {
-            return Err(Senseless::new(
+            return Err(InvalidValue::new(
                 "raft.election_min_ms",
                 election_min_ms,
                 "use at least twice raft.heartbeat_ms, or followers start elections while the leader is alive",
@@ -230,7 +234,7 @@ impl MetadConfig {
         }
         if election_max_ms <= election_min_ms {
             let remedy = "use more than raft.election_min_ms";
-            return Err(Senseless::new(
+            return Err(InvalidValue::new(
                 "raft.election_max_ms",
                 election_max_ms,
                 remedy,
@@ -238,7 +242,7 @@ impl MetadConfig {
         }
         if raft.snapshot_entries < 10 {
             let remedy = "use at least 10";
-            return Err(Senseless::new(
+            return Err(InvalidValue::new(
                 "raft.snapshot_entries",
                 raft.snapshot_entries,
                 remedy,
@@ -249,12 +253,12 @@ impl MetadConfig {
             ("raft.state_map_mib", raft.state_map_mib),
         ] {
             if !(16..=1 << 20).contains(&mib) {
-                return Err(Senseless::new(key, mib, "use 16 to 1048576"));
+                return Err(InvalidValue::new(key, mib, "use 16 to 1048576"));
             }
         }
         let live = &self.liveness;
         if live.suspect_after_ms == 0 || live.suspect_after_ms >= live.offline_after_ms {
-            return Err(Senseless::new(
+            return Err(InvalidValue::new(
                 "liveness.suspect_after_ms",
                 live.suspect_after_ms,
                 "use more than 0 and less than liveness.offline_after_ms",
@@ -264,7 +268,7 @@ impl MetadConfig {
     }
 
     /// Returns true if this member has the lowest ID, and so is the one that creates the cluster.
-    pub(crate) fn begins_the_cluster(&self) -> bool {
+    pub(crate) fn creates_the_cluster(&self) -> bool {
         self.member.iter().all(|m| m.id >= self.node_id)
     }
 
@@ -293,7 +297,7 @@ impl MetadConfig {
             state_map_bytes: bytes(self.raft.state_map_mib),
             suspect_after_ms: self.liveness.suspect_after_ms,
             offline_after_ms: self.liveness.offline_after_ms,
-            asks_before_it_begins: self.bucket.is_some(),
+            bootstrap_needs_permission: self.bucket.is_some(),
             ..NodeConfig::new(self.node_id, &self.data_dir, members)
         }
     }

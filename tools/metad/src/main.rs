@@ -5,7 +5,7 @@
 //! cluster nor votes. It reports the problem and waits.
 
 mod config;
-mod images;
+mod metadata_backups;
 mod metrics;
 mod page;
 mod restore;
@@ -15,7 +15,7 @@ use config::MetadConfig;
 use control_node::{Node, RecoverError, StartError, listen};
 use daemon::config::Cli;
 use daemon::service;
-use images::Images;
+use metadata_backups::MetadataBackups;
 use std::net::SocketAddr;
 use std::process::ExitCode;
 use std::rc::Rc;
@@ -50,7 +50,7 @@ enum Failure {
 /// Run a member of ublkstor's control plane
 #[derive(clap::Parser)]
 #[command(name = "metad", version)]
-struct Line {
+struct CommandLine {
     #[command(flatten)]
     common: Cli,
     /// Recover the named cluster from this member alone, after quorum was lost permanently. Rewrites this member's data
@@ -62,28 +62,28 @@ struct Line {
     #[arg(long, requires = "recover")]
     yes: bool,
     #[command(flatten)]
-    restore: restore::Wanted,
+    restore: restore::RestoreOptions,
 }
 
 fn main() -> ExitCode {
     service::abort_on_panic();
-    let Line {
+    let CommandLine {
         common: cli,
         recover,
         yes,
         restore: wanted,
-    } = Line::parse();
+    } = CommandLine::parse();
     let config: MetadConfig = match daemon::config::load_or_exit(&cli) {
         Ok(config) => config,
         Err(code) => return code,
     };
     let bucket = config.bucket.as_deref();
-    let images = bucket.map(|name| Images::new(&cli.config, name));
+    let metadata_backups = bucket.map(|name| MetadataBackups::new(&cli.config, name));
     if let Err(error) = service::init_logging(&cli.log) {
         return usage(&error);
     }
     // Only a restore needs the bucket. The cluster must not depend on its backups.
-    if let Some(Err(error)) = images.as_ref().map(Images::open) {
+    if let Some(Err(error)) = metadata_backups.as_ref().map(MetadataBackups::open) {
         if wanted.cluster().is_some() {
             return usage(&error);
         }
@@ -101,12 +101,12 @@ fn main() -> ExitCode {
     };
     let work = async {
         match (&recover, wanted.cluster()) {
-            (Some(cluster), _) => go_on_alone(&config, cluster, yes).await,
+            (Some(cluster), _) => recover_alone(&config, cluster, yes).await,
             (None, Some(cluster)) => {
                 let node = config.node();
-                Ok(restore::run(&node, images.as_ref(), &wanted, cluster).await?)
+                Ok(restore::run(&node, metadata_backups.as_ref(), &wanted, cluster).await?)
             }
-            (None, None) => run(&config, images.as_ref()).await,
+            (None, None) => run(&config, metadata_backups.as_ref()).await,
         }
     };
     match tokio::task::LocalSet::new().block_on(&runtime, work) {
@@ -124,8 +124,12 @@ fn usage(error: &dyn std::fmt::Display) -> ExitCode {
     ExitCode::from(daemon::config::EXIT_USAGE)
 }
 
-async fn go_on_alone(config: &MetadConfig, cluster: &str, sure: bool) -> Result<(), Failure> {
-    let old = control_node::recover(&config.node(), cluster, sure).await?;
+async fn recover_alone(
+    config: &MetadConfig,
+    cluster: &str,
+    confirmed: bool,
+) -> Result<(), Failure> {
+    let old = control_node::recover(&config.node(), cluster, confirmed).await?;
     println!(
         "member {} is now the only member of cluster {cluster}. Start it, then start the other members with empty \
          data directories: they are admitted within minutes, unless an upgrade is unfinished (`ubsctl upgrade \
@@ -136,7 +140,10 @@ async fn go_on_alone(config: &MetadConfig, cluster: &str, sure: bool) -> Result<
     Ok(())
 }
 
-async fn run(config: &MetadConfig, images: Option<&Images>) -> Result<(), Failure> {
+async fn run(
+    config: &MetadConfig,
+    metadata_backups: Option<&MetadataBackups>,
+) -> Result<(), Failure> {
     if !config.listen.ip().is_loopback() {
         tracing::warn!(at = %config.listen, "the RPC is not encrypted (allow_plaintext_network)");
     }
@@ -153,9 +160,9 @@ async fn run(config: &MetadConfig, images: Option<&Images>) -> Result<(), Failur
             }
             Err(source) => Err(Failure::System { what: "cannot wait for signals", source }),
         },
-        why = node.failed() => Err(Failure::Consensus(why)),
-        failure = serve_metrics(config, &node, images) => Err(failure),
-        () = keep_images(config, &node, images) => Ok(()),
+        reason = node.failed() => Err(Failure::Consensus(reason)),
+        failure = serve_metrics(config, &node, metadata_backups) => Err(failure),
+        () = run_metadata_backups(config, &node, metadata_backups) => Ok(()),
         () = follow_status(&node) => Ok(()),
     };
     service::notify_stopping();
@@ -167,25 +174,33 @@ async fn run(config: &MetadConfig, images: Option<&Images>) -> Result<(), Failur
 }
 
 /// Checks the bucket before a cluster is created, and then uploads metadata backups. Never returns.
-async fn keep_images(config: &MetadConfig, node: &Rc<Node>, images: Option<&Images>) {
-    let Some(images) = images else {
+async fn run_metadata_backups(
+    config: &MetadConfig,
+    node: &Rc<Node>,
+    metadata_backups: Option<&MetadataBackups>,
+) {
+    let Some(metadata_backups) = metadata_backups else {
         return std::future::pending().await;
     };
-    if config.begins_the_cluster() {
-        images
-            .look_before_it_begins(node, &config.cluster_name)
+    if config.creates_the_cluster() {
+        metadata_backups
+            .check_before_bootstrap(node, &config.cluster_name)
             .await;
     }
-    images.send(node, config.node_id).await;
+    metadata_backups.run_uploads(node, config.node_id).await;
 }
 
 /// Serves the metrics and the dashboard. Returns only if they cannot be served.
-async fn serve_metrics(config: &MetadConfig, node: &Rc<Node>, images: Option<&Images>) -> Failure {
+async fn serve_metrics(
+    config: &MetadConfig,
+    node: &Rc<Node>,
+    metadata_backups: Option<&MetadataBackups>,
+) -> Failure {
     let at = config.metrics_listen;
     let members = config.member.iter().map(|m| m.address.clone());
     let client = page::client(members.collect());
     let gather = || {
-        let registry = metrics::gather(node, images);
+        let registry = metrics::gather(node, metadata_backups);
         async { registry }
     };
     let page = async |path: &str| page::at(path, &client).await;
@@ -197,21 +212,21 @@ async fn serve_metrics(config: &MetadConfig, node: &Rc<Node>, images: Option<&Im
 
 /// Updates the service manager's status line whenever the member's status changes. Never returns.
 async fn follow_status(node: &Node) {
-    let mut said = describe(node);
+    let mut reported = describe(node);
     loop {
         node.status_changed().await;
         let now = describe(node);
-        if now != said {
+        if now != reported {
             tracing::info!("{now}");
             service::notify_status(&now);
-            said = now;
+            reported = now;
         }
     }
 }
 
 fn describe(node: &Node) -> String {
     let status = node.status();
-    let id = status.facts.id;
+    let id = status.info.id;
     let what = match (status.role.as_str(), status.leader, status.note.as_str()) {
         (_, _, note) if !note.is_empty() => note.to_owned(),
         ("leader", ..) => format!(
@@ -231,13 +246,16 @@ mod test {
 
     #[test]
     fn the_reference_describes_the_options() {
-        interface::reference::check_daemon_options(super::Line::command(), super::Cli::command())
-            .unwrap();
+        interface::reference::check_daemon_options(
+            super::CommandLine::command(),
+            super::Cli::command(),
+        )
+        .unwrap();
     }
 
     #[test]
     fn the_interface_keeps_the_options() {
-        let command = super::Line::command();
-        interface::keep("metad.txt", &interface::command_line(&command));
+        let command = super::CommandLine::command();
+        interface::assert_compatible("metad.txt", &interface::command_line(&command));
     }
 }

@@ -2,7 +2,7 @@
 
 mod cluster;
 
-use crate::images::Images;
+use crate::metadata_backups::MetadataBackups;
 use control_api::BackupView;
 use control_api::wall_clock::unix_ms;
 use control_node::Node;
@@ -16,7 +16,7 @@ use std::sync::atomic::AtomicU64;
 type Labels = [(&'static str, String); 2];
 
 /// Collects the metrics from this member's own state, without any RPC.
-pub(crate) fn gather(node: &Node, images: Option<&Images>) -> Registry {
+pub(crate) fn gather(node: &Node, metadata_backups: Option<&MetadataBackups>) -> Registry {
     let status = node.status();
     let mut registry = Registry::with_prefix("ubs_metad");
     registry.register(
@@ -24,7 +24,7 @@ pub(crate) fn gather(node: &Node, images: Option<&Images>) -> Registry {
         "Version of the program",
         Info::new([("version", status.version)]),
     );
-    let facts = [
+    let gauges = [
         (
             "leader",
             "Whether this member is the leader",
@@ -52,13 +52,13 @@ pub(crate) fn gather(node: &Node, images: Option<&Images>) -> Registry {
             u64::from(node.log_fill_percent()),
         ),
     ];
-    for (name, help, value) in facts {
+    for (name, help, value) in gauges {
         let gauge = Gauge::<i64>::default();
         gauge.set(i64::try_from(value).unwrap_or(i64::MAX));
         registry.register(name, help, gauge);
     }
     let lag = Gauge::<f64, AtomicU64>::default();
-    lag.set(images.map_or(0.0, Images::lag_s));
+    lag.set(metadata_backups.map_or(0.0, MetadataBackups::lag_s));
     registry.register(
         "bucket_lag_seconds",
         "Age of the oldest change that is in no metadata backup; 0 without a bucket, or if this member is not the \
@@ -163,7 +163,7 @@ mod test {
                 format!(r#"ubs_metad_schedule_{name}{{volume="data",schedule="nightly"}} {value}"#);
             assert!(text.contains(&line), "{text}");
         }
-        interface::keep("metrics-schedules.txt", &interface::metrics("metad", &text));
+        interface::assert_compatible("metrics-schedules.txt", &interface::metrics("metad", &text));
     }
 
     #[test]
@@ -173,7 +173,7 @@ mod test {
             every_s: 3600,
             keep: 24,
             since_unix_ms: 1000,
-            last_point: 0,
+            last_backup: 0,
             last_unix_ms: 0,
         };
         let mut registry = Registry::with_prefix("ubs_metad");
@@ -183,6 +183,6 @@ mod test {
         let late = r#"ubs_metad_backup_age_seconds{volume="data",bucket="disaster"} 8200"#;
         assert!(text.contains(late), "{text}");
         let there = interface::metrics("metad", &text);
-        interface::keep("metrics-backups.txt", &there);
+        interface::assert_compatible("metrics-backups.txt", &there);
     }
 }

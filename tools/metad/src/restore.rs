@@ -1,12 +1,14 @@
 //! `metad --restore CLUSTER`: disaster recovery from a metadata backup (image) after all members were lost.
 
-use crate::images::{Images, Unusable};
+use crate::metadata_backups::{MetadataBackups, Unusable};
 use bucket::Fault;
-use bucket::images::core::{Choice, ImageId, choose};
-use bucket::images::{Known, last_lineage, read, record_lineage, rehearse_lineage};
+use bucket::metadata_backups::core::{ChoiceError, MetadataBackupId, choose_for_restore};
+use bucket::metadata_backups::{
+    ClusterBackups, last_lineage, read, record_lineage, rehearse_lineage,
+};
 use control_api::MemberAddress;
 use control_api::wall_clock::unix_ms;
-use control_node::{Image, Node, NodeConfig, Restore, RestoreError, StartError};
+use control_node::{MetadataBackup, Node, NodeConfig, Restore, RestoreError, StartError};
 use daemon::service;
 use std::io;
 use std::net::SocketAddr;
@@ -14,14 +16,14 @@ use tokio::net::TcpListener;
 
 /// The restore options.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Wanted {
+pub(crate) struct RestoreOptions {
     /// Restore this cluster (name or UUID) from its newest metadata backup in the bucket, after all members were lost.
     /// Fills this member's data directory and exits. The data directories of all members must be empty.
     #[arg(long, value_name = "CLUSTER", conflicts_with = "recover")]
     restore: Option<String>,
     /// Restore this metadata backup instead of the newest one. `ubsctl meta images` lists them.
     #[arg(long, requires = "restore", value_name = "IMAGE")]
-    image: Option<ImageId>,
+    image: Option<MetadataBackupId>,
     /// Test the restore: serve the backup for inspection on this loopback address until interrupted. The drill has a
     /// different cluster identity, so stores and hosts do not accept it, and it leaves nothing behind.
     #[arg(long, requires = "restore", value_name = "ADDRESS", num_args = 0..=1, default_missing_value = "127.0.0.1:7799")]
@@ -45,10 +47,10 @@ pub(crate) enum Failure {
     #[error("{0} clusters in the bucket have this name; select one by its UUID: {1}")]
     Several(usize, String),
     #[error("{0}")]
-    Choice(#[from] Choice),
+    Choice(#[from] ChoiceError),
     #[error("metadata backup {image} cannot be used: {why}; {remedy}")]
     Damaged {
-        image: ImageId,
+        image: MetadataBackupId,
         why: String,
         remedy: String,
     },
@@ -62,7 +64,7 @@ pub(crate) enum Failure {
     Start(#[from] StartError),
 }
 
-impl Wanted {
+impl RestoreOptions {
     /// Returns the cluster to restore, if `--restore` was given.
     pub(crate) fn cluster(&self) -> Option<&str> {
         self.restore.as_deref()
@@ -72,24 +74,24 @@ impl Wanted {
 /// Restores the cluster `asked` into the data directory, or serves it as a drill.
 pub(crate) async fn run(
     config: &NodeConfig,
-    images: Option<&Images>,
-    wanted: &Wanted,
+    metadata_backups: Option<&MetadataBackups>,
+    options: &RestoreOptions,
     asked: &str,
 ) -> Result<(), Failure> {
-    let images = images.ok_or(Failure::NoBucket)?;
+    let metadata_backups = metadata_backups.ok_or(Failure::NoBucket)?;
     let failed = |fault| Failure::Bucket {
-        bucket: images.name.clone(),
+        bucket: metadata_backups.name.clone(),
         fault,
     };
-    let known = find(images, asked).await?;
-    let id = choose(&known.images, wanted.image)?;
-    let bucket = images.open()?;
+    let known = find(metadata_backups, asked).await?;
+    let id = choose_for_restore(&known.backups, options.image)?;
+    let bucket = metadata_backups.open()?;
     let content = read(&*bucket, known.cluster, id).await.map_err(failed)?;
     let content = content.map_err(|e| damaged(&known, id, &e))?;
-    let image = Image::open(&content).map_err(|e| damaged(&known, id, &e))?;
-    let volumes = image.facts().volumes;
+    let image = MetadataBackup::open(&content).map_err(|e| damaged(&known, id, &e))?;
+    let volumes = image.summary().volumes;
     let what = format!("{volumes} volumes, as of {} ago ({id})", age(id));
-    if let Some(at) = wanted.drill {
+    if let Some(at) = options.drill {
         rehearse_lineage(&*bucket, known.cluster)
             .await
             .map_err(failed)?;
@@ -104,7 +106,7 @@ pub(crate) async fn run(
         let how = format!("restored by member {} from {id}", config.id);
         match record_lineage(&*bucket, known.cluster, lineage, &how).await {
             Ok(()) => break lineage,
-            Err(Fault::AlreadyThere(_)) => last = lineage,
+            Err(Fault::AlreadyExists(_)) => last = lineage,
             Err(fault) => return Err(failed(fault)),
         }
     };
@@ -117,18 +119,21 @@ pub(crate) async fn run(
     Ok(())
 }
 
-async fn find(images: &Images, asked: &str) -> Result<Known, Failure> {
-    let known = images.known().await.map_err(|fault| Failure::Bucket {
-        bucket: images.name.clone(),
-        fault,
-    })?;
-    let list = |all: &[Known]| {
+async fn find(metadata_backups: &MetadataBackups, asked: &str) -> Result<ClusterBackups, Failure> {
+    let known = metadata_backups
+        .known()
+        .await
+        .map_err(|fault| Failure::Bucket {
+            bucket: metadata_backups.name.clone(),
+            fault,
+        })?;
+    let list = |all: &[ClusterBackups]| {
         let all = all.iter().map(|k| format!("{} ({})", k.name, k.cluster));
         all.collect::<Vec<_>>().join(", ")
     };
     let all = list(&known);
-    let is_it = |k: &Known| k.name == asked || k.cluster.to_string() == asked;
-    let mut found: Vec<Known> = known.into_iter().filter(is_it).collect();
+    let is_it = |k: &ClusterBackups| k.name == asked || k.cluster.to_string() == asked;
+    let mut found: Vec<ClusterBackups> = known.into_iter().filter(is_it).collect();
     match (found.pop(), found.len()) {
         (Some(known), 0) => Ok(known),
         (Some(last), others) => {
@@ -136,15 +141,19 @@ async fn find(images: &Images, asked: &str) -> Result<Known, Failure> {
             Err(Failure::Several(others + 1, list(&found)))
         }
         (None, _) => Err(Failure::Unknown {
-            bucket: images.name.clone(),
+            bucket: metadata_backups.name.clone(),
             asked: asked.to_owned(),
             known: if all.is_empty() { "none".into() } else { all },
         }),
     }
 }
 
-fn damaged(known: &Known, image: ImageId, why: &dyn std::error::Error) -> Failure {
-    let older = known.images.range(..image).next_back();
+fn damaged(
+    known: &ClusterBackups,
+    image: MetadataBackupId,
+    why: &dyn std::error::Error,
+) -> Failure {
+    let older = known.backups.range(..image).next_back();
     let remedy = match older {
         Some(older) => format!(
             "the next older one is from {} ago: --image {older}",
@@ -160,7 +169,7 @@ fn damaged(known: &Known, image: ImageId, why: &dyn std::error::Error) -> Failur
 }
 
 /// Formats the age of a backup for messages.
-fn age(image: ImageId) -> String {
+fn age(image: MetadataBackupId) -> String {
     let seconds = (unix_ms() / 1_000).saturating_sub(image.at_unix_s);
     match seconds {
         0..=119 => format!("{seconds} s"),
@@ -172,7 +181,7 @@ fn age(image: ImageId) -> String {
 
 async fn drill(
     config: &NodeConfig,
-    image: Image,
+    image: MetadataBackup,
     at: SocketAddr,
     what: &str,
 ) -> Result<(), Failure> {

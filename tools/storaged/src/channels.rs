@@ -10,82 +10,82 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 use storaged_core::reactor_of;
-use storaged_shell::{Look, MaintenanceNews, News, Order, Tell};
-use store::{Spot, Tally};
+use storaged_shell::{EventSender, Inspect, OfflineResilverEvent, ReactorEvent, ReactorRequest};
+use store::{Cursor, SliceUsage};
 use tokio::sync::{mpsc, oneshot};
 
 /// The capacity of a reactor's mailbox.
-pub(crate) const ORDERS_MAX: usize = 1024;
+pub(crate) const REQUESTS_MAX: usize = 1024;
 
 /// The capacity of the channel for offline resilver events. Events that do not fit are dropped; see
-/// [`News::Maintenance`].
-const MAINTENANCE_NEWS_MAX: usize = 256;
+/// [`ReactorEvent::OfflineResilver`].
+const RESILVER_EVENTS_MAX: usize = 256;
 
 /// Receives events, each with the index of its reactor. The channel needs no limit of its own: it holds one answer for
 /// each slice request that the server's state machine has in flight, at most one event for each parent of a clone,
 /// and a few for each store.
-pub(crate) type NewsReceiver = mpsc::UnboundedReceiver<(usize, News)>;
+pub(crate) type EventReceiver = mpsc::UnboundedReceiver<(usize, ReactorEvent)>;
 /// Receives the offline resilver events, which may be dropped.
-pub(crate) type MaintenanceReceiver = mpsc::Receiver<MaintenanceNews>;
+pub(crate) type ResilverEventReceiver = mpsc::Receiver<OfflineResilverEvent>;
 
 /// The control thread's ends of the channels from the reactors.
 #[derive(Debug)]
-pub(crate) struct Ears {
-    pub(crate) news: NewsReceiver,
-    pub(crate) maintenance: MaintenanceReceiver,
+pub(crate) struct Receivers {
+    pub(crate) events: EventReceiver,
+    pub(crate) resilver_events: ResilverEventReceiver,
     /// Closes when the last reactor has exited.
     pub(crate) gone: mpsc::Receiver<Infallible>,
 }
 
 /// A reactor's ends of the channels to the control thread.
 #[derive(Debug)]
-pub(crate) struct Voice {
+pub(crate) struct Senders {
     reactor: usize,
-    news: mpsc::UnboundedSender<(usize, News)>,
-    maintenance: mpsc::Sender<MaintenanceNews>,
+    events: mpsc::UnboundedSender<(usize, ReactorEvent)>,
+    resilver_events: mpsc::Sender<OfflineResilverEvent>,
     _alive: mpsc::Sender<Infallible>,
 }
 
-pub(crate) fn voices(reactors: usize) -> (Vec<Voice>, Ears) {
-    let (news, news_in) = mpsc::unbounded_channel();
-    let (maintenance, maintenance_in) = mpsc::channel(MAINTENANCE_NEWS_MAX);
+pub(crate) fn channels(reactors: usize) -> (Vec<Senders>, Receivers) {
+    let (events, events_in) = mpsc::unbounded_channel();
+    let (resilver_events, resilver_events_in) = mpsc::channel(RESILVER_EVENTS_MAX);
     let (alive, gone) = mpsc::channel(1);
-    let voice = |reactor| Voice {
+    let senders = |reactor| Senders {
         reactor,
-        news: news.clone(),
-        maintenance: maintenance.clone(),
+        events: events.clone(),
+        resilver_events: resilver_events.clone(),
         _alive: alive.clone(),
     };
-    let ears = Ears {
-        news: news_in,
-        maintenance: maintenance_in,
+    let receivers = Receivers {
+        events: events_in,
+        resilver_events: resilver_events_in,
         gone,
     };
-    ((0..reactors).map(voice).collect(), ears)
+    ((0..reactors).map(senders).collect(), receivers)
 }
 
-impl Voice {
-    pub(crate) fn into_tell(self) -> Tell {
-        Box::new(move |news| self.say(news))
+impl Senders {
+    pub(crate) fn into_event_sender(self) -> EventSender {
+        Box::new(move |event| self.send(event))
     }
 
     /// Sends an event. Returns false if the control thread is gone.
-    fn say(&self, news: News) -> bool {
-        if let News::Maintenance(one) = news {
-            if let Err(error) = self.maintenance.try_send(one) {
+    fn send(&self, event: ReactorEvent) -> bool {
+        if let ReactorEvent::OfflineResilver(one) = event {
+            if let Err(error) = self.resilver_events.try_send(one) {
                 tracing::debug!(%error, "dropped an offline resilver event for the control thread");
             }
-            return !self.maintenance.is_closed();
+            return !self.resilver_events.is_closed();
         }
-        self.news.send((self.reactor, news)).is_ok()
+        self.events.send((self.reactor, event)).is_ok()
     }
 }
 
 #[derive(Clone, Debug)]
-pub(crate) struct Reactors(Arc<[Mailbox<Order>]>);
+pub(crate) struct Reactors(Arc<[Mailbox<ReactorRequest>]>);
 
 impl Reactors {
-    pub(crate) fn new(mailboxes: Vec<Mailbox<Order>>) -> Self {
+    pub(crate) fn new(mailboxes: Vec<Mailbox<ReactorRequest>>) -> Self {
         Self(mailboxes.into())
     }
 
@@ -93,24 +93,24 @@ impl Reactors {
         self.0.len()
     }
 
-    pub(crate) async fn order(&self, order: Order) {
-        for (reactor, order) in order.deal(self.count()) {
-            send(&self.0[reactor], order).await;
+    pub(crate) async fn send(&self, request: ReactorRequest) {
+        for (reactor, request) in request.route(self.count()) {
+            send(&self.0[reactor], request).await;
         }
     }
 
     /// Counts part of the space that a store's slices use, starting at `from`. Returns `None` if the store is not open.
-    pub(crate) async fn tally(&self, store_index: usize, from: Spot) -> Option<Tally> {
+    pub(crate) async fn tally(&self, store_index: usize, from: Cursor) -> Option<SliceUsage> {
         let (answer, answered) = oneshot::channel();
-        let look = Look(Box::new(move |figures| {
-            let mut stores = figures.slices.stores();
+        let inspect = Inspect(Box::new(move |state| {
+            let mut stores = state.slices.stores();
             let store = stores.find(|(index, _)| *index == store_index);
-            let tally = store.map(|(_, store)| store.tally(from, LOOKS_AT_ONCE));
+            let tally = store.map(|(_, store)| store.slice_usage(from, LOOKUPS_PER_STEP));
             // The receiver is gone only when the program exits.
             drop(answer.send(tally));
         }));
         let reactor = reactor_of(store_index, self.count());
-        send(&self.0[reactor], Order::Look(look)).await;
+        send(&self.0[reactor], ReactorRequest::Inspect(inspect)).await;
         answered.await.ok().flatten()
     }
 
@@ -119,12 +119,12 @@ impl Reactors {
         let mut scrape = Scrape::new(Arc::clone(names));
         for mailbox in &*self.0 {
             let (answer, answered) = oneshot::channel();
-            let look = Look(Box::new(move |figures| {
-                scrape.add(figures);
+            let inspect = Inspect(Box::new(move |state| {
+                scrape.add(state);
                 // A scraper that has disconnected needs no answer.
                 drop(answer.send(scrape));
             }));
-            send(mailbox, Order::Look(look)).await;
+            send(mailbox, ReactorRequest::Inspect(inspect)).await;
             match answered.await {
                 Ok(so_far) => scrape = so_far,
                 // The reactor is exiting, and so is the program.
@@ -136,13 +136,13 @@ impl Reactors {
 }
 
 /// The number of lookups in a store's extent map per reactor iteration. They take a few microseconds.
-const LOOKS_AT_ONCE: usize = 512;
+const LOOKUPS_PER_STEP: usize = 512;
 
 /// Sends a message to a reactor, and waits while its mailbox is full.
-async fn send(mailbox: &Mailbox<Order>, order: Order) {
-    let mut order = order;
-    while let Err(back) = mailbox.send(order) {
-        order = back;
+async fn send(mailbox: &Mailbox<ReactorRequest>, request: ReactorRequest) {
+    let mut request = request;
+    while let Err(back) = mailbox.send(request) {
+        request = back;
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }

@@ -3,7 +3,7 @@
 //! `make reference` copies the doc comments of the fields to `docs/reference/configuration.md`.
 
 use control_state::{check_labels_of, check_name};
-use daemon::config::{ArenaConfig, Config, Senseless, check_metrics_listen, check_spin};
+use daemon::config::{ArenaConfig, Config, InvalidValue, check_metrics_listen, check_spin};
 use input::Address;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -123,23 +123,23 @@ pub(crate) struct StoreConfig {
 
 impl StoragedConfig {
     /// Checks the labels, because metad would refuse to register a server with invalid ones.
-    fn check_labels(&self) -> Result<(), Senseless> {
+    fn check_labels(&self) -> Result<(), InvalidValue> {
         let checked = check_labels_of("the server", &self.labels);
         checked.map_err(|refusal| {
-            Senseless::new("labels", format!("{:?}", self.labels), &refusal.to_string())
+            InvalidValue::new("labels", format!("{:?}", self.labels), &refusal.to_string())
         })
     }
 
-    fn check_stores(&self) -> Result<(), Senseless> {
+    fn check_stores(&self) -> Result<(), InvalidValue> {
         if self.stores.is_empty() {
-            return Err(Senseless::new(
+            return Err(InvalidValue::new(
                 "store",
                 "[]",
                 "add at least one [[store]] with a path",
             ));
         }
         if self.stores.len() > STORES_MAX {
-            return Err(Senseless::new(
+            return Err(InvalidValue::new(
                 "store",
                 self.stores.len(),
                 "one storaged serves at most 100 stores; run a second one for the rest, \
@@ -150,14 +150,14 @@ impl StoragedConfig {
             let is_too_small = |bytes: &u64| *bytes < DEVICE_BYTES_MIN && !store.path.exists();
             if let Some(bytes) = store.create_bytes.filter(is_too_small) {
                 let remedy = format!("use at least {} MiB", DEVICE_BYTES_MIN >> 20);
-                return Err(Senseless::new("store.create_bytes", bytes, &remedy));
+                return Err(InvalidValue::new("store.create_bytes", bytes, &remedy));
             }
             if self.stores[..i]
                 .iter()
                 .any(|other| other.path == store.path)
             {
                 let path = store.path.display();
-                return Err(Senseless::new(
+                return Err(InvalidValue::new(
                     "store.path",
                     path,
                     "is listed twice; remove one",
@@ -188,9 +188,9 @@ impl StoragedConfig {
         stores.filter(ours).count()
     }
 
-    fn check_reactors(&self) -> Result<(), Senseless> {
+    fn check_reactors(&self) -> Result<(), InvalidValue> {
         let most = self.stores.len().min(REACTORS_MAX);
-        let refused = |remedy: &str| Err(Senseless::new("reactors", self.reactors, remedy));
+        let refused = |remedy: &str| Err(InvalidValue::new("reactors", self.reactors, remedy));
         if !(1..=most).contains(&self.reactors) {
             return refused(&format!(
                 "use 1 to {most}; each reactor needs at least one store, and there are {}",
@@ -221,16 +221,16 @@ impl StoragedConfig {
 }
 
 impl Config for StoragedConfig {
-    fn check(&self) -> Result<(), Senseless> {
+    fn check(&self) -> Result<(), InvalidValue> {
         if let Err(no) = check_name("server", &self.name) {
-            return Err(Senseless::new(
+            return Err(InvalidValue::new(
                 "name",
                 format!("{:?}", self.name),
                 &no.remedy,
             ));
         }
         if self.metad.is_empty() {
-            return Err(Senseless::new(
+            return Err(InvalidValue::new(
                 "metad",
                 "[]",
                 "name at least one metad address",
@@ -244,7 +244,7 @@ impl Config for StoragedConfig {
         }
         let advertised = self.advertise.unwrap_or(self.listen);
         if advertised.ip().is_unspecified() {
-            return Err(Senseless::new(
+            return Err(InvalidValue::new(
                 "advertise",
                 advertised,
                 "clients cannot connect to an unspecified address; set advertise to this host's address",
@@ -253,7 +253,7 @@ impl Config for StoragedConfig {
         // metad suspects a daemon that is silent for 12 s.
         if !(100..=10_000).contains(&self.report_interval_ms) {
             let found = self.report_interval_ms;
-            return Err(Senseless::new(
+            return Err(InvalidValue::new(
                 "report_interval_ms",
                 found,
                 "use 100 to 10000",
@@ -261,14 +261,14 @@ impl Config for StoragedConfig {
         }
         let rate = self.resilver_bytes_per_s_max;
         if (1..RESILVER_BYTES_PER_S_MIN).contains(&rate) {
-            return Err(Senseless::new(
+            return Err(InvalidValue::new(
                 "resilver_bytes_per_s_max",
                 rate,
                 "use at least 1048576 (1 MiB/s), or 0 for no limit",
             ));
         }
         if !(0.0..=SCRUB_DAYS_MAX).contains(&self.scrub_days) {
-            return Err(Senseless::new(
+            return Err(InvalidValue::new(
                 "scrub_days",
                 self.scrub_days,
                 "use 0 for no scrub, or at most 3650 days",
@@ -276,7 +276,7 @@ impl Config for StoragedConfig {
         }
         let rate = self.scrub_bytes_per_s_max;
         if self.scrub_days > 0.0 && rate < SCRUB_BYTES_PER_S_MIN {
-            return Err(Senseless::new(
+            return Err(InvalidValue::new(
                 "scrub_bytes_per_s_max",
                 rate,
                 "use at least 65536 (64 KiB/s), or scrub_days = 0 for no scrub",
@@ -395,7 +395,7 @@ mod test {
         let ports: Vec<u16> = two.listens().map(|a| a.port()).collect();
         assert_eq!(ports, [4420, 4421]);
         assert_eq!([two.stores_of(0), two.stores_of(1)], [1, 1]);
-        for (reactors, more, why) in [
+        for (reactors, more, reason) in [
             (0, "", "use 1 to 2"),
             (3, "", "there are 2"),
             (2, "advertise = \"10.0.0.1:65535\"", "needs a port"),
@@ -404,7 +404,7 @@ mod test {
         ] {
             let refused = config(reactors, more).check().unwrap_err();
             assert_eq!(refused.key, "reactors");
-            assert!(refused.remedy.contains(why), "{refused:?}");
+            assert!(refused.remedy.contains(reason), "{refused:?}");
         }
     }
 

@@ -1,12 +1,12 @@
 //! The control thread. It runs the [`Server`] state machine and connects it to metad, the reactors and the device
 //! probes.
 
-use crate::channels::{MaintenanceReceiver, NewsReceiver, Reactors};
+use crate::channels::{EventReceiver, Reactors, ResilverEventReceiver};
 use crate::config::{StoragedConfig, address_of};
 use crate::instant_restore::InstantRestores;
-use crate::offline_resilver::Upkeep;
+use crate::offline_resilver::ResilverControl;
 use crate::report::Reports;
-use crate::slice_usage::Holdings;
+use crate::slice_usage::SliceUsage;
 use crate::{metad_client, probe, saved_state};
 use anyhow::{Context, Result, bail};
 use control_api::client::{ClientConfig, MetadClient, MetadError, ReportHandle};
@@ -20,8 +20,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use storaged_core::heal::{Replica, Replicas};
-use storaged_core::{Effect, Event, Parts, SavedListIndex, Server};
-use storaged_shell::{Fill, News, Order};
+use storaged_core::{Effect, Event, SavedListIndex, Server, ServerConfig};
+use storaged_shell::{ReactorEvent, ReactorRequest, StoreStats};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use uuid::Uuid;
 
@@ -31,12 +31,12 @@ struct Control {
     cluster: Uuid,
     client: MetadClient,
     reactors: Reactors,
-    news: NewsReceiver,
+    events: EventReceiver,
     server: Server,
     /// The origin of the state machine's clock.
     began: Instant,
     /// Carries the results of device probes and of requests to metad. There are only a few for each store.
-    ends: (UnboundedSender<Event>, UnboundedReceiver<Event>),
+    results: (UnboundedSender<Event>, UnboundedReceiver<Event>),
     reports: Reports,
     instant_restores: InstantRestores,
     /// The address of the first reactor's target.
@@ -52,9 +52,9 @@ pub(crate) async fn run(
     mut identity: Identity,
     buckets: PathBuf,
     reactors: Reactors,
-    news: NewsReceiver,
-    maintenance: MaintenanceReceiver,
-    fills: Arc<[Fill]>,
+    events: EventReceiver,
+    resilver_events: ResilverEventReceiver,
+    store_stats: Arc<[StoreStats]>,
 ) -> Result<()> {
     let members = config.metad.iter().map(ToString::to_string).collect();
     let mut client_config =
@@ -62,30 +62,30 @@ pub(crate) async fn run(
     client_config.heartbeat_ms = config.report_interval_ms;
     let client = MetadClient::new(client_config);
     let cluster = learn_cluster(&client, &mut identity, &config.data_dir).await?;
-    let parts = Parts {
+    let parts = ServerConfig {
         cluster,
         paths: config.stores.iter().map(|s| s.path.clone()).collect(),
         reactors: reactors.count(),
     };
-    let memory = saved_state::load(&config.data_dir)?;
+    let saved = saved_state::load(&config.data_dir)?;
     let mut effects = Vec::new();
-    let server = Server::begin(Moment::default(), parts, memory, &mut effects);
-    let holdings = Holdings::new(fills.len());
+    let server = Server::begin(Moment::default(), parts, saved, &mut effects);
+    let slice_usage = SliceUsage::new(store_stats.len());
     let every = Duration::from_millis(config.report_interval_ms);
-    let counting = (holdings.clone()).count(reactors.clone(), Arc::clone(&fills), every);
+    let counting = (slice_usage.clone()).count(reactors.clone(), Arc::clone(&store_stats), every);
     tokio::task::spawn_local(counting);
     let instant_restores = InstantRestores::new(buckets, config.name.clone(), reactors.clone());
-    let reports = Reports::new(fills, holdings, &config.stores);
+    let reports = Reports::new(store_stats, slice_usage, &config.stores);
     let mut control = Control {
         config,
         identity,
         cluster,
         client,
         reactors,
-        news,
+        events,
         server,
         began: Instant::now(),
-        ends: unbounded_channel(),
+        results: unbounded_channel(),
         reports,
         instant_restores,
         address: None,
@@ -94,7 +94,7 @@ pub(crate) async fn run(
     control.carry_out(effects).await?;
     loop {
         if let Some(server) = control.server.id() {
-            return control.follow(server, maintenance).await;
+            return control.watch_and_report(server, resilver_events).await;
         }
         match control.next().await {
             Some(event) => control.step(event).await?,
@@ -138,44 +138,47 @@ impl Control {
                     None => std::future::pending().await,
                 }
             };
-            let (reactor, news) = tokio::select! {
-                news = self.news.recv() => news?,
-                Some(event) = self.ends.1.recv() => return Some(event),
+            let (reactor, received) = tokio::select! {
+                received = self.events.recv() => received?,
+                Some(event) = self.results.1.recv() => return Some(event),
                 () = time => return Some(Event::Due),
             };
-            if let Some(event) = self.event_of(reactor, news) {
+            if let Some(event) = self.event_of(reactor, received) {
                 return Some(event);
             }
         }
     }
 
     /// Converts a reactor's event into one for the state machine, or handles it here and returns `None`.
-    fn event_of(&mut self, reactor: usize, news: News) -> Option<Event> {
-        match news {
-            News::Store(index, news) => Some(Event::Store(index, news)),
-            News::Slice(nsid, news) => Some(Event::Slice(nsid, news)),
-            News::Listening { address } => {
+    fn event_of(&mut self, reactor: usize, event: ReactorEvent) -> Option<Event> {
+        match event {
+            ReactorEvent::Store(index, event) => Some(Event::Store(index, event)),
+            ReactorEvent::Slice(nsid, event) => Some(Event::Slice(nsid, event)),
+            ReactorEvent::Listening { address } => {
                 if reactor == 0 {
                     self.address = Some(address);
                 }
-                let us = self.introduction(reactor, address);
-                Some(Event::Listening { reactor, us })
+                let registration = self.registration(reactor, address);
+                Some(Event::Listening {
+                    reactor,
+                    registration,
+                })
             }
-            News::FindReplicas(volume) => {
+            ReactorEvent::FindReplicas(volume) => {
                 self.find_replicas(volume);
                 None
             }
-            News::Awaited(nsid, range) => {
+            ReactorEvent::BlocksNeeded(nsid, range) => {
                 self.instant_restores.prioritize(nsid, range);
                 None
             }
-            News::Performed(_) | News::Maintenance(_) => None,
+            ReactorEvent::Executed(_) | ReactorEvent::OfflineResilver(_) => None,
         }
     }
 
     /// Builds the server's registration for metad, with the advertised address of the reactor that listens at
     /// `listening`.
-    fn introduction(&self, reactor: usize, listening: SocketAddr) -> NewServer {
+    fn registration(&self, reactor: usize, listening: SocketAddr) -> NewServer {
         let address = match self.config.advertise {
             Some(advertise) if advertise.port() == 0 => {
                 SocketAddr::new(advertise.ip(), listening.port())
@@ -208,33 +211,33 @@ impl Control {
         let data_dir = &self.config.data_dir;
         for effect in effects {
             match effect {
-                Effect::Look(index) => {
+                Effect::Probe(index) => {
                     let store = self.config.stores[index].clone();
-                    probe::look(index, store, self.cluster, self.ends.0.clone())?;
+                    probe::start(index, store, self.cluster, self.results.0.clone())?;
                 }
                 Effect::Request(request) => {
-                    self.reactors.order(Order::Request(request)).await;
+                    self.reactors.send(ReactorRequest::Server(request)).await;
                 }
-                Effect::Ask(question) => {
-                    let (client, ends) = (self.client.clone(), self.ends.0.clone());
+                Effect::CallMetad(call) => {
+                    let (client, results) = (self.client.clone(), self.results.0.clone());
                     tokio::task::spawn_local(async move {
-                        let answer = metad_client::ask(&client, &question).await;
+                        let answer = metad_client::send(&client, &call).await;
                         // The receiver is gone only when the program exits.
-                        ends.send(Event::Answer(answer)).ok();
+                        results.send(Event::Answer(answer)).ok();
                     });
                 }
-                Effect::KeepStores(stores) => saved_state::keep_stores(data_dir, &stores),
-                Effect::KeepLives(lives) => saved_state::keep_lives(data_dir, &lives),
-                Effect::KeepHosts(nqns) => saved_state::keep_hosts(data_dir, &nqns),
-                Effect::NotOpened(why) => {
-                    tracing::error!(why = why, "store not opened; it will be tried again");
+                Effect::SaveStores(stores) => saved_state::save_stores(data_dir, &stores),
+                Effect::SaveOpenIds(open_ids) => saved_state::save_open_ids(data_dir, &open_ids),
+                Effect::SaveHosts(nqns) => saved_state::save_hosts(data_dir, &nqns),
+                Effect::NotOpened(reason) => {
+                    tracing::error!(why = reason, "store not opened; it will be tried again");
                 }
-                Effect::SliceRefused(nsid, why) => {
-                    tracing::error!(%nsid, why = why,
+                Effect::SliceRefused(nsid, reason) => {
+                    tracing::error!(%nsid, why = reason,
                         "the slice could not be created or removed; it will be tried again");
                 }
-                Effect::Bring(bringing) => self.instant_restores.start(bringing)?,
-                Effect::End(why) => bail!(why),
+                Effect::StartRestore(restore) => self.instant_restores.start(restore)?,
+                Effect::Exit(reason) => bail!(reason),
             }
         }
         Ok(())
@@ -254,55 +257,59 @@ impl Control {
     }
 
     /// Watches the desired state and sends reports to metad, until the reactors have exited.
-    async fn follow(&mut self, server: ServerId, maintenance: MaintenanceReceiver) -> Result<()> {
+    async fn watch_and_report(
+        &mut self,
+        server: ServerId,
+        resilver_events: ResilverEventReceiver,
+    ) -> Result<()> {
         let reporter = self.client.reporter(Reporter::Server(server));
         let every = Duration::from_millis(self.config.report_interval_ms);
         let mut report_due = tokio::time::interval(every);
         let client = self.client.clone();
-        let mut upkeep = Upkeep::new(
+        let mut resilver_control = ResilverControl::new(
             server,
             self.config.resilver_bytes_per_s_max,
             client.clone(),
             self.reactors.clone(),
-            maintenance,
+            resilver_events,
         );
         let saved = saved_state::load_list_index(&self.config.data_dir, self.cluster)?;
         let saved = SavedListIndex(saved);
-        let watch = client.watch_slices(server, self.server.seen());
+        let watch = client.watch_slices(server, self.server.desired_index());
         tokio::pin!(watch);
         loop {
             tokio::select! {
-                desire = &mut watch => {
-                    let desire = desire.context("metad ended the watch")?;
-                    watch.set(client.watch_slices(server, saved.next_watch(desire.index)));
-                    if saved.is_reverted(desire.index) {
+                desired = &mut watch => {
+                    let desired = desired.context("metad ended the watch")?;
+                    watch.set(client.watch_slices(server, saved.next_watch(desired.index)));
+                    if saved.is_reverted(desired.index) {
                         tracing::error!("metad was reverted to an old copy, so its list is ignored; run `metad --recover`");
                         continue;
                     }
-                    saved_state::keep_list_index(&self.config.data_dir, self.cluster, desire.index);
+                    saved_state::save_list_index(&self.config.data_dir, self.cluster, desired.index);
                     self.step(Event::Desired {
-                        index: desire.index,
-                        slices: desire.slices,
-                        host_nqns: desire.host_nqns,
+                        index: desired.index,
+                        slices: desired.slices,
+                        host_nqns: desired.host_nqns,
                     }).await?;
-                    upkeep.on_desire(desire.maintenance).await;
+                    resilver_control.on_desired(desired.offline_resilvers).await;
                 }
-                outcome = upkeep.wait() => upkeep.on_wait(outcome).await,
+                outcome = resilver_control.wait() => resilver_control.on_wait(outcome).await,
                 event = self.next() => match event {
                     Some(event) => self.step(event).await?,
                     None => return Ok(()),
                 },
                 _ = report_due.tick() => self.reports.check_devices(),
             }
-            self.report(&reporter, &upkeep);
+            self.report(&reporter, &resilver_control);
         }
     }
 
-    fn report(&mut self, reporter: &ReportHandle, upkeep: &Upkeep) {
-        let (volumes, mut resilvers) = upkeep.report();
+    fn report(&mut self, reporter: &ReportHandle, resilver_control: &ResilverControl) {
+        let (volumes, mut resilvers) = resilver_control.report();
         resilvers.extend(self.instant_restores.reports());
-        for (volume, why) in self.instant_restores.take_events() {
-            self.note(volume, why);
+        for (volume, reason) in self.instant_restores.take_events() {
+            self.note(volume, reason);
         }
         let mut stores = self.reports.of(&self.server);
         for store in &mut stores {
@@ -335,7 +342,7 @@ impl Control {
                 tracing::warn!(%volume, %error, "cannot get the volume's replicas from metad");
             }
             let found = found.ok().flatten();
-            reactors.order(Order::Replicas(volume, found)).await;
+            reactors.send(ReactorRequest::Replicas(volume, found)).await;
         });
     }
 }
@@ -353,7 +360,7 @@ async fn replicas(client: &MetadClient, volume: VolumeId) -> Result<Option<Repli
         Some(Replica {
             nsid: slice.nsid,
             position: slice.position,
-            shape: view.map.shape.of_layer(slice.layer),
+            shape: view.map.shape.of_replica_set(slice.layer),
             address: slice.address,
             subsystem_nqn: server.subsystem_nqn.clone(),
         })

@@ -2,7 +2,7 @@
 //! starts when the first one does.
 
 use crate::channels::Reactors;
-use crate::report::note;
+use crate::report::truncate_note;
 use anyhow::{Context as _, Result};
 use backup::instant_restore::{BucketFiles, Restorer, Statuses, StoreError, SystemClock, Target};
 use bytes::Bytes;
@@ -16,8 +16,8 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::thread;
 use std::time::Duration;
-use storaged_core::Bringing;
-use storaged_shell::{Brought, Order, Part, Told};
+use storaged_core::SliceRestore;
+use storaged_shell::{ReactorRequest, RestoreCallback, RestoreRequest, RestoreStep};
 use store::StoreFault;
 use tokio::sync::mpsc::{self, UnboundedReceiver, UnboundedSender};
 use tokio::sync::oneshot;
@@ -36,7 +36,7 @@ pub(crate) fn buckets_beside(config: &Path) -> PathBuf {
 
 #[derive(Debug)]
 enum Message {
-    Start(Box<Bringing>),
+    Start(Box<SliceRestore>),
     Read(Nsid, BlockRange),
 }
 
@@ -62,7 +62,7 @@ impl InstantRestores {
     }
 
     /// Starts the restore of a slice, or restarts it if it is running.
-    pub(crate) fn start(&mut self, slice: Box<Bringing>) -> Result<()> {
+    pub(crate) fn start(&mut self, slice: Box<SliceRestore>) -> Result<()> {
         if self.thread.is_none() {
             self.thread = Some(self.spawn()?);
         }
@@ -107,7 +107,12 @@ impl InstantRestores {
         let server = &self.server_name;
         let events = self.statuses.take_events().into_iter();
         events
-            .map(|(volume, why)| (volume, note(&format!("not restored on {server}: {why}"))))
+            .map(|(volume, reason)| {
+                (
+                    volume,
+                    truncate_note(&format!("not restored on {server}: {reason}")),
+                )
+            })
             .collect()
     }
 
@@ -115,7 +120,7 @@ impl InstantRestores {
     pub(crate) fn problems(&self, store: StoreId) -> Vec<NotRestored> {
         let mut problems = self.statuses.problems(store, unix_ms());
         for problem in &mut problems {
-            problem.why = note(&problem.why);
+            problem.reason = truncate_note(&problem.reason);
         }
         problems
     }
@@ -162,23 +167,23 @@ struct StoreSlice {
 }
 
 impl StoreSlice {
-    async fn submit(&self, part: Part) -> Result<BlockSet, StoreError> {
+    async fn submit(&self, part: RestoreStep) -> Result<BlockSet, StoreError> {
         loop {
             let (sender, answer) = oneshot::channel();
-            let order = Order::Bring(Brought {
+            let request = ReactorRequest::Restore(RestoreRequest {
                 store_index: self.store_index,
                 nsid: self.nsid,
-                part: part.clone(),
+                step: part.clone(),
                 // The receiver is gone if the attempt was cancelled.
-                told: Told(Box::new(move |answer| drop(sender.send(answer)))),
+                callback: RestoreCallback(Box::new(move |answer| drop(sender.send(answer)))),
             });
-            self.reactors.order(order).await;
+            self.reactors.send(request).await;
             match answer.await {
                 Ok(Ok(missing)) => return Ok(missing),
                 Ok(Err(StoreFault::Busy { .. } | StoreFault::NoBuffer)) => {
                     tokio::time::sleep(BUSY_PAUSE).await;
                 }
-                Ok(Err(StoreFault::KeptForWhole { .. })) => return Err(StoreError::Full),
+                Ok(Err(StoreFault::ReserveReached { .. })) => return Err(StoreError::Full),
                 Ok(Err(fault)) => return Err(StoreError::Other(fault.to_string())),
                 Err(_) => return Err(StoreError::Other("the reactor has ended".into())),
             }
@@ -193,18 +198,20 @@ impl Target for StoreSlice {
     }
 
     async fn declare(&self, range: Range<Lba>, blocks: BlockSet) -> Result<BlockSet, StoreError> {
-        self.submit(Part::Expect { range, blocks }).await
+        self.submit(RestoreStep::Declare { range, blocks }).await
     }
 
     async fn write(&self, range: BlockRange, data: Bytes) -> Result<(), StoreError> {
-        self.submit(Part::Blocks { range, data }).await.map(drop)
+        self.submit(RestoreStep::Write { range, data })
+            .await
+            .map(drop)
     }
 
     async fn finish(&self) -> Result<(), StoreError> {
-        self.submit(Part::End).await.map(drop)
+        self.submit(RestoreStep::Finish).await.map(drop)
     }
 
     async fn is_deleted(&self) -> bool {
-        self.submit(Part::Nothing).await.is_err()
+        self.submit(RestoreStep::CheckExists).await.is_err()
     }
 }

@@ -15,15 +15,15 @@ mod saved_state;
 mod serial;
 mod slice_usage;
 
-use crate::channels::{Ears, ORDERS_MAX, Reactors, Voice};
+use crate::channels::{REQUESTS_MAX, Reactors, Receivers, Senders};
 use crate::config::{StoragedConfig, address_of};
 use crate::probe::{PREDECESSOR_STEP, PREDECESSOR_WAIT};
 use anyhow::{Context, Result};
+use daemon::dir_lock::DirLock;
 use daemon::identity::Identity;
-use daemon::own::OwnDir;
 use daemon::{Cli, service};
 use nvmf::target::{Target, TargetConfig};
-use reactor::{Entrance, ReactorThread, UringConfig, UringDriver};
+use reactor::{MailboxConfig, ReactorThread, UringConfig, UringDriver};
 use std::io::ErrorKind::AddrInUse;
 use std::net::{SocketAddr, TcpListener};
 use std::path::PathBuf;
@@ -32,7 +32,9 @@ use std::sync::Arc;
 use std::thread;
 use std::time::Instant;
 use storaged_shell::offline_resilver::COPY_SLOTS;
-use storaged_shell::{CONTROL_TOKEN, Fill, Hosting, Order, ROOM_TARGET, Storaged};
+use storaged_shell::{
+    CONTROL_TOKEN, OWNER_TARGET, OfflineVolumes, ReactorRequest, Storaged, StoreStats,
+};
 use tokio::runtime;
 use tokio::task::LocalSet;
 use uuid::Uuid;
@@ -71,23 +73,27 @@ fn serve(config: StoragedConfig, buckets: PathBuf) -> Result<()> {
             "PR_SET_IO_FLUSHER: memory allocations of storaged may wait for IO on volumes of this host; \
             give it CAP_SYS_RESOURCE if the host uses volumes");
     }
-    let _own = OwnDir::take(&config.data_dir)?;
+    let _own = DirLock::acquire(&config.data_dir)?;
     config.listens().try_for_each(wait_for_port)?;
     let identity = Identity::load_or_create(&config.data_dir)?;
-    let fills: Arc<[Fill]> = config.stores.iter().map(|_| Fill::default()).collect();
+    let store_stats: Arc<[StoreStats]> = config
+        .stores
+        .iter()
+        .map(|_| StoreStats::default())
+        .collect();
     let runtime = runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
-    let (voices, ears) = channels::voices(config.reactors);
+    let (all_senders, receivers) = channels::channels(config.reactors);
     let (mut mailboxes, mut threads) = (Vec::new(), Vec::new());
-    for (reactor, voice) in voices.into_iter().enumerate() {
-        let fills = Arc::clone(&fills);
-        let started = start_reactor(&config, reactor, identity.uuid, fills, voice)?;
+    for (reactor, senders) in all_senders.into_iter().enumerate() {
+        let store_stats = Arc::clone(&store_stats);
+        let started = start_reactor(&config, reactor, identity.uuid, store_stats, senders)?;
         mailboxes.push(started.mailbox);
         threads.push(started.thread);
     }
     let reactors = Reactors::new(mailboxes);
-    let control = run_control(config, identity, buckets, reactors, ears, fills);
+    let control = run_control(config, identity, buckets, reactors, receivers, store_stats);
     let ended = LocalSet::new().block_on(&runtime, control);
     // However the control loop ended, the reactors were asked to stop and are closing their stores.
     for thread in threads {
@@ -102,30 +108,37 @@ fn start_reactor(
     config: &StoragedConfig,
     reactor: usize,
     server: Uuid,
-    fills: Arc<[Fill]>,
-    voice: Voice,
-) -> Result<ReactorThread<Order>> {
-    let entrance = Entrance {
+    store_stats: Arc<[StoreStats]>,
+    senders: Senders,
+) -> Result<ReactorThread<ReactorRequest>> {
+    let entrance = MailboxConfig {
         token: CONTROL_TOKEN,
-        messages_max: ORDERS_MAX,
+        messages_max: REQUESTS_MAX,
     };
     let (listen, scrub) = (address_of(config.listen, reactor), config.scrub());
     let trim_files = config.trim_files;
     let paths: Vec<PathBuf> = config.stores.iter().map(|s| s.path.clone()).collect();
-    let target = TargetConfig::new(ROOM_TARGET, storaged_shell::subsystem(server));
+    let target = TargetConfig::new(OWNER_TARGET, storaged_shell::subsystem(server));
     let ports: Vec<u16> = config.listens().map(|listen| listen.port()).collect();
-    let target = target.one_of(reactor, &ports);
-    let make = move |driver: &UringDriver, orders| {
+    let target = target.in_subsystem(reactor, &ports);
+    let make = move |driver: &UringDriver, requests| {
         if reactor == 0 {
             tracing::info!("{}", driver.features());
         }
         let listen = (listen, Target::new(target));
-        let (hosting, tell) = (Hosting::new(server), voice.into_tell());
-        let storaged = Storaged::new((paths, fills), listen, hosting, orders, tell);
+        let (offline_volumes, event_sender) =
+            (OfflineVolumes::new(server), senders.into_event_sender());
+        let storaged = Storaged::new(
+            (paths, store_stats),
+            listen,
+            offline_volumes,
+            requests,
+            event_sender,
+        );
         storaged
-            .scrubbed(scrub)
-            .trimming_files(trim_files)
-            .healed(server)
+            .with_scrub(scrub)
+            .with_trim_files(trim_files)
+            .with_healing(server)
     };
     let name = format!("reactor-{reactor}");
     let started = ReactorThread::start(&name, ring_for(config, reactor)?, entrance, make)?;
@@ -161,12 +174,12 @@ fn wait_for_port(listen: SocketAddr) -> Result<()> {
     loop {
         match TcpListener::bind(listen) {
             Ok(_) => return Ok(()),
-            Err(why) if why.kind() == AddrInUse && since.elapsed() < PREDECESSOR_WAIT => {
+            Err(reason) if reason.kind() == AddrInUse && since.elapsed() < PREDECESSOR_WAIT => {
                 thread::sleep(PREDECESSOR_STEP);
             }
-            Err(why) => {
+            Err(reason) => {
                 let what = format!("cannot listen on {listen} (`listen` in the configuration)");
-                return Err(why).context(what);
+                return Err(reason).context(what);
             }
         }
     }
@@ -178,8 +191,8 @@ async fn run_control(
     identity: Identity,
     buckets: PathBuf,
     reactors: Reactors,
-    ears: Ears,
-    fills: Arc<[Fill]>,
+    receivers: Receivers,
+    store_stats: Arc<[StoreStats]>,
 ) -> Result<()> {
     let metrics_listen = config.metrics_listen;
     let paths = config.stores.iter().map(|s| s.path.display().to_string());
@@ -192,19 +205,19 @@ async fn run_control(
             None => std::future::pending().await,
         }
     };
-    let Ears {
-        news,
-        maintenance,
+    let Receivers {
+        events,
+        resilver_events,
         mut gone,
-    } = ears;
+    } = receivers;
     let run = control::run(
         config,
         identity,
         buckets,
         reactors.clone(),
-        news,
-        maintenance,
-        fills,
+        events,
+        resilver_events,
+        store_stats,
     );
     tokio::pin!(run);
     let ended = tokio::select! {
@@ -220,7 +233,7 @@ async fn run_control(
     };
     service::notify_stopping();
     tokio::select! {
-        () = reactors.order(Order::Stop) => {}
+        () = reactors.send(ReactorRequest::Stop) => {}
         _ = gone.recv() => {}
     }
     if let Some(ended) = ended {

@@ -4,20 +4,20 @@ use control_api::Filter;
 use control_api::client::{MetadClient, MetadError};
 use control_state::{Command, NewStore, Refusal, Reply};
 use shardmap::level::Level;
-use storaged_core::{Answer, Question, Registered};
+use storaged_core::{Answer, MetadCall, RegisteredStore};
 
 /// The first level at which metad records an address for each store.
 const ADDRESSES_SINCE: Level = Level(12);
 
 /// Returns metad's answer to a question. Retries for as long as metad is unreachable.
-pub(crate) async fn ask(client: &MetadClient, question: &Question) -> Answer {
+pub(crate) async fn send(client: &MetadClient, call: &MetadCall) -> Answer {
     loop {
-        match ask_once(client, question).await {
+        match send_once(client, call).await {
             Err(error @ MetadError::Unreachable { .. }) => {
                 tracing::warn!(%error, "metad does not answer; the stores stay in service");
             }
             Err(error) => {
-                log_refusal(question, &error);
+                log_refusal(call, &error);
                 return Answer::Refused(error.to_string());
             }
             Ok(answer) => return answer,
@@ -25,19 +25,19 @@ pub(crate) async fn ask(client: &MetadClient, question: &Question) -> Answer {
     }
 }
 
-async fn ask_once(client: &MetadClient, question: &Question) -> Result<Answer, MetadError> {
-    let command = match question {
-        Question::Command(command) => command,
-        Question::Find(store) => {
+async fn send_once(client: &MetadClient, call: &MetadCall) -> Result<Answer, MetadError> {
+    let command = match call {
+        MetadCall::Command(command) => command,
+        MetadCall::FindStore(store) => {
             let filter = Filter {
                 name: store.to_string(),
                 version: 0,
             };
             let found = client.stores(filter).await?.list;
-            return Ok(Answer::Found(found.first().map(|store| Registered {
+            return Ok(Answer::Found(found.first().map(|store| RegisteredStore {
                 id: store.id,
                 server: store.server,
-                life: store.life,
+                open_id: store.open_id,
             })));
         }
     };
@@ -64,26 +64,26 @@ async fn ask_once(client: &MetadClient, question: &Question) -> Result<Answer, M
 }
 
 fn refuse_reactors(new: &NewStore, level: Level) -> Answer {
-    let why = Refusal::finish_upgrade(level).to_string();
-    tracing::error!(store = %new.uuid, why = why, "a store that is not on the first reactor cannot be used yet; \
+    let reason = Refusal::finish_upgrade(level).to_string();
+    tracing::error!(store = %new.uuid, why = reason, "a store that is not on the first reactor cannot be used yet; \
         until then set reactors = 1 in storaged.toml");
-    Answer::Refused(why)
+    Answer::Refused(reason)
 }
 
 /// Logs the refusals that the server's state machine does not report itself.
-fn log_refusal(question: &Question, error: &MetadError) {
-    match question {
-        Question::Find(store) => {
+fn log_refusal(call: &MetadCall, error: &MetadError) {
+    match call {
+        MetadCall::FindStore(store) => {
             tracing::warn!(%store, %error, "cannot look up the store in metad");
         }
-        Question::Command(Command::RegisterStore(new)) => {
+        MetadCall::Command(Command::RegisterStore(new)) => {
             tracing::error!(store = %new.uuid, %error, "metad refused the store; it is not used");
         }
-        Question::Command(Command::WitnessStore { store, .. }) => {
+        MetadCall::Command(Command::RecordOpenId { store, .. }) => {
             tracing::info!(%store, %error, "metad did not record the store's open ID");
         }
-        Question::Command(Command::RegisterServer(_) | Command::ReportSetBack { .. }) => {}
-        Question::Command(command) => {
+        MetadCall::Command(Command::RegisterServer(_) | Command::ReportReverted { .. }) => {}
+        MetadCall::Command(command) => {
             tracing::warn!(?command, %error, "metad refused the confirmation");
         }
     }

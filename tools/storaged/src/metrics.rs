@@ -8,7 +8,7 @@ use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::Registry;
 use std::sync::Arc;
 use storaged_core::heal::Healing;
-use storaged_shell::{Figures, Hosting};
+use storaged_shell::{OfflineVolumes, ReactorState};
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct StoreKind {
@@ -34,13 +34,13 @@ pub(crate) struct Scrape {
     store_events: Family<StoreKind, Counter>,
     scrub_passes: OfStore<Counter>,
     scrub_blocks: Family<StoreKind, Counter>,
-    spoiled_blocks: OfStore<Gauge>,
+    corrupt_blocks: OfStore<Gauge>,
     healing_events: Kinds,
     target_events: Kinds,
     generation_events: Kinds,
-    maintenance_volumes: Gauge,
-    maintenance_dirty_blocks: Family<[(&'static str, String); 1], Gauge>,
-    maintenance_events: Kinds,
+    resilver_volumes: Gauge,
+    resilver_dirty_blocks: Family<[(&'static str, String); 1], Gauge>,
+    resilver_events: Kinds,
     reactor: reactor::Counters,
 }
 
@@ -53,18 +53,18 @@ impl Scrape {
     }
 
     /// Adds the current values of one reactor.
-    pub(crate) fn add(&mut self, figures: Figures<'_>) {
-        for (index, store) in figures.slices.stores() {
+    pub(crate) fn add(&mut self, state: ReactorState<'_>) {
+        for (index, store) in state.slices.stores() {
             self.add_store(index, store);
-            let spoiled = figures.healing.map_or(0, |h| h.findings_of(index));
+            let corrupt = state.healing.map_or(0, |h| h.findings_of(index));
             let label = [("store", self.names[index].clone())];
-            let gauge = self.spoiled_blocks.get_or_create(&label);
-            gauge.set(i64::try_from(spoiled).unwrap_or(i64::MAX));
+            let gauge = self.corrupt_blocks.get_or_create(&label);
+            gauge.set(i64::try_from(corrupt).unwrap_or(i64::MAX));
         }
-        if let Some(healing) = figures.healing {
+        if let Some(healing) = state.healing {
             self.add_healing(healing);
         }
-        let c = figures.target.counters();
+        let c = state.target.counters();
         count(
             &self.target_events,
             [
@@ -78,14 +78,14 @@ impl Scrape {
                 ("received_bytes", c.received_bytes),
                 ("sent_bytes", c.sent_bytes),
                 ("buffer_waits", c.buffer_waits),
-                ("breaches", c.breaches.iter().sum()),
+                ("breaches", c.violations.iter().sum()),
             ],
         );
-        let c = figures.slices.drop_counters();
+        let c = state.slices.drop_counters();
         let drops = [("dropped", c.dropped), ("refused", c.refused)];
         count(&self.generation_events, drops);
-        self.add_maintenance(figures.hosting);
-        self.reactor = self.reactor + figures.reactor;
+        self.add_offline_resilvers(state.offline_volumes);
+        self.reactor = self.reactor + state.reactor;
     }
 
     fn add_store(&self, index: usize, store: &store::Store) {
@@ -116,7 +116,7 @@ impl Scrape {
             ("read", c.blocks),
             ("unknown", c.unknown),
             ("unreadable", c.unreadable),
-            ("rotten", c.rotten),
+            ("rotten", c.corrupt),
         ] {
             let counter = self.scrub_blocks.get_or_create(&label(kind));
             counter.inc_by(value);
@@ -132,31 +132,31 @@ impl Scrape {
                 ("found", c.found),
                 ("not_remembered", c.not_remembered),
                 ("healed", c.healed),
-                ("moot", c.moot),
-                ("other_content", c.other_content),
-                ("unread", c.unread),
+                ("moot", c.no_longer_needed),
+                ("other_content", c.checksum_mismatches),
+                ("unread", c.fetches_failed),
                 ("failed", c.failed),
             ],
         );
     }
 
     /// Adds the metrics of offline resilvers.
-    fn add_maintenance(&self, hosting: &Hosting) {
-        let here = i64::try_from(hosting.list().count()).unwrap_or(i64::MAX);
-        self.maintenance_volumes.inc_by(here);
-        let volumes = hosting.list();
-        for (volume, status) in volumes.filter_map(|id| Some((id, hosting.status(id)?))) {
+    fn add_offline_resilvers(&self, offline_volumes: &OfflineVolumes) {
+        let here = i64::try_from(offline_volumes.list().count()).unwrap_or(i64::MAX);
+        self.resilver_volumes.inc_by(here);
+        let volumes = offline_volumes.list();
+        for (volume, status) in volumes.filter_map(|id| Some((id, offline_volumes.status(id)?))) {
             let blocks: u64 = status.stores.values().map(|s| s.dirty_blocks).sum();
             let label = [("volume", volume.to_string())];
-            let gauge = self.maintenance_dirty_blocks.get_or_create(&label);
+            let gauge = self.resilver_dirty_blocks.get_or_create(&label);
             gauge.set(i64::try_from(blocks).unwrap_or(i64::MAX));
         }
-        let c = hosting.counters();
+        let c = offline_volumes.counters();
         count(
-            &self.maintenance_events,
+            &self.resilver_events,
             [
                 ("begun", c.begun),
-                ("let_go", c.let_go),
+                ("let_go", c.detached),
                 ("rollbacks", c.rollbacks),
                 ("fenced", c.fenced),
                 ("failed", c.failed),
@@ -198,7 +198,7 @@ impl Scrape {
         registry.register(
             "store_spoiled_blocks",
             "Corrupt blocks of a store that are not healed yet",
-            self.spoiled_blocks,
+            self.corrupt_blocks,
         );
         registry.register(
             "healing_events",
@@ -218,17 +218,17 @@ impl Scrape {
         registry.register(
             "maintenance_volumes",
             "Volumes that this server has attached for an offline resilver, a snapshot or a rollback",
-            self.maintenance_volumes,
+            self.resilver_volumes,
         );
         registry.register(
             "maintenance_dirty_blocks",
             "Blocks that are known to be missing on the replicas of a volume in an offline resilver",
-            self.maintenance_dirty_blocks,
+            self.resilver_dirty_blocks,
         );
         registry.register(
             "maintenance_events",
             "Offline resilvers and rollbacks on this server, and their outcomes",
-            self.maintenance_events,
+            self.resilver_events,
         );
         daemon::metrics::register_reactor(&mut registry, self.reactor);
         registry
@@ -249,7 +249,7 @@ fn store_events(c: &store::Counters) -> [(&'static str, u64); 17] {
         ("extents_recycled", c.core.extents_recycled),
         ("blocks_verified", c.core.blocks_verified),
         ("blocks_unverified", c.core.blocks_unverified),
-        ("blocks_rotten", c.core.blocks_rotten),
+        ("blocks_rotten", c.core.blocks_corrupt),
         ("blocks_healed", c.core.blocks_healed),
         ("checksum_blocks_read", c.core.checksum_blocks_read),
         ("checksum_blocks_written", c.core.checksum_blocks_written),

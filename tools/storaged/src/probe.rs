@@ -16,29 +16,29 @@ pub(crate) const PREDECESSOR_WAIT: Duration = Duration::from_secs(10);
 pub(crate) const PREDECESSOR_STEP: Duration = Duration::from_millis(20);
 
 /// Starts a probe. It creates the store's file if so configured, waits while another process holds it, and reads the
-/// store's identity. The result is an [`Event::Looked`].
-pub(crate) fn look(
+/// store's identity. The result is an [`Event::Probed`].
+pub(crate) fn start(
     store_index: usize,
     config: StoreConfig,
     cluster: Uuid,
-    ends: UnboundedSender<Event>,
+    results: UnboundedSender<Event>,
 ) -> Result<()> {
-    let look = move || {
+    let probe = move || {
         create_if_missing(&config, cluster);
         wait_for_predecessor(&config);
-        let told = Store::inspect(&config.path).ok();
-        let store = told.filter(|info| info.cluster == cluster);
+        let info = Store::inspect(&config.path).ok();
+        let store = info.filter(|info| info.cluster == cluster);
         let random = || Uuid::new_v4().as_fields().0.max(1);
-        let looked = Event::Looked {
+        let probed = Event::Probed {
             store_index,
             store: store.map(|info| info.store),
             random: [random(), random()],
         };
         // The receiver is gone only when the program exits.
-        ends.send(looked).ok();
+        results.send(probed).ok();
     };
     let name = format!("probe-{store_index}");
-    let thread = thread::Builder::new().name(name).spawn(look);
+    let thread = thread::Builder::new().name(name).spawn(probe);
     thread.context("cannot start the thread that probes a store")?;
     Ok(())
 }
@@ -47,15 +47,15 @@ pub(crate) fn look(
 fn wait_for_predecessor(config: &StoreConfig) {
     let since = Instant::now();
     let in_use = || {
-        let vacancy = Store::vacancy(&config.path);
+        let vacancy = Store::check_unused(&config.path);
         matches!(vacancy, Err(PrepareError::InUse { .. }))
     };
-    let mut told = false;
+    let mut is_logged = false;
     while since.elapsed() < PREDECESSOR_WAIT && in_use() {
-        if !told {
+        if !is_logged {
             let path = config.path.display();
             tracing::info!(%path, "store in use by another process; waiting");
-            told = true;
+            is_logged = true;
         }
         thread::sleep(PREDECESSOR_STEP);
     }

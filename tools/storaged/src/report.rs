@@ -3,15 +3,15 @@
 use crate::config::StoreConfig;
 use crate::device_monitor::DeviceMonitor;
 use crate::serial;
-use crate::slice_usage::Holdings;
+use crate::slice_usage::SliceUsage;
 use control_api::wall_clock::unix_ms;
 use control_api::{ScrubReport, StoreHealth, StoreReport};
-use shardmap::units::{BLOCK_BYTES, Life};
+use shardmap::units::{BLOCK_BYTES, OpenId};
 use std::path::PathBuf;
 use std::sync::Arc;
 use storaged_core::Server;
-use storaged_shell::Fill;
-use store::OpenFacts;
+use storaged_shell::StoreStats;
+use store::OpenStatus;
 
 /// metad refuses reports with longer notes.
 const NOTE_BYTES_MAX: usize = 512;
@@ -34,7 +34,7 @@ struct Device {
     serial: String,
     was_open: bool,
     /// Present while the store is open, with the ID of that opening.
-    monitor: Option<(Life, DeviceMonitor)>,
+    monitor: Option<(OpenId, DeviceMonitor)>,
 }
 
 impl Device {
@@ -47,10 +47,12 @@ impl Device {
     }
 
     /// Starts to watch the device again whenever the store has been opened.
-    fn follow_opening(&mut self, facts: Option<&OpenFacts>) {
-        if self.monitor.as_ref().map(|(life, _)| *life) != facts.map(|facts| facts.life) {
+    fn follow_opening(&mut self, open_status: Option<&OpenStatus>) {
+        if self.monitor.as_ref().map(|(open_id, _)| *open_id)
+            != open_status.map(|open_status| open_status.open_id)
+        {
             self.monitor =
-                facts.map(|f| (f.life, DeviceMonitor::new(&self.path, f.capacity_bytes)));
+                open_status.map(|f| (f.open_id, DeviceMonitor::new(&self.path, f.capacity_bytes)));
         }
     }
 }
@@ -58,25 +60,29 @@ impl Device {
 /// Combines what the server's state machine and the reactors know about the stores.
 #[derive(Debug)]
 pub(crate) struct Reports {
-    fills: Arc<[Fill]>,
+    store_stats: Arc<[StoreStats]>,
     passes: Vec<Passes>,
-    holdings: Holdings,
+    slice_usage: SliceUsage,
     devices: Vec<Device>,
 }
 
 impl Reports {
-    pub(crate) fn new(fills: Arc<[Fill]>, holdings: Holdings, stores: &[StoreConfig]) -> Self {
+    pub(crate) fn new(
+        store_stats: Arc<[StoreStats]>,
+        slice_usage: SliceUsage,
+        stores: &[StoreConfig],
+    ) -> Self {
         let device = |store: &StoreConfig| Device {
             path: store.path.clone(),
             serial: String::new(),
             was_open: false,
             monitor: None,
         };
-        let passes = vec![Passes::default(); fills.len()];
+        let passes = vec![Passes::default(); store_stats.len()];
         Self {
-            fills,
+            store_stats,
             passes,
-            holdings,
+            slice_usage,
             devices: stores.iter().map(device).collect(),
         }
     }
@@ -90,24 +96,24 @@ impl Reports {
     /// One for each store that metad knows.
     pub(crate) fn of(&mut self, server: &Server) -> Vec<StoreReport> {
         let reports = server.reports().map(|(index, store, failure)| {
-            let fill = &self.fills[index];
-            let (used_bytes, size_bytes) = fill.read();
-            let spoiled = match fill.spoiled_blocks() {
+            let stats = &self.store_stats[index];
+            let (used_bytes, size_bytes) = stats.used_and_capacity();
+            let corrupt = match stats.corrupt_blocks() {
                 0 => String::new(),
                 n => format!("corrupt blocks that are not healed yet: {n}"),
             };
-            let refused = server.refusal_on(store).filter(|_| spoiled.is_empty());
-            let doubt = server.doubt_about(index);
+            let refused = server.refusal_on(store).filter(|_| corrupt.is_empty());
+            let duplicate = server.duplicate_warning(index);
             let unknown = server.unknown_slices(index);
             let device = &mut self.devices[index];
             device.refresh(failure.is_none());
-            device.follow_opening(server.facts(index));
+            device.follow_opening(server.open_status(index));
             let integrity = device.monitor.as_ref().map(|(_, it)| it.integrity());
             let failure = failure.or_else(|| integrity?.fault());
             let warning = integrity.and_then(|it| it.warning());
             StoreReport {
-                path: note(&device.path.to_string_lossy()),
-                serial: note(&device.serial),
+                path: truncate_note(&device.path.to_string_lossy()),
+                serial: truncate_note(&device.serial),
                 store,
                 health: match failure {
                     Some(_) => StoreHealth::Faulted,
@@ -115,17 +121,17 @@ impl Reports {
                 },
                 used_bytes,
                 size_bytes,
-                note: note(
+                note: truncate_note(
                     failure
                         .or(warning)
-                        .or(doubt)
+                        .or(duplicate)
                         .or(refused)
-                        .unwrap_or(&spoiled),
+                        .unwrap_or(&corrupt),
                 ),
-                scrub: see_scrub(fill, &mut self.passes[index]),
-                metadata_percent: fill.metadata_percent(),
+                scrub: scrub_report(stats, &mut self.passes[index]),
+                metadata_percent: stats.metadata_percent(),
                 not_restored: Vec::new(),
-                held: self.holdings.of(index),
+                held: self.slice_usage.of(index),
                 unknown_slices: u32::try_from(unknown.len()).unwrap_or(u32::MAX),
                 unknown_volumes: unknown.into_iter().take(UNKNOWN_VOLUMES_MAX).collect(),
             }
@@ -134,8 +140,8 @@ impl Reports {
     }
 }
 
-fn see_scrub(fill: &Fill, passes: &mut Passes) -> ScrubReport {
-    let (ended, pass_blocks, bad_blocks) = fill.scrub();
+fn scrub_report(stats: &StoreStats, passes: &mut Passes) -> ScrubReport {
+    let (ended, pass_blocks, bad_blocks) = stats.scrub();
     if ended != passes.ended {
         let last_unix_ms = unix_ms();
         *passes = Passes {
@@ -151,6 +157,6 @@ fn see_scrub(fill: &Fill, passes: &mut Passes) -> ScrubReport {
 }
 
 /// Truncates a message to the length that a report allows.
-pub(crate) fn note(why: &str) -> String {
-    why[..why.floor_char_boundary(NOTE_BYTES_MAX)].to_owned()
+pub(crate) fn truncate_note(reason: &str) -> String {
+    reason[..reason.floor_char_boundary(NOTE_BYTES_MAX)].to_owned()
 }

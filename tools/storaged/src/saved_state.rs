@@ -4,56 +4,59 @@
 //! synced. A failed write is only logged, because a full system disk must not stop the server.
 
 use anyhow::{Context, Result};
-use shardmap::units::Life;
+use shardmap::units::OpenId;
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
-use storaged_core::Memory;
+use storaged_core::SavedState;
 use uuid::Uuid;
 
 /// Each line has a store's UUID, a space, and the path at which the store last opened.
 const STORES: &str = "stores";
 /// Each line has a store's UUID, a space, and its last open ID in hexadecimal.
-const LIVES: &str = "lives";
+const OPEN_IDS: &str = "lives";
 /// Each line has the NQN of a host that may connect.
 const HOSTS: &str = "hosts";
 /// The cluster's UUID, a space, and the highest index of a list that its metad has sent. It reveals a reverted metad.
 const LIST_INDEX: &str = "list-index";
 
 /// Loads the saved state, which is empty at the first start.
-pub(crate) fn load(data_dir: &Path) -> Result<Memory> {
+pub(crate) fn load(data_dir: &Path) -> Result<SavedState> {
     let store_of = |line: &str| {
         let (store, path) = line.split_once(' ')?;
         Some((PathBuf::from(path), store.parse().ok()?))
     };
-    let life_of = |line: &str| {
-        let (store, life) = line.split_once(' ')?;
-        let life = u64::from_str_radix(life, 16).ok()?;
-        Some((store.parse().ok()?, Life(life)))
+    let open_id_of = |line: &str| {
+        let (store, open_id) = line.split_once(' ')?;
+        let open_id = u64::from_str_radix(open_id, 16).ok()?;
+        Some((store.parse().ok()?, OpenId(open_id)))
     };
-    Ok(Memory {
+    Ok(SavedState {
         stores: read(data_dir, STORES)?
             .lines()
             .filter_map(store_of)
             .collect(),
-        lives: read(data_dir, LIVES)?.lines().filter_map(life_of).collect(),
+        open_ids: read(data_dir, OPEN_IDS)?
+            .lines()
+            .filter_map(open_id_of)
+            .collect(),
         hosts: read(data_dir, HOSTS)?.lines().map(str::to_owned).collect(),
     })
 }
 
-pub(crate) fn keep_stores(data_dir: &Path, stores: &BTreeMap<PathBuf, Uuid>) {
+pub(crate) fn save_stores(data_dir: &Path, stores: &BTreeMap<PathBuf, Uuid>) {
     let lines = stores.iter();
     let lines = lines.map(|(path, store)| format!("{store} {}\n", path.display()));
     write(data_dir, STORES, &lines.collect::<String>());
 }
 
-pub(crate) fn keep_lives(data_dir: &Path, lives: &BTreeMap<Uuid, Life>) {
-    let lines = lives.iter();
-    let lines = lines.map(|(store, life)| format!("{store} {:016x}\n", life.0));
-    write(data_dir, LIVES, &lines.collect::<String>());
+pub(crate) fn save_open_ids(data_dir: &Path, open_ids: &BTreeMap<Uuid, OpenId>) {
+    let lines = open_ids.iter();
+    let lines = lines.map(|(store, open_id)| format!("{store} {:016x}\n", open_id.0));
+    write(data_dir, OPEN_IDS, &lines.collect::<String>());
 }
 
-pub(crate) fn keep_hosts(data_dir: &Path, nqns: &[String]) {
+pub(crate) fn save_hosts(data_dir: &Path, nqns: &[String]) {
     write(data_dir, HOSTS, &nqns.join("\n"));
 }
 
@@ -64,7 +67,7 @@ pub(crate) fn load_list_index(data_dir: &Path, cluster: Uuid) -> Result<u64> {
     Ok(index.and_then(|index| index.parse().ok()).unwrap_or(0))
 }
 
-pub(crate) fn keep_list_index(data_dir: &Path, cluster: Uuid, index: u64) {
+pub(crate) fn save_list_index(data_dir: &Path, cluster: Uuid, index: u64) {
     write(data_dir, LIST_INDEX, &format!("{cluster} {index}\n"));
 }
 
@@ -92,21 +95,21 @@ mod test {
     fn saved_state_is_loaded_again() {
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path();
-        assert_eq!(load(dir).unwrap(), Memory::default());
+        assert_eq!(load(dir).unwrap(), SavedState::default());
         let [one, two] = [1, 2].map(Uuid::from_u128);
-        let memory = Memory {
+        let saved = SavedState {
             stores: BTreeMap::from([
                 (PathBuf::from("/dev/sdb"), one),
                 (PathBuf::from("/srv/with space.img"), two),
             ]),
-            lives: BTreeMap::from([(one, Life(u64::MAX)), (two, Life(7))]),
+            open_ids: BTreeMap::from([(one, OpenId(u64::MAX)), (two, OpenId(7))]),
             hosts: vec!["nqn.a".to_owned(), "nqn.b".to_owned()],
         };
-        keep_stores(dir, &memory.stores);
-        keep_lives(dir, &memory.lives);
-        keep_hosts(dir, &memory.hosts);
-        assert_eq!(load(dir).unwrap(), memory);
-        keep_list_index(dir, one, 7);
+        save_stores(dir, &saved.stores);
+        save_open_ids(dir, &saved.open_ids);
+        save_hosts(dir, &saved.hosts);
+        assert_eq!(load(dir).unwrap(), saved);
+        save_list_index(dir, one, 7);
         assert_eq!(load_list_index(dir, one).unwrap(), 7);
         assert_eq!(load_list_index(dir, two).unwrap(), 0);
     }

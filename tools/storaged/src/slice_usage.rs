@@ -10,17 +10,17 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
-use storaged_shell::Fill;
-use store::Spot;
+use storaged_shell::StoreStats;
+use store::Cursor;
 
 /// The pause between two counting steps, which gives priority to IO.
 const PAUSE: Duration = Duration::from_millis(20);
 
 /// The largest slices of each store.
 #[derive(Clone, Debug)]
-pub(crate) struct Holdings(Rc<RefCell<Vec<Vec<HeldSlice>>>>);
+pub(crate) struct SliceUsage(Rc<RefCell<Vec<Vec<HeldSlice>>>>);
 
-impl Holdings {
+impl SliceUsage {
     pub(crate) fn new(stores: usize) -> Self {
         Self(Rc::new(RefCell::new(vec![Vec::new(); stores])))
     }
@@ -30,11 +30,16 @@ impl Holdings {
     }
 
     /// Recounts, at the interval `every`, the stores whose usage has changed. A closed store keeps its last count.
-    pub(crate) async fn count(self, reactors: Reactors, fills: Arc<[Fill]>, every: Duration) {
-        let mut counted = vec![None; fills.len()];
+    pub(crate) async fn count(
+        self,
+        reactors: Reactors,
+        store_stats: Arc<[StoreStats]>,
+        every: Duration,
+    ) {
+        let mut counted = vec![None; store_stats.len()];
         loop {
-            for (store_index, fill) in fills.iter().enumerate() {
-                let now = Some(fill.read());
+            for (store_index, stats) in store_stats.iter().enumerate() {
+                let now = Some(stats.used_and_capacity());
                 if counted[store_index] == now {
                     continue;
                 }
@@ -51,10 +56,10 @@ impl Holdings {
 /// Returns the bytes that each slice uses, or `None` if the store is not open.
 async fn held_on(reactors: &Reactors, store_index: usize) -> Option<BTreeMap<Nsid, u64>> {
     let mut all: BTreeMap<Nsid, u64> = BTreeMap::new();
-    let mut from = Spot::default();
+    let mut from = Cursor::default();
     loop {
         let tally = reactors.tally(store_index, from).await?;
-        for (nsid, bytes) in tally.held {
+        for (nsid, bytes) in tally.allocated_bytes {
             *all.entry(nsid).or_default() += bytes;
         }
         match tally.next {

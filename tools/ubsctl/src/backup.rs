@@ -34,7 +34,7 @@ pub(crate) enum Verb {
         #[command(flatten)]
         args: create::Args,
         #[command(flatten)]
-        bucket: Choice,
+        bucket: BucketArg,
     },
     /// List the backups in a bucket. Needs only the bucket, not the cluster.
     #[command(visible_alias = "list")]
@@ -42,7 +42,7 @@ pub(crate) enum Verb {
         /// List only the backups of this volume, given by name or UUID. It may be a deleted volume [default: all]
         volume: Option<String>,
         #[command(flatten)]
-        bucket: Choice,
+        bucket: BucketArg,
     },
     /// Show the details of a backup. Needs only the bucket, not the cluster.
     Show {
@@ -50,7 +50,7 @@ pub(crate) enum Verb {
         #[arg(value_name = "VOLUME[@BACKUP]")]
         point: BackupName,
         #[command(flatten)]
-        bucket: Choice,
+        bucket: BucketArg,
     },
     /// Read all blocks of a backup and check their checksums. Needs only the bucket.
     Verify {
@@ -58,7 +58,7 @@ pub(crate) enum Verb {
         #[arg(value_name = "VOLUME[@BACKUP]")]
         point: BackupName,
         #[command(flatten)]
-        bucket: Choice,
+        bucket: BucketArg,
     },
     /// Write a backup as a raw disk image: to a file, a block device or a pipe. Needs only the bucket.
     #[command(
@@ -76,7 +76,7 @@ pub(crate) enum Verb {
         #[arg(long)]
         overwrite: bool,
         #[command(flatten)]
-        bucket: Choice,
+        bucket: BucketArg,
     },
     /// Restore a backup to a new volume, with the options and labels of the original.
     #[command(
@@ -127,7 +127,7 @@ pub(crate) enum Verb {
         #[arg(long)]
         yes: bool,
         #[command(flatten)]
-        bucket: Choice,
+        bucket: BucketArg,
     },
     /// Delete old backups of a volume, according to the retention that the --keep options specify.
     #[command(
@@ -139,13 +139,13 @@ pub(crate) enum Verb {
         #[command(flatten)]
         args: prune::Args,
         #[command(flatten)]
-        bucket: Choice,
+        bucket: BucketArg,
     },
 }
 
 /// The `--bucket` option.
 #[derive(clap::Args)]
-pub(crate) struct Choice {
+pub(crate) struct BucketArg {
     /// Use this bucket, named after its file in /etc/ublkstor/buckets.
     #[arg(long, value_name = "BUCKET")]
     bucket: String,
@@ -155,7 +155,7 @@ fn open_bucket(name: &str, globals: &Globals) -> Result<Repository, Failure> {
     Ok(Repository::open(
         &globals.buckets(),
         name,
-        globals.patience(),
+        globals.timeout_duration(),
     )?)
 }
 
@@ -192,7 +192,7 @@ impl From<bucket::Fault> for Failure {
 }
 
 pub(crate) async fn run(verb: Verb, globals: &Globals) -> Result<(), Failure> {
-    let open = |choice: &Choice| open_bucket(&choice.bucket, globals);
+    let open = |arg: &BucketArg| open_bucket(&arg.bucket, globals);
     let format = globals.format();
     match verb {
         Verb::Create { args, bucket } => {
@@ -218,11 +218,11 @@ pub(crate) async fn run(verb: Verb, globals: &Globals) -> Result<(), Failure> {
             off,
         } => {
             let context = Context::new(globals)?;
-            let wish = every.or(off.then_some(0)).map(|every_s| (every_s, keep));
-            if let (Some(bucket), Some((1.., _))) = (&bucket, wish) {
-                schedule::warn_of(bucket, globals);
+            let setting = every.or(off.then_some(0)).map(|every_s| (every_s, keep));
+            if let (Some(bucket), Some((1.., _))) = (&bucket, setting) {
+                schedule::warn_if_bucket_unusable(bucket, globals);
             }
-            schedule::run(&context, volume.zip(bucket), wish).await
+            schedule::run(&context, volume.zip(bucket), setting).await
         }
         Verb::Run { once } => scheduler::run(globals, once).await,
         Verb::Delete {

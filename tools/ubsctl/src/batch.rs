@@ -3,7 +3,7 @@
 
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::output::done;
+use crate::output::print_success;
 use control_api::client::MetadError;
 use control_api::{PlannedCommand, Question};
 use control_state::{ClientId, Command};
@@ -29,7 +29,9 @@ impl Context {
                 sequence,
                 command,
             });
-        let accepted = self.client.look::<u32>(Question::DryRun(planned.collect()));
+        let accepted = self
+            .client
+            .query::<u32>(Question::DryRun(planned.collect()));
         accepted.await.map(drop)
     }
 
@@ -54,7 +56,7 @@ impl Context {
         self.check_all(commands.collect()).await?;
         for (command, sentence) in distinct {
             self.client.run::<()>(command).await?;
-            done(self.format, &sentence);
+            print_success(self.format, &sentence);
         }
         Ok(())
     }

@@ -2,8 +2,8 @@
 
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::output::{Row, one, or_dash, print_list};
-use crate::survey::Asked;
+use crate::listings::MemberReply;
+use crate::output::{Row, or_dash, print_detail, print_list};
 use crate::volume::{parse_seconds, seconds};
 use clap::Subcommand;
 use control_api::MemberStatus;
@@ -86,25 +86,25 @@ async fn limits(context: &Context, new: NewSpaceLimits) -> Result<(), Failure> {
         "keepDeletedSeconds": space.keep_deleted_s,
         "replaceAfterSeconds": space.replace_after_s,
     });
-    one(context.format, "ClusterLimits", &cluster.name, &pairs, json);
+    print_detail(context.format, "ClusterLimits", &cluster.name, &pairs, json);
     Ok(())
 }
 
 /// Prints the status that each member reports. Fails if there is no leader with a quorum.
 async fn status(context: &Context) -> Result<(), Failure> {
     let members = context.client.member_statuses().await;
-    let standing = Standing::of(&members);
+    let quorum = Quorum::of(&members);
     let rows = members.iter().map(|(address, status)| row(address, status));
     let columns = &[
         "MEMBER", "ADDRESS", "ROLE", "TERM", "LEADER", "APPLIED", "VERSION", "NOTE",
     ];
     print_list(context.format, "MemberList", columns, rows);
-    match standing {
-        Standing::Led => Ok(()),
-        Standing::Leaderless => Err(Failure::error(
+    match quorum {
+        Quorum::HasLeader => Ok(()),
+        Quorum::Leaderless => Err(Failure::error(
             "metad has no leader; a quorum (a majority of the members) must be running and able to reach each other",
         )),
-        Standing::Minority { answering, voters } => Err(Failure::error(format!(
+        Quorum::Minority { answering, voters } => Err(Failure::error(format!(
             "{answering} of {voters} members answer, so metad has no quorum; a majority must be running and \
              able to reach each other"
         ))),
@@ -114,9 +114,9 @@ async fn status(context: &Context) -> Result<(), Failure> {
 /// Whether metad has a quorum and a leader. A leader that is cut off from the majority may still report itself as the
 /// leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Standing {
+pub(crate) enum Quorum {
     /// There is a leader with a majority.
-    Led,
+    HasLeader,
     /// A majority of the members answers, but none of them knows a leader.
     Leaderless,
     Minority {
@@ -127,26 +127,26 @@ pub(crate) enum Standing {
 
 /// Returns the statuses of the members that answer, except those that the newest leader's membership no longer
 /// includes.
-pub(crate) fn taking_part(asked: &[Asked]) -> Vec<&MemberStatus> {
-    let mut answers: Vec<&MemberStatus> = asked.iter().flat_map(|(_, s)| s).collect();
-    let led = answers.iter().filter(|s| s.leader != 0);
-    if let Some(led) = led.max_by_key(|s| s.term).copied() {
-        let is_in = |s: &&MemberStatus| led.members.iter().any(|m| m.id == s.facts.id);
-        answers.retain(|s| led.members.is_empty() || is_in(s));
+pub(crate) fn current_members(replies: &[MemberReply]) -> Vec<&MemberStatus> {
+    let mut answers: Vec<&MemberStatus> = replies.iter().flat_map(|(_, s)| s).collect();
+    let with_leader = answers.iter().filter(|s| s.leader != 0);
+    if let Some(with_leader) = with_leader.max_by_key(|s| s.term).copied() {
+        let is_in = |s: &&MemberStatus| with_leader.members.iter().any(|m| m.id == s.info.id);
+        answers.retain(|s| with_leader.members.is_empty() || is_in(s));
     }
     answers
 }
 
-impl Standing {
-    pub(crate) fn of(asked: &[Asked]) -> Self {
-        let answers = taking_part(asked);
+impl Quorum {
+    pub(crate) fn of(replies: &[MemberReply]) -> Self {
+        let answers = current_members(replies);
         let answering = answers.len();
         let voters = answers.iter().map(|s| s.voters.len().max(s.members.len()));
-        let voters = voters.max().unwrap_or(asked.len());
+        let voters = voters.max().unwrap_or(replies.len());
         if answering < voters / 2 + 1 {
             Self::Minority { answering, voters }
         } else if answers.iter().any(|s| s.leader != 0) {
-            Self::Led
+            Self::HasLeader
         } else {
             Self::Leaderless
         }
@@ -168,9 +168,9 @@ fn row(address: &str, status: &Result<MemberStatus, MetadError>) -> Row {
         }
     };
     Row {
-        name: s.facts.id.to_string(),
+        name: s.info.id.to_string(),
         cells: vec![
-            s.facts.id.to_string(),
+            s.info.id.to_string(),
             address.to_owned(),
             s.role.clone(),
             s.term.to_string(),

@@ -7,7 +7,7 @@ use tabled::settings::object::Cell;
 
 /// The severity of a state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Tone {
+enum Severity {
     Warning,
     Bad,
 }
@@ -22,16 +22,16 @@ const STATES: [&str; 6] = [
     "HEALTH",
 ];
 
-fn tone(text: &str) -> Option<Tone> {
+fn severity(text: &str) -> Option<Severity> {
     if let Some((have, all)) = text.split_once('/') {
-        return (have != all).then_some(Tone::Warning);
+        return (have != all).then_some(Severity::Warning);
     }
     let word = |word: &str| match word {
         "failed" | "stalled" | "faulted" | "offline" | "problem" | "unavailable" | "critical" => {
-            Some(Tone::Bad)
+            Some(Severity::Bad)
         }
         "degraded" | "suspect" | "unknown" | "cordoned" | "out of sync" | "not created yet"
-        | "attention" | "warning" | "rolling-back" => Some(Tone::Warning),
+        | "attention" | "warning" | "rolling-back" => Some(Severity::Warning),
         _ => None,
     };
     text.split(',').filter_map(word).max()
@@ -42,9 +42,9 @@ pub(crate) fn states(table: &mut Table, columns: &[&str], rows: &[&Vec<String>],
     let states = |column: &usize| STATES.contains(&columns[*column]);
     for column in (0..columns.len()).filter(states) {
         for (row, cells) in (first..).zip(rows) {
-            let colour = match cells.get(column).and_then(|cell| tone(cell)) {
-                Some(Tone::Bad) => Color::FG_RED,
-                Some(Tone::Warning) => Color::FG_YELLOW,
+            let colour = match cells.get(column).and_then(|cell| severity(cell)) {
+                Some(Severity::Bad) => Color::FG_RED,
+                Some(Severity::Warning) => Color::FG_YELLOW,
                 None => continue,
             };
             table.modify(Cell::new(row, column), colour);
@@ -62,9 +62,9 @@ pub(crate) fn value(key: &str, value: &str) -> String {
 
 /// Returns a state in the colour of its severity.
 pub(crate) fn word(text: &str) -> String {
-    let style = match tone(text.trim()) {
-        Some(Tone::Bad) => Style::new().red(),
-        Some(Tone::Warning) => Style::new().yellow(),
+    let style = match severity(text.trim()) {
+        Some(Severity::Bad) => Style::new().red(),
+        Some(Severity::Warning) => Style::new().yellow(),
         None => return text.to_owned(),
     };
     if !colors_enabled() {
@@ -79,10 +79,10 @@ mod test {
 
     #[test]
     fn the_worst_state_decides_the_colour_and_healthy_states_have_none() {
-        assert_eq!(tone("online"), None);
-        assert_eq!(tone("3/3"), None);
-        assert_eq!(tone("2/3"), Some(Tone::Warning));
-        assert_eq!(tone("detached,degraded"), Some(Tone::Warning));
-        assert_eq!(tone("offline,cordoned"), Some(Tone::Bad));
+        assert_eq!(severity("online"), None);
+        assert_eq!(severity("3/3"), None);
+        assert_eq!(severity("2/3"), Some(Severity::Warning));
+        assert_eq!(severity("detached,degraded"), Some(Severity::Warning));
+        assert_eq!(severity("offline,cordoned"), Some(Severity::Bad));
     }
 }

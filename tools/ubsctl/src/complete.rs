@@ -3,16 +3,16 @@
 
 use crate::context::{Context, Globals};
 use crate::failure::Failure;
-use crate::find::named;
+use crate::lookup::named;
 use clap::Parser;
 use clap_complete::engine::{ArgValueCandidates, CompletionCandidate};
 use std::time::Duration;
 
-const PATIENCE: Duration = Duration::from_secs(1);
+const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The global options, parsed from the environment without a command line.
 #[derive(Parser)]
-struct Bare {
+struct GlobalsOnly {
     #[command(flatten)]
     globals: Globals,
 }
@@ -28,30 +28,30 @@ enum Kind {
 }
 
 pub(crate) fn volumes() -> ArgValueCandidates {
-    of(Kind::Volumes)
+    candidates_for(Kind::Volumes)
 }
 
 pub(crate) fn snapshots() -> ArgValueCandidates {
-    of(Kind::Snapshots)
+    candidates_for(Kind::Snapshots)
 }
 
 pub(crate) fn schedules() -> ArgValueCandidates {
-    of(Kind::Schedules)
+    candidates_for(Kind::Schedules)
 }
 
 pub(crate) fn servers() -> ArgValueCandidates {
-    of(Kind::Servers)
+    candidates_for(Kind::Servers)
 }
 
 pub(crate) fn stores() -> ArgValueCandidates {
-    of(Kind::Stores)
+    candidates_for(Kind::Stores)
 }
 
 pub(crate) fn hosts() -> ArgValueCandidates {
-    of(Kind::Hosts)
+    candidates_for(Kind::Hosts)
 }
 
-fn of(kind: Kind) -> ArgValueCandidates {
+fn candidates_for(kind: Kind) -> ArgValueCandidates {
     ArgValueCandidates::new(move || {
         let mut names = names(kind).unwrap_or_default();
         names.sort_unstable();
@@ -60,19 +60,20 @@ fn of(kind: Kind) -> ArgValueCandidates {
 }
 
 fn names(kind: Kind) -> Result<Vec<String>, Failure> {
-    let globals = Bare::try_parse_from(["ubsctl"]).map_err(|e| Failure::usage(e.to_string()))?;
+    let globals =
+        GlobalsOnly::try_parse_from(["ubsctl"]).map_err(|e| Failure::usage(e.to_string()))?;
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
         .map_err(|e| Failure::error(e.to_string()))?;
     tokio::task::LocalSet::new().block_on(&runtime, async {
         let context = Context::new(&globals.globals)?;
-        let asked = tokio::time::timeout(PATIENCE, ask(&context, kind));
-        asked.await.unwrap_or_else(|_| Ok(Vec::new()))
+        let listing = tokio::time::timeout(TIMEOUT, list_names(&context, kind));
+        listing.await.unwrap_or_else(|_| Ok(Vec::new()))
     })
 }
 
-async fn ask(context: &Context, kind: Kind) -> Result<Vec<String>, Failure> {
+async fn list_names(context: &Context, kind: Kind) -> Result<Vec<String>, Failure> {
     let (client, all) = (&context.client, named(""));
     Ok(match kind {
         Kind::Volumes => {

@@ -2,7 +2,7 @@
 //! version.
 
 use crate::failure::Failure;
-use crate::output::{Format, document, say};
+use crate::output::{Format, document, print_line};
 use clap_complete::Shell;
 use clap_complete::env::Shells;
 use serde_json::json;
@@ -35,7 +35,7 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
     let mut script = Vec::new();
     let written = shell.write_registration(VARIABLE, "ubsctl", "ubsctl", "ubsctl", &mut script);
     written.map_err(|error| Failure::error(error.to_string()))?;
-    say(String::from_utf8_lossy(&script).trim());
+    print_line(String::from_utf8_lossy(&script).trim());
     Ok(())
 }
 
@@ -51,8 +51,8 @@ pub(crate) fn man(args: &ManArgs, command: clap::Command) -> Result<(), Failure>
 pub(crate) fn version(format: Format) {
     let version = env!("CARGO_PKG_VERSION");
     match format {
-        Format::Table => say(&format!("ubsctl {version}")),
+        Format::Table => print_line(&format!("ubsctl {version}")),
         Format::Json => document("Version", json!({ "version": version })),
-        Format::Name => say(version),
+        Format::Name => print_line(version),
     }
 }

@@ -2,7 +2,7 @@
 
 use crate::failure::Failure;
 use crate::interrupt::Interrupts;
-use crate::output::{Format, Output, remark};
+use crate::output::{Format, Output, eprint_line};
 use control_api::client::{ClientConfig, MetadClient};
 use input::{Address, read_toml};
 use serde::Deserialize;
@@ -13,9 +13,9 @@ const CONFIG: &str = "/etc/ublkstor/ubsctl.toml";
 const METAD_DEFAULT: &str = "127.0.0.1:7700";
 const METAD_VARIABLE: &str = "UBS_METAD";
 /// The timeout for connecting to any member of metad.
-const REACH_MS: u64 = 5_000;
+const CONNECT_TIMEOUT_MS: u64 = 5_000;
 /// How long to wait for metad before printing that ubsctl is still trying.
-const SILENCE: Duration = Duration::from_secs(3);
+const SLOW_NOTICE_AFTER: Duration = Duration::from_secs(3);
 
 /// The help heading of the global options. With a separate heading, a command's own options are listed first.
 const COMMON: &str = "Global options";
@@ -54,7 +54,7 @@ pub(crate) struct Globals {
 }
 
 impl Globals {
-    pub(crate) const fn patience(&self) -> Duration {
+    pub(crate) const fn timeout_duration(&self) -> Duration {
         Duration::from_secs(self.timeout)
     }
 
@@ -72,7 +72,7 @@ impl Globals {
     }
 
     /// Describes where the addresses of metad came from, so that the operator can correct them if no member answers.
-    pub(crate) fn who_named(&self) -> String {
+    pub(crate) fn address_source(&self) -> String {
         if self.metad.iter().any(|m| !m.is_empty()) {
             return format!("the addresses come from --metad or {METAD_VARIABLE}");
         }
@@ -82,12 +82,12 @@ impl Globals {
             return format!("the addresses come from {path}");
         }
         let has_variable = std::env::var_os(METAD_VARIABLE).is_some();
-        why_default_address(has_variable, self.config_path())
+        explain_default_address(has_variable, self.config_path())
     }
 }
 
 /// Explains why the default address of metad is used.
-fn why_default_address(has_variable: bool, config: &Path) -> String {
+fn explain_default_address(has_variable: bool, config: &Path) -> String {
     let variable = if has_variable {
         "is empty"
     } else {
@@ -125,7 +125,7 @@ pub(crate) struct Context {
 
 impl Context {
     pub(crate) fn new(globals: &Globals) -> Result<Self, Failure> {
-        Self::asking(globals, Self::members(globals)?)
+        Self::with_members(globals, Self::members(globals)?)
     }
 
     /// Returns the addresses of metad from the command line or the environment, or else from the configuration file.
@@ -140,47 +140,50 @@ impl Context {
 
     /// Creates a context that connects to these members. `None` means the default address on this machine. Needs a
     /// `LocalSet`.
-    pub(crate) fn asking(globals: &Globals, members: Option<Vec<String>>) -> Result<Self, Failure> {
+    pub(crate) fn with_members(
+        globals: &Globals,
+        members: Option<Vec<String>>,
+    ) -> Result<Self, Failure> {
         let members = members.unwrap_or_else(|| vec![METAD_DEFAULT.into()]);
         for member in &members {
             let address = member.parse::<Address>();
-            address.map_err(|why| Failure::usage(format!("metad: {why}")))?;
+            address.map_err(|reason| Failure::usage(format!("metad: {reason}")))?;
         }
         let mut config = ClientConfig::new(members, concat!("ubsctl ", env!("CARGO_PKG_VERSION")));
         config.deadline_ms = globals.timeout * 1_000;
-        config.reach_ms = Some(REACH_MS.min(config.deadline_ms));
+        config.first_contact_timeout_ms = Some(CONNECT_TIMEOUT_MS.min(config.deadline_ms));
         // Divide the time among the members, so that each of them is tried.
         let count = u64::try_from(config.members.len()).unwrap_or(u64::MAX);
-        config.connect_timeout_ms = (REACH_MS * 9 / 10 / count).clamp(200, 2_000);
+        config.connect_timeout_ms = (CONNECT_TIMEOUT_MS * 9 / 10 / count).clamp(200, 2_000);
         let client = MetadClient::new(config);
         let format = globals.format();
         // Print these notices only for tables. With JSON output, standard error must hold a single error document.
         if format == Format::Table {
-            tokio::task::spawn_local(break_silence(client.clone()));
-            tokio::task::spawn_local(tell_outdated(client.clone(), globals.who_named()));
+            tokio::task::spawn_local(warn_if_slow(client.clone()));
+            tokio::task::spawn_local(warn_if_removed(client.clone(), globals.address_source()));
         }
         Ok(Self {
             client,
             format,
-            timeout: globals.patience(),
+            timeout: globals.timeout_duration(),
             interrupts: Interrupts::default(),
         })
     }
 }
 
-async fn break_silence(client: MetadClient) {
-    tokio::time::sleep(SILENCE).await;
+async fn warn_if_slow(client: MetadClient) {
+    tokio::time::sleep(SLOW_NOTICE_AFTER).await;
     if client.is_retrying() {
-        remark("ubsctl: no member of metad answers yet; still trying");
+        eprint_line("ubsctl: no member of metad answers yet; still trying");
     }
 }
 
 /// Warns if a configured address belongs to a member that was removed. Such an address works only while that member
 /// still runs.
-async fn tell_outdated(client: MetadClient, who_named: String) {
-    let why = client.outdated().await;
-    remark(&format!(
-        "ubsctl: {why}; update the list of members ({who_named})"
+async fn warn_if_removed(client: MetadClient, address_source: String) {
+    let reason = client.wait_for_removed_member().await;
+    eprint_line(&format!(
+        "ubsctl: {reason}; update the list of members ({address_source})"
     ));
 }
 
@@ -190,9 +193,9 @@ mod test {
 
     #[test]
     fn the_default_address_is_explained_by_the_variable_and_the_file() {
-        let empty = why_default_address(true, Path::new("/dev/null"));
+        let empty = explain_default_address(true, Path::new("/dev/null"));
         assert!(empty.ends_with("UBS_METAD is empty, and /dev/null lists no addresses"));
-        let absent = why_default_address(false, Path::new("/dev/null/x"));
+        let absent = explain_default_address(false, Path::new("/dev/null/x"));
         assert!(absent.ends_with("UBS_METAD is not set, and /dev/null/x does not exist"));
     }
 

@@ -1,7 +1,7 @@
 //! `ubsctl dev …`: runs a development cluster as child processes, with all its files in one directory.
 
 use crate::failure::Failure;
-use crate::output::{Format, Row, print_list, remark, say, size, whole_blocks};
+use crate::output::{Format, Row, eprint_line, print_line, print_list, size, whole_blocks};
 use ::store::core::format::geometry::DEVICE_BYTES_MIN;
 use control_api::client::{ClientConfig, MetadClient};
 use control_api::{Filter, Liveness, StoreView};
@@ -33,11 +33,11 @@ pub(crate) enum Verb {
     /// List the daemons, with their process IDs, addresses and log files.
     Status(Dir),
     /// Start one daemon
-    Start(Named),
+    Start(DaemonArgs),
     /// Stop one daemon cleanly (SIGTERM)
-    Stop(Named),
+    Stop(DaemonArgs),
     /// Kill one daemon (SIGKILL)
-    Kill(Named),
+    Kill(DaemonArgs),
 }
 
 /// The `--dir` option.
@@ -89,26 +89,26 @@ pub(crate) struct Down {
 
 /// The arguments of the subcommands that act on one daemon.
 #[derive(clap::Args)]
-pub(crate) struct Named {
+pub(crate) struct DaemonArgs {
     #[command(flatten)]
     at: Dir,
     /// Name of the daemon, as `dev status` shows it.
     name: String,
 }
 
-pub(crate) async fn run(verb: Verb, format: Format, patience: Duration) -> Result<(), Failure> {
+pub(crate) async fn run(verb: Verb, format: Format, timeout: Duration) -> Result<(), Failure> {
     match verb {
-        Verb::Up(up) => bring_up(&up, format, patience).await,
-        Verb::Down(down) => take_down(&down),
+        Verb::Up(up) => start_cluster(&up, format, timeout).await,
+        Verb::Down(down) => stop_cluster(&down),
         Verb::Status(at) => {
             let cluster = open(&at)?;
             show(&cluster, format);
-            tell_metad(&cluster, format);
+            print_metad_variable(&cluster, format);
             Ok(())
         }
         Verb::Start(one) => {
             let pid = open(&one.at)?.start(&one.name).map_err(failure)?;
-            say(&format!("{} is running as process {pid}", one.name));
+            print_line(&format!("{} is running as process {pid}", one.name));
             Ok(())
         }
         Verb::Stop(one) => {
@@ -128,7 +128,7 @@ fn report_end(name: &str, ran: bool, how: &str) -> Result<(), Failure> {
             "{name} is not running; nothing was changed"
         )));
     }
-    say(&format!("{name} {how}"));
+    print_line(&format!("{name} {how}"));
     Ok(())
 }
 
@@ -143,7 +143,7 @@ fn failure(fault: devcluster::Fault) -> Failure {
         devcluster::Fault::SocketPathTooLong { .. } => Failure::usage(fault.to_string()),
         devcluster::Fault::NoProgram { .. }
         | devcluster::Fault::Ended { .. }
-        | devcluster::Fault::NoRoom { .. }
+        | devcluster::Fault::NoSpace { .. }
         | devcluster::Fault::Running { .. }
         | devcluster::Fault::Stuck { .. }
         | devcluster::Fault::System { .. }
@@ -155,8 +155,8 @@ fn open(at: &Dir) -> Result<Cluster, Failure> {
     Cluster::open(&at.dir).map_err(failure)
 }
 
-async fn bring_up(up: &Up, format: Format, patience: Duration) -> Result<(), Failure> {
-    let no_ublk = why_no_ublk();
+async fn start_cluster(up: &Up, format: Format, timeout: Duration) -> Result<(), Failure> {
+    let no_ublk = ublk_unavailable_reason();
     let front_end = match no_ublk {
         Some(_) => FrontEnd::Nbd,
         None => FrontEnd::Ublk,
@@ -166,14 +166,14 @@ async fn bring_up(up: &Up, format: Format, patience: Duration) -> Result<(), Fai
     // lost since its creation.
     let (mut cluster, stores) = match Cluster::open(&up.at.dir) {
         Ok(mut cluster) => {
-            enlarge(up, &plan, &mut cluster)?;
-            tell_differences(up, &plan, &cluster);
+            add_servers(up, &plan, &mut cluster)?;
+            warn_of_ignored_options(up, &plan, &cluster);
             (cluster, 1)
         }
         Err(devcluster::Fault::None { .. }) => {
             let cluster = Cluster::create(&plan).map_err(failure)?;
             if let Some(reason) = no_ublk.filter(|_| !up.no_clientd) {
-                remark(&format!(
+                eprint_line(&format!(
                     "ubsctl: volumes of this cluster are attached over NBD, because {reason}"
                 ));
             }
@@ -181,14 +181,14 @@ async fn bring_up(up: &Up, format: Format, patience: Duration) -> Result<(), Fai
         }
         Err(fault) => return Err(failure(fault)),
     };
-    start_until_serving(&mut cluster, stores, patience).await?;
+    start_until_serving(&mut cluster, stores, timeout).await?;
     show(&cluster, format);
-    tell_metad(&cluster, format);
+    print_metad_variable(&cluster, format);
     Ok(())
 }
 
 /// Returns the reason why a clientd started by this process could not use ublk, if there is one.
-fn why_no_ublk() -> Option<String> {
+fn ublk_unavailable_reason() -> Option<String> {
     if !rustix::process::geteuid().is_root() {
         return Some("ublk needs root".to_owned());
     }
@@ -263,7 +263,7 @@ fn configured_heartbeat_ms(cluster: &Cluster) -> Option<u64> {
 }
 
 /// Adds storage servers, configured like the existing ones, if `--storageds` asks for more.
-fn enlarge(up: &Up, plan: &Plan, cluster: &mut Cluster) -> Result<(), Failure> {
+fn add_servers(up: &Up, plan: &Plan, cluster: &mut Cluster) -> Result<(), Failure> {
     let Some(storageds) = up.storageds else {
         return Ok(());
     };
@@ -280,7 +280,7 @@ fn enlarge(up: &Up, plan: &Plan, cluster: &mut Cluster) -> Result<(), Failure> {
     let new = cluster.add_storageds(&like_others).map_err(failure)?;
     if !new.is_empty() {
         let dir = cluster.dir().display();
-        remark(&format!(
+        eprint_line(&format!(
             "ubsctl: extending the cluster in {dir} with {}",
             new.join(", ")
         ));
@@ -289,13 +289,13 @@ fn enlarge(up: &Up, plan: &Plan, cluster: &mut Cluster) -> Result<(), Failure> {
 }
 
 /// Warns about the options that differ from the existing cluster. The cluster is not changed.
-fn tell_differences(up: &Up, plan: &Plan, cluster: &Cluster) {
+fn warn_of_ignored_options(up: &Up, plan: &Plan, cluster: &Cluster) {
     let count = |kind| cluster.daemons().iter().filter(|d| d.kind == kind).count();
     let stores = first_stores(cluster);
-    let mut told = Vec::new();
-    let mut tell = |option: &str, wanted: Option<u64>, has: u64, show: fn(u64) -> String| {
+    let mut ignored = Vec::new();
+    let mut compare = |option: &str, wanted: Option<u64>, has: u64, show: fn(u64) -> String| {
         if let Some(wanted) = wanted.filter(|wanted| *wanted != has) {
-            told.push(format!(
+            ignored.push(format!(
                 "--{option} {} (it has {})",
                 show(wanted),
                 show(has)
@@ -303,35 +303,35 @@ fn tell_differences(up: &Up, plan: &Plan, cluster: &Cluster) {
         }
     };
     let number = |n: u64| n.to_string();
-    tell(
+    compare(
         "metads",
         up.metads.map(Into::into),
         count(Kind::Metad) as u64,
         number,
     );
-    tell(
+    compare(
         "storageds",
         up.storageds.map(Into::into),
         count(Kind::Storaged) as u64,
         number,
     );
-    tell(
+    compare(
         "stores",
         up.stores.map(Into::into),
         stores.len() as u64,
         number,
     );
     let heartbeat_ms = configured_heartbeat_ms(cluster).unwrap_or(DEFAULT_HEARTBEAT_MS);
-    tell("heartbeat-ms", up.heartbeat_ms, heartbeat_ms, number);
+    compare("heartbeat-ms", up.heartbeat_ms, heartbeat_ms, number);
     let has_bytes = stores.first().map_or(0, |s| s.create_bytes);
-    tell(
+    compare(
         "store-bytes",
         up.store_bytes.map(|_| plan.store_bytes),
         has_bytes,
         size,
     );
     if up.no_clientd && count(Kind::Clientd) > 0 {
-        told.push("--no-clientd (it has one)".into());
+        ignored.push("--no-clientd (it has one)".into());
     }
     let others = |d: &&Daemon| d.program.parent() != Some(&plan.programs);
     if let Some(daemon) = cluster
@@ -340,14 +340,14 @@ fn tell_differences(up: &Up, plan: &Plan, cluster: &Cluster) {
         .find(others)
         .filter(|_| up.programs.is_some())
     {
-        told.push(format!("--programs (it runs {})", daemon.program.display()));
+        ignored.push(format!("--programs (it runs {})", daemon.program.display()));
     }
-    if !told.is_empty() {
-        remark(&format!(
+    if !ignored.is_empty() {
+        eprint_line(&format!(
             "ubsctl: {} already contains a cluster, so these options are ignored: {}; to create a new \
              cluster, choose another --dir, or run `ubsctl dev down --wipe` first",
             cluster.dir().display(),
-            told.join(", ")
+            ignored.join(", ")
         ));
     }
 }
@@ -357,31 +357,31 @@ fn tell_differences(up: &Up, plan: &Plan, cluster: &Cluster) {
 async fn start_until_serving(
     cluster: &mut Cluster,
     stores: usize,
-    patience: Duration,
+    timeout: Duration,
 ) -> Result<(), Failure> {
-    let deadline = Instant::now() + patience;
+    let deadline = Instant::now() + timeout;
     let mut started = BTreeSet::new();
     loop {
         cluster.start_missing(&mut started).map_err(failure)?;
         let left = deadline.saturating_duration_since(Instant::now());
         tokio::select! {
-            ended = everybody_serves(cluster, stores, left) => return ended,
-            () = first_death(cluster) => {}
+            ended = wait_until_ready(cluster, stores, left) => return ended,
+            () = first_exit(cluster) => {}
         }
     }
 }
 
 /// Waits until metad has a leader and reports clientd, and `stores` stores of each storaged, as online.
-async fn everybody_serves(
+async fn wait_until_ready(
     cluster: &Cluster,
     stores: usize,
-    patience: Duration,
+    timeout: Duration,
 ) -> Result<(), Failure> {
-    let deadline = Instant::now() + patience;
+    let deadline = Instant::now() + timeout;
     let members = cluster.metad_addresses();
     let members = members.iter().map(ToString::to_string).collect();
     let mut config = ClientConfig::new(members, concat!("ubsctl/", env!("CARGO_PKG_VERSION")));
-    config.deadline_ms = u64::try_from(patience.as_millis()).unwrap_or(u64::MAX);
+    config.deadline_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
     let client = MetadClient::new(config);
     let count = |kind| cluster.daemons().iter().filter(|d| d.kind == kind).count();
     for (what, wanted) in [
@@ -397,7 +397,7 @@ async fn everybody_serves(
             let listed = async {
                 Ok::<_, Failure>(if what == "store" {
                     let listed = client.stores(filter).await?;
-                    (serving(&listed.list, stores), listed.version)
+                    (count_online(&listed.list, stores), listed.version)
                 } else {
                     let hosts = client.hosts(filter).await?;
                     let online = |liveness| liveness == Liveness::Online;
@@ -407,10 +407,10 @@ async fn everybody_serves(
             };
             let left = deadline.saturating_duration_since(Instant::now());
             let Ok(listed) = tokio::time::timeout(left, listed).await else {
-                return Err(Failure::StillGoing(format!(
+                return Err(Failure::StillRunning(format!(
                     "{seen} of {wanted} {what}s are online after {} s; check the log files that `ubsctl dev \
                      status` lists",
-                    patience.as_secs()
+                    timeout.as_secs()
                 )));
             };
             (seen, version) = listed?;
@@ -420,7 +420,7 @@ async fn everybody_serves(
 }
 
 /// Counts the online stores, at most `of_server` for each server.
-fn serving(stores: &[StoreView], of_server: usize) -> usize {
+fn count_online(stores: &[StoreView], of_server: usize) -> usize {
     let mut servers: BTreeMap<ServerId, usize> = BTreeMap::new();
     for store in stores.iter().filter(|s| s.liveness == Liveness::Online) {
         *servers.entry(store.server).or_default() += 1;
@@ -429,21 +429,21 @@ fn serving(stores: &[StoreView], of_server: usize) -> usize {
 }
 
 /// Completes as soon as any daemon is not running.
-async fn first_death(cluster: &Cluster) {
+async fn first_exit(cluster: &Cluster) {
     while cluster.daemons().iter().all(|d| d.alive().is_some()) {
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
 }
 
-fn tell_metad(cluster: &Cluster, format: Format) {
+fn print_metad_variable(cluster: &Cluster, format: Format) {
     if format == Format::Table {
         let members = cluster.metad_addresses();
         let members: Vec<String> = members.iter().map(ToString::to_string).collect();
-        say(&format!("\nexport UBS_METAD={}", members.join(",")));
+        print_line(&format!("\nexport UBS_METAD={}", members.join(",")));
     }
 }
 
-fn take_down(down: &Down) -> Result<(), Failure> {
+fn stop_cluster(down: &Down) -> Result<(), Failure> {
     let mut cluster = open(&down.at)?;
     let names: Vec<String> = cluster
         .daemons()
@@ -453,14 +453,14 @@ fn take_down(down: &Down) -> Result<(), Failure> {
         .collect();
     for name in names {
         if cluster.stop(&name).map_err(failure)? {
-            say(&format!("{name} stopped"));
+            print_line(&format!("{name} stopped"));
         }
     }
     if down.wipe {
         let dir = cluster.dir().to_owned();
         std::fs::remove_dir_all(&dir)
             .map_err(|error| Failure::error(format!("cannot remove {}: {error}", dir.display())))?;
-        say(&format!("{} removed", dir.display()));
+        print_line(&format!("{} removed", dir.display()));
     }
     Ok(())
 }

@@ -3,7 +3,7 @@
 use crate::complete;
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::output::{Format, Row, document_of_stream, print_list, say, time};
+use crate::output::{Format, Row, document_of_stream, print_line, print_list, time};
 use control_state::{EventRecord, Subject};
 use documents::event::to_json;
 
@@ -72,9 +72,11 @@ async fn follow(
                 continue;
             }
             match context.format {
-                Format::Table => say(&format!("{} {} {}", e.index, time(e.at_unix_ms), e.text)),
+                Format::Table => {
+                    print_line(&format!("{} {} {}", e.index, time(e.at_unix_ms), e.text))
+                }
                 Format::Json => document_of_stream("Event", to_json(&e)),
-                Format::Name => say(&e.index.to_string()),
+                Format::Name => print_line(&e.index.to_string()),
             }
         }
     }

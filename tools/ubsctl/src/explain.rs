@@ -1,13 +1,13 @@
 //! `ubsctl volume explain`: describes a volume's problems, their remedies, and which servers can be stopped safely.
 
+use crate::colocated_replicas::on_one_server;
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::find::named;
-use crate::output::{Format, document, say, size, time};
-use crate::recovery::{doubts, how_to_delete};
-use crate::room::lacks_room;
-use crate::survey::Around;
-use crate::together::on_one_server;
+use crate::free_space::lacks_space;
+use crate::listings::ClusterContext;
+use crate::lookup::named;
+use crate::output::{Format, document, print_line, size, time};
+use crate::recovery::{how_to_delete, verification_problems};
 use crate::volume::{is_import_host, is_restore_host};
 use control_api::health::{assess, awaits_acceptance, blocking_growth, in_sync_replicas};
 use control_api::{Liveness, SliceView, StoreHealth, StoreView, VolumeHealth, VolumeView};
@@ -22,18 +22,18 @@ pub(crate) async fn volumes(context: &Context, names: &[String]) -> Result<(), F
     let volumes = context.volumes(names).await?;
     let resilvers = context.client.resilvers(named("")).await?;
     let stores = context.client.stores(named("")).await?.list;
-    let around = Around {
+    let cluster = ClusterContext {
         resilvers: &resilvers,
         stores: &stores,
     };
-    let told = volumes.iter().map(|v| (v, lines(v, around)));
+    let explanations = volumes.iter().map(|v| (v, lines(v, cluster)));
     if context.format == Format::Json {
         let body = |(v, lines): (&VolumeView, Vec<String>)| {
             let mut body = json!({ "name": v.name, "state": state(v), "explanation": lines });
             add_health(&mut body, v);
             body
         };
-        let mut items: Vec<Value> = told.map(body).collect();
+        let mut items: Vec<Value> = explanations.map(body).collect();
         if items.len() == 1 {
             document("VolumeExplanation", items.remove(0));
         } else {
@@ -41,27 +41,27 @@ pub(crate) async fn volumes(context: &Context, names: &[String]) -> Result<(), F
         }
         return Ok(());
     }
-    for (i, (_, lines)) in told.enumerate() {
+    for (i, (_, lines)) in explanations.enumerate() {
         if i > 0 {
-            say("");
+            print_line("");
         }
-        lines.iter().for_each(|line| say(line));
+        lines.iter().for_each(|line| print_line(line));
     }
     Ok(())
 }
 
 /// A problem of a volume, and its remedy.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Matter {
-    pub(crate) what: String,
-    pub(crate) cure: String,
+pub(crate) struct Problem {
+    pub(crate) description: String,
+    pub(crate) remedy: String,
 }
 
-impl Matter {
-    pub(crate) fn new(what: impl Into<String>, cure: impl Into<String>) -> Self {
+impl Problem {
+    pub(crate) fn new(what: impl Into<String>, remedy: impl Into<String>) -> Self {
         Self {
-            what: what.into(),
-            cure: cure.into(),
+            description: what.into(),
+            remedy: remedy.into(),
         }
     }
 }
@@ -82,7 +82,7 @@ pub(crate) fn headline(v: &VolumeView) -> String {
     )
 }
 
-fn lines(v: &VolumeView, around: Around<'_>) -> Vec<String> {
+fn lines(v: &VolumeView, cluster: ClusterContext<'_>) -> Vec<String> {
     let mut lines = vec![headline(v)];
     if !v.shows.is_empty() {
         lines.push(format!("it is a read-only view of snapshot {}", v.shows));
@@ -103,12 +103,12 @@ fn lines(v: &VolumeView, around: Around<'_>) -> Vec<String> {
         lines.push("it is detached, and no attach is pending".into());
     }
     if attachment(v).is_none() {
-        lines.extend(import(v).map(|m| format!("{}; {}", m.what, m.cure)));
+        lines.extend(import(v).map(|m| format!("{}; {}", m.description, m.remedy)));
     }
     if v.phase == Phase::RollingBack {
         lines.push(rollback(v));
-    } else if !v.maintained_by.is_empty() {
-        lines.push(maintenance(v));
+    } else if !v.resilver_server.is_empty() {
+        lines.push(offline_resilver(v));
     }
     if !v.pending_snapshot.is_empty() {
         lines.push(pending_snapshot(v));
@@ -118,19 +118,19 @@ fn lines(v: &VolumeView, around: Around<'_>) -> Vec<String> {
             "replicas are being added, moved or removed; `ubsctl moves` shows the progress".into(),
         );
     }
-    let matters = matters(v, around).into_iter();
-    lines.extend(matters.map(|m| format!("{}; {}", m.what, m.cure)));
-    lines.extend(how_to_give_up(v, around));
+    let problems = problems(v, cluster).into_iter();
+    lines.extend(problems.map(|m| format!("{}; {}", m.description, m.remedy)));
+    lines.extend(how_to_unblock_rollback(v, cluster));
     if let Some(note) = v.report.as_ref().map(|r| &r.note).filter(|n| !n.is_empty()) {
-        let who = if v.maintained_by.is_empty() {
+        let who = if v.resilver_server.is_empty() {
             "its host"
         } else {
-            &v.maintained_by
+            &v.resilver_server
         };
         lines.push(format!("{who} reports: {note}"));
     }
     lines.extend(deletion(v));
-    if v.phase == Phase::Ready && v.shows.is_empty() && v.doubt.is_none() {
+    if v.phase == Phase::Ready && v.shows.is_empty() && v.unverified.is_none() {
         lines.extend(safe_to_stop(v));
     }
     lines
@@ -138,7 +138,7 @@ fn lines(v: &VolumeView, around: Around<'_>) -> Vec<String> {
 
 /// Describes how to restore a deleted volume.
 fn deletion(v: &VolumeView) -> Option<String> {
-    if v.is_put_away() && v.doubt.is_some() && v.phase != Phase::Deleting && !v.open_access {
+    if v.is_restorable() && v.unverified.is_some() && v.phase != Phase::Deleting && !v.open_access {
         return Some(format!(
             "it is in the trash, and does not expire until it is verified; restore it with `ubsctl volume restore {}`, or \
              delete it permanently with {}",
@@ -166,11 +166,11 @@ fn deletion(v: &VolumeView) -> Option<String> {
     None
 }
 
-fn maintenance(v: &VolumeView) -> String {
-    let by = &v.maintained_by;
+fn offline_resilver(v: &VolumeView) -> String {
+    let by = &v.resilver_server;
     let mut there = v.slices.iter().filter(|s| s.server_name == *by).peekable();
-    let is_away = there.peek().is_some() && there.all(|s| s.liveness >= Liveness::Suspect);
-    match is_away {
+    let is_offline = there.peek().is_some() && there.all(|s| s.liveness >= Liveness::Suspect);
+    match is_offline {
         true => {
             format!("storaged on {by} is assigned to its offline resilver, but is not responding")
         }
@@ -182,7 +182,7 @@ fn growth(v: &VolumeView) -> String {
     let to = size(v.growing_to * u64::from(BLOCK_BYTES));
     let smaller = v.slices.iter().filter(|s| s.size_blocks < v.growing_to);
     let waits: Vec<String> = smaller
-        .map(|s| format!("{} on {}", s.store.disk(), s.server_name))
+        .map(|s| format!("{} on {}", s.store.real_id(), s.server_name))
         .collect();
     if waits.is_empty() {
         return format!(
@@ -196,7 +196,7 @@ fn growth(v: &VolumeView) -> String {
 }
 
 /// Lists the offline stores that keep a volume from reaching its new size.
-pub(crate) fn blocked_growth(v: &VolumeView) -> Vec<Matter> {
+pub(crate) fn blocked_growth(v: &VolumeView) -> Vec<Problem> {
     let fewer = match v.map.replicas() {
         0 | 1 => String::new(),
         replicas => format!(
@@ -205,9 +205,9 @@ pub(crate) fn blocked_growth(v: &VolumeView) -> Vec<Matter> {
             replicas - 1
         ),
     };
-    let matter = |s: &SliceView| {
-        let (id, server) = (s.store.disk(), &s.server_name);
-        Matter::new(
+    let problem = |s: &SliceView| {
+        let (id, server) = (s.store.real_id(), &s.server_name);
+        Problem::new(
             format!(
                 "it keeps its old size until {id} on {server}, which does not answer, has grown its replica"
             ),
@@ -217,12 +217,12 @@ pub(crate) fn blocked_growth(v: &VolumeView) -> Vec<Matter> {
             ),
         )
     };
-    blocking_growth(v).map(matter).collect()
+    blocking_growth(v).map(problem).collect()
 }
 
 /// Describes a running rollback: which server performs it, and which host waits for it.
 pub(crate) fn rollback(v: &VolumeView) -> String {
-    let (to, by) = (&v.rolls_back_to, &v.maintained_by);
+    let (to, by) = (&v.rolls_back_to, &v.resilver_server);
     let what = format!("it is being rolled back to {to} by storaged on {by}");
     match v.desired_on.as_str() {
         "" => format!("{what}; it cannot be attached until that is complete"),
@@ -233,7 +233,7 @@ pub(crate) fn rollback(v: &VolumeView) -> String {
 }
 
 fn pending_snapshot(v: &VolumeView) -> String {
-    let who = match (v.held_by.as_str(), v.maintained_by.as_str()) {
+    let who = match (v.held_by.as_str(), v.resilver_server.as_str()) {
         ("", "") => format!(
             "{} will complete it after attaching the volume",
             v.desired_on
@@ -261,24 +261,24 @@ fn is_idle(v: &VolumeView) -> bool {
 }
 
 /// Lists all problems of a volume. Duplicates are removed, because a store can hold several slices of a volume.
-pub(crate) fn matters(v: &VolumeView, around: Around<'_>) -> Vec<Matter> {
-    let mut matters = Vec::new();
+pub(crate) fn problems(v: &VolumeView, cluster: ClusterContext<'_>) -> Vec<Problem> {
+    let mut problems = Vec::new();
     let others = reverted(v)
         .into_iter()
-        .chain(doubts(v))
+        .chain(verification_problems(v))
         .chain(blocked_growth(v))
-        .chain(not_restored(v, around));
-    for matter in others.chain(matters_of_parts(v, around)) {
-        if !matters.contains(&matter) {
-            matters.push(matter);
+        .chain(restore_problems(v, cluster));
+    for problem in others.chain(replica_problems(v, cluster)) {
+        if !problems.contains(&problem) {
+            problems.push(problem);
         }
     }
-    matters
+    problems
 }
 
-fn reverted(v: &VolumeView) -> Option<Matter> {
+fn reverted(v: &VolumeView) -> Option<Problem> {
     awaits_acceptance(v).then(|| {
-        Matter::new(
+        Problem::new(
             "writes since that image are lost, and the volume cannot be attached if it has had a snapshot since",
             format!(
                 "put the newer disk back if it still exists, or continue with the old data: `ubsctl volume accept-reverted {}`",
@@ -289,39 +289,39 @@ fn reverted(v: &VolumeView) -> Option<Matter> {
 }
 
 /// Lists, for each store, the problem that blocks the volume's instant restore.
-pub(crate) fn not_restored(v: &VolumeView, around: Around<'_>) -> Vec<Matter> {
-    let reports = around
+pub(crate) fn restore_problems(v: &VolumeView, cluster: ClusterContext<'_>) -> Vec<Problem> {
+    let reports = cluster
         .stores
         .iter()
         .filter_map(|store| Some((store, store.report.as_ref()?)));
-    let troubles = reports.flat_map(|(store, r)| r.not_restored.iter().map(move |t| (store, t)));
-    let ours = troubles.filter(|(_, trouble)| trouble.volume == v.id);
-    let matters = ours.map(|(store, trouble)| {
-        let why = trouble.why.split_once("; ");
-        let (why, cure) = why.unwrap_or((&trouble.why, "correct this problem"));
-        Matter::new(
+    let errors = reports.flat_map(|(store, r)| r.not_restored.iter().map(move |t| (store, t)));
+    let ours = errors.filter(|(_, error)| error.volume == v.id);
+    let problems = ours.map(|(store, error)| {
+        let reason = error.reason.split_once("; ");
+        let (reason, remedy) = reason.unwrap_or((&error.reason, "correct this problem"));
+        Problem::new(
             format!(
-                "the instant restore is blocked: since {} no backup comes to {} on {}: {why}",
-                time(trouble.since_unix_ms),
+                "the instant restore is blocked: since {} no backup comes to {} on {}: {reason}",
+                time(error.since_unix_ms),
                 store.id,
                 store.server_name
             ),
-            format!("{cure}; the restore then continues automatically"),
+            format!("{remedy}; the restore then continues automatically"),
         )
     });
-    matters.collect()
+    problems.collect()
 }
 
-fn matters_of_parts(v: &VolumeView, around: Around<'_>) -> Vec<Matter> {
+fn replica_problems(v: &VolumeView, cluster: ClusterContext<'_>) -> Vec<Problem> {
     let waits = |s: &SliceView, what: &str| {
         let who = format!(
             "it is waiting for {} on {} to {what}",
-            s.store.disk(),
+            s.store.real_id(),
             s.server_name
         );
-        Matter::new(
+        Problem::new(
             who,
-            lacks_room(v, s, around).unwrap_or_else(|| cure(s, around)),
+            lacks_space(v, s, cluster).unwrap_or_else(|| remedy(s, cluster)),
         )
     };
     match v.phase {
@@ -331,58 +331,58 @@ fn matters_of_parts(v: &VolumeView, around: Around<'_>) -> Vec<Matter> {
         }
         Phase::Deleting => {
             let left = v.slices.iter().map(|s| {
-                let mut matter = waits(s, "delete its slice");
+                let mut problem = waits(s, "delete its slice");
                 if s.liveness >= Liveness::Suspect {
-                    matter.cure += &format!(
+                    problem.remedy += &format!(
                         ", or, if that store is permanently lost, run `ubsctl store rm {}`",
-                        s.store.disk()
+                        s.store.real_id()
                     );
                 }
-                matter
+                problem
             });
             left.collect()
         }
-        Phase::Ready if v.open_access => not_served(v, around)
-            .chain(full_stores(v, around))
+        Phase::Ready if v.open_access => not_served(v, cluster)
+            .chain(full_stores(v, cluster))
             .collect(),
         Phase::Ready => {
-            let out = all_out_of_sync(v, around);
-            let matters = attachment(v).into_iter().chain(out);
-            let matters = matters
-                .chain(not_served(v, around))
-                .chain(full_stores(v, around));
-            matters.chain(on_one_server(v)).collect()
+            let out = all_out_of_sync(v, cluster);
+            let problems = attachment(v).into_iter().chain(out);
+            let problems = problems
+                .chain(not_served(v, cluster))
+                .chain(full_stores(v, cluster));
+            problems.chain(on_one_server(v)).collect()
         }
         // A host that waits to attach the volume is expected here, and is not a problem.
         Phase::RollingBack => {
-            let out = all_out_of_sync(v, around);
-            out.chain(full_for_rollback(v, around)).collect()
+            let out = all_out_of_sync(v, cluster);
+            out.chain(full_for_rollback(v, cluster)).collect()
         }
     }
 }
 
 /// Lists the replicas that are in sync, but whose stores do not answer.
-fn not_served(v: &VolumeView, around: Around<'_>) -> impl Iterator<Item = Matter> {
+fn not_served(v: &VolumeView, cluster: ClusterContext<'_>) -> impl Iterator<Item = Problem> {
     let offline = v
         .slices
         .iter()
         .filter(|s| s.in_sync && s.liveness >= Liveness::Suspect);
     offline.map(move |s| {
-        Matter::new(
-            format!("{} is unavailable", s.store.disk()),
-            cure(s, around),
+        Problem::new(
+            format!("{} is unavailable", s.store.real_id()),
+            remedy(s, cluster),
         )
     })
 }
 
 /// Lists the replicas that are in sync, but whose stores cannot take writes that need space.
-fn full_stores(v: &VolumeView, around: Around<'_>) -> impl Iterator<Item = Matter> {
+fn full_stores(v: &VolumeView, cluster: ClusterContext<'_>) -> impl Iterator<Item = Problem> {
     let written = v.slices.iter().filter(|s| s.in_sync && v.shows.is_empty());
     written.filter_map(move |s| {
-        let store = around.stores.iter().find(|store| store.id == s.store.disk())?;
+        let store = cluster.stores.iter().find(|store| store.id == s.store.real_id())?;
         let (id, server) = (store.id, &store.server_name);
         store.report.as_ref()?.is_full().then(|| {
-            Matter::new(
+            Problem::new(
                 format!("{id} on {server} is full"),
                 format!("enlarge its device and run `ubsctl store grow {id}`, or delete snapshots or volumes that are on it"),
             )
@@ -391,7 +391,7 @@ fn full_stores(v: &VolumeView, around: Around<'_>) -> impl Iterator<Item = Matte
 }
 
 /// Describes the import or restore whose temporary host has the volume or is about to attach it.
-fn import(v: &VolumeView) -> Option<Matter> {
+fn import(v: &VolumeView) -> Option<Problem> {
     let host = [&v.held_by, &v.desired_on]
         .into_iter()
         .find(|host| is_import_host(host) || is_restore_host(host))?;
@@ -399,7 +399,7 @@ fn import(v: &VolumeView) -> Option<Matter> {
         true => ("import", "volume import"),
         false => ("restore", "backup restore"),
     };
-    Some(Matter::new(
+    Some(Problem::new(
         format!("it belongs to a running or unfinished {noun} ({host})"),
         format!(
             "if `ubsctl {verb}` is no longer running, run it again, or delete the incomplete \
@@ -422,7 +422,7 @@ pub(crate) fn how_to_stop_users(v: &VolumeView) -> String {
     format!("unmount the device on {host} and stop the programs that have it open (`fuser -vm`)")
 }
 
-fn attachment(v: &VolumeView) -> Option<Matter> {
+fn attachment(v: &VolumeView) -> Option<Problem> {
     let is_online = v.holder_liveness == Liveness::Online;
     let has_failed = v
         .report
@@ -433,15 +433,15 @@ fn attachment(v: &VolumeView) -> Option<Matter> {
     }
     match (v.desired_on.as_str(), v.held_by.as_str()) {
         ("", "") => None,
-        (wanted, "") => Some(Matter::new(
+        (wanted, "") => Some(Problem::new(
             format!("{wanted} was asked to attach it, but has not done so yet"),
             format!("make sure that clientd is running on {wanted}, and check its log"),
         )),
-        ("", held) if is_online => Some(Matter::new(
+        ("", held) if is_online => Some(Problem::new(
             format!("{held} was asked to detach it, but has not done so yet"),
             format!("{}: clientd retries every 2 to 30 s", how_to_stop_users(v)),
         )),
-        (_, held) if !is_online => Some(Matter::new(
+        (_, held) if !is_online => Some(Problem::new(
             format!(
                 "{held} has it attached, but is not reporting to metad; IO on that host can continue without \
                  metad"
@@ -452,7 +452,7 @@ fn attachment(v: &VolumeView) -> Option<Matter> {
                 v.name
             ),
         )),
-        (_, held) if has_failed => Some(Matter::new(
+        (_, held) if has_failed => Some(Problem::new(
             format!("it has failed on {held}, and all IO returns errors"),
             format!(
                 "{0}, then run `ubsctl volume detach {1} --wait` and `ubsctl volume attach {1} --on {held}{2} --wait`",
@@ -471,18 +471,21 @@ fn attachment(v: &VolumeView) -> Option<Matter> {
 }
 
 /// Lists the stores that a rollback writes to and that lack free space.
-fn full_for_rollback(v: &VolumeView, around: Around<'_>) -> impl Iterator<Item = Matter> {
+fn full_for_rollback(v: &VolumeView, cluster: ClusterContext<'_>) -> impl Iterator<Item = Problem> {
     let written = v.slices.iter().filter(|s| s.in_sync);
     written.filter_map(move |s| {
-        let (store, server) = (s.store.disk(), &s.server_name);
+        let (store, server) = (s.store.real_id(), &s.server_name);
         let what = format!("the rollback writes to {store} on {server}");
-        Some(Matter::new(what, lacks_room(v, s, around)?))
+        Some(Problem::new(what, lacks_space(v, s, cluster)?))
     })
 }
 
 /// Describes how to resolve a rollback that is stalled for lack of space.
-pub(crate) fn how_to_give_up(v: &VolumeView, around: Around<'_>) -> Option<String> {
-    let is_full = v.phase == Phase::RollingBack && full_for_rollback(v, around).next().is_some();
+pub(crate) fn how_to_unblock_rollback(
+    v: &VolumeView,
+    cluster: ClusterContext<'_>,
+) -> Option<String> {
+    let is_full = v.phase == Phase::RollingBack && full_for_rollback(v, cluster).next().is_some();
     let (name, to) = (&v.name, &v.rolls_back_to);
     is_full.then(|| {
         format!(
@@ -493,23 +496,23 @@ pub(crate) fn how_to_give_up(v: &VolumeView, around: Around<'_>) -> Option<Strin
     })
 }
 
-fn cure(s: &SliceView, around: Around<'_>) -> String {
+fn remedy(s: &SliceView, cluster: ClusterContext<'_>) -> String {
     let server = &s.server_name;
     match s.liveness {
         Liveness::Online => format!("{server} is online, so this should complete soon"),
         Liveness::Unknown => format!("{server} has not reported yet"),
         Liveness::Suspect | Liveness::Offline => {
-            format!("{server} does not serve it: {}", how_to_serve(s, around))
+            format!("{server} does not serve it: {}", how_to_serve(s, cluster))
         }
     }
 }
 
 /// Describes how to return an offline store to service.
-fn how_to_serve(s: &SliceView, around: Around<'_>) -> String {
-    let id = s.store.disk();
-    let store = around.stores.iter().find(|store| store.id == id);
-    let heard = store.filter(|store| store.liveness == Liveness::Online);
-    match heard.and_then(|store| store.report.as_ref()) {
+fn how_to_serve(s: &SliceView, cluster: ClusterContext<'_>) -> String {
+    let id = s.store.real_id();
+    let store = cluster.stores.iter().find(|store| store.id == id);
+    let online = store.filter(|store| store.liveness == Liveness::Online);
+    match online.and_then(|store| store.report.as_ref()) {
         Some(report) if report.health == StoreHealth::Faulted => format!(
             "see the cause with `ubsctl store show {id}`, and if the disk has failed, run `ubsctl store \
              replace {id} DEVICE`"
@@ -518,9 +521,9 @@ fn how_to_serve(s: &SliceView, around: Around<'_>) -> String {
     }
 }
 
-fn all_out_of_sync(v: &VolumeView, around: Around<'_>) -> impl Iterator<Item = Matter> {
+fn all_out_of_sync(v: &VolumeView, cluster: ClusterContext<'_>) -> impl Iterator<Item = Problem> {
     let out = v.slices.iter().filter(|s| !s.in_sync && !s.joining);
-    out.map(move |s| out_of_sync(v, s, around))
+    out.map(move |s| out_of_sync(v, s, cluster))
 }
 
 /// Names the unreachable in-sync stores that block the resilver of a detached volume, and the remedy.
@@ -528,7 +531,7 @@ fn all_out_of_sync(v: &VolumeView, around: Around<'_>) -> impl Iterator<Item = M
 /// To proceed without them, the leader would have to remove them from the in-sync set. That discards current replicas,
 /// so it waits for the operator or for their replacement timeout.
 pub(crate) fn resilver_waits_for(v: &VolumeView, stores: &[StoreView]) -> Option<String> {
-    if v.phase != Phase::Ready || !v.held_by.is_empty() || v.doubt.is_some() {
+    if v.phase != Phase::Ready || !v.held_by.is_empty() || v.unverified.is_some() {
         return None;
     }
     let is_replaced = |id| {
@@ -540,13 +543,13 @@ pub(crate) fn resilver_waits_for(v: &VolumeView, stores: &[StoreView]) -> Option
         .slices
         .iter()
         .filter(|s| s.in_sync && !s.leaving && s.liveness >= Liveness::Suspect);
-    let mut awaited: BTreeSet<StoreId> = unreachable.map(|s| s.store.disk()).collect();
+    let mut awaited: BTreeSet<StoreId> = unreachable.map(|s| s.store.real_id()).collect();
     awaited.retain(|id| !is_replaced(*id));
     if awaited.is_empty() {
         return None;
     }
     let names: Vec<String> = awaited.iter().map(ToString::to_string).collect();
-    let remedy = if least_in_reach(v) == 0 {
+    let remedy = if least_reachable(v) == 0 {
         "some data has no other reachable replica, so restore access".to_owned()
     } else {
         format!(
@@ -560,36 +563,36 @@ pub(crate) fn resilver_waits_for(v: &VolumeView, stores: &[StoreView]) -> Option
     ))
 }
 
-pub(crate) fn out_of_sync(v: &VolumeView, s: &SliceView, around: Around<'_>) -> Matter {
-    let who = format!("{} on {} is out of sync", s.store.disk(), s.server_name);
-    let mut running = around.resilvers.running.iter();
+pub(crate) fn out_of_sync(v: &VolumeView, s: &SliceView, cluster: ClusterContext<'_>) -> Problem {
+    let who = format!("{} on {} is out of sync", s.store.real_id(), s.server_name);
+    let mut running = cluster.resilvers.running.iter();
     let running = running.find(|r| r.report.volume == v.id && r.report.store == s.store);
-    if let Some(room) = lacks_room(v, s, around) {
-        return Matter::new(who, room);
+    if let Some(room) = lacks_space(v, s, cluster) {
+        return Problem::new(who, room);
     }
     if let Some(r) = running {
         let percent = r.report.done_bytes * 100 / r.report.total_bytes.max(1);
-        return Matter::new(who, format!("its resilver is at {percent} %"));
+        return Problem::new(who, format!("its resilver is at {percent} %"));
     }
     match s.liveness {
-        Liveness::Online if v.held_by.is_empty() && v.maintained_by.is_empty() => {
-            Matter::new(who, "it is resilvered when the volume is attached")
+        Liveness::Online if v.held_by.is_empty() && v.resilver_server.is_empty() => {
+            Problem::new(who, "it is resilvered when the volume is attached")
         }
         Liveness::Online if v.held_by.is_empty() => {
-            let by = &v.maintained_by;
+            let by = &v.resilver_server;
             let soon = || format!("{by} should resilver it soon, without an attach");
-            Matter::new(
+            Problem::new(
                 who,
-                resilver_waits_for(v, around.stores).unwrap_or_else(soon),
+                resilver_waits_for(v, cluster.stores).unwrap_or_else(soon),
             )
         }
-        Liveness::Online => Matter::new(who, format!("{} should resilver it soon", v.held_by)),
-        Liveness::Unknown => Matter::new(who, "its server has not reported yet"),
-        Liveness::Suspect | Liveness::Offline => Matter::new(
+        Liveness::Online => Problem::new(who, format!("{} should resilver it soon", v.held_by)),
+        Liveness::Unknown => Problem::new(who, "its server has not reported yet"),
+        Liveness::Suspect | Liveness::Offline => Problem::new(
             format!("{who} because {} does not serve it", s.server_name),
             format!(
                 "{}; it is then resilvered automatically",
-                how_to_serve(s, around)
+                how_to_serve(s, cluster)
             ),
         ),
     }
@@ -603,10 +606,10 @@ fn safe_to_stop(v: &VolumeView) -> Vec<String> {
         let (_, serves) = servers.entry(s.server).or_insert((&s.server_name, false));
         *serves |= s.liveness < Liveness::Suspect;
     }
-    let [mut safe, mut unsafe_, mut away] = [const { Vec::new() }; 3];
+    let [mut safe, mut unsafe_, mut offline] = [const { Vec::new() }; 3];
     for (id, (name, serves)) in servers {
         match (serves, can_stop(v, id)) {
-            (false, _) => away.push(name),
+            (false, _) => offline.push(name),
             (true, true) => safe.push(name),
             (true, false) => unsafe_.push(name),
         }
@@ -622,8 +625,8 @@ fn safe_to_stop(v: &VolumeView) -> Vec<String> {
             v.min_in_sync
         ));
     }
-    if !away.is_empty() {
-        lines.push(format!("currently not served by: {}", away.join(", ")));
+    if !offline.is_empty() {
+        lines.push(format!("currently not served by: {}", offline.join(", ")));
     }
     lines
 }
@@ -634,7 +637,7 @@ fn can_stop(v: &VolumeView, server: ServerId) -> bool {
 
 /// Returns whether this store has the only in-sync replica of some shard.
 pub(crate) fn has_last_copy(v: &VolumeView, store: StoreId) -> bool {
-    let others = in_sync_replicas(v, |s| s.store.disk() != store);
+    let others = in_sync_replicas(v, |s| s.store.real_id() != store);
     in_sync_replicas(v, |_| true)
         .zip(others)
         .any(|(all, others)| all > 0 && others == 0)
@@ -651,10 +654,10 @@ pub(crate) fn least_in_sync(v: &VolumeView, without: &[ServerId]) -> usize {
 
 /// Returns the names of the first few volumes, and the number of the others.
 pub(crate) fn some_names(volumes: &[&VolumeView]) -> String {
-    const NAMED_MAX: usize = 5;
+    const LISTED_MAX: usize = 5;
     let names: Vec<&str> = volumes
         .iter()
-        .take(NAMED_MAX)
+        .take(LISTED_MAX)
         .map(|v| v.name.as_str())
         .collect();
     match volumes.len() - names.len() {
@@ -664,9 +667,9 @@ pub(crate) fn some_names(volumes: &[&VolumeView]) -> String {
 }
 
 /// Returns the smallest number of online, in-sync replicas of any shard.
-pub(crate) fn least_in_reach(v: &VolumeView) -> usize {
-    let in_reach = in_sync_replicas(v, |s| s.liveness < Liveness::Suspect);
-    in_reach.min().unwrap_or(0)
+pub(crate) fn least_reachable(v: &VolumeView) -> usize {
+    let reachable = in_sync_replicas(v, |s| s.liveness < Liveness::Suspect);
+    reachable.min().unwrap_or(0)
 }
 
 #[cfg(test)]

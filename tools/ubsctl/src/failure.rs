@@ -22,7 +22,7 @@ pub(crate) enum Failure {
     Unsafe(String),
     /// The wait timed out or was interrupted. The requested operation continues.
     #[error("{0}")]
-    StillGoing(String),
+    StillRunning(String),
     #[error("{0}")]
     NotFound(String),
 }
@@ -45,7 +45,7 @@ impl Failure {
             Self::Error(_) | Self::Unreachable(_) => 1,
             Self::Usage(_) => 2,
             Self::Unsafe(_) => 3,
-            Self::StillGoing(_) => 4,
+            Self::StillRunning(_) => 4,
             Self::NotFound(_) => 5,
         }
     }
@@ -57,7 +57,7 @@ impl Failure {
             Self::Unreachable(_) => "unreachable",
             Self::Usage(_) => "usage",
             Self::Unsafe(_) => "unsafe",
-            Self::StillGoing(_) => "still-going",
+            Self::StillRunning(_) => "still-going",
             Self::NotFound(_) => "not-found",
         }
     }
@@ -93,11 +93,11 @@ impl From<MetadError> for Failure {
     }
 }
 
-impl From<backup::reader::Fault> for Failure {
-    fn from(fault: backup::reader::Fault) -> Self {
+impl From<backup::snapshot_reader::Fault> for Failure {
+    fn from(fault: backup::snapshot_reader::Fault) -> Self {
         match fault {
-            backup::reader::Fault::Metad(error) => error.into(),
-            backup::reader::Fault::Storageds(why) => Self::Error(why),
+            backup::snapshot_reader::Fault::Metad(error) => error.into(),
+            backup::snapshot_reader::Fault::StorageServers(reason) => Self::Error(reason),
         }
     }
 }
@@ -115,12 +115,12 @@ mod test {
             ("refused for safety", Failure::Unsafe("".into())),
             (
                 "timed out, the work goes on",
-                Failure::StillGoing("".into()),
+                Failure::StillRunning("".into()),
             ),
             ("not found", Failure::NotFound("".into())),
         ];
         let line = |(what, end): (&str, Failure)| format!("{} {what}", end.exit_code());
-        interface::keep("exit-codes.txt", &ends.map(line).into());
+        interface::assert_compatible("exit-codes.txt", &ends.map(line).into());
     }
 
     #[test]

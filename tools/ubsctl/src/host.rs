@@ -3,8 +3,8 @@
 use crate::complete;
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::find::named;
-use crate::output::{Format, Row, document, print_list, say};
+use crate::lookup::named;
+use crate::output::{Format, Row, document, print_line, print_list};
 use clap::Subcommand;
 use control_api::Liveness;
 use control_state::{Command, NewHost};
@@ -71,12 +71,12 @@ async fn add(context: &Context, name: String, nqn: String) -> Result<(), Failure
     context.client.add_host(new).await?;
     let host = context.host(&name).await?;
     match context.format {
-        Format::Table => say(&format!(
+        Format::Table => print_line(&format!(
             "host {name} may connect to every open-access volume as {}",
             host.host_nqn
         )),
         Format::Json => document("Host", to_json(&host)),
-        Format::Name => say(&name),
+        Format::Name => print_line(&name),
     }
     Ok(())
 }

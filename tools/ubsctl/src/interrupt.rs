@@ -14,9 +14,9 @@ pub(crate) struct Interrupts(Rc<Shared>);
 
 #[derive(Default)]
 struct Shared {
-    is_begun: Cell<bool>,
+    is_listening: Cell<bool>,
     is_waiting: Cell<bool>,
-    rung: Notify,
+    interrupted: Notify,
 }
 
 /// A guard that clears `is_waiting`, even if the waiting future is dropped.
@@ -36,12 +36,12 @@ impl Interrupts {
         let _wait = Wait(&self.0);
         tokio::select! {
             ended = work => Some(ended),
-            () = self.0.rung.notified() => None,
+            () = self.0.interrupted.notified() => None,
         }
     }
 
     fn listen(&self) {
-        if self.0.is_begun.replace(true) {
+        if self.0.is_listening.replace(true) {
             return;
         }
         let shared = Rc::clone(&self.0);
@@ -50,7 +50,7 @@ impl Interrupts {
                 if !shared.is_waiting.replace(false) {
                     std::process::exit(EXIT_INTERRUPTED);
                 }
-                shared.rung.notify_one();
+                shared.interrupted.notify_one();
             }
         });
     }

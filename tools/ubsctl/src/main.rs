@@ -3,9 +3,11 @@
 //! Each noun has its own module. Results go to standard output, as a table for people or as stable JSON for scripts. An
 //! error goes to standard error as one sentence with a remedy, and the exit code identifies its kind ([`failure`]).
 
+mod admin_state;
 mod backup;
 mod batch;
 mod cluster;
+mod colocated_replicas;
 mod colour;
 mod complete;
 mod completions;
@@ -15,31 +17,29 @@ mod doctor;
 mod events;
 mod explain;
 mod failure;
-mod find;
-mod fsck;
-mod grow;
+mod free_space;
 mod host;
 mod interrupt;
+mod listings;
+mod lookup;
+mod maintenance_mode;
 mod meta;
 mod moves;
 mod output;
-mod parts;
+mod paged_query;
 mod recovery;
-mod replace;
-mod replace_domain;
 mod resilver;
-mod room;
 mod schedule;
 mod server;
 mod snapshot;
 mod space;
-mod standing;
 mod status;
-mod stop;
-mod storageds;
+mod storaged_pool;
 mod store;
-mod survey;
-mod together;
+mod store_fsck;
+mod store_grow;
+mod store_replace;
+mod store_replace_domain;
 mod upgrade;
 mod volume;
 
@@ -96,9 +96,9 @@ enum Noun {
     #[command(subcommand)]
     Resilver(resilver::Verb),
     /// Show the replicas that are moving to other stores, and why moves are waiting.
-    Moves(moves::Look),
+    Moves(moves::MovesArgs),
     /// Move replicas until the stores are filled evenly, for example after adding stores.
-    Rebalance(moves::HowToRebalance),
+    Rebalance(moves::RebalanceArgs),
     /// List the cluster's recent events.
     Events(events::Args),
     /// Show the status of metad's members, and show or change the cluster's limits.
@@ -139,18 +139,18 @@ fn main() -> ExitCode {
         .complete();
     let cli = match Cli::try_parse() {
         Ok(cli) => cli,
-        Err(error) => return refuse(&error),
+        Err(error) => return handle_parse_error(&error),
     };
     let Cli { globals, noun } = cli;
-    output::begin(globals.output, globals.no_headers);
+    output::init(globals.output, globals.no_headers);
     let Err(failure) = run(&globals, noun) else {
         return ExitCode::SUCCESS;
     };
     let mut message = failure.to_string();
     if matches!(failure, Failure::Unreachable(_)) {
-        message = format!("{message}; {}", globals.who_named());
+        message = format!("{message}; {}", globals.address_source());
     }
-    output::complain(
+    output::print_error(
         globals.output,
         failure.code(),
         failure.exit_code(),
@@ -160,17 +160,17 @@ fn main() -> ExitCode {
 }
 
 /// Reports an invalid command line, or prints the help or version that was requested.
-fn refuse(error: &clap::Error) -> ExitCode {
-    let Some(output) = wanted_output().filter(|_| error.use_stderr()) else {
+fn handle_parse_error(error: &clap::Error) -> ExitCode {
+    let Some(output) = requested_output().filter(|_| error.use_stderr()) else {
         error.exit()
     };
     let usage = Failure::usage(error.to_string().trim().trim_start_matches("error: "));
-    output::complain(output, usage.code(), usage.exit_code(), &usage.to_string());
+    output::print_error(output, usage.code(), usage.exit_code(), &usage.to_string());
     ExitCode::from(usage.exit_code())
 }
 
 /// Finds `-o json` or `-o yaml` in a command line that did not parse, so that the error is printed in that format.
-fn wanted_output() -> Option<Output> {
+fn requested_output() -> Option<Output> {
     let words: Vec<String> = std::env::args().collect();
     let follows = |i: usize| matches!(words[i - 1].as_str(), "-o" | "--output");
     (1..words.len()).find_map(|i| {
@@ -211,7 +211,7 @@ async fn dispatch(globals: &Globals, noun: Noun) -> Result<(), Failure> {
         Noun::Meta(verb) => meta::run(verb, globals).await,
         Noun::Upgrade(verb) => upgrade::run(verb, &context()?).await,
         Noun::Doctor(args) => doctor::run(&args, globals).await,
-        Noun::Dev(verb) => dev::run(verb, globals.format(), globals.patience()).await,
+        Noun::Dev(verb) => dev::run(verb, globals.format(), globals.timeout_duration()).await,
         Noun::Completions(args) => completions::run(&args),
         Noun::Man(args) => completions::man(&args, Cli::command()),
         Noun::Version => {
@@ -237,7 +237,7 @@ mod test {
 
     #[test]
     fn the_interface_keeps_verbs_and_options() {
-        let there = interface::command_line(&Cli::command());
-        interface::keep("ubsctl.txt", &there);
+        let current = interface::command_line(&Cli::command());
+        interface::assert_compatible("ubsctl.txt", &current);
     }
 }

@@ -1,11 +1,11 @@
 //! `ubsctl meta …`: metad's membership and leadership, the consistency check of its metadata, and metadata backups.
 
-mod images;
 mod members;
+mod metadata_backups;
 
 use crate::context::{Context, Globals};
 use crate::failure::Failure;
-use crate::output::{Format, document, say};
+use crate::output::{Format, document, print_line};
 use clap::Subcommand;
 use serde_json::json;
 
@@ -42,7 +42,7 @@ pub(crate) enum Verb {
     #[command(after_help = "Example: ubsctl meta images --bucket site\n\
         The command reads /etc/ublkstor/buckets/site.toml, as metad does. To restore a metadata \
         backup, run `metad --restore CLUSTER`.")]
-    Images(images::Args),
+    Images(metadata_backups::Args),
 }
 
 pub(crate) async fn run(verb: Verb, globals: &Globals) -> Result<(), Failure> {
@@ -52,7 +52,7 @@ pub(crate) async fn run(verb: Verb, globals: &Globals) -> Result<(), Failure> {
         Verb::Rm(args) => members::rm(&Context::new(globals)?, &args).await,
         Verb::Transfer(args) => members::transfer(&Context::new(globals)?, &args).await,
         Verb::Fsck => fsck(&Context::new(globals)?).await,
-        Verb::Images(args) => images::run(&args, globals).await,
+        Verb::Images(args) => metadata_backups::run(&args, globals).await,
     }
 }
 
@@ -62,7 +62,7 @@ async fn fsck(context: &Context) -> Result<(), Failure> {
         Format::Json => document("Fsck", json!({ "findings": found })),
         Format::Table | Format::Name => {
             for finding in &found {
-                say(finding);
+                print_line(finding);
             }
         }
     }

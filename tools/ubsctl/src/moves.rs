@@ -8,24 +8,24 @@ pub(crate) use drain::drain;
 
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::find::named;
-use crate::output::{count_of, done};
+use crate::lookup::named;
+use crate::output::{count_of, print_success};
 use clap::Args;
 use control_api::{Liveness, MoveStage, MoveView, StoreView};
-use control_state::{EventRecord, NewSpaceLimits, Standing, Subject};
+use control_state::{AdminState, EventRecord, NewSpaceLimits, Subject};
 use show::{Progress, print};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// The polling interval of `--wait` and `--watch`.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Stores are uneven if their used or provisioned space differs by more than this, in percent of their size.
 const UNEVEN_PERCENT: u64 = 10;
 
 /// The options of the commands that move replicas.
 #[derive(Args)]
-pub(crate) struct HowToMove {
+pub(crate) struct MoveOptions {
     /// Show what would move and what cannot be placed, without changing anything.
     #[arg(long)]
     pub(crate) dry_run: bool,
@@ -37,10 +37,14 @@ pub(crate) struct HowToMove {
     pub(crate) wait: bool,
 }
 
-impl HowToMove {
+impl MoveOptions {
     /// Decides whether the moves may start. If not, prints the plan, and fails if some replicas cannot be placed and
     /// `--partly` was not given.
-    pub(crate) fn begins(&self, context: &Context, planned: &[MoveView]) -> Result<bool, Failure> {
+    pub(crate) fn may_start(
+        &self,
+        context: &Context,
+        planned: &[MoveView],
+    ) -> Result<bool, Failure> {
         let stuck = planned.iter().filter(|m| m.stage == MoveStage::Stuck);
         let stuck = stuck.count();
         if !self.dry_run && (stuck == 0 || self.partly) {
@@ -60,15 +64,15 @@ impl HowToMove {
 
 /// The arguments of `moves`.
 #[derive(Args)]
-pub(crate) struct Look {
+pub(crate) struct MovesArgs {
     /// Follow the moves until they are complete, for at most --timeout. Exits with code 3 if a replica cannot be
     /// placed.
     #[arg(long)]
     watch: bool,
 }
 
-pub(crate) async fn ls(context: &Context, how: &Look) -> Result<(), Failure> {
-    if how.watch {
+pub(crate) async fn ls(context: &Context, options: &MovesArgs) -> Result<(), Failure> {
+    if options.watch {
         wait(context, |_| true, true, async |is_idle| Ok(is_idle)).await?;
     }
     show::ls(context).await
@@ -76,7 +80,7 @@ pub(crate) async fn ls(context: &Context, how: &Look) -> Result<(), Failure> {
 
 /// The arguments of `rebalance`.
 #[derive(Args)]
-pub(crate) struct HowToRebalance {
+pub(crate) struct RebalanceArgs {
     /// Show what would move, without changing anything.
     #[arg(long, conflicts_with_all = ["stop", "wait"])]
     dry_run: bool,
@@ -89,45 +93,45 @@ pub(crate) struct HowToRebalance {
 }
 
 /// Moves volumes until the stores have used and provisioned about the same share of their size.
-pub(crate) async fn rebalance(context: &Context, how: &HowToRebalance) -> Result<(), Failure> {
+pub(crate) async fn rebalance(context: &Context, options: &RebalanceArgs) -> Result<(), Failure> {
     let client = &context.client;
-    if how.dry_run {
+    if options.dry_run {
         print(context, &client.moves(BTreeSet::new(), true).await?);
         return Ok(());
     }
     let limits = NewSpaceLimits {
-        even_out: Some(!how.stop),
+        even_out: Some(!options.stop),
         ..NewSpaceLimits::default()
     };
-    let newest_event = if how.wait {
+    let newest_event = if options.wait {
         client.events(0, false).await?.last().map_or(0, |e| e.index)
     } else {
         0
     };
     client.set_space_limits(limits).await?;
-    if how.stop {
-        done(
+    if options.stop {
+        print_success(
             context.format,
             "the rebalance is stopped; moves that have started continue",
         );
-    } else if how.wait {
+    } else if options.wait {
         let even = async {
             let mut progress = Progress::default();
             while client.cluster().await?.space.even_out {
-                progress.tell(context, &client.moves(BTreeSet::new(), false).await?);
-                tokio::time::sleep(LOOK).await;
+                progress.report(context, &client.moves(BTreeSet::new(), false).await?);
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
             Ok::<(), Failure>(())
         };
-        in_time(context, even).await?;
+        with_timeout(context, even).await?;
         let remaining = client.moves(BTreeSet::new(), true).await?;
         check_not_stopped(&remaining, &client.events(newest_event, false).await?)?;
-        done(
+        print_success(
             context.format,
-            &how_even(&client.stores(named("")).await?.list),
+            &describe_balance(&client.stores(named("")).await?.list),
         );
     } else {
-        done(
+        print_success(
             context.format,
             "replicas will move until the stores are filled evenly; `ubsctl moves` shows the progress",
         );
@@ -151,10 +155,10 @@ fn check_not_stopped(remaining: &[MoveView], events: &[EventRecord]) -> Result<(
 }
 
 /// Describes how evenly the stores are filled after a rebalance has finished.
-fn how_even(stores: &[StoreView]) -> String {
+fn describe_balance(stores: &[StoreView]) -> String {
     let used = |s: &StoreView| Some(s.report.as_ref()?.used_bytes);
     let uneven = extremes(stores, "used", used)
-        .or_else(|| extremes(stores, "provisioned", |s| Some(s.promised_bytes)));
+        .or_else(|| extremes(stores, "provisioned", |s| Some(s.provisioned_bytes)));
     match uneven {
         Some(extremes) => format!(
             "nothing more can move: {extremes}; the remaining replicas are too large, have no other suitable \
@@ -172,19 +176,20 @@ fn extremes(
 ) -> Option<String> {
     let active = stores
         .iter()
-        .filter(|s| s.standing == Standing::Active && s.liveness == Liveness::Online);
+        .filter(|s| s.admin_state == AdminState::Active && s.liveness == Liveness::Online);
     let shares: Vec<(u64, &StoreView)> = active
         .filter_map(|s| Some((bytes(s)?.saturating_mul(100) / s.size_bytes.max(1), s)))
         .collect();
     let least = shares.iter().min_by_key(|(share, _)| share)?;
     let most = shares.iter().max_by_key(|(share, _)| share)?;
-    let told = |(share, s): &(u64, &StoreView)| {
+    let describe = |(share, s): &(u64, &StoreView)| {
         format!(
             "{} on {} has {verb} {share} % of its size",
             s.id, s.server_name
         )
     };
-    (most.0 > least.0 + UNEVEN_PERCENT).then(|| format!("{}, and {}", told(most), told(least)))
+    (most.0 > least.0 + UNEVEN_PERCENT)
+        .then(|| format!("{}, and {}", describe(most), describe(least)))
 }
 
 /// Follows the moves that `is_ours` selects until `is_complete` returns true, or until the timeout. With `partly`, it
@@ -209,11 +214,11 @@ pub(crate) async fn wait(
             if partly && !ours.is_empty() && ours.iter().all(|m| m.stage == MoveStage::Stuck) {
                 return Ok(ours.len());
             }
-            progress.tell(context, &ours);
-            tokio::time::sleep(LOOK).await;
+            progress.report(context, &ours);
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
-    match in_time(context, follow).await? {
+    match with_timeout(context, follow).await? {
         0 => Ok(()),
         stuck => Err(Failure::Unsafe(format!(
             "no other store can take {}; `ubsctl moves` shows the reasons",
@@ -223,14 +228,14 @@ pub(crate) async fn wait(
 }
 
 /// Runs `work` until the timeout or Ctrl-C. In either case the moves continue in the background.
-async fn in_time<T>(
+async fn with_timeout<T>(
     context: &Context,
     work: impl Future<Output = Result<T, Failure>>,
 ) -> Result<T, Failure> {
-    let in_time = tokio::time::timeout(context.timeout, work);
-    match context.interrupts.during(in_time).await {
+    let timed = tokio::time::timeout(context.timeout, work);
+    match context.interrupts.during(timed).await {
         Some(Ok(done)) => done,
-        Some(Err(_)) | None => Err(Failure::StillGoing(
+        Some(Err(_)) | None => Err(Failure::StillRunning(
             "the moves continue in the background; `ubsctl moves` shows their progress, and `ubsctl resilver \
              ls` shows resilvers that must finish first"
                 .into(),

@@ -25,7 +25,7 @@ pub(crate) enum Output {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Format {
     Table,
-    /// A document, in JSON or YAML as selected by [`begin`].
+    /// A document, in JSON or YAML as selected by [`init`].
     Json,
     Name,
 }
@@ -42,17 +42,17 @@ impl From<Output> for Format {
 
 /// The settings that apply to all output of the process.
 #[derive(Clone, Copy, Debug, Default)]
-struct Manner {
+struct Settings {
     yaml: bool,
     no_headers: bool,
 }
 
-static MANNER: OnceLock<Manner> = OnceLock::new();
+static SETTINGS: OnceLock<Settings> = OnceLock::new();
 
 /// Sets the output settings; only the first call has an effect. By default, documents are JSON and tables have headers.
-pub(crate) fn begin(output: Output, no_headers: bool) {
+pub(crate) fn init(output: Output, no_headers: bool) {
     let yaml = output == Output::Yaml;
-    MANNER.get_or_init(|| Manner { yaml, no_headers });
+    SETTINGS.get_or_init(|| Settings { yaml, no_headers });
 }
 
 /// Formats a count with its noun: `1 problem`, `2 problems`.
@@ -60,8 +60,8 @@ pub(crate) fn count_of(count: usize, what: &str) -> String {
     format!("{count} {what}{}", if count == 1 { "" } else { "s" })
 }
 
-fn manner() -> Manner {
-    MANNER.get().copied().unwrap_or_default()
+fn settings() -> Settings {
+    SETTINGS.get().copied().unwrap_or_default()
 }
 
 /// One item of a list, in every output format.
@@ -82,28 +82,28 @@ pub(crate) fn print_list(
     match format {
         Format::Table => {
             let rows: Vec<Vec<String>> = rows.map(|r| r.cells).collect();
-            say(&table(columns, rows.iter()));
+            print_line(&table(columns, rows.iter()));
         }
         Format::Json => {
             let items: Vec<Value> = rows.map(|r| r.json).collect();
             document(kind, json!({ "items": items }));
         }
-        Format::Name => rows.for_each(|r| say(&r.name)),
+        Format::Name => rows.for_each(|r| print_line(&r.name)),
     }
 }
 
 /// Prints one document: the fields of `body` with its kind and version.
 pub(crate) fn document(kind: &str, body: Value) {
-    say(&written(&with_kind(kind, body)));
+    print_line(&serialize(&with_kind(kind, body)));
 }
 
 /// Prints one document of a stream: a line of JSON, or a YAML document with its separator.
 pub(crate) fn document_of_stream(kind: &str, body: Value) {
     let document = with_kind(kind, body);
-    if manner().yaml {
-        say(&format!("---\n{}", written(&document)));
+    if settings().yaml {
+        print_line(&format!("---\n{}", serialize(&document)));
     } else {
-        say(&document.to_string());
+        print_line(&document.to_string());
     }
 }
 
@@ -115,8 +115,8 @@ fn with_kind(kind: &str, body: Value) -> Value {
     document
 }
 
-fn written(document: &Value) -> String {
-    if manner().yaml {
+fn serialize(document: &Value) -> String {
+    if settings().yaml {
         let text = serde_saphyr::to_string(document);
         return text.map_or_else(|e| format!("# {e}"), |text| text.trim_end().to_owned());
     }
@@ -124,30 +124,36 @@ fn written(document: &Value) -> String {
 }
 
 /// Prints an error on standard error. If the output format is JSON or YAML, the error is a document too.
-pub(crate) fn complain(output: Output, code: &str, exit_code: u8, message: &str) {
+pub(crate) fn print_error(output: Output, code: &str, exit_code: u8, message: &str) {
     if Format::from(output) != Format::Json {
-        return remark(&format!("ubsctl: {message}"));
+        return eprint_line(&format!("ubsctl: {message}"));
     }
-    begin(output, false);
+    init(output, false);
     let body = json!({ "code": code, "exitCode": exit_code, "message": message });
-    remark(&written(&with_kind("Error", body)));
+    eprint_line(&serialize(&with_kind("Error", body)));
 }
 
 /// Prints one object as key-value lines, as a document, or as its name.
-pub(crate) fn one(format: Format, kind: &str, name: &str, pairs: &[(&str, String)], json: Value) {
+pub(crate) fn print_detail(
+    format: Format,
+    kind: &str,
+    name: &str,
+    pairs: &[(&str, String)],
+    json: Value,
+) {
     match format {
         Format::Table => {
             let width = pairs.iter().map(|(key, _)| key.len()).max().unwrap_or(0);
             for (key, value) in pairs {
-                say(&format!("{key:width$}  {}", colour::value(key, value)));
+                print_line(&format!("{key:width$}  {}", colour::value(key, value)));
             }
         }
         Format::Json => document(kind, json),
-        Format::Name => say(name),
+        Format::Name => print_line(name),
     }
 }
 
-/// One object in every output format, for [`several`].
+/// One object in every output format, for [`print_details`].
 pub(crate) struct Detail {
     pub(crate) name: String,
     pub(crate) pairs: Vec<(&'static str, String)>,
@@ -155,24 +161,24 @@ pub(crate) struct Detail {
 }
 
 /// Prints the details of several objects. In JSON, more than one object becomes a single list document.
-pub(crate) fn several(format: Format, kind: &str, things: Vec<Detail>) {
+pub(crate) fn print_details(format: Format, kind: &str, things: Vec<Detail>) {
     if format == Format::Json && things.len() > 1 {
         let items: Vec<Value> = things.into_iter().map(|thing| thing.json).collect();
         return document(&format!("{kind}List"), json!({ "items": items }));
     }
     for (i, thing) in things.into_iter().enumerate() {
         if i > 0 && format == Format::Table {
-            say("");
+            print_line("");
         }
-        one(format, kind, &thing.name, &thing.pairs, thing.json);
+        print_detail(format, kind, &thing.name, &thing.pairs, thing.json);
     }
 }
 
 /// Prints a success message, in the table format only. Scripts use the exit code. A closed pipe does not end the
 /// program, because the command may have further steps.
-pub(crate) fn done(format: Format, sentence: &str) {
+pub(crate) fn print_success(format: Format, sentence: &str) {
     if format == Format::Table {
-        try_say(sentence);
+        try_print_line(sentence);
     }
 }
 
@@ -180,7 +186,7 @@ pub(crate) fn done(format: Format, sentence: &str) {
 pub(crate) fn table<'a>(columns: &[&str], rows: impl Iterator<Item = &'a Vec<String>>) -> String {
     let terminal = console::Term::stdout();
     let width = terminal.is_term().then(|| terminal.size().1.into());
-    let columns_shown = (!manner().no_headers).then_some(columns);
+    let columns_shown = (!settings().no_headers).then_some(columns);
     let mut builder = Builder::default();
     if let Some(columns) = columns_shown {
         builder.push_record(columns.iter().map(|c| (*c).to_owned()));
@@ -209,26 +215,26 @@ fn lay_out(mut table: tabled::Table, width: Option<usize>) -> String {
 
 /// Prints a line on standard output. If the reader has closed the pipe, as `| head` does, the program exits silently
 /// with code 0.
-pub(crate) fn say(line: &str) {
-    if !try_say(line) {
+pub(crate) fn print_line(line: &str) {
+    if !try_print_line(line) {
         std::process::exit(0);
     }
 }
 
 /// Returns false if the reader has closed the pipe. Any other write error ends the program with code 1.
-fn try_say(line: &str) -> bool {
+fn try_print_line(line: &str) -> bool {
     match writeln!(std::io::stdout(), "{line}") {
         Ok(()) => true,
         Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => false,
         Err(error) => {
-            remark(&format!("ubsctl: cannot write to standard output: {error}"));
+            eprint_line(&format!("ubsctl: cannot write to standard output: {error}"));
             std::process::exit(1);
         }
     }
 }
 
 /// Prints a line on standard error, and ignores write errors.
-pub(crate) fn remark(line: &str) {
+pub(crate) fn eprint_line(line: &str) {
     drop(writeln!(std::io::stderr(), "{line}"));
 }
 
@@ -257,7 +263,7 @@ pub(crate) fn or_dash(text: &str) -> String {
 pub(crate) fn whole_blocks(bytes: u64) -> u64 {
     let whole = input::size::whole_blocks(bytes);
     if whole != bytes {
-        remark(&format!(
+        eprint_line(&format!(
             "ubsctl: {bytes} bytes are rounded up to {whole}, a multiple of 4 KiB"
         ));
     }

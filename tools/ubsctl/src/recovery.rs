@@ -2,9 +2,9 @@
 //! operational.
 
 use crate::doctor::{Finding, Level};
-use crate::explain::Matter;
+use crate::explain::Problem;
+use crate::listings::Listings;
 use crate::output::{count_of, time};
-use crate::survey::Survey;
 use control_api::health::verification_failure;
 use control_api::{MemberView, StoreView, VolumeView};
 use control_state::limits::RESTORE_HOLD_S;
@@ -16,17 +16,17 @@ use std::collections::{BTreeMap, BTreeSet};
 const FIRST_LINEAGE: u16 = 1;
 
 /// Returns whether a member is expected to join and has not done so yet.
-pub(crate) fn waits(member: &&MemberView) -> bool {
+pub(crate) fn is_waiting(member: &&MemberView) -> bool {
     member.role == "waiting"
 }
 
-fn for_store(store: StoreId, server: &str) -> String {
+fn store_remedy(store: StoreId, server: &str) -> String {
     format!(
         "start storaged on {server}, or, if {store} is permanently lost, run `ubsctl store give-up {store}`"
     )
 }
 
-fn for_host(host: &str) -> String {
+fn host_remedy(host: &str) -> String {
     format!(
         "make sure that clientd is running on {host}, stop the programs that use the volume there, and attach \
          it again; if {host} is permanently lost, run `ubsctl host rm {host}`"
@@ -34,39 +34,39 @@ fn for_host(host: &str) -> String {
 }
 
 /// Lists what keeps the replicas of a volume from being verified.
-pub(crate) fn doubts(v: &VolumeView) -> Vec<Matter> {
-    let Some(doubt) = &v.doubt else {
+pub(crate) fn verification_problems(v: &VolumeView) -> Vec<Problem> {
+    let Some(doubt) = &v.unverified else {
         return Vec::new();
     };
     let what = "its replicas have not been verified since metad was restored";
     let stores = doubt.awaited.iter().map(|store| {
         let server = server_of(v, *store);
         let what = format!("{what}, which needs {store} on {server}");
-        Matter::new(what, for_store(*store, server))
+        Problem::new(what, store_remedy(*store, server))
     });
     let hosts = doubt.users.iter().map(|host| {
         let what = format!("{what}, and {host} may still be using it from before the restore");
-        Matter::new(what, for_host(host))
+        Problem::new(what, host_remedy(host))
     });
-    let mut matters: Vec<Matter> = stores.chain(hosts).collect();
-    if let Some(why) = verification_failure(v) {
-        matters.push(Matter::new(what, after_failed_verification(v, why)));
+    let mut problems: Vec<Problem> = stores.chain(hosts).collect();
+    if let Some(reason) = verification_failure(v) {
+        problems.push(Problem::new(what, after_failed_verification(v, reason)));
     }
-    if matters.is_empty() {
+    if problems.is_empty() {
         let remedy = format!(
             "the verification is in progress, but never finishes if the volume was deleted after the metadata \
              backup; in that case run {}",
             how_to_delete(v)
         );
-        matters.push(Matter::new(what, remedy));
+        problems.push(Problem::new(what, remedy));
     }
-    matters
+    problems
 }
 
 /// The remedy for an unverified volume that could not be opened. The daemon's message names the stores concerned.
-fn after_failed_verification(v: &VolumeView, why: &str) -> String {
+fn after_failed_verification(v: &VolumeView, reason: &str) -> String {
     format!(
-        "opening it failed ({why}). If its stores are online and that error suggests no command, the volume \
+        "opening it failed ({reason}). If its stores are online and that error suggests no command, the volume \
          was moved off them or deleted after the metadata backup: restore metad from a newer metadata backup, \
          or restore the volume with `ubsctl backup restore` and delete this one with {}",
         how_to_delete(v)
@@ -83,23 +83,27 @@ pub(crate) fn how_to_delete(v: &VolumeView) -> String {
 
 fn server_of(v: &VolumeView, store: StoreId) -> &str {
     let mut slices = v.slices.iter();
-    let slice = slices.find(|slice| slice.store.disk() == store);
+    let slice = slices.find(|slice| slice.store.real_id() == store);
     slice.map_or("another server", |slice| &slice.server_name)
 }
 
-pub(crate) fn finding(seen: &Survey) -> Option<Finding> {
-    let doubtful: Vec<&VolumeView> = seen.volumes.iter().filter(|v| v.doubt.is_some()).collect();
-    let waiting: Vec<&MemberView> = seen.members.iter().filter(waits).collect();
+pub(crate) fn finding(listings: &Listings) -> Option<Finding> {
+    let unverified: Vec<&VolumeView> = listings
+        .volumes
+        .iter()
+        .filter(|v| v.unverified.is_some())
+        .collect();
+    let waiting: Vec<&MemberView> = listings.members.iter().filter(is_waiting).collect();
     let mut steps: Vec<String> = waiting
         .iter()
         .map(|m| format!("member {} of metad, at {}: it {}", m.id, m.address, m.note))
         .collect();
-    steps.extend(by_obstacle(&doubtful));
-    steps.extend(doubtful.iter().filter_map(|v| {
+    steps.extend(by_obstacle(&unverified));
+    steps.extend(unverified.iter().filter_map(|v| {
         let remedy = after_failed_verification(v, verification_failure(v)?);
         Some(format!("volume {}: {remedy}", v.name))
     }));
-    if steps.is_empty() && doubtful.is_empty() {
+    if steps.is_empty() && unverified.is_empty() {
         return None;
     }
     let count = |count: usize, one: &str| match count {
@@ -108,9 +112,9 @@ pub(crate) fn finding(seen: &Survey) -> Option<Finding> {
         _ => Some(format!("{count} {one}s")),
     };
     let members = count(waiting.len(), "member").map(|n| format!("{n} of metad waiting to join"));
-    let volumes = count(doubtful.len(), "volume").map(|n| format!("{n} not verified"));
+    let volumes = count(unverified.len(), "volume").map(|n| format!("{n} not verified"));
     let missing: Vec<String> = members.into_iter().chain(volumes).collect();
-    let since = match seen.cluster.lineage > FIRST_LINEAGE {
+    let since = match listings.cluster.lineage > FIRST_LINEAGE {
         true => "metad was restored, and the recovery is incomplete: ",
         false => "",
     };
@@ -130,13 +134,16 @@ pub(crate) fn finding(seen: &Survey) -> Option<Finding> {
 
 /// Lists the deletions that the last restore of metad has postponed, so that the operator can repeat lost commands in
 /// time.
-pub(crate) fn postponed_deletions(seen: &Survey) -> Vec<Finding> {
-    let restored = seen.cluster.restored_unix_ms;
-    let kept = seen.volumes.iter().filter(|v| v.phase != Phase::Deleting);
+pub(crate) fn postponed_deletions(listings: &Listings) -> Vec<Finding> {
+    let restored = listings.cluster.restored_unix_ms;
+    let kept = listings
+        .volumes
+        .iter()
+        .filter(|v| v.phase != Phase::Deleting);
     let in_trash = kept.filter_map(|v| {
         let was_in_backup = |trash: &Trash| restored > 0 && trash.since_unix_ms <= restored;
         let (trash, name) = (v.trash?, &v.name);
-        let found = if v.doubt.is_some() && !v.open_access {
+        let found = if v.unverified.is_some() && !v.open_access {
             format!("volume {name} is in the trash, and does not expire until it is verified after the restore of metad")
         } else if was_in_backup(&trash) {
             format!(
@@ -153,7 +160,7 @@ pub(crate) fn postponed_deletions(seen: &Survey) -> Vec<Finding> {
         );
         Some(Finding::new(Level::Warning, "recovery", found, remedy))
     });
-    let mut tasks = seen.schedules.tasks.iter();
+    let mut tasks = listings.schedules.tasks.iter();
     let is_held = tasks.any(|task| task.keep_before_unix_ms > 0 && !task.retention.keeps_all());
     let retention = is_held.then(|| {
         let until = time(restored + RESTORE_HOLD_S * 1000);
@@ -182,7 +189,7 @@ pub(crate) fn unknown_replicas(stores: &[StoreView]) -> Option<Finding> {
          restored from, or deleted while the store was reverted or removed. They are never deleted automatically",
         count_of(count, "replica"),
         places.join(", "),
-        some(&volumes)
+        volume_names(&volumes)
     );
     let remedy = "if you need these volumes, restore metad from a newer metadata backup, or restore them with `ubsctl backup \
                   restore`. To free the space, and to finish deleting the origin of such a clone, run `ubsctl store \
@@ -191,38 +198,38 @@ pub(crate) fn unknown_replicas(stores: &[StoreView]) -> Option<Finding> {
 }
 
 /// Lists the stores and hosts that block verifications. Stores come first, because the hosts need them too.
-fn by_obstacle(doubtful: &[&VolumeView]) -> Vec<String> {
+fn by_obstacle(unverified: &[&VolumeView]) -> Vec<String> {
     let mut stores: BTreeMap<(StoreId, &str), Vec<&str>> = BTreeMap::new();
     let mut hosts: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-    for v in doubtful {
-        for store in v.doubt.iter().flat_map(|doubt| &doubt.awaited) {
+    for v in unverified {
+        for store in v.unverified.iter().flat_map(|doubt| &doubt.awaited) {
             let server = server_of(v, *store);
             stores.entry((*store, server)).or_default().push(&v.name);
         }
-        for host in v.doubt.iter().flat_map(|doubt| &doubt.users) {
+        for host in v.unverified.iter().flat_map(|doubt| &doubt.users) {
             hosts.entry(host).or_default().push(&v.name);
         }
     }
     let stores = stores.into_iter().map(|((store, server), volumes)| {
-        let volumes = some(&volumes);
-        format!("{store}, for {volumes}: {}", for_store(store, server))
+        let volumes = volume_names(&volumes);
+        format!("{store}, for {volumes}: {}", store_remedy(store, server))
     });
     let hosts = hosts.into_iter().map(|(host, volumes)| {
         format!(
             "{host}, which may still use {}: {}",
-            some(&volumes),
-            for_host(host)
+            volume_names(&volumes),
+            host_remedy(host)
         )
     });
     stores.chain(hosts).collect()
 }
 
 /// Returns the names of the first few volumes, and the number of the others.
-fn some(volumes: &[&str]) -> String {
-    const NAMED_MAX: usize = 4;
-    let named = volumes.iter().take(NAMED_MAX).copied();
+fn volume_names(volumes: &[&str]) -> String {
+    const LISTED_MAX: usize = 4;
+    let named = volumes.iter().take(LISTED_MAX).copied();
     let named = named.collect::<Vec<_>>().join(", ");
-    match volumes.len().saturating_sub(NAMED_MAX) {
+    match volumes.len().saturating_sub(LISTED_MAX) {
         0 => format!("volume {named}"),
         others => format!("volume {named} and {others} others"),
     }
@@ -232,10 +239,10 @@ fn some(volumes: &[&str]) -> String {
 mod test {
     use super::*;
     use crate::explain::test::volume;
-    use control_api::{ClusterView, Resilvers, VolumeDoubt};
+    use control_api::{ClusterView, Resilvers, VerificationBlockers};
 
-    fn survey(volumes: Vec<VolumeView>) -> Survey {
-        Survey {
+    fn listings_with(volumes: Vec<VolumeView>) -> Listings {
+        Listings {
             cluster: ClusterView {
                 lineage: 8,
                 ..ClusterView::default()
@@ -254,30 +261,30 @@ mod test {
     #[test]
     fn the_remaining_steps_after_a_recovery_are_listed_in_order() {
         let named = |name: &str, awaited: &[u32], users: &[&str]| {
-            let doubt = VolumeDoubt {
+            let doubt = VerificationBlockers {
                 awaited: awaited.iter().copied().map(StoreId).collect(),
                 users: users.iter().map(ToString::to_string).collect(),
             };
             VolumeView {
                 name: name.into(),
-                doubt: Some(doubt),
+                unverified: Some(doubt),
                 ..volume([true; 3])
             }
         };
         let member = |id, role: &str| MemberView {
             id,
             address: format!("h{id}:1"),
-            life: 0,
+            incarnation: 0,
             role: role.into(),
             note: "is to take part: start it".into(),
         };
-        let mut seen = survey(vec![
+        let mut listings = listings_with(vec![
             named("a", &[3], &["h"]),
             named("b", &[3], &[]),
             named("c", &[], &[]),
         ]);
-        seen.members = vec![member(1, "leader"), member(2, "waiting")];
-        let found = finding(&seen).unwrap();
+        listings.members = vec![member(1, "leader"), member(2, "waiting")];
+        let found = finding(&listings).unwrap();
         assert_eq!(found.level, Level::Warning);
         assert!(
             found
@@ -289,11 +296,11 @@ mod test {
         assert!(steps[0].starts_with("1. member 2 of metad, at h2:1: it is to take part"));
         assert!(steps[1].starts_with("2. store-3, for volume a, b: start storaged on s3"));
         assert!(steps[2].starts_with("3. h, which may still use volume a: "));
-        seen.members.pop();
-        seen.volumes.drain(..2);
-        assert_eq!(finding(&seen).unwrap().level, Level::Hint);
-        seen.volumes.clear();
-        assert_eq!(finding(&seen), None);
+        listings.members.pop();
+        listings.volumes.drain(..2);
+        assert_eq!(finding(&listings).unwrap().level, Level::Hint);
+        listings.volumes.clear();
+        assert_eq!(finding(&listings), None);
     }
 
     #[test]
@@ -306,21 +313,21 @@ mod test {
             }),
             ..volume([true; 3])
         };
-        let mut seen = survey(vec![
+        let mut listings = listings_with(vec![
             deleted("before", 1_000),
             deleted("after", 3_000),
             volume([true; 3]),
         ]);
-        assert_eq!(postponed_deletions(&seen), []);
-        seen.cluster.restored_unix_ms = 2_000;
-        let found = postponed_deletions(&seen);
+        assert_eq!(postponed_deletions(&listings), []);
+        listings.cluster.restored_unix_ms = 2_000;
+        let found = postponed_deletions(&listings);
         assert_eq!(found.len(), 1, "{found:?}");
         assert!(found[0].remedy.contains("`ubsctl volume restore before`"));
-        seen.volumes[1].doubt = Some(VolumeDoubt {
+        listings.volumes[1].unverified = Some(VerificationBlockers {
             awaited: Vec::new(),
             users: Vec::new(),
         });
-        let unverified = &postponed_deletions(&seen)[1];
+        let unverified = &postponed_deletions(&listings)[1];
         assert!(
             unverified
                 .found
@@ -331,7 +338,7 @@ mod test {
 
     #[test]
     fn replicas_that_metad_does_not_know_are_reported() {
-        let mut stores = [crate::room::test::store(50, 0)];
+        let mut stores = [crate::free_space::test::store(50, 0)];
         assert_eq!(unknown_replicas(&stores), None);
         let (id, report) = (volume([true; 3]).id, stores[0].report.as_mut().unwrap());
         (report.unknown_slices, report.unknown_volumes) = (2, [id].into());

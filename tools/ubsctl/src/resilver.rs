@@ -1,11 +1,11 @@
 //! `ubsctl resilver …`: lists and follows resilvers, which copy missed data to out-of-sync replicas.
 
 use crate::context::Context;
-use crate::explain::{not_restored, out_of_sync};
+use crate::explain::{out_of_sync, restore_problems};
 use crate::failure::Failure;
-use crate::find::named;
-use crate::output::{Format, Row, print_list, say, size, time};
-use crate::survey::Around;
+use crate::listings::ClusterContext;
+use crate::lookup::named;
+use crate::output::{Format, Row, print_line, print_list, size, time};
 use clap::Subcommand;
 use control_api::{Filter, ResilverOutcome, ResilverView, Resilvers, SliceView, VolumeView};
 use control_state::Phase;
@@ -81,17 +81,17 @@ fn key(r: &ResilverView) -> Key {
 
 /// Shows the progress of resilvers until every volume is fully replicated.
 async fn watch(context: &Context) -> Result<(), Failure> {
-    let mut seen = Seen::new(context.format);
-    let watched = context.interrupts.during(seen.follow(context)).await;
+    let mut display = Watch::new(context.format);
+    let watched = context.interrupts.during(display.follow(context)).await;
     watched.unwrap_or_else(|| {
         let text = "the resilvers continue in the background; see `ubsctl resilver ls`";
-        Err(Failure::StillGoing(text.into()))
+        Err(Failure::StillRunning(text.into()))
     })?;
     if context.format != Format::Table {
         return ls(context).await;
     }
-    if seen.shown.is_empty() {
-        say("every volume is in sync: there is nothing to resilver");
+    if display.shown.is_empty() {
+        print_line("every volume is in sync: there is nothing to resilver");
     }
     Ok(())
 }
@@ -117,35 +117,35 @@ impl Progress {
     }
 
     /// Returns whether fewer volumes wait than ever before, or a comparison of replicas has advanced.
-    fn has_advanced(&mut self, missing: &Missing) -> bool {
-        let waiting = missing.said.len();
+    fn has_advanced(&mut self, waiting_volumes: &Waiting) -> bool {
+        let waiting = waiting_volumes.reasons.len();
         let are_fewer = self.fewest_waiting.is_none_or(|fewest| waiting < fewest);
         if are_fewer {
             self.fewest_waiting = Some(waiting);
         }
-        let before = std::mem::replace(&mut self.comparisons, missing.comparisons.clone());
+        let before = std::mem::replace(&mut self.comparisons, waiting_volumes.comparisons.clone());
         are_fewer || before != self.comparisons
     }
 }
 
 /// The state of the `--watch` display.
-struct Seen {
-    shown: BTreeMap<Key, Shown>,
+struct Watch {
+    shown: BTreeMap<Key, ResilverDisplay>,
     screen: MultiProgress,
     bars: bool,
     /// The reason that was last printed for each waiting volume.
-    said: BTreeMap<VolumeId, String>,
+    reasons: BTreeMap<VolumeId, String>,
     /// False if the output is a document or a list of names, which is printed only at the end.
     is_table: bool,
 }
 
-impl Seen {
+impl Watch {
     fn new(format: Format) -> Self {
         Self {
             shown: BTreeMap::new(),
             screen: MultiProgress::with_draw_target(ProgressDrawTarget::stdout()),
             bars: format == Format::Table && std::io::stdout().is_terminal(),
-            said: BTreeMap::new(),
+            reasons: BTreeMap::new(),
             is_table: format == Format::Table,
         }
     }
@@ -159,12 +159,12 @@ impl Seen {
             self.show(&all);
             let mut has_progressed = progress.has_copied(&all);
             if all.running.is_empty() {
-                let missing = Missing::of(context, &all).await?;
-                if missing.said.is_empty() {
+                let waiting_volumes = Waiting::of(context, &all).await?;
+                if waiting_volumes.reasons.is_empty() {
                     return Ok(());
                 }
-                has_progressed |= progress.has_advanced(&missing);
-                self.tell(missing.said);
+                has_progressed |= progress.has_advanced(&waiting_volumes);
+                self.print_reasons(waiting_volumes.reasons);
             }
             if has_progressed {
                 deadline = Instant::now() + context.timeout;
@@ -182,11 +182,11 @@ impl Seen {
             )
         };
         let reasons: Vec<String> = if all.running.is_empty() {
-            self.said.values().cloned().collect()
+            self.reasons.values().cloned().collect()
         } else {
             all.running.iter().map(stalled).collect()
         };
-        Failure::StillGoing(format!(
+        Failure::StillRunning(format!(
             "no resilver has made progress for {} s: {}",
             context.timeout.as_secs(),
             reasons.join("; ")
@@ -201,24 +201,24 @@ impl Seen {
             let (bars, screen) = (self.bars, &self.screen);
             let shown = self.shown.entry(key(r));
             shown
-                .or_insert_with(|| Shown::new(r, bars, screen))
+                .or_insert_with(|| ResilverDisplay::new(r, bars, screen))
                 .update(r);
         }
         end_finished(&mut self.shown, all);
     }
 
     /// Prints the reason why each volume waits, if it has changed.
-    fn tell(&mut self, now: BTreeMap<VolumeId, String>) {
+    fn print_reasons(&mut self, now: BTreeMap<VolumeId, String>) {
         for (volume, text) in &now {
-            if !self.is_table || self.said.get(volume) == Some(text) {
+            if !self.is_table || self.reasons.get(volume) == Some(text) {
                 continue;
             }
             // Print above the progress bars, if there are any.
             if !self.bars || self.screen.println(text).is_err() {
-                say(text);
+                print_line(text);
             }
         }
-        self.said = now;
+        self.reasons = now;
     }
 }
 
@@ -241,24 +241,24 @@ async fn next_list(
 
 /// The volumes that are not fully replicated while no resilver is running.
 #[derive(Default)]
-struct Missing {
+struct Waiting {
     /// The reason for each volume.
-    said: BTreeMap<VolumeId, String>,
+    reasons: BTreeMap<VolumeId, String>,
     /// The progress notes of the volumes whose replicas are being compared.
     comparisons: Vec<String>,
 }
 
-impl Missing {
+impl Waiting {
     async fn of(context: &Context, resilvers: &Resilvers) -> Result<Self, Failure> {
         let volumes = context.client.volumes(named("")).await?.list;
         let stores = context.client.stores(named("")).await?.list;
         let stores = &stores;
-        let around = Around { resilvers, stores };
+        let cluster = ClusterContext { resilvers, stores };
         let mut it = Self::default();
-        let there = |v: &&VolumeView| matches!(v.phase, Phase::Ready | Phase::RollingBack);
-        for v in volumes.iter().filter(there).filter(|v| !v.open_access) {
+        let is_active = |v: &&VolumeView| matches!(v.phase, Phase::Ready | Phase::RollingBack);
+        for v in volumes.iter().filter(is_active).filter(|v| !v.open_access) {
             if !v.restores_from.is_empty() {
-                it.said.insert(v.id, restore(v, around));
+                it.reasons.insert(v.id, restore(v, cluster));
                 continue;
             }
             let out: Vec<&SliceView> = v.slices.iter().filter(|s| !s.in_sync).collect();
@@ -266,8 +266,8 @@ impl Missing {
                 continue;
             }
             let mut text = format!("volume {}", v.name);
-            for matter in out.iter().map(|s| out_of_sync(v, s, around)) {
-                text += &format!(": {}; {}", matter.what, matter.cure);
+            for problem in out.iter().map(|s| out_of_sync(v, s, cluster)) {
+                text += &format!(": {}; {}", problem.description, problem.remedy);
             }
             let note = v.report.as_ref().map_or("", |r| &r.note);
             // A storaged, and a clientd of release 0.2, begin this note with "comparing".
@@ -275,26 +275,26 @@ impl Missing {
                 text += &format!("; {note}");
                 it.comparisons.push(note.to_owned());
             }
-            it.said.insert(v.id, text);
+            it.reasons.insert(v.id, text);
         }
         Ok(it)
     }
 }
 
 /// Explains why the instant restore of a volume is not fetching data.
-fn restore(v: &VolumeView, around: Around<'_>) -> String {
+fn restore(v: &VolumeView, cluster: ClusterContext<'_>) -> String {
     let mut text = format!("volume {}", v.name);
-    let troubles = not_restored(v, around);
-    for matter in &troubles {
-        text += &format!(": {}; {}", matter.what, matter.cure);
+    let problems = restore_problems(v, cluster);
+    for problem in &problems {
+        text += &format!(": {}; {}", problem.description, problem.remedy);
     }
-    if troubles.is_empty() {
+    if problems.is_empty() {
         text += ": its restore from the backup is about to start";
     }
     text
 }
 
-fn end_finished(shown: &mut BTreeMap<Key, Shown>, all: &Resilvers) {
+fn end_finished(shown: &mut BTreeMap<Key, ResilverDisplay>, all: &Resilvers) {
     for (key_shown, shown) in shown {
         if shown.ended || all.running.iter().any(|r| key(r) == *key_shown) {
             continue;
@@ -302,7 +302,7 @@ fn end_finished(shown: &mut BTreeMap<Key, Shown>, all: &Resilvers) {
         match all.history.iter().find(|r| key(r) == *key_shown) {
             Some(r) => {
                 shown.update(r);
-                shown.end(&verdict(r));
+                shown.end(&outcome_text(r));
             }
             None => shown.end(
                 "ended with an unknown result, because the daemon that ran it is not reporting",
@@ -311,7 +311,7 @@ fn end_finished(shown: &mut BTreeMap<Key, Shown>, all: &Resilvers) {
     }
 }
 
-fn verdict(r: &ResilverView) -> String {
+fn outcome_text(r: &ResilverView) -> String {
     let took_ms = r
         .report
         .ended_unix_ms
@@ -325,7 +325,7 @@ fn verdict(r: &ResilverView) -> String {
 }
 
 /// The display of one resilver: a progress bar on a terminal, and otherwise a line whenever the percentage changes.
-struct Shown {
+struct ResilverDisplay {
     bar: Option<ProgressBar>,
     title: String,
     last_percent: Option<u64>,
@@ -334,7 +334,7 @@ struct Shown {
 
 const BAR: &str = "{prefix}  [{bar:30}] {percent:>3} %  {bytes}/{total_bytes}  {msg}";
 
-impl Shown {
+impl ResilverDisplay {
     fn new(r: &ResilverView, bars: bool, screen: &MultiProgress) -> Self {
         let title = format!("{} to {}", r.volume_name, r.store_name);
         let bar = bars.then(|| {
@@ -372,7 +372,7 @@ impl Shown {
         self.last_percent = Some(percent);
         let (done, total) = (size(report.done_bytes), size(report.total_bytes));
         let filled = usize::try_from(percent.min(100) * 30 / 100).unwrap_or(30);
-        say(&format!(
+        print_line(&format!(
             "{}  [{:30}] {percent:>3} %  {done} of {total}, {rate}",
             self.title,
             "=".repeat(filled)
@@ -383,7 +383,7 @@ impl Shown {
         self.ended = true;
         match &self.bar {
             Some(bar) => bar.abandon_with_message(how.to_owned()),
-            None => say(&format!("{}: {how}", self.title)),
+            None => print_line(&format!("{}: {how}", self.title)),
         }
     }
 }
@@ -391,11 +391,11 @@ impl Shown {
 #[cfg(test)]
 mod test {
     use super::*;
-    use crate::explain::test::{AROUND, volume};
+    use crate::explain::test::{EMPTY_CLUSTER, volume};
 
     #[test]
     fn an_instant_restore_without_errors_is_expected_to_start() {
-        let text = restore(&volume([true; 3]), AROUND);
+        let text = restore(&volume([true; 3]), EMPTY_CLUSTER);
         assert!(text.contains("about to start"), "{text}");
     }
 
@@ -420,7 +420,7 @@ mod test {
             }];
             progress.has_copied(&Resilvers {
                 running,
-                ..AROUND.resilvers.clone()
+                ..EMPTY_CLUSTER.resilvers.clone()
             })
         };
         assert!(has_copied(1, 10) && has_copied(1, 20));

@@ -3,11 +3,11 @@
 pub(crate) mod options;
 mod show;
 
-use crate::backup::{schedule::warn_of, scheduler};
+use crate::backup::{schedule::warn_if_bucket_unusable, scheduler};
 use crate::complete;
 use crate::context::{Context, Globals};
 use crate::failure::Failure;
-use crate::output::{done, remark};
+use crate::output::{eprint_line, print_success};
 use clap::{ArgGroup, Subcommand};
 use control_state::{Command, Retention, Schedule, ScheduleAction, Selector, Timing};
 use options::{Settings, local_zone};
@@ -97,7 +97,9 @@ pub(crate) async fn run(verb: Verb, globals: &Globals) -> Result<(), Failure> {
             settings,
         } => {
             create(context, name, bucket.clone(), settings).await?;
-            bucket.iter().for_each(|bucket| warn_of(bucket, globals));
+            bucket
+                .iter()
+                .for_each(|bucket| warn_if_bucket_unusable(bucket, globals));
             Ok(())
         }
         Verb::Set { name, settings } => set(context, &name, settings).await,
@@ -116,7 +118,7 @@ pub(crate) async fn run(verb: Verb, globals: &Globals) -> Result<(), Failure> {
                 .client
                 .command(Command::DeleteSchedule { name })
                 .await?;
-            done(context.format, &sentence);
+            print_success(context.format, &sentence);
             Ok(())
         }
     }
@@ -152,7 +154,7 @@ async fn create(
         .command(Command::SetSchedule { schedule, update })
         .await?;
     if keeps_all {
-        remark("ubsctl: the schedule has no --keep option, so it keeps all of its backups");
+        eprint_line("ubsctl: the schedule has no --keep option, so it keeps all of its backups");
     }
     show::show(context, &name).await
 }
@@ -184,6 +186,6 @@ async fn set_paused(context: &Context, name: &str, paused: bool) -> Result<(), F
         .command(Command::SetSchedule { schedule, update })
         .await?;
     let state = if paused { "paused" } else { "active" };
-    done(context.format, &format!("schedule {name} is {state}"));
+    print_success(context.format, &format!("schedule {name} is {state}"));
     Ok(())
 }

@@ -1,16 +1,16 @@
 //! `ubsctl server …`: lists, cordons, drains and removes storage servers.
 
+use crate::admin_state;
 use crate::complete;
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::find::named;
+use crate::lookup::named;
+use crate::maintenance_mode;
 use crate::moves;
-use crate::output::{Detail, Row, print_list, several};
-use crate::standing;
-use crate::stop;
+use crate::output::{Detail, Row, print_details, print_list};
 use clap::Subcommand;
 use control_api::{Liveness, ServerView};
-use control_state::{Command, Standing};
+use control_state::{AdminState, Command};
 use documents::server::{state, to_json};
 
 #[derive(Subcommand)]
@@ -49,7 +49,7 @@ pub(crate) enum Verb {
         #[arg(required = true, value_name = "SERVER", add = complete::servers())]
         servers: Vec<String>,
         #[command(flatten)]
-        how: moves::HowToMove,
+        how: moves::MoveOptions,
     },
     /// Check whether all volumes and metad would stay available if these servers were stopped together.
     #[command(
@@ -72,7 +72,7 @@ pub(crate) enum Verb {
         ubsctl server maintenance s2 --for 1h && ssh s2 reboot\n  \
         ubsctl server maintenance s2 --end  # when it is back"
     )]
-    Maintenance(stop::Maintenance),
+    Maintenance(maintenance_mode::Maintenance),
     /// Remove servers that have no stores and are permanently stopped.
     #[command(visible_alias = "delete")]
     Rm {
@@ -86,13 +86,18 @@ pub(crate) async fn run(verb: Verb, context: &Context) -> Result<(), Failure> {
     match verb {
         Verb::Ls => ls(context).await,
         Verb::Show { servers } => show(context, &servers).await,
-        Verb::Cordon { servers } => stand(context, &servers, Standing::Cordoned).await,
-        Verb::Uncordon { servers } => stand(context, &servers, Standing::Active).await,
+        Verb::Cordon { servers } => set_admin_state(context, &servers, AdminState::Cordoned).await,
+        Verb::Uncordon { servers } => set_admin_state(context, &servers, AdminState::Active).await,
         Verb::Drain { servers, how } => {
-            moves::drain(context, &standing::servers(context, &servers).await?, &how).await
+            moves::drain(
+                context,
+                &admin_state::servers(context, &servers).await?,
+                &how,
+            )
+            .await
         }
-        Verb::CanStop { servers } => stop::ask(context, &servers).await,
-        Verb::Maintenance(args) => stop::maintain(context, &args).await,
+        Verb::CanStop { servers } => maintenance_mode::can_stop(context, &servers).await,
+        Verb::Maintenance(args) => maintenance_mode::set_maintenance(context, &args).await,
         Verb::Rm { servers } => rm(context, &servers).await,
     }
 }
@@ -120,7 +125,7 @@ async fn show(context: &Context, names: &[String]) -> Result<(), Failure> {
     for name in names {
         shown.push(detail(&context.server(name).await?));
     }
-    several(context.format, "Server", shown);
+    print_details(context.format, "Server", shown);
     Ok(())
 }
 
@@ -142,8 +147,17 @@ fn detail(s: &ServerView) -> Detail {
     }
 }
 
-async fn stand(context: &Context, names: &[String], standing: Standing) -> Result<(), Failure> {
-    standing::set(context, &standing::servers(context, names).await?, standing).await
+async fn set_admin_state(
+    context: &Context,
+    names: &[String],
+    standing: AdminState,
+) -> Result<(), Failure> {
+    admin_state::set(
+        context,
+        &admin_state::servers(context, names).await?,
+        standing,
+    )
+    .await
 }
 
 async fn rm(context: &Context, names: &[String]) -> Result<(), Failure> {

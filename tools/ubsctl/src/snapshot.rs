@@ -1,19 +1,19 @@
 //! `ubsctl snapshot …`: creates, lists and deletes copy-on-write snapshots, and creates views and clones of them.
 
 mod compare;
-pub(crate) mod delta;
+mod compare_digests;
+mod compare_findings;
 mod export;
-mod findings;
 pub(crate) mod import;
 pub(crate) mod owner;
-mod replicas;
 mod rollback;
+pub(crate) mod stream;
 
 use crate::complete;
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::find::named;
-use crate::output::{Detail, Row, one, print_list, several, time};
+use crate::lookup::named;
+use crate::output::{Detail, Row, print_detail, print_details, print_list, time};
 use clap::Subcommand;
 use control_api::{SnapshotView, VolumeView};
 use control_state::{Command, Origin};
@@ -53,7 +53,7 @@ pub(crate) enum Verb {
     Show {
         /// The snapshots to show.
         #[arg(required = true, value_name = "VOLUME@NAME", add = complete::snapshots())]
-        snapshots: Vec<Which>,
+        snapshots: Vec<SnapshotName>,
     },
     /// Create a view: a read-only volume that shows a snapshot. Attach and delete it like any other volume.
     #[command(after_help = "Examples:\n  \
@@ -66,7 +66,7 @@ pub(crate) enum Verb {
     View {
         /// The snapshot that the view shows. It must be complete.
         #[arg(value_name = "VOLUME@NAME", add = complete::snapshots())]
-        snapshot: Which,
+        snapshot: SnapshotName,
         /// Name of the new volume.
         #[arg(value_name = "VIEW")]
         name: String,
@@ -82,7 +82,7 @@ pub(crate) enum Verb {
     Clone {
         /// The snapshot to clone. It must be complete.
         #[arg(value_name = "VOLUME@NAME", add = complete::snapshots())]
-        snapshot: Which,
+        snapshot: SnapshotName,
         /// Name of the new volume.
         #[arg(value_name = "CLONE")]
         name: String,
@@ -102,7 +102,7 @@ pub(crate) enum Verb {
     Rollback {
         /// The snapshot to roll back to. It must be complete.
         #[arg(value_name = "VOLUME@NAME", add = complete::snapshots())]
-        snapshot: Which,
+        snapshot: SnapshotName,
         /// Save the current contents as a snapshot with this name [default: before-rollback- and the time, UTC]
         #[arg(long, value_name = "NAME")]
         keep_as: Option<String>,
@@ -122,7 +122,7 @@ pub(crate) enum Verb {
     Diff {
         /// The snapshot whose changes are listed.
         #[arg(value_name = "VOLUME@NAME", add = complete::snapshots())]
-        snapshot: Which,
+        snapshot: SnapshotName,
         /// Compare with this earlier snapshot of the same volume. By default, compare with an empty volume.
         #[arg(long, value_name = "NAME")]
         since: Option<String>,
@@ -137,7 +137,7 @@ pub(crate) enum Verb {
     Compare {
         /// The snapshot to check. It must be complete.
         #[arg(value_name = "VOLUME@NAME", add = complete::snapshots())]
-        snapshot: Which,
+        snapshot: SnapshotName,
         /// Limit each store to reading this many bytes per second, such as 32MiB [default: no limit]
         #[arg(long, value_name = "SIZE", value_parser = compare::parse_rate)]
         bytes_per_s_max: Option<u64>,
@@ -152,7 +152,7 @@ pub(crate) enum Verb {
     Export {
         /// The snapshot to export.
         #[arg(value_name = "VOLUME@NAME", add = complete::snapshots())]
-        snapshot: Which,
+        snapshot: SnapshotName,
         /// Make an incremental export, with only the changes since this earlier snapshot of the same volume.
         #[arg(long, value_name = "NAME")]
         since: Option<String>,
@@ -184,14 +184,14 @@ pub(crate) enum Verb {
     Keep {
         /// The snapshot to keep.
         #[arg(value_name = "VOLUME@NAME", add = complete::snapshots())]
-        snapshot: Which,
+        snapshot: SnapshotName,
     },
     /// Delete snapshots. Their space is freed in the background, and other snapshots are not affected.
     #[command(visible_alias = "delete")]
     Rm {
         /// The snapshots to delete.
         #[arg(required = true, value_name = "VOLUME@NAME", add = complete::snapshots())]
-        snapshots: Vec<Which>,
+        snapshots: Vec<SnapshotName>,
         /// Do nothing; accepted for consistency with other commands. Snapshots are deleted without confirmation.
         #[arg(long)]
         yes: bool,
@@ -199,12 +199,12 @@ pub(crate) enum Verb {
 }
 
 #[derive(Clone)]
-pub(crate) struct Which {
+pub(crate) struct SnapshotName {
     volume: String,
     name: String,
 }
 
-impl std::str::FromStr for Which {
+impl std::str::FromStr for SnapshotName {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -220,7 +220,7 @@ impl std::str::FromStr for Which {
     }
 }
 
-impl std::fmt::Display for Which {
+impl std::fmt::Display for SnapshotName {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{}@{}", self.volume, self.name)
     }
@@ -309,34 +309,34 @@ async fn create(
         return Err(Failure::usage("a volume is named twice; name it once"));
     }
     context.client.create_snapshot(ids, name.to_owned()).await?;
-    let alone = found.len() == 1;
+    let is_single = found.len() == 1;
     let mut made = Vec::new();
     for volume in &found {
-        let which = Which {
+        let wanted = SnapshotName {
             volume: volume.id.to_string(),
             name: name.to_owned(),
         };
         let shown = format!("{}@{name}", volume.name);
         made.push(if wait {
-            until_complete(context, &which, &shown, alone).await?
+            until_complete(context, &wanted, &shown, is_single).await?
         } else {
-            snapshot(context, &which).await?
+            snapshot(context, &wanted).await?
         });
     }
     print(context, &made);
     Ok(())
 }
 
-/// Waits until the snapshot is no longer pending. `shown` is its name for messages. `alone` is true if it is not part
+/// Waits until the snapshot is no longer pending. `shown` is its name for messages. `is_single` is true if it is not part
 /// of a group.
 async fn until_complete(
     context: &Context,
-    which: &Which,
+    wanted: &SnapshotName,
     shown: &str,
-    alone: bool,
+    is_single: bool,
 ) -> Result<SnapshotView, Failure> {
     let complete = |s: Option<&SnapshotView>| match s {
-        None if alone => Err(Failure::NotFound(format!(
+        None if is_single => Err(Failure::NotFound(format!(
             "snapshot {shown} or its volume was deleted while this command waited; see `ubsctl events`"
         ))),
         None => Err(Failure::error(format!(
@@ -347,33 +347,35 @@ async fn until_complete(
         Some(s) => Ok(Some(s.clone()).filter(|s| !s.pending)),
     };
     let ended = context
-        .follow_snapshot(&which.to_string(), complete)
+        .follow_snapshot(&wanted.to_string(), complete)
         .await?;
     ended.ok_or_else(|| {
         let (volume, _) = shown.split_once('@').unwrap_or((shown, ""));
-        Failure::StillGoing(format!(
+        Failure::StillRunning(format!(
             "snapshot {shown} is still pending and will complete in the background; see `ubsctl volume \
              explain {volume}`"
         ))
     })
 }
 
-async fn snapshot(context: &Context, which: &Which) -> Result<SnapshotView, Failure> {
-    let look = async |which: &Which| {
-        let found = context.client.snapshots(named(&which.to_string())).await;
+async fn snapshot(context: &Context, wanted: &SnapshotName) -> Result<SnapshotView, Failure> {
+    let fetch = async |wanted: &SnapshotName| {
+        let found = context.client.snapshots(named(&wanted.to_string())).await;
         found.map(|found| found.list.into_iter().next())
     };
-    if let Some(found) = look(which).await? {
+    if let Some(found) = fetch(wanted).await? {
         return Ok(found);
     }
-    let none = || Failure::not_found("snapshot", &which.to_string());
+    let none = || Failure::not_found("snapshot", &wanted.to_string());
     // The volume may have been named by a UUID prefix.
-    let volume = match context.volume(&which.volume).await {
+    let volume = match context.volume(&wanted.volume).await {
         Err(Failure::NotFound(_)) => return Err(none()),
         found => found?.id.to_string(),
     };
-    let name = which.name.clone();
-    look(&Which { volume, name }).await?.ok_or_else(none)
+    let name = wanted.name.clone();
+    fetch(&SnapshotName { volume, name })
+        .await?
+        .ok_or_else(none)
 }
 
 async fn ls(context: &Context, volume: Option<&str>) -> Result<(), Failure> {
@@ -405,12 +407,12 @@ fn print(context: &Context, all: &[SnapshotView]) {
     print_list(context.format, "SnapshotList", columns, rows);
 }
 
-async fn show(context: &Context, all: &[Which]) -> Result<(), Failure> {
+async fn show(context: &Context, all: &[SnapshotName]) -> Result<(), Failure> {
     let mut shown = Vec::new();
-    for which in all {
-        shown.push(detail(&snapshot(context, which).await?));
+    for wanted in all {
+        shown.push(detail(&snapshot(context, wanted).await?));
     }
-    several(context.format, "Snapshot", shown);
+    print_details(context.format, "Snapshot", shown);
     Ok(())
 }
 
@@ -430,8 +432,8 @@ fn detail(s: &SnapshotView) -> Detail {
     }
 }
 
-async fn view(context: &Context, which: &Which, name: String) -> Result<(), Failure> {
-    let s = snapshot(context, which).await?;
+async fn view(context: &Context, wanted: &SnapshotName, name: String) -> Result<(), Failure> {
+    let s = snapshot(context, wanted).await?;
     let id = VolumeId(*Uuid::new_v4().as_bytes());
     let origin = Origin {
         volume: s.volume,
@@ -440,12 +442,17 @@ async fn view(context: &Context, which: &Which, name: String) -> Result<(), Fail
     context.client.create_view(id, name.clone(), origin).await?;
     let pairs = [("view", name.clone()), ("shows", full_name(&s))];
     let json = json!({ "name": name, "id": id.to_string(), "shows": full_name(&s) });
-    one(context.format, "View", &name, &pairs, json);
+    print_detail(context.format, "View", &name, &pairs, json);
     Ok(())
 }
 
-async fn clone(context: &Context, which: &Which, name: String, wait: bool) -> Result<(), Failure> {
-    let s = snapshot(context, which).await?;
+async fn clone(
+    context: &Context,
+    wanted: &SnapshotName,
+    name: String,
+    wait: bool,
+) -> Result<(), Failure> {
+    let s = snapshot(context, wanted).await?;
     let id = VolumeId(*Uuid::new_v4().as_bytes());
     let origin = Origin {
         volume: s.volume,
@@ -460,14 +467,14 @@ async fn clone(context: &Context, which: &Which, name: String, wait: bool) -> Re
     }
     let pairs = [("clone", name.clone()), ("clone of", full_name(&s))];
     let json = json!({ "name": name, "id": id.to_string(), "cloneOf": full_name(&s) });
-    one(context.format, "Clone", &name, &pairs, json);
+    print_detail(context.format, "Clone", &name, &pairs, json);
     Ok(())
 }
 
-async fn rm(context: &Context, all: &[Which]) -> Result<(), Failure> {
+async fn rm(context: &Context, all: &[SnapshotName]) -> Result<(), Failure> {
     let mut steps = Vec::new();
-    for which in all {
-        let s = snapshot(context, which).await?;
+    for wanted in all {
+        let s = snapshot(context, wanted).await?;
         let delete = Command::DeleteSnapshot {
             volume: s.volume,
             generation: s.generation,

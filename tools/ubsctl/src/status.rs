@@ -1,15 +1,15 @@
 //! `ubsctl status`: a one-screen summary of the cluster's health, quorum, servers, capacity and volumes.
 
-use crate::cluster::{Standing as Quorum, taking_part};
+use crate::cluster::{Quorum, current_members};
 use crate::colour;
 use crate::context::Context;
 use crate::doctor::{self, Finding, Level};
 use crate::failure::Failure;
-use crate::output::{Format, document, say, size};
-use crate::survey::{Asked, Survey};
+use crate::listings::{Listings, MemberReply};
+use crate::output::{Format, document, print_line, size};
 use control_api::Liveness;
 use control_api::health::{Health, assess};
-use control_state::Standing;
+use control_state::AdminState;
 use documents::volume;
 use serde_json::{Value, json};
 use shardmap::level::Level as ClusterLevel;
@@ -21,16 +21,16 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long to wait if no member answers. The client reports refused connections before this.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(6);
 
-struct Seen {
-    members: Vec<Asked>,
-    survey: Survey,
+struct Summary {
+    members: Vec<MemberReply>,
+    listings: Listings,
     findings: Vec<Finding>,
 }
 
 pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
     let mut members = context.client.member_statuses().await;
-    let survey = match Quorum::of(&members) {
-        Quorum::Led => Survey::take(context).await?,
+    let listings = match Quorum::of(&members) {
+        Quorum::HasLeader => Listings::fetch(context).await?,
         quorum @ (Quorum::Leaderless | Quorum::Minority { .. }) => {
             let none_answers = matches!(quorum, Quorum::Minority { answering: 0, .. });
             let timeout = if none_answers {
@@ -43,31 +43,31 @@ pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
                 Ok(Err(error)) if none_answers => return Err(error.into()),
                 Ok(Err(_)) | Err(_) => return Err(without_leader(context.format, &members)),
             }
-            Survey::take(context).await?
+            Listings::fetch(context).await?
         }
     };
-    let mut findings = doctor::members(&members, &survey.members);
-    findings.extend(doctor::survey(&survey));
-    if survey.cluster.level >= ClusterLevel(12) {
-        findings.extend(doctor::without_place(
+    let mut findings = doctor::members(&members, &listings.members);
+    findings.extend(doctor::check_listings(&listings));
+    if listings.cluster.level >= ClusterLevel(12) {
+        findings.extend(doctor::stuck_moves(
             &context.client.moves(BTreeSet::new(), false).await?,
         ));
     }
-    let seen = Seen {
+    let summary = Summary {
         findings: needing_attention(findings),
         members,
-        survey,
+        listings,
     };
     match context.format {
-        Format::Json => document("Status", to_json(&seen)),
-        Format::Table => print(&seen),
-        Format::Name => say(health(&seen.findings)),
+        Format::Json => document("Status", to_json(&summary)),
+        Format::Table => print(&summary),
+        Format::Name => print_line(health(&summary.findings)),
     }
     Ok(())
 }
 
 /// Prints the status of each member when metad has no quorum, and returns the error to exit with.
-fn without_leader(format: Format, members: &[Asked]) -> Failure {
+fn without_leader(format: Format, members: &[MemberReply]) -> Failure {
     let findings = needing_attention(doctor::members(members, &[]));
     match format {
         Format::Json => {
@@ -75,24 +75,24 @@ fn without_leader(format: Format, members: &[Asked]) -> Failure {
                 "health": health(&findings),
                 "attention": texts(&findings),
                 "members": members.len(),
-                "silentMembers": silent_members(members),
+                "silentMembers": unreachable_members(members),
             });
             document("Status", body);
         }
         Format::Table => {
-            say(&format!("health    {}", colour::word(health(&findings))));
+            print_line(&format!("health    {}", colour::word(health(&findings))));
             for (address, status) in members {
-                say(&match status {
+                print_line(&match status {
                     Ok(s) => format!(
                         "metad     {address} answers (member {}, {})",
-                        s.facts.id, s.role
+                        s.info.id, s.role
                     ),
                     Err(_) => format!("metad     {address} does not answer"),
                 });
             }
             print_findings(&findings);
         }
-        Format::Name => say(health(&findings)),
+        Format::Name => print_line(health(&findings)),
     }
     Failure::Unreachable(
         "metad has no quorum, so the health of servers and volumes is unknown; start a majority of its members".into(),
@@ -125,124 +125,124 @@ fn health(findings: &[Finding]) -> &'static str {
 fn print_findings(findings: &[Finding]) {
     for finding in findings {
         let level = colour::word(&format!("{:9}", level_name(finding.level)));
-        say(&format!("{level} {}", finding.found));
+        print_line(&format!("{level} {}", finding.found));
     }
 }
 
-fn silent_members(members: &[Asked]) -> Vec<&str> {
+fn unreachable_members(members: &[MemberReply]) -> Vec<&str> {
     let silent = members.iter().filter(|(_, status)| status.is_err());
     silent.map(|(address, _)| address.as_str()).collect()
 }
 
-fn servers(seen: &Seen, standing: Standing) -> Vec<&str> {
-    let servers = seen.survey.servers.iter();
-    let such = servers.filter(|s| s.standing == standing);
+fn servers(summary: &Summary, standing: AdminState) -> Vec<&str> {
+    let servers = summary.listings.servers.iter();
+    let such = servers.filter(|s| s.admin_state == standing);
     such.map(|s| s.name.as_str()).collect()
 }
 
 /// Formats the lists of cordoned and draining servers.
-fn apart(seen: &Seen) -> String {
+fn cordoned_and_draining(summary: &Summary) -> String {
     let kinds = [
-        ("cordoned", Standing::Cordoned),
-        ("draining", Standing::Draining),
+        ("cordoned", AdminState::Cordoned),
+        ("draining", AdminState::Draining),
     ];
-    let listed = kinds.map(|(word, standing)| match servers(seen, standing) {
+    let listed = kinds.map(|(word, standing)| match servers(summary, standing) {
         none if none.is_empty() => String::new(),
         some => format!(", {word}: {}", some.join(", ")),
     });
     listed.concat()
 }
 
-fn volumes_with(seen: &Seen, health: Health) -> usize {
-    let live = seen.survey.volumes.iter().filter(|v| !v.is_deleted());
+fn volumes_with(summary: &Summary, health: Health) -> usize {
+    let live = summary.listings.volumes.iter().filter(|v| !v.is_deleted());
     live.filter_map(assess)
         .filter(|found| found.health() == health)
         .count()
 }
 
-fn states(seen: &Seen) -> BTreeMap<String, usize> {
+fn states(summary: &Summary) -> BTreeMap<String, usize> {
     let mut states = BTreeMap::new();
-    for v in &seen.survey.volumes {
+    for v in &summary.listings.volumes {
         *states.entry(volume::state(v)).or_insert(0) += 1;
     }
     states
 }
 
-fn print(seen: &Seen) {
-    let s = &seen.survey;
+fn print(summary: &Summary) {
+    let s = &summary.listings;
     let c = &s.cluster;
     let members = c.members.len();
-    say(&format!("cluster   {} ({})", c.name, c.uuid));
-    say(&format!(
+    print_line(&format!("cluster   {} ({})", c.name, c.uuid));
+    print_line(&format!(
         "health    {}",
-        colour::word(health(&seen.findings))
+        colour::word(health(&summary.findings))
     ));
-    say(&format!(
+    print_line(&format!(
         "metad     {} of {members} members answer, member {} leads",
-        taking_part(&seen.members).len(),
+        current_members(&summary.members).len(),
         c.leader.id
     ));
     let online = s.servers.iter().filter(|s| s.liveness == Liveness::Online);
-    say(&format!(
+    print_line(&format!(
         "servers   {} of {} online{}",
         online.count(),
         s.servers.len(),
-        apart(seen)
+        cordoned_and_draining(summary)
     ));
     let total: u64 = s.stores.iter().map(|s| s.size_bytes).sum();
     let reports = s.stores.iter().flat_map(|s| &s.report);
     let used: u64 = reports.map(|r| r.used_bytes).sum();
-    let promised: u64 = s.stores.iter().map(|s| s.promised_bytes).sum();
-    say(&format!(
+    let promised: u64 = s.stores.iter().map(|s| s.provisioned_bytes).sum();
+    print_line(&format!(
         "stores    {}: {} used of {}, {} provisioned",
         s.stores.len(),
         size(used),
         size(total),
         size(promised)
     ));
-    let states: Vec<String> = states(seen)
+    let states: Vec<String> = states(summary)
         .into_iter()
         .map(|(state, count)| format!("{count} {state}"))
         .collect();
     let count = s.volumes.len();
     let colon = if count == 0 { "" } else { ": " };
-    say(&format!("volumes   {count}{colon}{}", states.join(", ")));
+    print_line(&format!("volumes   {count}{colon}{}", states.join(", ")));
     if count > 0 {
-        let counts =
-            Health::ALL.map(|health| format!("{} {}", volumes_with(seen, health), health.name()));
-        say(&format!("          {}", counts.join(", ")));
+        let counts = Health::ALL
+            .map(|health| format!("{} {}", volumes_with(summary, health), health.name()));
+        print_line(&format!("          {}", counts.join(", ")));
     }
     for r in &s.resilvers.running {
         let percent = r.report.done_bytes * 100 / r.report.total_bytes.max(1);
         let rate = size(r.report.bytes_per_s);
         let (volume, store) = (&r.volume_name, &r.store_name);
-        say(&format!(
+        print_line(&format!(
             "resilver  {volume} to {store}: {percent} %, {rate}/s"
         ));
     }
-    print_findings(&seen.findings);
+    print_findings(&summary.findings);
 }
 
-fn to_json(seen: &Seen) -> Value {
-    let s = &seen.survey;
-    let nothing_new = [Standing::Cordoned, Standing::Draining].map(|s| servers(seen, s));
+fn to_json(summary: &Summary) -> Value {
+    let s = &summary.listings;
+    let not_active = [AdminState::Cordoned, AdminState::Draining].map(|s| servers(summary, s));
     json!({
         "cluster": { "name": s.cluster.name, "uuid": s.cluster.uuid },
-        "health": health(&seen.findings),
-        "attention": texts(&seen.findings),
+        "health": health(&summary.findings),
+        "attention": texts(&summary.findings),
         "leader": { "id": s.cluster.leader.id, "address": s.cluster.leader.address },
         "members": s.cluster.members.len(),
-        "silentMembers": silent_members(&seen.members),
+        "silentMembers": unreachable_members(&summary.members),
         "servers": s.servers.len(),
         "serversOnline": s.servers.iter().filter(|s| s.liveness == Liveness::Online).count(),
-        "serversCordoned": nothing_new.concat(),
-        "serversDraining": servers(seen, Standing::Draining),
+        "serversCordoned": not_active.concat(),
+        "serversDraining": servers(summary, AdminState::Draining),
         "stores": s.stores.len(),
         "sizeBytes": s.stores.iter().map(|s| s.size_bytes).sum::<u64>(),
         "usedBytes": s.stores.iter().flat_map(|s| &s.report).map(|r| r.used_bytes).sum::<u64>(),
-        "promisedBytes": s.stores.iter().map(|s| s.promised_bytes).sum::<u64>(),
-        "volumes": states(seen),
-        "volumeHealth": BTreeMap::from(Health::ALL.map(|health| (health.name(), volumes_with(seen, health)))),
+        "promisedBytes": s.stores.iter().map(|s| s.provisioned_bytes).sum::<u64>(),
+        "volumes": states(summary),
+        "volumeHealth": BTreeMap::from(Health::ALL.map(|health| (health.name(), volumes_with(summary, health)))),
         "resilversRunning": s.resilvers.running.len(),
     })
 }

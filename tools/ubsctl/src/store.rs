@@ -1,23 +1,24 @@
 //! `ubsctl store …`: prepares, lists, inspects and removes stores, which are the disks and files of the servers.
 
+use crate::admin_state;
 use crate::complete;
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::find::named;
-use crate::fsck;
-use crate::grow;
+use crate::lookup::named;
 use crate::moves;
 use crate::output::Format;
 use crate::output::{
-    Detail, Row, document, one, or_dash, print_list, say, several, size, time, whole_blocks,
+    Detail, Row, document, or_dash, print_detail, print_details, print_line, print_list, size,
+    time, whole_blocks,
 };
-use crate::replace;
 use crate::space;
-use crate::standing;
+use crate::store_fsck;
+use crate::store_grow;
+use crate::store_replace;
 use ::store::{PrepareError, PrepareOptions, Store, StoreInfo};
 use clap::{Args, Subcommand};
 use control_api::{Liveness, StoreHealth, StoreReport, StoreView};
-use control_state::{Command, Standing};
+use control_state::{AdminState, Command};
 use documents::store::{state, to_json};
 use input::size::parse;
 use serde_json::{Value, json};
@@ -66,7 +67,7 @@ pub(crate) enum Verb {
         #[command(flatten)]
         device: Device,
         #[command(flatten)]
-        checks: replace::Checks,
+        checks: store_replace::Checks,
     },
     /// Move all replicas off stores, so that their disks can be removed.
     #[command(
@@ -78,7 +79,7 @@ pub(crate) enum Verb {
         #[arg(required = true, value_name = "STORE", add = complete::stores())]
         stores: Vec<String>,
         #[command(flatten)]
-        how: moves::HowToMove,
+        how: moves::MoveOptions,
     },
     /// Stop placing new replicas on stores. Existing replicas stay.
     Cordon {
@@ -182,31 +183,31 @@ pub(crate) async fn run(verb: Verb, context: &Context) -> Result<(), Failure> {
             stores => show(context, stores).await,
         },
         Verb::Space { store } => space::stores(context, store.as_deref()).await,
-        Verb::Grow { stores } => grow::run(context, &stores).await,
+        Verb::Grow { stores } => store_grow::run(context, &stores).await,
         Verb::Rm { stores } => rm(context, &stores).await,
-        Verb::Fsck { path, data } => fsck::run(context, &path, data),
+        Verb::Fsck { path, data } => store_fsck::run(context, &path, data),
         Verb::Evacuate { stores, how } => {
-            moves::drain(context, &standing::stores(context, &stores).await?, &how).await
+            moves::drain(context, &admin_state::stores(context, &stores).await?, &how).await
         }
-        Verb::Cordon { stores } => stand(context, &stores, Standing::Cordoned).await,
-        Verb::Uncordon { stores } => stand(context, &stores, Standing::Active).await,
+        Verb::Cordon { stores } => set_admin_state(context, &stores, AdminState::Cordoned).await,
+        Verb::Uncordon { stores } => set_admin_state(context, &stores, AdminState::Active).await,
         Verb::GiveUp {
             stores,
             volume: Some(volume),
             ..
-        } => replace::give_up_places(context, &volume, &stores).await,
+        } => store_replace::declare_slots_lost(context, &volume, &stores).await,
         Verb::GiveUp {
             stores,
             volume: None,
             yes,
-        } => replace::give_up(context, &stores, yes).await,
+        } => store_replace::declare_lost(context, &stores, yes).await,
         Verb::Replace {
             store,
             device,
             checks,
         } => {
             let old = context.store(&store).await?;
-            replace::run(context, &old, &device.path, device.options(None), &checks).await
+            store_replace::run(context, &old, &device.path, device.options(None), &checks).await
         }
         Verb::Prepare { device, cluster } => {
             prepare(context, &device.path, device.options(cluster)).await
@@ -214,8 +215,17 @@ pub(crate) async fn run(verb: Verb, context: &Context) -> Result<(), Failure> {
     }
 }
 
-async fn stand(context: &Context, names: &[String], standing: Standing) -> Result<(), Failure> {
-    standing::set(context, &standing::stores(context, names).await?, standing).await
+async fn set_admin_state(
+    context: &Context,
+    names: &[String],
+    standing: AdminState,
+) -> Result<(), Failure> {
+    admin_state::set(
+        context,
+        &admin_state::stores(context, names).await?,
+        standing,
+    )
+    .await
 }
 
 async fn ls(context: &Context) -> Result<(), Failure> {
@@ -234,7 +244,7 @@ async fn ls(context: &Context) -> Result<(), Failure> {
             state(s),
             size(s.size_bytes),
             used.unwrap_or_else(|| "-".into()),
-            size(s.promised_bytes),
+            size(s.provisioned_bytes),
             s.slices.to_string(),
             path(s),
         ];
@@ -305,7 +315,7 @@ async fn show(context: &Context, names: &[String]) -> Result<(), Failure> {
     for name in names {
         shown.push(detail(&context.store(name).await?));
     }
-    several(context.format, "Store", shown);
+    print_details(context.format, "Store", shown);
     Ok(())
 }
 
@@ -332,7 +342,7 @@ fn detail(s: &StoreView) -> Detail {
                 |r| format!("{} % in use", r.metadata_percent),
             ),
         ),
-        ("provisioned", size(s.promised_bytes)),
+        ("provisioned", size(s.provisioned_bytes)),
         ("slices", s.slices.to_string()),
         ("scrub", s.report.as_ref().map_or_else(|| "-".into(), scrub)),
         ("note", or_dash(s.report.as_ref().map_or("", |r| &r.note))),
@@ -372,7 +382,7 @@ fn inspect(context: &Context, path: &Path) -> Result<(), Failure> {
         ("checksums", info.checksums.to_string()),
     ];
     let name = info.store.to_string();
-    one(
+    print_detail(
         context.format,
         "PreparedStore",
         &name,
@@ -418,7 +428,7 @@ pub(crate) async fn prepare(
     }
     let info = Store::prepare(path, &options).map_err(|e| refusal(&e))?;
     match context.format {
-        Format::Table => say(&format!(
+        Format::Table => print_line(&format!(
             "{}: store {} of cluster {}, {} for data{}",
             path.display(),
             info.store,
@@ -427,7 +437,7 @@ pub(crate) async fn prepare(
             if info.checksums { "" } else { ", no checksums" }
         )),
         Format::Json => document("PreparedStore", info_json(path, &info)),
-        Format::Name => say(&info.store.to_string()),
+        Format::Name => print_line(&info.store.to_string()),
     }
     Ok(())
 }

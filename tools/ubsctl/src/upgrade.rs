@@ -2,7 +2,7 @@
 
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::output::{Format, document, say};
+use crate::output::{Format, document, print_line};
 use clap::Subcommand;
 use control_api::client::MetadError;
 use control_api::{MemberStatus, ProgramKind, ProgramView, UpgradeView};
@@ -42,20 +42,23 @@ pub(crate) async fn run(verb: Verb, context: &Context) -> Result<(), Failure> {
 }
 
 /// The state of the upgrade, as far as the leader can report it.
-struct Standing {
+struct UpgradeState {
     view: UpgradeView,
     /// True if the leader runs release 0.1, which has no levels. `view` then lists no servers and hosts.
     members_only: bool,
 }
 
-impl Standing {
+impl UpgradeState {
     async fn of(context: &Context) -> Result<Self, Failure> {
         let client = &context.client;
         let cluster = client.cluster().await?;
-        let asked = client.member_statuses().await;
-        let leader = asked.iter().flat_map(|(_, s)| s);
-        let leads = |s: &&MemberStatus| s.facts.id == cluster.leader.id;
-        if leader.clone().any(|s| leads(&s) && s.knows > Level::FIRST) {
+        let replies = client.member_statuses().await;
+        let leader = replies.iter().flat_map(|(_, s)| s);
+        let leads = |s: &&MemberStatus| s.info.id == cluster.leader.id;
+        if leader
+            .clone()
+            .any(|s| leads(&s) && s.max_level > Level::FIRST)
+        {
             let view = client.upgrade().await?;
             return Ok(Self {
                 view,
@@ -63,18 +66,18 @@ impl Standing {
             });
         }
         let programs = cluster.members.iter().map(|member| {
-            let status = leader.clone().find(|s| s.facts.id == member.id);
+            let status = leader.clone().find(|s| s.info.id == member.id);
             ProgramView {
                 kind: ProgramKind::Member,
                 id: member.id,
                 name: member.address.clone(),
                 version: status.map(|s| s.version.clone()).unwrap_or_default(),
-                knows: status.map(|s| s.knows),
+                max_level: status.map(|s| s.max_level),
             }
         });
         let view = UpgradeView {
             level: cluster.level,
-            knows: Level::FIRST,
+            max_level: Level::FIRST,
             programs: programs.collect(),
         };
         Ok(Self {
@@ -85,22 +88,24 @@ impl Standing {
 
     /// Returns the level that `upgrade finish` raises the cluster to: the newest that ubsctl or any other program
     /// supports.
-    fn goal(&self) -> Level {
-        let known = self.view.programs.iter().filter_map(|p| p.knows);
+    fn target_level(&self) -> Level {
+        let known = self.view.programs.iter().filter_map(|p| p.max_level);
         known.fold(Level::NEWEST.max(self.view.level), Level::max)
     }
 
     /// Returns the programs that have not reported support for the goal level. Once the level is raised, programs that
     /// have not reported at all are omitted, because they block nothing.
     fn behind(&self) -> Vec<&ProgramView> {
-        let raised = self.goal() == self.view.level;
-        let behind = self.view.behind(self.goal());
-        behind.filter(|p| !raised || p.knows.is_some()).collect()
+        let raised = self.target_level() == self.view.level;
+        let behind = self.view.behind(self.target_level());
+        behind
+            .filter(|p| !raised || p.max_level.is_some())
+            .collect()
     }
 
     fn next(&self) -> String {
         let behind = self.behind();
-        if self.goal() == self.view.level {
+        if self.target_level() == self.view.level {
             return if behind.is_empty() {
                 "nothing to do".into()
             } else {
@@ -119,9 +124,9 @@ impl Standing {
         let mut next =
             "upgrade the listed programs, one at a time; then run `ubsctl upgrade finish`"
                 .to_owned();
-        for gone in behind.iter().filter(|p| p.knows.is_none()) {
-            let (id, name) = (gone.id, &gone.name);
-            next.push_str(&match gone.kind {
+        for missing in behind.iter().filter(|p| p.max_level.is_none()) {
+            let (id, name) = (missing.id, &missing.name);
+            next.push_str(&match missing.kind {
                 ProgramKind::Member => format!(
                     "\n      if member {id} is permanently lost: `ubsctl upgrade finish --without-member {id}`"
                 ),
@@ -138,46 +143,46 @@ impl Standing {
 }
 
 async fn check(context: &Context) -> Result<(), Failure> {
-    let standing = Standing::of(context).await?;
-    let (level, goal, behind) = (standing.view.level, standing.goal(), standing.behind());
+    let state = UpgradeState::of(context).await?;
+    let (level, target_level, behind) = (state.view.level, state.target_level(), state.behind());
     match context.format {
-        Format::Json => document("Upgrade", to_json(&standing)),
-        Format::Name => behind.iter().for_each(|p| say(&p.name)),
+        Format::Json => document("Upgrade", to_json(&state)),
+        Format::Name => behind.iter().for_each(|p| print_line(&p.name)),
         Format::Table => {
             if behind.is_empty() {
-                say(&format!("{level}; all programs support {goal}"));
+                print_line(&format!("{level}; all programs support {target_level}"));
             } else {
-                say(&format!(
-                    "{level}; these programs have not reported support for {goal}:"
+                print_line(&format!(
+                    "{level}; these programs have not reported support for {target_level}:"
                 ));
             }
             for program in &behind {
-                say(&format!("      {program}"));
+                print_line(&format!("      {program}"));
             }
-            say(&format!("next: {}", standing.next()));
+            print_line(&format!("next: {}", state.next()));
         }
     }
     Ok(())
 }
 
-fn to_json(standing: &Standing) -> Value {
-    let (view, goal, behind) = (&standing.view, standing.goal(), standing.behind());
+fn to_json(state: &UpgradeState) -> Value {
+    let (view, target_level, behind) = (&state.view, state.target_level(), state.behind());
     let programs = view.programs.iter().map(|p| {
         json!({
             "kind": format!("{:?}", p.kind).to_lowercase(),
             "id": p.id,
             "name": p.name,
             "version": p.version,
-            "knows": p.knows.map(|level| level.0),
+            "knows": p.max_level.map(|level| level.0),
             "behind": behind.contains(&p),
         })
     });
     json!({
         "level": view.level.0,
-        "goal": goal.0,
-        "ready": goal > view.level && !standing.members_only && behind.is_empty(),
+        "goal": target_level.0,
+        "ready": target_level > view.level && !state.members_only && behind.is_empty(),
         "programs": programs.collect::<Vec<_>>(),
-        "next": standing.next(),
+        "next": state.next(),
     })
 }
 
@@ -186,13 +191,13 @@ async fn finish(
     without: &[String],
     without_members: Vec<u64>,
 ) -> Result<(), Failure> {
-    let standing = Standing::of(context).await?;
-    let (level, goal) = (standing.view.level, standing.goal());
-    if goal > level {
-        if standing.members_only {
+    let state = UpgradeState::of(context).await?;
+    let (level, target_level) = (state.view.level, state.target_level());
+    if target_level > level {
+        if state.members_only {
             return Err(Failure::Unsafe(format!(
-                "the leader of metad does not know {goal}; {}",
-                standing.next()
+                "the leader of metad does not know {target_level}; {}",
+                state.next()
             )));
         }
         let mut servers = BTreeSet::new();
@@ -200,13 +205,13 @@ async fn finish(
             servers.insert(context.server(name).await?.id);
         }
         let members: BTreeSet<u64> = without_members.into_iter().collect();
-        if goal > level.next() {
+        if target_level > level.next() {
             // The first step cannot be undone, so do not take it if the last one would be refused.
-            let known = standing.view.check_known(goal, &servers, &members);
+            let known = state.view.check_supported(target_level, &servers, &members);
             known.map_err(MetadError::Refused)?;
         }
         // metad raises the level one step at a time.
-        for step in (level.next().0..=goal.0).map(Level) {
+        for step in (level.next().0..=target_level.0).map(Level) {
             let raised = context
                 .client
                 .set_level(step, servers.clone(), members.clone());
@@ -214,10 +219,12 @@ async fn finish(
         }
     }
     match context.format {
-        Format::Json => document("Upgrade", to_json(&Standing::of(context).await?)),
+        Format::Json => document("Upgrade", to_json(&UpgradeState::of(context).await?)),
         Format::Name => {}
-        Format::Table if goal > level => say(&format!("the cluster is at {goal}")),
-        Format::Table => say(&format!("the cluster is at {level} already")),
+        Format::Table if target_level > level => {
+            print_line(&format!("the cluster is at {target_level}"))
+        }
+        Format::Table => print_line(&format!("the cluster is at {level} already")),
     }
     Ok(())
 }

@@ -22,8 +22,8 @@ use crate::complete;
 use crate::context::Context;
 use crate::explain;
 use crate::failure::Failure;
-use crate::find::not_deleted;
-use crate::output::{Format, document, done, remark, size, whole_blocks};
+use crate::lookup::not_deleted;
+use crate::output::{Format, document, eprint_line, print_success, size, whole_blocks};
 use crate::space;
 use clap::Subcommand;
 use control_api::VolumeView;
@@ -265,8 +265,8 @@ pub(crate) async fn run(verb: Verb, context: &Context) -> Result<(), Failure> {
     }
 }
 
-fn still_going<T>(end: Option<T>, sentence: impl FnOnce() -> String) -> Result<T, Failure> {
-    end.ok_or_else(|| Failure::StillGoing(sentence()))
+fn or_still_running<T>(end: Option<T>, sentence: impl FnOnce() -> String) -> Result<T, Failure> {
+    end.ok_or_else(|| Failure::StillRunning(sentence()))
 }
 
 async fn rename(context: &Context, volume: &str, name: String) -> Result<(), Failure> {
@@ -274,7 +274,7 @@ async fn rename(context: &Context, volume: &str, name: String) -> Result<(), Fai
     let change = VolumeChange::Rename(name.clone());
     context.client.change_volume(volume.id, change).await?;
     let was = volume.name;
-    done(
+    print_success(
         context.format,
         &format!("volume {was} was renamed to {name}"),
     );
@@ -293,7 +293,9 @@ async fn label(
     let volume = context.volume(&volume.id.to_string()).await?;
     let labels = show::labels(&volume.labels);
     match context.format {
-        Format::Table => done(context.format, &format!("volume {}: {labels}", volume.name)),
+        Format::Table => {
+            print_success(context.format, &format!("volume {}: {labels}", volume.name))
+        }
         Format::Json => {
             let body = json!({ "name": volume.name, "labels": volume.labels });
             document("VolumeLabels", body);
@@ -307,23 +309,23 @@ async fn grow(context: &Context, name: &str, to: u64, wait: bool) -> Result<(), 
     let volume = context.volume(name).await?;
     context.client.grow_volume(volume.id, to).await?;
     let id = volume.id.to_string();
-    for matter in explain::blocked_growth(&context.volume(&id).await?) {
-        let (what, cure) = (matter.what, matter.cure);
-        remark(&format!("ubsctl: volume {}: {what}; {cure}", volume.name));
+    for problem in explain::blocked_growth(&context.volume(&id).await?) {
+        let (what, remedy) = (problem.description, problem.remedy);
+        eprint_line(&format!("ubsctl: volume {}: {what}; {remedy}", volume.name));
     }
     if !wait {
         let sentence = format!("volume {} is growing to {}", volume.name, size(to));
-        done(context.format, &sentence);
+        print_success(context.format, &sentence);
         return Ok(());
     }
     let grown = |v: Option<&VolumeView>| {
         let size_bytes = not_deleted(v, &volume.name)?.map.size_bytes();
         Ok((size_bytes >= to).then_some(()))
     };
-    still_going(context.follow_volume(&id, grown).await?, || {
+    or_still_running(context.follow_volume(&id, grown).await?, || {
         format!("volume {name} is still growing; see `ubsctl volume explain {name}`")
     })?;
-    done(
+    print_success(
         context.format,
         &format!("volume {} has grown to {}", volume.name, size(to)),
     );

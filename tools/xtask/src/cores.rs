@@ -2,7 +2,7 @@
 //! buffers.
 
 use crate::finding::Finding;
-use crate::lexer::{Mention, Token, mentions, without_tests};
+use crate::lexer::{PathUse, Token, path_uses, without_tests};
 
 /// The directory of each core, and the modules of its own crate that it may import. `None` allows all of them.
 const CORES: &[(&str, Option<&[&str]>)] = &[
@@ -113,15 +113,15 @@ pub(crate) fn check(file: &str, tokens: &[Token]) -> Vec<Finding> {
     }
     let module = module_of(file);
     let mut findings = Vec::new();
-    for mention in mentions(&without_tests(tokens)) {
-        let why =
-            forbidden(&mention).or_else(|| own.and_then(|own| outside(&mention, &module, own)));
-        if let Some(why) = why {
-            let path = mention.segments.join("::");
-            let text = format!("core {core} mentions {path}, which {why}");
+    for path_use in path_uses(&without_tests(tokens)) {
+        let reason = forbidden_reason(&path_use)
+            .or_else(|| own.and_then(|own| import_outside_core(&path_use, &module, own)));
+        if let Some(reason) = reason {
+            let path = path_use.segments.join("::");
+            let text = format!("core {core} mentions {path}, which {reason}");
             findings.push(Finding {
                 file: file.to_owned(),
-                line: mention.line,
+                line: path_use.line,
                 text,
             });
         }
@@ -155,10 +155,10 @@ fn module_of(file: &str) -> Vec<String> {
         .collect()
 }
 
-fn forbidden(mention: &Mention) -> Option<String> {
+fn forbidden_reason(path_use: &PathUse) -> Option<String> {
     let starts = |path: &[&str]| {
-        mention.segments.len() >= path.len()
-            && path.iter().zip(&mention.segments).all(|(a, b)| a == b)
+        path_use.segments.len() >= path.len()
+            && path.iter().zip(&path_use.segments).all(|(a, b)| a == b)
     };
     if VALUES.iter().any(|value| starts(value)) {
         return None;
@@ -166,15 +166,15 @@ fn forbidden(mention: &Mention) -> Option<String> {
     let by_path = FORBIDDEN_PATHS
         .iter()
         .find(|(path, _)| starts(path))
-        .map(|(_, why)| *why);
+        .map(|(_, reason)| *reason);
     let by_word = || {
         let found = FORBIDDEN_WORDS
             .iter()
-            .find(|(w, _)| mention.segments.iter().any(|s| s.ends_with(w)));
-        found.map(|(_, why)| *why)
+            .find(|(w, _)| path_use.segments.iter().any(|s| s.ends_with(w)));
+        found.map(|(_, reason)| *reason)
     };
     // A lone `reactor` may be one of our fields or modules. It is the crate only at the start of a longer path.
-    let single = mention.segments.len() == 1;
+    let single = path_use.segments.len() == 1;
     by_path
         .filter(|_| !single)
         .or_else(by_word)
@@ -182,8 +182,8 @@ fn forbidden(mention: &Mention) -> Option<String> {
 }
 
 /// Returns the reason for a finding if a path leads to a module of the same crate that the core may not import.
-fn outside(mention: &Mention, module: &[String], own: &[&str]) -> Option<String> {
-    let place = resolve(&mention.segments, module)?;
+fn import_outside_core(path_use: &PathUse, module: &[String], own: &[&str]) -> Option<String> {
+    let place = resolve(&path_use.segments, module)?;
     let first = place.first()?;
     let is_module = first.chars().next().is_some_and(char::is_lowercase);
     (is_module && !own.contains(&first.as_str())).then(|| {

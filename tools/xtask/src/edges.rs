@@ -228,7 +228,7 @@ const NOT_IN_DATA_PATH: &[&str] = &[
 
 /// Crates that search for credentials in the environment, in files or at an instance-metadata address. Our programs use
 /// only the credentials in their configuration.
-const SEEKS_KEYS: &[&str] = &[
+const CREDENTIAL_SEARCHERS: &[&str] = &[
     "aws-config",
     "aws-creds",
     "azure_identity",
@@ -244,7 +244,7 @@ const SEEKS_KEYS: &[&str] = &[
 pub(crate) fn check_lock(lock: &str) -> Vec<Finding> {
     let names = lock.lines().enumerate().filter_map(|(at, line)| {
         let name = line.strip_prefix("name = \"")?.strip_suffix('"')?;
-        SEEKS_KEYS.contains(&name).then_some((at, name))
+        CREDENTIAL_SEARCHERS.contains(&name).then_some((at, name))
     });
     names
         .map(|(at, name)| Finding {
@@ -265,7 +265,7 @@ pub(crate) struct Crate {
     pub(crate) imports: Vec<String>,
 }
 
-pub(crate) fn of(metadata: &Metadata) -> Vec<Crate> {
+pub(crate) fn workspace_crates(metadata: &Metadata) -> Vec<Crate> {
     let root = &metadata.workspace_root;
     let of_package = |p: &cargo_metadata::Package| {
         let manifest = p
@@ -379,14 +379,14 @@ mod test {
     }
 
     #[test]
-    fn what_looks_for_keys_is_found_in_the_lock_file() {
+    fn crates_that_search_for_credentials_are_found_in_the_lock_file() {
         let lock = "[[package]]\nname = \"aws-config\"\n\n[[package]]\nname = \"rusty-s3\"\n";
         let found = check_lock(lock);
         assert_eq!((found.len(), found[0].line), (1, 2));
     }
 
     #[test]
-    fn a_crate_nobody_placed_is_found() {
+    fn a_crate_missing_from_the_table_is_found() {
         assert_eq!(workspace(&[("newcomer", &[])]).len(), 1);
     }
 

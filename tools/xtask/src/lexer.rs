@@ -10,9 +10,9 @@ pub(crate) struct Token {
 pub(crate) enum Kind {
     Word(String),
     /// `::`
-    Sep,
+    PathSeparator,
     /// Any other character except whitespace.
-    Sign(char),
+    Punctuation(char),
 }
 
 impl Token {
@@ -23,18 +23,18 @@ impl Token {
     pub(crate) fn word(&self) -> Option<&str> {
         match &self.kind {
             Kind::Word(word) => Some(word),
-            Kind::Sep | Kind::Sign(_) => None,
+            Kind::PathSeparator | Kind::Punctuation(_) => None,
         }
     }
 
-    pub(crate) fn is_sign(&self, sign: char) -> bool {
-        self.kind == Kind::Sign(sign)
+    pub(crate) fn is_punctuation(&self, sign: char) -> bool {
+        self.kind == Kind::Punctuation(sign)
     }
 }
 
 /// A path as written in the source. `use` trees are expanded, so `std::{fs, io::Read}` yields two paths.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Mention {
+pub(crate) struct PathUse {
     pub(crate) line: u32,
     pub(crate) segments: Vec<String>,
 }
@@ -85,7 +85,7 @@ impl Reader {
             ('r' | 'b' | 'c', _) if self.at_prefixed_literal() => self.skip_prefixed_literal(),
             (':', ':') => {
                 self.at += 2;
-                self.push(line, Kind::Sep);
+                self.push(line, Kind::PathSeparator);
             }
             _ if c.is_alphanumeric() || c == '_' => {
                 let mut word = String::new();
@@ -97,7 +97,7 @@ impl Reader {
             _ => {
                 self.advance();
                 if !c.is_whitespace() {
-                    self.push(line, Kind::Sign(c));
+                    self.push(line, Kind::Punctuation(c));
                 }
             }
         }
@@ -206,13 +206,13 @@ pub(crate) fn without_tests(tokens: &[Token]) -> Vec<Token> {
 /// Returns true at `#[cfg(test)]` and `#[cfg(all(test, …))]`, but not if the condition contains `not` or `any`.
 fn starts_test_item(tokens: &[Token]) -> bool {
     let starts = tokens.len() > 3
-        && tokens[0].is_sign('#')
-        && tokens[1].is_sign('[')
+        && tokens[0].is_punctuation('#')
+        && tokens[1].is_punctuation('[')
         && tokens[2].is_word("cfg");
     if !starts {
         return false;
     }
-    let attribute = tokens[2..].iter().take_while(|t| !t.is_sign(']'));
+    let attribute = tokens[2..].iter().take_while(|t| !t.is_punctuation(']'));
     let (mut test, mut not) = (false, false);
     for token in attribute {
         test |= token.is_word("test");
@@ -226,67 +226,67 @@ fn end_of_item(tokens: &[Token], start: usize) -> usize {
     let (mut braces, mut brackets) = (0_u32, 0_u32);
     for (at, token) in tokens.iter().enumerate().skip(start) {
         match token.kind {
-            Kind::Sign('[' | '(') => brackets += 1,
-            Kind::Sign(']' | ')') => brackets = brackets.saturating_sub(1),
-            Kind::Sign('{') => braces += 1,
-            Kind::Sign('}') if braces == 0 => return at,
-            Kind::Sign('}') => {
+            Kind::Punctuation('[' | '(') => brackets += 1,
+            Kind::Punctuation(']' | ')') => brackets = brackets.saturating_sub(1),
+            Kind::Punctuation('{') => braces += 1,
+            Kind::Punctuation('}') if braces == 0 => return at,
+            Kind::Punctuation('}') => {
                 braces -= 1;
                 if braces == 0 && brackets == 0 {
                     return at + 1;
                 }
             }
-            Kind::Sign(';') if braces == 0 && brackets == 0 => return at + 1,
-            Kind::Word(_) | Kind::Sep | Kind::Sign(_) => {}
+            Kind::Punctuation(';') if braces == 0 && brackets == 0 => return at + 1,
+            Kind::Word(_) | Kind::PathSeparator | Kind::Punctuation(_) => {}
         }
     }
     tokens.len()
 }
 
 /// Returns every path in the tokens, including single words.
-pub(crate) fn mentions(tokens: &[Token]) -> Vec<Mention> {
+pub(crate) fn path_uses(tokens: &[Token]) -> Vec<PathUse> {
     let mut found = Vec::new();
     let mut at = 0;
     while at < tokens.len() {
         match tokens[at].kind {
             Kind::Word(_) => at = path(tokens, at, &[], &mut found),
-            Kind::Sep | Kind::Sign(_) => at += 1,
+            Kind::PathSeparator | Kind::Punctuation(_) => at += 1,
         }
     }
     found
 }
 
 /// Reads the path or `use` tree at `at`, and returns the index after it.
-fn path(tokens: &[Token], mut at: usize, prefix: &[String], found: &mut Vec<Mention>) -> usize {
+fn path(tokens: &[Token], mut at: usize, prefix: &[String], found: &mut Vec<PathUse>) -> usize {
     let line = tokens.get(at).map_or(0, |t| t.line);
     let mut segments = prefix.to_vec();
     loop {
         match tokens.get(at).map(|t| &t.kind) {
             Some(Kind::Word(word)) => segments.push(word.clone()),
-            Some(Kind::Sign('{')) if segments.len() > prefix.len() || !prefix.is_empty() => {
+            Some(Kind::Punctuation('{')) if segments.len() > prefix.len() || !prefix.is_empty() => {
                 return tree(tokens, at + 1, &segments, found);
             }
             _ => break,
         }
         at += 1;
         match tokens.get(at).map(|t| &t.kind) {
-            Some(Kind::Sep) => at += 1,
+            Some(Kind::PathSeparator) => at += 1,
             _ => break,
         }
     }
     if segments.len() > prefix.len() {
-        found.push(Mention { line, segments });
+        found.push(PathUse { line, segments });
     }
     at
 }
 
 /// Reads the contents of `{…}` in a `use` tree, and returns the index after the closing brace.
-fn tree(tokens: &[Token], mut at: usize, prefix: &[String], found: &mut Vec<Mention>) -> usize {
+fn tree(tokens: &[Token], mut at: usize, prefix: &[String], found: &mut Vec<PathUse>) -> usize {
     while let Some(token) = tokens.get(at) {
         match token.kind {
-            Kind::Sign('}') => return at + 1,
+            Kind::Punctuation('}') => return at + 1,
             Kind::Word(_) => at = path(tokens, at, prefix, found),
-            Kind::Sep | Kind::Sign(_) => at += 1,
+            Kind::PathSeparator | Kind::Punctuation(_) => at += 1,
         }
     }
     at
@@ -297,7 +297,7 @@ mod test {
     use super::*;
 
     fn paths(text: &str) -> Vec<String> {
-        mentions(&tokens(text))
+        path_uses(&tokens(text))
             .into_iter()
             .map(|m| m.segments.join("::"))
             .collect()
@@ -348,7 +348,7 @@ mod test {
         let text = "a #[cfg(test)] mod test { fn f() { b } } c #[cfg(test)] use x::y; d \
                     #[cfg(not(test))] fn e() {}";
         let kept = without_tests(&tokens(text));
-        let words: Vec<String> = mentions(&kept)
+        let words: Vec<String> = path_uses(&kept)
             .into_iter()
             .map(|m| m.segments.join("::"))
             .collect();

@@ -13,7 +13,7 @@ mod modules;
 mod rules;
 mod tla;
 mod tree;
-mod unsafety;
+mod unsafe_code;
 mod words;
 
 use std::path::Path;
@@ -29,11 +29,11 @@ use finding::Finding;
 #[command(about = "Run the repository checks that the compiler does not make")]
 struct Cli {
     #[command(subcommand)]
-    command: What,
+    command: Task,
 }
 
 #[derive(Debug, Subcommand)]
-enum What {
+enum Task {
     /// Check that imports follow the layers and form no large cycle, cores do no IO, unsafe code stays where it is
     /// allowed, and files are short and contain no retired words and no machine-specific paths or hosts.
     Layers,
@@ -49,12 +49,12 @@ fn main() -> Result<ExitCode> {
         .no_deps()
         .exec()
         .context("cargo metadata")?;
-    let fine = match command {
-        What::Layers => check_layers(&metadata)?,
-        What::Tla(args) => tla::run(root_of(&metadata), &args)?,
-        What::Trace(args) => tla::trace::run(root_of(&metadata), &args)?,
+    let passed = match command {
+        Task::Layers => check_layers(&metadata)?,
+        Task::Tla(args) => tla::run(root_of(&metadata), &args)?,
+        Task::Trace(args) => tla::trace::run(root_of(&metadata), &args)?,
     };
-    Ok(if fine {
+    Ok(if passed {
         ExitCode::SUCCESS
     } else {
         ExitCode::FAILURE
@@ -85,7 +85,7 @@ fn root_of(metadata: &Metadata) -> &Path {
 fn layers(metadata: &Metadata) -> Result<Vec<Finding>> {
     let root = root_of(metadata);
     let read = |file: &'static str| std::fs::read_to_string(root.join(file)).context(file);
-    let mut findings = edges::check(&edges::of(metadata));
+    let mut findings = edges::check(&edges::workspace_crates(metadata));
     findings.extend(edges::check_lock(&read("Cargo.lock")?));
     let (retired, allowed) = (read(words::RETIRED_FILE)?, read(words::ALLOWED_FILE)?);
     let mut words = words::WordCheck::new(&retired, &allowed)?;
@@ -100,7 +100,7 @@ fn layers(metadata: &Metadata) -> Result<Vec<Finding>> {
         if file.ends_with(".rs") {
             let tokens = lexer::tokens(&text);
             findings.extend(cores::check(&file, &tokens));
-            findings.extend(unsafety::check(&file, &tokens));
+            findings.extend(unsafe_code::check(&file, &tokens));
             sources.insert(file, text);
         }
     }

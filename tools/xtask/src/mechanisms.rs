@@ -109,7 +109,7 @@ struct Configuration<'a> {
 
 impl Configuration<'_> {
     /// Whether the configuration disables a mechanism. Those that expect `Never…` show that a state is reached.
-    fn is_without_a_mechanism(&self) -> bool {
+    fn disables_a_mechanism(&self) -> bool {
         let must_fail = self.expected != "pass" && !self.expected.starts_with("Never");
         self.set == "small" && must_fail
     }
@@ -200,10 +200,7 @@ fn every_mechanism_that_can_be_switched_off_has_a_row() {
     let tables = TABLES.map(|(heading, models)| (models, rows(&text, heading)));
     let mut missing = Vec::new();
     let (checks, canaries) = (configurations(&checks), canaries(&listed));
-    let without: Vec<_> = checks
-        .iter()
-        .filter(|c| c.is_without_a_mechanism())
-        .collect();
+    let without: Vec<_> = checks.iter().filter(|c| c.disables_a_mechanism()).collect();
     assert!(without.len() > 20 && canaries.len() > 20);
     for check in without {
         let mut tables = tables.iter().filter(|(m, _)| m.contains(&check.module));
@@ -240,7 +237,7 @@ fn canaries_name_constants_that_exist() {
 }
 
 #[test]
-fn names_are_told_from_words() {
+fn tables_and_test_names_are_parsed() {
     let text = "## It\n\ntext\n\n| a | b |\n|---|---|\n| `x` and `y` | z |\n\n| no |\n";
     let rows = rows(text, "## It");
     assert_eq!(rows, [["`x` and `y`", "z"]]);

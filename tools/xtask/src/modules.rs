@@ -108,9 +108,10 @@ impl ModuleTree {
                     at + 1
                 }
                 (Some(_), _) => self.modules[id].read_reference(tokens, at),
-                (None, _) if token.is_sign('}') && depth == 0 => return Ok(at + 1),
+                (None, _) if token.is_punctuation('}') && depth == 0 => return Ok(at + 1),
                 (None, _) => {
-                    depth = depth + u32::from(token.is_sign('{')) - u32::from(token.is_sign('}'));
+                    depth = depth + u32::from(token.is_punctuation('{'))
+                        - u32::from(token.is_punctuation('}'));
                     at + 1
                 }
             };
@@ -128,7 +129,7 @@ impl ModuleTree {
     ) -> Result<usize> {
         let id = self.modules.len();
         let directory = format!("{}/{name}", self.modules[parent].directory);
-        let inline = tokens.first().is_some_and(|t| t.is_sign('{'));
+        let inline = tokens.first().is_some_and(|t| t.is_punctuation('{'));
         let file = if inline {
             self.modules[parent].file.clone()
         } else if sources.contains_key(&format!("{directory}/mod.rs")) {
@@ -234,7 +235,7 @@ impl Module {
     fn read_use(&mut self, tokens: &[Token], at: usize, mut path: Path, public: bool) -> usize {
         let (segments, mut at) = read_path(tokens, at);
         path.extend(segments.into_iter().filter(|segment| segment != "self"));
-        let is_sign = |at: usize, sign| tokens.get(at).is_some_and(|t| t.is_sign(sign));
+        let is_sign = |at: usize, sign| tokens.get(at).is_some_and(|t| t.is_punctuation(sign));
         if is_sign(at, '*') {
             self.globs.push(path);
             return at + 1;
@@ -263,11 +264,11 @@ impl Module {
     fn read_reference(&mut self, tokens: &[Token], at: usize) -> usize {
         let (path, end) = read_path(tokens, at);
         let is_member = match &tokens[..at] {
-            [.., first, second] if first.is_sign('.') && second.is_sign('.') => false,
-            [.., last] => last.is_sign('.') || last.kind == Kind::Sep,
+            [.., first, second] if first.is_punctuation('.') && second.is_punctuation('.') => false,
+            [.., last] => last.is_punctuation('.') || last.kind == Kind::PathSeparator,
             [] => false,
         };
-        let is_called = tokens.get(end).is_some_and(|t| t.is_sign('('));
+        let is_called = tokens.get(end).is_some_and(|t| t.is_punctuation('('));
         let is_variable = path.len() == 1 && !path[0].starts_with(char::is_uppercase) && !is_called;
         if !is_member && !is_variable {
             self.references.insert(path);
@@ -283,9 +284,9 @@ fn without_variant_names(mut tokens: Vec<Token>) -> Vec<Token> {
     tokens.retain(|token| {
         enum_depth = match (enum_depth, &token.kind) {
             (None, _) => token.is_word("enum").then_some(0_u32),
-            (Some(0 | 1), Kind::Sign('}')) => None,
-            (Some(depth), Kind::Sign('{' | '(' | '[')) => Some(depth + 1),
-            (Some(depth), Kind::Sign('}' | ')' | ']')) => Some(depth.saturating_sub(1)),
+            (Some(0 | 1), Kind::Punctuation('}')) => None,
+            (Some(depth), Kind::Punctuation('{' | '(' | '[')) => Some(depth + 1),
+            (Some(depth), Kind::Punctuation('}' | ')' | ']')) => Some(depth.saturating_sub(1)),
             (Some(depth), _) => Some(depth),
         };
         enum_depth != Some(1) || token.word().is_none()
@@ -299,7 +300,10 @@ fn read_path(tokens: &[Token], mut at: usize) -> (Path, usize) {
     while let Some(word) = tokens.get(at).and_then(Token::word) {
         path.push(word.to_owned());
         at += 1;
-        if !tokens.get(at).is_some_and(|t| t.kind == Kind::Sep) {
+        if !tokens
+            .get(at)
+            .is_some_and(|t| t.kind == Kind::PathSeparator)
+        {
             break;
         }
         at += 1;
@@ -311,14 +315,14 @@ fn read_path(tokens: &[Token], mut at: usize) -> (Path, usize) {
 fn is_public(before: &[Token]) -> bool {
     before
         .last()
-        .is_some_and(|t| t.is_word("pub") || t.is_sign(')'))
+        .is_some_and(|t| t.is_word("pub") || t.is_punctuation(')'))
 }
 
 /// Returns false where the item keyword at `at` has another meaning: `const fn`, `*const T` and `&'static T`.
 fn is_definition(tokens: &[Token], at: usize) -> bool {
     let in_type = tokens[..at]
         .last()
-        .is_some_and(|t| t.is_sign('*') || t.is_sign('&'));
+        .is_some_and(|t| t.is_punctuation('*') || t.is_punctuation('&'));
     !in_type
         && !["fn", "unsafe"]
             .iter()
@@ -330,7 +334,7 @@ fn inherent_impl_type(tokens: &[Token]) -> Option<Path> {
     let (mut at, mut angles, mut paths) = (0, 0_u32, Vec::new());
     while let Some(token) = tokens
         .get(at)
-        .filter(|t| !t.is_sign('{') && !t.is_word("where"))
+        .filter(|t| !t.is_punctuation('{') && !t.is_word("where"))
     {
         if angles == 0 && token.word().is_some() {
             let (path, end) = read_path(tokens, at);
@@ -338,8 +342,9 @@ fn inherent_impl_type(tokens: &[Token]) -> Option<Path> {
             at = end;
             continue;
         }
-        let closes = token.is_sign('>') && !tokens[..at].last().is_some_and(|t| t.is_sign('-'));
-        angles = (angles + u32::from(token.is_sign('<'))).saturating_sub(u32::from(closes));
+        let closes = token.is_punctuation('>')
+            && !tokens[..at].last().is_some_and(|t| t.is_punctuation('-'));
+        angles = (angles + u32::from(token.is_punctuation('<'))).saturating_sub(u32::from(closes));
         at += 1;
     }
     paths.pop().filter(|_| paths.is_empty())

@@ -57,7 +57,7 @@ fn rules_that_are_cited_exist() {
 }
 
 #[test]
-fn only_what_stands_behind_the_word_is_a_citation() {
+fn only_names_after_the_word_rule_are_citations() {
     let text = "as said (rules D1, D2 and D5), in T9; a rule that M4 has; the rules W1 to W3.";
     assert_eq!(
         cited(text).collect::<Vec<_>>(),

@@ -6,7 +6,7 @@
 
 mod checker;
 mod checks;
-mod maker;
+mod generator;
 mod outcome;
 pub(crate) mod trace;
 
@@ -28,7 +28,7 @@ const LONG_HEAP_MB: u64 = 5_000;
 const SMALL_LIMIT_S: u64 = 600;
 const LONG_LIMIT_S: u64 = 3_600;
 /// Memory that is left free for other processes.
-const MEMORY_KEPT_MB: u64 = 1_024;
+const MEMORY_RESERVED_MB: u64 = 1_024;
 const JOBS_MAX: usize = 2;
 
 #[derive(Debug, Args)]
@@ -68,7 +68,7 @@ pub(crate) fn run(root: &Path, args: &TlaArgs) -> Result<bool> {
         Set::Small => (SMALL_HEAP_MB, args.limit_s.unwrap_or(SMALL_LIMIT_S)),
         Set::Long => (LONG_HEAP_MB, args.limit_s.unwrap_or(LONG_LIMIT_S)),
     };
-    let jobs = jobs_in_memory(args.jobs, heap_mb)?;
+    let jobs = jobs_that_fit(args.jobs, heap_mb)?;
     let checker = Checker::find(root, heap_mb, Duration::from_secs(limit_s))?;
     println!("{}", Report::HEADING);
     let reports = run_all(root, &checker, &checks, jobs)?;
@@ -85,7 +85,7 @@ pub(crate) fn run(root: &Path, args: &TlaArgs) -> Result<bool> {
 }
 
 fn run_all(root: &Path, checker: &Checker, checks: &[Check], jobs: usize) -> Result<Vec<Report>> {
-    at_once(jobs, checks, |check| {
+    run_in_parallel(jobs, checks, |check| {
         let report = run_one(root, checker, check)?;
         println!("{report}");
         Ok(report)
@@ -93,7 +93,7 @@ fn run_all(root: &Path, checker: &Checker, checks: &[Check], jobs: usize) -> Res
 }
 
 /// Runs `work` on the items in order, on `jobs` threads. Returns the results in order of completion.
-fn at_once<T: Sync, R: Send>(
+fn run_in_parallel<T: Sync, R: Send>(
     jobs: usize,
     items: &[T],
     work: impl Fn(&T) -> Result<R> + Sync,
@@ -158,13 +158,13 @@ fn fresh_dir(root: &Path, name: &str) -> Result<PathBuf> {
     Ok(dir)
 }
 
-fn jobs_in_memory(wanted: usize, heap_mb: u64) -> Result<usize> {
+fn jobs_that_fit(wanted: usize, heap_mb: u64) -> Result<usize> {
     let cores = std::thread::available_parallelism()?.get();
     let info = std::fs::read_to_string("/proc/meminfo").context("/proc/meminfo")?;
     let available = info.lines().find_map(|l| l.strip_prefix("MemAvailable:"));
     let kib = available.and_then(|l| l.trim().trim_end_matches(" kB").parse::<u64>().ok());
     let free_mb = kib.context("no MemAvailable in /proc/meminfo")? / 1_024;
-    let fit = free_mb.saturating_sub(MEMORY_KEPT_MB) / heap_mb;
+    let fit = free_mb.saturating_sub(MEMORY_RESERVED_MB) / heap_mb;
     let fit = usize::try_from(fit).unwrap_or(usize::MAX);
     Ok(wanted.min(cores).min(fit).max(1))
 }

@@ -3,8 +3,8 @@
 
 use std::fmt::Write as _;
 use ublk::TagIndex;
-use ublk::life::{Life, LifeEffect, LifeEvent, Origin, Phase};
-use ublk::tag::{TagEffect, TagEvent, TagState, Tags};
+use ublk::lifecycle::{Lifecycle, LifecycleEffect, LifecycleEvent, Origin, Phase};
+use ublk::request_path::{TagEffect, TagEvent, TagState, Tags};
 use ublk::uapi::{IO_F_FUA, IoDesc, OP_FLUSH, OP_READ, OP_WRITE};
 
 const TAGS: u32 = 3;
@@ -27,7 +27,7 @@ enum Dev {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Own {
-    Nobody,
+    Unowned,
     Driver,
     Offered,
     Server,
@@ -63,7 +63,7 @@ struct VolumeOp {
 struct Server {
     epoch: u32,
     /// `None` until the volume is attached.
-    machines: Option<(Life, Tags)>,
+    machines: Option<(Lifecycle, Tags)>,
     copying_in: Vec<u32>,
     copying_out: Vec<u32>,
     buffers_taken: Vec<u32>,
@@ -108,7 +108,7 @@ impl World {
         Self {
             random: seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1,
             dev: Dev::None,
-            own: vec![Own::Nobody; tags],
+            own: vec![Own::Unowned; tags],
             requests: vec![None; tags],
             server: None,
             epochs: 0,
@@ -153,8 +153,8 @@ impl World {
                 8 => self.copy_ends(),
                 9..=11 => self.volume_does(),
                 12 | 13 => self.volume_answers(),
-                14 => self.turn_ends(),
-                _ => self.life_goes_on(),
+                14 => self.end_iteration(),
+                _ => self.lifecycle_action(),
             }
             let over = |s: &Server| {
                 s.machines
@@ -237,20 +237,20 @@ impl World {
                     tag: TagIndex(tag),
                     desc,
                 };
-                self.tell_tags("see", tag, event);
+                self.step_tags("see", tag, event);
             }
             Own::Aborted => {
-                self.own[at] = Own::Nobody;
+                self.own[at] = Own::Unowned;
                 let event = TagEvent::Withdrawn { tag: TagIndex(tag) };
-                self.tell_tags("withdrawn", tag, event);
+                self.step_tags("withdrawn", tag, event);
             }
-            Own::Nobody | Own::Driver | Own::Server => {}
+            Own::Unowned | Own::Driver | Own::Server => {}
         }
     }
 
     /// Passes an event to the tag state machine, logs the tag's new state, and performs the
     /// effects.
-    fn tell_tags(&mut self, action: &str, tag: u32, event: TagEvent) {
+    fn step_tags(&mut self, action: &str, tag: u32, event: TagEvent) {
         let mut out = Vec::new();
         let server = self.server.as_mut().expect("a server runs");
         let (_, tags) = server.machines.as_mut().expect("attached");
@@ -272,14 +272,14 @@ impl World {
             TagEffect::TakeBuffer { tag, .. } => {
                 if server.buffers_taken.len() < BUFFERS {
                     server.buffers_taken.push(tag.0);
-                    self.tell_tags("take", tag.0, TagEvent::BufferTaken { tag });
+                    self.step_tags("take", tag.0, TagEvent::BufferTaken { tag });
                 } else {
-                    self.tell_tags("deny", tag.0, TagEvent::BufferDenied { tag });
+                    self.step_tags("deny", tag.0, TagEvent::BufferDenied { tag });
                 }
             }
             TagEffect::CopyIn { tag } => server.copying_in.push(tag.0),
             TagEffect::CopyOut { tag } => server.copying_out.push(tag.0),
-            TagEffect::Hand { tag, .. } => {
+            TagEffect::Dispatch { tag, .. } => {
                 let request = self.requests[tag.0 as usize].expect("handed out");
                 self.volume_ops.push(VolumeOp {
                     epoch: server.epoch,
@@ -297,8 +297,8 @@ impl World {
                 self.own[at] = Own::Driver;
                 self.requests[at] = None;
             }
-            TagEffect::AllWithdrawn => self.tell_life(LifeEvent::AllWithdrawn),
-            TagEffect::Broke { .. } => self.tell_life(LifeEvent::Broke),
+            TagEffect::AllWithdrawn => self.step_lifecycle(LifecycleEvent::AllWithdrawn),
+            TagEffect::TagFailed { .. } => self.step_lifecycle(LifecycleEvent::TagFailed),
         }
     }
 
@@ -314,22 +314,22 @@ impl World {
                     tag: TagIndex(tag),
                     complete,
                 };
-                self.tell_tags("in", tag, event);
+                self.step_tags("in", tag, event);
             }
         } else if let Some(tag) = server.copying_out.pop() {
             let event = TagEvent::CopiedOut {
                 tag: TagIndex(tag),
                 complete,
             };
-            self.tell_tags("out", tag, event);
+            self.step_tags("out", tag, event);
         }
     }
 
-    fn turn_ends(&mut self) {
+    fn end_iteration(&mut self) {
         let live = |s: &Server| s.machines.is_some();
         if self.server.as_ref().is_some_and(live) {
             self.log("turn", "");
-            self.tell_tags("turn", 0, TagEvent::TurnEnded);
+            self.step_tags("turn", 0, TagEvent::IterationEnded);
         }
     }
 
@@ -365,16 +365,16 @@ impl World {
         let current = |o: &VolumeOp| o.done && o.epoch == server.epoch;
         if let Some(index) = self.volume_ops.iter().position(current) {
             let op = self.volume_ops.swap_remove(index);
-            let event = TagEvent::Answered {
+            let event = TagEvent::Completed {
                 tag: TagIndex(op.tag),
                 result: Ok(()),
             };
-            self.tell_tags("answered", op.tag, event);
+            self.step_tags("answered", op.tag, event);
         }
     }
 
     /// Performs one of the infrequent lifecycle actions: start, stop or kill.
-    fn life_goes_on(&mut self) {
+    fn lifecycle_action(&mut self) {
         let (kill, fail) = (
             self.below(10) == 0,
             self.below(12) == 0 && self.failures < 2,
@@ -387,14 +387,14 @@ impl World {
             self.log("kill", "");
             return self.die();
         }
-        let Some((life, _)) = &server.machines else {
+        let Some((lifecycle, _)) = &server.machines else {
             return self.attach();
         };
-        let (phase, ctl) = (life.phase(), server.ctl);
+        let (phase, ctl) = (lifecycle.phase(), server.ctl);
         match (phase, ctl) {
             (Phase::Preparing, _) => {
-                self.tell_life(LifeEvent::Prepared);
-                self.tell_life(LifeEvent::Opened);
+                self.step_lifecycle(LifecycleEvent::Prepared);
+                self.step_lifecycle(LifecycleEvent::Opened);
             }
             (Phase::Stranded, _) => {
                 self.log("exit", "");
@@ -403,23 +403,23 @@ impl World {
             (Phase::Starting, Ctl::Start) if fail => {
                 self.failures += 1;
                 self.log("start fails", "");
-                self.tell_life(LifeEvent::StartFailed);
+                self.step_lifecycle(LifecycleEvent::StartFailed);
             }
             (Phase::Starting, Ctl::Start) => {
                 self.dev = Dev::Live;
                 self.log("starts", "");
-                self.tell_life(LifeEvent::Started);
+                self.step_lifecycle(LifecycleEvent::Started);
             }
             (Phase::Live, _) if self.step > STOP_AFTER && self.stops == 0 => {
                 self.stops += 1;
-                self.tell_life(LifeEvent::StopAsked { force: false });
+                self.step_lifecycle(LifecycleEvent::StopRequested { force: false });
             }
-            (Phase::Stopping, Ctl::Stop) => self.stop_goes_on(fail),
-            (Phase::Closing, _) => self.tell_life(LifeEvent::Closed),
+            (Phase::Stopping, Ctl::Stop) => self.advance_stop(fail),
+            (Phase::Closing, _) => self.step_lifecycle(LifecycleEvent::Closed),
             (Phase::Removing, Ctl::Remove) => {
                 self.dev = Dev::None;
                 self.log("removes", "");
-                self.tell_life(LifeEvent::Removed);
+                self.step_lifecycle(LifecycleEvent::Removed);
             }
             _ => {}
         }
@@ -449,13 +449,13 @@ impl World {
             Origin::Recovered
         };
         let server = self.server.as_mut().expect("it attaches");
-        server.machines = Some((Life::new(origin), Tags::new(TAGS, 1)));
+        server.machines = Some((Lifecycle::new(origin), Tags::new(TAGS, 1)));
         let epoch = server.epoch;
         self.volume_ops.retain(|op| op.epoch >= epoch);
         self.log("attach", "");
     }
 
-    fn stop_goes_on(&mut self, fail: bool) {
+    fn advance_stop(&mut self, fail: bool) {
         let idle = self.requests.iter().all(Option::is_none);
         if self.dev == Dev::Stopping && idle {
             self.dev = Dev::Dead;
@@ -466,11 +466,11 @@ impl World {
             }
             self.log("stopped", "");
             self.server.as_mut().expect("it stops").ctl = Ctl::Idle;
-            self.tell_life(LifeEvent::StopDone);
+            self.step_lifecycle(LifecycleEvent::StopDone);
         } else if self.dev == Dev::Live && fail {
             self.failures += 1;
             self.log("stop fails", "");
-            self.tell_life(LifeEvent::StopFailed);
+            self.step_lifecycle(LifecycleEvent::StopFailed);
         } else if matches!(self.dev, Dev::Live | Dev::Added) {
             self.dev = Dev::Stopping;
             self.log("stopping", "");
@@ -479,13 +479,13 @@ impl World {
 
     /// Passes an event to the lifecycle state machine, logs any phase change, and performs the
     /// effects.
-    fn tell_life(&mut self, event: LifeEvent) {
+    fn step_lifecycle(&mut self, event: LifecycleEvent) {
         let mut out = Vec::new();
         let server = self.server.as_mut().expect("a server runs");
-        let (life, _) = server.machines.as_mut().expect("attached");
-        let before = life.phase();
-        life.step(event, &mut out);
-        let after = life.phase();
+        let (lifecycle, _) = server.machines.as_mut().expect("attached");
+        let before = lifecycle.phase();
+        lifecycle.step(event, &mut out);
+        let after = lifecycle.phase();
         if before != after {
             self.log(
                 "life",
@@ -493,29 +493,29 @@ impl World {
             );
         }
         out.into_iter()
-            .for_each(|effect| self.do_life_effect(effect));
+            .for_each(|effect| self.do_lifecycle_effect(effect));
     }
 
-    fn do_life_effect(&mut self, effect: LifeEffect) {
+    fn do_lifecycle_effect(&mut self, effect: LifecycleEffect) {
         let server = self.server.as_mut().expect("a server runs");
         match effect {
-            LifeEffect::Open => {
+            LifecycleEffect::Open => {
                 if self.dev == Dev::None {
                     self.dev = Dev::Added;
                 }
             }
-            LifeEffect::Fetch => self.tell_tags("mapped", 0, TagEvent::Mapped),
-            LifeEffect::RunStart => server.ctl = Ctl::Start,
-            LifeEffect::RunStop { .. } => server.ctl = Ctl::Stop,
-            LifeEffect::Close => server.closing = true,
-            LifeEffect::RunRemove => server.ctl = Ctl::Remove,
-            LifeEffect::Report(_) => {}
+            LifecycleEffect::Fetch => self.step_tags("mapped", 0, TagEvent::Mapped),
+            LifecycleEffect::RunStart => server.ctl = Ctl::Start,
+            LifecycleEffect::RunStop { .. } => server.ctl = Ctl::Stop,
+            LifecycleEffect::Close => server.closing = true,
+            LifecycleEffect::RunRemove => server.ctl = Ctl::Remove,
+            LifecycleEffect::Report(_) => {}
         }
     }
 
     fn die(&mut self) {
         self.server = None;
-        self.own.fill(Own::Nobody);
+        self.own.fill(Own::Unowned);
         if matches!(self.dev, Dev::Live | Dev::Quiesced) {
             self.dev = Dev::Quiesced;
             self.requests

@@ -9,13 +9,17 @@ use std::time::Duration;
 
 impl Control {
     /// Starts the recovery of a device whose daemon has died. Waits until the kernel has cleaned up after that daemon.
-    pub fn start_recovery(&mut self, device: u32, mark: u64) -> Result<DeviceInfo, ControlError> {
+    pub fn start_recovery(
+        &mut self,
+        device: u32,
+        owner_tag: u64,
+    ) -> Result<DeviceInfo, ControlError> {
         let info = self.info(device)?;
-        if info.mark != mark {
-            return Err(ControlError::Foreign {
+        if info.owner_tag != owner_tag {
+            return Err(ControlError::WrongOwner {
                 device,
-                found: info.mark,
-                wanted: mark,
+                found: info.owner_tag,
+                wanted: owner_tag,
             });
         }
         if info.state == DeviceState::Dead {
@@ -76,7 +80,7 @@ fn repair_broken_recovery(info: &DeviceInfo) -> Result<(), ControlError> {
     );
     let char_device = open_char_device(info.id)?;
     let (queue_count, depth) = (info.queue_count, info.queue_depth);
-    let fetch = move || sys::fetch_and_let_go(char_device, queue_count, depth);
+    let fetch = move || sys::fetch_all_and_close(char_device, queue_count, depth);
     // The driver treats this thread as the daemon, so the thread must exit before recovery starts.
     let thread = std::thread::Builder::new()
         .name("ublk-repair".to_owned())

@@ -2,7 +2,7 @@ use super::*;
 use crate::control::DeviceState;
 use crate::uapi::{self, IoDesc};
 use reactor::Handle;
-use reactor::driver::{FileFacts, OpId, OpenFile, TimerId};
+use reactor::driver::{FileInfo, OpId, OpenFile, TimerId};
 use reactor::{Arena, ArenaConfig, SetupError};
 use std::io::Write as _;
 use std::net::SocketAddr;
@@ -11,16 +11,19 @@ use std::path::Path;
 use zerocopy::IntoBytes;
 
 const DEPTH: u16 = 4;
-const FILE: Handle = Handle { index: 7, turn: 1 };
+const FILE: Handle = Handle {
+    index: 7,
+    generation: 1,
+};
 
 /// A mock reactor driver that records submitted ops. The test completes them.
-struct Bench {
+struct MockDriver {
     arena: Arena,
     asked: Vec<(Token, Op)>,
     can_adopt: bool,
 }
 
-impl Bench {
+impl MockDriver {
     fn new(large_slots: u32) -> Self {
         let config = ArenaConfig::of([0, 0, large_slots]);
         Self {
@@ -31,7 +34,7 @@ impl Bench {
     }
 }
 
-impl Driver for Bench {
+impl Driver for MockDriver {
     fn now_ns(&self) -> u64 {
         0
     }
@@ -43,7 +46,10 @@ impl Driver for Bench {
     }
     fn submit(&mut self, token: Token, op: Op) -> OpId {
         self.asked.push((token, op));
-        OpId { index: 0, turn: 0 }
+        OpId {
+            index: 0,
+            generation: 0,
+        }
     }
     fn cancel(&mut self, _: OpId) {}
     fn arm(&mut self, _: Token, _: u64) -> TimerId {
@@ -56,7 +62,7 @@ impl Driver for Bench {
     fn local_addr(&self, _: Handle) -> Option<SocketAddr> {
         None
     }
-    fn open(&mut self, _: &Path, _: OpenFile) -> Result<(Handle, FileFacts), SetupError> {
+    fn open(&mut self, _: &Path, _: OpenFile) -> Result<(Handle, FileInfo), SetupError> {
         unreachable!("no files here")
     }
     fn size_bytes(&self, _: Handle) -> Result<u64, Errno> {
@@ -80,14 +86,14 @@ impl Driver for Bench {
 /// A device on the mock driver. A regular file of request descriptors stands in for `/dev/ublkcN`.
 /// The test supplies the results of control jobs, so the host's ublk driver is never used.
 struct Rig {
-    io: Bench,
+    io: MockDriver,
     device: Device,
     out: Vec<UblkEvent>,
 }
 
 impl Rig {
-    fn prepared(large_slots: u32, descs: &[IoDesc], origin: Origin) -> (Self, Answer) {
-        let mut io = Bench::new(large_slots);
+    fn prepared(large_slots: u32, descs: &[IoDesc], origin: Origin) -> (Self, JobResult) {
+        let mut io = MockDriver::new(large_slots);
         let mut file = tempfile::tempfile().unwrap();
         for desc in descs {
             file.write_all(desc.as_bytes()).unwrap();
@@ -98,7 +104,7 @@ impl Rig {
             queue_count: 1,
             queue_depth: DEPTH,
             daemon_pid: None,
-            mark: 0,
+            owner_tag: 0,
             flags: 0,
         };
         let mut device = Device::new(&mut io, 1, 2, origin).unwrap();
@@ -114,7 +120,7 @@ impl Rig {
                 device,
                 out: Vec::new(),
             },
-            Answer::Prepared(Ok(prepared)),
+            JobResult::Prepared(Ok(prepared)),
         )
     }
 
@@ -122,7 +128,7 @@ impl Rig {
     fn live(large_slots: u32, descs: &[IoDesc]) -> Self {
         let (mut rig, prepared) = Self::prepared(large_slots, descs, Origin::Created);
         rig.answer(prepared);
-        rig.answer(Answer::Started(Ok(())));
+        rig.answer(JobResult::Started(Ok(())));
         assert!(matches!(
             rig.out.remove(0),
             UblkEvent::Live { device: 3, .. }
@@ -130,8 +136,9 @@ impl Rig {
         rig
     }
 
-    fn answer(&mut self, answer: Answer) {
-        self.device.on_answer(&mut self.io, answer, &mut self.out);
+    fn answer(&mut self, answer: JobResult) {
+        self.device
+            .on_job_result(&mut self.io, answer, &mut self.out);
     }
 
     /// Completes the oldest op of this tag with the result of `finish`.
@@ -144,7 +151,7 @@ impl Rig {
             .position(about)
             .expect("an op of this tag");
         let (token, mut op) = self.io.asked.remove(at);
-        assert_eq!((token.room, token.index), (1, 2));
+        assert_eq!((token.owner, token.index), (1, 2));
         let result = finish(&mut op);
         let completion = Completion {
             token,
@@ -279,7 +286,7 @@ fn a_request_without_a_buffer_waits_until_one_is_free() {
     let Some(UblkEvent::Request { tag, op }) = rig.out.pop() else {
         panic!("no request")
     };
-    rig.device.on_turn_end(&mut rig.io, &mut rig.out);
+    rig.device.on_iteration_end(&mut rig.io, &mut rig.out);
     assert!(rig.out.is_empty(), "the buffer is still in use");
     drop(op);
     rig.device
@@ -288,7 +295,7 @@ fn a_request_without_a_buffer_waits_until_one_is_free() {
         rig.command_of(0),
         (uapi::IO_COMMIT_AND_FETCH_REQ, -libc::ENOSPC)
     );
-    rig.device.on_turn_end(&mut rig.io, &mut rig.out);
+    rig.device.on_iteration_end(&mut rig.io, &mut rig.out);
     let first = rig.out.pop();
     assert!(
         matches!(
@@ -339,7 +346,7 @@ fn a_stopped_device_is_closed_after_its_last_tag_and_then_removed() {
         rig.end(tag, |_| Err(Errno(libc::ENODEV)));
     }
     assert!(rig.io.asked.is_empty(), "closed before the stop ended");
-    rig.answer(Answer::Stopped(Ok(())));
+    rig.answer(JobResult::Stopped(Ok(())));
     assert!(matches!(
         rig.io.asked[0].1,
         Op::Close {
@@ -348,7 +355,7 @@ fn a_stopped_device_is_closed_after_its_last_tag_and_then_removed() {
         }
     ));
     rig.end(0, |_| Ok(Done::Nothing));
-    rig.answer(Answer::Removed(Ok(())));
+    rig.answer(JobResult::Removed(Ok(())));
     assert!(matches!(rig.out[..], [UblkEvent::Stopped]), "{:?}", rig.out);
 }
 
@@ -356,7 +363,7 @@ fn a_stopped_device_is_closed_after_its_last_tag_and_then_removed() {
 fn stopping_a_disk_in_use_is_refused_with_the_reason() {
     let mut rig = Rig::live(1, &[IoDesc::default(); 4]);
     rig.device.stop(&mut rig.io, false, &mut rig.out);
-    rig.answer(Answer::Stopped(Err(ControlError::InUse { device: 3 })));
+    rig.answer(JobResult::Stopped(Err(ControlError::InUse { device: 3 })));
     let Some(UblkEvent::StopRefused { error }) = rig.out.pop() else {
         panic!("not refused")
     };
@@ -386,7 +393,7 @@ fn a_reactor_that_cannot_adopt_descriptors_fails_the_device_with_the_reason() {
     let (mut rig, prepared) = Rig::prepared(1, &[IoDesc::default(); 4], Origin::Created);
     rig.io.can_adopt = false;
     rig.answer(prepared);
-    rig.answer(Answer::Removed(Ok(())));
+    rig.answer(JobResult::Removed(Ok(())));
     let Some(UblkEvent::Failed {
         error,
         must_exit: false,
@@ -411,10 +418,10 @@ fn new_blocks_are_served_as_soon_as_a_resize_is_requested() {
         offset_bytes: 8_187_904,
         len_bytes: 4096,
     };
-    let Some(UblkEvent::Request { op: handed, .. }) = rig.out.pop() else {
+    let Some(UblkEvent::Request { op: dispatched, .. }) = rig.out.pop() else {
         panic!("refused")
     };
-    assert_eq!(format!("{handed:?}"), format!("{op:?}"));
+    assert_eq!(format!("{dispatched:?}"), format!("{op:?}"));
 }
 
 #[test]
@@ -429,7 +436,7 @@ fn a_refused_resize_may_be_followed_by_a_smaller_one() {
             .contains("already growing")
     );
     let refused = Err(ControlError::InUse { device: 3 });
-    rig.answer(Answer::Grown {
+    rig.answer(JobResult::Grown {
         size_blocks: 3000,
         result: refused,
     });
@@ -445,7 +452,7 @@ fn a_stop_during_a_resize_waits_for_the_resize() {
     rig.device.grow(2000).unwrap();
     rig.device.stop(&mut rig.io, false, &mut rig.out);
     assert_eq!(rig.device.phase(), Phase::Live);
-    rig.answer(Answer::Grown {
+    rig.answer(JobResult::Grown {
         size_blocks: 2000,
         result: Ok(()),
     });
@@ -463,7 +470,7 @@ fn a_device_never_shrinks_and_grows_only_when_live() {
             .to_string()
             .contains("does not shrink")
     );
-    rig.answer(Answer::Grown {
+    rig.answer(JobResult::Grown {
         size_blocks: 2000,
         result: Ok(()),
     });
@@ -493,7 +500,7 @@ fn impossible_devices_are_refused_with_the_rule() {
         queue_depth: 128,
         read_only: false,
         boundary_blocks: None,
-        mark: 0,
+        owner_tag: 0,
     };
     let bad = [
         DeviceSpec {

@@ -5,7 +5,7 @@ use super::replicas::Replica;
 use super::{
     AttachFault, Effect, FailReason, Members, Phase, Position, Replicator, Step, Timer, TraceEvent,
 };
-use shardmap::canary::{Mechanism, stands};
+use shardmap::canary::{Mechanism, enabled};
 use shardmap::dirty::RegionSet;
 use shardmap::units::Incarnation;
 use std::collections::BTreeMap;
@@ -14,15 +14,15 @@ use std::collections::BTreeMap;
 pub(super) struct Attach {
     /// The timeout for members to answer has expired.
     due: bool,
-    /// See [`Grant::survived`](super::Grant::survived).
-    survived: bool,
-    remembered: BTreeMap<Position, Incarnation>,
+    /// See [`Grant::takeover`](super::Grant::takeover).
+    is_takeover: bool,
+    takeover_state: BTreeMap<Position, Incarnation>,
 }
 
 impl Attach {
-    pub(super) fn new(survived: bool) -> Self {
+    pub(super) fn new(takeover: bool) -> Self {
         Self {
-            survived,
+            is_takeover: takeover,
             ..Self::default()
         }
     }
@@ -41,63 +41,63 @@ impl Replicator {
     pub(super) fn on_start(&mut self, step: &mut Step) {
         assert_eq!(self.phase, Phase::New, "started twice");
         self.phase = Phase::Attaching;
-        let all = self.layout.seated().iter();
+        let all = self.layout.occupied().iter();
         all.for_each(|at| step.push(Effect::Connect(at)));
         step.arm(Timer::Attach, step.now.plus_ms(self.config.attach_wait_ms));
     }
 
     /// Starts to serve IO once every in-sync member is either removed, or open under this epoch and stamped with the
     /// membership. Model: `CanServe`, `Establish`.
-    pub(super) fn attach_forward(&mut self, step: &mut Step) {
+    pub(super) fn advance_attach(&mut self, step: &mut Step) {
         if self.phase != Phase::Attaching {
             return;
         }
         if !self.membership.is_verified() {
-            return self.verify_forward(step);
+            return self.advance_verify(step);
         }
-        if self.knows_newer_stamp() || self.knows_newer_generations() {
-            return self.end_attach(AttachFault::MetadBehind, step);
+        if self.store_has_newer_stamp() || self.store_has_newer_head() {
+            return self.fail_attach(AttachFault::MetadBehind, step);
         }
         let isr = self.membership.isr();
-        isr.iter().for_each(|at| self.doubt_generations(at));
-        if self.attach.survived && self.is_data_lost() {
-            return self.end_attach(AttachFault::DataLost, step);
+        isr.iter().for_each(|at| self.check_generations(at));
+        if self.attach.is_takeover && self.is_data_lost() {
+            return self.fail_attach(AttachFault::DataLost, step);
         }
         if self.membership.pending().is_some() {
             return;
         }
         let usable = self.replicas.usable(isr);
         if self.attach.due
-            && let Some(why) = self.who_is_missed(usable)
+            && let Some(reason) = self.missing_members_fault(usable)
         {
-            return self.end_attach(why, step);
+            return self.fail_attach(reason, step);
         }
-        if usable == isr && self.membership.is_stamped() && self.have_begun(step) {
+        if usable == isr && self.membership.is_stamped() && self.begin_on_members(step) {
             self.establish(step);
         }
     }
 
     /// Returns whether a store has a newer membership than metad. metad commits a membership before any store is
     /// stamped with it, so a newer stamp means that metad has silently lost commits.
-    fn knows_newer_stamp(&self) -> bool {
+    fn store_has_newer_stamp(&self) -> bool {
         let seq = self.membership.seq();
-        let newer = |r: &Replica| r.is_open() && r.facts().stamp_seq > seq;
-        let newer = self.replicas.those(self.layout.seated(), newer);
+        let newer = |r: &Replica| r.is_open() && r.status().stamp_seq > seq;
+        let newer = self.replicas.filter(self.layout.occupied(), newer);
         self.membership.pending().is_none() && !newer.is_empty()
     }
 
     /// Returns the error that ends the attach if a required member is not usable.
-    fn who_is_missed(&self, usable: Members) -> Option<AttachFault> {
+    fn missing_members_fault(&self, usable: Members) -> Option<AttachFault> {
         let isr = self.membership.isr();
-        let away = isr.minus(usable);
-        if let Some(set) = self.layout.without_any(usable) {
+        let offline = isr.minus(usable);
+        if let Some(set) = self.layout.uncovered_replica_set(usable) {
             Some(AttachFault::StoresNeeded(set.and(isr)))
-        } else if away.is_empty() {
+        } else if offline.is_empty() {
             None
         } else if !self.is_vouched(usable) {
-            Some(AttachFault::StoresNeeded(away))
-        } else if !away.iter().all(|at| self.need_not_wait_for(at)) {
-            Some(AttachFault::MembersAway(away))
+            Some(AttachFault::StoresNeeded(offline))
+        } else if !offline.iter().all(|at| self.may_remove_offline(at)) {
+            Some(AttachFault::MembersOffline(offline))
         } else {
             None
         }
@@ -119,19 +119,19 @@ impl Replicator {
 
     fn establish(&mut self, step: &mut Step) {
         let mut regions = RegionSet::new();
-        for at in self.layout.seated().iter() {
+        for at in self.layout.occupied().iter() {
             let marks = self.replicas[at].end_attach();
             if self.membership.isr().has(at) {
                 regions.merge(&marks);
-                self.replicas[at].missed.follow();
+                self.replicas[at].missed.start_tracking();
             }
         }
         regions.retain(|r| self.layout.region_range(r).is_some());
-        if !stands(Mechanism::AttachMarks) {
+        if !enabled(Mechanism::AttachMarks) {
             regions.clear();
         }
         self.phase = Phase::Serving;
-        if self.attach.survived {
+        if self.attach.is_takeover {
             self.inherit_unflushed(&regions);
         }
         step.trace(TraceEvent::Establish {
@@ -139,7 +139,7 @@ impl Replicator {
         });
         self.resume_snapshot(step);
         self.reconcile.begin(regions);
-        self.remember(step);
+        self.save_takeover_state(step);
         step.push(Effect::Attached);
         step.wake_waiting = true;
     }
@@ -159,7 +159,7 @@ impl Replicator {
 
     /// Emits the takeover state if it has changed: the incarnations under which the members hold every acknowledged
     /// write. A member that currently has no session keeps its entry, because it may return with the same incarnation.
-    pub(super) fn remember(&mut self, step: &mut Step) {
+    pub(super) fn save_takeover_state(&mut self, step: &mut Step) {
         if !self.phase.serves() {
             return;
         }
@@ -169,38 +169,38 @@ impl Replicator {
         let entry = |at: Position| {
             let replica = &self.replicas[at];
             let now = replica.incarnation().filter(|_| replica.is_open());
-            let life = now.or_else(|| self.attach.remembered.get(&at).copied());
-            life.map(|life| (at, life))
+            let incarnation = now.or_else(|| self.attach.takeover_state.get(&at).copied());
+            incarnation.map(|incarnation| (at, incarnation))
         };
         let now: BTreeMap<_, _> = trusted.iter().filter_map(entry).collect();
-        if now != self.attach.remembered {
-            self.attach.remembered.clone_from(&now);
-            step.push(Effect::Remember(now));
+        if now != self.attach.takeover_state {
+            self.attach.takeover_state.clone_from(&now);
+            step.push(Effect::SaveTakeoverState(now));
         }
     }
 
     /// Aborts the attach. No IO was served, and nothing is reported to metad.
-    pub(super) fn end_attach(&mut self, why: AttachFault, step: &mut Step) {
+    pub(super) fn fail_attach(&mut self, reason: AttachFault, step: &mut Step) {
         assert_eq!(self.phase, Phase::Attaching);
         self.phase = Phase::Ended;
-        step.push(Effect::AttachFailed(why));
+        step.push(Effect::AttachFailed(reason));
     }
 
     /// Fails the device. No request is acknowledged after this.
-    pub(super) fn fail(&mut self, why: FailReason, step: &mut Step) {
+    pub(super) fn fail(&mut self, reason: FailReason, step: &mut Step) {
         if self.phase == Phase::Attaching {
-            let why = match why {
+            let reason = match reason {
                 FailReason::Fenced => AttachFault::Fenced,
                 FailReason::Membership => AttachFault::Membership,
                 FailReason::DataLost => AttachFault::DataLost,
             };
-            return self.end_attach(why, step);
+            return self.fail_attach(reason, step);
         }
         if matches!(self.phase, Phase::Failed | Phase::Ended) {
             return;
         }
         let before = std::mem::replace(&mut self.phase, Phase::Failed);
-        step.push(Effect::Failed(why));
+        step.push(Effect::Failed(reason));
         self.fail_all_requests(step);
         if before == Phase::Detaching {
             self.end(step);

@@ -11,7 +11,7 @@ enum DetachStage {
     Draining,
     Flushing,
     Flushed,
-    Cleaning,
+    Clearing,
     Closing,
 }
 
@@ -40,12 +40,12 @@ impl Replicator {
     pub(super) fn on_detach(&mut self, step: &mut Step) {
         match self.phase {
             Phase::New | Phase::Failed => self.end(step),
-            Phase::Attaching => self.end_attach(AttachFault::Detached, step),
+            Phase::Attaching => self.fail_attach(AttachFault::Detached, step),
             Phase::Detaching | Phase::Ended => {}
             Phase::Serving => {
                 self.phase = Phase::Detaching;
                 step.wake_waiting = true;
-                self.abort_cleaning(step);
+                self.abort_clearing(step);
                 // Regions that no request waits for keep their write-intent bits. The next attach reconciles them.
             }
         }
@@ -66,37 +66,37 @@ impl Replicator {
         self.phase == Phase::Serving || self.phase == Phase::Detaching && self.detach.is_draining()
     }
 
-    pub(super) fn detach_forward(&mut self, step: &mut Step) {
+    pub(super) fn advance_detach(&mut self, step: &mut Step) {
         if self.phase != Phase::Detaching {
             return;
         }
         match self.detach.stage {
             DetachStage::Draining => {
-                if !self.host_waits() && self.copies.count(CopyFor::Repair) == 0 {
+                if !self.is_host_busy() && self.copies.count(CopyFor::Repair) == 0 {
                     if !self.is_joining() {
-                        self.drop_resilver(step);
+                        self.abort_resilver(step);
                     }
-                    self.drop_catch_up(step);
+                    self.abort_catch_up(step);
                     self.detach.stage = DetachStage::Flushing;
                     self.start_flush(FlushFor::Detach, self.write_set(), false, step);
                 }
             }
             DetachStage::Flushing => {}
             DetachStage::Flushed => {
-                self.detach.stage = DetachStage::Cleaning;
+                self.detach.stage = DetachStage::Clearing;
                 step.wake_waiting = true;
-                if self.may_clean() {
-                    self.clean_marks(step);
+                if self.may_clear_marks() {
+                    self.clear_marks(step);
                 }
             }
-            DetachStage::Cleaning => {
-                if !self.marks.is_cleaning() {
+            DetachStage::Clearing => {
+                if !self.marks.is_clearing() {
                     self.close_all(step);
                 }
             }
             DetachStage::Closing => {
                 let closing = self.detach.closing;
-                self.detach.closing = self.replicas.those(closing, Replica::has_session);
+                self.detach.closing = self.replicas.filter(closing, Replica::has_session);
                 if self.detach.closing.is_empty() {
                     self.end(step);
                 }
@@ -107,7 +107,7 @@ impl Replicator {
     fn close_all(&mut self, step: &mut Step) {
         self.detach.stage = DetachStage::Closing;
         step.wake_waiting = true;
-        self.detach.closing = self.replicas.open(self.layout.seated());
+        self.detach.closing = self.replicas.open(self.layout.occupied());
         let purpose = Purpose::Session(SessionStep::Close);
         let open = self.detach.closing;
         self.replicas.ask(open, purpose, Command::CloseSlice, step);

@@ -2,12 +2,12 @@
 //!
 //! Data never passes through the core. A [`Payload`] only names bytes that the shell holds.
 
-pub use slice::{Fault, SliceFacts, Stamp};
+pub use slice::{Fault, SliceStatus, Stamp};
 
 use super::members::{Members, Position};
 use shardmap::dirty::BlockSet;
 use shardmap::generations::{SnapshotStep, VolumeGenerations};
-use shardmap::grant::Found;
+use shardmap::grant::StoreFindings;
 use shardmap::map::VolumeMap;
 use shardmap::units::{
     BlockRange, Epoch, Generation, Incarnation, Lba, MembershipSeq, Moment, RegionIndex, StoreId,
@@ -26,11 +26,11 @@ pub struct Grant {
     /// on the stores then decide.
     pub verified: bool,
     /// Members that the operator or metad has declared lost. The client does not wait for them.
-    pub given_up: Members,
+    pub declared_lost: Members,
     /// `Some` if the application or device outlived the previous client. Lists the incarnations under which the members
-    /// hold every acknowledged write ([`Effect::Remember`]). A member that is not listed, or has another incarnation,
+    /// hold every acknowledged write ([`Effect::SaveTakeoverState`]). A member that is not listed, or has another incarnation,
     /// may have lost writes.
-    pub survived: Option<BTreeMap<Position, Incarnation>>,
+    pub takeover: Option<BTreeMap<Position, Incarnation>>,
     /// The head and the snapshots, as recorded by metad.
     pub generations: VolumeGenerations,
 }
@@ -74,7 +74,7 @@ impl Payload {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum HostWhat {
+pub enum HostOpKind {
     Read(BlockRange),
     Write {
         range: BlockRange,
@@ -98,7 +98,7 @@ pub enum HostWhat {
 }
 
 pub type Command = slice::Command<Payload, Payload>;
-pub type Answer = slice::Answer<PresentBlocks>;
+pub type Answer = slice::Response<PresentBlocks>;
 
 /// The blocks that were found in a window of regions.
 #[derive(Clone, Debug, PartialEq)]
@@ -126,7 +126,7 @@ pub(super) fn presence_of(range: BlockRange, after: Generation, upto: Generation
         regions: 1 + u32::try_from(regions.count()).expect("few"),
         after,
         upto,
-        shown: true,
+        with_parents: true,
     }
 }
 
@@ -187,7 +187,7 @@ pub enum Event {
     },
     Host {
         op: OpId,
-        what: HostWhat,
+        what: HostOpKind,
     },
     Metad {
         request: RequestId,
@@ -203,7 +203,7 @@ pub enum Event {
         size_blocks: u64,
     },
     /// metad's assignment of stores to replica slots, and the stores that the volume is moving away from.
-    Seats {
+    ReplicaSlots {
         /// The volume map. Its size is ignored.
         map: VolumeMap,
         /// The stores that are to leave the volume.
@@ -252,12 +252,12 @@ pub enum Effect {
         request: RequestId,
         seq: MembershipSeq,
         /// The newest membership version and the generations that were found on the stores.
-        found: Found,
+        found: StoreFindings,
         isr: Members,
     },
-    /// Save the takeover state for [`Grant::survived`] where it survives a restart of the process but not a reboot. An
+    /// Save the takeover state for [`Grant::takeover`] where it survives a restart of the process but not a reboot. An
     /// outdated copy is safe, because it only trusts fewer members.
-    Remember(BTreeMap<Position, Incarnation>),
+    SaveTakeoverState(BTreeMap<Position, Incarnation>),
     /// Arm a timer, replacing an earlier one of the same name.
     Arm {
         timer: Timer,
@@ -304,14 +304,14 @@ pub enum AttachFault {
     StoresNeeded(Members),
     /// Members do not answer and may not be removed ([`super::Config::may_shrink`]).
     #[error("the in-sync stores at positions {0} do not answer, and the attach must wait for them")]
-    MembersAway(Members),
+    MembersOffline(Members),
     /// metad was restored from a backup, and the volume has since gained stores that metad does not know. These are the
     /// known stores that may be in the same shard groups.
     #[error(
         "metad was restored from a backup and does not know the stores that the volume gained since; they may \
          have newer data"
     )]
-    Forgotten(Members),
+    UnknownStores(Members),
     #[error("the membership in metad changed unexpectedly during this attachment")]
     Membership,
     /// A store has a newer membership or newer snapshots than metad.
@@ -469,11 +469,11 @@ pub enum TraceEvent {
     /// Write-intent bits were cleared on all stores. Model: `Stable`.
     Stable,
     /// New writes are tagged with this generation, because every required store has begun it.
-    Begun {
+    HeadBegun {
         head: Generation,
     },
     /// All writes of a snapshot are durable. The stores are now told to complete it.
-    Sealed {
+    SnapshotDurable {
         snapshot: Generation,
     },
     /// An out-of-sync store starts to receive the generations that it lacks.
@@ -487,7 +487,7 @@ pub enum TraceEvent {
         store: StoreId,
     },
     /// A view starts or stops reading from this store.
-    Shows {
+    ViewSource {
         store: StoreId,
         /// Whether the store has the snapshot and answers.
         ready: bool,
@@ -498,14 +498,14 @@ pub enum TraceEvent {
         snapshot: Generation,
     },
     /// A command was sent. Emitted only if [`super::Config::record_commands`] is set.
-    Sent(CommandFacts),
+    Sent(CommandTrace),
     /// A store completed a command on the current session. Emitted only if [`super::Config::record_commands`] is set.
-    Heard(CommandFacts),
+    Answered(CommandTrace),
 }
 
 /// The properties of a command that the TLA+ models describe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct CommandFacts {
+pub struct CommandTrace {
     pub store: StoreId,
     pub what: CommandKind,
     /// The blocks that the command covers, if any.

@@ -2,7 +2,7 @@
 //! most one flush in flight; later requests are batched into the next one.
 
 use super::{Command, FlushFor, HostFault, Members, Position, Purpose, Replicator, Step};
-use shardmap::canary::{Mechanism, stands};
+use shardmap::canary::{Mechanism, enabled};
 use shardmap::dirty::BlockSet;
 use shardmap::units::{BlockRange, Moment, RegionIndex};
 use std::collections::BTreeMap;
@@ -45,7 +45,7 @@ impl ReplicaFlushes {
     }
 
     /// Returns whether a flush sent now would cover any write.
-    pub(super) fn wants_flush(&self) -> bool {
+    pub(super) fn needs_flush(&self) -> bool {
         !self.completed.is_empty()
     }
 
@@ -56,7 +56,7 @@ impl ReplicaFlushes {
     /// Returns whether the store's cache holds no acknowledged write. A flush then skips the store, even if it is
     /// unreachable.
     fn is_idle(&self) -> bool {
-        !self.running && self.next.is_empty() && !self.wants_flush()
+        !self.running && self.next.is_empty() && !self.needs_flush()
     }
 
     fn wait(&mut self, id: FlushId, forced: bool) {
@@ -81,14 +81,14 @@ impl ReplicaFlushes {
         assert!(self.running, "no flush was running");
         self.running = false;
         self.covering.clear();
-        if !stands(Mechanism::FlushCredit) {
+        if !enabled(Mechanism::FlushCredit) {
             self.completed.clear();
         }
         std::mem::take(&mut self.waiters)
     }
 
     /// Handles a running flush whose result is unknown: its blocks count as unflushed again.
-    fn lose(&mut self) {
+    fn abort(&mut self) {
         if std::mem::take(&mut self.running) {
             let covering = std::mem::take(&mut self.covering);
             self.completed.merge(&covering);
@@ -110,7 +110,7 @@ impl ReplicaFlushes {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Ticket {
+struct FlushRequest {
     purpose: FlushFor,
     began: Moment,
     needs: Members,
@@ -120,25 +120,26 @@ struct Ticket {
 /// All outstanding flush requests.
 #[derive(Debug, Default)]
 pub(super) struct Flushes {
-    tickets: BTreeMap<FlushId, Ticket>,
+    requests: BTreeMap<FlushId, FlushRequest>,
     next_id: u64,
 }
 
 impl Flushes {
-    pub(super) fn has_of_host(&self) -> bool {
-        let of_host = |f: &Ticket| matches!(f.purpose, FlushFor::Host(_));
-        self.tickets.values().any(of_host)
+    pub(super) fn has_host_flush(&self) -> bool {
+        let is_host_flush = |f: &FlushRequest| matches!(f.purpose, FlushFor::Host(_));
+        self.requests.values().any(is_host_flush)
     }
 
     /// Cancels all flush requests with this purpose.
     pub(super) fn cancel(&mut self, purpose: FlushFor) {
-        self.tickets.retain(|_, ticket| ticket.purpose != purpose);
+        self.requests
+            .retain(|_, request| request.purpose != purpose);
     }
 
     /// Fails the host's flushes and drops all others, because the device has failed.
     pub(super) fn fail_all(&mut self, step: &mut Step) {
-        for ticket in std::mem::take(&mut self.tickets).into_values() {
-            if let FlushFor::Host(op) = ticket.purpose {
+        for request in std::mem::take(&mut self.requests).into_values() {
+            if let FlushFor::Host(op) = request.purpose {
                 step.complete(op, Err(HostFault::Failed));
             }
         }
@@ -146,12 +147,12 @@ impl Flushes {
 
     /// Handles the end of a session by queueing again the requests that still need this store's answer.
     pub(super) fn restart(&self, at: Position, replica: &mut ReplicaFlushes) {
-        replica.lose();
+        replica.abort();
         replica.forget_waiters();
-        for (id, ticket) in &self.tickets {
+        for (id, request) in &self.requests {
             // A request that already has this store's answer keeps it, because flushed data stays durable.
-            if ticket.needs.has(at) {
-                replica.wait(*id, ticket.forced);
+            if request.needs.has(at) {
+                replica.wait(*id, request.forced);
             }
         }
     }
@@ -171,7 +172,7 @@ impl Replicator {
         self.flushes.next_id += 1;
         let mut needs = Members::EMPTY;
         for at in over.iter() {
-            if !needs.is_empty() && !stands(Mechanism::FlushAll) {
+            if !needs.is_empty() && !enabled(Mechanism::FlushAll) {
                 break;
             }
             let replica = &mut self.replicas[at];
@@ -180,32 +181,32 @@ impl Replicator {
                 replica.flushes.wait(id, forced);
             }
         }
-        let ticket = Ticket {
+        let request = FlushRequest {
             purpose,
             began: step.now,
             needs,
             forced,
         };
-        self.flushes.tickets.insert(id, ticket);
-        needs.iter().for_each(|at| self.forward_flush(at, step));
-        self.check_ticket(id, step);
+        self.flushes.requests.insert(id, request);
+        needs.iter().for_each(|at| self.advance_flush(at, step));
+        self.try_complete_flush(id, step);
     }
 
-    pub(super) fn forward_flushes(&mut self, step: &mut Step) {
-        let all = self.layout.seated().iter();
-        all.for_each(|at| self.forward_flush(at, step));
-        self.check_tickets(step);
+    pub(super) fn advance_flushes(&mut self, step: &mut Step) {
+        let all = self.layout.occupied().iter();
+        all.for_each(|at| self.advance_flush(at, step));
+        self.try_complete_flushes(step);
     }
 
     /// Sends a store's next flush if a request waits for it and no flush is running.
-    fn forward_flush(&mut self, at: Position, step: &mut Step) {
+    fn advance_flush(&mut self, at: Position, step: &mut Step) {
         let replica = &mut self.replicas[at];
         let usable = replica.is_usable();
         let flushes = &mut replica.flushes;
         if flushes.running || flushes.next.is_empty() || !usable {
             return;
         }
-        if flushes.wants_flush() || flushes.forced {
+        if flushes.needs_flush() || flushes.forced {
             flushes.begin();
             self.replicas.send(at, Purpose::Flush, Command::Flush, step);
         } else {
@@ -225,42 +226,43 @@ impl Replicator {
     pub(super) fn on_flushed(&mut self, at: Position, step: &mut Step) {
         let waiters = self.replicas[at].flushes.end();
         self.on_flush_answered(at, waiters, step);
-        self.forward_flush(at, step);
+        self.advance_flush(at, step);
     }
 
     fn on_flush_answered(&mut self, at: Position, waiters: Vec<FlushId>, step: &mut Step) {
         for id in waiters {
-            if let Some(ticket) = self.flushes.tickets.get_mut(&id) {
-                ticket.needs.remove(at);
-                self.check_ticket(id, step);
+            if let Some(request) = self.flushes.requests.get_mut(&id) {
+                request.needs.remove(at);
+                self.try_complete_flush(id, step);
             }
         }
     }
 
-    fn check_tickets(&mut self, step: &mut Step) {
-        let ids: Vec<_> = self.flushes.tickets.keys().copied().collect();
-        ids.into_iter().for_each(|id| self.check_ticket(id, step));
+    fn try_complete_flushes(&mut self, step: &mut Step) {
+        let ids: Vec<_> = self.flushes.requests.keys().copied().collect();
+        ids.into_iter()
+            .for_each(|id| self.try_complete_flush(id, step));
     }
 
     /// Completes a flush once all required stores have answered, none of them is suspect and the members are stamped.
     /// Model: `AckFlush`.
-    fn check_ticket(&mut self, id: FlushId, step: &mut Step) {
-        let Some(ticket) = self.flushes.tickets.get(&id).copied() else {
+    fn try_complete_flush(&mut self, id: FlushId, step: &mut Step) {
+        let Some(request) = self.flushes.requests.get(&id).copied() else {
             return;
         };
         let stamped = self.membership.is_stamped();
-        if !ticket.needs.is_empty() || !self.phase.serves() || !stamped {
+        if !request.needs.is_empty() || !self.phase.serves() || !stamped {
             return;
         }
-        self.flushes.tickets.remove(&id);
-        match ticket.purpose {
+        self.flushes.requests.remove(&id);
+        match request.purpose {
             FlushFor::Host(op) => {
                 step.complete(op, Ok(()));
-                self.after_host_request(ticket.began, step);
+                self.after_host_request(request.began, step);
             }
             FlushFor::Reconcile => self.reconcile.on_flushed(step),
             FlushFor::Resilver => self.on_resilver_flushed(step),
-            FlushFor::Marks => self.on_cleaning_flushed(step),
+            FlushFor::Marks => self.on_clearing_flushed(step),
             FlushFor::Snapshot => self.on_snapshot_flushed(step),
             FlushFor::CatchUp => self.on_catch_up_flushed(step),
             FlushFor::Detach => self.detach.on_flushed(step),
@@ -272,7 +274,7 @@ impl Replicator {
         let flushes = &mut self.replicas[at].flushes;
         assert!(!flushes.running, "position {at}: removed during a flush");
         flushes.forget_waiters();
-        let ids: Vec<_> = self.flushes.tickets.keys().copied().collect();
+        let ids: Vec<_> = self.flushes.requests.keys().copied().collect();
         self.on_flush_answered(at, ids, step);
     }
 }
@@ -294,7 +296,7 @@ mod test {
         flushes.on_written(range(1), false);
         flushes.end();
         assert!(
-            flushes.wants_flush(),
+            flushes.needs_flush(),
             "block 1 was written again while the flush ran"
         );
     }
@@ -304,7 +306,7 @@ mod test {
         let mut flushes = ReplicaFlushes::default();
         flushes.on_written(range(1), false);
         flushes.begin();
-        flushes.lose();
+        flushes.abort();
         assert_eq!(flushes.take_lost().len_blocks(), 1);
     }
 
@@ -313,6 +315,6 @@ mod test {
         let mut flushes = ReplicaFlushes::default();
         flushes.on_written(range(1), false);
         flushes.on_written(range(1), true);
-        assert!(!flushes.wants_flush() && flushes.take_lost().is_empty());
+        assert!(!flushes.needs_flush() && flushes.take_lost().is_empty());
     }
 }

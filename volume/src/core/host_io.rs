@@ -7,11 +7,11 @@ mod write;
 use super::layout::Layout;
 use super::range_lock::Holder;
 use super::{
-    Effect, FlushFor, HostFault, HostWhat, Members, OpId, Payload, Phase, PieceId, Position,
+    Effect, FlushFor, HostFault, HostOpKind, Members, OpId, Payload, Phase, PieceId, Position,
     PresentBlocks, Replicator, Step,
 };
-use crate::limits::{AWAITED_MS, IO_BLOCKS_MAX, PRESENCE_REGIONS, ZERO_BLOCKS_MAX};
-use shardmap::canary::{Mechanism, stands};
+use crate::limits::{IO_BLOCKS_MAX, PRESENCE_REGIONS, RESTORE_TIMEOUT_MS, ZERO_BLOCKS_MAX};
+use shardmap::canary::{Mechanism, enabled};
 use shardmap::dirty::BlockSet;
 use shardmap::units::{BlockRange, Generation, Moment, REGION_BLOCKS, RegionIndex};
 use smallvec::SmallVec;
@@ -49,7 +49,7 @@ struct Piece {
     /// The stores in `failed` that could not read their medium.
     unreadable: Members,
     /// Stores that have not yet restored these blocks from the backup. Other stores are asked first.
-    awaiting: Members,
+    restoring: Members,
     finished: bool,
     /// The piece has failed on every required member, or on one that cannot be removed.
     has_failed: bool,
@@ -58,7 +58,7 @@ struct Piece {
 /// A read, write, discard or write-zeroes of the host.
 #[derive(Debug)]
 struct Request {
-    what: HostWhat,
+    what: HostOpKind,
     range: BlockRange,
     stage: Stage,
     began: Moment,
@@ -74,7 +74,7 @@ struct Request {
 
 impl Request {
     fn is_read(&self) -> bool {
-        matches!(self.what, HostWhat::Read(_) | HostWhat::Changes { .. })
+        matches!(self.what, HostOpKind::Read(_) | HostOpKind::Changes { .. })
     }
 
     fn is_started_write(&self) -> bool {
@@ -119,7 +119,7 @@ impl HostIo {
     }
 
     /// Returns whether a write with a start number up to `start_no` is still outstanding.
-    pub(super) fn writes_since_before(&self, start_no: u64) -> bool {
+    pub(super) fn has_writes_up_to(&self, start_no: u64) -> bool {
         self.started_writes().any(|r| r.start_no <= start_no)
     }
 
@@ -130,12 +130,12 @@ impl HostIo {
 
     /// Returns the ranges of outstanding writes that this store has completed. Failed pieces are excluded, because
     /// their contents are unknown.
-    pub(super) fn taken_by(&self, at: Position) -> impl Iterator<Item = BlockRange> {
+    pub(super) fn completed_on(&self, at: Position) -> impl Iterator<Item = BlockRange> {
         let writes = self.requests.values().filter(|r| !r.is_read());
-        let taken = writes
+        let completed = writes
             .flat_map(|r| &r.pieces)
             .filter(move |p| p.done.has(at) && !p.has_failed);
-        taken.map(|p| p.range)
+        completed.map(|p| p.range)
     }
 
     /// Handles a store that leaves the write set. Calls `missed` for each range of an in-flight write that the store
@@ -162,7 +162,7 @@ impl HostIo {
 
     /// Recomputes the replicas of outstanding requests after a layout change, so that a new store also receives the
     /// in-flight writes once it is in the write set.
-    pub(super) fn deal_again(&mut self, layout: &Layout) {
+    pub(super) fn recompute_replicas(&mut self, layout: &Layout) {
         for piece in self.pieces_mut() {
             let asked = piece.sent.or(piece.done).or(piece.failed);
             piece.replicas = layout.replica_set(piece.range).or(asked);
@@ -170,7 +170,7 @@ impl HostIo {
     }
 
     /// Treats the in-flight writes as completed on a new resilver target. Only a canary calls this, to inject a bug.
-    pub(super) fn pretend_taken(&mut self, target: Position) {
+    pub(super) fn pretend_completed(&mut self, target: Position) {
         let requests = self.requests.values_mut().filter(|r| r.start_no > 0);
         let pieces = requests.flat_map(|r| &mut r.pieces);
         pieces.for_each(|piece| piece.done.insert(target));
@@ -185,7 +185,7 @@ impl HostIo {
                     assert!(piece.sent.count() <= 1, "{id:?} read twice at once");
                 } else {
                     let answered = !piece.finished || piece.sent.is_empty();
-                    assert!(answered || !stands(Mechanism::AckAll), "{id:?}");
+                    assert!(answered || !enabled(Mechanism::AckAll), "{id:?}");
                 }
             }
             let parked = self.parked.contains(id);
@@ -195,18 +195,18 @@ impl HostIo {
 }
 
 impl Replicator {
-    pub(super) fn on_host(&mut self, op: OpId, what: HostWhat, step: &mut Step) {
+    pub(super) fn on_host(&mut self, op: OpId, what: HostOpKind, step: &mut Step) {
         let (range, blocks_max) = match what {
             _ if self.phase == Phase::Failed => return step.complete(op, Err(HostFault::Failed)),
             _ if self.phase != Phase::Serving => {
                 return step.complete(op, Err(HostFault::NotAttached));
             }
-            HostWhat::Flush => {
+            HostOpKind::Flush => {
                 return self.start_flush(FlushFor::Host(op), self.write_set(), false, step);
             }
-            HostWhat::Read(range) | HostWhat::Write { range, .. } => (range, IO_BLOCKS_MAX),
-            HostWhat::Zero { range, .. } => (range, ZERO_BLOCKS_MAX),
-            HostWhat::Changes { from, .. } => {
+            HostOpKind::Read(range) | HostOpKind::Write { range, .. } => (range, IO_BLOCKS_MAX),
+            HostOpKind::Zero { range, .. } => (range, ZERO_BLOCKS_MAX),
+            HostOpKind::Changes { from, .. } => {
                 let Some(window) = self.layout.regions_range(from, PRESENCE_REGIONS) else {
                     return step.complete(op, Err(HostFault::Range));
                 };
@@ -244,7 +244,7 @@ impl Replicator {
             failed: Members::EMPTY,
             full: Members::EMPTY,
             unreadable: Members::EMPTY,
-            awaiting: Members::EMPTY,
+            restoring: Members::EMPTY,
             finished: false,
             has_failed: false,
         };
@@ -259,7 +259,7 @@ impl Replicator {
         if self.reconcile.touches(range) {
             request.stage = Stage::Parked;
             self.host.parked.push_back(id);
-            self.reconcile.hurry(range);
+            self.reconcile.prioritize(range);
             step.wake_waiting = true;
             return;
         }
@@ -279,7 +279,7 @@ impl Replicator {
     /// backup. No command of these requests was sent.
     pub(super) fn fail_parked(&mut self, step: &mut Step) {
         let requests = &self.host.requests;
-        let is_late = |id: &OpId| step.now >= requests[id].began.plus_ms(AWAITED_MS);
+        let is_late = |id: &OpId| step.now >= requests[id].began.plus_ms(RESTORE_TIMEOUT_MS);
         let parked = std::mem::take(&mut self.host.parked).into_iter();
         let (late, parked): (VecDeque<OpId>, _) = parked.partition(is_late);
         self.host.parked = parked;
@@ -292,9 +292,9 @@ impl Replicator {
 
     /// Starts a request that has got its lock.
     pub(super) fn start_request(&mut self, id: OpId, step: &mut Step) {
-        let outside = self.layout.seated().minus(self.write_set());
+        let outside = self.layout.occupied().minus(self.write_set());
         let request = self.host.requests.get_mut(&id).expect("granted");
-        let waits = self.snapshots.is_holding() && stands(Mechanism::GroupHold);
+        let waits = self.snapshots.is_holding() && enabled(Mechanism::GroupHold);
         if waits && !request.is_read() {
             request.stage = Stage::Held; // its generation is not decided yet
             return;
@@ -339,7 +339,7 @@ impl Replicator {
         let (what, generation) = (request.what, request.generation);
         for piece in &mut request.pieces {
             let has_enough = membership.has_enough(piece.replicas, &self.layout);
-            if let HostWhat::Read(_) | HostWhat::Changes { .. } = what {
+            if let HostOpKind::Read(_) | HostOpKind::Changes { .. } = what {
                 if has_enough {
                     let fault = piece.advance_read(what, membership, replicas, step);
                     request.fault = request.fault.or(fault);
@@ -350,7 +350,7 @@ impl Replicator {
             // acknowledgement waits.
             piece.advance_write(what, generation, write_set, replicas, step);
             if has_enough {
-                piece.judge_write(&self.layout, membership, target, replicas, step);
+                piece.evaluate_write(&self.layout, membership, target, replicas, step);
             }
         }
         if request.pieces.iter().all(|p| p.finished) {
@@ -370,7 +370,7 @@ impl Replicator {
         }
         let mut request = self.host.requests.remove(&id).expect("just seen");
         self.lock.release(Holder::Host(id));
-        if let (HostWhat::Changes { from, .. }, None) = (request.what, request.fault) {
+        if let (HostOpKind::Changes { from, .. }, None) = (request.what, request.fault) {
             // The volume is being written, so no later region is known to be empty.
             let next = from.0.checked_add(PRESENCE_REGIONS).map(RegionIndex);
             let found = PresentBlocks {
@@ -386,7 +386,7 @@ impl Replicator {
             step.wake_waiting |= self.marks.waits_for(request.start_no);
             if self.snapshots.draining() == Some(request.generation) {
                 step.wake_waiting = true;
-                self.doubt_catch_up(request.generation);
+                self.invalidate_catch_up(request.generation);
             }
         }
     }
@@ -397,8 +397,8 @@ impl Replicator {
     }
 
     /// Returns whether the host has outstanding requests. Copies slow down for them, and a detach waits for them.
-    pub(super) fn host_waits(&self) -> bool {
-        self.host.len() > 0 || self.flushes.has_of_host()
+    pub(super) fn is_host_busy(&self) -> bool {
+        self.host.len() > 0 || self.flushes.has_host_flush()
     }
 
     /// Passes the latency of a completed host request to the copy throttles, and wakes work that waited for the host.
@@ -408,10 +408,10 @@ impl Replicator {
         let catch_up = self.catch_up.iter_mut().map(|c| &mut c.throttle);
         let mut copies = self.phase == Phase::Detaching;
         for throttle in resilver.chain(catch_up) {
-            step.wake_waiting |= throttle.pace.on_host_done(step.now, took_ns);
+            step.wake_waiting |= throttle.rate.on_host_done(step.now, took_ns);
             copies = true;
         }
-        if copies && !self.host_waits() {
+        if copies && !self.is_host_busy() {
             step.wake_waiting = true; // a detach can continue, and copies can speed up
         }
     }
@@ -422,7 +422,7 @@ impl Replicator {
         requests.for_each(|op| step.complete(op, Err(HostFault::Failed)));
         self.flushes.fail_all(step);
         self.copies.drop_all(step);
-        let all = self.layout.seated().iter();
+        let all = self.layout.occupied().iter();
         all.for_each(|at| self.replicas[at].flushes.forget_waiters());
         self.lock = super::range_lock::RangeLock::default();
         self.resilver = None;

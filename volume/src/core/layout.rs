@@ -1,11 +1,11 @@
 //! The layout of a volume: which store occupies each replica slot, and which stores hold a given block.
 
 use super::event::Command;
-use super::members::{Members, Position, STRIDE_MAX};
+use super::members::{MEMBERS_MAX, Members, Position};
 use crate::limits::PRESENCE_REGIONS;
 use shardmap::dirty::{BlockSet, RegionSet};
-use shardmap::layer::Layer;
 use shardmap::map::VolumeMap;
+use shardmap::replica_set::ReplicaSet;
 use shardmap::units::{
     BlockRange, Blocks, Generation, Lba, REGION_BLOCKS, RegionIndex, ShardIndex, StoreId,
 };
@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(super) struct Layout {
     map: VolumeMap,
     /// The occupied replica slots.
-    seated: Members,
+    occupied: Members,
     /// The occupied replica slots, grouped by the stride of their layer.
     by_stride: Vec<Members>,
     /// The replicas of each shard in one period of the placement pattern, which repeats for the later shards.
@@ -25,37 +25,37 @@ pub(super) struct Layout {
 }
 
 impl Layout {
-    /// Builds the layout of a map. Panics if the map has no store or more than [`STRIDE_MAX`].
+    /// Builds the layout of a map. Panics if the map has no store or more than [`MEMBERS_MAX`].
     pub(super) fn new(map: VolumeMap) -> Self {
-        let (seats, stride) = (map.stores.len(), usize::from(map.shape.stride));
-        assert!((1..=STRIDE_MAX).contains(&seats) && seats >= stride);
+        let (slots, stride) = (map.stores.len(), usize::from(map.shape.stride));
+        assert!((1..=MEMBERS_MAX).contains(&slots) && slots >= stride);
         let mut layout = Self {
             map,
-            seated: Members::EMPTY,
+            occupied: Members::EMPTY,
             by_stride: Vec::new(),
             of_shards: Vec::new(),
             replica_sets: Vec::new(),
         };
-        layout.deal();
+        layout.recompute();
         layout
     }
 
-    fn deal(&mut self) {
-        let seats = self.map.seats();
-        self.seated = seats
-            .map(|(seat, _)| Position::new(usize::from(seat)))
+    fn recompute(&mut self) {
+        let slots = self.map.slots();
+        self.occupied = slots
+            .map(|(slot, _)| Position::new(usize::from(slot)))
             .collect();
         let mut by_stride = BTreeMap::new();
-        for at in self.seated.iter() {
-            let layer = self.map.place_of(seat_of(at)).layer;
-            let same = by_stride.entry(layer.widening());
+        for at in self.occupied.iter() {
+            let layer = self.map.group_of_slot(slot_of(at)).replica_set;
+            let same = by_stride.entry(layer.stride_factor());
             same.or_insert(Members::EMPTY).insert(at);
         }
         self.by_stride = by_stride.into_values().collect();
-        let shards = self.map.round();
+        let shards = self.map.period();
         self.of_shards = shards.map(|s| replicas_of(&self.map, s)).collect();
-        let there = usize::try_from(self.map.shard_count()).unwrap_or(usize::MAX);
-        let mut sets: Vec<_> = self.of_shards.iter().take(there).copied().collect();
+        let shard_count = usize::try_from(self.map.shard_count()).unwrap_or(usize::MAX);
+        let mut sets: Vec<_> = self.of_shards.iter().take(shard_count).copied().collect();
         sets.sort_unstable();
         sets.dedup();
         self.replica_sets = sets;
@@ -66,25 +66,25 @@ impl Layout {
         let larger = size_blocks > self.map.size_blocks;
         if larger {
             self.map.size_blocks = size_blocks;
-            self.deal();
+            self.recompute();
         }
         larger
     }
 
     /// Assigns a store to a free replica slot, or frees the slot if the store is [`NOBODY`](shardmap::map::NOBODY).
-    pub(super) fn seat(&mut self, at: Position, store: StoreId, layer: Layer) {
-        self.map.seat(seat_of(at), store, layer);
-        self.deal();
+    pub(super) fn assign(&mut self, at: Position, store: StoreId, layer: ReplicaSet) {
+        self.map.assign_slot(slot_of(at), store, layer);
+        self.recompute();
     }
 
     /// Sets the desired number of replicas per shard. Zero means the number that the volume was created with.
-    pub(super) fn want(&mut self, replicas: u8) {
-        self.map.wanted = replicas;
+    pub(super) fn set_replica_count(&mut self, replicas: u8) {
+        self.map.desired_replicas = replicas;
     }
 
     /// Returns the occupied replica slots.
-    pub(super) fn seated(&self) -> Members {
-        self.seated
+    pub(super) fn occupied(&self) -> Members {
+        self.occupied
     }
 
     pub(super) fn map(&self) -> &VolumeMap {
@@ -93,29 +93,29 @@ impl Layout {
 
     /// Returns whether two replica slots belong to the same shard group, so that one store replaces the
     /// other.
-    pub(super) fn share_place(&self, one: Position, other: Position) -> bool {
-        self.map.place_of(seat_of(one)) == self.map.place_of(seat_of(other))
+    pub(super) fn same_shard_group(&self, one: Position, other: Position) -> bool {
+        self.map.group_of_slot(slot_of(one)) == self.map.group_of_slot(slot_of(other))
     }
 
     /// Returns the stores that may be in the same shard group as a replica slot that the map does not know. The slot's
     /// layer is unknown, but every stride is a multiple of the first one, so positions are compared by that. Returns
     /// all stores if none matches.
-    pub(super) fn around(&self, unknown: Position) -> Members {
-        let position = |at: Position| seat_of(at) % self.map.shape.stride;
-        let seated = self.seated.iter();
-        let same: Members = seated
+    pub(super) fn candidates_for(&self, unknown: Position) -> Members {
+        let position = |at: Position| slot_of(at) % self.map.shape.stride;
+        let occupied = self.occupied.iter();
+        let same: Members = occupied
             .filter(|at| position(*at) == position(unknown))
             .collect();
-        if same.is_empty() { self.seated } else { same }
+        if same.is_empty() { self.occupied } else { same }
     }
 
     /// Counts the distinct shard groups of these stores, for the stride that has the most. Two stores in one shard
     /// group, or of different strides, may share a failure domain and so do not count separately.
-    pub(super) fn places_taken(&self, by: Members) -> usize {
-        let place = |at| self.map.place_of(seat_of(at));
+    pub(super) fn count_shard_groups(&self, by: Members) -> usize {
+        let group = |at| self.map.group_of_slot(slot_of(at));
         let of_one = self.by_stride.iter().map(|same| by.and(*same).iter());
-        let places = of_one.map(|same| same.map(place).collect::<BTreeSet<_>>().len());
-        places.max().unwrap_or_default()
+        let groups = of_one.map(|same| same.map(group).collect::<BTreeSet<_>>().len());
+        groups.max().unwrap_or_default()
     }
 
     pub(super) fn replica_sets(&self) -> impl Iterator<Item = Members> {
@@ -140,18 +140,18 @@ impl Layout {
     }
 
     /// Returns whether this store has the only replica slot of some shard.
-    pub(super) fn is_alone_somewhere(&self, at: Position) -> bool {
+    pub(super) fn is_only_replica(&self, at: Position) -> bool {
         self.replica_sets().any(|set| set == Members::one(at))
     }
 
     /// Returns the replica set of a shard that contains none of these stores, if there is one.
-    pub(super) fn without_any(&self, of: Members) -> Option<Members> {
+    pub(super) fn uncovered_replica_set(&self, of: Members) -> Option<Members> {
         self.replica_sets().find(|set| set.and(of).is_empty())
     }
 
     /// Counts the replicas of a shard that are known to be in different failure domains. Only replicas of the same
     /// stride count together.
-    pub(super) fn count_apart(&self, replicas: Members) -> u32 {
+    pub(super) fn count_independent(&self, replicas: Members) -> u32 {
         let of_one = self.by_stride.iter();
         let counts = of_one.map(|same| replicas.and(*same).count());
         counts.max().unwrap_or_default()
@@ -196,15 +196,15 @@ impl Layout {
     }
 }
 
-fn seat_of(at: Position) -> u16 {
+fn slot_of(at: Position) -> u16 {
     u16::try_from(at.index()).expect("at most 64 slots")
 }
 
 /// Returns the replica slots that hold a shard.
 pub(super) fn replicas_of(map: &VolumeMap, shard: ShardIndex) -> Members {
-    let seats = map.seats().map(|(seat, _)| seat);
-    let theirs = seats.filter(|seat| map.holds(map.place_of(*seat), shard));
-    theirs.map(|seat| Position::new(seat.into())).collect()
+    let slots = map.slots().map(|(slot, _)| slot);
+    let holding = slots.filter(|slot| map.holds(map.group_of_slot(*slot), shard));
+    holding.map(|slot| Position::new(slot.into())).collect()
 }
 
 /// Consecutive regions of one shard that one presence query covers.
@@ -224,7 +224,7 @@ impl Window {
             regions: self.regions,
             after,
             upto,
-            shown: false,
+            with_parents: false,
         }
     }
 

@@ -2,7 +2,7 @@
 //!
 //! metad commits every change before the client acknowledges a write under the new membership.
 
-mod propose;
+mod degrade;
 mod stamps;
 mod verify;
 
@@ -10,10 +10,10 @@ use super::layout::Layout;
 use super::replicas::Eviction;
 use super::{
     AttachFault, CommandId, Effect, FailReason, Grant, Members, Position, Replicator, RequestId,
-    SliceFacts, Stamp, Step, Timer, TraceEvent, Verdict,
+    SliceStatus, Stamp, Step, Timer, TraceEvent, Verdict,
 };
-use shardmap::canary::{Mechanism, stands};
-use shardmap::grant::Found;
+use shardmap::canary::{Mechanism, enabled};
+use shardmap::grant::StoreFindings;
 use shardmap::units::MembershipSeq;
 
 /// A membership change that was sent to metad and is not answered yet.
@@ -41,10 +41,10 @@ pub(super) struct Membership {
     stamping: Members,
     /// See [`Grant::verified`].
     verified: bool,
-    /// See [`Found::size_blocks`].
+    /// See [`StoreFindings::size_blocks`].
     found_size_blocks: u64,
-    /// See [`Grant::given_up`].
-    given_up: Members,
+    /// See [`Grant::declared_lost`].
+    declared_lost: Members,
     /// The members whose failure was detected, and the first command sent after that. Answers to earlier commands do
     /// not prove that the remaining members are alive (rule D2).
     failed: Members,
@@ -61,7 +61,7 @@ impl Membership {
             seq: grant.seq,
             isr: grant.isr,
             verified: grant.verified,
-            given_up: grant.given_up,
+            declared_lost: grant.declared_lost,
             ..Self::default()
         }
     }
@@ -83,7 +83,7 @@ impl Membership {
     /// Returns ISR ∪ pending: the stores that must answer before a write is acknowledged.
     pub(super) fn ack_set(&self) -> Members {
         match self.pending() {
-            Some(pending) if stands(Mechanism::Witness) => self.isr.or(pending),
+            Some(pending) if enabled(Mechanism::DegradeBeforeAck) => self.isr.or(pending),
             Some(pending) => pending,
             None => self.isr,
         }
@@ -95,7 +95,7 @@ impl Membership {
     }
 
     /// Sets the minimum number of in-sync replicas per shard. Zero leaves it unchanged.
-    pub(super) fn hold_below(&mut self, min_in_sync: u8) {
+    pub(super) fn set_min_in_sync(&mut self, min_in_sync: u8) {
         if min_in_sync > 0 {
             self.min_in_sync = min_in_sync.into();
         }
@@ -103,18 +103,18 @@ impl Membership {
 
     /// Returns whether the shard has the required minimum of in-sync replicas.
     pub(super) fn has_enough(&self, replicas: Members, layout: &Layout) -> bool {
-        layout.count_apart(replicas.and(self.read_set())) >= self.min_in_sync
+        layout.count_independent(replicas.and(self.read_set())) >= self.min_in_sync
     }
 
     /// Returns whether the store may be a member. Until the membership is verified, any store may turn out to be one.
-    pub(super) fn may_have(&self, at: Position) -> bool {
+    pub(super) fn may_be_member(&self, at: Position) -> bool {
         self.ack_set().has(at) || !self.verified
     }
 
     /// Returns whether the store was declared lost. The client does not wait for such a store, even if no host uses the
     /// volume.
-    pub(super) fn is_given_up(&self, at: Position) -> bool {
-        self.given_up.has(at)
+    pub(super) fn is_declared_lost(&self, at: Position) -> bool {
+        self.declared_lost.has(at)
     }
 
     pub(super) fn is_verified(&self) -> bool {
@@ -145,9 +145,9 @@ impl Membership {
     }
 
     /// Records the stamp that a store has reported.
-    pub(super) fn note_stamp(&mut self, at: Position, facts: &SliceFacts) {
+    pub(super) fn note_stamp(&mut self, at: Position, status: &SliceStatus) {
         self.stamped.remove(at);
-        if facts.stamp_seq == self.seq && facts.stamp_isr == self.isr {
+        if status.stamp_seq == self.seq && status.stamp_isr == self.isr {
             self.stamped.insert(at);
         }
     }
@@ -188,7 +188,7 @@ impl Membership {
 
     /// Returns whether `isr` can be the result of one of this client's requests. metad may have recorded any of several
     /// requests on one version, and no other client can change the set under this epoch.
-    fn was_asked_for(&self, pending: Pending, isr: Members) -> bool {
+    fn was_requested(&self, pending: Pending, isr: Members) -> bool {
         let superseded = pending.both != pending.isr;
         let smaller = isr != self.isr && isr.covers(pending.both) && self.isr.covers(isr);
         isr == pending.isr || superseded && !isr.is_empty() && smaller
@@ -208,7 +208,7 @@ impl Replicator {
     pub(super) fn ask_metad(&mut self, isr: Members, step: &mut Step) {
         assert_ne!(isr, self.membership.isr);
         self.membership.ask(isr, None);
-        self.abort_cleaning(step);
+        self.abort_clearing(step);
         self.repeat_request(step);
         step.wake_waiting = true;
     }
@@ -223,7 +223,7 @@ impl Replicator {
             Some(found) => Effect::AskVerify {
                 request,
                 seq,
-                found: Found {
+                found: StoreFindings {
                     seq: found,
                     generations: self.snapshots.found().clone(),
                     size_blocks: self.membership.found_size_blocks,
@@ -260,13 +260,13 @@ impl Replicator {
             // volume.
             Verdict::Committed { .. } | Verdict::Unknown if membership.found_size_blocks > 0 => {
                 let grown = AttachFault::Grown(membership.found_size_blocks);
-                self.end_attach(grown, step);
+                self.fail_attach(grown, step);
             }
             Verdict::Committed { seq, isr } if pending.found.is_some() => {
                 self.on_verified(seq, isr, step);
             }
             Verdict::Committed { seq, isr } | Verdict::Stale { seq, isr }
-                if pending.found.is_none() && membership.was_asked_for(pending, isr) =>
+                if pending.found.is_none() && membership.was_requested(pending, isr) =>
             {
                 self.learn(seq, isr, step);
             }
@@ -292,7 +292,9 @@ impl Replicator {
     /// Applies a change that metad has recorded. Model: `Learn`.
     fn learn(&mut self, seq: MembershipSeq, isr: Members, step: &mut Step) {
         let before = self.membership.isr;
-        assert!(!isr.is_empty() && self.layout.seated().covers(isr) && seq >= self.membership.seq);
+        assert!(
+            !isr.is_empty() && self.layout.occupied().covers(isr) && seq >= self.membership.seq
+        );
         self.membership.record(seq, isr);
         step.wake_waiting = true;
         step.trace(TraceEvent::Learn { seq, isr });
@@ -313,10 +315,10 @@ impl Replicator {
         self.note_unreconciled(at);
         let flapping = self.replicas.is_flapping(at, step.now);
         let replica = &mut self.replicas[at];
-        replica.forgive();
+        replica.reset_eviction();
         replica.note_result(!flapping);
         if slow {
-            self.replicas.keep_out(at, step.now);
+            self.replicas.delay_return(at, step.now);
         }
         self.replicas.retry_later(at, step.now);
     }

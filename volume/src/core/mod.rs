@@ -14,7 +14,7 @@
 //! Good places to start reading:
 //!
 //! * `close_session` in `replicas/sessions.rs` handles in-flight requests when a session is lost.
-//! * `try_ack` in `host_io.rs` and `check_ticket` in `flush.rs` acknowledge writes and flushes.
+//! * `try_ack` in `host_io.rs` and `try_complete_flush` in `flush.rs` acknowledge writes and flushes.
 //! * `join` in `repair/resilver.rs` adds a store to the in-sync set.
 //! * `propose` in `membership/degrade.rs` removes one.
 
@@ -27,26 +27,26 @@ mod empty_ranges;
 mod flush;
 mod host_io;
 mod layout;
-mod marks;
 mod membership;
-mod missed;
+mod missed_blocks;
 mod purpose;
 mod range_lock;
 mod repair;
+mod replica_slots;
 mod replicas;
 mod replicator;
-mod seats;
 mod snapshots;
 mod step;
 mod view;
+mod write_intent;
 
 pub use config::Config;
 pub use event::{
-    Answer, AttachFault, Command, CommandFacts, CommandId, CommandKind, CopyId, Effect, Event,
-    FailReason, Fault, Grant, HostFault, HostWhat, OpId, Payload, PresentBlocks, Progress,
-    RequestId, Resilvered, SliceFacts, Stamp, StoreState, Timer, TraceEvent, Verdict,
+    Answer, AttachFault, Command, CommandId, CommandKind, CommandTrace, CopyId, Effect, Event,
+    FailReason, Fault, Grant, HostFault, HostOpKind, OpId, Payload, PresentBlocks, Progress,
+    RequestId, Resilvered, SliceStatus, Stamp, StoreState, Timer, TraceEvent, Verdict,
 };
-pub use slice::members::{self, Members, Position, STRIDE_MAX};
+pub use slice::members::{self, MEMBERS_MAX, Members, Position};
 pub use step::Outbox;
 pub use view::View;
 
@@ -80,7 +80,7 @@ pub struct Replicator {
     /// The size and shards of the volume, and the store in each replica slot.
     layout: layout::Layout,
     /// The stores that are joining or leaving the volume.
-    seats: seats::Seats,
+    replica_slots: replica_slots::ReplicaSlots,
     /// The state of each store: its session, its commands in flight, whether it is trusted, and the blocks it has
     /// missed.
     replicas: replicas::Replicas,
@@ -95,7 +95,7 @@ pub struct Replicator {
     /// The head, the snapshots, and the snapshot in progress.
     snapshots: snapshots::Snapshots,
     /// Which regions have write-intent bits, and when these are cleared.
-    marks: marks::Marks,
+    marks: write_intent::Marks,
     /// Copies between replicas, for reconciliation, resilver, snapshot catch-up and read repair.
     copies: repair::Copies,
     /// Regions that may differ after a crash.
@@ -103,7 +103,7 @@ pub struct Replicator {
     /// The resilver in progress. Before it starts, `catch_up` copies the snapshots that the store lacks.
     resilver: Option<repair::resilver::Resilver>,
     catch_up: Option<repair::catch_up::CatchUp>,
-    kept: repair::kept::Kept,
+    digest_check: repair::resume::DigestCheck,
 }
 
 #[cfg(test)]

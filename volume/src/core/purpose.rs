@@ -14,7 +14,7 @@ pub(super) enum Purpose {
     CopyWrite(CopyId, CopyFor),
     Hash(RegionIndex, Generation),
     /// A digest for comparing data that a target already has. Holds the number of the comparison.
-    Kept(u64),
+    DigestCheck(u64),
     Resilver(ResilverStep),
     CatchUp(CatchUpStep),
     /// Begins the new head on a member, for a snapshot.
@@ -35,7 +35,7 @@ pub(super) struct PieceId {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SessionStep {
     Open,
-    Facts,
+    Status,
     Generations,
     Marks,
     /// Checks that the store is alive.
@@ -113,7 +113,7 @@ impl Purpose {
             | Self::CopyRead(..)
             | Self::CopyWrite(..)
             | Self::Hash(..)
-            | Self::Kept(..)
+            | Self::DigestCheck(..)
             | Self::Resilver(_)
             | Self::CatchUp(_)
             | Self::Begin(_)

@@ -3,7 +3,7 @@
 //! Conflicting locks are granted in order of arrival, so no request starves. Two locks conflict if they share a block
 //! and at least one is exclusive. Ranges are not rounded up, so adjacent requests do not wait for each other.
 
-use shardmap::canary::{Mechanism, stands};
+use shardmap::canary::{Mechanism, enabled};
 use shardmap::units::{BlockRange, RegionIndex};
 
 use super::event::{CopyId, OpId};
@@ -28,7 +28,7 @@ struct Entry {
 
 impl Entry {
     fn conflicts(&self, range: BlockRange, exclusive: bool) -> bool {
-        (self.exclusive || exclusive) && self.range.overlaps(range) && stands(Mechanism::RangeLock)
+        (self.exclusive || exclusive) && self.range.overlaps(range) && enabled(Mechanism::RangeLock)
     }
 }
 
@@ -66,7 +66,7 @@ impl RangeLock {
     /// goes ahead of all waiters, but is refused while an overlapping write is in flight. A copy must not queue,
     /// because the request ahead of it may itself be waiting for the resilver to finish.
     pub(super) fn try_ahead(&mut self, holder: Holder, range: BlockRange) -> bool {
-        if !stands(Mechanism::CopyLock) {
+        if !enabled(Mechanism::CopyLock) {
             return true; // no lock is taken
         }
         let busy = |e: &Entry| e.behind == 0 && e.conflicts(range, false);
@@ -92,7 +92,7 @@ impl RangeLock {
 
     pub(super) fn release(&mut self, holder: Holder) {
         let at = self.entries.iter().position(|e| e.holder == holder);
-        if at.is_none() && !stands(Mechanism::CopyLock) {
+        if at.is_none() && !enabled(Mechanism::CopyLock) {
             return;
         }
         let at = at.expect("a holder releases what it acquired");
@@ -176,7 +176,7 @@ mod test {
     }
 
     #[test]
-    fn a_copy_passes_who_waits_and_not_a_write_under_way() {
+    fn a_copy_overtakes_waiters_but_not_an_in_flight_write() {
         let copy = |id| Holder::Copy(CopyId(id));
         let mut lock = RangeLock::default();
         assert!(lock.acquire(host(1), range(0, 4), true));

@@ -11,21 +11,21 @@
 //! store covers it.
 
 pub(super) mod catch_up;
-pub(super) mod kept;
-mod pace;
+mod corrupt_blocks;
 mod progress;
-mod read_repair;
 pub(super) mod reconcile;
 pub(super) mod resilver;
+pub(super) mod resume;
+mod throttle;
 
 use super::range_lock::Holder;
 use super::{
     Command, CopyFor, CopyId, Effect, Fault, Members, Payload, Position, Purpose, Replicator, Step,
     TraceEvent,
 };
-use pace::Throttle;
 use shardmap::units::{BlockRange, Blocks, Generation, Moment};
 use std::collections::BTreeMap;
+use throttle::Throttle;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum CopyStage {
@@ -77,32 +77,32 @@ pub(super) struct Copies {
     all: BTreeMap<CopyId, Copy>,
     next_id: u64,
     /// A progress counter: the copies completed, plus the windows scanned or compared.
-    moves: u64,
+    steps: u64,
     /// The number of resilver or catch-up attempts that were aborted since the last lasting progress.
-    vain_attempts: u32,
+    failed_attempts: u32,
 }
 
 impl Copies {
-    pub(super) const fn moves(&self) -> u64 {
-        self.moves
+    pub(super) const fn steps(&self) -> u64 {
+        self.steps
     }
 
-    pub(super) const fn vain_attempts(&self) -> u32 {
-        self.vain_attempts
+    pub(super) const fn failed_attempts(&self) -> u32 {
+        self.failed_attempts
     }
 
-    fn note_vain_attempt(&mut self) {
-        self.vain_attempts = self.vain_attempts.saturating_add(1);
+    fn note_failed_attempt(&mut self) {
+        self.failed_attempts = self.failed_attempts.saturating_add(1);
     }
 
     /// Records lasting progress, which resets the count of failed attempts.
     pub(super) fn note_success(&mut self) {
-        self.vain_attempts = 0;
+        self.failed_attempts = 0;
     }
 
     /// Records that a window was scanned or compared.
     pub(super) fn note_window(&mut self) {
-        self.moves += 1;
+        self.steps += 1;
     }
 
     fn ids(&self, which: impl Fn(&Copy) -> bool) -> Vec<CopyId> {
@@ -130,7 +130,7 @@ impl Copies {
     }
 
     /// Returns whether the command belongs to a copy that has already ended.
-    pub(super) fn gave_up(&self, purpose: Purpose) -> bool {
+    pub(super) fn has_ended(&self, purpose: Purpose) -> bool {
         matches!(purpose, Purpose::CopyRead(id, _) | Purpose::CopyWrite(id, _) if !self.all.contains_key(&id))
     }
 
@@ -216,7 +216,7 @@ impl Replicator {
         let Some(run) = run.filter(|run| run.start() < range.end()) else {
             return self.end_copy(id, step);
         };
-        copy.range = cut(run, range);
+        copy.range = clip(run, range);
         self.advance_copy(id, step);
     }
 
@@ -285,7 +285,7 @@ impl Replicator {
                     fua,
                     generation,
                 },
-                Content::Lost => Command::Lose(range.start(), generation),
+                Content::Lost => Command::MarkLost(range.start(), generation),
             };
             let purpose = Purpose::CopyWrite(id, copy.purpose);
             self.replicas.send(at, purpose, what, step);
@@ -304,7 +304,7 @@ impl Replicator {
     }
 
     fn copy_done(&mut self, id: CopyId, step: &mut Step) {
-        self.copies.moves += 1;
+        self.copies.steps += 1;
         let copy = &self.copies.all[&id];
         let (range, done) = (copy.range, copy.done);
         if copy.content == Content::Lost {
@@ -354,7 +354,7 @@ impl Replicator {
         if fault == Fault::Lost {
             copy.lost.insert(at);
         } else if copy.purpose == CopyFor::Reconcile {
-            self.reconcile.distrust(at);
+            self.reconcile.exclude_source(at);
             return self.abandon_copy(id, step);
         }
         copy.stage = CopyStage::Sourcing;
@@ -368,21 +368,21 @@ impl Replicator {
         let members = copy.replicas.and(self.membership.ack_set());
         let all_lost = !members.is_empty() && copy.lost.covers(members);
         let readable = copy.replicas.and(self.membership.read_set());
-        let nobody = !copy.tried.is_empty() && copy.tried.covers(readable);
+        let all_failed = !copy.tried.is_empty() && copy.tried.covers(readable);
         match copy.purpose {
             CopyFor::Repair => self.end_copy(id, step),
             CopyFor::Resilver | CopyFor::CatchUp | CopyFor::Reconcile if all_lost => {
-                self.copy_less(id, step);
+                self.bisect_copy(id, step);
             }
-            CopyFor::Resilver if nobody => self.drop_resilver(step),
-            CopyFor::CatchUp if nobody => self.drop_catch_up(step),
+            CopyFor::Resilver if all_failed => self.abort_resilver(step),
+            CopyFor::CatchUp if all_failed => self.abort_catch_up(step),
             CopyFor::Resilver | CopyFor::CatchUp | CopyFor::Reconcile => {}
         }
     }
 
     /// Halves a copy in which every member has lost a block, to find that block by bisection. The other half is copied
     /// later. Once a single block is left, the targets record it as lost too.
-    fn copy_less(&mut self, id: CopyId, step: &mut Step) {
+    fn bisect_copy(&mut self, id: CopyId, step: &mut Step) {
         let copy = self.copies.all.get_mut(&id).expect("just seen");
         let range = copy.range;
         let half = Blocks(range.blocks().0 / 2);
@@ -392,7 +392,7 @@ impl Replicator {
             if copy.purpose == CopyFor::Reconcile {
                 let rest = Blocks(range.blocks().0 - half.blocks().0);
                 let rest = BlockRange::new(half.end(), rest).expect("the larger half");
-                self.reconcile.put_back(rest, copy.targets);
+                self.reconcile.requeue(rest, copy.targets);
             }
         } else {
             copy.stage = CopyStage::Writing;
@@ -433,7 +433,7 @@ impl Replicator {
 }
 
 /// Returns the part of `run` that lies inside `range`.
-fn cut(run: BlockRange, range: BlockRange) -> BlockRange {
+fn clip(run: BlockRange, range: BlockRange) -> BlockRange {
     let blocks = run.end().0.min(range.end().0) - run.start().0;
     let blocks = u32::try_from(blocks).expect("inside a copy");
     BlockRange::new(run.start(), Blocks(blocks)).expect("starts inside")

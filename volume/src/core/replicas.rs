@@ -1,18 +1,18 @@
 //! The client's state for each replica: what it knows about the store, its session there, and the commands in flight.
 
 mod sessions;
-mod slow;
+mod slow_members;
 
 use super::config::Config;
 use super::event::{
-    Command, CommandFacts, CommandId, CommandKind, Effect, SliceFacts, Stamp, TraceEvent,
+    Command, CommandId, CommandKind, CommandTrace, Effect, SliceStatus, Stamp, TraceEvent,
 };
 use super::flush::ReplicaFlushes;
 use super::members::{Members, Position};
-use super::missed::Missed;
+use super::missed_blocks::Missed;
 use super::purpose::{Purpose, SessionStep};
 use super::step::Step;
-use shardmap::canary::{Mechanism, stands};
+use shardmap::canary::{Mechanism, enabled};
 use shardmap::dirty::RegionSet;
 use shardmap::generations::VolumeGenerations;
 use shardmap::units::{
@@ -51,7 +51,7 @@ pub(super) enum Eviction {
     /// It failed a write that other members completed, or lost writes that it had acknowledged.
     Diverged,
     /// The volume is moving away from it and has enough other replicas.
-    Spared,
+    Leaving,
 }
 
 #[derive(Debug, Default)]
@@ -70,7 +70,7 @@ pub(super) struct Replica {
     pinged: Option<CommandId>,
     /// The store's incarnation in the last session.
     incarnation: Option<Incarnation>,
-    facts: SliceFacts,
+    status: SliceStatus,
     /// The store's head and snapshots: those that it reported, updated by later commands. All of this is durable on the
     /// store.
     pub(super) generations: VolumeGenerations,
@@ -129,36 +129,36 @@ impl Replica {
     }
 
     /// Returns the status that the slice reported, updated by later commands.
-    pub(super) fn facts(&self) -> &SliceFacts {
-        &self.facts
+    pub(super) fn status(&self) -> &SliceStatus {
+        &self.status
     }
 
     /// Returns whether no write-intent bits record what the store lacks. That is so if its slice is blank, or if it has
     /// not been a member since metad was restored. In the second case it may have left the volume in the lost history,
     /// after which no bits were kept for it (rule T11). `now` is the current membership version.
-    pub(super) fn is_unaccounted(&self, now: MembershipSeq) -> bool {
-        self.facts.incomplete || self.was_lost_sight_of(now)
+    pub(super) fn is_untracked(&self, now: MembershipSeq) -> bool {
+        self.status.incomplete || self.predates_restore(now)
     }
 
     /// Returns whether the store still has its data, but has not been a member since metad was restored.
-    pub(super) fn was_lost_sight_of(&self, now: MembershipSeq) -> bool {
-        !self.facts.incomplete && self.facts.stamp_seq.lineage() < now.lineage()
+    pub(super) fn predates_restore(&self, now: MembershipSeq) -> bool {
+        !self.status.incomplete && self.status.stamp_seq.lineage() < now.lineage()
     }
 
     /// Returns whether the store needs every block that any replica holds, and the scan for those blocks has not
     /// finished.
     pub(super) fn is_blank(&self, now: MembershipSeq) -> bool {
-        self.is_unaccounted(now) && self.missed.planned_for != self.incarnation
+        self.is_untracked(now) && self.missed.planned_for != self.incarnation
     }
 
     /// Records the stamp that the store is given.
     pub(super) fn stamp_with(&mut self, stamp: Stamp) {
-        self.facts.stamp_seq = stamp.seq;
-        self.facts.stamp_isr = stamp.isr;
+        self.status.stamp_seq = stamp.seq;
+        self.status.stamp_isr = stamp.isr;
     }
 
     pub(super) fn complete(&mut self) {
-        self.facts.incomplete = false;
+        self.status.incomplete = false;
     }
 
     pub(super) fn eviction(&self) -> Option<Eviction> {
@@ -166,8 +166,8 @@ impl Replica {
     }
 
     /// Schedules the store for removal. An earlier reason is kept.
-    pub(super) fn evict(&mut self, why: Eviction) {
-        self.eviction.get_or_insert(why);
+    pub(super) fn evict(&mut self, reason: Eviction) {
+        self.eviction.get_or_insert(reason);
     }
 
     /// Schedules the store for removal, because it failed a write that others completed. Returns true if that reason is
@@ -177,23 +177,23 @@ impl Replica {
     }
 
     /// Cancels the removal of a leaving store, because the volume needs it again.
-    pub(super) fn need_again(&mut self) {
-        self.eviction = self.eviction.filter(|why| *why != Eviction::Spared);
+    pub(super) fn cancel_leaving(&mut self) {
+        self.eviction = self.eviction.filter(|reason| *reason != Eviction::Leaving);
     }
 
     /// Marks the store as suspect and schedules it for removal, because its data is wrong.
-    pub(super) fn distrust(&mut self) {
+    pub(super) fn mark_suspect(&mut self) {
         (self.suspect, self.eviction) = (true, Some(Eviction::Diverged));
     }
 
     /// Cancels the store's removal unless it is suspect. The write that it failed has failed as a whole, so it is not
     /// behind.
-    pub(super) fn keep(&mut self) {
+    pub(super) fn cancel_eviction(&mut self) {
         self.eviction = self.eviction.filter(|_| self.suspect);
     }
 
     /// Clears the suspicion and the eviction of a store that is no longer a member.
-    pub(super) fn forgive(&mut self) {
+    pub(super) fn reset_eviction(&mut self) {
         (self.suspect, self.eviction) = (false, None);
     }
 
@@ -229,9 +229,9 @@ pub(super) struct Outstanding {
     pub(super) purpose: Purpose,
     /// A copy of the command, to send again if the store must first restore the answer from a backup and no other store
     /// can answer instead.
-    pub(super) again: Option<Box<Command>>,
+    pub(super) retry: Option<Box<Command>>,
     /// The command's trace record for the TLA+ models, if commands are recorded.
-    pub(super) facts: Option<Box<CommandFacts>>,
+    pub(super) trace: Option<Box<CommandTrace>>,
 }
 
 #[derive(Debug)]
@@ -272,31 +272,31 @@ impl Replicas {
     }
 
     /// Resets the state of a replica slot for a new store.
-    pub(super) fn seat(&mut self, at: Position, store: StoreId) {
-        let seats = self.replicas.len().max(at.index() + 1);
-        self.replicas.resize_with(seats, Replica::default);
+    pub(super) fn assign(&mut self, at: Position, store: StoreId) {
+        let slots = self.replicas.len().max(at.index() + 1);
+        self.replicas.resize_with(slots, Replica::default);
         self[at] = Replica::new(store);
     }
 
     /// Returns the stores in `among` that satisfy the predicate.
-    pub(super) fn those(&self, among: Members, is_so: impl Fn(&Replica) -> bool) -> Members {
-        among.iter().filter(|at| is_so(&self[*at])).collect()
+    pub(super) fn filter(&self, among: Members, matches: impl Fn(&Replica) -> bool) -> Members {
+        among.iter().filter(|at| matches(&self[*at])).collect()
     }
 
     pub(super) fn open(&self, among: Members) -> Members {
-        self.those(among, Replica::is_open)
+        self.filter(among, Replica::is_open)
     }
 
     pub(super) fn usable(&self, among: Members) -> Members {
-        self.those(among, Replica::is_usable)
+        self.filter(among, Replica::is_usable)
     }
 
     pub(super) fn suspects(&self, among: Members) -> Members {
-        self.those(among, Replica::is_suspect)
+        self.filter(among, Replica::is_suspect)
     }
 
     pub(super) fn evicted(&self, among: Members) -> Members {
-        self.those(among, |replica| replica.eviction.is_some())
+        self.filter(among, |replica| replica.eviction.is_some())
     }
 
     /// Sends the same command to several stores.
@@ -321,15 +321,15 @@ impl Replicas {
             session_no: replica.session_no,
             sent_at: step.now,
             purpose,
-            again: matches!(what, Command::ReadPresence { .. }).then(|| Box::new(what.clone())),
-            facts: None,
+            retry: matches!(what, Command::ReadPresence { .. }).then(|| Box::new(what.clone())),
+            trace: None,
         };
         let store = replica.store;
         if self.config.record_commands
-            && let Some(facts) = facts_of(store, purpose, &what)
+            && let Some(trace) = trace_of(store, purpose, &what)
         {
-            step.trace(TraceEvent::Sent(facts));
-            sent.facts = Some(Box::new(facts));
+            step.trace(TraceEvent::Sent(trace));
+            sent.trace = Some(Box::new(trace));
         }
         assert!(self.commands.insert(command, sent).is_none());
         step.push(Effect::Send { command, to, what });
@@ -338,17 +338,18 @@ impl Replicas {
 
     /// Returns the usable stores in `among` that have answered command `since` or a later one.
     pub(super) fn responded(&self, among: Members, since: CommandId) -> Members {
-        let responded = |r: &Replica| r.answered >= Some(since) || !stands(Mechanism::Hear);
-        self.those(among, |replica| replica.is_usable() && responded(replica))
+        let responded =
+            |r: &Replica| r.answered >= Some(since) || !enabled(Mechanism::ProbeBeforeRemove);
+        self.filter(among, |replica| replica.is_usable() && responded(replica))
     }
 
     /// Pings the usable stores that have neither answered nor been pinged since command `since`.
     pub(super) fn ping(&mut self, among: Members, since: CommandId, step: &mut Step) {
         for at in self.usable(among).iter() {
-            let question = self.next_command();
+            let ping_id = self.next_command();
             let replica = &mut self[at];
             if replica.answered < Some(since) && replica.pinged < Some(since) {
-                replica.pinged = Some(question);
+                replica.pinged = Some(ping_id);
                 let purpose = Purpose::Session(SessionStep::Ping);
                 self.send(at, purpose, Command::SliceState, step);
             }
@@ -407,8 +408,8 @@ impl Replicas {
         replica.retry_at = replica.retry_at.max(now.plus_ms(pause_ms));
     }
 
-    pub(super) fn check(&self, seated: Members) {
-        for at in seated.iter() {
+    pub(super) fn check(&self, occupied: Members) {
+        for at in occupied.iter() {
             let replica = &self[at];
             let commands = || self.commands.values().filter(|c| c.to == at);
             assert_eq!(
@@ -427,18 +428,18 @@ impl Replicas {
 }
 
 /// Returns the trace record of a command, if the TLA+ models describe it.
-pub(super) fn facts_of(
+pub(super) fn trace_of(
     store: StoreId,
     purpose: Purpose,
     command: &Command,
-) -> Option<CommandFacts> {
+) -> Option<CommandTrace> {
     let what = purpose.kind()?;
     let range = if let Command::Read { range, .. }
     | Command::Write { range, .. }
     | Command::Zero { range, .. } = command
     {
         Some(*range)
-    } else if let Command::Lose(lba, _) = command {
+    } else if let Command::MarkLost(lba, _) = command {
         BlockRange::new(*lba, Blocks(1))
     } else if let Command::ReadPresence { from, regions, .. } = command {
         let start = u64::from(from.0) * u64::from(REGION_BLOCKS);
@@ -455,7 +456,7 @@ pub(super) fn facts_of(
     } else {
         None
     };
-    Some(CommandFacts {
+    Some(CommandTrace {
         store,
         what,
         range,

@@ -2,14 +2,15 @@
 //! waiting work is retried.
 
 use super::range_lock::{Holder, RangeLock};
-use super::repair::kept::Kept;
+use super::repair::resume::DigestCheck;
 use super::replicas::{Outstanding, Replicas};
 use super::{
     Answer, CatchUpStep, CommandId, Config, CopyFor, Event, Fault, Grant, Members, Outbox, Phase,
     Position, Purpose, Replicator, ResilverStep, SessionStep, Step, StoreState, Timer, TraceEvent,
-    attach, detach, flush, host_io, layout, marks, membership, repair, seats, snapshots,
+    attach, detach, flush, host_io, layout, membership, repair, replica_slots, snapshots,
+    write_intent,
 };
-use shardmap::canary::{Mechanism, stands};
+use shardmap::canary::{Mechanism, enabled};
 use shardmap::generations::VolumeGenerations;
 use shardmap::units::{Incarnation, MembershipSeq, Moment};
 
@@ -36,13 +37,13 @@ impl Replicator {
         let membership = membership::Membership::new(&grant, config.min_in_sync);
         let mut replicas = Replicas::new(&grant.map.stores, config);
         let layout = layout::Layout::new(grant.map);
-        let (all, isr) = (layout.seated(), grant.isr);
+        let (all, isr) = (layout.occupied(), grant.isr);
         assert!(!isr.is_empty() && all.covers(isr), "in-sync set {isr}");
-        if let Some(survived) = &grant.survived
-            && stands(Mechanism::Remembered)
+        if let Some(takeover) = &grant.takeover
+            && enabled(Mechanism::TakeoverIncarnations)
         {
             for at in all.iter() {
-                replicas[at].inherit(survived.get(&at).copied());
+                replicas[at].inherit(takeover.get(&at).copied());
             }
         }
         Self {
@@ -51,21 +52,21 @@ impl Replicator {
             phase: Phase::New,
             now: Moment::default(),
             layout,
-            seats: seats::Seats::default(),
+            replica_slots: replica_slots::ReplicaSlots::default(),
             replicas,
             membership,
-            attach: attach::Attach::new(grant.survived.is_some()),
+            attach: attach::Attach::new(grant.takeover.is_some()),
             detach: detach::Detach::default(),
             host: host_io::HostIo::default(),
             lock: RangeLock::default(),
             flushes: flush::Flushes::default(),
             snapshots: snapshots::Snapshots::new(grant.generations),
-            marks: marks::Marks::new(config.stable_period_ms),
+            marks: write_intent::Marks::new(config.stable_period_ms),
             copies: repair::Copies::default(),
             reconcile: repair::reconcile::Reconcile::default(),
             resilver: None,
             catch_up: None,
-            kept: Kept::default(),
+            digest_check: DigestCheck::default(),
         }
     }
 
@@ -109,14 +110,14 @@ impl Replicator {
                 // The stores have already grown, and the new range has never been written.
                 step.wake_waiting |= self.layout.grow(size_blocks);
             }
-            Event::Seats {
+            Event::ReplicaSlots {
                 map,
                 leaving,
                 min_in_sync,
             } => {
-                self.membership.hold_below(min_in_sync);
-                self.layout.want(map.wanted);
-                self.seats.want(map, leaving);
+                self.membership.set_min_in_sync(min_in_sync);
+                self.layout.set_replica_count(map.desired_replicas);
+                self.replica_slots.set_desired(map, leaving);
                 step.wake_waiting = true;
             }
             Event::Detach => self.on_detach(step),
@@ -149,21 +150,21 @@ impl Replicator {
             return;
         }
         self.fail_if_lost(step);
-        self.seats_forward(step);
+        self.advance_slots(step);
         self.propose(step);
-        self.attach_forward(step);
+        self.advance_attach(step);
         self.advance_requests(step);
-        self.forward_flushes(step);
+        self.advance_flushes(step);
         self.send_stamps(step);
         self.release_acks(step);
-        self.reconcile_forward(step);
-        self.snapshot_forward(step);
-        self.marks_forward(step);
-        self.catch_up_forward(step);
-        self.resilver_forward(step);
-        self.repair_forward(step);
-        self.remember(step);
-        self.detach_forward(step);
+        self.advance_reconcile(step);
+        self.advance_snapshot(step);
+        self.advance_marks(step);
+        self.advance_catch_up(step);
+        self.advance_resilver(step);
+        self.advance_repairs(step);
+        self.save_takeover_state(step);
+        self.advance_detach(step);
     }
 
     fn on_done(&mut self, id: CommandId, result: Result<Answer, Fault>, step: &mut Step) {
@@ -184,17 +185,17 @@ impl Replicator {
                 self.replicas[at].note_result(false);
                 self.end_session(at, step);
             }
-            Err(Fault::Awaited) => self.on_awaited(command, step),
+            Err(Fault::NotRestoredYet) => self.on_not_restored(command, step),
             Err(fault) => self.on_fault(at, purpose, fault, step),
             Ok(answer) => {
                 self.replicas[at].note_answer(id);
                 // Write-intent bits arrive in pages. Only the last page counts as the answer.
                 let partial = matches!(answer, Answer::Marks(_, Some(_)));
-                if let Some(facts) = command.facts.as_deref()
+                if let Some(trace) = command.trace.as_deref()
                     && !partial
-                    && !self.copies.gave_up(purpose)
+                    && !self.copies.has_ended(purpose)
                 {
-                    step.trace(TraceEvent::Heard(*facts));
+                    step.trace(TraceEvent::Answered(*trace));
                 }
                 self.on_answer(command, answer, step);
             }
@@ -205,9 +206,11 @@ impl Replicator {
         use {CatchUpStep as CatchUp, ResilverStep as Target, SessionStep as Asked};
         let at = command.to;
         match (command.purpose, answer) {
-            (Purpose::Session(Asked::Open), Answer::Opened(life)) => self.on_opened(at, life, step),
-            (Purpose::Session(Asked::Facts), Answer::Facts(facts)) => {
-                self.on_facts(at, facts, step)
+            (Purpose::Session(Asked::Open), Answer::Opened(incarnation)) => {
+                self.on_opened(at, incarnation, step)
+            }
+            (Purpose::Session(Asked::Status), Answer::Status(status)) => {
+                self.on_slice_status(at, status, step)
             }
             (Purpose::Session(Asked::Generations), Answer::Generations(all)) => {
                 self.on_slice_generations(at, all, step);
@@ -215,9 +218,11 @@ impl Replicator {
             (Purpose::Session(Asked::Marks), Answer::Marks(marks, more)) => {
                 self.on_attach_marks(at, &marks, more, step);
             }
-            (Purpose::Session(Asked::Ping), Answer::Facts(facts)) => self.on_pong(at, facts, step),
+            (Purpose::Session(Asked::Ping), Answer::Status(status)) => {
+                self.on_pong(at, status, step)
+            }
             (Purpose::Session(Asked::Close), Answer::Done) => self.end_session(at, step),
-            (Purpose::Stamp(seq), Answer::Done) => self.on_told(at, seq, step),
+            (Purpose::Stamp(seq), Answer::Done) => self.on_stamped(at, seq, step),
             (Purpose::HostRead(piece), Answer::Done) => {
                 self.replicas[at].note_read_time(step.now.since_ns(command.sent_at));
                 self.on_read_done(piece, at, step);
@@ -235,8 +240,8 @@ impl Replicator {
                 self.reconcile
                     .on_hashes(region, generation, at, Ok(hashes), step);
             }
-            (Purpose::Kept(turn), Answer::Hashes(digests)) => {
-                self.on_kept(at, turn, Some(digests), step);
+            (Purpose::DigestCheck(number), Answer::Hashes(digests)) => {
+                self.on_digests(at, number, Some(digests), step);
             }
             (Purpose::Resilver(Target::Marks), Answer::Marks(marks, more)) => {
                 self.on_resilver_marks(at, &marks, more, step);
@@ -244,7 +249,9 @@ impl Replicator {
             (Purpose::Resilver(Target::Presence(from)), Answer::Presence(found)) => {
                 self.on_presence(at, from, &found, step);
             }
-            (Purpose::Resilver(told), Answer::Done) => self.on_target_told(at, told, step),
+            (Purpose::Resilver(target_step), Answer::Done) => {
+                self.on_target_answered(at, target_step, step)
+            }
             (Purpose::CatchUp(CatchUp::Marks), Answer::Marks(marks, more)) => {
                 self.on_missed_marks(at, &marks, more, step);
             }
@@ -269,27 +276,27 @@ impl Replicator {
 
     /// Handles a command whose blocks the store has not yet restored from the backup. The command is retried. This does
     /// not count as a failure of the store, which has already waited for a while.
-    fn on_awaited(&mut self, command: Outstanding, step: &mut Step) {
+    fn on_not_restored(&mut self, command: Outstanding, step: &mut Step) {
         let (at, purpose) = (command.to, command.purpose);
         if let Purpose::Hash(..) | Purpose::CopyRead(_, CopyFor::Reconcile) = purpose {
             self.fail_parked(step);
         }
-        if let Purpose::Kept(turn) = purpose {
-            self.on_kept(at, turn, None, step);
+        if let Purpose::DigestCheck(number) = purpose {
+            self.on_digests(at, number, None, step);
         } else if let Purpose::HostRead(piece) = purpose {
-            self.on_read_awaited(piece, at, step);
+            self.on_read_not_restored(piece, at, step);
         } else if let Purpose::CopyRead(copy, CopyFor::Repair) = purpose {
-            self.on_copy_unreadable(copy, at, Fault::Awaited, step);
+            self.on_copy_unreadable(copy, at, Fault::NotRestoredYet, step);
         } else if let Purpose::CopyRead(copy, _) = purpose {
             self.abandon_copy(copy, step); // frees the lock for the host until the retry
         } else if let Purpose::Hash(region, generation) = purpose {
             self.reconcile.ask_again(region, generation, at, step);
-        } else if let Some(what) = command.again {
+        } else if let Some(what) = command.retry {
             if self.awaits_presence(at, purpose) {
                 self.replicas.send(at, purpose, *what, step);
             }
         } else {
-            self.on_fault(at, purpose, Fault::Awaited, step);
+            self.on_fault(at, purpose, Fault::NotRestoredYet, step);
         }
     }
 
@@ -317,14 +324,14 @@ impl Replicator {
                 self.reconcile
                     .on_hashes(region, generation, at, Err(fault), step);
             }
-            Purpose::Kept(turn) => self.on_kept(at, turn, None, step),
+            Purpose::DigestCheck(number) => self.on_digests(at, number, None, step),
             // A source refuses the query, because the snapshot was deleted meanwhile.
             Purpose::Resilver(ResilverStep::Presence(_)) if !self.target().has(at) => {
-                self.drop_resilver(step);
+                self.abort_resilver(step);
             }
-            Purpose::CatchUp(CatchUpStep::Presence(_)) => self.drop_catch_up(step),
+            Purpose::CatchUp(CatchUpStep::Presence(_)) => self.abort_catch_up(step),
             Purpose::Begin(_) | Purpose::Seal(_) => self.on_snapshot_refused(at, fault, step),
-            Purpose::Tick(_) | Purpose::ClearMarks(_) => self.abort_cleaning(step),
+            Purpose::Tick(_) | Purpose::ClearMarks(_) => self.abort_clearing(step),
             Purpose::Session(SessionStep::Close) => self.end_session(at, step),
             Purpose::Session(_)
             | Purpose::Stamp(_)
@@ -332,7 +339,7 @@ impl Replicator {
             | Purpose::CopyWrite(..)
             | Purpose::Hash(..)
             | Purpose::Resilver(_)
-            | Purpose::CatchUp(_) => self.give_up_on(at, step),
+            | Purpose::CatchUp(_) => self.fail_store(at, step),
         }
     }
 
@@ -363,7 +370,7 @@ impl Replicator {
 
     /// Returns the incarnation of a store's last session, the number of blocks it is known to have missed, and the
     /// number of its outstanding commands.
-    pub fn store_facts(&self, at: Position) -> (Option<Incarnation>, u64, u32) {
+    pub fn store_status(&self, at: Position) -> (Option<Incarnation>, u64, u32) {
         let replica = &self.replicas[at];
         let missed = replica.missed.todo.len_blocks();
         (replica.incarnation(), missed, replica.outstanding())
@@ -384,18 +391,18 @@ impl Replicator {
     }
 
     /// Returns a progress counter: the copies completed, plus the windows scanned or compared.
-    pub const fn moves(&self) -> u64 {
-        self.copies.moves()
+    pub const fn resilver_steps(&self) -> u64 {
+        self.copies.steps()
     }
 
     /// Returns the number of resilver or catch-up attempts that were aborted since the last lasting progress.
-    pub const fn vain_attempts(&self) -> u32 {
-        self.copies.vain_attempts()
+    pub const fn failed_attempts(&self) -> u32 {
+        self.copies.failed_attempts()
     }
 
     /// Panics if an invariant is broken. Cheap checks always run; full scans run only in debug builds.
     fn check_invariants(&self) {
-        let (isr, all) = (self.membership.isr(), self.layout.seated());
+        let (isr, all) = (self.membership.isr(), self.layout.occupied());
         assert!(!isr.is_empty() && all.covers(self.write_set()));
         if let Some(resilver) = &self.resilver {
             resilver.check(isr, self.membership.pending());
@@ -412,9 +419,9 @@ impl Replicator {
             self.host.check();
             self.replicas.check(all);
             let in_sync = isr.minus(self.replicas.suspects(isr));
-            let whole = |at: Position| self.replicas[at].missed.todo.is_empty();
+            let is_clean = |at: Position| self.replicas[at].missed.todo.is_empty();
             assert!(
-                !self.phase.serves() || in_sync.iter().all(whole),
+                !self.phase.serves() || in_sync.iter().all(is_clean),
                 "in sync and dirty"
             );
         }

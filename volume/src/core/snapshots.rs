@@ -24,12 +24,12 @@ use super::{
     Command, Config, Effect, FailReason, Fault, FlushFor, Members, Phase, Position, Purpose,
     Replicator, Step, Timer, TraceEvent,
 };
-use shardmap::canary::{Mechanism, stands};
+use shardmap::canary::{Mechanism, enabled};
 use shardmap::generations::{SnapshotState, SnapshotStep, VolumeGenerations};
 use shardmap::units::{Generation, Moment};
 
 /// The retry interval when a store has no capacity for another snapshot.
-const NO_ROOM_MS: u64 = 1_000;
+const NO_SPACE_RETRY_MS: u64 = 1_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
@@ -78,7 +78,7 @@ pub(super) struct Snapshots {
     known: VolumeGenerations,
     barrier: Option<Barrier>,
     /// The report to metad about the last snapshot that this client completed.
-    told: Option<(Generation, SnapshotStep)>,
+    reported: Option<(Generation, SnapshotStep)>,
     /// The generations found on the stores after a restore of metad, as sent for verification.
     found: VolumeGenerations,
     /// An update of the generations that arrived before metad's answer to the verification.
@@ -87,14 +87,14 @@ pub(super) struct Snapshots {
 
 impl Snapshots {
     pub(super) fn new(mut known: VolumeGenerations) -> Self {
-        assert!(known.is_sound(), "{known:?}");
+        assert!(known.is_valid(), "{known:?}");
         let hold = std::mem::take(&mut known.hold);
         let pending = known.pending();
         Self {
             tag: pending.unwrap_or(known.head),
             known,
             barrier: pending.map(|snapshot| Barrier::new(snapshot, hold, true)),
-            told: None,
+            reported: None,
             found: VolumeGenerations::default(),
             early: None,
         }
@@ -135,7 +135,7 @@ impl Snapshots {
 
     /// Returns whether an out-of-sync store may be resilvered now. While a snapshot is pending, that is allowed only if
     /// its writes may be waiting for the store, because it costs the store extra space.
-    pub(super) fn let_resilver(&self, now: Moment, stuck_ms: u64) -> bool {
+    pub(super) fn allows_resilver(&self, now: Moment, stuck_ms: u64) -> bool {
         self.barrier
             .is_none_or(|b| b.stage == Stage::Draining && now >= b.since.plus_ms(stuck_ms))
     }
@@ -143,7 +143,7 @@ impl Snapshots {
     /// Returns the generation in which to reconcile a region first, and the one to reconcile next, if any.
     pub(super) fn to_reconcile(&self) -> (Generation, Option<Generation>) {
         let pending = self.draining();
-        let pending = pending.filter(|_| stands(Mechanism::SnapshotReconcile));
+        let pending = pending.filter(|_| enabled(Mechanism::SnapshotReconcile));
         pending.map_or((self.tag, None), |snapshot| (snapshot, Some(self.tag)))
     }
 
@@ -174,7 +174,7 @@ impl Snapshots {
     }
 
     /// Returns whether an in-sync store can have these generations.
-    fn fit(&self, slice: &VolumeGenerations) -> bool {
+    fn are_consistent(&self, slice: &VolumeGenerations) -> bool {
         let pending = self.barrier.map(|b| b.snapshot);
         let behind = |(snapshot, state): (&Generation, &SnapshotState)| {
             let known = self.known.snapshots.contains_key(snapshot);
@@ -187,7 +187,7 @@ impl Snapshots {
     /// Returns whether `new` can follow from the known generations.
     fn leads_to(&self, new: &VolumeGenerations) -> bool {
         let next = new.pending() == Some(self.known.head) && self.barrier.is_none();
-        new.is_sound() && (new.head == self.known.head || next)
+        new.is_valid() && (new.head == self.known.head || next)
     }
 
     /// Enters the given stage, and tags new writes with the head from now on.
@@ -195,13 +195,13 @@ impl Snapshots {
         self.tag = self.known.head;
         let barrier = self.barrier_mut();
         (barrier.stage, barrier.since) = (stage, step.now);
-        step.trace(TraceEvent::Begun { head: self.tag });
+        step.trace(TraceEvent::HeadBegun { head: self.tag });
         step.arm(Timer::Snapshot, step.now.plus_ms(config.snapshot_stuck_ms));
         step.wake_waiting = true;
     }
 
     pub(super) fn check(&self) {
-        assert!(self.known.is_sound());
+        assert!(self.known.is_valid());
         let begun = |b: &Barrier| !matches!(b.stage, Stage::Beginning | Stage::Holding);
         let carried = self.barrier.filter(|b| !begun(b)).map(|b| b.snapshot);
         assert_eq!(self.tag, carried.unwrap_or(self.known.head));
@@ -216,7 +216,7 @@ impl Replicator {
             self.snapshots.early = Some(new);
             return;
         }
-        self.hear_of_cut(&new, step);
+        self.on_cut(&new, step);
         // A detaching client needs updates too. Its outstanding requests may wait for a resilver, which can copy only
         // snapshots that still exist.
         let live = matches!(self.phase, Phase::New | Phase::Attaching) || self.serves_or_drains();
@@ -234,13 +234,13 @@ impl Replicator {
         // A store that had already dropped these snapshots can now catch up on the others.
         step.wake_waiting |= !gone.is_empty();
         for snapshot in gone {
-            self.catch_up_without(snapshot, step);
+            self.on_snapshot_deleted(snapshot, step);
         }
         if new.head > self.snapshots.known.head {
             return self.begin_snapshot(new.head, new.hold, step);
         }
-        let told = self.snapshots.told;
-        if let Some((snapshot, how)) = told.filter(|(s, _)| new.pending() == Some(*s)) {
+        let reported = self.snapshots.reported;
+        if let Some((snapshot, how)) = reported.filter(|(s, _)| new.pending() == Some(*s)) {
             step.push(Effect::Snapshot(snapshot, how));
         }
     }
@@ -251,19 +251,19 @@ impl Replicator {
         self.snapshots.barrier = Some(Barrier::new(snapshot, hold, false));
         // The resilver resumes later where it stopped. A catch-up that is running copies this snapshot next.
         if !self.is_joining() {
-            self.drop_resilver(step);
+            self.abort_resilver(step);
         }
         step.wake_waiting = true;
     }
 
-    pub(super) fn snapshot_forward(&mut self, step: &mut Step) {
+    pub(super) fn advance_snapshot(&mut self, step: &mut Step) {
         let live = self.serves_or_drains();
         let Some(barrier) = self.snapshots.barrier.filter(|_| live) else {
             return;
         };
         match barrier.stage {
             Stage::Beginning => {
-                if self.have_begun(step) {
+                if self.begin_on_members(step) {
                     self.hold_or_drain(step);
                 }
             }
@@ -271,7 +271,7 @@ impl Replicator {
             Stage::Draining => {
                 if self.has_drained(barrier.snapshot) {
                     self.snapshots.barrier_mut().stage = Stage::Flushing;
-                    if !stands(Mechanism::SnapshotFlush) {
+                    if !enabled(Mechanism::SnapshotFlush) {
                         return self.on_snapshot_flushed(step);
                     }
                     let over = self.write_set();
@@ -284,17 +284,17 @@ impl Replicator {
 
     /// Returns whether every required store has durably begun the head, and sends the command to those that have not.
     /// Returns true if no snapshot is pending.
-    pub(super) fn have_begun(&mut self, step: &mut Step) -> bool {
+    pub(super) fn begin_on_members(&mut self, step: &mut Step) -> bool {
         if self.snapshots.barrier.is_none() {
             return true;
         }
         let head = self.snapshots.known.head;
         let members = self.membership.ack_set();
-        let missing = self.replicas.those(members, |r| r.generations.head < head);
+        let missing = self.replicas.filter(members, |r| r.generations.head < head);
         let ask = self.snapshots.ask(self.replicas.usable(missing));
         let what = Command::BeginGeneration(head);
         self.replicas.ask(ask, Purpose::Begin(head), what, step);
-        missing.is_empty() || !stands(Mechanism::BeginAll)
+        missing.is_empty() || !enabled(Mechanism::BeginAll)
     }
 
     /// Continues after every member has begun the head: holds writes for a group snapshot, or else drains the old
@@ -312,7 +312,7 @@ impl Replicator {
 
     /// Releases the held writes once metad has recorded the group's cut or aborted the group. This also runs during a
     /// detach, which waits for those writes.
-    fn hear_of_cut(&mut self, new: &VolumeGenerations, step: &mut Step) {
+    fn on_cut(&mut self, new: &VolumeGenerations, step: &mut Step) {
         let cut = |b: &&mut Barrier| b.hold && !new.hold && new.head.0 > b.snapshot.0;
         let Some(barrier) = self.snapshots.barrier.as_mut().filter(cut) else {
             return;
@@ -320,18 +320,18 @@ impl Replicator {
         barrier.hold = false;
         if barrier.stage == Stage::Holding {
             barrier.held = true;
-            self.let_writes_go(step);
+            self.release_writes(step);
         }
     }
 
     /// Releases the held writes, because the other volumes of the group have taken too long.
     pub(super) fn on_hold_timer(&mut self, step: &mut Step) {
         if self.snapshots.is_holding() {
-            self.let_writes_go(step);
+            self.release_writes(step);
         }
     }
 
-    fn let_writes_go(&mut self, step: &mut Step) {
+    fn release_writes(&mut self, step: &mut Step) {
         self.snapshots.switch(Stage::Draining, &self.config, step);
         self.start_held_requests(step);
     }
@@ -358,13 +358,13 @@ impl Replicator {
             let state = r.generations.snapshots.get(&snapshot);
             state != Some(&SnapshotState::Complete)
         };
-        self.replicas.those(among, incomplete)
+        self.replicas.filter(among, incomplete)
     }
 
     /// Returns whether no write or repair of the snapshot's generation is in flight, and all regions are reconciled.
     fn has_drained(&self, snapshot: Generation) -> bool {
         self.reconcile.regions().is_empty()
-            && (!self.host.writes_to(snapshot) || !stands(Mechanism::SnapshotDrain))
+            && (!self.host.writes_to(snapshot) || !enabled(Mechanism::SnapshotDrain))
             && !self.copies.repairs_in(snapshot)
     }
 
@@ -373,7 +373,7 @@ impl Replicator {
         assert_eq!(barrier.stage, Stage::Flushing);
         barrier.stage = Stage::Completing;
         step.wake_waiting = true;
-        step.trace(TraceEvent::Sealed {
+        step.trace(TraceEvent::SnapshotDurable {
             snapshot: barrier.snapshot,
         });
     }
@@ -390,7 +390,7 @@ impl Replicator {
             let how = SnapshotStep::Complete { held };
             snapshots.known.set_complete(snapshot);
             snapshots.barrier = None;
-            snapshots.told = Some((snapshot, how));
+            snapshots.reported = Some((snapshot, how));
             self.copies.note_success();
             step.wake_waiting = true;
             step.push(Effect::Snapshot(snapshot, how));
@@ -415,41 +415,41 @@ impl Replicator {
     /// deleted snapshot frees some. After any other error the store is scheduled for removal.
     pub(super) fn on_snapshot_refused(&mut self, at: Position, fault: Fault, step: &mut Step) {
         if fault == Fault::NoSpace {
-            step.arm(Timer::Snapshot, step.now.plus_ms(NO_ROOM_MS));
+            step.arm(Timer::Snapshot, step.now.plus_ms(NO_SPACE_RETRY_MS));
         } else {
-            self.give_up_on(at, step);
+            self.fail_store(at, step);
         }
     }
 
     /// Returns whether a newer client has used the store. Only the holder of a volume begins generations, so one that
     /// this client does not know comes from a successor.
-    pub(super) fn is_succeeded_at(&self, at: Position) -> bool {
+    pub(super) fn is_superseded_at(&self, at: Position) -> bool {
         let newest = self.snapshots.known.head;
         self.phase.serves() && self.replicas[at].generations.head > newest
     }
 
     /// Marks a member as suspect if its generations are impossible for an in-sync store.
-    pub(super) fn doubt_generations(&mut self, at: Position) {
+    pub(super) fn check_generations(&mut self, at: Position) {
         let member = self.membership.is_verified() && self.membership.ack_set().has(at);
         let replica = &mut self.replicas[at];
-        if member && replica.is_open() && !self.snapshots.fit(&replica.generations) {
-            replica.distrust();
+        if member && replica.is_open() && !self.snapshots.are_consistent(&replica.generations) {
+            replica.mark_suspect();
         }
     }
 
     /// Determines the generations on the stores after a restore of metad. Returns false if they cannot follow from
     /// metad's record.
     pub(super) fn find_generations(&mut self, isr: Members) -> bool {
-        let all = self.layout.seated();
+        let all = self.layout.occupied();
         let open = self.replicas.open(all);
         let of = |among: Members| -> Vec<_> {
             let answered = among.and(open).iter();
             answered.map(|at| &self.replicas[at].generations).collect()
         };
-        let found = VolumeGenerations::found(&of(isr), &of(all.minus(isr)), open == all);
+        let found = VolumeGenerations::from_stores(&of(isr), &of(all.minus(isr)), open == all);
         self.snapshots.found = found;
         let Snapshots { known, found, .. } = &self.snapshots;
-        known.adopt(found).is_sound()
+        known.merge_found(found).is_valid()
     }
 
     /// Adopts the generations that were found on the stores, after metad has recorded them.
@@ -459,7 +459,7 @@ impl Replicator {
         // The first release repeats the generations of its backup while a snapshot is pending, so ignore such an
         // update. If it was a real one, another follows when the snapshot is complete.
         let early = early.filter(|early| early != known || early.pending().is_none());
-        self.snapshots = Snapshots::new(known.adopt(found));
+        self.snapshots = Snapshots::new(known.merge_found(found));
         if let Some(now) = early {
             self.on_generations(now, step);
         }
@@ -486,9 +486,12 @@ impl Replicator {
 
     /// Returns whether a store has a newer head than metad. metad commits a snapshot before any store begins a
     /// generation, so this means that metad has silently lost commits.
-    pub(super) fn knows_newer_generations(&self) -> bool {
+    pub(super) fn store_has_newer_head(&self) -> bool {
         let newest = self.snapshots.known.head;
         let newer = |r: &Replica| r.is_open() && r.generations.head > newest;
-        !self.replicas.those(self.layout.seated(), newer).is_empty()
+        !self
+            .replicas
+            .filter(self.layout.occupied(), newer)
+            .is_empty()
     }
 }

@@ -12,14 +12,14 @@
 
 use super::empty_ranges::EmptyRanges;
 use super::event::{
-    Answer, AttachFault, Command, CommandId, Effect, Event, Fault, HostFault, HostWhat, OpId,
+    Answer, AttachFault, Command, CommandId, Effect, Event, Fault, HostFault, HostOpKind, OpId,
     Payload, PresentBlocks, StoreState, Timer, TraceEvent, presence_of,
 };
 use super::layout::Layout;
 use super::members::{Members, Position};
 use super::purpose::PieceId;
 use super::step::{Outbox, Step};
-use crate::limits::{IO_BLOCKS_MAX, PRESENCE_REGIONS, VIEW_WAIT_MS};
+use crate::limits::{IO_BLOCKS_MAX, PRESENCE_REGIONS, VIEW_TIMEOUT_MS};
 use shardmap::dirty::BlockSet;
 use shardmap::generations::SnapshotState;
 use shardmap::map::VolumeMap;
@@ -28,16 +28,16 @@ use smallvec::SmallVec;
 use std::collections::BTreeMap;
 
 /// How long to wait before a store that does not have the snapshot is asked again.
-const PAUSE_MS: u64 = 1_000;
+const RETRY_MS: u64 = 1_000;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Standing {
+enum SourceState {
     #[default]
-    Away,
+    Offline,
     Asked,
     Ready,
     /// The store is not asked again before this time.
-    Unfit(Moment),
+    Unusable(Moment),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,7 +56,7 @@ struct Piece {
     /// Stores that returned a medium error.
     tried: Members,
     /// Stores that have not yet restored these blocks from the backup. Other stores are asked first.
-    awaiting: Members,
+    restoring: Members,
     /// The store to which a command is in flight.
     at: Option<Position>,
     done: bool,
@@ -64,7 +64,7 @@ struct Piece {
 
 #[derive(Debug)]
 struct Op {
-    what: HostWhat,
+    what: HostOpKind,
     pieces: SmallVec<[Piece; 1]>,
     until: Moment,
     found: BlockSet,
@@ -72,7 +72,7 @@ struct Op {
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Store {
-    standing: Standing,
+    source_state: SourceState,
     /// The number of commands in flight to the store.
     outstanding: u32,
 }
@@ -131,16 +131,16 @@ impl View {
             Event::Start => {
                 let until = step.now.plus_ms(self.attach_wait_ms);
                 self.phase = Phase::Attaching { until };
-                let all = self.layout.seated().iter();
+                let all = self.layout.occupied().iter();
                 all.for_each(|at| step.push(Effect::Connect(at)));
             }
             Event::PathUp(at) => self.ask(at, step),
             Event::PathLost(lost) => self.on_lost(lost, step),
             Event::Done { command, result } => self.on_done(command, result, step),
             Event::Host { op, what } => self.on_host(op, what, step),
-            Event::Timer(_) => self.on_alarm(step),
+            Event::Timer(_) => self.on_timer(step),
             Event::Detach | Event::Abandon => return self.end(step),
-            Event::Seats { map, .. } => self.on_seats(&map, step),
+            Event::ReplicaSlots { map, .. } => self.on_replica_slots(&map, step),
             Event::Metad { .. } | Event::Generations(_) | Event::Grown { .. } => {
                 unreachable!("a view receives no updates from metad")
             }
@@ -156,28 +156,29 @@ impl View {
     pub fn store_state(&self, at: Position) -> (StoreState, u32) {
         let known = self.stores.get(at.index());
         let store = known.copied().unwrap_or_default();
-        let state = match store.standing {
-            Standing::Ready => StoreState::InSync,
-            Standing::Away | Standing::Asked | Standing::Unfit(_) => StoreState::Out,
+        let state = match store.source_state {
+            SourceState::Ready => StoreState::InSync,
+            SourceState::Offline | SourceState::Asked | SourceState::Unusable(_) => StoreState::Out,
         };
         (state, store.outstanding)
     }
 
     /// Returns the stores that have the snapshot and answer.
     pub fn ready(&self) -> Members {
-        let ready = |at: &Position| self.stores[at.index()].standing == Standing::Ready;
-        self.layout.seated().iter().filter(ready).collect()
+        let ready = |at: &Position| self.stores[at.index()].source_state == SourceState::Ready;
+        self.layout.occupied().iter().filter(ready).collect()
     }
 
     /// Connects to the new stores of a volume that moves. A new store has the snapshot once it is in sync. A store that
     /// has left simply stops answering.
-    fn on_seats(&mut self, map: &VolumeMap, step: &mut Step) {
-        for (seat, store) in map.seats() {
-            let at = Position::new(usize::from(seat));
-            if !self.layout.seated().has(at) {
+    fn on_replica_slots(&mut self, map: &VolumeMap, step: &mut Step) {
+        for (slot, store) in map.slots() {
+            let at = Position::new(usize::from(slot));
+            if !self.layout.occupied().has(at) {
                 let count = self.stores.len().max(at.index() + 1);
                 self.stores.resize(count, Store::default());
-                self.layout.seat(at, store, map.place_of(seat).layer);
+                self.layout
+                    .assign(at, store, map.group_of_slot(slot).replica_set);
                 step.push(Effect::Connect(at));
             }
         }
@@ -200,13 +201,13 @@ impl View {
     }
 
     fn ask(&mut self, at: Position, step: &mut Step) {
-        self.stand(at, Standing::Asked, step);
+        self.set_state(at, SourceState::Asked, step);
         self.send(at, Purpose::Ask, Command::SliceState, step);
     }
 
     fn on_lost(&mut self, lost: Members, step: &mut Step) {
         for at in lost.iter() {
-            self.stand(at, Standing::Away, step);
+            self.set_state(at, SourceState::Offline, step);
             self.store_mut(at).outstanding = 0;
         }
         let all = std::mem::take(&mut self.commands).into_iter();
@@ -235,15 +236,15 @@ impl View {
             .expect("a command is answered once");
         self.store_mut(at).outstanding -= 1;
         match purpose {
-            Purpose::Ask => self.on_told(at, result, step),
+            Purpose::Ask => self.on_status(at, result, step),
             Purpose::Piece(piece) => self.on_piece(at, piece, result, step),
         }
     }
 
     /// Handles a store's answer about its slice or its generations.
-    fn on_told(&mut self, at: Position, result: Result<Answer, Fault>, step: &mut Step) {
+    fn on_status(&mut self, at: Position, result: Result<Answer, Fault>, step: &mut Step) {
         let complete = match &result {
-            Ok(Answer::Facts(facts)) if !facts.incomplete => {
+            Ok(Answer::Status(status)) if !status.incomplete => {
                 return self.send(at, Purpose::Ask, Command::ReadGenerations, step);
             }
             Ok(Answer::Generations(has)) => {
@@ -252,25 +253,25 @@ impl View {
             Ok(_) | Err(_) => false,
         };
         if !complete {
-            return self.leave_alone(at, step);
+            return self.back_off(at, step);
         }
-        self.stand(at, Standing::Ready, step);
+        self.set_state(at, SourceState::Ready, step);
         if let Phase::Attaching { until } = self.phase {
             self.attach(until, step);
         }
         self.advance_all(step);
     }
 
-    fn leave_alone(&mut self, at: Position, step: &mut Step) {
-        self.stand(at, Standing::Unfit(step.now.plus_ms(PAUSE_MS)), step);
+    fn back_off(&mut self, at: Position, step: &mut Step) {
+        self.set_state(at, SourceState::Unusable(step.now.plus_ms(RETRY_MS)), step);
     }
 
-    fn stand(&mut self, at: Position, standing: Standing, step: &mut Step) {
+    fn set_state(&mut self, at: Position, source_state: SourceState, step: &mut Step) {
         let store = self.layout.map().stores[at.index()];
-        let before = std::mem::replace(&mut self.store_mut(at).standing, standing);
-        let ready = standing == Standing::Ready;
-        if (before == Standing::Ready) != ready {
-            step.trace(TraceEvent::Shows { store, ready });
+        let before = std::mem::replace(&mut self.store_mut(at).source_state, source_state);
+        let ready = source_state == SourceState::Ready;
+        if (before == SourceState::Ready) != ready {
+            step.trace(TraceEvent::ViewSource { store, ready });
         }
     }
 
@@ -295,11 +296,11 @@ impl View {
                 piece.tried.insert(at);
             }
             // The store has already waited for a while, so the retry needs no backoff.
-            Err(Fault::Awaited) => {
+            Err(Fault::NotRestoredYet) => {
                 piece.at = None;
-                piece.awaiting.insert(at);
-                if piece.awaiting.covers(piece.replicas) {
-                    piece.awaiting = Members::one(at);
+                piece.restoring.insert(at);
+                if piece.restoring.covers(piece.replicas) {
+                    piece.restoring = Members::one(at);
                 }
                 if step.now >= until {
                     piece.tried = piece.replicas;
@@ -314,7 +315,7 @@ impl View {
                 | Fault::Transient,
             ) => {
                 piece.at = None;
-                self.leave_alone(at, step);
+                self.back_off(at, step);
             }
         }
         self.advance(id.op, step);
@@ -326,7 +327,7 @@ impl View {
             .get_mut(&id.op)
             .expect("the request is outstanding");
         op.found.merge(&found.blocks);
-        let HostWhat::Changes { after, .. } = op.what else {
+        let HostOpKind::Changes { after, .. } = op.what else {
             unreachable!("only a request for changes asks for presence")
         };
         if after != self.empty_since {
@@ -337,11 +338,11 @@ impl View {
         self.empty.record(at, from, found.next);
     }
 
-    fn on_alarm(&mut self, step: &mut Step) {
+    fn on_timer(&mut self, step: &mut Step) {
         self.armed = None;
-        for at in self.layout.seated().iter() {
-            let standing = self.stores[at.index()].standing;
-            if matches!(standing, Standing::Unfit(until) if step.now >= until) {
+        for at in self.layout.occupied().iter() {
+            let source_state = self.stores[at.index()].source_state;
+            if matches!(source_state, SourceState::Unusable(until) if step.now >= until) {
                 self.ask(at, step);
             }
         }
@@ -351,14 +352,14 @@ impl View {
         self.advance_all(step);
     }
 
-    fn on_host(&mut self, op: OpId, what: HostWhat, step: &mut Step) {
+    fn on_host(&mut self, op: OpId, what: HostOpKind, step: &mut Step) {
         let pieces = match what {
             _ if self.phase != Phase::Serving => Err(HostFault::NotAttached),
-            HostWhat::Flush => Ok(SmallVec::new()),
-            HostWhat::Write { .. } | HostWhat::Zero { .. } => Err(HostFault::ReadOnly),
-            HostWhat::Read(range) if range.blocks().0 > IO_BLOCKS_MAX => Err(HostFault::Range),
-            HostWhat::Read(range) => self.pieces_of(op, range),
-            HostWhat::Changes { from, .. } => {
+            HostOpKind::Flush => Ok(SmallVec::new()),
+            HostOpKind::Write { .. } | HostOpKind::Zero { .. } => Err(HostFault::ReadOnly),
+            HostOpKind::Read(range) if range.blocks().0 > IO_BLOCKS_MAX => Err(HostFault::Range),
+            HostOpKind::Read(range) => self.pieces_of(op, range),
+            HostOpKind::Changes { from, .. } => {
                 let window = self.layout.regions_range(from, PRESENCE_REGIONS);
                 window.map_or(Err(HostFault::Range), |window| self.pieces_of(op, window))
             }
@@ -368,7 +369,7 @@ impl View {
                 let op_state = Op {
                     what,
                     pieces,
-                    until: step.now.plus_ms(VIEW_WAIT_MS),
+                    until: step.now.plus_ms(VIEW_TIMEOUT_MS),
                     found: BlockSet::new(),
                 };
                 let before = self.ops.insert(op, op_state);
@@ -389,7 +390,7 @@ impl View {
             buffer: Payload::of_host(op, range, piece),
             replicas: self.layout.replica_set(piece),
             tried: Members::EMPTY,
-            awaiting: Members::EMPTY,
+            restoring: Members::EMPTY,
             at: None,
             done: false,
         };
@@ -399,10 +400,13 @@ impl View {
     /// Arms the timer for the earliest deadline. A request that is past its deadline needs no timer, because it ends
     /// when its outstanding answer arrives.
     fn arm(&mut self, step: &mut Step) {
-        let unfit = self.stores.iter().filter_map(|store| match store.standing {
-            Standing::Unfit(until) => Some(until),
-            Standing::Away | Standing::Asked | Standing::Ready => None,
-        });
+        let unusable = self
+            .stores
+            .iter()
+            .filter_map(|store| match store.source_state {
+                SourceState::Unusable(until) => Some(until),
+                SourceState::Offline | SourceState::Asked | SourceState::Ready => None,
+            });
         let first_op = self
             .ops
             .values()
@@ -412,7 +416,7 @@ impl View {
             Phase::Attaching { until } => Some(until),
             Phase::Serving | Phase::Ended => None,
         };
-        let due = unfit.chain(first_op).chain(attach).min();
+        let due = unusable.chain(first_op).chain(attach).min();
         if let Some(at) = due.filter(|at| self.armed.is_none_or(|armed| *at < armed)) {
             self.armed = Some(at);
             step.arm(Timer::View, at);
@@ -420,7 +424,7 @@ impl View {
     }
 
     fn attach(&mut self, until: Moment, step: &mut Step) {
-        match self.layout.without_any(self.ready()) {
+        match self.layout.uncovered_replica_set(self.ready()) {
             None => {
                 self.phase = Phase::Serving;
                 step.push(Effect::Attached);
@@ -428,8 +432,8 @@ impl View {
             Some(needed) if step.now >= until => {
                 self.phase = Phase::Ended;
                 self.commands.clear();
-                let why = AttachFault::StoresNeeded(needed);
-                step.push(Effect::AttachFailed(why));
+                let reason = AttachFault::StoresNeeded(needed);
+                step.push(Effect::AttachFailed(reason));
             }
             Some(_) => {}
         }
@@ -455,11 +459,11 @@ impl View {
                 break;
             }
             let among = piece.replicas.and(ready).minus(piece.tried);
-            let others = among.minus(piece.awaiting);
+            let others = among.minus(piece.restoring);
             let among = if others.is_empty() { among } else { others };
             let busy = |at: &Position| self.stores[at.index()].outstanding;
-            let turn = |at: &Position| (id.0 + at.index() as u64) % u64::from(among.count());
-            match among.iter().min_by_key(|at| (busy(at), turn(at))) {
+            let rotation = |at: &Position| (id.0 + at.index() as u64) % u64::from(among.count());
+            match among.iter().min_by_key(|at| (busy(at), rotation(at))) {
                 Some(at) => sends.push((index, at)),
                 None if step.now >= op.until => fault = Some(HostFault::Failed),
                 None => {}
@@ -486,7 +490,7 @@ impl View {
         let op = self.ops.get_mut(&id).expect("being advanced");
         let piece = &mut op.pieces[index];
         piece.at = Some(at);
-        let what = if let HostWhat::Changes { after, .. } = op.what {
+        let what = if let HostOpKind::Changes { after, .. } = op.what {
             presence_of(piece.range, after, generation)
         } else {
             Command::Read {
@@ -500,7 +504,7 @@ impl View {
 
     fn complete(&mut self, id: OpId, result: Result<(), HostFault>, step: &mut Step) {
         let op = self.ops.remove(&id).expect("it is outstanding");
-        if let (HostWhat::Changes { from, after }, Ok(())) = (op.what, result) {
+        if let (HostOpKind::Changes { from, after }, Ok(())) = (op.what, result) {
             assert_eq!(after, self.empty_since, "its last answer was just recorded");
             let end = u64::from(from.0) + u64::from(PRESENCE_REGIONS);
             let next = self.empty.skip(end, self.layout.replica_sets());

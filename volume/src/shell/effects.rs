@@ -1,7 +1,7 @@
 //! Carries out the effects of the cores as NVMe/TCP requests and timers, and passes the answers back to them as events.
 
-use super::hosted::CopyBuffer;
-use super::{Ticket, Volumes, is_zero, timer_value, translate};
+use super::volume_state::CopyBuffer;
+use super::{PendingCommand, Volumes, is_zero, nvme_requests, timer_value};
 use crate::api::VolumeEvent;
 use crate::core::{
     Answer, Command, CommandId, Effect, Event, Fault, OpId, Outbox, Payload, Position, Timer,
@@ -15,89 +15,89 @@ use slice::wire::Opener;
 impl Volumes {
     /// Passes one event to a volume's core, and processes everything that follows from it immediately.
     pub(super) fn step(&mut self, io: &mut dyn Driver, slot: u32, event: Event) {
-        self.work.push_back((slot, self.turn(slot), event));
-        self.work_off(io);
+        self.work.push_back((slot, self.slot_gen(slot), event));
+        self.drain_events(io);
     }
 
     /// Passes the queued events to their cores and carries out the effects, until the queue is empty.
-    pub(super) fn work_off(&mut self, io: &mut dyn Driver) {
-        while let Some((slot, turn, event)) = self.work.pop_front() {
-            let Some(hosted) = self.hosted(slot, turn) else {
+    pub(super) fn drain_events(&mut self, io: &mut dyn Driver) {
+        while let Some((slot, slot_gen, event)) = self.work.pop_front() {
+            let Some(entry) = self.entry(slot, slot_gen) else {
                 continue;
             };
             let mut out = Outbox::default();
-            hosted.core.step(Moment(io.now_ns()), event, &mut out);
+            entry.core.step(Moment(io.now_ns()), event, &mut out);
             out.drain()
-                .for_each(|effect| self.carry_out(io, slot, turn, effect));
-            self.say_farewell(io, slot, turn);
+                .for_each(|effect| self.carry_out(io, slot, slot_gen, effect));
+            self.remove_if_ended(io, slot, slot_gen);
         }
     }
 
-    fn carry_out(&mut self, io: &mut dyn Driver, slot: u32, turn: u32, effect: Effect) {
+    fn carry_out(&mut self, io: &mut dyn Driver, slot: u32, slot_gen: u32, effect: Effect) {
         let events = &mut self.events;
-        let hosted = self.slots[slot as usize]
-            .hosted
+        let entry = self.slots[slot as usize]
+            .entry
             .as_mut()
             .expect("the volume exists");
         match effect {
-            Effect::Connect(at) => self.want(io, slot, at),
+            Effect::Connect(at) => self.acquire_path(io, slot, at),
             Effect::Disconnect(at) => self.leave(io, slot, at),
             Effect::Send { command, to, what } => {
                 if what == Command::CloseSlice {
-                    self.recall(slot, turn, to);
+                    self.cancel_queued(slot, slot_gen, to);
                 }
-                self.send(io, slot, turn, command, to, what);
+                self.send(io, slot, slot_gen, command, to, what);
             }
             Effect::Complete { op, result } => {
-                hosted.complete(op, result, Moment(io.now_ns()), events)
+                entry.complete(op, result, Moment(io.now_ns()), events)
             }
-            Effect::Found { op, found } => hosted.found(op, found),
-            Effect::DropCopy(copy) => hosted.drop_copy(copy),
+            Effect::Found { op, found } => entry.found(op, found),
+            Effect::DropCopy(copy) => entry.drop_copy(copy),
             Effect::Arm { timer, at } => self.arm(io, slot, timer, at),
             Effect::Trace(what) => self.on_trace(slot, what),
             Effect::AskMetad { .. }
             | Effect::AskVerify { .. }
-            | Effect::Remember(_)
+            | Effect::SaveTakeoverState(_)
             | Effect::Attached
             | Effect::AttachFailed(_)
             | Effect::Detached
             | Effect::Failed(_)
             | Effect::Snapshot(..)
-            | Effect::Progress(_) => hosted.tell(effect, events),
+            | Effect::Progress(_) => entry.emit(effect, events),
         }
     }
 
     fn arm(&mut self, io: &mut dyn Driver, slot: u32, timer: Timer, at: Moment) {
         let token = Token {
-            room: self.config.room,
+            owner: self.config.owner,
             index: slot,
             value: timer_value(timer),
         };
         let armed = io.arm(token, at.0);
-        let hosted = self.slots[slot as usize].hosted.as_mut();
-        let hosted = hosted.expect("the volume exists");
-        if let Some(earlier) = hosted.timers.insert(timer, armed) {
+        let entry = self.slots[slot as usize].entry.as_mut();
+        let entry = entry.expect("the volume exists");
+        if let Some(earlier) = entry.timers.insert(timer, armed) {
             io.disarm(earlier);
         }
     }
 
     fn on_trace(&mut self, slot: u32, mut what: TraceEvent) {
-        let hosted = self.slots[slot as usize]
-            .hosted
+        let entry = self.slots[slot as usize]
+            .entry
             .as_mut()
             .expect("the volume exists");
-        let volume = hosted.volume;
-        if let TraceEvent::Sent(facts) | TraceEvent::Heard(facts) = &mut what {
-            let call = facts.request.map(|op| &hosted.calls[&OpId(op)]);
-            facts.request = call.map(|call| call.id);
+        let volume = entry.volume;
+        if let TraceEvent::Sent(trace) | TraceEvent::Answered(trace) = &mut what {
+            let call = trace.request.map(|op| &entry.calls[&OpId(op)]);
+            trace.request = call.map(|call| call.id);
             return self.events.push(VolumeEvent::Transition { volume, what });
         }
         tracing::info!(%volume, ?what, "transition");
         if let TraceEvent::Propose { .. } = what {
-            hosted.counters.degrades += 1;
+            entry.counters.degrades += 1;
         }
         if let TraceEvent::Resilvered(record) = what {
-            hosted.counters.resilvered_bytes += record.bytes_moved;
+            entry.counters.resilvered_bytes += record.bytes_moved;
             self.events.push(VolumeEvent::Resilvered { volume, record });
         }
         self.events.push(VolumeEvent::Transition { volume, what });
@@ -107,14 +107,14 @@ impl Volumes {
         &mut self,
         io: &mut dyn Driver,
         slot: u32,
-        turn: u32,
+        slot_gen: u32,
         command: CommandId,
         to: Position,
         what: Command,
     ) {
-        let hosted = self.slots[slot as usize].hosted.as_mut();
-        let hosted = hosted.expect("the volume exists");
-        let path = hosted.paths[to.index()];
+        let entry = self.slots[slot as usize].entry.as_mut();
+        let entry = entry.expect("the volume exists");
+        let path = entry.paths[to.index()];
         let Nsid(nsid) = path.nsid;
         let request = if let Command::Read {
             range,
@@ -125,7 +125,7 @@ impl Volumes {
             let (slba, blocks, tag) = (range.start().0, range.blocks().0, generation.0);
             match into {
                 Payload::Host { op, first_block } => {
-                    let call = hosted.calls.get_mut(op).expect("being read");
+                    let call = entry.calls.get_mut(op).expect("being read");
                     let into = call.buffer.lend(*first_block, blocks);
                     Request::Read {
                         nsid,
@@ -136,10 +136,11 @@ impl Volumes {
                     }
                 }
                 Payload::Copy(copy) => {
-                    hosted.copies.insert(*copy, CopyBuffer::Wanted);
+                    entry.copies.insert(*copy, CopyBuffer::Waiting);
                     let read = (*copy, *range, *generation);
-                    self.starved.push_back((slot, turn, command, to, read));
-                    return self.feed_starved(io);
+                    self.waiting_copies
+                        .push_back((slot, slot_gen, command, to, read));
+                    return self.start_waiting_copies(io);
                 }
             }
         } else if let Command::Write {
@@ -150,7 +151,7 @@ impl Volumes {
         } = &what
         {
             let (slba, blocks, tag) = (range.start().0, range.blocks().0, generation.0);
-            let data = hosted.write_data(from, blocks);
+            let data = entry.write_data(from, blocks);
             Request::Write {
                 nsid,
                 slba,
@@ -160,68 +161,70 @@ impl Volumes {
                 tag,
             }
         } else {
-            let known = hosted.lives.of(path.nsid);
+            let known = entry.open_ids.of(path.nsid);
             let opener = Opener {
                 known,
-                ..hosted.opener
+                ..entry.opener
             };
-            translate::request(nsid, &opener, &what)
+            nvme_requests::request(nsid, &opener, &what)
         };
         if matches!(request, Request::Vendor { .. }) {
-            hosted.counters.admin_commands += 1;
+            entry.counters.admin_commands += 1;
         }
-        let ticket = Ticket {
+        let pending = PendingCommand {
             slot,
-            turn,
+            slot_gen,
             command,
             path,
             what,
         };
-        self.submit_request(io, ticket, request);
+        self.submit_request(io, pending, request);
     }
 
     /// Cancels the queued commands of a session that has ended, which frees their buffers. A stuck store would
     /// otherwise hold them until its deadline.
-    fn recall(&mut self, slot: u32, turn: u32, at: Position) {
-        let hosted = self.hosted(slot, turn).expect("the volume exists");
-        let path = hosted.paths[at.index()];
-        let tickets = &self.tickets;
-        let is_its = |user: u64| {
-            let ticket = &tickets[&user];
-            (ticket.slot, ticket.turn, ticket.path) == (slot, turn, path)
+    fn cancel_queued(&mut self, slot: u32, slot_gen: u32, at: Position) {
+        let entry = self.entry(slot, slot_gen).expect("the volume exists");
+        let path = entry.paths[at.index()];
+        let commands = &self.commands;
+        let is_match = |user: u64| {
+            let pending = &commands[&user];
+            (pending.slot, pending.slot_gen, pending.path) == (slot, slot_gen, path)
         };
-        for (user, request) in self.servers[path.server].take_waiting(is_its) {
-            let ticket = self.tickets.remove(&user).expect("it was queued");
-            self.take_home(slot, turn, &ticket.what, request, false);
-            let (command, result) = (ticket.command, Err(Fault::NotOpen));
+        for (user, request) in self.servers[path.server].take_waiting(is_match) {
+            let pending = self.commands.remove(&user).expect("it was queued");
+            self.return_buffer(slot, slot_gen, &pending.what, request, false);
+            let (command, result) = (pending.command, Err(Fault::NotOpen));
             self.work
-                .push_back((slot, turn, Event::Done { command, result }));
+                .push_back((slot, slot_gen, Event::Done { command, result }));
         }
     }
 
-    fn submit_request(&mut self, io: &mut dyn Driver, ticket: Ticket, request: Request) {
-        let user = self.next_ticket;
-        self.next_ticket += 1;
-        let path = ticket.path;
-        self.tickets.insert(user, ticket);
+    fn submit_request(&mut self, io: &mut dyn Driver, pending: PendingCommand, request: Request) {
+        let user = self.next_command;
+        self.next_command += 1;
+        let path = pending.path;
+        self.commands.insert(user, pending);
         let server = &mut self.servers[path.server];
         server.submit(io, &mut self.initiator, path.store, user, request);
     }
 
     /// Starts queued copy reads in order, as far as buffers are available. A volume without a copy buffer gets the one
     /// reserved for it, because host requests may hold all other buffers while they wait for that copy.
-    pub(super) fn feed_starved(&mut self, io: &mut dyn Driver) {
+    pub(super) fn start_waiting_copies(&mut self, io: &mut dyn Driver) {
         let mut index = 0;
-        while let Some((slot, turn, command, to, read)) = self.starved.get(index).copied() {
+        while let Some((slot, slot_gen, command, to, read)) =
+            self.waiting_copies.get(index).copied()
+        {
             let (copy, range, generation) = read;
-            let Some(hosted) = self.hosted(slot, turn) else {
-                self.starved.remove(index);
+            let Some(entry) = self.entry(slot, slot_gen) else {
+                self.waiting_copies.remove(index);
                 continue;
             };
-            let path = hosted.paths[to.index()];
+            let path = entry.paths[to.index()];
             let len_bytes = range.blocks().0 * BLOCK_BYTES;
-            let into = if hosted.has_copy_in_hand() {
-                io.arena().take_as_guest(len_bytes)
+            let into = if entry.has_copy_buffer() {
+                io.arena().take_unreserved(len_bytes)
             } else {
                 io.arena().take(len_bytes)
             };
@@ -229,8 +232,8 @@ impl Volumes {
                 index += 1;
                 continue;
             };
-            hosted.begin_copy(copy);
-            self.starved.remove(index);
+            entry.begin_copy(copy);
+            self.waiting_copies.remove(index);
             let request = Request::Read {
                 nsid: path.nsid.0,
                 slba: range.start().0,
@@ -243,14 +246,14 @@ impl Volumes {
                 into: Payload::Copy(copy),
                 generation,
             };
-            let ticket = Ticket {
+            let pending = PendingCommand {
                 slot,
-                turn,
+                slot_gen,
                 command,
                 path,
                 what,
             };
-            self.submit_request(io, ticket, request);
+            self.submit_request(io, pending, request);
         }
     }
 
@@ -263,13 +266,13 @@ impl Volumes {
                 result,
                 ..
             } => {
-                let ticket = self.tickets.remove(&user);
-                let ticket = ticket.expect("every request completes once");
+                let pending = self.commands.remove(&user);
+                let pending = pending.expect("every request completes once");
                 let answered = !matches!(result, Err(Failure::ConnectionLost));
                 let answered_ns = answered.then(|| io.now_ns());
-                let server = &mut self.servers[ticket.path.server];
-                server.on_done(ticket.path.store, &request, answered_ns);
-                self.on_ended(io, ticket, request, result);
+                let server = &mut self.servers[pending.path.server];
+                server.on_done(pending.path.store, &request, answered_ns);
+                self.on_ended(io, pending, request, result);
             }
             InitiatorEvent::Lost {
                 association,
@@ -283,47 +286,47 @@ impl Volumes {
     pub(super) fn on_ended(
         &mut self,
         io: &mut dyn Driver,
-        ticket: Ticket,
+        pending: PendingCommand,
         request: Request,
         result: Result<Reply, Failure>,
     ) {
-        let Ticket {
+        let PendingCommand {
             slot,
-            turn,
+            slot_gen,
             command,
             path,
             what,
-        } = ticket;
-        if self.hosted(slot, turn).is_none() {
+        } = pending;
+        if self.entry(slot, slot_gen).is_none() {
             // The volume is gone. The buffers are freed with the request.
-            let last = self.servers[path.server].on_left_over_done(path.nsid);
+            let last = self.servers[path.server].on_orphan_done(path.nsid);
             if last && !matches!(result, Err(Failure::ConnectionLost)) {
                 self.on_slice_free(io, path.server);
             }
             return;
         }
-        let read = self.take_home(slot, turn, &what, request, result.is_ok());
+        let read = self.return_buffer(slot, slot_gen, &what, request, result.is_ok());
         let result = match result {
             Err(Failure::ConnectionLost) => {
-                self.say_farewell(io, slot, turn);
+                self.remove_if_ended(io, slot, slot_gen);
                 return; // reported to the core as a lost path
             }
-            Err(Failure::Status(status)) => Err(translate::fault(status)),
-            Ok(reply) => read.unwrap_or_else(|| translate::answer(&what, &reply)),
+            Err(Failure::Status(status)) => Err(nvme_requests::fault(status)),
+            Ok(reply) => read.unwrap_or_else(|| nvme_requests::answer(&what, &reply)),
         };
-        if let Ok(Answer::Facts(facts)) = &result
-            && let Some(hosted) = self.hosted(slot, turn)
+        if let Ok(Answer::Status(status)) = &result
+            && let Some(entry) = self.entry(slot, slot_gen)
         {
-            hosted.lives.hear(path.nsid, facts.life);
+            entry.open_ids.record(path.nsid, status.open_id);
         }
         self.step(io, slot, Event::Done { command, result });
     }
 
     /// Returns a read's buffer to its host request or copy. For a copy, also returns the answer for the core.
-    fn take_home(
+    fn return_buffer(
         &mut self,
         slot: u32,
-        turn: u32,
+        slot_gen: u32,
         what: &Command,
         request: Request,
         ok: bool,
@@ -335,33 +338,33 @@ impl Volumes {
         let slot = self
             .slots
             .get_mut(slot as usize)
-            .filter(|s| s.turn == turn)?;
-        let hosted = slot.hosted.as_mut()?;
+            .filter(|s| s.slot_gen == slot_gen)?;
+        let entry = slot.entry.as_mut()?;
         match into {
             Payload::Host { op, first_block } => {
-                let call = hosted
+                let call = entry
                     .calls
                     .get_mut(op)
                     .expect("a read completes only after its buffer is returned");
                 call.buffer.give_back(*first_block, buffer);
                 if !ok {
-                    hosted.counters.read_failovers += 1;
+                    entry.counters.read_failovers += 1;
                 }
-                hosted.tell_if_home(*op, &mut self.events);
+                entry.complete_if_returned(*op, &mut self.events);
                 None
             }
             Payload::Copy(copy) => {
                 let dropped = matches!(
-                    hosted.copies.get(copy),
-                    Some(CopyBuffer::Away { dropped: true })
+                    entry.copies.get(copy),
+                    Some(CopyBuffer::Reading { dropped: true })
                 );
                 if dropped || !ok {
-                    hosted.copies.remove(copy);
+                    entry.copies.remove(copy);
                     return Some(Ok(Answer::Copied { all_zero: false }));
                 }
                 let data = buffer.freeze();
                 let all_zero = is_zero(data.bytes());
-                hosted.copies.insert(*copy, CopyBuffer::Home(data));
+                entry.copies.insert(*copy, CopyBuffer::Ready(data));
                 Some(Ok(Answer::Copied { all_zero }))
             }
         }

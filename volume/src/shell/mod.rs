@@ -5,40 +5,40 @@
 //! request at a time. A write lends clones of one immutable buffer. Resilver copies take their buffers from the arena.
 //! A read completes to the host only when all parts of its buffer have been returned.
 
+mod address_changes;
+mod associations;
 mod effects;
-mod hosted;
-mod lives;
-mod moves;
+mod nvme_requests;
+mod open_ids;
 mod paths;
-mod servers;
-mod translate;
 mod views;
+mod volume_state;
 
 use crate::api::{
-    AttachGrant, HostOp, HostRequest, MetadAnswer, MetadVerdict, NotTaken, NotTakenWhy, SlicePath,
+    AttachGrant, HostOp, HostRequest, MetadAnswer, MetadVerdict, RejectReason, Rejected, SlicePath,
     StoreStatus, ViewGrant, VolumeEvent, VolumeStatus,
 };
 use crate::core::{
-    Command, CommandId, Config, CopyId, Event, Grant, HostWhat, OpId, Position, Replicator,
-    RequestId, STRIDE_MAX, Timer, Verdict,
+    Command, CommandId, Config, CopyId, Event, Grant, HostOpKind, MEMBERS_MAX, OpId, Position,
+    Replicator, RequestId, Timer, Verdict,
 };
 use crate::latency::Latencies;
 use crate::limits::HOST_OPS_MAX;
-use hosted::{Call, CallBuffer, Hosted, Machine};
+use associations::{Link, Path, Server};
 use nvmf::initiator::{self, Initiator, InitiatorEvent};
 use reactor::{Completion, Driver, Token};
-use servers::{Link, Path, Server};
 use shardmap::generations::VolumeGenerations;
 use shardmap::map::VolumeMap;
 use shardmap::units::{BlockRange, Generation, Moment, StoreId, VolumeId};
 use std::collections::{BTreeMap, VecDeque};
+use volume_state::{Call, CallBuffer, Core, VolumeState};
 
 /// The settings that all volumes of a reactor share.
 #[derive(Clone, Debug)]
 pub struct VolumesConfig {
     /// The completion owner of the shell's timers.
-    pub room: u8,
-    /// The settings of the NVMe/TCP initiator. Its `room` must be a different one.
+    pub owner: u8,
+    /// The settings of the NVMe/TCP initiator. Its `owner` must be a different one.
     pub initiator: initiator::Config,
     /// The seed for the jitter of backoffs. Any number will do.
     pub seed: u64,
@@ -71,9 +71,9 @@ pub enum GrantFault {
 
 /// A command in flight, looked up by the initiator's `user` value.
 #[derive(Debug)]
-struct Ticket {
+struct PendingCommand {
     slot: u32,
-    turn: u32,
+    slot_gen: u32,
     command: CommandId,
     path: Path,
     what: Command,
@@ -84,8 +84,8 @@ type CopyRead = (CopyId, BlockRange, Generation);
 
 #[derive(Debug, Default)]
 struct Slot {
-    turn: u32,
-    hosted: Option<Box<Hosted>>,
+    slot_gen: u32,
+    entry: Option<Box<VolumeState>>,
 }
 
 #[derive(Debug)]
@@ -95,12 +95,12 @@ pub struct Volumes {
     servers: Vec<Server>,
     slots: Vec<Slot>,
     by_id: BTreeMap<VolumeId, u32>,
-    tickets: BTreeMap<u64, Ticket>,
-    next_ticket: u64,
+    commands: BTreeMap<u64, PendingCommand>,
+    next_command: u64,
     /// Queued events for the cores, caused by the event that is being handled.
     work: VecDeque<(u32, u32, Event)>,
     /// Copy reads that wait for arena memory.
-    starved: VecDeque<(u32, u32, CommandId, Position, CopyRead)>,
+    waiting_copies: VecDeque<(u32, u32, CommandId, Position, CopyRead)>,
     events: Vec<VolumeEvent>,
     from_initiator: Vec<InitiatorEvent>,
     record_commands: bool,
@@ -109,10 +109,10 @@ pub struct Volumes {
 impl Volumes {
     /// Creates a shell without volumes.
     ///
-    /// Panics if the shell and the initiator have the same `room`.
+    /// Panics if the shell and the initiator have the same `owner`.
     pub fn new(config: VolumesConfig) -> Self {
         assert_ne!(
-            config.room, config.initiator.room,
+            config.owner, config.initiator.owner,
             "the shell and the initiator need different completion owners"
         );
         Self {
@@ -121,10 +121,10 @@ impl Volumes {
             servers: Vec::new(),
             slots: Vec::new(),
             by_id: BTreeMap::new(),
-            tickets: BTreeMap::new(),
-            next_ticket: 0,
+            commands: BTreeMap::new(),
+            next_command: 0,
             work: VecDeque::new(),
-            starved: VecDeque::new(),
+            waiting_copies: VecDeque::new(),
             events: Vec::new(),
             from_initiator: Vec::new(),
             record_commands: false,
@@ -132,7 +132,7 @@ impl Volumes {
     }
 
     /// Makes volumes that are attached from now on trace every command ([`crate::TraceEvent::Sent`],
-    /// [`crate::TraceEvent::Heard`]), for validation against the TLA+ models. This costs time on every IO.
+    /// [`crate::TraceEvent::Answered`]), for validation against the TLA+ models. This costs time on every IO.
     pub fn record_commands(&mut self) {
         self.record_commands = true;
     }
@@ -145,14 +145,14 @@ impl Volumes {
         }
         let (id, map) = (grant.volume, &grant.map);
         self.check_map(id, map, &grant.slices)?;
-        if !grant.generations.is_sound() {
+        if !grant.generations.is_valid() {
             return Err(GrantFault::BadGenerations(id));
         }
-        let isr = Hosted::members(map, &grant.isr).filter(|isr| !isr.is_empty());
+        let isr = VolumeState::members(map, &grant.isr).filter(|isr| !isr.is_empty());
         let isr = isr.ok_or(GrantFault::BadIsr(id))?;
         let paths = self.paths_of(map, &grant.slices);
         if grant.options.may_shrink {
-            let reserved = self.reserve_buffers(io, self.volumes_of_hosts() + 1, &paths);
+            let reserved = self.reserve_buffers(io, self.host_volume_count() + 1, &paths);
             reserved.map_err(|slots| GrantFault::ArenaTooSmall { volume: id, slots })?;
         }
         let core_grant = Grant {
@@ -161,33 +161,36 @@ impl Volumes {
             seq: grant.seq,
             isr,
             verified: grant.verified,
-            given_up: Hosted::members(map, &grant.given_up).unwrap_or_default(),
-            survived: grant.survived.as_ref().map(|s| Hosted::by_position(map, s)),
+            declared_lost: VolumeState::members(map, &grant.declared_lost).unwrap_or_default(),
+            takeover: grant
+                .takeover
+                .as_ref()
+                .map(|s| VolumeState::by_position(map, s)),
             generations: grant.generations.clone(),
         };
         let core = Replicator::new(self.core_config(grant), core_grant);
-        let core = Machine::Volume(Box::new(core));
+        let core = Core::Volume(Box::new(core));
         let slot = self.free_slot();
-        self.slots[slot as usize].hosted = Some(Box::new(Hosted::new(grant, core, paths)));
+        self.slots[slot as usize].entry = Some(Box::new(VolumeState::new(grant, core, paths)));
         self.by_id.insert(id, slot);
         tracing::info!(volume = %id, epoch = grant.epoch.0, seq = grant.seq.0, isr = %isr, "attaching");
         self.step(io, slot, Event::Start);
         if grant.slices.values().any(|slice| slice.leaving) {
-            let leave = map.seats().filter(|(_, s)| grant.slices[s].leaving);
-            let leaving = leave.map(|(seat, _)| Position::new(usize::from(seat)));
-            let seats = Event::Seats {
+            let leave = map.slots().filter(|(_, s)| grant.slices[s].leaving);
+            let leaving = leave.map(|(replica_slot, _)| Position::new(usize::from(replica_slot)));
+            let replica_slots = Event::ReplicaSlots {
                 map: map.clone(),
                 leaving: leaving.collect(),
                 min_in_sync: 0,
             };
-            self.step(io, slot, seats);
+            self.step(io, slot, replica_slots);
         }
         Ok(())
     }
 
-    fn volumes_of_hosts(&self) -> usize {
-        let hosted = self.slots.iter().filter_map(|slot| slot.hosted.as_ref());
-        hosted.filter(|hosted| hosted.has_host).count()
+    fn host_volume_count(&self) -> usize {
+        let entry = self.slots.iter().filter_map(|slot| slot.entry.as_ref());
+        entry.filter(|entry| entry.has_host).count()
     }
 
     /// Reserves the buffers that recovery needs. Host requests keep their buffers while they wait for a reconciliation,
@@ -211,9 +214,9 @@ impl Volumes {
         if self.by_id.contains_key(&id) {
             return Err(GrantFault::AlreadyHere(id));
         }
-        let (seats, shape) = (map.stores.len(), map.shape);
-        let fits = (1..=STRIDE_MAX).contains(&seats)
-            && (1..=seats).contains(&usize::from(shape.stride))
+        let (replica_slots, shape) = (map.stores.len(), map.shape);
+        let fits = (1..=MEMBERS_MAX).contains(&replica_slots)
+            && (1..=replica_slots).contains(&usize::from(shape.stride))
             && (1..=shape.stride).contains(&u16::from(shape.replicas))
             && shape
                 .shard_blocks
@@ -223,7 +226,7 @@ impl Volumes {
         if !fits {
             return Err(GrantFault::BadMap(id));
         }
-        let mut stores = map.seats().map(|(_, store)| store);
+        let mut stores = map.slots().map(|(_, store)| store);
         match stores.find(|store| !slices.contains_key(store)) {
             Some(store) => Err(GrantFault::NoSlice(store)),
             None => Ok(()),
@@ -247,7 +250,7 @@ impl Volumes {
     }
 
     fn free_slot(&mut self) -> u32 {
-        let free = self.slots.iter().position(|s| s.hosted.is_none());
+        let free = self.slots.iter().position(|s| s.entry.is_none());
         let index = free.unwrap_or_else(|| {
             self.slots.push(Slot::default());
             self.slots.len() - 1
@@ -257,21 +260,21 @@ impl Volumes {
 
     /// Starts a host request, which ends in exactly one [`VolumeEvent::HostDone`]. If the request cannot be accepted
     /// now, it is returned in the error.
-    pub fn submit(&mut self, io: &mut dyn Driver, request: HostRequest) -> Result<(), NotTaken> {
+    pub fn submit(&mut self, io: &mut dyn Driver, request: HostRequest) -> Result<(), Rejected> {
         let Some(slot) = self.by_id.get(&request.volume).copied() else {
-            return Err(NotTaken {
+            return Err(Rejected {
                 request,
-                why: NotTakenWhy::UnknownVolume,
+                reason: RejectReason::UnknownVolume,
             });
         };
-        let hosted = self.slots[slot as usize]
-            .hosted
+        let entry = self.slots[slot as usize]
+            .entry
             .as_mut()
             .expect("listed in by_id");
-        if hosted.calls.len() >= HOST_OPS_MAX {
-            return Err(NotTaken {
+        if entry.calls.len() >= HOST_OPS_MAX {
+            return Err(Rejected {
                 request,
-                why: NotTakenWhy::Full,
+                reason: RejectReason::Full,
             });
         }
         let len_bytes = match &request.op {
@@ -279,23 +282,23 @@ impl Volumes {
             HostOp::Write { range, data, .. } => range.len_bytes() == u64::from(data.len_bytes()),
             HostOp::Flush | HostOp::Discard { .. } | HostOp::Zero { .. } => true,
             HostOp::Changes { after, .. }
-                if after.0 != 0 && matches!(hosted.core, Machine::Volume(_)) =>
+                if after.0 != 0 && matches!(entry.core, Core::Volume(_)) =>
             {
-                let why = NotTakenWhy::NotAView;
-                return Err(NotTaken { request, why });
+                let reason = RejectReason::NotAView;
+                return Err(Rejected { request, reason });
             }
             HostOp::Changes { .. } => true,
         };
         if !len_bytes {
-            return Err(NotTaken {
+            return Err(Rejected {
                 request,
-                why: NotTakenWhy::BufferLength,
+                reason: RejectReason::BufferLength,
             });
         }
         let (what, buffer) = call_of(request.op);
-        hosted.next_op += 1;
-        let op = OpId(hosted.next_op);
-        hosted.calls.insert(
+        entry.next_op += 1;
+        let op = OpId(entry.next_op);
+        entry.calls.insert(
             op,
             Call {
                 id: request.id,
@@ -316,14 +319,14 @@ impl Volumes {
         let Some(slot) = self.by_id.get(&answer.volume).copied() else {
             return;
         };
-        let hosted = self.slots[slot as usize]
-            .hosted
+        let entry = self.slots[slot as usize]
+            .entry
             .as_ref()
             .expect("listed in by_id");
-        if hosted.epoch != answer.epoch {
+        if entry.epoch != answer.epoch {
             return;
         }
-        let members = |isr| Hosted::members(&hosted.map, isr);
+        let members = |isr| VolumeState::members(&entry.map, isr);
         let verdict = match &answer.verdict {
             MetadVerdict::Committed { seq, isr } => {
                 members(isr).map(|isr| Verdict::Committed { seq: *seq, isr })
@@ -352,8 +355,8 @@ impl Volumes {
         let Some(slot) = self.by_id.get(&volume).copied() else {
             return false;
         };
-        let hosted = self.slots[slot as usize].hosted.as_ref();
-        if !matches!(hosted.expect("listed in by_id").core, Machine::Volume(_)) {
+        let entry = self.slots[slot as usize].entry.as_ref();
+        if !matches!(entry.expect("listed in by_id").core, Core::Volume(_)) {
             return false;
         }
         self.step(io, slot, Event::Generations(generations));
@@ -365,12 +368,12 @@ impl Volumes {
         let Some(slot) = self.by_id.get(&volume).copied() else {
             return false;
         };
-        let hosted = self.slots[slot as usize].hosted.as_mut();
-        let hosted = hosted.expect("listed in by_id");
-        if !matches!(hosted.core, Machine::Volume(_)) {
+        let entry = self.slots[slot as usize].entry.as_mut();
+        let entry = entry.expect("listed in by_id");
+        if !matches!(entry.core, Core::Volume(_)) {
             return false;
         }
-        hosted.map.size_blocks = hosted.map.size_blocks.max(size_blocks);
+        entry.map.size_blocks = entry.map.size_blocks.max(size_blocks);
         self.step(io, slot, Event::Grown { size_blocks });
         true
     }
@@ -402,7 +405,7 @@ impl Volumes {
         completion: Completion,
         out: &mut Vec<VolumeEvent>,
     ) {
-        if completion.token.room == self.config.room {
+        if completion.token.owner == self.config.owner {
             match completion.event {
                 reactor::Event::Timer(_) => self.on_timer(io, completion.token),
                 reactor::Event::Op { .. } | reactor::Event::Rung => {
@@ -422,12 +425,12 @@ impl Volumes {
 
     /// Sends the commands queued in this reactor iteration, and appends to `out` the events of the calls since the last
     /// one.
-    pub fn on_turn_end(&mut self, io: &mut dyn Driver, out: &mut Vec<VolumeEvent>) {
-        self.feed_starved(io);
+    pub fn on_iteration_end(&mut self, io: &mut dyn Driver, out: &mut Vec<VolumeEvent>) {
+        self.start_waiting_copies(io);
         for server in &mut self.servers {
             server.drain(io, &mut self.initiator);
         }
-        self.initiator.on_turn_end(io);
+        self.initiator.on_iteration_end(io);
         out.append(&mut self.events);
     }
 
@@ -435,18 +438,18 @@ impl Volumes {
     /// sync.
     pub fn status(&self, volume: VolumeId) -> Option<VolumeStatus> {
         let slot = self.by_id.get(&volume)?;
-        let hosted = self.slots[*slot as usize].hosted.as_ref()?;
-        let core = match &hosted.core {
-            Machine::Volume(core) => core,
-            Machine::View(core) => return Some(Self::view_status(hosted, core)),
+        let entry = self.slots[*slot as usize].entry.as_ref()?;
+        let core = match &entry.core {
+            Core::Volume(core) => core,
+            Core::View(core) => return Some(Self::view_status(entry, core)),
         };
         let (seq, isr) = core.membership();
         let members = core
-            .seats()
+            .replica_slots()
             .iter()
-            .filter(|at| !hosted.is_replaced(*at, isr));
+            .filter(|at| !entry.is_replaced(*at, isr));
         let stores = members.map(|at| {
-            let (incarnation, dirty_blocks, outstanding) = core.store_facts(at);
+            let (incarnation, dirty_blocks, outstanding) = core.store_status(at);
             let state = core.store_state(at);
             let status = StoreStatus {
                 state,
@@ -454,26 +457,26 @@ impl Volumes {
                 dirty_blocks,
                 outstanding,
             };
-            (hosted.store(at), status)
+            (entry.store(at), status)
         });
         Some(VolumeStatus {
-            epoch: hosted.epoch,
+            epoch: entry.epoch,
             seq,
-            isr: hosted.stores(isr),
+            isr: entry.stores(isr),
             generations: core.known_generations().clone(),
             serving: core.is_serving(),
             regions_to_reconcile: core.regions_to_reconcile(),
-            moves: core.moves(),
-            vain_attempts: core.vain_attempts(),
-            leavers: core.leavers().count(),
+            resilver_steps: core.resilver_steps(),
+            failed_attempts: core.failed_attempts(),
+            leaving_stores: core.leaving_stores().count(),
             stores: stores.collect(),
-            counters: hosted.counters,
+            counters: entry.counters,
         })
     }
 
     pub fn latencies(&self, volume: VolumeId) -> Option<&Latencies> {
         let slot = &self.slots[*self.by_id.get(&volume)? as usize];
-        slot.hosted.as_ref().map(|hosted| &hosted.latencies)
+        slot.entry.as_ref().map(|entry| &entry.latencies)
     }
 
     pub fn list(&self) -> impl Iterator<Item = VolumeId> + '_ {
@@ -494,41 +497,41 @@ impl Volumes {
             let server = &mut self.servers[token.index as usize];
             assert!(matches!(server.link, Link::Waiting(_)));
             server.link = Link::Down;
-            if !server.wanted_by.is_empty() {
+            if !server.users.is_empty() {
                 server.connect(io, &mut self.initiator);
             }
             return;
         }
         let timer = timer_of(token.value);
-        let hosted = self.slots[token.index as usize].hosted.as_mut();
-        let hosted = hosted.expect("timers are disarmed before a volume is removed");
-        assert!(hosted.timers.remove(&timer).is_some());
+        let entry = self.slots[token.index as usize].entry.as_mut();
+        let entry = entry.expect("timers are disarmed before a volume is removed");
+        assert!(entry.timers.remove(&timer).is_some());
         self.step(io, token.index, Event::Timer(timer));
     }
 
-    fn turn(&self, slot: u32) -> u32 {
-        self.slots[slot as usize].turn
+    fn slot_gen(&self, slot: u32) -> u32 {
+        self.slots[slot as usize].slot_gen
     }
 
-    fn hosted(&mut self, slot: u32, turn: u32) -> Option<&mut Hosted> {
+    fn entry(&mut self, slot: u32, slot_gen: u32) -> Option<&mut VolumeState> {
         let slot = self
             .slots
             .get_mut(slot as usize)
-            .filter(|s| s.turn == turn)?;
-        slot.hosted.as_deref_mut()
+            .filter(|s| s.slot_gen == slot_gen)?;
+        slot.entry.as_deref_mut()
     }
 }
 
 /// Splits a host operation into the description for the core and the buffer that the shell keeps.
-fn call_of(op: HostOp) -> (HostWhat, CallBuffer) {
+fn call_of(op: HostOp) -> (HostOpKind, CallBuffer) {
     match op {
-        HostOp::Read { range, into } => (HostWhat::Read(range), CallBuffer::for_read(into)),
+        HostOp::Read { range, into } => (HostOpKind::Read(range), CallBuffer::for_read(into)),
         HostOp::Write { range, data, fua } => {
-            (HostWhat::Write { range, fua }, CallBuffer::Write(data))
+            (HostOpKind::Write { range, fua }, CallBuffer::Write(data))
         }
-        HostOp::Flush => (HostWhat::Flush, CallBuffer::None),
+        HostOp::Flush => (HostOpKind::Flush, CallBuffer::None),
         HostOp::Discard { range } => {
-            let what = HostWhat::Zero {
+            let what = HostOpKind::Zero {
                 range,
                 deallocate: true,
                 fua: false,
@@ -540,14 +543,14 @@ fn call_of(op: HostOp) -> (HostWhat, CallBuffer) {
             no_unmap,
             fua,
         } => {
-            let what = HostWhat::Zero {
+            let what = HostOpKind::Zero {
                 range,
                 deallocate: !no_unmap,
                 fua,
             };
             (what, CallBuffer::None)
         }
-        HostOp::Changes { from, after } => (HostWhat::Changes { from, after }, CallBuffer::None),
+        HostOp::Changes { from, after } => (HostOpKind::Changes { from, after }, CallBuffer::None),
     }
 }
 

@@ -1,8 +1,8 @@
 //! Tests of the shell against this project's NVMe/TCP target, over the simulated network.
 
+mod address_changes;
 mod cluster;
-mod many;
-mod moves;
+mod scale;
 
 use crate::api::{HostOp, VolumeEvent};
 use crate::core::StoreState;

@@ -1,6 +1,6 @@
 //! Opens views, which read a snapshot independently of the client that has the volume attached.
 
-use super::hosted::{Hosted, Machine};
+use super::volume_state::{Core, VolumeState};
 use super::{GrantFault, Volumes};
 use crate::api::{StoreStatus, ViewGrant, VolumeStatus};
 use crate::core::{Event, Position, View};
@@ -18,17 +18,18 @@ impl Volumes {
         let paths = self.paths_of(map, &grant.slices);
         let core = View::new(map.clone(), grant.generation, grant.attach_wait_ms);
         let slot = self.free_slot();
-        let hosted = Hosted::of_view(grant, Machine::View(Box::new(core)), paths);
-        self.slots[slot as usize].hosted = Some(Box::new(hosted));
+        let entry = VolumeState::of_view(grant, Core::View(Box::new(core)), paths);
+        self.slots[slot as usize].entry = Some(Box::new(entry));
         self.by_id.insert(id, slot);
         tracing::info!(view = %id, generation = grant.generation.0, "opening a view");
         self.step(io, slot, Event::Start);
         Ok(())
     }
 
-    pub(super) fn view_status(hosted: &Hosted, core: &View) -> VolumeStatus {
-        let seats = hosted.map.seats();
-        let stores = seats.map(|(seat, _)| Position::new(usize::from(seat)));
+    pub(super) fn view_status(entry: &VolumeState, core: &View) -> VolumeStatus {
+        let replica_slots = entry.map.slots();
+        let stores =
+            replica_slots.map(|(replica_slot, _)| Position::new(usize::from(replica_slot)));
         let stores = stores.map(|at| {
             let (state, outstanding) = core.store_state(at);
             let status = StoreStatus {
@@ -37,20 +38,20 @@ impl Volumes {
                 dirty_blocks: 0,
                 outstanding,
             };
-            (hosted.store(at), status)
+            (entry.store(at), status)
         });
         VolumeStatus {
-            epoch: hosted.epoch,
+            epoch: entry.epoch,
             seq: MembershipSeq(0),
-            isr: hosted.stores(core.ready()),
+            isr: entry.stores(core.ready()),
             generations: VolumeGenerations::default(),
             serving: core.is_serving(),
             regions_to_reconcile: 0,
-            moves: 0,
-            vain_attempts: 0,
-            leavers: 0,
+            resilver_steps: 0,
+            failed_attempts: 0,
+            leaving_stores: 0,
             stores: stores.collect(),
-            counters: hosted.counters,
+            counters: entry.counters,
         }
     }
 }

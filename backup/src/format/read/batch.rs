@@ -1,6 +1,6 @@
 //! Groups frames into batches and requests, and decodes the responses. No IO.
 
-use crate::format::cipher::Seal;
+use crate::format::cipher::ObjectCipher;
 use crate::format::map::Piece;
 use crate::format::{BackupError, pack};
 use bucket::frame::HEADER_BYTES;
@@ -139,25 +139,30 @@ pub(super) fn is_worth_a_thread(run: &[Piece]) -> bool {
 #[derive(Debug, Default)]
 pub(super) struct Decoded {
     parts: Vec<Blocks>,
-    damage: Option<BackupError>,
+    object_error: Option<BackupError>,
 }
 
 impl Decoded {
-    pub(super) const fn damaged(error: BackupError) -> Self {
+    pub(super) const fn failed(error: BackupError) -> Self {
         Self {
             parts: Vec::new(),
-            damage: Some(error),
+            object_error: Some(error),
         }
     }
 }
 
 /// Checks, decrypts and decompresses the frames of a run. `bytes` is its [`byte_range`] of the pack `name`.
-pub(super) fn decode(name: &str, seal: &Seal, run: &[Piece], bytes: &Bytes) -> Decoded {
+pub(super) fn decode(
+    name: &str,
+    object_cipher: &ObjectCipher,
+    run: &[Piece],
+    bytes: &Bytes,
+) -> Decoded {
     let mut decoded = Decoded::default();
     for piece in run {
         let start = (piece.frame.offset - run[0].frame.offset) as usize;
         let frame = bytes.slice(start..start + piece.frame.length as usize);
-        match pack::read(&frame, seal, &piece.frame) {
+        match pack::read(&frame, object_cipher, &piece.frame) {
             Ok(data) => {
                 let data = match data {
                     Cow::Borrowed(stored) => frame.slice_ref(stored),
@@ -166,10 +171,10 @@ pub(super) fn decode(name: &str, seal: &Seal, run: &[Piece], bytes: &Bytes) -> D
                 decoded.parts.push(Blocks {
                     extent: piece.frame.extent,
                     blocks: piece.blocks,
-                    data: pack::choose(&data, piece.frame.blocks, piece.blocks),
+                    data: pack::select_blocks(&data, piece.frame.blocks, piece.blocks),
                 });
             }
-            Err(what) => decoded.damage = Some(BackupError::damaged(name, what)),
+            Err(what) => decoded.object_error = Some(BackupError::corrupt(name, what)),
         }
     }
     decoded
@@ -181,25 +186,28 @@ pub struct Fetched {
     /// The blocks that were read and found correct, ordered by extent.
     pub blocks: Vec<Blocks>,
     /// Set if some blocks of the batch are missing from `blocks`.
-    pub damage: Option<BackupError>,
+    pub object_error: Option<BackupError>,
 }
 
 impl Fetched {
     pub(super) fn merge(requests: Vec<Decoded>) -> Self {
-        let (mut parts, mut damage) = (Vec::new(), None);
+        let (mut parts, mut object_error) = (Vec::new(), None);
         for decoded in requests {
             parts.extend(decoded.parts);
-            damage = damage.or(decoded.damage);
+            object_error = object_error.or(decoded.object_error);
         }
         parts.sort_by_key(|part| part.extent);
         let extents = parts.chunk_by(|a, b| a.extent == b.extent);
         let blocks = extents.map(Blocks::join).collect();
-        Self { blocks, damage }
+        Self {
+            blocks,
+            object_error,
+        }
     }
 
     /// Returns the blocks if none is missing.
     pub fn complete(self) -> Result<Vec<Blocks>, BackupError> {
-        self.damage.map_or(Ok(self.blocks), Err)
+        self.object_error.map_or(Ok(self.blocks), Err)
     }
 }
 

@@ -1,6 +1,6 @@
 //! Finds the pages of a backup. The directories of its maps are read on demand, and the recent ones are cached.
 
-use super::{REQUESTS_MAX, Reader};
+use super::{BackupReader, REQUESTS_MAX};
 use crate::format::map::{Directory, Map, PAGE_EXTENTS};
 use crate::format::{BackupError, Job};
 use bucket::Bucket;
@@ -35,27 +35,27 @@ impl Directories {
     }
 }
 
-impl<B: Bucket> Reader<'_, B> {
+impl<B: Bucket> BackupReader<'_, B> {
     pub(super) async fn directory(&self, map: &Map) -> Result<Arc<Directory>, BackupError> {
         let load = || async {
             match self.load_directory(map).await {
                 Ok(directory) => Ok(Ok(Arc::new(directory))),
-                Err(BackupError::Damaged { what, .. }) => Ok(Err(what)),
+                Err(BackupError::Corrupt { what, .. }) => Ok(Err(what)),
                 Err(error) => Err(error),
             }
         };
         let slot = self.directories.slot(map);
         let cached = slot.get_or_try_init(load).await?.clone();
-        cached.map_err(|what| BackupError::damaged(&self.map_name(map), what))
+        cached.map_err(|what| BackupError::corrupt(&self.map_name(map), what))
     }
 
     async fn load_directory(&self, map: &Map) -> Result<Directory, BackupError> {
         let name = self.map_name(map);
-        let damaged = |what| BackupError::damaged(&name, what);
-        let range = map.directory().map_err(damaged)?;
+        let corrupt = |what| BackupError::corrupt(&name, what);
+        let range = map.directory().map_err(corrupt)?;
         let bytes = self.get_range(&name, range).await?;
-        let directory = map.read_directory(&bytes, &self.cipher.seal(&name));
-        directory.map_err(damaged)
+        let directory = map.read_directory(&bytes, &self.cipher.for_object(&name));
+        directory.map_err(corrupt)
     }
 
     /// Returns the numbers of the pages that any layer has, in ascending order and in groups for [`Self::open_pages`].
@@ -70,7 +70,7 @@ impl<B: Bucket> Reader<'_, B> {
     }
 
     async fn page_group(&self, from: u32) -> Result<Vec<u32>, BackupError> {
-        let layers = self.point.layers.iter();
+        let layers = self.record.layers.iter();
         let layers = layers.map(|layer| self.first_pages(&layer.maps, from));
         let mut numbers = futures::future::try_join_all(layers).await?.concat();
         numbers.sort_unstable();
@@ -89,7 +89,7 @@ impl<B: Bucket> Reader<'_, B> {
                     numbers.extend(listed.take(GROUP_PAGES));
                 }
                 // The map may have any page in its range. Opening the page reports the error.
-                Err(error) if error.is_damage() => {
+                Err(error) if error.is_object_error() => {
                     numbers.extend((map.first_page.max(from)..=map.last_page).take(GROUP_PAGES));
                 }
                 Err(error) => return Err(error),

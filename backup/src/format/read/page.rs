@@ -1,6 +1,6 @@
 //! Reads map pages. A page holds, for 64 MiB of the volume, the entries of all layers that newer layers do not hide.
 
-use super::{Batch, REQUESTS_MAX, Reader};
+use super::{BackupReader, Batch, REQUESTS_MAX};
 use crate::format::BackupError;
 use crate::format::map::{Directory, Entry, Map, PAGE_EXTENTS, Piece};
 use crate::format::read::batch::block_runs;
@@ -56,7 +56,7 @@ impl Page {
 struct Overlay {
     page: Page,
     /// For each extent, the blocks that newer layers already cover.
-    decided: Vec<u16>,
+    covered: Vec<u16>,
 }
 
 impl Overlay {
@@ -64,15 +64,15 @@ impl Overlay {
         let pieces = Vec::new();
         Self {
             page: Page { number, pieces },
-            decided: vec![0; usize::try_from(PAGE_EXTENTS).expect("1024")],
+            covered: vec![0; usize::try_from(PAGE_EXTENTS).expect("1024")],
         }
     }
 
     fn add(&mut self, entries: Vec<Entry>) {
         for entry in entries {
             let index = usize::try_from(entry.extent % PAGE_EXTENTS).expect("below 1024");
-            let visible = entry.without(self.decided[index]);
-            self.decided[index] |= visible.known();
+            let visible = entry.without(self.covered[index]);
+            self.covered[index] |= visible.covered();
             self.page.pieces.extend(visible.piece);
         }
     }
@@ -83,7 +83,7 @@ impl Overlay {
     }
 }
 
-impl<B: Bucket> Reader<'_, B> {
+impl<B: Bucket> BackupReader<'_, B> {
     /// Reads one page. Its layers are read concurrently.
     ///
     /// # Errors
@@ -101,13 +101,13 @@ impl<B: Bucket> Reader<'_, B> {
         numbers: &[u32],
     ) -> Result<Vec<Result<Page, BackupError>>, BackupError> {
         match self.open_group(numbers).await {
-            Err(error) if error.is_damage() => {}
+            Err(error) if error.is_object_error() => {}
             pages => return Ok(pages?.into_iter().map(Ok).collect()),
         }
         let mut pages = Vec::new();
         for number in numbers {
             match self.open_page(*number).await {
-                Err(error) if !error.is_damage() => return Err(error),
+                Err(error) if !error.is_object_error() => return Err(error),
                 page => pages.push(page),
             }
         }
@@ -163,16 +163,20 @@ impl<B: Bucket> Reader<'_, B> {
         };
         let bytes = self.get_range(&name, start..end).await?;
         let relative = |offset: u64| usize::try_from(offset - start).expect("it is in memory");
-        let seal = self.cipher.seal(&name);
-        let size_extents = self.point.volume.size_blocks.div_ceil(EXTENT_BLOCKS.into());
+        let object_cipher = self.cipher.for_object(&name);
+        let size_extents = self
+            .record
+            .volume
+            .size_blocks
+            .div_ceil(EXTENT_BLOCKS.into());
         let mut pages = Vec::new();
         for (index, record) in records {
             let bytes = &bytes[relative(record.range().start)..relative(record.range().end)];
-            let entries = directory.read_page(record, bytes, &seal);
-            let entries = entries.map_err(|what| BackupError::damaged(&name, what))?;
+            let entries = directory.read_page(record, bytes, &object_cipher);
+            let entries = entries.map_err(|what| BackupError::corrupt(&name, what))?;
             if entries.iter().any(|entry| entry.extent >= size_extents) {
                 let what = "it has blocks beyond the end of the volume";
-                return Err(BackupError::damaged(&name, what));
+                return Err(BackupError::corrupt(&name, what));
             }
             pages.push((index, entries));
         }

@@ -1,8 +1,9 @@
 //! A model of a volume and its snapshots, which stands in for a cluster.
 
-use super::PLACE;
+use super::PREFIX;
 use crate::format::{
-    BackupError, Cipher, Lease, Plan, Sizes, Snapshot, Source, Start, Volume, VolumeOptions, upload,
+    BackupBase, BackupError, BackupSource, Cipher, Lease, SizeLimits, Snapshot, UploadPlan, Volume,
+    VolumeOptions, upload,
 };
 use bucket::Bucket;
 use futures::stream::{self, Stream};
@@ -15,11 +16,11 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 /// The volume spans three map pages.
 const SIZE_BLOCKS: u64 = 3 * 16 * 1024 - 5;
 /// Small enough that short tests have several packs, maps and layers.
-pub(super) const SMALL: Sizes = Sizes {
+pub(super) const SMALL: SizeLimits = SizeLimits {
     pack_bytes: 160 << 10,
     map_entries: 4,
     layers: 3,
-    sending: 2,
+    uploads_max: 2,
 };
 
 /// The fill value of each nonzero block.
@@ -36,9 +37,9 @@ pub(super) fn block(fill: u32) -> Vec<u8> {
     fill.to_le_bytes().repeat(BLOCK_BYTES as usize / 4)
 }
 
-pub(super) fn facts(generation: u32) -> (Volume, Snapshot) {
+pub(super) fn volume_and_snapshot(generation: u32) -> (Volume, Snapshot) {
     let volume = Volume {
-        id: PLACE.volume,
+        id: PREFIX.volume,
         name: "data".into(),
         size_blocks: SIZE_BLOCKS,
         replicas: 3,
@@ -93,10 +94,12 @@ impl Disk {
     }
 
     /// Returns the blocks of a snapshot.
-    pub(super) fn shown(&self, generation: u32) -> BTreeMap<u64, Vec<u8>> {
+    pub(super) fn contents_of(&self, generation: u32) -> BTreeMap<u64, Vec<u8>> {
         let state = self.state();
-        let shown = state.snapshots[&generation].iter();
-        shown.map(|(lba, fill)| (*lba, block(*fill))).collect()
+        let contents_of = state.snapshots[&generation].iter();
+        contents_of
+            .map(|(lba, fill)| (*lba, block(*fill)))
+            .collect()
     }
 
     /// Takes a snapshot and backs it up. Returns whether the backup was compacted.
@@ -105,16 +108,16 @@ impl Disk {
         lease: &Lease<'_, B>,
         cipher: &Cipher,
     ) -> Result<bool, BackupError> {
-        let start = match lease.complete().pop() {
-            Some(job) => Start::Incremental(lease.read_point(job, cipher).await?),
-            None => Start::Full,
+        let start = match lease.complete_jobs().pop() {
+            Some(job) => BackupBase::Incremental(lease.read_record(job, cipher).await?),
+            None => BackupBase::Full,
         };
         let generation = self.state().snap();
-        let (volume, snapshot) = facts(generation);
-        let plan = Plan {
+        let (volume, snapshot) = volume_and_snapshot(generation);
+        let plan = UploadPlan {
             volume,
             snapshot,
-            start,
+            base: start,
             sizes: SMALL,
         };
         let source = DiskSnapshot(self, generation);
@@ -126,10 +129,10 @@ impl Disk {
 
 struct DiskSnapshot<'a>(&'a Disk, u32);
 
-impl Source for DiskSnapshot<'_> {
+impl BackupSource for DiskSnapshot<'_> {
     type Error = BackupError;
 
-    fn changes(
+    fn changed_blocks(
         &self,
         after: Generation,
         _: Lba,

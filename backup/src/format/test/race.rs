@@ -4,14 +4,14 @@
 //! Time is virtual, so a seed repeats exactly.
 
 use super::disk::Disk;
-use super::{Line, Now, PLACE, contents, generation};
+use super::{InstantClock, Link, PREFIX, contents, generation};
 use crate::format::{
-    BackupError, Cipher, Claim, Clock, Hold, Job, Lease, Object, Reader, Waiting, points,
-    with_heartbeats,
+    BackupError, BackupReader, Cipher, Claim, Clock, Hold, Job, Lease, LeaseClock, Object,
+    list_backups, with_heartbeats,
 };
 use crate::virtual_time::{Time, locked};
-use bucket::memory::{Faults, Memory};
-use bucket::{Bucket, Fault, Found, Page, Part};
+use bucket::memory::{Faults, MemoryBucket};
+use bucket::{Bucket, Fault, ObjectInfo, Page, Part};
 use bytes::Bytes;
 use futures::executor::{LocalPool, block_on};
 use futures::future::{Either, select};
@@ -36,7 +36,7 @@ const SHORT_MS: u64 = 30_000;
 
 /// A mechanism that is disabled by hiding objects from the jobs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Missing {
+enum DisabledMechanism {
     /// Jobs do not see the claims of other jobs.
     OtherClaims,
     /// A job does not notice that its lease was taken over.
@@ -49,14 +49,14 @@ enum Missing {
 #[derive(Debug)]
 struct World {
     time: Time,
-    memory: Memory,
+    memory: MemoryBucket,
     cipher: Cipher,
     disk: Disk,
     random: Mutex<fastrand::Rng>,
-    missing: Option<Missing>,
+    missing: Option<DisabledMechanism>,
     /// Late requests: the time, the object's name, and its content, or `None` for a deletion.
     late: Mutex<Vec<(u64, String, Option<Bytes>)>>,
-    seen: Seen,
+    seen: Counts,
     /// Backups that have been read and found correct.
     read: Mutex<BTreeSet<Job>>,
     /// The backup records of jobs that had already lost their lease when they wrote them.
@@ -66,8 +66,8 @@ struct World {
 }
 
 #[derive(Debug, Default)]
-struct Seen {
-    points: AtomicU32,
+struct Counts {
+    backups: AtomicU32,
     killed: AtomicU32,
     taken_over: AtomicU32,
     read: AtomicU32,
@@ -75,10 +75,10 @@ struct Seen {
     late: AtomicU32,
 }
 
-impl Seen {
+impl Counts {
     fn all(&self) -> [(&'static str, u32); 6] {
         let Self {
-            points,
+            backups: records,
             killed,
             taken_over,
             read,
@@ -86,7 +86,7 @@ impl Seen {
             late,
         } = self;
         [
-            ("points", points),
+            ("points", records),
             ("killed", killed),
             ("taken over", taken_over),
             ("read", read),
@@ -102,7 +102,7 @@ fn count(of: &AtomicU32) {
 }
 
 impl World {
-    fn new(seed: u64, missing: Option<Missing>) -> Self {
+    fn new(seed: u64, missing: Option<DisabledMechanism>) -> Self {
         let faults = Faults {
             busy: 3,
             lost: 3,
@@ -110,13 +110,13 @@ impl World {
         };
         Self {
             time: Time::new(),
-            memory: Memory::new(seed, faults),
+            memory: MemoryBucket::new(seed, faults),
             cipher: Cipher::default(),
             disk: Disk::new(seed),
             random: Mutex::new(fastrand::Rng::with_seed(seed)),
             missing,
             late: Mutex::default(),
-            seen: Seen::default(),
+            seen: Counts::default(),
             read: Mutex::default(),
             too_late: Mutex::default(),
             broken: Mutex::default(),
@@ -136,7 +136,7 @@ impl World {
     }
 
     /// Executes the late requests that are due.
-    fn carry_out_late(&self, now_ms: u64) {
+    fn execute_late(&self, now_ms: u64) {
         let due = |late: &mut (u64, String, Option<Bytes>)| late.0 <= now_ms;
         for (_, name, content) in locked(&self.late).extract_if(.., due) {
             self.memory.tamper(&name, content);
@@ -147,10 +147,10 @@ impl World {
     /// Deletes all backups after the machines have stopped, and returns the remaining objects.
     async fn delete_all(&self) -> Result<Vec<String>, BackupError> {
         self.memory.set_faults(Faults::default());
-        let line = Line::new(&self.memory, u64::MAX);
-        let lease = Lease::take(&line, PLACE, &super::claim(), 0, &Now).await?;
-        lease.mark_deleted(lease.complete()).await?;
-        lease.sweep(&self.cipher, &Now).await?;
+        let link = Link::new(&self.memory, u64::MAX);
+        let lease = Lease::take(&link, PREFIX, &super::claim(), 0, &InstantClock).await?;
+        lease.mark_deleted(lease.complete_jobs()).await?;
+        lease.sweep(&self.cipher, &InstantClock).await?;
         lease.release().await?;
         Ok(self.memory.objects().into_keys().collect())
     }
@@ -158,26 +158,26 @@ impl World {
     /// Checks that every backup has all its objects. Objects never change, so each backup is read only once.
     async fn check(&self) -> Result<(), String> {
         let objects = self.memory.objects();
-        let quiet = Memory::default();
+        let quiet = MemoryBucket::default();
         for (name, object) in &objects {
             quiet.tamper(name, Some(object.clone()));
         }
-        let all = points(&quiet, &PLACE, &self.cipher).await;
+        let all = list_backups(&quiet, &PREFIX, &self.cipher).await;
         for stored in all.map_err(|e| e.to_string())? {
             let job = stored.job;
-            let record = crate::format::stored(&quiet, &PLACE, job, &self.cipher).await;
-            let point = record
+            let record = crate::format::read_backup(&quiet, &PREFIX, job, &self.cipher).await;
+            let backup_record = record
                 .unwrap()
                 .unwrap()
-                .point
+                .record
                 .map_err(|e| format!("{job}: {e}"))?;
-            for map in point.layers.iter().flat_map(|layer| &layer.maps) {
+            for map in backup_record.layers.iter().flat_map(|layer| &layer.maps) {
                 let packs = map.packs.iter();
                 let packs = packs.flat_map(|run| {
                     let numbers = run.first..run.first + run.count;
-                    numbers.map(|number| PLACE.name(run.job, Object::Pack(number)))
+                    numbers.map(|number| PREFIX.name(run.job, Object::Pack(number)))
                 });
-                let mut needed = packs.chain([PLACE.name(map.job, Object::Map(map.number))]);
+                let mut needed = packs.chain([PREFIX.name(map.job, Object::Map(map.number))]);
                 if let Some(lost) = needed.find(|name| !objects.contains_key(name)) {
                     return Err(format!("{job} needs {lost}, which is deleted"));
                 }
@@ -186,11 +186,11 @@ impl World {
                 continue;
             }
             let read = async {
-                let reader = Reader::open(&quiet, PLACE, job, &self.cipher).await?;
+                let reader = BackupReader::open(&quiet, PREFIX, job, &self.cipher).await?;
                 contents(&reader).await
             };
             let read = read.await.map_err(|e| format!("{job}: {e}"))?;
-            if read != self.disk.shown(generation(&stored)) {
+            if read != self.disk.contents_of(generation(&stored)) {
                 return Err(format!("{job} has the wrong contents"));
             }
         }
@@ -222,7 +222,7 @@ impl Machine {
     }
 
     /// Sometimes suspends the machine for minutes.
-    fn nap(&self) {
+    fn maybe_suspend(&self) {
         if self.world.draw(250) == 0 {
             let ms = self.world.draw(200_000);
             let until_ms = self.world.time.now_ms() + ms;
@@ -237,12 +237,12 @@ impl Machine {
     {
         loop {
             self.sleep(self.world.draw(40)).await;
-            self.world.carry_out_late(self.world.time.now_ms());
-            self.nap();
+            self.world.execute_late(self.world.time.now_ms());
+            self.maybe_suspend();
             let answer = request().await;
             self.sleep(self.world.draw(40)).await;
             match answer {
-                Err(Fault::Again(_)) => self.sleep(100 + self.world.draw(1_000)).await,
+                Err(Fault::Transient(_)) => self.sleep(100 + self.world.draw(1_000)).await,
                 answered => return answered,
             }
         }
@@ -265,7 +265,7 @@ impl Machine {
     }
 
     /// Runs random jobs until the end of the run.
-    async fn live(self) {
+    async fn run_jobs(self) {
         while self.world.time.now_ms() < RUN_MS {
             self.sleep(self.world.draw(60_000)).await;
             self.world.disk.write();
@@ -302,30 +302,30 @@ impl Machine {
     fn is_hidden(&self, name: &str) -> bool {
         let (job, object) = name.rsplit_once('/').unwrap();
         match self.world.missing {
-            Some(Missing::Readers) => object.starts_with('r'),
-            Some(Missing::OtherClaims) => {
+            Some(DisabledMechanism::Readers) => object.starts_with('r'),
+            Some(DisabledMechanism::OtherClaims) => {
                 let is_open = || {
                     let objects = self.world.memory.objects();
                     !objects.contains_key(&format!("{job}/point"))
                 };
                 object == "claim" && !locked(&self.claims).contains(name) && is_open()
             }
-            Some(Missing::Confirmation) | None => false,
+            Some(DisabledMechanism::Confirmation) | None => false,
         }
     }
 
     fn claim(&self) -> Claim {
         Claim {
-            what: "work".into(),
+            command: "work".into(),
             machine: self.number.to_string(),
             pid: self.pid.load(Ordering::Relaxed),
-            life: String::new(),
+            process_identity: String::new(),
             began_unix_ms: 0,
         }
     }
 
     async fn lease(&self) -> Result<Lease<'_, Self>, BackupError> {
-        Lease::take(self, PLACE, &self.claim(), 0, self).await
+        Lease::take(self, PREFIX, &self.claim(), 0, self).await
     }
 
     async fn back_up(&self) -> Result<(), BackupError> {
@@ -337,44 +337,44 @@ impl Machine {
             self.world.disk.back_up(&lease, &self.world.cipher).await
         };
         with_heartbeats(self, async || lease.heartbeat().await, work).await?;
-        let point = PLACE.name(lease.job(), Object::Point);
-        if locked(&self.world.too_late).contains(&point) {
+        let record = PREFIX.name(lease.job(), Object::Record);
+        if locked(&self.world.too_late).contains(&record) {
             self.world
                 .find(format!("{} succeeded without its lease", lease.job()));
         }
-        count(&self.world.seen.points);
+        count(&self.world.seen.backups);
         Ok(())
     }
 
     async fn delete_some(&self) -> Result<(), BackupError> {
         let lease = self.lease().await?;
         let work = async {
-            let all = lease.complete();
+            let all = lease.complete_jobs();
             let chosen = all.into_iter().filter(|_| self.world.happens(50));
             lease.mark_deleted(chosen).await?;
             lease.sweep(&self.world.cipher, self).await
         };
         let swept = with_heartbeats(self, async || lease.heartbeat().await, work).await?;
-        if !swept.read.is_empty() {
+        if !swept.active_readers.is_empty() {
             count(&self.world.seen.read_and_deleted);
         }
         lease.release().await
     }
 
     async fn read(&self) -> Result<(), BackupError> {
-        let all = points(self, &PLACE, &self.world.cipher).await?;
+        let all = list_backups(self, &PREFIX, &self.world.cipher).await?;
         let Some(stored) = all.first() else {
             return Ok(());
         };
-        let hold = Hold::take(self, PLACE, stored.job, self.claim()).await?;
+        let hold = Hold::take(self, PREFIX, stored.job, self.claim()).await?;
         let work = async {
-            let reader = Reader::open(self, PLACE, stored.job, &self.world.cipher).await?;
+            let reader = BackupReader::open(self, PREFIX, stored.job, &self.world.cipher).await?;
             self.sleep(self.world.draw(300_000)).await;
             contents(&reader).await
         };
         let read = with_heartbeats(self, async || hold.heartbeat().await, work).await;
         hold.release().await?;
-        if read? != self.world.disk.shown(generation(stored)) {
+        if read? != self.world.disk.contents_of(generation(stored)) {
             self.world
                 .find(format!("{} was read with the wrong contents", stored.job));
         }
@@ -389,8 +389,8 @@ impl Clock for Machine {
     }
 }
 
-impl Waiting for Machine {
-    async fn pass(&self, time: Duration) {
+impl LeaseClock for Machine {
+    async fn sleep_for(&self, time: Duration) {
         self.sleep(u64::try_from(time.as_millis()).unwrap()).await;
     }
 
@@ -399,7 +399,7 @@ impl Waiting for Machine {
         other.machine == ours.machine && other.pid != ours.pid
     }
 
-    fn watches(&self, _: &Claim) {}
+    fn report_waiting_for(&self, _: &Claim) {}
 
     fn random(&self) -> u64 {
         self.world.draw(u64::MAX)
@@ -411,9 +411,9 @@ impl Bucket for Machine {
         if name.ends_with("/claim") {
             locked(&self.claims).insert(name.to_owned());
         }
-        if let Some((job, Object::Point)) = PLACE.parse(name) {
+        if let Some((job, Object::Record)) = PREFIX.parse(name) {
             let objects = self.world.memory.objects();
-            let has = |object| objects.contains_key(&PLACE.name(job, object));
+            let has = |object| objects.contains_key(&PREFIX.name(job, object));
             if has(Object::Void) || !has(Object::Claim) {
                 locked(&self.world.too_late).insert(name.to_owned());
             }
@@ -433,21 +433,21 @@ impl Bucket for Machine {
     async fn list(&self, prefix: &str, after: &str) -> Result<Page, Fault> {
         // A job lists a single name to check that it still holds its lease.
         let (is_claim, is_void) = (prefix.ends_with("/claim"), prefix.ends_with("/void"));
-        if self.world.missing == Some(Missing::Confirmation) && (is_claim || is_void) {
-            let claim = is_claim.then(|| Found {
+        if self.world.missing == Some(DisabledMechanism::Confirmation) && (is_claim || is_void) {
+            let claim = is_claim.then(|| ObjectInfo {
                 name: prefix.to_owned(),
                 bytes: 1,
                 archived: false,
             });
             return Ok(Page {
-                found: Vec::from_iter(claim),
-                more: false,
+                objects: Vec::from_iter(claim),
+                has_more: false,
             });
         }
         let mut page = self
             .request(|| self.world.memory.list(prefix, after))
             .await?;
-        for found in &mut page.found {
+        for found in &mut page.objects {
             if !is_claim && self.is_hidden(&found.name) {
                 found.name.push('x'); // makes it a foreign object
             }
@@ -461,7 +461,7 @@ impl Bucket for Machine {
 }
 
 /// Returns the world with its counters, or the first violation.
-fn run(seed: u64, missing: Option<Missing>) -> Result<Arc<World>, String> {
+fn run(seed: u64, missing: Option<DisabledMechanism>) -> Result<Arc<World>, String> {
     fastrand::seed(seed);
     let world = Arc::new(World::new(seed, missing));
     let mut pool = LocalPool::new();
@@ -474,7 +474,7 @@ fn run(seed: u64, missing: Option<Missing>) -> Result<Arc<World>, String> {
             slept_ms: Arc::default(),
             claims: Arc::default(),
         };
-        pool.spawner().spawn_local(machine.live()).unwrap();
+        pool.spawner().spawn_local(machine.run_jobs()).unwrap();
     }
     let mut check_at_ms = 0;
     loop {
@@ -493,7 +493,7 @@ fn run(seed: u64, missing: Option<Missing>) -> Result<Arc<World>, String> {
             break;
         }
     }
-    world.carry_out_late(u64::MAX);
+    world.execute_late(u64::MAX);
     let left = block_on(world.delete_all());
     match left.map_err(|e| format!("seed {seed}, in the end: {e}"))?[..] {
         [] => Ok(world),
@@ -517,9 +517,9 @@ fn concurrent_jobs_leave_every_backup_readable() {
 #[test]
 fn the_canaries_of_the_lease_fail() {
     for missing in [
-        Missing::OtherClaims,
-        Missing::Confirmation,
-        Missing::Readers,
+        DisabledMechanism::OtherClaims,
+        DisabledMechanism::Confirmation,
+        DisabledMechanism::Readers,
     ] {
         let caught = (0..10 * SEEDS).find_map(|seed| run(seed, Some(missing)).err());
         println!(

@@ -7,8 +7,8 @@ mod oracle;
 mod seeded;
 mod world;
 
-use super::{BackupTime, CreateOptions, Created, JobError, Owner, keep_newest};
-use crate::format::{Address, Cipher, LossKind, Object};
+use super::{BackupTime, CreateOptions, CreatedBackup, JobError, Owner, keep_newest};
+use crate::format::{BackupAddress, Cipher, LossKind, Object};
 use crate::mechanism::{DISABLED, Mechanism};
 use crate::virtual_time::locked;
 use bucket::memory::Faults;
@@ -30,17 +30,17 @@ fn world() -> World {
 
 impl World {
     /// Creates a backup and checks that it reads back.
-    fn back_up_with(&self, options: CreateOptions<'_>) -> Created {
+    fn back_up_with(&self, options: CreateOptions<'_>) -> CreatedBackup {
         let created = self.time.run(self.create(options)).unwrap();
         self.verify(created.job).unwrap();
         created
     }
 
-    fn back_up(&self) -> Created {
+    fn back_up(&self) -> CreatedBackup {
         self.back_up_with(self.options())
     }
 
-    fn back_up_keeping(&self, count: u32) -> Created {
+    fn back_up_keeping(&self, count: u32) -> CreatedBackup {
         let newest = keep_newest(count);
         self.back_up_with(CreateOptions {
             retention: Some(&newest),
@@ -48,7 +48,7 @@ impl World {
         })
     }
 
-    fn back_up_for(&self, schedule: &str) -> Created {
+    fn back_up_for(&self, schedule: &str) -> CreatedBackup {
         self.back_up_with(CreateOptions {
             schedule: Some(schedule.to_owned()),
             ..self.options()
@@ -61,7 +61,7 @@ impl World {
 }
 
 fn assert_unsafe<T: std::fmt::Debug>(result: Result<T, JobError>, part: &str) {
-    let refused = matches!(&result, Err(JobError::Unsafe(why)) if why.contains(part));
+    let refused = matches!(&result, Err(JobError::Unsafe(reason)) if reason.contains(part));
     assert!(refused, "{result:?}");
 }
 
@@ -70,12 +70,12 @@ fn only_the_blocks_of_a_lost_pack_are_sent_again() {
     let kinds = [LossKind::Missing, LossKind::Truncated, LossKind::Archived];
     for (damage, kind) in Damage::ALL.into_iter().zip(kinds) {
         let world = world();
-        let name = world.place().name(world.back_up().job, Object::Pack(1));
+        let name = world.prefix().name(world.back_up().job, Object::Pack(1));
         world.damage(&name, damage);
         let created = world.back_up();
         assert_eq!(created.repaired.unwrap().kind, kind);
-        assert_eq!(created.since, Some(1));
-        assert!(created.point.sent_bytes < DATA_BYTES / 4, "{damage:?}");
+        assert_eq!(created.base_number, Some(1));
+        assert!(created.record.sent_bytes < DATA_BYTES / 4, "{damage:?}");
         assert!(world.back_up().repaired.is_none());
         let events = world.cluster.state().events.clone();
         assert!(events.len() == 1 && events[0].contains(&name), "{events:?}");
@@ -101,9 +101,9 @@ fn a_corrupt_record_does_not_hide_older_backups_of_the_name() {
     let world = world();
     let first = world.back_up();
     let second = world.back_up();
-    let record = world.place().name(second.job, Object::Point);
+    let record = world.prefix().name(second.job, Object::Record);
     world.damage(&record, Damage::Truncate);
-    let name = super::find::full_name(&first.point, first.job.number);
+    let name = super::find::full_name(&first.record, first.job.number);
     let name = name.parse().unwrap();
     let found = super::find::backup(&world.repository, &name, &[]);
     assert_eq!(world.time.run(found).unwrap().1.job, first.job);
@@ -114,18 +114,18 @@ fn a_lost_map_leads_to_a_full_backup() {
     for damage in Damage::ALL {
         let world = world();
         world.damage(
-            &world.place().name(world.back_up().job, Object::Map(1)),
+            &world.prefix().name(world.back_up().job, Object::Map(1)),
             damage,
         );
         let created = world.back_up();
-        assert!(created.since.is_none() && created.repaired.is_some());
+        assert!(created.base_number.is_none() && created.repaired.is_some());
     }
 }
 
 #[test]
 fn a_corrupt_map_does_not_block_compaction() {
     let world = world();
-    let name = world.place().name(world.back_up().job, Object::Map(0));
+    let name = world.prefix().name(world.back_up().job, Object::Map(0));
     let mut map = world.memory.objects()[&name].to_vec();
     map[70] ^= 1;
     world.memory.tamper(&name, Some(map.into()));
@@ -144,7 +144,10 @@ fn a_full_backup_needs_no_earlier_object() {
     });
     old.iter()
         .for_each(|name| world.damage(name, Damage::Delete));
-    assert_eq!((created.since, world.verify(created.job)), (None, Ok(())));
+    assert_eq!(
+        (created.base_number, world.verify(created.job)),
+        (None, Ok(()))
+    );
     assert_eq!(world.cluster.state().snapshot_names(), ["backup-site-2"]);
 }
 
@@ -153,12 +156,12 @@ fn a_small_increment_reads_no_map() {
     let world = world();
     let first = world.back_up().job;
     // Reading this map would fail.
-    let name = world.place().name(first, Object::Map(0));
+    let name = world.prefix().name(first, Object::Map(0));
     let length = world.memory.objects()[&name].len();
     world.memory.tamper(&name, Some(vec![0; length].into()));
     world.cluster.write([5]);
     let created = world.time.run(world.create(world.options())).unwrap();
-    assert!(created.repaired.is_none() && created.point.sent_bytes < 5_000);
+    assert!(created.repaired.is_none() && created.record.sent_bytes < 5_000);
 }
 
 #[test]
@@ -168,7 +171,7 @@ fn encryption_is_dropped_or_changed_only_on_request() {
         world.back_up();
         world.repository.cipher = Cipher::with_key(&[1; 32]);
         assert_eq!(
-            world.back_up().since,
+            world.back_up().base_number,
             None,
             "turning encryption on needs no option"
         );
@@ -209,7 +212,7 @@ fn a_new_volume_is_not_uploaded_unencrypted_beside_encrypted_ones() {
 }
 
 /// Kills a first backup three times, and returns the backup that completes it.
-fn back_up_after_kills(has_owners: bool) -> Created {
+fn back_up_after_kills(has_owners: bool) -> CreatedBackup {
     let mut world = World::new(1);
     world.cluster.state().has_owners = has_owners;
     world.cluster.state().info.record.size_blocks = 24 * PAGE;
@@ -230,7 +233,7 @@ fn back_up_after_kills(has_owners: bool) -> Created {
     let created = world.back_up();
     let state = world.cluster.state();
     assert_eq!(
-        state.history[&created.point.snapshot.generation],
+        state.history[&created.record.snapshot.generation],
         state.contents
     );
     assert_eq!(state.snapshot_names(), ["backup-site-4"]);
@@ -243,13 +246,13 @@ fn an_interrupted_first_backup_is_resumed() {
     for has_owners in [false, true] {
         let created = back_up_after_kills(has_owners);
         assert!(
-            created.resumed && created.point.sent_bytes < all_bytes * 2 / 3,
+            created.resumed && created.record.sent_bytes < all_bytes * 2 / 3,
             "{}",
-            created.point.sent_bytes
+            created.record.sent_bytes
         );
     }
     DISABLED.set(Some(Mechanism::Resume));
-    assert!(back_up_after_kills(true).point.sent_bytes > all_bytes * 9 / 10);
+    assert!(back_up_after_kills(true).record.sent_bytes > all_bytes * 9 / 10);
     DISABLED.set(None);
 }
 
@@ -279,9 +282,9 @@ fn a_job_that_fails_after_its_commit_leaves_the_backup() {
             }
             if is_outage {
                 // Long enough that reading the record back and confirming the lease both fail.
-                world.memory.set_away(true);
+                world.memory.set_offline(true);
                 world.time.sleep(90).await;
-                world.memory.set_away(false);
+                world.memory.set_offline(false);
                 futures::future::pending::<()>().await;
             }
         };
@@ -290,10 +293,10 @@ fn a_job_that_fails_after_its_commit_leaves_the_backup() {
             ..world.options()
         };
         world.time.run(world.create(options)).unwrap_err();
-        world.memory.set_away(false);
+        world.memory.set_offline(false);
         assert_eq!(world.numbers(), [1]);
         world.verify(world.backups()[0]).unwrap();
-        assert_eq!(world.back_up().since, Some(1));
+        assert_eq!(world.back_up().base_number, Some(1));
     }
 }
 
@@ -306,7 +309,7 @@ fn a_users_snapshot_with_the_name_of_a_backup_stays() {
             world.cluster.state().snapshot(name, Owner::Unrecorded);
         }
         assert_eq!(world.back_up().job.number, 1);
-        assert_eq!(world.back_up().since, Some(1));
+        assert_eq!(world.back_up().base_number, Some(1));
         let names = world.cluster.state().snapshot_names();
         assert_eq!(
             names,
@@ -371,13 +374,13 @@ fn a_full_bucket_can_be_pruned_and_then_takes_backups_again() {
 }
 
 #[test]
-fn retention_deletes_nothing_if_the_newest_backup_is_damaged() {
+fn retention_deletes_nothing_if_the_newest_backup_is_corrupt() {
     for damage in Damage::ALL {
         let world = world();
         world.back_up();
         world.cluster.write([1]);
         world.damage(
-            &world.place().name(world.back_up().job, Object::Pack(0)),
+            &world.prefix().name(world.back_up().job, Object::Pack(0)),
             damage,
         );
         assert_unsafe(world.time.run(world.prune("data", 1)), "data@2");
@@ -426,13 +429,13 @@ fn a_backup_with_an_old_key_still_belongs_to_its_schedule() {
 
 #[test]
 fn retention_keeps_an_archived_backup_that_may_belong_to_a_schedule() {
-    for archived in [&[Object::Point][..], &[Object::Point, Object::Claim]] {
+    for archived in [&[Object::Record][..], &[Object::Record, Object::Claim]] {
         let world = world();
         let old = world.back_up_for("yearly").job;
         world.back_up_for("yearly");
         world.back_up();
         for object in archived {
-            world.damage(&world.place().name(old, *object), Damage::Archive);
+            world.damage(&world.prefix().name(old, *object), Damage::Archive);
         }
         let error = world.back_up_keeping(1).pruned.unwrap_err();
         assert!(error.to_string().contains("archive"), "{error}");
@@ -443,8 +446,12 @@ fn retention_keeps_an_archived_backup_that_may_belong_to_a_schedule() {
 #[test]
 fn a_backup_that_an_instant_restore_reads_is_kept() {
     let world = world();
-    let (bucket, place, job) = ("site".into(), world.place(), world.back_up().job);
-    world.cluster.state().info.restores_from = Some(Address { bucket, place, job });
+    let (bucket, prefix, job) = ("site".into(), world.prefix(), world.back_up().job);
+    world.cluster.state().info.restores_from = Some(BackupAddress {
+        bucket,
+        prefix,
+        job,
+    });
     world.back_up();
     assert_unsafe(
         world.time.run(world.prune("data", 1)),
@@ -485,7 +492,7 @@ fn backups_succeed_in_a_bucket_that_refuses_deletions() {
             .to_string()
             .contains("AccessDenied")
     );
-    assert_eq!(world.back_up().since, Some(created.job.number));
+    assert_eq!(world.back_up().base_number, Some(created.job.number));
     let warnings = locked(&world.machine.warnings);
     assert!(
         warnings.iter().any(|text| text.contains("not deleted")),

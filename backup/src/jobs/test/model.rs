@@ -1,6 +1,6 @@
 //! A model of a cluster with one volume.
 
-use crate::format::{Snapshot, Source, Volume, VolumeOptions};
+use crate::format::{BackupSource, Snapshot, Volume, VolumeOptions};
 use crate::jobs::{Cluster, JobError, Owner, SnapshotInfo, VolumeInfo};
 use crate::virtual_time::Time;
 use futures::stream::{self, Stream};
@@ -228,10 +228,10 @@ pub(super) struct ModelSnapshot {
     generation: u32,
 }
 
-impl Source for ModelSnapshot {
+impl BackupSource for ModelSnapshot {
     type Error = JobError;
 
-    fn changes(
+    fn changed_blocks(
         &self,
         after: Generation,
         from: Lba,

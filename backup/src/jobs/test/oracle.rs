@@ -4,7 +4,7 @@
 //! objects afterwards. No job deletes an object that an existing backup needs, a foreign object, or a user's snapshot.
 
 use super::world::{Damage, World};
-use crate::format::{Job, Object, stored};
+use crate::format::{Job, Object, read_backup};
 use std::collections::{BTreeMap, BTreeSet};
 
 struct Backup {
@@ -78,7 +78,7 @@ impl Oracle {
             return Err(format!("a job deleted the user's snapshot {name}"));
         }
         let is_plain = |(name, object): &(&String, &bytes::Bytes)| {
-            let is_pack = matches!(world.place().parse(name), Some((_, Object::Pack(_))));
+            let is_pack = matches!(world.prefix().parse(name), Some((_, Object::Pack(_))));
             is_pack && object.get(32..64) == Some(&[0; 32])
         };
         match objects.iter().find(is_plain) {
@@ -109,15 +109,16 @@ impl Oracle {
 }
 
 fn needs(world: &World, job: Job) -> BTreeSet<String> {
-    let (place, cipher) = (world.place(), &world.repository.cipher);
-    let found = world.inspect(async |bucket| stored(bucket, &place, job, cipher).await);
-    let point = found.unwrap().unwrap().point.unwrap();
-    let mut needs = BTreeSet::from([Object::Claim, Object::Point].map(|own| place.name(job, own)));
-    for map in point.layers.iter().flat_map(|layer| &layer.maps) {
-        needs.insert(place.name(map.job, Object::Map(map.number)));
+    let (prefix, cipher) = (world.prefix(), &world.repository.cipher);
+    let found = world.inspect(async |bucket| read_backup(bucket, &prefix, job, cipher).await);
+    let record = found.unwrap().unwrap().record.unwrap();
+    let mut needs =
+        BTreeSet::from([Object::Claim, Object::Record].map(|own| prefix.name(job, own)));
+    for map in record.layers.iter().flat_map(|layer| &layer.maps) {
+        needs.insert(prefix.name(map.job, Object::Map(map.number)));
         for run in &map.packs {
             let packs = run.first..run.first + run.count;
-            needs.extend(packs.map(|number| place.name(run.job, Object::Pack(number))));
+            needs.extend(packs.map(|number| prefix.name(run.job, Object::Pack(number))));
         }
     }
     needs

@@ -50,7 +50,7 @@ impl Run {
             world.time.run(world.create(world.options())).unwrap();
         }
         world.cluster = ours;
-        let prefix = world.place().prefix();
+        let prefix = world.prefix().path();
         for name in [
             "",
             "README",
@@ -180,14 +180,14 @@ impl Run {
     /// fault.
     fn job<T>(&self, job: impl Future<Output = Result<T, JobError>>) -> Result<Option<T>, String> {
         let is_doomed = self.draw(0..4) == 0;
-        let life_ms = is_doomed.then(|| self.draw(0..90_000) >> self.draw(0..5));
-        self.job_for(life_ms, job)
+        let kill_after_ms = is_doomed.then(|| self.draw(0..90_000) >> self.draw(0..5));
+        self.job_for(kill_after_ms, job)
     }
 
-    /// Runs a job like `job`, and kills it after `life_ms` if that is given.
+    /// Runs a job like `job`, and kills it after `kill_after_ms` if that is given.
     fn job_for<T>(
         &self,
-        life_ms: Option<u64>,
+        kill_after_ms: Option<u64>,
         job: impl Future<Output = Result<T, JobError>>,
     ) -> Result<Option<T>, String> {
         let events = async {
@@ -197,19 +197,21 @@ impl Run {
             }
             std::future::pending::<()>().await;
         };
-        let result = self.world.run_for(life_ms.unwrap_or(JOB_MS_MAX), async {
-            match select(pin!(job), pin!(events)).await {
-                Either::Left((result, _)) => result,
-                Either::Right(_) => unreachable!("the events never end"),
-            }
-        });
+        let result = self
+            .world
+            .run_for(kill_after_ms.unwrap_or(JOB_MS_MAX), async {
+                match select(pin!(job), pin!(events)).await {
+                    Either::Left((result, _)) => result,
+                    Either::Right(_) => unreachable!("the events never end"),
+                }
+            });
         self.world.cluster.state().reads_fail = false;
         self.count("killed", result.is_none());
         match (result, self.disturbed.take()) {
             (Some(Ok(result)), _) => Ok(Some(result)),
             (Some(Err(_)), true) => Ok(None),
-            (Some(Err(why)), false) => Err(format!("a job failed: {why}")),
-            (None, _) if life_ms.is_some() => Ok(None),
+            (Some(Err(reason)), false) => Err(format!("a job failed: {reason}")),
+            (None, _) if kill_after_ms.is_some() => Ok(None),
             (None, _) => Err("a job did not finish".into()),
         }
     }
@@ -236,7 +238,7 @@ impl Run {
         let Some(created) = self.job(self.world.create(options))? else {
             return Ok(request);
         };
-        self.count("incremental", created.since.is_some());
+        self.count("incremental", created.base_number.is_some());
         self.count("repaired", created.repaired.is_some());
         self.count("resumed", created.resumed);
         if !self.world.backups().contains(&created.job) {
@@ -245,12 +247,12 @@ impl Run {
                 created.job
             ));
         }
-        let generation = created.point.snapshot.generation;
+        let generation = created.record.snapshot.generation;
         let live_bytes = self.world.cluster.state().history[&generation].len() as u64 * 4096;
         let stored_bytes = self.world.stored_bytes();
         match created.pruned {
-            Err(why) if keep == Some(1) || !self.oracle.borrow().has_damaged_backup() => {
-                Err(format!("retention failed: {why}"))
+            Err(reason) if keep == Some(1) || !self.oracle.borrow().has_damaged_backup() => {
+                Err(format!("retention failed: {reason}"))
             }
             Ok(_) if keep == Some(1) && stored_bytes > live_bytes * 3 / 2 + OVERHEAD_BYTES => Err(
                 format!("{stored_bytes} bytes are stored for {live_bytes} live bytes"),
@@ -326,7 +328,7 @@ impl Run {
             allow_key_change: true,
             ..world.options()
         };
-        let failed = |why: JobError| format!("in the end: {why}");
+        let failed = |reason: JobError| format!("in the end: {reason}");
         let created = world.time.run(world.create(options)).map_err(failed)?;
         created.pruned.map_err(failed)?;
         self.oracle
@@ -355,11 +357,11 @@ fn run(seed: u64, disabled: Option<Mechanism>) -> Result<Counts, String> {
         run.set_quota(None);
         let checked =
             request.and_then(|request| run.oracle.borrow_mut().check(&run.world, request));
-        checked.map_err(|why| format!("step {step}: {why}"))
+        checked.map_err(|reason| format!("step {step}: {reason}"))
     });
     let result = steps.and_then(|()| run.finish());
     DISABLED.set(None);
-    result.map_err(|why| format!("seed {seed}, {why}"))?;
+    result.map_err(|reason| format!("seed {seed}, {reason}"))?;
     Ok(run.counts.take())
 }
 
@@ -374,7 +376,7 @@ fn every_backup_that_succeeded_can_be_restored() {
     }
     let mut total = Counts::new();
     for seed in 0..variable("UBS_SEEDS").unwrap_or(SEEDS) {
-        for (what, count) in run(seed, None).unwrap_or_else(|why| panic!("{why}")) {
+        for (what, count) in run(seed, None).unwrap_or_else(|reason| panic!("{reason}")) {
             *total.entry(what).or_default() += count;
         }
     }
@@ -393,11 +395,11 @@ fn a_seed_repeats_exactly() {
 /// Disables a mechanism and checks that some seed then fails with a message that contains `symptom`.
 fn canary(mechanism: Mechanism, symptom: &str) {
     let failure = (0..20 * SEEDS).find_map(|seed| {
-        let why = run(seed, Some(mechanism)).err()?;
-        why.contains(symptom).then_some((seed, why))
+        let reason = run(seed, Some(mechanism)).err()?;
+        reason.contains(symptom).then_some((seed, reason))
     });
-    let (seed, why) = failure.unwrap_or_else(|| panic!("no seed fails without {mechanism:?}"));
-    println!("{mechanism:?}: {why}");
+    let (seed, reason) = failure.unwrap_or_else(|| panic!("no seed fails without {mechanism:?}"));
+    println!("{mechanism:?}: {reason}");
     run(seed, None).expect("the seed passes with the mechanism");
 }
 

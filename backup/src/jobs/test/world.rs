@@ -2,12 +2,16 @@
 //! time.
 
 use super::model::{Contents, Model, block};
-use crate::format::{Cipher, Claim, Clock, Job, Place, Reader, Sizes, Waiting, complete_jobs};
-use crate::jobs::{self, CreateOptions, Created, Deleted, JobError, Observer, Outcome};
+use crate::format::{
+    BackupReader, Cipher, Claim, Clock, Job, LeaseClock, SizeLimits, VolumePrefix, complete_jobs,
+};
+use crate::jobs::{
+    self, CreateOptions, CreatedBackup, DeletedBackups, JobError, Observer, Outcome,
+};
 use crate::jobs::{Repository, Runtime, keep_newest};
 use crate::mechanism::DISABLED;
 use crate::virtual_time::{Time, locked};
-use bucket::memory::Memory;
+use bucket::memory::MemoryBucket;
 use bucket::{Bucket, Fault, Page, Part};
 use bytes::Bytes;
 use futures::executor::block_on;
@@ -20,25 +24,25 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
 /// Small enough that a volume of a megabyte has several packs and maps.
-const SMALL: Sizes = Sizes {
+const SMALL: SizeLimits = SizeLimits {
     pack_bytes: 96 << 10,
     map_entries: 4,
     layers: 4,
-    sending: 2,
+    uploads_max: 2,
 };
 const RETRIES_MAX: u32 = 50;
 
 /// The simulated network link to the bucket. Each request has a latency, and all requests share the bandwidth.
 #[derive(Debug)]
-pub(super) struct Line {
-    memory: Memory,
+pub(super) struct Link {
+    memory: MemoryBucket,
     time: Time,
     pub(super) latency_ms: u64,
     pub(super) bytes_per_ms: u64,
     busy_until_ms: AtomicU64,
 }
 
-impl Line {
+impl Link {
     async fn transfer(&self, bytes: usize) {
         let start = self
             .busy_until_ms
@@ -57,15 +61,15 @@ impl Line {
             self.time.sleep(self.latency_ms / 2).await;
             let answer = request().await;
             self.time.sleep(self.latency_ms / 2).await;
-            if !matches!(answer, Err(Fault::Again(_))) {
+            if !matches!(answer, Err(Fault::Transient(_))) {
                 return answer;
             }
         }
-        Err(Fault::Away("too many retries".into()))
+        Err(Fault::Unreachable("too many retries".into()))
     }
 }
 
-impl Bucket for Line {
+impl Bucket for Link {
     async fn put(&self, name: &str, content: Bytes) -> Result<(), Fault> {
         self.transfer(content.len()).await;
         self.request(|| self.memory.put(name, content.clone()))
@@ -106,8 +110,8 @@ impl Clock for Machine {
     }
 }
 
-impl Waiting for Machine {
-    async fn pass(&self, time: Duration) {
+impl LeaseClock for Machine {
+    async fn sleep_for(&self, time: Duration) {
         self.time
             .sleep(u64::try_from(time.as_millis()).unwrap())
             .await;
@@ -117,7 +121,7 @@ impl Waiting for Machine {
         false
     }
 
-    fn watches(&self, _: &Claim) {}
+    fn report_waiting_for(&self, _: &Claim) {}
 
     fn random(&self) -> u64 {
         locked(&self.random).u64(..)
@@ -133,10 +137,10 @@ impl Observer for Machine {
 impl Runtime for Machine {
     fn claim(&self, what: &str) -> Claim {
         Claim {
-            what: what.to_owned(),
+            command: what.to_owned(),
             machine: "test".into(),
             pid: 1,
-            life: String::new(),
+            process_identity: String::new(),
             began_unix_ms: self.time.now_ms(),
         }
     }
@@ -144,16 +148,16 @@ impl Runtime for Machine {
 
 pub(super) struct World {
     pub(super) time: Time,
-    pub(super) memory: Memory,
-    pub(super) repository: Repository<Line>,
+    pub(super) memory: MemoryBucket,
+    pub(super) repository: Repository<Link>,
     pub(super) cluster: Model,
     pub(super) machine: Machine,
 }
 
 impl World {
     pub(super) fn new(seed: u64) -> Self {
-        let (time, memory) = (Time::new(), Memory::new(seed, Default::default()));
-        let bucket = Line {
+        let (time, memory) = (Time::new(), MemoryBucket::new(seed, Default::default()));
+        let bucket = Link {
             memory: memory.clone(),
             time: time.clone(),
             latency_ms: 40,
@@ -177,8 +181,8 @@ impl World {
         }
     }
 
-    pub(super) fn place(&self) -> Place {
-        Place {
+    pub(super) fn prefix(&self) -> VolumePrefix {
+        VolumePrefix {
             cluster: self.cluster.uuid,
             volume: self.cluster.id(),
         }
@@ -191,16 +195,19 @@ impl World {
         }
     }
 
-    pub(super) async fn create(&self, options: CreateOptions<'_>) -> Result<Created, JobError> {
+    pub(super) async fn create(
+        &self,
+        options: CreateOptions<'_>,
+    ) -> Result<CreatedBackup, JobError> {
         match jobs::create(&self.repository, &self.cluster, &self.machine, options).await? {
-            Outcome::Created(created) => Ok(*created),
+            Outcome::CreatedBackup(created) => Ok(*created),
             other @ (Outcome::Busy(_) | Outcome::NotWanted) => {
                 Err(JobError::Failed(format!("{other:?}")))
             }
         }
     }
 
-    pub(super) async fn prune(&self, volume: &str, keep: u32) -> Result<Deleted, JobError> {
+    pub(super) async fn prune(&self, volume: &str, keep: u32) -> Result<DeletedBackups, JobError> {
         let newest = keep_newest(keep);
         jobs::prune(
             &self.repository,
@@ -212,7 +219,7 @@ impl World {
         .await
     }
 
-    pub(super) async fn delete(&self, name: &str) -> Result<Deleted, JobError> {
+    pub(super) async fn delete(&self, name: &str) -> Result<DeletedBackups, JobError> {
         let name = name.parse().unwrap();
         jobs::delete(&self.repository, Some(&self.cluster), &self.machine, &name).await
     }
@@ -234,7 +241,7 @@ impl World {
     }
 
     /// Runs an inspection on a faultless copy of the bucket, with all mechanisms enabled.
-    pub(super) fn inspect<T>(&self, inspection: impl AsyncFnOnce(&Memory) -> T) -> T {
+    pub(super) fn inspect<T>(&self, inspection: impl AsyncFnOnce(&MemoryBucket) -> T) -> T {
         let disabled = DISABLED.take();
         let result = block_on(inspection(&self.memory.without_faults()));
         DISABLED.set(disabled);
@@ -242,17 +249,18 @@ impl World {
     }
 
     pub(super) fn backups(&self) -> Vec<Job> {
-        self.inspect(async |bucket| complete_jobs(bucket, &self.place()).await.unwrap())
+        self.inspect(async |bucket| complete_jobs(bucket, &self.prefix()).await.unwrap())
     }
 
     /// Reads a backup and compares it with its snapshot.
     pub(super) fn verify(&self, job: Job) -> Result<(), String> {
         let read = self.inspect(async |bucket| {
-            let reader = Reader::open(bucket, self.place(), job, &self.repository.cipher).await?;
+            let reader =
+                BackupReader::open(bucket, self.prefix(), job, &self.repository.cipher).await?;
             let batches: Vec<_> = reader.blocks().try_collect().await?;
-            Ok::<_, JobError>((reader.point().snapshot.generation, batches.concat()))
+            Ok::<_, JobError>((reader.record().snapshot.generation, batches.concat()))
         });
-        let (generation, extents) = read.map_err(|why| format!("backup {job}: {why}"))?;
+        let (generation, extents) = read.map_err(|reason| format!("backup {job}: {reason}"))?;
         let mut found = BTreeMap::new();
         for extent in &extents {
             let blocks = (0..16).filter(|block| extent.blocks >> block & 1 == 1);
@@ -271,9 +279,9 @@ impl World {
 
     /// Returns the names of the volume's objects.
     pub(super) fn objects(&self) -> Vec<String> {
-        let place = self.place();
+        let prefix = self.prefix();
         let all = self.memory.objects().into_keys();
-        all.filter(|name| place.parse(name).is_some()).collect()
+        all.filter(|name| prefix.parse(name).is_some()).collect()
     }
 
     pub(super) fn stored_bytes(&self) -> u64 {

@@ -4,7 +4,7 @@
 //! therefore uses the earliest of three times: the leader's clock, this machine's clock, and the time that the
 //! leader's clock would show had it not jumped forward.
 
-use super::planner::Now;
+use super::planner::ClockReading;
 use super::retention::CLOCK_TOLERANCE_MS;
 use std::time::Duration;
 
@@ -14,11 +14,11 @@ const PROBATION: Duration = Duration::from_hours(24);
 #[derive(Debug, Default)]
 pub(super) struct TrustedClock {
     /// The last reading that was accepted.
-    accepted: Option<Now>,
+    accepted: Option<ClockReading>,
 }
 
 impl TrustedClock {
-    pub(super) fn read(&mut self, now: Now) -> u64 {
+    pub(super) fn read(&mut self, now: ClockReading) -> u64 {
         let expected = self.accepted.and_then(|then| {
             let passed = now.elapsed.saturating_sub(then.elapsed);
             let passed_ms = u64::try_from(passed.as_millis()).ok()?;

@@ -7,7 +7,7 @@ mod retention;
 mod status;
 mod task;
 
-pub use planner::{Ending, Job, Now, Planner};
+pub use planner::{ClockReading, Job, Planner, RunResult};
 pub use retention::Policy;
 pub use status::{Activity, Status};
 pub use task::{Task, TaskKey, tasks};

@@ -24,7 +24,7 @@ const RETRY_CORRUPT_MAX: Duration = Duration::from_hours(6);
 
 /// One reading of the three clocks that a scheduler has.
 #[derive(Clone, Copy, Debug)]
-pub struct Now {
+pub struct ClockReading {
     /// The wall clock of metad's leader, which decides what is due.
     pub leader_unix_ms: u64,
     pub local_unix_ms: u64,
@@ -44,7 +44,7 @@ pub struct Job {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Ending {
+pub enum RunResult {
     Succeeded,
     /// Another scheduler or a manual command is doing the work.
     Skipped,
@@ -71,7 +71,7 @@ impl Backoff {
 
 /// What this scheduler remembers about a task.
 #[derive(Debug)]
-struct History {
+struct TaskHistory {
     timing: Timing,
     since_unix_ms: u64,
     started_unix_ms: u64,
@@ -84,7 +84,7 @@ struct History {
     needs_full: bool,
 }
 
-impl History {
+impl TaskHistory {
     fn new(task: &Task) -> Self {
         Self {
             timing: task.timing,
@@ -100,7 +100,7 @@ impl History {
 
     /// Returns when a due task joined the queue. After a failure it rejoins at the back, so that it neither blocks
     /// other tasks nor starves behind them.
-    fn queued_unix_ms(&self, task: &Task, now: Now) -> u64 {
+    fn queued_unix_ms(&self, task: &Task, now: ClockReading) -> u64 {
         let due = task.due_unix_ms(now.leader_unix_ms);
         if self.backoff.failures > 0 {
             let waited = now.elapsed.saturating_sub(self.backoff.retry_at);
@@ -137,7 +137,7 @@ impl History {
 
 #[derive(Debug, Default)]
 pub struct Planner {
-    histories: BTreeMap<TaskKey, History>,
+    histories: BTreeMap<TaskKey, TaskHistory>,
     buckets: BTreeMap<String, Backoff>,
     /// The jobs that were due at the last observation and have not started, most urgent first.
     queue: Vec<Job>,
@@ -153,10 +153,10 @@ impl Planner {
     pub fn observe(
         &mut self,
         tasks: &[Task],
-        now: Now,
+        now: ClockReading,
         mut obstacle: impl FnMut(&Task) -> Option<String>,
     ) {
-        self.remember(tasks, now);
+        self.update_histories(tasks, now);
         let activity = Activity::new(tasks, now.leader_unix_ms);
         for task in tasks.iter().filter(|task| task.is_due(now.leader_unix_ms)) {
             let history = &self.histories[&task.key()];
@@ -179,17 +179,17 @@ impl Planner {
     }
 
     /// Queues all of the tasks, whether they are due or not. Otherwise it works like [`Self::observe`].
-    pub fn force(&mut self, tasks: &[Task], now: Now) {
-        self.remember(tasks, now);
+    pub fn force(&mut self, tasks: &[Task], now: ClockReading) {
+        self.update_histories(tasks, now);
         tasks.iter().for_each(|task| self.enqueue(task, None));
     }
 
-    fn remember(&mut self, tasks: &[Task], now: Now) {
+    fn update_histories(&mut self, tasks: &[Task], now: ClockReading) {
         let mut known = std::mem::take(&mut self.histories);
         for task in tasks {
             let mut history = known
                 .remove(&task.key())
-                .unwrap_or_else(|| History::new(task));
+                .unwrap_or_else(|| TaskHistory::new(task));
             history.update(task, self.observed_at);
             self.histories.insert(task.key(), history);
         }
@@ -268,28 +268,28 @@ impl Planner {
         }
     }
 
-    pub fn finish(&mut self, task: &Task, ending: Ending, elapsed: Duration) {
+    pub fn finish(&mut self, task: &Task, run_result: RunResult, elapsed: Duration) {
         let key = task.key();
         self.running.retain(|(other, _)| *other != key);
         if let Some(bucket) = task.bucket() {
-            if ending == Ending::BucketFailed {
+            if run_result == RunResult::BucketFailed {
                 let backoff = self.buckets.entry(bucket.to_owned()).or_default();
                 backoff.fail(elapsed, RETRY_BUCKET_MAX);
-            } else if ending == Ending::Succeeded {
+            } else if run_result == RunResult::Succeeded {
                 self.buckets.remove(bucket);
             }
         }
         let Some(history) = self.histories.get_mut(&key) else {
             return;
         };
-        match ending {
-            Ending::Succeeded => {
+        match run_result {
+            RunResult::Succeeded => {
                 (history.backoff, history.needs_full) = (Backoff::default(), false)
             }
-            Ending::Skipped => {}
-            Ending::BucketFailed => history.backoff.fail(elapsed, RETRY_BUCKET_MAX),
-            Ending::Failed => history.backoff.fail(elapsed, RETRY_TASK_MAX),
-            Ending::Corrupt => {
+            RunResult::Skipped => {}
+            RunResult::BucketFailed => history.backoff.fail(elapsed, RETRY_BUCKET_MAX),
+            RunResult::Failed => history.backoff.fail(elapsed, RETRY_TASK_MAX),
+            RunResult::Corrupt => {
                 history.needs_full = true;
                 history.backoff.fail(elapsed, RETRY_CORRUPT_MAX);
             }

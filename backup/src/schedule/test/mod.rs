@@ -257,7 +257,7 @@ fn dead_buckets_delay_neither_a_healthy_bucket_nor_snapshots() {
 }
 
 #[test]
-fn a_volume_that_failed_once_gets_its_turn_on_a_busy_scheduler() {
+fn a_volume_that_failed_once_is_retried_by_a_busy_scheduler() {
     let world = World::new(1, Level::NEWEST, 8);
     world.backup_s.set(7200);
     world.create(hourly("hourly", Some("site"), 1));
@@ -290,7 +290,7 @@ fn single_passes_do_not_always_begin_with_the_volumes_that_failed() {
 
 /// metad may have lost a command that lengthened the retention.
 #[test]
-fn retention_spares_what_is_older_than_a_restore_of_metad_for_a_week() {
+fn retention_keeps_items_from_before_a_metad_restore_for_a_week() {
     let world = World::new(1, Level::NEWEST, 1);
     for (name, bucket) in [("local", None), ("remote", Some("site"))] {
         world.create(schedule(name, bucket, Timing::Every(86_400), last(2)));

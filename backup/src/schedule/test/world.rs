@@ -1,11 +1,11 @@
 //! The real state machine of metad, with modelled buckets, clocks and machines.
 
-use crate::schedule::core::{Ending, Job, Policy, Task, tasks};
+use crate::schedule::core::{Job, Policy, RunResult, Task, tasks};
 use crate::schedule::{Environment, Event, Observation, RunError};
 use crate::virtual_time::{Sleep, Time};
 use control_api::client::MetadError;
 use control_api::{BackupView, SchedulesView, SnapshotView, VolumeView};
-use control_state::fixtures::{Cluster0, asks, volume};
+use control_state::fixtures::{TestCluster, requests, volume};
 use control_state::{
     ClientId, Command, Envelope, NewVolume, Reply, SnapshotOwner, State, VolumeChange, apply,
 };
@@ -60,7 +60,7 @@ pub(super) const fn id(number: u8) -> VolumeId {
 
 impl World {
     pub(super) fn new(seed: u64, level: Level, volumes: u8) -> Self {
-        let mut cluster = Cluster0::at_level(level, 3);
+        let mut cluster = TestCluster::at_level(level, 3);
         for number in 1..=volumes {
             let new = NewVolume {
                 id: id(number),
@@ -151,7 +151,7 @@ impl World {
                 owner,
             },
         )?;
-        self.apply(asks::complete(volume, before.epoch, before.head.0))
+        self.apply(requests::complete(volume, before.epoch, before.head.0))
     }
 
     pub(super) fn snapshots(&self, volume: VolumeId) -> Vec<SnapshotView> {
@@ -190,7 +190,7 @@ impl World {
                     every_s: b.every_s,
                     keep: b.keep,
                     since_unix_ms: b.since_unix_ms,
-                    last_point: b.last_point,
+                    last_backup: b.last_backup,
                     last_unix_ms: b.last_unix_ms,
                 })
                 .collect(),
@@ -239,7 +239,7 @@ impl World {
             .find(|s| s.owner == owner);
         self.snapshot(volume, &format!("backup-{bucket}-{number}"), owner)?;
         if let Some(base) = &base {
-            self.apply(asks::delete_snapshot(volume, base.generation.0))?;
+            self.apply(requests::delete_snapshot(volume, base.generation.0))?;
         }
         Ok(base.is_some())
     }
@@ -334,7 +334,7 @@ impl Environment for Machine<'_> {
             .or_default() += 1;
         if world.dead_buckets.borrow().contains(&bucket) {
             self.sleep(Duration::from_mins(1)).await;
-            return Err(RunError::new(Ending::BucketFailed, "timed out"));
+            return Err(RunError::new(RunResult::BucketFailed, "timed out"));
         }
         let (at, key) = (self.elapsed(), (volume, bucket.clone()));
         if world
@@ -343,7 +343,7 @@ impl Environment for Machine<'_> {
             .get(&key)
             .is_some_and(|until| at < *until)
         {
-            return Err(RunError::new(Ending::Skipped, "the backups are in use"));
+            return Err(RunError::new(RunResult::Skipped, "the backups are in use"));
         }
         let duration = Duration::from_secs(1 + world.draw(world.backup_s.get()));
         world.busy_until.borrow_mut().insert(key, at + duration);
@@ -372,7 +372,7 @@ impl Environment for Machine<'_> {
     async fn verify(&self, backup: &Backup) -> Result<(), RunError> {
         self.sleep(Duration::from_secs(2)).await;
         if backup.corrupt {
-            return Err(RunError::new(Ending::Corrupt, "a pack is corrupt"));
+            return Err(RunError::new(RunResult::Corrupt, "a pack is corrupt"));
         }
         Ok(())
     }

@@ -83,7 +83,7 @@ fn archive_storage_classes_are_flagged() {
             &[],
         )],
         async |client| {
-            let found = client.list("", "").await.unwrap().found;
+            let found = client.list("", "").await.unwrap().objects;
             assert_eq!(
                 found.iter().map(|found| found.archived).collect::<Vec<_>>(),
                 [true, true, false, false]
@@ -94,7 +94,7 @@ fn archive_storage_classes_are_flagged() {
 
 #[test]
 fn a_listing_that_cannot_be_completed_is_refused() {
-    for (replies, why) in [
+    for (replies, reason) in [
         (vec![truncated("", &[])], "no continuation token"),
         (
             vec![
@@ -115,7 +115,7 @@ fn a_listing_that_cannot_be_completed_is_refused() {
         ),
     ] {
         with(replies, async |client| {
-            assert_refused(list_all(&client, "m/").await, why)
+            assert_refused(list_all(&client, "m/").await, reason)
         });
     }
 }

@@ -46,7 +46,7 @@ fn assert_refused<T: std::fmt::Debug>(result: Result<T, Fault>, text: &str) {
 fn assert_retried<T: std::fmt::Debug>(result: Result<T, Fault>, text: &str) {
     let fault = result.unwrap_err();
     assert!(
-        matches!(&fault, Fault::Again(why) if why.contains(text)),
+        matches!(&fault, Fault::Transient(reason) if reason.contains(text)),
         "{text}: {fault:?}"
     );
 }

@@ -2,7 +2,7 @@
 
 use super::server::CERTIFICATE;
 use super::{KEYS, Reply, S3, Server, assert_refused, assert_retried, config, run, with};
-use crate::{Bucket as _, Part, Patient};
+use crate::{Bucket as _, Part, Retrying};
 use bytes::Bytes;
 use futures::future::join_all;
 use std::time::Duration;
@@ -23,8 +23,8 @@ fn a_failed_upload_is_sent_again_unchanged() {
     let requests = with(
         [Reply::Close, Reply::error(503, "SlowDown"), Reply::ok()],
         async |client| {
-            let patient = Patient::new(client, Duration::from_secs(60));
-            patient
+            let retrying = Retrying::new(client, Duration::from_secs(60));
+            retrying
                 .put("a", Bytes::from_static(b"content"))
                 .await
                 .unwrap();

@@ -154,7 +154,7 @@ fn only_no_such_key_means_that_an_object_is_absent() {
     with(vec![Reply::error(404, "NoSuchKey"); 2], async |client| {
         assert_eq!(
             client.get("a", Part::All).await,
-            Err(Fault::NotThere("a".into()))
+            Err(Fault::NotFound("a".into()))
         );
         client.delete("a").await.unwrap();
     });
@@ -183,7 +183,7 @@ fn a_listing_tells_whether_a_denied_object_is_absent() {
     };
     assert_eq!(
         get(Reply::last_page(&["ab"])),
-        Err(Fault::NotThere("a".into()))
+        Err(Fault::NotFound("a".into()))
     );
     assert_refused(get(Reply::last_page(&["a", "ab"])), "reading a: 403");
     assert_refused(get(Reply::error(403, "AccessDenied")), "reading a: 403");
@@ -214,7 +214,7 @@ fn a_listing_replaces_a_conditional_write_that_the_server_lacks() {
         for _ in 0..2 {
             assert_eq!(
                 client.put_if_absent("a", CONTENT).await,
-                Err(Fault::AlreadyThere("a".into()))
+                Err(Fault::AlreadyExists("a".into()))
             );
         }
         client.put_if_absent("a", CONTENT).await.unwrap();
@@ -257,7 +257,7 @@ fn a_response_must_hold_the_requested_bytes() {
             let outcome = match client.get("a", part).await {
                 Ok(content) => content,
                 Err(Fault::TooShort(_)) => "too short".into(),
-                Err(Fault::Again(_)) => "retried".into(),
+                Err(Fault::Transient(_)) => "retried".into(),
                 Err(fault) => panic!("{fault}"),
             };
             assert_eq!(outcome, expected, "{reply:?}");

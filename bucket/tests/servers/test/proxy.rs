@@ -29,7 +29,7 @@ pub(super) struct Proxy {
 
 impl Proxy {
     /// Returns the numbers of dropped connections, 503 responses and delays.
-    pub(super) fn done(&self) -> [usize; 3] {
+    pub(super) fn fault_counts(&self) -> [usize; 3] {
         self.counts
             .each_ref()
             .map(|count| count.load(Ordering::Relaxed))

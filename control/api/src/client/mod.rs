@@ -14,7 +14,7 @@ mod watch;
 pub use error::MetadError;
 pub use report::ReportHandle;
 pub use resilvers::ResilverLog;
-pub use shardmap::grant::{IsrAnswer, MembershipRequest};
+pub use shardmap::grant::{IsrResponse, MembershipRequest};
 pub use typed::Outcome;
 
 use crate::link::Link;
@@ -43,11 +43,11 @@ pub struct ClientConfig {
     pub deadline_ms: u64,
     /// The timeout for reaching any member for the first time, for every kind of request. If it is `None`, only the
     /// request's own timeout applies.
-    pub reach_ms: Option<u64>,
+    pub first_contact_timeout_ms: Option<u64>,
     /// The interval between a reporter's heartbeats.
     pub heartbeat_ms: u64,
     /// The newest level that the program supports. Only tests set it to something other than this release's level.
-    pub knows: Level,
+    pub max_level: Level,
 }
 
 impl ClientConfig {
@@ -58,9 +58,9 @@ impl ClientConfig {
             connect_timeout_ms: 2_000,
             answer_timeout_ms: 5_000,
             deadline_ms: 30_000,
-            reach_ms: None,
+            first_contact_timeout_ms: None,
             heartbeat_ms: 5_000,
-            knows: Level::NEWEST,
+            max_level: Level::NEWEST,
         }
     }
 }
@@ -72,7 +72,7 @@ const BACKOFF_MS_MAX: u64 = 2_000;
 /// The maximum delay for commands. It is short because IO may be waiting for a membership change.
 const COMMAND_BACKOFF_MS_MAX: u64 = 500;
 /// The number of leader addresses remembered in addition to the configured members, which may all have been replaced.
-const HEARD_MAX: usize = 8;
+const LEARNED_ADDRESSES_MAX: usize = 8;
 
 /// A client of metad. Clones share the connection.
 #[derive(Clone, Debug)]
@@ -92,18 +92,18 @@ struct Shared {
     /// The leader's address from the last redirect.
     leader: RefCell<Option<String>>,
     /// Addresses learned from members that are not in the configuration, the newest last.
-    heard: RefCell<VecDeque<String>>,
+    learned_addresses: RefCell<VecDeque<String>>,
     next_member: Cell<usize>,
     /// Members that timed out. Each is skipped once in the search for the leader.
     timed_out: RefCell<BTreeSet<String>>,
     has_reached: Cell<bool>,
-    left_out: RefCell<Option<LeftOut>>,
-    /// Notified when `left_out` gets a new value.
-    found_left_out: Notify,
+    removed_member: RefCell<Option<RemovedMember>>,
+    /// Notified when `removed_member` gets a new value.
+    found_removed_member: Notify,
     /// Whether the last attempt failed.
     is_retrying: Cell<bool>,
     /// The last desired state that was received for each daemon.
-    lists: RefCell<watch::Lists>,
+    desired_states: RefCell<watch::DesiredStates>,
     /// Notified after each new connection, so that reports are resent to a new leader at once.
     relinked: Notify,
     /// Whether the current connection has delivered an answer.
@@ -114,19 +114,19 @@ struct Shared {
 
 /// A member that turned out to have been removed from the cluster.
 #[derive(Debug)]
-struct LeftOut {
+struct RemovedMember {
     address: String,
     /// The message for the operator, which lists the current members.
-    why: String,
+    reason: String,
 }
 
 /// The sequence number of a command in flight. Dropping it ends the command.
-struct Number<'a> {
+struct SequenceGuard<'a> {
     of: &'a Shared,
     number: u64,
 }
 
-impl Drop for Number<'_> {
+impl Drop for SequenceGuard<'_> {
     fn drop(&mut self) {
         self.of.sequence.borrow_mut().end(self.number);
         self.of.ended.notify_waiters();
@@ -136,11 +136,11 @@ impl Drop for Number<'_> {
 impl Shared {
     /// Allocates a sequence number. Waits while a new one could make metad forget its reply to an older command in
     /// flight.
-    async fn number(&self) -> Number<'_> {
+    async fn next_sequence(&self) -> SequenceGuard<'_> {
         loop {
             let ended = self.ended.notified();
             if let Some(number) = self.sequence.borrow_mut().begin() {
-                return Number { of: self, number };
+                return SequenceGuard { of: self, number };
             }
             ended.await;
         }
@@ -149,7 +149,7 @@ impl Shared {
 
 /// The timeouts of a request: for each attempt, and in total.
 #[derive(Clone, Copy, Debug)]
-struct Patience {
+struct RequestTimeouts {
     attempt: Option<Duration>,
     total: Option<Duration>,
     /// The maximum delay between two attempts.
@@ -164,7 +164,7 @@ fn backoff(failures: u32, ms_max: u64) -> Duration {
     Duration::from_millis(base + spread)
 }
 
-enum Attempt {
+enum AttemptError {
     /// The member is not the leader. Holds the leader's address, if the member knows it.
     Redirected(Option<String>),
     /// The leader has answered on a newer connection. Ask again there.
@@ -188,14 +188,14 @@ impl MetadClient {
             connecting: Mutex::new(()),
             link: RefCell::new(None),
             leader: RefCell::new(None),
-            heard: RefCell::default(),
+            learned_addresses: RefCell::default(),
             next_member: Cell::new(0),
             timed_out: RefCell::default(),
             has_reached: Cell::new(false),
-            left_out: RefCell::default(),
-            found_left_out: Notify::new(),
+            removed_member: RefCell::default(),
+            found_removed_member: Notify::new(),
             is_retrying: Cell::new(false),
-            lists: RefCell::default(),
+            desired_states: RefCell::default(),
             relinked: Notify::new(),
             link_has_answered: Cell::new(false),
             leader_found: Notify::new(),
@@ -225,17 +225,17 @@ impl MetadClient {
     pub async fn command(&self, command: Command) -> Result<Reply, MetadError> {
         self.check_level(&command).await?;
         let _slot = self.0.slots.acquire().await.expect("never closed");
-        let number = self.0.number().await;
+        let number = self.0.next_sequence().await;
         let question = Question::Command {
             client: self.0.id,
             sequence: number.number,
             command,
         };
-        let patience = Patience {
+        let timeouts = RequestTimeouts {
             pause_ms_max: COMMAND_BACKOFF_MS_MAX,
-            ..self.usual_patience()
+            ..self.default_timeouts()
         };
-        let answer = self.ask_patiently(&question, patience).await?;
+        let answer = self.ask_with_timeouts(&question, timeouts).await?;
         let Answer::Command { reply, .. } = answer else {
             return Err(MetadError::unexpected(&question, &answer));
         };
@@ -248,12 +248,13 @@ impl MetadClient {
 
     /// Sends a request to the leader, with the configured timeouts.
     pub async fn ask(&self, question: &Question) -> Result<Answer, MetadError> {
-        self.ask_patiently(question, self.usual_patience()).await
+        self.ask_with_timeouts(question, self.default_timeouts())
+            .await
     }
 
-    fn usual_patience(&self) -> Patience {
+    fn default_timeouts(&self) -> RequestTimeouts {
         let config = &self.0.config;
-        Patience {
+        RequestTimeouts {
             attempt: Some(Duration::from_millis(config.answer_timeout_ms)),
             total: Some(Duration::from_millis(config.deadline_ms)),
             pause_ms_max: BACKOFF_MS_MAX,
@@ -262,9 +263,9 @@ impl MetadClient {
 
     /// Sends a request that is answered when something changes. It has no timeout, even while no member is reachable.
     pub async fn watch(&self, question: &Question) -> Result<Answer, MetadError> {
-        self.ask_patiently(
+        self.ask_with_timeouts(
             question,
-            Patience {
+            RequestTimeouts {
                 attempt: None,
                 total: None,
                 pause_ms_max: BACKOFF_MS_MAX,
@@ -273,35 +274,39 @@ impl MetadClient {
         .await
     }
 
-    async fn ask_patiently(
+    async fn ask_with_timeouts(
         &self,
         question: &Question,
-        patience: Patience,
+        timeouts: RequestTimeouts,
     ) -> Result<Answer, MetadError> {
         let began = Instant::now();
         let mut failures = 0u32;
         let mut redirections = 0u32;
         loop {
-            let why = match self.attempt(question, patience.attempt).await {
+            let reason = match self.attempt(question, timeouts.attempt).await {
                 Ok(Answer::Refused(refusal)) => return Err(MetadError::Refused(refusal)),
                 Ok(answer) => return Ok(answer),
-                Err(Attempt::Redirected(Some(leader))) if redirections < 2 => {
+                Err(AttemptError::Redirected(Some(leader))) if redirections < 2 => {
                     redirections += 1;
                     self.remember(&leader);
                     *self.0.leader.borrow_mut() = Some(leader);
                     continue;
                 }
-                Err(Attempt::Replaced) => continue,
-                Err(Attempt::Redirected(_)) => "the members have no leader".to_owned(),
-                Err(Attempt::Broken(why)) => why,
+                Err(AttemptError::Replaced) => continue,
+                Err(AttemptError::Redirected(_)) => "the members have no leader".to_owned(),
+                Err(AttemptError::Broken(reason)) => reason,
             };
             self.0.is_retrying.set(true);
             redirections = 0;
-            let mut pause = backoff(failures, patience.pause_ms_max);
+            let mut pause = backoff(failures, timeouts.pause_ms_max);
             failures += 1;
-            let reach = self.0.config.reach_ms.map(Duration::from_millis);
+            let reach = self
+                .0
+                .config
+                .first_contact_timeout_ms
+                .map(Duration::from_millis);
             let reach = reach.filter(|_| !self.0.has_reached.get());
-            let total = patience.total.into_iter().chain(reach).min();
+            let total = timeouts.total.into_iter().chain(reach).min();
             let left = total.map(|total| total.saturating_sub(began.elapsed()));
             if let Some(left) = left {
                 // Shorten the last delays, so that attempts continue until the deadline.
@@ -309,14 +314,14 @@ impl MetadClient {
             }
             if left.is_some_and(|left| left < Duration::from_millis(BACKOFF_MS_MIN)) {
                 // A removed member is the most useful error to report, because it tells the operator what to fix.
-                let left_out = self.left_out();
+                let removed_member = self.removed_member();
                 return Err(MetadError::Unreachable {
                     members: self.0.config.members.join(", "),
                     waited_ms: u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX),
-                    last: left_out.unwrap_or(why),
+                    last: removed_member.unwrap_or(reason),
                 });
             }
-            tracing::debug!(why = %why, ?pause, "metad did not answer");
+            tracing::debug!(why = %reason, ?pause, "metad did not answer");
             tokio::time::sleep(pause).await;
         }
     }
@@ -324,22 +329,24 @@ impl MetadClient {
     async fn attempt(
         &self,
         question: &Question,
-        within: Option<Duration>,
-    ) -> Result<Answer, Attempt> {
+        timeout: Option<Duration>,
+    ) -> Result<Answer, AttemptError> {
         let link = self.link().await?;
         let config = &self.0.config;
-        let asked = ask_over(&link, question, &config.program, config.knows);
-        let answer = match within {
-            Some(within) => tokio::time::timeout(within, asked)
+        let asked = ask_on_link(&link, question, &config.program, config.max_level);
+        let answer = match timeout {
+            Some(timeout) => tokio::time::timeout(timeout, asked)
                 .await
                 .unwrap_or_else(|_| {
                     self.on_timeout(&link.address);
-                    Err(capnp::Error::overloaded(format!("no answer in {within:?}")))
+                    Err(capnp::Error::overloaded(format!(
+                        "no answer in {timeout:?}"
+                    )))
                 }),
             None => tokio::select! {
                 biased;
                 answer = asked => answer,
-                () = self.until_replaced(&link) => return Err(Attempt::Replaced),
+                () = self.until_replaced(&link) => return Err(AttemptError::Replaced),
             },
         };
         match answer {
@@ -351,30 +358,33 @@ impl MetadClient {
                 let elsewhere = leader.map(|l| l.address).filter(|a| *a != link.address);
                 if !current_members.is_empty() {
                     let current_members = current_members.into_iter().map(|m| m.address).collect();
-                    let why = self.on_left_out(&link.address, current_members);
+                    let reason = self.on_member_removed(&link.address, current_members);
                     if elsewhere.is_none() {
-                        return Err(Attempt::Broken(why));
+                        return Err(AttemptError::Broken(reason));
                     }
                 } else if elsewhere.is_some() {
-                    self.on_taking_part(&link.address);
+                    self.on_member_active(&link.address);
                 }
-                Err(Attempt::Redirected(elsewhere))
+                Err(AttemptError::Redirected(elsewhere))
             }
-            Ok(Answer::Unavailable(why)) => {
+            Ok(Answer::Unavailable(reason)) => {
                 self.discard(&link);
-                Err(Attempt::Broken(format!("{}: {why}", link.address)))
+                Err(AttemptError::Broken(format!("{}: {reason}", link.address)))
             }
             Ok(answer) => {
                 self.0.is_retrying.set(false);
                 if self.is_current(&link) && !self.0.link_has_answered.replace(true) {
                     self.0.leader_found.notify_waiters();
                 }
-                self.on_taking_part(&link.address);
+                self.on_member_active(&link.address);
                 Ok(answer)
             }
             Err(e) => {
                 self.discard(&link);
-                Err(Attempt::Broken(format!("{}: {}", link.address, e.extra)))
+                Err(AttemptError::Broken(format!(
+                    "{}: {}",
+                    link.address, e.extra
+                )))
             }
         }
     }
@@ -397,21 +407,29 @@ impl MetadClient {
 
     fn on_timeout(&self, address: &str) {
         let is_known = |known: &String| known == address;
-        let heard = self.0.heard.borrow();
-        if self.0.config.members.iter().chain(&*heard).any(is_known) {
+        let learned_addresses = self.0.learned_addresses.borrow();
+        if self
+            .0
+            .config
+            .members
+            .iter()
+            .chain(&*learned_addresses)
+            .any(is_known)
+        {
             self.0.timed_out.borrow_mut().insert(address.to_owned());
         }
     }
 
     /// Returns the current connection, or opens one: to the leader if it is known, and otherwise to the next member.
-    async fn link(&self) -> Result<Rc<Link>, Attempt> {
+    async fn link(&self) -> Result<Rc<Link>, AttemptError> {
         let _one_at_a_time = self.0.connecting.lock().await;
         if let Some(link) = self.0.link.borrow().as_ref().filter(|l| l.is_open()) {
             return Ok(Rc::clone(link));
         }
-        let said = self.0.leader.borrow_mut().take();
-        let is_searching = said.is_none() && self.is_retrying() && self.0.config.members.len() > 1;
-        let address = said.unwrap_or_else(|| self.next_member());
+        let redirect = self.0.leader.borrow_mut().take();
+        let is_searching =
+            redirect.is_none() && self.is_retrying() && self.0.config.members.len() > 1;
+        let address = redirect.unwrap_or_else(|| self.next_member());
         match self.connect(&address, is_searching).await {
             Ok(link) => {
                 self.0.has_reached.set(true);
@@ -426,7 +444,7 @@ impl MetadClient {
                 if e.kind() == io::ErrorKind::TimedOut {
                     self.on_timeout(&address);
                 }
-                Err(Attempt::Broken(format!("{address}: {e}")))
+                Err(AttemptError::Broken(format!("{address}: {e}")))
             }
         }
     }
@@ -436,20 +454,20 @@ impl MetadClient {
     /// answer timeout.
     async fn connect(&self, address: &str, is_searching: bool) -> io::Result<Link> {
         let config = &self.0.config;
-        let within = Duration::from_millis(config.connect_timeout_ms);
-        let link = Link::connect(address, within).await?;
+        let timeout = Duration::from_millis(config.connect_timeout_ms);
+        let link = Link::connect(address, timeout).await?;
         if is_searching {
             self.0.has_reached.set(true);
-            let status = ask_over(
+            let status = ask_on_link(
                 &link,
                 &Question::MemberStatus,
                 &config.program,
-                config.knows,
+                config.max_level,
             );
             // Any other error is reported by the request that follows.
-            if tokio::time::timeout(within, status).await.is_err() {
-                let why = format!("no answer in {within:?}");
-                return Err(io::Error::new(io::ErrorKind::TimedOut, why));
+            if tokio::time::timeout(timeout, status).await.is_err() {
+                let reason = format!("no answer in {timeout:?}");
+                return Err(io::Error::new(io::ErrorKind::TimedOut, reason));
             }
         }
         Ok(link)
@@ -457,44 +475,48 @@ impl MetadClient {
 
     /// Records that a member was removed from the cluster, and remembers the current members that it named. Returns the
     /// message for the operator.
-    fn on_left_out(&self, address: &str, current_members: Vec<String>) -> String {
-        let why = format!(
+    fn on_member_removed(&self, address: &str, current_members: Vec<String>) -> String {
+        let reason = format!(
             "metad at {address} is no longer a member of the cluster; the current members are at {}",
             current_members.join(", ")
         );
         // A removed member does not count as having reached the cluster.
         self.0.has_reached.set(false);
-        current_members.iter().for_each(|heir| self.remember(heir));
-        if self.left_out().as_ref() != Some(&why) {
-            tracing::warn!("{why}; correct the addresses of metad in the configuration");
-            *self.0.left_out.borrow_mut() = Some(LeftOut {
+        current_members
+            .iter()
+            .for_each(|member| self.remember(member));
+        if self.removed_member().as_ref() != Some(&reason) {
+            tracing::warn!("{reason}; correct the addresses of metad in the configuration");
+            *self.0.removed_member.borrow_mut() = Some(RemovedMember {
                 address: address.to_owned(),
-                why: why.clone(),
+                reason: reason.clone(),
             });
-            self.0.found_left_out.notify_one();
+            self.0.found_removed_member.notify_one();
         }
-        why
+        reason
     }
 
     /// Clears the record of a removed member that has been admitted again.
-    fn on_taking_part(&self, address: &str) {
-        let mut left_out = self.0.left_out.borrow_mut();
-        left_out.take_if(|left_out| left_out.address == address);
+    fn on_member_active(&self, address: &str) {
+        let mut removed_member = self.0.removed_member.borrow_mut();
+        removed_member.take_if(|removed_member| removed_member.address == address);
     }
 
-    fn left_out(&self) -> Option<String> {
-        let left_out = self.0.left_out.borrow();
-        left_out.as_ref().map(|left_out| left_out.why.clone())
+    fn removed_member(&self) -> Option<String> {
+        let removed_member = self.0.removed_member.borrow();
+        removed_member
+            .as_ref()
+            .map(|removed_member| removed_member.reason.clone())
     }
 
     /// Waits until a configured member turns out to have been removed, and returns a message with the current
     /// addresses.
-    pub async fn outdated(&self) -> String {
+    pub async fn wait_for_removed_member(&self) -> String {
         loop {
-            if let Some(why) = self.left_out() {
-                return why;
+            if let Some(reason) = self.removed_member() {
+                return reason;
             }
-            self.0.found_left_out.notified().await;
+            self.0.found_removed_member.notified().await;
         }
     }
 
@@ -511,22 +533,23 @@ impl MetadClient {
 
     /// Cycles through the configured members, and then through earlier leaders.
     fn next_in_rotation(&self) -> String {
-        let (named, heard) = (&self.0.config.members, self.0.heard.borrow());
+        let (named, learned_addresses) =
+            (&self.0.config.members, self.0.learned_addresses.borrow());
         let next = self.0.next_member.get();
         self.0.next_member.set(next.wrapping_add(1));
-        let next = next % (named.len() + heard.len());
-        let heard = next.checked_sub(named.len()).map(|i| &heard[i]);
-        heard.unwrap_or_else(|| &named[next]).clone()
+        let next = next % (named.len() + learned_addresses.len());
+        let learned_addresses = next.checked_sub(named.len()).map(|i| &learned_addresses[i]);
+        learned_addresses.unwrap_or_else(|| &named[next]).clone()
     }
 
     fn remember(&self, leader: &String) {
-        let mut heard = self.0.heard.borrow_mut();
-        if self.0.config.members.contains(leader) || heard.contains(leader) {
+        let mut learned_addresses = self.0.learned_addresses.borrow_mut();
+        if self.0.config.members.contains(leader) || learned_addresses.contains(leader) {
             return;
         }
-        heard.push_back(leader.clone());
-        if heard.len() > HEARD_MAX {
-            heard.pop_front();
+        learned_addresses.push_back(leader.clone());
+        if learned_addresses.len() > LEARNED_ADDRESSES_MAX {
+            learned_addresses.pop_front();
         }
     }
 
@@ -542,10 +565,10 @@ impl MetadClient {
         let known: BTreeSet<u64> = asked
             .iter()
             .flat_map(|(_, s)| s)
-            .map(|s| s.facts.id)
+            .map(|s| s.info.id)
             .collect();
-        let told = asked.iter().flat_map(|(_, s)| s).flat_map(|s| &s.members);
-        let others: BTreeMap<u64, String> = told
+        let listed = asked.iter().flat_map(|(_, s)| s).flat_map(|s| &s.members);
+        let others: BTreeMap<u64, String> = listed
             .filter(|m| !known.contains(&m.id) && !self.0.config.members.contains(&m.address))
             .map(|m| (m.id, m.address.clone()))
             .collect();
@@ -571,36 +594,36 @@ impl MetadClient {
             waited_ms: config.connect_timeout_ms,
             last,
         };
-        let within = Duration::from_millis(config.connect_timeout_ms);
-        let link = Link::connect(address, within)
+        let timeout = Duration::from_millis(config.connect_timeout_ms);
+        let link = Link::connect(address, timeout)
             .await
             .map_err(|e| unreachable(e.to_string()))?;
-        let asked = ask_over(
+        let asked = ask_on_link(
             &link,
             &Question::MemberStatus,
             &config.program,
-            config.knows,
+            config.max_level,
         );
-        match tokio::time::timeout(within, asked).await {
+        match tokio::time::timeout(timeout, asked).await {
             Ok(Ok(Answer::MemberStatus(status))) => Ok(status),
             Ok(Ok(other)) => Err(MetadError::unexpected(&Question::MemberStatus, &other)),
             Ok(Err(e)) => Err(unreachable(e.extra)),
-            Err(_) => Err(unreachable(format!("no answer in {within:?}"))),
+            Err(_) => Err(unreachable(format!("no answer in {timeout:?}"))),
         }
     }
 }
 
-/// Sends a request to one member, as a program that supports levels up to `knows`.
-pub async fn ask_over(
+/// Sends a request to one member, as a program that supports levels up to `max_level`.
+pub async fn ask_on_link(
     link: &Link,
     question: &Question,
     program: &str,
-    knows: Level,
+    max_level: Level,
 ) -> Result<Answer, capnp::Error> {
     let mut enter = link.entrance().metad_request();
     enter.get().set_protocol(ubs_capnp::PROTOCOL);
     enter.get().set_program(program);
-    enter.get().set_knows(knows.0);
+    enter.get().set_knows(max_level.0);
     // Pipelined: both calls travel together.
     let metad = enter.send().pipeline.get_metad();
     let mut request = metad.ask_request();

@@ -22,7 +22,7 @@ pub struct ReportHandle {
 #[derive(Debug)]
 struct Shared {
     contents: RefCell<ReportContents>,
-    turn: Cell<u64>,
+    version: Cell<u64>,
     changed: Notify,
 }
 
@@ -33,7 +33,7 @@ impl ReportHandle {
             return;
         }
         *self.shared.contents.borrow_mut() = contents;
-        self.shared.turn.set(self.shared.turn.get() + 1);
+        self.shared.version.set(self.shared.version.get() + 1);
         self.shared.changed.notify_one();
     }
 
@@ -57,7 +57,7 @@ impl MetadClient {
     pub fn reporter(&self, from: Reporter) -> ReportHandle {
         let shared = Rc::new(Shared {
             contents: RefCell::default(),
-            turn: Cell::new(1),
+            version: Cell::new(1),
             changed: Notify::new(),
         });
         let task = tokio::task::spawn_local(run(self.clone(), from, Rc::clone(&shared)));
@@ -68,23 +68,23 @@ impl MetadClient {
 async fn run(client: MetadClient, from: Reporter, shared: Rc<Shared>) {
     let run = Uuid::new_v4();
     let heartbeat = Duration::from_millis(client.0.config.heartbeat_ms);
-    let mut known_turn = 0;
+    let mut known_version = 0;
     loop {
-        let turn = shared.turn.get();
-        let contents = (turn != known_turn).then(|| shared.contents.borrow().clone());
+        let version = shared.version.get();
+        let contents = (version != known_version).then(|| shared.contents.borrow().clone());
         let sent_contents = contents.is_some();
         let relinked = client.0.relinked.notified();
         let question = Question::Report(Report {
             from,
             run,
             client: Some(client.0.id),
-            turn,
+            version,
             contents,
         });
         match client.ask(&question).await {
-            Ok(Answer::Reported(true)) => known_turn = turn,
+            Ok(Answer::Reported(true)) => known_version = version,
             Ok(Answer::Reported(false)) if !sent_contents => {
-                known_turn = 0;
+                known_version = 0;
                 continue;
             }
             Ok(other) => tracing::warn!(?other, "metad did not accept a report"),

@@ -4,34 +4,34 @@ use crate::{ResilverOutcome, ResilverReport};
 use shardmap::units::{Generation, StoreId, VolumeId};
 
 /// The maximum number of running and ended resilvers that are kept for reports.
-const KEPT_MAX: usize = 64;
+const ENTRIES_MAX: usize = 64;
 
 /// A daemon's recent resilvers: at most one running for each volume and store, and those that have ended. Times are
 /// from the wall clock, in milliseconds since 1970.
 #[derive(Clone, Debug, Default)]
 pub struct ResilverLog {
-    kept: Vec<ResilverReport>,
+    entries: Vec<ResilverReport>,
 }
 
 impl ResilverLog {
     /// Like [`Self::moved`], for the volume's holder. A holder copies one generation to one store at a time, so a new
     /// resilver marks the volume's other running ones as failed.
-    pub fn given(
+    pub fn on_holder_progress(
         &mut self,
         of: (VolumeId, StoreId),
         generation: Generation,
-        (moved, bytes_per_s): ((u64, u64), u64),
+        (progress, bytes_per_s): ((u64, u64), u64),
         now_unix_ms: u64,
     ) {
         if self.running_at(of).is_none() {
-            self.give_up(of.0, now_unix_ms);
+            self.abort(of.0, now_unix_ms);
         }
-        self.moved(of, moved, bytes_per_s, now_unix_ms);
+        self.on_progress(of, progress, bytes_per_s, now_unix_ms);
         self.running(of, now_unix_ms).generation = generation;
     }
 
     /// Records a resilver's progress and rate. Starts a new entry if the resilver was not running.
-    pub fn moved(
+    pub fn on_progress(
         &mut self,
         of: (VolumeId, StoreId),
         (done_bytes, total_bytes): (u64, u64),
@@ -58,10 +58,10 @@ impl ResilverLog {
     }
 
     /// Marks the volume's running resilvers as failed. Another holder continues them, or they restart later.
-    pub fn give_up(&mut self, volume: VolumeId, now_unix_ms: u64) {
+    pub fn abort(&mut self, volume: VolumeId, now_unix_ms: u64) {
         let running =
             |r: &&mut ResilverReport| r.volume == volume && r.outcome == ResilverOutcome::Running;
-        for report in self.kept.iter_mut().filter(running) {
+        for report in self.entries.iter_mut().filter(running) {
             report.outcome = ResilverOutcome::Failed;
             report.ended_unix_ms = now_unix_ms;
         }
@@ -69,11 +69,11 @@ impl ResilverLog {
 
     /// Returns all entries, oldest first.
     pub fn reports(&self) -> Vec<ResilverReport> {
-        self.kept.clone()
+        self.entries.clone()
     }
 
     fn running_at(&self, of: (VolumeId, StoreId)) -> Option<usize> {
-        let mut all = self.kept.iter();
+        let mut all = self.entries.iter();
         all.position(|r| (r.volume, r.store) == of && r.outcome == ResilverOutcome::Running)
     }
 
@@ -84,10 +84,10 @@ impl ResilverLog {
         now_unix_ms: u64,
     ) -> &mut ResilverReport {
         let at = self.running_at((volume, store)).unwrap_or_else(|| {
-            if self.kept.len() >= KEPT_MAX {
-                self.kept.remove(0);
+            if self.entries.len() >= ENTRIES_MAX {
+                self.entries.remove(0);
             }
-            self.kept.push(ResilverReport {
+            self.entries.push(ResilverReport {
                 volume,
                 store,
                 started_unix_ms: now_unix_ms,
@@ -98,9 +98,9 @@ impl ResilverLog {
                 ended_unix_ms: 0,
                 generation: Generation(0),
             });
-            self.kept.len() - 1
+            self.entries.len() - 1
         });
-        &mut self.kept[at]
+        &mut self.entries[at]
     }
 }
 
@@ -113,25 +113,25 @@ mod test {
     #[test]
     fn a_restarted_resilver_gets_a_new_entry() {
         let mut log = ResilverLog::default();
-        log.moved(OF, (5, 9), 1, 100);
-        log.moved(OF, (6, 9), 1, 110);
-        log.give_up(OF.0, 120);
-        log.moved(OF, (1, 3), 1, 130);
+        log.on_progress(OF, (5, 9), 1, 100);
+        log.on_progress(OF, (6, 9), 1, 110);
+        log.abort(OF.0, 120);
+        log.on_progress(OF, (1, 3), 1, 130);
         log.complete(OF, (3, 3), 140);
-        log.give_up(OF.0, 150);
-        let told = log.reports().into_iter();
-        let told: Vec<_> = told
+        log.abort(OF.0, 150);
+        let reports = log.reports().into_iter();
+        let reports: Vec<_> = reports
             .map(|r| (r.started_unix_ms, r.done_bytes, r.outcome, r.ended_unix_ms))
             .collect();
         use ResilverOutcome::{Complete, Failed};
-        assert_eq!(told, [(100, 6, Failed, 120), (130, 3, Complete, 140)]);
+        assert_eq!(reports, [(100, 6, Failed, 120), (130, 3, Complete, 140)]);
     }
 
     #[test]
     fn a_volume_resilvers_one_store_at_a_time() {
         let mut log = ResilverLog::default();
-        log.given(OF, Generation(1), ((5, 9), 1), 100);
-        log.given((OF.0, StoreId(3)), Generation(1), ((1, 9), 1), 110);
+        log.on_holder_progress(OF, Generation(1), ((5, 9), 1), 100);
+        log.on_holder_progress((OF.0, StoreId(3)), Generation(1), ((1, 9), 1), 110);
         let outcomes: Vec<_> = log.reports().iter().map(|r| r.outcome).collect();
         assert_eq!(
             outcomes,
@@ -145,6 +145,6 @@ mod test {
         for store in 0..1_000 {
             log.complete((OF.0, StoreId(store)), (1, 1), 5);
         }
-        assert_eq!(log.reports().len(), KEPT_MAX);
+        assert_eq!(log.reports().len(), ENTRIES_MAX);
     }
 }

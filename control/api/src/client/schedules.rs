@@ -65,7 +65,7 @@ impl MetadClient {
     pub async fn schedules(&self) -> Result<SchedulesView, MetadError> {
         let cluster = self.cluster().await?;
         if cluster.level >= Level(13) {
-            return self.look(Question::Schedules).await;
+            return self.query(Question::Schedules).await;
         }
         Ok(SchedulesView {
             level: cluster.level,

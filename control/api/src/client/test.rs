@@ -52,9 +52,9 @@ async fn a_member_that_answers_is_no_longer_reported_as_excluded() {
         let address = start_member().await;
         let client = MetadClient::new(ClientConfig::new(vec![address.clone()], "test"));
         for (excluded, remains) in [("127.0.0.1:1", true), (address.as_str(), false)] {
-            client.on_left_out(excluded, Vec::new());
+            client.on_member_removed(excluded, Vec::new());
             client.cluster().await.unwrap();
-            assert_eq!(client.left_out().is_some(), remains, "{excluded}");
+            assert_eq!(client.removed_member().is_some(), remains, "{excluded}");
         }
     };
     tokio::task::LocalSet::new().run_until(test).await;

@@ -1,6 +1,6 @@
 //! Typed methods for metad's commands and queries.
 //!
-//! [`MetadClient::run`] sends any command and [`MetadClient::look`] sends any query. Both convert the answer to the
+//! [`MetadClient::run`] sends any command and [`MetadClient::query`] sends any query. Both convert the answer to the
 //! type that the caller expects. Commonly used requests have their own methods.
 
 use super::{MetadClient, MetadError};
@@ -9,20 +9,23 @@ use crate::{
     Question, Resilvers, ServerView, SnapshotView, StoreView, UpgradeView, Versioned, VolumeView,
 };
 use control_state::{
-    AttachGrant, Command, Content, Copies, EventRecord, HostId, NewHost, NewServer, NewSpaceLimits,
-    NewStore, NewVolume, Origin, RefusalCode, Reply, Rollback, Standing, VolumeChange,
+    AdminState, AttachGrant, Command, Content, EventRecord, HostId, NewHost, NewServer,
+    NewSpaceLimits, NewStore, NewVolume, Origin, RefusalCode, Replication, Reply, Rollback,
+    VolumeChange,
 };
-use shardmap::generations::{SnapshotNews, SnapshotStep};
-use shardmap::grant::{IsrAnswer, MembershipRequest};
+use shardmap::generations::{SnapshotReport, SnapshotStep};
+use shardmap::grant::{IsrResponse, MembershipRequest};
 use shardmap::level::Level;
-use shardmap::units::{Epoch, Generation, Life, MembershipSeq, Nsid, ServerId, StoreId, VolumeId};
+use shardmap::units::{
+    Epoch, Generation, MembershipSeq, Nsid, OpenId, ServerId, StoreId, VolumeId,
+};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// The number of items that are requested per page of a listing.
 const PAGE: u32 = 500;
 /// The delay before a registration is retried while another process has the same identity.
-const TWIN_PAUSE: Duration = Duration::from_secs(2);
+const DUPLICATE_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// A type that the reply to a command can be converted to.
 pub trait Outcome: Sized {
@@ -51,10 +54,10 @@ outcomes! {
     BTreeSet<Nsid>: Reply::Kept(slices) => slices;
     /// True if the command was recorded, now or earlier. False if the sender was fenced by a newer holder.
     bool: Reply::Done => true, Reply::Fenced { .. } => false;
-    IsrAnswer:
-        Reply::IsrSet(seq) => IsrAnswer::Set(seq),
-        Reply::Fenced { epoch } => IsrAnswer::Fenced { epoch },
-        Reply::Stale { seq, isr } => IsrAnswer::Stale { seq, isr };
+    IsrResponse:
+        Reply::IsrSet(seq) => IsrResponse::Set(seq),
+        Reply::Fenced { epoch } => IsrResponse::Fenced { epoch },
+        Reply::Stale { seq, isr } => IsrResponse::Stale { seq, isr };
 }
 
 impl MetadClient {
@@ -68,7 +71,7 @@ impl MetadClient {
     }
 
     /// Sends a query and returns its answer. A query that waits for a change has no timeout.
-    pub async fn look<T>(&self, question: Question) -> Result<T, MetadError>
+    pub async fn query<T>(&self, question: Question) -> Result<T, MetadError>
     where
         T: TryFrom<Answer, Error = String>,
     {
@@ -92,13 +95,13 @@ impl MetadClient {
         let mut listing = Listing {
             filter,
             after: String::new(),
-            most: PAGE,
+            limit: PAGE,
         };
-        let mut all: Versioned<T> = self.look(ask(listing.clone())).await?;
+        let mut all: Versioned<T> = self.query(ask(listing.clone())).await?;
         while !all.next.is_empty() {
             listing.after = std::mem::take(&mut all.next);
             listing.filter.version = 0;
-            let more: Versioned<T> = self.look(ask(listing.clone())).await?;
+            let more: Versioned<T> = self.query(ask(listing.clone())).await?;
             all.list.extend(more.list);
             all.next = more.next;
         }
@@ -107,12 +110,12 @@ impl MetadClient {
 
     /// Registers this process, and retries while another process with the same identity is alive. A restarted daemon
     /// waits only briefly, whereas one on a copied machine waits forever.
-    async fn run_alone<T: Outcome>(&self, command: Command) -> Result<T, MetadError> {
+    async fn register<T: Outcome>(&self, command: Command) -> Result<T, MetadError> {
         loop {
             match self.run(command.clone()).await {
                 Err(MetadError::Refused(refusal)) if refusal.code == RefusalCode::StillUsed => {
                     tracing::warn!(%refusal, "registration was refused; retrying");
-                    tokio::time::sleep(TWIN_PAUSE).await;
+                    tokio::time::sleep(DUPLICATE_RETRY_DELAY).await;
                 }
                 registered => return registered,
             }
@@ -124,7 +127,7 @@ impl MetadClient {
     pub async fn change_membership(
         &self,
         wanted: &MembershipRequest,
-    ) -> Result<IsrAnswer, MetadError> {
+    ) -> Result<IsrResponse, MetadError> {
         let (volume, epoch, seq) = (wanted.volume, wanted.epoch, wanted.seq);
         let isr = wanted.new_isr.clone();
         let Some(found) = wanted.found.clone() else {
@@ -142,14 +145,14 @@ impl MetadClient {
 
     /// Reports a snapshot's progress to metad, and retries until metad answers. Returns false if nothing was recorded,
     /// for example because the sender was fenced or the volume is gone.
-    pub async fn record_snapshot(&self, news: SnapshotNews) -> bool {
-        let SnapshotNews {
+    pub async fn record_snapshot(&self, event: SnapshotReport) -> bool {
+        let SnapshotReport {
             volume,
             generation,
             step,
             ..
-        } = news;
-        let command = Command::from(news);
+        } = event;
+        let command = Command::from(event);
         let what = match step {
             SnapshotStep::Held => {
                 "writes are held until the other volumes of the group snapshot are ready"
@@ -192,8 +195,8 @@ macro_rules! methods {
 
 methods! {
     /// Registers a server, or updates its address.
-    register_server(new: NewServer) -> ServerId = run_alone(Command::RegisterServer(new));
-    register_host(new: NewHost) -> HostId = run_alone(Command::RegisterHost(new));
+    register_server(new: NewServer) -> ServerId = register(Command::RegisterServer(new));
+    register_host(new: NewHost) -> HostId = register(Command::RegisterHost(new));
     register_store(new: NewStore) -> StoreId = run(Command::RegisterStore(new));
     /// Lets a standard NVMe host use open-access volumes.
     add_host(new: NewHost) -> HostId = run(Command::AddHost(new));
@@ -203,19 +206,19 @@ methods! {
     remove_store(store: StoreId) -> () = run(Command::RemoveStore { store });
     remove_server(server: ServerId) -> () = run(Command::RemoveServer { server });
     /// Declares a store permanently lost, so that volumes no longer wait for it.
-    give_up_store(store: StoreId) -> () = run(Command::GiveUpStore { store });
-    set_standing(server: ServerId, standing: Standing) -> () =
-        run(Command::SetServerStanding { server, standing });
+    declare_store_lost(store: StoreId) -> () = run(Command::DeclareStoreLost { store });
+    set_server_admin_state(server: ServerId, admin_state: AdminState) -> () =
+        run(Command::SetServerAdminState { server, admin_state });
     /// Puts a server in maintenance mode until this time, in milliseconds since 1970. 0 ends maintenance mode.
-    pause_server(server: ServerId, until_unix_ms: u64) -> () =
-        run(Command::PauseServer { server, until_unix_ms, silent: BTreeSet::new(), unreadable: BTreeSet::new() }); // filled in by the leader
-    set_store_standing(store: StoreId, standing: Standing) -> () =
-        run(Command::SetStoreStanding { store, standing });
+    set_maintenance_mode(server: ServerId, until_unix_ms: u64) -> () =
+        run(Command::SetMaintenanceMode { server, until_unix_ms, silent: BTreeSet::new(), unreadable: BTreeSet::new() }); // filled in by the leader
+    set_store_admin_state(store: StoreId, admin_state: AdminState) -> () =
+        run(Command::SetStoreAdminState { store, admin_state });
     /// Changes the cluster's space limits.
     set_space_limits(new: NewSpaceLimits) -> () = run(Command::SetSpaceLimits(new));
     /// Adds a metad member at this address. An empty address removes the member.
     set_member(member: u64, address: String) -> () =
-        run(Command::SetMember { member, address, over: 0 }); // filled in by the leader
+        run(Command::SetMember { member, address, last_incarnation: 0 }); // filled in by the leader
     /// Raises the cluster's level, even if the listed servers and metad members do not support it.
     set_level(level: Level, without: BTreeSet<ServerId>, without_members: BTreeSet<u64>) -> () =
         run(Command::SetLevel { level, without, without_members });
@@ -252,20 +255,20 @@ methods! {
         run(Command::RollBack { volume, to, keep_as });
 
     /// Asks a host to attach a volume.
-    want_attached(volume: VolumeId, host: HostId) -> () =
+    request_attach(volume: VolumeId, host: HostId) -> () =
         run(Command::SetDesiredAttachment { volume, host });
     /// Asks the host that has the volume to detach it.
-    want_detached(volume: VolumeId) -> () = run(Command::ClearDesiredAttachment { volume });
+    request_detach(volume: VolumeId) -> () = run(Command::ClearDesiredAttachment { volume });
     /// Detaches a volume from a host that does not respond.
     force_detach(volume: VolumeId) -> () = run(Command::ForceDetach { volume });
     /// For clientd: attaches a volume, which fences every earlier holder.
     attach(volume: VolumeId, host: HostId) -> AttachGrant = run(Command::Attach { volume, host });
     /// For storaged: attaches a detached volume for an offline resilver.
-    maintain(volume: VolumeId, server: ServerId) -> AttachGrant =
-        run(Command::Maintain { volume, server, without: BTreeSet::new() });
+    begin_offline_resilver(volume: VolumeId, server: ServerId) -> AttachGrant =
+        run(Command::BeginOfflineResilver { volume, server, without: BTreeSet::new() });
     /// For the holder: requests another in-sync set. After [`MetadError::Unreachable`], it is unknown whether the set
     /// changed, so the caller must retry with the same arguments.
-    set_isr(volume: VolumeId, epoch: Epoch, seq: MembershipSeq, new_isr: BTreeSet<StoreId>) -> IsrAnswer =
+    set_isr(volume: VolumeId, epoch: Epoch, seq: MembershipSeq, new_isr: BTreeSet<StoreId>) -> IsrResponse =
         run(Command::SetIsr { volume, epoch, seq, new_isr });
     /// For the holder: reports that it has stopped using the volume. Returns false if it was fenced.
     detach(volume: VolumeId, epoch: Epoch) -> bool = run(Command::Detach { volume, epoch });
@@ -294,40 +297,40 @@ methods! {
     report_blank_slice(store: StoreId, nsid: Nsid) -> () =
         run(Command::ReportBlankSlice { store, nsid });
     /// For storaged: reports a store's current open ID.
-    witness_store(store: StoreId, life: Life) -> () = run(Command::WitnessStore { store, life });
+    record_open_id(store: StoreId, open_id: OpenId) -> () = run(Command::RecordOpenId { store, open_id });
     /// For storaged: reports that a store was reverted to an old image. Returns the slices to keep; all others are
     /// lost.
-    report_set_back(store: StoreId) -> BTreeSet<Nsid> = run(Command::ReportSetBack { store });
+    report_reverted(store: StoreId) -> BTreeSet<Nsid> = run(Command::ReportReverted { store });
 
-    cluster() -> ClusterView = look(Question::Cluster);
+    cluster() -> ClusterView = query(Question::Cluster);
     /// Returns the members of metad, as the leader sees them. Older releases do not support this query.
-    members() -> Vec<MemberView> = look(Question::Members);
+    members() -> Vec<MemberView> = query(Question::Members);
     /// Transfers leadership from member `from` to member `to`, or to any suitable member if `to` is 0. Returns the new
     /// leader.
-    hand_over(from: u64, to: u64) -> MemberAddress = look(Question::HandOver { from, to });
+    transfer_leadership(from: u64, to: u64) -> MemberAddress = query(Question::HandOver { from, to });
     /// Returns the level that each daemon supports. A leader that supports only the first level does not have this
     /// query.
-    upgrade() -> UpgradeView = look(Question::Upgrade);
+    upgrade() -> UpgradeView = query(Question::Upgrade);
     servers(filter: Filter) -> Versioned<ServerView> = pages(filter, Question::Servers);
     stores(filter: Filter) -> Versioned<StoreView> = pages(filter, Question::Stores);
     hosts(filter: Filter) -> Versioned<HostView> = pages(filter, Question::Hosts);
     volumes(filter: Filter) -> Versioned<VolumeView> = pages(filter, Question::Volumes);
     /// Lists all snapshots, those of one volume, or a single one (`VOLUME@NAME`).
     snapshots(filter: Filter) -> Versioned<SnapshotView> = pages(filter, Question::Snapshots);
-    resilvers(filter: Filter) -> Resilvers = look(Question::Resilvers(filter.into()));
+    resilvers(filter: Filter) -> Resilvers = query(Question::Resilvers(filter.into()));
     /// Returns where a new volume would be placed. It is refused in the same cases as [`Self::create_volume`].
-    plan_volume(new: NewVolume) -> PlanView = look(Question::Plan(new));
+    plan_volume(new: NewVolume) -> PlanView = query(Question::Plan(new));
     /// Returns the largest possible size of a volume with these settings, in bytes. The name, ID and size are ignored.
-    room(new: NewVolume) -> u64 = look(Question::Room(new));
+    largest_volume_bytes(new: NewVolume) -> u64 = query(Question::Room(new));
     /// Lists the current moves, plus those that draining the stores in `empty` or a rebalance (`even`) would add.
     moves(empty: BTreeSet<StoreId>, even: bool) -> Vec<MoveView> =
-        look(Question::Moves { empty, even, copies: None });
+        query(Question::Moves { empty, even, copies: None });
     /// Lists the moves that a change of a volume's replicas would cause. It is refused in the same cases as
-    /// [`VolumeChange::Copies`].
-    moves_for(copies: Copies) -> Vec<MoveView> =
-        look(Question::Moves { empty: BTreeSet::new(), even: false, copies: Some(copies) });
+    /// [`VolumeChange::Replication`].
+    moves_for(copies: Replication) -> Vec<MoveView> =
+        query(Question::Moves { empty: BTreeSet::new(), even: false, copies: Some(copies) });
     /// Returns the inconsistencies of the replicated state, which are normally none.
-    fsck() -> Vec<String> = look(Question::Fsck);
+    fsck() -> Vec<String> = query(Question::Fsck);
     /// Returns the events after an index, oldest first. With `wait`, waits until there is one.
-    events(after: u64, wait: bool) -> Vec<EventRecord> = look(Question::Events { after, wait });
+    events(after: u64, wait: bool) -> Vec<EventRecord> = query(Question::Events { after, wait });
 }

@@ -1,8 +1,8 @@
 //! Watches a daemon's desired state. If metad knows which version the client has, it sends only the changes.
 
 use super::{MetadClient, MetadError};
-use crate::changes::Changing;
-use crate::{Answer, AttachmentDesire, Question, SliceDesire};
+use crate::incremental_updates::Incremental;
+use crate::{Answer, HostDesiredState, Question, ServerDesiredState};
 use control_state::HostId;
 use shardmap::units::ServerId;
 use std::collections::BTreeMap;
@@ -10,9 +10,9 @@ use std::rc::Rc;
 
 /// The last desired states that were received, to which incremental updates are applied.
 #[derive(Debug, Default)]
-pub(super) struct Lists {
-    slices: BTreeMap<ServerId, Rc<SliceDesire>>,
-    attachments: BTreeMap<HostId, Rc<AttachmentDesire>>,
+pub(super) struct DesiredStates {
+    slices: BTreeMap<ServerId, Rc<ServerDesiredState>>,
+    attachments: BTreeMap<HostId, Rc<HostDesiredState>>,
 }
 
 impl MetadClient {
@@ -24,15 +24,15 @@ impl MetadClient {
         &self,
         server: ServerId,
         after: u64,
-    ) -> Result<SliceDesire, MetadError> {
-        let before = self.0.lists.borrow().slices.get(&server).cloned();
+    ) -> Result<ServerDesiredState, MetadError> {
+        let before = self.0.desired_states.borrow().slices.get(&server).cloned();
         let ask = |known| Question::WatchSlices {
             server,
             after,
             known,
         };
         let now = self.follow(before, after, ask).await?;
-        let lists = &mut self.0.lists.borrow_mut().slices;
+        let lists = &mut self.0.desired_states.borrow_mut().slices;
         lists.insert(server, Rc::clone(&now));
         Ok((*now).clone())
     }
@@ -45,11 +45,17 @@ impl MetadClient {
         &self,
         host: HostId,
         after: u64,
-    ) -> Result<AttachmentDesire, MetadError> {
-        let before = self.0.lists.borrow().attachments.get(&host).cloned();
+    ) -> Result<HostDesiredState, MetadError> {
+        let before = self
+            .0
+            .desired_states
+            .borrow()
+            .attachments
+            .get(&host)
+            .cloned();
         let ask = |known| Question::WatchAttachments { host, after, known };
         let now = self.follow(before, after, ask).await?;
-        let lists = &mut self.0.lists.borrow_mut().attachments;
+        let lists = &mut self.0.desired_states.borrow_mut().attachments;
         lists.insert(host, Rc::clone(&now));
         Ok((*now).clone())
     }
@@ -61,12 +67,12 @@ impl MetadClient {
         ask: impl Fn(u64) -> Question,
     ) -> Result<Rc<T>, MetadError>
     where
-        T: Changing + TryFrom<Answer, Error = String>,
+        T: Incremental + TryFrom<Answer, Error = String>,
     {
         let before = before.filter(|list| after != 0 && list.index() == after);
         let question = ask(before.as_ref().map_or(0, |list| list.token()));
-        let news: T = self.look(question.clone()).await?;
-        let now = news.over(before.as_deref());
+        let update: T = self.query(question.clone()).await?;
+        let now = update.apply_to(before.as_deref());
         let unasked =
             || MetadError::unexpected(&question, &"an incremental update to an unknown list");
         now.map(Rc::new).ok_or_else(unasked)

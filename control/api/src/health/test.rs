@@ -1,9 +1,9 @@
 use super::*;
-use crate::{VolumeDoubt, VolumeReport};
+use crate::{VerificationBlockers, VolumeReport};
 use Liveness::{Offline, Online, Suspect, Unknown};
 use control_state::{Retention, ScheduleAction, Selector, Timing};
-use shardmap::layer::Layer;
 use shardmap::map::{Layout, Shape, VolumeMap};
+use shardmap::replica_set::ReplicaSet;
 use shardmap::units::{Nsid, ServerId, StoreId};
 
 /// Builds a detached volume with three replicas, on as many stores as are given. All slices are in sync.
@@ -20,7 +20,7 @@ fn volume(stores: &[Liveness]) -> VolumeView {
         in_sync: true,
         leaving: false,
         joining: false,
-        layer: Layer::FIRST,
+        layer: ReplicaSet::FIRST,
         liveness: *liveness,
         full: false,
         restore_blocked: false,
@@ -37,9 +37,9 @@ fn volume(stores: &[Liveness]) -> VolumeView {
             size_blocks: 1 << 20,
             shape,
             stores: slices.iter().map(|s| s.store).collect(),
-            layers: Vec::new(),
-            wanted: 0,
-            widened: 0,
+            replica_sets: Vec::new(),
+            desired_replicas: 0,
+            desired_stride_factor: 0,
         },
         min_in_sync: 1,
         phase: Phase::Ready,
@@ -155,7 +155,7 @@ fn an_unverified_volume_is_unavailable_once_opening_it_has_failed() {
         ),
     ] {
         let mut v = volume(&[Online; 3]);
-        (v.doubt, v.holder_liveness) = (Some(VolumeDoubt::default()), Online);
+        (v.unverified, v.holder_liveness) = (Some(VerificationBlockers::default()), Online);
         v.report = Some(VolumeReport {
             volume: v.id,
             health,
@@ -163,7 +163,7 @@ fn an_unverified_volume_is_unavailable_once_opening_it_has_failed() {
             note: note.into(),
         });
         assert_eq!(cause(&v), Some(expected), "{health:?} {note}");
-        v.doubt = None;
+        v.unverified = None;
         assert_eq!(cause(&v), None);
     }
 }
@@ -171,9 +171,9 @@ fn an_unverified_volume_is_unavailable_once_opening_it_has_failed() {
 #[test]
 fn full_stores_unverified_replicas_and_a_blocked_creation_are_not_healthy() {
     let mut v = volume(&[Online; 3]);
-    v.doubt = Some(VolumeDoubt::default());
+    v.unverified = Some(VerificationBlockers::default());
     assert_eq!(cause(&v), Some(Cause::Unverified));
-    (v.doubt, v.slices[0].full) = (None, true);
+    (v.unverified, v.slices[0].full) = (None, true);
     assert_eq!(cause(&v), Some(Cause::StoreFull));
     v.shows = "v@monday".into();
     assert_eq!(cause(&v), None, "a view is never written");

@@ -22,7 +22,7 @@ pub const SOCKET: &str = "host.sock";
 pub struct HostState {
     /// The version of this state. It increases with every change.
     #[wire(name = turn)]
-    pub turn: u64,
+    pub version: u64,
     /// The host's name in metad.
     pub name: String,
     pub cluster: Uuid,

@@ -64,13 +64,13 @@ async fn serve(server: HostServer, listener: UnixListener) {
 async fn connection(server: HostServer, stream: UnixStream) {
     let (reader, writer) = stream.compat().split();
     let network = twoparty::VatNetwork::new(reader, writer, Side::Server, ReaderOptions::new());
-    let door: host::Client = capnp_rpc::new_client(server);
-    if let Err(error) = RpcSystem::new(Box::new(network), Some(door.client)).await {
+    let client: host::Client = capnp_rpc::new_client(server);
+    if let Err(error) = RpcSystem::new(Box::new(network), Some(client.client)).await {
         tracing::debug!(%error, "a connection on the host socket ended");
     }
 }
 
-fn unanswered(error: impl ToString) -> Error {
+fn rpc_error(error: impl ToString) -> Error {
     Error::failed(error.to_string())
 }
 
@@ -82,8 +82,8 @@ impl host::Server for HostServer {
     ) -> Result<(), Error> {
         let after = params.get()?.get_after();
         let mut state = self.state.clone();
-        let newer = state.wait_for(|state| state.turn != after).await;
-        results.get().set_state(newer.map_err(unanswered)?.put())
+        let newer = state.wait_for(|state| state.version != after).await;
+        results.get().set_state(newer.map_err(rpc_error)?.put())
     }
 
     async fn may_format(
@@ -100,10 +100,10 @@ impl host::Server for HostServer {
             name: volume.to_string(),
             ..Filter::default()
         };
-        let found = self.client.volumes(filter).await.map_err(unanswered)?;
+        let found = self.client.volumes(filter).await.map_err(rpc_error)?;
         let found = found.list.iter().find(|v| v.id == volume);
         let may = found.is_some_and(|v| {
-            v.epoch == epoch && !v.held_by.is_empty() && v.content == Content::Unmade
+            v.epoch == epoch && !v.held_by.is_empty() && v.content == Content::Empty
         });
         results.get().set_may(may);
         Ok(())
@@ -121,7 +121,7 @@ impl host::Server for HostServer {
         );
         let content = Content::get(params.get_content())?;
         let recorded = self.client.record_content(volume, epoch, content).await;
-        results.get().set_ours(recorded.map_err(unanswered)?);
+        results.get().set_ours(recorded.map_err(rpc_error)?);
         Ok(())
     }
 
@@ -131,6 +131,6 @@ impl host::Server for HostServer {
         _: host::RenewResults,
     ) -> Result<(), Error> {
         let volume = VolumeId::get(params.get()?.get_volume())?;
-        self.renewals.send(volume).await.map_err(unanswered)
+        self.renewals.send(volume).await.map_err(rpc_error)
     }
 }

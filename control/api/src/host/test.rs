@@ -30,7 +30,7 @@ fn clients_see_every_change_and_can_request_a_new_device() {
     let socket = dir.path().join(SOCKET);
     tokio::task::LocalSet::new().block_on(&runtime, async {
         let first = HostState {
-            turn: 1,
+            version: 1,
             name: "h1".into(),
             cluster: Uuid::from_u128(5),
             devices_max: 128,
@@ -50,9 +50,9 @@ fn clients_see_every_change_and_can_request_a_new_device() {
         let program = HostClient::connect(&socket).await.unwrap();
         assert_eq!(program.state(0).await.unwrap(), first);
         let (next, ()) = tokio::join!(program.state(1), async {
-            tell.send_modify(|state| (state.turn, state.volumes) = (2, Vec::new()));
+            tell.send_modify(|state| (state.version, state.volumes) = (2, Vec::new()));
         });
-        assert_eq!(next.unwrap().turn, 2);
+        assert_eq!(next.unwrap().version, 2);
         program.renew(VolumeId([2; 16])).await.unwrap();
         assert_eq!(renewed.recv().await, Some(VolumeId([2; 16])));
         drop(tell);

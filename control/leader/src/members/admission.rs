@@ -1,17 +1,17 @@
 //! Checks the operator's request to add or remove a member, so that an impossible one is refused at once.
 
-use super::{SEATS, Seen, member_of, unfit};
-use control_api::MemberFacts;
+use super::{LINEAGE_CLASSES, MembershipView, member_of, unusable_reason};
+use control_api::MemberInfo;
 use control_state::{Refusal, RefusalCode, limits};
 
 /// Checks adding a member. `there` is the status of the process at its address.
-pub fn may_come(
-    seen: &Seen,
+pub fn check_add(
+    view: &MembershipView,
     member: u64,
     address: &str,
-    there: Option<&MemberFacts>,
+    there: Option<&MemberInfo>,
 ) -> Result<(), Refusal> {
-    let mut others = seen.wanted();
+    let mut others = view.desired_members();
     others.remove(&member);
     if others.len() >= limits::MEMBERS_MAX {
         return Err(Refusal::new(
@@ -27,30 +27,33 @@ pub fn may_come(
         ));
     }
     // Each member must be able to start lineages of its own (`--recover`).
-    let seats = SEATS as u64;
-    if let Some(other) = others.keys().find(|other| *other % seats == member % seats) {
+    let classes = LINEAGE_CLASSES as u64;
+    if let Some(other) = others
+        .keys()
+        .find(|other| *other % classes == member % classes)
+    {
         return Err(Refusal::invalid(
             format!(
                 "member {member} of metad could not be distinguished from member {other} in a disaster recovery"
             ),
-            format!("use an id from 1 to {seats} that no other member has"),
+            format!("use an id from 1 to {classes} that no other member has"),
         ));
     }
-    match there.and_then(|facts| unfit(seen, member, address, facts)) {
+    match there.and_then(|info| unusable_reason(view, member, address, info)) {
         None => Ok(()),
-        Some((why, remedy)) => {
-            let why = format!("member {member} at {address} {why}");
-            Err(Refusal::new(RefusalCode::NotReady, why, remedy))
+        Some((reason, remedy)) => {
+            let reason = format!("member {member} at {address} {reason}");
+            Err(Refusal::new(RefusalCode::NotReady, reason, remedy))
         }
     }
 }
 
 /// Checks removing a member.
-pub fn may_leave(seen: &Seen, member: u64) -> Result<(), Refusal> {
-    let mut others = seen.wanted();
+pub fn check_remove(view: &MembershipView, member: u64) -> Result<(), Refusal> {
+    let mut others = view.desired_members();
     if others.remove(&member).is_none() {
         // It is leaving, or has left.
-        return match seen.wishes.contains_key(&member) {
+        return match view.requests.contains_key(&member) {
             true => Ok(()),
             false => Err(Refusal::new(
                 RefusalCode::NotFound,
@@ -59,16 +62,16 @@ pub fn may_leave(seen: &Seen, member: u64) -> Result<(), Refusal> {
             )),
         };
     }
-    if seen.ids_of(member).all(|id| !seen.votes(id)) {
+    if view.ids_of(member).all(|id| !view.is_voter(id)) {
         return Ok(());
     }
-    let mut left = seen.voters_without(&seen.ids_of(member).collect());
+    let mut left = view.voters_without(&view.ids_of(member).collect());
     // Some may be leaving already.
     left.retain(|id| others.contains_key(&member_of(*id)));
-    if seen.can_go_on(&left) {
+    if view.has_quorum(&left) {
         return Ok(());
     }
-    let there = left.iter().filter(|id| seen.answers(**id)).count();
+    let there = left.iter().filter(|id| view.answers(**id)).count();
     Err(Refusal::new(
         RefusalCode::StillUsed,
         format!(

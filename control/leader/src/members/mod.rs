@@ -9,17 +9,20 @@
 mod admission;
 mod identity;
 mod recovery;
-mod seen;
 mod transfer;
+mod view;
 
-pub use admission::{may_come, may_leave};
-pub use identity::{Place, id_of, is_for, life_of, member_of};
-pub use recovery::{LINEAGES_SKIPPED, SEATS, lineage_after, majority_left, next_life, seat};
-pub use seen::Seen;
+pub use admission::{check_add, check_remove};
+pub use identity::{MemberIdentity, id_of, incarnation_of, is_for, member_of};
+pub use recovery::{
+    LINEAGE_CLASSES, LINEAGES_SKIPPED, lineage_after, lineage_class, next_incarnation,
+    surviving_quorum,
+};
 pub use transfer::transfer_target;
+pub use view::MembershipView;
 
-use control_api::{Doubt, MemberAddress, MemberFacts, Stage};
-use control_state::MemberWish;
+use control_api::{DirectoryState, MemberAddress, MemberInfo, Stage};
+use control_state::DesiredMember;
 use shardmap::units::Moment;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -32,52 +35,52 @@ pub enum Step {
     /// Replicates the log to this id, which does not vote yet.
     AddLearner(u64, String),
     /// Changes the address of this id.
-    Redirect(u64, String),
+    SetAddress(u64, String),
     /// Replaces the voters and removes the former ones. The text is for the event log.
-    Vote(BTreeSet<u64>, Option<String>),
+    SetVoters(BTreeSet<u64>, Option<String>),
     /// Removes these learners.
-    Forget(BTreeSet<u64>),
+    RemoveLearners(BTreeSet<u64>),
     /// The leader's own incarnation must stop voting, so another member has to lead first.
-    HandOver,
+    TransferLeadership,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MemberState {
-    Votes,
+    Voter,
     /// A voter that does not answer.
     Unreachable,
     /// A learner that still lacks this many entries.
-    Learns(u64),
+    Learner(u64),
     /// Its data directory is empty. It is admitted after this many milliseconds.
     Empty(u64),
     /// It was added, but no process answers at its address.
-    Awaited,
+    NotStarted,
     /// It cannot take part, for this reason.
-    Unfit(String),
-    Leaves,
+    Unusable(String),
+    Leaving,
     /// It was removed, but the others have no quorum without it.
-    Needed,
+    NeededForQuorum,
 }
 
 impl fmt::Display for MemberState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Votes => Ok(()),
+            Self::Voter => Ok(()),
             Self::Unreachable => f.write_str("does not answer"),
-            Self::Learns(0) => f.write_str("is catching up, and becomes a voter afterwards"),
-            Self::Learns(entries) => write!(f, "becomes a voter after {entries} more log entries"),
+            Self::Learner(0) => f.write_str("is catching up, and becomes a voter afterwards"),
+            Self::Learner(entries) => write!(f, "becomes a voter after {entries} more log entries"),
             Self::Empty(0) => f.write_str("was empty, and is being admitted now"),
             Self::Empty(ms) => write!(
                 f,
                 "is empty, and will be admitted in {} s",
                 ms.div_ceil(1000)
             ),
-            Self::Awaited => f.write_str(
+            Self::NotStarted => f.write_str(
                 "was added, but is not running: start metad there with an empty data directory",
             ),
-            Self::Unfit(why) => f.write_str(why),
-            Self::Leaves => f.write_str("is being removed"),
-            Self::Needed => f.write_str(
+            Self::Unusable(reason) => f.write_str(reason),
+            Self::Leaving => f.write_str("is being removed"),
+            Self::NeededForQuorum => f.write_str(
                 "is being removed, but is needed for the quorum while other members are \
                 offline",
             ),
@@ -105,7 +108,7 @@ pub struct Poll {
 impl Poll {
     /// Returns whether a change is in progress, so that the next poll should come early.
     pub fn is_busy(&self) -> bool {
-        let learns = |m: &Evaluated| matches!(m.state, MemberState::Learns(_));
+        let learns = |m: &Evaluated| matches!(m.state, MemberState::Learner(_));
         self.step.is_some() || self.members.iter().any(learns)
     }
 }
@@ -149,43 +152,46 @@ impl Members {
     }
 
     /// Records that the operator has added a member. `there` is the status of the process at its address.
-    pub fn on_request(&mut self, member: u64, there: Option<&MemberFacts>) {
-        if there.is_some_and(|facts| facts.stage == Stage::Blank) {
+    pub fn on_request(&mut self, member: u64, there: Option<&MemberInfo>) {
+        if there.is_some_and(|info| info.stage == Stage::Blank) {
             self.lost.insert(member);
         }
     }
 
     /// Evaluates every member, and chooses the next step.
-    pub fn poll(&mut self, now: Moment, seen: &Seen) -> Poll {
-        let wanted = seen.wanted();
+    pub fn poll(&mut self, now: Moment, view: &MembershipView) -> Poll {
+        let wanted = view.desired_members();
         self.empty_since
             .retain(|member, _| wanted.contains_key(member));
         self.lost.retain(|member| wanted.contains_key(member));
-        self.goals.retain(|id, _| seen.nodes.contains_key(id));
+        self.goals.retain(|id, _| view.nodes.contains_key(id));
         let mut steps = Vec::new();
-        if seen.voters.len() > 1 {
+        if view.voters.len() > 1 {
             // A previous leader did not finish this change.
-            steps.extend(seen.newest_voters().map(|v| Step::Vote(v.clone(), None)));
+            steps.extend(
+                view.newest_voters()
+                    .map(|v| Step::SetVoters(v.clone(), None)),
+            );
         }
         let mut members = BTreeMap::new();
         for (member, address) in &wanted {
-            let (state, step) = self.evaluate(now, seen, *member, address);
+            let (state, step) = self.evaluate(now, view, *member, address);
             members.insert(*member, (address.clone(), state));
             steps.extend(step);
         }
-        for (id, address) in seen
+        for (id, address) in view
             .nodes
             .iter()
             .filter(|(id, _)| !wanted.contains_key(&member_of(**id)))
         {
-            let (state, step) = dismiss(seen, member_of(*id));
+            let (state, step) = evaluate_removed(view, member_of(*id));
             members.insert(member_of(*id), (address.clone(), state));
             steps.extend(step);
         }
         // The transfer of leadership comes last.
-        steps.sort_by_key(|step| *step == Step::HandOver);
+        steps.sort_by_key(|step| *step == Step::TransferLeadership);
         let evaluated = |(id, (address, state))| Evaluated {
-            id: seen.ids_of(id).max_by_key(|id| (seen.votes(*id), *id)),
+            id: view.ids_of(id).max_by_key(|id| (view.is_voter(*id), *id)),
             at: MemberAddress { id, address },
             state,
         };
@@ -196,68 +202,81 @@ impl Members {
     }
 
     /// Evaluates a member that should take part at this address.
-    fn evaluate(&mut self, now: Moment, seen: &Seen, member: u64, address: &str) -> Evaluation {
-        let facts = seen.answers.get(address);
-        if facts.is_none_or(|facts| facts.stage != Stage::Blank) {
+    fn evaluate(
+        &mut self,
+        now: Moment,
+        view: &MembershipView,
+        member: u64,
+        address: &str,
+    ) -> Evaluation {
+        let info = view.answers.get(address);
+        if info.is_none_or(|info| info.stage != Stage::Blank) {
             self.empty_since.remove(&member);
             self.lost.remove(&member);
         }
-        let Some(facts) = facts else {
-            let votes = seen.ids_of(member).any(|id| seen.votes(id));
+        let Some(info) = info else {
+            let votes = view.ids_of(member).any(|id| view.is_voter(id));
             return (
                 if votes {
                     MemberState::Unreachable
                 } else {
-                    MemberState::Awaited
+                    MemberState::NotStarted
                 },
                 None,
             );
         };
-        if let Some((why, remedy)) = unfit(seen, member, address, facts) {
-            return (MemberState::Unfit(format!("{why}; {remedy}")), None);
+        if let Some((reason, remedy)) = unusable_reason(view, member, address, info) {
+            return (MemberState::Unusable(format!("{reason}; {remedy}")), None);
         }
-        if facts.stage == Stage::Blank {
-            return self.evaluate_empty(now, seen, member, address);
+        if info.stage == Stage::Blank {
+            return self.evaluate_empty(now, view, member, address);
         }
-        let id = id_of(member, facts.life);
-        let others: BTreeSet<u64> = seen.ids_of(member).filter(|other| *other != id).collect();
-        match seen.nodes.get(&id) {
-            None if facts.life > seen.last_life_of(member) => (
-                MemberState::Learns(0),
+        let id = id_of(member, info.incarnation);
+        let others: BTreeSet<u64> = view.ids_of(member).filter(|other| *other != id).collect();
+        match view.nodes.get(&id) {
+            None if info.incarnation > view.last_incarnation_of(member) => (
+                MemberState::Learner(0),
                 Some(Step::AddLearner(id, address.to_owned())),
             ),
-            None => (MemberState::Unfit(OLD_DIRECTORY.into()), None),
+            None => (MemberState::Unusable(OLD_DIRECTORY.into()), None),
             // This is another directory, which was once initialized as the same incarnation.
-            Some(there) if there != address && facts.stage == Stage::Fresh => {
-                (MemberState::Unfit(OLD_DIRECTORY.into()), None)
+            Some(there) if there != address && info.stage == Stage::Fresh => {
+                (MemberState::Unusable(OLD_DIRECTORY.into()), None)
             }
             Some(there) if there != address => (
-                MemberState::Votes,
-                Some(Step::Redirect(id, address.to_owned())),
+                MemberState::Voter,
+                Some(Step::SetAddress(id, address.to_owned())),
             ),
-            Some(_) if seen.votes(id) => (MemberState::Votes, drop_former(seen, member, others)),
-            Some(_) => self.evaluate_learner(seen, id, &others),
+            Some(_) if view.is_voter(id) => (
+                MemberState::Voter,
+                remove_old_incarnations(view, member, others),
+            ),
+            Some(_) => self.evaluate_learner(view, id, &others),
         }
     }
 
     fn evaluate_empty(
         &mut self,
         now: Moment,
-        seen: &Seen,
+        view: &MembershipView,
         member: u64,
         address: &str,
     ) -> Evaluation {
         let since = *self.empty_since.entry(member).or_insert(now);
         // There is no reason to wait for a directory that was declared lost or never existed.
-        let wish = seen
-            .wishes
+        let request = view
+            .requests
             .get(&member)
-            .filter(|wish| wish.address == address);
-        let was_here = seen.ids_of(member).any(|id| seen.nodes[&id] == address);
+            .filter(|request| request.address == address);
+        let was_here = view.ids_of(member).any(|id| view.nodes[&id] == address);
         let is_lost = !was_here || self.lost.contains(&member);
-        let is_over =
-            |wish: &MemberWish| is_lost && seen.ids_of(member).all(|id| life_of(id) <= wish.over);
-        let rejoin_after_ms = if wish.is_some_and(is_over) {
+        let has_ended = |request: &DesiredMember| {
+            is_lost
+                && view
+                    .ids_of(member)
+                    .all(|id| incarnation_of(id) <= request.last_incarnation)
+        };
+        let rejoin_after_ms = if request.is_some_and(has_ended) {
             0
         } else {
             self.rejoin_after_ms
@@ -269,9 +288,9 @@ impl Members {
         if left_ms > 0 {
             return (MemberState::Empty(left_ms), None);
         }
-        let Some(life) = seen.newest_life().checked_add(1) else {
+        let Some(incarnation) = view.newest_incarnation().checked_add(1) else {
             return (
-                MemberState::Unfit("has used up all incarnation numbers".into()),
+                MemberState::Unusable("has used up all incarnation numbers".into()),
                 None,
             );
         };
@@ -279,27 +298,32 @@ impl Members {
             id: member,
             address: address.to_owned(),
         };
-        (MemberState::Empty(0), Some(Step::Adopt(at, life)))
+        (MemberState::Empty(0), Some(Step::Adopt(at, incarnation)))
     }
 
     /// Evaluates a learner. It replaces its previous incarnations, `others`, once it has caught up.
-    fn evaluate_learner(&mut self, seen: &Seen, id: u64, others: &BTreeSet<u64>) -> Evaluation {
-        let goal = *self.goals.entry(id).or_insert(seen.last_index);
-        let has = seen.matched.get(&id).copied().unwrap_or_default();
+    fn evaluate_learner(
+        &mut self,
+        view: &MembershipView,
+        id: u64,
+        others: &BTreeSet<u64>,
+    ) -> Evaluation {
+        let goal = *self.goals.entry(id).or_insert(view.last_index);
+        let has = view.matched.get(&id).copied().unwrap_or_default();
         if has < goal {
-            return (MemberState::Learns(goal - has), None);
+            return (MemberState::Learner(goal - has), None);
         }
-        let mut voters = seen.voters_without(others);
+        let mut voters = view.voters_without(others);
         if voters.is_empty() {
             // The previous incarnation is the only voter. It leaves once its successor leads.
-            voters.extend(others.iter().filter(|id| seen.votes(**id)));
+            voters.extend(others.iter().filter(|id| view.is_voter(**id)));
         }
         voters.insert(id);
         let member = member_of(id);
-        let facts = seen.answers.get(&seen.nodes[&id]);
-        let news = if others.is_empty() {
+        let info = view.answers.get(&view.nodes[&id]);
+        let event_text = if others.is_empty() {
             format!("member {member} of metad has joined as a voter")
-        } else if facts.is_some_and(|facts| facts.doubt == Doubt::SetBack) {
+        } else if info.is_some_and(|info| info.directory_state == DirectoryState::Reverted) {
             format!(
                 "member {member} of metad was reverted to an older copy of its directory, and has rejoined as a \
                  voter with an empty one"
@@ -307,8 +331,10 @@ impl Members {
         } else {
             format!("member {member} of metad was empty, and has rejoined as a voter")
         };
-        let step = seen.can_go_on(&voters).then(|| vote(seen, voters, news));
-        (MemberState::Learns(0), step)
+        let step = view
+            .has_quorum(&voters)
+            .then(|| set_voters(view, voters, event_text));
+        (MemberState::Learner(0), step)
     }
 }
 
@@ -316,99 +342,112 @@ const OLD_DIRECTORY: &str = "has an old data directory, from before it was admit
     directory aside and start metad again";
 
 /// Returns why the process that answers cannot be this member, and the remedy.
-fn unfit(
-    seen: &Seen,
+fn unusable_reason(
+    view: &MembershipView,
     member: u64,
     address: &str,
-    facts: &MemberFacts,
+    info: &MemberInfo,
 ) -> Option<(String, &'static str)> {
     let empty = "start it with an empty data directory";
-    if facts.id != member {
-        let why = format!("is configured as member {} there", facts.id);
-        return Some((why, "correct node_id in its metad.toml, or the address"));
+    if info.id != member {
+        let reason = format!("is configured as member {} there", info.id);
+        return Some((reason, "correct node_id in its metad.toml, or the address"));
     }
-    if facts.lineage == 0 {
+    if info.lineage == 0 {
         return Some((
             "has an older release".into(),
             "install the same release there as on the other members",
         ));
     }
-    if facts.stage == Stage::Blank {
+    if info.stage == Stage::Blank {
         return None;
     }
-    if facts.cluster != seen.place.cluster {
-        return Some((format!("belongs to cluster {}", facts.cluster), empty));
+    if info.cluster != view.identity.cluster {
+        return Some((format!("belongs to cluster {}", info.cluster), empty));
     }
-    let (theirs, ours) = (facts.lineage, seen.place.lineage);
+    let (theirs, ours) = (info.lineage, view.identity.lineage);
     if theirs != ours {
-        let why = format!("is in lineage {theirs} of the cluster, not in {ours}");
-        return Some((why, empty));
+        let reason = format!("is in lineage {theirs} of the cluster, not in {ours}");
+        return Some((reason, empty));
     }
-    if facts.doubt == Doubt::Parted {
-        let why = "has committed entries that the others have lost: see the log of metad there";
+    if info.directory_state == DirectoryState::Diverged {
+        let reason = "has committed entries that the others have lost: see the log of metad there";
         return Some((
-            why.into(),
+            reason.into(),
             "to continue without those entries, start it with an empty data directory",
         ));
     }
-    copied(seen, address, facts)
+    detect_copy(view, address, info)
 }
 
 /// Detects a copy of a member's directory at another address. A directory may move, but a copy forgets what the member
 /// has acknowledged since, or votes twice.
-fn copied(seen: &Seen, address: &str, facts: &MemberFacts) -> Option<(String, &'static str)> {
-    let id = id_of(facts.id, facts.life);
-    let is_elsewhere = |there: &&String| *there != address && facts.stage == Stage::Running;
-    let there = seen.nodes.get(&id).filter(is_elsewhere)?;
-    let other = seen.answers.get(there).filter(|_| seen.answers(id));
-    if other.is_some_and(|other| other.start != facts.start) {
-        let why = format!("has a copy of its data directory, and also runs at {there}");
-        return Some((why, "start it with an empty data directory"));
+fn detect_copy(
+    view: &MembershipView,
+    address: &str,
+    info: &MemberInfo,
+) -> Option<(String, &'static str)> {
+    let id = id_of(info.id, info.incarnation);
+    let is_elsewhere = |there: &&String| *there != address && info.stage == Stage::Running;
+    let there = view.nodes.get(&id).filter(is_elsewhere)?;
+    let other = view.answers.get(there).filter(|_| view.answers(id));
+    if other.is_some_and(|other| other.start != info.start) {
+        let reason = format!("has a copy of its data directory, and also runs at {there}");
+        return Some((reason, "start it with an empty data directory"));
     }
-    let had = seen.matched.get(&id).copied().unwrap_or_default();
-    let has = facts.last_index;
+    let had = view.matched.get(&id).copied().unwrap_or_default();
+    let has = info.last_index;
     (has < had).then(|| {
-        let why = format!(
+        let reason = format!(
             "has an old copy of its data directory, which ends at entry {has} and not at {had}"
         );
         (
-            why,
+            reason,
             "use its current directory, or start it with an empty one",
         )
     })
 }
 
 /// Evaluates a member that was removed.
-fn dismiss(seen: &Seen, member: u64) -> Evaluation {
-    let ids: BTreeSet<u64> = seen.ids_of(member).collect();
-    if !ids.iter().any(|id| seen.votes(*id)) {
-        return (MemberState::Leaves, Some(Step::Forget(ids)));
+fn evaluate_removed(view: &MembershipView, member: u64) -> Evaluation {
+    let ids: BTreeSet<u64> = view.ids_of(member).collect();
+    if !ids.iter().any(|id| view.is_voter(*id)) {
+        return (MemberState::Leaving, Some(Step::RemoveLearners(ids)));
     }
-    let voters = seen.voters_without(&ids);
-    if !seen.can_go_on(&voters) {
-        return (MemberState::Needed, None);
+    let voters = view.voters_without(&ids);
+    if !view.has_quorum(&voters) {
+        return (MemberState::NeededForQuorum, None);
     }
-    let news = format!("member {member} of metad was removed");
-    (MemberState::Leaves, Some(vote(seen, voters, news)))
+    let event_text = format!("member {member} of metad was removed");
+    (
+        MemberState::Leaving,
+        Some(set_voters(view, voters, event_text)),
+    )
 }
 
 /// Removes the previous incarnations of a member.
-fn drop_former(seen: &Seen, member: u64, others: BTreeSet<u64>) -> Option<Step> {
-    if others.iter().any(|id| seen.votes(*id)) {
-        let voters = seen.voters_without(&others);
-        let news = format!("member {member} of metad has moved to a new address");
-        return seen.can_go_on(&voters).then(|| vote(seen, voters, news));
+fn remove_old_incarnations(
+    view: &MembershipView,
+    member: u64,
+    others: BTreeSet<u64>,
+) -> Option<Step> {
+    if others.iter().any(|id| view.is_voter(*id)) {
+        let voters = view.voters_without(&others);
+        let event_text = format!("member {member} of metad has moved to a new address");
+        return view
+            .has_quorum(&voters)
+            .then(|| set_voters(view, voters, event_text));
     }
-    (!others.is_empty()).then_some(Step::Forget(others))
+    (!others.is_empty()).then_some(Step::RemoveLearners(others))
 }
 
 /// Returns the step that installs these voters. A leader does not remove itself: it transfers leadership, and the next
 /// leader removes it.
-fn vote(seen: &Seen, voters: BTreeSet<u64>, news: String) -> Step {
-    if voters.contains(&seen.us) {
-        Step::Vote(voters, Some(news))
+fn set_voters(view: &MembershipView, voters: BTreeSet<u64>, event_text: String) -> Step {
+    if voters.contains(&view.us) {
+        Step::SetVoters(voters, Some(event_text))
     } else {
-        Step::HandOver
+        Step::TransferLeadership
     }
 }
 

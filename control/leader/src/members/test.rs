@@ -14,14 +14,14 @@ const CLUSTER: Uuid = Uuid::from_u128(1);
 const REJOIN_AFTER_MS: u64 = 60_000;
 /// The number of recorded histories, and the number of steps in each.
 const RECORDED: usize = 24;
-const RECORDED_HAPPENINGS: usize = 100;
+const RECORDED_EVENTS: usize = 100;
 
 fn at(member: u64) -> String {
     format!("m{member}:1")
 }
 
-fn facts(id: u64, stage: Stage, life: u16) -> MemberFacts {
-    MemberFacts {
+fn member_info(id: u64, stage: Stage, incarnation: u16) -> MemberInfo {
+    MemberInfo {
         id,
         stage,
         cluster: if stage == Stage::Blank {
@@ -29,41 +29,47 @@ fn facts(id: u64, stage: Stage, life: u16) -> MemberFacts {
         } else {
             CLUSTER
         },
-        life,
+        incarnation,
         lineage: 1,
         start: id,
         last_index: 100,
-        doubt: Doubt::None,
+        directory_state: DirectoryState::Normal,
     }
 }
 
 /// Builds the first member's view of three healthy members.
-fn three() -> Seen {
+fn three() -> MembershipView {
     let all = || 1..=3;
-    Seen {
+    MembershipView {
         us: 1,
-        place: Place::first(CLUSTER),
+        identity: MemberIdentity::first(CLUSTER),
         voters: vec![all().collect()],
         nodes: all().map(|id| (id, at(id))).collect(),
         last_index: 100,
         matched: all().map(|id| (id, 100)).collect(),
-        wishes: BTreeMap::new(),
-        listed: all()
+        requests: BTreeMap::new(),
+        configured: all()
             .map(|id| MemberAddress {
                 id,
                 address: at(id),
             })
             .collect(),
         answers: all()
-            .map(|id| (at(id), facts(id, Stage::Running, 0)))
+            .map(|id| (at(id), member_info(id, Stage::Running, 0)))
             .collect(),
     }
 }
 
-fn wish(seen: &mut Seen, member: u64, address: &str) {
-    let over = seen.over_with(member, address);
+fn add_request(view: &mut MembershipView, member: u64, address: &str) {
+    let over = view.last_incarnation_for(member, address);
     let address = address.to_owned();
-    seen.wishes.insert(member, MemberWish { address, over });
+    view.requests.insert(
+        member,
+        DesiredMember {
+            address,
+            last_incarnation: over,
+        },
+    );
 }
 
 fn state(look: &Poll, member: u64) -> &MemberState {
@@ -79,61 +85,61 @@ fn state(look: &Poll, member: u64) -> &MemberState {
 fn healthy_members_need_no_step() {
     let look = Members::new(REJOIN_AFTER_MS).poll(Moment(0), &three());
     assert_eq!(look.step, None);
-    assert!(look.members.iter().all(|m| m.state == MemberState::Votes));
+    assert!(look.members.iter().all(|m| m.state == MemberState::Voter));
 }
 
 #[test]
 fn an_emptied_member_is_admitted_as_a_new_incarnation_after_a_delay() {
     let mut members = Members::new(REJOIN_AFTER_MS);
-    let mut seen = three();
-    seen.answers.insert(at(3), facts(3, Stage::Blank, 0));
-    let look = members.poll(Moment(0), &seen);
+    let mut view = three();
+    view.answers.insert(at(3), member_info(3, Stage::Blank, 0));
+    let look = members.poll(Moment(0), &view);
     assert_eq!(
         (state(&look, 3), look.step.clone()),
         (&MemberState::Empty(60_000), None)
     );
     let later = Moment(0).plus_ms(REJOIN_AFTER_MS);
-    let place = MemberAddress {
+    let index = MemberAddress {
         id: 3,
         address: at(3),
     };
-    assert_eq!(members.poll(later, &seen).step, Some(Step::Adopt(place, 1)));
+    assert_eq!(members.poll(later, &view).step, Some(Step::Adopt(index, 1)));
 
     let id = id_of(3, 1);
-    seen.answers.insert(at(3), facts(3, Stage::Fresh, 1));
+    view.answers.insert(at(3), member_info(3, Stage::Fresh, 1));
     assert_eq!(
-        members.poll(later, &seen).step,
+        members.poll(later, &view).step,
         Some(Step::AddLearner(id, at(3)))
     );
-    seen.nodes.insert(id, at(3));
-    seen.matched.insert(id, 40);
-    let look = members.poll(later, &seen);
+    view.nodes.insert(id, at(3));
+    view.matched.insert(id, 40);
+    let look = members.poll(later, &view);
     assert_eq!(
         (state(&look, 3), look.step.clone()),
-        (&MemberState::Learns(60), None)
+        (&MemberState::Learner(60), None)
     );
     // The learner need not have the entries that were written since it was first seen.
-    (seen.last_index, _) = (130, seen.matched.insert(id, 100));
-    let Some(Step::Vote(voters, Some(news))) = members.poll(later, &seen).step else {
+    (view.last_index, _) = (130, view.matched.insert(id, 100));
+    let Some(Step::SetVoters(voters, Some(event_text))) = members.poll(later, &view).step else {
         panic!("the learner has caught up")
     };
     assert_eq!(voters, [1, 2, id].into());
-    assert!(news.contains("member 3"), "{news}");
+    assert!(event_text.contains("member 3"), "{event_text}");
 }
 
 #[test]
 fn a_directory_that_is_restored_in_time_stays_a_member() {
     let mut members = Members::new(REJOIN_AFTER_MS);
-    let mut seen = three();
-    seen.nodes.insert(id_of(3, 1), at(3)); // it was being admitted
-    let step = members.poll(Moment(0), &seen).step;
-    assert_eq!(step, Some(Step::Forget([id_of(3, 1)].into())));
+    let mut view = three();
+    view.nodes.insert(id_of(3, 1), at(3)); // it was being admitted
+    let step = members.poll(Moment(0), &view).step;
+    assert_eq!(step, Some(Step::RemoveLearners([id_of(3, 1)].into())));
     // Once the new incarnation votes, the old directory is refused.
-    seen.voters = vec![[1, 2, id_of(3, 1)].into()];
-    seen.nodes.remove(&3);
-    let look = members.poll(Moment(0), &seen);
+    view.voters = vec![[1, 2, id_of(3, 1)].into()];
+    view.nodes.remove(&3);
+    let look = members.poll(Moment(0), &view);
     assert!(
-        matches!(state(&look, 3), MemberState::Unfit(why) if why.contains("old data directory"))
+        matches!(state(&look, 3), MemberState::Unusable(reason) if reason.contains("old data directory"))
     );
     assert_eq!(look.step, None);
 }
@@ -141,28 +147,28 @@ fn a_directory_that_is_restored_in_time_stays_a_member() {
 #[test]
 fn a_member_moves_with_its_directory_or_without() {
     let mut members = Members::new(REJOIN_AFTER_MS);
-    let mut seen = three();
-    wish(&mut seen, 3, "new:1");
-    seen.answers.remove(&at(3));
+    let mut view = three();
+    add_request(&mut view, 3, "new:1");
+    view.answers.remove(&at(3));
     assert_eq!(
-        members.poll(Moment(0), &seen).step,
+        members.poll(Moment(0), &view).step,
         None,
         "no process answers"
     );
-    seen.answers
-        .insert("new:1".into(), facts(3, Stage::Running, 0));
-    let step = members.poll(Moment(0), &seen).step;
-    assert_eq!(step, Some(Step::Redirect(3, "new:1".into())));
-    seen.answers
-        .insert("new:1".into(), facts(3, Stage::Blank, 0));
-    let place = MemberAddress {
+    view.answers
+        .insert("new:1".into(), member_info(3, Stage::Running, 0));
+    let step = members.poll(Moment(0), &view).step;
+    assert_eq!(step, Some(Step::SetAddress(3, "new:1".into())));
+    view.answers
+        .insert("new:1".into(), member_info(3, Stage::Blank, 0));
+    let index = MemberAddress {
         id: 3,
         address: "new:1".into(),
     };
-    let step = members.poll(Moment(0), &seen).step;
+    let step = members.poll(Moment(0), &view).step;
     assert_eq!(
         step,
-        Some(Step::Adopt(place, 2)),
+        Some(Step::Adopt(index, 2)),
         "at once: it was asked for"
     );
 }
@@ -170,166 +176,174 @@ fn a_member_moves_with_its_directory_or_without() {
 #[test]
 fn a_directory_may_be_moved_but_not_copied() {
     let mut members = Members::new(REJOIN_AFTER_MS);
-    let mut seen = three();
-    let there = facts(3, Stage::Running, 0);
-    wish(&mut seen, 3, "new:1");
-    seen.answers.insert("new:1".into(), there.clone());
-    let redirect = Some(Step::Redirect(3, "new:1".into()));
-    let one = members.poll(Moment(0), &seen).step;
+    let mut view = three();
+    let there = member_info(3, Stage::Running, 0);
+    add_request(&mut view, 3, "new:1");
+    view.answers.insert("new:1".into(), there.clone());
+    let redirect = Some(Step::SetAddress(3, "new:1".into()));
+    let one = members.poll(Moment(0), &view).step;
     assert_eq!(one, redirect, "one program, at two addresses");
 
-    let copy = MemberFacts { start: 9, ..there };
-    seen.answers.insert("new:1".into(), copy.clone());
-    let look = members.poll(Moment(0), &seen);
+    let copy = MemberInfo { start: 9, ..there };
+    view.answers.insert("new:1".into(), copy.clone());
+    let look = members.poll(Moment(0), &view);
     assert_eq!(look.step, None, "it runs twice");
-    let why = state(&look, 3).to_string();
-    assert!(why.contains("also runs at m3:1"), "{why}");
-    let refused = may_come(&seen, 3, "new:1", Some(&copy)).unwrap_err();
+    let reason = state(&look, 3).to_string();
+    assert!(reason.contains("also runs at m3:1"), "{reason}");
+    let refused = check_add(&view, 3, "new:1", Some(&copy)).unwrap_err();
     assert!(refused.to_string().contains("also runs"), "{refused}");
 
     // The original is stopped, and the copy was made before that.
-    seen.answers.remove(&at(3));
-    assert_eq!(members.poll(Moment(0), &seen).step, redirect);
-    let older = MemberFacts {
+    view.answers.remove(&at(3));
+    assert_eq!(members.poll(Moment(0), &view).step, redirect);
+    let older = MemberInfo {
         last_index: 99,
         ..copy
     };
-    seen.answers.insert("new:1".into(), older);
-    let look = members.poll(Moment(0), &seen);
+    view.answers.insert("new:1".into(), older);
+    let look = members.poll(Moment(0), &view);
     assert_eq!(look.step, None, "it has forgotten an entry");
-    let why = state(&look, 3).to_string();
-    assert!(why.contains("ends at entry 99"), "{why}");
+    let reason = state(&look, 3).to_string();
+    assert!(reason.contains("ends at entry 99"), "{reason}");
 }
 
 #[test]
 fn an_old_request_does_not_declare_a_directory_lost() {
     let mut members = Members::new(REJOIN_AFTER_MS);
-    let mut seen = three();
-    let well = facts(3, Stage::Running, 0);
-    let empty = facts(3, Stage::Blank, 0);
+    let mut view = three();
+    let well = member_info(3, Stage::Running, 0);
+    let empty = member_info(3, Stage::Blank, 0);
     members.on_request(3, Some(&well));
-    wish(&mut seen, 3, &at(3));
-    assert_eq!(members.poll(Moment(0), &seen).step, None);
-    seen.answers.insert(at(3), empty.clone());
-    let look = members.poll(Moment(0), &seen);
+    add_request(&mut view, 3, &at(3));
+    assert_eq!(members.poll(Moment(0), &view).step, None);
+    view.answers.insert(at(3), empty.clone());
+    let look = members.poll(Moment(0), &view);
     assert_eq!(state(&look, 3), &MemberState::Empty(REJOIN_AFTER_MS));
 
     // The operator now declares it lost. That holds until another directory answers there.
     members.on_request(3, Some(&empty));
-    let look = members.poll(Moment(0), &seen);
+    let look = members.poll(Moment(0), &view);
     assert_eq!(state(&look, 3), &MemberState::Empty(0));
-    seen.answers.insert(at(3), well);
-    assert_eq!(members.poll(Moment(0), &seen).step, None);
-    seen.answers.insert(at(3), empty);
-    let look = members.poll(Moment(0), &seen);
+    view.answers.insert(at(3), well);
+    assert_eq!(members.poll(Moment(0), &view).step, None);
+    view.answers.insert(at(3), empty);
+    let look = members.poll(Moment(0), &view);
     assert_eq!(state(&look, 3), &MemberState::Empty(REJOIN_AFTER_MS));
 }
 
 #[test]
 fn a_member_that_is_leaving_does_not_count_for_the_quorum() {
-    let mut seen = three();
+    let mut view = three();
     for member in [1, 2] {
-        assert_eq!(may_leave(&seen, member), Ok(()));
-        wish(&mut seen, member, "");
+        assert_eq!(check_remove(&view, member), Ok(()));
+        add_request(&mut view, member, "");
     }
-    let refused = may_leave(&seen, 3).unwrap_err();
+    let refused = check_remove(&view, 3).unwrap_err();
     assert_eq!(refused.code, control_state::RefusalCode::StillUsed);
-    assert_eq!(may_leave(&seen, 2), Ok(()), "it is leaving");
+    assert_eq!(check_remove(&view, 2), Ok(()), "it is leaving");
 }
 
 #[test]
 fn a_member_is_not_removed_while_the_quorum_needs_it() {
     let mut members = Members::new(REJOIN_AFTER_MS);
-    let mut seen = three();
-    wish(&mut seen, 3, "");
-    let mut lonely = seen.clone();
+    let mut view = three();
+    add_request(&mut view, 3, "");
+    let mut lonely = view.clone();
     lonely.answers.remove(&at(2));
     let look = members.poll(Moment(0), &lonely);
     assert_eq!(
         (state(&look, 3), look.step.clone()),
-        (&MemberState::Needed, None)
+        (&MemberState::NeededForQuorum, None)
     );
-    let look = members.poll(Moment(0), &seen);
-    assert!(matches!(look.step, Some(Step::Vote(voters, _)) if voters == [1, 2].into()));
+    let look = members.poll(Moment(0), &view);
+    assert!(matches!(look.step, Some(Step::SetVoters(voters, _)) if voters == [1, 2].into()));
 
     // The leader is removed last.
-    wish(&mut seen, 1, "");
+    add_request(&mut view, 1, "");
     assert!(matches!(
-        members.poll(Moment(0), &seen).step,
-        Some(Step::Vote(..))
+        members.poll(Moment(0), &view).step,
+        Some(Step::SetVoters(..))
     ));
-    seen.voters = vec![[1, 2].into()];
-    seen.nodes.remove(&3);
-    assert_eq!(members.poll(Moment(0), &seen).step, Some(Step::HandOver));
+    view.voters = vec![[1, 2].into()];
+    view.nodes.remove(&3);
+    assert_eq!(
+        members.poll(Moment(0), &view).step,
+        Some(Step::TransferLeadership)
+    );
 
     // A removed member stays out, whatever the configuration says, and can return only with an empty directory.
-    let look = members.poll(Moment(0), &seen);
+    let look = members.poll(Moment(0), &view);
     assert!(look.members.iter().all(|m| m.at.id != 3));
-    wish(&mut seen, 3, &at(3));
-    let look = members.poll(Moment(0), &seen);
-    assert!(matches!(state(&look, 3), MemberState::Unfit(_)), "{look:?}");
+    add_request(&mut view, 3, &at(3));
+    let look = members.poll(Moment(0), &view);
+    assert!(
+        matches!(state(&look, 3), MemberState::Unusable(_)),
+        "{look:?}"
+    );
 }
 
 #[test]
 fn a_process_with_the_wrong_id_or_cluster_is_reported() {
-    let mut seen = three();
-    seen.answers.insert(at(2), facts(3, Stage::Running, 0));
-    let other = MemberFacts {
+    let mut view = three();
+    view.answers
+        .insert(at(2), member_info(3, Stage::Running, 0));
+    let other = MemberInfo {
         cluster: Uuid::from_u128(2),
-        ..facts(3, Stage::Running, 0)
+        ..member_info(3, Stage::Running, 0)
     };
-    seen.answers.insert(at(3), other);
-    let look = Members::new(REJOIN_AFTER_MS).poll(Moment(0), &seen);
-    let why = |member| state(&look, member).to_string();
+    view.answers.insert(at(3), other);
+    let look = Members::new(REJOIN_AFTER_MS).poll(Moment(0), &view);
+    let reason = |member| state(&look, member).to_string();
     assert!(
-        why(2).contains("is configured as member 3 there"),
+        reason(2).contains("is configured as member 3 there"),
         "{}",
-        why(2)
+        reason(2)
     );
-    assert!(why(3).contains("belongs to cluster"), "{}", why(3));
+    assert!(reason(3).contains("belongs to cluster"), "{}", reason(3));
     assert_eq!(look.step, None);
 }
 
 #[test]
 fn a_diverged_member_is_reported_and_does_not_count() {
-    let mut seen = three();
+    let mut view = three();
     let all = [1, 2, 3].into();
-    seen.answers.remove(&at(2));
-    assert!(seen.can_go_on(&all));
-    let parted = MemberFacts {
-        doubt: Doubt::Parted,
-        ..facts(3, Stage::Running, 0)
+    view.answers.remove(&at(2));
+    assert!(view.has_quorum(&all));
+    let parted = MemberInfo {
+        directory_state: DirectoryState::Diverged,
+        ..member_info(3, Stage::Running, 0)
     };
-    seen.answers.insert(at(3), parted);
-    assert!(!seen.can_go_on(&all));
-    let look = Members::new(REJOIN_AFTER_MS).poll(Moment(0), &seen);
-    let why = state(&look, 3).to_string();
-    assert!(why.contains("that the others have lost"), "{why}");
+    view.answers.insert(at(3), parted);
+    assert!(!view.has_quorum(&all));
+    let look = Members::new(REJOIN_AFTER_MS).poll(Moment(0), &view);
+    let reason = state(&look, 3).to_string();
+    assert!(reason.contains("that the others have lost"), "{reason}");
 }
 
 #[test]
 fn the_transfer_target_has_the_longest_log_and_enough_votes() {
-    let mut seen = three();
-    seen.matched.insert(3, 99);
-    assert_eq!(transfer_target(&seen, None), Ok(2));
-    assert_eq!(transfer_target(&seen, Some(3)), Ok(3));
+    let mut view = three();
+    view.matched.insert(3, 99);
+    assert_eq!(transfer_target(&view, None), Ok(2));
+    assert_eq!(transfer_target(&view, Some(3)), Ok(3));
     assert_eq!(
-        transfer_target(&seen, Some(7)).unwrap_err().code,
+        transfer_target(&view, Some(7)).unwrap_err().code,
         control_state::RefusalCode::NotFound
     );
-    wish(&mut seen, 2, "");
+    add_request(&mut view, 2, "");
     assert_eq!(
-        transfer_target(&seen, None),
+        transfer_target(&view, None),
         Ok(3),
         "the other member is being removed"
     );
-    seen.answers.clear();
-    assert!(transfer_target(&seen, None).is_err());
+    view.answers.clear();
+    assert!(transfer_target(&view, None).is_err());
 
     let mut four = three();
     four.voters[0].insert(4);
     four.nodes.insert(4, at(4));
-    four.answers.insert(at(4), facts(4, Stage::Running, 0));
+    four.answers
+        .insert(at(4), member_info(4, Stage::Running, 0));
     let refused = transfer_target(&four, None).unwrap_err();
     assert!(refused.remedy.contains("elect"), "{refused:?}");
     let mut changing = three();
@@ -338,7 +352,7 @@ fn the_transfer_target_has_the_longest_log_and_enough_votes() {
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Happening {
+enum Event {
     /// The leader polls and takes the next step, or dies before any other member learns of it.
     Poll {
         dies: bool,
@@ -355,49 +369,49 @@ enum Happening {
     /// A member's disks move to its other machine.
     Swap(u64),
     /// The operator adds a member at one of its addresses, or removes it.
-    Want(u64, usize),
-    Dismiss(u64),
+    Add(u64, usize),
+    Remove(u64),
     /// One member recovers the cluster alone (`--recover`).
     Recover(u64),
     /// A metadata backup is uploaded; or all members are lost, and one is restored from the backup.
-    Ship,
+    Upload,
     LoseAll(u64),
 }
 
-fn any_happening() -> impl Strategy<Value = Happening> {
+fn any_event() -> impl Strategy<Value = Event> {
     let member = || 1..=MEMBERS;
     prop_oneof![
-        12 => proptest::bool::weighted(0.2).prop_map(|dies| Happening::Poll { dies }),
-        6 => Just(Happening::Time),
-        2 => member().prop_map(Happening::Elect),
-        2 => member().prop_map(Happening::Switch),
-        2 => member().prop_map(Happening::Lose),
-        1 => member().prop_map(Happening::PutBack),
-        1 => member().prop_map(Happening::Swap),
-        1 => (member(), 0..2usize).prop_map(|(member, place)| Happening::Want(member, place)),
-        1 => member().prop_map(Happening::Dismiss),
-        1 => member().prop_map(Happening::Recover),
-        1 => Just(Happening::Ship),
+        12 => proptest::bool::weighted(0.2).prop_map(|dies| Event::Poll { dies }),
+        6 => Just(Event::Time),
+        2 => member().prop_map(Event::Elect),
+        2 => member().prop_map(Event::Switch),
+        2 => member().prop_map(Event::Lose),
+        1 => member().prop_map(Event::PutBack),
+        1 => member().prop_map(Event::Swap),
+        1 => (member(), 0..2usize).prop_map(|(member, index)| Event::Add(member, index)),
+        1 => member().prop_map(Event::Remove),
+        1 => member().prop_map(Event::Recover),
+        1 => Just(Event::Upload),
         1 => proptest::option::weighted(0.2, member())
-            .prop_map(|member| member.map_or(Happening::Time, Happening::LoseAll)),
+            .prop_map(|member| member.map_or(Event::Time, Event::LoseAll)),
     ]
 }
 
-fn world_after(mut world: World, history: Vec<Happening>) -> World {
-    for happening in history {
-        match happening {
-            Happening::Poll { dies } => world.poll(dies),
-            Happening::Time => world.pass(),
-            Happening::Elect(member) => world.elect(member),
-            Happening::Switch(member) => world.switch(member),
-            Happening::Lose(member) => world.lose(member),
-            Happening::PutBack(member) => world.put_back(member),
-            Happening::Swap(member) => world.swap(member),
-            Happening::Want(member, place) => world.want(member, place),
-            Happening::Dismiss(member) => world.dismiss(member),
-            Happening::Recover(member) => world.recover(member),
-            Happening::Ship => world.ship(),
-            Happening::LoseAll(member) => world.lose_all(member),
+fn world_after(mut world: World, history: Vec<Event>) -> World {
+    for event in history {
+        match event {
+            Event::Poll { dies } => world.poll(dies),
+            Event::Time => world.pass(),
+            Event::Elect(member) => world.elect(member),
+            Event::Switch(member) => world.switch(member),
+            Event::Lose(member) => world.lose(member),
+            Event::PutBack(member) => world.put_back(member),
+            Event::Swap(member) => world.swap(member),
+            Event::Add(member, index) => world.request_add(member, index),
+            Event::Remove(member) => world.request_removal(member),
+            Event::Recover(member) => world.recover(member),
+            Event::Upload => world.upload_backup(),
+            Event::LoseAll(member) => world.lose_all(member),
         }
         world.check();
     }
@@ -409,7 +423,7 @@ proptest! {
 
     #[test]
     fn no_committed_entry_is_lost_and_all_requests_take_effect(
-        history in proptest::collection::vec(any_happening(), 1..80),
+        history in proptest::collection::vec(any_event(), 1..80),
     ) {
         world_after(World::begin(None), history).settle();
     }
@@ -419,14 +433,14 @@ proptest! {
 #[test]
 fn runs_of_members_are_recorded() {
     let mut runner = TestRunner::deterministic();
-    let histories = proptest::collection::vec(any_happening(), RECORDED_HAPPENINGS);
+    let histories = proptest::collection::vec(any_event(), RECORDED_EVENTS);
     let mut text = String::new();
     for member in (1..=3).cycle().take(RECORDED) {
         let mut world = World::begin(Some(Vec::new()));
         if member > 1 {
             // Its disk moves to its other machine, and the operator announces the new address.
             world.swap(member);
-            world.want(member, 1);
+            world.request_add(member, 1);
         }
         let history = histories.new_tree(&mut runner).expect("any will do");
         let world = world_after(world, history.current());

@@ -3,7 +3,7 @@
 //! The leader votes for the target, but followers refuse while they have heard from a leader within the election
 //! timeout. With more than three voters, two votes are no quorum, and only an election can change the leader.
 
-use super::{Seen, member_of};
+use super::{MembershipView, member_of};
 use control_state::{Refusal, RefusalCode};
 use std::collections::BTreeSet;
 
@@ -11,15 +11,15 @@ use std::collections::BTreeSet;
 const VOTERS_MAX: usize = 3;
 
 /// Chooses the next leader, or checks that the requested member can lead.
-pub fn transfer_target(seen: &Seen, member: Option<u64>) -> Result<u64, Refusal> {
-    let later = |why: String| {
+pub fn transfer_target(view: &MembershipView, member: Option<u64>) -> Result<u64, Refusal> {
+    let later = |reason: String| {
         Refusal::new(
             RefusalCode::NotReady,
-            why,
+            reason,
             "try again when `ubsctl meta members` shows no problem and no pending change",
         )
     };
-    let [voters] = &seen.voters[..] else {
+    let [voters] = &view.voters[..] else {
         return Err(later("a membership change of metad is in progress".into()));
     };
     if voters.len() > VOTERS_MAX {
@@ -44,14 +44,14 @@ pub fn transfer_target(seen: &Seen, member: Option<u64>) -> Result<u64, Refusal>
     let others = voters
         .iter()
         .copied()
-        .filter(|id| *id != seen.us && seen.answers(*id));
+        .filter(|id| *id != view.us && view.answers(*id));
     let others: BTreeSet<u64> = others.collect();
-    let wanted = seen.wanted();
+    let wanted = view.desired_members();
     let is_meant = |id: &u64| member.is_none_or(|member| member == member_of(*id));
     let fitness = |id: &u64| {
         (
             wanted.contains_key(&member_of(*id)),
-            seen.matched.get(id).copied(),
+            view.matched.get(id).copied(),
             *id,
         )
     };

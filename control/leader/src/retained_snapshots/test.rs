@@ -2,9 +2,9 @@
 
 use crate::LeaderView;
 use crate::fixtures::first_report;
-use crate::health::Health;
+use crate::health_reports::HealthReports;
 use control_api::{ReportContents, Reporter, ResilverOutcome, ResilverReport, StoreReport};
-use control_state::fixtures::{Cluster0, VOL, asks, stores};
+use control_state::fixtures::{TestCluster, VOL, requests, stores};
 use control_state::{Command, HostId, Origin, Reply, VolumeChange};
 use shardmap::level::Level;
 use shardmap::units::{Generation, Moment, ServerId, StoreId, VolumeId};
@@ -14,19 +14,19 @@ const HOUR_S: u64 = 3_600;
 
 /// A volume with the snapshots 1 to 4, and a leader that has received no reports yet.
 struct Lab {
-    it: Cluster0,
-    health: Health,
+    it: TestCluster,
+    health: HealthReports,
     now: Moment,
 }
 
 impl Lab {
     fn new(level: Level, isr: &[u32]) -> Self {
-        let mut it = Cluster0::at_level(level, 3);
+        let mut it = TestCluster::at_level(level, 3);
         it.ready_volume();
         let grant = it.attach(1);
         for generation in 1..=4 {
-            it.run(asks::snapshot(&[VOL], &format!("s{generation}")));
-            it.run(asks::complete(VOL, grant.epoch, generation));
+            it.run(requests::snapshot(&[VOL], &format!("s{generation}")));
+            it.run(requests::complete(VOL, grant.epoch, generation));
         }
         it.run(Command::SetIsr {
             volume: VOL,
@@ -34,7 +34,7 @@ impl Lab {
             seq: grant.seq,
             new_isr: stores(isr),
         });
-        let (health, now) = (Health::new(10, 30), Moment(0).plus_ms(HOUR_S * 1000));
+        let (health, now) = (HealthReports::new(10, 30), Moment(0).plus_ms(HOUR_S * 1000));
         Self { it, health, now }
     }
 
@@ -75,7 +75,7 @@ impl Lab {
     fn delete(&mut self, snapshots: &[u32]) {
         for snapshot in snapshots {
             let later = self.view().instead_of_deletion(VOL, Generation(*snapshot));
-            let command = later.unwrap_or(asks::delete_snapshot(VOL, *snapshot));
+            let command = later.unwrap_or(requests::delete_snapshot(VOL, *snapshot));
             assert_eq!(self.it.run(command), Reply::Done);
         }
     }
@@ -84,7 +84,7 @@ impl Lab {
     fn after(&mut self, s: u64) -> Vec<u32> {
         self.now = self.now.plus_ms(s * 1000);
         for (volume, generation) in self.view().unneeded() {
-            let change = VolumeChange::DropKept(generation);
+            let change = VolumeChange::DropRetained(generation);
             let reply = self.it.run(Command::ChangeVolume { volume, change });
             assert_eq!(reply, Reply::Done);
         }
@@ -183,7 +183,7 @@ fn the_snapshot_of_a_clone_is_retained_regardless_of_resilvers() {
     assert!(!matches!(made, Reply::Refused(_)), "{made:?}");
     lab.delete(&[1]);
     assert_eq!(lab.view().unneeded(), []);
-    let (volume, change) = (VOL, VolumeChange::DropKept(generation));
+    let (volume, change) = (VOL, VolumeChange::DropRetained(generation));
     lab.it.run(Command::ChangeVolume { volume, change });
     assert_eq!(lab.after(HOUR_S), [1, 2, 3, 4]);
 }

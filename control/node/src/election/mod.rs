@@ -10,7 +10,7 @@
 //! The rules only delay or suppress what Raft allows, so safety does not depend on them or on clocks. This module does
 //! no IO; `server/election.rs` runs it. All ids are Raft ids ([`control_leader::members`]).
 
-use crate::raft::progress::Progress;
+use crate::raft::acknowledgements::Progress;
 use control_api::MemberAddress;
 use shardmap::units::Moment;
 use std::collections::{BTreeMap, BTreeSet};

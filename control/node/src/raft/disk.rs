@@ -20,9 +20,9 @@ use std::thread::JoinHandle;
 use tokio::sync::oneshot;
 
 type Entries = Database<U64<heed::byteorder::BE>, Bytes>;
-type Facts = Database<Str, Bytes>;
+type Metadata = Database<Str, Bytes>;
 
-/// The keys of the `facts` table, which holds the log's metadata.
+/// The keys of the `metadata` table, which holds the log's metadata.
 pub(super) const VOTE: &str = "vote";
 pub(super) const COMMITTED: &str = "committed";
 pub(super) const PURGED: &str = "purged";
@@ -38,7 +38,7 @@ pub(super) enum Write {
         records: Vec<(u64, Vec<u8>)>,
         done: LogFlushed<TypeConfig>,
     },
-    Fact {
+    Metadata {
         key: &'static str,
         record: Vec<u8>,
         done: Done,
@@ -89,15 +89,15 @@ impl Disk {
             )));
         }
         let owned = env::open(dir, map_bytes, 2)?;
-        let (entries, facts) = tables(&owned).map_err(to_io)?;
-        let contents = read_all(&owned, entries, facts).map_err(to_io)?;
+        let (entries, metadata) = tables(&owned).map_err(to_io)?;
+        let contents = read_all(&owned, entries, metadata).map_err(to_io)?;
         let (to_writer, requests) = mpsc::channel();
         let fill_percent = Arc::new(AtomicU8::new(0));
         let fill = Arc::clone(&fill_percent);
         let mut writer = Writer {
             owned,
             entries,
-            facts,
+            metadata,
             dir: dir.to_owned(),
             failed: None,
             fill,
@@ -154,25 +154,25 @@ impl Drop for Disk {
     }
 }
 
-fn tables(owned: &OwnedEnv) -> heed::Result<(Entries, Facts)> {
+fn tables(owned: &OwnedEnv) -> heed::Result<(Entries, Metadata)> {
     let mut txn = owned.env.write_txn()?;
     let entries = owned.env.create_database(&mut txn, Some("entries"))?;
-    let facts = owned.env.create_database(&mut txn, Some("facts"))?;
+    let metadata = owned.env.create_database(&mut txn, Some("facts"))?;
     txn.commit()?;
-    Ok((entries, facts))
+    Ok((entries, metadata))
 }
 
-fn read_all(owned: &OwnedEnv, entries: Entries, facts: Facts) -> heed::Result<Contents> {
+fn read_all(owned: &OwnedEnv, entries: Entries, metadata: Metadata) -> heed::Result<Contents> {
     let txn = owned.env.read_txn()?;
-    let fact = |key| Ok::<_, heed::Error>(facts.get(&txn, key)?.map(<[u8]>::to_vec));
+    let get_metadata = |key| Ok::<_, heed::Error>(metadata.get(&txn, key)?.map(<[u8]>::to_vec));
     let contents = Contents {
         entries: entries
             .iter(&txn)?
             .map(|row| row.map(|(index, record)| (index, record.to_vec())))
             .collect::<heed::Result<_>>()?,
-        vote: fact(VOTE)?,
-        committed: fact(COMMITTED)?,
-        purged: fact(PURGED)?,
+        vote: get_metadata(VOTE)?,
+        committed: get_metadata(COMMITTED)?,
+        purged: get_metadata(PURGED)?,
     };
     Ok(contents)
 }
@@ -180,7 +180,7 @@ fn read_all(owned: &OwnedEnv, entries: Entries, facts: Facts) -> heed::Result<Co
 struct Writer {
     owned: OwnedEnv,
     entries: Entries,
-    facts: Facts,
+    metadata: Metadata,
     dir: PathBuf,
     failed: Option<String>,
     fill: Arc<AtomicU8>,
@@ -207,14 +207,14 @@ impl Writer {
                 continue;
             }
             let stop = batch.iter().any(|w| matches!(w, Write::Stop));
-            self.carry_out(batch);
+            self.write_batch(batch);
             if stop {
                 return;
             }
         }
     }
 
-    fn carry_out(&mut self, batch: Vec<Write>) {
+    fn write_batch(&mut self, batch: Vec<Write>) {
         if self.failed.is_none()
             && let Err(e) = self.commit(&batch).map_err(to_io)
         {
@@ -229,11 +229,11 @@ impl Writer {
         for write in batch {
             let result = match &self.failed {
                 None => Ok(()),
-                Some(why) => Err(io::Error::other(why.clone())),
+                Some(reason) => Err(io::Error::other(reason.clone())),
             };
             match write {
                 Write::Append { done, .. } => done.log_io_completed(result),
-                Write::Fact { done, .. }
+                Write::Metadata { done, .. }
                 | Write::Truncate { done, .. }
                 | Write::Purge { done, .. } => {
                     // The caller may have stopped waiting, and then needs no answer.
@@ -259,15 +259,15 @@ impl Writer {
                     self.entries.put(txn, index, record)?;
                 }
             }
-            Write::Fact { key, record, .. } | Write::Hint { key, record } => {
-                self.facts.put(txn, key, record)?;
+            Write::Metadata { key, record, .. } | Write::Hint { key, record } => {
+                self.metadata.put(txn, key, record)?;
             }
             Write::Truncate { from, .. } => {
                 self.entries.delete_range(txn, &(*from..))?;
             }
             Write::Purge { upto, record, .. } => {
                 self.entries.delete_range(txn, &(..=*upto))?;
-                self.facts.put(txn, PURGED, record)?;
+                self.metadata.put(txn, PURGED, record)?;
             }
             Write::Stop => {}
         }

@@ -14,7 +14,7 @@ const RESERVED_PART: u64 = 64;
 /// The preallocation may use at most the free space divided by this number.
 const RESERVED_SHARE: u64 = 4;
 /// A size that exceeds what any transaction writes.
-const ROOM_BYTES: u64 = 4 << 20;
+const FREE_SPACE_PROBE_BYTES: u64 = 4 << 20;
 
 /// An LMDB environment with an exclusive lock on its directory.
 #[derive(Debug)]
@@ -53,8 +53,8 @@ pub(crate) fn open(dir: &Path, map_bytes: usize, databases: u32) -> io::Result<O
 /// nothing if little space is free.
 fn reserve(path: &Path, bytes: u64) -> io::Result<()> {
     let file = OpenOptions::new().write(true).open(path)?;
-    let room = rustix::fs::fstatvfs(&file)?;
-    let free = room.f_bavail.saturating_mul(room.f_frsize);
+    let stats = rustix::fs::fstatvfs(&file)?;
+    let free = stats.f_bavail.saturating_mul(stats.f_frsize);
     if free / RESERVED_SHARE < bytes {
         tracing::warn!(path = %path.display(), free, "little free space: nothing is preallocated");
         return Ok(());
@@ -69,23 +69,25 @@ fn reserve(path: &Path, bytes: u64) -> io::Result<()> {
 /// Returns whether a write to this directory failed with `e` for lack of space, and not because the disk is failing.
 /// LMDB reports a short write as `EIO`.
 pub(crate) fn is_full(dir: &Path, e: &io::Error) -> bool {
-    wants_room(e) || (e.raw_os_error() == Some(Errno::IO.raw_os_error()) && !has_room(dir))
+    is_out_of_space(e)
+        || (e.raw_os_error() == Some(Errno::IO.raw_os_error()) && !has_free_space(dir))
 }
 
-fn wants_room(e: &io::Error) -> bool {
+fn is_out_of_space(e: &io::Error) -> bool {
     let kind = e.kind();
     kind == io::ErrorKind::StorageFull || kind == io::ErrorKind::QuotaExceeded
 }
 
 /// Returns whether the directory has space for any transaction. Only an out-of-space error makes the result false.
-fn has_room(dir: &Path) -> bool {
+fn has_free_space(dir: &Path) -> bool {
     let path = dir.join("room");
     let tried = File::create(&path).and_then(|file| {
-        fallocate(&file, FallocateFlags::empty(), 0, ROOM_BYTES).map_err(io::Error::from)
+        fallocate(&file, FallocateFlags::empty(), 0, FREE_SPACE_PROBE_BYTES)
+            .map_err(io::Error::from)
     });
     // The probe file holds no data, so a failure to remove it does not matter.
     drop(std::fs::remove_file(&path));
-    !tried.is_err_and(|e| wants_room(&e))
+    !tried.is_err_and(|e| is_out_of_space(&e))
 }
 
 /// Converts an LMDB error to an IO error with the same text.

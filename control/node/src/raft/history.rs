@@ -30,7 +30,7 @@ fn damaged(what: &str) -> io::Error {
 
 impl History {
     /// Encodes the state and its position as one image, at the state's own level.
-    pub(crate) fn seal(&self) -> Vec<u8> {
+    pub(crate) fn encode(&self) -> Vec<u8> {
         let meta = SnapshotMeta {
             last_log_id: Some(self.last),
             last_membership: self.membership.clone(),
@@ -43,7 +43,7 @@ impl History {
     }
 
     /// Decodes and checks an image.
-    pub(crate) fn open(image: &[u8]) -> io::Result<Self> {
+    pub(crate) fn decode(image: &[u8]) -> io::Result<Self> {
         let cut = || damaged("the metadata backup is truncated");
         let (length, rest) = image.split_first_chunk::<4>().ok_or_else(cut)?;
         let length = usize::try_from(u32::from_le_bytes(*length)).map_err(io::Error::other)?;
@@ -63,14 +63,14 @@ impl History {
     }
 
     /// Returns the first lineage that a member of this class may start, above both the state's lineage and `after`.
-    pub(crate) fn next_lineage(&self, after: u16, seat: usize) -> io::Result<u16> {
+    pub(crate) fn next_lineage(&self, after: u16, lineage_class: usize) -> io::Result<u16> {
         let ours = self.state.cluster.as_ref().map_or(0, |c| c.lineage);
-        lineage_after(ours.max(after), seat)
+        lineage_after(ours.max(after), lineage_class)
             .ok_or_else(|| io::Error::other("all lineage numbers are used up"))
     }
 
     /// Writes the state to a new directory, as the start of a new lineage with this member as the only one.
-    pub(crate) fn begin(
+    pub(crate) fn begin_lineage(
         mut self,
         lineage: u16,
         dir: &Path,
@@ -92,11 +92,16 @@ impl History {
         let node = BTreeMap::from([(id, BasicNode::new(address))]);
         let alone = Membership::new(vec![BTreeSet::from([id])], node);
         self.membership = StoredMembership::new(Some(last), alone);
-        self.put(dir, map_bytes, format!("{last}-lineage-{lineage}"))
+        self.write_snapshot(dir, map_bytes, format!("{last}-lineage-{lineage}"))
     }
 
     /// Writes the state to a new directory, as a Raft snapshot.
-    pub(crate) fn put(&self, dir: &Path, map_bytes: usize, id: String) -> io::Result<()> {
+    pub(crate) fn write_snapshot(
+        &self,
+        dir: &Path,
+        map_bytes: usize,
+        id: String,
+    ) -> io::Result<()> {
         let meta = SnapshotMeta {
             last_log_id: Some(self.last),
             last_membership: self.membership.clone(),
@@ -114,7 +119,7 @@ impl History {
 #[cfg(test)]
 mod test {
     use super::*;
-    use control_leader::members::SEATS;
+    use control_leader::members::LINEAGE_CLASSES;
     use control_state::apply;
     use openraft::CommittedLeaderId;
 
@@ -140,27 +145,29 @@ mod test {
 
     #[test]
     fn an_image_round_trips_and_corruption_is_detected() {
-        let image = history().seal();
-        let opened = History::open(&image).unwrap();
+        let image = history().encode();
+        let opened = History::decode(&image).unwrap();
         assert_eq!((opened.last.index, &opened.state), (3, &history().state));
         for bytes in 0..image.len() {
-            assert!(History::open(&image[..bytes]).is_err(), "{bytes} bytes");
+            assert!(History::decode(&image[..bytes]).is_err(), "{bytes} bytes");
         }
         for byte in 0..image.len() {
-            let mut harmed = image.clone();
-            harmed[byte] ^= 4;
-            assert!(History::open(&harmed).is_err(), "byte {byte}");
+            let mut corrupt = image.clone();
+            corrupt[byte] ^= 4;
+            assert!(History::decode(&corrupt).is_err(), "byte {byte}");
         }
     }
 
     #[test]
     fn no_two_members_begin_the_same_lineage() {
         let history = history();
-        let begun = |after| (0..5).map(move |seat| (after, seat));
+        let begun = |after| (0..5).map(move |lineage_class| (after, lineage_class));
         let begun = [0, 1, 9, 60].into_iter().flat_map(begun);
-        for (after, seat) in begun {
-            let lineage = history.next_lineage(after, seat).unwrap();
-            assert!(lineage > after.max(1) && usize::from(lineage) % SEATS == seat);
+        for (after, lineage_class) in begun {
+            let lineage = history.next_lineage(after, lineage_class).unwrap();
+            assert!(
+                lineage > after.max(1) && usize::from(lineage) % LINEAGE_CLASSES == lineage_class
+            );
         }
         assert!(history.next_lineage(u16::MAX, 0).is_err());
     }

@@ -4,7 +4,7 @@
 //! in memory and reads never touch the disk.
 
 use super::disk::{COMMITTED, Contents, Disk, VOTE, Write};
-use super::machine::{Machine, Reach};
+use super::machine::{Machine, SnapshotIndex};
 use super::record::{self, Kind};
 use super::{Entry, LogId, StorageError, TypeConfig, level_of};
 use openraft::storage::{LogFlushed, RaftLogStorage};
@@ -32,7 +32,7 @@ pub(crate) struct LogStore {
     mem: Rc<RefCell<Mem>>,
     disk: Rc<Disk>,
     /// The last index in the durable snapshot. Later entries must not be purged. If it is `None`, purges do not wait.
-    snapshot: Option<watch::Receiver<Reach>>,
+    snapshot: Option<watch::Receiver<SnapshotIndex>>,
     /// The Raft id of the member that uses the log.
     member: Option<u64>,
     /// While this is true, appends wait as they do for a disk that hangs.
@@ -118,13 +118,13 @@ impl LogStore {
 
     /// Makes purges wait until the machine's durable snapshot covers them. openraft 0.9 purges the log while a received
     /// snapshot is still being written, so a crash in between would lose both.
-    pub(crate) fn behind(self, machine: &Machine) -> Self {
-        let snapshot = Some(machine.reach());
+    pub(crate) fn purge_after_snapshot(self, machine: &Machine) -> Self {
+        let snapshot = Some(machine.snapshot_index());
         Self { snapshot, ..self }
     }
 
     /// Sets the member's Raft id, so that a restarted member does not resume leading without an election.
-    pub(crate) fn of(self, member: u64) -> Self {
+    pub(crate) fn for_member(self, member: u64) -> Self {
         let member = Some(member);
         Self { member, ..self }
     }
@@ -134,10 +134,11 @@ impl LogStore {
         let Some(mut snapshot) = self.snapshot.clone() else {
             return Ok(());
         };
-        let settled = |reach: &Reach| !matches!(reach, Ok(last) if *last < index);
-        let reach = snapshot.wait_for(settled).await;
-        let reach = reach.map_err(io::Error::other)?.clone();
-        reach.map(drop).map_err(io::Error::other)
+        let settled =
+            |snapshot_index: &SnapshotIndex| !matches!(snapshot_index, Ok(last) if *last < index);
+        let snapshot_index = snapshot.wait_for(settled).await;
+        let snapshot_index = snapshot_index.map_err(io::Error::other)?.clone();
+        snapshot_index.map(drop).map_err(io::Error::other)
     }
 
     /// Returns whether the member has never voted, appended or purged.
@@ -192,7 +193,7 @@ impl LogStore {
     }
 
     /// Returns the levels of the commands after the entry `applied`, which have yet to be applied.
-    pub(crate) fn levels_behind(&self, applied: u64) -> BTreeSet<Level> {
+    pub(crate) fn levels_after(&self, applied: u64) -> BTreeSet<Level> {
         let mem = self.mem.borrow();
         let behind = mem.entries.range(applied + 1..);
         behind
@@ -201,7 +202,7 @@ impl LogStore {
     }
 
     /// Returns the entries after this index, committed or not.
-    pub(crate) fn behind_index(&self, index: u64) -> Vec<Entry> {
+    pub(crate) fn entries_after(&self, index: u64) -> Vec<Entry> {
         let mem = self.mem.borrow();
         let behind = mem.entries.range(index + 1..);
         behind.map(|(_, (_, entry))| entry.clone()).collect()
@@ -270,7 +271,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn save_vote(&mut self, vote: &Vote<u64>) -> Result<(), StorageError> {
         let record = record::seal(Kind::Vote, vote);
         self.disk
-            .send_and_wait(|done| Write::Fact {
+            .send_and_wait(|done| Write::Metadata {
                 key: VOTE,
                 record,
                 done,

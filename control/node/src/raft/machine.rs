@@ -3,10 +3,10 @@
 //! A snapshot and its position are written in one LMDB transaction. At startup, the state is loaded from the last
 //! snapshot, and openraft replays the later log entries. The log is purged only up to a durable snapshot.
 
-use super::bells::Bells;
 use super::env::{self, OwnedEnv, to_io};
 use super::history::History;
 use super::record::{self, Kind};
+use super::watchers::Watchers;
 use super::{Batch, Entry, LogId, Replies, StorageError, TypeConfig};
 use control_state::{Change, State, Woken, apply_and_wake, fsck};
 use heed::Database;
@@ -36,7 +36,7 @@ pub(crate) struct Machine {
     store: Arc<SnapshotStore>,
     applied: watch::Sender<u64>,
     level: watch::Sender<Level>,
-    bells: Bells,
+    watchers: Watchers,
 }
 
 #[derive(Debug, Default)]
@@ -52,12 +52,12 @@ pub(super) struct SnapshotStore {
     /// `None` once closed.
     owned: RwLock<Option<OwnedEnv>>,
     table: Database<Str, Bytes>,
-    reach: watch::Sender<Reach>,
+    snapshot_index: watch::Sender<SnapshotIndex>,
 }
 
 /// The index of the last entry in the durable snapshot, or zero if there is none. An error says why a newer snapshot
 /// could not be written.
-pub(crate) type Reach = Result<u64, String>;
+pub(crate) type SnapshotIndex = Result<u64, String>;
 
 fn last_index(meta: &Meta) -> u64 {
     meta.last_log_id.map_or(0, |id| id.index)
@@ -80,7 +80,7 @@ impl SnapshotStore {
         Ok(Self {
             owned: RwLock::new(Some(owned)),
             table,
-            reach: watch::Sender::new(Ok(0)),
+            snapshot_index: watch::Sender::new(Ok(0)),
         })
     }
 
@@ -95,13 +95,14 @@ impl SnapshotStore {
         self.owned.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Writes a snapshot durably, and publishes its last index or the error to the watchers of `reach`.
+    /// Writes a snapshot durably, and publishes its last index or the error to the watchers of `snapshot_index`.
     pub(super) fn put(&self, meta: &Meta, state: &[u8]) -> io::Result<()> {
-        let kept = self.keep_newest(meta, state);
-        let told = kept.as_ref().map(|reach| *reach);
-        let told = told.map_err(ToString::to_string);
-        self.reach.send_modify(|reach| *reach = told);
-        kept.map(drop)
+        let stored = self.keep_newest(meta, state);
+        let published = stored.as_ref().map(|snapshot_index| *snapshot_index);
+        let published = published.map_err(ToString::to_string);
+        self.snapshot_index
+            .send_modify(|snapshot_index| *snapshot_index = published);
+        stored.map(drop)
     }
 
     /// Writes a snapshot in one transaction, unless a newer one is stored, up to which the log may already be purged.
@@ -170,8 +171,8 @@ impl Machine {
         let mut mem = Mem::default();
         if let Some((meta, bytes)) = store.get()? {
             store
-                .reach
-                .send_modify(|reach| *reach = Ok(last_index(&meta)));
+                .snapshot_index
+                .send_modify(|snapshot_index| *snapshot_index = Ok(last_index(&meta)));
             mem.state = open_state(&bytes)?;
             mem.last_applied = meta.last_log_id;
             mem.membership = meta.last_membership;
@@ -183,7 +184,7 @@ impl Machine {
             store: Arc::new(store),
             applied,
             level,
-            bells: Bells::default(),
+            watchers: Watchers::default(),
         })
     }
 
@@ -198,8 +199,8 @@ impl Machine {
     }
 
     /// Returns a watch of the last index in the durable snapshot.
-    pub(crate) fn reach(&self) -> watch::Receiver<Reach> {
-        self.store.reach.subscribe()
+    pub(crate) fn snapshot_index(&self) -> watch::Receiver<SnapshotIndex> {
+        self.store.snapshot_index.subscribe()
     }
 
     /// Returns a watch of the index of the last applied entry.
@@ -208,8 +209,8 @@ impl Machine {
     }
 
     /// Returns the channels that signal changes of each daemon's desired state.
-    pub(crate) const fn bells(&self) -> &Bells {
-        &self.bells
+    pub(crate) const fn watchers(&self) -> &Watchers {
+        &self.watchers
     }
 
     /// Returns a watch of the cluster's level as of the last applied entry.
@@ -229,14 +230,14 @@ impl Machine {
     pub(crate) fn history(&self) -> Option<History> {
         let mem = self.mem.borrow();
         Some(History {
-            state: mem.state.bare(),
+            state: mem.state.without_index(),
             last: mem.last_applied?,
             membership: mem.membership.clone(),
         })
     }
 
     /// Publishes the applied index and the level to their watchers.
-    fn tell(&self) {
+    fn publish_progress(&self) {
         let (index, level) = {
             let state = self.state();
             (state.applied_index, state.level())
@@ -257,12 +258,12 @@ impl Machine {
                 Replies::default()
             }
             EntryPayload::Normal(Batch(envelopes)) => {
-                let carry_out = |envelope| {
+                let apply_command = |envelope| {
                     let (reply, changes) = apply_and_wake(&mut mem.state, index, envelope, woken);
                     log_changes(index, &mem.state, &changes);
                     reply
                 };
-                Replies(envelopes.into_iter().map(carry_out).collect())
+                Replies(envelopes.into_iter().map(apply_command).collect())
             }
         }
     }
@@ -298,8 +299,8 @@ impl RaftStateMachine<TypeConfig> for Machine {
             let replies = entries.map(|e| Self::apply_one(&mut mem, &mut woken, e));
             replies.collect()
         };
-        self.tell();
-        self.bells.ring(&woken);
+        self.publish_progress();
+        self.watchers.notify(&woken);
         Ok(replies)
     }
 
@@ -310,7 +311,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
             .last_applied
             .map_or_else(|| "0".to_owned(), |id| id.to_string());
         Builder {
-            state: mem.state.bare(),
+            state: mem.state.without_index(),
             meta: SnapshotMeta {
                 last_log_id: mem.last_applied,
                 last_membership: mem.membership.clone(),
@@ -354,8 +355,8 @@ impl RaftStateMachine<TypeConfig> for Machine {
             mem.last_applied = meta.last_log_id;
             mem.membership = meta.last_membership.clone();
         }
-        self.tell();
-        self.bells.ring_all();
+        self.publish_progress();
+        self.watchers.notify_all();
         Ok(())
     }
 

@@ -10,18 +10,18 @@
 //! * `network`: Raft messages to other members, over Cap'n Proto.
 //! * `acknowledgements`: the votes and entries that members have acknowledged to each other.
 
-pub(crate) mod bells;
+pub(crate) mod acknowledgements;
 pub(crate) mod clock;
-#[cfg(test)]
-pub(crate) mod cuts;
 pub(crate) mod disk;
 mod env;
 pub(crate) mod history;
+#[cfg(test)]
+pub(crate) mod link_cuts;
 pub(crate) mod log;
 pub(crate) mod machine;
 pub(crate) mod network;
-pub(crate) mod progress;
 pub(crate) mod record;
+pub(crate) mod watchers;
 
 #[cfg(test)]
 mod test;

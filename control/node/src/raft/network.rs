@@ -1,13 +1,13 @@
 //! Sends and receives Raft messages between members, over Cap'n Proto.
 
+use super::acknowledgements::{Acknowledgements, Progress};
 use super::clock::Clock;
 use super::machine::Machine;
-use super::progress::{Progress, Promises};
 use super::record::{decode, encode};
 use super::{LogId, Raft, TypeConfig, level_of};
 use crate::election::Election;
 use control_api::link::Link;
-use control_leader::members::Place;
+use control_leader::members::MemberIdentity;
 use openraft::error::{
     InstallSnapshotError, NetworkError, RPCError, RaftError, RemoteError, Unreachable,
 };
@@ -35,7 +35,7 @@ use ubs_capnp::wire::{Wire as _, Written as _};
 pub(crate) struct Network {
     /// This member's cluster and lineage. Members of another cluster or lineage refuse its messages. It does not change
     /// once the member has joined.
-    pub(crate) place: Rc<Cell<Place>>,
+    pub(crate) identity: Rc<Cell<MemberIdentity>>,
     /// Provides the level at which messages are encoded.
     pub(crate) machine: Machine,
     /// The levels that this member supports.
@@ -43,12 +43,12 @@ pub(crate) struct Network {
     /// The open connections, by Raft id.
     pub(crate) links: Links,
     /// What the other members have acknowledged to this one.
-    pub(crate) promises: Promises,
+    pub(crate) acknowledgements: Acknowledgements,
     /// Records acknowledgements, chooses addresses, and silences a leader that has lost its majority.
     pub(crate) election: Rc<RefCell<Election>>,
     pub(crate) clock: Clock,
     #[cfg(test)]
-    pub(crate) cuts: super::cuts::Cuts,
+    pub(crate) cuts: super::link_cuts::Cuts,
 }
 
 /// The connections to other members. They are shared, because openraft creates a new [`Peer`] for each leadership
@@ -98,7 +98,7 @@ impl Peer {
         kind: Kind,
         level: Level,
         ask: &Q,
-        within: Duration,
+        timeout: Duration,
     ) -> Result<A, Failed<E>>
     where
         Q: Serialize,
@@ -107,12 +107,12 @@ impl Peer {
     {
         let now = self.network.clock.now();
         if !matches!(kind, Kind::Vote) && self.network.election.borrow().must_be_silent(now) {
-            let why = io::Error::other("this leader is not connected to a majority");
-            return Err(RPCError::Unreachable(Unreachable::new(&why)));
+            let reason = io::Error::other("this leader is not connected to a majority");
+            return Err(RPCError::Unreachable(Unreachable::new(&reason)));
         }
         let message = encode(level, ask).map_err(|e| network(&e))?;
-        let exchange = self.exchange(kind, level, &message, within);
-        let answer = match tokio::time::timeout(within, exchange).await {
+        let exchange = self.exchange(kind, level, &message, timeout);
+        let answer = match tokio::time::timeout(timeout, exchange).await {
             Ok(Ok(answer)) => answer,
             Ok(Err(failure)) => {
                 self.network.links.borrow_mut().remove(&self.id);
@@ -120,7 +120,7 @@ impl Peer {
             }
             Err(_) => {
                 self.network.links.borrow_mut().remove(&self.id);
-                let late = io::Error::new(io::ErrorKind::TimedOut, format!("after {within:?}"));
+                let late = io::Error::new(io::ErrorKind::TimedOut, format!("after {timeout:?}"));
                 return Err(network(&late));
             }
         };
@@ -135,7 +135,7 @@ impl Peer {
     }
 
     /// Returns the current connection, or opens a new one.
-    async fn link(&self, within: Duration) -> io::Result<Rc<Link>> {
+    async fn link(&self, timeout: Duration) -> io::Result<Rc<Link>> {
         #[cfg(test)]
         self.network.cuts.pass(self.id).await?;
         let address = self
@@ -148,7 +148,7 @@ impl Peer {
         if let Some(link) = there.filter(|l| l.is_open() && l.address == address) {
             return Ok(link);
         }
-        let link = Rc::new(Link::connect(&address, within).await?);
+        let link = Rc::new(Link::connect(&address, timeout).await?);
         links.borrow_mut().insert(self.id, Rc::clone(&link));
         Ok(link)
     }
@@ -158,15 +158,15 @@ impl Peer {
         kind: Kind,
         level: Level,
         message: &[u8],
-        within: Duration,
+        timeout: Duration,
     ) -> Result<Vec<u8>, Failed<E>> {
-        let link = self.link(within).await;
+        let link = self.link(timeout).await;
         let link = link.map_err(|e| RPCError::Unreachable(Unreachable::new(&e)))?;
-        let member = enter(&link, level, *self.network.levels.end());
-        let Place {
+        let member = member_interface(&link, level, *self.network.levels.end());
+        let MemberIdentity {
             cluster, lineage, ..
-        } = self.network.place.get();
-        let known = self.network.promises.of(self.id);
+        } = self.network.identity.get();
+        let known = self.network.acknowledgements.of(self.id);
         let answer = match kind {
             Kind::Append => {
                 let mut request = member.append_request();
@@ -206,11 +206,11 @@ impl Peer {
 }
 
 /// Requests the other member's `Member` interface for messages of a level. The request is pipelined.
-pub(crate) fn enter(link: &Link, level: Level, knows: Level) -> member::Client {
-    let mut enter = link.entrance().member_request();
-    enter.get().set_protocol(protocol_of(level));
-    enter.get().set_knows(knows.0);
-    enter.send().pipeline.get_member()
+pub(crate) fn member_interface(link: &Link, level: Level, max_level: Level) -> member::Client {
+    let mut member_interface = link.entrance().member_request();
+    member_interface.get().set_protocol(protocol_of(level));
+    member_interface.get().set_knows(max_level.0);
+    member_interface.send().pipeline.get_member()
 }
 
 /// Returns the protocol number for messages of a level. Releases that do not support the level refuse it.
@@ -255,18 +255,22 @@ impl RaftNetwork<TypeConfig> for Peer {
         let answer: Answered<AppendEntriesResponse<u64>> = answer.await;
         let answer = answer?;
         let up_to = |last: Option<LogId>| Progress::new(&rpc.vote, last.map_or(0, |id| id.index));
-        let promises = &self.network.promises;
+        let acknowledgements = &self.network.acknowledgements;
         match &answer {
-            AppendEntriesResponse::Success => promises.hear(self.id, up_to(last_of(&rpc))),
-            AppendEntriesResponse::PartialSuccess(last) => promises.hear(self.id, up_to(*last)),
+            AppendEntriesResponse::Success => {
+                acknowledgements.record(self.id, up_to(last_of(&rpc)))
+            }
+            AppendEntriesResponse::PartialSuccess(last) => {
+                acknowledgements.record(self.id, up_to(*last))
+            }
             // openraft panics if a follower loses entries that it has acknowledged. A member that detects its own
             // revert does not answer with a conflict.
             AppendEntriesResponse::Conflict => {
-                let known = promises.of(self.id);
+                let known = acknowledgements.of(self.id);
                 if known.index > 0 && up_to(rpc.prev_log_id) <= known {
-                    let why =
+                    let reason =
                         io::Error::other("the member has lost entries that it had acknowledged");
-                    return Err(RPCError::Unreachable(Unreachable::new(&why)));
+                    return Err(RPCError::Unreachable(Unreachable::new(&reason)));
                 }
             }
             AppendEntriesResponse::HigherVote(_) => return Ok(answer),
@@ -304,8 +308,8 @@ impl RaftNetwork<TypeConfig> for Peer {
         let answer: Answered<VoteResponse<u64>> = answer.await;
         let answer = answer?;
         if answer.vote_granted {
-            let promises = &self.network.promises;
-            promises.hear(self.id, Progress::new(&rpc.vote, 0));
+            let acknowledgements = &self.network.acknowledgements;
+            acknowledgements.record(self.id, Progress::new(&rpc.vote, 0));
             self.record_acknowledgement(sent_at);
         }
         Ok(answer)
@@ -320,15 +324,15 @@ fn last_of(rpc: &Append) -> Option<LogId> {
     rpc.entries.last().map(|e| e.log_id).or(rpc.prev_log_id)
 }
 
-/// Decodes the request for [`take_append`].
+/// Decodes the request for [`handle_append`].
 pub(crate) fn read_append(level: Level, message: &[u8]) -> Result<Append, postcard::Error> {
     decode(level, message)
 }
 
 /// Handles a received append request, and encodes the response at the request's level.
-pub(crate) async fn take_append(
+pub(crate) async fn handle_append(
     raft: &Raft,
-    promises: &Promises,
+    acknowledgements: &Acknowledgements,
     level: Level,
     rpc: Append,
 ) -> Result<Vec<u8>, postcard::Error> {
@@ -336,27 +340,27 @@ pub(crate) async fn take_append(
     let answer = raft.append_entries(rpc).await;
     if matches!(answer, Ok(AppendEntriesResponse::Success)) {
         // A leader sends only entries that are on its disk.
-        promises.hear(vote.leader_id.node_id, Progress::new(&vote, last));
+        acknowledgements.record(vote.leader_id.node_id, Progress::new(&vote, last));
     }
     encode(level, &answer)
 }
 
-/// Decodes the request for [`take_vote`].
+/// Decodes the request for [`handle_vote`].
 pub(crate) fn read_vote(level: Level, message: &[u8]) -> Result<Ballot, postcard::Error> {
     decode(level, message)
 }
 
-/// Refuses a vote as Raft does. `lacked` is a committed entry that the candidate lacks, if that is the reason.
+/// Refuses a vote as Raft does. `missing` is a committed entry that the candidate lacks, if that is the reason.
 pub(crate) fn deny_vote(
     level: Level,
     vote: Vote<u64>,
-    lacked: Option<Progress>,
+    missing: Option<Progress>,
 ) -> Result<Vec<u8>, postcard::Error> {
-    let denied = VoteResponse::new(vote, lacked.map(LogId::from), false);
+    let denied = VoteResponse::new(vote, missing.map(LogId::from), false);
     encode(level, &Ok::<_, RaftError<u64>>(denied))
 }
 
-pub(crate) async fn take_vote(
+pub(crate) async fn handle_vote(
     raft: &Raft,
     level: Level,
     rpc: Ballot,
@@ -364,7 +368,7 @@ pub(crate) async fn take_vote(
     encode(level, &raft.vote(rpc).await)
 }
 
-pub(crate) async fn take_snapshot(
+pub(crate) async fn handle_snapshot(
     raft: &Raft,
     level: Level,
     message: &[u8],

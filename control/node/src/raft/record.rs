@@ -161,9 +161,9 @@ mod test {
         let (_, record) = seal_entry(Level::FIRST, 7, 2, 3, &"hello".to_owned());
         assert_eq!(open_entry::<String>(&record).unwrap().entry, "hello");
         for bit in 0..record.len() * 8 {
-            let mut harmed = record.clone();
-            harmed[bit / 8] ^= 1 << (bit % 8);
-            assert!(open_entry::<String>(&harmed).is_err(), "bit {bit}");
+            let mut corrupt = record.clone();
+            corrupt[bit / 8] ^= 1 << (bit % 8);
+            assert!(open_entry::<String>(&corrupt).is_err(), "bit {bit}");
         }
     }
 

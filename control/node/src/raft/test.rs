@@ -97,7 +97,7 @@ fn flushed_data_is_present_after_a_reopen() {
             log.read_vote().await.unwrap(),
             Some(Vote::new_committed(3, 2))
         );
-        let mut of_the_leader = log.clone().of(2);
+        let mut of_the_leader = log.clone().for_member(2);
         assert_eq!(
             of_the_leader.read_vote().await.unwrap(),
             Some(Vote::new(3, 2)),
@@ -250,7 +250,7 @@ fn a_log_is_purged_when_the_snapshot_that_was_received_is_durable() {
     let dir = TempDir::new().unwrap();
     run(async {
         let (log, mut machine) = open(dir.path());
-        let mut log = log.behind(&machine);
+        let mut log = log.purge_after_snapshot(&machine);
         log.blocking_append((1..=3).map(note)).await.unwrap();
         let mut purging = log.clone();
         let mut purge = std::pin::pin!(purging.purge(log_id(6)));
@@ -277,7 +277,7 @@ fn a_purge_fails_when_its_snapshot_cannot_be_written() {
     let dir = TempDir::new().unwrap();
     run(async {
         let (log, mut machine) = open(dir.path());
-        let mut log = log.behind(&machine);
+        let mut log = log.purge_after_snapshot(&machine);
         machine.close();
         let Snapshot { meta, snapshot } = received().await;
         assert!(machine.install_snapshot(&meta, snapshot).await.is_err());

@@ -3,17 +3,17 @@
 //! The member with the lowest id does this, once, and only when *every* configured member answers and none of them is
 //! running in a cluster. A member that later loses its directory finds the others running, so it waits without voting
 //! or bootstrapping. So does a member that finds metadata backups of the cluster in a bucket
-//! ([`super::NodeConfig::asks_before_it_begins`]).
+//! ([`super::NodeConfig::bootstrap_needs_permission`]).
 //!
 //! Each step can be repeated after a crash: the marker is written first, members that have neither voted nor logged can
 //! be adopted again, and openraft initialises only an empty log.
 
 use super::node::{Node, NodeConfig};
-use crate::raft::network::enter;
-use crate::raft::progress::Progress;
+use crate::raft::acknowledgements::Progress;
+use crate::raft::network::member_interface;
 use control_api::link::Link;
-use control_api::{MemberAddress, MemberFacts, Stage};
-use control_leader::members::Place;
+use control_api::{MemberAddress, MemberInfo, Stage};
+use control_leader::members::MemberIdentity;
 use openraft::BasicNode;
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -25,19 +25,19 @@ use uuid::Uuid;
 /// The interval between attempts to bootstrap. No polling happens once the cluster is running.
 const RETRY: Duration = Duration::from_millis(500);
 /// The timeout for one request to another member.
-const EXCHANGE: Duration = Duration::from_secs(3);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Runs until the member is running in a cluster.
 pub(super) async fn run(node: Rc<Node>) {
     let lowest = node.config.members.iter().map(|m| m.id).min();
     loop {
-        let facts = node.facts();
-        if facts.stage == Stage::Running {
-            say(&node, String::new());
+        let info = node.info();
+        if info.stage == Stage::Running {
+            set_note(&node, String::new());
             return;
         }
         if lowest != Some(node.config.id) {
-            say(
+            set_note(
                 &node,
                 format!(
                     "waits for member {} to create the cluster",
@@ -49,16 +49,16 @@ pub(super) async fn run(node: Rc<Node>) {
             drop(applied.changed().await);
             continue;
         }
-        match begin(&node, &facts).await {
+        match create_cluster(&node, &info).await {
             Ok(()) => {}
-            Err(why) => say(&node, why),
+            Err(reason) => set_note(&node, reason),
         }
         tokio::time::sleep(RETRY).await;
     }
 }
 
 /// Sets the note that says what the member is waiting for. It appears in the status, and is logged once.
-fn say(node: &Node, what: String) {
+fn set_note(node: &Node, what: String) {
     if *node.note.borrow() == what {
         return;
     }
@@ -68,14 +68,14 @@ fn say(node: &Node, what: String) {
     *node.note.borrow_mut() = what;
 }
 
-async fn begin(node: &Node, own: &MemberFacts) -> Result<(), String> {
-    node.may_begin.borrow().clone()?;
+async fn create_cluster(node: &Node, own: &MemberInfo) -> Result<(), String> {
+    node.may_bootstrap.borrow().clone()?;
     let members = &node.config.members;
     let mut others = Vec::new();
     for peer in members.iter().filter(|m| m.id != node.config.id) {
         let link = connect(peer).await?;
-        let facts = ask_facts(&node.config, &link, peer).await?;
-        check_peer(peer, &facts)?;
+        let info = ask_info(&node.config, &link, peer).await?;
+        check_peer(peer, &info)?;
         others.push((peer, link));
     }
     let cluster = if own.cluster == Uuid::nil() {
@@ -83,7 +83,7 @@ async fn begin(node: &Node, own: &MemberFacts) -> Result<(), String> {
     } else {
         own.cluster
     };
-    let at = Place::first(cluster);
+    let at = MemberIdentity::first(cluster);
     node.adopt(at, members).await.map_err(|e| e.to_string())?;
     for (peer, link) in &others {
         ask_adopt(&node.config, link, peer, at, members).await?;
@@ -100,61 +100,65 @@ async fn begin(node: &Node, own: &MemberFacts) -> Result<(), String> {
     Ok(())
 }
 
-fn check_peer(peer: &MemberAddress, facts: &MemberFacts) -> Result<(), String> {
-    if facts.id != peer.id {
+fn check_peer(peer: &MemberAddress, info: &MemberInfo) -> Result<(), String> {
+    if info.id != peer.id {
         return Err(format!(
             "{} should be member {} and says that it is member {}; correct [[member]] in its \
              configuration or ours",
-            peer.address, peer.id, facts.id
+            peer.address, peer.id, info.id
         ));
     }
-    if facts.stage == Stage::Running {
+    if info.stage == Stage::Running {
         return Err(format!(
             "the data directory here is empty while member {} is running in cluster {}: a member that lost its data \
              must not vote; put its own directory back if it still exists, or wait until it is admitted again",
-            peer.id, facts.cluster
+            peer.id, info.cluster
         ));
     }
     Ok(())
 }
 
 pub(super) async fn connect(peer: &MemberAddress) -> Result<Link, String> {
-    Link::connect(&peer.address, EXCHANGE)
+    Link::connect(&peer.address, REQUEST_TIMEOUT)
         .await
         .map_err(|e| format!("waits for member {} at {}: {e}", peer.id, peer.address))
 }
 
 /// Requests the `Member` interface at the oldest supported level. These calls are the same at every level.
-pub(super) fn greet(config: &NodeConfig, link: &Link) -> member::Client {
+pub(super) fn member_client(config: &NodeConfig, link: &Link) -> member::Client {
     let levels = &config.levels;
-    enter(link, *levels.start(), *levels.end())
+    member_interface(link, *levels.start(), *levels.end())
 }
 
-pub(super) async fn ask_facts(
+pub(super) async fn ask_info(
     config: &NodeConfig,
     link: &Link,
     peer: &MemberAddress,
-) -> Result<MemberFacts, String> {
+) -> Result<MemberInfo, String> {
     let asked = async {
-        let response = greet(config, link).facts_request().send().promise.await?;
-        MemberFacts::get(response.get()?.get_facts())
+        let response = member_client(config, link)
+            .facts_request()
+            .send()
+            .promise
+            .await?;
+        MemberInfo::get(response.get()?.get_facts())
     };
-    within(peer, asked).await
+    with_timeout(peer, asked).await
 }
 
 pub(super) async fn ask_adopt(
     config: &NodeConfig,
     link: &Link,
     peer: &MemberAddress,
-    at: Place,
+    at: MemberIdentity,
     members: &Vec<MemberAddress>,
 ) -> Result<(), String> {
-    let mut request = greet(config, link).adopt_request();
+    let mut request = member_client(config, link).adopt_request();
     request.get().set_cluster(at.cluster.put()).done();
     request.get().set_lineage(at.lineage);
-    request.get().set_life(at.life);
+    request.get().set_life(at.incarnation);
     request.get().set_members(members.put()).done();
-    within(peer, async { request.send().promise.await.map(drop) }).await
+    with_timeout(peer, async { request.send().promise.await.map(drop) }).await
 }
 
 /// Asks the member with the Raft id `receiver` to stand for election.
@@ -162,51 +166,51 @@ pub(super) async fn ask_lead(
     config: &NodeConfig,
     link: &Link,
     peer: &MemberAddress,
-    at: Place,
+    at: MemberIdentity,
     receiver: u64,
 ) -> Result<(), String> {
-    let mut request = greet(config, link).lead_request();
+    let mut request = member_client(config, link).lead_request();
     request.get().set_cluster(at.cluster.put()).done();
     request.get().set_receiver(receiver);
     request.get().set_lineage(at.lineage);
-    within(peer, async { request.send().promise.await.map(drop) }).await
+    with_timeout(peer, async { request.send().promise.await.map(drop) }).await
 }
 
 /// What another member remembers about this one, and about the log.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Recalled {
+pub(super) struct RecordedProgress {
     /// The latest progress that this member has acknowledged to it.
-    pub(super) promised: Progress,
+    pub(super) acknowledged: Progress,
     pub(super) committed: Progress,
 }
 
 /// Asks another member what this one has acknowledged to it.
-pub(super) async fn ask_recall(
+pub(super) async fn ask_recorded_progress(
     config: &NodeConfig,
     peer: &MemberAddress,
-    (at, us): (Place, u64),
-) -> Result<Recalled, String> {
+    (at, us): (MemberIdentity, u64),
+) -> Result<RecordedProgress, String> {
     let link = connect(peer).await?;
-    let mut request = greet(config, &link).recall_request();
+    let mut request = member_client(config, &link).recall_request();
     request.get().set_cluster(at.cluster.put()).done();
     request.get().set_member(us);
     request.get().set_lineage(at.lineage);
     let asked = async {
         let response = request.send().promise.await?;
         let response = response.get()?;
-        Ok(Recalled {
-            promised: Progress::get(response.get_promised())?,
+        Ok(RecordedProgress {
+            acknowledged: Progress::get(response.get_promised())?,
             committed: Progress::get(response.get_committed())?,
         })
     };
-    within(peer, asked).await
+    with_timeout(peer, asked).await
 }
 
-async fn within<T>(
+async fn with_timeout<T>(
     peer: &MemberAddress,
     asked: impl Future<Output = Result<T, capnp::Error>>,
 ) -> Result<T, String> {
-    match tokio::time::timeout(EXCHANGE, asked).await {
+    match tokio::time::timeout(REQUEST_TIMEOUT, asked).await {
         Ok(Ok(answer)) => Ok(answer),
         Ok(Err(e)) => Err(format!(
             "member {} at {}: {}",

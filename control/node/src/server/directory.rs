@@ -3,9 +3,9 @@
 use super::marker::{self, Marker};
 use super::node::{NodeConfig, StartError, check_levels, check_marker};
 use super::recover;
+use crate::raft::acknowledgements::Progress;
 use crate::raft::log::LogStore;
 use crate::raft::machine::Machine;
-use crate::raft::progress::Progress;
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -16,7 +16,7 @@ pub(super) struct Directory {
     pub(super) log: LogStore,
     pub(super) machine: Machine,
     /// A reverted directory was moved aside, and the member has not been admitted again yet.
-    pub(super) was_set_back: bool,
+    pub(super) was_reverted: bool,
 }
 
 impl Directory {
@@ -28,19 +28,19 @@ impl Directory {
             source,
         };
         fs::create_dir_all(dir).map_err(data)?;
-        recover::put_in_place(dir).map_err(data)?;
+        recover::install_recovered(dir).map_err(data)?;
         let marker = Marker::read(dir).map_err(data)?;
-        let was_set_back = marker.is_none() && finish_aside(dir).map_err(data)?;
+        let was_reverted = marker.is_none() && finish_move_aside(dir).map_err(data)?;
         let log = LogStore::open(&dir.join("log"), config.log_map_bytes).map_err(data)?;
         let machine = Machine::open(&dir.join("state"), config.state_map_bytes).map_err(data)?;
-        let log = log.behind(&machine);
+        let log = log.purge_after_snapshot(&machine);
         check_marker(marker.as_ref(), config, &log, dir)?;
         check_levels(config, &log, &machine, dir)?;
         Ok(Self {
             marker,
             log,
             machine,
-            was_set_back,
+            was_reverted,
         })
     }
 
@@ -77,7 +77,7 @@ fn newest_aside(dir: &Path) -> io::Result<u32> {
 }
 
 /// Durably moves the marker aside, which makes the directory blank. The log and the state are moved at the next open.
-pub(super) fn put_aside(dir: &Path) -> io::Result<PathBuf> {
+pub(super) fn move_aside(dir: &Path) -> io::Result<PathBuf> {
     let old = aside(dir, newest_aside(dir)?.saturating_add(1));
     fs::create_dir(&old)?;
     fs::rename(dir.join(marker::FILE), old.join(marker::FILE))?;
@@ -88,7 +88,7 @@ pub(super) fn put_aside(dir: &Path) -> io::Result<PathBuf> {
 
 /// Moves the log and the state next to the newest marker that was moved aside, also after a crash in between. Returns
 /// whether there is such a marker.
-fn finish_aside(dir: &Path) -> io::Result<bool> {
+fn finish_move_aside(dir: &Path) -> io::Result<bool> {
     let old = aside(dir, newest_aside(dir)?);
     if !old.join(marker::FILE).exists() {
         return Ok(false);
@@ -117,16 +117,16 @@ mod test {
                 fs::write(dir.join(part).join("data"), what).unwrap();
             }
         };
-        assert!(!finish_aside(dir).unwrap());
+        assert!(!finish_move_aside(dir).unwrap());
         for (which, what) in [(1, "first"), (2, "second"), (3, "third")] {
             fill(what);
             fs::write(dir.join(marker::FILE), what).unwrap();
-            assert_eq!(put_aside(dir).unwrap(), aside(dir, which));
+            assert_eq!(move_aside(dir).unwrap(), aside(dir, which));
             // The member crashes after moving only the log.
             fs::rename(dir.join("log"), aside(dir, which).join("log")).unwrap();
-            assert!(finish_aside(dir).unwrap());
+            assert!(finish_move_aside(dir).unwrap());
             fill("of the next incarnation");
-            assert!(finish_aside(dir).unwrap());
+            assert!(finish_move_aside(dir).unwrap());
             for part in ["log", "state"] {
                 let kept = aside(dir, which).join(part).join("data");
                 assert_eq!(fs::read_to_string(kept).unwrap(), what);

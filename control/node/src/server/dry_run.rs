@@ -31,15 +31,15 @@ impl Node {
         match tokio::task::spawn_blocking(move || apply_all(state, commands, unix_ms())).await {
             Ok(Ok(accepted)) => Answer::DryRun(accepted),
             Ok(Err(refusal)) => Answer::Refused(refusal),
-            Err(why) => Answer::Unavailable(why.to_string()),
+            Err(reason) => Answer::Unavailable(reason.to_string()),
         }
     }
 
     /// Adds and checks what only the leader knows, as for a real command, but without changing the leader's memory.
     async fn add_leader_view(self: &Rc<Self>, command: &mut Command) -> Result<(), Refusal> {
-        self.with_view(|view| view.complete(command));
+        self.with_view(|view| view.add_observations(command));
         if matches!(command, Command::SetMember { address, .. } if address.is_empty()) {
-            self.may_set_member(command).await?;
+            self.check_set_member(command).await?;
         }
         Ok(())
     }

@@ -1,10 +1,10 @@
 //! Runs [`crate::election`]: samples the Raft task, probes the other members, and starts elections.
 
-use super::bootstrap::greet;
+use super::bootstrap::member_client;
 use super::node::{Node, NodeConfig};
 use crate::election::{Election, Membership, PeerState, Probe, Reached, Route, Sample, Timing};
 use crate::raft::Raft;
-use crate::raft::progress::Progress;
+use crate::raft::acknowledgements::Progress;
 use control_api::link::Link;
 use control_api::{Answer, MemberAddress};
 use control_leader::members::member_of;
@@ -223,10 +223,10 @@ impl Node {
     }
 
     async fn ask_state(&self, link: &Link, id: u64) -> Result<PeerState, capnp::Error> {
-        let mut request = greet(&self.config, link).probe_request();
+        let mut request = member_client(&self.config, link).probe_request();
         request.get().set_cluster(self.cluster().put()).done();
         request.get().set_receiver(id);
-        request.get().set_lineage(self.place().lineage);
+        request.get().set_lineage(self.identity().lineage);
         let response = request.send().promise.await?;
         PeerState::get(response.get()?.get_state())
     }

@@ -4,7 +4,7 @@
 //! admitted again. This keeps a member that lost its disk from electing a leader that lacks a committed entry.
 
 use control_api::MemberAddress;
-use control_leader::members::Place;
+use control_leader::members::MemberIdentity;
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -28,7 +28,7 @@ pub(super) struct Marker {
     pub(super) node_id: u64,
     /// The incarnation, which increases each time the member starts again with an empty directory.
     #[serde(default, rename = "life", skip_serializing_if = "is_first")]
-    pub(super) life: u16,
+    pub(super) incarnation: u16,
     /// `voter` or `learner`.
     pub(super) role: String,
     /// The members at the time when the marker was written.
@@ -43,24 +43,24 @@ pub(super) struct Peer {
 }
 
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "as serde calls it")]
-const fn is_first(life: &u16) -> bool {
-    *life == 0
+const fn is_first(incarnation: &u16) -> bool {
+    *incarnation == 0
 }
 
 impl Marker {
-    pub(super) const fn place(&self) -> Place {
-        Place {
+    pub(super) const fn identity(&self) -> MemberIdentity {
+        MemberIdentity {
             cluster: self.cluster,
             lineage: self.lineage,
-            life: self.life,
+            incarnation: self.incarnation,
         }
     }
 
-    pub(super) fn new(at: Place, node_id: u64, members: &[MemberAddress]) -> Self {
-        let Place {
+    pub(super) fn new(at: MemberIdentity, node_id: u64, members: &[MemberAddress]) -> Self {
+        let MemberIdentity {
             cluster,
             lineage,
-            life,
+            incarnation,
         } = at;
         let members = members
             .iter()
@@ -70,11 +70,11 @@ impl Marker {
             })
             .collect();
         Self {
-            format: FORMATS[usize::from(life > 0)],
+            format: FORMATS[usize::from(incarnation > 0)],
             cluster,
             lineage,
             node_id,
-            life,
+            incarnation,
             role: "voter".into(),
             members,
         }
@@ -88,10 +88,10 @@ impl Marker {
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(e) => return Err(e),
         };
-        let wrong = |why: String| {
+        let wrong = |reason: String| {
             io::Error::new(
                 io::ErrorKind::InvalidData,
-                format!("{}: {why}", path.display()),
+                format!("{}: {reason}", path.display()),
             )
         };
         let marker: Self = toml::from_str(&text).map_err(|e| wrong(e.to_string()))?;
@@ -128,18 +128,18 @@ mod test {
             id: 1,
             address: "a:1".into(),
         }];
-        for life in [0, 3] {
-            let at = Place {
-                life,
-                ..Place::first(Uuid::from_u128(5))
+        for incarnation in [0, 3] {
+            let at = MemberIdentity {
+                incarnation,
+                ..MemberIdentity::first(Uuid::from_u128(5))
             };
             let marker = Marker::new(at, 1, &members);
-            assert_eq!(marker.place(), at);
+            assert_eq!(marker.identity(), at);
             marker.write(dir.path()).unwrap();
             let text = fs::read_to_string(dir.path().join(FILE)).unwrap();
             assert_eq!(
                 text.contains("life"),
-                life > 0,
+                incarnation > 0,
                 "as the first release reads it"
             );
             assert_eq!(Marker::read(dir.path()).unwrap(), Some(marker));

@@ -1,12 +1,15 @@
 //! Performs the changes of metad's membership that [`control_leader::members`] decides, and detects when this member
 //! has been removed.
 
-use super::bootstrap::{ask_adopt, ask_facts, connect};
+use super::bootstrap::{ask_adopt, ask_info, connect};
 use super::node::Node;
 use crate::raft::Raft;
-use control_api::{Answer, Doubt, MemberAddress, MemberFacts, MemberStatus, MemberView, Stage};
+use control_api::{
+    Answer, DirectoryState, MemberAddress, MemberInfo, MemberStatus, MemberView, Stage,
+};
 use control_leader::members::{
-    Evaluated, MemberState, Place, Seen, Step, life_of, may_come, may_leave,
+    Evaluated, MemberIdentity, MemberState, MembershipView, Step, check_add, check_remove,
+    incarnation_of,
 };
 use control_state::{Command, Refusal, Subject};
 use openraft::{BasicNode, ChangeMembers};
@@ -17,21 +20,21 @@ use std::rc::Rc;
 use std::time::Duration;
 
 /// The level from which the leader changes the membership. Earlier releases do not name the receiver of a message.
-const SINCE: Level = Level(12);
+const MEMBERSHIP_CHANGES_LEVEL: Level = Level(12);
 /// The number of polls within the delay before an emptied member is admitted.
-const LOOKS: u32 = 6;
+const POLLS_PER_REJOIN: u32 = 6;
 /// The poll interval while a membership change is in progress.
-const SOON: Duration = Duration::from_millis(200);
+const BUSY_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The poll interval while this member has no leader.
-const LEADERLESS: Duration = Duration::from_secs(1);
+const LEADERLESS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The timeout for committing one change. After it, the next poll continues the change.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Why and where the cluster continues without this member.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct LeftOut {
+pub(super) struct Removal {
     /// The message for the operator, with the remedy.
-    why: String,
+    reason: String,
     /// The cluster's current leader, if it is known.
     pub(super) leader: Option<MemberAddress>,
     pub(super) current_members: Vec<MemberAddress>,
@@ -40,22 +43,22 @@ pub(super) struct LeftOut {
 /// Runs for the lifetime of the member.
 pub(super) async fn run(node: Rc<Node>) {
     let raft = node.raft_when_started().await;
-    let seldom = Duration::from_millis(node.config.rejoin_after_ms) / LOOKS;
+    let idle_interval = Duration::from_millis(node.config.rejoin_after_ms) / POLLS_PER_REJOIN;
     loop {
-        let leads = node.is_leader() && node.level() >= SINCE;
-        let is_busy = leads && keep(&node, &raft).await;
-        let found = node.look_around(&raft).await;
-        let is_news = *node.left_out.borrow() != found;
-        if is_news {
-            node.warn_once(found.as_ref().map_or("", |found| &found.why));
-            *node.left_out.borrow_mut() = found;
+        let leads = node.is_leader() && node.level() >= MEMBERSHIP_CHANGES_LEVEL;
+        let is_busy = leads && poll_members(&node, &raft).await;
+        let found = node.check_if_removed(&raft).await;
+        let has_changed = *node.removal.borrow() != found;
+        if has_changed {
+            node.warn_once(found.as_ref().map_or("", |found| &found.reason));
+            *node.removal.borrow_mut() = found;
         }
         let is_led = node.is_led(&raft);
         let pause = match (is_busy, is_led) {
-            (true, _) => seldom.min(SOON),
+            (true, _) => idle_interval.min(BUSY_POLL_INTERVAL),
             // Poll often, because this member's clients are waiting to be redirected.
-            (false, false) => seldom.min(LEADERLESS),
-            (false, true) => seldom,
+            (false, false) => idle_interval.min(LEADERLESS_POLL_INTERVAL),
+            (false, true) => idle_interval,
         };
         tokio::select! {
             () = tokio::time::sleep(pause) => {}
@@ -66,26 +69,26 @@ pub(super) async fn run(node: Rc<Node>) {
 }
 
 /// Polls the members, and takes one step if there is one. Returns whether the next poll should come soon.
-async fn keep(node: &Rc<Node>, raft: &Raft) -> bool {
+async fn poll_members(node: &Rc<Node>, raft: &Raft) -> bool {
     let Ok(_alone) = node.changing.try_lock() else {
         return true;
     };
-    let seen = node.see_members(raft).await;
+    let seen = node.membership_view(raft).await;
     if node.record_new_addresses(&seen).await {
         return true;
     }
-    let look = node.policy.borrow_mut().members().poll(node.now(), &seen);
-    let is_busy = look.is_busy();
-    let Some(step) = look.step else {
+    let poll = node.policy.borrow_mut().members().poll(node.now(), &seen);
+    let is_busy = poll.is_busy();
+    let Some(step) = poll.step else {
         return is_busy;
     };
     let what = format!("{step:?}");
-    match take(node, raft, &seen, step).await {
+    match perform_step(node, raft, &seen, step).await {
         Ok(()) => tracing::info!(what, "performed a step of a membership change"),
-        Err(why) => {
+        Err(reason) => {
             tracing::warn!(
                 what,
-                why = why,
+                why = reason,
                 "a step of a membership change failed; retrying"
             );
             return false;
@@ -94,15 +97,20 @@ async fn keep(node: &Rc<Node>, raft: &Raft) -> bool {
     true
 }
 
-async fn take(node: &Rc<Node>, raft: &Raft, seen: &Seen, step: Step) -> Result<(), String> {
+async fn perform_step(
+    node: &Rc<Node>,
+    raft: &Raft,
+    seen: &MembershipView,
+    step: Step,
+) -> Result<(), String> {
     match step {
-        Step::Adopt(member, life) => {
+        Step::Adopt(member, incarnation) => {
             let link = connect(&member).await?;
-            let at = Place {
-                life,
-                ..node.place()
+            let at = MemberIdentity {
+                incarnation,
+                ..node.identity()
             };
-            let all = seen.wanted().into_iter();
+            let all = seen.desired_members().into_iter();
             let all: Vec<MemberAddress> = all
                 .map(|(id, address)| MemberAddress { id, address })
                 .collect();
@@ -110,16 +118,16 @@ async fn take(node: &Rc<Node>, raft: &Raft, seen: &Seen, step: Step) -> Result<(
         }
         Step::AddLearner(id, address) => {
             let learner = raft.add_learner(id, BasicNode::new(address), false);
-            in_time(learner).await
+            with_timeout(learner).await
         }
         // This is safe because each message names its receiver, so another process at that address refuses it.
-        Step::Redirect(id, address) => {
+        Step::SetAddress(id, address) => {
             let nodes = BTreeMap::from([(id, BasicNode::new(address))]);
-            in_time(raft.change_membership(ChangeMembers::SetNodes(nodes), true)).await
+            with_timeout(raft.change_membership(ChangeMembers::SetNodes(nodes), true)).await
         }
-        Step::Vote(voters, news) => {
-            in_time(raft.change_membership(voters, false)).await?;
-            if let Some(text) = news {
+        Step::SetVoters(voters, event_text) => {
+            with_timeout(raft.change_membership(voters, false)).await?;
+            if let Some(text) = event_text {
                 tracing::info!("{text}");
                 let subject = Subject::Cluster;
                 // The note is only for the operator, and was logged above, so a failure is ignored.
@@ -127,27 +135,33 @@ async fn take(node: &Rc<Node>, raft: &Raft, seen: &Seen, step: Step) -> Result<(
             }
             Ok(())
         }
-        Step::Forget(ids) => {
-            in_time(raft.change_membership(ChangeMembers::RemoveNodes(ids), false)).await
+        Step::RemoveLearners(ids) => {
+            with_timeout(raft.change_membership(ChangeMembers::RemoveNodes(ids), false)).await
         }
-        Step::HandOver => {
-            let next = node.hand_over_to(raft, seen, None).await;
+        Step::TransferLeadership => {
+            let next = node.transfer_leadership_to(raft, seen, None).await;
             next.map(drop).map_err(|refusal| refusal.to_string())
         }
     }
 }
 
 /// Waits for a membership change, with a timeout. The change may still be committed later, which the next poll detects.
-async fn in_time<T, E: Display>(change: impl Future<Output = Result<T, E>>) -> Result<(), String> {
-    let changed = tokio::time::timeout(PATIENCE, change).await;
+async fn with_timeout<T, E: Display>(
+    change: impl Future<Output = Result<T, E>>,
+) -> Result<(), String> {
+    let changed = tokio::time::timeout(TIMEOUT, change).await;
     let changed = changed.map_err(|_| "the membership change was not committed in time")?;
     changed.map(drop).map_err(|e| e.to_string())
 }
 
 /// Returns a message for the operator if the status of another member, which has a leader, shows that this member was
 /// removed or has moved.
-pub(super) fn left_out(us: &MemberAddress, at: Place, other: &MemberStatus) -> Option<String> {
-    let theirs = (other.facts.cluster, other.facts.lineage);
+pub(super) fn removal_message(
+    us: &MemberAddress,
+    at: MemberIdentity,
+    other: &MemberStatus,
+) -> Option<String> {
+    let theirs = (other.info.cluster, other.info.lineage);
     if theirs != (at.cluster, at.lineage) || other.leader == 0 {
         return None;
     }
@@ -191,7 +205,7 @@ impl Node {
 
     /// Asks the other members whether this one was removed, if it has no leader. The leader sends nothing to a removed
     /// member.
-    async fn look_around(&self, raft: &Raft) -> Option<LeftOut> {
+    async fn check_if_removed(&self, raft: &Raft) -> Option<Removal> {
         let mut listed = self.config.members.iter();
         let us = listed.find(|m| m.id == self.config.id)?;
         if self.is_led(raft) {
@@ -203,10 +217,10 @@ impl Node {
         let answers = futures::future::join_all(asked).await;
         let answers: Vec<MemberStatus> = answers.into_iter().flatten().collect();
         let found = answers.iter().find_map(|other| {
-            let why = left_out(us, self.place(), other)?;
+            let reason = removal_message(us, self.identity(), other)?;
             let mut current_members = other.members.iter();
-            Some(LeftOut {
-                why,
+            Some(Removal {
+                reason,
                 leader: current_members.find(|m| m.id == other.leader).cloned(),
                 current_members: other.members.clone(),
             })
@@ -215,20 +229,20 @@ impl Node {
         if found.is_some() || !answers.is_empty() {
             return found;
         }
-        let before = self.left_out.borrow().clone();
-        let before = before.map(|before| LeftOut {
+        let before = self.removal.borrow().clone();
+        let before = before.map(|before| Removal {
             leader: None,
             ..before
         });
-        before.or_else(|| self.was_to_leave(us.id, others))
+        before.or_else(|| self.requested_removal(us.id, others))
     }
 
     /// Reports this member as removed if its own state shows that its removal was requested.
-    fn was_to_leave(&self, us: u64, others: Vec<MemberAddress>) -> Option<LeftOut> {
+    fn requested_removal(&self, us: u64, others: Vec<MemberAddress>) -> Option<Removal> {
         let state = self.machine.state();
-        let wish = state.cluster.as_ref()?.members.get(&us)?;
-        wish.address.is_empty().then(|| LeftOut {
-            why: format!(
+        let request = state.cluster.as_ref()?.members.get(&us)?;
+        request.address.is_empty().then(|| Removal {
+            reason: format!(
                 "member {us} was removed, and no other member answers: stop it (`systemctl disable --now metad`)"
             ),
             leader: None,
@@ -237,12 +251,12 @@ impl Node {
     }
 
     /// Collects the Raft membership and the status of every member, as input for a poll.
-    pub(super) async fn see_members(&self, raft: &Raft) -> Seen {
+    pub(super) async fn membership_view(&self, raft: &Raft) -> MembershipView {
         let metrics = raft.metrics().borrow().clone();
         let membership = metrics.membership_config.membership();
         let index = |(id, log): (&u64, &Option<openraft::LogId<u64>>)| Some((*id, (*log)?.index));
         let matched = metrics.replication.iter().flatten().filter_map(index);
-        let wishes = self
+        let requests = self
             .machine
             .state()
             .cluster
@@ -251,32 +265,32 @@ impl Node {
         let nodes = membership
             .nodes()
             .map(|(id, node)| (*id, node.addr.clone()));
-        let mut seen = Seen {
+        let mut seen = MembershipView {
             us: self.raft_id(),
-            place: self.place(),
+            identity: self.identity(),
             voters: membership.get_joint_config().clone(),
             nodes: nodes.collect(),
             last_index: metrics.last_log_index.unwrap_or_default(),
             matched: matched.collect(),
-            wishes: wishes.unwrap_or_default(),
-            listed: self.config.members.clone(),
+            requests: requests.unwrap_or_default(),
+            configured: self.config.members.clone(),
             answers: BTreeMap::new(),
         };
         let ours = seen.nodes.get(&seen.us).cloned();
         let asked: BTreeSet<String> = seen.addresses();
         let asked = asked.into_iter().filter(|at| Some(at) != ours.as_ref());
-        let asked = asked.map(async |at| Some((at.clone(), self.facts_at(at).await?)));
+        let asked = asked.map(async |at| Some((at.clone(), self.info_at(at).await?)));
         let answers = futures::future::join_all(asked).await;
         seen.answers = answers.into_iter().flatten().collect();
-        seen.answers.extend(ours.map(|at| (at, self.facts())));
+        seen.answers.extend(ours.map(|at| (at, self.info())));
         seen
     }
 
     /// Returns the status of the process at an address, or `None` if it does not answer.
-    pub(super) async fn facts_at(&self, address: String) -> Option<MemberFacts> {
+    pub(super) async fn info_at(&self, address: String) -> Option<MemberInfo> {
         let peer = MemberAddress { id: 0, address };
         let link = connect(&peer).await.ok()?;
-        ask_facts(&self.config, &link, &peer).await.ok()
+        ask_info(&self.config, &link, &peer).await.ok()
     }
 
     /// Serves `ubsctl meta members`.
@@ -287,28 +301,29 @@ impl Node {
         let Some(raft) = self.raft() else {
             return self.not_leader();
         };
-        let seen = self.see_members(&raft).await;
-        let look = self.policy.borrow_mut().members().poll(self.now(), &seen);
+        let seen = self.membership_view(&raft).await;
+        let poll = self.policy.borrow_mut().members().poll(self.now(), &seen);
         let view = |member| self.view(&seen, member);
-        Answer::Members(look.members.into_iter().map(view).collect())
+        Answer::Members(poll.members.into_iter().map(view).collect())
     }
 
-    fn view(&self, seen: &Seen, member: Evaluated) -> MemberView {
+    fn view(&self, seen: &MembershipView, member: Evaluated) -> MemberView {
         let Evaluated { at, id, state } = member;
         let role = match id {
             Some(id) if id == seen.us => "leader",
-            Some(id) if seen.votes(id) => "follower",
+            Some(id) if seen.is_voter(id) => "follower",
             Some(_) => "learner",
             None => "waiting",
         };
-        let note = if matches!(state, MemberState::Empty(_)) && self.level() < SINCE {
-            "is empty, and will be admitted when the upgrade is finished".into()
-        } else {
-            state.to_string()
-        };
-        let facts = seen.answers.get(&at.address);
-        let note = match facts.map(|facts| (facts.stage, facts.doubt)) {
-            Some((Stage::Blank, Doubt::SetBack)) => {
+        let note =
+            if matches!(state, MemberState::Empty(_)) && self.level() < MEMBERSHIP_CHANGES_LEVEL {
+                "is empty, and will be admitted when the upgrade is finished".into()
+            } else {
+                state.to_string()
+            };
+        let info = seen.answers.get(&at.address);
+        let note = match info.map(|info| (info.stage, info.directory_state)) {
+            Some((Stage::Blank, DirectoryState::Reverted)) => {
                 format!("was reverted to an older copy of its directory, {note}")
             }
             _ => note,
@@ -316,18 +331,18 @@ impl Node {
         MemberView {
             id: at.id,
             address: at.address,
-            life: id.map_or(0, life_of),
+            incarnation: id.map_or(0, incarnation_of),
             role: role.into(),
             note,
         }
     }
 
     /// Refuses an impossible `SetMember` command, and fills in which incarnations of the member have ended.
-    pub(super) async fn may_set_member(&self, command: &mut Command) -> Result<(), Refusal> {
+    pub(super) async fn check_set_member(&self, command: &mut Command) -> Result<(), Refusal> {
         let Command::SetMember {
             member,
             address,
-            over,
+            last_incarnation: over,
         } = command
         else {
             return Ok(());
@@ -335,13 +350,13 @@ impl Node {
         let Some(raft) = self.raft() else {
             return Ok(()); // not the leader, which the next step reports
         };
-        let seen = self.see_members(&raft).await;
-        *over = seen.over_with(*member, address);
+        let seen = self.membership_view(&raft).await;
+        *over = seen.last_incarnation_for(*member, address);
         if address.is_empty() {
-            return may_leave(&seen, *member);
+            return check_remove(&seen, *member);
         }
-        let there = self.facts_at(address.clone()).await;
-        may_come(&seen, *member, address, there.as_ref())?;
+        let there = self.info_at(address.clone()).await;
+        check_add(&seen, *member, address, there.as_ref())?;
         self.policy
             .borrow_mut()
             .members()
@@ -357,34 +372,34 @@ mod test {
 
     #[test]
     fn a_removed_member_learns_of_it_from_members_that_have_a_leader() {
-        let at = Place::first(Uuid::from_u128(1));
+        let at = MemberIdentity::first(Uuid::from_u128(1));
         let member = |id, address: &str| MemberAddress {
             id,
             address: address.into(),
         };
         let us = member(3, "c:1");
-        let told = |leader, members: &[MemberAddress]| {
-            let facts = MemberFacts {
+        let message = |leader, members: &[MemberAddress]| {
+            let info = MemberInfo {
                 cluster: at.cluster,
                 lineage: at.lineage,
-                ..MemberFacts::default()
+                ..MemberInfo::default()
             };
             let other = MemberStatus {
-                facts,
+                info,
                 leader,
                 members: members.to_vec(),
                 ..MemberStatus::default()
             };
-            left_out(&us, at, &other).unwrap_or_default()
+            removal_message(&us, at, &other).unwrap_or_default()
         };
         let others = [member(1, "a:1"), member(2, "b:1")];
-        assert!(told(1, &others).contains("was removed"));
+        assert!(message(1, &others).contains("was removed"));
         assert_eq!(
-            told(0, &others),
+            message(0, &others),
             "",
             "a member without a leader may be out of date"
         );
-        assert_eq!(told(1, std::slice::from_ref(&us)), "");
-        assert!(told(1, &[member(3, "d:1")]).contains("is registered at d:1, and not at c:1"));
+        assert_eq!(message(1, std::slice::from_ref(&us)), "");
+        assert!(message(1, &[member(3, "d:1")]).contains("is registered at d:1, and not at c:1"));
     }
 }

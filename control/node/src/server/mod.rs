@@ -1,34 +1,34 @@
 //! A member of metad: consensus, RPC, and the driver of the leader's policy.
 
-mod answer;
 mod bootstrap;
+mod desired_state;
 mod directory;
 mod dry_run;
-mod duties;
 mod election;
-mod forgotten;
-mod handover;
-mod image;
-mod lists;
+mod leader_driver;
+mod leadership_transfer;
 mod marker;
 mod members;
+mod metadata_backup;
 mod monitoring;
 mod node;
-mod planted;
-mod proof;
+mod prepared_state;
 mod proposals;
+mod read_index;
 mod recover;
 mod renumber;
+mod requests;
 mod restore;
+mod revert_detection;
 mod rpc;
 mod upgrade;
 
 pub use election::Quorum;
-pub use image::Sealed;
+pub use metadata_backup::EncodedBackup;
 pub use node::{Node, NodeConfig, StartError};
-pub use planted::plant;
+pub use prepared_state::prepare_directory;
 pub use recover::{RecoverError, recover};
-pub use restore::{Image, ImageFacts, Restore, RestoreError};
+pub use restore::{BackupSummary, MetadataBackup, Restore, RestoreError};
 pub use rpc::listen;
 
 /// The maximum number of connections that a member serves. Further ones are closed at once. Every server and host has

@@ -1,22 +1,22 @@
 //! One metad member: its configuration, startup and shutdown, its storage, its Raft instance and its status.
 
-use super::directory::{Directory, progress, put_aside};
+use super::desired_state::SentStates;
+use super::directory::{Directory, move_aside, progress};
 use super::election::{self, Elections};
-use super::forgotten::{lost_progress, set_back};
-use super::lists::Lists;
 use super::marker::Marker;
-use super::members::LeftOut;
-use super::proof::Proofs;
+use super::members::Removal;
 use super::proposals::Proposals;
-use super::{PROPOSALS_MAX, TOOLS_MAX, bootstrap, duties, members, rpc, upgrade};
+use super::read_index::ReadIndex;
+use super::revert_detection::{lost_progress, reverted_message};
+use super::{PROPOSALS_MAX, TOOLS_MAX, bootstrap, leader_driver, members, rpc, upgrade};
 use crate::raft::Raft;
+use crate::raft::acknowledgements::{Acknowledgements, Progress};
 use crate::raft::clock::Clock;
 use crate::raft::log::LogStore;
 use crate::raft::machine::Machine;
 use crate::raft::network::Network;
-use crate::raft::progress::{Progress, Promises};
-use control_api::{BackupView, Doubt, MemberAddress, MemberFacts, MemberStatus, Stage};
-use control_leader::members::{Place, id_of, member_of};
+use control_api::{BackupView, DirectoryState, MemberAddress, MemberInfo, MemberStatus, Stage};
+use control_leader::members::{MemberIdentity, id_of, member_of};
 use control_leader::{HistoryCheck, Leader, backup_view};
 use control_state::ClientId;
 use openraft::{ServerState, SnapshotPolicy};
@@ -68,9 +68,9 @@ pub struct NodeConfig {
     pub offline_after_ms: u64,
     /// A member whose directory has been empty for this long is admitted again.
     pub rejoin_after_ms: u64,
-    /// Do not bootstrap a cluster until [`Node::allow_beginning`] permits it. The caller first checks whether the
+    /// Do not bootstrap a cluster until [`Node::allow_bootstrap`] permits it. The caller first checks whether the
     /// cluster existed before and all its members were lost.
-    pub asks_before_it_begins: bool,
+    pub bootstrap_needs_permission: bool,
     /// The levels that the member supports. Only tests set it to something other than this release's levels.
     pub levels: RangeInclusive<Level>,
 }
@@ -93,7 +93,7 @@ impl NodeConfig {
             suspect_after_ms: leader.suspect_after_ms,
             offline_after_ms: leader.offline_after_ms,
             rejoin_after_ms: leader.rejoin_after_ms,
-            asks_before_it_begins: false,
+            bootstrap_needs_permission: false,
             levels: Level::FIRST..=Level::NEWEST,
         }
     }
@@ -158,23 +158,23 @@ pub struct Node {
     /// Permits for connections from programs other than daemons.
     pub(super) tools: Arc<Semaphore>,
     /// The desired states that the leader has sent to the daemons.
-    pub(super) lists: RefCell<Lists>,
+    pub(super) sent_states: RefCell<SentStates>,
     /// Increases whenever the leader's memory changes.
     pub(super) reported: watch::Sender<u64>,
     /// Wakes the task that runs the leader's duties.
     pub(super) deadline_moved: Notify,
     pub(super) proposals: Semaphore,
     pub(super) waiting: Proposals,
-    pub(super) proofs: Proofs,
+    pub(super) read_index: ReadIndex,
     /// The client ID of the leader's own commands.
     pub(super) own_client: ClientId,
     pub(super) own_sequence: Cell<u64>,
     /// A message for the operator: what the member is waiting for, or what is wrong.
     pub(super) note: RefCell<String>,
     /// Set if this member was removed from the cluster.
-    pub(super) left_out: RefCell<Option<LeftOut>>,
+    pub(super) removal: RefCell<Option<Removal>>,
     /// Whether the member may bootstrap a cluster, or the reason why not.
-    pub(super) may_begin: RefCell<Result<(), String>>,
+    pub(super) may_bootstrap: RefCell<Result<(), String>>,
     /// Notified when the operator has requested a membership change.
     pub(super) member_wanted: Notify,
     /// Serializes membership changes and leadership transfers.
@@ -183,14 +183,14 @@ pub struct Node {
     pub(super) writing: RwLock<()>,
     pub(super) elections: Elections,
     #[cfg(test)]
-    pub(super) cuts: crate::raft::cuts::Cuts,
+    pub(super) cuts: crate::raft::link_cuts::Cuts,
     /// What the other members have acknowledged to this one.
-    pub(super) promises: Promises,
-    pub(super) doubt: Cell<Doubt>,
+    pub(super) acknowledgements: Acknowledgements,
+    pub(super) directory_state: Cell<DirectoryState>,
     /// Set when the directory turns out to be reverted, which stops the member.
-    pub(super) has_forgotten: watch::Sender<bool>,
+    pub(super) is_reverted: watch::Sender<bool>,
     pub(super) log: LogStore,
-    place: Rc<Cell<Place>>,
+    identity: Rc<Cell<MemberIdentity>>,
     raft: RefCell<Option<RaftHandle>>,
     raft_started: watch::Sender<bool>,
     pub(super) clock: Clock,
@@ -212,26 +212,26 @@ impl Node {
             marker,
             log,
             machine,
-            was_set_back,
-        } = open_remembered(&config).await?;
-        let place = marker.map_or(Place::first(Uuid::nil()), |m| m.place());
+            was_reverted,
+        } = open_checked_directory(&config).await?;
+        let identity = marker.map_or(MemberIdentity::first(Uuid::nil()), |m| m.identity());
         let clock = Clock::start();
         let node = Rc::new(Self {
             machine,
             policy: RefCell::new(Leader::new(config.leader(), clock.now())),
             history_check: RefCell::new(HistoryCheck::new(config.offline_after_ms)),
             tools: Arc::new(Semaphore::new(TOOLS_MAX)),
-            lists: RefCell::default(),
+            sent_states: RefCell::default(),
             reported: watch::Sender::new(0),
             deadline_moved: Notify::new(),
             proposals: Semaphore::new(PROPOSALS_MAX),
             waiting: Proposals::default(),
-            proofs: Proofs::default(),
+            read_index: ReadIndex::default(),
             own_client: ClientId(Uuid::new_v4()),
             own_sequence: Cell::new(0),
             note: RefCell::default(),
-            left_out: RefCell::default(),
-            may_begin: RefCell::new(if config.asks_before_it_begins {
+            removal: RefCell::default(),
+            may_bootstrap: RefCell::new(if config.bootstrap_needs_permission {
                 Err("is checking whether the cluster has existed before".into())
             } else {
                 Ok(())
@@ -241,29 +241,29 @@ impl Node {
             writing: RwLock::new(()),
             elections: Elections::new(&config),
             #[cfg(test)]
-            cuts: crate::raft::cuts::Cuts::default(),
-            promises: Promises::default(),
-            doubt: Cell::new(if was_set_back {
-                Doubt::SetBack
+            cuts: crate::raft::link_cuts::Cuts::default(),
+            acknowledgements: Acknowledgements::default(),
+            directory_state: Cell::new(if was_reverted {
+                DirectoryState::Reverted
             } else {
-                Doubt::None
+                DirectoryState::Normal
             }),
-            has_forgotten: watch::Sender::new(false),
+            is_reverted: watch::Sender::new(false),
             log,
-            place: Rc::new(Cell::new(place)),
+            identity: Rc::new(Cell::new(identity)),
             raft: RefCell::new(None),
             raft_started: watch::Sender::new(false),
             clock,
             tasks: RefCell::new(JoinSet::new()),
             config,
         });
-        if place.cluster != Uuid::nil() {
+        if identity.cluster != Uuid::nil() {
             node.start_raft().await?;
         }
         node.spawn(rpc::serve(Rc::clone(&node), listener));
         node.spawn(bootstrap::run(Rc::clone(&node)));
         node.spawn(election::run(Rc::clone(&node)));
-        node.spawn(duties::run(Rc::clone(&node)));
+        node.spawn(leader_driver::run(Rc::clone(&node)));
         node.spawn(upgrade::run(Rc::clone(&node)));
         node.spawn(members::run(Rc::clone(&node)));
         Ok(node)
@@ -302,17 +302,17 @@ impl Node {
             .validate()
             .map_err(|e| StartError::Raft(e.to_string()))?;
         let network = Network {
-            place: Rc::clone(&self.place),
+            identity: Rc::clone(&self.identity),
             machine: self.machine.clone(),
             levels: c.levels.clone(),
             links: Rc::default(),
-            promises: self.promises.clone(),
+            acknowledgements: self.acknowledgements.clone(),
             election: Rc::clone(&self.elections.core),
             clock: self.clock,
             #[cfg(test)]
             cuts: self.cuts.clone(),
         };
-        let log = self.log.clone().of(self.raft_id());
+        let log = self.log.clone().for_member(self.raft_id());
         let machine = self.machine.clone();
         let raft = Raft::new(self.raft_id(), Arc::new(raft_config), network, log, machine)
             .await
@@ -356,11 +356,11 @@ impl Node {
 
     /// Returns this member's Raft id.
     pub(super) fn raft_id(&self) -> u64 {
-        id_of(self.config.id, self.place().life)
+        id_of(self.config.id, self.identity().incarnation)
     }
 
-    pub(super) fn place(&self) -> Place {
-        self.place.get()
+    pub(super) fn identity(&self) -> MemberIdentity {
+        self.identity.get()
     }
 
     /// Returns the last entry that this member knows to be committed.
@@ -370,21 +370,21 @@ impl Node {
 
     /// Returns the cluster that this member belongs to, or nil if there is none.
     pub(super) fn cluster(&self) -> Uuid {
-        self.place().cluster
+        self.identity().cluster
     }
 
     /// Durably assigns the data directory to a cluster, and starts Raft.
     pub(super) async fn adopt(
         &self,
-        at: Place,
+        at: MemberIdentity,
         members: &[MemberAddress],
     ) -> Result<(), StartError> {
-        let now = self.place();
-        let is_in = now.cluster == at.cluster || self.facts().stage == Stage::Running;
+        let now = self.identity();
+        let is_in = now.cluster == at.cluster || self.info().stage == Stage::Running;
         if is_in && now != at {
             return Err(StartError::Raft(format!(
                 "member {} already belongs to cluster {}, in lineage {}, incarnation {}",
-                self.config.id, now.cluster, now.lineage, now.life
+                self.config.id, now.cluster, now.lineage, now.incarnation
             )));
         }
         if now != at {
@@ -394,7 +394,7 @@ impl Node {
                 dir: dir.display().to_string(),
                 source,
             })?;
-            self.place.set(at);
+            self.identity.set(at);
         }
         if self.raft.borrow().is_none() {
             self.start_raft().await?;
@@ -402,12 +402,12 @@ impl Node {
         Ok(())
     }
 
-    pub fn facts(&self) -> MemberFacts {
-        let Place {
+    pub fn info(&self) -> MemberInfo {
+        let MemberIdentity {
             cluster,
             lineage,
-            life,
-        } = self.place();
+            incarnation,
+        } = self.identity();
         let stage = if cluster == Uuid::nil() {
             Stage::Blank
         } else if self.log.is_untouched() {
@@ -415,22 +415,22 @@ impl Node {
         } else {
             Stage::Running
         };
-        MemberFacts {
+        MemberInfo {
             id: self.config.id,
             stage,
             cluster,
-            life,
+            incarnation,
             lineage,
             start: self.own_client.0.as_u64_pair().0,
             last_index: progress(&self.log, &self.machine).index,
-            doubt: self.doubt.get(),
+            directory_state: self.directory_state.get(),
         }
     }
 
     /// Returns the member's local status, without contacting other members.
     pub fn status(&self) -> MemberStatus {
         let mut status = MemberStatus {
-            facts: self.facts(),
+            info: self.info(),
             role: "waiting".into(),
             members: self.config.members.clone(),
             version: env!("CARGO_PKG_VERSION").into(),
@@ -439,7 +439,7 @@ impl Node {
                 .unwrap_or_else(|| self.note.borrow().clone()),
             applied_index: self.machine.state().applied_index,
             log_fill_percent: self.log_fill_percent(),
-            knows: *self.config.levels.end(),
+            max_level: *self.config.levels.end(),
             ..MemberStatus::default()
         };
         let Some(raft) = self.raft() else {
@@ -520,14 +520,14 @@ impl Node {
     pub async fn failed(&self) -> String {
         let raft = self.raft_when_started().await;
         let mut metrics = raft.metrics();
-        let mut has_forgotten = self.has_forgotten.subscribe();
+        let mut is_reverted = self.is_reverted.subscribe();
         loop {
             if let Err(fatal) = &metrics.borrow_and_update().running_state {
                 return fatal.to_string();
             }
             let changed = tokio::select! {
                 changed = metrics.changed() => changed,
-                Ok(_) = has_forgotten.wait_for(|has| *has) => return self.note.borrow().clone(),
+                Ok(_) = is_reverted.wait_for(|has| *has) => return self.note.borrow().clone(),
             };
             if changed.is_err() {
                 return "Raft has stopped".into();
@@ -565,16 +565,16 @@ impl Node {
 }
 
 /// Opens the data directory. If the other members show that it was reverted, moves it aside and opens an empty one.
-async fn open_remembered(config: &NodeConfig) -> Result<Directory, StartError> {
+async fn open_checked_directory(config: &NodeConfig) -> Result<Directory, StartError> {
     let mut directory = Directory::open(config)?;
     let known = lost_progress(config, &mut directory).await;
     let Some(known) = known.map_err(|e| StartError::Raft(e.to_string()))? else {
         return Ok(directory);
     };
-    tracing::warn!("{}", set_back(config.id, known));
+    tracing::warn!("{}", reverted_message(config.id, known));
     directory.close();
     let dir = &config.data_dir;
-    let old = put_aside(dir).map_err(|source| StartError::Data {
+    let old = move_aside(dir).map_err(|source| StartError::Data {
         dir: dir.display().to_string(),
         source,
     })?;
@@ -601,9 +601,9 @@ pub(super) fn check_levels(
     dir: &Path,
 ) -> Result<(), StartError> {
     let state = machine.state();
-    let behind = log.levels_behind(state.applied_index);
+    let unapplied = log.levels_after(state.applied_index);
     let at = state.cluster.as_ref().map(|c| c.level);
-    match unknown_level(at, &behind, &config.levels) {
+    match unknown_level(at, &unapplied, &config.levels) {
         None => Ok(()),
         Some(found) => Err(StartError::Level {
             dir: dir.display().to_string(),
@@ -617,11 +617,11 @@ pub(super) fn check_levels(
 /// count: they were in flight when the level was raised, and are applied at the state's level.
 fn unknown_level(
     state: Option<Level>,
-    behind: &BTreeSet<Level>,
+    unapplied: &BTreeSet<Level>,
     known: &RangeInclusive<Level>,
 ) -> Option<Level> {
-    let first = state.or(behind.first().copied())?;
-    let last = behind.last().map_or(first, |last| first.max(*last));
+    let first = state.or(unapplied.first().copied())?;
+    let last = unapplied.last().map_or(first, |last| first.max(*last));
     [first, last].into_iter().find(|l| !known.contains(l))
 }
 
@@ -650,8 +650,12 @@ mod test {
     #[test]
     fn commands_in_flight_during_a_level_raise_do_not_prevent_a_start() {
         let (of_11, of_12, of_13) = (Level(11), Level(12), Level(13));
-        let next_release = |state, behind: &[Level]| {
-            unknown_level(state, &behind.iter().copied().collect(), &(of_12..=of_13))
+        let next_release = |state, unapplied: &[Level]| {
+            unknown_level(
+                state,
+                &unapplied.iter().copied().collect(),
+                &(of_12..=of_13),
+            )
         };
         assert_eq!(next_release(Some(of_12), &[of_11, of_12]), None);
         assert_eq!(next_release(Some(of_11), &[of_12]), Some(of_11));

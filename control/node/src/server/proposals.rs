@@ -24,7 +24,7 @@ const ENTRIES_MAX: usize = 2;
 
 /// Why a command was not committed, or may not have been.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Unproposed {
+pub(super) enum CommitError {
     /// The client must retry at another member.
     NotLeader,
     /// Whether it will be committed is not known.
@@ -32,7 +32,7 @@ pub(super) enum Unproposed {
 }
 
 /// The log index of the entry that holds the command, and the command's reply.
-pub(super) type Proposed = Result<(u64, Reply), Unproposed>;
+pub(super) type CommitResult = Result<(u64, Reply), CommitError>;
 
 /// The commands that wait for an entry. The callers' permits bound their number.
 #[derive(Debug, Default)]
@@ -45,12 +45,12 @@ pub(super) struct Proposals {
 struct Waiting {
     envelope: Envelope,
     bytes: usize,
-    done: oneshot::Sender<Proposed>,
+    done: oneshot::Sender<CommitResult>,
 }
 
 impl Proposals {
     /// Takes the commands for the next entry. The batch is empty if none is waiting.
-    fn take_entry(&self) -> (Batch, Vec<oneshot::Sender<Proposed>>) {
+    fn take_entry(&self) -> (Batch, Vec<oneshot::Sender<CommitResult>>) {
         let mut waiting = self.waiting.borrow_mut();
         let (mut batch, mut callers, mut total_bytes) = (Vec::new(), Vec::new(), 0);
         while let Some(next) = waiting.front() {
@@ -75,7 +75,7 @@ impl Node {
         raft: Raft,
         envelope: Envelope,
         bytes: usize,
-    ) -> Proposed {
+    ) -> CommitResult {
         let (done, answer) = oneshot::channel();
         let waiting = Waiting {
             envelope,
@@ -88,7 +88,7 @@ impl Node {
             let node = Rc::clone(self);
             self.spawn(async move { node.write_entries(raft).await });
         }
-        let stopped = || Unproposed::Unavailable("the member is stopping".into());
+        let stopped = || CommitError::Unavailable("the member is stopping".into());
         answer.await.unwrap_or_else(|_| Err(stopped()))
     }
 
@@ -98,7 +98,7 @@ impl Node {
             if callers.is_empty() {
                 break;
             }
-            tell(callers, self.write_entry(&raft, batch).await);
+            send_replies(callers, self.write_entry(&raft, batch).await);
         }
         self.waiting.entries.set(self.waiting.entries.get() - 1);
     }
@@ -108,20 +108,20 @@ impl Node {
         &self,
         raft: &Raft,
         batch: Batch,
-    ) -> Result<(u64, Vec<Reply>), Unproposed> {
+    ) -> Result<(u64, Vec<Reply>), CommitError> {
         let _open = self.writing.read().await;
         let written = tokio::select! {
             biased;
             written = raft.client_write(batch) => written,
             () = until_deposed(raft) => {
-                let why = "this member is no longer the leader; the next leader may or may not commit the command";
-                return Err(Unproposed::Unavailable(why.into()));
+                let reason = "this member is no longer the leader; the next leader may or may not commit the command";
+                return Err(CommitError::Unavailable(reason.into()));
             }
         };
         let done = written.map_err(|e| match e {
-            RaftError::APIError(ClientWriteError::ForwardToLeader(_)) => Unproposed::NotLeader,
+            RaftError::APIError(ClientWriteError::ForwardToLeader(_)) => CommitError::NotLeader,
             e @ (RaftError::APIError(_) | RaftError::Fatal(_)) => {
-                Unproposed::Unavailable(e.to_string())
+                CommitError::Unavailable(e.to_string())
             }
         })?;
         Ok((done.log_id.index, done.data.0))
@@ -145,7 +145,10 @@ async fn until_deposed(raft: &Raft) {
     drop(metrics.wait_for(|m| !leads(m)).await);
 }
 
-fn tell(callers: Vec<oneshot::Sender<Proposed>>, outcome: Result<(u64, Vec<Reply>), Unproposed>) {
+fn send_replies(
+    callers: Vec<oneshot::Sender<CommitResult>>,
+    outcome: Result<(u64, Vec<Reply>), CommitError>,
+) {
     match outcome {
         Ok((index, replies)) => {
             assert_eq!(
@@ -158,9 +161,9 @@ fn tell(callers: Vec<oneshot::Sender<Proposed>>, outcome: Result<(u64, Vec<Reply
                 drop(caller.send(Ok((index, reply))));
             }
         }
-        Err(why) => {
+        Err(reason) => {
             for caller in callers {
-                drop(caller.send(Err(why.clone())));
+                drop(caller.send(Err(reason.clone())));
             }
         }
     }
@@ -169,7 +172,7 @@ fn tell(callers: Vec<oneshot::Sender<Proposed>>, outcome: Result<(u64, Vec<Reply
 #[cfg(test)]
 mod test {
     use super::*;
-    use crate::raft::cuts::Cut;
+    use crate::raft::link_cuts::Cut;
     use crate::server::NodeConfig;
     use control_api::MemberAddress;
     use control_state::{ClientId, Command, Subject};
@@ -214,7 +217,7 @@ mod test {
     }
 
     /// Commits entries without the old leader, until its next index is purged from the others' logs.
-    async fn go_on_without(left: &Node, others: &[Rc<Node>]) {
+    async fn commit_without(left: &Node, others: &[Rc<Node>]) {
         let next = left.raft().unwrap().metrics().borrow().last_log_index;
         let raft = leader_of(others).await.raft().unwrap();
         while raft.metrics().borrow().purged.map(|id| id.index) <= next.map(|last| last + 1) {
@@ -235,14 +238,14 @@ mod test {
         let raft = old.raft().unwrap();
         let written = old.write_entry(&raft, Batch(Vec::new()));
         let healed = async {
-            go_on_without(&old, &others).await;
+            commit_without(&old, &others).await;
             for node in &nodes {
                 node.cuts.heal();
             }
         };
         let (written, ()) = tokio::join!(written, healed);
         assert!(
-            matches!(written, Err(Unproposed::Unavailable(_))),
+            matches!(written, Err(CommitError::Unavailable(_))),
             "{written:?}"
         );
         for node in nodes {

@@ -5,15 +5,17 @@
 //! backup. Its epochs are higher than all earlier ones, and the stores determine each volume's latest membership.
 
 use super::marker::{self, Marker};
-use super::members::left_out;
+use super::members::removal_message;
 use super::node::{NodeConfig, StartError, check_levels, check_marker};
 use super::upgrade::ask_status;
 use crate::raft::history::History;
 use crate::raft::log::LogStore;
 use crate::raft::machine::Machine;
-use control_api::{MemberAddress, MemberFacts, MemberStatus};
-use control_leader::members::{Place, id_of, majority_left, member_of, next_life, seat};
-use control_state::MemberWish;
+use control_api::{MemberAddress, MemberInfo, MemberStatus};
+use control_leader::members::{
+    MemberIdentity, id_of, lineage_class, member_of, next_incarnation, surviving_quorum,
+};
+use control_state::DesiredMember;
 use openraft::storage::{RaftLogStorage as _, RaftStateMachine as _};
 use openraft::{BasicNode, StorageError, StoredMembership, Vote};
 use std::collections::BTreeMap;
@@ -22,7 +24,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 /// The subdirectory in which the new lineage is written before it replaces the old data.
-const FRESH: &str = "recovered";
+const RECOVERED_DIR: &str = "recovered";
 /// The parts of a data directory. The marker must be last.
 const PARTS: [&str; 3] = ["log", "state", marker::FILE];
 
@@ -46,7 +48,7 @@ pub enum RecoverError {
         voters: usize,
     },
     #[error("{0}; nothing was changed")]
-    GoesOn(String),
+    StillRunning(String),
     #[error(
         "member {0} was removed from the cluster, and no other member answers: if the others are still running, a \
          recovery creates a second cluster with old data; nothing was changed. Choose a member that was not removed, \
@@ -66,15 +68,19 @@ impl From<StorageError<u64>> for RecoverError {
 }
 
 /// Makes this stopped member the only member of the cluster called `name`, and returns where the old data is kept. A
-/// member that was removed needs `sure`, the operator's confirmation that all others are lost. After any error except
+/// member that was removed needs `confirmed`, the operator's confirmation that all others are lost. After any error except
 /// `Unfinished`, nothing was changed.
-pub async fn recover(config: &NodeConfig, name: &str, sure: bool) -> Result<PathBuf, RecoverError> {
+pub async fn recover(
+    config: &NodeConfig,
+    name: &str,
+    confirmed: bool,
+) -> Result<PathBuf, RecoverError> {
     let dir = &config.data_dir;
     let data = |source| StartError::Data {
         dir: dir.display().to_string(),
         source,
     };
-    put_in_place(dir).map_err(data)?;
+    install_recovered(dir).map_err(data)?;
     let Some(marker) = Marker::read(dir).map_err(data)? else {
         return Err(RecoverError::Blank(dir.display().to_string()));
     };
@@ -82,11 +88,11 @@ pub async fn recover(config: &NodeConfig, name: &str, sure: bool) -> Result<Path
     let mut machine = Machine::open(&dir.join("state"), config.state_map_bytes).map_err(data)?;
     check_marker(Some(&marker), config, &log, dir)?;
     check_levels(config, &log, &machine, dir)?;
-    let begun = begin(config, &marker, name, sure, &mut log, &mut machine).await;
+    let begun = begin(config, &marker, name, confirmed, &mut log, &mut machine).await;
     log.close();
     machine.close();
     let lineage = begun?;
-    put_in_place(dir).map_err(RecoverError::Unfinished)?;
+    install_recovered(dir).map_err(RecoverError::Unfinished)?;
     Ok(dir.join(aside(lineage)))
 }
 
@@ -95,13 +101,13 @@ async fn begin(
     config: &NodeConfig,
     marker: &Marker,
     name: &str,
-    sure: bool,
+    confirmed: bool,
     log: &mut LogStore,
     machine: &mut Machine,
 ) -> Result<u16, RecoverError> {
     let (applied, _) = machine.applied_state().await?;
     // Apply all remaining entries, because it is no longer known which of them were committed.
-    let behind = log.behind_index(applied.map_or(0, |id| id.index));
+    let behind = log.entries_after(applied.map_or(0, |id| id.index));
     machine.apply(behind).await?;
     let found = machine.state().cluster.as_ref().map(|c| c.name.clone());
     if found.as_deref() != Some(name) {
@@ -110,12 +116,14 @@ async fn begin(
     }
     let (_, membership) = machine.applied_state().await?;
     let history = machine.history().expect("the state has a cluster");
-    let wishes = machine.state().cluster.as_ref().map(|c| c.members.clone());
-    let wishes = wishes.expect("the state has a cluster");
-    let others = ask_others(config, &membership, &wishes).await;
+    let requests = machine.state().cluster.as_ref().map(|c| c.members.clone());
+    let requests = requests.expect("the state has a cluster");
+    let others = ask_others(config, &membership, &requests).await;
     check_others(config, marker, &membership, &others)?;
-    let is_unwanted = wishes.get(&config.id).is_some_and(|w| w.address.is_empty());
-    if is_unwanted && !sure {
+    let is_unwanted = requests
+        .get(&config.id)
+        .is_some_and(|w| w.address.is_empty());
+    if is_unwanted && !confirmed {
         return Err(RecoverError::Removed(config.id));
     }
     if others.is_empty() && config.members.len() > 1 {
@@ -125,37 +133,37 @@ async fn begin(
         );
     }
 
-    let lineage = history.next_lineage(0, seat(config.id, &config.members))?;
+    let lineage = history.next_lineage(0, lineage_class(config.id, &config.members))?;
     let old = config.data_dir.join(aside(lineage));
     if old.exists() {
         let there = format!("{} already exists: move it elsewhere", old.display());
         return Err(io::Error::other(there).into());
     }
-    let at = Place {
+    let at = MemberIdentity {
         lineage,
-        life: next_life(membership.nodes().map(|(id, _)| *id), marker.life),
-        ..marker.place()
+        incarnation: next_incarnation(membership.nodes().map(|(id, _)| *id), marker.incarnation),
+        ..marker.identity()
     };
     let term = log.read_vote().await?.map_or(0, |vote| vote.leader_id.term);
-    write_alone(config, history, at, term).await?;
+    write_single_member(config, history, at, term).await?;
     Ok(lineage)
 }
 
 /// Writes a complete new lineage with this member as the only one, next to the directory's current data. Its vote is in
 /// the term after `term`.
-pub(super) async fn write_alone(
+pub(super) async fn write_single_member(
     config: &NodeConfig,
     history: History,
-    at: Place,
+    at: MemberIdentity,
     term: u64,
 ) -> Result<(), RecoverError> {
-    let fresh = config.data_dir.join(FRESH);
+    let fresh = config.data_dir.join(RECOVERED_DIR);
     fs::create_dir_all(&fresh)?;
-    let id = id_of(config.id, at.life);
+    let id = id_of(config.id, at.incarnation);
     let mut ours = config.members.iter().filter(|m| m.id == config.id);
     let ours = std::slice::from_ref(ours.next().expect("a member is among the members"));
     let (dir, map_bytes) = (fresh.join("state"), config.state_map_bytes);
-    history.begin(at.lineage, &dir, map_bytes, id, &ours[0].address)?;
+    history.begin_lineage(at.lineage, &dir, map_bytes, id, &ours[0].address)?;
     // Save a vote, so that the member does not look as if it had never run.
     let mut log = LogStore::open(&fresh.join("log"), config.log_map_bytes)?;
     log.save_vote(&Vote::new(term + 1, id)).await?;
@@ -168,12 +176,14 @@ pub(super) async fn write_alone(
 async fn ask_others(
     config: &NodeConfig,
     membership: &StoredMembership<u64, BasicNode>,
-    wishes: &BTreeMap<u64, MemberWish>,
+    requests: &BTreeMap<u64, DesiredMember>,
 ) -> Vec<MemberStatus> {
     // Members may have moved since this one last heard from them, so try every known address.
     let then = membership.nodes();
     let then = then.map(|(id, node)| (node.addr.clone(), member_of(*id)));
-    let wanted = wishes.iter().map(|(id, wish)| (wish.address.clone(), *id));
+    let wanted = requests
+        .iter()
+        .map(|(id, request)| (request.address.clone(), *id));
     let now = config.members.iter().map(|m| (m.address.clone(), m.id));
     let all: BTreeMap<String, u64> = then.chain(wanted).chain(now).collect();
     let others = all.into_iter();
@@ -194,8 +204,8 @@ fn check_others(
 ) -> Result<(), RecoverError> {
     let mut us = config.members.iter().filter(|m| m.id == config.id);
     let us = us.next().expect("a member is among the members");
-    let goes_on = |other: &MemberStatus| {
-        let theirs = &other.facts;
+    let still_running = |other: &MemberStatus| {
+        let theirs = &other.info;
         let is_newer = theirs.cluster == marker.cluster && theirs.lineage > marker.lineage;
         let newer = || {
             format!(
@@ -206,14 +216,14 @@ fn check_others(
         };
         is_newer
             .then(newer)
-            .or_else(|| left_out(us, marker.place(), other))
+            .or_else(|| removal_message(us, marker.identity(), other))
     };
-    if let Some(why) = others.iter().find_map(goes_on) {
-        return Err(RecoverError::GoesOn(why));
+    if let Some(reason) = others.iter().find_map(still_running) {
+        return Err(RecoverError::StillRunning(reason));
     }
     let voters = membership.membership().get_joint_config();
-    let facts: Vec<MemberFacts> = others.iter().map(|other| other.facts.clone()).collect();
-    match majority_left(config.id, marker.cluster, voters, &facts) {
+    let info: Vec<MemberInfo> = others.iter().map(|other| other.info.clone()).collect();
+    match surviving_quorum(config.id, marker.cluster, voters, &info) {
         Some((answering, voters)) => Err(RecoverError::Majority { answering, voters }),
         None => Ok(()),
     }
@@ -226,8 +236,8 @@ fn aside(lineage: u16) -> String {
 
 /// Replaces the old data with a completely written new lineage, also after a crash in between. Deletes an incomplete
 /// one.
-pub(super) fn put_in_place(dir: &Path) -> io::Result<()> {
-    let fresh = dir.join(FRESH);
+pub(super) fn install_recovered(dir: &Path) -> io::Result<()> {
+    let fresh = dir.join(RECOVERED_DIR);
     if !fresh.exists() {
         return Ok(());
     }

@@ -3,14 +3,16 @@
 //!
 //! As with [`super::recover()`], a new lineage begins, and the stores determine the latest memberships and snapshots.
 
-use super::bootstrap::{ask_facts, connect};
+use super::bootstrap::{ask_info, connect};
 use super::marker::Marker;
 use super::node::{NodeConfig, StartError};
-use super::recover::{RecoverError, put_in_place, write_alone};
+use super::recover::{RecoverError, install_recovered, write_single_member};
 use crate::raft::history::History;
 use crate::raft::log::LogStore;
 use control_api::{MemberAddress, Stage};
-use control_leader::members::{LINEAGES_SKIPPED, Place, member_of, next_life, seat};
+use control_leader::members::{
+    LINEAGES_SKIPPED, MemberIdentity, lineage_class, member_of, next_incarnation,
+};
 use control_state::State;
 use openraft::StoredMembership;
 use std::collections::BTreeMap;
@@ -18,13 +20,13 @@ use std::io;
 use std::path::Path;
 use uuid::Uuid;
 
-/// A decoded metadata backup: the whole state of a cluster, as [`super::Node::image`] produced it.
+/// A decoded metadata backup: the whole state of a cluster, as [`super::Node::metadata_backup`] produced it.
 #[derive(Clone, Debug)]
-pub struct Image(History);
+pub struct MetadataBackup(History);
 
 /// A summary of a metadata backup, for the operator to check before a restore.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ImageFacts {
+pub struct BackupSummary {
     pub cluster: Uuid,
     /// The cluster's name.
     pub name: String,
@@ -54,15 +56,15 @@ impl From<io::Error> for RestoreError {
     }
 }
 
-impl Image {
+impl MetadataBackup {
     pub fn open(bytes: &[u8]) -> io::Result<Self> {
-        History::open(bytes).map(Self)
+        History::decode(bytes).map(Self)
     }
 
-    pub fn facts(&self) -> ImageFacts {
+    pub fn summary(&self) -> BackupSummary {
         let state = &self.0.state;
         let cluster = state.cluster.as_ref().expect("checked when it was opened");
-        ImageFacts {
+        BackupSummary {
             cluster: cluster.uuid,
             name: cluster.name.clone(),
             volumes: real_volumes(state),
@@ -90,12 +92,15 @@ fn real_volumes(state: &State) -> usize {
 #[derive(Debug)]
 pub struct Restore<'a> {
     config: &'a NodeConfig,
-    image: Image,
+    image: MetadataBackup,
 }
 
 impl<'a> Restore<'a> {
     /// Checks that this member and all others that answer are empty. Changes nothing.
-    pub async fn prepare(config: &'a NodeConfig, image: Image) -> Result<Self, RestoreError> {
+    pub async fn prepare(
+        config: &'a NodeConfig,
+        image: MetadataBackup,
+    ) -> Result<Self, RestoreError> {
         check_empty(config)?;
         // Check the members in the backup as well as those in the configuration.
         let then = image.0.membership.nodes();
@@ -114,8 +119,8 @@ impl<'a> Restore<'a> {
             let Ok(link) = connect(&peer).await else {
                 continue; // unreachable, as expected
             };
-            let facts = ask_facts(config, &link, &peer).await;
-            if !facts.is_ok_and(|facts| facts.stage == Stage::Blank) {
+            let info = ask_info(config, &link, &peer).await;
+            if !info.is_ok_and(|info| info.stage == Stage::Blank) {
                 let MemberAddress { id, address } = peer;
                 return Err(RestoreError::NotBlank { id, address });
             }
@@ -131,20 +136,20 @@ impl<'a> Restore<'a> {
         Ok(self
             .image
             .0
-            .next_lineage(after, seat(self.config.id, &self.config.members))?)
+            .next_lineage(after, lineage_class(self.config.id, &self.config.members))?)
     }
 
     /// Makes this member the only member of the cluster, in this lineage. It starts serving at its next start.
     pub async fn begin(self, lineage: u16) -> Result<(), RestoreError> {
         let Self { config, image } = self;
-        let at = Place {
-            cluster: image.facts().cluster,
+        let at = MemberIdentity {
+            cluster: image.summary().cluster,
             lineage,
-            life: next_life(image.0.membership.nodes().map(|(id, _)| *id), 0),
+            incarnation: next_incarnation(image.0.membership.nodes().map(|(id, _)| *id), 0),
         };
         let term = image.0.last.leader_id.term;
-        write_alone(config, image.0, at, term).await?;
-        put_in_place(&config.data_dir).map_err(RecoverError::Unfinished)?;
+        write_single_member(config, image.0, at, term).await?;
+        install_recovered(&config.data_dir).map_err(RecoverError::Unfinished)?;
         Ok(())
     }
 }
@@ -157,7 +162,7 @@ fn check_empty(config: &NodeConfig) -> Result<(), RestoreError> {
         RecoverError::from(StartError::Data { dir, source })
     };
     std::fs::create_dir_all(dir).map_err(data)?;
-    put_in_place(dir).map_err(data)?;
+    install_recovered(dir).map_err(data)?;
     let has_marker = Marker::read(dir).map_err(data)?.is_some();
     let log = LogStore::open(&dir.join("log"), config.log_map_bytes).map_err(data)?;
     let untouched = log.is_untouched();

@@ -4,18 +4,19 @@ use super::election::RAFT_HANGS;
 use super::node::Node;
 use super::{CONNECTIONS_MAX, QUESTIONS_PER_CONNECTION_MAX, TOOLS_MAX};
 use crate::raft::Raft;
+use crate::raft::acknowledgements::Progress;
 use crate::raft::network::{
-    deny_vote, level_of_protocol, read_append, read_vote, take_append, take_snapshot, take_vote,
+    deny_vote, handle_append, handle_snapshot, handle_vote, level_of_protocol, read_append,
+    read_vote,
 };
-use crate::raft::progress::Progress;
 use capnp::Error;
 use capnp::capability::Rc as CapRc;
 use capnp_rpc::rpc_twoparty_capnp::Side;
 use capnp_rpc::{RpcSystem, twoparty};
-use control_api::link::{halves, server_reader_options, tune};
+use control_api::link::{halves, server_reader_options, set_socket_options};
 use control_api::{Answer, MemberAddress, Question};
 use control_leader::Program;
-use control_leader::members::{Place, is_for, life_of};
+use control_leader::members::{MemberIdentity, incarnation_of, is_for};
 use shardmap::level::Level;
 use std::cell::{Cell, RefCell};
 use std::io;
@@ -80,7 +81,7 @@ pub(super) async fn serve(node: Rc<Node>, listener: TcpListener) {
 }
 
 async fn connection(node: &Rc<Node>, stream: TcpStream, id: u64) -> Result<(), Error> {
-    tune(&stream).map_err(|e| Error::failed(e.to_string()))?;
+    set_socket_options(&stream).map_err(|e| Error::failed(e.to_string()))?;
     let (reader, writer) = halves(stream);
     let network = twoparty::VatNetwork::new(reader, writer, Side::Server, server_reader_options());
     let questions = Semaphore::new(QUESTIONS_PER_CONNECTION_MAX);
@@ -88,10 +89,10 @@ async fn connection(node: &Rc<Node>, stream: TcpStream, id: u64) -> Result<(), E
         node: Rc::clone(node),
         id,
         questions,
-        place: RefCell::default(),
+        permit: RefCell::default(),
     });
-    let door: entrance::Client = capnp_rpc::new_client(Door(shared));
-    RpcSystem::new(Box::new(network), Some(door.client)).await
+    let server: entrance::Client = capnp_rpc::new_client(EntranceServer(shared));
+    RpcSystem::new(Box::new(network), Some(server.client)).await
 }
 
 struct Connection {
@@ -99,27 +100,27 @@ struct Connection {
     id: u64,
     questions: Semaphore,
     /// The permit of a connection from a program that is not a daemon.
-    place: RefCell<Option<OwnedSemaphorePermit>>,
+    permit: RefCell<Option<OwnedSemaphorePermit>>,
 }
 
 impl Connection {
     /// Refuses a connection from a tool if `TOOLS_MAX` of them are open.
     fn admit(&self, program: &Program) -> Result<(), Error> {
-        let mut place = self.place.borrow_mut();
-        if place.is_none() && !program.is_daemon() {
+        let mut permit = self.permit.borrow_mut();
+        if permit.is_none() && !program.is_daemon() {
             let free = Arc::clone(&self.node.tools).try_acquire_owned();
             let full = |_| {
                 format!(
                     "{TOOLS_MAX} connections from programs other than daemons are open: close some"
                 )
             };
-            *place = Some(free.map_err(full).map_err(Error::overloaded)?);
+            *permit = Some(free.map_err(full).map_err(Error::overloaded)?);
         }
         Ok(())
     }
 }
 
-struct Door(Rc<Connection>);
+struct EntranceServer(Rc<Connection>);
 
 fn check_protocol(theirs: u16) -> Result<(), Error> {
     if theirs == ubs_capnp::PROTOCOL {
@@ -145,7 +146,7 @@ fn check_level(node: &Node, protocol: u16) -> Result<Level, Error> {
     )))
 }
 
-impl entrance::Server for Door {
+impl entrance::Server for EntranceServer {
     async fn metad(
         self: CapRc<Self>,
         params: entrance::MetadParams,
@@ -155,7 +156,7 @@ impl entrance::Server for Door {
         check_protocol(params.get_protocol())?;
         let program = Program::new(String::get(params.get_program())?, params.get_knows());
         self.0.admit(&program)?;
-        let asked = Asked {
+        let asked = MetadServer {
             connection: Rc::clone(&self.0),
             program: Rc::new(program),
         };
@@ -172,7 +173,7 @@ impl entrance::Server for Door {
         let node = Rc::clone(&self.0.node);
         let peer = Peer {
             level: check_level(&node, params.get_protocol())?,
-            knows: Level(params.get_knows()).max(Level::FIRST),
+            max_level: Level(params.get_knows()).max(Level::FIRST),
             node,
         };
         results.get().set_member(capnp_rpc::new_client(peer));
@@ -180,12 +181,12 @@ impl entrance::Server for Door {
     }
 }
 
-struct Asked {
+struct MetadServer {
     connection: Rc<Connection>,
     program: Rc<Program>,
 }
 
-impl metad::Server for Asked {
+impl metad::Server for MetadServer {
     async fn ask(
         self: CapRc<Self>,
         params: metad::AskParams,
@@ -224,34 +225,34 @@ struct Peer {
     /// The level of its messages.
     level: Level,
     /// The newest level that it supports.
-    knows: Level,
+    max_level: Level,
 }
 
 impl Peer {
     /// Returns the Raft instance, after checking that a message is for this member's cluster, lineage and incarnation.
     fn raft_of(&self, cluster: Uuid, receiver: u64, lineage: u16) -> Result<Raft, Error> {
         let node = &self.node;
-        if self.knows < node.level() {
+        if self.max_level < node.level() {
             return Err(Error::failed(format!(
                 "the cluster is at {}, which this program does not support: upgrade it",
                 node.level()
             )));
         }
-        let facts = node.facts();
-        if let Some(raft) = node.raft().filter(|_| facts.cluster == cluster) {
+        let info = node.info();
+        if let Some(raft) = node.raft().filter(|_| info.cluster == cluster) {
             let lineage = lineage.max(1); // releases before level 12 send 0
-            if lineage != facts.lineage {
+            if lineage != info.lineage {
                 return Err(Error::failed(format!(
                     "member {} is in lineage {} of the cluster, but the message is for lineage {lineage}",
-                    facts.id, facts.lineage
+                    info.id, info.lineage
                 )));
             }
             if is_for(receiver, node.raft_id()) {
                 return Ok(raft);
             }
-            return Err(self.other_life(receiver));
+            return Err(self.wrong_incarnation(receiver));
         }
-        if facts.cluster == Uuid::nil() {
+        if info.cluster == Uuid::nil() {
             let note = format!(
                 "this member belongs to cluster {cluster}, but its data directory is empty: a member that lost its \
                  data must not vote; put its own directory back if it still exists, or wait until it is admitted \
@@ -261,14 +262,14 @@ impl Peer {
         }
         Err(Error::failed(format!(
             "member {} belongs to cluster {}, the message to cluster {cluster}",
-            facts.id, facts.cluster
+            info.id, info.cluster
         )))
     }
 
     /// Returns the error for a message to an earlier or a later incarnation of this member.
-    fn other_life(&self, receiver: u64) -> Error {
+    fn wrong_incarnation(&self, receiver: u64) -> Error {
         let node = &self.node;
-        let (ours, meant) = (node.place().life, life_of(receiver));
+        let (ours, meant) = (node.identity().incarnation, incarnation_of(receiver));
         if meant > ours {
             node.warn_once(
                 "this data directory is an old one: the member has since been admitted again with an empty one; move \
@@ -292,7 +293,7 @@ impl member::Server for Peer {
         _: member::FactsParams,
         mut results: member::FactsResults,
     ) -> Result<(), Error> {
-        results.get().set_facts(self.node.facts().put())
+        results.get().set_facts(self.node.info().put())
     }
 
     async fn adopt(
@@ -310,10 +311,10 @@ impl member::Server for Peer {
                 node.config.id
             )));
         }
-        let at = Place {
+        let at = MemberIdentity {
             cluster,
             lineage: params.get_lineage().max(1),
-            life: params.get_life(),
+            incarnation: params.get_life(),
         };
         node.adopt(at, &members)
             .await
@@ -348,9 +349,9 @@ impl member::Server for Peer {
         )?;
         let rpc = read_append(self.level, params.get_message()?).map_err(|e| malformed(&e))?;
         let node = &self.node;
-        node.heed(Progress::get(params.get_known())?)?;
-        node.agree(&rpc)?;
-        let answer = take_append(&raft, &node.promises, self.level, rpc).await;
+        node.check_not_reverted(Progress::get(params.get_known())?)?;
+        node.check_not_diverged(&rpc)?;
+        let answer = handle_append(&raft, &node.acknowledgements, self.level, rpc).await;
         let answer = answer.map_err(|e| malformed(&e))?;
         results.get().set_message(&answer);
         Ok(())
@@ -369,13 +370,13 @@ impl member::Server for Peer {
         )?;
         let rpc = read_vote(self.level, params.get_message()?).map_err(|e| malformed(&e))?;
         let node = &self.node;
-        node.heed(Progress::get(params.get_known())?)?;
+        node.check_not_reverted(Progress::get(params.get_known())?)?;
         let answer = if !node.can_connect_to(rpc.vote.leader_id.node_id).await {
             deny_vote(self.level, node.log.vote(), None)
-        } else if let Some(committed) = node.lacked(&raft, &rpc).await {
+        } else if let Some(committed) = node.missing_committed_entry(&raft, &rpc).await {
             deny_vote(self.level, node.log.vote(), Some(committed))
         } else {
-            take_vote(&raft, self.level, rpc).await
+            handle_vote(&raft, self.level, rpc).await
         };
         let answer = answer.map_err(|e| malformed(&e))?;
         results.get().set_message(&answer);
@@ -404,12 +405,12 @@ impl member::Server for Peer {
         mut results: member::RecallResults,
     ) -> Result<(), Error> {
         let params = params.get()?;
-        let (node, at) = (&self.node, self.node.place());
+        let (node, at) = (&self.node, self.node.identity());
         let theirs = (Uuid::get(params.get_cluster())?, params.get_lineage());
         // A member of another cluster or lineage has nothing to report.
         if theirs == (at.cluster, at.lineage) {
-            let promised = node.promises.of(params.get_member());
-            results.get().set_promised(promised.put()).done();
+            let acknowledged = node.acknowledgements.of(params.get_member());
+            results.get().set_promised(acknowledged.put()).done();
             results.get().set_committed(node.committed().put()).done();
         }
         Ok(())
@@ -426,7 +427,7 @@ impl member::Server for Peer {
             params.get_receiver(),
             params.get_lineage(),
         )?;
-        let answer = take_snapshot(&raft, self.level, params.get_message()?)
+        let answer = handle_snapshot(&raft, self.level, params.get_message()?)
             .await
             .map_err(|e| malformed(&e))?;
         results.get().set_message(&answer);

@@ -3,7 +3,7 @@
 
 use super::node::Node;
 use crate::raft::Raft;
-use control_api::client::ask_over;
+use control_api::client::ask_on_link;
 use control_api::link::Link;
 use control_api::{
     Answer, MemberAddress, MemberStatus, ProgramKind, ProgramView, Question, UpgradeView,
@@ -14,22 +14,25 @@ use std::rc::Rc;
 use std::time::Duration;
 
 /// The timeout for one request to another member.
-const EXCHANGE: Duration = Duration::from_secs(3);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a new leader waits for the daemons' first reports. It is shorter than a client's answer timeout.
 const FIRST_REPORTS: Duration = Duration::from_secs(3);
 
 /// Returns a member's status, or `None` if it does not answer.
-pub(super) async fn ask_status(member: &MemberAddress, knows: Level) -> Option<MemberStatus> {
+pub(super) async fn ask_status(member: &MemberAddress, max_level: Level) -> Option<MemberStatus> {
     let asked = async {
-        let link = Link::connect(&member.address, EXCHANGE).await.ok()?;
-        let asked = ask_over(&link, &Question::MemberStatus, "metad", knows);
+        let link = Link::connect(&member.address, REQUEST_TIMEOUT).await.ok()?;
+        let asked = ask_on_link(&link, &Question::MemberStatus, "metad", max_level);
         if let Answer::MemberStatus(status) = asked.await.ok()? {
             return Some(status);
         }
         None
     };
-    let status = tokio::time::timeout(EXCHANGE, asked).await.ok().flatten();
-    status.filter(|s| s.facts.id == member.id)
+    let status = tokio::time::timeout(REQUEST_TIMEOUT, asked)
+        .await
+        .ok()
+        .flatten();
+    status.filter(|s| s.info.id == member.id)
 }
 
 impl Node {
@@ -44,7 +47,7 @@ impl Node {
         programs.extend(self.with_view(|view| view.daemons()));
         UpgradeView {
             level: self.level(),
-            knows: *self.config.levels.end(),
+            max_level: *self.config.levels.end(),
             programs,
         }
     }
@@ -72,7 +75,7 @@ impl Node {
         if member.id == self.config.id {
             return Some(self.status());
         }
-        ask_status(member, self.knows()).await
+        ask_status(member, self.max_level()).await
     }
 
     /// Returns a member's version and level, which are empty if it does not answer.
@@ -86,21 +89,21 @@ impl Node {
                 .as_ref()
                 .map(|s| s.version.clone())
                 .unwrap_or_default(),
-            knows: status.map(|s| s.knows),
+            max_level: status.map(|s| s.max_level),
         }
     }
 
-    fn knows(&self) -> Level {
+    fn max_level(&self) -> Level {
         *self.config.levels.end()
     }
 
     /// If the command raises the level, asks every member for its release and lets the leader's policy check it.
-    pub(super) async fn may_raise(&self, command: &Command) -> Result<(), Refusal> {
+    pub(super) async fn check_level_raise(&self, command: &Command) -> Result<(), Refusal> {
         if !matches!(command, Command::SetLevel { .. }) {
             return Ok(());
         }
         let programs = self.upgrade_view().await;
-        self.with_view(|view| view.may_raise(self.config.id, &programs, command))
+        self.with_view(|view| view.check_level_raise(self.config.id, &programs, command))
     }
 }
 
@@ -111,9 +114,9 @@ pub(super) async fn run(node: Rc<Node>) {
     let mut level = node.machine.level();
     loop {
         let now = *level.borrow_and_update();
-        if let Err(why) = snapshot_of(&node, &raft, now).await {
+        if let Err(reason) = snapshot_of(&node, &raft, now).await {
             tracing::warn!(
-                why = why,
+                why = reason,
                 "cannot take a Raft snapshot at {now}; the next regular snapshot will have that level"
             );
         }

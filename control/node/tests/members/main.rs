@@ -7,5 +7,5 @@ mod test {
     mod members;
     mod renumbering;
     mod restores;
-    mod set_back;
+    mod reverted_members;
 }

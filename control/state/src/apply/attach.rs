@@ -1,13 +1,13 @@
 //! Attaching and detaching volumes, fencing by epoch, and changes of the in-sync set.
 
 use super::super::command::{AttachGrant, Change, Reply, SliceAddress};
-use super::super::desire::slice_addresses;
+use super::super::desired_state::slice_addresses;
 use super::super::model::{Attachment, HostId, Phase, Volume};
 use super::super::refusal::{Refusal, RefusalCode};
 use super::Step;
 use crate::query::{not_ready, shard_without};
 use crate::wording::text;
-use shardmap::units::{Epoch, Life, MembershipSeq, StoreId, VolumeId};
+use shardmap::units::{Epoch, MembershipSeq, OpenId, StoreId, VolumeId};
 use std::collections::BTreeSet;
 
 impl Step<'_> {
@@ -58,7 +58,7 @@ impl Step<'_> {
             return Ok(Reply::Done);
         }
         volume.desired = Some(host);
-        self.say(Change::DesiredAttachment(id, Some(host)));
+        self.emit(Change::DesiredAttachment(id, Some(host)));
         self.wake_host(host);
         Ok(Reply::Done)
     }
@@ -79,7 +79,7 @@ impl Step<'_> {
     pub(super) fn clear_desired(&mut self, id: VolumeId) -> Result<Reply, Refusal> {
         let volume = self.volume(id)?;
         if let Some(host) = volume.desired.take() {
-            self.say(Change::DesiredAttachment(id, None));
+            self.emit(Change::DesiredAttachment(id, None));
             self.wake_host(host);
         }
         Ok(Reply::Done)
@@ -115,12 +115,12 @@ impl Step<'_> {
         }
         let epoch = volume.next_epoch(lineage);
         let since = volume.attachment.map_or(epoch, |held| held.since);
-        volume.forsaken |= volume.attachment.is_some();
+        volume.unfenced |= volume.attachment.is_some();
         volume.epoch = epoch;
         volume.attachment = Some(Attachment { host, epoch, since });
-        self.say(Change::Attached(id, host, epoch));
-        self.holder_came(id, epoch);
-        self.keep_needed(id);
+        self.emit(Change::Attached(id, host, epoch));
+        self.on_new_holder(id, epoch);
+        self.cancel_needed_removals(id);
         self.wake_host(host);
         Ok(Reply::Granted(Box::new(self.grant(id))))
     }
@@ -128,13 +128,13 @@ impl Step<'_> {
     pub(super) fn grant(&self, id: VolumeId) -> AttachGrant {
         let volume = &self.state.volumes[&id];
         let slices = slice_addresses(self.state, volume);
-        let life = |slice: &SliceAddress| {
+        let open_id = |slice: &SliceAddress| {
             (
                 slice.store,
-                self.state.store(slice.store).expect("just seen").life,
+                self.state.store(slice.store).expect("just seen").open_id,
             )
         };
-        let lives = slices.iter().map(life);
+        let open_ids = slices.iter().map(open_id);
         AttachGrant {
             volume: id,
             name: volume.name.clone(),
@@ -142,12 +142,14 @@ impl Step<'_> {
             epoch: volume.epoch,
             seq: volume.seq,
             isr: volume.isr.clone(),
-            given_up: volume.given_up.clone(),
+            declared_lost: volume.declared_lost.clone(),
             verified: volume.verified,
             held_since: volume.attachment.map_or(volume.epoch, |held| held.since),
             generations: volume.generations(),
             min_in_sync: volume.min_in_sync,
-            lives: lives.filter(|(_, life)| *life != Life(0)).collect(),
+            open_ids: open_ids
+                .filter(|(_, open_id)| *open_id != OpenId(0))
+                .collect(),
             slices,
             view: volume.origin.map(|origin| origin.generation),
             rollback: volume.rollback,
@@ -164,17 +166,17 @@ impl Step<'_> {
             });
         }
         if let Some(held) = volume.attachment.take() {
-            self.say(Change::Detached(id, held.host));
+            self.emit(Change::Detached(id, held.host));
             self.wake_host(held.host);
-            self.holder_went(id);
-        } else if let Some(ours) = &mut volume.maintenance
+            self.on_holder_lost(id);
+        } else if let Some(ours) = &mut volume.offline_resilver
             && ours.epoch.take().is_some()
         {
             // The storaged has opened the stores and checked their slices.
             ours.blank = false;
             let server = ours.server;
-            self.say(Change::MaintenanceEnded(id, server));
-            self.holder_went(id);
+            self.emit(Change::OfflineResilverEnded(id, server));
+            self.on_holder_lost(id);
         }
         Ok(Reply::Done)
     }
@@ -186,13 +188,13 @@ impl Step<'_> {
             // End the old holder's epoch. metad answers it with `Fenced` from now on, and the stores do so after the
             // next attach.
             volume.epoch = volume.epoch.next();
-            volume.forsaken = true;
-            self.say(Change::ForceDetached(id, held.host));
+            volume.unfenced = true;
+            self.emit(Change::ForceDetached(id, held.host));
             self.wake_host(held.host);
-            self.holder_went(id);
+            self.on_holder_lost(id);
         }
         if let Some(host) = desired {
-            self.say(Change::DesiredAttachment(id, None));
+            self.emit(Change::DesiredAttachment(id, None));
             self.wake_host(host);
         }
         Ok(Reply::Done)
@@ -232,7 +234,7 @@ impl Step<'_> {
                 }
             });
         }
-        no_stranger(volume, &new_isr)?;
+        check_members(volume, &new_isr)?;
         let staying: BTreeSet<StoreId> = volume.isr.intersection(&new_isr).copied().collect();
         if let Some(shard) = shard_without(&volume.map, &staying) {
             return Err(Refusal::new(
@@ -252,11 +254,11 @@ impl Step<'_> {
         volume.reverted &= joined.is_empty(); // a resilver has read all snapshots
         volume.seq.0 += 1;
         volume.isr = new_isr;
-        volume.set_back = &volume.set_back & &volume.isr;
-        volume.coming = &volume.coming - &volume.isr;
+        volume.reverted_stores = &volume.reverted_stores & &volume.isr;
+        volume.joining = &volume.joining - &volume.isr;
         let seq = volume.seq;
-        self.in_sync_slices_are_there(id);
-        self.say(Change::IsrChanged {
+        self.confirm_in_sync_slices(id);
+        self.emit(Change::IsrChanged {
             volume: id,
             seq,
             left,
@@ -268,13 +270,13 @@ impl Step<'_> {
 }
 
 /// Refuses a set that names a store outside the volume's stride set.
-pub(super) fn no_stranger(volume: &Volume, isr: &BTreeSet<StoreId>) -> Result<(), Refusal> {
-    match isr.iter().find(|s| volume.map.seat_of(**s).is_none()) {
+pub(super) fn check_members(volume: &Volume, isr: &BTreeSet<StoreId>) -> Result<(), Refusal> {
+    match isr.iter().find(|s| volume.map.slot_of(**s).is_none()) {
         None => Ok(()),
-        Some(stranger) => Err(Refusal::invalid(
+        Some(outsider) => Err(Refusal::invalid(
             text!(
                 "{store} is not a store of volume {name}",
-                store = stranger,
+                store = outsider,
                 name = volume.name
             ),
             "name stores of the volume's stride set only",

@@ -1,12 +1,12 @@
 //! Records a volume's backup schedule and its latest backup in each bucket. The backup jobs send these commands; metad
 //! itself never reads a volume's backups.
 
-use super::super::command::{Change, Reply, VolumeNews};
+use super::super::command::{Change, Reply, VolumeEvent};
 use super::super::limits;
 use super::super::refusal::{Refusal, RefusalCode};
 use super::super::schedule::unnamed_schedule;
 use super::Step;
-use super::change::check_time;
+use super::change_volume::check_time;
 use crate::wording::text;
 use shardmap::units::VolumeId;
 
@@ -38,8 +38,8 @@ impl Step<'_> {
         }
         (backups.every_s, backups.keep) = (every_s, keep);
         if before != (every_s, keep) {
-            let news = VolumeNews::Scheduled(bucket, every_s > 0);
-            self.say(Change::VolumeChanged(id, news));
+            let event = VolumeEvent::Scheduled(bucket, every_s > 0);
+            self.emit(Change::VolumeChanged(id, event));
         }
         Ok(Reply::Done)
     }
@@ -55,10 +55,10 @@ impl Step<'_> {
     ) -> Result<Reply, Refusal> {
         self.may_have_backups(id, &bucket)?;
         let backups = self.volume(id)?.backups.entry(bucket.clone()).or_default();
-        if point > backups.last_point || at_unix_ms > backups.last_unix_ms {
-            (backups.last_point, backups.last_unix_ms) = (point, at_unix_ms);
-            let news = VolumeNews::BackedUp(bucket, point);
-            self.say(Change::VolumeChanged(id, news));
+        if point > backups.last_backup || at_unix_ms > backups.last_unix_ms {
+            (backups.last_backup, backups.last_unix_ms) = (point, at_unix_ms);
+            let event = VolumeEvent::BackedUp(bucket, point);
+            self.emit(Change::VolumeChanged(id, event));
         }
         Ok(Reply::Done)
     }
@@ -95,7 +95,7 @@ impl Step<'_> {
 mod test {
     use super::*;
     use crate::model::Backups;
-    use crate::test::{Cluster0, VOL};
+    use crate::test::{TestCluster, VOL};
     use crate::{Command, VolumeChange};
 
     fn change(change: VolumeChange) -> Command {
@@ -123,7 +123,7 @@ mod test {
 
     #[test]
     fn the_last_backup_is_recorded_with_or_without_a_schedule() {
-        let mut it = Cluster0::with_servers(3);
+        let mut it = TestCluster::with_servers(3);
         it.ready_volume();
         it.run(backed_up(4, 900));
         it.run(schedule("site", 3600));
@@ -132,7 +132,7 @@ mod test {
             every_s: 3600,
             keep: 3,
             since_unix_ms: 1,
-            last_point: 4,
+            last_backup: 4,
             last_unix_ms: 900,
         };
         assert_eq!(it.state.volumes[&VOL].backups["site"], known);
@@ -143,18 +143,21 @@ mod test {
 
     #[test]
     fn a_backup_that_was_made_while_the_clock_was_ahead_does_not_hide_later_ones() {
-        let mut it = Cluster0::with_servers(3);
+        let mut it = TestCluster::with_servers(3);
         it.ready_volume();
-        for (told, at_unix_ms) in [(4, 9_000_000), (5, 900), (5, 900), (1, 1_000)] {
-            it.run(backed_up(told, at_unix_ms));
+        for (reported, at_unix_ms) in [(4, 9_000_000), (5, 900), (5, 900), (1, 1_000)] {
+            it.run(backed_up(reported, at_unix_ms));
             let known = &it.state.volumes[&VOL].backups["site"];
-            assert_eq!((known.last_point, known.last_unix_ms), (told, at_unix_ms));
+            assert_eq!(
+                (known.last_backup, known.last_unix_ms),
+                (reported, at_unix_ms)
+            );
         }
     }
 
     #[test]
     fn an_invalid_schedule_is_refused() {
-        let mut it = Cluster0::with_servers(3);
+        let mut it = TestCluster::with_servers(3);
         it.ready_volume();
         assert_eq!(it.refused(schedule("site", 59)), RefusalCode::Invalid);
         assert_eq!(it.refused(schedule("a/b", 3600)), RefusalCode::Invalid);

@@ -9,14 +9,14 @@
 //! DeleteSnapshot:  a snapshot with clones loses its name, and is retained until its last clone is gone
 //! ```
 
-use super::super::command::{Change, Reply, SnapshotFate};
+use super::super::command::{Change, Reply, SnapshotEvent};
 use super::super::limits;
 use super::super::model::{Origin, Phase, State, Volume};
 use super::super::refusal::{Refusal, RefusalCode};
 use super::snapshot::until_verified;
 use super::view::complete_snapshot;
 use super::volume::check_new_name;
-use super::{Step, check_room};
+use super::{Step, check_limit};
 use crate::query::{bytes_at, shard_without};
 use crate::wording::text;
 use shardmap::device::Via;
@@ -35,7 +35,7 @@ impl Step<'_> {
         avoid: &BTreeSet<StoreId>,
     ) -> Result<Reply, Refusal> {
         check_new_name(self.state, id, &name)?;
-        check_room("volume", self.state.volumes.len(), limits::VOLUMES_MAX)?;
+        check_limit("volume", self.state.volumes.len(), limits::VOLUMES_MAX)?;
         let of = complete_snapshot(self.state, origin)?;
         check_depth(self.state, of, origin)?;
         if !of.verified {
@@ -48,15 +48,15 @@ impl Step<'_> {
                 until_verified(self.state),
             ));
         }
-        let map = where_it_lies(of);
-        not_leaving(of, &map)?;
+        let map = map_for_clone(of);
+        check_not_leaving(of, &map)?;
         let isr = in_sync_for_clone(of, &map, avoid)?;
         let content = of.snapshots[&origin.generation].content;
-        for (seat, store) in map.seats() {
-            self.check_promise(
+        for (slot, store) in map.slots() {
+            self.check_overcommit(
                 store,
                 0,
-                bytes_at(self.state.level(), &map, map.size_blocks, seat),
+                bytes_at(self.state.level(), &map, map.size_blocks, slot),
             )?;
         }
         let volume = Volume {
@@ -74,43 +74,43 @@ impl Step<'_> {
             seq: MembershipSeq(1),
             isr,
             verified: true,
-            maintenance: None,
+            offline_resilver: None,
             head: FIRST_GENERATION,
             snapshots: BTreeMap::new(),
             origin: None,
             clone_of: Some(origin),
-            kept: BTreeMap::new(),
-            forsaken: false,
+            retained: BTreeMap::new(),
+            unfenced: false,
             rollback: None,
-            set_back: BTreeSet::new(),
-            given_up: BTreeSet::new(),
+            reverted_stores: BTreeSet::new(),
+            declared_lost: BTreeSet::new(),
             labels: BTreeMap::new(),
             trash: None,
             retired: false,
             content,
             published: None,
             leaving: BTreeSet::new(),
-            coming: BTreeSet::new(),
-            left: of.left.clone(), // it inherits the parent's aliases
-            arriving: None,
+            joining: BTreeSet::new(),
+            last_alias: of.last_alias.clone(), // it inherits the parent's aliases
+            instant_restore: None,
             backups: BTreeMap::new(),
             runs: BTreeMap::new(),
             reverted: false,
             via: Via::Auto,
             sector_size: of.snapshots[&origin.generation].sector_size,
         };
-        let slices = self.mint_slices(id, &volume.map);
+        let slices = self.add_slices(id, &volume.map);
         self.state.volumes.insert(id, Volume { slices, ..volume });
         self.apply_schedules(id, false);
         self.wake_stores(id);
-        self.settle(id);
-        self.say(Change::CloneCreated(id));
+        self.update_stride_set(id);
+        self.emit(Change::CloneCreated(id));
         Ok(Reply::Volume(id))
     }
 
     /// Marks the slices of all in-sync stores as confirmed. They must exist, even if their storageds have not reported
     /// it yet.
-    pub(super) fn in_sync_slices_are_there(&mut self, id: VolumeId) {
+    pub(super) fn confirm_in_sync_slices(&mut self, id: VolumeId) {
         let volume = &self.state.volumes[&id];
         for nsid in &volume.slices {
             let slice = self.state.slices.get_mut(nsid).expect("a volume's slice");
@@ -123,7 +123,7 @@ impl Step<'_> {
 
     /// Handles the removal of a clone. Drops the parent's retained snapshot if this was its last clone, and wakes the
     /// stores of a parent whose deletion was waiting for the clone.
-    pub(super) fn release_kept(&mut self, clone_of: Option<Origin>) {
+    pub(super) fn release_parent(&mut self, clone_of: Option<Origin>) {
         let Some(origin) = clone_of else {
             return;
         };
@@ -131,22 +131,22 @@ impl Step<'_> {
         if of.is_some_and(|of| of.phase == Phase::Deleting) {
             self.wake_stores(origin.volume);
         }
-        self.release_snapshot(origin, SnapshotFate::Released);
+        self.release_snapshot(origin, SnapshotEvent::Released);
     }
 }
 
 /// Returns the volume map of a new clone: the parent's stores, without those that are receiving missing replicas. Such
 /// replicas may never complete, so the clone gets its own after the parent does.
-fn where_it_lies(of: &Volume) -> VolumeMap {
-    let mut map = of.resting_seats();
-    let coming = of.coming.iter().filter_map(|store| of.map.seat_of(*store));
-    coming.for_each(|seat| map.free(seat));
+fn map_for_clone(of: &Volume) -> VolumeMap {
+    let mut map = of.settled_slots();
+    let coming = of.joining.iter().filter_map(|store| of.map.slot_of(*store));
+    coming.for_each(|slot| map.free_slot(slot));
     map.trim();
     map
 }
 
-fn not_leaving(of: &Volume, map: &VolumeMap) -> Result<(), Refusal> {
-    if !map.seats().any(|(_, store)| of.leaving.contains(&store)) {
+fn check_not_leaving(of: &Volume, map: &VolumeMap) -> Result<(), Refusal> {
+    if !map.slots().any(|(_, store)| of.leaving.contains(&store)) {
         return Ok(());
     }
     Err(Refusal::new(
@@ -166,10 +166,10 @@ fn in_sync_for_clone(
     map: &VolumeMap,
     avoid: &BTreeSet<StoreId>,
 ) -> Result<BTreeSet<StoreId>, Refusal> {
-    let members = map.seats().map(|(_, store)| store);
+    let members = map.slots().map(|(_, store)| store);
     let members: BTreeSet<StoreId> = members.filter(|s| of.isr.contains(s)).collect();
     let mut present = members.clone();
-    present.retain(|store| !avoid.contains(&store.disk()));
+    present.retain(|store| !avoid.contains(&store.real_id()));
     if shard_without(map, &present).is_none() {
         return Ok(present);
     }
@@ -222,7 +222,7 @@ fn is_in_trash(volume: &Volume) -> bool {
 }
 
 /// Refuses to restore a clone whose parent is in the trash, because the parent would expire while the clone needs it.
-pub(super) fn origin_is_not_in_trash(state: &State, clone: &Volume) -> Result<(), Refusal> {
+pub(super) fn check_parent_not_in_trash(state: &State, clone: &Volume) -> Result<(), Refusal> {
     let origin = clone
         .clone_of
         .and_then(|origin| state.volumes.get(&origin.volume));
@@ -244,7 +244,7 @@ pub(super) fn origin_is_not_in_trash(state: &State, clone: &Volume) -> Result<()
 
 /// Refuses to delete a volume that has clones. Clones that are being deleted do not count, because they cannot be
 /// restored and their slices are removed first. From level 13, a volume may follow its clones into the trash.
-pub(super) fn has_no_clones(
+pub(super) fn check_has_no_clones(
     state: &State,
     id: VolumeId,
     deletion: Deletion,

@@ -3,15 +3,15 @@
 use super::super::command::{Change, NewHost, NewServer, NewSpaceLimits, NewStore, Reply, Subject};
 use super::super::limits;
 use super::super::model::{
-    CLIENTD_NQN_PREFIX, Cluster, Host, HostId, READER_HOST_NQN_PREFIX, STORAGED_HOST_NQN_PREFIX,
-    Server, SpaceLimits, Standing, Store,
+    AdminState, CLIENTD_NQN_PREFIX, Cluster, Host, HostId, READER_HOST_NQN_PREFIX,
+    STORAGED_HOST_NQN_PREFIX, Server, SpaceLimits, Store,
 };
 use super::super::refusal::{Refusal, RefusalCode};
-use super::change::{check_keep, check_time};
-use super::{Step, check_name, check_nqn, check_room};
+use super::change_volume::{check_retention, check_time};
+use super::{Step, check_limit, check_name, check_nqn};
 use crate::wording::text;
 use shardmap::level::Level;
-use shardmap::units::{Life, ServerId, StoreId};
+use shardmap::units::{OpenId, ServerId, StoreId};
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use uuid::Uuid;
@@ -28,7 +28,7 @@ impl Step<'_> {
         }
         check_name("cluster", &name)?;
         let mut space = SpaceLimits::default();
-        space.reach(Level::FIRST, level);
+        space.apply_level_defaults(Level::FIRST, level);
         self.state.cluster = Some(Cluster {
             uuid,
             name,
@@ -39,7 +39,7 @@ impl Step<'_> {
             schedules: BTreeMap::new(),
             restored_unix_ms: 0,
         });
-        self.say(Change::ClusterInitialised);
+        self.emit(Change::ClusterInitialised);
         Ok(Reply::Done)
     }
 
@@ -71,7 +71,7 @@ impl Step<'_> {
             &limits::HIGH_WATER_PERCENT_RANGE,
         )?;
         if let Some(s) = new.keep_deleted_s {
-            check_keep(s)?;
+            check_retention(s)?;
         }
         if let Some(s) = new.replace_after_s {
             check_time(text!("a replacement timeout of"), s)?;
@@ -87,7 +87,7 @@ impl Step<'_> {
         if wanted != now {
             let cluster = self.state.cluster.as_mut();
             cluster.expect("it has an identity").space = wanted;
-            self.say(Change::SpaceLimits(wanted));
+            self.emit(Change::SpaceLimits(wanted));
         }
         Ok(Reply::Done)
     }
@@ -122,22 +122,22 @@ impl Step<'_> {
             self.update_server(id, new);
             return Ok(Reply::Server(id));
         }
-        check_room("server", self.state.servers.len(), limits::SERVERS_MAX)?;
-        self.state.minted.server += 1;
-        let id = ServerId(self.state.minted.server);
+        check_limit("server", self.state.servers.len(), limits::SERVERS_MAX)?;
+        self.state.last_ids.server += 1;
+        let id = ServerId(self.state.last_ids.server);
         let server = Server {
             uuid: new.uuid,
             name: new.name,
             address: new.address,
             subsystem_nqn: new.subsystem_nqn,
             labels: new.labels,
-            standing: Standing::Active,
-            desired_index: self.turn(),
+            admin_state: AdminState::Active,
+            desired_index: self.desired_index(),
             left_out: false,
-            paused_until_unix_ms: 0,
+            maintenance_until_unix_ms: 0,
         };
         self.state.servers.insert(id, server);
-        self.say(Change::ServerRegistered(id));
+        self.emit(Change::ServerRegistered(id));
         self.wake_servers();
         Ok(Reply::Server(id))
     }
@@ -154,7 +154,7 @@ impl Step<'_> {
         server.address = new.address;
         server.subsystem_nqn = new.subsystem_nqn;
         server.labels = new.labels;
-        self.say(Change::ServerChanged(id));
+        self.emit(Change::ServerChanged(id));
         if moved {
             self.wake_users_of_server(id);
         }
@@ -197,19 +197,19 @@ impl Step<'_> {
             .find(|(_, s)| s.uuid == new.uuid)
             .map(|(id, _)| *id);
         let Some(id) = known else {
-            check_room("store", self.state.stores.len(), limits::STORES_MAX)?;
-            self.state.minted.store += 1;
-            let id = StoreId(self.state.minted.store);
+            check_limit("store", self.state.stores.len(), limits::STORES_MAX)?;
+            self.state.last_ids.store += 1;
+            let id = StoreId(self.state.last_ids.store);
             let store = Store {
                 uuid: new.uuid,
                 server: new.server,
                 size_bytes: new.size_bytes,
-                life: Life::default(),
-                standing: Standing::Active,
+                open_id: OpenId::default(),
+                admin_state: AdminState::Active,
                 address: new.address,
             };
             self.state.stores.insert(id, store);
-            self.say(Change::StoreRegistered(id));
+            self.emit(Change::StoreRegistered(id));
             return Ok(Reply::Store(id));
         };
         let store = self.state.stores.get_mut(&id).expect("found by uuid");
@@ -218,7 +218,7 @@ impl Step<'_> {
         if elsewhere || store.size_bytes != new.size_bytes {
             (store.server, store.size_bytes) = (new.server, new.size_bytes);
             store.address = new.address;
-            self.say(Change::StoreChanged(id));
+            self.emit(Change::StoreChanged(id));
         }
         if moved {
             self.wake_store(id);
@@ -226,7 +226,7 @@ impl Step<'_> {
         if elsewhere {
             self.wake_users_of(id);
         }
-        self.retry_maintenance(id);
+        self.retry_offline_resilvers_on(id);
         Ok(Reply::Store(id))
     }
 
@@ -247,7 +247,7 @@ impl Step<'_> {
         if host.name != new.name || host.host_nqn != new.host_nqn {
             host.name = new.name;
             host.host_nqn = new.host_nqn;
-            self.say(Change::HostChanged(id));
+            self.emit(Change::HostChanged(id));
             self.wake_servers();
         }
         Ok(Reply::Host(id))
@@ -305,55 +305,55 @@ impl Step<'_> {
     }
 
     fn new_host(&mut self, new: NewHost) -> Result<Reply, Refusal> {
-        check_room("host", self.state.hosts.len(), limits::HOSTS_MAX)?;
-        self.state.minted.host += 1;
-        let id = HostId(self.state.minted.host);
+        check_limit("host", self.state.hosts.len(), limits::HOSTS_MAX)?;
+        self.state.last_ids.host += 1;
+        let id = HostId(self.state.last_ids.host);
         let host = Host {
             uuid: new.uuid,
             name: new.name,
             host_nqn: new.host_nqn,
-            desired_index: self.turn(),
+            desired_index: self.desired_index(),
         };
         self.state.hosts.insert(id, host);
-        self.say(Change::HostRegistered(id));
+        self.emit(Change::HostRegistered(id));
         self.wake_servers();
         Ok(Reply::Host(id))
     }
 
     /// Wakes all storageds, because their desired state includes the NQNs of the hosts and storageds to admit.
     pub(super) fn wake_servers(&mut self) {
-        let turn = self.turn();
+        let desired_index = self.desired_index();
         self.woken.admissions = true;
         for server in self.state.servers.values_mut() {
-            server.desired_index = turn;
+            server.desired_index = desired_index;
         }
     }
 
-    pub(super) fn set_standing(
+    pub(super) fn set_server_admin_state(
         &mut self,
         server: ServerId,
-        standing: Standing,
+        admin_state: AdminState,
     ) -> Result<Reply, Refusal> {
         let Some(found) = self.state.servers.get_mut(&server) else {
             return Err(Refusal::not_found("server", server));
         };
-        if found.standing != standing {
-            found.standing = standing;
-            self.say(Change::ServerStanding(server, standing));
+        if found.admin_state != admin_state {
+            found.admin_state = admin_state;
+            self.emit(Change::ServerAdminState(server, admin_state));
         }
         Ok(Reply::Done)
     }
 
-    pub(super) fn set_store_standing(
+    pub(super) fn set_store_admin_state(
         &mut self,
         store: StoreId,
-        standing: Standing,
+        admin_state: AdminState,
     ) -> Result<Reply, Refusal> {
         let Some(found) = self.state.stores.get_mut(&store) else {
             return Err(Refusal::not_found("store", store));
         };
-        if std::mem::replace(&mut found.standing, standing) != standing {
-            self.say(Change::StoreStanding(store, standing));
+        if std::mem::replace(&mut found.admin_state, admin_state) != admin_state {
+            self.emit(Change::StoreAdminState(store, admin_state));
         }
         Ok(Reply::Done)
     }
@@ -365,7 +365,7 @@ impl Step<'_> {
                 format!("use at most {} bytes", limits::NOTE_BYTES_MAX),
             ));
         }
-        self.say(Change::Noted(subject, text));
+        self.emit(Change::Noted(subject, text));
         Ok(Reply::Done)
     }
 }
@@ -400,11 +400,11 @@ fn check_labels(new: &NewServer) -> Result<(), Refusal> {
     check_labels_of(&format!("server {}", new.name), &new.labels)
 }
 
-/// Checks the number, keys and values of labels. `who` names their owner in the refusal.
-pub fn check_labels_of(who: &str, labels: &BTreeMap<String, String>) -> Result<(), Refusal> {
+/// Checks the number, keys and values of labels. `owner` names their owner in the refusal.
+pub fn check_labels_of(owner: &str, labels: &BTreeMap<String, String>) -> Result<(), Refusal> {
     if labels.len() > limits::LABELS_MAX {
         return Err(Refusal::invalid(
-            format!("{who} has {} labels", labels.len()),
+            format!("{owner} has {} labels", labels.len()),
             format!("use at most {}", limits::LABELS_MAX),
         ));
     }

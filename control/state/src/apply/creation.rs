@@ -5,7 +5,7 @@
 //! Spare:  the store leaves the in-sync set, and the volume is ready as soon as the other slices exist.
 //! ```
 
-use super::super::command::{Change, Reply, VolumeNews};
+use super::super::command::{Change, Reply, VolumeEvent};
 use super::super::model::{Phase, Volume};
 use super::super::refusal::Refusal;
 use super::Step;
@@ -27,32 +27,37 @@ impl Step<'_> {
         to: StoreId,
     ) -> Result<Reply, Refusal> {
         let volume = &self.state.volumes[&id];
-        let place = volume.map.place_of_store(from);
-        let Some(place) = place.filter(|_| from.disk() != to.disk()) else {
+        let shard_group = volume.map.group_of_store(from);
+        let Some(shard_group) = shard_group.filter(|_| from.real_id() != to.real_id()) else {
             return Err(Refusal::invalid(
                 format!("volume {} cannot move from {from} to {to}", volume.name),
                 "name a store of the volume, and a different store",
             ));
         };
         may_place_again(self.state, id, from)?;
-        may_take(self.state, volume, place, &[from], to)?;
-        let seat = self.seat_for(id, place, to)?;
-        let to = self.take_seat(id, seat, place, to);
+        may_take(self.state, volume, shard_group, &[from], to)?;
+        let slot = self.slot_for(id, shard_group, to)?;
+        let to = self.assign_slot(id, slot, shard_group, to);
         let volume = self.volume(id)?;
         volume.isr.insert(to);
-        if let Some(arriving) = &mut volume.arriving {
-            arriving.stores.insert(to);
+        if let Some(instant_restore) = &mut volume.instant_restore {
+            instant_restore.stores.insert(to);
         }
         leave_in_sync_set(volume, from);
-        self.free_seat_of(id, from);
-        self.say(Change::VolumeChanged(id, VolumeNews::PlacedAgain(from, to)));
+        self.free_slot_of(id, from);
+        self.emit(Change::VolumeChanged(
+            id,
+            VolumeEvent::PlacedAgain(from, to),
+        ));
         self.wake_holders(id);
         Ok(Reply::Done)
     }
 
     pub(super) fn start_without(&mut self, id: VolumeId, store: StoreId) -> Result<Reply, Refusal> {
         let volume = &self.state.volumes[&id];
-        let part = volume.parts().find(|(_, other, _)| *other == store);
+        let part = volume
+            .slices_by_slot()
+            .find(|(_, other, _)| *other == store);
         let Some((.., nsid)) = part.filter(|_| volume.isr.contains(&store)) else {
             return Ok(Reply::Done);
         };
@@ -61,7 +66,7 @@ impl Step<'_> {
             let volume = self.volume(id)?;
             leave_in_sync_set(volume, store);
             let (seq, left, joined) = (volume.seq, vec![store], Vec::new());
-            self.say(Change::IsrChanged {
+            self.emit(Change::IsrChanged {
                 volume: id,
                 seq,
                 left,
@@ -87,7 +92,7 @@ impl Step<'_> {
         if volume.phase == Phase::Creating && in_sync.all(|s| s.confirmed) {
             self.state.volumes.get_mut(&id).expect("just read").phase = Phase::Ready;
             self.touch(id);
-            self.say(Change::VolumeReady(id));
+            self.emit(Change::VolumeReady(id));
             self.wake_holders(id);
         }
     }
@@ -97,7 +102,7 @@ impl Step<'_> {
 /// backup recognises the stamps as newer.
 fn leave_in_sync_set(volume: &mut Volume, store: StoreId) {
     volume.isr.remove(&store);
-    volume.set_back.remove(&store);
+    volume.reverted_stores.remove(&store);
     volume.seq.0 += 1;
 }
 

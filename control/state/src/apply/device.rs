@@ -2,7 +2,7 @@
 //!
 //! A host reads them from the attach grant only, so neither may change while the volume is in use.
 
-use super::super::command::{Change, Reply, VolumeNews};
+use super::super::command::{Change, Reply, VolumeEvent};
 use super::super::model::{HostId, Phase};
 use super::super::refusal::{Refusal, RefusalCode};
 use super::Step;
@@ -31,7 +31,7 @@ impl Step<'_> {
                 format!("detach it first: `ubsctl volume detach {name} --wait`"),
             ));
         }
-        let reply = self.attach_by_hand(id, host)?;
+        let reply = self.attach_for_operator(id, host)?;
         self.volume(id)?.via = via;
         Ok(reply)
     }
@@ -58,9 +58,9 @@ impl Step<'_> {
             return Ok(Reply::Done);
         }
         check_sector_size(&volume.name, size, volume.open_access)?;
-        self.not_attached(id)?;
+        self.detached_volume(id)?;
         self.volume(id)?.sector_size = size;
-        self.say(Change::VolumeChanged(id, VolumeNews::SectorSize(size)));
+        self.emit(Change::VolumeChanged(id, VolumeEvent::SectorSize(size)));
         Ok(Reply::Done)
     }
 }

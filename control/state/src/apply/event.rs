@@ -1,10 +1,10 @@
 //! Turns changes into entries of the bounded event log. Each entry uses the names that objects have at that moment.
 
 use super::super::command::{
-    Change, EventRecord, RollbackFate, ScheduleEvent, SnapshotFate, Subject, VolumeNews,
+    Change, EventRecord, RollbackEvent, ScheduleEvent, SnapshotEvent, Subject, VolumeEvent,
 };
 use super::super::limits;
-use super::super::model::{HostId, Origin, SpaceLimits, Standing, State};
+use super::super::model::{AdminState, HostId, Origin, SpaceLimits, State};
 use super::super::schedule::SnapshotOwner;
 use crate::wording::{self, text};
 use shardmap::level::Level;
@@ -13,9 +13,9 @@ use shardmap::units::{Epoch, MembershipSeq, ServerId, StoreId, VolumeId};
 /// Appends one event per change.
 pub(super) fn record(state: &mut State, at_unix_ms: u64, changes: &[Change]) {
     for change in changes {
-        let (subject, kind, text) = wording::at(state.level(), || tell(state, change));
-        state.minted.event += 1;
-        let index = state.minted.event;
+        let (subject, kind, text) = wording::at(state.level(), || describe(state, change));
+        state.last_ids.event += 1;
+        let index = state.last_ids.event;
         state.events.push_back(EventRecord {
             index,
             at_unix_ms,
@@ -56,7 +56,7 @@ impl State {
     pub fn snapshot_name(&self, origin: Origin) -> String {
         let of = self.volumes.get(&origin.volume);
         let snapshot = of.and_then(|v| v.snapshots.get(&origin.generation));
-        let kept = of.and_then(|v| v.kept.get(&origin.generation));
+        let kept = of.and_then(|v| v.retained.get(&origin.generation));
         let name = match (snapshot, kept) {
             (Some(snapshot), _) => snapshot.name.clone(),
             (None, Some(kept)) => format!("{} (deleted)", kept.name),
@@ -74,19 +74,19 @@ impl State {
     }
 }
 
-type Told = (Subject, &'static str, String);
+type Description = (Subject, &'static str, String);
 
-fn tell(state: &State, change: &Change) -> Told {
+fn describe(state: &State, change: &Change) -> Description {
     match change {
         Change::ClusterInitialised => cluster_initialised(state),
         Change::ServerRegistered(id) => server(state, *id, "ServerRegistered", "joined"),
         Change::ServerChanged(id) => server(state, *id, "ServerChanged", "changed"),
-        Change::ServerStanding(id, standing) => {
-            let ([kind, _], what) = stands(*standing);
+        Change::ServerAdminState(id, admin_state) => {
+            let ([kind, _], what) = admin_state_event(*admin_state);
             server(state, *id, kind, what)
         }
-        Change::StoreStanding(id, standing) => {
-            let ([_, kind], what) = stands(*standing);
+        Change::StoreAdminState(id, admin_state) => {
+            let ([_, kind], what) = admin_state_event(*admin_state);
             store(state, *id, kind, what)
         }
         Change::StoreRegistered(id) => store(state, *id, "StoreRegistered", "joined"),
@@ -108,8 +108,10 @@ fn tell(state: &State, change: &Change) -> Told {
         }
         Change::ForceDetached(id, from) => forced(state, *id, *from),
         Change::SliceBlank(id, on) => replica_lost(state, *id, *on),
-        Change::MaintenanceBegan(id, by, epoch) => maintained(state, *id, *by, Some(*epoch)),
-        Change::MaintenanceEnded(id, by) => maintained(state, *id, *by, None),
+        Change::OfflineResilverBegan(id, by, epoch) => {
+            offline_resilver_event(state, *id, *by, Some(*epoch))
+        }
+        Change::OfflineResilverEnded(id, by) => offline_resilver_event(state, *id, *by, None),
         Change::IsrChanged {
             volume: id,
             seq,
@@ -118,8 +120,8 @@ fn tell(state: &State, change: &Change) -> Told {
         } => isr(state, *id, *seq, left, joined),
         Change::LineageBegan(lineage) => lineage_began(*lineage),
         Change::MembershipVerified { volume, seq, isr } => verified(state, *volume, *seq, isr),
-        Change::Snapshot(id, name, fate) => snapshot(state, *id, name, *fate),
-        Change::Rollback(id, to, fate) => rollback(state, *id, to, *fate),
+        Change::Snapshot(id, name, stage) => snapshot(state, *id, name, *stage),
+        Change::Rollback(id, to, stage) => rollback(state, *id, to, *stage),
         Change::ViewCreated(id) | Change::CloneCreated(id) => of_snapshot(state, *id),
         Change::VolumeGrowing(id, to) => {
             grown(state, *id, "VolumeGrowing", text!("is growing to"), *to)
@@ -127,22 +129,22 @@ fn tell(state: &State, change: &Change) -> Told {
         Change::VolumeGrown(id, to) => grown(state, *id, "VolumeGrown", text!("has grown to"), *to),
         Change::SpaceLimits(space) => space_limits(*space),
         Change::LevelRaised(level) => level_raised(*level),
-        Change::VolumeChanged(id, news) => changed(state, *id, news),
+        Change::VolumeChanged(id, volume_event) => changed(state, *id, volume_event),
         Change::Schedule(name, event) => schedule(name, *event),
         Change::Noted(subject, text) => (*subject, "Noted", text.clone()),
-        Change::HostRemoved(id, was) => forgotten(Subject::Host(*id), "HostRemoved", was),
-        Change::StoreRemoved(id, was) => forgotten(Subject::Store(*id), "StoreRemoved", was),
-        Change::ServerRemoved(id, was) => forgotten(Subject::Server(*id), "ServerRemoved", was),
+        Change::HostRemoved(id, was) => removed(Subject::Host(*id), "HostRemoved", was),
+        Change::StoreRemoved(id, was) => removed(Subject::Store(*id), "StoreRemoved", was),
+        Change::ServerRemoved(id, was) => removed(Subject::Server(*id), "ServerRemoved", was),
     }
 }
 
-fn cluster_initialised(state: &State) -> Told {
+fn cluster_initialised(state: &State) -> Description {
     let name = state.cluster.as_ref().map_or("", |c| c.name.as_str());
     let text = text!("cluster {name} was initialised", name);
     (Subject::Cluster, "ClusterInitialised", text)
 }
 
-fn desired_attachment(state: &State, id: VolumeId, on: Option<HostId>) -> Told {
+fn desired_attachment(state: &State, id: VolumeId, on: Option<HostId>) -> Description {
     match on {
         Some(on) => {
             let what = text!("is to be attached on {host}", host = state.host_name(on));
@@ -152,7 +154,7 @@ fn desired_attachment(state: &State, id: VolumeId, on: Option<HostId>) -> Told {
     }
 }
 
-fn schedule(name: &str, event: ScheduleEvent) -> Told {
+fn schedule(name: &str, event: ScheduleEvent) -> Description {
     let (kind, what) = match event {
         ScheduleEvent::Created => ("ScheduleCreated", "created"),
         ScheduleEvent::Changed => ("ScheduleChanged", "changed"),
@@ -175,28 +177,28 @@ fn new_owner(snapshot: &str, owner: &SnapshotOwner) -> (&'static str, String) {
     ("SnapshotOwnerChanged", what)
 }
 
-fn run_failed(schedule: &str, machine: &str, why: &str) -> (&'static str, String) {
-    let what = format!("had a failed run of schedule {schedule} on {machine}: {why}");
+fn run_failed(schedule: &str, machine: &str, reason: &str) -> (&'static str, String) {
+    let what = format!("had a failed run of schedule {schedule} on {machine}: {reason}");
     ("ScheduleFailed", what)
 }
 
-fn gone(id: VolumeId, was: &str) -> Told {
+fn gone(id: VolumeId, was: &str) -> Description {
     let text = format!("volume {was} is gone");
     (Subject::Volume(id), "VolumeGone", text)
 }
 
 /// Returns the event kinds (for a server and for a store) and the text for a change of admin state.
-fn stands(standing: Standing) -> ([&'static str; 2], &'static str) {
-    match standing {
-        Standing::Active => (
+fn admin_state_event(admin_state: AdminState) -> ([&'static str; 2], &'static str) {
+    match admin_state {
+        AdminState::Active => (
             ["ServerUncordoned", "StoreUncordoned"],
             text!("accepts new slices again"),
         ),
-        Standing::Cordoned => (
+        AdminState::Cordoned => (
             ["ServerCordoned", "StoreCordoned"],
             text!("is cordoned and accepts no new slices"),
         ),
-        Standing::Draining => (
+        AdminState::Draining => (
             ["ServerDraining", "StoreDraining"],
             text!("is draining: its replicas are moving to other stores"),
         ),
@@ -243,60 +245,60 @@ fn min_in_sync(count: u8) -> (&'static str, String) {
     ("VolumeMinInSync", what)
 }
 
-fn changed(state: &State, id: VolumeId, news: &VolumeNews) -> Told {
-    let (kind, what) = match news {
-        VolumeNews::Renamed(was) => (
+fn changed(state: &State, id: VolumeId, volume_event: &VolumeEvent) -> Description {
+    let (kind, what) = match volume_event {
+        VolumeEvent::Renamed(was) => (
             "VolumeRenamed",
             text!("was renamed from {previous}", previous = was),
         ),
-        VolumeNews::SectorSize(size) => {
+        VolumeEvent::SectorSize(size) => {
             ("VolumeSectorSize", format!("now has {size}-byte sectors"))
         }
-        VolumeNews::SnapshotOwner(snapshot, owner) => new_owner(snapshot, owner),
-        VolumeNews::RunFailed(schedule, machine, why) => run_failed(schedule, machine, why),
-        VolumeNews::Labelled => ("VolumeLabelled", text!("has new labels").into()),
-        VolumeNews::Trashed(s) => (
+        VolumeEvent::SnapshotOwner(snapshot, owner) => new_owner(snapshot, owner),
+        VolumeEvent::RunFailed(schedule, machine, reason) => run_failed(schedule, machine, reason),
+        VolumeEvent::Labelled => ("VolumeLabelled", text!("has new labels").into()),
+        VolumeEvent::Trashed(s) => (
             "VolumeTrashed",
             text!("was moved to the trash for {seconds} s", seconds = s),
         ),
-        VolumeNews::Restored => (
+        VolumeEvent::Restored => (
             "VolumeRestored",
             text!("was restored from the trash").into(),
         ),
-        VolumeNews::Retired => (
+        VolumeEvent::Retired => (
             "VolumeRetired",
             "is deleted, and its snapshots are kept".into(),
         ),
-        VolumeNews::Moving(from, to) => {
+        VolumeEvent::Moving(from, to) => {
             let [from, to] = [from, to].map(|store| state.store_name(*store));
             ("VolumeMoving", format!("moves from {from} to {to}"))
         }
-        VolumeNews::PlacedAgain(from, to) => placed_again(state, *from, *to),
-        VolumeNews::RevertAccepted => (
+        VolumeEvent::PlacedAgain(from, to) => placed_again(state, *from, *to),
+        VolumeEvent::RevertAccepted => (
             "VolumeRevertAccepted",
             "continues with the data of a reverted store".into(),
         ),
-        VolumeNews::Moved(from) => {
+        VolumeEvent::Moved(from) => {
             let from = state.store_name(*from);
             ("VolumeMoved", format!("has left {from}"))
         }
-        VolumeNews::Copies(1, _) => ("VolumeCopies", "is to have 1 replica".to_owned()),
-        VolumeNews::Copies(replicas, domain) => (
+        VolumeEvent::Replication(1, _) => ("VolumeCopies", "is to have 1 replica".to_owned()),
+        VolumeEvent::Replication(replicas, domain) => (
             "VolumeCopies",
             format!("is to have {replicas} replicas, in different failure domains ({domain})"),
         ),
-        VolumeNews::Filling(to) => {
+        VolumeEvent::AddingReplica(to) => {
             let to = state.store_name(*to);
             ("VolumeFilling", format!("gets a replica on {to}"))
         }
-        VolumeNews::Spared(from) => removing_replica(state, *from),
-        VolumeNews::Arrived => (
+        VolumeEvent::RemovingReplica(from) => removing_replica(state, *from),
+        VolumeEvent::InstantRestoreCompleted => (
             "VolumeArrived",
             text!("has been fully restored from its backup").into(),
         ),
-        VolumeNews::Scheduled(bucket, is_enabled) => backup_schedule(bucket, *is_enabled),
-        VolumeNews::BackedUp(bucket, number) => backed_up(bucket, *number),
-        VolumeNews::MinInSync(count) => min_in_sync(*count),
+        VolumeEvent::Scheduled(bucket, is_enabled) => backup_schedule(bucket, *is_enabled),
+        VolumeEvent::BackedUp(bucket, number) => backed_up(bucket, *number),
+        VolumeEvent::MinInSync(count) => min_in_sync(*count),
     };
     volume(state, id, kind, &what)
 }
@@ -307,7 +309,7 @@ fn isr(
     seq: MembershipSeq,
     left: &[StoreId],
     joined: &[StoreId],
-) -> Told {
+) -> Description {
     let kind = if left.is_empty() {
         "ReplicaInSync"
     } else {
@@ -318,7 +320,7 @@ fn isr(
     volume(state, id, kind, &format!("{out}{back}({seq})"))
 }
 
-fn forced(state: &State, id: VolumeId, from: HostId) -> Told {
+fn forced(state: &State, id: VolumeId, from: HostId) -> Description {
     let what = text!(
         "was force-detached from {host}",
         host = state.host_name(from)
@@ -326,13 +328,18 @@ fn forced(state: &State, id: VolumeId, from: HostId) -> Told {
     volume(state, id, "ForceDetached", &what)
 }
 
-fn replica_lost(state: &State, id: VolumeId, on: StoreId) -> Told {
+fn replica_lost(state: &State, id: VolumeId, on: StoreId) -> Description {
     let what = text!("lost its replica on {store}", store = state.store_name(on));
     volume(state, id, "ReplicaLost", &what)
 }
 
 /// Returns the event for the start of an offline resilver under `epoch`, or for its end if `epoch` is `None`.
-fn maintained(state: &State, id: VolumeId, by: ServerId, epoch: Option<Epoch>) -> Told {
+fn offline_resilver_event(
+    state: &State,
+    id: VolumeId,
+    by: ServerId,
+    epoch: Option<Epoch>,
+) -> Description {
     let by = state.server_name(by);
     match epoch {
         Some(epoch) => {
@@ -352,29 +359,29 @@ fn maintained(state: &State, id: VolumeId, by: ServerId, epoch: Option<Epoch>) -
     }
 }
 
-fn snapshot(state: &State, id: VolumeId, name: &str, fate: SnapshotFate) -> Told {
-    let (kind, what) = match fate {
-        SnapshotFate::Begun => ("SnapshotBegun", "is pending"),
-        SnapshotFate::Found => (
+fn snapshot(state: &State, id: VolumeId, name: &str, stage: SnapshotEvent) -> Description {
+    let (kind, what) = match stage {
+        SnapshotEvent::Begun => ("SnapshotBegun", "is pending"),
+        SnapshotEvent::Found => (
             "SnapshotFound",
             text!("was found on its stores; the metadata backup does not have its name"),
         ),
-        SnapshotFate::Completed => ("SnapshotCompleted", "is complete"),
-        SnapshotFate::Deleted => ("SnapshotDeleted", "is deleted"),
-        SnapshotFate::Kept => ("SnapshotKept", "is deleted, and kept for its clones"),
-        SnapshotFate::Abandoned => (
+        SnapshotEvent::Completed => ("SnapshotCompleted", "is complete"),
+        SnapshotEvent::Deleted => ("SnapshotDeleted", "is deleted"),
+        SnapshotEvent::RetainedForClones => ("SnapshotKept", "is deleted, and kept for its clones"),
+        SnapshotEvent::Aborted => (
             "SnapshotAbandoned",
             text!("was aborted: its volumes could not all be cut at the same moment"),
         ),
-        SnapshotFate::Released => (
+        SnapshotEvent::Released => (
             "SnapshotReleased",
             text!("is no longer retained, because its clones are gone"),
         ),
-        SnapshotFate::KeptForCopy => (
+        SnapshotEvent::RetainedForResilver => (
             "SnapshotKept",
             text!("is deleted; its space is freed when a running resilver has copied it"),
         ),
-        SnapshotFate::Copied => (
+        SnapshotEvent::ReleasedByResilver => (
             "SnapshotReleased",
             text!("is no longer retained, because no resilver needs it"),
         ),
@@ -384,17 +391,17 @@ fn snapshot(state: &State, id: VolumeId, name: &str, fate: SnapshotFate) -> Told
     (Subject::Volume(id), kind, text)
 }
 
-fn rollback(state: &State, id: VolumeId, to: &str, fate: RollbackFate) -> Told {
-    let (kind, what) = match fate {
-        RollbackFate::Begun => (
+fn rollback(state: &State, id: VolumeId, to: &str, stage: RollbackEvent) -> Description {
+    let (kind, what) = match stage {
+        RollbackEvent::Begun => (
             "RollbackBegun",
             text!("is being rolled back to snapshot {to}", to),
         ),
-        RollbackFate::Completed => (
+        RollbackEvent::Completed => (
             "RollbackCompleted",
             text!("was rolled back to snapshot {to}", to),
         ),
-        RollbackFate::Abandoned => (
+        RollbackEvent::Aborted => (
             "RollbackAbandoned",
             text!(
                 "was being rolled back to {to} when the restored metadata backup was taken; if that rollback never \
@@ -406,12 +413,12 @@ fn rollback(state: &State, id: VolumeId, to: &str, fate: RollbackFate) -> Told {
     volume(state, id, kind, &what)
 }
 
-fn grown(state: &State, id: VolumeId, kind: &'static str, what: &str, bytes: u64) -> Told {
+fn grown(state: &State, id: VolumeId, kind: &'static str, what: &str, bytes: u64) -> Description {
     volume(state, id, kind, &format!("{what} {bytes} bytes"))
 }
 
 /// Returns the event for the creation of a view or a clone.
-fn of_snapshot(state: &State, id: VolumeId) -> Told {
+fn of_snapshot(state: &State, id: VolumeId) -> Description {
     let made = state.volumes.get(&id);
     let origin = made.and_then(|v| v.origin.or(v.clone_of));
     let of = origin.map_or(String::new(), |origin| state.snapshot_name(origin));
@@ -426,7 +433,7 @@ fn of_snapshot(state: &State, id: VolumeId) -> Told {
     }
 }
 
-fn level_raised(level: Level) -> Told {
+fn level_raised(level: Level) -> Description {
     let text = text!(
         "the cluster is at {level}: releases that do not support it can no longer join",
         level
@@ -434,7 +441,7 @@ fn level_raised(level: Level) -> Told {
     (Subject::Cluster, "LevelRaised", text)
 }
 
-fn space_limits(space: SpaceLimits) -> Told {
+fn space_limits(space: SpaceLimits) -> Description {
     let mut text = text!(
         "stores may be provisioned to {overcommit} % of their size, and accept no new slices once {high_water} % \
          full",
@@ -459,7 +466,7 @@ fn space_limits(space: SpaceLimits) -> Told {
     (Subject::Cluster, "SpaceLimits", text)
 }
 
-fn lineage_began(lineage: u16) -> Told {
+fn lineage_began(lineage: u16) -> Description {
     (
         Subject::Cluster,
         "LineageBegan",
@@ -467,17 +474,17 @@ fn lineage_began(lineage: u16) -> Told {
     )
 }
 
-fn verified(state: &State, id: VolumeId, seq: MembershipSeq, isr: &[StoreId]) -> Told {
+fn verified(state: &State, id: VolumeId, seq: MembershipSeq, isr: &[StoreId]) -> Description {
     let isr = stores(state, isr, "the stores agree on ");
     volume(state, id, "MembershipVerified", &format!("{isr}({seq})"))
 }
 
 /// Returns the event for the removal of an object. `was` is its kind and former name.
-fn forgotten(subject: Subject, kind: &'static str, was: &str) -> Told {
+fn removed(subject: Subject, kind: &'static str, was: &str) -> Description {
     (subject, kind, text!("{object} was removed", object = was))
 }
 
-fn server(state: &State, id: ServerId, kind: &'static str, what: &str) -> Told {
+fn server(state: &State, id: ServerId, kind: &'static str, what: &str) -> Description {
     (
         Subject::Server(id),
         kind,
@@ -485,7 +492,7 @@ fn server(state: &State, id: ServerId, kind: &'static str, what: &str) -> Told {
     )
 }
 
-fn store(state: &State, id: StoreId, kind: &'static str, what: &str) -> Told {
+fn store(state: &State, id: StoreId, kind: &'static str, what: &str) -> Description {
     (
         Subject::Store(id),
         kind,
@@ -493,7 +500,7 @@ fn store(state: &State, id: StoreId, kind: &'static str, what: &str) -> Told {
     )
 }
 
-fn host(state: &State, id: HostId, kind: &'static str, what: &str) -> Told {
+fn host(state: &State, id: HostId, kind: &'static str, what: &str) -> Description {
     (
         Subject::Host(id),
         kind,
@@ -501,7 +508,7 @@ fn host(state: &State, id: HostId, kind: &'static str, what: &str) -> Told {
     )
 }
 
-fn volume(state: &State, id: VolumeId, kind: &'static str, what: &str) -> Told {
+fn volume(state: &State, id: VolumeId, kind: &'static str, what: &str) -> Description {
     (
         Subject::Volume(id),
         kind,

@@ -7,21 +7,21 @@
 //! ```
 
 use super::super::command::{Change, Reply};
-use super::super::marks::SliceMark;
+use super::super::indexes::SliceKey;
 use super::super::model::Phase;
 use super::super::refusal::{Refusal, RefusalCode};
 use super::Step;
 use super::volume::check_size;
-use crate::query::{bytes_at, not_a_view, not_ready, shard_without};
+use crate::query::{bytes_at, check_not_view, not_ready, shard_without};
 use crate::wording::text;
 use shardmap::map::VolumeMap;
-use shardmap::units::{BLOCK_BYTES, Nsid, StoreId, VolumeId, in_units};
+use shardmap::units::{BLOCK_BYTES, Nsid, StoreId, VolumeId, format_bytes};
 
 impl Step<'_> {
     pub(super) fn grow_volume(&mut self, id: VolumeId, size_bytes: u64) -> Result<Reply, Refusal> {
         let volume = self.state.volumes.get(&id);
         let volume = volume.ok_or_else(|| Refusal::not_found("volume", id))?;
-        not_a_view(volume, "has the size of its snapshot")?;
+        check_not_view(volume, "has the size of its snapshot")?;
         check_size(&volume.name, size_bytes)?;
         let size_blocks = size_bytes / u64::from(BLOCK_BYTES);
         let now = volume.growing_to.unwrap_or(volume.map.size_blocks);
@@ -41,41 +41,41 @@ impl Step<'_> {
         if volume.phase != Phase::Ready {
             return Err(not_ready(volume));
         }
-        let of_seat = |nsid: &Nsid| {
-            let seat = self.state.slices[nsid].position;
+        let of_slot = |nsid: &Nsid| {
+            let slot = self.state.slices[nsid].position;
             (
                 *nsid,
-                bytes_at(self.state.level(), &volume.map, size_blocks, seat),
+                bytes_at(self.state.level(), &volume.map, size_blocks, slot),
             )
         };
-        let slices: Vec<(Nsid, u64)> = volume.slices.iter().map(of_seat).collect();
+        let slices: Vec<(Nsid, u64)> = volume.slices.iter().map(of_slot).collect();
         for (nsid, bytes) in &slices {
             let slice = &self.state.slices[nsid];
-            self.check_promise(slice.store, slice.promised_bytes, *bytes)?;
+            self.check_overcommit(slice.store, slice.provisioned_bytes, *bytes)?;
         }
         for (nsid, bytes) in slices {
             let slice = self.state.slices.get_mut(&nsid).expect("a volume's slice");
-            slice.promised_bytes = bytes;
+            slice.provisioned_bytes = bytes;
         }
         let volume = self.volume(id)?;
         volume.growing_to = Some(size_blocks);
-        self.say(Change::VolumeGrowing(id, size_bytes));
+        self.emit(Change::VolumeGrowing(id, size_bytes));
         self.wake_stores(id);
         Ok(Reply::Done)
     }
 
     /// Checks that a slice's provisioned size can change from `before` to `bytes` within the store's overcommit limit.
-    pub(super) fn check_promise(
+    pub(super) fn check_overcommit(
         &self,
         store: StoreId,
         before: u64,
         bytes: u64,
     ) -> Result<(), Refusal> {
-        let here = self.state.slices.with(SliceMark::Store(store.disk()));
-        let promised: u64 = here.map(|(_, slice)| slice.promised_bytes).sum();
-        let others = promised.saturating_sub(before);
+        let here = self.state.slices.by_key(SliceKey::Store(store.real_id()));
+        let provisioned: u64 = here.map(|(_, slice)| slice.provisioned_bytes).sum();
+        let others = provisioned.saturating_sub(before);
         let size = self.state.store(store).map_or(0, |s| s.size_bytes);
-        let may = self.state.promisable_bytes(size);
+        let may = self.state.provisionable_bytes(size);
         if others.saturating_add(bytes) <= may {
             return Ok(());
         }
@@ -84,8 +84,8 @@ impl Step<'_> {
             text!(
                 "{store} would be provisioned {excess} beyond its limit of {limit}",
                 store = self.state.store_name(store),
-                excess = in_units(others.saturating_add(bytes) - may),
-                limit = in_units(may)
+                excess = format_bytes(others.saturating_add(bytes) - may),
+                limit = format_bytes(may)
             ),
             format!(
                 "delete volumes there, ask for less, or allow more than {} % \
@@ -96,12 +96,12 @@ impl Step<'_> {
     }
 
     /// Records that a slice covers `size_blocks`, which may finish the volume's growth.
-    pub(super) fn slice_has(&mut self, store: StoreId, nsid: Nsid, size_blocks: u64) {
+    pub(super) fn record_slice_size(&mut self, store: StoreId, nsid: Nsid, size_blocks: u64) {
         let slice = self
             .state
             .slices
             .get_mut(&nsid)
-            .filter(|s| s.store.disk() == store.disk());
+            .filter(|s| s.store.real_id() == store.real_id());
         let slice = slice.expect("looked up by the caller");
         slice.size_blocks = slice.size_blocks.max(size_blocks);
         let id = slice.volume;
@@ -137,7 +137,7 @@ impl Step<'_> {
         let volume = self.state.volumes.get_mut(&id).expect("just read");
         volume.map = grown;
         volume.growing_to = None;
-        self.say(Change::VolumeGrown(id, to * u64::from(BLOCK_BYTES)));
+        self.emit(Change::VolumeGrown(id, to * u64::from(BLOCK_BYTES)));
         self.wake_holders(id);
     }
 }

@@ -48,11 +48,11 @@ impl Step<'_> {
         let cluster = self.state.cluster.as_mut();
         let cluster = cluster.expect("checked by the caller");
         cluster.level = level;
-        cluster.space.reach(now, level);
+        cluster.space.apply_level_defaults(now, level);
         if level == Level(13) {
             cluster.restored_unix_ms = restored_unix_ms;
         }
-        self.say(Change::LevelRaised(level));
+        self.emit(Change::LevelRaised(level));
         if level == Level(13) {
             self.adopt_backup_snapshots();
         }

@@ -4,7 +4,7 @@
 use super::super::command::{Change, Reply, Subject};
 use super::super::limits;
 use super::super::refusal::Refusal;
-use super::{Step, check_room};
+use super::{Step, check_limit};
 use crate::wording::text;
 
 impl Step<'_> {
@@ -12,7 +12,7 @@ impl Step<'_> {
         &mut self,
         member: u64,
         address: String,
-        over: u16,
+        last_incarnation: u16,
     ) -> Result<Reply, Refusal> {
         if !limits::MEMBER_ID_RANGE.contains(&member) {
             let (first, last) = limits::MEMBER_ID_RANGE.into_inner();
@@ -28,12 +28,12 @@ impl Step<'_> {
         let cluster = self.state.cluster.as_mut().expect("checked by the caller");
         let members = &mut cluster.members;
         if !members.contains_key(&member) {
-            check_room("noted member", members.len(), limits::MEMBERS_NOTED_MAX)?;
+            check_limit("noted member", members.len(), limits::MEMBERS_NOTED_MAX)?;
         }
         let is_known = members.contains_key(&member);
-        let wish = members.entry(member).or_default();
-        wish.over = wish.over.max(over);
-        if is_known && wish.address == address {
+        let desired = members.entry(member).or_default();
+        desired.last_incarnation = desired.last_incarnation.max(last_incarnation);
+        if is_known && desired.address == address {
             return Ok(Reply::Done);
         }
         let text = if address.is_empty() {
@@ -45,8 +45,8 @@ impl Step<'_> {
                 address
             )
         };
-        wish.address = address;
-        self.say(Change::Noted(Subject::Cluster, text));
+        desired.address = address;
+        self.emit(Change::Noted(Subject::Cluster, text));
         Ok(Reply::Done)
     }
 }
@@ -68,39 +68,42 @@ fn check_address(address: &str) -> Result<(), Refusal> {
 
 #[cfg(test)]
 mod test {
-    use crate::test::Cluster0;
-    use crate::{Command, MemberWish, RefusalCode, Reply};
+    use crate::test::TestCluster;
+    use crate::{Command, DesiredMember, RefusalCode, Reply};
 
-    fn set(member: u64, address: &str, over: u16) -> Command {
+    fn set(member: u64, address: &str, last_incarnation: u16) -> Command {
         let address = address.to_owned();
         Command::SetMember {
             member,
             address,
-            over,
+            last_incarnation,
         }
     }
 
     #[test]
     fn the_desired_state_is_recorded_and_ended_incarnations_stay_ended() {
-        let mut it = Cluster0::with_servers(1);
+        let mut it = TestCluster::with_servers(1);
         assert_eq!(it.run(set(4, "node4:7700", 0)), Reply::Done);
         assert_eq!(it.run(set(4, "", 3)), Reply::Done);
         assert_eq!(it.run(set(4, "[::1]:7700", 0)), Reply::Done);
         let members = &it.state.cluster.as_ref().unwrap().members;
-        let wish = MemberWish {
+        let desired = DesiredMember {
             address: "[::1]:7700".into(),
-            over: 3,
+            last_incarnation: 3,
         };
-        assert_eq!(members[&4], wish);
-        let told = it.state.events.iter().rev().take(2).map(|e| &*e.text);
-        let told: Vec<&str> = told.collect();
-        assert!(told[0].ends_with("is to join at [::1]:7700"), "{told:?}");
-        assert!(told[1].ends_with("is being removed"), "{told:?}");
+        assert_eq!(members[&4], desired);
+        let reported = it.state.events.iter().rev().take(2).map(|e| &*e.text);
+        let reported: Vec<&str> = reported.collect();
+        assert!(
+            reported[0].ends_with("is to join at [::1]:7700"),
+            "{reported:?}"
+        );
+        assert!(reported[1].ends_with("is being removed"), "{reported:?}");
     }
 
     #[test]
     fn invalid_members_and_addresses_are_refused() {
-        let mut it = Cluster0::with_servers(1);
+        let mut it = TestCluster::with_servers(1);
         for address in ["node4", "node4:0", ":7700", "a b:7700", "node4:77000"] {
             assert_eq!(
                 it.refused(set(4, address, 0)),

@@ -3,40 +3,40 @@
 //! Every handler makes all of its checks before its first change, so a refusal leaves no trace except the remembered
 //! reply. Handlers access the state through `Step`, which collects the changes.
 
-mod arrival;
 mod attach;
 mod backups;
-mod change;
+mod change_volume;
 mod clone;
 mod cluster;
 mod creation;
 mod device;
 mod event;
-mod forget;
-mod give_up;
-mod group;
+mod group_snapshot;
 mod grow;
+mod instant_restore;
 mod level;
-mod maintenance;
+mod lost_store;
+mod maintenance_mode;
 mod member;
-mod pause;
+mod metad_restore;
+mod move_replica;
+mod offline_resilver;
 mod publish;
-mod reseat;
-mod restore;
+mod remove;
+mod reverted_store;
 mod rollback;
 mod schedule;
-mod set_back;
 mod snapshot;
 mod snapshot_owner;
 mod view;
 mod volume;
 
 pub use cluster::check_labels_of;
-pub use restore::apply_restore;
+pub use metad_restore::apply_restore;
 pub use volume::{place_volume, plan_volume};
 
 use super::command::{Change, ClientId, Command, Envelope, Reply};
-use super::desire::TURN_BITS;
+use super::desired_state::LOG_INDEX_BITS;
 use super::limits;
 use super::model::{ClientMemory, HostId, State};
 use super::refusal::{Refusal, RefusalCode};
@@ -45,7 +45,7 @@ use shardmap::level::Level;
 use shardmap::units::{ServerId, StoreId, VolumeId};
 use std::collections::BTreeSet;
 
-/// The daemons whose desired state ([`super::desire`]) commands may have changed.
+/// The daemons whose desired state ([`super::desired_state`]) commands may have changed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Woken {
     /// Servers whose slices or offline resilvers may have changed.
@@ -107,7 +107,7 @@ pub fn apply_and_wake(
         woken,
         touched: BTreeSet::new(),
     };
-    let outcome = wording::at(step.state.level(), || step.carry_out(level, command));
+    let outcome = wording::at(step.state.level(), || step.execute(level, command));
     let changes = step.changes;
     let reply = outcome.unwrap_or_else(|refusal| {
         assert!(
@@ -160,13 +160,13 @@ fn remember(state: &mut State, client: ClientId, sequence: u64, index: u64, repl
         memory.replies.pop_first();
     }
     if state.clients.len() > limits::CLIENTS_MAX {
-        let silent = state
+        let oldest = state
             .clients
             .iter()
             .min_by_key(|(_, m)| m.last_index)
             .map(|(id, _)| *id);
-        if let Some(silent) = silent {
-            state.clients.remove(&silent);
+        if let Some(oldest) = oldest {
+            state.clients.remove(&oldest);
         }
     }
 }
@@ -174,7 +174,7 @@ fn remember(state: &mut State, client: ClientId, sequence: u64, index: u64, repl
 impl Step<'_> {
     /// Checks and applies a command. `level` is the level at which it was proposed, which is lower than the cluster's
     /// if the level was raised meanwhile.
-    fn carry_out(&mut self, level: Level, command: Command) -> Result<Reply, Refusal> {
+    fn execute(&mut self, level: Level, command: Command) -> Result<Reply, Refusal> {
         if !matches!(command, Command::InitCluster { .. }) {
             self.may_begin(level, &command)?;
         }
@@ -195,7 +195,7 @@ impl Step<'_> {
         if level > self.state.level() && !raises {
             return Err(Refusal::finish_upgrade(self.state.level()));
         }
-        change::not_in_trash(self.state, command)
+        change_volume::check_not_deleted(self.state, command)
     }
 
     #[expect(clippy::too_many_lines, reason = "one arm for each command")]
@@ -205,9 +205,12 @@ impl Step<'_> {
             Command::RegisterServer(new) => self.register_server(new),
             Command::RegisterStore(new) => self.register_store(new),
             Command::RegisterHost(new) => self.register_host(new),
-            Command::SetServerStanding { server, standing } => self.set_standing(server, standing),
-            Command::SetStoreStanding { store, standing } => {
-                self.set_store_standing(store, standing)
+            Command::SetServerAdminState {
+                server,
+                admin_state,
+            } => self.set_server_admin_state(server, admin_state),
+            Command::SetStoreAdminState { store, admin_state } => {
+                self.set_store_admin_state(store, admin_state)
             }
             Command::CreateVolume(new) => self.create_volume(new),
             Command::DeleteVolume {
@@ -221,7 +224,9 @@ impl Step<'_> {
             } => self.confirm_slice(store, nsid, size_blocks),
             Command::ConfirmSliceGone { store, nsid } => self.confirm_slice_gone(store, nsid),
             Command::ReportBlankSlice { store, nsid } => self.report_blank_slice(store, nsid),
-            Command::SetDesiredAttachment { volume, host } => self.attach_by_hand(volume, host),
+            Command::SetDesiredAttachment { volume, host } => {
+                self.attach_for_operator(volume, host)
+            }
             Command::ClearDesiredAttachment { volume } => self.clear_desired(volume),
             Command::Attach { volume, host } => self.attach(volume, host),
             Command::Detach { volume, epoch } => self.detach(volume, epoch),
@@ -232,13 +237,13 @@ impl Step<'_> {
                 seq,
                 new_isr,
             } => self.set_isr(volume, epoch, seq, new_isr),
-            Command::Maintain {
+            Command::BeginOfflineResilver {
                 volume,
                 server,
                 without,
-            } => self.maintain(volume, server, without),
-            Command::AssignMaintenance { volume, server } => {
-                self.assign_maintenance(volume, server)
+            } => self.begin_offline_resilver(volume, server, without),
+            Command::AssignOfflineResilver { volume, server } => {
+                self.assign_offline_resilver(volume, server)
             }
             Command::CreateSnapshot { volumes, name } => self.create_snapshot(volumes, &name),
             Command::CompleteSnapshot {
@@ -288,37 +293,37 @@ impl Step<'_> {
                 isr,
             } => self.verify_membership(volume, epoch, seq, found, isr),
             Command::SetLevel { level, without, .. } => self.set_level(level, without),
-            Command::WitnessStore { store, life } => self.witness_store(store, life),
-            Command::ReportSetBack { store } => self.report_set_back(store),
-            Command::GiveUpStore { store } => self.give_up_store(store),
+            Command::RecordOpenId { store, open_id } => self.record_open_id(store, open_id),
+            Command::ReportReverted { store } => self.report_reverted(store),
+            Command::DeclareStoreLost { store } => self.declare_store_lost(store),
             Command::ChangeVolume { volume, change } => self.change_volume(volume, change),
             Command::SetMember {
                 member,
                 address,
-                over,
-            } => self.set_member(member, address, over),
-            Command::PauseServer {
+                last_incarnation,
+            } => self.set_member(member, address, last_incarnation),
+            Command::SetMaintenanceMode {
                 server,
                 until_unix_ms,
-                silent,
+                silent: oldest,
                 unreadable,
-            } => self.pause_server(server, until_unix_ms, silent, &unreadable),
+            } => self.set_maintenance_mode(server, until_unix_ms, oldest, &unreadable),
             Command::RestoreVolume { new, backup } => self.restore_volume(new, backup),
-            Command::SliceArrived { store, nsid } => self.slice_arrived(store, nsid),
+            Command::SliceRestored { store, nsid } => self.slice_restored(store, nsid),
             Command::SetSchedule { schedule, update } => self.set_schedule(schedule, update),
             Command::DeleteSchedule { name } => self.delete_schedule(name),
         }
     }
 
-    fn say(&mut self, change: Change) {
+    fn emit(&mut self, change: Change) {
         self.changes.push(change);
     }
 
     /// Returns the `desired_index` for a daemon that this entry wakes. It increases with the log index and with the
     /// lineage, because a new lineage's log may be shorter than what the daemons saw of the previous one.
-    fn turn(&self) -> u64 {
+    fn desired_index(&self) -> u64 {
         let lineage = self.state.cluster.as_ref().map_or(1, |c| c.lineage);
-        (u64::from(lineage.saturating_sub(1)) << TURN_BITS) + self.index
+        (u64::from(lineage.saturating_sub(1)) << LOG_INDEX_BITS) + self.index
     }
 
     /// Records that the desired state of this store's storaged has changed.
@@ -330,19 +335,19 @@ impl Step<'_> {
 
     /// Records that the desired state of this server's storaged has changed.
     fn wake_server(&mut self, server: ServerId) {
-        let turn = self.turn();
+        let desired_index = self.desired_index();
         self.woken.servers.insert(server);
         if let Some(server) = self.state.servers.get_mut(&server) {
-            server.desired_index = turn;
+            server.desired_index = desired_index;
         }
     }
 
     /// Records that the desired state of this host's clientd has changed.
     fn wake_host(&mut self, host: HostId) {
-        let turn = self.turn();
+        let desired_index = self.desired_index();
         self.woken.hosts.insert(host);
         if let Some(host) = self.state.hosts.get_mut(&host) {
-            host.desired_index = turn;
+            host.desired_index = desired_index;
         }
     }
 
@@ -398,7 +403,7 @@ fn check_nqn(nqn: &str) -> Result<(), Refusal> {
     ))
 }
 
-fn check_room(kind: &str, have: usize, max: usize) -> Result<(), Refusal> {
+fn check_limit(kind: &str, have: usize, max: usize) -> Result<(), Refusal> {
     if have < max {
         return Ok(());
     }

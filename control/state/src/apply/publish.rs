@@ -1,7 +1,7 @@
 //! Volumes that an orchestrator such as Kubernetes attaches: the host that it requested, and whether the volume may be
 //! formatted.
 //!
-//! A volume is [`Content::Unmade`] until a host may have written to it. That is recorded before the first write, so a
+//! A volume is [`Content::Empty`] until a host may have written to it. That is recorded before the first write, so a
 //! file system is never created over existing data, even if that data looks unreadable.
 
 use super::super::command::{Change, Reply};
@@ -26,8 +26,8 @@ impl Step<'_> {
         force: bool,
     ) -> Result<Reply, Refusal> {
         let volume = self.volume(id)?;
-        let from = |place: HostId| host.is_none_or(|host| host == place);
-        volume.published = volume.published.filter(|place| !from(*place));
+        let from = |other: HostId| host.is_none_or(|host| host == other);
+        volume.published = volume.published.filter(|other| !from(*other));
         let holder = volume.attachment.map(|held| held.host);
         if force && holder.is_some_and(from) {
             return self.force_detach(id);
@@ -49,7 +49,7 @@ impl Step<'_> {
             let epoch = volume.epoch;
             return Ok(Reply::Fenced { epoch });
         }
-        if content == Content::Unmade {
+        if content == Content::Empty {
             return Err(Refusal::invalid(
                 text!(
                     "volume {name} is attached, so its host may have written to it",
@@ -64,30 +64,34 @@ impl Step<'_> {
     }
 
     /// Requests an attachment for the operator. The volume may then be written to, so it may no longer be formatted.
-    pub(super) fn attach_by_hand(&mut self, id: VolumeId, host: HostId) -> Result<Reply, Refusal> {
+    pub(super) fn attach_for_operator(
+        &mut self,
+        id: VolumeId,
+        host: HostId,
+    ) -> Result<Reply, Refusal> {
         let reply = self.set_desired(id, host)?;
-        no_longer_unmade(&mut self.volume(id)?.content);
+        mark_as_written(&mut self.volume(id)?.content);
         Ok(reply)
     }
 
     /// Resets the published host and the permission to format after a restore of metad, because writes and requests
     /// since the backup are unknown.
-    pub(super) fn forget_published(&mut self, id: VolumeId) {
+    pub(super) fn reset_published(&mut self, id: VolumeId) {
         let volume = self.state.volumes.get_mut(&id).expect("just read");
-        no_longer_unmade(&mut volume.content);
+        mark_as_written(&mut volume.content);
         let snapshots = volume
             .snapshots
             .values_mut()
-            .chain(volume.kept.values_mut());
-        snapshots.for_each(|Snapshot { content, .. }| no_longer_unmade(content));
+            .chain(volume.retained.values_mut());
+        snapshots.for_each(|Snapshot { content, .. }| mark_as_written(content));
         if volume.published.take().is_some() && volume.desired.take().is_some() {
-            self.say(Change::DesiredAttachment(id, None));
+            self.emit(Change::DesiredAttachment(id, None));
         }
     }
 }
 
-fn no_longer_unmade(content: &mut Content) {
-    if *content == Content::Unmade {
+fn mark_as_written(content: &mut Content) {
+    if *content == Content::Empty {
         *content = Content::Unknown;
     }
 }

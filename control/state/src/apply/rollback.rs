@@ -10,11 +10,11 @@
 //! BeginLineage:      RollingBack ──► Ready; it is unknown whether the rollback completed
 //! ```
 
-use super::super::command::{Change, Reply, RollbackFate};
+use super::super::command::{Change, Reply, RollbackEvent};
 use super::super::model::{HostId, Origin, Phase, Rollback, Volume};
 use super::super::refusal::{Refusal, RefusalCode};
 use super::Step;
-use super::snapshot::may_keep_another;
+use super::snapshot::may_add_snapshot;
 use super::view::complete_snapshot;
 use crate::query::not_ready;
 use crate::wording::text;
@@ -32,7 +32,7 @@ impl Step<'_> {
         if !matches!(volume.phase, Phase::Ready | Phase::RollingBack) {
             return Err(not_ready(volume));
         }
-        may_keep_another(self.state, &self.state.volumes[&id], keep_as)?;
+        may_add_snapshot(self.state, &self.state.volumes[&id], keep_as)?;
         let origin = Origin {
             volume: id,
             generation: to,
@@ -48,7 +48,7 @@ impl Step<'_> {
         let volume = self.volume(id)?;
         volume.phase = Phase::RollingBack;
         volume.rollback = Some(Rollback { to, before });
-        self.say_rollback(id, to, RollbackFate::Begun);
+        self.emit_rollback(id, to, RollbackEvent::Begun);
         Ok(Reply::Done)
     }
 
@@ -82,7 +82,7 @@ impl Step<'_> {
         if volume.rollback == Some(done) {
             let snapshot = &volume.snapshots[&done.to];
             (volume.content, volume.sector_size) = (snapshot.content, snapshot.sector_size);
-            self.end_rollback(id, RollbackFate::Completed);
+            self.end_rollback(id, RollbackEvent::Completed);
         }
         Ok(Reply::Done)
     }
@@ -90,18 +90,18 @@ impl Step<'_> {
     /// Aborts a rollback after a restore of metad. If it had completed, repeating it would undo the writes since then.
     /// If it had not, the volume is partly rolled back, so the attach request is withdrawn until the operator has
     /// checked.
-    pub(super) fn abandon_rollback(&mut self, id: VolumeId) {
+    pub(super) fn abort_rollback(&mut self, id: VolumeId) {
         if self.state.volumes[&id].rollback.is_none() {
             return;
         }
-        self.end_rollback(id, RollbackFate::Abandoned);
+        self.end_rollback(id, RollbackEvent::Aborted);
         let volume = self.state.volumes.get_mut(&id).expect("just read");
         if volume.desired.take().is_some() {
-            self.say(Change::DesiredAttachment(id, None));
+            self.emit(Change::DesiredAttachment(id, None));
         }
     }
 
-    fn end_rollback(&mut self, id: VolumeId, fate: RollbackFate) {
+    fn end_rollback(&mut self, id: VolumeId, stage: RollbackEvent) {
         let volume = self.state.volumes.get_mut(&id).expect("just read");
         let Some(rollback) = volume.rollback.take() else {
             return;
@@ -109,18 +109,21 @@ impl Step<'_> {
         volume.phase = Phase::Ready;
         self.touch(id);
         self.wake_holders(id);
-        self.say_rollback(id, rollback.to, fate);
+        self.emit_rollback(id, rollback.to, stage);
     }
 
-    fn say_rollback(&mut self, id: VolumeId, to: Generation, fate: RollbackFate) {
+    fn emit_rollback(&mut self, id: VolumeId, to: Generation, stage: RollbackEvent) {
         let snapshot = &self.state.volumes[&id].snapshots[&to];
         let name = snapshot.name.clone();
-        self.say(Change::Rollback(id, name, fate));
+        self.emit(Change::Rollback(id, name, stage));
     }
 }
 
 /// Refuses to delete a snapshot that a rollback reads.
-pub(super) fn not_rolled_back_to(volume: &Volume, generation: Generation) -> Result<(), Refusal> {
+pub(super) fn check_not_in_rollback(
+    volume: &Volume,
+    generation: Generation,
+) -> Result<(), Refusal> {
     let reads = |r: Rollback| generation == r.to || generation == r.before;
     if !volume.rollback.is_some_and(reads) {
         return Ok(());

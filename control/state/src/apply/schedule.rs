@@ -8,7 +8,7 @@
 //! A volume has a [`RunRecord`] for exactly the named schedules that cover it, and for its unnamed schedules once they
 //! have run.
 
-use super::super::command::{Change, Reply, ScheduleEvent, VolumeNews};
+use super::super::command::{Change, Reply, ScheduleEvent, VolumeEvent};
 use super::super::limits;
 use super::super::model::{Phase, State};
 use super::super::refusal::{Refusal, RefusalCode};
@@ -16,7 +16,7 @@ use super::super::schedule::{
     RunOutcome, RunRecord, Schedule, ScheduleAction, Selector, Timing, UNNAMED_PREFIX,
 };
 use super::cluster::check_labels_of;
-use super::{Step, check_name, check_room};
+use super::{Step, check_limit, check_name};
 use shardmap::units::VolumeId;
 use std::collections::BTreeMap;
 
@@ -53,7 +53,7 @@ impl Step<'_> {
         };
         self.schedules().insert(name.clone(), new);
         self.update_run_records(&name, restarts);
-        self.say(Change::Schedule(name, event));
+        self.emit(Change::Schedule(name, event));
         Ok(Reply::Done)
     }
 
@@ -63,7 +63,7 @@ impl Step<'_> {
             return Err(no_such_schedule(&name));
         }
         self.update_run_records(&name, false);
-        self.say(Change::Schedule(name, ScheduleEvent::Deleted));
+        self.emit(Change::Schedule(name, ScheduleEvent::Deleted));
         Ok(Reply::Done)
     }
 
@@ -74,7 +74,7 @@ impl Step<'_> {
         for name in own.map(|s| s.name.clone()).collect::<Vec<_>>() {
             self.schedules().remove(&name);
             self.update_run_record(id, &name, false);
-            self.say(Change::Schedule(name, ScheduleEvent::Deleted));
+            self.emit(Change::Schedule(name, ScheduleEvent::Deleted));
         }
     }
 
@@ -163,19 +163,19 @@ impl Step<'_> {
         version: u64,
         outcome: RunOutcome,
     ) -> Result<Reply, Refusal> {
-        if let RunOutcome::Failed(why) = &outcome {
-            check_length("failure", why, limits::NOTE_BYTES_MAX)?;
+        if let RunOutcome::Failed(reason) = &outcome {
+            check_length("failure", reason, limits::NOTE_BYTES_MAX)?;
         }
         let record = self.running(id, &schedule, version)?;
         (record.version, record.renewed_unix_ms) = (version + 1, 0);
         match outcome {
             RunOutcome::Cancelled => {}
-            RunOutcome::Failed(why) => {
+            RunOutcome::Failed(reason) => {
                 // Retries that fail in the same way would push other events out of the log.
-                if std::mem::replace(&mut record.failure, why.clone()) != why {
+                if std::mem::replace(&mut record.failure, reason.clone()) != reason {
                     let machine = record.machine.clone();
-                    let news = VolumeNews::RunFailed(schedule, machine, why);
-                    self.say(Change::VolumeChanged(id, news));
+                    let event = VolumeEvent::RunFailed(schedule, machine, reason);
+                    self.emit(Change::VolumeChanged(id, event));
                 }
             }
             RunOutcome::Succeeded(number) => {
@@ -184,8 +184,8 @@ impl Step<'_> {
                 record.failure.clear();
                 let action = self.state.schedule(&schedule).map(|s| s.action.clone());
                 if let Some(ScheduleAction::Backup(bucket)) = action {
-                    let news = VolumeNews::BackedUp(bucket, number);
-                    self.say(Change::VolumeChanged(id, news));
+                    let event = VolumeEvent::BackedUp(bucket, number);
+                    self.emit(Change::VolumeChanged(id, event));
                 }
             }
         }
@@ -309,13 +309,13 @@ fn check_timing(timing: Timing) -> Result<(), Refusal> {
 /// Checks a schedule's selector, and the limits on the number of schedules, which bound the run records of each volume.
 fn check_selector(state: &State, new: &Schedule) -> Result<(), Refusal> {
     let others = || state.schedules().filter(|other| other.name != new.name);
-    check_room("schedule", others().count(), limits::SCHEDULES_MAX)?;
+    check_limit("schedule", others().count(), limits::SCHEDULES_MAX)?;
     let id = match &new.selector {
         Selector::Volume(id) => *id,
         Selector::Labels(labels) => {
             check_labels_of("the selector", labels)?;
             let by_label = others().filter(|other| matches!(other.selector, Selector::Labels(_)));
-            return check_room(
+            return check_limit(
                 "label schedule",
                 by_label.count(),
                 limits::LABEL_SCHEDULES_MAX,

@@ -10,16 +10,16 @@
 //!
 //! For crash-consistent snapshots of several volumes, see [`super::group`].
 
-use super::super::command::{Change, Reply, SnapshotFate};
+use super::super::command::{Change, Reply, SnapshotEvent};
 use super::super::limits;
 use super::super::model::{Origin, Phase, Snapshot, State, Volume};
 use super::super::refusal::{Refusal, RefusalCode};
 use super::super::schedule::SnapshotOwner;
-use super::arrival::not_arriving;
-use super::rollback::not_rolled_back_to;
-use super::view::not_shown;
+use super::instant_restore::check_not_restoring;
+use super::rollback::check_not_in_rollback;
+use super::view::check_no_views;
 use super::{Step, check_name};
-use crate::query::{not_a_view, not_ready};
+use crate::query::{check_not_view, not_ready};
 use crate::wording::text;
 use shardmap::generations::{SNAPSHOTS_MAX, SnapshotState};
 use shardmap::level::Level;
@@ -78,16 +78,16 @@ impl Step<'_> {
             created_unix_ms,
             state: SnapshotState::Pending,
             part: None,
-            abandoned: false,
+            aborted: false,
             content: volume.content,
             sector_size: volume.sector_size,
             owner: SnapshotOwner::User,
         };
         volume.snapshots.insert(generation, snapshot);
         volume.head = Generation(generation.0 + 1);
-        self.say(Change::Snapshot(id, name.to_owned(), SnapshotFate::Begun));
-        self.generations_moved(id);
-        self.hurry_maintenance(id);
+        self.emit(Change::Snapshot(id, name.to_owned(), SnapshotEvent::Begun));
+        self.on_generations_changed(id);
+        self.retry_offline_resilver(id);
         generation
     }
 
@@ -110,14 +110,14 @@ impl Step<'_> {
                 text!("complete the pending snapshot"),
             ));
         }
-        volume.forsaken = false; // every store of the in-sync set is open under this epoch
+        volume.unfenced = false; // every store of the in-sync set is open under this epoch
         // If the snapshot is already complete or has been deleted, this is a retry after a lost answer.
         let pending = volume.snapshots.get(&generation);
         let Some(snapshot) = pending.filter(|s| s.state == SnapshotState::Pending) else {
             return Ok(Reply::Done);
         };
         volume.reverted = false; // every in-sync store has followed the holder to this generation
-        if snapshot.abandoned {
+        if snapshot.aborted {
             self.drop_snapshot(id, generation);
         } else if snapshot.part.is_some() {
             self.complete_part(id, generation, epoch, held);
@@ -144,7 +144,7 @@ impl Step<'_> {
             ));
         };
         if let Some(part) = snapshot.part {
-            self.abandon(part.group);
+            self.abort_group(part.group);
             return Ok(Reply::Done);
         }
         if snapshot.state == SnapshotState::Pending {
@@ -153,34 +153,34 @@ impl Step<'_> {
         if !volume.verified {
             return Err(not_verified(self.state, &self.state.volumes[&id]));
         }
-        not_rolled_back_to(volume, generation)?;
-        not_arriving(volume, generation)?;
+        check_not_in_rollback(volume, generation)?;
+        check_not_restoring(volume, generation)?;
         let name = snapshot.name.clone();
-        not_shown(self.state, id, Some(generation))?;
+        check_no_views(self.state, id, Some(generation))?;
         let has_clones = self.state.clones_of(id, Some(generation)).next().is_some();
         let volume = self.volume(id)?;
         let deleted = volume.snapshots.remove(&generation).expect("just read");
         if has_clones || is_copied {
-            volume.kept.insert(generation, deleted);
-            let fate = match has_clones {
-                true => SnapshotFate::Kept,
-                false => SnapshotFate::KeptForCopy,
+            volume.retained.insert(generation, deleted);
+            let stage = match has_clones {
+                true => SnapshotEvent::RetainedForClones,
+                false => SnapshotEvent::RetainedForResilver,
             };
-            self.say(Change::Snapshot(id, name, fate));
+            self.emit(Change::Snapshot(id, name, stage));
             return Ok(Reply::Done);
         }
         let rolls_back = volume.rollback.is_some();
-        self.say(Change::Snapshot(id, name, SnapshotFate::Deleted));
-        self.generations_moved(id);
+        self.emit(Change::Snapshot(id, name, SnapshotEvent::Deleted));
+        self.on_generations_changed(id);
         if rolls_back {
-            self.hurry_maintenance(id); // the rollback may have enough space now
+            self.retry_offline_resilver(id); // the rollback may have enough space now
         }
         Ok(Reply::Done)
     }
 
     /// Drops a snapshot that was retained for a resilver. Refuses for an unverified volume, whose stores must first
     /// report their snapshots.
-    pub(super) fn drop_kept(
+    pub(super) fn drop_retained(
         &mut self,
         id: VolumeId,
         generation: Generation,
@@ -193,13 +193,13 @@ impl Step<'_> {
                 volume: id,
                 generation,
             },
-            SnapshotFate::Copied,
+            SnapshotEvent::ReleasedByResilver,
         );
         Ok(Reply::Done)
     }
 
     /// Drops a retained snapshot, unless it has clones.
-    pub(super) fn release_snapshot(&mut self, kept: Origin, fate: SnapshotFate) {
+    pub(super) fn release_snapshot(&mut self, kept: Origin, stage: SnapshotEvent) {
         let Origin { volume, generation } = kept;
         if self
             .state
@@ -210,20 +210,20 @@ impl Step<'_> {
             return;
         }
         let of = self.state.volumes.get_mut(&volume);
-        if let Some(kept) = of.and_then(|of| of.kept.remove(&generation)) {
-            self.say(Change::Snapshot(volume, kept.name, fate));
-            self.generations_moved(volume);
+        if let Some(kept) = of.and_then(|of| of.retained.remove(&generation)) {
+            self.emit(Change::Snapshot(volume, kept.name, stage));
+            self.on_generations_changed(volume);
             self.touch(volume);
         }
     }
 
     /// Wakes the volume's holder and its storageds after its generations have changed.
-    pub(super) fn generations_moved(&mut self, id: VolumeId) {
+    pub(super) fn on_generations_changed(&mut self, id: VolumeId) {
         self.wake_holders(id);
         self.wake_stores(id);
-        let maintenance = self.state.volumes.get(&id).and_then(|v| v.maintenance);
-        if let Some(maintenance) = maintenance {
-            self.wake_server(maintenance.server);
+        let offline_resilver = self.state.volumes.get(&id).and_then(|v| v.offline_resilver);
+        if let Some(offline_resilver) = offline_resilver {
+            self.wake_server(offline_resilver.server);
         }
     }
 }
@@ -233,13 +233,13 @@ fn may_snapshot(state: &State, volume: &Volume, name: &str) -> Result<(), Refusa
     if volume.phase != Phase::Ready {
         return Err(not_ready(volume));
     }
-    may_keep_another(state, volume, name)
+    may_add_snapshot(state, volume, name)
 }
 
 /// Checks that the volume can have another snapshot with this name, regardless of its phase.
-pub(super) fn may_keep_another(state: &State, volume: &Volume, name: &str) -> Result<(), Refusal> {
+pub(super) fn may_add_snapshot(state: &State, volume: &Volume, name: &str) -> Result<(), Refusal> {
     let of = &volume.name;
-    not_a_view(volume, "has no snapshots of its own")?;
+    check_not_view(volume, "has no snapshots of its own")?;
     if volume.open_access {
         return Err(Refusal::invalid(
             text!(
@@ -252,7 +252,7 @@ pub(super) fn may_keep_another(state: &State, volume: &Volume, name: &str) -> Re
     if !volume.verified {
         return Err(not_verified(state, volume));
     }
-    if let Some((_, abandoned)) = volume.pending_snapshot().filter(|(_, s)| s.abandoned) {
+    if let Some((_, abandoned)) = volume.pending_snapshot().filter(|(_, s)| s.aborted) {
         return Err(still_pending(volume, abandoned));
     }
     if volume.snapshot_named(name).is_some() {
@@ -265,7 +265,7 @@ pub(super) fn may_keep_another(state: &State, volume: &Volume, name: &str) -> Re
     if let Some((_, pending)) = volume.pending_snapshot() {
         return Err(still_pending(volume, pending));
     }
-    let count = volume.snapshots.len() + volume.kept.len();
+    let count = volume.snapshots.len() + volume.retained.len();
     if count >= SNAPSHOTS_MAX || volume.head.0 == u32::MAX {
         return Err(Refusal::new(
             RefusalCode::Limit,
@@ -305,7 +305,7 @@ pub(super) fn until_verified(state: &State) -> &'static str {
 
 fn still_pending(volume: &Volume, snapshot: &Snapshot) -> Refusal {
     let (of, name) = (&volume.name, &snapshot.name);
-    if snapshot.abandoned {
+    if snapshot.aborted {
         return Refusal::new(
             RefusalCode::NotReady,
             text!(

@@ -1,7 +1,7 @@
 //! The owners of snapshots. Snapshots that backups or schedules own do not keep a deleted volume alive.
 
-use super::super::command::{Change, Reply, VolumeNews};
-use super::super::marks::VolumeMark;
+use super::super::command::{Change, Reply, VolumeEvent};
+use super::super::indexes::VolumeKey;
 use super::super::model::{State, Volume};
 use super::super::refusal::Refusal;
 use super::super::schedule::SnapshotOwner;
@@ -37,8 +37,8 @@ impl Step<'_> {
         };
         if snapshot.owner != owner {
             snapshot.owner = owner.clone();
-            let news = VolumeNews::SnapshotOwner(snapshot.name.clone(), owner);
-            self.say(Change::VolumeChanged(id, news));
+            let event = VolumeEvent::SnapshotOwner(snapshot.name.clone(), owner);
+            self.emit(Change::VolumeChanged(id, event));
         }
         Ok(Reply::Done)
     }
@@ -54,7 +54,7 @@ impl Step<'_> {
         for id in backed_up.map(|(id, _)| *id).collect::<Vec<_>>() {
             let volume = self.state.volumes.get_mut(&id).expect("just read");
             for (bucket, last) in &volume.backups {
-                let name = format!("backup-{bucket}-{}", last.last_point);
+                let name = format!("backup-{bucket}-{}", last.last_backup);
                 let mut all = volume.snapshots.values_mut();
                 let base = all.find(|s| s.name == name && s.created_unix_ms == last.last_unix_ms);
                 if let Some(base) = base {
@@ -87,7 +87,7 @@ impl Step<'_> {
 pub(super) fn has_needed_snapshots(state: &State, id: VolumeId) -> bool {
     let volume = &state.volumes[&id];
     let is_shown = |generation: Generation| {
-        let mut users = state.volumes.with(VolumeMark::Origin(id));
+        let mut users = state.volumes.by_key(VolumeKey::Origin(id));
         users.any(|(_, v)| {
             v.origin
                 .or(v.clone_of)
@@ -95,7 +95,7 @@ pub(super) fn has_needed_snapshots(state: &State, id: VolumeId) -> bool {
         })
     };
     let mut snapshots = volume.snapshots.iter();
-    !volume.kept.is_empty()
+    !volume.retained.is_empty()
         || snapshots.any(|(g, s)| s.owner == SnapshotOwner::User || is_shown(*g))
 }
 

@@ -2,12 +2,12 @@
 //! host reads those of the other volume. It is therefore ready at once, uses no space, and never needs a resilver.
 
 use super::super::command::{Change, Reply};
+use super::super::indexes::VolumeKey;
 use super::super::limits;
-use super::super::marks::VolumeMark;
 use super::super::model::{Content, Origin, Phase, State, Volume};
 use super::super::refusal::{Refusal, RefusalCode};
 use super::volume::check_new_name;
-use super::{Step, check_room};
+use super::{Step, check_limit};
 use shardmap::device::Via;
 use shardmap::generations::{FIRST_GENERATION, SnapshotState};
 use shardmap::units::{Epoch, Generation, MembershipSeq, VolumeId};
@@ -21,7 +21,7 @@ impl Step<'_> {
         origin: Origin,
     ) -> Result<Reply, Refusal> {
         check_new_name(self.state, id, &name)?;
-        check_room("volume", self.state.volumes.len(), limits::VOLUMES_MAX)?;
+        check_limit("volume", self.state.volumes.len(), limits::VOLUMES_MAX)?;
         let of = complete_snapshot(self.state, origin)?;
         let view = Volume {
             name,
@@ -36,27 +36,27 @@ impl Step<'_> {
             attachment: None,
             epoch: Epoch(0),
             seq: MembershipSeq(1),
-            isr: of.map.seats().map(|(_, store)| store).collect(),
+            isr: of.map.slots().map(|(_, store)| store).collect(),
             verified: true,
-            maintenance: None,
+            offline_resilver: None,
             head: FIRST_GENERATION,
             snapshots: BTreeMap::new(),
             origin: Some(origin),
             clone_of: None,
-            kept: BTreeMap::new(),
-            forsaken: false,
+            retained: BTreeMap::new(),
+            unfenced: false,
             rollback: None,
-            set_back: BTreeSet::new(),
-            given_up: BTreeSet::new(),
+            reverted_stores: BTreeSet::new(),
+            declared_lost: BTreeSet::new(),
             labels: BTreeMap::new(),
             trash: None,
             retired: false,
             content: Content::Unknown,
             published: None,
             leaving: BTreeSet::new(),
-            coming: BTreeSet::new(),
-            left: BTreeMap::new(),
-            arriving: None,
+            joining: BTreeSet::new(),
+            last_alias: BTreeMap::new(),
+            instant_restore: None,
             backups: BTreeMap::new(),
             runs: BTreeMap::new(),
             reverted: false,
@@ -64,7 +64,7 @@ impl Step<'_> {
             sector_size: of.snapshots[&origin.generation].sector_size,
         };
         self.state.volumes.insert(id, view);
-        self.say(Change::ViewCreated(id));
+        self.emit(Change::ViewCreated(id));
         Ok(Reply::Volume(id))
     }
 }
@@ -95,13 +95,13 @@ pub(super) fn complete_snapshot(state: &State, origin: Origin) -> Result<&Volume
 }
 
 /// Refuses to delete a snapshot that has a view. If `generation` is `None`, checks all snapshots of the volume.
-pub(super) fn not_shown(
+pub(super) fn check_no_views(
     state: &State,
     volume: VolumeId,
     generation: Option<Generation>,
 ) -> Result<(), Refusal> {
     let shows = |o: Origin| o.volume == volume && generation.is_none_or(|g| g == o.generation);
-    let mut views = state.volumes.with(VolumeMark::Origin(volume));
+    let mut views = state.volumes.by_key(VolumeKey::Origin(volume));
     let Some((_, view)) = views.find(|(_, v)| v.origin.is_some_and(shows)) else {
         return Ok(());
     };

@@ -1,26 +1,26 @@
 //! Creates and deletes volumes, and records the creation and removal of their slices.
 
 use super::super::command::{Change, NewVolume, Reply};
+use super::super::indexes::{SliceKey, VolumeKey};
 use super::super::limits;
-use super::super::marks::{SliceMark, VolumeMark};
 use super::super::model::{
-    Content, Domain, Phase, SetId, Slice, Standing, State, StrideSet, Volume,
+    AdminState, Content, Domain, Phase, SetId, Slice, State, StrideSet, Volume,
 };
 use super::super::refusal::{Refusal, RefusalCode};
 use super::super::schedule::SnapshotOwner;
-use super::clone::{Deletion, has_no_clones};
+use super::clone::{Deletion, check_has_no_clones};
 use super::device::check_sector_size;
-use super::view::not_shown;
-use super::{Step, check_name, check_room};
+use super::view::check_no_views;
+use super::{Step, check_limit, check_name};
 use crate::query::{bytes_at, domain_of, last_shard_at, no_such_label};
 use crate::wording::text;
 use shardmap::device::Via;
 use shardmap::generations::FIRST_GENERATION;
 use shardmap::level::Level;
 use shardmap::map::VolumeMap;
-use shardmap::placement::{self, Candidate, Choice, KnownSet, NoPlace, Wish};
+use shardmap::placement::{self, Candidate, Choice, KnownSet, PlacementError, PlacementRequest};
 use shardmap::units::{
-    BLOCK_BYTES, Epoch, MembershipSeq, Nsid, SHARD_BYTES_RANGE, StoreId, VolumeId, in_units,
+    BLOCK_BYTES, Epoch, MembershipSeq, Nsid, SHARD_BYTES_RANGE, StoreId, VolumeId, format_bytes,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use uuid::Uuid;
@@ -34,7 +34,7 @@ pub fn plan_volume(state: &State, new: &NewVolume) -> Result<Choice, Refusal> {
 /// Like `plan_volume`, for a volume that has no name yet.
 pub fn place_volume(state: &State, new: &NewVolume) -> Result<Choice, Refusal> {
     check_numbers(new)?;
-    check_room("volume", state.volumes.len(), limits::VOLUMES_MAX)?;
+    check_limit("volume", state.volumes.len(), limits::VOLUMES_MAX)?;
     let candidates = candidates(state, &new.domain, &new.avoid);
     let catalogue: Vec<KnownSet> = state
         .sets
@@ -47,16 +47,17 @@ pub fn place_volume(state: &State, new: &NewVolume) -> Result<Choice, Refusal> {
         .collect();
     let shard_blocks = u32::try_from(new.shard_bytes / u64::from(BLOCK_BYTES))
         .map_err(|_| bad_shard(new.shard_bytes))?;
-    let wish = Wish {
+    let request = PlacementRequest {
         size_blocks: new.size_bytes / u64::from(BLOCK_BYTES),
         shard_blocks,
         replicas: new.replicas,
         stride: new.stride,
         layout: new.layout,
-        even: state.level() >= Level(12),
+        balanced: state.level() >= Level(12),
         last_shard: last_shard_at(state.level()),
     };
-    placement::choose(wish, &candidates, &catalogue).map_err(|no| no_place(state, new, &no))
+    placement::choose(request, &candidates, &catalogue)
+        .map_err(|error| placement_refusal(state, new, &error))
 }
 
 /// Checks that a new volume can have this name and ID.
@@ -88,7 +89,7 @@ pub(super) fn check_free_name(state: &State, name: &str) -> Result<(), Refusal> 
             text!("choose another name, because this one would be ambiguous"),
         ));
     }
-    let mut same_name = state.volumes.with(VolumeMark::Name(name.to_owned()));
+    let mut same_name = state.volumes.by_key(VolumeKey::Name(name.to_owned()));
     if same_name.any(|(_, v)| !v.is_deleted()) {
         return Err(name_taken(name));
     }
@@ -107,12 +108,12 @@ pub(super) fn check_size(name: &str, size: u64) -> Result<(), Refusal> {
         return Err(Refusal::invalid(
             format!(
                 "volume {name}: {} is not an acceptable size",
-                in_units(size)
+                format_bytes(size)
             ),
             format!(
                 "use {} to {}",
-                in_units(limits::VOLUME_BYTES_MIN),
-                in_units(limits::VOLUME_BYTES_MAX)
+                format_bytes(limits::VOLUME_BYTES_MIN),
+                format_bytes(limits::VOLUME_BYTES_MAX)
             ),
         ));
     }
@@ -169,45 +170,45 @@ fn bad_shard(shard_bytes: u64) -> Refusal {
         text!("{shard_bytes} bytes is not a valid shard size", shard_bytes),
         format!(
             "use a power of two from {} to {}",
-            in_units(*low),
-            in_units(*high)
+            format_bytes(*low),
+            format_bytes(*high)
         ),
     )
 }
 
 /// Describes why a volume cannot be placed. The text is part of the replicated state, so it is defined in this crate.
-fn placement_problem(error: &NoPlace) -> String {
+fn placement_problem(error: &PlacementError) -> String {
     match *error {
-        NoPlace::TooFewDomains { needed, found } => {
+        PlacementError::TooFewDomains { needed, found } => {
             format!("{needed} distinct failure domains are needed and {found} have a usable store")
         }
-        NoPlace::TooFewStores { stride, stores, .. } => text!(
+        PlacementError::TooFewStores { stride, stores, .. } => text!(
             "a stride of {stride} needs that many stores, with the replicas of each shard in different failure \
              domains, but only {stores} can be used",
             stride,
             stores
         ),
-        NoPlace::NoRoom {
+        PlacementError::NoCapacity {
             needed_bytes,
             found,
             needed,
         } => text!(
             "each store would have to provision {size}, and only {found} of the {needed} required stores have that \
              much capacity",
-            size = in_units(needed_bytes),
+            size = format_bytes(needed_bytes),
             found,
             needed
         ),
-        NoPlace::BadStride { stride, replicas } => {
+        PlacementError::BadStride { stride, replicas } => {
             format!("a stride of {stride} does not fit {replicas} replicas in this layout")
         }
     }
 }
 
-fn no_place(state: &State, new: &NewVolume, no: &NoPlace) -> Refusal {
+fn placement_refusal(state: &State, new: &NewVolume, error: &PlacementError) -> Refusal {
     let stores = state.stores.iter();
     let unused = stores.filter(|(id, store)| {
-        new.avoid.contains(id) || state.standing_of(store) != Standing::Active
+        new.avoid.contains(id) || state.admin_state_of(store) != AdminState::Active
     });
     let unused = match unused.count() {
         0 => String::new(),
@@ -218,11 +219,11 @@ fn no_place(state: &State, new: &NewVolume, no: &NoPlace) -> Refusal {
             )
         }
     };
-    let problem = placement_problem(no);
+    let problem = placement_problem(error);
     let sentence = format!("volume {}: {problem}{unused}", new.name);
-    match no {
-        NoPlace::TooFewDomains { .. } => too_few_domains(state, new, sentence),
-        NoPlace::TooFewStores {
+    match error {
+        PlacementError::TooFewDomains { .. } => too_few_domains(state, new, sentence),
+        PlacementError::TooFewStores {
             stride,
             stores,
             largest,
@@ -241,7 +242,7 @@ fn no_place(state: &State, new: &NewVolume, no: &NoPlace) -> Refusal {
                 format!("use --stride {largest}, or add stores{later}"),
             )
         }
-        NoPlace::NoRoom { .. } => Refusal::new(
+        PlacementError::NoCapacity { .. } => Refusal::new(
             RefusalCode::NoRoom,
             sentence,
             text!(
@@ -249,7 +250,7 @@ fn no_place(state: &State, new: &NewVolume, no: &NoPlace) -> Refusal {
                  cluster limits`)"
             ),
         ),
-        NoPlace::BadStride { .. } => Refusal::invalid(
+        PlacementError::BadStride { .. } => Refusal::invalid(
             format!("volume {}: {problem}", new.name),
             format!(
                 "use a stride from the number of replicas to {}; with layout block a multiple of it",
@@ -280,27 +281,27 @@ fn too_few_domains(state: &State, new: &NewVolume, sentence: String) -> Refusal 
 }
 
 fn candidates(state: &State, domain: &Domain, avoid: &BTreeSet<StoreId>) -> Vec<Candidate> {
-    let promised = state.promised_bytes();
+    let provisioned = state.provisioned_bytes();
     state
         .stores
         .iter()
         .filter(|(id, _)| !avoid.contains(id))
         .filter_map(|(id, store)| {
-            if state.standing_of(store) != Standing::Active {
+            if state.admin_state_of(store) != AdminState::Active {
                 return None;
             }
             let domain = domain_of(state, domain, *id)?;
-            let promised_bytes = promised.get(id).copied().unwrap_or(0);
-            let room_bytes = state
-                .promisable_bytes(store.size_bytes)
-                .saturating_sub(promised_bytes);
+            let provisioned_bytes = provisioned.get(id).copied().unwrap_or(0);
+            let available_bytes = state
+                .provisionable_bytes(store.size_bytes)
+                .saturating_sub(provisioned_bytes);
             let server = store.server;
             Some(Candidate {
                 store: *id,
                 server,
                 domain,
-                room_bytes,
-                promised_bytes,
+                available_bytes,
+                provisioned_bytes,
             })
         })
         .collect()
@@ -309,18 +310,18 @@ fn candidates(state: &State, domain: &Domain, avoid: &BTreeSet<StoreId>) -> Vec<
 impl Step<'_> {
     pub(super) fn create_volume(&mut self, new: NewVolume) -> Result<Reply, Refusal> {
         let choice = plan_volume(self.state, &new)?;
-        let set = self.take_set(&choice, new.domain);
+        let set = self.stride_set_for(&choice, new.domain);
         let map = VolumeMap {
             size_blocks: new.size_bytes / u64::from(BLOCK_BYTES),
             shape: choice.shape,
             stores: choice.stores.clone(),
-            layers: Vec::new(),
-            wanted: 0,
-            widened: 0,
+            replica_sets: Vec::new(),
+            desired_replicas: 0,
+            desired_stride_factor: 0,
         };
-        let slices = self.mint_slices(new.id, &map);
+        let slices = self.add_slices(new.id, &map);
         let content = if self.state.level() >= Level(12) && !new.open_access {
-            Content::Unmade
+            Content::Empty
         } else {
             Content::Unknown
         };
@@ -339,25 +340,25 @@ impl Step<'_> {
             seq: MembershipSeq(1),
             isr: choice.stores.iter().copied().collect(),
             verified: true,
-            maintenance: None,
+            offline_resilver: None,
             head: FIRST_GENERATION,
             snapshots: BTreeMap::new(),
             origin: None,
             clone_of: None,
-            kept: BTreeMap::new(),
-            forsaken: false,
+            retained: BTreeMap::new(),
+            unfenced: false,
             rollback: None,
-            set_back: BTreeSet::new(),
-            given_up: BTreeSet::new(),
+            reverted_stores: BTreeSet::new(),
+            declared_lost: BTreeSet::new(),
             labels: BTreeMap::new(),
             trash: None,
             retired: false,
             content,
             published: None,
             leaving: BTreeSet::new(),
-            coming: BTreeSet::new(),
-            left: BTreeMap::new(),
-            arriving: None,
+            joining: BTreeSet::new(),
+            last_alias: BTreeMap::new(),
+            instant_restore: None,
             backups: BTreeMap::new(),
             runs: BTreeMap::new(),
             reverted: false,
@@ -367,16 +368,16 @@ impl Step<'_> {
         self.state.volumes.insert(new.id, volume);
         self.apply_schedules(new.id, false);
         self.wake_stores(new.id);
-        self.say(Change::VolumeCreated(new.id));
+        self.emit(Change::VolumeCreated(new.id));
         Ok(Reply::Volume(new.id))
     }
 
-    fn take_set(&mut self, choice: &Choice, domain: Domain) -> SetId {
+    fn stride_set_for(&mut self, choice: &Choice, domain: Domain) -> SetId {
         if let Some(id) = choice.reused {
             return SetId(id);
         }
-        self.state.minted.set += 1;
-        let id = SetId(self.state.minted.set);
+        self.state.last_ids.set += 1;
+        let id = SetId(self.state.last_ids.set);
         self.state.sets.insert(
             id,
             StrideSet {
@@ -388,28 +389,28 @@ impl Step<'_> {
     }
 
     /// Creates a slice record for each occupied replica slot.
-    pub(super) fn mint_slices(&mut self, volume: VolumeId, map: &VolumeMap) -> Vec<Nsid> {
-        let mint = |(seat, store)| {
-            let promised_bytes = bytes_at(self.state.level(), map, map.size_blocks, seat);
-            self.mint_slice(volume, seat, store, promised_bytes)
+    pub(super) fn add_slices(&mut self, volume: VolumeId, map: &VolumeMap) -> Vec<Nsid> {
+        let add = |(slot, store)| {
+            let provisioned_bytes = bytes_at(self.state.level(), map, map.size_blocks, slot);
+            self.add_slice(volume, slot, store, provisioned_bytes)
         };
-        map.seats().map(mint).collect()
+        map.slots().map(add).collect()
     }
 
-    pub(super) fn mint_slice(
+    pub(super) fn add_slice(
         &mut self,
         volume: VolumeId,
         position: u16,
         store: StoreId,
-        promised_bytes: u64,
+        provisioned_bytes: u64,
     ) -> Nsid {
-        self.state.minted.nsid += 1;
-        let nsid = Nsid(self.state.minted.nsid);
+        self.state.last_ids.nsid += 1;
+        let nsid = Nsid(self.state.last_ids.nsid);
         let slice = Slice {
             volume,
             store,
             position,
-            promised_bytes,
+            provisioned_bytes,
             confirmed: false,
             size_blocks: 0,
             dropped: false,
@@ -432,7 +433,7 @@ impl Step<'_> {
             let name = volume.name.clone();
             self.state.volumes.remove(&id);
             self.review_origin(origin.volume);
-            self.say(Change::VolumeGone(id, name));
+            self.emit(Change::VolumeGone(id, name));
             return Ok(Reply::Done);
         }
         self.begin_deletion(id);
@@ -445,16 +446,16 @@ impl Step<'_> {
         (volume.phase, volume.rollback) = (Phase::Deleting, None);
         self.touch(id);
         self.wake_stores(id);
-        self.say(Change::VolumeDeleting(id));
+        self.emit(Change::VolumeDeleting(id));
         self.delete_schedules_of(id);
         let part = self.state.volumes[&id].pending_part();
         if let Some(part) = part {
-            self.abandon(part.group);
+            self.abort_group(part.group);
         }
     }
 
     /// Returns the volume, or a refusal if a host has attached it or has been asked to.
-    pub(super) fn not_attached(&self, id: VolumeId) -> Result<&Volume, Refusal> {
+    pub(super) fn detached_volume(&self, id: VolumeId) -> Result<&Volume, Refusal> {
         let Some(volume) = self.state.volumes.get(&id) else {
             return Err(Refusal::not_found("volume", id));
         };
@@ -479,7 +480,7 @@ impl Step<'_> {
         with_snapshots: bool,
         deletion: Deletion,
     ) -> Result<(), Refusal> {
-        let volume = self.not_attached(id)?;
+        let volume = self.detached_volume(id)?;
         if volume.phase == Phase::Deleting {
             return Ok(());
         }
@@ -488,7 +489,7 @@ impl Step<'_> {
         let wanted = wanted.filter(|s| !matches!(s.owner, SnapshotOwner::Backup(_)));
         let count = wanted
             .count()
-            .saturating_sub(usize::from(volume.arriving.is_some()));
+            .saturating_sub(usize::from(volume.instant_restore.is_some()));
         if !with_snapshots && count > 0 {
             let name = &volume.name;
             return Err(Refusal::new(
@@ -508,8 +509,8 @@ impl Step<'_> {
         if !with_snapshots && deletion == Deletion::Final {
             self.knows_all_snapshots(id)?;
         }
-        not_shown(self.state, id, None)?;
-        has_no_clones(self.state, id, deletion)
+        check_no_views(self.state, id, None)?;
+        check_has_no_clones(self.state, id, deletion)
     }
 
     pub(super) fn confirm_slice(
@@ -522,7 +523,7 @@ impl Step<'_> {
             .state
             .slices
             .get_mut(&nsid)
-            .filter(|s| s.store.disk() == store.disk())
+            .filter(|s| s.store.real_id() == store.real_id())
         else {
             return Err(Refusal::not_found("slice", format!("{nsid} on {store}")));
         };
@@ -535,11 +536,11 @@ impl Step<'_> {
             ));
         }
         let is_new = !std::mem::replace(&mut slice.confirmed, true);
-        self.slice_has(store, nsid, size_blocks);
+        self.record_slice_size(store, nsid, size_blocks);
         let volume = &self.state.volumes[&id];
         if is_new && matches!(volume.phase, Phase::Ready | Phase::RollingBack) {
             // The slice was created late, as a clone's is on a stale store. It can now be resilvered.
-            self.hurry_maintenance(id);
+            self.retry_offline_resilver(id);
         } else {
             self.finish_creation(id);
         }
@@ -555,8 +556,8 @@ impl Step<'_> {
             return Ok(Reply::Done);
         };
         let id = slice.volume;
-        let unwanted = slice.dropped || self.state.is_to_go(id);
-        if slice.store.disk() != store.disk() || !unwanted {
+        let unwanted = slice.dropped || self.state.should_remove_slices(id);
+        if slice.store.real_id() != store.real_id() || !unwanted {
             return Err(Refusal::invalid(
                 text!(
                     "{nsid} on {store} is still needed, so it must not be removed",
@@ -585,11 +586,11 @@ impl Step<'_> {
         volume.slices.retain(|n| *n != nsid);
         let (name, clone_of) = (volume.name.clone(), volume.clone_of);
         // Stores that the volume has left may not have confirmed the removal of their slices yet.
-        let left = || self.state.slices.with(SliceMark::LeftBy(id)).next();
+        let left = || self.state.slices.by_key(SliceKey::LeftBy(id)).next();
         if volume.slices.is_empty() && left().is_none() {
             self.state.volumes.remove(&id);
-            self.say(Change::VolumeGone(id, name));
-            self.release_kept(clone_of);
+            self.emit(Change::VolumeGone(id, name));
+            self.release_parent(clone_of);
             if let Some(origin) = clone_of {
                 self.review_origin(origin.volume);
             }

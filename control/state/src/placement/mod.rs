@@ -1,4 +1,4 @@
 //! Plans where replicas should be. This module only reads the state, and never imports `apply`.
 
-pub mod copies;
 pub mod moves;
+pub mod replication;

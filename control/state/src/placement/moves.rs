@@ -4,30 +4,30 @@
 //! The plan is not stored. The current leader derives it each time from the requested and the actual placement.
 
 mod balance;
+mod capacity;
 mod clones;
 mod creation;
-mod held;
-mod pieces;
 mod planner;
-mod room;
-mod spare;
+mod split;
+mod surplus;
+mod usage;
 
-use crate::command::{Copies, VolumeChange};
-use crate::model::{Domain, Phase, Standing, State, Volume};
-use crate::query::{coming_for, has_clones_on, newcomers, successor};
+use crate::command::{Replication, VolumeChange};
+use crate::model::{AdminState, Domain, Phase, State, Volume};
+use crate::query::{has_clones_on, joining_replacement, joining_replicas, successor};
 use crate::refusal::Refusal;
-use clones::{Awaited, deserted};
-use pieces::Pieces;
+use clones::{CloneMoves, left_for_lost_target};
 use planner::Planner;
-use shardmap::map::{NOBODY, Place};
+use shardmap::map::{FREE_SLOT, ShardGroup};
 use shardmap::units::{Nsid, StoreId, VolumeId};
-use spare::Spare;
+use split::Splitter;
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
+use surplus::Surplus;
 
-/// The status of a move. The target is [`NOBODY`] if a surplus replica is only removed.
+/// The status of a move. The target is [`FREE_SLOT`] if a surplus replica is only removed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Step {
+pub enum MoveStatus {
     /// The target store is being resilvered.
     Running(StoreId),
     /// The move can begin or take its next step, with this target.
@@ -42,39 +42,43 @@ pub enum Step {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Move {
     pub volume: VolumeId,
-    /// The source store, or [`NOBODY`] for a missing replica.
+    /// The source store, or [`FREE_SLOT`] for a missing replica.
     pub from: StoreId,
     /// The shard group.
-    pub place: Place,
+    pub shard_group: ShardGroup,
     /// Whether the move covers only some of the source's shards.
     pub is_piece: bool,
     /// The provisioned size, in bytes.
     pub bytes: u64,
-    pub step: Step,
+    pub step: MoveStatus,
 }
 
 impl Move {
     /// Returns whether the replacement is in sync, so that the source can be removed. It is not enough that the target
     /// store is in sync with another shard group of the volume.
     pub fn is_copied(&self, state: &State) -> bool {
-        let Step::Next(to) = self.step else {
+        let MoveStatus::Next(to) = self.step else {
             return false;
         };
         let volume = &state.volumes[&self.volume];
-        let is_whole = self.from != NOBODY && !self.is_piece;
+        let is_whole = self.from != FREE_SLOT && !self.is_piece;
         is_whole && volume.isr.contains(&to) && successor(volume, self.from) == Some(to)
     }
 
     /// Returns the change that begins or advances the move, if it can proceed now.
     pub fn change(&self) -> Option<VolumeChange> {
-        let Step::Next(to) = self.step else {
+        let MoveStatus::Next(to) = self.step else {
             return None;
         };
-        let (from, place) = (self.from, self.place);
+        let (from, shard_group) = (self.from, self.shard_group);
         Some(match (from, to) {
-            (NOBODY, _) => VolumeChange::Fill { place, to },
-            (_, NOBODY) => VolumeChange::Spare(from),
-            _ if self.is_piece => VolumeChange::Split { from, place, to },
+            (FREE_SLOT, _) => VolumeChange::AddReplica { shard_group, to },
+            (_, FREE_SLOT) => VolumeChange::RemoveReplica(from),
+            _ if self.is_piece => VolumeChange::Split {
+                from,
+                shard_group,
+                to,
+            },
             _ => VolumeChange::Move { from, to },
         })
     }
@@ -82,30 +86,33 @@ impl Move {
 
 /// The reason why a replica is in the plan.
 #[derive(Clone, Copy)]
-enum Part {
+enum MoveReason {
     /// The replica moves from this store to another one.
     Leaves(StoreId),
     /// The replica on this store is surplus.
-    Spared(StoreId),
+    Surplus(StoreId),
     /// The store `to` is receiving a missing replica, or some of the shards of `piece_of`.
-    Comes { to: StoreId, piece_of: StoreId },
-    /// The shard group has no store. `piece_of` is the store being split that holds its shards, or [`NOBODY`].
-    Lacks { place: Place, piece_of: StoreId },
+    Joining { to: StoreId, piece_of: StoreId },
+    /// The shard group has no store. `piece_of` is the store being split that holds its shards, or [`FREE_SLOT`].
+    Missing {
+        shard_group: ShardGroup,
+        piece_of: StoreId,
+    },
     /// This store has been split, and is needed until the other replicas are in sync.
     Stays(StoreId),
     /// The volume is still being created, and should not wait for this store.
     BlocksCreation(StoreId),
 }
 
-impl Part {
-    /// Returns the store that the replica leaves, or [`NOBODY`].
+impl MoveReason {
+    /// Returns the store that the replica leaves, or [`FREE_SLOT`].
     const fn from(self) -> StoreId {
         match self {
             Self::Leaves(from)
-            | Self::Spared(from)
+            | Self::Surplus(from)
             | Self::Stays(from)
             | Self::BlocksCreation(from) => from,
-            Self::Comes { piece_of, .. } | Self::Lacks { piece_of, .. } => piece_of,
+            Self::Joining { piece_of, .. } | Self::Missing { piece_of, .. } => piece_of,
         }
     }
 }
@@ -113,17 +120,17 @@ impl Part {
 /// The planner's inputs that are not in the replicated state: the leader's view of health and usage, and the options of
 /// a dry run.
 #[derive(Clone, Debug, Default)]
-pub struct Seen {
+pub struct PlanInput {
     /// Stores that must not receive new slices now.
     pub avoid: BTreeSet<StoreId>,
     /// Stores that are considered lost. A move to one of them starts again with another target.
     pub lost: BTreeSet<StoreId>,
     /// Stores to drain, in addition to those whose admin state is draining.
-    pub empty: BTreeSet<StoreId>,
+    pub to_drain: BTreeSet<StoreId>,
     /// Plan a rebalance even if the cluster has not enabled it.
-    pub even: bool,
+    pub rebalance: bool,
     /// The usage of each store. For a store without an entry, only provisioned space counts.
-    pub fill: BTreeMap<StoreId, Fill>,
+    pub usage: BTreeMap<StoreId, Usage>,
     /// Stores that have no space for their joining replicas, which move to another store if possible.
     pub full: BTreeSet<StoreId>,
     /// Volumes whose host does not respond, and that therefore cannot be resilvered.
@@ -140,41 +147,43 @@ pub struct Seen {
     /// Stores that recently ran out of space for a volume. The volume does not move there again.
     pub too_small: BTreeSet<(VolumeId, StoreId)>,
     /// For a dry run: plan as if this replication had been requested.
-    pub copies: Option<Copies>,
+    pub replication: Option<Replication>,
     /// Also choose targets for moves that cannot begin yet, so that the operator learns which ones have no target.
     pub thorough: bool,
 }
 
-impl Seen {
+impl PlanInput {
     /// Returns the failure domain to enforce for a volume, if its replication was changed after its creation.
     fn domain_of(&self, state: &State, id: VolumeId, volume: &Volume) -> Option<Domain> {
-        if let Some(copies) = self.copies.as_ref().filter(|c| c.volume == id) {
-            return Some(copies.domain.clone());
+        if let Some(replication) = self.replication.as_ref().filter(|c| c.volume == id) {
+            return Some(replication.domain.clone());
         }
-        let domain = state.domain_of(volume).filter(|_| volume.map.wanted > 0);
+        let domain = state
+            .domain_of(volume)
+            .filter(|_| volume.map.desired_replicas > 0);
         domain.cloned()
     }
 
     /// Returns whether a joining replica on this store is still expected to get in sync.
-    fn may_come(&self, to: StoreId, drained: &BTreeSet<StoreId>) -> bool {
+    fn can_still_join(&self, to: StoreId, drained: &BTreeSet<StoreId>) -> bool {
         let gone = [&self.lost, &self.full, drained];
-        !gone.iter().any(|stores| stores.contains(&to.disk()))
+        !gone.iter().any(|stores| stores.contains(&to.real_id()))
     }
 
     /// Returns the volume as it would be with the replication of the dry run.
-    fn asked<'v>(&self, id: VolumeId, volume: &'v Volume) -> Cow<'v, Volume> {
-        let Some(copies) = self.copies.as_ref().filter(|c| c.volume == id) else {
+    fn as_requested<'v>(&self, id: VolumeId, volume: &'v Volume) -> Cow<'v, Volume> {
+        let Some(replication) = self.replication.as_ref().filter(|c| c.volume == id) else {
             return Cow::Borrowed(volume);
         };
         let mut volume = volume.clone();
-        copies.put_into(&mut volume);
+        replication.apply_to(&mut volume);
         Cow::Owned(volume)
     }
 }
 
 /// The usage of a store, in bytes.
 #[derive(Clone, Debug, Default)]
-pub struct Fill {
+pub struct Usage {
     pub used: u64,
     /// The space that is left below the high-water mark.
     pub free: u64,
@@ -183,176 +192,192 @@ pub struct Fill {
 }
 
 /// Returns all pending moves, each with its status.
-pub fn moves(state: &State, seen: &Seen) -> Vec<Move> {
+pub fn moves(state: &State, input: &PlanInput) -> Vec<Move> {
     let stores = state.stores.iter();
-    let drained = stores.filter(|(_, s)| state.standing_of(s) == Standing::Draining);
+    let drained = stores.filter(|(_, s)| state.admin_state_of(s) == AdminState::Draining);
     let drained: BTreeSet<StoreId> = drained.map(|(id, _)| *id).collect();
-    let drained = &drained | &seen.empty;
-    let even = seen.even || state.space_limits().even_out;
-    let gone = &seen.lost | &seen.full;
+    let drained = &drained | &input.to_drain;
+    let even = input.rebalance || state.space_limits().even_out;
+    let gone = &input.lost | &input.full;
     let mut all = Vec::new();
-    let mut spare = Spare {
+    let mut spare = Surplus {
         state,
-        seen,
+        input,
         drained: &drained,
-        pieces: Pieces::new(state, &drained),
+        pieces: Splitter::new(state, &drained),
         left: BTreeMap::new(),
     };
-    let mut awaited = Awaited {
+    let mut awaited = CloneMoves {
         state,
-        seen,
+        input,
         drained: &drained,
         found: BTreeMap::new(),
     };
     let volumes = state.volumes.iter();
     for (id, volume) in volumes.filter(|(_, v)| v.origin.is_none() && v.phase != Phase::Deleting) {
-        let blocking = creation::blocking_stores(state, seen, &drained, volume);
+        let blocking = creation::blocking_stores(state, input, &drained, volume);
         if !blocking.is_empty() {
-            all.extend(blocking.into_iter().map(|s| (*id, Part::BlocksCreation(s))));
+            all.extend(
+                blocking
+                    .into_iter()
+                    .map(|s| (*id, MoveReason::BlocksCreation(s))),
+            );
             continue;
         }
-        let mut parts = || parts_to_move(&mut spare, &mut awaited, (*id, volume), even, &gone);
-        if is_at_rest(state, seen, &drained, (*id, volume)) {
+        let mut parts = || replicas_to_move(&mut spare, &mut awaited, (*id, volume), even, &gone);
+        if needs_no_move(state, input, &drained, (*id, volume)) {
             debug_assert!(parts().is_empty(), "volume {} moves", volume.name);
             continue;
         }
         all.extend(parts().into_iter().map(|part| (*id, part)));
     }
-    let shifts = match even {
-        true => balance::shifts(state, seen),
+    let rebalance_moves = match even {
+        true => balance::rebalance_moves(state, input),
         false => Vec::new(),
     };
-    if all.is_empty() && shifts.is_empty() {
+    if all.is_empty() && rebalance_moves.is_empty() {
         return Vec::new();
     }
     // Stalled volumes go last. Of the others, those that have lost a replica go first, and then small ones, which finish soon.
     all.sort_by_cached_key(|(id, part)| {
         let volume = &state.volumes[id];
-        let is_copied = part.from() != NOBODY && !matches!(part, Part::Spared(_));
+        let is_copied = part.from() != FREE_SLOT && !matches!(part, MoveReason::Surplus(_));
         // If the volume is detached, no holder has removed the lost store from the in-sync set.
-        let is_gone = !volume.isr.contains(&part.from()) || seen.lost.contains(&part.from().disk());
+        let is_gone =
+            !volume.isr.contains(&part.from()) || input.lost.contains(&part.from().real_id());
         let is_lost = is_copied && is_gone;
         (
-            seen.stalled.contains(id),
+            input.stalled.contains(id),
             !is_lost,
             volume.map.size_blocks,
             *id,
         )
     });
-    let mut planner = Planner::new(state, seen, &drained);
+    let mut planner = Planner::new(state, input, &drained);
     let each = |(volume, part)| planner.part(volume, part);
     let mut moves: Vec<Move> = all.into_iter().map(each).collect();
-    moves.extend(shifts.into_iter().map(|shift| planner.shift(shift)));
-    let back: Vec<Move> = moves.iter().filter_map(|m| planner.back(m)).collect();
+    moves.extend(
+        rebalance_moves
+            .into_iter()
+            .map(|rebalance_move| planner.rebalance_move(rebalance_move)),
+    );
+    let back: Vec<Move> = moves
+        .iter()
+        .filter_map(|m| planner.cancel_if_full(m))
+        .collect();
     moves.extend(back);
     moves
 }
 
 /// Checks cheaply whether a volume clearly needs no move. This holds for nearly all volumes, and the leader scans all
 /// of them every few seconds on the thread that serves requests.
-fn is_at_rest(
+fn needs_no_move(
     state: &State,
-    seen: &Seen,
+    input: &PlanInput,
     drained: &BTreeSet<StoreId>,
     (id, volume): (VolumeId, &Volume),
 ) -> bool {
-    let is_asked_about = seen.copies.as_ref().is_some_and(|c| c.volume == id);
-    let mut disks = volume.map.seats().map(|(_, store)| store.disk());
+    let is_asked_about = input.replication.as_ref().is_some_and(|c| c.volume == id);
+    let mut disks = volume.map.slots().map(|(_, store)| store.real_id());
     let of = volume.clone_of.map(|of| of.volume);
     let of = of.and_then(|id| Some((id, state.volumes.get(&id)?)));
-    volume.map.wanted == 0
+    volume.map.desired_replicas == 0
         && !is_asked_about
         && volume.leaving.is_empty()
         && !is_moving(volume)
         && !disks.any(|disk| drained.contains(&disk))
-        && of.is_none_or(|of| is_at_rest(state, seen, drained, of))
+        && of.is_none_or(|of| needs_no_move(state, input, drained, of))
 }
 
 /// Returns the replicas of a volume that need a move. `even` enables rebalancing, and `gone` holds the stores that are
 /// lost or full.
-fn parts_to_move(
-    spare: &mut Spare<'_>,
-    awaited: &mut Awaited<'_>,
+fn replicas_to_move(
+    spare: &mut Surplus<'_>,
+    awaited: &mut CloneMoves<'_>,
     (id, volume): (VolumeId, &Volume),
     even: bool,
     gone: &BTreeSet<StoreId>,
-) -> Vec<Part> {
-    let (state, seen, drained) = (spare.state, spare.seen, spare.drained);
-    let misplaced = misplaced(state, seen, (id, volume));
-    let is_unwanted = |store| is_unwanted(seen, drained, &misplaced, store);
-    let parts = changed(spare, (id, &seen.asked(id, volume)), is_unwanted);
+) -> Vec<MoveReason> {
+    let (state, input, drained) = (spare.state, spare.input, spare.drained);
+    let misplaced = misplaced(state, input, (id, volume));
+    let is_unwanted = |store| is_unwanted(input, drained, &misplaced, store);
+    let parts = changed(spare, (id, &input.as_requested(id, volume)), is_unwanted);
     let mut awaited = awaited.stores_of(volume);
-    awaited.extend(deserted(state, (id, volume), drained));
-    let is_told = |store: &StoreId| parts.iter().any(|part| part.from() == *store);
+    awaited.extend(left_for_lost_target(state, (id, volume), drained));
+    let is_planned = |store: &StoreId| parts.iter().any(|part| part.from() == *store);
     let is_left = |store| is_unwanted(store) || awaited.contains(&store);
     let surplus = surplus(state, (id, volume), is_left, gone);
-    let stores = volume.map.seats().map(|(_, store)| store);
+    let stores = volume.map.slots().map(|(_, store)| store);
     // A move that has begun continues, even if it is no longer requested.
-    let gets_heir = |store: &StoreId| {
-        let goes_on = |heir: StoreId| even && !seen.full.contains(&heir.disk());
-        let comes = |heir| goes_on(heir) || seen.may_come(heir, drained);
-        coming_for(volume, *store).is_some_and(comes)
+    let gets_replacement = |store: &StoreId| {
+        let goes_on = |replacement: StoreId| even && !input.full.contains(&replacement.real_id());
+        let comes =
+            |replacement| goes_on(replacement) || input.can_still_join(replacement, drained);
+        joining_replacement(volume, *store).is_some_and(comes)
     };
     let leaves = |store: &StoreId| {
-        drained.contains(&store.disk())
+        drained.contains(&store.real_id())
             || volume.leaving.contains(store)
             || surplus == Some(*store)
             || misplaced.contains(store)
-            || gets_heir(store)
+            || gets_replacement(store)
             || awaited.contains(store)
     };
-    let stores = stores.filter(|s| !volume.coming.contains(s) && !is_told(s));
-    let leaving = stores.filter(leaves).map(Part::Leaves);
+    let stores = stores.filter(|s| !volume.joining.contains(s) && !is_planned(s));
+    let leaving = stores.filter(leaves).map(MoveReason::Leaves);
     leaving.chain(parts.iter().copied()).collect()
 }
 
 /// Returns the joining replicas on these stores.
-pub fn newcomers_on(state: &State, stores: &BTreeSet<StoreId>) -> Vec<(VolumeId, StoreId)> {
+pub fn joining_replicas_on(state: &State, stores: &BTreeSet<StoreId>) -> Vec<(VolumeId, StoreId)> {
     if stores.is_empty() {
         return Vec::new();
     }
     let volumes = state.volumes.iter();
-    let coming = volumes.flat_map(|(id, volume)| newcomers(volume).map(|s| (*id, s.disk())));
+    let coming =
+        volumes.flat_map(|(id, volume)| joining_replicas(volume).map(|s| (*id, s.real_id())));
     coming.filter(|(_, store)| stores.contains(store)).collect()
 }
 
 /// Returns the stores that a volume must leave because of their failure domain. A clone follows its parent.
-fn misplaced(state: &State, seen: &Seen, (id, volume): (VolumeId, &Volume)) -> Vec<StoreId> {
+fn misplaced(state: &State, input: &PlanInput, (id, volume): (VolumeId, &Volume)) -> Vec<StoreId> {
     let of = volume.clone_of.map(|of| of.volume);
     if let Some((id, of)) = of.and_then(|id| Some((id, state.volumes.get(&id)?))) {
-        let below = misplaced(state, seen, (id, of)).into_iter();
-        return below.filter_map(|store| of.beside(store, volume)).collect();
+        let below = misplaced(state, input, (id, of)).into_iter();
+        return below
+            .filter_map(|store| of.alias_in(store, volume))
+            .collect();
     }
-    let domain = seen.domain_of(state, id, volume);
+    let domain = input.domain_of(state, id, volume);
     domain.map_or_else(Vec::new, |domain| volume.misplaced(state, &domain))
 }
 
 /// Returns whether a replica should leave this store, because the store is draining, lost or in the wrong failure
 /// domain.
 fn is_unwanted(
-    seen: &Seen,
+    input: &PlanInput,
     drained: &BTreeSet<StoreId>,
     misplaced: &[StoreId],
     store: StoreId,
 ) -> bool {
-    let disk = store.disk();
-    drained.contains(&disk) || seen.lost.contains(&disk) || misplaced.contains(&store)
+    let disk = store.real_id();
+    drained.contains(&disk) || input.lost.contains(&disk) || misplaced.contains(&store)
 }
 
 /// Returns the replicas to add and remove because the requested replication has changed, or a store is being split.
 fn changed(
-    spare: &mut Spare<'_>,
+    spare: &mut Surplus<'_>,
     (id, volume): (VolumeId, &Volume),
     is_unwanted: impl Fn(StoreId) -> bool,
-) -> Vec<Part> {
+) -> Vec<MoveReason> {
     let mut going = spare.pieces.going(volume);
-    if volume.map.wanted == 0 && going.is_empty() {
+    if volume.map.desired_replicas == 0 && going.is_empty() {
         return Vec::new();
     }
     let mut spared = spare.stores(id, volume);
     let mut stay = Vec::new();
     for store in volume
-        .coming
+        .joining
         .iter()
         .filter(|s| !spared.contains(s))
         .copied()
@@ -360,7 +385,7 @@ fn changed(
     {
         // A joining replica that cannot finish is removed, so that another store can take over. A clone stays on a full
         // store, because it has no alternative.
-        let has_filled = volume.clone_of.is_none() && spare.seen.full.contains(&store.disk());
+        let has_filled = volume.clone_of.is_none() && spare.input.full.contains(&store.real_id());
         let into = if is_unwanted(store) || has_filled {
             &mut spared
         } else {
@@ -371,33 +396,33 @@ fn changed(
     let of = volume
         .clone_of
         .and_then(|of| spare.state.volumes.get(&of.volume));
-    let left = spare.left_below(volume);
-    let can_be_taken = |place| spare.pieces.can_be_taken(volume, place);
-    let lacks = volume.lacking(of.map(|of| (of, &left)), &going, can_be_taken);
+    let left = spare.groups_parent_leaves(volume);
+    let can_be_taken = |shard_group| spare.pieces.can_be_taken(volume, shard_group);
+    let lacks = volume.missing_groups(of.map(|of| (of, &left)), &going, can_be_taken);
     going.retain(|store| !spared.contains(store));
-    let whole = |place| {
+    let whole = |shard_group| {
         let mut going = going.iter().copied();
         going
-            .find(|s| volume.is_piece_of(*s, place))
-            .unwrap_or(NOBODY)
+            .find(|s| volume.is_piece_of(*s, shard_group))
+            .unwrap_or(FREE_SLOT)
     };
     let comes = |to| {
         let piece_of = whole(
             volume
                 .map
-                .place_of_store(to)
+                .group_of_store(to)
                 .expect("the store has a replica slot"),
         );
-        Part::Comes { to, piece_of }
+        MoveReason::Joining { to, piece_of }
     };
-    let lacks = lacks.into_iter().map(|place| Part::Lacks {
-        place,
-        piece_of: whole(place),
+    let lacks = lacks.into_iter().map(|shard_group| MoveReason::Missing {
+        shard_group,
+        piece_of: whole(shard_group),
     });
-    let mut parts: Vec<Part> = spared.into_iter().map(Part::Spared).collect();
+    let mut parts: Vec<MoveReason> = spared.into_iter().map(MoveReason::Surplus).collect();
     parts.extend(stay.into_iter().map(comes).chain(lacks));
     going.retain(|store| parts.iter().all(|part| part.from() != *store));
-    parts.extend(going.into_iter().map(Part::Stays));
+    parts.extend(going.into_iter().map(MoveReason::Stays));
     parts
 }
 
@@ -409,15 +434,15 @@ fn surplus(
     is_unwanted: impl Fn(StoreId) -> bool,
     lost: &BTreeSet<StoreId>,
 ) -> Option<StoreId> {
-    if volume.map.is_settled() || !volume.leaving.is_empty() {
+    if volume.map.has_one_store_per_group() || !volume.leaving.is_empty() {
         return None;
     }
     let both = |(_, store, _): &(u16, StoreId, Nsid)| {
         let other = successor(volume, *store);
-        (volume.isr.contains(store) || lost.contains(&store.disk()))
+        (volume.isr.contains(store) || lost.contains(&store.real_id()))
             && other.is_some_and(|other| volume.isr.contains(&other) && !is_unwanted(other))
     };
-    let spare = volume.parts().filter(both);
+    let spare = volume.slices_by_slot().filter(both);
     let spare = spare.filter(|(_, store, _)| !has_clones_on(state, id, *store));
     // The newer store stays.
     spare
@@ -427,7 +452,7 @@ fn surplus(
 
 /// Returns whether a volume is gaining or leaving a store.
 pub fn is_moving(volume: &Volume) -> bool {
-    !volume.map.is_settled() || !volume.coming.is_empty()
+    !volume.map.has_one_store_per_group() || !volume.joining.is_empty()
 }
 
 #[cfg(test)]

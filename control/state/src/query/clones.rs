@@ -1,7 +1,7 @@
 //! Finds the clones that share a store with their parent. They must leave the store before the parent does.
 
 use super::successor;
-use crate::marks::VolumeMark;
+use crate::indexes::VolumeKey;
 use crate::model::{Phase, State, Volume};
 use crate::refusal::{Refusal, RefusalCode};
 use crate::wording::text;
@@ -21,27 +21,27 @@ pub(crate) fn clones_on(
     let volume = &state.volumes[&id];
     let clones = state.clones_of(id, None);
     clones.filter(move |clone| {
-        clone.phase != Phase::Deleting && volume.beside(store, clone).is_some()
+        clone.phase != Phase::Deleting && volume.alias_in(store, clone).is_some()
     })
 }
 
 /// Returns the clones that were following the volume to a store that is not in sync, each with its alias of the store,
 /// deepest first. They leave the store together with the volume. Returns `None` if one of them may have no other
 /// replica of that shard group. That clone moves once another store holds the group.
-pub(crate) fn clones_that_came_along(
+pub(crate) fn clones_joining(
     state: &State,
     id: VolumeId,
     store: StoreId,
 ) -> Option<Vec<(VolumeId, StoreId)>> {
-    let (mut found, mut looked_at) = (vec![(id, store)], 0);
-    while let Some((of, store)) = found.get(looked_at).copied() {
-        looked_at += 1;
-        let volumes = state.volumes.with(VolumeMark::Origin(of));
+    let (mut found, mut examined) = (vec![(id, store)], 0);
+    while let Some((of, store)) = found.get(examined).copied() {
+        examined += 1;
+        let volumes = state.volumes.by_key(VolumeKey::Origin(of));
         let clones = volumes.filter(|(_, v)| {
             v.phase != Phase::Deleting && v.clone_of.is_some_and(|o| o.volume == of)
         });
         for (clone, volume) in clones {
-            let Some(ours) = state.volumes[&of].beside(store, volume) else {
+            let Some(ours) = state.volumes[&of].alias_in(store, volume) else {
                 continue;
             };
             let may_have_come = !volume.verified || volume.isr.contains(&ours);
@@ -54,7 +54,11 @@ pub(crate) fn clones_that_came_along(
     Some(found.into_iter().skip(1).rev().collect())
 }
 
-pub(crate) fn below_no_clone(state: &State, id: VolumeId, store: StoreId) -> Result<(), Refusal> {
+pub(crate) fn check_no_clones_on(
+    state: &State,
+    id: VolumeId,
+    store: StoreId,
+) -> Result<(), Refusal> {
     if !has_clones_on(state, id, store) {
         return Ok(());
     }

@@ -1,22 +1,22 @@
 //! Whether a volume may move, and to which stores. The planner and the state machine use the same checks.
 
-use super::{beside, has_clones_on, shard_without};
-use crate::model::{Domain, Phase, Standing, State, Volume};
+use super::{conflicting_stores, has_clones_on, shard_without};
+use crate::model::{AdminState, Domain, Phase, State, Volume};
 use crate::refusal::{Refusal, RefusalCode};
 use crate::wording::text;
 use shardmap::level::Level;
-use shardmap::map::Place;
+use shardmap::map::ShardGroup;
 use shardmap::units::{StoreId, VolumeId};
 use std::collections::BTreeSet;
 
 pub(crate) fn may_move(state: &State, id: VolumeId) -> Result<(), Refusal> {
     let volume = &state.volumes[&id];
     let name = &volume.name;
-    not_a_view(volume, "has no stores of its own")?;
+    check_not_view(volume, "has no stores of its own")?;
     if volume.phase != Phase::Ready {
         return Err(not_ready(volume));
     }
-    let why = if volume.open_access {
+    let reason = if volume.open_access {
         "is open to standard NVMe hosts, which write to one store only"
     } else if !volume.verified {
         "was restored from a backup and is not verified"
@@ -25,7 +25,7 @@ pub(crate) fn may_move(state: &State, id: VolumeId) -> Result<(), Refusal> {
     };
     Err(Refusal::new(
         RefusalCode::NotReady,
-        format!("volume {name} {why}, and cannot move"),
+        format!("volume {name} {reason}, and cannot move"),
         format!("`ubsctl volume explain {name}` says more"),
     ))
 }
@@ -41,7 +41,7 @@ pub(crate) fn movable(state: &State, id: VolumeId) -> Result<&Volume, Refusal> {
 pub(crate) fn may_take(
     state: &State,
     volume: &Volume,
-    place: Place,
+    shard_group: ShardGroup,
     gone: &[StoreId],
     to: StoreId,
 ) -> Result<(), Refusal> {
@@ -49,21 +49,24 @@ pub(crate) fn may_take(
         return Err(Refusal::not_found("store", to));
     };
     let (name, of) = (state.store_name(to), &volume.name);
-    let standing = state.standing_of(store);
+    let admin_state = state.admin_state_of(store);
     // Clones that are split between two draining stores must gather on one of them before their parent can leave.
-    let gathers = standing == Standing::Draining
+    let gathers = admin_state == AdminState::Draining
         && state.level() >= Level(13)
         && volume.clone_of.is_some()
         && !gone.is_empty()
-        && volume.map.stores_at(place).all(|s| s.disk() != to.disk());
-    if standing != Standing::Active && !gathers {
+        && volume
+            .map
+            .stores_of_group(shard_group)
+            .all(|s| s.real_id() != to.real_id());
+    if admin_state != AdminState::Active && !gathers {
         return Err(Refusal::invalid(
             text!("{store} accepts no new slices", store = name),
             "uncordon it, or name another store",
         ));
     }
     if let Some(of) = volume.clone_of.and_then(|o| state.volumes.get(&o.volume)) {
-        if is_whole_on(of, place, to) {
+        if is_in_sync_on(of, shard_group, to) {
             return Ok(());
         }
         return Err(Refusal::invalid(
@@ -87,7 +90,7 @@ pub(crate) fn may_take(
             "name another store, or set the label in that server's storaged.toml",
         ));
     }
-    let mut others = beside(volume, place, gone);
+    let mut others = conflicting_stores(volume, shard_group, gone);
     match others.find(|store| ours.is_none() || domain_of(state, domain, *store) == ours) {
         None => Ok(()),
         Some(other) => Err(Refusal::invalid(
@@ -104,19 +107,22 @@ pub(crate) fn may_take(
 pub(crate) fn domain_of(state: &State, domain: &Domain, store: StoreId) -> Option<String> {
     let server = state.store(store)?.server;
     match domain {
-        Domain::Store => Some(store.disk().to_string()),
+        Domain::Store => Some(store.real_id().to_string()),
         Domain::Server => Some(server.to_string()),
         Domain::Label(key) => state.servers.get(&server)?.labels.get(key).cloned(),
     }
 }
 
 /// Returns whether the parent `of` has an in-sync replica of a shard group on a store, and is not leaving it.
-fn is_whole_on(of: &Volume, place: Place, to: StoreId) -> bool {
-    let mut there = of.map.stores_at(place).filter(|s| s.disk() == to.disk());
+fn is_in_sync_on(of: &Volume, shard_group: ShardGroup, to: StoreId) -> bool {
+    let mut there = of
+        .map
+        .stores_of_group(shard_group)
+        .filter(|s| s.real_id() == to.real_id());
     there.any(|store| of.isr.contains(&store) && !of.leaving.contains(&store))
 }
 
-pub(crate) fn no_seat(volume: &Volume) -> Refusal {
+pub(crate) fn no_free_slot(volume: &Volume) -> Refusal {
     let now = volume.map.stride();
     let before = volume.strides().into_iter().find(|other| *other != now);
     let back = before.map(|stride| {
@@ -153,7 +159,7 @@ pub(crate) fn may_place_again(state: &State, id: VolumeId, from: StoreId) -> Res
 
 /// Checks that every shard of a new volume has an in-sync replica without this store.
 pub(crate) fn may_start_without(volume: &Volume, store: StoreId) -> Result<(), Refusal> {
-    let mut others = &volume.isr - &volume.set_back;
+    let mut others = &volume.isr - &volume.reverted_stores;
     others.remove(&store);
     if !volume.verified || shard_without(&volume.map, &others).is_none() {
         return Ok(());
@@ -191,7 +197,7 @@ pub(crate) fn no_such_label(state: &State, domain: &Domain, sentence: &str) -> O
 /// Returns the refusal for a volume that is not ready, with the reason.
 pub(crate) fn not_ready(volume: &Volume) -> Refusal {
     let of = &volume.name;
-    let (why, remedy) = match volume.phase {
+    let (reason, remedy) = match volume.phase {
         Phase::Creating => ("still waits for slices", "says which stores are missing"),
         Phase::RollingBack => ("is being rolled back", text!("shows its progress")),
         Phase::Deleting => (
@@ -202,13 +208,13 @@ pub(crate) fn not_ready(volume: &Volume) -> Refusal {
     };
     Refusal::new(
         RefusalCode::NotReady,
-        format!("volume {of} {why}"),
+        format!("volume {of} {reason}"),
         format!("`ubsctl volume explain {of}` {remedy}"),
     )
 }
 
 /// Refuses an operation that does not apply to a view.
-pub(crate) fn not_a_view(volume: &Volume, what: &str) -> Result<(), Refusal> {
+pub(crate) fn check_not_view(volume: &Volume, what: &str) -> Result<(), Refusal> {
     if volume.origin.is_none() {
         return Ok(());
     }

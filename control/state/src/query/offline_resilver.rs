@@ -1,6 +1,6 @@
 //! Whether a detached volume needs an offline resilver (ADR 0006), and which server should run it.
 
-use crate::model::{Maintenance, Phase, State, Volume};
+use crate::model::{OfflineResilver, Phase, State, Volume};
 use shardmap::level::Level;
 use shardmap::units::{ServerId, StoreId, VolumeId};
 use std::collections::BTreeSet;
@@ -12,8 +12,8 @@ fn is_eligible(state: &State, volume: &Volume) -> bool {
         Phase::RollingBack => true,
         Phase::Creating | Phase::Deleting => false,
     };
-    let is_sure = volume.verified || state.level() >= Level(12);
-    idle && is_sure && !volume.open_access
+    let can_verify = volume.verified || state.level() >= Level(12);
+    idle && can_verify && !volume.open_access
 }
 
 /// Returns the servers with an in-sync store of the volume. Such a server can read at least that replica locally.
@@ -24,42 +24,42 @@ pub(crate) fn resilver_candidates(state: &State, volume: &Volume) -> BTreeSet<Se
 
 /// Returns the offline resilver that a volume needs now. A storaged that holds the volume stays assigned until it
 /// detaches.
-pub(crate) fn maintenance_of(
+pub(crate) fn offline_resilver_of(
     state: &State,
     index: u64,
     (id, volume): (VolumeId, &Volume),
-) -> Option<Maintenance> {
-    let blank = volume.maintenance.is_some_and(|m| m.blank);
-    wanted_maintenance(state, index, (id, volume), blank)
+) -> Option<OfflineResilver> {
+    let blank = volume.offline_resilver.is_some_and(|m| m.blank);
+    needed_offline_resilver(state, index, (id, volume), blank)
 }
 
-/// Like `maintenance_of`, but the caller states whether a slice is known to be `blank`.
-pub(crate) fn wanted_maintenance(
+/// Like `offline_resilver_of`, but the caller states whether a slice is known to be `blank`.
+pub(crate) fn needed_offline_resilver(
     state: &State,
     index: u64,
     (id, volume): (VolumeId, &Volume),
     blank: bool,
-) -> Option<Maintenance> {
-    let before = volume.maintenance;
+) -> Option<OfflineResilver> {
+    let before = volume.offline_resilver;
     let known = |server| state.servers.contains_key(&server);
-    let at_work = before.is_some_and(|m| m.epoch.is_some() && known(m.server));
-    let whole = volume.verified
+    let running = before.is_some_and(|m| m.epoch.is_some() && known(m.server));
+    let is_healthy = volume.verified
         && volume.out_of_sync().next().is_none()
         && volume.leaving.is_empty()
-        && volume.set_back.is_empty()
+        && volume.reverted_stores.is_empty()
         && !volume.has_unfinished_snapshot()
         && volume.rollback.is_none();
-    if !is_eligible(state, volume) || (whole && !at_work && !blank) {
+    if !is_eligible(state, volume) || (is_healthy && !running && !blank) {
         return None;
     }
     let candidates = resilver_candidates(state, volume);
-    if let Some(before) = before.filter(|m| at_work || candidates.contains(&m.server)) {
-        return Some(Maintenance { blank, ..before });
+    if let Some(before) = before.filter(|m| running || candidates.contains(&m.server)) {
+        return Some(OfflineResilver { blank, ..before });
     }
     // Choose by volume ID, to spread the work over the servers.
     let spread = u128::from_le_bytes(id.0) % u128::try_from(candidates.len().max(1)).ok()?;
     let chosen = candidates.into_iter().nth(usize::try_from(spread).ok()?)?;
-    Some(Maintenance {
+    Some(OfflineResilver {
         server: chosen,
         epoch: None,
         due_index: index,

@@ -5,9 +5,9 @@ use control_state::*;
 use proptest::prelude::*;
 use shardmap::device::{SectorSize, Via};
 use shardmap::generations::{SnapshotState, VolumeGenerations};
-use shardmap::grant::Found;
-use shardmap::layer::Layer;
-use shardmap::map::Place;
+use shardmap::grant::StoreFindings;
+use shardmap::map::ShardGroup;
+use shardmap::replica_set::ReplicaSet;
 use shardmap::units::{Epoch, Generation, MembershipSeq, Nsid, ServerId, StoreId, VolumeId};
 use std::collections::BTreeSet;
 
@@ -40,7 +40,7 @@ fn any_restore() -> impl Strategy<Value = Command> {
     let vol = (0u8..4).prop_map(|i| VolumeId([i; 16]));
     let size = prop_oneof![Just(0), Just(0), 1u64..1 << 20, any::<u64>()];
     let found = (0u64..9, any_generations(), size);
-    let found = found.prop_map(|(seq, generations, size_blocks)| Found {
+    let found = found.prop_map(|(seq, generations, size_blocks)| StoreFindings {
         seq: MembershipSeq(seq),
         generations,
         size_blocks,
@@ -59,17 +59,17 @@ fn any_restore() -> impl Strategy<Value = Command> {
     prop_oneof![verify, begin]
 }
 
-fn any_maintenance() -> impl Strategy<Value = Command> {
+fn any_offline_resilver() -> impl Strategy<Value = Command> {
     let vol = (0u8..4).prop_map(|i| VolumeId([i; 16]));
     (vol, (0u32..6).prop_map(ServerId), any::<bool>()).prop_map(|(volume, server, begin)| {
         if begin {
-            Command::Maintain {
+            Command::BeginOfflineResilver {
                 volume,
                 server,
                 without: BTreeSet::new(),
             }
         } else {
-            Command::AssignMaintenance { volume, server }
+            Command::AssignOfflineResilver { volume, server }
         }
     })
 }
@@ -158,7 +158,7 @@ fn any_size() -> impl Strategy<Value = Command> {
 /// Generates an orchestrator's requests, for a host that may or may not have the volume.
 fn any_dealing() -> impl Strategy<Value = VolumeChange> {
     let content = prop_oneof![
-        Just(Content::Unmade),
+        Just(Content::Empty),
         Just(Content::Ext4),
         Just(Content::Xfs),
         Just(Content::Raw),
@@ -210,7 +210,7 @@ fn any_change() -> impl Strategy<Value = Command> {
             from: StoreId(from),
             to: StoreId(to),
         }),
-        2 => any_copies(),
+        2 => any_replication(),
         2 => any_device(),
         3 => any_scheduled_work(),
     ];
@@ -279,37 +279,41 @@ fn any_device() -> impl Strategy<Value = VolumeChange> {
     ]
 }
 
-fn any_copies() -> impl Strategy<Value = VolumeChange> {
+fn any_replication() -> impl Strategy<Value = VolumeChange> {
     let domain = prop_oneof![Just(Domain::Server), Just(Domain::Store)];
     prop_oneof![
-        (1u8..5, domain, 0u16..7).prop_map(|(replicas, domain, stride)| VolumeChange::Copies {
-            replicas,
-            domain,
-            stride,
+        (1u8..5, domain, 0u16..7).prop_map(|(replicas, domain, stride)| {
+            VolumeChange::Replication {
+                replicas,
+                domain,
+                stride,
+            }
         }),
-        (1u32..7).prop_map(|store| VolumeChange::GiveUp(StoreId(store))),
-        (1u32..7, 0u8..3, 0u16..6, 1u32..7).prop_map(|(from, layer, position, to)| {
+        (1u32..7).prop_map(|store| VolumeChange::DeclareLost(StoreId(store))),
+        (1u32..7, 0u8..3, 0u16..6, 1u32..7).prop_map(|(from, replica_set, position, to)| {
             VolumeChange::Split {
                 from: StoreId(from),
-                place: Place {
-                    layer: Layer(layer),
+                shard_group: ShardGroup {
+                    replica_set: ReplicaSet(replica_set),
                     position,
                 },
                 to: StoreId(to),
             }
         }),
-        (1u32..4).prop_map(|snapshot| VolumeChange::DeleteLater(Generation(snapshot))),
-        (1u32..4).prop_map(|snapshot| VolumeChange::DropKept(Generation(snapshot))),
-        (0u8..14, 0u16..6, 1u32..7).prop_map(|(layer, position, to)| VolumeChange::Fill {
-            place: Place {
-                layer: Layer(layer),
-                position,
-            },
-            to: StoreId(to),
+        (1u32..4).prop_map(|snapshot| VolumeChange::DeleteAndRetain(Generation(snapshot))),
+        (1u32..4).prop_map(|snapshot| VolumeChange::DropRetained(Generation(snapshot))),
+        (0u8..14, 0u16..6, 1u32..7).prop_map(|(replica_set, position, to)| {
+            VolumeChange::AddReplica {
+                shard_group: ShardGroup {
+                    replica_set: ReplicaSet(replica_set),
+                    position,
+                },
+                to: StoreId(to),
+            }
         }),
         (1u32..7, 0usize..2).prop_map(|(store, part)| {
-            let part = StoreId(store).parts().nth(part);
-            VolumeChange::Spare(part.expect("many"))
+            let part = StoreId(store).with_aliases().nth(part);
+            VolumeChange::RemoveReplica(part.expect("many"))
         }),
     ]
 }
@@ -378,7 +382,7 @@ pub(crate) fn any_command() -> impl Strategy<Value = Command> {
         any_restore(),
         any_snapshot(),
         any_rollback(),
-        any_maintenance(),
+        any_offline_resilver(),
         any_size(),
         any_change(),
         any_schedule(),
@@ -390,12 +394,12 @@ pub(crate) fn any_command() -> impl Strategy<Value = Command> {
             store: StoreId(s),
             nsid: Nsid(n)
         }),
-        (0u32..6, any::<bool>()).prop_map(|(s, cordon)| Command::SetServerStanding {
+        (0u32..6, any::<bool>()).prop_map(|(s, cordon)| Command::SetServerAdminState {
             server: ServerId(s),
-            standing: if cordon {
-                Standing::Cordoned
+            admin_state: if cordon {
+                AdminState::Cordoned
             } else {
-                Standing::Active
+                AdminState::Active
             },
         }),
         (1u32..4).prop_map(standard_host),

@@ -4,13 +4,13 @@
 //! a released level, including the text of an event or refusal, or how records are encoded there.
 //! Make such a change conditional on the newest level.
 
-use super::{CLUSTER, any_command, asks, host, server, store, volume};
+use super::{CLUSTER, any_command, host, requests, server, store, volume};
 use crate::*;
 use proptest::strategy::{Strategy as _, ValueTree as _};
 use proptest::test_runner::TestRunner;
 use serde::Serialize;
 use shardmap::level::{self, Level};
-use shardmap::units::{Life, ServerId, StoreId, VolumeId};
+use shardmap::units::{OpenId, ServerId, StoreId, VolumeId};
 use std::collections::BTreeSet;
 use uuid::Uuid;
 
@@ -112,20 +112,20 @@ impl Recorder {
                     nsid,
                     size_blocks,
                 });
-            } else if volume.arriving.is_some() {
-                self.run(Command::SliceArrived { store, nsid });
+            } else if volume.instant_restore.is_some() {
+                self.run(Command::SliceRestored { store, nsid });
             }
         }
         for (id, volume) in state.volumes.iter() {
             let volume_id = *id;
             if let Some(host) = volume.desired.filter(|_| volume.attachment.is_none()) {
-                self.run(asks::attach(volume_id, host.0));
+                self.run(requests::attach(volume_id, host.0));
             } else if let Some(server) = volume
-                .maintenance
+                .offline_resilver
                 .filter(|m| m.epoch.is_none())
                 .map(|m| m.server)
             {
-                self.run(asks::maintain(volume_id, server));
+                self.run(requests::begin_offline_resilver(volume_id, server));
             }
             self.serve(volume_id);
         }
@@ -160,7 +160,7 @@ impl Recorder {
             });
         }
         if !volume.verified {
-            let found = shardmap::grant::Found {
+            let found = shardmap::grant::StoreFindings {
                 size_blocks: 0,
                 seq: volume.seq,
                 generations: volume.generations(),
@@ -174,14 +174,14 @@ impl Recorder {
                 isr,
             });
         }
-        let stores = || volume.map.seats().map(|(_, store)| store);
+        let stores = || volume.map.slots().map(|(_, store)| store);
         let all: BTreeSet<StoreId> = stores().collect();
         let new_isr = match (volume.isr == all, volume.leaving.is_empty()) {
             (false, _) => all,
             (true, true) => stores().skip(1).collect(),
             (true, false) => &all - &volume.leaving,
         };
-        self.run(asks::set_isr(id, epoch, volume.seq.0, new_isr));
+        self.run(requests::set_isr(id, epoch, volume.seq.0, new_isr));
         if volume.attachment.is_some() && volume.desired.is_none() {
             self.run(Command::Detach { volume: id, epoch });
         }
@@ -190,14 +190,14 @@ impl Recorder {
 
 impl Recorder {
     /// Plays the operator: runs the next of a cycle of commands on a volume and its newest snapshot.
-    fn wish(&mut self, turn: u32) {
+    fn play_operator(&mut self, step: u32) {
         let ready = self
             .state
             .volumes
             .iter()
             .filter(|(_, v)| v.phase == Phase::Ready);
         let ready: Vec<_> = ready.map(|(id, v)| (*id, v.clone())).collect();
-        let Some((id, volume)) = ready.get(turn as usize / 10 % ready.len().max(1)) else {
+        let Some((id, volume)) = ready.get(step as usize / 10 % ready.len().max(1)) else {
             return;
         };
         let volumes = ready.iter().map(|(id, _)| *id).collect();
@@ -209,12 +209,12 @@ impl Recorder {
             generation,
         };
         let (made, name) = (
-            VolumeId([u8::try_from(100 + turn).unwrap(); 16]),
-            format!("n{turn}"),
+            VolumeId([u8::try_from(100 + step).unwrap(); 16]),
+            format!("n{step}"),
         );
         let volume_id = *id;
-        self.run(match turn % 10 {
-            0 => asks::desire(volume_id, 1 + turn / 10 % 2),
+        self.run(match step % 10 {
+            0 => requests::request_attach(volume_id, 1 + step / 10 % 2),
             1 | 4 => Command::CreateSnapshot { volumes, name },
             2 => Command::GrowVolume {
                 volume: volume_id,
@@ -226,7 +226,7 @@ impl Recorder {
                 origin,
                 avoid: BTreeSet::new(),
             },
-            5 if turn == 15 => Command::ForceDetach { volume: volume_id },
+            5 if step == 15 => Command::ForceDetach { volume: volume_id },
             5 => Command::ClearDesiredAttachment { volume: volume_id },
             6 => Command::RollBack {
                 volume: volume_id,
@@ -238,29 +238,29 @@ impl Recorder {
                 name,
                 origin,
             },
-            8 => asks::delete_snapshot(volume_id, generation.0),
-            _ => asks::delete(volume_id, turn > 20),
+            8 => requests::delete_snapshot(volume_id, generation.0),
+            _ => requests::delete(volume_id, step > 20),
         });
     }
 }
 
 impl Recorder {
     /// Runs one of the volume changes that level 12 added.
-    fn change_volume(&mut self, turn: u32) {
+    fn change_volume(&mut self, step: u32) {
         let volumes = &self.state.volumes;
-        let chosen = turn as usize / 3 % volumes.len().max(1);
+        let chosen = step as usize / 3 % volumes.len().max(1);
         let Some((id, volume)) = volumes.iter().nth(chosen) else {
             return;
         };
         let (from, bucket) = (volume.map.stores[0], "site".to_owned());
         let mut stores = self.state.stores.keys().copied();
-        let to = stores.find(|store| volume.map.seat_of(*store).is_none());
-        let change = match turn % 13 {
-            _ if volume.is_put_away() && turn.is_multiple_of(2) => {
+        let to = stores.find(|store| volume.map.slot_of(*store).is_none());
+        let change = match step % 13 {
+            _ if volume.is_restorable() && step.is_multiple_of(2) => {
                 VolumeChange::Restore(String::new())
             }
-            0 => VolumeChange::Rename(format!("renamed{turn}")),
-            1 => VolumeChange::Label([("app".to_owned(), turn.to_string())].into()),
+            0 => VolumeChange::Rename(format!("renamed{step}")),
+            1 => VolumeChange::Label([("app".to_owned(), step.to_string())].into()),
             2 => VolumeChange::Publish(HostId(1)),
             3 => VolumeChange::Content {
                 epoch: volume.epoch,
@@ -268,25 +268,25 @@ impl Recorder {
             },
             4 => VolumeChange::Release {
                 host: None,
-                force: turn > 20,
+                force: step > 20,
             },
             5 => VolumeChange::Move {
                 from,
                 to: to.unwrap_or(from),
             },
-            6 => VolumeChange::Copies {
-                replicas: if turn > 20 { 4 } else { 2 },
+            6 => VolumeChange::Replication {
+                replicas: if step > 20 { 4 } else { 2 },
                 domain: Domain::Server,
                 stride: 0,
             },
             7 => VolumeChange::Schedule {
                 bucket,
                 every_s: 3_600,
-                keep: turn,
+                keep: step,
             },
             8 => VolumeChange::BackedUp {
                 bucket,
-                point: turn,
+                point: step,
                 at_unix_ms: 5_000,
             },
             9 => VolumeChange::Trash {
@@ -294,7 +294,7 @@ impl Recorder {
                 keep_s: 60,
             },
             10 => VolumeChange::MinInSync(2),
-            11 => VolumeChange::Spare(from),
+            11 => VolumeChange::RemoveReplica(from),
             _ => VolumeChange::Retire,
         };
         let volume = *id;
@@ -302,42 +302,45 @@ impl Recorder {
     }
 
     /// Runs one of the other commands that level 12 added.
-    fn change_cluster(&mut self, turn: u32) {
-        let (store, server) = (StoreId(1 + turn % 5), ServerId(1 + turn % 5));
-        let standing = [Standing::Draining, Standing::Active][turn as usize / 9 % 2];
-        self.run(match turn % 9 {
-            0 => Command::WitnessStore {
+    fn change_cluster(&mut self, step: u32) {
+        let (store, server) = (StoreId(1 + step % 5), ServerId(1 + step % 5));
+        let admin_state = [AdminState::Draining, AdminState::Active][step as usize / 9 % 2];
+        self.run(match step % 9 {
+            0 => Command::RecordOpenId {
                 store,
-                life: Life(turn.into()),
+                open_id: OpenId(step.into()),
             },
-            1 => Command::SetStoreStanding { store, standing },
+            1 => Command::SetStoreAdminState { store, admin_state },
             2 => Command::SetMember {
                 member: 4,
-                address: format!("127.0.0.1:{}", 7_700 + turn),
-                over: 0,
+                address: format!("127.0.0.1:{}", 7_700 + step),
+                last_incarnation: 0,
             },
-            3 => Command::PauseServer {
+            3 => Command::SetMaintenanceMode {
                 server,
-                until_unix_ms: if turn > 20 { 900_000 } else { 0 },
+                until_unix_ms: if step > 20 { 900_000 } else { 0 },
                 silent: BTreeSet::new(),
                 unreadable: BTreeSet::new(),
             },
             4 => Command::RestoreVolume {
                 new: NewVolume {
-                    id: VolumeId([u8::try_from(200 + turn).unwrap(); 16]),
-                    ..volume(&format!("restored{turn}"))
+                    id: VolumeId([u8::try_from(200 + step).unwrap(); 16]),
+                    ..volume(&format!("restored{step}"))
                 },
                 backup: "site:first1@1".into(),
             },
             5 => Command::SetSpaceLimits(NewSpaceLimits {
-                keep_deleted_s: Some(turn.into()),
+                keep_deleted_s: Some(step.into()),
                 replace_after_s: Some(600),
-                even_out: Some(turn > 20),
+                even_out: Some(step > 20),
                 ..NewSpaceLimits::default()
             }),
-            6 => Command::ReportSetBack { store },
-            7 => Command::GiveUpStore { store },
-            _ => Command::SetServerStanding { server, standing },
+            6 => Command::ReportReverted { store },
+            7 => Command::DeclareStoreLost { store },
+            _ => Command::SetServerAdminState {
+                server,
+                admin_state,
+            },
         });
     }
 
@@ -360,8 +363,8 @@ impl Recorder {
                 ..volume(&format!("first{id}"))
             }));
         }
-        for turn in 0..36 {
-            if turn >= number && it.state.level() < Level::NEWEST {
+        for step in 0..36 {
+            if step >= number && it.state.level() < Level::NEWEST {
                 let level = it.state.level().next();
                 let raise = Command::SetLevel {
                     level,
@@ -371,12 +374,12 @@ impl Recorder {
                 it.run_at(level, raise);
             }
             it.follow();
-            it.wish(turn);
-            it.change_volume(turn + number);
-            if turn % 4 == 3 {
-                it.change_cluster(turn + number);
+            it.play_operator(step);
+            it.change_volume(step + number);
+            if step % 4 == 3 {
+                it.change_cluster(step + number);
             }
-            if turn == 24 && number % 4 == 1 {
+            if step == 24 && number % 4 == 1 {
                 it.run(Command::BeginLineage { lineage: 2 });
             }
             it.run(any_command().new_tree(runner).unwrap().current());

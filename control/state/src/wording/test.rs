@@ -2,7 +2,7 @@
 
 use super::frozen::TEMPLATES;
 use super::substitute;
-use crate::test::{Cluster0, VOL, asks};
+use crate::test::{TestCluster, VOL, requests};
 use crate::{Command, Reply};
 use shardmap::generations::{SnapshotState, VolumeGenerations};
 use shardmap::level::Level;
@@ -91,11 +91,11 @@ fn the_debug_output_of_generations_is_unchanged() {
 }
 
 /// Returns the text of one refusal and one event.
-fn refusal_and_event(it: &mut Cluster0) -> [String; 2] {
-    let Reply::Refused(refusal) = it.run(asks::attach(VOL, 2)) else {
+fn refusal_and_event(it: &mut TestCluster) -> [String; 2] {
+    let Reply::Refused(refusal) = it.run(requests::attach(VOL, 2)) else {
         panic!("the attach was not refused")
     };
-    it.run(asks::desire(VOL, 1));
+    it.run(requests::request_attach(VOL, 1));
     it.run(Command::ClearDesiredAttachment { volume: VOL });
     [
         refusal.sentence,
@@ -105,7 +105,7 @@ fn refusal_and_event(it: &mut Cluster0) -> [String; 2] {
 
 #[test]
 fn the_wording_changes_when_the_cluster_reaches_level_13() {
-    let mut it = Cluster0::at_level(Level(11), 3);
+    let mut it = TestCluster::at_level(Level(11), 3);
     it.ready_volume();
     for level in [Level(12), Level(13)] {
         let frozen = ["volume v is not wanted on h2", "volume v is wanted nowhere"];

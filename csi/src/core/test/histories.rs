@@ -3,8 +3,8 @@
 //! nothing behind.
 
 use super::world::{HOSTS, World};
-use crate::core::attach::{Place, attach, detach, expand};
-use crate::core::create::{Claim, Seen, Source, clear, create};
+use crate::core::attach::{DetachFrom, attach, detach, expand};
+use crate::core::create::{Claim, Observed, Source, clean_up, create};
 use crate::core::delete::delete;
 use crate::core::params::{Attributes, Class};
 use crate::core::{Next, snapshot};
@@ -73,8 +73,8 @@ impl Kubernetes {
         }
         Some(Claim {
             name: CLAIMS[at].into(),
-            least_bytes: if at == 2 { 48 * MIB } else { 32 * MIB },
-            most_bytes: u64::MAX,
+            min_bytes: if at == 2 { 48 * MIB } else { 32 * MIB },
+            max_bytes: u64::MAX,
             class: Class::default(),
             attributes: Attributes::default(),
             labels: [("claim".to_owned(), CLAIMS[at].to_owned())].into(),
@@ -83,7 +83,7 @@ impl Kubernetes {
         })
     }
 
-    fn seen(&self, claim: &Claim) -> Seen {
+    fn seen(&self, claim: &Claim) -> Observed {
         let volumes = self.world.volumes().into_iter();
         let snapshots = self.world.snapshots();
         let (origin, snapshot) = match claim.source {
@@ -101,8 +101,8 @@ impl Kubernetes {
                 (self.world.volume(v), ours)
             }
         };
-        Seen {
-            made: volumes
+        Observed {
+            existing: volumes
                 .into_iter()
                 .find(|v| v.name == claim.name && !v.is_deleted()),
             origin,
@@ -114,12 +114,12 @@ impl Kubernetes {
     fn follow<R>(&mut self, next: Next<Command, R>) -> (End, Option<R>) {
         match next {
             Next::Done(reply) => (End::Done, Some(reply)),
-            Next::Refuse(_, why) => {
-                assert!(!why.is_empty());
+            Next::Refuse(_, reason) => {
+                assert!(!reason.is_empty());
                 (End::Refused, None)
             }
-            Next::Wait(why) => {
-                assert!(!why.is_empty());
+            Next::Wait(reason) => {
+                assert!(!reason.is_empty());
                 (End::Open, None)
             }
             Next::Do(command) => match self.world.run(command).map_err(|refusal| refusal.code) {
@@ -166,7 +166,7 @@ impl Kubernetes {
                 let volume = self.volumes.get(&at).and_then(|id| self.world.volume(*id));
                 let host = self.world.host(HOSTS[host]);
                 let elsewhere = volume.as_ref().map(|v| v.held_by.clone());
-                let next = detach(volume.as_ref(), Place::Host(&host));
+                let next = detach(volume.as_ref(), DetachFrom::Host(&host));
                 let end = self.follow(next).0;
                 if let Some(other) =
                     elsewhere.filter(|other| !other.is_empty() && *other != host.name)
@@ -202,7 +202,7 @@ impl Kubernetes {
         let next = create(&claim, &self.seen(&claim));
         let (end, made) = self.follow(next);
         if let Some(made) = made {
-            assert!(made.map.size_bytes() >= claim.least_bytes);
+            assert!(made.map.size_bytes() >= claim.min_bytes);
             assert_eq!(made.labels, claim.labels);
             let before = self.volumes.insert(at, made.id);
             assert!(
@@ -212,7 +212,7 @@ impl Kubernetes {
         }
         if end == End::Refused {
             for _ in 0..STEPS_MAX {
-                let next = clear(&claim, &self.seen(&claim));
+                let next = clean_up(&claim, &self.seen(&claim));
                 if self.follow(next).0 == End::Done {
                     self.sources.remove(&at);
                     return End::Refused;

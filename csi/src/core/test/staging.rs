@@ -2,7 +2,9 @@
 //! format a volume that a pod has written to.
 
 use crate::core::Next;
-use crate::core::stage::{Deed, Done, Fs, Mapping, Number, Seen, Wanted, is_encrypted, stage};
+use crate::core::stage::{
+    Action, DeviceNumber, Done, Fs, Mapping, Observed, Wanted, is_encrypted, stage,
+};
 use control_api::host::HeldVolume;
 use control_api::{VolumeHealth, VolumeReport};
 use control_state::Content;
@@ -18,11 +20,11 @@ enum Event {
     /// The node plugin is killed and restarted.
     Restart,
     /// clientd receives metad's current state.
-    Hear,
+    ReceiveUpdate,
     /// The pod writes, if its volume is staged.
     Write,
     /// The start of the device becomes unreadable.
-    Spoil,
+    Corrupt,
     /// The device starts to return IO errors.
     Fail,
     /// The volume is attached again, under a new epoch.
@@ -36,12 +38,12 @@ struct Node {
     /// Whether the volume has a LUKS header. `open` is the epoch of the device that the mapping is open on.
     luks: bool,
     open: Option<u64>,
-    /// The content that metad has recorded. `heard` is the content that clientd has received.
+    /// The content that metad has recorded. `received` is the content that clientd has received.
     known: Content,
-    heard: Content,
+    received: Content,
     epoch: u64,
     failed: bool,
-    mounted: Option<Number>,
+    mounted: Option<DeviceNumber>,
     fs: Option<Fs>,
     has_data: bool,
     readable: bool,
@@ -56,8 +58,8 @@ impl Node {
             has_key: true,
             luks: false,
             open: None,
-            known: Content::Unmade,
-            heard: Content::Unmade,
+            known: Content::Empty,
+            received: Content::Empty,
             epoch: 1,
             failed: false,
             mounted: None,
@@ -69,23 +71,23 @@ impl Node {
         }
     }
 
-    fn device(&self) -> Number {
+    fn device(&self) -> DeviceNumber {
         (259, u32::try_from(self.epoch).expect("small"))
     }
 
     /// Returns the device through which the volume is written: the mapping if one is open.
-    fn shown(&self) -> Number {
+    fn shown(&self) -> DeviceNumber {
         let mapping = |epoch| (253, u32::try_from(epoch).expect("small"));
         self.open.map_or(self.device(), mapping)
     }
 
-    fn seen(&self) -> Seen {
+    fn seen(&self) -> Observed {
         let health = if self.failed {
             VolumeHealth::Failed
         } else {
             VolumeHealth::Online
         };
-        Seen {
+        Observed {
             volume: Some(HeldVolume {
                 report: VolumeReport {
                     volume: VolumeId([1; 16]),
@@ -95,7 +97,7 @@ impl Node {
                 },
                 epoch: Epoch(self.epoch),
                 wanted: true,
-                content: self.heard,
+                content: self.received,
             }),
             device: Some(self.device()),
             mapping: self.open.map(|epoch| Mapping {
@@ -115,13 +117,13 @@ impl Node {
                 self.staged = true;
                 Some(Ok(()))
             }
-            Next::Refuse(_, why) => Some(Err(why)),
+            Next::Refuse(_, reason) => Some(Err(reason)),
             Next::Wait(_) => {
-                self.heard = self.known;
+                self.received = self.known;
                 None
             }
-            Next::Do(deed) => {
-                self.carry_out(deed);
+            Next::Do(action) => {
+                self.perform(action);
                 None
             }
         }
@@ -137,48 +139,48 @@ impl Node {
 
     /// Returns whether metad, which the driver asks first, allows formatting.
     fn may_format(&mut self) -> bool {
-        self.heard = self.known;
-        assert!(self.known != Content::Unmade || !self.has_data, "over data");
-        self.known == Content::Unmade
+        self.received = self.known;
+        assert!(self.known != Content::Empty || !self.has_data, "over data");
+        self.known == Content::Empty
     }
 
-    fn carry_out(&mut self, deed: Deed) {
-        match deed {
-            Deed::Unmount => (self.mounted, self.staged) = (None, false),
-            Deed::Close => {
+    fn perform(&mut self, action: Action) {
+        match action {
+            Action::Unmount => (self.mounted, self.staged) = (None, false),
+            Action::Close => {
                 assert_eq!(self.mounted, None, "it is busy");
                 (self.open, self.staged) = (None, false);
             }
-            Deed::Renew => self.attach(),
-            Deed::Encrypt if !self.may_format() => {}
-            Deed::Encrypt => {
+            Action::Renew => self.attach(),
+            Action::Encrypt if !self.may_format() => {}
+            Action::Encrypt => {
                 (self.open, self.fs) = (None, None);
                 (self.luks, self.readable, self.done.encrypted) = (true, true, true);
             }
-            Deed::Open if self.luks && self.readable => self.open = Some(self.epoch),
-            Deed::Open => self.done = Done::default(), // the call fails and is retried
-            Deed::Format(_) if !self.may_format() => {}
-            Deed::Format(fs) => {
+            Action::Open if self.luks && self.readable => self.open = Some(self.epoch),
+            Action::Open => self.done = Done::default(), // the call fails and is retried
+            Action::Format(_) if !self.may_format() => {}
+            Action::Format(fs) => {
                 assert_eq!(self.luks, self.open == Some(self.epoch), "LUKS is lost");
                 (self.fs, self.readable, self.done.formatted) = (Some(fs), true, true);
             }
-            Deed::Record(content) => {
+            Action::Record(content) => {
                 self.known = content;
                 self.done.recorded = Some(content);
             }
-            Deed::Find => {
+            Action::Probe => {
                 let found = self.fs.filter(|_| self.readable);
                 self.done.found = Some(found.map_or(String::new(), |fs| fs.name().into()));
             }
-            Deed::Check(_) => self.done.checked = true,
-            Deed::Mount(fs) => {
+            Action::Check(_) => self.done.checked = true,
+            Action::Mount(fs) => {
                 if self.fs == Some(fs) && self.readable {
                     self.mounted = Some(self.shown());
                 } else {
                     self.done = Done::default(); // the call fails and is retried
                 }
             }
-            Deed::Grow => self.done.grown = true,
+            Action::Grow => self.done.grown = true,
         }
     }
 
@@ -187,7 +189,7 @@ impl Node {
         (self.failed, self.staged) = (false, false);
     }
 
-    fn happen(&mut self, event: Event) {
+    fn apply_event(&mut self, event: Event) {
         match event {
             Event::Mount | Event::Block => {
                 let fs = matches!(event, Event::Mount).then_some(Fs::Ext4);
@@ -196,9 +198,9 @@ impl Node {
                 }
             }
             Event::Restart => self.done = Done::default(),
-            Event::Hear => self.heard = self.known,
+            Event::ReceiveUpdate => self.received = self.known,
             Event::Write => self.has_data |= self.staged,
-            Event::Spoil => self.readable = false,
+            Event::Corrupt => self.readable = false,
             Event::Fail => self.failed = true,
             Event::Attach => self.attach(),
         }
@@ -210,9 +212,9 @@ fn any_event() -> impl Strategy<Value = Event> {
         6 => Just(Event::Mount),
         1 => Just(Event::Block),
         1 => Just(Event::Restart),
-        1 => Just(Event::Hear),
+        1 => Just(Event::ReceiveUpdate),
         3 => Just(Event::Write),
-        1 => Just(Event::Spoil),
+        1 => Just(Event::Corrupt),
         1 => Just(Event::Fail),
         1 => Just(Event::Attach),
     ]
@@ -226,7 +228,7 @@ proptest! {
     ) {
         let mut node = Node::new(encrypted);
         for event in events {
-            node.happen(event);
+            node.apply_event(event);
         }
         // Finally, staging a readable volume must succeed, or report that there is no file system.
         node.readable = true;
@@ -234,7 +236,7 @@ proptest! {
         let ended = (0..50).find_map(|_| node.step(Some(Fs::Ext4)));
         match ended {
             Some(Ok(())) => prop_assert_eq!(node.fs, Some(Fs::Ext4)),
-            Some(Err(why)) => prop_assert!(node.fs.is_none(), "{}", why),
+            Some(Err(reason)) => prop_assert!(node.fs.is_none(), "{}", reason),
             None => prop_assert!(false, "it does not end"),
         }
     }
@@ -243,51 +245,51 @@ proptest! {
 #[test]
 fn a_new_volume_is_formatted_recorded_and_mounted_in_this_order() {
     assert_eq!(
-        deeds(&mut Node::new(false), Some(Fs::Xfs)),
+        actions(&mut Node::new(false), Some(Fs::Xfs)),
         [
-            Deed::Format(Fs::Xfs),
-            Deed::Record(Content::Xfs),
-            Deed::Check(Fs::Xfs),
-            Deed::Mount(Fs::Xfs),
-            Deed::Grow,
+            Action::Format(Fs::Xfs),
+            Action::Record(Content::Xfs),
+            Action::Check(Fs::Xfs),
+            Action::Mount(Fs::Xfs),
+            Action::Grow,
         ]
     );
 }
 
 /// Performs all actions until the call ends or waits, and returns them.
-fn deeds(node: &mut Node, fs: Option<Fs>) -> Vec<Deed> {
-    let mut deeds = Vec::new();
-    while let Next::Do(deed) = stage(node.wanted(fs), &node.seen()) {
-        deeds.push(deed);
-        node.carry_out(deed);
+fn actions(node: &mut Node, fs: Option<Fs>) -> Vec<Action> {
+    let mut actions = Vec::new();
+    while let Next::Do(action) = stage(node.wanted(fs), &node.seen()) {
+        actions.push(action);
+        node.perform(action);
     }
-    deeds
+    actions
 }
 
 #[test]
 fn an_encrypted_volume_is_opened_first_and_encrypted_only_once() {
     let mut node = Node::new(true);
-    let first = deeds(&mut node, Some(Fs::Ext4));
+    let first = actions(&mut node, Some(Fs::Ext4));
     assert_eq!(
         first[..4],
         [
-            Deed::Encrypt,
-            Deed::Open,
-            Deed::Format(Fs::Ext4),
-            Deed::Record(Content::LuksExt4),
+            Action::Encrypt,
+            Action::Open,
+            Action::Format(Fs::Ext4),
+            Action::Record(Content::LuksExt4),
         ]
     );
-    node.heard = node.known;
+    node.received = node.known;
     node.attach();
     node.done = Done::default();
-    let again = deeds(&mut node, Some(Fs::Ext4));
-    assert_eq!(again[..3], [Deed::Unmount, Deed::Close, Deed::Open]);
+    let again = actions(&mut node, Some(Fs::Ext4));
+    assert_eq!(again[..3], [Action::Unmount, Action::Close, Action::Open]);
 
     let mut device = Node::new(true);
-    let record = Deed::Record(Content::LuksRaw);
+    let record = Action::Record(Content::LuksRaw);
     assert_eq!(
-        deeds(&mut device, None),
-        [Deed::Encrypt, Deed::Open, record]
+        actions(&mut device, None),
+        [Action::Encrypt, Action::Open, record]
     );
 }
 
@@ -297,16 +299,16 @@ fn an_encrypted_volume_is_opened_first_and_encrypted_only_once() {
 fn a_failed_device_is_released_and_replaced_before_the_next_pod_gets_it() {
     for encrypted in [false, true] {
         let mut node = Node::new(encrypted);
-        deeds(&mut node, Some(Fs::Ext4));
-        node.heard = node.known;
+        actions(&mut node, Some(Fs::Ext4));
+        node.received = node.known;
         node.done = Done::default();
         node.failed = true;
         let (below, before) = (node.device(), node.shown());
-        let again = deeds(&mut node, Some(Fs::Ext4));
-        let closed = if encrypted { &[Deed::Close][..] } else { &[] };
-        let first = [&[Deed::Unmount], closed, &[Deed::Renew]].concat();
+        let again = actions(&mut node, Some(Fs::Ext4));
+        let closed = if encrypted { &[Action::Close][..] } else { &[] };
+        let first = [&[Action::Unmount], closed, &[Action::Renew]].concat();
         assert_eq!(again[..first.len()], first);
-        let formats = |deed: &Deed| matches!(deed, Deed::Format(_) | Deed::Encrypt);
+        let formats = |action: &Action| matches!(action, Action::Format(_) | Action::Encrypt);
         assert!(!again.iter().any(formats));
         assert!(node.device() != below && node.mounted.is_some_and(|now| now != before));
     }
@@ -315,13 +317,13 @@ fn a_failed_device_is_released_and_replaced_before_the_next_pod_gets_it() {
 #[test]
 fn encryption_restarts_after_an_interrupted_call() {
     let mut node = Node::new(true);
-    for deed in [Deed::Encrypt, Deed::Open, Deed::Format(Fs::Ext4)] {
-        node.carry_out(deed);
+    for action in [Action::Encrypt, Action::Open, Action::Format(Fs::Ext4)] {
+        node.perform(action);
         node.done = Done::default();
     }
     assert_eq!(
-        deeds(&mut node, Some(Fs::Ext4))[..2],
-        [Deed::Encrypt, Deed::Open]
+        actions(&mut node, Some(Fs::Ext4))[..2],
+        [Action::Encrypt, Action::Open]
     );
 }
 
@@ -331,11 +333,11 @@ fn encrypting_and_formatting_run_once_even_if_they_outlast_the_call() {
     for encrypted in [false, true] {
         let mut node = Node::new(encrypted);
         let mut made = Vec::new();
-        while let Next::Do(deed) = stage(node.wanted(Some(Fs::Ext4)), &node.seen()) {
-            made.push(deed);
-            node.carry_out(deed);
+        while let Next::Do(action) = stage(node.wanted(Some(Fs::Ext4)), &node.seen()) {
+            made.push(action);
+            node.perform(action);
             if !node.done.is_unrecorded() {
-                node.heard = node.known;
+                node.received = node.known;
                 node.done = Done {
                     checked: node.done.checked, // a clean file system is checked immediately
                     ..Done::default()
@@ -346,30 +348,30 @@ fn encrypting_and_formatting_run_once_even_if_they_outlast_the_call() {
             }
             assert!(made.len() < 20, "{made:?}");
         }
-        let times = |wanted: Deed| made.iter().filter(|deed| **deed == wanted).count();
-        assert_eq!(times(Deed::Encrypt), usize::from(encrypted));
-        assert_eq!(times(Deed::Format(Fs::Ext4)), 1);
+        let times = |wanted: Action| made.iter().filter(|action| **action == wanted).count();
+        assert_eq!(times(Action::Encrypt), usize::from(encrypted));
+        assert_eq!(times(Action::Format(Fs::Ext4)), 1);
     }
 }
 
 #[test]
 fn a_missing_key_or_a_wrong_class_is_refused_without_changes() {
     let refused = |node: &mut Node, fs| {
-        let Next::Refuse(_, why) = stage(node.wanted(fs), &node.seen()) else {
+        let Next::Refuse(_, reason) = stage(node.wanted(fs), &node.seen()) else {
             panic!("it is not refused")
         };
-        why
+        reason
     };
     for fs in [None, Some(Fs::Ext4)] {
         let mut node = Node::new(true);
         node.has_key = false;
         assert!(refused(&mut node, fs).contains("node-stage-secret-name"));
         for content in [Content::LuksExt4, Content::LuksRaw] {
-            (node.heard, node.encrypted) = (content, false);
+            (node.received, node.encrypted) = (content, false);
             assert!(refused(&mut node, fs).contains("node-stage-secret-name"));
         }
         for content in [Content::Ext4, Content::Raw] {
-            (node.heard, node.encrypted, node.has_key) = (content, true, true);
+            (node.received, node.encrypted, node.has_key) = (content, true, true);
             assert!(refused(&mut node, fs).contains("holds unencrypted data"));
         }
     }
@@ -378,14 +380,18 @@ fn a_missing_key_or_a_wrong_class_is_refused_without_changes() {
 #[test]
 fn the_class_decides_encryption_if_the_content_is_unknown() {
     let mut node = Node::new(true);
-    deeds(&mut node, Some(Fs::Xfs));
-    (node.known, node.heard) = (Content::Unknown, Content::Unknown); // metad was restored
+    actions(&mut node, Some(Fs::Xfs));
+    (node.known, node.received) = (Content::Unknown, Content::Unknown); // metad was restored
     node.attach();
     node.done = Done::default();
-    let again = deeds(&mut node, Some(Fs::Ext4));
+    let again = actions(&mut node, Some(Fs::Ext4));
     assert_eq!(
         again[3..6],
-        [Deed::Find, Deed::Check(Fs::Xfs), Deed::Mount(Fs::Xfs)]
+        [
+            Action::Probe,
+            Action::Check(Fs::Xfs),
+            Action::Mount(Fs::Xfs)
+        ]
     );
     assert_eq!(is_encrypted(node.known), None);
 }
@@ -393,10 +399,10 @@ fn the_class_decides_encryption_if_the_content_is_unknown() {
 #[test]
 fn a_volume_restored_as_a_raw_device_is_mounted_with_the_detected_file_system() {
     let mut node = Node::new(false);
-    (node.known, node.heard, node.fs) = (Content::Raw, Content::Raw, Some(Fs::Xfs));
+    (node.known, node.received, node.fs) = (Content::Raw, Content::Raw, Some(Fs::Xfs));
     while node.step(Some(Fs::Ext4)).is_none() {}
     assert_eq!(node.mounted, Some(node.device()));
-    node.carry_out(Deed::Unmount);
+    node.perform(Action::Unmount);
     (node.readable, node.done) = (false, Done::default());
     let refused = (0..9).find_map(|_| node.step(Some(Fs::Ext4)));
     assert!(refused.unwrap().unwrap_err().contains("not formatted"));
@@ -413,10 +419,13 @@ fn an_nbd_export_is_refused() {
         seen.device = None;
         seen.volume.as_mut().unwrap().report.device = uri.into();
         for fs in [None, Some(Fs::Ext4)] {
-            let Next::Refuse(_, why) = stage(node.wanted(fs), &seen) else {
+            let Next::Refuse(_, reason) = stage(node.wanted(fs), &seen) else {
                 panic!("{uri} is not refused");
             };
-            assert!(why.contains(uri) && why.contains("enable ublk"), "{why}");
+            assert!(
+                reason.contains(uri) && reason.contains("enable ublk"),
+                "{reason}"
+            );
         }
     }
 }

@@ -6,8 +6,8 @@ use control_state::{
     State, Volume, apply, fsck,
 };
 use shardmap::generations::SnapshotState;
-use shardmap::layer::Layer;
 use shardmap::level::Level;
+use shardmap::replica_set::ReplicaSet;
 use shardmap::units::{ServerId, VolumeId};
 use uuid::Uuid;
 
@@ -110,9 +110,9 @@ impl World {
         }
         if let (Some(host), None) = (now.desired, now.attachment) {
             self.expect(Command::Attach { volume, host });
-        } else if let Some(maintenance) = now.maintenance.filter(|m| m.epoch.is_none()) {
+        } else if let Some(maintenance) = now.offline_resilver.filter(|m| m.epoch.is_none()) {
             let server = maintenance.server;
-            self.expect(Command::Maintain {
+            self.expect(Command::BeginOfflineResilver {
                 volume,
                 server,
                 without: std::collections::BTreeSet::new(),
@@ -147,7 +147,7 @@ impl World {
     pub(super) fn snapshots(&self) -> Vec<SnapshotView> {
         let all = self.state.volumes.iter();
         let all = all.flat_map(|(id, v)| v.snapshots.iter().map(move |s| (id, v, s)));
-        let shown = all.filter(|(.., (_, s))| !s.abandoned);
+        let shown = all.filter(|(.., (_, s))| !s.aborted);
         shown
             .map(|(id, v, (generation, s))| SnapshotView {
                 volume: *id,
@@ -195,7 +195,7 @@ impl World {
                 liveness: Liveness::Online,
                 leaving: false,
                 joining: false,
-                layer: Layer::FIRST,
+                layer: ReplicaSet::FIRST,
                 full: false,
                 restore_blocked: false,
             }

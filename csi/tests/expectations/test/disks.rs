@@ -16,8 +16,8 @@ pub(super) struct Disks {
 
 fn losetup(args: &[&OsStr]) -> String {
     let ended = Command::new("losetup").args(args).output().unwrap();
-    let why = String::from_utf8_lossy(&ended.stderr);
-    assert!(ended.status.success(), "losetup {args:?}: {why}");
+    let reason = String::from_utf8_lossy(&ended.stderr);
+    assert!(ended.status.success(), "losetup {args:?}: {reason}");
     String::from_utf8(ended.stdout).unwrap().trim().to_owned()
 }
 

@@ -45,7 +45,7 @@ fn a_volume_detached_by_an_operator_stays_published_and_can_be_attached_again() 
         let volume = lab.create("v").await;
         lab.publish(&volume, "h1").await.unwrap();
         let id = ubs_csi::core::names::volume_id(&volume).unwrap();
-        lab.metad.want_detached(id).await.unwrap();
+        lab.metad.request_detach(id).await.unwrap();
         let state = lab.list().await.remove(0).status.unwrap();
         assert_eq!(state.published_node_ids, ["h1"]);
         lab.publish(&volume, "h1").await.unwrap();
@@ -59,8 +59,8 @@ fn an_offline_host_is_force_detached_and_gets_no_new_volume() {
     with_lab(async |lab| {
         let (held, other) = (lab.create("v").await, lab.create("w").await);
         lab.publish(&held, "h2").await.unwrap();
-        let look = |filter| lab.metad.volumes(filter);
-        until(look, |volumes| volumes.iter().any(|v| v.held_by == "h2")).await;
+        let observe = |filter| lab.metad.volumes(filter);
+        until(observe, |volumes| volumes.iter().any(|v| v.held_by == "h2")).await;
         lab.lose("h2").await;
         let begun = Instant::now();
         lab.unpublish(&held, "h2").await.unwrap();
@@ -91,7 +91,7 @@ fn only_a_volume_that_was_never_used_may_be_formatted() {
                 let found = state.volumes.into_iter().find(|v| v.report.volume == id);
                 match found.filter(|v| v.epoch.0 > 0) {
                     Some(found) => return (id, found.epoch),
-                    None => turn = state.turn,
+                    None => turn = state.version,
                 }
             }
         };
@@ -109,7 +109,10 @@ fn only_a_volume_that_was_never_used_may_be_formatted() {
         let id = ubs_csi::core::names::volume_id(&by_hand).unwrap();
         let hosts = lab.metad.hosts(control_api::Filter::default()).await;
         let host = hosts.unwrap().list.into_iter().find(|h| h.name == "h1");
-        lab.metad.want_attached(id, host.unwrap().id).await.unwrap();
+        lab.metad
+            .request_attach(id, host.unwrap().id)
+            .await
+            .unwrap();
         let (id, epoch) = held(&by_hand).await;
         assert!(!clientd.may_format(id, epoch).await.unwrap());
     });

@@ -30,12 +30,12 @@ use uuid::Uuid;
 
 /// Waits until a condition holds, and checks it after each change in metad.
 pub(super) async fn until<V>(
-    look: impl AsyncFn(Filter) -> Result<Versioned<V>, MetadError>,
+    observe: impl AsyncFn(Filter) -> Result<Versioned<V>, MetadError>,
     is_so: impl Fn(&[V]) -> bool,
 ) {
     let mut filter = Filter::default();
     loop {
-        let seen = look(filter.clone()).await.unwrap();
+        let seen = observe(filter.clone()).await.unwrap();
         if is_so(&seen.list) {
             return;
         }
@@ -163,7 +163,7 @@ impl Lab {
         let id = client.register_host(new).await.unwrap();
         let cluster = client.cluster().await.unwrap().uuid;
         let shown = watch::Sender::new(HostState {
-            turn: 1,
+            version: 1,
             name: name.into(),
             cluster,
             devices_max: 128,
@@ -188,8 +188,8 @@ impl Lab {
         });
         self.hosts.insert(name.to_owned(), task);
         let is_alive = |h: &HostView| h.name == name && h.liveness == Liveness::Online;
-        let look = |filter| self.metad.hosts(filter);
-        until(look, |hosts| hosts.iter().any(is_alive)).await;
+        let observe = |filter| self.metad.hosts(filter);
+        until(observe, |hosts| hosts.iter().any(is_alive)).await;
     }
 
     /// Takes a host offline without detaching its volumes.
@@ -236,8 +236,8 @@ impl Lab {
     /// Records the volume's content type on behalf of its host, as the node plugin does.
     pub(super) async fn hold(&mut self, volume: &str, content: Content) {
         let id = ubs_csi::core::names::volume_id(volume).unwrap();
-        let look = |filter| self.metad.volumes(filter);
-        until(look, |all| {
+        let observe = |filter| self.metad.volumes(filter);
+        until(observe, |all| {
             all.iter().any(|v| v.id == id && !v.held_by.is_empty())
         })
         .await;
@@ -355,10 +355,10 @@ async fn storaged(client: MetadClient, server: ServerId) {
     loop {
         let desire = client.watch_slices(server, after).await.unwrap();
         after = desire.index;
-        for m in desire.maintenance {
+        for m in desire.offline_resilvers {
             let epoch = match ours.remove(&m.volume) {
                 Some(epoch) => epoch,
-                None => match client.maintain(m.volume, server).await {
+                None => match client.begin_offline_resilver(m.volume, server).await {
                     Ok(grant) => grant.epoch,
                     Err(_) => continue, // a host may be attaching it by now
                 },
@@ -431,7 +431,7 @@ async fn clientd(
             content: v.content,
         };
         shown.send_modify(|shown| {
-            shown.turn += 1;
+            shown.version += 1;
             shown.volumes = desire.volumes.iter().map(held).collect();
         });
     }

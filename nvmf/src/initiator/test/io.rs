@@ -10,8 +10,8 @@ fn with_digests(header_digest: bool, data_digest: bool) -> Config {
     }
 }
 
-fn verify(config: Config, knobs: Knobs) {
-    let model = Model::start(knobs);
+fn verify(config: Config, knobs: MockOptions) {
+    let model = MockTarget::start(knobs);
     let (mut world, id) = World::ready(config, &model);
     work(&mut world, id);
     world.end(id);
@@ -37,24 +37,24 @@ fn work(world: &mut World, id: AssociationId) {
                 let mut request = world.write(at, blocks, round);
                 while let Err(back) = world.try_submit(id, at, request) {
                     request = back;
-                    world.settle(&seeds);
+                    world.complete_one(&seeds);
                 }
                 seeds.extend((at..at + u64::from(blocks)).map(|lba| (lba, round)));
             }
             at += u64::from(blocks);
         }
-        world.settle_all(id, &seeds);
+        world.complete_all(id, &seeds);
         let mut at = 0;
         while at < BLOCKS {
             let blocks = u32::try_from((below(32) + 1).min(BLOCKS - at)).unwrap();
             let mut request = world.read(at, blocks);
             while let Err(back) = world.try_submit(id, at, request) {
                 request = back;
-                world.settle(&seeds);
+                world.complete_one(&seeds);
             }
             at += u64::from(blocks);
         }
-        world.settle_all(id, &seeds);
+        world.complete_all(id, &seeds);
     }
 }
 
@@ -69,7 +69,7 @@ impl World {
     }
 
     /// Waits for one request and checks what it read.
-    fn settle(&mut self, seeds: &BTreeMap<u64, u64>) {
+    fn complete_one(&mut self, seeds: &BTreeMap<u64, u64>) {
         let InitiatorEvent::Done {
             request, result, ..
         } = self.next()
@@ -88,25 +88,25 @@ impl World {
         }
     }
 
-    fn settle_all(&mut self, id: AssociationId, seeds: &BTreeMap<u64, u64>) {
+    fn complete_all(&mut self, id: AssociationId, seeds: &BTreeMap<u64, u64>) {
         while self.inbox.initiator.in_flight(id) > 0 || !self.inbox.events.is_empty() {
-            self.settle(seeds);
+            self.complete_one(seeds);
         }
     }
 }
 
 #[test]
 fn written_data_is_read_back() {
-    verify(config(), Knobs::default());
+    verify(config(), MockOptions::default());
 }
 
 #[test]
 fn written_data_is_read_back_without_the_success_flag() {
     verify(
         config(),
-        Knobs {
+        MockOptions {
             success_flag: false,
-            ..Knobs::default()
+            ..MockOptions::default()
         },
     );
 }
@@ -114,25 +114,28 @@ fn written_data_is_read_back_without_the_success_flag() {
 #[test]
 fn written_data_is_read_back_with_digests() {
     for (header_digest, data_digest) in [(true, false), (false, true), (true, true)] {
-        verify(with_digests(header_digest, data_digest), Knobs::default());
+        verify(
+            with_digests(header_digest, data_digest),
+            MockOptions::default(),
+        );
     }
 }
 
 #[test]
 fn written_data_is_read_back_in_pdus_of_odd_sizes() {
     // All writes use R2T, both R2Ts and data PDUs are small, and headers are padded.
-    let knobs = Knobs {
+    let knobs = MockOptions {
         in_capsule_bytes: 0,
         cpda: 31,
         maxh2cdata: 4096,
         r2t_bytes: 12288,
         c2h_bytes: 5000,
         success_flag: false,
-        ..Knobs::default()
+        ..MockOptions::default()
     };
     verify(
         config(),
-        Knobs {
+        MockOptions {
             in_capsule_bytes: 131_072,
             c2h_bytes: 512,
             ..knobs.clone()
@@ -148,13 +151,13 @@ fn written_data_is_read_back_at_the_minimum_queue_depth() {
             queue_depth: 2,
             ..config()
         },
-        Knobs::default(),
+        MockOptions::default(),
     );
 }
 
 #[test]
 fn a_batch_of_commands_is_one_send() {
-    let model = Model::start(Knobs::default());
+    let model = MockTarget::start(MockOptions::default());
     let (mut world, id) = World::ready(config(), &model);
     let before = world.inbox.initiator.counters().sends;
     for user in 0..30 {
@@ -175,16 +178,16 @@ fn a_batch_of_commands_is_one_send() {
 #[test]
 fn written_data_is_read_back_a_few_bytes_at_a_time() {
     for (piece_bytes, blocks) in [(1, 1), (3, 3), (29, 20)] {
-        let model = Model::start(Knobs {
+        let model = MockTarget::start(MockOptions {
             piece_bytes,
             c2h_bytes: 3000,
-            ..Knobs::default()
+            ..MockOptions::default()
         });
         let (mut world, id) = World::ready(with_digests(true, true), &model);
         let write = world.write(5, blocks, 1);
-        world.ask(id, write).1.unwrap();
+        world.call(id, write).1.unwrap();
         let read = world.read(5, blocks);
-        let (Request::Read { into, .. }, Ok(_)) = world.ask(id, read) else {
+        let (Request::Read { into, .. }, Ok(_)) = world.call(id, read) else {
             panic!()
         };
         for (lba, block) in (5..).zip(into.bytes().chunks(4096)) {
@@ -197,12 +200,12 @@ fn written_data_is_read_back_a_few_bytes_at_a_time() {
 
 #[test]
 fn large_payload_does_not_pass_through_staging() {
-    let model = Model::start(Knobs::default());
+    let model = MockTarget::start(MockOptions::default());
     let (mut world, id) = World::ready(config(), &model);
     let before = *world.inbox.initiator.counters();
     for _ in 0..50 {
         let request = world.read(0, 32);
-        world.ask(id, request).1.unwrap();
+        world.call(id, request).1.unwrap();
     }
     let after = *world.inbox.initiator.counters();
     assert_eq!(after.received_bytes - before.received_bytes, 50 * 131_072);
@@ -217,16 +220,16 @@ fn large_payload_does_not_pass_through_staging() {
 
 #[test]
 fn commands_without_payload_are_encoded_as_specified() {
-    let model = Model::start(Knobs::default());
+    let model = MockTarget::start(MockOptions::default());
     let (mut world, id) = World::ready(config(), &model);
     // An admin round trip ensures that the event request sent after Ready has reached the target.
     let identify = Request::Identify { nsid: 0, cns: 1 };
-    world.ask(id, identify).1.unwrap();
+    world.call(id, identify).1.unwrap();
     let before = model.opcodes().len();
     let write = world.write(10, 4, 1);
-    world.ask(id, write).1.unwrap();
+    world.call(id, write).1.unwrap();
     let (nsid, fua) = (1, true);
-    world.ask(id, Request::Flush { nsid }).1.unwrap();
+    world.call(id, Request::Flush { nsid }).1.unwrap();
     let zeroes = Request::WriteZeroes {
         nsid,
         slba: 10,
@@ -235,10 +238,10 @@ fn commands_without_payload_are_encoded_as_specified() {
         fua,
         tag: 9,
     };
-    world.ask(id, zeroes).1.unwrap();
+    world.call(id, zeroes).1.unwrap();
     let ranges = vec![(11, 1), (13, 1)];
     world
-        .ask(id, Request::Deallocate { nsid, ranges })
+        .call(id, Request::Deallocate { nsid, ranges })
         .1
         .unwrap();
     let expected = [
@@ -248,7 +251,7 @@ fn commands_without_payload_are_encoded_as_specified() {
     ];
     assert_eq!(model.opcodes()[before..], expected);
     let read = world.read(10, 4);
-    let (Request::Read { into, .. }, Ok(_)) = world.ask(id, read) else {
+    let (Request::Read { into, .. }, Ok(_)) = world.call(id, read) else {
         panic!()
     };
     for (lba, block) in (10..).zip(into.bytes().chunks(4096)) {
@@ -262,9 +265,9 @@ fn commands_without_payload_are_encoded_as_specified() {
 #[test]
 fn vendor_commands_carry_data_both_ways() {
     for len in [1usize, 4096, 8192, 8193, 65536] {
-        let model = Model::start(Knobs {
+        let model = MockTarget::start(MockOptions {
             r2t_bytes: 10_000,
-            ..Knobs::default()
+            ..MockOptions::default()
         });
         let (mut world, id) = World::ready(config(), &model);
         let data: Vec<u8> = (0..len).map(|i| i.to_le_bytes()[0]).collect();
@@ -278,22 +281,25 @@ fn vendor_commands_carry_data_both_ways() {
             },
         };
         let open = vendor(0xc1, [1, 2, 3, 4, 5, 6], Some(data.clone()), 0);
-        assert_eq!(world.ask(id, open).1.unwrap().result, 0x1122_3344_5566_7788);
+        assert_eq!(
+            world.call(id, open).1.unwrap().result,
+            0x1122_3344_5566_7788
+        );
         assert_eq!(model.opcodes().last(), Some(&(0xc1, [1, 2, 3, 4, 5, 6])));
         let state = vendor(0xc2, [0; 6], None, 65536);
-        assert!(world.ask(id, state).1.unwrap().data == data);
+        assert!(world.call(id, state).1.unwrap().data == data);
         let close = vendor(0xc4, [0; 6], None, 0);
         let refused = Err(Failure::Status(Status::NOT_OPEN));
-        assert_eq!(world.ask(id, close).1, refused);
+        assert_eq!(world.call(id, close).1, refused);
         world.end(id);
     }
 }
 
 #[test]
 fn identify_returns_its_data() {
-    let model = Model::start(Knobs::default());
+    let model = MockTarget::start(MockOptions::default());
     let (mut world, id) = World::ready(config(), &model);
-    let (_, reply) = world.ask(id, Request::Identify { nsid: 0, cns: 1 });
+    let (_, reply) = world.call(id, Request::Identify { nsid: 0, cns: 1 });
     let data = reply.unwrap().data;
     assert_eq!((data.len(), &data[4..9]), (4096, &b"model"[..]));
     world.end(id);
@@ -301,7 +307,7 @@ fn identify_returns_its_data() {
 
 #[test]
 fn a_full_queue_returns_the_request_and_accepts_it_later() {
-    let model = Model::start(Knobs::default());
+    let model = MockTarget::start(MockOptions::default());
     let (mut world, id) = World::ready(
         Config {
             queue_depth: 4,
@@ -341,13 +347,13 @@ fn a_full_queue_returns_the_request_and_accepts_it_later() {
 
 #[test]
 fn every_namespace_change_is_reported() {
-    let model = Model::start(Knobs::default());
+    let model = MockTarget::start(MockOptions::default());
     let (mut world, id) = World::ready(config(), &model);
     for _ in 0..3 {
         // An event request is sent after Ready and after each notification. A completed admin
         // command proves that it has reached the target.
         world
-            .ask(id, Request::Identify { nsid: 0, cns: 1 })
+            .call(id, Request::Identify { nsid: 0, cns: 1 })
             .1
             .unwrap();
         model.announce_change();
@@ -362,24 +368,26 @@ fn every_namespace_change_is_reported() {
 
 #[test]
 fn with_header_digests_a_wrong_data_digest_fails_only_its_read() {
-    let knobs = Knobs {
-        spoil_at: 1,
-        ..Knobs::default()
+    let knobs = MockOptions {
+        corrupt_at: 1,
+        ..MockOptions::default()
     };
-    let model = Model::start(knobs);
+    let model = MockTarget::start(knobs);
     let (mut world, id) = World::ready(with_digests(true, true), &model);
     let read = world.read(0, 4);
-    let (_, result) = world.ask(id, read);
+    let (_, result) = world.call(id, read);
     assert_eq!(result, Err(Failure::Status(Status::TRANSIENT_TRANSPORT)));
     let read = world.read(0, 4);
-    assert!(world.ask(id, read).1.is_ok());
+    assert!(world.call(id, read).1.is_ok());
     assert_eq!(world.inbox.initiator.counters().wrong_digests, 1);
     world.end(id);
 }
 
 #[test]
 fn associations_to_several_targets_are_independent() {
-    let models: Vec<_> = (0..3).map(|_| Model::start(Knobs::default())).collect();
+    let models: Vec<_> = (0..3)
+        .map(|_| MockTarget::start(MockOptions::default()))
+        .collect();
     let mut world = World::new(config());
     let ids: Vec<_> = models.iter().map(|model| world.connect(model)).collect();
     for _ in &ids {
@@ -391,13 +399,16 @@ fn associations_to_several_targets_are_independent() {
     };
     for id in [ids[0], ids[2]] {
         let read = world.read(0, 2);
-        assert!(world.ask(id, read).1.is_ok());
+        assert!(world.call(id, read).1.is_ok());
     }
     let read = world.read(0, 2);
     assert!(world.try_submit(ids[1], 0, read).is_err());
     // The slot is reused with the next generation.
     let again = world.connect(&models[1]);
-    assert_eq!((again.index, again.turn), (ids[1].index, ids[1].turn + 1));
+    assert_eq!(
+        (again.index, again.generation),
+        (ids[1].index, ids[1].generation + 1)
+    );
     assert!(matches!(world.next(), InitiatorEvent::Ready { .. }));
     let read = world.read(0, 2);
     assert!(world.try_submit(ids[1], 0, read).is_err());

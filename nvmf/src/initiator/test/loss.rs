@@ -1,5 +1,5 @@
 use super::*;
-use crate::proto::pdu::Fatal;
+use crate::proto::pdu::FatalError;
 use proptest::prelude::*;
 use slice::wire::Frame;
 use std::net::TcpListener;
@@ -7,7 +7,7 @@ use std::net::TcpListener;
 /// Fills the queue with reads and writes, and returns their number.
 fn fill(world: &mut World, id: AssociationId) -> u64 {
     let mut count = 0;
-    while world.inbox.initiator.has_room(id) {
+    while world.inbox.initiator.has_capacity(id) {
         let request = match count % 3 {
             0 => world.read(count, 32),
             1 => world.write(count, 32, 1),
@@ -78,10 +78,10 @@ fn collect_any(world: &mut World, count: u64) -> (LostReason, Vec<Failure>) {
 #[test]
 fn killing_the_target_during_io_returns_every_request_once() {
     for close_at in [1, 2, 3, 7, 20, 31] {
-        let model = Model::start(Knobs {
+        let model = MockTarget::start(MockOptions {
             close_at,
             c2h_bytes: 7000,
-            ..Knobs::default()
+            ..MockOptions::default()
         });
         let (mut world, id) = World::ready(config(), &model);
         let count = fill(&mut world, id);
@@ -100,9 +100,9 @@ fn killing_the_target_during_io_returns_every_request_once() {
 
 #[test]
 fn an_unresponsive_target_loses_the_association_at_the_deadline() {
-    let model = Model::start(Knobs {
-        mute_after: 5,
-        ..Knobs::default()
+    let model = MockTarget::start(MockOptions {
+        silent_after: 5,
+        ..MockOptions::default()
     });
     let short = Config {
         command_deadline_ms: 50,
@@ -127,13 +127,13 @@ fn an_unresponsive_target_loses_the_association_at_the_deadline() {
 
 #[test]
 fn an_abort_returns_every_request_once() {
-    let model = Model::start(Knobs {
-        mute_after: 0,
-        ..Knobs::default()
+    let model = MockTarget::start(MockOptions {
+        silent_after: 0,
+        ..MockOptions::default()
     });
     let (mut world, id) = World::ready(config(), &model);
     let count = fill(&mut world, id);
-    world.inbox.on_turn_end(&mut world.io);
+    world.inbox.on_iteration_end(&mut world.io);
     world.inbox.initiator.abort(&mut world.io, id);
     world.inbox.initiator.abort(&mut world.io, id);
     let request = world.read(0, 1);
@@ -149,13 +149,13 @@ fn an_abort_returns_every_request_once() {
 
 #[test]
 fn an_abort_during_setup_ends_the_association() {
-    let model = Model::start(Knobs::default());
-    for turns in 0..12 {
+    let model = MockTarget::start(MockOptions::default());
+    for generations in 0..12 {
         let mut world = World::new(config());
         let id = world.connect(&model);
-        for _ in 0..turns {
+        for _ in 0..generations {
             if world.inbox.events.is_empty() {
-                world.io.turn(&mut world.inbox);
+                world.io.run_once(&mut world.inbox);
             }
         }
         world.inbox.initiator.abort(&mut world.io, id);
@@ -210,9 +210,9 @@ fn a_silent_listener_causes_a_connect_timeout() {
 #[test]
 fn a_target_that_disconnects_during_setup_ends_the_association() {
     for opcode in [0x06, 0x09] {
-        let model = Model::start(Knobs {
-            hang_up_on: Some(opcode),
-            ..Knobs::default()
+        let model = MockTarget::start(MockOptions {
+            disconnect_on: Some(opcode),
+            ..MockOptions::default()
         });
         let mut world = World::new(config());
         world.connect(&model);
@@ -225,14 +225,14 @@ fn a_target_that_disconnects_during_setup_ends_the_association() {
 
 #[test]
 fn a_protocol_violation_during_setup_ends_the_association() {
-    let model = Model::start(Knobs {
+    let model = MockTarget::start(MockOptions {
         maxh2cdata: 4,
-        ..Knobs::default()
+        ..MockOptions::default()
     });
     let mut world = World::new(config());
     world.connect(&model);
-    let (queue, fatal) = (QueueId::Admin, Fatal::field(12));
-    assert_eq!(world.lost(), LostReason::Breach { queue, fatal });
+    let (queue, fatal) = (QueueId::Admin, FatalError::field(12));
+    assert_eq!(world.lost(), LostReason::ProtocolViolation { queue, fatal });
 }
 
 proptest! {
@@ -258,7 +258,7 @@ proptest! {
                 bytes[at..at + 2].copy_from_slice(&cid.to_le_bytes());
             }
         }
-        let model = Model::start(Knobs { instead: Some(bytes), ..Knobs::default() });
+        let model = MockTarget::start(MockOptions { override_reply: Some(bytes), ..MockOptions::default() });
         let short = Config { command_deadline_ms: 40, queue_depth: 6, ..config() };
         let (mut world, id) = World::ready(short, &model);
         let count = fill(&mut world, id);
@@ -292,22 +292,22 @@ fn a_protocol_violation_gets_a_terminate_request_and_ends_only_its_association()
         (WRONG_HLEN, (1, 2)),
     ];
     for (bytes, term) in cases {
-        let model = Model::start(Knobs {
-            instead: Some(bytes.to_vec()),
-            ..Knobs::default()
+        let model = MockTarget::start(MockOptions {
+            override_reply: Some(bytes.to_vec()),
+            ..MockOptions::default()
         });
-        let healthy = Model::start(Knobs::default());
+        let healthy = MockTarget::start(MockOptions::default());
         let (mut world, bystander) = World::ready(config(), &healthy);
         let id = world.connect(&model);
         assert!(matches!(world.next(), InitiatorEvent::Ready { .. }));
         let read = world.read(0, 1);
-        let (_, result) = world.ask(id, read);
+        let (_, result) = world.call(id, read);
         assert_eq!(result, Err(Failure::ConnectionLost));
         let reason = world.lost();
         assert!(
             matches!(
                 reason,
-                LostReason::Breach {
+                LostReason::ProtocolViolation {
                     queue: QueueId::Io,
                     ..
                 }
@@ -323,26 +323,26 @@ fn a_protocol_violation_gets_a_terminate_request_and_ends_only_its_association()
         let seen = seen.take(1_000_000).find(|seen| !seen.is_empty());
         assert_eq!(seen.as_deref(), Some(&[term][..]));
         let read = world.read(0, 1);
-        assert!(world.ask(bystander, read).1.is_ok());
+        assert!(world.call(bystander, read).1.is_ok());
     }
 }
 
 #[test]
 fn a_terminate_request_is_not_answered_with_one() {
-    let model = Model::start(Knobs {
-        instead: Some(TERMINATE.to_vec()),
-        ..Knobs::default()
+    let model = MockTarget::start(MockOptions {
+        override_reply: Some(TERMINATE.to_vec()),
+        ..MockOptions::default()
     });
     let (mut world, id) = World::ready(config(), &model);
     let read = world.read(0, 1);
-    assert_eq!(world.ask(id, read).1, Err(Failure::ConnectionLost));
+    assert_eq!(world.call(id, read).1, Err(Failure::ConnectionLost));
     assert_eq!(world.lost(), LostReason::PeerTerminated { fes: 2, fei: 0 });
     assert_eq!(model.terminated(), []);
 }
 
 #[test]
 fn an_exhausted_arena_backpressures_commands_and_fails_new_connections() {
-    let model = Model::start(Knobs::default());
+    let model = MockTarget::start(MockOptions::default());
     let (mut world, id) = World::ready(config(), &model);
     let taken: Vec<_> = std::iter::from_fn(|| world.io.arena().take(4096)).collect();
     let request = Request::Vendor {
@@ -364,6 +364,6 @@ fn an_exhausted_arena_backpressures_commands_and_fails_new_connections() {
         }
     );
     drop(taken);
-    assert!(world.ask(id, request).1.is_ok());
+    assert!(world.call(id, request).1.is_ok());
     world.end(id);
 }

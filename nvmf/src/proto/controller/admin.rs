@@ -5,15 +5,15 @@ use super::super::fabrics::{
     DISCOVERY_NQN, FCTYPE_CONNECT, FCTYPE_PROPERTY_GET, FCTYPE_PROPERTY_SET, fctype,
 };
 use super::super::identify::{
-    ControllerFacts, EVENT_NAMESPACE_CHANGED, IDENTIFY_BYTES, IdentifyController, cns, nvm_limits,
+    ControllerInfo, EVENT_NAMESPACE_CHANGED, IDENTIFY_BYTES, IdentifyController, cns, nvm_limits,
 };
 use super::super::log::{self, LogRequest, lid};
 use super::super::sqe::{Direction, NSID_ALL, Sqe, admin};
 use super::super::status::Status;
 use super::super::vendor;
-use super::incoming::Data;
-use super::slots::{Plan, Waiting};
-use super::{Answer, Core, Effect, Inquiry, Outgoing, Stage, Work, limits};
+use super::commands::Data;
+use super::slots::{Dispatch, Waiting};
+use super::{BackendOp, Core, Effect, IdentifyQuery, Outgoing, Response, Stage, limits};
 use slice::wire::{DATA_BYTES_MAX, PROTOCOL_VERSION};
 use zerocopy::IntoBytes;
 
@@ -34,34 +34,34 @@ impl Core {
             };
             if !this.discovery {
                 this.namespaces_changed = true;
-                this.event_told = false;
-                self.tell_events(index, out);
+                this.event_sent = false;
+                self.notify_host(index, out);
             }
         }
     }
 
-    fn tell_events(&mut self, association: usize, out: &mut Vec<Effect>) {
+    fn notify_host(&mut self, association: usize, out: &mut Vec<Effect>) {
         let this = self.association_mut(association);
-        let wanted = this.events_wanted & EVENT_NAMESPACE_CHANGED != 0;
-        if !this.namespaces_changed || this.event_told || !wanted || this.event_requests.is_empty()
+        let wanted = this.event_config & EVENT_NAMESPACE_CHANGED != 0;
+        if !this.namespaces_changed || this.event_sent || !wanted || this.event_requests.is_empty()
         {
             return;
         }
-        this.event_told = true;
+        this.event_sent = true;
         let slot = this.event_requests.remove(0);
         let admin = this.admin;
-        self.answer(admin, slot, Answer::result(NAMESPACE_NOTICE), out);
+        self.complete(admin, slot, Response::result(NAMESPACE_NOTICE), out);
     }
 
-    pub(super) fn judge_admin(
+    pub(super) fn validate_admin(
         &self,
         association: usize,
         sqe: &Sqe,
-    ) -> Result<(Plan, Data), Status> {
+    ) -> Result<(Dispatch, Data), Status> {
         let this = self.association(association);
         if sqe.opcode == admin::FABRICS {
             return match fctype(sqe) {
-                FCTYPE_PROPERTY_GET | FCTYPE_PROPERTY_SET => Ok((Plan::Here, Data::None)),
+                FCTYPE_PROPERTY_GET | FCTYPE_PROPERTY_SET => Ok((Dispatch::Local, Data::None)),
                 FCTYPE_CONNECT => Err(Status::COMMAND_SEQUENCE),
                 _ => Err(Status::INVALID_OPCODE),
             };
@@ -70,21 +70,21 @@ impl Core {
             return Err(Status::COMMAND_SEQUENCE);
         }
         match sqe.opcode {
-            admin::IDENTIFY => Ok((judge_identify(sqe, this.discovery)?, Data::Out)),
-            admin::GET_LOG_PAGE => Ok((Plan::Here, Data::Out)),
-            admin::GET_FEATURES if sqe.sgl.length.get() > 0 => Ok((Plan::Here, Data::Out)),
-            admin::SET_FEATURES if sqe.sgl.length.get() > 0 => Ok((Plan::Here, Data::In)),
+            admin::IDENTIFY => Ok((validate_identify(sqe, this.discovery)?, Data::Out)),
+            admin::GET_LOG_PAGE => Ok((Dispatch::Local, Data::Out)),
+            admin::GET_FEATURES if sqe.sgl.length.get() > 0 => Ok((Dispatch::Local, Data::Out)),
+            admin::SET_FEATURES if sqe.sgl.length.get() > 0 => Ok((Dispatch::Local, Data::In)),
             admin::GET_FEATURES
             | admin::SET_FEATURES
             | admin::ASYNC_EVENT
             | admin::KEEP_ALIVE
-            | admin::ABORT => Ok((Plan::Here, Data::None)),
-            admin::VENDOR_FIRST.. if !this.discovery => judge_vendor(sqe),
+            | admin::ABORT => Ok((Dispatch::Local, Data::None)),
+            admin::VENDOR_FIRST.. if !this.discovery => validate_vendor(sqe),
             _ => Err(Status::INVALID_OPCODE),
         }
     }
 
-    pub(super) fn carry_out_here(
+    pub(super) fn execute_locally(
         &mut self,
         connection: u32,
         slot: u16,
@@ -96,13 +96,13 @@ impl Core {
         };
         if qid != 0 {
             // The only IO command answered here is a Dataset Management hint.
-            return self.answer(connection, slot, Answer::result(0), out);
+            return self.complete(connection, slot, Response::result(0), out);
         }
         if sqe.opcode == admin::ASYNC_EVENT {
             return self.on_event_request(association, connection, slot, out);
         }
-        let answered = self.answer_admin(association, connection, sqe, out);
-        let (status, result, data) = match answered {
+        let outcome = self.execute_admin(association, connection, sqe, out);
+        let (status, result, data) = match outcome {
             Ok((result, data)) => (Status::SUCCESS, result, data),
             Err(status) => (status, 0, None),
         };
@@ -110,10 +110,10 @@ impl Core {
             bytes.truncate(sqe.sgl.length.get() as usize);
             Outgoing::Bytes(bytes)
         });
-        self.answer(
+        self.complete(
             connection,
             slot,
-            Answer {
+            Response {
                 status,
                 result,
                 data,
@@ -122,7 +122,7 @@ impl Core {
         );
     }
 
-    fn answer_admin(
+    fn execute_admin(
         &mut self,
         association: usize,
         connection: u32,
@@ -142,7 +142,7 @@ impl Core {
                 .map(|page| (0, Some(page))),
             admin::SET_FEATURES => {
                 let result = self.set_feature(association, sqe)?;
-                self.tell_events(association, out);
+                self.notify_host(association, out);
                 Ok((result, None))
             }
             admin::GET_FEATURES => self.get_feature(association, sqe),
@@ -162,13 +162,13 @@ impl Core {
         let requests = &mut self.association_mut(association).event_requests;
         if requests.len() >= limits::EVENT_REQUESTS_MAX {
             let status = Status::AER_LIMIT_EXCEEDED;
-            return self.answer(connection, slot, status.into(), out);
+            return self.complete(connection, slot, status.into(), out);
         }
         requests.push(slot);
         self.connection_mut(connection)
             .slots
             .set_waiting(slot, Waiting::Event);
-        self.tell_events(association, out);
+        self.notify_host(association, out);
     }
 
     /// Builds the Identify data that needs no backend.
@@ -185,7 +185,7 @@ impl Core {
         } else {
             &self.identity.subnqn
         };
-        let facts = ControllerFacts {
+        let info = ControllerInfo {
             cntlid: this.cntlid,
             discovery: this.discovery,
             subnqn,
@@ -196,7 +196,7 @@ impl Core {
             queue_depth: limits::QUEUE_DEPTH_MAX,
             namespaces_max: limits::NAMESPACES_MAX,
         };
-        IdentifyController::new(&facts).as_bytes().to_vec()
+        IdentifyController::new(&info).as_bytes().to_vec()
     }
 
     fn log_page(
@@ -216,7 +216,7 @@ impl Core {
                 let this = self.association_mut(association);
                 let changed = this.namespaces_changed;
                 if !request.retain_event {
-                    (this.namespaces_changed, this.event_told) = (false, false);
+                    (this.namespaces_changed, this.event_sent) = (false, false);
                 }
                 // Report all namespaces as changed and let the host rescan, because the target does
                 // not know how old the host's list is.
@@ -226,36 +226,36 @@ impl Core {
             lid::EFFECTS if !discovery => log::effects(),
             lid::DISCOVERY if discovery => {
                 let subnqn = &self.identity.subnqn;
-                log::discovery(DISCOVERY_GENERATION, subnqn, local, &self.more_ports)
+                log::discovery(DISCOVERY_GENERATION, subnqn, local, &self.other_ports)
             }
             _ => return Err(Status::INVALID_LOG_PAGE),
         };
         request
-            .cut(&page, sqe.sgl.length.get())
+            .extract(&page, sqe.sgl.length.get())
             .ok_or(Status::INVALID_FIELD)
     }
 }
 
-fn judge_identify(sqe: &Sqe, discovery: bool) -> Result<Plan, Status> {
+fn validate_identify(sqe: &Sqe, discovery: bool) -> Result<Dispatch, Status> {
     let nsid = sqe.nsid.get();
     let command_set = sqe.cdw(11) >> 24;
-    let namespace = |inquiry| match nsid {
+    let namespace = |query| match nsid {
         0 | NSID_ALL => Err(Status::INVALID_NAMESPACE),
-        _ => Ok(Plan::Inquire(inquiry)),
+        _ => Ok(Dispatch::Identify(query)),
     };
     match sqe.cdw(10).to_le_bytes()[0] {
-        cns::CONTROLLER => Ok(Plan::Here),
+        cns::CONTROLLER => Ok(Dispatch::Local),
         _ if discovery => Err(Status::INVALID_FIELD),
-        cns::CONTROLLER_OF_SET | cns::NAMESPACE_OF_SET if command_set == 0 => Ok(Plan::Here),
+        cns::CONTROLLER_OF_SET | cns::NAMESPACE_OF_SET if command_set == 0 => Ok(Dispatch::Local),
         cns::ACTIVE_LIST if nsid >= NSID_ALL - 1 => Err(Status::INVALID_NAMESPACE),
-        cns::ACTIVE_LIST => Ok(Plan::Inquire(Inquiry::List { above: nsid })),
-        cns::NAMESPACE => namespace(Inquiry::Namespace),
-        cns::DESCRIPTORS => namespace(Inquiry::Descriptors),
+        cns::ACTIVE_LIST => Ok(Dispatch::Identify(IdentifyQuery::List { above: nsid })),
+        cns::NAMESPACE => namespace(IdentifyQuery::Namespace),
+        cns::DESCRIPTORS => namespace(IdentifyQuery::Descriptors),
         _ => Err(Status::INVALID_FIELD),
     }
 }
 
-fn judge_vendor(sqe: &Sqe) -> Result<(Plan, Data), Status> {
+fn validate_vendor(sqe: &Sqe) -> Result<(Dispatch, Data), Status> {
     let data = match vendor::direction(sqe.opcode).ok_or(Status::INVALID_OPCODE)? {
         Direction::None => Data::None,
         Direction::ToController => Data::In,
@@ -268,5 +268,5 @@ fn judge_vendor(sqe: &Sqe) -> Result<(Plan, Data), Status> {
     if sqe.sgl.length.get() > DATA_BYTES_MAX {
         return Err(Status::INVALID_FIELD);
     }
-    Ok((Plan::Work(Work::Vendor), data))
+    Ok((Dispatch::Backend(BackendOp::Vendor), data))
 }

@@ -24,15 +24,15 @@ pub(super) struct Association {
     /// The keep-alive timeout. Zero disables it.
     pub(super) kato_ms: u32,
     /// The time of the last command on any queue (traffic-based keep-alive).
-    pub(super) seen_ns: u64,
+    pub(super) last_command_ns: u64,
     /// Asynchronous event configuration.
-    pub(super) events_wanted: u32,
+    pub(super) event_config: u32,
     /// Slots of outstanding event requests on the admin queue, oldest first.
     pub(super) event_requests: Vec<u16>,
     /// Whether namespaces have changed since the host last read the changed-namespaces log.
     pub(super) namespaces_changed: bool,
     /// Whether the host was notified of that change and has not read the log yet.
-    pub(super) event_told: bool,
+    pub(super) event_sent: bool,
 }
 
 impl Association {
@@ -41,8 +41,8 @@ impl Association {
         if self.kato_ms == 0 {
             return None;
         }
-        let patience_ms = u64::from(self.kato_ms) + KEEP_ALIVE_GRACE_MS;
-        Some(self.seen_ns.saturating_add(patience_ms * 1_000_000))
+        let timeout_ms = u64::from(self.kato_ms) + KEEP_ALIVE_GRACE_MS;
+        Some(self.last_command_ns.saturating_add(timeout_ms * 1_000_000))
     }
 
     pub(super) fn is_ready(&self) -> bool {

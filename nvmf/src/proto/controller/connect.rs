@@ -9,17 +9,17 @@ use super::super::fabrics::{
 use super::super::sqe::{Sqe, admin};
 use super::super::status::Status;
 use super::association::Association;
-use super::incoming::Data;
-use super::slots::Plan;
-use super::{Answer, AssociationId, Core, Effect, Stage, limits};
+use super::commands::Data;
+use super::slots::Dispatch;
+use super::{AssociationId, Core, Effect, Response, Stage, limits};
 use std::collections::BTreeMap;
 use zerocopy::FromBytes;
 
 /// The status and result dwords of a rejected Connect.
-type Refusal = (Status, u64);
+type ConnectError = (Status, u64);
 
 /// Builds the rejection for an invalid parameter at this offset of the command.
-fn in_command(offset: u16) -> Refusal {
+fn in_command(offset: u16) -> ConnectError {
     (
         Status::CONNECT_INVALID_PARAMETERS,
         invalid_parameter(offset, false),
@@ -29,7 +29,7 @@ fn in_command(offset: u16) -> Refusal {
 /// Builds the rejection for an invalid parameter at this offset of the data. It is retryable,
 /// because a name may become known later and a host stops reconnecting after a non-retryable
 /// status.
-fn in_data(offset: u16) -> Refusal {
+fn in_data(offset: u16) -> ConnectError {
     (
         Status::CONNECT_INVALID_PARAMETERS.retryable(),
         invalid_parameter(offset, true),
@@ -37,21 +37,21 @@ fn in_data(offset: u16) -> Refusal {
 }
 
 /// The kind of queue that a valid Connect creates.
-enum Joining {
+enum QueueKind {
     Admin { discovery: bool },
     Io { association: usize },
 }
 
 impl Core {
     /// Validates a command on an unconnected queue, where only Connect is allowed.
-    pub(super) fn judge_unconnected(sqe: &Sqe) -> Result<(Plan, Data), Status> {
+    pub(super) fn validate_unconnected(sqe: &Sqe) -> Result<(Dispatch, Data), Status> {
         if sqe.opcode != admin::FABRICS || fctype(sqe) != FCTYPE_CONNECT {
             return Err(Status::INVALID_OPCODE);
         }
         if sqe.sgl.length.get() != CONNECT_DATA_BYTES {
             return Err(Status::SGL_LENGTH_INVALID);
         }
-        Ok((Plan::Connect, Data::In))
+        Ok((Dispatch::Connect, Data::In))
     }
 
     pub(super) fn on_connect_data(
@@ -66,31 +66,31 @@ impl Core {
         if this.stage != Stage::AwaitingConnect {
             // Two Connects were in flight, and the other one succeeded first.
             let status = Status::COMMAND_SEQUENCE;
-            return self.answer(connection, slot, status.into(), out);
+            return self.complete(connection, slot, status.into(), out);
         }
         let sqe = this.slots.get(slot).expect("a slot in use").sqe;
         let command = ConnectCommand::of(&sqe);
         let data = ConnectData::read_from_bytes(data).expect("the length was checked");
         match self.check_connect(&command, &data, host_allowed) {
-            Ok(joining) => {
-                let association = match joining {
-                    Joining::Admin { discovery } => {
+            Ok(kind) => {
+                let association = match kind {
+                    QueueKind::Admin { discovery } => {
                         self.begin_association(connection, &command, &data, discovery, out)
                     }
-                    Joining::Io { association } => {
+                    QueueKind::Io { association } => {
                         let queues = &mut self.association_mut(association).queues;
                         assert!(queues.insert(command.qid.get(), connection).is_none());
                         association
                     }
                 };
-                self.go_live(connection, slot, &command, association, out);
+                self.activate_queue(connection, slot, &command, association, out);
             }
             Err((status, result)) => {
-                let answer = Answer {
+                let response = Response {
                     result,
                     ..status.into()
                 };
-                self.answer(connection, slot, answer, out);
+                self.complete(connection, slot, response, out);
             }
         }
     }
@@ -100,7 +100,7 @@ impl Core {
         command: &ConnectCommand,
         data: &ConnectData,
         host_allowed: bool,
-    ) -> Result<Joining, Refusal> {
+    ) -> Result<QueueKind, ConnectError> {
         if command.recfmt.get() != 0 {
             return Err((Status::CONNECT_INCOMPATIBLE_FORMAT, 0));
         }
@@ -128,7 +128,7 @@ impl Core {
         if self.association_count() >= limits::ASSOCIATIONS_MAX {
             return Err((Status::CONNECT_CONTROLLER_BUSY, 0));
         }
-        Ok(Joining::Admin { discovery })
+        Ok(QueueKind::Admin { discovery })
     }
 
     fn check_io_queue(
@@ -137,7 +137,7 @@ impl Core {
         data: &ConnectData,
         hostnqn: &str,
         discovery: bool,
-    ) -> Result<Joining, Refusal> {
+    ) -> Result<QueueKind, ConnectError> {
         let known = |a: &Option<Association>| {
             a.as_ref()
                 .is_some_and(|a| a.cntlid == data.cntlid.get() && a.discovery == discovery)
@@ -160,7 +160,7 @@ impl Core {
         if !association.is_ready() || association.queues.contains_key(&command.qid.get()) {
             return Err((Status::COMMAND_SEQUENCE, 0));
         }
-        Ok(Joining::Io { association: index })
+        Ok(QueueKind::Io { association: index })
     }
 
     fn begin_association(
@@ -171,7 +171,7 @@ impl Core {
         discovery: bool,
         out: &mut Vec<Effect>,
     ) -> usize {
-        let cntlid = self.mint_cntlid();
+        let cntlid = self.allocate_cntlid();
         self.associations_begun += 1;
         let id = AssociationId(self.associations_begun << 16 | u64::from(cntlid));
         let association = Association {
@@ -186,13 +186,13 @@ impl Core {
             cc: 0,
             csts: 0,
             kato_ms: command.kato_ms.get(),
-            seen_ns: self.now_ns,
-            events_wanted: 0,
+            last_command_ns: self.now_ns,
+            event_config: 0,
             event_requests: Vec::new(),
             namespaces_changed: false,
-            event_told: false,
+            event_sent: false,
         };
-        out.push(Effect::Began { association: id });
+        out.push(Effect::AssociationStarted { association: id });
         if let Some(index) = self.associations.iter().position(Option::is_none) {
             self.associations[index] = Some(association);
             return index;
@@ -203,7 +203,7 @@ impl Core {
 
     /// Allocates a controller ID round-robin, so that an ID that was just released is not reused
     /// immediately.
-    fn mint_cntlid(&mut self) -> u16 {
+    fn allocate_cntlid(&mut self) -> u16 {
         loop {
             let cntlid = self.cntlid_next;
             self.cntlid_next = if cntlid == *self.cntlids.end() {
@@ -222,7 +222,7 @@ impl Core {
         }
     }
 
-    fn go_live(
+    fn activate_queue(
         &mut self,
         connection: u32,
         slot: u16,

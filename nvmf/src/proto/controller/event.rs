@@ -1,7 +1,7 @@
 //! The events, effects and input requests (`Need`) of the controller state machine.
 
 use super::AssociationId;
-use crate::proto::pdu::{Fatal, Header};
+use crate::proto::pdu::{FatalError, Header};
 use crate::proto::sqe::Sqe;
 use crate::proto::status::Status;
 use std::net::SocketAddr;
@@ -28,22 +28,22 @@ pub enum Event<'a> {
     },
     /// The buffer that [`Effect::TakeBuffer`] asked for was allocated.
     BufferReady { slot: u16 },
-    /// The data that [`Effect::Inspect`] asked for.
+    /// The data that [`Effect::ReadConnectData`] asked for.
     ConnectData {
         slot: u16,
         data: &'a [u8],
         host_allowed: bool,
     },
     /// The backend has completed a command or an inquiry.
-    Replied { slot: u16, answer: Answer },
+    Replied { slot: u16, response: Response },
     /// The peer closed or reset the connection. The caller closes it too.
-    PeerGone,
+    PeerClosed,
     /// The connection is closed, and its number may be reused.
     Closed,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Answer {
+pub struct Response {
     pub status: Status,
     /// Completion dwords 0 and 1.
     pub result: u64,
@@ -51,7 +51,7 @@ pub struct Answer {
     pub data: Outgoing,
 }
 
-impl Answer {
+impl Response {
     /// Returns a successful answer with this result and no data.
     pub const fn result(result: u64) -> Self {
         Self {
@@ -70,7 +70,7 @@ impl Answer {
     }
 }
 
-impl From<Status> for Answer {
+impl From<Status> for Response {
     fn from(status: Status) -> Self {
         Self {
             status,
@@ -115,7 +115,7 @@ pub enum BufferUse {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Inquiry {
+pub enum IdentifyQuery {
     /// Active namespaces above this one (CNS 02h).
     List {
         /// The NSID to start after.
@@ -141,7 +141,7 @@ pub enum Effect {
     Terminate {
         connection: u32,
         bytes: Vec<u8>,
-        fatal: Fatal,
+        fatal: FatalError,
     },
     /// Allocate a buffer for the command, then report [`Event::BufferReady`].
     TakeBuffer {
@@ -151,15 +151,15 @@ pub enum Effect {
         purpose: BufferUse,
     },
     /// Pass the data of a Connect to the state machine with [`Event::ConnectData`].
-    Inspect {
+    ReadConnectData {
         connection: u32,
         slot: u16,
     },
     /// Answer an Identify immediately from the backend's metadata, with [`Event::Replied`].
-    Inquire {
+    Identify {
         connection: u32,
         slot: u16,
-        inquiry: Inquiry,
+        query: IdentifyQuery,
         nsid: u32,
         /// The maximum number of bytes that the host accepts.
         len_bytes_max: u32,
@@ -169,7 +169,7 @@ pub enum Effect {
         connection: u32,
         slot: u16,
         association: AssociationId,
-        work: Work,
+        op: BackendOp,
         sqe: Sqe,
         /// The transfer length. The data is in the command's buffer, except that a vendor command
         /// replies with `Outgoing::Bytes`.
@@ -185,35 +185,35 @@ pub enum Effect {
         connection: u32,
         /// Close with a TCP reset, so that the peer notices immediately.
         reset: bool,
-        why: CloseReason,
+        reason: CloseReason,
     },
-    Began {
+    AssociationStarted {
         association: AssociationId,
     },
     /// An association has ended, and its sessions end with it.
-    Gone {
+    AssociationEnded {
         association: AssociationId,
         host_nqn: String,
-        why: CloseReason,
+        reason: CloseReason,
     },
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CloseReason {
-    PeerGone,
+    PeerClosed,
     PeerTerminated,
-    Breach,
+    ProtocolViolation,
     KeepAliveExpired,
     /// The peer did not send Connect in time after the accept, or did not close in time after a
     /// terminate request.
-    TooSlow,
-    AssociationGone,
+    Timeout,
+    AssociationEnded,
     /// The host disabled or shut down the controller.
     Disabled,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Work {
+pub enum BackendOp {
     Read,
     Write,
     Flush,

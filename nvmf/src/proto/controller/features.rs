@@ -39,12 +39,12 @@ impl Core {
                 Ok(queue_counts(this.queues_granted))
             }
             fid::EVENTS => {
-                this.events_wanted = value;
+                this.event_config = value;
                 Ok(0)
             }
             fid::KEEP_ALIVE => {
                 this.kato_ms = value.min(limits::KATO_MS_MAX);
-                this.seen_ns = now_ns;
+                this.last_command_ns = now_ns;
                 self.deadlines_changed = true;
                 Ok(0)
             }
@@ -63,7 +63,7 @@ impl Core {
         let this = self.association(association);
         match sqe.cdw(10) & 0xff {
             fid::QUEUES if !this.discovery => Ok((queue_counts(this.queues_granted), None)),
-            fid::EVENTS => Ok((this.events_wanted.into(), None)),
+            fid::EVENTS => Ok((this.event_config.into(), None)),
             fid::KEEP_ALIVE => Ok((this.kato_ms.into(), None)),
             fid::WRITE_CACHE if !this.discovery => Ok((1, None)),
             // CDW11 bit 0 selects the 128-bit form, which is the only one on fabrics.

@@ -19,24 +19,26 @@
 //! Sources: NVMe/TCP transport §3, NVMe over Fabrics (Base 2.x) §3.1 and §6.
 
 use super::fabrics::DISCOVERY_NQN;
-use super::pdu::{Digests, Fatal, Fes, Framing, Role, term_req};
+use super::pdu::{Digests, FatalError, Fes, Framing, Role, term_req};
 use super::receive::{Receiver, Wanted};
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
 
 mod admin;
 mod association;
+mod commands;
 mod connect;
 mod event;
 mod features;
-mod incoming;
 pub mod limits;
 mod nvm;
-mod registers;
+mod properties;
 mod slots;
 mod timing;
 
-pub use event::{Answer, BufferUse, CloseReason, Effect, Event, Inquiry, Need, Outgoing, Work};
+pub use event::{
+    BackendOp, BufferUse, CloseReason, Effect, Event, IdentifyQuery, Need, Outgoing, Response,
+};
 
 use association::Association;
 use slots::Slots;
@@ -57,8 +59,8 @@ pub struct Identity {
 
 /// The destination of the payload that is being received.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Landing {
-    Nowhere,
+enum PayloadTarget {
+    Discard,
     Slot {
         slot: u16,
         start_bytes: u32,
@@ -82,7 +84,7 @@ struct Connection {
     receiver: Receiver,
     /// The digests and alignment of outgoing PDUs.
     framing: Framing,
-    landing: Landing,
+    payload_target: PayloadTarget,
     slots: Slots,
     in_capsule_bytes_max: u32,
     /// The number of queue entries. SQHD counts modulo this.
@@ -100,7 +102,7 @@ pub struct Core {
     associations: Vec<Option<Association>>,
     cntlids: RangeInclusive<u16>,
     cntlid_next: u16,
-    more_ports: Vec<u16>,
+    other_ports: Vec<u16>,
     associations_begun: u64,
     /// The time of the current event.
     now_ns: u64,
@@ -128,7 +130,7 @@ impl Core {
             associations: Vec::new(),
             cntlid_next: *cntlids.start(),
             cntlids,
-            more_ports: Vec::new(),
+            other_ports: Vec::new(),
             associations_begun: 0,
             now_ns: 0,
             deadlines_changed: false,
@@ -138,8 +140,8 @@ impl Core {
     /// Sets the other ports at which this subsystem serves namespaces. The discovery log reports
     /// them to standard hosts.
     #[must_use]
-    pub fn also_at(mut self, ports: Vec<u16>) -> Self {
-        self.more_ports = ports;
+    pub fn with_other_ports(mut self, ports: Vec<u16>) -> Self {
+        self.other_ports = ports;
         self
     }
 
@@ -149,7 +151,7 @@ impl Core {
             return self.on_opened(connection, local);
         }
         if let Event::Closed = event {
-            self.retire(connection, CloseReason::PeerGone, out);
+            self.detach_connection(connection, CloseReason::PeerClosed, out);
             self.connections[connection as usize] = None;
             self.deadlines_changed = true;
             return;
@@ -170,15 +172,15 @@ impl Core {
             } => {
                 self.on_connect_data(connection, slot, data, host_allowed, out);
             }
-            Event::Replied { slot, answer } => {
-                self.on_replied(connection, slot, answer, out);
+            Event::Replied { slot, response } => {
+                self.on_replied(connection, slot, response, out);
             }
-            Event::PeerGone => {
-                self.retire(connection, CloseReason::PeerGone, out);
+            Event::PeerClosed => {
+                self.detach_connection(connection, CloseReason::PeerClosed, out);
                 out.push(Effect::Close {
                     connection,
                     reset: false,
-                    why: CloseReason::PeerGone,
+                    reason: CloseReason::PeerClosed,
                 });
             }
         }
@@ -190,12 +192,12 @@ impl Core {
         if this.stage == Stage::Closing {
             return Need::Nothing;
         }
-        match (this.receiver.wanted(), this.landing) {
+        match (this.receiver.wanted(), this.payload_target) {
             (Wanted::Header { len_bytes }, _) => Need::Header { len_bytes },
-            (Wanted::Payload { .. }, Landing::Slot { ready: false, .. }) => Need::Buffer,
+            (Wanted::Payload { .. }, PayloadTarget::Slot { ready: false, .. }) => Need::Buffer,
             (
                 Wanted::Payload { left_bytes },
-                Landing::Slot {
+                PayloadTarget::Slot {
                     slot,
                     start_bytes,
                     len_bytes,
@@ -206,14 +208,14 @@ impl Core {
                 offset_bytes: start_bytes + (len_bytes - left_bytes),
                 len_bytes: left_bytes,
             },
-            (Wanted::Payload { left_bytes }, Landing::Nowhere) => Need::Payload {
+            (Wanted::Payload { left_bytes }, PayloadTarget::Discard) => Need::Payload {
                 slot: None,
                 offset_bytes: 0,
                 len_bytes: left_bytes,
             },
             (
                 Wanted::Digest,
-                Landing::Slot {
+                PayloadTarget::Slot {
                     slot,
                     start_bytes,
                     len_bytes,
@@ -224,7 +226,7 @@ impl Core {
                 offset_bytes: start_bytes,
                 len_bytes,
             },
-            (Wanted::Digest, Landing::Nowhere) => Need::Digest {
+            (Wanted::Digest, PayloadTarget::Discard) => Need::Digest {
                 slot: None,
                 offset_bytes: 0,
                 len_bytes: 0,
@@ -293,7 +295,7 @@ impl Core {
                 digests: Digests::default(),
                 pda: 0,
             },
-            landing: Landing::Nowhere,
+            payload_target: PayloadTarget::Discard,
             slots: Slots::new(limits::SLOTS_BEFORE_CONNECT),
             in_capsule_bytes_max: limits::ADMIN_IN_CAPSULE_BYTES_MAX,
             queue_depth: 1,
@@ -332,13 +334,13 @@ impl Core {
     }
 
     /// Handles a protocol violation: sends a terminate request and ends the connection.
-    fn fail(&mut self, connection: u32, fatal: Fatal, out: &mut Vec<Effect>) {
+    fn fail(&mut self, connection: u32, fatal: FatalError, out: &mut Vec<Effect>) {
         let bytes = term_req(
             Role::Controller,
             fatal,
             self.connection(connection).receiver.quote(),
         );
-        self.retire(connection, CloseReason::Breach, out);
+        self.detach_connection(connection, CloseReason::ProtocolViolation, out);
         out.push(Effect::Terminate {
             connection,
             bytes,
@@ -347,7 +349,7 @@ impl Core {
     }
 
     /// Removes the connection from its association. If it is the admin queue, ends the association.
-    fn retire(&mut self, connection: u32, why: CloseReason, out: &mut Vec<Effect>) {
+    fn detach_connection(&mut self, connection: u32, reason: CloseReason, out: &mut Vec<Effect>) {
         let deadline_ns = self.now_ns + limits::TERMINATE_NS_MAX;
         self.deadlines_changed = true;
         let this = self.connection_mut(connection);
@@ -360,29 +362,29 @@ impl Core {
             return;
         };
         if qid == 0 {
-            self.end_association(association, why, out);
+            self.end_association(association, reason, out);
         } else {
             let removed = self.association_mut(association).queues.remove(&qid);
             assert_eq!(removed, Some(connection));
         }
     }
 
-    fn end_association(&mut self, index: usize, why: CloseReason, out: &mut Vec<Effect>) {
+    fn end_association(&mut self, index: usize, reason: CloseReason, out: &mut Vec<Effect>) {
         let gone = self.associations[index]
             .take()
             .expect("an association that exists");
         for connection in gone.queues.into_values() {
-            self.shut(connection, CloseReason::AssociationGone, out);
+            self.reset_connection(connection, CloseReason::AssociationEnded, out);
         }
-        out.push(Effect::Gone {
+        out.push(Effect::AssociationEnded {
             association: gone.id,
             host_nqn: gone.host_nqn,
-            why,
+            reason,
         });
     }
 
     /// Closes a connection that no longer belongs to an association.
-    fn shut(&mut self, connection: u32, why: CloseReason, out: &mut Vec<Effect>) {
+    fn reset_connection(&mut self, connection: u32, reason: CloseReason, out: &mut Vec<Effect>) {
         let deadline_ns = self.now_ns + limits::TERMINATE_NS_MAX;
         self.deadlines_changed = true;
         let this = self.connection_mut(connection);
@@ -392,7 +394,7 @@ impl Core {
             out.push(Effect::Close {
                 connection,
                 reset: true,
-                why,
+                reason,
             });
         }
     }
@@ -403,7 +405,7 @@ impl Core {
 }
 
 /// The error for a PDU that arrives out of sequence.
-const SEQUENCE: Fatal = Fatal::plain(Fes::SequenceError);
+const SEQUENCE: FatalError = FatalError::plain(Fes::SequenceError);
 
 #[cfg(test)]
 #[allow(

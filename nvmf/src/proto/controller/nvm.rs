@@ -3,12 +3,16 @@
 use super::super::identify::BLOCK_BYTES;
 use super::super::sqe::{CDW11_DEALLOCATE, DSM_RANGES_MAX, NSID_ALL, Sqe, admin, io};
 use super::super::status::Status;
-use super::incoming::Data;
-use super::slots::Plan;
-use super::{Core, Work, limits};
+use super::commands::Data;
+use super::slots::Dispatch;
+use super::{BackendOp, Core, limits};
 
 impl Core {
-    pub(super) fn judge_io(&self, association: usize, sqe: &Sqe) -> Result<(Plan, Data), Status> {
+    pub(super) fn validate_io(
+        &self,
+        association: usize,
+        sqe: &Sqe,
+    ) -> Result<(Dispatch, Data), Status> {
         if sqe.opcode == admin::FABRICS || !self.association(association).is_ready() {
             return Err(Status::COMMAND_SEQUENCE);
         }
@@ -19,33 +23,33 @@ impl Core {
         match sqe.opcode {
             io::READ => {
                 check_range(sqe, true)?;
-                Ok((Plan::Work(Work::Read), Data::Out))
+                Ok((Dispatch::Backend(BackendOp::Read), Data::Out))
             }
             io::WRITE => {
                 check_range(sqe, true)?;
-                Ok((Plan::Work(Work::Write), Data::In))
+                Ok((Dispatch::Backend(BackendOp::Write), Data::In))
             }
-            io::FLUSH => Ok((Plan::Work(Work::Flush), Data::None)),
+            io::FLUSH => Ok((Dispatch::Backend(BackendOp::Flush), Data::None)),
             io::WRITE_ZEROES => {
                 check_range(sqe, false)?;
-                Ok((Plan::Work(Work::WriteZeroes), Data::None))
+                Ok((Dispatch::Backend(BackendOp::WriteZeroes), Data::None))
             }
             io::DATASET_MANAGEMENT => {
                 let ranges = sqe.cdw(10) & 0xff;
                 let len_bytes = sqe.sgl.length.get();
                 // Linux always transfers a page, however few ranges there are.
-                let most = u32::try_from(DSM_RANGES_MAX * 16).expect("4096");
-                if !((ranges + 1) * 16..=most).contains(&len_bytes) {
+                let limit = u32::try_from(DSM_RANGES_MAX * 16).expect("4096");
+                if !((ranges + 1) * 16..=limit).contains(&len_bytes) {
                     return Err(Status::SGL_LENGTH_INVALID);
                 }
                 // Without the deallocate bit, the command is only a hint and does nothing.
                 let deallocate = sqe.cdw(11) & CDW11_DEALLOCATE != 0;
-                let plan = if deallocate {
-                    Plan::Work(Work::Deallocate)
+                let dispatch = if deallocate {
+                    Dispatch::Backend(BackendOp::Deallocate)
                 } else {
-                    Plan::Here
+                    Dispatch::Local
                 };
-                Ok((plan, Data::In))
+                Ok((dispatch, Data::In))
             }
             _ => Err(Status::INVALID_OPCODE),
         }

@@ -17,24 +17,24 @@ pub(super) enum Waiting {
 
 /// How to execute a command once its data has arrived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Plan {
+pub(super) enum Dispatch {
     Connect,
-    Work(super::Work),
-    Inquire(super::Inquiry),
+    Backend(super::BackendOp),
+    Identify(super::IdentifyQuery),
     /// The state machine answers the command itself, without the backend.
-    Here,
+    Local,
 }
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Slot {
     pub(super) waiting: Waiting,
-    pub(super) plan: Plan,
+    pub(super) dispatch: Dispatch,
     pub(super) sqe: Sqe,
     /// The transfer length from the SGL.
     pub(super) len_bytes: u32,
     pub(super) received_bytes: u32,
     /// Some of its data had a wrong digest.
-    pub(super) damaged: bool,
+    pub(super) corrupt: bool,
 }
 
 #[derive(Debug)]

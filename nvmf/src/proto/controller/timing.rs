@@ -34,7 +34,7 @@ impl Core {
         for index in 0..self.associations.len() {
             let overdue = |a: &super::Association| a.deadline_ns().is_some_and(|at| at <= now_ns);
             if let Some(admin) = self.associations[index].as_ref().filter(|a| overdue(a)) {
-                self.expel(admin.admin, CloseReason::KeepAliveExpired, out);
+                self.detach_and_reset(admin.admin, CloseReason::KeepAliveExpired, out);
             }
         }
         for index in 0..self.connections.len() {
@@ -45,23 +45,28 @@ impl Core {
                 this.deadline_ns = None;
                 this.stage = Stage::Closing;
                 let connection = u32::try_from(index).expect("connections are counted in u32");
-                let why = CloseReason::TooSlow;
+                let reason = CloseReason::Timeout;
                 out.push(Effect::Close {
                     connection,
                     reset: true,
-                    why,
+                    reason,
                 });
             }
         }
     }
 
     /// Removes a connection from its association and closes it with a TCP reset.
-    pub(super) fn expel(&mut self, connection: u32, why: CloseReason, out: &mut Vec<Effect>) {
-        self.retire(connection, why, out);
+    pub(super) fn detach_and_reset(
+        &mut self,
+        connection: u32,
+        reason: CloseReason,
+        out: &mut Vec<Effect>,
+    ) {
+        self.detach_connection(connection, reason, out);
         out.push(Effect::Close {
             connection,
             reset: true,
-            why,
+            reason,
         });
     }
 }

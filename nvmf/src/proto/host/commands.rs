@@ -2,7 +2,8 @@
 
 use super::slots::Purpose;
 use super::{
-    Command, Effect, Fatal, Host, IO_BYTES_MAX, InFlight, Outbox, Payload, Phase, QueueId, Transfer,
+    Command, Effect, FatalError, Host, IO_BYTES_MAX, InFlight, Outbox, Payload, Phase, QueueId,
+    Transfer,
 };
 use crate::proto::pdu::{Fes, H2cData, Header, R2t};
 use crate::proto::sqe::{Sgl, Sqe};
@@ -14,7 +15,7 @@ impl Host {
     ///
     /// Panics if the data is longer than [`IO_BYTES_MAX`].
     pub fn admit(&mut self, now_ns: u64, command: Command, out: &mut Outbox) -> Option<u16> {
-        if !self.has_room(command.queue) {
+        if !self.has_capacity(command.queue) {
             return None;
         }
         if command.queue == QueueId::Admin {
@@ -41,21 +42,21 @@ impl Host {
             transfer,
         } = command;
         let queue = &mut self.queues[queue_id.index()];
-        let (sgl, inline_bytes) = descriptor(transfer, queue.inline_bytes);
+        let (sgl, in_capsule_bytes) = descriptor(transfer, queue.in_capsule_bytes);
         let (index, cid) = queue.slots.insert(InFlight {
             purpose,
             opcode: sqe.opcode,
             nsid: sqe.nsid.get(),
             transfer,
-            inline: inline_bytes > 0,
-            moved_bytes: 0,
+            in_capsule: in_capsule_bytes > 0,
+            transferred_bytes: 0,
             last_seen: false,
             corrupt: false,
             deadline_ns,
         });
         sqe.cid = cid.into();
         sqe.sgl = sgl;
-        let payload = match inline_bytes {
+        let payload = match in_capsule_bytes {
             0 => Payload::None,
             len_bytes => Payload::Command {
                 index,
@@ -76,7 +77,7 @@ impl Host {
     }
 
     /// Issues an internal admin command that either has no data or reads `reply_bytes`.
-    pub(super) fn issue_own(
+    pub(super) fn issue_internal(
         &mut self,
         now_ns: u64,
         purpose: Purpose,
@@ -110,22 +111,22 @@ impl Host {
     pub(super) fn on_r2t(&mut self, queue_id: QueueId, r2t: &R2t, out: &mut Outbox) {
         let queue = &mut self.queues[queue_id.index()];
         let Some(index) = queue.slots.find(r2t.cccid.get()) else {
-            return self.breach(queue_id, Fatal::field(8), out);
+            return self.violation(queue_id, FatalError::field(8), out);
         };
         let command = queue.slots.get(index);
         let Transfer::ToController { len_bytes } = command.transfer else {
-            return self.breach(queue_id, Fatal::plain(Fes::SequenceError), out);
+            return self.violation(queue_id, FatalError::plain(Fes::SequenceError), out);
         };
         let (start, wanted) = (r2t.r2to.get(), r2t.r2tl.get());
-        if command.inline {
-            return self.breach(queue_id, Fatal::plain(Fes::SequenceError), out);
+        if command.in_capsule {
+            return self.violation(queue_id, FatalError::plain(Fes::SequenceError), out);
         }
         // R2Ts must be sequential, must not overlap, and must stay within the command's data.
-        let fits = start == command.moved_bytes && wanted > 0 && wanted <= len_bytes - start;
+        let fits = start == command.transferred_bytes && wanted > 0 && wanted <= len_bytes - start;
         if !fits {
-            return self.breach(queue_id, Fatal::plain(Fes::DataOutOfRange), out);
+            return self.violation(queue_id, FatalError::plain(Fes::DataOutOfRange), out);
         }
-        command.moved_bytes += wanted;
+        command.transferred_bytes += wanted;
         let (mut at, end) = (start, start + wanted);
         while at < end {
             let datal = queue.maxh2cdata_bytes.min(end - at);
@@ -156,7 +157,7 @@ impl Host {
 }
 
 /// Returns the SGL descriptor for a command's data, and the number of bytes to send in the capsule.
-fn descriptor(transfer: Transfer, inline_bytes_max: u32) -> (Sgl, u32) {
+fn descriptor(transfer: Transfer, in_capsule_bytes_max: u32) -> (Sgl, u32) {
     match transfer {
         Transfer::Nothing => (Sgl::transport(0), 0),
         Transfer::ToHost { len_bytes, .. } => {
@@ -165,7 +166,7 @@ fn descriptor(transfer: Transfer, inline_bytes_max: u32) -> (Sgl, u32) {
         }
         Transfer::ToController { len_bytes } => {
             assert!(len_bytes > 0 && len_bytes <= IO_BYTES_MAX);
-            if len_bytes <= inline_bytes_max {
+            if len_bytes <= in_capsule_bytes_max {
                 (Sgl::in_capsule(len_bytes), len_bytes)
             } else {
                 (Sgl::transport(len_bytes), 0)

@@ -3,11 +3,12 @@
 
 use super::slots::{InFlight, Purpose};
 use super::{
-    Effect, Fatal, Host, LostReason, Outbox, Outcome, Phase, QueueId, Receiving, SlotId, Transfer,
+    Effect, FatalError, Host, LostReason, Outbox, Outcome, Phase, QueueId, Receiving, SlotId,
+    Transfer,
 };
 use crate::proto::cqe::Cqe;
 use crate::proto::log::{LogRequest, lid};
-use crate::proto::pdu::{C2hData, Extent, Fes, Header};
+use crate::proto::pdu::{C2hData, Fes, Header, PduLayout};
 use crate::proto::sqe::{NSID_ALL, Sqe, admin};
 use crate::proto::status::Status;
 
@@ -21,51 +22,51 @@ impl Host {
         &mut self,
         now_ns: u64,
         queue: QueueId,
-        extent: &Extent,
+        layout: &PduLayout,
         bytes: &[u8],
         out: &mut Outbox,
     ) {
-        let half = self.queue(queue);
+        let state = self.queue(queue);
         assert!(
-            half.receiving.is_none(),
+            state.receiving.is_none(),
             "host: header while data is awaited"
         );
-        let header = match Header::decode(half.receive, extent, bytes) {
+        let header = match Header::decode(state.receive, layout, bytes) {
             Ok(header) => header,
-            Err(fatal) => return self.breach(queue, fatal, out),
+            Err(fatal) => return self.violation(queue, fatal, out),
         };
-        let sequence = Fatal::plain(Fes::SequenceError);
-        let greeted = half.greeted;
+        let sequence = FatalError::plain(Fes::SequenceError);
+        let initialized = state.initialized;
         match header {
             Header::C2hTermReq(term) => {
                 let (fes, fei) = (term.fes.get(), term.fei.get());
-                self.lose(LostReason::PeerTerminated { fes, fei }, None, out);
+                self.end_association(LostReason::PeerTerminated { fes, fei }, None, out);
             }
-            Header::IcResp(resp) if !greeted && self.phase == Phase::Greeting(queue) => {
+            Header::IcResp(resp) if !initialized && self.phase == Phase::Initializing(queue) => {
                 self.on_icresp(now_ns, queue, &resp, out);
             }
-            _ if !greeted => self.breach(queue, sequence, out),
+            _ if !initialized => self.violation(queue, sequence, out),
             Header::CapsuleResp(cqe) => self.on_response(now_ns, queue, &cqe, out),
             Header::C2hData {
                 data,
                 last,
                 success,
             } => {
-                self.on_c2h_data(queue, extent, &data, last, success, out);
+                self.on_c2h_data(queue, layout, &data, last, success, out);
             }
             Header::R2t(r2t) => self.on_r2t(queue, &r2t, out),
-            Header::IcResp(_) => self.breach(queue, sequence, out),
+            Header::IcResp(_) => self.violation(queue, sequence, out),
             Header::IcReq(_)
             | Header::H2cTermReq(_)
             | Header::CapsuleCmd(_)
-            | Header::H2cData { .. } => self.breach(queue, Fatal::field(0), out),
+            | Header::H2cData { .. } => self.violation(queue, FatalError::field(0), out),
         }
     }
 
     fn on_c2h_data(
         &mut self,
         queue_id: QueueId,
-        extent: &Extent,
+        layout: &PduLayout,
         data: &C2hData,
         last: bool,
         success: bool,
@@ -73,28 +74,28 @@ impl Host {
     ) {
         let queue = self.queue(queue_id);
         let Some(index) = queue.slots.find(data.cccid.get()) else {
-            return self.breach(queue_id, Fatal::field(8), out);
+            return self.violation(queue_id, FatalError::field(8), out);
         };
         let command = queue.slots.get(index);
         let Transfer::ToHost { len_bytes, exact } = command.transfer else {
-            return self.breach(queue_id, Fatal::plain(Fes::SequenceError), out);
+            return self.violation(queue_id, FatalError::plain(Fes::SequenceError), out);
         };
         if command.last_seen {
-            return self.breach(queue_id, Fatal::plain(Fes::SequenceError), out);
+            return self.violation(queue_id, FatalError::plain(Fes::SequenceError), out);
         }
         if success && !last {
-            return self.breach(queue_id, Fatal::field(1), out);
+            return self.violation(queue_id, FatalError::field(1), out);
         }
         let (start, datal) = (data.datao.get(), data.datal.get());
-        if datal == 0 || datal != extent.data_bytes {
-            return self.breach(queue_id, Fatal::field(16), out);
+        if datal == 0 || datal != layout.data_bytes {
+            return self.violation(queue_id, FatalError::field(16), out);
         }
         // Data must be sequential, without gaps, and within the requested length.
-        if start != command.moved_bytes || datal > len_bytes - start {
-            return self.breach(queue_id, Fatal::plain(Fes::DataOutOfRange), out);
+        if start != command.transferred_bytes || datal > len_bytes - start {
+            return self.violation(queue_id, FatalError::plain(Fes::DataOutOfRange), out);
         }
         if success && exact && start + datal != len_bytes {
-            return self.breach(queue_id, Fatal::plain(Fes::DataOutOfRange), out);
+            return self.violation(queue_id, FatalError::plain(Fes::DataOutOfRange), out);
         }
         command.last_seen = last;
         queue.receiving = Some(Receiving {
@@ -109,7 +110,7 @@ impl Host {
             },
             start_bytes: start,
             len_bytes: datal,
-            digest: extent.data_digest,
+            digest: layout.data_digest,
         });
     }
 
@@ -133,16 +134,16 @@ impl Host {
         if !intact && !queue.receive.digests.header {
             // Without a header digest the length may be corrupt too, so the stream position is
             // unreliable.
-            return self.lose(LostReason::DataDigest { queue: queue_id }, None, out);
+            return self.end_association(LostReason::DataDigest { queue: queue_id }, None, out);
         }
         let command = queue.slots.get(index);
-        command.moved_bytes += len_bytes;
+        command.transferred_bytes += len_bytes;
         command.corrupt |= !intact;
         let purpose = command.purpose;
         if intact && purpose == Purpose::Setup && self.phase == Phase::Identifying {
             match self.on_identify(data) {
                 Ok(()) => {}
-                Err(unsuitable) => return self.lose(unsuitable.into(), None, out),
+                Err(unsuitable) => return self.end_association(unsuitable.into(), None, out),
             }
         }
         if success {
@@ -163,12 +164,12 @@ impl Host {
         let queue = self.queue(queue_id);
         // Byte 20 of the PDU is the completion's cid.
         let Some(index) = queue.slots.find(cqe.cid.get()) else {
-            return self.breach(queue_id, Fatal::field(20), out);
+            return self.violation(queue_id, FatalError::field(20), out);
         };
         let command = *queue.slots.get(index);
         let status = cqe.status();
-        if status.is_success() && !is_whole(&command) {
-            return self.breach(queue_id, Fatal::plain(Fes::DataOutOfRange), out);
+        if status.is_success() && !is_transfer_complete(&command) {
+            return self.violation(queue_id, FatalError::plain(Fes::DataOutOfRange), out);
         }
         let slot = SlotId {
             queue: queue_id,
@@ -179,8 +180,8 @@ impl Host {
 
     fn finish(&mut self, now_ns: u64, slot: SlotId, status: Status, result: u64, out: &mut Outbox) {
         let command = self.queue(slot.queue).slots.remove(slot.index);
-        let spoilt = command.corrupt && status.is_success();
-        let status = if spoilt {
+        let is_corrupt = command.corrupt && status.is_success();
+        let status = if is_corrupt {
             Status::TRANSIENT_TRANSPORT
         } else {
             status
@@ -191,7 +192,7 @@ impl Host {
                     self.admin_commands -= 1;
                 }
                 let received_bytes = match command.transfer {
-                    Transfer::ToHost { .. } => command.moved_bytes,
+                    Transfer::ToHost { .. } => command.transferred_bytes,
                     Transfer::Nothing | Transfer::ToController { .. } => 0,
                 };
                 let outcome = Outcome {
@@ -203,7 +204,7 @@ impl Host {
             }
             Purpose::Setup if status.is_success() => self.on_setup_done(now_ns, result, out),
             Purpose::Setup => {
-                self.lose(
+                self.end_association(
                     LostReason::Refused {
                         phase: self.phase,
                         status,
@@ -214,18 +215,18 @@ impl Host {
             }
             // Any status shows that the controller is alive. Re-arm the timer for the next Keep
             // Alive.
-            Purpose::KeepAlive => self.arm_anew(out),
+            Purpose::KeepAlive => self.rearm(out),
             Purpose::AsyncEvent => self.on_async_event(now_ns, status, result, out),
             Purpose::ChangedLog => {
                 out.push(Effect::NamespacesChanged);
-                self.ask_for_events(now_ns, out);
+                self.request_async_event(now_ns, out);
             }
         }
     }
 
-    pub(super) fn ask_for_events(&mut self, now_ns: u64, out: &mut Outbox) {
+    pub(super) fn request_async_event(&mut self, now_ns: u64, out: &mut Outbox) {
         let sqe = Sqe::new(admin::ASYNC_EVENT, 0, 0);
-        self.issue_own(now_ns, Purpose::AsyncEvent, sqe, 0, out);
+        self.issue_internal(now_ns, Purpose::AsyncEvent, sqe, 0, out);
     }
 
     fn on_async_event(&mut self, now_ns: u64, status: Status, result: u64, out: &mut Outbox) {
@@ -242,18 +243,20 @@ impl Host {
                 len_bytes: CHANGED_LOG_BYTES.into(),
             };
             let sqe = request.to_sqe(0, NSID_ALL);
-            self.issue_own(now_ns, Purpose::ChangedLog, sqe, CHANGED_LOG_BYTES, out);
+            self.issue_internal(now_ns, Purpose::ChangedLog, sqe, CHANGED_LOG_BYTES, out);
         } else {
-            self.ask_for_events(now_ns, out);
+            self.request_async_event(now_ns, out);
         }
     }
 }
 
 /// Returns whether the command has transferred all the data that a success requires.
-fn is_whole(command: &InFlight) -> bool {
+fn is_transfer_complete(command: &InFlight) -> bool {
     match command.transfer {
         Transfer::Nothing => true,
-        Transfer::ToHost { len_bytes, exact } => !exact || command.moved_bytes == len_bytes,
-        Transfer::ToController { len_bytes } => command.inline || command.moved_bytes == len_bytes,
+        Transfer::ToHost { len_bytes, exact } => !exact || command.transferred_bytes == len_bytes,
+        Transfer::ToController { len_bytes } => {
+            command.in_capsule || command.transferred_bytes == len_bytes
+        }
     }
 }

@@ -2,8 +2,8 @@
 
 use super::slots::Purpose;
 use super::{
-    ADMIN_SQSIZE, Command, Effect, Facts, Fatal, Host, IO_BYTES_MAX, MAXH2CDATA_MIN, Outbox,
-    Payload, Phase, Queue, QueueId, READY_POLL_NS, Transfer, Unsuitable,
+    ADMIN_SQSIZE, AssociationInfo, Command, Effect, FatalError, Host, IO_BYTES_MAX, MAXH2CDATA_MIN,
+    Outbox, Payload, Phase, Queue, QueueId, READY_POLL_NS, Transfer, UnsuitableController,
 };
 use crate::proto::fabrics::{
     CATTR_NO_FLOW_CONTROL, CC_ENABLE, CNTLID_DYNAMIC, CONNECT_DATA_BYTES, CSTS_FATAL, CSTS_READY,
@@ -49,13 +49,13 @@ impl Host {
         out.push(Effect::Open { queue });
     }
 
-    pub(super) fn greet(&mut self, queue: QueueId, out: &mut Outbox) {
+    pub(super) fn send_icreq(&mut self, queue: QueueId, out: &mut Outbox) {
         assert_eq!(
             self.phase,
             Phase::Opening(queue),
             "host: a socket was opened without a request"
         );
-        self.phase = Phase::Greeting(queue);
+        self.phase = Phase::Initializing(queue);
         let header = Header::IcReq(IcReq::new(self.config.digests));
         out.push(Effect::Send {
             queue,
@@ -73,20 +73,20 @@ impl Host {
     ) {
         let maxh2cdata = resp.maxh2cdata.get();
         if resp.pfv.get() != 0 {
-            return self.breach(queue_id, Fatal::field(8), out);
+            return self.violation(queue_id, FatalError::field(8), out);
         }
         if resp.cpda > PDA_MAX {
-            return self.breach(queue_id, Fatal::field(10), out);
+            return self.violation(queue_id, FatalError::field(10), out);
         }
         if maxh2cdata < MAXH2CDATA_MIN || !maxh2cdata.is_multiple_of(4) {
-            return self.breach(queue_id, Fatal::field(12), out);
+            return self.violation(queue_id, FatalError::field(12), out);
         }
         let digests = Digests::from_wire(resp.dgst);
         if digests != self.config.digests {
-            return self.lose(Unsuitable::Digests(digests).into(), None, out);
+            return self.end_association(UnsuitableController::Digests(digests).into(), None, out);
         }
         let queue = self.queue(queue_id);
-        queue.greeted = true;
+        queue.initialized = true;
         queue.maxh2cdata_bytes = maxh2cdata;
         queue.transmit = Framing {
             digests,
@@ -100,7 +100,7 @@ impl Host {
         self.phase = Phase::Connecting(queue);
         let (sqsize, kato_ms, cntlid) = match queue {
             QueueId::Admin => (ADMIN_SQSIZE, self.config.kato_ms, CNTLID_DYNAMIC),
-            QueueId::Io => (self.facts.queue_depth, 0, self.facts.cntlid),
+            QueueId::Io => (self.info.queue_depth, 0, self.info.cntlid),
         };
         let config = &self.config;
         let data = ConnectData::new(
@@ -112,8 +112,8 @@ impl Host {
         let sqe = ConnectCommand::new(0, queue.qid(), sqsize, CATTR_NO_FLOW_CONTROL, kato_ms);
         let deadline_ns = now_ns.saturating_add(config.admin_deadline_ns);
         // Fabrics commands may carry 8 KiB in the capsule on any queue, regardless of IOCCSZ.
-        let half = self.queue(queue);
-        let inline_bytes = std::mem::replace(&mut half.inline_bytes, CONNECT_DATA_BYTES);
+        let state = self.queue(queue);
+        let in_capsule_bytes = std::mem::replace(&mut state.in_capsule_bytes, CONNECT_DATA_BYTES);
         let transfer = Transfer::ToController {
             len_bytes: CONNECT_DATA_BYTES,
         };
@@ -124,7 +124,7 @@ impl Host {
         };
         let before = out.len();
         self.issue(now_ns, Purpose::Setup, command, deadline_ns, out);
-        self.queue(queue).inline_bytes = inline_bytes;
+        self.queue(queue).in_capsule_bytes = in_capsule_bytes;
         let Effect::Send { payload, .. } = &mut out[before] else {
             unreachable!("a command begins with its capsule");
         };
@@ -136,16 +136,16 @@ impl Host {
         let low = u32::from_le_bytes([r0, r1, r2, r3]);
         match self.phase {
             Phase::Connecting(QueueId::Admin) => {
-                self.facts.cntlid = u16::from_le_bytes([r0, r1]);
+                self.info.cntlid = u16::from_le_bytes([r0, r1]);
                 self.phase = Phase::ReadingCapabilities;
                 let sqe = PropertyCommand::get(0, property::CAP, true).to_sqe();
-                self.issue_own(now_ns, Purpose::Setup, sqe, 0, out);
+                self.issue_internal(now_ns, Purpose::Setup, sqe, 0, out);
             }
             Phase::Connecting(QueueId::Io) => self.on_ready(now_ns, out),
             Phase::ReadingCapabilities => self.on_capabilities(now_ns, result, out),
             Phase::Enabling => {
                 self.phase = Phase::AwaitingReady;
-                self.ask_status(now_ns, out);
+                self.poll_status(now_ns, out);
             }
             Phase::AwaitingReady => self.on_status(now_ns, low, out),
             Phase::Identifying => {
@@ -153,12 +153,16 @@ impl Host {
                 // NSQR and NCQR are zero-based: one of each.
                 self.set_feature(now_ns, FEATURE_QUEUES, 0, out);
             }
-            Phase::SettingQueues if self.facts.announces_changes => {
+            Phase::SettingQueues if self.info.namespace_change_events => {
                 self.phase = Phase::SettingEvents;
                 self.set_feature(now_ns, FEATURE_EVENTS, EVENT_NAMESPACE_CHANGED, out);
             }
             Phase::SettingQueues | Phase::SettingEvents => self.open(QueueId::Io, out),
-            Phase::Idle | Phase::Opening(_) | Phase::Greeting(_) | Phase::Ready | Phase::Lost => {
+            Phase::Idle
+            | Phase::Opening(_)
+            | Phase::Initializing(_)
+            | Phase::Ready
+            | Phase::Lost => {
                 unreachable!(
                     "host: no set-up command is in flight while {:?}",
                     self.phase
@@ -169,34 +173,34 @@ impl Host {
 
     fn set_feature(&mut self, now_ns: u64, feature: u32, value: u32, out: &mut Outbox) {
         let sqe = Sqe::new(admin::SET_FEATURES, 0, 0).with_cdws([feature, value, 0, 0, 0, 0]);
-        self.issue_own(now_ns, Purpose::Setup, sqe, 0, out);
+        self.issue_internal(now_ns, Purpose::Setup, sqe, 0, out);
     }
 
     fn on_capabilities(&mut self, now_ns: u64, cap: u64, out: &mut Outbox) {
         if cap & CAP_NVM == 0 || cap & CAP_MPSMIN != 0 {
-            return self.lose(Unsuitable::Capabilities(cap).into(), None, out);
+            return self.end_association(UnsuitableController::Capabilities(cap).into(), None, out);
         }
         let [mqes_low, mqes_high, ..] = cap.to_le_bytes();
         let mqes = u16::from_le_bytes([mqes_low, mqes_high]);
         if mqes == 0 {
-            return self.lose(Unsuitable::QueueDepth(1).into(), None, out);
+            return self.end_association(UnsuitableController::QueueDepth(1).into(), None, out);
         }
         // A queue of SQSIZE + 1 entries holds SQSIZE commands.
-        self.facts.queue_depth = self.facts.queue_depth.min(mqes);
+        self.info.queue_depth = self.info.queue_depth.min(mqes);
         self.phase = Phase::Enabling;
         let sqe = PropertyCommand::set(0, property::CC, CC_ENABLE).to_sqe();
-        self.issue_own(now_ns, Purpose::Setup, sqe, 0, out);
+        self.issue_internal(now_ns, Purpose::Setup, sqe, 0, out);
     }
 
-    pub(super) fn ask_status(&mut self, now_ns: u64, out: &mut Outbox) {
+    pub(super) fn poll_status(&mut self, now_ns: u64, out: &mut Outbox) {
         self.poll_at_ns = u64::MAX;
         let sqe = PropertyCommand::get(0, property::CSTS, false).to_sqe();
-        self.issue_own(now_ns, Purpose::Setup, sqe, 0, out);
+        self.issue_internal(now_ns, Purpose::Setup, sqe, 0, out);
     }
 
     fn on_status(&mut self, now_ns: u64, csts: u32, out: &mut Outbox) {
         if csts & CSTS_FATAL != 0 {
-            return self.lose(Unsuitable::Fatal(csts).into(), None, out);
+            return self.end_association(UnsuitableController::Fatal(csts).into(), None, out);
         }
         if csts & CSTS_READY == 0 {
             self.poll_at_ns = now_ns.saturating_add(READY_POLL_NS);
@@ -205,69 +209,69 @@ impl Host {
         self.phase = Phase::Identifying;
         let cdw10 = u32::from(cns::CONTROLLER);
         let sqe = Sqe::new(admin::IDENTIFY, 0, 0).with_cdws([cdw10, 0, 0, 0, 0, 0]);
-        self.issue_own(now_ns, Purpose::Setup, sqe, IDENTIFY_BYTES, out);
+        self.issue_internal(now_ns, Purpose::Setup, sqe, IDENTIFY_BYTES, out);
     }
 
     /// Validates the Identify Controller data once it is complete, and records the controller's
     /// capabilities.
-    pub(super) fn on_identify(&mut self, data: &[u8]) -> Result<(), Unsuitable> {
+    pub(super) fn on_identify(&mut self, data: &[u8]) -> Result<(), UnsuitableController> {
         if data.len() < IDENTIFY_BYTES as usize {
             return Ok(()); // more data follows, or the short completion is rejected
         }
         let identify = IdentifyController::ref_from_bytes(data)
-            .map_err(|_| Unsuitable::Identify(data.len()))?;
+            .map_err(|_| UnsuitableController::Identify(data.len()))?;
         self.check_identify(identify)?;
         let mdts_bytes = transfer_bytes_max(identify.mdts);
         if mdts_bytes < IO_BYTES_MAX {
-            return Err(Unsuitable::TransferSize(mdts_bytes));
+            return Err(UnsuitableController::TransferSize(mdts_bytes));
         }
         let maxcmd = match identify.maxcmd.get() {
-            0 => self.facts.queue_depth,
+            0 => self.info.queue_depth,
             maxcmd => maxcmd,
         };
         let ioccsz_bytes = identify.ioccsz.get().saturating_mul(16);
         let oncs = identify.oncs.get();
         let offers_events = identify.oaes.get() & EVENT_NAMESPACE_CHANGED != 0;
         self.traffic_keeps_alive = identify.ctratt.get() & CTRATT_TRAFFIC_KEEPS_ALIVE != 0;
-        self.facts = Facts {
-            queue_depth: self.facts.queue_depth.min(maxcmd),
-            inline_bytes: (ioccsz_bytes - 64).min(IO_BYTES_MAX),
+        self.info = AssociationInfo {
+            queue_depth: self.info.queue_depth.min(maxcmd),
+            in_capsule_bytes: (ioccsz_bytes - 64).min(IO_BYTES_MAX),
             transfer_bytes_max: mdts_bytes,
             write_cache: identify.vwc & VWC_PRESENT != 0,
             write_zeroes: oncs & ONCS_WRITE_ZEROES != 0,
             dataset_management: oncs & ONCS_DATASET_MANAGEMENT != 0,
-            announces_changes: offers_events,
-            ..self.facts
+            namespace_change_events: offers_events,
+            ..self.info
         };
         Ok(())
     }
 
-    fn check_identify(&self, identify: &IdentifyController) -> Result<(), Unsuitable> {
-        let (connect, theirs) = (self.facts.cntlid, identify.cntlid.get());
-        if connect != theirs {
-            return Err(Unsuitable::ControllerId {
+    fn check_identify(&self, identify: &IdentifyController) -> Result<(), UnsuitableController> {
+        let (connect, reported) = (self.info.cntlid, identify.cntlid.get());
+        if connect != reported {
+            return Err(UnsuitableController::ControllerId {
                 connect,
-                identify: theirs,
+                identify: reported,
             });
         }
         if identify.cntrltype > 1 {
-            return Err(Unsuitable::ControllerType(identify.cntrltype));
+            return Err(UnsuitableController::ControllerType(identify.cntrltype));
         }
         if identify.kas.get() == 0 && self.config.kato_ms != 0 {
-            return Err(Unsuitable::KeepAlive);
+            return Err(UnsuitableController::KeepAlive);
         }
         let (command, response) = (identify.ioccsz.get(), identify.iorcsz.get());
         if command < 4 || response < 1 {
-            return Err(Unsuitable::Capsules { command, response });
+            return Err(UnsuitableController::Capsules { command, response });
         }
         if identify.icdoff.get() != 0 {
-            return Err(Unsuitable::DataOffset(identify.icdoff.get()));
+            return Err(UnsuitableController::DataOffset(identify.icdoff.get()));
         }
         if identify.sgls.get() & SGLS_SUPPORTED == 0 {
-            return Err(Unsuitable::Sgls(identify.sgls.get()));
+            return Err(UnsuitableController::Sgls(identify.sgls.get()));
         }
         if identify.maxcmd.get() == 1 {
-            return Err(Unsuitable::QueueDepth(1));
+            return Err(UnsuitableController::QueueDepth(1));
         }
         Ok(())
     }
@@ -276,17 +280,17 @@ impl Host {
         assert_eq!(self.in_flight(QueueId::Io), 0);
         self.phase = Phase::Ready;
         self.last_alive_ns = now_ns;
-        out.push(Effect::Ready(self.facts));
-        if self.facts.announces_changes {
-            self.ask_for_events(now_ns, out);
+        out.push(Effect::Ready(self.info));
+        if self.info.namespace_change_events {
+            self.request_async_event(now_ns, out);
         }
-        self.arm_anew(out);
+        self.rearm(out);
     }
 
     /// Sizes the IO queue, before its Connect.
     fn prepare_io_queue(&mut self) {
-        let facts = &self.facts;
-        self.queues[1] = Queue::new(facts.queue_depth, facts.inline_bytes);
+        let info = &self.info;
+        self.queues[1] = Queue::new(info.queue_depth, info.in_capsule_bytes);
     }
 }
 

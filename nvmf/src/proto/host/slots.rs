@@ -24,9 +24,9 @@ pub(super) struct InFlight {
     pub(super) nsid: u32,
     pub(super) transfer: Transfer,
     /// Whether the data was sent in the capsule.
-    pub(super) inline: bool,
+    pub(super) in_capsule: bool,
     /// The number of bytes received, or requested by R2T.
-    pub(super) moved_bytes: u32,
+    pub(super) transferred_bytes: u32,
     /// Whether a C2HData with the LAST flag has arrived.
     pub(super) last_seen: bool,
     /// Whether a data digest was wrong.
@@ -36,7 +36,7 @@ pub(super) struct InFlight {
 
 #[derive(Debug)]
 struct Slot {
-    turn: u8,
+    generation: u8,
     command: Option<InFlight>,
 }
 
@@ -53,7 +53,7 @@ impl Slots {
         Self {
             slots: (0..depth)
                 .map(|_| Slot {
-                    turn: 0,
+                    generation: 0,
                     command: None,
                 })
                 .collect(),
@@ -61,7 +61,7 @@ impl Slots {
         }
     }
 
-    pub(super) fn room(&self) -> usize {
+    pub(super) fn free_slots(&self) -> usize {
         self.free.len()
     }
 
@@ -75,14 +75,14 @@ impl Slots {
         let index = self.free.pop().expect("host: no free command slot");
         let slot = &mut self.slots[usize::from(index)];
         assert!(slot.command.replace(command).is_none());
-        (index, u16::from(slot.turn) << 8 | index)
+        (index, u16::from(slot.generation) << 8 | index)
     }
 
     /// Returns the slot of this cid, if its command is in flight.
     pub(super) fn find(&self, cid: u16) -> Option<u16> {
-        let [index, turn] = cid.to_le_bytes();
+        let [index, generation] = cid.to_le_bytes();
         let slot = self.slots.get(usize::from(index))?;
-        (slot.turn == turn && slot.command.is_some()).then_some(u16::from(index))
+        (slot.generation == generation && slot.command.is_some()).then_some(u16::from(index))
     }
 
     pub(super) fn get(&mut self, index: u16) -> &mut InFlight {
@@ -95,7 +95,7 @@ impl Slots {
     pub(super) fn remove(&mut self, index: u16) -> InFlight {
         let slot = &mut self.slots[usize::from(index)];
         let command = slot.command.take().expect("host: slot is empty");
-        slot.turn = (slot.turn + 1) % 0xff;
+        slot.generation = (slot.generation + 1) % 0xff;
         self.free.push(index);
         command
     }
@@ -134,8 +134,8 @@ mod test {
             opcode: 0,
             nsid: 0,
             transfer: Transfer::Nothing,
-            inline: false,
-            moved_bytes: 0,
+            in_capsule: false,
+            transferred_bytes: 0,
             last_seen: false,
             corrupt: false,
             deadline_ns: 0,
@@ -146,7 +146,7 @@ mod test {
     fn a_cid_is_valid_for_one_use_and_never_ffff() {
         let mut slots = Slots::new(256);
         let all: Vec<_> = (0..256).map(|_| slots.insert(command())).collect();
-        assert_eq!(slots.room(), 0);
+        assert_eq!(slots.free_slots(), 0);
         assert_eq!(all[255], (255, 255));
         for _ in 0..1000 {
             slots.remove(255);

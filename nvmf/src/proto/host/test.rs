@@ -1,15 +1,15 @@
 use super::*;
 use crate::proto::cqe::Cqe;
 use crate::proto::fabrics::{self, ConnectCommand};
-use crate::proto::identify::{ControllerFacts, IdentifyController};
+use crate::proto::identify::{ControllerInfo, IdentifyController};
 use crate::proto::pdu::{C2hData, Fes, IcResp, R2t, TermReq};
 use crate::proto::sqe::{Sgl, admin, io};
 use proptest::prelude::*;
 use zerocopy::{FromBytes, FromZeros, IntoBytes};
 
-mod breaches;
-mod life;
+mod ready;
 mod setup;
+mod violations;
 
 const SECOND_NS: u64 = 1_000_000_000;
 
@@ -38,7 +38,7 @@ struct Rig {
 
 impl Rig {
     fn new(config: HostConfig) -> Self {
-        let identify = IdentifyController::new(&ControllerFacts {
+        let identify = IdentifyController::new(&ControllerInfo {
             cntlid: 3,
             discovery: false,
             subnqn: &config.subsystem_nqn,
@@ -89,13 +89,13 @@ impl Rig {
 
     fn bytes(&mut self, queue: QueueId, bytes: &[u8]) -> Vec<Effect> {
         let (common, _) = CommonHeader::ref_from_prefix(bytes).unwrap();
-        match self.host.measure(queue, common) {
-            Err(fatal) => self.step(Event::Breach { queue, fatal }),
-            Ok(extent) => {
-                let bytes = &bytes[..extent.header_bytes as usize];
+        match self.host.check_header(queue, common) {
+            Err(fatal) => self.step(Event::ProtocolViolation { queue, fatal }),
+            Ok(layout) => {
+                let bytes = &bytes[..layout.header_bytes as usize];
                 self.step(Event::Header {
                     queue,
-                    extent,
+                    layout,
                     bytes,
                 })
             }
@@ -274,20 +274,20 @@ fn capsule(effects: &[Effect]) -> (QueueId, Sqe, Payload) {
 /// Returns the reason if these effects end the association.
 fn lost(effects: &[Effect]) -> Option<LostReason> {
     match effects.last() {
-        Some(Effect::Lose { reason, .. }) => Some(*reason),
+        Some(Effect::Lost { reason, .. }) => Some(*reason),
         _ => None,
     }
 }
 
 /// Asserts that the effects report a protocol violation on the IO queue.
 #[track_caller]
-fn assert_breach(effects: &[Effect], fatal: Fatal) {
-    let reason = LostReason::Breach {
+fn assert_violation(effects: &[Effect], fatal: FatalError) {
+    let reason = LostReason::ProtocolViolation {
         queue: QueueId::Io,
         fatal,
     };
     let terminate = Some((QueueId::Io, fatal));
-    assert_eq!(effects, [Effect::Lose { reason, terminate }]);
+    assert_eq!(effects, [Effect::Lost { reason, terminate }]);
 }
 
 /// Returns the slot and outcome of the only completed command.

@@ -19,7 +19,7 @@ impl Host {
     }
 
     /// Re-arms the timer for the actual next deadline.
-    pub(super) fn arm_anew(&mut self, out: &mut Outbox) {
+    pub(super) fn rearm(&mut self, out: &mut Outbox) {
         let at_ns = self.next_due_ns();
         if at_ns != self.armed_ns && at_ns != u64::MAX {
             self.armed_ns = at_ns;
@@ -38,7 +38,7 @@ impl Host {
             Phase::Lost => u64::MAX,
             Phase::Idle
             | Phase::Opening(_)
-            | Phase::Greeting(_)
+            | Phase::Initializing(_)
             | Phase::Connecting(_)
             | Phase::ReadingCapabilities
             | Phase::Enabling
@@ -72,28 +72,28 @@ impl Host {
                     opcode,
                     nsid,
                 };
-                return self.lose(reason, None, out);
+                return self.end_association(reason, None, out);
             }
         }
         if self.phase != Phase::Ready {
             if now_ns >= self.connect_due_ns() {
                 let reason = LostReason::ConnectTimeout { phase: self.phase };
-                return self.lose(reason, None, out);
+                return self.end_association(reason, None, out);
             }
             if self.phase == Phase::AwaitingReady && now_ns >= self.poll_at_ns {
-                self.ask_status(now_ns, out);
+                self.poll_status(now_ns, out);
             }
         } else if now_ns >= self.keep_alive_due_ns() {
             self.keep_alive(now_ns, out);
         }
-        self.arm_anew(out);
+        self.rearm(out);
     }
 
     fn keep_alive(&mut self, now_ns: u64, out: &mut Outbox) {
         self.last_alive_ns = now_ns;
         if !self.queues[0].slots.contains(Purpose::KeepAlive) {
             let sqe = Sqe::new(admin::KEEP_ALIVE, 0, 0);
-            self.issue_own(now_ns, Purpose::KeepAlive, sqe, 0, out);
+            self.issue_internal(now_ns, Purpose::KeepAlive, sqe, 0, out);
         }
     }
 }

@@ -1,8 +1,8 @@
 //! Framing: digests, padding, and the checks of a common header.
 
 use super::{
-    CommonHeader, DIGEST_BYTES, Digests, FLAG_DDGST, FLAG_HDGST, Fatal, Fes, Header, PduKind, Role,
-    TERM_REQ_BYTES_MAX, digest,
+    CommonHeader, DIGEST_BYTES, Digests, FLAG_DDGST, FLAG_HDGST, FatalError, Fes, Header, PduKind,
+    Role, TERM_REQ_BYTES_MAX, digest,
 };
 use zerocopy::IntoBytes;
 
@@ -41,18 +41,18 @@ impl Framing {
         common: &CommonHeader,
         sender: Role,
         data_bytes_max: u32,
-    ) -> Result<Extent, Fatal> {
-        let kind = PduKind::from_wire(common.pdu_type).ok_or(Fatal::field(0))?;
+    ) -> Result<PduLayout, FatalError> {
+        let kind = PduKind::from_wire(common.pdu_type).ok_or(FatalError::field(0))?;
         if kind.sender() != sender {
-            return Err(Fatal::field(0));
+            return Err(FatalError::field(0));
         }
         if common.hlen != kind.hlen_bytes() {
-            return Err(Fatal::field(2));
+            return Err(FatalError::field(2));
         }
         let header_digest = self.header_digest_bytes(kind);
         let flags = common.flags;
         if flags & !kind.flags_allowed() != 0 || (flags & FLAG_HDGST != 0) != (header_digest != 0) {
-            return Err(Fatal::field(1));
+            return Err(FatalError::field(1));
         }
         if matches!(kind, PduKind::H2cTermReq | PduKind::C2hTermReq) {
             return Self::check_term_req(kind, common);
@@ -60,13 +60,13 @@ impl Framing {
         self.check_data(kind, common, data_bytes_max)
     }
 
-    fn check_term_req(kind: PduKind, common: &CommonHeader) -> Result<Extent, Fatal> {
+    fn check_term_req(kind: PduKind, common: &CommonHeader) -> Result<PduLayout, FatalError> {
         let plen = common.plen.get();
         if !(u32::from(common.hlen)..=TERM_REQ_BYTES_MAX).contains(&plen) {
-            return Err(Fatal::field(4));
+            return Err(FatalError::field(4));
         }
         let data_bytes = plen - u32::from(common.hlen);
-        Ok(Extent {
+        Ok(PduLayout {
             kind,
             header_bytes: u32::from(common.hlen),
             data_bytes,
@@ -79,41 +79,41 @@ impl Framing {
         kind: PduKind,
         common: &CommonHeader,
         data_bytes_max: u32,
-    ) -> Result<Extent, Fatal> {
+    ) -> Result<PduLayout, FatalError> {
         let plen = common.plen.get();
         let header_bytes = u32::from(kind.hlen_bytes() + self.header_digest_bytes(kind));
         if plen == header_bytes {
             // A PDU without data must have neither a data offset nor a data digest.
             return match (common.pdo, common.flags & FLAG_DDGST) {
-                (0, 0) => Ok(Extent {
+                (0, 0) => Ok(PduLayout {
                     kind,
                     header_bytes,
                     data_bytes: 0,
                     data_digest: false,
                 }),
-                (0, _) => Err(Fatal::field(1)),
-                _ => Err(Fatal::field(3)),
+                (0, _) => Err(FatalError::field(1)),
+                _ => Err(FatalError::field(3)),
             };
         }
         if !kind.may_carry_data() || plen < header_bytes {
-            return Err(Fatal::field(4));
+            return Err(FatalError::field(4));
         }
         if common.pdo != self.data_offset_bytes(kind) {
-            return Err(Fatal::field(3));
+            return Err(FatalError::field(3));
         }
         if (common.flags & FLAG_DDGST != 0) != self.digests.data {
-            return Err(Fatal::field(1));
+            return Err(FatalError::field(1));
         }
         let digest_bytes = if self.digests.data { DIGEST_BYTES } else { 0 };
         let data_bytes = plen
             .checked_sub(u32::from(common.pdo) + digest_bytes)
             .filter(|bytes| *bytes > 0)
-            .ok_or(Fatal::field(4))?;
+            .ok_or(FatalError::field(4))?;
         if data_bytes > data_bytes_max {
-            return Err(Fatal::plain(Fes::LimitExceeded));
+            return Err(FatalError::plain(Fes::LimitExceeded));
         }
         let header_bytes = u32::from(common.pdo);
-        Ok(Extent {
+        Ok(PduLayout {
             kind,
             header_bytes,
             data_bytes,
@@ -165,7 +165,7 @@ impl Framing {
 
 /// The layout of a validated PDU.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Extent {
+pub struct PduLayout {
     pub kind: PduKind,
     /// The length of the header, its digest and the padding. For a PDU without data, this is the
     /// whole PDU.

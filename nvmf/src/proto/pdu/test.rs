@@ -75,12 +75,12 @@ fn framings() -> Vec<Framing> {
 }
 
 /// Decodes as a receiver does: common header first, then the rest.
-fn decode(framing: Framing, bytes: &[u8]) -> Result<(Header, Extent), Fatal> {
+fn decode(framing: Framing, bytes: &[u8]) -> Result<(Header, PduLayout), FatalError> {
     let (common, _) = CommonHeader::read_from_prefix(bytes).expect("eight bytes");
     let sender = PduKind::from_wire(common.pdu_type).map_or(Role::Host, PduKind::sender);
-    let extent = framing.check(&common, sender, LIMIT)?;
-    let header = Header::decode(framing, &extent, &bytes[..extent.header_bytes as usize])?;
-    Ok((header, extent))
+    let layout = framing.check(&common, sender, LIMIT)?;
+    let header = Header::decode(framing, &layout, &bytes[..layout.header_bytes as usize])?;
+    Ok((header, layout))
 }
 
 #[test]
@@ -102,12 +102,12 @@ fn every_header_survives_every_framing() {
         for (header, data_bytes) in samples() {
             let mut out = [0xff; HEADER_BYTES_MAX];
             let written = framing.encode(&header, data_bytes, &mut out);
-            let (back, extent) = decode(framing, &out[..written]).unwrap();
+            let (back, layout) = decode(framing, &out[..written]).unwrap();
             assert_eq!(back, header, "{framing:?}");
-            assert_eq!(extent.header_bytes as usize, written);
-            assert_eq!(extent.data_bytes, data_bytes);
+            assert_eq!(layout.header_bytes as usize, written);
+            assert_eq!(layout.data_bytes, data_bytes);
             let digested = data_bytes > 0 && framing.digests.data && header.kind().has_digests();
-            assert_eq!(extent.data_digest, digested);
+            assert_eq!(layout.data_digest, digested);
             if data_bytes > 0 {
                 assert_eq!(written % ((usize::from(framing.pda) + 1) * 4), 0);
             }
@@ -162,8 +162,8 @@ fn each_wrong_field_of_the_common_header_is_named() {
     let plain = Framing::default();
     let mut good = [0; HEADER_BYTES_MAX];
     plain.encode(&Header::CapsuleCmd(Sqe::new(1, 0, 1)), 64, &mut good);
-    let field = Fatal::field;
-    let cases: &[(usize, &[u8], Fatal)] = &[
+    let field = FatalError::field;
+    let cases: &[(usize, &[u8], FatalError)] = &[
         (0, &[0x08], field(0)),
         (0, &[0x0a], field(0)),
         (0, &[0xff], field(0)),
@@ -185,7 +185,7 @@ fn each_wrong_field_of_the_common_header_is_named() {
         (
             4,
             &[0xff, 0xff, 0xff, 0xff],
-            Fatal::plain(Fes::LimitExceeded),
+            FatalError::plain(Fes::LimitExceeded),
         ),
     ];
     for (offset, value, expected) in cases {
@@ -214,7 +214,7 @@ fn a_pdu_type_without_data_must_have_its_exact_length() {
                 plen: plen.into(),
             };
             let found = Framing::default().check(&common, kind.sender(), LIMIT);
-            assert_eq!(found, Err(Fatal::field(4)), "{kind:?} {plen}");
+            assert_eq!(found, Err(FatalError::field(4)), "{kind:?} {plen}");
         }
     }
 }
@@ -222,10 +222,10 @@ fn a_pdu_type_without_data_must_have_its_exact_length() {
 #[test]
 fn a_terminate_request_quotes_at_most_128_bytes() {
     for (quoted, plen) in [(0, 24), (72, 96), (500, 152)] {
-        let out = term_req(Role::Controller, Fatal::field(4), &vec![7; quoted]);
+        let out = term_req(Role::Controller, FatalError::field(4), &vec![7; quoted]);
         assert_eq!(out.len(), plen);
-        let (header, extent) = decode(Framing::default(), &out).unwrap();
-        assert_eq!(extent.data_bytes as usize, plen - 24);
+        let (header, layout) = decode(Framing::default(), &out).unwrap();
+        assert_eq!(layout.data_bytes as usize, plen - 24);
         let Header::C2hTermReq(body) = header else {
             panic!("{header:?}")
         };
@@ -244,7 +244,7 @@ fn terminate_requests_outside_their_bounds_are_malformed() {
             plen: plen.into(),
         };
         let found = Framing::default().check(&common, Role::Host, LIMIT);
-        assert_eq!(found, Err(Fatal::field(4)), "{plen}");
+        assert_eq!(found, Err(FatalError::field(4)), "{plen}");
     }
 }
 
@@ -256,12 +256,12 @@ proptest! {
         let framing = Framing { digests: Digests::from_wire(dgst), pda };
         let common = CommonHeader::read_from_bytes(&bytes).unwrap();
         for sender in [Role::Host, Role::Controller] {
-            if let Ok(extent) = framing.check(&common, sender, LIMIT) {
-                let digest = if extent.data_digest { 4 } else { 0 };
-                let sum = extent.header_bytes + extent.data_bytes + digest;
+            if let Ok(layout) = framing.check(&common, sender, LIMIT) {
+                let digest = if layout.data_digest { 4 } else { 0 };
+                let sum = layout.header_bytes + layout.data_bytes + digest;
                 prop_assert_eq!(sum, common.plen.get());
-                prop_assert!(extent.header_bytes <= 132 && extent.data_bytes <= LIMIT);
-                prop_assert_eq!(extent.kind.sender(), sender);
+                prop_assert!(layout.header_bytes <= 132 && layout.data_bytes <= LIMIT);
+                prop_assert_eq!(layout.kind.sender(), sender);
             }
         }
     }

@@ -56,7 +56,7 @@ impl Drop for Loop {
     }
 }
 
-fn write_discard_read(bench: &mut Bench, file: Handle, facts: FileFacts) {
+fn write_discard_read(bench: &mut Bench, file: Handle, info: FileInfo) {
     let bytes = pattern(128 * 1024, 5);
     let (from, durable) = (bench.buf(&bytes), true);
     let write = Op::Write {
@@ -76,7 +76,7 @@ fn write_discard_read(bench: &mut Bench, file: Handle, facts: FileFacts) {
         .1;
     assert_eq!(
         discarded,
-        if facts.can_discard {
+        if info.can_discard {
             Ok(Done::Nothing)
         } else {
             discarded
@@ -113,21 +113,21 @@ fn through_a_block_device(fallocate: bool) {
         // Behave as on a kernel without the discard command.
         bench.io.ring.features.set(probe::BLOCK_DISCARD, false);
     }
-    let (file, facts) = bench.io.open(&device.path, RW).unwrap();
+    let (file, info) = bench.io.open(&device.path, RW).unwrap();
     assert_eq!(
-        (facts.kind, facts.size_bytes),
+        (info.kind, info.size_bytes),
         (FileKind::BlockDevice, 1 << 20)
     );
-    assert!(facts.direct && facts.volatile_cache);
-    assert_eq!(facts.discard_may_write, fallocate);
+    assert!(info.direct && info.volatile_cache);
+    assert_eq!(info.discard_may_write, fallocate);
     let mut other = Bench::new();
-    let told = other.io.open(&device.path, RW).unwrap_err().to_string();
+    let message = other.io.open(&device.path, RW).unwrap_err().to_string();
     assert!(
-        told.contains("mounted, or another process has it"),
-        "{told}"
+        message.contains("mounted, or another process has it"),
+        "{message}"
     );
 
-    write_discard_read(&mut bench, file, facts);
+    write_discard_read(&mut bench, file, info);
     // Closing the device releases the exclusive claim.
     bench.run(Op::close(file)).1.unwrap();
     let (file, _) = other.io.open(&device.path, RW).unwrap();

@@ -21,9 +21,9 @@ fn create(bench: &mut Bench, folder: &tempfile::TempDir, bytes: u64) -> (Handle,
         create_bytes: Some(bytes),
         ..RW
     };
-    let (file, facts) = bench.io.open(&path, how).unwrap();
-    assert_eq!((facts.kind, facts.size_bytes), (FileKind::File, bytes));
-    assert!(facts.volatile_cache);
+    let (file, info) = bench.io.open(&path, how).unwrap();
+    assert_eq!((info.kind, info.size_bytes), (FileKind::File, bytes));
+    assert!(info.volatile_cache);
     (file, path)
 }
 
@@ -54,7 +54,7 @@ fn write(bench: &mut Bench, file: Handle, offset_bytes: u64, bytes: &[u8], durab
 }
 
 #[test]
-fn what_was_written_is_read_back_from_another_open() {
+fn written_data_is_read_back_after_reopening() {
     let folder = folder();
     let mut bench = Bench::new();
     let (file, path) = create(&mut bench, &folder, 1 << 20);
@@ -70,7 +70,7 @@ fn what_was_written_is_read_back_from_another_open() {
     assert_eq!(bench.run(Op::Flush { file }).1, Ok(Done::Nothing));
     bench.run(Op::close(file)).1.unwrap();
 
-    let (file, facts) = bench
+    let (file, info) = bench
         .io
         .open(
             &path,
@@ -81,7 +81,7 @@ fn what_was_written_is_read_back_from_another_open() {
             },
         )
         .unwrap();
-    assert_eq!(facts.size_bytes, 2 << 20);
+    assert_eq!(info.size_bytes, 2 << 20);
     assert!(read(&mut bench, file, 8192, 4096) == small);
     assert!(read(&mut bench, file, 256 * 1024, 128 * 1024) == large);
     assert!(read(&mut bench, file, 0, 4096).iter().all(|b| *b == 0));
@@ -93,8 +93,8 @@ fn reads_past_the_end_are_short() {
     let mut bench = Bench::new();
     let path = folder.path().join("odd");
     std::fs::write(&path, pattern(10_000, 3)).unwrap();
-    let (file, facts) = bench.io.open(&path, RW).unwrap();
-    assert_eq!(facts.size_bytes, 10_000);
+    let (file, info) = bench.io.open(&path, RW).unwrap();
+    assert_eq!(info.size_bytes, 10_000);
     assert!(read(&mut bench, file, 0, 16 * 1024) == pattern(10_000, 3));
     assert!(read(&mut bench, file, 12_288, 4096).is_empty());
     let (file, _) = {
@@ -203,14 +203,14 @@ fn an_exclusive_file_is_refused_to_a_second_owner_until_it_is_closed() {
     let mut bench = Bench::new();
     let (file, path) = create(&mut bench, &folder, 8192);
     let mut other = Bench::new();
-    let told = other.io.open(&path, RW).unwrap_err().to_string();
+    let message = other.io.open(&path, RW).unwrap_err().to_string();
     assert!(
-        told.contains("another process has it open") && told.contains("backing"),
-        "{told}"
+        message.contains("another process has it open") && message.contains("backing"),
+        "{message}"
     );
     bench.run(Op::close(file)).1.unwrap();
-    let (_, facts) = other.io.open(&path, RW).unwrap();
-    assert!(facts.can_discard);
+    let (_, info) = other.io.open(&path, RW).unwrap();
+    assert!(info.can_discard);
     drop(other);
     // Dropping the driver released the lock immediately, before the kernel tore down the ring.
     bench.io.open(&path, RW).unwrap();
@@ -221,25 +221,25 @@ fn open_errors_name_the_failed_step() {
     let folder = folder();
     let mut bench = Bench::new();
     let missing = folder.path().join("missing");
-    let told = bench.io.open(&missing, RW).unwrap_err().to_string();
+    let message = bench.io.open(&missing, RW).unwrap_err().to_string();
     assert!(
-        told.starts_with("open ") && told.contains("No such file"),
-        "{told}"
+        message.starts_with("open ") && message.contains("No such file"),
+        "{message}"
     );
     let how = OpenFile {
         writable: false,
         ..RW
     };
-    let told = bench.io.open(folder.path(), how).unwrap_err().to_string();
-    assert!(told.starts_with("use as a backing"), "{told}");
+    let message = bench.io.open(folder.path(), how).unwrap_err().to_string();
+    assert!(message.starts_with("use as a backing"), "{message}");
     let how = OpenFile {
         create_bytes: Some(1 << 60),
         ..RW
     };
-    let told = bench.io.open(&missing, how).unwrap_err().to_string();
+    let message = bench.io.open(&missing, how).unwrap_err().to_string();
     assert!(
-        told.starts_with("allocate 1152921504606846976 bytes for"),
-        "{told}"
+        message.starts_with("allocate 1152921504606846976 bytes for"),
+        "{message}"
     );
     assert!(!missing.exists());
 }

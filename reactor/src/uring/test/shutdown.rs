@@ -1,12 +1,12 @@
 use super::*;
 
 /// Records each result and resubmits the op, until it has 20 results.
-struct Stubborn {
+struct Resubmitter {
     ended: Vec<Result<Done, Errno>>,
     finished: bool,
 }
 
-impl App for Stubborn {
+impl App for Resubmitter {
     fn on_completion(&mut self, io: &mut dyn Driver, completion: Completion) {
         if let Event::Op { op, result } = completion.event {
             self.ended.push(result);
@@ -15,7 +15,7 @@ impl App for Stubborn {
             }
         }
     }
-    fn on_turn_end(&mut self, _io: &mut dyn Driver) {}
+    fn on_iteration_end(&mut self, _io: &mut dyn Driver) {}
     fn is_finished(&self) -> bool {
         self.finished
     }
@@ -47,7 +47,7 @@ fn ops_submitted_while_draining_are_cancelled_immediately() {
     let (near, _far) = bench.pair();
     let into = (bench.window(100, |_| {}), None);
     bench.io.submit(token(1), Op::Recv { socket: near, into });
-    let mut app = Stubborn {
+    let mut app = Resubmitter {
         ended: Vec::new(),
         finished: true,
     };
@@ -68,7 +68,7 @@ fn a_close_during_the_drain_still_closes() {
                 }
             }
         }
-        fn on_turn_end(&mut self, _io: &mut dyn Driver) {}
+        fn on_iteration_end(&mut self, _io: &mut dyn Driver) {}
         fn is_finished(&self) -> bool {
             true
         }

@@ -19,7 +19,7 @@ fn drain(bench: &mut Bench, socket: Handle, len: usize) -> Vec<u8> {
         round += 1;
         let first = bench.window(1 + round * 977 % 3000, |_| {});
         let second = (round % 3 != 0).then(|| bench.window(1 + round * 7919 % 60_000, |_| {}));
-        let room = first.len_bytes() + second.as_ref().map_or(0, BufMut::len_bytes);
+        let capacity = first.len_bytes() + second.as_ref().map_or(0, BufMut::len_bytes);
         let (op, result) = bench.run(Op::Recv {
             socket,
             into: (first, second),
@@ -34,7 +34,7 @@ fn drain(bench: &mut Bench, socket: Handle, len: usize) -> Vec<u8> {
         let Ok(Done::Bytes(count)) = result else {
             panic!("{result:?}")
         };
-        assert!(count > 0 && count <= room);
+        assert!(count > 0 && count <= capacity);
         let both = [
             first.bytes(),
             second.as_ref().map_or(&[][..], BufMut::bytes),
@@ -211,7 +211,7 @@ fn close_completes_after_everything_on_its_handle() {
     let late = recv(near, bench.window(10, |_| {}));
     bench.io.submit(token(10), late);
     while bench.inbox.arrived.len() < 10 {
-        bench.io.turn(&mut bench.inbox);
+        bench.io.run_once(&mut bench.inbox);
     }
     let order: Vec<_> = bench.inbox.arrived.iter().map(|c| c.token.value).collect();
     let close = order.iter().position(|value| *value == 9).unwrap();
@@ -303,10 +303,10 @@ fn the_error_for_an_address_in_use_names_the_address() {
     let mut bench = Bench::new();
     let listener = bench.io.listen("127.0.0.1:0".parse().unwrap()).unwrap();
     let at = bench.io.local_addr(listener).unwrap();
-    let told = bench.io.listen(at).unwrap_err().to_string();
+    let message = bench.io.listen(at).unwrap_err().to_string();
     assert!(
-        told.starts_with(&format!("listen on {at}: Address already in use")),
-        "{told}"
+        message.starts_with(&format!("listen on {at}: Address already in use")),
+        "{message}"
     );
 }
 

@@ -9,7 +9,7 @@ fn timers_fire_in_order_and_not_early() {
     }
     let mut order = Vec::new();
     while order.len() < 3 {
-        bench.io.turn(&mut bench.inbox);
+        bench.io.run_once(&mut bench.inbox);
         for completion in bench.inbox.arrived.drain(..) {
             let due =
                 start + [6, 2, 4][usize::try_from(completion.token.value).unwrap() - 1] * 1_000_000;
@@ -31,7 +31,7 @@ fn a_timer_disarmed_by_an_earlier_timer_does_not_fire() {
             io.disarm(self.victim);
             self.fired.push(completion.token.value);
         }
-        fn on_turn_end(&mut self, _io: &mut dyn Driver) {}
+        fn on_iteration_end(&mut self, _io: &mut dyn Driver) {}
         fn is_finished(&self) -> bool {
             self.fired.contains(&3)
         }
@@ -57,7 +57,7 @@ fn a_timer_armed_in_the_past_by_a_timer_does_not_starve_the_ring() {
             self.0 += 1;
             io.arm(completion.token, 0);
         }
-        fn on_turn_end(&mut self, _io: &mut dyn Driver) {}
+        fn on_iteration_end(&mut self, _io: &mut dyn Driver) {}
         fn is_finished(&self) -> bool {
             self.0 >= 10
         }
@@ -65,7 +65,7 @@ fn a_timer_armed_in_the_past_by_a_timer_does_not_starve_the_ring() {
     let mut bench = Bench::new();
     bench.io.arm(token(1), 0);
     bench.io.run(&mut Eager(0));
-    assert!(bench.io.counters().turns >= 10);
+    assert!(bench.io.counters().iterations >= 10);
 }
 
 #[test]

@@ -5,8 +5,8 @@ fn ms(ms: u64) -> Moment {
     Moment(0).plus_ms(ms)
 }
 
-fn rot(lba: u64) -> Rot {
-    Rot {
+fn rot(lba: u64) -> BadBlock {
+    BadBlock {
         nsid: Nsid(10),
         volume: VolumeId([7; 16]),
         generation: Generation(3),
@@ -14,8 +14,8 @@ fn rot(lba: u64) -> Rot {
     }
 }
 
-fn place(lba: u64) -> Place {
-    Place {
+fn location(lba: u64) -> BlockLocation {
+    BlockLocation {
         store_index: 0,
         nsid: Nsid(10),
         generation: Generation(3),
@@ -51,50 +51,60 @@ fn replicas() -> Replicas {
 /// Returns a state machine that is fetching a block from the first remote replica.
 fn fetching() -> Healing {
     let mut it = Healing::default();
-    assert!(it.on_found(ms(0), 0, &rot(5), Finder::Scrub));
-    assert_eq!(it.on_time(ms(0)), Some(Step::Look(place(5))));
-    let step = it.on_looked(ms(1), Looked::Spoiled);
-    assert_eq!(step, Some(Step::Ask(rot(5).volume)));
+    assert!(it.on_found(ms(0), 0, &rot(5), FoundBy::Scrub));
+    assert_eq!(it.on_time(ms(0)), Some(Step::Reread(location(5))));
+    let step = it.on_reread(ms(1), RereadResult::Corrupt);
+    assert_eq!(step, Some(Step::FindReplicas(rot(5).volume)));
     let step = it.on_replicas(ms(2), rot(5).volume, Some(replicas()));
-    assert_eq!(step, Some(Step::Fetch(place(5), replica(1))));
+    assert_eq!(step, Some(Step::Fetch(location(5), replica(1))));
     it
 }
 
 #[test]
 fn a_corrupt_block_is_reread_fetched_rewritten_and_forgotten() {
     let mut it = fetching();
-    assert!(it.on_found(ms(3), 0, &rot(6), Finder::Scrub));
+    assert!(it.on_found(ms(3), 0, &rot(6), FoundBy::Scrub));
     assert_eq!(it.on_time(ms(3)), None, "one at a time");
-    let step = it.on_fetched(ms(4), Fetched::Here);
-    assert_eq!(step, Some(Step::Offer(place(5))));
+    let step = it.on_fetched(ms(4), FetchResult::Received);
+    assert_eq!(step, Some(Step::Rewrite(location(5))));
     assert_eq!(it.findings_of(0), 2, "not before it is durable");
-    assert_eq!(it.on_offered(ms(5), Some(Healed::Written)), None, "a pause");
+    assert_eq!(
+        it.on_rewritten(ms(5), Some(HealOutcome::Written)),
+        None,
+        "a pause"
+    );
     assert_eq!(it.findings_of(0), 1);
-    let ends = it.take_ends();
-    assert_eq!(ends, [(place(5), rot(5).volume, End::Healed)]);
+    let ends = it.take_outcomes();
+    assert_eq!(ends, [(location(5), rot(5).volume, Outcome::Healed)]);
     assert_eq!(it.next_deadline(), Some(ms(5 + PACE_MS)));
-    assert_eq!(it.on_time(ms(5 + PACE_MS)), Some(Step::Look(place(6))));
+    assert_eq!(it.on_time(ms(5 + PACE_MS)), Some(Step::Reread(location(6))));
     // The list of replicas is still cached.
-    let step = it.on_looked(ms(11), Looked::Spoiled);
-    assert_eq!(step, Some(Step::Fetch(place(6), replica(1))));
+    let step = it.on_reread(ms(11), RereadResult::Corrupt);
+    assert_eq!(step, Some(Step::Fetch(location(6), replica(1))));
 }
 
 #[test]
 fn every_replica_of_the_shard_is_tried_and_no_other_slice() {
     let mut it = fetching();
-    it.on_fetched(ms(3), Fetched::Here);
-    let step = it.on_offered(ms(4), Some(Healed::Other));
-    assert_eq!(step, Some(Step::Fetch(place(5), replica(2))));
-    assert_eq!(it.on_fetched(ms(5), Fetched::Refused), None);
-    let why = "no other replica has data with the expected checksum";
-    let ends = it.take_ends();
-    assert_eq!(ends, [(place(5), rot(5).volume, End::Stays(why))]);
+    it.on_fetched(ms(3), FetchResult::Received);
+    let step = it.on_rewritten(ms(4), Some(HealOutcome::Mismatch));
+    assert_eq!(step, Some(Step::Fetch(location(5), replica(2))));
+    assert_eq!(it.on_fetched(ms(5), FetchResult::Refused), None);
+    let reason = "no other replica has data with the expected checksum";
+    let ends = it.take_outcomes();
+    assert_eq!(
+        ends,
+        [(location(5), rot(5).volume, Outcome::Postponed(reason))]
+    );
     let c = it.counters();
-    assert_eq!((c.other_content, c.unread, c.failed), (1, 1, 1));
+    assert_eq!(
+        (c.checksum_mismatches, c.fetches_failed, c.failed),
+        (1, 1, 1)
+    );
     // The finding stays and is retried with backoff. The reason is logged only once.
     assert_eq!(it.findings_of(0), 1);
     assert!(
-        !it.on_found(ms(6), 0, &rot(5), Finder::Scrub),
+        !it.on_found(ms(6), 0, &rot(5), FoundBy::Scrub),
         "nothing has changed"
     );
     let mut at = 5;
@@ -102,63 +112,66 @@ fn every_replica_of_the_shard_is_tried_and_no_other_slice() {
         at += pause;
         assert_eq!(it.next_deadline(), Some(ms(at)));
         assert_eq!(it.on_time(ms(at - 1)), None);
-        assert_eq!(it.on_time(ms(at)), Some(Step::Look(place(5))));
-        let mut step = it.on_looked(ms(at), Looked::Spoiled);
-        if let Some(Step::Ask(volume)) = step {
+        assert_eq!(it.on_time(ms(at)), Some(Step::Reread(location(5))));
+        let mut step = it.on_reread(ms(at), RereadResult::Corrupt);
+        if let Some(Step::FindReplicas(volume)) = step {
             step = it.on_replicas(ms(at), volume, Some(replicas()));
         }
         assert!(matches!(step, Some(Step::Fetch(..))));
-        it.on_fetched(ms(at), Fetched::Here);
-        it.on_offered(ms(at), Some(Healed::Other));
-        it.on_fetched(ms(at), Fetched::Away);
+        it.on_fetched(ms(at), FetchResult::Received);
+        it.on_rewritten(ms(at), Some(HealOutcome::Mismatch));
+        it.on_fetched(ms(at), FetchResult::Unreachable);
     }
-    assert_eq!(it.take_ends(), []);
+    assert_eq!(it.take_outcomes(), []);
 }
 
 #[test]
 fn a_finding_is_dropped_if_the_block_is_intact_or_freed() {
-    for (looked, end) in [(Looked::Sound, End::Sound), (Looked::Gone, End::Gone)] {
+    for (result, end) in [
+        (RereadResult::Intact, Outcome::Intact),
+        (RereadResult::Freed, Outcome::Freed),
+    ] {
         let mut it = Healing::default();
-        it.on_found(ms(0), 0, &rot(5), Finder::Scrub);
+        it.on_found(ms(0), 0, &rot(5), FoundBy::Scrub);
         it.on_time(ms(0));
-        assert_eq!(it.on_looked(ms(1), looked), None);
-        assert_eq!(it.take_ends(), [(place(5), rot(5).volume, end)]);
+        assert_eq!(it.on_reread(ms(1), result), None);
+        assert_eq!(it.take_outcomes(), [(location(5), rot(5).volume, end)]);
         assert_eq!((it.findings_of(0), it.next_deadline()), (0, None));
     }
     let mut it = fetching();
-    it.on_fetched(ms(3), Fetched::Here);
-    it.on_offered(ms(4), Some(Healed::Gone));
+    it.on_fetched(ms(3), FetchResult::Received);
+    it.on_rewritten(ms(4), Some(HealOutcome::Unmapped));
     assert_eq!(it.findings_of(0), 0);
 }
 
 #[test]
 fn a_finding_is_kept_if_the_repair_must_be_postponed() {
     let mut it = Healing::default();
-    it.on_found(ms(0), 0, &rot(5), Finder::Scrub);
+    it.on_found(ms(0), 0, &rot(5), FoundBy::Scrub);
     it.on_time(ms(0));
-    assert_eq!(it.on_looked(ms(1), Looked::Later), None);
+    assert_eq!(it.on_reread(ms(1), RereadResult::Busy), None);
     assert_eq!(it.next_deadline(), Some(ms(5_001)));
     // metad does not answer, or does not know the volume.
     it.on_time(ms(5_001));
-    let step = it.on_looked(ms(5_001), Looked::Spoiled);
-    assert!(matches!(step, Some(Step::Ask(_))));
-    let give_up = it.next_deadline().unwrap();
-    assert_eq!(give_up, ms(5_001 + ANSWER_MS));
-    assert_eq!(it.on_time(give_up), None);
-    assert!(!it.is_working());
+    let step = it.on_reread(ms(5_001), RereadResult::Corrupt);
+    assert!(matches!(step, Some(Step::FindReplicas(_))));
+    let deadline = it.next_deadline().unwrap();
+    assert_eq!(deadline, ms(5_001 + LOOKUP_TIMEOUT_MS));
+    assert_eq!(it.on_time(deadline), None);
+    assert!(!it.is_repairing());
     assert_eq!(
         it.on_replicas(ms(90_000), rot(5).volume, Some(replicas())),
         None,
         "too late"
     );
     it.on_time(ms(90_000));
-    it.on_looked(ms(90_000), Looked::Spoiled);
+    it.on_reread(ms(90_000), RereadResult::Corrupt);
     assert_eq!(it.on_replicas(ms(90_001), rot(5).volume, None), None);
     // The store has no checksum to compare with, or cannot write the block.
-    for healed in [Some(Healed::Unknown), None] {
+    for healed in [Some(HealOutcome::ChecksumUnknown), None] {
         let mut it = fetching();
-        it.on_fetched(ms(3), Fetched::Here);
-        assert_eq!(it.on_offered(ms(4), healed), None);
+        it.on_fetched(ms(3), FetchResult::Received);
+        assert_eq!(it.on_rewritten(ms(4), healed), None);
         assert_eq!(it.findings_of(0), 1);
     }
 }
@@ -166,20 +179,20 @@ fn a_finding_is_kept_if_the_repair_must_be_postponed() {
 #[test]
 fn a_block_found_by_a_read_is_first_left_to_the_host() {
     let mut it = Healing::default();
-    assert!(it.on_found(ms(0), 0, &rot(5), Finder::Read));
-    assert!(!it.on_found(ms(1), 0, &rot(5), Finder::Read));
+    assert!(it.on_found(ms(0), 0, &rot(5), FoundBy::Read));
+    assert!(!it.on_found(ms(1), 0, &rot(5), FoundBy::Read));
     assert_eq!(it.on_time(ms(LEFT_TO_HOST_MS - 1)), None);
     let step = it.on_time(ms(LEFT_TO_HOST_MS));
-    assert_eq!(step, Some(Step::Look(place(5))));
+    assert_eq!(step, Some(Step::Reread(location(5))));
 }
 
 #[test]
 fn findings_are_limited_per_store() {
     let mut it = Healing::default();
     let all = FINDINGS_MAX as u64;
-    assert!((0..all).all(|lba| it.on_found(ms(0), 0, &rot(lba), Finder::Scrub)));
-    assert!(!it.on_found(ms(0), 0, &rot(all), Finder::Scrub));
+    assert!((0..all).all(|lba| it.on_found(ms(0), 0, &rot(lba), FoundBy::Scrub)));
+    assert!(!it.on_found(ms(0), 0, &rot(all), FoundBy::Scrub));
     assert_eq!(it.counters().not_remembered, 1);
-    assert!(it.on_found(ms(0), 1, &rot(all), Finder::Scrub));
+    assert!(it.on_found(ms(0), 1, &rot(all), FoundBy::Scrub));
     assert_eq!((it.findings_of(0), it.findings_of(1)), (FINDINGS_MAX, 1));
 }

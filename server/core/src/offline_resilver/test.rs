@@ -11,8 +11,8 @@ fn ms(n: u64) -> Moment {
     Moment(0).plus_ms(n)
 }
 
-fn desired(volumes: &[(u8, u64)]) -> Vec<DesiredMaintenance> {
-    let one = |&(n, due_index): &(u8, u64)| DesiredMaintenance {
+fn desired(volumes: &[(u8, u64)]) -> Vec<DesiredOfflineResilver> {
+    let one = |&(n, due_index): &(u8, u64)| DesiredOfflineResilver {
         volume: id(n),
         name: format!("v{n}"),
         due_index,
@@ -39,9 +39,9 @@ fn status(state: StoreState, moves: u64) -> VolumeStatus {
         isr: [StoreId(1)].into(),
         serving: true,
         regions_to_reconcile: 0,
-        moves,
-        vain_attempts: 0,
-        leavers: 0,
+        resilver_steps: moves,
+        failed_attempts: 0,
+        leaving_stores: 0,
         generations: VolumeGenerations::default(),
         stores: [first, second].into(),
         counters: VolumeCounters::default(),
@@ -49,13 +49,13 @@ fn status(state: StoreState, moves: u64) -> VolumeStatus {
 }
 
 /// Returns a scheduler that attached volume 1 at 0 ms, while volume 2 waits.
-fn working() -> Maintenance {
-    let mut it = Maintenance::default();
-    let step = it.on_desire(ms(0), desired(&[(1, 7), (2, 7)]));
-    assert_eq!(step, [Step::Ask(id(1))]);
-    assert_eq!(it.on_desire(ms(0), desired(&[(1, 7), (2, 7)])), []);
+fn working() -> ResilverScheduler {
+    let mut it = ResilverScheduler::default();
+    let step = it.on_desired(ms(0), desired(&[(1, 7), (2, 7)]));
+    assert_eq!(step, [Step::Request(id(1))]);
+    assert_eq!(it.on_desired(ms(0), desired(&[(1, 7), (2, 7)])), []);
     let step = it.on_granted(ms(0), id(1), (Epoch(5), None));
-    assert_eq!(step, [Step::Host(id(1))]);
+    assert_eq!(step, [Step::Attach(id(1))]);
     it
 }
 
@@ -64,12 +64,12 @@ fn a_fully_replicated_volume_is_released_and_the_next_one_is_requested() {
     let mut it = working();
     let copying = status(StoreState::Resilvering, 9);
     assert_eq!(it.on_status(ms(10), id(1), Some(&copying)), []);
-    let whole = status(StoreState::InSync, 0);
-    let step = it.on_status(ms(20), id(1), Some(&whole));
-    assert_eq!(step, [Step::LetGo(id(1))]);
-    let step = it.on_ended(ms(30), id(1), &Ending::LetGo);
-    assert_eq!(step, [Step::TellGone(id(1), Epoch(5))]);
-    assert_eq!(it.on_told(ms(40), id(1)), [Step::Ask(id(2))]);
+    let in_sync = status(StoreState::InSync, 0);
+    let step = it.on_status(ms(20), id(1), Some(&in_sync));
+    assert_eq!(step, [Step::Detach(id(1))]);
+    let step = it.on_ended(ms(30), id(1), &AttachmentEnd::Detached);
+    assert_eq!(step, [Step::ReportDetached(id(1), Epoch(5))]);
+    assert_eq!(it.on_detach_recorded(ms(40), id(1)), [Step::Request(id(2))]);
 }
 
 #[test]
@@ -80,9 +80,9 @@ fn the_reactor_learns_of_a_snapshot_deleted_while_the_grant_was_in_flight() {
         all[0].generations = VolumeGenerations::of(4, snapshots);
         all
     };
-    let mut it = Maintenance::default();
-    it.on_desire(ms(0), with(&[2, 3]));
-    it.on_desire(ms(1), with(&[3]));
+    let mut it = ResilverScheduler::default();
+    it.on_desired(ms(0), with(&[2, 3]));
+    it.on_desired(ms(1), with(&[3]));
     assert_eq!(it.generations().next(), None);
     it.on_granted(ms(2), id(1), (Epoch(5), None));
     let known = &with(&[3])[0].generations;
@@ -94,8 +94,8 @@ fn the_reactor_learns_of_a_snapshot_deleted_while_the_grant_was_in_flight() {
 fn snapshots_of_a_lost_history_are_not_made() {
     let lineage = |n| Epoch::new(n, 1).expect("small");
     for (due_index, is_known) in [(7, false), (1 << 48, true)] {
-        let mut it = Maintenance::default();
-        it.on_desire(ms(0), desired(&[(1, due_index)]));
+        let mut it = ResilverScheduler::default();
+        it.on_desired(ms(0), desired(&[(1, due_index)]));
         it.on_granted(ms(1), id(1), (lineage(2), None));
         assert_eq!(it.generations().next().is_some(), is_known);
     }
@@ -104,19 +104,19 @@ fn snapshots_of_a_lost_history_are_not_made() {
 #[test]
 fn a_volume_without_progress_is_released_and_retried_after_a_delay() {
     let mut it = working();
-    let still = status(StoreState::Out, 0);
-    assert_eq!(it.on_status(ms(5_000), id(1), Some(&still)), []);
-    let at = 5_000 + STILL_MS;
-    assert_eq!(it.on_status(ms(at - 1), id(1), Some(&still)), []);
-    let step = it.on_status(ms(at), id(1), Some(&still));
-    assert_eq!(step, [Step::LetGo(id(1))]);
-    it.on_ended(ms(at), id(1), &Ending::LetGo);
-    assert_eq!(it.on_told(ms(at), id(1)), [Step::Ask(id(2))]);
+    let stalled = status(StoreState::Out, 0);
+    assert_eq!(it.on_status(ms(5_000), id(1), Some(&stalled)), []);
+    let at = 5_000 + STALL_TIMEOUT_MS;
+    assert_eq!(it.on_status(ms(at - 1), id(1), Some(&stalled)), []);
+    let step = it.on_status(ms(at), id(1), Some(&stalled));
+    assert_eq!(step, [Step::Detach(id(1))]);
+    it.on_ended(ms(at), id(1), &AttachmentEnd::Detached);
+    assert_eq!(it.on_detach_recorded(ms(at), id(1)), [Step::Request(id(2))]);
     let refused = it.on_refused(ms(at), id(2), "no store reports");
     assert_eq!(refused, [], "both pause");
-    assert_eq!(it.next_deadline(), Some(ms(at + PAUSE_MS.0)));
-    let step = it.on_time(ms(at + PAUSE_MS.0));
-    assert_eq!(step, [Step::Ask(id(1))]);
+    assert_eq!(it.next_deadline(), Some(ms(at + BACKOFF_MS.0)));
+    let step = it.on_time(ms(at + BACKOFF_MS.0));
+    assert_eq!(step, [Step::Request(id(1))]);
     let notes: Vec<_> = it.notes().collect();
     assert_eq!(
         notes,
@@ -130,15 +130,18 @@ fn a_volume_whose_store_cannot_be_opened_is_released_early() {
     let mut alone = status(StoreState::Out, 0);
     alone.stores.get_mut(&StoreId(2)).expect("two").incarnation = None;
     let pending = vec![with_snapshot((1, 7), SnapshotState::Pending)];
-    for (wanted, patience_ms) in [(desired(&[(1, 7)]), AWAY_MS), (pending, STILL_MS)] {
-        let mut it = Maintenance::default();
-        it.on_desire(ms(0), wanted);
+    for (wanted, timeout_ms) in [
+        (desired(&[(1, 7)]), OFFLINE_TIMEOUT_MS),
+        (pending, STALL_TIMEOUT_MS),
+    ] {
+        let mut it = ResilverScheduler::default();
+        it.on_desired(ms(0), wanted);
         it.on_granted(ms(0), id(1), (Epoch(5), None));
         assert_eq!(it.on_status(ms(5_000), id(1), Some(&alone)), []);
-        let at = 5_000 + patience_ms;
+        let at = 5_000 + timeout_ms;
         assert_eq!(it.on_status(ms(at - 1), id(1), Some(&alone)), []);
         let step = it.on_status(ms(at), id(1), Some(&alone));
-        assert_eq!(step, [Step::LetGo(id(1))]);
+        assert_eq!(step, [Step::Detach(id(1))]);
     }
 }
 
@@ -146,7 +149,7 @@ fn a_volume_whose_store_cannot_be_opened_is_released_early() {
 fn a_volume_that_makes_progress_never_times_out() {
     let mut it = working();
     for moves in 1..=100 {
-        let now = ms(moves * (STILL_MS - 1));
+        let now = ms(moves * (STALL_TIMEOUT_MS - 1));
         let copying = status(StoreState::Resilvering, moves);
         assert_eq!(it.on_status(now, id(1), Some(&copying)), []);
     }
@@ -154,67 +157,67 @@ fn a_volume_that_makes_progress_never_times_out() {
 
 #[test]
 fn the_backoff_doubles_and_a_change_resets_it() {
-    let mut it = Maintenance::default();
-    it.on_desire(ms(0), desired(&[(1, 7)]));
+    let mut it = ResilverScheduler::default();
+    it.on_desired(ms(0), desired(&[(1, 7)]));
     let mut now = 0;
     for pause in [1_000, 2_000, 4_000, 8_000, 16_000, 30_000, 30_000] {
         assert_eq!(it.on_refused(ms(now), id(1), "no"), []);
         now += pause;
         assert_eq!(it.on_time(ms(now - 1)), []);
-        assert_eq!(it.on_time(ms(now)), [Step::Ask(id(1))]);
+        assert_eq!(it.on_time(ms(now)), [Step::Request(id(1))]);
     }
     it.on_refused(ms(now), id(1), "no");
     assert_eq!(
-        it.on_desire(ms(now), desired(&[(1, 7)])),
+        it.on_desired(ms(now), desired(&[(1, 7)])),
         [],
         "nothing has changed"
     );
-    let step = it.on_desire(ms(now), desired(&[(1, 8)]));
-    assert_eq!(step, [Step::Ask(id(1))]);
+    let step = it.on_desired(ms(now), desired(&[(1, 8)]));
+    assert_eq!(step, [Step::Request(id(1))]);
 }
 
 #[test]
 fn an_unassigned_volume_is_released_in_any_stage() {
     let mut it = working();
-    let step = it.on_desire(ms(1), desired(&[(2, 7)]));
-    assert_eq!(step, [Step::LetGo(id(1))]);
-    assert_eq!(it.on_desire(ms(1), desired(&[(2, 7)])), [], "once");
-    let step = it.on_ended(ms(2), id(1), &Ending::LetGo);
-    assert_eq!(step, [Step::TellGone(id(1), Epoch(5))]);
-    assert_eq!(it.on_told(ms(2), id(1)), [Step::Ask(id(2))]);
-    assert_eq!(it.on_desire(ms(3), Vec::new()), [], "metad was asked");
+    let step = it.on_desired(ms(1), desired(&[(2, 7)]));
+    assert_eq!(step, [Step::Detach(id(1))]);
+    assert_eq!(it.on_desired(ms(1), desired(&[(2, 7)])), [], "once");
+    let step = it.on_ended(ms(2), id(1), &AttachmentEnd::Detached);
+    assert_eq!(step, [Step::ReportDetached(id(1), Epoch(5))]);
+    assert_eq!(it.on_detach_recorded(ms(2), id(1)), [Step::Request(id(2))]);
+    assert_eq!(it.on_desired(ms(3), Vec::new()), [], "metad was asked");
     let step = it.on_granted(ms(4), id(2), (Epoch(6), None));
-    assert_eq!(step, [Step::TellGone(id(2), Epoch(6))]);
+    assert_eq!(step, [Step::ReportDetached(id(2), Epoch(6))]);
 }
 
 #[test]
 fn a_fenced_volume_is_dropped_without_a_report_to_metad() {
     let mut it = working();
-    let step = it.on_ended(ms(1), id(1), &Ending::Fenced);
-    assert_eq!(step, [Step::Ask(id(2))]);
+    let step = it.on_ended(ms(1), id(1), &AttachmentEnd::Fenced);
+    assert_eq!(step, [Step::Request(id(2))]);
 }
 
 #[test]
 fn a_lost_end_event_is_detected_by_polling() {
     let mut it = working();
-    assert_eq!(it.next_deadline(), Some(ms(LOOK_MS)));
-    assert_eq!(it.on_time(ms(LOOK_MS)), [Step::Look(id(1))]);
-    assert_eq!(it.on_time(ms(LOOK_MS)), []);
-    assert_eq!(it.on_status(ms(LOOK_MS), id(1), None), []);
-    assert_eq!(it.on_time(ms(2 * LOOK_MS)), [Step::Look(id(1))]);
-    let step = it.on_status(ms(2 * LOOK_MS), id(1), None);
-    assert_eq!(step, [Step::TellGone(id(1), Epoch(5))]);
+    assert_eq!(it.next_deadline(), Some(ms(POLL_MS)));
+    assert_eq!(it.on_time(ms(POLL_MS)), [Step::Poll(id(1))]);
+    assert_eq!(it.on_time(ms(POLL_MS)), []);
+    assert_eq!(it.on_status(ms(POLL_MS), id(1), None), []);
+    assert_eq!(it.on_time(ms(2 * POLL_MS)), [Step::Poll(id(1))]);
+    let step = it.on_status(ms(2 * POLL_MS), id(1), None);
+    assert_eq!(step, [Step::ReportDetached(id(1), Epoch(5))]);
 }
 
 /// The status is polled after every change, and the last changes coincide with the end of the attachment.
 #[test]
 fn a_poll_that_overtakes_the_end_event_does_not_hide_the_outcome() {
     let mut it = working();
-    let whole = status(StoreState::InSync, 0);
-    it.on_status(ms(20), id(1), Some(&whole));
+    let in_sync = status(StoreState::InSync, 0);
+    it.on_status(ms(20), id(1), Some(&in_sync));
     assert_eq!(it.on_status(ms(21), id(1), None), []);
-    let step = it.on_ended(ms(22), id(1), &Ending::LetGo);
-    assert_eq!(step, [Step::TellGone(id(1), Epoch(5))]);
+    let step = it.on_ended(ms(22), id(1), &AttachmentEnd::Detached);
+    assert_eq!(step, [Step::ReportDetached(id(1), Epoch(5))]);
     assert_eq!(it.notes().next(), Some((id(1), "")));
 }
 
@@ -222,11 +225,11 @@ fn a_poll_that_overtakes_the_end_event_does_not_hide_the_outcome() {
 fn a_moving_volume_stays_attached_until_its_old_stores_have_left() {
     let mut it = working();
     let mut moving = status(StoreState::InSync, 0);
-    moving.leavers = 1;
+    moving.leaving_stores = 1;
     assert_eq!(it.on_status(ms(20), id(1), Some(&moving)), []);
-    moving.leavers = 0;
+    moving.leaving_stores = 0;
     let step = it.on_status(ms(21), id(1), Some(&moving));
-    assert_eq!(step, [Step::LetGo(id(1))]);
+    assert_eq!(step, [Step::Detach(id(1))]);
 }
 
 /// Too few other replicas are in sync.
@@ -234,30 +237,33 @@ fn a_moving_volume_stays_attached_until_its_old_stores_have_left() {
 fn the_wait_for_a_store_that_cannot_leave_is_short() {
     let mut it = working();
     let mut moving = status(StoreState::InSync, 0);
-    moving.leavers = 1;
+    moving.leaving_stores = 1;
     assert_eq!(it.on_status(ms(20), id(1), Some(&moving)), []);
-    assert_eq!(it.on_status(ms(19 + LEAVE_MS), id(1), Some(&moving)), []);
-    let step = it.on_status(ms(20 + LEAVE_MS), id(1), Some(&moving));
-    assert_eq!(step, [Step::LetGo(id(1))]);
-    it.on_ended(ms(6_000), id(1), &Ending::LetGo);
+    assert_eq!(
+        it.on_status(ms(19 + LEAVE_TIMEOUT_MS), id(1), Some(&moving)),
+        []
+    );
+    let step = it.on_status(ms(20 + LEAVE_TIMEOUT_MS), id(1), Some(&moving));
+    assert_eq!(step, [Step::Detach(id(1))]);
+    it.on_ended(ms(6_000), id(1), &AttachmentEnd::Detached);
     let note = it.notes().find(|(volume, _)| *volume == id(1));
-    assert_eq!(note, Some((id(1), MISSED)));
+    assert_eq!(note, Some((id(1), NOTE_CANNOT_LEAVE)));
 }
 
 #[test]
 fn a_volume_stays_until_metad_has_recorded_its_snapshot() {
     let mut it = working();
-    let whole = status(StoreState::InSync, 0);
+    let in_sync = status(StoreState::InSync, 0);
     let with = |state| {
         let mut wanted = desired(&[(1, 8)]);
         wanted[0].generations = VolumeGenerations::of(2, [(1, state)]);
         wanted
     };
-    assert_eq!(it.on_desire(ms(1), with(SnapshotState::Pending)), []);
-    assert_eq!(it.on_status(ms(2), id(1), Some(&whole)), []);
-    assert_eq!(it.on_desire(ms(3), with(SnapshotState::Complete)), []);
-    let step = it.on_status(ms(4), id(1), Some(&whole));
-    assert_eq!(step, [Step::LetGo(id(1))]);
+    assert_eq!(it.on_desired(ms(1), with(SnapshotState::Pending)), []);
+    assert_eq!(it.on_status(ms(2), id(1), Some(&in_sync)), []);
+    assert_eq!(it.on_desired(ms(3), with(SnapshotState::Complete)), []);
+    let step = it.on_status(ms(4), id(1), Some(&in_sync));
+    assert_eq!(step, [Step::Detach(id(1))]);
 }
 
 #[test]
@@ -271,58 +277,58 @@ fn a_volume_is_reattached_for_a_rollback_and_stays_until_metad_records_it() {
         });
         wanted
     };
-    let step = it.on_desire(ms(1), rolled_back(1));
-    assert_eq!(step, [Step::LetGo(id(1))]);
-    it.on_ended(ms(2), id(1), &Ending::LetGo);
-    it.on_told(ms(2), id(1));
-    let again = ms(2 + PAUSE_MS.0);
-    assert_eq!(it.on_time(again), [Step::Ask(id(1))]);
+    let step = it.on_desired(ms(1), rolled_back(1));
+    assert_eq!(step, [Step::Detach(id(1))]);
+    it.on_ended(ms(2), id(1), &AttachmentEnd::Detached);
+    it.on_detach_recorded(ms(2), id(1));
+    let again = ms(2 + BACKOFF_MS.0);
+    assert_eq!(it.on_time(again), [Step::Request(id(1))]);
     let rollback = rolled_back(1)[0].rollback;
     let step = it.on_granted(again, id(1), (Epoch(6), rollback));
-    assert_eq!(step, [Step::Host(id(1))]);
-    let whole = status(StoreState::InSync, 0);
+    assert_eq!(step, [Step::Attach(id(1))]);
+    let in_sync = status(StoreState::InSync, 0);
     let mut now = again;
     for percent in 0..3 {
-        now = now.plus_ms(STILL_MS - 1);
-        it.on_rolling(now, id(1), percent);
-        assert_eq!(it.on_status(now, id(1), Some(&whole)), []);
+        now = now.plus_ms(STALL_TIMEOUT_MS - 1);
+        it.on_rollback_progress(now, id(1), percent);
+        assert_eq!(it.on_status(now, id(1), Some(&in_sync)), []);
     }
     assert_eq!(it.notes().next(), Some((id(1), "rolling back, 2 %")));
-    assert_eq!(it.on_desire(now, rolled_back(1)), []);
-    let step = it.on_desire(now, desired(&[(1, 8)]));
-    assert_eq!(step, [Step::LetGo(id(1))], "recorded");
+    assert_eq!(it.on_desired(now, rolled_back(1)), []);
+    let step = it.on_desired(now, desired(&[(1, 8)]));
+    assert_eq!(step, [Step::Detach(id(1))], "recorded");
 }
 
 #[test]
 fn the_grant_decides_about_a_rollback_and_not_the_desired_state() {
-    let mut it = Maintenance::default();
+    let mut it = ResilverScheduler::default();
     let mut wanted = desired(&[(1, 7)]);
     wanted[0].rollback = Some(Rollback {
         to: Generation(1),
         before: Generation(4),
     });
-    it.on_desire(ms(0), wanted);
+    it.on_desired(ms(0), wanted);
     let step = it.on_granted(ms(1), id(1), (Epoch(5), None));
-    assert_eq!(step, [Step::Host(id(1))]);
-    let whole = status(StoreState::InSync, 0);
-    let step = it.on_status(ms(2), id(1), Some(&whole));
-    assert_eq!(step, [Step::LetGo(id(1))], "there is none to wait for");
+    assert_eq!(step, [Step::Attach(id(1))]);
+    let in_sync = status(StoreState::InSync, 0);
+    let step = it.on_status(ms(2), id(1), Some(&in_sync));
+    assert_eq!(step, [Step::Detach(id(1))], "there is none to wait for");
 }
 
 #[test]
 fn the_progress_note_is_cleared_when_a_rollback_finishes() {
-    let mut it = Maintenance::default();
+    let mut it = ResilverScheduler::default();
     let mut wanted = desired(&[(1, 7)]);
     let rollback = Rollback {
         to: Generation(1),
         before: Generation(4),
     };
     wanted[0].rollback = Some(rollback);
-    it.on_desire(ms(0), wanted);
+    it.on_desired(ms(0), wanted);
     it.on_granted(ms(1), id(1), (Epoch(5), Some(rollback)));
-    it.on_rolling(ms(2), id(1), 0);
+    it.on_rollback_progress(ms(2), id(1), 0);
     assert_eq!(it.notes().next(), Some((id(1), "rolling back, 0 %")));
-    it.on_desire(ms(3), desired(&[(1, 7)]));
+    it.on_desired(ms(3), desired(&[(1, 7)]));
     assert_eq!(it.notes().next(), Some((id(1), "")));
 }
 
@@ -341,24 +347,27 @@ fn reconciliation_before_a_resilver_is_reported() {
 #[test]
 fn a_volume_whose_detach_hangs_is_abandoned() {
     let mut it = working();
-    let whole = status(StoreState::InSync, 0);
-    let step = it.on_status(ms(20), id(1), Some(&whole));
-    assert_eq!(step, [Step::LetGo(id(1))]);
-    let leaving = |it: &mut Maintenance, now| it.on_status(ms(now), id(1), Some(&whole));
-    assert_eq!(leaving(&mut it, 19 + STILL_MS), []);
-    assert_eq!(leaving(&mut it, 20 + STILL_MS), [Step::Abandon(id(1))]);
+    let in_sync = status(StoreState::InSync, 0);
+    let step = it.on_status(ms(20), id(1), Some(&in_sync));
+    assert_eq!(step, [Step::Detach(id(1))]);
+    let leaving = |it: &mut ResilverScheduler, now| it.on_status(ms(now), id(1), Some(&in_sync));
+    assert_eq!(leaving(&mut it, 19 + STALL_TIMEOUT_MS), []);
     assert_eq!(
-        leaving(&mut it, 21 + STILL_MS),
+        leaving(&mut it, 20 + STALL_TIMEOUT_MS),
+        [Step::Abandon(id(1))]
+    );
+    assert_eq!(
+        leaving(&mut it, 21 + STALL_TIMEOUT_MS),
         [],
         "not again before the next timeout"
     );
-    let ended = Ending::Failed("it could not be detached cleanly".into());
-    let step = it.on_ended(ms(22 + STILL_MS), id(1), &ended);
-    assert_eq!(step, [Step::TellGone(id(1), Epoch(5))]);
+    let ended = AttachmentEnd::Failed("it could not be detached cleanly".into());
+    let step = it.on_ended(ms(22 + STALL_TIMEOUT_MS), id(1), &ended);
+    assert_eq!(step, [Step::ReportDetached(id(1), Epoch(5))]);
 }
 
 /// Returns a desired volume whose first generation is a snapshot in the given state.
-fn with_snapshot((n, due_index): (u8, u64), state: SnapshotState) -> DesiredMaintenance {
+fn with_snapshot((n, due_index): (u8, u64), state: SnapshotState) -> DesiredOfflineResilver {
     let mut wanted = desired(&[(n, due_index)]).remove(0);
     wanted.generations = VolumeGenerations::of(2, [(1, state)]);
     wanted
@@ -367,11 +376,11 @@ fn with_snapshot((n, due_index): (u8, u64), state: SnapshotState) -> DesiredMain
 #[test]
 fn unverified_snapshots_are_not_sent_to_the_reactor() {
     let mut it = working();
-    for (unverified, told) in [(true, 0), (false, 1)] {
+    for (unverified, count) in [(true, 0), (false, 1)] {
         let mut wanted = with_snapshot((1, 7), SnapshotState::Complete);
         wanted.unverified = unverified;
-        it.on_desire(ms(1), vec![wanted]);
-        assert_eq!(it.generations().count(), told);
+        it.on_desired(ms(1), vec![wanted]);
+        assert_eq!(it.generations().count(), count);
     }
 }
 
@@ -380,39 +389,39 @@ fn a_snapshot_does_not_wait_for_copies_of_another_volume() {
     let mut it = working();
     let mut wanted = desired(&[(1, 7), (2, 7)]);
     wanted.extend((3..=12).map(|n| with_snapshot((n, 8), SnapshotState::Pending)));
-    let asked = it.on_desire(ms(1), wanted);
-    let first: Vec<_> = (3..=10).map(|n| Step::Ask(id(n))).collect();
+    let asked = it.on_desired(ms(1), wanted);
+    let first: Vec<_> = (3..=10).map(|n| Step::Request(id(n))).collect();
     assert_eq!(asked, first, "as many as there are slots");
     let refused = it.on_refused(ms(2), id(3), "no");
-    assert_eq!(refused, [Step::Ask(id(11))]);
-    assert_eq!(it.next_deadline(), Some(ms(LOOK_MS)), "none waits for time");
+    assert_eq!(refused, [Step::Request(id(11))]);
+    assert_eq!(it.next_deadline(), Some(ms(POLL_MS)), "none waits for time");
     it.on_granted(ms(3), id(4), (Epoch(5), None));
     let recorded = it.on_recorded(id(4), Generation(1));
-    assert_eq!(recorded, [Step::Look(id(4))], "another one waits");
+    assert_eq!(recorded, [Step::Poll(id(4))], "another one waits");
 }
 
 #[test]
 fn a_volume_is_released_once_its_part_of_a_group_snapshot_is_recorded() {
-    let mut it = Maintenance::default();
+    let mut it = ResilverScheduler::default();
     let wanted = || vec![with_snapshot((1, 7), SnapshotState::Pending)];
-    assert_eq!(it.on_desire(ms(0), wanted()), [Step::Ask(id(1))]);
+    assert_eq!(it.on_desired(ms(0), wanted()), [Step::Request(id(1))]);
     it.on_granted(ms(0), id(1), (Epoch(5), None));
-    let whole = status(StoreState::InSync, 0);
-    assert_eq!(it.on_status(ms(1), id(1), Some(&whole)), []);
+    let in_sync = status(StoreState::InSync, 0);
+    assert_eq!(it.on_status(ms(1), id(1), Some(&in_sync)), []);
     let recorded = it.on_recorded(id(1), Generation(1));
     assert_eq!(recorded, [], "no other volume waits for its slot");
-    let step = it.on_status(ms(2), id(1), Some(&whole));
-    assert_eq!(step, [Step::LetGo(id(1))]);
-    it.on_ended(ms(3), id(1), &Ending::LetGo);
-    it.on_told(ms(3), id(1));
+    let step = it.on_status(ms(2), id(1), Some(&in_sync));
+    assert_eq!(step, [Step::Detach(id(1))]);
+    it.on_ended(ms(3), id(1), &AttachmentEnd::Detached);
+    it.on_detach_recorded(ms(3), id(1));
     // Another volume has the resilver slot, so a volume whose snapshot is recorded must wait for it.
     let mut all = desired(&[(2, 7)]);
     all.extend(wanted());
-    assert_eq!(it.on_desire(ms(4), all.clone()), [Step::Ask(id(2))]);
+    assert_eq!(it.on_desired(ms(4), all.clone()), [Step::Request(id(2))]);
     assert_eq!(it.on_time(ms(2_000)), []);
     // After a restore of metad, the same generation may be a different snapshot.
     all[1].due_index = 1 << 48;
-    assert_eq!(it.on_desire(ms(2_000), all), [Step::Ask(id(1))]);
+    assert_eq!(it.on_desired(ms(2_000), all), [Step::Request(id(1))]);
 }
 
 #[test]
@@ -422,16 +431,16 @@ fn a_volume_attached_for_a_snapshot_stays_to_resilver_if_the_slot_is_free() {
         let mut it = if other_copies {
             working()
         } else {
-            Maintenance::default()
+            ResilverScheduler::default()
         };
         let mut wanted = desired(&[(1, 7)]);
         wanted.retain(|_| other_copies);
         wanted.push(with_snapshot((3, 7), SnapshotState::Pending));
-        assert_eq!(it.on_desire(ms(1), wanted), [Step::Ask(id(3))]);
+        assert_eq!(it.on_desired(ms(1), wanted), [Step::Request(id(3))]);
         it.on_granted(ms(2), id(3), (Epoch(5), None));
         it.on_recorded(id(3), Generation(1));
         let steps = it.on_status(ms(3), id(3), Some(&out));
-        assert_eq!(steps == [Step::LetGo(id(3))], other_copies, "{steps:?}");
+        assert_eq!(steps == [Step::Detach(id(3))], other_copies, "{steps:?}");
     }
 }
 
@@ -439,27 +448,27 @@ fn a_volume_attached_for_a_snapshot_stays_to_resilver_if_the_slot_is_free() {
 fn a_volume_whose_store_refuses_data_yields_its_slot() {
     let mut it = working();
     let mut refused = status(StoreState::Out, 3);
-    refused.vain_attempts = VAIN_ATTEMPTS - 1;
+    refused.failed_attempts = FAILED_ATTEMPTS_MAX - 1;
     assert_eq!(it.on_status(ms(1), id(1), Some(&refused)), []);
-    refused.vain_attempts = VAIN_ATTEMPTS;
+    refused.failed_attempts = FAILED_ATTEMPTS_MAX;
     let mut other = status(StoreState::Resilvering, 3);
-    other.vain_attempts = VAIN_ATTEMPTS;
+    other.failed_attempts = FAILED_ATTEMPTS_MAX;
     let steps = it.on_status(ms(2), id(1), Some(&other));
     assert_eq!(steps, [], "another store is being resilvered");
     let steps = it.on_status(ms(3), id(1), Some(&refused));
-    assert_eq!(steps, [Step::Ask(id(2))]);
-    assert_eq!(it.notes().next(), Some((id(1), IN_VAIN)));
+    assert_eq!(steps, [Step::Request(id(2))]);
+    assert_eq!(it.notes().next(), Some((id(1), NOTE_STORE_REFUSES)));
     // The volume stays attached until a change that may have given it another store.
     assert_eq!(it.on_status(ms(4), id(1), Some(&refused)), []);
     let mut pending = desired(&[(2, 7)]);
     pending.push(with_snapshot((1, 8), SnapshotState::Pending));
     assert_eq!(
-        it.on_desire(ms(5), pending),
+        it.on_desired(ms(5), pending),
         [],
         "this attachment completes the snapshot"
     );
-    let steps = it.on_desire(ms(6), desired(&[(1, 8), (2, 7)]));
-    assert_eq!(steps, [Step::LetGo(id(1))]);
+    let steps = it.on_desired(ms(6), desired(&[(1, 8), (2, 7)]));
+    assert_eq!(steps, [Step::Detach(id(1))]);
 }
 
 /// The volumes share one rate limit.
@@ -467,48 +476,51 @@ fn a_volume_whose_store_refuses_data_yields_its_slot() {
 fn one_volume_is_copied_at_a_time_when_full_stores_accept_data_again() {
     let mut it = working();
     let mut refused = status(StoreState::Out, 3);
-    refused.vain_attempts = VAIN_ATTEMPTS;
+    refused.failed_attempts = FAILED_ATTEMPTS_MAX;
     assert_eq!(
         it.on_status(ms(1), id(1), Some(&refused)),
-        [Step::Ask(id(2))]
+        [Step::Request(id(2))]
     );
     it.on_granted(ms(1), id(2), (Epoch(5), None));
     assert_eq!(it.on_status(ms(2), id(2), Some(&refused)), []);
 
     let mut attempt = status(StoreState::Resilvering, 3);
-    attempt.vain_attempts = VAIN_ATTEMPTS;
+    attempt.failed_attempts = FAILED_ATTEMPTS_MAX;
     assert_eq!(it.on_status(ms(3), id(1), Some(&attempt)), []);
     let copied = status(StoreState::Resilvering, 4);
     assert_eq!(it.on_status(ms(4), id(1), Some(&copied)), []);
     assert_eq!(it.on_status(ms(5), id(1), Some(&copied)), [], "it stays");
     let steps = it.on_status(ms(5), id(2), Some(&copied));
-    assert_eq!(steps, [Step::LetGo(id(2))]);
-    it.on_ended(ms(6), id(2), &Ending::LetGo);
-    assert_eq!(it.on_told(ms(6), id(2)), []);
-    let whole = status(StoreState::InSync, 5);
-    let pause = 6 + PAUSE_MS.0;
+    assert_eq!(steps, [Step::Detach(id(2))]);
+    it.on_ended(ms(6), id(2), &AttachmentEnd::Detached);
+    assert_eq!(it.on_detach_recorded(ms(6), id(2)), []);
+    let in_sync = status(StoreState::InSync, 5);
+    let pause = 6 + BACKOFF_MS.0;
     assert_eq!(it.on_time(ms(pause)), [], "the other one is copied");
-    it.on_status(ms(pause), id(1), Some(&whole));
-    it.on_ended(ms(pause), id(1), &Ending::LetGo);
-    assert_eq!(it.on_told(ms(pause), id(1)), [Step::Ask(id(2))]);
+    it.on_status(ms(pause), id(1), Some(&in_sync));
+    it.on_ended(ms(pause), id(1), &AttachmentEnd::Detached);
+    assert_eq!(
+        it.on_detach_recorded(ms(pause), id(1)),
+        [Step::Request(id(2))]
+    );
 }
 
 #[test]
 fn volumes_with_refusing_stores_are_released_when_the_retry_slots_are_full() {
-    let mut it = Maintenance::default();
+    let mut it = ResilverScheduler::default();
     let all: Vec<_> = (1..=10).map(|n| (n, 7)).collect();
-    let mut steps = it.on_desire(ms(0), desired(&all));
+    let mut steps = it.on_desired(ms(0), desired(&all));
     let mut refused = status(StoreState::Out, 3);
-    refused.vain_attempts = VAIN_ATTEMPTS;
+    refused.failed_attempts = FAILED_ATTEMPTS_MAX;
     for n in 1..=8 {
-        assert_eq!(steps, [Step::Ask(id(n))]);
+        assert_eq!(steps, [Step::Request(id(n))]);
         it.on_granted(ms(1), id(n), (Epoch(5), None));
         steps = it.on_status(ms(1), id(n), Some(&refused));
     }
-    assert_eq!(steps, [Step::Ask(id(9))]);
+    assert_eq!(steps, [Step::Request(id(9))]);
     it.on_granted(ms(1), id(9), (Epoch(5), None));
     let steps = it.on_status(ms(1), id(9), Some(&refused));
-    assert_eq!(steps, [Step::LetGo(id(9))]);
+    assert_eq!(steps, [Step::Detach(id(9))]);
 }
 
 #[test]
@@ -517,27 +529,27 @@ fn one_volume_is_rolled_back_at_a_time() {
         to: Generation(1),
         before: Generation(4),
     });
-    let mut it = Maintenance::default();
+    let mut it = ResilverScheduler::default();
     let mut wanted = desired(&[(1, 7), (2, 7), (3, 7)]);
     (wanted[0].rollback, wanted[1].rollback) = (rollback, rollback);
-    let asked = it.on_desire(ms(0), wanted);
-    assert_eq!(asked, [Step::Ask(id(1)), Step::Ask(id(3))]);
+    let asked = it.on_desired(ms(0), wanted);
+    assert_eq!(asked, [Step::Request(id(1)), Step::Request(id(3))]);
     it.on_granted(ms(1), id(1), (Epoch(5), rollback));
     // A rollback of this volume began before metad received the request.
     let steps = it.on_granted(ms(1), id(3), (Epoch(6), rollback));
-    assert_eq!(steps, [Step::TellGone(id(3), Epoch(6))]);
+    assert_eq!(steps, [Step::ReportDetached(id(3), Epoch(6))]);
 }
 
 /// The volume was moving to a full store, and has since been placed on another one.
 #[test]
 fn a_volume_with_a_new_target_store_is_reattached() {
-    for (vain_attempts, after_ms) in [(1, LEAVE_MS), (VAIN_ATTEMPTS, 0)] {
+    for (vain_attempts, after_ms) in [(1, LEAVE_TIMEOUT_MS), (FAILED_ATTEMPTS_MAX, 0)] {
         let mut it = working();
         let refused = |state| VolumeStatus {
-            vain_attempts,
+            failed_attempts: vain_attempts,
             ..status(state, 3)
         };
-        it.on_desire(ms(1), desired(&[(1, 8)]));
+        it.on_desired(ms(1), desired(&[(1, 8)]));
         let copying = refused(StoreState::Resilvering);
         assert_eq!(it.on_status(ms(2), id(1), Some(&copying)), []);
         let out = refused(StoreState::Out);
@@ -545,10 +557,10 @@ fn a_volume_with_a_new_target_store_is_reattached() {
             assert_eq!(it.on_status(ms(3), id(1), Some(&out)), []);
         }
         let step = it.on_status(ms(3 + after_ms), id(1), Some(&out));
-        assert_eq!(step, [Step::LetGo(id(1))]);
-        it.on_ended(ms(9_000), id(1), &Ending::LetGo);
-        it.on_told(ms(9_000), id(1));
-        let soon = ms(9_000 + PAUSE_MS.0);
-        assert_eq!(it.on_time(soon), [Step::Ask(id(1))]);
+        assert_eq!(step, [Step::Detach(id(1))]);
+        it.on_ended(ms(9_000), id(1), &AttachmentEnd::Detached);
+        it.on_detach_recorded(ms(9_000), id(1));
+        let soon = ms(9_000 + BACKOFF_MS.0);
+        assert_eq!(it.on_time(soon), [Step::Request(id(1))]);
     }
 }

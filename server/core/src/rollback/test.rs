@@ -24,53 +24,58 @@ fn window(of: &BlockSet, from: RegionIndex) -> BlockSet {
 /// Runs a rollback to its end, completing operations in the order that `draw` chooses. A piece reads as zeroes if it
 /// overlaps `zeroes`. Returns the blocks that were copied, zeroed, and read as zeroes.
 fn run(
-    (differing, shown, zeroes): (&BlockSet, &BlockSet, &BlockSet),
+    (differing, present, zeroes): (&BlockSet, &BlockSet, &BlockSet),
     mut draw: impl FnMut(usize) -> usize,
 ) -> [BlockSet; 3] {
-    let mut it = Rolling::new(SIZE_BLOCKS);
+    let mut it = RollbackPlan::new(SIZE_BLOCKS);
     let [mut copied, mut zeroed, mut zeroes_read] = std::array::from_fn(|_| BlockSet::new());
-    let (mut under_way, mut is_flushed) = (Vec::new(), false);
+    let (mut in_flight, mut is_flushed) = (Vec::new(), false);
     while !it.is_done() {
-        while let Some(ask) = it.next_ask() {
-            under_way.push(ask);
-            let pieces = |a: &&Ask| matches!(a, Ask::Read(..) | Ask::Write(..) | Ask::Zero(..));
-            assert!(under_way.iter().filter(pieces).count() <= PIECES_MAX);
+        while let Some(operation) = it.next_operation() {
+            in_flight.push(operation);
+            let pieces = |a: &&Operation| {
+                matches!(
+                    a,
+                    Operation::Read(..) | Operation::Write(..) | Operation::Zero(..)
+                )
+            };
+            assert!(in_flight.iter().filter(pieces).count() <= PIECES_MAX);
         }
-        let nth = draw(under_way.len());
+        let nth = draw(in_flight.len());
         let once = |into: &mut BlockSet, range: BlockRange| {
             assert!(!into.intersects(range), "{range:?} twice");
             into.insert(range);
         };
-        match under_way.swap_remove(nth) {
-            Ask::Differing(from) => it.on_blocks(window(differing, from)),
-            Ask::Shown(from) => it.on_blocks(window(shown, from)),
-            Ask::Read(id, range) if draw(4) == 0 => {
+        match in_flight.swap_remove(nth) {
+            Operation::ListChanged(from) => it.on_blocks(window(differing, from)),
+            Operation::ListPresent(from) => it.on_blocks(window(present, from)),
+            Operation::Read(id, range) if draw(4) == 0 => {
                 assert!(range.blocks().0 <= COPY_BLOCKS_MAX);
                 it.put_back(id);
             }
-            Ask::Read(id, range) => {
+            Operation::Read(id, range) => {
                 let is_zero = zeroes.intersects(range);
                 if is_zero {
                     zeroes_read.insert(range);
                 }
                 it.on_read(id, is_zero);
             }
-            Ask::Write(id, range) => {
+            Operation::Write(id, range) => {
                 once(&mut copied, range);
                 it.on_written(id);
             }
-            Ask::Zero(id, range) => {
+            Operation::Zero(id, range) => {
                 once(&mut zeroed, range);
                 it.on_written(id);
             }
-            Ask::Flush => {
-                assert!(under_way.is_empty(), "durable before all is written");
+            Operation::Flush => {
+                assert!(in_flight.is_empty(), "durable before all is written");
                 is_flushed = true;
                 it.on_flushed();
             }
         }
     }
-    assert_eq!(it.next_ask(), None);
+    assert_eq!(it.next_operation(), None);
     assert!(is_flushed, "done before it is durable");
     [copied, zeroed, zeroes_read]
 }
@@ -84,17 +89,17 @@ proptest! {
     #[test]
     fn what_differs_is_written_once_as_the_snapshot_has_it_and_nothing_else(
         differing in any_set(),
-        shown in any_set(),
+        present in any_set(),
         zeroes in any_set(),
         seed in any::<u64>(),
     ) {
         let mut prng = reactor::sim::Prng::new(seed);
         let draw = |n: usize| usize::try_from(prng.below(n as u64)).unwrap();
-        let [copied, zeroed, zeroes_read] = run((&differing, &shown, &zeroes), draw);
+        let [copied, zeroed, zeroes_read] = run((&differing, &present, &zeroes), draw);
         let (mut to_copy, mut to_zero) = (differing.clone(), differing);
-        to_copy.intersect(&shown);
+        to_copy.intersect(&present);
         to_copy.subtract(&zeroes_read);
-        to_zero.subtract(&shown);
+        to_zero.subtract(&present);
         to_zero.merge(&zeroes_read);
         prop_assert!(copied == to_copy && zeroed == to_zero);
     }
@@ -102,14 +107,17 @@ proptest! {
 
 #[test]
 fn identical_snapshots_cost_one_listing_per_window_and_a_flush() {
-    let mut it = Rolling::new(SIZE_BLOCKS);
+    let mut it = RollbackPlan::new(SIZE_BLOCKS);
     for from in [0, PRESENCE_REGIONS, 2 * PRESENCE_REGIONS] {
-        assert_eq!(it.next_ask(), Some(Ask::Differing(RegionIndex(from))));
-        assert_eq!(it.next_ask(), None);
+        assert_eq!(
+            it.next_operation(),
+            Some(Operation::ListChanged(RegionIndex(from)))
+        );
+        assert_eq!(it.next_operation(), None);
         it.on_blocks(BlockSet::new());
     }
     assert_eq!(it.percent(), 100);
-    assert_eq!(it.next_ask(), Some(Ask::Flush));
+    assert_eq!(it.next_operation(), Some(Operation::Flush));
     assert!(!it.is_done());
     it.on_flushed();
     assert!(it.is_done());

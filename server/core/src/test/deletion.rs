@@ -24,7 +24,7 @@ pub(super) fn slice(nsid: u32, remove: bool) -> DesiredSlice {
 
 /// A server whose store answers at once, and whose metad answers when the test says so.
 struct Deletion {
-    scene: Scene,
+    fixture: Fixture,
     list: Vec<DesiredSlice>,
     index: u64,
     asked: Option<Command>,
@@ -35,7 +35,7 @@ struct Deletion {
 impl Deletion {
     fn begin(slices: u32) -> Self {
         let mut deletion = Self {
-            scene: Scene::serving(5),
+            fixture: Fixture::serving(5),
             list: (1..=slices).map(|nsid| slice(nsid, true)).collect(),
             index: 0,
             asked: None,
@@ -60,28 +60,31 @@ impl Deletion {
     }
 
     fn run(&mut self, event: Event) {
-        let mut effects = VecDeque::from(self.scene.step(event));
+        let mut effects = VecDeque::from(self.fixture.step(event));
         while let Some(effect) = effects.pop_front() {
             let (nsid, end) = if let Effect::Request(Request::Remove { nsid, .. }) = effect {
                 self.removals += 1;
-                (nsid, SliceEnd::Removed)
+                (nsid, SliceOutcome::Removed)
             } else if let Effect::Request(Request::Create { spec, .. }) = effect {
-                let (incomplete, arriving) = (false, false);
+                let (incomplete, restoring) = (false, false);
                 (
                     spec.nsid,
-                    SliceEnd::Made {
+                    SliceOutcome::Created {
                         incomplete,
-                        arriving,
+                        restoring,
                         size_blocks: spec.size_blocks,
                     },
                 )
             } else {
-                if let Effect::Ask(Question::Command(command)) = effect {
+                if let Effect::CallMetad(MetadCall::Command(command)) = effect {
                     self.asked = Some(command);
                 }
                 continue;
             };
-            effects.extend(self.scene.step(Event::Slice(nsid, SliceNews::Done(end))));
+            effects.extend(
+                self.fixture
+                    .step(Event::Slice(nsid, SliceUpdate::Done(end))),
+            );
         }
     }
 
@@ -121,7 +124,7 @@ fn a_new_slice_is_created_before_the_queued_removals() {
     deletion.list = (1..=1_000).map(|nsid| slice(nsid, nsid < 1_000)).collect();
     let list = deletion.list_event();
     let is_create = |effect: &Effect| matches!(effect, Effect::Request(Request::Create { .. }));
-    assert!(deletion.scene.step(list).iter().any(is_create));
+    assert!(deletion.fixture.step(list).iter().any(is_create));
 }
 
 #[test]

@@ -5,21 +5,21 @@ use super::*;
 use shardmap::generations::VolumeGenerations;
 
 /// Sends the list of a metad that was restored this many times.
-fn list(scene: &mut Scene, restores: u64, slices: Vec<DesiredSlice>) -> Vec<Effect> {
-    scene.step(Event::Desired {
+fn list(fixture: &mut Fixture, restores: u64, slices: Vec<DesiredSlice>) -> Vec<Effect> {
+    fixture.step(Event::Desired {
         index: (restores << 48) + 1,
         slices,
         host_nqns: Vec::new(),
     })
 }
 
-fn made(size_blocks: u64) -> Event {
-    let end = SliceEnd::Made {
+fn created(size_blocks: u64) -> Event {
+    let end = SliceOutcome::Created {
         incomplete: false,
-        arriving: false,
+        restoring: false,
         size_blocks,
     };
-    Event::Slice(Nsid(5), SliceNews::Done(end))
+    Event::Slice(Nsid(5), SliceUpdate::Done(end))
 }
 
 fn touches_a_store(effect: &Effect) -> bool {
@@ -27,81 +27,85 @@ fn touches_a_store(effect: &Effect) -> bool {
 }
 
 /// Slice 5 was created after the backup that metad has been restored from.
-fn with_unknown_slice() -> Scene {
-    let mut scene = Scene::serving(5);
-    list(&mut scene, 0, vec![slice(5, false)]);
-    scene.step(made(4096));
-    scene.reply(Reply::Done);
-    assert_eq!(scene.server.unknown_slices(0), []);
-    assert!(!list(&mut scene, 1, Vec::new()).iter().any(touches_a_store));
-    scene.reply(Reply::Server(US));
-    scene.reply(Reply::Store(StoreId(7)));
-    scene.find(None);
-    scene
+fn with_unknown_slice() -> Fixture {
+    let mut fixture = Fixture::serving(5);
+    list(&mut fixture, 0, vec![slice(5, false)]);
+    fixture.step(created(4096));
+    fixture.reply(Reply::Done);
+    assert_eq!(fixture.server.unknown_slices(0), []);
+    assert!(
+        !list(&mut fixture, 1, Vec::new())
+            .iter()
+            .any(touches_a_store)
+    );
+    fixture.reply(Reply::Server(US));
+    fixture.reply(Reply::Store(StoreId(7)));
+    fixture.find(None);
+    fixture
 }
 
 #[test]
 fn a_slice_that_metad_does_not_know_is_kept_and_reported() {
-    let scene = with_unknown_slice();
-    assert_eq!(scene.server.unknown_slices(0), [slice(5, false).volume]);
+    let fixture = with_unknown_slice();
+    assert_eq!(fixture.server.unknown_slices(0), [slice(5, false).volume]);
 }
 
 #[test]
 fn a_slice_survives_when_metad_gives_its_id_to_another_volume_and_deletes_that() {
-    let mut scene = with_unknown_slice();
+    let mut fixture = with_unknown_slice();
     let other = |remove| DesiredSlice {
         volume: VolumeId([4; 16]),
         generations: Some(VolumeGenerations::of(3, [])),
         ..slice(5, remove)
     };
-    let effects = list(&mut scene, 1, vec![other(false)]);
+    let effects = list(&mut fixture, 1, vec![other(false)]);
     assert!(!effects.iter().any(touches_a_store), "{effects:?}");
-    let refusal = scene.server.refusal_on(StoreId(7)).unwrap();
+    let refusal = fixture.server.refusal_on(StoreId(7)).unwrap();
     assert!(refusal.contains("create it again"), "{refusal}");
 
-    let effects = list(&mut scene, 1, vec![other(true)]);
+    let effects = list(&mut fixture, 1, vec![other(true)]);
     assert!(!effects.iter().any(touches_a_store), "{effects:?}");
     let (store, nsid) = (StoreId(7), Nsid(5));
-    let gone = Question::Command(Command::ConfirmSliceGone { store, nsid });
+    let gone = MetadCall::Command(Command::ConfirmSliceGone { store, nsid });
     assert_eq!(asked(&effects), [&gone]);
-    assert_eq!(scene.server.unknown_slices(0), [slice(5, false).volume]);
+    assert_eq!(fixture.server.unknown_slices(0), [slice(5, false).volume]);
 }
 
 #[test]
 fn a_refused_growth_is_requested_again_until_the_volume_has_grown() {
-    let mut scene = Scene::serving(5);
+    let mut fixture = Fixture::serving(5);
     let known = DesiredSlice {
         confirmed: true,
         has_blocks: 4096,
         ..slice(5, false)
     };
-    let grow = Question::Command(Command::GrowVolume {
+    let grow = MetadCall::Command(Command::GrowVolume {
         volume: known.volume,
         size_bytes: 8192 * 4096,
     });
     let refusal = || Event::Answer(Answer::Refused("no room".into()));
-    list(&mut scene, 0, vec![known.clone()]);
-    assert_eq!(asked(&scene.step(made(8192))), [&grow]);
-    assert_eq!(scene.step(refusal()), []);
+    list(&mut fixture, 0, vec![known.clone()]);
+    assert_eq!(asked(&fixture.step(created(8192))), [&grow]);
+    assert_eq!(fixture.step(refusal()), []);
     assert!(
-        scene
+        fixture
             .server
             .refusal_on(StoreId(7))
             .unwrap()
             .ends_with("no room")
     );
-    assert_eq!(asked(&scene.wait(30_000)), [&grow]);
+    assert_eq!(asked(&fixture.wait(30_000)), [&grow]);
 
-    scene.step(refusal());
+    fixture.step(refusal());
     let size_blocks = 8192;
     list(
-        &mut scene,
+        &mut fixture,
         0,
         vec![DesiredSlice {
             size_blocks,
             ..known
         }],
     );
-    assert_eq!(scene.server.refusal_on(StoreId(7)), None);
-    assert_eq!(scene.wait(30_000), []);
+    assert_eq!(fixture.server.refusal_on(StoreId(7)), None);
+    assert_eq!(fixture.wait(30_000), []);
 }

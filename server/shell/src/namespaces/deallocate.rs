@@ -1,8 +1,8 @@
 //! Splits a host's NVMe Deallocate (discard) command into store requests of limited size.
 
 use super::Slices;
-use super::pending::{Group, Head, Pending};
-use super::replies::refusal;
+use super::pending::{CommandHeader, Deallocation, Pending};
+use super::replies::status_reply;
 use nvmf::proto::controller::limits::DEALLOCATE_BLOCKS_MAX;
 use nvmf::proto::status::Status;
 use reactor::Driver;
@@ -13,38 +13,38 @@ use store::StoreOp;
 const PARTS_MAX: usize = 4;
 
 impl Slices {
-    pub(super) fn on_group_part(&mut self, group: u64, status: Status) {
+    pub(super) fn on_deallocation_part(&mut self, deallocation: u64, status: Status) {
         let parts = self
-            .groups
-            .get_mut(&group)
+            .deallocations
+            .get_mut(&deallocation)
             .expect("a group lives until its last part");
-        parts.under_way -= 1;
+        parts.in_flight -= 1;
         if !status.is_success() {
             parts.worst = status;
             parts.ranges.clear();
         }
         if !parts.ranges.is_empty() {
-            self.groups_due.insert(group);
-        } else if parts.under_way == 0 {
-            let (id, worst) = (parts.head.id, parts.worst);
-            self.groups_due.remove(&group);
-            self.groups.remove(&group);
-            self.replies.push(refusal(id, worst));
+            self.deallocations_due.insert(deallocation);
+        } else if parts.in_flight == 0 {
+            let (id, worst) = (parts.header.id, parts.worst);
+            self.deallocations_due.remove(&deallocation);
+            self.deallocations.remove(&deallocation);
+            self.replies.push(status_reply(id, worst));
         }
     }
 
     /// Submits further parts of deallocations, up to the limit. Returns true if any deallocation was due.
     pub(crate) fn deallocate(&mut self, io: &mut dyn Driver) -> bool {
-        let due = std::mem::take(&mut self.groups_due);
-        for group in &due {
-            while let Some((head, range)) = self.next_part(*group) {
+        let due = std::mem::take(&mut self.deallocations_due);
+        for deallocation in &due {
+            while let Some((header, range)) = self.next_part(*deallocation) {
                 let pending = Pending {
-                    id: head.id,
+                    id: header.id,
                     vendor: None,
-                    group: Some(*group),
+                    deallocation: Some(*deallocation),
                     completes: None,
                     reads: None,
-                    estranged: false,
+                    ahead_of_store: false,
                 };
                 let op = StoreOp::Zero {
                     range,
@@ -52,15 +52,15 @@ impl Slices {
                     fua: false,
                     generation: Generation(0),
                 };
-                self.begin(io, &head, op, pending);
+                self.begin(io, &header, op, pending);
             }
         }
         !due.is_empty()
     }
 
-    fn next_part(&mut self, group: u64) -> Option<(Head, BlockRange)> {
-        let parts = self.groups.get_mut(&group)?;
-        if parts.under_way == PARTS_MAX {
+    fn next_part(&mut self, deallocation: u64) -> Option<(CommandHeader, BlockRange)> {
+        let parts = self.deallocations.get_mut(&deallocation)?;
+        if parts.in_flight == PARTS_MAX {
             return None;
         }
         let whole = parts.ranges.pop()?;
@@ -68,27 +68,27 @@ impl Slices {
         let left = whole.end().0 - part.end().0;
         let left = Blocks(u32::try_from(left).expect("less than the whole"));
         parts.ranges.extend(BlockRange::new(part.end(), left));
-        parts.under_way += 1;
-        Some((parts.head, part))
+        parts.in_flight += 1;
+        Some((parts.header, part))
     }
 
-    pub(super) fn begin_deallocate(&mut self, head: Head, ranges: &[(u64, u32)]) {
+    pub(super) fn begin_deallocate(&mut self, header: CommandHeader, ranges: &[(u64, u32)]) {
         let ranges = ranges.iter().rev();
         let ranges = ranges.filter_map(|(at, n)| BlockRange::new(Lba(*at), Blocks(*n)));
         let ranges: Vec<BlockRange> = ranges.collect();
         if ranges.is_empty() {
-            self.replies.push(refusal(head.id, Status::SUCCESS));
+            self.replies.push(status_reply(header.id, Status::SUCCESS));
             return;
         }
-        let group = self.next_group;
-        self.next_group += 1;
-        let parts = Group {
-            head,
+        let deallocation = self.next_deallocation;
+        self.next_deallocation += 1;
+        let parts = Deallocation {
+            header,
             ranges,
-            under_way: 0,
+            in_flight: 0,
             worst: Status::SUCCESS,
         };
-        self.groups.insert(group, parts);
-        self.groups_due.insert(group);
+        self.deallocations.insert(deallocation, parts);
+        self.deallocations_due.insert(deallocation);
     }
 }

@@ -1,14 +1,14 @@
 //! Grows a store online. The vendor command for this addresses a store, not a slice.
 
-use super::pending::{Head, Pending};
-use super::{Notable, Slices};
+use super::pending::{CommandHeader, Pending};
+use super::{AppEvent, Slices};
 use crate::nvme_status::status_of_malformed;
 use control_state::READER_HOST_NQN_PREFIX;
 use nvmf::proto::status::Status;
 use nvmf::target::{AssociationId, CommandId};
 use reactor::Driver;
-use storaged_core::StoreNews;
-use store::{Answer, Growth, LocalAnswer, LocalOp, StoreFault, StoreOp, StoreReply};
+use storaged_core::StoreUpdate;
+use store::{Growth, LocalOp, LocalResponse, Response, StoreFault, StoreOp, StoreReply};
 
 impl Slices {
     pub(super) fn begin_growth(
@@ -19,41 +19,41 @@ impl Slices {
         cdws: [u32; 6],
         reply_bytes_max: u32,
     ) -> Result<(), Status> {
-        let uuid = slice::growth::asked(cdws).map_err(status_of_malformed)?;
-        if !self.is_of(association, READER_HOST_NQN_PREFIX) {
+        let uuid = slice::growth::decode_request(cdws).map_err(status_of_malformed)?;
+        if !self.host_has_prefix(association, READER_HOST_NQN_PREFIX) {
             return Err(Status::NOT_OPEN);
         }
-        let home = self
+        let store_index = self
             .stores()
             .find(|(_, store)| *store.uuid().as_bytes() == uuid);
-        let (home, _) = home.ok_or(Status::STORE_FAULTED)?;
-        let head = Head {
+        let (store_index, _) = store_index.ok_or(Status::STORE_FAULTED)?;
+        let header = CommandHeader {
             id,
             association,
             nsid: 0,
-            home,
+            store_index,
         };
         let pending = Pending {
             id,
             vendor: Some(reply_bytes_max),
-            group: None,
+            deallocation: None,
             completes: None,
             reads: None,
-            estranged: false,
+            ahead_of_store: false,
         };
-        self.begin(io, &head, StoreOp::Local(LocalOp::Grow), pending);
+        self.begin(io, &header, StoreOp::Local(LocalOp::Grow), pending);
         Ok(())
     }
 
     /// Publishes the new size for the reports to metad, and notifies the application.
-    pub(super) fn on_grown(&self, store_index: usize, growth: Growth) -> Notable {
+    pub(super) fn on_grown(&self, store_index: usize, growth: Growth) -> AppEvent {
         self.publish(store_index);
-        Notable::Store(store_index, StoreNews::Grown(growth))
+        AppEvent::Store(store_index, StoreUpdate::Grown(growth))
     }
 }
 
 pub(super) fn growth_of(result: &Result<StoreReply, StoreFault>) -> Option<Growth> {
-    if let Ok(StoreReply::Said(Answer::Local(LocalAnswer::Grown(growth)))) = result {
+    if let Ok(StoreReply::Response(Response::Local(LocalResponse::Grown(growth)))) = result {
         return Some(*growth);
     }
     None

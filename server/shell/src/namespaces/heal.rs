@@ -5,32 +5,34 @@ use super::pending::Pending;
 use super::{HEAL_BIT, Slices};
 use reactor::{Buf, Driver};
 use shardmap::units::Generation;
-use storaged_core::heal::{Finder, Looked, Place};
-use store::{Answer, Healed, LocalAnswer, LocalOp, Rot, StoreFault, StoreOp, StoreReply};
+use storaged_core::heal::{BlockLocation, FoundBy, RereadResult};
+use store::{
+    BadBlock, HealOutcome, LocalOp, LocalResponse, Response, StoreFault, StoreOp, StoreReply,
+};
 
 /// A block that was found to be corrupt or unreadable.
 #[derive(Debug)]
-pub(crate) struct Found {
+pub(crate) struct CorruptBlock {
     pub(crate) store_index: usize,
-    pub(crate) rot: Rot,
-    pub(crate) by: Finder,
+    pub(crate) rot: BadBlock,
+    pub(crate) by: FoundBy,
 }
 
 /// A store's answer to a request of the healer.
 #[derive(Debug)]
 pub(crate) enum HealAnswer {
-    Looked(Looked),
+    Reread(RereadResult),
     /// The result of passing fetched data to the store. `None` means that the store could not write it.
-    Offered(Option<Healed>),
+    Rewritten(Option<HealOutcome>),
 }
 
 impl Slices {
     /// Records a block for healing if a read of it failed with a checksum or media error.
-    pub(super) fn note_spoiled(&mut self, pending: &Pending, fault: &StoreFault) {
+    pub(super) fn note_corrupt(&mut self, pending: &Pending, fault: &StoreFault) {
         let Some((store_index, generation)) = pending.reads else {
             return;
         };
-        let (StoreFault::Rotten { nsid, lba, .. }
+        let (StoreFault::Corrupt { nsid, lba, .. }
         | StoreFault::Lost { nsid, lba }
         | StoreFault::Medium {
             what: "read",
@@ -48,26 +50,26 @@ impl Slices {
             Generation(0) => slice.head,
             other => other,
         };
-        let rot = Rot {
+        let rot = BadBlock {
             nsid,
             volume: slice.spec.volume,
             generation,
             lba,
         };
-        self.found.push(Found {
+        self.corrupt_blocks.push(CorruptBlock {
             store_index,
             rot,
-            by: Finder::Read,
+            by: FoundBy::Read,
         });
     }
 
-    pub(crate) fn take_found(&mut self) -> Vec<Found> {
-        std::mem::take(&mut self.found)
+    pub(crate) fn take_corrupt_blocks(&mut self) -> Vec<CorruptBlock> {
+        std::mem::take(&mut self.corrupt_blocks)
     }
 
     /// Logs the corrupt blocks that were found. Used when healing is disabled.
-    pub(crate) fn log_found(&mut self) {
-        for Found { rot, .. } in self.found.drain(..) {
+    pub(crate) fn log_corrupt_blocks(&mut self) {
+        for CorruptBlock { rot, .. } in self.corrupt_blocks.drain(..) {
             tracing::error!(%rot, "found a corrupt block");
         }
     }
@@ -76,28 +78,34 @@ impl Slices {
         self.heal_answers.pop_front()
     }
 
-    /// Rereads a local block before it is healed. The answer is a [`HealAnswer::Looked`].
-    pub(crate) fn look(&mut self, io: &mut dyn Driver, place: Place) {
-        let op = StoreOp::ReadReplica(place.lba, place.generation);
+    /// Rereads a local block before it is healed. The answer is a [`HealAnswer::Reread`].
+    pub(crate) fn reread(&mut self, io: &mut dyn Driver, location: BlockLocation) {
+        let op = StoreOp::ReadReplica(location.lba, location.generation);
         let id = HEAL_BIT;
-        self.submit_control(io, place.store_index, id, place.nsid, op);
+        self.submit_control(io, location.store_index, id, location.nsid, op);
     }
 
-    /// Passes another replica's copy of a block to the local store. The answer is a [`HealAnswer::Offered`].
-    pub(crate) fn offer(&mut self, io: &mut dyn Driver, place: Place, data: Buf) {
+    /// Passes another replica's copy of a block to the local store. The answer is a [`HealAnswer::Rewritten`].
+    pub(crate) fn rewrite(&mut self, io: &mut dyn Driver, location: BlockLocation, data: Buf) {
         let heal = LocalOp::Heal {
-            lba: place.lba,
-            generation: place.generation,
+            lba: location.lba,
+            generation: location.generation,
             data,
         };
         let id = HEAL_BIT | 1;
-        self.submit_local(io, place.store_index, id, place.nsid, heal);
+        self.submit_local(io, location.store_index, id, location.nsid, heal);
     }
 
-    pub(super) fn on_heal_answer(&mut self, offered: bool, result: Result<StoreReply, StoreFault>) {
-        let answer = if offered {
-            HealAnswer::Offered(match result {
-                Ok(StoreReply::Said(Answer::Local(LocalAnswer::Healed(healed)))) => Some(healed),
+    pub(super) fn on_heal_answer(
+        &mut self,
+        is_rewrite: bool,
+        result: Result<StoreReply, StoreFault>,
+    ) {
+        let answer = if is_rewrite {
+            HealAnswer::Rewritten(match result {
+                Ok(StoreReply::Response(Response::Local(LocalResponse::Healed(healed)))) => {
+                    Some(healed)
+                }
                 Ok(_) => unreachable!("a heal request is answered with its outcome"),
                 Err(fault) => {
                     tracing::warn!(%fault, "cannot rewrite a corrupt block");
@@ -105,9 +113,9 @@ impl Slices {
                 }
             })
         } else {
-            HealAnswer::Looked(match result {
-                Ok(_) => Looked::Sound,
-                Err(fault) => looked(&fault),
+            HealAnswer::Reread(match result {
+                Ok(_) => RereadResult::Intact,
+                Err(fault) => reread_result(&fault),
             })
         };
         self.heal_answers.push_back(answer);
@@ -115,16 +123,16 @@ impl Slices {
 }
 
 /// Classifies the error of a failed reread.
-fn looked(fault: &StoreFault) -> Looked {
+fn reread_result(fault: &StoreFault) -> RereadResult {
     match fault {
-        StoreFault::Rotten { .. } | StoreFault::Medium { .. } | StoreFault::Lost { .. } => {
-            Looked::Spoiled
+        StoreFault::Corrupt { .. } | StoreFault::Medium { .. } | StoreFault::Lost { .. } => {
+            RereadResult::Corrupt
         }
         StoreFault::UnknownSlice { .. }
         | StoreFault::OutOfRange { .. }
-        | StoreFault::ShardNotHere { .. } => Looked::Gone,
+        | StoreFault::ShardNotHere { .. } => RereadResult::Freed,
         // An incomplete slice is resilvered first, and the block is reread after that.
-        StoreFault::Awaited { .. }
+        StoreFault::NotRestoredYet { .. }
         | StoreFault::Incomplete { .. }
         | StoreFault::Busy { .. }
         | StoreFault::NoBuffer
@@ -146,7 +154,7 @@ fn looked(fault: &StoreFault) -> Looked {
         | StoreFault::HasClones { .. }
         | StoreFault::UnknownTick { .. }
         | StoreFault::NoSpace { .. }
-        | StoreFault::KeptForWhole { .. }
-        | StoreFault::NoPages { .. } => Looked::Later,
+        | StoreFault::ReserveReached { .. }
+        | StoreFault::NoPages { .. } => RereadResult::Busy,
     }
 }

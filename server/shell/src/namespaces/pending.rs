@@ -6,11 +6,11 @@ use shardmap::units::{BlockRange, Generation, Nsid};
 
 /// The fields that all parts of a command share.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Head {
+pub(super) struct CommandHeader {
     pub(super) id: CommandId,
     pub(super) association: AssociationId,
     pub(super) nsid: u32,
-    pub(super) home: usize,
+    pub(super) store_index: usize,
 }
 
 /// The host command that a store request in flight belongs to.
@@ -20,22 +20,22 @@ pub(super) struct Pending {
     /// For a vendor command, the maximum size of the reply data.
     pub(super) vendor: Option<u32>,
     /// For a part of a Deallocate command, the group that tracks its other parts.
-    pub(super) group: Option<u64>,
+    pub(super) deallocation: Option<u64>,
     /// The slice, if this request may allow its deleted generations to be dropped.
     pub(super) completes: Option<Nsid>,
     /// For a read, the index of the store and the generation.
     pub(super) reads: Option<(usize, Generation)>,
     /// The client had the slice open before its store was reverted, and no replica has the lost data.
-    pub(super) estranged: bool,
+    pub(super) ahead_of_store: bool,
 }
 
 /// A Deallocate in progress. It is answered once, when all its parts have completed. The cluster's own clients respect
 /// a store's limits, but standard hosts send ranges of any length, which are processed in parts.
 #[derive(Debug)]
-pub(super) struct Group {
-    pub(super) head: Head,
+pub(super) struct Deallocation {
+    pub(super) header: CommandHeader,
     /// The ranges that are not submitted yet, with the next one last.
     pub(super) ranges: Vec<BlockRange>,
-    pub(super) under_way: usize,
+    pub(super) in_flight: usize,
     pub(super) worst: Status,
 }

@@ -1,9 +1,9 @@
 //! Creates, grows and removes slices at the request of the control thread, which follows metad's desired state.
 
-use super::{CONTROL_BIT, Notable, Slices};
+use super::{AppEvent, CONTROL_BIT, Slices};
 use reactor::Driver;
 use shardmap::units::Nsid;
-use storaged_core::{SliceEnd, SliceNews};
+use storaged_core::{SliceOutcome, SliceUpdate};
 use store::{LocalOp, SliceSpec};
 
 impl Slices {
@@ -17,7 +17,7 @@ impl Slices {
         confirmed: bool,
     ) {
         let id = CONTROL_BIT | u64::from(spec.nsid.0) << 1;
-        if confirmed && !self.homes.contains_key(&spec.nsid.0) {
+        if confirmed && !self.store_of_slice.contains_key(&spec.nsid.0) {
             // This is not a warning: moves cause it as often as lost disks do, and metad reports lost disks.
             tracing::info!(nsid = %spec.nsid, volume = %spec.volume,
                 "the slice is missing on this store; creating it for a resilver");
@@ -46,32 +46,32 @@ impl Slices {
         index: usize,
         id: u64,
         refused: Option<String>,
-    ) -> Notable {
+    ) -> AppEvent {
         let number = (id & !CONTROL_BIT) >> 1;
         let nsid = u32::try_from(number).expect("the ID of a control request holds an NSID");
         let removal = id & 1 == 1;
-        let end = if let Some(why) = refused {
-            SliceEnd::Refused(why)
+        let end = if let Some(reason) = refused {
+            SliceOutcome::Refused(reason)
         } else if removal {
-            self.tidy.forget(Nsid(nsid));
-            self.homes.remove(&nsid);
+            self.gc.forget(Nsid(nsid));
+            self.store_of_slice.remove(&nsid);
             self.standard.remove(&nsid);
-            SliceEnd::Removed
+            SliceOutcome::Removed
         } else {
-            self.homes.insert(nsid, index);
+            self.store_of_slice.insert(nsid, index);
             let store = self.stores[index].as_ref();
             let slice = store.and_then(|store| store.slice(Nsid(nsid)));
             if slice.is_some_and(|s| s.spec.open_access) {
                 self.standard.insert(nsid);
             }
-            self.note_arriving(Nsid(nsid), slice.as_ref());
-            SliceEnd::Made {
+            self.note_restoring(Nsid(nsid), slice.as_ref());
+            SliceOutcome::Created {
                 incomplete: slice.is_some_and(|s| s.incomplete),
-                arriving: slice.is_some_and(|s| s.spec.arriving),
+                restoring: slice.is_some_and(|s| s.spec.restoring),
                 size_blocks: slice.map_or(0, |s| s.spec.size_blocks),
             }
         };
         self.publish(index);
-        Notable::Slice(Nsid(nsid), SliceNews::Done(end))
+        AppEvent::Slice(Nsid(nsid), SliceUpdate::Done(end))
     }
 }

@@ -6,7 +6,7 @@ use crate::nvme_status::status_of;
 use nvmf::proto::status::Status;
 use nvmf::target::{CommandId, Reply, ReplyData};
 use slice::growth;
-use store::{Answer, LocalAnswer, StoreFault, StoreReply};
+use store::{LocalResponse, Response, StoreFault, StoreReply};
 
 impl Slices {
     pub(super) fn on_answer(
@@ -14,30 +14,30 @@ impl Slices {
         pending: Pending,
         mut result: Result<StoreReply, StoreFault>,
     ) {
-        if let Ok(StoreReply::Said(Answer::Facts(facts))) = &mut result {
-            facts.incomplete |= pending.estranged;
+        if let Ok(StoreReply::Response(Response::Status(open_status))) = &mut result {
+            open_status.incomplete |= pending.ahead_of_store;
         }
         if let Some(nsid) = pending.completes.filter(|_| result.is_ok()) {
-            self.tidy.completed(nsid);
-            if self.awaited.remove(&nsid) {
+            self.gc.completed(nsid);
+            if self.awaited_parents.remove(&nsid) {
                 self.changed.insert(nsid);
             }
         }
         let status = match &result {
             Ok(_) => Status::SUCCESS,
             Err(fault) => {
-                self.note_spoiled(&pending, fault);
+                self.note_corrupt(&pending, fault);
                 status_of(fault)
             }
         };
-        if let Some(group) = pending.group {
-            return self.on_group_part(group, status);
+        if let Some(deallocation) = pending.deallocation {
+            return self.on_deallocation_part(deallocation, status);
         }
         let told = match (result, pending.vendor) {
             (Ok(StoreReply::Read(buf)), None) => Ok((0, ReplyData::Buf(buf.freeze()))),
             (Ok(reply), Some(bytes_max)) => fitting(encoded(reply), bytes_max),
             (Err(StoreFault::Growth(fault)), Some(bytes_max)) => {
-                fitting((0, growth::answer(&Err(fault))), bytes_max)
+                fitting((0, growth::encode_response(&Err(fault))), bytes_max)
             }
             (Ok(_) | Err(_), _) => Err(status),
         };
@@ -48,13 +48,13 @@ impl Slices {
                 result,
                 data,
             },
-            Err(status) => refusal(pending.id, status),
+            Err(status) => status_reply(pending.id, status),
         });
     }
 }
 
 /// Builds a reply without data, for an error or for plain success.
-pub(super) fn refusal(id: CommandId, status: Status) -> Reply {
+pub(super) fn status_reply(id: CommandId, status: Status) -> Reply {
     Reply {
         id,
         status,
@@ -67,10 +67,10 @@ pub(super) fn refusal(id: CommandId, status: Status) -> Reply {
 fn encoded(reply: StoreReply) -> (u64, Vec<u8>) {
     match reply {
         StoreReply::Read(block) => (0, block.bytes().to_vec()),
-        StoreReply::Said(Answer::Local(LocalAnswer::Grown(grown))) => {
-            (0, growth::answer(&Ok(grown)))
+        StoreReply::Response(Response::Local(LocalResponse::Grown(grown))) => {
+            (0, growth::encode_response(&Ok(grown)))
         }
-        StoreReply::Said(answer) => answer.encode(),
+        StoreReply::Response(answer) => answer.encode(),
     }
 }
 

@@ -1,11 +1,11 @@
 //! Routes the events of the stores. A reply goes to the sender of its request, which the request ID identifies.
 
 use super::growth::growth_of;
-use super::heal::Found;
+use super::heal::CorruptBlock;
 use super::store_lifecycle::kind_of;
-use super::{BRING_BIT, CONTROL_BIT, FAREWELL_BIT, HEAL_BIT, Notable, Slices, TIDY_BIT};
-use storaged_core::heal::Finder;
-use storaged_core::{SliceNews, StoreNews};
+use super::{AppEvent, CONTROL_BIT, DISCONNECT_BIT, GC_BIT, HEAL_BIT, RESTORE_BIT, Slices};
+use storaged_core::heal::FoundBy;
+use storaged_core::{SliceUpdate, StoreUpdate};
 use store::{StoreEvent, StoreFault};
 
 impl Slices {
@@ -14,71 +14,73 @@ impl Slices {
     }
 
     /// Handles store events until one concerns the application, and returns it. Returns `None` when none are left.
-    pub(crate) fn next_notable(&mut self) -> Option<Notable> {
+    pub(crate) fn next_app_event(&mut self) -> Option<AppEvent> {
         loop {
             if let Some(changed) = self.changed.pop_first() {
-                return Some(Notable::Slice(changed, SliceNews::Changed));
+                return Some(AppEvent::Slice(changed, SliceUpdate::Changed));
             }
-            if let Some(notable) = self.notables.pop_front() {
-                return Some(notable);
+            if let Some(app_event) = self.app_events.pop_front() {
+                return Some(app_event);
             }
             let (index, event) = self.events.pop_front()?;
-            if let Some(notable) = self.on_event(index, event) {
-                return Some(notable);
+            if let Some(app_event) = self.on_event(index, event) {
+                return Some(app_event);
             }
         }
     }
 
-    fn on_event(&mut self, index: usize, event: StoreEvent) -> Option<Notable> {
+    fn on_event(&mut self, index: usize, event: StoreEvent) -> Option<AppEvent> {
         match event {
-            StoreEvent::Opened(facts) => {
-                self.come_back(index, &facts.slices);
+            StoreEvent::Opened(open_status) => {
+                self.on_opened(index, &open_status.slices);
                 self.publish(index);
-                Some(Notable::Store(index, StoreNews::Opened(facts)))
+                Some(AppEvent::Store(index, StoreUpdate::Opened(open_status)))
             }
             StoreEvent::OpenFailed(fault) => {
                 self.stores[index] = None;
-                let news = StoreNews::Failed(kind_of(&fault), fault.to_string());
-                Some(Notable::Store(index, news))
+                let update = StoreUpdate::Failed(kind_of(&fault), fault.to_string());
+                Some(AppEvent::Store(index, update))
             }
-            StoreEvent::Rotten { blocks } => {
-                let found = blocks.into_iter().map(|rot| Found {
+            StoreEvent::Corrupt { blocks } => {
+                let found = blocks.into_iter().map(|rot| CorruptBlock {
                     store_index: index,
                     rot,
-                    by: Finder::Scrub,
+                    by: FoundBy::Scrub,
                 });
-                self.found.extend(found);
+                self.corrupt_blocks.extend(found);
                 None
             }
             StoreEvent::Poisoned(fault) => {
-                let news = StoreNews::Poisoned(fault.to_string());
-                Some(Notable::Store(index, news))
+                let update = StoreUpdate::Poisoned(fault.to_string());
+                Some(AppEvent::Store(index, update))
             }
             StoreEvent::Released => {
-                self.leave(index);
-                Some(Notable::Store(index, StoreNews::Released))
+                self.on_closed(index);
+                Some(AppEvent::Store(index, StoreUpdate::Released))
             }
             StoreEvent::Stopped => {
-                let life = self.leave(index);
-                Some(Notable::Store(index, StoreNews::Stopped(life)))
+                let open_id = self.on_closed(index);
+                Some(AppEvent::Store(index, StoreUpdate::Stopped(open_id)))
             }
-            StoreEvent::Reply { id, .. } if id & FAREWELL_BIT != 0 => None,
-            StoreEvent::Reply { id, result } if id & TIDY_BIT != 0 => {
-                self.on_tidied(id, result);
+            StoreEvent::Reply { id, .. } if id & DISCONNECT_BIT != 0 => None,
+            StoreEvent::Reply { id, result } if id & GC_BIT != 0 => {
+                self.on_gc_reply(id, result);
                 None
             }
             StoreEvent::Reply {
                 id,
                 result: Err(StoreFault::ParentNotComplete { nsid, parent }),
             } if id & CONTROL_BIT != 0 => {
-                self.awaited.insert(parent.nsid);
-                Some(Notable::Slice(nsid, SliceNews::CloneWaits))
+                self.awaited_parents.insert(parent.nsid);
+                Some(AppEvent::Slice(nsid, SliceUpdate::CloneWaits))
             }
             StoreEvent::Reply { id, result } if id & HEAL_BIT != 0 => {
                 self.on_heal_answer(id & 1 == 1, result);
                 None
             }
-            StoreEvent::Reply { id, result } if id & BRING_BIT != 0 => self.on_brought(id, result),
+            StoreEvent::Reply { id, result } if id & RESTORE_BIT != 0 => {
+                self.on_restore_reply(id, result)
+            }
             StoreEvent::Reply { id, result } if id & CONTROL_BIT != 0 => {
                 Some(self.on_slice_done(index, id, result.err().map(|f| f.to_string())))
             }
@@ -88,11 +90,11 @@ impl Slices {
                     .remove(&id)
                     .expect("a store answers each request once");
                 let growth = growth_of(&result);
-                let watch = self.watch.as_mut();
-                let performed = watch.and_then(|watch| watch.end(id, result.is_ok()));
+                let trace = self.trace.as_mut();
+                let executed = trace.and_then(|trace| trace.end(id, result.is_ok()));
                 self.on_answer(pending, result);
                 let grown = growth.map(|growth| self.on_grown(index, growth));
-                grown.or(performed.map(Notable::Performed))
+                grown.or(executed.map(AppEvent::Executed))
             }
         }
     }

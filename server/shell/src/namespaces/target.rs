@@ -1,25 +1,25 @@
 //! Translates the NVMe target's commands into store requests, and checks that the host may send them.
 
-use super::pending::{Head, Pending};
-use super::replies::refusal;
-use super::{ANY_BIT, FAREWELL_BIT, Notable, Slices};
+use super::pending::{CommandHeader, Pending};
+use super::replies::status_reply;
+use super::{ANY_BIT, AppEvent, DISCONNECT_BIT, Slices};
 use crate::nvme_status::status_of_malformed;
 use control_state::STORAGED_HOST_NQN_PREFIX;
 use nvmf::proto::status::Status;
-use nvmf::target::{AssociationId, Command, CommandKind, NamespaceFacts, Namespaces};
+use nvmf::target::{AssociationId, Command, CommandKind, NamespaceInfo, Namespaces};
 use reactor::Driver;
-use shardmap::units::{BlockRange, Blocks, EXTENT_BLOCKS, Generation, Lba, Life, Nsid};
+use shardmap::units::{BlockRange, Blocks, EXTENT_BLOCKS, Generation, Lba, Nsid, OpenId};
 use slice::wire::opcode::{GROW_STORE, OPEN_SLICE};
-use slice::wire::{KnownLives, Opener};
-use storaged_core::StoreNews;
-use store::{Kinship, LocalOp, SliceState, Store, StoreOp, StoreRequest};
+use slice::wire::{KnownOpenIds, Opener};
+use storaged_core::StoreUpdate;
+use store::{LocalOp, OpenIdMatch, SliceState, Store, StoreOp, StoreRequest};
 
 impl Slices {
     /// Returns whether an open-access namespace is closed to this association, because its host was removed from the
     /// cluster after it had connected.
     fn is_closed_to(&self, association: AssociationId, nsid: u32) -> bool {
-        let guest = self.guests.get(&association);
-        guest.is_some_and(|nqn| !self.hosts.contains(nqn))
+        let host_nqn = self.host_nqns.get(&association);
+        host_nqn.is_some_and(|nqn| !self.hosts.contains(nqn))
             && self.slice(nsid).is_some_and(|s| s.spec.open_access)
     }
 
@@ -40,21 +40,21 @@ impl Slices {
         {
             return self.begin_growth(io, id, association, cdw10_15, reply_len_bytes);
         }
-        let home = self.homes.get(&nsid).copied();
-        let home = home.filter(|_| !self.is_closed_to(association, nsid));
-        let home = home.ok_or(Status::INVALID_NAMESPACE)?;
+        let store_index = self.store_of_slice.get(&nsid).copied();
+        let store_index = store_index.filter(|_| !self.is_closed_to(association, nsid));
+        let store_index = store_index.ok_or(Status::INVALID_NAMESPACE)?;
         // A host treats this as a path that is down: it holds its writes or uses another replica.
-        if !self.serves(home, io.now_ns()) {
+        if !self.serves(store_index, io.now_ns()) {
             return Err(Status::PATH_INACCESSIBLE);
         }
-        let head = Head {
+        let header = CommandHeader {
             id,
             association,
             nsid,
-            home,
+            store_index,
         };
         if let CommandKind::Deallocate { ranges } = &kind {
-            self.begin_deallocate(head, ranges);
+            self.begin_deallocate(header, ranges);
             return Ok(());
         }
         if let CommandKind::Vendor {
@@ -63,7 +63,7 @@ impl Slices {
             ..
         } = &kind
         {
-            self.meet(&head, data)?;
+            self.check_opener(&header, data)?;
         }
         // For a standard host the tag field is a hint about the data, and its volume has no snapshots.
         let kind = if self.standard.contains(&nsid) {
@@ -72,8 +72,8 @@ impl Slices {
             kind
         };
         let (op, vendor) = operation(kind)?;
-        let is_of_storageds = matches!(op, StoreOp::ReadReplica(..));
-        if is_of_storageds && !self.is_of(association, STORAGED_HOST_NQN_PREFIX) {
+        let is_storaged_only = matches!(op, StoreOp::ReadReplica(..));
+        if is_storaged_only && !self.host_has_prefix(association, STORAGED_HOST_NQN_PREFIX) {
             return Err(Status::NOT_OPEN);
         }
         let completes = matches!(
@@ -83,19 +83,19 @@ impl Slices {
         let pending = Pending {
             id,
             vendor,
-            group: None,
+            deallocation: None,
             completes: completes.then_some(Nsid(nsid)),
-            reads: read_generation(&op).map(|generation| (home, generation)),
-            estranged: self.estranged.contains(&(association, nsid)),
+            reads: read_generation(&op).map(|generation| (store_index, generation)),
+            ahead_of_store: self.ahead_of_store.contains(&(association, nsid)),
         };
-        self.begin(io, &head, op, pending);
+        self.begin(io, &header, op, pending);
         Ok(())
     }
 
     pub(super) fn begin(
         &mut self,
         io: &mut dyn Driver,
-        command: &Head,
+        command: &CommandHeader,
         op: StoreOp,
         pending: Pending,
     ) {
@@ -108,73 +108,84 @@ impl Slices {
             association: command.association.0,
             op,
         };
-        if let Some(watch) = &mut self.watch {
-            watch.begin(&request);
+        if let Some(trace) = &mut self.trace {
+            trace.begin(&request);
         }
-        let home = command.home;
-        let Some(request) = self.unless_awaited(io.now_ns(), home, request) else {
+        let store_index = command.store_index;
+        let Some(request) = self.unless_restoring(io.now_ns(), store_index, request) else {
             return;
         };
-        let full = |store: &Store| !store.has_room();
-        if self.queued.contains_key(&home) || self.stores[home].as_ref().is_some_and(full) {
-            self.queued.entry(home).or_default().push_back(request);
+        let full = |store: &Store| !store.has_free_slot();
+        if self.queued.contains_key(&store_index)
+            || self.stores[store_index].as_ref().is_some_and(full)
+        {
+            self.queued
+                .entry(store_index)
+                .or_default()
+                .push_back(request);
         } else {
-            self.submit(io, home, request);
+            self.submit(io, store_index, request);
         }
     }
 
     /// Submits queued requests to the stores that have capacity again. Returns true if it submitted any.
     pub(crate) fn submit_queued(&mut self, io: &mut dyn Driver) -> bool {
         let mut any = false;
-        for (home, mut queue) in std::mem::take(&mut self.queued) {
-            while self.stores[home].as_ref().is_none_or(Store::has_room)
+        for (store_index, mut queue) in std::mem::take(&mut self.queued) {
+            while self.stores[store_index]
+                .as_ref()
+                .is_none_or(Store::has_free_slot)
                 && let Some(request) = queue.pop_front()
             {
                 any = true;
-                self.submit(io, home, request);
+                self.submit(io, store_index, request);
             }
             if !queue.is_empty() {
-                self.queued.insert(home, queue);
+                self.queued.insert(store_index, queue);
             }
         }
         any
     }
 
     /// Returns whether the NQN of an association's host starts with this prefix.
-    pub(super) fn is_of(&self, association: AssociationId, nqn_prefix: &str) -> bool {
-        let guest = self.guests.get(&association);
-        guest.is_some_and(|nqn| nqn.starts_with(nqn_prefix))
+    pub(super) fn host_has_prefix(&self, association: AssociationId, nqn_prefix: &str) -> bool {
+        let host_nqn = self.host_nqns.get(&association);
+        host_nqn.is_some_and(|nqn| nqn.starts_with(nqn_prefix))
     }
 
     /// Returns whether the store recognises the open IDs that a client presents: the one that the client saw itself,
     /// and the one that it got from metad. An unknown ID means that the store was reverted.
-    fn recognises(&mut self, head: &Head, known: KnownLives) -> bool {
-        let client = (head.association, head.nsid);
-        self.estranged.remove(&client);
-        let store = self.stores[head.home].as_ref().expect("it serves");
-        let unknown = |life: &Life| store.kinship(*life) == Kinship::Unknown;
-        if let Some(life) = [known.heard, known.told].into_iter().find(unknown) {
-            let doubted = Notable::Store(head.home, StoreNews::Doubted(life));
-            self.notables.push_back(doubted);
+    fn knows_open_ids(&mut self, header: &CommandHeader, known: KnownOpenIds) -> bool {
+        let client = (header.association, header.nsid);
+        self.ahead_of_store.remove(&client);
+        let store = self.stores[header.store_index].as_ref().expect("it serves");
+        let unknown = |open_id: &OpenId| store.match_open_id(*open_id) == OpenIdMatch::Unknown;
+        if let Some(open_id) = [known.from_store, known.from_metad]
+            .into_iter()
+            .find(unknown)
+        {
+            let app_event =
+                AppEvent::Store(header.store_index, StoreUpdate::UnknownOpenId(open_id));
+            self.app_events.push_back(app_event);
             return false;
         }
         let stays = |slice: SliceState| !slice.incomplete;
-        if store.kinship(known.heard) == Kinship::Foreign
-            && store.slice(Nsid(head.nsid)).is_some_and(stays)
+        if store.match_open_id(known.from_store) == OpenIdMatch::RevertHandled
+            && store.slice(Nsid(header.nsid)).is_some_and(stays)
         {
-            self.estranged.insert(client);
+            self.ahead_of_store.insert(client);
         }
         true
     }
 
     /// Checks a request to open a slice: the store must recognise the client's open IDs, and the slice must belong to
     /// the volume that the client expects.
-    fn meet(&mut self, head: &Head, open: &[u8]) -> Result<(), Status> {
+    fn check_opener(&mut self, header: &CommandHeader, open: &[u8]) -> Result<(), Status> {
         let opener = Opener::read(open).map_err(status_of_malformed)?;
-        if !self.recognises(head, opener.known.unwrap_or_default()) {
+        if !self.knows_open_ids(header, opener.known.unwrap_or_default()) {
             return Err(Status::PATH_INACCESSIBLE);
         }
-        let slice = self.slice(head.nsid);
+        let slice = self.slice(header.nsid);
         if slice.is_some_and(|slice| slice.spec.volume != opener.volume) {
             return Err(Status::UNKNOWN_VOLUME);
         }
@@ -266,10 +277,10 @@ impl Namespaces for Slices {
             return Vec::new();
         }
         let open = |nsid: &u32| self.slice(*nsid).is_some_and(|s| s.spec.open_access);
-        self.homes.keys().copied().filter(open).collect()
+        self.store_of_slice.keys().copied().filter(open).collect()
     }
 
-    fn identify(&self, nsid: u32) -> Option<NamespaceFacts> {
+    fn identify(&self, nsid: u32) -> Option<NamespaceInfo> {
         let slice = self.slice(nsid)?;
         let mut nguid = slice.spec.volume.0;
         // A volume has a namespace on each of its stores. They hold different shards and are not alternative paths to
@@ -277,7 +288,7 @@ impl Namespaces for Slices {
         for (byte, salt) in nguid.iter_mut().rev().zip(nsid.to_le_bytes()) {
             *byte ^= salt;
         }
-        Some(NamespaceFacts {
+        Some(NamespaceInfo {
             size_blocks: slice.spec.size_blocks,
             used_blocks: slice.used_blocks,
             nguid,
@@ -290,19 +301,20 @@ impl Namespaces for Slices {
     fn admit(&mut self, io: &mut dyn Driver, command: Command) {
         let id = command.id;
         if let Err(status) = self.begin_command(io, command) {
-            self.replies.push(refusal(id, status));
+            self.replies.push(status_reply(id, status));
         }
     }
 
     fn on_association(&mut self, association: AssociationId, host_nqn: &str) {
-        self.guests.insert(association, host_nqn.to_owned());
+        self.host_nqns.insert(association, host_nqn.to_owned());
     }
 
-    fn on_association_gone(&mut self, io: &mut dyn Driver, association: AssociationId) {
-        self.guests.remove(&association);
-        self.estranged.retain(|(client, _)| *client != association);
+    fn on_association_ended(&mut self, io: &mut dyn Driver, association: AssociationId) {
+        self.host_nqns.remove(&association);
+        self.ahead_of_store
+            .retain(|(client, _)| *client != association);
         for index in 0..self.stores.len() {
-            let id = FAREWELL_BIT;
+            let id = DISCONNECT_BIT;
             let op = StoreOp::Local(LocalOp::AssociationGone);
             let request = StoreRequest {
                 id,

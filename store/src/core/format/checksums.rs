@@ -4,7 +4,7 @@
 //! A checksum block covers 63 extents and is overwritten atomically in place. If it was never written or is corrupt,
 //! all of its checksums are unknown.
 
-use super::{Corrupt, VERSION, check, seal};
+use super::{Corrupt, VERSION, check, write_checksum};
 use shardmap::units::EXTENT_BLOCKS;
 use std::mem::offset_of;
 use zerocopy::little_endian::{U16, U32};
@@ -49,7 +49,7 @@ pub fn encode(store: [u8; 16], index: u32, checksums: &Checksums) -> Vec<u8> {
         checksums: checksums.map(U32::new),
     };
     let mut bytes = raw.as_bytes().to_vec();
-    seal(&mut bytes);
+    write_checksum(&mut bytes);
     bytes
 }
 

@@ -1,7 +1,7 @@
 //! The format of the page directory. Two bits per metadata page record whether the page is free, or which of its two
 //! copies is current.
 
-use super::{Corrupt, VERSION, check, seal};
+use super::{Corrupt, VERSION, check, write_checksum};
 use shardmap::units::BLOCK_BYTES;
 use std::mem::offset_of;
 use zerocopy::little_endian::{U16, U32, U64};
@@ -11,18 +11,18 @@ const MAGIC: [u8; 4] = *b"UBSD";
 pub const PAGES_PER_DIRECTORY_PAGE: u32 = 4032 * 4;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum PagePlace {
+pub enum PageCopy {
     /// The page is free.
     Free,
     /// The current copy is 0 (A) or 1 (B).
     At(u8),
 }
 
-impl PagePlace {
+impl PageCopy {
     const fn bits(self) -> u8 {
         match self {
             Self::Free => 0,
-            Self::At(place) => place + 1,
+            Self::At(copy) => copy + 1,
         }
     }
 }
@@ -44,16 +44,16 @@ struct Raw {
 const _: () = assert!(size_of::<Raw>() == BLOCK_BYTES as usize);
 const _: () = assert!(offset_of!(Raw, store) == 16 && offset_of!(Raw, states) == 64);
 
-/// Encodes one directory page, including its checksum. `places` lists the current copy of each of its pages, in order.
+/// Encodes one directory page, including its checksum. `copies` lists the current copy of each of its pages, in order.
 pub fn encode(
     store: [u8; 16],
     index: u32,
     checkpoint: u64,
-    places: impl Iterator<Item = PagePlace>,
+    copies: impl Iterator<Item = PageCopy>,
 ) -> Vec<u8> {
     let mut states = [0u8; 4032];
-    for (i, place) in places.enumerate() {
-        states[i / 4] |= place.bits() << (i % 4 * 2);
+    for (i, copy) in copies.enumerate() {
+        states[i / 4] |= copy.bits() << (i % 4 * 2);
     }
     let raw = Raw {
         checksum: 0.into(),
@@ -67,13 +67,13 @@ pub fn encode(
         states,
     };
     let mut bytes = raw.as_bytes().to_vec();
-    seal(&mut bytes);
+    write_checksum(&mut bytes);
     bytes
 }
 
 /// Validates one directory page and returns the current copy of each of its pages, in order. An all-zero page is
 /// invalid, because `prepare` writes real pages.
-pub fn decode(bytes: &[u8], store: [u8; 16], index: u32) -> Result<Vec<PagePlace>, Corrupt> {
+pub fn decode(bytes: &[u8], store: [u8; 16], index: u32) -> Result<Vec<PageCopy>, Corrupt> {
     let raw = Raw::ref_from_bytes(bytes).map_err(|_| Corrupt::Length)?;
     let head = (raw.magic, raw.version.get(), raw.store);
     check(bytes, head, (MAGIC, store))?;
@@ -82,9 +82,9 @@ pub fn decode(bytes: &[u8], store: [u8; 16], index: u32) -> Result<Vec<PagePlace
     }
     (0..PAGES_PER_DIRECTORY_PAGE as usize)
         .map(|i| match (raw.states[i / 4] >> (i % 4 * 2)) & 3 {
-            0 => Ok(PagePlace::Free),
-            1 => Ok(PagePlace::At(0)),
-            2 => Ok(PagePlace::At(1)),
+            0 => Ok(PageCopy::Free),
+            1 => Ok(PageCopy::At(0)),
+            2 => Ok(PageCopy::At(1)),
             _ => Err(Corrupt::Value),
         })
         .collect()
@@ -98,16 +98,16 @@ mod test {
     proptest! {
         #[test]
         fn page_states_survive_encoding_and_a_flipped_bit_is_detected(
-            places in prop::collection::vec(0u8..3, 0..200), at in 0usize..4096, bit in 0u8..8
+            copies in prop::collection::vec(0u8..3, 0..200), at in 0usize..4096, bit in 0u8..8
         ) {
-            let places: Vec<_> = places
+            let copies: Vec<_> = copies
                 .iter()
-                .map(|p| if *p == 2 { PagePlace::Free } else { PagePlace::At(*p) })
+                .map(|p| if *p == 2 { PageCopy::Free } else { PageCopy::At(*p) })
                 .collect();
-            let mut bytes = encode([1; 16], 3, 9, places.iter().copied());
+            let mut bytes = encode([1; 16], 3, 9, copies.iter().copied());
             let read = decode(&bytes, [1; 16], 3).unwrap();
-            prop_assert_eq!(&read[..places.len()], &places[..]);
-            prop_assert!(read[places.len()..].iter().all(|p| *p == PagePlace::Free));
+            prop_assert_eq!(&read[..copies.len()], &copies[..]);
+            prop_assert!(read[copies.len()..].iter().all(|p| *p == PageCopy::Free));
             prop_assert_eq!(decode(&bytes, [2; 16], 3), Err(Corrupt::OtherStore));
             prop_assert_eq!(decode(&bytes, [1; 16], 4), Err(Corrupt::Misplaced));
             bytes[at] ^= 1 << bit;

@@ -1,8 +1,8 @@
 //! The format of journal entries. Each entry describes one state change, and several are packed into one record.
 
 use super::Corrupt;
-use crate::core::facts::{Parent, SliceSpec, Stamp};
-use shardmap::map::{Layout, SEATS_MAX, Shape};
+use crate::core::status::{Parent, SliceSpec, Stamp};
+use shardmap::map::{Layout, SLOTS_MAX, Shape};
 use shardmap::units::{Epoch, Generation, MembershipSeq, Nsid, VolumeId};
 use shardmap::units::{REGION_BLOCKS, SHARD_BYTES_RANGE};
 use slice::Members;
@@ -31,10 +31,10 @@ pub struct SliceRecord {
 }
 
 const OPEN_ACCESS: u16 = 1;
-const BORN_INCOMPLETE: u16 = 2;
+const CREATED_INCOMPLETE: u16 = 2;
 /// The parent generation that, without a parent, marks a slice as being restored. Releases that do not know this value
 /// refuse to open the store.
-const ARRIVING: u32 = 1;
+const RESTORING: u32 = 1;
 const _: () = assert!(size_of::<SliceRecord>() == 64);
 
 impl From<&SliceSpec> for SliceRecord {
@@ -55,7 +55,7 @@ impl From<&SliceSpec> for SliceRecord {
             parent_nsid: spec.parent.map_or(0, |p| p.nsid.0).into(),
             parent_generation: match spec.parent {
                 Some(parent) => parent.generation.0,
-                None if spec.arriving => ARRIVING,
+                None if spec.restoring => RESTORING,
                 None => 0,
             }
             .into(),
@@ -75,8 +75,8 @@ impl SliceRecord {
             nsid: Nsid(self.parent_nsid.get()),
             generation: Generation(self.parent_generation.get()),
         };
-        let arriving = parent.nsid.0 == 0 && parent.generation.0 == ARRIVING;
-        let is_clone = !arriving && (parent.nsid.0 != 0 || parent.generation.0 != 0);
+        let restoring = parent.nsid.0 == 0 && parent.generation.0 == RESTORING;
+        let is_clone = !restoring && (parent.nsid.0 != 0 || parent.generation.0 != 0);
         let spec = SliceSpec {
             nsid: Nsid(self.nsid.get()),
             volume: VolumeId(self.volume),
@@ -90,7 +90,7 @@ impl SliceRecord {
             position: self.position.get(),
             open_access: self.flags.get() & OPEN_ACCESS != 0,
             parent: is_clone.then_some(parent),
-            arriving,
+            restoring,
         };
         if spec_error(&spec).is_some() {
             Err(Corrupt::Value)
@@ -116,7 +116,7 @@ pub fn spec_error(spec: &SliceSpec) -> Option<&'static str> {
         && !shape.stride.is_multiple_of(u16::from(shape.replicas))
     {
         Some("a block layout needs a stride that is a multiple of the replicas")
-    } else if spec.position >= SEATS_MAX {
+    } else if spec.position >= SLOTS_MAX {
         Some("the replica slot is out of range")
     } else if spec.size_blocks == 0 || spec.size_blocks > u64::from(REGION_BLOCKS) << 32 {
         Some("the size is zero or above 16 PiB")
@@ -126,7 +126,7 @@ pub fn spec_error(spec: &SliceSpec) -> Option<&'static str> {
         Some("a parent must have a lower namespace ID than its clones")
     } else if spec.parent.is_some_and(|p| p.generation.0 == 0) {
         Some("the parent of a clone must be a snapshot, not the head")
-    } else if spec.arriving && (spec.parent.is_some() || spec.open_access) {
+    } else if spec.restoring && (spec.parent.is_some() || spec.open_access) {
         Some("a slice that is being restored cannot be a clone or have open access")
     } else {
         None
@@ -297,7 +297,7 @@ impl Entry {
             Self::Slice { spec, incomplete } => {
                 let mut record = SliceRecord::from(spec);
                 if *incomplete {
-                    record.flags |= U16::new(BORN_INCOMPLETE);
+                    record.flags |= U16::new(CREATED_INCOMPLETE);
                 }
                 out.extend_from_slice(record.as_bytes());
             }
@@ -387,7 +387,7 @@ impl Entry {
                 let record = SliceRecord::read_from_bytes(body).map_err(|_| Corrupt::Length)?;
                 Self::Slice {
                     spec: record.to_spec()?,
-                    incomplete: record.flags.get() & BORN_INCOMPLETE != 0,
+                    incomplete: record.flags.get() & CREATED_INCOMPLETE != 0,
                 }
             }
             tag::SLICE_REMOVED if body.is_empty() => Self::SliceRemoved(nsid),
@@ -547,7 +547,7 @@ pub(crate) mod test {
                 nsid: Nsid(nsid - 1),
                 generation: Generation(nsid),
             }),
-            arriving: nsid.is_multiple_of(4) && !nsid.is_multiple_of(3),
+            restoring: nsid.is_multiple_of(4) && !nsid.is_multiple_of(3),
         }
     }
 

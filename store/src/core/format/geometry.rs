@@ -28,7 +28,7 @@ pub const GROWTH_BYTES_MIN: u64 = slice::growth::BYTES_MIN;
 /// A segment: a part of the device that was laid out in one step, by `prepare` or by a growth. Directory pages,
 /// metadata pages, checksum blocks and extents are numbered consecutively across all segments.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Tract {
+pub struct Segment {
     /// The byte offset of the segment's directory pages.
     pub directory_offset: u64,
     /// The number of directory pages, each with two copies. Zero if the directory pages of earlier segments also cover
@@ -50,19 +50,19 @@ pub struct Tract {
 
 /// The totals of all earlier segments.
 #[derive(Clone, Copy, Default)]
-struct Before {
+struct Totals {
     directory_pages: u64,
     pages: u64,
     checksum_blocks: u64,
     extents: u64,
 }
 
-impl Before {
-    fn add(&mut self, tract: &Tract) {
-        self.directory_pages += u64::from(tract.directory_pages);
-        self.pages += u64::from(tract.pages);
-        self.checksum_blocks += u64::from(tract.checksum_blocks);
-        self.extents += u64::from(tract.extents);
+impl Totals {
+    fn add(&mut self, segment: &Segment) {
+        self.directory_pages += u64::from(segment.directory_pages);
+        self.pages += u64::from(segment.pages);
+        self.checksum_blocks += u64::from(segment.checksum_blocks);
+        self.extents += u64::from(segment.extents);
     }
 }
 
@@ -70,14 +70,14 @@ const fn align(at: u64) -> u64 {
     at.next_multiple_of(REGION_ALIGN_BYTES)
 }
 
-impl Tract {
+impl Segment {
     /// Lays out a segment from `start` to the end of a device of the given size.
     fn plan(
         start: u64,
         device_bytes: u64,
-        before: Before,
+        before: Totals,
         checksums: bool,
-    ) -> Result<Self, Misfit> {
+    ) -> Result<Self, LayoutError> {
         let block = u64::from(BLOCK_BYTES);
         let wanted = (device_bytes / DEVICE_BYTES_PER_PAGE).max(u64::from(PAGES_MIN));
         let pages = wanted.saturating_sub(before.pages);
@@ -98,10 +98,10 @@ impl Tract {
         let data_offset = align(pages_end + checksum_blocks * block);
         let extents = extents_after(data_offset);
         if extents == 0 {
-            return Err(Misfit::TooSmall);
+            return Err(LayoutError::TooSmall);
         }
         let checksum_blocks = checksum_blocks.min(blocks_for(extents));
-        let too_large = |_| Misfit::TooLarge;
+        let too_large = |_| LayoutError::TooLarge;
         Ok(Self {
             directory_offset,
             directory_pages: u32::try_from(directory_pages).map_err(too_large)?,
@@ -157,12 +157,12 @@ pub struct Geometry {
     /// Size of the journal ring, in bytes, a multiple of 4 KiB.
     pub journal_bytes: u64,
     /// The segment that `prepare` created, followed by one per growth. Never empty.
-    tracts: Vec<Tract>,
+    segments: Vec<Segment>,
 }
 
 /// Why a device cannot be laid out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Misfit {
+pub enum LayoutError {
     /// The device is smaller than [`DEVICE_BYTES_MIN`], or has no space for data beside the journal. For a growth:
     /// fewer than [`GROWTH_BYTES_MIN`] bytes were added.
     TooSmall,
@@ -187,82 +187,86 @@ impl Geometry {
     }
 
     /// Lays out a device, with or without space for block checksums.
-    pub fn plan(device_bytes: u64, journal_bytes: u64, checksums: bool) -> Result<Self, Misfit> {
+    pub fn plan(
+        device_bytes: u64,
+        journal_bytes: u64,
+        checksums: bool,
+    ) -> Result<Self, LayoutError> {
         if device_bytes < DEVICE_BYTES_MIN {
-            return Err(Misfit::TooSmall);
+            return Err(LayoutError::TooSmall);
         }
         let blocks = journal_bytes.is_multiple_of(BLOCK_BYTES.into());
         if !JOURNAL_BYTES_RANGE.contains(&journal_bytes) || !blocks {
-            return Err(Misfit::Journal);
+            return Err(LayoutError::Journal);
         }
         let start = JOURNAL_OFFSET + journal_bytes;
-        let tract = Tract::plan(start, device_bytes, Before::default(), checksums)?;
-        let geometry = Self::new(device_bytes, journal_bytes, tract);
+        let segment = Segment::plan(start, device_bytes, Totals::default(), checksums)?;
+        let geometry = Self::new(device_bytes, journal_bytes, segment);
         if geometry.is_consistent() {
             Ok(geometry)
         } else {
-            Err(Misfit::TooLarge)
+            Err(LayoutError::TooLarge)
         }
     }
 
     /// Creates a layout with only the first segment, as the superblock describes it.
-    pub fn new(device_bytes: u64, journal_bytes: u64, first: Tract) -> Self {
+    pub fn new(device_bytes: u64, journal_bytes: u64, first: Segment) -> Self {
         Self {
             device_bytes,
             journal_bytes,
-            tracts: vec![first],
+            segments: vec![first],
         }
     }
 
     /// Returns the layout for an enlarged device, with another segment after the last one. Nothing else moves.
-    pub fn grown(&self, device_bytes: u64) -> Result<Self, Misfit> {
+    pub fn grown(&self, device_bytes: u64) -> Result<Self, LayoutError> {
         if device_bytes.saturating_sub(self.device_bytes) < GROWTH_BYTES_MIN {
-            return Err(Misfit::TooSmall);
+            return Err(LayoutError::TooSmall);
         }
-        let mut before = Before::default();
-        self.tracts.iter().for_each(|tract| before.add(tract));
-        let start = self.tracts[self.tracts.len() - 1].end();
-        let tract = Tract::plan(start, device_bytes, before, self.has_checksums())?;
+        let mut before = Totals::default();
+        self.segments.iter().for_each(|segment| before.add(segment));
+        let start = self.segments[self.segments.len() - 1].end();
+        let segment = Segment::plan(start, device_bytes, before, self.has_checksums())?;
         let grown = Self {
             device_bytes,
             ..self.clone()
         };
-        grown.with_growths(&[tract]).ok_or(Misfit::TooLarge)
+        grown.with_growths(&[segment]).ok_or(LayoutError::TooLarge)
     }
 
     /// Appends the segments that growths have added. Returns `None` if the result is inconsistent.
     #[must_use]
-    pub fn with_growths(mut self, tracts: &[Tract]) -> Option<Self> {
-        self.tracts.extend_from_slice(tracts);
+    pub fn with_growths(mut self, segments: &[Segment]) -> Option<Self> {
+        self.segments.extend_from_slice(segments);
         self.is_consistent().then_some(self)
     }
 
     /// Returns the segment that `prepare` created.
-    pub fn first(&self) -> &Tract {
-        &self.tracts[0]
+    pub fn first(&self) -> &Segment {
+        &self.segments[0]
     }
 
     /// Returns the segments that growths have added.
-    pub fn growths(&self) -> &[Tract] {
-        &self.tracts[1..]
+    pub fn growths(&self) -> &[Segment] {
+        &self.segments[1..]
     }
 
     /// Returns whether all areas are ordered, aligned, disjoint and inside the device.
     pub fn is_consistent(&self) -> bool {
-        let mut sum = Before::default();
+        let mut sum = Totals::default();
         let mut end = JOURNAL_OFFSET.saturating_add(self.journal_bytes);
-        for tract in &self.tracts {
-            let Some(behind) = tract.checked_end(end) else {
+        for segment in &self.segments {
+            let Some(segment_end) = segment.checked_end(end) else {
                 return false;
             };
-            sum.add(tract);
+            sum.add(segment);
             // The directory and the checksum blocks up to each segment must cover its pages and extents.
-            let room = sum.directory_pages * u64::from(PAGES_PER_DIRECTORY_PAGE);
+            let pages_covered = sum.directory_pages * u64::from(PAGES_PER_DIRECTORY_PAGE);
             let summed = sum.checksum_blocks * u64::from(CHECKSUM_EXTENTS);
-            if sum.pages > room || self.has_checksums() && summed < sum.extents {
+            if sum.pages > pages_covered || self.has_checksums() && summed < sum.extents {
                 return false;
             }
-            end = behind;
+            end = segment_end;
         }
         JOURNAL_BYTES_RANGE.contains(&self.journal_bytes)
             && self.journal_bytes.is_multiple_of(BLOCK_BYTES.into())
@@ -273,91 +277,91 @@ impl Geometry {
             && end <= self.device_bytes
     }
 
-    fn sum(&self, of: impl Fn(&Tract) -> u32) -> u32 {
-        self.tracts.iter().map(of).sum()
+    fn sum(&self, of: impl Fn(&Segment) -> u32) -> u32 {
+        self.segments.iter().map(of).sum()
     }
 
     pub fn directory_pages(&self) -> u32 {
-        self.sum(|tract| tract.directory_pages)
+        self.sum(|segment| segment.directory_pages)
     }
 
     pub fn pages(&self) -> u32 {
-        self.sum(|tract| tract.pages)
+        self.sum(|segment| segment.pages)
     }
 
     pub fn checksum_blocks(&self) -> u32 {
-        self.sum(|tract| tract.checksum_blocks)
+        self.sum(|segment| segment.checksum_blocks)
     }
 
     pub fn extents(&self) -> u32 {
-        self.sum(|tract| tract.extents)
+        self.sum(|segment| segment.extents)
     }
 
     /// Returns the segment that contains item `number`, and the item's index in it. `of` gives a segment's item count.
     #[track_caller]
-    fn locate(&self, number: u32, of: impl Fn(&Tract) -> u32) -> (&Tract, u64) {
+    fn locate(&self, number: u32, of: impl Fn(&Segment) -> u32) -> (&Segment, u64) {
         let mut within = number;
-        for tract in &self.tracts {
-            match within.checked_sub(of(tract)) {
-                None => return (tract, within.into()),
+        for segment in &self.segments {
+            match within.checked_sub(of(segment)) {
+                None => return (segment, within.into()),
                 Some(left) => within = left,
             }
         }
         panic!("number {number} of {}", self.sum(of))
     }
 
-    pub fn directory_page_offset(&self, index: u32, place: u8) -> u64 {
-        assert!(place < 2);
-        let (tract, within) = self.locate(index, |tract| tract.directory_pages);
-        let slot = u64::from(place) * u64::from(tract.directory_pages) + within;
-        tract.directory_offset + slot * u64::from(BLOCK_BYTES)
+    pub fn directory_page_offset(&self, index: u32, copy: u8) -> u64 {
+        assert!(copy < 2);
+        let (segment, within) = self.locate(index, |segment| segment.directory_pages);
+        let slot = u64::from(copy) * u64::from(segment.directory_pages) + within;
+        segment.directory_offset + slot * u64::from(BLOCK_BYTES)
     }
 
     /// Returns the byte offset of copy 0 or 1 of a metadata page.
-    pub fn page_offset(&self, page: u32, place: u8) -> u64 {
-        assert!(place < 2);
-        let (tract, within) = self.locate(page, |tract| tract.pages);
-        let slot = u64::from(place) * u64::from(tract.pages) + within;
-        tract.pages_offset + slot * u64::from(PAGE_BYTES)
+    pub fn page_offset(&self, page: u32, copy: u8) -> u64 {
+        assert!(copy < 2);
+        let (segment, within) = self.locate(page, |segment| segment.pages);
+        let slot = u64::from(copy) * u64::from(segment.pages) + within;
+        segment.pages_offset + slot * u64::from(PAGE_BYTES)
     }
 
     pub fn has_checksums(&self) -> bool {
-        self.tracts[0].checksum_blocks > 0
+        self.segments[0].checksum_blocks > 0
     }
 
     pub fn checksums_block_offset(&self, index: u32) -> u64 {
-        let (tract, within) = self.locate(index, |tract| tract.checksum_blocks);
-        tract.checksums_offset + within * u64::from(BLOCK_BYTES)
+        let (segment, within) = self.locate(index, |segment| segment.checksum_blocks);
+        segment.checksums_offset + within * u64::from(BLOCK_BYTES)
     }
 
     /// Converts a byte offset on the device to a block number in the data area.
     pub fn data_block(&self, offset_bytes: u64) -> u64 {
         let mut before = 0;
-        for tract in &self.tracts {
-            if offset_bytes < tract.end() {
-                assert!(offset_bytes >= tract.data_offset, "byte {offset_bytes}");
-                return before + (offset_bytes - tract.data_offset) / u64::from(BLOCK_BYTES);
+        for segment in &self.segments {
+            if offset_bytes < segment.end() {
+                assert!(offset_bytes >= segment.data_offset, "byte {offset_bytes}");
+                return before + (offset_bytes - segment.data_offset) / u64::from(BLOCK_BYTES);
             }
-            before += u64::from(tract.extents) * u64::from(EXTENT_BLOCKS);
+            before += u64::from(segment.extents) * u64::from(EXTENT_BLOCKS);
         }
         panic!("byte {offset_bytes} is beyond the last extent")
     }
 
     /// Returns whether the data blocks on either side of a byte offset belong to different checksum blocks. No device
     /// operation crosses such a boundary, so each operation involves only one checksum block.
-    pub fn is_seam(&self, offset_bytes: u64) -> bool {
+    pub fn is_checksum_boundary(&self, offset_bytes: u64) -> bool {
         let per_block = u64::from(CHECKSUM_EXTENTS) * u64::from(EXTENT_BLOCKS);
         self.has_checksums() && self.data_block(offset_bytes).is_multiple_of(per_block)
     }
 
     pub fn extent_offset(&self, extent: u32) -> u64 {
-        let (tract, within) = self.locate(extent, |tract| tract.extents);
-        tract.data_offset + within * u64::from(EXTENT_BYTES)
+        let (segment, within) = self.locate(extent, |segment| segment.extents);
+        segment.data_offset + within * u64::from(EXTENT_BYTES)
     }
 
     /// Returns whether an extent physically follows the previous extent, which is not the case at the start of a
     /// segment.
-    pub fn is_behind_the_last(&self, extent: u32) -> bool {
+    pub fn follows_previous_extent(&self, extent: u32) -> bool {
         extent > 0
             && self.extent_offset(extent - 1) + u64::from(EXTENT_BYTES)
                 == self.extent_offset(extent)
@@ -390,20 +394,23 @@ mod test {
     fn invalid_device_and_journal_sizes_are_refused() {
         assert_eq!(
             Geometry::plan(DEVICE_BYTES_MIN - 1, 1 << 20, true),
-            Err(Misfit::TooSmall)
+            Err(LayoutError::TooSmall)
         );
         assert_eq!(
             Geometry::plan(DEVICE_BYTES_MIN, 64 << 20, true),
-            Err(Misfit::TooSmall)
+            Err(LayoutError::TooSmall)
         );
-        assert_eq!(Geometry::plan(1 << 30, 4096, true), Err(Misfit::Journal));
+        assert_eq!(
+            Geometry::plan(1 << 30, 4096, true),
+            Err(LayoutError::Journal)
+        );
         assert_eq!(
             Geometry::plan(1 << 30, (4 << 20) + 512, true),
-            Err(Misfit::Journal)
+            Err(LayoutError::Journal)
         );
         assert_eq!(
             Geometry::plan(1 << 49, 4 << 20, true),
-            Err(Misfit::TooLarge)
+            Err(LayoutError::TooLarge)
         );
         assert!(Geometry::plan(DEVICE_BYTES_MIN, 1 << 20, true).is_ok());
     }
@@ -412,10 +419,10 @@ mod test {
     fn parts(geometry: &Geometry) -> Vec<std::ops::Range<u64>> {
         let (block, page) = (u64::from(BLOCK_BYTES), u64::from(PAGE_BYTES));
         let mut all = Vec::new();
-        for place in 0..2 {
+        for copy in 0..2 {
             let directory = (0..geometry.directory_pages())
-                .map(|index| (geometry.directory_page_offset(index, place), block));
-            let pages = (0..geometry.pages()).map(|n| (geometry.page_offset(n, place), page));
+                .map(|index| (geometry.directory_page_offset(index, copy), block));
+            let pages = (0..geometry.pages()).map(|n| (geometry.page_offset(n, copy), page));
             all.extend(directory.chain(pages));
         }
         let checksums =
@@ -454,14 +461,14 @@ mod test {
                 ] {
                     let at = grown.extent_offset(extent);
                     assert_eq!(grown.data_block(at), u64::from(extent) * per_extent);
-                    let home = extent / CHECKSUM_EXTENTS;
-                    assert!(!checksums || home < grown.checksum_blocks());
+                    let checksum_block = extent / CHECKSUM_EXTENTS;
+                    assert!(!checksums || checksum_block < grown.checksum_blocks());
                     assert_eq!(
-                        grown.is_seam(at),
+                        grown.is_checksum_boundary(at),
                         checksums && extent % CHECKSUM_EXTENTS == 0
                     );
                 }
-                assert!(grown.is_behind_the_last(geometry.extents() + 1));
+                assert!(grown.follows_previous_extent(geometry.extents() + 1));
                 geometry = grown;
             }
             assert_eq!(geometry.directory_pages(), 2);
@@ -472,10 +479,10 @@ mod test {
     fn a_growth_by_too_little_or_too_much_is_refused() {
         let geometry = Geometry::plan(64 << 20, 1 << 20, true).unwrap();
         let refused = |bytes| geometry.grown(bytes).unwrap_err();
-        assert_eq!(refused(48 << 20), Misfit::TooSmall);
-        assert_eq!(refused(64 << 20), Misfit::TooSmall);
-        assert_eq!(refused((80 << 20) - 1), Misfit::TooSmall);
-        assert_eq!(refused(1 << 49), Misfit::TooLarge);
+        assert_eq!(refused(48 << 20), LayoutError::TooSmall);
+        assert_eq!(refused(64 << 20), LayoutError::TooSmall);
+        assert_eq!(refused((80 << 20) - 1), LayoutError::TooSmall);
+        assert_eq!(refused(1 << 49), LayoutError::TooLarge);
         let grown = geometry.grown(80 << 20).unwrap();
         assert!(grown.extents() > geometry.extents() + 180);
     }

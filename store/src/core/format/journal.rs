@@ -1,7 +1,7 @@
 //! The format of journal records. The journal is a ring of blocks. Records are consecutive and each takes a whole
 //! number of blocks. A record may wrap around the end of the ring.
 
-use super::{Corrupt, VERSION, check, seal};
+use super::{Corrupt, VERSION, check, write_checksum};
 use crate::limits::RECORD_BYTES_MAX;
 use shardmap::units::BLOCK_BYTES;
 use zerocopy::little_endian::{U16, U32, U64};
@@ -64,7 +64,7 @@ pub fn encode(store: [u8; 16], head: RecordHead, entries: &[u8]) -> Vec<u8> {
     bytes.extend_from_slice(raw.as_bytes());
     bytes.extend_from_slice(entries);
     bytes.resize(len as usize, 0);
-    seal(&mut bytes);
+    write_checksum(&mut bytes);
     bytes
 }
 

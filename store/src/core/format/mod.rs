@@ -20,10 +20,10 @@ pub mod directory;
 pub mod entry;
 pub mod geometry;
 pub mod journal;
-pub mod lives;
+pub mod open_history;
 pub mod page;
+pub mod segments;
 pub mod superblock;
-pub mod tracts;
 
 /// The format version that this release writes. A store with a newer version is refused.
 pub const VERSION: u16 = 3;
@@ -52,7 +52,7 @@ pub enum Corrupt {
 
 impl Corrupt {
     /// Returns a description for error messages.
-    pub const fn why(self) -> &'static str {
+    pub const fn description(self) -> &'static str {
         match self {
             Self::Magic => "no magic",
             Self::Checksum => "checksum mismatch",
@@ -79,7 +79,7 @@ fn check(
     if magic != expected.0 {
         return Err(Corrupt::Magic);
     }
-    if !is_sealed(bytes) {
+    if !has_valid_checksum(bytes) {
         return Err(Corrupt::Checksum);
     }
     if !is_known(version) {
@@ -97,12 +97,12 @@ fn sum(bytes: &[u8]) -> u32 {
 }
 
 /// Writes the checksum into the first four bytes.
-fn seal(bytes: &mut [u8]) {
+fn write_checksum(bytes: &mut [u8]) {
     let crc = sum(bytes);
     bytes[..4].copy_from_slice(&crc.to_le_bytes());
 }
 
 /// Returns whether the first four bytes are the checksum of the rest.
-fn is_sealed(bytes: &[u8]) -> bool {
+fn has_valid_checksum(bytes: &[u8]) -> bool {
     bytes.len() > 4 && bytes[..4] == sum(bytes).to_le_bytes()
 }

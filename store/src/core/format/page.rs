@@ -3,8 +3,8 @@
 //! Pages are self-describing: a scan of the pages alone recovers the volumes, shapes, epochs and memberships.
 
 use super::entry::SliceRecord;
-use super::{Corrupt, NO_EXTENT, VERSION, check, seal};
-use crate::core::facts::{SliceSpec, Stamp};
+use super::{Corrupt, NO_EXTENT, VERSION, check, write_checksum};
+use crate::core::status::{SliceSpec, Stamp};
 use shardmap::units::EXTENT_BLOCKS;
 use slice::Members;
 use std::mem::offset_of;
@@ -153,8 +153,8 @@ const _: () = assert!(size_of::<RawSnapshot>() * PAGE_SNAPSHOTS == 8192);
 /// Returns the bits of invalid block states: state 3, or a present block without a physical extent. The result is zero
 /// for a valid cell. It is branch-free because opening a store calls it for every extent.
 const fn impossible(physical: u32, states: u32) -> u32 {
-    let homeless = if physical == NO_EXTENT { states } else { 0 };
-    (states & states >> 1 | homeless) & 0x5555_5555
+    let without_extent = if physical == NO_EXTENT { states } else { 0 };
+    (states & states >> 1 | without_extent) & 0x5555_5555
 }
 
 /// A metadata page that is being built for writing. The body of a layer page holds `(physical extent, block states)`
@@ -237,8 +237,8 @@ impl PageImage {
         self.0[4096 + region as usize / 8] |= 1 << (region % 8);
     }
 
-    pub fn seal(mut self) -> Vec<u8> {
-        seal(&mut self.0);
+    pub fn finish(mut self) -> Vec<u8> {
+        write_checksum(&mut self.0);
         self.0
     }
 }
@@ -386,7 +386,7 @@ mod test {
             for (i, (physical, states)) in &extents {
                 image.set_extent(*i, *physical, legal(*states));
             }
-            let mut bytes = image.seal();
+            let mut bytes = image.finish();
             let view = PageView::open(&bytes, [1; 16], 4).unwrap();
             prop_assert_eq!(view.head, head(PageKind::Layer));
             let (physical, states) = view.extents().unwrap();
@@ -406,7 +406,7 @@ mod test {
         ) {
             let mut image = PageImage::new([1; 16], 4, 6, &head(PageKind::Marks));
             regions.iter().for_each(|r| image.set_mark(*r));
-            let bytes = image.seal();
+            let bytes = image.finish();
             let view = PageView::open(&bytes, [1; 16], 4).unwrap();
             prop_assert!(view.marks().eq(regions.iter().copied()));
         }
@@ -422,13 +422,13 @@ mod test {
         };
         let mut image = PageImage::new([1; 16], 4, 6, &head(PageKind::Cells));
         (0..512u16).for_each(|i| image.set_cell(i.into(), &cell(i / 2, 1 + u32::from(i % 2))));
-        let bytes = image.seal();
+        let bytes = image.finish();
         let cells = PageView::open(&bytes, [1; 16], 4).unwrap().cells().unwrap();
         assert_eq!((cells.len(), cells[511]), (512, cell(255, 2)));
         let mut image = PageImage::new([1; 16], 4, 6, &head(PageKind::Cells));
         image.set_cell(0, &cell(3, 2));
         image.set_cell(1, &cell(3, 2));
-        let bytes = image.seal();
+        let bytes = image.finish();
         let view = PageView::open(&bytes, [1; 16], 4).unwrap();
         assert_eq!(view.cells(), Err(Corrupt::Value));
 
@@ -437,12 +437,12 @@ mod test {
         let mut image = PageImage::new([1; 16], 4, 6, &slice);
         image.set_snapshot(0, 3, false);
         image.set_snapshot(1, 8, true);
-        let bytes = image.seal();
+        let bytes = image.finish();
         let view = PageView::open(&bytes, [1; 16], 4).unwrap();
         assert_eq!(view.snapshots(), Ok(vec![(3, false), (8, true)]));
         let mut image = PageImage::new([1; 16], 4, 6, &slice);
         image.set_snapshot(0, 9, false);
-        let bytes = image.seal();
+        let bytes = image.finish();
         let view = PageView::open(&bytes, [1; 16], 4).unwrap();
         assert_eq!(view.snapshots(), Err(Corrupt::Value));
     }
@@ -452,7 +452,7 @@ mod test {
         let extents = |physical, states| {
             let mut image = PageImage::new([1; 16], 4, 6, &head(PageKind::Layer));
             image.set_extent(900, physical, states);
-            let bytes = image.seal();
+            let bytes = image.finish();
             let view = PageView::open(&bytes, [1; 16], 4).unwrap();
             let (physical, states) = view.extents()?;
             Ok((physical[900].get(), states[900].get()))

@@ -1,9 +1,9 @@
 //! The format of the superblock, which holds the store's identity, layout, incarnation and current checkpoint.
 
-use super::geometry::{Geometry, Tract};
-use super::tracts::{self, GROWTHS_MAX};
-use super::{Corrupt, VERSION, is_known, is_sealed, seal};
-use crate::core::survey::Spot;
+use super::geometry::{Geometry, Segment};
+use super::segments::{self, GROWTHS_MAX};
+use super::{Corrupt, VERSION, has_valid_checksum, is_known, write_checksum};
+use crate::core::data_cursor::Cursor;
 use shardmap::units::{BLOCK_BYTES, EXTENT_BYTES};
 use std::collections::BTreeMap;
 use std::mem::offset_of;
@@ -19,7 +19,7 @@ pub const SUPERBLOCK_BYTES: usize = 4096;
 /// Flag: the store was stopped cleanly and has not been written since.
 const CLEAN: u16 = 1;
 /// Flag: the checksums of marked regions are untrusted, even after a clean stop.
-const DOUBT: u16 = 2;
+const UNTRUSTED_CHECKSUMS: u16 = 2;
 /// Feature: the device has checksum blocks.
 const CHECKSUMS: u64 = 1;
 /// Feature: the failed-block list is not empty. The bit is cleared again when the list becomes empty.
@@ -110,7 +110,7 @@ pub struct Superblock {
     pub growths: u32,
     pub clean: bool,
     /// The checksums of marked regions are untrusted, even if the store was stopped cleanly.
-    pub doubt: bool,
+    pub untrusted_checksums: bool,
     /// The current incarnation.
     pub incarnation: u64,
     /// The last incarnation that began after an unclean stop.
@@ -123,7 +123,7 @@ pub struct Superblock {
     /// Highest journal sequence known durable.
     pub proven: u64,
     /// The position at which the scrub resumes.
-    pub scrub: Spot,
+    pub scrub: Cursor,
     /// The failed-block list: for each extent, a bit mask of the blocks whose last write failed and whose content is
     /// therefore undefined. Holds at most [`FAILED_EXTENTS_MAX`] extents.
     pub failed: BTreeMap<u32, u16>,
@@ -153,21 +153,21 @@ impl Superblock {
             geometry,
             growths: 0,
             clean: true,
-            doubt: false,
+            untrusted_checksums: false,
             incarnation: 1,
             lost_at: 0,
             checkpoint: 0,
             tail_sequence: 1,
             tail_offset: 0,
             proven: 0,
-            scrub: Spot::default(),
+            scrub: Cursor::default(),
             failed: BTreeMap::new(),
             directory_current: Box::new([0; 1024]),
         }
     }
 
     /// Returns which copy of a directory page is current.
-    pub fn directory_place(&self, index: u32) -> u8 {
+    pub fn directory_copy(&self, index: u32) -> u8 {
         (self.directory_current[index as usize / 8] >> (index % 8)) & 1
     }
 
@@ -200,7 +200,9 @@ impl Superblock {
         let raw = Raw {
             checksum: 0.into(),
             version: VERSION.into(),
-            flags: ((u16::from(self.clean) * CLEAN) | (u16::from(self.doubt) * DOUBT)).into(),
+            flags: ((u16::from(self.clean) * CLEAN)
+                | (u16::from(self.untrusted_checksums) * UNTRUSTED_CHECKSUMS))
+                .into(),
             magic: MAGIC,
             store: self.store,
             cluster: self.cluster,
@@ -233,7 +235,7 @@ impl Superblock {
             directory_current: *self.directory_current,
         };
         let mut bytes = raw.as_bytes().to_vec();
-        seal(&mut bytes);
+        write_checksum(&mut bytes);
         bytes
     }
 
@@ -244,7 +246,7 @@ impl Superblock {
         if raw.magic != MAGIC {
             return Err(Corrupt::Magic);
         }
-        if !is_sealed(bytes) {
+        if !has_valid_checksum(bytes) {
             return Err(Corrupt::Checksum);
         }
         if !is_known(raw.version.get()) || raw.features.get() & !FEATURES != 0 {
@@ -253,7 +255,7 @@ impl Superblock {
         let checksums = raw.features.get() & CHECKSUMS != 0;
         let growths = raw.growths.get();
         let grown = raw.features.get() & GROWN != 0;
-        let first = Tract {
+        let first = Segment {
             checksums_offset: raw.checksums_offset.get(),
             checksum_blocks: raw.checksum_blocks.get(),
             directory_offset: raw.directory_offset.get(),
@@ -285,14 +287,14 @@ impl Superblock {
             geometry,
             growths,
             clean: raw.flags.get() & CLEAN != 0,
-            doubt: raw.flags.get() & DOUBT != 0,
+            untrusted_checksums: raw.flags.get() & UNTRUSTED_CHECKSUMS != 0,
             incarnation: raw.incarnation.get(),
             lost_at: raw.lost_at.get(),
             checkpoint: raw.checkpoint.get(),
             tail_sequence: raw.tail_sequence.get(),
             tail_offset: tail,
             proven: raw.proven.get(),
-            scrub: Spot {
+            scrub: Cursor {
                 nsid: raw.scrub_nsid.get(),
                 extent: raw.scrub_extent.get(),
                 generation: raw.scrub_generation.get(),
@@ -303,8 +305,8 @@ impl Superblock {
 
     /// Completes the layout of a grown store from its segment table.
     pub fn complete(&mut self, table: &[u8]) -> Result<(), Corrupt> {
-        let tracts = tracts::decode(table, self.store, self.growths)?;
-        let grown = self.geometry.clone().with_growths(&tracts);
+        let segments = segments::decode(table, self.store, self.growths)?;
+        let grown = self.geometry.clone().with_growths(&segments);
         let grown = grown.ok_or(Corrupt::Value)?;
         if self.failed.keys().any(|extent| *extent >= grown.extents()) {
             return Err(Corrupt::Value);
@@ -338,8 +340,8 @@ fn failed_of(raw: &Raw, extents: u32) -> Result<BTreeMap<u32, u16>, Corrupt> {
     let listed = raw.failed.get(..raw.failed_extents.get() as usize);
     let listed = listed.ok_or(Corrupt::Value)?.iter();
     let failed: BTreeMap<u32, u16> = listed.map(|f| (f.extent.get(), f.blocks.get())).collect();
-    let sound = |(extent, blocks): (&u32, &u16)| *extent < extents && *blocks != 0;
-    match failed.iter().all(sound) {
+    let is_valid = |(extent, blocks): (&u32, &u16)| *extent < extents && *blocks != 0;
+    match failed.iter().all(is_valid) {
         true => Ok(failed),
         false => Err(Corrupt::Value),
     }
@@ -383,17 +385,17 @@ mod test {
     proptest! {
         #[test]
         fn a_superblock_round_trips_and_a_flipped_bit_is_detected(
-            update: u64, incarnation: u64, tail in 0u64..256, clean: bool, doubt: bool,
+            update: u64, incarnation: u64, tail in 0u64..256, clean: bool, untrusted_checksums: bool,
             failed in proptest::collection::btree_map(0u32..500, 1u16.., 0..=FAILED_EXTENTS_MAX),
             growths in 0..=GROWTHS_MAX,
             at in 0usize..4096, bit in 0u8..8
         ) {
             let mut s = superblock(update);
             (s.incarnation, s.tail_offset, s.clean) = (incarnation, tail * 4096, clean);
-            s.doubt = doubt;
+            s.untrusted_checksums = untrusted_checksums;
             s.failed = failed;
             s.growths = growths;
-            s.scrub = Spot { nsid: 7, extent: incarnation, generation: u32::MAX };
+            s.scrub = Cursor { nsid: 7, extent: incarnation, generation: u32::MAX };
             let mut bytes = s.encode();
             prop_assert_eq!(&Superblock::decode(&bytes).unwrap(), &s);
             bytes[at] ^= 1 << bit;

@@ -1,10 +1,10 @@
 //! Tests of checksums: a read never returns corrupt data, and never reports valid data as corrupt.
 
 use super::device::{BLOCK, Coin};
-use super::world::{Pending, World, range, read, stable, write, zero};
+use super::world::{Pending, World, clear_marks, range, read, write, zero};
 use crate::core::errors::StoreFault;
-use crate::core::facts::Scrubbed;
-use crate::core::io::{Answer, Command, Event, Local, LocalAnswer};
+use crate::core::io::{Command, Event, Local, LocalResponse, Response};
+use crate::core::status::Scrubbed;
 use shardmap::units::{Generation, Lba, Nsid};
 
 const SIZE: u64 = 4096;
@@ -16,15 +16,15 @@ pub(super) fn world() -> World {
 
 impl World {
     /// Returns the device block that holds a block of the first slice in a generation. Zero means the head.
-    pub(super) fn place(&self, lba: u64, generation: u32) -> Option<u64> {
+    pub(super) fn device_block(&self, lba: u64, generation: u32) -> Option<u64> {
         let generation = Generation(generation);
         let runs = self.core.locate_range(Nsid(1), range(lba, 1), generation);
         runs.unwrap()[0].1.map(|offset| offset / BLOCK)
     }
 }
 
-pub(super) fn rot(world: &mut World, lba: u64) {
-    let block = world.place(lba, 0).expect("present");
+pub(super) fn corrupt_block(world: &mut World, lba: u64) {
+    let block = world.device_block(lba, 0).expect("present");
     world.device.write(block, b"corrupt".to_vec(), true);
 }
 
@@ -35,12 +35,12 @@ pub(super) fn snapshot(world: &mut World, head: u32) {
 }
 
 /// Returns a world with two snapshots that share a corrupt block, which the first one wrote.
-fn rotten_in_a_snapshot() -> World {
+fn with_corrupt_snapshot() -> World {
     let mut world = world();
     world.ok(1, write(0, 16, true));
     snapshot(&mut world, 2);
     world.ok(1, write(2, 1, true));
-    rot(&mut world, 5);
+    corrupt_block(&mut world, 5);
     snapshot(&mut world, 3);
     world
 }
@@ -59,10 +59,10 @@ pub(super) fn copies(world: &World) -> usize {
 }
 
 #[track_caller]
-fn assert_rotten(world: &mut World, command: Command, at: u64) {
-    let answer = world.run(1, command);
-    let Err(StoreFault::Rotten { nsid, lba, .. }) = answer else {
-        panic!("{answer:?}")
+fn assert_corrupt(world: &mut World, command: Command, at: u64) {
+    let response = world.run(1, command);
+    let Err(StoreFault::Corrupt { nsid, lba, .. }) = response else {
+        panic!("{response:?}")
     };
     assert_eq!((nsid, lba), (Nsid(1), Lba(at)));
 }
@@ -72,10 +72,10 @@ fn compare(start: u64, blocks: u32) -> Command {
 }
 
 /// Clears all write-intent bits.
-fn unmark(world: &mut World) -> Result<Answer, StoreFault> {
+fn unmark(world: &mut World) -> Result<Response, StoreFault> {
     let tick = world.tick(1);
     world.must_mark.retain(|(n, _), _| *n != 1);
-    world.run(1, stable(tick, 0, 0))
+    world.run(1, clear_marks(tick, 0, 0))
 }
 
 fn unknown(world: &World) -> u64 {
@@ -87,37 +87,41 @@ fn reads_of_a_corrupt_block_fail_until_it_is_rewritten() {
     let mut world = world();
     world.ok(1, write(0, 32, false));
     world.ok(1, write(100, 4, true));
-    rot(&mut world, 7);
-    assert_rotten(&mut world, read(0, 32), 7);
-    assert_rotten(&mut world, compare(7, 1), 7);
+    corrupt_block(&mut world, 7);
+    assert_corrupt(&mut world, read(0, 32), 7);
+    assert_corrupt(&mut world, compare(7, 1), 7);
     world.ok(1, read(0, 7));
     world.ok(1, read(8, 24));
     world.ok(1, write(7, 1, false));
     world.ok(1, read(0, 32));
-    assert_eq!(world.core.counts().blocks_rotten, 2);
+    assert_eq!(world.core.counts().blocks_corrupt, 2);
 }
 
 #[test]
 fn a_misdirected_write_is_detected_at_both_locations() {
     let mut world = world();
     world.ok(1, write(0, 16, true));
-    let before = world.device.read(world.place(3, 0).expect("present"));
+    let before = world
+        .device
+        .read(world.device_block(3, 0).expect("present"));
     let id = world.submit(1, write(3, 1, false));
     // The device writes to the wrong block and reports success.
     let io = world.order[0];
-    let target = world.place(9, 0).expect("present");
+    let target = world.device_block(9, 0).expect("present");
     let Some(Pending::Write { blocks, .. }) = world.pending.get_mut(&io) else {
         panic!("a write")
     };
     blocks[0].0 = target;
     world.settle();
-    assert_eq!(world.answers[&id], Ok(Answer::Done));
+    assert_eq!(world.responses[&id], Ok(Response::Done));
     assert_eq!(
-        world.device.read(world.place(3, 0).expect("present")),
+        world
+            .device
+            .read(world.device_block(3, 0).expect("present")),
         before
     );
-    assert_rotten(&mut world, read(3, 1), 3);
-    assert_rotten(&mut world, read(9, 1), 9);
+    assert_corrupt(&mut world, read(3, 1), 3);
+    assert_corrupt(&mut world, read(9, 1), 9);
     world.ok(1, read(4, 5));
 }
 
@@ -133,15 +137,15 @@ fn checksums_survive_a_clean_stop_and_those_of_unmarked_regions_a_crash() {
     world.model.all_flushed();
     world.reopen();
     world.open_session(1);
-    rot(&mut world, 5);
-    assert_rotten(&mut world, read(0, 16), 5);
+    corrupt_block(&mut world, 5);
+    assert_corrupt(&mut world, read(0, 16), 5);
     world.ok(1, write(0, 16, false));
-    assert_eq!(unmark(&mut world), Ok(Answer::MarksLeft(0)));
+    assert_eq!(unmark(&mut world), Ok(Response::MarksLeft(0)));
     // The region is marked again, and its write-intent bit is durable.
     world.ok(1, write(2050, 1, true));
     world.crash(false, 0);
-    rot(&mut world, 6);
-    assert_rotten(&mut world, read(0, 16), 6);
+    corrupt_block(&mut world, 6);
+    assert_corrupt(&mut world, read(0, 16), 6);
     world.ok(1, compare(2048, 16));
     let before = unknown(&world);
     world.ok(1, read(2048, 16));
@@ -165,7 +169,7 @@ fn marked_regions_are_not_verified_after_a_crash_until_they_are_compared() {
     world.ok(1, read(0, 16));
     assert_eq!(unknown(&world) - before, 32);
     // Untrusted checksums are discarded permanently, even if nothing was written before the bit was cleared.
-    assert_eq!(unmark(&mut world), Ok(Answer::MarksLeft(0)));
+    assert_eq!(unmark(&mut world), Ok(Response::MarksLeft(0)));
     world.lose_power(|| false);
     world.reopen();
     world.open_session(1);
@@ -176,8 +180,8 @@ fn marked_regions_are_not_verified_after_a_crash_until_they_are_compared() {
     let before = unknown(&world);
     world.ok(1, read(0, 16));
     assert_eq!(unknown(&world), before);
-    rot(&mut world, 4);
-    assert_rotten(&mut world, read(0, 16), 4);
+    corrupt_block(&mut world, 4);
+    assert_corrupt(&mut world, read(0, 16), 4);
 }
 
 /// No reconcile follows a comparison of a complete snapshot, so one replica's content must not be accepted as correct.
@@ -211,7 +215,7 @@ fn untrusted_checksums_are_erased_on_disk_before_the_write_intent_bit_is_cleared
     world.lose_power(|| false);
     world.reopen();
     world.open_session(1);
-    assert_eq!(unmark(&mut world), Ok(Answer::MarksLeft(0)));
+    assert_eq!(unmark(&mut world), Ok(Response::MarksLeft(0)));
     world.lose_power(|| false);
     world.reopen();
     world.open_session(1);
@@ -236,7 +240,7 @@ fn clearing_a_write_intent_bit_waits_for_the_latest_checksums() {
     let begin_unmarking = |world: &mut World| {
         let tick = world.tick(1);
         world.must_mark.clear();
-        world.submit(1, stable(tick, 0, 0))
+        world.submit(1, clear_marks(tick, 0, 0))
     };
     begin_unmarking(&mut world);
     assert!(ahead(&world), "{:?}", world.pending);
@@ -244,7 +248,7 @@ fn clearing_a_write_intent_bit_waits_for_the_latest_checksums() {
     let second = world.submit(1, write(1024, 8, false));
     let at = world.order.len() - 1;
     world.complete(at);
-    assert_eq!(world.answers.remove(&second), Some(Ok(Answer::Done)));
+    assert_eq!(world.responses.remove(&second), Some(Ok(Response::Done)));
     begin_unmarking(&mut world);
     loop {
         for bits in 0..8u64 {
@@ -329,7 +333,7 @@ fn a_read_concurrent_with_a_write_may_return_old_or_new_data() {
             world.complete(write_at);
             end_read(&mut world);
         }
-        assert_eq!(world.answers[&reader], Ok(Answer::Done));
+        assert_eq!(world.responses[&reader], Ok(Response::Done));
         world.settle();
         world.ok(1, read(0, 16));
     }
@@ -402,10 +406,10 @@ fn a_merge_does_not_copy_corrupt_blocks() {
     world.ok(1, write(0, 16, true));
     snapshot(&mut world, 2);
     world.ok(1, write(2, 1, true));
-    rot(&mut world, 5);
+    corrupt_block(&mut world, 5);
     world.ok(1, Command::Local(Local::DropGeneration(Generation(1))));
     assert_eq!(world.core.counts().cells_copied, 0);
-    assert_rotten(&mut world, read(0, 16), 5);
+    assert_corrupt(&mut world, read(0, 16), 5);
     world.ok(1, read(0, 5));
     world.ok(1, read(6, 10));
 }
@@ -413,7 +417,7 @@ fn a_merge_does_not_copy_corrupt_blocks() {
 /// A second snapshot is deleted while a merge copies blocks that turn out to be corrupt. No generation needs them then.
 #[test]
 fn an_extent_that_failed_to_merge_is_freed_when_no_generation_needs_it() {
-    let mut world = rotten_in_a_snapshot();
+    let mut world = with_corrupt_snapshot();
     world.ok(1, zero(0, 16, true));
     world.submit(1, Command::Local(Local::DropGeneration(Generation(1))));
     until_copying(&mut world);
@@ -452,7 +456,7 @@ fn one_corrupt_extent_does_not_fail_the_rest_of_its_batch() {
     for extent in 0..3 {
         world.ok(1, write(extent * 16 + 2, 1, true));
     }
-    rot(&mut world, 16 + 5);
+    corrupt_block(&mut world, 16 + 5);
     world.submit(1, Command::Local(Local::DropGeneration(Generation(1))));
     until_copying(&mut world);
     assert_eq!(
@@ -463,9 +467,9 @@ fn one_corrupt_extent_does_not_fail_the_rest_of_its_batch() {
     let late = world.submit(1, write(32 + 9, 1, false));
     assert_eq!(copies(&world), world.order.len(), "the write waits");
     world.settle();
-    assert_eq!(world.answer(late), Ok(Answer::Done));
+    assert_eq!(world.take_response(late), Ok(Response::Done));
     assert_eq!(world.core.counts().cells_copied, 2);
-    assert_rotten(&mut world, read(0, 32), 16 + 5);
+    assert_corrupt(&mut world, read(0, 32), 16 + 5);
     world.ok(1, read(0, 16));
     world.ok(1, read(32, 16));
 }
@@ -473,7 +477,7 @@ fn one_corrupt_extent_does_not_fail_the_rest_of_its_batch() {
 /// The blocks that could not be copied become unreachable when the last snapshot that needs them is deleted.
 #[test]
 fn a_corrupt_extent_that_no_generation_needs_is_freed() {
-    let mut world = rotten_in_a_snapshot();
+    let mut world = with_corrupt_snapshot();
     world.ok(1, Command::Local(Local::DropGeneration(Generation(1))));
     assert_eq!(world.core.counts().cells_copied, 0);
     world.ok(1, write(0, 16, true));
@@ -502,8 +506,8 @@ fn a_corrupt_checksum_block_counts_as_unknown_and_is_rebuilt() {
     world.ok(1, compare(0, 16));
     assert_eq!(unknown(&world) - before, 16);
     assert_eq!(world.core.counts().checksum_blocks_damaged, 1);
-    rot(&mut world, 5);
-    assert_rotten(&mut world, read(0, 16), 5);
+    corrupt_block(&mut world, 5);
+    assert_corrupt(&mut world, read(0, 16), 5);
 }
 
 #[test]
@@ -515,7 +519,7 @@ fn steady_overwrites_write_no_checksums_and_wait_for_none() {
         let id = world.submit(1, write(8, 20, false));
         assert_eq!(world.order.len(), 1);
         world.complete(0);
-        assert_eq!(world.answers.remove(&id), Some(Ok(Answer::Done)));
+        assert_eq!(world.responses.remove(&id), Some(Ok(Response::Done)));
     }
     let counts = world.core.counts();
     assert_eq!(
@@ -556,14 +560,15 @@ fn checksum_blocks_are_evicted_and_reloaded() {
         world.ok(1, read(e * 16, 16));
     }
     let counts = world.core.counts();
-    assert!(counts.blocks_verified > 250 * 16 && counts.blocks_rotten == 0);
+    assert!(counts.blocks_verified > 250 * 16 && counts.blocks_corrupt == 0);
     assert!(counts.checksum_blocks_written > 10 && counts.checksum_blocks_read > 10);
 }
 
 fn scrub_pass(world: &mut World) -> Vec<Scrubbed> {
     let mut all = Vec::new();
     loop {
-        let Answer::Local(LocalAnswer::Scrubbed(found)) = world.ok(1, Command::Local(Local::Scrub))
+        let Response::Local(LocalResponse::Scrubbed(found)) =
+            world.ok(1, Command::Local(Local::Scrub))
         else {
             panic!("a scrub")
         };
@@ -588,29 +593,30 @@ fn a_scrub_reads_every_cell_once_and_locates_corrupt_blocks() {
     assert!(
         clean
             .iter()
-            .all(|s| s.rotten + s.unknown + s.unreadable == 0)
+            .all(|s| s.corrupt + s.unknown + s.unreadable == 0)
     );
-    rot(&mut world, 2);
-    rot(&mut world, 17);
-    rot(&mut world, 18);
+    corrupt_block(&mut world, 2);
+    corrupt_block(&mut world, 17);
+    corrupt_block(&mut world, 18);
     let found = scrub_pass(&mut world);
     let bad: Vec<_> = found
         .iter()
-        .flat_map(Scrubbed::found)
+        .flat_map(Scrubbed::bad_blocks)
         .map(|r| (r.nsid.0, r.generation.0, r.lba.0))
         .collect();
     assert_eq!(bad, [(1, 2, 2), (1, 1, 17), (1, 1, 18)]);
-    assert_eq!(found.iter().map(|s| s.rotten).sum::<u64>(), 3);
+    assert_eq!(found.iter().map(|s| s.corrupt).sum::<u64>(), 3);
     // An unreadable cell is reported, and the scrub continues.
     let id = world.submit(1, Command::Local(Local::Scrub));
     assert!(world.fail(|p| matches!(p, Pending::Read { .. })));
     world.settle();
-    let Some(Ok(Answer::Local(LocalAnswer::Scrubbed(Some(found))))) = world.answers.remove(&id)
+    let Some(Ok(Response::Local(LocalResponse::Scrubbed(Some(found))))) =
+        world.responses.remove(&id)
     else {
         panic!("a scrub")
     };
-    assert_eq!((found.unreadable, found.rotten), (16, 0));
-    assert_eq!(found.found().count(), 16);
+    assert_eq!((found.unreadable, found.corrupt), (16, 0));
+    assert_eq!(found.bad_blocks().count(), 16);
     assert_eq!(scrub_pass(&mut world).len(), 3);
 }
 
@@ -633,7 +639,7 @@ fn a_scrub_sets_unknown_checksums_except_in_marked_regions() {
     world.lose_power(|| true);
     world.reopen();
     scrub_pass(&mut world);
-    assert_eq!(world.core.counts().blocks_rotten, 0);
+    assert_eq!(world.core.counts().blocks_corrupt, 0);
 }
 
 #[test]
@@ -664,17 +670,17 @@ fn a_failed_read_of_a_checksum_block_is_retried() {
         world.outstanding.clear();
         world.reopen();
         world.open_session(1);
-        rot(&mut world, 7);
+        corrupt_block(&mut world, 7);
         let id = world.submit(1, compare(0, 16));
         for _ in 0..failures {
             assert!(world.fail(|p| matches!(p, Pending::MetaRead { .. })));
         }
         world.settle();
-        let answer = world.answers.remove(&id).expect("answered");
-        let given_up = failures == CHECKSUM_READ_TRIES_MAX;
-        let rotten = matches!(answer, Err(StoreFault::Rotten { .. }));
-        assert_eq!(rotten, !given_up, "{answer:?}");
+        let response = world.responses.remove(&id).expect("answered");
+        let retries_exhausted = failures == CHECKSUM_READ_TRIES_MAX;
+        let corrupt = matches!(response, Err(StoreFault::Corrupt { .. }));
+        assert_eq!(corrupt, !retries_exhausted, "{response:?}");
         let damaged = world.core.counts().checksum_blocks_damaged;
-        assert_eq!(damaged, u64::from(given_up));
+        assert_eq!(damaged, u64::from(retries_exhausted));
     }
 }

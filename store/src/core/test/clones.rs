@@ -3,8 +3,8 @@
 use super::generations::read_all;
 use super::world::{World, clone_of, create, range, write, zero};
 use crate::core::errors::StoreFault;
-use crate::core::facts::SliceSpec;
-use crate::core::io::{Answer, Command, Local};
+use crate::core::io::{Command, Local, Response};
+use crate::core::status::SliceSpec;
 use crate::limits::PARENTS_MAX;
 use shardmap::units::{Generation, Nsid, RegionIndex};
 use slice::Presence;
@@ -52,7 +52,7 @@ fn a_clone_allocates_space_only_for_its_own_writes() {
 }
 
 #[test]
-fn what_is_discarded_in_a_clone_hides_its_parent() {
+fn a_discard_in_a_clone_hides_the_data_of_its_parent() {
     let mut world = with_clone();
     let pages = world.core.usage().pages_used;
     world.ok(CLONE, zero(0, 20, false));
@@ -90,7 +90,7 @@ fn zeroes_in_the_oldest_generation_of_a_clone_survive_a_merge() {
 }
 
 #[test]
-fn what_a_clone_begins_with_is_complete_and_stays() {
+fn the_parent_of_a_clone_must_be_complete_and_cannot_be_deleted() {
     let mut world = World::new(32 << 20, BLOCKS);
     world.ok(1, write(0, 4, false));
     world.ok(1, Command::BeginGeneration(Generation(2)));
@@ -109,7 +109,7 @@ fn what_a_clone_begins_with_is_complete_and_stays() {
     // A snapshot that is being deleted cannot be cloned, because it would be gone before the clone exists.
     let drop = world.submit(1, Command::Local(Local::DropGeneration(Generation(1))));
     assert!(refused(&mut world, spec(1)), "being dropped");
-    assert_eq!(world.answer(drop), Ok(Answer::Done));
+    assert_eq!(world.take_response(drop), Ok(Response::Done));
     let second = snapshot(&mut world, 1);
     world.ok(CLONE, create(spec(second)));
     for taking in [
@@ -189,15 +189,15 @@ fn presence_of_a_clone_includes_its_parent_only_on_request() {
     let mut world = with_clone();
     world.ok(CLONE, write(43, 2, false));
     world.ok(CLONE, zero(4, 1, false));
-    let changed = |world: &mut World, shown| {
+    let changed = |world: &mut World, with_parents| {
         let presence = Command::ReadPresence {
             from: RegionIndex(0),
             regions: 2,
             after: Generation(0),
             upto: Generation(0),
-            shown,
+            with_parents,
         };
-        let Answer::Presence(Presence {
+        let Response::Presence(Presence {
             blocks, next: None, ..
         }) = world.ok(CLONE, presence)
         else {

@@ -1,13 +1,13 @@
 //! Crash tests with random commands, a random order of device completions, and crashes at any point.
 
 use super::device::{BLOCK, coin_of};
-use super::world::{Pending, World, range, read, stable, write, zero};
+use super::world::{Pending, World, clear_marks, range, read, write, zero};
 use crate::core::errors::StoreFault;
-use crate::core::facts::Stamp;
-use crate::core::format::directory::{self, PagePlace};
+use crate::core::format::directory::{self, PageCopy};
 use crate::core::format::geometry::{JOURNAL_OFFSET, SUPERBLOCK_OFFSETS};
 use crate::core::format::superblock::Superblock;
-use crate::core::io::{Answer, Command, Event};
+use crate::core::io::{Command, Event, Response};
+use crate::core::status::Stamp;
 use proptest::prelude::*;
 use shardmap::units::{Generation, WriteTick};
 
@@ -69,15 +69,15 @@ pub(super) fn clean(world: &mut World, nsid: u32) {
     let since = world.version;
     let tick = world.tick(nsid);
     world.settle();
-    assert_eq!(world.run(nsid, Command::Flush), Ok(Answer::Done));
+    assert_eq!(world.run(nsid, Command::Flush), Ok(Response::Done));
     world
         .must_mark
         .retain(|(n, _), written| *n != nsid || *written > since);
-    let left = world.run(nsid, stable(tick, 0, 0));
+    let left = world.run(nsid, clear_marks(tick, 0, 0));
     let kept = world.must_mark.keys().filter(|(n, _)| *n == nsid).count() as u64;
-    assert_eq!(left, Ok(Answer::MarksLeft(kept)));
+    assert_eq!(left, Ok(Response::MarksLeft(kept)));
     let next = WriteTick(tick.0 + 1);
-    let refused = world.run(nsid, stable(next, 0, 0));
+    let refused = world.run(nsid, clear_marks(next, 0, 0));
     assert!(matches!(refused, Err(StoreFault::UnknownTick { .. })));
 }
 
@@ -91,8 +91,8 @@ pub(super) fn stop_and_start(world: &mut World) {
     // A clean stop leaves nothing in the cache that matters.
     world.device.lose_power(Vec::new(), coin_of(77));
     world.reopen();
-    let facts = world.opened.clone().expect("opens after a clean stop");
-    assert!(facts.clean && facts.incarnation == before);
+    let status = world.opened.clone().expect("opens after a clean stop");
+    assert!(status.clean && status.incarnation == before);
     world.check_after_restart();
 }
 
@@ -183,7 +183,7 @@ fn script(world: &mut World, cut: usize) -> usize {
 }
 
 /// Returns a world that has completed `checkpoints` checkpoints and is about to start the next.
-fn at_the_brink(checkpoints: u64) -> World {
+fn just_before_checkpoint(checkpoints: u64) -> World {
     let mut world = World::new(32 << 20, BLOCKS);
     while world.core.counts().checkpoints < checkpoints || world.has_journal_for(6) {
         world.ok(1, write(2040, 1, true));
@@ -196,7 +196,7 @@ fn at_the_brink(checkpoints: u64) -> World {
 
 /// Stops the script after every `step`-th device completion, cuts the power or kills the process, and checks the store.
 fn crash_in_checkpoint(checkpoints_before: u64, step: usize) {
-    let mut world = at_the_brink(checkpoints_before);
+    let mut world = just_before_checkpoint(checkpoints_before);
     let completions = script(&mut world, usize::MAX);
     let counts = world.core.counts();
     assert_eq!(
@@ -205,7 +205,7 @@ fn crash_in_checkpoint(checkpoints_before: u64, step: usize) {
         "the script runs into a checkpoint"
     );
     for cut in (0..=completions).step_by(step) {
-        let mut world = at_the_brink(checkpoints_before);
+        let mut world = just_before_checkpoint(checkpoints_before);
         assert_eq!(script(&mut world, cut), cut);
         world.crash(cut % 5 == 0, 0x9e37_79b9 * (cut as u64 + 1));
     }
@@ -221,7 +221,7 @@ fn a_crash_at_any_point_of_a_checkpoint_loses_nothing() {
 #[test]
 fn replaying_a_discard_on_a_newer_page_keeps_the_later_write() {
     for cut in 0..60 {
-        let mut world = at_the_brink(0);
+        let mut world = just_before_checkpoint(0);
         world.ok(1, write(0, 2, true));
         world.ok(1, Command::BeginGeneration(Generation(2)));
         world.ok(1, Command::CompleteGeneration(Generation(1)));
@@ -253,41 +253,41 @@ fn a_crash_at_any_point_of_a_later_checkpoint_loses_nothing() {
 fn a_poisoned_store_does_not_write_the_second_superblock_copy() {
     let is_at = |offsets: std::ops::Range<u64>| move |pending: &Pending| matches!(pending, Pending::Write { blocks, .. } if offsets.contains(&(blocks[0].0 * BLOCK)));
     let (superblock, journal) = (is_at(0..JOURNAL_OFFSET), is_at(JOURNAL_OFFSET..2 << 20));
-    let place = |world: &World, wanted: &dyn Fn(&Pending) -> bool| {
+    let position = |world: &World, wanted: &dyn Fn(&Pending) -> bool| {
         world.order.iter().position(|io| wanted(&world.pending[io]))
     };
-    let mut world = at_the_brink(0);
+    let mut world = just_before_checkpoint(0);
     for at in 0.. {
         world.submit(1, write(at * 16, 1, true));
-        while place(&world, &superblock).is_none() && world.complete(0) {}
-        if place(&world, &superblock).is_some() {
+        while position(&world, &superblock).is_none() && world.complete(0) {}
+        if position(&world, &superblock).is_some() {
             break;
         }
     }
     world.submit(1, write(1024, 1, true));
-    while place(&world, &journal).is_none() {
-        let first = place(&world, &superblock) == Some(0);
+    while position(&world, &journal).is_none() {
+        let first = position(&world, &superblock) == Some(0);
         assert!(world.complete(usize::from(first)));
     }
     assert!(world.fail(journal) && world.poisoned.is_some());
     while world.complete(0) {
-        assert_eq!(place(&world, &superblock), None);
+        assert_eq!(position(&world, &superblock), None);
     }
 }
 
 /// The error names the structure that is corrupt.
 #[test]
 fn a_store_with_a_corrupt_page_or_directory_does_not_open() {
-    let mut world = at_the_brink(1);
+    let mut world = just_before_checkpoint(1);
     world.step(Event::Stop);
     world.settle();
     let [a, b] = SUPERBLOCK_OFFSETS.map(|at| world.device.read(at / BLOCK));
     let (sb, _) = Superblock::choose(&a, &b).unwrap();
-    let directory = sb.geometry.directory_page_offset(0, sb.directory_place(0));
-    let places = directory::decode(&world.device.read(directory / BLOCK), sb.store, 0).unwrap();
-    let mut pages = (0..).zip(places).filter_map(|(page, place)| match place {
-        PagePlace::At(place) => Some(sb.geometry.page_offset(page, place)),
-        PagePlace::Free => None,
+    let directory = sb.geometry.directory_page_offset(0, sb.directory_copy(0));
+    let copies = directory::decode(&world.device.read(directory / BLOCK), sb.store, 0).unwrap();
+    let mut pages = (0..).zip(copies).filter_map(|(page, copy)| match copy {
+        PageCopy::At(copy) => Some(sb.geometry.page_offset(page, copy)),
+        PageCopy::Free => None,
     });
     let page = pages.next().expect("a checkpoint has written some");
     for (offset, what) in [(directory, "directory page"), (page, "metadata page")] {

@@ -94,8 +94,8 @@ impl Device {
         in_flight: Vec<(u64, Content)>,
         mut survives: impl FnMut() -> bool,
     ) {
-        let unsure = std::mem::take(&mut self.volatile);
-        for (block, content) in unsure.into_values().chain(in_flight) {
+        let volatile_blocks = std::mem::take(&mut self.volatile);
+        for (block, content) in volatile_blocks.into_values().chain(in_flight) {
             if survives() {
                 self.durable.insert(block, content);
             }

@@ -1,13 +1,13 @@
 //! Random histories of writes, zeroes, snapshots and deletions, with crashes at any point. Every remaining generation
 //! must match the model, and the space of deleted generations must be freed.
 
-use super::account::{check_sums, exclusive};
 use super::crash::{clean, stop_and_start};
 use super::device::Coin;
-use super::world::{World, clone_of, create, range, read_of, stable, write_to, zero};
+use super::space_accounting::{check_sums, exclusive};
+use super::world::{World, clear_marks, clone_of, create, range, read_of, write_to, zero};
 use crate::core::errors::StoreFault;
-use crate::core::facts::Stamp;
-use crate::core::io::{Answer, Command, Local};
+use crate::core::io::{Command, Local, Response};
+use crate::core::status::Stamp;
 use proptest::prelude::*;
 use shardmap::units::{Generation, Nsid, RegionIndex, WriteTick};
 use slice::Presence;
@@ -98,7 +98,7 @@ fn size(world: &World, nsid: u32) -> u64 {
 }
 
 /// Adjusts a location so that it lies within an existing slice.
-fn there(world: &World, at: At) -> At {
+fn within_slice(world: &World, at: At) -> At {
     let nsid = slice(world, at.nsid);
     let start = at.start.min(size(world, nsid) - u64::from(at.blocks));
     At { nsid, start, ..at }
@@ -182,12 +182,12 @@ fn apply_to(world: &mut World, op: Op, nsid: u32) {
 fn apply_at(world: &mut World, op: Op) {
     let (at, command) = match op {
         Op::Write { at, fua, pending } => {
-            let at = there(world, at);
+            let at = within_slice(world, at);
             let generation = tag(world, at, pending);
             (at, write_to(generation.0, at.start, at.blocks, fua))
         }
         Op::Zero { at, fua, pending } => {
-            let at = there(world, at);
+            let at = within_slice(world, at);
             let command = Command::Zero {
                 range: range(at.start, at.blocks),
                 deallocate: true,
@@ -197,7 +197,7 @@ fn apply_at(world: &mut World, op: Op) {
             (at, command)
         }
         Op::Read { at, nth } => {
-            let at = there(world, at);
+            let at = within_slice(world, at);
             let all: Vec<u32> = world.model.generations(at.nsid).into_keys().collect();
             let generation = all[nth % all.len()];
             (at, read_of(generation, at.start, at.blocks))
@@ -249,7 +249,7 @@ fn used_bytes(world: &World) -> u64 {
 }
 
 /// Completes all pending snapshots and flushes all writes, so that a later crash loses nothing.
-fn come_to_rest(world: &mut World) {
+fn complete_and_flush_all(world: &mut World) {
     world.settle();
     for nsid in world.model.slices() {
         while world.model.pending(nsid).is_some() {
@@ -286,7 +286,7 @@ fn delete_all(world: &mut World, order: u64, crashes: bool) {
             break;
         };
         let before = used_bytes(world);
-        let told = if let Command::Local(Local::DropGeneration(generation)) = command {
+        let predicted = if let Command::Local(Local::DropGeneration(generation)) = command {
             Some(before - exclusive(world, nsid, generation))
         } else {
             None
@@ -296,7 +296,7 @@ fn delete_all(world: &mut World, order: u64, crashes: bool) {
         delete(world, deletion.clone(), crash.then_some(&mut coin));
         world.check_merged();
         let is_left = deletable(world).contains(&deletion);
-        let wanted = if is_left { Some(before) } else { told };
+        let wanted = if is_left { Some(before) } else { predicted };
         assert_eq!(wanted.unwrap_or(used_bytes(world)), used_bytes(world));
         read_all(world);
     }
@@ -321,13 +321,13 @@ proptest! {
         ops.iter().for_each(|op| apply(&mut world, *op));
         world.crash(kill, seed);
         check_sums(&world);
-        come_to_rest(&mut world);
+        complete_and_flush_all(&mut world);
         read_all(&mut world);
         delete_all(&mut world, order, true);
     }
 
     #[test]
-    fn space_comes_back_and_all_generations_are_as_they_were(
+    fn deletions_free_their_space_and_change_no_other_generation(
         ops in prop::collection::vec(op(false), 1..250), order: u64
     ) {
         let mut world = World::new(32 << 20, BLOCKS);
@@ -335,7 +335,7 @@ proptest! {
             apply(&mut world, *op);
             check_sums(&world);
         }
-        come_to_rest(&mut world);
+        complete_and_flush_all(&mut world);
         read_all(&mut world);
         delete_all(&mut world, order, false);
     }
@@ -351,11 +351,11 @@ fn tick(world: &mut World, nsid: u32) -> (WriteTick, u64) {
 fn unmark(world: &mut World, nsid: u32, (tick, since): (WriteTick, u64)) {
     let marks = &mut world.must_mark;
     marks.retain(|(n, _), written| *n != nsid || *written > since);
-    world.submit(nsid, stable(tick, 0, 0));
+    world.submit(nsid, clear_marks(tick, 0, 0));
 }
 
-/// Runs a seeded workload of writes, snapshots and deletions. Calls `look` before every device completion.
-pub(super) fn script(world: &mut World, seed: u64, steps: u64, look: &mut dyn FnMut(&World)) {
+/// Runs a seeded workload of writes, snapshots and deletions. Calls `inspect` before every device completion.
+pub(super) fn script(world: &mut World, seed: u64, steps: u64, inspect: &mut dyn FnMut(&World)) {
     let mut coin = Coin(seed | 1);
     let mut ticked = None;
     for i in 0..steps {
@@ -400,12 +400,12 @@ pub(super) fn script(world: &mut World, seed: u64, steps: u64, look: &mut dyn Fn
             world.grow(17 << 20);
         }
         while world.order.len() as u64 > i % 5 {
-            look(world);
+            inspect(world);
             world.complete(nth % 3);
         }
     }
     while !world.order.is_empty() {
-        look(world);
+        inspect(world);
         world.complete(0);
     }
 }
@@ -517,9 +517,9 @@ fn changed(world: &mut World, after: u32, upto: u32) -> Vec<u32> {
         upto: Generation(upto),
         from: RegionIndex(0),
         regions: 1,
-        shown: false,
+        with_parents: false,
     };
-    let Answer::Presence(Presence { blocks, .. }) = world.ok(1, diff) else {
+    let Response::Presence(Presence { blocks, .. }) = world.ok(1, diff) else {
         panic!("no blocks")
     };
     blocks.into_iter().collect()
@@ -534,9 +534,9 @@ fn a_presence_window_far_beyond_the_end_of_the_volume_is_empty() {
         upto: Generation(0),
         from: RegionIndex(u32::MAX),
         regions: 1,
-        shown: false,
+        with_parents: false,
     };
-    let Answer::Presence(Presence { blocks, next, .. }) = world.ok(1, beyond) else {
+    let Response::Presence(Presence { blocks, next, .. }) = world.ok(1, beyond) else {
         panic!("not a presence answer")
     };
     assert_eq!((blocks.len(), next), (0, None));
@@ -569,7 +569,7 @@ fn a_diff_lists_the_blocks_written_between_two_generations_even_after_deletions(
         upto: Generation(0),
         from: RegionIndex(0),
         regions: 1,
-        shown: false,
+        with_parents: false,
     };
     assert!(world.run(1, gone).is_err());
 }
@@ -605,12 +605,12 @@ fn only_complete_snapshots_can_be_read_without_a_session() {
         regions: 1,
         after: Generation(after),
         upto: Generation(upto),
-        shown: false,
+        with_parents: false,
     };
     let ask = |world: &mut World, command| {
         let id = world.submit_as(STRANGER, 1, command);
         world.settle();
-        world.answer(id).is_ok()
+        world.take_response(id).is_ok()
     };
     world.ok(1, write(0, 2));
     begin(&mut world, 2);
@@ -679,7 +679,7 @@ fn a_merge_begins_when_writes_from_before_the_deletion_are_over() {
 
 /// A store with a slow resilver must not keep snapshots that were created and deleted in the meantime.
 #[test]
-fn an_incomplete_slice_drops_snapshots_and_gets_the_rest() {
+fn an_incomplete_slice_can_delete_snapshots_during_its_resilver() {
     let mut world = World::new(32 << 20, BLOCKS);
     let write = |start, generation| write_to(generation, start, 4, false);
     world.ok(1, Command::SetIncomplete);
@@ -708,7 +708,7 @@ fn an_incomplete_slice_drops_snapshots_and_gets_the_rest() {
 }
 
 #[test]
-fn a_full_store_can_drop_snapshots_and_goes_on() {
+fn a_full_store_can_delete_snapshots_and_then_accepts_writes() {
     let mut world = World::new(32 << 20, 1 << 20);
     let capacity = world.core.usage().capacity_bytes / 65_536;
     let half = capacity / 2;

@@ -2,10 +2,10 @@
 
 use super::world::{Outstanding, Pending, World, create, range, read, spec, write, zero};
 use crate::core::errors::{OpenFault, StoreFault};
-use crate::core::facts::GrowthFault;
 use crate::core::format::geometry::SUPERBLOCK_OFFSETS;
-use crate::core::format::tracts::{GROWTHS_MAX, table_offset};
-use crate::core::io::{Answer, Command, Event, Local, LocalAnswer};
+use crate::core::format::segments::{GROWTHS_MAX, table_offset};
+use crate::core::io::{Command, Event, Local, LocalResponse, Response};
+use crate::core::status::GrowthFault;
 use shardmap::units::EXTENT_BYTES;
 
 const MIB: u64 = 1 << 20;
@@ -43,10 +43,10 @@ fn fill(world: &mut World, first: u64) -> u64 {
     panic!("{} extents fit", BLOCKS / 16)
 }
 
-fn grow(world: &mut World, more: u64) -> Result<Answer, StoreFault> {
+fn grow(world: &mut World, more: u64) -> Result<Response, StoreFault> {
     let id = world.grow(more);
     world.settle();
-    world.answer(id)
+    world.take_response(id)
 }
 
 fn refused(world: &mut World, device_bytes: u64) -> GrowthFault {
@@ -82,17 +82,17 @@ fn a_full_store_accepts_writes_after_a_growth_and_keeps_its_data() {
         let mut world = World::with(DEVICE, BLOCKS, checksums);
         let before = fill(&mut world, 0);
         assert_eq!(capacity(&world), before * u64::from(EXTENT_BYTES));
-        let Ok(Answer::Local(LocalAnswer::Grown(facts))) = grow(&mut world, 20 * MIB) else {
+        let Ok(Response::Local(LocalResponse::Grown(sizes))) = grow(&mut world, 20 * MIB) else {
             panic!("it grows")
         };
-        assert_eq!(facts.device_bytes_before, DEVICE);
-        assert_eq!(facts.device_bytes, DEVICE + 20 * MIB);
+        assert_eq!(sizes.device_bytes_before, DEVICE);
+        assert_eq!(sizes.device_bytes, DEVICE + 20 * MIB);
         assert_eq!(
-            facts.capacity_bytes_before,
+            sizes.capacity_bytes_before,
             before * u64::from(EXTENT_BYTES)
         );
-        assert_eq!(facts.capacity_bytes, capacity(&world));
-        assert!(facts.capacity_bytes >= facts.capacity_bytes_before + 18 * MIB);
+        assert_eq!(sizes.capacity_bytes, capacity(&world));
+        assert!(sizes.capacity_bytes >= sizes.capacity_bytes_before + 18 * MIB);
         world.check_space();
         // Write and read across the boundary between the old and the new segment.
         world.ok(1, write((before - 1) * 16 + 8, 16, false));
@@ -101,12 +101,12 @@ fn a_full_store_accepts_writes_after_a_growth_and_keeps_its_data() {
         assert_eq!(after * u64::from(EXTENT_BYTES), capacity(&world));
         world.ok(1, Command::Flush);
         world.crash(false, 5);
-        assert_eq!(capacity(&world), facts.capacity_bytes);
+        assert_eq!(capacity(&world), sizes.capacity_bytes);
         // Extents of the new segment are freed and reused too.
         world.ok(1, zero(0, u32::try_from(after * 16).unwrap(), true));
         world.ok(1, Command::Flush);
         world.settle();
-        assert_eq!(world.core.usage().free_bytes, facts.capacity_bytes);
+        assert_eq!(world.core.usage().free_bytes, sizes.capacity_bytes);
         assert_eq!(fill(&mut world, 0), after);
         world.step(Event::Stop);
         world.settle();
@@ -178,7 +178,7 @@ fn a_power_cut_at_any_point_of_a_growth_leaves_the_old_store_or_the_new_one() {
                 // In either state the store can grow again, and the new space is usable.
                 let grown = grow(&mut world, 16 * MIB);
                 assert!(
-                    matches!(grown, Ok(Answer::Local(LocalAnswer::Grown(_)))),
+                    matches!(grown, Ok(Response::Local(LocalResponse::Grown(_)))),
                     "{grown:?}"
                 );
                 (100..130).for_each(|extent| {
@@ -202,14 +202,17 @@ fn a_growth_waits_for_a_checkpoint_and_finishes_during_a_clean_stop() {
     }
     let id = world.grow(20 * MIB);
     let second = world.grow(20 * MIB);
-    assert_eq!(world.answer(second), Err(GrowthFault::Running.into()));
+    assert_eq!(
+        world.take_response(second),
+        Err(GrowthFault::Running.into())
+    );
     assert!(world.core.in_checkpoint());
     world.step(Event::Stop);
     world.settle();
     assert!(world.stopped);
     assert!(matches!(
-        world.answer(id),
-        Ok(Answer::Local(LocalAnswer::Grown(_)))
+        world.take_response(id),
+        Ok(Response::Local(LocalResponse::Grown(_)))
     ));
     let grown = capacity(&world);
     world.model.all_flushed();
@@ -266,7 +269,10 @@ fn the_number_of_growths_is_limited() {
         grow(&mut world, 16 * MIB).expect("it grows");
     }
     let device_bytes = world.device_bytes + 16 * MIB;
-    assert_eq!(refused(&mut world, device_bytes), GrowthFault::TooOften);
+    assert_eq!(
+        refused(&mut world, device_bytes),
+        GrowthFault::TooManyGrowths
+    );
     let grown = capacity(&world);
     world.crash(false, 3);
     assert_eq!(capacity(&world), grown);
@@ -315,7 +321,7 @@ fn a_failed_write_of_a_growth_leaves_the_store_as_it_was() {
     let id = world.grow(20 * MIB);
     assert!(world.fail(|p| matches!(p, Pending::Write { .. })));
     assert_eq!(
-        world.answer(id),
+        world.take_response(id),
         Err(GrowthFault::Device { errno: 5 }.into())
     );
     assert_eq!((capacity(&world), &world.poisoned), (before, &None));
@@ -328,7 +334,7 @@ fn a_failed_write_of_a_growth_leaves_the_store_as_it_was() {
         }),
     );
     assert!(
-        matches!(again, Ok(Answer::Local(LocalAnswer::Grown(_)))),
+        matches!(again, Ok(Response::Local(LocalResponse::Grown(_)))),
         "{again:?}"
     );
     world.crash(false, 8);
@@ -346,10 +352,10 @@ fn a_failed_flush_or_superblock_write_of_a_growth_poisons_the_store() {
         }
         assert!(world.fail(|_| true));
         assert!(world.poisoned.is_some());
-        let answer = world.answer(id);
+        let response = world.take_response(id);
         assert!(
-            matches!(answer, Err(StoreFault::Poisoned { .. })),
-            "{answer:?}"
+            matches!(response, Err(StoreFault::Poisoned { .. })),
+            "{response:?}"
         );
         world.settle();
         world.crash(false, 11);

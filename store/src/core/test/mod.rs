@@ -1,21 +1,21 @@
 //! Tests of the store's core, run against a device that loses unflushed writes and checked with a simple reference
 //! model.
 
-mod account;
-mod arrive;
-mod asks;
 mod checksums;
 mod clones;
+mod commands;
+mod corrupt_block_repair;
 mod crash;
+mod crash_states;
 mod device;
-mod enumerate;
-mod failed;
+mod failed_blocks;
 mod generations;
 mod grow;
-mod heal;
-mod lives;
+mod instant_restore;
 mod model;
-mod record;
+mod revert_detection;
 mod rules;
+mod space_accounting;
+mod tla_trace;
 mod torn;
 mod world;

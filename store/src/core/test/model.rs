@@ -3,7 +3,7 @@
 //! generation, or from the clone's parent.
 
 use super::device::Content;
-use crate::core::facts::SliceSpec;
+use crate::core::status::SliceSpec;
 use shardmap::units::{BlockRange, Generation};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -146,7 +146,7 @@ impl Model {
         if self.of(spec.nsid.0).next().is_none() {
             self.layers.entry((spec.nsid.0, 1)).or_default();
         }
-        if spec.arriving {
+        if spec.restoring {
             self.layers.entry((spec.nsid.0, 2)).or_default();
         }
         if let Some(parent) = spec.parent {
@@ -171,9 +171,9 @@ impl Model {
 
     /// Returns whether a clone depends on the generation or, if none is given, on the slice.
     pub(super) fn has_clones(&self, nsid: u32, generation: Option<u32>) -> bool {
-        let shows =
+        let depends =
             |(n, g): &(u32, u32)| *n == nsid && generation.is_none_or(|wanted| wanted == *g);
-        self.parents.values().any(shows)
+        self.parents.values().any(depends)
     }
 
     pub(super) fn begin(&mut self, nsid: u32, head: u32) {
@@ -197,9 +197,9 @@ impl Model {
             return;
         };
         let next = self.layers.range_mut((nsid, generation)..).next();
-        let heir = &mut next.expect("there is a head").1.layer;
+        let successor = &mut next.expect("there is a head").1.layer;
         for (lba, older) in dropped.layer {
-            let history = heir.entry(lba).or_default();
+            let history = successor.entry(lba).or_default();
             if let Some(at) = history.versions.iter().position(|v| *v == UNTOUCHED) {
                 history.versions.splice(at..=at, older.versions);
             }

@@ -3,12 +3,12 @@
 use super::checksums::snapshot;
 use super::crash::stop_and_start;
 use super::device::{BLOCK, coin_of};
-use super::world::{Pending, World, create, range, read, spec, stable, write, zero};
+use super::world::{Pending, World, clear_marks, create, range, read, spec, write, zero};
 use crate::core::errors::{OpenFault, StoreFault};
-use crate::core::facts::Stamp;
 use crate::core::format::geometry::{JOURNAL_OFFSET, SUPERBLOCK_OFFSETS};
-use crate::core::io::{Answer, Command, Event, Local};
-use crate::limits::{KEPT_FOR_WHOLE_SHARE, SPACE_WAIT_MS, TRIM_SORTED_MAX};
+use crate::core::io::{Command, Event, Local, Response};
+use crate::core::status::Stamp;
+use crate::limits::{RESERVE_DIVISOR, SPACE_WAIT_MS, TRIM_SORTED_MAX};
 use shardmap::units::{Epoch, Generation, Lba, MembershipSeq, Nsid, RegionIndex};
 use slice::Members;
 
@@ -53,12 +53,12 @@ fn a_first_write_is_durable_in_the_order_data_flush_record() {
     let id = world.submit(1, write(0, 8, true));
     let mut seen = String::new();
     while !world.order.is_empty() {
-        assert!(!world.answers.contains_key(&id));
+        assert!(!world.responses.contains_key(&id));
         seen += &pending(&world);
         world.complete(0);
     }
     assert_eq!(seen, "wFJ");
-    assert_eq!(world.answers[&id], Ok(Answer::Done));
+    assert_eq!(world.responses[&id], Ok(Response::Done));
 }
 
 #[test]
@@ -83,13 +83,13 @@ fn fua_over_a_block_whose_record_is_pending_waits_for_the_record() {
     let id = world.submit(1, write(0, 1, true));
     world.complete(0);
     assert!(
-        !world.answers.contains_key(&id),
+        !world.responses.contains_key(&id),
         "durable data without a durable map is lost"
     );
     world.crash(false, 4);
     let id = world.submit(1, write(0, 1, true));
     world.settle();
-    assert_eq!(world.answers[&id], Ok(Answer::Done));
+    assert_eq!(world.responses[&id], Ok(Response::Done));
     world.crash(false, 5);
 }
 
@@ -105,17 +105,17 @@ fn a_flush_needs_a_new_run_if_a_write_completed_after_the_device_flush_began() {
     let late = world.submit(1, Command::Flush);
     assert_eq!(pending(&world), "F");
     world.complete(0);
-    assert!(world.answers.contains_key(&first) && world.answers.contains_key(&joins));
-    assert!(!world.answers.contains_key(&late));
+    assert!(world.responses.contains_key(&first) && world.responses.contains_key(&joins));
+    assert!(!world.responses.contains_key(&late));
     assert_eq!(pending(&world), "F");
     world.settle();
-    assert!(world.answers.contains_key(&late));
+    assert!(world.responses.contains_key(&late));
     world.submit(1, Command::Flush);
     assert_eq!(pending(&world), "", "nothing is unflushed");
 }
 
 #[test]
-fn opening_waits_for_what_the_older_session_had_admitted() {
+fn a_new_session_waits_for_the_commands_of_the_previous_one() {
     let mut world = world();
     world.ok(1, write(0, 1, false));
     let zombie = world.submit(1, write(0, 1, false));
@@ -125,25 +125,25 @@ fn opening_waits_for_what_the_older_session_had_admitted() {
     let id = world.submit_as(9, 1, open(7));
     let late = world.submit(1, write(1, 1, false));
     assert_eq!(
-        world.answers[&late],
+        world.responses[&late],
         Err(StoreFault::SessionRevoked { nsid: Nsid(1) })
     );
     let early = world.submit_as(9, 1, write(1, 1, false));
     assert_eq!(
-        world.answers[&early],
+        world.responses[&early],
         Err(StoreFault::NotOpen { nsid: Nsid(1) })
     );
-    while !world.answers.contains_key(&zombie) {
-        assert!(!world.answers.contains_key(&id));
+    while !world.responses.contains_key(&zombie) {
+        assert!(!world.responses.contains_key(&id));
         world.complete(0);
     }
     world.settle();
-    assert!(matches!(world.answers[&id], Ok(Answer::Opened(_))));
-    let (ours, theirs) = (Epoch(7), Epoch(6));
+    assert!(matches!(world.responses[&id], Ok(Response::Opened(_))));
+    let (current, requested) = (Epoch(7), Epoch(6));
     let fenced = StoreFault::Fenced {
         nsid: Nsid(1),
-        ours,
-        theirs,
+        current,
+        requested,
     };
     assert_eq!(world.run(1, open(6)), Err(fenced));
 }
@@ -185,7 +185,7 @@ fn stamps_flags_and_added_write_intent_bits_survive_a_power_cut() {
         Err(StoreFault::Incomplete { nsid: Nsid(1) })
     );
     let regions = [1, 3].map(RegionIndex).into_iter().collect();
-    let marks = Answer::Marks(regions, None);
+    let marks = Response::Marks(regions, None);
     assert_eq!(
         world.ok(
             1,
@@ -198,34 +198,34 @@ fn stamps_flags_and_added_write_intent_bits_survive_a_power_cut() {
 }
 
 #[test]
-fn stable_keeps_what_was_written_since_or_is_being_written() {
+fn a_write_intent_bit_stays_if_its_region_was_written_after_the_tick() {
     let mut world = world();
     world.ok(1, write(0, 1, false));
     let slow = world.submit(1, write(1024, 1, false));
     world.complete(0);
     let t = world.tick(1);
-    let id = world.submit(1, stable(t, 0, 0));
-    while !world.answers.contains_key(&id) {
+    let id = world.submit(1, clear_marks(t, 0, 0));
+    while !world.responses.contains_key(&id) {
         // Complete the journal record, and leave the slow write in flight.
         let at = world.order.len() - 1;
         world.complete(at);
     }
-    assert_eq!(world.answers[&id], Ok(Answer::MarksLeft(1)));
-    assert!(!world.answers.contains_key(&slow));
+    assert_eq!(world.responses[&id], Ok(Response::MarksLeft(1)));
+    assert!(!world.responses.contains_key(&slow));
     world.must_mark.remove(&(1, 0));
     world.settle();
     let t = world.tick(1);
     world.ok(1, write(1024, 1, false));
-    let kept = world.ok(1, stable(t, 0, 0));
-    assert_eq!(kept, Answer::MarksLeft(1));
+    let kept = world.ok(1, clear_marks(t, 0, 0));
+    assert_eq!(kept, Response::MarksLeft(1));
     let t = world.tick(1);
-    let hot = world.ok(1, stable(t, 1, 0));
-    assert_eq!(hot, Answer::MarksLeft(1));
-    let cold = world.ok(1, stable(t, 0, 0));
-    assert_eq!(cold, Answer::MarksLeft(0));
+    let hot = world.ok(1, clear_marks(t, 1, 0));
+    assert_eq!(hot, Response::MarksLeft(1));
+    let cold = world.ok(1, clear_marks(t, 0, 0));
+    assert_eq!(cold, Response::MarksLeft(0));
     world.ok(1, write(1024, 1, false));
     world.crash(false, 9);
-    let unknown = world.run(1, stable(t, 0, 0));
+    let unknown = world.run(1, clear_marks(t, 0, 0));
     assert!(
         matches!(unknown, Err(StoreFault::UnknownTick { .. })),
         "the tick is from before the restart"
@@ -249,8 +249,8 @@ fn a_hot_working_set_writes_no_metadata() {
         if round % 20 == 10 {
             // The client tries to clear write-intent bits, but every region was written since its last attempt.
             let tick = world.tick(1);
-            let left = world.ok(1, stable(tick, 1, 4096));
-            assert_eq!(left, Answer::MarksLeft(4));
+            let left = world.ok(1, clear_marks(tick, 1, 4096));
+            assert_eq!(left, Response::MarksLeft(4));
         }
     }
     let after = *world.core.counts();
@@ -262,7 +262,7 @@ fn a_hot_working_set_writes_no_metadata() {
 #[test]
 fn hot_regions_keep_their_write_intent_bits_up_to_the_limit() {
     let mut world = world();
-    let left = |world: &mut World, tick, keep_max| world.ok(1, stable(tick, 1, keep_max));
+    let left = |world: &mut World, tick, keep_max| world.ok(1, clear_marks(tick, 1, keep_max));
     let [first, second] = [0, 1024];
     world.ok(1, write(first, 1, false));
     world.tick(1);
@@ -271,25 +271,25 @@ fn hot_regions_keep_their_write_intent_bits_up_to_the_limit() {
     let t = world.tick(1);
     // The first was idle for a whole tick, the second was not.
     world.must_mark.remove(&(1, 0));
-    assert_eq!(left(&mut world, t, 0), Answer::MarksLeft(1));
+    assert_eq!(left(&mut world, t, 0), Response::MarksLeft(1));
     world.ok(1, write(first, 1, false));
     let t = world.tick(1);
     world.ok(1, write(first, 1, false));
     world.ok(1, Command::Flush);
     // Both regions are hot and the limit is one. The region written since the tick stays marked whatever the limit is.
     world.must_mark.remove(&(1, 1));
-    assert_eq!(left(&mut world, t, 1), Answer::MarksLeft(1));
-    assert_eq!(left(&mut world, t, 1), Answer::MarksLeft(1));
+    assert_eq!(left(&mut world, t, 1), Response::MarksLeft(1));
+    assert_eq!(left(&mut world, t, 1), Response::MarksLeft(1));
 }
 
 #[test]
-fn a_failed_flush_poisons_the_store_for_good() {
+fn a_failed_flush_poisons_the_store_until_it_is_reopened() {
     let mut world = world();
     world.ok(1, write(0, 1, false));
     let flush = world.submit(1, Command::Flush);
     assert!(world.fail(|p| matches!(p, Pending::Flush { .. })));
     let fault = world.poisoned.clone().expect("poisoned");
-    assert_eq!(world.answers[&flush], Err(fault.clone()));
+    assert_eq!(world.responses[&flush], Err(fault.clone()));
     assert_eq!(world.run(1, read(0, 1)), Err(fault.clone()));
     assert_eq!(world.run(1, Command::Flush), Err(fault));
     assert_eq!(pending(&world), "", "nothing is retried");
@@ -315,9 +315,9 @@ fn a_failed_read_or_write_reports_its_block_and_leaks_no_space() {
         lba,
         errno: 5,
         ..
-    }) = world.answers[&id]
+    }) = world.responses[&id]
     else {
-        panic!("{:?}", world.answers[&id])
+        panic!("{:?}", world.responses[&id])
     };
     assert_eq!(lba.0, 40);
     world.ok(1, Command::Flush);
@@ -326,7 +326,7 @@ fn a_failed_read_or_write_reports_its_block_and_leaks_no_space() {
     let id = world.submit(1, read(40, 4));
     assert!(world.fail(|p| matches!(p, Pending::Read { .. })));
     assert!(matches!(
-        world.answers[&id],
+        world.responses[&id],
         Err(StoreFault::Medium { what: "read", .. })
     ));
     world.ok(1, read(40, 4));
@@ -366,13 +366,13 @@ fn a_resilver_leaves_space_for_writes_to_complete_slices() {
     world.ok(5, Command::Local(Local::Create { spec, incomplete }));
     world.open_session(5);
     let capacity = u32::try_from(world.core.usage().capacity_bytes / 65_536).unwrap();
-    let kept = capacity / KEPT_FOR_WHOLE_SHARE;
+    let kept = capacity / RESERVE_DIVISOR;
     assert!(kept > 1);
     for extent in 0..u64::from(capacity - kept) {
         world.ok(5, write(extent * 16, 1, false));
     }
     let next = || write(u64::from(capacity) * 16, 1, false);
-    let refused = Err(StoreFault::KeptForWhole { free: kept });
+    let refused = Err(StoreFault::ReserveReached { free: kept });
     assert_eq!(world.run(5, next()), refused);
     world.ok(5, write(0, 16, false));
     world.ok(1, write(0, 1, false));
@@ -405,17 +405,17 @@ fn write_after_deletion(world: &mut World) -> u32 {
     let dropped = world.submit(1, Command::Local(Local::DropGeneration(Generation(1))));
     complete_until(world, dropped);
     let late = world.submit(2, write(0, 1, false));
-    assert!(!world.answers.contains_key(&late), "it waits");
+    assert!(!world.responses.contains_key(&late), "it waits");
     late
 }
 
 fn complete_until(world: &mut World, answered: u32) {
-    while !world.answers.contains_key(&answered) {
+    while !world.responses.contains_key(&answered) {
         assert!(world.complete(0));
     }
 }
 
-fn short() -> Result<Answer, StoreFault> {
+fn short() -> Result<Response, StoreFault> {
     Err(StoreFault::NoSpace { needed: 1, free: 0 })
 }
 
@@ -423,7 +423,7 @@ fn short() -> Result<Answer, StoreFault> {
 fn a_write_to_a_full_store_waits_for_a_merge_to_free_space() {
     let (mut world, late) = short_of_space();
     world.settle();
-    assert_eq!(world.answer(late), Ok(Answer::Done));
+    assert_eq!(world.take_response(late), Ok(Response::Done));
 }
 
 #[test]
@@ -431,11 +431,11 @@ fn the_wait_for_space_ends_at_the_timeout_or_at_a_stop() {
     let (mut world, late) = short_of_space();
     world.now = world.now.plus_ms(SPACE_WAIT_MS);
     world.settle();
-    assert_eq!(world.answer(late), short());
+    assert_eq!(world.take_response(late), short());
     let (mut world, late) = short_of_space();
     world.step(Event::Stop);
     world.settle();
-    assert_eq!(world.answer(late), short());
+    assert_eq!(world.take_response(late), short());
     assert!(world.stopped);
 }
 
@@ -460,7 +460,7 @@ fn a_write_that_waits_for_space_triggers_the_flush_that_a_merge_needs() {
     world.ok(1, write(0, 16, false));
     let late = world.submit(2, write(0, 1, false));
     world.settle();
-    assert_eq!(world.answer(late), Ok(Answer::Done));
+    assert_eq!(world.take_response(late), Ok(Response::Done));
 }
 
 #[test]
@@ -479,7 +479,7 @@ fn the_wait_for_space_times_out_if_merges_free_nothing() {
     let late = write_after_deletion(&mut world);
     world.now = world.now.plus_ms(SPACE_WAIT_MS);
     complete_until(&mut world, late);
-    assert_eq!(world.answer(late), short());
+    assert_eq!(world.take_response(late), short());
     let moved = world.core.counts().cells_moved;
     assert!(
         moved < capacity,
@@ -505,9 +505,9 @@ fn a_freed_extent_is_not_reused_while_a_read_is_in_flight_there() {
     while world.order.len() > 1 {
         world.complete(1);
     }
-    assert!(!world.answers.contains_key(&slow) && !world.answers.contains_key(&wants));
+    assert!(!world.responses.contains_key(&slow) && !world.responses.contains_key(&wants));
     world.settle();
-    assert_eq!(world.answers[&wants], Ok(Answer::Done));
+    assert_eq!(world.responses[&wants], Ok(Response::Done));
 }
 
 /// A deletion may free millions of extents, and must not stall other IO.
@@ -609,7 +609,7 @@ fn discard_while_busy(world: &mut World, extents: &[u64]) {
             world.complete(0);
         }
     }
-    assert!(world.answers.contains_key(&flush));
+    assert!(world.responses.contains_key(&flush));
 }
 
 #[test]
@@ -638,7 +638,7 @@ fn a_clean_stop_does_not_wait_for_holes_to_be_punched() {
     world.settle();
     assert_eq!((world.stopped, world.device.trims), (true, trims));
     world.reopen();
-    assert!(world.opened.as_ref().is_some_and(|facts| facts.clean));
+    assert!(world.opened.as_ref().is_some_and(|status| status.clean));
     world.check_space();
 }
 
@@ -648,12 +648,12 @@ fn a_busy_store_punches_holes_before_it_refuses_a_resilver() {
     let (spec, incomplete) = (spec(5, 1 << 20), true);
     world.ok(5, Command::Local(Local::Create { spec, incomplete }));
     world.open_session(5);
-    for extent in 0..u64::from(world.core.space.free_while_filled()) {
+    for extent in 0..u64::from(world.core.space.free_above_reserve()) {
         world.ok(5, write(extent * 16, 1, false));
     }
-    assert_eq!(world.core.space.free_while_filled(), 0);
+    assert_eq!(world.core.space.free_above_reserve(), 0);
     discard_while_busy(&mut world, &[0]);
-    assert_eq!(world.core.space.free_while_filled(), 1);
+    assert_eq!(world.core.space.free_above_reserve(), 1);
 }
 
 #[test]
@@ -668,7 +668,7 @@ fn a_write_that_needs_the_space_does_not_wait_for_an_idle_moment() {
     world.submit(1, zero(0, 16, true));
     let wants = world.submit(2, write(0, 1, false));
     world.settle();
-    assert_eq!(world.answers[&wants], Ok(Answer::Done));
+    assert_eq!(world.responses[&wants], Ok(Response::Done));
 }
 
 #[test]
@@ -711,12 +711,12 @@ fn a_recreated_slice_has_no_data_of_the_removed_one() {
     let remove = world.submit(1, Command::Local(Local::Remove));
     let late = world.submit(1, read(0, 1));
     assert_eq!(
-        world.answers[&late],
+        world.responses[&late],
         Err(StoreFault::UnknownSlice { nsid: Nsid(1) })
     );
     world.settle();
     for id in [flush, slow, remove] {
-        assert_eq!(world.answers[&id], Ok(Answer::Done));
+        assert_eq!(world.responses[&id], Ok(Response::Done));
     }
     assert_eq!(world.core.usage().free_bytes, free);
     world.ok(1, create(spec(1, SIZE)));
@@ -751,14 +751,14 @@ fn a_slice_is_created_once_and_only_grows() {
 #[test]
 fn a_slice_that_replaces_a_lost_one_is_incomplete_until_it_is_completed() {
     let mut world = world();
-    let anew = |nsid, size_blocks| {
+    let create_incomplete = |nsid, size_blocks| {
         Command::Local(Local::Create {
             spec: spec(nsid, size_blocks),
             incomplete: true,
         })
     };
-    world.ok(5, anew(5, SIZE));
-    world.ok(1, anew(1, 2 * SIZE));
+    world.ok(5, create_incomplete(5, SIZE));
+    world.ok(1, create_incomplete(1, 2 * SIZE));
     let incomplete = |world: &World, nsid| world.core.slice(Nsid(nsid)).unwrap().incomplete;
     assert!(incomplete(&world, 5));
     assert!(
@@ -769,7 +769,7 @@ fn a_slice_that_replaces_a_lost_one_is_incomplete_until_it_is_completed() {
     assert!(incomplete(&world, 5) && !incomplete(&world, 1));
     world.open_session(5);
     world.ok(5, Command::CompleteSlice(Stamp::default()));
-    world.ok(5, anew(5, SIZE));
+    world.ok(5, create_incomplete(5, SIZE));
     world.crash(false, 4);
     assert!(!incomplete(&world, 5));
 }
@@ -856,7 +856,7 @@ fn a_damaged_record_that_was_proven_durable_refuses_the_store() {
     }
     world.device.corrupt(last_record(&world) - 2);
     world.reopen();
-    let refused = StoreFault::Open(OpenFault::JournalDamaged {
+    let refused = StoreFault::Open(OpenFault::JournalCorrupt {
         path: "fake".into(),
         sequence: 0,
         proof: 0,
@@ -913,13 +913,13 @@ fn one_unreadable_superblock_is_survived_and_two_are_not() {
         world.start();
         assert!(world.fail(is_read(lost)));
         world.settle();
-        let facts = world.opened.clone().expect("one is enough");
-        assert!(!facts.clean && facts.incarnation.0 == 2);
-        assert_eq!(facts.superblocks_whole, 1);
+        let status = world.opened.clone().expect("one is enough");
+        assert!(!status.clean && status.incarnation.0 == 2);
+        assert_eq!(status.valid_superblocks, 1);
         world.check_after_restart();
         assert_eq!(world.device.read(a), world.device.read(b));
         world.reopen();
-        assert_eq!(world.opened.expect("opens").superblocks_whole, 2);
+        assert_eq!(world.opened.expect("opens").valid_superblocks, 2);
     }
     let mut world = world();
     world.start();

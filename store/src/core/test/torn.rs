@@ -11,19 +11,19 @@ pub(super) struct Torn {
     /// Reads may fail until a write with at least this version has completed.
     pub(super) until: u64,
     /// After a crash, reads may fail unless a write with at least this version is durable.
-    pub(super) noted: u64,
+    pub(super) listed: u64,
 }
 
 impl Torn {
     pub(super) const fn until(version: u64) -> Self {
-        let (until, noted) = (version, version);
-        Self { until, noted }
+        let (until, listed) = (version, version);
+        Self { until, listed }
     }
 }
 
 impl World {
     /// Counts the blocks whose survival would be uncertain if power were lost now.
-    pub(super) fn unsure(&self) -> usize {
+    pub(super) fn volatile_blocks(&self) -> usize {
         let in_flight = self.pending.values().map(|pending| match pending {
             Pending::Write { blocks, .. } => blocks.len(),
             Pending::Read { .. }
@@ -44,7 +44,7 @@ impl World {
             .filter(|(_, p)| matches!(p, Pending::Write { .. }));
         let mut hasher = DefaultHasher::new();
         writes.for_each(|(io, _)| io.hash(&mut hasher));
-        (self.device.unflushed(), self.version, self.answers.len()).hash(&mut hasher);
+        (self.device.unflushed(), self.version, self.responses.len()).hash(&mut hasher);
         hasher.finish()
     }
 
@@ -98,13 +98,13 @@ impl World {
     }
 
     /// Forgets the torn blocks that have since been durably overwritten.
-    pub(super) fn mend(&mut self, nsid: u32, covers: &BTreeMap<(u32, u64), u64>) {
+    pub(super) fn forget_repaired(&mut self, nsid: u32, covers: &BTreeMap<(u32, u64), u64>) {
         let durable = |lba: &u64| {
             let of_block = covers.iter().filter(|((_, l), _)| l == lba);
             of_block.map(|(_, version)| *version).max().unwrap_or(0)
         };
         self.torn
-            .retain(|(n, lba), torn| *n != nsid || durable(lba) < torn.noted);
+            .retain(|(n, lba), torn| *n != nsid || durable(lba) < torn.listed);
     }
 
     /// Returns whether a read of a block is allowed to fail. `crashed` is whether the read follows a crash.

@@ -7,18 +7,20 @@
 mod device_ops;
 mod restart;
 
-pub(super) use super::asks::{clone_of, create, read, read_of, stable, write, write_to, zero};
+pub(super) use super::commands::{
+    clear_marks, clone_of, create, read, read_of, write, write_to, zero,
+};
 use super::device::{BLOCK, Content, Device};
 use super::model::Model;
-use super::record::Recorder;
+use super::tla_trace::Recorder;
 use super::torn::Torn;
 use crate::core::errors::StoreFault;
-use crate::core::facts::{OpenFacts, SliceSpec};
 use crate::core::format::geometry::{Geometry, SUPERBLOCK_OFFSETS};
 use crate::core::format::superblock::Superblock;
-use crate::core::format::{directory, directory::PagePlace};
-use crate::core::io::{Answer, Command, CommandId, Event, Local};
-use crate::core::lives::Witness;
+use crate::core::format::{directory, directory::PageCopy};
+use crate::core::io::{Command, CommandId, Event, Local, Response};
+use crate::core::revert_detection::RevertCheck;
+use crate::core::status::{OpenStatus, SliceSpec};
 use crate::core::{Core, CoreConfig};
 use shardmap::map::Shape;
 use shardmap::units::{BlockRange, Blocks, Epoch, Lba, Moment, Nsid, VolumeId, WriteTick};
@@ -28,7 +30,7 @@ pub(super) const STORE: [u8; 16] = [5; 16];
 pub(super) const CLUSTER: [u8; 16] = [6; 16];
 pub(super) const CLIENT: u64 = 1;
 
-pub(super) type Answered = Result<Answer, StoreFault>;
+pub(super) type CommandResult = Result<Response, StoreFault>;
 
 /// A device operation in flight.
 #[derive(Clone, Debug)]
@@ -86,8 +88,8 @@ pub(super) struct World {
     pub(super) model: Model,
     /// Regions whose write-intent bit must be set, with the version of their last write.
     pub(super) must_mark: BTreeMap<(u32, u32), u64>,
-    pub(super) answers: BTreeMap<u32, Answered>,
-    pub(super) opened: Option<OpenFacts>,
+    pub(super) responses: BTreeMap<u32, CommandResult>,
+    pub(super) opened: Option<OpenStatus>,
     pub(super) failed: Option<StoreFault>,
     pub(super) poisoned: Option<StoreFault>,
     pub(super) stopped: bool,
@@ -119,7 +121,7 @@ pub(super) fn spec(nsid: u32, size_blocks: u64) -> SliceSpec {
         position: 0,
         open_access: false,
         parent: None,
-        arriving: false,
+        restoring: false,
     }
 }
 
@@ -151,7 +153,7 @@ impl World {
         let geometry = Geometry::plan(device_bytes, 1 << 20, checksums.is_some()).unwrap();
         let mut device = Device::default();
         for index in 0..geometry.directory_pages() {
-            let bytes = directory::encode(STORE, index, 0, std::iter::empty::<PagePlace>());
+            let bytes = directory::encode(STORE, index, 0, std::iter::empty::<PageCopy>());
             device.write(
                 geometry.directory_page_offset(index, 0) / BLOCK,
                 bytes,
@@ -170,7 +172,7 @@ impl World {
             outstanding: BTreeMap::new(),
             model: Model::default(),
             must_mark: BTreeMap::new(),
-            answers: BTreeMap::new(),
+            responses: BTreeMap::new(),
             opened: None,
             failed: None,
             poisoned: None,
@@ -193,7 +195,7 @@ impl World {
         for nsid in [1, 2] {
             assert_eq!(
                 world.run(nsid, create(spec(nsid, size_blocks))),
-                Ok(Answer::Done)
+                Ok(Response::Done)
             );
             world.open_session(nsid);
         }
@@ -219,7 +221,7 @@ impl World {
                 epoch: Epoch(self.epoch),
             },
         );
-        assert!(matches!(opened, Ok(Answer::Opened(_))), "{opened:?}");
+        assert!(matches!(opened, Ok(Response::Opened(_))), "{opened:?}");
     }
 
     /// Opens the device in its current state with a new core.
@@ -234,14 +236,14 @@ impl World {
 
     /// Starts opening the device with a new core.
     pub(super) fn start(&mut self) {
-        self.start_known(Witness::default());
+        self.start_with_revert_check(RevertCheck::default());
     }
 
     /// Like `start`, but with known open IDs for revert detection.
-    pub(super) fn start_known(&mut self, witness: Witness) {
+    pub(super) fn start_with_revert_check(&mut self, revert_check: RevertCheck) {
         let config = config(self.device_bytes, self.can_trim, self.volatile_cache);
         self.core = Core::new(CoreConfig {
-            witness,
+            revert_check,
             trim_blocks_io: self.trim_blocks_io,
             ..config
         });
@@ -294,7 +296,7 @@ impl World {
             Command::Local(Local::Scrub) => buffer = vec![b"untouched".to_vec(); 16],
             Command::ReadReplica(..) => buffer = vec![b"untouched".to_vec()],
             Command::Local(Local::Heal { .. }) => buffer.extend(self.offered.take()),
-            Command::Lose(..) => buffer = vec![b"filler".to_vec()],
+            Command::MarkLost(..) => buffer = vec![b"filler".to_vec()],
             Command::Flush => covers = self.model.completed(nsid),
             _ => {}
         }
@@ -319,22 +321,22 @@ impl World {
     }
 
     /// Submits a command, completes all device operations, and expects success.
-    pub(super) fn ok(&mut self, nsid: u32, command: Command) -> Answer {
+    pub(super) fn ok(&mut self, nsid: u32, command: Command) -> Response {
         self.run(nsid, command).expect("accepted")
     }
 
     /// Submits a command, completes all device operations, and returns the result.
-    pub(super) fn run(&mut self, nsid: u32, command: Command) -> Answered {
+    pub(super) fn run(&mut self, nsid: u32, command: Command) -> CommandResult {
         let id = self.submit(nsid, command);
         self.settle();
-        self.answer(id)
+        self.take_response(id)
     }
 
-    pub(super) fn answer(&mut self, id: u32) -> Answered {
-        self.answers.remove(&id).expect("answered")
+    pub(super) fn take_response(&mut self, id: u32) -> CommandResult {
+        self.responses.remove(&id).expect("answered")
     }
 
-    fn on_answer(&mut self, id: u32, result: Answered) {
+    fn on_response(&mut self, id: u32, result: CommandResult) {
         let out = self.outstanding.remove(&id).expect("answered once");
         if let (
             Err(fault),
@@ -349,19 +351,19 @@ impl World {
             assert!(all.any(|lba| self.may_be_torn(key, lba, false)), "{fault}");
         }
         if result.is_ok() {
-            self.record_answer(&out);
-            self.check_answer(&out);
+            self.record_response(&out);
+            self.check_response(&out);
         } else if !matches!(
             result,
-            Err(StoreFault::Medium { .. } | StoreFault::Rotten { .. } | StoreFault::Lost { .. })
+            Err(StoreFault::Medium { .. } | StoreFault::Corrupt { .. } | StoreFault::Lost { .. })
         ) {
             // A refused command changes nothing; a failed one may have changed anything.
             self.model.refused(out.nsid, out.version);
         }
-        self.answers.insert(id, result);
+        self.responses.insert(id, result);
     }
 
-    fn check_answer(&mut self, out: &Outstanding) {
+    fn check_response(&mut self, out: &Outstanding) {
         match &out.command {
             Command::Read {
                 range, generation, ..
@@ -387,12 +389,12 @@ impl World {
                 {
                     let blocks = range.start().0..range.end().0;
                     let covers = blocks.map(|lba| ((0, lba), out.version)).collect();
-                    self.mend(out.nsid, &covers);
+                    self.forget_repaired(out.nsid, &covers);
                 }
             }
             Command::Flush => {
                 self.model.flushed(out.nsid, &out.covers);
-                self.mend(out.nsid, &out.covers);
+                self.forget_repaired(out.nsid, &out.covers);
             }
             Command::BeginGeneration(generation) => self.model.begin(out.nsid, generation.0),
             Command::CompleteGeneration(g) => self.model.complete(out.nsid, g.0),
@@ -419,7 +421,7 @@ impl World {
 
     pub(super) fn tick(&mut self, nsid: u32) -> WriteTick {
         let id = self.submit(nsid, Command::Tick);
-        let Some(Ok(Answer::Tick(tick))) = self.answers.remove(&id) else {
+        let Some(Ok(Response::Tick(tick))) = self.responses.remove(&id) else {
             panic!("a tick is answered at once")
         };
         tick
@@ -452,6 +454,6 @@ fn config(device_bytes: u64, can_trim: bool, volatile_cache: bool) -> CoreConfig
         can_sweep: can_trim,
         trim_blocks_io: false,
         check_only: false,
-        witness: Witness::default(),
+        revert_check: RevertCheck::default(),
     }
 }

@@ -1,6 +1,6 @@
 //! The engine of `ubs-bench target`: sends IO directly to a namespace of an NVMe/TCP target, with our initiator.
 
-use super::{Ask, Body, Engine, EngineEvent, ROOM_INITIATOR};
+use super::{Engine, EngineEvent, IoRequest, OWNER_INITIATOR, Payload};
 use clap::Args;
 use nvmf::initiator::{AssociationId, Config, Failure, Initiator, InitiatorEvent, Reply, Request};
 use nvmf::proto::identify::{IdentifyNamespace, cns};
@@ -51,7 +51,7 @@ pub(crate) struct TargetEngine {
 impl TargetEngine {
     /// Creates an engine for `iodepth` concurrent requests.
     pub(crate) fn new(options: TargetOptions, iodepth: u32) -> Self {
-        let mut config = Config::new(ROOM_INITIATOR, options.host_nqn.clone(), [0xbe; 16]);
+        let mut config = Config::new(OWNER_INITIATOR, options.host_nqn.clone(), [0xbe; 16]);
         let depth = iodepth.div_ceil(options.connections).clamp(2, 256);
         config.queue_depth = u16::try_from(depth).expect("clamped");
         config.header_digest = options.hdgst;
@@ -73,9 +73,9 @@ impl TargetEngine {
                 self.ready += 1;
                 if self.ready == self.options.connections {
                     let (nsid, cns) = (self.options.nsid, cns::NAMESPACE);
-                    let ask = Request::Identify { nsid, cns };
-                    let taken = self.initiator.submit(io, association, IDENTIFY, ask);
-                    taken.expect("nothing is in flight");
+                    let identify = Request::Identify { nsid, cns };
+                    let submitted = self.initiator.submit(io, association, IDENTIFY, identify);
+                    submitted.expect("nothing is in flight");
                 }
             }
             InitiatorEvent::Done {
@@ -95,9 +95,9 @@ impl TargetEngine {
                 self.lost += 1;
                 if !self.stopping {
                     let address = self.options.address;
-                    out.push(EngineEvent::Broken(format!("{address}: {reason}")));
+                    out.push(EngineEvent::Failed(format!("{address}: {reason}")));
                 } else if self.lost == self.options.connections {
-                    out.push(EngineEvent::Gone);
+                    out.push(EngineEvent::Stopped);
                 }
             }
             InitiatorEvent::NamespacesChanged { .. } => {}
@@ -109,16 +109,16 @@ impl TargetEngine {
         let reply = match result {
             Ok(reply) => reply,
             Err(failure) => {
-                return EngineEvent::Broken(format!("cannot identify namespace {nsid}: {failure}"));
+                return EngineEvent::Failed(format!("cannot identify namespace {nsid}: {failure}"));
             }
         };
         let found = IdentifyNamespace::ref_from_bytes(&reply.data).expect("4096 bytes");
         let (size_blocks, shift) = (found.nsze.get(), found.lbaf0_lbads);
         match (size_blocks, shift) {
             // The NVMe specification has the target report size zero for an inactive namespace.
-            (0, _) => EngineEvent::Broken(format!("there is no namespace {nsid}")),
+            (0, _) => EngineEvent::Failed(format!("there is no namespace {nsid}")),
             (size_blocks, 12) => EngineEvent::Ready { size_blocks },
-            (_, shift) => EngineEvent::Broken(format!(
+            (_, shift) => EngineEvent::Failed(format!(
                 "namespace {nsid} has blocks of 2^{shift} bytes; blocks of 4096 are needed"
             )),
         }
@@ -126,10 +126,10 @@ impl TargetEngine {
 }
 
 fn done(user: u64, request: Request, result: Result<Reply, Failure>) -> EngineEvent {
-    let body = match request {
-        Request::Read { into, .. } => Body::Read(into),
-        Request::Write { data, .. } => Body::Write(data),
-        Request::Flush { .. } => Body::Flush,
+    let payload = match request {
+        Request::Read { into, .. } => Payload::Read(into),
+        Request::Write { data, .. } => Payload::Write(data),
+        Request::Flush { .. } => Payload::Flush,
         Request::WriteZeroes { .. }
         | Request::Deallocate { .. }
         | Request::Vendor { .. }
@@ -137,7 +137,7 @@ fn done(user: u64, request: Request, result: Result<Reply, Failure>) -> EngineEv
     };
     EngineEvent::Done {
         slot: u32::try_from(user).expect("a slot"),
-        body,
+        payload,
         fault: result.err().map(|failure| failure.to_string()),
     }
 }
@@ -157,25 +157,25 @@ impl Engine for TargetEngine {
         }
     }
 
-    fn submit(&mut self, io: &mut dyn Driver, ask: Ask) -> Result<(), Ask> {
-        let Ask {
+    fn submit(&mut self, io: &mut dyn Driver, io_request: IoRequest) -> Result<(), IoRequest> {
+        let IoRequest {
             slot,
             lba,
             blocks,
-            body,
-        } = ask;
+            payload,
+        } = io_request;
         let association = self.associations[(slot % self.options.connections) as usize];
         let (nsid, slba) = (self.options.nsid, lba);
-        let request = match body {
-            Body::Flush => Request::Flush { nsid },
-            Body::Read(into) => Request::Read {
+        let request = match payload {
+            Payload::Flush => Request::Flush { nsid },
+            Payload::Read(into) => Request::Read {
                 nsid,
                 slba,
                 blocks,
                 into,
                 tag: 0,
             },
-            Body::Write(data) => {
+            Payload::Write(data) => {
                 let (fua, tag) = (false, 0);
                 Request::Write {
                     nsid,
@@ -187,20 +187,20 @@ impl Engine for TargetEngine {
                 }
             }
         };
-        let taken = self
+        let submitted = self
             .initiator
             .submit(io, association, u64::from(slot), request);
-        taken.map_err(|request| {
-            let EngineEvent::Done { body, .. } =
+        submitted.map_err(|request| {
+            let EngineEvent::Done { payload, .. } =
                 done(u64::from(slot), request, Ok(Reply::default()))
             else {
                 unreachable!("every request has a payload")
             };
-            Ask {
+            IoRequest {
                 slot,
                 lba,
                 blocks,
-                body,
+                payload,
             }
         })
     }
@@ -219,8 +219,8 @@ impl Engine for TargetEngine {
         self.events = events;
     }
 
-    fn on_turn_end(&mut self, io: &mut dyn Driver, _out: &mut Vec<EngineEvent>) {
-        self.initiator.on_turn_end(io);
+    fn on_iteration_end(&mut self, io: &mut dyn Driver, _out: &mut Vec<EngineEvent>) {
+        self.initiator.on_iteration_end(io);
     }
 
     fn stop(&mut self, io: &mut dyn Driver, out: &mut Vec<EngineEvent>) {
@@ -229,7 +229,7 @@ impl Engine for TargetEngine {
             self.initiator.abort(io, *association);
         }
         if self.initiator.is_idle() {
-            out.push(EngineEvent::Gone);
+            out.push(EngineEvent::Stopped);
         }
     }
 }

@@ -1,8 +1,8 @@
 //! The engine of `ubs-bench volume`: attaches a volume through metad, and sends IO to the volume core without a block
 //! device.
 
-use super::{Ask, Body, Engine, EngineEvent, ROOM_INITIATOR, ROOM_LOAD, ROOM_VOLUMES};
-use crate::metad::{Metad, Request, Word};
+use super::{Engine, EngineEvent, IoRequest, OWNER_INITIATOR, OWNER_LOAD, OWNER_VOLUMES, Payload};
+use crate::metad::{Metad, MetadMessage, Request};
 use crate::options::parse_seconds;
 use anyhow::{Context, Result};
 use clap::Args;
@@ -16,7 +16,7 @@ use volume::{
 };
 
 /// The capacity of the mailbox from the metad thread to the reactor.
-const WORDS_MAX: usize = 16;
+const MAILBOX_CAPACITY: usize = 16;
 
 /// The volume to test, and how to attach it.
 #[derive(Clone, Debug, Args)]
@@ -53,28 +53,29 @@ pub(crate) struct VolumeEngine {
     grant: AttachGrant,
     volumes: Volumes,
     metad: Metad,
-    words: Mailbox<Word>,
+    mailbox: Mailbox<MetadMessage>,
     detached: bool,
     events: Vec<VolumeEvent>,
 }
 
 impl VolumeEngine {
     pub(crate) fn new(options: &VolumeOptions, driver: &mut UringDriver) -> Result<Self> {
-        let token = Token::of(ROOM_LOAD);
-        let bell = driver.doorbell(token).context("cannot create a doorbell")?;
-        let words = Mailbox::new(WORDS_MAX, bell);
-        let (metad, taken) = Metad::take(options, None, words.clone())?;
-        let initiator = initiator::Config::new(ROOM_INITIATOR, taken.host_nqn, taken.host_id);
+        let token = Token::of(OWNER_LOAD);
+        let doorbell = driver.doorbell(token).context("cannot create a doorbell")?;
+        let mailbox = Mailbox::new(MAILBOX_CAPACITY, doorbell);
+        let (metad, attachment) = Metad::attach(options, None, mailbox.clone())?;
+        let initiator =
+            initiator::Config::new(OWNER_INITIATOR, attachment.host_nqn, attachment.host_id);
         let config = VolumesConfig {
-            room: ROOM_VOLUMES,
+            owner: OWNER_VOLUMES,
             initiator,
             seed: 1,
         };
         Ok(Self {
-            grant: taken.grant,
+            grant: attachment.grant,
             volumes: Volumes::new(config),
             metad,
-            words,
+            mailbox,
             detached: false,
             events: Vec::new(),
         })
@@ -85,32 +86,36 @@ impl VolumeEngine {
             VolumeEvent::HostDone {
                 id, result, buffer, ..
             } => {
-                let body = match buffer {
-                    HostBuffer::Read(into) => Body::Read(into),
-                    HostBuffer::Write(data) => Body::Write(data),
-                    HostBuffer::None => Body::Flush,
+                let payload = match buffer {
+                    HostBuffer::Read(into) => Payload::Read(into),
+                    HostBuffer::Write(data) => Payload::Write(data),
+                    HostBuffer::None => Payload::Flush,
                     HostBuffer::Changes(_) => unreachable!("the load never sends this request"),
                 };
                 let slot = u32::try_from(id).expect("a slot");
                 let fault = result.err().map(|fault| fault.to_string());
-                out.push(EngineEvent::Done { slot, body, fault });
+                out.push(EngineEvent::Done {
+                    slot,
+                    payload,
+                    fault,
+                });
             }
             VolumeEvent::Attached { .. } => {
                 let size_blocks = self.grant.map.size_blocks;
                 out.push(EngineEvent::Ready { size_blocks });
             }
-            VolumeEvent::AttachFailed { why, .. } => {
+            VolumeEvent::AttachFailed { reason, .. } => {
                 self.detached = true;
-                out.push(EngineEvent::Broken(format!("cannot attach: {why}")));
+                out.push(EngineEvent::Failed(format!("cannot attach: {reason}")));
             }
             VolumeEvent::AskMetad(MembershipRequest { found: Some(_), .. }) => {
-                let why = "metad was restored and the volume is not verified; attach it once";
-                out.push(EngineEvent::Broken(why.into()));
+                let reason = "metad was restored and the volume is not verified; attach it once";
+                out.push(EngineEvent::Failed(reason.into()));
             }
-            VolumeEvent::AskMetad(ask) => self.metad.send(Request::Membership(ask)),
+            VolumeEvent::AskMetad(request) => self.metad.send(Request::Membership(request)),
             VolumeEvent::Detached { .. } => self.detached = true,
-            VolumeEvent::Failed { why, .. } => {
-                out.push(EngineEvent::Broken(format!("the volume failed: {why}")));
+            VolumeEvent::Failed { reason, .. } => {
+                out.push(EngineEvent::Failed(format!("the volume failed: {reason}")));
             }
             VolumeEvent::Transition {
                 what: TraceEvent::StartRs { .. },
@@ -120,14 +125,14 @@ impl VolumeEngine {
                 bytes_missed: record.bytes_missed,
                 bytes_moved: record.bytes_moved,
             }),
-            VolumeEvent::Snapshot(news) => {
-                self.metad.send(Request::Snapshot(news));
-                if matches!(news.step, SnapshotStep::Complete { .. }) {
+            VolumeEvent::Snapshot(report) => {
+                self.metad.send(Request::Snapshot(report));
+                if matches!(report.step, SnapshotStep::Complete { .. }) {
                     out.push(EngineEvent::SnapshotEnded);
                 }
             }
             // The benchmark keeps no state beyond its run.
-            VolumeEvent::Remember { .. }
+            VolumeEvent::SaveTakeoverState { .. }
             | VolumeEvent::Progress { .. }
             | VolumeEvent::Transition { .. } => {}
         }
@@ -141,8 +146,8 @@ impl VolumeEngine {
         self.events = events;
         if self.detached && !was_detached {
             // Report the detach to metad before exiting, so that the next run finds the volume free.
-            self.metad.let_go(self.grant.epoch);
-            out.push(EngineEvent::Gone);
+            self.metad.detach(self.grant.epoch);
+            out.push(EngineEvent::Stopped);
         }
     }
 }
@@ -156,26 +161,26 @@ impl Engine for VolumeEngine {
 
     fn start(&mut self, io: &mut dyn Driver, out: &mut Vec<EngineEvent>) {
         if let Err(fault) = self.volumes.attach(io, &self.grant) {
-            out.push(EngineEvent::Broken(fault.to_string()));
+            out.push(EngineEvent::Failed(fault.to_string()));
         }
     }
 
-    fn submit(&mut self, io: &mut dyn Driver, ask: Ask) -> Result<(), Ask> {
-        let Ask {
+    fn submit(&mut self, io: &mut dyn Driver, io_request: IoRequest) -> Result<(), IoRequest> {
+        let IoRequest {
             slot,
             lba,
             blocks,
-            body,
-        } = ask;
+            payload,
+        } = io_request;
         let range = BlockRange::new(Lba(lba), Blocks(blocks)).expect("inside the volume");
-        let op = match body {
-            Body::Read(into) => HostOp::Read { range, into },
-            Body::Write(data) => HostOp::Write {
+        let op = match payload {
+            Payload::Read(into) => HostOp::Read { range, into },
+            Payload::Write(data) => HostOp::Write {
                 range,
                 data,
                 fua: false,
             },
-            Body::Flush => HostOp::Flush,
+            Payload::Flush => HostOp::Flush,
         };
         let id = u64::from(slot);
         let request = HostRequest {
@@ -184,19 +189,19 @@ impl Engine for VolumeEngine {
             op,
         };
         self.volumes.submit(io, request).map_err(|refused| {
-            let body = match refused.request.op {
-                HostOp::Read { into, .. } => Body::Read(into),
-                HostOp::Write { data, .. } => Body::Write(data),
-                HostOp::Flush => Body::Flush,
+            let payload = match refused.request.op {
+                HostOp::Read { into, .. } => Payload::Read(into),
+                HostOp::Write { data, .. } => Payload::Write(data),
+                HostOp::Flush => Payload::Flush,
                 HostOp::Discard { .. } | HostOp::Zero { .. } | HostOp::Changes { .. } => {
                     unreachable!("the load never sends this request")
                 }
             };
-            Ask {
+            IoRequest {
                 slot,
                 lba,
                 blocks,
-                body,
+                payload,
             }
         })
     }
@@ -212,34 +217,34 @@ impl Engine for VolumeEngine {
         self.take_events(events, out);
     }
 
-    fn on_rung(&mut self, io: &mut dyn Driver, out: &mut Vec<EngineEvent>) {
-        while let Some(word) = self.words.recv() {
-            match word {
-                Word::Answer(answer) => self.volumes.on_metad(io, answer),
-                Word::Generations(generations) => {
+    fn on_doorbell(&mut self, io: &mut dyn Driver, out: &mut Vec<EngineEvent>) {
+        while let Some(message) = self.mailbox.recv() {
+            match message {
+                MetadMessage::Answer(answer) => self.volumes.on_metad(io, answer),
+                MetadMessage::Generations(generations) => {
                     if generations.pending().is_some() {
                         out.push(EngineEvent::SnapshotBegan);
                     }
                     let volume = self.grant.volume;
                     self.volumes.set_generations(io, volume, generations);
                 }
-                Word::Slices(volume, slices) => {
+                MetadMessage::Slices(volume, slices) => {
                     self.volumes.set_slices(io, volume, slices);
                 }
             }
         }
     }
 
-    fn on_turn_end(&mut self, io: &mut dyn Driver, out: &mut Vec<EngineEvent>) {
+    fn on_iteration_end(&mut self, io: &mut dyn Driver, out: &mut Vec<EngineEvent>) {
         let mut events = std::mem::take(&mut self.events);
-        self.volumes.on_turn_end(io, &mut events);
+        self.volumes.on_iteration_end(io, &mut events);
         self.take_events(events, out);
     }
 
     fn stop(&mut self, io: &mut dyn Driver, out: &mut Vec<EngineEvent>) {
         if self.detached || !self.volumes.detach(io, self.grant.volume) {
-            self.metad.let_go(self.grant.epoch);
-            out.push(EngineEvent::Gone);
+            self.metad.detach(self.grant.epoch);
+            out.push(EngineEvent::Stopped);
         }
     }
 }

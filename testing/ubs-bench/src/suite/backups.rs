@@ -1,14 +1,14 @@
 //! `ubs-bench bucket`: measures backups and restores on an S3 server (B1 to B9). The baseline is bare requests: plain
 //! PUTs and GETs of the same bytes.
 
+mod bucket_cluster;
 mod chain;
-mod counted;
+mod counting_bucket;
 mod delay_proxy;
 mod dense;
 mod first_read;
-mod losses;
 mod memory;
-mod site;
+mod metad_restore;
 mod sparse;
 
 use super::paired::{self, Side, median};
@@ -17,7 +17,7 @@ use super::report::{self, Bound, Budget, Figures, Row};
 use anyhow::{Context, Result, ensure};
 use chain::Chain;
 use clap::Args;
-use counted::Counted;
+use counting_bucket::CountingBucket;
 use dense::Dense;
 use std::path::PathBuf;
 use std::time::Instant;
@@ -48,7 +48,7 @@ const BACKUP_AIM: f64 = 0.9;
 const READ_AIM: f64 = 0.7;
 const SPACE_AIM: f64 = 1.5;
 
-struct Effort {
+struct Sampling {
     volume_bytes: u64,
     pairs: usize,
     scattered: u64,
@@ -61,7 +61,7 @@ struct Effort {
     volumes: u32,
 }
 
-const QUICK: Effort = Effort {
+const QUICK: Sampling = Sampling {
     volume_bytes: 64 * MIB,
     pairs: 3,
     scattered: SCATTERED / 10,
@@ -72,7 +72,7 @@ const QUICK: Effort = Effort {
     volumes: 1_000,
 };
 
-const FULL: Effort = Effort {
+const FULL: Sampling = Sampling {
     volume_bytes: 256 * MIB,
     pairs: 5,
     scattered: SCATTERED,
@@ -85,20 +85,21 @@ const FULL: Effort = Effort {
 
 /// Measures, writes the report and prints the table.
 pub(crate) fn run(options: &BucketOptions) -> Result<()> {
-    let effort = if options.quick { QUICK } else { FULL };
+    let sampling = if options.quick { QUICK } else { FULL };
     let (file, scratch) = (&options.bucket, options.output.with_extension("scratch"));
-    let (mut budgets, gets) = site::block_on(async {
-        let bucket = Counted::open(file)?;
-        let memory = memory::run(&bucket, effort.extents).await?;
-        let (mut budgets, gets) = throughput(&bucket, &effort).await?;
-        budgets.extend(space(&bucket, &effort).await?);
+    let (mut budgets, gets) = bucket_cluster::block_on(async {
+        let bucket = CountingBucket::open(file)?;
+        let memory = memory::run(&bucket, sampling.extents).await?;
+        let (mut budgets, gets) = throughput(&bucket, &sampling).await?;
+        budgets.extend(space(&bucket, &sampling).await?);
         budgets.push(Budget::of("B8", "backups of 16 TiB", "the design", memory));
         Ok((budgets, gets))
     })?;
-    let lost = losses::run(file, &scratch, effort.losses, effort.volumes);
+    let lost = metad_restore::run(file, &scratch, sampling.losses, sampling.volumes);
     let what = "all of metad is lost under 50 commits/s";
     budgets.push(or_absent("B6", what, "the design", lost));
-    let restored = site::instant(file, &scratch, effort.volume_bytes, &gets);
+    let restored =
+        bucket_cluster::measure_instant_restore(file, &scratch, sampling.volume_bytes, &gets);
     budgets.push(or_absent("B7", "an instant restore", BARE_GETS, restored));
     let what = "an instant restore of 1 TiB, 16 layers, 40 ms per request";
     budgets.push(or_absent(
@@ -108,7 +109,7 @@ pub(crate) fn run(options: &BucketOptions) -> Result<()> {
         first_read::run(file, &scratch),
     ));
     budgets.sort_by_key(|budget| budget.key);
-    let about = serde_json::json!({ "quick": options.quick, "volumeBytes": effort.volume_bytes });
+    let about = serde_json::json!({ "quick": options.quick, "volumeBytes": sampling.volume_bytes });
     let text = serde_json::to_string_pretty(&report::document(&budgets, about))?;
     if let Some(into) = options.output.parent() {
         std::fs::create_dir_all(into).with_context(|| into.display().to_string())?;
@@ -128,7 +129,7 @@ fn or_absent(
 ) -> Budget {
     match found {
         Ok(rows) => Budget::of(key, what, against, rows),
-        Err(why) => Budget::absent(key, what, against, &format!("{why:#}")),
+        Err(reason) => Budget::absent(key, what, against, &format!("{reason:#}")),
     }
 }
 
@@ -141,12 +142,15 @@ async fn rate<T>(bytes: u64, transfer: impl Future<Output = Result<T>>) -> Resul
 
 /// Measures B1, B3 and B5: a full backup and a read of it, alternating with bare requests. Also returns the rates of
 /// the bare GETs.
-async fn throughput(bucket: &Counted, effort: &Effort) -> Result<(Vec<Budget>, Vec<f64>)> {
+async fn throughput(
+    bucket: &CountingBucket,
+    sampling: &Sampling,
+) -> Result<(Vec<Budget>, Vec<f64>)> {
     progress("full backups and reads, and bare requests");
-    let (bytes, volume) = (effort.volume_bytes, Dense::new(effort.volume_bytes));
+    let (bytes, volume) = (sampling.volume_bytes, Dense::new(sampling.volume_bytes));
     let bare = volume.bare_objects();
     let (mut backups, mut puts, mut reads, mut gets) = (vec![], vec![], vec![], vec![]);
-    for sides in paired::order(effort.pairs) {
+    for sides in paired::order(sampling.pairs) {
         for side in sides {
             if side == Side::A {
                 let mut chain = Chain::new(bucket, volume.size_blocks());
@@ -157,7 +161,7 @@ async fn throughput(bucket: &Counted, effort: &Effort) -> Result<(Vec<Budget>, V
                     Ok(())
                 };
                 reads.push(rate(bytes, read).await?);
-                chain.keep(0).await?;
+                chain.prune(0).await?;
             } else {
                 puts.push(rate(bytes, bare.put(bucket)).await?);
                 gets.push(rate(bytes, bare.get(bucket)).await?);
@@ -176,7 +180,7 @@ async fn throughput(bucket: &Counted, effort: &Effort) -> Result<(Vec<Budget>, V
 }
 
 /// Measures B3: the number of requests for a full backup, and for a backup without changes.
-async fn requests(bucket: &Counted, mut volume: Dense, bytes: u64) -> Result<Budget> {
+async fn requests(bucket: &CountingBucket, mut volume: Dense, bytes: u64) -> Result<Budget> {
     let mut chain = Chain::new(bucket, volume.size_blocks());
     let before = bucket.requests();
     chain.back_up(&volume).await?;
@@ -184,32 +188,32 @@ async fn requests(bucket: &Counted, mut volume: Dense, bytes: u64) -> Result<Bud
     volume.overwrite_scattered(0);
     chain.back_up(&volume).await?;
     let fixed = bucket.requests().puts - full.puts;
-    chain.keep(0).await?;
+    chain.prune(0).await?;
     // The PUTs that every backup needs count once, not once per GiB.
     let per_byte = (full.puts - before.puts - fixed) as f64 / bytes as f64;
     let per_gib = fixed as f64 + per_byte * 1024.0 * MIB as f64;
     let rows = vec![
-        judged("PUTs per GiB", per_gib, Some(140.0)),
-        judged("listings", (full.lists - before.lists) as f64, None),
-        judged("PUTs if nothing has changed", fixed as f64, None),
+        value_row("PUTs per GiB", per_gib, Some(140.0)),
+        value_row("listings", (full.lists - before.lists) as f64, None),
+        value_row("PUTs if nothing has changed", fixed as f64, None),
     ];
     Ok(Budget::of("B3", "requests of a backup", "the design", rows))
 }
 
 /// Measures B2 and B4: backups with `--keep 1`, first after scattered overwrites and then after full ones.
-async fn space(bucket: &Counted, effort: &Effort) -> Result<[Budget; 2]> {
+async fn space(bucket: &CountingBucket, sampling: &Sampling) -> Result<[Budget; 2]> {
     progress("backups with --keep 1");
-    let mut volume = Dense::new(effort.volume_bytes);
+    let mut volume = Dense::new(sampling.volume_bytes);
     let mut chain = Chain::new(bucket, volume.size_blocks());
     chain.back_up(&volume).await?;
     let prune = async |chain: &Chain<'_>| {
-        chain.keep(1).await?;
-        anyhow::Ok(chain.stored_bytes().await? as f64 / effort.volume_bytes as f64)
+        chain.prune(1).await?;
+        anyhow::Ok(chain.stored_bytes().await? as f64 / sampling.volume_bytes as f64)
     };
     let (mut plain, mut all_sent, mut all_changed) = (Vec::new(), 0, 0);
     let (mut after_scattered, mut after_full) = (0.0_f64, 0.0_f64);
-    for _ in 0..effort.scattered_backups {
-        let changed = volume.overwrite_scattered(effort.scattered);
+    for _ in 0..sampling.scattered_backups {
+        let changed = volume.overwrite_scattered(sampling.scattered);
         let (point, report) = chain.back_up(&volume).await?;
         if !report.compacted {
             plain.push(point.sent_bytes as f64 / changed as f64);
@@ -217,25 +221,25 @@ async fn space(bucket: &Counted, effort: &Effort) -> Result<[Budget; 2]> {
         (all_sent, all_changed) = (all_sent + point.sent_bytes, all_changed + changed);
         after_scattered = after_scattered.max(prune(&chain).await?);
     }
-    for _ in 0..effort.overwrites {
+    for _ in 0..sampling.overwrites {
         volume.overwrite_all();
         chain.back_up(&volume).await?;
         after_full = after_full.max(prune(&chain).await?);
     }
-    chain.keep(0).await?;
+    chain.prune(0).await?;
     let plain = median(&plain).context("every backup was a compaction")?;
     let overall = all_sent as f64 / all_changed as f64;
     let sent = vec![
-        judged("bytes sent / changed", plain, Some(1.05)),
-        judged("the same, with compactions", overall, None),
+        value_row("bytes sent / changed", plain, Some(1.05)),
+        value_row("the same, with compactions", overall, None),
     ];
     let stored = vec![
-        judged(
+        value_row(
             "highest, scattered overwrites",
             after_scattered,
             Some(SPACE_AIM),
         ),
-        judged("highest, full overwrites", after_full, Some(SPACE_AIM)),
+        value_row("highest, full overwrites", after_full, Some(SPACE_AIM)),
     ];
     let what = "bytes in the bucket / live data, --keep 1";
     Ok([
@@ -255,10 +259,10 @@ fn rates(ours: &[f64], peer: &[f64], aim: f64) -> Row {
     }
 }
 
-fn judged(name: &str, found: f64, most: Option<f64>) -> Row {
+fn value_row(name: &str, found: f64, most: Option<f64>) -> Row {
     Row {
         ours: Some(Figures::from([("value", found)])),
-        judged: Some(found),
+        checked_value: Some(found),
         bound: Bound::AtMost,
         ..Row::new(name, most, None)
     }

@@ -20,13 +20,13 @@ impl Workload {
         format!("{} {} QD{}", self.rw, self.bs, self.iodepth)
     }
 
-    pub(crate) fn options(self, effort: Effort) -> Vec<String> {
+    pub(crate) fn options(self, sampling: Sampling) -> Vec<String> {
         [
             ("--rw", self.rw.to_owned()),
             ("--bs", self.bs.to_owned()),
             ("--iodepth", self.iodepth.to_string()),
-            ("--runtime", effort.runtime.to_string()),
-            ("--ramp-time", effort.ramp_time.to_string()),
+            ("--runtime", sampling.runtime.to_string()),
+            ("--ramp-time", sampling.ramp_time.to_string()),
         ]
         .into_iter()
         .flat_map(|(name, value)| [name.to_owned(), value])
@@ -36,7 +36,7 @@ impl Workload {
 
 /// The number and the duration of samples.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Effort {
+pub(crate) struct Sampling {
     pub(crate) pairs_count: usize,
     pub(crate) runtime: f64,
     pub(crate) ramp_time: f64,
@@ -49,7 +49,7 @@ pub(crate) struct Endpoint {
     pub(crate) nqn: String,
     pub(crate) pid: u32,
     /// Whether loads may run on any CPU, instead of being pinned to the load CPU.
-    pub(crate) roams: bool,
+    pub(crate) unpinned: bool,
 }
 
 /// A running `ubs-bench serve`. Dropping it stops the process and deletes its files.
@@ -95,10 +95,10 @@ impl Server {
     }
 
     /// Starts a server with this many reactors, without pinning it or its loads.
-    pub(crate) fn start_roaming(path: &Path, size: u64, reactors: usize) -> Result<Self> {
+    pub(crate) fn start_unpinned(path: &Path, size: u64, reactors: usize) -> Result<Self> {
         let more = ["--reactors", &reactors.to_string()];
         let mut server = Self::start_with(Backing::Store, path, size, reactors, &more)?;
-        server.at.iter_mut().for_each(|at| at.roams = true);
+        server.at.iter_mut().for_each(|at| at.unpinned = true);
         Ok(server)
     }
 
@@ -143,7 +143,7 @@ impl Server {
                     .to_owned(),
                 nqn: NQN.into(),
                 pid: server.child.id(),
-                roams: false,
+                unpinned: false,
             });
         }
         Ok(server)
@@ -181,8 +181,13 @@ impl Server {
     }
 
     /// Measures one sample of a workload. `more` has additional options for the load generator.
-    pub(crate) fn sample(&self, what: Workload, effort: Effort, more: &[&str]) -> Result<Outcome> {
-        self.at().sample(what, effort, more)
+    pub(crate) fn sample(
+        &self,
+        what: Workload,
+        sampling: Sampling,
+        more: &[&str],
+    ) -> Result<Outcome> {
+        self.at().sample(what, sampling, more)
     }
 }
 
@@ -194,8 +199,13 @@ impl Endpoint {
     }
 
     /// Measures one sample of a workload. `more` has additional options for the load generator.
-    pub(crate) fn sample(&self, what: Workload, effort: Effort, more: &[&str]) -> Result<Outcome> {
-        let options = what.options(effort);
+    pub(crate) fn sample(
+        &self,
+        what: Workload,
+        sampling: Sampling,
+        more: &[&str],
+    ) -> Result<Outcome> {
+        let options = what.options(sampling);
         let mut options: Vec<&str> = options.iter().map(String::as_str).collect();
         options.extend(more);
         self.load(&options).with_context(|| what.name())
@@ -204,7 +214,7 @@ impl Endpoint {
     fn load(&self, options: &[&str]) -> Result<Outcome> {
         let mut command = program()?;
         command.args(["target", &self.address, "--nqn", &self.nqn, "--json"]);
-        if !self.roams {
+        if !self.unpinned {
             command.args(["--cpu", &processors().1.to_string()]);
         }
         command.args(["--peer-pid", &self.pid.to_string()]);
@@ -228,12 +238,12 @@ impl Drop for Server {
     fn drop(&mut self) {
         // Closing its standard input stops the server.
         drop(self.input.take());
-        if let Err(why) = self.child.wait() {
-            eprintln!("ubs-bench: cannot wait for the server to exit: {why}");
+        if let Err(reason) = self.child.wait() {
+            eprintln!("ubs-bench: cannot wait for the server to exit: {reason}");
         }
         for path in &self.paths {
-            if let Err(why) = std::fs::remove_file(path) {
-                eprintln!("ubs-bench: {}: {why}", path.display());
+            if let Err(reason) = std::fs::remove_file(path) {
+                eprintln!("ubs-bench: {}: {reason}", path.display());
             }
         }
     }

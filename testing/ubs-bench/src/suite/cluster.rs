@@ -1,7 +1,7 @@
 //! The benchmarks that need a local cluster but no VM: replication, snapshots, failover and resilver. They use the
 //! volume core without a block device.
 
-use super::child::{Effort, Workload, outcome_of, processors};
+use super::child::{Sampling, Workload, outcome_of, processors};
 use super::native::{compared, rates};
 use super::paired::{self, Pairs, Side};
 use super::report::{Bound, Budget, Figures, Row};
@@ -20,7 +20,7 @@ const VOLUME: &str = "128MiB";
 /// The target for the IO pause after a replica's connection breaks: the grace period plus a margin.
 const GAP_MS: f64 = 300.0 + 50.0;
 /// The target for the IO pause when a replica stops responding: the timeout for slow writes plus the same margin.
-const SILENT_GAP_MS: f64 = 3000.0 + 50.0;
+const UNRESPONSIVE_GAP_MS: f64 = 3000.0 + 50.0;
 
 /// The workloads of T6, with aim and floor for two and for three replicas.
 const LOADS: [(Workload, [(f64, f64); 2]); 3] = [
@@ -55,45 +55,45 @@ const ONE_SERVER: [&str; 7] = [
 ];
 
 /// Measures T6, T9, T10 and T14. A benchmark that fails is reported as absent, with the reason.
-pub(crate) fn run(effort: Effort, scratch: &Path, spdk: Option<&Spdk>) -> Vec<Budget> {
+pub(crate) fn run(sampling: Sampling, scratch: &Path, spdk: Option<&Spdk>) -> Vec<Budget> {
     let (fan_out, killed) = ("fan-out to 2 and 3 replicas", "replica killed at QD32");
     let (itself, deadline) = ("its own 1 replica", "the configured grace");
-    let healing = "resilver after scattered writes";
+    let resilver = "resilver after scattered writes";
     let (snapshots, without) = ("snapshots under load, 3 replicas", "the same load without");
     let md = "md with a bitmap of 64 KiB, a raw copy";
     let measured = Cluster::up(&scratch.join("cluster"), &SERVERS).and_then(|cluster| {
         cluster.make_volumes()?;
-        let mut fan_out = cluster.fan_out(effort)?;
+        let mut fan_out = cluster.fan_out(sampling)?;
         if let Some(spdk) = spdk {
             let target = spdk.serve(Kind::Memory(3), scratch, 128 << 20)?;
-            let mirror = |load: Workload| spdk.mirror(&target, 3, scratch, load, effort);
-            fan_out.extend(cluster.beside(&mirror, "3 replicas", effort)?);
+            let mirror = |load: Workload| spdk.mirror(&target, 3, scratch, load, sampling);
+            fan_out.extend(cluster.compare_with_spdk(&mirror, "3 replicas", sampling)?);
             let one = Cluster::up(&scratch.join("one-server"), &ONE_SERVER)?;
             one.make_volume("bench3", &["--replicas", "3", "--domain", "store"])?;
-            fan_out.extend(one.beside(&mirror, "3 replicas on one server", effort)?);
+            fan_out.extend(one.compare_with_spdk(&mirror, "3 replicas on one server", sampling)?);
         }
-        let snapshots = cluster.snapshots(effort);
-        let lost = cluster.lose(effort);
-        Ok((fan_out, snapshots, lost, cluster.heal(effort)))
+        let snapshots = cluster.snapshots(sampling);
+        let lost = cluster.failover(sampling);
+        Ok((fan_out, snapshots, lost, cluster.resilver(sampling)))
     });
     let budget = |key, what, against, found: Result<Vec<Row>>| match found {
         Ok(rows) => Budget::of(key, what, against, rows),
-        Err(why) => Budget::absent(key, what, against, &format!("{why:#}")),
+        Err(reason) => Budget::absent(key, what, against, &format!("{reason:#}")),
     };
     match measured {
         Ok((t6, t10, t14, t9)) => vec![
             budget("T6", fan_out, itself, Ok(t6)),
             budget("T10", snapshots, without, t10),
             budget("T14", killed, deadline, t14),
-            budget("T9", healing, md, t9),
+            budget("T9", resilver, md, t9),
         ],
-        Err(why) => {
-            let why = format!("{why:#}");
+        Err(reason) => {
+            let reason = format!("{reason:#}");
             vec![
-                Budget::absent("T6", fan_out, itself, &why),
-                Budget::absent("T10", snapshots, without, &why),
-                Budget::absent("T14", killed, deadline, &why),
-                Budget::absent("T9", healing, md, &why),
+                Budget::absent("T6", fan_out, itself, &reason),
+                Budget::absent("T10", snapshots, without, &reason),
+                Budget::absent("T14", killed, deadline, &reason),
+                Budget::absent("T9", resilver, md, &reason),
             ]
         }
     }
@@ -126,10 +126,10 @@ impl Cluster {
             storageds: Vec::new(),
         };
         let size = store_bytes.to_string();
-        let wishes = ["--store-bytes", &size, "--timeout", "60"];
-        let up = [&["dev", "up"], shape, &wishes[..]].concat();
+        let options = ["--store-bytes", &size, "--timeout", "60"];
+        let up = [&["dev", "up"], shape, &options[..]].concat();
         // The daemons inherit the CPU affinity that this process has when it starts them.
-        crate::cpu::pinned(processors().0, || cluster.at_dir(&up))??;
+        crate::cpu::pinned(processors().0, || cluster.ctl_with_dir(&up))??;
         cluster.metad = members(&cluster.daemons()?, "metad", "address").join(",");
         cluster.storageds = members(&cluster.daemons()?, "storaged", "pid");
         Ok(cluster)
@@ -143,9 +143,9 @@ impl Cluster {
         Ok(())
     }
 
-    fn make_volume(&self, name: &str, wishes: &[&str]) -> Result<()> {
+    fn make_volume(&self, name: &str, options: &[&str]) -> Result<()> {
         let create = ["volume", "create", name, "--size", VOLUME, "--wait"];
-        self.ctl(&[&create[..], wishes].concat())?;
+        self.ctl(&[&create[..], options].concat())?;
         let fill = ["--rw", "write", "--bs", "128k", "--iodepth", "16", "--once"];
         self.sample(name, &fill).map(|_| ())
     }
@@ -172,19 +172,19 @@ impl Cluster {
         }
         let done = command.output().context("cannot start ubsctl")?;
         if !done.status.success() {
-            let said = String::from_utf8_lossy(&done.stderr).into_owned();
-            bail!("ubsctl {}: {}", words.join(" "), said.trim());
+            let message = String::from_utf8_lossy(&done.stderr).into_owned();
+            bail!("ubsctl {}: {}", words.join(" "), message.trim());
         }
         Ok(String::from_utf8_lossy(&done.stdout).into_owned())
     }
 
-    pub(super) fn at_dir(&self, words: &[&str]) -> Result<String> {
+    pub(super) fn ctl_with_dir(&self, words: &[&str]) -> Result<String> {
         let dir = self.dir.to_str().context("the path is not valid UTF-8")?;
         self.ctl(&[words, &["--dir", dir]].concat())
     }
 
     pub(super) fn daemons(&self) -> Result<Value> {
-        let text = self.at_dir(&["dev", "status", "-o", "json"])?;
+        let text = self.ctl_with_dir(&["dev", "status", "-o", "json"])?;
         serde_json::from_str(&text).context("ubsctl's JSON")
     }
 
@@ -211,15 +211,15 @@ impl Cluster {
         outcome_of(&mut command)
     }
 
-    fn fan_out(&self, effort: Effort) -> Result<Vec<Row>> {
+    fn fan_out(&self, sampling: Sampling) -> Result<Vec<Row>> {
         let mut rows = Vec::new();
         for (what, bounds) in LOADS {
             for (replicas, bounds) in ["2", "3"].into_iter().zip(bounds) {
                 let name = format!("{}, {replicas} replicas", what.name());
                 super::progress(&name);
-                let options = what.options(effort);
+                let options = what.options(sampling);
                 let options: Vec<&str> = options.iter().map(String::as_str).collect();
-                let samples = paired::measure(effort.pairs_count, |side| match side {
+                let samples = paired::measure(sampling.pairs_count, |side| match side {
                     Side::A => self.sample(&format!("bench{replicas}"), &options),
                     Side::B => self.sample("bench1", &options),
                 })?;
@@ -230,19 +230,19 @@ impl Cluster {
     }
 
     /// Compares three replicas with SPDK's raid1 over three in-memory namespaces of a polling target.
-    fn beside(
+    fn compare_with_spdk(
         &self,
         mirror: &dyn Fn(Workload) -> Result<f64>,
         what_ours: &str,
-        effort: Effort,
+        sampling: Sampling,
     ) -> Result<Vec<Row>> {
         let mut rows = Vec::new();
         for (what, _) in LOADS {
             let name = format!("{}, {what_ours} / SPDK raid1", what.name());
             super::progress(&name);
-            let options = what.options(effort);
+            let options = what.options(sampling);
             let options: Vec<&str> = options.iter().map(String::as_str).collect();
-            let samples = paired::measure(effort.pairs_count, |side| match side {
+            let samples = paired::measure(sampling.pairs_count, |side| match side {
                 Side::A => self.sample("bench3", &options).map(|found| found.iops),
                 Side::B => mirror(what),
             })?;
@@ -252,17 +252,17 @@ impl Cluster {
     }
 
     /// Measures T10: the duration of snapshots, and their effect on the latency of a load.
-    fn snapshots(&self, effort: Effort) -> Result<Vec<Row>> {
+    fn snapshots(&self, sampling: Sampling) -> Result<Vec<Row>> {
         super::progress("snapshots under load");
         self.make_volume("snapped", &["--replicas", "3"])?;
-        let longer = Effort {
-            runtime: effort.runtime * 4.0,
-            ..effort
+        let longer = Sampling {
+            runtime: sampling.runtime * 4.0,
+            ..sampling
         };
         let options = SNAPSHOT_LOAD.options(longer);
         let plain: Vec<&str> = options.iter().map(String::as_str).collect();
         let snapped = [&plain[..], &["--snapshot-every", SNAPSHOT_EVERY]].concat();
-        let samples = paired::measure(effort.pairs_count, |side| match side {
+        let samples = paired::measure(sampling.pairs_count, |side| match side {
             Side::A => self.sample("snapped", &snapped),
             Side::B => self.sample("snapped", &plain),
         })?;
@@ -271,23 +271,23 @@ impl Cluster {
 
     /// Runs a load on the volume with three replicas for `runtime` seconds, with a flush after every `fsync` writes.
     /// Calls `meanwhile` after the ramp-up.
-    fn during(
+    fn load_during(
         &self,
         runtime: f64,
         fsync: u32,
         meanwhile: impl FnOnce() -> Result<()>,
     ) -> Result<Outcome> {
-        let effort = Effort {
+        let sampling = Sampling {
             runtime,
             ramp_time: 0.3,
             pairs_count: 1,
         };
-        let mut options = load("4k", 32, "randwrite").options(effort);
+        let mut options = load("4k", 32, "randwrite").options(sampling);
         options.extend(["--fsync".into(), fsync.to_string()]);
         let options: Vec<&str> = options.iter().map(String::as_str).collect();
         let mut command = self.command("bench3", &options)?;
         let load = std::thread::spawn(move || outcome_of(&mut command));
-        std::thread::sleep(Duration::from_secs_f64(effort.ramp_time + 1.2));
+        std::thread::sleep(Duration::from_secs_f64(sampling.ramp_time + 1.2));
         let done = meanwhile();
         let Ok(outcome) = load.join() else {
             bail!("the load's thread panicked")
@@ -297,67 +297,75 @@ impl Cluster {
 
     /// Measures T14: the longest IO pause under load when a server stops responding, and when one is killed. Leaves the
     /// second server stopped.
-    fn lose(&self, effort: Effort) -> Result<Vec<Row>> {
+    fn failover(&self, sampling: Sampling) -> Result<Vec<Row>> {
         let gap = |name, outcome: &Outcome, aim, floor| Row {
             ours: Some(Figures::from([("value", outcome.longest_gap_ms)])),
-            judged: Some(outcome.longest_gap_ms),
+            checked_value: Some(outcome.longest_gap_ms),
             bound: Bound::AtMost,
             ..Row::new(name, Some(aim), Some(floor))
         };
         let mut rows = Vec::new();
-        if effort.pairs_count > 1 {
+        if sampling.pairs_count > 1 {
             super::progress("a storage server stops responding");
             let third: i32 = self.storageds[2].parse().context("a process id")?;
             let third = Pid::from_raw(third).context("a process id")?;
-            let silent = self.during(8.0, 0, || Ok(kill_process(third, Signal::STOP)?));
+            let silent = self.load_during(8.0, 0, || Ok(kill_process(third, Signal::STOP)?));
             kill_process(third, Signal::CONT)?;
             let name = "longest gap in ms, server silent";
-            rows.push(gap(name, &silent?, SILENT_GAP_MS, SILENT_GAP_MS + 450.0));
-            self.settled()?;
+            rows.push(gap(
+                name,
+                &silent?,
+                UNRESPONSIVE_GAP_MS,
+                UNRESPONSIVE_GAP_MS + 450.0,
+            ));
+            self.wait_for_resilver()?;
         }
         super::progress("a storage server is killed");
-        let dies = || self.at_dir(&["dev", "kill", "storaged2"]).map(|_| ());
+        let kill = || self.ctl_with_dir(&["dev", "kill", "storaged2"]).map(|_| ());
         let name = "longest gap in ms, connection reset";
-        rows.push(gap(name, &self.during(3.0, 0, dies)?, GAP_MS, 1000.0));
+        rows.push(gap(name, &self.load_during(3.0, 0, kill)?, GAP_MS, 1000.0));
         Ok(rows)
     }
 
     /// Attaches the volume again and reads for three seconds, which gives stale replicas time to resilver.
-    fn settled(&self) -> Result<()> {
+    fn wait_for_resilver(&self) -> Result<()> {
         let options = ["--rw", "randread", "--runtime", "3"];
         self.sample("bench3", &options).map(|_| ())
     }
 
     /// Measures T9: the resilver under load after the killed server restarts. Except in a quick run, repeats it under a
     /// load with flushes.
-    fn heal(&self, effort: Effort) -> Result<Vec<Row>> {
+    fn resilver(&self, sampling: Sampling) -> Result<Vec<Row>> {
         super::progress("the storage server restarts");
-        let mut rows = self.come_back(0)?;
-        if effort.pairs_count > 1 {
+        let mut rows = self.restart_under_load(0)?;
+        if sampling.pairs_count > 1 {
             super::progress("the same with flushes");
-            let dies = || self.at_dir(&["dev", "kill", "storaged2"]).map(|_| ());
-            let found = self.during(3.0, FSYNC, dies);
-            match found.and_then(|_| self.come_back(FSYNC)) {
+            let kill = || self.ctl_with_dir(&["dev", "kill", "storaged2"]).map(|_| ());
+            let found = self.load_during(3.0, FSYNC, kill);
+            match found.and_then(|_| self.restart_under_load(FSYNC)) {
                 Ok(flushed) => rows.extend(flushed.into_iter().map(|row| Row {
                     name: format!("{}, with flushes", row.name),
                     ..row
                 })),
-                Err(why) => super::progress(&format!("not measured: {why:#}")),
+                Err(reason) => super::progress(&format!("not measured: {reason:#}")),
             }
         }
         Ok(rows)
     }
 
-    fn come_back(&self, fsync: u32) -> Result<Vec<Row>> {
-        let comes = || self.at_dir(&["dev", "start", "storaged2"]).map(|_| ());
+    fn restart_under_load(&self, fsync: u32) -> Result<Vec<Row>> {
+        let restart = || {
+            self.ctl_with_dir(&["dev", "start", "storaged2"])
+                .map(|_| ())
+        };
         // The interval between attempts to reconnect backs off to 5 s.
-        let outcome = self.during(12.0, fsync, comes)?;
+        let outcome = self.load_during(12.0, fsync, restart)?;
         let Some(found) = outcome.resilver else {
             bail!("the restarted server was not in sync again in time");
         };
         let row = |name: &str, value: f64, bound, (aim, floor)| Row {
             ours: Some(Figures::from([("value", value)])),
-            judged: Some(value),
+            checked_value: Some(value),
             bound,
             ..Row::new(name, Some(aim), Some(floor))
         };
@@ -396,7 +404,7 @@ fn snapshot_rows(samples: &Pairs<Outcome>) -> Result<Vec<Row>> {
     let p99_9s: Vec<f64> = samples.b.iter().map(|o| writes(o).p99_9).collect();
     let row = |name: &str, value: Option<f64>, bounds: Option<(f64, f64)>| Row {
         ours: value.map(|value| Figures::from([("value", value)])),
-        judged: value.filter(|_| bounds.is_some()),
+        checked_value: value.filter(|_| bounds.is_some()),
         bound: Bound::AtMost,
         ..Row::new(
             name,
@@ -426,8 +434,8 @@ fn ratio_of(a: u64, b: u64) -> f64 {
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        if let Err(why) = self.at_dir(&["dev", "down", "--wipe"]) {
-            eprintln!("ubs-bench: {why:#}");
+        if let Err(reason) = self.ctl_with_dir(&["dev", "down", "--wipe"]) {
+            eprintln!("ubs-bench: {reason:#}");
         }
     }
 }

@@ -1,6 +1,6 @@
 //! T11: the commit rate of three metad members, compared with the fdatasync rate of their disk.
 
-use super::child::{Effort, processors};
+use super::child::{Sampling, processors};
 use super::cluster::Cluster;
 use super::paired::{self, Side, median};
 use super::report::{Budget, Figures, Row};
@@ -16,27 +16,27 @@ const MEMBERS: [&str; 5] = ["--metads", "3", "--storageds", "1", "--no-clientd"]
 const LOADS: [(&str, f64, f64); 2] = [("1", 0.4, 0.25), ("64", 5.0, 3.0)];
 
 /// Measures T11 in `dir`, which must be on the disk under test. A failure is reported as absent, with the reason.
-pub(crate) fn run(effort: Effort, dir: &Path) -> Budget {
+pub(crate) fn run(sampling: Sampling, dir: &Path) -> Budget {
     let (what, against) = ("metad, 3 members on one disk", "that disk's fdatasync rate");
-    match rows(effort, dir) {
+    match rows(sampling, dir) {
         Ok(rows) => Budget::of("T11", what, against, rows),
-        Err(why) => Budget::absent("T11", what, against, &format!("{why:#}")),
+        Err(reason) => Budget::absent("T11", what, against, &format!("{reason:#}")),
     }
 }
 
-fn rows(effort: Effort, dir: &Path) -> Result<Vec<Row>> {
+fn rows(sampling: Sampling, dir: &Path) -> Result<Vec<Row>> {
     let cluster = Cluster::up(&dir.join("metads"), &MEMBERS)?;
     let mut rows = Vec::new();
     for (clients, aim, floor) in LOADS {
         super::progress(&format!("metad, {clients} clients"));
         let mut latencies_us = Vec::new();
-        let samples = paired::measure(effort.pairs_count, |side| match side {
+        let samples = paired::measure(sampling.pairs_count, |side| match side {
             Side::A => {
-                let found = commits(&cluster, clients, effort)?;
+                let found = commits(&cluster, clients, sampling)?;
                 latencies_us.push((found.p50_us, found.p99_us));
                 Ok(found.commits_per_s)
             }
-            Side::B => syncs_per_s(dir, effort),
+            Side::B => syncs_per_s(dir, sampling),
         })?;
         let middle = |of: &[f64]| median(of).unwrap_or_default();
         let (p50, p99): (Vec<f64>, Vec<f64>) = latencies_us.into_iter().unzip();
@@ -59,7 +59,7 @@ fn rows(effort: Effort, dir: &Path) -> Result<Vec<Row>> {
     Ok(rows)
 }
 
-fn commits(cluster: &Cluster, clients: &str, effort: Effort) -> Result<Commits> {
+fn commits(cluster: &Cluster, clients: &str, sampling: Sampling) -> Result<Commits> {
     let mut command = Command::new(std::env::current_exe()?);
     command.args([
         "metad",
@@ -69,7 +69,7 @@ fn commits(cluster: &Cluster, clients: &str, effort: Effort) -> Result<Commits> 
         "--metad",
         &cluster.metad,
     ]);
-    command.args(["--runtime", &effort.runtime.to_string()]);
+    command.args(["--runtime", &sampling.runtime.to_string()]);
     let run = || command.stdin(Stdio::null()).output();
     let done = crate::cpu::pinned(processors().1, run)?.context("cannot start the load")?;
     if !done.status.success() {
@@ -79,7 +79,7 @@ fn commits(cluster: &Cluster, clients: &str, effort: Effort) -> Result<Commits> 
 }
 
 /// Measures the rate of 4 KiB overwrites that are each followed by fdatasync.
-fn syncs_per_s(dir: &Path, effort: Effort) -> Result<f64> {
+fn syncs_per_s(dir: &Path, sampling: Sampling) -> Result<f64> {
     let path = dir.join("fdatasync");
     let mut file = std::fs::File::create(&path).with_context(|| path.display().to_string())?;
     let mut sync = || -> std::io::Result<()> {
@@ -90,7 +90,7 @@ fn syncs_per_s(dir: &Path, effort: Effort) -> Result<f64> {
     sync()?;
     let begin = Instant::now();
     let mut count = 0u32;
-    while begin.elapsed() < Duration::from_secs_f64(effort.runtime) {
+    while begin.elapsed() < Duration::from_secs_f64(sampling.runtime) {
         sync()?;
         count += 1;
     }

@@ -148,12 +148,12 @@ pub(crate) fn run(script: &Path, into: &Path, header: &str) -> Result<String> {
     let log = ready.with_extension("log");
     std::fs::write(&log, &output).with_context(|| log.display().to_string())?;
     if !done.status.success() {
-        let said = output
+        let message = output
             .lines()
             .find(|line| line.contains("FAILED:"))
             .or(output.lines().last());
-        let said = said.unwrap_or("no output");
-        bail!("{}: {said}; see {}", script.display(), log.display());
+        let message = message.unwrap_or("no output");
+        bail!("{}: {message}; see {}", script.display(), log.display());
     }
     Ok(output)
 }

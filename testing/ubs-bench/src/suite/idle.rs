@@ -1,6 +1,6 @@
 //! T5: the CPU time and the wake-ups that idle volumes cost.
 
-use super::child::{Effort, processors};
+use super::child::{Sampling, processors};
 use super::cluster::{Cluster, SERVERS};
 use super::report::{Bound, Budget, Figures, Row};
 use crate::idle::Idle;
@@ -12,15 +12,15 @@ use std::process::{Command, Stdio};
 const KEEP_ALIVES_PER_S: f64 = 3.0 * 2.0 / 7.5;
 
 /// Measures T5. A failure is reported as absent, with the reason.
-pub(crate) fn run(effort: Effort, scratch: &Path) -> Budget {
-    let (volumes, seconds, what) = if effort.pairs_count > 1 {
+pub(crate) fn run(sampling: Sampling, scratch: &Path) -> Budget {
+    let (volumes, seconds, what) = if sampling.pairs_count > 1 {
         (100, 60, "idle, 100 volumes, 60 s")
     } else {
         (10, 8, "idle, 10 volumes, 8 s")
     };
     match rows(volumes, seconds, &scratch.join("idle")) {
         Ok(rows) => Budget::of("T5", what, "zero", rows),
-        Err(why) => Budget::absent("T5", what, "zero", &format!("{why:#}")),
+        Err(reason) => Budget::absent("T5", what, "zero", &format!("{reason:#}")),
     }
 }
 
@@ -33,11 +33,11 @@ fn rows(volumes: u32, seconds: u32, dir: &Path) -> Result<Vec<Row>> {
     for name in &names {
         cluster.ctl(&["volume", "create", name, "--size", "4MiB", "--wait"])?;
     }
-    let found = look(&cluster, &names, seconds)?;
+    let found = measure(&cluster, &names, seconds)?;
     let all: f64 = found.processes.values().map(|cost| cost.cpu_s).sum();
     let mut rows = vec![Row {
         bound: Bound::AtMost,
-        ..valued(
+        ..value_row(
             "processor time of all daemons, % of a core",
             100.0 * all / found.seconds,
             (Some(0.1), Some(0.5)),
@@ -53,21 +53,21 @@ fn rows(volumes: u32, seconds: u32, dir: &Path) -> Result<Vec<Row>> {
         };
         rows.push(Row {
             bound: Bound::AtMost,
-            ..valued(&format!("wake-ups per second, {name}"), per_s, bounds)
+            ..value_row(&format!("wake-ups per second, {name}"), per_s, bounds)
         });
     }
     Ok(rows)
 }
 
-fn valued(name: &str, value: f64, (aim, floor): (Option<f64>, Option<f64>)) -> Row {
+fn value_row(name: &str, value: f64, (aim, floor): (Option<f64>, Option<f64>)) -> Row {
     Row {
         ours: Some(Figures::from([("value", value)])),
-        judged: Some(value),
+        checked_value: Some(value),
         ..Row::new(name, aim, floor)
     }
 }
 
-fn look(cluster: &Cluster, names: &[String], seconds: u32) -> Result<Idle> {
+fn measure(cluster: &Cluster, names: &[String], seconds: u32) -> Result<Idle> {
     let mut command = Command::new(std::env::current_exe()?);
     command.args(["idle", "--json", "--metad", &cluster.metad]);
     command.args(["--volumes", &names.join(",")]);

@@ -2,6 +2,7 @@
 //! docs/internals/benchmarks.md describes them.
 
 mod backups;
+mod chart;
 mod child;
 mod cluster;
 mod commits;
@@ -9,7 +10,6 @@ mod guest;
 mod idle;
 mod native;
 mod paired;
-mod picture;
 mod reactors;
 mod report;
 mod scale;
@@ -18,10 +18,10 @@ mod store;
 
 use anyhow::{Context, Result};
 pub(crate) use backups::{BucketOptions, run as run_bucket};
-use child::Effort;
+use child::Sampling;
 use clap::{Args, ValueEnum};
 use report::Budget;
-pub(crate) use scale::{CrowdOptions, ScaleOptions, play_crowd, run as run_scale};
+pub(crate) use scale::{MockDaemonOptions, ScaleOptions, run as run_scale, run_mock_daemons};
 use serde_json::{Value, json};
 use spdk::Spdk;
 use std::path::{Path, PathBuf};
@@ -41,7 +41,7 @@ pub(crate) struct SuiteOptions {
     no_vm: bool,
     /// Run only this benchmark
     #[arg(long)]
-    only: Option<Alone>,
+    only: Option<Standalone>,
     /// Put temporary files in this directory. It should be in memory, so that no disk affects the results
     #[arg(long, default_value = "/dev/shm")]
     scratch: PathBuf,
@@ -50,7 +50,7 @@ pub(crate) struct SuiteOptions {
 /// The benchmarks that can run alone, because they do not depend on the state that others leave behind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 #[value(rename_all = "upper")]
-enum Alone {
+enum Standalone {
     /// The cost of idle volumes
     T5,
     /// The commit rate of metad
@@ -64,8 +64,8 @@ struct Scratch(PathBuf);
 
 impl Drop for Scratch {
     fn drop(&mut self) {
-        if let Err(why) = std::fs::remove_dir_all(&self.0) {
-            eprintln!("ubs-bench: {}: {why}", self.0.display());
+        if let Err(reason) = std::fs::remove_dir_all(&self.0) {
+            eprintln!("ubs-bench: {}: {reason}", self.0.display());
         }
     }
 }
@@ -74,14 +74,14 @@ impl Drop for Scratch {
 pub(crate) fn run(options: &SuiteOptions) -> Result<()> {
     let began = std::time::Instant::now();
     let spdk = Spdk::find()?;
-    let effort = if options.quick {
-        Effort {
+    let sampling = if options.quick {
+        Sampling {
             pairs_count: 1,
             runtime: 0.5,
             ramp_time: 0.2,
         }
     } else {
-        Effort {
+        Sampling {
             pairs_count: if spdk.is_some() { 5 } else { 3 },
             runtime: 1.0,
             ramp_time: 0.3,
@@ -95,28 +95,28 @@ pub(crate) fn run(options: &SuiteOptions) -> Result<()> {
     std::fs::create_dir_all(&dir).with_context(|| dir.display().to_string())?;
     let scratch = Scratch(dir);
     let size = if options.quick { 128 << 20 } else { 512 << 20 };
-    let alone = |budget: Alone| match budget {
-        Alone::T5 => idle::run(effort, &scratch.0),
-        Alone::T11 => commits::run(effort, into),
-        Alone::T15 => reactors::run(effort, &scratch.0, size / 2),
+    let standalone = |budget: Standalone| match budget {
+        Standalone::T5 => idle::run(sampling, &scratch.0),
+        Standalone::T11 => commits::run(sampling, into),
+        Standalone::T15 => reactors::run(sampling, &scratch.0, size / 2),
     };
     let mut found = native::Native::default();
     if let Some(budget) = options.only {
-        found.budgets.push(alone(budget));
+        found.budgets.push(standalone(budget));
     } else {
-        found = native::run(effort, &scratch.0, size, spdk.as_ref())?;
-        let others = cluster::run(effort, &scratch.0, spdk.as_ref());
+        found = native::run(sampling, &scratch.0, size, spdk.as_ref())?;
+        let others = cluster::run(sampling, &scratch.0, spdk.as_ref());
         found.budgets.extend(others);
         found
             .budgets
-            .extend(Alone::value_variants().iter().copied().map(alone));
+            .extend(Standalone::value_variants().iter().copied().map(standalone));
         found.budgets.extend(in_guest(options, into));
     }
     let mut budgets = found.budgets;
     budgets.sort_by_key(|budget| budget.key[1..].parse::<u32>().unwrap_or(u32::MAX));
     let about = about(
         options,
-        effort,
+        sampling,
         &found.foreign,
         began.elapsed().as_secs_f64(),
     );
@@ -125,14 +125,14 @@ pub(crate) fn run(options: &SuiteOptions) -> Result<()> {
     std::fs::write(&options.output, text + "\n")
         .with_context(|| options.output.display().to_string())?;
     let machine = machine_line(&about);
-    let picture = options.output.with_extension("svg");
-    std::fs::write(&picture, picture::draw(&budgets, &machine))
-        .with_context(|| picture.display().to_string())?;
+    let chart = options.output.with_extension("svg");
+    std::fs::write(&chart, chart::draw(&budgets, &machine))
+        .with_context(|| chart.display().to_string())?;
     println!("{}", report::markdown(&budgets));
     println!(
         "{machine}\n{}\n{}",
         options.output.display(),
-        picture.display()
+        chart.display()
     );
     Ok(())
 }
@@ -143,11 +143,11 @@ fn progress(what: &str) {
 }
 
 fn in_guest(options: &SuiteOptions, into: &Path) -> Vec<Budget> {
-    let absent = |why: &str| {
+    let absent = |reason: &str| {
         let against = "md-raid1 over 3 nvme-tcp legs";
         vec![
-            Budget::absent("T7", "/dev/ublkb0, 3 replicas, in the VM", against, why),
-            Budget::absent("T8", "dirty tracking", "itself without", why),
+            Budget::absent("T7", "/dev/ublkb0, 3 replicas, in the VM", against, reason),
+            Budget::absent("T8", "dirty tracking", "itself without", reason),
         ]
     };
     if options.no_vm {
@@ -157,22 +157,22 @@ fn in_guest(options: &SuiteOptions, into: &Path) -> Vec<Budget> {
     let (rounds, seconds) = if options.quick { (1, 1) } else { (3, 2) };
     let header = format!("rounds={rounds} seconds={seconds}");
     let script = |name: &str| Path::new("tests/vm/bench").join(name);
-    let whole = guest::run(&script("cluster.sh"), into, &header);
-    let (output, why_not_ours) = match whole {
+    let with_cluster = guest::run(&script("cluster.sh"), into, &header);
+    let (output, why_not_ours) = match with_cluster {
         Ok(output) => (output, None),
-        Err(why) => {
-            let why = format!("cannot measure a ublkstor device: {why:#}");
-            progress(&why);
+        Err(reason) => {
+            let reason = format!("cannot measure a ublkstor device: {reason:#}");
+            progress(&reason);
             match guest::run(&script("peers.sh"), into, &header) {
-                Ok(output) => (output, Some(why)),
-                Err(why) => return absent(&format!("{why:#}")),
+                Ok(output) => (output, Some(reason)),
+                Err(reason) => return absent(&format!("{reason:#}")),
             }
         }
     };
     guest::budgets(&guest::parse(&output), why_not_ours.as_deref())
 }
 
-fn about(options: &SuiteOptions, effort: Effort, foreign: &[f64], seconds: f64) -> Value {
+fn about(options: &SuiteOptions, sampling: Sampling, foreign: &[f64], seconds: f64) -> Value {
     let read = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
     let cpuinfo = read("/proc/cpuinfo");
     let model = cpuinfo
@@ -185,8 +185,8 @@ fn about(options: &SuiteOptions, effort: Effort, foreign: &[f64], seconds: f64) 
             .map_or(0, |since| since.as_secs()),
         "quick": options.quick,
         "seconds": seconds,
-        "pairs": effort.pairs_count,
-        "sample_s": effort.runtime,
+        "pairs": sampling.pairs_count,
+        "sample_s": sampling.runtime,
         "cpu": model.map(|rest| rest.trim_start_matches(['\t', ' ', ':'])),
         "processors": crate::cpu::processors().unwrap_or(0),
         "target_on": target,

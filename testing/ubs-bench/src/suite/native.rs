@@ -1,7 +1,7 @@
 //! The benchmarks that run on any machine: our NVMe/TCP target and initiator over loopback, optionally compared with
 //! SPDK.
 
-use super::child::{Effort, Server, Workload};
+use super::child::{Sampling, Server, Workload};
 use super::paired::{self, Pairs, Side};
 use super::report::{Bound, Budget, Figures, Row, figures};
 use super::spdk::{Kind, Spdk, Target};
@@ -53,23 +53,23 @@ pub(crate) struct Native {
 }
 
 /// Our server, and the equivalent SPDK target if SPDK is available.
-struct Contest {
+struct ServerPair {
     ours: Server,
     peer: Option<Target>,
 }
 
-impl Contest {
+impl ServerPair {
     /// Runs a workload on both servers alternately. Also returns our server's `io_uring_enter` calls per command.
-    fn run(&mut self, what: Workload, effort: Effort) -> Result<(Pairs<Outcome>, f64)> {
+    fn run(&mut self, what: Workload, sampling: Sampling) -> Result<(Pairs<Outcome>, f64)> {
         let before = self.ours.counters()?;
-        let sample = || self.ours.sample(what, effort, &[]);
+        let sample = || self.ours.sample(what, sampling, &[]);
         let samples = match &self.peer {
-            Some(peer) => paired::measure(effort.pairs_count, |side| match side {
+            Some(peer) => paired::measure(sampling.pairs_count, |side| match side {
                 Side::A => sample(),
-                Side::B => peer.sample(what, effort),
+                Side::B => peer.sample(what, sampling),
             })?,
             None => Pairs {
-                a: (0..effort.pairs_count)
+                a: (0..sampling.pairs_count)
                     .map(|_| sample())
                     .collect::<Result<_>>()?,
                 b: Vec::new(),
@@ -82,22 +82,27 @@ impl Contest {
 
 /// The servers under test, and the results so far.
 struct Bench<'a> {
-    effort: Effort,
+    sampling: Sampling,
     dir: &'a Path,
     size: u64,
-    store: Contest,
-    ram: Contest,
+    store: ServerPair,
+    ram: ServerPair,
     found: Native,
 }
 
 /// Measures T1 to T4, T12 and T13.
-pub(crate) fn run(effort: Effort, dir: &Path, size: u64, spdk: Option<&Spdk>) -> Result<Native> {
+pub(crate) fn run(
+    sampling: Sampling,
+    dir: &Path,
+    size: u64,
+    spdk: Option<&Spdk>,
+) -> Result<Native> {
     let file = dir.join("spdk-file");
     let serve = |kind| spdk.map(|spdk| spdk.serve(kind, dir, size)).transpose();
     if spdk.is_some() {
         std::fs::File::create(&file)?.set_len(size)?;
     }
-    let store = Contest {
+    let store = ServerPair {
         ours: Server::start(Backing::Store, dir, size, 0)?,
         peer: serve(Kind::File(&file))?,
     };
@@ -105,13 +110,13 @@ pub(crate) fn run(effort: Effort, dir: &Path, size: u64, spdk: Option<&Spdk>) ->
     if let Some(peer) = &store.peer {
         peer.measured(super::child::Endpoint::fill)?;
     }
-    let ram = Contest {
+    let ram = ServerPair {
         ours: Server::start(Backing::Ram, dir, size, 0)?,
         peer: serve(Kind::Memory(1))?,
     };
     let found = Native::default();
     let mut bench = Bench {
-        effort,
+        sampling,
         dir,
         size,
         store,
@@ -150,11 +155,11 @@ impl Bench<'_> {
         let (mut t1, mut t2, mut t3) = (Vec::new(), Vec::new(), Vec::new());
         for (what, [on_store, on_ram]) in STORE_LOADS {
             super::progress(&format!("{} on a store and on memory", what.name()));
-            for (contest, bounds, rows) in [
+            for (pair, bounds, rows) in [
                 (&mut self.store, on_store, &mut t1),
                 (&mut self.ram, on_ram, &mut t2),
             ] {
-                let (samples, enters) = contest.run(what, self.effort)?;
+                let (samples, enters) = pair.run(what, self.sampling)?;
                 let all = samples.a.iter().chain(&samples.b);
                 self.found.foreign.extend(all.map(|o| o.foreign_share));
                 let mut row = compared(what.name(), what, &samples, Some(bounds));
@@ -210,9 +215,9 @@ impl Bench<'_> {
         ] {
             let what = small(rw, iodepth);
             super::progress(&format!("{} by our initiator and SPDK's", what.name()));
-            let samples = paired::measure(self.effort.pairs_count, |side| match side {
-                Side::A => target.sample(what, self.effort).map(|found| found.iops),
-                Side::B => target.measured(|at| spdk.initiator(at, what, self.effort)),
+            let samples = paired::measure(self.sampling.pairs_count, |side| match side {
+                Side::A => target.sample(what, self.sampling).map(|found| found.iops),
+                Side::B => target.measured(|at| spdk.initiator(at, what, self.sampling)),
             })?;
             rows.push(rates(what.name(), &samples, (0.95, 0.8)));
         }
@@ -226,9 +231,9 @@ impl Bench<'_> {
         let what = small("randread", 1);
         super::progress("spin of 15 µs on and off");
         let spinning = Server::start(Backing::Ram, self.dir, self.size, 15)?;
-        let samples = paired::measure(self.effort.pairs_count, |side| match side {
-            Side::A => spinning.sample(what, self.effort, &["--spin-us", "15"]),
-            Side::B => self.ram.ours.sample(what, self.effort, &[]),
+        let samples = paired::measure(self.sampling.pairs_count, |side| match side {
+            Side::A => spinning.sample(what, self.sampling, &["--spin-us", "15"]),
+            Side::B => self.ram.ours.sample(what, self.sampling, &[]),
         })?;
         self.note(&samples);
         rows.push(compared(
@@ -250,12 +255,12 @@ impl Bench<'_> {
             bulk("write"),
         ] {
             super::progress(&format!("{} with and without digests", what.name()));
-            let samples = paired::measure(self.effort.pairs_count, |side| match side {
+            let samples = paired::measure(self.sampling.pairs_count, |side| match side {
                 Side::A => self
                     .ram
                     .ours
-                    .sample(what, self.effort, &["--hdgst", "--ddgst"]),
-                Side::B => self.ram.ours.sample(what, self.effort, &[]),
+                    .sample(what, self.sampling, &["--hdgst", "--ddgst"]),
+                Side::B => self.ram.ours.sample(what, self.sampling, &[]),
             })?;
             self.note(&samples);
             rows.push(compared(what.name(), what, &samples, Some((0.85, 0.75))));
@@ -273,12 +278,12 @@ impl Bench<'_> {
     fn connections(&mut self) -> Result<()> {
         let what = small("randread", 128);
         super::progress("1 and 64 connections");
-        let samples = paired::measure(self.effort.pairs_count, |side| match side {
+        let samples = paired::measure(self.sampling.pairs_count, |side| match side {
             Side::A => self
                 .ram
                 .ours
-                .sample(what, self.effort, &["--connections", "64"]),
-            Side::B => self.ram.ours.sample(what, self.effort, &[]),
+                .sample(what, self.sampling, &["--connections", "64"]),
+            Side::B => self.ram.ours.sample(what, self.sampling, &[]),
         })?;
         self.note(&samples);
         let throughput = compared(
@@ -295,7 +300,7 @@ impl Bench<'_> {
         let most = paired::median(&unfair).unwrap_or_default();
         let fairness = Row {
             ours: Some(Figures::from([("value", most)])),
-            judged: Some(most),
+            checked_value: Some(most),
             bound: Bound::AtMost,
             ..Row::new("busiest / idlest connection", Some(1.5), None)
         };
@@ -358,7 +363,7 @@ fn costs(what: Workload, measured: &Row) -> Vec<Row> {
         Some(Row {
             ours: Some(Figures::from([("value", value)])),
             peer: value_of(&measured.peer).map(|value| Figures::from([("value", value)])),
-            judged: Some(value),
+            checked_value: Some(value),
             bound: Bound::AtMost,
             ..Row::new(format!("{}: {label}", what.name()), *aim, None)
         })
@@ -395,7 +400,10 @@ mod test {
         let rows = costs(small("randread", 32), &measured);
         assert_eq!(rows.len(), 1);
         assert_eq!(rows[0].name, "randread 4k QD32: target enters per IO");
-        assert_eq!((rows[0].judged, rows[0].aim), (Some(0.05), Some(0.1)));
+        assert_eq!(
+            (rows[0].checked_value, rows[0].aim),
+            (Some(0.05), Some(0.1))
+        );
         assert!(costs(small("randread", 32), &Row::new("x", None, None)).is_empty());
     }
 }

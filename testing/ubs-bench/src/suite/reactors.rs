@@ -1,6 +1,6 @@
 //! T15: the throughput of two reactors, compared with one.
 
-use super::child::{Effort, Endpoint, Server, Workload};
+use super::child::{Endpoint, Sampling, Server, Workload};
 use super::native::rates;
 use super::paired::{self, Side};
 use super::report::Budget;
@@ -19,34 +19,34 @@ const fn load(rw: &'static str) -> Workload {
 }
 
 /// Runs the same two loads against a server with two reactors and a server with one. No process is pinned to a CPU.
-pub(crate) fn run(effort: Effort, dir: &Path, size: u64) -> Budget {
-    let budget = |why: &str| {
+pub(crate) fn run(sampling: Sampling, dir: &Path, size: u64) -> Budget {
+    let budget = |reason: &str| {
         let what = "two reactors, two loads";
-        Budget::absent("T15", what, "itself with one reactor", why)
+        Budget::absent("T15", what, "itself with one reactor", reason)
     };
     let mut found = budget("");
-    match measure(effort, dir, size, &mut found) {
+    match measure(sampling, dir, size, &mut found) {
         Ok(()) => Budget {
             absent: None,
             ..found
         },
-        Err(why) => budget(&format!("{why:#}")),
+        Err(reason) => budget(&format!("{reason:#}")),
     }
 }
 
-fn measure(effort: Effort, dir: &Path, size: u64, found: &mut Budget) -> Result<()> {
+fn measure(sampling: Sampling, dir: &Path, size: u64, found: &mut Budget) -> Result<()> {
     let serve = |reactors: usize| {
         let path = dir.join(format!("reactors-{reactors}"));
-        let server = Server::start_roaming(&path, size, reactors)?;
+        let server = Server::start_unpinned(&path, size, reactors)?;
         server.spread(reactors).try_for_each(Endpoint::fill)?;
         anyhow::Ok(server)
     };
     let (two, one) = (serve(2)?, serve(1)?);
     for what in LOADS {
         super::progress(&format!("twice {} on two reactors and on one", what.name()));
-        let samples = paired::measure(effort.pairs_count, |side| match side {
-            Side::A => together(&two, what, effort),
-            Side::B => together(&one, what, effort),
+        let samples = paired::measure(sampling.pairs_count, |side| match side {
+            Side::A => together(&two, what, sampling),
+            Side::B => together(&one, what, sampling),
         })?;
         let row = rates(format!("2 × {}", what.name()), &samples, (1.4, 1.2));
         found.rows.push(row);
@@ -55,11 +55,11 @@ fn measure(effort: Effort, dir: &Path, size: u64, found: &mut Budget) -> Result<
 }
 
 /// Returns the total IOPS of two concurrent loads.
-fn together(server: &Server, what: Workload, effort: Effort) -> Result<f64> {
+fn together(server: &Server, what: Workload, sampling: Sampling) -> Result<f64> {
     std::thread::scope(|scope| {
         let begin = |at: &'_ Endpoint| {
             let at = at.clone();
-            scope.spawn(move || at.sample(what, effort, &[]))
+            scope.spawn(move || at.sample(what, sampling, &[]))
         };
         let loads: Vec<_> = server.spread(2).map(begin).collect();
         let mut iops = 0.0;

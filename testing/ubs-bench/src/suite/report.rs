@@ -29,7 +29,7 @@ pub(crate) struct Row {
     pub(crate) peer: Option<Figures>,
     pub(crate) ratio: Option<Ratio>,
     /// The value that is compared with the aim and the floor. If it is `None`, the ratio is compared.
-    pub(crate) judged: Option<f64>,
+    pub(crate) checked_value: Option<f64>,
     pub(crate) bound: Bound,
     pub(crate) aim: Option<f64>,
     pub(crate) floor: Option<f64>,
@@ -43,7 +43,7 @@ impl Row {
             ours: None,
             peer: None,
             ratio: None,
-            judged: None,
+            checked_value: None,
             bound: Bound::AtLeast,
             aim,
             floor,
@@ -62,7 +62,7 @@ impl Row {
 
     /// Returns a short text that says whether the aim and the floor were met.
     fn verdict(&self) -> &'static str {
-        let Some(found) = self.judged.or(self.ratio.map(|ratio| ratio.median)) else {
+        let Some(found) = self.checked_value.or(self.ratio.map(|ratio| ratio.median)) else {
             return if self.aim.is_some() {
                 "not checked"
             } else {
@@ -116,10 +116,10 @@ impl Budget {
         key: &'static str,
         what: &'static str,
         against: &'static str,
-        why: &str,
+        reason: &str,
     ) -> Self {
         Self {
-            absent: Some(why.to_owned()),
+            absent: Some(reason.to_owned()),
             ..Self::of(key, what, against, Vec::new())
         }
     }
@@ -143,7 +143,7 @@ impl Budget {
             "ours": column(&|row| row.ours.as_ref().map(|figures| json!(figures))),
             "peer": column(&|row| row.peer.as_ref().map(|figures| json!(figures))),
             "ratio": column(&|row| row.ratio.map(|ratio| json!(ratio))),
-            "judged": column(&|row| row.judged.map(|judged| json!(judged))),
+            "judged": column(&|row| row.checked_value.map(|judged| json!(judged))),
             "aim": column(&|row| row.aim.map(|aim| json!(aim))),
             "floor": column(&|row| row.floor.map(|floor| json!(floor))),
             "noisy": column(&|row| row.is_noisy().then_some(json!(true))),
@@ -193,9 +193,9 @@ pub(crate) fn markdown(budgets: &[Budget]) -> String {
                 },
             ]);
         }
-        if let Some(why) = &budget.absent {
+        if let Some(reason) = &budget.absent {
             notes.push(format!(
-                "- {} {} (against {}): {why}",
+                "- {} {} (against {}): {reason}",
                 budget.key, budget.what, budget.against
             ));
         }

@@ -1,6 +1,6 @@
 //! Runs SPDK as a baseline. Its programs must already be built, in the directory that `UBS_SPDK` names.
 
-use super::child::{Effort, Endpoint, Workload, processors};
+use super::child::{Endpoint, Sampling, Workload, processors};
 use crate::cpu::pinned;
 use crate::outcome::Outcome;
 use anyhow::{Context, Result, bail};
@@ -82,7 +82,7 @@ impl Spdk {
         command.arg("-r").arg(dir.join(format!("{name}.sock")));
         command
             .args(["-m", &format!("[{}]", processors().0)])
-            .args(HERE);
+            .args(SHARED_MACHINE_ARGS);
         if matches!(kind, Kind::File(_)) {
             command.arg("--interrupt-mode");
         }
@@ -90,7 +90,7 @@ impl Spdk {
         command.stdin(Stdio::null()).stdout(log.try_clone()?);
         let child = command.stderr(log).spawn().context("nvmf_tgt")?;
         let at = Endpoint {
-            roams: false,
+            unpinned: false,
             address: format!("127.0.0.1:{port}"),
             nqn: NQN.into(),
             pid: child.id(),
@@ -102,7 +102,12 @@ impl Spdk {
     }
 
     /// Measures the IOPS of SPDK's initiator, on the load CPU, against any target.
-    pub(crate) fn initiator(&self, at: &Endpoint, what: Workload, effort: Effort) -> Result<f64> {
+    pub(crate) fn initiator(
+        &self,
+        at: &Endpoint,
+        what: Workload,
+        sampling: Sampling,
+    ) -> Result<f64> {
         let (host, port) = at.address.split_once(':').context("host:port")?;
         let to = format!(
             "trtype:TCP adrfam:IPv4 traddr:{host} trsvcid:{port} subnqn:{} hostnqn:{NQN}:host",
@@ -110,7 +115,7 @@ impl Spdk {
         );
         let mut command = Command::new(&self.perf);
         command.args(["-r", &to, "-c", &format!("[{}]", processors().1)]);
-        total_iops(&mut command, what, effort)
+        total_iops(&mut command, what, sampling)
     }
 
     /// Measures the IOPS of a mirror (raid1) over the first `legs` namespaces of a target.
@@ -120,7 +125,7 @@ impl Spdk {
         legs: usize,
         dir: &Path,
         what: Workload,
-        effort: Effort,
+        sampling: Sampling,
     ) -> Result<f64> {
         let config = dir.join("spdk-mirror.json");
         std::fs::write(&config, mirrored(&target.at, legs)?.to_string())?;
@@ -129,8 +134,8 @@ impl Spdk {
         command.arg("-r").arg(dir.join("spdk-mirror.sock"));
         command
             .args(["-m", &format!("[{}]", processors().1)])
-            .args(HERE);
-        target.measured(|_| total_iops(&mut command, what, effort))
+            .args(SHARED_MACHINE_ARGS);
+        target.measured(|_| total_iops(&mut command, what, sampling))
     }
 }
 
@@ -144,8 +149,8 @@ impl Target {
     }
 
     /// Measures one sample with our load generator.
-    pub(crate) fn sample(&self, what: Workload, effort: Effort) -> Result<Outcome> {
-        self.measured(|at| at.sample(what, effort, &[]))
+    pub(crate) fn sample(&self, what: Workload, sampling: Sampling) -> Result<Outcome> {
+        self.measured(|at| at.sample(what, sampling, &[]))
     }
 
     fn signal(&self, signal: Signal) -> Result<()> {
@@ -174,8 +179,8 @@ impl Target {
 
 impl Drop for Target {
     fn drop(&mut self) {
-        if let Err(why) = self.child.kill().and_then(|()| self.child.wait()) {
-            eprintln!("ubs-bench: cannot kill nvmf_tgt: {why}");
+        if let Err(reason) = self.child.kill().and_then(|()| self.child.wait()) {
+            eprintln!("ubs-bench: cannot kill nvmf_tgt: {reason}");
         }
     }
 }
@@ -186,7 +191,7 @@ fn memory(mib: u64) -> [String; 3] {
 
 /// Options for SPDK's servers: they share CPUs with other processes, need no PCI device, and must leave nothing in
 /// `/dev/shm`.
-const HERE: [&str; 4] = [
+const SHARED_MACHINE_ARGS: [&str; 4] = [
     "--no-pci",
     "--disable-cpumask-locks",
     "--num-trace-entries",
@@ -194,24 +199,24 @@ const HERE: [&str; 4] = [
 ];
 
 /// Runs one of SPDK's load generators, and returns its total IOPS.
-fn total_iops(command: &mut Command, what: Workload, effort: Effort) -> Result<f64> {
+fn total_iops(command: &mut Command, what: Workload, sampling: Sampling) -> Result<f64> {
     let bytes = crate::options::parse_bytes(what.bs).map_err(anyhow::Error::msg)?;
     // SPDK's load generators accept only whole seconds.
-    let seconds = effort.runtime.ceil().max(1.0).to_string();
+    let seconds = sampling.runtime.ceil().max(1.0).to_string();
     command.args(memory(MEMORY_MIB));
     command.args(["-q", &what.iodepth.to_string(), "-o", &bytes.to_string()]);
     command.args(["-w", what.rw, "-t", &seconds]);
     let done = pinned(processors().1, || command.stdin(Stdio::null()).output())??;
-    let said = String::from_utf8_lossy(&done.stdout);
-    total(&said).with_context(|| {
+    let message = String::from_utf8_lossy(&done.stdout);
+    total(&message).with_context(|| {
         let errors = String::from_utf8_lossy(&done.stderr);
         format!("SPDK's load printed no total: {}", errors.trim())
     })
 }
 
 /// Parses the first figure of the last line `Total : IOPS ...`.
-fn total(said: &str) -> Option<f64> {
-    let line = said
+fn total(message: &str) -> Option<f64> {
+    let line = message
         .lines()
         .rev()
         .find(|line| line.trim_start().starts_with("Total"))?;
@@ -280,8 +285,8 @@ mod test {
 
     #[test]
     fn iops_are_parsed_from_the_total_line() {
-        let said = "Device : IOPS MiB/s\n x : 1.0 2.0\n=====\n Total : 234567.89 916.28 136.2\n";
-        assert_eq!(total(said), Some(234_567.89));
+        let message = "Device : IOPS MiB/s\n x : 1.0 2.0\n=====\n Total : 234567.89 916.28 136.2\n";
+        assert_eq!(total(message), Some(234_567.89));
         assert_eq!(total("no such device"), None);
     }
 

@@ -2,7 +2,7 @@
 //! so no single outage lasts as long as `--replace-after`. The leader must replace the stores all the same.
 
 use super::{LossTask, SECOND_NS};
-use crate::rare::Rare;
+use crate::rare_paths::Rare;
 use crate::sim::{Party, Sim, Task};
 use control_api::{Report, ReportContents, Reporter, StoreHealth, StoreReport};
 use control_leader::{Connection, Program};
@@ -31,7 +31,7 @@ impl Sim {
         if self.losses().flap_every_s.is_none() || !self.reaches_metad(Party::Server(index)) {
             return;
         }
-        self.say(format_args!("server {index}: reports, and crashes again"));
+        self.log(format_args!("server {index}: reports, and crashes again"));
         self.rare.note(Rare::LostServerFlapped);
         let now_ns = self.world.now_ns();
         let server = &mut self.servers[index];
@@ -46,7 +46,7 @@ impl Sim {
             from: Reporter::Server(server.id.expect("it was registered")),
             run: Uuid::from_u128(now_ns.into()),
             client: None,
-            turn: 1,
+            version: 1,
             contents: Some(ReportContents {
                 stores: stores.collect(),
                 ..ReportContents::default()
@@ -63,7 +63,7 @@ impl Sim {
             taken
         });
         if let Err(refusal) = taken {
-            self.find(format!("server {index}: its report is refused: {refusal}"));
+            self.fail(format!("server {index}: its report is refused: {refusal}"));
         }
     }
 }

@@ -8,9 +8,9 @@
 //! New machines with new identities then take the place of the lost ones, and the checks of every seed read all data.
 
 use crate::failure_domains::domain_of;
-use crate::faults::Ease;
+use crate::faults::FaultEnd;
 use crate::metad::VOLUME;
-use crate::rare::Rare;
+use crate::rare_paths::Rare;
 use crate::sim::{Party, Sim, Task};
 use control_api::health::Health;
 use control_state::{Command, Phase, Reply, Volume, fsck};
@@ -31,21 +31,21 @@ const REPORTS_S: u64 = 45;
 const NEW_IDENTITY: u128 = 1 << 64;
 
 impl Sim {
-    pub(crate) fn prove_recovery_from_losses(&mut self) {
-        if self.losses.is_none() || self.found.is_some() {
+    pub(crate) fn check_recovery_from_losses(&mut self) {
+        if self.losses.is_none() || self.finding.is_some() {
             return;
         }
-        self.must_soon("the operator's commands are done", |s| {
+        self.wait_briefly("the operator's commands are done", |s| {
             s.operator.todo.is_empty()
         });
         if self.losses().prng.chance(1, 2) {
             self.change_leader_after_loss();
         }
-        self.prove_replicated("without an operator", Self::needs_operator);
-        self.prove_reported_health(|sim, id| sim.is_destroyed(id).then_some(Health::Unavailable));
+        self.check_replicated("without an operator", Self::needs_operator);
+        self.check_reported_health(|sim, id| sim.is_destroyed(id).then_some(Health::Unavailable));
         self.release_blocked_volumes();
-        self.prove_replicated("after the forced detaches", Self::is_destroyed);
-        self.prove_reported_health(|sim, id| match sim.is_destroyed(id) {
+        self.check_replicated("after the forced detaches", Self::is_destroyed);
+        self.check_reported_health(|sim, id| match sim.is_destroyed(id) {
             true => Some(Health::Unavailable),
             false => (!sim.needs_operator(id)).then_some(Health::Healthy),
         });
@@ -102,7 +102,7 @@ impl Sim {
     /// Returns why a volume is not fully replicated on the remaining servers, if it is not.
     fn replication_defect(&self, volume: &Volume) -> Option<String> {
         let state = &self.metad.state;
-        let mut stores = volume.map.seats().map(|(_, store)| store);
+        let mut stores = volume.map.slots().map(|(_, store)| store);
         if volume.phase != Phase::Ready {
             return Some(format!("its phase is {:?}", volume.phase));
         }
@@ -116,7 +116,7 @@ impl Sim {
             return Some("it is still growing".into());
         }
         let rule = self.requested_domain(volume);
-        let short = volume.map.round().find(|shard| {
+        let short = volume.map.period().find(|shard| {
             let stores = volume.map.stores_of(*shard);
             let domains: BTreeSet<_> = stores.filter_map(|s| domain_of(state, &rule, s)).collect();
             domains.len() < usize::from(volume.map.replicas())
@@ -126,7 +126,7 @@ impl Sim {
 
     /// Checks that all volumes become fully replicated, unless they are exempt. A failure counts as a violated
     /// guarantee, not as a delay, because the next loss would destroy the volume.
-    fn prove_replicated(&mut self, when: &str, is_exempt: fn(&Self, VolumeId) -> bool) {
+    fn check_replicated(&mut self, when: &str, is_exempt: fn(&Self, VolumeId) -> bool) {
         let first_defect = |sim: &Self| {
             let mut ids = sim.live_volume_ids().into_iter();
             ids.find_map(|id| {
@@ -134,25 +134,25 @@ impl Sim {
                 (!is_exempt(sim, id)).then_some((id, defect))
             })
         };
-        let copies_s = self.plan.copies_s() * (1 + self.snapshot_count());
+        let copies_s = self.plan.resilver_s() * (1 + self.snapshot_count());
         let seconds = WAIT_FACTOR * self.losses().replace_after_s + REPAIR_S + copies_s;
         for _ in 0..seconds / POLL_S {
-            if self.found.is_some() || first_defect(self).is_none() {
+            if self.finding.is_some() || first_defect(self).is_none() {
                 return;
             }
             self.run_for(POLL_S);
         }
         if let Some((id, defect)) = first_defect(self) {
-            self.say_how_it_is(id);
+            self.log_volume_state(id);
             let name = self.metad.state.volume_name(id);
-            self.find(format!(
+            self.fail(format!(
                 "volume {name} is not fully replicated {when}, after {seconds} s: {defect}"
             ));
         }
     }
 
     /// Checks that the leader eventually reports the expected health of every volume for which there is an expectation.
-    fn prove_reported_health(&mut self, expected: fn(&Self, VolumeId) -> Option<Health>) {
+    fn check_reported_health(&mut self, expected: fn(&Self, VolumeId) -> Option<Health>) {
         let first_wrong = |sim: &Self| {
             sim.live_volume_ids().into_iter().find_map(|id| {
                 let (expected, reported) = (expected(sim, id)?, sim.reported_health(id));
@@ -160,28 +160,28 @@ impl Sim {
             })
         };
         for _ in 0..REPORTS_S / POLL_S {
-            if self.found.is_some() || first_wrong(self).is_none() {
+            if self.finding.is_some() || first_wrong(self).is_none() {
                 return;
             }
             self.run_for(POLL_S);
         }
         if let Some((id, expected, reported)) = first_wrong(self) {
-            self.say_how_it_is(id);
+            self.log_volume_state(id);
             let name = self.metad.state.volume_name(id);
-            self.find(format!(
+            self.fail(format!(
                 "volume {name} is {expected:?}, and the leader reports {reported:?}"
             ));
         }
     }
 
     /// Sends a command that the manual prescribes, and that must therefore succeed.
-    fn prescribe(&mut self, command: Command) {
-        if self.found.is_some() {
+    fn execute_prescribed(&mut self, command: Command) {
+        if self.finding.is_some() {
             return;
         }
-        let reply = self.tell_metad(command.clone());
+        let reply = self.execute(command.clone());
         if reply != Reply::Done {
-            self.find(format!("{command:?} is answered with {reply:?}"));
+            self.fail(format!("{command:?} is answered with {reply:?}"));
         }
     }
 
@@ -195,14 +195,14 @@ impl Sim {
                 .add(Rare::DetachedFromLostHost, on_lost_host.into());
             reboots.extend(blocking);
             if on_lost_host || blocking.is_some() {
-                self.prescribe(Command::ForceDetach { volume: id });
+                self.execute_prescribed(Command::ForceDetach { volume: id });
             }
         }
         reboots.into_iter().for_each(|host| self.reboot_host(host));
     }
 
     fn reboot_host(&mut self, host: usize) {
-        self.say(format_args!("operator: reboots host {host}"));
+        self.log(format_args!("operator: reboots host {host}"));
         self.crash_host(host, true);
         self.hosts[host].id = None; // until it has registered again
         self.schedule(super::SECOND_NS, Task::Boot(Party::Host(host)));
@@ -214,8 +214,8 @@ impl Sim {
         destroyed.retain(|id| self.is_destroyed(*id));
         for volume in destroyed {
             self.rare.note(Rare::OnlyReplicaLost);
-            self.prescribe(Command::ForceDetach { volume });
-            self.prescribe(Command::DeleteVolume {
+            self.execute_prescribed(Command::ForceDetach { volume });
+            self.execute_prescribed(Command::DeleteVolume {
                 volume,
                 with_snapshots: false,
             });
@@ -233,7 +233,7 @@ impl Sim {
 
     /// Runs `ubsctl store rm`, `server rm` and `host rm` for the lost machines.
     fn remove_lost_machines(&mut self) {
-        self.must_soon("the volumes in the trash expire", |sim| {
+        self.wait_briefly("the volumes in the trash expire", |sim| {
             let mut volumes = sim.metad.state.volumes.values();
             volumes.all(|volume| volume.trash.is_none() || volume.phase == Phase::Deleting)
         });
@@ -241,24 +241,24 @@ impl Sim {
             let disks = self.servers[index].disks.iter();
             let stores: Vec<StoreId> = disks.filter_map(|disk| disk.store).collect();
             for store in stores {
-                self.prescribe(Command::RemoveStore { store });
+                self.execute_prescribed(Command::RemoveStore { store });
             }
             let server = self.servers[index].id.expect("it was registered");
-            self.prescribe(Command::RemoveServer { server });
+            self.execute_prescribed(Command::RemoveServer { server });
         }
         for index in self.losses().lost_hosts.clone() {
             let mut hosts = self.metad.state.hosts.iter();
             let known = hosts.find(|(_, host)| host.uuid == self.hosts[index].uuid);
             let host = *known.expect("it was registered").0;
-            self.prescribe(Command::RemoveHost { host });
+            self.execute_prescribed(Command::RemoveHost { host });
         }
         if let Some(finding) = fsck(&self.metad.state).first() {
-            self.find(format!("fsck after the removals: {}", finding.sentence));
+            self.fail(format!("fsck after the removals: {}", finding.sentence));
         }
     }
 
     fn install_new_machines(&mut self) {
-        if self.found.is_some() {
+        if self.finding.is_some() {
             return;
         }
         let renewed = |uuid: Uuid| Uuid::from_u128(uuid.as_u128() + NEW_IDENTITY);
@@ -270,17 +270,17 @@ impl Sim {
             }
             let server = &mut self.servers[index];
             (server.uuid, server.id) = (renewed(server.uuid), None);
-            server.memory = storaged_core::Memory::default();
+            server.saved_state = storaged_core::SavedState::default();
             self.boot_server(index);
         }
         for index in std::mem::take(&mut self.losses().lost_hosts) {
             self.hosts[index].uuid = renewed(self.hosts[index].uuid);
             self.boot_host(index);
         }
-        self.must_soon("the new machines are registered", Self::all_are_registered);
-        if self.recorded().desired.is_none() {
+        self.wait_briefly("the new machines are registered", Self::all_are_registered);
+        if self.main_volume().desired.is_none() {
             self.operator.idle = true;
-            self.on_ease(Ease::Wanted);
+            self.end_fault(FaultEnd::Detached);
         }
     }
 }

@@ -4,20 +4,20 @@
 //! another volume, is acknowledged. An inconsistent group would contain a write without its predecessor.
 
 use super::{BLOCKS, Neighbours};
-use crate::log::Log;
 use crate::metad::Refused;
 use crate::plan::index;
-use crate::rare::Rare;
+use crate::rare_paths::Rare;
 use crate::sim::{Sim, Task};
-use crate::snapshots::{PLACES, Snapshot, is_a_moment};
+use crate::snapshots::{ADDRESSES_PER_VOLUME, Snapshot, check_crash_consistent};
 use crate::workload::Kind;
+use crate::write_log::WriteLog;
 use control_state::{Command, Origin, RefusalCode, Reply};
 use reactor::sim::Prng;
 use shardmap::units::{Epoch, Generation, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A salt that gives group snapshots a random stream of their own.
-const GROUP_SEED: u64 = 0x6772_6f75_7073_0000;
+const GROUP_SALT: u64 = 0x6772_6f75_7073_0000;
 /// The maximum number of groups at a time. `PARTS` is the range for the number of volumes in one.
 const GROUPS_MAX: usize = 3;
 const PARTS: (u64, u64) = (2, 5);
@@ -32,7 +32,7 @@ const LINKS: u32 = 120;
 struct Era {
     epoch: Epoch,
     began: u64,
-    in_order: bool,
+    clean: bool,
 }
 
 #[derive(Debug)]
@@ -40,7 +40,7 @@ struct Part {
     generation: Generation,
     /// The epoch of the volume's holder when the snapshot was taken.
     holder: Option<Epoch>,
-    shows: Snapshot,
+    snapshot: Snapshot,
 }
 
 #[derive(Debug)]
@@ -53,10 +53,10 @@ struct Group {
 #[derive(Debug)]
 pub(super) struct Groups {
     prng: Prng,
-    made: u64,
+    created: u64,
     all: BTreeMap<String, Group>,
     /// All writes to neighbours, on one clock. Each volume's blocks have their own range of addresses in it.
-    log: Log,
+    log: WriteLog,
     now: u64,
     eras: BTreeMap<VolumeId, Era>,
     /// The volumes of the next group, until it is taken.
@@ -67,20 +67,20 @@ pub(super) struct Groups {
 }
 
 /// Returns the address in the log of a neighbour's first block.
-pub(super) fn first_place(volume: VolumeId) -> u64 {
+pub(super) fn first_address(volume: VolumeId) -> u64 {
     let number = volume.0[8..].try_into().expect("eight bytes");
-    PLACES * (1 + u64::from_be_bytes(number))
+    ADDRESSES_PER_VOLUME * (1 + u64::from_be_bytes(number))
 }
 
 impl Groups {
     /// Enables groups in three of four clusters with neighbours.
     pub(super) fn draw(seed: u64) -> Option<Self> {
-        let mut prng = Prng::new(seed ^ GROUP_SEED);
+        let mut prng = Prng::new(seed ^ GROUP_SALT);
         prng.chance(3, 4).then(|| Self {
             prng,
-            made: 0,
+            created: 0,
             all: BTreeMap::new(),
-            log: Log::default(),
+            log: WriteLog::default(),
             now: 0,
             eras: BTreeMap::new(),
             next: BTreeSet::new(),
@@ -89,53 +89,53 @@ impl Groups {
         })
     }
 
-    fn stamp(&mut self) -> u64 {
+    fn tick(&mut self) -> u64 {
         self.now += 1;
         self.now
     }
 
     /// Records the start of a write or a zeroing. A write has only one run of blocks.
     pub(super) fn issued(&mut self, volume: VolumeId, id: u64, value: u64, runs: &[(u64, u64)]) {
-        let (first, now) = (first_place(volume), self.stamp());
+        let (first, now) = (first_address(volume), self.tick());
         let data = (value != 0).then_some(value);
         for (start, end) in runs {
-            let places = (first + start, first + end);
-            self.log.issued(id, data, places, now);
+            let addresses = (first + start, first + end);
+            self.log.issued(id, data, addresses, now);
         }
     }
 
     /// Records that a request was acknowledged.
     pub(super) fn completed(&mut self, id: u64) {
-        let now = self.stamp();
+        let now = self.tick();
         self.log.completed(id, now);
     }
 
     /// Records that a host starts serving the volume.
-    pub(super) fn begins(&mut self, volume: VolumeId, epoch: Epoch) {
-        let began = self.stamp();
+    pub(super) fn on_serving(&mut self, volume: VolumeId, epoch: Epoch) {
+        let began = self.tick();
         let era = Era {
             epoch,
             began,
-            in_order: false,
+            clean: false,
         };
         self.eras.insert(volume, era);
     }
 
     /// Records a clean detach, which loses nothing.
-    pub(super) fn ends_in_order(&mut self, volume: VolumeId) {
+    pub(super) fn on_clean_detach(&mut self, volume: VolumeId) {
         if let Some(era) = self.eras.get_mut(&volume) {
-            era.in_order = true;
+            era.clean = true;
         }
     }
 
     /// Records that the volume's client has died or failed, so that unflushed writes may be lost.
-    pub(super) fn is_lost(&mut self, volume: VolumeId) {
+    pub(super) fn on_client_lost(&mut self, volume: VolumeId) {
         self.eras.remove(&volume);
     }
 
     /// Forgets a deleted volume and its parts of groups.
     pub(super) fn forget(&mut self, volume: VolumeId) {
-        self.is_lost(volume);
+        self.on_client_lost(volume);
         let groups = self.all.values_mut();
         groups.for_each(|group| drop(group.parts.remove(&volume)));
     }
@@ -160,9 +160,9 @@ impl Neighbours {
     }
 
     /// Records that a new volume starts with data at these addresses.
-    pub(super) fn shows_at(&mut self, places: impl Iterator<Item = u64>) {
+    pub(super) fn add_initial_data(&mut self, addresses: impl Iterator<Item = u64>) {
         let log = &mut self.groups_mut().log;
-        places.for_each(|place| log.shows_at(place));
+        addresses.for_each(|address| log.add_initial_data(address));
     }
 }
 
@@ -170,11 +170,11 @@ impl Sim {
     /// Returns whether this run takes group snapshots. Runs with reverted disks do not, because such a disk may have
     /// old snapshots and an old head that are not detected yet.
     fn has_groups(&self) -> bool {
-        self.neighbours.groups.is_some() && self.has_neighbours() && self.set_backs.is_none()
+        self.neighbours.groups.is_some() && self.has_neighbours() && self.reverts.is_none()
     }
 
-    pub(crate) fn groups_later(&mut self) {
-        if self.has_groups() && !self.calm {
+    pub(crate) fn schedule_groups(&mut self) {
+        if self.has_groups() && !self.faults_ended {
             let prng = &mut self.neighbours.groups_mut().prng;
             let pause_ns = prng.within(PAUSE_NS.0, PAUSE_NS.1);
             self.schedule(pause_ns, Task::Groups);
@@ -184,12 +184,12 @@ impl Sim {
     pub(crate) fn on_groups_time(&mut self) {
         let groups = self.neighbours.groups_mut();
         let next = std::mem::take(&mut groups.next);
-        if self.calm || !self.metad.up {
-            return self.groups_later();
+        if self.faults_ended || !self.metad.up {
+            return self.schedule_groups();
         }
         if !next.is_empty() {
-            self.make_group(&next);
-            return self.groups_later();
+            self.create_group(&next);
+            return self.schedule_groups();
         }
         self.clone_a_part();
         let groups = self.neighbours.groups_mut();
@@ -199,7 +199,7 @@ impl Sim {
             let name = groups.all.keys().nth(nth).expect("the index is in range");
             let name = name.clone();
             self.delete_group(&name);
-            return self.groups_later();
+            return self.schedule_groups();
         }
         self.prepare_group();
     }
@@ -213,7 +213,7 @@ impl Sim {
             ids.swap_remove(index(&mut groups.prng, ids.len()));
         }
         if ids.len() < 2 {
-            return self.groups_later();
+            return self.schedule_groups();
         }
         groups.next = ids.iter().copied().collect();
         (groups.chained, groups.links) = (groups.next.clone(), LINKS);
@@ -238,16 +238,16 @@ impl Sim {
         let block = groups.prng.below(BLOCKS.0);
         let serves = |id: &VolumeId| {
             let served = self.neighbours.all.get(id)?.served?;
-            let stopped = self.world.is_stopped(self.hosts[served.host].node);
+            let stopped = self.world.is_suspended(self.hosts[served.host].node);
             (!stopped).then_some((*id, served))
         };
         if let Some((id, served)) = others.iter().find_map(serves) {
             let write = Kind::Write { fua: false };
-            self.start_beside(id, served, write, (block, block + 1));
+            self.start_neighbour_io(id, served, write, (block, block + 1));
         }
     }
 
-    fn make_group(&mut self, volumes: &BTreeSet<VolumeId>) {
+    fn create_group(&mut self, volumes: &BTreeSet<VolumeId>) {
         // One of the volumes may just have been deleted.
         if volumes.iter().any(|id| !self.neighbours.has(*id)) {
             return;
@@ -255,22 +255,22 @@ impl Sim {
         let parts = volumes.iter().map(|id| (*id, self.part_of(*id)));
         let parts: BTreeMap<_, _> = parts.collect();
         let groups = self.neighbours.groups_mut();
-        groups.made += 1;
-        let name = format!("g{}", groups.made);
-        let reply = self.tell_metad(Command::CreateSnapshot {
+        groups.created += 1;
+        let name = format!("g{}", groups.created);
+        let reply = self.execute(Command::CreateSnapshot {
             volumes: volumes.clone(),
             name: name.clone(),
         });
         if reply == Reply::Done {
-            self.rare.note(Rare::GroupMade);
+            self.rare.note(Rare::GroupCreated);
             let is_complete = false;
             let group = Group { parts, is_complete };
             self.neighbours.groups_mut().all.insert(name, group);
         } else if reply.is_refused(&[RefusalCode::NotReady]) {
             // One of the volumes is still being created, or has a pending snapshot.
-            self.say(format_args!("group snapshot refused: {reply:?}"));
+            self.log(format_args!("group snapshot refused: {reply:?}"));
         } else {
-            self.find(format!(
+            self.fail(format!(
                 "cannot take a group snapshot of {volumes:?}: {reply:?}"
             ));
         }
@@ -281,17 +281,17 @@ impl Sim {
         let record = &self.metad.state.volumes[&volume];
         let (generation, held) = (record.head, record.attachment);
         let oracle = &mut self.neighbour(volume).oracle;
-        let (may, era) = (oracle.may_show(), oracle.era());
-        let made = self.neighbours.groups_mut().stamp();
+        let (may, era) = (oracle.snapshot_candidates(), oracle.era());
+        let created = self.neighbours.groups_mut().tick();
         Part {
             generation,
             holder: held.map(|held| held.epoch),
-            shows: Snapshot::new(first_place(volume), may, made, era),
+            snapshot: Snapshot::new(first_address(volume), may, created, era),
         }
     }
 
     /// Handles a group that metad has aborted. An aborted group must never have been visible as complete.
-    pub(crate) fn on_group_abandoned(&mut self, name: &str) {
+    pub(crate) fn on_group_aborted(&mut self, name: &str) {
         let Some(groups) = &mut self.neighbours.groups else {
             return;
         };
@@ -299,9 +299,9 @@ impl Sim {
         let Some(group) = groups.all.remove(name) else {
             return;
         };
-        self.rare.note(Rare::GroupAbandoned);
+        self.rare.note(Rare::GroupAborted);
         if group.is_complete {
-            self.find(format!("{name} was aborted after it was complete"));
+            self.fail(format!("{name} was aborted after it was complete"));
         }
     }
 
@@ -312,13 +312,13 @@ impl Sim {
         }
         let groups = self.neighbours.groups_mut();
         let Some(mut group) = groups.all.remove(name) else {
-            return self.find(format!(
+            return self.fail(format!(
                 "{name} is complete although it was aborted or deleted"
             ));
         };
         if !group.is_complete {
             group.is_complete = true;
-            self.judge_group(name, &mut group);
+            self.check_group_is_consistent(name, &mut group);
         }
         let groups = self.neighbours.groups_mut();
         groups.all.insert(name.to_owned(), group);
@@ -326,30 +326,32 @@ impl Sim {
 
     /// Checks that a group is crash-consistent: it must contain every write that completed before any of its writes
     /// began.
-    fn judge_group(&mut self, name: &str, group: &mut Group) {
-        let now = self.neighbours.groups_mut().stamp();
+    fn check_group_is_consistent(&mut self, name: &str, group: &mut Group) {
+        let now = self.neighbours.groups_mut().tick();
         let mut since = BTreeMap::new();
         for (volume, part) in &mut group.parts {
-            let (one_client, kept) = self.who_completed(*volume, part);
-            part.shows.completed = Some((now, one_client));
-            since.insert(first_place(*volume), kept);
+            let (one_client, kept) = self.client_continuity(*volume, part);
+            part.snapshot.completed = Some((now, one_client));
+            since.insert(first_address(*volume), kept);
         }
         self.rare.note(Rare::GroupComplete);
         let used = group.parts.values().filter_map(|part| part.holder);
         let of_hosts = u64::from(used.count() > 1);
         self.rare.add(Rare::GroupInUse, of_hosts);
-        self.look_at_group(name, group, "when it is complete");
-        let shown = group.parts.values().flat_map(|part| &part.shows.image);
-        let image = shown.map(|(place, value)| (*place, *value)).collect();
-        let since = |place: u64| since[&(place / PLACES * PLACES)];
-        if let Err(why) = is_a_moment(&image, since, &self.neighbours.groups_mut().log) {
-            self.find(format!("{name} is not crash-consistent: {why}"));
+        self.check_group(name, group, "when it is complete");
+        let shown = group.parts.values().flat_map(|part| &part.snapshot.image);
+        let image = shown.map(|(address, value)| (*address, *value)).collect();
+        let since = |address: u64| since[&(address / ADDRESSES_PER_VOLUME * ADDRESSES_PER_VOLUME)];
+        if let Err(reason) =
+            check_crash_consistent(&image, since, &self.neighbours.groups_mut().log)
+        {
+            self.fail(format!("{name} is not crash-consistent: {reason}"));
         }
     }
 
     /// Returns whether one client has held the volume since its part was begun, and the time since which no
     /// acknowledged write can be lost. After a client's death, any may be.
-    fn who_completed(&self, volume: VolumeId, part: &Part) -> (bool, u64) {
+    fn client_continuity(&self, volume: VolumeId, part: &Part) -> (bool, u64) {
         let attachment = self.metad.state.volumes[&volume].attachment;
         let holder = attachment.map(|held| held.epoch);
         let groups = self.neighbours.groups.as_ref();
@@ -358,27 +360,27 @@ impl Sim {
             return (false, u64::MAX);
         };
         let serves = Some(era.epoch) == holder && holder == part.holder;
-        let one_client = serves && part.shows.era == self.neighbours.all[&volume].oracle.era();
-        let is_kept = one_client || era.in_order;
+        let one_client = serves && part.snapshot.era == self.neighbours.all[&volume].oracle.era();
+        let is_kept = one_client || era.clean;
         (one_client, if is_kept { era.began } else { u64::MAX })
     }
 
     /// Checks that every part is unchanged on every in-sync store.
-    fn look_at_group(&mut self, name: &str, group: &mut Group, when: &str) {
+    fn check_group(&mut self, name: &str, group: &mut Group, when: &str) {
         for (volume, part) in &mut group.parts {
-            if let Err(why) = self.look_at_part(*volume, part) {
-                self.find(format!("{name} of {volume} {when}: {why}"));
+            if let Err(reason) = self.verify_part(*volume, part) {
+                self.fail(format!("{name} of {volume} {when}: {reason}"));
             }
         }
     }
 
-    fn look_at_part(&self, volume: VolumeId, part: &mut Part) -> Result<(), String> {
+    fn verify_part(&self, volume: VolumeId, part: &mut Part) -> Result<(), String> {
         let record = &self.metad.state.volumes[&volume];
         if !record.snapshots.contains_key(&part.generation) {
             return Err("metad does not have it".into());
         }
         let groups = self.neighbours.groups.as_ref().expect("there are groups");
-        self.look_at_snapshot(record, part.generation, &mut part.shows, &groups.log)
+        self.verify_snapshot(record, part.generation, &mut part.snapshot, &groups.log)
     }
 
     /// Returns the contents of a volume's part of a complete group, by block, or `None` if they cannot all be read now.
@@ -389,20 +391,20 @@ impl Sim {
     ) -> Option<BTreeMap<u64, u64>> {
         let groups = self.neighbours.groups_mut();
         let mut part = groups.all.get_mut(name)?.parts.remove(&volume)?;
-        let looked = self.look_at_part(volume, &mut part);
-        let first = first_place(volume);
+        let checked = self.verify_part(volume, &mut part);
+        let first = first_address(volume);
         let groups = self.neighbours.groups_mut();
-        let is_seen = {
-            let mut touched = groups.log.touched_in(first..first + PLACES);
-            touched.all(|place| part.shows.image.contains_key(&place))
+        let is_readable = {
+            let mut touched = groups.log.touched_in(first..first + ADDRESSES_PER_VOLUME);
+            touched.all(|address| part.snapshot.image.contains_key(&address))
         };
-        let image = part.shows.image.iter();
-        let image = image.map(|(place, value)| (place - first, *value));
-        let image = is_seen.then(|| image.collect());
+        let image = part.snapshot.image.iter();
+        let image = image.map(|(address, value)| (address - first, *value));
+        let image = is_readable.then(|| image.collect());
         let group = groups.all.get_mut(name).expect("checked above");
         group.parts.insert(volume, part);
-        if let Err(why) = looked {
-            self.find(format!("{name} of {volume} when it is cloned: {why}"));
+        if let Err(reason) = checked {
+            self.fail(format!("{name} of {volume} when it is cloned: {reason}"));
             return None;
         }
         image
@@ -413,7 +415,7 @@ impl Sim {
         let groups = self.neighbours.groups_mut();
         let mut group = groups.all.remove(name).expect("the group exists");
         if group.is_complete {
-            self.look_at_group(name, &mut group, "when it is deleted");
+            self.check_group(name, &mut group, "when it is deleted");
         }
         for (volume, part) in group.parts {
             self.delete_part(volume, part.generation);
@@ -424,25 +426,25 @@ impl Sim {
     }
 
     fn delete_part(&mut self, volume: VolumeId, generation: Generation) {
-        let reply = self.tell_metad(Command::DeleteSnapshot { volume, generation });
+        let reply = self.execute(Command::DeleteSnapshot { volume, generation });
         if reply != Reply::Done {
-            self.find(format!("cannot delete {generation} of {volume}: {reply:?}"));
+            self.fail(format!("cannot delete {generation} of {volume}: {reply:?}"));
         }
     }
 
     /// Runs the final check of a neighbour's snapshots: every store must have exactly those, with unchanged contents.
     /// Then deletes them.
-    pub(super) fn prove_parts_of(&mut self, volume: VolumeId) {
-        if !self.has_groups() || self.found.is_some() {
+    pub(super) fn check_parts_of(&mut self, volume: VolumeId) {
+        if !self.has_groups() || self.finding.is_some() {
             return;
         }
         let equal = |sim: &Self| sim.generations_are_equal(&sim.metad.state.volumes[&volume]);
-        self.must_soon("every store has the snapshots of a neighbour", equal);
+        self.wait_briefly("every store has the snapshots of a neighbour", equal);
         let mut all = std::mem::take(&mut self.neighbours.groups_mut().all);
         for (name, group) in &mut all {
             if let Some(mut part) = group.parts.remove(&volume) {
-                if let Err(why) = self.look_at_part(volume, &mut part) {
-                    self.find(format!("{name} of {volume} at the end: {why}"));
+                if let Err(reason) = self.verify_part(volume, &mut part) {
+                    self.fail(format!("{name} of {volume} at the end: {reason}"));
                 }
                 self.delete_part(volume, part.generation);
             }
@@ -451,11 +453,11 @@ impl Sim {
         let left = &self.metad.state.volumes[&volume].snapshots;
         if !left.is_empty() {
             let left = format!("{left:?}");
-            self.find(format!(
+            self.fail(format!(
                 "{volume} has snapshots that the user never created: {left}"
             ));
         }
-        self.must_soon(
+        self.wait_briefly(
             "every store has dropped the snapshots of a neighbour",
             equal,
         );

@@ -4,7 +4,7 @@
 use super::Neighbours;
 use crate::losses::{REPLICAS_MAX, draw_domain};
 use crate::plan::index;
-use crate::rare::Rare;
+use crate::rare_paths::Rare;
 use crate::sim::Sim;
 use control_state::{Command, Domain, NewVolume, Phase, Reply, VolumeChange};
 use shardmap::units::{StoreId, VolumeId};
@@ -25,9 +25,9 @@ impl Neighbours {
         Self {
             count: COUNT,
             groups: None,
-            offspring: None,
+            clones: None,
             sparse: None,
-            restored: None,
+            instant_restores: None,
             in_sectors: false,
             mixed: Some(Mixed::default()),
             ..Self::draw(seed)
@@ -69,8 +69,8 @@ impl Neighbours {
 impl Sim {
     /// Creates a neighbour and returns it, unless metad refuses.
     pub(crate) fn create_extra_neighbour(&mut self) -> Option<VolumeId> {
-        let id = super::volume_id(self.neighbours.made);
-        self.make_neighbour();
+        let id = super::volume_id(self.neighbours.created);
+        self.create_neighbour();
         self.neighbours.has(id).then_some(id)
     }
 
@@ -89,7 +89,7 @@ impl Sim {
     }
 
     /// Returns whether a deletion would hide that a creation or a growth never ends.
-    pub(super) fn must_be_kept(&self, id: VolumeId) -> bool {
+    pub(super) fn must_not_be_deleted(&self, id: VolumeId) -> bool {
         let volume = &self.metad.state.volumes[&id];
         let is_changing = volume.phase == Phase::Creating || volume.growing_to.is_some();
         self.neighbours.mixed.is_some() && is_changing
@@ -106,20 +106,20 @@ impl Sim {
         let domain = self.requested_domain(volume);
         let prng = &mut self.neighbours.prng;
         let (change, rare) = if volume.map.replicas() > 1 && prng.chance(1, 3) {
-            let change = VolumeChange::Copies {
+            let change = VolumeChange::Replication {
                 replicas: u8::try_from(prng.within(2, REPLICAS_MAX.into())).expect("few"),
                 domain,
                 stride: 0,
             };
-            (change, Rare::Copies)
+            (change, Rare::ReplicasChanged)
         } else {
-            let ours: Vec<StoreId> = volume.map.seats().map(|(_, store)| store).collect();
+            let ours: Vec<StoreId> = volume.map.slots().map(|(_, store)| store).collect();
             let all: Vec<StoreId> = self.metad.state.stores.keys().copied().collect();
             let (from, to) = (ours[index(prng, ours.len())], all[index(prng, all.len())]);
             (VolumeChange::Move { from, to }, Rare::Moved)
         };
-        self.say(format_args!("operator: asks for {change:?} of {id}"));
-        let reply = self.tell_metad(Command::ChangeVolume { volume: id, change });
+        self.log(format_args!("operator: asks for {change:?} of {id}"));
+        let reply = self.execute(Command::ChangeVolume { volume: id, change });
         self.rare.add(rare, u64::from(reply == Reply::Done));
     }
 }

@@ -5,7 +5,7 @@
 
 use super::Served;
 use crate::metad::replicas_of;
-use crate::rare::Rare;
+use crate::rare_paths::Rare;
 use crate::sim::Sim;
 use crate::workload::{InFlight, Kind};
 use control_state::Volume;
@@ -59,10 +59,10 @@ fn device_op(io: &dyn Driver, id: u64, op: &InFlight, asks_for_holes: bool) -> O
         }
         Kind::Read => DeviceOp::Read {
             offset_bytes,
-            into: io.arena().take_as_guest(len_bytes)?,
+            into: io.arena().take_unreserved(len_bytes)?,
         },
         Kind::Write { fua } => {
-            let mut data = io.arena().take_as_guest(len_bytes)?;
+            let mut data = io.arena().take_unreserved(len_bytes)?;
             for (sector, bytes) in
                 (op.start..).zip(data.bytes_mut().chunks_mut(SECTOR_BYTES as usize))
             {
@@ -118,8 +118,8 @@ impl Sim {
         let size = self.neighbour(volume).size_blocks * SECTORS;
         let prng = &mut self.neighbours.prng;
         // At the start, at the end, or where two shards meet.
-        let border = (self.plan.shard_bytes / u64::from(SECTOR_BYTES)).min(size - AREA);
-        let first = [0, border - AREA / 2, size - AREA][crate::plan::index(prng, 3)];
+        let boundary = (self.plan.shard_bytes / u64::from(SECTOR_BYTES)).min(size - AREA);
+        let first = [0, boundary - AREA / 2, size - AREA][crate::plan::index(prng, 3)];
         for _ in 0..prng.within(BURST.0, BURST.1) {
             let prng = &mut self.neighbours.prng;
             let start = first + prng.below(AREA);
@@ -132,7 +132,7 @@ impl Sim {
                 6 => (Kind::Write { fua: true }, (start, end)),
                 _ => (Kind::Write { fua: false }, (start, end)),
             };
-            self.start_beside(volume, served, kind, range);
+            self.start_neighbour_io(volume, served, kind, range);
         }
     }
 
@@ -144,7 +144,7 @@ impl Sim {
         id: u64,
         op: &InFlight,
     ) -> bool {
-        let asks_for_holes = !self.calm && self.neighbours.prng.chance(1, 4);
+        let asks_for_holes = !self.faults_ended && self.neighbours.prng.chance(1, 4);
         let Some(app) = self.hosts[host].app.clone() else {
             return false;
         };
@@ -153,14 +153,14 @@ impl Sim {
             app.borrow_mut().gate_mut().submit(io, volume, id, op).ok()
         });
         let is_partial = !op.start.is_multiple_of(SECTORS) || !op.end.is_multiple_of(SECTORS);
-        if taken.is_some() && is_partial && op.leaves(id).is_some() {
+        if taken.is_some() && is_partial && op.written_value(id).is_some() {
             self.rare.note(Rare::PartialWrite);
         }
         taken.is_some()
     }
 
     /// Checks that every replica holds the same bytes in these blocks.
-    pub(super) fn prove_equal_bytes(&mut self, volume: &Volume, blocks: &[u64]) {
+    pub(super) fn check_equal_bytes(&mut self, volume: &Volume, blocks: &[u64]) {
         for &block in blocks {
             let peek = |slice| self.peek_bytes(slice, block, Generation(0));
             match replicas_of(volume, block)
@@ -169,12 +169,12 @@ impl Sim {
             {
                 Ok(copies) if copies.iter().all(|copy| *copy == copies[0]) => {}
                 Ok(_) => {
-                    return self.find(format!(
+                    return self.fail(format!(
                         "block {block} of {} differs between replicas",
                         volume.name
                     ));
                 }
-                Err(why) => return self.find(why),
+                Err(reason) => return self.fail(reason),
             }
         }
     }

@@ -3,7 +3,7 @@
 
 use super::Neighbours;
 use crate::plan::index;
-use crate::rare::Rare;
+use crate::rare_paths::Rare;
 use crate::sim::Sim;
 use crate::workload::{InFlight, Kind};
 use control_state::NewVolume;
@@ -11,7 +11,7 @@ use reactor::sim::Prng;
 use shardmap::units::VolumeId;
 
 /// A salt that gives sparse volumes a random stream of their own.
-const SPARSE_SEED: u64 = 0x7370_6172_7365_0000;
+const SPARSE_SALT: u64 = 0x7370_6172_7365_0000;
 /// Volume sizes range from 1 GiB to 1 TiB.
 const SIZE_BYTES_MIN: u64 = 1 << 30;
 const SIZE_DOUBLINGS: u64 = 10;
@@ -19,7 +19,7 @@ const SIZE_DOUBLINGS: u64 = 10;
 const SHARD_BYTES_MIN: u64 = 64 << 20;
 const SHARD_DOUBLINGS: u64 = 4;
 /// A volume of at least this size is larger than all stores together.
-const VAST_BLOCKS: u64 = 1 << 26;
+const HUGE_BLOCKS: u64 = 1 << 26;
 /// The number of blocks around a shard boundary that are written.
 const AROUND: u64 = 16;
 /// The sizes of discards at a boundary, in blocks, up to the largest that a host may send.
@@ -33,22 +33,22 @@ pub(super) struct Sparse(Prng);
 impl Sparse {
     /// Enables sparse volumes in one of three clusters with neighbours.
     pub(super) fn draw(seed: u64) -> Option<Self> {
-        let mut prng = Prng::new(seed ^ SPARSE_SEED);
+        let mut prng = Prng::new(seed ^ SPARSE_SALT);
         prng.chance(1, 3).then_some(Self(prng))
     }
 
     /// Places a request at a boundary between two shards.
     fn place(&mut self, kind: Kind, size: u64, shard: u64) -> (Kind, (u64, u64)) {
         let shards = size.div_ceil(shard);
-        let border = [1, shards / 3, shards / 2, shards - 1][index(&mut self.0, 4)] * shard;
-        let border = border.min(size - 1); // the volume may have only one shard
+        let boundary = [1, shards / 3, shards / 2, shards - 1][index(&mut self.0, 4)] * shard;
+        let boundary = boundary.min(size - 1); // the volume may have only one shard
         let zeroes = matches!(kind, Kind::Zero { .. } | Kind::Discard);
         if zeroes && self.0.chance(1, 2) {
             let blocks = DISCARDS[index(&mut self.0, DISCARDS.len())];
-            let start = border.saturating_sub(self.0.below(blocks));
+            let start = boundary.saturating_sub(self.0.below(blocks));
             return (Kind::Discard, (start, (start + blocks).min(size)));
         }
-        let start = (border + self.0.below(AROUND)).saturating_sub(AROUND / 2);
+        let start = (boundary + self.0.below(AROUND)).saturating_sub(AROUND / 2);
         let start = start.min(size - 1);
         (kind, (start, (start + self.0.within(1, 8)).min(size)))
     }
@@ -102,10 +102,11 @@ impl Sim {
         }
         let (kind, range) = sparse.place(kind, size, shard);
         let over = range.0 / shard != (range.1 - 1) / shard;
-        let vast = size >= VAST_BLOCKS;
-        self.rare.add(Rare::VastVolume, u64::from(vast));
+        let is_huge = size >= HUGE_BLOCKS;
+        self.rare.add(Rare::HugeVolume, u64::from(is_huge));
         let discards = over && kind == Kind::Discard;
-        self.rare.add(Rare::DiscardOverBorder, u64::from(discards));
+        self.rare
+            .add(Rare::DiscardAcrossShards, u64::from(discards));
         (kind, range)
     }
 }

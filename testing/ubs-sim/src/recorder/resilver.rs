@@ -2,38 +2,38 @@
 //!
 //! A trace ends at a failed write, and before a superseded client that keeps running.
 
-use super::view::{Cover, Ended, Request, Requests};
-use super::{HIDDEN, Recorder, Seen, Story};
+use super::view::{Ended, FlushState, Request, Requests};
+use super::{ClientEvent, Recorder, Trace, UNREADABLE};
 use crate::sim::Sim;
 use shardmap::units::StoreId;
 use std::collections::{BTreeMap, BTreeSet};
-use volume::{CommandFacts, CommandKind};
+use volume::{CommandKind, CommandTrace};
 
 #[derive(Debug, Default)]
 struct Client {
     host: usize,
     isr: BTreeSet<StoreId>,
     /// The smaller in-sync set that the client has requested, if any.
-    asked: Option<BTreeSet<StoreId>>,
+    proposed: Option<BTreeSet<StoreId>>,
     open: BTreeSet<StoreId>,
     /// The client serves the block.
     attached: bool,
     requests: Requests,
     target: Option<StoreId>,
-    covers: BTreeMap<StoreId, Cover>,
+    flush_states: BTreeMap<StoreId, FlushState>,
 }
 
 /// The recorder for `TraceResilver`.
 #[derive(Debug)]
 pub(crate) struct ResilverRecorder {
-    pub(super) story: Story,
+    pub(super) trace: Trace,
     client: Option<Client>,
 }
 
 impl ResilverRecorder {
-    pub(super) const fn new(story: Story) -> Self {
+    pub(super) const fn new(trace: Trace) -> Self {
         Self {
-            story,
+            trace,
             client: None,
         }
     }
@@ -47,17 +47,17 @@ impl ResilverRecorder {
         let Some(client) = &mut self.client else {
             return;
         };
-        client.asked = None;
+        client.proposed = None;
         let was = std::mem::replace(&mut client.isr, isr.clone());
         if !client.attached {
             return;
         }
         if !was.is_subset(&isr) {
-            let set = self.story.set(&isr);
-            self.story.log("exclude", &set);
+            let set = self.trace.set(&isr);
+            self.trace.log("exclude", &set);
         }
         for store in isr.difference(&was) {
-            self.story.store("join", *store);
+            self.trace.store("join", *store);
         }
     }
 
@@ -65,50 +65,54 @@ impl ResilverRecorder {
         let Some(client) = self.client.as_mut().filter(|c| c.isr != isr) else {
             return; // the change concerns only other shards
         };
-        client.asked = Some(isr.clone());
+        client.proposed = Some(isr.clone());
         if client.attached {
-            let set = self.story.set(&isr);
-            self.story.log("propose", &set);
+            let set = self.trace.set(&isr);
+            self.trace.log("propose", &set);
         }
     }
 
-    fn broken(&mut self, store: StoreId) {
+    fn disconnected(&mut self, store: StoreId) {
         let Some(client) = &mut self.client else {
             return;
         };
         client.open.remove(&store);
-        client.covers.entry(store).or_default().breaks();
+        client
+            .flush_states
+            .entry(store)
+            .or_default()
+            .on_disconnect();
         if client.attached {
-            self.story.store("break", store);
+            self.trace.store("break", store);
         }
     }
 
     fn sent_flush(&mut self, store: StoreId) {
         if let Some(client) = &mut self.client {
-            client.covers.entry(store).or_default().sends_flush();
+            client.flush_states.entry(store).or_default().sends_flush();
         }
     }
 
-    fn heard_flush(&mut self, store: StoreId) {
+    fn flush_answered(&mut self, store: StoreId) {
         let Some(client) = &mut self.client else {
             return;
         };
-        let cover = client.covers.entry(store).or_default();
-        let tells = cover.unflushed || client.target == Some(store);
-        let covers = cover.flushed();
-        if client.attached && tells {
+        let flush_state = client.flush_states.entry(store).or_default();
+        let is_relevant = flush_state.unflushed || client.target == Some(store);
+        let covers = flush_state.flushed();
+        if client.attached && is_relevant {
             let (name, covers) = (
-                self.story.name(store),
+                self.trace.name(store),
                 if covers { "TRUE" } else { "FALSE" },
             );
-            self.story
+            self.trace
                 .log("flush", &format!("s |-> {name}, c |-> {covers}"));
         }
     }
 
     fn gone(&mut self) {
         if self.client.take().is_some_and(|c| c.attached) {
-            self.story.log("gone", "");
+            self.trace.log("gone", "");
         }
     }
 }
@@ -116,7 +120,7 @@ impl ResilverRecorder {
 impl Sim {
     fn resilver(&mut self) -> Option<&mut ResilverRecorder> {
         match self.recorder.as_deref_mut() {
-            Some(Recorder::Resilver(it)) if it.story.ended.is_none() => Some(it),
+            Some(Recorder::Resilver(it)) if it.trace.ended.is_none() => Some(it),
             Some(Recorder::Resilver(_) | Recorder::Shard(_)) | None => None,
         }
     }
@@ -133,13 +137,13 @@ impl Sim {
             return;
         };
         if recorder.client.as_ref().is_some_and(|c| c.attached) {
-            return recorder.story.end("a superseded client keeps running");
+            return recorder.trace.end("a superseded client keeps running");
         }
-        recorder.story.stores = stores;
+        recorder.trace.stores = stores;
         let isr = isr
             .iter()
             .copied()
-            .filter(|s| recorder.story.stores.contains(s));
+            .filter(|s| recorder.trace.stores.contains(s));
         recorder.client = Some(Client {
             host,
             isr: isr.collect(),
@@ -154,110 +158,110 @@ impl Sim {
     }
 
     pub(super) fn resilver_crash(&mut self, store: StoreId, value: usize) {
-        if let Some(ResilverRecorder { story, .. }) = self.resilver() {
-            let name = story.name(store);
-            story.log("crash", &format!("s |-> {name}, v |-> {value}"));
+        if let Some(ResilverRecorder { trace, .. }) = self.resilver() {
+            let name = trace.name(store);
+            trace.log("crash", &format!("s |-> {name}, v |-> {value}"));
         }
     }
 
     pub(super) fn resilver_loss(&mut self, store: StoreId) {
         if let Some(recorder) = self.resilver() {
-            recorder.story.store("loss", store);
+            recorder.trace.store("loss", store);
         }
     }
 
     pub(super) fn resilver_done(&mut self, host: usize, request: &Request<'_>) {
-        let Some(ResilverRecorder { story, client }) = self.followed(host) else {
+        let Some(ResilverRecorder { trace, client }) = self.followed(host) else {
             return;
         };
         let client = client.as_mut().filter(|c| c.attached);
-        match client.and_then(|c| c.requests.end(story, request)) {
-            Some(Ended::Failed) => story.end("a write failed"),
-            Some(Ended::Foreign) => story.end("a read returned foreign data"),
+        match client.and_then(|c| c.requests.end(trace, request)) {
+            Some(Ended::Failed) => trace.end("a write failed"),
+            Some(Ended::Foreign) => trace.end("a read returned foreign data"),
             Some(Ended::Ack { number, durable }) => {
-                story.log("ack", &format!("v |-> {number}"));
+                trace.log("ack", &format!("v |-> {number}"));
                 if durable {
-                    story.log("flushed", "");
+                    trace.log("flushed", "");
                 }
             }
-            Some(Ended::Read(number)) => story.log("read", &format!("v |-> {number}")),
-            Some(Ended::Flushed) => story.log("flushed", ""),
+            Some(Ended::Read(number)) => trace.log("read", &format!("v |-> {number}")),
+            Some(Ended::Flushed) => trace.log("flushed", ""),
             None => {}
         }
     }
 
-    pub(super) fn resilver_sees(&mut self, host: usize, seen: &Seen) {
+    pub(super) fn resilver_on_event(&mut self, host: usize, seen: &ClientEvent) {
         let Some(recorder) = self.followed(host) else {
             return;
         };
         let client = recorder.client.as_mut().expect("checked above");
         let attached = client.attached;
         match seen {
-            Seen::Opened(store) => {
+            ClientEvent::Opened(store) => {
                 client.open.insert(*store);
                 if attached {
                     self.record_open(host, *store);
                 }
             }
-            Seen::Broke(store) => recorder.broken(*store),
-            Seen::Learnt(isr) => recorder.members(isr.clone()),
-            Seen::Asks(isr) => recorder.propose(isr.clone()),
-            Seen::Serves => self.record_attached(host),
-            Seen::StartsResilver(store) => {
+            ClientEvent::Disconnected(store) => recorder.disconnected(*store),
+            ClientEvent::Learned(isr) => recorder.members(isr.clone()),
+            ClientEvent::Proposes(isr) => recorder.propose(isr.clone()),
+            ClientEvent::Serves => self.record_attached(host),
+            ClientEvent::StartsResilver(store) => {
                 self.record_attached(host);
                 if let Some(recorder) = self.followed(host) {
                     recorder.client.as_mut().expect("checked above").target = Some(*store);
-                    recorder.story.store("resilver", *store);
+                    recorder.trace.store("resilver", *store);
                 }
             }
-            Seen::Planned(store) => recorder.story.store("planned", *store),
-            Seen::DropsTarget(store) => recorder.story.store("drop", *store),
-            Seen::Stable if attached => recorder.story.log("stable", ""),
-            Seen::Sent(facts) => self.record_sent(host, facts),
-            Seen::Heard(facts) => self.record_heard(host, facts),
-            Seen::AsksToJoin(..) | Seen::Stable => {}
+            ClientEvent::Planned(store) => recorder.trace.store("planned", *store),
+            ClientEvent::DropsTarget(store) => recorder.trace.store("drop", *store),
+            ClientEvent::Stable if attached => recorder.trace.log("stable", ""),
+            ClientEvent::Sent(command) => self.record_sent(host, command),
+            ClientEvent::Answered(command) => self.record_answered(host, command),
+            ClientEvent::ProposesJoin(..) | ClientEvent::Stable => {}
         }
     }
 
-    fn record_sent(&mut self, host: usize, facts: &CommandFacts) {
+    fn record_sent(&mut self, host: usize, command: &CommandTrace) {
         let Some(recorder) = self.followed(host) else {
             return;
         };
-        if facts.what == CommandKind::Flush {
-            return recorder.sent_flush(facts.store);
+        if command.what == CommandKind::Flush {
+            return recorder.sent_flush(command.store);
         }
-        if facts.what != CommandKind::Write || !recorder.story.is_hit(facts.range) {
+        if command.what != CommandKind::Write || !recorder.trace.covers_block(command.range) {
             return;
         }
         // A region is written only after it has been reconciled.
         self.record_attached(host);
-        let id = facts
+        let id = command
             .request
             .expect("every write belongs to a host request");
         let op = self.hosts[host].ops.get(&id).copied();
-        let Some(ResilverRecorder { story, client }) = self.followed(host) else {
+        let Some(ResilverRecorder { trace, client }) = self.followed(host) else {
             return;
         };
         let client = client.as_mut().expect("checked above");
-        if let Some(action) = client.requests.write(story, id, op.as_ref()) {
-            story.log(action, &format!("v |-> {}", story.number(id)));
+        if let Some(action) = client.requests.write(trace, id, op.as_ref()) {
+            trace.log(action, &format!("v |-> {}", trace.number(id)));
         }
     }
 
-    fn record_heard(&mut self, host: usize, facts: &CommandFacts) {
+    fn record_answered(&mut self, host: usize, command: &CommandTrace) {
         let next_op = self.next_op;
         let Some(recorder) = self.followed(host) else {
             return;
         };
-        let hit = recorder.story.is_hit(facts.range);
-        let store = facts.store;
-        if facts.what == CommandKind::Flush {
-            return recorder.heard_flush(store);
+        let hit = recorder.trace.covers_block(command.range);
+        let store = command.store;
+        if command.what == CommandKind::Flush {
+            return recorder.flush_answered(store);
         }
         if recorder.attached().is_none() {
             return;
         }
-        let what = match facts.what {
+        let what = match command.what {
             CommandKind::Write if hit => "land",
             CommandKind::Marks => "marks",
             CommandKind::Presence if hit => "presence",
@@ -273,16 +277,16 @@ impl Sim {
             | CommandKind::Stable
             | CommandKind::Flush => return,
         };
-        recorder.story.store(what, store);
+        recorder.trace.store(what, store);
         if matches!(what, "land" | "copied") {
             let client = recorder.client.as_mut().expect("attached");
             client.requests.quiet_from = next_op;
-            let cover = client.covers.entry(store).or_default();
-            cover.answered(facts.durable);
-            if facts.durable {
-                let name = recorder.story.name(store);
+            let flush_state = client.flush_states.entry(store).or_default();
+            flush_state.answered(command.durable);
+            if command.durable {
+                let name = recorder.trace.name(store);
                 recorder
-                    .story
+                    .trace
                     .log("flush", &format!("s |-> {name}, c |-> TRUE"));
             }
         }
@@ -291,9 +295,9 @@ impl Sim {
     fn record_open(&mut self, host: usize, store: StoreId) {
         let suspect = self.suspects(host, store);
         if let Some(recorder) = self.resilver() {
-            let name = recorder.story.name(store);
+            let name = recorder.trace.name(store);
             recorder
-                .story
+                .trace
                 .log("open", &format!("s |-> {name}, sus |-> {suspect}"));
         }
     }
@@ -312,7 +316,7 @@ impl Sim {
         let (isr, open, asked) = (
             client.isr.clone(),
             client.open.clone(),
-            client.asked.clone(),
+            client.proposed.clone(),
         );
         let first = isr.first().copied();
         let value = self.value_on(first);
@@ -320,10 +324,10 @@ impl Sim {
             return;
         };
         let Some(value) = value else {
-            return recorder.story.end(HIDDEN);
+            return recorder.trace.end(UNREADABLE);
         };
-        let fields = format!("{}, v |-> {value}", recorder.story.set(&isr));
-        recorder.story.log("attach", &fields);
+        let fields = format!("{}, v |-> {value}", recorder.trace.set(&isr));
+        recorder.trace.log("attach", &fields);
         // A store whose removal was requested had no session at that moment, but may have one by now.
         let smaller = asked.filter(|to| to.is_subset(&isr));
         let stay = smaller.clone().unwrap_or_else(|| isr.clone());
@@ -331,11 +335,11 @@ impl Sim {
             .iter()
             .filter(|s| !open.contains(s) || !stay.contains(s))
         {
-            recorder.story.store("break", *store);
+            recorder.trace.store("break", *store);
         }
         if let Some(smaller) = smaller {
-            let set = recorder.story.set(&smaller);
-            recorder.story.log("propose", &set);
+            let set = recorder.trace.set(&smaller);
+            recorder.trace.log("propose", &set);
         }
         for store in open.difference(&stay) {
             self.record_open(host, *store);

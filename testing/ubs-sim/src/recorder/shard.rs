@@ -1,15 +1,15 @@
 //! Records what the stores execute for the clients of a volume, including superseded clients, for `tla/TraceShard.tla`.
 
-use super::view::{Cover, Ended, Request, Requests};
-use super::{HIDDEN, Recorder, Seen, Story};
+use super::view::{Ended, FlushState, Request, Requests};
+use super::{ClientEvent, Recorder, Trace, UNREADABLE};
 use crate::disks::Bay;
 use crate::metad::{VOLUME, replicas_of};
 use crate::sim::Sim;
 use control_state::{Change, Reply};
 use shardmap::units::{Epoch, Lba, Nsid, StoreId};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use storaged_shell::{Deed, Performed};
-use volume::{CommandFacts, CommandKind};
+use storaged_shell::{ExecutedCommand, StoreAction};
+use volume::{CommandKind, CommandTrace};
 
 /// A trace ends at more clients than this, because each enlarges the model checker's state.
 const CLIENTS_MAX: usize = 6;
@@ -24,11 +24,11 @@ struct Sent {
 
 /// The commands in flight between one client and one store.
 #[derive(Debug, Default)]
-struct Leg {
+struct Channel {
     sent: Option<Sent>,
     /// Commands that the store has executed in this session and whose replies are in flight, with their trace lines.
-    unheard: VecDeque<(&'static str, usize)>,
-    cover: Cover,
+    unanswered: VecDeque<(&'static str, usize)>,
+    flush_state: FlushState,
 }
 
 #[derive(Debug, Default)]
@@ -38,7 +38,7 @@ struct Client {
     isr: BTreeSet<StoreId>,
     open: BTreeSet<StoreId>,
     /// The client is waiting for metad's answer to a membership change.
-    asked: bool,
+    proposed: bool,
     /// The client serves the block.
     serves: bool,
     target: Option<StoreId>,
@@ -50,7 +50,7 @@ struct Client {
 /// The recorder for `TraceShard`.
 #[derive(Debug)]
 pub(crate) struct ShardRecorder {
-    pub(super) story: Story,
+    pub(super) trace: Trace,
     /// The epochs that metad has granted.
     epochs: Vec<Epoch>,
     /// The in-sync set according to metad.
@@ -60,7 +60,7 @@ pub(crate) struct ShardRecorder {
     /// The stores on which the block was written since its write-intent bit was last seen clear.
     marked: BTreeSet<StoreId>,
     /// Indexed by epoch rather than host, because commands outlive their clients.
-    legs: BTreeMap<(usize, StoreId), Leg>,
+    channels: BTreeMap<(usize, StoreId), Channel>,
     /// The clients, by host.
     clients: BTreeMap<usize, Client>,
     /// The outcome of each command's reply, by trace line.
@@ -78,14 +78,14 @@ struct Answer {
 }
 
 impl ShardRecorder {
-    pub(super) const fn new(story: Story) -> Self {
+    pub(super) const fn new(trace: Trace) -> Self {
         Self {
-            story,
+            trace,
             epochs: Vec::new(),
             isr: BTreeSet::new(),
             associations: BTreeMap::new(),
             marked: BTreeSet::new(),
-            legs: BTreeMap::new(),
+            channels: BTreeMap::new(),
             clients: BTreeMap::new(),
             answers: BTreeMap::new(),
             cuts: BTreeMap::new(),
@@ -98,21 +98,21 @@ impl ShardRecorder {
         let truth = |is: bool| if is { "TRUE" } else { "FALSE" };
         for (line, Answer { heard, covers }) in std::mem::take(&mut self.answers) {
             let (heard, covers) = (truth(heard), truth(covers));
-            self.story.lines[line] += &format!(", h |-> {heard}, c |-> {covers}");
+            self.trace.lines[line] += &format!(", h |-> {heard}, c |-> {covers}");
         }
         if let Some(first) = self.cuts.values().min() {
-            self.story.lines.truncate(*first);
+            self.trace.lines.truncate(*first);
         }
     }
 
     fn log(&mut self, action: &str, epoch: usize, fields: &str) {
         let comma = if fields.is_empty() { "" } else { ", " };
         let fields = format!("e |-> {epoch}{comma}{fields}");
-        self.story.log(action, &fields);
+        self.trace.log(action, &fields);
     }
 
     fn log_store(&mut self, action: &str, epoch: usize, store: StoreId) {
-        let fields = format!("s |-> {}", self.story.name(store));
+        let fields = format!("s |-> {}", self.trace.name(store));
         self.log(action, epoch, &fields);
     }
 
@@ -123,14 +123,14 @@ impl ShardRecorder {
         (epoch, store): (usize, StoreId),
         value: Option<usize>,
     ) {
-        let line = self.story.lines.len();
+        let line = self.trace.lines.len();
         let value = value.map_or_else(String::new, |v| format!(", v |-> {v}"));
-        let fields = format!("s |-> {}{value}", self.story.name(store));
+        let fields = format!("s |-> {}{value}", self.trace.name(store));
         self.log(action, epoch, &fields);
-        if self.story.lines.len() > line {
+        if self.trace.lines.len() > line {
             self.answers.insert(line, Answer::default());
-            let leg = self.legs.entry((epoch, store)).or_default();
-            leg.unheard.push_back((action, line));
+            let channel = self.channels.entry((epoch, store)).or_default();
+            channel.unanswered.push_back((action, line));
         }
     }
 
@@ -138,8 +138,8 @@ impl ShardRecorder {
     fn flushed(&mut self, to: (usize, StoreId)) {
         let serves = |c: &Client| c.epoch == to.0 && c.serves && c.target != Some(to.1);
         let serves = self.clients.values().any(serves);
-        let leg = self.legs.entry(to).or_default();
-        if !serves || leg.cover.unflushed || !leg.unheard.is_empty() {
+        let channel = self.channels.entry(to).or_default();
+        if !serves || channel.flush_state.unflushed || !channel.unanswered.is_empty() {
             self.log_command("F", to, None);
         }
     }
@@ -150,7 +150,7 @@ impl ShardRecorder {
         }
         self.epochs.push(epoch);
         if self.epochs.len() > CLIENTS_MAX {
-            return self.story.end("there are too many clients");
+            return self.trace.end("there are too many clients");
         }
         self.log("attach", self.epochs.len(), "");
     }
@@ -162,28 +162,28 @@ impl ShardRecorder {
 
     fn on_set(&mut self, isr: BTreeSet<StoreId>) {
         if self.isr != isr {
-            let set = self.story.set(&isr);
+            let set = self.trace.set(&isr);
             self.log("commit", self.epochs.len(), &set);
             self.isr = isr;
         }
     }
 
     /// Records a client's request to change the in-sync set.
-    fn ask(&mut self, host: usize, joins: Option<StoreId>, isr: &BTreeSet<StoreId>) {
+    fn propose(&mut self, host: usize, joins: Option<StoreId>, isr: &BTreeSet<StoreId>) {
         let client = self.clients.get_mut(&host).expect("followed");
         if client.isr == *isr {
             return; // the change concerns only other shards
         }
         let epoch = client.epoch;
-        if std::mem::replace(&mut client.asked, true) {
+        if std::mem::replace(&mut client.proposed, true) {
             return self
-                .story
+                .trace
                 .end("a request for a membership replaces another one");
         }
         match joins {
             Some(store) => self.log_store("join", epoch, store),
             None => {
-                let set = self.story.set(isr);
+                let set = self.trace.set(isr);
                 self.log("propose", epoch, &set);
             }
         }
@@ -195,29 +195,29 @@ impl ShardRecorder {
             return;
         }
         let epoch = client.epoch;
-        client.asked = false;
-        let set = self.story.set(isr);
+        client.proposed = false;
+        let set = self.trace.set(isr);
         client.isr.clone_from(isr);
         client.target = client.target.filter(|target| !isr.contains(target));
         self.log("learn", epoch, &set);
     }
 
-    fn broken(&mut self, host: usize, store: StoreId) {
+    fn disconnected(&mut self, host: usize, store: StoreId) {
         let client = self.clients.get_mut(&host).expect("followed");
         client.open.remove(&store);
         let epoch = client.epoch;
-        let leg = self.legs.entry((epoch, store)).or_default();
-        leg.unheard.clear();
-        leg.cover.breaks();
+        let channel = self.channels.entry((epoch, store)).or_default();
+        channel.unanswered.clear();
+        channel.flush_state.on_disconnect();
         self.log_store("break", epoch, store);
     }
 
     /// Returns the model's action for a command, or `None` if there is none or the command concerns other blocks.
-    fn action_of(&self, facts: &CommandFacts) -> Option<&'static str> {
-        let hit = self.story.is_hit(facts.range);
-        match facts.what {
+    fn action_of(&self, command: &CommandTrace) -> Option<&'static str> {
+        let hit = self.trace.covers_block(command.range);
+        match command.what {
             CommandKind::Flush => Some("F"),
-            CommandKind::Write if hit => Some(if facts.durable { "WF" } else { "W" }),
+            CommandKind::Write if hit => Some(if command.durable { "WF" } else { "W" }),
             CommandKind::CopyWrite if hit => Some("copy"),
             CommandKind::ReconcileWrite if hit => Some("C"),
             CommandKind::Write
@@ -231,19 +231,22 @@ impl ShardRecorder {
         }
     }
 
-    fn heard(&mut self, epoch: usize, facts: &CommandFacts) {
-        let Some(action) = self.action_of(facts) else {
+    fn heard(&mut self, epoch: usize, command: &CommandTrace) {
+        let Some(action) = self.action_of(command) else {
             return;
         };
-        let leg = self.legs.entry((epoch, facts.store)).or_default();
+        let channel = self.channels.entry((epoch, command.store)).or_default();
         if action == "F" {
-            leg.cover.flushed();
+            channel.flush_state.flushed();
         } else {
-            leg.cover.answered(facts.durable);
+            channel.flush_state.answered(command.durable);
         }
-        let covers = !leg.cover.unflushed;
-        let at = leg.unheard.iter().position(|(done, _)| *done == action);
-        if let Some((_, line)) = at.and_then(|at| leg.unheard.remove(at)) {
+        let covers = !channel.flush_state.unflushed;
+        let at = channel
+            .unanswered
+            .iter()
+            .position(|(done, _)| *done == action);
+        if let Some((_, line)) = at.and_then(|at| channel.unanswered.remove(at)) {
             let heard = true;
             self.answers.insert(line, Answer { heard, covers });
         }
@@ -253,7 +256,7 @@ impl ShardRecorder {
 impl Sim {
     fn shard(&mut self) -> Option<&mut ShardRecorder> {
         match self.recorder.as_deref_mut() {
-            Some(Recorder::Shard(it)) if it.story.ended.is_none() => Some(it),
+            Some(Recorder::Shard(it)) if it.trace.ended.is_none() => Some(it),
             Some(Recorder::Resilver(_) | Recorder::Shard(_)) | None => None,
         }
     }
@@ -276,15 +279,15 @@ impl Sim {
             let shard = self.shard().expect("checked above");
             if shard.epochs.is_empty() {
                 shard.isr = stores.iter().copied().collect();
-                shard.story.stores = stores;
+                shard.trace.stores = stores;
             }
             shard.grant(grant.epoch);
         }
         let ours = |c: &Change| matches!(c, Change::IsrChanged { volume: VOLUME, .. });
         if changes.iter().any(ours) {
-            let isr = self.recorded().isr.clone();
+            let isr = self.main_volume().isr.clone();
             if let Some(shard) = self.shard() {
-                let of_shard = isr.into_iter().filter(|s| shard.story.stores.contains(s));
+                let of_shard = isr.into_iter().filter(|s| shard.trace.stores.contains(s));
                 let isr = of_shard.collect();
                 shard.on_set(isr);
             }
@@ -298,7 +301,7 @@ impl Sim {
         let isr = isr.iter().copied();
         let client = Client {
             epoch: epoch.expect("metad has granted it"),
-            isr: isr.filter(|s| shard.story.stores.contains(s)).collect(),
+            isr: isr.filter(|s| shard.trace.stores.contains(s)).collect(),
             ..Client::default()
         };
         shard.clients.insert(host, client);
@@ -316,11 +319,11 @@ impl Sim {
     pub(crate) fn record_cut(&mut self, bay: Bay) {
         let store = self.disk(bay).store;
         let Some(shard) = self.shard() else { return };
-        let Some(store) = store.filter(|s| shard.story.stores.contains(s)) else {
+        let Some(store) = store.filter(|s| shard.trace.stores.contains(s)) else {
             return;
         };
         if !shard.cuts.contains_key(&store) {
-            shard.cuts.insert(store, shard.story.lines.len());
+            shard.cuts.insert(store, shard.trace.lines.len());
             shard.log_store("crash", 0, store);
         }
     }
@@ -329,7 +332,7 @@ impl Sim {
         if let Some(shard) = self.shard()
             && let Some(line) = shard.cuts.remove(&store)
         {
-            shard.story.lines[line] += &format!(", v |-> {value}");
+            shard.trace.lines[line] += &format!(", v |-> {value}");
         }
     }
 
@@ -338,46 +341,48 @@ impl Sim {
         let Some(shard) = self.shard() else { return };
         shard.marked.remove(&store);
         if let Some(line) = shard.cuts.remove(&store) {
-            let crash = &mut shard.story.lines[line];
+            let crash = &mut shard.trace.lines[line];
             *crash = crash.replace("crash", "loss");
         }
     }
 
     /// Records a command that a store has executed for a client.
-    pub(crate) fn record_performed(&mut self, server: usize, performed: &Performed) {
-        let Some(block) = self.shard().map(|shard| shard.story.block) else {
+    pub(crate) fn record_executed(&mut self, server: usize, executed: &ExecutedCommand) {
+        let Some(block) = self.shard().map(|shard| shard.trace.block) else {
             return;
         };
         let ours = |(store, nsid): &(StoreId, Nsid)| {
-            self.bay_of(*store).server == server && *nsid == performed.nsid
+            self.bay_of(*store).server == server && *nsid == executed.nsid
         };
-        let found = replicas_of(self.recorded(), block).find(ours);
+        let found = replicas_of(self.main_volume(), block).find(ours);
         let Some((store, _)) = found else {
             return; // the slice belongs to another shard or volume
         };
         let shard = self.shard().expect("checked above");
-        let behind = (store, performed.association);
-        if let Deed::Opened(epoch) = performed.what {
+        let behind = (store, executed.association);
+        if let StoreAction::Opened(epoch) = executed.action {
             let epoch = shard.number_of(epoch).expect("metad has granted it");
             shard.associations.insert(behind, epoch);
-            let leg = shard.legs.entry((epoch, store)).or_default();
-            leg.unheard.clear();
-            leg.sent = None;
+            let channel = shard.channels.entry((epoch, store)).or_default();
+            channel.unanswered.clear();
+            channel.sent = None;
             return shard.log_store("opens", epoch, store);
         }
         let Some(epoch) = shard.associations.get(&behind).copied() else {
             return;
         };
         let to = (epoch, store);
-        match performed.what {
-            Deed::Opened(_) => unreachable!("checked above"),
-            Deed::Wrote(range) if shard.story.is_hit(Some(range)) => self.shard_wrote(to),
-            Deed::Wrote(_) => {}
-            Deed::Flushed => shard.flushed(to),
-            Deed::Stamped => shard.log_store("stamp", epoch, store),
-            Deed::Completed => shard.log_store("complete", epoch, store),
-            Deed::Stable => {
-                let marked = self.with_store(store, |it| it.is_marked(performed.nsid, Lba(block)));
+        match executed.action {
+            StoreAction::Opened(_) => unreachable!("checked above"),
+            StoreAction::Wrote(range) if shard.trace.covers_block(Some(range)) => {
+                self.shard_wrote(to)
+            }
+            StoreAction::Wrote(_) => {}
+            StoreAction::Flushed => shard.flushed(to),
+            StoreAction::Stamped => shard.log_store("stamp", epoch, store),
+            StoreAction::Completed => shard.log_store("complete", epoch, store),
+            StoreAction::Stable => {
+                let marked = self.with_store(store, |it| it.is_marked(executed.nsid, Lba(block)));
                 if marked == Some(false)
                     && let Some(shard) = self.shard()
                     && shard.marked.remove(&store)
@@ -391,11 +396,11 @@ impl Sim {
     fn shard_wrote(&mut self, to: (usize, StoreId)) {
         let value = self.value_on(Some(to.1));
         let Some(shard) = self.shard() else { return };
-        let Some(sent) = shard.legs.entry(to).or_default().sent.take() else {
-            return shard.story.end("the model has no step for this write");
+        let Some(sent) = shard.channels.entry(to).or_default().sent.take() else {
+            return shard.trace.end("the model has no step for this write");
         };
         let Some(value) = value else {
-            return shard.story.end(HIDDEN);
+            return shard.trace.end(UNREADABLE);
         };
         shard.marked.insert(to.1);
         let value = Some(sent.number.unwrap_or(value));
@@ -407,10 +412,10 @@ impl Sim {
             return;
         };
         let client = shard.clients.get_mut(&host).expect("checked above");
-        let told = client.requests.end(&shard.story, request);
-        match told.filter(|_| client.serves) {
+        let ended = client.requests.end(&shard.trace, request);
+        match ended.filter(|_| client.serves) {
             Some(Ended::Failed) => client.failed = true,
-            Some(Ended::Foreign) => shard.story.end("a read returned foreign data"),
+            Some(Ended::Foreign) => shard.trace.end("a read returned foreign data"),
             Some(Ended::Ack { number, durable }) => {
                 shard.log("ack", epoch, &format!("v |-> {number}"));
                 if durable {
@@ -423,52 +428,52 @@ impl Sim {
         }
     }
 
-    pub(super) fn shard_sees(&mut self, host: usize, seen: &Seen) {
+    pub(super) fn shard_on_event(&mut self, host: usize, seen: &ClientEvent) {
         let Some((shard, epoch)) = self.shard_client(host) else {
             return;
         };
         let client = shard.clients.get_mut(&host).expect("checked above");
         match seen {
-            Seen::Opened(store) => {
+            ClientEvent::Opened(store) => {
                 client.open.insert(*store);
-                let fields = format!("s |-> {}, sus |-> ", shard.story.name(*store));
+                let fields = format!("s |-> {}, sus |-> ", shard.trace.name(*store));
                 let suspect = self.suspects(host, *store);
                 let shard = self.shard().expect("checked above");
                 shard.log("open", epoch, &(fields + suspect));
             }
-            Seen::Broke(store) => shard.broken(host, *store),
-            Seen::Learnt(isr) => shard.learn(host, isr),
-            Seen::Asks(isr) => shard.ask(host, None, isr),
-            Seen::AsksToJoin(store, isr) => shard.ask(host, Some(*store), isr),
-            Seen::Serves => self.shard_serves(host),
-            Seen::StartsResilver(store) => {
+            ClientEvent::Disconnected(store) => shard.disconnected(host, *store),
+            ClientEvent::Learned(isr) => shard.learn(host, isr),
+            ClientEvent::Proposes(isr) => shard.propose(host, None, isr),
+            ClientEvent::ProposesJoin(store, isr) => shard.propose(host, Some(*store), isr),
+            ClientEvent::Serves => self.shard_serves(host),
+            ClientEvent::StartsResilver(store) => {
                 client.target = Some(*store);
                 self.shard_serves(host);
                 if let Some(shard) = self.shard() {
                     shard.log_store("resilver", epoch, *store);
                 }
             }
-            Seen::DropsTarget(store) => {
+            ClientEvent::DropsTarget(store) => {
                 client.target = None;
                 shard.log_store("drop", epoch, *store);
             }
-            Seen::Sent(facts) => self.shard_sent(host, epoch, facts),
-            Seen::Heard(facts) => shard.heard(epoch, facts),
+            ClientEvent::Sent(command) => self.shard_sent(host, epoch, command),
+            ClientEvent::Answered(command) => shard.heard(epoch, command),
             // The stores report these actions themselves.
-            Seen::Planned(_) | Seen::Stable => {}
+            ClientEvent::Planned(_) | ClientEvent::Stable => {}
         }
     }
 
-    fn shard_sent(&mut self, host: usize, epoch: usize, facts: &CommandFacts) {
-        let action = self.shard().and_then(|shard| shard.action_of(facts));
+    fn shard_sent(&mut self, host: usize, epoch: usize, command: &CommandTrace) {
+        let action = self.shard().and_then(|shard| shard.action_of(command));
         let Some(action) = action else { return };
-        let zero = facts.request.and_then(|id| self.shard_writes(host, id));
+        let zero = command.request.and_then(|id| self.shard_writes(host, id));
         let Some(shard) = self.shard() else { return };
-        let leg = shard.legs.entry((epoch, facts.store)).or_default();
+        let channel = shard.channels.entry((epoch, command.store)).or_default();
         if action == "F" {
-            leg.cover.sends_flush();
+            channel.flush_state.sends_flush();
         } else {
-            leg.sent = Some(Sent {
+            channel.sent = Some(Sent {
                 action,
                 number: zero,
             });
@@ -483,15 +488,15 @@ impl Sim {
         let op = self.hosts[host].ops.get(&id).copied();
         let (shard, epoch) = self.shard_client(host)?;
         let client = shard.clients.get_mut(&host)?;
-        if let Some(action) = client.requests.write(&mut shard.story, id, op.as_ref()) {
+        if let Some(action) = client.requests.write(&mut shard.trace, id, op.as_ref()) {
             if client.failed {
-                shard.story.end("a write failed");
+                shard.trace.end("a write failed");
             }
-            let fields = format!("v |-> {}", shard.story.number(id));
+            let fields = format!("v |-> {}", shard.trace.number(id));
             shard.log(action, epoch, &fields);
         }
         let zero = op.is_some_and(|op| op.zeroes());
-        zero.then(|| shard.story.number(id))
+        zero.then(|| shard.trace.number(id))
     }
 
     /// Records that the block is equal on all members, with their value.
@@ -512,7 +517,7 @@ impl Sim {
         let Some(shard) = self.shard() else { return };
         match value {
             Some(value) => shard.log("serve", epoch, &format!("v |-> {value}")),
-            None => shard.story.end(HIDDEN),
+            None => shard.trace.end(UNREADABLE),
         }
     }
 }

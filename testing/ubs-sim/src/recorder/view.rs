@@ -1,6 +1,6 @@
 //! Tracks a client's view of the recorded block: its host's requests, and the writes that may be unflushed on a store.
 
-use super::Story;
+use super::Trace;
 use crate::stamp;
 use crate::workload::{InFlight, Kind};
 use std::collections::VecDeque;
@@ -40,7 +40,7 @@ pub(super) struct Requests {
     /// Requests with this ID or higher were issued while no write or copy of the block was in flight.
     pub(super) quiet_from: u64,
     /// A write of the block was acknowledged after the host's last completed flush.
-    unpromised: bool,
+    unflushed: bool,
 }
 
 impl Requests {
@@ -48,23 +48,23 @@ impl Requests {
     /// command.
     pub(super) fn write(
         &mut self,
-        story: &mut Story,
+        trace: &mut Trace,
         id: u64,
         op: Option<&InFlight>,
     ) -> Option<&'static str> {
         if self.writing.replace(id) == Some(id) {
             return None;
         }
-        story.sent.push(id);
+        trace.sent.push(id);
         let zero = op.is_some_and(InFlight::zeroes);
         Some(if zero { "zero" } else { "write" })
     }
 
-    pub(super) fn end(&mut self, story: &Story, request: &Request<'_>) -> Option<Ended> {
+    pub(super) fn end(&mut self, trace: &Trace, request: &Request<'_>) -> Option<Ended> {
         let Request {
             id, op, next_op, ..
         } = *request;
-        let hit = (op.start..op.end).contains(&story.block);
+        let hit = (op.start..op.end).contains(&trace.block);
         let quiet = self.writing.is_none() && id >= self.quiet_from;
         let durable = match op.kind {
             Kind::Write { fua } | Kind::Zero { fua } => Some(fua),
@@ -74,18 +74,18 @@ impl Requests {
         match (durable.filter(|_| hit), request.data) {
             (Some(_), None) => Some(Ended::Failed),
             (Some(durable), Some(_)) => {
-                (self.writing, self.unpromised, self.quiet_from) = (None, !durable, next_op);
-                let number = story.number(id);
+                (self.writing, self.unflushed, self.quiet_from) = (None, !durable, next_op);
+                let number = trace.number(id);
                 Some(Ended::Ack { number, durable })
             }
             (None, Some(_)) if quiet && op.kind == Kind::Flush => {
-                std::mem::take(&mut self.unpromised).then_some(Ended::Flushed)
+                std::mem::take(&mut self.unflushed).then_some(Ended::Flushed)
             }
             (None, Some(HostBuffer::Read(data))) if quiet && hit => {
-                let at = usize::try_from(story.block - op.start).expect("small") * 4096;
+                let at = usize::try_from(trace.block - op.start).expect("small") * 4096;
                 let found =
-                    stamp::sequence_of(&data.bytes()[at..at + 4096], story.block, stamp::HEAD);
-                Some(found.map_or(Ended::Foreign, |value| Ended::Read(story.number(value))))
+                    stamp::write_id_of(&data.bytes()[at..at + 4096], trace.block, stamp::HEAD);
+                Some(found.map_or(Ended::Foreign, |value| Ended::Read(trace.number(value))))
             }
             (None, _) => None,
         }
@@ -94,14 +94,14 @@ impl Requests {
 
 /// Tracks whether a client has unflushed writes of the block on one store.
 #[derive(Debug, Default)]
-pub(super) struct Cover {
+pub(super) struct FlushState {
     /// A write was acknowledged and no flush has covered it.
     pub(super) unflushed: bool,
     /// For each flush in flight, whether no write of the block was acknowledged since it was sent.
     flushes: VecDeque<bool>,
 }
 
-impl Cover {
+impl FlushState {
     /// Notes an acknowledged write or copy. Flushes that were sent before it need not cover it.
     pub(super) fn answered(&mut self, durable: bool) {
         self.unflushed = !durable;
@@ -122,7 +122,7 @@ impl Cover {
     }
 
     /// Notes the end of the session, which cancels the flushes in flight.
-    pub(super) fn breaks(&mut self) {
+    pub(super) fn on_disconnect(&mut self) {
         self.flushes.clear();
     }
 }

@@ -7,7 +7,7 @@
 //! * a read issued after `v` took effect cannot return `e`;
 //! * `e` cannot reappear after a crash if `v` is durable.
 
-use super::record::{Ending, Handover, OpId, Sight};
+use super::record::{Completion, Handover, Observation, OpId};
 use shardmap::units::Generation;
 
 /// Logical time: the number of a step in the history.
@@ -16,7 +16,7 @@ const NOT_YET: Time = Time::MAX;
 
 /// What a write leaves in the block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Held {
+pub(super) enum Value {
     /// The unknown contents from before the history began.
     Initial,
     Zero,
@@ -27,62 +27,63 @@ pub(super) enum Held {
 pub(super) struct Entry {
     /// The write, or `None` for the initial contents.
     pub(super) op: Option<OpId>,
-    pub(super) held: Held,
+    pub(super) value: Value,
     issued: Time,
     /// The time by which the write has taken effect, if it ever does.
     applied_by: Time,
     /// The time at which the write was acknowledged.
     completed: Time,
     /// No read that is issued after this time may return the write.
-    gone_at: Time,
+    superseded_at: Time,
     /// The write is known to have taken effect. A failed or in-flight write may or may not have.
-    sure: bool,
+    applied: bool,
     /// The write is durable regardless of flushes.
     durable: bool,
     /// The write is one of several that may have survived an unclean detach.
     undecided: bool,
     /// The write that a read has shown to come after this one.
-    overruled_by: Option<OpId>,
+    superseded_by: Option<OpId>,
 }
 
 impl Entry {
-    pub(super) const fn start(held: Held) -> Self {
+    pub(super) const fn start(value: Value) -> Self {
         Self {
             op: None,
-            held,
+            value,
             issued: 0,
             applied_by: 0,
             completed: 0,
-            gone_at: NOT_YET,
-            sure: true,
+            superseded_at: NOT_YET,
+            applied: true,
             durable: true,
             undecided: false,
-            overruled_by: None,
+            superseded_by: None,
         }
     }
 
-    const fn issued(op: OpId, held: Held, now: Time) -> Self {
+    const fn issued(op: OpId, value: Value, now: Time) -> Self {
         Self {
             op: Some(op),
-            held,
+            value,
             issued: now,
             applied_by: NOT_YET,
             completed: NOT_YET,
-            gone_at: NOT_YET,
-            sure: false,
+            superseded_at: NOT_YET,
+            applied: false,
             durable: false,
             undecided: false,
-            overruled_by: None,
+            superseded_by: None,
         }
     }
 
-    pub(super) fn shows(&self, sight: Sight) -> bool {
-        match (self.held, sight) {
-            (Held::Initial, Sight::Initial | Sight::Zero) | (Held::Zero, Sight::Zero) => true,
-            (Held::Stamped(_), Sight::Written(op)) => self.op == Some(op),
-            (Held::Initial, Sight::Written(_))
-            | (Held::Zero, Sight::Initial | Sight::Written(_))
-            | (Held::Stamped(_), Sight::Initial | Sight::Zero) => false,
+    pub(super) fn matches(&self, observation: Observation) -> bool {
+        match (self.value, observation) {
+            (Value::Initial, Observation::Initial | Observation::Zero)
+            | (Value::Zero, Observation::Zero) => true,
+            (Value::Stamped(_), Observation::Written(op)) => self.op == Some(op),
+            (Value::Initial, Observation::Written(_))
+            | (Value::Zero, Observation::Initial | Observation::Written(_))
+            | (Value::Stamped(_), Observation::Initial | Observation::Zero) => false,
         }
     }
 
@@ -91,7 +92,7 @@ impl Entry {
     }
 
     const fn is_durable(&self, durable_before: Time) -> bool {
-        self.sure && (self.durable || self.completed < durable_before)
+        self.applied && (self.durable || self.completed < durable_before)
     }
 }
 
@@ -118,47 +119,49 @@ pub(super) struct Block {
 }
 
 impl Block {
-    pub(super) fn start(held: Held) -> Self {
+    pub(super) fn start(value: Value) -> Self {
         Self {
-            entries: vec![Entry::start(held)],
+            entries: vec![Entry::start(value)],
             last_seen: None,
         }
     }
 
     /// Returns the entries that a read issued at `since` may return, oldest first.
     pub(super) fn legal(&self, since: Time) -> impl Iterator<Item = &Entry> {
-        self.entries.iter().filter(move |e| e.gone_at >= since)
+        self.entries
+            .iter()
+            .filter(move |e| e.superseded_at >= since)
     }
 
     pub(super) fn generation_of(&self, op: OpId) -> Option<Generation> {
         let entry = self.entries.iter().find(|e| e.op == Some(op))?;
-        match entry.held {
-            Held::Stamped(generation) => Some(generation),
-            Held::Initial | Held::Zero => None,
+        match entry.value {
+            Value::Stamped(generation) => Some(generation),
+            Value::Initial | Value::Zero => None,
         }
     }
 
     /// Returns true if a read issued now has only one legal result.
     pub(super) fn is_settled(&self) -> bool {
-        let mut open = self.entries.iter().filter(|e| e.gone_at == NOT_YET);
+        let mut open = self.entries.iter().filter(|e| e.superseded_at == NOT_YET);
         open.next().is_some_and(|e| !e.in_flight()) && open.next().is_none()
     }
 
-    pub(super) fn on_issued(&mut self, op: OpId, held: Held, now: Time) {
-        self.entries.push(Entry::issued(op, held, now));
+    pub(super) fn on_issued(&mut self, op: OpId, value: Value, now: Time) {
+        self.entries.push(Entry::issued(op, value, now));
     }
 
-    pub(super) fn on_ended(&mut self, op: OpId, how: Ending, fua: bool, now: Time) {
+    pub(super) fn on_ended(&mut self, op: OpId, how: Completion, fua: bool, now: Time) {
         let Some(at) = self.entries.iter().position(|e| e.op == Some(op)) else {
             return; // already pruned: a read showed that it was overwritten
         };
         match how {
-            Ending::Ok => {
+            Completion::Ok => {
                 self.entries[at].completed = now;
                 self.entries[at].durable |= fua;
                 self.took_effect(at, now);
             }
-            Ending::Failed => {
+            Completion::Failed => {
                 let entry = &mut self.entries[at];
                 entry.applied_by = entry.applied_by.min(now);
             }
@@ -168,19 +171,24 @@ impl Block {
     /// Records that a write has taken effect. It supersedes all writes that had taken effect before it was issued.
     fn took_effect(&mut self, at: usize, now: Time) {
         let entry = &mut self.entries[at];
-        entry.sure = true;
+        entry.applied = true;
         entry.applied_by = entry.applied_by.min(now);
         let (issued, applied_by) = (entry.issued, entry.applied_by);
         for other in &mut self.entries {
             if other.applied_by < issued {
-                other.gone_at = other.gone_at.min(applied_by);
+                other.superseded_at = other.superseded_at.min(applied_by);
             }
         }
     }
 
-    /// Records that a read issued at `since` found `sight`. Returns `None` if no legal entry matches.
-    pub(super) fn on_read(&mut self, sight: Sight, since: Time, now: Time) -> Option<Hit> {
-        let is_hit = |e: &Entry| e.gone_at >= since && e.shows(sight);
+    /// Records that a read issued at `since` found `observation`. Returns `None` if no legal entry matches.
+    pub(super) fn on_read(
+        &mut self,
+        observation: Observation,
+        since: Time,
+        now: Time,
+    ) -> Option<Hit> {
+        let is_hit = |e: &Entry| e.superseded_at >= since && e.matches(observation);
         let hits: Vec<usize> = (0..self.entries.len())
             .filter(|i| is_hit(&self.entries[*i]))
             .collect();
@@ -191,7 +199,7 @@ impl Block {
             self.took_effect(newest, now);
             self.last_seen = self.last_seen.max(self.entries[newest].op);
         }
-        self.overrule(&hits, since, now);
+        self.order_after_read(&hits, since, now);
         Some(Hit { kind, decides })
     }
 
@@ -208,7 +216,7 @@ impl Block {
     }
 
     /// Orders the entries after a read: those that had taken effect before it, and were not returned, precede `hits`.
-    fn overrule(&mut self, hits: &[usize], since: Time, now: Time) {
+    fn order_after_read(&mut self, hits: &[usize], since: Time, now: Time) {
         let entries = &self.entries;
         let applied_by = hits.iter().map(|i| entries[*i].applied_by.min(now)).max();
         let decided = hits.iter().all(|i| entries[*i].undecided);
@@ -230,9 +238,9 @@ impl Block {
             if e.applied_by >= since {
                 return true;
             }
-            e.gone_at = e.gone_at.min(applied_by);
-            e.overruled_by = e.overruled_by.or(single);
-            let never_happened = !e.sure && e.issued > applied_by;
+            e.superseded_at = e.superseded_at.min(applied_by);
+            e.superseded_by = e.superseded_by.or(single);
+            let never_happened = !e.applied && e.issued > applied_by;
             !(never_happened || decided && e.undecided)
         });
     }
@@ -241,10 +249,10 @@ impl Block {
     fn is_survivable(&self, e: &Entry, durable_before: Time) -> bool {
         let superseded = |v: &Entry| {
             v.is_durable(durable_before)
-                && (e.applied_by < v.issued || e.overruled_by.is_some() && e.overruled_by == v.op)
+                && (e.applied_by < v.issued || e.superseded_by.is_some() && e.superseded_by == v.op)
         };
         let orphaned = e
-            .overruled_by
+            .superseded_by
             .is_some_and(|op| !self.entries.iter().any(|v| v.op == Some(op)));
         !orphaned && !self.entries.iter().any(superseded)
     }
@@ -256,7 +264,7 @@ impl Block {
         }
         let before = self.clone();
         self.entries
-            .retain(|e| e.gone_at >= oldest_read || before.is_survivable(e, durable_before));
+            .retain(|e| e.superseded_at >= oldest_read || before.is_survivable(e, durable_before));
     }
 
     pub(super) fn on_handed_over(&mut self, how: Handover, now: Time, durable_before: Time) {
@@ -282,12 +290,12 @@ impl Block {
         for e in &mut self.entries {
             *e = Entry {
                 op: e.op,
-                held: e.held,
+                value: e.value,
                 applied_by: now,
                 undecided,
                 durable: !undecided,
-                sure: !undecided,
-                ..Entry::start(e.held)
+                applied: !undecided,
+                ..Entry::start(e.value)
             };
             if undecided {
                 e.completed = NOT_YET;

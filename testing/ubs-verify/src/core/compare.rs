@@ -8,7 +8,7 @@ use shardmap::units::{BLOCK_BYTES, Lba};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Difference<R> {
     pub lba: Lba,
-    pub held: Vec<(R, Content)>,
+    pub contents: Vec<(R, Content)>,
 }
 
 /// Collects the differences between the replicas of a volume. `R` identifies a replica.
@@ -61,7 +61,7 @@ impl<R: Clone> Comparison<R> {
                 let held = replicas.iter();
                 self.first.push(Difference {
                     lba: Lba(lba),
-                    held: held
+                    contents: held
                         .map(|(r, b)| (r.clone(), Content::of(&block(b))))
                         .collect(),
                 });
@@ -102,6 +102,12 @@ mod test {
             ("b", Content::Stamped(stamp)),
             ("c", Content::Zero),
         ];
-        assert_eq!(comparison.first, [Difference { lba: Lba(11), held }]);
+        assert_eq!(
+            comparison.first,
+            [Difference {
+                lba: Lba(11),
+                contents: held
+            }]
+        );
     }
 }

@@ -1,8 +1,10 @@
 //! The history of a volume: which writer issued and completed which request, and in what order. It determines what each
 //! read may legally return.
 
-use super::block::{Block, Held, HitKind, Time};
-use super::record::{Action, Ending, Handover, Initial, OpId, Record, Sight, Subject, WriterId};
+use super::block::{Block, HitKind, Time, Value};
+use super::record::{
+    Action, Completion, Handover, Initial, Observation, OpId, Record, VolumeInfo, WriterId,
+};
 use super::stamp::{Content, Stamp};
 use super::verdict::{Verdict, VerdictKind};
 use shardmap::units::{Generation, Lba};
@@ -10,11 +12,11 @@ use std::collections::BTreeMap;
 
 /// An inconsistent history, or a response that a correct volume never gives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Breach {
+pub enum Violation {
     #[error("{0} was issued after its writer had been fenced, and succeeded")]
-    FencedButObeyed(OpId),
-    #[error("{op}: {why}")]
-    Malformed { op: OpId, why: &'static str },
+    FencedWriteSucceeded(OpId),
+    #[error("{op}: {reason}")]
+    Malformed { op: OpId, reason: &'static str },
     /// A second `Begun` record. Only the first record may describe the volume.
     #[error("the history begins twice")]
     BegunTwice,
@@ -31,7 +33,7 @@ struct Writer {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Open {
+struct InFlight {
     action: Action,
     issued: Time,
 }
@@ -39,10 +41,10 @@ struct Open {
 /// Everything that is known about a volume's contents.
 #[derive(Clone, Debug)]
 pub struct History {
-    subject: Subject,
+    volume_info: VolumeInfo,
     now: Time,
     writers: Vec<Writer>,
-    open: BTreeMap<OpId, Open>,
+    open: BTreeMap<OpId, InFlight>,
     blocks: BTreeMap<u64, Block>,
     /// Writes that completed before this time are durable.
     durable_before: Time,
@@ -50,9 +52,9 @@ pub struct History {
 
 impl History {
     /// Creates an empty history without a writer.
-    pub fn new(subject: Subject) -> Self {
+    pub fn new(volume_info: VolumeInfo) -> Self {
         Self {
-            subject,
+            volume_info,
             now: 0,
             writers: Vec::new(),
             open: BTreeMap::new(),
@@ -61,8 +63,8 @@ impl History {
         }
     }
 
-    pub const fn subject(&self) -> &Subject {
-        &self.subject
+    pub const fn volume_info(&self) -> &VolumeInfo {
+        &self.volume_info
     }
 
     pub fn writer(&self) -> Option<WriterId> {
@@ -110,28 +112,28 @@ impl History {
 
     /// Records the completion of `op`. Call it before issuing anything that depends on the result. The history remains
     /// usable after an error.
-    pub fn end(&mut self, op: OpId, how: Ending) -> Result<(), Breach> {
+    pub fn end(&mut self, op: OpId, how: Completion) -> Result<(), Violation> {
         self.now += 1;
         let writer = *self.known(op)?;
         if let Some(fenced_from) = writer.fenced_from {
             // Requests from before the fence are among those that an unclean detach leaves undecided.
             return self.end_fenced(op, how, fenced_from);
         }
-        let open = self.open.remove(&op).ok_or(Breach::Malformed {
+        let open = self.open.remove(&op).ok_or(Violation::Malformed {
             op,
-            why: "the request completed, but was never issued",
+            reason: "the request completed, but was never issued",
         })?;
         let (fua, how_ended) = match open.action {
             Action::Write { fua, .. } | Action::Zero { fua, .. } => (fua, how),
             Action::Flush => {
-                if how == Ending::Ok {
+                if how == Completion::Ok {
                     self.durable_before = self.durable_before.max(open.issued);
                 }
                 return Ok(());
             }
             Action::Read { .. } => return Ok(()),
         };
-        if how_ended == Ending::Ok && !fua {
+        if how_ended == Completion::Ok && !fua {
             self.writers[index(op.writer)].completed = self.now;
         }
         let range = open.action.range().expect("a write has a range");
@@ -147,7 +149,7 @@ impl History {
         Ok(())
     }
 
-    fn end_fenced(&mut self, op: OpId, how: Ending, fenced_from: u64) -> Result<(), Breach> {
+    fn end_fenced(&mut self, op: OpId, how: Completion, fenced_from: u64) -> Result<(), Violation> {
         let Some(open) = self.open.remove(&op) else {
             return Ok(()); // issued before the fence, so its late completion proves nothing
         };
@@ -156,15 +158,15 @@ impl History {
             "a fence removes the requests in flight"
         );
         let unflushed = self.writers[index(op.writer)].completed >= self.durable_before;
-        let obeyed = match open.action {
+        let is_violation = match open.action {
             Action::Write { .. } | Action::Zero { .. } => true,
             // A flush with nothing to flush may succeed without contacting a store. A read may succeed on a store that
             // only the fenced writer can reach.
             Action::Flush => unflushed,
             Action::Read { .. } => false,
         };
-        if how == Ending::Ok && obeyed {
-            return Err(Breach::FencedButObeyed(op));
+        if how == Completion::Ok && is_violation {
+            return Err(Violation::FencedWriteSucceeded(op));
         }
         Ok(())
     }
@@ -172,7 +174,7 @@ impl History {
     /// Returns the stamp that the write `op` puts into block `lba`.
     pub const fn stamp_of(&self, op: OpId, lba: Lba, generation: Generation) -> Stamp {
         Stamp {
-            volume: self.subject.volume,
+            volume: self.volume_info.volume,
             lba,
             seq: op.seq,
             generation,
@@ -189,27 +191,27 @@ impl History {
 
     /// Checks the `content` that `read` returned for block `lba`. A legal result is recorded, because later reads must
     /// not return older data. Panics unless `read` is an in-flight read of the current writer.
-    pub fn judge(&mut self, read: OpId, lba: Lba, content: &Content) -> Verdict {
-        self.judge_and_note(read, lba, content).0
+    pub fn check_read(&mut self, read: OpId, lba: Lba, content: &Content) -> Verdict {
+        self.check_read_and_observe(read, lba, content).0
     }
 
     /// Returns the verdict, and the observation to add to the journal if it constrains later reads.
-    pub(super) fn judge_and_note(
+    pub(super) fn check_read_and_observe(
         &mut self,
         read: OpId,
         lba: Lba,
         content: &Content,
-    ) -> (Verdict, Option<Sight>) {
+    ) -> (Verdict, Option<Observation>) {
         let since = self.open.get(&read).expect("the read is in flight").issued;
-        let held = self.initially();
+        let value = self.initial_value();
         let now = self.now;
-        let sight = self.sight_of(lba, content);
+        let observation = self.observation_of(lba, content);
         let block = self
             .blocks
             .entry(lba.0)
-            .or_insert_with(|| Block::start(held));
-        let hit = sight.and_then(|s| block.on_read(s, since, now).map(|hit| (s, hit)));
-        if let Some((sight, hit)) = hit {
+            .or_insert_with(|| Block::start(value));
+        let hit = observation.and_then(|s| block.on_read(s, since, now).map(|hit| (s, hit)));
+        if let Some((observation, hit)) = hit {
             let kind = match hit.kind {
                 HitKind::Newest => VerdictKind::Current,
                 HitKind::OneOfSeveral => VerdictKind::Concurrent,
@@ -220,22 +222,27 @@ impl History {
                 found: content.clone(),
                 legal: Vec::new(),
             };
-            return (verdict, hit.decides.then_some(sight));
+            return (verdict, hit.decides.then_some(observation));
         }
         let mut legal: Vec<Option<OpId>> = block.legal(since).map(|e| e.op).collect();
         legal.reverse();
         let last_seen = block.last_seen;
         let verdict = Verdict {
-            kind: self.why_illegal(lba, content, last_seen),
+            kind: self.classify_illegal(lba, content, last_seen),
             found: content.clone(),
             legal,
         };
         (verdict, None)
     }
 
-    /// Replays a `Saw` record of a journal.
-    fn on_saw(&mut self, read: OpId, lba: u64, sight: Sight) -> Result<(), Breach> {
-        let malformed = |why| Breach::Malformed { op: read, why };
+    /// Replays a `Observed` record of a journal.
+    fn on_observed(
+        &mut self,
+        read: OpId,
+        lba: u64,
+        observation: Observation,
+    ) -> Result<(), Violation> {
+        let malformed = |reason| Violation::Malformed { op: read, reason };
         if self.known(read)?.fenced_from.is_some() {
             return Ok(());
         }
@@ -248,7 +255,7 @@ impl History {
             "the observation is of a block that was never written",
         ))?;
         block
-            .on_read(sight, since, now)
+            .on_read(observation, since, now)
             .map(|_| ())
             .ok_or(malformed(
                 "the observation is not a legal result of the read",
@@ -256,22 +263,27 @@ impl History {
     }
 
     /// Converts the contents into an observation. Returns `None` if no entry of the block can match them.
-    fn sight_of(&self, lba: Lba, content: &Content) -> Option<Sight> {
-        let ours = |s: &Stamp| s.volume == self.subject.volume;
+    fn observation_of(&self, lba: Lba, content: &Content) -> Option<Observation> {
+        let ours = |s: &Stamp| s.volume == self.volume_info.volume;
         match content {
-            Content::Zero => Some(Sight::Zero),
+            Content::Zero => Some(Observation::Zero),
             Content::Stamped(stamp) if ours(stamp) => {
                 let op = op_of(stamp);
                 let generation = self.blocks.get(&lba.0).and_then(|b| b.generation_of(op));
                 (stamp.lba == lba && generation == Some(stamp.generation))
-                    .then_some(Sight::Written(op))
+                    .then_some(Observation::Written(op))
             }
             Content::Torn(stamps) if stamps.iter().any(ours) => None,
-            Content::Stamped(_) | Content::Torn(_) | Content::Foreign => Some(Sight::Initial),
+            Content::Stamped(_) | Content::Torn(_) | Content::Foreign => Some(Observation::Initial),
         }
     }
 
-    fn why_illegal(&self, lba: Lba, content: &Content, last_seen: Option<OpId>) -> VerdictKind {
+    fn classify_illegal(
+        &self,
+        lba: Lba,
+        content: &Content,
+        last_seen: Option<OpId>,
+    ) -> VerdictKind {
         let stamp = match content {
             Content::Torn(_) => return VerdictKind::Torn,
             Content::Foreign => return VerdictKind::Foreign,
@@ -279,7 +291,7 @@ impl History {
             Content::Zero => return VerdictKind::Lost,
             Content::Stamped(stamp) => stamp,
         };
-        if stamp.lba != lba || stamp.volume != self.subject.volume {
+        if stamp.lba != lba || stamp.volume != self.volume_info.volume {
             return VerdictKind::Misdirected;
         }
         let op = op_of(stamp);
@@ -298,57 +310,61 @@ impl History {
     }
 
     /// Applies the next record of a journal.
-    pub fn replay(&mut self, record: &Record) -> Result<(), Breach> {
+    pub fn replay(&mut self, record: &Record) -> Result<(), Violation> {
         match *record {
-            Record::Begun(_) => Err(Breach::BegunTwice),
+            Record::Begun(_) => Err(Violation::BegunTwice),
             Record::HandedOver(how) => {
                 self.hand_over(how);
                 Ok(())
             }
             Record::Issued { op, action } => self.on_issued(op, action),
             Record::Ended { op, how } => self.end(op, how),
-            Record::Saw { op, lba, sight } => self.on_saw(op, lba, sight),
+            Record::Observed {
+                op,
+                lba,
+                observation,
+            } => self.on_observed(op, lba, observation),
         }
     }
 
-    fn on_issued(&mut self, op: OpId, action: Action) -> Result<(), Breach> {
-        let malformed = |why| Breach::Malformed { op, why };
+    fn on_issued(&mut self, op: OpId, action: Action) -> Result<(), Violation> {
+        let malformed = |reason| Violation::Malformed { op, reason };
         let known = self.known(op)?;
         if op.seq <= known.seq {
             return Err(malformed("the sequence number was already used"));
         }
         let fenced = known.fenced_from.is_some();
         let range = action.range();
-        if range.is_some_and(|r| r.end().0 > self.subject.size_blocks) {
+        if range.is_some_and(|r| r.end().0 > self.volume_info.size_blocks) {
             return Err(malformed("the range extends beyond the end of the volume"));
         }
         self.now += 1;
         self.writers[index(op.writer)].seq = op.seq;
         let issued = self.now;
-        self.open.insert(op, Open { action, issued });
-        let held = match action {
-            Action::Write { generation, .. } => Held::Stamped(generation),
-            Action::Zero { .. } => Held::Zero,
+        self.open.insert(op, InFlight { action, issued });
+        let value = match action {
+            Action::Write { generation, .. } => Value::Stamped(generation),
+            Action::Zero { .. } => Value::Zero,
             Action::Flush | Action::Read { .. } => return Ok(()),
         };
         if fenced {
             return Ok(()); // a fenced write must have no effect
         }
-        let (initially, oldest_read) = (self.initially(), self.oldest_read());
+        let (initial_value, oldest_read) = (self.initial_value(), self.oldest_read());
         let range = range.expect("a write has a range");
         for lba in range.start().0..range.end().0 {
             let block = self.blocks.entry(lba);
-            let block = block.or_insert_with(|| Block::start(initially));
+            let block = block.or_insert_with(|| Block::start(initial_value));
             block.prune(oldest_read, self.durable_before);
-            block.on_issued(op, held, issued);
+            block.on_issued(op, value, issued);
         }
         Ok(())
     }
 
-    const fn initially(&self) -> Held {
-        match self.subject.initial {
-            Initial::Zero => Held::Zero,
-            Initial::Unknown => Held::Initial,
+    const fn initial_value(&self) -> Value {
+        match self.volume_info.initial {
+            Initial::Zero => Value::Zero,
+            Initial::Unknown => Value::Initial,
         }
     }
 
@@ -363,10 +379,10 @@ impl History {
             .get(usize::try_from(writer.0.checked_sub(1)?).ok()?)
     }
 
-    fn known(&self, op: OpId) -> Result<&Writer, Breach> {
-        self.state(op.writer).ok_or(Breach::Malformed {
+    fn known(&self, op: OpId) -> Result<&Writer, Violation> {
+        self.state(op.writer).ok_or(Violation::Malformed {
             op,
-            why: "the writer is unknown",
+            reason: "the writer is unknown",
         })
     }
 }

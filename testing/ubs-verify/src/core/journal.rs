@@ -3,8 +3,8 @@
 //! A record is `length (1 byte) | postcard of [Record] | CRC32C of both (4 bytes, little-endian)`. A tail that a crash
 //! has torn is ignored. Any other corruption is an error.
 
-use super::history::{Breach, History};
-use super::record::{Action, Ending, Handover, OpId, Record, Subject, WriterId};
+use super::history::{History, Violation};
+use super::record::{Action, Completion, Handover, OpId, Record, VolumeInfo, WriterId};
 use super::stamp::Content;
 use super::verdict::Verdict;
 use crate::limits::RECORD_BYTES_MAX;
@@ -16,14 +16,14 @@ const CRC_BYTES: usize = 4;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum JournalFault {
     #[error("the journal is empty, or its first record does not describe a volume")]
-    NoBeginning,
+    NoHeader,
     #[error("the journal is corrupt at byte {at_bytes}: valid records follow at byte {next_bytes}")]
-    Damaged { at_bytes: usize, next_bytes: usize },
-    #[error("journal record {number}: {breach}")]
-    Breach {
+    Corrupt { at_bytes: usize, next_bytes: usize },
+    #[error("journal record {number}: {violation}")]
+    Violation {
         /// The index of the record, starting at zero.
         number: usize,
-        breach: Breach,
+        violation: Violation,
     },
 }
 
@@ -41,15 +41,15 @@ pub struct Loaded {
     /// The journal, which continues after the last complete record.
     pub journal: Journal,
     /// The length of the complete records. Truncate the file to this length before appending.
-    pub whole_bytes: usize,
+    pub valid_bytes: usize,
     /// Requests of fenced writers that succeeded, which is a fencing violation.
-    pub obeyed: Vec<OpId>,
+    pub fencing_violations: Vec<OpId>,
 }
 
 impl Journal {
-    pub fn new(subject: Subject) -> Self {
-        let mut journal = Self::of(History::new(subject));
-        journal.note(&Record::Begun(subject));
+    pub fn new(volume_info: VolumeInfo) -> Self {
+        let mut journal = Self::of(History::new(volume_info));
+        journal.append(&Record::Begun(volume_info));
         journal
     }
 
@@ -62,25 +62,25 @@ impl Journal {
     }
 
     pub fn load(saved: &[u8]) -> Result<Loaded, JournalFault> {
-        let (records, whole_bytes) = decode(saved)?;
-        let Some((Record::Begun(subject), rest)) = records.split_first() else {
-            return Err(JournalFault::NoBeginning);
+        let (records, valid_bytes) = decode(saved)?;
+        let Some((Record::Begun(volume_info), rest)) = records.split_first() else {
+            return Err(JournalFault::NoHeader);
         };
-        let mut history = History::new(*subject);
-        let mut obeyed = Vec::new();
+        let mut history = History::new(*volume_info);
+        let mut fencing_violations = Vec::new();
         for (number, record) in (1..).zip(rest) {
             match history.replay(record) {
                 Ok(()) => {}
-                Err(Breach::FencedButObeyed(op)) => obeyed.push(op),
-                Err(breach @ (Breach::Malformed { .. } | Breach::BegunTwice)) => {
-                    return Err(JournalFault::Breach { number, breach });
+                Err(Violation::FencedWriteSucceeded(op)) => fencing_violations.push(op),
+                Err(violation @ (Violation::Malformed { .. } | Violation::BegunTwice)) => {
+                    return Err(JournalFault::Violation { number, violation });
                 }
             }
         }
         Ok(Loaded {
             journal: Self::of(history),
-            whole_bytes,
-            obeyed,
+            valid_bytes,
+            fencing_violations,
         })
     }
 
@@ -95,20 +95,20 @@ impl Journal {
 
     /// Calls [`History::hand_over`], and appends a record.
     pub fn hand_over(&mut self, how: Handover) -> WriterId {
-        self.note(&Record::HandedOver(how));
+        self.append(&Record::HandedOver(how));
         self.reads.clear();
         self.history.hand_over(how)
     }
 
     /// Calls [`History::issue`], and appends a record, except for a read that has only one legal result.
     pub fn issue(&mut self, writer: WriterId, action: Action) -> OpId {
-        let telling = match action {
+        let is_recorded = match action {
             Action::Read { range } => !self.history.is_settled(range),
             Action::Write { .. } | Action::Zero { .. } | Action::Flush => true,
         };
         let op = self.history.issue(writer, action);
-        if telling {
-            self.note(&Record::Issued { op, action });
+        if is_recorded {
+            self.append(&Record::Issued { op, action });
             if matches!(action, Action::Read { .. }) {
                 self.reads.insert(op);
             }
@@ -117,29 +117,29 @@ impl Journal {
     }
 
     /// Calls [`History::end`], and appends a record if the request has an `Issued` record.
-    pub fn end(&mut self, op: OpId, how: Ending) -> Result<(), Breach> {
+    pub fn end(&mut self, op: OpId, how: Completion) -> Result<(), Violation> {
         let is_read = self.history.is_open_read(op);
         if !is_read || self.reads.remove(&op) {
-            self.note(&Record::Ended { op, how });
+            self.append(&Record::Ended { op, how });
         }
         self.history.end(op, how)
     }
 
-    /// Calls [`History::judge`], and appends a record if the result constrains later reads.
-    pub fn judge(&mut self, read: OpId, lba: Lba, content: &Content) -> Verdict {
-        let (verdict, sight) = self.history.judge_and_note(read, lba, content);
-        if let Some(sight) = sight.filter(|_| self.reads.contains(&read)) {
+    /// Calls [`History::check_read`], and appends a record if the result constrains later reads.
+    pub fn check_read(&mut self, read: OpId, lba: Lba, content: &Content) -> Verdict {
+        let (verdict, observation) = self.history.check_read_and_observe(read, lba, content);
+        if let Some(observation) = observation.filter(|_| self.reads.contains(&read)) {
             let lba = lba.0;
-            self.note(&Record::Saw {
+            self.append(&Record::Observed {
                 op: read,
                 lba,
-                sight,
+                observation,
             });
         }
         verdict
     }
 
-    fn note(&mut self, record: &Record) {
+    fn append(&mut self, record: &Record) {
         encode(record, &mut self.unsaved);
     }
 }
@@ -165,7 +165,7 @@ pub fn decode(bytes: &[u8]) -> Result<(Vec<Record>, usize), JournalFault> {
     }
     let later = (at + 1..bytes.len()).find(|next| decode_one(bytes, *next).is_some());
     match later {
-        Some(next_bytes) => Err(JournalFault::Damaged {
+        Some(next_bytes) => Err(JournalFault::Corrupt {
             at_bytes: at,
             next_bytes,
         }),

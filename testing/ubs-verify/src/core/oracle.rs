@@ -21,7 +21,7 @@ struct Entry {
     /// The value is left from an earlier era. The first read decides which such value the block has.
     undecided: bool,
     /// False for a failed write, which may or may not have taken effect.
-    sure: bool,
+    applied: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -45,7 +45,7 @@ impl Block {
             issued: 0,
             completed: 0,
             undecided: false,
-            sure: true,
+            applied: true,
         };
         Self {
             readable: vec![zero],
@@ -99,11 +99,11 @@ fn drop_superseded(entries: &mut Vec<Entry>, moment: u64, also: &[Entry]) {
 }
 
 fn supersedes(later: &Entry, earlier: &Entry, moment: u64) -> bool {
-    later.sure && later.issued > earlier.completed && later.completed < moment
+    later.applied && later.issued > earlier.completed && later.completed < moment
 }
 
 /// The values that a snapshot may have for a block: first if its client survives until it is complete, then if not.
-pub type MayShow = [BTreeSet<u64>; 2];
+pub type SnapshotCandidates = [BTreeSet<u64>; 2];
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Illegal {
@@ -148,7 +148,7 @@ impl Oracle {
     }
 
     /// Advances the logical clock, and returns the time for a host event.
-    pub fn stamp(&mut self) -> u64 {
+    pub fn tick(&mut self) -> u64 {
         self.now += 1;
         self.now
     }
@@ -160,7 +160,7 @@ impl Oracle {
             issued,
             completed: u64::MAX,
             undecided: false,
-            sure: true,
+            applied: true,
         };
         let block = self.block(block);
         block.readable.push(entry);
@@ -168,8 +168,8 @@ impl Oracle {
     }
 
     /// Returns the values that a snapshot taken now may have, for each block that was ever written or read.
-    pub fn may_show(&mut self) -> BTreeMap<u64, MayShow> {
-        let now = self.stamp();
+    pub fn snapshot_candidates(&mut self) -> BTreeMap<u64, SnapshotCandidates> {
+        let now = self.tick();
         let values = |entries: &[Entry]| entries.iter().map(|e| e.value).collect::<BTreeSet<_>>();
         let blocks = self.blocks.iter_mut();
         let shown = blocks.map(|(at, block)| {
@@ -227,7 +227,7 @@ impl Oracle {
         let block = self.block(block);
         for entry in block.readable.iter_mut().chain(&mut block.survivable) {
             if entry.issued == issued && entry.completed == u64::MAX {
-                (entry.completed, entry.sure) = (now, false);
+                (entry.completed, entry.applied) = (now, false);
             }
         }
     }
@@ -305,7 +305,7 @@ impl Oracle {
 
     /// Starts the era of a new attachment. Each block may contain any value that can have survived.
     pub fn begin_era(&mut self) -> u32 {
-        let now = self.stamp();
+        let now = self.tick();
         self.era += 1;
         for block in self.blocks.values_mut() {
             block.before.clone_from(&block.readable);
@@ -326,7 +326,7 @@ impl Oracle {
 
     /// Ends the current era with a clean detach, which makes all acknowledged writes durable.
     pub fn end_era(&mut self) {
-        let now = self.stamp();
+        let now = self.tick();
         self.flush_completed(now);
     }
 }
@@ -336,9 +336,9 @@ mod test {
     use super::*;
 
     fn written(oracle: &mut Oracle, value: u64) -> u64 {
-        let issued = oracle.stamp();
+        let issued = oracle.tick();
         oracle.write_issued(7, value, issued);
-        let done = oracle.stamp();
+        let done = oracle.tick();
         oracle.write_completed(7, issued, done, false);
         issued
     }
@@ -349,7 +349,7 @@ mod test {
             era: oracle.era,
             blocks: oracle.blocks.clone(),
         };
-        let issued = again.stamp();
+        let issued = again.tick();
         again.read(7, value, issued).is_ok()
     }
 
@@ -358,9 +358,9 @@ mod test {
         let mut oracle = Oracle::default();
         written(&mut oracle, 1);
         written(&mut oracle, 2);
-        let slow = oracle.stamp();
+        let slow = oracle.tick();
         written(&mut oracle, 3);
-        let (after_the_write, fast) = (oracle.stamp(), oracle.stamp());
+        let (after_the_write, fast) = (oracle.tick(), oracle.tick());
         assert_eq!(oracle.read(7, 3, fast), Ok(()));
 
         assert_eq!(oracle.read(7, 2, slow), Ok(()));
@@ -379,15 +379,15 @@ mod test {
     #[test]
     fn concurrent_writes_apply_in_either_order_until_a_read_decides() {
         let mut oracle = Oracle::default();
-        let (a, b) = (oracle.stamp(), oracle.stamp());
+        let (a, b) = (oracle.tick(), oracle.tick());
         oracle.write_issued(7, 1, a);
         oracle.write_issued(7, 2, b);
         for issued in [a, b] {
-            let done = oracle.stamp();
+            let done = oracle.tick();
             oracle.write_completed(7, issued, done, false);
         }
         assert!(reads(&oracle, 1) && reads(&oracle, 2) && !reads(&oracle, 0));
-        let issued = oracle.stamp();
+        let issued = oracle.tick();
         oracle.read(7, 1, issued).unwrap();
         assert!(!reads(&oracle, 2));
     }
@@ -397,12 +397,12 @@ mod test {
         let mut oracle = Oracle::default();
         written(&mut oracle, 1);
         written(&mut oracle, 2);
-        let issued = oracle.stamp();
+        let issued = oracle.tick();
         oracle.flush_completed(issued);
         written(&mut oracle, 3);
         oracle.begin_era();
         assert!(!reads(&oracle, 1) && reads(&oracle, 2) && reads(&oracle, 3));
-        let issued = oracle.stamp();
+        let issued = oracle.tick();
         oracle.read(7, 2, issued).unwrap();
         assert!(!reads(&oracle, 3));
         oracle.begin_era();
@@ -424,7 +424,7 @@ mod test {
         let mut oracle = Oracle::default();
         written(&mut oracle, 1);
         written(&mut oracle, 2);
-        let flush = oracle.stamp();
+        let flush = oracle.tick();
         oracle.begin_era();
         assert!(reads(&oracle, 1) && reads(&oracle, 2));
         let mut sound = Oracle {
@@ -433,7 +433,7 @@ mod test {
         };
         sound.late_flush_completed(flush).unwrap();
         assert!(!reads(&sound, 1) && reads(&sound, 2));
-        let issued = oracle.stamp();
+        let issued = oracle.tick();
         oracle.read(7, 1, issued).unwrap();
         assert_eq!(oracle.late_flush_completed(flush).unwrap_err().found, 1);
     }
@@ -442,9 +442,9 @@ mod test {
     fn a_failed_write_supersedes_nothing() {
         let mut oracle = Oracle::default();
         written(&mut oracle, 1);
-        let issued = oracle.stamp();
+        let issued = oracle.tick();
         oracle.write_issued(7, 2, issued);
-        let now = oracle.stamp();
+        let now = oracle.tick();
         oracle.write_failed(7, issued, now);
         assert!(reads(&oracle, 1) && reads(&oracle, 2));
     }

@@ -40,7 +40,7 @@ pub enum Initial {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Subject {
+pub struct VolumeInfo {
     /// The ID in every stamp. It is random if the volume's real ID is not known.
     pub volume: VolumeId,
     pub size_blocks: u64,
@@ -81,7 +81,7 @@ pub enum Action {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Ending {
+pub enum Completion {
     Ok,
     /// The request failed. A failed write has either taken effect by now, or never will.
     Failed,
@@ -89,7 +89,7 @@ pub enum Ending {
 
 /// What a legal read observed. It constrains what later reads may return.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Sight {
+pub enum Observation {
     Zero,
     /// The unknown initial contents.
     Initial,
@@ -101,20 +101,20 @@ pub enum Sight {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Record {
     /// Describes the volume. It is always the first record.
-    Begun(Subject),
+    Begun(VolumeInfo),
     /// The next writer has taken over the device, and all earlier ones are fenced. Writers are numbered in this order.
     HandedOver(Handover),
     /// A request. The record is saved before the request is sent to the device.
     Issued { op: OpId, action: Action },
     /// The result of a request.
-    Ended { op: OpId, how: Ending },
+    Ended { op: OpId, how: Completion },
     /// The result of a read that had more than one legal result.
     #[serde(rename = "Saw")]
-    Saw {
+    Observed {
         op: OpId,
         lba: u64,
         #[serde(rename = "sight")]
-        sight: Sight,
+        observation: Observation,
     },
 }
 

@@ -138,7 +138,7 @@ impl Content {
         stamps.dedup();
         match *stamps {
             [] => Self::Foreign,
-            [stamp] if is_whole(&stamp, block) => Self::Stamped(stamp),
+            [stamp] if is_intact(&stamp, block) => Self::Stamped(stamp),
             _ => {
                 stamps.sort();
                 stamps.dedup();
@@ -161,7 +161,7 @@ impl SectorHead {
 }
 
 /// Returns true if the block is exactly what the stamp produces, including the checksum.
-fn is_whole(stamp: &Stamp, block: &[u8]) -> bool {
+fn is_intact(stamp: &Stamp, block: &[u8]) -> bool {
     let mut wanted = [0; BLOCK_BYTES as usize];
     stamp.fill(&mut wanted);
     block == wanted

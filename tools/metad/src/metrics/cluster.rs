@@ -41,7 +41,7 @@ pub(super) fn register(registry: &mut Registry, cluster: &ClusterHealth) {
         registry,
         "server_maintenance",
         help,
-        servers(|s| s.paused_until_unix_ms > 0),
+        servers(|s| s.maintenance_until_unix_ms > 0),
     );
 
     let store = |s: &StoreView| {
@@ -165,6 +165,6 @@ mod test {
         ] {
             assert!(text.contains(sample), "{sample} in {text}");
         }
-        interface::keep("metrics-cluster.txt", &interface::metrics("metad", &text));
+        interface::assert_compatible("metrics-cluster.txt", &interface::metrics("metad", &text));
     }
 }

@@ -99,7 +99,7 @@ async fn health_summary(
         let volumes = client.volumes(Filter::default()).await?.list;
         return Ok(HealthSummary::of(volumes, &[], unix_ms()));
     }
-    client.look(Question::Health).await
+    client.query(Question::Health).await
 }
 
 /// Lists all moves, with stuck moves first.
@@ -157,7 +157,7 @@ pub(super) async fn one_volume(client: &MetadClient, id: Uuid) -> Result<Value, 
         true => Vec::new(),
         false => {
             client
-                .look::<SchedulesView>(Question::Schedules)
+                .query::<SchedulesView>(Question::Schedules)
                 .await?
                 .list
         }

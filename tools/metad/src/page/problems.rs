@@ -191,7 +191,7 @@ impl Affected {
 #[cfg(test)]
 pub(crate) mod test {
     use super::*;
-    use control_state::Standing;
+    use control_state::AdminState;
     use shardmap::units::{ServerId, StoreId};
     use uuid::Uuid;
 
@@ -203,10 +203,10 @@ pub(crate) mod test {
             address: ([127, 0, 0, 1], 4420).into(),
             subsystem_nqn: String::new(),
             labels: [].into(),
-            standing: Standing::Active,
+            admin_state: AdminState::Active,
             liveness,
             stores: 1,
-            paused_until_unix_ms: 0,
+            maintenance_until_unix_ms: 0,
         }
     }
 
@@ -217,7 +217,7 @@ pub(crate) mod test {
             server: ServerId(1),
             server_name: "s1".into(),
             size_bytes: 100,
-            promised_bytes: 0,
+            provisioned_bytes: 0,
             slices: 1,
             liveness: Liveness::Online,
             report: Some(StoreReport {
@@ -226,8 +226,8 @@ pub(crate) mod test {
                 size_bytes: 100,
                 ..StoreReport::default()
             }),
-            life: None,
-            standing: Standing::Active,
+            open_id: None,
+            admin_state: AdminState::Active,
             address: None,
             replaced_in_s: None,
         }

@@ -4,6 +4,6 @@
 mod test {
     mod bucket_file;
     mod lab;
-    mod lives;
+    mod lifecycle;
     mod members;
 }

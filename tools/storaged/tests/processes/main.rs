@@ -2,24 +2,24 @@
 
 #[cfg(test)]
 mod test {
+    mod address_changes;
     mod bad_input;
     mod client;
     mod clones;
     mod compare;
-    mod copies;
     mod drains;
     mod false_health;
-    mod filling;
+    mod fixtures;
     mod groups;
     mod growth;
     mod healing;
     mod interface;
-    mod lab;
-    mod maintenance;
-    mod many;
-    mod moves;
+    mod many_slices;
+    mod offline_resilver;
     mod programs;
     mod reactors;
+    mod replica_count;
+    mod resilver_with_snapshots;
     mod restarts;
     mod restore;
     mod reverted;

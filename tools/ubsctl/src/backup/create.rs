@@ -6,10 +6,10 @@ use super::terminal::Terminal;
 use crate::complete;
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::output::{one, size};
+use crate::output::{print_detail, size};
 use backup::format::BackupError;
 use backup::jobs::find::{StoredVolume, full_name};
-use backup::jobs::{CreateOptions, Created, Deleted, Outcome, Process, Repository};
+use backup::jobs::{CreateOptions, CreatedBackup, DeletedBackups, Outcome, Process, Repository};
 use backup::jobs::{create, keep_newest};
 use futures::FutureExt as _;
 use uuid::Uuid;
@@ -50,11 +50,11 @@ pub(super) async fn run(
     let outcome = create(repository, &cluster(context), &process, options).await;
     process.0.clear();
     match outcome? {
-        Outcome::Created(created) => {
+        Outcome::CreatedBackup(created) => {
             print(context, &created);
-            let failed = |why| {
+            let failed = |reason| {
                 Failure::error(format!(
-                    "the backup is complete, but retention failed: {why}"
+                    "the backup is complete, but retention failed: {reason}"
                 ))
             };
             created.pruned.map(drop).map_err(failed)
@@ -64,27 +64,32 @@ pub(super) async fn run(
     }
 }
 
-pub(super) fn print(context: &Context, created: &Created) {
-    let Created { point, job, .. } = created;
+pub(super) fn print(context: &Context, created: &CreatedBackup) {
+    let CreatedBackup {
+        record: point, job, ..
+    } = created;
     let name = full_name(point, job.number);
-    let since = created.since.map(|since| full_name(point, since));
+    let since = created.base_number.map(|since| full_name(point, since));
     let mut pairs = vec![
         ("backup", name.clone()),
         ("since", since.unwrap_or_else(|| "-".into())),
         ("sent", size(point.sent_bytes)),
     ];
-    let volume = StoredVolume::new(created.place, point.volume.name.clone());
+    let volume = StoredVolume::new(created.prefix, point.volume.name.clone());
     let mut json = to_json(&volume, job.number, point);
-    json["since"] = created.since.into();
+    json["since"] = created.base_number.into();
     json["resumed"] = created.resumed.into();
     json["repaired"] = created.repaired.is_some().into();
     if created.resumed {
         pairs.push(("resumed", "an interrupted full backup".into()));
     }
-    let deleted = created.pruned.as_ref().map_or(Vec::new(), Deleted::names);
+    let deleted = created
+        .pruned
+        .as_ref()
+        .map_or(Vec::new(), DeletedBackups::names);
     if !deleted.is_empty() {
         pairs.push(("deleted", deleted.join(", ")));
         json["deleted"] = deleted.into();
     }
-    one(context.format, "Backup", &name, &pairs, json);
+    print_detail(context.format, "Backup", &name, &pairs, json);
 }

@@ -2,18 +2,18 @@
 //! image. Neither needs a cluster.
 
 use super::ls::to_json;
-use super::terminal::reading;
+use super::terminal::with_backup_hold;
 use crate::failure::Failure;
-use crate::output::{Format, one, remark, size, time};
-use crate::snapshot::delta::Begin;
+use crate::output::{Format, eprint_line, print_detail, size, time};
 use crate::snapshot::import::Target;
 use crate::snapshot::progress;
+use crate::snapshot::stream::Header;
 use crate::volume::export::destination::{self, Opened, Piece};
 use crate::volume::export::{receive, send};
 use crate::volume::transfer::{QUEUE_LENGTH, Signals, in_thread};
-use backup::format::{BackupError, Point, Reader};
+use backup::format::{BackupError, BackupReader, BackupRecord};
 use backup::jobs::find::{self, BackupName, full_name};
-use backup::jobs::{Remote, Repository};
+use backup::jobs::{Repository, RetryingS3};
 use backup::restore::{self, Progress};
 use bytes::Bytes;
 use indicatif::ProgressBar;
@@ -39,28 +39,28 @@ pub(super) async fn verify(
     format: Format,
 ) -> Result<(), Failure> {
     let (volume, stored) = find::backup(repository, wanted, &[]).await?;
-    let (place, job, point) = (volume.place, stored.job, stored.point?);
+    let (place, job, point) = (volume.prefix, stored.job, stored.record?);
     let name = full_name(&point, job.number);
     let work = async {
-        let reader = Reader::open(&repository.bucket, place, job, &repository.cipher).await?;
+        let reader = BackupReader::open(&repository.bucket, place, job, &repository.cipher).await?;
         let bar = progress(name.clone(), point.volume.size_blocks);
         let mut printed = 0;
         let print_damage = |error: &BackupError| {
             if printed < PRINTED_MAX {
                 printed += 1;
-                bar.suspend(|| remark(&format!("ubsctl: {error}")));
+                bar.suspend(|| eprint_line(&format!("ubsctl: {error}")));
             }
         };
         let verified = restore::verify_all(&reader, show_progress(&bar), print_damage).await;
         bar.finish_and_clear();
         Ok(verified?)
     };
-    let verified = reading(repository, (place, job), "backup verify", work).await?;
-    if verified.damaged_parts > 0 {
+    let verified = with_backup_hold(repository, (place, job), "backup verify", work).await?;
+    if verified.unreadable_parts > 0 {
         return Err(Failure::error(format!(
             "{name} cannot be restored completely (damaged parts: {}, listed above); make a new \
              backup with `ubsctl backup create --full`",
-            verified.damaged_parts
+            verified.unreadable_parts
         )));
     }
     let mut json = to_json(&volume, job.number, &point);
@@ -72,7 +72,7 @@ pub(super) async fn verify(
         ("read", size(verified.read_bytes)),
         ("state", "good".into()),
     ];
-    one(format, "BackupVerification", &name, &pairs, json);
+    print_detail(format, "BackupVerification", &name, &pairs, json);
     Ok(())
 }
 
@@ -84,16 +84,16 @@ pub(super) async fn run(
     format: Format,
 ) -> Result<(), Failure> {
     let (volume, stored) = find::backup(repository, wanted, &[]).await?;
-    let (place, job) = (volume.place, stored.job);
-    let name = full_name(&stored.point?, job.number);
+    let (place, job) = (volume.prefix, stored.job);
+    let name = full_name(&stored.record?, job.number);
     let work = async {
-        let reader = Reader::open(&repository.bucket, place, job, &repository.cipher).await?;
+        let reader = BackupReader::open(&repository.bucket, place, job, &repository.cipher).await?;
         if is_written_in_place(to) {
-            let (to, header) = (to.to_owned(), header(reader.point()));
+            let (to, header) = (to.to_owned(), header(reader.record()));
             let write = move |pieces: Pieces| write_in_place(&to, &header, overwrite, pieces);
             return Ok((copy(&reader, &name, write).await?, false));
         }
-        let size_bytes = size_bytes(reader.point());
+        let size_bytes = size_bytes(reader.record());
         let Opened {
             destination,
             partial,
@@ -106,12 +106,12 @@ pub(super) async fn run(
         }
         Ok::<_, Failure>((data_bytes, is_stdout))
     };
-    let exported = reading(repository, (place, job), "backup export", work);
+    let exported = with_backup_hold(repository, (place, job), "backup export", work);
     let (data_bytes, is_stdout) = exported.await?;
     if is_stdout {
         if format == Format::Table {
             let data = size(data_bytes);
-            remark(&format!("exported {name}, with {data} of data"));
+            eprint_line(&format!("exported {name}, with {data} of data"));
         }
         return Ok(());
     }
@@ -122,7 +122,7 @@ pub(super) async fn run(
         ("target", to.clone()),
     ];
     let json = json!({ "backup": name, "dataBytes": data_bytes, "target": to });
-    one(format, "BackupExport", &name, &pairs, json);
+    print_detail(format, "BackupExport", &name, &pairs, json);
     Ok(())
 }
 
@@ -138,13 +138,13 @@ type Pieces = Box<dyn Iterator<Item = Result<Piece, Failure>>>;
 
 /// Runs `write` on a thread of its own, and feeds it the backup. Returns the number of bytes of data.
 async fn copy(
-    reader: &Reader<'_, Remote>,
+    reader: &BackupReader<'_, RetryingS3>,
     name: &str,
     write: impl FnOnce(Pieces) -> Result<(), Failure> + Send + 'static,
 ) -> Result<u64, Failure> {
     let mut signals = Signals::catch()?;
-    let size_bytes = size_bytes(reader.point());
-    let bar = progress(name.to_owned(), reader.point().volume.size_blocks);
+    let size_bytes = size_bytes(reader.record());
+    let bar = progress(name.to_owned(), reader.record().volume.size_blocks);
     let (queue, pieces) = mpsc::channel(QUEUE_LENGTH);
     let enqueue = async |offset: u64, data: Bytes| {
         send(&queue, offset, data.into()).await;
@@ -164,7 +164,7 @@ async fn copy(
 
 fn write_in_place(
     to: &Path,
-    header: &Begin,
+    header: &Header,
     overwrite: bool,
     pieces: Pieces,
 ) -> Result<(), Failure> {
@@ -176,13 +176,13 @@ fn write_in_place(
     target.sync()
 }
 
-fn size_bytes(point: &Point) -> u64 {
+fn size_bytes(point: &BackupRecord) -> u64 {
     point.volume.size_blocks * u64::from(BLOCK_BYTES)
 }
 
 /// Describes the backup like the header of a full snapshot stream.
-fn header(point: &Point) -> Begin {
-    Begin {
+fn header(point: &BackupRecord) -> Header {
+    Header {
         volume: point.volume.id,
         size_blocks: point.volume.size_blocks,
         since: 0,

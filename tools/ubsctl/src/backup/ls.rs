@@ -2,8 +2,8 @@
 //! a `point`.
 
 use crate::failure::Failure;
-use crate::output::{Format, Row, one, print_list, size, time};
-use backup::format::{Encryption, Point, Stored, points};
+use crate::output::{Format, Row, print_detail, print_list, size, time};
+use backup::format::{BackupRecord, Encryption, StoredBackup, list_backups};
 use backup::jobs::Repository;
 use backup::jobs::find::{
     self, BackupId, BackupName, StoredVolume, full_name, volumes, volumes_named,
@@ -23,7 +23,7 @@ pub(super) async fn run(
     let mut rows = Vec::new();
     for volume in &of {
         let name = volume.unique_name(&of);
-        let all = points(&repository.bucket, &volume.place, &repository.cipher).await?;
+        let all = list_backups(&repository.bucket, &volume.prefix, &repository.cipher).await?;
         for stored in &all {
             let point = BackupId::unique(stored.job, all.iter().map(|stored| stored.job));
             rows.push(row(volume, &name, point, stored));
@@ -42,7 +42,7 @@ pub(super) async fn run(
     ];
     if of
         .iter()
-        .any(|volume| volume.place.cluster != of[0].place.cluster)
+        .any(|volume| volume.prefix.cluster != of[0].prefix.cluster)
     {
         columns.push("CLUSTER");
     } else {
@@ -60,9 +60,9 @@ pub(super) async fn show(
 ) -> Result<(), Failure> {
     let (
         volume,
-        Stored {
+        StoredBackup {
             job,
-            point,
+            record: point,
             encryption,
             ..
         },
@@ -78,22 +78,22 @@ pub(super) async fn show(
         ("replicas", shown.volume.replicas.to_string()),
         ("encrypted", yes_or_no(is_encrypted(encryption)).into()),
         ("schedule", shown.schedule.as_deref().unwrap_or("-").into()),
-        ("volume id", volume.place.volume.to_string()),
-        ("cluster", volume.place.cluster.to_string()),
+        ("volume id", volume.prefix.volume.to_string()),
+        ("cluster", volume.prefix.cluster.to_string()),
     ];
     let mut json = to_json(&volume, job.number, &shown);
     json["snapshot"] = shown.snapshot.name.into();
     json["encrypted"] = is_encrypted(encryption).into();
     json["replicas"] = shown.volume.replicas.into();
-    one(format, "Backup", &name, &pairs, json);
+    print_detail(format, "Backup", &name, &pairs, json);
     Ok(())
 }
 
-fn row(volume: &StoredVolume, volume_name: &str, id: BackupId, stored: &Stored) -> Row {
+fn row(volume: &StoredVolume, volume_name: &str, id: BackupId, stored: &StoredBackup) -> Row {
     let number = stored.job.number;
     let name = format!("{volume_name}@{id}");
     let encrypted = is_encrypted(stored.encryption);
-    let mut row = match &stored.point {
+    let mut row = match &stored.record {
         Ok(point) => Row {
             name,
             cells: vec![
@@ -102,32 +102,32 @@ fn row(volume: &StoredVolume, volume_name: &str, id: BackupId, stored: &Stored) 
                 time(point.snapshot.created_unix_ms),
                 size(size_bytes(point)),
                 size(point.sent_bytes),
-                volume.place.volume.to_string(),
+                volume.prefix.volume.to_string(),
                 yes_or_no(encrypted).into(),
                 point.schedule.as_deref().unwrap_or("-").into(),
-                volume.place.cluster.to_string(),
+                volume.prefix.cluster.to_string(),
             ],
             json: to_json(volume, number, point),
         },
-        Err(why) => Row {
+        Err(reason) => Row {
             name,
             cells: vec![
                 volume.name.clone(),
                 id.to_string(),
                 "-".into(),
                 "-".into(),
-                why.to_string(),
-                volume.place.volume.to_string(),
+                reason.to_string(),
+                volume.prefix.volume.to_string(),
                 yes_or_no(encrypted).into(),
                 "-".into(),
-                volume.place.cluster.to_string(),
+                volume.prefix.cluster.to_string(),
             ],
             json: json!({
                 "volume": volume.name,
-                "volumeId": volume.place.volume.to_string(),
-                "cluster": volume.place.cluster.to_string(),
+                "volumeId": volume.prefix.volume.to_string(),
+                "cluster": volume.prefix.cluster.to_string(),
                 "point": number,
-                "damage": why.to_string(),
+                "damage": reason.to_string(),
             }),
         },
     };
@@ -148,16 +148,16 @@ const fn yes_or_no(value: Option<bool>) -> &'static str {
     }
 }
 
-fn size_bytes(point: &Point) -> u64 {
+fn size_bytes(point: &BackupRecord) -> u64 {
     point.volume.size_blocks * u64::from(BLOCK_BYTES)
 }
 
 /// Returns the JSON form of a backup.
-pub(super) fn to_json(volume: &StoredVolume, number: u32, point: &Point) -> Value {
+pub(super) fn to_json(volume: &StoredVolume, number: u32, point: &BackupRecord) -> Value {
     json!({
         "volume": point.volume.name,
-        "volumeId": volume.place.volume.to_string(),
-        "cluster": volume.place.cluster.to_string(),
+        "volumeId": volume.prefix.volume.to_string(),
+        "cluster": volume.prefix.cluster.to_string(),
         "point": number,
         "createdUnixMs": point.snapshot.created_unix_ms,
         "sizeBytes": size_bytes(point),

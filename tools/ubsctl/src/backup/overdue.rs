@@ -26,7 +26,7 @@ pub(crate) fn reason(task: &Task, status: Status<'_>) -> Option<String> {
             );
             match record.failure.as_str() {
                 "" => running,
-                why => format!("{running}; the previous attempt failed: {why}"),
+                reason => format!("{running}; the previous attempt failed: {reason}"),
             }
         }
         Status::Failed => format!("the last attempt failed {}", failed(record)),
@@ -69,8 +69,8 @@ pub(crate) fn reason_with_events(
         .filter(|event| event.subject == Subject::Volume(task.volume))
         .find_map(|event| {
             let at = time(event.at_unix_ms);
-            if let Some(why) = event.text.strip_prefix(&failed) {
-                return Some(format!("the last attempt failed {at} on {why}"));
+            if let Some(reason) = event.text.strip_prefix(&failed) {
+                return Some(format!("the last attempt failed {at} on {reason}"));
             }
             let started = event.kind == "SnapshotCompleted" && event.text.contains(&snapshot);
             started.then(|| format!("a backup has been running since {at}, or was interrupted"))
@@ -94,7 +94,7 @@ mod test {
             every_s: 3600,
             keep: 0,
             since_unix_ms: 1_000,
-            last_point: 1,
+            last_backup: 1,
             last_unix_ms: 10_000_000,
         }];
         let event = |at_unix_ms, kind: &str, text: &str| EventRecord {
@@ -109,7 +109,7 @@ mod test {
             ..SchedulesView::default()
         };
         let all = tasks(&schedules, std::slice::from_ref(&v), |_| None);
-        let said = |events: &[EventRecord], now| {
+        let message = |events: &[EventRecord], now| {
             reason_with_events(
                 &all[0],
                 Activity::new(&all, now).status(&all[0]),
@@ -118,11 +118,11 @@ mod test {
             )
         };
         let (due, late) = (13_600_000, 13_660_000);
-        assert_eq!(said(&[], late - 1), None, "it may be about to begin");
+        assert_eq!(message(&[], late - 1), None, "it may be about to begin");
         let text = "no backup to bucket site from alpha: 403";
         let older = event(due - 1, "Noted", text);
         assert!(
-            said(&[older], late)
+            message(&[older], late)
                 .unwrap()
                 .contains("enable --now ubs-backups")
         );
@@ -130,14 +130,14 @@ mod test {
             event(due, "Noted", text),
             event(due, "Noted", "no backup to bucket other from alpha: 404"),
         ];
-        assert!(said(&events, late).unwrap().ends_with("on alpha: 403"));
+        assert!(message(&events, late).unwrap().ends_with("on alpha: 403"));
         events.push(event(
             due,
             "SnapshotCompleted",
             "snapshot v@backup-site-2 is complete",
         ));
         assert!(
-            said(&events, late)
+            message(&events, late)
                 .unwrap()
                 .starts_with("a backup has been running")
         );

@@ -5,10 +5,10 @@ use super::terminal::Terminal;
 use crate::complete;
 use crate::context::{Context, Globals};
 use crate::failure::Failure;
-use crate::output::{Format, document, remark, say, size};
+use crate::output::{Format, document, eprint_line, print_line, size};
 use crate::schedule::options::{Keep, local_zone, parse_zone};
 use backup::jobs::find::BackupName;
-use backup::jobs::{self, BackupTime, Cluster as _, Deleted, Process, Repository};
+use backup::jobs::{self, BackupTime, Cluster as _, DeletedBackups, Process, Repository};
 use backup::schedule::core::Policy;
 use backup::schedule::{find_zone, kept_backups};
 use control_api::wall_clock::unix_ms;
@@ -40,9 +40,9 @@ pub(super) async fn delete(
         cluster.uuid().await?;
         Ok::<_, Failure>(cluster)
     };
-    let cluster = reach.await.inspect_err(|why| {
-        remark(&format!(
-            "ubsctl: continuing without a cluster, so current volume names and running restores are unknown: {why}"
+    let cluster = reach.await.inspect_err(|reason| {
+        eprint_line(&format!(
+            "ubsctl: continuing without a cluster, so current volume names and running restores are unknown: {reason}"
         ));
     });
     let process = Process(Terminal::default());
@@ -75,9 +75,9 @@ pub(super) async fn run(
 ) -> Result<(), Failure> {
     let policy = policy(context, &args).await?;
     let schedule = args.schedule.as_deref();
-    let makers = RefCell::new(BTreeSet::new());
+    let schedule_names = RefCell::new(BTreeSet::new());
     let retention = |all: &[BackupTime]| {
-        makers.replace(
+        schedule_names.replace(
             all.iter()
                 .filter_map(|backup| backup.schedule.clone())
                 .collect(),
@@ -93,17 +93,17 @@ pub(super) async fn run(
         &retention,
     )
     .await?;
-    let makers: Vec<String> = makers.into_inner().into_iter().collect();
+    let schedule_names: Vec<String> = schedule_names.into_inner().into_iter().collect();
     match schedule {
-        Some(name) if makers.iter().all(|maker| maker != name) => {
+        Some(name) if schedule_names.iter().all(|other| other != name) => {
             return Err(Failure::NotFound(format!(
                 "schedule {name} has no backup of {} in this bucket; see `ubsctl backup ls`",
                 deleted.volume
             )));
         }
-        None if !makers.is_empty() => remark(&format!(
+        None if !schedule_names.is_empty() => eprint_line(&format!(
             "ubsctl: the backups of named schedules ({}) were not pruned; prune them with --schedule NAME",
-            makers.join(", ")
+            schedule_names.join(", ")
         )),
         Some(_) | None => {}
     }
@@ -138,19 +138,19 @@ async fn policy(context: &Context, args: &Args) -> Result<Policy, Failure> {
     })
 }
 
-fn print(deleted: &Deleted, format: Format) {
+fn print(deleted: &DeletedBackups, format: Format) {
     let names = deleted.names();
     let (bytes, objects) = (deleted.freed_bytes, deleted.freed_objects);
     let freed = format!("freed {} in {objects} objects", size(bytes));
     match format {
         Format::Table if names.is_empty() => {
-            say(&format!("no backup of {} deleted; {freed}", deleted.volume));
+            print_line(&format!("no backup of {} deleted; {freed}", deleted.volume));
         }
-        Format::Table => say(&format!("{} deleted; {freed}", names.join(", "))),
+        Format::Table => print_line(&format!("{} deleted; {freed}", names.join(", "))),
         Format::Json => document(
             "BackupDeletion",
             json!({ "deleted": names, "freedBytes": bytes, "freedObjects": objects }),
         ),
-        Format::Name => names.iter().for_each(|name| say(name)),
+        Format::Name => names.iter().for_each(|name| print_line(name)),
     }
 }

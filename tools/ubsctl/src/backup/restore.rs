@@ -1,17 +1,17 @@
 //! `ubsctl backup restore`: creates a volume from a backup.
 
-use super::Choice;
+use super::BucketArg;
 use super::export::show_progress;
-use super::terminal::{Terminal, reading};
+use super::terminal::{Terminal, with_backup_hold};
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::output::{one, remark, size, whole_blocks};
+use crate::output::{eprint_line, print_detail, size, whole_blocks};
 use crate::snapshot::progress;
 use crate::volume::staging::{Purpose, Staging};
 use crate::volume::{Options, print_plan, until_ready};
-use backup::format::{Address, Reader};
+use backup::format::{BackupAddress, BackupReader};
 use backup::jobs::find::{self, BackupName, full_name};
-use backup::jobs::{Remote, Repository, VolumeInfo};
+use backup::jobs::{Repository, RetryingS3, VolumeInfo};
 use backup::restore::{self, Mode, Plan, VolumeWriter};
 use control_api::Filter;
 use control_state::check_name;
@@ -51,7 +51,7 @@ pub(crate) struct Restore {
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
-    pub(super) bucket: Choice,
+    pub(super) bucket: BucketArg,
 }
 
 pub(super) async fn run(
@@ -64,13 +64,13 @@ pub(super) async fn run(
     let volumes = volumes.collect::<Result<Vec<_>, _>>()?;
     let (volume, stored) = find::backup(repository, &args.point, &volumes).await?;
     if let Some(warning) = volume.ambiguity() {
-        remark(&format!("ubsctl: {warning}"));
+        eprint_line(&format!("ubsctl: {warning}"));
     }
-    let (place, job) = (volume.place, stored.job);
-    let point = stored.point?;
+    let (place, job) = (volume.prefix, stored.job);
+    let point = stored.record?;
     let from = full_name(&point, job.number);
     let name = args.to.clone().unwrap_or(point.volume.name);
-    check_name("volume", &name).map_err(|why| Failure::usage(why.to_string()))?;
+    check_name("volume", &name).map_err(|reason| Failure::usage(reason.to_string()))?;
     if views.iter().any(|v| v.name == name && !v.is_deleted()) {
         return Err(Failure::error(format!(
             "volume {name} already exists; choose another name with --to, or delete that volume first"
@@ -86,7 +86,7 @@ pub(super) async fn run(
     }
     let terminal = Terminal::default();
     let work = async {
-        let reader = Reader::open(&repository.bucket, place, job, &repository.cipher).await?;
+        let reader = BackupReader::open(&repository.bucket, place, job, &repository.cipher).await?;
         let overrides = args.options.overrides(args.size.map(whole_blocks));
         let plan =
             restore::plan(&context.client, &reader, &name, &overrides, mode, &terminal).await?;
@@ -98,16 +98,26 @@ pub(super) async fn run(
             Mode::Full => full(context, &staging, &reader, &plan, &from).await?,
             Mode::Instant => {
                 let bucket = repository.name.clone();
-                instant(context, &plan, &Address { bucket, place, job }, &from).await?;
+                instant(
+                    context,
+                    &plan,
+                    &BackupAddress {
+                        bucket,
+                        prefix: place,
+                        job,
+                    },
+                    &from,
+                )
+                .await?;
             }
         }
-        remark(&format!(
+        eprint_line(&format!(
             "ubsctl: {name} is a new volume and does not inherit schedules, except those that select it by label; \
              see `ubsctl schedule ls`"
         ));
         Ok::<_, Failure>(())
     };
-    reading(repository, (place, job), "backup restore", work).await
+    with_backup_hold(repository, (place, job), "backup restore", work).await
 }
 
 fn protection(plan: &Plan) -> String {
@@ -121,12 +131,12 @@ fn protection(plan: &Plan) -> String {
 async fn full(
     context: &Context,
     staging: &Staging,
-    reader: &Reader<'_, Remote>,
+    reader: &BackupReader<'_, RetryingS3>,
     plan: &Plan,
     from: &str,
 ) -> Result<(), Failure> {
     let fill = async |writer: &VolumeWriter| {
-        let bar = progress(from.to_owned(), reader.point().volume.size_blocks);
+        let bar = progress(from.to_owned(), reader.record().volume.size_blocks);
         let (client, terminal) = (&context.client, Terminal::default());
         let filled = restore::fill(client, reader, plan, writer, &terminal, show_progress(&bar));
         let filled = filled.await;
@@ -147,14 +157,14 @@ async fn full(
         "backup": from,
         "dataBytes": data_bytes,
     });
-    one(context.format, "BackupRestore", &volume.name, &pairs, json);
+    print_detail(context.format, "BackupRestore", &volume.name, &pairs, json);
     Ok(())
 }
 
 async fn instant(
     context: &Context,
     plan: &Plan,
-    address: &Address,
+    address: &BackupAddress,
     from: &str,
 ) -> Result<(), Failure> {
     let (id, name) = (plan.volume.id, &plan.volume.name);
@@ -168,6 +178,6 @@ async fn instant(
         ("progress", "see `ubsctl resilver ls --watch`".into()),
     ];
     let json = json!({ "name": name, "id": id.to_string(), "backup": from, "instant": true });
-    one(context.format, "BackupRestore", name, &pairs, json);
+    print_detail(context.format, "BackupRestore", name, &pairs, json);
     Ok(())
 }

@@ -3,8 +3,8 @@
 use super::{open_bucket, overdue};
 use crate::context::{Context, Globals};
 use crate::failure::Failure;
-use crate::find::named;
-use crate::output::{Format, Row, one, or_dash, print_list, remark, time};
+use crate::lookup::named;
+use crate::output::{Format, Row, eprint_line, or_dash, print_detail, print_list, time};
 use crate::volume::seconds;
 use backup::schedule::core::{Activity, tasks};
 use backup::schedule::find_zone;
@@ -13,14 +13,14 @@ use control_state::{VolumeChange, unnamed_schedule};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
-/// Sets or lists the unnamed schedules. `of` is the volume and the bucket. `wish` is the interval in seconds (0 removes
+/// Sets or lists the unnamed schedules. `of` is the volume and the bucket. `setting` is the interval in seconds (0 removes
 /// the schedule) and the number of backups to retain.
 pub(super) async fn run(
     context: &Context,
     of: Option<(String, String)>,
-    wish: Option<(u64, Option<u32>)>,
+    setting: Option<(u64, Option<u32>)>,
 ) -> Result<(), Failure> {
-    match (of, wish) {
+    match (of, setting) {
         (None, None) => list(context).await,
         (None, Some(_)) => Err(Failure::usage(
             "name the volume, and its bucket with --bucket",
@@ -28,15 +28,15 @@ pub(super) async fn run(
         (Some(_), None) => Err(Failure::usage(
             "specify --every TIME, such as --every 1h, or --off",
         )),
-        (Some((volume, bucket)), Some(wish)) => set(context, &volume, &bucket, wish).await,
+        (Some((volume, bucket)), Some(setting)) => set(context, &volume, &bucket, setting).await,
     }
 }
 
 /// Warns if this machine could not make backups to the bucket. Another machine may be able to.
-pub(crate) fn warn_of(bucket: &str, globals: &Globals) {
-    if let Err(why) = open_bucket(bucket, globals) {
-        remark(&format!(
-            "ubsctl: this machine cannot make these backups: {why}; make sure that a machine with a valid bucket file \
+pub(crate) fn warn_if_bucket_unusable(bucket: &str, globals: &Globals) {
+    if let Err(reason) = open_bucket(bucket, globals) {
+        eprint_line(&format!(
+            "ubsctl: this machine cannot make these backups: {reason}; make sure that a machine with a valid bucket file \
              runs ubs-backups.service"
         ));
     }
@@ -68,7 +68,7 @@ async fn set(
         ("next", next(backups)),
     ];
     let json = to_json(&volume, backups);
-    one(context.format, "BackupSchedule", &volume.name, &pairs, json);
+    print_detail(context.format, "BackupSchedule", &volume.name, &pairs, json);
     Ok(())
 }
 
@@ -95,7 +95,7 @@ async fn list(context: &Context) -> Result<(), Failure> {
     let columns = &["VOLUME", "BUCKET", "EVERY", "KEEPS", "LAST", "NEXT", "NOTE"];
     print_list(context.format, "BackupScheduleList", columns, rows);
     if context.format == Format::Table && !schedules.list.is_empty() {
-        remark("ubsctl: there are also named schedules; `ubsctl schedule ls` lists them");
+        eprint_line("ubsctl: there are also named schedules; `ubsctl schedule ls` lists them");
     }
     Ok(())
 }
@@ -133,7 +133,7 @@ fn keeps(backups: &BackupView) -> String {
 }
 
 fn last(backups: &BackupView) -> String {
-    match backups.last_point {
+    match backups.last_backup {
         0 => "-".into(),
         point => format!("{} (backup {point})", time(backups.last_unix_ms)),
     }
@@ -150,7 +150,7 @@ fn to_json(volume: &VolumeView, backups: &BackupView) -> Value {
         "bucket": backups.bucket,
         "everySeconds": backups.every_s,
         "keep": Some(backups.keep).filter(|keep| *keep > 0),
-        "lastPoint": Some(backups.last_point).filter(|point| *point > 0),
+        "lastPoint": Some(backups.last_backup).filter(|point| *point > 0),
         "lastUnixMs": Some(backups.last_unix_ms).filter(|ms| *ms > 0),
         "nextUnixMs": backups.next_unix_ms(),
     })

@@ -3,10 +3,10 @@
 use super::{cluster, create};
 use crate::context::{Context, Globals};
 use crate::failure::Failure;
-use crate::output::{Format, one, remark};
-use backup::jobs::{Created, Observer, Process};
+use crate::output::{Format, eprint_line, print_detail};
+use backup::jobs::{CreatedBackup, Observer, Process};
 use backup::schedule::core::Task;
-use backup::schedule::{Event, Listener, Live, Runner};
+use backup::schedule::{Event, Listener, RealEnvironment, Runner};
 use serde_json::json;
 use std::time::Instant;
 use tokio::signal::unix::{SignalKind, signal};
@@ -17,7 +17,7 @@ struct Warnings;
 
 impl Observer for Warnings {
     fn warning(&self, text: &str) {
-        remark(&format!("ubsctl: {text}"));
+        eprint_line(&format!("ubsctl: {text}"));
     }
 }
 
@@ -35,7 +35,7 @@ impl Listener for Printer<'_> {
         }
     }
 
-    fn backup(&self, created: &Created) {
+    fn backup(&self, created: &CreatedBackup) {
         create::print(self.0, created);
     }
 }
@@ -53,14 +53,14 @@ fn print_snapshot(format: Format, task: &Task, name: &str, deleted: &[String]) {
         "schedule": task.name,
         "deleted": deleted,
     });
-    one(format, "ScheduledSnapshot", &full_name, &pairs, json);
+    print_detail(format, "ScheduledSnapshot", &full_name, &pairs, json);
 }
 
 fn environment<'a>(
     context: &'a Context,
     globals: &Globals,
-) -> Live<Process<Warnings>, Printer<'a>> {
-    Live {
+) -> RealEnvironment<Process<Warnings>, Printer<'a>> {
+    RealEnvironment {
         cluster: cluster(context),
         buckets: globals.buckets(),
         runtime: Process(Warnings),
@@ -71,8 +71,9 @@ fn environment<'a>(
 
 /// Completes at the first SIGINT or SIGTERM.
 fn stop_signal() -> Result<impl Future<Output = ()>, Failure> {
-    let listen =
-        |kind| signal(kind).map_err(|why| Failure::error(format!("cannot handle signals: {why}")));
+    let listen = |kind| {
+        signal(kind).map_err(|reason| Failure::error(format!("cannot handle signals: {reason}")))
+    };
     let (mut interrupt, mut terminate) = (
         listen(SignalKind::interrupt())?,
         listen(SignalKind::terminate())?,
@@ -116,16 +117,16 @@ pub(crate) async fn run_once(
         }
         summary.failures.append(&mut summary.busy);
     } else if summary.tasks == 0 {
-        remark("ubsctl: no schedule covers any volume; see `ubsctl schedule create --help`");
+        eprint_line("ubsctl: no schedule covers any volume; see `ubsctl schedule create --help`");
     }
     let Some(last) = summary.failures.pop() else {
         return summary
             .obstacles
             .pop()
-            .map_or(Ok(()), |why| Err(Failure::usage(why)));
+            .map_or(Ok(()), |reason| Err(Failure::usage(reason)));
     };
     for failure in &summary.failures {
-        remark(&format!("ubsctl: {failure}"));
+        eprint_line(&format!("ubsctl: {failure}"));
     }
     Err(Failure::error(last))
 }

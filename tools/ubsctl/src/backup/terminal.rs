@@ -1,9 +1,9 @@
 //! Prints the warnings and the progress of a backup job.
 
 use crate::failure::Failure;
-use crate::output::{remark, size};
+use crate::output::{eprint_line, size};
 use crate::snapshot::progress;
-use backup::format::{Job, Place};
+use backup::format::{Job, VolumePrefix};
 use backup::jobs::{Observer, Process, Progress, Repository, with_hold};
 use indicatif::ProgressBar;
 use std::sync::OnceLock;
@@ -33,7 +33,7 @@ impl Terminal {
 
 impl Observer for Terminal {
     fn warning(&self, text: &str) {
-        let print = || remark(&format!("ubsctl: {text}"));
+        let print = || eprint_line(&format!("ubsctl: {text}"));
         match self.bar.get() {
             Some(bar) => bar.suspend(print),
             None => print(),
@@ -49,9 +49,9 @@ impl Observer for Terminal {
 }
 
 /// Runs `work` while the backup that it reads is protected against deletion.
-pub(super) async fn reading<T>(
+pub(super) async fn with_backup_hold<T>(
     repository: &Repository,
-    backup: (Place, Job),
+    backup: (VolumePrefix, Job),
     what: &str,
     work: impl Future<Output = Result<T, Failure>>,
 ) -> Result<T, Failure> {

@@ -2,18 +2,18 @@
 
 use super::finding::{Finding, Level};
 use super::replicas::unhealthy;
-use crate::cluster::{Standing, taking_part};
+use crate::cluster::{Quorum, current_members};
+use crate::colocated_replicas::on_one_server;
 use crate::explain;
+use crate::listings::{ClusterContext, Listings, MemberReply};
 use crate::output::{count_of, size};
-use crate::recovery::{self, waits};
-use crate::survey::{Around, Asked, Survey};
-use crate::together::on_one_server;
+use crate::recovery::{self, is_waiting};
 use control_api::health::{Health, assess, awaits_acceptance, blocking_growth};
 use control_api::{
     Liveness, MemberStatus, MemberView, ResilverView, ServerView, StoreHealth, StoreView,
     VolumeView,
 };
-use control_state::{Phase, Standing as Wanted};
+use control_state::{AdminState as Wanted, Phase};
 use documents::volume;
 use shardmap::level::Level as ClusterLevel;
 
@@ -21,18 +21,23 @@ use shardmap::level::Level as ClusterLevel;
 const LOG_PERCENT_WARN: u8 = 50;
 const LOG_PERCENT_MAX: u8 = 75;
 
-/// Checks metad's members and its quorum. `asked` has each member's own status, and `seen` the leader's view, if there
+/// Checks metad's members and its quorum. `replies` has each member's own status, and `seen` the leader's view, if there
 /// is one.
-pub(crate) fn members(asked: &[Asked], seen: &[MemberView]) -> Vec<Finding> {
+pub(crate) fn members(replies: &[MemberReply], leader_view: &[MemberView]) -> Vec<Finding> {
     const CHECK: &str = "metad";
-    let answers = taking_part(asked);
+    let answers = current_members(replies);
     // [`recovery::finding`] has the remedy for members that have not rejoined yet.
-    let waits = |address: &str| seen.iter().filter(waits).any(|m| m.address == address);
-    let others = asked.iter().filter(|(address, _)| !waits(address));
-    let mut found: Vec<Finding> = others.filter_map(silent).collect();
-    found.extend(asked.iter().flat_map(|(_, s)| s).flat_map(member));
+    let waits = |address: &str| {
+        leader_view
+            .iter()
+            .filter(is_waiting)
+            .any(|m| m.address == address)
+    };
+    let others = replies.iter().filter(|(address, _)| !waits(address));
+    let mut found: Vec<Finding> = others.filter_map(unreachable_member).collect();
+    found.extend(replies.iter().flat_map(|(_, s)| s).flat_map(member));
     let Some(newest) = answers.iter().max_by_key(|s| s.term) else {
-        let addresses: Vec<&str> = asked.iter().map(|(a, _)| a.as_str()).collect();
+        let addresses: Vec<&str> = replies.iter().map(|(a, _)| a.as_str()).collect();
         found.push(Finding::new(
             Level::Problem,
             CHECK,
@@ -48,18 +53,18 @@ pub(crate) fn members(asked: &[Asked], seen: &[MemberView]) -> Vec<Finding> {
             voters / 2 + 1
         )
     };
-    let meanwhile = "start the other members and check that they can reach each other; until then, attached volumes \
+    let remedy = "start the other members and check that they can reach each other; until then, attached volumes \
          keep working, but volumes cannot be created or attached, and writes wait if a replica fails";
-    match Standing::of(asked) {
-        Standing::Led => found.push(agreement(&answers, newest)),
-        Standing::Leaderless => {
+    match Quorum::of(replies) {
+        Quorum::HasLeader => found.push(agreement(&answers, newest)),
+        Quorum::Leaderless => {
             let text = format!("{} members answer, but there is no leader", answers.len());
-            found.push(Finding::new(Level::Problem, CHECK, text, meanwhile));
+            found.push(Finding::new(Level::Problem, CHECK, text, remedy));
         }
-        Standing::Minority { answering, voters } => {
+        Quorum::Minority { answering, voters } => {
             let text =
                 format!("only {answering} of {voters} members answer, so metad has no quorum");
-            let problem = Finding::new(Level::Problem, CHECK, text, meanwhile);
+            let problem = Finding::new(Level::Problem, CHECK, text, remedy);
             found.push(problem.needs(majority(voters)));
         }
     }
@@ -88,7 +93,7 @@ fn agreement(answers: &[&MemberStatus], newest: &MemberStatus) -> Finding {
             .map(|s| {
                 format!(
                     "member {} reports leader {} in term {}",
-                    s.facts.id, s.leader, s.term
+                    s.info.id, s.leader, s.term
                 )
             })
             .collect();
@@ -102,7 +107,7 @@ fn agreement(answers: &[&MemberStatus], newest: &MemberStatus) -> Finding {
     }
 }
 
-fn silent((address, status): &Asked) -> Option<Finding> {
+fn unreachable_member((address, status): &MemberReply) -> Option<Finding> {
     let error = status.as_ref().err()?;
     Some(Finding::new(
         Level::Warning,
@@ -113,7 +118,7 @@ fn silent((address, status): &Asked) -> Option<Finding> {
 }
 
 fn member(s: &MemberStatus) -> Vec<Finding> {
-    let id = s.facts.id;
+    let id = s.info.id;
     let mut found = Vec::new();
     if !s.note.is_empty() {
         let text = format!("member {id}: {}", s.note);
@@ -157,21 +162,21 @@ fn member(s: &MemberStatus) -> Vec<Finding> {
 }
 
 /// Checks the servers, stores, hosts and volumes.
-pub(crate) fn survey(seen: &Survey) -> Vec<Finding> {
+pub(crate) fn check_listings(listings: &Listings) -> Vec<Finding> {
     let is_empty = |s: &ServerView| {
-        let mut ours = seen.stores.iter().filter(|store| store.server == s.id);
+        let mut ours = listings.stores.iter().filter(|store| store.server == s.id);
         ours.all(|store| store.slices == 0)
     };
-    let servers = seen.servers.iter();
+    let servers = listings.servers.iter();
     let mut found: Vec<Finding> = servers.filter_map(|s| server(s, is_empty(s))).collect();
-    found.push(servers_at_all(&seen.servers));
-    found.extend(recovery::finding(seen));
-    found.extend(recovery::postponed_deletions(seen));
-    found.extend(recovery::unknown_replicas(&seen.stores));
-    found.extend(unfinished_upgrade(seen.cluster.level));
-    let mark = seen.cluster.space.high_water_percent;
-    found.extend(seen.stores.iter().filter_map(|s| store(s, mark)));
-    for h in seen
+    found.push(servers_summary(&listings.servers));
+    found.extend(recovery::finding(listings));
+    found.extend(recovery::postponed_deletions(listings));
+    found.extend(recovery::unknown_replicas(&listings.stores));
+    found.extend(unfinished_upgrade(listings.cluster.level));
+    let mark = listings.cluster.space.high_water_percent;
+    found.extend(listings.stores.iter().filter_map(|s| store(s, mark)));
+    for h in listings
         .hosts
         .iter()
         .filter(|h| !h.standard && h.liveness >= Liveness::Suspect)
@@ -187,24 +192,27 @@ pub(crate) fn survey(seen: &Survey) -> Vec<Finding> {
             ),
         ));
     }
-    let around = seen.around();
+    let cluster = listings.cluster_context();
     let (mut volumes, mut others) = (Vec::new(), Vec::new());
-    for v in &seen.volumes {
-        match volume(v, around) {
+    for v in &listings.volumes {
+        match volume(v, cluster) {
             Some(finding) => volumes.push(finding),
             None => others.push(v),
         }
     }
     volumes.splice(0..0, unhealthy(others.into_iter()));
     if volumes.is_empty() {
-        let text = match seen.volumes.len() {
+        let text = match listings.volumes.len() {
             0 => "there are no volumes".to_owned(),
             count => format!("no volume needs attention ({count} checked)"),
         };
         found.push(Finding::ok("volume", text));
     }
     found.extend(volumes);
-    found.extend(super::schedules::late(&seen.schedules, &seen.events));
+    found.extend(super::schedules::late(
+        &listings.schedules,
+        &listings.events,
+    ));
     found
 }
 
@@ -224,7 +232,7 @@ fn liveness(of: Liveness) -> String {
     format!("{of:?}").to_lowercase()
 }
 
-fn servers_at_all(servers: &[ServerView]) -> Finding {
+fn servers_summary(servers: &[ServerView]) -> Finding {
     let online = servers
         .iter()
         .filter(|s| s.liveness == Liveness::Online)
@@ -243,7 +251,7 @@ fn servers_at_all(servers: &[ServerView]) -> Finding {
 
 fn server(s: &ServerView, is_empty: bool) -> Option<Finding> {
     let name = &s.name;
-    match (s.liveness, s.standing) {
+    match (s.liveness, s.admin_state) {
         (Liveness::Offline, Wanted::Draining) if is_empty => Some(Finding::new(
             Level::Warning,
             "server",
@@ -297,15 +305,15 @@ fn server(s: &ServerView, is_empty: bool) -> Option<Finding> {
 fn store(s: &StoreView, mark: u32) -> Option<Finding> {
     const CHECK: &str = "store";
     let report = s.report.as_ref()?;
-    let who = format!("{} on {}", s.id, s.server_name);
-    let room = "free space before writes fail: enlarge its device and run `ubsctl store grow`, discard unused \
+    let name = format!("{} on {}", s.id, s.server_name);
+    let free_space = "free space before writes fail: enlarge its device and run `ubsctl store grow`, discard unused \
          blocks (fstrim), or delete snapshots and volumes";
     match report.health {
         StoreHealth::Faulted => Some(Finding::new(
             Level::Problem,
             CHECK,
             format!(
-                "{who} is faulted and holds {}: {}",
+                "{name} is faulted and holds {}: {}",
                 count_of(s.slices as usize, "replica"),
                 report.note
             ),
@@ -318,31 +326,31 @@ fn store(s: &StoreView, mark: u32) -> Option<Finding> {
         StoreHealth::Opening => Some(Finding::new(
             Level::Hint,
             CHECK,
-            format!("{who} is being opened"),
+            format!("{name} is being opened"),
             "check again in a few seconds",
         )),
         StoreHealth::Online => {
             let percent = report.used_percent();
             let mut text = format!(
-                "{who} is {percent} % full ({} of {}) and receives no new replicas at {mark} % or more",
+                "{name} is {percent} % full ({} of {}) and receives no new replicas at {mark} % or more",
                 size(report.used_bytes),
                 size(report.size_bytes)
             );
             if percent > report.data_percent() {
                 text = format!(
-                    "{who} has {percent} % of its metadata pages in use and receives no new replicas at \
+                    "{name} has {percent} % of its metadata pages in use and receives no new replicas at \
                      {mark} % or more"
                 );
             }
             if percent >= u64::from(mark) {
-                return Some(Finding::new(Level::Warning, CHECK, text, room));
+                return Some(Finding::new(Level::Warning, CHECK, text, free_space));
             }
             let remedy = "for details, see the log of its storaged and `ubsctl events`";
             let found = || {
                 Finding::new(
                     Level::Warning,
                     CHECK,
-                    format!("{who}: {}", report.note),
+                    format!("{name}: {}", report.note),
                     remedy,
                 )
             };
@@ -351,15 +359,15 @@ fn store(s: &StoreView, mark: u32) -> Option<Finding> {
     }
 }
 
-fn volume(v: &VolumeView, around: Around<'_>) -> Option<Finding> {
+fn volume(v: &VolumeView, cluster: ClusterContext<'_>) -> Option<Finding> {
     let state = volume::state(v);
-    let matters = explain::matters(v, around);
+    let problems = explain::problems(v, cluster);
     let least = explain::least_in_sync(v, &[]);
     let alone = least == 1 && v.map.replicas() > 1;
     let held = least < usize::from(v.min_in_sync);
-    let starves = !explain::not_restored(v, around).is_empty();
+    let restore_blocked = !explain::restore_problems(v, cluster).is_empty();
     let is_blocked = awaits_acceptance(v) || blocking_growth(v).next().is_some();
-    let in_danger = starves || is_blocked || on_one_server(v).is_some();
+    let in_danger = restore_blocked || is_blocked || on_one_server(v).is_some();
     let health = assess(v)
         .filter(|_| !v.is_deleted())
         .map(|found| found.health());
@@ -367,7 +375,7 @@ fn volume(v: &VolumeView, around: Around<'_>) -> Option<Finding> {
         // `unhealthy` reports these together.
         "online" | "detached" | "open" | "deleted" if !in_danger && !held => return None,
         _ if health == Some(Health::Unavailable) => Level::Problem,
-        "rolling-back" if matters.is_empty() && health != Some(Health::Degraded) => Level::Hint,
+        "rolling-back" if problems.is_empty() && health != Some(Health::Degraded) => Level::Hint,
         _ => Level::Warning,
     };
     let mut found = explain::headline(v);
@@ -377,21 +385,21 @@ fn volume(v: &VolumeView, around: Around<'_>) -> Option<Finding> {
     } else if alone {
         found += "; a shard has only one in-sync replica left";
     }
-    let mut cures = Vec::new();
+    let mut remedies = Vec::new();
     if v.phase == Phase::RollingBack {
         found += &format!("; {}", explain::rollback(v));
-        cures.push(format!(
+        remedies.push(format!(
             "`ubsctl volume explain {}` shows the progress",
             v.name
         ));
     }
-    for matter in matters {
-        found += &format!("; {}", matter.what);
-        if !cures.contains(&matter.cure) {
-            cures.push(matter.cure);
+    for problem in problems {
+        found += &format!("; {}", problem.description);
+        if !remedies.contains(&problem.remedy) {
+            remedies.push(problem.remedy);
         }
     }
-    Some(Finding::new(level, "volume", found, cures.join("; ")))
+    Some(Finding::new(level, "volume", found, remedies.join("; ")))
 }
 
 /// Returns a finding for each resilver that made no progress while it was watched.
@@ -430,11 +438,11 @@ pub(super) fn fsck(wrong: &[String]) -> Vec<Finding> {
 #[cfg(test)]
 mod test {
     use super::*;
-    use crate::explain::test::{AROUND, rolling_back, volume as volume_with};
+    use crate::explain::test::{EMPTY_CLUSTER, rolling_back, volume as volume_with};
     use control_api::client::MetadError;
     use control_api::{MemberAddress, NotRestored};
 
-    fn status(id: u64, term: u64, leader: u64) -> Asked {
+    fn status(id: u64, term: u64, leader: u64) -> MemberReply {
         let mut status = MemberStatus {
             term,
             leader,
@@ -442,11 +450,11 @@ mod test {
             version: env!("CARGO_PKG_VERSION").into(),
             ..MemberStatus::default()
         };
-        status.facts.id = id;
+        status.info.id = id;
         (format!("h{id}:7700"), Ok(status))
     }
 
-    fn away(id: u64) -> Asked {
+    fn offline_member(id: u64) -> MemberReply {
         let error = MetadError::Unreachable {
             members: format!("h{id}:7700"),
             waited_ms: 1,
@@ -463,7 +471,7 @@ mod test {
     fn a_lost_minority_is_a_warning_and_a_lost_majority_a_problem() {
         let all = [status(1, 4, 2), status(2, 4, 2), status(3, 4, 2)];
         assert_eq!(worst(&members(&all, &[])), Level::Ok);
-        let two = [status(1, 4, 2), status(2, 4, 2), away(3)];
+        let two = [status(1, 4, 2), status(2, 4, 2), offline_member(3)];
         let found = members(&two, &[]);
         assert_eq!(worst(&found), Level::Warning);
         assert!(
@@ -472,14 +480,14 @@ mod test {
                 .contains("metad at h3:7700 does not answer: refused")
         );
         // A leader that is cut off from the others still reports itself as the leader.
-        let one = [status(1, 4, 1), away(2), away(3)];
+        let one = [status(1, 4, 1), offline_member(2), offline_member(3)];
         let found = members(&one, &[]);
         assert_eq!(worst(&found), Level::Problem);
         assert!(
             found.iter().any(|f| f.needed.starts_with("2 members")),
             "{found:?}"
         );
-        assert_eq!(worst(&members(&[away(1)], &[])), Level::Problem);
+        assert_eq!(worst(&members(&[offline_member(1)], &[])), Level::Problem);
     }
 
     #[test]
@@ -498,12 +506,12 @@ mod test {
         all[2].1.as_mut().unwrap().note =
             "metad goes on without member 4, which was removed: stop it".into();
         let found = members(&all, &[]);
-        let said: Vec<&str> = found.iter().map(|f| f.found.as_str()).collect();
-        assert_eq!(said.len(), 2, "{said:?}");
-        assert!(said[0].contains("without member 4"), "{said:?}");
+        let message: Vec<&str> = found.iter().map(|f| f.found.as_str()).collect();
+        assert_eq!(message.len(), 2, "{message:?}");
+        assert!(message[0].contains("without member 4"), "{message:?}");
         assert!(
-            said[1].contains("2 of 2 members answer; member 2 leads"),
-            "{said:?}"
+            message[1].contains("2 of 2 members answer; member 2 leads"),
+            "{message:?}"
         );
     }
 
@@ -535,9 +543,9 @@ mod test {
     #[test]
     fn a_volume_below_its_minimum_is_a_problem_and_a_degraded_one_a_warning() {
         let healthy = volume_with([true; 3]);
-        assert_eq!(volume(&healthy, AROUND), None);
+        assert_eq!(volume(&healthy, EMPTY_CLUSTER), None);
         let mut degraded = volume_with([true, false, false]);
-        let found = volume(&degraded, AROUND).unwrap();
+        let found = volume(&degraded, EMPTY_CLUSTER).unwrap();
         assert_eq!(found.level, Level::Warning);
         assert!(
             found.found.contains("one in-sync replica left"),
@@ -545,7 +553,7 @@ mod test {
         );
         assert!(found.remedy.contains("start storaged"), "{found:?}");
         degraded.min_in_sync = 2;
-        let found = volume(&degraded, AROUND).unwrap();
+        let found = volume(&degraded, EMPTY_CLUSTER).unwrap();
         assert_eq!(found.level, Level::Problem);
         assert!(
             found.found.contains("has 1 in-sync replicas and needs 2"),
@@ -573,17 +581,17 @@ mod test {
     #[test]
     fn a_blocked_instant_restore_is_a_warning_although_all_replicas_are_in_sync() {
         let v = volume_with([true; 3]);
-        let mut store = crate::room::test::store(50, 0);
+        let mut store = crate::free_space::test::store(50, 0);
         store.report.as_mut().unwrap().not_restored = vec![NotRestored {
             volume: v.id,
             since_unix_ms: 1_000,
-            why: "bucket site cannot be reached: refused; start it".into(),
+            reason: "bucket site cannot be reached: refused; start it".into(),
         }];
-        let around = Around {
+        let cluster = ClusterContext {
             stores: &[store],
-            ..AROUND
+            ..EMPTY_CLUSTER
         };
-        let found = volume(&v, around).unwrap();
+        let found = volume(&v, cluster).unwrap();
         assert_eq!(found.level, Level::Warning, "{found:?}");
         assert!(
             found
@@ -605,14 +613,14 @@ mod test {
     #[test]
     fn a_rollback_needs_attention_only_if_a_store_is_out_of_sync() {
         let mut v = rolling_back([true; 3]);
-        let found = volume(&v, AROUND).unwrap();
+        let found = volume(&v, EMPTY_CLUSTER).unwrap();
         assert_eq!(found.level, Level::Hint, "{found:?}");
         assert!(
             found.found.contains("being rolled back to good"),
             "{found:?}"
         );
         (v.slices[1].liveness, v.slices[1].in_sync) = (Liveness::Offline, false);
-        let found = volume(&v, AROUND).unwrap();
+        let found = volume(&v, EMPTY_CLUSTER).unwrap();
         assert_eq!(found.level, Level::Warning, "{found:?}");
         assert!(found.remedy.contains("start storaged"), "{found:?}");
     }

@@ -137,7 +137,7 @@ impl Configs {
                 .push(Finding::new(Level::Hint, "configuration", text, remedy));
         }
         for (program, path) in files {
-            let (settings, finding) = examine(program, &path);
+            let (settings, finding) = check_file(program, &path);
             it.findings.push(finding);
             it.all.push(Configured { program, settings });
         }
@@ -202,7 +202,7 @@ fn files(dir: &Path) -> std::io::Result<Vec<(Program, PathBuf)>> {
 
 /// Checks a file by running its daemon, which alone knows the keys. The program is looked for next to ubsctl, then in
 /// PATH.
-fn examine(program: Program, path: &Path) -> (Option<Settings>, Finding) {
+fn check_file(program: Program, path: &Path) -> (Option<Settings>, Finding) {
     const CHECK: &str = "configuration";
     let name = program.name();
     let beside = std::env::current_exe().ok();
@@ -210,13 +210,13 @@ fn examine(program: Program, path: &Path) -> (Option<Settings>, Finding) {
     let executable = beside
         .filter(|p| p.is_file())
         .unwrap_or_else(|| name.into());
-    let asked = Command::new(&executable)
+    let result = Command::new(&executable)
         .arg("--print-config")
         .arg("--config")
         .arg(path)
         .output();
     let shown = path.display();
-    let output = match asked {
+    let output = match result {
         Ok(output) => output,
         Err(error) => {
             let text = format!("{shown} exists, but {name} cannot be run: {error}");
@@ -225,12 +225,12 @@ fn examine(program: Program, path: &Path) -> (Option<Settings>, Finding) {
         }
     };
     if !output.status.success() {
-        let said = String::from_utf8_lossy(&output.stderr);
-        let said = said.trim().trim_start_matches("error: ");
-        let said = said.split_whitespace().collect::<Vec<_>>().join(" ");
+        let message = String::from_utf8_lossy(&output.stderr);
+        let message = message.trim().trim_start_matches("error: ");
+        let message = message.split_whitespace().collect::<Vec<_>>().join(" ");
         let remedy =
             format!("correct the file, and check it with `{name} --config {shown} --check-config`");
-        return (None, Finding::new(Level::Problem, CHECK, said, remedy));
+        return (None, Finding::new(Level::Problem, CHECK, message, remedy));
     }
     match toml::from_str(&String::from_utf8_lossy(&output.stdout)) {
         Ok(settings) => (

@@ -51,7 +51,7 @@ fn version(release: &str) -> Option<(u32, u32)> {
 
 fn kernel(configs: &Configs) -> Finding {
     let release = kernel_release();
-    let (wanted, why) = if configs.needs_ublk() {
+    let (wanted, reason) = if configs.needs_ublk() {
         ((6, 5), "Linux 6.5 for clientd with ublk")
     } else {
         ((6, 1), "Linux 6.1 for storaged and for NBD, 6.5 for ublk")
@@ -66,9 +66,9 @@ fn kernel(configs: &Configs) -> Finding {
                 release,
                 "install a newer kernel and boot it",
             )
-            .needs(why)
+            .needs(reason)
         }
-        None => Finding::new(Level::Hint, "kernel", release, "").needs(why),
+        None => Finding::new(Level::Hint, "kernel", release, "").needs(reason),
     }
 }
 
@@ -91,7 +91,7 @@ fn ring(configs: &Configs) -> Vec<Finding> {
         .filter(|f| !f.present)
         .map(|f| format!("{} ({}, Linux {})", f.name, f.when_absent, f.since))
         .collect();
-    let told = if absent.is_empty() {
+    let text = if absent.is_empty() {
         "works, with all optional features".to_owned()
     } else {
         format!(
@@ -99,7 +99,7 @@ fn ring(configs: &Configs) -> Vec<Finding> {
             absent.join("; ")
         )
     };
-    vec![Finding::ok("io_uring", told), locked_memory(configs, level)]
+    vec![Finding::ok("io_uring", text), locked_memory(configs, level)]
 }
 
 fn locked_memory(configs: &Configs, level: Level) -> Finding {

@@ -8,22 +8,22 @@ mod cluster;
 mod configs;
 mod finding;
 mod host;
-mod reach;
+mod reachability;
 mod replicas;
 mod schedules;
 mod stores;
 mod ublk_driver;
 
-pub(crate) use cluster::{members, survey};
+pub(crate) use cluster::{check_listings, members};
 pub(crate) use finding::{Finding, Level};
-pub(crate) use replicas::without_place;
+pub(crate) use replicas::stuck_moves;
 
-use crate::cluster::Standing;
+use crate::cluster::Quorum;
 use crate::colour;
 use crate::context::{Context, Globals};
 use crate::failure::Failure;
-use crate::output::{Format, count_of, document, say};
-use crate::survey::Survey;
+use crate::listings::Listings;
+use crate::output::{Format, count_of, document, print_line};
 use configs::Configs;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
@@ -32,7 +32,7 @@ use std::time::Duration;
 use uuid::Uuid;
 
 /// How long to wait for a resilver to make progress. It exceeds any daemon's report interval.
-const RESILVER_PATIENCE: Duration = Duration::from_secs(11);
+const RESILVER_TIMEOUT: Duration = Duration::from_secs(11);
 
 /// Check this host and the cluster.
 #[derive(clap::Args)]
@@ -76,7 +76,7 @@ pub(crate) async fn run(args: &Args, globals: &Globals) -> Result<(), Failure> {
 async fn examine_cluster(
     globals: &Globals,
     configs: &Configs,
-    insist: bool,
+    is_required: bool,
 ) -> (Vec<Finding>, Option<Uuid>) {
     let members = match Context::members(globals) {
         Ok(members) => members,
@@ -89,8 +89,8 @@ async fn examine_cluster(
     };
     // If no metad address was given, use those in the configurations of this host's daemons.
     let members = members.or_else(|| configs.metad_addresses());
-    let expected = insist || members.is_some();
-    let context = match Context::asking(globals, members) {
+    let expected = is_required || members.is_some();
+    let context = match Context::with_members(globals, members) {
         Ok(context) => context,
         Err(failure) => {
             return (
@@ -99,9 +99,9 @@ async fn examine_cluster(
             );
         }
     };
-    let asked = context.client.member_statuses().await;
-    let nobody = asked.iter().all(|(_, status)| status.is_err());
-    if nobody && !expected {
+    let replies = context.client.member_statuses().await;
+    let none_answers = replies.iter().all(|(_, status)| status.is_err());
+    if none_answers && !expected {
         let hint = Finding::new(
             Level::Hint,
             "metad",
@@ -110,28 +110,31 @@ async fn examine_cluster(
         );
         return (vec![hint], None);
     }
-    let mut found = members_and_more(&context, &asked).await;
-    let uuid = asked.iter().flat_map(|(_, s)| s).map(|s| s.facts.cluster);
+    let mut found = cluster_findings(&context, &replies).await;
+    let uuid = replies.iter().flat_map(|(_, s)| s).map(|s| s.info.cluster);
     let uuid = uuid.into_iter().find(|uuid| !uuid.is_nil());
     found.sort_by_key(|f| std::cmp::Reverse(f.level));
     (found, uuid)
 }
 
-async fn members_and_more(context: &Context, asked: &[crate::survey::Asked]) -> Vec<Finding> {
-    if Standing::of(asked) != Standing::Led {
-        return members(asked, &[]);
+async fn cluster_findings(
+    context: &Context,
+    replies: &[crate::listings::MemberReply],
+) -> Vec<Finding> {
+    if Quorum::of(replies) != Quorum::HasLeader {
+        return members(replies, &[]);
     }
     let problem = |failure: Failure| Finding::of_error(Level::Problem, "metad", &failure);
-    let seen = match Survey::take(context).await {
-        Ok(seen) => seen,
+    let listings = match Listings::fetch(context).await {
+        Ok(listings) => listings,
         Err(failure) => {
-            let mut found = members(asked, &[]);
+            let mut found = members(replies, &[]);
             found.push(problem(failure));
             return found;
         }
     };
-    let mut found = members(asked, &seen.members);
-    match look_closer(context, &seen).await {
+    let mut found = members(replies, &listings.members);
+    match leader_checks(context, &listings).await {
         Ok(more) => found.extend(more),
         Err(failure) => found.push(problem(failure)),
     }
@@ -139,15 +142,15 @@ async fn members_and_more(context: &Context, asked: &[crate::survey::Asked]) -> 
 }
 
 /// Runs the checks that need a leader.
-async fn look_closer(context: &Context, seen: &Survey) -> Result<Vec<Finding>, Failure> {
-    let mut found = survey(seen);
-    found.extend(reach::servers(&seen.servers, &seen.stores).await);
-    if seen.cluster.level >= shardmap::level::Level(12) {
+async fn leader_checks(context: &Context, listings: &Listings) -> Result<Vec<Finding>, Failure> {
+    let mut found = check_listings(listings);
+    found.extend(reachability::servers(&listings.servers, &listings.stores).await);
+    if listings.cluster.level >= shardmap::level::Level(12) {
         let moves = context.client.moves(BTreeSet::new(), false).await?;
-        found.extend(without_place(&moves));
+        found.extend(stuck_moves(&moves));
     }
     found.extend(cluster::fsck(&context.client.fsck().await?));
-    let stuck = seen.stuck_resilvers(context, RESILVER_PATIENCE).await?;
+    let stuck = listings.stuck_resilvers(context, RESILVER_TIMEOUT).await?;
     found.extend(cluster::stuck(&stuck));
     Ok(found)
 }
@@ -160,7 +163,7 @@ fn report(diagnosis: &Diagnosis, format: Format) -> Result<(), Failure> {
             for (scope, finding) in diagnosis {
                 print(scope, finding);
             }
-            say(&format!(
+            print_line(&format!(
                 "{}, {}",
                 count_of(problems, "problem"),
                 count_of(warnings, "warning")
@@ -173,7 +176,7 @@ fn report(diagnosis: &Diagnosis, format: Format) -> Result<(), Failure> {
         }
         Format::Name => {
             for (scope, f) in diagnosis.iter().filter(|(_, f)| f.level >= Level::Warning) {
-                say(&format!("{scope}/{}", f.check));
+                print_line(&format!("{scope}/{}", f.check));
             }
         }
     }
@@ -188,7 +191,7 @@ fn report(diagnosis: &Diagnosis, format: Format) -> Result<(), Failure> {
 
 fn print(scope: &str, f: &Finding) {
     let level = colour::word(&format!("{:8}", f.level.name()));
-    say(&format!(
+    print_line(&format!(
         "{level} {scope:7} {:14} {}",
         f.check,
         f.found.trim_end()
@@ -196,8 +199,8 @@ fn print(scope: &str, f: &Finding) {
     for (label, text) in [("needed", &f.needed), ("do", &f.remedy)] {
         let mut lines = text.lines();
         if let Some(first) = lines.next() {
-            say(&format!("{:32}{label}: {first}", ""));
+            print_line(&format!("{:32}{label}: {first}", ""));
         }
-        lines.for_each(|line| say(&format!("{:36}{line}", "")));
+        lines.for_each(|line| print_line(&format!("{:36}{line}", "")));
     }
 }

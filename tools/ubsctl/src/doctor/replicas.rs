@@ -32,7 +32,7 @@ pub(super) fn unhealthy<'a>(volumes: impl Iterator<Item = &'a VolumeView>) -> Ve
 }
 
 /// Reports the moves that are stuck because no store can take the replica.
-pub(crate) fn without_place(moves: &[MoveView]) -> Option<Finding> {
+pub(crate) fn stuck_moves(moves: &[MoveView]) -> Option<Finding> {
     let mut stuck = moves.iter().filter(|m| m.stage == MoveStage::Stuck);
     let first = stuck.next()?;
     let text = format!(

@@ -10,11 +10,11 @@ use control_state::EventRecord;
 use std::collections::BTreeMap;
 
 /// Returns one finding for each schedule that needs attention. A schedule without a name is reported per volume.
-pub(super) fn late(seen: &Observation, events: &[EventRecord]) -> Vec<Finding> {
-    let now = seen.leader_unix_ms;
-    let activity = Activity::new(&seen.tasks, now);
+pub(super) fn late(observation: &Observation, events: &[EventRecord]) -> Vec<Finding> {
+    let now = observation.leader_unix_ms;
+    let activity = Activity::new(&observation.tasks, now);
     let mut groups: BTreeMap<_, Vec<&Task>> = BTreeMap::new();
-    for task in seen
+    for task in observation
         .tasks
         .iter()
         .filter(|task| activity.needs_attention(task))
@@ -32,8 +32,10 @@ pub(super) fn late(seen: &Observation, events: &[EventRecord]) -> Vec<Finding> {
             0 => "there is none yet".to_owned(),
             last => format!("the last one is from {}", time(last)),
         };
-        let why = reason_with_events(task, activity.status(task), events, now);
-        let why = why.map(|why| format!("; {why}")).unwrap_or_default();
+        let reason = reason_with_events(task, activity.status(task), events, now);
+        let reason = reason
+            .map(|reason| format!("; {reason}"))
+            .unwrap_or_default();
         let others = match tasks.len() - 1 {
             0 => String::new(),
             count => format!(
@@ -56,7 +58,7 @@ pub(super) fn late(seen: &Observation, events: &[EventRecord]) -> Vec<Finding> {
         Finding::new(
             Level::Warning,
             check,
-            format!("{task} is late: {last}{why}{others}"),
+            format!("{task} is late: {last}{reason}{others}"),
             remedy,
         )
         .needs(format!("one every {}", seconds(task.timing.period_s())))
@@ -98,7 +100,7 @@ mod test {
             every_s: 60,
             keep: 0,
             since_unix_ms: 1_000_000,
-            last_point: 0,
+            last_backup: 0,
             last_unix_ms: 0,
         }];
         assert_eq!(findings(&[], &all, 1_120_000), []);

@@ -51,7 +51,7 @@ pub(super) fn store(configured: &StorePath, cluster: Option<Uuid>) -> Finding {
     }
     let info = match Store::inspect(&configured.path) {
         Ok(info) => info,
-        Err(error) => return why_not(configured, &error),
+        Err(error) => return open_failure(configured, &error),
     };
     if let Some(cluster) = cluster.filter(|c| *c != info.cluster) {
         return Finding::new(
@@ -79,7 +79,7 @@ pub(super) fn store(configured: &StorePath, cluster: Option<Uuid>) -> Finding {
         )
         .needs(size(info.device_bytes));
     }
-    let in_use = match Store::vacancy(&configured.path) {
+    let in_use = match Store::check_unused(&configured.path) {
         Err(PrepareError::InUse { .. }) => ", in use",
         Ok(()) | Err(_) => "",
     };
@@ -105,7 +105,7 @@ fn is_visible(configured: &StorePath) -> bool {
         Err(e) if e.kind() == std::io::ErrorKind::NotFound)
 }
 
-fn why_not(configured: &StorePath, error: &PrepareError) -> Finding {
+fn open_failure(configured: &StorePath, error: &PrepareError) -> Finding {
     let denied = matches!(error, PrepareError::Io { source, .. }
         if source.kind() == std::io::ErrorKind::PermissionDenied);
     if denied && !is_root() {
@@ -114,7 +114,7 @@ fn why_not(configured: &StorePath, error: &PrepareError) -> Finding {
     }
     let not_a_store = matches!(error, PrepareError::NotAStore { .. });
     // Naming what the device contains is more useful than saying that it is not a store.
-    match Store::vacancy(&configured.path) {
+    match Store::check_unused(&configured.path) {
         Err(other) if not_a_store => Finding::of_error(
             Level::Problem,
             CHECK,
@@ -198,7 +198,7 @@ mod test {
     }
 
     #[test]
-    fn what_is_not_a_store_is_told_as_what_it_is() {
+    fn the_contents_of_a_device_that_is_not_a_store_are_named() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("disk");
         let mut bytes = vec![0; 64 << 20];

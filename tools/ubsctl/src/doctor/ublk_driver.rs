@@ -30,7 +30,7 @@ pub(super) fn findings(configs: &Configs) -> Vec<Finding> {
     let mut control = match Control::open() {
         Ok(control) => control,
         Err(error) => {
-            let mut finding = why_not(&error, level);
+            let mut finding = open_failure(&error, level);
             if !finding.remedy.is_empty() {
                 finding.remedy.push_str("; ");
             }
@@ -48,16 +48,16 @@ pub(super) fn findings(configs: &Configs) -> Vec<Finding> {
     } else {
         format!(", without {}", absent.join(", "))
     };
-    let told = format!("works, features {:#x}{without}", control.features());
-    let mut found = vec![Finding::ok(CHECK, told)];
+    let text = format!("works, features {:#x}{without}", control.features());
+    let mut found = vec![Finding::ok(CHECK, text)];
     match control.list() {
-        Ok(devices) => found.extend(devices.iter().filter_map(left_behind)),
+        Ok(devices) => found.extend(devices.iter().filter_map(orphaned_device)),
         Err(error) => found.push(Finding::of_error(Level::Warning, "ublk devices", &error)),
     }
     found
 }
 
-fn why_not(error: &ControlError, level: Level) -> Finding {
+fn open_failure(error: &ControlError, level: Level) -> Finding {
     match error {
         ControlError::ModuleMissing if module("ublk_drv") == Module::Absent => Finding::new(
             level,
@@ -77,19 +77,19 @@ fn why_not(error: &ControlError, level: Level) -> Finding {
         | ControlError::NoRing { .. }
         | ControlError::DriverTooOld { .. }
         | ControlError::Refused { .. }
-        | ControlError::NoAnswer { .. }
+        | ControlError::Timeout { .. }
         | ControlError::Node { .. }
         | ControlError::InUse { .. }
         | ControlError::NoThread { .. }
         | ControlError::StillServed { .. }
         | ControlError::NothingToRecover { .. }
-        | ControlError::Foreign { .. }
-        | ControlError::Shape { .. } => Finding::of_error(level, CHECK, error),
+        | ControlError::WrongOwner { .. }
+        | ControlError::UnsupportedGeometry { .. } => Finding::of_error(level, CHECK, error),
     }
 }
 
 /// Reports a device whose daemon is gone.
-fn left_behind(device: &DeviceInfo) -> Option<Finding> {
+fn orphaned_device(device: &DeviceInfo) -> Option<Finding> {
     let what = match device.state {
         DeviceState::Live => return None,
         DeviceState::Dead => "was stopped, but not removed from the driver",
@@ -118,7 +118,7 @@ mod test {
             queue_count: 1,
             queue_depth: 1,
             daemon_pid: Some(77),
-            mark: 1,
+            owner_tag: 1,
             flags: 0,
         }
     }
@@ -142,8 +142,8 @@ mod test {
 
     #[test]
     fn a_device_without_its_daemon_is_named_and_a_served_one_is_not() {
-        assert_eq!(left_behind(&device(DeviceState::Live)), None);
-        let found = left_behind(&device(DeviceState::Waiting)).unwrap();
+        assert_eq!(orphaned_device(&device(DeviceState::Live)), None);
+        let found = orphaned_device(&device(DeviceState::Waiting)).unwrap();
         assert!(
             found.found.contains("device 4 (process 77 served it)"),
             "{found:?}"

@@ -2,12 +2,12 @@
 
 use super::*;
 use control_api::{NotRestored, Resilvers, VolumeReport};
-use shardmap::layer::Layer;
 use shardmap::map::{Layout, Shape, VolumeMap};
+use shardmap::replica_set::ReplicaSet;
 use shardmap::units::{Epoch, Generation, MembershipSeq, Nsid, VolumeId};
 
 /// A context without resilvers or stores.
-pub(crate) const AROUND: Around<'static> = Around {
+pub(crate) const EMPTY_CLUSTER: ClusterContext<'static> = ClusterContext {
     resilvers: &Resilvers {
         version: 0,
         running: Vec::new(),
@@ -29,7 +29,7 @@ pub(crate) fn volume(in_sync: [bool; 3]) -> VolumeView {
         in_sync,
         leaving: false,
         joining: false,
-        layer: Layer::FIRST,
+        layer: ReplicaSet::FIRST,
         full: false,
         restore_blocked: false,
         liveness: if in_sync {
@@ -51,9 +51,9 @@ pub(crate) fn volume(in_sync: [bool; 3]) -> VolumeView {
             size_blocks: 1 << 20,
             shape,
             stores: (1..=3).map(StoreId).collect(),
-            layers: Vec::new(),
-            wanted: 0,
-            widened: 0,
+            replica_sets: Vec::new(),
+            desired_replicas: 0,
+            desired_stride_factor: 0,
         },
         set: 1,
         min_in_sync: 1,
@@ -80,33 +80,33 @@ pub(crate) fn volume(in_sync: [bool; 3]) -> VolumeView {
 fn an_unreachable_bucket_is_reported_with_the_time_and_the_remedy() {
     let mut v = volume([true; 3]);
     v.restores_from = "site:1/vol/2/3".into();
-    let mut store = crate::room::test::store(50, 0);
-    let why = "bucket site cannot be reached: refused; see that its server runs".into();
-    let trouble = NotRestored {
+    let mut store = crate::free_space::test::store(50, 0);
+    let reason = "bucket site cannot be reached: refused; see that its server runs".into();
+    let error = NotRestored {
         volume: v.id,
         since_unix_ms: 1_000,
-        why,
+        reason,
     };
-    store.report.as_mut().unwrap().not_restored = vec![trouble];
-    let around = Around {
+    store.report.as_mut().unwrap().not_restored = vec![error];
+    let cluster = ClusterContext {
         stores: &[store],
-        ..AROUND
+        ..EMPTY_CLUSTER
     };
-    let said = lines(&v, around).join("\n");
+    let message = lines(&v, cluster).join("\n");
     assert!(
-        said.contains("since 1970-01-01")
-            && said.contains("no backup comes to store-3 on s3: bucket site cannot be"),
-        "{said}"
+        message.contains("since 1970-01-01")
+            && message.contains("no backup comes to store-3 on s3: bucket site cannot be"),
+        "{message}"
     );
     assert!(
-        said.contains("; see that its server runs; the restore then continues automatically"),
-        "{said}"
+        message.contains("; see that its server runs; the restore then continues automatically"),
+        "{message}"
     );
 }
 
 #[test]
 fn a_lost_server_is_named_and_the_last_replica_is_not_safe_to_stop() {
-    let text = lines(&volume([true, false, false]), AROUND).join("\n");
+    let text = lines(&volume([true, false, false]), EMPTY_CLUSTER).join("\n");
     assert!(
         text.contains("store-2 on s2 is out of sync because s2 does not serve it"),
         "{text}"
@@ -123,7 +123,7 @@ fn a_detached_volume_whose_servers_are_offline_is_unavailable() {
     v.slices
         .iter_mut()
         .for_each(|s| s.liveness = Liveness::Offline);
-    let text = lines(&v, AROUND).join("\n");
+    let text = lines(&v, EMPTY_CLUSTER).join("\n");
     let first =
         "volume v is unavailable (state: detached), 0/3 replicas available: some data has no";
     assert!(text.starts_with(first), "{text}");
@@ -137,9 +137,9 @@ fn a_detached_volume_whose_servers_are_offline_is_unavailable() {
 fn a_reverted_volume_is_unavailable_unless_a_host_serves_it() {
     let mut v = volume([true; 3]);
     v.reverted = true;
-    assert!(lines(&v, AROUND)[0].starts_with("volume v is healthy"));
+    assert!(lines(&v, EMPTY_CLUSTER)[0].starts_with("volume v is healthy"));
     (v.held_by, v.desired_on) = (String::new(), String::new());
-    let text = lines(&v, AROUND).join("\n");
+    let text = lines(&v, EMPTY_CLUSTER).join("\n");
     assert!(text.starts_with("volume v is unavailable"), "{text}");
     assert!(text.contains("`ubsctl volume accept-reverted v`"), "{text}");
 }
@@ -148,27 +148,42 @@ fn a_reverted_volume_is_unavailable_unless_a_host_serves_it() {
 fn a_full_store_is_named_although_its_replica_is_in_sync() {
     let mut v = volume([true; 3]);
     v.slices[2].full = true;
-    let stores = &[crate::room::test::store(100, 0)];
-    let said = lines(&v, Around { stores, ..AROUND });
-    assert!(said[0].starts_with("volume v is degraded"), "{said:?}");
+    let stores = &[crate::free_space::test::store(100, 0)];
+    let message = lines(
+        &v,
+        ClusterContext {
+            stores,
+            ..EMPTY_CLUSTER
+        },
+    );
     assert!(
-        said[1].starts_with("store-3 on s3 is full; enlarge"),
-        "{said:?}"
+        message[0].starts_with("volume v is degraded"),
+        "{message:?}"
+    );
+    assert!(
+        message[1].starts_with("store-3 on s3 is full; enlarge"),
+        "{message:?}"
     );
 }
 
 #[test]
 fn the_remedy_for_a_failed_disk_of_a_running_server_is_replacement() {
-    let mut store = crate::room::test::store(50, 0);
+    let mut store = crate::free_space::test::store(50, 0);
     store.report.as_mut().unwrap().health = StoreHealth::Faulted;
-    for (liveness, cure) in [
+    for (liveness, remedy) in [
         (Liveness::Online, "`ubsctl store replace store-3 DEVICE`"),
         (Liveness::Offline, "start storaged there"),
     ] {
         store.liveness = liveness;
         let stores = std::slice::from_ref(&store);
-        let said = lines(&volume([true, true, false]), Around { stores, ..AROUND });
-        assert!(said[1].contains(cure), "{said:?}");
+        let message = lines(
+            &volume([true, true, false]),
+            ClusterContext {
+                stores,
+                ..EMPTY_CLUSTER
+            },
+        );
+        assert!(message[1].contains(remedy), "{message:?}");
     }
 }
 
@@ -176,18 +191,18 @@ fn the_remedy_for_a_failed_disk_of_a_running_server_is_replacement() {
 fn a_store_with_several_slices_is_named_once_by_its_store_id() {
     let mut v = volume([true, false, false]);
     v.slices[2] = SliceView {
-        store: StoreId(2).parts().nth(1).unwrap(),
+        store: StoreId(2).with_aliases().nth(1).unwrap(),
         position: 2,
         ..v.slices[1].clone()
     };
-    let text = lines(&v, AROUND).join("\n");
+    let text = lines(&v, EMPTY_CLUSTER).join("\n");
     assert_eq!(
         text.matches("`ubsctl store show store-2`").count(),
         1,
         "{text}"
     );
     v.phase = Phase::Deleting;
-    let text = lines(&v, AROUND).join("\n");
+    let text = lines(&v, EMPTY_CLUSTER).join("\n");
     assert_eq!(
         text.matches("`ubsctl store rm store-2`").count(),
         1,
@@ -199,7 +214,11 @@ fn a_store_with_several_slices_is_named_once_by_its_store_id() {
 #[test]
 fn a_volume_that_gets_or_loses_replicas_points_to_its_moves() {
     let mut v = volume([true, true, false]);
-    let says = |v: &VolumeView| lines(v, AROUND).join("\n").contains("`ubsctl moves`");
+    let says = |v: &VolumeView| {
+        lines(v, EMPTY_CLUSTER)
+            .join("\n")
+            .contains("`ubsctl moves`")
+    };
     assert!(!says(&v));
     v.slices[2].joining = true;
     assert!(says(&v));
@@ -218,19 +237,19 @@ fn a_store_has_the_last_copy_if_a_shard_is_in_sync_nowhere_else() {
 fn a_pending_snapshot_names_the_daemon_that_completes_it() {
     let mut v = volume([true; 3]);
     v.pending_snapshot = "nightly".into();
-    let said = |v: &VolumeView| lines(v, AROUND).join("\n");
+    let message = |v: &VolumeView| lines(v, EMPTY_CLUSTER).join("\n");
     let by_host = "snapshot nightly is not complete yet; clientd on h will complete it";
-    assert!(said(&v).contains(by_host), "{}", said(&v));
+    assert!(message(&v).contains(by_host), "{}", message(&v));
     v.pending_for = "w, x".into();
     let of_group = "snapshot nightly is part of a group snapshot and is waiting for w, x; clientd on h will \
          complete it for this volume";
-    assert!(said(&v).contains(of_group), "{}", said(&v));
+    assert!(message(&v).contains(of_group), "{}", message(&v));
     v.pending_for.clear();
-    (v.held_by, v.desired_on, v.maintained_by) = (String::new(), String::new(), "s1".into());
+    (v.held_by, v.desired_on, v.resilver_server) = (String::new(), String::new(), "s1".into());
     assert!(
-        said(&v).contains("storaged on s1 will complete it"),
+        message(&v).contains("storaged on s1 will complete it"),
         "{}",
-        said(&v)
+        message(&v)
     );
 }
 
@@ -239,7 +258,7 @@ pub(crate) fn rolling_back(in_sync: [bool; 3]) -> VolumeView {
     let mut v = volume(in_sync);
     v.phase = Phase::RollingBack;
     (v.held_by, v.desired_on) = (String::new(), String::new());
-    (v.rolls_back_to, v.maintained_by) = ("good".into(), "s1".into());
+    (v.rolls_back_to, v.resilver_server) = ("good".into(), "s1".into());
     v.report.as_mut().unwrap().health = VolumeHealth::Degraded;
     v
 }
@@ -253,11 +272,11 @@ fn a_rollback_names_its_server_its_progress_and_the_waiting_host() {
         "it is being rolled back to good by storaged on s1; it cannot be attached until that is complete",
         "s1 reports: rolling back, 40 %",
     ];
-    assert_eq!(lines(&v, AROUND), first);
+    assert_eq!(lines(&v, EMPTY_CLUSTER), first);
     v.desired_on = "h".into();
-    assert_eq!(matters(&v, AROUND), []);
+    assert_eq!(problems(&v, EMPTY_CLUSTER), []);
     let second = format!("{}, and h is waiting to attach it", first[1]);
-    assert_eq!(lines(&v, AROUND), [first[0], &second, first[2]]);
+    assert_eq!(lines(&v, EMPTY_CLUSTER), [first[0], &second, first[2]]);
 }
 
 #[test]
@@ -265,11 +284,14 @@ fn a_rollback_first_completes_its_snapshot_and_continues_without_an_offline_stor
     let mut v = rolling_back([true, true, false]);
     v.slices[1].liveness = Liveness::Offline;
     v.pending_snapshot = "bad".into();
-    let text = lines(&v, AROUND).join("\n");
+    let text = lines(&v, EMPTY_CLUSTER).join("\n");
     let first =
         "snapshot bad is not complete yet; storaged on s1 will complete it before the rollback";
     assert!(text.contains(first), "{text}");
-    let found: Vec<String> = matters(&v, AROUND).into_iter().map(|m| m.what).collect();
+    let found: Vec<String> = problems(&v, EMPTY_CLUSTER)
+        .into_iter()
+        .map(|m| m.description)
+        .collect();
     let out = "store-3 on s3 is out of sync because s3 does not serve it";
     assert_eq!(found, [out]);
 }
@@ -286,14 +308,14 @@ fn a_detached_volume_names_the_server_that_resilvers_it_and_what_blocks_that() {
     let mut v = volume([true, true, false]);
     v.slices[2].liveness = Liveness::Online;
     (v.held_by, v.desired_on) = (String::new(), String::new());
-    let text = lines(&v, AROUND).join("\n");
+    let text = lines(&v, EMPTY_CLUSTER).join("\n");
     assert!(
         text.contains("it is resilvered when the volume is attached"),
         "{text}"
     );
-    v.maintained_by = "s1".into();
+    v.resilver_server = "s1".into();
     v.report.as_mut().unwrap().note = "in-sync store-2 does not report".into();
-    let text = lines(&v, AROUND).join("\n");
+    let text = lines(&v, EMPTY_CLUSTER).join("\n");
     for part in [
         "storaged on s1 is responsible for its offline resilver",
         "s1 should resilver it soon, without an attach",
@@ -313,11 +335,11 @@ fn an_offline_server_does_not_make_another_one_safe_to_stop() {
     assert_eq!(safe, [false, true, true]);
     assert_eq!(least_in_sync(&v, &[]), 3);
     v.slices[2].liveness = Liveness::Online;
-    let told = [
+    let expected = [
         "safe to stop, one at a time: s1, s3",
         "currently not served by: s2",
     ];
-    assert_eq!(safe_to_stop(&v), told);
+    assert_eq!(safe_to_stop(&v), expected);
 }
 
 #[test]
@@ -326,10 +348,10 @@ fn the_remedy_for_a_failed_or_busy_volume_fits_its_front_end() {
         let mut v = volume([true; 3]);
         let report = v.report.as_mut().unwrap();
         (report.health, report.device) = (VolumeHealth::Failed, device.into());
-        let failed = attachment(&v).unwrap().cure;
+        let failed = attachment(&v).unwrap().remedy;
         assert!(failed.contains("detach v --wait` and `ubsctl volume attach v --on h"));
         v.desired_on.clear();
-        for text in [failed, attachment(&v).unwrap().cure] {
+        for text in [failed, attachment(&v).unwrap().remedy] {
             assert!(text.contains(remedy), "{text}");
             assert_eq!(text.contains("fuser"), remedy == "fuser", "{text}");
         }
@@ -339,12 +361,12 @@ fn the_remedy_for_a_failed_or_busy_volume_fits_its_front_end() {
 #[test]
 fn a_blocked_resilver_names_the_in_sync_store_that_it_waits_for() {
     let mut v = volume([false, true, true]);
-    (v.held_by, v.desired_on, v.maintained_by) = (String::new(), String::new(), "s2".into());
+    (v.held_by, v.desired_on, v.resilver_server) = (String::new(), String::new(), "s2".into());
     (v.slices[0].liveness, v.slices[2].liveness) = (Liveness::Online, Liveness::Offline);
-    let text = lines(&v, AROUND).join("\n");
+    let text = lines(&v, EMPTY_CLUSTER).join("\n");
     assert!(text.contains("`ubsctl store give-up store-3`"), "{text}");
     assert!(!text.contains("soon"), "{text}");
-    let mut replaced = crate::room::test::store(50, 0);
+    let mut replaced = crate::free_space::test::store(50, 0);
     replaced.replaced_in_s = Some(0);
     assert_eq!(resilver_waits_for(&v, &[replaced]), None);
     v.slices[1].liveness = Liveness::Offline;
@@ -362,7 +384,7 @@ fn the_host_of_an_import_is_not_taken_for_a_clientd() {
     for held_by in [String::new(), v.desired_on.clone()] {
         for liveness in [Liveness::Online, Liveness::Offline] {
             (v.held_by, v.holder_liveness) = (held_by.clone(), liveness);
-            let text = lines(&v, AROUND).join("\n");
+            let text = lines(&v, EMPTY_CLUSTER).join("\n");
             assert_eq!(text.matches("unfinished import").count(), 1, "{text}");
             assert!(!text.contains("clientd"), "{text}");
         }
@@ -375,7 +397,7 @@ fn a_blocked_growth_names_the_store_and_the_remedies() {
     let mut v = volume([true, true, false]);
     assert_eq!(blocked_growth(&v), []);
     v.growing_to = 2 << 20;
-    let text = lines(&v, AROUND).join("\n");
+    let text = lines(&v, EMPTY_CLUSTER).join("\n");
     for expected in [
         "cannot finish growing",
         "keeps its old size until store-3 on s3, which does not answer,",
@@ -390,7 +412,7 @@ fn a_blocked_growth_names_the_store_and_the_remedies() {
 fn an_unverified_volume_in_the_trash_names_the_command_that_deletes_it() {
     let mut v = volume([true; 3]);
     v.retired = true;
-    v.doubt = Some(control_api::VolumeDoubt {
+    v.unverified = Some(control_api::VerificationBlockers {
         awaited: Vec::new(),
         users: Vec::new(),
     });

@@ -2,7 +2,7 @@
 
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::output::{Row, done, or_dash, print_list};
+use crate::output::{Row, or_dash, print_list, print_success};
 use clap::Args;
 use control_api::MemberView;
 use control_state::Command;
@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// The polling interval of `--wait`.
-const LOOK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The arguments of `meta add`.
 #[derive(Args)]
@@ -65,14 +65,14 @@ fn row(m: &MemberView) -> Row {
         cells: vec![
             m.id.to_string(),
             m.address.clone(),
-            m.life.to_string(),
+            m.incarnation.to_string(),
             m.role.clone(),
             or_dash(&m.note),
         ],
         json: json!({
             "id": m.id,
             "address": m.address,
-            "life": m.life,
+            "life": m.incarnation,
             "role": m.role,
             "note": m.note,
         }),
@@ -84,15 +84,15 @@ pub(crate) async fn add(context: &Context, args: &Add) -> Result<(), Failure> {
     let address = address.to_string();
     context.client.set_member(*id, address.clone()).await?;
     if !wait {
-        let said = format!(
+        let message = format!(
             "member {id} joins as soon as metad runs at {address} with an empty data directory; `ubsctl meta \
              members` shows the progress"
         );
-        done(context.format, &said);
+        print_success(context.format, &message);
         return Ok(());
     }
-    until(context, |members| has_joined(members, *id, &address)).await?;
-    done(context.format, &format!("member {id} has joined"));
+    wait_for_members(context, |members| has_joined(members, *id, &address)).await?;
+    print_success(context.format, &format!("member {id} has joined"));
     Ok(())
 }
 
@@ -101,23 +101,23 @@ pub(crate) async fn rm(context: &Context, args: &Rm) -> Result<(), Failure> {
     let remove = |id: &u64| Command::SetMember {
         member: *id,
         address: String::new(),
-        over: 0,
+        last_incarnation: 0,
     };
     context.check_all(ids.iter().map(remove).collect()).await?;
     for id in &ids {
         context.client.set_member(*id, String::new()).await?;
         if args.wait {
-            until(context, |members| has_left(members, *id)).await?;
+            wait_for_members(context, |members| has_left(members, *id)).await?;
         }
         let when = if args.wait {
             "was removed"
         } else {
             "is being removed"
         };
-        let said = format!(
+        let message = format!(
             "member {id} {when}; afterwards, run `systemctl disable --now metad` on its machine"
         );
-        done(context.format, &said);
+        print_success(context.format, &message);
     }
     Ok(())
 }
@@ -143,21 +143,21 @@ fn has_left(members: &[MemberView], id: u64) -> Result<bool, Failure> {
     }
 }
 
-/// Polls the members until `are_so` returns true. Fails after the timeout or Ctrl-C.
-async fn until(
+/// Polls the members until `is_done` returns true. Fails after the timeout or Ctrl-C.
+async fn wait_for_members(
     context: &Context,
-    are_so: impl Fn(&[MemberView]) -> Result<bool, Failure>,
+    is_done: impl Fn(&[MemberView]) -> Result<bool, Failure>,
 ) -> Result<(), Failure> {
     let follow = async {
-        while !are_so(&context.client.members().await?)? {
-            tokio::time::sleep(LOOK).await;
+        while !is_done(&context.client.members().await?)? {
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         Ok(())
     };
     let in_time = tokio::time::timeout(context.timeout, follow);
     match context.interrupts.during(in_time).await {
         Some(Ok(done)) => done,
-        Some(Err(_)) | None => Err(Failure::StillGoing(
+        Some(Err(_)) | None => Err(Failure::StillRunning(
             "the membership change continues in the background; `ubsctl meta members` shows the progress".into(),
         )),
     }
@@ -166,12 +166,12 @@ async fn until(
 pub(crate) async fn transfer(context: &Context, args: &Transfer) -> Result<(), Failure> {
     let from = context.client.cluster().await?.leader.id;
     let to = args.to.unwrap_or_default();
-    let leader = context.client.hand_over(from, to).await?;
+    let leader = context.client.transfer_leadership(from, to).await?;
     if args.to.is_some_and(|to| to != leader.id) {
-        let why = format!("member {} was elected instead; try again", leader.id);
-        return Err(Failure::error(why));
+        let reason = format!("member {} was elected instead; try again", leader.id);
+        return Err(Failure::error(reason));
     }
-    done(context.format, &format!("member {} leads", leader.id));
+    print_success(context.format, &format!("member {} leads", leader.id));
     Ok(())
 }
 
@@ -185,7 +185,7 @@ mod test {
             let member = MemberView {
                 id: 2,
                 address: "node2:7700".into(),
-                life: 0,
+                incarnation: 0,
                 role: role.into(),
                 note: note.into(),
             };

@@ -1,65 +1,65 @@
 //! `ubsctl server drain` and `store evacuate`: move all replicas off servers or stores.
 
-use super::{HowToMove, wait};
+use super::{MoveOptions, wait};
+use crate::admin_state::{self, Target};
 use crate::context::Context;
 use crate::explain::some_names;
 use crate::failure::Failure;
-use crate::find::named;
-use crate::output::done;
-use crate::standing::{self, Subject};
+use crate::lookup::named;
+use crate::output::print_success;
 use control_api::{MoveView, StoreView, VolumeView};
-use control_state::{Phase, Standing};
+use control_state::{AdminState, Phase};
 use shardmap::units::StoreId;
 use std::collections::BTreeSet;
 
 /// Drains these servers or stores. Refuses if a replica cannot be placed elsewhere, unless `--partly` was given.
 pub(crate) async fn drain(
     context: &Context,
-    emptied: &[Subject],
-    how: &HowToMove,
+    drained: &[Target],
+    options: &MoveOptions,
 ) -> Result<(), Failure> {
     let all = context.client.stores(named("")).await?.list;
-    let stores: BTreeSet<StoreId> = stores_of(emptied, &all).map(|s| s.id).collect();
+    let stores: BTreeSet<StoreId> = stores_of(drained, &all).map(|s| s.id).collect();
     let planned = context.client.moves(stores.clone(), false).await?;
     let ours = |m: &MoveView| stores.contains(&m.from);
     let planned: Vec<MoveView> = planned.into_iter().filter(ours).collect();
-    if !how.begins(context, &planned)? {
+    if !options.may_start(context, &planned)? {
         return Ok(());
     }
-    standing::set(context, emptied, Standing::Draining).await?;
-    if how.wait {
-        let is_complete = async |is_idle| are_empty(context, emptied, is_idle).await;
-        wait(context, ours, how.partly, is_complete).await?;
-        for one in emptied {
-            done(context.format, &format!("{} is empty", one.name()));
+    admin_state::set(context, drained, AdminState::Draining).await?;
+    if options.wait {
+        let is_complete = async |is_idle| are_empty(context, drained, is_idle).await;
+        wait(context, ours, options.partly, is_complete).await?;
+        for one in drained {
+            print_success(context.format, &format!("{} is empty", one.name()));
         }
     }
     Ok(())
 }
 
 fn stores_of<'a>(
-    subjects: &'a [Subject],
+    subjects: &'a [Target],
     all: &'a [StoreView],
 ) -> impl Iterator<Item = &'a StoreView> {
     all.iter().filter(move |store| {
         subjects.iter().any(|one| match one {
-            Subject::Server(server, _) => *server == store.server,
-            Subject::Store(id) => *id == store.id,
+            Target::Server(server, _) => *server == store.server,
+            Target::Store(id) => *id == store.id,
         })
     })
 }
 
 /// Returns whether the stores hold no replicas. Fails if one holds some and is no longer draining. `is_idle` is true if
 /// no move leaves the stores.
-async fn are_empty(context: &Context, emptied: &[Subject], is_idle: bool) -> Result<bool, Failure> {
+async fn are_empty(context: &Context, drained: &[Target], is_idle: bool) -> Result<bool, Failure> {
     let stores = context.client.stores(named("")).await?.list;
     let servers = context.client.servers(named("")).await?.list;
     let is_draining = |store: &StoreView| {
         let server = servers.iter().find(|server| server.id == store.server);
-        store.standing == Standing::Draining
-            || server.is_some_and(|server| server.standing == Standing::Draining)
+        store.admin_state == AdminState::Draining
+            || server.is_some_and(|server| server.admin_state == AdminState::Draining)
     };
-    let used: Vec<&StoreView> = stores_of(emptied, &stores)
+    let used: Vec<&StoreView> = stores_of(drained, &stores)
         .filter(|s| s.slices > 0)
         .collect();
     if used.is_empty() {
@@ -93,6 +93,6 @@ fn volumes_on(store: StoreId, volumes: &[VolumeView]) -> Vec<&VolumeView> {
         .iter()
         .filter(|v| v.phase != Phase::Deleting && v.shows.is_empty());
     needed
-        .filter(|v| v.slices.iter().any(|s| s.store.disk() == store))
+        .filter(|v| v.slices.iter().any(|s| s.store.real_id() == store))
         .collect()
 }

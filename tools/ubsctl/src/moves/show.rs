@@ -3,20 +3,20 @@
 
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::find::named;
-use crate::output::{Format, Row, or_dash, print_list, remark, size};
+use crate::lookup::named;
+use crate::output::{Format, Row, eprint_line, or_dash, print_list, size};
 use crate::resilver::eta;
 use control_api::{Liveness, MoveStage, MoveView, StoreView};
-use control_state::Standing;
+use control_state::AdminState;
 use documents::moves::{eta_s, state, to_json};
-use shardmap::map::NOBODY;
+use shardmap::map::FREE_SLOT;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 /// The minimum time between two progress lines.
-const TOLD_EVERY: Duration = Duration::from_secs(5);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 /// The maximum number of offline stores that are listed by name.
-const NAMED_MAX: usize = 8;
+const LISTED_MAX: usize = 8;
 
 /// Prints the moves, and the offline stores that will be replaced.
 pub(crate) async fn ls(context: &Context) -> Result<(), Failure> {
@@ -25,19 +25,21 @@ pub(crate) async fn ls(context: &Context) -> Result<(), Failure> {
     if context.format == Format::Table {
         let stores = client.stores(named("")).await?.list;
         let after_s = client.cluster().await?.space.replace_after_s;
-        waited_for(&stores, after_s).iter().for_each(|l| remark(l));
+        pending_replacements(&stores, after_s)
+            .iter()
+            .for_each(|l| eprint_line(l));
     }
     Ok(())
 }
 
 /// Describes the offline stores whose replacement timeout has not expired yet.
-fn waited_for(stores: &[StoreView], after_s: u64) -> Vec<String> {
+fn pending_replacements(stores: &[StoreView], after_s: u64) -> Vec<String> {
     let used = stores
         .iter()
-        .filter(|s| s.slices > 0 && s.standing != Standing::Draining);
-    let away = used.filter_map(|s| Some((s, s.replaced_in_s.filter(|s| *s > 0)?)));
-    let away: Vec<(&StoreView, u64)> = away.collect();
-    let told = |(store, in_s): &(&StoreView, u64)| {
+        .filter(|s| s.slices > 0 && s.admin_state != AdminState::Draining);
+    let offline = used.filter_map(|s| Some((s, s.replaced_in_s.filter(|s| *s > 0)?)));
+    let offline: Vec<(&StoreView, u64)> = offline.collect();
+    let describe = |(store, in_s): &(&StoreView, u64)| {
         let (id, server, left) = (store.id, &store.server_name, eta(*in_s));
         let state = match store.liveness {
             Liveness::Online => "faulted",
@@ -47,16 +49,16 @@ fn waited_for(stores: &[StoreView], after_s: u64) -> Vec<String> {
             "{id} on {server} is {state}: its replicas will be rebuilt on other stores in {left}"
         )
     };
-    let mut lines: Vec<String> = away.iter().take(NAMED_MAX).map(told).collect();
-    if away.len() > NAMED_MAX {
-        lines.push(format!("and {} more", away.len() - NAMED_MAX));
+    let mut lines: Vec<String> = offline.iter().take(LISTED_MAX).map(describe).collect();
+    if offline.len() > LISTED_MAX {
+        lines.push(format!("and {} more", offline.len() - LISTED_MAX));
     }
-    if away.iter().any(|(_, in_s)| *in_s > after_s) {
+    if offline.iter().any(|(_, in_s)| *in_s > after_s) {
         lines.push(
             "stores on several servers failed at about the same time, so the timeout is longer"
                 .into(),
         );
-    } else if let [(only, _)] = away[..] {
+    } else if let [(only, _)] = offline[..] {
         lines.push(format!(
             "if it is permanently lost, install a new disk and run `ubsctl store replace {0} DEVICE`, or run \
              `ubsctl store give-up {0} && ubsctl store evacuate {0}`",
@@ -69,23 +71,24 @@ fn waited_for(stores: &[StoreView], after_s: u64) -> Vec<String> {
 /// Prints the progress on standard error when it has changed.
 #[derive(Default)]
 pub(super) struct Progress {
-    told: Option<(Instant, String)>,
+    printed: Option<(Instant, String)>,
 }
 
 impl Progress {
-    pub(super) fn tell(&mut self, context: &Context, left: &[MoveView]) {
-        let line = how_far(left);
-        let is_news = |(at, told): &(Instant, String)| *told != line && at.elapsed() >= TOLD_EVERY;
-        if context.format == Format::Table && self.told.as_ref().is_none_or(is_news) {
-            remark(&line);
-            self.told = Some((Instant::now(), line));
+    pub(super) fn report(&mut self, context: &Context, left: &[MoveView]) {
+        let line = progress_line(left);
+        let has_changed =
+            |(at, text): &(Instant, String)| *text != line && at.elapsed() >= PROGRESS_INTERVAL;
+        if context.format == Format::Table && self.printed.as_ref().is_none_or(has_changed) {
+            eprint_line(&line);
+            self.printed = Some((Instant::now(), line));
         }
     }
 }
 
 /// Returns a progress line with the number of remaining moves and the details of one, preferably the largest running
 /// move.
-fn how_far(left: &[MoveView]) -> String {
+fn progress_line(left: &[MoveView]) -> String {
     let count = format!("moves remaining: {}", left.len());
     let rank = |m: &&MoveView| (m.stage == MoveStage::Running, m.total_bytes);
     let Some(m) = left.iter().rev().max_by_key(rank) else {
@@ -93,11 +96,11 @@ fn how_far(left: &[MoveView]) -> String {
     };
     let to = Some(&m.to_name).filter(|to| !to.is_empty());
     let to = to.map(|to| format!(" to {to}")).unwrap_or_default();
-    let how: Vec<String> = [Some(state(m)), copied(m), note(m)]
+    let details: Vec<String> = [Some(state(m)), copied(m), note(m)]
         .into_iter()
         .flatten()
         .collect();
-    format!("{count}; {}{to}: {}", m.volume_name, how.join(", "))
+    format!("{count}; {}{to}: {}", m.volume_name, details.join(", "))
 }
 
 pub(super) fn print(context: &Context, moves: &[MoveView]) {
@@ -118,7 +121,7 @@ fn note(m: &MoveView) -> Option<String> {
 fn row(m: &MoveView) -> Row {
     Row {
         name: match m.from {
-            NOBODY => m.volume_name.clone(),
+            FREE_SLOT => m.volume_name.clone(),
             from => format!("{}/{from}", m.volume_name),
         },
         cells: vec![
@@ -137,25 +140,25 @@ fn row(m: &MoveView) -> Row {
 #[cfg(test)]
 mod test {
     use super::*;
-    use crate::room::test::store;
+    use crate::free_space::test::store;
     use shardmap::units::{StoreId, VolumeId};
 
     #[test]
     fn offline_stores_are_listed_with_the_reason_for_a_longer_timeout() {
-        let away = |replaced_in_s, slices| StoreView {
+        let offline = |replaced_in_s, slices| StoreView {
             replaced_in_s,
             slices,
             ..store(0, 0)
         };
-        let nobody = [away(None, 1), away(Some(0), 1), away(Some(60), 0)];
-        assert_eq!(waited_for(&nobody, 3_600), [""; 0]);
-        let one = waited_for(&[away(Some(185), 1)], 3_600).join("\n");
+        let not_listed = [offline(None, 1), offline(Some(0), 1), offline(Some(60), 0)];
+        assert_eq!(pending_replacements(&not_listed, 3_600), [""; 0]);
+        let one = pending_replacements(&[offline(Some(185), 1)], 3_600).join("\n");
         assert!(one.contains("on other stores in 3 min 5 s"), "{one}");
         assert!(
             one.contains("store evacuate") && !one.contains("several"),
             "{one}"
         );
-        let many = waited_for(&vec![away(Some(9_000), 1); 10], 3_600).join("\n");
+        let many = pending_replacements(&vec![offline(Some(9_000), 1); 10], 3_600).join("\n");
         assert!(
             many.contains("and 2 more\nstores on several servers"),
             "{many}"
@@ -193,11 +196,11 @@ mod test {
             ..waits.clone()
         };
         assert_eq!(
-            how_far(&[waits.clone(), runs]),
+            progress_line(&[waits.clone(), runs]),
             "moves remaining: 2; db to store-4 on s4: running, 25 %, 30 s left at 1.0 MiB/s"
         );
         assert_eq!(
-            how_far(&[waits]),
+            progress_line(&[waits]),
             "moves remaining: 1; mail: waits, after others"
         );
     }

@@ -4,8 +4,10 @@ use super::options::DAYS;
 use crate::backup::overdue::reason;
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::find::named;
-use crate::output::{Format, Row, one, or_dash, print_list, remark, say, table};
+use crate::lookup::named;
+use crate::output::{
+    Format, Row, eprint_line, or_dash, print_detail, print_line, print_list, table,
+};
 use crate::volume::seconds;
 use backup::schedule::core::{Activity, Status, Task, tasks};
 use backup::schedule::find_zone;
@@ -75,7 +77,7 @@ pub(super) async fn list(context: &Context) -> Result<(), Failure> {
     ];
     print_list(context.format, "ScheduleList", columns, rows);
     if context.format == Format::Table && listing.tasks.iter().any(|task| task.name.is_none()) {
-        remark(
+        eprint_line(
             "ubsctl: there are also schedules without a name; `ubsctl backup schedule` lists them",
         );
     }
@@ -94,21 +96,21 @@ pub(super) async fn show(context: &Context, name: &str) -> Result<(), Failure> {
     let entry = listing.entry(schedule, &activity);
     let mut pairs = entry.pairs();
     pairs.insert(5, ("time zone", schedule.time_zone.clone()));
-    one(context.format, "Schedule", name, &pairs, entry.to_json());
+    print_detail(context.format, "Schedule", name, &pairs, entry.to_json());
     if context.format != Format::Table {
         return Ok(());
     }
-    if let Some(why) = entry.tasks.first().and_then(|task| task.zone_error()) {
-        remark(&format!(
-            "ubsctl: the times shown assume UTC, because {why}"
+    if let Some(reason) = entry.tasks.first().and_then(|task| task.zone_error()) {
+        eprint_line(&format!(
+            "ubsctl: the times shown assume UTC, because {reason}"
         ));
     }
     if entry.tasks.is_empty() {
-        remark("ubsctl: the schedule covers no volume at present");
+        eprint_line("ubsctl: the schedule covers no volume at present");
     } else {
         let rows: Vec<Vec<String>> = entry.tasks.iter().map(|task| entry.cells(task)).collect();
-        say("");
-        say(&table(
+        print_line("");
+        print_line(&table(
             &["VOLUME", "LAST", "NEXT", "STATE", "NOTE"],
             rows.iter(),
         ));

@@ -1,13 +1,13 @@
 //! `ubsctl snapshot compare`: checks that the in-sync replicas of a snapshot are identical, while the volume stays in
 //! use.
 
+use super::compare_digests::{Replica, Replicas};
+use super::compare_findings::{Finding, Findings, Found};
 use super::export::complete;
-use super::findings::{Finding, Findings, Found};
-use super::replicas::{Replica, Replicas};
-use super::{Which, full_name, progress, snapshot};
+use super::{SnapshotName, full_name, progress, snapshot};
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::output::{Format, one, or_dash, say, size, table};
+use crate::output::{Format, or_dash, print_detail, print_line, size, table};
 use futures::stream::StreamExt as _;
 use input::size::parse;
 use serde_json::{Value, json};
@@ -28,10 +28,10 @@ pub(super) fn parse_rate(text: &str) -> Result<u64, String> {
 
 pub(super) async fn run(
     context: &Context,
-    which: &Which,
+    wanted: &SnapshotName,
     bytes_per_s_max: Option<u64>,
 ) -> Result<(), Failure> {
-    let of = complete(snapshot(context, which).await?)?;
+    let of = complete(snapshot(context, wanted).await?)?;
     let name = full_name(&of);
     let volume = context.volume(&of.volume.to_string()).await?;
     if volume.map.replicas() < 2 {
@@ -44,8 +44,8 @@ pub(super) async fn run(
     let bar = progress(name.clone(), volume.map.size_blocks);
     let mut findings = Findings::default();
     let mut pieces = pin!(replicas.pieces());
-    while let Some((range, held)) = pieces.next().await {
-        findings.add(range, &held);
+    while let Some((range, digests)) = pieces.next().await {
+        findings.add(range, &digests);
         bar.set_position(range.end().0);
         bar.set_message(size(bytes(findings.compared_blocks)));
     }
@@ -61,56 +61,57 @@ fn bytes(blocks: u64) -> u64 {
 
 /// Returns an error with remedies if replicas differ, are unreadable, or could not be compared.
 fn verdict(name: &str, findings: &Findings, replicas: &Replicas<'_>) -> Result<(), Failure> {
-    let mut why = Vec::new();
+    let mut reason = Vec::new();
     if findings.differing_blocks > 0 {
-        why.push(format!(
+        reason.push(format!(
             "the replicas differ in {}, so the result of a read depends on the store: stop the storaged of \
              the store that differs, export the data from the other replicas, and check that store's disk",
             size(bytes(findings.differing_blocks))
         ));
     }
     if findings.unreadable_blocks > 0 {
-        why.push(format!(
+        reason.push(format!(
             "{} cannot be read on some store: its storaged repairs the data from another replica if possible; \
              compare again in a minute, and check the storaged's log",
             size(bytes(findings.unreadable_blocks))
         ));
     }
-    let missing = replicas.left().filter(|(r, _)| r.slice.in_sync);
+    let missing = replicas.excluded().filter(|(r, _)| r.slice.in_sync);
     let missing: Vec<String> = missing
-        .map(|(r, why)| format!("{} {why}", called(r)))
+        .map(|(r, reason)| format!("{} {reason}", replica_name(r)))
         .collect();
     if !missing.is_empty() {
-        why.push(format!(
+        reason.push(format!(
             "not all in-sync stores were compared: {}; see `ubsctl doctor`",
             missing.join("; ")
         ));
-    } else if findings.alone_blocks > 0 {
-        why.push(format!(
+    } else if findings.uncompared_blocks > 0 {
+        reason.push(format!(
             "{} is in sync on one store only; see `ubsctl resilver ls`",
-            size(bytes(findings.alone_blocks))
+            size(bytes(findings.uncompared_blocks))
         ));
     }
-    if why.is_empty() {
+    if reason.is_empty() {
         return Ok(());
     }
-    Err(Failure::Error(format!("{name}: {}", why.join(". "))))
+    Err(Failure::Error(format!("{name}: {}", reason.join(". "))))
 }
 
-fn called(replica: &Replica<'_>) -> String {
+fn replica_name(replica: &Replica<'_>) -> String {
     format!("{} on {}", replica.slice.store, replica.slice.server_name)
 }
 
 fn print(format: Format, name: &str, findings: &Findings, replicas: &Replicas<'_>, same: bool) {
     if format == Format::Name {
         let ranges = findings.listed.iter();
-        return ranges.for_each(|f| say(&format!("{} {}", bytes(f.start.0), bytes(f.blocks))));
+        return ranges
+            .for_each(|f| print_line(&format!("{} {}", bytes(f.start.0), bytes(f.blocks))));
     }
     // A store can hold several slices of a volume, so remove duplicates.
-    let compared: BTreeSet<String> = replicas.compared().map(called).collect();
+    let compared: BTreeSet<String> = replicas.compared().map(replica_name).collect();
     let left = replicas
-        .left()
-        .map(|(r, why)| format!("{}: {why}", called(r)));
+        .excluded()
+        .map(|(r, reason)| format!("{}: {reason}", replica_name(r)));
     let pairs = [
         ("snapshot", name.to_owned()),
         ("compared", size(bytes(findings.compared_blocks))),
@@ -119,7 +120,7 @@ fn print(format: Format, name: &str, findings: &Findings, replicas: &Replicas<'_
         ("different", size(bytes(findings.differing_blocks))),
         ("unreadable", size(bytes(findings.unreadable_blocks))),
     ];
-    let left = replicas.left().map(|(r, why)| (r, Some(why)));
+    let left = replicas.excluded().map(|(r, reason)| (r, Some(reason)));
     let stores = replicas.compared().map(|r| (r, None)).chain(left);
     let json = json!({
         "snapshot": name,
@@ -127,33 +128,33 @@ fn print(format: Format, name: &str, findings: &Findings, replicas: &Replicas<'_
         "comparedBytes": bytes(findings.compared_blocks),
         "differentBytes": bytes(findings.differing_blocks),
         "unreadableBytes": bytes(findings.unreadable_blocks),
-        "stores": stores.map(|(r, why)| json!({
-            "id": r.slice.store.disk().0,
+        "stores": stores.map(|(r, reason)| json!({
+            "id": r.slice.store.real_id().0,
             "server": r.slice.server_name,
             "inSync": r.slice.in_sync,
-            "notCompared": why,
+            "notCompared": reason,
         })).collect::<Vec<_>>(),
         "ranges": findings.listed.iter().map(range_json).collect::<Vec<_>>(),
         "unlistedRanges": findings.unlisted,
     });
-    one(format, "SnapshotComparison", name, &pairs, json);
+    print_detail(format, "SnapshotComparison", name, &pairs, json);
     if format == Format::Table && !findings.listed.is_empty() {
         let row = |f: &Found| {
             let place = [f.start.0, f.blocks].map(|blocks| bytes(blocks).to_string());
             place.into_iter().chain([f.what.to_string()]).collect()
         };
         let rows: Vec<Vec<String>> = findings.listed.iter().map(row).collect();
-        say(&format!(
+        print_line(&format!(
             "\n{}",
             table(&["OFFSET", "LENGTH", "FOUND"], rows.iter())
         ));
         if findings.unlisted > 0 {
-            say(&format!("and {} more", findings.unlisted));
+            print_line(&format!("and {} more", findings.unlisted));
         }
     }
 }
 
-/// Returns the JSON form of a finding. `holders` groups the stores by their content, and `odd` lists those that differ
+/// Returns the JSON form of a finding. `holders` groups the stores by their content, and `minority` lists those that differ
 /// from the majority.
 fn range_json(found: &Found) -> Value {
     let mut json = json!({
@@ -164,7 +165,7 @@ fn range_json(found: &Found) -> Value {
         Finding::Differs(groups) => {
             let ids = |stores: &[_]| stores.iter().map(|s: &StoreId| s.0).collect::<Vec<_>>();
             json["holders"] = groups.iter().map(|g| ids(g)).collect();
-            json["odd"] = ids(&found.what.odd()).into();
+            json["odd"] = ids(&found.what.minority()).into();
         }
         Finding::Unreadable(store) => json["unreadableOn"] = store.0.into(),
     }

@@ -1,14 +1,14 @@
 //! `ubsctl snapshot diff` and `export`: list the blocks that changed between two snapshots, or write them as a full or
 //! incremental stream.
 
-use super::delta::{Begin, Sink, Totals, pieces};
-use super::{Which, full_name, progress, snapshot};
+use super::stream::{Header, StreamWriter, Totals, pieces};
+use super::{SnapshotName, full_name, progress, snapshot};
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::output::{Format, document, one, remark, say, size};
+use crate::output::{Format, document, eprint_line, print_detail, print_line, size};
 use crate::volume::export::check_still_exists;
 use crate::volume::export::partial_file::PartialFile;
-use backup::reader::{Changes, READS_MAX, Reader, runs};
+use backup::snapshot_reader::{ChangedBlocks, READS_MAX, SnapshotReader, runs};
 use control_api::{SnapshotView, VolumeView};
 use futures::stream::{TryStreamExt as _, iter};
 use indicatif::ProgressDrawTarget;
@@ -27,17 +27,21 @@ struct Pair {
     volume: VolumeView,
     of: SnapshotView,
     since: Option<SnapshotView>,
-    reader: Reader,
+    reader: SnapshotReader,
 }
 
 impl Pair {
-    async fn open(context: &Context, of: &Which, since: Option<&str>) -> Result<Self, Failure> {
+    async fn open(
+        context: &Context,
+        of: &SnapshotName,
+        since: Option<&str>,
+    ) -> Result<Self, Failure> {
         let of = complete(snapshot(context, of).await?)?;
         let volume = context.volume(&of.volume.to_string()).await?;
         let since = match since {
             None => None,
             Some(name) => {
-                let which = Which {
+                let which = SnapshotName {
                     volume: of.volume.to_string(),
                     name: name.to_owned(),
                 };
@@ -52,7 +56,7 @@ impl Pair {
                 Some(since)
             }
         };
-        let reader = Reader::open(&context.client, context.timeout, &volume, &of).await?;
+        let reader = SnapshotReader::open(&context.client, context.timeout, &volume, &of).await?;
         Ok(Self {
             volume,
             of,
@@ -66,8 +70,8 @@ impl Pair {
     }
 
     /// Returns the changed blocks, in ascending order.
-    fn changes(&self) -> impl futures::Stream<Item = Result<Changes, Failure>> {
-        let changes = self.reader.changes(self.after(), Lba(0));
+    fn changes(&self) -> impl futures::Stream<Item = Result<ChangedBlocks, Failure>> {
+        let changes = self.reader.changed_blocks(self.after(), Lba(0));
         changes.map_err(Failure::from)
     }
 }
@@ -84,24 +88,24 @@ pub(super) fn complete(snapshot: SnapshotView) -> Result<SnapshotView, Failure> 
 
 pub(super) async fn diff(
     context: &Context,
-    of: &Which,
+    of: &SnapshotName,
     since: Option<&str>,
 ) -> Result<(), Failure> {
     let pair = Pair::open(context, of, since).await?;
-    let mut told = Ranges::begin(context.format);
+    let mut ranges = Ranges::begin(context.format);
     let bar = progress(full_name(&pair.of), pair.volume.map.size_blocks);
     if std::io::stdout().is_terminal() {
         bar.set_draw_target(ProgressDrawTarget::hidden()); // the ranges are printed there
     }
     let mut changes = std::pin::pin!(pair.changes());
-    while let Some(Changes { blocks, end }) = changes.try_next().await? {
+    while let Some(ChangedBlocks { blocks, end }) = changes.try_next().await? {
         bar.set_position(end.0);
         for (start, count) in runs(&blocks) {
             let unit = u64::from(BLOCK_BYTES);
-            told.add(start.0 * unit, u64::from(count) * unit);
+            ranges.add(start.0 * unit, u64::from(count) * unit);
         }
     }
-    told.end_range();
+    ranges.end_range();
     bar.finish_and_clear();
     match context.format {
         Format::Json => document(
@@ -109,16 +113,16 @@ pub(super) async fn diff(
             json!({
                 "snapshot": full_name(&pair.of),
                 "since": pair.since.as_ref().map(full_name),
-                "changedBytes": told.bytes,
-                "ranges": told.kept.iter().map(|(offset, len)| json!({
+                "changedBytes": ranges.bytes,
+                "ranges": ranges.kept.iter().map(|(offset, len)| json!({
                     "offsetBytes": offset, "lengthBytes": len
                 })).collect::<Vec<_>>(),
             }),
         ),
-        Format::Table => remark(&format!(
+        Format::Table => eprint_line(&format!(
             "{} changed in {} ranges",
-            size(told.bytes),
-            told.count
+            size(ranges.bytes),
+            ranges.count
         )),
         Format::Name => {}
     }
@@ -139,7 +143,7 @@ struct Ranges {
 impl Ranges {
     fn begin(format: Format) -> Self {
         if format == Format::Table {
-            say(&format!("{:<OFFSET_DIGITS$}  LENGTH", "OFFSET"));
+            print_line(&format!("{:<OFFSET_DIGITS$}  LENGTH", "OFFSET"));
         }
         Self {
             format,
@@ -167,9 +171,9 @@ impl Ranges {
         self.count += 1;
         self.bytes += len;
         match self.format {
-            Format::Table => say(&format!("{offset:<OFFSET_DIGITS$}  {len}")),
+            Format::Table => print_line(&format!("{offset:<OFFSET_DIGITS$}  {len}")),
             Format::Json => self.kept.push((offset, len)),
-            Format::Name => say(&format!("{offset} {len}")),
+            Format::Name => print_line(&format!("{offset} {len}")),
         }
     }
 }
@@ -234,13 +238,13 @@ impl Write for Out {
 
 pub(super) async fn export(
     context: &Context,
-    of: &Which,
+    of: &SnapshotName,
     since: Option<&str>,
     to: &Path,
 ) -> Result<(), Failure> {
     let out = Out::open(to)?;
     let pair = Pair::open(context, of, since).await?;
-    let begin = Begin {
+    let begin = Header {
         volume: Uuid::from_bytes(pair.volume.id.0),
         size_blocks: pair.volume.map.size_blocks,
         since: pair.after().0,
@@ -254,9 +258,9 @@ pub(super) async fn export(
             .map_or(String::new(), |s| s.name.clone()),
     };
     let broken = |e: std::io::Error| cannot("write", to, &e);
-    let mut sink = Sink::new(BufWriter::new(out), &begin).map_err(broken)?;
+    let mut sink = StreamWriter::new(BufWriter::new(out), &begin).map_err(broken)?;
     let bar = progress(full_name(&pair.of), pair.volume.map.size_blocks);
-    let pieces_of = |changes: Changes| {
+    let pieces_of = |changes: ChangedBlocks| {
         let all = runs(&changes.blocks).into_iter();
         iter(
             all.flat_map(|(start, count)| pieces(start, count))
@@ -281,16 +285,16 @@ pub(super) async fn export(
     let out = out.into_inner().map_err(|e| broken(e.into_error()))?;
     let streamed = matches!(out, Out::Stdout(_));
     out.finish(to)?;
-    tell(context, &begin, totals, streamed, to);
+    print_result(context, &begin, totals, streamed, to);
     Ok(())
 }
 
-fn tell(context: &Context, begin: &Begin, totals: Totals, streamed: bool, to: &Path) {
+fn print_result(context: &Context, begin: &Header, totals: Totals, streamed: bool, to: &Path) {
     let unit = u64::from(BLOCK_BYTES);
     let (data, zeroes) = (totals.data_blocks * unit, totals.zero_blocks * unit);
     let name = format!("{}@{}", begin.volume_name, begin.name);
     if streamed {
-        return remark(&format!(
+        return eprint_line(&format!(
             "{name}: {} of data, {} of zeroes",
             size(data),
             size(zeroes)
@@ -310,7 +314,7 @@ fn tell(context: &Context, begin: &Begin, totals: Totals, streamed: bool, to: &P
         "zeroBytes": zeroes,
         "file": to.display().to_string(),
     });
-    one(
+    print_detail(
         context.format,
         "SnapshotExport",
         &to.display().to_string(),

@@ -4,9 +4,9 @@
 mod base;
 pub(crate) mod target_name;
 
-use super::delta::{Begin, Frame, Source};
+use super::stream::{Frame, Header, StreamReader};
 use crate::failure::Failure;
-use crate::output::{Format, one, or_dash, size};
+use crate::output::{Format, or_dash, print_detail, size};
 use rustix::fs::{FallocateFlags, fallocate};
 use serde_json::json;
 use shardmap::units::BLOCK_BYTES;
@@ -16,7 +16,7 @@ use std::os::unix::fs::{FileExt as _, FileTypeExt as _, MetadataExt as _, OpenOp
 use std::path::Path;
 
 /// How many bytes at the start of a device must be zero for it to count as blank.
-const LOOK_BYTES: usize = 1 << 20;
+const BLANK_CHECK_BYTES: usize = 1 << 20;
 /// The size of each write of zeroes if the target does not support punching holes.
 const ZERO_BYTES: usize = 1 << 20;
 
@@ -28,7 +28,7 @@ pub(super) fn run(from: &Path, to: &Path, overwrite: bool, format: Format) -> Re
         let file = File::open(from).map_err(|e| cannot("open", from, &e))?;
         Box::new(BufReader::with_capacity(1 << 20, file))
     };
-    let (mut source, begin) = Source::new(input)?;
+    let (mut source, begin) = StreamReader::new(input)?;
     // `Target::open` explains a target that is missing or empty.
     let has_data = std::fs::metadata(to).is_ok_and(|it| !it.is_file() || it.len() > 0);
     if begin.since != 0 && has_data {
@@ -71,7 +71,7 @@ pub(super) fn run(from: &Path, to: &Path, overwrite: bool, format: Format) -> Re
         "zeroBytes": totals.zero_blocks * unit,
         "target": to.display().to_string(),
     });
-    one(format, "SnapshotImport", &name, &pairs, json);
+    print_detail(format, "SnapshotImport", &name, &pairs, json);
     Ok(())
 }
 
@@ -109,13 +109,13 @@ impl<'a> Target<'a> {
 
     /// Opens and prepares the target. A full stream clears it, which needs `overwrite` unless it is blank. An
     /// incremental stream is applied on top of what the previous import left.
-    pub(crate) fn open(path: &'a Path, begin: &Begin, overwrite: bool) -> Result<Self, Failure> {
+    pub(crate) fn open(path: &'a Path, begin: &Header, overwrite: bool) -> Result<Self, Failure> {
         target_name::refuse_standard_output(path)?;
         target_name::refuse_missing_device(path)?;
-        let whole = begin.since == 0;
+        let is_full = begin.since == 0;
         let needed = begin.size_blocks * u64::from(BLOCK_BYTES);
         let exists = path.exists();
-        if !exists && !whole {
+        if !exists && !is_full {
             return Err(Failure::usage(format!(
                 "{} does not exist, and the stream contains only the changes since {}; import that snapshot first",
                 path.display(),
@@ -139,8 +139,8 @@ impl<'a> Target<'a> {
                 path.display()
             )));
         }
-        if whole {
-            if !overwrite && !target.looks_blank(device)? {
+        if is_full {
+            if !overwrite && !target.is_blank(device)? {
                 return Err(Failure::Unsafe(format!(
                     "{} is not empty; use --overwrite to replace its contents",
                     path.display()
@@ -169,10 +169,10 @@ impl<'a> Target<'a> {
     }
 
     /// Returns whether a whole file, or the start of a device, contains only zeroes.
-    fn looks_blank(&self, is_device: bool) -> Result<bool, Failure> {
-        let mut buffer = vec![0; LOOK_BYTES];
+    fn is_blank(&self, is_device: bool) -> Result<bool, Failure> {
+        let mut buffer = vec![0; BLANK_CHECK_BYTES];
         let mut at = 0;
-        while !is_device || at < LOOK_BYTES as u64 {
+        while !is_device || at < BLANK_CHECK_BYTES as u64 {
             // Skips holes. If the file system cannot find them, they are read.
             match rustix::fs::seek(&self.file, rustix::fs::SeekFrom::Data(at)) {
                 Ok(data) => at = data,
@@ -235,13 +235,13 @@ fn is_device(path: &Path) -> Result<bool, Failure> {
 
 #[cfg(test)]
 mod test {
-    use super::super::delta::Sink;
+    use super::super::stream::StreamWriter;
     use super::*;
     use shardmap::units::{BlockRange, Blocks, Lba};
     use uuid::Uuid;
 
     fn stream(dir: &Path, name: &str, since: u32, blocks: &[(u64, u8)]) -> std::path::PathBuf {
-        let begin = Begin {
+        let begin = Header {
             volume: Uuid::from_u128(7),
             size_blocks: 600,
             since,
@@ -251,7 +251,7 @@ mod test {
             name: name.into(),
             since_name: if since == 0 { "" } else { "a" }.into(),
         };
-        let mut sink = Sink::new(Vec::new(), &begin).unwrap();
+        let mut sink = StreamWriter::new(Vec::new(), &begin).unwrap();
         for (lba, fill) in blocks {
             let range = BlockRange::new(Lba(*lba), Blocks(1)).unwrap();
             sink.blocks(range, &[*fill; 4096]).unwrap();
@@ -348,7 +348,7 @@ mod test {
     fn an_incremental_stream_needs_no_option_for_a_device() {
         let dir = tempfile::tempdir().unwrap();
         let changes = File::open(stream(dir.path(), "b", 1, &[(7, 1)])).unwrap();
-        let (_, begin) = Source::new(changes).unwrap();
+        let (_, begin) = StreamReader::new(changes).unwrap();
         base::check(Path::new("/dev/null"), &begin, false).unwrap();
     }
 
@@ -362,7 +362,7 @@ mod test {
             let before = std::fs::read(&to).unwrap();
             let failure = import(from, &to, overwrite).unwrap_err();
             assert!(
-                matches!(&failure, Failure::Unsafe(why) if why.contains(text)),
+                matches!(&failure, Failure::Unsafe(reason) if reason.contains(text)),
                 "{failure}"
             );
             assert!(std::fs::read(&to).unwrap() == before);

@@ -1,10 +1,10 @@
 //! The owners of snapshots, and `ubsctl snapshot keep`.
 
-use super::{Which, full_name, snapshot};
+use super::{SnapshotName, full_name, snapshot};
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::find::named;
-use crate::output::done;
+use crate::lookup::named;
+use crate::output::print_success;
 use control_api::SnapshotView;
 use control_state::{SnapshotOwner, VolumeChange};
 use shardmap::units::VolumeId;
@@ -18,8 +18,8 @@ pub(super) fn describe(owner: &SnapshotOwner) -> String {
     }
 }
 
-pub(super) async fn keep(context: &Context, which: &Which) -> Result<(), Failure> {
-    let found = snapshot(context, which).await?;
+pub(super) async fn keep(context: &Context, wanted: &SnapshotName) -> Result<(), Failure> {
+    let found = snapshot(context, wanted).await?;
     let name = full_name(&found);
     match &found.owner {
         // The bucket records the snapshot too, so the next backup would delete it whatever metad says.
@@ -28,10 +28,10 @@ pub(super) async fn keep(context: &Context, which: &Which) -> Result<(), Failure
                 "{name} is the base of the next backup to bucket {bucket}, which replaces it; take your own snapshot with `ubsctl snapshot create`"
             )));
         }
-        SnapshotOwner::Schedule(_) => hand_to_user(context, &found).await?,
+        SnapshotOwner::Schedule(_) => make_user_owned(context, &found).await?,
         SnapshotOwner::User => {}
     }
-    done(
+    print_success(
         context.format,
         &format!("no schedule will delete snapshot {name}"),
     );
@@ -49,12 +49,12 @@ pub(crate) async fn keep_scheduled(context: &Context, volume: VolumeId) -> Resul
         .iter()
         .filter(|s| matches!(s.owner, SnapshotOwner::Schedule(_)))
     {
-        hand_to_user(context, scheduled).await?;
+        make_user_owned(context, scheduled).await?;
     }
     Ok(())
 }
 
-async fn hand_to_user(context: &Context, snapshot: &SnapshotView) -> Result<(), Failure> {
+async fn make_user_owned(context: &Context, snapshot: &SnapshotView) -> Result<(), Failure> {
     let (generation, owner) = (snapshot.generation, SnapshotOwner::User);
     let change = VolumeChange::SnapshotOwner { generation, owner };
     Ok(context

@@ -1,12 +1,12 @@
 //! `ubsctl snapshot rollback`: starts the rollback of a volume to a snapshot, and optionally waits for its outcome.
 
-mod fits;
+mod space_check;
 
-use super::{Which, full_name, snapshot};
+use super::{SnapshotName, full_name, snapshot};
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::find::{deleted_meanwhile, named};
-use crate::output::{Format, one, say, time};
+use crate::lookup::{deleted_meanwhile, named};
+use crate::output::{Format, print_detail, print_line, time};
 use control_api::{SnapshotView, VolumeView};
 use control_state::{EventRecord, Phase, Subject};
 use indicatif::ProgressBar;
@@ -17,14 +17,14 @@ use serde_json::json;
 /// the time.
 pub(super) async fn run(
     context: &Context,
-    which: &Which,
+    wanted: &SnapshotName,
     keep_as: Option<String>,
     yes: bool,
     wait: bool,
 ) -> Result<(), Failure> {
-    let to = snapshot(context, which).await?;
+    let to = snapshot(context, wanted).await?;
     confirm(&to, yes)?;
-    fits::check(context, &to).await?;
+    space_check::check(context, &to).await?;
     let keep_as = match keep_as {
         Some(name) => name,
         None => {
@@ -42,14 +42,14 @@ pub(super) async fn run(
     client
         .roll_back(to.volume, to.generation, keep_as.clone())
         .await?;
-    let kept = format!("{}@{keep_as}", to.volume_name);
+    let saved = format!("{}@{keep_as}", to.volume_name);
     // Print this before waiting, so that an operator who interrupts the wait knows how to undo the rollback.
-    tell(context, &to, &kept);
+    print_started(context, &to, &saved);
     if wait {
-        until_done(context, &to, newest, &kept).await?;
+        until_done(context, &to, newest, &saved).await?;
         if context.format == Format::Table {
             let (volume, to) = (&to.volume_name, full_name(&to));
-            say(&format!("volume {volume} was rolled back to {to}"));
+            print_line(&format!("volume {volume} was rolled back to {to}"));
         }
     }
     Ok(())
@@ -78,58 +78,58 @@ fn free_name(taken: &[SnapshotView], now: Timestamp) -> String {
     names.find(is_free).unwrap_or(name)
 }
 
-fn tell(context: &Context, to: &SnapshotView, kept: &str) {
+fn print_started(context: &Context, to: &SnapshotView, saved: &str) {
     let (volume, back_to) = (&to.volume_name, full_name(to));
     let pairs = [
         ("volume", volume.clone()),
         ("rolls back to", back_to.clone()),
-        ("kept as", kept.to_owned()),
+        ("kept as", saved.to_owned()),
         ("progress", format!("ubsctl volume explain {volume}")),
-        ("undo", format!("ubsctl snapshot rollback {kept} --yes")),
+        ("undo", format!("ubsctl snapshot rollback {saved} --yes")),
     ];
     let json = json!({
         "volume": volume,
         "volumeId": to.volume.to_string(),
         "rollsBackTo": back_to,
-        "keptAs": kept,
+        "keptAs": saved,
     });
-    one(context.format, "Rollback", kept, &pairs, json);
+    print_detail(context.format, "Rollback", saved, &pairs, json);
 }
 
-/// Waits for the rollback to end. `kept` is the name of the saved snapshot, for messages. `newest` is the index of the
+/// Waits for the rollback to end. `saved` is the name of the saved snapshot, for messages. `newest` is the index of the
 /// last event before the rollback began.
 async fn until_done(
     context: &Context,
     to: &SnapshotView,
     newest: u64,
-    kept: &str,
+    saved: &str,
 ) -> Result<(), Failure> {
     let (volume, back_to) = (&to.volume_name, full_name(to));
     // The spinner is drawn on standard error, and only if that is a terminal.
     let progress = ProgressBar::new_spinner();
     let id = to.volume.to_string();
-    let look = |v: Option<&VolumeView>| {
+    let check_ended = |v: Option<&VolumeView>| {
         if let Some(report) = v.and_then(|v| v.report.as_ref()) {
             progress.set_message(report.note.clone());
             progress.tick();
         }
         has_ended(to, v)
     };
-    let ended = context.follow_volume(&id, look).await;
+    let ended = context.follow_volume(&id, check_ended).await;
     progress.finish_and_clear();
     if ended?.is_none() {
-        return Err(Failure::StillGoing(format!(
+        return Err(Failure::StillRunning(format!(
             "volume {volume} is still being rolled back to {back_to}; its previous contents are kept as \
-             {kept}; see `ubsctl volume explain {volume}`"
+             {saved}; see `ubsctl volume explain {volume}`"
         )));
     }
-    match fate(to, &context.client.events(newest, false).await?) {
-        Fate::Completed => Ok(()),
-        Fate::Replaced => Err(Failure::error(format!(
+    match outcome(to, &context.client.events(newest, false).await?) {
+        Outcome::Completed => Ok(()),
+        Outcome::Replaced => Err(Failure::error(format!(
             "another command started a new rollback of volume {volume}, which replaced the rollback to \
              {back_to}; see `ubsctl events`"
         ))),
-        Fate::Abandoned => Err(Failure::error(format!(
+        Outcome::Abandoned => Err(Failure::error(format!(
             "the rollback of volume {volume} to {back_to} was aborted because metad was restored from a \
              backup, and may be incomplete; roll the volume back again before you use it"
         ))),
@@ -153,7 +153,7 @@ fn has_ended(to: &SnapshotView, v: Option<&VolumeView>) -> Result<Option<()>, Fa
 }
 
 #[derive(Debug, PartialEq, Eq)]
-enum Fate {
+enum Outcome {
     Completed,
     /// Another rollback replaced it.
     Replaced,
@@ -163,16 +163,16 @@ enum Fate {
 
 /// Determines the outcome from the events since the request. The first rollback that began among them is the one that
 /// this command requested.
-fn fate(to: &SnapshotView, events: &[EventRecord]) -> Fate {
+fn outcome(to: &SnapshotView, events: &[EventRecord]) -> Outcome {
     let of_volume = |e: &&EventRecord| e.subject == Subject::Volume(to.volume);
     let kinds = events.iter().filter(of_volume).map(|e| e.kind.as_str());
     let mut ours = kinds
         .filter(|kind| kind.starts_with("Rollback"))
         .skip_while(|kind| *kind != "RollbackBegun");
     match (ours.next(), ours.next()) {
-        (Some(_), Some("RollbackCompleted")) => Fate::Completed,
-        (Some(_), Some("RollbackBegun")) => Fate::Replaced,
-        (_, _) => Fate::Abandoned,
+        (Some(_), Some("RollbackCompleted")) => Outcome::Completed,
+        (Some(_), Some("RollbackBegun")) => Outcome::Replaced,
+        (_, _) => Outcome::Abandoned,
     }
 }
 
@@ -235,10 +235,10 @@ mod test {
         };
         let (ours, other) = (to.volume, VolumeId([2; 16]));
         // A restored metad may have neither the start event nor the end event.
-        assert_eq!(fate(&to, &[]), Fate::Abandoned);
+        assert_eq!(outcome(&to, &[]), Outcome::Abandoned);
         assert_eq!(
-            fate(&to, &[event(ours, "RollbackCompleted")]),
-            Fate::Abandoned
+            outcome(&to, &[event(ours, "RollbackCompleted")]),
+            Outcome::Abandoned
         );
         let begun = [
             event(other, "RollbackCompleted"),
@@ -247,14 +247,14 @@ mod test {
             event(other, "RollbackBegun"),
         ];
         for (then, expected) in [
-            ("RollbackCompleted", Fate::Completed),
-            ("RollbackBegun", Fate::Replaced),
-            ("RollbackAbandoned", Fate::Abandoned),
+            ("RollbackCompleted", Outcome::Completed),
+            ("RollbackBegun", Outcome::Replaced),
+            ("RollbackAbandoned", Outcome::Abandoned),
         ] {
             let mut events = begun.to_vec();
             events.push(event(ours, then));
             events.push(event(ours, "RollbackCompleted"));
-            assert_eq!(fate(&to, &events), expected);
+            assert_eq!(outcome(&to, &events), expected);
         }
     }
 }

@@ -1,18 +1,18 @@
 //! `ubsctl volume space` and `store space`: show how much space live data, snapshots and reclaimable data use, as the
 //! stores report it.
 
-mod asker;
+mod query;
 #[cfg(test)]
 mod test;
 
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::find::named;
-use crate::output::{Format, Row, one, print_list, say, size, table};
-use crate::storageds::places;
-use asker::Answer;
+use crate::lookup::named;
+use crate::output::{Format, Row, print_detail, print_line, print_list, size, table};
+use crate::storaged_pool::locate;
 use control_api::{SliceView, StoreView, VolumeView};
 use control_state::{Phase, reader_host_nqn};
+use query::Answer;
 use serde_json::{Value, json};
 use shardmap::units::{Generation, StoreId, VolumeId};
 use slice::SliceSpace;
@@ -72,14 +72,14 @@ impl Space {
     }
 }
 
-struct Asked<'a> {
+struct SliceUsages<'a> {
     slices: Vec<(&'a VolumeView, &'a SliceView)>,
     answers: Vec<Answer>,
 }
 
-impl<'a> Asked<'a> {
+impl<'a> SliceUsages<'a> {
     /// Queries the storageds for every slice that has been created and that `wanted` selects.
-    async fn ask(
+    async fn query(
         context: &Context,
         volumes: &'a [VolumeView],
         wanted: impl Fn(&SliceView) -> bool,
@@ -90,9 +90,9 @@ impl<'a> Asked<'a> {
             .filter(|v| v.shows.is_empty() && v.phase != Phase::Deleting);
         let slices = real.flat_map(|v| v.slices.iter().map(move |s| (v, s)));
         let slices: Vec<_> = slices.filter(|(_, s)| s.confirmed && wanted(s)).collect();
-        let places = places(context, slices.iter().map(|(_, s)| *s)).await?;
+        let locations = locate(context, slices.iter().map(|(_, s)| *s)).await?;
         let nqn = reader_host_nqn(context.client.cluster().await?.uuid);
-        let answers = asker::ask(nqn, places, context.timeout).await;
+        let answers = query::query_space(nqn, locations, context.timeout).await;
         Ok(Self {
             slices,
             answers: answers.map_err(Failure::Error)?,
@@ -115,18 +115,21 @@ impl<'a> Asked<'a> {
     /// Fails if any slice did not answer. Call this after printing the known figures.
     fn complete(&self) -> Result<(), Failure> {
         let slices = self.slices.iter().zip(&self.answers);
-        let why = slices.filter_map(|((volume, slice), answer)| {
-            let why = answer.as_ref().err()?;
-            Some(format!("{} on {}: {why}", volume.name, slice.server_name))
+        let reason = slices.filter_map(|((volume, slice), answer)| {
+            let reason = answer.as_ref().err()?;
+            Some(format!(
+                "{} on {}: {reason}",
+                volume.name, slice.server_name
+            ))
         });
-        let why: Vec<String> = why.collect();
-        let Some(first) = why.first() else {
+        let reason: Vec<String> = reason.collect();
+        let Some(first) = reason.first() else {
             return Ok(());
         };
         Err(Failure::Error(format!(
             "{} of {} slices are not counted (`ubsctl volume space` shows the affected volumes); the first is \
              {first}; see `ubsctl doctor`",
-            why.len(),
+            reason.len(),
             self.slices.len()
         )))
     }
@@ -138,14 +141,14 @@ pub(crate) async fn used(
     context: &Context,
     volumes: &[VolumeView],
 ) -> Result<(BTreeMap<VolumeId, u64>, Result<(), Failure>), Failure> {
-    let asked = Asked::ask(context, volumes, |_| true).await?;
+    let usages = SliceUsages::query(context, volumes, |_| true).await?;
     let mut used: BTreeMap<VolumeId, u64> = BTreeMap::new();
-    for ((volume, _), answer) in asked.slices.iter().zip(&asked.answers) {
+    for ((volume, _), answer) in usages.slices.iter().zip(&usages.answers) {
         if let Ok(space) = answer {
             *used.entry(volume.id).or_default() += space.allocated_bytes();
         }
     }
-    Ok((used, asked.complete()))
+    Ok((used, usages.complete()))
 }
 
 /// Prints the space usage of one volume or of all volumes.
@@ -155,9 +158,9 @@ pub(crate) async fn volumes(context: &Context, name: Option<&str>) -> Result<(),
     }
     let mut volumes = context.client.volumes(named("")).await?.list;
     volumes.retain(|v| v.shows.is_empty());
-    let asked = Asked::ask(context, &volumes, |_| true).await?;
+    let usages = SliceUsages::query(context, &volumes, |_| true).await?;
     let rows = volumes.iter().map(|v| {
-        let (sum, missing) = asked.sum(|of, _| of.id == v.id);
+        let (sum, missing) = usages.sum(|of, _| of.id == v.id);
         // The provisioned size covers all replicas, like the rest of the row.
         let replicas = v.map.replicas();
         let mut cells = vec![v.name.clone(), size(provisioned(v) * u64::from(replicas))];
@@ -181,7 +184,7 @@ pub(crate) async fn volumes(context: &Context, name: Option<&str>) -> Result<(),
         "MISSING",
     ];
     print_list(context.format, "VolumeSpaceList", columns, rows);
-    asked.complete()
+    usages.complete()
 }
 
 fn provisioned(v: &VolumeView) -> u64 {
@@ -222,8 +225,8 @@ async fn volume(context: &Context, name: &str) -> Result<(), Failure> {
         .list;
     let volumes = [volume];
     let [volume] = &volumes;
-    let asked = Asked::ask(context, &volumes, |_| true).await?;
-    let (sum, missing) = asked.sum(|_, _| true);
+    let usages = SliceUsages::query(context, &volumes, |_| true).await?;
+    let (sum, missing) = usages.sum(|_, _| true);
     let replicas = u64::from(volume.map.replicas());
     let both = |bytes: u64| {
         format!(
@@ -259,12 +262,12 @@ async fn volume(context: &Context, name: &str) -> Result<(), Failure> {
         .iter()
         .map(|(g, name)| json!({ "name": name, "generation": g.0, "freesBytes": frees(g) }))
         .collect();
-    one(context.format, "VolumeSpace", &volume.name, &pairs, body);
+    print_detail(context.format, "VolumeSpace", &volume.name, &pairs, body);
     if context.format == Format::Table && !rows.is_empty() {
         let columns = ["SNAPSHOT", "FREES", "ON ALL REPLICAS"];
-        say(&format!("\n{}", table(&columns, rows.iter())));
+        print_line(&format!("\n{}", table(&columns, rows.iter())));
     }
-    asked.complete()
+    usages.complete()
 }
 
 /// Prints the space usage of one store or of all stores.
@@ -275,19 +278,20 @@ pub(crate) async fn stores(context: &Context, name: Option<&str>) -> Result<(), 
     };
     let volumes = context.client.volumes(named("")).await?.list;
     let wanted: Vec<StoreId> = stores.iter().map(|s| s.id).collect();
-    let asked = Asked::ask(context, &volumes, |s| wanted.contains(&s.store.disk())).await?;
+    let usages =
+        SliceUsages::query(context, &volumes, |s| wanted.contains(&s.store.real_id())).await?;
     let rows = stores.iter().map(|s: &StoreView| {
-        let (sum, missing) = asked.sum(|_, slice| slice.store.disk() == s.id);
+        let (sum, missing) = usages.sum(|_, slice| slice.store.real_id() == s.id);
         let id = s.id.to_string();
         let mut cells = vec![id.clone(), s.server_name.clone(), size(s.size_bytes)];
         cells.extend(sum.cells());
-        cells.push(size(s.promised_bytes));
+        cells.push(size(s.provisioned_bytes));
         cells.push(missing.to_string());
         let mut json = sum.json();
         json["id"] = s.id.0.into();
         json["server"] = s.server_name.clone().into();
         json["sizeBytes"] = s.size_bytes.into();
-        json["promisedBytes"] = s.promised_bytes.into();
+        json["promisedBytes"] = s.provisioned_bytes.into();
         json["missingSlices"] = missing.into();
         Row {
             name: id,
@@ -307,5 +311,5 @@ pub(crate) async fn stores(context: &Context, name: Option<&str>) -> Result<(), 
         "MISSING",
     ];
     print_list(context.format, "StoreSpaceList", columns, rows);
-    asked.complete()
+    usages.complete()
 }

@@ -1,11 +1,11 @@
 //! Tests of the space queries against a mock storaged on a loopback socket.
 
-use super::asker::ask;
+use super::query::query_space;
 use super::*;
-use crate::storageds::{Ask, Storaged};
+use crate::storaged_pool::{SliceCommand, Storaged};
 use nvmf::proto::status::Status;
 use nvmf::target::{
-    AssociationId, Command, CommandKind, Identity, NamespaceFacts, Namespaces, Reply, ReplyData,
+    AssociationId, Command, CommandKind, Identity, NamespaceInfo, Namespaces, Reply, ReplyData,
     Target, TargetConfig,
 };
 use reactor::{App, Completion, Driver};
@@ -36,7 +36,7 @@ impl Slices {
             exclusive: exclusive.into_iter().collect(),
             next: Some(*next).filter(|next| *next > 0),
         };
-        Some(slice::Answer::<slice::Presence>::Space(space).encode())
+        Some(slice::Response::<slice::Presence>::Space(space).encode())
     }
 }
 
@@ -45,7 +45,7 @@ impl Namespaces for Slices {
         Vec::new()
     }
 
-    fn identify(&self, _: u32) -> Option<NamespaceFacts> {
+    fn identify(&self, _: u32) -> Option<NamespaceInfo> {
         None
     }
 
@@ -56,7 +56,7 @@ impl Namespaces for Slices {
         else {
             panic!("{:?}", command.kind)
         };
-        let Ok(Ask::ReadSpace { from }) = Ask::read(opcode, cdw10_15, &[]) else {
+        let Ok(SliceCommand::ReadSpace { from }) = SliceCommand::read(opcode, cdw10_15, &[]) else {
             panic!("opcode {opcode:x}")
         };
         let found = self.answer(command.nsid, from);
@@ -76,7 +76,7 @@ impl Namespaces for Slices {
         });
     }
 
-    fn on_association_gone(&mut self, _: &mut dyn Driver, _: AssociationId) {
+    fn on_association_ended(&mut self, _: &mut dyn Driver, _: AssociationId) {
         self.associations_gone += 1;
     }
 }
@@ -100,11 +100,11 @@ impl App for Program {
         self.answer(io);
     }
 
-    fn on_turn_end(&mut self, io: &mut dyn Driver) {
-        self.target.on_turn_end(io, &mut self.slices);
+    fn on_iteration_end(&mut self, io: &mut dyn Driver) {
+        self.target.on_iteration_end(io, &mut self.slices);
         if !self.slices.replies.is_empty() {
             self.answer(io);
-            self.target.on_turn_end(io, &mut self.slices);
+            self.target.on_iteration_end(io, &mut self.slices);
         }
     }
 
@@ -114,10 +114,10 @@ impl App for Program {
 }
 
 /// Runs a mock storaged until its first client disconnects.
-fn play(script: Script) -> (SocketAddr, std::thread::JoinHandle<()>) {
-    let (tell, told) = std::sync::mpsc::channel();
+fn start_mock(script: Script) -> (SocketAddr, std::thread::JoinHandle<()>) {
+    let (sender, receiver) = std::sync::mpsc::channel();
     let thread = std::thread::spawn(move || {
-        let mut driver = backup::reader::ring::driver([64, 32, 48]).unwrap();
+        let mut driver = backup::snapshot_reader::ring::driver([64, 32, 48]).unwrap();
         let identity = Identity {
             subnqn: NQN.into(),
             serial: "mock".into(),
@@ -134,13 +134,13 @@ fn play(script: Script) -> (SocketAddr, std::thread::JoinHandle<()>) {
         let bound = program
             .target
             .listen(&mut driver, ([127, 0, 0, 1], 0).into());
-        tell.send(bound.unwrap()).unwrap();
+        sender.send(bound.unwrap()).unwrap();
         driver.run(&mut program);
     });
-    (told.recv().unwrap(), thread)
+    (receiver.recv().unwrap(), thread)
 }
 
-fn asked(questions: &[(u32, SocketAddr)], patience: Duration) -> Vec<asker::Answer> {
+fn run_queries(questions: &[(u32, SocketAddr)], timeout: Duration) -> Vec<query::Answer> {
     let slice = |(nsid, address): &(u32, SocketAddr)| {
         let storaged = Storaged {
             address: *address,
@@ -154,7 +154,7 @@ fn asked(questions: &[(u32, SocketAddr)], patience: Duration) -> Vec<asker::Answ
         .build()
         .unwrap();
     let nqn = "nqn.2026-01.io.ublkstor:reader:test".to_owned();
-    runtime.block_on(ask(nqn, slices, patience)).unwrap()
+    runtime.block_on(query_space(nqn, slices, timeout)).unwrap()
 }
 
 #[test]
@@ -167,15 +167,15 @@ fn parts_are_summed_and_errors_are_reported_for_each_slice() {
         ((3, 5), ([1, 1, 1], None, 5)),
         ((4, 0), ([0, 0, 9], None, 0)),
     ]);
-    let (address, thread) = play(script);
-    let nobody = std::net::TcpListener::bind("127.0.0.1:0")
+    let (address, thread) = start_mock(script);
+    let closed_address = std::net::TcpListener::bind("127.0.0.1:0")
         .unwrap()
         .local_addr()
         .unwrap();
     let slices = [1, 2, 3, 4].map(|nsid| (nsid, address));
-    let questions: Vec<_> = slices.into_iter().chain([(9, nobody)]).collect();
-    let answers = asked(&questions, Duration::from_secs(60));
-    let [whole, refused, senseless, last, lost] = &answers[..] else {
+    let questions: Vec<_> = slices.into_iter().chain([(9, closed_address)]).collect();
+    let answers = run_queries(&questions, Duration::from_secs(60));
+    let [whole, refused, invalid, last, lost] = &answers[..] else {
         panic!("{answers:?}")
     };
     let expected = Space {
@@ -191,11 +191,13 @@ fn parts_are_summed_and_errors_are_reported_for_each_slice() {
         "{refused:?}"
     );
     assert!(
-        senseless.as_ref().unwrap_err().contains("invalid answer"),
-        "{senseless:?}"
+        invalid.as_ref().unwrap_err().contains("invalid answer"),
+        "{invalid:?}"
     );
     assert!(
-        lost.as_ref().unwrap_err().contains(&nobody.to_string()),
+        lost.as_ref()
+            .unwrap_err()
+            .contains(&closed_address.to_string()),
         "{lost:?}"
     );
     thread.join().unwrap();
@@ -206,7 +208,7 @@ fn a_server_that_never_answers_times_out() {
     // The listener accepts the connection and never answers.
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let at = listener.local_addr().unwrap();
-    let answers = asked(&[(1, at)], Duration::from_millis(300));
-    let why = answers[0].as_ref().unwrap_err();
-    assert!(why.contains("in time"), "{why}");
+    let answers = run_queries(&[(1, at)], Duration::from_millis(300));
+    let reason = answers[0].as_ref().unwrap_err();
+    assert!(reason.contains("in time"), "{reason}");
 }

@@ -10,15 +10,15 @@ use super::temporary_host::{RunNames, RunState, TemporaryHost, run_state};
 use super::transfer::{Signals, poll, with_timeout};
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::find::named;
-use crate::output::done;
-use crate::storageds::{Ask, Question, Storaged, Storageds, places};
+use crate::lookup::named;
+use crate::output::print_success;
+use crate::storaged_pool::{Query, SliceCommand, Storaged, StoragedPool, locate};
 use control_api::{Liveness, VolumeView};
 use control_state::{Command, VolumeChange, reader_host_nqn};
-use nvmf::initiator::{ErrandFault, Reply};
+use nvmf::initiator::{OneShotError, Reply};
 use shardmap::generations::{SnapshotState, VolumeGenerations};
 use shardmap::units::{Generation, Nsid};
-use slice::Answer;
+use slice::Response;
 use slice::wire::Opener;
 use std::collections::{BTreeMap, BTreeSet};
 use uuid::Uuid;
@@ -60,7 +60,7 @@ pub(super) async fn run(context: &Context, name: &str, yes: bool) -> Result<(), 
     let reader = reader_host_nqn(context.client.cluster().await?.uuid);
     let replicas = read_replicas(
         context,
-        &Storageds::begin(reader).await.map_err(Failure::error)?,
+        &StoragedPool::start(reader).await.map_err(Failure::error)?,
         &volume,
     )
     .await?;
@@ -79,7 +79,7 @@ pub(super) async fn run(context: &Context, name: &str, yes: bool) -> Result<(), 
         if volume.reverted {
             end_revert(context, &volume).await?;
         }
-        done(
+        print_success(
             context.format,
             &format!("the stores of volume {name} have all its snapshots; it can be used as it is"),
         );
@@ -99,7 +99,7 @@ pub(super) async fn run(context: &Context, name: &str, yes: bool) -> Result<(), 
     release_earlier_run(context, &volume).await?;
     as_temporary_host(context, &volume).await?;
     end_revert(context, &volume).await?;
-    done(
+    print_success(
         context.format,
         &format!(
             "volume {name} continues with the data that its stores have; check its file system. Snapshots deleted: {deleted}"
@@ -116,7 +116,7 @@ fn check(volume: &VolumeView) -> Result<(), Failure> {
             volume.shows
         )));
     }
-    if volume.doubt.is_some() {
+    if volume.unverified.is_some() {
         return Err(Failure::error(format!(
             "volume {name} has not been verified since metad was restored; see `ubsctl volume explain {name}`"
         )));
@@ -126,7 +126,7 @@ fn check(volume: &VolumeView) -> Result<(), Failure> {
         None => Ok(()),
         Some(slice) => Err(Failure::Unsafe(format!(
             "{} on {} has an in-sync replica of volume {name} and does not answer; bring it back first",
-            slice.store.disk(),
+            slice.store.real_id(),
             slice.server_name
         ))),
     }
@@ -138,7 +138,7 @@ fn check_no_newer_replica(
     volume: &VolumeView,
     progress: &BTreeMap<Nsid, Progress>,
 ) -> Result<(), Failure> {
-    for shard in volume.map.round_there() {
+    for shard in volume.map.existing_period() {
         let slices = volume.slices.iter();
         let slices = slices.filter(|s| volume.map.stores_of(shard).any(|store| store == s.store));
         let mut found: Vec<_> = slices
@@ -152,10 +152,10 @@ fn check_no_newer_replica(
                 "{} on {} has older data of volume {} than {} on {}, so it cannot be accepted. If the newer replica \
                  is current, attach the volume, and the older one is resilvered. Otherwise replace the older store \
                  (`ubsctl store replace`), and try again. Nothing was changed",
-                older.store.disk(),
+                older.store.real_id(),
                 older.server_name,
                 volume.name,
-                newer.store.disk(),
+                newer.store.real_id(),
                 newer.server_name
             )));
         }
@@ -230,7 +230,7 @@ async fn as_temporary_host(context: &Context, volume: &VolumeView) -> Result<(),
     let host = TemporaryHost::register(context, uuid, names.name(uuid)).await?;
     let mut result = context
         .client
-        .want_attached(volume.id, host.id)
+        .request_attach(volume.id, host.id)
         .await
         .map_err(Failure::from);
     if result.is_ok() {
@@ -258,7 +258,7 @@ async fn advance(
             volume.name
         )));
     }
-    let storageds = &Storageds::begin(host.nqn.clone())
+    let pool = &StoragedPool::start(host.nqn.clone())
         .await
         .map_err(Failure::error)?;
     let opener = Opener {
@@ -266,18 +266,18 @@ async fn advance(
         ticket: [0; 32],
         known: None,
     };
-    for (storaged, nsid) in in_sync_places(context, volume).await? {
+    for (storaged, nsid) in locate_in_sync(context, volume).await? {
         // A storaged refuses the new host until metad has announced it.
-        let open = async || match storageds
-            .ask(&storaged, Question::Open(nsid, grant.epoch, opener))
+        let open = async || match pool
+            .request(&storaged, Query::Open(nsid, grant.epoch, opener))
             .await
         {
             Ok(_) => Ok(Some(())),
-            Err(ErrandFault::Lost(_)) => {
-                storageds.let_go(&storaged);
+            Err(OneShotError::Lost(_)) => {
+                pool.disconnect(&storaged);
                 Ok(None)
             }
-            Err(fault @ ErrandFault::Refused(_)) => Err(Failure::error(format!(
+            Err(fault @ OneShotError::Refused(_)) => Err(Failure::error(format!(
                 "{nsid} at {} {fault}",
                 storaged.address
             ))),
@@ -289,7 +289,7 @@ async fn advance(
         )
         .await?;
     }
-    let replicas = read_replicas(context, storageds, volume).await?;
+    let replicas = read_replicas(context, pool, volume).await?;
     let known = &grant.generations;
     let lost = known
         .complete()
@@ -303,45 +303,51 @@ async fn advance(
         if let Some(old_head) = stale_head(&replica.has, head) {
             // The old head becomes a snapshot that metad does not have, so the store merges it into the new head.
             if replica.has.head < head {
-                ask(context, storageds, slice, Ask::BeginGeneration(head)).await?;
+                ask(context, pool, slice, SliceCommand::BeginGeneration(head)).await?;
             }
-            let completed = ask(context, storageds, slice, Ask::CompleteGeneration(old_head)).await;
+            let completed = ask(
+                context,
+                pool,
+                slice,
+                SliceCommand::CompleteGeneration(old_head),
+            )
+            .await;
             if let Err(failure) = completed {
                 // The store may drop its old head at any time, because metad has no such snapshot.
-                let now = generations(context, storageds, slice).await?;
+                let now = generations(context, pool, slice).await?;
                 if now.snapshots.contains_key(&old_head) {
                     return Err(failure);
                 }
             }
         }
-        ask(context, storageds, slice, Ask::CloseSlice).await?;
+        ask(context, pool, slice, SliceCommand::CloseSlice).await?;
     }
     Ok(())
 }
 
-async fn in_sync_places(
+async fn locate_in_sync(
     context: &Context,
     volume: &VolumeView,
 ) -> Result<Vec<(Storaged, Nsid)>, Failure> {
-    places(context, volume.slices.iter().filter(|s| s.in_sync)).await
+    locate(context, volume.slices.iter().filter(|s| s.in_sync)).await
 }
 
 async fn read_replicas(
     context: &Context,
-    storageds: &Storageds,
+    pool: &StoragedPool,
     volume: &VolumeView,
 ) -> Result<Vec<Replica>, Failure> {
     let mut replicas = Vec::new();
-    for (storaged, nsid) in in_sync_places(context, volume).await? {
-        let state = ask(context, storageds, (&storaged, nsid), Ask::SliceState).await?;
-        if !matches!(state, Answer::Facts(facts) if !facts.incomplete) {
+    for (storaged, nsid) in locate_in_sync(context, volume).await? {
+        let state = ask(context, pool, (&storaged, nsid), SliceCommand::SliceState).await?;
+        if !matches!(state, Response::Status(facts) if !facts.incomplete) {
             return Err(Failure::error(format!(
                 "the store at {} has no complete replica of volume {}; the volume may be newer than the image. \
                  Restore it from a backup, or delete it",
                 storaged.address, volume.name
             )));
         }
-        let has = generations(context, storageds, (&storaged, nsid)).await?;
+        let has = generations(context, pool, (&storaged, nsid)).await?;
         replicas.push(Replica {
             storaged,
             nsid,
@@ -353,10 +359,11 @@ async fn read_replicas(
 
 async fn generations(
     context: &Context,
-    storageds: &Storageds,
+    pool: &StoragedPool,
     slice: (&Storaged, Nsid),
 ) -> Result<VolumeGenerations, Failure> {
-    let Answer::Generations(has) = ask(context, storageds, slice, Ask::ReadGenerations).await?
+    let Response::Generations(has) =
+        ask(context, pool, slice, SliceCommand::ReadGenerations).await?
     else {
         return Err(invalid_answer(slice.0));
     };
@@ -365,21 +372,21 @@ async fn generations(
 
 async fn ask(
     context: &Context,
-    storageds: &Storageds,
+    pool: &StoragedPool,
     (storaged, nsid): (&Storaged, Nsid),
-    command: Ask,
-) -> Result<Answer, Failure> {
+    command: SliceCommand,
+) -> Result<Response, Failure> {
     let address = storaged.address;
     let reply = async {
-        let reply = storageds
-            .ask(storaged, Question::Slice(nsid, command.clone()))
+        let reply = pool
+            .request(storaged, Query::Slice(nsid, command.clone()))
             .await;
         reply.map_err(|fault| Failure::error(format!("{nsid} at {address} {fault}")))
     };
     let Reply { result, data } =
         with_timeout(context, &format!("the storaged at {address}"), reply).await?;
     command
-        .answer(result, &data)
+        .decode_response(result, &data)
         .map_err(|_| invalid_answer(storaged))
 }
 

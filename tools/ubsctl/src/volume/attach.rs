@@ -1,12 +1,12 @@
 //! `ubsctl volume attach`, `detach` and `force-detach`: change a volume's desired attachment in metad, and optionally
 //! wait for the host to follow it.
 
-use super::still_going;
+use super::or_still_running;
 use crate::context::Context;
 use crate::explain::how_to_stop_users;
 use crate::failure::Failure;
-use crate::find::not_deleted;
-use crate::output::{Format, document, done, or_dash, remark, say};
+use crate::lookup::not_deleted;
+use crate::output::{Format, document, eprint_line, or_dash, print_line, print_success};
 use clap::ValueEnum;
 use control_api::{Filter, Liveness, VolumeHealth, VolumeReport, VolumeView};
 use control_state::{Command, Phase, VolumeChange};
@@ -16,11 +16,11 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 /// The directory in which clientd records the volume of each device, for udev.
-const DESCRIBED: &str = "/run/ublkstor/clientd/udev";
+const UDEV_INFO_DIR: &str = "/run/ublkstor/clientd/udev";
 /// This socket exists while udev is running.
 const UDEV: &str = "/run/udev/control";
 /// The timeout for udev to create a device's symbolic links. The device is usable without them.
-const NAMED_WITHIN: Duration = Duration::from_secs(10);
+const UDEV_TIMEOUT: Duration = Duration::from_secs(10);
 /// A host that is online reports at least every 5 s, so a report that outlasts this is current.
 const REPORT_REPLACED_WITHIN: Duration = Duration::from_secs(6);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -77,7 +77,7 @@ pub(super) async fn attach(
             earlier_reports.push(EarlierReport::fetch(context, volume, on).await?);
         } else {
             let sentence = format!("{on} was asked to attach volume {}", volume.name);
-            done(context.format, &sentence);
+            print_success(context.format, &sentence);
         }
     }
     if !wait {
@@ -86,9 +86,9 @@ pub(super) async fn attach(
     let mut attached = Vec::new();
     for (VolumeView { id, name, .. }, earlier) in volumes.iter().zip(earlier_reports) {
         let device = until_attached(context, &id.to_string(), name, on, earlier).await?;
-        until_named(&device, &id.to_string()).await;
+        wait_for_udev_link(&device, &id.to_string()).await;
         if context.format != Format::Json {
-            say(&device);
+            print_line(&device);
         }
         attached.push(json!({ "volume": name, "host": on, "device": device }));
     }
@@ -184,7 +184,7 @@ async fn until_attached(
                 .map(|why| format!(": {why}"))
                 .unwrap_or_default();
             if now != reason && !now.is_empty() && context.format == Format::Table {
-                remark(&format!(
+                eprint_line(&format!(
                     "ubsctl: waiting for {on} to attach volume {name}{now}"
                 ));
             }
@@ -202,7 +202,7 @@ async fn until_attached(
     let in_time = tokio::time::timeout(context.timeout, follow);
     let ended = context.interrupts.during(in_time).await;
     let device = ended.and_then(Result::ok).transpose()?;
-    still_going(device, || {
+    or_still_running(device, || {
         format!(
             "volume {name} is not attached on {on} yet{reason}; see `ubsctl volume explain {name}`"
         )
@@ -211,11 +211,11 @@ async fn until_attached(
 
 /// Waits until udev has created `/dev/ublkstor/NAME`, if the device is on this machine. A script is likely to use that
 /// name right after `attach --wait`.
-async fn until_named(device: &str, id: &str) {
+async fn wait_for_udev_link(device: &str, id: &str) {
     let Some(described) = device.strip_prefix("/dev/") else {
         return;
     };
-    let described = std::fs::read_to_string(Path::new(DESCRIBED).join(described));
+    let described = std::fs::read_to_string(Path::new(UDEV_INFO_DIR).join(described));
     let described = described.ok().filter(|text| text.contains(id));
     let name = described.as_deref().and_then(|text| {
         let mut lines = text.lines();
@@ -225,7 +225,7 @@ async fn until_named(device: &str, id: &str) {
         return;
     };
     let link = Path::new("/dev/ublkstor").join(name);
-    let end = Instant::now() + NAMED_WITHIN;
+    let end = Instant::now() + UDEV_TIMEOUT;
     while Instant::now() < end
         && std::fs::canonicalize(&link).ok().as_deref() != Some(Path::new(device))
     {
@@ -270,7 +270,7 @@ pub(super) async fn detach(context: &Context, names: &[String], wait: bool) -> R
         .map(|v| Command::ClearDesiredAttachment { volume: v.id });
     context.check_all(commands.collect()).await?;
     for volume in &volumes {
-        context.client.want_detached(volume.id).await?;
+        context.client.request_detach(volume.id).await?;
     }
     for VolumeView {
         id, name, held_by, ..
@@ -284,15 +284,15 @@ pub(super) async fn detach(context: &Context, names: &[String], wait: bool) -> R
             held_by.clone()
         };
         if held_by.is_empty() {
-            done(context.format, &format!("volume {name} is not attached"));
+            print_success(context.format, &format!("volume {name} is not attached"));
         } else if wait {
             until_detached(context, &id.to_string(), name, &held_by).await?;
-            done(
+            print_success(
                 context.format,
                 &format!("volume {name} is detached from {held_by}"),
             );
         } else {
-            done(
+            print_success(
                 context.format,
                 &format!("{held_by} was asked to detach volume {name}"),
             );
@@ -318,7 +318,7 @@ async fn until_detached(
         return Ok(());
     }
     let v = context.volume(id).await?;
-    let why = if v.holder_liveness == Liveness::Online {
+    let reason = if v.holder_liveness == Liveness::Online {
         let note = v.report.as_ref().map(|r| r.note.clone());
         note.filter(|note| !note.is_empty())
             .unwrap_or_else(|| how_to_stop_users(&v))
@@ -328,8 +328,8 @@ async fn until_detached(
             v.held_by
         )
     };
-    Err(Failure::StillGoing(format!(
-        "volume {name} is still attached, and will be detached as soon as possible: {why}"
+    Err(Failure::StillRunning(format!(
+        "volume {name} is still attached, and will be detached as soon as possible: {reason}"
     )))
 }
 

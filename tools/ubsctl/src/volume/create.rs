@@ -1,10 +1,10 @@
 //! `ubsctl volume create`: creates a volume, or shows its placement with `--dry-run`.
 
-use super::still_going;
+use super::or_still_running;
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::find::{deleted_meanwhile, named};
-use crate::output::{Format, document, say, size, table, whole_blocks};
+use crate::lookup::{deleted_meanwhile, named};
+use crate::output::{Format, document, print_line, size, table, whole_blocks};
 use backup::restore::Overrides;
 use clap::ValueEnum;
 use control_api::client::MetadError;
@@ -160,44 +160,44 @@ pub(super) async fn run(context: &Context, create: Create) -> Result<(), Failure
         }
     }
     let size_bytes = new.size_bytes;
-    let there = match context.client.create_volume(new).await {
+    let existing = match context.client.create_volume(new).await {
         Err(e) if create.if_not_exists && e.refusal() == Some(RefusalCode::NameTaken) => {
-            Some(the_same(context, name, size_bytes, create.options.sector_size).await?)
+            Some(check_existing(context, name, size_bytes, create.options.sector_size).await?)
         }
         made => made.map(|_| None)?,
     };
-    let id = there.unwrap_or(new_id);
-    if !create.options.labels.is_empty() && there.is_none() {
+    let id = existing.unwrap_or(new_id);
+    if !create.options.labels.is_empty() && existing.is_none() {
         let labels = VolumeChange::Label(create.options.labels.into_iter().collect());
         context.client.change_volume(id, labels).await?;
     }
     if create.wait {
         until_ready(context, id, name).await?;
     }
-    let what = if there.is_some() {
+    let what = if existing.is_some() {
         "already exists"
     } else {
         "created"
     };
     match context.format {
-        Format::Table => say(&format!("volume {name} {what} ({id})")),
+        Format::Table => print_line(&format!("volume {name} {what} ({id})")),
         Format::Json => document("Volume", json!({ "name": name, "id": id.to_string() })),
-        Format::Name => say(name),
+        Format::Name => print_line(name),
     }
     Ok(())
 }
 
 /// Returns the ID of the existing volume with this name. Fails unless it has the requested size and sector size.
-pub(super) async fn the_same(
+pub(super) async fn check_existing(
     context: &Context,
     name: &str,
     size_bytes: u64,
     sector_size: Option<SectorSize>,
 ) -> Result<VolumeId, Failure> {
-    let there = context.client.volumes(named(name)).await?.list;
-    let there = there.into_iter().find(|v| v.name == name);
-    let there = there.ok_or_else(|| Failure::not_found("volume", name))?;
-    let has_bytes = there.map.size_bytes();
+    let existing = context.client.volumes(named(name)).await?.list;
+    let existing = existing.into_iter().find(|v| v.name == name);
+    let existing = existing.ok_or_else(|| Failure::not_found("volume", name))?;
+    let has_bytes = existing.map.size_bytes();
     if has_bytes != size_bytes {
         return Err(Failure::error(format!(
             "volume {name} already exists with a size of {}, not {}; choose another name, or see `ubsctl \
@@ -206,14 +206,14 @@ pub(super) async fn the_same(
             size(size_bytes)
         )));
     }
-    if let Some(wanted) = sector_size.filter(|wanted| *wanted != there.sector_size) {
+    if let Some(wanted) = sector_size.filter(|wanted| *wanted != existing.sector_size) {
         return Err(Failure::error(format!(
             "volume {name} already exists with {}-byte sectors, not {wanted}; choose another name, or see \
              `ubsctl volume set --sector-size`",
-            there.sector_size
+            existing.sector_size
         )));
     }
-    Ok(there.id)
+    Ok(existing.id)
 }
 
 /// Waits until the servers have created the slices of a new volume.
@@ -227,7 +227,7 @@ pub(crate) async fn until_ready(
         Some(v) => Ok((v.phase == Phase::Ready).then_some(())),
     };
     // By ID, because the volume may be renamed, and another one may take its name.
-    still_going(context.follow_volume(&id.to_string(), ready).await?, || {
+    or_still_running(context.follow_volume(&id.to_string(), ready).await?, || {
         format!(
             "volume {name} is not ready yet; its servers are still creating it; see `ubsctl volume explain {name}`"
         )
@@ -262,21 +262,21 @@ pub(crate) fn print_plan(context: &Context, name: &str, plan: &PlanView) {
     let rows: Vec<Vec<String>> = places()
         .map(|((store, server), bytes)| vec![store.to_string(), server.clone(), size(*bytes)])
         .collect();
-    say(&table(&["STORE", "SERVER", "SLICE"], rows.iter()));
+    print_line(&table(&["STORE", "SERVER", "SLICE"], rows.iter()));
     let set = match plan.reused_set {
         0 => "a new stride set".to_owned(),
         set => format!("the existing stride set set-{set}"),
     };
-    say(&format!(
+    print_line(&format!(
         "volume {name} would use {set}, with {} copysets",
         plan.copysets
     ));
     for (lost, p) in (1..).zip(&plan.loss_probability) {
-        say(&format!(
+        print_line(&format!(
             "probability of data loss if {lost} of the servers fail at once: {p:.4}"
         ));
     }
-    say(&format!(
+    print_line(&format!(
         "a full replacement store is resilvered in about {} s",
         plan.resilver_seconds
     ));

@@ -1,12 +1,12 @@
 //! `ubsctl volume delete` and `restore`: delete volumes permanently or move them to the trash, and restore them from
 //! the trash.
 
-use super::still_going;
+use super::or_still_running;
 use crate::complete;
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::find::named;
-use crate::output::{done, size, time};
+use crate::lookup::named;
+use crate::output::{print_success, size, time};
 use control_api::VolumeView;
 use control_state::{Command, VolumeChange};
 use jiff::{Span, SpanRelativeTo};
@@ -65,9 +65,9 @@ pub(super) async fn run(context: &Context, args: &Delete) -> Result<(), Failure>
     let volumes = context.volumes(&args.volumes).await?;
     args.volumes
         .iter()
-        .try_for_each(|wanted| is_named_whole(wanted, &volumes))?;
+        .try_for_each(|wanted| refuse_uuid_prefix(wanted, &volumes))?;
     confirm(&volumes, args.yes)?;
-    let volumes = in_order(volumes);
+    let volumes = dependents_first(volumes);
     let keep_s = match args.keep_for {
         Some(s) => s,
         None if args.now => 0,
@@ -82,7 +82,7 @@ pub(super) async fn run(context: &Context, args: &Delete) -> Result<(), Failure>
     } else {
         context.check_all(commands.collect()).await?;
     }
-    let mut going = Vec::new();
+    let mut awaited = Vec::new();
     for (volume, (command, sentence)) in volumes.iter().zip(plans) {
         let is_awaited = args.wait && matches!(command, Some(Command::DeleteVolume { .. }));
         if let Some(command) = command {
@@ -92,19 +92,19 @@ pub(super) async fn run(context: &Context, args: &Delete) -> Result<(), Failure>
             context.client.run::<()>(command).await?;
         }
         if is_awaited {
-            going.push((volume.id, &volume.name));
+            awaited.push((volume.id, &volume.name));
         } else {
-            done(context.format, &sentence);
+            print_success(context.format, &sentence);
         }
     }
-    for (id, name) in going {
+    for (id, name) in awaited {
         let gone = |v: Option<&VolumeView>| Ok(v.is_none().then_some(()));
-        still_going(context.follow_volume(&id.to_string(), gone).await?, || {
+        or_still_running(context.follow_volume(&id.to_string(), gone).await?, || {
             format!(
                 "volume {name} is being deleted; an offline server deletes its replica when it returns"
             )
         })?;
-        done(
+        print_success(
             context.format,
             &format!("volume {name} was permanently deleted"),
         );
@@ -152,7 +152,7 @@ fn plan(args: &Delete, volume: &VolumeView, keep_s: u64) -> (Option<Command>, St
 }
 
 /// Sorts clones and views before their origins, because an origin cannot be deleted while they exist.
-fn in_order(mut volumes: Vec<VolumeView>) -> Vec<VolumeView> {
+fn dependents_first(mut volumes: Vec<VolumeView>) -> Vec<VolumeView> {
     let shown_by = |v: &VolumeView| {
         let of = v.shows.rsplit_once('@').map(|(of, _)| of);
         let begins = v.begins_with.map(|origin| origin.volume);
@@ -173,7 +173,7 @@ fn is_uuid(wanted: &str, volume: VolumeId) -> bool {
 }
 
 /// Refuses a UUID prefix. It could be the name of a volume that no longer exists, and would then delete another one.
-fn is_named_whole(wanted: &str, volumes: &[VolumeView]) -> Result<(), Failure> {
+fn refuse_uuid_prefix(wanted: &str, volumes: &[VolumeView]) -> Result<(), Failure> {
     let names = |v: &VolumeView| v.name == wanted.trim() || is_uuid(wanted, v.id);
     if volumes.iter().any(names) {
         return Ok(());
@@ -216,7 +216,7 @@ pub(super) async fn restore(
         deleted.push(find_deleted(context, wanted.trim()).await?);
     }
     // A clone can be restored only after the volume that it was made from.
-    let steps = in_order(deleted.into_iter().rev().collect())
+    let steps = dependents_first(deleted.into_iter().rev().collect())
         .into_iter()
         .rev()
         .map(|volume| {
@@ -234,8 +234,11 @@ pub(super) async fn restore(
 }
 
 async fn find_deleted(context: &Context, wanted: &str) -> Result<VolumeView, Failure> {
-    let called = context.client.volumes(named(wanted)).await?.list;
-    let mut kept: Vec<VolumeView> = called.into_iter().filter(VolumeView::is_put_away).collect();
+    let matching = context.client.volumes(named(wanted)).await?.list;
+    let mut kept: Vec<VolumeView> = matching
+        .into_iter()
+        .filter(VolumeView::is_restorable)
+        .collect();
     if kept.is_empty() {
         // The argument may be a UUID prefix.
         kept.push(context.volume(wanted).await?);
@@ -251,7 +254,7 @@ async fn find_deleted(context: &Context, wanted: &str) -> Result<VolumeView, Fai
             which.join(", ")
         )));
     }
-    let volume = kept.pop().filter(VolumeView::is_put_away);
+    let volume = kept.pop().filter(VolumeView::is_restorable);
     volume.ok_or_else(|| Failure::error(format!("volume {wanted} is not deleted")))
 }
 
@@ -280,21 +283,21 @@ mod test {
             volume(4, "w", None, ""),
             volume(5, "other", Some(9), ""),
         ];
-        let names = in_order(all).into_iter().map(|v| v.name);
+        let names = dependents_first(all).into_iter().map(|v| v.name);
         let names: Vec<String> = names.collect();
         assert_eq!(names, ["view", "clone", "db", "w", "other"]);
     }
 
     #[test]
     fn durations_are_parsed_and_formatted() {
-        for (text, s, told) in [
+        for (text, s, formatted) in [
             ("7d", 604_800, "7 days"),
             ("24h", 86_400, "1 day"),
             ("1w 12h", 648_000, "180 h"),
             ("90s", 90, "90 s"),
         ] {
             assert_eq!(parse_seconds(text), Ok(s), "{text}");
-            assert_eq!(seconds(s), told);
+            assert_eq!(seconds(s), formatted);
         }
         for wrong in ["", "7", "-1d", "soon"] {
             assert!(parse_seconds(wrong).is_err(), "{wrong}");

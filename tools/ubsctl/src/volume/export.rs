@@ -8,9 +8,9 @@ use super::transfer::{QUEUE_LENGTH, REQUEST_BLOCKS_MAX, Signals, in_thread, with
 use crate::complete;
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::output::{Format, one, remark, size};
+use crate::output::{Format, eprint_line, print_detail, size};
 use crate::snapshot::progress;
-use backup::reader::{READS_MAX, Reader, runs};
+use backup::snapshot_reader::{READS_MAX, SnapshotReader, runs};
 use control_api::{SnapshotView, VolumeView};
 use destination::{Destination, Opened, Piece};
 use futures::stream::{StreamExt as _, TryStreamExt as _, iter};
@@ -66,9 +66,9 @@ pub(super) async fn run(context: &Context, export: &Export) -> Result<(), Failur
             remove_leftovers(context, &volume).await;
             Ok(())
         };
-        if let Err(why) = signals.clean_up(cleanup).await {
-            remark(&format!(
-                "ubsctl: the export is complete, but its cleanup was {why}"
+        if let Err(reason) = signals.clean_up(cleanup).await {
+            eprint_line(&format!(
+                "ubsctl: the export is complete, but its cleanup was {reason}"
             ));
         }
     }
@@ -80,7 +80,7 @@ pub(super) async fn run(context: &Context, export: &Export) -> Result<(), Failur
     let (total, data) = (size(copied.size_bytes), size(copied.data_bytes));
     if is_stdout {
         if context.format == Format::Table {
-            remark(&format!(
+            eprint_line(&format!(
                 "exported {source}: {total} in {}-byte sectors, with {data} of data",
                 copied.sector_size
             ));
@@ -104,14 +104,14 @@ pub(super) async fn run(context: &Context, export: &Export) -> Result<(), Failur
         "dataBytes": copied.data_bytes,
         "target": target,
     });
-    one(context.format, "VolumeExport", &target, &pairs, json);
+    print_detail(context.format, "VolumeExport", &target, &pairs, json);
     Ok(())
 }
 
 async fn remove_leftovers(context: &Context, volume: &VolumeView) {
-    if let Err(why) = snapshot::remove_leftovers(context, volume).await {
-        remark(&format!(
-            "ubsctl: cannot clean up after an earlier export: {why}"
+    if let Err(reason) = snapshot::remove_leftovers(context, volume).await {
+        eprint_line(&format!(
+            "ubsctl: cannot clean up after an earlier export: {reason}"
         ));
     }
 }
@@ -175,9 +175,9 @@ async fn copy_current(
         Ok(snapshot) => copy(context, signals, &snapshot, destination).await,
         Err(failure) => Err(failure),
     };
-    if let Err(why) = signals.clean_up(temporary.delete(context)).await {
-        remark(&format!(
-            "ubsctl: cannot delete the temporary snapshot: {why}; the next export of {} deletes it",
+    if let Err(reason) = signals.clean_up(temporary.delete(context)).await {
+        eprint_line(&format!(
+            "ubsctl: cannot delete the temporary snapshot: {reason}; the next export of {} deletes it",
             volume.name
         ));
     }
@@ -195,7 +195,8 @@ async fn copy(
     let size_bytes = volume.map.size_bytes();
     let bar = progress(volume.name.clone(), size_bytes);
     let work = async {
-        let reader = Reader::open(&context.client, context.timeout, &volume, snapshot).await?;
+        let reader =
+            SnapshotReader::open(&context.client, context.timeout, &volume, snapshot).await?;
         let (queue, pieces) = mpsc::channel(QUEUE_LENGTH);
         let read = async {
             let data_bytes = read(context, &reader, size_bytes, &queue, &bar).await?;
@@ -219,13 +220,13 @@ async fn copy(
 /// Sends every allocated block of the snapshot to the queue, and returns their size in bytes.
 async fn read(
     context: &Context,
-    reader: &Reader,
+    reader: &SnapshotReader,
     size_bytes: u64,
     queue: &mpsc::Sender<Piece>,
     bar: &ProgressBar,
 ) -> Result<u64, Failure> {
     const WHAT: &str = "a read from the storage servers";
-    let mut windows = pin!(reader.changes(Generation(0), Lba(0)));
+    let mut windows = pin!(reader.changed_blocks(Generation(0), Lba(0)));
     let mut data_bytes = 0;
     while let Some(allocated) = with_timeout(context, WHAT, windows.try_next()).await? {
         let ranges = runs(&allocated.blocks)

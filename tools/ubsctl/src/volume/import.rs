@@ -9,7 +9,7 @@ use super::staging::{Purpose, Staging, find_live};
 use super::transfer::{QUEUE_LENGTH, in_thread, with_timeout};
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::output::{Format, one, remark, size, whole_blocks};
+use crate::output::{Format, eprint_line, print_detail, size, whole_blocks};
 use crate::snapshot::progress;
 use backup::restore::VolumeWriter;
 use bytes::Bytes;
@@ -73,7 +73,8 @@ pub(super) async fn run(context: &Context, import: Import) -> Result<(), Failure
     if find_live(context, &name).await?.is_some() {
         if create.if_not_exists {
             let id =
-                create::the_same(context, &name, create.size, create.options.sector_size).await?;
+                create::check_existing(context, &name, create.size, create.options.sector_size)
+                    .await?;
             return report(context, id, None).await;
         }
         return Err(Failure::Unsafe(format!(
@@ -92,7 +93,7 @@ pub(super) async fn run(context: &Context, import: Import) -> Result<(), Failure
     {
         create.options.sector_size = Some(adopt(detected, level)?);
         if context.format == Format::Table {
-            remark(&format!(
+            eprint_line(&format!(
                 "ubsctl: using {}-byte sectors, because the image contains {}; --sector-size \
                  overrides this",
                 detected.sector_size, detected.evidence
@@ -116,7 +117,7 @@ pub(super) async fn run(context: &Context, import: Import) -> Result<(), Failure
     };
     let copied = staging.run(context, &new, labels, fill).await?;
     if has_gpt && copied.image_bytes < create.size {
-        remark(&format!(
+        eprint_line(&format!(
             "ubsctl: volume {name} is larger than the image, so the backup GPT is no longer at the \
              end; to move it, attach the volume as a block device and run `sgdisk -e DEVICE`"
         ));
@@ -127,7 +128,7 @@ pub(super) async fn run(context: &Context, import: Import) -> Result<(), Failure
 /// Checks everything that can be checked without the cluster.
 fn open_source(import: &Import) -> Result<Source, Failure> {
     let create = &import.create;
-    check_name("volume", &create.name).map_err(|why| Failure::usage(why.to_string()))?;
+    check_name("volume", &create.name).map_err(|reason| Failure::usage(reason.to_string()))?;
     create.check_labels()?;
     if create.open_access {
         return Err(Failure::usage(
@@ -163,7 +164,7 @@ fn volume_bytes(wanted: u64) -> u64 {
     if wanted >= VOLUME_BYTES_MIN {
         return whole_blocks(wanted);
     }
-    remark(&format!(
+    eprint_line(&format!(
         "ubsctl: {wanted} bytes are rounded up to {}, the minimum size of a volume",
         size(VOLUME_BYTES_MIN)
     ));
@@ -254,7 +255,7 @@ async fn report(context: &Context, id: VolumeId, copied: Option<Copied>) -> Resu
         "imageBytes": copied.as_ref().map(|copied| copied.image_bytes),
         "dataBytes": copied.as_ref().map(|copied| copied.data_bytes),
     });
-    one(context.format, "VolumeImport", name, &pairs, json);
+    print_detail(context.format, "VolumeImport", name, &pairs, json);
     Ok(())
 }
 

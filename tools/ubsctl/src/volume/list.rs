@@ -4,7 +4,7 @@ use super::{parse_label, to_json};
 use crate::complete;
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::find::named;
+use crate::lookup::named;
 use crate::output::{Row, or_dash, print_list, size};
 use crate::space;
 use clap::ValueEnum;
@@ -84,7 +84,7 @@ impl Args {
         };
         let state = volume::state(v);
         let has = |(key, value): &(String, String)| v.labels.get(key) == Some(value);
-        v.is_put_away() == self.deleted
+        v.is_restorable() == self.deleted
             && (self.volumes.is_empty() || self.volumes.iter().any(is_named))
             && (self.state.is_empty()
                 || state.split(',').any(|s| self.state.iter().any(|w| w == s)))

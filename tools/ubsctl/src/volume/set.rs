@@ -5,11 +5,11 @@ use super::create::domain;
 use crate::complete;
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::find::not_deleted;
-use crate::moves::{self, HowToMove};
-use crate::output::{count_of, done};
+use crate::lookup::not_deleted;
+use crate::moves::{self, MoveOptions};
+use crate::output::{count_of, print_success};
 use control_api::{MoveView, VolumeView};
-use control_state::{Command, Copies, VolumeChange};
+use control_state::{Command, Replication, VolumeChange};
 use shardmap::device::SectorSize;
 
 /// The arguments of `volume set`.
@@ -19,9 +19,9 @@ pub(crate) struct Set {
     #[arg(add = complete::volumes())]
     volume: String,
     #[command(flatten)]
-    what: What,
+    what: Changes,
     #[command(flatten)]
-    how: HowToMove,
+    how: MoveOptions,
     /// Confirm a change of the sector size.
     #[arg(long)]
     yes: bool,
@@ -29,7 +29,7 @@ pub(crate) struct Set {
 
 #[derive(clap::Args)]
 #[group(required = true, multiple = true)]
-struct What {
+struct Changes {
     /// Keep this many replicas of the data.
     #[arg(long)]
     replicas: Option<u8>,
@@ -54,23 +54,23 @@ pub(super) async fn run(context: &Context, set: &Set) -> Result<(), Failure> {
     if let Some(size) = set.what.sector_size {
         return set_sector_size(context, &volume, size, set.yes).await;
     }
-    let (less, more): (Option<u8>, Option<u8>) = match set.what.min_in_sync {
+    let (lower_min, higher_min): (Option<u8>, Option<u8>) = match set.what.min_in_sync {
         Some(min) if min < volume.min_in_sync => (Some(min), None),
         min => (None, min),
     };
     let copies = set.what.copies(&volume);
-    let held_below = less.unwrap_or(volume.min_in_sync);
-    if set.how.dry_run && copies.replicas < held_below {
+    let minimum = lower_min.unwrap_or(volume.min_in_sync);
+    if set.how.dry_run && copies.replicas < minimum {
         return Err(Failure::usage(format!(
-            "volume {} needs {held_below} in-sync replicas for IO; add --min-in-sync {} or less",
+            "volume {} needs {minimum} in-sync replicas for IO; add --min-in-sync {} or less",
             volume.name, copies.replicas
         )));
     }
     let changes_copies = set.what.changes_copies();
-    if let Some(more) = more.filter(|_| changes_copies) {
+    if let Some(higher_min) = higher_min.filter(|_| changes_copies) {
         check_new_minimum(
             &volume,
-            more,
+            higher_min,
             copies.replicas,
             set.how.wait || set.how.dry_run,
         )?;
@@ -79,14 +79,14 @@ pub(super) async fn run(context: &Context, set: &Set) -> Result<(), Failure> {
     if changes_copies {
         planned = context.client.moves_for(copies.clone()).await?;
         planned.retain(|m| m.volume == volume.id);
-        if !set.how.begins(context, &planned)? {
+        if !set.how.may_start(context, &planned)? {
             return Ok(());
         }
     }
     if set.how.dry_run {
         return Ok(());
     }
-    apply(context, &volume, set, &copies, less, more).await?;
+    apply(context, &volume, set, &copies, lower_min, higher_min).await?;
     let (name, replicas) = (&volume.name, count_of(copies.replicas.into(), "replica"));
     let spread = match copies.stride {
         0 => String::new(),
@@ -99,18 +99,18 @@ pub(super) async fn run(context: &Context, set: &Set) -> Result<(), Failure> {
             "volume {name} is changing to {replicas}{spread}; `ubsctl moves` shows the progress"
         )
     };
-    done(context.format, &sentence);
+    print_success(context.format, &sentence);
     Ok(())
 }
 
-/// Sends the changes. `less` and `more` are a lower and a higher minimum of in-sync replicas.
+/// Sends the changes. `lower_min` and `higher_min` are a lower and a higher minimum of in-sync replicas.
 async fn apply(
     context: &Context,
     volume: &VolumeView,
     set: &Set,
-    copies: &Copies,
-    less: Option<u8>,
-    more: Option<u8>,
+    copies: &Replication,
+    lower_min: Option<u8>,
+    higher_min: Option<u8>,
 ) -> Result<(), Failure> {
     let how = &set.how;
     let command = |change| Command::ChangeVolume {
@@ -118,25 +118,25 @@ async fn apply(
         change,
     };
     // The minimum is lowered before a replica is removed, and raised only after the new replicas exist.
-    let mut commands: Vec<Command> = less
+    let mut commands: Vec<Command> = lower_min
         .map(VolumeChange::MinInSync)
         .map(command)
         .into_iter()
         .collect();
     if set.what.changes_copies() {
-        let Copies {
+        let Replication {
             replicas,
             domain,
             stride,
             ..
         } = copies.clone();
-        commands.push(command(VolumeChange::Copies {
+        commands.push(command(VolumeChange::Replication {
             replicas,
             domain,
             stride,
         }));
     }
-    let raise = more.map(VolumeChange::MinInSync).map(command);
+    let raise = higher_min.map(VolumeChange::MinInSync).map(command);
     let raise_now = raise.iter().filter(|_| !how.wait);
     context
         .check_all(commands.iter().chain(raise_now).cloned().collect())
@@ -160,7 +160,7 @@ async fn apply(
 }
 
 /// Fails if the volume's settings are no longer the requested ones.
-fn check_not_superseded(now: &VolumeView, requested: &Copies) -> Result<(), Failure> {
+fn check_not_superseded(now: &VolumeView, requested: &Replication) -> Result<(), Failure> {
     let (replicas, stride) = (now.map.replicas(), now.map.stride());
     let same_stride = requested.stride == 0 || requested.stride == stride;
     if replicas == requested.replicas && same_stride && domain(&now.domain) == requested.domain {
@@ -204,7 +204,7 @@ async fn set_sector_size(
 ) -> Result<(), Failure> {
     let (name, current) = (&volume.name, volume.sector_size);
     if size == current {
-        done(
+        print_success(
             context.format,
             &format!("volume {name} already has {size}-byte sectors"),
         );
@@ -223,21 +223,21 @@ async fn set_sector_size(
         )));
     }
     context.client.run::<()>(command).await?;
-    done(
+    print_success(
         context.format,
         &format!("volume {name} now has {size}-byte sectors"),
     );
     Ok(())
 }
 
-impl What {
+impl Changes {
     const fn changes_copies(&self) -> bool {
         self.replicas.is_some() || self.domain.is_some() || self.stride.is_some()
     }
 
     /// Returns the requested replica settings. An option that was not given leaves its setting unchanged.
-    fn copies(&self, volume: &VolumeView) -> Copies {
-        Copies {
+    fn copies(&self, volume: &VolumeView) -> Replication {
+        Replication {
             replicas: self.replicas.unwrap_or_else(|| volume.map.replicas()),
             volume: volume.id,
             domain: domain(self.domain.as_deref().unwrap_or(&volume.domain)),
@@ -255,7 +255,7 @@ mod test {
     fn a_change_of_any_requested_setting_supersedes_the_request() {
         let now = volume([true; 3]);
         let holds = |replicas, kind, stride| {
-            let requested = Copies {
+            let requested = Replication {
                 volume: now.id,
                 replicas,
                 domain: domain(kind),

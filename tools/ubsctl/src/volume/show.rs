@@ -2,7 +2,7 @@
 
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::output::{Format, document, one, or_dash, say, size, table, time};
+use crate::output::{Format, document, or_dash, print_detail, print_line, size, table, time};
 use control_api::VolumeView;
 pub(crate) use documents::volume::to_json;
 use documents::volume::{health, replicas, state};
@@ -19,7 +19,7 @@ pub(super) async fn run(context: &Context, names: &[String]) -> Result<(), Failu
     }
     for (i, volume) in volumes.iter().enumerate() {
         if i > 0 && context.format == Format::Table {
-            say("");
+            print_line("");
         }
         one_volume(context, volume).await?;
     }
@@ -84,7 +84,7 @@ async fn one_volume(context: &Context, v: &VolumeView) -> Result<(), Failure> {
         ("requested on", or_dash(&v.desired_on)),
         ("attached on", or_dash(&v.held_by)),
         ("via", v.via.to_string()),
-        ("offline resilver on", or_dash(&v.maintained_by)),
+        ("offline resilver on", or_dash(&v.resilver_server)),
         (
             "device",
             or_dash(v.report.as_ref().map_or("", |r| &r.device)),
@@ -98,7 +98,7 @@ async fn one_volume(context: &Context, v: &VolumeView) -> Result<(), Failure> {
         ("deleted", deleted(v)),
         ("membership", format!("{}, {}", v.epoch, v.seq)),
     ];
-    one(context.format, "Volume", &v.name, &pairs, to_json(v));
+    print_detail(context.format, "Volume", &v.name, &pairs, to_json(v));
     if context.format == Format::Table {
         let rows: Vec<Vec<String>> = v
             .slices
@@ -116,7 +116,7 @@ async fn one_volume(context: &Context, v: &VolumeView) -> Result<(), Failure> {
                 vec![s.store.to_string(), server, live, nsid, made.into()]
             })
             .collect();
-        say(&format!(
+        print_line(&format!(
             "\n{}",
             table(
                 &["STORE", "SERVER", "SERVER STATE", "NSID", "SLICE"],
@@ -127,8 +127,10 @@ async fn one_volume(context: &Context, v: &VolumeView) -> Result<(), Failure> {
             let server = context.server(&slice.server.to_string()).await?;
             let (ip, port) = (slice.address.ip(), slice.address.port());
             let nqn = server.subsystem_nqn;
-            say("\nto connect, run this as root on a host that was added with `ubsctl host add`:");
-            say(&format!("nvme connect -t tcp -a {ip} -s {port} -n {nqn}"));
+            print_line(
+                "\nto connect, run this as root on a host that was added with `ubsctl host add`:",
+            );
+            print_line(&format!("nvme connect -t tcp -a {ip} -s {port} -n {nqn}"));
         }
     }
     Ok(())

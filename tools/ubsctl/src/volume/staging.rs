@@ -7,8 +7,8 @@
 
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::find::named;
-use crate::output::remark;
+use crate::lookup::named;
+use crate::output::eprint_line;
 use crate::volume::temporary_host::{RunNames, RunState, TemporaryHost, run_state};
 use crate::volume::transfer::{Signals, poll, with_timeout};
 use backup::restore::{HostIdentity, VolumeWriter, check_labels};
@@ -73,10 +73,10 @@ impl Staging {
         let result = match self.stage(context, &mut signals, &host, new, fill).await {
             Ok(filled) => self.publish(context, new, labels).await.map(|()| filled),
             Err(failure) => {
-                if let Err(why) = signals.clean_up(self.delete(context, new.id)).await {
+                if let Err(reason) = signals.clean_up(self.delete(context, new.id)).await {
                     // The host stays, because it marks the volume as unfinished.
-                    remark(&format!(
-                        "ubsctl: cannot delete the incomplete volume {}: {why}; the next {} of {} deletes it",
+                    eprint_line(&format!(
+                        "ubsctl: cannot delete the incomplete volume {}: {reason}; the next {} of {} deletes it",
                         self.name, self.command, new.name
                     ));
                     return Err(failure);
@@ -85,9 +85,9 @@ impl Staging {
             }
         };
         let host_name = host.name.clone();
-        if let Err(why) = signals.clean_up(host.remove()).await {
-            remark(&format!(
-                "ubsctl: cannot remove the temporary host: {why}; run `ubsctl host rm {host_name}`"
+        if let Err(reason) = signals.clean_up(host.remove()).await {
+            eprint_line(&format!(
+                "ubsctl: cannot remove the temporary host: {reason}; run `ubsctl host rm {host_name}`"
             ));
         }
         result
@@ -141,28 +141,28 @@ impl Staging {
     ) -> Result<(), Failure> {
         let (client, name, staged) = (&context.client, &new.name, &self.name);
         let rename = VolumeChange::Rename(name.clone());
-        if let Err(why) = client.change_volume(new.id, rename).await {
+        if let Err(reason) = client.change_volume(new.id, rename).await {
             let message = format!(
-                "the data was copied to volume {staged}, but renaming it to {name} failed: {why}; to \
+                "the data was copied to volume {staged}, but renaming it to {name} failed: {reason}; to \
                  keep the copy, run `ubsctl volume rename {staged} NAME`"
             );
-            return Err(match why.refusal() {
+            return Err(match reason.refusal() {
                 Some(RefusalCode::NameTaken) => Failure::Unsafe(message),
                 _ => Failure::Error(message),
             });
         }
         if !labels.is_empty()
-            && let Err(why) = client
+            && let Err(reason) = client
                 .change_volume(new.id, VolumeChange::Label(labels))
                 .await
         {
             return Err(Failure::error(format!(
-                "volume {name} is complete, but its labels were not set: {why}; set them with `ubsctl volume label`"
+                "volume {name} is complete, but its labels were not set: {reason}; set them with `ubsctl volume label`"
             )));
         }
         let volume = context.volume(&new.id.to_string()).await?;
         if volume.slices.iter().any(|slice| !slice.in_sync) {
-            remark(&format!(
+            eprint_line(&format!(
                 "ubsctl: warning: volume {name} is degraded, because a store is full or offline; see \
                  `ubsctl volume explain {name}`"
             ));
@@ -188,7 +188,7 @@ impl Staging {
                     )));
                 }
                 RunState::Dead => {
-                    remark(&format!(
+                    eprint_line(&format!(
                         "ubsctl: deleting {name}, left by an earlier {command} that did not finish"
                     ));
                     self.delete(context, volume.id).await?;

@@ -6,8 +6,8 @@
 use super::transfer::{poll, with_timeout};
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::find::named;
-use crate::output::remark;
+use crate::lookup::named;
+use crate::output::eprint_line;
 use control_api::client::{MetadClient, ReportHandle};
 use control_api::{HostView, Liveness, Reporter};
 use control_state::{CLIENTD_NQN_PREFIX, HostId, NewHost, RefusalCode};
@@ -146,7 +146,7 @@ pub(super) async fn run_state(context: &Context, host: &str) -> Result<RunState,
             }
             if current != Some(Liveness::Offline) && !announced {
                 announced = true;
-                remark(&format!(
+                eprint_line(&format!(
                     "ubsctl: an earlier run ({host}) has stopped responding; waiting until metad \
                      declares it offline, which takes 30 s by default"
                 ));

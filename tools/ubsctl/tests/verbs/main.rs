@@ -2,7 +2,6 @@
 
 #[cfg(test)]
 mod test {
-    mod answers;
     mod attach_reports;
     mod bad_input;
     mod cancelled_waits;
@@ -13,6 +12,7 @@ mod test {
     mod lab;
     mod listings;
     mod members;
+    mod messages;
     mod moves;
     mod names;
     mod refusals;

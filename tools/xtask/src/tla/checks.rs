@@ -19,14 +19,14 @@ pub(super) enum Set {
 pub(super) enum Expected {
     Pass,
     /// A violation of this invariant, or of a temporal property if the name is `Temporal`.
-    Broken(String),
+    Violated(String),
 }
 
 impl fmt::Display for Expected {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Pass => f.pad("pass"),
-            Self::Broken(what) => f.pad(what),
+            Self::Violated(what) => f.pad(what),
         }
     }
 }
@@ -38,7 +38,7 @@ pub(super) struct Check {
     pub(super) name: String,
     pub(super) set: Set,
     pub(super) expected: Expected,
-    replaced: BTreeMap<String, String>,
+    overrides: BTreeMap<String, String>,
 }
 
 /// Parses lines of the form `MODULE SET EXPECTED NAME [KEY=VALUE ...]`. `#` begins a comment.
@@ -68,7 +68,7 @@ pub(super) fn parse(text: &str) -> Result<Vec<Check>> {
 }
 
 fn parse_line(words: &[&str]) -> Result<Check> {
-    let [module, set, expected, name, replaced @ ..] = words else {
+    let [module, set, expected, name, overrides @ ..] = words else {
         bail!("expected MODULE SET EXPECTED NAME [KEY=VALUE ...]");
     };
     let set = match *set {
@@ -78,9 +78,9 @@ fn parse_line(words: &[&str]) -> Result<Check> {
     };
     let expected = match *expected {
         "pass" => Expected::Pass,
-        what => Expected::Broken(what.to_owned()),
+        what => Expected::Violated(what.to_owned()),
     };
-    let replaced = replaced.iter().map(|word| {
+    let overrides = overrides.iter().map(|word| {
         let (key, value) = word
             .split_once('=')
             .with_context(|| format!("{word}: expected KEY=VALUE"))?;
@@ -91,7 +91,7 @@ fn parse_line(words: &[&str]) -> Result<Check> {
         name: (*name).to_owned(),
         set,
         expected,
-        replaced: replaced.collect::<Result<_>>()?,
+        overrides: overrides.collect::<Result<_>>()?,
     })
 }
 
@@ -109,7 +109,7 @@ impl Check {
             let key = words.next().unwrap_or("");
             let constant = words.next() == Some("=");
             let section = SECTIONS.contains(&key);
-            let value = self.replaced.get(key).filter(|_| constant || section);
+            let value = self.overrides.get(key).filter(|_| constant || section);
             match value {
                 None => text.push_str(line),
                 Some(value) => {
@@ -123,7 +123,7 @@ impl Check {
             }
             text.push('\n');
         }
-        for (key, value) in &self.replaced {
+        for (key, value) in &self.overrides {
             if !used.contains_key(key.as_str()) {
                 ensure!(
                     SECTIONS.contains(&key.as_str()),

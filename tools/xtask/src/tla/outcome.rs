@@ -3,14 +3,14 @@
 use std::fmt;
 use std::path::{Path, PathBuf};
 
-use super::checker::Done;
+use super::checker::TlcRun;
 use super::checks::{Check, Expected};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Outcome {
     Passed,
     /// This invariant was violated, or a temporal property if the name is `Temporal`.
-    Broken(String),
+    Violated(String),
     TimedOut,
     /// TLC rejected its input or ran out of memory.
     Error,
@@ -20,21 +20,21 @@ impl fmt::Display for Outcome {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Passed => f.pad("pass"),
-            Self::Broken(what) => f.pad(what),
+            Self::Violated(what) => f.pad(what),
             Self::TimedOut => f.pad("timed out"),
             Self::Error => f.pad("error"),
         }
     }
 }
 
-pub(super) fn outcome_of(done: &Done) -> Outcome {
+pub(super) fn outcome_of(done: &TlcRun) -> Outcome {
     for line in done.output.lines() {
         if let Some(rest) = line.strip_prefix("Error: Invariant ") {
             let name = rest.split_whitespace().next().unwrap_or("?");
-            return Outcome::Broken(name.to_owned());
+            return Outcome::Violated(name.to_owned());
         }
         if line.starts_with("Error: Temporal properties were violated") {
-            return Outcome::Broken("Temporal".to_owned());
+            return Outcome::Violated("Temporal".to_owned());
         }
         if line.starts_with("Error: Action property ") || line.starts_with("Error: ") {
             return Outcome::Error;
@@ -68,7 +68,7 @@ impl Report {
     pub(super) const HEADING: &str = "model            configuration        expected  result         \
           states   distinct  depth seconds";
 
-    pub(super) fn new(check: &Check, dir: &Path, done: &Done) -> Self {
+    pub(super) fn new(check: &Check, dir: &Path, done: &TlcRun) -> Self {
         let (states, distinct) = counts(&done.output);
         let lines: Vec<_> = done.output.lines().map(str::to_owned).collect();
         Self {
@@ -88,8 +88,8 @@ impl Report {
     pub(super) fn as_expected(&self) -> bool {
         match (&self.expected, &self.outcome) {
             (Expected::Pass, Outcome::Passed) => true,
-            (Expected::Broken(want), Outcome::Broken(got)) => want == got,
-            (Expected::Pass | Expected::Broken(_), _) => false,
+            (Expected::Violated(want), Outcome::Violated(got)) => want == got,
+            (Expected::Pass | Expected::Violated(_), _) => false,
         }
     }
 
@@ -166,8 +166,8 @@ fn depth(output: &str) -> String {
 mod test {
     use super::*;
 
-    fn done(output: &str, timed_out: bool) -> Done {
-        Done {
+    fn done(output: &str, timed_out: bool) -> TlcRun {
+        TlcRun {
             output: output.to_owned(),
             seconds: 0.0,
             timed_out,
@@ -179,11 +179,11 @@ mod test {
         let table = [
             (
                 "Error: Invariant ReadOK is violated.",
-                Outcome::Broken("ReadOK".into()),
+                Outcome::Violated("ReadOK".into()),
             ),
             (
                 "Error: Temporal properties were violated.",
-                Outcome::Broken("Temporal".into()),
+                Outcome::Violated("Temporal".into()),
             ),
             (
                 "Model checking completed. No error has been found.",

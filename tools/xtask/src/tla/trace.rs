@@ -8,10 +8,10 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 
-use super::checker::{Checker, Done, Job};
-use super::maker::Maker;
+use super::checker::{Checker, Job, TlcRun};
+use super::generator::TraceGenerator;
 use super::outcome::{Outcome, outcome_of};
-use super::{JOBS_MAX, at_once, fresh_dir, jobs_in_memory};
+use super::{JOBS_MAX, fresh_dir, jobs_that_fit, run_in_parallel};
 
 const HEAP_MB: u64 = 1_500;
 const LIMIT_S: u64 = 600;
@@ -32,9 +32,9 @@ struct Source {
     /// A name that distinguishes the sources of one module.
     runs: &'static str,
     /// The program that prints the traces: one record per line, and an empty line after each trace.
-    maker: Maker,
+    generator: TraceGenerator,
     /// Whether the runs also write blocks other than the traced one.
-    others: bool,
+    writes_other_blocks: bool,
     /// The ways in which the traces are tampered with.
     tampers: &'static [&'static [Tamper]],
 }
@@ -54,7 +54,7 @@ enum Tamper {
     /// newer client. The client of the moved event did not receive its response.
     Late(&'static str, &'static str),
     /// Like `Late`, but the client receives the response.
-    LateAndHeard(&'static str, &'static str),
+    LateWithResponse(&'static str, &'static str),
     /// Inserts an event of the second kind after a superseded client's event of the first kind.
     Invent(&'static str, &'static str),
     /// Replaces the second string with the third in an event of this kind.
@@ -66,96 +66,99 @@ const SOURCES: &[Source] = &[
     Source {
         module: "TraceMerge",
         runs: "one-extent",
-        maker: Maker::test("store", "runs_of_one_extent_are_recorded"),
-        others: false,
+        generator: TraceGenerator::test("store", "runs_of_one_extent_are_recorded"),
+        writes_other_blocks: false,
         tampers: &[MERGE_TAMPERS],
     },
     Source {
         module: "TraceShard",
         runs: "superseded-clients",
-        maker: Maker::test("volume", "runs_with_superseded_clients_are_recorded"),
-        others: false,
+        generator: TraceGenerator::test("volume", "runs_with_superseded_clients_are_recorded"),
+        writes_other_blocks: false,
         tampers: &[SHARD_TAMPERS, PAIR_TAMPERS, SHARD_WORLD_TAMPERS],
     },
     Source {
         module: "TraceShard",
         runs: "clusters-of-three",
-        maker: Maker::clusters(&[
+        generator: TraceGenerator::simulator(&[
             "record", "--model", "shard", "119", "502", "550", "326", "46", "283", "1", "7", "53",
         ]),
-        others: true,
+        writes_other_blocks: true,
         tampers: &[SHARD_TAMPERS, SHARD_CLUSTER_TAMPERS],
     },
     Source {
         module: "TraceShard",
         runs: "clusters-of-two",
-        maker: Maker::clusters(&[
+        generator: TraceGenerator::simulator(&[
             "record", "--model", "shard", "74", "48", "62", "103", "109", "28", "681", "807",
         ]),
-        others: true,
+        writes_other_blocks: true,
         tampers: &[SHARD_TAMPERS, PAIR_TAMPERS, SHARD_CLUSTER_TAMPERS],
     },
     Source {
         module: "TraceMembers",
         runs: "members",
-        maker: Maker::test("control_leader", "runs_of_members_are_recorded"),
-        others: false,
+        generator: TraceGenerator::test("control_leader", "runs_of_members_are_recorded"),
+        writes_other_blocks: false,
         tampers: &[MEMBER_TAMPERS],
     },
     Source {
         module: "TraceDispatcher",
         runs: "moves",
-        maker: Maker::test("control_state", "runs_of_a_volume_that_moves_are_recorded"),
-        others: false,
+        generator: TraceGenerator::test(
+            "control_state",
+            "runs_of_a_volume_that_moves_are_recorded",
+        ),
+        writes_other_blocks: false,
         tampers: &[MOVE_TAMPERS],
     },
     Source {
         module: "TraceDispatcher",
         runs: "moves-with-clones",
-        maker: Maker::test(
+        generator: TraceGenerator::test(
             "control_state",
             "runs_of_a_volume_that_moves_with_its_clone_are_recorded",
         ),
-        others: false,
+        writes_other_blocks: false,
         tampers: &[MOVE_TAMPERS],
     },
     Source {
         module: "TraceUblkDrv",
         runs: "devices",
-        maker: Maker::example("tag_trace", &["1", "24"]),
-        others: false,
+        generator: TraceGenerator::example("tag_trace", &["1", "24"]),
+        writes_other_blocks: false,
         tampers: &[DEVICE_TAMPERS],
     },
     Source {
         module: "TraceResilver",
         runs: "two-stores",
-        maker: Maker::test("volume", "runs_with_two_stores_are_recorded"),
-        others: false,
+        generator: TraceGenerator::test("volume", "runs_with_two_stores_are_recorded"),
+        writes_other_blocks: false,
         tampers: &[RESILVER_TAMPERS, WORLD_TAMPERS],
     },
     Source {
         module: "TraceResilver",
         runs: "three-stores",
-        maker: Maker::test("volume", "runs_with_three_stores_are_recorded"),
-        others: false,
+        generator: TraceGenerator::test("volume", "runs_with_three_stores_are_recorded"),
+        writes_other_blocks: false,
         tampers: &[RESILVER_TAMPERS, WORLD_TAMPERS],
     },
     Source {
         module: "TraceResilver",
         runs: "clusters-of-two",
-        maker: Maker::clusters(&[
+        generator: TraceGenerator::simulator(&[
             "record", "2", "11", "57", "62", "28", "43", "48", "50", "60",
         ]),
-        others: true,
+        writes_other_blocks: true,
         tampers: &[RESILVER_TAMPERS, CLUSTER_TAMPERS],
     },
     Source {
         module: "TraceResilver",
         runs: "clusters-of-three",
-        maker: Maker::clusters(&[
+        generator: TraceGenerator::simulator(&[
             "record", "46", "1", "15", "472", "498", "42", "7", "9", "20",
         ]),
-        others: true,
+        writes_other_blocks: true,
         tampers: &[RESILVER_TAMPERS, CLUSTER_TAMPERS],
     },
 ];
@@ -276,7 +279,7 @@ const SHARD_WORLD_TAMPERS: &[Tamper] = &[
 const SHARD_TAMPERS: &[Tamper] = &[
     // A store accepts a superseded client's write after the next client has opened it.
     Tamper::Late("W", "opens"),
-    Tamper::LateAndHeard("W", "opens"),
+    Tamper::LateWithResponse("W", "opens"),
     Tamper::Drop("attach"),
     Tamper::Drop("write"),
     Tamper::Drop("serve"),
@@ -339,13 +342,13 @@ pub(crate) fn run(root: &Path, args: &TraceArgs) -> Result<bool> {
     let jobs: Vec<_> = recorded()
         .flat_map(|(source, traces)| [(source, traces, true), (source, traces, false)])
         .collect();
-    let at_a_time = jobs_in_memory(JOBS_MAX, HEAP_MB)?;
-    let tallies = at_once(at_a_time, &jobs, |(source, traces, true_ones)| {
-        let tally = match true_ones {
-            true => accept(root, &checker, source, traces)?,
-            false => refuse(root, &checker, source, traces)?,
+    let parallel_jobs = jobs_that_fit(JOBS_MAX, HEAP_MB)?;
+    let tallies = run_in_parallel(parallel_jobs, &jobs, |(source, traces, real)| {
+        let tally = match real {
+            true => check_real_traces(root, &checker, source, traces)?,
+            false => check_tampered_traces(root, &checker, source, traces)?,
         };
-        tally.said.iter().for_each(|line| println!("{line}"));
+        tally.lines.iter().for_each(|line| println!("{line}"));
         Ok(tally)
     })?;
     let passed: usize = tallies.iter().map(|t| t.passed).sum();
@@ -359,13 +362,13 @@ pub(crate) fn run(root: &Path, args: &TraceArgs) -> Result<bool> {
 struct Tally {
     passed: usize,
     failed: usize,
-    said: Vec<String>,
+    lines: Vec<String>,
 }
 
 /// The number of events that are shown of a rejected trace, ending with the one that the model cannot explain.
-const SHOWN: usize = 10;
+const EVENTS_SHOWN: usize = 10;
 
-fn accept(
+fn check_real_traces(
     root: &Path,
     checker: &Checker,
     source: &Source,
@@ -373,14 +376,14 @@ fn accept(
 ) -> Result<Tally> {
     let mut tally = Tally::default();
     let (name, runs) = (source.module, source.runs);
-    let Followed {
+    let Validation {
         events: followed,
         seconds,
-        broken,
-    } = follow(root, checker, source, "true", traces)?;
+        violated: broken,
+    } = validate(root, checker, source, "true", traces)?;
     if let Some(invariant) = broken {
         tally.failed += 1;
-        tally.said.push(format!(
+        tally.lines.push(format!(
             "FAILED {name}, {runs}: {invariant} is violated; see tlc.out"
         ));
     }
@@ -391,21 +394,21 @@ fn accept(
         }
         tally.failed += 1;
         let (run, event) = (index + 1, at + 1);
-        tally.said.push(format!(
+        tally.lines.push(format!(
             "FAILED {name}, {runs}: the model rejects run {run} at event {event}:"
         ));
-        let shown = &trace[event.saturating_sub(SHOWN)..event];
-        tally.said.extend(shown.iter().map(|l| format!("    {l}")));
+        let shown = &trace[event.saturating_sub(EVENTS_SHOWN)..event];
+        tally.lines.extend(shown.iter().map(|l| format!("    {l}")));
     }
     let events: usize = traces.iter().map(Vec::len).sum();
-    tally.said.push(format!(
+    tally.lines.push(format!(
         "{name}, {runs}: {} runs, {events} events, {seconds:.1} s",
         traces.len()
     ));
     Ok(tally)
 }
 
-fn refuse(
+fn check_tampered_traces(
     root: &Path,
     checker: &Checker,
     source: &Source,
@@ -417,32 +420,32 @@ fn refuse(
     let (mut tried, mut took_s) = (0, 0.0);
     for nth in 0..ATTEMPTS {
         let broken = |how: &Tamper| Some((*how, tampered(*how, traces).nth(nth)?));
-        let (how, untrue): (Vec<_>, Vec<_>) = left.iter().filter_map(broken).unzip();
-        if untrue.is_empty() {
+        let (how, invalid): (Vec<_>, Vec<_>) = left.iter().filter_map(broken).unzip();
+        if invalid.is_empty() {
             break;
         }
-        let Followed {
+        let Validation {
             events, seconds, ..
-        } = follow(root, checker, source, "broken", &untrue)?;
-        let results = how.iter().zip(&untrue).zip(events);
-        let refused = results.filter(|((_, trace), followed)| *followed < trace.len());
-        let refused: Vec<_> = refused.map(|((how, _), _)| *how).collect();
-        left.retain(|how| !refused.contains(how));
-        tally.passed += refused.len();
-        tried += untrue.len();
+        } = validate(root, checker, source, "broken", &invalid)?;
+        let results = how.iter().zip(&invalid).zip(events);
+        let rejected = results.filter(|((_, trace), followed)| *followed < trace.len());
+        let rejected: Vec<_> = rejected.map(|((how, _), _)| *how).collect();
+        left.retain(|how| !rejected.contains(how));
+        tally.passed += rejected.len();
+        tried += invalid.len();
         took_s += seconds;
     }
     for how in left {
         tally.failed += 1;
-        let why = match tampered(how, traces).take(ATTEMPTS).count() {
+        let reason = match tampered(how, traces).take(ATTEMPTS).count() {
             0 => "applies to no run".to_owned(),
             some => format!("accepted in {some} runs"),
         };
         tally
-            .said
-            .push(format!("FAILED {name}, {runs}: {how:?}: {why}"));
+            .lines
+            .push(format!("FAILED {name}, {runs}: {how:?}: {reason}"));
     }
-    tally.said.push(format!(
+    tally.lines.push(format!(
         "{name}, {runs}: {tried} runs that were tampered with, {took_s:.1} s"
     ));
     Ok(tally)
@@ -450,7 +453,7 @@ fn refuse(
 
 fn record(root: &Path, source: &Source) -> Result<Vec<Vec<String>>> {
     let text = source
-        .maker
+        .generator
         .run(root)
         .with_context(|| format!("{}, {}", source.module, source.runs))?;
     let runs = text.split("\n\n").map(|run| {
@@ -467,24 +470,27 @@ fn record(root: &Path, source: &Source) -> Result<Vec<Vec<String>>> {
 }
 
 /// The result of validating a set of traces.
-struct Followed {
+struct Validation {
     /// For each trace, the number of events that the model could explain.
     events: Vec<usize>,
     seconds: f64,
     /// The first invariant that was violated.
-    broken: Option<String>,
+    violated: Option<String>,
 }
 
-fn follow(
+fn validate(
     root: &Path,
     checker: &Checker,
     source: &Source,
     kind: &str,
     traces: &[Vec<String>],
-) -> Result<Followed> {
+) -> Result<Validation> {
     let module = source.module;
     let dir = fresh_dir(root, &format!("{module}-{}-{kind}", source.runs))?;
-    std::fs::write(dir.join("TraceData.tla"), data(traces, source.others))?;
+    std::fs::write(
+        dir.join("TraceData.tla"),
+        data(traces, source.writes_other_blocks),
+    )?;
     let config = root.join("tla").join(format!("{module}.cfg"));
     std::fs::copy(&config, dir.join(format!("{module}.cfg")))
         .with_context(|| config.display().to_string())?;
@@ -511,18 +517,18 @@ fn follow(
         out.display()
     );
     let broken = match outcome_of(&done) {
-        Outcome::Broken(invariant) => Some(invariant),
+        Outcome::Violated(invariant) => Some(invariant),
         Outcome::Passed | Outcome::TimedOut | Outcome::Error => None,
     };
-    Ok(Followed {
+    Ok(Validation {
         events: progress(&done, traces.len()),
         seconds: done.seconds,
-        broken,
+        violated: broken,
     })
 }
 
 /// Returns the number of explained events in each trace, from TLC's lines `<<"followed", trace, events, of>>`.
-fn progress(done: &Done, traces: usize) -> Vec<usize> {
+fn progress(done: &TlcRun, traces: usize) -> Vec<usize> {
     let mut followed = vec![0; traces];
     for line in done.output.lines() {
         let Some(rest) = line.strip_prefix("<<\"followed\", ") else {
@@ -625,19 +631,19 @@ fn tampered(how: Tamper, traces: &[Vec<String>]) -> impl Iterator<Item = Vec<Str
                 let line = trace.remove(at);
                 trace.insert(earlier, line);
             }
-            Tamper::Late(what, after) | Tamper::LateAndHeard(what, after) => {
+            Tamper::Late(what, after) | Tamper::LateWithResponse(what, after) => {
                 let (from, to) = (0..trace.len()).find_map(|to| {
                     let line = &trace[to];
                     let of_later = |l: &String| {
-                        let unheard = l.contains("h |-> FALSE");
+                        let unanswered = l.contains("h |-> FALSE");
                         let same = kind(l) == what && subject(l) == subject(line);
-                        same && unheard && epoch_of(l) < epoch_of(line)
+                        same && unanswered && epoch_of(l) < epoch_of(line)
                     };
                     let from = trace[..to].iter().rposition(of_later)?;
                     (kind(line) == after).then_some((from, to))
                 })?;
                 let mut line = trace.remove(from);
-                if matches!(how, Tamper::LateAndHeard(..)) {
+                if matches!(how, Tamper::LateWithResponse(..)) {
                     line = line.replace("h |-> FALSE", "h |-> TRUE");
                 }
                 trace.insert(to, line);
@@ -706,7 +712,7 @@ mod test {
 
     #[test]
     fn a_partly_explained_trace_reports_its_progress() {
-        let done = Done {
+        let done = TlcRun {
             output: "<<\"followed\", 2, 1, 3>>\n<<\"followed\", 2, 2, 3>>\n".to_owned(),
             seconds: 0.0,
             timed_out: false,

@@ -7,16 +7,16 @@ use crate::core::event::presence_of;
 use crate::core::membership::Membership;
 use crate::core::replicas::{Eviction, Replicas};
 use crate::core::{
-    Command, Fault, HostFault, HostWhat, Members, PieceId, Position, Purpose, Replicator, Step,
+    Command, Fault, HostFault, HostOpKind, Members, PieceId, Position, Purpose, Replicator, Step,
 };
-use crate::limits::AWAITED_MS;
+use crate::limits::RESTORE_TIMEOUT_MS;
 use shardmap::dirty::BlockSet;
 use shardmap::units::Generation;
 
 impl Piece {
     pub(super) fn advance_read(
         &mut self,
-        what: HostWhat,
+        what: HostOpKind,
         membership: &Membership,
         replicas: &mut Replicas,
         step: &mut Step,
@@ -29,14 +29,14 @@ impl Piece {
             self.finished = true;
             return Some(HostFault::Medium);
         }
-        let turn = self.id.op.0;
-        let at = replicas.choose_reader(readable, self.failed.or(self.awaiting), turn);
+        let rotation = self.id.op.0;
+        let at = replicas.choose_reader(readable, self.failed.or(self.restoring), rotation);
         let at = at.or_else(|| {
-            self.awaiting = Members::EMPTY;
-            replicas.choose_reader(readable, self.failed, turn)
+            self.restoring = Members::EMPTY;
+            replicas.choose_reader(readable, self.failed, rotation)
         })?;
         self.sent.insert(at);
-        let what = if let HostWhat::Changes { .. } = what {
+        let what = if let HostOpKind::Changes { .. } = what {
             presence_of(self.range, Generation(0), Generation(0))
         } else {
             Command::Read {
@@ -60,7 +60,7 @@ impl Replicator {
         let (range, unreadable) = (piece.range, piece.unreadable);
         self.advance_request(id.op, step);
         for bad in unreadable.iter() {
-            self.repair(bad, range, step);
+            self.start_repair(bad, range, step);
         }
     }
 
@@ -88,13 +88,18 @@ impl Replicator {
 
     /// Handles a read of blocks that the member has not yet restored from the backup. The read is retried until it
     /// times out. No backoff is needed, because the member waits before it gives this answer.
-    pub(in crate::core) fn on_read_awaited(&mut self, id: PieceId, at: Position, step: &mut Step) {
+    pub(in crate::core) fn on_read_not_restored(
+        &mut self,
+        id: PieceId,
+        at: Position,
+        step: &mut Step,
+    ) {
         let request = self.host.requests.get_mut(&id.op);
         let request = request.expect("an outstanding read has a request");
         let piece = &mut request.pieces[id.index];
         piece.sent.remove(at);
-        piece.awaiting.insert(at);
-        if step.now >= request.began.plus_ms(AWAITED_MS) {
+        piece.restoring.insert(at);
+        if step.now >= request.began.plus_ms(RESTORE_TIMEOUT_MS) {
             piece.finished = true;
             request.fault = request.fault.or(Some(HostFault::Medium));
         }
@@ -120,7 +125,7 @@ impl Replicator {
             Fault::Medium | Fault::Lost => piece.unreadable.insert(at),
             Fault::NoSpace => {}
             Fault::Fenced | Fault::NotOpen | Fault::Transient => unreachable!("ends the session"),
-            Fault::Awaited => unreachable!("handled as a retry"),
+            Fault::NotRestoredYet => unreachable!("handled as a retry"),
         }
         self.advance_request(id.op, step);
     }

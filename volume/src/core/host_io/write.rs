@@ -6,9 +6,9 @@ use crate::core::layout::Layout;
 use crate::core::membership::Membership;
 use crate::core::replicas::Replicas;
 use crate::core::{
-    Command, Fault, HostFault, HostWhat, Members, PieceId, Position, Purpose, Replicator, Step,
+    Command, Fault, HostFault, HostOpKind, Members, PieceId, Position, Purpose, Replicator, Step,
 };
-use shardmap::canary::{Mechanism, stands};
+use shardmap::canary::{Mechanism, enabled};
 use shardmap::units::{BlockRange, Generation};
 
 impl Request {
@@ -32,7 +32,7 @@ impl Request {
     fn is_durable(&self) -> bool {
         matches!(
             self.what,
-            HostWhat::Write { fua: true, .. } | HostWhat::Zero { fua: true, .. }
+            HostOpKind::Write { fua: true, .. } | HostOpKind::Zero { fua: true, .. }
         )
     }
 }
@@ -40,7 +40,7 @@ impl Request {
 impl Piece {
     pub(super) fn advance_write(
         &mut self,
-        what: HostWhat,
+        what: HostOpKind,
         generation: Generation,
         write_set: Members,
         replicas: &mut Replicas,
@@ -58,24 +58,24 @@ impl Piece {
         }
     }
 
-    fn write_command(&self, what: HostWhat, generation: Generation) -> Command {
-        let (range, from, stands) = (self.range, self.buffer, stands(Mechanism::Fua));
+    fn write_command(&self, what: HostOpKind, generation: Generation) -> Command {
+        let (range, from, fua_enabled) = (self.range, self.buffer, enabled(Mechanism::Fua));
         match what {
-            HostWhat::Write { fua, .. } => Command::Write {
+            HostOpKind::Write { fua, .. } => Command::Write {
                 range,
                 from,
-                fua: fua && stands,
+                fua: fua && fua_enabled,
                 generation,
             },
-            HostWhat::Zero {
+            HostOpKind::Zero {
                 deallocate, fua, ..
             } => Command::Zero {
                 range,
                 deallocate,
-                fua: fua && stands,
+                fua: fua && fua_enabled,
                 generation,
             },
-            HostWhat::Read(_) | HostWhat::Flush | HostWhat::Changes { .. } => {
+            HostOpKind::Read(_) | HostOpKind::Flush | HostOpKind::Changes { .. } => {
                 unreachable!("{what:?} is not a write")
             }
         }
@@ -84,7 +84,7 @@ impl Piece {
     /// Finishes the piece if all required stores have answered. A member that failed a write which others completed is
     /// scheduled for removal. If every member failed, or one that can never be replaced, the host gets an error and the
     /// region must be reconciled.
-    pub(super) fn judge_write(
+    pub(super) fn evaluate_write(
         &mut self,
         layout: &Layout,
         membership: &Membership,
@@ -94,12 +94,12 @@ impl Piece {
     ) {
         let need = self.replicas.and(membership.ack_set());
         let some_have_it = !self.done.and(need).is_empty();
-        let all_have_it = self.done.covers(need) || !stands(Mechanism::AckAll) && some_have_it;
+        let all_have_it = self.done.covers(need) || !enabled(Mechanism::AckAll) && some_have_it;
         if all_have_it && self.done.covers(self.replicas.and(target)) {
             self.finished = true;
         } else if !need.is_empty() && self.done.or(self.failed).covers(need) {
             let failed = self.failed.and(need);
-            if !some_have_it || failed.iter().any(|at| layout.is_alone_somewhere(at)) {
+            if !some_have_it || failed.iter().any(|at| layout.is_only_replica(at)) {
                 let decided = self.sent.is_empty();
                 (self.finished, self.has_failed) = (decided, decided);
                 return;
@@ -122,13 +122,13 @@ impl Replicator {
         let members = self.membership.ack_set();
         for at in replicas.iter() {
             if members.has(at) {
-                self.replicas[at].keep(); // it is not behind any other member
+                self.replicas[at].cancel_eviction(); // it is not behind any other member
             } else {
                 self.replicas[at].missed.todo.blocks.insert(range);
             }
         }
         self.reconcile_again(range, failed, step);
-        self.doubt_target(generation, step);
+        self.invalidate_resilver(generation, step);
     }
 
     /// Returns the piece that a store's answer belongs to. Returns `None` if the write has already ended, which happens
@@ -136,7 +136,7 @@ impl Replicator {
     fn written_piece(&mut self, id: PieceId) -> Option<&mut Piece> {
         let piece = self.host.piece_mut(id);
         assert!(
-            piece.is_some() || !stands(Mechanism::AckAll),
+            piece.is_some() || !enabled(Mechanism::AckAll),
             "a write ended before a current session answered it"
         );
         piece
@@ -172,7 +172,7 @@ impl Replicator {
         step: &mut Step,
     ) {
         if !self.membership.ack_set().has(at) {
-            return self.give_up_on(at, step);
+            return self.fail_store(at, step);
         }
         if let Some(piece) = self.written_piece(id) {
             piece.sent.remove(at);

@@ -3,7 +3,7 @@
 
 use crate::core::replicas::Replica;
 use crate::core::{Command, Members, Position, Purpose, Replicator, Step, TraceEvent};
-use shardmap::canary::{Mechanism, stands};
+use shardmap::canary::{Mechanism, enabled};
 use shardmap::units::MembershipSeq;
 
 impl Replicator {
@@ -14,9 +14,9 @@ impl Replicator {
         if now.is_stamped() || now.pending.is_some() || !now.verified {
             return; // a restored membership must not look like a newer one
         }
-        let stamp = now.stamp(self.layout.seated());
-        let missing = self.to_be_told().minus(now.stamped).minus(now.stamping);
-        let is_known = !now.stamped.and(now.isr).is_empty() || self.is_forgotten();
+        let stamp = now.stamp(self.layout.occupied());
+        let missing = self.stamp_targets().minus(now.stamped).minus(now.stamping);
+        let is_known = !now.stamped.and(now.isr).is_empty() || self.all_vouchers_lost();
         for at in missing.iter() {
             if is_known || self.is_vouched(Members::one(at)) {
                 self.membership.stamping.insert(at);
@@ -28,7 +28,7 @@ impl Replicator {
 
     /// Returns the members to stamp, which are normally the usable ones. If none of those vouches, a member that does
     /// is stamped even though it is about to be removed.
-    fn to_be_told(&self) -> Members {
+    fn stamp_targets(&self) -> Members {
         let usable = self.replicas.usable(self.membership.isr);
         if self.is_vouched(usable) {
             return usable;
@@ -38,13 +38,13 @@ impl Replicator {
 
     /// Returns the stores that have an open session and an intact stamp.
     pub(super) fn intact(&self, among: Members) -> Members {
-        let intact = |r: &Replica| r.is_open() && !r.facts().incomplete;
-        self.replicas.those(among, intact)
+        let intact = |r: &Replica| r.is_open() && !r.status().incomplete;
+        self.replicas.filter(among, intact)
     }
 
     /// Returns whether all members have answered and none vouches. The members from before the last join have then lost
     /// their disks and their stamps, so they cannot confirm an older membership to a restored metad.
-    fn is_forgotten(&self) -> bool {
+    fn all_vouchers_lost(&self) -> bool {
         let isr = self.membership.isr;
         self.replicas.open(isr) == isr && !self.is_vouched(isr)
     }
@@ -54,14 +54,19 @@ impl Replicator {
     /// gets the new stamp only after an older member has it. Model: `Vouches`.
     pub(in crate::core) fn is_vouched(&self, by: Members) -> bool {
         let vouches = |at: Position| {
-            let facts = self.replicas[at].facts();
-            let member = facts.stamp_isr.is_empty() || facts.stamp_isr.has(at);
-            !facts.incomplete && (member || facts.stamp_seq >= self.membership.seq)
+            let status = self.replicas[at].status();
+            let member = status.stamp_isr.is_empty() || status.stamp_isr.has(at);
+            !status.incomplete && (member || status.stamp_seq >= self.membership.seq)
         };
-        !stands(Mechanism::Vouch) || by.iter().any(vouches)
+        !enabled(Mechanism::StampOlderMember) || by.iter().any(vouches)
     }
 
-    pub(in crate::core) fn on_told(&mut self, at: Position, seq: MembershipSeq, step: &mut Step) {
+    pub(in crate::core) fn on_stamped(
+        &mut self,
+        at: Position,
+        seq: MembershipSeq,
+        step: &mut Step,
+    ) {
         let now = &mut self.membership;
         if seq != now.seq {
             return; // an outdated stamp; the newer one was sent too
@@ -70,7 +75,7 @@ impl Replicator {
         now.stamped.insert(at);
         step.wake_waiting = true;
         let replica = &mut self.replicas[at];
-        replica.stamp_with(now.stamp(self.layout.seated()));
+        replica.stamp_with(now.stamp(self.layout.occupied()));
         let store = replica.store;
         step.trace(TraceEvent::Stamp { store });
     }

@@ -10,7 +10,7 @@
 //! volume (rule T12).
 
 use crate::core::{AttachFault, Members, Phase, Replicator, Step, TraceEvent};
-use shardmap::canary::{Mechanism, stands};
+use shardmap::canary::{Mechanism, enabled};
 use shardmap::units::MembershipSeq;
 
 impl Replicator {
@@ -18,12 +18,12 @@ impl Replicator {
     /// of the same version differ.
     fn newest_found(&self, witnesses: Members) -> Option<(MembershipSeq, Members)> {
         let mut newest = (self.membership.seq, self.membership.isr);
-        if !stands(Mechanism::Stamps) {
+        if !enabled(Mechanism::Stamps) {
             return Some(newest);
         }
         for at in witnesses.iter() {
-            let facts = self.replicas[at].facts();
-            let found = (facts.stamp_seq, facts.stamp_isr);
+            let status = self.replicas[at].status();
+            let found = (status.stamp_seq, status.stamp_isr);
             let stamped = found.0 > MembershipSeq(0);
             if stamped && found.0 == newest.0 && found.1 != newest.1 {
                 return None;
@@ -37,47 +37,47 @@ impl Replicator {
 
     /// Returns an error if the membership names a store that metad does not know, and the operator has declared no
     /// store of its shard group lost.
-    fn who_is_forgotten(&self, unknown: Members) -> Option<AttachFault> {
-        let given_up = self.membership.given_up;
-        let around = |at| self.layout.around(at);
-        let mut awaited = unknown.iter();
-        awaited.find(|at| given_up.and(around(*at)).is_empty())?;
-        let known = unknown.iter().map(around);
+    fn unknown_stores_fault(&self, unknown: Members) -> Option<AttachFault> {
+        let declared_lost = self.membership.declared_lost;
+        let candidates = |at| self.layout.candidates_for(at);
+        let mut remaining = unknown.iter();
+        remaining.find(|at| declared_lost.and(candidates(*at)).is_empty())?;
+        let known = unknown.iter().map(candidates);
         let known = known.fold(Members::EMPTY, Members::or);
-        Some(AttachFault::Forgotten(known))
+        Some(AttachFault::UnknownStores(known))
     }
 
     /// Asks metad to record the newest membership on the stores, once all of its members have answered. Model:
     /// `Verify`, where the witnesses are `O`.
-    pub(in crate::core) fn verify_forward(&mut self, step: &mut Step) {
+    pub(in crate::core) fn advance_verify(&mut self, step: &mut Step) {
         assert!(self.phase == Phase::Attaching && !self.membership.verified);
         if self.membership.pending.is_some() {
             return;
         }
-        let (all, due) = (self.layout.seated(), self.attach.is_due());
+        let (all, due) = (self.layout.occupied(), self.attach.is_due());
         let witnesses = self.intact(all);
         let Some((found, isr)) = self.newest_found(witnesses) else {
-            return self.end_attach(AttachFault::Membership, step);
+            return self.fail_attach(AttachFault::Membership, step);
         };
         let unknown = isr.minus(all);
         if isr.is_empty() {
-            return self.end_attach(AttachFault::Membership, step);
+            return self.fail_attach(AttachFault::Membership, step);
         }
-        if let Some(why) = self.who_is_forgotten(unknown) {
-            return self.end_attach(why, step);
+        if let Some(reason) = self.unknown_stores_fault(unknown) {
+            return self.fail_attach(reason, step);
         }
-        let given_up = isr
-            .and(self.membership.given_up)
+        let declared_lost = isr
+            .and(self.membership.declared_lost)
             .minus(witnesses)
             .or(unknown);
-        let isr = isr.minus(given_up);
-        let needed = match self.layout.without_any(isr) {
-            Some(_) => Some(given_up),
-            None => Some(isr.minus(witnesses)).filter(|away| !away.is_empty()),
+        let isr = isr.minus(declared_lost);
+        let needed = match self.layout.uncovered_replica_set(isr) {
+            Some(_) => Some(declared_lost),
+            None => Some(isr.minus(witnesses)).filter(|offline| !offline.is_empty()),
         };
         if let Some(needed) = needed {
             if due {
-                self.end_attach(AttachFault::StoresNeeded(needed), step);
+                self.fail_attach(AttachFault::StoresNeeded(needed), step);
             }
             return;
         }
@@ -85,7 +85,7 @@ impl Replicator {
             return; // the other stores may know of a snapshot
         }
         if !self.find_generations(isr) {
-            return self.end_attach(AttachFault::MetadBehind, step);
+            return self.fail_attach(AttachFault::MetadBehind, step);
         }
         self.membership.found_size_blocks = self.grown_size(isr).unwrap_or(0);
         self.membership.ask(isr, Some(found));
@@ -95,21 +95,21 @@ impl Replicator {
     /// Returns the size that all members have, if it exceeds the granted size. A volume gets a new size only after all
     /// its slices have grown, so no host has written beyond the smallest one.
     fn grown_size(&self, isr: Members) -> Option<u64> {
-        let sizes = isr.iter().map(|at| self.replicas[at].facts().size_blocks);
+        let sizes = isr.iter().map(|at| self.replicas[at].status().size_blocks);
         let smallest = sizes.filter(|size| *size > 0).min()?;
         let has_grown = smallest > self.layout.map().size_blocks;
-        (has_grown && stands(Mechanism::RestoredSize)).then_some(smallest)
+        (has_grown && enabled(Mechanism::RestoredSize)).then_some(smallest)
     }
 
     /// Adopts the membership that metad has recorded as verified, and continues the attach.
     pub(super) fn on_verified(&mut self, seq: MembershipSeq, isr: Members, step: &mut Step) {
-        let all = self.layout.seated();
+        let all = self.layout.occupied();
         assert!(!self.membership.verified && !isr.is_empty() && all.covers(isr));
         self.membership.record(seq, isr);
         self.membership.verified = true;
         self.adopt_generations(step);
         for at in all.minus(isr).iter() {
-            self.replicas[at].forgive();
+            self.replicas[at].reset_eviction();
         }
         if self.phase == Phase::Attaching {
             for at in self.replicas.open(all.minus(isr)).iter() {

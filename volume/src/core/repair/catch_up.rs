@@ -14,15 +14,15 @@
 //! snapshots. The next snapshot can then differ only in blocks that the store missed (in the head), and that the store
 //! or the members wrote between the two snapshots.
 
-use super::kept::Todo;
-use super::pace::Throttle;
 use super::progress::Meter;
+use super::resume::Todo;
+use super::throttle::Throttle;
 use crate::core::empty_ranges::EmptyRanges;
 use crate::core::{
     CatchUpStep, Command, CopyFor, FlushFor, Members, Position, PresentBlocks, Purpose, Replicator,
     Step, TraceEvent,
 };
-use shardmap::canary::{Mechanism, stands};
+use shardmap::canary::{Mechanism, enabled};
 use shardmap::dirty::{BlockSet, RegionSet};
 use shardmap::generations::SnapshotState;
 use shardmap::units::{BlockRange, Generation, RegionIndex};
@@ -40,7 +40,7 @@ enum CatchUpPhase {
 
 /// A snapshot to copy to a store.
 #[derive(Clone, Copy, Debug)]
-struct Lacking {
+struct MissingSnapshot {
     snapshot: Generation,
     /// The preceding snapshot, which the store has by then. Zero if there is none.
     after: Generation,
@@ -48,10 +48,10 @@ struct Lacking {
 
 /// The generations that a store lacks.
 #[derive(Debug, Default)]
-struct Lack {
+struct CatchUpPlan {
     /// The generations to begin, in ascending order. The last one is the head.
     begins: VecDeque<Generation>,
-    snapshots: VecDeque<Lacking>,
+    snapshots: VecDeque<MissingSnapshot>,
     /// The last snapshot, if it is still pending.
     pending: Option<Generation>,
 }
@@ -60,7 +60,7 @@ struct Lack {
 pub(in crate::core) struct CatchUp {
     pub(super) target: Position,
     phase: CatchUpPhase,
-    lack: Lack,
+    plan: CatchUpPlan,
     /// The stores that have not yet answered the current query.
     awaiting: Members,
     /// The first region that has not been scanned.
@@ -87,22 +87,22 @@ impl CatchUp {
 
     /// Returns the snapshot that is being copied.
     pub(super) fn snapshot(&self) -> Generation {
-        self.lack.snapshots[0].snapshot
+        self.plan.snapshots[0].snapshot
     }
 
     /// Removes a deleted snapshot from the plan; its blocks now belong to the next one. Returns false if the work in
     /// progress depends on it.
-    fn does_without(&mut self, deleted: Generation) -> bool {
-        let given = &mut self.lack.snapshots;
-        let concerns = |s: &Lacking| s.after == deleted || s.snapshot == deleted;
-        let Some(at) = given.iter().position(concerns) else {
+    fn remove_deleted(&mut self, deleted: Generation) -> bool {
+        let missing = &mut self.plan.snapshots;
+        let concerns = |s: &MissingSnapshot| s.after == deleted || s.snapshot == deleted;
+        let Some(at) = missing.iter().position(concerns) else {
             return true;
         };
         if at == 0 || matches!(self.phase, CatchUpPhase::Marks | CatchUpPhase::Beginning) {
             return false;
         }
-        let gone = given.remove(at).expect("just found");
-        if let Some(next) = given.get_mut(at) {
+        let gone = missing.remove(at).expect("just found");
+        if let Some(next) = missing.get_mut(at) {
             next.after = gone.after;
         }
         true
@@ -110,26 +110,26 @@ impl CatchUp {
 }
 
 impl Replicator {
-    fn lack_of(&self, at: Position) -> Lack {
+    fn plan_catch_up(&self, at: Position) -> CatchUpPlan {
         let (replica, known) = (&self.replicas[at], self.snapshots.known());
         let slice = &replica.generations;
-        let sure_up_to = match replica.missed.caught_up {
-            _ if !replica.facts().incomplete => Generation(u32::MAX),
-            Some((life, snapshot)) if Some(life) == replica.incarnation() => snapshot,
+        let valid_up_to = match replica.missed.caught_up {
+            _ if !replica.status().incomplete => Generation(u32::MAX),
+            Some((incarnation, snapshot)) if Some(incarnation) == replica.incarnation() => snapshot,
             Some(_) | None => Generation(0),
         };
         let has = |s: &Generation| {
-            *s <= sure_up_to && slice.snapshots.get(s) == Some(&SnapshotState::Complete)
+            *s <= valid_up_to && slice.snapshots.get(s) == Some(&SnapshotState::Complete)
         };
         let newest = known.complete().rfind(has).unwrap_or_default();
         let pending = self.snapshots.draining();
         let missing = known.complete().filter(|s| *s > newest).chain(pending);
         let missing = missing.scan(newest, |before, snapshot| {
             let after = std::mem::replace(before, snapshot);
-            Some(Lacking { snapshot, after })
+            Some(MissingSnapshot { snapshot, after })
         });
         let all = known.snapshots.keys().copied().chain([known.head]);
-        Lack {
+        CatchUpPlan {
             snapshots: missing.collect(),
             begins: all.filter(|g| *g > slice.head).collect(),
             pending,
@@ -138,8 +138,8 @@ impl Replicator {
 
     /// Returns whether an out-of-sync store has every generation that it needs before a resilver.
     pub(super) fn has_caught_up(&self, at: Position) -> bool {
-        let lack = self.lack_of(at);
-        lack.begins.is_empty() && lack.snapshots.is_empty() && self.dropped_at(at).is_empty()
+        let plan = self.plan_catch_up(at);
+        plan.begins.is_empty() && plan.snapshots.is_empty() && self.dropped_at(at).is_empty()
     }
 
     /// Returns the target of the catch-up, if one is running.
@@ -148,15 +148,15 @@ impl Replicator {
         catch_up.map_or(Members::EMPTY, |c| Members::one(c.target))
     }
 
-    pub(in crate::core) fn catch_up_forward(&mut self, step: &mut Step) {
+    pub(in crate::core) fn advance_catch_up(&mut self, step: &mut Step) {
         if !self.wants_resilver() {
             return;
         }
         let draining = self.snapshots.draining();
-        let over = |c: &CatchUp| c.lack.pending.is_some() && c.lack.pending != draining;
+        let over = |c: &CatchUp| c.plan.pending.is_some() && c.plan.pending != draining;
         let outdated = |c: &CatchUp| c.outdated || over(c);
         if self.catch_up.as_ref().is_some_and(outdated) {
-            return self.drop_catch_up(step);
+            return self.abort_catch_up(step);
         }
         match self.catch_up.as_ref().map(|c| c.phase) {
             None => self.start_catch_up(step),
@@ -169,8 +169,8 @@ impl Replicator {
 
     fn start_catch_up(&mut self, step: &mut Step) {
         // A store that has caught up is resilvered first. Its snapshots could be deleted before another store has them.
-        let is_taken = self.resilver.is_some() || self.next_to_resilver().is_some();
-        if is_taken || !self.may_resilver(step.now) {
+        let is_busy = self.resilver.is_some() || self.next_to_resilver().is_some();
+        if is_busy || !self.may_resilver(step.now) {
             return;
         }
         let head = self.snapshots.known().head;
@@ -180,20 +180,20 @@ impl Replicator {
             let ours = self.replicas[*at].generations.head <= head;
             ours && self.dropped_at(*at).is_empty() && !self.has_caught_up(*at)
         };
-        let outside = self.replicas.open(self.outsiders());
+        let outside = self.replicas.open(self.out_of_sync());
         let Some(target) = outside.iter().find(lacks) else {
             return;
         };
-        let lack = self.lack_of(target);
+        let plan = self.plan_catch_up(target);
         let replica = &self.replicas[target];
-        let snapshots = u32::try_from(lack.snapshots.len()).expect("bounded");
-        let unaccounted = replica.is_unaccounted(self.membership.seq());
-        let known = replica.missed.is_known || unaccounted;
+        let snapshots = u32::try_from(plan.snapshots.len()).expect("bounded");
+        let untracked = replica.is_untracked(self.membership.seq());
+        let known = replica.missed.is_known || untracked;
         let store = replica.store;
         self.catch_up = Some(CatchUp {
             target,
             phase: CatchUpPhase::Marks,
-            lack,
+            plan,
             awaiting: Members::EMPTY,
             next: RegionIndex(0),
             empty: EmptyRanges::default(),
@@ -221,17 +221,17 @@ impl Replicator {
     }
 
     /// Handles a deleted snapshot. The catch-up restarts if it is copying that snapshot or the one directly after it.
-    pub(in crate::core) fn catch_up_without(&mut self, deleted: Generation, step: &mut Step) {
+    pub(in crate::core) fn on_snapshot_deleted(&mut self, deleted: Generation, step: &mut Step) {
         let catch_up = self.catch_up.as_mut();
-        if catch_up.is_some_and(|c| !c.does_without(deleted)) {
-            self.drop_catch_up(step);
+        if catch_up.is_some_and(|c| !c.remove_deleted(deleted)) {
+            self.abort_catch_up(step);
         }
     }
 
     /// Marks the catch-up as outdated, because the pending snapshot has changed by a write that the target did not
     /// receive.
-    pub(in crate::core) fn doubt_catch_up(&mut self, snapshot: Generation) {
-        let concerned = |c: &&mut CatchUp| c.lack.pending == Some(snapshot);
+    pub(in crate::core) fn invalidate_catch_up(&mut self, snapshot: Generation) {
+        let concerned = |c: &&mut CatchUp| c.plan.pending == Some(snapshot);
         if let Some(catch_up) = self.catch_up.as_mut().filter(concerned) {
             catch_up.outdated = true;
         }
@@ -279,7 +279,7 @@ impl Replicator {
     fn begin_next(&mut self, step: &mut Step) {
         let catch_up = self.catch_up_mut();
         catch_up.phase = CatchUpPhase::Beginning;
-        let (target, head) = (catch_up.target, catch_up.lack.begins.front().copied());
+        let (target, head) = (catch_up.target, catch_up.plan.begins.front().copied());
         match head {
             Some(head) => {
                 let what = Command::BeginGeneration(head);
@@ -292,7 +292,7 @@ impl Replicator {
     fn next_snapshot(&mut self, step: &mut Step) {
         step.wake_waiting = true;
         let catch_up = self.catch_up_mut();
-        if catch_up.lack.snapshots.is_empty() {
+        if catch_up.plan.snapshots.is_empty() {
             let target = catch_up.target;
             self.catch_up = None;
             if !self.may_resilver(step.now) {
@@ -306,12 +306,12 @@ impl Replicator {
         catch_up.empty = EmptyRanges::default();
         catch_up.awaiting = Members::EMPTY;
         catch_up.todo.clear();
-        catch_up.throttle.start_over();
+        catch_up.throttle.reset_cursor();
     }
 
     pub(in crate::core) fn on_new_head(&mut self, at: Position, head: Generation, step: &mut Step) {
         self.on_begun(at, head, step);
-        let begun = self.catch_up_mut().lack.begins.pop_front();
+        let begun = self.catch_up_mut().plan.begins.pop_front();
         assert_eq!(begun, Some(head), "position {at}");
         self.begin_next(step);
     }
@@ -325,10 +325,12 @@ impl Replicator {
     ) {
         self.on_sealed(at, snapshot, step);
         self.copies.note_success();
-        let given = self.catch_up_mut().lack.snapshots.pop_front();
-        assert_eq!(given.map(|g| g.snapshot), Some(snapshot), "position {at}");
+        let missing = self.catch_up_mut().plan.snapshots.pop_front();
+        assert_eq!(missing.map(|g| g.snapshot), Some(snapshot), "position {at}");
         let replica = &mut self.replicas[at];
-        replica.missed.caught_up = replica.incarnation().map(|life| (life, snapshot));
+        replica.missed.caught_up = replica
+            .incarnation()
+            .map(|incarnation| (incarnation, snapshot));
         let store = replica.store;
         step.trace(TraceEvent::CaughtUp { store, snapshot });
         self.next_snapshot(step);
@@ -340,13 +342,13 @@ impl Replicator {
         if !catch_up.awaiting.is_empty() {
             return;
         }
-        let (target, given) = (catch_up.target, catch_up.lack.snapshots[0]);
+        let (target, missing) = (catch_up.target, catch_up.plan.snapshots[0]);
         let now = self.membership.seq();
         while let Some(window) = self.layout.window(catch_up.next) {
             let replicas = self.layout.replica_set(window.range);
             let replica = &self.replicas[target];
             let missed = replica.missed.todo.blocks.intersects(window.range);
-            if !replicas.has(target) || !missed && !replica.is_unaccounted(now) {
+            if !replicas.has(target) || !missed && !replica.is_untracked(now) {
                 catch_up.next = window.next();
                 continue;
             }
@@ -360,15 +362,17 @@ impl Replicator {
                 continue;
             }
             let readable = replicas.and(sources);
-            let turn = u64::from(given.snapshot.0);
-            let source = self.replicas.choose_reader(readable, Members::EMPTY, turn);
+            let rotation = u64::from(missing.snapshot.0);
+            let source = self
+                .replicas
+                .choose_reader(readable, Members::EMPTY, rotation);
             let Some(source) = source else {
                 return;
             };
             catch_up.present.clear();
             catch_up.awaiting = Members::one(source).with(target);
             let purpose = Purpose::CatchUp(CatchUpStep::Presence(window.from));
-            let what = window.presence(given.after, given.snapshot);
+            let what = window.presence(missing.after, missing.snapshot);
             self.replicas.ask(catch_up.awaiting, purpose, what, step);
             return;
         }
@@ -405,27 +409,27 @@ impl Replicator {
         let target = &self.replicas[catch_up.target];
         let mut present = std::mem::take(&mut catch_up.present);
         let mut held = std::mem::take(&mut catch_up.held);
-        if !target.is_unaccounted(self.membership.seq()) {
+        if !target.is_untracked(self.membership.seq()) {
             present.intersect(&target.missed.todo.blocks);
         }
         // Do not compare digests if the snapshot is pending, and so still changes, or if the slice is not incomplete,
         // and so has a history of its own.
-        let changes = catch_up.lack.pending == Some(catch_up.snapshot());
-        if changes || !target.facts().incomplete {
+        let changes = catch_up.plan.pending == Some(catch_up.snapshot());
+        if changes || !target.status().incomplete {
             held.clear();
         }
-        if stands(Mechanism::CatchUp) {
+        if enabled(Mechanism::CatchUp) {
             catch_up.todo.plan(present, &held);
         }
         catch_up.next = window.next();
         step.wake_waiting = true;
-        self.tell_progress(step);
+        self.report_progress(step);
     }
 
     /// Keeps copies in flight, and flushes the target when nothing is left to copy.
     fn copy_snapshot(&mut self, step: &mut Step) {
         self.advance_copies(step);
-        let host_waits = self.host_waits();
+        let host_busy = self.is_host_busy();
         loop {
             let in_flight = self.copies.count(CopyFor::CatchUp);
             let Some(catch_up) = self.catch_up.as_mut() else {
@@ -436,17 +440,17 @@ impl Replicator {
             let todo = &catch_up.todo.blocks;
             let next = catch_up
                 .throttle
-                .next_copy(todo, in_flight, host_waits, step);
+                .next_copy(todo, in_flight, host_busy, step);
             if let Some(range) = next {
                 self.copy(CopyFor::CatchUp, range, snapshot, target, step);
                 continue;
             }
             if !catch_up.todo.is_empty() || in_flight > 0 {
                 let target = catch_up.target;
-                return self.compare_kept(target, snapshot, step);
+                return self.compare_existing(target, snapshot, step);
             }
-            if catch_up.lack.pending == Some(snapshot) {
-                return self.go_over(snapshot, step);
+            if catch_up.plan.pending == Some(snapshot) {
+                return self.hand_over_to_resilver(snapshot, step);
             }
             catch_up.phase = CatchUpPhase::Flushing;
             return self.start_flush(FlushFor::CatchUp, target, true, step);
@@ -455,12 +459,12 @@ impl Replicator {
 
     /// Hands the target over to the resilver. It has the pending snapshot except for the in-flight writes, which it
     /// receives now.
-    fn go_over(&mut self, snapshot: Generation, step: &mut Step) {
+    fn hand_over_to_resilver(&mut self, snapshot: Generation, step: &mut Step) {
         if !self.may_resilver(step.now) {
-            return self.drop_catch_up(step);
+            return self.abort_catch_up(step);
         }
         let target = self.catch_up.take().expect("a catch-up is running").target;
-        self.take_in(target, Some(snapshot), step);
+        self.begin_resilver(target, Some(snapshot), step);
     }
 
     pub(super) fn snapshot_copied(&mut self, range: BlockRange, step: &mut Step) {
@@ -469,15 +473,15 @@ impl Replicator {
         catch_up.meter.count(range);
         let missed = &mut self.replicas[catch_up.target].missed;
         missed.snapshot_blocks += u64::from(range.blocks().0);
-        self.tell_progress(step);
+        self.report_progress(step);
     }
 
     pub(in crate::core) fn on_catch_up_flushed(&mut self, step: &mut Step) {
         let catch_up = self.catch_up_mut();
         catch_up.phase = CatchUpPhase::Sealing;
-        let (target, given) = (catch_up.target, catch_up.lack.snapshots[0]);
-        let what = Command::CompleteGeneration(given.snapshot);
-        self.ask_catch_up(target, CatchUpStep::Seal(given.snapshot), what, step);
+        let (target, missing) = (catch_up.target, catch_up.plan.snapshots[0]);
+        let what = Command::CompleteGeneration(missing.snapshot);
+        self.ask_catch_up(target, CatchUpStep::Seal(missing.snapshot), what, step);
     }
 
     /// Handles the end of a session of the target, or of a store that was queried.
@@ -487,19 +491,19 @@ impl Replicator {
         };
         let asked = catch_up.awaiting.has(at);
         if at == catch_up.target || asked && catch_up.phase == CatchUpPhase::Marks {
-            self.drop_catch_up(step);
+            self.abort_catch_up(step);
         } else if asked {
             catch_up.awaiting = Members::EMPTY; // the window is queried again
         }
     }
 
     /// Aborts the catch-up. It is retried later.
-    pub(in crate::core) fn drop_catch_up(&mut self, step: &mut Step) {
+    pub(in crate::core) fn abort_catch_up(&mut self, step: &mut Step) {
         let Some(catch_up) = self.catch_up.take() else {
             return;
         };
-        self.copies.note_vain_attempt();
-        self.kept.forget();
+        self.copies.note_failed_attempt();
+        self.digest_check.forget();
         self.end_copies_for(CopyFor::CatchUp, step);
         self.flushes.cancel(FlushFor::CatchUp);
         self.drop_session(catch_up.target, step);

@@ -10,7 +10,7 @@ use shardmap::units::{BLOCK_BYTES, BlockRange, Moment};
 pub(super) struct Meter {
     pub(super) started: Moment,
     pub(super) blocks_moved: u64,
-    told_at: Moment,
+    reported_at: Moment,
 }
 
 impl Meter {
@@ -18,7 +18,7 @@ impl Meter {
         Self {
             started: now,
             blocks_moved: 0,
-            told_at: now,
+            reported_at: now,
         }
     }
 
@@ -28,10 +28,10 @@ impl Meter {
 
     /// Returns the average rate so far, if the next report is due.
     fn bytes_per_s(&mut self, now: Moment) -> Option<u64> {
-        if now < self.told_at.plus_ms(PROGRESS_MS) {
+        if now < self.reported_at.plus_ms(PROGRESS_MS) {
             return None;
         }
-        self.told_at = now;
+        self.reported_at = now;
         let elapsed_ms = (now.since_ns(self.started) / 1_000_000).max(1);
         Some(bytes(self.blocks_moved).saturating_mul(1000) / elapsed_ms)
     }
@@ -43,7 +43,7 @@ fn bytes(blocks: u64) -> u64 {
 
 impl Replicator {
     /// Reports progress, if a report is due. Called after a scan, a comparison or a copy.
-    pub(super) fn tell_progress(&mut self, step: &mut Step) {
+    pub(super) fn report_progress(&mut self, step: &mut Step) {
         let (target, generation, meter, of_head, left) = if let Some(rs) = &mut self.resilver {
             let left = self.replicas[rs.target].missed.todo.len_blocks();
             let moved = rs.meter.blocks_moved;

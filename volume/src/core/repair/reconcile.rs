@@ -14,7 +14,7 @@ use crate::core::{
     Command, CopyFor, Fault, FlushFor, Members, Position, Purpose, Replicator, Step, TraceEvent,
 };
 use crate::limits::RECONCILE_COPIES_MAX;
-use shardmap::canary::{Mechanism, stands};
+use shardmap::canary::{Mechanism, enabled};
 use shardmap::dirty::RegionSet;
 use shardmap::units::{BlockRange, EXTENT_BLOCKS, Generation, RegionIndex};
 use std::collections::{BTreeMap, VecDeque};
@@ -45,7 +45,7 @@ struct Work {
     generation: Generation,
     next: Option<Generation>,
     /// Members with a medium error in this region, which cannot be the source.
-    distrusted: Members,
+    bad_sources: Members,
     found: Comparison,
 }
 
@@ -89,13 +89,13 @@ impl Reconcile {
     }
 
     /// Prioritizes a range that the host waits for.
-    pub(in crate::core) fn hurry(&mut self, range: BlockRange) {
+    pub(in crate::core) fn prioritize(&mut self, range: BlockRange) {
         self.wanted = self.first_in(range);
     }
 
     /// Returns whether a resilver may start: either no region needs reconciliation, or the next one waits for the lock
     /// of a request that may itself be waiting for a resilver.
-    pub(in crate::core) fn lets_resilver(&self) -> bool {
+    pub(in crate::core) fn allows_resilver(&self) -> bool {
         self.regions.is_empty() || self.locking.is_some()
     }
 
@@ -112,15 +112,15 @@ impl Reconcile {
     }
 
     /// Queues part of a chunk to be copied later.
-    pub(super) fn put_back(&mut self, part: BlockRange, to: Members) {
+    pub(super) fn requeue(&mut self, part: BlockRange, to: Members) {
         if let Some(work) = &mut self.work {
             work.found.chunks.push_front((part, to));
         }
     }
 
-    pub(super) fn distrust(&mut self, at: Position) {
+    pub(super) fn exclude_source(&mut self, at: Position) {
         if let Some(work) = &mut self.work {
-            work.distrusted.insert(at);
+            work.bad_sources.insert(at);
         }
     }
 
@@ -152,7 +152,7 @@ impl Reconcile {
                 work.found.hashes.push((at, hashes));
             }
             Err(fault) => {
-                work.distrusted.insert(at);
+                work.bad_sources.insert(at);
                 work.found.unreadable.insert(at);
                 if fault == Fault::Lost {
                     work.found.lost.insert(at);
@@ -208,7 +208,7 @@ impl Replicator {
         step.wake_waiting = true;
     }
 
-    pub(in crate::core) fn reconcile_forward(&mut self, step: &mut Step) {
+    pub(in crate::core) fn advance_reconcile(&mut self, step: &mut Step) {
         if !self.phase.serves() || self.reconcile.regions.is_empty() {
             return;
         }
@@ -252,10 +252,10 @@ impl Replicator {
             replicas: self.layout.replica_set(range),
             generation,
             next,
-            distrusted: Members::EMPTY,
+            bad_sources: Members::EMPTY,
             found: Comparison::default(),
         });
-        self.reconcile_forward(step); // a write that failed meanwhile may require a flush
+        self.advance_reconcile(step); // a write that failed meanwhile may require a flush
     }
 
     fn hash_members(&mut self, step: &mut Step) {
@@ -274,11 +274,11 @@ impl Replicator {
 
     /// Handles a region that no member can read in full. The errors may be transient. If they persist, members are
     /// removed as far as that is safe, and a single remaining member needs no comparison.
-    fn distrust_all(&mut self, members: Members, step: &mut Step) {
+    fn on_all_unreadable(&mut self, members: Members, step: &mut Step) {
         let work = self.reconcile.work_mut();
-        work.distrusted = Members::EMPTY;
+        work.bad_sources = Members::EMPTY;
         work.found = Comparison::default();
-        members.iter().for_each(|at| self.give_up_on(at, step));
+        members.iter().for_each(|at| self.fail_store(at, step));
     }
 
     /// Chooses the source and lists the chunks that differ from it.
@@ -291,7 +291,7 @@ impl Replicator {
         let work = self.reconcile.work_mut();
         let found = &mut work.found;
         found.hashes.retain(|(at, _)| members.has(*at));
-        let sources = readable.minus(work.distrusted);
+        let sources = readable.minus(work.bad_sources);
         let trusted = found.hashes.iter().filter(|(at, _)| sources.has(*at));
         let trusted = trusted.min_by_key(|(at, _)| !failed.has(*at));
         // If every member has lost blocks, each may still have blocks that the others lack. Everything is then copied,
@@ -302,8 +302,8 @@ impl Replicator {
         let Some((source, own)) = trusted.cloned().or(first) else {
             if members.count() <= 1 {
                 self.region_done(step);
-            } else if work.distrusted.covers(members) {
-                self.distrust_all(members, step);
+            } else if work.bad_sources.covers(members) {
+                self.on_all_unreadable(members, step);
             }
             return; // wait until a readable member returns or is removed
         };
@@ -323,8 +323,8 @@ impl Replicator {
         work.found.source = Some(source);
         let (generation, differs) = (work.generation, !work.found.chunks.is_empty());
         if differs {
-            self.doubt_target(generation, step);
-            self.doubt_catch_up(generation);
+            self.invalidate_resilver(generation, step);
+            self.invalidate_catch_up(generation);
         }
         step.wake_waiting = true;
     }
@@ -351,7 +351,7 @@ impl Replicator {
         let work = self.reconcile.work_mut();
         work.found.again |= source.is_none() && !work.found.chunks.is_empty();
         if work.found.again {
-            if active == 0 || !stands(Mechanism::ReconcileDrain) {
+            if active == 0 || !enabled(Mechanism::ReconcileDrain) {
                 work.found = Comparison::default();
                 step.wake_waiting = true;
             }

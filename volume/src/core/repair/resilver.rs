@@ -7,8 +7,8 @@
 //! ```
 
 use super::Copy;
-use super::pace::Throttle;
 use super::progress::Meter;
+use super::throttle::Throttle;
 use crate::core::empty_ranges::EmptyRanges;
 use crate::core::replicas::Eviction;
 use crate::core::{
@@ -16,7 +16,7 @@ use crate::core::{
     ResilverStep, Resilvered, Step, TraceEvent,
 };
 use crate::limits::MARKS_PER_COMMAND_MAX;
-use shardmap::canary::{Mechanism, stands};
+use shardmap::canary::{Mechanism, enabled};
 use shardmap::dirty::{BlockSet, RegionSet};
 use shardmap::generations::SnapshotState;
 use shardmap::units::{BLOCK_BYTES, BlockRange, Generation, Moment, RegionIndex};
@@ -62,7 +62,7 @@ pub(in crate::core) struct Resilver {
     /// writes.
     pub(in crate::core) snapshot: Option<Generation>,
     /// That snapshot has changed by other means than a host write, so the resilver must restart.
-    doubtful: bool,
+    outdated: bool,
     blocks_missed: u64,
     pub(super) meter: Meter,
     pub(in crate::core) throttle: Throttle,
@@ -70,7 +70,7 @@ pub(in crate::core) struct Resilver {
 
 impl Resilver {
     /// Cancels the join, because metad can no longer add the target.
-    pub(in crate::core) fn do_not_join(&mut self) {
+    pub(in crate::core) fn cancel_join(&mut self) {
         self.phase = ResilverPhase::Copying;
     }
 
@@ -111,12 +111,12 @@ impl Replicator {
         self.resilver_phase() == Some(ResilverPhase::Joining)
     }
 
-    pub(in crate::core) fn resilver_forward(&mut self, step: &mut Step) {
+    pub(in crate::core) fn advance_resilver(&mut self, step: &mut Step) {
         if !self.wants_resilver() {
             return;
         }
-        if self.resilver.as_ref().is_some_and(|r| r.doubtful) && !self.is_joining() {
-            return self.drop_resilver(step);
+        if self.resilver.as_ref().is_some_and(|r| r.outdated) && !self.is_joining() {
+            return self.abort_resilver(step);
         }
         match self.resilver_phase() {
             None => self.start_resilver(step),
@@ -141,10 +141,10 @@ impl Replicator {
 
     /// Marks the resilver for a restart, because the pending snapshot has changed by other means than a write that the
     /// target receives.
-    pub(in crate::core) fn doubt_target(&mut self, snapshot: Generation, step: &mut Step) {
+    pub(in crate::core) fn invalidate_resilver(&mut self, snapshot: Generation, step: &mut Step) {
         let resilver = self.resilver.as_mut();
         if let Some(rs) = resilver.filter(|r| r.snapshot == Some(snapshot)) {
-            rs.doubtful = true;
+            rs.outdated = true;
             step.wake_waiting = true;
         }
     }
@@ -156,16 +156,19 @@ impl Replicator {
         // locked and were never acknowledged. Its removal may even depend on the target joining first.
         let is_source = |at: Position| {
             let eviction = self.replicas[at].eviction();
-            matches!(eviction, None | Some(Eviction::Diverged | Eviction::Spared))
+            matches!(
+                eviction,
+                None | Some(Eviction::Diverged | Eviction::Leaving)
+            )
         };
         let isr = self.membership.isr();
         self.membership.is_settled()
             && self.replicas.usable(isr) == isr
             && isr.iter().all(is_source)
-            && self.reconcile.lets_resilver()
+            && self.reconcile.allows_resilver()
             && self
                 .snapshots
-                .let_resilver(now, self.config.snapshot_stuck_ms)
+                .allows_resilver(now, self.config.snapshot_stuck_ms)
     }
 
     /// Starts to resilver the first out-of-sync store that is open and has all snapshots. Model: `StartRs`.
@@ -174,7 +177,7 @@ impl Replicator {
             return;
         }
         if let Some(target) = self.next_to_resilver() {
-            self.take_in(target, None, step);
+            self.begin_resilver(target, None, step);
         }
     }
 
@@ -182,15 +185,20 @@ impl Replicator {
         let head = self.snapshots.tag();
         let ready =
             |at: &Position| self.replicas[*at].generations.head == head && self.has_caught_up(*at);
-        self.replicas.open(self.outsiders()).iter().find(ready)
+        self.replicas.open(self.out_of_sync()).iter().find(ready)
     }
 
     /// Starts the resilver of a store, which receives all writes from now on. `snapshot` is a pending snapshot that was
     /// copied to it, if any.
-    pub(super) fn take_in(&mut self, at: Position, snapshot: Option<Generation>, step: &mut Step) {
-        self.abort_cleaning(step);
+    pub(super) fn begin_resilver(
+        &mut self,
+        at: Position,
+        snapshot: Option<Generation>,
+        step: &mut Step,
+    ) {
+        self.abort_clearing(step);
         if snapshot.is_some() {
-            self.replicas[at].missed.todo.compare_nothing(); // a pending snapshot still changes
+            self.replicas[at].missed.todo.skip_comparison(); // a pending snapshot still changes
         }
         let store = self.replicas[at].store;
         self.resilver = Some(Resilver {
@@ -206,14 +214,14 @@ impl Replicator {
             held: Vec::new(),
             undecided: BlockSet::new(),
             snapshot,
-            doubtful: false,
+            outdated: false,
             blocks_missed: 0,
             meter: Meter::new(step.now),
             throttle: self.new_throttle(step.now),
         });
         step.trace(TraceEvent::StartRs { store });
-        if !stands(Mechanism::InflightWrites) {
-            self.host.pretend_taken(at);
+        if !enabled(Mechanism::InflightWrites) {
+            self.host.pretend_completed(at);
         }
         self.advance_requests(step);
         let sources = self.membership.isr().with(at);
@@ -271,7 +279,7 @@ impl Replicator {
         let blank = target.is_blank(self.membership.seq());
         if !blank && !target.missed.is_known {
             let mut regions = rs.inherited.clone();
-            if stands(Mechanism::OwnMarks) {
+            if enabled(Mechanism::OwnMarks) {
                 regions.merge(&rs.own);
             }
             let missed = &mut target.missed;
@@ -314,8 +322,10 @@ impl Replicator {
                 }
             }
             let readable = replicas.and(sources);
-            let turn = rs.meter.started.0;
-            let source = self.replicas.choose_reader(readable, Members::EMPTY, turn);
+            let rotation = rs.meter.started.0;
+            let source = self
+                .replicas
+                .choose_reader(readable, Members::EMPTY, rotation);
             let Some(source) = source else {
                 return;
             };
@@ -352,7 +362,7 @@ impl Replicator {
             return;
         };
         rs.awaiting.remove(at);
-        if at != rs.target || stands(Mechanism::OwnPresence) {
+        if at != rs.target || enabled(Mechanism::OwnPresence) {
             rs.present.merge(blocks);
         }
         let window = self.layout.window(from).expect("inside the volume");
@@ -369,12 +379,12 @@ impl Replicator {
         let undecided = std::mem::take(&mut rs.undecided);
         if !target.is_blank(now) {
             rs.present.intersect(&undecided);
-        } else if target.was_lost_sight_of(now) {
+        } else if target.predates_restore(now) {
             let unmarked = &mut target.missed.unmarked;
             unmarked.merge(&window.regions_with(&rs.present));
         }
         let present = std::mem::take(&mut rs.present);
-        let held = if target.facts().incomplete {
+        let held = if target.status().incomplete {
             &held[..]
         } else {
             &[]
@@ -388,11 +398,11 @@ impl Replicator {
         let rs = self.resilver.as_mut().expect("a resilver is running");
         let replica = &mut self.replicas[rs.target];
         let missed = &mut replica.missed;
-        if !stands(Mechanism::FineBitmap) {
+        if !enabled(Mechanism::FineBitmap) {
             missed.todo.clear();
         }
         // In-flight writes that the target has completed need no copy, and they still hold their locks.
-        let taken = self.host.taken_by(rs.target);
+        let taken = self.host.completed_on(rs.target);
         taken.for_each(|range| missed.todo.remove(range));
         missed.is_known = true;
         rs.blocks_missed = missed.todo.len_blocks();
@@ -406,16 +416,16 @@ impl Replicator {
 
     /// Keeps copies in flight, and flushes the target when nothing is left to copy. Model: `RsCopy`, `RsFlush`.
     fn copy_more(&mut self, step: &mut Step) {
-        self.drop_outrun_copies(step);
+        self.drop_obsolete_copies(step);
         self.advance_copies(step);
-        let (host_waits, target) = (self.host_waits(), self.target());
+        let (host_busy, target) = (self.is_host_busy(), self.target());
         while self.replicas.usable(target) == target {
             let in_flight = self.copies.count(CopyFor::Resilver);
             let Some(rs) = self.resilver.as_mut() else {
                 return; // aborted, because no source could be read
             };
             let missed = &self.replicas[rs.target].missed.todo.blocks;
-            let next = rs.throttle.next_copy(missed, in_flight, host_waits, step);
+            let next = rs.throttle.next_copy(missed, in_flight, host_busy, step);
             let Some(range) = next else {
                 break;
             };
@@ -425,7 +435,7 @@ impl Replicator {
         let Some(at) = self.resilver.as_ref().map(|rs| rs.target) else {
             return;
         };
-        self.compare_kept(at, self.snapshots.tag(), step);
+        self.compare_existing(at, self.snapshots.tag(), step);
         let rs = self.resilver.as_mut().expect("just seen");
         let replica = &self.replicas[rs.target];
         let copied = replica.missed.todo.is_empty() && self.copies.count(CopyFor::Resilver) == 0;
@@ -435,7 +445,7 @@ impl Replicator {
         rs.phase = ResilverPhase::Flushing;
         let store = replica.store;
         step.trace(TraceEvent::RsFlush { store });
-        if stands(Mechanism::JoinFlush) {
+        if enabled(Mechanism::JoinFlush) {
             self.start_flush(FlushFor::Resilver, target, true, step);
         } else {
             self.on_resilver_flushed(step);
@@ -444,11 +454,11 @@ impl Replicator {
 
     /// Drops waiting copies whose blocks a host write has already delivered to the target. Waiting for that write could
     /// deadlock: the write may wait for a member's removal, and the removal for the target's join.
-    fn drop_outrun_copies(&mut self, step: &mut Step) {
+    fn drop_obsolete_copies(&mut self, step: &mut Step) {
         let target = self.resilver_mut().target;
         let missed = &self.replicas[target].missed.todo.blocks;
-        let outrun = |c: &Copy| c.waits_for_writes() && !missed.contains_all(c.range);
-        for id in self.copies.ids(outrun) {
+        let obsolete = |c: &Copy| c.waits_for_writes() && !missed.contains_all(c.range);
+        for id in self.copies.ids(obsolete) {
             self.end_copy(id, step);
         }
     }
@@ -457,7 +467,7 @@ impl Replicator {
         let rs = self.resilver.as_mut().expect("a resilver is running");
         rs.meter.count(range);
         self.replicas[rs.target].missed.todo.remove(range);
-        self.tell_progress(step);
+        self.report_progress(step);
     }
 
     pub(in crate::core) fn on_resilver_flushed(&mut self, step: &mut Step) {
@@ -499,7 +509,7 @@ impl Replicator {
             return self.ask_resilver(target, ResilverStep::Seal(snapshot), what, step);
         }
         // This stamp does not name the target, so the target cannot vouch for its own membership.
-        let stamp = self.membership.stamp(self.layout.seated());
+        let stamp = self.membership.stamp(self.layout.occupied());
         self.replicas[target].stamp_with(stamp);
         let what = Command::CompleteSlice(stamp);
         self.ask_resilver(target, ResilverStep::Complete, what, step);
@@ -526,7 +536,7 @@ impl Replicator {
     }
 
     /// Handles the target's answer to inherited bits, or to the completion of a snapshot or of its slice.
-    pub(in crate::core) fn on_target_told(
+    pub(in crate::core) fn on_target_answered(
         &mut self,
         at: Position,
         what: ResilverStep,
@@ -573,10 +583,10 @@ impl Replicator {
         let rs = self.resilver.take();
         let rs = rs.expect("only a resilver makes a store join");
         self.copies.note_success();
-        self.kept.forget(); // writes may have outrun a comparison; its digests do not apply to the next store
+        self.digest_check.forget(); // writes may have outrun a comparison; its digests do not apply to the next store
         let replica = &mut self.replicas[at];
-        let whole = replica.missed.todo.is_empty() || replica.is_suspect();
-        assert!(rs.target == at && whole, "joined with blocks missing");
+        let complete = replica.missed.todo.is_empty() || replica.is_suspect();
+        assert!(rs.target == at && complete, "joined with blocks missing");
         let of_snapshots = std::mem::take(&mut replica.missed.snapshot_blocks);
         step.trace(TraceEvent::Resilvered(Resilvered {
             store: replica.store,
@@ -603,14 +613,14 @@ impl Replicator {
             | ResilverPhase::Completing => at == rs.target,
         };
         if lost {
-            self.drop_resilver(step);
+            self.abort_resilver(step);
         } else if rs.awaiting.has(at) {
             rs.awaiting = Members::EMPTY; // the window is queried again
         }
     }
 
     /// Aborts the resilver. It is retried later. Model: `DropRs`.
-    pub(in crate::core) fn drop_resilver(&mut self, step: &mut Step) {
+    pub(in crate::core) fn abort_resilver(&mut self, step: &mut Step) {
         let Some(rs) = self.resilver.take() else {
             return;
         };
@@ -618,8 +628,8 @@ impl Replicator {
             rs.phase != ResilverPhase::Joining,
             "a resilver cannot be aborted while its join is pending"
         );
-        self.copies.note_vain_attempt();
-        self.kept.forget();
+        self.copies.note_failed_attempt();
+        self.digest_check.forget();
         let at = rs.target;
         self.replicas[at].missed.todo.blocks.merge(&rs.undecided);
         self.end_copies_for(CopyFor::Resilver, step);

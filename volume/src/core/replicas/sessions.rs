@@ -3,9 +3,9 @@
 use super::{Eviction, Replica, Session};
 use crate::core::{
     Command, FailReason, Fault, Members, Phase, Position, Purpose, Replicator, SessionStep,
-    SliceFacts, Step, Timer, TraceEvent,
+    SliceStatus, Step, Timer, TraceEvent,
 };
-use shardmap::canary::{Mechanism, stands};
+use shardmap::canary::{Mechanism, enabled};
 use shardmap::dirty::RegionSet;
 use shardmap::generations::VolumeGenerations;
 use shardmap::units::{Incarnation, RegionIndex};
@@ -22,7 +22,7 @@ impl Replicator {
     /// Handles lost connections, whose outstanding commands have ended without an answer. All affected sessions are
     /// closed before any command is retried, because the retry could otherwise go to another of these stores.
     pub(in crate::core) fn on_path_lost(&mut self, lost: Members, step: &mut Step) {
-        let lost = self.replicas.those(lost, |replica| replica.has_path);
+        let lost = self.replicas.filter(lost, |replica| replica.has_path);
         self.end_sessions(lost, step);
         let commands = &mut self.replicas.commands;
         let ended: Vec<_> = commands.extract_if(.., |_, c| lost.has(c.to)).collect();
@@ -57,7 +57,12 @@ impl Replicator {
         if self.phase == Phase::Failed || self.detach.is_closing() {
             return;
         }
-        for at in self.layout.seated().minus(self.seats.gone()).iter() {
+        for at in self
+            .layout
+            .occupied()
+            .minus(self.replica_slots.gone())
+            .iter()
+        {
             let replica = &mut self.replicas[at];
             let closed = replica.has_path && replica.session == Session::Closed;
             if !closed || replica.outstanding > 0 {
@@ -86,58 +91,68 @@ impl Replicator {
             Fault::Refused | Fault::Incomplete | Fault::Medium | Fault::Lost | Fault::NoSpace => {
                 self.replicas[at].evict(Eviction::Refused);
             }
-            Fault::Transient | Fault::NotOpen | Fault::Awaited => {}
+            Fault::Transient | Fault::NotOpen | Fault::NotRestoredYet => {}
         }
         self.replicas.retry_later(at, step.now);
     }
 
-    pub(in crate::core) fn on_opened(&mut self, at: Position, life: Incarnation, step: &mut Step) {
-        let in_sync = self.membership.may_have(at);
+    pub(in crate::core) fn on_opened(
+        &mut self,
+        at: Position,
+        incarnation: Incarnation,
+        step: &mut Step,
+    ) {
+        let in_sync = self.membership.may_be_member(at);
         let replica = &mut self.replicas[at];
         assert_eq!(replica.session, Session::Opening);
-        let was = replica.incarnation.replace(life);
-        if was != Some(life) {
+        let was = replica.incarnation.replace(incarnation);
+        if was != Some(incarnation) {
             let lost = replica.flushes.take_lost();
             let lost_some = replica.inherited || !lost.is_empty();
-            let suspected = in_sync && stands(Mechanism::Incarnation);
+            let suspected = in_sync && enabled(Mechanism::Incarnation);
             if suspected && lost_some {
-                replica.distrust();
+                replica.mark_suspect();
                 step.trace(TraceEvent::Suspect {
                     store: replica.store,
                     was: was.unwrap_or_default(),
-                    now: life,
+                    now: incarnation,
                 });
             }
-            if suspected || !in_sync && stands(Mechanism::LostAgain) {
+            if suspected || !in_sync && enabled(Mechanism::RecopyLostWrites) {
                 replica.missed.todo.blocks.merge(&lost);
             }
         }
         replica.session = Session::Learning;
-        self.ask_session(at, SessionStep::Facts, Command::SliceState, step);
+        self.ask_session(at, SessionStep::Status, Command::SliceState, step);
     }
 
-    pub(in crate::core) fn on_facts(&mut self, at: Position, facts: SliceFacts, step: &mut Step) {
+    pub(in crate::core) fn on_slice_status(
+        &mut self,
+        at: Position,
+        status: SliceStatus,
+        step: &mut Step,
+    ) {
         let replica = &mut self.replicas[at];
         assert_eq!(replica.session, Session::Learning);
-        if replica.incarnation != Some(facts.incarnation) {
+        if replica.incarnation != Some(status.incarnation) {
             // The store restarted between the open and this answer, so open the slice again.
             return self.end_session(at, step);
         }
-        if (1..self.layout.map().size_blocks).contains(&facts.size_blocks) {
+        if (1..self.layout.map().size_blocks).contains(&status.size_blocks) {
             // The slice missed a growth that a restored metad learned from the other slices. Its storaged will grow it.
-            return self.give_up_on(at, step);
+            return self.fail_store(at, step);
         }
-        replica.facts = facts;
+        replica.status = status;
         let in_sync = self.membership.ack_set().has(at);
-        if in_sync && facts.incomplete && stands(Mechanism::Incomplete) {
-            replica.distrust();
+        if in_sync && status.incomplete && enabled(Mechanism::Incomplete) {
+            replica.mark_suspect();
         }
         replica.generations = VolumeGenerations {
-            head: facts.head,
+            head: status.head,
             ..VolumeGenerations::default()
         };
         replica.marks.clear();
-        if facts.snapshot_count > 0 {
+        if status.snapshot_count > 0 {
             replica.session = Session::Generations;
             let what = Command::ReadGenerations;
             return self.ask_session(at, SessionStep::Generations, what, step);
@@ -159,9 +174,9 @@ impl Replicator {
 
     /// Reads the write-intent bits of a possible member during the attach. Otherwise the session is ready.
     fn learn_marks(&mut self, at: Position, step: &mut Step) {
-        let wanted = self.phase == Phase::Attaching && self.membership.may_have(at);
+        let wanted = self.phase == Phase::Attaching && self.membership.may_be_member(at);
         let replica = &mut self.replicas[at];
-        if !wanted || replica.facts.mark_count == 0 {
+        if !wanted || replica.status.mark_count == 0 {
             return self.session_ready(at, step);
         }
         replica.session = Session::Marks;
@@ -191,12 +206,12 @@ impl Replicator {
         if replica.eviction != Some(Eviction::Diverged) {
             replica.eviction = None;
         }
-        let (store, incarnation) = (replica.store, replica.facts.incarnation);
-        self.membership.note_stamp(at, &replica.facts);
-        if self.is_succeeded_at(at) {
+        let (store, incarnation) = (replica.store, replica.status.incarnation);
+        self.membership.note_stamp(at, &replica.status);
+        if self.is_superseded_at(at) {
             return self.fail(FailReason::Fenced, step);
         }
-        self.doubt_generations(at);
+        self.check_generations(at);
         if self.membership.is_verified() {
             self.report_dropped(at, step);
         }
@@ -206,9 +221,9 @@ impl Replicator {
 
     /// Handles the answer to a ping. If the store has restarted or its slice is incomplete, the session ends, and the
     /// next one examines the store.
-    pub(in crate::core) fn on_pong(&mut self, at: Position, facts: SliceFacts, step: &mut Step) {
-        let same = self.replicas[at].incarnation == Some(facts.incarnation);
-        if same && !facts.incomplete {
+    pub(in crate::core) fn on_pong(&mut self, at: Position, status: SliceStatus, step: &mut Step) {
+        let same = self.replicas[at].incarnation == Some(status.incarnation);
+        if same && !status.incomplete {
             step.wake_waiting = true;
         } else {
             self.end_session(at, step);
@@ -217,7 +232,7 @@ impl Replicator {
 
     /// Handles a store that cannot do its part: a member is scheduled for removal, and a resilver to it is aborted. Its
     /// session ends, so that no unfinished operation continues on it.
-    pub(in crate::core) fn give_up_on(&mut self, at: Position, step: &mut Step) {
+    pub(in crate::core) fn fail_store(&mut self, at: Position, step: &mut Step) {
         let replica = &mut self.replicas[at];
         replica.failures += 1;
         replica.evict(Eviction::Refused);
@@ -249,12 +264,12 @@ impl Replicator {
     /// Ends several sessions. All are closed before the consequences are handled, because those may involve another of
     /// these stores.
     fn end_sessions(&mut self, over: Members, step: &mut Step) {
-        let over = self.replicas.those(over, Replica::has_session);
+        let over = self.replicas.filter(over, Replica::has_session);
         over.iter().for_each(|at| self.close_session(at, step));
         for at in over.iter() {
-            self.abort_cleaning(step);
+            self.abort_clearing(step);
             self.repair_session_lost(at, step);
-            self.kept.session_lost(at, step);
+            self.digest_check.session_lost(at, step);
             self.resilver_session_lost(at, step);
             self.catch_up_session_lost(at, step);
             if self.membership.ack_set().has(at) && self.phase != Phase::Attaching {

@@ -5,7 +5,7 @@ use super::script::{
     range, sends, write,
 };
 use crate::core::{
-    Answer, Command, CommandId, Effect, Event, Fault, HostFault, HostWhat, Members, RequestId,
+    Answer, Command, CommandId, Effect, Event, Fault, HostFault, HostOpKind, Members, RequestId,
     StoreState, Timer, TraceEvent, Verdict,
 };
 use shardmap::units::{MembershipSeq, StoreId};
@@ -15,8 +15,8 @@ fn undecided() -> Script {
     let mut script = Script::attached(3);
     script.step(Event::PathLost(Members::one(at(2))));
     script.now += 300 * MS;
-    let questions = script.timer(Timer::Grace(at(2)));
-    assert_eq!(script.hear(questions), [ask(0, 0, &[0, 1])]);
+    let pings = script.timer(Timer::Grace(at(2)));
+    assert_eq!(script.answer_pings(pings), [ask(0, 0, &[0, 1])]);
     let (request, verdict) = (RequestId(0), Verdict::Unknown);
     assert_eq!(script.step(Event::Metad { request, verdict }), []);
     script
@@ -25,20 +25,20 @@ fn undecided() -> Script {
 #[test]
 fn without_metad_only_writes_to_the_offline_member_wait() {
     let mut script = undecided();
-    assert_eq!(script.run(1, HostWhat::Read(range(9, 1))), [done(1)]);
+    assert_eq!(script.run(1, HostOpKind::Read(range(9, 1))), [done(1)]);
     assert_eq!(
-        script.host(2, HostWhat::Flush),
+        script.host(2, HostOpKind::Flush),
         [done(2)],
         "nothing is unflushed on the lost member"
     );
     assert_eq!(script.run(3, write(5, false)), [], "held, not failed");
-    let flushes = script.host(4, HostWhat::Flush);
+    let flushes = script.host(4, HostOpKind::Flush);
     let flushes = script.serve(flushes);
     assert_eq!(flushes, [done(4)], "it covers only what has completed");
     // metad is back. The retried request and the stamp release the write.
     script.now += 2_000 * MS;
-    let questions = script.timer(Timer::Metad);
-    assert_eq!(script.hear(questions), [ask(0, 0, &[0, 1])]);
+    let pings = script.timer(Timer::Metad);
+    assert_eq!(script.answer_pings(pings), [ask(0, 0, &[0, 1])]);
     let stamps = script.committed(0, 1, &[0, 1]);
     assert_eq!(script.serve(stamps), [done(3)]);
 }
@@ -85,10 +85,10 @@ fn the_last_member_that_lost_nothing_is_kept_however_late_it_is() {
     assert_eq!(script.timer(Timer::Grace(at(0))), []);
     assert_eq!(script.timer(Timer::Grace(at(1))), []);
     // One store returns and has lost the write. The other must not be removed in its favour.
-    script.told[1].incarnation = 2;
+    script.stores[1].incarnation = 2;
     assert_eq!(script.open(1), []);
     assert_eq!(script.machine.store_state(at(1)), StoreState::Suspect);
-    assert_eq!(script.host(2, HostWhat::Read(range(5, 1))), []);
+    assert_eq!(script.host(2, HostOpKind::Read(range(5, 1))), []);
     let after = script.open(0);
     command_to(&after, 0, is_read);
     assert!(after.contains(&ask(0, 0, &[0])), "{after:?}");
@@ -99,7 +99,7 @@ fn below_the_minimum_io_is_held_until_a_replica_is_back() {
     let mut script = Script::with(config(2), grant(2, 1)).attach();
     script.lose(1, (0, 1), &[0]);
     assert_eq!(script.run(1, write(5, false)), []);
-    assert_eq!(script.run(2, HostWhat::Read(range(9, 1))), []);
+    assert_eq!(script.run(2, HostOpKind::Read(range(9, 1))), []);
     script.now += 60_000 * MS;
     let opened = script.open(1);
     let asked = script.serve(opened);
@@ -131,9 +131,9 @@ fn a_write_fails_if_an_irreplaceable_store_fails_it_although_another_completed_i
     let mut map = grant.map.clone();
     let mut script = Script::with(config(1), grant).attach();
     script.lose(1, (0, 1), &[0, 2]);
-    map.wanted = 1;
-    map.free(1);
-    script.step(Event::Seats {
+    map.desired_replicas = 1;
+    map.free_slot(1);
+    script.step(Event::ReplicaSlots {
         map,
         leaving: Members::EMPTY,
         min_in_sync: 0,
@@ -157,7 +157,7 @@ fn a_write_fails_if_an_irreplaceable_store_fails_it_although_another_completed_i
         }
         let answer = match what {
             Command::Hash(..) => Answer::Hashes(vec![to.index() as u64; 64]),
-            _ => script.told[to.index()].reply(&what),
+            _ => script.stores[to.index()].reply(&what),
         };
         next.extend(script.answer(command, answer));
     }
@@ -171,7 +171,7 @@ fn a_write_over_two_shards_is_held_until_the_failing_store_can_be_removed() {
     // Three shards on stores 01, 12 and 20. In the second shard only store 2 is in sync.
     let mut script = Script::with(config(1), grant).attach();
     script.lose(1, (0, 1), &[0, 2]);
-    let two_shards = HostWhat::Write {
+    let two_shards = HostOpKind::Write {
         range: range(2047, 2),
         fua: false,
     };
@@ -209,8 +209,8 @@ fn one_waits() -> (Script, CommandId) {
 #[test]
 fn a_slow_member_is_removed() {
     let (mut script, late) = one_waits();
-    let questions = script.timer(Timer::Slow);
-    assert_eq!(script.hear(questions), [ask(0, 0, &[0, 1])]);
+    let pings = script.timer(Timer::Slow);
+    assert_eq!(script.answer_pings(pings), [ask(0, 0, &[0, 1])]);
     let store = StoreId(3);
     assert!(script.traced.contains(&TraceEvent::Slow { store }));
     let stamps = script.committed(0, 1, &[0, 1]);
@@ -272,7 +272,7 @@ fn reads_go_to_the_faster_member_and_occasionally_probe_the_other() {
     let mut script = Script::attached(2);
     let mut reads = [0_u32; 2];
     for op in 1..=256 {
-        let sent = script.host(op, HostWhat::Read(range(0, 1)));
+        let sent = script.host(op, HostOpKind::Read(range(0, 1)));
         let [(id, store, _)] = sends(&sent)[..] else {
             panic!("{sent:?}")
         };
@@ -288,7 +288,7 @@ fn reads_alternate_between_equally_fast_members() {
     let mut script = Script::attached(2);
     let mut reads = [0_u32; 2];
     for op in 1..=64 {
-        let sent = script.host(op, HostWhat::Read(range(0, 1)));
+        let sent = script.host(op, HostOpKind::Read(range(0, 1)));
         let [(id, store, _)] = sends(&sent)[..] else {
             panic!("{sent:?}")
         };
@@ -307,6 +307,6 @@ fn a_detach_does_not_wait_for_an_offline_member_without_unflushed_writes() {
     assert_eq!(closed, [0, 1], "and marks are not cleaned: {closing:?}");
     assert_eq!(script.serve(closing), [Effect::Detached]);
     assert!(!script.sent.iter().any(|(_, what)| is_write(what)));
-    let cleaned = |(_, what): &(usize, Command)| matches!(what, Command::Stable { .. });
+    let cleaned = |(_, what): &(usize, Command)| matches!(what, Command::ClearMarks { .. });
     assert!(!script.sent.iter().any(cleaned));
 }

@@ -24,15 +24,15 @@ fn resilver(snapshots: u32, shards: &[u64], stale: &[u64]) -> (Vec<u64>, usize) 
     grant.map.shape.replicas = 2;
     let mut script = Script::with(config(1), grant);
     let block = |shard: &u64| range(shard * 1024, 1);
-    for (store, told) in (0..2).zip(&mut script.told) {
+    for (store, scripted) in (0..2).zip(&mut script.stores) {
         let holds = |shard: &&u64| store == *shard % 3 || store == (*shard + 1) % 3;
-        told.present = shards.iter().filter(holds).map(block).collect();
-        told.stamp = (5, members(&[0, 1]));
-        told.generations = generations.clone();
+        scripted.present = shards.iter().filter(holds).map(block).collect();
+        scripted.stamp = (5, members(&[0, 1]));
+        scripted.generations = generations.clone();
     }
-    script.told[2].incomplete = true;
-    script.told[2].present = stale.iter().map(block).collect();
-    script.told[2].differs = stale.iter().map(|shard| shard * 64).collect();
+    script.stores[2].incomplete = true;
+    script.stores[2].present = stale.iter().map(block).collect();
+    script.stores[2].differs = stale.iter().map(|shard| shard * 64).collect();
     script.step(Event::Start);
     for store in 0..2 {
         let opened = script.open(store);

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use ubs_verify::MayShow;
+use ubs_verify::SnapshotCandidates;
 
 #[derive(Debug, Default)]
 pub(super) struct Oracle {
@@ -31,7 +31,7 @@ impl Oracle {
     }
 
     pub(super) fn stamp(&mut self) -> u64 {
-        self.blocks.stamp()
+        self.blocks.tick()
     }
 
     pub(super) fn write_issued(&mut self, block: u64, value: u64, issued: u64) {
@@ -43,8 +43,8 @@ impl Oracle {
         });
     }
 
-    pub(super) fn may_show(&mut self) -> BTreeMap<u64, MayShow> {
-        self.blocks.may_show()
+    pub(super) fn may_show(&mut self) -> BTreeMap<u64, SnapshotCandidates> {
+        self.blocks.snapshot_candidates()
     }
 
     pub(super) fn write_completed(&mut self, block: u64, issued: u64, now: u64, fua: bool) {

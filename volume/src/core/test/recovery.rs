@@ -7,20 +7,20 @@ use super::script::{
     write,
 };
 use crate::core::{
-    Answer, AttachFault, Command, Effect, Event, FailReason, Fault, Grant, HostFault, HostWhat,
+    Answer, AttachFault, Command, Effect, Event, FailReason, Fault, Grant, HostFault, HostOpKind,
     Members, RequestId, Timer, TraceEvent, Verdict,
 };
 use shardmap::generations::{SnapshotState, SnapshotStep, VolumeGenerations};
-use shardmap::grant::Found;
-use shardmap::layer::Layer;
+use shardmap::grant::StoreFindings;
+use shardmap::replica_set::ReplicaSet;
 use shardmap::units::{Epoch, Generation, Incarnation, MembershipSeq, RegionIndex, StoreId};
 
 /// Starts a takeover. `trusted` lists the stores that the previous client trusted, with their incarnations.
-fn survived(stores: u16, trusted: &[(usize, u64)]) -> Script {
+fn takeover(stores: u16, trusted: &[(usize, u64)]) -> Script {
     let trusted = trusted.iter().map(|(s, i)| (at(*s), Incarnation(*i)));
     let grant = Grant {
-        given_up: Members::EMPTY,
-        survived: Some(trusted.collect()),
+        declared_lost: Members::EMPTY,
+        takeover: Some(trusted.collect()),
         ..grant(stores, 1)
     };
     let mut script = Script::with(config(1), grant);
@@ -43,20 +43,28 @@ fn suspects(script: &Script) -> Vec<StoreId> {
 fn the_takeover_state_follows_incarnations_and_omits_stores_that_lost_writes() {
     let mut script = Script::attached(2);
     let both = [(at(0), Incarnation(1)), (at(1), Incarnation(1))];
-    assert_eq!(script.remembered, both.into(), "before the device appears");
+    assert_eq!(
+        script.takeover_state,
+        both.into(),
+        "before the device appears"
+    );
     // A restart without unflushed writes loses nothing.
     script.step(Event::PathLost(Members::one(at(1))));
-    assert_eq!(script.remembered, both.into(), "it may come back as it was");
-    script.told[1].incarnation = 2;
+    assert_eq!(
+        script.takeover_state,
+        both.into(),
+        "it may come back as it was"
+    );
+    script.stores[1].incarnation = 2;
     script.open(1);
     let both = [(at(0), Incarnation(1)), (at(1), Incarnation(2))];
-    assert_eq!(script.remembered, both.into());
+    assert_eq!(script.takeover_state, both.into());
     // A restart with an unflushed write loses it. The store is not trusted until it has rejoined.
     script.run(1, write(5, false));
     script.step(Event::PathLost(Members::one(at(1))));
-    script.told[1].incarnation = 3;
+    script.stores[1].incarnation = 3;
     script.open(1);
-    assert_eq!(script.remembered, [(at(0), Incarnation(1))].into());
+    assert_eq!(script.takeover_state, [(at(0), Incarnation(1))].into());
 }
 
 #[test]
@@ -64,36 +72,36 @@ fn a_store_enters_the_takeover_state_as_soon_as_its_join_is_requested() {
     let mut script = Script::with(config(1), grant(2, 1)).attach();
     script.lose(1, (0, 1), &[0]);
     script.run(1, write(5, false));
-    assert_eq!(script.remembered, [(at(0), Incarnation(1))].into());
+    assert_eq!(script.takeover_state, [(at(0), Incarnation(1))].into());
     script.now += 60_000 * MS;
     let opened = script.open(1);
     let asked = script.serve(opened);
     assert!(matches!(asked[..], [Effect::AskMetad { .. }]), "{asked:?}");
     // If the client is killed now, metad may still have recorded the join.
     let both = [(at(0), Incarnation(1)), (at(1), Incarnation(1))];
-    assert_eq!(script.remembered, both.into());
+    assert_eq!(script.takeover_state, both.into());
 }
 
 #[test]
 fn a_store_that_restarted_while_the_client_was_down_is_removed_before_anything_is_served() {
-    let mut script = survived(2, &[(0, 1), (1, 1)]);
-    script.told[1].incarnation = 2;
+    let mut script = takeover(2, &[(0, 1), (1, 1)]);
+    script.stores[1].incarnation = 2;
     assert_eq!(script.open(0), []);
-    let question = script.open(1);
+    let ping = script.open(1);
     assert_eq!(suspects(&script), [StoreId(2)]);
-    let asked = script.hear(question);
+    let asked = script.answer_pings(ping);
     let (request, seq, isr) = (RequestId(0), MembershipSeq(0), members(&[0]));
     assert_eq!(asked, [Effect::AskMetad { request, seq, isr }]);
     let stamp = script.committed(0, 1, &[0]);
     let stamp = command_to(&stamp, 0, |c| matches!(c, Command::Stamp(_)));
     let after = script.answer(stamp, Answer::Done);
     assert_eq!(after[0], Effect::Attached);
-    assert_eq!(script.remembered, [(at(0), Incarnation(1))].into());
+    assert_eq!(script.takeover_state, [(at(0), Incarnation(1))].into());
 }
 
 #[test]
 fn stores_that_did_not_restart_are_all_trusted() {
-    let mut script = survived(2, &[(0, 1), (1, 1)]);
+    let mut script = takeover(2, &[(0, 1), (1, 1)]);
     script.open(0);
     assert_eq!(script.open(1), [Effect::Attached]);
     assert_eq!(suspects(&script), []);
@@ -101,9 +109,9 @@ fn stores_that_did_not_restart_are_all_trusted() {
 
 #[test]
 fn the_device_is_lost_if_every_member_restarted_while_the_client_was_down() {
-    let mut script = survived(2, &[(0, 1), (1, 1)]);
-    script.told[0].incarnation = 2;
-    script.told[1].incarnation = 7;
+    let mut script = takeover(2, &[(0, 1), (1, 1)]);
+    script.stores[0].incarnation = 2;
+    script.stores[1].incarnation = 7;
     assert_eq!(script.open(0), [], "the other may be intact");
     assert_eq!(
         script.open(1),
@@ -113,7 +121,7 @@ fn the_device_is_lost_if_every_member_restarted_while_the_client_was_down() {
 
 #[test]
 fn a_member_that_is_missing_from_the_takeover_state_is_not_trusted() {
-    let mut script = survived(2, &[]);
+    let mut script = takeover(2, &[]);
     script.open(0);
     assert_eq!(
         script.open(1),
@@ -123,8 +131,8 @@ fn a_member_that_is_missing_from_the_takeover_state_is_not_trusted() {
 
 #[test]
 fn an_offline_store_that_may_have_all_writes_is_waited_for_and_named() {
-    let mut script = survived(2, &[(0, 1), (1, 1)]);
-    script.told[0].incarnation = 2;
+    let mut script = takeover(2, &[(0, 1), (1, 1)]);
+    script.stores[0].incarnation = 2;
     assert_eq!(script.open(0), []);
     script.now += 3_000 * MS;
     let needed = AttachFault::StoresNeeded(members(&[0, 1]));
@@ -137,25 +145,25 @@ fn an_offline_store_that_may_have_all_writes_is_waited_for_and_named() {
 
 #[test]
 fn a_flush_after_the_takeover_covers_what_the_predecessor_acknowledged() {
-    let mut script = survived(1, &[(0, 1)]);
-    script.told[0].marks = vec![0];
+    let mut script = takeover(1, &[(0, 1)]);
+    script.stores[0].marks = vec![0];
     let after = script.open(0);
     assert_eq!(after[0], Effect::Attached);
-    let sent = script.host(1, HostWhat::Flush);
+    let sent = script.host(1, HostOpKind::Flush);
     assert_eq!(sent, [], "waits for the flush that reconciliation began");
     let first = command_to(&after, 0, |c| *c == Command::Flush);
     assert!(script.answer(first, Answer::Done).contains(&done(1)));
-    assert_eq!(script.host(2, HostWhat::Flush), [done(2)]);
+    assert_eq!(script.host(2, HostOpKind::Flush), [done(2)]);
 }
 
 #[test]
 fn a_restart_after_the_takeover_and_before_a_flush_loses_the_predecessors_writes() {
-    let mut script = survived(1, &[(0, 1)]);
-    script.told[0].marks = vec![0];
+    let mut script = takeover(1, &[(0, 1)]);
+    script.stores[0].marks = vec![0];
     script.open(0);
     script.step(Event::PathLost(Members::one(at(0))));
-    script.told[0].incarnation = 2;
-    script.told[0].marks = Vec::new();
+    script.stores[0].incarnation = 2;
+    script.stores[0].marks = Vec::new();
     assert_eq!(script.open(0), [Effect::Failed(FailReason::DataLost)]);
     assert_eq!(
         script.host(1, write(5, false)),
@@ -165,10 +173,10 @@ fn a_restart_after_the_takeover_and_before_a_flush_loses_the_predecessors_writes
 
 #[test]
 fn a_restart_before_the_takeover_is_complete_counts_too() {
-    let mut script = survived(2, &[(0, 1), (1, 1)]);
+    let mut script = takeover(2, &[(0, 1), (1, 1)]);
     script.open(0);
     script.step(Event::PathLost(Members::one(at(0))));
-    script.told[0].incarnation = 2;
+    script.stores[0].incarnation = 2;
     script.open(0);
     assert_eq!(suspects(&script), [StoreId(1)]);
 }
@@ -178,17 +186,17 @@ fn restored(stores: u16, stamps: &[(u64, &[usize])]) -> Script {
     restored_without(&[], stores, stamps)
 }
 
-/// Like `restored`, but the stores in `given_up` were declared lost.
-fn restored_without(given_up: &[usize], stores: u16, stamps: &[(u64, &[usize])]) -> Script {
+/// Like `restored`, but the stores in `declared_lost` were declared lost.
+fn restored_without(declared_lost: &[usize], stores: u16, stamps: &[(u64, &[usize])]) -> Script {
     let grant = Grant {
         verified: false,
-        given_up: members(given_up),
+        declared_lost: members(declared_lost),
         seq: MembershipSeq(3),
         ..grant(stores, 1)
     };
     let mut script = Script::with(config(1), grant);
-    for (told, (seq, isr)) in script.told.iter_mut().zip(stamps) {
-        told.stamp = (*seq, members(isr));
+    for (scripted, (seq, isr)) in script.stores.iter_mut().zip(stamps) {
+        scripted.stamp = (*seq, members(isr));
     }
     script.step(Event::Start);
     script
@@ -198,7 +206,7 @@ fn verify(found_seq: u64, isr: &[usize]) -> Effect {
     Effect::AskVerify {
         request: RequestId(0),
         seq: MembershipSeq(3),
-        found: Found {
+        found: StoreFindings {
             seq: MembershipSeq(found_seq),
             generations: VolumeGenerations::default(),
             size_blocks: 0,
@@ -216,8 +224,8 @@ fn a_volume_that_grew_after_the_backup_is_not_served_at_its_old_size() {
     for verdict in [committed, Verdict::Unknown] {
         let mut script = restored(3, &[(4, &[0, 1]), (4, &[0, 1]), (3, &[0, 1, 2])]);
         let old = grant(3, 1).map.size_blocks;
-        for (told, size) in script.told.iter_mut().zip([3 * old, 2 * old, old]) {
-            told.size_blocks = size;
+        for (scripted, size) in script.stores.iter_mut().zip([3 * old, 2 * old, old]) {
+            scripted.size_blocks = size;
         }
         script.open(0);
         script.open(1);
@@ -238,7 +246,7 @@ fn a_volume_that_grew_after_the_backup_is_not_served_at_its_old_size() {
 fn a_slice_that_is_smaller_than_its_volume_gets_no_session() {
     for (missing_blocks, is_open) in [(0, true), (1, false)] {
         let mut script = Script::new(2);
-        script.told[1].size_blocks = grant(2, 1).map.size_blocks - missing_blocks;
+        script.stores[1].size_blocks = grant(2, 1).map.size_blocks - missing_blocks;
         script.step(Event::Start);
         script.open(1);
         assert_eq!(script.machine.replicas[at(1)].is_open(), is_open);
@@ -260,11 +268,11 @@ fn the_newest_stamp_wins_over_the_backup() {
 
 /// Store 1 may have left the volume after the backup, and no write-intent bits were kept for it after that.
 #[test]
-fn who_is_no_member_after_a_restore_is_brought_up_to_date_without_marks() {
+fn a_non_member_is_resilvered_in_full_after_a_restore() {
     let mut script = restored(2, &[(4, &[0]), (3, &[0, 1])]);
-    script.told[0].present = vec![range(5, 1)];
-    script.told[1].present = vec![range(9, 1)];
-    script.told[1].differs = vec![0];
+    script.stores[0].present = vec![range(5, 1)];
+    script.stores[1].present = vec![range(9, 1)];
+    script.stores[1].differs = vec![0];
     script.open(0);
     script.open(1);
     let stamps = script.committed(0, 2 << 48, &[0]);
@@ -298,10 +306,10 @@ fn write_intent_bits_count_again_for_a_store_that_was_a_member_since_the_restore
             ..grant(2, 1)
         };
         let mut script = Script::with(config(1), grant);
-        script.told[0].stamp = (seq.0, isr);
-        script.told[0].generations = generations.clone();
-        script.told[0].present = vec![range(5, 1)];
-        script.told[1].stamp = (stamp, members(&[0, 1]));
+        script.stores[0].stamp = (seq.0, isr);
+        script.stores[0].generations = generations.clone();
+        script.stores[0].present = vec![range(5, 1)];
+        script.stores[1].stamp = (stamp, members(&[0, 1]));
         script.step(Event::Start);
         script.open(0);
         let opened = script.open(1);
@@ -313,14 +321,14 @@ fn write_intent_bits_count_again_for_a_store_that_was_a_member_since_the_restore
 /// The backup has no snapshot, and the stores have one. If not all stores have answered, the head is ended too, because
 /// an offline store may have begun the next generation.
 #[test]
-fn snapshots_that_the_stores_have_are_told_to_a_restored_metad() {
+fn snapshots_on_the_stores_are_reported_to_a_restored_metad() {
     let mut now = VolumeGenerations::default();
     now.begin(Generation(2));
     now.set_complete(Generation(1));
     for all in [true, false] {
         let mut script = restored(2, &[(4, &[0]), (3, &[0, 1])]);
         script
-            .told
+            .stores
             .iter_mut()
             .for_each(|t| t.generations = now.clone());
         assert_eq!(script.open(0), []);
@@ -355,10 +363,10 @@ fn a_snapshot_that_only_an_out_of_sync_store_has_dropped_is_found_and_then_delet
         ..grant(2, 1)
     };
     let mut script = Script::with(config(1), grant);
-    script.told[0].stamp = (4, members(&[0]));
-    script.told[0].generations = with_snapshot.clone();
-    script.told[1].stamp = (3, members(&[0, 1]));
-    script.told[1].generations = VolumeGenerations::of(2, []);
+    script.stores[0].stamp = (4, members(&[0]));
+    script.stores[0].generations = with_snapshot.clone();
+    script.stores[1].stamp = (3, members(&[0, 1]));
+    script.stores[1].generations = VolumeGenerations::of(2, []);
     script.step(Event::Start);
     script.open(0);
     let asked = script.open(1);
@@ -381,7 +389,7 @@ fn every_member_of_the_newest_membership_must_answer() {
 }
 
 #[test]
-fn a_member_that_was_given_up_is_not_needed_and_is_heard_if_it_answers() {
+fn a_member_declared_lost_is_not_required_but_counts_if_it_answers() {
     let stamps: [(u64, &[usize]); 2] = [(4, &[0]), (3, &[0, 1])];
     let mut script = restored_without(&[0], 2, &stamps);
     script.open(1);
@@ -397,7 +405,7 @@ fn a_member_that_was_given_up_is_not_needed_and_is_heard_if_it_answers() {
 }
 
 #[test]
-fn what_only_a_member_has_that_was_given_up_is_not_made_up() {
+fn the_attach_fails_if_only_a_member_declared_lost_has_the_data() {
     let mut script = restored_without(&[0], 2, &[(4, &[0]), (4, &[0])]);
     assert_eq!(script.open(1), [], "it may still answer");
     script.now += 3_000 * MS;
@@ -410,10 +418,10 @@ fn what_only_a_member_has_that_was_given_up_is_not_made_up() {
 fn a_store_unknown_to_metad_is_declared_lost_with_the_one_that_it_replaced() {
     let stamps: [(u64, &[usize]); 2] = [(0, &[]), (5, &[1, 2])];
     let mut script = restored(2, &stamps);
-    let unknown = Effect::AttachFailed(AttachFault::Forgotten(members(&[0])));
+    let unknown = Effect::AttachFailed(AttachFault::UnknownStores(members(&[0])));
     assert_eq!(script.open(1), [unknown]);
     let mut script = restored_without(&[0], 2, &stamps);
-    script.told[0].incomplete = true;
+    script.stores[0].incomplete = true;
     assert_eq!(script.open(1), [], "it may still answer");
     assert_eq!(script.open(0), [verify(5, &[1])]);
 }
@@ -431,29 +439,29 @@ fn a_store_declared_lost_for_an_unknown_replica_stays_if_it_answers() {
 /// backup, in the shard group of slot 0 or of another slot with the same position in the first stride.
 #[test]
 fn a_store_unknown_to_metad_can_be_declared_lost_in_a_widened_volume() {
-    let open = |given_up: &[usize]| {
+    let open = |declared_lost: &[usize]| {
         let mut grant = Grant {
             verified: false,
-            given_up: members(given_up),
+            declared_lost: members(declared_lost),
             seq: MembershipSeq(3),
             isr: (0..8).map(at).collect(),
             ..grant(2, 4)
         };
-        (grant.map.wanted, grant.map.widened) = (2, 2);
-        let layers: Vec<Layer> = Layer::widened(2).collect();
-        for seat in 0..8 {
-            let (store, layer) = (StoreId(1 + u32::from(seat)), layers[usize::from(seat / 4)]);
-            grant.map.seat(seat, store, layer);
+        (grant.map.desired_replicas, grant.map.desired_stride_factor) = (2, 2);
+        let layers: Vec<ReplicaSet> = ReplicaSet::with_stride_factor(2).collect();
+        for slot in 0..8 {
+            let (store, layer) = (StoreId(1 + u32::from(slot)), layers[usize::from(slot / 4)]);
+            grant.map.assign_slot(slot, store, layer);
         }
         let mut script = Script::with(config(1), grant);
-        script.told[0].incomplete = true;
-        for told in &mut script.told[1..] {
-            told.stamp = (5, members(&[1, 2, 3, 4, 5, 6, 7, 8]));
+        script.stores[0].incomplete = true;
+        for scripted in &mut script.stores[1..] {
+            scripted.stamp = (5, members(&[1, 2, 3, 4, 5, 6, 7, 8]));
         }
         script.step(Event::Start);
         script
     };
-    let unknown = Effect::AttachFailed(AttachFault::Forgotten(members(&[0, 2, 4, 6])));
+    let unknown = Effect::AttachFailed(AttachFault::UnknownStores(members(&[0, 2, 4, 6])));
     assert_eq!(open(&[]).open(1), [unknown]);
     let mut script = open(&[0]);
     let asked = (0..8).flat_map(|store| script.open(store));
@@ -466,21 +474,21 @@ fn a_store_unknown_to_metad_can_be_declared_lost_in_a_widened_volume() {
 /// In the backup the volume has left one of its stores. Another store has joined that shard group since.
 #[test]
 fn an_unknown_store_in_an_empty_shard_group_is_declared_lost_with_any_other() {
-    let open = |given_up: &[usize]| {
+    let open = |declared_lost: &[usize]| {
         let mut grant = Grant {
             verified: false,
-            given_up: members(given_up),
+            declared_lost: members(declared_lost),
             seq: MembershipSeq(3),
             isr: members(&[0]),
             ..grant(2, 1)
         };
-        grant.map.free(1);
+        grant.map.free_slot(1);
         let mut script = Script::with(config(1), grant);
-        script.told[0].stamp = (5, members(&[0, 3]));
+        script.stores[0].stamp = (5, members(&[0, 3]));
         script.step(Event::Start);
         script.open(0)
     };
-    let unknown = Effect::AttachFailed(AttachFault::Forgotten(members(&[0])));
+    let unknown = Effect::AttachFailed(AttachFault::UnknownStores(members(&[0])));
     assert_eq!(open(&[]), [unknown]);
     assert_eq!(open(&[0]), [verify(5, &[0])]);
 }
@@ -488,7 +496,7 @@ fn an_unknown_store_in_an_empty_shard_group_is_declared_lost_with_any_other() {
 #[test]
 fn a_blank_disk_is_not_an_answer() {
     let mut script = restored(2, &[(0, &[]), (3, &[0, 1])]);
-    script.told[0].incomplete = true;
+    script.stores[0].incomplete = true;
     script.open(0);
     assert_eq!(script.open(1), [], "store 0 may have held a newer stamp");
     script.now += 3_000 * MS;
@@ -517,9 +525,9 @@ fn marks_of_a_member_that_only_the_stamps_know_are_reconciled() {
         ..grant(2, 1)
     };
     let mut script = Script::with(config(1), grant);
-    script.told[0].stamp = (4, members(&[0, 1]));
-    script.told[1].stamp = (4, members(&[0, 1]));
-    script.told[1].marks = vec![0];
+    script.stores[0].stamp = (4, members(&[0, 1]));
+    script.stores[1].stamp = (4, members(&[0, 1]));
+    script.stores[1].marks = vec![0];
     script.step(Event::Start);
     script.open(0);
     let asked = script.open(1);
@@ -544,7 +552,7 @@ fn the_verification_is_retried_if_its_answer_is_lost() {
 fn a_snapshot_that_is_deleted_before_the_verification_is_answered_is_forgotten() {
     let mut script = restored(1, &[(3, &[0])]);
     let complete = |snapshot| (snapshot, SnapshotState::Complete);
-    script.told[0].generations = VolumeGenerations::of(3, [1, 2].map(complete));
+    script.stores[0].generations = VolumeGenerations::of(3, [1, 2].map(complete));
     let asked = script.open(0);
     assert!(matches!(asked[..], [Effect::AskVerify { .. }]), "{asked:?}");
     let left = VolumeGenerations::of(3, [complete(2)]);
@@ -568,7 +576,7 @@ fn the_snapshots_of_the_backup_do_not_replace_those_found_on_the_stores() {
     };
     let mut script = Script::with(config(1), grant);
     let found = VolumeGenerations::of(3, [(1, Complete), (2, Pending)]);
-    script.told[0].generations = found.clone();
+    script.stores[0].generations = found.clone();
     script.step(Event::Start);
     let asked = script.open(0);
     assert!(matches!(asked[..], [Effect::AskVerify { .. }]), "{asked:?}");
@@ -580,7 +588,7 @@ fn the_snapshots_of_the_backup_do_not_replace_those_found_on_the_stores() {
 #[test]
 fn a_stamp_that_metad_does_not_know_of_stops_an_ordinary_attach() {
     let mut script = Script::new(2);
-    script.told[1].stamp = (9, members(&[1]));
+    script.stores[1].stamp = (9, members(&[1]));
     script.step(Event::Start);
     script.open(0);
     assert_eq!(
@@ -654,7 +662,7 @@ fn reconciliation_compares_a_region_once_it_has_been_restored() {
     let asked = compared_again(&mut script);
     let mut again = command_to(&asked, 0, hashes);
     for _ in 0..20 {
-        let sent = script.fault(again, Fault::Awaited);
+        let sent = script.fault(again, Fault::NotRestoredYet);
         assert_eq!(sent.len(), 1, "{sent:?}");
         again = command_to(&sent, 0, hashes);
     }
@@ -678,7 +686,7 @@ fn io_times_out_while_reconciliation_waits_for_a_restore() {
     let asked = compared_again(&mut script);
     let mut again = command_to(&asked, 0, hashes);
     assert_eq!(script.host(7, write(5, false)), []);
-    assert_eq!(script.host(8, HostWhat::Read(range(9, 1))), []);
+    assert_eq!(script.host(8, HostOpKind::Read(range(9, 1))), []);
     script.now += 20_000 * MS;
     assert_eq!(script.host(9, write(11, false)), []);
     for (later_ms, ended) in [
@@ -688,7 +696,7 @@ fn io_times_out_while_reconciliation_waits_for_a_restore() {
         (1_000, &[9]),
     ] {
         script.now += later_ms * MS;
-        let mut after = script.fault(again, Fault::Awaited);
+        let mut after = script.fault(again, Fault::NotRestoredYet);
         again = command_to(&after, 0, hashes);
         after.retain(|effect| !matches!(effect, Effect::Send { .. }));
         let late = ended.iter().map(|op| failed(*op, HostFault::Medium));
@@ -724,12 +732,12 @@ fn members_that_have_all_lost_something_are_made_equal_block_by_block() {
                 continue;
             }
         }
-        assert!(!matches!(what, Command::Lose(..)), "both know it");
+        assert!(!matches!(what, Command::MarkLost(..)), "both know it");
         if let Command::Write { range, fua, .. } = &what {
             assert!(fua);
             given.extend((range.start().0..range.end().0).map(|block| (to, block)));
         }
-        let answer = script.told[to].reply(&what);
+        let answer = script.stores[to].reply(&what);
         todo.extend(script.answer(command, answer));
     }
     assert_eq!(script.machine.regions_to_reconcile(), 0);
@@ -755,8 +763,8 @@ fn a_copy_that_waits_for_a_member_ends_when_that_member_is_removed() {
         assert_eq!(sends(&waits), []);
     }
     script.now += 300 * MS;
-    let question = script.timer(Timer::Grace(at(1)));
-    script.hear(question);
+    let ping = script.timer(Timer::Grace(at(1)));
+    script.answer_pings(ping);
     let rest = script.committed(0, 1, &[0]);
     script.serve(rest);
     assert_eq!(script.machine.regions_to_reconcile(), 0);

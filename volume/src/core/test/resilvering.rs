@@ -4,11 +4,12 @@ use super::script::{
     MS, Script, ask, at, command_to, discard, done, grant, is_write, range, sends, write,
 };
 use crate::core::{
-    Answer, Command, Config, Effect, Event, Fault, HostWhat, Members, StoreState, Timer, TraceEvent,
+    Answer, Command, Config, Effect, Event, Fault, HostOpKind, Members, StoreState, Timer,
+    TraceEvent,
 };
 
 /// Returns the missed and the copied bytes of the last finished resilver.
-pub(super) fn account(script: &Script) -> (u64, u64) {
+pub(super) fn resilvered_bytes(script: &Script) -> (u64, u64) {
     let ended = script.traced.iter().rev().find_map(|e| {
         if let TraceEvent::Resilvered(record) = e {
             Some((record.bytes_missed, record.bytes_moved))
@@ -51,7 +52,7 @@ fn only_what_was_missed_is_moved() {
     assert_eq!(script.serve(opened), [ask(1, 1, &[0, 1])]);
     let stamps = script.committed(1, 2, &[0, 1]);
     script.serve(stamps);
-    assert_eq!(account(&script), (300 * 4096, 300 * 4096));
+    assert_eq!(resilvered_bytes(&script), (300 * 4096, 300 * 4096));
     assert_eq!(copied(&script, 1).len(), 300);
 }
 
@@ -80,7 +81,7 @@ fn zeroes_on_the_source_are_not_copied_as_data() {
         let answer = if matches!(what, Command::Read { .. }) {
             Answer::Copied { all_zero: true }
         } else {
-            script.told[to.index()].reply(&what)
+            script.stores[to.index()].reply(&what)
         };
         todo.extend(script.answer(command, answer));
     }
@@ -95,7 +96,7 @@ fn copies_are_throttled_while_a_flush_is_outstanding() {
     script.lose(1, (0, 1), &[0]);
     script.run(1, write(5, false));
     script.now += 60_000 * MS;
-    let sent = script.host(2, HostWhat::Flush);
+    let sent = script.host(2, HostOpKind::Flush);
     let flush = command_to(&sent, 0, |what| matches!(what, Command::Flush));
     let opened = script.open(1);
     assert_eq!(script.serve(opened), []);
@@ -145,7 +146,7 @@ fn a_target_that_fails_again_gets_only_what_it_still_misses() {
         let mut next = Vec::new();
         for effect in todo {
             if let Effect::Send { command, to, what } = effect {
-                let answer = script.told[to.index()].reply(&what);
+                let answer = script.stores[to.index()].reply(&what);
                 next.extend(script.answer(command, answer));
             }
         }
@@ -157,7 +158,7 @@ fn a_target_that_fails_again_gets_only_what_it_still_misses() {
     script.step(Event::PathLost(Members::one(at(1))));
     let dropped = |e: &TraceEvent| matches!(e, TraceEvent::DropRs { .. });
     assert!(script.traced.iter().any(dropped));
-    let (_, missed, _) = script.machine.store_facts(at(1));
+    let (_, missed, _) = script.machine.store_status(at(1));
     assert!((10..40).contains(&missed), "{missed}");
     script.now += 60_000 * MS;
     script.sent.clear();
@@ -182,14 +183,14 @@ fn a_target_that_restarted_gets_again_what_it_lost_with_its_cache() {
                 if what == Command::Flush {
                     break 'copying;
                 }
-                let answer = script.told[to.index()].reply(&what);
+                let answer = script.stores[to.index()].reply(&what);
                 next.extend(script.answer(command, answer));
             }
         }
         todo = next;
     }
     script.step(Event::PathLost(Members::one(at(1))));
-    script.told[1].incarnation = 2;
+    script.stores[1].incarnation = 2;
     script.now += 60_000 * MS;
     script.sent.clear();
     let opened = script.open(1);
@@ -201,9 +202,9 @@ fn a_target_that_restarted_gets_again_what_it_lost_with_its_cache() {
 fn a_blank_target_gets_everything_present_and_nothing_else() {
     let mut script = Script::attached(2);
     script.lose(1, (0, 1), &[0]);
-    script.told[0].present = vec![range(100, 3), range(900, 1)];
-    script.told[1].incomplete = true;
-    script.told[1].incarnation = 2;
+    script.stores[0].present = vec![range(100, 3), range(900, 1)];
+    script.stores[1].incomplete = true;
+    script.stores[1].incarnation = 2;
     script.now += 60_000 * MS;
     script.sent.clear();
     let opened = script.open(1);
@@ -218,11 +219,11 @@ fn what_an_earlier_attempt_has_copied_is_not_copied_again() {
     let mut script = Script::sized(2, 3).attach();
     script.lose(1, (0, 1), &[0]);
     let present = [range(0, 16), range(16, 16), range(32, 16), range(2048, 16)];
-    script.told[0].present = present.to_vec();
-    script.told[1].present = present[..3].to_vec();
-    script.told[1].differs = vec![1];
-    script.told[1].incomplete = true;
-    script.told[1].incarnation = 2;
+    script.stores[0].present = present.to_vec();
+    script.stores[1].present = present[..3].to_vec();
+    script.stores[1].differs = vec![1];
+    script.stores[1].incomplete = true;
+    script.stores[1].incarnation = 2;
     script.now += 60_000 * MS;
     script.sent.clear();
     let opened = script.open(1);
@@ -238,7 +239,7 @@ fn copies_wait_until_the_latency_of_a_busy_host_is_measured() {
         script.run(op, write(op * 100, false));
     }
     script.now += 60_000 * MS;
-    let held = script.host(50, HostWhat::Read(range(1000, 1)));
+    let held = script.host(50, HostOpKind::Read(range(1000, 1)));
     script.sent.clear();
     let opened = script.open(1);
     assert_eq!(script.serve(opened), []);
@@ -257,8 +258,8 @@ fn a_volume_of_one_replica_has_nothing_to_resilver_and_waits_for_its_store() {
     script.run(1, write(5, true));
     script.step(Event::PathLost(Members::one(at(0))));
     script.timer(Timer::Grace(at(0)));
-    assert_eq!(script.host(2, HostWhat::Read(range(5, 1))), []);
-    script.told[0].incarnation = 2;
+    assert_eq!(script.host(2, HostOpKind::Read(range(5, 1))), []);
+    script.stores[0].incarnation = 2;
     let after = script.open(0);
     assert_eq!(sends(&after).len(), 1, "nothing was unflushed: {after:?}");
     assert_eq!(script.serve(after), [done(2)]);
@@ -283,14 +284,14 @@ fn resilver_with(
         } else {
             None
         };
-        if let Command::Lose(lba, _) = &what {
+        if let Command::MarkLost(lba, _) = &what {
             assert_eq!(to, at(1));
             lost.push(lba.0);
         }
         todo.extend(match fails {
             Some(fault) => script.fault(command, fault),
             None => {
-                let answer = script.told[to.index()].reply(&what);
+                let answer = script.stores[to.index()].reply(&what);
                 script.answer(command, answer)
             }
         });
@@ -307,8 +308,11 @@ fn what_every_source_has_lost_is_lost_on_the_target_and_the_rest_is_copied() {
         script.run(op, write(op, false));
     }
     let lost = |block| [5, 20, 21].contains(&block).then_some(Fault::Lost);
-    let (asked, told) = resilver_with(&mut script, |_, block| lost(block));
-    assert_eq!((asked, told), (vec![ask(1, 1, &[0, 1])], vec![5, 20, 21]));
+    let (asked, recorded_lost) = resilver_with(&mut script, |_, block| lost(block));
+    assert_eq!(
+        (asked, recorded_lost),
+        (vec![ask(1, 1, &[0, 1])], vec![5, 20, 21])
+    );
     let given = copied(&script, 1).into_iter();
     let mut given: Vec<u64> = given.flat_map(|(at, n)| at..at + u64::from(n)).collect();
     given.sort_unstable();
@@ -318,17 +322,21 @@ fn what_every_source_has_lost_is_lost_on_the_target_and_the_rest_is_copied() {
 
 /// The block may be readable later, or on another member, so the target must not join without it.
 #[test]
-fn what_a_source_may_still_have_is_not_given_up() {
+fn a_block_that_a_source_may_still_have_is_not_recorded_as_lost() {
     let mut script = Script::attached(2);
     script.lose(1, (0, 1), &[0]);
     script.run(1, write(5, false));
-    let (asked, told) = resilver_with(&mut script, |_, _| Some(Fault::Medium));
-    assert_eq!((asked, told), (vec![], vec![]));
+    let (asked, recorded_lost) = resilver_with(&mut script, |_, _| Some(Fault::Medium));
+    assert_eq!((asked, recorded_lost), (vec![], vec![]));
 
     let mut script = Script::attached(3);
     script.lose(1, (0, 1), &[0, 2]);
     script.run(1, write(5, false));
-    let (asked, told) = resilver_with(&mut script, |at, _| (at == 0).then_some(Fault::Lost));
-    assert_eq!((asked, told), (vec![ask(1, 1, &[0, 1, 2])], vec![]));
+    let (asked, recorded_lost) =
+        resilver_with(&mut script, |at, _| (at == 0).then_some(Fault::Lost));
+    assert_eq!(
+        (asked, recorded_lost),
+        (vec![ask(1, 1, &[0, 1, 2])], vec![])
+    );
     assert_eq!(copied(&script, 1), [(5, 1)]);
 }

@@ -1,9 +1,9 @@
 //! A test harness that drives the replication core step by step, so that tests can check its exact effects.
 
 use crate::core::{
-    Answer, Command, CommandId, Config, Effect, Event, Fault, Grant, HostFault, HostWhat, Members,
-    OpId, Outbox, Position, PresentBlocks, Replicator, RequestId, SliceFacts, Timer, TraceEvent,
-    Verdict,
+    Answer, Command, CommandId, Config, Effect, Event, Fault, Grant, HostFault, HostOpKind,
+    Members, OpId, Outbox, Position, PresentBlocks, Replicator, RequestId, SliceStatus, Timer,
+    TraceEvent, Verdict,
 };
 use shardmap::dirty::{BlockSet, RegionSet};
 use shardmap::generations::VolumeGenerations;
@@ -18,7 +18,7 @@ pub(super) const MS: u64 = 1_000_000;
 
 /// The state that a scripted store reports.
 #[derive(Clone, Debug)]
-pub(super) struct Told {
+pub(super) struct ScriptedStore {
     pub(super) incarnation: u64,
     pub(super) stamp: (u64, Members),
     pub(super) incomplete: bool,
@@ -37,9 +37,9 @@ pub(super) struct Told {
 pub(super) struct Script {
     pub(super) machine: Replicator,
     pub(super) now: u64,
-    pub(super) told: Vec<Told>,
+    pub(super) stores: Vec<ScriptedStore>,
     pub(super) traced: Vec<TraceEvent>,
-    pub(super) remembered: BTreeMap<Position, Incarnation>,
+    pub(super) takeover_state: BTreeMap<Position, Incarnation>,
     /// Every command sent so far, with its receiver.
     pub(super) sent: Vec<(usize, Command)>,
     pub(super) armed: BTreeMap<Timer, Moment>,
@@ -69,15 +69,15 @@ pub(super) fn presence(present: &[BlockRange], from: RegionIndex, regions: u32) 
     }
 }
 
-pub(super) fn write(start: u64, fua: bool) -> HostWhat {
-    HostWhat::Write {
+pub(super) fn write(start: u64, fua: bool) -> HostOpKind {
+    HostOpKind::Write {
         range: range(start, 1),
         fua,
     }
 }
 
-pub(super) fn discard(start: u64, blocks: u32) -> HostWhat {
-    HostWhat::Zero {
+pub(super) fn discard(start: u64, blocks: u32) -> HostOpKind {
+    HostOpKind::Zero {
         range: range(start, blocks),
         deallocate: true,
         fua: false,
@@ -89,8 +89,8 @@ pub(super) fn done(op: u64) -> Effect {
     Effect::Complete { op, result }
 }
 
-pub(super) fn failed(op: u64, why: HostFault) -> Effect {
-    let (op, result) = (OpId(op), Err(why));
+pub(super) fn failed(op: u64, reason: HostFault) -> Effect {
+    let (op, result) = (OpId(op), Err(reason));
     Effect::Complete { op, result }
 }
 
@@ -171,9 +171,9 @@ pub(super) fn grant(stores: u16, shards: u64) -> Grant {
             layout: Layout::Ring,
         },
         stores: (1..=u32::from(stores)).map(StoreId).collect(),
-        layers: Vec::new(),
-        wanted: 0,
-        widened: 0,
+        replica_sets: Vec::new(),
+        desired_replicas: 0,
+        desired_stride_factor: 0,
     };
     Grant {
         map,
@@ -181,8 +181,8 @@ pub(super) fn grant(stores: u16, shards: u64) -> Grant {
         seq: MembershipSeq(0),
         isr: (0..usize::from(stores)).map(at).collect(),
         verified: true,
-        given_up: Members::EMPTY,
-        survived: None,
+        declared_lost: Members::EMPTY,
+        takeover: None,
         generations: VolumeGenerations::default(),
     }
 }
@@ -206,7 +206,7 @@ impl Script {
     }
 
     pub(super) fn with(config: Config, grant: Grant) -> Self {
-        let told = Told {
+        let scripted = ScriptedStore {
             incarnation: 1,
             stamp: (0, Members::EMPTY),
             incomplete: false,
@@ -217,11 +217,11 @@ impl Script {
             differs: Vec::new(),
         };
         Self {
-            told: vec![told; grant.map.stores.len()],
+            stores: vec![scripted; grant.map.stores.len()],
             machine: Replicator::new(config, grant),
             now: 0,
             traced: Vec::new(),
-            remembered: BTreeMap::new(),
+            takeover_state: BTreeMap::new(),
             sent: Vec::new(),
             armed: BTreeMap::new(),
         }
@@ -236,7 +236,7 @@ impl Script {
         let mut script = self;
         script.step(Event::Start);
         let mut last = Vec::new();
-        for store in 0..script.told.len() {
+        for store in 0..script.stores.len() {
             last = script.open(store);
         }
         assert_eq!(last, [Effect::Attached]);
@@ -246,7 +246,7 @@ impl Script {
     pub(super) fn step(&mut self, event: Event) -> Vec<Effect> {
         let mut out = Outbox::default();
         self.machine.step(Moment(self.now), event, &mut out);
-        let mut loud = Vec::new();
+        let mut effects = Vec::new();
         for effect in out.drain() {
             if let Effect::Send { to, what, .. } = &effect {
                 self.sent.push((to.index(), what.clone()));
@@ -255,16 +255,16 @@ impl Script {
                 self.traced.push(event);
             } else if let Effect::Arm { timer, at } = effect {
                 self.armed.insert(timer, at);
-            } else if let Effect::Remember(map) = effect {
-                self.remembered = map;
+            } else if let Effect::SaveTakeoverState(map) = effect {
+                self.takeover_state = map;
             } else {
-                loud.push(effect);
+                effects.push(effect);
             }
         }
-        loud
+        effects
     }
 
-    pub(super) fn host(&mut self, op: u64, what: HostWhat) -> Vec<Effect> {
+    pub(super) fn host(&mut self, op: u64, what: HostOpKind) -> Vec<Effect> {
         self.step(Event::Host { op: OpId(op), what })
     }
 
@@ -304,21 +304,21 @@ impl Script {
 
     pub(super) fn answer_opening(&mut self, store: usize, sent: &[Effect]) -> Vec<Effect> {
         let open = command_to(sent, store, |c| matches!(c, Command::OpenSlice { .. }));
-        let incarnation = Incarnation(self.told[store].incarnation);
+        let incarnation = Incarnation(self.stores[store].incarnation);
         let sent = self.answer(open, Answer::Opened(incarnation));
         let state = command_to(&sent, store, |c| matches!(c, Command::SliceState));
-        let facts = self.told[store].facts();
-        let mut sent = self.answer(state, Answer::Facts(facts));
+        let status = self.stores[store].status();
+        let mut sent = self.answer(state, Answer::Status(status));
         if let [(id, _, Command::ReadGenerations)] = sends(&sent)[..] {
-            let generations = self.told[store].generations.clone();
+            let generations = self.stores[store].generations.clone();
             sent = self.answer(id, Answer::Generations(generations));
         }
-        if self.told[store].marks.is_empty() {
+        if self.stores[store].marks.is_empty() {
             return sent;
         }
         match sends(&sent)[..] {
             [(id, _, Command::ReadMarks { .. })] => {
-                let marks = self.told[store].mark_set();
+                let marks = self.stores[store].mark_set();
                 self.answer(id, Answer::Marks(marks, None))
             }
             _ => sent,
@@ -328,11 +328,11 @@ impl Script {
     /// Answers every command with success until no more are sent. Returns all other effects, except the release of copy
     /// buffers.
     pub(super) fn serve(&mut self, effects: Vec<Effect>) -> Vec<Effect> {
-        self.serve_but(effects, |_, _| false)
+        self.serve_except(effects, |_, _| false)
     }
 
     /// Like `serve`, but leaves the commands that match `is_held` unanswered, and returns them with the other effects.
-    pub(super) fn serve_but(
+    pub(super) fn serve_except(
         &mut self,
         effects: Vec<Effect>,
         is_held: impl Fn(usize, &Command) -> bool,
@@ -344,7 +344,7 @@ impl Script {
                 if let Effect::Send { command, to, what } = &effect
                     && !is_held(to.index(), what)
                 {
-                    let answer = self.told[to.index()].reply(what);
+                    let answer = self.stores[to.index()].reply(what);
                     next.extend(self.answer(*command, answer));
                 } else if !matches!(effect, Effect::DropCopy(_)) {
                     rest.push(effect);
@@ -356,14 +356,14 @@ impl Script {
     }
 
     /// Answers the pings and returns all other effects.
-    pub(super) fn hear(&mut self, effects: Vec<Effect>) -> Vec<Effect> {
+    pub(super) fn answer_pings(&mut self, effects: Vec<Effect>) -> Vec<Effect> {
         let mut rest = Vec::new();
         for effect in effects {
             if let Effect::Send { command, to, what } = &effect
                 && *what == Command::SliceState
             {
-                let facts = self.told[to.index()].facts();
-                rest.extend(self.answer(*command, Answer::Facts(facts)));
+                let status = self.stores[to.index()].status();
+                rest.extend(self.answer(*command, Answer::Status(status)));
             } else {
                 rest.push(effect);
             }
@@ -372,7 +372,7 @@ impl Script {
     }
 
     /// Runs a host request while all stores answer with success. Returns the remaining effects, such as its completion.
-    pub(super) fn run(&mut self, op: u64, what: HostWhat) -> Vec<Effect> {
+    pub(super) fn run(&mut self, op: u64, what: HostOpKind) -> Vec<Effect> {
         let effects = self.host(op, what);
         self.serve(effects)
     }
@@ -381,17 +381,17 @@ impl Script {
     pub(super) fn lose(&mut self, store: usize, (request, seq): (u64, u64), isr: &[usize]) {
         self.step(Event::PathLost(Members::one(at(store))));
         self.now += 300 * MS;
-        let question = self.timer(Timer::Grace(at(store)));
-        let asked = self.hear(question);
+        let ping = self.timer(Timer::Grace(at(store)));
+        let asked = self.answer_pings(ping);
         assert!(matches!(asked[..], [Effect::AskMetad { .. }]), "{asked:?}");
         let stamps = self.committed(request, seq, isr);
         self.serve(stamps);
     }
 }
 
-impl Told {
-    pub(super) fn facts(&self) -> SliceFacts {
-        SliceFacts {
+impl ScriptedStore {
+    pub(super) fn status(&self) -> SliceStatus {
+        SliceStatus {
             incarnation: Incarnation(self.incarnation),
             incomplete: self.incomplete,
             stamp_seq: MembershipSeq(self.stamp.0),
@@ -400,7 +400,7 @@ impl Told {
             head: self.generations.head,
             snapshot_count: u32::try_from(self.generations.snapshots.len()).unwrap(),
             size_blocks: self.size_blocks,
-            ..SliceFacts::default()
+            ..SliceStatus::default()
         }
     }
 
@@ -417,9 +417,9 @@ impl Told {
             },
             Command::ReadGenerations => Answer::Generations(self.generations.clone()),
             Command::OpenSlice { .. } => Answer::Opened(Incarnation(self.incarnation)),
-            Command::SliceState => Answer::Facts(self.facts()),
+            Command::SliceState => Answer::Status(self.status()),
             Command::Tick => Answer::Tick(WriteTick(1)),
-            Command::Stable { .. } => Answer::MarksLeft(0),
+            Command::ClearMarks { .. } => Answer::MarksLeft(0),
             Command::ReadMarks { .. } => Answer::Marks(self.mark_set(), None),
             Command::ReadPresence { from, regions, .. } => {
                 Answer::Presence(presence(&self.present, *from, *regions))

@@ -1,7 +1,7 @@
 //! Randomized tests that run many small simulations, one per seed. A failing seed prints the command that reproduces
 //! it.
 
-use super::world::{Plan, Seen, World};
+use super::world::{Coverage, Plan, World};
 
 fn plan(seed: u64) -> Plan {
     let (stores, replicas) = [(1, 1), (2, 2), (3, 3), (4, 2), (3, 2), (5, 3)][(seed % 6) as usize];
@@ -58,7 +58,7 @@ fn plan_with_moves(seed: u64) -> Plan {
 
 /// Returns a plan in which out-of-sync stores leave the volume permanently, and metad is restored from an earlier
 /// backup.
-fn plan_with_leavers(seed: u64) -> Plan {
+fn plan_with_leaving_stores(seed: u64) -> Plan {
     Plan {
         restores: true,
         moves: true,
@@ -67,45 +67,45 @@ fn plan_with_leavers(seed: u64) -> Plan {
     }
 }
 
-/// Runs one simulation, and prints its log if `tell` is set.
-fn run(plan: Plan, tell: bool) -> Result<Seen, String> {
+/// Runs one simulation, and prints its log if `logging` is set.
+fn run(plan: Plan, logging: bool) -> Result<Coverage, String> {
     let mut world = World::new(plan);
-    world.telling = tell;
+    world.logging = logging;
     let caught = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| world.run()));
     let result = caught.unwrap_or_else(|_| Err("a panic, printed above".into()));
-    if tell {
+    if logging {
         world.log.iter().for_each(|line| println!("{line}"));
     }
-    result.map(|()| world.seen)
+    result.map(|()| world.coverage)
 }
 
-fn add(into: &mut Seen, seen: Seen) {
-    into.attaches += seen.attaches;
-    into.degrades += seen.degrades;
-    into.suspects += seen.suspects;
-    into.resilvers += seen.resilvers;
-    into.dropped_resilvers += seen.dropped_resilvers;
-    into.reconciles += seen.reconciles;
-    into.stables += seen.stables;
-    into.device_failures += seen.device_failures;
-    into.host_faults += seen.host_faults;
-    into.reads += seen.reads;
-    into.takeovers += seen.takeovers;
-    into.lost_above += seen.lost_above;
-    into.verifies += seen.verifies;
-    into.repairs += seen.repairs;
-    into.snapshots += seen.snapshots;
-    into.cut_snapshots += seen.cut_snapshots;
-    into.abandoned_snapshots += seen.abandoned_snapshots;
-    into.complete_snapshots += seen.complete_snapshots;
-    into.resumed_snapshots += seen.resumed_snapshots;
-    into.caught_up += seen.caught_up;
-    into.given_pending += seen.given_pending;
-    into.moves += seen.moves;
-    into.copies += seen.copies;
-    into.spread += seen.spread;
-    into.left += seen.left;
-    into.returned += seen.returned;
+fn add(into: &mut Coverage, coverage: Coverage) {
+    into.attaches += coverage.attaches;
+    into.degrades += coverage.degrades;
+    into.suspects += coverage.suspects;
+    into.resilvers += coverage.resilvers;
+    into.dropped_resilvers += coverage.dropped_resilvers;
+    into.reconciles += coverage.reconciles;
+    into.stables += coverage.stables;
+    into.device_failures += coverage.device_failures;
+    into.host_faults += coverage.host_faults;
+    into.reads += coverage.reads;
+    into.takeovers += coverage.takeovers;
+    into.lost_takeovers += coverage.lost_takeovers;
+    into.verifies += coverage.verifies;
+    into.repairs += coverage.repairs;
+    into.snapshots += coverage.snapshots;
+    into.cut_snapshots += coverage.cut_snapshots;
+    into.abandoned_snapshots += coverage.abandoned_snapshots;
+    into.complete_snapshots += coverage.complete_snapshots;
+    into.resumed_snapshots += coverage.resumed_snapshots;
+    into.caught_up += coverage.caught_up;
+    into.pending_copied += coverage.pending_copied;
+    into.moves += coverage.moves;
+    into.copies += coverage.copies;
+    into.spread += coverage.spread;
+    into.left += coverage.left;
+    into.returned += coverage.returned;
 }
 
 fn number(name: &str) -> Option<u64> {
@@ -113,8 +113,8 @@ fn number(name: &str) -> Option<u64> {
 }
 
 /// Runs the seed `UBS_SEED` and prints its log, or else runs `UBS_SEEDS` seeds starting at `UBS_FIRST`.
-fn run_all(test: &str, plan: fn(u64) -> Plan) -> (u64, Seen) {
-    let mut all = Seen::default();
+fn run_all(test: &str, plan: fn(u64) -> Plan) -> (u64, Coverage) {
+    let mut all = Coverage::default();
     if let Some(seed) = number("UBS_SEED") {
         run(plan(seed), true).unwrap_or_else(|e| panic!("seed {seed}: {e}"));
         return (1, all);
@@ -123,7 +123,7 @@ fn run_all(test: &str, plan: fn(u64) -> Plan) -> (u64, Seen) {
     let count = number("UBS_SEEDS").unwrap_or(300);
     for seed in first..first + count {
         match run(plan(seed), false) {
-            Ok(seen) => add(&mut all, seen),
+            Ok(coverage) => add(&mut all, coverage),
             Err(e) => panic!(
                 "{e}\nseed {seed}: UBS_SEED={seed} cargo test -p volume {test} -- --nocapture\n{:?}",
                 plan(seed)
@@ -143,7 +143,7 @@ fn no_seed_breaks_a_snapshot() {
         all.abandoned_snapshots,
         all.resumed_snapshots,
         all.caught_up,
-        all.given_pending,
+        all.pending_copied,
         all.resilvers,
         all.reconciles,
         all.stables,
@@ -173,9 +173,9 @@ fn no_seed_breaks_a_move() {
 }
 
 #[test]
-fn no_seed_trusts_who_left_before_metad_was_restored() {
+fn no_seed_trusts_a_store_that_left_before_metad_was_restored() {
     let test = "no_seed_trusts_a_store_that_left";
-    let (count, all) = run_all(test, plan_with_leavers);
+    let (count, all) = run_all(test, plan_with_leaving_stores);
     let rare = [all.returned, all.verifies, all.resilvers];
     assert!(
         count < 300 || rare.iter().all(|n| *n > 20),
@@ -184,7 +184,7 @@ fn no_seed_trusts_who_left_before_metad_was_restored() {
 }
 
 #[test]
-fn no_seed_breaks_a_promise() {
+fn no_seed_violates_a_guarantee() {
     let (count, all) = run_all("no_seed_violates_a_guarantee", plan);
     let rare = [
         all.degrades,
@@ -195,7 +195,7 @@ fn no_seed_breaks_a_promise() {
         all.stables,
         all.device_failures,
         all.takeovers,
-        all.lost_above,
+        all.lost_takeovers,
         all.verifies,
         all.repairs,
     ];
@@ -314,6 +314,9 @@ fn without_faults_nothing_is_degraded_and_metad_is_not_asked() {
         fault_ms: 0,
         ..plan(2)
     };
-    let seen = run(calm, false).unwrap();
-    assert_eq!((seen.degrades, seen.resilvers, seen.host_faults), (0, 0, 0));
+    let coverage = run(calm, false).unwrap();
+    assert_eq!(
+        (coverage.degrades, coverage.resilvers, coverage.host_faults),
+        (0, 0, 0)
+    );
 }

@@ -1,12 +1,12 @@
 //! Tests of snapshots: taking one under IO, resuming one at attach, and copying missed snapshots to a store.
 
-use super::resilvering::account;
+use super::resilvering::resilvered_bytes;
 use super::script::{
     MS, Script, any, at, command_to, config, discard, done, grant, is_write, range, sends, tags,
     write,
 };
 use crate::core::{
-    Answer, AttachFault, Command, Effect, Event, FailReason, Fault, Members, SliceFacts, Timer,
+    Answer, AttachFault, Command, Effect, Event, FailReason, Fault, Members, SliceStatus, Timer,
     TraceEvent,
 };
 use shardmap::generations::{SnapshotState, SnapshotStep, VolumeGenerations};
@@ -28,7 +28,7 @@ fn completes(what: &Command) -> bool {
     matches!(what, Command::CompleteGeneration(Generation(1)))
 }
 
-fn told(effects: &[Effect]) -> bool {
+fn is_reported(effects: &[Effect]) -> bool {
     effects.contains(&COMPLETE)
 }
 
@@ -73,7 +73,7 @@ fn a_snapshot_is_complete_when_its_writes_have_ended_and_are_flushed_and_all_mem
     let last = script.answer(complete[0], Answer::Done);
     assert_eq!(last, [COMPLETE]);
     // The completion is reported again only while metad still has the snapshot as pending.
-    assert!(told(&snapshot(&mut script)));
+    assert!(is_reported(&snapshot(&mut script)));
     let heard = generations(2, &[(1, Complete)]);
     assert_eq!(script.step(Event::Generations(heard)), []);
 }
@@ -88,24 +88,24 @@ fn a_store_that_is_being_reopened_does_not_count_as_having_completed_the_snapsho
     let complete = command_to(&completing, 0, completes);
     script.step(Event::PathLost(Members::one(at(1))));
     let opening = script.step(Event::PathUp(at(1)));
-    let incarnation = Incarnation(script.told[1].incarnation);
+    let incarnation = Incarnation(script.stores[1].incarnation);
     let open = command_to(&opening, 1, any);
     let asked = script.answer(open, Answer::Opened(incarnation));
-    let facts = SliceFacts {
+    let status = SliceStatus {
         incarnation,
         head: Generation(2),
         snapshot_count: 1,
-        ..SliceFacts::default()
+        ..SliceStatus::default()
     };
-    let asked = script.answer(command_to(&asked, 1, any), Answer::Facts(facts));
+    let asked = script.answer(command_to(&asked, 1, any), Answer::Status(status));
     assert!(
-        !told(&script.answer(complete, Answer::Done)),
+        !is_reported(&script.answer(complete, Answer::Done)),
         "the state of store 1 is unknown"
     );
     let has = Answer::Generations(generations(2, &[(1, Pending)]));
     let again = script.answer(command_to(&asked, 1, any), has);
     let last = script.answer(command_to(&again, 1, completes), Answer::Done);
-    assert!(told(&last));
+    assert!(is_reported(&last));
 }
 
 #[test]
@@ -138,7 +138,7 @@ fn a_write_that_is_sent_again_keeps_its_generation() {
     script.host(1, write(7, false));
     let sent = snapshot(&mut script);
     script.serve(sent);
-    script.told[1].generations = generations(2, &[(1, Pending)]);
+    script.stores[1].generations = generations(2, &[(1, Pending)]);
     script.step(Event::PathLost(Members::one(at(1))));
     let again = script.open(1);
     assert_eq!(tags(&again), [1]);
@@ -151,8 +151,8 @@ fn an_offline_member_is_removed_and_the_snapshot_is_completed_without_it() {
     script.answer(command_to(&sent, 0, begins), Answer::Done);
     script.step(Event::PathLost(Members::one(at(1))));
     script.now += 300 * MS;
-    let question = script.timer(Timer::Grace(at(1)));
-    let asked = script.hear(question);
+    let ping = script.timer(Timer::Grace(at(1)));
+    let asked = script.answer_pings(ping);
     assert!(matches!(asked[..], [Effect::AskMetad { .. }]), "{asked:?}");
     let stamps = script.committed(0, 1, &[0]);
     let rest = script.serve(stamps);
@@ -167,7 +167,7 @@ fn a_store_without_capacity_for_another_snapshot_is_retried_and_not_removed() {
     assert_eq!(script.fault(begin, Fault::NoSpace), []);
     script.now = script.armed[&Timer::Snapshot].0;
     let again = script.timer(Timer::Snapshot);
-    assert!(told(&script.serve(again)));
+    assert!(is_reported(&script.serve(again)));
     assert_eq!(script.machine.membership().1.count(), 1);
 }
 
@@ -176,8 +176,8 @@ fn attaching(known: VolumeGenerations, stores: &[VolumeGenerations]) -> Script {
     let mut granted = grant(u16::try_from(stores.len()).unwrap(), 1);
     granted.generations = known;
     let mut script = Script::with(config(1), granted);
-    for (told, generations) in script.told.iter_mut().zip(stores) {
-        told.generations = generations.clone();
+    for (scripted, generations) in script.stores.iter_mut().zip(stores) {
+        scripted.generations = generations.clone();
     }
     script
 }
@@ -185,7 +185,7 @@ fn attaching(known: VolumeGenerations, stores: &[VolumeGenerations]) -> Script {
 fn open_all(script: &mut Script) -> Vec<Effect> {
     script.step(Event::Start);
     let mut last = Vec::new();
-    for store in 0..script.told.len() {
+    for store in 0..script.stores.len() {
         last = script.open(store);
     }
     last
@@ -217,7 +217,7 @@ fn an_attach_serves_once_every_member_has_begun_the_new_head() {
 fn marked_regions_are_made_equal_in_the_pending_generation_and_then_in_the_head() {
     let pending = generations(2, &[(1, Pending)]);
     let mut script = attaching(pending.clone(), &[pending.clone(), pending]);
-    script.told[0].marks = vec![0];
+    script.stores[0].marks = vec![0];
     let attached = open_all(&mut script);
     script.serve(attached);
     let hashes = script.sent.iter().filter_map(|(to, what)| {
@@ -237,11 +237,11 @@ fn a_snapshot_that_one_member_has_completed_is_completed_on_all_without_reconcil
         generations(2, &[(1, Complete)]),
     );
     let mut script = attaching(pending.clone(), &[complete, pending]);
-    script.told[0].marks = vec![0];
+    script.stores[0].marks = vec![0];
     let attached = open_all(&mut script);
     command_to(&attached, 1, completes);
     let rest = script.serve(attached);
-    assert!(told(&rest));
+    assert!(is_reported(&rest));
     let in_the_old = |c: &Command| matches!(c, Command::Hash(_, Generation(1)));
     assert!(!script.sent.iter().any(|(_, c)| in_the_old(c)));
 }
@@ -266,7 +266,7 @@ fn attached_without_snapshots() -> Script {
 fn a_generation_that_only_a_store_knows_fences_the_client() {
     let mut script = attached_without_snapshots();
     script.step(Event::PathLost(Members::one(at(1))));
-    script.told[1].generations = generations(2, &[(1, Complete)]);
+    script.stores[1].generations = generations(2, &[(1, Complete)]);
     assert_eq!(script.open(1), [Effect::Failed(FailReason::Fenced)]);
 }
 
@@ -283,7 +283,7 @@ fn a_member_that_lacks_a_complete_snapshot_is_removed() {
     let complete = generations(2, &[(1, Complete)]);
     let mut script = attaching(complete.clone(), &[complete, generations(1, &[])]);
     let asked = open_all(&mut script);
-    let asked = script.hear(asked);
+    let asked = script.answer_pings(asked);
     assert!(matches!(asked[..], [Effect::AskMetad { .. }]), "{asked:?}");
 }
 
@@ -314,14 +314,14 @@ fn a_store_that_was_out_is_given_the_snapshots_it_missed_and_then_the_head() {
     script.lose(1, (0, 1), &[0]);
     assert_eq!(script.run(1, write(5, false)), [done(1)]);
     let sent = snapshot(&mut script);
-    assert!(told(&script.serve(sent)));
+    assert!(is_reported(&script.serve(sent)));
     script.step(Event::Generations(generations(2, &[(1, Complete)])));
-    script.told[0].generations = generations(2, &[(1, Complete)]);
+    script.stores[0].generations = generations(2, &[(1, Complete)]);
     assert_eq!(script.run(2, write(6, false)), [done(2)]);
     script.now += 60_000 * MS;
     script.sent.clear();
     // Every presence query reports both blocks as written.
-    script.told[0].present = vec![range(5, 2)];
+    script.stores[0].present = vec![range(5, 2)];
     let opened = script.open(1);
     let rest = script.serve(opened);
     assert!(matches!(rest[..], [Effect::AskMetad { .. }]), "{rest:?}");
@@ -340,11 +340,11 @@ fn a_store_that_was_out_is_given_the_snapshots_it_missed_and_then_the_head() {
         ]
     );
     // The progress counter has two scanned windows and two copies.
-    assert_eq!(script.machine.moves(), 4);
+    assert_eq!(script.machine.resilver_steps(), 4);
     let stamps = script.committed(1, 2, &[0, 1]);
     script.serve(stamps);
     assert_eq!(
-        account(&script),
+        resilvered_bytes(&script),
         (4 * 4096, 4 * 4096),
         "two blocks of the snapshot, two of the head"
     );
@@ -386,8 +386,8 @@ fn a_pending_snapshot_is_copied_to_the_out_of_sync_store_that_it_waits_for() {
     assert_eq!(script.serve(sent), []);
     script.now += 60_000 * MS;
     script.timer(Timer::Snapshot);
-    script.told[0].generations = generations(2, &[(1, Pending)]);
-    script.told[0].present = vec![range(5, 1)];
+    script.stores[0].generations = generations(2, &[(1, Pending)]);
+    script.stores[0].present = vec![range(5, 1)];
     let opened = script.open(1);
     assert_eq!(script.serve(opened), []);
     script.now += 300 * MS; // copies are delayed while the host is busy
@@ -403,7 +403,7 @@ fn a_pending_snapshot_is_copied_to_the_out_of_sync_store_that_it_waits_for() {
     );
     let stamps = script.committed(1, 2, &[0, 1]);
     let rest = script.serve(stamps);
-    assert!(rest.contains(&done(1)) && told(&rest), "{rest:?}");
+    assert!(rest.contains(&done(1)) && is_reported(&rest), "{rest:?}");
 }
 
 #[test]
@@ -412,14 +412,14 @@ fn a_detaching_client_with_held_writes_does_not_copy_a_deleted_snapshot() {
     script.lose(1, (0, 1), &[0]);
     let sent = snapshot(&mut script);
     let sealed = script.serve(sent);
-    assert!(told(&sealed), "{sealed:?}");
+    assert!(is_reported(&sealed), "{sealed:?}");
     script.step(Event::Generations(generations(2, &[(1, Complete)])));
-    script.told[0].generations = generations(2, &[(1, Complete)]);
+    script.stores[0].generations = generations(2, &[(1, Complete)]);
     let held = script.host(1, write(5, false));
     assert_eq!(script.serve(held), []);
     assert_eq!(script.step(Event::Detach), []);
     script.step(Event::Generations(generations(2, &[])));
-    script.told[0].generations = generations(2, &[]);
+    script.stores[0].generations = generations(2, &[]);
     script.now += 60_000 * MS;
     script.sent.clear();
     let opened = script.open(1);

@@ -1,7 +1,7 @@
 //! A fake store for the simulation. It models what the protocol sees: volatile and durable values, sessions,
 //! write-intent bits and incarnations.
 
-use crate::core::{Answer, Command, Fault, Members, PresentBlocks, SliceFacts};
+use crate::core::{Answer, Command, Fault, Members, PresentBlocks, SliceStatus};
 use shardmap::dirty::{BlockSet, RegionSet};
 use shardmap::generations::{SnapshotState, VolumeGenerations};
 use shardmap::units::{
@@ -46,7 +46,7 @@ pub(super) struct Message {
 pub(super) struct FakeStore {
     pub(super) up: bool,
     /// Counts restarts. Messages sent before the last restart are lost.
-    pub(super) life: u64,
+    pub(super) restarts: u64,
     pub(super) incarnation: u64,
     pub(super) incomplete: bool,
     epoch: Epoch,
@@ -95,15 +95,15 @@ impl FakeStore {
     }
 
     /// Replaces this store with a blank one in the same replica slot.
-    pub(super) fn take_seat(&mut self) {
+    pub(super) fn take_slot(&mut self) {
         self.swap_disk();
         (self.up, self.is_gone, self.epoch) = (true, false, Epoch(0));
-        self.since = self.life;
+        self.since = self.restarts;
     }
 
     /// Returns whether a message was meant for the previous store in this replica slot.
-    pub(super) fn is_successor(&self, life: u64) -> bool {
-        life < self.since
+    pub(super) fn is_successor(&self, restarts: u64) -> bool {
+        restarts < self.since
     }
 
     pub(super) fn value(&self, block: u64) -> u64 {
@@ -203,7 +203,7 @@ impl FakeStore {
 
     fn stop(&mut self) {
         self.up = false;
-        self.life += 1;
+        self.restarts += 1;
         self.session = None;
     }
 
@@ -310,7 +310,7 @@ impl FakeStore {
 
     fn administer(&mut self, what: &Command) -> Result<Answer, Fault> {
         Ok(match what {
-            Command::SliceState => Answer::Facts(SliceFacts {
+            Command::SliceState => Answer::Status(SliceStatus {
                 incarnation: Incarnation(self.incarnation),
                 incomplete: self.incomplete,
                 stamp_seq: MembershipSeq(self.stamp.0),
@@ -318,7 +318,7 @@ impl FakeStore {
                 mark_count: u32::try_from(self.marks.len()).unwrap(),
                 head: self.generations.head,
                 snapshot_count: u32::try_from(self.generations.snapshots.len()).unwrap(),
-                ..SliceFacts::default()
+                ..SliceStatus::default()
             }),
             Command::Stamp(stamp) => {
                 self.stamp = (stamp.seq.0, stamp.isr);
@@ -333,7 +333,7 @@ impl FakeStore {
                 self.tick += 1;
                 Answer::Tick(WriteTick(self.tick))
             }
-            Command::Stable {
+            Command::ClearMarks {
                 tick, idle_ticks, ..
             } => {
                 let before = tick.0.saturating_sub(u64::from(*idle_ticks));

@@ -2,10 +2,10 @@
 
 use super::script::{MS, at, members, presence, range};
 use crate::core::{
-    Answer, AttachFault, Command, CommandId, Effect, Event, Fault, HostFault, HostWhat, Members,
-    OpId, Outbox, Position, PresentBlocks, SliceFacts, Timer, TraceEvent, View,
+    Answer, AttachFault, Command, CommandId, Effect, Event, Fault, HostFault, HostOpKind, Members,
+    OpId, Outbox, Position, PresentBlocks, SliceStatus, Timer, TraceEvent, View,
 };
-use crate::limits::VIEW_WAIT_MS;
+use crate::limits::VIEW_TIMEOUT_MS;
 use shardmap::dirty::BlockSet;
 use shardmap::generations::{SnapshotState, VolumeGenerations};
 use shardmap::map::{Layout, Shape, VolumeMap};
@@ -17,9 +17,9 @@ const ATTACH_WAIT_MS: u64 = 3_000;
 struct Script {
     view: View,
     now: u64,
-    alarm: Option<Moment>,
+    timer_due: Option<Moment>,
     /// The traced changes of whether the view reads from each store.
-    told: Vec<(u32, bool)>,
+    source_changes: Vec<(u32, bool)>,
 }
 
 impl Script {
@@ -38,15 +38,15 @@ impl Script {
                 layout: Layout::Ring,
             },
             stores: [10, 11, 12].map(StoreId).to_vec(),
-            layers: Vec::new(),
-            wanted: 0,
-            widened: 0,
+            replica_sets: Vec::new(),
+            desired_replicas: 0,
+            desired_stride_factor: 0,
         };
         let mut script = Self {
             view: View::new(map, SNAPSHOT, ATTACH_WAIT_MS),
             now: 0,
-            alarm: None,
-            told: Vec::new(),
+            timer_due: None,
+            source_changes: Vec::new(),
         };
         let effects = script.step(Event::Start);
         assert_eq!(effects, [0, 1, 2].map(|i| Effect::Connect(at(i))));
@@ -56,7 +56,7 @@ impl Script {
     fn attached() -> Self {
         let mut script = Self::started();
         let last = (0..3)
-            .map(|i| script.says(i, SnapshotState::Complete))
+            .map(|i| script.connect(i, SnapshotState::Complete))
             .last();
         assert!(script.view.is_serving());
         assert_eq!(last, Some(Vec::new()));
@@ -68,23 +68,23 @@ impl Script {
         self.view.step(Moment(self.now), event, &mut out);
         let mut effects: Vec<Effect> = out.drain().collect();
         effects.retain(|effect| {
-            if let Effect::Trace(TraceEvent::Shows { store, ready }) = effect {
-                self.told.push((store.0, *ready));
+            if let Effect::Trace(TraceEvent::ViewSource { store, ready }) = effect {
+                self.source_changes.push((store.0, *ready));
                 return false;
             }
             let Effect::Arm { timer, at } = effect else {
                 return true;
             };
             assert_eq!(*timer, Timer::View);
-            self.alarm = Some(*at);
+            self.timer_due = Some(*at);
             false
         });
         effects
     }
 
     /// Advances the time to the armed timer and fires it.
-    fn ring(&mut self) -> Vec<Effect> {
-        self.now = self.alarm.take().expect("armed").0;
+    fn fire_timer(&mut self) -> Vec<Effect> {
+        self.now = self.timer_due.take().expect("armed").0;
         self.step(Event::Timer(Timer::View))
     }
 
@@ -94,23 +94,23 @@ impl Script {
     }
 
     /// Connects a store, which reports the snapshot in this state.
-    fn says(&mut self, store: usize, state: SnapshotState) -> Vec<Effect> {
+    fn connect(&mut self, store: usize, state: SnapshotState) -> Vec<Effect> {
         let asked = self.step(Event::PathUp(at(store)));
-        self.tells(&asked, state)
+        self.report_snapshot(&asked, state)
     }
 
-    fn tells(&mut self, asked: &[Effect], state: SnapshotState) -> Vec<Effect> {
-        let asked = self.done(&asked[0], Ok(Answer::Facts(SliceFacts::default())));
+    fn report_snapshot(&mut self, asked: &[Effect], state: SnapshotState) -> Vec<Effect> {
+        let asked = self.done(&asked[0], Ok(Answer::Status(SliceStatus::default())));
         let generations = VolumeGenerations::of(3, [(SNAPSHOT.0, state)]);
         self.done(&asked[0], Ok(Answer::Generations(generations)))
     }
 
-    fn host(&mut self, op: u64, what: HostWhat) -> Vec<Effect> {
+    fn host(&mut self, op: u64, what: HostOpKind) -> Vec<Effect> {
         self.step(Event::Host { op: OpId(op), what })
     }
 
     fn read(&mut self, op: u64, start: u64, blocks: u32) -> Vec<Effect> {
-        self.host(op, HostWhat::Read(range(start, blocks)))
+        self.host(op, HostOpKind::Read(range(start, blocks)))
     }
 }
 
@@ -129,37 +129,37 @@ fn ends(op: u64, result: Result<(), HostFault>) -> Vec<Effect> {
 #[test]
 fn a_view_serves_once_every_shard_has_a_store_with_the_complete_snapshot() {
     let mut script = Script::started();
-    assert_eq!(script.says(0, SnapshotState::Complete), []);
-    assert_eq!(script.says(1, SnapshotState::Pending), []);
+    assert_eq!(script.connect(0, SnapshotState::Complete), []);
+    assert_eq!(script.connect(1, SnapshotState::Pending), []);
     assert!(!script.view.is_serving(), "shard 1 is on stores 1 and 2");
-    let effects = script.says(2, SnapshotState::Complete);
+    let effects = script.connect(2, SnapshotState::Complete);
     assert_eq!(effects, [Effect::Attached]);
     assert_eq!(script.view.ready(), members(&[0, 2]));
     // The store completes the snapshot later.
-    let asked = script.ring();
+    let asked = script.fire_timer();
     assert_eq!(sent(&asked[0]).1, at(1));
-    script.tells(&asked, SnapshotState::Complete);
+    script.report_snapshot(&asked, SnapshotState::Complete);
     assert_eq!(script.view.ready(), members(&[0, 1, 2]));
 }
 
 #[test]
 fn a_view_without_a_store_for_every_shard_fails_and_names_the_stores_needed() {
     let mut script = Script::started();
-    script.says(0, SnapshotState::Complete);
-    let effects = script.ring();
-    let why = AttachFault::StoresNeeded(members(&[1, 2]));
-    assert_eq!(effects, [Effect::AttachFailed(why)]);
+    script.connect(0, SnapshotState::Complete);
+    let effects = script.fire_timer();
+    let reason = AttachFault::StoresNeeded(members(&[1, 2]));
+    assert_eq!(effects, [Effect::AttachFailed(reason)]);
 }
 
 #[test]
 fn an_incomplete_store_is_not_read() {
     let mut script = Script::started();
     let asked = script.step(Event::PathUp(at(0)));
-    let facts = SliceFacts {
+    let status = SliceStatus {
         incomplete: true,
-        ..SliceFacts::default()
+        ..SliceStatus::default()
     };
-    assert_eq!(script.done(&asked[0], Ok(Answer::Facts(facts))), []);
+    assert_eq!(script.done(&asked[0], Ok(Answer::Status(status))), []);
     assert!(script.view.ready().is_empty());
 }
 
@@ -191,10 +191,13 @@ fn a_read_fails_over_after_a_medium_error_or_a_lost_path() {
         "no store is left"
     );
     let asked = script.step(Event::PathUp(other));
-    let third = script.tells(&asked, SnapshotState::Complete);
+    let third = script.report_snapshot(&asked, SnapshotState::Complete);
     assert_eq!(sent(&third[0]).1, other);
-    let who = 10 + u32::try_from(other.index()).unwrap();
-    assert_eq!(script.told[3..], [(who, false), (who, true)]);
+    let store_id = 10 + u32::try_from(other.index()).unwrap();
+    assert_eq!(
+        script.source_changes[3..],
+        [(store_id, false), (store_id, true)]
+    );
     let effects = script.done(&third[0], Err(Fault::Medium));
     assert_eq!(effects, ends(1, Err(HostFault::Medium)));
 }
@@ -207,7 +210,7 @@ fn a_refusing_store_is_retried_and_an_unanswered_read_times_out() {
     assert_eq!(script.done(&second[0], Err(Fault::Incomplete)), []);
     let mut asks = 0;
     let ended = loop {
-        let mut effects = script.ring();
+        let mut effects = script.fire_timer();
         let ended = effects.pop_if(|e| matches!(e, Effect::Complete { .. }));
         asks += effects.len();
         for ask in &effects {
@@ -218,7 +221,7 @@ fn a_refusing_store_is_retried_and_an_unanswered_read_times_out() {
         }
     };
     assert_eq!(ended, ends(1, Err(HostFault::Failed)));
-    assert_eq!(script.now, VIEW_WAIT_MS * MS);
+    assert_eq!(script.now, VIEW_TIMEOUT_MS * MS);
     assert!(asks > 50, "both every second: {asks}");
 }
 
@@ -232,10 +235,10 @@ fn a_read_of_blocks_that_are_not_restored_yet_alternates_between_stores_until_it
         assert_ne!(before, to);
         before = to;
         script.now += 2_000 * MS;
-        asked = script.done(&asked[0], Err(Fault::Awaited));
+        asked = script.done(&asked[0], Err(Fault::NotRestoredYet));
     }
     assert_eq!(asked, ends(1, Err(HostFault::Medium)));
-    assert_eq!(script.now, VIEW_WAIT_MS * MS);
+    assert_eq!(script.now, VIEW_TIMEOUT_MS * MS);
 }
 
 /// The store has not answered by the deadline, and there is nothing to do until it answers.
@@ -244,18 +247,18 @@ fn an_overdue_read_does_not_keep_the_timer_firing() {
     let mut script = Script::attached();
     let asked = script.read(1, 0, 1);
     for _ in 0..3 {
-        if script.alarm.is_some() {
-            assert_eq!(script.ring(), []);
+        if script.timer_due.is_some() {
+            assert_eq!(script.fire_timer(), []);
         }
     }
-    assert_eq!((script.now, script.alarm), (VIEW_WAIT_MS * MS, None));
+    assert_eq!((script.now, script.timer_due), (VIEW_TIMEOUT_MS * MS, None));
     assert_eq!(script.done(&asked[0], Ok(Answer::Done)), ends(1, Ok(())));
 }
 
 #[test]
 fn changes_are_queried_from_one_store_per_shard_and_merged() {
     let mut script = Script::attached();
-    let what = HostWhat::Changes {
+    let what = HostOpKind::Changes {
         from: RegionIndex(0),
         after: Generation(1),
     };
@@ -269,7 +272,7 @@ fn changes_are_queried_from_one_store_per_shard_and_merged() {
             regions: 1,
             after: Generation(1),
             upto: SNAPSHOT,
-            shown: true,
+            with_parents: true,
         };
         assert_eq!(sent(effect).2, &expected);
         let mut blocks = BlockSet::new();
@@ -285,7 +288,7 @@ fn changes_are_queried_from_one_store_per_shard_and_merged() {
     };
     let expected = [Effect::Found { op, found }, ends(1, Ok(())).remove(0)];
     assert_eq!(last, expected);
-    let past = HostWhat::Changes {
+    let past = HostOpKind::Changes {
         from: RegionIndex(4),
         after: Generation(1),
     };
@@ -301,7 +304,7 @@ fn scan(script: &mut Script, after: u32, present: &[Vec<BlockRange>; 3]) -> (Blo
         requests += 1;
         assert!(requests < 100, "the scan does not skip");
         let after = Generation(after);
-        for send in script.host(requests, HostWhat::Changes { from, after }) {
+        for send in script.host(requests, HostOpKind::Changes { from, after }) {
             let (_, to, &Command::ReadPresence { from, regions, .. }) = sent(&send) else {
                 panic!("unexpected {send:?}")
             };
@@ -320,7 +323,7 @@ fn a_scan_for_changes_skips_only_what_a_store_of_every_shard_reports_empty() {
     const SHARDS: u64 = 3 << 20; // 12 TiB
     for shard in [16, 17, 18, 1_000_000, 1_000_001, SHARDS - 1] {
         let mut script = Script::sized(SHARDS);
-        (0..3).for_each(|store| drop(script.says(store, SnapshotState::Complete)));
+        (0..3).for_each(|store| drop(script.connect(store, SnapshotState::Complete)));
         assert_eq!(
             scan(&mut script, 1, &Default::default()),
             (BlockSet::new(), 1)
@@ -341,7 +344,7 @@ fn a_view_refuses_writes_and_completes_flushes_at_once() {
     let mut script = Script::attached();
     let write = super::script::write(0, false);
     assert_eq!(script.host(1, write), ends(1, Err(HostFault::ReadOnly)));
-    assert_eq!(script.host(2, HostWhat::Flush), ends(2, Ok(())));
+    assert_eq!(script.host(2, HostOpKind::Flush), ends(2, Ok(())));
     assert_eq!(script.read(3, 4090, 8), ends(3, Err(HostFault::Range)));
 }
 

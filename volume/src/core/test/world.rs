@@ -4,11 +4,11 @@
 use super::oracle::Oracle;
 use super::store::{FakeStore, Message, Rng};
 use crate::core::{
-    Answer, Command, CommandId, CopyId, Event, Fault, HostWhat, Members, OpId, Position,
+    Answer, Command, CommandId, CopyId, Event, Fault, HostOpKind, Members, OpId, Position,
     Replicator, RequestId, Timer, Verdict,
 };
 use shardmap::generations::{SnapshotStep, VolumeGenerations};
-use shardmap::grant::Found;
+use shardmap::grant::StoreFindings;
 use shardmap::map::{Layout, Shape, VolumeMap};
 use shardmap::units::{Epoch, Generation, Incarnation, MembershipSeq, StoreId};
 use std::collections::BTreeMap;
@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 /// Adds a line to the log, if logging is enabled.
 macro_rules! note {
     ($world:expr, $($text:tt)*) => {
-        if $world.telling {
+        if $world.logging {
             let line = format!("{:>9.3} {}", $world.now as f64 / MS as f64, format!($($text)*));
             $world.log.push(line);
         }
@@ -31,8 +31,8 @@ mod host;
 mod metad;
 mod moves;
 mod network;
-mod record;
-mod shard;
+mod resilver_trace;
+mod shard_trace;
 mod snapshots;
 mod zombies;
 
@@ -68,7 +68,7 @@ pub(super) struct Plan {
 
 #[derive(Debug)]
 struct HostCall {
-    what: HostWhat,
+    what: HostOpKind,
     issued: u64,
     data: Vec<u64>,
 }
@@ -76,7 +76,7 @@ struct HostCall {
 #[derive(Debug)]
 struct Client {
     machine: Replicator,
-    life: u64,
+    client_no: u64,
     epoch: Epoch,
     associations: BTreeMap<Position, u64>,
     inflight: BTreeMap<CommandId, (Position, u64, Command)>,
@@ -88,7 +88,7 @@ struct Client {
 
 impl Client {
     fn wants(&self, at: Position) -> bool {
-        self.machine.seats().has(at)
+        self.machine.replica_slots().has(at)
     }
 
     fn leave(&mut self, at: Position) {
@@ -98,10 +98,10 @@ impl Client {
 }
 
 #[derive(Debug)]
-struct Parcel {
+struct SentCommand {
     at: Position,
     /// The store's restart count when the message was sent. The message is dropped if the store has restarted since.
-    life: u64,
+    restarts: u64,
     association: u64,
     client: u64,
     id: CommandId,
@@ -109,8 +109,8 @@ struct Parcel {
 }
 
 #[derive(Debug)]
-enum Happening {
-    ToStore(Parcel),
+enum SimEvent {
+    ToStore(SentCommand),
     ToClient {
         client: u64,
         association: u64,
@@ -122,7 +122,7 @@ enum Happening {
         client: u64,
         at: Position,
     },
-    Alarm {
+    Timer {
         client: u64,
         timer: Timer,
         no: u64,
@@ -133,14 +133,14 @@ enum Happening {
         request: RequestId,
         seq: MembershipSeq,
         /// Set for a verification.
-        found: Option<Found>,
+        found: Option<StoreFindings>,
         isr: Members,
         /// The stores in these replica slots, as the client knows them.
         stores: Vec<StoreId>,
     },
     /// The host's outstanding requests are reissued to the new client.
     Reissue(u64),
-    MetadSays {
+    MetadAnswer {
         client: u64,
         request: RequestId,
         verdict: Verdict,
@@ -159,19 +159,19 @@ enum Happening {
     /// The other volumes of a group snapshot now hold their writes.
     OthersHold(Generation),
     /// The client learns which stores the volume has.
-    Seats {
+    ReplicaSlots {
         client: u64,
     },
     /// A store learns which snapshots are deleted.
     DropDeleted(Position),
     Attach,
-    HostTurn,
+    HostStep,
     Fault,
 }
 
 /// Coverage counters of a run, so that a test can check that the rare paths were taken.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Seen {
+pub(super) struct Coverage {
     pub(super) attaches: u64,
     pub(super) degrades: u64,
     pub(super) suspects: u64,
@@ -183,7 +183,7 @@ pub(super) struct Seen {
     pub(super) host_faults: u64,
     pub(super) reads: u64,
     pub(super) takeovers: u64,
-    pub(super) lost_above: u64,
+    pub(super) lost_takeovers: u64,
     pub(super) verifies: u64,
     pub(super) cut_snapshots: u64,
     pub(super) abandoned_snapshots: u64,
@@ -194,7 +194,7 @@ pub(super) struct Seen {
     pub(super) resumed_snapshots: u64,
     pub(super) caught_up: u64,
     /// Resilvers of stores to which a pending snapshot was copied.
-    pub(super) given_pending: u64,
+    pub(super) pending_copied: u64,
     pub(super) moves: u64,
     pub(super) copies: u64,
     /// Stores that joined a layer with a wider stride.
@@ -211,7 +211,7 @@ pub(super) struct World {
     rng: Rng,
     now: u64,
     order: u64,
-    agenda: BTreeMap<(u64, u64), Happening>,
+    event_queue: BTreeMap<(u64, u64), SimEvent>,
     pub(super) stores: Vec<FakeStore>,
     metad: Metad,
     client: Option<Client>,
@@ -222,24 +222,24 @@ pub(super) struct World {
     snapshots: snapshots::Snapshots,
     map: VolumeMap,
     /// The replica slot and the ID of a store that left the volume while it was offline.
-    unseen: Option<(Position, StoreId)>,
+    left_offline: Option<(Position, StoreId)>,
     next_value: u64,
     next_op: u64,
     ops_left: u32,
     /// No more faults are injected, and the volume must recover fully.
-    calm: bool,
-    quiet: bool,
+    faults_stopped: bool,
+    detaching: bool,
     /// The takeover state that a killed client left.
-    remembered: BTreeMap<Position, Incarnation>,
+    takeover_state: BTreeMap<Position, Incarnation>,
     /// The outstanding requests of a host that has outlived its client.
     surviving: Option<BTreeMap<OpId, HostCall>>,
     detached: bool,
     lost_volume: bool,
-    pub(super) seen: Seen,
-    pub(super) telling: bool,
+    pub(super) coverage: Coverage,
+    pub(super) logging: bool,
     pub(super) log: Vec<String>,
-    recorder: record::Recorder,
-    shard: shard::Recorder,
+    recorder: resilver_trace::Recorder,
+    shard: shard_trace::Recorder,
 }
 
 const SHARD_BLOCKS: u32 = 1024;
@@ -261,7 +261,7 @@ impl World {
             rng: Rng::new(plan.seed),
             now: 0,
             order: 0,
-            agenda: BTreeMap::new(),
+            event_queue: BTreeMap::new(),
             stores: stores.iter().map(|_| FakeStore::new()).collect(),
             metad: Metad {
                 epoch: 0,
@@ -277,11 +277,11 @@ impl World {
                 size_blocks: u64::from(SHARD_BLOCKS) * 3 - 100,
                 shape,
                 stores,
-                layers: Vec::new(),
-                wanted: 0,
-                widened: 0,
+                replica_sets: Vec::new(),
+                desired_replicas: 0,
+                desired_stride_factor: 0,
             },
-            unseen: None,
+            left_offline: None,
             client: None,
             clients: 0,
             zombies: zombies::Zombies::default(),
@@ -291,32 +291,32 @@ impl World {
             next_value: 0,
             next_op: 0,
             ops_left: plan.host_ops,
-            calm: plan.fault_ms == 0,
-            quiet: false,
-            remembered: BTreeMap::new(),
+            faults_stopped: plan.fault_ms == 0,
+            detaching: false,
+            takeover_state: BTreeMap::new(),
             surviving: None,
             detached: false,
             lost_volume: false,
-            seen: Seen::default(),
-            telling: false,
+            coverage: Coverage::default(),
+            logging: false,
             log: Vec::new(),
-            recorder: record::Recorder::default(),
-            shard: shard::Recorder::default(),
+            recorder: resilver_trace::Recorder::default(),
+            shard: shard_trace::Recorder::default(),
         };
-        world.at(0, Happening::Attach);
-        world.at(1, Happening::HostTurn);
+        world.at(0, SimEvent::Attach);
+        world.at(1, SimEvent::HostStep);
         if plan.fault_ms > 0 {
-            world.at(plan.fault_ms * MS, Happening::Fault);
+            world.at(plan.fault_ms * MS, SimEvent::Fault);
         }
         world
     }
 
-    fn at(&mut self, time: u64, what: Happening) {
+    fn at(&mut self, time: u64, what: SimEvent) {
         self.order += 1;
-        self.agenda.insert((time, self.order), what);
+        self.event_queue.insert((time, self.order), what);
     }
 
-    fn after(&mut self, delay: u64, what: Happening) {
+    fn after(&mut self, delay: u64, what: SimEvent) {
         self.at(self.now + delay, what);
     }
 
@@ -332,10 +332,10 @@ impl World {
     /// Runs the simulation to its end. `Err` describes a violated guarantee.
     pub(super) fn run(&mut self) -> Result<(), String> {
         let mut steps = 0u64;
-        while let Some(((time, _), what)) = self.agenda.pop_first() {
+        while let Some(((time, _), what)) = self.event_queue.pop_first() {
             assert!(time >= self.now);
             self.now = time;
-            self.happen_to_whom_it_concerns(what)?;
+            self.dispatch(what)?;
             steps += 1;
             if self.is_over() {
                 return self.final_check();
@@ -354,8 +354,8 @@ impl World {
         if self.lost_volume || self.detached {
             return true;
         }
-        let all = self.seated();
-        let healed = self.calm
+        let all = self.occupied();
+        let healed = self.faults_stopped
             && self.ops_left == 0
             && self.metad.isr == all
             && (self.metad.verified || !self.plan.moves)
@@ -364,32 +364,32 @@ impl World {
             && self
                 .client
                 .as_ref()
-                .is_some_and(|c| c.attached && c.calls.is_empty() && c.machine.may_clean());
-        if healed && !self.quiet {
-            self.quiet = true;
+                .is_some_and(|c| c.attached && c.calls.is_empty() && c.machine.may_clear_marks());
+        if healed && !self.detaching {
+            self.detaching = true;
             note!(self, "healed: detach");
             self.step(Event::Detach).expect("detach breaks nothing");
         }
         false
     }
 
-    fn happen(&mut self, what: Happening) -> Result<(), String> {
+    fn handle(&mut self, what: SimEvent) -> Result<(), String> {
         match what {
-            Happening::Attach => self.attach(),
-            Happening::ToStore(parcel) => {
-                self.reach_store(&parcel);
+            SimEvent::Attach => self.attach(),
+            SimEvent::ToStore(sent) => {
+                self.reach_store(&sent);
                 Ok(())
             }
-            Happening::ToClient {
+            SimEvent::ToClient {
                 client,
                 association,
                 at,
                 id,
                 result,
             } => self.reach_client(client, association, at, id, result),
-            Happening::PathUp { client, at } => self.path_up(client, at),
-            Happening::Alarm { client, timer, no } => self.fire_timer(client, timer, no),
-            Happening::AskMetad {
+            SimEvent::PathUp { client, at } => self.path_up(client, at),
+            SimEvent::Timer { client, timer, no } => self.fire_timer(client, timer, no),
+            SimEvent::AskMetad {
                 client,
                 epoch,
                 request,
@@ -398,56 +398,56 @@ impl World {
                 isr,
                 stores,
             } => self.ask_metad(client, epoch, request, seq, found, isr, &stores),
-            Happening::Reissue(client) => self.reissue(client),
-            Happening::MetadSays {
+            SimEvent::Reissue(client) => self.reissue(client),
+            SimEvent::MetadAnswer {
                 client,
                 request,
                 verdict,
             } => {
-                if self.client.as_ref().is_some_and(|c| c.life == client) {
+                if self.client.as_ref().is_some_and(|c| c.client_no == client) {
                     return self.step(Event::Metad { request, verdict });
                 }
                 Ok(())
             }
-            Happening::StoreStarts(at) => {
+            SimEvent::StoreStarts(at) => {
                 note!(self, "store {at} starts");
                 self.stores[at.index()].up = true;
                 Ok(())
             }
-            Happening::Generations {
+            SimEvent::Generations {
                 client,
                 generations,
-            } => self.hear_generations(client, generations),
-            Happening::Snapshot {
+            } => self.on_generations(client, generations),
+            SimEvent::Snapshot {
                 client,
                 epoch,
                 snapshot,
                 step,
-            } => self.hear_snapshot(client, epoch, snapshot, step),
-            Happening::OthersHold(snapshot) => {
+            } => self.on_snapshot_report(client, epoch, snapshot, step),
+            SimEvent::OthersHold(snapshot) => {
                 self.others_hold(snapshot);
                 Ok(())
             }
-            Happening::Seats { client } => self.hear_seats(client),
-            Happening::DropDeleted(at) => {
+            SimEvent::ReplicaSlots { client } => self.on_slots(client),
+            SimEvent::DropDeleted(at) => {
                 self.drop_deleted(at);
                 Ok(())
             }
-            Happening::HostTurn => self.host_turn(),
-            Happening::Fault => self.fault(),
+            SimEvent::HostStep => self.host_step(),
+            SimEvent::Fault => self.fault(),
         }
     }
 
     /// Fires a timer, unless its client is gone or has armed the timer again.
     fn fire_timer(&mut self, client: u64, timer: Timer, no: u64) -> Result<(), String> {
-        let armed = |c: &&Client| c.life == client && c.timers.get(&timer) == Some(&no);
+        let armed = |c: &&Client| c.client_no == client && c.timers.get(&timer) == Some(&no);
         if self.client.as_ref().filter(armed).is_some() {
             return self.step(Event::Timer(timer));
         }
         Ok(())
     }
 
-    fn after_a_while(&mut self, what: Happening) {
+    fn after_delay(&mut self, what: SimEvent) {
         let delay = self.delay();
         self.after(delay, what);
     }

@@ -8,21 +8,21 @@ use crate::core::TraceEvent;
 use crate::shell::{Volumes, VolumesConfig, is_zero};
 use nvmf::initiator;
 use nvmf::target::{
-    AssociationId, Command, CommandKind, Identity, NamespaceFacts, Namespaces, Reply, ReplyData,
+    AssociationId, Command, CommandKind, Identity, NamespaceInfo, Namespaces, Reply, ReplyData,
     Status, Target, TargetConfig,
 };
 use reactor::sim::{NodeId, SimConfig, SimWorld};
 use reactor::{App, Completion, Driver};
 use shardmap::dirty::RegionSet;
 use shardmap::generations::VolumeGenerations;
-use shardmap::grant::IsrAnswer;
+use shardmap::grant::IsrResponse;
 use shardmap::map::{Layout, Shape, VolumeMap};
 use shardmap::units::{
-    BLOCK_BYTES, BlockRange, Blocks, Epoch, Generation, Incarnation, Lba, Life, MembershipSeq,
-    Nsid, RegionIndex, StoreId, VolumeId, WriteTick,
+    BLOCK_BYTES, BlockRange, Blocks, Epoch, Generation, Incarnation, Lba, MembershipSeq, Nsid,
+    OpenId, RegionIndex, StoreId, VolumeId, WriteTick,
 };
 use slice::wire::Opener;
-use slice::{Answer, Presence, SliceFacts};
+use slice::{Presence, Response, SliceStatus};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -48,11 +48,11 @@ pub(super) struct Medium {
 
 impl Medium {
     /// Returns one region at a time, so that paging is exercised.
-    fn page_of_marks(&mut self, from: RegionIndex) -> Answer<Presence> {
+    fn page_of_marks(&mut self, from: RegionIndex) -> Response<Presence> {
         self.marks_asked.push(from.0);
         let mut regions = self.marks.iter().filter(|r| *r >= from);
         let page: RegionSet = regions.by_ref().take(1).collect();
-        Answer::Marks(page, regions.next())
+        Response::Marks(page, regions.next())
     }
 
     /// Computes a simple digest of each chunk. Blocks that were never written count as zeroes.
@@ -102,34 +102,34 @@ impl Slice {
         };
         let data = data.as_deref().unwrap_or_default();
         let mut medium = self.medium.borrow_mut();
-        let answer: Answer<Presence> = match Asked::read(*opcode, *cdw10_15, data).unwrap() {
+        let answer: Response<Presence> = match Asked::read(*opcode, *cdw10_15, data).unwrap() {
             Asked::OpenSlice { epoch } => {
                 let opener = Opener::read(data).unwrap();
                 assert!(opener.volume == self.volume && epoch >= self.epoch);
                 self.epoch = epoch;
                 self.session = Some(from);
-                Answer::Opened(Incarnation(77))
+                Response::Opened(Incarnation(77))
             }
             Asked::CloseSlice => {
                 self.session = None;
-                Answer::Done
+                Response::Done
             }
-            Asked::SliceState => Answer::Facts(SliceFacts {
+            Asked::SliceState => Response::Status(SliceStatus {
                 head: Generation(1),
                 incarnation: Incarnation(77),
                 mark_count: u32::try_from(medium.marks.len_regions()).unwrap(),
-                ..SliceFacts::default()
+                ..SliceStatus::default()
             }),
             Asked::ReadMarks { from } => medium.page_of_marks(from),
             Asked::AddMarks(more) => {
                 medium.marks.merge(&more);
                 medium.marks_added.merge(&more);
-                Answer::Done
+                Response::Done
             }
-            Asked::Hash(range, _) => Answer::Hashes(medium.hashes(range)),
-            Asked::Stamp(_) | Asked::CompleteSlice(_) => Answer::Done,
-            Asked::Tick => Answer::Tick(WriteTick(1)),
-            Asked::Stable { .. } => Answer::MarksLeft(1),
+            Asked::Hash(range, _) => Response::Hashes(medium.hashes(range)),
+            Asked::Stamp(_) | Asked::CompleteSlice(_) => Response::Done,
+            Asked::Tick => Response::Tick(WriteTick(1)),
+            Asked::ClearMarks { .. } => Response::MarksLeft(1),
             other => panic!("{other:?}"),
         };
         answer.encode()
@@ -183,8 +183,8 @@ impl Namespaces for Slices {
         (1..).take(self.slices.len()).collect()
     }
 
-    fn identify(&self, nsid: u32) -> Option<NamespaceFacts> {
-        self.list("").contains(&nsid).then_some(NamespaceFacts {
+    fn identify(&self, nsid: u32) -> Option<NamespaceInfo> {
+        self.list("").contains(&nsid).then_some(NamespaceInfo {
             size_blocks: 4096,
             used_blocks: 0,
             nguid: [1; 16],
@@ -221,7 +221,7 @@ impl Namespaces for Slices {
         });
     }
 
-    fn on_association_gone(&mut self, _: &mut dyn Driver, association: AssociationId) {
+    fn on_association_ended(&mut self, _: &mut dyn Driver, association: AssociationId) {
         for slice in &mut self.slices {
             slice.session = slice.session.filter(|s| *s != association);
         }
@@ -238,14 +238,14 @@ impl App for StoreApp {
         self.target.on_completion(io, &mut self.slices, completion);
     }
 
-    fn on_turn_end(&mut self, io: &mut dyn Driver) {
+    fn on_iteration_end(&mut self, io: &mut dyn Driver) {
         for reply in std::mem::take(&mut self.slices.replies) {
             self.target.reply(io, reply);
         }
-        self.target.on_turn_end(io, &mut self.slices);
+        self.target.on_iteration_end(io, &mut self.slices);
         for reply in std::mem::take(&mut self.slices.replies) {
             self.target.reply(io, reply);
-            self.target.on_turn_end(io, &mut self.slices);
+            self.target.on_iteration_end(io, &mut self.slices);
         }
     }
 
@@ -264,8 +264,8 @@ impl App for ClientApp {
         self.volumes.on_completion(io, completion, &mut self.events);
     }
 
-    fn on_turn_end(&mut self, io: &mut dyn Driver) {
-        self.volumes.on_turn_end(io, &mut self.events);
+    fn on_iteration_end(&mut self, io: &mut dyn Driver) {
+        self.volumes.on_iteration_end(io, &mut self.events);
     }
 
     fn is_finished(&self) -> bool {
@@ -308,7 +308,7 @@ impl Cluster {
         let app = world.boot(client, |_| {
             let initiator = initiator::Config::new(1, "nqn.test:client".into(), [1; 16]);
             let config = VolumesConfig {
-                room: 2,
+                owner: 2,
                 initiator,
                 seed,
             };
@@ -361,7 +361,7 @@ impl Cluster {
     }
 
     /// Returns the server, the store ID and the NSID of one store of a volume.
-    pub(super) fn place(&self, volume: VolumeId, store: usize) -> (usize, StoreId, Nsid) {
+    pub(super) fn locate(&self, volume: VolumeId, store: usize) -> (usize, StoreId, Nsid) {
         let index = self.volumes().iter().position(|v| *v == volume).unwrap();
         let number = |n: usize| u32::try_from(n).unwrap();
         if self.servers.len() == 1 {
@@ -380,7 +380,7 @@ impl Cluster {
         let mut slices = BTreeMap::new();
         for (volume, media) in &self.volumes {
             for (store, medium) in media.iter().enumerate() {
-                let (at, _, nsid) = self.place(*volume, store);
+                let (at, _, nsid) = self.locate(*volume, store);
                 let slice = Slice {
                     volume: *volume,
                     medium: medium.clone(),
@@ -417,8 +417,8 @@ impl Cluster {
     }
 
     pub(super) fn grant(&self, volume: VolumeId) -> AttachGrant {
-        let places = [0, 1, 2].map(|store| self.place(volume, store));
-        let ids = places.map(|(_, id, _)| id);
+        let locations = [0, 1, 2].map(|store| self.locate(volume, store));
+        let ids = locations.map(|(_, id, _)| id);
         let shape = Shape {
             shard_blocks: 1024,
             stride: 3,
@@ -430,7 +430,7 @@ impl Cluster {
                 nsid,
                 address: self.address(server),
                 subsystem_nqn: "nqn.test:store".into(),
-                life: Life::default(),
+                open_id: OpenId::default(),
                 leaving: false,
             };
             (id, path)
@@ -441,20 +441,20 @@ impl Cluster {
                 size_blocks: 4096,
                 shape,
                 stores: ids.to_vec(),
-                layers: Vec::new(),
-                wanted: 0,
-                widened: 0,
+                replica_sets: Vec::new(),
+                desired_replicas: 0,
+                desired_stride_factor: 0,
             },
             epoch: Epoch(1),
             seq: MembershipSeq(self.seqs.get(&volume).copied().unwrap_or(1)),
             isr: ids.into_iter().collect(),
             verified: true,
-            given_up: [].into(),
-            survived: None,
+            declared_lost: [].into(),
+            takeover: None,
             generations: VolumeGenerations::default(),
             ticket: [0; 32],
             view: None,
-            slices: places.into_iter().map(path).collect(),
+            slices: locations.into_iter().map(path).collect(),
             options: VolumeOptions {
                 stable_period_ms: 0,
                 ..VolumeOptions::default()
@@ -485,7 +485,7 @@ impl Cluster {
                 assert_eq!(ask.seq.0, *now);
                 *now += 1;
                 let answer =
-                    MetadAnswer::of(ask.clone(), Some(IsrAnswer::Set(MembershipSeq(*now))));
+                    MetadAnswer::of(ask.clone(), Some(IsrResponse::Set(MembershipSeq(*now))));
                 // A late answer to an earlier attachment, whose requests had the same numbers.
                 let late = MetadAnswer {
                     epoch: Epoch(ask.epoch.0 - 1),

@@ -3,12 +3,13 @@
 
 use super::{CLUSTER, REJOIN_AFTER_MS};
 use crate::members::{LINEAGES_SKIPPED, lineage_after};
+use crate::members::{MemberIdentity, id_of, incarnation_of, member_of};
 use crate::members::{
-    MemberState, Members, Seen, Step, majority_left, next_life, seat, transfer_target,
+    MemberState, Members, MembershipView, Step, lineage_class, next_incarnation, surviving_quorum,
+    transfer_target,
 };
-use crate::members::{Place, id_of, life_of, member_of};
-use control_api::{Doubt, MemberAddress, MemberFacts, Stage};
-use control_state::MemberWish;
+use control_api::{DirectoryState, MemberAddress, MemberInfo, Stage};
+use control_state::DesiredMember;
 use shardmap::units::Moment;
 use std::collections::{BTreeMap, BTreeSet};
 use uuid::Uuid;
@@ -16,13 +17,13 @@ use uuid::Uuid;
 /// The maximum number of members. The cluster starts with the first three.
 pub(super) const MEMBERS: u64 = 5;
 /// The number of polls within which all changes must finish once the history has ended.
-const LOOKS_MAX: usize = 200;
+const POLLS_MAX: usize = 200;
 
 /// A member's data directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Directory {
-    /// The incarnation, or `None` if the directory is empty.
-    life: Option<u16>,
+    /// The incarnation, or `Normal` if the directory is empty.
+    incarnation: Option<u16>,
     lineage: u16,
     /// The index of its last log entry.
     has: u64,
@@ -39,18 +40,20 @@ struct Machine {
 
 impl Machine {
     fn id(&self) -> Option<u64> {
-        self.directory.life.map(|life| id_of(self.member, life))
+        self.directory
+            .incarnation
+            .map(|incarnation| id_of(self.member, incarnation))
     }
 
     /// Returns whether the directory was just initialized. The operator neither saves nor moves such a directory.
     fn is_fresh(&self) -> bool {
-        self.directory.life.is_some() && self.directory.has == 0
+        self.directory.incarnation.is_some() && self.directory.has == 0
     }
 }
 
 /// Returns the address of one of a member's two machines. Both run metad.
-fn place_of(member: u64, place: usize) -> String {
-    format!("m{member}:{place}")
+fn identity_of(member: u64, identity: usize) -> String {
+    format!("m{member}:{identity}")
 }
 
 /// The membership as of one log entry.
@@ -74,7 +77,7 @@ pub(super) struct World {
     machines: BTreeMap<String, Machine>,
     voters: Vec<BTreeSet<u64>>,
     nodes: BTreeMap<u64, String>,
-    wishes: BTreeMap<u64, MemberWish>,
+    requests: BTreeMap<u64, DesiredMember>,
     /// The last entry, which is committed.
     last: u64,
     /// The lineage that was started last. The operator ignores the others.
@@ -98,7 +101,7 @@ fn machine_name(at: &str) -> String {
 
 /// Returns the names of incarnations in the TLA+ model.
 fn ids_named(ids: &BTreeSet<u64>) -> String {
-    let name = |id: &u64| format!("<<{}, {}>>", member_of(*id), life_of(*id));
+    let name = |id: &u64| format!("<<{}, {}>>", member_of(*id), incarnation_of(*id));
     format!(
         "{{{}}}",
         ids.iter().map(name).collect::<Vec<_>>().join(", ")
@@ -114,10 +117,10 @@ impl World {
     }
 
     fn before_elections() -> Self {
-        let machine = |member: u64, place: usize| {
-            let is_first = member <= 3 && place == 0;
+        let machine = |member: u64, identity: usize| {
+            let is_first = member <= 3 && identity == 0;
             let directory = Directory {
-                life: is_first.then_some(0),
+                incarnation: is_first.then_some(0),
                 lineage: is_first.into(),
                 has: is_first.into(),
             };
@@ -128,10 +131,10 @@ impl World {
                 lost: None,
             }
         };
-        let all = (1..=MEMBERS).flat_map(|m| [0, 1].map(|p| (place_of(m, p), machine(m, p))));
+        let all = (1..=MEMBERS).flat_map(|m| [0, 1].map(|p| (identity_of(m, p), machine(m, p))));
         let first = Entry {
             voters: vec![[1, 2, 3].into()],
-            nodes: (1..=3).map(|m| (m, place_of(m, 0))).collect(),
+            nodes: (1..=3).map(|m| (m, identity_of(m, 0))).collect(),
         };
         Self {
             now: Moment(0),
@@ -144,9 +147,9 @@ impl World {
             },
             image: None,
             known: 1,
-            wishes: BTreeMap::new(),
+            requests: BTreeMap::new(),
             last: 1,
-            leader: place_of(1, 0),
+            leader: identity_of(1, 0),
             members: Members::new(REJOIN_AFTER_MS),
             leads: false,
             recorded: None,
@@ -159,10 +162,14 @@ impl World {
             return;
         };
         let has = |(at, machine): (&String, &Machine)| {
-            let Directory { life, lineage, has } = machine.directory;
+            let Directory {
+                incarnation,
+                lineage,
+                has,
+            } = machine.directory;
             let name = machine_name(at);
             let name = name.trim_end_matches('>');
-            Some(format!("{name}, {lineage}, {}, {has}>>", life?))
+            Some(format!("{name}, {lineage}, {}, {has}>>", incarnation?))
         };
         let disks: Vec<_> = self.machines.iter().filter_map(has).collect();
         let disks = disks.join(", ");
@@ -223,7 +230,7 @@ impl World {
                 &format!(
                     "i |-> <<{}, {}>>, to |-> {to}, ",
                     member_of(id),
-                    life_of(id)
+                    incarnation_of(id)
                 ),
             );
         }
@@ -256,7 +263,7 @@ impl World {
         self.machines[&self.leader].id().expect("it leads")
     }
 
-    fn seen(&self) -> Seen {
+    fn view(&self) -> MembershipView {
         let us = self.us();
         let has = |(id, at): (&u64, &String)| {
             let machine = &self.machines[at];
@@ -264,49 +271,53 @@ impl World {
         };
         let listed = (1..=3).map(|id| MemberAddress {
             id,
-            address: place_of(id, 0),
+            address: identity_of(id, 0),
         });
-        let mut seen = Seen {
+        let mut view = MembershipView {
             us,
-            place: Place {
+            identity: MemberIdentity {
                 cluster: CLUSTER,
                 lineage: self.history.lineage,
-                life: life_of(us),
+                incarnation: incarnation_of(us),
             },
             voters: self.voters.clone(),
             nodes: self.nodes.clone(),
             last_index: self.last,
             matched: self.nodes.iter().filter_map(has).collect(),
-            wishes: self.wishes.clone(),
-            listed: listed.collect(),
+            requests: self.requests.clone(),
+            configured: listed.collect(),
             answers: BTreeMap::new(),
         };
-        for at in seen.addresses() {
-            if let Some(facts) = self.facts(&at) {
-                seen.answers.insert(at, facts);
+        for at in view.addresses() {
+            if let Some(info) = self.info(&at) {
+                view.answers.insert(at, info);
             }
         }
-        seen
+        view
     }
 
     /// Returns a machine's status, if it is running.
-    fn facts(&self, at: &str) -> Option<MemberFacts> {
+    fn info(&self, at: &str) -> Option<MemberInfo> {
         let machine = self.machines.get(at).filter(|m| m.is_up)?;
-        let Directory { life, lineage, has } = machine.directory;
-        Some(MemberFacts {
+        let Directory {
+            incarnation,
+            lineage,
+            has,
+        } = machine.directory;
+        Some(MemberInfo {
             id: machine.member,
-            stage: match (life, has) {
+            stage: match (incarnation, has) {
                 (None, _) => Stage::Blank,
                 (Some(_), 0) => Stage::Fresh,
                 (Some(_), _) => Stage::Running,
             },
-            cluster: life.map_or(Uuid::nil(), |_| CLUSTER),
-            life: life.unwrap_or_default(),
+            cluster: incarnation.map_or(Uuid::nil(), |_| CLUSTER),
+            incarnation: incarnation.unwrap_or_default(),
             lineage: lineage.max(1),
             // Each machine runs its own process.
             start: self.machines.range(..=at.to_owned()).count() as u64,
             last_index: has,
-            doubt: Doubt::None,
+            directory_state: DirectoryState::Normal,
         })
     }
 
@@ -315,12 +326,12 @@ impl World {
         if !self.is_led() {
             return;
         }
-        let seen = self.seen();
-        if let Some(step) = self.members.poll(self.now, &seen).step {
-            self.carry_out(&seen, step, dies);
+        let view = self.view();
+        if let Some(step) = self.members.poll(self.now, &view).step {
+            self.perform(&view, step, dies);
         }
         if dies {
-            self.elect_another(seen.us);
+            self.elect_another(view.us);
         }
     }
 
@@ -330,33 +341,33 @@ impl World {
         others.into_iter().for_each(|id| self.elect(member_of(id)));
     }
 
-    fn carry_out(&mut self, seen: &Seen, step: Step, dies: bool) {
+    fn perform(&mut self, view: &MembershipView, step: Step, dies: bool) {
         match step {
-            Step::Adopt(at, life) => {
+            Step::Adopt(at, incarnation) => {
                 let machine = self.machines.get_mut(&at.address).expect("it answered");
                 assert_eq!(
-                    machine.directory.life, None,
+                    machine.directory.incarnation, None,
                     "only an empty member is adopted"
                 );
-                machine.directory.life = Some(life);
+                machine.directory.incarnation = Some(incarnation);
                 machine.directory.lineage = self.history.lineage;
                 self.note("adopt", &format!("m |-> {}, ", at.id));
             }
-            Step::HandOver => match transfer_target(seen, None) {
+            Step::TransferLeadership => match transfer_target(view, None) {
                 Ok(next) => self.elect_id(next),
                 // The operator stops it, as the refusal advises.
-                Err(_) => self.elect_another(seen.us),
+                Err(_) => self.elect_another(view.us),
             },
             Step::AddLearner(id, at) => {
                 assert!(!self.nodes.contains_key(&id));
                 self.nodes.insert(id, at);
                 self.commit_as("teach", &format!("m |-> {}, ", member_of(id)));
             }
-            Step::Redirect(id, at) => {
+            Step::SetAddress(id, at) => {
                 self.nodes.insert(id, at).expect("it was elsewhere");
                 self.commit_as("redirect", &format!("m |-> {}, ", member_of(id)));
             }
-            Step::Forget(ids) => {
+            Step::RemoveLearners(ids) => {
                 for id in &ids {
                     assert!(!self.voters.iter().any(|v| v.contains(id)));
                     self.nodes.remove(id);
@@ -364,7 +375,7 @@ impl World {
                 let member = ids.first().map_or(0, |id| member_of(*id));
                 self.commit_as("forget", &format!("m |-> {member}, "));
             }
-            Step::Vote(voters, _) => self.change_voters(voters, dies),
+            Step::SetVoters(voters, _) => self.change_voters(voters, dies),
         }
     }
 
@@ -481,7 +492,7 @@ impl World {
     /// Restores a member's lost directory, as it was when the member last ran.
     pub(super) fn put_back(&mut self, member: u64) {
         for machine in self.both(member) {
-            if machine.directory.life.is_none() {
+            if machine.directory.incarnation.is_none() {
                 machine.directory = machine.lost.take().unwrap_or_default();
             }
         }
@@ -508,9 +519,9 @@ impl World {
         nodes.retain(|id, _| votes(id));
         for (id, at) in nodes {
             let [one, other] = self.both(member_of(id));
-            let is_elsewhere = |m: &Machine, place: usize| {
+            let is_elsewhere = |m: &Machine, identity: usize| {
                 let is_it = m.id() == Some(id) && m.directory.lineage == lineage;
-                is_it && place_of(member_of(id), place) != at
+                is_it && identity_of(member_of(id), identity) != at
             };
             if is_elsewhere(one, 0) || is_elsewhere(other, 1) {
                 std::mem::swap(&mut one.directory, &mut other.directory);
@@ -532,13 +543,17 @@ impl World {
         history
             .log
             .truncate(usize::try_from(had.has).expect("some entries"));
-        let knows = history.log.last().expect("it has something");
+        let max_level = history.log.last().expect("it has something");
         // Its configuration file has the current addresses of the members.
-        let asked: BTreeSet<&String> = knows.nodes.values().chain(self.nodes.values()).collect();
-        let others: Vec<MemberFacts> = asked.iter().filter_map(|at| self.facts(at)).collect();
-        if majority_left(member, CLUSTER, &knows.voters, &others).is_none() {
-            let lineage = lineage_after(history.lineage, seat(member, &[]));
-            self.begin_anew((member, at), history, (lineage, had.life), "recover");
+        let asked: BTreeSet<&String> = max_level
+            .nodes
+            .values()
+            .chain(self.nodes.values())
+            .collect();
+        let others: Vec<MemberInfo> = asked.iter().filter_map(|at| self.info(at)).collect();
+        if surviving_quorum(member, CLUSTER, &max_level.voters, &others).is_none() {
+            let lineage = lineage_after(history.lineage, lineage_class(member, &[]));
+            self.begin_lineage((member, at), history, (lineage, had.incarnation), "recover");
         }
     }
 
@@ -551,9 +566,9 @@ impl World {
             self.lose_now(member);
         }
         let after = self.known + LINEAGES_SKIPPED;
-        let lineage = lineage_after(after, seat(member, &[]));
-        self.begin_anew(
-            (member, place_of(member, 0)),
+        let lineage = lineage_after(after, lineage_class(member, &[]));
+        self.begin_lineage(
+            (member, identity_of(member, 0)),
             image,
             (lineage, None),
             "restore",
@@ -561,17 +576,17 @@ impl World {
         self.known = self.history.lineage;
     }
 
-    fn begin_anew(
+    fn begin_lineage(
         &mut self,
         (member, at): (u64, String),
         mut history: History,
-        (lineage, life): (Option<u16>, Option<u16>),
+        (lineage, incarnation): (Option<u16>, Option<u16>),
         how: &str,
     ) {
         let last = history.log.last_mut().expect("never empty");
         let ids = last.nodes.keys().copied();
-        let life = next_life(ids, life.unwrap_or_default());
-        let id = id_of(member, life);
+        let incarnation = next_incarnation(ids, incarnation.unwrap_or_default());
+        let id = id_of(member, incarnation);
         *last = Entry {
             voters: vec![[id].into()],
             nodes: [(id, at.clone())].into(),
@@ -580,10 +595,10 @@ impl World {
         self.last = history.log.len() as u64;
         history.lineage = lineage.expect("there are enough");
         self.history = history;
-        self.wishes.clear();
+        self.requests.clear();
         self.leads = false;
         self.machines.get_mut(&at).expect("just seen").directory = Directory {
-            life: Some(life),
+            incarnation: Some(incarnation),
             lineage: self.history.lineage,
             has: self.last,
         };
@@ -593,7 +608,7 @@ impl World {
     }
 
     /// Lets the leader upload a metadata backup.
-    pub(super) fn ship(&mut self) {
+    pub(super) fn upload_backup(&mut self) {
         if self.is_led() {
             self.image = Some(self.history.clone());
             self.known = self.known.max(self.history.lineage);
@@ -601,29 +616,41 @@ impl World {
         }
     }
 
-    fn wish(&mut self, member: u64, address: String) {
-        let over = self.seen().over_with(member, &address);
+    fn submit_request(&mut self, member: u64, address: String) {
+        let over = self.view().last_incarnation_for(member, &address);
         let at = match &*address {
             "" => "<<0, 1>>".into(),
             at => machine_name(at),
         };
-        self.wishes.insert(member, MemberWish { address, over });
+        self.requests.insert(
+            member,
+            DesiredMember {
+                address,
+                last_incarnation: over,
+            },
+        );
         self.commit_as(
             "wish",
             &format!("m |-> {member}, at |-> {at}, o |-> {over}, "),
         );
     }
 
-    pub(super) fn want(&mut self, member: u64, place: usize) {
+    pub(super) fn request_add(&mut self, member: u64, index: usize) {
         if self.is_led() {
-            self.wish(member, place_of(member, place));
+            self.submit_request(member, identity_of(member, index));
         }
     }
 
     /// Requests the removal of a member, unless it is the last one.
-    pub(super) fn dismiss(&mut self, member: u64) {
-        if self.is_led() && self.seen().wanted().keys().any(|other| *other != member) {
-            self.wish(member, String::new());
+    pub(super) fn request_removal(&mut self, member: u64) {
+        if self.is_led()
+            && self
+                .view()
+                .desired_members()
+                .keys()
+                .any(|other| *other != member)
+        {
+            self.submit_request(member, String::new());
         }
     }
 
@@ -635,14 +662,14 @@ impl World {
             (1..=MEMBERS).for_each(|member| self.elect(member));
         }
         assert!(self.is_led(), "there is no leader: {self:#?}");
-        for _ in 0..LOOKS_MAX {
+        for _ in 0..POLLS_MAX {
             self.pass();
-            let seen = self.seen();
-            let look = self.members.poll(self.now, &seen);
+            let view = self.view();
+            let look = self.members.poll(self.now, &view);
             let unfit = look
                 .members
                 .iter()
-                .filter(|m| matches!(m.state, MemberState::Unfit(_)));
+                .filter(|m| matches!(m.state, MemberState::Unusable(_)));
             for unfit in unfit {
                 let machine = self
                     .machines
@@ -651,10 +678,10 @@ impl World {
                 machine.directory = Directory::default();
             }
             if let Some(step) = look.step {
-                self.carry_out(&seen, step, false);
+                self.perform(&view, step, false);
             }
         }
-        let wanted = self.seen().wanted();
+        let wanted = self.view().desired_members();
         let there = self
             .nodes
             .iter()

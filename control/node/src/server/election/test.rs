@@ -6,7 +6,7 @@
 mod cluster;
 mod patterns;
 
-use crate::raft::cuts::Cut;
+use crate::raft::link_cuts::Cut;
 use cluster::{Cluster, until};
 use futures::StreamExt as _;
 use patterns::Pattern;

@@ -12,7 +12,7 @@ use tempfile::TempDir;
 use tokio::net::TcpListener;
 use uuid::Uuid;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 pub(super) const VOLUME: VolumeId = VolumeId([7; 16]);
 
 pub(super) fn run<T>(test: impl Future<Output = T>) -> T {
@@ -21,7 +21,7 @@ pub(super) fn run<T>(test: impl Future<Output = T>) -> T {
         .build()
         .unwrap();
     let test = async {
-        tokio::time::timeout(PATIENCE, test)
+        tokio::time::timeout(TIMEOUT, test)
             .await
             .expect("took too long")
     };
@@ -133,11 +133,11 @@ impl Cluster {
         self.client_of(Level::NEWEST)
     }
 
-    pub(super) fn client_of(&self, knows: Level) -> MetadClient {
+    pub(super) fn client_of(&self, max_level: Level) -> MetadClient {
         let config = ClientConfig {
             answer_timeout_ms: 1_000,
             heartbeat_ms: 100,
-            knows,
+            max_level,
             ..ClientConfig::new(self.addresses.clone(), "test")
         };
         MetadClient::new(config)

@@ -123,7 +123,7 @@ fn the_level_is_raised_only_when_every_daemon_supports_it() {
         while cluster.leader(&client).await == 1 {
             install(&mut cluster, 1, &FIRST_RELEASE).await;
         }
-        let (code, why) = loop {
+        let (code, reason) = loop {
             let refused = raise(&client).await.unwrap_err();
             if refused.1.contains("server s1 (test) supports level 11") {
                 break refused;
@@ -136,7 +136,7 @@ fn the_level_is_raised_only_when_every_daemon_supports_it() {
             "server s2 has not reported",
             "host h has not reported",
         ] {
-            assert!(why.contains(missing), "{missing} in {why}");
+            assert!(reason.contains(missing), "{missing} in {reason}");
         }
         install(&mut cluster, 1, &THIS_RELEASE).await;
         drop((old_reports, old_storaged));
@@ -227,14 +227,14 @@ fn after_the_raise_the_previous_release_cannot_start_or_disrupt_the_cluster() {
         // serving.
         let before = client.member_statuses().await.swap_remove(2).1.unwrap();
         let old = loop {
-            stand_for_election(&cluster.addresses[2], before.facts.cluster).await;
+            stand_for_election(&cluster.addresses[2], before.info.cluster).await;
             note(&client, "without it".into()).await;
             let old = client.member_statuses().await.swap_remove(2).1.unwrap();
             if old.leader == 0 && old.term > before.term + 1 {
                 break old;
             }
         };
-        assert_eq!(old.knows, Level::FIRST);
+        assert_eq!(old.max_level, Level::FIRST);
         assert!(old.applied_index < client.cluster().await.unwrap().applied_index);
         // Its data is intact.
         install(&mut cluster, 2, &THIS_RELEASE).await;
@@ -304,7 +304,7 @@ fn a_new_leader_waits_for_reports_before_it_lists_the_levels_of_daemons() {
             cluster.restart(leader).await;
             let view = client.upgrade().await.unwrap();
             let known = view.programs.iter().find(|p| p.name == "s1");
-            assert_eq!(known.and_then(|p| p.knows), Some(Level::NEWEST));
+            assert_eq!(known.and_then(|p| p.max_level), Some(Level::NEWEST));
         }
         drop(reports);
         cluster.stop_all().await;
@@ -370,7 +370,7 @@ fn a_clientd_of_release_0_2_gets_no_grant_at_level_13() {
         server(&client, 1).await;
         let h = host(&client).await;
         let id = client.create_volume(small_sectors()).await.unwrap();
-        client.want_attached(id, h).await.unwrap();
+        client.request_attach(id, h).await.unwrap();
         let refused = cluster
             .client_of(Level(12))
             .attach(id, h)

@@ -1,7 +1,7 @@
 //! Tests of elections, bootstrap, membership changes, recovery, clients and reports.
 
 use super::lab::{Cluster, VOLUME, confirm_all, host, run, server, volume};
-use control_api::client::{ClientConfig, IsrAnswer, MetadClient, MetadError};
+use control_api::client::{ClientConfig, IsrResponse, MetadClient, MetadError};
 use control_api::{
     Filter, Liveness, MemberAddress, ReportContents, Reporter, Stage, StoreReport, VolumeHealth,
     VolumeReport,
@@ -34,7 +34,7 @@ fn a_volume_is_created_attached_detached_and_deleted() {
         for (server, _) in &servers {
             confirm_all(&client, *server).await;
         }
-        client.want_attached(VOLUME, host).await.unwrap();
+        client.request_attach(VOLUME, host).await.unwrap();
         let wanted = client.watch_attachments(host, 0).await.unwrap();
         assert!(wanted.volumes[0].wanted && wanted.volumes[0].ready);
         let grant = client.attach(VOLUME, host).await.unwrap();
@@ -43,15 +43,15 @@ fn a_volume_is_created_attached_detached_and_deleted() {
         let set = client
             .set_isr(VOLUME, grant.epoch, grant.seq, without.clone())
             .await;
-        let Ok(IsrAnswer::Set(seq)) = set else {
+        let Ok(IsrResponse::Set(seq)) = set else {
             panic!("{set:?}")
         };
         let stale = client
             .set_isr(VOLUME, grant.epoch, grant.seq, [servers[0].1].into())
             .await;
-        assert_eq!(stale.unwrap(), IsrAnswer::Stale { seq, isr: without });
+        assert_eq!(stale.unwrap(), IsrResponse::Stale { seq, isr: without });
         assert!(client.detach(VOLUME, grant.epoch).await.unwrap());
-        client.want_detached(VOLUME).await.unwrap();
+        client.request_detach(VOLUME).await.unwrap();
         client.delete_volume(VOLUME, false).await.unwrap();
         for (server, store) in servers {
             let desire = client.watch_slices(server, 0).await.unwrap();
@@ -226,7 +226,7 @@ fn a_cluster_bootstraps_only_when_every_member_is_running() {
         let two = cluster.client();
         loop {
             let first = two.member_statuses().await[0].1.clone().unwrap();
-            assert_eq!(first.facts.stage, Stage::Blank, "began without member 3");
+            assert_eq!(first.info.stage, Stage::Blank, "began without member 3");
             if first.note.contains("member 3") {
                 break;
             }
@@ -255,7 +255,7 @@ fn a_member_that_lost_its_data_neither_votes_nor_bootstraps_a_new_cluster() {
                     .swap_remove(victim)
                     .1
                     .unwrap();
-                assert_eq!(status.facts.stage, Stage::Blank);
+                assert_eq!(status.info.stage, Stage::Blank);
                 assert_eq!(status.term, 0, "it voted");
                 if status.note.contains("must not vote") {
                     break;
@@ -280,7 +280,7 @@ fn a_member_that_lost_its_data_neither_votes_nor_bootstraps_a_new_cluster() {
 }
 
 /// Starts three members with a short delay before an emptied member is admitted.
-pub(super) async fn begin_hasty() -> (Cluster, MetadClient, Uuid) {
+pub(super) async fn begin_with_short_rejoin() -> (Cluster, MetadClient, Uuid) {
     let (mut cluster, listeners) = Cluster::prepare(3).await;
     for (i, listener) in listeners.into_iter().enumerate() {
         cluster.members[i].config.rejoin_after_ms = 600;
@@ -292,20 +292,20 @@ pub(super) async fn begin_hasty() -> (Cluster, MetadClient, Uuid) {
 }
 
 #[test]
-fn a_member_that_lost_its_data_is_taken_in_again_and_its_vote_counts() {
+fn a_member_that_lost_its_data_is_admitted_again_and_its_vote_counts() {
     run(async {
-        let (mut cluster, client, uuid) = begin_hasty().await;
+        let (mut cluster, client, uuid) = begin_with_short_rejoin().await;
         let old = cluster.members[2].config.data_dir.with_extension("old");
-        for (victim, life) in [(2, 1), (0, 2), (2, 3)] {
+        for (victim, incarnation) in [(2, 1), (0, 2), (2, 3)] {
             cluster.stop(victim).await;
             let dir = cluster.members[victim].config.data_dir.clone();
-            if life == 1 && victim == 2 {
+            if incarnation == 1 && victim == 2 {
                 std::fs::rename(dir, &old).unwrap();
             } else {
                 std::fs::remove_dir_all(dir).unwrap();
             }
             cluster.restart(victim).await;
-            until_it_votes(&client, victim, life).await;
+            until_it_votes(&client, victim, incarnation).await;
             assert_eq!(client.cluster().await.unwrap().members.len(), 3);
         }
         // Without the member that was never emptied, the other two are a quorum and have all data.
@@ -333,9 +333,9 @@ fn a_member_that_lost_its_data_is_taken_in_again_and_its_vote_counts() {
 }
 
 #[test]
-fn one_that_is_left_goes_on_alone_and_takes_the_others_in_again() {
+fn the_last_member_recovers_alone_and_admits_the_others_again() {
     run(async {
-        let (mut cluster, client, uuid) = begin_hasty().await;
+        let (mut cluster, client, uuid) = begin_with_short_rejoin().await;
         let (server, _) = server(&client, 1).await;
         let config = cluster.members[1].config.clone();
         cluster.stop(1).await;
@@ -396,7 +396,7 @@ fn one_that_is_left_goes_on_alone_and_takes_the_others_in_again() {
 
 /// Its log has the others' old addresses, and its configuration has the new ones.
 #[test]
-fn whoever_is_left_finds_the_others_where_they_have_moved() {
+fn a_recovery_finds_the_other_members_at_their_new_addresses() {
     run(async {
         let mut cluster = Cluster::begin(3).await;
         let last = cluster.client().cluster().await.unwrap().applied_index;
@@ -461,7 +461,7 @@ fn a_member_that_was_removed_says_where_the_cluster_is() {
             tokio::task::yield_now().await;
         }
         let named = |address: &String| ClientConfig {
-            reach_ms: Some(3_000),
+            first_contact_timeout_ms: Some(3_000),
             ..ClientConfig::new(vec![address.clone()], "test")
         };
         cluster.stop(3).await;
@@ -474,7 +474,7 @@ fn a_member_that_was_removed_says_where_the_cluster_is() {
         }
         let late = MetadClient::new(named(&cluster.addresses[3]));
         assert_eq!(late.cluster().await.unwrap().members.len(), 3);
-        let said = late.outdated().await;
+        let said = late.wait_for_removed_member().await;
         assert!(
             said.contains(&cluster.addresses[3]) && said.contains(&cluster.addresses[0]),
             "{said}"
@@ -526,7 +526,7 @@ async fn start_elsewhere(config: &NodeConfig, data_dir: &Path) -> (Rc<Node>, Str
 #[test]
 fn a_member_moves_with_its_directory_and_not_with_a_copy() {
     run(async {
-        let (mut cluster, client, uuid) = begin_hasty().await;
+        let (mut cluster, client, uuid) = begin_with_short_rejoin().await;
         let leader = cluster.leader(&client).await;
         let moving = (leader + 1) % 3;
         let id = u64::try_from(moving).unwrap() + 1;
@@ -561,7 +561,7 @@ fn a_member_moves_with_its_directory_and_not_with_a_copy() {
     });
 }
 
-pub(super) async fn until_it_votes(client: &MetadClient, member: usize, life: u16) {
+pub(super) async fn until_it_votes(client: &MetadClient, member: usize, incarnation: u16) {
     loop {
         let seen = client
             .member_statuses()
@@ -569,7 +569,7 @@ pub(super) async fn until_it_votes(client: &MetadClient, member: usize, life: u1
             .swap_remove(member)
             .1
             .unwrap();
-        let is_in = seen.facts.life == life && seen.role == "follower";
+        let is_in = seen.info.incarnation == incarnation && seen.role == "follower";
         if is_in && seen.voters == [1, 2, 3] && seen.members.len() == 3 {
             return;
         }
@@ -611,7 +611,7 @@ fn reports_are_seen_and_a_new_leader_asks_for_them_again() {
         let volumes = clientd.reporter(Reporter::Host(h));
         client.create_volume(volume(1)).await.unwrap();
         confirm_all(&client, s1).await;
-        client.want_attached(VOLUME, h).await.unwrap();
+        client.request_attach(VOLUME, h).await.unwrap();
         client.attach(VOLUME, h).await.unwrap();
         stores.update(ReportContents {
             stores: vec![StoreReport {

@@ -1,33 +1,36 @@
 //! Tests of restoring from a metadata backup after all members are lost.
 
 use super::lab::{Cluster, run, server};
-use super::members::begin_hasty;
+use super::members::begin_with_short_rejoin;
 use control_api::{Filter, Stage};
-use control_node::{Image, Restore, RestoreError};
+use control_node::{MetadataBackup, Restore, RestoreError};
 use shardmap::level::Level;
 
 /// Destroys all members, and returns the last metadata backup of their state.
-async fn lose_all(cluster: &mut Cluster) -> Image {
+async fn lose_all(cluster: &mut Cluster) -> MetadataBackup {
     let leader = cluster.leader(&cluster.client()).await;
-    let image = cluster.node(leader).image().await.unwrap();
+    let image = cluster.node(leader).metadata_backup().await.unwrap();
     assert_eq!((image.lineage, image.level), (1, Level::NEWEST.0));
     for i in 0..3 {
         cluster.stop(i).await;
         std::fs::remove_dir_all(&cluster.members[i].config.data_dir).unwrap();
     }
-    Image::open(&image.bytes).unwrap()
+    MetadataBackup::open(&image.bytes).unwrap()
 }
 
 #[test]
 fn an_empty_member_is_restored_from_a_backup_and_admits_the_others() {
     run(async {
-        let (mut cluster, client, uuid) = begin_hasty().await;
+        let (mut cluster, client, uuid) = begin_with_short_rejoin().await;
         let (server, _) = server(&client, 1).await;
         let image = lose_all(&mut cluster).await;
-        assert_eq!((image.facts().cluster, image.facts().volumes), (uuid, 0));
+        assert_eq!(
+            (image.summary().cluster, image.summary().volumes),
+            (uuid, 0)
+        );
 
         // An empty member that is waiting does not prevent the restore.
-        cluster.members[0].config.asks_before_it_begins = true;
+        cluster.members[0].config.bootstrap_needs_permission = true;
         cluster.restart(0).await;
         let config = cluster.members[2].config.clone();
         let restore = Restore::prepare(&config, image.clone()).await.unwrap();
@@ -62,23 +65,23 @@ fn an_empty_member_is_restored_from_a_backup_and_admits_the_others() {
 fn a_cluster_is_not_bootstrapped_until_that_is_allowed() {
     run(async {
         let (mut cluster, listeners) = Cluster::prepare(1).await;
-        cluster.members[0].config.asks_before_it_begins = true;
+        cluster.members[0].config.bootstrap_needs_permission = true;
         for listener in listeners {
             cluster.start(0, listener).await;
         }
         let client = cluster.client();
         cluster
             .node(0)
-            .allow_beginning(Err("there are images".into()));
+            .allow_bootstrap(Err("there are images".into()));
         loop {
             let status = client.member_statuses().await.swap_remove(0).1.unwrap();
-            assert_eq!(status.facts.stage, Stage::Blank);
+            assert_eq!(status.info.stage, Stage::Blank);
             if status.note == "there are images" {
                 break;
             }
             tokio::task::yield_now().await;
         }
-        cluster.node(0).allow_beginning(Ok(()));
+        cluster.node(0).allow_bootstrap(Ok(()));
         assert_eq!(client.cluster().await.unwrap().members.len(), 1);
         cluster.stop_all().await;
     });

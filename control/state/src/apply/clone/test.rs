@@ -1,7 +1,7 @@
 //! Tests of creating and deleting clones.
 
-use crate::desire::slices_of_server;
-use crate::test::{self, Cluster0, VOL, asks};
+use crate::desired_state::slices_of_server;
+use crate::test::{self, TestCluster, VOL, requests};
 use crate::{Command, DesiredSlice, Origin, Phase, RefusalCode, Reply, SliceParent, VolumeChange};
 use shardmap::level::Level;
 use shardmap::units::{Generation, Nsid, ServerId, StoreId, VolumeId};
@@ -27,29 +27,29 @@ pub(in crate::apply) fn create(
 }
 
 /// Builds a volume that is attached to host 1 and has the complete snapshot `mon`.
-fn with_snapshot() -> Cluster0 {
-    let mut it = Cluster0::with_servers(3);
+fn with_snapshot() -> TestCluster {
+    let mut it = TestCluster::with_servers(3);
     it.ready_volume();
     let epoch = it.attach(1).epoch;
-    it.run(asks::snapshot(&[VOL], "mon"));
-    it.run(asks::complete(VOL, epoch, 1));
+    it.run(requests::snapshot(&[VOL], "mon"));
+    it.run(requests::complete(VOL, epoch, 1));
     it
 }
 
 /// Reduces the in-sync set of [`VOL`] to these stores.
-fn remain(it: &mut Cluster0, stores: &[u32]) {
+fn remain(it: &mut TestCluster, stores: &[u32]) {
     let volume = &it.state.volumes[&VOL];
     let (epoch, seq) = (volume.epoch, volume.seq);
-    it.run(asks::set_isr(VOL, epoch, seq.0, test::stores(stores)));
+    it.run(requests::set_isr(VOL, epoch, seq.0, test::stores(stores)));
 }
 
-fn desired(it: &Cluster0, volume: VolumeId) -> Vec<DesiredSlice> {
+fn desired(it: &TestCluster, volume: VolumeId) -> Vec<DesiredSlice> {
     let all = (1..4).flat_map(|s| slices_of_server(&it.state, ServerId(s)));
     all.filter(|s| s.volume == volume).collect()
 }
 
 /// Confirms the removal of the volume's slices, as the storageds would.
-fn gone(it: &mut Cluster0, volume: VolumeId) {
+fn gone(it: &mut TestCluster, volume: VolumeId) {
     for slice in desired(it, volume) {
         assert!(slice.remove);
         let (store, nsid) = (slice.store, slice.nsid);
@@ -90,16 +90,16 @@ fn a_store_that_is_behind_is_not_waited_for_and_gets_an_incomplete_slice() {
     let in_sync: BTreeSet<StoreId> = [StoreId(1), StoreId(2)].into();
     assert_eq!(it.state.volumes[&CLONE].isr, in_sync);
     let slices = desired(&it, CLONE);
-    let told: Vec<bool> = slices.iter().map(|s| s.confirmed).collect();
-    assert_eq!(told, [false, false, true]);
+    let reported: Vec<bool> = slices.iter().map(|s| s.confirmed).collect();
+    assert_eq!(reported, [false, false, true]);
     it.confirm(slices[0].nsid);
     assert_eq!(it.state.volumes[&CLONE].phase, Phase::Creating);
     it.confirm(slices[1].nsid);
     let clone = &it.state.volumes[&CLONE];
     assert_eq!(clone.phase, Phase::Ready);
-    let before = clone.maintenance.expect("a storaged resilvers it");
+    let before = clone.offline_resilver.expect("a storaged resilvers it");
     it.confirm(slices[2].nsid);
-    let after = it.state.volumes[&CLONE].maintenance.unwrap();
+    let after = it.state.volumes[&CLONE].offline_resilver.unwrap();
     assert!(after.due_index > before.due_index, "now it may succeed");
 }
 
@@ -114,14 +114,14 @@ fn joining_the_in_sync_set_confirms_the_slice() {
     let grant = it.attach_volume(CLONE, 2);
     assert_eq!(grant.view, None);
     let isr = [1, 2, 3].map(StoreId).into();
-    it.run(asks::set_isr(CLONE, grant.epoch, 1, isr));
+    it.run(requests::set_isr(CLONE, grant.epoch, 1, isr));
     assert!(it.state.slices[&slices[2].nsid].confirmed);
 }
 
 #[test]
 fn only_complete_snapshots_are_cloned_and_not_too_deep() {
     let mut it = with_snapshot();
-    it.run(asks::snapshot(&[VOL], "tue"));
+    it.run(requests::snapshot(&[VOL], "tue"));
     assert_eq!(
         it.refused(create(CLONE, "c", VOL, 2)),
         RefusalCode::NotReady
@@ -144,9 +144,9 @@ fn only_complete_snapshots_are_cloned_and_not_too_deep() {
         }
         it.run(command);
         it.confirm_all();
-        it.run(asks::snapshot(&[id], "s"));
+        it.run(requests::snapshot(&[id], "s"));
         let epoch = it.attach_volume(id, 2).epoch;
-        it.run(asks::complete(id, epoch, 1));
+        it.run(requests::complete(id, epoch, 1));
         of = id;
     }
 }
@@ -159,31 +159,37 @@ fn a_parent_cannot_be_deleted_and_its_deleted_snapshot_is_retained() {
     it.run(create(second, "d", VOL, 1));
     it.confirm_all();
     it.run(Command::ForceDetach { volume: VOL });
-    assert_eq!(it.refused(asks::delete(VOL, true)), RefusalCode::StillUsed);
-    assert_eq!(it.run(asks::delete_snapshot(VOL, 1)), Reply::Done);
     assert_eq!(
-        it.refused(asks::delete_snapshot(VOL, 1)),
+        it.refused(requests::delete(VOL, true)),
+        RefusalCode::StillUsed
+    );
+    assert_eq!(it.run(requests::delete_snapshot(VOL, 1)), Reply::Done);
+    assert_eq!(
+        it.refused(requests::delete_snapshot(VOL, 1)),
         RefusalCode::NotFound
     );
     assert_eq!(
         it.refused(create(VolumeId([11; 16]), "e", VOL, 1)),
         RefusalCode::NotFound
     );
-    let keeps = |it: &Cluster0| {
+    let keeps = |it: &TestCluster| {
         let generations = desired(it, VOL)[0].generations.clone().unwrap();
         generations.snapshots.contains_key(&Generation(1))
     };
     assert!(keeps(&it) && it.state.volumes[&VOL].snapshots.is_empty());
     // The snapshot's name is free again.
-    it.run(asks::snapshot(&[VOL], "mon"));
+    it.run(requests::snapshot(&[VOL], "mon"));
     for clone in [CLONE, second] {
-        assert_eq!(it.refused(asks::delete(VOL, true)), RefusalCode::StillUsed);
-        it.run(asks::delete(clone, true));
+        assert_eq!(
+            it.refused(requests::delete(VOL, true)),
+            RefusalCode::StillUsed
+        );
+        it.run(requests::delete(clone, true));
         assert!(keeps(&it), "until the last clone is gone from the stores");
         gone(&mut it, clone);
     }
     assert!(!keeps(&it));
-    assert_eq!(it.run(asks::delete(VOL, true)), Reply::Done);
+    assert_eq!(it.run(requests::delete(VOL, true)), Reply::Done);
 }
 
 #[test]
@@ -203,8 +209,8 @@ fn a_volume_and_its_clone_are_deleted_together_and_the_clone_goes_first() {
     it.run(create(CLONE, "c", VOL, 1));
     it.confirm_all();
     it.run(Command::ForceDetach { volume: VOL });
-    it.run(asks::delete(CLONE, true));
-    it.run(asks::delete(VOL, true));
+    it.run(requests::delete(CLONE, true));
+    it.run(requests::delete(VOL, true));
     assert!(desired(&it, VOL).iter().all(|slice| !slice.remove));
     let before = it.state.servers[&ServerId(1)].desired_index;
     gone(&mut it, CLONE);
@@ -220,8 +226,8 @@ fn when_all_stores_are_lost_volumes_with_clones_can_be_removed() {
     it.run(create(CLONE, "c", VOL, 1));
     it.confirm_all();
     it.run(Command::ForceDetach { volume: VOL });
-    it.run(asks::delete(CLONE, true));
-    it.run(asks::delete(VOL, true));
+    it.run(requests::delete(CLONE, true));
+    it.run(requests::delete(VOL, true));
     for store in (1..4).map(StoreId) {
         it.run(Command::RemoveStore { store });
     }
@@ -242,11 +248,11 @@ fn a_volume_follows_its_clone_into_the_trash_and_leaves_it_first() {
     };
     let restore = |volume| change(volume, VolumeChange::Restore(String::new()));
     let with_clone_in_trash = |level| {
-        let mut it = Cluster0::at_level(level, 3);
+        let mut it = TestCluster::at_level(level, 3);
         it.ready_volume();
         let epoch = it.attach(1).epoch;
-        it.run(asks::snapshot(&[VOL], "mon"));
-        it.run(asks::complete(VOL, epoch, 1));
+        it.run(requests::snapshot(&[VOL], "mon"));
+        it.run(requests::complete(VOL, epoch, 1));
         it.run(Command::ClearDesiredAttachment { volume: VOL });
         it.run(Command::Detach { volume: VOL, epoch });
         it.run(create(CLONE, "c", VOL, 1));
@@ -262,7 +268,10 @@ fn a_volume_follows_its_clone_into_the_trash_and_leaves_it_first() {
 
     let mut it = with_clone_in_trash(Level(13));
     assert_eq!(it.run(trash(VOL)), Reply::Done);
-    assert_eq!(it.refused(asks::delete(VOL, true)), RefusalCode::StillUsed);
+    assert_eq!(
+        it.refused(requests::delete(VOL, true)),
+        RefusalCode::StillUsed
+    );
     assert_eq!(it.refused(restore(CLONE)), RefusalCode::NotReady);
     assert_eq!(it.run(restore(VOL)), Reply::Done);
     assert_eq!(it.run(restore(CLONE)), Reply::Done);

@@ -1,30 +1,30 @@
 //! A store fails while a volume is being created or grown. The plan and the state machine are the real ones.
 
 use crate::apply::clone::test::create;
-use crate::desire::slices_of_server;
-use crate::placement::moves::{Move, Seen, Step, moves};
-use crate::test::{Cluster0, VOL, asks, server, store, stores, volume};
+use crate::desired_state::slices_of_server;
+use crate::placement::moves::{Move, MoveStatus, PlanInput, moves};
+use crate::test::{TestCluster, VOL, requests, server, store, stores, volume};
 use crate::{Command, NewVolume, Phase, RefusalCode, Reply, VolumeChange};
 use shardmap::level::Level;
 use shardmap::units::{BLOCK_BYTES, ServerId, StoreId, VolumeId};
 use std::collections::BTreeSet;
 
-fn offline(ids: &[u32]) -> Seen {
-    Seen {
+fn offline(ids: &[u32]) -> PlanInput {
+    PlanInput {
         avoid: stores(ids),
         unreachable: stores(ids),
         offline: stores(ids),
-        ..Seen::default()
+        ..PlanInput::default()
     }
 }
 
-fn add_server(it: &mut Cluster0, id: u32) {
+fn add_server(it: &mut TestCluster, id: u32) {
     it.run(server(id));
     it.run(store(id, id));
 }
 
 /// Applies the leader's plan, and lets the online stores create or grow their slices. Returns what is left of the plan.
-fn follow_plan(it: &mut Cluster0, seen: &Seen) -> Vec<Move> {
+fn follow_plan(it: &mut TestCluster, seen: &PlanInput) -> Vec<Move> {
     for planned in moves(&it.state, seen) {
         if let Some(change) = planned.change() {
             let volume = planned.volume;
@@ -50,13 +50,13 @@ fn follow_plan(it: &mut Cluster0, seen: &Seen) -> Vec<Move> {
     moves(&it.state, seen)
 }
 
-fn phase_and_isr(it: &Cluster0, id: VolumeId) -> (Phase, BTreeSet<StoreId>) {
+fn phase_and_isr(it: &TestCluster, id: VolumeId) -> (Phase, BTreeSet<StoreId>) {
     let volume = &it.state.volumes[&id];
     (volume.phase, volume.isr.clone())
 }
 
-fn creating(replicas: u8) -> Cluster0 {
-    let mut it = Cluster0::with_servers(replicas.into());
+fn creating(replicas: u8) -> TestCluster {
+    let mut it = TestCluster::with_servers(replicas.into());
     it.run(Command::CreateVolume(NewVolume {
         replicas,
         ..volume("v")
@@ -69,7 +69,7 @@ fn a_new_volume_is_placed_again_when_its_store_is_offline() {
     for (replicas, isr) in [(1, &[4][..]), (3, &[2, 3, 4])] {
         let mut it = creating(replicas);
         (u32::from(replicas) + 1..=4).for_each(|id| add_server(&mut it, id));
-        let suspect = Seen {
+        let suspect = PlanInput {
             offline: BTreeSet::new(),
             ..offline(&[1])
         };
@@ -117,13 +117,13 @@ fn the_only_replica_of_a_new_volume_waits_for_a_spare_store() {
         matches!(
             left[..],
             [Move {
-                step: Step::Stuck(_),
+                step: MoveStatus::Stuck(_),
                 ..
             }]
         ),
         "{left:?}"
     );
-    let change = VolumeChange::Spare(StoreId(1));
+    let change = VolumeChange::RemoveReplica(StoreId(1));
     assert_eq!(
         it.refused(Command::ChangeVolume {
             volume: VOL,
@@ -138,11 +138,11 @@ fn the_only_replica_of_a_new_volume_waits_for_a_spare_store() {
 
 #[test]
 fn a_new_clone_starts_without_an_offline_store() {
-    let mut it = Cluster0::with_servers(3);
+    let mut it = TestCluster::with_servers(3);
     it.ready_volume();
     let epoch = it.attach(1).epoch;
-    it.run(asks::snapshot(&[VOL], "mon"));
-    it.run(asks::complete(VOL, epoch, 1));
+    it.run(requests::snapshot(&[VOL], "mon"));
+    it.run(requests::complete(VOL, epoch, 1));
     let clone = VolumeId([9; 16]);
     it.run(create(clone, "c", VOL, 1));
     add_server(&mut it, 4);
@@ -152,7 +152,7 @@ fn a_new_clone_starts_without_an_offline_store() {
 
 #[test]
 fn the_new_store_of_an_instant_restore_fetches_the_backup() {
-    let mut it = Cluster0::with_servers(3);
+    let mut it = TestCluster::with_servers(3);
     it.run(Command::RestoreVolume {
         new: volume("v"),
         backup: "site/12".into(),
@@ -164,7 +164,11 @@ fn the_new_store_of_an_instant_restore_fetches_the_backup() {
         "site/12"
     );
     assert_eq!(
-        it.state.volumes[&VOL].arriving.as_ref().unwrap().stores,
+        it.state.volumes[&VOL]
+            .instant_restore
+            .as_ref()
+            .unwrap()
+            .stores,
         stores(&[2, 3, 4])
     );
 }
@@ -192,12 +196,15 @@ fn a_volume_of_a_restored_metad_keeps_its_stores() {
 
 #[test]
 fn level_12_does_not_place_a_volume_again() {
-    let mut it = Cluster0::at_level(Level(12), 3);
+    let mut it = TestCluster::at_level(Level(12), 3);
     it.run(Command::CreateVolume(volume("v")));
     add_server(&mut it, 4);
     assert_eq!(follow_plan(&mut it, &offline(&[1])), []);
     let (from, to) = (StoreId(1), StoreId(4));
-    for change in [VolumeChange::Move { from, to }, VolumeChange::Spare(from)] {
+    for change in [
+        VolumeChange::Move { from, to },
+        VolumeChange::RemoveReplica(from),
+    ] {
         assert_eq!(
             it.refused(Command::ChangeVolume {
                 volume: VOL,
@@ -210,7 +217,7 @@ fn level_12_does_not_place_a_volume_again() {
 
 #[test]
 fn a_volume_grows_when_its_dead_store_has_been_replaced() {
-    let mut it = Cluster0::with_servers(3);
+    let mut it = TestCluster::with_servers(3);
     it.ready_volume();
     add_server(&mut it, 4);
     let size_bytes = 2 << 30;
@@ -218,15 +225,15 @@ fn a_volume_grows_when_its_dead_store_has_been_replaced() {
         volume: VOL,
         size_bytes,
     });
-    let replaced = Seen {
+    let replaced = PlanInput {
         lost: stores(&[1]),
-        empty: stores(&[1]),
+        to_drain: stores(&[1]),
         ..offline(&[1])
     };
     follow_plan(&mut it, &replaced);
-    it.maintain(VOL, |isr| isr.remove(&StoreId(1)));
+    it.run_offline_resilver(VOL, |isr| isr.remove(&StoreId(1)));
     assert!(it.state.volumes[&VOL].growing_to.is_some());
-    it.maintain(VOL, |isr| isr.insert(StoreId(4)));
+    it.run_offline_resilver(VOL, |isr| isr.insert(StoreId(4)));
     let volume = &it.state.volumes[&VOL];
     assert_eq!(
         (volume.growing_to, volume.map.size_blocks),

@@ -1,4 +1,4 @@
-use crate::test::{Cluster0, VOL, asks, volume};
+use crate::test::{TestCluster, VOL, requests, volume};
 use crate::*;
 use SectorSize::{Bytes512, Bytes4096};
 use shardmap::device::{SectorSize, Via};
@@ -32,19 +32,19 @@ fn small_sectors() -> NewVolume {
 }
 
 /// A cluster with one ready volume of 512-byte sectors.
-fn lab() -> Cluster0 {
-    let mut it = Cluster0::with_servers(3);
+fn lab() -> TestCluster {
+    let mut it = TestCluster::with_servers(3);
     it.run(Command::CreateVolume(small_sectors()));
     it.confirm_all();
     it
 }
 
 /// The volume has 4096-byte sectors, and a snapshot from when it had 512-byte sectors.
-fn changed_after_snapshot() -> Cluster0 {
+fn changed_after_snapshot() -> TestCluster {
     let mut it = lab();
     let epoch = it.attach(1).epoch;
-    it.run(asks::snapshot(&[VOL], "s"));
-    it.run(asks::complete(VOL, epoch, 1));
+    it.run(requests::snapshot(&[VOL], "s"));
+    it.run(requests::complete(VOL, epoch, 1));
     it.run(Command::ClearDesiredAttachment { volume: VOL });
     it.run(Command::Detach { volume: VOL, epoch });
     assert_eq!(it.run(set(Bytes4096)), Reply::Done);
@@ -55,7 +55,7 @@ fn changed_after_snapshot() -> Cluster0 {
 fn the_grant_has_the_front_end_and_the_sector_size() {
     let mut it = lab();
     it.run(attach_via(VOL, 1, Via::NbdTcp));
-    let grant = it.granted(asks::attach(VOL, 1));
+    let grant = it.granted(requests::attach(VOL, 1));
     assert_eq!((grant.via, grant.sector_size), (Via::NbdTcp, Bytes512));
     assert_eq!(it.state.volumes[&VOL].content, Content::Unknown);
     assert_eq!(it.attach(1).via, Via::NbdTcp, "a plain attach keeps it");
@@ -67,7 +67,7 @@ fn the_front_end_cannot_change_until_the_host_has_released_the_volume() {
     it.run(attach_via(VOL, 1, Via::Nbd));
     let other = || attach_via(VOL, 1, Via::Ublk);
     assert_eq!(it.refused(other()), RefusalCode::StillAttached);
-    let epoch = it.granted(asks::attach(VOL, 1)).epoch;
+    let epoch = it.granted(requests::attach(VOL, 1)).epoch;
     assert_eq!(it.run(attach_via(VOL, 1, Via::Nbd)), Reply::Done);
     let elsewhere = attach_via(VOL, 2, Via::Ublk);
     assert_eq!(it.refused(elsewhere), RefusalCode::AttachedElsewhere);
@@ -83,9 +83,12 @@ fn every_way_of_ending_an_attachment_resets_the_front_end() {
     let clear = || Command::ClearDesiredAttachment { volume: VOL };
     for ending in [
         vec![clear()],
-        vec![asks::attach(VOL, 1), Command::ForceDetach { volume: VOL }],
         vec![
-            asks::attach(VOL, 1),
+            requests::attach(VOL, 1),
+            Command::ForceDetach { volume: VOL },
+        ],
+        vec![
+            requests::attach(VOL, 1),
             clear(),
             Command::BeginLineage { lineage: 2 },
         ],
@@ -102,9 +105,9 @@ fn every_way_of_ending_an_attachment_resets_the_front_end() {
 #[test]
 fn the_sector_size_changes_only_while_the_volume_is_not_in_use() {
     let mut it = lab();
-    it.run(asks::desire(VOL, 1));
+    it.run(requests::request_attach(VOL, 1));
     assert_eq!(it.refused(set(Bytes4096)), RefusalCode::StillAttached);
-    let epoch = it.granted(asks::attach(VOL, 1)).epoch;
+    let epoch = it.granted(requests::attach(VOL, 1)).epoch;
     assert_eq!(it.run(set(Bytes512)), Reply::Done, "no change");
     it.run(Command::ClearDesiredAttachment { volume: VOL });
     assert_eq!(it.refused(set(Bytes4096)), RefusalCode::StillAttached);
@@ -132,7 +135,7 @@ fn clones_and_views_get_the_sector_size_of_their_snapshot() {
         origin: FIRST_SNAPSHOT,
     });
     it.run(attach_via(view, 2, Via::Nbd));
-    let grant = it.granted(asks::attach(view, 2));
+    let grant = it.granted(requests::attach(view, 2));
     assert_eq!((grant.via, grant.sector_size), (Via::Nbd, Bytes512));
 }
 
@@ -145,10 +148,10 @@ fn a_rollback_restores_the_sector_size_of_the_snapshot() {
         keep_as: "before".into(),
     });
     assert_eq!(it.refused(set(Bytes512)), RefusalCode::NotReady);
-    let server = it.state.volumes[&VOL].maintenance.unwrap().server;
-    let grant = it.granted(asks::maintain(VOL, server));
+    let server = it.state.volumes[&VOL].offline_resilver.unwrap().server;
+    let grant = it.granted(requests::begin_offline_resilver(VOL, server));
     let (epoch, rollback) = (grant.epoch, grant.rollback.unwrap());
-    it.run(asks::complete(VOL, epoch, rollback.before.0));
+    it.run(requests::complete(VOL, epoch, rollback.before.0));
     it.run(Command::CompleteRollback {
         volume: VOL,
         epoch,
@@ -178,7 +181,7 @@ fn a_volume_keeps_its_sector_size_in_the_trash() {
 
 #[test]
 fn an_instant_restore_has_the_requested_sector_size() {
-    let mut it = Cluster0::with_servers(3);
+    let mut it = TestCluster::with_servers(3);
     let (new, backup) = (small_sectors(), "site".into());
     it.run(Command::RestoreVolume { new, backup });
     it.confirm_all();
@@ -189,7 +192,7 @@ fn an_instant_restore_has_the_requested_sector_size() {
 
 #[test]
 fn an_open_access_volume_cannot_have_512_byte_sectors() {
-    let mut it = Cluster0::with_servers(3);
+    let mut it = TestCluster::with_servers(3);
     let open = |sector_size| {
         Command::CreateVolume(NewVolume {
             replicas: 1,
@@ -218,8 +221,15 @@ fn front_ends_and_sector_sizes_need_level_13() {
     let plain = Command::CreateVolume(volume("v"));
     assert_eq!(plain.required_level(), Level(11));
     let (from, to) = (StoreId(1), StoreId(2));
-    let place = lab().state.volumes[&VOL].map.place_of(0);
-    let last_of_12 = change(VOL, VolumeChange::Split { from, place, to });
+    let shard_group = lab().state.volumes[&VOL].map.group_of_slot(0);
+    let last_of_12 = change(
+        VOL,
+        VolumeChange::Split {
+            from,
+            shard_group,
+            to,
+        },
+    );
     assert_eq!(last_of_12.required_level(), Level(12));
 }
 

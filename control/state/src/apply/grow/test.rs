@@ -1,7 +1,7 @@
 //! Tests of growing a volume.
 
-use crate::desire::{attachments_of_host, slices_of_server};
-use crate::test::{Cluster0, VOL};
+use crate::desired_state::{attachments_of_host, slices_of_server};
+use crate::test::{TestCluster, VOL};
 use crate::{Command, HostId, NewSpaceLimits, RefusalCode, Reply};
 use shardmap::units::{Nsid, ServerId};
 
@@ -14,7 +14,7 @@ const fn grow(size_bytes: u64) -> Command {
     }
 }
 
-fn has(it: &mut Cluster0, nsid: Nsid, size_blocks: u64) {
+fn has(it: &mut TestCluster, nsid: Nsid, size_blocks: u64) {
     let store = it.state.slices[&nsid].store;
     let confirm = Command::ConfirmSlice {
         store,
@@ -26,12 +26,12 @@ fn has(it: &mut Cluster0, nsid: Nsid, size_blocks: u64) {
 
 #[test]
 fn a_volume_has_its_new_size_when_every_slice_has_grown() {
-    let mut it = Cluster0::with_servers(3);
+    let mut it = TestCluster::with_servers(3);
     it.ready_volume();
     it.attach(1);
     let before = it.state.volumes[&VOL].map.size_blocks;
     let to = before + 256;
-    let size = |it: &Cluster0| {
+    let size = |it: &TestCluster| {
         let offered = attachments_of_host(&it.state, HostId(1))[0].size_blocks;
         assert_eq!(offered, it.state.volumes[&VOL].map.size_blocks);
         offered
@@ -54,7 +54,7 @@ fn a_volume_has_its_new_size_when_every_slice_has_grown() {
 
 #[test]
 fn a_volume_cannot_shrink_or_outgrow_its_stores() {
-    let mut it = Cluster0::with_servers(3);
+    let mut it = TestCluster::with_servers(3);
     it.ready_volume();
     let now = it.state.volumes[&VOL].map.size_bytes();
     assert_eq!(it.run(grow(now)), Reply::Done);

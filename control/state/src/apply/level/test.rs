@@ -1,5 +1,5 @@
-use crate::desire::attachments_of_host;
-use crate::test::{Cluster0, VOL, server};
+use crate::desired_state::attachments_of_host;
+use crate::test::{TestCluster, VOL, server};
 use crate::*;
 use shardmap::level::{self, Level};
 use shardmap::units::{Generation, ServerId, VolumeId};
@@ -13,8 +13,8 @@ fn raise(level: Level, without: &[u32]) -> Command {
     }
 }
 
-fn first_level() -> Cluster0 {
-    let mut it = Cluster0::at_level(Level::FIRST, 3);
+fn first_level() -> TestCluster {
+    let mut it = TestCluster::at_level(Level::FIRST, 3);
     it.ready_volume();
     assert_eq!(it.state.level(), Level::FIRST);
     it
@@ -52,7 +52,7 @@ fn hosts_do_not_use_a_left_out_server_until_it_registers_again() {
     let mut it = first_level();
     it.attach(1);
     it.level = Level(12);
-    let port_of = |it: &Cluster0, server: u32| {
+    let port_of = |it: &TestCluster, server: u32| {
         let ours = attachments_of_host(&it.state, HostId(1)).remove(0);
         let slice = ours.slices.iter().find(|s| s.server == ServerId(server));
         slice.unwrap().address.port()

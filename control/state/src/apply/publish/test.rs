@@ -1,7 +1,7 @@
 //! Tests that a published volume is formatted once, and never over data.
 
 use crate::apply::clone::test::create;
-use crate::test::{Cluster0, VOL, asks};
+use crate::test::{TestCluster, VOL, requests};
 use crate::*;
 use shardmap::units::{Epoch, Generation, StoreId, VolumeId};
 use std::collections::BTreeSet;
@@ -28,48 +28,48 @@ const fn record(epoch: Epoch, content: Content) -> Command {
     change(VolumeChange::Content { epoch, content })
 }
 
-fn snapshot(it: &mut Cluster0) {
-    it.run(asks::snapshot(&[VOL], "s"));
+fn snapshot(it: &mut TestCluster) {
+    it.run(requests::snapshot(&[VOL], "s"));
 }
 
-fn complete(it: &mut Cluster0, epoch: Epoch) {
-    it.run(asks::complete(VOL, epoch, 1));
+fn complete(it: &mut TestCluster, epoch: Epoch) {
+    it.run(requests::complete(VOL, epoch, 1));
 }
 
 /// Builds a volume that is published to host 1 and attached there.
-fn published() -> (Cluster0, Epoch) {
-    let mut it = Cluster0::with_servers(3);
+fn published() -> (TestCluster, Epoch) {
+    let mut it = TestCluster::with_servers(3);
     it.ready_volume();
     it.run(publish(1));
-    let attach = asks::attach(VOL, 1);
+    let attach = requests::attach(VOL, 1);
     let grant = it.granted(attach);
     (it, grant.epoch)
 }
 
-fn content(it: &Cluster0) -> Content {
+fn content(it: &TestCluster) -> Content {
     it.state.volumes[&VOL].content
 }
 
 #[test]
 fn a_volume_may_be_formatted_until_its_holder_records_its_content() {
     let (mut it, epoch) = published();
-    assert_eq!(content(&it), Content::Unmade);
+    assert_eq!(content(&it), Content::Empty);
     let newer = Epoch(epoch.0 + 1);
     assert_eq!(it.run(record(newer, Content::Xfs)), Reply::Fenced { epoch });
-    assert_eq!(content(&it), Content::Unmade);
+    assert_eq!(content(&it), Content::Empty);
     assert_eq!(it.run(record(epoch, Content::Ext4)), Reply::Done);
     assert_eq!(content(&it), Content::Ext4);
     assert_eq!(
-        it.refused(record(epoch, Content::Unmade)),
+        it.refused(record(epoch, Content::Empty)),
         RefusalCode::Invalid
     );
 }
 
 #[test]
 fn a_manual_attach_makes_the_content_unknown() {
-    let mut it = Cluster0::with_servers(3);
+    let mut it = TestCluster::with_servers(3);
     it.ready_volume();
-    assert_eq!(content(&it), Content::Unmade);
+    assert_eq!(content(&it), Content::Empty);
     it.attach(1);
     assert_eq!(content(&it), Content::Unknown);
 }
@@ -159,21 +159,21 @@ fn a_retired_volume_is_deleted_with_its_last_snapshot_and_clone() {
     assert_eq!(it.state.volumes[&VOL].phase, Phase::Deleting);
 }
 
-fn keep_deleted(it: &mut Cluster0) {
+fn keep_deleted(it: &mut TestCluster) {
     it.run(Command::SetSpaceLimits(NewSpaceLimits {
         keep_deleted_s: Some(60),
         ..NewSpaceLimits::default()
     }));
 }
 
-fn until(it: &Cluster0) -> Option<u64> {
+fn until(it: &TestCluster) -> Option<u64> {
     it.state.volumes[&VOL].trash.map(|kept| kept.until_unix_ms)
 }
 
 #[test]
 fn a_retired_volume_can_be_restored_during_the_trash_retention() {
     let retire = change(VolumeChange::Retire);
-    let mut it = Cluster0::with_servers(3);
+    let mut it = TestCluster::with_servers(3);
     it.ready_volume();
     keep_deleted(&mut it);
     assert_eq!(it.run(retire.clone()), Reply::Done);
@@ -182,7 +182,7 @@ fn a_retired_volume_can_be_restored_during_the_trash_retention() {
     it.run(change(VolumeChange::Restore(String::new())));
 
     it.run(publish(1));
-    let attach = asks::attach(VOL, 1);
+    let attach = requests::attach(VOL, 1);
     let grant = it.granted(attach);
     snapshot(&mut it);
     complete(&mut it, grant.epoch);

@@ -1,19 +1,19 @@
 //! Tests of rolling a volume back.
 
-use crate::desire::{attachments_of_host, maintenance_of_server};
-use crate::test::{Cluster0, VOL, asks};
-use crate::{Command, DesiredMaintenance, HostId, Phase, RefusalCode, Reply, Rollback};
+use crate::desired_state::{attachments_of_host, offline_resilvers_of_server};
+use crate::test::{TestCluster, VOL, requests};
+use crate::{Command, DesiredOfflineResilver, HostId, Phase, RefusalCode, Reply, Rollback};
 use shardmap::generations::SnapshotState;
 use shardmap::units::{Epoch, Generation};
 
 const GOOD: Generation = Generation(1);
 
 /// Builds a detached volume with the complete snapshot [`GOOD`].
-fn with_snapshot() -> Cluster0 {
-    let mut it = Cluster0::with_servers(3);
+fn with_snapshot() -> TestCluster {
+    let mut it = TestCluster::with_servers(3);
     it.ready_volume();
     let epoch = it.attach(1).epoch;
-    it.run(asks::snapshot(&[VOL], "good"));
+    it.run(requests::snapshot(&[VOL], "good"));
     it.run(complete(epoch, GOOD));
     it.run(Command::ClearDesiredAttachment { volume: VOL });
     it.run(Command::Detach { volume: VOL, epoch });
@@ -21,7 +21,7 @@ fn with_snapshot() -> Cluster0 {
 }
 
 fn complete(epoch: Epoch, generation: Generation) -> Command {
-    asks::complete(VOL, epoch, generation.0)
+    requests::complete(VOL, epoch, generation.0)
 }
 
 fn roll_back(to: Generation, keep_as: &str) -> Command {
@@ -33,20 +33,20 @@ fn roll_back(to: Generation, keep_as: &str) -> Command {
 }
 
 fn delete(generation: Generation) -> Command {
-    asks::delete_snapshot(VOL, generation.0)
+    requests::delete_snapshot(VOL, generation.0)
 }
 
 /// Returns the volume's entry in the desired state of the assigned storaged.
-fn told(it: &Cluster0) -> Option<DesiredMaintenance> {
-    let server = it.state.volumes[&VOL].maintenance?.server;
-    maintenance_of_server(&it.state, server).pop()
+fn reported(it: &TestCluster) -> Option<DesiredOfflineResilver> {
+    let server = it.state.volumes[&VOL].offline_resilver?.server;
+    offline_resilvers_of_server(&it.state, server).pop()
 }
 
 /// Grants the volume to the assigned storaged, and returns the epoch.
-fn taken(it: &mut Cluster0) -> Epoch {
-    let maintenance = it.state.volumes[&VOL].maintenance.unwrap();
-    let server = maintenance.server;
-    let grant = it.granted(asks::maintain(VOL, server));
+fn taken(it: &mut TestCluster) -> Epoch {
+    let offline_resilver = it.state.volumes[&VOL].offline_resilver.unwrap();
+    let server = offline_resilver.server;
+    let grant = it.granted(requests::begin_offline_resilver(VOL, server));
     grant.epoch
 }
 
@@ -66,7 +66,7 @@ fn a_storaged_rolls_back_a_detached_volume_and_no_host_can_attach_it_meanwhile()
         to: GOOD,
         before: Generation(2),
     };
-    assert_eq!(told(&it).unwrap().rollback, Some(rollback));
+    assert_eq!(reported(&it).unwrap().rollback, Some(rollback));
     let volume = &it.state.volumes[&VOL];
     assert_eq!(
         volume.snapshots[&rollback.before].state,
@@ -75,7 +75,10 @@ fn a_storaged_rolls_back_a_detached_volume_and_no_host_can_attach_it_meanwhile()
     let host = HostId(1);
     it.run(Command::SetDesiredAttachment { volume: VOL, host });
     assert!(!attachments_of_host(&it.state, host)[0].ready);
-    assert!(told(&it).is_some(), "a host that waits for it ends nothing");
+    assert!(
+        reported(&it).is_some(),
+        "a host that waits for it ends nothing"
+    );
     let attach = Command::Attach { volume: VOL, host };
     assert_eq!(it.refused(attach.clone()), RefusalCode::NotReady);
     for kept in [GOOD, rollback.before] {
@@ -116,7 +119,7 @@ fn a_new_rollback_replaces_an_unfinished_one() {
         to: before,
         before: Generation(3),
     };
-    assert_eq!(told(&it).unwrap().rollback, Some(second));
+    assert_eq!(reported(&it).unwrap().rollback, Some(second));
     assert_eq!(it.run(done(epoch, first)), Reply::Done);
     assert_eq!(it.state.volumes[&VOL].phase, Phase::RollingBack);
     it.run(complete(epoch, second.before));
@@ -149,7 +152,7 @@ fn a_rollback_needs_a_detached_volume_and_an_existing_snapshot() {
     );
     it.run(Command::Detach { volume: VOL, epoch });
     it.run(roll_back(GOOD, "bad"));
-    it.run(asks::delete(VOL, true));
+    it.run(requests::delete(VOL, true));
     assert_eq!(it.state.volumes[&VOL].rollback, None);
 }
 
@@ -163,7 +166,7 @@ fn a_restored_metad_does_not_roll_back_again() {
     it.run(Command::BeginLineage { lineage: 2 });
     let volume = &it.state.volumes[&VOL];
     assert_eq!((volume.phase, volume.desired), (Phase::Ready, None));
-    assert_eq!(told(&it).and_then(|wanted| wanted.rollback), None);
+    assert_eq!(reported(&it).and_then(|wanted| wanted.rollback), None);
     let kinds: Vec<_> = it.state.events.iter().map(|e| e.kind.as_str()).collect();
     assert!(kinds.contains(&"RollbackAbandoned"));
 }

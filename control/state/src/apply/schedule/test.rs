@@ -1,12 +1,12 @@
-use crate::test::{Cluster0, VOL, asks, volume};
+use crate::test::{TestCluster, VOL, requests, volume};
 use crate::*;
 use shardmap::level::Level;
 use shardmap::units::{Generation, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 use uuid::Uuid;
 
-fn lab() -> Cluster0 {
-    let mut it = Cluster0::with_servers(3);
+fn lab() -> TestCluster {
+    let mut it = TestCluster::with_servers(3);
     it.ready_volume();
     it
 }
@@ -63,7 +63,7 @@ fn end(version: u64, outcome: RunOutcome) -> Command {
 }
 
 /// Applies a command at a given time of the leader's clock. Returns whether it was accepted.
-fn accepted_at(it: &mut Cluster0, at_unix_ms: u64, command: Command) -> bool {
+fn accepted_at(it: &mut TestCluster, at_unix_ms: u64, command: Command) -> bool {
     let index = it.state.applied_index + 1;
     let client = ClientId(Uuid::from_u128(77));
     let envelope = Envelope {
@@ -77,11 +77,11 @@ fn accepted_at(it: &mut Cluster0, at_unix_ms: u64, command: Command) -> bool {
 }
 
 /// Creates and completes a snapshot of the detached volume.
-fn snapshot(it: &mut Cluster0, create: Command) -> Generation {
+fn snapshot(it: &mut TestCluster, create: Command) -> Generation {
     let generation = it.state.volumes[&VOL].head;
     assert_eq!(it.run(create), Reply::Done);
     let epoch = it.attach(1).epoch;
-    it.run(asks::complete(VOL, epoch, generation.0));
+    it.run(requests::complete(VOL, epoch, generation.0));
     it.run(Command::ClearDesiredAttachment { volume: VOL });
     it.run(Command::Detach { volume: VOL, epoch });
     generation
@@ -102,14 +102,14 @@ fn of_schedule() -> Command {
     owned("hourly-1", SnapshotOwner::Schedule("hourly".into()))
 }
 
-fn phase(it: &Cluster0) -> Phase {
+fn phase(it: &TestCluster) -> Phase {
     it.state.volumes[&VOL].phase
 }
 
 #[test]
 fn run_records_follow_labels_and_schedules() {
     let mut it = lab();
-    let covered = |it: &Cluster0, id| {
+    let covered = |it: &TestCluster, id| {
         it.state.volumes[&id]
             .runs
             .keys()
@@ -207,7 +207,7 @@ fn a_repeated_failure_raises_one_event_and_a_success_clears_it() {
         .iter()
         .filter(|e| e.kind == "ScheduleFailed");
     assert_eq!(failures.count(), 1);
-    let record = |it: &Cluster0| it.state.volumes[&VOL].runs["hourly"].clone();
+    let record = |it: &TestCluster| it.state.volumes[&VOL].runs["hourly"].clone();
     assert_eq!(
         (record(&it).succeeded_unix_ms, &*record(&it).failure),
         (0, "no space")
@@ -289,9 +289,12 @@ fn only_the_snapshots_of_backups_are_deleted_with_a_volume_without_asking() {
     let mut it = lab();
     snapshot(&mut it, of_backup());
     let scheduled = snapshot(&mut it, of_schedule());
-    assert_eq!(it.refused(asks::delete(VOL, false)), RefusalCode::StillUsed);
-    it.run(asks::delete_snapshot(VOL, scheduled.0));
-    assert_eq!(it.run(asks::delete(VOL, false)), Reply::Done);
+    assert_eq!(
+        it.refused(requests::delete(VOL, false)),
+        RefusalCode::StillUsed
+    );
+    it.run(requests::delete_snapshot(VOL, scheduled.0));
+    assert_eq!(it.run(requests::delete(VOL, false)), Reply::Done);
 }
 
 #[test]
@@ -313,10 +316,10 @@ fn owned_snapshots_do_not_keep_the_volume_of_a_deleted_claim() {
     let trashed = &with_trash.state.volumes[&VOL];
     assert!(trashed.trash.is_some() && !trashed.retired && trashed.snapshots.len() == 2);
 
-    let users = snapshot(&mut with_user, asks::snapshot(&[VOL], "mine"));
+    let users = snapshot(&mut with_user, requests::snapshot(&[VOL], "mine"));
     with_user.run(change(VolumeChange::Retire));
     assert_eq!(phase(&with_user), Phase::Ready);
-    with_user.run(asks::delete_snapshot(VOL, users.0));
+    with_user.run(requests::delete_snapshot(VOL, users.0));
     assert_eq!(phase(&with_user), Phase::Deleting);
 }
 
@@ -351,14 +354,14 @@ fn a_view_or_clone_of_an_owned_snapshot_keeps_the_volume_until_it_is_gone() {
 
 #[test]
 fn raising_the_level_adopts_only_the_snapshot_of_the_last_backup() {
-    let mut it = Cluster0::at_level(Level(12), 3);
+    let mut it = TestCluster::at_level(Level(12), 3);
     it.run(Command::CreateVolume(volume("v")));
     it.confirm_all();
     for command in [of_backup(), begin(0), create(hourly(Selector::Volume(VOL)))] {
         assert_eq!(command.required_level(), Level(13));
     }
     for name in ["backup-site-20261226", "backup-site-4", "backup-other-4"] {
-        snapshot(&mut it, asks::snapshot(&[VOL], name));
+        snapshot(&mut it, requests::snapshot(&[VOL], name));
     }
     // The fixture creates snapshots at time 1, so the one called backup-other-4 is not that backup's.
     for (bucket, at_unix_ms) in [("site", 1), ("other", 2)] {

@@ -1,35 +1,35 @@
 //! Tests of creating, completing and deleting snapshots.
 
-use crate::desire::{attachments_of_host, maintenance_of_server, slices_of_server};
-use crate::test::{Cluster0, VOL, asks, stores};
+use crate::desired_state::{attachments_of_host, offline_resilvers_of_server, slices_of_server};
+use crate::test::{TestCluster, VOL, requests, stores};
 use crate::{Command, HostId, RefusalCode, Reply, limits};
 use shardmap::generations::{SNAPSHOTS_MAX, SnapshotState, VolumeGenerations};
-use shardmap::grant::Found;
+use shardmap::grant::StoreFindings;
 use shardmap::units::{Epoch, Generation, MembershipSeq, ServerId, VolumeId};
 use std::collections::BTreeSet;
 
 fn create(name: &str) -> Command {
-    asks::snapshot(&[VOL], name)
+    requests::snapshot(&[VOL], name)
 }
 
 fn complete(epoch: Epoch, generation: u32) -> Command {
-    asks::complete(VOL, epoch, generation)
+    requests::complete(VOL, epoch, generation)
 }
 
 fn delete(generation: u32) -> Command {
-    asks::delete_snapshot(VOL, generation)
+    requests::delete_snapshot(VOL, generation)
 }
 
 fn generations(head: u32, snapshots: &[(u32, SnapshotState)]) -> VolumeGenerations {
     VolumeGenerations::of(head, snapshots.iter().copied())
 }
 
-fn now(it: &Cluster0) -> VolumeGenerations {
+fn now(it: &TestCluster) -> VolumeGenerations {
     it.state.volumes[&VOL].generations()
 }
 
-fn ready() -> Cluster0 {
-    let mut it = Cluster0::with_servers(3);
+fn ready() -> TestCluster {
+    let mut it = TestCluster::with_servers(3);
     it.ready_volume();
     it
 }
@@ -91,15 +91,21 @@ fn only_the_holder_can_complete_a_pending_snapshot() {
 
 #[test]
 fn invalid_snapshot_commands_are_refused_with_the_right_code() {
-    let mut it = Cluster0::with_servers(3);
+    let mut it = TestCluster::with_servers(3);
     assert_eq!(it.refused(create("a")), RefusalCode::NotFound);
     it.ready_volume();
     let epoch = it.attach(1).epoch;
     assert_eq!(it.refused(create("a@b")), RefusalCode::Invalid);
-    assert_eq!(it.refused(asks::snapshot(&[], "a")), RefusalCode::Invalid);
+    assert_eq!(
+        it.refused(requests::snapshot(&[], "a")),
+        RefusalCode::Invalid
+    );
     let many: Vec<_> = (0..=limits::SNAPSHOT_GROUP_MAX).map(volume_of).collect();
-    assert_eq!(it.refused(asks::snapshot(&many, "a")), RefusalCode::Invalid);
-    let both = asks::snapshot(&[VOL, VolumeId([9; 16])], "a");
+    assert_eq!(
+        it.refused(requests::snapshot(&many, "a")),
+        RefusalCode::Invalid
+    );
+    let both = requests::snapshot(&[VOL, VolumeId([9; 16])], "a");
     assert_eq!(it.refused(both), RefusalCode::NotFound, "all or none");
     it.run(create("a"));
     assert_eq!(it.refused(create("a")), RefusalCode::NameTaken);
@@ -128,7 +134,7 @@ fn a_volume_with_snapshots_is_deleted_only_with_them() {
     it.run(create("a"));
     it.run(Command::ClearDesiredAttachment { volume: VOL });
     it.run(Command::Detach { volume: VOL, epoch });
-    let remove = |with_snapshots| asks::delete(VOL, with_snapshots);
+    let remove = |with_snapshots| requests::delete(VOL, with_snapshots);
     assert_eq!(it.refused(remove(false)), RefusalCode::StillUsed);
     assert_eq!(it.run(remove(true)), Reply::Done);
     assert_eq!(it.refused(create("b")), RefusalCode::NotReady);
@@ -138,12 +144,12 @@ fn a_volume_with_snapshots_is_deleted_only_with_them() {
 fn a_storaged_completes_the_snapshot_of_a_detached_volume() {
     let mut it = ready();
     assert_eq!(it.run(create("a")), Reply::Done);
-    let maintenance = it.state.volumes[&VOL].maintenance.unwrap();
-    let server = maintenance.server;
-    let wanted = maintenance_of_server(&it.state, server);
+    let offline_resilver = it.state.volumes[&VOL].offline_resilver.unwrap();
+    let server = offline_resilver.server;
+    let wanted = offline_resilvers_of_server(&it.state, server);
     assert_eq!(wanted[0].generations, generations(2, &[(1, Pending)]));
-    let maintain = asks::maintain(VOL, server);
-    let grant = it.granted(maintain);
+    let begin_offline_resilver = requests::begin_offline_resilver(VOL, server);
+    let grant = it.granted(begin_offline_resilver);
     assert_eq!(grant.generations, generations(2, &[(1, Pending)]));
     let epoch = grant.epoch;
     assert_eq!(it.run(complete(epoch, 1)), Reply::Done);
@@ -151,11 +157,11 @@ fn a_storaged_completes_the_snapshot_of_a_detached_volume() {
     assert_eq!(woken, it.state.applied_index);
     // The storaged still holds the volume, so it also completes the next snapshot.
     it.run(create("b"));
-    let again = it.state.volumes[&VOL].maintenance.unwrap();
-    assert!(again.epoch == Some(epoch) && again.due_index > maintenance.due_index);
+    let again = it.state.volumes[&VOL].offline_resilver.unwrap();
+    assert!(again.epoch == Some(epoch) && again.due_index > offline_resilver.due_index);
     assert_eq!(it.run(complete(epoch, 2)), Reply::Done);
     it.run(Command::Detach { volume: VOL, epoch });
-    assert_eq!(it.state.volumes[&VOL].maintenance, None);
+    assert_eq!(it.state.volumes[&VOL].offline_resilver, None);
 }
 
 /// Otherwise the snapshots of a volume that has long been degraded would wait for the retry delay to end.
@@ -163,12 +169,12 @@ fn a_storaged_completes_the_snapshot_of_a_detached_volume() {
 fn a_snapshot_triggers_an_immediate_retry_of_the_offline_resilver() {
     let mut it = ready();
     let epoch = it.attach(1).epoch;
-    it.run(asks::set_isr(VOL, epoch, 1, stores(&[1, 3])));
+    it.run(requests::set_isr(VOL, epoch, 1, stores(&[1, 3])));
     it.run(Command::ClearDesiredAttachment { volume: VOL });
     it.run(Command::Detach { volume: VOL, epoch });
-    let before = it.state.volumes[&VOL].maintenance.unwrap();
+    let before = it.state.volumes[&VOL].offline_resilver.unwrap();
     it.run(create("a"));
-    let after = it.state.volumes[&VOL].maintenance.unwrap();
+    let after = it.state.volumes[&VOL].offline_resilver.unwrap();
     assert!(after.server == before.server && after.due_index > before.due_index);
 }
 
@@ -192,7 +198,7 @@ fn a_restored_state_drops_and_creates_no_snapshot_before_it_is_verified() {
         volume: VOL,
         epoch,
         seq: MembershipSeq(1),
-        found: Found {
+        found: StoreFindings {
             size_blocks: 0,
             seq: MembershipSeq(1),
             generations: now(&it),
@@ -214,7 +220,7 @@ fn one_command_snapshots_several_volumes() {
     let second = it.second_volume();
     let volumes: BTreeSet<_> = [VOL, second].into();
     assert_eq!(
-        it.run(asks::snapshot(&[VOL, second], "nightly")),
+        it.run(requests::snapshot(&[VOL, second], "nightly")),
         Reply::Done
     );
     for id in volumes {

@@ -1,7 +1,7 @@
 //! Tests of creating and deleting views.
 
-use crate::desire::{attachments_of_host, slices_of_server};
-use crate::test::{Cluster0, VOL, asks};
+use crate::desired_state::{attachments_of_host, slices_of_server};
+use crate::test::{TestCluster, VOL, requests};
 use crate::{Command, HostId, Origin, RefusalCode, Reply};
 use shardmap::units::{Generation, ServerId, VolumeId};
 
@@ -19,13 +19,13 @@ fn create(name: &str, volume: VolumeId, generation: u32) -> Command {
 }
 
 /// A volume with one snapshot, complete or not.
-fn with_snapshot(complete: bool) -> Cluster0 {
-    let mut it = Cluster0::with_servers(3);
+fn with_snapshot(complete: bool) -> TestCluster {
+    let mut it = TestCluster::with_servers(3);
     it.ready_volume();
     let epoch = it.attach(1).epoch;
-    it.run(asks::snapshot(&[VOL], "s"));
+    it.run(requests::snapshot(&[VOL], "s"));
     if complete {
-        it.run(asks::complete(VOL, epoch, 1));
+        it.run(requests::complete(VOL, epoch, 1));
     }
     it
 }
@@ -33,9 +33,13 @@ fn with_snapshot(complete: bool) -> Cluster0 {
 #[test]
 fn a_view_is_ready_at_once_and_reads_the_slices_of_the_volume() {
     let mut it = with_snapshot(true);
-    let promised = it.state.promised_bytes();
+    let provisioned = it.state.provisioned_bytes();
     assert_eq!(it.run(create("old", VOL, 1)), Reply::Volume(VIEW));
-    assert_eq!(it.state.promised_bytes(), promised, "it costs nothing");
+    assert_eq!(
+        it.state.provisioned_bytes(),
+        provisioned,
+        "it costs nothing"
+    );
     let grant = it.attach_volume(VIEW, 2);
     assert_eq!(grant.view, Some(Generation(1)));
     assert_eq!(grant.map, it.state.volumes[&VOL].map);
@@ -65,7 +69,7 @@ fn a_view_needs_a_complete_snapshot_and_cannot_have_snapshots() {
     );
     it.run(create("old", VOL, 1));
     assert_eq!(
-        it.refused(asks::snapshot(&[VIEW], "s")),
+        it.refused(requests::snapshot(&[VIEW], "s")),
         RefusalCode::Invalid
     );
 }
@@ -74,13 +78,16 @@ fn a_view_needs_a_complete_snapshot_and_cannot_have_snapshots() {
 fn a_snapshot_cannot_be_deleted_while_it_has_a_view() {
     let mut it = with_snapshot(true);
     it.run(create("old", VOL, 1));
-    let give_up = asks::delete_snapshot(VOL, 1);
-    assert_eq!(it.refused(give_up.clone()), RefusalCode::StillUsed);
+    let declare_lost = requests::delete_snapshot(VOL, 1);
+    assert_eq!(it.refused(declare_lost.clone()), RefusalCode::StillUsed);
     it.run(Command::ForceDetach { volume: VOL });
-    assert_eq!(it.refused(asks::delete(VOL, true)), RefusalCode::StillUsed);
-    assert_eq!(it.run(asks::delete(VIEW, true)), Reply::Done);
+    assert_eq!(
+        it.refused(requests::delete(VOL, true)),
+        RefusalCode::StillUsed
+    );
+    assert_eq!(it.run(requests::delete(VIEW, true)), Reply::Done);
     assert!(!it.state.volumes.contains_key(&VIEW));
-    assert_eq!(it.run(give_up), Reply::Done);
+    assert_eq!(it.run(declare_lost), Reply::Done);
 }
 
 #[test]

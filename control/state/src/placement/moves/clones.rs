@@ -1,50 +1,50 @@
 //! Decides which clones must follow their parent to another store, and to which one.
 
-use super::{Seen, is_unwanted, misplaced};
+use super::{PlanInput, is_unwanted, misplaced};
 use crate::model::{State, Volume};
-use crate::placement::copies::family;
+use crate::placement::replication::family;
 use crate::query::{clones_on, successor};
 use crate::refusal::Refusal;
 use shardmap::level::Level;
-use shardmap::map::Place;
+use shardmap::map::ShardGroup;
 use shardmap::units::{StoreId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Finds the stores that a parent can leave only after its clones have moved. The result is cached for each parent,
 /// which may have thousands of clones.
-pub(super) struct Awaited<'a> {
+pub(super) struct CloneMoves<'a> {
     pub(super) state: &'a State,
-    pub(super) seen: &'a Seen,
+    pub(super) input: &'a PlanInput,
     pub(super) drained: &'a BTreeSet<StoreId>,
     pub(super) found: BTreeMap<VolumeId, Vec<StoreId>>,
 }
 
-impl Awaited<'_> {
+impl CloneMoves<'_> {
     /// Returns the stores that a clone must leave to follow its parent.
     pub(super) fn stores_of(&mut self, clone: &Volume) -> Vec<StoreId> {
-        let (state, seen, drained) = (self.state, self.seen, self.drained);
+        let (state, input, drained) = (self.state, self.input, self.drained);
         let of = clone.clone_of.map(|of| of.volume);
         let of = of.and_then(|id| Some((id, state.volumes.get(&id)?)));
-        let Some((id, of)) = of.filter(|(_, of)| !of.map.is_settled()) else {
+        let Some((id, of)) = of.filter(|(_, of)| !of.map.has_one_store_per_group()) else {
             return Vec::new();
         };
         if !self.found.contains_key(&id) {
-            let mut left = misplaced(state, seen, (id, of));
+            let mut left = misplaced(state, input, (id, of));
             left.extend(self.stores_of(of)); // it may be a clone itself
-            let is_unwanted = |store| is_unwanted(seen, drained, &left, store);
-            let has_heir = |from: &StoreId| {
-                let to = heir_of_clones(state, (id, of), *from, is_unwanted);
+            let is_unwanted = |store| is_unwanted(input, drained, &left, store);
+            let has_replacement = |from: &StoreId| {
+                let to = target_of_clones(state, (id, of), *from, is_unwanted);
                 to.is_some_and(|to| of.isr.contains(&to))
             };
-            let found = of.isr.iter().copied().filter(has_heir).collect();
+            let found = of.isr.iter().copied().filter(has_replacement).collect();
             self.found.insert(id, found);
         }
         let left = &self.found[&id];
         let is_awaited = |store: &StoreId| {
-            let below = clone.beside(*store, of);
+            let below = clone.alias_in(*store, of);
             below.is_some_and(|below| left.contains(&below))
         };
-        let stores = clone.map.seats().map(|(_, store)| store);
+        let stores = clone.map.slots().map(|(_, store)| store);
         stores.filter(is_awaited).collect()
     }
 }
@@ -52,7 +52,7 @@ impl Awaited<'_> {
 /// Returns the store to which a volume's clones on `from` should move. That is the volume's replacement for `from`, if
 /// the volume should leave `from`. If it could stay on either store and some clones have already moved, it is the newer
 /// store.
-pub(super) fn heir_of_clones(
+pub(super) fn target_of_clones(
     state: &State,
     (id, volume): (VolumeId, &Volume),
     from: StoreId,
@@ -60,11 +60,11 @@ pub(super) fn heir_of_clones(
 ) -> Option<StoreId> {
     let to = successor(volume, from).filter(|to| !is_unwanted(*to))?;
     let came = |store| {
-        let ours = volume.parts().find(|(_, s, _)| *s == store);
+        let ours = volume.slices_by_slot().find(|(_, s, _)| *s == store);
         ours.map(|(.., nsid)| nsid)
     };
     let stays = |clone: &Volume| {
-        let there = volume.beside(to, clone);
+        let there = volume.alias_in(to, clone);
         there.is_some_and(|there| !clone.leaving.contains(&there))
     };
     let are_split = || came(from) < came(to) && clones_on(state, id, to).any(stays);
@@ -78,21 +78,22 @@ pub(super) fn heir_of_clones(
 /// family's first volume decides the direction, so that clones of clones agree with it.
 pub(super) fn gathering_disk(
     state: &State,
-    seen: &Seen,
+    input: &PlanInput,
     drained: &BTreeSet<StoreId>,
     (id, from): (VolumeId, StoreId),
 ) -> Option<StoreId> {
-    if state.level() < Level(13) || !drained.contains(&from.disk()) {
+    if state.level() < Level(13) || !drained.contains(&from.real_id()) {
         return None;
     }
     let volume = &state.volumes[&id];
     if let Some(origin) = volume.clone_of {
-        let below = volume.beside(from, state.volumes.get(&origin.volume)?)?;
-        return gathering_disk(state, seen, drained, (origin.volume, below));
+        let below = volume.alias_in(from, state.volumes.get(&origin.volume)?)?;
+        return gathering_disk(state, input, drained, (origin.volume, below));
     }
-    let to = heir_of_clones(state, (id, volume), from, |_| false)?;
-    let can_take = volume.isr.contains(&to) && !seen.lost.contains(&to.disk());
-    (can_take && volume.isr.contains(&from) && drained.contains(&to.disk())).then_some(to.disk())
+    let to = target_of_clones(state, (id, volume), from, |_| false)?;
+    let can_take = volume.isr.contains(&to) && !input.lost.contains(&to.real_id());
+    (can_take && volume.isr.contains(&from) && drained.contains(&to.real_id()))
+        .then_some(to.real_id())
 }
 
 /// Returns the error for a volume whose clones are split between two draining stores and cannot
@@ -104,8 +105,9 @@ pub(super) fn split_clones(
     to: StoreId,
 ) -> Option<Refusal> {
     let volume = &state.volumes[&id];
-    let has_own_clone =
-        |here, other| clones_on(state, id, here).any(|clone| volume.beside(other, clone).is_none());
+    let has_own_clone = |here, other| {
+        clones_on(state, id, here).any(|clone| volume.alias_in(other, clone).is_none())
+    };
     (has_own_clone(from, to) && has_own_clone(to, from)).then(|| {
         let (from, to) = (state.store_name(from), state.store_name(to));
         Refusal::invalid(
@@ -122,33 +124,33 @@ pub(super) fn split_clones(
 pub(super) fn clones_at(
     state: &State,
     id: VolumeId,
-    (place, store): (Place, StoreId),
+    (shard_group, store): (ShardGroup, StoreId),
 ) -> Vec<VolumeId> {
     let mut clones = family(state, id).split_off(1);
     clones.retain(|clone| {
-        let mut there = state.volumes[clone].map.stores_at(place);
-        there.any(|s| s.disk() == store.disk())
+        let mut there = state.volumes[clone].map.stores_of_group(shard_group);
+        there.any(|s| s.real_id() == store.real_id())
     });
     clones
 }
 
 /// Returns the volume's stores that a clone is leaving for a replacement that has since been lost. The clone cannot
 /// stay, so the whole family moves to a third store.
-pub(super) fn deserted(
+pub(super) fn left_for_lost_target(
     state: &State,
     (id, volume): (VolumeId, &Volume),
     drained: &BTreeSet<StoreId>,
 ) -> Vec<StoreId> {
-    if volume.map.is_settled() || volume.clone_of.is_some() {
+    if volume.map.has_one_store_per_group() || volume.clone_of.is_some() {
         return Vec::new();
     }
-    let mut deserted = Vec::new();
+    let mut left_for_lost_target = Vec::new();
     for clone in family(state, id).split_off(1) {
         let clone = &state.volumes[&clone];
-        let is_lost = |to: StoreId| !clone.isr.contains(&to) && drained.contains(&to.disk());
+        let is_lost = |to: StoreId| !clone.isr.contains(&to) && drained.contains(&to.real_id());
         let leaving = clone.leaving.iter().copied();
         let in_vain = leaving.filter(|from| successor(clone, *from).is_some_and(is_lost));
-        deserted.extend(in_vain.filter_map(|from| clone.beside(from, volume)));
+        left_for_lost_target.extend(in_vain.filter_map(|from| clone.alias_in(from, volume)));
     }
-    deserted
+    left_for_lost_target
 }

@@ -1,347 +1,382 @@
 //! Chooses the target store of each move, and decides whether the move can begin now.
 
-use super::balance::Shift;
-use super::clones::{clones_at, gathering_disk, heir_of_clones, split_clones};
+use super::balance::RebalanceMove;
+use super::capacity::{Capacity, Need, no_capacity_for_clone, no_target};
+use super::clones::{clones_at, gathering_disk, split_clones, target_of_clones};
 use super::creation::has_failed;
-use super::held::Held;
-use super::room::{Need, Room, no_place, no_room_beside};
-use super::{Move, Part, Seen, Step, is_moving, is_unwanted, misplaced};
-use crate::marks::SliceMark;
-use crate::model::{Domain, Standing, State, Store, Volume};
+use super::usage::UsageEstimator;
+use super::{Move, MoveReason, MoveStatus, PlanInput, is_moving, is_unwanted, misplaced};
+use crate::indexes::SliceKey;
+use crate::model::{AdminState, Domain, State, Store, Volume};
 use crate::query::{
-    beside, coming_for, domain_of, free_seat, has_clones_on, may_move, may_place_again,
-    may_start_without, may_take, newcomers, no_seat, part_bytes, successor,
+    conflicting_stores, domain_of, has_clones_on, joining_replacement, joining_replicas, may_move,
+    may_place_again, may_start_without, may_take, next_free_slot, no_free_slot, replica_bytes,
+    successor,
 };
 use crate::refusal::Refusal;
-use shardmap::canary::{Mechanism, stands};
-use shardmap::map::{NOBODY, Place};
+use shardmap::canary::{Mechanism, enabled};
+use shardmap::map::{FREE_SLOT, ShardGroup};
 use shardmap::units::{StoreId, VolumeId};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The number of moves that a store may receive at a time, and the number that it may send.
-pub(super) const AT_A_TIME: usize = 2;
+pub(super) const CONCURRENT_MOVES_MAX: usize = 2;
 
 /// Chooses targets for moves one at a time, assuming that all earlier choices are carried out.
 pub(super) struct Planner<'a> {
     state: &'a State,
-    seen: &'a Seen,
+    input: &'a PlanInput,
     drained: &'a BTreeSet<StoreId>,
-    held: Held<'a>,
-    places: Vec<Room>,
+    held: UsageEstimator<'a>,
+    targets: Vec<Capacity>,
     /// The capacity that is reserved on a store for a clone that will follow its parent there.
-    kept: BTreeMap<(VolumeId, Place, StoreId), Need>,
+    reserved: BTreeMap<(VolumeId, ShardGroup, StoreId), Need>,
     /// The number of moves that each store is sending.
-    gives: BTreeMap<StoreId, usize>,
+    sending: BTreeMap<StoreId, usize>,
     /// The failure domain of each store as a number, for each kind of failure domain.
     domains: BTreeMap<Domain, BTreeMap<StoreId, usize>>,
     /// The targets chosen so far, by volume.
-    placed: BTreeMap<VolumeId, Vec<(Place, StoreId)>>,
+    placed: BTreeMap<VolumeId, Vec<(ShardGroup, StoreId)>>,
 }
 
 impl<'a> Planner<'a> {
-    pub(super) fn new(state: &'a State, seen: &'a Seen, drained: &'a BTreeSet<StoreId>) -> Self {
-        let promised = state.promised_bytes();
-        let is_place = |id: &StoreId| !seen.avoid.contains(id) && !drained.contains(id);
+    pub(super) fn new(
+        state: &'a State,
+        input: &'a PlanInput,
+        drained: &'a BTreeSet<StoreId>,
+    ) -> Self {
+        let provisioned = state.provisioned_bytes();
+        let is_target = |id: &StoreId| !input.avoid.contains(id) && !drained.contains(id);
         let stores = state.stores.iter();
         let active =
-            stores.filter(|(id, s)| is_place(id) && state.standing_of(s) == Standing::Active);
-        let place = |(id, store): (&StoreId, &Store)| {
-            let promised = promised.get(id).copied().unwrap_or(0);
-            Room::of(state, seen, (*id, store), promised)
+            stores.filter(|(id, s)| is_target(id) && state.admin_state_of(s) == AdminState::Active);
+        let target = |(id, store): (&StoreId, &Store)| {
+            let provisioned = provisioned.get(id).copied().unwrap_or(0);
+            Capacity::of(state, input, (*id, store), provisioned)
         };
-        let places = active.map(place).collect();
+        let targets = active.map(target).collect();
         let mut planner = Self {
             state,
-            seen,
+            input,
             drained,
-            held: Held::new(state, seen, promised),
-            places,
-            kept: BTreeMap::new(),
-            gives: BTreeMap::new(),
+            held: UsageEstimator::new(state, input, provisioned),
+            targets,
+            reserved: BTreeMap::new(),
+            sending: BTreeMap::new(),
             domains: BTreeMap::new(),
             placed: BTreeMap::new(),
         };
-        planner.count_what_comes();
+        planner.count_running_moves();
         planner
     }
 
     /// Accounts for moves in progress: their stores are busy, and have less free space than they report.
-    fn count_what_comes(&mut self) {
-        let (state, seen) = (self.state, self.seen);
-        let busy = |(id, v): &(&VolumeId, &Volume)| is_moving(v) || seen.moved.contains(id);
+    fn count_running_moves(&mut self) {
+        let (state, input) = (self.state, self.input);
+        let busy = |(id, v): &(&VolumeId, &Volume)| is_moving(v) || input.moved.contains(id);
         for (id, volume) in state.volumes.iter().filter(busy) {
             self.count_work(*id, volume);
-            for (seat, store, nsid) in volume.parts() {
-                let place = volume.map.place_of(seat);
-                let space = self.held.lacking(volume, (place, store, nsid));
-                let promises = 0; // already provisioned
-                self.take(store, Need { promises, space });
+            for (slot, store, nsid) in volume.slices_by_slot() {
+                let shard_group = volume.map.group_of_slot(slot);
+                let space = self
+                    .held
+                    .remaining_bytes(volume, (shard_group, store, nsid));
+                let provisioned = 0; // already provisioned
+                self.take(store, Need { provisioned, space });
             }
-            self.keep_for_clones(*id, volume);
+            self.reserve_for_clones(*id, volume);
         }
     }
 
     /// Returns whether a volume's moves are blocked: no data is being copied, and none will be soon.
     fn is_stalled(&self, id: VolumeId, volume: &Volume) -> bool {
-        let seen = self.seen;
+        let input = self.input;
         // A storaged does not open a detached volume while one of its in-sync stores is unreachable.
-        let is_awaited =
-            |s: &StoreId| seen.avoid.contains(&s.disk()) && !seen.empty.contains(&s.disk());
+        let is_awaited = |s: &StoreId| {
+            input.avoid.contains(&s.real_id()) && !input.to_drain.contains(&s.real_id())
+        };
         let waits = volume.attachment.is_none() && volume.isr.iter().any(is_awaited);
-        waits || seen.stranded.contains(&id) || seen.stalled.contains(&id)
+        waits || input.stranded.contains(&id) || input.stalled.contains(&id)
     }
 
     /// Counts a volume's moves against the concurrency limits of their stores, unless they make no progress.
     fn count_work(&mut self, id: VolumeId, volume: &Volume) {
-        if self.is_stalled(id, volume) && stands(Mechanism::MoveSlots) {
+        if self.is_stalled(id, volume) && enabled(Mechanism::MoveSlots) {
             return;
         }
         // Moves to a lost store do not count either: they would prevent each other from getting a new target.
-        let (seen, drained) = (self.seen, self.drained);
-        for store in newcomers(volume).filter(|to| seen.may_come(*to, drained)) {
+        let (input, drained) = (self.input, self.drained);
+        for store in joining_replicas(volume).filter(|to| input.can_still_join(*to, drained)) {
             let at = volume
                 .map
-                .place_of_store(store)
+                .group_of_store(store)
                 .expect("the store has a replica slot");
             if let Some(from) = successor(volume, store).or_else(|| source(volume, at)) {
-                *self.gives.entry(from.disk()).or_default() += 1;
+                *self.sending.entry(from.real_id()).or_default() += 1;
             }
-            if let Some(place) = self.room_on(store) {
-                place.takes += 1;
+            if let Some(target) = self.capacity_of(store) {
+                target.receiving += 1;
             }
         }
     }
 
     /// Reserves capacity for the clones that will follow a volume once it is in sync on its new store.
-    fn keep_for_clones(&mut self, id: VolumeId, volume: &Volume) {
-        let (state, seen, drained) = (self.state, self.seen, self.drained);
-        if volume.map.is_settled() || state.clones_of(id, None).next().is_none() {
+    fn reserve_for_clones(&mut self, id: VolumeId, volume: &Volume) {
+        let (state, input, drained) = (self.state, self.input, self.drained);
+        if volume.map.has_one_store_per_group() || state.clones_of(id, None).next().is_none() {
             return;
         }
-        let misplaced = misplaced(state, seen, (id, volume));
-        let is_unwanted = |store| is_unwanted(seen, drained, &misplaced, store);
-        for (seat, from, _) in volume.parts() {
-            let Some(to) = heir_of_clones(state, (id, volume), from, is_unwanted) else {
+        let misplaced = misplaced(state, input, (id, volume));
+        let is_unwanted = |store| is_unwanted(input, drained, &misplaced, store);
+        for (slot, from, _) in volume.slices_by_slot() {
+            let Some(to) = target_of_clones(state, (id, volume), from, is_unwanted) else {
                 continue;
             };
-            let place = volume.map.place_of(seat);
-            for clone in clones_at(state, id, (place, from)) {
+            let shard_group = volume.map.group_of_slot(slot);
+            for clone in clones_at(state, id, (shard_group, from)) {
                 let of = &state.volumes[&clone];
-                let is_there = of.map.stores_at(place).any(|s| s.disk() == to.disk());
-                let key = (clone, place, to.disk());
-                if !is_there && !self.kept.contains_key(&key) {
-                    let need = self.need(of, place);
-                    if let Some(there) = self.room_on(to) {
-                        there.keep(need);
+                let is_there = of
+                    .map
+                    .stores_of_group(shard_group)
+                    .any(|s| s.real_id() == to.real_id());
+                let key = (clone, shard_group, to.real_id());
+                if !is_there && !self.reserved.contains_key(&key) {
+                    let need = self.need(of, shard_group);
+                    if let Some(there) = self.capacity_of(to) {
+                        there.reserve(need);
                     }
-                    self.kept.insert(key, need);
+                    self.reserved.insert(key, need);
                 }
             }
         }
     }
 
-    fn room_on(&mut self, store: StoreId) -> Option<&mut Room> {
-        let places = &mut self.places;
-        let at = places.binary_search_by_key(&store.disk(), |place| place.store);
-        at.ok().map(|at| &mut places[at])
+    fn capacity_of(&mut self, store: StoreId) -> Option<&mut Capacity> {
+        let targets = &mut self.targets;
+        let at = targets.binary_search_by_key(&store.real_id(), |target| target.store);
+        at.ok().map(|at| &mut targets[at])
     }
 
     /// Returns the free capacity of a draining store. It is not a regular target, but clones may gather there.
-    fn room_on_draining(&self, store: StoreId) -> Option<Room> {
-        let (state, id) = (self.state, store.disk());
+    fn capacity_of_draining(&self, store: StoreId) -> Option<Capacity> {
+        let (state, id) = (self.state, store.real_id());
         let store = state.store(id).filter(|_| self.drained.contains(&id))?;
-        let slices = state.slices.with(SliceMark::Store(id));
-        let promised = slices.map(|(_, slice)| slice.promised_bytes).sum();
-        Some(Room::of(state, self.seen, (id, store), promised))
+        let slices = state.slices.by_key(SliceKey::Store(id));
+        let provisioned = slices.map(|(_, slice)| slice.provisioned_bytes).sum();
+        Some(Capacity::of(state, self.input, (id, store), provisioned))
     }
 
     fn take(&mut self, store: StoreId, need: Need) {
-        if let Some(place) = self.room_on(store) {
-            place.take(need);
+        if let Some(target) = self.capacity_of(store) {
+            target.take(need);
         }
     }
 
-    fn need(&self, volume: &Volume, place: Place) -> Need {
-        let promises = part_bytes(self.state.level(), volume, place);
+    fn need(&self, volume: &Volume, shard_group: ShardGroup) -> Need {
+        let provisioned = replica_bytes(self.state.level(), volume, shard_group);
         Need {
-            promises,
-            space: self.held.of(volume, place, promises),
+            provisioned,
+            space: self.held.of(volume, shard_group, provisioned),
         }
     }
 
-    pub(super) fn part(&mut self, id: VolumeId, part: Part) -> Move {
+    pub(super) fn part(&mut self, id: VolumeId, part: MoveReason) -> Move {
         let volume = &self.state.volumes[&id];
         let at = |store| {
             volume
                 .map
-                .place_of_store(store)
+                .group_of_store(store)
                 .expect("the store has a replica slot")
         };
         let from = part.from();
-        let place = match part {
-            Part::Leaves(_) | Part::Spared(_) | Part::Stays(_) | Part::BlocksCreation(_) => {
-                at(from)
-            }
-            Part::Comes { to, .. } => at(to),
-            Part::Lacks { place, .. } => place,
+        let shard_group = match part {
+            MoveReason::Leaves(_)
+            | MoveReason::Surplus(_)
+            | MoveReason::Stays(_)
+            | MoveReason::BlocksCreation(_) => at(from),
+            MoveReason::Joining { to, .. } => at(to),
+            MoveReason::Missing { shard_group, .. } => shard_group,
         };
-        let bytes = part_bytes(self.state.level(), volume, place);
+        let bytes = replica_bytes(self.state.level(), volume, shard_group);
         let step = match part {
-            Part::Leaves(from) => self.leave(id, from),
-            Part::Spared(from) => match may_move(self.state, id) {
-                Err(refusal) => Step::Stuck(refusal),
-                Ok(()) if has_clones_on(self.state, id, from) => Step::Waits,
-                Ok(()) if coming_for(volume, from).is_some() => Step::Waits, // that one goes first
-                Ok(()) => Step::Next(NOBODY),
+            MoveReason::Leaves(from) => self.leave(id, from),
+            MoveReason::Surplus(from) => match may_move(self.state, id) {
+                Err(refusal) => MoveStatus::Stuck(refusal),
+                Ok(()) if has_clones_on(self.state, id, from) => MoveStatus::Waits,
+                Ok(()) if joining_replacement(volume, from).is_some() => MoveStatus::Waits, // that one goes first
+                Ok(()) => MoveStatus::Next(FREE_SLOT),
             },
-            Part::Comes { to, .. } => Step::Running(to),
-            Part::Lacks { piece_of, .. } => self.fill(id, place, piece_of),
-            Part::Stays(_) => Step::Waits,
-            Part::BlocksCreation(from) => self.place_again(id, from, place),
+            MoveReason::Joining { to, .. } => MoveStatus::Running(to),
+            MoveReason::Missing { piece_of, .. } => self.add_replica(id, shard_group, piece_of),
+            MoveReason::Stays(_) => MoveStatus::Waits,
+            MoveReason::BlocksCreation(from) => self.place_again(id, from, shard_group),
         };
         Move {
             volume: id,
             from,
-            place,
-            is_piece: from != NOBODY && place != at(from),
+            shard_group,
+            is_piece: from != FREE_SLOT && shard_group != at(from),
             bytes,
             step,
         }
     }
 
     /// Finds another store for a slice of a new volume. Nothing is copied, so the concurrency limits do not apply.
-    fn place_again(&mut self, id: VolumeId, from: StoreId, place: Place) -> Step {
+    fn place_again(&mut self, id: VolumeId, from: StoreId, shard_group: ShardGroup) -> MoveStatus {
         let state = self.state;
         let volume = &state.volumes[&id];
         let need = Need {
-            promises: part_bytes(self.state.level(), volume, place),
+            provisioned: replica_bytes(self.state.level(), volume, shard_group),
             space: 0,
         };
         let target = may_place_again(state, id, from)
-            .and_then(|()| free_seat(state, id, place).ok_or_else(|| no_seat(volume)))
-            .and_then(|_| self.choose_target(id, from, place, &[from], need, need));
+            .and_then(|()| {
+                next_free_slot(state, id, shard_group).ok_or_else(|| no_free_slot(volume))
+            })
+            .and_then(|_| self.choose_target(id, from, shard_group, &[from], need, need));
         match target {
-            Ok((to, _)) => Step::Next(to),
-            Err(_) if has_failed(self.seen, from) && may_start_without(volume, from).is_ok() => {
-                Step::Next(NOBODY)
+            Ok((to, _)) => MoveStatus::Next(to),
+            Err(_) if has_failed(self.input, from) && may_start_without(volume, from).is_ok() => {
+                MoveStatus::Next(FREE_SLOT)
             }
-            Err(refusal) => Step::Stuck(refusal),
+            Err(refusal) => MoveStatus::Stuck(refusal),
         }
     }
 
-    fn leave(&mut self, id: VolumeId, from: StoreId) -> Step {
+    fn leave(&mut self, id: VolumeId, from: StoreId) -> MoveStatus {
         let state = self.state;
         let volume = &state.volumes[&id];
-        let place = volume
+        let shard_group = volume
             .map
-            .place_of_store(from)
+            .group_of_store(from)
             .expect("the store has a replica slot");
-        if volume.leaving.contains(&from) && volume.is_left(place) {
-            return Step::Running(NOBODY);
+        if volume.leaving.contains(&from) && volume.is_group_leaving(shard_group) {
+            return MoveStatus::Running(FREE_SLOT);
         }
-        let heir = successor(volume, from);
-        match heir {
-            Some(to) if volume.leaving.contains(&from) => return Step::Running(to),
-            Some(to) if volume.isr.contains(&to) => return self.hand_over(id, from, to),
-            Some(to) if self.seen.may_come(to, self.drained) => return Step::Running(to),
+        let replacement = successor(volume, from);
+        match replacement {
+            Some(to) if volume.leaving.contains(&from) => return MoveStatus::Running(to),
+            Some(to) if volume.isr.contains(&to) => return self.finish_move(id, from, to),
+            Some(to) if self.input.can_still_join(to, self.drained) => {
+                return MoveStatus::Running(to);
+            }
             _ => {}
         }
         if let Err(refusal) = may_move(state, id) {
-            return Step::Stuck(refusal);
+            return MoveStatus::Stuck(refusal);
         }
-        let may_begin = self.seen.thorough || self.can_give(from);
-        if heir.is_none() && (!may_begin || self.seen.stranded.contains(&id)) {
-            return Step::Waits;
+        let may_begin = self.input.thorough || self.can_send(from);
+        if replacement.is_none() && (!may_begin || self.input.stranded.contains(&id)) {
+            return MoveStatus::Waits;
         }
-        let gone: Vec<StoreId> = heir.into_iter().chain([from]).collect();
+        let gone: Vec<StoreId> = replacement.into_iter().chain([from]).collect();
         let parent = volume.clone_of.and_then(|of| state.volumes.get(&of.volume));
         if let Some(of) = parent {
-            let below = volume.beside(from, of);
+            let below = volume.alias_in(from, of);
             let below = below.and_then(|s| successor(of, s));
             let below = below.filter(|to| of.isr.contains(to));
-            let is_there = |heir: &StoreId| below.is_some_and(|to| to.disk() == heir.disk());
-            return match heir.filter(is_there) {
-                Some(heir) => Step::Running(heir), // its parent moves on after it
+            let is_there = |replacement: &StoreId| {
+                below.is_some_and(|to| to.real_id() == replacement.real_id())
+            };
+            return match replacement.filter(is_there) {
+                Some(replacement) => MoveStatus::Running(replacement), // its parent moves on after it
                 None => {
                     let below = below.filter(|to| {
-                        !self.drained.contains(&to.disk()) || self.gathers_on(id, from, *to)
+                        !self.drained.contains(&to.real_id()) || self.gathers_on(id, from, *to)
                     });
-                    self.follow(id, from, below, place, &gone)
+                    self.follow(id, from, below, shard_group, &gone)
                 }
             };
         }
-        self.settle(id, from, place, &gone)
+        self.plan_target(id, from, shard_group, &gone)
     }
 
     /// Plans the last step of a move, when `to` is in sync in the shard group of `from`.
-    fn hand_over(&self, id: VolumeId, from: StoreId, to: StoreId) -> Step {
+    fn finish_move(&self, id: VolumeId, from: StoreId, to: StoreId) -> MoveStatus {
         let state = self.state;
-        if self.drained.contains(&to.disk()) {
+        if self.drained.contains(&to.real_id()) {
             // In both cases `to` leaves first, and a third store then replaces `from`.
             if !state.volumes[&id].isr.contains(&from) || self.gathers_on(id, to, from) {
-                return Step::Waits;
+                return MoveStatus::Waits;
             }
-            if self.drained.contains(&from.disk())
+            if self.drained.contains(&from.real_id())
                 && !self.gathers_on(id, from, to)
                 && let Some(refusal) = split_clones(state, id, from, to)
             {
-                return Step::Stuck(refusal);
+                return MoveStatus::Stuck(refusal);
             }
         }
         // A volume's clones must leave a store before it does.
         match has_clones_on(state, id, from) {
-            true => Step::Waits,
-            false => Step::Next(to),
+            true => MoveStatus::Waits,
+            false => MoveStatus::Next(to),
         }
     }
 
     /// Returns whether the clones in the volume's family move from `from` to `to` although both are draining.
     fn gathers_on(&self, id: VolumeId, from: StoreId, to: StoreId) -> bool {
-        gathering_disk(self.state, self.seen, self.drained, (id, from)) == Some(to.disk())
+        gathering_disk(self.state, self.input, self.drained, (id, from)) == Some(to.real_id())
     }
 
     /// Returns the move that cancels a stuck move whose target is full, to free the space that it has used there.
-    pub(super) fn back(&self, of: &Move) -> Option<Move> {
+    pub(super) fn cancel_if_full(&self, of: &Move) -> Option<Move> {
         let volume = &self.state.volumes[&of.volume];
-        let is_stuck = matches!(of.step, Step::Stuck(_)) && volume.isr.contains(&of.from);
-        let newcomer = successor(volume, of.from).filter(|_| is_stuck)?;
-        let is_full = self.seen.full.contains(&newcomer.disk());
-        (is_full && !volume.isr.contains(&newcomer)).then(|| Move {
-            from: newcomer,
-            step: Step::Next(of.from),
+        let is_stuck = matches!(of.step, MoveStatus::Stuck(_)) && volume.isr.contains(&of.from);
+        let joining_store = successor(volume, of.from).filter(|_| is_stuck)?;
+        let is_full = self.input.full.contains(&joining_store.real_id());
+        (is_full && !volume.isr.contains(&joining_store)).then(|| Move {
+            from: joining_store,
+            step: MoveStatus::Next(of.from),
             ..of.clone()
         })
     }
 
     /// Plans the addition of a missing replica.
-    fn fill(&mut self, id: VolumeId, place: Place, piece_of: StoreId) -> Step {
+    fn add_replica(
+        &mut self,
+        id: VolumeId,
+        shard_group: ShardGroup,
+        piece_of: StoreId,
+    ) -> MoveStatus {
         let state = self.state;
         if let Err(refusal) = may_move(state, id) {
-            return Step::Stuck(refusal);
+            return MoveStatus::Stuck(refusal);
         }
         let volume = &state.volumes[&id];
-        let from = source(volume, place).unwrap_or(NOBODY);
-        let may_begin = self.seen.thorough || self.can_give(from);
-        if !may_begin || self.seen.stranded.contains(&id) {
-            return Step::Waits;
+        let from = source(volume, shard_group).unwrap_or(FREE_SLOT);
+        let may_begin = self.input.thorough || self.can_send(from);
+        if !may_begin || self.input.stranded.contains(&id) {
+            return MoveStatus::Waits;
         }
         let Some(of) = volume.clone_of.and_then(|of| state.volumes.get(&of.volume)) else {
-            return self.settle(id, from, place, &[]);
+            return self.plan_target(id, from, shard_group, &[]);
         };
-        if piece_of == NOBODY && self.seen.copies.is_none() && !volume.can_fill(place) {
-            return Step::Waits; // it leaves another store first
+        if piece_of == FREE_SLOT
+            && self.input.replication.is_none()
+            && !volume.can_fill(shard_group)
+        {
+            return MoveStatus::Waits; // it leaves another store first
         }
-        let mut below = of.map.stores_at(place);
-        let stays = |to: &StoreId| !of.leaving.contains(to) && !self.drained.contains(&to.disk());
+        let mut below = of.map.stores_of_group(shard_group);
+        let stays =
+            |to: &StoreId| !of.leaving.contains(to) && !self.drained.contains(&to.real_id());
         let below = below.find(|to| of.isr.contains(to) && stays(to));
-        self.follow(id, from, below, place, &[])
+        self.follow(id, from, below, shard_group, &[])
     }
 
     /// Returns whether this store may send another move, and some store may receive one.
-    fn can_give(&self, from: StoreId) -> bool {
-        let gives = self.gives.get(&from.disk()).copied().unwrap_or_default();
-        gives < AT_A_TIME && self.places.iter().any(|place| place.takes < AT_A_TIME)
+    fn can_send(&self, from: StoreId) -> bool {
+        let sending = self
+            .sending
+            .get(&from.real_id())
+            .copied()
+            .unwrap_or_default();
+        sending < CONCURRENT_MOVES_MAX
+            && self
+                .targets
+                .iter()
+                .any(|target| target.receiving < CONCURRENT_MOVES_MAX)
     }
 
     /// Moves a clone to `below`, a store that has its parent.
@@ -350,44 +385,56 @@ impl<'a> Planner<'a> {
         id: VolumeId,
         from: StoreId,
         below: Option<StoreId>,
-        place: Place,
+        shard_group: ShardGroup,
         gone: &[StoreId],
-    ) -> Step {
+    ) -> MoveStatus {
         let Some(to) = below else {
-            return Step::Waits;
+            return MoveStatus::Waits;
         };
         let clone = &self.state.volumes[&id];
-        if clone.map.stores_at(place).any(|s| s.disk() == to.disk()) {
-            return Step::Waits; // it is just leaving that store
+        if clone
+            .map
+            .stores_of_group(shard_group)
+            .any(|s| s.real_id() == to.real_id())
+        {
+            return MoveStatus::Waits; // it is just leaving that store
         }
-        if let Err(refusal) = may_take(self.state, clone, place, gone, to) {
-            return Step::Stuck(refusal);
+        if let Err(refusal) = may_take(self.state, clone, shard_group, gone, to) {
+            return MoveStatus::Stuck(refusal);
         }
-        let need = self.need(clone, place);
-        let kept = self.kept.remove(&(id, place, to.disk()));
-        let mut draining = self.room_on_draining(to);
-        if let Some(there) = draining.as_mut().or_else(|| self.room_on(to))
+        let need = self.need(clone, shard_group);
+        let kept = self.reserved.remove(&(id, shard_group, to.real_id()));
+        let mut draining = self.capacity_of_draining(to);
+        if let Some(there) = draining.as_mut().or_else(|| self.capacity_of(to))
             && let Err(lacks) = there.take_for_clone(need, kept.unwrap_or_default())
         {
-            return Step::Stuck(no_room_beside(self.state, clone, &lacks));
+            return MoveStatus::Stuck(no_capacity_for_clone(self.state, clone, &lacks));
         }
         self.begin(from, to, clone)
     }
 
     /// Chooses a target for a replica, ignoring the volume's replicas on the stores in `gone`. The target must also
     /// have capacity for the clones that follow.
-    fn settle(&mut self, id: VolumeId, from: StoreId, place: Place, gone: &[StoreId]) -> Step {
+    fn plan_target(
+        &mut self,
+        id: VolumeId,
+        from: StoreId,
+        shard_group: ShardGroup,
+        gone: &[StoreId],
+    ) -> MoveStatus {
         let state = self.state;
         let volume = &state.volumes[&id];
         let leaves = (!gone.is_empty()).then_some(from);
-        let clones = leaves.map_or_else(Vec::new, |from| clones_at(state, id, (place, from)));
+        let clones = leaves.map_or_else(Vec::new, |from| clones_at(state, id, (shard_group, from)));
         let clones = clones.iter().map(|clone| &state.volumes[clone]);
-        let own = self.need(volume, place);
-        let all = own + clones.map(|clone| self.need(clone, place)).sum();
-        match self.choose_target(id, from, place, gone, own, all) {
-            Err(refusal) => Step::Stuck(refusal),
-            Ok((_, false)) => Step::Waits,
-            Ok(_) if free_seat(state, id, place).is_none() => Step::Stuck(no_seat(volume)),
+        let own = self.need(volume, shard_group);
+        let all = own + clones.map(|clone| self.need(clone, shard_group)).sum();
+        match self.choose_target(id, from, shard_group, gone, own, all) {
+            Err(refusal) => MoveStatus::Stuck(refusal),
+            Ok((_, false)) => MoveStatus::Waits,
+            Ok(_) if next_free_slot(state, id, shard_group).is_none() => {
+                MoveStatus::Stuck(no_free_slot(volume))
+            }
             Ok((to, true)) => self.begin(from, to, volume),
         }
     }
@@ -398,7 +445,7 @@ impl<'a> Planner<'a> {
         &mut self,
         id: VolumeId,
         from: StoreId,
-        place: Place,
+        shard_group: ShardGroup,
         gone: &[StoreId],
         own: Need,
         all: Need,
@@ -406,55 +453,57 @@ impl<'a> Planner<'a> {
         let state = self.state;
         let volume = &state.volumes[&id];
         let leaves = (!gone.is_empty()).then_some(from);
-        let (domain, taken) = self.domains_beside(id, place, gone);
-        let parts = self.parts_beside(id, place, gone);
+        let (domain, taken) = self.conflicting_domains(id, shard_group, gone);
+        let parts = self.slices_per_store(id, shard_group, gone);
         let domains = &self.domains[&domain];
         let is_free = |store: &StoreId| domains.get(store).is_some_and(|d| !taken.contains(d));
         let stays = |(_, store): &(u16, StoreId)| !gone.contains(store);
-        let ours = volume.map.seats().filter(stays);
-        let ours: BTreeSet<_> = ours.filter_map(|(_, s)| domains.get(&s.disk())).collect();
-        let is_gone = |target: &Room| gone.iter().any(|s| s.disk() == target.store);
-        let usable = |target: &&mut Room| is_free(&target.store) && !is_gone(target);
-        let mut places: Vec<&mut Room> = self.places.iter_mut().filter(usable).collect();
-        let fits = |target: &Room, need| {
-            target.has(need) && !self.seen.too_small.contains(&(id, target.store))
+        let ours = volume.map.slots().filter(stays);
+        let ours: BTreeSet<_> = ours
+            .filter_map(|(_, s)| domains.get(&s.real_id()))
+            .collect();
+        let is_gone = |target: &Capacity| gone.iter().any(|s| s.real_id() == target.store);
+        let usable = |target: &&mut Capacity| is_free(&target.store) && !is_gone(target);
+        let mut targets: Vec<&mut Capacity> = self.targets.iter_mut().filter(usable).collect();
+        let fits = |target: &Capacity, need| {
+            target.has(need) && !self.input.too_small.contains(&(id, target.store))
         };
         // Prefer the store with the fewest slices of the volume, then one in a failure domain without any, then an idle
         // one, then the one with the most free capacity.
-        let best_for = |places: &[&mut Room], need| {
-            let fitting = places.iter().enumerate().filter(|(_, p)| fits(p, need));
+        let best_for = |targets: &[&mut Capacity], need| {
+            let fitting = targets.iter().enumerate().filter(|(_, p)| fits(p, need));
             let best = fitting.max_by_key(|(_, target)| {
                 let parts = Reverse(parts.get(&target.store).copied().unwrap_or_default());
                 let is_apart = !domains.get(&target.store).is_some_and(|d| ours.contains(d));
-                let is_idle = target.takes < AT_A_TIME;
+                let is_idle = target.receiving < CONCURRENT_MOVES_MAX;
                 (parts, is_apart, is_idle, target.share_left(), target.store)
             });
             best.map(|(at, _)| (at, need))
         };
         // A lost replica is replaced even if its clones do not fit on the target.
         let is_lost = !volume.isr.contains(&from);
-        let alone = || is_lost.then(|| best_for(&places, own)).flatten();
-        let Some((at, need)) = best_for(&places, all).or_else(alone) else {
-            let full: Vec<_> = places.iter().map(|target| target.lacks(all)).collect();
-            return Err(no_place(state, id, leaves, own, all, &full));
+        let alone = || is_lost.then(|| best_for(&targets, own)).flatten();
+        let Some((at, need)) = best_for(&targets, all).or_else(alone) else {
+            let full: Vec<_> = targets.iter().map(|target| target.shortfall(all)).collect();
+            return Err(no_target(state, id, leaves, own, all, &full));
         };
-        let best = &mut places[at];
+        let best = &mut targets[at];
         best.take(need);
-        let (to, is_idle) = (best.store, best.takes < AT_A_TIME);
-        self.placed.entry(id).or_default().push((place, to));
+        let (to, is_idle) = (best.store, best.receiving < CONCURRENT_MOVES_MAX);
+        self.placed.entry(id).or_default().push((shard_group, to));
         Ok((to, is_idle))
     }
 
     /// Returns the volume's kind of failure domain, and the domains that have or will get other replicas of the same
     /// shards.
-    fn domains_beside(
+    fn conflicting_domains(
         &mut self,
         id: VolumeId,
-        place: Place,
+        shard_group: ShardGroup,
         gone: &[StoreId],
     ) -> (Domain, BTreeSet<usize>) {
         let volume = &self.state.volumes[&id];
-        let wanted = self.seen.domain_of(self.state, id, volume);
+        let wanted = self.input.domain_of(self.state, id, volume);
         let domain = wanted.or_else(|| self.state.domain_of(volume).cloned());
         let domain = domain.unwrap_or_default();
         if !self.domains.contains_key(&domain) {
@@ -462,9 +511,12 @@ impl<'a> Planner<'a> {
             self.domains.insert(domain.clone(), numbers);
         }
         let domains = &self.domains[&domain];
-        let others = beside(volume, place, gone).filter_map(|s| domains.get(&s.disk()).copied());
+        let others = conflicting_stores(volume, shard_group, gone)
+            .filter_map(|s| domains.get(&s.real_id()).copied());
         let placed = self.placed.get(&id).into_iter().flatten();
-        let placed = placed.filter(|(at, _)| *at != place && volume.map.are_apart(place, *at));
+        let placed = placed.filter(|(at, _)| {
+            *at != shard_group && volume.map.need_distinct_domains(shard_group, *at)
+        });
         let placed = placed.filter_map(|(_, store)| domains.get(store).copied());
         let taken = others.chain(placed).collect();
         (domain, taken)
@@ -472,54 +524,57 @@ impl<'a> Planner<'a> {
 
     /// Counts the other slices of a volume that each store has or will get. Slices of another stride do not count,
     /// because they will be removed.
-    fn parts_beside(
+    fn slices_per_store(
         &self,
         id: VolumeId,
-        place: Place,
+        shard_group: ShardGroup,
         gone: &[StoreId],
     ) -> BTreeMap<StoreId, usize> {
         let volume = &self.state.volumes[&id];
         let stays = |s: &StoreId| !gone.contains(s) && !volume.leaving.contains(s);
-        let there = volume.map.seats().filter(|(_, store)| stays(store));
-        let there = there.map(|(seat, store)| (volume.map.place_of(seat), store.disk()));
+        let there = volume.map.slots().filter(|(_, store)| stays(store));
+        let there = there.map(|(slot, store)| (volume.map.group_of_slot(slot), store.real_id()));
         let placed = self.placed.get(&id).into_iter().flatten().copied();
         let mut parts = BTreeMap::new();
         for (at, store) in there.chain(placed) {
-            if at.layer.widening() == place.layer.widening() {
+            if at.replica_set.stride_factor() == shard_group.replica_set.stride_factor() {
                 *parts.entry(store).or_default() += 1;
             }
         }
         parts
     }
 
-    pub(super) fn shift(&mut self, shift: Shift) -> Move {
-        let Shift {
+    pub(super) fn rebalance_move(&mut self, rebalance_move: RebalanceMove) -> Move {
+        let RebalanceMove {
             volume,
             from,
             to,
             bytes,
             is_certain,
-        } = shift;
+        } = rebalance_move;
         let of = &self.state.volumes[&volume];
-        let place = of
+        let shard_group = of
             .map
-            .place_of_store(from)
+            .group_of_store(from)
             .expect("the store has a replica slot");
-        let need = self.need(of, place);
-        let there = self.room_on(to);
+        let need = self.need(of, shard_group);
+        let there = self.capacity_of(to);
         let takes = there.is_some_and(|there| {
-            let takes = there.takes < AT_A_TIME && there.has(need);
+            let takes = there.receiving < CONCURRENT_MOVES_MAX && there.has(need);
             there.take(need);
             takes
         });
-        let step = match is_certain && takes && free_seat(self.state, volume, place).is_some() {
+        let step = match is_certain
+            && takes
+            && next_free_slot(self.state, volume, shard_group).is_some()
+        {
             true => self.begin(from, to, of),
-            false => Step::Waits,
+            false => MoveStatus::Waits,
         };
         Move {
             volume,
             from,
-            place,
+            shard_group,
             is_piece: false,
             bytes,
             step,
@@ -528,26 +583,30 @@ impl<'a> Planner<'a> {
 
     /// Begins a move if the source is not too busy. An out-of-sync source is not read, so only the target's load counts
     /// then.
-    fn begin(&mut self, from: StoreId, to: StoreId, volume: &Volume) -> Step {
-        let gives = self.gives.entry(from.disk()).or_default();
+    fn begin(&mut self, from: StoreId, to: StoreId, volume: &Volume) -> MoveStatus {
+        let sending = self.sending.entry(from.real_id()).or_default();
         if volume.isr.contains(&from) {
-            if *gives >= AT_A_TIME {
-                return Step::Waits;
+            if *sending >= CONCURRENT_MOVES_MAX {
+                return MoveStatus::Waits;
             }
-            *gives += 1;
+            *sending += 1;
         }
-        if let Some(place) = self.room_on(to) {
-            place.takes += 1;
+        if let Some(target) = self.capacity_of(to) {
+            target.receiving += 1;
         }
-        Step::Next(to)
+        MoveStatus::Next(to)
     }
 }
 
 /// Returns an in-sync store from which some or all shards of a shard group can be copied.
-fn source(volume: &Volume, place: Place) -> Option<StoreId> {
+fn source(volume: &Volume, shard_group: ShardGroup) -> Option<StoreId> {
     let stays = |store: &StoreId| volume.isr.contains(store) && !volume.leaving.contains(store);
-    let mut seats = volume.map.seats().filter(|(_, store)| stays(store));
-    let found = seats.find(|(seat, _)| volume.map.overlap(place, volume.map.place_of(*seat)));
+    let mut slots = volume.map.slots().filter(|(_, store)| stays(store));
+    let found = slots.find(|(slot, _)| {
+        volume
+            .map
+            .overlap(shard_group, volume.map.group_of_slot(*slot))
+    });
     found.map(|(_, store)| store)
 }
 

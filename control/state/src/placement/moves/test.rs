@@ -1,37 +1,37 @@
 //! Tests that the planner runs few moves at a time, respects capacity, and terminates.
 
-use super::planner::AT_A_TIME;
+use super::planner::CONCURRENT_MOVES_MAX;
 use super::*;
-use crate::test::{Cluster0, VOL, server, store, stores, volume};
+use crate::test::{TestCluster, VOL, server, store, stores, volume};
 use crate::{Command, NewVolume, RefusalCode, VolumeChange};
 use shardmap::units::ServerId;
 
-fn drain(it: &mut Cluster0, server: u32) {
-    it.run(Command::SetServerStanding {
+fn drain(it: &mut TestCluster, server: u32) {
+    it.run(Command::SetServerAdminState {
         server: ServerId(server),
-        standing: Standing::Draining,
+        admin_state: AdminState::Draining,
     });
 }
 
-fn all(it: &Cluster0) -> Vec<Move> {
-    moves(&it.state, &Seen::default())
+fn all(it: &TestCluster) -> Vec<Move> {
+    moves(&it.state, &PlanInput::default())
 }
 
-fn seen(lost: &BTreeSet<StoreId>) -> Seen {
-    Seen {
+fn input(lost: &BTreeSet<StoreId>) -> PlanInput {
+    PlanInput {
         avoid: lost.clone(),
         lost: lost.clone(),
-        ..Seen::default()
+        ..PlanInput::default()
     }
 }
 
 /// Builds a cluster with eight volumes on three servers, and an empty fourth server.
-fn lab() -> Cluster0 {
+fn lab() -> TestCluster {
     lab_of(1 << 30)
 }
 
-fn lab_of(size_bytes: u64) -> Cluster0 {
-    let mut it = Cluster0::with_servers(3);
+fn lab_of(size_bytes: u64) -> TestCluster {
+    let mut it = TestCluster::with_servers(3);
     for i in 1..=8 {
         it.run(Command::CreateVolume(NewVolume {
             id: VolumeId([i; 16]),
@@ -46,16 +46,16 @@ fn lab_of(size_bytes: u64) -> Cluster0 {
 }
 
 /// Runs rebalancing moves one at a time until none is left, and returns their number.
-fn even_out(it: &mut Cluster0) -> usize {
-    let seen = Seen {
-        even: true,
-        ..Seen::default()
+fn even_out(it: &mut TestCluster) -> usize {
+    let input = PlanInput {
+        rebalance: true,
+        ..PlanInput::default()
     };
     for moved in 0..100 {
-        let planned = moves(&it.state, &seen);
+        let planned = moves(&it.state, &input);
         let next = planned.iter().find_map(|m| match m.step {
-            Step::Next(to) => Some((m.volume, m.from, to)),
-            Step::Running(_) | Step::Waits | Step::Stuck(_) => None,
+            MoveStatus::Next(to) => Some((m.volume, m.from, to)),
+            MoveStatus::Running(_) | MoveStatus::Waits | MoveStatus::Stuck(_) => None,
         });
         let Some((volume, from, to)) = next else {
             assert_eq!(planned, []);
@@ -64,14 +64,17 @@ fn even_out(it: &mut Cluster0) -> usize {
         let change = VolumeChange::Move { from, to };
         it.run(Command::ChangeVolume { volume, change });
         it.confirm_all();
-        let running = moves(&it.state, &seen);
-        assert!(running.iter().any(|m| m.step == Step::Running(to)));
-        it.maintain(volume, |isr| isr.insert(to));
-        let over = moves(&it.state, &seen);
-        assert_eq!((over[0].from, &over[0].step), (from, &Step::Next(to)));
+        let running = moves(&it.state, &input);
+        assert!(running.iter().any(|m| m.step == MoveStatus::Running(to)));
+        it.run_offline_resilver(volume, |isr| isr.insert(to));
+        let last_incarnation = moves(&it.state, &input);
+        assert_eq!(
+            (last_incarnation[0].from, &last_incarnation[0].step),
+            (from, &MoveStatus::Next(to))
+        );
         let change = VolumeChange::Move { from, to };
         it.run(Command::ChangeVolume { volume, change });
-        it.maintain(volume, |isr| isr.remove(&from));
+        it.run_offline_resilver(volume, |isr| isr.remove(&from));
     }
     panic!("it never ends")
 }
@@ -82,12 +85,12 @@ fn a_new_server_gets_its_share_and_then_rebalancing_stops() {
     assert_eq!(all(&it), [], "rebalancing is not enabled");
     assert!(even_out(&mut it) < 9, "each part moves once at most");
     let slices = it.state.slices.values().filter(|s| !s.dropped);
-    let mut promised = BTreeMap::<StoreId, u64>::new();
-    slices.for_each(|s| *promised.entry(s.store).or_default() += s.promised_bytes >> 30);
-    let (least, most) = (promised.values().min(), promised.values().max());
+    let mut provisioned = BTreeMap::<StoreId, u64>::new();
+    slices.for_each(|s| *provisioned.entry(s.store).or_default() += s.provisioned_bytes >> 30);
+    let (least, most) = (provisioned.values().min(), provisioned.values().max());
     assert!(
-        promised.len() == 4 && most.unwrap() - least.unwrap() <= 4,
-        "{promised:?}"
+        provisioned.len() == 4 && most.unwrap() - least.unwrap() <= 4,
+        "{provisioned:?}"
     );
     assert_eq!(even_out(&mut it), 0);
 }
@@ -96,21 +99,21 @@ fn a_new_server_gets_its_share_and_then_rebalancing_stops() {
 #[test]
 fn a_store_without_space_gets_nothing() {
     let it = lab_of(4 << 30);
-    let fill = |free| Fill {
+    let fill = |free| Usage {
         used: 16 << 30,
         free,
         held: Vec::new(),
     };
-    let seen = |free| Seen {
-        even: true,
-        fill: (1..=4).map(|n| (StoreId(n), fill(free))).collect(),
-        ..Seen::default()
+    let input = |free| PlanInput {
+        rebalance: true,
+        usage: (1..=4).map(|n| (StoreId(n), fill(free))).collect(),
+        ..PlanInput::default()
     };
-    assert_eq!(moves(&it.state, &seen(1 << 30)), []);
-    assert!(!moves(&it.state, &seen(1 << 40)).is_empty());
+    assert_eq!(moves(&it.state, &input(1 << 30)), []);
+    assert!(!moves(&it.state, &input(1 << 40)).is_empty());
 }
 
-fn count(moves: &[Move], is: impl Fn(&Step) -> bool) -> usize {
+fn count(moves: &[Move], is: impl Fn(&MoveStatus) -> bool) -> usize {
     moves.iter().filter(|m| is(&m.step)).count()
 }
 
@@ -125,10 +128,16 @@ fn a_server_is_drained_a_few_volumes_at_a_time() {
             .iter()
             .all(|m| m.from == StoreId(2) && m.bytes == 1 << 30)
     );
-    assert_eq!(count(&planned, |s| *s == Step::Next(StoreId(4))), AT_A_TIME);
-    assert_eq!(count(&planned, |s| *s == Step::Waits), 8 - AT_A_TIME);
+    assert_eq!(
+        count(&planned, |s| *s == MoveStatus::Next(StoreId(4))),
+        CONCURRENT_MOVES_MAX
+    );
+    assert_eq!(
+        count(&planned, |s| *s == MoveStatus::Waits),
+        8 - CONCURRENT_MOVES_MAX
+    );
     for m in planned {
-        if let Step::Next(to) = m.step {
+        if let MoveStatus::Next(to) = m.step {
             let change = VolumeChange::Move { from: m.from, to };
             let volume = m.volume;
             it.run(Command::ChangeVolume { volume, change });
@@ -136,10 +145,13 @@ fn a_server_is_drained_a_few_volumes_at_a_time() {
     }
     let planned = all(&it);
     assert_eq!(
-        count(&planned, |s| *s == Step::Running(StoreId(4))),
-        AT_A_TIME
+        count(&planned, |s| *s == MoveStatus::Running(StoreId(4))),
+        CONCURRENT_MOVES_MAX
     );
-    assert_eq!(count(&planned, |s| *s == Step::Waits), 8 - AT_A_TIME);
+    assert_eq!(
+        count(&planned, |s| *s == MoveStatus::Waits),
+        8 - CONCURRENT_MOVES_MAX
+    );
 }
 
 /// Two of their moves have begun and cannot progress. The other volumes must not wait for them.
@@ -157,12 +169,14 @@ fn volumes_of_an_unresponsive_host_do_not_block_other_moves() {
         let volume = *volume;
         it.run(Command::ChangeVolume { volume, change });
     }
-    let seen = Seen {
+    let input = PlanInput {
         stranded: stranded.into(),
-        ..Seen::default()
+        ..PlanInput::default()
     };
-    let planned = moves(&it.state, &seen);
-    let begins = planned.iter().filter(|m| m.step == Step::Next(StoreId(4)));
+    let planned = moves(&it.state, &input);
+    let begins = planned
+        .iter()
+        .filter(|m| m.step == MoveStatus::Next(StoreId(4)));
     let begins: Vec<VolumeId> = begins.map(|m| m.volume).collect();
     assert_eq!(begins, [4, 5].map(|n| VolumeId([n; 16])));
 }
@@ -182,11 +196,11 @@ fn stalled_moves_occupy_no_slot_and_stalled_volumes_begin_last() {
         it.run(Command::ChangeVolume { volume, change });
     }
     let begins = |stalled: &[u8]| -> BTreeSet<VolumeId> {
-        let seen = Seen {
+        let input = PlanInput {
             stalled: ids(stalled),
-            ..Seen::default()
+            ..PlanInput::default()
         };
-        let planned = moves(&it.state, &seen).into_iter();
+        let planned = moves(&it.state, &input).into_iter();
         planned
             .filter(|m| m.change().is_some())
             .map(|m| m.volume)
@@ -207,13 +221,13 @@ fn reducing_replicas_keeps_the_reachable_stores() {
         (2, 3, &[1]),
         (1, 5, &[1, 3]),
     ] {
-        let mut it = Cluster0::with_servers(stride.into());
+        let mut it = TestCluster::with_servers(stride.into());
         it.run(Command::CreateVolume(NewVolume {
             stride: Some(stride),
             ..volume("v")
         }));
         it.confirm_all();
-        let change = VolumeChange::Copies {
+        let change = VolumeChange::Replication {
             replicas,
             domain: Domain::Server,
             stride: 0,
@@ -222,20 +236,22 @@ fn reducing_replicas_keeps_the_reachable_stores() {
             volume: VOL,
             change,
         });
-        let seen = Seen {
+        let input = PlanInput {
             unreachable: stores(dead),
-            ..Seen::default()
+            ..PlanInput::default()
         };
-        let planned = moves(&it.state, &seen);
-        let spared = planned.iter().filter(|m| m.step == Step::Next(NOBODY));
+        let planned = moves(&it.state, &input);
+        let spared = planned
+            .iter()
+            .filter(|m| m.step == MoveStatus::Next(FREE_SLOT));
         let spared: BTreeSet<StoreId> = spared.map(|m| m.from).collect();
         assert!(
             !spared.is_disjoint(&stores(dead)),
             "{dead:?} of {stride}: {spared:?}"
         );
         let map = &it.state.volumes[&VOL].map;
-        let stays = |store: &StoreId| !spared.contains(store) && !seen.unreachable.contains(store);
-        for shard in map.round() {
+        let stays = |store: &StoreId| !spared.contains(store) && !input.unreachable.contains(store);
+        for shard in map.period() {
             let readable = map.stores_of(shard).filter(stays).count();
             assert!(
                 readable >= replicas.into(),
@@ -246,8 +262,8 @@ fn reducing_replicas_keeps_the_reachable_stores() {
 }
 
 /// Four volumes of one replica and 28 GiB, two on each store. Those that began on store 1 are full.
-fn one_full_store() -> (Cluster0, BTreeSet<VolumeId>) {
-    let mut it = Cluster0::with_servers(2);
+fn one_full_store() -> (TestCluster, BTreeSet<VolumeId>) {
+    let mut it = TestCluster::with_servers(2);
     for i in 1..=4 {
         it.run(Command::CreateVolume(NewVolume {
             id: VolumeId([i; 16]),
@@ -263,39 +279,39 @@ fn one_full_store() -> (Cluster0, BTreeSet<VolumeId>) {
     (it, written)
 }
 
-fn rebalancing(it: &Cluster0, written: &BTreeSet<VolumeId>) -> Seen {
+fn rebalancing(it: &TestCluster, written: &BTreeSet<VolumeId>) -> PlanInput {
     let fill = |store: &StoreId| {
         let here = it
             .state
             .slices
             .iter()
-            .filter(|(_, s)| s.store.disk() == *store && !s.dropped);
+            .filter(|(_, s)| s.store.real_id() == *store && !s.dropped);
         let held = here.map(|(nsid, s)| {
             (
                 *nsid,
-                s.promised_bytes * u64::from(written.contains(&s.volume)),
+                s.provisioned_bytes * u64::from(written.contains(&s.volume)),
             )
         });
         let held: Vec<(Nsid, u64)> = held.collect();
         let used: u64 = held.iter().map(|(_, bytes)| bytes).sum();
         (
             *store,
-            Fill {
+            Usage {
                 used,
                 free: (54u64 << 30).saturating_sub(used),
                 held,
             },
         )
     };
-    Seen {
-        even: true,
-        fill: it.state.stores.keys().map(fill).collect(),
-        ..Seen::default()
+    PlanInput {
+        rebalance: true,
+        usage: it.state.stores.keys().map(fill).collect(),
+        ..PlanInput::default()
     }
 }
 
-fn complete(it: &mut Cluster0, planned: &Move) {
-    let (volume, Step::Next(to)) = (planned.volume, &planned.step) else {
+fn complete(it: &mut TestCluster, planned: &Move) {
+    let (volume, MoveStatus::Next(to)) = (planned.volume, &planned.step) else {
         panic!("{planned:?}")
     };
     it.run(Command::ChangeVolume {
@@ -303,12 +319,12 @@ fn complete(it: &mut Cluster0, planned: &Move) {
         change: planned.change().unwrap(),
     });
     it.confirm_all();
-    it.maintain(volume, |isr| isr.insert(*to));
+    it.run_offline_resilver(volume, |isr| isr.insert(*to));
     it.run(Command::ChangeVolume {
         volume,
         change: planned.change().unwrap(),
     });
-    it.maintain(volume, |isr| isr.remove(&planned.from));
+    it.run_offline_resilver(volume, |isr| isr.remove(&planned.from));
 }
 
 #[test]
@@ -323,13 +339,14 @@ fn rebalancing_evens_out_used_and_provisioned_space_and_then_ends() {
         );
         complete(&mut it, &planned[0]);
     }
-    let seen = rebalancing(&it, &written);
-    assert_eq!(moves(&it.state, &seen), []);
+    let input = rebalancing(&it, &written);
+    assert_eq!(moves(&it.state, &input), []);
     assert!(
-        seen.fill
+        input
+            .usage
             .values()
             .all(|fill| fill.used == 28 << 30 && fill.held.len() == 2),
-        "{seen:?}"
+        "{input:?}"
     );
 }
 
@@ -342,7 +359,7 @@ fn rebalancing_waits_until_a_store_has_reported_what_it_received() {
     stale.moved.insert(first.volume);
     let planned = moves(&it.state, &stale);
     assert!(
-        !planned.is_empty() && planned.iter().all(|m| m.step == Step::Waits),
+        !planned.is_empty() && planned.iter().all(|m| m.step == MoveStatus::Waits),
         "{planned:?}"
     );
 }
@@ -357,19 +374,23 @@ fn a_lost_target_is_replaced_or_the_move_is_reported_as_stuck() {
     let volume = VolumeId([1; 16]);
     it.run(Command::ChangeVolume { volume, change });
     let lost = BTreeSet::from([to]);
-    let step = |it: &Cluster0, lost| {
-        let planned = moves(&it.state, &seen(lost));
+    let step = |it: &TestCluster, lost| {
+        let planned = moves(&it.state, &input(lost));
         let ours = planned.into_iter().find(|m| m.volume == volume);
         ours.expect("it moves").step
     };
-    assert_eq!(step(&it, &lost), Step::Next(from), "no move is requested");
+    assert_eq!(
+        step(&it, &lost),
+        MoveStatus::Next(from),
+        "no move is requested"
+    );
     drain(&mut it, 2);
-    assert_eq!(step(&it, &lost), Step::Next(StoreId(5)));
+    assert_eq!(step(&it, &lost), MoveStatus::Next(StoreId(5)));
     let lost = BTreeSet::from([to, StoreId(5)]);
-    let Step::Stuck(why) = step(&it, &lost) else {
+    let MoveStatus::Stuck(reason) = step(&it, &lost) else {
         panic!("no store can take it")
     };
-    assert_eq!(why.code, RefusalCode::NoRoom);
+    assert_eq!(reason.code, RefusalCode::NoRoom);
 }
 
 /// All of the source's concurrent moves had the lost store as their target.
@@ -385,9 +406,9 @@ fn moves_to_a_lost_target_do_not_block_each_other_from_getting_a_new_one() {
     }
     it.run(server(5));
     it.run(store(5, 5));
-    let planned = moves(&it.state, &seen(&BTreeSet::from([StoreId(4)])));
-    let elsewhere = count(&planned, |step| *step == Step::Next(StoreId(5)));
-    assert_eq!(elsewhere, AT_A_TIME, "{planned:?}");
+    let planned = moves(&it.state, &input(&BTreeSet::from([StoreId(4)])));
+    let elsewhere = count(&planned, |step| *step == MoveStatus::Next(StoreId(5)));
+    assert_eq!(elsewhere, CONCURRENT_MOVES_MAX, "{planned:?}");
 }
 
 /// Targets are chosen by the average usage of volumes, and this volume uses more.
@@ -400,37 +421,40 @@ fn a_volume_that_fills_its_target_moves_to_another_store_and_not_back() {
     let volume = VolumeId([1; 16]);
     let first = StoreId(4);
     let full = BTreeSet::from([first]);
-    let step = |it: &Cluster0, full: &BTreeSet<StoreId>, too_small: &[StoreId]| {
-        let seen = Seen {
+    let step = |it: &TestCluster, full: &BTreeSet<StoreId>, too_small: &[StoreId]| {
+        let input = PlanInput {
             full: full.clone(),
             too_small: too_small.iter().map(|store| (volume, *store)).collect(),
-            ..Seen::default()
+            ..PlanInput::default()
         };
-        let planned = moves(&it.state, &seen);
+        let planned = moves(&it.state, &input);
         let ours = planned.into_iter().filter(|m| m.volume == volume);
         ours.map(|m| (m.from, m.step)).collect::<Vec<_>>()
     };
-    let go = |it: &mut Cluster0, from, to| {
+    let go = |it: &mut TestCluster, from, to| {
         let change = VolumeChange::Move { from, to };
         it.run(Command::ChangeVolume { volume, change });
     };
     let from = StoreId(2);
     go(&mut it, from, first);
-    assert_eq!(newcomers_on(&it.state, &full), [(volume, first)]);
+    assert_eq!(joining_replicas_on(&it.state, &full), [(volume, first)]);
     let second = StoreId(5);
-    assert_eq!(step(&it, &full, &[first]), [(from, Step::Next(second))]);
+    assert_eq!(
+        step(&it, &full, &[first]),
+        [(from, MoveStatus::Next(second))]
+    );
     go(&mut it, from, second);
     let full = BTreeSet::from([second]);
-    let back = (second, Step::Next(from));
-    let [(_, Step::Stuck(_)), goes_back] = &step(&it, &full, &[first, second])[..] else {
+    let back = (second, MoveStatus::Next(from));
+    let [(_, MoveStatus::Stuck(_)), goes_back] = &step(&it, &full, &[first, second])[..] else {
         panic!("it has been everywhere")
     };
     assert_eq!(*goes_back, back);
 
     // The drain is cancelled.
-    it.run(Command::SetServerStanding {
+    it.run(Command::SetServerAdminState {
         server: ServerId(2),
-        standing: Standing::Active,
+        admin_state: AdminState::Active,
     });
     assert_eq!(step(&it, &full, &[first, second]), [back]);
 }
@@ -443,12 +467,12 @@ fn a_running_move_stays_in_the_plan_after_the_drain_is_cancelled() {
     let change = VolumeChange::Move { from, to };
     let volume = VolumeId([1; 16]);
     it.run(Command::ChangeVolume { volume, change });
-    it.run(Command::SetServerStanding {
+    it.run(Command::SetServerAdminState {
         server: ServerId(2),
-        standing: Standing::Active,
+        admin_state: AdminState::Active,
     });
     let told: Vec<_> = all(&it).into_iter().map(|m| (m.volume, m.step)).collect();
-    assert_eq!(told, [(volume, Step::Running(to))]);
+    assert_eq!(told, [(volume, MoveStatus::Running(to))]);
 }
 
 /// All eight volumes would fit by provisioned space alone.
@@ -456,21 +480,21 @@ fn a_running_move_stays_in_the_plan_after_the_drain_is_cancelled() {
 fn the_estimated_usage_of_moves_does_not_overfill_a_store() {
     let mut it = lab();
     drain(&mut it, 2);
-    let fill = |used, free| Fill {
+    let fill = |used, free| Usage {
         used,
         free,
         held: Vec::new(),
     };
-    let seen = Seen {
-        fill: BTreeMap::from([
+    let input = PlanInput {
+        usage: BTreeMap::from([
             (StoreId(2), fill(8 << 30, 0)),
             (StoreId(4), fill(0, 5 << 30)),
         ]),
         thorough: true,
-        ..Seen::default()
+        ..PlanInput::default()
     };
-    let planned = moves(&it.state, &seen);
-    assert_eq!(count(&planned, |s| matches!(s, Step::Stuck(_))), 3);
+    let planned = moves(&it.state, &input);
+    assert_eq!(count(&planned, |s| matches!(s, MoveStatus::Stuck(_))), 3);
 }
 
 /// Seven are almost empty, and one has grown by its snapshots.
@@ -482,11 +506,11 @@ fn the_usage_of_a_volume_decides_where_it_fits() {
     let slices = it.state.slices.iter();
     let slices = slices.filter(|(_, slice)| slice.store == StoreId(2));
     let held = |volume| if volume == large { 4 << 30 } else { 5 << 20 };
-    let seen = Seen {
-        fill: BTreeMap::from([
+    let input = PlanInput {
+        usage: BTreeMap::from([
             (
                 StoreId(2),
-                Fill {
+                Usage {
                     used: 5 << 30,
                     free: 0,
                     held: slices.map(|(nsid, s)| (*nsid, held(s.volume))).collect(),
@@ -494,29 +518,29 @@ fn the_usage_of_a_volume_decides_where_it_fits() {
             ),
             (
                 StoreId(4),
-                Fill {
+                Usage {
                     free: 3 << 30,
-                    ..Fill::default()
+                    ..Usage::default()
                 },
             ),
         ]),
         thorough: true,
-        ..Seen::default()
+        ..PlanInput::default()
     };
-    let planned = moves(&it.state, &seen);
+    let planned = moves(&it.state, &input);
     let stuck = planned.iter().filter_map(|m| match &m.step {
-        Step::Stuck(why) => Some((m.volume, why.sentence.as_str())),
-        Step::Running(_) | Step::Next(_) | Step::Waits => None,
+        MoveStatus::Stuck(reason) => Some((m.volume, reason.sentence.as_str())),
+        MoveStatus::Running(_) | MoveStatus::Next(_) | MoveStatus::Waits => None,
     });
-    let [(volume, why)] = stuck.collect::<Vec<_>>()[..] else {
+    let [(volume, reason)] = stuck.collect::<Vec<_>>()[..] else {
         panic!("{planned:?}")
     };
     assert_eq!(volume, large);
     assert!(
-        why.contains("needs 4.0 GiB of free space and 1.0 GiB of provisioned space"),
-        "{why}"
+        reason.contains("needs 4.0 GiB of free space and 1.0 GiB of provisioned space"),
+        "{reason}"
     );
-    assert!(why.contains("lacks 1.0 GiB of space"), "{why}");
+    assert!(reason.contains("lacks 1.0 GiB of space"), "{reason}");
 }
 
 /// The target is drained too, before the source has become empty.
@@ -528,35 +552,41 @@ fn a_move_to_a_draining_store_needs_another_target() {
     let change = VolumeChange::Move { from, to };
     let volume = VolumeId([1; 16]);
     it.run(Command::ChangeVolume { volume, change });
-    let seen = Seen {
-        empty: BTreeSet::from([to]),
-        ..Seen::default()
+    let input = PlanInput {
+        to_drain: BTreeSet::from([to]),
+        ..PlanInput::default()
     };
-    let planned = moves(&it.state, &seen);
-    assert_eq!(count(&planned, |s| matches!(s, Step::Stuck(_))), 8);
+    let planned = moves(&it.state, &input);
+    assert_eq!(count(&planned, |s| matches!(s, MoveStatus::Stuck(_))), 8);
     it.run(server(5));
     it.run(store(5, 5));
-    let planned = moves(&it.state, &seen);
+    let planned = moves(&it.state, &input);
     let ours = planned.iter().filter(|m| m.volume == volume);
     let ours: Vec<_> = ours.map(|m| (m.from, m.step.clone())).collect();
-    assert_eq!(ours, [(to, Step::Waits), (from, Step::Next(StoreId(5)))]);
+    assert_eq!(
+        ours,
+        [
+            (to, MoveStatus::Waits),
+            (from, MoveStatus::Next(StoreId(5)))
+        ]
+    );
 }
 
 #[test]
 fn a_dry_run_of_a_drain_changes_nothing() {
-    let mut it = Cluster0::with_servers(3);
+    let mut it = TestCluster::with_servers(3);
     it.ready_volume();
     it.run(server(4));
     it.run(store(4, 4));
     let before = it.state.clone();
     let stores = it.state.volumes[&VOL].map.stores.clone();
-    let seen = Seen {
-        empty: stores[..1].iter().copied().collect(),
-        ..Seen::default()
+    let input = PlanInput {
+        to_drain: stores[..1].iter().copied().collect(),
+        ..PlanInput::default()
     };
-    let asked = moves(&it.state, &seen);
+    let asked = moves(&it.state, &input);
     assert_eq!(asked.len(), 1);
-    let next = matches!(asked[0].step, Step::Next(to) if !stores.contains(&to));
+    let next = matches!(asked[0].step, MoveStatus::Next(to) if !stores.contains(&to));
     assert!(next, "{asked:?}");
     assert_eq!(it.state, before);
 }

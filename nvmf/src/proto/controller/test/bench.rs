@@ -4,7 +4,7 @@
 use crate::proto::controller::*;
 use crate::proto::cqe::Cqe;
 use crate::proto::fabrics::*;
-use crate::proto::identify::{self, IdentifyNamespace, NamespaceFacts};
+use crate::proto::identify::{self, IdentifyNamespace, NamespaceInfo};
 use crate::proto::pdu::*;
 use crate::proto::sqe::Sqe;
 use crate::proto::sqe::{self, DsmRange, Sgl};
@@ -29,10 +29,10 @@ pub(super) struct Bench {
     pub(super) core: Core,
     pub(super) now_ns: u64,
     pub(super) sent: BTreeMap<u32, VecDeque<Sent>>,
-    pub(super) terminated: BTreeMap<u32, Fatal>,
+    pub(super) terminated: BTreeMap<u32, FatalError>,
     pub(super) closed: BTreeMap<u32, CloseReason>,
     pub(super) gone: Vec<(AssociationId, CloseReason)>,
-    pub(super) admitted: Vec<(Work, u32)>,
+    pub(super) admitted: Vec<(BackendOp, u32)>,
     /// While this is set, no buffers are allocated.
     pub(super) starve: bool,
     pub(super) starved: Vec<(u32, u16, u32)>,
@@ -80,23 +80,23 @@ impl Bench {
     pub(super) fn step(&mut self, connection: u32, event: Event<'_>) {
         let mut out = Vec::new();
         self.core.step(self.now_ns, connection, event, &mut out);
-        self.carry_out(out);
+        self.perform_effects(out);
     }
 
-    pub(super) fn pass(&mut self, ms: u64) {
+    pub(super) fn advance(&mut self, ms: u64) {
         self.now_ns += ms * 1_000_000;
         let mut out = Vec::new();
         self.core.on_time(self.now_ns, &mut out);
-        self.carry_out(out);
+        self.perform_effects(out);
     }
 
     pub(super) fn namespaces_changed(&mut self) {
         let mut out = Vec::new();
         self.core.on_namespaces_changed(&mut out);
-        self.carry_out(out);
+        self.perform_effects(out);
     }
 
-    fn carry_out(&mut self, effects: Vec<Effect>) {
+    fn perform_effects(&mut self, effects: Vec<Effect>) {
         let mut closing = Vec::new();
         for effect in effects {
             match effect {
@@ -127,9 +127,9 @@ impl Bench {
                     len_bytes,
                     ..
                 } => {
-                    self.give(connection, slot, len_bytes);
+                    self.give_buffer(connection, slot, len_bytes);
                 }
-                Effect::Inspect { connection, slot } => {
+                Effect::ReadConnectData { connection, slot } => {
                     let data = self.buffers.remove(&(connection, slot)).unwrap();
                     self.step(
                         connection,
@@ -140,40 +140,42 @@ impl Bench {
                         },
                     );
                 }
-                Effect::Inquire {
+                Effect::Identify {
                     connection,
                     slot,
-                    inquiry,
+                    query,
                     nsid,
                     len_bytes_max,
                 } => {
-                    let answer = inquire(inquiry, nsid, len_bytes_max);
-                    self.step(connection, Event::Replied { slot, answer });
+                    let response = identify_response(query, nsid, len_bytes_max);
+                    self.step(connection, Event::Replied { slot, response });
                 }
                 Effect::Admit {
                     connection,
                     slot,
-                    work,
+                    op,
                     sqe,
                     len_bytes,
                     ..
                 } => {
-                    let answer = self.execute(connection, slot, work, &sqe, len_bytes);
-                    self.step(connection, Event::Replied { slot, answer });
+                    let response = self.execute(connection, slot, op, &sqe, len_bytes);
+                    self.step(connection, Event::Replied { slot, response });
                 }
                 Effect::Close {
-                    connection, why, ..
+                    connection, reason, ..
                 } => {
-                    self.closed.entry(connection).or_insert(why);
+                    self.closed.entry(connection).or_insert(reason);
                     closing.push(connection);
                 }
                 Effect::ReleaseBuffer { connection, slot } => {
                     assert!(self.buffers.remove(&(connection, slot)).is_some());
                 }
-                Effect::Began { .. } => {}
-                Effect::Gone {
-                    association, why, ..
-                } => self.gone.push((association, why)),
+                Effect::AssociationStarted { .. } => {}
+                Effect::AssociationEnded {
+                    association,
+                    reason,
+                    ..
+                } => self.gone.push((association, reason)),
             }
         }
         for connection in closing {
@@ -183,7 +185,7 @@ impl Bench {
         }
     }
 
-    pub(super) fn give(&mut self, connection: u32, slot: u16, len_bytes: u32) {
+    pub(super) fn give_buffer(&mut self, connection: u32, slot: u16, len_bytes: u32) {
         self.buffers
             .insert((connection, slot), vec![0xee; len_bytes as usize]);
         self.step(connection, Event::BufferReady { slot });
@@ -205,51 +207,54 @@ impl Bench {
             .push_back(Sent { pdu, data });
     }
 
-    fn execute(&mut self, on: u32, slot: u16, work: Work, sqe: &Sqe, len: u32) -> Answer {
-        self.admitted.push((work, sqe.nsid.get()));
+    fn execute(&mut self, on: u32, slot: u16, op: BackendOp, sqe: &Sqe, len: u32) -> Response {
+        self.admitted.push((op, sqe.nsid.get()));
         let buffer = self.buffers.remove(&(on, slot));
         let at = |lba: u64| usize::try_from(lba).unwrap() * 4096;
         let fits = |slba: u64, blocks: u32| slba + u64::from(blocks) <= SIZE_BLOCKS;
-        if work != Work::Vendor && sqe.nsid.get() != NSID && work != Work::Flush {
+        if op != BackendOp::Vendor && sqe.nsid.get() != NSID && op != BackendOp::Flush {
             return Status::INVALID_NAMESPACE.into();
         }
-        let ranged = matches!(work, Work::Read | Work::Write | Work::WriteZeroes);
+        let ranged = matches!(
+            op,
+            BackendOp::Read | BackendOp::Write | BackendOp::WriteZeroes
+        );
         if ranged && !fits(sqe.slba(), sqe.blocks()) {
             return Status::LBA_OUT_OF_RANGE.into();
         }
-        match work {
-            Work::Read => {
+        match op {
+            BackendOp::Read => {
                 let start = at(sqe.slba());
                 let data = self.memory[start..start + len as usize].to_vec();
                 self.buffers.insert((on, slot), data);
-                Answer::data(Outgoing::Slot {
+                Response::data(Outgoing::Slot {
                     slot,
                     len_bytes: len,
                 })
             }
-            Work::Write => {
+            BackendOp::Write => {
                 let start = at(sqe.slba());
                 self.memory[start..start + len as usize].copy_from_slice(&buffer.unwrap());
-                Answer::result(0)
+                Response::result(0)
             }
-            Work::Flush => Answer::result(0),
-            Work::WriteZeroes => {
+            BackendOp::Flush => Response::result(0),
+            BackendOp::WriteZeroes => {
                 self.memory[at(sqe.slba())..at(sqe.slba() + u64::from(sqe.blocks()))].fill(0);
-                Answer::result(0)
+                Response::result(0)
             }
-            Work::Deallocate => {
+            BackendOp::Deallocate => {
                 let count = (sqe.cdw(10) & 0xff) as usize + 1;
                 for range in buffer.unwrap().chunks_exact(16).take(count) {
                     let range = DsmRange::read_from_bytes(range).unwrap();
                     let end = range.slba.get() + u64::from(range.blocks.get());
                     self.memory[at(range.slba.get())..at(end)].fill(0);
                 }
-                Answer::result(0)
+                Response::result(0)
             }
-            Work::Vendor if vendor::direction(sqe.opcode) == Some(sqe::Direction::ToHost) => {
-                Answer::data(Outgoing::Bytes(vec![0x5a; len as usize]))
+            BackendOp::Vendor if vendor::direction(sqe.opcode) == Some(sqe::Direction::ToHost) => {
+                Response::data(Outgoing::Bytes(vec![0x5a; len as usize]))
             }
-            Work::Vendor => Answer::result(0x1_0000_0001),
+            BackendOp::Vendor => Response::result(0x1_0000_0001),
         }
     }
 
@@ -344,7 +349,7 @@ impl Bench {
         data.data
     }
 
-    pub(super) fn greet(&mut self, connection: u32) {
+    pub(super) fn send_icreq(&mut self, connection: u32) {
         self.open(connection);
         self.feed(
             connection,
@@ -370,7 +375,7 @@ impl Bench {
 
     /// Connects and enables an admin queue on `connection`, and returns the CNTLID.
     pub(super) fn admin(&mut self, connection: u32, subnqn: &str) -> u16 {
-        self.greet(connection);
+        self.send_icreq(connection);
         let cqe = self.connect(connection, 0, CNTLID_DYNAMIC, subnqn);
         assert_eq!(cqe.status(), Status::SUCCESS);
         let set = PropertyCommand::set(2, property::CC, CC_ENABLE).to_sqe();
@@ -381,7 +386,7 @@ impl Bench {
     /// Sets up an admin queue on connection `first` and one IO queue on the next.
     pub(super) fn association(&mut self, first: u32) {
         let cntlid = self.admin(first, SUBNQN);
-        self.greet(first + 1);
+        self.send_icreq(first + 1);
         assert_eq!(
             self.connect(first + 1, 1, cntlid, SUBNQN).status(),
             Status::SUCCESS
@@ -389,8 +394,8 @@ impl Bench {
     }
 }
 
-fn inquire(inquiry: Inquiry, nsid: u32, len_bytes_max: u32) -> Answer {
-    let facts = NamespaceFacts {
+fn identify_response(query: IdentifyQuery, nsid: u32, len_bytes_max: u32) -> Response {
+    let info = NamespaceInfo {
         size_blocks: SIZE_BLOCKS,
         used_blocks: 0,
         nguid: [1; 16],
@@ -398,15 +403,17 @@ fn inquire(inquiry: Inquiry, nsid: u32, len_bytes_max: u32) -> Answer {
         thin: true,
         deallocate_blocks: 16,
     };
-    let mut data = match inquiry {
-        Inquiry::List { above } => identify::active_list(&[NSID], above),
-        Inquiry::Namespace if nsid == NSID => IdentifyNamespace::new(&facts).as_bytes().to_vec(),
-        Inquiry::Namespace => vec![0; 4096],
-        Inquiry::Descriptors if nsid == NSID => identify::descriptors(&facts),
-        Inquiry::Descriptors => return Status::INVALID_NAMESPACE.into(),
+    let mut data = match query {
+        IdentifyQuery::List { above } => identify::active_list(&[NSID], above),
+        IdentifyQuery::Namespace if nsid == NSID => {
+            IdentifyNamespace::new(&info).as_bytes().to_vec()
+        }
+        IdentifyQuery::Namespace => vec![0; 4096],
+        IdentifyQuery::Descriptors if nsid == NSID => identify::descriptors(&info),
+        IdentifyQuery::Descriptors => return Status::INVALID_NAMESPACE.into(),
     };
     data.truncate(len_bytes_max as usize);
-    Answer::data(Outgoing::Bytes(data))
+    Response::data(Outgoing::Bytes(data))
 }
 
 pub(super) fn plain() -> Framing {

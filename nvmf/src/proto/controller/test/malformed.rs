@@ -16,19 +16,19 @@ use zerocopy::IntoBytes;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
     Opened,
-    Greeted,
+    Initialized,
     Admin,
     Io,
     /// An IO queue with one R2T outstanding: cid 5, 8 KiB, TTAG as returned.
-    Asked,
+    AwaitingData,
 }
 
 const ALL: [State; 5] = [
     State::Opened,
-    State::Greeted,
+    State::Initialized,
     State::Admin,
     State::Io,
-    State::Asked,
+    State::AwaitingData,
 ];
 
 /// Returns a bench with an unrelated association on connections 10 and 11, the number of a test
@@ -39,14 +39,14 @@ fn at(state: State) -> (Bench, u32, u16) {
     let (mut victim, mut ttag) = (0, 0);
     match state {
         State::Opened => bench.open(0),
-        State::Greeted => bench.greet(0),
+        State::Initialized => bench.send_icreq(0),
         State::Admin => drop(bench.admin(0, SUBNQN)),
-        State::Io | State::Asked => {
+        State::Io | State::AwaitingData => {
             bench.association(0);
             victim = 1;
         }
     }
-    if state == State::Asked {
+    if state == State::AwaitingData {
         bench.feed(
             1,
             &capsule(write(5, 0, 2).with_sgl(Sgl::transport(8192)), &[]),
@@ -61,7 +61,7 @@ fn at(state: State) -> (Bench, u32, u16) {
 
 /// Feeds `bytes`, and checks that they cause the `expected` error and do not affect the other
 /// association.
-fn breach(state: State, bytes: &[u8], expected: Fatal) {
+fn assert_violation(state: State, bytes: &[u8], expected: FatalError) {
     for piece in [usize::MAX, 1] {
         let (mut bench, victim, _) = at(state);
         bytes
@@ -97,10 +97,15 @@ fn raw(kind: u8, flags: u8, hlen: u8, pdo: u8, plen: u32) -> Vec<u8> {
 fn icreq_comes_first_and_once() {
     let icreq = header(&Header::IcReq(IcReq::new(Digests::default())));
     let flush = capsule(Sqe::new(sqe::io::FLUSH, 1, NSID), &[]);
-    breach(State::Opened, &flush, SEQUENCE);
-    breach(State::Opened, &h2c(0, 0, 0, 4096, true), SEQUENCE);
-    for state in [State::Greeted, State::Admin, State::Io, State::Asked] {
-        breach(state, &icreq, SEQUENCE);
+    assert_violation(State::Opened, &flush, SEQUENCE);
+    assert_violation(State::Opened, &h2c(0, 0, 0, 4096, true), SEQUENCE);
+    for state in [
+        State::Initialized,
+        State::Admin,
+        State::Io,
+        State::AwaitingData,
+    ] {
+        assert_violation(state, &icreq, SEQUENCE);
     }
 }
 
@@ -108,26 +113,34 @@ fn icreq_comes_first_and_once() {
 fn wrong_header_fields_are_named_in_every_state() {
     for state in ALL {
         for kind in [0x08, 0x0a, 0x0b, 0x42, 0xff, 0x01, 0x03, 0x05, 0x07, 0x09] {
-            breach(state, &raw(kind, 0, 24, 0, 24), Fatal::field(0));
+            assert_violation(state, &raw(kind, 0, 24, 0, 24), FatalError::field(0));
         }
-        breach(state, &raw(0x00, 0, 24, 0, 128), Fatal::field(2));
-        breach(state, &raw(0x04, 0, 255, 0, 72), Fatal::field(2));
-        breach(state, &raw(0x04, 0, 0, 0, 72), Fatal::field(2));
-        breach(state, &raw(0x00, 1, 128, 0, 128), Fatal::field(1));
-        breach(state, &raw(0x04, FLAG_HDGST, 72, 0, 76), Fatal::field(1));
-        breach(state, &raw(0x04, FLAG_DDGST, 72, 72, 80), Fatal::field(1));
-        breach(state, &raw(0x04, 0x10, 72, 0, 72), Fatal::field(1));
-        breach(state, &raw(0x04, 0, 72, 72, 72), Fatal::field(3));
-        breach(state, &raw(0x04, 0, 72, 71, 80), Fatal::field(3));
-        breach(state, &raw(0x04, 0, 72, 76, 80), Fatal::field(3));
-        breach(state, &raw(0x00, 0, 128, 0, 132), Fatal::field(4));
-        breach(state, &raw(0x04, 0, 72, 0, 8), Fatal::field(4));
-        breach(state, &raw(0x02, 0, 24, 0, 153), Fatal::field(4));
-        breach(state, &raw(0x02, 0, 24, 0, 23), Fatal::field(4));
-        breach(
+        assert_violation(state, &raw(0x00, 0, 24, 0, 128), FatalError::field(2));
+        assert_violation(state, &raw(0x04, 0, 255, 0, 72), FatalError::field(2));
+        assert_violation(state, &raw(0x04, 0, 0, 0, 72), FatalError::field(2));
+        assert_violation(state, &raw(0x00, 1, 128, 0, 128), FatalError::field(1));
+        assert_violation(
+            state,
+            &raw(0x04, FLAG_HDGST, 72, 0, 76),
+            FatalError::field(1),
+        );
+        assert_violation(
+            state,
+            &raw(0x04, FLAG_DDGST, 72, 72, 80),
+            FatalError::field(1),
+        );
+        assert_violation(state, &raw(0x04, 0x10, 72, 0, 72), FatalError::field(1));
+        assert_violation(state, &raw(0x04, 0, 72, 72, 72), FatalError::field(3));
+        assert_violation(state, &raw(0x04, 0, 72, 71, 80), FatalError::field(3));
+        assert_violation(state, &raw(0x04, 0, 72, 76, 80), FatalError::field(3));
+        assert_violation(state, &raw(0x00, 0, 128, 0, 132), FatalError::field(4));
+        assert_violation(state, &raw(0x04, 0, 72, 0, 8), FatalError::field(4));
+        assert_violation(state, &raw(0x02, 0, 24, 0, 153), FatalError::field(4));
+        assert_violation(state, &raw(0x02, 0, 24, 0, 23), FatalError::field(4));
+        assert_violation(
             state,
             &raw(0x04, 0, 72, 72, u32::MAX),
-            Fatal::plain(Fes::LimitExceeded),
+            FatalError::plain(Fes::LimitExceeded),
         );
     }
 }
@@ -139,11 +152,11 @@ fn an_unsupported_format_or_alignment_is_refused() {
         pfv: 1.into(),
         ..icreq
     });
-    breach(State::Opened, &header(&format), Fatal::field(8));
-    breach(
+    assert_violation(State::Opened, &header(&format), FatalError::field(8));
+    assert_violation(
         State::Opened,
         &header(&Header::IcReq(IcReq { hpda: 32, ..icreq })),
-        Fatal::field(10),
+        FatalError::field(10),
     );
 }
 
@@ -161,48 +174,68 @@ fn h2c(cccid: u16, ttag: u16, datao: u32, datal: u32, last: bool) -> Vec<u8> {
 
 #[test]
 fn unsolicited_data_is_a_protocol_violation() {
-    for state in [State::Greeted, State::Admin, State::Io] {
+    for state in [State::Initialized, State::Admin, State::Io] {
         for ttag in [0, 1, 63, 64, 0xffff] {
-            breach(state, &h2c(5, ttag, 0, 4096, true), SEQUENCE);
+            assert_violation(state, &h2c(5, ttag, 0, 4096, true), SEQUENCE);
         }
     }
-    let (_, _, ttag) = at(State::Asked);
+    let (_, _, ttag) = at(State::AwaitingData);
     for other in [ttag ^ 1, ttag + 64, 0xffff] {
-        breach(State::Asked, &h2c(5, other, 0, 4096, false), SEQUENCE);
+        assert_violation(
+            State::AwaitingData,
+            &h2c(5, other, 0, 4096, false),
+            SEQUENCE,
+        );
     }
 }
 
 #[test]
 fn h2c_data_must_continue_the_requested_transfer() {
-    let (_, _, ttag) = at(State::Asked);
-    let range = Fatal::plain(Fes::DataOutOfRange);
-    breach(State::Asked, &h2c(6, ttag, 0, 4096, false), Fatal::field(8));
-    breach(State::Asked, &h2c(5, ttag, 4096, 4096, true), range);
-    breach(
-        State::Asked,
+    let (_, _, ttag) = at(State::AwaitingData);
+    let range = FatalError::plain(Fes::DataOutOfRange);
+    assert_violation(
+        State::AwaitingData,
+        &h2c(6, ttag, 0, 4096, false),
+        FatalError::field(8),
+    );
+    assert_violation(State::AwaitingData, &h2c(5, ttag, 4096, 4096, true), range);
+    assert_violation(
+        State::AwaitingData,
         &h2c(5, ttag, u32::MAX - 4095, 4096, true),
         range,
     );
-    breach(State::Asked, &h2c(5, ttag, 0, 12288, true), range);
-    breach(State::Asked, &h2c(5, ttag, 0, 4096, true), Fatal::field(1));
-    breach(State::Asked, &h2c(5, ttag, 0, 8192, false), Fatal::field(1));
-    let limit = Fatal::plain(Fes::LimitExceeded);
-    breach(State::Asked, &h2c(5, ttag, 0, 131_076, true), limit);
+    assert_violation(State::AwaitingData, &h2c(5, ttag, 0, 12288, true), range);
+    assert_violation(
+        State::AwaitingData,
+        &h2c(5, ttag, 0, 4096, true),
+        FatalError::field(1),
+    );
+    assert_violation(
+        State::AwaitingData,
+        &h2c(5, ttag, 0, 8192, false),
+        FatalError::field(1),
+    );
+    let limit = FatalError::plain(Fes::LimitExceeded);
+    assert_violation(State::AwaitingData, &h2c(5, ttag, 0, 131_076, true), limit);
     // A DATAL that contradicts PLEN, and a DATAL of zero.
     let mut lying = h2c(5, ttag, 0, 4096, false);
     lying[16..20].copy_from_slice(&4000u32.to_le_bytes());
-    breach(State::Asked, &lying, Fatal::field(16));
-    breach(State::Asked, &h2c(5, ttag, 0, 0, false), Fatal::field(16));
+    assert_violation(State::AwaitingData, &lying, FatalError::field(16));
+    assert_violation(
+        State::AwaitingData,
+        &h2c(5, ttag, 0, 0, false),
+        FatalError::field(16),
+    );
     // No more data is allowed after the transfer is complete.
     let twice = [h2c(5, ttag, 0, 8192, true), h2c(5, ttag, 0, 8192, true)].concat();
-    breach(State::Asked, &twice, SEQUENCE);
+    assert_violation(State::AwaitingData, &twice, SEQUENCE);
     let again = [h2c(5, ttag, 0, 4096, false), h2c(5, ttag, 0, 4096, false)].concat();
-    breach(State::Asked, &again, range);
+    assert_violation(State::AwaitingData, &again, range);
 }
 
 #[test]
 fn capsules_have_a_size_limit_per_queue() {
-    let limit = Fatal::plain(Fes::LimitExceeded);
+    let limit = FatalError::plain(Fes::LimitExceeded);
     let with = |bytes: usize| {
         let sgl = Sgl::in_capsule(u32::try_from(bytes).unwrap());
         capsule(
@@ -210,9 +243,9 @@ fn capsules_have_a_size_limit_per_queue() {
             &vec![0; bytes],
         )
     };
-    breach(State::Greeted, &with(8196), limit);
-    breach(State::Admin, &with(8196), limit);
-    breach(State::Io, &with(16388), limit);
+    assert_violation(State::Initialized, &with(8196), limit);
+    assert_violation(State::Admin, &with(8196), limit);
+    assert_violation(State::Io, &with(16388), limit);
 }
 
 #[test]
@@ -494,7 +527,7 @@ fn invalid_connects_fail_with_the_right_status() {
             0,
         ),
     ];
-    let (mut bench, victim, _) = at(State::Greeted);
+    let (mut bench, victim, _) = at(State::Initialized);
     for (index, (command, data, status, result)) in cases.into_iter().enumerate() {
         bench.feed(victim, &capsule(command.to_sqe(), data.as_bytes()));
         let cqe = bench.completion(victim);
@@ -533,15 +566,15 @@ fn conversation(ttag: u16) -> Vec<u8> {
 
 #[test]
 fn a_connection_may_end_after_any_byte() {
-    let (_, _, ttag) = at(State::Asked);
+    let (_, _, ttag) = at(State::AwaitingData);
     let bytes = conversation(ttag);
     // Every byte of the headers, and some within the payloads.
     for end in (0..bytes.len()).filter(|at| at % 4168 < 200 || at % 97 == 0) {
-        let (mut bench, victim, _) = at(State::Asked);
+        let (mut bench, victim, _) = at(State::AwaitingData);
         bench.feed(victim, &bytes[..end]);
-        bench.step(victim, Event::PeerGone);
+        bench.step(victim, Event::PeerClosed);
         assert_eq!(bench.core.association_count(), 2);
-        bench.step(victim - 1, Event::PeerGone);
+        bench.step(victim - 1, Event::PeerClosed);
         assert_eq!(bench.core.association_count(), 1);
         assert_eq!(bench.command(11, read(1, 0, 1)), Status::SUCCESS);
         assert!(bench.terminated.is_empty());
@@ -564,7 +597,7 @@ fn set_up_may_end_after_any_byte() {
             bench.core.association_count(),
             if end == bytes.len() { 2 } else { 1 }
         );
-        bench.step(victim, Event::PeerGone);
+        bench.step(victim, Event::PeerClosed);
         assert_eq!(bench.core.association_count(), 1);
     }
 }
@@ -596,7 +629,7 @@ proptest! {
         bytes.truncate(end.max(100));
         bytes.chunks(piece).for_each(|part| bench.feed(victim, part));
         prop_assert_eq!(bench.command(11, read(1, 0, 1)), Status::SUCCESS);
-        bench.pass(1_000_000);
+        bench.advance(1_000_000);
         prop_assert_eq!(bench.core.association_count(), 0);
     }
 }

@@ -142,12 +142,12 @@ fn written_data_is_read_back_with_every_framing() {
 fn without_flow_control_a_read_ends_with_its_data() {
     let mut bench = Bench::new();
     bench.flow_control = false;
-    bench.greet(0);
+    bench.send_icreq(0);
     let cqe = bench.connect(0, 0, CNTLID_DYNAMIC, SUBNQN);
     assert_eq!(cqe.sqhd.get(), 0xffff);
     let set = PropertyCommand::set(2, property::CC, CC_ENABLE).to_sqe();
     assert_eq!(bench.command(0, set), Status::SUCCESS);
-    bench.greet(1);
+    bench.send_icreq(1);
     bench.connect(1, 1, u16::try_from(cqe.result.get()).unwrap(), SUBNQN);
     bench.feed(1, &capsule(read(4, 0, 1), &[]));
     let sent = bench.take(1).unwrap();
@@ -166,9 +166,9 @@ fn without_flow_control_a_read_ends_with_its_data() {
 fn flow_control_counts_the_queue_head() {
     let mut bench = Bench::new();
     bench.association(0);
-    for turn in 2u16..70 {
-        bench.feed(1, &capsule(Sqe::new(sqe::io::FLUSH, turn, NSID), &[]));
-        assert_eq!(bench.completion(1).sqhd.get(), turn % 32);
+    for generation in 2u16..70 {
+        bench.feed(1, &capsule(Sqe::new(sqe::io::FLUSH, generation, NSID), &[]));
+        assert_eq!(bench.completion(1).sqhd.get(), generation % 32);
     }
 }
 
@@ -291,7 +291,7 @@ fn the_discovery_log_lists_both_subsystems_when_read_in_pieces() {
         bench.command(0, identify(cns::ACTIVE_LIST, 0)),
         Status::INVALID_FIELD
     );
-    bench.greet(1);
+    bench.send_icreq(1);
     assert_eq!(
         bench.connect(1, 1, 1, DISCOVERY_NQN).status(),
         Status::CONNECT_INVALID_PARAMETERS
@@ -376,7 +376,7 @@ fn a_capsule_that_waits_for_a_buffer_stalls_only_its_connection() {
         Status::SUCCESS
     );
     let (on, slot, len) = bench.starved.remove(0);
-    bench.give(on, slot, len);
+    bench.give_buffer(on, slot, len);
     bench.pump(1);
     assert_eq!(
         (bench.completion(1).cid.get(), bench.completion(1).cid.get()),
@@ -399,7 +399,7 @@ fn commands_that_wait_for_a_buffer_do_not_stop_their_connection() {
         Status::SUCCESS
     );
     let (on, slot, len) = bench.starved.remove(0);
-    bench.give(on, slot, len);
+    bench.give_buffer(on, slot, len);
     assert!(matches!(bench.take(1).unwrap().pdu, Header::R2t(_)));
     assert!(bench.core.expects_data(1));
 }
@@ -432,7 +432,7 @@ fn controller_ids_wrap_within_the_targets_range() {
     bench.core = Core::with_cntlids(identity(), 1000..=1256);
     let given = (0..258).map(|on| {
         let cntlid = bench.admin(on, SUBNQN);
-        bench.step(on, Event::PeerGone);
+        bench.step(on, Event::PeerClosed);
         cntlid
     });
     let given: Vec<u16> = given.collect();

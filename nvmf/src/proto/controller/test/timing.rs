@@ -12,20 +12,20 @@ fn a_silent_association_ends_after_kato_and_grace() {
     let mut bench = Bench::new();
     bench.association(0);
     bench.association(2);
-    bench.pass(4_000);
+    bench.advance(4_000);
     // Traffic on the IO queue counts.
     assert_eq!(bench.command(1, read(1, 0, 1)), Status::SUCCESS);
-    bench.pass(3_100);
+    bench.advance(3_100);
     let expired = CloseReason::KeepAliveExpired;
     assert_eq!(
         bench.gone.iter().map(|g| g.1).collect::<Vec<_>>(),
         [expired]
     );
     assert_eq!(bench.closed.get(&2), Some(&expired));
-    assert_eq!(bench.closed.get(&3), Some(&CloseReason::AssociationGone));
+    assert_eq!(bench.closed.get(&3), Some(&CloseReason::AssociationEnded));
     assert!(bench.core.is_open(0) && bench.core.is_open(1));
     assert_eq!(bench.core.deadline_ns(), Some(11_000_000_000));
-    bench.pass(4_000);
+    bench.advance(4_000);
     assert_eq!(bench.core.association_count(), 0);
     assert_eq!(bench.core.deadline_ns(), None);
 }
@@ -34,11 +34,11 @@ fn a_silent_association_ends_after_kato_and_grace() {
 fn a_connection_that_never_sends_connect_times_out() {
     let mut bench = Bench::new();
     bench.open(0);
-    bench.greet(1);
+    bench.send_icreq(1);
     bench.association(2);
-    bench.pass(5_000);
+    bench.advance(5_000);
     assert_eq!(bench.command(3, read(1, 0, 1)), Status::SUCCESS);
-    bench.pass(5_000);
+    bench.advance(5_000);
     assert_eq!(bench.closed.keys().collect::<Vec<_>>(), [&0, &1]);
 }
 
@@ -46,8 +46,8 @@ fn a_connection_that_never_sends_connect_times_out() {
 fn losing_the_admin_queue_ends_the_association_and_its_queues() {
     let mut bench = Bench::new();
     bench.association(0);
-    bench.step(0, Event::PeerGone);
-    assert_eq!(bench.closed.get(&1), Some(&CloseReason::AssociationGone));
+    bench.step(0, Event::PeerClosed);
+    assert_eq!(bench.closed.get(&1), Some(&CloseReason::AssociationEnded));
     assert_eq!((bench.gone.len(), bench.core.association_count()), (1, 0));
 }
 
@@ -55,9 +55,9 @@ fn losing_the_admin_queue_ends_the_association_and_its_queues() {
 fn losing_an_io_queue_keeps_the_association_and_frees_the_qid() {
     let mut bench = Bench::new();
     bench.association(0);
-    bench.step(1, Event::PeerGone);
+    bench.step(1, Event::PeerClosed);
     assert!(bench.gone.is_empty());
-    bench.greet(1);
+    bench.send_icreq(1);
     assert_eq!(bench.connect(1, 1, 1, SUBNQN).status(), Status::SUCCESS);
 }
 
@@ -77,7 +77,7 @@ fn disabling_the_controller_closes_its_io_queues() {
 fn controller_ids_are_not_reused_at_once() {
     let mut bench = Bench::new();
     let first = bench.admin(0, SUBNQN);
-    bench.step(0, Event::PeerGone);
+    bench.step(0, Event::PeerClosed);
     let second = bench.admin(0, SUBNQN);
     assert_ne!(first, second);
 }
@@ -91,7 +91,7 @@ fn a_controller_cannot_be_enabled_with_an_unsupported_configuration() {
         CC_ENABLE | 1 << 4,
     ] {
         let mut bench = Bench::new();
-        bench.greet(0);
+        bench.send_icreq(0);
         bench.connect(0, 0, CNTLID_DYNAMIC, SUBNQN);
         let set = PropertyCommand::set(2, property::CC, cc).to_sqe();
         assert_eq!(bench.command(0, set), Status::SUCCESS);

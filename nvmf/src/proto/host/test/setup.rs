@@ -41,12 +41,12 @@ fn setup_sends_exactly_the_expected_commands() {
     ];
     assert_eq!(seen, expected);
     assert_eq!(rig.host.phase(), Phase::Ready);
-    let facts = rig.host.facts().unwrap();
+    let info = rig.host.info().unwrap();
     assert_eq!(
-        (facts.cntlid, facts.queue_depth, facts.inline_bytes),
+        (info.cntlid, info.queue_depth, info.in_capsule_bytes),
         (3, 127, 16384)
     );
-    assert!(facts.write_cache && facts.write_zeroes && facts.dataset_management);
+    assert!(info.write_cache && info.write_zeroes && info.dataset_management);
 }
 
 #[test]
@@ -121,7 +121,7 @@ fn an_unready_controller_is_polled_again_after_a_delay() {
     assert_eq!((fabrics::fctype(&sqe), sqe.cdw(11)), (4, 0x1c));
     let fatal = u64::from(fabrics::CSTS_FATAL);
     let effects = rig.respond(queue, sqe.cid.get(), Status::SUCCESS, fatal);
-    assert_eq!(lost(&effects), Some(Unsuitable::Fatal(2).into()));
+    assert_eq!(lost(&effects), Some(UnsuitableController::Fatal(2).into()));
 }
 
 #[test]
@@ -134,41 +134,50 @@ fn a_stalled_setup_times_out() {
     rig.answer(&effects).unwrap();
     rig.now_ns += 10 * SECOND_NS;
     let effects = rig.step(Event::Timer);
-    let phase = Phase::Greeting(QueueId::Admin);
+    let phase = Phase::Initializing(QueueId::Admin);
     assert_eq!(lost(&effects), Some(LostReason::ConnectTimeout { phase }));
 }
 
 #[test]
 fn an_unsuitable_controller_is_refused_with_the_reason() {
     type Edit = fn(&mut IdentifyController);
-    let cases: [(Edit, Unsuitable); 9] = [
+    let cases: [(Edit, UnsuitableController); 9] = [
         (
             |id| id.cntlid = 4.into(),
-            Unsuitable::ControllerId {
+            UnsuitableController::ControllerId {
                 connect: 3,
                 identify: 4,
             },
         ),
-        (|id| id.cntrltype = 2, Unsuitable::ControllerType(2)),
-        (|id| id.kas = 0.into(), Unsuitable::KeepAlive),
+        (
+            |id| id.cntrltype = 2,
+            UnsuitableController::ControllerType(2),
+        ),
+        (|id| id.kas = 0.into(), UnsuitableController::KeepAlive),
         (
             |id| id.ioccsz = 3.into(),
-            Unsuitable::Capsules {
+            UnsuitableController::Capsules {
                 command: 3,
                 response: 1,
             },
         ),
         (
             |id| id.iorcsz = 0.into(),
-            Unsuitable::Capsules {
+            UnsuitableController::Capsules {
                 command: 1028,
                 response: 0,
             },
         ),
-        (|id| id.icdoff = 1.into(), Unsuitable::DataOffset(1)),
-        (|id| id.sgls = 0.into(), Unsuitable::Sgls(0)),
-        (|id| id.mdts = 4, Unsuitable::TransferSize(65536)),
-        (|id| id.maxcmd = 1.into(), Unsuitable::QueueDepth(1)),
+        (
+            |id| id.icdoff = 1.into(),
+            UnsuitableController::DataOffset(1),
+        ),
+        (|id| id.sgls = 0.into(), UnsuitableController::Sgls(0)),
+        (|id| id.mdts = 4, UnsuitableController::TransferSize(65536)),
+        (
+            |id| id.maxcmd = 1.into(),
+            UnsuitableController::QueueDepth(1),
+        ),
     ];
     for (edit, reason) in cases {
         let mut rig = Rig::new(config());
@@ -186,23 +195,23 @@ fn an_unusual_but_valid_controller_is_accepted() {
     rig.identify.cntrltype = 0; // not reported
     rig.identify.ioccsz = u32::MAX.into();
     rig.run_setup();
-    let facts = rig.host.facts().unwrap();
+    let info = rig.host.info().unwrap();
     assert_eq!(
-        (facts.transfer_bytes_max, facts.inline_bytes),
+        (info.transfer_bytes_max, info.in_capsule_bytes),
         (u32::MAX, IO_BYTES_MAX)
     );
-    assert!(!facts.announces_changes);
+    assert!(!info.namespace_change_events);
     assert_eq!(rig.host.in_flight(QueueId::Admin), 0);
 }
 
 #[test]
 fn icresp_is_checked() {
     type Edit = fn(&mut IcResp);
-    let cases: [(Edit, Fatal); 4] = [
-        (|resp| resp.pfv = 1.into(), Fatal::field(8)),
-        (|resp| resp.cpda = 32, Fatal::field(10)),
-        (|resp| resp.maxh2cdata = 4092.into(), Fatal::field(12)),
-        (|resp| resp.maxh2cdata = 4098.into(), Fatal::field(12)),
+    let cases: [(Edit, FatalError); 4] = [
+        (|resp| resp.pfv = 1.into(), FatalError::field(8)),
+        (|resp| resp.cpda = 32, FatalError::field(10)),
+        (|resp| resp.maxh2cdata = 4092.into(), FatalError::field(12)),
+        (|resp| resp.maxh2cdata = 4098.into(), FatalError::field(12)),
     ];
     for (edit, fatal) in cases {
         let mut rig = Rig::new(config());
@@ -213,7 +222,7 @@ fn icresp_is_checked() {
         let mut resp = IcResp::new(Digests::default(), 8192);
         edit(&mut resp);
         let effects = rig.pdu(QueueId::Admin, &Header::IcResp(resp), 0);
-        let reason = LostReason::Breach {
+        let reason = LostReason::ProtocolViolation {
             queue: QueueId::Admin,
             fatal,
         };
@@ -239,20 +248,20 @@ fn digests_that_differ_from_the_requested_ones_are_refused() {
     let effects = rig.pdu(QueueId::Admin, &resp, 0);
     assert_eq!(
         lost(&effects),
-        Some(Unsuitable::Digests(Digests::default()).into())
+        Some(UnsuitableController::Digests(Digests::default()).into())
     );
 }
 
 #[test]
 fn anything_but_icresp_first_and_a_second_icresp_are_sequence_errors() {
-    let sequence = Fatal::plain(Fes::SequenceError);
+    let sequence = FatalError::plain(Fes::SequenceError);
     let mut rig = Rig::new(config());
     rig.step(Event::Start);
     rig.step(Event::Opened {
         queue: QueueId::Admin,
     });
     let effects = rig.respond(QueueId::Admin, 0, Status::SUCCESS, 0);
-    let reason = LostReason::Breach {
+    let reason = LostReason::ProtocolViolation {
         queue: QueueId::Admin,
         fatal: sequence,
     };
@@ -260,5 +269,5 @@ fn anything_but_icresp_first_and_a_second_icresp_are_sequence_errors() {
 
     let mut rig = Rig::ready();
     let resp = Header::IcResp(IcResp::new(Digests::default(), 8192));
-    assert_breach(&rig.pdu(QueueId::Io, &resp, 0), sequence);
+    assert_violation(&rig.pdu(QueueId::Io, &resp, 0), sequence);
 }

@@ -4,8 +4,8 @@
 
 use super::{Pending, World};
 use crate::core::io::{Command, CommandId, Effect, Event, IoId, Local};
-use crate::core::test::arrive;
 use crate::core::test::device::{BLOCK, Content};
+use crate::core::test::instant_restore;
 use crate::core::test::model::data;
 use crate::hash::block_checksum;
 
@@ -128,9 +128,9 @@ impl World {
                 let (first, blocks) = (offset_bytes / BLOCK, len_bytes / BLOCK);
                 self.pend(io, Pending::Discard { first, blocks });
             }
-            Effect::Answer { command, result } => self.on_answer(command.0, result),
-            Effect::Opened(facts) => {
-                self.opened = Some(*facts);
+            Effect::Respond { command, result } => self.on_response(command.0, result),
+            Effect::Opened(status) => {
+                self.opened = Some(*status);
                 self.record_opened();
             }
             Effect::OpenFailed(fault) => self.failed = Some(fault),
@@ -147,11 +147,11 @@ impl World {
         offset: u64,
     ) -> Vec<(u64, Content)> {
         let out = &self.outstanding[&command.0];
-        if let Command::Local(Local::Heal { .. }) | Command::Lose(..) = out.command {
+        if let Command::Local(Local::Heal { .. }) | Command::MarkLost(..) = out.command {
             return vec![(offset / BLOCK, out.buffer[0].clone())];
         }
-        if let Command::Local(Local::Arrive(range)) = out.command {
-            return arrive::content(out.nsid, range, at, blocks, offset / BLOCK);
+        if let Command::Local(Local::RestoreBlocks(range)) = out.command {
+            return instant_restore::content(out.nsid, range, at, blocks, offset / BLOCK);
         }
         let Command::Write { range, .. } = out.command else {
             panic!("the command is not a write")
@@ -192,7 +192,7 @@ impl World {
                     let out = self.outstanding.get_mut(&command).unwrap();
                     out.buffer[(at + i) as usize] = content;
                 }
-                self.moved(io, &sums);
+                self.transfer_done(io, &sums);
             }
             Pending::Write {
                 blocks,
@@ -202,7 +202,7 @@ impl World {
                 let sums: Vec<u32> = blocks.iter().map(|(_, c)| block_checksum(c)).collect();
                 self.write_to_device(blocks, durable);
                 if data {
-                    self.moved(io, &sums);
+                    self.transfer_done(io, &sums);
                 } else {
                     self.done(io);
                 }
@@ -252,7 +252,7 @@ impl World {
     }
 
     /// Reports a successful data transfer to the core.
-    fn moved(&mut self, io: u32, sums: &[u32]) {
+    fn transfer_done(&mut self, io: u32, sums: &[u32]) {
         if self.core.has_checksums() {
             let io = IoId(io);
             self.step(Event::DataDone { io, sums });

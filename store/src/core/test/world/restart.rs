@@ -3,10 +3,10 @@
 use super::{CLIENT, Outstanding, Pending, World, config, range, read_of};
 use crate::core::Core;
 use crate::core::format::geometry::SUPERBLOCK_OFFSETS;
-use crate::core::io::{Answer, Command, CommandId, Effect, Event, Local};
+use crate::core::io::{Command, CommandId, Effect, Event, Local, Response};
 use crate::core::test::device::{BLOCK, Content, coin_of};
 use crate::core::test::torn::Torn;
-use crate::core::test::{account, arrive};
+use crate::core::test::{instant_restore, space_accounting};
 use crate::hash::block_checksum;
 use shardmap::units::{Generation, Nsid};
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,7 +26,7 @@ impl World {
             outstanding: self.outstanding.clone(),
             model: self.model.clone(),
             must_mark: self.must_mark.clone(),
-            answers: BTreeMap::new(),
+            responses: BTreeMap::new(),
             opened: None,
             failed: None,
             poisoned: None,
@@ -43,7 +43,7 @@ impl World {
             for (block, content) in self.take_in_flight() {
                 self.device.write(block, content, false);
             }
-            self.come_back();
+            self.restart();
         } else {
             self.cut(coin_of(seed));
         }
@@ -52,7 +52,7 @@ impl World {
     /// Cuts the power and reopens the store. `survives` decides the outcome for each block that was not durable.
     pub(in crate::core::test) fn cut(&mut self, survives: impl FnMut() -> bool) {
         self.lose_power(survives);
-        self.come_back();
+        self.restart();
     }
 
     pub(in crate::core::test) fn lose_power(&mut self, survives: impl FnMut() -> bool) {
@@ -62,12 +62,12 @@ impl World {
 
     /// Opens the store after a power cut, cuts the power again after `completions` completions, and reopens it.
     pub(in crate::core::test) fn crash_while_opening(&mut self, completions: u64, seed: u64) {
-        let doomed = std::mem::take(&mut self.outstanding);
+        let interrupted = std::mem::take(&mut self.outstanding);
         self.start();
         for nth in 0..completions {
             self.complete(usize::try_from(seed >> nth & 3).expect("small"));
         }
-        self.outstanding = doomed;
+        self.outstanding = interrupted;
         self.cut(coin_of(seed));
     }
 
@@ -82,19 +82,20 @@ impl World {
         blocks.flatten().collect()
     }
 
-    fn come_back(&mut self) {
-        let doomed = std::mem::take(&mut self.outstanding);
-        let before = self.opened.take().map(|facts| facts.incarnation);
+    fn restart(&mut self) {
+        let interrupted = std::mem::take(&mut self.outstanding);
+        let before = self.opened.take().map(|status| status.incarnation);
         // Either copy of the superblock may be lost too.
         if let Some(offset) = SUPERBLOCK_OFFSETS.get((self.version % 4) as usize) {
             self.device.corrupt(offset / BLOCK);
         }
         self.reopen();
-        let facts = self.opened.clone();
-        let facts = facts.unwrap_or_else(|| panic!("it opens after any crash: {:?}", self.failed));
-        assert!(!facts.clean && facts.lost_at == facts.incarnation);
-        assert!(before.is_none_or(|before| facts.incarnation > before));
-        self.adopt_changes(doomed.into_values());
+        let status = self.opened.clone();
+        let status =
+            status.unwrap_or_else(|| panic!("it opens after any crash: {:?}", self.failed));
+        assert!(!status.clean && status.lost_at == status.incarnation);
+        assert!(before.is_none_or(|before| status.incarnation > before));
+        self.adopt_changes(interrupted.into_values());
         // The check reads everything. With a small cache, evicting and reloading checksums would take most of the time.
         self.core.limit_checksums(1000);
         self.check_after_restart();
@@ -102,8 +103,8 @@ impl World {
     }
 
     /// Updates the model for generation changes and slice creations that were in flight and may have taken effect.
-    fn adopt_changes(&mut self, doomed: impl Iterator<Item = Outstanding>) {
-        for out in doomed {
+    fn adopt_changes(&mut self, interrupted: impl Iterator<Item = Outstanding>) {
+        for out in interrupted {
             let Some(found) = self.generations(out.nsid) else {
                 continue;
             };
@@ -151,7 +152,7 @@ impl World {
                             // failed, because a flush covers no write from before the restart.
                             let torn = self.torn.get_mut(&(nsid, lba));
                             if let Some(torn) = torn.filter(|t| t.until <= self.version) {
-                                (torn.until, torn.noted) = (0, self.version + 1);
+                                (torn.until, torn.listed) = (0, self.version + 1);
                             }
                         }
                         // Reads may fail until the block is written again.
@@ -184,7 +185,7 @@ impl World {
             assert!(self.core.is_merged(nsid), "nsid {nsid}");
             let extents = self.model.extents_needed(nsid);
             assert_eq!(slice.used_blocks, extents * 16, "nsid {nsid}");
-            account::check(self, nsid);
+            space_accounting::check(self, nsid);
         }
         self.check_space();
     }
@@ -192,7 +193,7 @@ impl World {
     /// Reads a block without comparing it with the model. Returns `None` if an earlier write of it has failed.
     #[allow(clippy::too_many_lines, reason = "one arm per effect")]
     fn peek(&mut self, nsid: u32, lba: u64, generation: u32) -> Option<Content> {
-        if arrive::awaits(self, nsid, lba, generation) {
+        if instant_restore::is_missing(self, nsid, lba, generation) {
             return Some(self.model.content(nsid, 1, lba));
         }
         let mut whole = true;
@@ -258,11 +259,11 @@ impl World {
                         .step(self.now, Event::IoDone { io, result }, &mut effects);
                 }
                 Effect::FillZero { .. } => content = Vec::new(),
-                Effect::Answer { command, result } => {
+                Effect::Respond { command, result } => {
                     let what = |e| format!("nsid {nsid} lba {lba} of {generation}: {e}");
                     whole = result.is_ok();
                     if whole || !self.may_be_torn(key, lba, true) {
-                        assert_eq!(result.map_err(what), Ok(Answer::Done));
+                        assert_eq!(result.map_err(what), Ok(Response::Done));
                     }
                     self.outstanding.remove(&command.0);
                 }

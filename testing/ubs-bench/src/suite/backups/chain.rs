@@ -1,10 +1,10 @@
 //! The backup chain of one synthetic volume. It is created, pruned and read by the same code as that of a real volume.
 
-use super::counted::Counted;
+use super::counting_bucket::CountingBucket;
 use anyhow::{Context, Result};
 use backup::format::{
-    BackupError, Cipher, Lease, Place, Plan, Point, Reader, Report, Sizes, Snapshot, Source, Start,
-    Volume, VolumeOptions, upload,
+    BackupBase, BackupError, BackupReader, BackupRecord, BackupSource, Cipher, Lease, SizeLimits,
+    Snapshot, UploadPlan, UploadReport, Volume, VolumeOptions, VolumePrefix, upload,
 };
 use backup::jobs::{Observer, Process, Runtime as _};
 use bucket::list_all;
@@ -28,37 +28,37 @@ impl Observer for Stderr {
 static PROCESS: Process<Stderr> = Process(Stderr);
 
 pub(super) struct Chain<'a> {
-    bucket: &'a Counted,
-    place: Place,
+    bucket: &'a CountingBucket,
+    prefix: VolumePrefix,
     size_blocks: u64,
     generation: u32,
 }
 
 impl<'a> Chain<'a> {
-    pub(super) fn new(bucket: &'a Counted, size_blocks: u64) -> Self {
+    pub(super) fn new(bucket: &'a CountingBucket, size_blocks: u64) -> Self {
         let (cluster, volume) = (Uuid::new_v4(), Uuid::new_v4());
         Self {
             bucket,
-            place: Place { cluster, volume },
+            prefix: VolumePrefix { cluster, volume },
             size_blocks,
             generation: 0,
         }
     }
 
-    async fn lease(&self) -> Result<Lease<'a, Counted>> {
+    async fn lease(&self) -> Result<Lease<'a, CountingBucket>> {
         let claim = PROCESS.claim("ubs-bench");
-        Ok(Lease::take(self.bucket, self.place, &claim, 0, &PROCESS).await?)
+        Ok(Lease::take(self.bucket, self.prefix, &claim, 0, &PROCESS).await?)
     }
 
     /// Makes the next backup. The first one is full, and the others are incremental.
     pub(super) async fn back_up(
         &mut self,
-        source: &impl Source<Error = BackupError>,
-    ) -> Result<(Point, Report)> {
+        source: &impl BackupSource<Error = BackupError>,
+    ) -> Result<(BackupRecord, UploadReport)> {
         self.generation += 1;
         let (lease, cipher) = (self.lease().await?, Cipher::default());
         let volume = Volume {
-            id: self.place.volume,
+            id: self.prefix.volume,
             name: VOLUME_NAME.into(),
             size_blocks: self.size_blocks,
             replicas: 1,
@@ -71,15 +71,15 @@ impl<'a> Chain<'a> {
             generation: self.generation,
             created_unix_ms: 0,
         };
-        let start = match lease.complete().pop() {
-            Some(job) => Start::Incremental(lease.read_point(job, &cipher).await?),
-            None => Start::Full,
+        let start = match lease.complete_jobs().pop() {
+            Some(job) => BackupBase::Incremental(lease.read_record(job, &cipher).await?),
+            None => BackupBase::Full,
         };
-        let plan = Plan {
+        let plan = UploadPlan {
             volume,
             snapshot,
-            start,
-            sizes: Sizes::default(),
+            base: start,
+            sizes: SizeLimits::default(),
         };
         let (uploaded, report) = upload(&lease, &cipher, plan, source, &|_, _| {}).await?;
         let point = uploaded.commit().await?;
@@ -88,9 +88,9 @@ impl<'a> Chain<'a> {
     }
 
     /// Deletes all but the newest `count` backups, as `--keep` does.
-    pub(super) async fn keep(&self, count: usize) -> Result<()> {
+    pub(super) async fn prune(&self, count: usize) -> Result<()> {
         let lease = self.lease().await?;
-        let all = lease.complete();
+        let all = lease.complete_jobs();
         let older = &all[..all.len().saturating_sub(count)];
         lease.mark_deleted(older.iter().copied()).await?;
         lease.sweep(&Cipher::default(), &PROCESS).await?;
@@ -99,15 +99,15 @@ impl<'a> Chain<'a> {
 
     /// Returns the total size of this volume's objects.
     pub(super) async fn stored_bytes(&self) -> Result<u64> {
-        let all = list_all(self.bucket, &self.place.prefix()).await?;
+        let all = list_all(self.bucket, &self.prefix.path()).await?;
         Ok(all.iter().map(|found| found.bytes).sum())
     }
 
     /// Reads, verifies and decodes the newest backup. Returns the number of bytes of data.
     pub(super) async fn read(&self) -> Result<u64> {
-        let jobs = backup::format::complete_jobs(self.bucket, &self.place).await?;
+        let jobs = backup::format::complete_jobs(self.bucket, &self.prefix).await?;
         let job = *jobs.last().context("there is no backup")?;
-        let reader = Reader::open(self.bucket, self.place, job, &Cipher::default()).await?;
+        let reader = BackupReader::open(self.bucket, self.prefix, job, &Cipher::default()).await?;
         let mut steps = pin!(reader.blocks());
         let mut bytes = 0;
         while let Some(step) = steps.next().await {

@@ -12,8 +12,8 @@ pub(super) fn start(server: SocketAddr, delay: Duration) -> Result<SocketAddr> {
     let address = listener.local_addr()?;
     thread::spawn(move || {
         for client in listener.incoming() {
-            if let Err(why) = client.and_then(|client| connect(client, server, delay)) {
-                eprintln!("ubs-bench: the proxy cannot forward a connection to {server}: {why}");
+            if let Err(reason) = client.and_then(|client| connect(client, server, delay)) {
+                eprintln!("ubs-bench: the proxy cannot forward a connection to {server}: {reason}");
             }
         }
     });

@@ -1,8 +1,8 @@
 //! An in-memory volume that is full of incompressible data, and the baseline of plain S3 requests with the same bytes.
 
-use super::counted::Counted;
+use super::counting_bucket::CountingBucket;
 use anyhow::Result;
-use backup::format::{BackupError, Sizes, Source};
+use backup::format::{BackupError, BackupSource, SizeLimits};
 use bucket::{Bucket as _, Part};
 use bytes::Bytes;
 use futures::stream::{self, Stream, StreamExt as _, TryStreamExt as _};
@@ -20,10 +20,10 @@ pub(super) struct Dense {
     changed: BlockSet,
 }
 
-impl Source for Dense {
+impl BackupSource for Dense {
     type Error = BackupError;
 
-    fn changes(
+    fn changed_blocks(
         &self,
         after: Generation,
         from: Lba,
@@ -101,7 +101,10 @@ impl Dense {
     /// Splits the volume's data into objects of the size of a pack.
     pub(super) fn bare_objects(&self) -> BareObjects {
         let prefix = Uuid::new_v4();
-        let chunks = self.image.chunks(Sizes::default().pack_bytes).enumerate();
+        let chunks = self
+            .image
+            .chunks(SizeLimits::default().pack_bytes)
+            .enumerate();
         let object = |(n, bytes)| (format!("{prefix}/bare/{n}"), Bytes::copy_from_slice(bytes));
         BareObjects(chunks.map(object).collect())
     }
@@ -111,19 +114,19 @@ impl Dense {
 pub(super) struct BareObjects(Vec<(String, Bytes)>);
 
 impl BareObjects {
-    pub(super) async fn put(&self, bucket: &Counted) -> Result<()> {
+    pub(super) async fn put(&self, bucket: &CountingBucket) -> Result<()> {
         let puts = stream::iter(&self.0).map(|(name, bytes)| bucket.put(name, bytes.clone()));
-        let puts = puts.buffer_unordered(Sizes::default().sending);
+        let puts = puts.buffer_unordered(SizeLimits::default().uploads_max);
         Ok(puts.try_collect().await?)
     }
 
-    pub(super) async fn get(&self, bucket: &Counted) -> Result<()> {
+    pub(super) async fn get(&self, bucket: &CountingBucket) -> Result<()> {
         let gets = stream::iter(&self.0).map(|(name, _)| bucket.get(name, Part::All));
         let gets = gets.buffer_unordered(GETS_IN_FLIGHT).map_ok(drop);
         Ok(gets.try_collect().await?)
     }
 
-    pub(super) async fn delete(&self, bucket: &Counted) -> Result<()> {
+    pub(super) async fn delete(&self, bucket: &CountingBucket) -> Result<()> {
         for (name, _) in &self.0 {
             bucket.delete(name).await?;
         }

@@ -2,14 +2,14 @@
 
 use super::super::progress;
 use super::super::report::Row;
+use super::bucket_cluster::{BucketCluster, block_on};
 use super::chain::{Chain, VOLUME_NAME};
-use super::counted::Counted;
-use super::site::{Site, block_on};
+use super::counting_bucket::CountingBucket;
 use super::sparse::Sparse;
-use super::{delay_proxy, judged};
+use super::{delay_proxy, value_row};
 use anyhow::{Context, Result, ensure};
-use backup::format::Sizes;
-use backup::reader::Reader;
+use backup::format::SizeLimits;
+use backup::snapshot_reader::SnapshotReader;
 use control_api::Filter;
 use std::net::SocketAddr;
 use std::path::Path;
@@ -30,21 +30,21 @@ const AIM_SECONDS: f64 = 2.0;
 pub(super) fn run(bucket: &Path, scratch: &Path) -> Result<Vec<Row>> {
     progress("the first reads of an instant restore of 1 TiB");
     let shape = ["--metads", "1", "--storageds", "1", "--no-clientd"];
-    let site = Site::up(bucket, &scratch.join("first-read"), &shape)?;
-    let file = site.bucket_file();
+    let bucket_cluster = BucketCluster::up(bucket, &scratch.join("first-read"), &shape)?;
+    let file = bucket_cluster.bucket_file();
     let text = std::fs::read_to_string(&file)?;
     let server = local_server(&text).context("the delay needs an S3 server at http://127.0.0.1")?;
-    let store = site.cluster.dir.join("storaged1/store.img");
+    let store = bucket_cluster.cluster.dir.join("storaged1/store.img");
     let store = std::fs::File::options().write(true).open(store)?;
     store.set_len(STORE_BYTES)?;
-    site.ctl(&["store", "grow", "store-1"])?;
-    site.ctl(&["cluster", "limits", "--overcommit-percent", "10000"])?;
+    bucket_cluster.ctl(&["store", "grow", "store-1"])?;
+    bucket_cluster.ctl(&["cluster", "limits", "--overcommit-percent", "10000"])?;
     let volume = block_on(back_up(&file))?;
 
     let proxy = delay_proxy::start(server, DELAY)?;
     std::fs::write(&file, text.replace(&server.to_string(), &proxy.to_string()))?;
     let began = Instant::now();
-    site.ctl(&[
+    bucket_cluster.ctl(&[
         "backup",
         "restore",
         VOLUME_NAME,
@@ -53,16 +53,16 @@ pub(super) fn run(bucket: &Path, scratch: &Path) -> Result<Vec<Row>> {
         "--instant",
     ])?;
     let command = began.elapsed().as_secs_f64();
-    let reads = block_on(read(&site, &volume))?;
+    let reads = block_on(read(&bucket_cluster, &volume))?;
     let slowest = reads.iter().copied().fold(0.0, f64::max);
     Ok(vec![
-        judged("seconds for the first read", reads[0], Some(AIM_SECONDS)),
-        judged(
+        value_row("seconds for the first read", reads[0], Some(AIM_SECONDS)),
+        value_row(
             &format!("the slowest of {READS} distant reads"),
             slowest,
             Some(AIM_SECONDS),
         ),
-        judged("seconds for the restore command", command, None),
+        value_row("seconds for the restore command", command, None),
     ])
 }
 
@@ -78,7 +78,7 @@ fn local_server(bucket_file: &str) -> Option<SocketAddr> {
 
 /// Makes the longest backup chain that needs no compaction. Every increment adds a block to every part of the volume.
 async fn back_up(bucket_file: &Path) -> Result<Sparse> {
-    let bucket = Counted::open(bucket_file)?;
+    let bucket = CountingBucket::open(bucket_file)?;
     let mut chain = Chain::new(&bucket, SIZE_BLOCKS);
     let mut volume = Sparse {
         size_blocks: SIZE_BLOCKS,
@@ -87,7 +87,7 @@ async fn back_up(bucket_file: &Path) -> Result<Sparse> {
         changed: 1,
         compressible: false,
     };
-    for layers in 1..=Sizes::default().layers {
+    for layers in 1..=SizeLimits::default().layers {
         volume.extents += 1;
         let (point, _) = chain.back_up(&volume).await?;
         ensure!(
@@ -100,14 +100,14 @@ async fn back_up(bucket_file: &Path) -> Result<Sparse> {
 
 /// Reads blocks of the oldest backup, starting at the end of the volume, which the restore reaches last by itself.
 /// Returns the seconds that each read took. The first one includes connecting to the store.
-async fn read(site: &Site, volume: &Sparse) -> Result<Vec<f64>> {
+async fn read(bucket_cluster: &BucketCluster, volume: &Sparse) -> Result<Vec<f64>> {
     let mut began = Instant::now();
-    let client = site.client();
+    let client = bucket_cluster.client();
     let volumes = client.volumes(Filter::default()).await?.list;
     let restored = volumes.first().context("the restore created no volume")?;
     let snapshots = client.snapshots(Filter::default()).await?.list;
     let snapshot = snapshots.first().context("the restore has already ended")?;
-    let reader = Reader::open(&client, Duration::from_secs(60), restored, snapshot).await?;
+    let reader = SnapshotReader::open(&client, Duration::from_secs(60), restored, snapshot).await?;
     let mut seconds = Vec::new();
     for nth in 0..READS {
         let block = volume.block(PARTS - 1 - nth * (PARTS / READS), 0);

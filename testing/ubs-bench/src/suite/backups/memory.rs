@@ -3,9 +3,9 @@
 use super::super::progress;
 use super::super::report::Row;
 use super::chain::Chain;
-use super::counted::Counted;
-use super::judged;
+use super::counting_bucket::CountingBucket;
 use super::sparse::Sparse;
+use super::value_row;
 use anyhow::{Context, Result, ensure};
 
 /// 16 TiB.
@@ -15,19 +15,19 @@ const AIM_MIB: f64 = 256.0;
 
 /// Measures with an eighth of `extents` and then with all of them, which shows whether memory grows with the data.
 /// The peak is that of this process, so this must run before any other measurement.
-pub(super) async fn run(bucket: &Counted, extents: u64) -> Result<Vec<Row>> {
+pub(super) async fn run(bucket: &CountingBucket, extents: u64) -> Result<Vec<Row>> {
     let mut rows = Vec::new();
     for extents in [extents / 8, extents] {
         progress(&format!("backups of 16 TiB with data in {extents} extents"));
         back_up_and_read(bucket, extents).await?;
         let name = format!("peak MiB with data in {extents} extents");
-        rows.push(judged(&name, peak_mib()?, Some(AIM_MIB)));
+        rows.push(value_row(&name, peak_mib()?, Some(AIM_MIB)));
     }
     Ok(rows)
 }
 
 /// Runs a full backup, incremental ones up to the first compaction, a prune, and a read of all data.
-async fn back_up_and_read(bucket: &Counted, extents: u64) -> Result<()> {
+async fn back_up_and_read(bucket: &CountingBucket, extents: u64) -> Result<()> {
     let volume = Sparse {
         size_blocks: SIZE_BLOCKS,
         parts: extents / EXTENTS_PER_PART,
@@ -41,10 +41,10 @@ async fn back_up_and_read(bucket: &Counted, extents: u64) -> Result<()> {
         backups += 1;
         ensure!(backups < 20, "no compaction after {backups} backups");
     }
-    chain.keep(1).await?;
+    chain.prune(1).await?;
     let bytes = chain.read().await?;
     ensure!(bytes == volume.data_bytes(), "{bytes} bytes were read");
-    chain.keep(0).await
+    chain.prune(0).await
 }
 
 /// Returns the peak resident size of this process so far.

@@ -1,7 +1,7 @@
 //! A very large volume that takes no memory: its blocks are evenly spread, and are computed when they are read.
 
 use super::dense::next_random;
-use backup::format::{BackupError, Source};
+use backup::format::{BackupError, BackupSource};
 use futures::stream::{self, Stream};
 use shardmap::dirty::BlockSet;
 use shardmap::units::{BLOCK_BYTES, BlockRange, Blocks, EXTENT_BLOCKS, Generation, Lba};
@@ -41,10 +41,10 @@ impl Sparse {
     }
 }
 
-impl Source for Sparse {
+impl BackupSource for Sparse {
     type Error = BackupError;
 
-    fn changes(
+    fn changed_blocks(
         &self,
         after: Generation,
         from: Lba,

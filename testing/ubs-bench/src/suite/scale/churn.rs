@@ -1,7 +1,7 @@
 //! D9 and D10: what creating and deleting many volumes costs metad.
 
 use super::state::{new_server, volume_id};
-use super::{at_most, lab};
+use super::{at_most, metads};
 use crate::cpu::process_ns;
 use crate::outcome::float;
 use crate::suite::cluster::{Cluster, SERVERS};
@@ -23,7 +23,7 @@ use uuid::Uuid;
 const DELETED: u32 = 1_000;
 /// A store has one metadata page per 8 MiB, and each slice needs one. The files are sparse.
 const STORE_BYTES: u64 = 10 << 30;
-const PLAYED_STORE_BYTES: u64 = 1 << 40;
+const MOCK_STORE_BYTES: u64 = 1 << 40;
 /// The number of volumes that are created one at a time to sample the CPU cost.
 const SAMPLE: u32 = 50;
 /// Commands in flight while the cluster is filled or emptied.
@@ -67,7 +67,7 @@ async fn creation_costs(scratch: &Path, total: u32) -> Result<(f64, f64)> {
     let processes = cluster.processes()?;
     let pid = processes.iter().find_map(|p| p.strip_prefix("metad1="));
     let pid: u32 = pid.context("metad does not run")?.parse()?;
-    let new_client = || lab::client(std::slice::from_ref(&cluster.metad));
+    let new_client = || metads::client(std::slice::from_ref(&cluster.metad));
     let mut servers = Vec::new();
     for number in 1..=3 {
         let client = new_client();
@@ -96,7 +96,7 @@ async fn register(client: &MetadClient, number: u32) -> Result<(ServerId, StoreI
         cluster: client.cluster().await?.uuid,
         server,
         uuid: Uuid::from_u128(u128::from(number)),
-        size_bytes: PLAYED_STORE_BYTES,
+        size_bytes: MOCK_STORE_BYTES,
         address: None,
     };
     Ok((server, client.register_store(store).await?))
@@ -109,7 +109,7 @@ async fn confirm_slices(client: MetadClient, server: ServerId, store: StoreId) -
     reports.change(|contents| {
         contents.stores.push(StoreReport {
             store,
-            size_bytes: PLAYED_STORE_BYTES,
+            size_bytes: MOCK_STORE_BYTES,
             ..StoreReport::default()
         })
     });
@@ -129,7 +129,7 @@ async fn confirm_slices(client: MetadClient, server: ServerId, store: StoreId) -
 /// Deletes volumes from three real storage servers; see [`delete_many`].
 async fn deletion_costs(scratch: &Path) -> Result<(f64, Duration)> {
     let cluster = Cluster::with_stores_of(STORE_BYTES, &scratch.join("deletion"), &SERVERS)?;
-    let client = lab::client(std::slice::from_ref(&cluster.metad));
+    let client = metads::client(std::slice::from_ref(&cluster.metad));
     progress(&format!("{DELETED} volumes are created and deleted"));
     create_many(&client, 0..DELETED).await?;
     delete_many(&client).await

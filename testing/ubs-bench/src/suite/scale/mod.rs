@@ -2,9 +2,9 @@
 //! also measures the drain of a real server, and the creation and deletion of many volumes.
 
 mod churn;
-mod crowd;
-mod lab;
-mod moving;
+mod drain;
+mod metads;
+mod mock_daemons;
 mod state;
 
 use super::report::{self, Bound, Budget, Figures, Row};
@@ -15,8 +15,8 @@ use clap::Args;
 use control_api::Filter;
 use control_api::client::MetadClient;
 use control_state::Command;
-pub(crate) use crowd::{CrowdOptions, play_crowd};
-use lab::{Crowd, Lab, Meter, Probe};
+use metads::{CountingProxy, MetadCluster, MockDaemons, Probe};
+pub(crate) use mock_daemons::{MockDaemonOptions, run_mock_daemons};
 use shardmap::units::{ServerId, VolumeId};
 use state::Size;
 use std::path::PathBuf;
@@ -59,12 +59,12 @@ pub(crate) struct ScaleOptions {
 }
 
 /// The results for one cluster size.
-struct Found {
+struct Results {
     size: Size,
     failover: Duration,
     start: Duration,
     /// The longest and the median stall of the leader's thread.
-    silence: (Duration, Duration),
+    stall: (Duration, Duration),
     volumes: Duration,
     stores: Duration,
     changed_slice: f64,
@@ -76,7 +76,7 @@ struct Found {
 /// Measures, writes the report and prints the table.
 pub(crate) fn run(options: &ScaleOptions) -> Result<()> {
     let began = Instant::now();
-    crowd::allow_connections()?;
+    mock_daemons::raise_file_limit()?;
     let into = options
         .output
         .parent()
@@ -99,7 +99,7 @@ pub(crate) fn run(options: &ScaleOptions) -> Result<()> {
     };
     let mut results = Vec::new();
     if !options.churn_only {
-        results = moving::measure(&new_scratch()?.0)?.budgets();
+        results = drain::measure(&new_scratch()?.0)?.budgets();
     }
     let mut all = Vec::new();
     for size in sizes {
@@ -131,47 +131,47 @@ pub(crate) fn run(options: &ScaleOptions) -> Result<()> {
     Ok(())
 }
 
-async fn measure(size: Size, scratch: &Scratch, runtime_s: f64) -> Result<Found> {
+async fn measure(size: Size, scratch: &Scratch, runtime_s: f64) -> Result<Results> {
     progress(&format!("a state with {}", size.name));
     let state = state::make(size)?;
     let volumes = state::on_first_store(&state);
-    let mut lab = Lab::start(&scratch.0, &state).await?;
+    let mut metads = MetadCluster::start(&scratch.0, &state).await?;
     drop(state);
-    let client = lab::client(&lab.addresses);
-    lab.leader(&client).await?;
+    let client = metads::client(&metads.addresses);
+    metads.leader(&client).await?;
 
     progress("commits without daemons");
-    let alone = commits(&lab, runtime_s).await?;
+    let alone = commits(&metads, runtime_s).await?;
     progress(&format!(
         "{} servers and {} hosts",
         size.servers, size.hosts
     ));
-    let crowd = Crowd::gather(&lab, size)?;
+    let mock_daemons = MockDaemons::start(&metads, size)?;
     progress("commits with daemons");
-    let watched = commits(&lab, runtime_s).await?;
+    let watched = commits(&metads, runtime_s).await?;
 
     progress("bytes sent for changes");
-    let (changed_slice, new_host) = sent(&lab, &client, size, &volumes).await?;
+    let (changed_slice, new_host) = sent(&metads, &client, size, &volumes).await?;
 
     progress("listings and snapshots");
-    let leader = lab.leader(&client).await?;
-    let pid = lab.pid(leader).context("the leader does not run")?;
-    let probe = Probe::begin(&lab.addresses[leader], pid);
+    let leader = metads.leader(&client).await?;
+    let pid = metads.pid(leader).context("the leader does not run")?;
+    let probe = Probe::begin(&metads.addresses[leader], pid);
     let ((volumes, stores), committed) =
-        tokio::join!(listings(&client, size), commits(&lab, 2.0 * runtime_s));
+        tokio::join!(listings(&client, size), commits(&metads, 2.0 * runtime_s));
     committed?;
     let (volumes, stores) = (volumes?, stores?);
-    let silence = probe.end()?;
+    let stall = probe.end()?;
 
     progress("leader failover");
-    let failover = fail_over(&mut lab, &client, leader, size).await?;
-    let start = lab.restart(leader, &client).await?;
-    drop(crowd);
-    Ok(Found {
+    let failover = fail_over(&mut metads, &client, leader, size).await?;
+    let start = metads.restart(leader, &client).await?;
+    drop(mock_daemons);
+    Ok(Results {
         size,
         failover,
         start,
-        silence,
+        stall,
         volumes,
         stores,
         changed_slice,
@@ -181,10 +181,10 @@ async fn measure(size: Size, scratch: &Scratch, runtime_s: f64) -> Result<Found>
 }
 
 /// Measures the commits per second of many concurrent clients.
-async fn commits(lab: &Lab, runtime_s: f64) -> Result<f64> {
+async fn commits(metads: &MetadCluster, runtime_s: f64) -> Result<f64> {
     let mut command = std::process::Command::new(std::env::current_exe()?);
     command.args(["metad", "--json", "--clients", COMMITTERS]);
-    command.args(["--metad", &lab.addresses.join(",")]);
+    command.args(["--metad", &metads.addresses.join(",")]);
     command.args(["--runtime", &runtime_s.to_string()]);
     let done = tokio::task::spawn_blocking(move || command.output()).await??;
     if !done.status.success() {
@@ -196,33 +196,33 @@ async fn commits(lab: &Lab, runtime_s: f64) -> Result<f64> {
 
 /// Measures the bytes that metad sends to server 1 when one of its slices changes, and when a host registers.
 async fn sent(
-    lab: &Lab,
+    metads: &MetadCluster,
     client: &MetadClient,
     size: Size,
     volumes: &[VolumeId],
 ) -> Result<(f64, f64)> {
-    let meter = Meter::to(&lab.addresses[lab.leader(client).await?])?;
-    let watcher = lab::client(std::slice::from_ref(&meter.address));
+    let proxy = CountingProxy::to(&metads.addresses[metads.leader(client).await?])?;
+    let watcher = metads::client(std::slice::from_ref(&proxy.address));
     let server = ServerId(1);
     let mut after = watcher.watch_slices(server, 0).await?.index;
     let (mut for_slices, mut for_hosts) = (Vec::new(), Vec::new());
     ensure!(volumes.len() >= CHANGES, "too few volumes on a store");
     for (number, volume) in (1..).zip(&volumes[..CHANGES]) {
-        let before = meter.received();
+        let before = proxy.received();
         let watch = watcher.watch_slices(server, after);
         let change = client.grow_volume(*volume, 200 << 30);
-        let (desire, changed) = tokio::join!(watch, change);
+        let (desired, changed) = tokio::join!(watch, change);
         changed?;
-        after = desire?.index;
-        for_slices.push((meter.received() - before) as f64);
+        after = desired?.index;
+        for_slices.push((proxy.received() - before) as f64);
 
-        let before = meter.received();
+        let before = proxy.received();
         let watch = watcher.watch_slices(server, after);
-        let come = client.command(Command::RegisterHost(state::new_host(size.hosts + number)));
-        let (desire, come) = tokio::join!(watch, come);
-        come?;
-        after = desire?.index;
-        for_hosts.push((meter.received() - before) as f64);
+        let register = client.command(Command::RegisterHost(state::new_host(size.hosts + number)));
+        let (desired, register) = tokio::join!(watch, register);
+        register?;
+        after = desired?.index;
+        for_hosts.push((proxy.received() - before) as f64);
     }
     let middle = |of: &[f64]| paired::median(of).context("nothing was sent");
     Ok((middle(&for_slices)?, middle(&for_hosts)?))
@@ -252,7 +252,7 @@ async fn listings(client: &MetadClient, size: Size) -> (Result<Duration>, Result
 
 /// Kills the leader, and measures the time until the next command is committed.
 async fn fail_over(
-    lab: &mut Lab,
+    metads: &mut MetadCluster,
     client: &MetadClient,
     leader: usize,
     size: Size,
@@ -261,14 +261,14 @@ async fn fail_over(
     let host = || Command::RegisterHost(state::new_host(size.hosts + 1));
     client.command(host()).await?;
     let began = Instant::now();
-    lab.kill(leader)?;
+    metads.kill(leader)?;
     client.command(host()).await?;
     Ok(began.elapsed())
 }
 
-fn budgets(all: &[Found]) -> Vec<Budget> {
-    let budget = |key, what, rows: &dyn Fn(&Found) -> Vec<Row>| {
-        let named = |found: &Found| {
+fn budgets(all: &[Results]) -> Vec<Budget> {
+    let budget = |key, what, rows: &dyn Fn(&Results) -> Vec<Row>| {
+        let named = |found: &Results| {
             let size = found.size.name;
             let rows = rows(found).into_iter();
             rows.map(move |row| Row {
@@ -294,9 +294,9 @@ fn budgets(all: &[Found]) -> Vec<Budget> {
         budget("D5", "silence of the leader's thread", &|f| {
             let median = Row {
                 aim: None,
-                ..at_most("median ms", 1e3 * s(f.silence.1), 0.0)
+                ..at_most("median ms", 1e3 * s(f.stall.1), 0.0)
             };
-            vec![at_most("longest ms", 1e3 * s(f.silence.0), 50.0), median]
+            vec![at_most("longest ms", 1e3 * s(f.stall.0), 50.0), median]
         }),
         budget("D6", "listings", &|f| {
             vec![
@@ -327,7 +327,7 @@ fn budgets(all: &[Found]) -> Vec<Budget> {
 fn at_most(name: &str, found: f64, aim: f64) -> Row {
     Row {
         ours: Some(Figures::from([("value", found)])),
-        judged: Some(found),
+        checked_value: Some(found),
         bound: Bound::AtMost,
         ..Row::new(name, Some(aim), None)
     }

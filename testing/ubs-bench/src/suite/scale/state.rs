@@ -26,7 +26,7 @@ pub(super) struct Size {
     pub(super) volumes: u32,
 }
 
-struct Maker {
+struct StateBuilder {
     state: State,
     sequence: u64,
     hosts: u32,
@@ -34,20 +34,20 @@ struct Maker {
 
 /// Generates the state, with every volume attached.
 pub(super) fn make(size: Size) -> Result<State> {
-    let mut maker = Maker {
+    let mut builder = StateBuilder {
         state: State::default(),
         sequence: 0,
         hosts: size.hosts,
     };
-    maker.run(Command::InitCluster {
+    builder.run(Command::InitCluster {
         uuid: CLUSTER,
         name: "scale".into(),
     })?;
     for server in 1..=size.servers {
-        maker.run(Command::RegisterServer(new_server(server)))?;
+        builder.run(Command::RegisterServer(new_server(server)))?;
     }
     for store in 0..size.stores {
-        maker.run(Command::RegisterStore(NewStore {
+        builder.run(Command::RegisterStore(NewStore {
             cluster: CLUSTER,
             server: ServerId(store % size.servers + 1),
             uuid: Uuid::from_u128(0x2_0000 + u128::from(store)),
@@ -56,16 +56,16 @@ pub(super) fn make(size: Size) -> Result<State> {
         }))?;
     }
     for host in 1..=size.hosts {
-        maker.run(Command::RegisterHost(new_host(host)))?;
+        builder.run(Command::RegisterHost(new_host(host)))?;
     }
-    maker.make_volumes(size)?;
-    let findings = fsck(&maker.state);
+    builder.make_volumes(size)?;
+    let findings = fsck(&builder.state);
     ensure!(
         findings.is_empty(),
         "the generated state is inconsistent: {}",
         findings[0].sentence
     );
-    Ok(maker.state)
+    Ok(builder.state)
 }
 
 pub(super) fn new_server(number: u32) -> NewServer {
@@ -97,7 +97,7 @@ pub(super) fn volume_id(number: u32) -> VolumeId {
     VolumeId(Uuid::from_u128(spread).into_bytes())
 }
 
-impl Maker {
+impl StateBuilder {
     fn run(&mut self, command: Command) -> Result<Reply> {
         self.sequence += 1;
         let envelope = Envelope {
@@ -122,7 +122,7 @@ impl Maker {
             self.create_volume(number)?;
         }
         for number in first..size.volumes {
-            self.make_like(volume_id(number % first), number);
+            self.copy_volume(volume_id(number % first), number);
         }
         Ok(())
     }
@@ -149,8 +149,10 @@ impl Maker {
         }))?;
         let made = &self.state.volumes[&volume];
         let size_blocks = made.map.size_blocks;
-        let slices: Vec<(Nsid, StoreId)> =
-            made.parts().map(|(_, store, nsid)| (nsid, store)).collect();
+        let slices: Vec<(Nsid, StoreId)> = made
+            .slices_by_slot()
+            .map(|(_, store, nsid)| (nsid, store))
+            .collect();
         for (nsid, store) in slices {
             self.run(Command::ConfirmSlice {
                 store,
@@ -163,14 +165,14 @@ impl Maker {
         Ok(())
     }
 
-    fn make_like(&mut self, other: VolumeId, number: u32) {
+    fn copy_volume(&mut self, other: VolumeId, number: u32) {
         let (id, host) = (volume_id(number), self.host_of(number));
         let other = self.state.volumes[&other].clone();
         let mut slices = Vec::with_capacity(other.slices.len());
         for nsid in &other.slices {
             let slice = self.state.slices[nsid].clone();
-            self.state.minted.nsid += 1;
-            let nsid = Nsid(self.state.minted.nsid);
+            self.state.last_ids.nsid += 1;
+            let nsid = Nsid(self.state.last_ids.nsid);
             self.state.slices.insert(
                 nsid,
                 Slice {

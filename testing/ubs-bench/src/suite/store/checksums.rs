@@ -1,10 +1,10 @@
 //! S5: the cost of verifying checksums on every read and updating them on every write. It is measured over the network,
 //! and in the store alone, where the checksum is the first and only code to touch the data.
 
-use super::lab::{self, Access, Lab, Rate};
-use super::{GIB, Places, SLICE, SLICE_BLOCKS, cpu_row, iops_row};
+use super::fixture::{self, Access, Rate, StoreFixture};
+use super::{GIB, RandomBlocks, SLICE, SLICE_BLOCKS, cpu_row, iops_row};
 use crate::serve::Backing;
-use crate::suite::child::{Effort, Server, Workload};
+use crate::suite::child::{Sampling, Server, Workload};
 use crate::suite::native::compared;
 use crate::suite::paired::{self, Pairs, Side, median};
 use crate::suite::progress;
@@ -29,7 +29,7 @@ pub(super) fn measure(dir: &Path, quick: bool) -> Result<Budget> {
 /// Measures throughput over the network.
 fn served(dir: &Path, quick: bool) -> Result<Vec<Row>> {
     let (pairs_count, runtime) = if quick { (4, 0.3) } else { (10, 1.0) };
-    let effort = Effort {
+    let sampling = Sampling {
         pairs_count,
         runtime,
         ramp_time: 0.1,
@@ -48,8 +48,8 @@ fn served(dir: &Path, quick: bool) -> Result<Vec<Row>> {
     let row = |what: Workload| {
         progress(&format!("{} with and without checksums", what.name()));
         let found = paired::measure(pairs_count, |side| match side {
-            Side::A => with.sample(what, effort, &[]),
-            Side::B => without.sample(what, effort, &[]),
+            Side::A => with.sample(what, sampling, &[]),
+            Side::B => without.sample(what, sampling, &[]),
         })?;
         Ok(compared(what.name(), what, &found, Some(BOUNDS)))
     };
@@ -58,14 +58,14 @@ fn served(dir: &Path, quick: bool) -> Result<Vec<Row>> {
 
 /// Makes a row compare the extra CPU time per request with its bounds. It is not used at QD1, where most of the CPU
 /// time is spent going to sleep.
-fn judged(row: Row, found: &Pairs<Rate>) -> Row {
+fn with_aim(row: Row, found: &Pairs<Rate>) -> Row {
     let pairs = found.a.iter().zip(&found.b);
     let more: Vec<f64> = pairs
         .map(|(with, without)| with.cpu_us - without.cpu_us)
         .collect();
     Row {
         name: format!("{}, judged by the difference", row.name),
-        judged: median(&more),
+        checked_value: median(&more),
         aim: Some(BOUNDS_US.0),
         floor: Some(BOUNDS_US.1),
         ..row
@@ -76,14 +76,14 @@ fn judged(row: Row, found: &Pairs<Rate>) -> Row {
 fn alone(dir: &Path, quick: bool) -> Result<Vec<Row>> {
     let (pairs, time) = if quick { (4, 300) } else { (10, 1000) };
     let time = Duration::from_millis(time);
-    let mut labs = Vec::new();
+    let mut fixtures = Vec::new();
     for (name, on) in [("on", true), ("off", false)] {
         let path = dir.join(name);
-        lab::prepare_with(&path, 2 * GIB, on, None)?;
-        let (mut lab, _) = Lab::open(&path)?;
-        lab.create(SLICE, SLICE_BLOCKS)?;
-        lab.write(SLICE, (0..SLICE_BLOCKS / 32).map(|i| i * 32), 32)?;
-        labs.push(lab);
+        fixture::prepare_with(&path, 2 * GIB, on, None)?;
+        let (mut fixture, _) = StoreFixture::open(&path)?;
+        fixture.create(SLICE, SLICE_BLOCKS)?;
+        fixture.write(SLICE, (0..SLICE_BLOCKS / 32).map(|i| i * 32), 32)?;
+        fixtures.push(fixture);
     }
     let mut rows = Vec::new();
     for (access, depth) in [
@@ -98,20 +98,26 @@ fn alone(dir: &Path, quick: bool) -> Result<Vec<Row>> {
         };
         let name = format!("store alone, {what} 4k QD{depth}");
         progress(&name);
-        let mut places = Places(17);
+        let mut random_blocks = RandomBlocks(17);
         let found = paired::measure(pairs, |side| {
-            let lab = &mut labs[usize::from(side == Side::B)];
-            lab.run(SLICE, access, depth, time, || places.next(SLICE_BLOCKS))
+            let fixture = &mut fixtures[usize::from(side == Side::B)];
+            fixture.run(SLICE, access, depth, time, || {
+                random_blocks.next(SLICE_BLOCKS)
+            })
         })?;
         rows.push(iops_row(name.clone(), &found));
         let row = cpu_row(format!("{name}: processor µs for each"), &found);
-        rows.push(if depth > 1 { judged(row, &found) } else { row });
+        rows.push(if depth > 1 {
+            with_aim(row, &found)
+        } else {
+            row
+        });
     }
-    if labs[0].store().counters().core.blocks_verified == 0 {
+    if fixtures[0].store().counters().core.blocks_verified == 0 {
         bail!("nothing was verified");
     }
-    for (lab, name) in labs.into_iter().zip(["on", "off"]) {
-        lab.stop()?;
+    for (fixture, name) in fixtures.into_iter().zip(["on", "off"]) {
+        fixture.stop()?;
         std::fs::remove_file(dir.join(name))?;
     }
     Ok(rows)

@@ -1,8 +1,8 @@
 //! `ubs-bench store`: measures snapshots, checksums, startup time and memory in a single store (S1 to S6).
 
 mod checksums;
+mod fixture;
 mod generations;
-mod lab;
 mod opening;
 
 use super::paired::{self, Pairs, Side, median};
@@ -10,8 +10,8 @@ use super::report::{self, Bound, Budget, Figures, Row};
 use super::{Scratch, progress};
 use anyhow::{Context, Result};
 use clap::Args;
+use fixture::{Rate, StoreFixture};
 use hdrhistogram::Histogram;
-use lab::{Lab, Rate};
 pub(crate) use opening::{OpenOptions, open};
 use std::path::{Path, PathBuf};
 use std::time::Instant;
@@ -115,9 +115,9 @@ fn rate_row(
 }
 
 /// A pseudo-random generator of block numbers, which gives the same sequence in every run.
-struct Places(u64);
+struct RandomBlocks(u64);
 
-impl Places {
+impl RandomBlocks {
     fn next(&mut self, below: u64) -> u64 {
         self.0 = self.0.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(1);
         (self.0 >> 33) % below
@@ -128,17 +128,17 @@ impl Places {
 fn snapshots(dir: &Path, _quick: bool) -> Result<Budget> {
     progress("snapshots of a small and of a huge slice");
     let path = dir.join("snapshots");
-    lab::prepare(&path, 2 * GIB)?;
-    let (mut lab, _) = Lab::open(&path)?;
+    fixture::prepare(&path, 2 * GIB)?;
+    let (mut fixture, _) = StoreFixture::open(&path)?;
     let sizes = [(1, GIB), (2, 100 << 40)];
     for (slice, bytes) in sizes {
-        lab.create(slice, bytes / BLOCK)?;
-        lab.write(slice, (0..256).map(|i| i * EXTENT_BLOCKS), 1)?;
+        fixture.create(slice, bytes / BLOCK)?;
+        fixture.write(slice, (0..256).map(|i| i * EXTENT_BLOCKS), 1)?;
     }
     let mut heads = [1, 1];
-    let mut rows = idle_snapshots(&mut lab, &mut heads)?;
-    rows.extend(loaded_snapshots(&mut lab, &mut heads)?);
-    lab.stop()?;
+    let mut rows = idle_snapshots(&mut fixture, &mut heads)?;
+    rows.extend(loaded_snapshots(&mut fixture, &mut heads)?);
+    fixture.stop()?;
     std::fs::remove_file(&path)?;
     let against = "the same of a slice of 1 GiB";
     Ok(Budget::of("S1", "snapshot of a slice", against, rows))
@@ -164,18 +164,20 @@ fn time_row(name: &str, found: &paired::Pairs<f64>) -> Row {
 }
 
 /// Measures snapshots without concurrent IO.
-fn idle_snapshots(lab: &mut Lab, heads: &mut [u32; 2]) -> Result<Vec<Row>> {
+fn idle_snapshots(fixture: &mut StoreFixture, heads: &mut [u32; 2]) -> Result<Vec<Row>> {
     let mut journal_bytes = Vec::new();
-    let mut places = Places(7);
+    let mut random_blocks = RandomBlocks(7);
     let found = paired::measure(SNAPSHOT_PAIRS, |side| {
         let (slice, head) = next_head(heads, side);
-        let some: Vec<u64> = (0..16).map(|_| places.next(256) * EXTENT_BLOCKS).collect();
-        lab.write(slice, some.into_iter(), 1)?;
-        let before = lab.store().usage().journal_used_bytes;
+        let some: Vec<u64> = (0..16)
+            .map(|_| random_blocks.next(256) * EXTENT_BLOCKS)
+            .collect();
+        fixture.write(slice, some.into_iter(), 1)?;
+        let before = fixture.store().usage().journal_used_bytes;
         let began = Instant::now();
-        lab.snapshot(slice, head)?;
+        fixture.snapshot(slice, head)?;
         let took_us = began.elapsed().as_secs_f64() * 1e6;
-        let used = lab.store().usage().journal_used_bytes;
+        let used = fixture.store().usage().journal_used_bytes;
         // Skip the sample if a checkpoint has reduced the journal's usage in the meantime.
         journal_bytes.extend(used.checked_sub(before).map(crate::outcome::float));
         Ok::<f64, anyhow::Error>(took_us)
@@ -190,15 +192,15 @@ fn idle_snapshots(lab: &mut Lab, heads: &mut [u32; 2]) -> Result<Vec<Row>> {
 }
 
 /// Measures snapshots during overwrites, and the latency of those overwrites.
-fn loaded_snapshots(lab: &mut Lab, heads: &mut [u32; 2]) -> Result<Vec<Row>> {
+fn loaded_snapshots(fixture: &mut StoreFixture, heads: &mut [u32; 2]) -> Result<Vec<Row>> {
     const DEPTH: usize = 8;
-    let mut places = Places(23);
+    let mut random_blocks = RandomBlocks(23);
     let mut latencies_ns = [Histogram::new(3)?, Histogram::new(3)?];
     let found = paired::measure(SNAPSHOT_PAIRS, |side| {
         let (slice, head) = next_head(heads, side);
         let latencies_ns = &mut latencies_ns[usize::from(side == Side::B)];
-        let next_block = || places.next(256) * EXTENT_BLOCKS;
-        let took = lab.snapshot_under_load(slice, head, DEPTH, next_block, latencies_ns)?;
+        let next_block = || random_blocks.next(256) * EXTENT_BLOCKS;
+        let took = fixture.snapshot_under_load(slice, head, DEPTH, next_block, latencies_ns)?;
         Ok::<f64, anyhow::Error>(took.as_secs_f64() * 1e6)
     })?;
     let us = |of: &Histogram<u64>, p| crate::outcome::float(of.value_at_percentile(p)) / 1e3;
@@ -222,16 +224,16 @@ fn loaded_snapshots(lab: &mut Lab, heads: &mut [u32; 2]) -> Result<Vec<Row>> {
 fn overwrites(dir: &Path, _quick: bool) -> Result<Budget> {
     progress("overwrites");
     let path = dir.join("overwrites");
-    lab::prepare(&path, GIB)?;
-    let (mut lab, _) = Lab::open(&path)?;
-    lab.create(SLICE, SLICE_BLOCKS)?;
-    lab.write(SLICE, (0..4096 / 32).map(|i| i * 32), 32)?;
-    let before = lab.store().counters().core.journal_commits;
-    let mut places = Places(3);
-    let some: Vec<u64> = (0..20_000).map(|_| places.next(4096)).collect();
-    lab.write(SLICE, some.into_iter(), 1)?;
-    let commits = lab.store().counters().core.journal_commits - before;
-    lab.stop()?;
+    fixture::prepare(&path, GIB)?;
+    let (mut fixture, _) = StoreFixture::open(&path)?;
+    fixture.create(SLICE, SLICE_BLOCKS)?;
+    fixture.write(SLICE, (0..4096 / 32).map(|i| i * 32), 32)?;
+    let before = fixture.store().counters().core.journal_commits;
+    let mut random_blocks = RandomBlocks(3);
+    let some: Vec<u64> = (0..20_000).map(|_| random_blocks.next(4096)).collect();
+    fixture.write(SLICE, some.into_iter(), 1)?;
+    let commits = fixture.store().counters().core.journal_commits - before;
+    fixture.stop()?;
     std::fs::remove_file(&path)?;
     let commits = crate::outcome::float(commits);
     Ok(Budget::of(
@@ -240,7 +242,7 @@ fn overwrites(dir: &Path, _quick: bool) -> Result<Budget> {
         "zero",
         vec![Row {
             ours: value(commits),
-            judged: Some(commits),
+            checked_value: Some(commits),
             bound: Bound::AtMost,
             ..Row::new(
                 "journal commits in 20 000 overwrites and a flush",
@@ -254,41 +256,41 @@ fn overwrites(dir: &Path, _quick: bool) -> Result<Budget> {
 /// Measures S6: the share of newly allocated extents that were recycled from deleted snapshots, with daily snapshots
 /// that are retained for a week.
 fn recycling(dir: &Path, quick: bool) -> Result<Budget> {
-    const KEPT: u32 = 7;
+    const RETAINED: u32 = 7;
     /// The day by which the retained data has stopped growing.
     const STEADY: u32 = 30;
     let days = if quick { 45 } else { 90 };
     progress(&format!("{days} daily snapshots"));
     let path = dir.join("daily");
-    lab::prepare(&path, 2 * GIB)?;
-    let (mut lab, _) = Lab::open(&path)?;
-    lab.create(SLICE, SLICE_BLOCKS)?;
-    lab.write(SLICE, (0..SLICE_BLOCKS / 32).map(|i| i * 32), 32)?;
-    let mut places = Places(19);
+    fixture::prepare(&path, 2 * GIB)?;
+    let (mut fixture, _) = StoreFixture::open(&path)?;
+    fixture.create(SLICE, SLICE_BLOCKS)?;
+    fixture.write(SLICE, (0..SLICE_BLOCKS / 32).map(|i| i * 32), 32)?;
+    let mut random_blocks = RandomBlocks(19);
     let mut steady = (0, 0);
     for day in 1..=days {
-        lab.snapshot(SLICE, day + 1)?;
+        fixture.snapshot(SLICE, day + 1)?;
         // About 2 % of the blocks change each day: most at random addresses, and some in contiguous runs.
         let scattered: Vec<u64> = (0..SLICE_BLOCKS / 80)
-            .map(|_| places.next(SLICE_BLOCKS))
+            .map(|_| random_blocks.next(SLICE_BLOCKS))
             .collect();
-        lab.write(SLICE, scattered.into_iter(), 1)?;
+        fixture.write(SLICE, scattered.into_iter(), 1)?;
         let runs: Vec<u64> = (0..16)
-            .map(|_| places.next(SLICE_BLOCKS / 32) * 32)
+            .map(|_| random_blocks.next(SLICE_BLOCKS / 32) * 32)
             .collect();
-        lab.write(SLICE, runs.into_iter(), 32)?;
-        if let Some(oldest) = day.checked_sub(KEPT).filter(|day| *day > 0) {
-            lab.drop_snapshot(SLICE, oldest)?;
+        fixture.write(SLICE, runs.into_iter(), 32)?;
+        if let Some(oldest) = day.checked_sub(RETAINED).filter(|day| *day > 0) {
+            fixture.drop_snapshot(SLICE, oldest)?;
         }
         if day == STEADY {
-            let counts = &lab.store().counters().core;
+            let counts = &fixture.store().counters().core;
             steady = (counts.extents_allocated, counts.extents_recycled);
         }
     }
-    let counts = &lab.store().counters().core;
+    let counts = &fixture.store().counters().core;
     let allocated = crate::outcome::float(counts.extents_allocated - steady.0);
     let recycled = crate::outcome::float(counts.extents_recycled - steady.1);
-    lab.stop()?;
+    fixture.stop()?;
     std::fs::remove_file(&path)?;
     let share = recycled / allocated;
     Ok(Budget::of(
@@ -297,9 +299,9 @@ fn recycling(dir: &Path, quick: bool) -> Result<Budget> {
         "all that are allocated",
         vec![Row {
             ours: value(share),
-            judged: Some(share),
+            checked_value: Some(share),
             ..Row::new(
-                format!("share, days {STEADY} to {days}, {KEPT} kept"),
+                format!("share, days {STEADY} to {days}, {RETAINED} kept"),
                 Some(0.9),
                 Some(0.7),
             )

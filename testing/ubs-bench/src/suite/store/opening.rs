@@ -1,8 +1,8 @@
 //! S4: the time to open a store, and the memory that its map needs. Each store is opened by a new process, because
 //! reused memory would hide the real usage.
 
-use super::lab::{self, Lab};
-use super::{BLOCK, GIB, Places, SLICE, SNAPSHOTS, WRITES_BETWEEN, value};
+use super::fixture::{self, StoreFixture};
+use super::{BLOCK, GIB, RandomBlocks, SLICE, SNAPSHOTS, WRITES_BETWEEN, value};
 use crate::outcome::float;
 use crate::suite::progress;
 use crate::suite::report::{Bound, Budget, Row};
@@ -33,28 +33,28 @@ pub(super) fn measure(dir: &Path, quick: bool) -> Result<Budget> {
     };
     progress(&format!("opening {} GiB of extents", size / GIB));
     let blank = dir.join("blank");
-    lab::prepare_with(&blank, GIB, true, Some(JOURNAL_BYTES))?;
+    fixture::prepare_with(&blank, GIB, true, Some(JOURNAL_BYTES))?;
     let blank = opened(&blank)?;
     let journal_s = journal_seconds(dir, &blank)?;
 
     let path = dir.join("opening");
     let device = size + size / 2 + GIB;
-    lab::prepare_with(&path, device, true, Some(JOURNAL_BYTES))?;
+    fixture::prepare_with(&path, device, true, Some(JOURNAL_BYTES))?;
     let base = fill(&path, size)?;
-    let full = Found::new(&opened(&path)?, &blank, base);
+    let full = OpenCost::new(&opened(&path)?, &blank, base);
     progress(&format!("opening the same after {snapshots} snapshots"));
     let all = scatter(&path, size, snapshots)?;
-    let many = Found::new(&opened(&path)?, &blank, all);
+    let many = OpenCost::new(&opened(&path)?, &blank, all);
     std::fs::remove_file(&path)?;
 
     let row = |name: String, found: f64, aim: Option<f64>| Row {
         ours: value(found),
-        judged: aim.map(|_| found),
+        checked_value: aim.map(|_| found),
         bound: Bound::AtMost,
         ..Row::new(name, aim, aim)
     };
-    let memory = |found: &Found| found.map_bytes / found.used_bytes * 1e6;
-    let time = |found: &Found| found.seconds / found.used_bytes * 1e13 + journal_s;
+    let memory = |found: &OpenCost| found.map_bytes / found.used_bytes * 1e6;
+    let time = |found: &OpenCost| found.seconds / found.used_bytes * 1e13 + journal_s;
     let after = format!("after {snapshots} snapshots");
     let later_bytes = (many.map_bytes - full.map_bytes) / ((all - base) / 65_536.0);
     Ok(Budget::of(
@@ -85,13 +85,13 @@ pub(super) fn measure(dir: &Path, quick: bool) -> Result<Budget> {
 }
 
 /// The time and memory that a store needs in addition to those of an empty store.
-struct Found {
+struct OpenCost {
     seconds: f64,
     map_bytes: f64,
     used_bytes: f64,
 }
 
-impl Found {
+impl OpenCost {
     fn new(opened: &Opened, blank: &Opened, used_bytes: f64) -> Self {
         let map_bytes = opened.resident_bytes.saturating_sub(blank.resident_bytes);
         Self {
@@ -104,60 +104,60 @@ impl Found {
 
 /// Cycles the journal, so that the whole map is checkpointed and little remains to replay, and stops the store. Returns
 /// the bytes in allocated extents.
-fn finish(mut lab: Lab) -> Result<f64> {
-    write_journal(&mut lab, JOURNAL_BYTES)?;
-    let usage = lab.store().usage();
-    lab.stop()?;
+fn finish(mut fixture: StoreFixture) -> Result<f64> {
+    write_journal(&mut fixture, JOURNAL_BYTES)?;
+    let usage = fixture.store().usage();
+    fixture.stop()?;
     Ok(float(usage.capacity_bytes - usage.free_bytes))
 }
 
 /// Writes `bytes` of journal, using small records.
-fn write_journal(lab: &mut Lab, bytes: u64) -> Result<()> {
+fn write_journal(fixture: &mut StoreFixture, bytes: u64) -> Result<()> {
     for _ in 0..bytes / BLOCK {
-        lab.ask(SLICE, StoreOp::Stamp(Stamp::default()))?;
+        fixture.execute(SLICE, StoreOp::Stamp(Stamp::default()))?;
     }
     Ok(())
 }
 
 /// Writes a whole slice. Returns the bytes in allocated extents.
 fn fill(path: &Path, size: u64) -> Result<f64> {
-    let (mut lab, _) = Lab::open(path)?;
-    lab.create(SLICE, size / BLOCK)?;
-    let capacity = lab.store().usage().capacity_bytes;
+    let (mut fixture, _) = StoreFixture::open(path)?;
+    fixture.create(SLICE, size / BLOCK)?;
+    let capacity = fixture.store().usage().capacity_bytes;
     for from in (0..size).step_by(usize::try_from(CHUNK)?) {
-        let places = (from / BLOCK..(from + CHUNK) / BLOCK).step_by(32);
-        lab.write(SLICE, places, 32)?;
+        let random_blocks = (from / BLOCK..(from + CHUNK) / BLOCK).step_by(32);
+        fixture.write(SLICE, random_blocks, 32)?;
         // Only the map matters, and the data would fill the machine's memory. Punch it out of the end of the file.
         let file = std::fs::File::options().write(true).open(path)?;
         let first = file.metadata()?.len() - capacity;
         let punch = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
         rustix::fs::fallocate(&file, punch, first, capacity)?;
     }
-    finish(lab)
+    finish(fixture)
 }
 
 /// Takes snapshots, with scattered writes after each. Returns the bytes in allocated extents.
 fn scatter(path: &Path, size: u64, snapshots: u32) -> Result<f64> {
-    let (mut lab, _) = Lab::open(path)?;
-    let mut places = Places(29);
+    let (mut fixture, _) = StoreFixture::open(path)?;
+    let mut random_blocks = RandomBlocks(29);
     for head in 2..snapshots + 2 {
-        lab.snapshot(SLICE, head)?;
+        fixture.snapshot(SLICE, head)?;
         let some: Vec<u64> = (0..WRITES_BETWEEN)
-            .map(|_| places.next(size / BLOCK))
+            .map(|_| random_blocks.next(size / BLOCK))
             .collect();
-        lab.write(SLICE, some.into_iter(), 1)?;
+        fixture.write(SLICE, some.into_iter(), 1)?;
     }
-    finish(lab)
+    finish(fixture)
 }
 
 /// Estimates how long a large store takes to scan its journal, by extrapolating from a smaller journal.
 fn journal_seconds(dir: &Path, blank: &Opened) -> Result<f64> {
     let path = dir.join("journal");
-    lab::prepare_with(&path, GIB, true, Some(JOURNAL_READ_BYTES))?;
-    let (mut lab, _) = Lab::open(&path)?;
-    lab.create(SLICE, GIB / BLOCK)?;
-    write_journal(&mut lab, JOURNAL_READ_BYTES)?;
-    lab.stop()?;
+    fixture::prepare_with(&path, GIB, true, Some(JOURNAL_READ_BYTES))?;
+    let (mut fixture, _) = StoreFixture::open(&path)?;
+    fixture.create(SLICE, GIB / BLOCK)?;
+    write_journal(&mut fixture, JOURNAL_READ_BYTES)?;
+    fixture.stop()?;
     let found = opened(&path)?;
     std::fs::remove_file(&path)?;
     let more = float(JOURNAL_LARGE_BYTES) / float(JOURNAL_READ_BYTES - JOURNAL_BYTES);
@@ -209,13 +209,13 @@ pub(crate) struct OpenOptions {
 
 /// Runs `open-store`: opens the store, and prints the time and memory that this took.
 pub(crate) fn open(options: &OpenOptions) -> Result<()> {
-    let (lab, took) = Lab::open(&options.path)?;
+    let (fixture, took) = StoreFixture::open(&options.path)?;
     let found = Opened {
         seconds: took.as_secs_f64(),
         resident_bytes: resident_bytes()?,
     };
     println!("{}", serde_json::to_string(&found)?);
-    lab.stop()
+    fixture.stop()
 }
 
 fn resident_bytes() -> Result<u64> {

@@ -2,18 +2,19 @@
 
 use crate::core::journal::{decode, encode};
 use crate::{
-    Action, Ending, Handover, Initial, Journal, JournalFault, OpId, Record, Subject, WriterId,
+    Action, Completion, Handover, Initial, Journal, JournalFault, OpId, Record, VolumeInfo,
+    WriterId,
 };
 use shardmap::units::{BlockRange, Blocks, Generation, Lba, VolumeId};
 
-const SUBJECT: Subject = Subject {
+const VOLUME_INFO: VolumeInfo = VolumeInfo {
     volume: VolumeId([4; 16]),
     size_blocks: 100,
     initial: Initial::Zero,
 };
 
 fn saved() -> Vec<u8> {
-    let mut journal = Journal::new(SUBJECT);
+    let mut journal = Journal::new(VOLUME_INFO);
     let writer = journal.hand_over(Handover::Clean);
     for lba in [1, 50, 99] {
         let action = Action::Write {
@@ -22,7 +23,7 @@ fn saved() -> Vec<u8> {
             fua: false,
         };
         let op = journal.issue(writer, action);
-        journal.end(op, Ending::Ok).unwrap();
+        journal.end(op, Completion::Ok).unwrap();
     }
     journal.take_unsaved()
 }
@@ -40,10 +41,10 @@ fn a_torn_tail_is_ignored_and_earlier_corruption_is_detected() {
     }
     assert_eq!(bytes, saved);
     for cut in 0..=saved.len() {
-        let (some, whole_bytes) = decode(&saved[..cut]).unwrap();
+        let (some, valid_bytes) = decode(&saved[..cut]).unwrap();
         let count = ends.iter().filter(|e| **e <= cut).count() - 1;
         assert_eq!(
-            (some.as_slice(), whole_bytes),
+            (some.as_slice(), valid_bytes),
             (&records[..count], ends[count])
         );
     }
@@ -52,7 +53,7 @@ fn a_torn_tail_is_ignored_and_earlier_corruption_is_detected() {
         bad[at] ^= 0x10;
         let damage = decode(&bad);
         assert!(
-            matches!(damage, Err(JournalFault::Damaged { .. })),
+            matches!(damage, Err(JournalFault::Corrupt { .. })),
             "byte {at}: {damage:?}"
         );
     }
@@ -60,14 +61,14 @@ fn a_torn_tail_is_ignored_and_earlier_corruption_is_detected() {
 
 #[test]
 fn a_journal_that_contradicts_itself_is_refused() {
-    assert_eq!(Journal::load(&[]).unwrap_err(), JournalFault::NoBeginning);
+    assert_eq!(Journal::load(&[]).unwrap_err(), JournalFault::NoHeader);
     let op = OpId {
         writer: WriterId(1),
         seq: 9,
     };
-    let how = Ending::Ok;
+    let how = Completion::Ok;
     for (bad, text) in [
-        (Record::Begun(SUBJECT), "begins twice"),
+        (Record::Begun(VOLUME_INFO), "begins twice"),
         (Record::Ended { op, how }, "was never issued"),
     ] {
         let mut bytes = saved();
@@ -80,8 +81,8 @@ fn a_journal_that_contradicts_itself_is_refused() {
 #[test]
 fn a_successful_write_of_a_fenced_writer_is_found_in_the_journal() {
     let mut bytes = saved();
-    let mut zombie = Journal::load(&bytes).unwrap().journal;
-    let mut holder = zombie.clone();
+    let mut fenced = Journal::load(&bytes).unwrap().journal;
+    let mut holder = fenced.clone();
     holder.hand_over(Handover::Unclean);
     bytes.append(&mut holder.take_unsaved());
     let action = Action::Write {
@@ -89,12 +90,12 @@ fn a_successful_write_of_a_fenced_writer_is_found_in_the_journal() {
         generation: Generation(0),
         fua: true,
     };
-    let op = zombie.issue(WriterId(1), action);
+    let op = fenced.issue(WriterId(1), action);
     assert_eq!(
-        zombie.end(op, Ending::Ok),
+        fenced.end(op, Completion::Ok),
         Ok(()),
         "the writer does not know that it is fenced"
     );
-    bytes.append(&mut zombie.take_unsaved());
-    assert_eq!(Journal::load(&bytes).unwrap().obeyed, [op]);
+    bytes.append(&mut fenced.take_unsaved());
+    assert_eq!(Journal::load(&bytes).unwrap().fencing_violations, [op]);
 }

@@ -1,4 +1,4 @@
-mod dull;
 mod journal;
 mod property;
+mod reference_model;
 mod verdicts;

@@ -1,7 +1,7 @@
 //! Property tests that compare the verifier with the brute-force model, on random histories of one block.
 
-use super::dull::{Dull, Write};
-use crate::{Action, Content, Ending, Handover, Initial, Journal, OpId, Subject, WriterId};
+use super::reference_model::{ReferenceModel, Write};
+use crate::{Action, Completion, Content, Handover, Initial, Journal, OpId, VolumeInfo, WriterId};
 use proptest::prelude::*;
 use shardmap::units::{BlockRange, Blocks, Generation, Lba, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -46,7 +46,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 struct Pair {
     journal: Journal,
     saved: Vec<u8>,
-    dull: Dull,
+    model: ReferenceModel,
     writer: WriterId,
     contents: Vec<Content>,
     writes: Vec<(OpId, Write, bool)>,
@@ -57,12 +57,12 @@ struct Pair {
     depth: usize,
     /// A write began during a read. The journal may have omitted that read, because it had only one legal result when
     /// it was issued.
-    untold: bool,
+    may_omit_read: bool,
 }
 
 impl Pair {
     fn new(depth: usize) -> Self {
-        let mut journal = Journal::new(Subject {
+        let mut journal = Journal::new(VolumeInfo {
             volume: VolumeId([9; 16]),
             size_blocks: 8,
             initial: Initial::Zero,
@@ -71,7 +71,7 @@ impl Pair {
         Self {
             journal,
             saved: Vec::new(),
-            dull: Dull::new(),
+            model: ReferenceModel::new(),
             writer,
             contents: vec![Content::Zero],
             writes: Vec::new(),
@@ -79,7 +79,7 @@ impl Pair {
             reads: Vec::new(),
             reads_issued: 0,
             depth,
-            untold: false,
+            may_omit_read: false,
         }
     }
 
@@ -90,23 +90,27 @@ impl Pair {
                 let at = usize::from(pick) % self.writes.len();
                 let (op, write, fua) = self.writes.remove(at);
                 if ok {
-                    self.dull.write_completed(write, fua);
-                    self.journal.end(op, Ending::Ok).unwrap();
+                    self.model.write_completed(write, fua);
+                    self.journal.end(op, Completion::Ok).unwrap();
                 } else {
-                    self.dull.write_failed(write);
-                    self.journal.end(op, Ending::Failed).unwrap();
+                    self.model.write_failed(write);
+                    self.journal.end(op, Completion::Failed).unwrap();
                 }
             }
             Step::Flush if self.flush.is_none() => {
                 let op = self.journal.issue(self.writer, Action::Flush);
-                self.flush = Some((op, self.dull.completed()));
+                self.flush = Some((op, self.model.completed()));
             }
             Step::EndFlush { ok } => {
                 if let Some((op, writes)) = self.flush.take() {
                     if ok {
-                        self.dull.flushed(&writes);
+                        self.model.flushed(&writes);
                     }
-                    let how = if ok { Ending::Ok } else { Ending::Failed };
+                    let how = if ok {
+                        Completion::Ok
+                    } else {
+                        Completion::Failed
+                    };
                     self.journal.end(op, how).unwrap();
                 }
             }
@@ -115,15 +119,15 @@ impl Pair {
                     .journal
                     .issue(self.writer, Action::Read { range: range() });
                 self.reads_issued += 1;
-                self.dull.read_issued(self.reads_issued);
+                self.model.read_issued(self.reads_issued);
                 self.reads.push((op, self.reads_issued));
             }
             Step::EndRead { pick } if !self.reads.is_empty() => self.end_read(usize::from(pick)),
             Step::HandOver(how) => {
                 match how {
-                    Handover::Clean => self.dull.detached(),
-                    Handover::Continued => self.dull.continued(),
-                    Handover::Unclean => self.dull.crashed(),
+                    Handover::Clean => self.model.detached(),
+                    Handover::Continued => self.model.continued(),
+                    Handover::Unclean => self.model.crashed(),
                 }
                 self.writer = self.journal.hand_over(how);
                 (self.writes, self.flush, self.reads) = (Vec::new(), None, Vec::new());
@@ -146,7 +150,7 @@ impl Pair {
                 fua,
             }
         };
-        self.untold |= !self.reads.is_empty();
+        self.may_omit_read |= !self.reads.is_empty();
         let op = self.journal.issue(self.writer, action);
         let write = self.contents.len();
         let stamp = self.journal.history().stamp_of(op, LBA, generation);
@@ -156,48 +160,48 @@ impl Pair {
             Content::Stamped(stamp)
         };
         self.contents.push(content);
-        self.dull.write_issued(write);
+        self.model.write_issued(write);
         self.writes.push((op, write, fua));
     }
 
     /// Returns each distinct content with the writes that produce it.
-    fn looks(&self) -> Vec<(Content, BTreeSet<Write>)> {
-        let mut looks: Vec<(Content, BTreeSet<Write>)> = Vec::new();
+    fn distinct_contents(&self) -> Vec<(Content, BTreeSet<Write>)> {
+        let mut distinct_contents: Vec<(Content, BTreeSet<Write>)> = Vec::new();
         for (write, content) in self.contents.iter().enumerate() {
-            match looks.iter_mut().find(|(c, _)| c == content) {
+            match distinct_contents.iter_mut().find(|(c, _)| c == content) {
                 Some((_, writes)) => drop(writes.insert(write)),
-                None => looks.push((content.clone(), BTreeSet::from([write]))),
+                None => distinct_contents.push((content.clone(), BTreeSet::from([write]))),
             }
         }
-        looks
+        distinct_contents
     }
 
     fn end_read(&mut self, pick: usize) {
         let (op, read) = self.reads.remove(pick % self.reads.len());
-        let may = self.dull.may_return(read);
-        let looks = self.looks();
+        let may = self.model.may_return(read);
+        let distinct_contents = self.distinct_contents();
         let mut legal = Vec::new();
-        for (content, writes) in &looks {
-            let dull = !may.is_disjoint(writes);
-            let verdict = self.journal.clone().judge(op, LBA, content);
+        for (content, writes) in &distinct_contents {
+            let is_possible = !may.is_disjoint(writes);
+            let verdict = self.journal.clone().check_read(op, LBA, content);
             // The verifier never raises a false alarm. If writes do not overlap, it also misses no violation.
             assert!(
-                verdict.is_legal() || !dull,
+                verdict.is_legal() || !is_possible,
                 "{verdict}, but the model allows it"
             );
             let strict = self.depth == 1;
             assert!(
-                !strict || dull || !verdict.is_legal(),
+                !strict || is_possible || !verdict.is_legal(),
                 "{verdict}, but the model forbids it"
             );
-            if dull {
+            if is_possible {
                 legal.push((content, writes));
             }
         }
         let (content, writes) = legal[(pick / 7) % legal.len()];
-        self.dull.returned(read, &(&may & writes));
-        assert!(self.journal.judge(op, LBA, content).is_legal());
-        self.journal.end(op, Ending::Ok).unwrap();
+        self.model.returned(read, &(&may & writes));
+        assert!(self.journal.check_read(op, LBA, content).is_legal());
+        self.journal.end(op, Completion::Ok).unwrap();
     }
 
     /// Checks that a journal loaded from the saved bytes raises no false alarm, and gives the same verdicts as the live
@@ -206,7 +210,7 @@ impl Pair {
         self.saved.append(&mut self.journal.take_unsaved());
         let mut loaded = Journal::load(&self.saved).unwrap();
         assert_eq!(
-            (loaded.whole_bytes, loaded.obeyed.len()),
+            (loaded.valid_bytes, loaded.fencing_violations.len()),
             (self.saved.len(), 0)
         );
         let mut legal = BTreeMap::new();
@@ -214,8 +218,8 @@ impl Pair {
             for (name, journal) in [("live", &mut self.journal), ("saved", &mut loaded.journal)] {
                 let writer = journal.hand_over(how);
                 let op = journal.issue(writer, Action::Read { range: range() });
-                let judge = |c: &Content| journal.clone().judge(op, LBA, c).is_legal();
-                legal.insert(name, self.contents.iter().map(judge).collect::<Vec<_>>());
+                let is_legal = |c: &Content| journal.clone().check_read(op, LBA, c).is_legal();
+                legal.insert(name, self.contents.iter().map(is_legal).collect::<Vec<_>>());
             }
             let mut both = legal["live"].iter().zip(&legal["saved"]);
             assert!(
@@ -223,7 +227,7 @@ impl Pair {
                 "{how:?}: false alarm"
             );
             assert!(
-                self.untold || legal["live"] == legal["saved"],
+                self.may_omit_read || legal["live"] == legal["saved"],
                 "{how:?}: {legal:?}"
             );
         }

@@ -1,21 +1,21 @@
 //! Tests that each verdict is given in the situations that it describes.
 
 use crate::{
-    Action, Breach, Content, Ending, Handover, History, Initial, OpId, Stamp, Subject, Verdict,
-    VerdictKind, WriterId,
+    Action, Completion, Content, Handover, History, Initial, OpId, Stamp, Verdict, VerdictKind,
+    Violation, VolumeInfo, WriterId,
 };
 use shardmap::units::{BlockRange, Blocks, Generation, Lba, VolumeId};
 
 const AT: Lba = Lba(5);
 
-struct Desk {
+struct Fixture {
     history: History,
     writer: WriterId,
 }
 
-impl Desk {
+impl Fixture {
     fn new(initial: Initial) -> Self {
-        let mut history = History::new(Subject {
+        let mut history = History::new(VolumeInfo {
             volume: VolumeId([1; 16]),
             size_blocks: 16,
             initial,
@@ -44,7 +44,7 @@ impl Desk {
     }
 
     fn end(&mut self, op: OpId) {
-        assert_eq!(self.history.end(op, Ending::Ok), Ok(()));
+        assert_eq!(self.history.end(op, Completion::Ok), Ok(()));
     }
 
     fn flush(&mut self) {
@@ -63,7 +63,7 @@ impl Desk {
     fn read(&mut self, content: &Content) -> Verdict {
         let range = Self::range();
         let op = self.history.issue(self.writer, Action::Read { range });
-        let verdict = self.history.judge(op, AT, content);
+        let verdict = self.history.check_read(op, AT, content);
         self.end(op);
         verdict
     }
@@ -76,13 +76,13 @@ impl Desk {
 
 #[test]
 fn the_last_completed_write_is_current_and_what_it_replaced_is_lost() {
-    let mut desk = Desk::new(Initial::Zero);
-    assert_eq!(desk.read(&Content::Zero).kind, VerdictKind::Current);
-    let (first, second) = (desk.write(), desk.write());
-    assert_eq!(desk.finds(first), VerdictKind::Lost);
-    assert_eq!(desk.read(&Content::Zero).kind, VerdictKind::Lost);
-    assert_eq!(desk.finds(second), VerdictKind::Current);
-    let lost = desk.read(&Content::Zero);
+    let mut fixture = Fixture::new(Initial::Zero);
+    assert_eq!(fixture.read(&Content::Zero).kind, VerdictKind::Current);
+    let (first, second) = (fixture.write(), fixture.write());
+    assert_eq!(fixture.finds(first), VerdictKind::Lost);
+    assert_eq!(fixture.read(&Content::Zero).kind, VerdictKind::Lost);
+    assert_eq!(fixture.finds(second), VerdictKind::Current);
+    let lost = fixture.read(&Content::Zero);
     assert_eq!(
         (lost.kind, lost.legal),
         (VerdictKind::RolledBack, vec![Some(second)])
@@ -91,49 +91,49 @@ fn the_last_completed_write_is_current_and_what_it_replaced_is_lost() {
 
 #[test]
 fn an_in_flight_write_may_be_read_and_then_must_persist() {
-    let mut desk = Desk::new(Initial::Zero);
-    let first = desk.write();
-    let second = desk.issue(false);
-    assert_eq!(desk.finds(first), VerdictKind::Concurrent);
-    assert_eq!(desk.finds(second), VerdictKind::Concurrent);
-    assert_eq!(desk.finds(first), VerdictKind::RolledBack);
-    desk.end(second);
-    assert_eq!(desk.finds(second), VerdictKind::Current);
+    let mut fixture = Fixture::new(Initial::Zero);
+    let first = fixture.write();
+    let second = fixture.issue(false);
+    assert_eq!(fixture.finds(first), VerdictKind::Concurrent);
+    assert_eq!(fixture.finds(second), VerdictKind::Concurrent);
+    assert_eq!(fixture.finds(first), VerdictKind::RolledBack);
+    fixture.end(second);
+    assert_eq!(fixture.finds(second), VerdictKind::Current);
 }
 
 #[test]
 fn the_first_read_decides_whether_a_failed_write_took_effect() {
     for seen in [true, false] {
-        let mut desk = Desk::new(Initial::Zero);
-        let first = desk.write();
-        let failed = desk.issue(false);
-        desk.history.end(failed, Ending::Failed).unwrap();
+        let mut fixture = Fixture::new(Initial::Zero);
+        let first = fixture.write();
+        let failed = fixture.issue(false);
+        fixture.history.end(failed, Completion::Failed).unwrap();
         let (shown, other) = if seen {
             (failed, first)
         } else {
             (first, failed)
         };
-        assert_eq!(desk.finds(shown), VerdictKind::Concurrent);
-        assert!(!desk.finds(other).is_legal());
-        assert_eq!(desk.finds(shown), VerdictKind::Current);
+        assert_eq!(fixture.finds(shown), VerdictKind::Concurrent);
+        assert!(!fixture.finds(other).is_legal());
+        assert_eq!(fixture.finds(shown), VerdictKind::Current);
     }
 }
 
 #[test]
 fn a_crash_may_lose_only_unflushed_writes() {
-    let mut desk = Desk::new(Initial::Zero);
-    let old = desk.write();
-    let flushed = desk.write();
-    desk.flush();
-    let unflushed = desk.write();
-    let in_flight = desk.issue(false);
-    desk.hand_over(Handover::Unclean);
-    assert_eq!(desk.finds(old), VerdictKind::Lost);
-    assert_eq!(desk.read(&Content::Zero).kind, VerdictKind::Lost);
+    let mut fixture = Fixture::new(Initial::Zero);
+    let old = fixture.write();
+    let flushed = fixture.write();
+    fixture.flush();
+    let unflushed = fixture.write();
+    let in_flight = fixture.issue(false);
+    fixture.hand_over(Handover::Unclean);
+    assert_eq!(fixture.finds(old), VerdictKind::Lost);
+    assert_eq!(fixture.read(&Content::Zero).kind, VerdictKind::Lost);
     for survivor in [flushed, unflushed, in_flight] {
-        let mut fork = Desk {
-            history: desk.history.clone(),
-            writer: desk.writer,
+        let mut fork = Fixture {
+            history: fixture.history.clone(),
+            writer: fixture.writer,
         };
         let newest = survivor == in_flight;
         let kind = if newest {
@@ -152,94 +152,97 @@ fn a_crash_may_lose_only_unflushed_writes() {
 
 #[test]
 fn fua_and_a_clean_detach_make_a_write_durable_but_an_earlier_flush_does_not() {
-    let mut desk = Desk::new(Initial::Zero);
-    let op = desk.issue(true);
-    desk.end(op);
-    desk.hand_over(Handover::Unclean);
-    assert_eq!(desk.read(&Content::Zero).kind, VerdictKind::Lost);
+    let mut fixture = Fixture::new(Initial::Zero);
+    let op = fixture.issue(true);
+    fixture.end(op);
+    fixture.hand_over(Handover::Unclean);
+    assert_eq!(fixture.read(&Content::Zero).kind, VerdictKind::Lost);
 
-    let mut desk = Desk::new(Initial::Zero);
-    desk.write();
-    desk.hand_over(Handover::Clean);
-    desk.hand_over(Handover::Unclean);
-    assert_eq!(desk.read(&Content::Zero).kind, VerdictKind::Lost);
+    let mut fixture = Fixture::new(Initial::Zero);
+    fixture.write();
+    fixture.hand_over(Handover::Clean);
+    fixture.hand_over(Handover::Unclean);
+    assert_eq!(fixture.read(&Content::Zero).kind, VerdictKind::Lost);
 
-    let mut desk = Desk::new(Initial::Zero);
-    let write = desk.issue(false);
-    let flush = desk.history.issue(desk.writer, Action::Flush);
-    desk.end(write);
-    desk.end(flush);
-    desk.hand_over(Handover::Unclean);
-    assert_eq!(desk.read(&Content::Zero).kind, VerdictKind::OldButLegal);
+    let mut fixture = Fixture::new(Initial::Zero);
+    let write = fixture.issue(false);
+    let flush = fixture.history.issue(fixture.writer, Action::Flush);
+    fixture.end(write);
+    fixture.end(flush);
+    fixture.hand_over(Handover::Unclean);
+    assert_eq!(fixture.read(&Content::Zero).kind, VerdictKind::OldButLegal);
 }
 
 #[test]
 fn a_restart_on_an_attached_device_loses_no_completed_write() {
-    let mut desk = Desk::new(Initial::Zero);
-    let first = desk.write();
-    let second = desk.write();
-    let open = desk.issue(false);
-    desk.hand_over(Handover::Continued);
-    assert_eq!(desk.finds(first), VerdictKind::Lost);
-    let mut fork = Desk {
-        history: desk.history.clone(),
-        writer: desk.writer,
+    let mut fixture = Fixture::new(Initial::Zero);
+    let first = fixture.write();
+    let second = fixture.write();
+    let open = fixture.issue(false);
+    fixture.hand_over(Handover::Continued);
+    assert_eq!(fixture.finds(first), VerdictKind::Lost);
+    let mut fork = Fixture {
+        history: fixture.history.clone(),
+        writer: fixture.writer,
     };
     assert_eq!(fork.finds(open), VerdictKind::Concurrent);
     assert_eq!(fork.finds(second), VerdictKind::RolledBack);
-    assert_eq!(desk.finds(second), VerdictKind::Concurrent);
-    assert_eq!(desk.finds(open), VerdictKind::Lost);
+    assert_eq!(fixture.finds(second), VerdictKind::Concurrent);
+    assert_eq!(fixture.finds(open), VerdictKind::Lost);
 }
 
 #[test]
 fn writes_of_a_fenced_writer_must_not_appear_nor_succeed() {
-    let mut desk = Desk::new(Initial::Zero);
-    let flushed = desk.write();
-    desk.flush();
-    let in_flight = desk.issue(false);
-    let zombie = desk.writer;
-    desk.hand_over(Handover::Unclean);
+    let mut fixture = Fixture::new(Initial::Zero);
+    let flushed = fixture.write();
+    fixture.flush();
+    let in_flight = fixture.issue(false);
+    let fenced = fixture.writer;
+    fixture.hand_over(Handover::Unclean);
     let action = Action::Write {
-        range: Desk::range(),
+        range: Fixture::range(),
         generation: Generation(0),
         fua: false,
     };
-    let late = desk.history.issue(zombie, action);
-    assert_eq!(desk.finds(late), VerdictKind::Fenced);
-    assert_eq!(desk.finds(in_flight), VerdictKind::Current);
-    assert_eq!(desk.finds(flushed), VerdictKind::RolledBack);
+    let late = fixture.history.issue(fenced, action);
+    assert_eq!(fixture.finds(late), VerdictKind::Fenced);
+    assert_eq!(fixture.finds(in_flight), VerdictKind::Current);
+    assert_eq!(fixture.finds(flushed), VerdictKind::RolledBack);
     // The first write's response may have been in transit at the fence. The later write must not succeed.
-    assert_eq!(desk.history.end(in_flight, Ending::Ok), Ok(()));
-    let obeyed = desk.history.end(late, Ending::Ok);
-    assert_eq!(obeyed, Err(Breach::FencedButObeyed(late)));
-    let refused = desk.history.issue(zombie, action);
-    assert_eq!(desk.history.end(refused, Ending::Failed), Ok(()));
+    assert_eq!(fixture.history.end(in_flight, Completion::Ok), Ok(()));
+    let result = fixture.history.end(late, Completion::Ok);
+    assert_eq!(result, Err(Violation::FencedWriteSucceeded(late)));
+    let refused = fixture.history.issue(fenced, action);
+    assert_eq!(fixture.history.end(refused, Completion::Failed), Ok(()));
     // A write of the new writer supersedes the old writer's data.
-    let new = desk.write();
-    assert_eq!(desk.finds(in_flight), VerdictKind::Lost);
-    assert_eq!(desk.finds(new), VerdictKind::Current);
+    let new = fixture.write();
+    assert_eq!(fixture.finds(in_flight), VerdictKind::Lost);
+    assert_eq!(fixture.finds(new), VerdictKind::Current);
 }
 
 #[test]
 fn a_fenced_writer_must_not_complete_a_flush_of_unflushed_writes() {
     for unflushed in [true, false] {
-        let mut desk = Desk::new(Initial::Zero);
-        desk.write();
+        let mut fixture = Fixture::new(Initial::Zero);
+        fixture.write();
         if !unflushed {
-            desk.flush();
+            fixture.flush();
         }
-        let zombie = desk.writer;
-        desk.hand_over(Handover::Unclean);
-        let flush = desk.history.issue(zombie, Action::Flush);
-        assert_eq!(desk.history.end(flush, Ending::Ok).is_err(), unflushed);
+        let fenced = fixture.writer;
+        fixture.hand_over(Handover::Unclean);
+        let flush = fixture.history.issue(fenced, Action::Flush);
+        assert_eq!(
+            fixture.history.end(flush, Completion::Ok).is_err(),
+            unflushed
+        );
     }
 }
 
 #[test]
 fn misdirected_foreign_and_torn_blocks_are_distinguished() {
-    let mut desk = Desk::new(Initial::Zero);
-    let op = desk.write();
-    let good = desk.stamp(op);
+    let mut fixture = Fixture::new(Initial::Zero);
+    let op = fixture.write();
+    let good = fixture.stamp(op);
     let elsewhere = Stamp {
         lba: Lba(6),
         ..good
@@ -249,7 +252,7 @@ fn misdirected_foreign_and_torn_blocks_are_distinguished() {
         ..good
     };
     let never = Stamp { seq: 999, ..good };
-    let nobody = Stamp {
+    let unknown_writer = Stamp {
         writer: WriterId(7),
         ..good
     };
@@ -262,48 +265,62 @@ fn misdirected_foreign_and_torn_blocks_are_distinguished() {
         (Content::Stamped(elsewhere), VerdictKind::Misdirected),
         (Content::Stamped(other_volume), VerdictKind::Misdirected),
         (Content::Stamped(never), VerdictKind::Foreign),
-        (Content::Stamped(nobody), VerdictKind::Foreign),
+        (Content::Stamped(unknown_writer), VerdictKind::Foreign),
         (Content::Foreign, VerdictKind::Foreign),
         (Content::Torn(vec![good]), VerdictKind::Torn),
     ] {
-        assert_eq!(desk.read(&content).kind, kind, "{content}");
+        assert_eq!(fixture.read(&content).kind, kind, "{content}");
     }
-    assert!(!desk.read(&Content::Stamped(other_generation)).is_legal());
+    assert!(!fixture.read(&Content::Stamped(other_generation)).is_legal());
 }
 
 #[test]
 fn a_used_volume_may_hold_anything_until_it_is_written() {
-    let mut desk = Desk::new(Initial::Unknown);
-    assert!(desk.read(&Content::Foreign).is_legal());
-    assert!(desk.read(&Content::Zero).is_legal());
-    let op = desk.write();
-    assert_eq!(desk.read(&Content::Foreign).kind, VerdictKind::Foreign);
-    assert_eq!(desk.finds(op), VerdictKind::Current);
+    let mut fixture = Fixture::new(Initial::Unknown);
+    assert!(fixture.read(&Content::Foreign).is_legal());
+    assert!(fixture.read(&Content::Zero).is_legal());
+    let op = fixture.write();
+    assert_eq!(fixture.read(&Content::Foreign).kind, VerdictKind::Foreign);
+    assert_eq!(fixture.finds(op), VerdictKind::Current);
 }
 
 #[test]
 fn a_discarded_block_must_read_as_zeroes() {
-    let mut desk = Desk::new(Initial::Zero);
-    let op = desk.write();
-    let range = Desk::range();
-    let zero = desk
+    let mut fixture = Fixture::new(Initial::Zero);
+    let op = fixture.write();
+    let range = Fixture::range();
+    let zero = fixture
         .history
-        .issue(desk.writer, Action::Zero { range, fua: false });
-    assert!(desk.finds(op).is_legal());
-    desk.end(zero);
-    assert!(!desk.finds(op).is_legal());
-    assert_eq!(desk.read(&Content::Zero).kind, VerdictKind::Current);
+        .issue(fixture.writer, Action::Zero { range, fua: false });
+    assert!(fixture.finds(op).is_legal());
+    fixture.end(zero);
+    assert!(!fixture.finds(op).is_legal());
+    assert_eq!(fixture.read(&Content::Zero).kind, VerdictKind::Current);
 }
 
 #[test]
 fn a_read_that_began_before_a_write_ended_may_return_either() {
-    let mut desk = Desk::new(Initial::Zero);
-    let range = Desk::range();
-    let early = desk.history.issue(desk.writer, Action::Read { range });
-    let first = desk.write();
-    let late = desk.history.issue(desk.writer, Action::Read { range });
-    let first = Content::Stamped(desk.stamp(first));
-    assert!(desk.history.judge(late, AT, &first).is_legal());
-    assert!(!desk.history.judge(late, AT, &Content::Zero).is_legal());
-    assert!(desk.history.judge(early, AT, &Content::Zero).is_legal());
+    let mut fixture = Fixture::new(Initial::Zero);
+    let range = Fixture::range();
+    let early = fixture
+        .history
+        .issue(fixture.writer, Action::Read { range });
+    let first = fixture.write();
+    let late = fixture
+        .history
+        .issue(fixture.writer, Action::Read { range });
+    let first = Content::Stamped(fixture.stamp(first));
+    assert!(fixture.history.check_read(late, AT, &first).is_legal());
+    assert!(
+        !fixture
+            .history
+            .check_read(late, AT, &Content::Zero)
+            .is_legal()
+    );
+    assert!(
+        fixture
+            .history
+            .check_read(early, AT, &Content::Zero)
+            .is_legal()
+    );
 }

@@ -9,7 +9,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 use tempfile::TempDir;
 
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(super) fn metad() -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_metad"));
@@ -123,7 +123,7 @@ pub(super) fn run<T>(test: impl Future<Output = T>) -> T {
         .build()
         .unwrap();
     let test = async {
-        tokio::time::timeout(PATIENCE, test)
+        tokio::time::timeout(TIMEOUT, test)
             .await
             .expect("took too long")
     };

@@ -1,7 +1,7 @@
 //! Membership changes under load: members are wiped, replaced and removed, and leadership is transferred.
 
 use super::lab::{Cluster, note, run};
-use super::lives::stop;
+use super::lifecycle::stop;
 use control_api::MemberView;
 use control_api::client::{ClientConfig, MetadClient};
 use std::cell::Cell;
@@ -122,7 +122,7 @@ fn members_are_replaced_and_removed_under_load() {
         client.set_member(3, third.clone()).await.unwrap();
         let members = until(&client, |m| votes(m, 3, &third)).await;
         assert_eq!(
-            members.iter().map(|m| m.life).collect::<Vec<_>>(),
+            members.iter().map(|m| m.incarnation).collect::<Vec<_>>(),
             [0, 0, 1]
         );
 
@@ -145,7 +145,7 @@ fn members_are_replaced_and_removed_under_load() {
         let second = cluster.addresses[1].clone();
         until(&client, |m| votes(m, 2, &second)).await;
 
-        hand_over(&mut cluster, &client, &writer).await;
+        transfer_leadership(&mut cluster, &client, &writer).await;
 
         // Remove a member, in this case the leader itself.
         let leader = client.cluster().await.unwrap().leader;
@@ -173,11 +173,11 @@ fn members_are_replaced_and_removed_under_load() {
 }
 
 /// Checks that leadership is transferred without an election timeout, both on request and when the leader stops.
-async fn hand_over(cluster: &mut Cluster, client: &MetadClient, writer: &Writer) {
+async fn transfer_leadership(cluster: &mut Cluster, client: &MetadClient, writer: &Writer) {
     for _ in 0..3 {
         let from = client.cluster().await.unwrap().leader.id;
         writer.longest().await;
-        let next = client.hand_over(from, 0).await.unwrap();
+        let next = client.transfer_leadership(from, 0).await.unwrap();
         assert_ne!(next.id, from);
         assert_eq!(client.cluster().await.unwrap().leader, next);
         let longest = writer.longest().await;
@@ -185,9 +185,9 @@ async fn hand_over(cluster: &mut Cluster, client: &MetadClient, writer: &Writer)
     }
     let from = client.cluster().await.unwrap().leader.id;
     let to = if from == 1 { 2 } else { 1 };
-    assert_eq!(client.hand_over(from, to).await.unwrap().id, to);
+    assert_eq!(client.transfer_leadership(from, to).await.unwrap().id, to);
     assert_eq!(
-        client.hand_over(from, to).await.unwrap().id,
+        client.transfer_leadership(from, to).await.unwrap().id,
         to,
         "it is already the leader"
     );

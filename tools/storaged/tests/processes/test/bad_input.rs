@@ -1,6 +1,6 @@
 //! Unusable stores, PDUs and configurations: storaged reports the problem, keeps serving the rest and modifies nothing.
 
-use super::lab::{Metad, PATIENCE, Storaged, command, run};
+use super::fixtures::{Metad, Storaged, TIMEOUT, command, run};
 use control_api::{Filter, StoreHealth, StoreView};
 use std::fs::File;
 use std::io::{Read as _, Write as _};
@@ -70,8 +70,8 @@ fn unusable_stores_are_logged_and_left_untouched_while_the_others_serve() {
             ("absent", "check that the device exists".into()),
         ] {
             let shown = path(name).display().to_string();
-            let said = log.lines().any(|l| l.contains(&shown) && l.contains(&part));
-            assert!(said, "no line says {part:?} of {name}:\n{log}");
+            let message = log.lines().any(|l| l.contains(&shown) && l.contains(&part));
+            assert!(message, "no line says {part:?} of {name}:\n{log}");
         }
         drop(storaged);
         for (name, before) in untouched.iter().zip(before) {
@@ -146,7 +146,7 @@ fn malformed_pdus_do_not_affect_other_connections() {
         let mut icreq = [0; 128];
         icreq[..8].copy_from_slice(&[0, 0, 128, 0, 128, 0, 0, 0]);
         let mut bystander = TcpStream::connect(at).unwrap();
-        bystander.set_read_timeout(Some(PATIENCE)).unwrap();
+        bystander.set_read_timeout(Some(TIMEOUT)).unwrap();
         bystander.write_all(&icreq[..64]).unwrap();
 
         let mut wrong_length = icreq;
@@ -162,7 +162,7 @@ fn malformed_pdus_do_not_affect_other_connections() {
         ];
         for message in messages {
             let mut stream = TcpStream::connect(at).unwrap();
-            stream.set_read_timeout(Some(PATIENCE)).unwrap();
+            stream.set_read_timeout(Some(TIMEOUT)).unwrap();
             stream.write_all(message).unwrap();
             // The answer is a termination request, or the connection closes.
             let mut head = [0; 8];
@@ -212,11 +212,11 @@ fn invalid_configurations_are_refused_before_anything_starts() {
             .current_dir(dir.path())
             .output();
         let ended = config.unwrap();
-        let said = String::from_utf8(ended.stderr).unwrap();
-        assert_eq!(ended.status.code(), Some(2), "{text}: {said}");
-        assert!(said.contains("storaged.toml"), "{said}");
+        let message = String::from_utf8(ended.stderr).unwrap();
+        assert_eq!(ended.status.code(), Some(2), "{text}: {message}");
+        assert!(message.contains("storaged.toml"), "{message}");
         for part in parts {
-            assert!(said.contains(part), "{said} lacks {part}");
+            assert!(message.contains(part), "{message} lacks {part}");
         }
         assert!(!dir.path().join("d").exists(), "nothing was begun");
     }

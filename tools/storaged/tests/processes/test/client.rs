@@ -1,12 +1,12 @@
 //! A test client without a block device. It runs the volume shell on its own reactor.
 
-use super::lab::{Metad, PATIENCE};
-use super::maintenance::VOLUME;
+use super::fixtures::{Metad, TIMEOUT};
+use super::offline_resilver::VOLUME;
 use control_api::client::MetadClient;
 use control_state::{CLIENTD_NQN_PREFIX, HostId, NewHost};
 use nvmf::initiator;
 use reactor::{App, ArenaConfig, Completion, Driver, Mailbox, Token, UringConfig, UringDriver};
-use shardmap::generations::{SnapshotNews, SnapshotState, VolumeGenerations};
+use shardmap::generations::{SnapshotReport, SnapshotState, VolumeGenerations};
 use shardmap::grant::{MembershipRequest, SliceAddress};
 use shardmap::units::{BlockRange, Blocks, Epoch, Generation, Lba, StoreId, VolumeId};
 use std::collections::BTreeSet;
@@ -20,12 +20,12 @@ use volume::{
     VolumesConfig,
 };
 
-const ROOM_VOLUMES: u8 = 1;
-const ROOM_INITIATOR: u8 = 2;
-const BELL: Token = Token::of(3);
+const OWNER_VOLUMES: u8 = 1;
+const OWNER_INITIATOR: u8 = 2;
+const DOORBELL: Token = Token::of(3);
 pub(super) const CHUNK_BLOCKS: u32 = 32;
 
-enum Order {
+enum ClientRequest {
     Write { range: BlockRange, version: u64 },
     Flush,
     Metad(MetadAnswer),
@@ -36,7 +36,7 @@ enum Order {
 }
 
 #[derive(Debug)]
-enum Seen {
+enum ClientEvent {
     Attached,
     Done,
     Ask(MembershipRequest),
@@ -67,18 +67,18 @@ pub(super) fn content(lba: u64, version: u64) -> [u8; 4096] {
 struct Host {
     volume: VolumeId,
     volumes: Volumes,
-    orders: Mailbox<Order>,
-    seen: mpsc::UnboundedSender<Seen>,
-    steps: mpsc::UnboundedSender<SnapshotNews>,
+    requests: Mailbox<ClientRequest>,
+    seen: mpsc::UnboundedSender<ClientEvent>,
+    steps: mpsc::UnboundedSender<SnapshotReport>,
     events: Vec<VolumeEvent>,
     dead: bool,
 }
 
 impl Host {
-    fn on_order(&mut self, io: &mut dyn Driver, order: Order) {
+    fn on_request(&mut self, io: &mut dyn Driver, message: ClientRequest) {
         let volume = self.volume;
-        let op = match order {
-            Order::Write { range, version } => {
+        let op = match message {
+            ClientRequest::Write { range, version } => {
                 let (start, blocks) = (range.start().0, range.blocks().0);
                 let mut data = io.arena().take(blocks * 4096).unwrap();
                 for (lba, block) in (start..).zip(data.bytes_mut().as_chunks_mut().0) {
@@ -87,16 +87,16 @@ impl Host {
                 let (data, fua) = (data.freeze(), false);
                 HostOp::Write { range, data, fua }
             }
-            Order::Flush => HostOp::Flush,
-            Order::Metad(answer) => return self.volumes.on_metad(io, answer),
-            Order::Generations(now) => {
+            ClientRequest::Flush => HostOp::Flush,
+            ClientRequest::Metad(answer) => return self.volumes.on_metad(io, answer),
+            ClientRequest::Generations(now) => {
                 return assert!(self.volumes.set_generations(io, volume, now));
             }
-            Order::Slices(now) => {
+            ClientRequest::Slices(now) => {
                 return assert!(self.volumes.set_slices(io, volume, now));
             }
-            Order::Detach => return assert!(self.volumes.detach(io, volume)),
-            Order::Die => return self.dead = true,
+            ClientRequest::Detach => return assert!(self.volumes.detach(io, volume)),
+            ClientRequest::Die => return self.dead = true,
         };
         let request = HostRequest { volume, id: 1, op };
         self.volumes.submit(io, request).unwrap();
@@ -105,22 +105,22 @@ impl Host {
     fn settle(&mut self) {
         for event in self.events.drain(..) {
             let seen = match event {
-                VolumeEvent::Attached { .. } => Seen::Attached,
-                VolumeEvent::HostDone { result: Ok(()), .. } => Seen::Done,
-                VolumeEvent::HostDone { result, .. } => Seen::Failed(format!("{result:?}")),
+                VolumeEvent::Attached { .. } => ClientEvent::Attached,
+                VolumeEvent::HostDone { result: Ok(()), .. } => ClientEvent::Done,
+                VolumeEvent::HostDone { result, .. } => ClientEvent::Failed(format!("{result:?}")),
                 VolumeEvent::Transition {
                     what: TraceEvent::Resilvered(record),
                     ..
-                } => Seen::Resilvered(record.store),
-                VolumeEvent::Snapshot(news) => {
-                    self.steps.send(news).unwrap_or_default();
-                    Seen::Snapshot(news.generation)
+                } => ClientEvent::Resilvered(record.store),
+                VolumeEvent::Snapshot(report) => {
+                    self.steps.send(report).unwrap_or_default();
+                    ClientEvent::Snapshot(report.generation)
                 }
-                VolumeEvent::Detached { .. } => Seen::Detached,
-                VolumeEvent::AttachFailed { why, .. } => Seen::Failed(why.to_string()),
-                VolumeEvent::Failed { why, .. } => Seen::Failed(why.to_string()),
-                VolumeEvent::AskMetad(ask) => Seen::Ask(ask),
-                VolumeEvent::Remember { .. }
+                VolumeEvent::Detached { .. } => ClientEvent::Detached,
+                VolumeEvent::AttachFailed { reason, .. } => ClientEvent::Failed(reason.to_string()),
+                VolumeEvent::Failed { reason, .. } => ClientEvent::Failed(reason.to_string()),
+                VolumeEvent::AskMetad(ask) => ClientEvent::Ask(ask),
+                VolumeEvent::SaveTakeoverState { .. }
                 | VolumeEvent::Progress { .. }
                 | VolumeEvent::Resilvered { .. }
                 | VolumeEvent::Transition { .. } => continue,
@@ -132,9 +132,9 @@ impl Host {
 
 impl App for Host {
     fn on_completion(&mut self, io: &mut dyn Driver, completion: Completion) {
-        if completion.token.room == BELL.room {
-            while let Some(order) = self.orders.recv() {
-                self.on_order(io, order);
+        if completion.token.owner == DOORBELL.owner {
+            while let Some(request) = self.requests.recv() {
+                self.on_request(io, request);
             }
         } else {
             self.volumes.on_completion(io, completion, &mut self.events);
@@ -142,8 +142,8 @@ impl App for Host {
         self.settle();
     }
 
-    fn on_turn_end(&mut self, io: &mut dyn Driver) {
-        self.volumes.on_turn_end(io, &mut self.events);
+    fn on_iteration_end(&mut self, io: &mut dyn Driver) {
+        self.volumes.on_iteration_end(io, &mut self.events);
         self.settle();
     }
 
@@ -157,11 +157,11 @@ pub(super) struct Client {
     host: HostId,
     volume: VolumeId,
     pub(super) epoch: Epoch,
-    orders: Mailbox<Order>,
-    seen: mpsc::UnboundedReceiver<Seen>,
+    requests: Mailbox<ClientRequest>,
+    seen: mpsc::UnboundedReceiver<ClientEvent>,
     resilvered: BTreeSet<StoreId>,
     thread: Option<JoinHandle<()>>,
-    steps: Option<mpsc::UnboundedReceiver<SnapshotNews>>,
+    steps: Option<mpsc::UnboundedReceiver<SnapshotReport>>,
     following: Vec<AbortHandle>,
 }
 
@@ -176,13 +176,13 @@ impl Client {
             host_nqn: host_nqn.clone(),
         };
         let host = metad.register_host(new).await.unwrap();
-        metad.want_attached(volume, host).await.unwrap();
+        metad.request_attach(volume, host).await.unwrap();
         let granted = metad.attach(volume, host).await.unwrap();
         let epoch = granted.epoch;
         let grant = AttachGrant::new(granted, VolumeOptions::default());
-        let (tell, seen) = mpsc::unbounded_channel();
-        let (tell_steps, steps) = mpsc::unbounded_channel();
-        let (told, orders) = std::sync::mpsc::channel();
+        let (event_sender, seen) = mpsc::unbounded_channel();
+        let (step_sender, steps) = mpsc::unbounded_channel();
+        let (mailbox_sender, requests) = std::sync::mpsc::channel();
         let thread = std::thread::spawn(move || {
             let arena = ArenaConfig::of([128, 64, 64]);
             let mut driver = UringDriver::new(UringConfig {
@@ -190,19 +190,19 @@ impl Client {
                 ..UringConfig::default()
             })
             .unwrap();
-            let orders = Mailbox::new(64, driver.doorbell(BELL).unwrap());
-            told.send(orders.clone()).unwrap();
-            let initiator = initiator::Config::new(ROOM_INITIATOR, host_nqn, *uuid.as_bytes());
+            let requests = Mailbox::new(64, driver.doorbell(DOORBELL).unwrap());
+            mailbox_sender.send(requests.clone()).unwrap();
+            let initiator = initiator::Config::new(OWNER_INITIATOR, host_nqn, *uuid.as_bytes());
             let mut host = Host {
                 volume,
                 volumes: Volumes::new(VolumesConfig {
-                    room: ROOM_VOLUMES,
+                    owner: OWNER_VOLUMES,
                     initiator,
                     seed: 1,
                 }),
-                orders,
-                seen: tell,
-                steps: tell_steps,
+                requests,
+                seen: event_sender,
+                steps: step_sender,
                 events: Vec::new(),
                 dead: false,
             };
@@ -214,44 +214,46 @@ impl Client {
             host,
             volume,
             epoch,
-            orders: orders.recv().unwrap(),
+            requests: requests.recv().unwrap(),
             seen,
             resilvered: BTreeSet::new(),
             thread: Some(thread),
             steps: Some(steps),
             following: Vec::new(),
         };
-        client.until(|seen| matches!(seen, Seen::Attached)).await;
+        client
+            .until(|seen| matches!(seen, ClientEvent::Attached))
+            .await;
         client
     }
 
-    fn order(&self, order: Order) {
-        assert!(self.orders.send(order).is_ok(), "one at a time");
+    fn send(&self, request: ClientRequest) {
+        assert!(self.requests.send(request).is_ok(), "one at a time");
     }
 
     /// Waits for a matching event, and forwards membership changes to metad in the meantime.
-    async fn until(&mut self, done: impl Fn(&Seen) -> bool) {
+    async fn until(&mut self, done: impl Fn(&ClientEvent) -> bool) {
         loop {
-            let Ok(seen) = tokio::time::timeout(PATIENCE, self.seen.recv()).await else {
+            let Ok(seen) = tokio::time::timeout(TIMEOUT, self.seen.recv()).await else {
                 let events = self.metad.events(0, false).await.unwrap();
                 panic!("nothing in time after {events:#?}");
             };
             let seen = seen.expect("its thread lives");
-            if let Seen::Resilvered(store) = seen {
+            if let ClientEvent::Resilvered(store) = seen {
                 self.resilvered.insert(store);
             }
             match seen {
-                Seen::Ask(ask) => {
+                ClientEvent::Ask(ask) => {
                     let answer = self.metad.change_membership(&ask).await;
-                    self.order(Order::Metad(MetadAnswer::of(ask, answer.ok())));
+                    self.send(ClientRequest::Metad(MetadAnswer::of(ask, answer.ok())));
                 }
-                Seen::Failed(why) => panic!("{why}"),
+                ClientEvent::Failed(reason) => panic!("{reason}"),
                 seen if done(&seen) => return,
-                Seen::Attached
-                | Seen::Done
-                | Seen::Resilvered(_)
-                | Seen::Snapshot(_)
-                | Seen::Detached => {}
+                ClientEvent::Attached
+                | ClientEvent::Done
+                | ClientEvent::Resilvered(_)
+                | ClientEvent::Snapshot(_)
+                | ClientEvent::Detached => {}
             }
         }
     }
@@ -272,20 +274,21 @@ impl Client {
 
     /// Writes a range of at most one chunk.
     pub(super) async fn write_range(&mut self, range: BlockRange, version: u64) {
-        self.order(Order::Write { range, version });
-        self.until(|seen| matches!(seen, Seen::Done)).await;
+        self.send(ClientRequest::Write { range, version });
+        self.until(|seen| matches!(seen, ClientEvent::Done)).await;
     }
 
     pub(super) async fn flush(&mut self) {
-        self.order(Order::Flush);
-        self.until(|seen| matches!(seen, Seen::Done)).await;
+        self.send(ClientRequest::Flush);
+        self.until(|seen| matches!(seen, ClientEvent::Done)).await;
     }
 
     /// Waits until the client has resilvered the store.
     pub(super) async fn resilvered(&mut self, store: StoreId) {
         // The event may have arrived during an earlier wait.
         while !self.resilvered.contains(&store) {
-            self.until(|seen| matches!(seen, Seen::Resilvered(_))).await;
+            self.until(|seen| matches!(seen, ClientEvent::Resilvered(_)))
+                .await;
         }
     }
 
@@ -293,26 +296,30 @@ impl Client {
     /// of snapshots to metad.
     pub(super) fn follow_snapshots(&mut self) {
         let (metad, host, volume) = (self.metad.clone(), self.host, self.volume);
-        let orders = self.orders.clone();
+        let requests = self.requests.clone();
         let hear = tokio::task::spawn_local(async move {
             let mut after = 0;
             loop {
                 let desire = metad.watch_attachments(host, after).await.unwrap();
                 after = desire.index;
                 for v in desire.volumes.into_iter().filter(|v| v.volume == volume) {
-                    assert!(orders.send(Order::Generations(v.generations)).is_ok());
-                    assert!(orders.send(Order::Slices(v.slices)).is_ok());
+                    assert!(
+                        requests
+                            .send(ClientRequest::Generations(v.generations))
+                            .is_ok()
+                    );
+                    assert!(requests.send(ClientRequest::Slices(v.slices)).is_ok());
                 }
             }
         });
         let metad = self.metad.clone();
         let mut steps = self.steps.take().expect("once");
-        let tell = tokio::task::spawn_local(async move {
-            while let Some(news) = steps.recv().await {
-                metad.record_snapshot(news).await;
+        let event_sender = tokio::task::spawn_local(async move {
+            while let Some(report) = steps.recv().await {
+                metad.record_snapshot(report).await;
             }
         });
-        self.following = vec![hear.abort_handle(), tell.abort_handle()];
+        self.following = vec![hear.abort_handle(), event_sender.abort_handle()];
     }
 
     /// Takes the snapshot with this number, counted from 1, without involving metad. Waits until it is complete.
@@ -320,18 +327,19 @@ impl Client {
         let earlier = (1..number).map(|g| (g, SnapshotState::Complete));
         let mut now = VolumeGenerations::of(number, earlier);
         now.begin(Generation(number + 1));
-        self.order(Order::Generations(now.clone()));
-        let is = |seen: &Seen| matches!(seen, Seen::Snapshot(of) if of.0 == number);
+        self.send(ClientRequest::Generations(now.clone()));
+        let is = |seen: &ClientEvent| matches!(seen, ClientEvent::Snapshot(of) if of.0 == number);
         self.until(is).await;
         now.set_complete(Generation(number));
-        self.order(Order::Generations(now));
+        self.send(ClientRequest::Generations(now));
     }
 
     pub(super) async fn detach(mut self) {
         self.following.iter().for_each(AbortHandle::abort);
-        self.metad.want_detached(self.volume).await.unwrap();
-        self.order(Order::Detach);
-        self.until(|seen| matches!(seen, Seen::Detached)).await;
+        self.metad.request_detach(self.volume).await.unwrap();
+        self.send(ClientRequest::Detach);
+        self.until(|seen| matches!(seen, ClientEvent::Detached))
+            .await;
         assert!(self.metad.detach(self.volume, self.epoch).await.unwrap());
     }
 }
@@ -339,7 +347,7 @@ impl Client {
 impl Drop for Client {
     fn drop(&mut self) {
         self.following.iter().for_each(AbortHandle::abort);
-        drop(self.orders.send(Order::Die));
+        drop(self.requests.send(ClientRequest::Die));
         drop(self.thread.take().map(JoinHandle::join));
     }
 }

@@ -1,8 +1,8 @@
 //! A clone of a snapshot on three storageds.
 
 use super::client::Client;
-use super::lab::run;
-use super::maintenance::{CHUNKS, Cluster, VOLUME, check_chunks, used_bytes};
+use super::fixtures::run;
+use super::offline_resilver::{CHUNKS, Cluster, VOLUME, check_chunks, used_bytes};
 use control_api::{StoreView, VolumeView};
 use control_state::{Origin, Phase};
 use shardmap::units::{Generation, StoreId, VolumeId};
@@ -21,7 +21,7 @@ async fn with_clone(dir: &std::path::Path) -> Cluster {
         .create_snapshot([VOLUME].into(), "mon".into())
         .await
         .unwrap();
-    let complete = |v: &VolumeView| v.pending_snapshot.is_empty() && v.maintained_by.is_empty();
+    let complete = |v: &VolumeView| v.pending_snapshot.is_empty() && v.resilver_server.is_empty();
     it.metad.one_until("v", "complete", complete).await;
     let origin = Origin {
         volume: VOLUME,

@@ -1,31 +1,32 @@
 //! `ubsctl snapshot compare` compares the replicas of a snapshot while the volume is in use.
 
 use super::client::{CHUNK_BLOCKS, Client};
-use super::healing::{flipped, healed, spoil, until};
-use super::lab::run;
-use super::maintenance::{CHUNKS, Cluster, VOLUME};
+use super::fixtures::run;
+use super::healing::{corrupt, flipped, healed, until};
+use super::offline_resilver::{CHUNKS, Cluster, VOLUME};
 use control_api::VolumeView;
 use shardmap::units::StoreId;
 
 /// The exit code, standard output and standard error.
-type Told = (Option<i32>, String, String);
+type Comparison = (Option<i32>, String, String);
 
 /// Compares the snapshot while the first chunks of its volume are written.
-async fn compare(it: &mut Cluster, client: &mut Client) -> Told {
-    let told = it.metad.ubsctl(&["snapshot", "compare", "v@s"]);
+async fn compare(it: &mut Cluster, client: &mut Client) -> Comparison {
+    let comparison = it.metad.ubsctl(&["snapshot", "compare", "v@s"]);
     let mut version = 2;
-    while !told.is_finished() {
+    while !comparison.is_finished() {
         it.write(client, 0..4, version).await;
         version += 1;
     }
     assert!(version > 2, "nothing was written meanwhile");
-    let told = told.await.unwrap();
-    let [out, said] = [told.stdout, told.stderr].map(|text| String::from_utf8(text).unwrap());
-    (told.status.code(), out, said)
+    let comparison = comparison.await.unwrap();
+    let [out, message] =
+        [comparison.stdout, comparison.stderr].map(|text| String::from_utf8(text).unwrap());
+    (comparison.status.code(), out, message)
 }
 
 /// Returns the listed ranges, with the whitespace of each line collapsed.
-fn ranges((_, out, _): &Told) -> Vec<String> {
+fn ranges((_, out, _): &Comparison) -> Vec<String> {
     let lines = out
         .lines()
         .skip_while(|line| !line.starts_with("OFFSET"))
@@ -63,33 +64,37 @@ fn a_comparison_names_the_ranges_and_the_store_that_differ_while_the_volume_is_w
             without.1
         );
         let of = |chunk: u64| chunk * u64::from(CHUNK_BLOCKS);
-        spoil(dir, 3, (of(9) + 17, 1), &flipped(of(9) + 17, 1));
+        corrupt(dir, 3, (of(9) + 17, 1), &flipped(of(9) + 17, 1));
         it.start(3);
         client.resilvered(StoreId(3)).await;
         let whole = |v: &VolumeView| v.slices.iter().all(|s| s.in_sync);
         it.metad.volume_until("whole", whole).await;
         // Store 2 has valid checksums, and detects its corruption.
         for lba in of(40) + 3..of(40) + 5 {
-            spoil(dir, 2, (lba, 1), &flipped(lba, 1));
+            corrupt(dir, 2, (lba, 1), &flipped(lba, 1));
         }
-        let told = compare(&mut it, &mut client).await;
-        assert_eq!(told.0, Some(1), "{told:?}");
+        let comparison = compare(&mut it, &mut client).await;
+        assert_eq!(comparison.0, Some(1), "{comparison:?}");
         let differs = format!(
             "{} 65536 store-3 differs from store-1, store-2",
             (of(9) + 16) * 4096
         );
         let unreadable = format!("{} 8192 store-2 cannot read it", (of(40) + 3) * 4096);
-        assert_eq!(ranges(&told), [differs.clone(), unreadable]);
+        assert_eq!(ranges(&comparison), [differs.clone(), unreadable]);
         assert!(
-            told.2
+            comparison
+                .2
                 .contains("v@s: the replicas differ in 64.0 KiB"),
             "{}",
-            told.2
+            comparison.2
         );
         // The failed reads trigger the healing of the blocks.
         until("healed", &it, |it| healed(it, 2) == 2).await;
-        let told = compare(&mut it, &mut client).await;
-        assert_eq!((told.0, ranges(&told)), (Some(1), vec![differs]));
+        let comparison = compare(&mut it, &mut client).await;
+        assert_eq!(
+            (comparison.0, ranges(&comparison)),
+            (Some(1), vec![differs])
+        );
         client.detach().await;
     });
 }

@@ -2,12 +2,12 @@
 //! lost.
 
 use super::client::{CHUNK_BLOCKS, Client};
-use super::lab::run;
-use super::maintenance::{CHUNKS, Cluster, VOLUME, check_chunk, check_chunks, in_sync, store};
+use super::fixtures::run;
+use super::offline_resilver::{CHUNKS, Cluster, VOLUME, check_chunk, check_chunks, in_sync, store};
 use control_api::{Filter, Liveness, SliceView, StoreView, VolumeView};
 use shardmap::units::{Lba, StoreId, VolumeId};
 use std::path::Path;
-use store::Examined;
+use store::OfflineStore;
 
 async fn ubsctl(it: &Cluster, args: &[&str], code: i32) {
     let done = it.metad.ubsctl(args).await.unwrap();
@@ -27,7 +27,7 @@ async fn begin(dir: &Path) -> (Cluster, Client) {
 }
 
 /// Waits until the volume has left the second server, then stops and removes that server.
-async fn throw_away(it: &mut Cluster) {
+async fn discard(it: &mut Cluster) {
     let has_moved = |v: &VolumeView| in_sync(v) == [1, 3, 4] && v.slices.len() == 3;
     it.metad.volume_until("elsewhere", has_moved).await;
     ubsctl(it, &["server", "drain", "s2", "--wait"], 0).await;
@@ -40,9 +40,9 @@ async fn throw_away(it: &mut Cluster) {
 async fn lose(it: &mut Cluster) {
     ubsctl(it, &["cluster", "limits", "--replace-after", "2s"], 0).await;
     it.stop_one(2);
-    let is_whole = |v: &VolumeView| in_sync(v) == [1, 3, 4] && v.slices.len() == 3;
+    let is_fully_replicated = |v: &VolumeView| in_sync(v) == [1, 3, 4] && v.slices.len() == 3;
     it.metad
-        .volume_until("fully replicated elsewhere", is_whole)
+        .volume_until("fully replicated elsewhere", is_fully_replicated)
         .await;
     ubsctl(it, &["store", "rm", "store-2"], 0).await;
 }
@@ -87,7 +87,7 @@ fn a_rebalance_moves_slices_to_a_new_server() {
 fn check(mut it: Cluster, dir: &Path) {
     it.stop();
     for number in [1, 3, 4] {
-        let examined = Examined::open(&store(dir, number)).unwrap();
+        let examined = OfflineStore::open(&store(dir, number)).unwrap();
         let slice = examined.slices().next().unwrap();
         assert!(!slice.incomplete, "store {number}: {slice:?}");
         check_chunks(&examined, slice.spec.nsid, (number, 0), &it.written);
@@ -102,7 +102,7 @@ fn an_attached_volume_moves_off_a_draining_server() {
         it.write(&mut client, 0..CHUNKS / 4, 2).await;
         client.resilvered(StoreId(4)).await;
         it.write(&mut client, CHUNKS / 8..CHUNKS / 3, 3).await;
-        client.meanwhile(throw_away(&mut it)).await;
+        client.meanwhile(discard(&mut it)).await;
         it.write(&mut client, 0..4, 4).await;
         client.detach().await;
         check(it, dir);
@@ -115,7 +115,7 @@ fn a_detached_volume_moves_off_a_draining_server() {
         let (mut it, client) = begin(dir).await;
         client.detach().await;
         ubsctl(&it, &["server", "drain", "s2", "--wait"], 0).await;
-        throw_away(&mut it).await;
+        discard(&mut it).await;
         check(it, dir);
     });
 }
@@ -124,7 +124,8 @@ fn a_detached_volume_moves_off_a_draining_server() {
 fn store_replace_refuses_the_last_replica_and_a_disk_that_is_too_small() {
     run(async |dir| {
         let mut it = Cluster::begin(dir, "").await;
-        it.create_copies(VolumeId([8; 16]), "single", 1).await;
+        it.create_with_replicas(VolumeId([8; 16]), "single", 1)
+            .await;
         let single = it.metad.one_until("single", "there", |_| true).await;
         let lost = single.slices[0].store;
         let number = usize::try_from(lost.0).unwrap();
@@ -142,8 +143,8 @@ fn store_replace_refuses_the_last_replica_and_a_disk_that_is_too_small() {
                 size,
             ];
             let done = it.metad.ubsctl(&args).await.unwrap();
-            let said = String::from_utf8_lossy(&done.stderr);
-            assert!(said.contains(words) && !new.exists(), "{done:?}");
+            let message = String::from_utf8_lossy(&done.stderr);
+            assert!(message.contains(words) && !new.exists(), "{done:?}");
             done.status.code()
         };
         let last = "the only in-sync replica of some data of single; reconnect the old disk";
@@ -171,7 +172,7 @@ fn leaves_in_pieces(leave: impl AsyncFnOnce(&mut Cluster)) {
         assert_eq!(in_sync(&before).len(), 4);
 
         let has_left = |v: &VolumeView| {
-            let stays = |s: &SliceView| s.in_sync && s.store.disk() != StoreId(2);
+            let stays = |s: &SliceView| s.in_sync && s.store.real_id() != StoreId(2);
             v.slices.len() == 6 && v.slices.iter().all(stays)
         };
         let moved = async {
@@ -184,9 +185,9 @@ fn leaves_in_pieces(leave: impl AsyncFnOnce(&mut Cluster)) {
         let mut copies = 0;
         it.stop();
         for slice in &after.slices {
-            let number = usize::try_from(slice.store.disk().0).unwrap();
-            let examined = Examined::open(&store(dir, number)).unwrap();
-            let place = after.map.shape.place(slice.layer, slice.position);
+            let number = usize::try_from(slice.store.real_id().0).unwrap();
+            let examined = OfflineStore::open(&store(dir, number)).unwrap();
+            let place = after.map.shape.shard_group(slice.layer, slice.position);
             for (chunk, version) in &it.written {
                 let shard = after
                     .map

@@ -1,6 +1,6 @@
 //! Faults that the daemons once did not notice: damaged store files, and a metad that was reverted to an old copy.
 
-use super::lab::{Metad, PATIENCE, Storaged, run};
+use super::fixtures::{Metad, Storaged, TIMEOUT, run};
 use super::programs::{Programs, program};
 use control_api::health::{Cause, assess};
 use control_api::{StoreHealth, StoreView, VolumeView};
@@ -79,7 +79,7 @@ async fn until_metad_asks_for_recovery(it: &Programs) {
         if status.is_ok_and(|status| status.note.contains("--recover ublkstor")) {
             return;
         }
-        assert!(began.elapsed() < PATIENCE, "metad has noticed nothing");
+        assert!(began.elapsed() < TIMEOUT, "metad has noticed nothing");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }

@@ -1,8 +1,8 @@
 //! Group snapshots are crash-consistent across their volumes (ADR 0012).
 
 use super::client::Client;
-use super::lab::{PATIENCE, run};
-use super::maintenance::{Cluster, VOLUME};
+use super::fixtures::{TIMEOUT, run};
+use super::offline_resilver::{Cluster, VOLUME};
 use control_api::client::MetadClient;
 use control_api::{Filter, SnapshotView};
 use shardmap::units::{BlockRange, Blocks, Generation, Lba, VolumeId};
@@ -10,7 +10,7 @@ use std::cell::Cell;
 use std::path::Path;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
-use store::Examined;
+use store::OfflineStore;
 use ubs_verify::Content;
 
 const SECOND: VolumeId = VolumeId([8; 16]);
@@ -37,12 +37,12 @@ async fn snapshots_until(metad: &MetadClient, done: impl Fn(&[SnapshotView]) -> 
             filter.version = seen.version;
         }
     };
-    let followed = tokio::time::timeout(PATIENCE, follow).await;
+    let followed = tokio::time::timeout(TIMEOUT, follow).await;
     followed.expect("the snapshots in time");
 }
 
 /// Returns the version of the first block in a generation of a volume, or zero if it was unwritten.
-fn version_in(examined: &Examined, volume: VolumeId, generation: u32) -> u64 {
+fn version_in(examined: &OfflineStore, volume: VolumeId, generation: u32) -> u64 {
     let slice = examined.slices().find(|s| s.spec.volume == volume).unwrap();
     let mut block = [0; 4096];
     let range = BlockRange::new(Lba(0), Blocks(1)).unwrap();
@@ -140,7 +140,7 @@ fn an_unresponsive_holder_delays_the_others_only_until_the_deadline() {
             {
                 break;
             }
-            assert!(began.elapsed() < PATIENCE, "the snapshot is not aborted");
+            assert!(began.elapsed() < TIMEOUT, "the snapshot is not aborted");
         }
         println!("the slowest write took {slowest:?}");
         assert!(
@@ -148,10 +148,10 @@ fn an_unresponsive_holder_delays_the_others_only_until_the_deadline() {
             "{slowest:?}: nothing waited"
         );
         let events = metad.events(0, false).await.unwrap();
-        let why = events
+        let reason = events
             .iter()
             .find(|e| e.text.contains("waiting for [\"w\"]"));
-        assert!(why.is_some(), "{events:#?}");
+        assert!(reason.is_some(), "{events:#?}");
         deaf.write(0, 2).await;
         deaf.detach().await; // a storaged finishes the aborted snapshot
         metad

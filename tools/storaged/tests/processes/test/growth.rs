@@ -1,11 +1,11 @@
 //! A store grows online after its file was enlarged (ADR 0014).
 
 use super::client::{CHUNK_BLOCKS, Client};
-use super::lab::{Metad, Storaged, run};
-use super::maintenance::{VOLUME, check_chunks};
+use super::fixtures::{Metad, Storaged, run};
+use super::offline_resilver::{VOLUME, check_chunks};
 use control_api::{Filter, Liveness, StoreView, VolumeView};
 use control_state::{NewVolume, reader_host_nqn};
-use nvmf::initiator::{Config, Errand, ErrandFault, Reply, Request};
+use nvmf::initiator::{Config, OneShot, OneShotError, Reply, Request};
 use nvmf::proto::status::Status;
 use reactor::{ArenaConfig, UringConfig, UringDriver};
 use shardmap::units::{Epoch, VolumeId};
@@ -13,7 +13,7 @@ use slice::growth::{self, GrowthFault, Outcome};
 use slice::wire::{Frame, Opener};
 use std::collections::BTreeMap;
 use std::fs::OpenOptions;
-use store::{Examined, Store};
+use store::{OfflineStore, Store};
 use uuid::Uuid;
 
 const MIB: u64 = 1 << 20;
@@ -36,7 +36,7 @@ async fn ask(
     metad: &Metad,
     host_nqn: String,
     (nsid, frame): (u32, Frame),
-) -> Result<Reply, ErrandFault> {
+) -> Result<Reply, OneShotError> {
     let servers = metad.client.servers(Filter::default()).await.unwrap().list;
     let server = servers.into_iter().next().unwrap();
     let asked = tokio::task::spawn_blocking(move || {
@@ -48,25 +48,25 @@ async fn ask(
         .unwrap();
         let config = Config::new(1, host_nqn, [7; 16]);
         let to = (server.address, server.subsystem_nqn.as_str());
-        let mut errand = Errand::begin(&mut driver, config, to, Request::Vendor { nsid, frame });
-        driver.run(&mut errand);
-        errand.answer()
+        let mut request = OneShot::begin(&mut driver, config, to, Request::Vendor { nsid, frame });
+        driver.run(&mut request);
+        request.result()
     });
     asked.await.unwrap()
 }
 
-async fn ask_reader(metad: &Metad, nsid: u32, frame: Frame) -> Result<Reply, ErrandFault> {
+async fn ask_reader(metad: &Metad, nsid: u32, frame: Frame) -> Result<Reply, OneShotError> {
     let cluster = metad.client.cluster().await.unwrap().uuid;
     ask(metad, reader_host_nqn(cluster), (nsid, frame)).await
 }
 
 async fn grow(metad: &Metad, store: Uuid) -> Outcome {
-    let reply = ask_reader(metad, 0, growth::ask(*store.as_bytes())).await;
-    growth::read(&reply.unwrap().data).unwrap()
+    let reply = ask_reader(metad, 0, growth::encode_request(*store.as_bytes())).await;
+    growth::decode_response(&reply.unwrap().data).unwrap()
 }
 
 /// Tries to open the first volume's slice with the ID of another volume.
-async fn mistake(metad: &Metad) -> Result<Reply, ErrandFault> {
+async fn mistake(metad: &Metad) -> Result<Reply, OneShotError> {
     let volumes = metad.client.volumes(Filter::default()).await.unwrap().list;
     let epoch = Epoch(u64::MAX);
     let open = slice::Command::<(), ()>::OpenSlice { epoch };
@@ -111,9 +111,9 @@ fn a_store_grows_into_its_enlarged_file_while_a_host_uses_it() {
             used_bytes: BEFORE,
         };
         assert_eq!(grow(&metad, store).await, Err(refused));
-        let other = ask_reader(&metad, 0, growth::ask([1; 16])).await;
-        assert_eq!(other, Err(ErrandFault::Refused(Status::STORE_FAULTED)));
-        let unknown = Err(ErrandFault::Refused(Status::UNKNOWN_VOLUME));
+        let other = ask_reader(&metad, 0, growth::encode_request([1; 16])).await;
+        assert_eq!(other, Err(OneShotError::Refused(Status::STORE_FAULTED)));
+        let unknown = Err(OneShotError::Refused(Status::UNKNOWN_VOLUME));
         assert_eq!(mistake(&metad).await, unknown);
         let more = volume(VolumeId([9; 16]), "w", 64 * MIB);
         let full = metad.client.create_volume(more.clone()).await;
@@ -148,11 +148,11 @@ fn a_store_grows_into_its_enlarged_file_while_a_host_uses_it() {
         let info = Store::inspect(&path).unwrap();
         assert_eq!((info.capacity_bytes, info.growths), (capacity, 1));
         assert_eq!((info.device_bytes, info.unused_bytes()), (AFTER, 0));
-        let examined = Examined::open(&path).unwrap();
+        let examined = OfflineStore::open(&path).unwrap();
         let slice = examined.slices().find(|s| s.spec.volume == VOLUME).unwrap();
         check_chunks(&examined, slice.spec.nsid, (1, 0), &written);
         let verified = examined.verify(&mut |_| {});
-        assert_eq!((verified.rotten, verified.unreadable), (0, 0));
+        assert_eq!((verified.corrupt, verified.unreadable), (0, 0));
         // A file that has shrunk again is refused, with an explanation.
         file.set_len(BEFORE).unwrap();
         let refused = Store::check(&path).unwrap_err().to_string();

@@ -1,8 +1,8 @@
 //! The scrub finds corrupt blocks, and they are healed from replicas on other servers (ADR 0011).
 
 use super::client::{CHUNK_BLOCKS, Client, content};
-use super::lab::{PATIENCE, run};
-use super::maintenance::{Cluster, VOLUME, store};
+use super::fixtures::{TIMEOUT, run};
+use super::offline_resilver::{Cluster, VOLUME, store};
 use control_api::{StoreReport, StoreView};
 use std::fs::OpenOptions;
 use std::os::unix::fs::FileExt;
@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 const SCRUB: &str = "scrub_days = 0.00001\nscrub_bytes_per_s_max = 268435456";
 
 /// Corrupts a block: finds it in the store's file and overwrites it directly with `bytes`.
-pub(super) fn spoil(dir: &Path, number: usize, (lba, version): (u64, u64), bytes: &[u8; 4096]) {
+pub(super) fn corrupt(dir: &Path, number: usize, (lba, version): (u64, u64), bytes: &[u8; 4096]) {
     let mut how = OpenOptions::new();
     let file = how.read(true).write(true).open(store(dir, number)).unwrap();
     let (wanted, len) = (content(lba, version), file.metadata().unwrap().len());
@@ -38,7 +38,7 @@ pub(super) async fn until(what: &str, it: &Cluster, done: impl Fn(&Cluster) -> b
     let begun = Instant::now();
     while !done(it) {
         assert!(
-            begun.elapsed() < PATIENCE * 3,
+            begun.elapsed() < TIMEOUT * 3,
             "{what}: not in time\n{}",
             it.log(3)
         );
@@ -48,8 +48,9 @@ pub(super) async fn until(what: &str, it: &Cluster, done: impl Fn(&Cluster) -> b
 
 /// Waits until a store has reported a completed scrub pass and at least this many bad blocks to metad.
 async fn scrub_is_reported(it: &Cluster, bad_blocks: u64) {
-    let told = |r: &StoreReport| r.scrub.bad_blocks >= bad_blocks && r.scrub.passed_unix_ms > 0;
-    let reports = |stores: &[StoreView]| stores.iter().filter_map(|s| s.report.as_ref()).any(told);
+    let status = |r: &StoreReport| r.scrub.bad_blocks >= bad_blocks && r.scrub.passed_unix_ms > 0;
+    let reports =
+        |stores: &[StoreView]| stores.iter().filter_map(|s| s.report.as_ref()).any(status);
     it.metad.stores_until(reports).await;
 }
 
@@ -72,10 +73,10 @@ fn corrupt_blocks_of_head_and_snapshots_are_healed_whether_attached_or_not() {
         let of = |chunk: u64| chunk * u64::from(CHUNK_BLOCKS);
         // While the volume is attached, corrupt a block of the head and a block of the snapshot. A third block gets
         // another block's contents on two stores, so that only one good copy remains.
-        spoil(dir, 3, (of(0) + 5, 2), &flipped(of(0) + 5, 2));
-        spoil(dir, 3, (of(1), 1), &[0; 4096]);
+        corrupt(dir, 3, (of(0) + 5, 2), &flipped(of(0) + 5, 2));
+        corrupt(dir, 3, (of(1), 1), &[0; 4096]);
         for number in [2, 3] {
-            spoil(dir, number, (of(6) + 1, 1), &content(of(6) + 2, 1));
+            corrupt(dir, number, (of(6) + 1, 1), &content(of(6) + 2, 1));
         }
         until("healed while attached", &it, |it| {
             (healed(it, 2), healed(it, 3)) == (1, 3)
@@ -87,9 +88,9 @@ fn corrupt_blocks_of_head_and_snapshots_are_healed_whether_attached_or_not() {
         // While the volume is detached, corrupt blocks on a stopped store.
         it.stop_one(3);
         for lba in of(2)..of(2) + 20 {
-            spoil(dir, 3, (lba, 3), &flipped(lba, 3));
+            corrupt(dir, 3, (lba, 3), &flipped(lba, 3));
         }
-        spoil(dir, 3, (of(7), 1), &flipped(of(8), 1));
+        corrupt(dir, 3, (of(7), 1), &flipped(of(8), 1));
         it.start(3);
         until("healed while detached", &it, |it| healed(it, 3) == 3 + 21).await;
         assert!(!it.log(3).contains("cannot be healed yet"), "{}", it.log(3));

@@ -2,15 +2,15 @@
 //! documents of `ubsctl`, the metrics and the configuration keys.
 
 use super::client::{CHUNK_BLOCKS, Client};
-use super::healing::{flipped, spoil};
-use super::lab::{PATIENCE, run};
+use super::fixtures::{TIMEOUT, run};
+use super::healing::{corrupt, flipped};
 use super::programs::{Programs, program};
 use bucket::config::BucketConfig;
 use control_api::client::ReportHandle;
 use control_api::{
     Filter, Reporter, ResilverOutcome, ResilverReport, VolumeHealth, VolumeReport, VolumeView,
 };
-use interface::{Lines, keep, keep_configuration, keys, metrics};
+use interface::{Lines, assert_compatible, assert_config_accepted, keys, metrics};
 use shardmap::units::{StoreId, VolumeId};
 use std::io::{BufRead as _, BufReader};
 use std::path::Path;
@@ -20,16 +20,16 @@ use std::time::Instant;
 #[test]
 fn daemons_accept_configurations_with_all_keys() {
     for name in ["metad", "storaged"] {
-        keep_configuration(&format!("{name}.toml"), |path| {
+        assert_config_accepted(&format!("{name}.toml"), |path| {
             let mut command = Command::new(program(name));
             let printed = command
                 .args(["--print-config", "--config"])
                 .arg(path)
                 .output();
             let printed = printed.unwrap();
-            let [told, said] =
+            let [status, message] =
                 [printed.stdout, printed.stderr].map(|text| String::from_utf8(text).unwrap());
-            printed.status.success().then_some(told).ok_or(said)
+            printed.status.success().then_some(status).ok_or(message)
         });
     }
 }
@@ -57,8 +57,8 @@ impl Reader {
         let verb: Vec<&str> = line.split(' ').take(words).collect();
         let output = self.it.try_ctl(&format!("{line} -o json")).await;
         let document = serde_json::from_slice(&output.stdout);
-        let said = String::from_utf8_lossy(&output.stderr);
-        let document = document.unwrap_or_else(|e| panic!("ubsctl {line}: {e}: {said}"));
+        let message = String::from_utf8_lossy(&output.stderr);
+        let document = document.unwrap_or_else(|e| panic!("ubsctl {line}: {e}: {message}"));
         self.there.extend(keys(&verb.join(" "), &document));
     }
 
@@ -111,14 +111,14 @@ async fn report(it: &Programs, volume: VolumeId) -> ReportHandle {
             generation: shardmap::units::Generation(1),
         }];
     });
-    let told = |v: &VolumeView| v.report.as_ref().is_some_and(|r| !r.device.is_empty());
-    it.metad.one_until("data", "has a device", told).await;
+    let status = |v: &VolumeView| v.report.as_ref().is_some_and(|r| !r.device.is_empty());
+    it.metad.one_until("data", "has a device", status).await;
     reports
 }
 
 /// Starts a cluster with one of every kind of object. Its snapshot is corrupt on two stores, of which only one can
 /// detect that by its checksums.
-async fn furnished(dir: &Path) -> (Reader, Client, ReportHandle) {
+async fn populated(dir: &Path) -> (Reader, Client, ReportHandle) {
     let mut it = Programs::new(dir);
     it.more = "scrub_days = 0".into();
     it.start().await;
@@ -146,10 +146,10 @@ async fn furnished(dir: &Path) -> (Reader, Client, ReportHandle) {
     reader.it.kill("s3");
     host.write(0, 2).await;
     let of = |chunk: u64| chunk * u64::from(CHUNK_BLOCKS);
-    spoil(dir, 3, (of(5) + 17, 1), &flipped(of(5) + 17, 1));
+    corrupt(dir, 3, (of(5) + 17, 1), &flipped(of(5) + 17, 1));
     reader.it.start_server(3);
     host.resilvered(StoreId(3)).await;
-    spoil(dir, 2, (of(6), 1), &flipped(of(6), 1));
+    corrupt(dir, 2, (of(6), 1), &flipped(of(6), 1));
     let reports = report(&reader.it, volume).await;
     (reader, host, reports)
 }
@@ -157,7 +157,7 @@ async fn furnished(dir: &Path) -> (Reader, Client, ReportHandle) {
 #[test]
 fn documents_have_all_keys() {
     run(async |dir| {
-        let (mut reader, host, _reports) = furnished(dir).await;
+        let (mut reader, host, _reports) = populated(dir).await;
         reader.read(1, "status").await;
         reader.read(1, "version").await;
         reader.read(1, "events").await;
@@ -191,8 +191,8 @@ fn documents_have_all_keys() {
         file.unwrap().set_len(64 << 20).unwrap();
         reader.all(&["store grow store-1"]).await;
         reader.it.stop("s2");
-        let rotten = 7 * u64::from(CHUNK_BLOCKS);
-        spoil(dir, 2, (rotten, 1), &flipped(rotten, 1));
+        let corrupt_lba = 7 * u64::from(CHUNK_BLOCKS);
+        corrupt(dir, 2, (corrupt_lba, 1), &flipped(corrupt_lba, 1));
         let stopped = reader.it.store(2).display().to_string();
         reader
             .all(&[
@@ -200,7 +200,7 @@ fn documents_have_all_keys() {
                 "store fsck /dev/null",
             ])
             .await;
-        keep("documents.txt", &reader.there);
+        assert_compatible("documents.txt", &reader.there);
     });
 }
 
@@ -216,7 +216,7 @@ fn documents_of_cluster_operations_have_all_keys() {
             .await;
             it.ctl(&format!("snapshot create {name}@s")).await;
             it.metad
-                .one_until(name, "idle", |v| v.maintained_by.is_empty())
+                .one_until(name, "idle", |v| v.resilver_server.is_empty())
                 .await;
         }
         let source = it.metad.one_until("a", "listed", |_| true).await.slices[0].store;
@@ -259,7 +259,7 @@ fn documents_of_cluster_operations_have_all_keys() {
             "an error",
             &serde_json::from_slice(&failed.stderr).unwrap(),
         ));
-        keep("documents-operations.txt", &reader.there);
+        assert_compatible("documents-operations.txt", &reader.there);
     });
 }
 
@@ -296,7 +296,7 @@ fn documents_of_backups_have_all_keys() {
             .await;
         reader.it.wait_for_metadata_backup().await;
         reader.read(2, "meta images --bucket site").await;
-        keep("documents-backups.txt", &reader.there);
+        assert_compatible("documents-backups.txt", &reader.there);
     });
 }
 
@@ -317,12 +317,12 @@ fn metrics_have_all_names_and_labels() {
         }
         host.detach().await;
         it.start_server(3);
-        let at_work = |v: &VolumeView| !v.maintained_by.is_empty() && v.report.is_some();
+        let is_resilvering = |v: &VolumeView| !v.resilver_server.is_empty() && v.report.is_some();
         let view = it
             .metad
-            .one_until("data", "the offline resilver", at_work)
+            .one_until("data", "the offline resilver", is_resilvering)
             .await;
-        let number = view.maintained_by[1..].parse().unwrap();
+        let number = view.resilver_server[1..].parse().unwrap();
         let begun = Instant::now();
         let text = loop {
             let text = it.metrics(number).await;
@@ -330,12 +330,12 @@ fn metrics_have_all_names_and_labels() {
                 break text;
             }
             assert!(
-                begun.elapsed() < PATIENCE,
+                begun.elapsed() < TIMEOUT,
                 "server {number} is not resilvering:\n{text}"
             );
         };
         let mut there = metrics("metad", &it.metrics(0).await);
         there.extend(metrics("storaged", &text));
-        keep("metrics.txt", &there);
+        assert_compatible("metrics.txt", &there);
     });
 }

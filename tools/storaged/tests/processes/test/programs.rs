@@ -1,7 +1,7 @@
 //! A test cluster of the real programs: a single-member metad, three storageds with one store each, and `ubsctl`. Its
 //! data lives in one directory, which remains when the programs exit.
 
-use super::lab::{Metad, PATIENCE};
+use super::fixtures::{Metad, TIMEOUT};
 use super::s3_server;
 use control_api::StoreView;
 use control_api::client::{ClientConfig, MetadClient};
@@ -32,12 +32,12 @@ pub(super) fn program(name: &str) -> PathBuf {
 /// The addresses of a cluster: a loopback address that is unique to the test process, and ports that are unique within
 /// it. A restarted daemon gets the same address again.
 #[derive(Clone, Copy, Debug)]
-struct Place {
+struct Addresses {
     ip: Ipv4Addr,
     port: u16,
 }
 
-impl Place {
+impl Addresses {
     fn new() -> Self {
         static NEXT: AtomicU16 = AtomicU16::new(7_700);
         let [_, a, b, c] = std::process::id().to_be_bytes(); // at most 22 bits
@@ -64,7 +64,7 @@ impl Place {
 /// A cluster of processes. Those that still run are killed when it is dropped.
 pub(super) struct Programs {
     dir: PathBuf,
-    place: Place,
+    addresses: Addresses,
     pub(super) metad: Metad,
     running: BTreeMap<String, Child>,
     /// The number of Raft log entries between two snapshots of metad's state.
@@ -78,12 +78,12 @@ pub(super) struct Programs {
 impl Programs {
     /// Creates a cluster in a directory that is empty or holds the data of an earlier cluster.
     pub(super) fn new(dir: &Path) -> Self {
-        let place = Place::new();
-        let address = place.metad();
+        let addresses = Addresses::new();
+        let address = addresses.metad();
         let client = MetadClient::new(ClientConfig::new(vec![address.clone()], "test"));
         Self {
             dir: dir.to_owned(),
-            place,
+            addresses,
             metad: Metad { address, client },
             running: BTreeMap::new(),
             snapshot_entries: 5_000,
@@ -140,7 +140,7 @@ impl Programs {
             .metad_bucket
             .map(|name| format!("bucket = \"{name}\"\n"));
         let bucket = bucket.unwrap_or_default();
-        let (address, metrics) = (self.place.metad(), self.place.metrics(0));
+        let (address, metrics) = (self.addresses.metad(), self.addresses.metrics(0));
         format!(
             "{bucket}node_id = 1\nlisten = \"{address}\"\ndata_dir = \"{}\"\nmetrics_listen = \"{metrics}\"\n\
              [raft]\nheartbeat_ms = 50\nelection_min_ms = 150\nelection_max_ms = 300\n\
@@ -160,9 +160,9 @@ impl Programs {
              [arena]\nslots_4k = 256\nslots_16k = 64\nslots_128k = 32\n\
              [[store]]\npath = \"{}\"\ncreate_bytes = {STORE_BYTES}\n",
             self.dir.join(&name).display(),
-            self.place.server(number),
+            self.addresses.server(number),
             self.metad.address,
-            self.place.metrics(number),
+            self.addresses.metrics(number),
             self.more,
             self.store(number).display(),
         );
@@ -224,13 +224,13 @@ impl Programs {
             .await
             .contains("\nubs_metad_bucket_lag_seconds 0.0\n")
         {
-            assert!(begun.elapsed() < PATIENCE, "metad sends no metadata backup");
+            assert!(begun.elapsed() < TIMEOUT, "metad sends no metadata backup");
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     }
 
     /// Returns the names of the daemons' persistent files and directories.
-    pub(super) fn kept() -> Vec<String> {
+    pub(super) fn persistent_files() -> Vec<String> {
         let of = |number| [format!("s{number}"), format!("s{number}.img")];
         let servers = SERVERS.flat_map(of);
         std::iter::once("metad".to_owned()).chain(servers).collect()
@@ -242,8 +242,8 @@ impl Programs {
         child.kill().unwrap();
         child.wait().unwrap();
         let (store, begun) = (self.path(&format!("{name}.img")), Instant::now());
-        while matches!(Store::vacancy(&store), Err(PrepareError::InUse { .. })) {
-            assert!(begun.elapsed() < PATIENCE, "{name}: its store is not free");
+        while matches!(Store::check_unused(&store), Err(PrepareError::InUse { .. })) {
+            assert!(begun.elapsed() < TIMEOUT, "{name}: its store is not free");
             std::thread::sleep(Duration::from_millis(5));
         }
     }
@@ -252,8 +252,8 @@ impl Programs {
     pub(super) fn stop(&mut self, name: &str) {
         let mut child = self.running.remove(name).unwrap();
         let pid = child.id().to_string();
-        let told = Command::new("kill").args(["-TERM", &pid]).status();
-        assert!(told.unwrap().success());
+        let status = Command::new("kill").args(["-TERM", &pid]).status();
+        assert!(status.unwrap().success());
         let ended = child.wait().unwrap();
         let log = std::fs::read_to_string(self.path(&format!("{name}.log"))).unwrap();
         assert!(ended.success(), "{name}: {ended}\n{log}");
@@ -281,8 +281,8 @@ impl Programs {
 
     pub(super) async fn ctl(&self, line: &str) -> String {
         let output = self.try_ctl(line).await;
-        let said = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.success(), "ubsctl {line}: {said}");
+        let message = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.success(), "ubsctl {line}: {message}");
         String::from_utf8(output.stdout).unwrap()
     }
 
@@ -301,9 +301,9 @@ impl Programs {
         use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
         let begun = Instant::now();
         let mut stream = loop {
-            match tokio::net::TcpStream::connect(self.place.metrics(number)).await {
+            match tokio::net::TcpStream::connect(self.addresses.metrics(number)).await {
                 Ok(stream) => break stream,
-                Err(e) => assert!(begun.elapsed() < PATIENCE, "server {number}: {e}"),
+                Err(e) => assert!(begun.elapsed() < TIMEOUT, "server {number}: {e}"),
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         };

@@ -1,8 +1,8 @@
 //! A server whose stores are distributed over two reactors.
 
 use super::client::Client;
-use super::lab::{Metad, Setup, Storaged, run};
-use super::maintenance::{VOLUME, store};
+use super::fixtures::{Metad, Setup, Storaged, run};
+use super::offline_resilver::{VOLUME, store};
 use control_api::{Filter, StoreHealth, StoreView, VolumeView};
 use control_state::{Domain, NewVolume};
 use std::collections::BTreeSet;

@@ -1,7 +1,7 @@
 //! Restarts: storaged waits for a store that the previous process still holds, registers again with a restored metad,
 //! and prefers a disk to its copy.
 
-use super::lab::{Metad, Storaged, run};
+use super::fixtures::{Metad, Storaged, run};
 use control_api::{Filter, Liveness, StoreHealth, StoreView};
 use control_node::NodeConfig;
 use control_state::{Command, NewServer, NewStore, RefusalCode};

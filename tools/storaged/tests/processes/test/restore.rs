@@ -1,6 +1,6 @@
 //! Restores and exports of backups, with the real programs.
 
-use super::lab::run;
+use super::fixtures::run;
 use super::programs::Programs;
 use serde_json::Value;
 use std::path::Path;
@@ -81,9 +81,9 @@ fn a_restore_that_does_not_fit_is_refused_and_leaves_nothing() {
         let restore = async |mode: &str| {
             let line = format!("backup restore v --bucket site --to w{mode}");
             let output = it.try_ctl(&line).await;
-            let said = String::from_utf8_lossy(&output.stderr);
-            assert_eq!(output.status.code(), Some(3), "{said}");
-            assert!(said.contains("needs 28.0 MiB"), "{said}");
+            let message = String::from_utf8_lossy(&output.stderr);
+            assert_eq!(output.status.code(), Some(3), "{message}");
+            assert!(message.contains("needs 28.0 MiB"), "{message}");
         };
         tokio::join!(restore(MODES[0]), restore(MODES[1]));
         assert_eq!(it.ctl("volume ls -o name").await, "v\n");

@@ -1,8 +1,8 @@
 //! The only replica of a volume is reverted to an image from before its newest snapshot.
 
 use super::client::Client;
-use super::lab::run;
-use super::maintenance::{Cluster, store};
+use super::fixtures::run;
+use super::offline_resilver::{Cluster, store};
 use control_api::{Filter, VolumeView};
 use control_state::{Command, NewVolume, Phase, VolumeChange};
 use shardmap::units::VolumeId;
@@ -69,7 +69,7 @@ fn a_reverted_replica_is_reported_and_can_be_accepted() {
         succeeds(&it, &["snapshot", "create", "single", "old"]).await;
         let before = export(&it, "single@old", &dir.join("before.raw")).await;
 
-        let idle = |v: &VolumeView| v.maintained_by.is_empty();
+        let idle = |v: &VolumeView| v.resilver_server.is_empty();
         let slices = it.metad.one_until("single", "idle", idle).await.slices;
         assert_eq!(slices.len(), 2);
         let number = slices[0].store.0.try_into().unwrap();

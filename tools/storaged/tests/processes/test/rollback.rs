@@ -1,8 +1,8 @@
 //! A volume is rolled back to a snapshot by a storaged (ADR 0015).
 
 use super::client::Client;
-use super::lab::run;
-use super::maintenance::{CHUNKS, Cluster, VOLUME};
+use super::fixtures::run;
+use super::offline_resilver::{CHUNKS, Cluster, VOLUME};
 use control_api::VolumeView;
 use control_state::Phase;
 use shardmap::units::Generation;
@@ -33,7 +33,7 @@ async fn written_since(dir: &std::path::Path) -> (Cluster, BTreeMap<u64, u64>) {
 
 fn is_idle(v: &VolumeView) -> bool {
     let whole = v.slices.iter().all(|s| s.in_sync);
-    whole && v.pending_snapshot.is_empty() && v.maintained_by.is_empty()
+    whole && v.pending_snapshot.is_empty() && v.resilver_server.is_empty()
 }
 
 fn is_rolled_back(v: &VolumeView) -> bool {
@@ -68,8 +68,8 @@ fn a_rollback_completes_after_its_storaged_is_killed() {
     run(async |dir| {
         let (mut it, monday) = written_since(dir).await;
         let bad = it.written.clone();
-        let at_work = roll_back(&it).await.maintained_by;
-        let number = at_work.strip_prefix('s').map(|n| n.parse().unwrap());
+        let is_resilvering = roll_back(&it).await.resilver_server;
+        let number = is_resilvering.strip_prefix('s').map(|n| n.parse().unwrap());
         if let Some(number) = number {
             it.kill(number);
             it.start(number);

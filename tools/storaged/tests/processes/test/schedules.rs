@@ -1,6 +1,6 @@
 //! Named backup schedules, with real servers and a bucket.
 
-use super::lab::run;
+use super::fixtures::run;
 use super::programs::{OBJECTS, Programs};
 use std::path::Path;
 
@@ -97,10 +97,10 @@ fn a_corrupt_chain_fails_the_run_and_the_next_backup_is_full() {
         it.ctl("schedule run s").await;
         corrupt_packs(&it.path(OBJECTS));
         let failed = it.try_ctl("schedule run s").await;
-        let said = String::from_utf8_lossy(&failed.stderr);
+        let message = String::from_utf8_lossy(&failed.stderr);
         assert!(
-            failed.status.code() == Some(1) && said.contains("data@2 failed verification"),
-            "{said}"
+            failed.status.code() == Some(1) && message.contains("data@2 failed verification"),
+            "{message}"
         );
         assert_eq!(it.json("schedule show s").await["state"], "failed");
         for command in ["events", "status"] {

@@ -1,6 +1,6 @@
 //! The sector size of a volume is carried through its backups and through metadata backups.
 
-use super::lab::run;
+use super::fixtures::run;
 use super::programs::Programs;
 
 const BUCKET: &str = "site";

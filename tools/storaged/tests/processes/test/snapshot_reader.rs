@@ -1,9 +1,9 @@
 //! The reader that backups and exports use, while servers stop, restart and are drained.
 
 use super::client::{CHUNK_BLOCKS, Client, content};
-use super::lab::{PATIENCE, run};
-use super::maintenance::{Cluster, VOLUME, in_sync};
-use backup::reader::{Changes, Reader, runs};
+use super::fixtures::{TIMEOUT, run};
+use super::offline_resilver::{Cluster, VOLUME, in_sync};
+use backup::snapshot_reader::{ChangedBlocks, SnapshotReader, runs};
 use control_api::{Filter, Liveness, StoreView, VolumeView};
 use control_state::NewVolume;
 use futures::stream::TryStreamExt as _;
@@ -32,7 +32,7 @@ async fn write(it: &mut Cluster, volume: VolumeId, chunks: &[u64]) {
 }
 
 /// Takes a snapshot of a detached volume and opens it.
-async fn open(it: &Cluster, volume: &str, snapshot: &str) -> (Reader, VolumeView) {
+async fn open(it: &Cluster, volume: &str, snapshot: &str) -> (SnapshotReader, VolumeView) {
     ubsctl(
         it,
         &["snapshot", "create", volume, snapshot, "--timeout", "60"],
@@ -44,13 +44,13 @@ async fn open(it: &Cluster, volume: &str, snapshot: &str) -> (Reader, VolumeView
     };
     let snapshots = it.metad.client.snapshots(filter).await.unwrap().list;
     let volume = it.metad.one_until(volume, "listed", |_| true).await;
-    let reader = Reader::open(&it.metad.client, PATIENCE, &volume, &snapshots[0]).await;
+    let reader = SnapshotReader::open(&it.metad.client, TIMEOUT, &volume, &snapshots[0]).await;
     (reader.unwrap(), volume)
 }
 
 /// Creates a volume with one replica and data in its first chunk. Returns the reader and the number of the volume's
 /// server.
-async fn single_replica(dir: &Path) -> (Cluster, Reader, usize) {
+async fn single_replica(dir: &Path) -> (Cluster, SnapshotReader, usize) {
     let mut it = Cluster::begin(dir, "").await;
     ubsctl(&it, &["volume", "delete", "v", "--yes", "--wait"]).await;
     let new = NewVolume {
@@ -70,16 +70,16 @@ fn first_block() -> BlockRange {
     BlockRange::new(Lba(0), Blocks(1)).unwrap()
 }
 
-async fn changes(reader: &Reader, after: u32) -> Vec<Changes> {
-    let changes = reader.changes(Generation(after), Lba(0));
+async fn changes(reader: &SnapshotReader, after: u32) -> Vec<ChangedBlocks> {
+    let changes = reader.changed_blocks(Generation(after), Lba(0));
     changes.try_collect().await.unwrap()
 }
 
-fn all_runs(changes: &[Changes]) -> Vec<(Lba, u32)> {
+fn all_runs(changes: &[ChangedBlocks]) -> Vec<(Lba, u32)> {
     changes.iter().flat_map(|item| runs(&item.blocks)).collect()
 }
 
-async fn check_contents(reader: &Reader) {
+async fn check_contents(reader: &SnapshotReader) {
     let (changes, data) = tokio::join!(changes(reader, 0), reader.read(first_block()));
     assert_eq!(all_runs(&changes), [(Lba(0), CHUNK_BLOCKS)]);
     assert_eq!(data.unwrap(), content(0, 1));
@@ -103,7 +103,7 @@ fn the_reader_waits_for_a_server_that_restarts_at_another_address() {
     run(async |dir| {
         let (mut it, reader, server) = single_replica(dir).await;
         it.kill(server);
-        it.move_away(server);
+        it.change_address(server);
         tokio::join!(check_contents(&reader), async { it.start(server) });
     });
 }
@@ -122,7 +122,7 @@ fn a_stalled_request_fails_as_soon_as_its_snapshot_is_deleted() {
             "{error}"
         );
         let since = second
-            .changes(Generation(1), Lba(0))
+            .changed_blocks(Generation(1), Lba(0))
             .try_collect::<Vec<_>>();
         let error = since.await.unwrap_err().to_string();
         assert!(error.starts_with("the earlier snapshot"), "{error}");
@@ -171,7 +171,7 @@ fn a_detached_volume_gets_a_snapshot_while_any_one_server_is_offline() {
             assert_eq!(in_sync(&volume).len(), 2);
             check_contents(&reader).await;
             it.start(server);
-            let is_done = |v: &VolumeView| in_sync(v).len() == 3 && v.maintained_by.is_empty();
+            let is_done = |v: &VolumeView| in_sync(v).len() == 3 && v.resilver_server.is_empty();
             it.metad.volume_until("resilvered", is_done).await;
         }
     });

@@ -1,8 +1,8 @@
 //! Snapshots of a volume on three storageds.
 
 use super::client::Client;
-use super::lab::run;
-use super::maintenance::{CHUNKS, Cluster, VOLUME};
+use super::fixtures::run;
+use super::offline_resilver::{CHUNKS, Cluster, VOLUME};
 use control_api::{Filter, Reporter, VolumeView};
 use control_state::Command;
 use shardmap::units::StoreId;
@@ -56,7 +56,7 @@ fn after_a_restore_a_storaged_finds_the_snapshots_and_makes_the_next_one() {
         let _says_that_it_has_nothing = metad.reporter(Reporter::Host(hosts[0].id));
         let has = |snapshots: u32| {
             move |v: &VolumeView| {
-                let done = v.pending_snapshot.is_empty() && v.maintained_by.is_empty();
+                let done = v.pending_snapshot.is_empty() && v.resilver_server.is_empty();
                 v.snapshots == snapshots && done
             }
         };

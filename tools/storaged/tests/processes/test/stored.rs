@@ -5,7 +5,7 @@ mod make;
 mod with_bucket;
 
 use super::client::{Client, content};
-use super::lab::{PATIENCE, run};
+use super::fixtures::{TIMEOUT, run};
 use super::programs::{Programs, SERVERS};
 use contents::{Content, Contents, Stores, digest, known, recorded};
 use control_api::{Filter, VolumeView};
@@ -27,7 +27,10 @@ const EXPORTS: [(&str, &str); 2] = [("mon.ubs", "data@mon"), ("tue.ubs", "data@t
 /// Returns whether every replica is in sync and no storaged is working on the volume.
 fn is_idle(v: &VolumeView) -> bool {
     let whole = v.slices.iter().all(|s| s.in_sync && s.confirmed);
-    whole && v.phase == Phase::Ready && v.pending_snapshot.is_empty() && v.maintained_by.is_empty()
+    whole
+        && v.phase == Phase::Ready
+        && v.pending_snapshot.is_empty()
+        && v.resilver_server.is_empty()
 }
 
 /// Returns the directories of all releases that have stored data.
@@ -80,7 +83,7 @@ async fn exported(it: &Programs, snapshot: &str) -> Vec<u8> {
 
 /// Checks that a volume remains usable: writes to old and new blocks, then checks that a new snapshot has both those
 /// writes and the previous contents.
-async fn goes_on(it: &Programs, volume: &Content, mut held: Vec<u8>) {
+async fn check_usable(it: &Programs, volume: &Content, mut held: Vec<u8>) {
     let name = &volume.name;
     if !it
         .metad
@@ -128,7 +131,7 @@ async fn finish_upgrade(it: &Programs) {
         if check["ready"] == true || check["level"] == Level::NEWEST.0 {
             break;
         }
-        assert!(begun.elapsed() < PATIENCE, "not ready to upgrade: {check}");
+        assert!(begun.elapsed() < TIMEOUT, "not ready to upgrade: {check}");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     assert_eq!(it.json("upgrade finish").await["level"], Level::NEWEST.0);
@@ -136,7 +139,7 @@ async fn finish_upgrade(it: &Programs) {
 }
 
 /// Opens one stored cluster of one of the [`releases`], verifies its contents, writes to it and upgrades it.
-async fn opens_and_goes_on(release: &Path, state: &str, dir: &Path) {
+async fn opens_and_is_usable(release: &Path, state: &str, dir: &Path) {
     let dir = unpack(release, &[state], dir);
     let expected = recorded(&release.join(state));
     let mut it = Programs::new(&dir.join(state));
@@ -163,7 +166,7 @@ async fn opens_and_goes_on(release: &Path, state: &str, dir: &Path) {
     for (head, held) in heads {
         // The volume `plain` is for standard hosts.
         if head.name != "plain" {
-            goes_on(&it, head, held).await;
+            check_usable(&it, head, held).await;
         }
     }
     finish_upgrade(&it).await;
@@ -179,7 +182,7 @@ async fn opens_and_goes_on(release: &Path, state: &str, dir: &Path) {
 fn a_killed_cluster_opens_and_remains_usable() {
     run(async |dir| {
         for release in releases() {
-            opens_and_goes_on(&release, "killed", dir).await;
+            opens_and_is_usable(&release, "killed", dir).await;
         }
     });
 }
@@ -188,7 +191,7 @@ fn a_killed_cluster_opens_and_remains_usable() {
 fn a_stopped_cluster_opens_and_remains_usable() {
     run(async |dir| {
         for release in releases() {
-            opens_and_goes_on(&release, "stopped", dir).await;
+            opens_and_is_usable(&release, "stopped", dir).await;
         }
     });
 }

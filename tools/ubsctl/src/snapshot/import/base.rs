@@ -5,8 +5,8 @@
 
 use super::cannot;
 use crate::failure::Failure;
-use crate::output::remark;
-use crate::snapshot::delta::Begin;
+use crate::output::eprint_line;
+use crate::snapshot::stream::Header;
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
 use std::io::{Read as _, Write as _};
@@ -56,7 +56,7 @@ enum Base {
     Unknown(&'static str),
 }
 
-fn compare(stream: &Begin, record: Option<Record>, image: Option<Fingerprint>) -> Base {
+fn compare(stream: &Header, record: Option<Record>, image: Option<Fingerprint>) -> Base {
     let Some(image) = image else {
         return Base::Unknown("it is not a file");
     };
@@ -76,7 +76,7 @@ fn compare(stream: &Begin, record: Option<Record>, image: Option<Fingerprint>) -
 }
 
 /// Refuses an incremental stream unless an image file is known to hold its base, or the operator vouches for it.
-pub(super) fn check(target: &Path, stream: &Begin, overwrite: bool) -> Result<(), Failure> {
+pub(super) fn check(target: &Path, stream: &Header, overwrite: bool) -> Result<(), Failure> {
     let (shown, base) = (
         target.display(),
         format!("{}@{}", stream.volume_name, stream.since_name),
@@ -89,36 +89,36 @@ pub(super) fn check(target: &Path, stream: &Begin, overwrite: bool) -> Result<()
              up to {base} first"
         ))),
         // A block device can never be verified, and scripts written for release 0.2 pass no option.
-        Base::Unknown(why) if overwrite || image.is_none() => {
-            remark(&format!(
-                "ubsctl: assuming that {shown} holds {base}; this cannot be verified, because {why}"
+        Base::Unknown(reason) if overwrite || image.is_none() => {
+            eprint_line(&format!(
+                "ubsctl: assuming that {shown} holds {base}; this cannot be verified, because {reason}"
             ));
             Ok(())
         }
-        Base::Unknown(why) => Err(Failure::Unsafe(format!(
-            "cannot verify that {shown} holds {base}, because {why}; if you are sure that it does, add --overwrite"
+        Base::Unknown(reason) => Err(Failure::Unsafe(format!(
+            "cannot verify that {shown} holds {base}, because {reason}; if you are sure that it does, add --overwrite"
         ))),
     }
 }
 
 /// Records that an import has started. Call this before the first write. If the record cannot be written, an older one
 /// no longer matches the image's modification time, so it does no harm.
-pub(super) fn record_start(target: &Path, stream: &Begin) {
+pub(super) fn record_start(target: &Path, stream: &Header) {
     if Fingerprint::of(target).is_some()
         && let Err(failure) = write(target, stream, None)
     {
-        remark(&format!(
+        eprint_line(&format!(
             "ubsctl: {failure}; if this import is interrupted, repeating it needs --overwrite"
         ));
     }
 }
 
 /// Records that the import is complete. Call this after the target is synced.
-pub(super) fn record_end(target: &Path, stream: &Begin) {
+pub(super) fn record_end(target: &Path, stream: &Header) {
     if let Some(image) = Fingerprint::of(target)
         && let Err(failure) = write(target, stream, Some(image))
     {
-        remark(&format!(
+        eprint_line(&format!(
             "ubsctl: {failure}; the next incremental import needs --overwrite"
         ));
     }
@@ -134,7 +134,7 @@ fn read(target: &Path) -> Option<Record> {
     serde_json::from_reader(file.take(RECORD_BYTES_MAX)).ok()
 }
 
-fn write(target: &Path, stream: &Begin, image: Option<Fingerprint>) -> Result<(), Failure> {
+fn write(target: &Path, stream: &Header, image: Option<Fingerprint>) -> Result<(), Failure> {
     let record = Record {
         volume: stream.volume,
         since: stream.since,

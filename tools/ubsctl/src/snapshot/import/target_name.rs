@@ -2,7 +2,7 @@
 
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::find::named;
+use crate::lookup::named;
 use control_state::check_name;
 use std::path::Path;
 use std::time::Duration;

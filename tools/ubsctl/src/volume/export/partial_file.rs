@@ -4,7 +4,7 @@
 
 use super::destination::is_same_file;
 use crate::failure::Failure;
-use crate::output::remark;
+use crate::output::eprint_line;
 use crate::volume::transfer::cannot;
 use std::fs::{File, Metadata, TryLockError};
 use std::io::ErrorKind;
@@ -82,7 +82,7 @@ impl Drop for PartialFile {
         if is_at(&self.file, &self.path)
             && let Err(error) = std::fs::remove_file(&self.path)
         {
-            remark(&format!("ubsctl: {}", cannot("delete", &self.path, error)));
+            eprint_line(&format!("ubsctl: {}", cannot("delete", &self.path, error)));
         }
     }
 }

@@ -5,8 +5,8 @@
 
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::find::named;
-use crate::output::remark;
+use crate::lookup::named;
+use crate::output::eprint_line;
 use crate::volume::temporary_host::{RunNames, RunState, TemporaryHost, run_state};
 use crate::volume::transfer::{Signals, poll};
 use control_api::{Liveness, SnapshotView, VolumeView};
@@ -149,7 +149,7 @@ fn why_pending(volume: &VolumeView) -> Option<String> {
     let slices = volume.slices.iter();
     let offline: BTreeSet<String> = slices
         .filter(|slice| slice.in_sync && slice.liveness != Liveness::Online)
-        .map(|slice| format!("{} on {}", slice.store.disk(), slice.server_name))
+        .map(|slice| format!("{} on {}", slice.store.real_id(), slice.server_name))
         .collect();
     (volume.held_by.is_empty() && !offline.is_empty()).then(|| {
         format!(
@@ -205,7 +205,7 @@ pub(super) async fn remove_leftovers(
         .filter(|s| !s.pending && names.contains(&s.name))
     {
         if run_state(context, &snapshot.name).await? != RunState::Running {
-            remark(&format!(
+            eprint_line(&format!(
                 "ubsctl: deleting snapshot {}@{}, left by an export that did not finish",
                 volume.name, snapshot.name
             ));

@@ -11,9 +11,9 @@ fn the_heartbeat_applies_to_a_new_cluster_and_a_different_one_is_reported() {
 
     for (ms, is_reported) in [(300, false), (400, true)] {
         let output = cluster.run(&format!("dev up --dir cluster --heartbeat-ms {ms}"));
-        let said = String::from_utf8(output.stderr).unwrap();
-        assert!(output.status.success(), "{said}");
+        let message = String::from_utf8(output.stderr).unwrap();
+        assert!(output.status.success(), "{message}");
         let remark = format!("are ignored: --heartbeat-ms {ms} (it has 300)");
-        assert_eq!(said.contains(&remark), is_reported, "{said}");
+        assert_eq!(message.contains(&remark), is_reported, "{message}");
     }
 }

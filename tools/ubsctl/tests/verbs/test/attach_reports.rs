@@ -47,17 +47,17 @@ async fn until(client: &MetadClient, done: impl Fn(&VolumeView) -> bool) -> Volu
 /// Attaches and detaches the volume, and leaves `old` as the report. Then runs `attach --wait`
 /// against a host that attaches at once and reports `new` a second later.
 fn reattach(old: State, new: State) -> Output {
-    let lab = Lab::begin();
+    let lab = Lab::start();
     lab.ok(&["volume", "create", "v", "--size", "1GiB", "--wait"]);
     let mut output = None;
     lab.run(async |client| {
         let (host, volume) = (host(&client).await, until(&client, |_| true).await);
         let reports = client.reporter(Reporter::Host(host));
         reports.change(|c| c.volumes = report(volume, old));
-        client.want_attached(volume, host).await.unwrap();
+        client.request_attach(volume, host).await.unwrap();
         let grant = client.attach(volume, host).await.unwrap();
         until(&client, |v| v.report.is_some()).await;
-        client.want_detached(volume).await.unwrap();
+        client.request_detach(volume).await.unwrap();
         client.detach(volume, grant.epoch).await.unwrap();
 
         let mut command = lab.command(&ATTACH);
@@ -96,21 +96,21 @@ fn a_failure_of_the_new_attachment_is_an_error_even_if_it_repeats_the_old_one() 
 
 #[test]
 fn the_last_report_of_a_dead_host_is_ignored() {
-    let lab = Lab::begin();
+    let lab = Lab::start();
     lab.ok(&["volume", "create", "v", "--size", "1GiB", "--wait"]);
     lab.run(async |client| {
         let (host, volume) = (host(&client).await, until(&client, |_| true).await);
         let reports = client.reporter(Reporter::Host(host));
         reports.change(|c| c.volumes = report(volume, (VolumeHealth::Online, "device")));
-        client.want_attached(volume, host).await.unwrap();
+        client.request_attach(volume, host).await.unwrap();
         client.attach(volume, host).await.unwrap();
         until(&client, |v| v.report.is_some()).await;
     });
     lab.until(|| lab.ok(&["volume", "ls"]).contains("unknown"));
-    let (code, why) = lab.fails(&[&ATTACH[..], &["--timeout", "2"]].concat());
-    assert_eq!(code, 4, "{why}");
+    let (code, reason) = lab.fails(&[&ATTACH[..], &["--timeout", "2"]].concat());
+    assert_eq!(code, 4, "{reason}");
     assert!(
-        why.contains("yet: clientd on absent is not reporting"),
-        "{why}"
+        reason.contains("yet: clientd on absent is not reporting"),
+        "{reason}"
     );
 }

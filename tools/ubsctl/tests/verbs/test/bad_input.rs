@@ -15,10 +15,13 @@ pub(super) fn refuse_all(lab: &Lab, cases: &[Case<'_>]) {
     let before = lab.state();
     for (line, code, thing, remedy) in cases {
         let args: Vec<&str> = line.split(' ').collect();
-        let (found, said) = lab.fails(&args);
-        assert_eq!(found, *code, "{line}: {said}");
-        assert!(said.contains(thing), "{line}: {said} lacks {thing:?}");
-        assert!(said.contains(remedy), "{line}: {said} lacks {remedy:?}");
+        let (found, message) = lab.fails(&args);
+        assert_eq!(found, *code, "{line}: {message}");
+        assert!(message.contains(thing), "{line}: {message} lacks {thing:?}");
+        assert!(
+            message.contains(remedy),
+            "{line}: {message} lacks {remedy:?}"
+        );
         assert_eq!(lab.state(), before, "{line} changed something");
     }
     lab.ok(&["meta", "fsck"]);
@@ -44,8 +47,8 @@ const VOLUMES: [Case<'_>; 14] = [
 ];
 
 #[test]
-fn volumes_that_cannot_be() {
-    let lab = Lab::begin();
+fn invalid_volume_options_are_refused() {
+    let lab = Lab::start();
     let lines = VOLUMES.map(|(options, ..)| format!("volume create w {options}"));
     let cases = lines.iter().zip(VOLUMES);
     let cases: Vec<Case<'_>> = cases
@@ -80,15 +83,15 @@ const NAMES: [Case<'_>; 21] = [
 ];
 
 #[test]
-fn names_that_are_taken_unknown_or_mistyped() {
-    let lab = Lab::begin();
+fn taken_unknown_and_mistyped_names_are_refused() {
+    let lab = Lab::start();
     lab.ok(&["volume", "create", "v", "--size", "1GiB", "--wait"]);
     refuse_all(&lab, &NAMES);
 }
 
 #[test]
 fn a_second_attach_is_refused_and_the_first_is_unaffected() {
-    let lab = Lab::begin();
+    let lab = Lab::start();
     lab.ok(&["volume", "create", "v", "--size", "1GiB", "--wait"]);
     lab.ok(&["volume", "attach", "v", "--on", "h1", "--wait"]);
     refuse_all(
@@ -115,7 +118,7 @@ fn a_second_attach_is_refused_and_the_first_is_unaffected() {
 
 #[test]
 fn an_unknown_key_of_the_configuration_is_named_with_its_line() {
-    let lab = Lab::begin();
+    let lab = Lab::start();
     let path = lab.dir.path().join("ubsctl.toml");
     std::fs::write(&path, "metad = []\nmetadd = [\"h:1\"]\n").unwrap();
     let output = Command::new(env!("CARGO_BIN_EXE_ubsctl"))
@@ -123,10 +126,10 @@ fn an_unknown_key_of_the_configuration_is_named_with_its_line() {
         .args(["--config", path.to_str().unwrap(), "status"])
         .output()
         .unwrap();
-    let said = String::from_utf8(output.stderr).unwrap();
-    assert_eq!(output.status.code(), Some(2), "{said}");
+    let message = String::from_utf8(output.stderr).unwrap();
+    assert_eq!(output.status.code(), Some(2), "{message}");
     for part in ["ubsctl.toml", "line 2", "metadd", "expected `metad`"] {
-        assert!(said.contains(part), "{said} lacks {part}");
+        assert!(message.contains(part), "{message} lacks {part}");
     }
 }
 
@@ -141,8 +144,8 @@ fn image(lab: &Lab, name: &str, mark: Option<(u64, &[u8])>) -> PathBuf {
 }
 
 #[test]
-fn a_device_that_holds_something_is_not_overwritten() {
-    let lab = Lab::begin();
+fn a_device_that_contains_data_is_not_overwritten() {
+    let lab = Lab::start();
     let held: [(&str, u64, &[u8], &str); 4] = [
         ("ext4", 0x438, &[0x53, 0xef], "an ext2/3/4 file system"),
         ("xfs", 0, b"XFSB", "an xfs file system"),
@@ -223,7 +226,7 @@ impl Drop for Loop {
 
 #[test]
 fn a_device_that_is_in_use_is_refused_even_with_wipe() {
-    let lab = Lab::begin();
+    let lab = Lab::start();
     let path = image(&lab, "disk", None);
     let file = path.to_str().unwrap();
     let prepare = |what: &str| {
@@ -259,8 +262,8 @@ fn a_device_that_is_in_use_is_refused_even_with_wipe() {
 
 /// A truncated or malformed message affects only its own connection to metad.
 #[test]
-fn truncated_and_senseless_messages_harm_nobody_else() {
-    let lab = Lab::begin();
+fn truncated_and_malformed_messages_do_not_affect_other_clients() {
+    let lab = Lab::start();
     lab.ok(&["volume", "create", "v", "--size", "1GiB", "--wait"]);
     let before = lab.state();
     let messages: [&[u8]; 5] = [

@@ -33,7 +33,7 @@ fn assert_fails(child: Child, expected: &str) {
 
 /// Creates the volume `v` on `s1`. The mock daemons copy nothing, so its moves never complete.
 fn lab_with_volume() -> Lab {
-    let lab = Lab::begin();
+    let lab = Lab::start();
     ok(&lab, "server cordon s2 s3");
     ok(
         &lab,
@@ -82,7 +82,7 @@ fn a_change_of_replicas_is_superseded_by_another_or_by_a_deletion() {
 
 #[test]
 fn a_rebalance_succeeds_unless_it_is_stopped() {
-    assert!(!ok(&Lab::begin(), "rebalance --wait").is_empty());
+    assert!(!ok(&Lab::start(), "rebalance --wait").is_empty());
     let lab = lab_with_volume();
     // A rebalance does not end while any move is running.
     ok(&lab, "server drain s1");
@@ -125,7 +125,7 @@ fn a_detach_is_cancelled_by_an_attach() {
 const CREATE: &str = "volume create v --size 1GiB --replicas 1 --stride 1";
 
 fn lab_with_only_hung_server() -> Lab {
-    let lab = Lab::begin_with_hung_server();
+    let lab = Lab::start_with_hung_server();
     ok(&lab, "server cordon s1 s2 s3");
     lab
 }
@@ -170,8 +170,8 @@ fn a_growth_and_a_snapshot_are_cancelled_by_a_deletion() {
 
 #[test]
 fn the_addition_of_a_member_is_cancelled_by_its_removal() {
-    let lab = Lab::begin();
-    let add = format!("meta add 2 {} --wait", super::lab::nobody());
+    let lab = Lab::start();
+    let add = format!("meta add 2 {} --wait", super::lab::closed_address());
     let child = start(&lab, &add, ("meta members", "waiting"));
     ok(&lab, "meta rm 2");
     assert_fails(child, "member 2");

@@ -9,10 +9,10 @@ fn ok(lab: &Lab, line: &str) -> String {
 }
 
 fn refused(lab: &Lab, line: &str, code: i32, text: &str) {
-    let (found, why) = lab.fails(&line.split(' ').collect::<Vec<_>>());
+    let (found, reason) = lab.fails(&line.split(' ').collect::<Vec<_>>());
     assert!(
-        found == code && why.contains(text),
-        "{line}: {found}: {why}"
+        found == code && reason.contains(text),
+        "{line}: {found}: {reason}"
     );
 }
 
@@ -22,7 +22,7 @@ fn shown(lab: &Lab, volume: &str, key: &str) -> Value {
 
 #[test]
 fn an_nbd_attachment_prints_its_uri_and_keeps_its_front_end_until_it_is_detached() {
-    let lab = Lab::begin();
+    let lab = Lab::start();
     ok(&lab, "volume create v --size 1GiB --wait");
     let uri = "nbd+unix:///v?socket=/run/ublkstor/clientd/nbd.sock\n";
     assert_eq!(ok(&lab, "volume attach v --on h1 --via nbd --wait"), uri);
@@ -42,7 +42,7 @@ fn an_nbd_attachment_prints_its_uri_and_keeps_its_front_end_until_it_is_detached
 
 #[test]
 fn waiting_for_an_attachment_shows_why_the_host_cannot_serve_it() {
-    let lab = Lab::begin();
+    let lab = Lab::start();
     ok(&lab, "volume create v --size 1GiB --wait");
     ok(&lab, "volume attach v --on h1 --via nbd-tcp");
     lab.until(|| shown(&lab, "v", "health") == "attaching");
@@ -58,7 +58,7 @@ fn waiting_for_an_attachment_shows_why_the_host_cannot_serve_it() {
 
 #[test]
 fn the_sector_size_is_set_at_creation_and_changed_with_confirmation_while_detached() {
-    let lab = Lab::begin();
+    let lab = Lab::start();
     let create = "volume create v --size 1GiB --wait --if-not-exists";
     refused(
         &lab,
@@ -88,7 +88,7 @@ fn the_sector_size_is_set_at_creation_and_changed_with_confirmation_while_detach
 #[test]
 fn the_new_options_are_refused_below_level_13() {
     for level in [Level(11), Level(12)] {
-        let lab = Lab::begin_at(level);
+        let lab = Lab::start_at(level);
         ok(
             &lab,
             "volume create v --size 1GiB --sector-size 4096 --wait",

@@ -1,6 +1,6 @@
 //! `ubsctl doctor`. Its findings about this machine vary, so the tests check only that each check is reported.
 
-use super::lab::{Lab, nobody};
+use super::lab::{Lab, closed_address};
 use serde_json::Value;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -69,8 +69,8 @@ fn beside(dir: &Path, scripts: [(&str, &str); 2]) -> PathBuf {
 
 /// The daemon's own executable validates its configuration, and a store's superblock identifies its cluster.
 #[test]
-fn configurations_and_stores_are_judged() {
-    let lab = Lab::begin();
+fn configurations_and_stores_are_checked() {
+    let lab = Lab::start();
     let (etc, store) = (lab.dir.path().join("etc"), lab.dir.path().join("disk"));
     std::fs::create_dir(&etc).unwrap();
     let foreign = "11111111-1111-1111-1111-111111111111";
@@ -129,7 +129,7 @@ fn configurations_and_stores_are_judged() {
 
 #[test]
 fn a_cluster_is_checked_and_an_unreachable_one_is_a_problem() {
-    let lab = Lab::begin();
+    let lab = Lab::start();
     lab.ok(&["volume", "create", "v", "--size", "1GiB", "--wait"]);
     let output = doctor(&["--cluster-only", "--metad", &lab.address, "-o", "json"]);
     let found = items(&output);
@@ -145,7 +145,7 @@ fn a_cluster_is_checked_and_an_unreachable_one_is_a_problem() {
     assert_eq!(find(&found, "reachability").len(), 3);
     assert_eq!(output.status.code(), Some(0), "warnings do not fail");
     drop(lab);
-    let address = nobody();
+    let address = closed_address();
     let output = doctor(&["--cluster-only", "--metad", &address, "-o", "json"]);
     let found = items(&output);
     assert!(found.iter().any(|i| i["level"] == "problem"), "{found:?}");

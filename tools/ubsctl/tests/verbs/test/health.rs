@@ -7,7 +7,7 @@ use serde_json::json;
 
 #[test]
 fn lists_status_explain_and_the_summary_show_the_same_health() {
-    let lab = Lab::begin();
+    let lab = Lab::start();
     let ok = |line: &str| lab.ok(&line.split(' ').collect::<Vec<_>>());
     for name in ["a", "v", "z"] {
         ok(&format!("volume create {name} --size 1GiB --wait"));
@@ -16,9 +16,9 @@ fn lists_status_explain_and_the_summary_show_the_same_health() {
     ok("volume set z --min-in-sync 3");
     assert_eq!(ok("volume ls -o name --health healthy"), "a\nv\nz\n");
     assert_eq!(ok("status -o name"), "ok\n");
-    lab.leave_out("v", 2);
+    lab.degrade("v", 2);
     assert_eq!(ok("status -o name"), "attention\n");
-    lab.leave_out("z", 2);
+    lab.degrade("z", 2);
     assert_eq!(ok("status -o name"), "critical\n");
 
     for (name, health, available) in [
@@ -47,7 +47,7 @@ fn lists_status_explain_and_the_summary_show_the_same_health() {
     let counts = json!({ "healthy": 1, "degraded": 1, "unavailable": 1 });
     assert_eq!(lab.json(&["status"])["volumeHealth"], counts);
     lab.run(async |client| {
-        let summary: HealthSummary = client.look(Question::Health).await.unwrap();
+        let summary: HealthSummary = client.query(Question::Health).await.unwrap();
         let names: Vec<&str> = summary.worst.iter().map(|v| v.name.as_str()).collect();
         assert_eq!((summary.unavailable, names), (1, vec!["z", "v", "a"]));
     });

@@ -6,11 +6,11 @@ const NQN: &str = "nqn.2014-08.org.nvmexpress:uuid:2cd2c43b-a90a-45c1-a8cd-86b33
 
 #[test]
 fn a_standard_host_is_added_listed_and_removed() {
-    let lab = Lab::begin();
-    let said = lab.ok(&["host", "add", "web1", "--nqn", NQN]);
+    let lab = Lab::start();
+    let message = lab.ok(&["host", "add", "web1", "--nqn", NQN]);
     assert!(
-        said.contains("host web1 may connect") && said.contains(NQN),
-        "{said}"
+        message.contains("host web1 may connect") && message.contains(NQN),
+        "{message}"
     );
     lab.ok(&["host", "add", "web1", "--nqn", NQN]);
     let hosts = lab.json(&["host", "ls"]);
@@ -38,14 +38,14 @@ fn a_standard_host_is_added_listed_and_removed() {
             "begins with \"nqn.\"",
         ),
     ] {
-        let (found, said) = lab.fails(&args);
-        assert_eq!(found, code, "{said}");
-        assert!(said.contains(part), "{said}");
+        let (found, message) = lab.fails(&args);
+        assert_eq!(found, code, "{message}");
+        assert!(message.contains(part), "{message}");
     }
     lab.ok(&["volume", "create", "v", "--size", "1GiB", "--wait"]);
-    let (code, said) = lab.fails(&["volume", "attach", "v", "--on", "web1"]);
-    assert_eq!(code, 2, "{said}");
-    assert!(said.contains("nvme connect"), "{said}");
+    let (code, message) = lab.fails(&["volume", "attach", "v", "--on", "web1"]);
+    assert_eq!(code, 2, "{message}");
+    assert!(message.contains("nvme connect"), "{message}");
     lab.ok(&["host", "rm", "web1"]);
     assert_eq!(lab.fails(&["host", "rm", "web1"]).0, 5);
     let events = lab.ok(&["events"]);
@@ -54,14 +54,14 @@ fn a_standard_host_is_added_listed_and_removed() {
 
 #[test]
 fn a_host_with_a_volume_cannot_be_removed() {
-    let lab = Lab::begin();
+    let lab = Lab::start();
     lab.ok(&["volume", "create", "v", "--size", "1GiB", "--wait"]);
     lab.ok(&["volume", "attach", "v", "--on", "absent"]);
-    let (code, said) = lab.fails(&["host", "rm", "absent"]);
-    assert_eq!(code, 3, "{said}");
+    let (code, message) = lab.fails(&["host", "rm", "absent"]);
+    assert_eq!(code, 3, "{message}");
     assert!(
-        said.contains("has volume v") && said.contains("force-detach v"),
-        "{said}"
+        message.contains("has volume v") && message.contains("force-detach v"),
+        "{message}"
     );
     lab.ok(&["volume", "detach", "v"]);
     lab.ok(&["host", "rm", "absent"]);
@@ -69,25 +69,25 @@ fn a_host_with_a_volume_cannot_be_removed() {
 
 #[test]
 fn servers_and_stores_in_use_cannot_be_removed() {
-    let lab = Lab::begin();
-    let (code, said) = lab.fails(&["server", "rm", "s1"]);
-    assert_eq!(code, 3, "{said}");
+    let lab = Lab::start();
+    let (code, message) = lab.fails(&["server", "rm", "s1"]);
+    assert_eq!(code, 3, "{message}");
     assert!(
-        said.contains("storaged runs on s1") && said.contains("stop it first"),
-        "{said}"
+        message.contains("storaged runs on s1") && message.contains("stop it first"),
+        "{message}"
     );
     lab.ok(&["volume", "create", "v", "--size", "1GiB", "--wait"]);
-    let (code, said) = lab.fails(&["store", "rm", "store-1"]);
-    assert_eq!(code, 3, "{said}");
+    let (code, message) = lab.fails(&["store", "rm", "store-1"]);
+    assert_eq!(code, 3, "{message}");
     assert!(
-        said.contains("store-1 on s1 holds a replica of volume v"),
-        "{said}"
+        message.contains("store-1 on s1 holds a replica of volume v"),
+        "{message}"
     );
 }
 
 #[test]
-fn no_server_is_let_go_that_is_missed_while_others_are_worked_on() {
-    let lab = Lab::begin();
+fn a_server_cannot_stop_if_it_is_needed_while_others_are_in_maintenance() {
+    let lab = Lab::start();
     lab.ok(&["volume", "create", "v", "--size", "1GiB", "--wait"]);
     lab.ok(&["server", "maintenance", "s1", "s2", "--for", "1h"]);
     let shown = lab.ok(&["server", "ls"]);
@@ -97,14 +97,14 @@ fn no_server_is_let_go_that_is_missed_while_others_are_worked_on() {
         &["server", "can-stop", "s3"],
     ];
     for args in more {
-        let (code, said) = lab.fails(args);
-        assert_eq!(code, 3, "{said}");
+        let (code, message) = lab.fails(args);
+        assert_eq!(code, 3, "{message}");
     }
     lab.ok(&["server", "maintenance", "s1", "--end"]);
-    let said = lab.ok(&["server", "can-stop", "s3"]);
+    let message = lab.ok(&["server", "can-stop", "s3"]);
     assert!(
-        said.contains("some data of v would have only one replica"),
-        "{said}"
+        message.contains("some data of v would have only one replica"),
+        "{message}"
     );
     assert_eq!(
         lab.json(&["server", "can-stop", "s3"])["oneCopyLeft"][0],

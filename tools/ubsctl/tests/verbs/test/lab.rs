@@ -1,6 +1,6 @@
 //! The test cluster: a single-member metad in this process, with mock storageds and a mock clientd.
 
-use control_api::client::{ClientConfig, IsrAnswer, MetadClient};
+use control_api::client::{ClientConfig, IsrResponse, MetadClient};
 use control_api::{
     MemberAddress, Reporter, ResilverOutcome, ResilverReport, StoreReport, VolumeHealth,
     VolumeReport,
@@ -20,7 +20,7 @@ use uuid::Uuid;
 
 /// Returns an address that refuses connections. The port stays bound, because a free port could be given to the metad
 /// of another test.
-pub(super) fn nobody() -> String {
+pub(super) fn closed_address() -> String {
     static HELD: Mutex<Vec<TcpSocket>> = Mutex::new(Vec::new());
     let socket = TcpSocket::new_v4().unwrap();
     socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
@@ -39,24 +39,24 @@ pub(super) struct Lab {
 }
 
 impl Lab {
-    pub(super) fn begin() -> Self {
-        Self::begin_at(Level::NEWEST)
+    pub(super) fn start() -> Self {
+        Self::start_at(Level::NEWEST)
     }
 
     /// Starts a cluster that was created at `level`, and now runs the current metad.
-    pub(super) fn begin_at(level: Level) -> Self {
-        Self::start(level, false)
+    pub(super) fn start_at(level: Level) -> Self {
+        Self::start_with(level, false)
     }
 
     /// Starts a cluster with a fourth server, `s4`, which sends heartbeats but does no work.
-    pub(super) fn begin_with_hung_server() -> Self {
-        Self::start(Level::NEWEST, true)
+    pub(super) fn start_with_hung_server() -> Self {
+        Self::start_with(Level::NEWEST, true)
     }
 
-    fn start(level: Level, has_hung_server: bool) -> Self {
+    fn start_with(level: Level, has_hung_server: bool) -> Self {
         let dir = TempDir::new().unwrap();
         let data = dir.path().join("metad");
-        let (told, address) = std::sync::mpsc::channel();
+        let (sender, address) = std::sync::mpsc::channel();
         let (stop, stopped) = tokio::sync::oneshot::channel();
         let thread = std::thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread()
@@ -96,7 +96,7 @@ impl Lab {
                 }
                 for i in 1..=3 {
                     let server = storaged(&client, i).await;
-                    tokio::task::spawn_local(make_slices(client.clone(), server));
+                    tokio::task::spawn_local(run_mock_storaged(client.clone(), server));
                 }
                 let _heartbeats = match has_hung_server {
                     true => Some(client.reporter(Reporter::Server(storaged(&client, 4).await))),
@@ -104,8 +104,8 @@ impl Lab {
                 };
                 clientd(&client, 9, "absent").await;
                 let host = clientd(&client, 8, "h1").await;
-                tokio::task::spawn_local(make_devices(client.clone(), host));
-                told.send(address).unwrap();
+                tokio::task::spawn_local(run_mock_clientd(client.clone(), host));
+                sender.send(address).unwrap();
                 drop(stopped.await);
                 node.stop().await;
             });
@@ -131,17 +131,17 @@ impl Lab {
 
     pub(super) fn ok(&self, args: &[&str]) -> String {
         let output = self.ctl(args);
-        let said = String::from_utf8(output.stderr).unwrap();
-        assert_eq!(output.status.code(), Some(0), "{args:?}: {said}");
+        let message = String::from_utf8(output.stderr).unwrap();
+        assert_eq!(output.status.code(), Some(0), "{args:?}: {message}");
         String::from_utf8(output.stdout).unwrap()
     }
 
     /// Runs a command that must fail, and returns its exit code and its error message.
     pub(super) fn fails(&self, args: &[&str]) -> (i32, String) {
         let output = self.ctl(args);
-        let said = String::from_utf8(output.stderr).unwrap();
+        let message = String::from_utf8(output.stderr).unwrap();
         assert!(output.status.code() != Some(0), "{args:?} did not fail");
-        (output.status.code().unwrap(), said)
+        (output.status.code().unwrap(), message)
     }
 
     pub(super) fn json(&self, args: &[&str]) -> serde_json::Value {
@@ -172,7 +172,7 @@ impl Lab {
     }
 
     /// Removes a store from the volume's in-sync set, as the attached host does when that store fails.
-    pub(super) fn leave_out(&self, volume: &str, store: u32) {
+    pub(super) fn degrade(&self, volume: &str, store: u32) {
         let shown = self.json(&["volume", "show", volume]);
         let id: Uuid = shown["id"].as_str().unwrap().parse().unwrap();
         let number = |key: &str| shown[key].as_u64().unwrap();
@@ -184,7 +184,7 @@ impl Lab {
             let set = client
                 .set_isr(VolumeId(id.into_bytes()), epoch, seq, isr)
                 .await;
-            assert!(matches!(set.unwrap(), IsrAnswer::Set(_)));
+            assert!(matches!(set.unwrap(), IsrResponse::Set(_)));
         });
     }
 
@@ -243,7 +243,7 @@ async fn storaged(client: &MetadClient, i: u16) -> ServerId {
 
 /// Runs a mock storaged. Only the third server reports its store, which is 80 % full. The mock holds a volume that is
 /// being rolled back, and writes nothing to it, until the test calls [`Lab::end_rollback`].
-async fn make_slices(client: MetadClient, server: ServerId) {
+async fn run_mock_storaged(client: MetadClient, server: ServerId) {
     let reports = client.reporter(Reporter::Server(server));
     let third = StoreReport {
         store: StoreId(3),
@@ -257,17 +257,17 @@ async fn make_slices(client: MetadClient, server: ServerId) {
     let mut after = 0;
     let mut ours: BTreeMap<VolumeId, Epoch> = BTreeMap::new();
     loop {
-        let desire = client.watch_slices(server, after).await.unwrap();
-        after = desire.index;
-        for m in desire.maintenance {
+        let desired = client.watch_slices(server, after).await.unwrap();
+        after = desired.index;
+        for m in desired.offline_resilvers {
             let epoch = match ours.remove(&m.volume) {
                 Some(epoch) => epoch,
-                None => match client.maintain(m.volume, server).await {
+                None => match client.begin_offline_resilver(m.volume, server).await {
                     Ok(grant) => grant.epoch,
                     Err(_) => continue, // a host may want it by now
                 },
             };
-            go_on(&client, m.volume, epoch, &m.generations).await;
+            advance_snapshot(&client, m.volume, epoch, &m.generations).await;
             if m.rollback.is_some() {
                 reports.change(|c| c.volumes = vec![rolling_back(m.volume)]);
             }
@@ -277,7 +277,7 @@ async fn make_slices(client: MetadClient, server: ServerId) {
                 client.detach(m.volume, epoch).await.unwrap();
             }
         }
-        for s in desire.slices {
+        for s in desired.slices {
             if s.remove {
                 client.confirm_slice_gone(s.store, s.nsid).await.unwrap();
             } else if !s.confirmed || s.has_blocks < s.size_blocks {
@@ -298,14 +298,19 @@ fn rolling_back(volume: VolumeId) -> VolumeReport {
 }
 
 /// Advances the volume's pending snapshot by one step, as the daemon that holds the volume would.
-async fn go_on(client: &MetadClient, volume: VolumeId, epoch: Epoch, now: &VolumeGenerations) {
+async fn advance_snapshot(
+    client: &MetadClient,
+    volume: VolumeId,
+    epoch: Epoch,
+    now: &VolumeGenerations,
+) {
     let Some(pending) = now.pending() else { return };
-    let told = if now.hold {
+    let accepted = if now.hold {
         client.hold_snapshot(volume, epoch, pending).await
     } else {
         client.complete_snapshot(volume, epoch, pending, true).await
     };
-    assert!(told.unwrap(), "fenced");
+    assert!(accepted.unwrap(), "fenced");
 }
 
 async fn clientd(client: &MetadClient, i: u128, name: &str) -> HostId {
@@ -355,13 +360,13 @@ fn served(volume: VolumeId, name: &str, via: Via) -> VolumeReport {
 
 /// Runs a mock clientd that attaches and detaches volumes as metad requests. It reports a resilver of the first volume
 /// until that volume is detached.
-async fn make_devices(client: MetadClient, host: HostId) {
+async fn run_mock_clientd(client: MetadClient, host: HostId) {
     let reports = client.reporter(Reporter::Host(host));
     let mut after = 0;
     loop {
-        let desire = client.watch_attachments(host, after).await.unwrap();
-        after = desire.index;
-        for v in desire.volumes {
+        let desired = client.watch_attachments(host, after).await.unwrap();
+        after = desired.index;
+        for v in desired.volumes {
             match (v.wanted && v.ready, v.epoch) {
                 (true, None) => {
                     let grant = client.attach(v.volume, host).await.unwrap();
@@ -385,7 +390,7 @@ async fn make_devices(client: MetadClient, host: HostId) {
                     });
                 }
                 (true, Some(epoch)) => {
-                    go_on(&client, v.volume, epoch, &v.generations).await;
+                    advance_snapshot(&client, v.volume, epoch, &v.generations).await;
                 }
                 _ => {}
             }

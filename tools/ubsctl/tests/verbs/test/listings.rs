@@ -14,7 +14,7 @@ fn make(lab: &Lab) {
 
 #[test]
 fn volumes_are_sorted_and_filtered() {
-    let lab = Lab::begin();
+    let lab = Lab::start();
     make(&lab);
     let names = |args: &[&str]| {
         let all = [&["volume", "ls", "-o", "name"], args].concat();
@@ -32,8 +32,8 @@ fn volumes_are_sorted_and_filtered() {
     ] {
         assert_eq!(names(args), expected, "{args:?}");
     }
-    let (code, said) = lab.fails(&["volume", "ls", "--state", "degrded"]);
-    assert!(code == 2 && said.contains("'degraded'"), "{said}");
+    let (code, message) = lab.fails(&["volume", "ls", "--state", "degrded"]);
+    assert!(code == 2 && message.contains("'degraded'"), "{message}");
     // The mock servers accept no connections.
     let used = lab.ctl(&["volume", "ls", "--used"]);
     let table = String::from_utf8(used.stdout).unwrap();
@@ -43,7 +43,7 @@ fn volumes_are_sorted_and_filtered() {
 
 #[test]
 fn tables_can_omit_headers_and_documents_can_be_yaml() {
-    let lab = Lab::begin();
+    let lab = Lab::start();
     make(&lab);
     let table = lab.ok(&["volume", "list", "--no-headers"]);
     assert!(table.starts_with("db-1 "), "{table}");
@@ -62,7 +62,7 @@ fn tables_can_omit_headers_and_documents_can_be_yaml() {
 
 #[test]
 fn states_that_need_attention_are_coloured_if_colour_is_enabled() {
-    let lab = Lab::begin();
+    let lab = Lab::start();
     lab.ok(&["server", "cordon", "s2"]);
     let list = |forced: &str| {
         let mut list = lab.command(&["server", "ls"]);
@@ -79,7 +79,7 @@ fn states_that_need_attention_are_coloured_if_colour_is_enabled() {
 
 #[test]
 fn status_names_cordoned_servers() {
-    let lab = Lab::begin();
+    let lab = Lab::start();
     assert!(!lab.ok(&["status"]).contains("cordoned"));
     lab.ok(&["server", "cordon", "s2", "s3"]);
     let status = lab.ok(&["status"]);
@@ -95,7 +95,7 @@ fn status_names_cordoned_servers() {
 
 #[test]
 fn events_are_filtered_by_volume_even_after_its_deletion() {
-    let lab = Lab::begin();
+    let lab = Lab::start();
     make(&lab);
     lab.ok(&["volume", "delete", "db-1", "db-2", "--yes", "--wait"]);
     for name in ["web", "db-1"] {
@@ -115,7 +115,7 @@ fn events_are_filtered_by_volume_even_after_its_deletion() {
 
 #[test]
 fn a_duplicate_of_a_store_on_another_server_is_reported() {
-    let lab = Lab::begin();
+    let lab = Lab::start();
     // This is the only store for which a mock server sends reports.
     let served = || lab.json(&["store", "show", "store-3"])["state"] == "online";
     lab.until(served);

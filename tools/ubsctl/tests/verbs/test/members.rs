@@ -1,34 +1,34 @@
 //! Membership changes of metad, with a single running member.
 
-use super::lab::{Lab, nobody};
+use super::lab::{Lab, closed_address};
 
 #[test]
 fn members_are_added_listed_and_removed() {
-    let lab = Lab::begin();
+    let lab = Lab::start();
     let members = || lab.json(&["meta", "members"])["items"].clone();
     assert_eq!(members()[0]["role"], "leader");
     assert_eq!(members()[0]["address"], *lab.address);
 
-    let at = nobody();
-    let said = lab.ok(&["meta", "add", "2", &at]);
-    assert!(said.contains("as soon as metad runs"), "{said}");
+    let at = closed_address();
+    let message = lab.ok(&["meta", "add", "2", &at]);
+    assert!(message.contains("as soon as metad runs"), "{message}");
     assert_eq!(
         (&members()[1]["role"], &members()[1]["id"]),
         (&"waiting".into(), &2.into())
     );
     let shown = lab.ok(&["meta", "members"]);
     assert!(shown.contains("start metad there"), "{shown}");
-    let (code, said) = lab.fails(&["meta", "add", "2", &at, "--wait", "--timeout", "1"]);
-    assert_eq!(code, 4, "{said}");
+    let (code, message) = lab.fails(&["meta", "add", "2", &at, "--wait", "--timeout", "1"]);
+    assert_eq!(code, 4, "{message}");
     lab.ok(&["meta", "remove", "2", "--wait"]);
     lab.ok(&["meta", "rm", "2"]);
     assert_eq!(members().as_array().unwrap().len(), 1);
 }
 
 #[test]
-fn members_that_cannot_be() {
-    let lab = Lab::begin();
-    let at = nobody();
+fn invalid_membership_changes_are_refused() {
+    let lab = Lab::start();
+    let at = closed_address();
     let before = lab.json(&["meta", "members"]);
     let cases: [(&[&str], i32, &str); 7] = [
         (&["rm", "1"], 3, "not a quorum"),
@@ -36,14 +36,18 @@ fn members_that_cannot_be() {
         (&["add", "2", "nowhere"], 2, "host:port"),
         (&["add", "0", &at], 2, "0 is not in"),
         (&["add", "2", &lab.address], 2, "member 1 of metad is at"),
-        (&["add", "9", &at], 2, "could not be distinguished from member 1"),
+        (
+            &["add", "9", &at],
+            2,
+            "could not be distinguished from member 1",
+        ),
         (&["transfer"], 1, "no other member"),
     ];
     for (args, code, part) in cases {
         let args = [&["meta"], args].concat();
-        let (ended, said) = lab.fails(&args);
-        assert_eq!(ended, code, "{args:?}: {said}");
-        assert!(said.contains(part), "{args:?}: {said}");
+        let (ended, message) = lab.fails(&args);
+        assert_eq!(ended, code, "{args:?}: {message}");
+        assert!(message.contains(part), "{args:?}: {message}");
     }
     assert_eq!(lab.json(&["meta", "members"]), before);
 }

@@ -18,15 +18,15 @@ const NO_PLACE: [Case<'_>; 8] = [
 ];
 
 #[test]
-fn what_has_no_place_elsewhere_stays() {
-    let lab = Lab::begin();
+fn changes_whose_replicas_cannot_be_placed_are_refused() {
+    let lab = Lab::start();
     lab.ok(&["volume", "create", "v", "--size", "1GiB", "--wait"]);
     refuse_all(&lab, &NO_PLACE);
 }
 
 #[test]
 fn nothing_moves_before_the_upgrade_is_finished() {
-    let lab = Lab::begin_at(Level::FIRST);
+    let lab = Lab::start_at(Level::FIRST);
     create(&lab, "v", "2");
     let lines = [
         "server drain s1 --partly",
@@ -56,12 +56,15 @@ fn create(lab: &Lab, name: &str, replicas: &str) -> Vec<String> {
 
 /// The mock daemons copy nothing, so the move never completes.
 #[test]
-fn the_same_wish_twice_is_one_and_who_waits_is_told_how_far_it_is() {
-    let lab = Lab::begin();
+fn evacuating_twice_starts_one_move_and_waiting_shows_its_progress() {
+    let lab = Lab::start();
     let stores = create(&lab, "v", "2");
     for _ in 0..2 {
-        let said = lab.ok(&["store", "evacuate", &stores[0]]);
-        assert!(said.contains("`ubsctl moves` shows the progress"), "{said}");
+        let message = lab.ok(&["store", "evacuate", &stores[0]]);
+        assert!(
+            message.contains("`ubsctl moves` shows the progress"),
+            "{message}"
+        );
         assert_eq!(lab.json(&["moves"])["items"].as_array().unwrap().len(), 1);
     }
     let waits: [&[&str]; 2] = [
@@ -69,25 +72,25 @@ fn the_same_wish_twice_is_one_and_who_waits_is_told_how_far_it_is() {
         &["moves", "--watch"],
     ];
     for args in waits {
-        let (code, said) = lab.fails(&[args, &["--timeout", "2"]].concat());
-        assert_eq!(code, 4, "{said}");
+        let (code, message) = lab.fails(&[args, &["--timeout", "2"]].concat());
+        assert_eq!(code, 4, "{message}");
         assert!(
-            said.starts_with("moves remaining: 1; v to store-"),
-            "{said}"
+            message.starts_with("moves remaining: 1; v to store-"),
+            "{message}"
         );
     }
 }
 
 #[test]
 fn watching_moves_ends_if_a_replica_cannot_be_placed() {
-    let lab = Lab::begin();
+    let lab = Lab::start();
     create(&lab, "v", "3");
     assert!(lab.ok(&["moves", "--watch"]).starts_with("VOLUME"));
     lab.ok(&["server", "drain", "s1", "--partly"]);
-    let (code, said) = lab.fails(&["moves", "--watch"]);
+    let (code, message) = lab.fails(&["moves", "--watch"]);
     assert!(
-        code == 3 && said.contains("no other store can take"),
-        "{code}: {said}"
+        code == 3 && message.contains("no other store can take"),
+        "{code}: {message}"
     );
     let found = String::from_utf8(lab.ctl(&["doctor", "--cluster-only"]).stdout).unwrap();
     assert!(found.contains("need to move but cannot: 1"), "{found}");

@@ -1,11 +1,11 @@
 //! The names, UUIDs and labels of volumes, and the trash.
 
-use super::lab::{Lab, nobody};
+use super::lab::{Lab, closed_address};
 use std::process::Command;
 
 #[test]
 fn a_volume_is_found_by_its_uuid_in_every_notation() {
-    let lab = Lab::begin();
+    let lab = Lab::start();
     lab.ok(&["volume", "create", "v", "--size", "1GiB", "--wait"]);
     lab.ok(&["snapshot", "create", "v", "a"]);
     let shown = lab.json(&["volume", "show", "v"]);
@@ -27,28 +27,31 @@ fn a_volume_is_found_by_its_uuid_in_every_notation() {
     let snapshot = format!("{}@a", &id[..8]);
     assert_eq!(lab.json(&["snapshot", "show", &snapshot])["name"], "a");
     // The UUIDs of the mock servers are 1, 2 and 3.
-    let (code, said) = lab.fails(&["server", "show", "00000000-0000"]);
+    let (code, message) = lab.fails(&["server", "show", "00000000-0000"]);
     assert!(
-        code == 2 && said.contains("s1, s2, s3 begin with"),
-        "{said}"
+        code == 2 && message.contains("s1, s2, s3 begin with"),
+        "{message}"
     );
     assert_eq!(lab.fails(&["volume", "show", &id[..7]]).0, 5);
 }
 
 #[test]
 fn volumes_are_renamed_labelled_and_selected_by_label() {
-    let lab = Lab::begin();
+    let lab = Lab::start();
     for name in ["a", "b"] {
         lab.ok(&[
             "volume", "create", name, "--size", "1GiB", "--label", "app=web",
         ]);
     }
-    let said = lab.ok(&["volume", "rename", "a", "c"]);
-    assert_eq!(said, "volume a was renamed to c\n");
-    let (code, said) = lab.fails(&["volume", "rename", "c", "b"]);
-    assert!(code == 1 && said.contains("a volume b already"), "{said}");
-    let said = lab.ok(&["volume", "label", "c", "app=db", "tier=gold"]);
-    assert_eq!(said, "volume c: app=db,tier=gold\n");
+    let message = lab.ok(&["volume", "rename", "a", "c"]);
+    assert_eq!(message, "volume a was renamed to c\n");
+    let (code, message) = lab.fails(&["volume", "rename", "c", "b"]);
+    assert!(
+        code == 1 && message.contains("a volume b already"),
+        "{message}"
+    );
+    let message = lab.ok(&["volume", "label", "c", "app=db", "tier=gold"]);
+    assert_eq!(message, "volume c: app=db,tier=gold\n");
     assert_eq!(
         lab.ok(&["volume", "ls", "--label", "app=db", "-o", "name"]),
         "c\n"
@@ -63,7 +66,7 @@ fn volumes_are_renamed_labelled_and_selected_by_label() {
 
 #[test]
 fn if_not_exists_accepts_an_existing_volume_of_the_same_size() {
-    let lab = Lab::begin();
+    let lab = Lab::start();
     let create = [
         "volume",
         "create",
@@ -76,30 +79,33 @@ fn if_not_exists_accepts_an_existing_volume_of_the_same_size() {
     let made = lab.json(&create);
     assert_eq!(lab.json(&create)["id"], made["id"]);
     assert!(lab.ok(&create).contains("already exists"));
-    let (code, said) = lab.fails(&["volume", "create", "v", "--size", "2G", "--if-not-exists"]);
-    assert!(code == 1 && said.contains("1.0 GiB, not 2.0 GiB"), "{said}");
+    let (code, message) = lab.fails(&["volume", "create", "v", "--size", "2G", "--if-not-exists"]);
+    assert!(
+        code == 1 && message.contains("1.0 GiB, not 2.0 GiB"),
+        "{message}"
+    );
 }
 
 #[test]
 fn a_deleted_volume_can_be_restored_until_its_retention_expires() {
-    let lab = Lab::begin();
+    let lab = Lab::start();
     let create = ["volume", "create", "v", "--size", "1GiB", "--wait"];
     let id = lab.json(&create)["id"].clone();
-    let said = lab.ok(&["volume", "rm", "v", "--yes", "--keep-for", "7d"]);
+    let message = lab.ok(&["volume", "rm", "v", "--yes", "--keep-for", "7d"]);
     assert!(
-        said.contains("kept for 7 days") && said.contains("ubsctl volume restore v"),
-        "{said}"
+        message.contains("kept for 7 days") && message.contains("ubsctl volume restore v"),
+        "{message}"
     );
     assert_eq!(lab.ok(&["volume", "ls", "-o", "name"]), "");
     assert_eq!(lab.ok(&["volume", "ls", "--deleted", "-o", "name"]), "v\n");
     // An operator may repeat the command, for example after it was refused for another volume.
-    let said = lab.ok(&["volume", "rm", "v", "--yes", "--keep-for", "7d"]);
-    assert!(said.contains("already in the trash"), "{said}");
+    let message = lab.ok(&["volume", "rm", "v", "--yes", "--keep-for", "7d"]);
+    assert!(message.contains("already in the trash"), "{message}");
     assert_eq!(lab.ok(&["volume", "ls", "--deleted", "-o", "name"]), "v\n");
-    let (code, said) = lab.fails(&["volume", "attach", "v", "--on", "h1"]);
+    let (code, message) = lab.fails(&["volume", "attach", "v", "--on", "h1"]);
     assert!(
-        code == 1 && said.contains("ubsctl volume restore v"),
-        "{said}"
+        code == 1 && message.contains("ubsctl volume restore v"),
+        "{message}"
     );
     lab.ok(&create);
     assert_ne!(lab.json(&["volume", "show", "v"])["id"], id);
@@ -129,7 +135,7 @@ impl Lab {
 
 #[test]
 fn shells_complete_the_names_of_volumes() {
-    let lab = Lab::begin();
+    let lab = Lab::start();
     for name in ["data-1", "data-2", "log"] {
         lab.ok(&["volume", "create", name, "--size", "1GiB"]);
     }
@@ -147,6 +153,6 @@ fn shells_complete_the_names_of_volumes() {
         String::from_utf8(asked.stdout).unwrap()
     };
     assert_eq!(complete(&lab.address).trim(), "data-1\ndata-2");
-    let address = nobody();
+    let address = closed_address();
     assert_eq!(complete(&address).trim(), "");
 }

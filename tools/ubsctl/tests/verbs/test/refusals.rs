@@ -10,14 +10,14 @@ fn ok(lab: &Lab, line: &str) -> String {
 fn refused_without_change(lab: &Lab, line: &str, text: &str) {
     let state = || (lab.state(), lab.json(&["volume", "ls", "--deleted"]));
     let before = state();
-    let (_, why) = lab.fails(&line.split(' ').collect::<Vec<_>>());
-    assert!(why.contains(text), "{line}: {why}");
+    let (_, reason) = lab.fails(&line.split(' ').collect::<Vec<_>>());
+    assert!(reason.contains(text), "{line}: {reason}");
     assert_eq!(state(), before, "{line}");
 }
 
 #[test]
 fn a_refusal_for_the_last_object_leaves_the_first_unchanged() {
-    let lab = Lab::begin();
+    let lab = Lab::start();
     for name in ["a", "b", "old", "v"] {
         ok(&lab, &format!("volume create {name} --size 1GiB --wait"));
     }
@@ -57,7 +57,7 @@ fn a_refusal_for_the_last_object_leaves_the_first_unchanged() {
 
 #[test]
 fn below_level_12_labels_are_refused_before_the_volume_is_created() {
-    let lab = Lab::begin_at(Level::FIRST);
+    let lab = Lab::start_at(Level::FIRST);
     refused_without_change(
         &lab,
         "volume create v --size 1GiB --label app=web",
@@ -67,7 +67,7 @@ fn below_level_12_labels_are_refused_before_the_volume_is_created() {
 
 #[test]
 fn a_volume_and_its_clone_are_deleted_restored_and_expired_together() {
-    let lab = Lab::begin();
+    let lab = Lab::start();
     ok(&lab, "volume create v --size 1GiB --wait");
     ok(&lab, "snapshot create v mon");
     ok(&lab, "snapshot clone v@mon copy --wait");
@@ -76,8 +76,11 @@ fn a_volume_and_its_clone_are_deleted_restored_and_expired_together() {
         "volume delete v copy --with-snapshots --yes --keep-for 7d",
     );
     assert_eq!(ok(&lab, "volume ls --deleted -o name"), "copy\nv\n");
-    let (_, why) = lab.fails(&["volume", "restore", "copy"]);
-    assert!(why.contains("`ubsctl volume restore v copy`"), "{why}");
+    let (_, reason) = lab.fails(&["volume", "restore", "copy"]);
+    assert!(
+        reason.contains("`ubsctl volume restore v copy`"),
+        "{reason}"
+    );
     ok(&lab, "volume restore copy v");
     assert_eq!(ok(&lab, "volume ls -o name"), "copy\nv\n");
     ok(
@@ -93,7 +96,7 @@ fn a_volume_and_its_clone_are_deleted_restored_and_expired_together() {
 
 #[test]
 fn an_import_does_not_create_a_file_with_the_name_of_a_volume() {
-    let lab = Lab::begin();
+    let lab = Lab::start();
     ok(&lab, "volume create db.main --size 1GiB --wait");
     let import = |to: &str| {
         let mut command = lab.command(&["snapshot", "import", "--from", "absent.ubs", "--to", to]);

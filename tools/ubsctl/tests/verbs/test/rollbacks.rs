@@ -6,14 +6,14 @@ use shardmap::units::Generation;
 
 /// Returns a lab with the detached volume `v` and its complete snapshot `good`, of generation 1.
 fn with_snapshot() -> Lab {
-    let lab = Lab::begin();
+    let lab = Lab::start();
     lab.ok(&["volume", "create", "v", "--size", "1GiB", "--wait"]);
     lab.ok(&["snapshot", "create", "v@good"]);
     lab
 }
 
 /// Waits until the rollback is in progress and the snapshot of the previous contents is complete.
-fn until_under_way(lab: &Lab) {
+fn until_in_progress(lab: &Lab) {
     lab.until(|| {
         let shown = lab.json(&["volume", "show", "v"]);
         shown["state"] == "rolling-back" && shown["pendingSnapshot"] == ""
@@ -25,35 +25,35 @@ const GOOD: &[&str] = &["snapshot", "rollback", "v@good", "--yes"];
 #[test]
 fn a_rollback_shows_the_saved_snapshot_its_progress_and_how_to_undo_it() {
     let lab = with_snapshot();
-    let told = lab.ok(&[GOOD, &["--keep-as", "bad"]].concat());
+    let printed = lab.ok(&[GOOD, &["--keep-as", "bad"]].concat());
     for part in [
         "rolls back to  v@good",
         "kept as        v@bad",
         "ubsctl volume explain v",
         "ubsctl snapshot rollback v@bad --yes",
     ] {
-        assert!(told.contains(part), "{told}");
+        assert!(printed.contains(part), "{printed}");
     }
     lab.ok(&["volume", "attach", "v", "--on", "h1"]);
-    until_under_way(&lab);
+    until_in_progress(&lab);
     lab.until(|| {
-        let why = lab.ok(&["volume", "explain", "v"]);
-        why.contains("reports: rolling back, 40 %")
+        let reason = lab.ok(&["volume", "explain", "v"]);
+        reason.contains("reports: rolling back, 40 %")
     });
-    let why = lab.ok(&["volume", "explain", "v"]);
+    let reason = lab.ok(&["volume", "explain", "v"]);
     assert!(
-        why.contains("volume v is healthy (state: rolling-back), 3/3 replicas"),
-        "{why}"
+        reason.contains("volume v is healthy (state: rolling-back), 3/3 replicas"),
+        "{reason}"
     );
     assert!(
-        why.contains("it is being rolled back to good by storaged on s"),
-        "{why}"
+        reason.contains("it is being rolled back to good by storaged on s"),
+        "{reason}"
     );
     assert!(
-        why.contains("until that is complete, and h1 is waiting to attach it"),
-        "{why}"
+        reason.contains("until that is complete, and h1 is waiting to attach it"),
+        "{reason}"
     );
-    assert!(!why.contains("has not"), "{why}");
+    assert!(!reason.contains("has not"), "{reason}");
     let shown = lab.json(&["volume", "show", "v"]);
     assert_eq!(shown["rollsBackTo"], "good");
     assert!(lab.ok(&["volume", "ls"]).contains("rolling-back"));
@@ -74,14 +74,14 @@ fn a_rollback_shows_the_saved_snapshot_its_progress_and_how_to_undo_it() {
 }
 
 #[test]
-fn what_is_not_meant_or_in_use_is_not_rolled_back() {
+fn a_rollback_is_refused_if_unconfirmed_invalid_or_attached() {
     let lab = with_snapshot();
     let before = lab.state();
     let refused = |args: &[&str], code, parts: [&str; 2]| {
-        let (found, said) = lab.fails(args);
-        assert_eq!(found, code, "{args:?}: {said}");
+        let (found, message) = lab.fails(args);
+        assert_eq!(found, code, "{args:?}: {message}");
         for part in parts {
-            assert!(said.contains(part), "{args:?}: {said} lacks {part:?}");
+            assert!(message.contains(part), "{args:?}: {message} lacks {part:?}");
         }
     };
     refused(
@@ -113,20 +113,24 @@ fn what_is_not_meant_or_in_use_is_not_rolled_back() {
 #[test]
 fn script_output_names_the_saved_snapshot_and_a_new_rollback_replaces_the_old() {
     let lab = with_snapshot();
-    let told = lab.json(GOOD);
+    let printed = lab.json(GOOD);
     assert_eq!(
-        (&told["kind"], &told["volume"], &told["rollsBackTo"]),
+        (
+            &printed["kind"],
+            &printed["volume"],
+            &printed["rollsBackTo"]
+        ),
         (&"Rollback".into(), &"v".into(), &"v@good".into())
     );
-    let kept = told["keptAs"].as_str().unwrap();
+    let kept = printed["keptAs"].as_str().unwrap();
     assert!(kept.starts_with("v@before-rollback-2"), "{kept}");
-    until_under_way(&lab);
+    until_in_progress(&lab);
     assert!(
         lab.ok(&["snapshot", "ls", "v", "-o", "name"])
             .contains(kept)
     );
-    let (code, said) = lab.fails(&["snapshot", "rm", kept]);
-    assert_eq!(code, 3, "{said}");
+    let (code, message) = lab.fails(&["snapshot", "rm", kept]);
+    assert_eq!(code, 3, "{message}");
     let undone = lab.ok(&["snapshot", "rollback", kept, "--yes", "-o", "name"]);
     assert!(undone.starts_with("v@before-rollback-2") && undone.trim() != kept);
     let shown = lab.json(&["volume", "show", "v"]);
@@ -140,28 +144,28 @@ fn script_output_names_the_saved_snapshot_and_a_new_rollback_replaces_the_old() 
 fn waiting_for_a_rollback_times_out_or_reports_its_completion() {
     let lab = with_snapshot();
     let bad: &[&str] = &["--keep-as", "bad", "--wait", "--timeout", "1"];
-    let (code, said) = lab.fails(&[GOOD, bad].concat());
-    assert_eq!(code, 4, "{said}");
+    let (code, message) = lab.fails(&[GOOD, bad].concat());
+    assert_eq!(code, 4, "{message}");
     assert!(
-        said.contains("kept as v@bad") && said.contains("explain v"),
-        "{said}"
+        message.contains("kept as v@bad") && message.contains("explain v"),
+        "{message}"
     );
-    until_under_way(&lab);
+    until_in_progress(&lab);
     let worse: &[&str] = &["--keep-as", "worse", "--wait"];
-    let told = std::thread::scope(|scope| {
-        let told = scope.spawn(|| lab.ok(&[GOOD, worse].concat()));
+    let printed = std::thread::scope(|scope| {
+        let printed = scope.spawn(|| lab.ok(&[GOOD, worse].concat()));
         lab.until(|| lab.json(&["volume", "show", "v"])["headGeneration"] == 4);
-        until_under_way(&lab);
+        until_in_progress(&lab);
         let rollback = Rollback {
             to: Generation(1),
             before: Generation(3),
         };
         lab.end_rollback("v", rollback);
-        told.join().unwrap()
+        printed.join().unwrap()
     });
     assert!(
-        told.contains("volume v was rolled back to v@good"),
-        "{told}"
+        printed.contains("volume v was rolled back to v@good"),
+        "{printed}"
     );
     lab.until(|| lab.json(&["volume", "show", "v"])["state"] == "detached");
     lab.ok(&["snapshot", "rm", "v@worse"]);

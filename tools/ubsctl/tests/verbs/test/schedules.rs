@@ -12,7 +12,7 @@ fn ok(lab: &Lab, line: &str) -> String {
 }
 
 fn lab_with(volumes: &[&str]) -> Lab {
-    let lab = Lab::begin();
+    let lab = Lab::start();
     for volume in volumes {
         ok(&lab, &format!("volume create {volume} --size 1GiB --wait"));
     }
@@ -112,8 +112,11 @@ fn scheduled_snapshots_are_deleted_with_a_volume_only_on_request() {
         "schedule create s --volume v --snapshots --every 1h --keep-last 1",
     );
     ok(&lab, "schedule run s");
-    let (code, said) = lab.fails(&words("volume delete v --yes"));
-    assert!(code == 3 && said.contains("--with-snapshots"), "{said}");
+    let (code, message) = lab.fails(&words("volume delete v --yes"));
+    assert!(
+        code == 3 && message.contains("--with-snapshots"),
+        "{message}"
+    );
     ok(&lab, "volume delete v --keep-snapshots --yes");
     assert_eq!(lab.json(&words("snapshot ls"))["items"][0]["owner"], "user");
     assert_eq!(
@@ -240,14 +243,14 @@ fn bad_schedules_are_refused_and_nothing_is_stored() {
 
 #[test]
 fn named_schedules_need_level_13() {
-    let lab = Lab::begin_at(Level(12));
+    let lab = Lab::start_at(Level(12));
     assert_eq!(ok(&lab, "schedule ls -o name"), "");
-    let (code, said) = lab.fails(&words(
+    let (code, message) = lab.fails(&words(
         "schedule create s --all-volumes --snapshots --every 1h --keep-last 1",
     ));
     assert!(
-        code == 3 && said.contains("ubsctl upgrade finish"),
-        "{said}"
+        code == 3 && message.contains("ubsctl upgrade finish"),
+        "{message}"
     );
     ok(&lab, "backup run --once");
 }

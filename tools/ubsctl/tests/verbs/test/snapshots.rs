@@ -16,7 +16,7 @@ fn names(lab: &Lab, args: &[&str]) -> Vec<String> {
 
 #[test]
 fn snapshots_are_created_listed_and_deleted() {
-    let lab = Lab::begin();
+    let lab = Lab::start();
     for volume in ["v", "w"] {
         lab.ok(&["volume", "create", volume, "--size", "1GiB", "--wait"]);
     }
@@ -44,11 +44,11 @@ fn snapshots_are_created_listed_and_deleted() {
     );
     lab.ok(&["snapshot", "rm", "v@a"]);
     assert_eq!(names(&lab, &[]), ["v@b", "w@b"]);
-    let (code, said) = lab.fails(&["snapshot", "rm", "v@a"]);
-    assert_eq!(code, 5, "{said}");
+    let (code, message) = lab.fails(&["snapshot", "rm", "v@a"]);
+    assert_eq!(code, 5, "{message}");
     assert!(
-        said.contains("no snapshot v@a") && said.contains("ubsctl snapshot ls"),
-        "{said}"
+        message.contains("no snapshot v@a") && message.contains("ubsctl snapshot ls"),
+        "{message}"
     );
     let events = lab.ok(&["events"]);
     for event in [
@@ -59,11 +59,11 @@ fn snapshots_are_created_listed_and_deleted() {
         assert!(events.contains(event), "{events}");
     }
 
-    let (code, said) = lab.fails(&["volume", "delete", "w", "--yes"]);
-    assert_eq!(code, 3, "{said}");
+    let (code, message) = lab.fails(&["volume", "delete", "w", "--yes"]);
+    assert_eq!(code, 3, "{message}");
     assert!(
-        said.contains("has 1 snapshots") && said.contains("--with-snapshots"),
-        "{said}"
+        message.contains("has 1 snapshots") && message.contains("--with-snapshots"),
+        "{message}"
     );
     lab.ok(&[
         "volume",
@@ -78,7 +78,7 @@ fn snapshots_are_created_listed_and_deleted() {
 
 #[test]
 fn a_clone_outlives_its_snapshot_and_blocks_the_deletion_of_its_origin() {
-    let lab = Lab::begin();
+    let lab = Lab::start();
     lab.ok(&["volume", "create", "v", "--size", "1GiB", "--wait"]);
     lab.ok(&["snapshot", "create", "v", "a"]);
     let made = lab.json(&["snapshot", "clone", "v@a", "w", "--wait"]);
@@ -88,13 +88,16 @@ fn a_clone_outlives_its_snapshot_and_blocks_the_deletion_of_its_origin() {
     );
     let shown = lab.ok(&["volume", "show", "w"]);
     assert!(shown.contains("clone of             v@a"), "{shown}");
-    let why = lab.ok(&["volume", "explain", "w"]);
-    assert!(why.contains("it is a clone of snapshot v@a"), "{why}");
-    let (code, said) = lab.fails(&["snapshot", "clone", "v@b", "x"]);
-    assert_eq!(code, 5, "{said}");
-    let (code, said) = lab.fails(&["volume", "delete", "v", "--yes", "--with-snapshots"]);
-    assert_eq!(code, 3, "{said}");
-    assert!(said.contains("has clones") && said.contains("w"), "{said}");
+    let reason = lab.ok(&["volume", "explain", "w"]);
+    assert!(reason.contains("it is a clone of snapshot v@a"), "{reason}");
+    let (code, message) = lab.fails(&["snapshot", "clone", "v@b", "x"]);
+    assert_eq!(code, 5, "{message}");
+    let (code, message) = lab.fails(&["volume", "delete", "v", "--yes", "--with-snapshots"]);
+    assert_eq!(code, 3, "{message}");
+    assert!(
+        message.contains("has clones") && message.contains("w"),
+        "{message}"
+    );
     lab.ok(&["snapshot", "rm", "v@a"]);
     assert_eq!(names(&lab, &[]), [""; 0]);
     let shown = lab.json(&["volume", "show", "w"]);
@@ -111,20 +114,20 @@ fn a_clone_outlives_its_snapshot_and_blocks_the_deletion_of_its_origin() {
 
 #[test]
 fn a_group_snapshot_exists_for_all_volumes_or_for_none() {
-    let lab = Lab::begin();
+    let lab = Lab::start();
     for volume in ["v", "w"] {
         lab.ok(&["volume", "create", volume, "--size", "1GiB", "--wait"]);
     }
     // No clientd runs on this host, so the writes of w are never paused, and v waits for that.
     lab.ok(&["volume", "attach", "w", "--on", "absent"]);
     let args = ["snapshot", "create", "v@a", "w@a", "--timeout", "1"];
-    let (code, said) = lab.fails(&args);
-    assert_eq!(code, 4, "{said}");
+    let (code, message) = lab.fails(&args);
+    assert_eq!(code, 4, "{message}");
     assert_eq!([state(&lab, "v@a"), state(&lab, "w@a")], ["pending"; 2]);
-    let why = lab.ok(&["volume", "explain", "v"]);
+    let reason = lab.ok(&["volume", "explain", "v"]);
     assert!(
-        why.contains("part of a group snapshot and is waiting for w"),
-        "{why}"
+        reason.contains("part of a group snapshot and is waiting for w"),
+        "{reason}"
     );
     // Deleting one pending snapshot aborts the whole group and frees its names.
     lab.ok(&["snapshot", "rm", "w@a"]);
@@ -138,24 +141,30 @@ fn a_group_snapshot_exists_for_all_volumes_or_for_none() {
 
 #[test]
 fn a_snapshot_that_cannot_complete_times_out_and_is_reported_as_pending() {
-    let lab = Lab::begin();
+    let lab = Lab::start();
     lab.ok(&["volume", "create", "v", "--size", "1GiB", "--wait"]);
     // No clientd runs on this host.
     lab.ok(&["volume", "attach", "v", "--on", "absent"]);
-    let (code, said) = lab.fails(&["snapshot", "create", "v", "a", "--timeout", "1"]);
-    assert_eq!(code, 4, "{said}");
-    assert!(said.contains("snapshot v@a is still pending"), "{said}");
-    assert_eq!(state(&lab, "v@a"), "pending");
-    let why = lab.ok(&["volume", "explain", "v"]);
+    let (code, message) = lab.fails(&["snapshot", "create", "v", "a", "--timeout", "1"]);
+    assert_eq!(code, 4, "{message}");
     assert!(
-        why.contains("snapshot a is not complete yet; absent will complete it"),
-        "{why}"
+        message.contains("snapshot v@a is still pending"),
+        "{message}"
     );
-    let (code, said) = lab.fails(&["snapshot", "create", "v", "b", "--no-wait"]);
-    assert_eq!(code, 1, "{said}");
-    assert!(said.contains("snapshot v@a is still pending"), "{said}");
-    let (code, said) = lab.fails(&["snapshot", "rm", "v@a"]);
-    assert_eq!(code, 1, "{said}");
+    assert_eq!(state(&lab, "v@a"), "pending");
+    let reason = lab.ok(&["volume", "explain", "v"]);
+    assert!(
+        reason.contains("snapshot a is not complete yet; absent will complete it"),
+        "{reason}"
+    );
+    let (code, message) = lab.fails(&["snapshot", "create", "v", "b", "--no-wait"]);
+    assert_eq!(code, 1, "{message}");
+    assert!(
+        message.contains("snapshot v@a is still pending"),
+        "{message}"
+    );
+    let (code, message) = lab.fails(&["snapshot", "rm", "v@a"]);
+    assert_eq!(code, 1, "{message}");
     // Once the volume is no longer assigned to a host, a storaged completes the snapshot.
     lab.ok(&["volume", "detach", "v"]);
     lab.ok(&["volume", "force-detach", "v"]);
@@ -164,35 +173,40 @@ fn a_snapshot_that_cannot_complete_times_out_and_is_reported_as_pending() {
 
 #[test]
 fn a_comparison_reports_the_replicas_that_cannot_be_compared() {
-    let lab = Lab::begin();
+    let lab = Lab::start();
     lab.ok(&["volume", "create", "v", "--size", "1GiB", "--wait"]);
     lab.ok(&["snapshot", "create", "v@a"]);
-    let (code, said) = lab.fails(&["snapshot", "compare", "v@b"]);
-    assert_eq!(code, 5, "{said}");
+    let (code, message) = lab.fails(&["snapshot", "compare", "v@b"]);
+    assert_eq!(code, 5, "{message}");
     let args = ["snapshot", "compare", "v@a", "--bytes-per-s-max", "1"];
-    let (code, said) = lab.fails(&args);
-    assert_eq!(code, 2, "{said}");
-    assert!(said.contains("at least 64KiB"), "{said}");
+    let (code, message) = lab.fails(&args);
+    assert_eq!(code, 2, "{message}");
+    assert!(message.contains("at least 64KiB"), "{message}");
     // The mock storageds accept no connections.
     let output = lab.ctl(&["snapshot", "compare", "v@a", "-o", "json"]);
-    let said = String::from_utf8(output.stderr).unwrap();
-    assert_eq!(output.status.code(), Some(1), "{said}");
+    let message = String::from_utf8(output.stderr).unwrap();
+    assert_eq!(output.status.code(), Some(1), "{message}");
     assert!(
-        said.contains("v@a: not all in-sync stores were compared: store-1 on s1 does not answer"),
-        "{said}"
+        message
+            .contains("v@a: not all in-sync stores were compared: store-1 on s1 does not answer"),
+        "{message}"
     );
-    let told: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
+    let printed: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
     assert_eq!(
-        (&told["kind"], &told["same"], &told["comparedBytes"]),
+        (
+            &printed["kind"],
+            &printed["same"],
+            &printed["comparedBytes"]
+        ),
         (&"SnapshotComparison".into(), &false.into(), &0.into())
     );
-    let stores = told["stores"].as_array().unwrap();
+    let stores = printed["stores"].as_array().unwrap();
     let silent = |s: &serde_json::Value| s["notCompared"].as_str().unwrap().contains("not answer");
     assert!(stores.len() == 3 && stores.iter().all(silent), "{stores:?}");
     let one = ["--size", "1GiB", "--replicas", "1", "--wait"];
     lab.ok(&[&["volume", "create", "w"], &one[..]].concat());
     lab.ok(&["snapshot", "create", "w@a"]);
-    let (code, said) = lab.fails(&["snapshot", "compare", "w@a"]);
-    assert_eq!(code, 1, "{said}");
-    assert!(said.contains("has one replica"), "{said}");
+    let (code, message) = lab.fails(&["snapshot", "compare", "w@a"]);
+    assert_eq!(code, 1, "{message}");
+    assert!(message.contains("has one replica"), "{message}");
 }

@@ -18,12 +18,12 @@ fn one_finish_upgrades_from_level_12() {
 
 #[test]
 fn the_level_is_not_raised_while_a_host_supports_only_the_intermediate_level() {
-    let lab = Lab::begin_at(Level(11));
+    let lab = Lab::start_at(Level(11));
     lab.run(async |client| {
         let hosts = client.hosts(Filter::default()).await.unwrap().list;
         let host = hosts.iter().find(|h| h.name == "absent").unwrap().id;
         let old = MetadClient::new(ClientConfig {
-            knows: Level(12),
+            max_level: Level(12),
             ..ClientConfig::new(vec![lab.address.clone()], "clientd/0.2.0")
         });
         let _reports = old.reporter(Reporter::Host(host));
@@ -36,52 +36,52 @@ fn the_level_is_not_raised_while_a_host_supports_only_the_intermediate_level() {
         }
         panic!("not all daemons have reported");
     });
-    let (code, why) = lab.fails(&["upgrade", "finish"]);
-    assert_eq!(code, 3, "{why}");
+    let (code, reason) = lab.fails(&["upgrade", "finish"]);
+    assert_eq!(code, 3, "{reason}");
     assert!(
-        why.contains("host absent (clientd/0.2.0) supports level 12"),
-        "{why}"
+        reason.contains("host absent (clientd/0.2.0) supports level 12"),
+        "{reason}"
     );
-    let standing = lab.json(&["upgrade", "check"]);
-    assert_eq!(standing["level"], 11);
-    assert_eq!(standing["ready"], false);
+    let state = lab.json(&["upgrade", "check"]);
+    assert_eq!(state["level"], 11);
+    assert_eq!(state["ready"], false);
 }
 
 fn finish_from(level: Level) {
-    let lab = Lab::begin_at(level);
-    let standing = lab.json(&["upgrade", "check"]);
+    let lab = Lab::start_at(level);
+    let state = lab.json(&["upgrade", "check"]);
     assert_eq!(
-        (&standing["level"], &standing["goal"]),
+        (&state["level"], &state["goal"]),
         (&level.0.into(), &13.into())
     );
-    assert_eq!(standing["ready"], false);
+    assert_eq!(state["ready"], false);
     // The running daemons report eventually, but the host `absent` never does.
-    let said = || lab.ok(&["upgrade", "check"]);
-    lab.until(|| said().matches("has not reported").count() == 1);
+    let message = || lab.ok(&["upgrade", "check"]);
+    lab.until(|| message().matches("has not reported").count() == 1);
     assert!(
-        said().contains("if host absent is permanently lost: `ubsctl host rm absent`"),
+        message().contains("if host absent is permanently lost: `ubsctl host rm absent`"),
         "{}",
-        said()
+        message()
     );
     let before = lab.state();
-    let (code, why) = lab.fails(&["upgrade", "finish"]);
-    assert_eq!(code, 3, "{why}");
-    assert!(why.contains("host absent has not reported"), "{why}");
+    let (code, reason) = lab.fails(&["upgrade", "finish"]);
+    assert_eq!(code, 3, "{reason}");
+    assert!(reason.contains("host absent has not reported"), "{reason}");
     assert_eq!(
         lab.fails(&["upgrade", "finish", "--without", "missing"]).0,
         5
     );
     assert_eq!(lab.state(), before);
     lab.ok(&["host", "rm", "absent"]);
-    let (code, why) = lab.fails(&["upgrade", "finish", "--without", "s1"]);
+    let (code, reason) = lab.fails(&["upgrade", "finish", "--without", "s1"]);
     assert!(
-        code == 3 && why.contains("server s1") && why.contains("is online"),
-        "{code}: {why}"
+        code == 3 && reason.contains("server s1") && reason.contains("is online"),
+        "{code}: {reason}"
     );
     assert!(
-        said().contains("next: `ubsctl upgrade finish`"),
+        message().contains("next: `ubsctl upgrade finish`"),
         "{}",
-        said()
+        message()
     );
     assert_eq!(
         lab.ok(&["upgrade", "finish"]),
@@ -92,7 +92,7 @@ fn finish_from(level: Level) {
         "the cluster is at level 13 already\n"
     );
     assert_eq!(
-        said(),
+        message(),
         "level 13; all programs support level 13\nnext: nothing to do\n"
     );
     assert!(lab.ok(&["events"]).contains("the cluster is at level 13"));

@@ -1,14 +1,14 @@
 //! The lifecycle of a volume, and behaviour that all commands share.
 
-use super::lab::{Lab, nobody};
+use super::lab::{Lab, closed_address};
 use std::fs::File;
 use std::io::{BufRead as _, BufReader};
 use std::os::unix::fs::FileExt as _;
 use std::process::Stdio;
 
 #[test]
-fn a_volume_from_create_to_delete() {
-    let lab = Lab::begin();
+fn a_volume_is_created_attached_detached_and_deleted() {
+    let lab = Lab::start();
     let plan = lab.json(&["volume", "create", "v", "--size", "1GiB", "--dry-run"]);
     assert_eq!(plan["places"].as_array().unwrap().len(), 3);
     assert_eq!(
@@ -28,25 +28,28 @@ fn a_volume_from_create_to_delete() {
         table.contains("online") && table.contains("/dev/ublkb0"),
         "{table}"
     );
-    let why = lab.ok(&["volume", "explain", "v"]);
+    let reason = lab.ok(&["volume", "explain", "v"]);
     assert!(
-        why.contains("volume v is healthy (state: online), 3/3 replicas"),
-        "{why}"
+        reason.contains("volume v is healthy (state: online), 3/3 replicas"),
+        "{reason}"
     );
     assert!(
-        why.contains("safe to stop, one at a time: s1, s2, s3"),
-        "{why}"
+        reason.contains("safe to stop, one at a time: s1, s2, s3"),
+        "{reason}"
     );
     let resilvers = lab.json(&["resilver", "ls"]);
     assert_eq!(resilvers["items"][0]["doneBytes"], 4096);
 
-    let (code, said) = lab.fails(&["volume", "delete", "v", "--yes"]);
-    assert_eq!(code, 3, "{said}");
-    assert!(said.contains("attached on h1") && said.contains("ubsctl volume detach v"));
+    let (code, message) = lab.fails(&["volume", "delete", "v", "--yes"]);
+    assert_eq!(code, 3, "{message}");
+    assert!(message.contains("attached on h1") && message.contains("ubsctl volume detach v"));
     lab.ok(&["volume", "detach", "v", "--wait"]);
-    let (code, said) = lab.fails(&["volume", "delete", "v"]);
+    let (code, message) = lab.fails(&["volume", "delete", "v"]);
     assert_eq!(code, 3);
-    assert!(said.contains("1.0 GiB") && said.contains("--yes"), "{said}");
+    assert!(
+        message.contains("1.0 GiB") && message.contains("--yes"),
+        "{message}"
+    );
     lab.ok(&["volume", "delete", "v", "--yes", "--wait"]);
     assert_eq!(lab.fails(&["volume", "show", "v"]).0, 5);
     let events = lab.ok(&["events"]);
@@ -56,7 +59,7 @@ fn a_volume_from_create_to_delete() {
 
 #[test]
 fn a_wait_that_times_out_reports_that_the_work_continues() {
-    let lab = Lab::begin();
+    let lab = Lab::start();
     lab.ok(&["server", "cordon", "s3"]);
     let (code, _) = lab.fails(&["volume", "create", "v", "--size", "1G"]);
     assert_eq!(code, 1, "too few servers");
@@ -73,35 +76,38 @@ fn a_wait_that_times_out_reports_that_the_work_continues() {
         "--timeout",
         "1",
     ];
-    let (code, said) = lab.fails(&attach);
-    assert_eq!(code, 4, "{said}");
-    assert!(said.contains("ubsctl volume explain v"), "{said}");
-    let why = lab.ok(&["volume", "explain", "v"]);
+    let (code, message) = lab.fails(&attach);
+    assert_eq!(code, 4, "{message}");
+    assert!(message.contains("ubsctl volume explain v"), "{message}");
+    let reason = lab.ok(&["volume", "explain", "v"]);
     assert!(
-        why.contains("absent was asked to attach it, but has not done so yet"),
-        "{why}"
+        reason.contains("absent was asked to attach it, but has not done so yet"),
+        "{reason}"
     );
-    let (code, said) = lab.fails(&["volume", "attach", "v", "--on", "h1"]);
-    assert_eq!(code, 3, "{said}");
-    assert!(said.contains("attached on absent"), "{said}");
+    let (code, message) = lab.fails(&["volume", "attach", "v", "--on", "h1"]);
+    assert_eq!(code, 3, "{message}");
+    assert!(message.contains("attached on absent"), "{message}");
 }
 
 #[test]
 fn placement_respects_the_capacity_limits() {
-    let lab = Lab::begin();
+    let lab = Lab::start();
     let limits = lab.json(&["cluster", "limits"]);
     assert_eq!(
         (&limits["overcommitPercent"], &limits["highWaterPercent"]),
         (&250.into(), &85.into())
     );
-    let (code, said) = lab.fails(&["cluster", "limits", "--high-water-percent", "101"]);
-    assert!(code == 2 && said.contains("1 to 100"), "{said}");
+    let (code, message) = lab.fails(&["cluster", "limits", "--high-water-percent", "101"]);
+    assert!(code == 2 && message.contains("1 to 100"), "{message}");
 
     // The third store is 80 % full.
     lab.ok(&["volume", "create", "v", "--size", "1GiB", "--wait"]);
     lab.ok(&["cluster", "limits", "--high-water-percent", "79"]);
-    let (code, said) = lab.fails(&["volume", "create", "w", "--size", "1GiB"]);
-    assert!(code == 1 && said.contains("3 distinct failure"), "{said}");
+    let (code, message) = lab.fails(&["volume", "create", "w", "--size", "1GiB"]);
+    assert!(
+        code == 1 && message.contains("3 distinct failure"),
+        "{message}"
+    );
     let found = lab.ctl(&["doctor", "--cluster-only"]);
     let found = String::from_utf8(found.stdout).unwrap();
     assert!(found.contains("is 79 % full"), "{found}");
@@ -133,7 +139,7 @@ fn placement_respects_the_capacity_limits() {
 
 #[test]
 fn resilvers_are_followed_to_their_end() {
-    let lab = Lab::begin();
+    let lab = Lab::start();
     lab.ok(&["volume", "create", "v", "--size", "1GiB", "--wait"]);
     lab.ok(&["volume", "attach", "v", "--on", "h1", "--wait"]);
     let mut watch = lab.command(&["resilver", "ls", "--watch"]);
@@ -152,7 +158,7 @@ fn resilvers_are_followed_to_their_end() {
 
 #[test]
 fn fsck_accepts_one_corrupt_superblock_but_not_two() {
-    let lab = Lab::begin();
+    let lab = Lab::start();
     let path = lab.dir.path().join("disk");
     let name = path.to_str().unwrap();
     lab.ok(&["store", "prepare", name, "--size", "1GiB"]);
@@ -162,31 +168,37 @@ fn fsck_accepts_one_corrupt_superblock_but_not_two() {
     assert_eq!(found["sound"], true);
     assert_eq!(found["superblocks"], 1);
     file.write_all_at(b"damage", 64 * 1024 + 100).unwrap();
-    let (code, said) = lab.fails(&["store", "fsck", name]);
-    assert_eq!(code, 1, "{said}");
-    assert!(said.contains("both superblocks are corrupt"), "{said}");
+    let (code, message) = lab.fails(&["store", "fsck", name]);
+    assert_eq!(code, 1, "{message}");
     assert!(
-        said.contains(&format!("store prepare --wipe {name}")),
-        "{said}"
+        message.contains("both superblocks are corrupt"),
+        "{message}"
+    );
+    assert!(
+        message.contains(&format!("store prepare --wipe {name}")),
+        "{message}"
     );
 }
 
 #[test]
 fn stores_are_prepared_for_the_cluster_and_not_twice() {
-    let lab = Lab::begin();
+    let lab = Lab::start();
     let path = lab.dir.path().join("disk").display().to_string();
     let made = lab.json(&["store", "prepare", &path, "--size", "1GiB"]);
     let cluster = lab.json(&["status"])["cluster"]["uuid"].clone();
     assert_eq!(made["cluster"], cluster);
     assert_eq!(lab.json(&["store", "show", &path])["uuid"], made["uuid"]);
-    let (code, said) = lab.fails(&["store", "prepare", &path]);
-    assert_eq!(code, 3, "{said}");
-    assert!(said.contains(&path) && said.contains("--wipe"), "{said}");
+    let (code, message) = lab.fails(&["store", "prepare", &path]);
+    assert_eq!(code, 3, "{message}");
+    assert!(
+        message.contains(&path) && message.contains("--wipe"),
+        "{message}"
+    );
 }
 
 #[test]
 fn status_and_listings_come_in_every_format() {
-    let lab = Lab::begin();
+    let lab = Lab::start();
     for noun in ["server", "store", "host", "volume", "snapshot", "resilver"] {
         lab.ok(&[noun, "ls"]);
         lab.json(&[noun, "ls"]);
@@ -206,8 +218,8 @@ fn status_and_listings_come_in_every_format() {
         page.contains("in\\-sync") || page.contains("in-sync"),
         "{page}"
     );
-    let (code, said) = lab.fails(&["man", "/nonexistent"]);
-    assert!(code == 1 && said.contains("/nonexistent"), "{said}");
+    let (code, message) = lab.fails(&["man", "/nonexistent"]);
+    assert!(code == 1 && message.contains("/nonexistent"), "{message}");
     let version = env!("CARGO_PKG_VERSION");
     assert_eq!(lab.ok(&["version"]), format!("ubsctl {version}\n"));
     assert_eq!(lab.json(&["version"])["version"], version);
@@ -218,21 +230,21 @@ fn status_and_listings_come_in_every_format() {
 
 #[test]
 fn an_unreachable_metad_is_an_error_that_names_the_address() {
-    let lab = Lab::begin();
-    let address = nobody();
-    let (code, said) = lab.fails(&["--metad", &address, "--timeout", "1", "volume", "ls"]);
+    let lab = Lab::start();
+    let address = closed_address();
+    let (code, message) = lab.fails(&["--metad", &address, "--timeout", "1", "volume", "ls"]);
     assert_eq!(code, 1);
     assert!(
-        said.contains(&address) && said.contains("systemctl status metad"),
-        "{said}"
+        message.contains(&address) && message.contains("systemctl status metad"),
+        "{message}"
     );
-    let (code, said) = lab.fails(&["--metad", &address, "cluster", "status"]);
-    assert_eq!(code, 1, "{said}");
+    let (code, message) = lab.fails(&["--metad", &address, "cluster", "status"]);
+    assert_eq!(code, 1, "{message}");
 }
 
 #[test]
 fn the_space_of_unreachable_stores_is_reported_as_missing() {
-    let lab = Lab::begin();
+    let lab = Lab::start();
     lab.ok(&["volume", "create", "v", "--size", "1GiB", "--wait"]);
     lab.ok(&["snapshot", "create", "v", "a"]);
     // The mock servers accept no connections.
@@ -241,44 +253,44 @@ fn the_space_of_unreachable_stores_is_reported_as_missing() {
         &["volume", "space", "v"],
         &["store", "space"],
     ] {
-        let (code, said) = lab.fails(args);
-        assert_eq!(code, 1, "{args:?}: {said}");
+        let (code, message) = lab.fails(args);
+        assert_eq!(code, 1, "{args:?}: {message}");
         assert!(
-            said.contains("3 of 3 slices are not counted"),
-            "{args:?}: {said}"
+            message.contains("3 of 3 slices are not counted"),
+            "{args:?}: {message}"
         );
     }
     let table = String::from_utf8(lab.ctl(&["volume", "space"]).stdout).unwrap();
     assert!(table.contains("3.0 GiB"), "of three replicas: {table}");
-    let told = lab.ctl(&["volume", "space", "-o", "json"]);
-    let told: serde_json::Value = serde_json::from_slice(&told.stdout).unwrap();
-    let [volume] = &told["items"].as_array().unwrap()[..] else {
-        panic!("{told}")
+    let printed = lab.ctl(&["volume", "space", "-o", "json"]);
+    let printed: serde_json::Value = serde_json::from_slice(&printed.stdout).unwrap();
+    let [volume] = &printed["items"].as_array().unwrap()[..] else {
+        panic!("{printed}")
     };
     assert_eq!(
         (&volume["provisionedBytes"], &volume["missingSlices"]),
         (&(1u64 << 30).into(), &3.into())
     );
-    let (code, said) = lab.fails(&["volume", "space", "w"]);
-    assert_eq!(code, 5, "{said}");
-    let (_, said) = lab.fails(&["store", "space", "00000000"]);
-    assert!(said.contains("begin with 00000000"), "{said}");
-    let (code, said) = lab.fails(&["store", "space", "77"]);
-    assert_eq!(code, 5, "{said}");
+    let (code, message) = lab.fails(&["volume", "space", "w"]);
+    assert_eq!(code, 5, "{message}");
+    let (_, message) = lab.fails(&["store", "space", "00000000"]);
+    assert!(message.contains("begin with 00000000"), "{message}");
+    let (code, message) = lab.fails(&["store", "space", "77"]);
+    assert_eq!(code, 5, "{message}");
     lab.ok(&["snapshot", "view", "v@a", "shown"]);
-    let (code, said) = lab.fails(&["volume", "space", "shown"]);
-    assert_eq!(code, 1, "{said}");
-    assert!(said.contains("ubsctl volume space v`"), "{said}");
+    let (code, message) = lab.fails(&["volume", "space", "shown"]);
+    assert_eq!(code, 1, "{message}");
+    assert!(message.contains("ubsctl volume space v`"), "{message}");
 }
 
 #[test]
 fn an_unreachable_or_unknown_store_cannot_be_grown() {
-    let lab = Lab::begin();
+    let lab = Lab::start();
     // The mock servers accept no connections.
-    let (code, said) = lab.fails(&["store", "grow", "store-1"]);
-    assert_eq!(code, 1, "{said}");
-    assert!(said.contains("does not answer"), "{said}");
-    assert!(said.contains("on s1"), "{said}");
-    let (code, said) = lab.fails(&["store", "grow", "store-77"]);
-    assert_eq!(code, 5, "{said}");
+    let (code, message) = lab.fails(&["store", "grow", "store-1"]);
+    assert_eq!(code, 1, "{message}");
+    assert!(message.contains("does not answer"), "{message}");
+    assert!(message.contains("on s1"), "{message}");
+    let (code, message) = lab.fails(&["store", "grow", "store-77"]);
+    assert_eq!(code, 5, "{message}");
 }

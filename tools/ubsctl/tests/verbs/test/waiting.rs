@@ -7,7 +7,7 @@ use std::process::Stdio;
 
 #[test]
 fn an_interrupted_wait_reports_that_the_work_continues() {
-    let lab = Lab::begin();
+    let lab = Lab::start();
     lab.ok(&["volume", "create", "v", "--size", "1GiB", "--wait"]);
     // No clientd runs on this host.
     let attach = ["volume", "attach", "v", "--on", "absent", "--wait"];
@@ -20,20 +20,20 @@ fn an_interrupted_wait_reports_that_the_work_continues() {
     let waiting = format!("ubsctl: waiting for absent to attach volume v: {reason}");
     assert!(lines.any(|line| line == waiting));
     kill_process(Pid::from_child(&attach), Signal::INT).unwrap();
-    let said: String = lines.collect();
-    assert_eq!(attach.wait().unwrap().code(), Some(4), "{said}");
+    let message: String = lines.collect();
+    assert_eq!(attach.wait().unwrap().code(), Some(4), "{message}");
     let expected = format!("not attached on absent yet: {reason}; see `ubsctl volume explain v`");
-    assert!(said.contains(&expected), "{said}");
+    assert!(message.contains(&expected), "{message}");
 }
 
 #[test]
 fn resilvers_are_followed_until_every_volume_is_fully_replicated() {
-    let lab = Lab::begin();
+    let lab = Lab::start();
     for name in ["v", "w"] {
         lab.ok(&["volume", "create", name, "--size", "1GiB", "--wait"]);
         lab.ok(&["volume", "attach", name, "--on", "h1", "--wait"]);
     }
-    lab.leave_out("w", 3);
+    lab.degrade("w", 3);
     // The mock clientd reports a resilver of the first volume, and never one of the other.
     let mut watch = lab.command(&["resilver", "ls", "--watch"]);
     let mut watch = watch.stdout(Stdio::piped()).spawn().unwrap();
@@ -48,7 +48,7 @@ fn resilvers_are_followed_until_every_volume_is_fully_replicated() {
 
 #[test]
 fn watching_resilvers_times_out_without_progress_and_prints_only_documents() {
-    let lab = Lab::begin();
+    let lab = Lab::start();
     assert_eq!(
         lab.json(&["resilver", "ls", "--watch"])["kind"],
         "ResilverList"
@@ -57,7 +57,7 @@ fn watching_resilvers_times_out_without_progress_and_prints_only_documents() {
         lab.ok(&["volume", "create", name, "--size", "1GiB", "--wait"]);
         lab.ok(&["volume", "attach", name, "--on", "h1", "--wait"]);
     }
-    lab.leave_out("w", 3);
+    lab.degrade("w", 3);
     let times_out = |reason: &str| {
         let output = lab.ctl(&["resilver", "ls", "--watch", "--timeout", "2", "-o", "json"]);
         assert_eq!(output.status.code(), Some(4), "{output:?}");

@@ -38,8 +38,8 @@ impl World {
         }
         let issued = self.oracle.stamp();
         for block in self.oracle.touched() {
-            let homes = self.holders(block);
-            let values: BTreeSet<u64> = homes
+            let replicas = self.holders(block);
+            let values: BTreeSet<u64> = replicas
                 .iter()
                 .map(|at| self.stores[at.index()].value(block))
                 .collect();
@@ -52,7 +52,7 @@ impl World {
         }
         self.check_survivors("at the end")?;
         self.check_generations_at_end()?;
-        for at in self.seated().iter() {
+        for at in self.occupied().iter() {
             let store = &self.stores[at.index()];
             if !store.marks.is_empty() {
                 return Err(format!("store {at} keeps marks after a clean detach"));

@@ -1,7 +1,7 @@
 //! The client of the simulation: attaches the volume, performs the effects of its replication core, and simulates the
 //! crashes and restarts of the client.
 
-use super::{Client, Happening, MS, World};
+use super::{Client, MS, SimEvent, World};
 use crate::core::{
     AttachFault, Config, Effect, Event, FailReason, Grant, Members, Outbox, Position, Replicator,
     TraceEvent,
@@ -15,26 +15,26 @@ impl World {
             return Ok(());
         }
         if self.metad.down_until > self.now {
-            self.at(self.metad.down_until + MS, Happening::Attach);
+            self.at(self.metad.down_until + MS, SimEvent::Attach);
             return Ok(());
         }
         self.metad.epoch += 1;
-        self.holder_came();
+        self.on_new_holder();
         self.clients += 1;
         self.record_start();
         self.shard_attach();
-        self.seen.attaches += 1;
+        self.coverage.attaches += 1;
         let grant = Grant {
             map: self.map.clone(),
             epoch: Epoch(self.metad.epoch),
             seq: MembershipSeq(self.metad.seq),
             isr: self.metad.isr,
             verified: self.metad.verified,
-            given_up: Members::EMPTY,
-            survived: self.surviving.as_ref().map(|_| self.remembered.clone()),
+            declared_lost: Members::EMPTY,
+            takeover: self.surviving.as_ref().map(|_| self.takeover_state.clone()),
             generations: self.metad.generations.clone(),
         };
-        self.seen.resumed_snapshots += u64::from(grant.generations.pending().is_some());
+        self.coverage.resumed_snapshots += u64::from(grant.generations.pending().is_some());
         note!(
             self,
             "attach epoch {} isr {}",
@@ -61,7 +61,7 @@ impl World {
         self.client = Some(Client {
             epoch: grant.epoch,
             machine: Replicator::new(config, grant),
-            life: self.clients,
+            client_no: self.clients,
             associations: BTreeMap::new(),
             inflight: BTreeMap::new(),
             calls: BTreeMap::new(),
@@ -73,7 +73,7 @@ impl World {
         if self.metad.leaving.is_empty() {
             return Ok(());
         }
-        self.step(self.seats())
+        self.step(self.slots())
     }
 
     pub(super) fn step(&mut self, event: Event) -> Result<(), String> {
@@ -94,11 +94,17 @@ impl World {
         let Some(client) = self.client.as_mut() else {
             return Ok(());
         };
-        let life = client.life;
+        let client_no = client.client_no;
         match effect {
             Effect::Connect(at) => {
                 let delay = self.delay() + self.connect_pause();
-                self.after(delay, Happening::PathUp { client: life, at });
+                self.after(
+                    delay,
+                    SimEvent::PathUp {
+                        client: client_no,
+                        at,
+                    },
+                );
             }
             Effect::Disconnect(at) => client.leave(at),
             Effect::Send { command, to, what } => self.send(command, to, what),
@@ -116,47 +122,47 @@ impl World {
                 found,
                 isr,
             } => self.send_to_metad(request, seq, Some(found), isr),
-            Effect::Remember(_) if self.zombies.steps() => {} // it runs on another host
-            Effect::Remember(trusted) => self.remembered = trusted,
+            Effect::SaveTakeoverState(_) if self.zombies.steps() => {} // it runs on another host
+            Effect::SaveTakeoverState(trusted) => self.takeover_state = trusted,
             Effect::Arm { timer, at } => {
                 let no = client.timers.get(&timer).copied().unwrap_or(0) + 1;
                 client.timers.insert(timer, no);
                 let at = at.0.max(self.now);
-                let client = life;
-                self.at(at, Happening::Alarm { client, timer, no });
+                let client = client_no;
+                self.at(at, SimEvent::Timer { client, timer, no });
             }
             Effect::Attached => {
                 client.attached = true;
                 note!(self, "attached");
-                self.after(0, Happening::Reissue(life));
+                self.after(0, SimEvent::Reissue(client_no));
             }
-            Effect::AttachFailed(why) => {
-                note!(self, "attach failed: {}", why);
+            Effect::AttachFailed(reason) => {
+                note!(self, "attach failed: {}", reason);
                 self.shard_gone();
                 self.client = None;
-                self.attach_failed(why);
+                self.attach_failed(reason);
                 self.attach_again();
             }
             Effect::Detached => self.detached = true,
-            Effect::Failed(why) => return self.device_failed(why),
+            Effect::Failed(reason) => return self.device_failed(reason),
             Effect::Progress(_) => {}
             Effect::Snapshot(snapshot, step) => {
-                let what = Happening::Snapshot {
-                    client: life,
+                let what = SimEvent::Snapshot {
+                    client: client_no,
                     epoch: client.epoch,
                     snapshot,
                     step,
                 };
-                self.after_a_while(what);
+                self.after_delay(what);
             }
             Effect::Trace(event) => self.trace(event),
         }
         Ok(())
     }
 
-    fn device_failed(&mut self, why: FailReason) -> Result<(), String> {
-        self.seen.device_failures += 1;
-        note!(self, "device failed: {}", why);
+    fn device_failed(&mut self, reason: FailReason) -> Result<(), String> {
+        self.coverage.device_failures += 1;
+        note!(self, "device failed: {}", reason);
         if self.zombies.steps() {
             self.shard_gone();
             self.client = None;
@@ -165,25 +171,26 @@ impl World {
         self.client_dies()
     }
 
-    fn attach_failed(&mut self, why: AttachFault) {
-        match why {
+    fn attach_failed(&mut self, reason: AttachFault) {
+        match reason {
             // The device returns errors, which for the host is like a machine crash.
             AttachFault::DataLost => {
-                self.seen.lost_above += 1;
+                self.coverage.lost_takeovers += 1;
                 self.surviving = None;
                 self.host_is_gone();
             }
             // A blank disk cannot supply what the restored metad does not know, so an operator must decide.
             AttachFault::StoresNeeded(needed) => {
                 let blank = |at: Position| self.stores[at.index()].incomplete;
-                self.lost_volume |= self.calm && !self.metad.verified && needed.iter().any(blank);
+                self.lost_volume |=
+                    self.faults_stopped && !self.metad.verified && needed.iter().any(blank);
             }
             AttachFault::Fenced
-            | AttachFault::Forgotten(_)
+            | AttachFault::UnknownStores(_)
             | AttachFault::Membership
             | AttachFault::MetadBehind
             | AttachFault::Grown(_)
-            | AttachFault::MembersAway(_)
+            | AttachFault::MembersOffline(_)
             | AttachFault::Detached => {}
         }
     }
@@ -193,46 +200,46 @@ impl World {
         self.record_trace(event);
         self.shard_trace(event);
         match event {
-            TraceEvent::Propose { .. } => self.seen.degrades += 1,
-            TraceEvent::Suspect { .. } => self.seen.suspects += 1,
-            TraceEvent::Resilvered(_) => self.seen.resilvers += 1,
-            TraceEvent::DropRs { .. } => self.seen.dropped_resilvers += 1,
-            TraceEvent::Reconciled => self.seen.reconciles += 1,
-            TraceEvent::Stable => self.seen.stables += 1,
-            TraceEvent::Verify { .. } => self.seen.verifies += 1,
-            TraceEvent::Repaired { .. } => self.seen.repairs += 1,
+            TraceEvent::Propose { .. } => self.coverage.degrades += 1,
+            TraceEvent::Suspect { .. } => self.coverage.suspects += 1,
+            TraceEvent::Resilvered(_) => self.coverage.resilvers += 1,
+            TraceEvent::DropRs { .. } => self.coverage.dropped_resilvers += 1,
+            TraceEvent::Reconciled => self.coverage.reconciles += 1,
+            TraceEvent::Stable => self.coverage.stables += 1,
+            TraceEvent::Verify { .. } => self.coverage.verifies += 1,
+            TraceEvent::Repaired { .. } => self.coverage.repairs += 1,
             TraceEvent::Lost { .. } => unreachable!("the fake stores lose no single blocks"),
-            TraceEvent::CaughtUp { .. } => self.seen.caught_up += 1,
+            TraceEvent::CaughtUp { .. } => self.coverage.caught_up += 1,
             TraceEvent::StartRs { .. } => {
                 let resilver = self
                     .client
                     .as_ref()
                     .and_then(|c| c.machine.resilver.as_ref());
                 let pending = resilver.is_some_and(|r| r.snapshot.is_some());
-                self.seen.given_pending += u64::from(pending);
+                self.coverage.pending_copied += u64::from(pending);
             }
             TraceEvent::Slow { .. }
             | TraceEvent::Open { .. }
             | TraceEvent::ConnBreak { .. }
-            | TraceEvent::Shows { .. }
+            | TraceEvent::ViewSource { .. }
             | TraceEvent::Join { .. }
             | TraceEvent::Learn { .. }
             | TraceEvent::Stamp { .. }
             | TraceEvent::Establish { .. }
             | TraceEvent::Planned { .. }
-            | TraceEvent::Begun { .. }
-            | TraceEvent::Sealed { .. }
+            | TraceEvent::HeadBegun { .. }
+            | TraceEvent::SnapshotDurable { .. }
             | TraceEvent::CatchUp { .. }
             | TraceEvent::DropCatchUp { .. }
             | TraceEvent::Sent(_)
-            | TraceEvent::Heard(_)
+            | TraceEvent::Answered(_)
             | TraceEvent::RsFlush { .. } => {}
         }
     }
 
     fn attach_again(&mut self) {
         let delay = 50 * MS + self.rng.below(500) * MS;
-        self.after(delay, Happening::Attach);
+        self.after(delay, SimEvent::Attach);
     }
 
     pub(super) fn host_is_gone(&mut self) {
@@ -269,19 +276,23 @@ impl World {
     }
 
     /// Reissues to the new client the requests that the old one did not complete, as the kernel does.
-    pub(super) fn reissue(&mut self, life: u64) -> Result<(), String> {
-        if self.client.as_ref().is_none_or(|c| c.life != life) {
+    pub(super) fn reissue(&mut self, client_no: u64) -> Result<(), String> {
+        if self
+            .client
+            .as_ref()
+            .is_none_or(|c| c.client_no != client_no)
+        {
             return Ok(());
         }
         let Some(calls) = self.surviving.take() else {
             return Ok(());
         };
-        self.seen.takeovers += 1;
+        self.coverage.takeovers += 1;
         for (op, call) in calls {
             note!(self, "again {op:?} {:?}", call.what);
             self.oracle.taken_over.insert(call.issued);
             let what = call.what;
-            let Some(client) = self.client.as_mut().filter(|c| c.life == life) else {
+            let Some(client) = self.client.as_mut().filter(|c| c.client_no == client_no) else {
                 return Ok(()); // its device failed
             };
             client.calls.insert(op, call);

@@ -1,30 +1,30 @@
 //! Fault injection for the simulation: broken connections, crashes, outages and restores of metad, and replaced disks.
 
-use super::{HOT, Happening, MS, SHARD_BLOCKS, World};
+use super::{HOT, MS, SHARD_BLOCKS, SimEvent, World};
 use crate::core::{Members, Position};
 use std::collections::BTreeSet;
 
 impl World {
     pub(super) fn fault(&mut self) -> Result<(), String> {
         // Stop injecting faults after a minute, so that a run ends even if they prevent all progress.
-        self.calm |= self.now > 60_000 * MS;
-        if self.calm {
+        self.faults_stopped |= self.now > 60_000 * MS;
+        if self.faults_stopped {
             return self.end_restores();
         }
         let pause = 1 + self.rng.below(self.plan.fault_ms * 2 * MS);
-        self.after(pause, Happening::Fault);
+        self.after(pause, SimEvent::Fault);
         let at = Position::new(usize::try_from(self.rng.below(self.stores.len() as u64)).unwrap());
         let draw = self.rng.below(20);
-        if !self.seated().has(at) {
+        if !self.occupied().has(at) {
             return Ok(());
         }
         match draw {
             18 if self.plan.moves && self.plan.restores => {
-                self.leave_unseen(at);
+                self.leave_offline(at);
                 Ok(())
             }
             18 if self.plan.moves => {
-                self.move_away(at);
+                self.change_placement(at);
                 Ok(())
             }
             0..=5 => {
@@ -63,7 +63,7 @@ impl World {
             }
             16 if self.plan.client_crashes => {
                 note!(self, "fault: power cut of all stores and the client");
-                let mut all = self.seated().iter();
+                let mut all = self.occupied().iter();
                 all.try_for_each(|at| self.stop_store(at, false))?;
                 if self.client.is_some() {
                     self.client_dies()
@@ -98,7 +98,7 @@ impl World {
         } else {
             700
         }) * MS;
-        self.after(down, Happening::StoreStarts(at));
+        self.after(down, SimEvent::StoreStarts(at));
         self.break_path(at, 5 * MS)?;
         self.each_zombie(|world| world.break_path(at, 5 * MS))
     }

@@ -1,7 +1,7 @@
 //! Group snapshots in the simulation. The fake metad plays the other volumes of the group, which hold their writes
 //! early, late or never.
 
-use super::{Happening, MS, World};
+use super::{MS, SimEvent, World};
 use shardmap::generations::SnapshotStep;
 use shardmap::units::Generation;
 
@@ -16,7 +16,7 @@ pub(super) struct Group {
 
 impl World {
     /// Makes the snapshot part of a group, at random.
-    pub(super) fn perhaps_in_a_group(&mut self, snapshot: Generation) {
+    pub(super) fn maybe_join_group(&mut self, snapshot: Generation) {
         if !self.rng.one_in(2) {
             return;
         }
@@ -29,7 +29,7 @@ impl World {
     }
 
     /// Handles a new epoch, which aborts the group if an earlier epoch held the volume.
-    pub(super) fn holder_came(&mut self) {
+    pub(super) fn on_new_holder(&mut self) {
         let epoch = self.metad.epoch;
         match &mut self.snapshots.group {
             Some(group) if group.holder.is_none() => group.holder = Some(epoch),
@@ -46,7 +46,7 @@ impl World {
         }
         let most = if self.rng.one_in(4) { 400 } else { 40 };
         let others = self.rng.below(most);
-        self.after(others * MS, Happening::OthersHold(snapshot));
+        self.after(others * MS, SimEvent::OthersHold(snapshot));
     }
 
     /// Ends the wait for the other volumes: either all of them hold their writes, or one fails and the group is
@@ -63,16 +63,16 @@ impl World {
         }
         note!(self, "metad: {snapshot} is cut");
         self.metad.generations.hold = false;
-        self.tell_generations();
+        self.send_generations();
     }
 
     fn abandon_group(&mut self) {
         if let Some(group) = self.snapshots.group.take() {
             note!(self, "metad: {} is abandoned", group.snapshot);
-            self.seen.abandoned_snapshots += 1;
+            self.coverage.abandoned_snapshots += 1;
             self.metad.generations.hold = false;
             self.snapshots.abandoned = Some(group.snapshot);
-            self.tell_generations();
+            self.send_generations();
         }
     }
 
@@ -88,7 +88,7 @@ impl World {
         if let Some(group) = group {
             if held && group.holder == Some(epoch) && group.cut.is_some() {
                 self.snapshots.group = None;
-                self.seen.cut_snapshots += 1;
+                self.coverage.cut_snapshots += 1;
                 return (true, group.cut);
             }
             self.abandon_group();

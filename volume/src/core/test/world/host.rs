@@ -1,12 +1,12 @@
 //! The simulated host, which issues random requests and checks their results against the oracle.
 
-use super::{HOT, Happening, HostCall, MS, World};
+use super::{HOT, HostCall, MS, SimEvent, World};
 use crate::core::test::store::blocks;
-use crate::core::{Event, HostFault, HostWhat, OpId};
+use crate::core::{Event, HostFault, HostOpKind, OpId};
 use shardmap::units::{BlockRange, Blocks, Lba};
 
 impl World {
-    pub(super) fn host_turn(&mut self) -> Result<(), String> {
+    pub(super) fn host_step(&mut self) -> Result<(), String> {
         let pause = 50_000 + self.rng.below(4_000_000);
         let one = self.is_recording();
         let ready = self
@@ -14,17 +14,17 @@ impl World {
             .as_ref()
             .is_some_and(|c| c.attached && c.calls.len() < if one { 1 } else { 8 });
         if self.ops_left == 0 {
-            self.calm = true;
+            self.faults_stopped = true;
             return Ok(());
         }
-        self.after(pause, Happening::HostTurn);
+        self.after(pause, SimEvent::HostStep);
         if self.plan.zombies && self.rng.one_in(2) {
-            return self.zombie_turn();
+            return self.zombie_step();
         }
-        if self.plan.snapshots && !self.calm {
-            self.snapshot_turn();
+        if self.plan.snapshots && !self.faults_stopped {
+            self.snapshot_step();
         }
-        if ready && !self.quiet {
+        if ready && !self.detaching {
             self.ops_left -= 1;
             return self.host_call();
         }
@@ -45,10 +45,10 @@ impl World {
             (draw, fua) = (draw.min(17), false);
         }
         let what = match draw {
-            0..=7 => HostWhat::Write { range, fua },
-            8..=14 => HostWhat::Read(range),
-            15..=17 => HostWhat::Flush,
-            _ => HostWhat::Zero {
+            0..=7 => HostOpKind::Write { range, fua },
+            8..=14 => HostOpKind::Read(range),
+            15..=17 => HostOpKind::Flush,
+            _ => HostOpKind::Zero {
                 range,
                 deallocate: fua,
                 fua,
@@ -56,13 +56,13 @@ impl World {
         };
         let issued = self.oracle.stamp();
         let data: Vec<u64> = match what {
-            HostWhat::Write { .. } => blocks(range).map(|_| self.mint()).collect(),
-            HostWhat::Read(_) => vec![u64::MAX; range.blocks().0 as usize],
-            HostWhat::Zero { .. } | HostWhat::Flush | HostWhat::Changes { .. } => {
+            HostOpKind::Write { .. } => blocks(range).map(|_| self.new_value()).collect(),
+            HostOpKind::Read(_) => vec![u64::MAX; range.blocks().0 as usize],
+            HostOpKind::Zero { .. } | HostOpKind::Flush | HostOpKind::Changes { .. } => {
                 vec![0; count as usize]
             }
         };
-        if matches!(what, HostWhat::Write { .. } | HostWhat::Zero { .. }) {
+        if matches!(what, HostOpKind::Write { .. } | HostOpKind::Zero { .. }) {
             for (block, value) in blocks(range).zip(&data) {
                 self.oracle.write_issued(block, *value, issued);
             }
@@ -75,7 +75,7 @@ impl World {
         self.step(Event::Host { op, what })
     }
 
-    pub(super) fn mint(&mut self) -> u64 {
+    pub(super) fn new_value(&mut self) -> u64 {
         self.next_value += 1;
         self.next_value
     }
@@ -95,16 +95,16 @@ impl World {
         }
         let now = self.oracle.stamp();
         if result.is_err() {
-            self.seen.host_faults += 1;
+            self.coverage.host_faults += 1;
         }
         match (call.what, result) {
-            (HostWhat::Read(range), Ok(())) => {
-                self.seen.reads += 1;
+            (HostOpKind::Read(range), Ok(())) => {
+                self.coverage.reads += 1;
                 for (block, value) in blocks(range).zip(call.data) {
                     self.oracle.read(block, value, call.issued)?;
                 }
             }
-            (HostWhat::Write { range, fua } | HostWhat::Zero { range, fua, .. }, Ok(())) => {
+            (HostOpKind::Write { range, fua } | HostOpKind::Zero { range, fua, .. }, Ok(())) => {
                 for block in blocks(range) {
                     self.oracle.write_completed(block, call.issued, now, fua);
                 }
@@ -112,17 +112,17 @@ impl World {
                     return self.check_survivors("after a durable write");
                 }
             }
-            (HostWhat::Write { range, .. } | HostWhat::Zero { range, .. }, Err(_)) => {
+            (HostOpKind::Write { range, .. } | HostOpKind::Zero { range, .. }, Err(_)) => {
                 for block in blocks(range) {
                     self.oracle.write_failed(block, call.issued, now);
                 }
             }
-            (HostWhat::Flush, Ok(())) => {
+            (HostOpKind::Flush, Ok(())) => {
                 self.oracle.flush_completed(call.issued);
                 return self.check_survivors("after a flush");
             }
-            (HostWhat::Read(_) | HostWhat::Flush, Err(_)) => {}
-            (HostWhat::Changes { .. }, _) => unreachable!("asked of views only"),
+            (HostOpKind::Read(_) | HostOpKind::Flush, Err(_)) => {}
+            (HostOpKind::Changes { .. }, _) => unreachable!("asked of views only"),
         }
         Ok(())
     }

@@ -1,9 +1,9 @@
 //! The fake metad of the simulation, which records the membership of one volume.
 
-use super::{Happening, MS, World};
+use super::{MS, SimEvent, World};
 use crate::core::{Members, RequestId, Verdict};
 use shardmap::generations::VolumeGenerations;
-use shardmap::grant::Found;
+use shardmap::grant::StoreFindings;
 use shardmap::units::{Epoch, MembershipSeq, StoreId};
 
 #[derive(Debug)]
@@ -45,14 +45,14 @@ impl Metad {
         }
     }
 
-    pub(super) fn verify(&mut self, epoch: Epoch, found: &Found, isr: Members) -> Verdict {
+    pub(super) fn verify(&mut self, epoch: Epoch, found: &StoreFindings, isr: Members) -> Verdict {
         if epoch.0 != self.epoch {
             return Verdict::Fenced;
         }
         let new = (found.seq.0 + 1).max(self.lineage() << 48);
         if !self.verified {
             (self.seq, self.isr, self.verified) = (new, isr, true);
-            self.generations = self.generations.adopt(&found.generations);
+            self.generations = self.generations.merge_found(&found.generations);
         }
         let seq = MembershipSeq(self.seq);
         if (self.seq, self.isr) == (new, isr) {
@@ -69,15 +69,15 @@ impl World {
         &mut self,
         request: RequestId,
         seq: MembershipSeq,
-        found: Option<Found>,
+        found: Option<StoreFindings>,
         isr: Members,
     ) {
         let client = self.client.as_ref().expect("a client runs");
         let known = &client.machine.layout.map().stores;
         let stores = isr.iter().map(|at| known.get(at.index()).copied());
-        let what = Happening::AskMetad {
+        let what = SimEvent::AskMetad {
             stores: stores.map(Option::unwrap_or_default).collect(),
-            client: client.life,
+            client: client.client_no,
             epoch: client.epoch,
             request,
             seq,
@@ -94,7 +94,7 @@ impl World {
         epoch: Epoch,
         request: RequestId,
         seq: MembershipSeq,
-        found: Option<Found>,
+        found: Option<StoreFindings>,
         isr: Members,
         stores: &[StoreId],
     ) -> Result<(), String> {
@@ -103,7 +103,7 @@ impl World {
                 let verdict = Verdict::Unknown;
                 self.after(
                     5 * MS,
-                    Happening::MetadSays {
+                    SimEvent::MetadAnswer {
                         client,
                         request,
                         verdict,
@@ -113,11 +113,11 @@ impl World {
             return Ok(());
         }
         let before = self.metad.seq;
-        let seats = isr
+        let slots = isr
             .iter()
             .map(|at| self.map.stores.get(at.index()).copied());
         let verdict = match found {
-            None if !seats.eq(stores.iter().copied().map(Some)) => Verdict::Unknown,
+            None if !slots.eq(stores.iter().copied().map(Some)) => Verdict::Unknown,
             None => self.metad.set_isr(epoch, seq, isr),
             Some(found) => self.metad.verify(epoch, &found, isr),
         };
@@ -125,12 +125,12 @@ impl World {
             self.shard_commit(client);
         }
         note!(self, "metad: {request:?} {verdict:?}");
-        self.leavers_go();
+        self.free_leaving_slots();
         if !self.rng.one_in(8) {
             let delay = self.delay();
             self.after(
                 delay,
-                Happening::MetadSays {
+                SimEvent::MetadAnswer {
                     client,
                     request,
                     verdict,
@@ -146,7 +146,7 @@ impl World {
         metad.epoch = (metad.lineage() + 1) << 48;
         (metad.seq, metad.isr) = metad.backup;
         metad.verified = false;
-        self.leavers_return();
+        self.restore_left_store();
         note!(
             self,
             "fault: metad restored, seq {} isr {}",

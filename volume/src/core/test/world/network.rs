@@ -1,7 +1,7 @@
 //! The network of the simulation: delivers commands to the stores and answers to the client, and opens and breaks
 //! connections.
 
-use super::{Client, Happening, MS, Parcel, World};
+use super::{Client, MS, SentCommand, SimEvent, World};
 use crate::core::test::store::Message;
 use crate::core::{Answer, Command, CommandId, Event, Fault, Members, Payload, Position};
 
@@ -40,15 +40,15 @@ impl World {
                 .insert(id, (at, association, what.clone()))
                 .is_none()
         );
-        let client = client.life;
-        let life = self.stores[at.index()].life;
+        let client = client.client_no;
+        let restarts = self.stores[at.index()].restarts;
         let delay = self.delay();
         let message = Message { what, data };
         self.after(
             delay,
-            Happening::ToStore(Parcel {
+            SimEvent::ToStore(SentCommand {
                 at,
-                life,
+                restarts,
                 association,
                 client,
                 id,
@@ -57,19 +57,22 @@ impl World {
         );
     }
 
-    pub(super) fn reach_store(&mut self, parcel: &Parcel) {
-        let Parcel {
+    pub(super) fn reach_store(&mut self, sent: &SentCommand) {
+        let SentCommand {
             at,
-            life,
+            restarts,
             association,
             client,
             id,
             ref message,
-        } = *parcel;
-        let (errors, draw) = (self.plan.medium_errors && !self.calm, self.rng.below(400));
+        } = *sent;
+        let (errors, draw) = (
+            self.plan.medium_errors && !self.faults_stopped,
+            self.rng.below(400),
+        );
         let store = &mut self.stores[at.index()];
-        let others = store.is_successor(life);
-        if !others && (!store.up || store.life != life) {
+        let others = store.is_successor(restarts);
+        if !others && (!store.up || store.restarts != restarts) {
             return;
         }
         let data = matches!(message.what, Command::Write { .. } | Command::Read { .. });
@@ -89,12 +92,12 @@ impl World {
             note!(self, "  store {at} refuses {id:?}: {fault:?}");
             self.shard_refused(client);
         } else {
-            self.shard_performed(parcel, marked);
+            self.shard_performed(sent, marked);
         }
         let delay = self.delay();
         self.after(
             delay,
-            Happening::ToClient {
+            SimEvent::ToClient {
                 client,
                 association,
                 at,
@@ -106,14 +109,15 @@ impl World {
 
     pub(super) fn reach_client(
         &mut self,
-        life: u64,
+        client_no: u64,
         association: u64,
         at: Position,
         id: CommandId,
         result: Result<(Answer, Vec<u64>), Fault>,
     ) -> Result<(), String> {
-        let current =
-            |c: &&mut Client| c.life == life && c.associations.get(&at) == Some(&association);
+        let current = |c: &&mut Client| {
+            c.client_no == client_no && c.associations.get(&at) == Some(&association)
+        };
         let Some(client) = self.client.as_mut().filter(current) else {
             return Ok(());
         };
@@ -142,13 +146,19 @@ impl World {
         })
     }
 
-    pub(super) fn path_up(&mut self, life: u64, at: Position) -> Result<(), String> {
+    pub(super) fn path_up(&mut self, client_no: u64, at: Position) -> Result<(), String> {
         let up = self.stores[at.index()].up;
-        let Some(client) = self.client.as_mut().filter(|c| c.life == life) else {
+        let Some(client) = self.client.as_mut().filter(|c| c.client_no == client_no) else {
             return Ok(());
         };
         if !up {
-            self.after(20 * MS, Happening::PathUp { client: life, at });
+            self.after(
+                20 * MS,
+                SimEvent::PathUp {
+                    client: client_no,
+                    at,
+                },
+            );
             return Ok(());
         }
         if self.plan.moves && (client.associations.contains_key(&at) || !client.wants(at)) {
@@ -179,9 +189,15 @@ impl World {
             return Ok(());
         }
         client.inflight.retain(|_, (to, _, _)| !lost.has(*to));
-        let life = client.life;
+        let client_no = client.client_no;
         for at in lost.iter() {
-            self.after(pause, Happening::PathUp { client: life, at });
+            self.after(
+                pause,
+                SimEvent::PathUp {
+                    client: client_no,
+                    at,
+                },
+            );
         }
         self.step(Event::PathLost(lost))
     }

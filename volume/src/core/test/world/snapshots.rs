@@ -3,18 +3,18 @@
 
 use super::super::oracle::{FAILED, Oracle, Written};
 use super::groups::Group;
-use super::{Happening, MS, World};
+use super::{MS, SimEvent, World};
 use crate::core::{Event, Position};
 use shardmap::generations::{SnapshotState, SnapshotStep};
 use shardmap::units::{Epoch, Generation};
 use std::collections::BTreeMap;
-use ubs_verify::MayShow;
+use ubs_verify::SnapshotCandidates;
 
 /// A snapshot that was created.
 #[derive(Debug)]
 struct Snapshot {
     /// The legal values of each block, in two variants: without a client crash, and with one.
-    may: BTreeMap<u64, MayShow>,
+    may: BTreeMap<u64, SnapshotCandidates>,
     made: u64,
     /// The time of the last client crash before the snapshot. Writes that were lost then may be missing.
     since: u64,
@@ -35,7 +35,7 @@ pub(super) struct Snapshots {
 
 impl World {
     /// Lets the user create or delete a snapshot, at random.
-    pub(super) fn snapshot_turn(&mut self) {
+    pub(super) fn snapshot_step(&mut self) {
         if self.metad.down_until > self.now || !self.rng.one_in(12) {
             return;
         }
@@ -56,14 +56,14 @@ impl World {
             image: None,
         };
         self.snapshots.all.insert(snapshot, made);
-        self.seen.snapshots += 1;
-        self.perhaps_in_a_group(snapshot);
+        self.coverage.snapshots += 1;
+        self.maybe_join_group(snapshot);
         note!(
             self,
             "metad: snapshot {snapshot} {:?}",
             self.snapshots.group
         );
-        self.tell_generations();
+        self.send_generations();
     }
 
     fn delete_snapshot(&mut self) {
@@ -80,16 +80,16 @@ impl World {
         self.metad.generations.snapshots.remove(&snapshot);
         self.snapshots.all.remove(&snapshot);
         note!(self, "metad: {snapshot} is deleted");
-        self.tell_generations();
+        self.send_generations();
         for at in 0..self.stores.len() {
             let delay = self.rng.below(100) * MS;
-            self.after(delay, Happening::DropDeleted(Position::new(at)));
+            self.after(delay, SimEvent::DropDeleted(Position::new(at)));
         }
     }
 
     /// Sends the generations to the client after a random delay, possibly twice.
-    pub(super) fn tell_generations(&mut self) {
-        let Some(client) = self.client.as_ref().map(|c| c.life) else {
+    pub(super) fn send_generations(&mut self) {
+        let Some(client) = self.client.as_ref().map(|c| c.client_no) else {
             return;
         };
         for _ in 0..=self.rng.below(2) {
@@ -97,7 +97,7 @@ impl World {
             let generations = self.metad.generations.clone();
             self.after(
                 delay,
-                Happening::Generations {
+                SimEvent::Generations {
                     client,
                     generations,
                 },
@@ -113,7 +113,7 @@ impl World {
     }
 
     /// Handles the client's report of a snapshot's progress. The client retries while metad is down.
-    pub(super) fn hear_snapshot(
+    pub(super) fn on_snapshot_report(
         &mut self,
         client: u64,
         epoch: Epoch,
@@ -121,8 +121,8 @@ impl World {
         step: SnapshotStep,
     ) -> Result<(), String> {
         if self.metad.down_until > self.now {
-            if self.client.as_ref().is_some_and(|c| c.life == client) {
-                let what = Happening::Snapshot {
+            if self.client.as_ref().is_some_and(|c| c.client_no == client) {
+                let what = SimEvent::Snapshot {
                     client,
                     epoch,
                     snapshot,
@@ -147,8 +147,8 @@ impl World {
             return Ok(());
         }
         self.metad.generations.set_complete(snapshot);
-        self.seen.complete_snapshots += 1;
-        self.tell_generations();
+        self.coverage.complete_snapshots += 1;
+        self.send_generations();
         self.keep_image(snapshot, cut)
     }
 
@@ -166,9 +166,9 @@ impl World {
             .touched()
             .into_iter()
             .filter_map(|block| {
-                let homes = self.holders(block).and(self.metad.isr);
+                let replicas = self.holders(block).and(self.metad.isr);
                 let whole = |at: &Position| !self.stores[at.index()].incomplete;
-                let at = homes.iter().find(whole)?;
+                let at = replicas.iter().find(whole)?;
                 Some((block, self.stores[at.index()].value_in(block, number)))
             })
             .collect();
@@ -211,7 +211,7 @@ impl World {
 
     /// Checks at the end of a run that every store has metad's head and all of its snapshots.
     pub(super) fn check_generations_at_end(&self) -> Result<(), String> {
-        for at in self.seated().iter() {
+        for at in self.occupied().iter() {
             let store = &self.stores[at.index()];
             let mut found = store.generations.clone();
             let wanted = &self.metad.generations;
@@ -225,12 +225,16 @@ impl World {
         Ok(())
     }
 
-    pub(super) fn hear_generations(
+    pub(super) fn on_generations(
         &mut self,
-        life: u64,
+        client_no: u64,
         generations: shardmap::generations::VolumeGenerations,
     ) -> Result<(), String> {
-        if self.client.as_ref().is_some_and(|c| c.life == life) {
+        if self
+            .client
+            .as_ref()
+            .is_some_and(|c| c.client_no == client_no)
+        {
             return self.step(Event::Generations(generations));
         }
         Ok(())

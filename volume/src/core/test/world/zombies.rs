@@ -1,7 +1,7 @@
 //! Superseded clients (zombies) in the simulation. They do not know yet that they are fenced, and their hosts keep
 //! issuing IO.
 
-use super::{Client, Happening, MS, World};
+use super::{Client, MS, SimEvent, World};
 use std::collections::BTreeMap;
 
 #[derive(Debug, Default)]
@@ -18,45 +18,45 @@ impl Zombies {
     }
 }
 
-impl Happening {
+impl SimEvent {
     /// Returns the client that the event is for, if any.
     const fn client(&self) -> Option<u64> {
         match self {
             Self::ToClient { client, .. }
             | Self::PathUp { client, .. }
-            | Self::Alarm { client, .. }
+            | Self::Timer { client, .. }
             | Self::AskMetad { client, .. }
-            | Self::MetadSays { client, .. }
+            | Self::MetadAnswer { client, .. }
             | Self::Generations { client, .. }
             | Self::Snapshot { client, .. }
-            | Self::Seats { client }
+            | Self::ReplicaSlots { client }
             | Self::Reissue(client) => Some(*client),
             Self::ToStore(_)
             | Self::StoreStarts(_)
             | Self::DropDeleted(_)
             | Self::OthersHold(_)
             | Self::Attach
-            | Self::HostTurn
+            | Self::HostStep
             | Self::Fault => None,
         }
     }
 }
 
 impl World {
-    pub(super) fn happen_to_whom_it_concerns(&mut self, what: Happening) -> Result<(), String> {
+    pub(super) fn dispatch(&mut self, what: SimEvent) -> Result<(), String> {
         match what.client() {
-            Some(life) => self.as_client(life, |world| world.happen(what)),
-            None => self.happen(what),
+            Some(client_no) => self.as_client(client_no, |world| world.handle(what)),
+            None => self.handle(what),
         }
     }
 
     /// Runs `act` as the given client, which may be a zombie.
     fn as_client(
         &mut self,
-        life: u64,
+        client_no: u64,
         act: impl FnOnce(&mut Self) -> Result<(), String>,
     ) -> Result<(), String> {
-        let Some(zombie) = self.zombies.living.remove(&life) else {
+        let Some(zombie) = self.zombies.living.remove(&client_no) else {
             return act(self);
         };
         let present = self.client.replace(zombie);
@@ -64,7 +64,7 @@ impl World {
         let result = act(self);
         self.zombies.stepping = false;
         if let Some(zombie) = std::mem::replace(&mut self.client, present) {
-            self.zombies.living.insert(life, zombie);
+            self.zombies.living.insert(client_no, zombie);
         }
         result
     }
@@ -73,10 +73,10 @@ impl World {
         &mut self,
         mut act: impl FnMut(&mut Self) -> Result<(), String>,
     ) -> Result<(), String> {
-        let lives: Vec<_> = self.zombies.living.keys().copied().collect();
-        lives
+        let numbers: Vec<_> = self.zombies.living.keys().copied().collect();
+        numbers
             .into_iter()
-            .try_for_each(|life| self.as_client(life, &mut act))
+            .try_for_each(|client_no| self.as_client(client_no, &mut act))
     }
 
     pub(super) fn may_be_superseded(&self) -> bool {
@@ -96,20 +96,20 @@ impl World {
     /// Detaches the volume by force. The next client attaches while this one keeps running.
     pub(super) fn supersede(&mut self) -> Result<(), String> {
         let client = self.client.take().expect("it serves");
-        note!(self, "fault: client {} is superseded", client.life);
-        self.zombies.living.insert(client.life, client);
+        note!(self, "fault: client {} is superseded", client.client_no);
+        self.zombies.living.insert(client.client_no, client);
         self.host_is_gone();
-        self.after(0, Happening::Attach);
+        self.after(0, SimEvent::Attach);
         self.check_survivors("when the client was superseded")
     }
 
     /// Lets the host of an idle zombie issue a request.
-    pub(super) fn zombie_turn(&mut self) -> Result<(), String> {
-        let idle = |(life, c): (&u64, &Client)| c.calls.is_empty().then_some(*life);
+    pub(super) fn zombie_step(&mut self) -> Result<(), String> {
+        let idle = |(client_no, c): (&u64, &Client)| c.calls.is_empty().then_some(*client_no);
         let idle: Vec<_> = self.zombies.living.iter().filter_map(idle).collect();
-        let Some(life) = idle.last() else {
+        let Some(client_no) = idle.last() else {
             return Ok(());
         };
-        self.as_client(*life, Self::host_call)
+        self.as_client(*client_no, Self::host_call)
     }
 }

@@ -219,8 +219,8 @@ impl Cluster {
     pub(super) fn describe(&self) -> String {
         let line = |node: &Rc<Node>| {
             let status = node.status();
-            let (id, role, term) = (status.facts.id, status.role, status.term);
-            let last = status.facts.last_index;
+            let (id, role, term) = (status.info.id, status.role, status.term);
+            let last = status.info.last_index;
             format!(
                 "member {id}: {role}, term {term}, entry {last}, {:?}\n",
                 node.quorum()

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::path::Path;
 use std::str::FromStr;
-use store::{Examined, SliceState};
+use store::{OfflineStore, SliceState};
 use uuid::Uuid;
 use xxhash_rust::xxh3::xxh3_128;
 
@@ -79,22 +79,22 @@ pub(super) async fn known(it: &Programs) -> Vec<Content> {
 }
 
 /// The stores of a stopped cluster.
-pub(super) struct Stores(Vec<Examined>);
+pub(super) struct Stores(Vec<OfflineStore>);
 
 impl Stores {
     pub(super) fn open(it: &Programs) -> Self {
-        let open = |number| Examined::open(&it.store(number)).unwrap();
+        let open = |number| OfflineStore::open(&it.store(number)).unwrap();
         Self(SERVERS.map(open).collect())
     }
 
     /// Reads a whole volume or snapshot, and checks that all replicas of each shard are equal.
     pub(super) fn read(&self, of: &Content) -> Vec<u8> {
-        let slice = |store: &Examined| store.slices().find(|s| s.spec.volume == of.volume);
+        let slice = |store: &OfflineStore| store.slices().find(|s| s.spec.volume == of.volume);
         let slices = self
             .0
             .iter()
             .filter_map(|store| Some((store, slice(store)?)));
-        let slices: Vec<(&Examined, SliceState)> = slices.collect();
+        let slices: Vec<(&OfflineStore, SliceState)> = slices.collect();
         assert!(!slices.is_empty(), "{}: no store has it", of.name);
         let spec = slices[0].1.spec;
         let mut all = Vec::new();

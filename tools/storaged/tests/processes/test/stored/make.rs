@@ -2,7 +2,7 @@
 //! it.
 
 use super::super::client::Client;
-use super::super::lab::run;
+use super::super::fixtures::run;
 use super::super::programs::{Programs, SERVERS, STORE_BYTES};
 use super::contents::{Content, Stores, known};
 use super::{ARCHIVE, EXPORTS, STATES, is_idle};
@@ -14,7 +14,7 @@ use std::process::Command;
 /// The environment variable that names the output directory.
 const INTO: &str = "UBS_STORED_INTO";
 /// The path is recorded in the stored data, so it must be a generic one.
-const WORKSHOP: &str = "/var/tmp/ublkstor-stored";
+const DIRECTORY: &str = "/var/tmp/ublkstor-stored";
 const MIB: u64 = 1 << 20;
 
 /// Writes single blocks, because their contents hardly compress.
@@ -117,7 +117,7 @@ async fn kill_all(it: &mut Programs) {
 
 /// Restarts the killed cluster with frequent Raft snapshots, uses it and stops it cleanly. Returns its volumes and
 /// snapshots.
-async fn go_on_and_stop(it: &mut Programs) -> Vec<Content> {
+async fn continue_and_stop(it: &mut Programs) -> Vec<Content> {
     it.snapshot_entries = 10;
     it.start().await;
     it.ctl("volume force-detach data --yes").await;
@@ -148,9 +148,9 @@ async fn go_on_and_stop(it: &mut Programs) -> Vec<Content> {
 fn keep(it: &Programs, known: Vec<Content>, state: &str, into: &Path) {
     let contents = Stores::open(it).digests(known);
     std::fs::write(into.join(state), contents.to_string()).unwrap();
-    let kept = Path::new(WORKSHOP).join(state);
+    let kept = Path::new(DIRECTORY).join(state);
     std::fs::create_dir(&kept).unwrap();
-    for name in Programs::kept() {
+    for name in Programs::persistent_files() {
         let mut copy = Command::new("cp");
         let copy = copy.args(["-a", "--sparse=always"]).arg(it.path(&name));
         assert!(copy.arg(&kept).status().unwrap().success(), "{name}");
@@ -188,8 +188,8 @@ pub(super) fn pack(directory: &str, names: &[String], archive: &Path) {
 #[ignore = "makes the data of a release"]
 fn stored_data() {
     let into = output_directory();
-    empty_directory(WORKSHOP);
-    let place = Path::new(WORKSHOP).join("cluster");
+    empty_directory(DIRECTORY);
+    let place = Path::new(DIRECTORY).join("cluster");
     std::fs::create_dir_all(&place).unwrap();
     run(async |_| {
         let mut it = Programs::new(&place);
@@ -202,13 +202,13 @@ fn stored_data() {
         let before = known(&it).await;
         kill_all(&mut it).await;
         keep(&it, before, STATES[0], &into);
-        let after = go_on_and_stop(&mut it).await;
+        let after = continue_and_stop(&mut it).await;
         keep(&it, after, STATES[1], &into);
         for (name, _) in EXPORTS {
-            std::fs::copy(it.path(name), Path::new(WORKSHOP).join(name)).unwrap();
+            std::fs::copy(it.path(name), Path::new(DIRECTORY).join(name)).unwrap();
         }
     });
     let names = STATES.into_iter().chain(EXPORTS.map(|(name, _)| name));
     let names: Vec<String> = names.map(str::to_owned).collect();
-    pack(WORKSHOP, &names, &into.join(ARCHIVE));
+    pack(DIRECTORY, &names, &into.join(ARCHIVE));
 }

@@ -3,11 +3,11 @@
 
 mod make;
 
-use super::super::lab::run;
+use super::super::fixtures::run;
 use super::super::programs::Programs;
 use super::contents::{Content, digest};
 use super::{
-    check_stores, exported, finish_upgrade, goes_on, is_idle, releases, remove_hosts,
+    check_stores, check_usable, exported, finish_upgrade, is_idle, releases, remove_hosts,
     unpack_archive,
 };
 use control_api::VolumeView;
@@ -76,7 +76,7 @@ impl Stored {
                 volume: it.metad.one_until(name, "listed", |_| true).await.id,
                 generation: Generation(0),
             };
-            goes_on(it, &head, held).await;
+            check_usable(it, &head, held).await;
         }
         for (name, expected) in self.expected("snapshot") {
             assert_eq!(digest(&exported(it, name).await), expected, "{name}");
@@ -108,7 +108,7 @@ fn releases_with_bucket() -> Vec<PathBuf> {
 /// Returns the current content of a detached volume, after checking that its replicas are equal.
 async fn read_volume(it: &Programs, name: &str) -> Vec<u8> {
     let is_complete =
-        |v: &VolumeView| is_idle(v) && v.restores_from.is_empty() && v.doubt.is_none();
+        |v: &VolumeView| is_idle(v) && v.restores_from.is_empty() && v.unverified.is_none();
     it.metad
         .one_until(name, "complete and idle", is_complete)
         .await;

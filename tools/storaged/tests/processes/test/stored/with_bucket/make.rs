@@ -2,7 +2,7 @@
 //! writes, not from what the programs return.
 
 use super::super::super::client::content;
-use super::super::super::lab::run;
+use super::super::super::fixtures::run;
 use super::super::super::programs::{OBJECTS, Programs, SERVERS};
 use super::super::contents::digest;
 use super::super::make::{attach, empty_directory, idle, output_directory, pack, write};
@@ -72,7 +72,8 @@ impl Recorder {
         self.it
             .ctl(&format!("store evacuate {source} --wait"))
             .await;
-        let has_left = |v: &VolumeView| v.slices.iter().all(|slice| slice.store.disk() != source);
+        let has_left =
+            |v: &VolumeView| v.slices.iter().all(|slice| slice.store.real_id() != source);
         self.it
             .metad
             .one_until("moved", "on other stores", has_left)
@@ -179,7 +180,7 @@ fn stored_data() {
         recorder.it.stop_all();
         std::fs::write(into.join(DIGESTS), &recorder.digests).unwrap();
     });
-    let mut names = Programs::kept();
+    let mut names = Programs::persistent_files();
     names.extend([OBJECTS, KEY_FILE].map(str::to_owned));
     pack(DIRECTORY, &names, &into.join(ARCHIVE));
 }

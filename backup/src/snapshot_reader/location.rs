@@ -1,0 +1,71 @@
+//! Asks metad which stores hold a volume, and at which addresses.
+
+use super::Fault;
+use control_api::client::MetadClient;
+use control_api::{Filter, SliceView, VolumeView};
+use shardmap::map::VolumeMap;
+use shardmap::units::{Generation, OpenId, StoreId, VolumeId};
+use std::collections::{BTreeMap, BTreeSet};
+use volume::SlicePath;
+
+/// Everything that is needed to connect to the stores of a volume.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Location {
+    pub(super) map: VolumeMap,
+    pub(super) slices: BTreeMap<StoreId, SlicePath>,
+}
+
+impl Location {
+    /// Asks metad for the current location of the volume.
+    pub(super) async fn look_up(client: &MetadClient, id: VolumeId) -> Result<Self, Fault> {
+        let volumes = client.volumes(volume_filter(id)).await?.list;
+        let volume = volumes.iter().find(|volume| volume.id == id);
+        let deleted = || Fault::StorageServers(format!("volume {id} was deleted"));
+        Self::of(client, volume.ok_or_else(deleted)?).await
+    }
+
+    /// Builds the location from a volume record that metad returned earlier.
+    pub(super) async fn of(client: &MetadClient, volume: &VolumeView) -> Result<Self, Fault> {
+        let servers = client.servers(Filter::default()).await?.list;
+        let path = |slice: &SliceView| {
+            let server = servers.iter().find(|server| server.id == slice.server);
+            let server = server.ok_or_else(|| {
+                let name = &slice.server_name;
+                Fault::StorageServers(format!("server {name} was just removed; try again"))
+            })?;
+            let path = SlicePath {
+                nsid: slice.nsid,
+                address: slice.address,
+                subsystem_nqn: server.subsystem_nqn.clone(),
+                open_id: OpenId::default(),
+                leaving: false,
+            };
+            Ok((slice.store, path))
+        };
+        Ok(Self {
+            map: volume.map.clone(),
+            slices: volume
+                .slices
+                .iter()
+                .map(path)
+                .collect::<Result<_, Fault>>()?,
+        })
+    }
+}
+
+/// Returns the generations of the snapshots that a volume has now.
+pub(super) async fn snapshots(
+    client: &MetadClient,
+    id: VolumeId,
+) -> Result<BTreeSet<Generation>, Fault> {
+    let snapshots = client.snapshots(volume_filter(id)).await?.list;
+    let own = snapshots.iter().filter(|snapshot| snapshot.volume == id);
+    Ok(own.map(|snapshot| snapshot.generation).collect())
+}
+
+fn volume_filter(id: VolumeId) -> Filter {
+    Filter {
+        name: id.to_string(),
+        version: 0,
+    }
+}

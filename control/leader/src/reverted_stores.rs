@@ -1,0 +1,116 @@
+//! Decides when a store that was reverted to an old image may discard its replicas: only while another store serves the
+//! newer data.
+
+use crate::LeaderView;
+use control_api::{Liveness, StoreHealth};
+use control_state::{Phase, Refusal, RefusalCode, Volume};
+use shardmap::units::StoreId;
+
+impl LeaderView<'_> {
+    /// Refuses while the other in-sync replicas of a shard are all on stores that do not answer. Those may be lost for
+    /// good, and then this store has the only copy. If all replicas were reverted, the report is accepted once each of
+    /// them has sent one.
+    pub(crate) fn check_report_reverted(&self, id: StoreId) -> Result<(), Refusal> {
+        let volumes = self.state.volumes.values();
+        let volumes = volumes.filter(|volume| volume.phase != Phase::Deleting);
+        let mut missed = volumes
+            .filter_map(|volume| Some((volume, self.unreachable_newer_replica(id, volume)?)));
+        let Some((volume, store)) = missed.next() else {
+            return Ok(());
+        };
+        let store = self.state.store_name(store);
+        Err(Refusal::new(
+            RefusalCode::LastReplica,
+            format!(
+                "{id} was reverted to an old image, and {store}, which has newer data of volume {}, does not answer",
+                volume.name
+            ),
+            "start the storaged of that store, or reconnect its disk; the request is retried automatically",
+        ))
+    }
+
+    /// If no store serves the newer data of some shard, returns a store that should have it.
+    fn unreachable_newer_replica(&self, id: StoreId, volume: &Volume) -> Option<StoreId> {
+        let is_intact = |store: &StoreId| {
+            store.real_id() != id
+                && volume.isr.contains(store)
+                && !volume.reverted_stores.contains(store)
+        };
+        let map = &volume.map;
+        let counts =
+            |store| volume.isr.contains(&store) && !volume.reverted_stores.contains(&store);
+        if !volume.verified || !volume.aliases_on(id).any(counts) {
+            return None; // the store keeps all its data, or is resilvered anyway
+        }
+        map.existing_period()
+            .filter(|shard| map.stores_of(*shard).any(|store| store.real_id() == id))
+            .find_map(|shard| {
+                let others: Vec<StoreId> = map.stores_of(shard).filter(is_intact).collect();
+                if others.iter().any(|store| self.serves(*store)) {
+                    return None;
+                }
+                let mut others = others.into_iter();
+                others.find(|store| !self.health.was_reverted(self.now, store.real_id()))
+            })
+    }
+
+    fn serves(&self, store: StoreId) -> bool {
+        let server = self.state.store(store).map(|s| s.server);
+        server.is_some_and(|server| {
+            let reported = self.health.reported_store(server, store.real_id());
+            self.server_liveness(server) == Liveness::Online
+                && reported.is_some_and(|report| report.health == StoreHealth::Online)
+        })
+    }
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+    use crate::fixtures::{server_report, view};
+    use crate::health_reports::HealthReports;
+    use control_api::StoreReport;
+    use control_state::fixtures::TestCluster;
+    use shardmap::units::Moment;
+
+    fn report_store(health: &mut HealthReports, server: u32, state: StoreHealth) {
+        let store = StoreReport {
+            store: StoreId(server),
+            health: state,
+            ..StoreReport::default()
+        };
+        health.on_report(Moment(0), 1, server_report(server, vec![store]));
+    }
+
+    #[test]
+    fn nothing_is_discarded_while_no_store_serves_the_newer_data() {
+        let mut it = TestCluster::with_servers(3);
+        it.ready_volume();
+        let mut health = HealthReports::new(10, 30);
+        let may = |health: &HealthReports, store| {
+            view(&it.state, health, 0)
+                .check_report_reverted(StoreId(store))
+                .is_ok()
+        };
+        assert!(!may(&health, 1), "no server reports");
+        report_store(&mut health, 2, StoreHealth::Faulted);
+        assert!(!may(&health, 1));
+        report_store(&mut health, 3, StoreHealth::Online);
+        assert!(may(&health, 1));
+        assert!(!may(&health, 3), "one is dead, the other silent");
+    }
+
+    #[test]
+    fn if_all_stores_were_reverted_their_reports_are_accepted_once_all_have_reported() {
+        let mut it = TestCluster::with_servers(3);
+        it.ready_volume();
+        let mut health = HealthReports::new(10, 30);
+        let mut ask = |store| {
+            health.on_reverted(Moment(0), StoreId(store));
+            view(&it.state, &health, 0)
+                .check_report_reverted(StoreId(store))
+                .is_ok()
+        };
+        assert_eq!([1, 2, 3, 1].map(&mut ask), [false, false, true, true]);
+    }
+}

@@ -1,0 +1,60 @@
+//! Deletes volumes whose retention in the trash has expired. A volume that is retained for its snapshots is deleted with
+//! the last of them instead.
+
+use crate::LeaderView;
+use control_state::{Command, Phase};
+use shardmap::canary::{Mechanism, enabled};
+
+/// The maximum number of volumes that one round deletes.
+const DELETED_PER_ROUND: usize = 64;
+
+impl LeaderView<'_> {
+    pub(crate) fn expire_trash(&self, unix_ms: u64) -> Vec<Command> {
+        let volumes = self.state.volumes.iter();
+        let due = volumes.filter(|(_, v)| v.trash.is_some_and(|t| t.until_unix_ms <= unix_ms));
+        let due = due.filter(|(_, v)| !v.retired && v.phase != Phase::Deleting);
+        // A restored metad deletes nothing until the stores have confirmed its record.
+        let due = due.filter(|(_, v)| !v.awaits_verification());
+        // A volume stays in the trash until its clones have left it.
+        let due = due.filter(|(id, _)| {
+            let mut clones = self.state.clones_of(**id, None);
+            clones.all(|clone| clone.phase == Phase::Deleting)
+                || !enabled(Mechanism::ClonesExpireFirst)
+        });
+        let deletions = due.map(|(id, _)| Command::DeleteVolume {
+            volume: *id,
+            with_snapshots: true,
+        });
+        deletions.take(DELETED_PER_ROUND).collect()
+    }
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+    use crate::fixtures::{view, with_volume_in_trash};
+    use crate::health_reports::HealthReports;
+    use control_state::fixtures::{TestCluster, VOL, requests};
+
+    #[test]
+    fn a_restored_volume_expires_only_after_it_is_verified() {
+        let mut it = with_volume_in_trash();
+        let health = HealthReports::new(10, 30);
+        let expired =
+            |it: &TestCluster, unix_ms| view(&it.state, &health, 0).expire_trash(unix_ms).len();
+        assert_eq!(expired(&it, 2_000), 1);
+        it.run(Command::BeginLineage { lineage: 2 });
+        assert_eq!(expired(&it, u64::MAX), 0);
+        it.state.volumes.get_mut(&VOL).unwrap().verified = true;
+        assert_eq!((expired(&it, 2_000), expired(&it, u64::MAX)), (0, 1));
+    }
+
+    #[test]
+    fn the_operator_can_delete_an_unverified_volume_from_the_trash() {
+        let mut it = with_volume_in_trash();
+        it.run(Command::BeginLineage { lineage: 2 });
+        it.run(requests::delete(VOL, true));
+        it.delete(VOL);
+        assert!(!it.state.volumes.contains_key(&VOL));
+    }
+}

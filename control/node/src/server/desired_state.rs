@@ -1,0 +1,317 @@
+//! Builds the answers to the daemons' watches: the full desired state, or only the changes since the previous answer.
+//!
+//! The leader remembers a checksum of every item in each list that it has sent. A daemon identifies its list by a
+//! token, which is a checksum of the whole list. A new leader can therefore continue with incremental updates, if the
+//! token matches the list that it would send.
+
+use control_api::{HostDesiredState, ServerDesiredState};
+use control_state::desired_state::{
+    attachments_of_host, known_hosts, offline_resilvers_of_server, slice_of_server,
+    slices_changed_after, slices_of_server,
+};
+use control_state::{DesiredSlice, HostId, State};
+use serde::Serialize;
+use shardmap::units::{Nsid, ServerId, StoreId, VolumeId};
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use uuid::Uuid;
+
+/// Up to this number of changes are always processed individually. More are processed that way only if the list is
+/// longer.
+const FEW_CHANGES: usize = 64;
+
+/// Returns the FNV-1a hash of an item. It is the same on every member, and changes if a single byte changes.
+fn checksum(item: &impl Serialize) -> u64 {
+    let bytes = postcard::to_stdvec(item).expect("plain values");
+    bytes.iter().fold(0xcbf2_9ce4_8422_2325, |sum, byte| {
+        (sum ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3)
+    })
+}
+
+/// Returns one item's contribution to the checksum of a list. Contributions are added, so that one item can be replaced
+/// cheaply. The mixing (from SplitMix64) keeps similar changes of two items from cancelling each other.
+const fn share(sum: u64) -> u64 {
+    let sum = (sum ^ (sum >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    let sum = (sum ^ (sum >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+    sum ^ (sum >> 31)
+}
+
+fn stores_of(state: &State, server: ServerId) -> Vec<(StoreId, Uuid)> {
+    let stores = state.stores.iter().filter(|(_, s)| s.server == server);
+    stores.map(|(id, store)| (*id, store.uuid)).collect()
+}
+
+/// Checksums of the items of a list.
+type Sums<K> = BTreeMap<K, u64>;
+
+fn sums<K: Ord, T: Serialize>(items: &[T], key: impl Fn(&T) -> K) -> Sums<K> {
+    items
+        .iter()
+        .map(|item| (key(item), checksum(item)))
+        .collect()
+}
+
+/// Reduces `items` to those that are new or changed, and returns the keys that were removed.
+fn keep_changes<K: Ord + Copy, T>(
+    items: &mut Vec<T>,
+    (before, now): (&Sums<K>, &Sums<K>),
+    key: impl Fn(&T) -> K,
+) -> BTreeSet<K> {
+    items.retain(|item| before.get(&key(item)) != now.get(&key(item)));
+    let gone = before.keys().filter(|key| !now.contains_key(key));
+    gone.copied().collect()
+}
+
+/// The host NQNs that storageds admit.
+#[derive(Debug, Default)]
+struct Admitted {
+    nqns: BTreeSet<String>,
+    sum: u64,
+}
+
+/// The NQNs that were added, and those that were removed.
+type Admissions = (Vec<String>, Vec<String>);
+
+/// The checksums of the desired state that was last sent to a server's storaged.
+#[derive(Debug)]
+struct SentToServer {
+    slices: Sums<Nsid>,
+    offline_resilvers: Sums<VolumeId>,
+    /// The sum of the contributions of all slices.
+    sum: u64,
+    /// The log index of the state that the slices were taken from, and the server's stores at that time.
+    log_index: u64,
+    stores: Vec<(StoreId, Uuid)>,
+    admitted: Rc<Admitted>,
+    /// The value of the server's watch channel at that time.
+    watch_version: u64,
+}
+
+impl SentToServer {
+    fn token(&self) -> u64 {
+        token(&(self.sum, &self.offline_resilvers, self.admitted.sum))
+    }
+
+    /// Updates the list, and returns what has changed in it. The cost depends on the number of changes, not on the
+    /// length of the list.
+    fn update(&mut self, state: &State, server: ServerId) -> ServerDesiredState {
+        let stores = stores_of(state, server);
+        let changed =
+            slices_changed_after(state, self.log_index, self.slices.len().max(FEW_CHANGES));
+        let mut answer = ServerDesiredState::default();
+        if let Some(changed) = changed.filter(|_| stores == self.stores) {
+            for nsid in changed {
+                self.set(nsid, slice_of_server(state, server, nsid), &mut answer);
+            }
+        } else {
+            let mut all: BTreeMap<_, _> = self.slices.keys().map(|nsid| (*nsid, None)).collect();
+            let current = slices_of_server(state, server).into_iter();
+            all.extend(current.map(|slice| (slice.nsid, Some(slice))));
+            for (nsid, slice) in all {
+                self.set(nsid, slice, &mut answer);
+            }
+        }
+        answer.offline_resilvers = offline_resilvers_of_server(state, server);
+        let offline_resilvers = sums(&answer.offline_resilvers, |m| m.volume);
+        let volumes = (&self.offline_resilvers, &offline_resilvers);
+        answer.gone_offline_resilvers =
+            keep_changes(&mut answer.offline_resilvers, volumes, |m| m.volume);
+        (self.offline_resilvers, self.stores, self.log_index) =
+            (offline_resilvers, stores, state.applied_index);
+        answer
+    }
+
+    /// Sets or removes one slice, and adds it to `changes` if that makes a difference.
+    fn set(&mut self, nsid: Nsid, slice: Option<DesiredSlice>, changes: &mut ServerDesiredState) {
+        let now = slice.as_ref().map(checksum);
+        let before = match now {
+            Some(sum) => self.slices.insert(nsid, sum),
+            None => self.slices.remove(&nsid),
+        };
+        if before == now {
+            return;
+        }
+        let others = self.sum.wrapping_sub(before.map_or(0, share));
+        self.sum = others.wrapping_add(now.map_or(0, share));
+        match slice {
+            Some(slice) => changes.slices.push(slice),
+            None => changes.gone_slices.extend([nsid]),
+        }
+    }
+}
+
+/// Returns the token of a list. It is never 0, which means no list.
+fn token(of: &impl Serialize) -> u64 {
+    checksum(of).max(1)
+}
+
+/// What this leader has last sent to each daemon.
+#[derive(Debug, Default)]
+pub(super) struct SentStates {
+    servers: BTreeMap<ServerId, SentToServer>,
+    hosts: BTreeMap<HostId, Sums<VolumeId>>,
+    admitted: Rc<Admitted>,
+    /// The value of the admissions channel when `admitted` was computed.
+    admissions: u64,
+    /// The cached difference between two sets of admitted NQNs, which the next server probably needs too.
+    between: Option<(u64, u64, Rc<Admissions>)>,
+}
+
+/// The current values of a server's own watch channel, and of the admissions channel.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct WatchVersions {
+    pub(super) own: u64,
+    pub(super) admissions: u64,
+}
+
+impl SentStates {
+    /// Forgets what was sent, because another member may have been the leader meanwhile.
+    pub(super) fn clear(&mut self) {
+        *self = Self::default();
+    }
+
+    /// Records the list that a storaged already has, if its token matches the current state. It need not be sent again.
+    pub(super) fn has_slices(
+        &mut self,
+        state: &State,
+        server: ServerId,
+        known: u64,
+        versions: WatchVersions,
+    ) {
+        let sent = self.servers.get(&server).map(SentToServer::token);
+        if known != 0 && sent != Some(known) {
+            let (list, _) = self.full_state(state, server, versions);
+            if list.token() == known {
+                self.servers.insert(server, list);
+            }
+        }
+    }
+
+    /// Like `has_slices`, for a clientd.
+    pub(super) fn has_attachments(&mut self, state: &State, host: HostId, known: u64) {
+        let sent = self.hosts.get(&host).map(token);
+        if known != 0 && sent != Some(known) {
+            let list = sums(&attachments_of_host(state, host), |v| v.volume);
+            if token(&list) == known {
+                self.hosts.insert(host, list);
+            }
+        }
+    }
+
+    /// Returns the answer for a storaged that has the list with the token `known`.
+    pub(super) fn slices(
+        &mut self,
+        state: &State,
+        server: ServerId,
+        known: u64,
+        versions: WatchVersions,
+    ) -> ServerDesiredState {
+        let index = state.servers[&server].desired_index;
+        let sent = self.servers.remove(&server);
+        let sent = sent.filter(|sent| known != 0 && sent.token() == known);
+        let Some(mut list) = sent else {
+            let (list, answer) = self.full_state(state, server, versions);
+            let (token, nqns) = (list.token(), list.admitted.nqns.iter());
+            let host_nqns = nqns.cloned().collect();
+            self.servers.insert(server, list);
+            return ServerDesiredState {
+                index,
+                token,
+                host_nqns,
+                ..answer
+            };
+        };
+        let admitted = self.admitted(state, versions.admissions);
+        let (added, removed) = (*self.between(&list.admitted, &admitted)).clone();
+        let mut answer = if list.watch_version == versions.own {
+            ServerDesiredState::default()
+        } else {
+            list.update(state, server)
+        };
+        (list.admitted, list.watch_version) = (admitted, versions.own);
+        (answer.host_nqns, answer.gone_nqns) = (added, removed);
+        (answer.index, answer.token, answer.changes) = (index, list.token(), true);
+        self.servers.insert(server, list);
+        answer
+    }
+
+    /// Returns the answer for a clientd that has the list with the token `known`.
+    pub(super) fn attachments(
+        &mut self,
+        state: &State,
+        host: HostId,
+        known: u64,
+    ) -> HostDesiredState {
+        let mut volumes = attachments_of_host(state, host);
+        let now = sums(&volumes, |v| v.volume);
+        let sent = self.hosts.remove(&host);
+        let sent = sent.filter(|sent| known != 0 && token(sent) == known);
+        let changes = sent.is_some();
+        let gone = sent.map(|before| keep_changes(&mut volumes, (&before, &now), |v| v.volume));
+        let answer = HostDesiredState {
+            index: state.hosts[&host].desired_index,
+            volumes,
+            token: token(&now),
+            changes,
+            gone: gone.unwrap_or_default(),
+        };
+        self.hosts.insert(host, now);
+        answer
+    }
+
+    /// Returns a server's checksums and its full desired state. The latter does not include the admitted NQNs yet.
+    fn full_state(
+        &mut self,
+        state: &State,
+        server: ServerId,
+        versions: WatchVersions,
+    ) -> (SentToServer, ServerDesiredState) {
+        let admitted = self.admitted(state, versions.admissions);
+        let answer = ServerDesiredState {
+            slices: slices_of_server(state, server),
+            offline_resilvers: offline_resilvers_of_server(state, server),
+            ..ServerDesiredState::default()
+        };
+        let slices = sums(&answer.slices, |s| s.nsid);
+        let offline_resilvers = sums(&answer.offline_resilvers, |m| m.volume);
+        let list = SentToServer {
+            sum: slices
+                .values()
+                .map(|sum| share(*sum))
+                .fold(0, u64::wrapping_add),
+            log_index: state.applied_index,
+            stores: stores_of(state, server),
+            slices,
+            offline_resilvers,
+            admitted,
+            watch_version: versions.own,
+        };
+        (list, answer)
+    }
+
+    fn admitted(&mut self, state: &State, admissions: u64) -> Rc<Admitted> {
+        if self.admissions != admissions || self.admitted.nqns.is_empty() {
+            let nqns: BTreeSet<String> = known_hosts(state).into_iter().collect();
+            let sum = checksum(&nqns);
+            self.admitted = Rc::new(Admitted { nqns, sum });
+            self.admissions = admissions;
+        }
+        Rc::clone(&self.admitted)
+    }
+
+    fn between(&mut self, before: &Admitted, now: &Admitted) -> Rc<Admissions> {
+        if let Some((from, to, between)) = &self.between
+            && (*from, *to) == (before.sum, now.sum)
+        {
+            return Rc::clone(between);
+        }
+        let added = now.nqns.difference(&before.nqns).cloned().collect();
+        let removed = before.nqns.difference(&now.nqns).cloned().collect();
+        let between = Rc::new((added, removed));
+        self.between = Some((before.sum, now.sum, Rc::clone(&between)));
+        between
+    }
+}
+
+#[cfg(test)]
+mod test;

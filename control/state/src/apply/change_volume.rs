@@ -1,0 +1,331 @@
+//! Dispatches `ChangeVolume`, and implements renaming, labels, the trash and `min_in_sync`.
+//!
+//! ```text
+//! Trash:         detached ──► in the trash: the data is kept, and every use is refused
+//! Retire:        detached ──► retired: its snapshots stay usable ──last one deleted──► in the trash, if time is left
+//! Restore:       in the trash, or retired ──► live again
+//! DeleteVolume:  permanent; sent by the operator, or by the leader when the retention expires
+//! ```
+
+use super::super::command::{Change, Command, Replication, Reply, VolumeChange, VolumeEvent};
+use super::super::limits;
+use super::super::model::{Phase, State, Trash, Volume};
+use super::super::refusal::{Refusal, RefusalCode};
+use super::Step;
+use super::clone::{Deletion, check_parent_not_in_trash};
+use super::cluster::check_labels_of;
+use super::snapshot_owner::has_needed_snapshots;
+use super::volume::{check_free_name, check_min_in_sync};
+use crate::query::not_ready;
+use crate::wording::text;
+use shardmap::units::VolumeId;
+use std::collections::BTreeMap;
+
+impl Step<'_> {
+    pub(super) fn change_volume(
+        &mut self,
+        id: VolumeId,
+        change: VolumeChange,
+    ) -> Result<Reply, Refusal> {
+        match change {
+            VolumeChange::Rename(name) => self.rename(id, name),
+            VolumeChange::Label(labels) => self.label(id, labels),
+            VolumeChange::Trash {
+                with_snapshots,
+                keep_s,
+            } => self.trash(id, with_snapshots, keep_s),
+            VolumeChange::Restore(name) => self.restore(id, name),
+            VolumeChange::Retire => self.retire(id),
+            VolumeChange::MinInSync(replicas) => self.set_min_in_sync(id, replicas),
+            VolumeChange::Publish(host) => self.publish(id, host),
+            VolumeChange::Release { host, force } => self.release(id, host, force),
+            VolumeChange::Content { epoch, content } => self.record_content(id, epoch, content),
+            VolumeChange::AttachVia { host, via } => self.attach_via(id, host, via),
+            VolumeChange::SectorSize(size) => self.set_sector_size(id, size),
+            VolumeChange::Move { from, to } if self.is_being_created(id) => {
+                self.place_again(id, from, to)
+            }
+            VolumeChange::Move { from, to } => self.move_slice(id, from, to),
+            VolumeChange::Replication {
+                replicas,
+                domain,
+                stride,
+            } => self.set_replication(Replication {
+                replicas,
+                volume: id,
+                domain,
+                stride,
+            }),
+            VolumeChange::AddReplica { shard_group, to } => self.add_replica(id, shard_group, to),
+            VolumeChange::Split {
+                from,
+                shard_group,
+                to,
+            } => self.split(id, from, shard_group, to),
+            VolumeChange::RemoveReplica(store) if self.is_being_created(id) => {
+                self.start_without(id, store)
+            }
+            VolumeChange::RemoveReplica(store) => self.remove_surplus_replica(id, store),
+            VolumeChange::DeclareLost(store) => self.declare_lost_for_volume(id, store),
+            VolumeChange::DeleteAndRetain(generation) => self.delete_snapshot(id, generation, true),
+            VolumeChange::DropRetained(generation) => self.drop_retained(id, generation),
+            VolumeChange::Schedule {
+                bucket,
+                every_s,
+                keep,
+            } => self.schedule_backups(id, bucket, every_s, keep),
+            VolumeChange::BackedUp {
+                bucket,
+                point,
+                at_unix_ms,
+            } => self.backed_up(id, bucket, point, at_unix_ms),
+            VolumeChange::OwnedSnapshot { name, owner } => {
+                self.create_owned_snapshot(id, &name, owner)
+            }
+            VolumeChange::SnapshotOwner { generation, owner } => {
+                self.set_snapshot_owner(id, generation, owner)
+            }
+            VolumeChange::BeginRun {
+                schedule,
+                version,
+                machine,
+            } => self.begin_run(id, schedule, version, machine),
+            VolumeChange::RenewRun { schedule, version } => self.renew_run(id, &schedule, version),
+            VolumeChange::EndRun {
+                schedule,
+                version,
+                outcome,
+            } => self.end_run(id, schedule, version, outcome),
+            VolumeChange::AcceptReverted(lost) => self.accept_reverted(id, &lost),
+            VolumeChange::EndRevert => self.end_revert(id),
+        }
+    }
+
+    fn rename(&mut self, id: VolumeId, name: String) -> Result<Reply, Refusal> {
+        let volume = self.volume(id)?;
+        if volume.phase == Phase::Deleting {
+            return Err(not_ready(volume));
+        }
+        if volume.name == name {
+            return Ok(Reply::Done);
+        }
+        check_free_name(self.state, &name)?;
+        let was = std::mem::replace(&mut self.volume(id)?.name, name);
+        self.emit(Change::VolumeChanged(id, VolumeEvent::Renamed(was)));
+        self.wake_holders(id);
+        Ok(Reply::Done)
+    }
+
+    fn label(&mut self, id: VolumeId, new: BTreeMap<String, String>) -> Result<Reply, Refusal> {
+        let volume = self.volume(id)?;
+        let mut labels = volume.labels.clone();
+        labels.extend(new);
+        labels.retain(|_, value| !value.is_empty());
+        check_labels_of(&format!("volume {}", volume.name), &labels)?;
+        if labels != volume.labels {
+            volume.labels = labels;
+            self.apply_schedules(id, false);
+            self.emit(Change::VolumeChanged(id, VolumeEvent::Labelled));
+        }
+        Ok(Reply::Done)
+    }
+
+    fn trash(&mut self, id: VolumeId, with_snapshots: bool, keep_s: u64) -> Result<Reply, Refusal> {
+        check_retention(keep_s)?;
+        self.may_delete(id, with_snapshots, Deletion::ToTrash)?;
+        let trash = self.trash_for(keep_s);
+        let may_have_data = self.is_outdated(id);
+        let volume = self.volume(id)?;
+        if volume.is_deleted() {
+            return Ok(Reply::Done);
+        }
+        if volume.origin.is_some() || volume.phase == Phase::Creating && !may_have_data {
+            return self.delete_volume(id, with_snapshots); // there is nothing to keep
+        }
+        if volume.phase != Phase::Ready {
+            return Err(not_ready(volume));
+        }
+        if let Some((_, snapshot)) = volume.pending_snapshot() {
+            let (name, of) = (&snapshot.name, &volume.name);
+            return Err(Refusal::new(
+                RefusalCode::NotReady,
+                format!("snapshot {of}@{name} is not complete yet"),
+                text!(
+                    "wait until it is complete; `ubsctl volume explain {name}` shows what it is waiting for",
+                    name = of
+                ),
+            ));
+        }
+        volume.trash = Some(trash);
+        self.emit(Change::VolumeChanged(id, VolumeEvent::Trashed(keep_s)));
+        Ok(Reply::Done)
+    }
+
+    const fn trash_for(&self, keep_s: u64) -> Trash {
+        Trash {
+            since_unix_ms: self.at_unix_ms,
+            until_unix_ms: self.at_unix_ms.saturating_add(keep_s * 1000),
+        }
+    }
+
+    fn restore(&mut self, id: VolumeId, name: String) -> Result<Reply, Refusal> {
+        let volume = self.volume(id)?;
+        if volume.phase == Phase::Deleting {
+            return Err(not_ready(volume));
+        }
+        if !volume.is_restorable() {
+            return Ok(Reply::Done);
+        }
+        let name = Some(name).filter(|name| !name.is_empty());
+        let name = name.unwrap_or_else(|| volume.name.clone());
+        check_free_name(self.state, &name)?;
+        check_parent_not_in_trash(self.state, &self.state.volumes[&id])?;
+        let volume = self.volume(id)?;
+        (volume.name, volume.trash, volume.retired) = (name, None, false);
+        self.apply_schedules(id, true);
+        self.emit(Change::VolumeChanged(id, VolumeEvent::Restored));
+        Ok(Reply::Done)
+    }
+
+    fn retire(&mut self, id: VolumeId) -> Result<Reply, Refusal> {
+        let cluster = self.state.cluster.as_ref();
+        let mut keep_s = cluster.map_or(0, |cluster| cluster.space.keep_deleted_s);
+        if self.is_outdated(id) {
+            keep_s = keep_s.max(limits::RESTORE_HOLD_S); // the stores may have snapshots that are still needed
+        }
+        let volume = self.detached_volume(id)?;
+        if volume.is_deleted() {
+            return Ok(Reply::Done);
+        }
+        if !has_needed_snapshots(self.state, id) {
+            return match keep_s {
+                0 => self.delete_volume(id, true),
+                _ => self.trash(id, true, keep_s),
+            };
+        }
+        if volume.phase != Phase::Ready {
+            return Err(not_ready(volume));
+        }
+        let trash = (keep_s > 0).then(|| self.trash_for(keep_s));
+        let volume = self.volume(id)?;
+        (volume.retired, volume.trash) = (true, trash);
+        self.emit(Change::VolumeChanged(id, VolumeEvent::Retired));
+        Ok(Reply::Done)
+    }
+
+    /// Deletes a retired volume once it has no needed snapshot. If its retention has not expired, it stays in the
+    /// trash.
+    pub(super) fn end_retired(&mut self, id: VolumeId) {
+        let now = self.at_unix_ms;
+        let is_retired = |v: &Volume| v.retired && v.phase == Phase::Ready;
+        if !self.state.volumes.get(&id).is_some_and(is_retired)
+            || has_needed_snapshots(self.state, id)
+        {
+            return;
+        }
+        let is_outdated = self.is_outdated(id);
+        let volume = self.state.volumes.get_mut(&id).expect("just read");
+        let stays = |trash: Trash| trash.until_unix_ms > now || is_outdated;
+        if volume.trash.is_some_and(stays) {
+            volume.retired = false;
+        } else {
+            self.begin_deletion(id);
+        }
+    }
+
+    fn set_min_in_sync(&mut self, id: VolumeId, replicas: u8) -> Result<Reply, Refusal> {
+        let volume = self.volume(id)?;
+        check_min_in_sync(&volume.name, replicas, volume.map.replicas())?;
+        let there = volume.fewest_replicas();
+        if replicas > volume.min_in_sync && usize::from(replicas) > there {
+            return Err(Refusal::new(
+                RefusalCode::NotReady,
+                text!(
+                    "volume {name} has only {count} replicas of some data, so requiring {replicas} would block its \
+                     IO",
+                    name = volume.name,
+                    count = there,
+                    replicas
+                ),
+                text!("wait until the other replicas are in sync (`ubsctl moves`)"),
+            ));
+        }
+        if std::mem::replace(&mut volume.min_in_sync, replicas) != replicas {
+            self.emit(Change::VolumeChanged(id, VolumeEvent::MinInSync(replicas)));
+            self.wake_holders(id);
+        }
+        Ok(Reply::Done)
+    }
+}
+
+/// Checks that a trash retention is in range.
+pub(super) fn check_retention(s: u64) -> Result<(), Refusal> {
+    check_time(text!("a trash retention of"), s)
+}
+
+pub(super) fn check_time(what: &str, s: u64) -> Result<(), Refusal> {
+    if s <= limits::TIME_S_MAX {
+        return Ok(());
+    }
+    Err(Refusal::invalid(
+        text!(
+            "{setting} {seconds} s is too long",
+            setting = what,
+            seconds = s
+        ),
+        format!("use at most {} s, ten years", limits::TIME_S_MAX),
+    ))
+}
+
+/// Returns the volumes that a command uses, and that therefore must not be deleted.
+fn used_by(command: &Command) -> Vec<VolumeId> {
+    if let Command::SetDesiredAttachment { volume, .. }
+    | Command::GrowVolume { volume, .. }
+    | Command::RollBack { volume, .. }
+    | Command::ChangeVolume {
+        volume,
+        change:
+            VolumeChange::Rename(_)
+            | VolumeChange::Label(_)
+            | VolumeChange::MinInSync(_)
+            | VolumeChange::Replication { .. }
+            | VolumeChange::AttachVia { .. }
+            | VolumeChange::SectorSize(_)
+            | VolumeChange::OwnedSnapshot { .. }
+            | VolumeChange::Publish(_),
+    } = command
+    {
+        vec![*volume]
+    } else if let Command::CreateView { origin, .. } | Command::CreateClone { origin, .. } = command
+    {
+        vec![origin.volume]
+    } else if let Command::CreateSnapshot { volumes, .. } = command {
+        volumes.iter().copied().collect()
+    } else {
+        Vec::new()
+    }
+}
+
+/// Refuses to use a deleted volume. The snapshots of a retired volume can still be viewed and cloned.
+pub(super) fn check_not_deleted(state: &State, command: &Command) -> Result<(), Refusal> {
+    let used = used_by(command);
+    let mut used = used.iter().filter_map(|id| state.volumes.get(id));
+    let of_snapshot = matches!(
+        command,
+        Command::CreateView { .. } | Command::CreateClone { .. }
+    );
+    match used.find(|v| v.is_restorable() && !(v.retired && of_snapshot)) {
+        None => Ok(()),
+        Some(volume) => Err(Refusal::new(
+            RefusalCode::NotReady,
+            format!("volume {} was deleted", volume.name),
+            text!(
+                "restore it first: `ubsctl volume restore {name}`",
+                name = volume.name
+            ),
+        )),
+    }
+}
+
+#[cfg(test)]
+mod test;

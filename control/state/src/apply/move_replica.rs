@@ -1,0 +1,418 @@
+//! Moves, adds and removes the replicas of a volume while it is in use. Store replacement, draining and rebalancing all
+//! use these commands.
+//!
+//! ```text
+//! Move:    B gets an empty replica slot in A's shard group
+//! SetIsr:  B is resilvered like any stale store, and joins the in-sync set
+//! Move:    A is leaving; this is final, because the holder stops keeping write-intent bits for it
+//! SetIsr:  the holder removes A from the in-sync set: its slot is freed, and its slice is deleted
+//! ```
+//!
+//! A move therefore never reduces the number of in-sync replicas of a shard. A is an ordinary member until B has
+//! joined, and leaves only while another store of its shard group is in sync. Clones leave a store before their parent.
+//!
+//! ```text
+//! Copies:  requests another number of replicas, failure domain or stride
+//! Fill:    B gets a slot for a missing replica, and continues as above
+//! Split:   the same for some of A's shards, because A must go and no single store can replace it
+//! Spare:   A is leaving, because all its shards have enough other replicas
+//! ```
+
+use super::super::command::{Change, Replication, Reply, VolumeEvent};
+use super::super::indexes::VolumeKey;
+use super::super::model::{Domain, Phase, SetId, StrideSet};
+use super::super::refusal::{Refusal, RefusalCode};
+use super::Step;
+use crate::placement::replication;
+use crate::query::{
+    check_no_clones_on, clones_joining, has_clones_on, is_replaced, is_rotation,
+    joining_replacement, may_take, movable, next_free_slot, no_free_slot, replica_bytes, successor,
+};
+use crate::wording::text;
+use shardmap::map::{FREE_SLOT, ShardGroup, VolumeMap};
+use shardmap::units::{StoreId, VolumeId};
+
+impl Step<'_> {
+    pub(super) fn move_slice(
+        &mut self,
+        id: VolumeId,
+        from: StoreId,
+        to: StoreId,
+    ) -> Result<Reply, Refusal> {
+        let volume = movable(self.state, id)?;
+        let Some(shard_group) = volume.map.group_of_store(from) else {
+            return Err(Refusal::invalid(
+                text!(
+                    "{store} has no replica of volume {name}",
+                    store = from,
+                    name = volume.name
+                ),
+                text!("name the store that the replica should leave"),
+            ));
+        };
+        let successor = successor(volume, from);
+        let is_begun =
+            successor.is_some_and(|s| s.real_id() == to.real_id() && !volume.isr.contains(&s));
+        if volume.leaving.contains(&from) || is_begun {
+            return Ok(Reply::Done);
+        }
+        if successor.is_some_and(|s| volume.isr.contains(&s)) {
+            check_no_clones_on(self.state, id, from)?;
+            self.volume(id)?.leaving.insert(from);
+        } else {
+            if from.real_id() == to.real_id() {
+                return Err(Refusal::invalid(
+                    text!(
+                        "{store} already has this replica of volume {name}",
+                        store = from,
+                        name = volume.name
+                    ),
+                    "name another store",
+                ));
+            }
+            let gone: Vec<StoreId> = successor.into_iter().chain([from]).collect();
+            may_take(self.state, volume, shard_group, &gone, to)?;
+            let goes = successor.and_then(|successor| {
+                let clones = clones_joining(self.state, id, successor)?;
+                Some((successor, clones))
+            });
+            let slot = self.slot_for(id, shard_group, to)?;
+            if let Some((successor, clones)) = goes {
+                for (clone, store) in clones {
+                    self.free_slot_of(clone, store);
+                    self.wake_holders(clone);
+                    self.retry_offline_resilver(clone);
+                }
+                self.free_slot_of(id, successor);
+            }
+            let to = self.assign_slot(id, slot, shard_group, to);
+            self.emit(Change::VolumeChanged(id, VolumeEvent::Moving(from, to)));
+        }
+        self.wake_holders(id);
+        self.retry_offline_resilver(id);
+        Ok(Reply::Done)
+    }
+
+    /// Sets the requested number of replicas, failure domain and stride.
+    pub(super) fn set_replication(&mut self, replication: Replication) -> Result<Reply, Refusal> {
+        replication::check(self.state, &replication)?;
+        let (id, replicas, domain) = (
+            replication.volume,
+            replication.replicas,
+            &replication.domain,
+        );
+        let volume = &self.state.volumes[&id];
+        if volume.min_in_sync > replicas {
+            return Err(Refusal::invalid(
+                text!(
+                    "volume {name} requires {min} in-sync replicas, and would have only {replicas}",
+                    name = volume.name,
+                    min = volume.min_in_sync,
+                    replicas
+                ),
+                format!("add --min-in-sync {replicas}, or less"),
+            ));
+        }
+        let stride = replication.stride_of(volume);
+        let is_unchanged = volume.map.replicas() == replicas && volume.map.stride() == stride;
+        let is_placed_correctly = self.state.domain_of(volume) == Some(domain)
+            && (volume.map.desired_replicas > 0 || volume.misplaced(self.state, domain).is_empty());
+        if is_unchanged && is_placed_correctly {
+            return Ok(Reply::Done);
+        }
+        replication.apply_to(self.volume(id)?);
+        for of in replication::family(self.state, id) {
+            let volume = self.volume(of)?;
+            volume.set_stride(stride);
+            volume.map.desired_replicas = volume.map.replicas(); // a clone may have to move too
+            self.assign_stride_set(of, domain);
+        }
+        let event = VolumeEvent::Replication(replicas, replication.domain);
+        self.emit(Change::VolumeChanged(id, event));
+        self.wake_holders(id);
+        Ok(Reply::Done)
+    }
+
+    /// Adds a missing replica on a store.
+    pub(super) fn add_replica(
+        &mut self,
+        id: VolumeId,
+        shard_group: ShardGroup,
+        to: StoreId,
+    ) -> Result<Reply, Refusal> {
+        let volume = movable(self.state, id)?;
+        if !volume.can_fill(shard_group) {
+            return Ok(Reply::Done);
+        }
+        self.add_joining_replica(id, shard_group, to)
+    }
+
+    /// Adds a replica of some of the shards of `from` on another store. When all such pieces are in sync, `from` can be
+    /// removed.
+    pub(super) fn split(
+        &mut self,
+        id: VolumeId,
+        from: StoreId,
+        shard_group: ShardGroup,
+        to: StoreId,
+    ) -> Result<Reply, Refusal> {
+        let volume = movable(self.state, id)?;
+        if !volume.can_have(shard_group) || !volume.is_piece_of(from, shard_group) {
+            return Ok(Reply::Done);
+        }
+        self.add_joining_replica(id, shard_group, to)?;
+        // From now on, the replicas of each shard are counted separately.
+        for of in replication::family(self.state, id) {
+            let map = &mut self.volume(of)?.map;
+            map.desired_replicas = map.replicas();
+            self.update_views(of);
+        }
+        Ok(Reply::Done)
+    }
+
+    fn add_joining_replica(
+        &mut self,
+        id: VolumeId,
+        shard_group: ShardGroup,
+        to: StoreId,
+    ) -> Result<Reply, Refusal> {
+        may_take(self.state, &self.state.volumes[&id], shard_group, &[], to)?;
+        let slot = self.slot_for(id, shard_group, to)?;
+        let to = self.assign_slot(id, slot, shard_group, to);
+        self.volume(id)?.joining.insert(to);
+        self.update_stride_set(id);
+        self.emit(Change::VolumeChanged(id, VolumeEvent::AddingReplica(to)));
+        self.wake_holders(id);
+        self.retry_offline_resilver(id);
+        Ok(Reply::Done)
+    }
+
+    /// Removes a surplus replica, or a joining replica that was never in sync.
+    pub(super) fn remove_surplus_replica(
+        &mut self,
+        id: VolumeId,
+        store: StoreId,
+    ) -> Result<Reply, Refusal> {
+        let volume = movable(self.state, id)?;
+        if volume.map.slot_of(store).is_none() || volume.leaving.contains(&store) {
+            return Ok(Reply::Done);
+        }
+        let replicas = volume.map.replicas();
+        if !volume.joining.contains(&store) && !volume.can_spare(store) {
+            return Err(Refusal::new(
+                RefusalCode::LastReplica,
+                format!(
+                    "without {} some data of volume {} would have fewer than {replicas} in-sync replicas",
+                    self.state.store_name(store),
+                    volume.name
+                ),
+                format!(
+                    "wait until others are in sync (`ubsctl volume explain {}`)",
+                    volume.name
+                ),
+            ));
+        }
+        check_no_clones_on(self.state, id, store)?;
+        if let Some(replacement) = joining_replacement(volume, store) {
+            return Err(Refusal::new(
+                RefusalCode::NotReady,
+                text!(
+                    "{replacement} is currently replacing {store} in volume {name}",
+                    replacement = replacement,
+                    store,
+                    name = volume.name
+                ),
+                text!("remove the replacement first"),
+            ));
+        }
+        self.emit(Change::VolumeChanged(
+            id,
+            VolumeEvent::RemovingReplica(store),
+        ));
+        if self.volume(id)?.isr.contains(&store) {
+            self.volume(id)?.leaving.insert(store);
+            self.wake_holders(id);
+            self.retry_offline_resilver(id);
+        } else {
+            self.remove_replica(id, store);
+            self.recheck_stores(id);
+        }
+        Ok(Reply::Done)
+    }
+
+    /// Returns a free replica slot in the shard group, after checking that the store has the capacity.
+    pub(super) fn slot_for(
+        &self,
+        id: VolumeId,
+        shard_group: ShardGroup,
+        to: StoreId,
+    ) -> Result<u16, Refusal> {
+        let volume = &self.state.volumes[&id];
+        self.check_overcommit(
+            to,
+            0,
+            replica_bytes(self.state.level(), volume, shard_group),
+        )?;
+        next_free_slot(self.state, id, shard_group).ok_or_else(|| no_free_slot(volume))
+    }
+
+    /// Puts a store into a replica slot and creates its slice. Returns the alias that the volume uses for the store.
+    pub(super) fn assign_slot(
+        &mut self,
+        id: VolumeId,
+        slot: u16,
+        shard_group: ShardGroup,
+        to: StoreId,
+    ) -> StoreId {
+        let volume = &self.state.volumes[&id];
+        let is_free = |store: &StoreId| volume.map.slot_of(*store).is_none();
+        let last = volume.last_alias.get(&to.real_id());
+        let newer = to.with_aliases().filter(|name| Some(name) > last);
+        let mut names = newer.chain(to.with_aliases()).filter(is_free);
+        let store = names
+            .next()
+            .expect("there are more aliases than replica slots");
+        let provisioned_bytes = replica_bytes(self.state.level(), volume, shard_group);
+        let nsid = self.add_slice(id, slot, store, provisioned_bytes);
+        let volume = self.state.volumes.get_mut(&id).expect("just read");
+        volume.map.assign_slot(slot, store, shard_group.replica_set);
+        volume.last_alias.insert(store.real_id(), store);
+        let before = volume.map.slots().filter(|(other, _)| *other < slot);
+        volume.slices.insert(before.count(), nsid);
+        self.wake_store(store);
+        self.update_views(id);
+        store
+    }
+
+    /// Frees the slots of out-of-sync stores that were leaving, or that a newer store has replaced. Skips an unverified
+    /// volume, because only its stores know the in-sync set.
+    pub(super) fn end_moves(&mut self, id: VolumeId) {
+        let volume = self.state.volumes.get(&id);
+        let Some(volume) = volume.filter(|v| v.phase != Phase::Deleting && v.verified) else {
+            return;
+        };
+        let goes = |store: &StoreId| {
+            let shard_group = volume.map.group_of_store(*store);
+            let has_replacement =
+                successor(volume, *store).is_some_and(|s| volume.isr.contains(&s));
+            let is_left = volume.leaving.contains(store);
+            is_left
+                && (has_replacement
+                    || shard_group.is_some_and(|shard_group| volume.is_group_leaving(shard_group)))
+                || has_replacement
+                    && is_replaced(volume, *store)
+                    && !has_clones_on(self.state, id, *store)
+        };
+        let gone: Vec<StoreId> = volume.out_of_sync().filter(goes).collect();
+        let any = !gone.is_empty();
+        gone.into_iter()
+            .for_each(|store| self.remove_replica(id, store));
+        if any {
+            self.recheck_stores(id); // clears the write-intent bits kept for it
+        }
+    }
+
+    /// Cancels the removal of surplus replicas that are needed again. This is safe only when the volume gets a new
+    /// holder: the previous one could have removed these stores without keeping write-intent bits for them.
+    pub(super) fn cancel_needed_removals(&mut self, id: VolumeId) {
+        let volume = &self.state.volumes[&id];
+        let is_needed = |store: &StoreId| {
+            let has_replacement = successor(volume, *store).is_some();
+            volume.isr.contains(store) && !has_replacement && !volume.can_spare(*store)
+        };
+        let needed: Vec<StoreId> = volume.leaving.iter().copied().filter(is_needed).collect();
+        if needed.is_empty() {
+            return;
+        }
+        let volume = self.state.volumes.get_mut(&id).expect("just read");
+        volume.leaving.retain(|store| !needed.contains(store));
+        self.update_stride_set(id);
+    }
+
+    fn remove_replica(&mut self, id: VolumeId, store: StoreId) {
+        self.free_slot_of(id, store);
+        self.emit(Change::VolumeChanged(id, VolumeEvent::Moved(store)));
+        self.wake_holders(id);
+        self.finish_growth(id); // it may have waited for this one
+    }
+
+    /// Frees a store's replica slot, and marks its slice for removal.
+    pub(super) fn free_slot_of(&mut self, id: VolumeId, store: StoreId) {
+        let volume = self.state.volumes.get_mut(&id).expect("just read");
+        volume.leaving.remove(&store);
+        volume.joining.remove(&store);
+        volume.last_alias.entry(store.real_id()).or_insert(store);
+        let part = volume
+            .slices_by_slot()
+            .position(|(_, other, _)| other == store);
+        let nsid = volume
+            .slices
+            .remove(part.expect("the store has a replica slot"));
+        let slot = volume.map.slot_of(store).expect("just seen");
+        volume.map.free_slot(slot);
+        volume.map.trim();
+        let slice = self.state.slices.get_mut(&nsid);
+        slice.expect("a volume's slice").dropped = true;
+        if let Some(of) = self.state.volumes[&id].clone_of {
+            self.touch(of.volume); // the parent may have waited for this clone
+        }
+        self.wake_store(store);
+        self.update_stride_set(id);
+        self.finish_instant_restore(id);
+    }
+
+    /// Updates the stride set of a volume whose stores have changed, and deletes the previous set if no volume uses it.
+    pub(super) fn update_stride_set(&mut self, id: VolumeId) {
+        let set = self.state.volumes[&id].set;
+        let domain = self.state.sets[&set].domain.clone();
+        self.assign_stride_set(id, &domain);
+    }
+
+    /// Assigns the volume the stride set that has the stores of its first replica set and this failure domain.
+    fn assign_stride_set(&mut self, id: VolumeId, domain: &Domain) {
+        let volume = &self.state.volumes[&id];
+        let before = volume.set;
+        let mut stores = volume.settled_map().stores;
+        stores.retain(|store| *store != FREE_SLOT);
+        let fits = |set: &StrideSet| set.domain == *domain && is_rotation(&set.stores, &stores);
+        if fits(&self.state.sets[&before]) {
+            return self.update_views(id);
+        }
+        let known = self.state.sets.iter().find(|(_, set)| fits(set));
+        let set = known.map(|(id, _)| *id).unwrap_or_else(|| {
+            self.state.last_ids.set += 1;
+            let id = SetId(self.state.last_ids.set);
+            let domain = domain.clone();
+            self.state.sets.insert(id, StrideSet { stores, domain });
+            id
+        });
+        self.state.volumes.get_mut(&id).expect("just read").set = set;
+        self.update_views(id);
+        if !self.state.volumes.values().any(|v| v.set == before) {
+            self.state.sets.remove(&before);
+        }
+    }
+
+    /// Copies a volume's placement to its views.
+    fn update_views(&mut self, id: VolumeId) {
+        let volume = &self.state.volumes[&id];
+        let (map, set) = (volume.map.clone(), volume.set);
+        let views = self.state.volumes.by_key(VolumeKey::Origin(id));
+        let views = views.filter(|(_, v)| v.origin.is_some());
+        let views: Vec<VolumeId> = views.map(|(view, _)| *view).collect();
+        for view in &views {
+            let it = self.state.volumes.get_mut(view).expect("just seen");
+            let size_blocks = it.map.size_blocks;
+            it.map = VolumeMap {
+                size_blocks,
+                ..map.clone()
+            };
+            it.isr = it.map.slots().map(|(_, store)| store).collect();
+            it.set = set;
+        }
+        views.into_iter().for_each(|view| self.wake_holders(view));
+    }
+}
+
+#[cfg(test)]
+mod test;

@@ -1,0 +1,364 @@
+//! Reverted stores: disks that were returned to an old image, for example by a VM snapshot. This module records the
+//! open IDs that reveal a revert, and decides which slices of such a store are discarded.
+
+use super::super::command::{Change, Reply, SnapshotEvent, VolumeEvent};
+use super::super::indexes::SliceKey;
+use super::super::model::{Origin, Phase, State, Volume};
+use super::super::refusal::{Refusal, RefusalCode};
+use super::Step;
+use super::instant_restore::check_not_restoring;
+use super::rollback::check_not_in_rollback;
+use super::snapshot::not_verified;
+use super::view::check_no_views;
+use crate::wording::text;
+use shardmap::generations::FIRST_GENERATION;
+use shardmap::level::Level;
+use shardmap::units::{Generation, OpenId, StoreId, VolumeId};
+use std::collections::BTreeSet;
+
+impl Step<'_> {
+    /// Records a store's latest open ID, which must be in its history when it returns.
+    pub(super) fn record_open_id(
+        &mut self,
+        id: StoreId,
+        open_id: OpenId,
+    ) -> Result<Reply, Refusal> {
+        let store = self.state.stores.get_mut(&id);
+        store
+            .ok_or_else(|| Refusal::not_found("store", id))?
+            .open_id = open_id;
+        Ok(Reply::Done)
+    }
+
+    /// Decides which slices a reverted store keeps. Most are discarded and resilvered, because other stores have newer
+    /// data. If all replicas were reverted, the store that reports last has the only copy and keeps it.
+    pub(super) fn report_reverted(&mut self, id: StoreId) -> Result<Reply, Refusal> {
+        if !self.state.stores.contains_key(&id) {
+            return Err(Refusal::not_found("store", id));
+        }
+        let here = self.state.slices.by_key(SliceKey::Store(id));
+        let here = here.filter(|(_, s)| s.confirmed);
+        let volumes: BTreeSet<VolumeId> = here.map(|(_, s)| s.volume).collect();
+        let (mut kept, mut lost) = (BTreeSet::new(), BTreeSet::new());
+        for volume in volumes {
+            let goes = self.state.volumes[&volume].phase == Phase::Deleting;
+            let stays = !goes && self.is_last_copy(id, volume)?;
+            let into = if stays { &mut kept } else { &mut lost };
+            into.insert(volume);
+        }
+        for clone in &kept {
+            self.check_clone_can_stay(id, *clone, &lost)?;
+        }
+        kept.iter().for_each(|volume| self.note_reverted(*volume));
+        for volume in lost {
+            self.touch(volume);
+            let of = self.state.volumes.get_mut(&volume).expect("it has slices");
+            let parts: BTreeSet<StoreId> = of.aliases_on(id).collect();
+            let known = of.reverted_stores.len();
+            of.reverted_stores.extend(&of.isr & &parts);
+            if of.reverted_stores.len() > known {
+                self.emit(Change::SliceBlank(volume, id));
+            }
+        }
+        let here = self.state.slices.by_key(SliceKey::Store(id));
+        let stay = here.filter(|(_, s)| kept.contains(&s.volume));
+        Ok(Reply::Kept(stay.map(|(nsid, _)| *nsid).collect()))
+    }
+
+    /// Flags a volume whose last replica was reverted. A volume that has never had a snapshot needs no flag, and can be
+    /// attached as it is. Neither does an unverified volume, whose stores decide which snapshots exist.
+    fn note_reverted(&mut self, id: VolumeId) {
+        let volume = &self.state.volumes[&id];
+        if self.state.level() >= Level(13) && volume.verified && volume.head > FIRST_GENERATION {
+            self.state.volumes.get_mut(&id).expect("just read").reverted = true;
+        }
+    }
+
+    /// Deletes the complete snapshots that a reverted replica lacks. Their generations are never used again: the caller
+    /// advances the replica to the volume's head afterwards, and then calls [`Self::end_revert`].
+    pub(super) fn accept_reverted(
+        &mut self,
+        id: VolumeId,
+        lost: &BTreeSet<Generation>,
+    ) -> Result<Reply, Refusal> {
+        let volume = self.state.volumes.get(&id);
+        let volume = volume.ok_or_else(|| Refusal::not_found("volume", id))?;
+        if !volume.verified {
+            return Err(not_verified(self.state, volume));
+        }
+        let known = volume.generations();
+        let lost: Vec<Generation> = known.complete().filter(|g| lost.contains(g)).collect();
+        for generation in &lost {
+            check_not_in_rollback(volume, *generation)?;
+            check_not_restoring(volume, *generation)?;
+            check_no_views(self.state, id, Some(*generation))?;
+            check_no_clones(self.state, id, *generation)?;
+        }
+        self.volume(id)?.reverted = true;
+        for generation in lost {
+            if self.state.volumes[&id].snapshots.contains_key(&generation) {
+                self.drop_snapshot(id, generation);
+            } else {
+                self.release_snapshot(
+                    Origin {
+                        volume: id,
+                        generation,
+                    },
+                    SnapshotEvent::ReleasedByResilver,
+                );
+            }
+        }
+        Ok(Reply::Done)
+    }
+
+    pub(super) fn end_revert(&mut self, id: VolumeId) -> Result<Reply, Refusal> {
+        if std::mem::take(&mut self.volume(id)?.reverted) {
+            self.emit(Change::VolumeChanged(id, VolumeEvent::RevertAccepted));
+        }
+        Ok(Reply::Done)
+    }
+
+    /// Returns whether the store has the last in-sync replica of the volume that is not known to be reverted, and
+    /// refuses if that is true for only some shards. Always true for an unverified volume, because only the stamps show
+    /// its in-sync set.
+    fn is_last_copy(&self, id: StoreId, volume: VolumeId) -> Result<bool, Refusal> {
+        let volume = &self.state.volumes[&volume];
+        if !volume.verified {
+            return Ok(true);
+        }
+        let parts: BTreeSet<StoreId> = volume.aliases_on(id).collect();
+        let mut sound = &volume.isr - &volume.reverted_stores;
+        if sound.is_disjoint(&parts) {
+            return Ok(false);
+        }
+        sound = &sound - &parts;
+        let map = &volume.map;
+        let here = map
+            .existing_period()
+            .filter(|shard| map.stores_of(*shard).any(|s| parts.contains(&s)));
+        let is_elsewhere = |shard| map.stores_of(shard).any(|s| sound.contains(&s));
+        let elsewhere: BTreeSet<bool> = here.map(is_elsewhere).collect();
+        if elsewhere.len() < 2 {
+            return Ok(elsewhere.contains(&false));
+        }
+        Err(Refusal::new(
+            RefusalCode::LastReplica,
+            text!(
+                "{id} was reverted to an old image, and has the only in-sync replica of some data of volume {name}, \
+                 while other stores have newer data of that volume",
+                id,
+                name = volume.name
+            ),
+            text!(
+                "bring back the other stores of the volume, or delete it; if all were reverted, restore metad too"
+            ),
+        ))
+    }
+
+    /// Refuses to keep a clone's slice if its parent's slice is discarded, because the clone reads from it.
+    fn check_clone_can_stay(
+        &self,
+        id: StoreId,
+        clone: VolumeId,
+        lost: &BTreeSet<VolumeId>,
+    ) -> Result<(), Refusal> {
+        let volume = &self.state.volumes[&clone];
+        let Some(of) = volume.clone_of.filter(|of| lost.contains(&of.volume)) else {
+            return Ok(());
+        };
+        Err(Refusal::new(
+            RefusalCode::LastReplica,
+            text!(
+                "{id} was reverted to an old image, and has the only in-sync replica of clone {name}, while other \
+                 stores have newer data of its parent {parent}",
+                id,
+                name = volume.name,
+                parent = self.state.volumes[&of.volume].name
+            ),
+            "bring back another store of the clone, or delete the clone",
+        ))
+    }
+}
+
+fn check_no_clones(state: &State, id: VolumeId, generation: Generation) -> Result<(), Refusal> {
+    let Some(Volume { name, .. }) = state.clones_of(id, Some(generation)).next() else {
+        return Ok(());
+    };
+    Err(Refusal::new(
+        RefusalCode::StillUsed,
+        format!(
+            "volume {name} is a clone of a snapshot that the reverted replica of volume {} lacks",
+            state.volume_name(id)
+        ),
+        format!("delete the clone (`ubsctl volume delete {name} --now --wait`), and try again"),
+    ))
+}
+
+#[cfg(test)]
+mod test {
+    use crate::apply::clone::test::create;
+    use crate::test::{TestCluster, VOL, requests, stores};
+    use crate::{Command, NewVolume, RefusalCode, Reply, VolumeChange};
+    use shardmap::level::Level;
+    use shardmap::units::{Generation, OpenId, StoreId, VolumeId};
+
+    fn kept(it: &mut TestCluster, store: u32) -> usize {
+        let store = StoreId(store);
+        let Reply::Kept(kept) = it.run(Command::ReportReverted { store }) else {
+            panic!("the reply does not list the kept slices")
+        };
+        assert!(kept.iter().all(|nsid| it.state.slices[nsid].store == store));
+        kept.len()
+    }
+
+    #[test]
+    fn if_all_stores_are_reverted_the_last_one_keeps_its_data() {
+        let mut it = TestCluster::with_servers(3);
+        it.ready_volume();
+        let reported = [2, 1, 2, 3, 1, 3].map(|store| kept(&mut it, store));
+        assert_eq!(
+            reported,
+            [0, 0, 0, 1, 0, 1],
+            "a repeated report gets the same reply"
+        );
+    }
+
+    #[test]
+    fn a_resilvered_store_counts_as_a_replica_again() {
+        let mut it = TestCluster::with_servers(3);
+        it.ready_volume();
+        assert_eq!(kept(&mut it, 1), 0);
+        let epoch = it.attach(1).epoch;
+        for (seq, isr) in [(1, &[2, 3][..]), (2, &[1, 2, 3])] {
+            it.run(requests::set_isr(VOL, epoch, seq, stores(isr)));
+        }
+        assert_eq!([2, 3, 1].map(|store| kept(&mut it, store)), [0, 0, 1]);
+    }
+
+    /// Each shard is on two of three stores, and the third store is out of sync.
+    #[test]
+    fn a_store_with_old_data_and_a_last_copy_does_not_open() {
+        let mut it = TestCluster::with_servers(3);
+        it.run(Command::CreateVolume(NewVolume {
+            replicas: 2,
+            stride: Some(3),
+            ..NewVolume::new(VOL, "v", 1 << 30)
+        }));
+        it.confirm_all();
+        let epoch = it.attach(1).epoch;
+        it.run(requests::set_isr(VOL, epoch, 1, stores(&[1, 2])));
+        let store = StoreId(1);
+        let refused = it.refused(Command::ReportReverted { store });
+        assert_eq!(refused, RefusalCode::LastReplica);
+        assert_eq!(kept(&mut it, 3), 0, "it is resilvered anyway");
+
+        // Follow the remedy in the refusal.
+        it.run(Command::ForceDetach { volume: VOL });
+        it.run(requests::delete(VOL, false));
+        assert_eq!(kept(&mut it, 1), 0);
+    }
+
+    /// The clone would read from the parent's discarded slice.
+    #[test]
+    fn a_store_with_the_last_copy_of_a_clone_opens_when_that_is_deleted() {
+        let mut it = TestCluster::with_servers(3);
+        it.ready_volume();
+        let epoch = it.attach(1).epoch;
+        it.run(requests::snapshot(&[VOL], "mon"));
+        it.run(requests::complete(VOL, epoch, 1));
+        let clone = VolumeId([9; 16]);
+        it.run(create(clone, "c", VOL, 1));
+        it.confirm_all();
+        let epoch = it.attach_volume(clone, 2).epoch;
+        it.run(requests::set_isr(clone, epoch, 1, stores(&[1])));
+        let store = StoreId(1);
+        let refused = it.refused(Command::ReportReverted { store });
+        assert_eq!(refused, RefusalCode::LastReplica);
+
+        // Follow the remedy in the refusal.
+        it.run(Command::ForceDetach { volume: clone });
+        it.run(requests::delete(clone, false));
+        assert_eq!(kept(&mut it, 1), 0);
+    }
+
+    /// Builds a volume with snapshots 1 and 2, whose three stores were all reverted.
+    fn reverted_with_snapshots(level: Level) -> TestCluster {
+        let mut it = TestCluster::at_level(level, 3);
+        it.ready_volume();
+        let epoch = it.attach(1).epoch;
+        for (generation, name) in [(1, "mon"), (2, "tue")] {
+            it.run(requests::snapshot(&[VOL], name));
+            it.run(requests::complete(VOL, epoch, generation));
+        }
+        assert_eq!([1, 2].map(|store| kept(&mut it, store)), [0, 0]);
+        assert!(
+            !it.state.volumes[&VOL].reverted,
+            "store 3 may have all data"
+        );
+        assert_eq!(kept(&mut it, 3), 1);
+        it
+    }
+
+    fn accept(lost: &[u32]) -> Command {
+        let lost = lost.iter().copied().map(Generation).collect();
+        Command::ChangeVolume {
+            volume: VOL,
+            change: VolumeChange::AcceptReverted(lost),
+        }
+    }
+
+    #[test]
+    fn accepting_a_reverted_replica_deletes_the_lost_snapshots_and_keeps_the_head() {
+        assert!(!reverted_with_snapshots(Level(12)).state.volumes[&VOL].reverted);
+        let mut it = reverted_with_snapshots(Level::NEWEST);
+        assert!(it.state.volumes[&VOL].reverted);
+        it.run(requests::snapshot(&[VOL], "pending"));
+        for _ in 0..2 {
+            assert_eq!(it.run(accept(&[2, 3, 9])), Reply::Done);
+            let volume = &it.state.volumes[&VOL];
+            let names: Vec<&str> = volume.snapshots.values().map(|s| s.name.as_str()).collect();
+            assert_eq!(
+                (names, volume.head, volume.reverted),
+                (vec!["mon", "pending"], Generation(4), true)
+            );
+        }
+        let (volume, change) = (VOL, VolumeChange::EndRevert);
+        let end = Command::ChangeVolume { volume, change };
+        assert_eq!(end.required_level(), Level(13));
+        assert_eq!(it.run(end), Reply::Done);
+        assert!(!it.state.volumes[&VOL].reverted);
+    }
+
+    #[test]
+    fn a_clone_of_a_lost_snapshot_must_be_deleted_first() {
+        let mut it = reverted_with_snapshots(Level::NEWEST);
+        let clone = VolumeId([9; 16]);
+        it.run(create(clone, "c", VOL, 2));
+        assert_eq!(it.refused(accept(&[1, 2])), RefusalCode::StillUsed);
+        it.delete(clone);
+        assert_eq!(it.run(accept(&[1, 2])), Reply::Done);
+        assert!(it.state.volumes[&VOL].snapshots.is_empty());
+    }
+
+    #[test]
+    fn a_completed_snapshot_shows_that_a_reverted_replica_works() {
+        let mut it = reverted_with_snapshots(Level::NEWEST);
+        it.run(requests::snapshot(&[VOL], "wed"));
+        assert!(it.state.volumes[&VOL].reverted);
+        it.run(requests::complete(VOL, it.state.volumes[&VOL].epoch, 3));
+        assert!(!it.state.volumes[&VOL].reverted);
+    }
+
+    #[test]
+    fn metad_records_the_last_open_id_that_a_store_reported() {
+        let mut it = TestCluster::with_servers(1);
+        let record_open_id = |store, open_id| Command::RecordOpenId {
+            store: StoreId(store),
+            open_id: OpenId(open_id),
+        };
+        it.run(record_open_id(1, 5));
+        it.run(record_open_id(1, 6));
+        assert_eq!(it.state.stores[&StoreId(1)].open_id, OpenId(6));
+        assert_eq!(it.refused(record_open_id(9, 5)), RefusalCode::NotFound);
+    }
+}

@@ -1,0 +1,333 @@
+//! The desired state of each daemon: the slices, offline resilvers and attachments that it should have.
+//!
+//! It is derived from the replicated state. A daemon watches it by the `desired_index` of its server or host, which is
+//! the log index of the last change with the lineage in the high bits. A watch therefore needs no polling and can
+//! resume on any member, even one that was restored from a backup.
+
+use super::command::SliceAddress;
+use super::indexes::{SliceKey, VolumeKey};
+use super::model::{
+    Content, HostId, Phase, Rollback, Slice, State, Store, Volume, reader_host_nqn,
+    storaged_host_nqn,
+};
+use super::wire;
+use crate::query::joining_replicas;
+use serde::{Deserialize, Serialize};
+use shardmap::generations::VolumeGenerations;
+use shardmap::level::Level;
+use shardmap::map::Shape;
+use shardmap::units::{Epoch, Generation, Nsid, ServerId, StoreId, VolumeId};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use ubs_capnp::Wire;
+use uuid::Uuid;
+
+/// The address that clients get for a server that they must not use. No server can listen on it.
+const UNREACHABLE_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
+
+/// The number of bits of a `desired_index` that hold the log index. The bits above them hold the lineage.
+pub(super) const LOG_INDEX_BITS: u32 = 48;
+
+/// Returns whether metad was restored from a backup between two values of a `desired_index`. If so, metad has lost the
+/// registrations that were made after the backup.
+pub const fn was_restored_between(before: u64, after: u64) -> bool {
+    before >> LOG_INDEX_BITS != after >> LOG_INDEX_BITS
+}
+
+/// Returns whether a desired state belongs to an earlier lineage than `epoch`. The current lineage may never have had
+/// the snapshot changes that it describes.
+pub const fn is_of_earlier_lineage(desired_index: u64, epoch: Epoch) -> bool {
+    (desired_index >> LOG_INDEX_BITS) + 1 < epoch.lineage()
+}
+
+/// A slice that a store should hold or remove.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Wire)]
+pub struct DesiredSlice {
+    /// The store, which belongs to the requesting server.
+    pub store: StoreId,
+    pub store_uuid: Uuid,
+    pub nsid: Nsid,
+    pub volume: VolumeId,
+    /// The volume size that the slice should cover, in blocks.
+    pub size_blocks: u64,
+    /// The volume size that the slice covers, in blocks, as last reported by the storaged.
+    pub has_blocks: u64,
+    pub shape: Shape,
+    /// The slice's replica slot.
+    pub position: u16,
+    /// Any known host may do IO without a session.
+    pub open_access: bool,
+    /// For a clone, the parent's slice and snapshot.
+    #[wire(flat(nsid = parent_nsid, generation = parent_generation))]
+    pub parent: Option<SliceParent>,
+    /// If the slice is missing, it must be created as incomplete and resilvered: it existed before, or has missed
+    /// writes.
+    pub confirmed: bool,
+    /// The storaged should remove the slice, and confirm that with `ConfirmSliceGone`.
+    pub remove: bool,
+    /// The volume's generations. The store should drop every generation before the head that is not a snapshot. `None`
+    /// means that nothing may be dropped, because a restored metad does not know which snapshots exist.
+    #[wire(by = wire::generations)]
+    pub generations: Option<VolumeGenerations>,
+    /// The backup from which to fetch the first snapshot, or empty if there is nothing to fetch.
+    pub backup: String,
+}
+
+/// The snapshot that a clone's slice starts from: a complete snapshot of another slice on the same store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SliceParent {
+    pub nsid: Nsid,
+    pub generation: Generation,
+}
+
+/// A volume that a host should attach or detach.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Wire)]
+pub struct DesiredAttachment {
+    pub volume: VolumeId,
+    /// Its name, for the device link.
+    pub name: String,
+    pub size_blocks: u64,
+    /// Whether the host should attach the volume. Otherwise it should detach it.
+    pub wanted: bool,
+    /// Whether the volume is ready, so that `Attach` will not be refused because of its phase.
+    pub ready: bool,
+    /// The epoch of this host's attachment, or `None` if metad records none.
+    pub epoch: Option<Epoch>,
+    /// The newest epoch that was issued to any holder of the volume, or `Epoch(0)` if there is none yet.
+    pub newest: Epoch,
+    pub content: Content,
+    /// The current addresses of the slices. A server's address can change.
+    pub slices: Vec<SliceAddress>,
+    /// The head and the snapshots. The holder must complete the pending snapshot.
+    pub generations: VolumeGenerations,
+    /// The generations come from a metadata backup, and the stores may have different ones.
+    pub unverified: bool,
+}
+
+impl DesiredAttachment {
+    /// Returns whether the attachment with epoch `granted` was ended without the host, by a forced detach. The host may
+    /// since have been asked to attach the volume again. Returns false if this desired state is older than the grant.
+    pub fn has_ended(&self, granted: Epoch) -> bool {
+        self.newest >= granted && self.epoch != Some(granted)
+    }
+}
+
+/// Returns the slices that a server's storaged should hold or remove, ordered by NSID.
+pub fn slices_of_server(state: &State, server: ServerId) -> Vec<DesiredSlice> {
+    let stores = state.stores.iter().filter(|(_, s)| s.server == server);
+    let slices = stores.flat_map(|(id, store)| {
+        let here = state.slices.by_key(SliceKey::Store(*id));
+        here.map(move |(nsid, slice)| (nsid, (store, slice)))
+    });
+    let slices: BTreeMap<_, _> = slices.collect();
+    let desired = |(nsid, (store, slice)): (&Nsid, _)| desired_slice(state, *nsid, store, slice);
+    slices.into_iter().filter_map(desired).collect()
+}
+
+/// Returns the entry for one slice in [`slices_of_server`], if that list has one.
+pub fn slice_of_server(state: &State, server: ServerId, nsid: Nsid) -> Option<DesiredSlice> {
+    let slice = state.slices.get(&nsid)?;
+    let store = state.store(slice.store).filter(|s| s.server == server)?;
+    desired_slice(state, nsid, store, slice)
+}
+
+/// Returns the slices whose [`DesiredSlice`] may have changed after the entry at `log_index`, provided that no store
+/// has moved. Returns `None` if that is not known, or if there were more than `changes_max` changes.
+pub fn slices_changed_after(
+    state: &State,
+    log_index: u64,
+    changes_max: usize,
+) -> Option<BTreeSet<Nsid>> {
+    let slices = state.slices.changed_after(log_index)?;
+    let volumes = state.volumes.changed_after(log_index)?;
+    if slices.len() + volumes.len() > changes_max {
+        return None;
+    }
+    let (mut slices, mut volumes): (BTreeSet<_>, BTreeSet<_>) =
+        (slices.collect(), volumes.collect());
+    let clones = volumes
+        .iter()
+        .flat_map(|id| state.volumes.by_key(VolumeKey::Origin(*id)));
+    let clones: Vec<VolumeId> = clones.map(|(id, _)| *id).collect();
+    volumes.extend(clones);
+    for id in volumes {
+        slices.extend(state.volumes.get(&id).into_iter().flat_map(|v| &v.slices));
+        slices.extend(
+            state
+                .slices
+                .by_key(SliceKey::LeftBy(id))
+                .map(|(nsid, _)| nsid),
+        );
+    }
+    Some(slices)
+}
+
+/// Reads the slice, its store, its volume, and that volume's origin and clones. If it ever reads more,
+/// [`slices_changed_after`] must follow.
+fn desired_slice(state: &State, nsid: Nsid, store: &Store, slice: &Slice) -> Option<DesiredSlice> {
+    let volume = state.volumes.get(&slice.volume)?;
+    Some(DesiredSlice {
+        store: slice.store.real_id(),
+        store_uuid: store.uuid,
+        nsid,
+        volume: slice.volume,
+        size_blocks: volume.growing_to.unwrap_or(volume.map.size_blocks),
+        has_blocks: slice.size_blocks,
+        shape: {
+            let shard_group = volume.map.group_of_slot(slice.position);
+            volume.map.shape.of_replica_set(shard_group.replica_set)
+        },
+        position: slice.position,
+        open_access: volume.open_access,
+        parent: parent_of(state, volume, slice.store),
+        // A restored state may not know that the slice existed, and a newly created one would look complete. An
+        // out-of-sync store gets its slice of a clone late, when the other replicas may already have writes.
+        confirmed: slice.confirmed || !volume.verified || !volume.isr.contains(&slice.store),
+        remove: slice.dropped || state.should_remove_slices(slice.volume),
+        generations: volume.verified.then(|| volume.generations()),
+        backup: backup_for(volume, slice.store),
+    })
+}
+
+/// Returns the backup that a store still has to fetch for an instant restore, or an empty string.
+fn backup_for(volume: &Volume, store: StoreId) -> String {
+    let instant_restore = volume.instant_restore.as_ref();
+    let instant_restore =
+        instant_restore.filter(|instant_restore| instant_restore.stores.contains(&store));
+    instant_restore.map_or_else(String::new, |instant_restore| {
+        instant_restore.backup.clone()
+    })
+}
+
+/// Returns the parent slice and snapshot of a clone's slice on a store.
+fn parent_of(state: &State, volume: &Volume, store: StoreId) -> Option<SliceParent> {
+    let origin = volume.clone_of?;
+    let of = state.volumes.get(&origin.volume)?;
+    // After a drain was cancelled and restarted, the disk can have two slices of the parent. A clone of the one that is
+    // leaving would keep it from being deleted.
+    let stays = |theirs: &StoreId| {
+        theirs.real_id() == store.real_id()
+            && of.isr.contains(theirs)
+            && !of.leaving.contains(theirs)
+    };
+    let shard_group = volume.map.group_of_store(store)?;
+    let staying = of.map.stores_of_group(shard_group).find(stays);
+    let theirs = staying.or_else(|| volume.alias_in(store, of))?;
+    let (.., nsid) = of.slices_by_slot().find(|(_, other, _)| *other == theirs)?;
+    Some(SliceParent {
+        nsid,
+        generation: origin.generation,
+    })
+}
+
+/// A detached volume on which a storaged should run an offline resilver.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Wire)]
+#[wire(name = desired_maintenance)]
+pub struct DesiredOfflineResilver {
+    pub volume: VolumeId,
+    /// Its name, for logs.
+    pub name: String,
+    /// Increases with each change that may let a failed attempt succeed.
+    pub due_index: u64,
+    /// The head and the snapshots. The storaged must complete the pending snapshot.
+    pub generations: VolumeGenerations,
+    /// The generations come from a metadata backup, and the stores may have different ones.
+    pub unverified: bool,
+    /// The rollback to perform once the pending snapshot is complete.
+    #[wire(flat(to = rollback_to, before = rollback_before))]
+    pub rollback: Option<Rollback>,
+}
+
+/// Returns the host NQNs that a storaged admits: the hosts in order of ID, then the storageds, then the snapshot
+/// reader.
+pub fn known_hosts(state: &State) -> Vec<String> {
+    let hosts = state.hosts.values().map(|h| h.host_nqn.clone());
+    let servers = state.servers.values().map(|s| storaged_host_nqn(s.uuid));
+    let reader = state.cluster.iter().map(|c| reader_host_nqn(c.uuid));
+    hosts.chain(servers).chain(reader).collect()
+}
+
+/// Returns the slices that a volume's holder reads. For a view, these are the slices of the snapshot's volume.
+pub fn slices_read<'s>(state: &'s State, volume: &'s Volume) -> &'s [Nsid] {
+    let shown = volume.origin.and_then(|o| state.volumes.get(&o.volume));
+    &shown.unwrap_or(volume).slices
+}
+
+/// Returns the offline resilvers that a server's storaged should run, ordered by volume.
+pub fn offline_resilvers_of_server(state: &State, server: ServerId) -> Vec<DesiredOfflineResilver> {
+    let volumes = state.volumes.by_key(VolumeKey::ResilverServer(server));
+    let ours = volumes.filter_map(|(id, volume)| {
+        let offline_resilver = volume.offline_resilver.filter(|m| m.server == server)?;
+        Some(DesiredOfflineResilver {
+            volume: *id,
+            name: volume.name.clone(),
+            due_index: offline_resilver.due_index,
+            generations: volume.generations(),
+            unverified: !volume.verified,
+            rollback: volume.rollback,
+        })
+    });
+    ours.collect()
+}
+
+/// Returns the volumes that a host's clientd should attach or detach, ordered by volume.
+pub fn attachments_of_host(state: &State, host: HostId) -> Vec<DesiredAttachment> {
+    state
+        .volumes
+        .by_key(VolumeKey::Host(host))
+        .filter_map(|(id, volume)| {
+            let wanted = volume.desired == Some(host);
+            let held = volume.attachment.filter(|a| a.host == host);
+            if !wanted && held.is_none() {
+                return None;
+            }
+            Some(DesiredAttachment {
+                volume: *id,
+                name: volume.name.clone(),
+                size_blocks: volume.map.size_blocks,
+                wanted,
+                ready: volume.phase == Phase::Ready,
+                epoch: held.map(|a| a.epoch),
+                newest: volume.epoch,
+                content: volume.content,
+                slices: slice_addresses(state, volume),
+                generations: volume.generations(),
+                unverified: !volume.verified,
+            })
+        })
+        .collect()
+}
+
+/// Returns the addresses of a volume's slices, in slot order. For a view, these are the slices of the snapshot's
+/// volume.
+pub fn slice_addresses(state: &State, volume: &Volume) -> Vec<SliceAddress> {
+    let joining: Vec<StoreId> = joining_replicas(volume).collect();
+    slices_read(state, volume)
+        .iter()
+        .filter_map(|nsid| {
+            let slice = state.slices.get(nsid)?;
+            let store = state.store(slice.store)?;
+            let server = state.servers.get(&store.server)?;
+            Some(SliceAddress {
+                store: slice.store,
+                position: slice.position,
+                nsid: *nsid,
+                server: store.server,
+                address: if server.left_out {
+                    UNREACHABLE_ADDRESS
+                } else {
+                    state.address_of(store)?
+                },
+                subsystem_nqn: server.subsystem_nqn.clone(),
+                leaving: volume.leaving.contains(&slice.store),
+                joining: joining.contains(&slice.store),
+                replica_set: volume.map.group_of_slot(slice.position).replica_set,
+                replicas: volume.map.desired_replicas,
+                min_in_sync: match state.level() < Level(12) {
+                    true => 0,
+                    false => volume.min_in_sync,
+                },
+            })
+        })
+        .collect()
+}

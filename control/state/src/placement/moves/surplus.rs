@@ -1,0 +1,91 @@
+//! Chooses which surplus replicas to remove.
+//!
+//! A clone is placed on its parent's stores, so both must eventually leave the same ones. Stores with clones are
+//! therefore removed last, and a clone leaves the stores that its parent is about to leave.
+
+use super::split::Splitter;
+use super::{PlanInput, is_unwanted, misplaced};
+use crate::model::{Phase, State, Volume};
+use shardmap::map::ShardGroup;
+use shardmap::units::{StoreId, VolumeId};
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+pub(super) struct Surplus<'a> {
+    pub(super) state: &'a State,
+    pub(super) input: &'a PlanInput,
+    pub(super) drained: &'a BTreeSet<StoreId>,
+    pub(super) pieces: Splitter<'a>,
+    /// Caches the shard groups that each parent is about to leave.
+    pub(super) left: BTreeMap<VolumeId, BTreeSet<ShardGroup>>,
+}
+
+impl Surplus<'_> {
+    /// Returns the surplus stores. Unreachable stores go first, then unwanted ones. A replacement has the same rank as
+    /// the store that it replaces, because it would otherwise be removed and added again forever.
+    pub(super) fn stores(&mut self, id: VolumeId, volume: &Volume) -> Vec<StoreId> {
+        if volume.map.desired_replicas == 0 || volume.has_desired_replication() {
+            return Vec::new();
+        }
+        let misplaced = misplaced(self.state, self.input, (id, volume));
+        let is_unwanted = |store| is_unwanted(self.input, self.drained, &misplaced, store);
+        let mut all: Vec<(u16, StoreId)> = volume.map.slots().collect();
+        all.retain(|(_, store)| !volume.leaving.contains(store));
+        let clones = self.state.clones_of(id, None);
+        let clones: Vec<&Volume> = clones.filter(|v| v.phase != Phase::Deleting).collect();
+        all.sort_by_cached_key(|(slot, store)| {
+            let shard_group = volume.map.group_of_slot(*slot);
+            let there = || volume.map.stores_of_group(shard_group);
+            let is_there =
+                |clone: &&Volume| clone.map.stores_of_group(shard_group).next().is_some();
+            let clones = clones.iter().copied().filter(is_there).count();
+            let stays = there().all(|store| volume.isr.contains(&store) && !is_unwanted(store));
+            let answers = there().any(|store| !self.input.unreachable.contains(&store.real_id()));
+            (
+                clones,
+                answers,
+                stays,
+                Reverse(shard_group),
+                volume.isr.contains(store),
+                Reverse(*slot),
+            )
+        });
+        let left = self.groups_parent_leaves(volume);
+        let is_left = |(slot, _): &(u16, StoreId)| left.contains(&volume.map.group_of_slot(*slot));
+        if all.iter().any(is_left) {
+            all.retain(is_left);
+        }
+        let going = self.pieces.going(volume);
+        volume.spared(
+            all.into_iter().map(|(_, store)| store),
+            &going,
+            &self.input.unreachable,
+        )
+    }
+
+    /// Returns the shard groups that a clone's parent is about to leave.
+    pub(super) fn groups_parent_leaves(&mut self, clone: &Volume) -> BTreeSet<ShardGroup> {
+        let (state, of) = (self.state, clone.clone_of.map(|of| of.volume));
+        let Some((id, volume)) = of.and_then(|id| Some((id, state.volumes.get(&id)?))) else {
+            return BTreeSet::new();
+        };
+        if let Some(left) = self.left.get(&id) {
+            return left.clone();
+        }
+        let volume = self.input.as_requested(id, volume);
+        let spared: BTreeSet<StoreId> = self.stores(id, &volume).into_iter().collect();
+        let goes = &spared | &volume.leaving;
+        let places = goes
+            .iter()
+            .filter_map(|store| volume.map.group_of_store(*store));
+        let left = places.filter(|shard_group| {
+            volume
+                .map
+                .stores_of_group(*shard_group)
+                .all(|s| goes.contains(&s))
+        });
+        let left: BTreeSet<ShardGroup> = left.collect();
+        self.left.insert(id, left.clone());
+        left
+    }
+}

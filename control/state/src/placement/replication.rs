@@ -1,0 +1,368 @@
+//! Computes which replicas of a volume are missing, surplus or in the wrong failure domain.
+//!
+//! Only the requested replication is stored. The replicas to add and remove are derived each time from that request and
+//! from the in-sync set.
+
+use crate::command::Replication;
+use crate::indexes::VolumeKey;
+use crate::model::{AdminState, Domain, Phase, State, Volume};
+use crate::query::{domain_of, may_move, no_such_label};
+use crate::refusal::{Refusal, RefusalCode};
+use crate::wording::text;
+use shardmap::level::Level;
+use shardmap::map::ShardGroup;
+use shardmap::placement::REPLICAS_MAX;
+use shardmap::replica_set::ReplicaSet;
+use shardmap::units::{ShardIndex, StoreId, VolumeId};
+use std::collections::BTreeSet;
+
+mod stride;
+
+impl Volume {
+    /// Sets the stride: the number of stores that each replica set should be spread over.
+    pub(crate) fn set_stride(&mut self, stride: u16) {
+        if self.map.stride() != stride {
+            self.map.desired_replicas = self.map.replicas();
+            let stride_factor = u8::try_from(stride / self.map.shape.stride).expect("checked");
+            self.map.desired_stride_factor = if stride_factor == 1 { 0 } else { stride_factor };
+        }
+    }
+
+    /// Iterates over a representative sample of the shards in a shard group.
+    fn shards_at(&self, shard_group: ShardGroup) -> impl Iterator<Item = ShardIndex> + '_ {
+        let round = self.map.period();
+        round.filter(move |shard| self.map.holds(shard_group, *shard))
+    }
+
+    /// Returns whether a shard group belongs to a replica set with the requested stride.
+    fn is_wide_enough(&self, shard_group: ShardGroup) -> bool {
+        shard_group.replica_set.stride_factor() == self.map.stride_factor()
+    }
+
+    /// Returns whether all replica sets are complete, have the requested stride, and add up to the requested number of
+    /// replicas. Then no replica is missing and none is surplus.
+    pub(crate) fn has_desired_replication(&self) -> bool {
+        let map = &self.map;
+        let places = map.slots().map(|(slot, _)| map.group_of_slot(slot));
+        let places: BTreeSet<ShardGroup> = places.collect();
+        let replica_sets: BTreeSet<ReplicaSet> = places
+            .iter()
+            .map(|shard_group| shard_group.replica_set)
+            .collect();
+        let replicas = replica_sets
+            .iter()
+            .map(|replica_set| map.shape.of_replica_set(*replica_set).replicas);
+        places
+            .iter()
+            .all(|shard_group| self.is_wide_enough(*shard_group))
+            && places.len() == replica_sets.len() * usize::from(map.stride())
+            && replicas.map(u16::from).sum::<u16>() == u16::from(map.replicas())
+    }
+
+    /// Returns the unoccupied shard groups that would give shards their missing replicas. A clone can use only groups
+    /// that its parent has and is not leaving. Stores in `going` do not count as replicas.
+    pub(crate) fn missing_groups(
+        &self,
+        beside: Option<(&Self, &BTreeSet<ShardGroup>)>,
+        going: &[StoreId],
+        mut can_be_taken: impl FnMut(ShardGroup) -> bool,
+    ) -> Vec<ShardGroup> {
+        let stays_beside = beside.is_none_or(|(_, left)| left.is_empty());
+        if stays_beside
+            && self.leaving.is_empty()
+            && going.is_empty()
+            && self.has_desired_replication()
+        {
+            return Vec::new();
+        }
+        let is_left = |shard_group| beside.is_some_and(|(_, left)| left.contains(&shard_group));
+        let stays = self.map.slots();
+        let stays = stays.filter(|(_, s)| !self.leaving.contains(s) && !going.contains(s));
+        let mut has: BTreeSet<ShardGroup> = stays
+            .map(|(slot, _)| self.map.group_of_slot(slot))
+            .collect();
+        has.retain(|shard_group| self.is_wide_enough(*shard_group) && !is_left(*shard_group));
+        let lacks = |has: &BTreeSet<ShardGroup>, shard| {
+            let has = has
+                .iter()
+                .filter(|shard_group| self.map.holds(**shard_group, shard));
+            has.count() < usize::from(self.map.replicas())
+        };
+        let can_be = |shard_group: &ShardGroup| {
+            let is_there =
+                beside.is_none_or(|(of, _)| of.map.stores_of_group(*shard_group).next().is_some());
+            self.is_free(*shard_group) && is_there && !is_left(*shard_group)
+        };
+        let positions = |replica_set| {
+            (0..self.map.stride()).map(move |position| ShardGroup {
+                replica_set,
+                position,
+            })
+        };
+        let places =
+            || ReplicaSet::with_stride_factor(self.map.stride_factor()).flat_map(positions);
+        // A clone has no choice: if no group fits, it takes one in which only some shards lack a replica.
+        let fitting = places().map(|shard_group| (shard_group, true));
+        let larger = places().map(|shard_group| (shard_group, false));
+        let mut missing_groups = Vec::new();
+        for (shard_group, must_fit) in fitting.chain(larger.filter(|_| beside.is_some())) {
+            if shard_group.position == 0 && !self.map.period().any(|shard| lacks(&has, shard)) {
+                break;
+            }
+            if !can_be(&shard_group) || has.contains(&shard_group) {
+                continue;
+            }
+            let is_lacking = match must_fit {
+                true => self.shards_at(shard_group).all(|shard| lacks(&has, shard)),
+                false => self.shards_at(shard_group).any(|shard| lacks(&has, shard)),
+            };
+            if is_lacking && can_be_taken(shard_group) {
+                has.insert(shard_group);
+                missing_groups.push(shard_group);
+            }
+        }
+        missing_groups
+    }
+
+    fn is_free(&self, shard_group: ShardGroup) -> bool {
+        self.map.stores_of_group(shard_group).next().is_none()
+    }
+
+    /// Returns whether a store can be added to a shard group: the group is unoccupied, and its shards lack a replica. A
+    /// clone that follows its parent may temporarily have one replica more than requested.
+    pub(crate) fn can_fill(&self, shard_group: ShardGroup) -> bool {
+        let stays = |store: &StoreId| !self.leaving.contains(store);
+        let most = usize::from(self.map.replicas()) + usize::from(self.clone_of.is_some());
+        let has_room = |shard| {
+            let others = self.map.groups_of_shard(shard);
+            let others = others.filter(|other| self.is_wide_enough(*other));
+            let others = others.filter(|other| self.map.stores_of_group(*other).any(|s| stays(&s)));
+            others.count() < most
+        };
+        self.can_have(shard_group) && self.shards_at(shard_group).all(has_room)
+    }
+
+    /// Returns whether the shard group is valid for the volume's stride, and unoccupied.
+    pub(crate) fn can_have(&self, shard_group: ShardGroup) -> bool {
+        ReplicaSet::with_stride_factor(self.map.stride_factor())
+            .any(|replica_set| replica_set == shard_group.replica_set)
+            && shard_group.position < self.map.stride()
+            && self.is_free(shard_group)
+    }
+
+    /// Returns whether a store holds some of the shards of a shard group.
+    pub(crate) fn is_piece_of(&self, store: StoreId, shard_group: ShardGroup) -> bool {
+        let whole = self.map.group_of_store(store);
+        whole.is_some_and(|whole| self.map.overlap(whole, shard_group))
+    }
+
+    /// Returns the lowest replica count of any shard. Stale replicas count, but joining and leaving ones do not.
+    pub(crate) fn fewest_replicas(&self) -> usize {
+        let stays = |s: &StoreId| !self.joining.contains(s) && !self.leaving.contains(s);
+        let is_there = |shard_group| {
+            self.map
+                .stores_of_group(shard_group)
+                .any(|store| stays(&store))
+        };
+        let shards = self.map.period();
+        let counts = shards.map(|shard| self.map.replicas_in_distinct_domains(shard, is_there));
+        counts.min().unwrap_or_default()
+    }
+
+    /// Returns whether all of a store's shards have enough in-sync replicas without it and without the leaving stores.
+    pub(crate) fn can_spare(&self, store: StoreId) -> bool {
+        self.is_surplus_without(&self.leaving, store)
+    }
+
+    /// Like `can_spare`, for a given set of leaving stores. Only replicas with the requested stride count, because the
+    /// others may share a failure domain with them.
+    fn is_surplus_without(&self, leaving: &BTreeSet<StoreId>, store: StoreId) -> bool {
+        let Some(shard_group) = self.map.group_of_store(store) else {
+            return false;
+        };
+        let stays = |store: &StoreId| {
+            self.isr.contains(store)
+                && !self.reverted_stores.contains(store)
+                && !leaving.contains(store)
+        };
+        let counts = |other: &ShardGroup| *other != shard_group && self.is_wide_enough(*other);
+        let mut shards = self.shards_at(shard_group);
+        shards.all(|shard| {
+            let others = self.map.groups_of_shard(shard).filter(counts);
+            let others = others.filter(|other| self.map.stores_of_group(*other).any(|s| stays(&s)));
+            others.count() >= usize::from(self.map.replicas())
+        })
+    }
+
+    /// Returns the surplus stores, considering them in the given order. Stores in `going` do not count as replicas, and
+    /// a readable replica is never removed in favour of one on an `unreachable` store.
+    pub(crate) fn spared(
+        &self,
+        in_order: impl Iterator<Item = StoreId>,
+        going: &[StoreId],
+        unreachable: &BTreeSet<StoreId>,
+    ) -> Vec<StoreId> {
+        let (mut leaving, mut spared) = (self.leaving.clone(), Vec::new());
+        leaving.extend(going);
+        let mut unreadable = self.isr.clone();
+        unreadable.retain(|store| unreachable.contains(&store.real_id()));
+        for store in in_order {
+            let is_readable = self.isr.contains(&store) && !unreadable.contains(&store);
+            let can_leave = match is_readable {
+                true => self.is_surplus_without(&(&leaving | &unreadable), store),
+                false => self.is_surplus_without(&leaving, store),
+            };
+            if can_leave {
+                leaving.insert(store);
+                spared.push(store);
+            }
+        }
+        spared
+    }
+
+    /// Returns the stores that share a failure domain with another replica of the same shards, or that have no failure
+    /// domain. Of two conflicting stores, it returns the one in the later slot.
+    pub(crate) fn misplaced(&self, state: &State, domain: &Domain) -> Vec<StoreId> {
+        let mut right: Vec<(ShardGroup, Option<String>)> = Vec::new();
+        let mut misplaced = Vec::new();
+        let staying = self.map.slots().filter(|(_, s)| !self.leaving.contains(s));
+        for (slot, store) in staying {
+            let (shard_group, ours) = (
+                self.map.group_of_slot(slot),
+                domain_of(state, domain, store),
+            );
+            let shares = |(other, theirs): &(ShardGroup, Option<String>)| {
+                *other != shard_group
+                    && *theirs == ours
+                    && self.map.need_distinct_domains(shard_group, *other)
+            };
+            if ours.is_none() || right.iter().any(shares) {
+                misplaced.push(store);
+            } else {
+                right.push((shard_group, ours));
+            }
+        }
+        misplaced
+    }
+}
+
+impl Replication {
+    /// Returns the requested stride, or the volume's current stride if the request keeps it.
+    pub(crate) fn stride_of(&self, volume: &Volume) -> u16 {
+        match self.stride {
+            0 => volume.map.stride(),
+            wanted => wanted,
+        }
+    }
+
+    /// Records the requested stride and number of replicas in the volume.
+    pub(crate) fn apply_to(&self, volume: &mut Volume) {
+        volume.set_stride(self.stride_of(volume));
+        volume.map.desired_replicas = self.replicas;
+    }
+}
+
+/// Checks that a volume can have the requested number of replicas, failure domain and stride.
+///
+/// # Errors
+/// Returns the reason why it cannot.
+pub fn check(state: &State, replication: &Replication) -> Result<(), Refusal> {
+    let Some(volume) = state.volumes.get(&replication.volume) else {
+        return Err(Refusal::not_found("volume", replication.volume));
+    };
+    if state.level() < Level(12) {
+        return Err(Refusal::finish_upgrade(state.level()));
+    }
+    may_move(state, replication.volume)?;
+    let (name, replicas) = (&volume.name, replication.replicas);
+    if !(1..=REPLICAS_MAX).contains(&replicas) {
+        return Err(Refusal::invalid(
+            text!(
+                "volume {name} cannot have {replicas} replicas",
+                name,
+                replicas
+            ),
+            format!("use 1 to {REPLICAS_MAX}"),
+        ));
+    }
+    let stores = state.stores.iter();
+    let used = stores.filter(|(_, store)| state.admin_state_of(store) != AdminState::Draining);
+    let domains = used.filter_map(|(id, _)| domain_of(state, &replication.domain, *id));
+    let found = domains.collect::<BTreeSet<_>>().len();
+    if found < usize::from(replicas) {
+        let sentence = format!(
+            "volume {name}: {replicas} replicas need as many failure domains ({}), and there are {found}",
+            replication.domain
+        );
+        let misspelt = no_such_label(state, &replication.domain, &sentence);
+        return Err(misspelt.unwrap_or_else(|| {
+            Refusal::new(
+                RefusalCode::TooFewServers,
+                sentence,
+                "add servers, ask for fewer --replicas, or choose another --domain",
+            )
+        }));
+    }
+    check_family(state, volume, replication)?;
+    stride::check(state, replication)
+}
+
+/// Returns a volume and all of its direct and indirect clones. They are placed on the same stores.
+pub(crate) fn family(state: &State, id: VolumeId) -> Vec<VolumeId> {
+    let (mut family, mut examined) = (vec![id], 0);
+    while let Some(of) = family.get(examined).copied() {
+        examined += 1;
+        let volumes = state.volumes.by_key(VolumeKey::Origin(of));
+        let clones = volumes.filter(|(_, v)| {
+            v.phase != Phase::Deleting && v.clone_of.is_some_and(|o| o.volume == of)
+        });
+        family.extend(clones.map(|(clone, _)| *clone));
+    }
+    family
+}
+
+/// Checks the request against the volume's parent and clones, because a clone can have replicas only where its parent
+/// has them.
+fn check_family(state: &State, volume: &Volume, replication: &Replication) -> Result<(), Refusal> {
+    let (name, replicas) = (&volume.name, replication.replicas);
+    let still_used = |sentence, remedy| Err(Refusal::new(RefusalCode::StillUsed, sentence, remedy));
+    if let Some(of) = volume.clone_of.and_then(|o| state.volumes.get(&o.volume)) {
+        let has = of.map.replicas();
+        if replicas > has {
+            return still_used(
+                format!(
+                    "volume {name} is a clone of {}, which has {has} replicas",
+                    of.name
+                ),
+                format!("change {} first", of.name),
+            );
+        }
+        let is_spread_otherwise = replication.stride_of(volume) != of.map.stride();
+        if is_spread_otherwise || state.domain_of(volume) != Some(&replication.domain) {
+            return still_used(
+                text!(
+                    "volume {name} is a clone of {parent}, and is placed on the same stores",
+                    name,
+                    parent = of.name
+                ),
+                format!("change {} instead: its clones follow", of.name),
+            );
+        }
+    }
+    let clones = state.clones_of(replication.volume, None);
+    let mut clones = clones.filter(|clone| clone.phase != Phase::Deleting);
+    match clones.find(|clone| clone.map.replicas() > replicas) {
+        None => Ok(()),
+        Some(clone) => still_used(
+            format!(
+                "volume {} is a clone of {name} and has {} replicas",
+                clone.name,
+                clone.map.replicas()
+            ),
+            format!("change {} first", clone.name),
+        ),
+    }
+}
+
+#[cfg(test)]
+mod test;

@@ -1,0 +1,455 @@
+//! Random histories of a small cluster. Servers are added, drained, uncordoned and lost, and replica counts change, all
+//! during moves. Whenever no move can proceed the plan must give a reason, and with enough servers every volume must
+//! reach its requested placement.
+
+use super::{change, cloned_as, lab, remove_dropped_slices};
+use crate::placement::moves::{Move, MoveStatus, PlanInput, moves};
+use crate::query::successor;
+use crate::test::{TestCluster, VOL, requests, server, store, volume};
+use crate::{AdminState, Command, Domain, NewVolume, Origin, Reply, Volume, VolumeChange};
+use proptest::prelude::*;
+use proptest::test_runner::RngSeed;
+use shardmap::level::Level;
+use shardmap::map::ShardGroup;
+use shardmap::units::{Generation, ServerId, ShardIndex, StoreId, VolumeId};
+use std::collections::BTreeSet;
+use std::fmt;
+
+/// The histories are the same in every run, and take about a tenth of a second each.
+const HISTORIES: u32 = 200;
+const CLONES_MAX: usize = 2;
+const REPLICAS_MAX: u8 = 3;
+const SERVERS_ADDED_MAX: u8 = 2 * REPLICAS_MAX;
+/// More steps than it takes to move everything.
+const STEPS_MAX: usize = 400;
+
+/// One step of a history. Each index selects one of the existing objects, modulo their number.
+#[derive(Clone, Debug)]
+enum Operation {
+    /// Perform these of the possible work items, in order.
+    Work(Vec<usize>),
+    Rest,
+    SetAdminState(usize, AdminState),
+    Lose(usize),
+    Add,
+    Replicas(usize, u8),
+    Clone(usize),
+}
+
+fn any_operation() -> impl Strategy<Value = Operation> {
+    let which = || 0..60usize;
+    let stands =
+        |admin_state| which().prop_map(move |at| Operation::SetAdminState(at, admin_state));
+    prop_oneof![
+        6 => prop::collection::vec(which(), 1..8).prop_map(Operation::Work),
+        2 => Just(Operation::Rest),
+        3 => stands(AdminState::Draining),
+        1 => stands(AdminState::Cordoned),
+        2 => stands(AdminState::Active),
+        2 => which().prop_map(Operation::Lose),
+        1 => Just(Operation::Add),
+        2 => (which(), 2..=REPLICAS_MAX).prop_map(|(at, n)| Operation::Replicas(at, n)),
+        2 => which().prop_map(Operation::Clone),
+    ]
+}
+
+/// An action that the leader or a holder can take next.
+enum Work {
+    Begin(Move),
+    Join(VolumeId, StoreId),
+    Leave(VolumeId, StoreId),
+    /// The next holder keeps a leaving store that is needed again.
+    Take(VolumeId),
+}
+
+/// The cluster under test. Each server has one store, with the same number as the server.
+struct Model {
+    it: TestCluster,
+    lost: BTreeSet<StoreId>,
+}
+
+impl Model {
+    fn new(servers: u32, replicas: u8) -> Self {
+        let mut it = lab(servers, replicas);
+        cloned_as(&mut it, &[]);
+        let lost = BTreeSet::new();
+        Self { it, lost }
+    }
+
+    fn perform(&mut self, operation: &Operation) {
+        match *operation {
+            Operation::Work(ref which) => which.iter().for_each(|which| _ = self.work(*which)),
+            Operation::Rest => self.rest(),
+            Operation::SetAdminState(at, admin_state) => {
+                self.change_admin_state(self.store_at(at), admin_state)
+            }
+            Operation::Lose(at) => self.lose(self.store_at(at)),
+            Operation::Add => self.add(),
+            Operation::Replicas(at, replicas) => {
+                let volume = self.volume_at(at);
+                self.it.run(change(volume, replicas, Domain::Server));
+            }
+            Operation::Clone(at) => self.make_clone(self.volume_at(at)),
+        }
+    }
+
+    fn volume_at(&self, at: usize) -> VolumeId {
+        let volumes = &self.it.state.volumes;
+        *volumes.keys().nth(at % volumes.len()).unwrap()
+    }
+
+    fn there(&self) -> Vec<StoreId> {
+        let stores = self.it.state.stores.keys().copied();
+        stores.filter(|store| !self.lost.contains(store)).collect()
+    }
+
+    fn store_at(&self, at: usize) -> StoreId {
+        let there = self.there();
+        there[at % there.len()]
+    }
+
+    fn change_admin_state(&mut self, store: StoreId, admin_state: AdminState) {
+        let server = ServerId(store.0);
+        self.it.run(Command::SetServerAdminState {
+            server,
+            admin_state,
+        });
+    }
+
+    /// Loses a store, unless it has the last in-sync replica of a shard or the only one that is not leaving.
+    fn lose(&mut self, store: StoreId) {
+        let is_spared = |volume: &Volume| {
+            let stays = |s: StoreId| s.real_id() != store && !volume.leaving.contains(&s);
+            let mut shards = volume.map.period();
+            shards.all(|shard| {
+                count_groups(volume, shard, |s| stays(s) && volume.isr.contains(&s)) > 0
+            })
+        };
+        if self.it.state.volumes.values().all(is_spared) {
+            assert_eq!(
+                self.it.run(Command::DeclareStoreLost { store }),
+                Reply::Done
+            );
+            self.change_admin_state(store, AdminState::Draining);
+            self.lost.insert(store);
+        }
+    }
+
+    fn add(&mut self) {
+        let number = u32::try_from(self.it.state.stores.len()).unwrap() + 1;
+        self.it.run(server(number));
+        self.it.run(store(number, number));
+    }
+
+    /// Creates a clone and snapshots it, so that it can be cloned in turn.
+    fn make_clone(&mut self, of: VolumeId) {
+        let count = self.it.state.volumes.len();
+        let id = VolumeId([u8::try_from(count).unwrap(); 16]);
+        let clone = Command::CreateClone {
+            id,
+            name: format!("c{count}"),
+            origin: Origin {
+                volume: of,
+                generation: Generation(self.it.state.volumes[&of].head.0 - 1),
+            },
+            avoid: self.lost.clone(),
+        };
+        if count > CLONES_MAX || self.it.run(clone) != Reply::Volume(id) {
+            return;
+        }
+        self.it.confirm_all();
+        let generation = self.it.state.volumes[&id].head.0;
+        let epoch = self.it.attach_volume(id, 1).epoch;
+        self.it.run(requests::snapshot(&[id], "s"));
+        self.it.run(requests::complete(id, epoch, generation));
+        self.it.run(Command::ForceDetach { volume: id });
+    }
+
+    /// Returns the thorough plan, which the operator sees.
+    fn plan(&self) -> Vec<Move> {
+        self.moves(true)
+    }
+
+    fn moves(&self, thorough: bool) -> Vec<Move> {
+        let input = PlanInput {
+            thorough,
+            avoid: self.lost.clone(),
+            lost: self.lost.clone(),
+            ..PlanInput::default()
+        };
+        moves(&self.it.state, &input)
+    }
+
+    fn can_go_on(&self) -> Vec<Work> {
+        let plan = self
+            .moves(false)
+            .into_iter()
+            .filter(|m| m.change().is_some());
+        let mut work: Vec<Work> = plan.map(Work::Begin).collect();
+        let volumes = &self.it.state.volumes;
+        for (id, volume) in volumes.iter() {
+            let of = volume.clone_of.map(|of| &volumes[&of.volume]);
+            let can_join = |store: &StoreId| {
+                let is_whole = |of: &Volume| {
+                    let below = volume.alias_in(*store, of);
+                    below.is_some_and(|below| of.isr.contains(&below))
+                };
+                !self.lost.contains(&store.real_id()) && of.is_none_or(is_whole)
+            };
+            let out = volume.out_of_sync().filter(can_join);
+            work.extend(out.map(|store| Work::Join(*id, store)));
+            let leaving = volume.leaving.iter().filter(|s| may_leave(volume, **s));
+            work.extend(leaving.map(|store| Work::Leave(*id, *store)));
+            let is_needed = |s: &StoreId| successor(volume, *s).is_none() && !volume.can_spare(*s);
+            work.extend(
+                volume
+                    .leaving
+                    .iter()
+                    .any(is_needed)
+                    .then_some(Work::Take(*id)),
+            );
+        }
+        work
+    }
+
+    /// Performs one work item, or returns false if there is none. Asserts that no shard loses a required replica.
+    fn work(&mut self, which: usize) -> bool {
+        remove_dropped_slices(&mut self.it);
+        let mut work = self.can_go_on();
+        if work.is_empty() {
+            return false;
+        }
+        let before = self.copies();
+        match work.swap_remove(which % work.len()) {
+            Work::Begin(planned) => {
+                let (volume, change) = (planned.volume, planned.change().unwrap());
+                let reply = self.it.run(Command::ChangeVolume { volume, change });
+                assert_eq!(reply, Reply::Done, "{planned:?}{self}");
+                self.it.confirm_all();
+            }
+            Work::Join(volume, store) => self
+                .it
+                .run_offline_resilver(volume, |isr| isr.insert(store)),
+            Work::Leave(volume, store) => self
+                .it
+                .run_offline_resilver(volume, |isr| isr.remove(&store)),
+            Work::Take(volume) => self.it.run_offline_resilver(volume, |_| ()),
+        }
+        let now = self.copies();
+        let has_kept = now.iter().zip(&before).all(|(now, before)| now >= before);
+        assert!(has_kept, "a replica was lost{self}");
+        true
+    }
+
+    /// Counts the in-sync replicas on different servers for each shard of each volume, up to the requested number.
+    fn copies(&self) -> Vec<usize> {
+        let of_volume = |volume: &Volume| -> Vec<usize> {
+            let of_shard = |shard| {
+                let in_sync = volume
+                    .map
+                    .stores_of(shard)
+                    .filter(|s| volume.isr.contains(s));
+                let servers: BTreeSet<StoreId> = in_sync.map(StoreId::real_id).collect();
+                count_groups(volume, shard, |s| volume.isr.contains(&s)).min(servers.len())
+            };
+            let wanted = |has: usize| has.min(volume.map.replicas().into());
+            volume.map.period().map(of_shard).map(wanted).collect()
+        };
+        self.it.state.volumes.values().flat_map(of_volume).collect()
+    }
+
+    /// Performs all possible work. Asserts that remaining moves have a reason, and that no clone has fewer replicas
+    /// than it could.
+    fn rest(&mut self) {
+        let ends = (0..STEPS_MAX).any(|_| !self.work(0));
+        let (plan, volumes) = (self.plan(), &self.it.state.volumes);
+        assert!(ends, "it never ends{self}");
+        let stuck = plan
+            .iter()
+            .filter(|m| matches!(m.step, MoveStatus::Stuck(_)));
+        let stuck: BTreeSet<VolumeId> = stuck.map(|m| m.volume).collect();
+        assert!(plan.is_empty() || !stuck.is_empty(), "all wait{self}");
+        for (id, clone) in volumes.iter() {
+            let of = clone.clone_of.map(|of| &volumes[&of.volume]);
+            let Some(of) = of.filter(|_| !stuck.contains(id)) else {
+                continue;
+            };
+            for shard in clone.map.period() {
+                let can_have = count_groups(of, shard, |s| of.isr.contains(&s) && self.takes(s));
+                let can_have = can_have.min(clone.map.replicas().into());
+                let has = count_groups(clone, shard, |s| clone.isr.contains(&s));
+                assert!(has >= can_have, "{shard} of a clone lacks a copy{self}");
+            }
+        }
+    }
+
+    fn takes(&self, store: StoreId) -> bool {
+        let state = &self.it.state;
+        state.admin_state_of(&state.stores[&store.real_id()]) == AdminState::Active
+    }
+
+    /// Adds servers until the plan is empty. Asserts that all drains have then finished and all volumes are fully
+    /// replicated.
+    fn end(&mut self) {
+        self.rest();
+        for store in self.there() {
+            if self.it.state.servers[&ServerId(store.0)].admin_state == AdminState::Cordoned {
+                self.change_admin_state(store, AdminState::Active);
+            }
+        }
+        self.rest();
+        for _ in 0..SERVERS_ADDED_MAX {
+            if self.plan().is_empty() {
+                break;
+            }
+            self.add();
+            self.rest();
+        }
+        let volumes = &self.it.state.volumes;
+        assert!(self.plan().is_empty(), "a replica has no target{self}");
+        for volume in volumes.values() {
+            let replicas = usize::from(volume.map.replicas());
+            let mut shards = volume.map.period();
+            let is_whole = shards.all(|shard| count_groups(volume, shard, |_| true) >= replicas);
+            let mut stores = volume.map.slots().map(|(_, store)| store);
+            let has_left = stores.all(|store| self.takes(store) && volume.isr.contains(&store));
+            let misplaced = volume.misplaced(&self.it.state, &Domain::Server);
+            let is_settled = volume.map.has_one_store_per_group() && misplaced.is_empty();
+            assert!(is_whole && has_left && is_settled, "not as wanted{self}");
+        }
+    }
+}
+
+impl fmt::Display for Model {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let state = &self.it.state;
+        let at = |shard_group: ShardGroup| {
+            format!("{}.{}", shard_group.replica_set.0, shard_group.position)
+        };
+        let admin_states: Vec<_> = state.servers.values().map(|s| s.admin_state).collect();
+        write!(f, "\n  {admin_states:?}, lost: {:?}", self.lost)?;
+        for volume in state.volumes.values() {
+            let of = volume.clone_of.map(|of| state.volume_name(of.volume));
+            write!(
+                f,
+                "\n  {} of {of:?} wants {}:",
+                volume.name, volume.map.desired_replicas
+            )?;
+            for (slot, store) in volume.map.slots() {
+                write!(
+                    f,
+                    " {}@{}",
+                    at(volume.map.group_of_slot(slot)),
+                    store.real_id().0
+                )?;
+                let index_keys = [
+                    (!volume.isr.contains(&store), "-out"),
+                    (volume.joining.contains(&store), "-comes"),
+                    (volume.leaving.contains(&store), "-leaves"),
+                ];
+                for (_, key) in index_keys.iter().filter(|(is, _)| *is) {
+                    f.write_str(key)?;
+                }
+            }
+        }
+        for m in self.plan() {
+            let (name, from) = (state.volume_name(m.volume), m.from.real_id().0);
+            write!(
+                f,
+                "\n  {name} {} from {from}: {:?}",
+                at(m.shard_group),
+                m.step
+            )?;
+        }
+        Ok(())
+    }
+}
+
+/// Counts the shard groups of a shard that have a store for which `is` holds.
+fn count_groups(volume: &Volume, shard: ShardIndex, is: impl Fn(StoreId) -> bool) -> usize {
+    let has = |shard_group| volume.map.stores_of_group(shard_group).any(&is);
+    volume.map.replicas_in_distinct_domains(shard, has)
+}
+
+/// Returns whether a holder would remove a leaving store: each of its shards has enough other in-sync replicas, or the
+/// store has a replacement and all remaining replicas are in sync.
+fn may_leave(volume: &Volume, store: StoreId) -> bool {
+    let shard_group = volume.map.group_of_store(store).unwrap();
+    let stays = |s: StoreId| !volume.leaving.contains(&s);
+    let serves = |s: StoreId| stays(s) && volume.isr.contains(&s);
+    let has_replacement = volume.map.stores_of_group(shard_group).any(serves);
+    let is_spared = |shard| {
+        let there = count_groups(volume, shard, serves);
+        there >= volume.map.replicas().into()
+            || has_replacement && there == count_groups(volume, shard, stays)
+    };
+    let mut shards = volume
+        .map
+        .period()
+        .filter(|s| volume.map.holds(shard_group, *s));
+    volume.isr.contains(&store) && shards.all(is_spared)
+}
+
+/// A volume is moving to another store. One of its two clones has followed it when both stores begin to drain.
+fn with_split_clones(level: Level) -> Model {
+    let mut it = TestCluster::at_level(level, 3);
+    it.run(Command::CreateVolume(NewVolume {
+        replicas: 1,
+        stride: Some(1),
+        ..volume("v")
+    }));
+    it.confirm_all();
+    let clones = [1, 2].map(|id| VolumeId([id; 16]));
+    cloned_as(&mut it, &clones);
+    let from = it.state.volumes[&VOL].map.stores[0];
+    let to = StoreId(from.0 % 3 + 1);
+    let mut run_move = |volume| {
+        let change = VolumeChange::Move { from, to };
+        let reply = it.run(Command::ChangeVolume { volume, change });
+        assert_eq!(reply, Reply::Done);
+        it.confirm_all();
+        let leaving = it.state.volumes[&volume].leaving.clone();
+        it.run_offline_resilver(volume, |isr| {
+            *isr = &(&*isr | &BTreeSet::from([to])) - &leaving
+        });
+    };
+    [VOL, clones[0], clones[0]]
+        .into_iter()
+        .for_each(&mut run_move);
+    let lost = BTreeSet::new();
+    let mut years = Model { it, lost };
+    for store in [from, to] {
+        years.change_admin_state(store, AdminState::Draining);
+    }
+    years
+}
+
+#[test]
+fn a_drain_finishes_although_clones_are_split_between_two_draining_stores() {
+    let mut years = with_split_clones(Level(13));
+    years.rest();
+    assert!(years.plan().is_empty(), "{years}");
+    years.end();
+}
+
+#[test]
+fn at_level_12_split_clones_are_reported() {
+    let mut years = with_split_clones(Level(12));
+    years.rest();
+    assert!(years.to_string().contains("are split between"), "{years}");
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: HISTORIES, rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
+    #[test]
+    fn no_history_of_a_small_cluster_ends_in_waiting(
+        servers in 3..=6u32,
+        replicas in 2..=REPLICAS_MAX,
+        history in prop::collection::vec(any_operation(), 1..24),
+    ) {
+        let mut years = Model::new(servers, replicas);
+        history.iter().for_each(|operation| years.perform(operation));
+        years.end();
+    }
+}

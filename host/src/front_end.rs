@@ -1,0 +1,77 @@
+//! The interface of a front end, which makes attached volumes usable on their host. clientd's front ends create ublk
+//! devices and NBD exports. The simulator's front end is a simulated device.
+
+use crate::gate::Gate;
+use reactor::{Completion, Driver};
+use shardmap::grant::AttachGrant;
+use shardmap::units::{Incarnation, StoreId, VolumeId};
+use std::collections::BTreeMap;
+use std::fmt;
+use volume::VolumeEvent;
+
+/// A front end. [`AttachedVolumes`](crate::AttachedVolumes) calls it in this order: `reserve` before a volume is
+/// attached, `open` after the attach, `stop` before the detach, and `release` after it. The front end sends IO requests
+/// to [`Gate::submit`] and receives their completions in [`Self::on_event`].
+///
+/// Errors are messages for the operator.
+pub trait FrontEnd {
+    /// The type that `on_event` returns to observers of events. Use [`Infallible`](std::convert::Infallible) for none.
+    type Observed: fmt::Debug;
+
+    /// Reserves the resources for the device of a volume that is about to be attached. If a device has outlived the
+    /// process that served it, its users still rely on their unflushed writes. The result then lists the only stores
+    /// that may be trusted, with their incarnations.
+    fn reserve(
+        &mut self,
+        granted: &AttachGrant,
+    ) -> Result<Option<BTreeMap<StoreId, Incarnation>>, String>;
+
+    /// Creates the device, or takes over the one that an earlier process left. Ends in [`DeviceEvent::Live`] or
+    /// [`DeviceEvent::Failed`].
+    fn open(
+        &mut self,
+        io: &mut dyn Driver,
+        volume: VolumeId,
+        size_blocks: u64,
+    ) -> Result<(), String>;
+
+    /// Grows a live device if it is smaller. [`DeviceEvent::Grown`] or [`DeviceEvent::NotGrown`] may follow.
+    fn grow(&mut self, volume: VolumeId, size_blocks: u64) -> Result<(), String>;
+
+    /// Removes the device, unless it is in use. Ends in [`DeviceEvent::Gone`] or [`DeviceEvent::StopRefused`]. Returns
+    /// false if there is no device.
+    fn stop(&mut self, io: &mut dyn Driver, gate: &mut Gate, volume: VolumeId) -> bool;
+
+    /// Records that no later process may take over the device, which still exists.
+    fn forbid_takeover(&mut self, volume: VolumeId);
+
+    /// Releases the resources of a volume that is no longer attached. If `keep_device`, a device of an earlier process may
+    /// still exist.
+    fn release(&mut self, volume: VolumeId, keep_device: bool);
+
+    /// Handles an event of a volume, such as a completed request or new takeover state to save. A returned value is
+    /// passed on to the caller as a notice.
+    fn on_event(&mut self, io: &mut dyn Driver, event: VolumeEvent) -> Option<Self::Observed>;
+
+    fn on_completion(&mut self, io: &mut dyn Driver, gate: &mut Gate, completion: Completion);
+
+    /// Ends a reactor iteration, after all of its completions were handled.
+    fn on_iteration_end(&mut self, io: &mut dyn Driver, gate: &mut Gate);
+
+    /// Removes and returns the pending device events.
+    fn take_events(&mut self) -> Vec<DeviceEvent>;
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum DeviceEvent {
+    /// The device is ready for use. Holds its path, if it has one.
+    Live(VolumeId, String),
+    /// The device is in use and continues to serve IO.
+    StopRefused(VolumeId, String),
+    Gone(VolumeId),
+    Grown(VolumeId),
+    /// The device could not be resized.
+    NotGrown(VolumeId, String),
+    /// The device has failed and is gone.
+    Failed(VolumeId, String),
+}

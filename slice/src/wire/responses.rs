@@ -1,0 +1,232 @@
+//! Encodes responses as an NVMe result value plus data, and decodes them.
+
+use super::field::{Field, header, take_header};
+use super::{Malformed, PROTOCOL_VERSION, chunks};
+use crate::{Command, Presence, Response, RollbackCost, SliceSpace, SliceStatus};
+use roaring::RoaringBitmap;
+use shardmap::generations::{SnapshotState, VolumeGenerations};
+use shardmap::units::{Generation, Incarnation, RegionIndex, WriteTick};
+
+impl<L> Response<Presence, L> {
+    pub fn encode(&self) -> (u64, Vec<u8>) {
+        match self {
+            Self::Done | Self::Copied { .. } | Self::Local(_) => (0, Vec::new()),
+            Self::Opened(Incarnation(result))
+            | Self::Tick(WriteTick(result))
+            | Self::MarksLeft(result) => (*result, Vec::new()),
+            Self::Status(status) => (0, bytes(status)),
+            Self::Marks(regions, next) => (encode_next(*next), bytes(regions)),
+            Self::Presence(found) => (encode_next(found.next), bytes(&found.blocks)),
+            Self::Hashes(hashes) => (0, hashes.iter().flat_map(|h| h.to_le_bytes()).collect()),
+            Self::Generations(generations) => (0, bytes(generations)),
+            Self::Space(space) => (space.next.unwrap_or(0), bytes(space)),
+            Self::Cost(cost) => (cost.next.unwrap_or(0), bytes(cost)),
+        }
+    }
+}
+
+impl<R, W, L> Command<R, W, L> {
+    /// Decodes the response to this command. The data may be followed by padding.
+    #[allow(
+        clippy::wildcard_enum_match_arm,
+        reason = "the response to most commands is only success"
+    )]
+    pub fn decode_response<P: From<Presence>, M>(
+        &self,
+        result: u64,
+        mut data: &[u8],
+    ) -> Result<Response<P, M>, Malformed> {
+        let data = &mut data;
+        Ok(match self {
+            Self::OpenSlice { .. } => Response::Opened(Incarnation(result)),
+            Self::Tick => Response::Tick(WriteTick(result)),
+            Self::ClearMarks { .. } => Response::MarksLeft(result),
+            Self::SliceState => Response::Status(Field::take(data)?),
+            Self::ReadMarks { .. } => Response::Marks(Field::take(data)?, region(result)?),
+            Self::ReadPresence { from, .. } => {
+                let (from, next) = (*from, region(result)?);
+                let blocks = Field::take(data)?;
+                Response::Presence(Presence { from, blocks, next }.into())
+            }
+            Self::Hash(range, _) => {
+                let hashes = (0..chunks(*range)).map(|_| Field::take(data));
+                Response::Hashes(hashes.collect::<Result<_, _>>()?)
+            }
+            Self::ReadGenerations => Response::Generations(Field::take(data)?),
+            Self::ReadSpace { .. } => Response::Space(SliceSpace {
+                next: (result != 0).then_some(result),
+                ..Field::take(data)?
+            }),
+            Self::ReadCost { .. } => Response::Cost(RollbackCost {
+                next: (result != 0).then_some(result),
+                ..Field::take(data)?
+            }),
+            _ => Response::Done,
+        })
+    }
+}
+
+fn bytes(field: &impl Field) -> Vec<u8> {
+    let mut data = Vec::new();
+    field.put(&mut data);
+    data
+}
+
+/// Encodes the region at which to continue as its index plus one. Zero means that nothing follows.
+fn encode_next(next: Option<RegionIndex>) -> u64 {
+    next.map_or(0, |region| u64::from(region.0) + 1)
+}
+
+fn region(encoded: u64) -> Result<Option<RegionIndex>, Malformed> {
+    let next = encoded.checked_sub(1).map(u32::try_from).transpose();
+    Ok(next.map_err(|_| Malformed::Field)?.map(RegionIndex))
+}
+
+impl Field for RoaringBitmap {
+    fn put(&self, to: &mut Vec<u8>) {
+        self.serialize_into(to)
+            .expect("writing to a vector cannot fail");
+    }
+
+    fn take(from: &mut &[u8]) -> Result<Self, Malformed> {
+        Self::deserialize_from(from).map_err(|_| Malformed::Field)
+    }
+}
+
+impl Field for SliceStatus {
+    fn put(&self, to: &mut Vec<u8>) {
+        let flags = u16::from(self.clean) | u16::from(self.incomplete) << 1;
+        header(flags, 0).put(to);
+        self.incarnation.put(to);
+        self.lost_at.put(to);
+        self.epoch.put(to);
+        self.stamp_seq.put(to);
+        self.stamp_isr.put(to);
+        self.stamp_members.put(to);
+        self.head.put(to);
+        self.mark_count.put(to);
+        self.tick.put(to);
+        self.snapshot_count.put(to);
+        self.open_id.put(to);
+        self.size_blocks.put(to);
+        [0; 36].put(to);
+    }
+
+    fn take(from: &mut &[u8]) -> Result<Self, Malformed> {
+        let (_, flags, _) = take_header(from)?;
+        let status = Self {
+            clean: flags & 1 != 0,
+            incomplete: flags & 2 != 0,
+            incarnation: Field::take(from)?,
+            lost_at: Field::take(from)?,
+            epoch: Field::take(from)?,
+            stamp_seq: Field::take(from)?,
+            stamp_isr: Field::take(from)?,
+            stamp_members: Field::take(from)?,
+            head: Field::take(from)?,
+            mark_count: Field::take(from)?,
+            tick: Field::take(from)?,
+            snapshot_count: Field::take(from)?,
+            open_id: Field::take(from)?,
+            size_blocks: Field::take(from)?,
+        };
+        <[u8; 36]>::take(from)?;
+        Ok(status)
+    }
+}
+
+/// Encodes the snapshots in ascending order and then the head, each as a generation number and a pending flag. No
+/// generation is zero, so a zero marks the start of the padding.
+impl Field for VolumeGenerations {
+    fn put(&self, to: &mut Vec<u8>) {
+        for (snapshot, state) in &self.snapshots {
+            snapshot.put(to);
+            (*state == SnapshotState::Pending).put(to);
+        }
+        self.head.put(to);
+        false.put(to);
+    }
+
+    fn take(from: &mut &[u8]) -> Result<Self, Malformed> {
+        let mut all = Vec::new();
+        while let Ok(generation @ Generation(1..)) = Field::take(from) {
+            let state = match u32::take(from)? & 1 {
+                0 => SnapshotState::Complete,
+                _ => SnapshotState::Pending,
+            };
+            all.push((generation, state));
+        }
+        let (head, _) = all.pop().ok_or(Malformed::Length)?;
+        let ascending = all
+            .iter()
+            .chain([&(head, SnapshotState::Complete)])
+            .is_sorted_by(|a, b| a.0 < b.0);
+        let snapshots = all.into_iter().collect();
+        let hold = false;
+        ascending
+            .then_some(Self {
+                head,
+                snapshots,
+                hold,
+            })
+            .ok_or(Malformed::Field)
+    }
+}
+
+/// The encoding omits `next`, which is sent as the NVMe result value.
+impl Field for SliceSpace {
+    fn put(&self, to: &mut Vec<u8>) {
+        let count = u32::try_from(self.exclusive.len()).expect("at most one per snapshot");
+        header(0, count).put(to);
+        self.live_bytes.put(to);
+        self.snapshots_bytes.put(to);
+        self.reclaimable_bytes.put(to);
+        for (snapshot, bytes) in &self.exclusive {
+            u64::from(snapshot.0).put(to);
+            bytes.put(to);
+        }
+    }
+
+    fn take(from: &mut &[u8]) -> Result<Self, Malformed> {
+        let (version, _, count) = take_header(from)?;
+        if version != PROTOCOL_VERSION {
+            return Err(Malformed::Version);
+        }
+        let mut space = Self {
+            live_bytes: Field::take(from)?,
+            snapshots_bytes: Field::take(from)?,
+            reclaimable_bytes: Field::take(from)?,
+            ..Self::default()
+        };
+        for _ in 0..count {
+            let (snapshot, _) = (Field::take(from)?, u32::take(from)?);
+            space.exclusive.push((snapshot, Field::take(from)?));
+        }
+        Ok(space)
+    }
+}
+
+/// The encoding omits `next`, which is sent as the NVMe result value.
+impl Field for RollbackCost {
+    fn put(&self, to: &mut Vec<u8>) {
+        header(0, 0).put(to);
+        self.needed_bytes.put(to);
+        self.needed_pages.put(to);
+        self.free_bytes.put(to);
+        self.free_pages.put(to);
+    }
+
+    fn take(from: &mut &[u8]) -> Result<Self, Malformed> {
+        let (version, ..) = take_header(from)?;
+        if version != PROTOCOL_VERSION {
+            return Err(Malformed::Version);
+        }
+        Ok(Self {
+            needed_bytes: Field::take(from)?,
+            needed_pages: Field::take(from)?,
+            free_bytes: Field::take(from)?,
+            free_pages: Field::take(from)?,
+            next: None,
+        })
+    }
+}

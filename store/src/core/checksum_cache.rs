@@ -1,0 +1,592 @@
+//! The checksum cache. It tracks which block checksums are known, which are being changed by writes in flight, and
+//! which changes have been persisted (ADR 0009).
+//!
+//! It maintains these invariants:
+//!
+//! - *On disk*, the checksum of a present block in an unmarked region matches its content or is unknown. Checksums in
+//!   marked regions may be stale, so they are discarded after an unclean stop. All changed checksums of a region must
+//!   therefore be durable before its write-intent bit is cleared ([`Batch`]).
+//! - *In memory*, a checksum matches the last successful write to the block, or is unknown if writes overlapped. The
+//!   content after a failed write is undefined (see the failed-block list). A read is verified only if no write to
+//!   the block was in flight during it.
+
+use super::format::checksums::{CHECKSUM_EXTENTS, CHECKSUMS, Checksums as Values, UNKNOWN, encode};
+use super::in_flight::InFlightExtents;
+use super::io::CommandId;
+use crate::limits::{CHECKSUM_READ_TRIES_MAX, CHECKSUM_READS_MAX, CHECKSUM_WRITES_MAX};
+use roaring::RoaringBitmap;
+use shardmap::canary::{Mechanism, enabled};
+use shardmap::units::{EXTENT_BLOCKS, Lba};
+use smallvec::SmallVec;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+/// The blocks of the data area that one device operation reads or writes. They all belong to one checksum block.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Span {
+    /// The number of the first block in the data area.
+    pub(super) first: u64,
+    pub(super) blocks: u32,
+}
+
+impl Span {
+    /// Returns the number of the checksum block that covers the span.
+    pub(super) fn checksum_block(self) -> u32 {
+        u32::try_from(self.first / CHECKSUMS as u64).expect("fewer than extents")
+    }
+
+    /// Iterates over the blocks. Yields the index in the span, the extent, the index in the extent, and the index in
+    /// the checksum block.
+    fn each(self) -> impl Iterator<Item = (usize, u32, usize, usize)> {
+        (0..self.blocks as usize).map(move |nth| {
+            let block = self.first + nth as u64;
+            let extent = u32::try_from(block / u64::from(EXTENT_BLOCKS)).expect("an extent");
+            let rest = |unit: u64| usize::try_from(block % unit).expect("below the unit");
+            let (within, slot) = (rest(EXTENT_BLOCKS.into()), rest(CHECKSUMS as u64));
+            (nth, extent, within, slot)
+        })
+    }
+
+    pub(super) fn extents(self) -> std::ops::RangeInclusive<u32> {
+        let extent = |block| u32::try_from(block / u64::from(EXTENT_BLOCKS)).expect("an extent");
+        extent(self.first)..=extent(self.first + u64::from(self.blocks) - 1)
+    }
+}
+
+/// The checksums of the blocks that a read returned, in order. They are kept until the stored checksums are loaded.
+pub(super) type Sums = SmallVec<[u32; 32]>;
+
+/// A read whose blocks are to be verified against the stored checksums.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Check {
+    pub(super) requester: Requester,
+    pub(super) span: Span,
+    /// The cache's clock when the read began.
+    pub(super) since: u64,
+}
+
+/// The operation that is waiting for a verification.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Requester {
+    /// A command whose device read begins at block `lba`.
+    Command {
+        id: CommandId,
+        lba: Lba,
+        learn: bool,
+    },
+    /// The copy of a merge.
+    Copy,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct VerifyResult {
+    /// The number of blocks that match their checksum.
+    pub(super) good: u32,
+    /// The number of blocks whose checksum is unknown, or which had a concurrent write.
+    pub(super) unknown: u32,
+    /// The number of blocks that failed verification.
+    pub(super) bad: u32,
+    /// How many of the bad blocks are in the failed-block list.
+    pub(super) failed: u32,
+    pub(super) first_bad: Option<(u32, [u32; 2])>,
+    /// One bit per block of the span, set if the block is bad.
+    pub(super) bad_blocks: u32,
+}
+
+impl VerifyResult {
+    /// Records that block `nth` of the span is bad. `sums` holds the expected and the actual checksum.
+    pub(super) fn record_bad(&mut self, nth: usize, sums: [u32; 2]) {
+        self.bad += 1;
+        let nth = u32::try_from(nth).expect("blocks of a read");
+        self.bad_blocks |= 1 << nth;
+        self.first_bad.get_or_insert((nth, sums));
+    }
+}
+
+#[derive(Debug)]
+struct Resident {
+    values: Box<Values>,
+    /// The cache's clock at the last change of this block. Equal versions mean equal content.
+    version: u64,
+    /// The version that was last written to the device, where it may still be in the volatile cache.
+    written: u64,
+    writing: Option<u64>,
+    /// The number of device operations that need this block to stay in memory.
+    pins: u32,
+    /// The block was used since the eviction hand last passed it.
+    used: bool,
+}
+
+impl Resident {
+    const fn is_clean(&self) -> bool {
+        self.version == self.written
+    }
+}
+
+/// A checksum block that is being loaded.
+#[derive(Debug, Default)]
+struct Loading {
+    pins: u32,
+    /// The number of failed attempts to read it.
+    failures: u32,
+    /// Checksum changes from writes that finished during the load, in order.
+    changes: Vec<(usize, u32)>,
+    checks: Vec<(Check, Sums)>,
+}
+
+/// The action to take once a batch of checksum blocks has been written.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum AfterWrite {
+    /// Clear the write-intent bits of the command's regions.
+    Unmark(CommandId),
+    /// Record the blocks that a merge has copied in the extent map.
+    Copied,
+    /// Record the blocks restored from a backup in the extent map.
+    Restored(CommandId),
+    /// Continue the clean stop.
+    Stop,
+    /// Persist the failed-block list with the blocks of a failed write.
+    List(CommandId),
+}
+
+/// Checksum blocks that must be written before an action can proceed.
+#[derive(Debug)]
+struct Batch {
+    /// The blocks that are not written yet, each with the minimum version that is needed.
+    left: BTreeMap<u32, u64>,
+    /// Set if the batch must be durable: the number of completed checksum writes that a flush must cover.
+    flush: Option<u64>,
+    then: AfterWrite,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Checksums {
+    /// The maximum number of cached checksum blocks.
+    limit: usize,
+    resident: BTreeMap<u32, Resident>,
+    loading: BTreeMap<u32, Loading>,
+    queue: VecDeque<u32>,
+    reads: usize,
+    wanted: BTreeSet<u32>,
+    writes: usize,
+    /// The position of the eviction hand (clock algorithm).
+    hand: u32,
+    /// Writes of checksum blocks that have completed, and how many of them a flush has covered.
+    completed: u64,
+    flushed: u64,
+    /// The number of checksum writes that the flush in flight covers.
+    flushing: Option<u64>,
+    batches: Vec<Batch>,
+    /// Extents whose on-disk checksums may be stale. These checksums are discarded when they are loaded.
+    untrusted: RoaringBitmap,
+    /// Blocks of those extents whose on-disk checksums are still trusted.
+    trusted: BTreeMap<u32, u16>,
+    in_flight: InFlightExtents,
+    /// A logical clock that advances when a write finishes or a checksum block changes.
+    clock: u64,
+}
+
+impl Checksums {
+    /// Creates an empty cache that holds at most `limit` checksum blocks.
+    pub(super) fn new(limit: usize) -> Self {
+        Self {
+            limit,
+            ..Self::default()
+        }
+    }
+
+    pub(super) const fn set_limit(&mut self, limit: usize) {
+        self.limit = limit;
+    }
+
+    /// Keeps trusting the on-disk checksums of these blocks, even if their extent is untrusted.
+    pub(super) fn keep_trusting(&mut self, blocks: BTreeMap<u32, u16>) {
+        self.trusted = blocks;
+    }
+
+    /// Marks the on-disk checksums of an extent as untrusted.
+    pub(super) fn distrust(&mut self, extent: u32) {
+        self.untrusted.insert(extent);
+    }
+
+    pub(super) fn is_untrusted(&self, extent: u32) -> bool {
+        self.untrusted.contains(extent)
+    }
+
+    pub(super) fn has_untrusted(&self) -> bool {
+        !self.untrusted.is_empty()
+    }
+
+    /// Records the start of a device operation, and returns the current clock.
+    pub(super) fn begin(&mut self, span: Span, writes: bool) -> u64 {
+        span.extents()
+            .for_each(|extent| self.in_flight.enter(extent));
+        for (_, extent, within, _) in span.each().filter(|_| writes) {
+            let in_flight = self.in_flight.at_mut(extent);
+            in_flight.writing[within] += 1;
+            if in_flight.writing[within] > 1 {
+                in_flight.overlapped |= 1 << within;
+            }
+        }
+        self.pin(span.checksum_block());
+        self.clock
+    }
+
+    fn pin(&mut self, checksum_block: u32) {
+        if let Some(resident) = self.resident.get_mut(&checksum_block) {
+            resident.pins += 1;
+            resident.used = true;
+        } else {
+            self.load(checksum_block).pins += 1;
+        }
+    }
+
+    fn load(&mut self, checksum_block: u32) -> &mut Loading {
+        self.loading.entry(checksum_block).or_insert_with(|| {
+            self.queue.push_back(checksum_block);
+            Loading::default()
+        })
+    }
+
+    /// Records that a device operation no longer needs its checksums.
+    pub(super) fn end(&mut self, span: Span) {
+        span.extents()
+            .for_each(|extent| self.in_flight.leave(extent));
+        let checksum_block = span.checksum_block();
+        let pins = match self.resident.get_mut(&checksum_block) {
+            Some(resident) => &mut resident.pins,
+            None => &mut self.loading.get_mut(&checksum_block).expect("pinned").pins,
+        };
+        *pins -= 1;
+    }
+
+    /// Records the end of a write and stores its checksums. After a failed write (`None`) the old checksums are kept,
+    /// so that a read can tell whether the old content is intact.
+    pub(super) fn end_write(&mut self, span: Span, sums: Option<&[u32]>) {
+        self.clock += 1;
+        let checksum_block = span.checksum_block();
+        for (nth, extent, within, slot) in span.each() {
+            let in_flight = self.in_flight.at_mut(extent);
+            in_flight.writing[within] -= 1;
+            in_flight.ended[within] = self.clock;
+            let overlapped = in_flight.overlapped >> within & 1 == 1;
+            if in_flight.writing[within] == 0 {
+                in_flight.overlapped &= !(1 << within);
+            }
+            let value = match sums {
+                Some(sums) if !overlapped => sums[nth],
+                None if !overlapped && enabled(Mechanism::FailedList) => continue,
+                Some(_) | None => UNKNOWN,
+            };
+            match self.resident.get_mut(&checksum_block) {
+                Some(resident) => resident.values[slot] = value,
+                None => {
+                    let loading = self.loading.get_mut(&checksum_block).expect("pinned");
+                    loading.changes.push((slot, value));
+                }
+            }
+        }
+        if let Some(resident) = self.resident.get_mut(&checksum_block) {
+            resident.version = self.clock;
+        }
+        self.end(span);
+    }
+
+    /// Returns the checksum of the first block of a span, if it is known and cached.
+    pub(super) fn known(&self, span: Span) -> Option<u32> {
+        let resident = self.resident.get(&span.checksum_block())?;
+        let (.., slot) = span.each().next()?;
+        Some(resident.values[slot]).filter(|value| *value != UNKNOWN)
+    }
+
+    /// Overwrites the stored checksums without any verification. Only the canary
+    /// [`HealCompare`](shardmap::canary::Mechanism::HealCompare) uses this.
+    pub(super) fn force_checksum(&mut self, span: Span, sum: u32) {
+        self.clock += 1;
+        let resident = self.resident.get_mut(&span.checksum_block());
+        let resident = resident.expect("just verified");
+        for (.., slot) in span.each() {
+            resident.values[slot] = sum;
+        }
+        resident.version = self.clock;
+    }
+
+    /// Returns whether the span's checksums are cached, so that it can be verified now. If not, call
+    /// [`wait`](Self::wait).
+    pub(super) fn is_resident(&self, span: Span) -> bool {
+        self.resident.contains_key(&span.checksum_block())
+    }
+
+    pub(super) fn wait(&mut self, check: Check, sums: &[u32]) {
+        let loading = self.loading.get_mut(&check.span.checksum_block());
+        let waiting = (check, Sums::from_slice(sums));
+        loading.expect("pinned").checks.push(waiting);
+    }
+
+    /// Aborts all verifications that are waiting for a checksum block, and returns them.
+    pub(super) fn abort_waiting(&mut self) -> Vec<Check> {
+        let all = self.loading.values_mut();
+        let waiting = all.flat_map(|l| std::mem::take(&mut l.checks));
+        let checks: Vec<Check> = waiting.map(|(check, _)| check).collect();
+        checks.iter().for_each(|check| self.end(check.span));
+        checks
+    }
+
+    /// Verifies the checksums of a read against the stored ones. With `learn`, unknown checksums are set from the data.
+    /// `failed` has one bit per block in the failed-block list; such a block is bad unless it matches its checksum.
+    pub(super) fn verify(
+        &mut self,
+        check: Check,
+        sums: &[u32],
+        learn: bool,
+        failed: u32,
+    ) -> VerifyResult {
+        let resident = self.resident.get_mut(&check.span.checksum_block());
+        let resident = resident.expect("pinned and loaded");
+        let mut verified = VerifyResult::default();
+        for (nth, extent, within, slot) in check.span.each() {
+            let in_flight = self.in_flight.at(extent);
+            let (known, read) = (resident.values[slot], sums[nth]);
+            assert_ne!(read, UNKNOWN, "no block has the checksum UNKNOWN");
+            let concurrent = in_flight.writing[within] > 0 || in_flight.ended[within] > check.since;
+            if failed >> nth & 1 == 1 && (concurrent || known != read) {
+                verified.failed += 1;
+                verified.record_bad(nth, [UNKNOWN, read]);
+            } else if concurrent {
+                verified.unknown += 1;
+            } else if known == UNKNOWN {
+                verified.unknown += 1;
+                if learn {
+                    self.clock += 1;
+                    resident.values[slot] = read;
+                    resident.version = self.clock;
+                }
+            } else if known == read {
+                verified.good += 1;
+            } else {
+                verified.record_bad(nth, [known, read]);
+            }
+        }
+        verified
+    }
+
+    /// Returns the next checksum block to read, if one is needed and the cache has space for it.
+    pub(super) fn next_read(&mut self) -> Option<u32> {
+        if self.reads >= CHECKSUM_READS_MAX || self.queue.is_empty() {
+            return None;
+        }
+        if self.resident.len() + self.reads >= self.limit && !self.evict_one() {
+            return None;
+        }
+        self.reads += 1;
+        self.queue.pop_front()
+    }
+
+    /// Evicts a checksum block that was not used recently, and returns whether it found one. If all blocks are pinned
+    /// or dirty, it queues some dirty ones for writing. In either case a later completion leads to another attempt.
+    fn evict_one(&mut self) -> bool {
+        for _ in 0..2 * self.resident.len() {
+            let next = self.resident.range_mut(self.hand..).next();
+            let Some((checksum_block, resident)) = next else {
+                self.hand = 0;
+                continue;
+            };
+            let checksum_block = *checksum_block;
+            self.hand = checksum_block + 1;
+            if resident.pins > 0 || resident.writing.is_some() {
+                continue;
+            }
+            if std::mem::take(&mut resident.used) {
+                continue;
+            }
+            if resident.is_clean() {
+                self.resident.remove(&checksum_block);
+                return true;
+            }
+            if self.wanted.len() >= 2 * CHECKSUM_WRITES_MAX {
+                break;
+            }
+            self.wanted.insert(checksum_block);
+        }
+        false
+    }
+
+    /// Handles a failed read of a checksum block, and returns whether the read will be retried. A transient error must
+    /// not leave 4 MiB of data unverified.
+    pub(super) fn retry_read(&mut self, checksum_block: u32) -> bool {
+        let loading = self.loading.get_mut(&checksum_block).expect("being read");
+        loading.failures += 1;
+        let again = loading.failures < CHECKSUM_READ_TRIES_MAX;
+        if again {
+            self.reads -= 1;
+            self.queue.push_front(checksum_block);
+        }
+        again
+    }
+
+    /// Caches a checksum block that was read. `None` means that all of its checksums are unknown. Returns the
+    /// verifications that were waiting for it.
+    pub(super) fn on_read(
+        &mut self,
+        checksum_block: u32,
+        values: Option<Box<Values>>,
+    ) -> Vec<(Check, Sums)> {
+        self.reads -= 1;
+        let Some(loading) = self.loading.remove(&checksum_block) else {
+            return Vec::new();
+        };
+        let mut values = values.unwrap_or_else(|| Box::new([UNKNOWN; CHECKSUMS]));
+        let mut changed = false;
+        let first = checksum_block * CHECKSUM_EXTENTS;
+        for nth in 0..CHECKSUM_EXTENTS {
+            if self.untrusted.remove(first + nth) {
+                let trusted = self.trusted.get(&(first + nth)).copied().unwrap_or(0);
+                let at = (nth * EXTENT_BLOCKS) as usize;
+                let all = values[at..at + EXTENT_BLOCKS as usize].iter_mut();
+                for (value, _) in all.zip(0..).filter(|(_, block)| trusted >> block & 1 == 0) {
+                    *value = UNKNOWN;
+                }
+                changed = true;
+            }
+        }
+        for (slot, value) in loading.changes {
+            values[slot] = value;
+            changed = true;
+        }
+        if changed {
+            self.clock += 1;
+        }
+        let resident = Resident {
+            values,
+            version: if changed { self.clock } else { 0 },
+            written: 0,
+            writing: None,
+            pins: loading.pins,
+            used: true,
+        };
+        self.resident.insert(checksum_block, resident);
+        for batch in &mut self.batches {
+            if !changed {
+                batch.left.remove(&checksum_block);
+            } else if batch.left.contains_key(&checksum_block) {
+                self.wanted.insert(checksum_block);
+            }
+        }
+        loading.checks
+    }
+
+    /// Returns the next checksum block to write, with its encoded bytes.
+    pub(super) fn next_write(&mut self, store: [u8; 16]) -> Option<(u32, Vec<u8>)> {
+        if self.writes >= CHECKSUM_WRITES_MAX {
+            return None;
+        }
+        loop {
+            let all = &self.resident;
+            let idle =
+                |checksum_block: &&u32| all.get(checksum_block).is_none_or(|r| r.writing.is_none());
+            let checksum_block = self.wanted.iter().find(idle).copied()?;
+            self.wanted.remove(&checksum_block);
+            let found = self
+                .resident
+                .get_mut(&checksum_block)
+                .filter(|r| !r.is_clean());
+            if let Some(resident) = found {
+                resident.writing = Some(resident.version);
+                self.writes += 1;
+                return Some((
+                    checksum_block,
+                    encode(store, checksum_block, &resident.values),
+                ));
+            }
+        }
+    }
+
+    pub(super) fn on_written(&mut self, checksum_block: u32) {
+        self.writes -= 1;
+        self.completed += 1;
+        let resident = self
+            .resident
+            .get_mut(&checksum_block)
+            .expect("a block is not evicted while it is written");
+        let written = resident.writing.take().expect("it was being written");
+        resident.written = written;
+        for batch in &mut self.batches {
+            let satisfied = batch
+                .left
+                .get(&checksum_block)
+                .is_some_and(|need| *need <= written);
+            if satisfied {
+                batch.left.remove(&checksum_block);
+            }
+        }
+    }
+
+    /// Schedules `then` for when the checksums of these extents have been written and, if `durable`, flushed.
+    pub(super) fn start_batch(
+        &mut self,
+        extents: impl Iterator<Item = u32>,
+        durable: bool,
+        then: AfterWrite,
+    ) {
+        let mut left = BTreeMap::new();
+        for extent in extents {
+            let checksum_block = extent / CHECKSUM_EXTENTS;
+            if let Some(resident) = self.resident.get(&checksum_block) {
+                if !resident.is_clean() {
+                    left.insert(checksum_block, resident.version);
+                    self.wanted.insert(checksum_block);
+                }
+            } else if self.loading.contains_key(&checksum_block) || self.untrusted.contains(extent)
+            {
+                // Version 0 is enough, because any write of this block happens after it was loaded.
+                self.load(checksum_block);
+                left.insert(checksum_block, 0);
+            }
+        }
+        self.batches.push(Batch {
+            left,
+            flush: durable.then_some(u64::MAX),
+            then,
+        });
+    }
+
+    /// Schedules `then` for when all cached checksums are durable.
+    pub(super) fn start_batch_of_all(&mut self, then: AfterWrite) {
+        let checksum_blocks = self.resident.keys().chain(self.loading.keys());
+        let first: Vec<u32> = checksum_blocks
+            .map(|checksum_block| checksum_block * CHECKSUM_EXTENTS)
+            .collect();
+        self.start_batch(first.into_iter(), true, then);
+    }
+
+    /// Removes the next completed batch and returns its action.
+    pub(super) fn next_done(&mut self) -> Option<AfterWrite> {
+        let written = self.batches.iter_mut().filter(|b| b.left.is_empty());
+        for covers in written.filter_map(|b| b.flush.as_mut()) {
+            *covers = (*covers).min(self.completed);
+        }
+        let durable = |b: &Batch| b.flush.is_none_or(|covers| covers <= self.flushed);
+        let done = |b: &Batch| b.left.is_empty() && durable(b);
+        let at = self.batches.iter().position(done)?;
+        Some(self.batches.remove(at).then)
+    }
+
+    /// Returns whether a device flush must start now, and if so records which checksum writes it covers.
+    pub(super) fn start_flush(&mut self) -> bool {
+        let waits = |b: &Batch| b.left.is_empty() && b.flush.is_some_and(|c| c > self.flushed);
+        let wanted = self.flushing.is_none() && self.batches.iter().any(waits);
+        if wanted {
+            self.flushing = Some(self.completed);
+        }
+        wanted
+    }
+
+    pub(super) fn on_flushed(&mut self) {
+        self.flushed = self.flushing.take().expect("the flush is in flight");
+    }
+
+    /// Returns whether no IO, load or batch is in progress.
+    pub(super) fn is_idle(&self) -> bool {
+        let quiet = self.loading.is_empty() && self.in_flight.is_empty();
+        quiet && self.writes == 0 && self.flushing.is_none() && self.batches.is_empty()
+    }
+}

@@ -1,0 +1,266 @@
+//! Healing: repairs a corrupt block in place with data from another replica (ADR 0011).
+//!
+//! The block's checksum decides whether the data is correct. The source therefore does not matter, and the volume's
+//! owner is not involved.
+//!
+//! These guarantees hold despite concurrent writes, discards, snapshots, merges and failures:
+//!
+//! - A heal writes only data that matches the block's known checksum, and only to a location that the slice still maps
+//!   for that block.
+//! - No other write to the block is in flight during a heal. If one is already in flight, the heal is refused. A later
+//!   write waits ([`Core::is_healing`]), and so does a merge of the extent.
+//! - A heal does not count as a write for the checksums, because the expected content stays the same even if the heal
+//!   fails. A concurrent read is therefore verified, and either returns the correct data or reports corruption.
+
+use super::checksum_cache::{Check, Requester, VerifyResult};
+use super::errors::StoreFault;
+use super::io::{CommandId, Effect, LocalResponse, Outbox, Response};
+use super::read::sources;
+use super::slice::Slice;
+use super::status::HealOutcome;
+use super::{Core, Kind, Phase};
+use shardmap::canary::{Mechanism, enabled};
+use shardmap::units::REGION_BLOCKS;
+use shardmap::units::{BLOCK_BYTES, BlockRange, Blocks, EXTENT_BLOCKS, Generation, Lba, Nsid};
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Healing {
+    lba: Lba,
+    /// The requested generation. If it was deleted, the block is looked up in the next generation.
+    generation: Generation,
+    /// The checksum of the offered data.
+    sum: u32,
+    /// The block's offset on the device when the request arrived.
+    offset_bytes: u64,
+}
+
+impl Slice {
+    /// Returns the generation that owns the blocks written in `generation`, which may have been deleted. Zero means the
+    /// head.
+    fn owner_of(&self, generation: Generation) -> u32 {
+        match generation.0 {
+            0 => self.generations.head(),
+            requested => self.generations.owner_of(requested),
+        }
+    }
+
+    pub(super) fn check_block(&self, lba: Lba) -> Result<BlockRange, StoreFault> {
+        let nsid = self.spec.nsid;
+        let range = BlockRange::new(lba, Blocks(1)).ok_or(StoreFault::UnknownSlice { nsid })?;
+        self.check_range(range, 1)?;
+        if self.removing.is_some() {
+            return Err(StoreFault::UnknownSlice { nsid });
+        }
+        Ok(range)
+    }
+}
+
+impl Core {
+    pub(super) fn slice_of(&self, nsid: Nsid) -> Result<&Slice, StoreFault> {
+        let slice = self.slices.get(&nsid.0);
+        slice.ok_or(StoreFault::UnknownSlice { nsid })
+    }
+
+    /// Reads a block without a session, to heal another replica. The data may be stale or in the middle of a write,
+    /// which is safe because the requester verifies it against its own checksum.
+    pub(super) fn read_replica(
+        &mut self,
+        id: CommandId,
+        nsid: Nsid,
+        lba: Lba,
+        generation: Generation,
+        out: &mut Outbox,
+    ) -> Result<(), StoreFault> {
+        let slice = self.slice_of(nsid)?;
+        let range = slice.check_block(lba)?;
+        if slice.incomplete {
+            return Err(StoreFault::Incomplete { nsid });
+        }
+        let generation = slice.owner_of(generation);
+        slice.check_restored(range, generation)?;
+        self.activate(id, nsid.0, Kind::Read { compare: false });
+        self.start_read(id, nsid.0, range, generation, out);
+        Ok(())
+    }
+
+    /// Returns the device offset of a block that is present in the slice itself, as of the given generation.
+    fn device_offset(&self, nsid: Nsid, lba: Lba, generation: Generation) -> Option<u64> {
+        let slice = &self.slices[&nsid.0];
+        let block = lba.0 % u64::from(EXTENT_BLOCKS);
+        let within = usize::try_from(block).expect("below the extent");
+        // A block that a clone inherits must be healed in the parent's slice.
+        let own = [(slice, slice.owner_of(generation))];
+        let extent = sources(&own, BlockRange::new(lba, Blocks(1))?)[within]?;
+        let offset = self.sb.geometry.extent_offset(extent);
+        Some(offset + block * u64::from(BLOCK_BYTES))
+    }
+
+    /// Returns the checksum of a block if it is known and cached. For test checkers.
+    pub(crate) fn known_checksum(
+        &self,
+        nsid: Nsid,
+        lba: Lba,
+        generation: Generation,
+    ) -> Option<u32> {
+        self.slice_of(nsid).ok()?.check_block(lba).ok()?;
+        let offset_bytes = self.device_offset(nsid, lba, generation)?;
+        self.checksums.as_ref()?.known(self.span(offset_bytes, 1))
+    }
+
+    /// Returns whether the last write to a block failed. For test checkers.
+    pub(crate) fn has_failed(&self, nsid: Nsid, lba: Lba, generation: Generation) -> bool {
+        let block = self.slice_of(nsid).and_then(|slice| slice.check_block(lba));
+        let offset = block
+            .ok()
+            .and_then(|_| self.device_offset(nsid, lba, generation));
+        offset.is_some_and(|offset_bytes| self.failed.mask(self.span(offset_bytes, 1)) != 0)
+    }
+
+    /// Returns whether the write-intent bit of a block's region is set. For test checkers.
+    pub(crate) fn is_marked(&self, nsid: Nsid, lba: Lba) -> bool {
+        let region = u32::try_from(lba.0 / u64::from(REGION_BLOCKS)).expect("in a volume");
+        let slice = self.slices.get(&nsid.0);
+        slice.is_some_and(|s| s.marks.contains(region) || s.marking.contains_key(&region))
+    }
+
+    /// Returns whether a heal is writing a block of the range. Nothing else may write there in the meantime.
+    pub(super) fn is_healing(&self, nsid: u32, range: BlockRange) -> bool {
+        self.healing.is_some_and(|(slice, lba)| {
+            slice == nsid && range.start().0 <= lba.0 && lba.0 < range.end().0
+        })
+    }
+
+    /// Returns whether a heal is writing a block of the extent.
+    pub(super) fn is_healing_extent(&self, nsid: u32, extent: u64) -> bool {
+        self.healing
+            .is_some_and(|(slice, lba)| slice == nsid && lba.0 / u64::from(EXTENT_BLOCKS) == extent)
+    }
+
+    /// Starts a heal with data from another replica. `sum` is the checksum of that data.
+    pub(super) fn heal(
+        &mut self,
+        id: CommandId,
+        nsid: Nsid,
+        lba: Lba,
+        generation: Generation,
+        sum: u32,
+        out: &mut Outbox,
+    ) -> Result<(), StoreFault> {
+        self.slice_of(nsid)?.check_block(lba)?;
+        let offset = self.device_offset(nsid, lba, generation);
+        let respond =
+            |healed| Effect::respond(id, Ok(Response::Local(LocalResponse::Healed(healed))));
+        let Some(offset_bytes) = offset else {
+            out.push(respond(HealOutcome::Unmapped));
+            return Ok(());
+        };
+        if self.checksums.is_none() {
+            out.push(respond(HealOutcome::ChecksumUnknown));
+            return Ok(());
+        }
+        let healing = Healing {
+            lba,
+            generation,
+            sum,
+            offset_bytes,
+        };
+        self.activate(id, nsid.0, Kind::Heal(healing));
+        // Verify the data like the result of a read: now, or once the checksum block is loaded.
+        let span = self.span(offset_bytes, 1);
+        let since = self.begin_io(span, false);
+        self.active_mut(id).ios += 1;
+        let learn = false;
+        let requester = Requester::Command { id, lba, learn };
+        self.check(
+            Check {
+                requester,
+                span,
+                since,
+            },
+            &[sum],
+            out,
+        );
+        Ok(())
+    }
+
+    /// Continues a heal after its data was compared with the stored checksum. If the block is written at all, the write
+    /// is issued in this same step, so that nothing can intervene.
+    pub(super) fn on_heal_checked(
+        &mut self,
+        id: CommandId,
+        healing: Healing,
+        verified: &VerifyResult,
+        out: &mut Outbox,
+    ) {
+        let active = self.active_mut(id);
+        active.ios -= 1;
+        let nsid = Nsid(active.nsid);
+        if let Phase::Poisoned(fault) = &self.phase {
+            let fault = fault.clone();
+            return self.finish(id, Err(fault), out);
+        }
+        let Healing {
+            lba,
+            generation,
+            offset_bytes,
+            ..
+        } = healing;
+        let range = BlockRange::new(lba, Blocks(1)).expect("checked");
+        let offset = self.device_offset(nsid, lba, generation);
+        let refused = if verified.unknown > 0 {
+            Some(HealOutcome::ChecksumUnknown)
+        } else if verified.bad > 0 && enabled(Mechanism::HealCompare) {
+            Some(HealOutcome::Mismatch)
+        } else if offset != Some(offset_bytes) {
+            Some(HealOutcome::Unmapped)
+        } else {
+            None
+        };
+        if let Some(refused) = refused {
+            let response = Response::Local(LocalResponse::Healed(refused));
+            return self.finish(id, Ok(response), out);
+        }
+        if self.healing.is_some() || self.is_merging(nsid.0, range) {
+            // A merge that is reading the block could not tell which content it got.
+            let max = crate::limits::HEALS_MAX;
+            return self.finish(id, Err(StoreFault::Busy { max }), out);
+        }
+        self.healing = Some((nsid.0, lba));
+        if !enabled(Mechanism::HealCompare) {
+            let span = self.span(offset_bytes, 1);
+            let checksums = self.checksums.as_mut().expect("compared");
+            checksums.force_checksum(span, healing.sum);
+        }
+        let io = self.start_data(id, lba, offset_bytes, 1);
+        out.push(Effect::WriteData {
+            io,
+            command: id,
+            at_blocks: 0,
+            blocks: 1,
+            offset_bytes,
+            durable: self.config.volatile_cache,
+        });
+    }
+
+    /// Finishes a heal after its write has succeeded or failed.
+    pub(super) fn on_healed(&mut self, id: CommandId, fault: Option<StoreFault>, out: &mut Outbox) {
+        let (nsid, lba) = self.healing.take().expect("it was being written");
+        if fault.is_none() {
+            self.counts.blocks_healed += 1;
+            let slice = self.slices.get_mut(&nsid).expect("outlives its commands");
+            let (leaf, index) = slice.locate(lba);
+            if slice.merging.retry_extent(leaf, index) {
+                self.merge.add(nsid);
+            }
+        }
+        self.merge.ready = true;
+        match fault {
+            None => {
+                let response = Response::Local(LocalResponse::Healed(HealOutcome::Written));
+                self.finish(id, Ok(response), out);
+            }
+            Some(fault) => self.finish_failed(id, fault, out),
+        }
+        self.retry_parked(out);
+    }
+}

@@ -1,0 +1,169 @@
+//! A cursor over all stored data that stays valid while the data changes. The scrub and offline checks use it. It
+//! visits cells in order of slice, extent and generation.
+
+use super::Core;
+use super::cell::present_lanes;
+use super::checksum_cache::Span;
+use super::format::checksums::{CHECKSUM_EXTENTS, Checksums, UNKNOWN, decode};
+use super::slice::Slice;
+use super::status::BadBlock;
+use shardmap::units::{EXTENT_BLOCKS, Generation, Lba, Nsid};
+
+/// A cursor position. It refers to the cell at this position or, if there is none, to the next cell.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Cursor {
+    pub nsid: u32,
+    pub extent: u64,
+    pub generation: u32,
+}
+
+impl Cursor {
+    /// Returns the position directly after this one.
+    pub(crate) const fn after(self) -> Self {
+        Self {
+            generation: self.generation + 1,
+            ..self
+        }
+    }
+}
+
+/// A cell that has a physical extent with at least one present block.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct DataCell {
+    pub(crate) cursor: Cursor,
+    pub(crate) physical: u32,
+    /// Blocks of the extent that are present.
+    pub(crate) present: u16,
+}
+
+impl DataCell {
+    /// Iterates over the runs of present blocks, as the first block in the extent and the block count.
+    pub(crate) fn runs(self) -> impl Iterator<Item = (u32, u32)> {
+        let mut left = u32::from(self.present);
+        std::iter::from_fn(move || {
+            if left == 0 {
+                return None;
+            }
+            let first = left.trailing_zeros();
+            let blocks = (left >> first).trailing_ones();
+            left &= !(((1 << blocks) - 1) << first);
+            Some((first, blocks))
+        })
+    }
+}
+
+impl Core {
+    /// Returns the next cell with data at or after a position.
+    pub(crate) fn next_data(&self, from: Cursor) -> Option<DataCell> {
+        let slices = self.slices.range(from.nsid..);
+        let mut slices = slices.filter(|(_, slice)| slice.removing.is_none());
+        slices.find_map(|(nsid, slice)| {
+            let start = Cursor {
+                nsid: *nsid,
+                ..Cursor::default()
+            };
+            slice.next_data(start.max(from))
+        })
+    }
+}
+
+impl Slice {
+    fn next_data(&self, from: Cursor) -> Option<DataCell> {
+        let extents = u64::from(self.leaf_extents());
+        let first = u32::try_from(from.extent / extents).ok()?;
+        let leaves = self.leaves.range(first..);
+        let mut allocated = leaves.filter(|(_, leaf)| leaf.allocated() > 0);
+        allocated.find_map(|(number, leaf)| {
+            let start = self.extent_number(*number, 0);
+            let skipped = u16::try_from(from.extent.saturating_sub(start)).expect("in the leaf");
+            (skipped..leaf.extents()).find_map(|index| {
+                // Cells come newest first, so the wanted one is the last that is not before the position.
+                let cursors = leaf.cells(index, u32::MAX).map(|(generation, cell)| {
+                    let extent = start + u64::from(index);
+                    let cursor = Cursor {
+                        extent,
+                        generation,
+                        ..from
+                    };
+                    (cursor, cell)
+                });
+                let ahead = cursors.take_while(|(cursor, _)| *cursor >= from);
+                let data = ahead.filter_map(|(cursor, cell)| {
+                    let lanes = present_lanes(cell.states);
+                    let blocks = (0..EXTENT_BLOCKS).filter(|b| lanes >> (2 * b) & 1 != 0);
+                    let present = blocks.fold(0, |mask, block| mask | 1 << block);
+                    let physical = cell.physical.filter(|_| present != 0)?;
+                    Some(DataCell {
+                        cursor,
+                        physical,
+                        present,
+                    })
+                });
+                data.last()
+            })
+        })
+    }
+}
+
+/// Accessors for offline checks of a stopped store.
+impl Core {
+    pub(crate) fn extent_offset(&self, physical: u32) -> u64 {
+        self.sb.geometry.extent_offset(physical)
+    }
+
+    /// Returns the number and byte offset of an extent's checksum block, or `None` if the store keeps no checksums.
+    pub(crate) fn checksum_block_of(&self, physical: u32) -> Option<(u32, u64)> {
+        let checksum_block = physical / CHECKSUM_EXTENTS;
+        let geometry = &self.sb.geometry;
+        geometry.has_checksums().then(|| {
+            (
+                checksum_block,
+                geometry.checksums_block_offset(checksum_block),
+            )
+        })
+    }
+
+    /// Decodes a checksum block. Returns `None` if it is corrupt or was never written.
+    pub(crate) fn decode_checksum_block(
+        &self,
+        checksum_block: u32,
+        bytes: &[u8],
+    ) -> Option<Box<Checksums>> {
+        decode(bytes, self.sb.store, checksum_block).ok()
+    }
+
+    /// Returns the checksums of an extent's blocks. All are unknown if the stored values may be stale.
+    pub(crate) fn checksums_of_extent(
+        &self,
+        values: Option<&Checksums>,
+        physical: u32,
+    ) -> [u32; 16] {
+        let untrusted = self.checksums.as_ref();
+        let untrusted = untrusted.is_none_or(|c| c.is_untrusted(physical));
+        let at = ((physical % CHECKSUM_EXTENTS) * EXTENT_BLOCKS) as usize;
+        let mut known = [UNKNOWN; 16];
+        if let Some(values) = values.filter(|_| !untrusted) {
+            known.copy_from_slice(&values[at..at + 16]);
+        }
+        known
+    }
+
+    /// Returns a bit mask of the blocks of an extent that are on the failed-block list.
+    pub(crate) fn failed_of(&self, physical: u32) -> u32 {
+        self.failed.mask(Span {
+            first: u64::from(physical) * u64::from(EXTENT_BLOCKS),
+            blocks: EXTENT_BLOCKS,
+        })
+    }
+
+    /// Returns the location of a block of a cell, for a corruption report.
+    pub(crate) fn bad_block_at(&self, cell: DataCell, block: u32) -> BadBlock {
+        let slice = &self.slices[&cell.cursor.nsid];
+        BadBlock {
+            nsid: Nsid(cell.cursor.nsid),
+            volume: slice.spec.volume,
+            generation: Generation(cell.cursor.generation),
+            lba: Lba(cell.cursor.extent * u64::from(EXTENT_BLOCKS) + u64::from(block)),
+        }
+    }
+}

@@ -1,0 +1,280 @@
+//! The format of the open history, which detects that a store was reverted to an older image.
+//!
+//! The history lists an open ID for each opening and each clean stop of the store, oldest first. metad and
+//! clients remember the last ID that they received. If the store lacks that ID, it was reverted.
+//!
+//! An ID consists of an increasing number and random bits, which distinguish IDs with the same number. For an ID that
+//! is not in the list, the number shows whether it is older than the whole list or falls between two entries. In the
+//! second case it belongs to the history that a revert discarded.
+//!
+//! The history is one block with two identical copies, of which the newer is used. The copies lie in otherwise unused
+//! space, so releases that do not know the history leave it alone.
+
+use super::{Corrupt, VERSION, check, write_checksum};
+use shardmap::units::{BLOCK_BYTES, OpenId};
+use std::mem::offset_of;
+use zerocopy::little_endian::{U16, U32, U64};
+use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
+
+/// The byte offsets of the two copies.
+pub const OPEN_HISTORY_OFFSETS: [u64; 2] = [256 << 10, 320 << 10];
+/// The maximum number of open IDs in the history. An older ID can no longer be verified.
+pub const OPEN_IDS_MAX: usize = 252;
+
+const MAGIC: [u8; 4] = *b"UBSV";
+/// Flag: this open ID is known elsewhere, but was not in the store's own history.
+const FOREIGN: u32 = 1;
+
+#[derive(Clone, Copy, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
+#[repr(C)]
+struct RawOpenId {
+    open_id: U64,
+    flags: U32, // bit 0: the ID was not in the store's own history
+    reserved: U32,
+}
+
+#[derive(FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
+#[repr(C)]
+struct Raw {
+    checksum: U32, // CRC32C of every byte after this field
+    magic: [u8; 4],
+    version: U16,
+    reserved_a: U16,
+    count: U32, // number of valid entries in `lives`
+    store: [u8; 16],
+    update: U64, // counts writes of this block
+    reserved_b: [u8; 24],
+    open_ids: [RawOpenId; OPEN_IDS_MAX],
+}
+
+const _: () = assert!(size_of::<Raw>() == BLOCK_BYTES as usize);
+const _: () = assert!(offset_of!(Raw, store) == 16 && offset_of!(Raw, open_ids) == 64);
+
+/// How an open ID relates to the store's history.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum OpenIdMatch {
+    /// The store's current state descends from that opening.
+    InHistory,
+    /// The store was reverted to before that opening, and has already accounted for the lost data.
+    RevertHandled,
+    /// The store does not know the ID: it was reverted, and has not accounted for that yet.
+    Unknown,
+}
+
+/// The open history of a store. See the module documentation.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct OpenHistory {
+    update: u64,
+    /// Each open ID, and whether it is foreign.
+    all: Vec<(OpenId, bool)>,
+}
+
+impl OpenHistory {
+    /// Returns the current open ID, or zero if the history is empty.
+    pub fn last(&self) -> OpenId {
+        self.all.last().map_or(OpenId(0), |(open_id, _)| *open_id)
+    }
+
+    /// Returns how an open ID relates to this history. Zero, which means that the caller knows no ID, always matches.
+    pub fn match_open_id(&self, open_id: OpenId) -> OpenIdMatch {
+        if open_id == OpenId(0) {
+            return OpenIdMatch::InHistory;
+        }
+        let exact = self.all.iter().position(|(known, _)| *known == open_id);
+        let next = || {
+            self.all
+                .iter()
+                .position(|(known, _)| number(*known) >= number(open_id))
+        };
+        let Some(at) = exact.or_else(next) else {
+            return OpenIdMatch::Unknown;
+        };
+        let (known, foreign) = self.all[at];
+        // Only a full list can have dropped old entries.
+        let is_full = self.all.len() == OPEN_IDS_MAX;
+        let was_dropped = at == 0 && is_full && number(open_id) < number(known);
+        if foreign {
+            OpenIdMatch::RevertHandled
+        } else if known == open_id || was_dropped {
+            OpenIdMatch::InHistory
+        } else {
+            OpenIdMatch::Unknown
+        }
+    }
+
+    /// Adds an open ID for an opening or a clean stop, numbered above all existing and all `foreign` IDs. If `random`
+    /// is zero, the caller does not track open IDs and nothing is added.
+    pub fn begin(&mut self, random: u32, foreign: &[OpenId]) {
+        if random == 0 {
+            return;
+        }
+        let known = self.all.iter().map(|(open_id, _)| open_id);
+        let last = known.chain(foreign).copied().map(number).max();
+        let number = last.unwrap_or(0) + 1;
+        let open_id = OpenId(number << 32 | u64::from(random));
+        self.insert(open_id, false);
+    }
+
+    /// Records an open ID as foreign: the store has accounted for the data that the revert lost. The ID must be older
+    /// than the current one.
+    pub fn record_foreign(&mut self, open_id: OpenId) {
+        self.insert(open_id, true);
+    }
+
+    fn insert(&mut self, open_id: OpenId, foreign: bool) {
+        let before = |(known, _): &(OpenId, bool)| number(*known) <= number(open_id);
+        let at = self.all.partition_point(before);
+        self.all.insert(at, (open_id, foreign));
+        self.all
+            .drain(..self.all.len().saturating_sub(OPEN_IDS_MAX));
+    }
+
+    /// Increments the update counter and encodes the block, including its checksum.
+    pub fn encode(&mut self, store: [u8; 16]) -> Vec<u8> {
+        self.update += 1;
+        let nothing = RawOpenId {
+            open_id: 0.into(),
+            flags: 0.into(),
+            reserved: 0.into(),
+        };
+        let mut raw = Raw {
+            checksum: 0.into(),
+            magic: MAGIC,
+            version: VERSION.into(),
+            reserved_a: 0.into(),
+            count: u32::try_from(self.all.len()).expect("bounded").into(),
+            store,
+            update: self.update.into(),
+            reserved_b: [0; 24],
+            open_ids: [nothing; OPEN_IDS_MAX],
+        };
+        for (raw, (open_id, foreign)) in raw.open_ids.iter_mut().zip(&self.all) {
+            raw.open_id = open_id.0.into();
+            raw.flags = (u32::from(*foreign) * FOREIGN).into();
+        }
+        let mut bytes = raw.as_bytes().to_vec();
+        write_checksum(&mut bytes);
+        bytes
+    }
+
+    /// Decodes the newer valid copy. Returns an empty history if neither is valid, because none was ever written or
+    /// both were lost.
+    pub fn choose(copies: &[Vec<u8>; 2], store: [u8; 16]) -> Self {
+        let valid = copies.iter().filter_map(|copy| decode(copy, store).ok());
+        valid
+            .max_by_key(|open_history| open_history.update)
+            .unwrap_or_default()
+    }
+}
+
+/// Returns the sequence number of an open ID, without its random bits.
+pub const fn number(open_id: OpenId) -> u64 {
+    open_id.0 >> 32
+}
+
+fn decode(bytes: &[u8], store: [u8; 16]) -> Result<OpenHistory, Corrupt> {
+    let raw = Raw::ref_from_bytes(bytes).map_err(|_| Corrupt::Length)?;
+    let head = (raw.magic, raw.version.get(), raw.store);
+    check(bytes, head, (MAGIC, store))?;
+    let open_ids = raw.open_ids.get(..raw.count.get() as usize);
+    let open_ids = open_ids.ok_or(Corrupt::Value)?.iter();
+    let open_id = |raw: &RawOpenId| (OpenId(raw.open_id.get()), raw.flags.get() & FOREIGN != 0);
+    Ok(OpenHistory {
+        update: raw.update.get(),
+        all: open_ids.map(open_id).collect(),
+    })
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+
+    /// Returns the open ID with this number in a store that was never reverted.
+    const fn open_id(number: u64) -> OpenId {
+        OpenId(number << 32 | 7)
+    }
+
+    fn history_of(count: u64) -> OpenHistory {
+        let mut it = OpenHistory::default();
+        (0..count).for_each(|_| it.begin(7, &[]));
+        assert_eq!(it.last(), open_id(count));
+        it
+    }
+
+    #[test]
+    fn the_open_list_distinguishes_own_foreign_and_unknown_ids() {
+        use OpenIdMatch::{InHistory, RevertHandled, Unknown};
+        let mut open_history = history_of(5);
+        let matches = |open_history: &OpenHistory, numbers: [u64; 5]| {
+            numbers.map(|n| open_history.match_open_id(open_id(n)))
+        };
+        assert_eq!(open_history.match_open_id(OpenId(0)), InHistory);
+        assert_eq!(
+            matches(&open_history, [1, 5, 6, 8, 9]),
+            [InHistory, InHistory, Unknown, Unknown, Unknown]
+        );
+        assert_eq!(
+            open_history.match_open_id(OpenId(5 << 32 | 8)),
+            Unknown,
+            "the ID belongs to another history"
+        );
+
+        open_history.begin(7, &[open_id(8)]);
+        assert_eq!(
+            matches(&open_history, [5, 6, 8, 9, 10]),
+            [InHistory, Unknown, Unknown, InHistory, Unknown]
+        );
+        open_history.record_foreign(open_id(8));
+        assert_eq!(
+            matches(&open_history, [5, 6, 8, 9, 10]),
+            [InHistory, RevertHandled, RevertHandled, InHistory, Unknown]
+        );
+        assert_eq!(open_history.last(), open_id(9));
+    }
+
+    #[test]
+    fn a_revert_of_a_store_without_open_ids_stays_detectable_until_it_is_recorded() {
+        let mut open_history = OpenHistory::default();
+        open_history.begin(7, &[open_id(9)]);
+        assert_eq!(open_history.match_open_id(open_id(9)), OpenIdMatch::Unknown);
+        open_history.record_foreign(open_id(9));
+        assert_eq!(
+            open_history.match_open_id(open_id(9)),
+            OpenIdMatch::RevertHandled
+        );
+    }
+
+    #[test]
+    fn an_open_id_older_than_a_full_list_is_accepted() {
+        let open_history = history_of(300);
+        assert_eq!(
+            open_history.match_open_id(open_id(1)),
+            OpenIdMatch::InHistory
+        );
+    }
+
+    #[test]
+    fn the_newer_valid_copy_is_used_and_a_flipped_bit_is_detected() {
+        let mut open_history = history_of(300);
+        let old = open_history.encode([3; 16]);
+        open_history.begin(7, &[]);
+        let new = open_history.encode([3; 16]);
+        let choose = |a: &[u8], b: &[u8]| OpenHistory::choose(&[a.to_vec(), b.to_vec()], [3; 16]);
+        assert_eq!(choose(&old, &new), open_history);
+        assert_eq!(choose(&new, &old), open_history);
+        for at in (0..4096).step_by(31) {
+            let mut torn = new.clone();
+            torn[at] ^= 0x10;
+            assert_eq!(
+                choose(&old, &torn).last(),
+                open_id(300),
+                "corrupt byte {at} was not detected"
+            );
+        }
+        assert_eq!(choose(&[], &[0; 4096]), OpenHistory::default());
+        assert_eq!(
+            OpenHistory::choose(&[old, new], [4; 16]),
+            OpenHistory::default()
+        );
+    }
+}

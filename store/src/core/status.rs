@@ -1,0 +1,185 @@
+//! Descriptions and status reports of stores and slices.
+
+use shardmap::map::Shape;
+use shardmap::units::{Epoch, Generation, Incarnation, Lba, Nsid, OpenId, VolumeId, WriteTick};
+use slice::SliceStatus;
+
+pub use slice::growth::{Growth, GrowthFault};
+pub use slice::{RollbackCost, SliceSpace, Stamp};
+
+/// The origin of a clone: a complete snapshot of another slice that is on the same store and holds the same shards.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Parent {
+    pub nsid: Nsid,
+    pub generation: Generation,
+}
+
+/// The description of a slice, provided by metad. It never changes, except that the size can grow and a restore can
+/// end.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SliceSpec {
+    /// The NVMe namespace ID, which is never reused.
+    pub nsid: Nsid,
+    pub volume: VolumeId,
+    /// Size of the whole volume, in blocks.
+    pub size_blocks: u64,
+    pub shape: Shape,
+    /// The slice's replica slot. Modulo the stride, this is its position in the stride set.
+    pub position: u16,
+    /// Any association may perform IO without a session. Used for single-replica volumes on standard NVMe hosts.
+    pub open_access: bool,
+    /// Set for a clone. Blocks that are absent in this slice are read from the parent.
+    pub parent: Option<Parent>,
+    /// The volume is being restored from a backup, and the data of its first snapshot is still being fetched.
+    pub restoring: bool,
+}
+
+/// The status of a slice, as reported to its client and to `ubsctl`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SliceState {
+    pub spec: SliceSpec,
+    /// The highest epoch that has opened the slice.
+    pub epoch: Epoch,
+    /// The newest membership that the slice has received.
+    pub stamp: Stamp,
+    /// The slice must be resilvered before it may be trusted.
+    pub incomplete: bool,
+    pub head: Generation,
+    pub snapshot_count: u32,
+    pub mark_count: u64,
+    pub tick: WriteTick,
+    pub incarnation: Incarnation,
+    /// The last incarnation that began after an unclean stop.
+    pub lost_at: Incarnation,
+    /// The store's previous stop was clean.
+    pub clean: bool,
+    pub open_id: OpenId,
+    /// The space allocated to the slice, in blocks. Always a whole number of extents.
+    pub used_blocks: u64,
+}
+
+impl SliceState {
+    pub fn status(&self) -> SliceStatus {
+        SliceStatus {
+            clean: self.clean,
+            incomplete: self.incomplete,
+            incarnation: self.incarnation,
+            lost_at: self.lost_at,
+            epoch: self.epoch,
+            stamp_seq: self.stamp.seq,
+            stamp_isr: self.stamp.isr,
+            stamp_members: self.stamp.members,
+            head: self.head,
+            mark_count: u32::try_from(self.mark_count).unwrap_or(u32::MAX),
+            tick: self.tick,
+            snapshot_count: self.snapshot_count,
+            open_id: self.open_id,
+            size_blocks: self.spec.size_blocks,
+        }
+    }
+}
+
+/// The location of a corrupt or unreadable block.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct BadBlock {
+    pub nsid: Nsid,
+    pub volume: VolumeId,
+    pub generation: Generation,
+    pub lba: Lba,
+}
+
+/// The result of scrubbing one cell.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Scrubbed {
+    pub blocks: u64,
+    /// Blocks that had no known checksum, or were being written.
+    pub unknown: u64,
+    /// Blocks that could not be read, or were lost by a failed write.
+    pub unreadable: u64,
+    /// Blocks that did not match their checksum.
+    pub corrupt: u64,
+    /// One bit per block of the extent, set if the block is unreadable or corrupt.
+    pub bad: u16,
+    /// The location of the first block of the extent, whether or not that block is bad.
+    pub extent: Option<BadBlock>,
+}
+
+impl Scrubbed {
+    /// Iterates over the corrupt and unreadable blocks.
+    pub fn bad_blocks(&self) -> impl Iterator<Item = BadBlock> {
+        let (bad, extent) = (self.bad, self.extent);
+        let blocks = (0..u16::BITS).filter(move |block| bad >> block & 1 == 1);
+        blocks.filter_map(move |block| {
+            let first = extent?;
+            let lba = Lba(first.lba.0 + u64::from(block));
+            Some(BadBlock { lba, ..first })
+        })
+    }
+}
+
+/// The outcome of an attempt to repair a block with data from another store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum HealOutcome {
+    /// The data matched the block's checksum and was written durably.
+    Written,
+    /// The data did not match the block's checksum.
+    Mismatch,
+    /// The block's checksum is unknown, or the block is being written.
+    ChecksumUnknown,
+    /// The slice no longer refers to that block.
+    Unmapped,
+}
+
+impl std::fmt::Display for BadBlock {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let Self {
+            nsid,
+            volume,
+            generation,
+            lba,
+        } = self;
+        write!(f, "{lba} of volume {volume} ({nsid}, {generation})")
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct OpenStatus {
+    pub store: [u8; 16],
+    pub cluster: [u8; 16],
+    /// The incarnation after this open.
+    pub incarnation: Incarnation,
+    /// The last incarnation that began after an unclean stop.
+    pub lost_at: Incarnation,
+    /// The previous stop was clean.
+    pub clean: bool,
+    /// The open ID of this opening, which metad and clients remember.
+    pub open_id: OpenId,
+    /// The store was reverted to an older image: an open ID known elsewhere is missing from its history. Slices that
+    /// can be resilvered from other replicas are now incomplete.
+    pub reverted: bool,
+    /// How many of the two superblock copies were valid. A power cut can tear one copy. After a clean stop, an invalid
+    /// copy means that the device corrupted it. Both are rewritten before the store serves requests.
+    pub valid_superblocks: usize,
+    pub capacity_bytes: u64,
+    pub free_bytes: u64,
+    pub replayed: u64,
+    pub pages: u64,
+    /// The slices, ascending by namespace id.
+    pub slices: Vec<SliceState>,
+}
+
+/// The space usage of a running store.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct StoreUsage {
+    pub capacity_bytes: u64,
+    /// The free space for data in bytes, including space that is waiting to be trimmed.
+    pub free_bytes: u64,
+    /// The part of `free_bytes` that cannot be reused yet. It waits for a journal record to become durable, for IO in
+    /// flight to finish, or for a trim.
+    pub returning_bytes: u64,
+    /// Metadata pages, and how many are in use.
+    pub pages: u32,
+    pub pages_used: u32,
+    pub journal_bytes: u64,
+    pub journal_used_bytes: u64,
+}

@@ -1,0 +1,452 @@
+//! Tests of failed device writes. No read may return what such a write left behind, whatever happens afterwards.
+
+use super::checksums::world;
+use super::device::{BLOCK, Content};
+use super::world::{Pending, World, read, write, zero};
+use crate::core::errors::StoreFault;
+use crate::core::format::superblock::FAILED_EXTENTS_MAX;
+use crate::core::io::{Command, Event, Local, LocalResponse, Response};
+use crate::core::status::HealOutcome;
+use crate::hash::block_checksum;
+use shardmap::units::{Generation, Lba, Nsid};
+
+const SIZE: u64 = 4096;
+
+fn is_data(pending: &Pending) -> bool {
+    matches!(pending, Pending::Write { data: true, .. })
+}
+
+/// Makes a write fail and leaves garbage in its blocks.
+fn tear(world: &mut World, start: u64, blocks: u32) {
+    let id = world.submit(1, write(start, blocks, false));
+    assert!(world.fail(is_data));
+    for lba in start..start + u64::from(blocks) {
+        let block = world.device_block(lba, 0).expect("present");
+        world.device.write(block, b"torn".to_vec(), true);
+    }
+    world.settle();
+    let response = world.take_response(id);
+    assert!(matches!(
+        response,
+        Err(StoreFault::Medium { what: "write", .. })
+    ));
+}
+
+#[track_caller]
+fn assert_unreadable(world: &mut World, lba: u64) {
+    let response = world.run(1, read(lba, 1));
+    let nsid = Nsid(1);
+    assert_eq!(
+        response,
+        Err(StoreFault::Lost {
+            nsid,
+            lba: Lba(lba)
+        })
+    );
+}
+
+fn crash(world: &mut World, survives: bool) {
+    world.lose_power(|| survives);
+    world.outstanding.clear();
+    world.reopen();
+    world.open_session(1);
+}
+
+/// Returns whether the current superblock lists any failed blocks.
+fn is_listed(world: &World) -> bool {
+    use crate::core::format::geometry::SUPERBLOCK_OFFSETS;
+    use crate::core::format::superblock::Superblock;
+    let [a, b] = SUPERBLOCK_OFFSETS.map(|at| world.device.read(at / BLOCK));
+    !Superblock::choose(&a, &b).unwrap().0.failed.is_empty()
+}
+
+#[test]
+fn a_failed_write_is_reported_after_its_checksums_and_the_list_are_durable() {
+    let mut world = world();
+    world.ok(1, write(0, 16, false));
+    let id = world.submit(1, write(4, 2, false));
+    assert!(world.fail(is_data));
+    // Four operations in sequence: the checksum block, a flush, and the two superblock copies.
+    for step in 0..4 {
+        assert!(!world.responses.contains_key(&id), "step {step}");
+        assert_eq!(world.order.len(), 1, "step {step}");
+        assert_eq!(is_listed(&world), step == 3);
+        world.complete(0);
+    }
+    assert!(is_listed(&world));
+    assert!(matches!(
+        world.take_response(id),
+        Err(StoreFault::Medium { .. })
+    ));
+    assert!(world.order.is_empty());
+}
+
+#[test]
+fn a_failed_block_is_unreadable_until_it_is_written_or_zeroed() {
+    for checksums in [Some(64), None] {
+        let mut world = World::with(32 << 20, SIZE, checksums);
+        world.ok(1, write(0, 16, true));
+        tear(&mut world, 4, 3);
+        (4..7).for_each(|lba| assert_unreadable(&mut world, lba));
+        world.ok(1, read(0, 4));
+        world.ok(1, read(7, 9));
+        world.ok(1, write(4, 1, false));
+        world.ok(1, zero(5, 1, false));
+        world.ok(1, read(0, 6));
+        assert_unreadable(&mut world, 6);
+        assert!(is_listed(&world), "one block is not repaired yet");
+        world.ok(1, write(6, 1, true));
+        assert!(!is_listed(&world), "durable with the write");
+        world.ok(1, read(0, 16));
+    }
+}
+
+/// A power cut undoes the zeroing, which maps the block again.
+#[test]
+fn a_failed_write_to_a_zeroed_block_is_never_read() {
+    for flushed in [false, true] {
+        let mut world = world();
+        world.ok(1, write(0, 16, true));
+        world.ok(1, zero(5, 1, false));
+        let id = world.submit(1, write(5, 1, false));
+        assert!(world.fail(is_data));
+        let block = world.device_block(4, 0).expect("present") + 1;
+        world.device.write(block, b"torn".to_vec(), true);
+        world.settle();
+        assert!(world.take_response(id).is_err() && is_listed(&world));
+        world.ok(1, read(0, 16));
+        if flushed {
+            world.ok(1, Command::Flush);
+            assert!(!is_listed(&world), "the zero is durable");
+        }
+        crash(&mut world, false);
+        if flushed {
+            world.ok(1, read(0, 16));
+        } else {
+            assert_unreadable(&mut world, 5);
+        }
+    }
+}
+
+/// A write that spans two extents has repaired a block but has not finished. Its data is in the device's cache.
+#[test]
+fn a_flush_unlists_no_block_before_its_new_content_is_durable() {
+    let mut world = World::with(32 << 20, SIZE, None);
+    // The second extent is allocated first, so a write across both needs two device operations.
+    world.ok(1, write(16, 16, true));
+    world.ok(1, write(0, 16, true));
+    world.submit(1, write(16, 1, false));
+    let mut flips = [true, false].into_iter().cycle();
+    assert!(world.tear(0, || flips.next().expect("goes round")));
+    world.ok(1, Command::Flush);
+    world.submit(1, write(15, 2, false));
+    world.complete(1);
+    world.submit(1, Command::Flush);
+    world.complete(1);
+    world.cut(|| false); // checks all blocks
+}
+
+/// The next user of the physical block must not see it as lost.
+#[test]
+fn a_crash_that_unmaps_a_failed_block_also_unlists_it() {
+    let mut world = world();
+    world.ok(1, write(0, 16, false));
+    tear(&mut world, 4, 1);
+    assert!(is_listed(&world));
+    world.cut(|| false);
+    assert!(!is_listed(&world));
+    world.ok(1, read(0, 16));
+}
+
+/// The failed write changed nothing, so the blocks still match their previous checksums.
+#[test]
+fn an_intact_failed_block_is_readable_even_after_a_crash() {
+    let mut world = world();
+    world.ok(1, write(0, 16, true));
+    let id = world.submit(1, write(4, 4, false));
+    assert!(world.fail(is_data));
+    world.settle();
+    assert!(world.take_response(id).is_err());
+    world.ok(1, read(0, 16));
+    crash(&mut world, false);
+    world.ok(1, read(4, 4));
+    // The checksums of the other blocks are unknown after the crash.
+    let verified = world.core.counts().blocks_verified;
+    assert_eq!(verified, 4);
+    let block = world.device_block(5, 0).expect("present");
+    world.device.write(block, b"torn".to_vec(), true);
+    assert_unreadable(&mut world, 5);
+}
+
+#[test]
+fn failed_blocks_stay_listed_after_a_power_cut_and_a_clean_stop() {
+    for (checksums, clean) in [(Some(64), false), (None, false), (Some(64), true)] {
+        let mut world = World::with(32 << 20, SIZE, checksums);
+        world.ok(1, write(0, 16, true));
+        tear(&mut world, 4, 1);
+        if clean {
+            world.step(Event::Stop);
+            world.settle();
+            assert!(world.stopped);
+        }
+        for _ in 0..2 {
+            crash(&mut world, false);
+            assert_unreadable(&mut world, 4);
+            world.ok(1, read(0, 4));
+        }
+        world.ok(1, write(4, 1, false));
+        world.ok(1, Command::Flush);
+        crash(&mut world, false);
+        world.ok(1, read(0, 16));
+    }
+}
+
+/// The repairing write is lost with the cache, which exposes the failed content again. A superblock written in the
+/// meantime must still list the block.
+#[test]
+fn a_block_stays_listed_if_a_power_cut_loses_its_repair() {
+    // No checksums, because with them the second failure would flush the repair of the first.
+    let mut world = World::plain(32 << 20, SIZE);
+    world.ok(1, write(0, 32, true));
+    tear(&mut world, 4, 1);
+    world.ok(1, write(4, 1, false));
+    tear(&mut world, 20, 1);
+    world.ok(1, read(4, 1));
+    crash(&mut world, false);
+    assert_unreadable(&mut world, 4);
+    assert_unreadable(&mut world, 20);
+    // Zeroing is durable only once its journal record is.
+    world.ok(1, zero(4, 1, false));
+    tear(&mut world, 8, 1);
+    crash(&mut world, false);
+    assert_unreadable(&mut world, 4);
+    world.ok(1, zero(4, 1, true));
+    crash(&mut world, false);
+    world.ok(1, read(4, 1));
+}
+
+#[test]
+fn a_flush_completes_only_after_repaired_blocks_are_unlisted() {
+    for durable_device in [false, true] {
+        let mut world = world();
+        world.volatile_cache = !durable_device;
+        world.reopen();
+        world.open_session(1);
+        world.ok(1, write(0, 16, true));
+        tear(&mut world, 4, 1);
+        world.ok(1, write(4, 1, false));
+        let id = world.submit(1, Command::Flush);
+        let mut listed = vec![true];
+        while !world.responses.contains_key(&id) {
+            assert!(world.complete(0));
+            listed.push(is_listed(&world));
+        }
+        // The flush completes with the second superblock copy.
+        assert!(listed.ends_with(&[true, false, false]), "{listed:?}");
+        crash(&mut world, durable_device);
+        world.ok(1, read(0, 16));
+    }
+}
+
+/// Data from another replica that matches the checksum repairs the block. A heal whose write fails lists it.
+#[test]
+fn a_successful_heal_unlists_a_block_and_a_failed_heal_lists_it() {
+    let mut world = world();
+    world.ok(1, write(0, 16, true));
+    let head = world.model.head(1);
+    let content: Content = world.model.content(1, head, 4);
+    let heal = |world: &mut World| {
+        world.offered = Some(content.clone());
+        let (lba, generation) = (Lba(4), Generation(0));
+        let sum = block_checksum(&content);
+        world.submit(
+            1,
+            Command::Local(Local::Heal {
+                lba,
+                generation,
+                sum,
+            }),
+        )
+    };
+    let block = world.device_block(4, 0).expect("present");
+    world.device.write(block, b"corrupt".to_vec(), true);
+    let id = heal(&mut world);
+    assert!(world.fail(is_data));
+    world.settle();
+    assert!(world.take_response(id).is_err() && is_listed(&world));
+    crash(&mut world, false);
+    assert_unreadable(&mut world, 4);
+    let id = heal(&mut world);
+    world.settle();
+    assert_eq!(
+        world.take_response(id),
+        Ok(Response::Local(LocalResponse::Healed(HealOutcome::Written)))
+    );
+    world.ok(1, read(4, 1));
+    world.ok(1, Command::Flush);
+    assert!(!is_listed(&world));
+}
+
+/// During a resilver, the target is told which blocks no source can read.
+#[test]
+fn a_block_recorded_as_lost_stays_lost_across_power_cuts_until_it_is_written() {
+    for checksums in [Some(64), None] {
+        let mut world = World::with(32 << 20, SIZE, checksums);
+        world.ok(1, write(0, 16, true));
+        let lose = |lba| Command::MarkLost(Lba(lba), Generation(0));
+        // One block that is present, and two in extents that are not allocated yet.
+        for lba in [4, 17, 40] {
+            world.ok(1, lose(lba));
+            assert_unreadable(&mut world, lba);
+        }
+        world.ok(1, read(0, 4));
+        world.ok(1, read(18, 8));
+        for _ in 0..2 {
+            crash(&mut world, false);
+            [4, 17, 40]
+                .iter()
+                .for_each(|lba| assert_unreadable(&mut world, *lba));
+        }
+        world.ok(1, write(4, 1, true));
+        world.ok(1, zero(17, 1, true));
+        world.ok(1, write(40, 1, true));
+        crash(&mut world, false);
+        world.ok(1, read(0, 16));
+        world.ok(1, read(16, 2));
+        world.ok(1, read(40, 1));
+        assert!(!is_listed(&world));
+    }
+}
+
+/// Blocks lost on other stores must leave space in the list for this store's own failures.
+#[test]
+fn lost_blocks_take_at_most_half_of_the_failed_block_list() {
+    let mut world = World::with(64 << 20, 16 * 512, Some(64));
+    let max = FAILED_EXTENTS_MAX / 2;
+    for extent in 0..=u64::try_from(max).unwrap() {
+        let (lba, generation) = (Lba(extent * 16), Generation(0));
+        let response = world.run(1, Command::MarkLost(lba, generation));
+        if extent < max as u64 {
+            assert_eq!(response, Ok(Response::Done));
+        } else {
+            assert_eq!(response, Err(StoreFault::TooManyLost { max }));
+        }
+    }
+    world.ok(1, write(0, 16, true));
+}
+
+fn extents(world: &World) -> u64 {
+    let usage = world.core.usage();
+    (usage.capacity_bytes - usage.free_bytes) / 65_536
+}
+
+/// A merge must not copy what a failed write left behind.
+#[test]
+fn a_merge_copies_no_failed_block() {
+    merge_beside_a_failed_block(world());
+}
+
+#[test]
+fn a_merge_copies_no_failed_block_in_a_store_without_checksums() {
+    merge_beside_a_failed_block(World::with(64 << 20, SIZE, None));
+}
+
+fn merge_beside_a_failed_block(mut world: World) {
+    world.ok(1, write(0, 16, true));
+    tear(&mut world, 4, 1);
+    crash(&mut world, false);
+    world.ok(1, Command::BeginGeneration(Generation(2)));
+    world.ok(1, Command::CompleteGeneration(Generation(1)));
+    world.ok(1, write(0, 2, true));
+    world.ok(1, Command::Local(Local::DropGeneration(Generation(1))));
+    world.settle();
+    assert_unreadable(&mut world, 4);
+    world.ok(1, read(0, 4));
+    assert_eq!(
+        extents(&world),
+        2,
+        "the extent that was not copied stays allocated"
+    );
+    world.ok(1, write(4, 1, true));
+    world.ok(1, Command::Flush);
+    world.ok(1, read(0, 16));
+    assert_eq!(extents(&world), 1);
+}
+
+/// A failed first write maps no block, so it lists none. Freeing an extent unlists its blocks.
+#[test]
+fn unmapped_blocks_are_not_listed() {
+    let mut world = world();
+    let id = world.submit(1, write(0, 16, false));
+    world.complete(0);
+    assert!(world.fail(is_data));
+    world.settle();
+    assert!(world.take_response(id).is_err() && !is_listed(&world));
+    world.ok(1, write(0, 16, true));
+    tear(&mut world, 4, 1);
+    world.ok(1, zero(0, 16, true));
+    assert!(!is_listed(&world));
+}
+
+/// If the list overflows, the store goes out of service instead of forgetting a block.
+#[test]
+fn a_store_whose_failed_block_list_overflows_is_poisoned() {
+    let mut world = World::with(64 << 20, 16 * 512, Some(64));
+    let extents = u64::try_from(FAILED_EXTENTS_MAX).unwrap();
+    for extent in 0..=extents {
+        world.ok(1, write(extent * 16, 1, false));
+    }
+    for extent in 0..extents {
+        tear(&mut world, extent * 16, 1);
+    }
+    assert!(world.poisoned.is_none());
+    let id = world.submit(1, write(extents * 16, 1, false));
+    assert!(world.fail(is_data));
+    assert!(matches!(world.poisoned, Some(StoreFault::Poisoned { .. })));
+    assert!(world.take_response(id).is_err());
+}
+
+/// A growth and the failed-block list both write the superblock, and must do so one at a time in either order. The list
+/// must also handle blocks in the added segment.
+#[test]
+fn superblock_writes_of_a_growth_and_of_the_failed_block_list_are_serialized() {
+    for (steps, growth_first) in (0..6).flat_map(|s| [(s, true), (s, false)]) {
+        let mut world = world();
+        world.ok(1, write(0, 16, true));
+        let mut growth = growth_first.then(|| world.grow(20 << 20));
+        (0..steps).for_each(|_| {
+            world.complete(0);
+        });
+        let failing = world.submit(1, write(4, 2, false));
+        assert!(world.fail(is_data));
+        for lba in 4..6 {
+            let block = world.device_block(lba, 0).expect("present");
+            world.device.write(block, b"torn".to_vec(), true);
+        }
+        (0..steps).for_each(|_| {
+            world.complete(0);
+        });
+        let growth = growth.take().unwrap_or_else(|| world.grow(20 << 20));
+        world.settle();
+        let responses = (world.take_response(growth), world.take_response(failing));
+        let done = matches!(
+            responses,
+            (
+                Ok(Response::Local(LocalResponse::Grown(_))),
+                Err(StoreFault::Medium { .. })
+            )
+        );
+        assert!(
+            done && is_listed(&world),
+            "{responses:?} after {steps} steps"
+        );
+        world.ok(1, write(1600, 16, true));
+        assert!(world.core.extents_used_of_growths() > 0);
+        tear(&mut world, 1601, 1);
+        crash(&mut world, steps % 2 == 0);
+        for lba in [4, 5, 1601] {
+            assert_unreadable(&mut world, lba);
+        }
+        world.ok(1, read(1602, 14));
+    }
+}

@@ -1,0 +1,325 @@
+//! Checksum handling in the IO path. Reads are verified before they complete, and writes update the checksums.
+//! Checksums are written to the device before a write-intent bit is cleared and before a merge maps the blocks that it
+//! copied.
+
+use super::checksum_cache::{AfterWrite, Check, Checksums, Requester, Span, VerifyResult};
+use super::errors::StoreFault;
+use super::format::checksums::{UNKNOWN, decode};
+use super::format::{Corrupt, geometry::Geometry};
+use super::io::{CommandId, Effect, IoKind, Outbox};
+use super::{Core, Kind, Phase};
+use crate::limits::{CHECKSUM_BLOCKS_RANGE, CHECKSUM_EXTENTS_PER_BLOCK_IN_MEMORY};
+use shardmap::units::{Lba, Nsid, REGION_BLOCKS};
+
+pub(super) fn checksums_limit(geometry: &Geometry) -> usize {
+    let wanted = geometry.extents() / CHECKSUM_EXTENTS_PER_BLOCK_IN_MEMORY;
+    let (least, most) = CHECKSUM_BLOCKS_RANGE.into_inner();
+    (wanted as usize).clamp(least, most)
+}
+
+/// Creates the checksum cache for a layout, or returns `None` if the store keeps no checksums.
+pub(super) fn checksums_of(geometry: &Geometry) -> Option<Checksums> {
+    let limit = checksums_limit(geometry);
+    geometry.has_checksums().then(|| Checksums::new(limit))
+}
+
+impl Core {
+    /// Returns whether the shell must supply the checksums of the data that it reads and writes.
+    pub const fn has_checksums(&self) -> bool {
+        self.checksums.is_some()
+    }
+
+    pub(super) fn span(&self, offset_bytes: u64, blocks: u32) -> Span {
+        let first = self.sb.geometry.data_block(offset_bytes);
+        Span { first, blocks }
+    }
+
+    pub(super) fn begin_io(&mut self, span: Span, writes: bool) -> u64 {
+        let checksums = self.checksums.as_mut();
+        checksums.map_or(0, |c| c.begin(span, writes))
+    }
+
+    /// Handles a finished device read or write of a command.
+    pub(super) fn on_data_io(
+        &mut self,
+        id: CommandId,
+        lba: Lba,
+        span: Span,
+        since: u64,
+        result: Result<&[u32], i32>,
+        out: &mut Outbox,
+    ) {
+        let poisoned = matches!(self.phase, Phase::Poisoned(_));
+        let active = self.active_mut(id);
+        let nsid = Nsid(active.nsid);
+        let heals = matches!(active.kind, Kind::Heal(_));
+        let (what, learn) = match active.kind {
+            Kind::Read { compare } => ("read", compare),
+            Kind::Scrub(scrubbing) => ("read", scrubbing.learn),
+            Kind::Write { .. }
+            | Kind::Heal(_)
+            | Kind::Zero { .. }
+            | Kind::Flush
+            | Kind::Entry(_) => ("write", false),
+            Kind::ClearMarks { .. } => unreachable!("moves no data"),
+        };
+        let scrubs = matches!(active.kind, Kind::Scrub(_));
+        let lost = if what == "read" {
+            self.unverifiable_failed_blocks(span)
+        } else {
+            0
+        };
+        if scrubs && (result.is_err() || self.checksums.is_none()) {
+            let read = (result.is_ok() && lost == 0).then_some(VerifyResult {
+                unknown: span.blocks,
+                ..VerifyResult::default()
+            });
+            self.on_scrubbed(id, lba, span.blocks, read.as_ref());
+        }
+        let outcome = result.map_err(|errno| StoreFault::Medium {
+            what,
+            nsid,
+            lba,
+            errno,
+        });
+        let outcome = outcome.and_then(|_| match lost {
+            0 => Ok(()),
+            _ => {
+                let lba = Lba(lba.0 + u64::from(lost.trailing_zeros()));
+                Err(StoreFault::Lost { nsid, lba })
+            }
+        });
+        let marks_lost = self.marks_lost(id);
+        let Some(checksums) = &mut self.checksums else {
+            return self.on_data_done(id, outcome, out);
+        };
+        match result {
+            // A heal does not change the expected content, whether or not it succeeded.
+            _ if heals => checksums.end(span),
+            // The filler of a lost block must never pass verification.
+            Ok(_) if marks_lost => checksums.end_write(span, Some(&[UNKNOWN])),
+            _ if what == "write" => checksums.end_write(span, result.ok()),
+            Ok(sums) if !poisoned => {
+                assert_eq!(sums.len(), span.blocks as usize);
+                let requester = Requester::Command { id, lba, learn };
+                return self.check(
+                    Check {
+                        requester,
+                        span,
+                        since,
+                    },
+                    sums,
+                    out,
+                );
+            }
+            Ok(_) | Err(_) => checksums.end(span),
+        }
+        self.on_data_done(id, outcome, out);
+    }
+
+    /// Returns the blocks of a span that count as lost whatever was read. Without checksums, a block in the
+    /// failed-block list cannot be shown to be intact.
+    fn unverifiable_failed_blocks(&self, span: Span) -> u32 {
+        match self.checksums {
+            None => self.failed.mask(span),
+            Some(_) => 0,
+        }
+    }
+
+    /// Verifies a read, either now or when its checksum block has been loaded.
+    pub(super) fn check(&mut self, check: Check, sums: &[u32], out: &mut Outbox) {
+        let checksums = self.checksums.as_mut().expect("the store has checksums");
+        if !checksums.is_resident(check.span) {
+            return checksums.wait(check, sums);
+        }
+        let learn = matches!(check.requester, Requester::Command { learn: true, .. });
+        let failed = match check.requester {
+            // The data of a heal comes from another replica, so this device's failed-block list does not apply.
+            Requester::Command { id, .. } if self.is_heal(id) => 0,
+            Requester::Command { .. } | Requester::Copy => self.failed.mask(check.span),
+        };
+        let checksums = self.checksums.as_mut().expect("the store has checksums");
+        let verified = checksums.verify(check, sums, learn, failed);
+        checksums.end(check.span);
+        if let Requester::Command { id, .. } = check.requester
+            && let Kind::Heal(healing) = self.active_mut(id).kind
+        {
+            return self.on_heal_checked(id, healing, &verified, out);
+        }
+        self.count_verified(&verified);
+        match check.requester {
+            Requester::Command { id, lba, .. }
+                if matches!(self.active_mut(id).kind, Kind::Scrub(_)) =>
+            {
+                self.on_scrubbed(id, lba, check.span.blocks, Some(&verified));
+                self.on_data_done(id, Ok(()), out);
+            }
+            Requester::Command { id, lba, .. } => {
+                let nsid = Nsid(self.active_mut(id).nsid);
+                let outcome = match verified.first_bad {
+                    None => Ok(()),
+                    Some((nth, [written, _])) if written == UNKNOWN => Err(StoreFault::Lost {
+                        nsid,
+                        lba: Lba(lba.0 + u64::from(nth)),
+                    }),
+                    Some((nth, [written, read])) => Err(StoreFault::Corrupt {
+                        nsid,
+                        lba: Lba(lba.0 + u64::from(nth)),
+                        written,
+                        read,
+                    }),
+                };
+                self.on_data_done(id, outcome, out);
+            }
+            Requester::Copy => self.on_copied(check.span, verified.bad == 0, out),
+        }
+    }
+
+    fn is_heal(&self, id: CommandId) -> bool {
+        let active = self.active[id.0 as usize].as_ref();
+        active.is_some_and(|a| matches!(a.kind, Kind::Heal(_)))
+    }
+
+    fn count_verified(&mut self, verified: &VerifyResult) {
+        self.counts.blocks_verified += u64::from(verified.good);
+        self.counts.blocks_unverified += u64::from(verified.unknown);
+        self.counts.blocks_corrupt += u64::from(verified.bad - verified.failed);
+    }
+
+    /// Starts the pending reads and writes of checksum blocks, and runs the actions of completed batches.
+    pub(super) fn pump_checksums(&mut self, out: &mut Outbox) {
+        let Some(checksums) = &mut self.checksums else {
+            return;
+        };
+        while let Some(checksum_block) = checksums.next_read() {
+            self.counts.checksum_blocks_read += 1;
+            let io = self.ios.start(IoKind::ChecksumsRead(checksum_block));
+            let offset_bytes = self.sb.geometry.checksums_block_offset(checksum_block);
+            out.push(Effect::ReadChecksums { io, offset_bytes });
+        }
+        while let Some((checksum_block, bytes)) = checksums.next_write(self.sb.store) {
+            self.counts.checksum_blocks_written += 1;
+            let io = self.ios.start(IoKind::ChecksumsWrite(checksum_block));
+            let offset_bytes = self.sb.geometry.checksums_block_offset(checksum_block);
+            out.push(Effect::WriteChecksums {
+                io,
+                offset_bytes,
+                bytes,
+            });
+        }
+        while let Some(then) = self.next_done(out) {
+            match then {
+                AfterWrite::Unmark(id) => self.finish_clear_marks(id, out),
+                AfterWrite::Copied => self.finish_copies(out),
+                AfterWrite::Restored(id) => self.map_restored_blocks(id, out),
+                AfterWrite::Stop => self.checksums_stopped = true,
+                AfterWrite::List(id) => self.list_for(id),
+            }
+        }
+    }
+
+    fn next_done(&mut self, out: &mut Outbox) -> Option<AfterWrite> {
+        let checksums = self.checksums.as_mut().expect("pumped");
+        let done = checksums.next_done();
+        if done.is_some() || !checksums.start_flush() {
+            return done;
+        }
+        if self.config.volatile_cache {
+            let io = self.ios.start(IoKind::ChecksumsFlush);
+            out.push(Effect::Flush { io });
+            return None;
+        }
+        checksums.on_flushed();
+        checksums.next_done()
+    }
+
+    /// Handles the read of a checksum block. If the block is corrupt, was never written, or stays unreadable after
+    /// several attempts, all of its checksums are unknown.
+    pub(super) fn on_checksums_read(
+        &mut self,
+        checksum_block: u32,
+        read: Result<&[u8], i32>,
+        out: &mut Outbox,
+    ) {
+        let poisoned = matches!(self.phase, Phase::Poisoned(_));
+        if let (Err(_), false, Some(checksums)) = (read, poisoned, &mut self.checksums)
+            && checksums.retry_read(checksum_block)
+        {
+            return;
+        }
+        let decoded = read.map(|bytes| decode(bytes, self.sb.store, checksum_block));
+        let damaged = match &decoded {
+            Err(_) | Ok(Err(Corrupt::Checksum | Corrupt::Misplaced | Corrupt::Unknown)) => true,
+            Ok(Ok(_)) => false,
+            Ok(Err(Corrupt::Magic | Corrupt::OtherStore | Corrupt::Value | Corrupt::Length)) => {
+                false
+            }
+        };
+        self.counts.checksum_blocks_damaged += u64::from(damaged);
+        let checksums = self.checksums.as_mut().expect("the block is in flight");
+        let values = decoded.ok().and_then(Result::ok);
+        for (check, sums) in checksums.on_read(checksum_block, values) {
+            self.check(check, &sums, out);
+        }
+    }
+
+    pub(super) fn on_checksums_io(
+        &mut self,
+        checksum_block: Option<u32>,
+        result: Result<(), i32>,
+        out: &mut Outbox,
+    ) {
+        let checksums = self.checksums.as_mut().expect("the store has checksums");
+        match (result, checksum_block) {
+            (Ok(()), Some(checksum_block)) => checksums.on_written(checksum_block),
+            (Ok(()), None) => checksums.on_flushed(),
+            (Err(errno), _) => self.poison("checksum write", errno, out),
+        }
+    }
+
+    /// Aborts the reads that are waiting for checksums, because the store is poisoned.
+    pub(super) fn abort_checks(&mut self) {
+        let checks = self.checksums.as_mut().map(Checksums::abort_waiting);
+        for check in checks.into_iter().flatten() {
+            if let Requester::Command { id, .. } = check.requester {
+                self.active_mut(id).ios -= 1;
+            }
+        }
+    }
+
+    /// Marks the on-disk checksums of marked regions as untrusted after an unclean stop. A write-intent bit is durable
+    /// before the write, but the checksums are guaranteed durable only when the bit is cleared.
+    pub(super) fn distrust_marked(&mut self) {
+        if self.was_clean && !self.sb.untrusted_checksums {
+            return;
+        }
+        let Some(checksums) = &mut self.checksums else {
+            return;
+        };
+        checksums.keep_trusting(self.failed.list());
+        for slice in self.slices.values() {
+            for region in &slice.marks {
+                slice
+                    .physical_of(region)
+                    .for_each(|extent| checksums.distrust(extent));
+            }
+        }
+    }
+}
+
+impl super::slice::Slice {
+    /// Iterates over the physical extents that any generation uses in a region.
+    pub(super) fn physical_of(&self, region: u32) -> impl Iterator<Item = u32> + '_ {
+        let first = u64::from(region) * u64::from(REGION_BLOCKS);
+        let end = (first + u64::from(REGION_BLOCKS)).min(self.spec.size_blocks);
+        let extents = (first..end).step_by(shardmap::units::EXTENT_BLOCKS as usize);
+        extents.flat_map(|lba| {
+            let (leaf, index) = self.locate(Lba(lba));
+            let cells = self.leaves.get(&leaf).map(|l| l.cells(index, u32::MAX));
+            cells
+                .into_iter()
+                .flatten()
+                .filter_map(|(_, cell)| cell.physical)
+        })
+    }
+}

@@ -1,0 +1,139 @@
+//! The message channels between the control thread and the reactor thread.
+//!
+//! Both directions are bounded, and neither loses messages. The control thread waits while the reactor's mailbox is
+//! full. The reactor never waits; it queues the messages that do not fit.
+
+use host::{Notice, Request, VolumeEvent};
+use prometheus_client::registry::Registry;
+use reactor::Mailbox;
+use shardmap::units::VolumeId;
+use std::collections::{BTreeSet, VecDeque};
+use std::time::Duration;
+use tokio::sync::mpsc;
+use tokio::sync::mpsc::error::TrySendError;
+use tokio::sync::oneshot;
+use volume::MetadAnswer;
+
+pub(crate) const TO_REACTOR_MAX: usize = 1024;
+/// The capacity of the channel to the control thread. The reactor queues further messages itself.
+pub(crate) const TO_CONTROL_MAX: usize = 4096;
+/// How long the control thread waits before it retries a full mailbox.
+const RETRY_INTERVAL: Duration = Duration::from_millis(1);
+
+#[derive(Debug)]
+pub(crate) enum ToReactor {
+    /// A request of the host's state machine for one volume.
+    Volume(VolumeId, Request),
+    /// All volumes that the operator wants attached to this host.
+    Wanted(BTreeSet<VolumeId>),
+    Metad(MetadAnswer),
+    /// A request for the current metrics.
+    Metrics(oneshot::Sender<Registry>),
+}
+
+/// Sends a message to the reactor, waiting while its mailbox is full.
+pub(crate) async fn send(mailbox: &Mailbox<ToReactor>, mut message: ToReactor) {
+    while let Err(back) = mailbox.send(message) {
+        message = back;
+        tokio::time::sleep(RETRY_INTERVAL).await;
+    }
+}
+
+/// Returns whether a message supersedes an earlier one.
+fn replaces(message: &Notice, earlier: &Notice) -> bool {
+    match (message, earlier) {
+        (
+            Notice::Volume(volume, VolumeEvent::Status { .. }),
+            Notice::Volume(other, VolumeEvent::Status { .. }),
+        ) => volume == other,
+        (Notice::Progress(volume, now), Notice::Progress(other, then)) => {
+            (volume, now.store) == (other, then.store)
+        }
+        _ => false,
+    }
+}
+
+/// The control thread's end of the channel from the reactor.
+pub(crate) type ControlReceiver = mpsc::Receiver<Notice>;
+
+/// The reactor's end of the channel to the control thread.
+#[derive(Debug)]
+pub(crate) struct ControlSender {
+    channel: mpsc::Sender<Notice>,
+    /// The messages that did not fit into the channel, in order. Of repeated status and progress reports, only the
+    /// newest is kept.
+    waiting: VecDeque<Notice>,
+}
+
+impl ControlSender {
+    pub(crate) fn new(channel: mpsc::Sender<Notice>) -> Self {
+        Self {
+            channel,
+            waiting: VecDeque::new(),
+        }
+    }
+
+    pub(crate) fn send(&mut self, message: Notice) {
+        self.waiting.retain(|earlier| !replaces(&message, earlier));
+        self.waiting.push_back(message);
+        self.flush();
+    }
+
+    /// Sends the queued messages that fit into the channel. Returns false if some remain.
+    pub(crate) fn flush(&mut self) -> bool {
+        while let Some(message) = self.waiting.pop_front() {
+            match self.channel.try_send(message) {
+                Ok(()) => {}
+                Err(TrySendError::Full(message)) => {
+                    self.waiting.push_front(message);
+                    return false;
+                }
+                // The control thread is gone, and the process is about to exit.
+                Err(TrySendError::Closed(_)) => {}
+            }
+        }
+        true
+    }
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+
+    const VOLUME: VolumeId = VolumeId([7; 16]);
+
+    fn status(serving: bool) -> Notice {
+        let out_of_sync = Vec::new();
+        let status = VolumeEvent::Status {
+            serving,
+            out_of_sync,
+            to_reconcile: 0,
+        };
+        Notice::Volume(VOLUME, status)
+    }
+
+    #[test]
+    fn messages_that_do_not_fit_into_the_channel_arrive_later_and_in_order() {
+        let (channel, mut control) = mpsc::channel(1);
+        let mut sender = ControlSender::new(channel);
+        sender.send(Notice::ResilverAborted(VOLUME));
+        sender.send(status(false));
+        sender.send(Notice::Volume(VOLUME, VolumeEvent::Detached));
+        sender.send(status(true));
+        assert!(!sender.flush());
+        let mut received = Vec::new();
+        while let Ok(message) = control.try_recv() {
+            received.push(message);
+            sender.flush();
+        }
+        assert!(sender.flush());
+        assert!(matches!(
+            received[..],
+            [
+                Notice::ResilverAborted(VOLUME),
+                Notice::Volume(VOLUME, VolumeEvent::Detached),
+                Notice::Volume(VOLUME, VolumeEvent::Status { serving: true, .. }),
+            ]
+        ));
+    }
+}

@@ -1,0 +1,407 @@
+//! The NBD front end of clientd: attached volumes become exports, and requests of NBD clients go to the gate.
+
+mod listeners;
+mod records;
+
+use crate::config::ClientdConfig;
+use anyhow::Context as _;
+use host::{DeviceEvent, DeviceOp, FrontEnd, Gate};
+use listeners::Addresses;
+use nbd::{ExportId, ExportSpec, Fault, Outcome, Piece, PieceId, Server, Transport};
+use reactor::{Completion, Driver};
+use records::Records;
+use shardmap::device::Via;
+use shardmap::dirty::BlockSet;
+use shardmap::grant::AttachGrant;
+use shardmap::units::{
+    BLOCK_BYTES, Incarnation, Lba, REGION_BLOCKS, RegionIndex, StoreId, VolumeId,
+};
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
+use std::ops::Range;
+use volume::limits::{HOST_OPS_MAX, IO_BLOCKS_MAX, PRESENCE_REGIONS, ZERO_BLOCKS_MAX};
+use volume::{HostBuffer, HostFault, VolumeEvent};
+
+// Each piece is one request to the gate, and the pieces of an export plus one flush must fit in a volume.
+const _: () = assert!(nbd::limits::PIECE_BYTES_MAX == IO_BLOCKS_MAX * BLOCK_BYTES);
+const _: () = assert!(nbd::limits::RANGE_BYTES_MAX == ZERO_BLOCKS_MAX * BLOCK_BYTES);
+const _: () =
+    assert!(nbd::limits::RANGE_BYTES_MAX == PRESENCE_REGIONS * REGION_BLOCKS * BLOCK_BYTES);
+const _: () = assert!((nbd::limits::EXPORT_PIECES_MAX as usize) < HOST_OPS_MAX);
+
+const BLOCK: u64 = BLOCK_BYTES as u64;
+/// The request id of the flush that follows the last client. No piece has it.
+const OWN_FLUSH: u64 = 1 << 63;
+/// The maximum number of clients that a refused detach names. The message must fit in a report to metad.
+const CLIENTS_NAMED_MAX: usize = 4;
+
+/// Whether a client may rely on writes that are not flushed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Usage {
+    Unused,
+    Used,
+    /// The last client has left; a flush is due.
+    Left,
+    /// A flush that started after the last disconnect is in progress.
+    Flushing,
+}
+
+#[derive(Debug)]
+struct Export {
+    spec: ExportSpec,
+    uri: String,
+    /// Set while the server offers the export.
+    id: Option<ExportId>,
+    usage: Usage,
+    has_flush_in_flight: bool,
+    has_failed: bool,
+    /// False once the operator has asked for a detach, or has forced one.
+    is_wanted: bool,
+}
+
+/// The volumes that are exported, or about to be.
+#[derive(Debug)]
+struct Table {
+    exports: BTreeMap<VolumeId, Export>,
+    volumes: BTreeMap<ExportId, VolumeId>,
+    records: Records,
+}
+
+#[derive(Debug)]
+pub(crate) struct NbdFrontEnd {
+    server: Server,
+    addresses: Addresses,
+    table: Table,
+    device_events: Vec<DeviceEvent>,
+}
+
+impl NbdFrontEnd {
+    /// Starts to listen. There are no exports yet.
+    pub(crate) fn new(
+        io: &mut dyn Driver,
+        owner: u8,
+        config: &ClientdConfig,
+    ) -> anyhow::Result<Self> {
+        let dir = &config.runtime_dir;
+        let records = Records::load(dir, boot_id()?)
+            .with_context(|| format!("cannot read {}/nbd", dir.display()))?;
+        let mut server = Server::new(owner);
+        Ok(Self {
+            addresses: Addresses::listen(io, &mut server, config)?,
+            server,
+            table: Table {
+                exports: BTreeMap::new(),
+                volumes: BTreeMap::new(),
+                records,
+            },
+            device_events: Vec::new(),
+        })
+    }
+
+    /// Sets the volumes that are wanted on this host. Other exports accept no new clients, and the records of an
+    /// earlier clientd about other volumes are deleted.
+    pub(crate) fn set_wanted(&mut self, wanted: &BTreeSet<VolumeId>) {
+        let Table {
+            exports, records, ..
+        } = &mut self.table;
+        for (volume, export) in exports.iter_mut() {
+            export.is_wanted = wanted.contains(volume);
+        }
+        records.retain(|volume| wanted.contains(&volume) || exports.contains_key(&volume));
+    }
+
+    fn complete(&mut self, id: PieceId, result: Result<(), HostFault>, buffer: HostBuffer) {
+        match (result, buffer) {
+            (Err(fault), _) => self.server.complete(id, Err(fault_of(fault))),
+            (Ok(()), HostBuffer::Read(data)) => self.server.complete(id, Ok(Outcome::Read(data))),
+            (Ok(()), HostBuffer::Changes(found)) => {
+                let next_data = |offset_bytes| next_data(&found.blocks, offset_bytes);
+                self.server
+                    .complete(id, Ok(Outcome::Allocation(&next_data)));
+            }
+            (Ok(()), HostBuffer::Write(_) | HostBuffer::None) => {
+                self.server.complete(id, Ok(Outcome::Done))
+            }
+        }
+    }
+}
+
+impl Table {
+    fn get_mut(&mut self, volume: VolumeId) -> &mut Export {
+        self.exports.get_mut(&volume).expect("it was reserved")
+    }
+
+    /// Flushes the exports whose last client has left.
+    fn flush_unused(&mut self, io: &mut dyn Driver, gate: &mut Gate) {
+        for (volume, export) in &mut self.exports {
+            if export.usage == Usage::Left && !export.has_flush_in_flight {
+                export.usage = Usage::Flushing;
+                // If the volume is gone the record stays in use, which is safe.
+                export.has_flush_in_flight =
+                    gate.submit(io, *volume, OWN_FLUSH, DeviceOp::Flush).is_ok();
+            }
+        }
+    }
+
+    fn on_flushed(&mut self, volume: VolumeId, result: Result<(), HostFault>) {
+        let export = self.get_mut(volume);
+        export.has_flush_in_flight = false;
+        if export.usage == Usage::Flushing && result.is_ok() {
+            export.usage = Usage::Unused;
+            match self.records.set_in_use(volume, false) {
+                Ok(()) => tracing::info!(%volume, "flushed after the last NBD client left"),
+                Err(reason) => {
+                    tracing::error!(%volume, why = reason, "the export is still recorded as in use")
+                }
+            }
+        }
+    }
+}
+
+/// The storage back end of the NBD server, which sends its requests to the volumes.
+struct Backend<'a> {
+    table: &'a mut Table,
+    gate: &'a mut Gate,
+}
+
+impl nbd::Backend for Backend<'_> {
+    fn submit(
+        &mut self,
+        io: &mut dyn Driver,
+        export: ExportId,
+        id: PieceId,
+        piece: Piece,
+    ) -> Result<(), Fault> {
+        let volume = self.table.volumes[&export];
+        self.gate
+            .submit(io, volume, id.0, device_op(piece))
+            .map_err(fault_of)
+    }
+
+    fn admit(&mut self, export: ExportId) -> Result<(), String> {
+        let volume = self.table.volumes[&export];
+        let export = self.table.get_mut(volume);
+        let name = &export.spec.name;
+        if !export.is_wanted {
+            return Err(format!(
+                "volume {name} is being detached from this host, and accepts no new clients"
+            ));
+        }
+        if export.has_failed {
+            return Err(format!(
+                "volume {name} has failed on this host; `ubsctl volume explain {name}` says why; detach it and \
+                 attach it again"
+            ));
+        }
+        // Writes over TCP are durable before they are acknowledged, and a view has none.
+        if export.spec.transport == Transport::Unix && !export.spec.read_only {
+            self.table.records.set_in_use(volume, true)?;
+            self.table.get_mut(volume).usage = Usage::Used;
+        }
+        Ok(())
+    }
+
+    fn on_unused(&mut self, export: ExportId) {
+        let export = self.table.get_mut(self.table.volumes[&export]);
+        if export.usage == Usage::Used {
+            export.usage = Usage::Left;
+        }
+    }
+}
+
+impl FrontEnd for NbdFrontEnd {
+    type Observed = Infallible;
+
+    fn reserve(
+        &mut self,
+        granted: &AttachGrant,
+    ) -> Result<Option<BTreeMap<StoreId, Incarnation>>, String> {
+        let transport = if granted.via == Via::NbdTcp {
+            Transport::Tcp
+        } else {
+            Transport::Unix
+        };
+        let name = self
+            .table
+            .records
+            .claim_name(granted.volume, &granted.name)?;
+        let trusted_stores = self.table.records.trusted_stores(granted)?;
+        let export = Export {
+            uri: self.addresses.uri(transport, &name)?,
+            spec: ExportSpec {
+                name,
+                alias: granted.volume.to_string(),
+                transport,
+                size_bytes: granted.map.size_blocks * BLOCK,
+                sector_bytes: granted.sector_size.bytes(),
+                read_only: granted.view.is_some(),
+            },
+            id: None,
+            usage: Usage::Unused,
+            has_flush_in_flight: false,
+            has_failed: false,
+            is_wanted: true,
+        };
+        self.table.exports.insert(granted.volume, export);
+        Ok(trusted_stores)
+    }
+
+    fn open(
+        &mut self,
+        _: &mut dyn Driver,
+        volume: VolumeId,
+        size_blocks: u64,
+    ) -> Result<(), String> {
+        let export = self.table.get_mut(volume);
+        export.spec.size_bytes = size_blocks * BLOCK;
+        let id = self.server.add_export(export.spec.clone());
+        export.id = Some(id);
+        let uri = export.uri.clone();
+        // A client of the previous clientd may never return. By rule K2 this flush covers its writes.
+        if self.table.records.is_in_use(volume) {
+            self.table.get_mut(volume).usage = Usage::Left;
+        }
+        self.device_events.push(DeviceEvent::Live(volume, uri));
+        self.table.volumes.insert(id, volume);
+        Ok(())
+    }
+
+    fn grow(&mut self, volume: VolumeId, size_blocks: u64) -> Result<(), String> {
+        let export = self.table.get_mut(volume);
+        let id = export.id.ok_or("the volume is not exported")?;
+        if size_blocks * BLOCK > export.spec.size_bytes {
+            export.spec.size_bytes = size_blocks * BLOCK;
+            self.server.grow(id, export.spec.size_bytes);
+            self.device_events.push(DeviceEvent::Grown(volume));
+        }
+        Ok(())
+    }
+
+    fn stop(&mut self, io: &mut dyn Driver, _: &mut Gate, volume: VolumeId) -> bool {
+        let Some(id) = self.table.get_mut(volume).id else {
+            return false;
+        };
+        if let Err(mut clients) = self.server.remove_export(io, id) {
+            if clients.len() > CLIENTS_NAMED_MAX {
+                clients.splice(CLIENTS_NAMED_MAX.., ["others".to_owned()]);
+            }
+            let reason = format!(
+                "the NBD export is in use by {}; disconnect first",
+                clients.join(", ")
+            );
+            self.device_events
+                .push(DeviceEvent::StopRefused(volume, reason));
+        }
+        true
+    }
+
+    fn forbid_takeover(&mut self, volume: VolumeId) {
+        self.table.records.forbid_takeover(volume);
+        if let Some(export) = self.table.exports.get_mut(&volume) {
+            export.has_failed = true;
+        }
+    }
+
+    fn release(&mut self, volume: VolumeId, keep_device: bool) {
+        self.table.exports.remove(&volume);
+        if !keep_device {
+            self.table.records.retain(|other| other != volume);
+        }
+    }
+
+    fn on_event(&mut self, _: &mut dyn Driver, event: VolumeEvent) -> Option<Infallible> {
+        if let VolumeEvent::SaveTakeoverState {
+            volume,
+            epoch,
+            stores,
+        } = &event
+        {
+            self.table.records.trust(*volume, *epoch, stores);
+        } else if let VolumeEvent::HostDone {
+            volume,
+            id,
+            result,
+            buffer,
+        } = event
+        {
+            match id {
+                OWN_FLUSH => self.table.on_flushed(volume, result),
+                _ => self.complete(PieceId(id), result, buffer),
+            }
+        }
+        None
+    }
+
+    fn on_completion(&mut self, io: &mut dyn Driver, _: &mut Gate, completion: Completion) {
+        self.server.on_completion(io, completion);
+    }
+
+    fn on_iteration_end(&mut self, io: &mut dyn Driver, gate: &mut Gate) {
+        let table = &mut self.table;
+        self.server
+            .on_iteration_end(io, &mut Backend { table, gate });
+        self.table.flush_unused(io, gate);
+    }
+
+    fn take_events(&mut self) -> Vec<DeviceEvent> {
+        for id in self.server.take_removed() {
+            let volume = self.table.volumes.remove(&id).expect("it was offered");
+            self.table.get_mut(volume).id = None;
+            self.device_events.push(DeviceEvent::Gone(volume));
+        }
+        std::mem::take(&mut self.device_events)
+    }
+}
+
+fn boot_id() -> anyhow::Result<String> {
+    const PATH: &str = "/proc/sys/kernel/random/boot_id";
+    let id = std::fs::read_to_string(PATH).with_context(|| format!("cannot read {PATH}"))?;
+    Ok(id.trim().to_owned())
+}
+
+fn device_op(piece: Piece) -> DeviceOp {
+    match piece {
+        Piece::Read { offset_bytes, into } => DeviceOp::Read { offset_bytes, into },
+        Piece::Write {
+            offset_bytes,
+            data,
+            fua,
+        } => DeviceOp::Write {
+            offset_bytes,
+            data,
+            fua,
+        },
+        Piece::Flush => DeviceOp::Flush,
+        Piece::Zero {
+            offset_bytes,
+            len_bytes,
+            no_hole,
+            fua,
+        } => DeviceOp::Zero {
+            offset_bytes,
+            len_bytes,
+            no_unmap: no_hole,
+            fua,
+        },
+        Piece::Allocation { offset_bytes } => {
+            let region = offset_bytes / BLOCK / u64::from(REGION_BLOCKS);
+            let from = RegionIndex(u32::try_from(region).expect("within the volume"));
+            DeviceOp::Allocation { from }
+        }
+    }
+}
+
+/// Returns the first run of allocated bytes that ends after an offset.
+fn next_data(blocks: &BlockSet, offset_bytes: u64) -> Option<Range<u64>> {
+    let run = blocks.first_run(Lba(offset_bytes / BLOCK), u32::MAX)?;
+    Some(run.offset_bytes()..run.offset_bytes() + run.len_bytes())
+}
+
+const fn fault_of(fault: HostFault) -> Fault {
+    match fault {
+        HostFault::NoSpace => Fault::NoSpace,
+        HostFault::ReadOnly => Fault::ReadOnly,
+        HostFault::Range => Fault::Invalid,
+        HostFault::Medium | HostFault::Failed | HostFault::NotAttached => Fault::Io,
+    }
+}

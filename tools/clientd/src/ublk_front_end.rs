@@ -1,0 +1,537 @@
+//! The ublk front end of clientd. Attached volumes become block devices. This is the start of the ublk request path:
+//! each request of the kernel is submitted to the gate, and completed when the volume answers.
+
+use crate::config::UblkConfig;
+use crate::device_numbers::DeviceNumbers;
+use crate::leftover_devices;
+use crate::takeover_state::TakeoverStore;
+use crate::udev::Udev;
+use host::{DeviceEvent, DeviceOp, FrontEnd, Gate};
+use reactor::{Completion, Driver};
+use shardmap::device::SectorSize;
+use shardmap::grant::AttachGrant;
+use shardmap::units::{BLOCK_BYTES, Incarnation, StoreId, VolumeId};
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use ublk::{Device, DeviceConfig, DeviceInfo, DeviceSpec, Fault, RequestOp, TagIndex, UblkEvent};
+use uuid::Uuid;
+use volume::{HostBuffer, HostFault, VolumeEvent};
+
+/// Returns the owner tag that the kernel stores with a device. It identifies the host and the volume, so that
+/// another clientd on this machine leaves the device alone.
+pub(crate) fn owner_tag_of(host: Uuid, volume: VolumeId) -> u64 {
+    let half = |bytes: &[u8; 16]| {
+        let (head, _) = bytes.split_first_chunk::<8>().expect("a UUID has 16 bytes");
+        u64::from_le_bytes(*head)
+    };
+    half(host.as_bytes()) ^ half(&volume.0)
+}
+
+// The largest request of the kernel must fit into one operation of a volume.
+const _: () = assert!(ublk::limits::IO_BYTES_MAX == volume::limits::IO_BLOCKS_MAX * BLOCK_BYTES);
+const _: () =
+    assert!(ublk::limits::RANGE_BYTES_MAX == volume::limits::ZERO_BLOCKS_MAX * BLOCK_BYTES);
+
+/// The maximum number of in-flight requests of all devices together. Each needs an op of the reactor.
+pub(crate) const REQUESTS_MAX: u32 = 16 * 1024;
+
+/// Checks that a device with this many requests fits beside the other devices.
+pub(crate) fn check_capacity(
+    others: impl Iterator<Item = u32> + Clone,
+    requests: u32,
+) -> Result<(), String> {
+    let (count, taken) = (others.clone().count(), others.sum::<u32>());
+    if taken + requests <= REQUESTS_MAX {
+        return Ok(());
+    }
+    Err(format!(
+        "the devices of this host may have {REQUESTS_MAX} requests in flight; {count} devices already use \
+         {taken}, and this one needs {requests}; lower ublk.queue_depth or ublk.queue_count in clientd.toml and \
+         restart clientd, then detach and attach volumes to apply the new setting"
+    ))
+}
+
+/// Returns how many new devices fit on this host.
+pub(crate) fn devices_max(settings: &UblkConfig) -> u32 {
+    REQUESTS_MAX / requests_of_new(settings)
+}
+
+fn requests_of_new(settings: &UblkConfig) -> u32 {
+    let queues = settings.queue_count.min(ublk::queues_max());
+    u32::from(queues) * u32::from(settings.queue_depth)
+}
+
+#[derive(Debug)]
+struct UblkDevice {
+    volume: VolumeId,
+    /// The N of `/dev/ublkbN`.
+    number: u32,
+    device: Device,
+}
+
+/// The properties of a volume's device, reserved before it is created.
+#[derive(Debug)]
+struct Reserved {
+    name: String,
+    /// The number of the device that an earlier clientd left, if any.
+    leftover: Option<u32>,
+    requests: u32,
+    read_only: bool,
+    sector_size: SectorSize,
+}
+
+#[derive(Debug)]
+pub(crate) struct UblkFrontEnd {
+    owner: u8,
+    host: Uuid,
+    settings: UblkConfig,
+    numbers: DeviceNumbers,
+    udev: Udev,
+    takeover: TakeoverStore,
+    /// The reservations of the volumes that are attached or about to be.
+    reserved: BTreeMap<VolumeId, Reserved>,
+    /// The devices by token index. A process never reuses an index.
+    disks: BTreeMap<u32, UblkDevice>,
+    next_index: u32,
+    scratch: Vec<UblkEvent>,
+    device_events: Vec<DeviceEvent>,
+}
+
+impl UblkFrontEnd {
+    /// Creates the front end without devices. `host` is this clientd's identity.
+    pub(crate) fn new(
+        owner: u8,
+        host: Uuid,
+        settings: UblkConfig,
+        numbers: DeviceNumbers,
+        udev: Udev,
+        takeover: TakeoverStore,
+    ) -> Self {
+        Self {
+            owner,
+            host,
+            settings,
+            numbers,
+            udev,
+            takeover,
+            reserved: BTreeMap::new(),
+            disks: BTreeMap::new(),
+            next_index: 0,
+            scratch: Vec::new(),
+            device_events: Vec::new(),
+        }
+    }
+
+    /// Prevents any later takeover of the volume's device, if an earlier clientd may have left one.
+    pub(crate) fn forbid_takeover_of_leftover(&mut self, volume: VolumeId) {
+        if self.takeover.has(volume) {
+            self.forbid_takeover(volume);
+        }
+    }
+
+    /// Returns the maximum number of in-flight requests of a leftover device, or of a new one.
+    fn requests_of(&self, leftover: Option<&DeviceInfo>) -> u32 {
+        leftover.map_or_else(
+            || requests_of_new(&self.settings),
+            |device| u32::from(device.queue_count) * u32::from(device.queue_depth),
+        )
+    }
+
+    /// Creates a device, or takes over the one that an earlier clientd left.
+    fn create_or_recover(
+        &mut self,
+        io: &mut dyn Driver,
+        volume: VolumeId,
+        size_blocks: u64,
+    ) -> Result<(), String> {
+        let (owner, index, owner_tag) =
+            (self.owner, self.next_index, owner_tag_of(self.host, volume));
+        self.next_index += 1;
+        let reserved = &self.reserved[&volume];
+        let leftover = reserved.leftover;
+        let number = leftover.unwrap_or_else(|| self.free_number(volume));
+        let opened = match leftover {
+            Some(device) => {
+                tracing::info!(%volume, device, "taking over the device of an earlier clientd");
+                Device::recover(io, owner, index, device, owner_tag)
+            }
+            None => {
+                if let Err(error) = self.udev.describe(number, volume, &reserved.name) {
+                    tracing::warn!(%volume, %error, "cannot create the link in /dev/ublkstor");
+                }
+                let spec = DeviceSpec {
+                    wanted_id: Some(number),
+                    size_blocks,
+                    sector_bytes: reserved.sector_size.bytes(),
+                    queue_count: self.settings.queue_count,
+                    queue_depth: self.settings.queue_depth,
+                    read_only: reserved.read_only,
+                    boundary_blocks: None,
+                    owner_tag,
+                };
+                Device::create(io, DeviceConfig { owner, index, spec })
+            }
+        };
+        let device = opened.map_err(|error| error.to_string())?;
+        self.numbers.set(volume, number);
+        let disk = UblkDevice {
+            volume,
+            number,
+            device,
+        };
+        self.disks.insert(index, disk);
+        Ok(())
+    }
+
+    fn free_number(&self, volume: VolumeId) -> u32 {
+        let ours = |number| self.disks.values().any(|disk| disk.number == number);
+        self.numbers.choose(volume, |number| {
+            !ours(number) && !ublk::char_path(number).exists()
+        })
+    }
+
+    fn remove(&mut self, index: u32) {
+        if let Some(UblkDevice { volume, number, .. }) = self.disks.remove(&index) {
+            self.udev.forget(number);
+            self.numbers.retain(|other| other != volume);
+        }
+    }
+
+    fn index_of(&self, volume: VolumeId) -> Option<u32> {
+        self.disks
+            .iter()
+            .find(|(_, disk)| disk.volume == volume)
+            .map(|(index, _)| *index)
+    }
+
+    /// Completes a request to the kernel.
+    fn complete(
+        &mut self,
+        io: &mut dyn Driver,
+        volume: VolumeId,
+        id: u64,
+        result: Result<(), HostFault>,
+        buffer: HostBuffer,
+    ) {
+        let (index, tag) = split(id);
+        let Some(disk) = self.disks.get_mut(&index) else {
+            return tracing::debug!(%volume, id, "a request completed after its device was removed");
+        };
+        let data = match (result, buffer) {
+            (Ok(()), HostBuffer::Read(into)) => Some(into.freeze()),
+            (Ok(()) | Err(_), _) => None,
+        };
+        disk.device
+            .complete(io, tag, result.map_err(fault_of), data);
+    }
+
+    /// Calls `act` on a device and handles the resulting events.
+    fn with_device(
+        &mut self,
+        io: &mut dyn Driver,
+        gate: &mut Gate,
+        index: u32,
+        act: impl FnOnce(&mut Device, &mut dyn Driver, &mut Vec<UblkEvent>),
+    ) {
+        let mut events = std::mem::take(&mut self.scratch);
+        if let Some(disk) = self.disks.get_mut(&index) {
+            act(&mut disk.device, io, &mut events);
+        }
+        self.handle(io, gate, index, events);
+    }
+
+    fn handle(
+        &mut self,
+        io: &mut dyn Driver,
+        gate: &mut Gate,
+        index: u32,
+        mut events: Vec<UblkEvent>,
+    ) {
+        for event in events.drain(..) {
+            let Some(disk) = self.disks.get_mut(&index) else {
+                break;
+            };
+            let volume = disk.volume;
+            match event {
+                UblkEvent::Request { tag, op } => submit(io, gate, disk, index, tag, op),
+                UblkEvent::Live { path, .. } => {
+                    self.device_events
+                        .push(DeviceEvent::Live(volume, path.display().to_string()));
+                }
+                UblkEvent::StopRefused { error } => {
+                    self.device_events
+                        .push(DeviceEvent::StopRefused(volume, error.to_string()));
+                }
+                UblkEvent::Grown { size_blocks } => {
+                    tracing::info!(%volume, size_blocks, "the device has grown");
+                    self.device_events.push(DeviceEvent::Grown(volume));
+                }
+                UblkEvent::GrowFailed { error } => {
+                    tracing::error!(%volume, %error, "the device could not grow");
+                    self.device_events
+                        .push(DeviceEvent::NotGrown(volume, error.to_string()));
+                }
+                UblkEvent::Stopped => {
+                    self.remove(index);
+                    self.device_events.push(DeviceEvent::Gone(volume));
+                }
+                UblkEvent::Failed { error, must_exit } => {
+                    assert!(
+                        !must_exit,
+                        "{volume}: {error}; the next clientd takes the device over"
+                    );
+                    self.remove(index);
+                    self.device_events
+                        .push(DeviceEvent::Failed(volume, error.to_string()));
+                }
+            }
+        }
+        self.scratch = events;
+    }
+}
+
+impl FrontEnd for UblkFrontEnd {
+    type Observed = Infallible;
+
+    fn reserve(
+        &mut self,
+        granted: &AttachGrant,
+    ) -> Result<Option<BTreeMap<StoreId, Incarnation>>, String> {
+        let volume = granted.volume;
+        let leftover = leftover_devices::find(owner_tag_of(self.host, volume))?;
+        let requests = self.requests_of(leftover.as_ref());
+        check_capacity(self.reserved.values().map(|r| r.requests), requests)?;
+        let reserved = Reserved {
+            name: granted.name.clone(),
+            leftover: leftover.map(|device| device.id),
+            requests,
+            read_only: granted.view.is_some(),
+            sector_size: granted.sector_size,
+        };
+        // A view is immutable and identical on every store, so it needs no takeover state.
+        let asks = reserved.leftover.is_some() && !reserved.read_only;
+        let trusted = asks.then(|| self.takeover.load(volume, granted.held_since));
+        self.reserved.insert(volume, reserved);
+        Ok(trusted)
+    }
+
+    fn open(
+        &mut self,
+        io: &mut dyn Driver,
+        volume: VolumeId,
+        size_blocks: u64,
+    ) -> Result<(), String> {
+        if self.reserved[&volume].read_only {
+            // A view trusts no stores, but a record is still needed to show that a device may exist.
+            self.forbid_takeover(volume);
+        }
+        self.create_or_recover(io, volume, size_blocks)
+    }
+
+    fn grow(&mut self, volume: VolumeId, size_blocks: u64) -> Result<(), String> {
+        let disk = self.disks.values_mut().find(|disk| disk.volume == volume);
+        let disk = disk.ok_or("there is no device")?;
+        if size_blocks <= disk.device.size_blocks() {
+            return Ok(());
+        }
+        disk.device.grow(size_blocks).map_err(|e| e.to_string())
+    }
+
+    fn stop(&mut self, io: &mut dyn Driver, gate: &mut Gate, volume: VolumeId) -> bool {
+        let Some(index) = self.index_of(volume) else {
+            return false;
+        };
+        let stop = |device: &mut Device, io: &mut dyn Driver, events: &mut Vec<UblkEvent>| {
+            device.stop(io, false, events);
+        };
+        self.with_device(io, gate, index, stop);
+        true
+    }
+
+    fn forbid_takeover(&mut self, volume: VolumeId) {
+        if let Err(error) = self.takeover.forbid_takeover(volume) {
+            tracing::error!(%volume, %error, "cannot invalidate the takeover state");
+        }
+    }
+
+    fn release(&mut self, volume: VolumeId, keep_device: bool) {
+        self.reserved.remove(&volume);
+        if !keep_device {
+            self.takeover.forget(volume);
+        }
+    }
+
+    fn on_event(&mut self, io: &mut dyn Driver, event: VolumeEvent) -> Option<Infallible> {
+        match event {
+            VolumeEvent::HostDone {
+                volume,
+                id,
+                result,
+                buffer,
+            } => self.complete(io, volume, id, result, buffer),
+            VolumeEvent::SaveTakeoverState {
+                volume,
+                epoch,
+                stores,
+            } => {
+                if let Err(error) = self.takeover.save(volume, epoch, &stores) {
+                    tracing::error!(
+                        %volume,
+                        %error,
+                        "cannot save the takeover state; the device may fail if clientd restarts"
+                    );
+                }
+            }
+            VolumeEvent::Attached { .. }
+            | VolumeEvent::AttachFailed { .. }
+            | VolumeEvent::AskMetad(_)
+            | VolumeEvent::Snapshot(_)
+            | VolumeEvent::Detached { .. }
+            | VolumeEvent::Failed { .. }
+            | VolumeEvent::Progress { .. }
+            | VolumeEvent::Resilvered { .. }
+            | VolumeEvent::Transition { .. } => {}
+        }
+        None
+    }
+
+    fn on_completion(&mut self, io: &mut dyn Driver, gate: &mut Gate, completion: Completion) {
+        let index = completion.token.index;
+        self.with_device(io, gate, index, |device, io, events| {
+            device.on_completion(io, completion, events);
+        });
+    }
+
+    /// Retries the requests that waited for a buffer.
+    fn on_iteration_end(&mut self, io: &mut dyn Driver, gate: &mut Gate) {
+        let indices: Vec<u32> = self.disks.keys().copied().collect();
+        for index in indices {
+            self.with_device(io, gate, index, |device, io, events| {
+                device.on_iteration_end(io, events);
+            });
+        }
+    }
+
+    fn take_events(&mut self) -> Vec<DeviceEvent> {
+        std::mem::take(&mut self.device_events)
+    }
+}
+
+/// Builds the request ID for the volume from the device index and the tag.
+fn join(index: u32, tag: TagIndex) -> u64 {
+    u64::from(index) << 32 | u64::from(tag.0)
+}
+
+fn split(id: u64) -> (u32, TagIndex) {
+    let part = |n: u64| u32::try_from(n & u64::from(u32::MAX)).expect("masked");
+    (part(id >> 32), TagIndex(part(id)))
+}
+
+fn submit(
+    io: &mut dyn Driver,
+    gate: &mut Gate,
+    disk: &mut UblkDevice,
+    index: u32,
+    tag: TagIndex,
+    op: RequestOp,
+) {
+    if let Err(fault) = gate.submit(io, disk.volume, join(index, tag), device_op(op)) {
+        disk.device.complete(io, tag, Err(fault_of(fault)), None);
+    }
+}
+
+fn device_op(op: RequestOp) -> DeviceOp {
+    match op {
+        RequestOp::Read {
+            offset_bytes, into, ..
+        } => DeviceOp::Read { offset_bytes, into },
+        RequestOp::Write {
+            offset_bytes,
+            fua,
+            data,
+            ..
+        } => DeviceOp::Write {
+            offset_bytes,
+            data,
+            fua,
+        },
+        RequestOp::Flush => DeviceOp::Flush,
+        RequestOp::Discard {
+            offset_bytes,
+            len_bytes,
+        } => DeviceOp::Zero {
+            offset_bytes,
+            len_bytes,
+            no_unmap: false,
+            fua: false,
+        },
+        RequestOp::WriteZeroes {
+            offset_bytes,
+            len_bytes,
+            no_unmap,
+            fua,
+        } => DeviceOp::Zero {
+            offset_bytes,
+            len_bytes,
+            no_unmap,
+            fua,
+        },
+    }
+}
+
+/// Converts a volume's error into the error for the kernel.
+fn fault_of(fault: HostFault) -> Fault {
+    match fault {
+        HostFault::NoSpace => Fault::NoSpace,
+        HostFault::Medium
+        | HostFault::Range
+        | HostFault::ReadOnly
+        | HostFault::Failed
+        | HostFault::NotAttached => Fault::Io,
+    }
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+
+    #[test]
+    fn device_and_tag_survive_the_request_id() {
+        let id = join(7, TagIndex(127));
+        assert_eq!(split(id), (7, TagIndex(127)));
+    }
+
+    #[test]
+    fn the_owner_tag_differs_between_hosts_and_between_volumes() {
+        let (host, other) = (Uuid::from_u128(1 << 100), Uuid::from_u128(2 << 100));
+        let (one, two) = (VolumeId([1; 16]), VolumeId([2; 16]));
+        assert_ne!(owner_tag_of(host, one), owner_tag_of(other, one));
+        assert_ne!(owner_tag_of(host, one), owner_tag_of(host, two));
+    }
+
+    #[test]
+    fn a_device_that_needs_more_requests_than_are_left_is_refused_with_the_remedy() {
+        let others = [1024; 15];
+        assert_eq!(check_capacity(others.into_iter(), 1024), Ok(()));
+        let refused = check_capacity([1024; 16].into_iter(), 1).unwrap_err();
+        for output in ["16384 requests", "16 devices", "ublk.queue_depth"] {
+            assert!(refused.contains(output), "{refused}");
+        }
+    }
+
+    #[test]
+    fn the_reported_device_limit_is_the_number_that_fits() {
+        let settings = UblkConfig::default();
+        let most = devices_max(&settings);
+        let each = requests_of_new(&settings);
+        let others = std::iter::repeat_n(each, most as usize - 1);
+        assert_eq!(check_capacity(others.clone(), each), Ok(()));
+        assert!(check_capacity(others.chain([each]), each).is_err());
+    }
+
+    #[test]
+    fn only_a_full_store_is_reported_as_no_space() {
+        assert_eq!(fault_of(HostFault::NoSpace), Fault::NoSpace);
+        assert_eq!(fault_of(HostFault::Medium), Fault::Io);
+    }
+}

@@ -1,0 +1,225 @@
+//! Metadata backups (images) in a bucket. The leader uploads them, and a member with an empty data directory checks for
+//! them before it creates a cluster.
+
+use bucket::config::{BucketConfig, ConfigError};
+use bucket::metadata_backups::core::{MetadataBackupId, UploadAction, UploadResult, Uploader};
+use bucket::metadata_backups::{ClusterBackups, frame_backup, list_backups, list_clusters};
+use bucket::s3::S3;
+use bucket::{Bucket as _, Fault, Retrying};
+use bytes::Bytes;
+use control_api::Stage;
+use control_api::wall_clock::unix_ms;
+use control_node::{MetadataBackup, Node};
+use shardmap::units::Moment;
+use std::cell::{Cell, RefCell};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+use uuid::Uuid;
+
+/// After retrying a request for this long, metad raises an event.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
+/// The interval at which an empty member checks the bucket again while it may not create a cluster.
+const POLL_INTERVAL: Duration = Duration::from_secs(10);
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Unusable {
+    #[error("{0}")]
+    File(#[from] ConfigError),
+    #[error("bucket {name}: {source}")]
+    Client { name: String, source: io::Error },
+}
+
+#[derive(Debug)]
+pub(crate) struct MetadataBackups {
+    pub(crate) name: String,
+    /// The directory of the bucket file.
+    directory: PathBuf,
+    /// `None` until the bucket file is read, and after a failure, so that a corrected file takes effect without a restart.
+    client: RefCell<Option<Rc<Retrying<S3>>>>,
+    began: Instant,
+    /// On the leader, the time of the oldest change that is not backed up yet.
+    behind_since: Cell<Option<Moment>>,
+}
+
+impl MetadataBackups {
+    /// Uses the bucket file in `buckets/` next to `config`, the daemon's configuration file. It is read on first use.
+    pub(crate) fn new(config: &Path, name: &str) -> Self {
+        Self {
+            name: name.to_owned(),
+            directory: config.parent().unwrap_or(Path::new(".")).join("buckets"),
+            client: RefCell::new(None),
+            began: Instant::now(),
+            behind_since: Cell::new(None),
+        }
+    }
+
+    /// Returns the client. If there is none yet, creates it from the bucket file.
+    pub(crate) fn open(&self) -> Result<Rc<Retrying<S3>>, Unusable> {
+        if let Some(client) = &*self.client.borrow() {
+            return Ok(Rc::clone(client));
+        }
+        let file = BucketConfig::load(&self.directory, &self.name)?;
+        let client = S3::new(&file).map_err(|source| Unusable::Client {
+            name: self.name.clone(),
+            source,
+        })?;
+        let client = Rc::new(Retrying::new(client, RETRY_TIMEOUT));
+        self.client.replace(Some(Rc::clone(&client)));
+        Ok(client)
+    }
+
+    /// Runs requests with the client. After a failure, the next call reads the bucket file again.
+    async fn with_bucket<T>(
+        &self,
+        requests: impl AsyncFnOnce(&Retrying<S3>) -> Result<T, Fault>,
+    ) -> Result<T, Fault> {
+        let client = self.open().map_err(|error| {
+            Fault::refused(
+                error.to_string(),
+                "metad reads the bucket file again without a restart",
+            )
+        })?;
+        requests(&client)
+            .await
+            .inspect_err(|_| drop(self.client.take()))
+    }
+
+    fn now(&self) -> Moment {
+        Moment(u64::try_from(self.began.elapsed().as_nanos()).unwrap_or(u64::MAX))
+    }
+
+    /// Returns the age in seconds of the oldest change that is not backed up. It is zero except on the leader.
+    pub(crate) fn lag_s(&self) -> f64 {
+        let since = self.behind_since.get();
+        let ns = since.map_or(0, |since| self.now().since_ns(since));
+        Duration::from_nanos(ns).as_secs_f64()
+    }
+
+    /// Lists the clusters that have metadata backups in the bucket.
+    pub(crate) async fn known(&self) -> Result<Vec<ClusterBackups>, Fault> {
+        let name_in = |content: &Bytes| Some(MetadataBackup::open(content).ok()?.summary().name);
+        self.with_bucket(async |bucket| list_clusters(bucket, name_in).await)
+            .await
+    }
+
+    /// Allows an empty member to create a cluster only if the bucket has no backups of a cluster with that name.
+    /// Returns when that is confirmed, or when the member has joined a cluster.
+    pub(crate) async fn check_before_bootstrap(&self, node: &Node, cluster: &str) {
+        while node.info().stage == Stage::Blank {
+            let found = self.known().await;
+            let found = found.map(|known| known.into_iter().find(|known| known.name == cluster));
+            let reason = match found {
+                Ok(None) => break,
+                Ok(Some(known)) => format!(
+                    "bucket {} has metadata backups of cluster {cluster} ({}): restore it with `metad --restore \
+                     {cluster}`, or give a new cluster another cluster_name",
+                    self.name, known.cluster
+                ),
+                Err(fault) => format!(
+                    "cannot check whether bucket {} has metadata backups of cluster {cluster}: {fault}",
+                    self.name
+                ),
+            };
+            node.allow_bootstrap(Err(reason));
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        node.allow_bootstrap(Ok(()));
+    }
+
+    /// Uploads metadata backups whenever this member is the leader. Never returns.
+    pub(crate) async fn run_uploads(&self, node: &Rc<Node>, member: u64) {
+        loop {
+            if node.leads() {
+                self.lead(node, member).await;
+                self.behind_since.set(None);
+            }
+            tokio::select! {
+                () = node.status_changed() => {}
+                () = node.applied_after(node.applied_index()) => {}
+            }
+        }
+    }
+
+    async fn lead(&self, node: &Rc<Node>, member: u64) {
+        let mut index = node.applied_index();
+        let mut shipper = Uploader::new(self.now(), index);
+        let mut last = None;
+        while node.leads() {
+            self.behind_since.set(shipper.behind_since());
+            let next = shipper.next(self.now());
+            let work = async {
+                match next {
+                    Ok(ask) => Some((ask, self.perform(ask, &mut last, node, member).await)),
+                    Err(None) => std::future::pending().await,
+                    Err(Some(at)) => {
+                        tokio::time::sleep_until((self.began + Duration::from_nanos(at.0)).into())
+                            .await;
+                        None
+                    }
+                }
+            };
+            tokio::pin!(work);
+            let done = loop {
+                tokio::select! {
+                    done = &mut work => break done,
+                    () = node.applied_after(index) => {
+                        index = node.applied_index();
+                        shipper.committed(self.now(), index);
+                        self.behind_since.set(shipper.behind_since());
+                        if next.is_err() {
+                            break None;
+                        }
+                    }
+                    () = node.status_changed(), if next.is_err() => break None,
+                }
+            };
+            if let Some((ask, done)) = done
+                && let Some(text) = shipper.on_result(self.now(), ask, done)
+            {
+                node.note(format!("bucket {}: {text}", self.name)).await;
+            }
+        }
+    }
+
+    async fn perform(
+        &self,
+        ask: UploadAction,
+        last: &mut Option<(MetadataBackupId, Uuid, Bytes)>,
+        node: &Node,
+        member: u64,
+    ) -> Result<UploadResult, Fault> {
+        if ask == UploadAction::Upload || last.is_none() {
+            *last = Some(create_backup(node, member).await?);
+        }
+        let (image, cluster, object) = last.as_ref().expect("a backup was created above");
+        self.with_bucket(async |bucket| match ask {
+            UploadAction::Upload | UploadAction::RetryUpload => {
+                bucket.put(&image.object(*cluster), object.clone()).await?;
+                Ok(UploadResult::Uploaded(*image))
+            }
+            UploadAction::List => list_backups(bucket, *cluster)
+                .await
+                .map(UploadResult::Listed),
+            UploadAction::Delete(old) => {
+                bucket.delete(&old.object(*cluster)).await?;
+                Ok(UploadResult::Deleted)
+            }
+        })
+        .await
+    }
+}
+
+async fn create_backup(node: &Node, member: u64) -> Result<(MetadataBackupId, Uuid, Bytes), Fault> {
+    let made = node.metadata_backup().await;
+    let made = made.map_err(|e| Fault::refused(e.to_string(), "it is retried automatically"))?;
+    let image = MetadataBackupId {
+        lineage: made.lineage,
+        index: made.index,
+        at_unix_s: unix_ms() / 1_000,
+        level: made.level,
+        member,
+    };
+    Ok((image, made.cluster, frame_backup(made.cluster, &made.bytes)))
+}

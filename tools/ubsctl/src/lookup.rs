@@ -1,0 +1,220 @@
+//! Looks up volumes, servers, stores and hosts by name, ID or UUID prefix, and watches objects for `--wait`.
+
+use crate::context::Context;
+use crate::failure::Failure;
+use control_api::client::MetadError;
+use control_api::{Filter, HostView, ServerView, SnapshotView, StoreView, Versioned, VolumeView};
+use control_state::Phase;
+use shardmap::units::VolumeId;
+use uuid::Uuid;
+
+/// The shortest accepted UUID prefix, which is the first group of a UUID. A shorter one could be meant as a name.
+const UUID_DIGITS_MIN: usize = 8;
+
+/// Returns a filter that selects the objects with this name, or all if it is empty, without waiting for a change.
+pub(crate) fn named(name: &str) -> Filter {
+    Filter {
+        name: name.to_owned(),
+        version: 0,
+    }
+}
+
+/// Returns the volume that a command waits for, or fails if another command has deleted it permanently.
+pub(crate) fn not_deleted<'v>(
+    volume: Option<&'v VolumeView>,
+    name: &str,
+) -> Result<&'v VolumeView, Failure> {
+    let volume = volume.filter(|v| v.phase != Phase::Deleting);
+    volume.ok_or_else(|| deleted_meanwhile(name))
+}
+
+pub(crate) fn deleted_meanwhile(volume: &str) -> Failure {
+    Failure::NotFound(format!(
+        "volume {volume} was deleted while this command waited; see `ubsctl events`"
+    ))
+}
+
+impl Context {
+    /// Returns the current state of a volume, or `None` if it no longer exists.
+    pub(crate) async fn volume_by_id(
+        &self,
+        id: VolumeId,
+    ) -> Result<Option<VolumeView>, MetadError> {
+        let found = self.client.volumes(named(&id.to_string())).await?;
+        Ok(found.list.into_iter().next())
+    }
+
+    pub(crate) async fn volume(&self, name: &str) -> Result<VolumeView, Failure> {
+        let fetch = |filter| self.client.volumes(filter);
+        let uuid = |v: &VolumeView| (Uuid::from_bytes(v.id.0), v.name.clone());
+        find("volume", name, fetch, uuid).await
+    }
+
+    /// Looks up several volumes and removes duplicates. An unknown name thus fails a command before it changes any
+    /// volume.
+    pub(crate) async fn volumes(&self, names: &[String]) -> Result<Vec<VolumeView>, Failure> {
+        let mut found: Vec<VolumeView> = Vec::new();
+        for name in names {
+            let volume = self.volume(name).await?;
+            if found.iter().all(|other| other.id != volume.id) {
+                found.push(volume);
+            }
+        }
+        Ok(found)
+    }
+
+    pub(crate) async fn server(&self, name: &str) -> Result<ServerView, Failure> {
+        let fetch = |filter| self.client.servers(filter);
+        find("server", name, fetch, |s: &ServerView| {
+            (s.uuid, s.name.clone())
+        })
+        .await
+    }
+
+    pub(crate) async fn store(&self, name: &str) -> Result<StoreView, Failure> {
+        let fetch = |filter| self.client.stores(filter);
+        find("store", name, fetch, |s: &StoreView| {
+            (s.uuid, s.id.to_string())
+        })
+        .await
+    }
+
+    /// Looks up a host by name, ID or UUID.
+    pub(crate) async fn host(&self, name: &str) -> Result<HostView, Failure> {
+        let fetch = |filter| self.client.hosts(filter);
+        find("host", name, fetch, |h: &HostView| (h.uuid, h.name.clone())).await
+    }
+
+    /// Watches a volume until `done` returns a value. `done` receives `None` if the volume does not exist. Returns
+    /// `None` after the timeout or Ctrl-C.
+    pub(crate) async fn follow_volume<T>(
+        &self,
+        name: &str,
+        mut done: impl FnMut(Option<&VolumeView>) -> Result<Option<T>, Failure>,
+    ) -> Result<Option<T>, Failure> {
+        let fetch = |filter| self.client.volumes(filter);
+        self.follow(name, fetch, |list| done(list.first())).await
+    }
+
+    /// Watches a store, like [`Self::follow_volume`]. `done` receives `None` if the store was removed.
+    pub(crate) async fn follow_store<T>(
+        &self,
+        name: &str,
+        done: impl Fn(Option<&StoreView>) -> Result<Option<T>, Failure>,
+    ) -> Result<Option<T>, Failure> {
+        let fetch = |filter| self.client.stores(filter);
+        self.follow(name, fetch, |list| done(list.first())).await
+    }
+
+    /// Watches the snapshot `VOLUME@NAME`, like [`Self::follow_volume`]. `done` receives `None` if it does not exist,
+    /// or if it can never complete because its volume is being deleted.
+    pub(crate) async fn follow_snapshot<T>(
+        &self,
+        name: &str,
+        done: impl Fn(Option<&SnapshotView>) -> Result<Option<T>, Failure>,
+    ) -> Result<Option<T>, Failure> {
+        let fetch = async |filter: Filter| {
+            let mut seen = self.client.snapshots(filter).await?;
+            if let Some(pending) = seen.list.first().filter(|s| s.pending) {
+                let volume = self.volume_by_id(pending.volume).await?;
+                if volume.is_none_or(|v| v.phase == Phase::Deleting) {
+                    seen.list.clear();
+                }
+            }
+            Ok::<_, MetadError>(seen)
+        };
+        self.follow(name, fetch, |list| done(list.first())).await
+    }
+
+    async fn follow<V, T>(
+        &self,
+        name: &str,
+        fetch: impl AsyncFn(Filter) -> Result<Versioned<V>, MetadError>,
+        mut done: impl FnMut(&[V]) -> Result<Option<T>, Failure>,
+    ) -> Result<Option<T>, Failure> {
+        let follow = async {
+            let mut version = 0;
+            loop {
+                let filter = Filter {
+                    name: name.to_owned(),
+                    version,
+                };
+                let seen = fetch(filter).await?;
+                if let Some(end) = done(&seen.list)? {
+                    return Ok(end);
+                }
+                version = seen.version;
+            }
+        };
+        let in_time = tokio::time::timeout(self.timeout, follow);
+        match self.interrupts.during(in_time).await {
+            Some(Ok(ended)) => ended.map(Some),
+            Some(Err(_)) | None => Ok(None),
+        }
+    }
+}
+
+/// Finds an object by the name or ID that metad knows, or else by a UUID or UUID prefix in any common notation. `uuid`
+/// returns the UUID and the name of an object.
+async fn find<V>(
+    kind: &str,
+    name: &str,
+    fetch: impl AsyncFn(Filter) -> Result<Versioned<V>, MetadError>,
+    uuid: impl Fn(&V) -> (Uuid, String),
+) -> Result<V, Failure> {
+    let name = name.trim();
+    let none = || Failure::not_found(kind, name);
+    if name.is_empty() {
+        return Err(Failure::usage(format!(
+            "the {kind} name is empty; see `ubsctl {kind} ls`"
+        )));
+    }
+    if let Some(found) = fetch(named(name)).await?.list.into_iter().next() {
+        return Ok(found);
+    }
+    let Some(digits) = uuid_digits(name) else {
+        return Err(none());
+    };
+    let mut all = fetch(named("")).await?.list;
+    all.retain(|v| uuid(v).0.simple().to_string().starts_with(&digits));
+    if all.len() > 1 {
+        let names: Vec<String> = all.iter().map(|v| uuid(v).1).collect();
+        return Err(Failure::usage(format!(
+            "the UUIDs of {} begin with {name}; give a longer prefix",
+            names.join(", ")
+        )));
+    }
+    all.pop().ok_or_else(none)
+}
+
+/// Returns the hexadecimal digits of a UUID, or of a prefix that is long enough.
+fn uuid_digits(text: &str) -> Option<String> {
+    let text = text.to_ascii_lowercase();
+    let text = text
+        .trim_start_matches("urn:uuid:")
+        .trim_matches(['{', '}']);
+    let digits: String = text.chars().filter(|c| *c != '-').collect();
+    let plain = digits.chars().all(|c| c.is_ascii_hexdigit());
+    (plain && digits.len() >= UUID_DIGITS_MIN).then_some(digits)
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+
+    #[test]
+    fn uuids_are_recognized_in_every_notation_and_names_are_not() {
+        let digits = "2cd2c43ba90a45c1a8cd86b33ab273b5";
+        for text in [
+            "2CD2C43B-A90A-45C1-A8CD-86B33AB273B5",
+            "{2cd2c43b-a90a-45c1-a8cd-86b33ab273b5}",
+            "urn:uuid:2cd2c43b-a90a-45c1-a8cd-86b33ab273b5",
+        ] {
+            assert_eq!(uuid_digits(text).as_deref(), Some(digits));
+        }
+        assert_eq!(uuid_digits("2cd2c43b-a9").as_deref(), Some("2cd2c43ba9"));
+        for name in ["cafe", "decade", "data-2cd2c43b", "12345678x"] {
+            assert_eq!(uuid_digits(name), None, "{name}");
+        }
+    }
+}

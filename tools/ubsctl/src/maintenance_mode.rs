@@ -1,0 +1,253 @@
+//! `ubsctl server can-stop` and `maintenance`: check that volumes stay available and metad keeps its quorum if a set of
+//! servers is stopped, and put servers in maintenance mode.
+
+use crate::complete;
+use crate::context::Context;
+use crate::explain::{least_in_sync, some_names};
+use crate::failure::Failure;
+use crate::lookup::named;
+use crate::output::{Format, document, print_line, time};
+use crate::volume::parse_seconds;
+use clap::Args;
+use control_api::wall_clock::unix_ms;
+use control_api::{MemberStatus, ServerView, VolumeView};
+use control_state::{Command, Phase};
+use serde_json::json;
+use shardmap::units::ServerId;
+use std::net::{IpAddr, ToSocketAddrs as _};
+
+/// The maximum number of reasons that are listed. Further reasons are only counted.
+const LISTED_MAX: usize = 5;
+
+/// The arguments of `server maintenance`.
+#[derive(Args)]
+pub(crate) struct Maintenance {
+    /// Names, IDs or UUIDs of the servers.
+    #[arg(required = true, value_name = "SERVER", add = complete::servers())]
+    servers: Vec<String>,
+    /// Stay in maintenance mode for at most this long, such as 2h or 30m.
+    #[arg(long = "for", value_name = "TIME", value_parser = parse_seconds, required_unless_present = "end")]
+    for_s: Option<u64>,
+    /// End maintenance mode.
+    #[arg(long, conflicts_with = "for_s")]
+    end: bool,
+}
+
+pub(crate) async fn set_maintenance(context: &Context, args: &Maintenance) -> Result<(), Failure> {
+    let until_unix_ms = args
+        .for_s
+        .map_or(0, |s| unix_ms().saturating_add(s * 1_000));
+    let mut all = Vec::new();
+    for name in &args.servers {
+        all.push(context.server(name).await?);
+    }
+    if !args.end {
+        let servers = context.client.servers(named("")).await?.list;
+        let ids = all
+            .iter()
+            .chain(servers.iter().filter(|s| s.maintenance_until_unix_ms > 0));
+        let ids: Vec<ServerId> = ids.map(|s| s.id).collect();
+        if let Some(reason) =
+            quorum_objection(&answering(context).await, &machines_of(&ids, &servers))
+        {
+            return Err(Failure::Unsafe(format!("{reason}; nothing was changed")));
+        }
+    }
+    let what = match until_unix_ms {
+        0 => "is no longer in maintenance mode".into(),
+        until => format!(
+            "is in maintenance mode and may be stopped until {}",
+            time(until)
+        ),
+    };
+    let steps = all.iter().map(|server| {
+        // The leader fills in `silent` and `unreadable`.
+        let pause = Command::SetMaintenanceMode {
+            server: server.id,
+            until_unix_ms,
+            silent: [].into(),
+            unreadable: [].into(),
+        };
+        (pause, format!("server {} {what}", server.name))
+    });
+    context.run_all(steps.collect()).await
+}
+
+async fn answering(context: &Context) -> Vec<MemberStatus> {
+    let members = context.client.member_statuses().await;
+    members.into_iter().filter_map(|(_, s)| s.ok()).collect()
+}
+
+pub(crate) async fn can_stop(context: &Context, names: &[String]) -> Result<(), Failure> {
+    let mut stopped = Vec::new();
+    for name in names {
+        stopped.push(context.server(name).await?);
+    }
+    let servers = context.client.servers(named("")).await?.list;
+    let volumes = context.client.volumes(named("")).await?.list;
+    let members = answering(context).await;
+
+    let ids: Vec<ServerId> = stopped.iter().map(|s| s.id).collect();
+    let paused = servers.iter().filter(|s| s.maintenance_until_unix_ms > 0);
+    let unavailable: Vec<ServerId> = ids.iter().copied().chain(paused.map(|s| s.id)).collect();
+    let concerned = volumes
+        .iter()
+        .filter(|v| v.slices.iter().any(|s| ids.contains(&s.server)));
+    let mut objections: Vec<String> = concerned
+        .clone()
+        .filter_map(|v| volume_objection(v, &unavailable))
+        .collect();
+    objections.extend(quorum_objection(
+        &members,
+        &machines_of(&unavailable, &servers),
+    ));
+    if objections.is_empty() {
+        let single: Vec<&VolumeView> = concerned
+            .filter(|v| keeps_one_copy(v, &unavailable))
+            .collect();
+        let names: Vec<&str> = single.iter().map(|v| v.name.as_str()).collect();
+        match context.format {
+            Format::Table if single.is_empty() => {
+                print_line("yes: all volumes and metad would stay available")
+            }
+            Format::Table => print_line(&format!(
+                "yes: all volumes and metad would stay available, but some data of {} would have only one replica",
+                some_names(&single)
+            )),
+            Format::Json => document("CanStop", json!({ "canStop": true, "oneCopyLeft": names })),
+            Format::Name => stopped.iter().for_each(|s| print_line(&s.name)),
+        }
+        return Ok(());
+    }
+    let more = objections.len().saturating_sub(LISTED_MAX);
+    objections.truncate(LISTED_MAX);
+    if more > 0 {
+        objections.push(format!("and {more} more"));
+    }
+    Err(Failure::Unsafe(format!("no: {}", objections.join("; "))))
+}
+
+/// Returns whether some data of a replicated volume would have no redundancy without these servers.
+fn keeps_one_copy(v: &VolumeView, stopped: &[ServerId]) -> bool {
+    v.phase != Phase::Deleting && v.map.replicas() > 1 && least_in_sync(v, stopped) == 1
+}
+
+/// Returns a reason if the volume would have too few in-sync replicas without these servers.
+fn volume_objection(v: &VolumeView, stopped: &[ServerId]) -> Option<String> {
+    let concerned = v.slices.iter().any(|s| stopped.contains(&s.server));
+    if !concerned || v.phase == Phase::Deleting {
+        return None;
+    }
+    let (left, needed) = (least_in_sync(v, stopped), usize::from(v.min_in_sync.max(1)));
+    (left < needed).then(|| {
+        format!(
+            "some data of volume {} would have {left} in-sync replicas, and needs {needed}",
+            v.name
+        )
+    })
+}
+
+/// Returns the IP addresses at which all servers are stopped. The metad members at those addresses are assumed to stop
+/// too. If several servers share a machine, as in a development cluster, one of them can stop while the machine keeps
+/// running.
+fn machines_of(stopped: &[ServerId], servers: &[ServerView]) -> Vec<IpAddr> {
+    let of = |is_stopped: bool| {
+        let servers = servers.iter();
+        servers
+            .filter(move |s| stopped.contains(&s.id) == is_stopped)
+            .map(|s| s.address.ip())
+    };
+    of(true)
+        .filter(|ip| !of(false).any(|other| other == *ip))
+        .collect()
+}
+
+fn quorum_objection(members: &[MemberStatus], stopped: &[IpAddr]) -> Option<String> {
+    let leader = members
+        .iter()
+        .filter(|s| s.role == "leader")
+        .max_by_key(|s| s.term)?;
+    let voters = leader.voters.len();
+    let stays = |s: &&MemberStatus| {
+        let known = leader.members.iter().find(|m| m.id == s.info.id);
+        let address = known.and_then(|m| m.address.to_socket_addrs().ok()?.next());
+        // A member with an empty or outdated data directory also answers, but does not count towards the quorum.
+        let votes = leader.voters.contains(&s.info.id)
+            && (s.leader, s.term) == (leader.leader, leader.term);
+        votes && address.is_none_or(|a| !stopped.contains(&a.ip()))
+    };
+    let left = members.iter().filter(stays).count();
+    (left < voters / 2 + 1)
+        .then(|| format!("metad would lose its quorum, with only {left} of {voters} members left"))
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+    use crate::explain::test::volume;
+    use control_api::{MemberAddress, MemberInfo};
+
+    #[test]
+    fn a_volume_must_keep_its_minimum_without_the_stopped_servers() {
+        let servers = |ids: &[u32]| ids.iter().copied().map(ServerId).collect::<Vec<_>>();
+        let whole = volume([true; 3]);
+        assert_eq!(volume_objection(&whole, &servers(&[1, 2])), None);
+        let reason = volume_objection(&whole, &servers(&[1, 2, 3])).unwrap();
+        assert!(
+            reason.contains("would have 0 in-sync replicas, and needs 1"),
+            "{reason}"
+        );
+        let last = volume([true, false, false]);
+        assert!(volume_objection(&last, &servers(&[1])).is_some());
+        assert_eq!(volume_objection(&last, &servers(&[2, 3])), None);
+        assert_eq!(
+            volume_objection(&last, &servers(&[9])),
+            None,
+            "the server has no replica"
+        );
+    }
+
+    #[test]
+    fn a_replica_whose_restore_is_blocked_does_not_count() {
+        let mut v = volume([true; 3]);
+        let (one, two) = ([ServerId(1)], [ServerId(1), ServerId(2)]);
+        assert!(!keeps_one_copy(&v, &one) && keeps_one_copy(&v, &two));
+        v.slices[2].restore_blocked = true;
+        assert!(keeps_one_copy(&v, &one) && volume_objection(&v, &one).is_none());
+        assert!(volume_objection(&v, &two).is_some());
+    }
+
+    #[test]
+    fn metad_must_keep_its_quorum_without_the_stopped_machines() {
+        let address = |id: u64| format!("127.0.0.{id}:7700");
+        let all = [1, 2, 3].map(|id| MemberAddress {
+            id,
+            address: address(id),
+        });
+        let member = |id: u64| MemberStatus {
+            role: if id == 1 { "leader" } else { "follower" }.into(),
+            leader: 1,
+            info: MemberInfo {
+                id,
+                ..MemberInfo::default()
+            },
+            members: all.to_vec(),
+            voters: vec![1, 2, 3],
+            ..MemberStatus::default()
+        };
+        let ip = |id: u8| IpAddr::from([127, 0, 0, id]);
+        let three = [1, 2, 3].map(member);
+        assert_eq!(quorum_objection(&three, &[ip(1)]), None);
+        assert_eq!(quorum_objection(&three, &[ip(9)]), None);
+        let reason = "metad would lose its quorum, with only 1 of 3 members left";
+        assert_eq!(quorum_objection(&three, &[ip(1), ip(2)]).unwrap(), reason);
+        let mut empty = three.clone();
+        empty[2].leader = 0;
+        assert_eq!(quorum_objection(&empty, &[ip(2)]).unwrap(), reason);
+        assert_eq!(
+            quorum_objection(&three[..2], &[ip(1)]).unwrap(),
+            reason,
+            "one member is already offline"
+        );
+    }
+}

@@ -1,0 +1,65 @@
+//! `ubsctl meta images`: lists the metadata backups from which metad can be restored after all its members are lost.
+
+use crate::context::Globals;
+use crate::failure::Failure;
+use crate::output::{Row, print_list, time};
+use bucket::Retrying;
+use bucket::config::BucketConfig;
+use bucket::metadata_backups::core::MetadataBackupId;
+use bucket::metadata_backups::{ClusterBackups, list_clusters};
+use bucket::s3::S3;
+use bytes::Bytes;
+use control_node::MetadataBackup;
+use serde_json::json;
+
+/// The arguments of `meta images`.
+#[derive(clap::Args)]
+pub(crate) struct Args {
+    /// Use this bucket, named after its file in /etc/ublkstor/buckets.
+    #[arg(long, value_name = "BUCKET")]
+    bucket: String,
+}
+
+pub(crate) async fn run(args: &Args, globals: &Globals) -> Result<(), Failure> {
+    let config = BucketConfig::load(&globals.buckets(), &args.bucket);
+    let config = config.map_err(|e| Failure::usage(e.to_string()))?;
+    let client = S3::new(&config).map_err(|e| Failure::error(e.to_string()))?;
+    let bucket = Retrying::new(client, globals.timeout_duration());
+    let name_in = |content: &Bytes| Some(MetadataBackup::open(content).ok()?.summary().name);
+    let known = list_clusters(&bucket, name_in).await;
+    let known = known.map_err(|fault| Failure::error(fault.to_string()))?;
+    let rows = known
+        .iter()
+        .flat_map(|k| k.backups.iter().map(|i| row(k, *i)));
+    print_list(
+        globals.format(),
+        "ImageList",
+        &["IMAGE", "CLUSTER", "TIME", "LINEAGE", "MEMBER", "LEVEL"],
+        rows,
+    );
+    Ok(())
+}
+
+fn row(known: &ClusterBackups, image: MetadataBackupId) -> Row {
+    let at_unix_ms = image.at_unix_s.saturating_mul(1_000);
+    Row {
+        name: image.to_string(),
+        cells: vec![
+            image.to_string(),
+            known.name.clone(),
+            time(at_unix_ms),
+            image.lineage.to_string(),
+            image.member.to_string(),
+            image.level.to_string(),
+        ],
+        json: json!({
+            "name": image.to_string(),
+            "cluster": { "name": known.name, "uuid": known.cluster },
+            "atUnixMs": at_unix_ms,
+            "lineage": image.lineage,
+            "index": image.index,
+            "member": image.member,
+            "level": image.level,
+        }),
+    }
+}

@@ -1,0 +1,121 @@
+//! Tests of rule T4: a store that has joined can be the only member left only after an older member has the new stamp.
+
+use super::script::{MS, Script, ask, at, done, grant, members, sends, write};
+use crate::core::{Answer, AttachFault, Command, Effect, Event, Grant, Members, StoreState, Timer};
+use shardmap::units::MembershipSeq;
+
+/// Starts an attach with both stores in sync at version 3, and with these stamps on them.
+fn granted(stamps: [(u64, &[usize]); 2]) -> Script {
+    let grant = Grant {
+        seq: MembershipSeq(3),
+        ..grant(2, 1)
+    };
+    let mut script = Script::with(crate::core::Config::default(), grant);
+    for (scripted, (seq, isr)) in script.stores.iter_mut().zip(stamps) {
+        scripted.stamp = (seq, members(isr));
+    }
+    script.step(Event::Start);
+    script
+}
+
+/// Attaches while only one store answers. Returns the effects after the attach timeout.
+fn attach_with_only(store: usize, script: &mut Script) -> Vec<Effect> {
+    let opened = script.open(store);
+    assert_eq!(script.serve(opened), []);
+    script.now += 3_000 * MS;
+    let ping = script.timer(Timer::Attach);
+    script.answer_pings(ping)
+}
+
+fn stamped(effects: &[Effect]) -> Vec<usize> {
+    let stamp =
+        |(_, to, what): (_, usize, &Command)| matches!(what, Command::Stamp(_)).then_some(to);
+    sends(effects).into_iter().filter_map(stamp).collect()
+}
+
+/// Returns an attached volume in which store 1 has just rejoined. No member has the new stamp yet.
+fn joined() -> (Script, Vec<Effect>) {
+    let mut script = Script::attached(2);
+    script.lose(1, (0, 1), &[0]);
+    script.run(1, write(5, false));
+    script.now += 60_000 * MS;
+    let opened = script.open(1);
+    assert_eq!(script.serve(opened), [ask(1, 1, &[0, 1])]);
+    let stamps = script.committed(1, 2, &[0, 1]);
+    (script, stamps)
+}
+
+#[test]
+fn a_store_that_joined_unknown_to_the_older_member_does_not_stay_alone() {
+    let mut script = granted([(2, &[0]), (2, &[0])]);
+    let needed = AttachFault::StoresNeeded(members(&[0]));
+    let failed = Effect::AttachFailed(needed);
+    assert_eq!(attach_with_only(1, &mut script), [failed]);
+}
+
+#[test]
+fn a_store_that_joined_stays_alone_if_the_older_member_has_lost_its_medium() {
+    let mut script = granted([(0, &[]), (2, &[0])]);
+    script.stores[0].incomplete = true;
+    let opened = script.open(0);
+    assert_eq!(stamped(&opened), []);
+    let asked = script.open(1);
+    assert_eq!(stamped(&asked), [1], "no other store vouches");
+    let asked = script.serve(asked);
+    assert_eq!(script.answer_pings(asked), [ask(0, 3, &[1])]);
+}
+
+#[test]
+fn an_older_member_that_lost_its_cache_is_stamped_before_it_is_removed() {
+    let (mut script, stamps) = joined();
+    assert_eq!(stamped(&stamps), [0]);
+    script.stores[0].incarnation = 2;
+    script.stores[0].stamp = (1, members(&[0]));
+    script.step(Event::PathLost(Members::one(at(0))));
+    let opened = script.open(0);
+    assert_eq!(
+        stamped(&opened),
+        [0],
+        "it is suspect, and the only one that vouches"
+    );
+    let asked = script.serve(opened);
+    assert_eq!(script.answer_pings(asked), [ask(2, 2, &[1])]);
+}
+
+#[test]
+fn the_older_member_may_become_the_only_member() {
+    let mut script = granted([(2, &[0]), (2, &[0])]);
+    assert_eq!(attach_with_only(0, &mut script), [ask(0, 3, &[0])]);
+}
+
+#[test]
+fn a_store_that_joined_may_become_the_only_member_once_it_is_stamped() {
+    let mut script = granted([(2, &[0]), (3, &[0, 1])]);
+    assert_eq!(attach_with_only(1, &mut script), [ask(0, 3, &[1])]);
+}
+
+#[test]
+fn a_joined_store_is_stamped_after_an_older_member() {
+    let (mut script, stamps) = joined();
+    assert_eq!(stamped(&stamps), [0]);
+    let (first, ..) = sends(&stamps)[0];
+    let after = script.answer(first, Answer::Done);
+    assert_eq!(stamped(&after), [1]);
+    assert_eq!(script.serve(after), []);
+    assert_eq!(script.run(2, write(6, false)), [done(2)]);
+}
+
+#[test]
+fn the_last_older_member_is_waited_for_until_it_is_stamped() {
+    let (mut script, stamps) = joined();
+    assert_eq!(stamped(&stamps), [0]);
+    script.step(Event::PathLost(Members::one(at(0))));
+    let ended = script.run(2, write(6, false));
+    assert_eq!(ended, [], "held");
+    script.now += 300 * MS;
+    let ping = script.timer(Timer::Grace(at(0)));
+    assert_eq!(script.answer_pings(ping), [], "no removal is requested");
+    assert_eq!(script.machine.store_state(at(1)), StoreState::InSync);
+    let opened = script.open(0);
+    assert_eq!(script.serve(opened), [done(2)]);
+}

@@ -1,0 +1,247 @@
+//! Clearing write-intent bits (marks; rules M2 to M4). A region needs no bit once its writes are durable on all
+//! replicas.
+//!
+//! A write arms the timer for at most two passes, so an idle volume has no timer. Hot regions keep their bits, up to
+//! [`MARKS_MAX`] of them. Beyond that limit a pass runs early and clears the coldest ones.
+
+use super::{
+    Command, FlushFor, Members, Phase, Position, Purpose, Replicator, Step, Timer, TraceEvent,
+};
+use crate::limits::{CLEAR_INTERVAL_MIN_MS, MARKS_MAX};
+use shardmap::canary::{Mechanism, enabled};
+use shardmap::dirty::RegionSet;
+use shardmap::units::{BlockRange, Moment, WriteTick};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum PassStage {
+    Ticking,
+    /// Waits for the writes that were in flight when the ticks were taken.
+    Draining,
+    Flushing,
+    Clearing,
+}
+
+#[derive(Debug)]
+struct Pass {
+    /// The number of the pass. Answers to an earlier pass are ignored.
+    number: u64,
+    stage: PassStage,
+    awaiting: Members,
+    ticks: Vec<(Position, WriteTick)>,
+    /// The writes up to this start number must end before the flush.
+    barrier: u64,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Marks {
+    /// The interval between passes. Zero disables periodic passes.
+    period_ms: u64,
+    due: Option<Moment>,
+    rounds_left: u8,
+    passes: u64,
+    pass: Option<Pass>,
+    began: Moment,
+    /// The regions written since the last pass began. They may have bits in addition to those counted in `marks_left`.
+    written: RegionSet,
+    /// The largest number of bits that the last pass left on any store.
+    marks_left: u64,
+}
+
+/// The number of passes after the last write that clears all bits. A region that was written since the previous pass
+/// keeps its bit, so that a hot region costs no metadata IO.
+const ROUNDS: u8 = 2;
+const HOT_TICKS: u32 = 1;
+
+impl Marks {
+    pub(super) fn new(period_ms: u64) -> Self {
+        Self {
+            period_ms,
+            ..Self::default()
+        }
+    }
+
+    pub(super) fn is_clearing(&self) -> bool {
+        self.pass.is_some()
+    }
+
+    /// Returns whether the current pass waits for the write with this start number.
+    pub(super) fn waits_for(&self, start_no: u64) -> bool {
+        let pass = self.pass.as_ref();
+        pass.is_some_and(|p| p.stage == PassStage::Draining && start_no <= p.barrier)
+    }
+
+    pub(super) fn note_write(&mut self, range: BlockRange, step: &mut Step) {
+        if self.period_ms == 0 {
+            return;
+        }
+        for region in range.regions() {
+            self.written.insert(region);
+        }
+        self.note_marks(step);
+        let marks = self.written.len_regions() + self.marks_left;
+        if marks > u64::from(MARKS_MAX) && !self.is_clearing() {
+            let soonest = self.began.plus_ms(CLEAR_INTERVAL_MIN_MS);
+            self.arm(soonest.max(step.now), step);
+        }
+    }
+
+    pub(super) fn note_marks(&mut self, step: &mut Step) {
+        if self.period_ms > 0 {
+            self.rounds_left = ROUNDS;
+            self.arm(step.now.plus_ms(self.period_ms), step);
+        }
+    }
+
+    fn arm(&mut self, at: Moment, step: &mut Step) {
+        if self.due.is_none_or(|due| at < due) {
+            self.due = Some(at);
+            step.arm(Timer::Stable, at);
+        }
+    }
+
+    /// Returns the current pass if it has this number and is in this stage.
+    fn current_pass(&mut self, number: u64, stage: PassStage) -> Option<&mut Pass> {
+        let asked = |p: &&mut Pass| p.number == number && p.stage == stage;
+        self.pass.as_mut().filter(asked)
+    }
+}
+
+impl Replicator {
+    pub(super) fn on_marks_timer(&mut self, step: &mut Step) {
+        self.marks.due = None;
+        if self.phase != Phase::Serving || self.marks.rounds_left == 0 {
+            return;
+        }
+        self.marks.rounds_left -= 1;
+        if !self.marks.is_clearing() && self.may_clear_marks() {
+            self.clear_marks(step);
+        }
+        if self.marks.rounds_left > 0 {
+            let next = step.now.plus_ms(self.marks.period_ms);
+            self.marks.arm(next, step);
+        }
+    }
+
+    /// Returns the stores that must be in sync before bits are cleared: every store with a replica slot.
+    fn stores_to_clear(&self) -> Members {
+        if enabled(Mechanism::StickyMarks) {
+            self.replica_slots()
+        } else {
+            self.membership.isr()
+        }
+    }
+
+    /// Returns whether bits may be cleared. All stores must be in sync, open and trusted, and no resilver or
+    /// reconciliation may be running. So a bit that an out-of-sync store still needs is never cleared.
+    pub(super) fn may_clear_marks(&self) -> bool {
+        let stores = self.stores_to_clear();
+        self.membership.isr().covers(stores)
+            && self.membership.is_settled()
+            && self.resilver.is_none()
+            && self.reconcile.regions().is_empty()
+            && self.replicas.usable(stores) == stores
+            && self.replicas.evicted(stores).is_empty()
+    }
+
+    /// Starts a pass by taking a tick from every store. Model: `Stable`, with the tick taken first.
+    pub(super) fn clear_marks(&mut self, step: &mut Step) {
+        assert!(self.may_clear_marks() && !self.marks.is_clearing());
+        let awaiting = self.stores_to_clear();
+        let marks = &mut self.marks;
+        marks.passes += 1;
+        marks.began = step.now;
+        marks.written.clear();
+        marks.marks_left = 0;
+        let number = marks.passes;
+        marks.pass = Some(Pass {
+            number,
+            stage: PassStage::Ticking,
+            awaiting,
+            ticks: Vec::new(),
+            barrier: 0,
+        });
+        let purpose = Purpose::Tick(number);
+        self.replicas.ask(awaiting, purpose, Command::Tick, step);
+    }
+
+    pub(super) fn on_tick(&mut self, at: Position, pass: u64, tick: WriteTick, step: &mut Step) {
+        let Some(pass) = self.marks.current_pass(pass, PassStage::Ticking) else {
+            return;
+        };
+        if pass.awaiting.has(at) {
+            pass.awaiting.remove(at);
+            pass.ticks.push((at, tick));
+        }
+        if pass.awaiting.is_empty() {
+            pass.stage = PassStage::Draining;
+            pass.barrier = self.host.last_start();
+            step.wake_waiting = true;
+        }
+    }
+
+    pub(super) fn advance_marks(&mut self, step: &mut Step) {
+        let draining = |p: &&mut Pass| p.stage == PassStage::Draining;
+        let Some(pass) = self.marks.pass.as_mut().filter(draining) else {
+            return;
+        };
+        if !self.host.has_writes_up_to(pass.barrier) {
+            pass.stage = PassStage::Flushing;
+            self.start_flush(FlushFor::Marks, self.stores_to_clear(), false, step);
+        }
+    }
+
+    pub(super) fn on_clearing_flushed(&mut self, step: &mut Step) {
+        let Some(pass) = self.marks.pass.as_mut() else {
+            return;
+        };
+        assert_eq!(pass.stage, PassStage::Flushing);
+        pass.stage = PassStage::Clearing;
+        pass.awaiting = pass.ticks.iter().map(|(at, _)| *at).collect();
+        let (idle_ticks, keep_max) = if self.phase == Phase::Detaching {
+            (0, 0)
+        } else {
+            (HOT_TICKS, MARKS_MAX)
+        };
+        for (at, tick) in &pass.ticks {
+            let purpose = Purpose::ClearMarks(pass.number);
+            let what = Command::ClearMarks {
+                tick: *tick,
+                idle_ticks,
+                keep_max,
+            };
+            self.replicas.send(*at, purpose, what, step);
+        }
+    }
+
+    pub(super) fn on_marks_cleared(
+        &mut self,
+        at: Position,
+        pass: u64,
+        marks_left: u64,
+        step: &mut Step,
+    ) {
+        let Some(pass) = self.marks.current_pass(pass, PassStage::Clearing) else {
+            return;
+        };
+        pass.awaiting.remove(at);
+        let done = pass.awaiting.is_empty();
+        self.marks.marks_left = self.marks.marks_left.max(marks_left);
+        if done {
+            self.marks.pass = None;
+            step.wake_waiting = true;
+            step.trace(TraceEvent::Stable);
+        }
+    }
+
+    /// Aborts the current pass. The remaining bits stay set.
+    pub(super) fn abort_clearing(&mut self, step: &mut Step) {
+        if self.marks.pass.take().is_none() {
+            return;
+        }
+        self.flushes.cancel(FlushFor::Marks);
+        step.wake_waiting = true;
+        if self.phase == Phase::Serving {
+            self.marks.note_marks(step);
+        }
+    }
+}

@@ -1,0 +1,363 @@
+//! The NVMe/TCP associations to the storageds. All volumes share them, and they are reconnected while any volume needs
+//! them.
+//!
+//! Each server has one association, which carries the commands of all volumes to all of its stores. An unresponsive
+//! store must not block the others. So each store has its own queues, and may not have more commands in flight than the
+//! free slots that it leaves. A store that misses a deadline while others answer is isolated on an association of its
+//! own, so that it no longer breaks the shared one.
+
+use crate::core::Position;
+use crate::limits::HASHES_MAX;
+use nvmf::initiator::{AssociationId, Initiator, Request};
+use nvmf::proto::host::QueueId;
+use reactor::{Driver, TimerId, Token};
+use shardmap::map::FREE_SLOT;
+use shardmap::units::{Nsid, StoreId};
+use slice::wire::opcode;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::net::SocketAddr;
+
+/// The initial and the maximum backoff before a reconnect, in milliseconds.
+const RECONNECT_MS: (u64, u64) = (20, 5_000);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Link {
+    Down,
+    Waiting(TimerId),
+    Connecting(AssociationId),
+    Ready(AssociationId),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Path {
+    pub(super) server: usize,
+    pub(super) store: StoreId,
+    pub(super) nsid: Nsid,
+}
+
+impl Path {
+    /// The path of an empty replica slot.
+    pub(super) const NONE: Self = Self {
+        server: usize::MAX,
+        store: FREE_SLOT,
+        nsid: Nsid(0),
+    };
+}
+
+/// The classes of commands. Each has its own queue, so that they do not wait for one another.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum CommandClass {
+    Io,
+    Admin,
+    /// Digest requests, which are slow and which a store processes one at a time.
+    Hash,
+}
+
+impl CommandClass {
+    const ALL: [Self; 3] = [Self::Io, Self::Admin, Self::Hash];
+
+    fn of(request: &Request) -> Self {
+        let compares =
+            matches!(request, Request::Vendor { frame, .. } if frame.opcode == opcode::HASH_RANGE);
+        match request.queue() {
+            QueueId::Io => Self::Io,
+            QueueId::Admin if compares => Self::Hash,
+            QueueId::Admin => Self::Admin,
+        }
+    }
+
+    const fn queue(self) -> QueueId {
+        match self {
+            Self::Io => QueueId::Io,
+            Self::Admin | Self::Hash => QueueId::Admin,
+        }
+    }
+}
+
+/// The commands of all volumes to one store.
+#[derive(Debug)]
+struct StoreQueues {
+    store: StoreId,
+    /// Per [`CommandClass`]: the number of commands submitted to the initiator (`in_flight`), and those still queued
+    /// (`waiting`).
+    in_flight: [usize; CommandClass::ALL.len()],
+    waiting: [VecDeque<(u64, Request)>; CommandClass::ALL.len()],
+    answered_ns: Option<u64>,
+}
+
+impl StoreQueues {
+    fn new(store: StoreId) -> Self {
+        Self {
+            store,
+            in_flight: Default::default(),
+            waiting: Default::default(),
+            answered_ns: None,
+        }
+    }
+
+    fn is_idle(&self) -> bool {
+        self.in_flight.iter().all(|count| *count == 0)
+            && self.waiting.iter().all(VecDeque::is_empty)
+    }
+
+    /// Returns the number of commands in flight on an NVMe queue.
+    fn on_queue(&self, queue: QueueId) -> usize {
+        let classes = CommandClass::ALL
+            .into_iter()
+            .filter(|class| class.queue() == queue);
+        classes.map(|class| self.in_flight[class as usize]).sum()
+    }
+}
+
+/// The association to a storaged, or to one isolated store of it.
+#[derive(Debug)]
+pub(super) struct Server {
+    pub(super) address: SocketAddr,
+    pub(super) subsystem_nqn: String,
+    /// The isolated store, if this association is only for that store.
+    pub(super) isolated: Option<StoreId>,
+    pub(super) link: Link,
+    /// The stores that are used here, by the volume's slot and the store's position in the volume.
+    pub(super) users: BTreeMap<(u32, Position), StoreId>,
+    /// One lane per store that is in use or still has outstanding commands. There are few.
+    stores: Vec<StoreQueues>,
+    /// The number of queued commands in all lanes.
+    waiting: usize,
+    /// The number of in-flight commands of detached volumes, by slice. If the slice were opened before they have ended,
+    /// the store would admit them under the new session.
+    orphaned: BTreeMap<Nsid, usize>,
+    /// The attachments that wait for those commands to end.
+    held_back: BTreeSet<(u32, Position)>,
+    failures: u32,
+}
+
+impl Server {
+    pub(super) fn new(
+        address: SocketAddr,
+        subsystem_nqn: String,
+        isolated: Option<StoreId>,
+    ) -> Self {
+        Self {
+            address,
+            subsystem_nqn,
+            isolated,
+            link: Link::Down,
+            users: BTreeMap::new(),
+            stores: Vec::new(),
+            waiting: 0,
+            orphaned: BTreeMap::new(),
+            held_back: BTreeSet::new(),
+            failures: 0,
+        }
+    }
+
+    /// Returns whether no volume uses the server and no command is left.
+    pub(super) fn is_unused(&self) -> bool {
+        let idle = self.stores.iter().all(StoreQueues::is_idle) && self.orphaned.is_empty();
+        self.link == Link::Down && self.users.is_empty() && idle
+    }
+
+    pub(super) fn association(&self) -> Option<AssociationId> {
+        match self.link {
+            Link::Connecting(id) | Link::Ready(id) => Some(id),
+            Link::Down | Link::Waiting(_) => None,
+        }
+    }
+
+    pub(super) fn connect(&mut self, io: &mut dyn Driver, initiator: &mut Initiator) {
+        let id = initiator.connect(io, self.address, &self.subsystem_nqn);
+        self.link = Link::Connecting(id);
+    }
+
+    pub(super) fn on_ready(&mut self, id: AssociationId) {
+        assert!(
+            self.orphaned.is_empty(),
+            "all commands ended with the previous association"
+        );
+        self.held_back.clear(); // every waiting volume is notified now
+        self.link = Link::Ready(id);
+        self.failures = 0;
+    }
+
+    /// Schedules the next connection attempt. `jitter` is any number; it adds jitter, so that clients do not reconnect
+    /// at the same time.
+    pub(super) fn connect_later(&mut self, io: &mut dyn Driver, token: Token, jitter: u64) {
+        let (first, longest) = RECONNECT_MS;
+        let pause = first
+            .saturating_mul(1 << self.failures.min(16))
+            .min(longest);
+        let pause = pause - jitter % (pause / 4).max(1);
+        self.failures += 1;
+        let timer = io.arm(token, io.now_ns() + pause * 1_000_000);
+        self.link = Link::Waiting(timer);
+    }
+
+    /// Sends a command, or queues it behind the store's earlier ones. The queue is bounded by the number of host
+    /// requests that the volumes accept.
+    pub(super) fn submit(
+        &mut self,
+        io: &mut dyn Driver,
+        initiator: &mut Initiator,
+        store: StoreId,
+        user: u64,
+        request: Request,
+    ) {
+        assert!(
+            matches!(self.link, Link::Ready(_)),
+            "{}: {request:?} without a path",
+            self.address
+        );
+        let class = CommandClass::of(&request);
+        let index = self.queues_of(store);
+        let waiting = &mut self.stores[index].waiting[class as usize];
+        waiting.push_back((user, request));
+        self.waiting += 1;
+        if waiting.len() == 1 {
+            self.feed(io, initiator, index, class);
+        }
+    }
+
+    fn queues_of(&mut self, store: StoreId) -> usize {
+        let known = self.stores.iter().position(|queues| queues.store == store);
+        known.unwrap_or_else(|| {
+            self.stores.push(StoreQueues::new(store));
+            self.stores.len() - 1
+        })
+    }
+
+    /// Sends queued commands, as far as the association has free slots.
+    pub(super) fn drain(&mut self, io: &mut dyn Driver, initiator: &mut Initiator) {
+        if self.waiting == 0 {
+            return;
+        }
+        for index in 0..self.stores.len() {
+            for class in CommandClass::ALL {
+                self.feed(io, initiator, index, class);
+            }
+        }
+    }
+
+    fn feed(
+        &mut self,
+        io: &mut dyn Driver,
+        initiator: &mut Initiator,
+        index: usize,
+        class: CommandClass,
+    ) {
+        let Link::Ready(id) = self.link else { return };
+        let shared = self.stores.len() > 1;
+        let queues = &mut self.stores[index];
+        while let Some((user, request)) = queues.waiting[class as usize].pop_front() {
+            let free_slots = initiator.free_slots(id, class.queue());
+            let too_many = shared && queues.on_queue(class.queue()) >= free_slots;
+            let hashes =
+                class == CommandClass::Hash && queues.in_flight[class as usize] >= HASHES_MAX;
+            let refused = if free_slots == 0 || too_many || hashes {
+                Some(request)
+            } else {
+                initiator.submit(io, id, user, request).err()
+            };
+            if let Some(request) = refused {
+                return queues.waiting[class as usize].push_front((user, request));
+            }
+            self.waiting -= 1;
+            queues.in_flight[class as usize] += 1;
+        }
+    }
+
+    /// Records the end of a command that was submitted to the initiator.
+    pub(super) fn on_done(&mut self, store: StoreId, request: &Request, answered_ns: Option<u64>) {
+        let index = self.queues_of(store);
+        let queues = &mut self.stores[index];
+        queues.in_flight[CommandClass::of(request) as usize] -= 1;
+        queues.answered_ns = answered_ns.or(queues.answered_ns);
+    }
+
+    /// Removes and returns the queued commands for which `matches` returns true.
+    pub(super) fn take_waiting(&mut self, matches: impl Fn(u64) -> bool) -> Vec<(u64, Request)> {
+        let mut taken = Vec::new();
+        if self.waiting == 0 {
+            return taken;
+        }
+        for queue in self
+            .stores
+            .iter_mut()
+            .flat_map(|queues| &mut queues.waiting)
+        {
+            for (user, request) in std::mem::take(queue) {
+                if matches(user) {
+                    taken.push((user, request));
+                } else {
+                    queue.push_back((user, request));
+                }
+            }
+        }
+        self.waiting -= taken.len();
+        taken
+    }
+
+    /// Records an in-flight command whose volume is gone.
+    pub(super) fn add_orphan(&mut self, nsid: Nsid) {
+        *self.orphaned.entry(nsid).or_default() += 1;
+    }
+
+    /// Records the end of a command whose volume is gone. Returns true if it was the last one for its slice.
+    pub(super) fn on_orphan_done(&mut self, nsid: Nsid) -> bool {
+        let left = self
+            .orphaned
+            .get_mut(&nsid)
+            .expect("counted when the volume was removed");
+        *left -= 1;
+        let last = *left == 0;
+        if last {
+            self.orphaned.remove(&nsid);
+        }
+        last
+    }
+
+    /// Returns whether a slice has no in-flight commands of an earlier attachment. If it has, the caller is recorded
+    /// and notified when they have ended.
+    pub(super) fn admits(&mut self, nsid: Nsid, by: (u32, Position)) -> bool {
+        let admits = !self.orphaned.contains_key(&nsid);
+        if !admits {
+            self.held_back.insert(by);
+        }
+        admits
+    }
+
+    /// Removes and returns the attachments that wait for any slice.
+    pub(super) fn take_held_back(&mut self) -> BTreeSet<(u32, Position)> {
+        std::mem::take(&mut self.held_back)
+    }
+
+    /// Returns whether any other store has answered since this time.
+    pub(super) fn others_answered(&self, store: StoreId, since_ns: u64) -> bool {
+        let mut others = self.stores.iter().filter(|queues| queues.store != store);
+        others.any(|queues| queues.answered_ns.is_some_and(|at| at >= since_ns))
+    }
+
+    /// Removes and returns all users of a store, so that they can move to another association.
+    pub(super) fn take_users(&mut self, store: StoreId) -> Vec<(u32, Position)> {
+        let wanted = self.users.iter().filter(|(_, of)| **of == store);
+        let moved: Vec<_> = wanted.map(|(by, _)| *by).collect();
+        moved
+            .iter()
+            .for_each(|(slot, at)| self.release_path(*slot, *at));
+        moved
+    }
+
+    /// Returns whether a volume uses, or waits for, a store on this association.
+    pub(super) fn is_used_by(&self, slot: u32, at: Position) -> bool {
+        self.users.contains_key(&(slot, at))
+    }
+
+    /// Records that a volume no longer uses a store on this association.
+    pub(super) fn release_path(&mut self, slot: u32, at: Position) {
+        self.users.remove(&(slot, at));
+        self.held_back.remove(&(slot, at));
+        let wanted = &self.users;
+        let is_wanted = |queues: &StoreQueues| wanted.values().any(|store| *store == queues.store);
+        self.stores
+            .retain(|queues| !queues.is_idle() || is_wanted(queues));
+    }
+}

@@ -1,0 +1,75 @@
+//! Tracks the last open ID that each store of a volume reported to metad or to this client.
+//!
+//! The client sends it whenever it opens the slice. A store that was reverted to an old disk image detects that from
+//! the ID, before it serves any read.
+
+use crate::api::SlicePath;
+use shardmap::units::{Nsid, OpenId, StoreId};
+use slice::wire::KnownOpenIds;
+use std::collections::BTreeMap;
+
+/// The known open IDs, by namespace ID.
+#[derive(Debug, Default)]
+pub(super) struct OpenIds(BTreeMap<Nsid, KnownOpenIds>);
+
+impl OpenIds {
+    /// Starts with the open IDs from metad's grant.
+    pub(super) fn from_grant(slices: &BTreeMap<StoreId, SlicePath>) -> Self {
+        let known = |slice: &SlicePath| {
+            let (from_store, from_metad) = (OpenId(0), slice.open_id);
+            (
+                slice.nsid,
+                KnownOpenIds {
+                    from_store,
+                    from_metad,
+                },
+            )
+        };
+        Self(slices.values().map(known).collect())
+    }
+
+    /// Returns the open IDs to send when the slice is opened.
+    pub(super) fn of(&self, slice: Nsid) -> Option<KnownOpenIds> {
+        self.0.get(&slice).copied()
+    }
+
+    /// Records the open ID that the store itself has reported.
+    pub(super) fn record(&mut self, slice: Nsid, from_store: OpenId) {
+        let from_metad = OpenId(0);
+        self.0.insert(
+            slice,
+            KnownOpenIds {
+                from_store,
+                from_metad,
+            },
+        );
+    }
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+
+    #[test]
+    fn an_open_id_from_the_store_replaces_the_one_from_metad() {
+        let path = SlicePath {
+            nsid: Nsid(7),
+            address: ([127, 0, 0, 1], 1).into(),
+            subsystem_nqn: String::new(),
+            open_id: OpenId(3),
+            leaving: false,
+        };
+        let mut open_ids = OpenIds::from_grant(&[(StoreId(1), path)].into());
+        let known = |from_store, from_metad| {
+            let [from_store, from_metad] = [from_store, from_metad].map(OpenId);
+            Some(KnownOpenIds {
+                from_store,
+                from_metad,
+            })
+        };
+        assert_eq!(open_ids.of(Nsid(7)), known(0, 3));
+        assert_eq!(open_ids.of(Nsid(8)), None);
+        open_ids.record(Nsid(7), OpenId(5));
+        assert_eq!(open_ids.of(Nsid(7)), known(5, 0));
+    }
+}
