@@ -190,6 +190,7 @@ struct VolumeChange {
     endRun :group { schedule @46 :Text; version @47 :UInt64; outcome @48 :RunOutcome; }
     acceptReverted @49 :List(UInt32);  # the snapshots that a reverted replica lacks
     endRevert @50 :Void;               # that replica has reached the volume's generation
+    recreateReplica :group { epoch @51 :UInt64; store @52 :UInt32; generation @53 :UInt32; }  # it lacks that snapshot
   }
 }
 

@@ -566,6 +566,13 @@ pub enum VolumeChange {
     AcceptReverted(BTreeSet<Generation>),
     /// The reverted replica has reached the volume's generation, so the volume can be attached again.
     EndRevert,
+    /// The holder reports that this out-of-sync store has dropped a snapshot. If the snapshot has clones or views,
+    /// replace the store's replica with an empty one.
+    RecreateReplica {
+        epoch: Epoch,
+        store: StoreId,
+        generation: Generation,
+    },
 }
 
 /// The requested replication of a volume: the number of replicas, their failure domain and the stride.
@@ -855,6 +862,14 @@ impl From<SnapshotReport> for Command {
                 held,
             },
             SnapshotStep::Deleted => Self::DeleteSnapshot { volume, generation },
+            SnapshotStep::Missing(store) => Self::ChangeVolume {
+                volume,
+                change: VolumeChange::RecreateReplica {
+                    epoch,
+                    store,
+                    generation,
+                },
+            },
         }
     }
 }

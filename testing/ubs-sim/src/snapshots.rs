@@ -86,6 +86,13 @@ impl Sim {
         if step == SnapshotStep::Deleted && volume == VOLUME {
             return self.delete_again(generation);
         }
+        if let SnapshotStep::Missing(_) = step {
+            // The holder repeats this report if it is lost or refused.
+            if self.metad.up {
+                self.execute(Command::from(report));
+            }
+            return;
+        }
         self.send_to_metad(party, Purpose::Snapshot, Command::from(report));
     }
 

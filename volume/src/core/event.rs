@@ -168,6 +168,8 @@ pub enum Timer {
     Snapshot,
     /// The timeout for holding writes during a group snapshot.
     Hold,
+    /// Check whether metad still lists a snapshot that an out-of-sync store has dropped.
+    Dropped,
     /// Check the deadlines and retries of a view.
     View,
 }

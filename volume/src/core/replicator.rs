@@ -135,6 +135,7 @@ impl Replicator {
             Timer::Slow => self.on_slow_timer(step),
             Timer::Snapshot => self.snapshots.on_timer(step),
             Timer::Hold => self.on_hold_timer(step),
+            Timer::Dropped => self.on_dropped_timer(step),
             Timer::View => unreachable!("armed by views only"),
         }
     }

@@ -30,6 +30,8 @@ use shardmap::units::{Generation, Moment};
 
 /// The retry interval when a store has no capacity for another snapshot.
 const NO_SPACE_RETRY_MS: u64 = 1_000;
+/// The interval between reports that a store lacks a snapshot which metad has not deleted.
+const DROPPED_MS: u64 = 10_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
@@ -481,6 +483,23 @@ impl Replicator {
     pub(super) fn report_dropped(&self, at: Position, step: &mut Step) {
         for snapshot in self.dropped_at(at) {
             step.push(Effect::Snapshot(snapshot, SnapshotStep::Deleted));
+            step.arm(Timer::Dropped, step.now.plus_ms(DROPPED_MS));
+        }
+    }
+
+    /// Reports the dropped snapshots that metad still lists, so that it recreates the replicas that lack them (rule
+    /// T16). The report waits while an in-sync store is offline or has lost data.
+    pub(super) fn on_dropped_timer(&mut self, step: &mut Step) {
+        let isr = self.membership.isr();
+        let may_report = self.serves_or_drains() && self.replicas.usable(isr) == isr;
+        for at in self.replicas.open(self.out_of_sync()).iter() {
+            let missing = SnapshotStep::Missing(self.replicas[at].store);
+            for snapshot in self.dropped_at(at) {
+                step.arm(Timer::Dropped, step.now.plus_ms(DROPPED_MS));
+                if may_report {
+                    step.push(Effect::Snapshot(snapshot, missing));
+                }
+            }
         }
     }
 

@@ -570,6 +570,7 @@ fn timer_value(timer: Timer) -> u64 {
         Timer::Snapshot => 8,
         Timer::View => 9,
         Timer::Hold => 10,
+        Timer::Dropped => 11,
     }
 }
 
@@ -586,6 +587,7 @@ fn timer_of(value: u64) -> Timer {
         8 => Timer::Snapshot,
         9 => Timer::View,
         10 => Timer::Hold,
+        11 => Timer::Dropped,
         other => unreachable!("timer {other}"),
     }
 }

@@ -159,10 +159,12 @@ impl MetadClient {
             }
             SnapshotStep::Complete { .. } => "a snapshot is complete",
             SnapshotStep::Deleted => "deleted a snapshot again that had been deleted before",
+            SnapshotStep::Missing(_) => "reported a snapshot that an out-of-sync store lacks",
         };
+        let holder_repeats = matches!(step, SnapshotStep::Missing(_));
         loop {
             match self.run::<bool>(command.clone()).await {
-                Err(error @ MetadError::Unreachable { .. }) => {
+                Err(error @ MetadError::Unreachable { .. }) if !holder_repeats => {
                     tracing::warn!(%volume, %generation, %error, "cannot report a snapshot to metad; retrying");
                 }
                 Err(error) => {

@@ -98,6 +98,11 @@ impl Step<'_> {
             } => self.end_run(id, schedule, version, outcome),
             VolumeChange::AcceptReverted(lost) => self.accept_reverted(id, &lost),
             VolumeChange::EndRevert => self.end_revert(id),
+            VolumeChange::RecreateReplica {
+                epoch,
+                store,
+                generation,
+            } => self.recreate_replica(id, generation, epoch, store),
         }
     }
 

@@ -22,6 +22,7 @@ mod metad_restore;
 mod move_replica;
 mod offline_resilver;
 mod publish;
+mod recreate;
 mod remove;
 mod reverted_store;
 mod rollback;

@@ -201,6 +201,11 @@ fn any_change() -> impl Strategy<Value = Command> {
         proptest::collection::btree_set((1u32..4).prop_map(Generation), 0..3)
             .prop_map(VolumeChange::AcceptReverted),
         Just(VolumeChange::EndRevert),
+        (1u64..4, 1u32..4).prop_map(|(epoch, store)| VolumeChange::RecreateReplica {
+            epoch: Epoch(epoch),
+            store: StoreId(store),
+            generation: Generation(1),
+        }),
         (0u8..4).prop_map(VolumeChange::MinInSync),
         any_dealing(),
     ];

@@ -377,6 +377,16 @@ fn a_snapshot_that_only_an_out_of_sync_store_has_dropped_is_found_and_then_delet
     let verified = script.committed(0, 2 << 48, &[0]);
     let delete = Effect::Snapshot(Generation(1), SnapshotStep::Deleted);
     assert!(verified.contains(&delete), "{verified:?}");
+
+    // The holder reports the store for as long as metad lists the snapshot (rule T16).
+    script.serve(verified);
+    let missing = Effect::Snapshot(Generation(1), SnapshotStep::Missing(StoreId(2)));
+    for _ in 0..2 {
+        assert!(script.armed.remove(&Timer::Dropped).is_some());
+        assert!(script.timer(Timer::Dropped).contains(&missing));
+    }
+    script.step(Event::Generations(VolumeGenerations::of(2, [])));
+    assert!(!script.timer(Timer::Dropped).contains(&missing));
 }
 
 #[test]

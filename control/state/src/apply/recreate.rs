@@ -1,0 +1,203 @@
+//! Recreates an out-of-sync replica that has dropped a snapshot which is still in use (rule T16).
+//!
+//! A store cannot receive a snapshot again after dropping it. It gets an empty slice in a new replica slot instead, and
+//! is resilvered like the target of a move.
+
+use super::super::command::{Change, Reply, Subject};
+use super::super::model::State;
+use super::super::refusal::{Refusal, RefusalCode};
+use super::Step;
+use super::view::check_no_views;
+use crate::placement::replication::family;
+use crate::query::{movable, next_free_slot, no_free_slot, shard_without};
+use shardmap::map::ShardGroup;
+use shardmap::units::{Epoch, Generation, StoreId, VolumeId};
+
+impl Step<'_> {
+    /// Handles the holder's report that `store` lacks a snapshot. The clones' replicas on that store are recreated too,
+    /// because they read from the volume's slice.
+    pub(super) fn recreate_replica(
+        &mut self,
+        id: VolumeId,
+        generation: Generation,
+        epoch: Epoch,
+        store: StoreId,
+    ) -> Result<Reply, Refusal> {
+        let volume = self.volume(id)?;
+        if !volume.is_held_under(epoch) {
+            let epoch = volume.epoch;
+            return Ok(Reply::Fenced { epoch });
+        }
+        let (state, volume) = (&*self.state, &self.state.volumes[&id]);
+        let Some(shard_group) = volume.map.group_of_store(store) else {
+            return Ok(Reply::Done); // a repeated report
+        };
+        let has_clones = state.clones_of(id, Some(generation)).next().is_some();
+        if !has_clones && check_no_views(state, id, Some(generation)).is_ok() {
+            return Ok(Reply::Done); // deleting the snapshot is enough (rule T8)
+        }
+        let mut replicas = Vec::new();
+        for member in family(state, id) {
+            let of = &state.volumes[&member];
+            let here = of
+                .map
+                .stores_of_group(shard_group)
+                .filter(|s| s.real_id() == store.real_id());
+            for old in here {
+                check_may_discard(state, member, shard_group, old)?;
+                let slot =
+                    next_free_slot(state, member, shard_group).ok_or_else(|| no_free_slot(of))?;
+                replicas.push((member, old, slot));
+            }
+        }
+        let text = format!(
+            "the replica of volume {} on {} is recreated, because it lacks a snapshot that has clones or views",
+            volume.name,
+            state.store_name(store)
+        );
+        self.emit(Change::Noted(Subject::Volume(id), text));
+        for (member, old, slot) in replicas {
+            let new = self.assign_slot(member, slot, shard_group, store.real_id());
+            let volume = self.state.volumes.get_mut(&member).expect("just read");
+            if volume.joining.contains(&old) {
+                volume.joining.insert(new);
+            }
+            self.free_slot_of(member, old);
+            self.wake_holders(member);
+            self.retry_offline_resilver(member);
+        }
+        Ok(Reply::Done)
+    }
+}
+
+/// Checks that a replica is out of sync, that other stores have all data of its volume, and that no move replaces it.
+fn check_may_discard(
+    state: &State,
+    id: VolumeId,
+    shard_group: ShardGroup,
+    store: StoreId,
+) -> Result<(), Refusal> {
+    let volume = movable(state, id)?; // the in-sync set of an unverified volume is not known
+    let (name, on) = (&volume.name, state.store_name(store));
+    let intact = &volume.isr - &volume.reverted_stores;
+    if volume.isr.contains(&store) || shard_without(&volume.map, &intact).is_some() {
+        return Err(Refusal::new(
+            RefusalCode::StillUsed,
+            format!(
+                "the replica of volume {name} on {on} may have needed data, and is not recreated"
+            ),
+            "delete the clones and views of the snapshot that the store lacks",
+        ));
+    }
+    let group = volume.slices_by_slot();
+    let group: Vec<_> = group
+        .filter(|(slot, ..)| volume.map.group_of_slot(*slot) == shard_group)
+        .collect();
+    let newest = group.iter().max_by_key(|(.., nsid)| *nsid);
+    let is_newest = newest.is_some_and(|(_, newest, _)| *newest == store);
+    if volume.leaving.contains(&store) || !is_newest {
+        return Err(Refusal::new(
+            RefusalCode::NotReady,
+            format!("the replica of volume {name} on {on} is being moved, and is not recreated"),
+            "wait until the move has finished",
+        ));
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod test {
+    use crate::apply::clone::test::create;
+    use crate::test::{TestCluster, VOL, requests, stores};
+    use crate::{Command, RefusalCode, Reply, VolumeChange};
+    use shardmap::level::Level;
+    use shardmap::units::{Epoch, Generation, Nsid, StoreId, VolumeId};
+
+    const CLONE: VolumeId = VolumeId([9; 16]);
+
+    fn report(epoch: Epoch, store: u32) -> Command {
+        let change = VolumeChange::RecreateReplica {
+            epoch,
+            store: StoreId(store),
+            generation: Generation(1),
+        };
+        let volume = VOL;
+        Command::ChangeVolume { volume, change }
+    }
+
+    /// Builds an attached volume on three stores, with snapshot 1.
+    fn with_snapshot() -> (TestCluster, Epoch) {
+        let mut it = TestCluster::with_servers(3);
+        it.ready_volume();
+        let epoch = it.attach(1).epoch;
+        it.run(requests::snapshot(&[VOL], "mon"));
+        it.run(requests::complete(VOL, epoch, 1));
+        (it, epoch)
+    }
+
+    fn remove_store_3(it: &mut TestCluster, epoch: Epoch) {
+        it.run(requests::set_isr(VOL, epoch, 1, stores(&[1, 2])));
+    }
+
+    fn add_clone(it: &mut TestCluster) {
+        it.run(create(CLONE, "c", VOL, 1));
+        it.confirm_all();
+    }
+
+    fn slice_on_store_3(it: &TestCluster, volume: VolumeId) -> Nsid {
+        let parts = it.state.volumes[&volume].slices_by_slot();
+        let here: Vec<_> = parts
+            .filter(|(_, s, _)| s.real_id() == StoreId(3))
+            .collect();
+        assert_eq!(here.len(), 1);
+        here[0].2
+    }
+
+    #[test]
+    fn a_replica_that_lacks_a_cloned_snapshot_is_recreated_once_with_its_clones() {
+        let (mut it, epoch) = with_snapshot();
+        remove_store_3(&mut it, epoch);
+        add_clone(&mut it);
+        it.run(requests::delete_snapshot(VOL, 1));
+        let slices = |it: &TestCluster| [VOL, CLONE].map(|volume| slice_on_store_3(it, volume));
+        let old = slices(&it);
+        assert_eq!(report(epoch, 3).required_level(), Level(13));
+        assert_eq!(it.run(report(epoch, 3)), Reply::Done);
+        let new = slices(&it);
+        assert!(old.iter().all(|nsid| it.state.slices[nsid].dropped));
+        assert!(new.iter().all(|nsid| !it.state.slices[nsid].dropped));
+        assert_eq!(it.state.volumes[&VOL].isr, stores(&[1, 2]));
+        assert_eq!(it.run(report(epoch, 3)), Reply::Done);
+        assert_eq!(slices(&it), new);
+    }
+
+    #[test]
+    fn a_report_about_an_unused_snapshot_or_from_another_epoch_changes_nothing() {
+        let (mut it, epoch) = with_snapshot();
+        remove_store_3(&mut it, epoch);
+        let old = slice_on_store_3(&it, VOL);
+        assert_eq!(it.run(report(epoch, 3)), Reply::Done);
+        add_clone(&mut it);
+        let other = Epoch(epoch.0 + 1);
+        assert_eq!(it.run(report(other, 3)), Reply::Fenced { epoch });
+        assert_eq!(slice_on_store_3(&it, VOL), old);
+    }
+
+    #[test]
+    fn an_in_sync_replica_of_the_volume_or_of_a_clone_is_never_discarded() {
+        let (mut it, epoch) = with_snapshot();
+        add_clone(&mut it);
+        assert_eq!(it.refused(report(epoch, 3)), RefusalCode::StillUsed);
+        remove_store_3(&mut it, epoch);
+        assert_eq!(it.refused(report(epoch, 3)), RefusalCode::StillUsed);
+    }
+
+    #[test]
+    fn a_replica_is_kept_while_the_in_sync_stores_have_lost_data() {
+        let (mut it, epoch) = with_snapshot();
+        remove_store_3(&mut it, epoch);
+        add_clone(&mut it);
+        it.state.volumes.get_mut(&VOL).unwrap().reverted_stores = stores(&[1, 2]);
+        assert_eq!(it.refused(report(epoch, 3)), RefusalCode::StillUsed);
+    }
+}
