@@ -2,7 +2,6 @@
 //! path.
 
 use crate::core::CoreCounts;
-use crate::scrub_pacing::ScrubCounters;
 
 /// A latency histogram: bucket `i` counts operations of `[2^i, 2^(i+1))` nanoseconds.
 #[derive(Clone, Debug)]
@@ -86,6 +85,21 @@ impl Counters {
             OpKind::Control => {}
         }
     }
+}
+
+/// What the scrub of a store has found since it was opened.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ScrubCounters {
+    pub passes: u64,
+    /// Blocks read in the current pass.
+    pub pass_blocks: u64,
+    pub blocks: u64,
+    /// Blocks that had no known checksum before the scrub read them, or were being written.
+    pub unknown: u64,
+    /// Blocks that could not be read, or were lost by a failed write.
+    pub unreadable: u64,
+    /// Blocks that did not match their checksum.
+    pub corrupt: u64,
 }
 
 #[cfg(test)]

@@ -25,13 +25,10 @@ pub mod api;
 mod buffers;
 pub mod core;
 pub mod counters;
-mod device;
 pub mod hash;
-mod hash_requests;
 pub mod limits;
 mod offline;
 pub mod prepare;
-mod scrub_pacing;
 mod signature;
 mod store;
 #[cfg(test)]
@@ -49,8 +46,7 @@ pub use crate::core::status::{
 };
 pub use api::{LocalOp, PrepareOptions, StoreEvent, StoreInfo, StoreOp, StoreReply, StoreRequest};
 pub use buffers::SLOTS;
-pub use counters::Counters;
+pub use counters::{Counters, ScrubCounters};
 pub use offline::{OfflineStore, Verified};
 pub use prepare::PrepareError;
-pub use scrub_pacing::{ScrubCounters, ScrubPace};
-pub use store::Store;
+pub use store::{ScrubPace, Store};

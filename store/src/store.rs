@@ -1,6 +1,15 @@
 //! The store's shell. It turns the core's effects into driver operations, and their completions into events for the
 //! core. It owns the buffers and makes no decisions.
 
+mod device;
+mod hash_requests;
+mod scrub_pacing;
+
+pub use self::scrub_pacing::ScrubPace;
+
+use self::device::{CopyJob, MetaJob, OpContext, full_length};
+use self::hash_requests::HashJob;
+use self::scrub_pacing::Scrub;
 use crate::api::{LocalOp, StoreEvent, StoreOp, StoreReply, StoreRequest};
 use crate::buffers::Buffers;
 use crate::core::data_cursor::Cursor;
@@ -12,11 +21,8 @@ use crate::core::slice_usage::SliceUsage;
 use crate::core::status::{OpenStatus, SliceState, StoreUsage};
 use crate::core::{Core, CoreConfig};
 use crate::counters::{Counters, OpKind};
-use crate::device::{CopyJob, MetaJob, OpContext, full_length};
 use crate::hash::block_checksum;
-use crate::hash_requests::HashJob;
 use crate::limits::COMMANDS_MAX;
-use crate::scrub_pacing::Scrub;
 use reactor::{Buf, BufMut, Completion, Driver, Event, FileInfo, FileKind, Handle, Op};
 use reactor::{OpenFile, Token};
 use shardmap::generations::VolumeGenerations;

@@ -7,9 +7,10 @@
 //! An instant restore needs its backup even while its servers cannot reach the bucket. Its hold is durable: it names a
 //! time until which it is valid without heartbeats.
 
+use super::claim::Claim;
 use super::lease::{delete_if_allowed, has_heartbeat, is_valid_job, system_random};
 use super::listing::{exists, get_listed};
-use super::record::{self, Claim};
+use super::record;
 use super::{BackupError, Cipher, Job, LeaseClock, Object, VolumePrefix};
 use bucket::frame::Kind;
 use bucket::{Bucket, Fault, ObjectInfo, list_all};

@@ -8,9 +8,10 @@
 //! claims, and frees their data only if a later listing shows no running job. A job that starts after that listing
 //! cannot see the removed backups, so it does not build on them.
 
+use super::claim::Claim;
 use super::job_states::{JobState, JobStates};
 use super::listing::{exists, fingerprint, get_listed};
-use super::record::{self, Claim, ClaimRecord};
+use super::record::{self, ClaimRecord};
 use super::{BackupError, Cipher, Job, Object, VolumePrefix};
 use crate::mechanism::{Mechanism, enabled};
 use bucket::frame::{self, Header, Kind};

@@ -20,6 +20,7 @@
 mod catalog;
 mod checkpoint;
 mod cipher;
+mod claim;
 mod compact;
 mod error;
 mod hold;
@@ -46,6 +47,7 @@ pub use catalog::{
 };
 pub use checkpoint::{Checkpoint, SavedCheckpoint};
 pub use cipher::Cipher;
+pub use claim::Claim;
 pub use error::BackupError;
 pub use hold::{ActiveReader, Hold};
 pub use inventory::{LossKind, LostObject};
@@ -53,7 +55,7 @@ pub use lease::{Clock, Lease, LeaseClock, with_heartbeats};
 pub use map::{Map, PackRun};
 pub use name::{BackupAddress, Job, Object, VolumePrefix};
 pub use read::{BackupReader, Batch, Blocks, Fetched, Page};
-pub use record::{BackupRecord, Claim, ClaimRecord, Layer, Snapshot, Usage, Volume, VolumeOptions};
+pub use record::{BackupRecord, ClaimRecord, Layer, Snapshot, Usage, Volume, VolumeOptions};
 pub use source::BackupSource;
 pub use sweep::SweepResult;
 pub use upload::{BackupBase, UploadPlan, UploadReport, Uploaded, upload};

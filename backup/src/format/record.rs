@@ -2,6 +2,7 @@
 //! its volume, its snapshot, and its layers of maps.
 
 use super::cipher::Cipher;
+use super::claim::Claim;
 use super::map::Map;
 use super::pack::{Codec, compress, decompress};
 use super::{BackupError, Job};
@@ -12,7 +13,6 @@ use serde::{Deserialize, Serialize};
 use shardmap::device::SectorSize;
 use shardmap::map::Layout;
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 use uuid::Uuid;
 
 /// The maximum size of a record after decompression.
@@ -123,23 +123,6 @@ pub struct Layer {
     pub maps: Vec<Map>,
 }
 
-/// The process that holds a lease or reads a backup.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct Claim {
-    /// The command, such as `backup create`.
-    #[serde(rename = "what")]
-    pub command: String,
-    pub machine: String,
-    /// The process ID on that machine.
-    pub pid: u32,
-    /// The boot, the PID namespace and the start time, which distinguish processes with the same ID.
-    #[serde(rename = "life")]
-    pub process_identity: String,
-    /// When the job began, by its own clock.
-    pub began_unix_ms: u64,
-}
-
 /// The content of a `claim` object. It is not encrypted, so retention can read it if it cannot read the backup record.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClaimRecord {
@@ -148,29 +131,6 @@ pub struct ClaimRecord {
     /// The same as [`BackupRecord::schedule`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub schedule: Option<String>,
-}
-
-impl Claim {
-    /// Returns a placeholder for a claim that is corrupt or archived.
-    pub(super) fn unreadable() -> Self {
-        Self {
-            command: "unknown command".into(),
-            machine: "an unknown machine".into(),
-            pid: 0,
-            process_identity: String::new(),
-            began_unix_ms: 0,
-        }
-    }
-}
-
-impl fmt::Display for Claim {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "`{}` on {}, process {}",
-            self.command, self.machine, self.pid
-        )
-    }
 }
 
 /// Encodes a record as an object.

@@ -12,6 +12,7 @@
 //! - A heal does not count as a write for the checksums, because the expected content stays the same even if the heal
 //!   fails. A concurrent read is therefore verified, and either returns the correct data or reports corruption.
 
+use super::active::Healing;
 use super::checksum_cache::{Check, Requester, VerifyResult};
 use super::errors::StoreFault;
 use super::io::{CommandId, Effect, LocalResponse, Outbox, Response};
@@ -22,17 +23,6 @@ use super::{Core, Kind, Phase};
 use shardmap::canary::{Mechanism, enabled};
 use shardmap::units::REGION_BLOCKS;
 use shardmap::units::{BLOCK_BYTES, BlockRange, Blocks, EXTENT_BLOCKS, Generation, Lba, Nsid};
-
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Healing {
-    lba: Lba,
-    /// The requested generation. If it was deleted, the block is looked up in the next generation.
-    generation: Generation,
-    /// The checksum of the offered data.
-    sum: u32,
-    /// The block's offset on the device when the request arrived.
-    offset_bytes: u64,
-}
 
 impl Slice {
     /// Returns the generation that owns the blocks written in `generation`, which may have been deleted. Zero means the

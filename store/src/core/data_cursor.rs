@@ -1,6 +1,8 @@
 //! A cursor over all stored data that stays valid while the data changes. The scrub and offline checks use it. It
 //! visits cells in order of slice, extent and generation.
 
+pub use super::format::cursor::Cursor;
+
 use super::Core;
 use super::cell::present_lanes;
 use super::checksum_cache::Span;
@@ -8,24 +10,6 @@ use super::format::checksums::{CHECKSUM_EXTENTS, Checksums, UNKNOWN, decode};
 use super::slice::Slice;
 use super::status::BadBlock;
 use shardmap::units::{EXTENT_BLOCKS, Generation, Lba, Nsid};
-
-/// A cursor position. It refers to the cell at this position or, if there is none, to the next cell.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Cursor {
-    pub nsid: u32,
-    pub extent: u64,
-    pub generation: u32,
-}
-
-impl Cursor {
-    /// Returns the position directly after this one.
-    pub(crate) const fn after(self) -> Self {
-        Self {
-            generation: self.generation + 1,
-            ..self
-        }
-    }
-}
 
 /// A cell that has a physical extent with at least one present block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

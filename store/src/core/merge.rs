@@ -10,6 +10,7 @@
 //! would apply again, so replay sees exactly the cells that the step saw. Steps are appended only while the journal has
 //! space for them, so a checkpoint never waits for a step that is itself waiting for the checkpoint.
 
+use super::active::FirstWrite;
 use super::cell::{Cell, known_lanes, present_lanes};
 use super::checksum_cache::{AfterWrite, Check, Requester, Span};
 use super::format::entry::{Entry, Merge as MergeEntry};
@@ -17,45 +18,11 @@ use super::io::{Effect, IoKind, Outbox};
 use super::leaf::{CellKey, Leaf};
 use super::pages::Pages;
 use super::slice::Slice;
-use super::{Core, FirstWrite, Phase, Waiter};
+use super::{Core, Phase, Waiter};
 use crate::limits::{MERGE_COPIES_MAX, MERGE_STEPS_MAX};
 use shardmap::units::{BLOCK_BYTES, BlockRange, EXTENT_BLOCKS};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
-
-#[derive(Debug, Default)]
-pub(super) struct Merging {
-    /// Leaves in which a generation may own more than one cell of an extent.
-    leaves: BTreeSet<u32>,
-    /// Extents, as (leaf, index), whose copy has failed since the store was opened, with the source and target
-    /// generations. A different pair of generations may be mergeable without those blocks.
-    failed: BTreeMap<(u32, u16), (u32, u32)>,
-}
-
-impl Merging {
-    /// Records that an extent has changed. It may now hide inherited blocks, including those that could not be copied.
-    pub(super) fn changed(&mut self, leaf: u32, index: u16) {
-        self.leaves.insert(leaf);
-        self.failed.remove(&(leaf, index));
-    }
-
-    /// Schedules another attempt for an extent whose copy failed, because its blocks may have been repaired. Returns
-    /// false if no copy had failed there.
-    pub(super) fn retry_extent(&mut self, leaf: u32, index: u16) -> bool {
-        let failed = self.failed.remove(&(leaf, index)).is_some();
-        if failed {
-            self.leaves.insert(leaf);
-        }
-        failed
-    }
-
-    /// Schedules another attempt for all failed copies, since the errors may have been transient. Called when a
-    /// snapshot is deleted.
-    fn retry_all(&mut self) {
-        let failed = std::mem::take(&mut self.failed);
-        self.leaves.extend(failed.into_keys().map(|(leaf, _)| leaf));
-    }
-}
 
 /// A copy in progress of one extent's blocks from an older cell to a newer one.
 #[derive(Debug)]

@@ -22,17 +22,21 @@ pub mod format;
 pub mod io;
 pub mod status;
 
+mod active;
 mod admit;
 mod allocator;
 mod cell;
 mod checkpoint;
 mod checksum_cache;
 mod clones;
+mod config;
 mod control;
 mod corrupt_block_repair;
+mod counts;
 pub mod data_cursor;
 mod failed_blocks;
 mod flush;
+mod freed;
 mod generations;
 mod grow;
 mod in_flight;
@@ -40,11 +44,15 @@ mod instant_restore;
 mod journal;
 mod leaf;
 mod merge;
+mod merge_backlog;
 mod open;
+mod open_progress;
 mod pages;
+mod phase;
 mod read;
 mod reclaim;
 mod replay;
+mod restore_progress;
 pub mod revert_detection;
 mod rollback_cost;
 mod scrub;
@@ -61,6 +69,10 @@ mod zero;
 #[cfg(test)]
 mod test;
 
+pub use self::config::CoreConfig;
+pub use self::counts::CoreCounts;
+
+use self::active::{Active, Kind, Waiter};
 use self::allocator::Allocator;
 use self::checksum_cache::Checksums;
 use self::errors::StoreFault;
@@ -70,134 +82,14 @@ use self::format::open_history::OpenHistory;
 use self::format::superblock::Superblock;
 use self::io::{CommandId, Drain, Effect, Event, IoId, IoKind, IoTable, Outbox, Response};
 use self::journal::{Journal, Ticket};
-use self::leaf::CellKey;
 use self::pages::Pages;
+use self::phase::{Phase, StopStage};
 use self::reclaim::{Destination, Reclaim};
 use self::slice::Slice;
 use self::status::{SliceState, StoreUsage};
 use crate::limits::COMMANDS_MAX;
-use shardmap::units::{BlockRange, EXTENT_BYTES, Lba, Moment, Nsid, OpenId};
-use smallvec::SmallVec;
+use shardmap::units::{EXTENT_BYTES, Lba, Moment, Nsid, OpenId};
 use std::collections::BTreeMap;
-
-/// The properties of the device and the options for opening it, which the shell provides before the core starts.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct CoreConfig {
-    pub path: String,
-    /// The cluster to which the store must belong. `None` accepts any cluster, for offline checks.
-    pub cluster: Option<[u8; 16]>,
-    pub device_bytes: u64,
-    /// Completed writes may be lost without a flush.
-    pub volatile_cache: bool,
-    /// Free extents should be trimmed.
-    pub can_trim: bool,
-    /// Whether trims cost the device no writes, so that all free space may be trimmed after an open.
-    pub can_sweep: bool,
-    /// A trim blocks other IO, as punching a hole in a file does. It waits until the store is idle or short of space.
-    pub trim_blocks_io: bool,
-    /// Read and check all metadata, but write nothing and serve nothing. The result is [`Effect::Opened`] with the
-    /// status that a real open would report, or [`Effect::OpenFailed`].
-    pub check_only: bool,
-    /// The open IDs that are known outside the store, used to detect a revert to an older image.
-    pub revert_check: revert_detection::RevertCheck,
-}
-
-#[derive(Debug)]
-enum Phase {
-    Opening(Box<open::Opening>),
-    Serving,
-    Stopping(stop::Stage),
-    Poisoned(StoreFault),
-    /// The store failed to open, or has stopped.
-    Over,
-}
-
-/// The blocks of a first write, which become present when the data has been written to the device.
-#[derive(Clone, Copy, Debug)]
-struct FirstWrite {
-    leaf: u32,
-    key: CellKey,
-    mask: u16,
-}
-
-#[derive(Debug)]
-enum Kind {
-    Read {
-        /// The read is part of a replica comparison, so unknown checksums are set from the data that is read.
-        compare: bool,
-    },
-    Write {
-        range: BlockRange,
-        generation: u32,
-        fua: bool,
-        durable: bool,
-        first: SmallVec<[FirstWrite; 3]>,
-        /// The write records a lost block: no replica has the content, and the data is only a filler.
-        marks_lost: bool,
-        /// The write belongs to the snapshot that is being restored from a backup.
-        restores: bool,
-    },
-    Zero {
-        range: BlockRange,
-        generation: u32,
-        deallocate: bool,
-        fua: bool,
-        marked: SmallVec<[u32; 2]>,
-    },
-    Flush,
-    /// Waits for the checksums of `regions` to be durable, then clears their write-intent bits. The regions were last
-    /// written before `tick`.
-    ClearMarks {
-        regions: Vec<u32>,
-        tick: u64,
-    },
-    Scrub(scrub::Scrubbing),
-    Heal(corrupt_block_repair::Healing),
-    /// Waits only for a journal entry.
-    Entry(Response),
-}
-
-/// A command that was admitted under a session (or open access).
-#[derive(Debug)]
-struct Active {
-    nsid: u32,
-    /// The command's interval in the slice's [`Drain`].
-    interval: u64,
-    kind: Kind,
-    ios: u32,
-    fault: Option<StoreFault>,
-    /// The command added blocks to the failed-block list, so it must wait until that list is durable.
-    listed_failed: bool,
-    /// When the command first found too little free space.
-    short_since: Option<Moment>,
-}
-
-/// The action to take when a journal entry becomes durable.
-#[derive(Debug)]
-enum Waiter {
-    Marked {
-        nsid: u32,
-        regions: Vec<u32>,
-    },
-    /// The write or zero may begin.
-    Begin(CommandId),
-    /// An admitted command is done.
-    Finish(CommandId),
-    /// A control command is done.
-    Respond(CommandId, Response),
-    /// A session that is being opened may proceed.
-    Open(Nsid),
-    /// The flush run is complete.
-    Flushed,
-    /// The extents can be freed once the IO in flight on them has finished.
-    Freed(reclaim::Freed),
-    /// A change of a slice's generations has taken effect.
-    Changed(Nsid),
-    /// A step of a merge is durable.
-    Merged,
-    /// The slices of a reverted store are durably marked as incomplete.
-    Invalidated,
-}
 
 /// The state machine of a store.
 #[derive(Debug)]
@@ -242,40 +134,6 @@ pub struct Core {
     /// Writes and zeroes that wait for free space, a flush, a merge or a heal.
     parked: std::collections::VecDeque<CommandId>,
     counts: CoreCounts,
-}
-
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct CoreCounts {
-    pub journal_commits: u64,
-    pub marks: u64,
-    pub unmarked: u64,
-    /// Device flushes on behalf of FLUSH and FUA.
-    pub flushes: u64,
-    pub checkpoints: u64,
-    /// Writes that changed no metadata.
-    pub overwrites: u64,
-    /// Writes that made blocks present.
-    pub first_writes: u64,
-    pub extents_allocated: u64,
-    /// Allocated extents that came from the pool of extents recently freed by merges and deletions.
-    pub extents_recycled: u64,
-    pub extents_freed: u64,
-    /// Extents that were merged into the next generation by changing only the map.
-    pub cells_moved: u64,
-    /// Extents that were merged by copying blocks to the next generation's extent.
-    pub cells_copied: u64,
-    /// Blocks that were read and matched their checksum.
-    pub blocks_verified: u64,
-    /// Blocks that were read and had no known checksum, or were being written.
-    pub blocks_unverified: u64,
-    /// Corrupt blocks: blocks that were read and did not match their checksum.
-    pub blocks_corrupt: u64,
-    /// Corrupt blocks that were repaired with data from another replica.
-    pub blocks_healed: u64,
-    pub checksum_blocks_read: u64,
-    pub checksum_blocks_written: u64,
-    /// Checksum blocks that were corrupt or unreadable.
-    pub checksum_blocks_damaged: u64,
 }
 
 impl Core {
@@ -407,7 +265,7 @@ impl Core {
         }
         match self.phase {
             Phase::Opening(_) => self.finish_open(out),
-            Phase::Stopping(stop::Stage::Superblock) => self.finish_stop(out),
+            Phase::Stopping(StopStage::Superblock) => self.finish_stop(out),
             Phase::Serving | Phase::Stopping(_) => self.finish_checkpoint(out),
             Phase::Poisoned(_) | Phase::Over => {}
         }

@@ -17,6 +17,7 @@ use super::generations::Generations;
 use super::io::{Effect, IoId, IoKind, IoTable, Outbox};
 use super::journal::{Journal, Tail};
 use super::leaf::{CellsPage, Leaf};
+use super::open_progress::{MetaRead, Opening, Stage, What};
 use super::pages::{PageOf, Pages};
 use super::replay::{JournalReader, Next};
 use super::revert_detection::NoPages;
@@ -25,69 +26,9 @@ use super::status::OpenStatus;
 use super::verify_checksums::checksums_of;
 use super::{Core, CoreConfig, CoreCounts, Drain, Flusher, Phase, Reclaim, Waiter};
 use crate::limits::{META_READ_BYTES_MAX, META_READS_MAX};
-use roaring::RoaringBitmap;
-use shardmap::units::{BLOCK_BYTES, Epoch, Incarnation, Moment, OpenId};
+use shardmap::units::{BLOCK_BYTES, Epoch, Incarnation, Moment};
 use std::collections::{BTreeMap, VecDeque};
 use zerocopy::little_endian::U32;
-
-/// The structure that a metadata read loads.
-#[derive(Clone, Copy, Debug)]
-enum What {
-    Superblock(usize),
-    OpenHistory(usize),
-    Segments,
-    Directory(u32),
-    /// Consecutive pages, starting at `first`, that are all current in the same copy.
-    Pages {
-        first: u32,
-        copy: u8,
-    },
-    Journal,
-}
-
-#[derive(Clone, Copy, Debug)]
-struct MetaRead {
-    what: What,
-    offset_bytes: u64,
-    len_bytes: u32,
-}
-
-#[derive(Debug, Default)]
-pub(super) struct Opening {
-    queue: VecDeque<MetaRead>,
-    in_flight: BTreeMap<u64, MetaRead>,
-    next_number: u64,
-    /// The two superblock copies. An unreadable copy is empty.
-    supers: [Vec<u8>; 2],
-    superblock_unreadable: bool,
-    open_history_unreadable: bool,
-    valid_superblocks: usize,
-    /// The two copies of the open history. An unreadable copy is empty.
-    open_history: [Vec<u8>; 2],
-    /// Open IDs that are known outside the store but missing from its history.
-    foreign: Vec<OpenId>,
-    copies: BTreeMap<u32, PageCopy>,
-    /// Leaves, cells and write-intent bits are held here until all slices have been loaded.
-    leaves: BTreeMap<(u32, u32), Leaf>,
-    cells: BTreeMap<(u32, u32), Vec<CellsPage>>,
-    /// Pages whose slice is missing. The journal must contain the removal of that slice.
-    orphans: BTreeMap<u32, Vec<u32>>,
-    marks: Vec<(u32, u32, u32, RoaringBitmap)>,
-    pages_read: u64,
-    replayed: u64,
-    journal: Option<JournalReader>,
-    stage: Stage,
-}
-
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Stage {
-    #[default]
-    Superblocks,
-    Segments,
-    Directory,
-    Pages,
-    Journal,
-}
 
 impl Core {
     /// Creates a core that opens a store when it receives [`Event::Start`](super::io::Event::Start).

@@ -1,12 +1,12 @@
 //! Space reclamation. An extent is first freed in memory, then durably in the journal, and then waits for the IO in
 //! flight to finish. After that it goes into the reuse pool or is trimmed, and can be allocated again.
 
+use super::freed::Freed;
 use super::io::{Effect, IoKind, Outbox};
-use super::leaf::Leaf;
 use super::{Core, Phase};
 use crate::limits::{TRIM_EXTENTS_MAX, TRIM_SORTED_MAX, TRIMS_MAX};
 use shardmap::units::EXTENT_BYTES;
-use std::collections::{BTreeMap, BTreeSet, VecDeque, btree_map};
+use std::collections::{BTreeSet, VecDeque};
 
 /// What happens to a freed extent once no IO can reach it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -16,52 +16,6 @@ pub(super) enum Destination {
     /// A merge or a deletion freed the extent. It goes into the pool, because the next generation will need extents. If
     /// the pool is full, it is trimmed.
     Pool,
-}
-
-/// Extents that are being freed. A deleted slice can have many millions, so they are enumerated lazily, one leaf at a
-/// time.
-#[derive(Debug, Default)]
-pub(super) struct Freed {
-    extents: std::vec::IntoIter<u32>,
-    leaves: btree_map::IntoValues<u32, Leaf>,
-}
-
-impl Freed {
-    fn is_empty(&self) -> bool {
-        self.extents.len() == 0 && self.leaves.len() == 0
-    }
-}
-
-impl From<Vec<u32>> for Freed {
-    fn from(extents: Vec<u32>) -> Self {
-        Self {
-            extents: extents.into_iter(),
-            leaves: btree_map::IntoValues::default(),
-        }
-    }
-}
-
-impl From<BTreeMap<u32, Leaf>> for Freed {
-    fn from(leaves: BTreeMap<u32, Leaf>) -> Self {
-        Self {
-            extents: Vec::new().into_iter(),
-            leaves: leaves.into_values(),
-        }
-    }
-}
-
-impl Iterator for Freed {
-    type Item = u32;
-
-    fn next(&mut self) -> Option<u32> {
-        loop {
-            if let Some(extent) = self.extents.next() {
-                return Some(extent);
-            }
-            let extents: Vec<u32> = self.leaves.next()?.physical().collect();
-            self.extents = extents.into_iter();
-        }
-    }
 }
 
 /// The state of space reclamation.

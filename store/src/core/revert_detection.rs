@@ -9,11 +9,12 @@
 //! the other slices are incomplete until they are resilvered. A client that had one of the retained slices open learns
 //! of the revert through [`Core::match_open_id`].
 
+use super::Core;
 use super::format::entry::Entry;
 use super::format::open_history::{OPEN_HISTORY_OFFSETS, OpenIdMatch};
 use super::io::{Effect, IoKind, Outbox};
 use super::journal::Ticket;
-use super::{Core, Phase, stop};
+use super::phase::{Phase, StopStage};
 use shardmap::canary::{Mechanism, enabled};
 use shardmap::units::{Lba, Nsid, OpenId, REGION_BLOCKS};
 use std::collections::BTreeSet;
@@ -87,7 +88,7 @@ impl Core {
         }
         match self.phase {
             Phase::Opening(_) => self.write_superblock(out),
-            Phase::Stopping(stop::Stage::OpenHistory) => self.write_clean_superblock(out),
+            Phase::Stopping(StopStage::OpenHistory) => self.write_clean_superblock(out),
             Phase::Serving | Phase::Stopping(_) => {
                 let reverted = self.reverted.take();
                 let (_, status) =

@@ -3,20 +3,13 @@
 //! The core scrubs one cell each time the shell asks. The position is stored in the superblock, so after a restart the
 //! scrub resumes from the last checkpoint or clean stop.
 
+use super::active::Scrubbing;
 use super::checksum_cache::VerifyResult;
 use super::data_cursor::Cursor;
 use super::io::{CommandId, Effect, LocalResponse, Outbox, Response};
 use super::status::Scrubbed;
 use super::{Core, Kind};
 use shardmap::units::{BLOCK_BYTES, EXTENT_BLOCKS, Lba, REGION_BLOCKS};
-
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Scrubbing {
-    /// Set unknown checksums from the data. This is off while the region is marked, because the replicas may then
-    /// differ, and this replica cannot decide which content is correct.
-    pub(super) learn: bool,
-    totals: Scrubbed,
-}
 
 impl Core {
     /// Scrubs the next cell, or reports that the pass is complete.

@@ -4,11 +4,11 @@ use super::errors::StoreFault;
 use super::format::page::{LEAF_BLOCKS, PageHead, PageKind};
 use super::format::superblock::Superblock;
 use super::generations::{Changes, Generations};
-use super::instant_restore::{self, RestoreProgress};
 use super::io::{CommandId, Drain};
 use super::journal::Ticket;
 use super::leaf::Leaf;
-use super::merge::Merging;
+use super::merge_backlog::Merging;
+use super::restore_progress::{self, RestoreProgress};
 use super::status::{SliceSpec, SliceState, Stamp};
 use roaring::RoaringBitmap;
 use shardmap::canary::{Mechanism, enabled};
@@ -79,7 +79,7 @@ impl Slice {
             stamp: Stamp::default(),
             incomplete: false,
             generations: if spec.restoring {
-                instant_restore::initial_generations()
+                restore_progress::initial_generations()
             } else {
                 Generations::default()
             },

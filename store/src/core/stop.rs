@@ -2,16 +2,9 @@
 //! then sets the clean flag in the superblock.
 
 use super::Core;
-use super::Phase;
 use super::checksum_cache::{AfterWrite, Checksums};
 use super::io::{Effect, Outbox};
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Stage {
-    Draining,
-    OpenHistory,
-    Superblock,
-}
+use super::phase::{Phase, StopStage};
 
 impl Core {
     pub(super) fn begin_stop(&mut self, out: &mut Outbox) {
@@ -20,7 +13,7 @@ impl Core {
                 for slice in self.slices.values_mut() {
                     slice.session = None;
                 }
-                self.phase = Phase::Stopping(Stage::Draining);
+                self.phase = Phase::Stopping(StopStage::Draining);
                 // Merges stop now and free no more space, so parked writes must not keep waiting for them.
                 self.retry_parked(out);
             }
@@ -33,7 +26,7 @@ impl Core {
         let Phase::Stopping(stage) = self.phase else {
             return;
         };
-        if stage != Stage::Draining || self.active_count > 0 || !self.waiters.is_empty() {
+        if stage != StopStage::Draining || self.active_count > 0 || !self.waiters.is_empty() {
             return;
         }
         if !self.flusher.is_settled() {
@@ -65,14 +58,14 @@ impl Core {
             .checksums
             .as_ref()
             .is_some_and(Checksums::has_untrusted);
-        self.phase = Phase::Stopping(Stage::OpenHistory);
+        self.phase = Phase::Stopping(StopStage::OpenHistory);
         let [_, random] = self.config.revert_check.random;
         self.open_history.begin(random, &[]);
         self.write_open_history(out);
     }
 
     pub(super) fn write_clean_superblock(&mut self, out: &mut Outbox) {
-        self.phase = Phase::Stopping(Stage::Superblock);
+        self.phase = Phase::Stopping(StopStage::Superblock);
         self.sb.clean = true;
         self.write_superblock(out);
     }

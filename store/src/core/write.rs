@@ -5,6 +5,7 @@
 //! Data of older generations is never modified or copied: blocks that are absent in a new cell are still read from
 //! them.
 
+use super::active::FirstWrite;
 use super::allocator::Allocated;
 use super::cell::{Cell, lanes, present_lanes, with_state};
 use super::errors::StoreFault;
@@ -14,7 +15,7 @@ use super::io::{CommandId, Effect, Outbox, Response};
 use super::leaf::{CellKey, Leaf};
 use super::pages::PageOf;
 use super::slice::Slice;
-use super::{Core, FirstWrite, Kind, Phase};
+use super::{Core, Kind, Phase};
 use crate::limits::{RESERVE_DIVISOR, SPACE_WAIT_MS};
 use shardmap::units::{BLOCK_BYTES, BlockRange, EXTENT_BLOCKS, Lba};
 use smallvec::SmallVec;

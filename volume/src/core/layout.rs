@@ -71,7 +71,8 @@ impl Layout {
         larger
     }
 
-    /// Assigns a store to a free replica slot, or frees the slot if the store is [`NOBODY`](shardmap::map::NOBODY).
+    /// Assigns a store to a free replica slot, or frees the slot if the store is
+    /// [`FREE_SLOT`](shardmap::map::FREE_SLOT).
     pub(super) fn assign(&mut self, at: Position, store: StoreId, layer: ReplicaSet) {
         self.map.assign_slot(slot_of(at), store, layer);
         self.recompute();

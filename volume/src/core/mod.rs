@@ -29,6 +29,7 @@ mod host_io;
 mod layout;
 mod membership;
 mod missed_blocks;
+mod phase;
 mod purpose;
 mod range_lock;
 mod repair;
@@ -50,25 +51,10 @@ pub use slice::members::{self, MEMBERS_MAX, Members, Position};
 pub use step::Outbox;
 pub use view::View;
 
+use phase::Phase;
 use purpose::{CatchUpStep, CopyFor, FlushFor, PieceId, Purpose, ResilverStep, SessionStep};
 use shardmap::units::{Epoch, Moment};
 use step::Step;
-
-/// ```text
-/// New --> Attaching --> Serving --> Detaching --> Ended
-///             |            |            |           ^
-///             |            +--> Failed -+-----------|
-///             +--------------------------------------
-/// ```
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Phase {
-    New,
-    Attaching,
-    Serving,
-    Detaching,
-    Failed,
-    Ended,
-}
 
 /// The replication state machine of one attached volume.
 #[derive(Debug)]

@@ -1,10 +1,14 @@
 //! The events, effects and input requests (`Need`) of the controller state machine.
 
-use super::AssociationId;
 use crate::proto::pdu::{FatalError, Header};
 use crate::proto::sqe::Sqe;
 use crate::proto::status::Status;
 use std::net::SocketAddr;
+
+/// Identifies an association and is never reused. The low 16 bits are the controller ID, and the
+/// rest is a counter.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct AssociationId(pub u64);
 
 #[derive(Debug)]
 pub enum Event<'a> {

@@ -37,16 +37,12 @@ mod slots;
 mod timing;
 
 pub use event::{
-    BackendOp, BufferUse, CloseReason, Effect, Event, IdentifyQuery, Need, Outgoing, Response,
+    AssociationId, BackendOp, BufferUse, CloseReason, Effect, Event, IdentifyQuery, Need, Outgoing,
+    Response,
 };
 
 use association::Association;
 use slots::Slots;
-
-/// Identifies an association and is never reused. The low 16 bits are the controller ID, and the
-/// rest is a counter.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct AssociationId(pub u64);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Identity {

@@ -5,7 +5,6 @@ use shardmap::units::{BLOCK_BYTES, EXTENT_BLOCKS, EXTENT_BYTES};
 use super::checksums::CHECKSUM_EXTENTS;
 use super::directory::PAGES_PER_DIRECTORY_PAGE;
 use super::page::PAGE_BYTES;
-use super::superblock::DIRECTORY_PAGES_MAX;
 
 /// Byte offsets of the two superblocks.
 pub const SUPERBLOCK_OFFSETS: [u64; 2] = [0, 64 * 1024];
@@ -20,6 +19,8 @@ pub const JOURNAL_BYTES_RANGE: std::ops::RangeInclusive<u64> = 1 << 20..=1 << 30
 pub const DEVICE_BYTES_PER_PAGE: u64 = 8 << 20;
 /// The minimum number of metadata pages.
 pub const PAGES_MIN: u32 = 256;
+/// The maximum number of directory pages. Each takes one bit in the superblock.
+pub const DIRECTORY_PAGES_MAX: u32 = 8192;
 pub const DEVICE_BYTES_MIN: u64 = 32 << 20;
 
 /// The minimum number of bytes that a growth must add. Less is not worth a segment.

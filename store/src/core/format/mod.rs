@@ -16,6 +16,7 @@
 //! misplaced block, or a block from another store, is therefore never accepted.
 
 pub mod checksums;
+pub mod cursor;
 pub mod directory;
 pub mod entry;
 pub mod geometry;

@@ -1,9 +1,9 @@
 //! The format of the superblock, which holds the store's identity, layout, incarnation and current checkpoint.
 
-use super::geometry::{Geometry, Segment};
+use super::cursor::Cursor;
+use super::geometry::{DIRECTORY_PAGES_MAX, Geometry, Segment};
 use super::segments::{self, GROWTHS_MAX};
 use super::{Corrupt, VERSION, has_valid_checksum, is_known, write_checksum};
-use crate::core::data_cursor::Cursor;
 use shardmap::units::{BLOCK_BYTES, EXTENT_BYTES};
 use std::collections::BTreeMap;
 use std::mem::offset_of;
@@ -12,8 +12,6 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 /// The magic number that identifies a store.
 pub const MAGIC: [u8; 8] = *b"UBSSTORE";
-/// The maximum number of directory pages. Each takes one bit in the superblock.
-pub const DIRECTORY_PAGES_MAX: u32 = 8192;
 pub const SUPERBLOCK_BYTES: usize = 4096;
 
 /// Flag: the store was stopped cleanly and has not been written since.

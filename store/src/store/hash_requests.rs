@@ -1,12 +1,12 @@
 //! Hash requests, which clients use to compare replicas. They run one at a time and read their range piece by piece
 //! through a single buffer. Comparing replicas is background work, so it must not take buffers from the data path.
 
+use super::Store;
 use crate::api::{StoreEvent, StoreReply};
 use crate::core::errors::StoreFault;
 use crate::core::io::Response;
 use crate::hash::content_hash;
 use crate::limits::{COMMANDS_MAX, HASH_BLOCKS_MAX, IO_BLOCKS_MAX};
-use crate::store::Store;
 use reactor::{BufMut, Driver};
 use shardmap::units::{BLOCK_BYTES, BlockRange, Blocks, EXTENT_BLOCKS, EXTENT_BYTES, Generation};
 use shardmap::units::{Lba, Nsid};

@@ -1,9 +1,9 @@
 //! Device IO of the store's shell. It limits the number of operations in flight, and transfers metadata through
 //! dedicated buffers.
 
+use super::Store;
 use crate::core::io::{CommandId, IoId};
 use crate::limits::DEVICE_OPS_MAX;
-use crate::store::Store;
 use reactor::{Buf, BufMut, Done, Driver, Op, Token};
 
 const EIO: i32 = 5;

@@ -1,13 +1,13 @@
 //! The pacing of the scrub. It reads a few extents and then pauses, so that a pass takes about the configured period
 //! without exceeding the rate limit. An empty store causes no reads.
 
+use super::{Body, Owner, Slot, Store};
 use crate::api::StoreEvent;
 use crate::core::errors::StoreFault;
 use crate::core::io::{Command, Event as CoreEvent, Local, LocalResponse, Response};
 use crate::core::status::Scrubbed;
-use crate::counters::OpKind;
+use crate::counters::{OpKind, ScrubCounters};
 use crate::limits::{SCRUB_EXTENTS_AT_ONCE, SCRUB_PAUSE_MAX};
-use crate::store::{Body, Owner, Slot, Store};
 use reactor::{BufMut, Driver, TimerId, Token};
 use shardmap::units::{EXTENT_BYTES, Nsid};
 use std::time::Duration;
@@ -21,21 +21,6 @@ pub struct ScrubPace {
     pub period: Duration,
     /// The rate limit in bytes per second. It applies even if a pass then takes longer than `period`.
     pub bytes_per_s_max: u64,
-}
-
-/// What the scrub of a store has found since it was opened.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct ScrubCounters {
-    pub passes: u64,
-    /// Blocks read in the current pass.
-    pub pass_blocks: u64,
-    pub blocks: u64,
-    /// Blocks that had no known checksum before the scrub read them, or were being written.
-    pub unknown: u64,
-    /// Blocks that could not be read, or were lost by a failed write.
-    pub unreadable: u64,
-    /// Blocks that did not match their checksum.
-    pub corrupt: u64,
 }
 
 #[derive(Debug, Default)]

@@ -1,0 +1,115 @@
+//! The state of commands in progress, and the actions that wait for a journal entry.
+
+use super::errors::StoreFault;
+use super::freed::Freed;
+use super::io::{CommandId, Response};
+use super::leaf::CellKey;
+use super::status::Scrubbed;
+use shardmap::units::{BlockRange, Generation, Lba, Moment, Nsid};
+use smallvec::SmallVec;
+
+/// The blocks of a first write, which become present when the data has been written to the device.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct FirstWrite {
+    pub(super) leaf: u32,
+    pub(super) key: CellKey,
+    pub(super) mask: u16,
+}
+
+#[derive(Debug)]
+pub(super) enum Kind {
+    Read {
+        /// The read is part of a replica comparison, so unknown checksums are set from the data that is read.
+        compare: bool,
+    },
+    Write {
+        range: BlockRange,
+        generation: u32,
+        fua: bool,
+        durable: bool,
+        first: SmallVec<[FirstWrite; 3]>,
+        /// The write records a lost block: no replica has the content, and the data is only a filler.
+        marks_lost: bool,
+        /// The write belongs to the snapshot that is being restored from a backup.
+        restores: bool,
+    },
+    Zero {
+        range: BlockRange,
+        generation: u32,
+        deallocate: bool,
+        fua: bool,
+        marked: SmallVec<[u32; 2]>,
+    },
+    Flush,
+    /// Waits for the checksums of `regions` to be durable, then clears their write-intent bits. The regions were last
+    /// written before `tick`.
+    ClearMarks {
+        regions: Vec<u32>,
+        tick: u64,
+    },
+    Scrub(Scrubbing),
+    Heal(Healing),
+    /// Waits only for a journal entry.
+    Entry(Response),
+}
+
+/// A command that was admitted under a session (or open access).
+#[derive(Debug)]
+pub(super) struct Active {
+    pub(super) nsid: u32,
+    /// The command's interval in the slice's [`Drain`](super::io::Drain).
+    pub(super) interval: u64,
+    pub(super) kind: Kind,
+    pub(super) ios: u32,
+    pub(super) fault: Option<StoreFault>,
+    /// The command added blocks to the failed-block list, so it must wait until that list is durable.
+    pub(super) listed_failed: bool,
+    /// When the command first found too little free space.
+    pub(super) short_since: Option<Moment>,
+}
+
+/// The action to take when a journal entry becomes durable.
+#[derive(Debug)]
+pub(super) enum Waiter {
+    Marked {
+        nsid: u32,
+        regions: Vec<u32>,
+    },
+    /// The write or zero may begin.
+    Begin(CommandId),
+    /// An admitted command is done.
+    Finish(CommandId),
+    /// A control command is done.
+    Respond(CommandId, Response),
+    /// A session that is being opened may proceed.
+    Open(Nsid),
+    /// The flush run is complete.
+    Flushed,
+    /// The extents can be freed once the IO in flight on them has finished.
+    Freed(Freed),
+    /// A change of a slice's generations has taken effect.
+    Changed(Nsid),
+    /// A step of a merge is durable.
+    Merged,
+    /// The slices of a reverted store are durably marked as incomplete.
+    Invalidated,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Scrubbing {
+    /// Set unknown checksums from the data. This is off while the region is marked, because the replicas may then
+    /// differ, and this replica cannot decide which content is correct.
+    pub(super) learn: bool,
+    pub(super) totals: Scrubbed,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Healing {
+    pub(super) lba: Lba,
+    /// The requested generation. If it was deleted, the block is looked up in the next generation.
+    pub(super) generation: Generation,
+    /// The checksum of the offered data.
+    pub(super) sum: u32,
+    /// The block's offset on the device when the request arrived.
+    pub(super) offset_bytes: u64,
+}

@@ -1,0 +1,35 @@
+//! Counters of the core's work since the store was opened.
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct CoreCounts {
+    pub journal_commits: u64,
+    pub marks: u64,
+    pub unmarked: u64,
+    /// Device flushes on behalf of FLUSH and FUA.
+    pub flushes: u64,
+    pub checkpoints: u64,
+    /// Writes that changed no metadata.
+    pub overwrites: u64,
+    /// Writes that made blocks present.
+    pub first_writes: u64,
+    pub extents_allocated: u64,
+    /// Allocated extents that came from the pool of extents recently freed by merges and deletions.
+    pub extents_recycled: u64,
+    pub extents_freed: u64,
+    /// Extents that were merged into the next generation by changing only the map.
+    pub cells_moved: u64,
+    /// Extents that were merged by copying blocks to the next generation's extent.
+    pub cells_copied: u64,
+    /// Blocks that were read and matched their checksum.
+    pub blocks_verified: u64,
+    /// Blocks that were read and had no known checksum, or were being written.
+    pub blocks_unverified: u64,
+    /// Corrupt blocks: blocks that were read and did not match their checksum.
+    pub blocks_corrupt: u64,
+    /// Corrupt blocks that were repaired with data from another replica.
+    pub blocks_healed: u64,
+    pub checksum_blocks_read: u64,
+    pub checksum_blocks_written: u64,
+    /// Checksum blocks that were corrupt or unreadable.
+    pub checksum_blocks_damaged: u64,
+}

@@ -1,0 +1,50 @@
+//! The list of extents that a deletion or a merge frees.
+
+use super::leaf::Leaf;
+use std::collections::{BTreeMap, btree_map};
+
+/// Extents that are being freed. A deleted slice can have many millions, so they are enumerated lazily, one leaf at a
+/// time.
+#[derive(Debug, Default)]
+pub(super) struct Freed {
+    extents: std::vec::IntoIter<u32>,
+    leaves: btree_map::IntoValues<u32, Leaf>,
+}
+
+impl Freed {
+    pub(super) fn is_empty(&self) -> bool {
+        self.extents.len() == 0 && self.leaves.len() == 0
+    }
+}
+
+impl From<Vec<u32>> for Freed {
+    fn from(extents: Vec<u32>) -> Self {
+        Self {
+            extents: extents.into_iter(),
+            leaves: btree_map::IntoValues::default(),
+        }
+    }
+}
+
+impl From<BTreeMap<u32, Leaf>> for Freed {
+    fn from(leaves: BTreeMap<u32, Leaf>) -> Self {
+        Self {
+            extents: Vec::new().into_iter(),
+            leaves: leaves.into_values(),
+        }
+    }
+}
+
+impl Iterator for Freed {
+    type Item = u32;
+
+    fn next(&mut self) -> Option<u32> {
+        loop {
+            if let Some(extent) = self.extents.next() {
+                return Some(extent);
+            }
+            let extents: Vec<u32> = self.leaves.next()?.physical().collect();
+            self.extents = extents.into_iter();
+        }
+    }
+}

@@ -1,0 +1,37 @@
+//! The parts of a slice that still need merging, and the copies that have failed.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+#[derive(Debug, Default)]
+pub(super) struct Merging {
+    /// Leaves in which a generation may own more than one cell of an extent.
+    pub(super) leaves: BTreeSet<u32>,
+    /// Extents, as (leaf, index), whose copy has failed since the store was opened, with the source and target
+    /// generations. A different pair of generations may be mergeable without those blocks.
+    pub(super) failed: BTreeMap<(u32, u16), (u32, u32)>,
+}
+
+impl Merging {
+    /// Records that an extent has changed. It may now hide inherited blocks, including those that could not be copied.
+    pub(super) fn changed(&mut self, leaf: u32, index: u16) {
+        self.leaves.insert(leaf);
+        self.failed.remove(&(leaf, index));
+    }
+
+    /// Schedules another attempt for an extent whose copy failed, because its blocks may have been repaired. Returns
+    /// false if no copy had failed there.
+    pub(super) fn retry_extent(&mut self, leaf: u32, index: u16) -> bool {
+        let failed = self.failed.remove(&(leaf, index)).is_some();
+        if failed {
+            self.leaves.insert(leaf);
+        }
+        failed
+    }
+
+    /// Schedules another attempt for all failed copies, since the errors may have been transient. Called when a
+    /// snapshot is deleted.
+    pub(super) fn retry_all(&mut self) {
+        let failed = std::mem::take(&mut self.failed);
+        self.leaves.extend(failed.into_keys().map(|(leaf, _)| leaf));
+    }
+}

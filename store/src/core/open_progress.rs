@@ -1,0 +1,67 @@
+//! The state of a store that is being opened: the pending reads and the metadata that has been loaded.
+
+use super::format::directory::PageCopy;
+use super::leaf::{CellsPage, Leaf};
+use super::replay::JournalReader;
+use roaring::RoaringBitmap;
+use shardmap::units::OpenId;
+use std::collections::{BTreeMap, VecDeque};
+
+/// The structure that a metadata read loads.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum What {
+    Superblock(usize),
+    OpenHistory(usize),
+    Segments,
+    Directory(u32),
+    /// Consecutive pages, starting at `first`, that are all current in the same copy.
+    Pages {
+        first: u32,
+        copy: u8,
+    },
+    Journal,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct MetaRead {
+    pub(super) what: What,
+    pub(super) offset_bytes: u64,
+    pub(super) len_bytes: u32,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Opening {
+    pub(super) queue: VecDeque<MetaRead>,
+    pub(super) in_flight: BTreeMap<u64, MetaRead>,
+    pub(super) next_number: u64,
+    /// The two superblock copies. An unreadable copy is empty.
+    pub(super) supers: [Vec<u8>; 2],
+    pub(super) superblock_unreadable: bool,
+    pub(super) open_history_unreadable: bool,
+    pub(super) valid_superblocks: usize,
+    /// The two copies of the open history. An unreadable copy is empty.
+    pub(super) open_history: [Vec<u8>; 2],
+    /// Open IDs that are known outside the store but missing from its history.
+    pub(super) foreign: Vec<OpenId>,
+    pub(super) copies: BTreeMap<u32, PageCopy>,
+    /// Leaves, cells and write-intent bits are held here until all slices have been loaded.
+    pub(super) leaves: BTreeMap<(u32, u32), Leaf>,
+    pub(super) cells: BTreeMap<(u32, u32), Vec<CellsPage>>,
+    /// Pages whose slice is missing. The journal must contain the removal of that slice.
+    pub(super) orphans: BTreeMap<u32, Vec<u32>>,
+    pub(super) marks: Vec<(u32, u32, u32, RoaringBitmap)>,
+    pub(super) pages_read: u64,
+    pub(super) replayed: u64,
+    pub(super) journal: Option<JournalReader>,
+    pub(super) stage: Stage,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Stage {
+    #[default]
+    Superblocks,
+    Segments,
+    Directory,
+    Pages,
+    Journal,
+}
