@@ -11,7 +11,7 @@
 (* flight when it was taken; the client is responsible for completing it.  *)
 (* Not modelled: renaming the remainder of a part, free space in pages and *)
 (* journal, durable writes, and marks.                                     *)
-(*                                                                          *)
+(*                                                                         *)
 (* Each F* constant disables one mechanism, to show that it is needed.     *)
 (***************************************************************************)
 EXTENDS Integers, Sequences, FiniteSets, TLC
