@@ -1,6 +1,7 @@
 //! The commands of metad's replicated state machine, its replies, and the changes that it reports as events.
 
 use super::model::{AdminState, Content, Domain, HostId, Origin, Rollback, SpaceLimits};
+pub use super::model::{ClientId, EventRecord, Reply, Subject};
 use super::refusal::Refusal;
 use super::schedule::{RunOutcome, Schedule, SnapshotOwner};
 use super::wire;
@@ -18,12 +19,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use ubs_capnp::Wire;
 use uuid::Uuid;
-
-/// Identifies one run of a client program. Each run numbers its commands from 1.
-#[derive(
-    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Wire,
-)]
-pub struct ClientId(pub Uuid);
 
 /// A command as it is stored in the Raft log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -623,45 +618,6 @@ impl Command {
     }
 }
 
-/// The state machine's reply to a command. Append new variants.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Wire)]
-pub enum Reply {
-    /// The command was applied, or the state was already as requested.
-    #[default]
-    Done,
-    Server(ServerId),
-    Store(StoreId),
-    Host(HostId),
-    Volume(VolumeId),
-    /// The attach succeeded, and the sender may use the volume.
-    Granted(Box<AttachGrant>),
-    /// The membership is now as requested, and has this version.
-    IsrSet(MembershipSeq),
-    /// The sender's epoch is no longer the holder's.
-    Fenced {
-        epoch: Epoch,
-    },
-    /// The sender's membership is out of date.
-    Stale {
-        seq: MembershipSeq,
-        isr: BTreeSet<StoreId>,
-    },
-    Refused(Refusal),
-    /// The slices of a reverted store that keep their data.
-    Kept(BTreeSet<Nsid>),
-}
-
-/// The object that an event is about.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Wire)]
-pub enum Subject {
-    /// The cluster as a whole.
-    Cluster,
-    Server(ServerId),
-    Store(StoreId),
-    Host(HostId),
-    Volume(VolumeId),
-}
-
 /// A change of the state. Each one produces one event and one log line.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
@@ -818,20 +774,6 @@ pub enum SnapshotEvent {
     RetainedForResilver,
     /// The retained snapshot was dropped, because no resilver needs it any more.
     ReleasedByResilver,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Wire)]
-#[wire(name = event)]
-pub struct EventRecord {
-    /// The number of the event. Events are numbered from 1, without gaps.
-    pub index: u64,
-    /// The leader's wall clock, milliseconds since 1970.
-    pub at_unix_ms: u64,
-    pub subject: Subject,
-    /// The stable name of the event's kind, for scripts.
-    pub kind: String,
-    /// One sentence that describes the event, with the names that objects had at the time.
-    pub text: String,
 }
 
 impl From<SnapshotReport> for Command {

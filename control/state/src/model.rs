@@ -2,15 +2,16 @@
 //!
 //! Only `apply` changes them. All maps are ordered, so that iteration is the same on every member.
 
-use super::command::{ClientId, EventRecord, Reply};
 use super::indexes::{SliceKey, VolumeKey};
 use super::limits;
+use super::refusal::Refusal;
 use super::schedule::{RunRecord, Schedule, SnapshotOwner};
 use super::table::Table;
 use serde::{Deserialize, Serialize};
 use shardmap::device::{SectorSize, Via};
 pub use shardmap::generations::Rollback;
 use shardmap::generations::{SnapshotState, VolumeGenerations};
+use shardmap::grant::AttachGrant;
 use shardmap::level::{Level, Since};
 use shardmap::map::{FREE_SLOT, ShardGroup, VolumeMap};
 use shardmap::replica_set::ReplicaSet;
@@ -730,6 +731,65 @@ pub struct ClientMemory {
     pub last_index: u64,
     /// By sequence number; at most [`limits::REPLIES_PER_CLIENT_MAX`].
     pub replies: BTreeMap<u64, (u64, Reply)>,
+}
+
+/// Identifies one run of a client program. Each run numbers its commands from 1.
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Wire,
+)]
+pub struct ClientId(pub Uuid);
+
+/// The state machine's reply to a command. Append new variants.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Wire)]
+pub enum Reply {
+    /// The command was applied, or the state was already as requested.
+    #[default]
+    Done,
+    Server(ServerId),
+    Store(StoreId),
+    Host(HostId),
+    Volume(VolumeId),
+    /// The attach succeeded, and the sender may use the volume.
+    Granted(Box<AttachGrant>),
+    /// The membership is now as requested, and has this version.
+    IsrSet(MembershipSeq),
+    /// The sender's epoch is no longer the holder's.
+    Fenced {
+        epoch: Epoch,
+    },
+    /// The sender's membership is out of date.
+    Stale {
+        seq: MembershipSeq,
+        isr: BTreeSet<StoreId>,
+    },
+    Refused(Refusal),
+    /// The slices of a reverted store that keep their data.
+    Kept(BTreeSet<Nsid>),
+}
+
+/// The object that an event is about.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Wire)]
+pub enum Subject {
+    /// The cluster as a whole.
+    Cluster,
+    Server(ServerId),
+    Store(StoreId),
+    Host(HostId),
+    Volume(VolumeId),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Wire)]
+#[wire(name = event)]
+pub struct EventRecord {
+    /// The number of the event. Events are numbered from 1, without gaps.
+    pub index: u64,
+    /// The leader's wall clock, milliseconds since 1970.
+    pub at_unix_ms: u64,
+    pub subject: Subject,
+    /// The stable name of the event's kind, for scripts.
+    pub kind: String,
+    /// One sentence that describes the event, with the names that objects had at the time.
+    pub text: String,
 }
 
 impl State {

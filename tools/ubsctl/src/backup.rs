@@ -1,5 +1,6 @@
 //! `ubsctl backup …`: incremental backups of volumes in an S3 bucket, with restore, verification and retention.
 
+mod connect;
 mod create;
 mod export;
 mod ls;
@@ -15,9 +16,11 @@ use crate::context::{Context, Globals};
 use crate::failure::Failure;
 use crate::volume::parse_seconds;
 use backup::format::BackupError;
+use backup::jobs::JobError;
 use backup::jobs::find::BackupName;
-use backup::jobs::{JobError, MetadCluster, Repository};
 use clap::Subcommand;
+pub(crate) use connect::BucketArg;
+use connect::{cluster, open_bucket};
 use std::path::PathBuf;
 
 #[derive(Subcommand)]
@@ -141,29 +144,6 @@ pub(crate) enum Verb {
         #[command(flatten)]
         bucket: BucketArg,
     },
-}
-
-/// The `--bucket` option.
-#[derive(clap::Args)]
-pub(crate) struct BucketArg {
-    /// Use this bucket, named after its file in /etc/ublkstor/buckets.
-    #[arg(long, value_name = "BUCKET")]
-    bucket: String,
-}
-
-fn open_bucket(name: &str, globals: &Globals) -> Result<Repository, Failure> {
-    Ok(Repository::open(
-        &globals.buckets(),
-        name,
-        globals.timeout_duration(),
-    )?)
-}
-
-fn cluster(context: &Context) -> MetadCluster {
-    MetadCluster {
-        client: context.client.clone(),
-        timeout: context.timeout,
-    }
 }
 
 impl From<JobError> for Failure {

@@ -5,7 +5,9 @@ mod compare_digests;
 mod compare_findings;
 mod export;
 pub(crate) mod import;
+mod name;
 pub(crate) mod owner;
+mod progress_bar;
 mod rollback;
 pub(crate) mod stream;
 
@@ -17,7 +19,9 @@ use crate::output::{Detail, Row, print_detail, print_details, print_list, time};
 use clap::Subcommand;
 use control_api::{SnapshotView, VolumeView};
 use control_state::{Command, Origin};
-use indicatif::{ProgressBar, ProgressStyle};
+pub(crate) use name::SnapshotName;
+use name::{full_name, snapshot};
+pub(crate) use progress_bar::progress;
 use serde_json::{Value, json};
 use shardmap::units::VolumeId;
 use std::collections::BTreeSet;
@@ -198,34 +202,6 @@ pub(crate) enum Verb {
     },
 }
 
-#[derive(Clone)]
-pub(crate) struct SnapshotName {
-    volume: String,
-    name: String,
-}
-
-impl std::str::FromStr for SnapshotName {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        match text.split_once('@') {
-            Some((volume, name)) if !volume.is_empty() && !name.is_empty() => Ok(Self {
-                volume: volume.into(),
-                name: name.into(),
-            }),
-            _ => Err(format!(
-                "{text:?} does not name a snapshot; use VOLUME@NAME"
-            )),
-        }
-    }
-}
-
-impl std::fmt::Display for SnapshotName {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}@{}", self.volume, self.name)
-    }
-}
-
 pub(crate) async fn run(verb: Verb, context: &Context) -> Result<(), Failure> {
     match verb {
         Verb::Create { snapshots, no_wait } => {
@@ -358,26 +334,6 @@ async fn until_complete(
     })
 }
 
-async fn snapshot(context: &Context, wanted: &SnapshotName) -> Result<SnapshotView, Failure> {
-    let fetch = async |wanted: &SnapshotName| {
-        let found = context.client.snapshots(named(&wanted.to_string())).await;
-        found.map(|found| found.list.into_iter().next())
-    };
-    if let Some(found) = fetch(wanted).await? {
-        return Ok(found);
-    }
-    let none = || Failure::not_found("snapshot", &wanted.to_string());
-    // The volume may have been named by a UUID prefix.
-    let volume = match context.volume(&wanted.volume).await {
-        Err(Failure::NotFound(_)) => return Err(none()),
-        found => found?.id.to_string(),
-    };
-    let name = wanted.name.clone();
-    fetch(&SnapshotName { volume, name })
-        .await?
-        .ok_or_else(none)
-}
-
 async fn ls(context: &Context, volume: Option<&str>) -> Result<(), Failure> {
     let of = match volume {
         // Look up the volume, so that a mistyped name gives an error instead of an empty list.
@@ -482,20 +438,6 @@ async fn rm(context: &Context, all: &[SnapshotName]) -> Result<(), Failure> {
         steps.push((delete, format!("snapshot {} is deleted", full_name(&s))));
     }
     context.run_all(steps).await
-}
-
-/// Creates a progress bar over the blocks of a volume. It is drawn on standard error, if that is a terminal.
-pub(crate) fn progress(name: String, size_blocks: u64) -> ProgressBar {
-    let style = ProgressStyle::with_template("{prefix}  [{bar:30}] {percent:>3} %  {msg}");
-    let style = style.unwrap_or_else(|_| ProgressStyle::default_bar());
-    let bar = ProgressBar::new(size_blocks);
-    bar.set_style(style.progress_chars("=> "));
-    bar.set_prefix(name);
-    bar
-}
-
-fn full_name(s: &SnapshotView) -> String {
-    format!("{}@{}", s.volume_name, s.name)
 }
 
 const fn state(s: &SnapshotView) -> &'static str {

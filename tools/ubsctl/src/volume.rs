@@ -1,6 +1,7 @@
 //! `ubsctl volume …`: defines the volume commands, and implements `rename`, `label` and `grow`.
 
 mod accept_reverted;
+mod arguments;
 mod attach;
 mod create;
 mod delete;
@@ -11,6 +12,7 @@ mod set;
 mod show;
 pub(crate) mod staging;
 mod temporary_host;
+mod timeout;
 pub(crate) mod transfer;
 
 pub(crate) use create::{Options, print_plan, until_ready};
@@ -25,13 +27,14 @@ use crate::failure::Failure;
 use crate::lookup::not_deleted;
 use crate::output::{Format, document, eprint_line, print_success, size, whole_blocks};
 use crate::space;
+use arguments::{parse_label, parse_sector_size};
 use clap::Subcommand;
 use control_api::VolumeView;
 use control_state::VolumeChange;
 use input::size::parse;
 use serde_json::json;
-use shardmap::device::SectorSize;
 use std::collections::BTreeMap;
+use timeout::or_still_running;
 
 #[derive(Subcommand)]
 pub(crate) enum Verb {
@@ -222,22 +225,6 @@ pub(crate) enum Verb {
     },
 }
 
-/// Parses the value of `--sector-size`.
-fn parse_sector_size(text: &str) -> Result<SectorSize, String> {
-    let size = text.parse().ok().and_then(SectorSize::from_bytes);
-    size.ok_or_else(|| format!("{text:?} is not a supported sector size; use 512 or 4096"))
-}
-
-/// Parses a label such as `app=web`.
-fn parse_label(text: &str) -> Result<(String, String), String> {
-    match text.split_once('=') {
-        Some((key, value)) if !key.is_empty() => Ok((key.to_owned(), value.to_owned())),
-        _ => Err(format!(
-            "{text:?} is not a label; use KEY=VALUE, such as app=web"
-        )),
-    }
-}
-
 pub(crate) async fn run(verb: Verb, context: &Context) -> Result<(), Failure> {
     match verb {
         Verb::Create(args) => create::run(context, args).await,
@@ -263,10 +250,6 @@ pub(crate) async fn run(verb: Verb, context: &Context) -> Result<(), Failure> {
         Verb::ForceDetach { volumes, yes } => attach::force_detach(context, &volumes, yes).await,
         Verb::AcceptReverted { volume, yes } => accept_reverted::run(context, &volume, yes).await,
     }
-}
-
-fn or_still_running<T>(end: Option<T>, sentence: impl FnOnce() -> String) -> Result<T, Failure> {
-    end.ok_or_else(|| Failure::StillRunning(sentence()))
 }
 
 async fn rename(context: &Context, volume: &str, name: String) -> Result<(), Failure> {

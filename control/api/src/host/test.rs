@@ -38,8 +38,8 @@ fn clients_see_every_change_and_can_request_a_new_device() {
         };
         let (tell, state) = watch::channel(first.clone());
         let (renewals, mut renewed) = mpsc::channel(1);
-        let nobody = ClientConfig::new(vec!["127.0.0.1:1".into()], "test");
-        let client = MetadClient::new(nobody);
+        let unreachable = ClientConfig::new(vec!["127.0.0.1:1".into()], "test");
+        let client = MetadClient::new(unreachable);
         let server = HostServer {
             client,
             state,

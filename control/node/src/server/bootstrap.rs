@@ -8,7 +8,8 @@
 //! Each step can be repeated after a crash: the marker is written first, members that have neither voted nor logged can
 //! be adopted again, and openraft initialises only an empty log.
 
-use super::node::{Node, NodeConfig};
+use super::config::NodeConfig;
+use super::node::Node;
 use crate::raft::acknowledgements::Progress;
 use crate::raft::network::member_interface;
 use control_api::link::Link;

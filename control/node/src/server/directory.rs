@@ -1,9 +1,8 @@
 //! Opens a member's data directory, and moves aside one that was reverted to an old image.
 
+use super::config::{NodeConfig, StartError, check_levels, check_marker};
 use super::marker::{self, Marker};
-use super::node::{NodeConfig, StartError, check_levels, check_marker};
 use super::recover;
-use crate::raft::acknowledgements::Progress;
 use crate::raft::log::LogStore;
 use crate::raft::machine::Machine;
 use std::fs::{self, File};
@@ -48,13 +47,6 @@ impl Directory {
         self.log.close();
         self.machine.close();
     }
-}
-
-/// Returns the progress of a member with this log and state.
-pub(super) fn progress(log: &LogStore, machine: &Machine) -> Progress {
-    // A snapshot may be installed before the log is purged up to it.
-    let last = log.last_index().max(machine.state().applied_index);
-    Progress::new(&log.vote(), last)
 }
 
 const ASIDE: &str = "set-back-";

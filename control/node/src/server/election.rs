@@ -1,8 +1,9 @@
 //! Runs [`crate::election`]: samples the Raft task, probes the other members, and starts elections.
 
 use super::bootstrap::member_client;
-use super::node::{Node, NodeConfig};
-use crate::election::{Election, Membership, PeerState, Probe, Reached, Route, Sample, Timing};
+use super::election_state::Leadership;
+use super::node::Node;
+use crate::election::{Membership, PeerState, Probe, Reached, Route, Sample};
 use crate::raft::Raft;
 use crate::raft::acknowledgements::Progress;
 use control_api::link::Link;
@@ -10,47 +11,15 @@ use control_api::{Answer, MemberAddress};
 use control_leader::members::member_of;
 use openraft::ServerState;
 use shardmap::units::Moment;
-use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
-use tokio::sync::watch;
 use ubs_capnp::wire::{Wire as _, Written as _};
 use uuid::Uuid;
 
 pub(super) const RAFT_HANGS: &str =
     "Raft does not respond on this member: check the disk of its data directory";
-
-/// The leadership status that the member's other tasks wait on.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Leadership {
-    /// This member leads, and a majority has confirmed that recently.
-    pub(super) serves: bool,
-    /// This member serves, or hears its leader.
-    pub(super) is_led: bool,
-}
-
-#[derive(Debug)]
-pub(super) struct Elections {
-    /// Shared with the Raft network, which records acknowledgements in it.
-    pub(super) core: Rc<RefCell<Election>>,
-    pub(super) leadership: watch::Sender<Leadership>,
-}
-
-impl Elections {
-    pub(super) fn new(config: &NodeConfig) -> Self {
-        let timing = Timing {
-            heartbeat_ms: config.heartbeat_ms,
-            election_min_ms: config.election_min_ms,
-            election_max_ms: config.election_max_ms,
-        };
-        Self {
-            core: Rc::new(RefCell::new(Election::new(timing))),
-            leadership: watch::Sender::default(),
-        }
-    }
-}
 
 /// Whether a member is in contact with a majority of the members.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -3,6 +3,7 @@
 
 use super::bootstrap::{ask_adopt, ask_info, connect};
 use super::node::Node;
+use super::removal::Removal;
 use crate::raft::Raft;
 use control_api::{
     Answer, DirectoryState, MemberAddress, MemberInfo, MemberStatus, MemberView, Stage,
@@ -29,16 +30,6 @@ const BUSY_POLL_INTERVAL: Duration = Duration::from_millis(200);
 const LEADERLESS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The timeout for committing one change. After it, the next poll continues the change.
 const TIMEOUT: Duration = Duration::from_secs(60);
-
-/// Why and where the cluster continues without this member.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Removal {
-    /// The message for the operator, with the remedy.
-    reason: String,
-    /// The cluster's current leader, if it is known.
-    pub(super) leader: Option<MemberAddress>,
-    pub(super) current_members: Vec<MemberAddress>,
-}
 
 /// Runs for the lifetime of the member.
 pub(super) async fn run(node: Rc<Node>) {

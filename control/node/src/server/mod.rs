@@ -1,10 +1,12 @@
 //! A member of metad: consensus, RPC, and the driver of the leader's policy.
 
 mod bootstrap;
+mod config;
 mod desired_state;
 mod directory;
 mod dry_run;
 mod election;
+mod election_state;
 mod leader_driver;
 mod leadership_transfer;
 mod marker;
@@ -13,19 +15,23 @@ mod metadata_backup;
 mod monitoring;
 mod node;
 mod prepared_state;
+mod progress;
 mod proposals;
 mod read_index;
 mod recover;
+mod removal;
 mod renumber;
 mod requests;
 mod restore;
 mod revert_detection;
 mod rpc;
+mod start;
 mod upgrade;
 
+pub use config::{NodeConfig, StartError};
 pub use election::Quorum;
 pub use metadata_backup::EncodedBackup;
-pub use node::{Node, NodeConfig, StartError};
+pub use node::Node;
 pub use prepared_state::prepare_directory;
 pub use recover::{RecoverError, recover};
 pub use restore::{BackupSummary, MetadataBackup, Restore, RestoreError};

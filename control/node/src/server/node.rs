@@ -1,14 +1,15 @@
-//! One metad member: its configuration, startup and shutdown, its storage, its Raft instance and its status.
+//! One metad member: its storage, its Raft instance, its status and its shutdown.
 
+use super::config::{NodeConfig, StartError};
 use super::desired_state::SentStates;
-use super::directory::{Directory, move_aside, progress};
-use super::election::{self, Elections};
+use super::election;
+use super::election_state::Elections;
 use super::marker::Marker;
-use super::members::Removal;
+use super::members;
+use super::progress::progress;
 use super::proposals::Proposals;
 use super::read_index::ReadIndex;
-use super::revert_detection::{lost_progress, reverted_message};
-use super::{PROPOSALS_MAX, TOOLS_MAX, bootstrap, leader_driver, members, rpc, upgrade};
+use super::removal::Removal;
 use crate::raft::Raft;
 use crate::raft::acknowledgements::{Acknowledgements, Progress};
 use crate::raft::clock::Clock;
@@ -20,18 +21,13 @@ use control_leader::members::{MemberIdentity, id_of, member_of};
 use control_leader::{HistoryCheck, Leader, backup_view};
 use control_state::ClientId;
 use openraft::{ServerState, SnapshotPolicy};
-use shardmap::level::Level;
 use shardmap::units::Moment;
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
-use std::io;
-use std::ops::RangeInclusive;
-use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
-use tokio::net::TcpListener;
 use tokio::sync::{Mutex, Notify, RwLock, Semaphore, watch};
 use tokio::task::JoinSet;
 use uuid::Uuid;
@@ -39,113 +35,6 @@ use uuid::Uuid;
 /// The timeout for a member to receive one chunk of a snapshot, and to install the snapshot after the last chunk. It is
 /// raised if the election timeout is long.
 const SNAPSHOT_PART_MS: u64 = 6_000;
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct NodeConfig {
-    /// The member's id, starting at 1. It must be in `members`.
-    pub id: u64,
-    /// The directory for its log and snapshots. It must not be shared.
-    pub data_dir: PathBuf,
-    /// The name of the cluster, if this member bootstraps it.
-    pub cluster_name: String,
-    /// All members of the cluster, in any order, for bootstrapping it.
-    pub members: Vec<MemberAddress>,
-    /// The interval between the leader's heartbeats.
-    pub heartbeat_ms: u64,
-    /// The lower bound of the random election timeout, after which a follower without a leader stands for election.
-    pub election_min_ms: u64,
-    /// The upper bound of the election timeout.
-    pub election_max_ms: u64,
-    /// The number of log entries between snapshots. It bounds the replay at startup.
-    pub snapshot_entries: u64,
-    /// The size of the log's LMDB map, in bytes. The file is sparse.
-    pub log_map_bytes: usize,
-    /// The size of the snapshots' LMDB map, in bytes. The file is sparse.
-    pub state_map_bytes: usize,
-    /// A daemon that has not reported for this long is suspect.
-    pub suspect_after_ms: u64,
-    /// A daemon that has not reported for this long is offline.
-    pub offline_after_ms: u64,
-    /// A member whose directory has been empty for this long is admitted again.
-    pub rejoin_after_ms: u64,
-    /// Do not bootstrap a cluster until [`Node::allow_bootstrap`] permits it. The caller first checks whether the
-    /// cluster existed before and all its members were lost.
-    pub bootstrap_needs_permission: bool,
-    /// The levels that the member supports. Only tests set it to something other than this release's levels.
-    pub levels: RangeInclusive<Level>,
-}
-
-impl NodeConfig {
-    /// Returns a configuration with the default timers and sizes.
-    pub fn new(id: u64, data_dir: impl Into<PathBuf>, members: Vec<MemberAddress>) -> Self {
-        let leader = control_leader::Config::default();
-        Self {
-            id,
-            data_dir: data_dir.into(),
-            cluster_name: "ublkstor".into(),
-            members,
-            heartbeat_ms: 250,
-            election_min_ms: 750,
-            election_max_ms: 1_000,
-            snapshot_entries: 5_000,
-            log_map_bytes: 2 << 30,
-            state_map_bytes: 4 << 30,
-            suspect_after_ms: leader.suspect_after_ms,
-            offline_after_ms: leader.offline_after_ms,
-            rejoin_after_ms: leader.rejoin_after_ms,
-            bootstrap_needs_permission: false,
-            levels: Level::FIRST..=Level::NEWEST,
-        }
-    }
-
-    pub(super) const fn leader(&self) -> control_leader::Config {
-        control_leader::Config {
-            suspect_after_ms: self.suspect_after_ms,
-            offline_after_ms: self.offline_after_ms,
-            rejoin_after_ms: self.rejoin_after_ms,
-        }
-    }
-}
-
-#[derive(Debug, thiserror::Error)]
-pub enum StartError {
-    #[error("data directory {dir}: {source}")]
-    Data { dir: String, source: io::Error },
-    #[error(
-        "data directory {dir} belongs to member {theirs}, the configuration says member {ours}; \
-         give each member its own directory"
-    )]
-    OtherMember { dir: String, theirs: u64, ours: u64 },
-    /// The directory has a log, but no marker that says which cluster it belongs to.
-    #[error(
-        "data directory {dir} has a log and no member.toml: it was damaged or only partly copied; restore \
-         member.toml, or empty the directory and let the member join again"
-    )]
-    NoMarker { dir: String },
-    /// The directory has a level that this release does not support.
-    #[error("data directory {dir} is at {found}, this program supports {} to {}; \
-        {}", known.start(), known.end(), remedy(*found, known))]
-    Level {
-        dir: String,
-        /// The directory's level, or that of a command that has yet to be applied.
-        found: Level,
-        known: RangeInclusive<Level>,
-    },
-    #[error("cannot start Raft: {0}")]
-    Raft(String),
-}
-
-/// Returns the remedy for a directory with an unsupported level.
-fn remedy(found: Level, known: &RangeInclusive<Level>) -> String {
-    if found > *known.end() {
-        return "install the release that the other members have".into();
-    }
-    let next = found.next();
-    format!(
-        "install the intermediate release, which supports {found} and {next} (docs/internals/formats.md names it), \
-         on all machines, run `ubsctl upgrade finish`, and then install this one"
-    )
-}
 
 /// A running member. Lives on a tokio `LocalSet`.
 #[derive(Debug)]
@@ -190,14 +79,14 @@ pub struct Node {
     /// Set when the directory turns out to be reverted, which stops the member.
     pub(super) is_reverted: watch::Sender<bool>,
     pub(super) log: LogStore,
-    identity: Rc<Cell<MemberIdentity>>,
-    raft: RefCell<Option<RaftHandle>>,
-    raft_started: watch::Sender<bool>,
+    pub(super) identity: Rc<Cell<MemberIdentity>>,
+    pub(super) raft: RefCell<Option<RaftHandle>>,
+    pub(super) raft_started: watch::Sender<bool>,
     pub(super) clock: Clock,
-    tasks: RefCell<JoinSet<()>>,
+    pub(super) tasks: RefCell<JoinSet<()>>,
 }
 
-struct RaftHandle(Raft);
+pub(super) struct RaftHandle(Raft);
 
 impl std::fmt::Debug for RaftHandle {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -206,83 +95,7 @@ impl std::fmt::Debug for RaftHandle {
 }
 
 impl Node {
-    /// Opens the data directory and starts serving. Raft starts as soon as the directory belongs to a cluster.
-    pub async fn start(config: NodeConfig, listener: TcpListener) -> Result<Rc<Self>, StartError> {
-        let Directory {
-            marker,
-            log,
-            machine,
-            was_reverted,
-        } = open_checked_directory(&config).await?;
-        let identity = marker.map_or(MemberIdentity::first(Uuid::nil()), |m| m.identity());
-        let clock = Clock::start();
-        let node = Rc::new(Self {
-            machine,
-            policy: RefCell::new(Leader::new(config.leader(), clock.now())),
-            history_check: RefCell::new(HistoryCheck::new(config.offline_after_ms)),
-            tools: Arc::new(Semaphore::new(TOOLS_MAX)),
-            sent_states: RefCell::default(),
-            reported: watch::Sender::new(0),
-            deadline_moved: Notify::new(),
-            proposals: Semaphore::new(PROPOSALS_MAX),
-            waiting: Proposals::default(),
-            read_index: ReadIndex::default(),
-            own_client: ClientId(Uuid::new_v4()),
-            own_sequence: Cell::new(0),
-            note: RefCell::default(),
-            removal: RefCell::default(),
-            may_bootstrap: RefCell::new(if config.bootstrap_needs_permission {
-                Err("is checking whether the cluster has existed before".into())
-            } else {
-                Ok(())
-            }),
-            member_wanted: Notify::new(),
-            changing: Mutex::new(()),
-            writing: RwLock::new(()),
-            elections: Elections::new(&config),
-            #[cfg(test)]
-            cuts: crate::raft::link_cuts::Cuts::default(),
-            acknowledgements: Acknowledgements::default(),
-            directory_state: Cell::new(if was_reverted {
-                DirectoryState::Reverted
-            } else {
-                DirectoryState::Normal
-            }),
-            is_reverted: watch::Sender::new(false),
-            log,
-            identity: Rc::new(Cell::new(identity)),
-            raft: RefCell::new(None),
-            raft_started: watch::Sender::new(false),
-            clock,
-            tasks: RefCell::new(JoinSet::new()),
-            config,
-        });
-        if identity.cluster != Uuid::nil() {
-            node.start_raft().await?;
-        }
-        node.spawn(rpc::serve(Rc::clone(&node), listener));
-        node.spawn(bootstrap::run(Rc::clone(&node)));
-        node.spawn(election::run(Rc::clone(&node)));
-        node.spawn(leader_driver::run(Rc::clone(&node)));
-        node.spawn(upgrade::run(Rc::clone(&node)));
-        node.spawn(members::run(Rc::clone(&node)));
-        Ok(node)
-    }
-
-    /// Starts a cluster with a single member.
-    #[cfg(test)]
-    pub(crate) async fn alone(dir: &Path) -> Rc<Self> {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = listener.local_addr().unwrap().to_string();
-        let config = NodeConfig {
-            log_map_bytes: 64 << 20,
-            state_map_bytes: 64 << 20,
-            ..NodeConfig::new(1, dir, vec![MemberAddress { id: 1, address }])
-        };
-        Self::start(config, listener).await.unwrap()
-    }
-
-    async fn start_raft(&self) -> Result<(), StartError> {
+    pub(super) async fn start_raft(&self) -> Result<(), StartError> {
         let c = &self.config;
         let raft_config = openraft::Config {
             cluster_name: c.cluster_name.clone(),
@@ -564,24 +377,6 @@ impl Node {
     }
 }
 
-/// Opens the data directory. If the other members show that it was reverted, moves it aside and opens an empty one.
-async fn open_checked_directory(config: &NodeConfig) -> Result<Directory, StartError> {
-    let mut directory = Directory::open(config)?;
-    let known = lost_progress(config, &mut directory).await;
-    let Some(known) = known.map_err(|e| StartError::Raft(e.to_string()))? else {
-        return Ok(directory);
-    };
-    tracing::warn!("{}", reverted_message(config.id, known));
-    directory.close();
-    let dir = &config.data_dir;
-    let old = move_aside(dir).map_err(|source| StartError::Data {
-        dir: dir.display().to_string(),
-        source,
-    })?;
-    tracing::info!("the older copy is in {}", old.display());
-    Directory::open(config)
-}
-
 /// Returns the name of a member's role. A leader that no majority confirms is reported as a candidate.
 const fn role(state: ServerState, serves: bool) -> &'static str {
     match state {
@@ -590,77 +385,5 @@ const fn role(state: ServerState, serves: bool) -> &'static str {
         ServerState::Leader if serves => "leader",
         ServerState::Leader | ServerState::Candidate => "candidate",
         ServerState::Shutdown => "stopped",
-    }
-}
-
-/// Refuses, without changing it, a directory whose state or unapplied commands have an unsupported level.
-pub(super) fn check_levels(
-    config: &NodeConfig,
-    log: &LogStore,
-    machine: &Machine,
-    dir: &Path,
-) -> Result<(), StartError> {
-    let state = machine.state();
-    let unapplied = log.levels_after(state.applied_index);
-    let at = state.cluster.as_ref().map(|c| c.level);
-    match unknown_level(at, &unapplied, &config.levels) {
-        None => Ok(()),
-        Some(found) => Err(StartError::Level {
-            dir: dir.display().to_string(),
-            found,
-            known: config.levels.clone(),
-        }),
-    }
-}
-
-/// Returns an unsupported level of the state or of the unapplied commands. Commands below the state's level do not
-/// count: they were in flight when the level was raised, and are applied at the state's level.
-fn unknown_level(
-    state: Option<Level>,
-    unapplied: &BTreeSet<Level>,
-    known: &RangeInclusive<Level>,
-) -> Option<Level> {
-    let first = state.or(unapplied.first().copied())?;
-    let last = unapplied.last().map_or(first, |last| first.max(*last));
-    [first, last].into_iter().find(|l| !known.contains(l))
-}
-
-pub(super) fn check_marker(
-    marker: Option<&Marker>,
-    config: &NodeConfig,
-    log: &LogStore,
-    dir: &Path,
-) -> Result<(), StartError> {
-    let dir = dir.display().to_string();
-    match marker {
-        Some(m) if m.node_id != config.id => Err(StartError::OtherMember {
-            dir,
-            theirs: m.node_id,
-            ours: config.id,
-        }),
-        None if !log.is_untouched() => Err(StartError::NoMarker { dir }),
-        Some(_) | None => Ok(()),
-    }
-}
-
-#[cfg(test)]
-mod test {
-    use super::*;
-
-    #[test]
-    fn commands_in_flight_during_a_level_raise_do_not_prevent_a_start() {
-        let (of_11, of_12, of_13) = (Level(11), Level(12), Level(13));
-        let next_release = |state, unapplied: &[Level]| {
-            unknown_level(
-                state,
-                &unapplied.iter().copied().collect(),
-                &(of_12..=of_13),
-            )
-        };
-        assert_eq!(next_release(Some(of_12), &[of_11, of_12]), None);
-        assert_eq!(next_release(Some(of_11), &[of_12]), Some(of_11));
-        assert_eq!(next_release(None, &[of_11, of_12]), Some(of_11));
-        assert_eq!(next_release(Some(of_12), &[Level(14)]), Some(Level(14)));
-        assert_eq!(next_release(None, &[]), None);
     }
 }

@@ -1,7 +1,7 @@
 //! Starts a cluster from a prepared state, to benchmark members at a size that commands would take hours to reach.
 
+use super::config::NodeConfig;
 use super::marker::Marker;
-use super::node::NodeConfig;
 use super::recover::RecoverError;
 use crate::raft::LogId;
 use crate::raft::history::History;

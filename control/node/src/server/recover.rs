@@ -4,9 +4,9 @@
 //! Entries that only the lost members had are missing. A new lineage therefore begins, as after a restore from a
 //! backup. Its epochs are higher than all earlier ones, and the stores determine each volume's latest membership.
 
+use super::config::{NodeConfig, StartError, check_levels, check_marker};
 use super::marker::{self, Marker};
 use super::members::removal_message;
-use super::node::{NodeConfig, StartError, check_levels, check_marker};
 use super::upgrade::ask_status;
 use crate::raft::history::History;
 use crate::raft::log::LogStore;

@@ -48,17 +48,10 @@ impl Node {
         program: &Rc<Program>,
         question: Question,
     ) -> Answer {
-        if question != Question::MemberStatus {
-            if !self.is_leader() {
-                return self.not_leader();
-            }
-            if let Some(reason) = self.lost_history() {
-                // Daemons retry after this answer, as they do without a quorum. A refusal would end them.
-                return Answer::Unavailable(reason);
-            }
-            if let Err(refusal) = upgrade::check_program(self.level(), program, &question) {
-                return Answer::Refused(refusal);
-            }
+        if question != Question::MemberStatus
+            && let Some(answer) = self.reject(program, &question)
+        {
+            return answer;
         }
         match question {
             Question::MemberStatus => Answer::MemberStatus(self.status()),
@@ -118,6 +111,19 @@ impl Node {
             }
             Question::Resilvers(of) => self.answer_when_changed(&of.filter, resilvers).await,
         }
+    }
+
+    /// Returns the answer for a question that this member cannot serve as the leader, or `None` if it can.
+    fn reject(&self, program: &Program, question: &Question) -> Option<Answer> {
+        if !self.is_leader() {
+            return Some(self.not_leader());
+        }
+        if let Some(reason) = self.lost_history() {
+            // Daemons retry after this answer, as they do without a quorum. A refusal would end them.
+            return Some(Answer::Unavailable(reason));
+        }
+        let checked = upgrade::check_program(self.level(), program, question);
+        checked.err().map(Answer::Refused)
     }
 
     pub(super) fn not_leader(&self) -> Answer {

@@ -4,8 +4,8 @@
 //! As with [`super::recover()`], a new lineage begins, and the stores determine the latest memberships and snapshots.
 
 use super::bootstrap::{ask_info, connect};
+use super::config::{NodeConfig, StartError};
 use super::marker::Marker;
-use super::node::{NodeConfig, StartError};
 use super::recover::{RecoverError, install_recovered, write_single_member};
 use crate::raft::history::History;
 use crate::raft::log::LogStore;

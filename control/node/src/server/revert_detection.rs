@@ -6,8 +6,10 @@
 //! reverted, it moves its directory aside and is admitted again like an emptied member.
 
 use super::bootstrap::{RecordedProgress, ask_recorded_progress};
-use super::directory::{Directory, move_aside, progress};
-use super::node::{Node, NodeConfig};
+use super::config::NodeConfig;
+use super::directory::{Directory, move_aside};
+use super::node::Node;
+use super::progress::progress;
 use crate::raft::Raft;
 use crate::raft::acknowledgements::Progress;
 use crate::raft::network::{Append, Ballot};

@@ -12,13 +12,14 @@ use super::super::limits;
 use super::super::model::{Phase, State, Trash, Volume};
 use super::super::refusal::{Refusal, RefusalCode};
 use super::Step;
+use super::checks::check_free_name;
 use super::clone::{Deletion, check_parent_not_in_trash};
 use super::cluster::check_labels_of;
 use super::snapshot_owner::has_needed_snapshots;
-use super::volume::{check_free_name, check_min_in_sync};
+use super::volume::check_min_in_sync;
 use crate::query::not_ready;
 use crate::wording::text;
-use shardmap::units::VolumeId;
+use shardmap::units::{StoreId, VolumeId};
 use std::collections::BTreeMap;
 
 impl Step<'_> {
@@ -27,26 +28,24 @@ impl Step<'_> {
         id: VolumeId,
         change: VolumeChange,
     ) -> Result<Reply, Refusal> {
+        use VolumeChange as V;
         match change {
-            VolumeChange::Rename(name) => self.rename(id, name),
-            VolumeChange::Label(labels) => self.label(id, labels),
-            VolumeChange::Trash {
+            V::Rename(name) => self.rename(id, name),
+            V::Label(labels) => self.label(id, labels),
+            V::Trash {
                 with_snapshots,
                 keep_s,
             } => self.trash(id, with_snapshots, keep_s),
-            VolumeChange::Restore(name) => self.restore(id, name),
-            VolumeChange::Retire => self.retire(id),
-            VolumeChange::MinInSync(replicas) => self.set_min_in_sync(id, replicas),
-            VolumeChange::Publish(host) => self.publish(id, host),
-            VolumeChange::Release { host, force } => self.release(id, host, force),
-            VolumeChange::Content { epoch, content } => self.record_content(id, epoch, content),
-            VolumeChange::AttachVia { host, via } => self.attach_via(id, host, via),
-            VolumeChange::SectorSize(size) => self.set_sector_size(id, size),
-            VolumeChange::Move { from, to } if self.is_being_created(id) => {
-                self.place_again(id, from, to)
-            }
-            VolumeChange::Move { from, to } => self.move_slice(id, from, to),
-            VolumeChange::Replication {
+            V::Restore(name) => self.restore(id, name),
+            V::Retire => self.retire(id),
+            V::MinInSync(replicas) => self.set_min_in_sync(id, replicas),
+            V::Publish(host) => self.publish(id, host),
+            V::Release { host, force } => self.release(id, host, force),
+            V::Content { epoch, content } => self.record_content(id, epoch, content),
+            V::AttachVia { host, via } => self.attach_via(id, host, via),
+            V::SectorSize(size) => self.set_sector_size(id, size),
+            V::Move { from, to } => self.move_or_place_again(id, from, to),
+            V::Replication {
                 replicas,
                 domain,
                 stride,
@@ -56,48 +55,64 @@ impl Step<'_> {
                 domain,
                 stride,
             }),
-            VolumeChange::AddReplica { shard_group, to } => self.add_replica(id, shard_group, to),
-            VolumeChange::Split {
+            V::AddReplica { shard_group, to } => self.add_replica(id, shard_group, to),
+            V::Split {
                 from,
                 shard_group,
                 to,
             } => self.split(id, from, shard_group, to),
-            VolumeChange::RemoveReplica(store) if self.is_being_created(id) => {
-                self.start_without(id, store)
-            }
-            VolumeChange::RemoveReplica(store) => self.remove_surplus_replica(id, store),
-            VolumeChange::DeclareLost(store) => self.declare_lost_for_volume(id, store),
-            VolumeChange::DeleteAndRetain(generation) => self.delete_snapshot(id, generation, true),
-            VolumeChange::DropRetained(generation) => self.drop_retained(id, generation),
-            VolumeChange::Schedule {
+            V::RemoveReplica(store) => self.remove_or_start_without(id, store),
+            V::DeclareLost(store) => self.declare_lost_for_volume(id, store),
+            V::DeleteAndRetain(generation) => self.delete_snapshot(id, generation, true),
+            V::DropRetained(generation) => self.drop_retained(id, generation),
+            V::Schedule {
                 bucket,
                 every_s,
                 keep,
             } => self.schedule_backups(id, bucket, every_s, keep),
-            VolumeChange::BackedUp {
+            V::BackedUp {
                 bucket,
                 point,
                 at_unix_ms,
             } => self.backed_up(id, bucket, point, at_unix_ms),
-            VolumeChange::OwnedSnapshot { name, owner } => {
-                self.create_owned_snapshot(id, &name, owner)
-            }
-            VolumeChange::SnapshotOwner { generation, owner } => {
+            V::OwnedSnapshot { name, owner } => self.create_owned_snapshot(id, &name, owner),
+            V::SnapshotOwner { generation, owner } => {
                 self.set_snapshot_owner(id, generation, owner)
             }
-            VolumeChange::BeginRun {
+            V::BeginRun {
                 schedule,
                 version,
                 machine,
             } => self.begin_run(id, schedule, version, machine),
-            VolumeChange::RenewRun { schedule, version } => self.renew_run(id, &schedule, version),
-            VolumeChange::EndRun {
+            V::RenewRun { schedule, version } => self.renew_run(id, &schedule, version),
+            V::EndRun {
                 schedule,
                 version,
                 outcome,
             } => self.end_run(id, schedule, version, outcome),
-            VolumeChange::AcceptReverted(lost) => self.accept_reverted(id, &lost),
-            VolumeChange::EndRevert => self.end_revert(id),
+            V::AcceptReverted(lost) => self.accept_reverted(id, &lost),
+            V::EndRevert => self.end_revert(id),
+        }
+    }
+
+    fn move_or_place_again(
+        &mut self,
+        id: VolumeId,
+        from: StoreId,
+        to: StoreId,
+    ) -> Result<Reply, Refusal> {
+        if self.is_being_created(id) {
+            self.place_again(id, from, to)
+        } else {
+            self.move_slice(id, from, to)
+        }
+    }
+
+    fn remove_or_start_without(&mut self, id: VolumeId, store: StoreId) -> Result<Reply, Refusal> {
+        if self.is_being_created(id) {
+            self.start_without(id, store)
+        } else {
+            self.remove_surplus_replica(id, store)
         }
     }
 

@@ -13,9 +13,9 @@ use super::super::command::{Change, Reply, SnapshotEvent};
 use super::super::limits;
 use super::super::model::{Origin, Phase, State, Volume};
 use super::super::refusal::{Refusal, RefusalCode};
+use super::checks::check_new_name;
 use super::snapshot::until_verified;
 use super::view::complete_snapshot;
-use super::volume::check_new_name;
 use super::{Step, check_limit};
 use crate::query::{bytes_at, shard_without};
 use crate::wording::text;
@@ -38,16 +38,7 @@ impl Step<'_> {
         check_limit("volume", self.state.volumes.len(), limits::VOLUMES_MAX)?;
         let of = complete_snapshot(self.state, origin)?;
         check_depth(self.state, of, origin)?;
-        if !of.verified {
-            return Err(Refusal::new(
-                RefusalCode::NotReady,
-                format!(
-                    "the membership of volume {} was restored and is not verified",
-                    of.name
-                ),
-                until_verified(self.state),
-            ));
-        }
+        check_verified(self.state, of)?;
         let map = map_for_clone(of);
         check_not_leaving(of, &map)?;
         let isr = in_sync_for_clone(of, &map, avoid)?;
@@ -143,6 +134,20 @@ fn map_for_clone(of: &Volume) -> VolumeMap {
     coming.for_each(|slot| map.free_slot(slot));
     map.trim();
     map
+}
+
+fn check_verified(state: &State, of: &Volume) -> Result<(), Refusal> {
+    if !of.verified {
+        return Err(Refusal::new(
+            RefusalCode::NotReady,
+            format!(
+                "the membership of volume {} was restored and is not verified",
+                of.name
+            ),
+            until_verified(state),
+        ));
+    }
+    Ok(())
 }
 
 fn check_not_leaving(of: &Volume, map: &VolumeMap) -> Result<(), Refusal> {

@@ -6,6 +6,7 @@
 mod attach;
 mod backups;
 mod change_volume;
+mod checks;
 mod clone;
 mod cluster;
 mod creation;
@@ -41,6 +42,8 @@ use super::limits;
 use super::model::{ClientMemory, HostId, State};
 use super::refusal::{Refusal, RefusalCode};
 use super::wording;
+pub use checks::check_name;
+use checks::{check_limit, check_nqn};
 use shardmap::level::Level;
 use shardmap::units::{ServerId, StoreId, VolumeId};
 use std::collections::BTreeSet;
@@ -373,43 +376,4 @@ impl Step<'_> {
             self.wake_host(host);
         }
     }
-}
-
-/// Checks a name that users type and that appears in paths and NQNs.
-pub fn check_name(kind: &str, name: &str) -> Result<(), Refusal> {
-    let mut bytes = name.bytes();
-    let first = bytes.next().is_some_and(|b| b.is_ascii_alphanumeric());
-    let rest = bytes.all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'.'));
-    if first && rest && name.len() <= limits::NAME_BYTES_MAX {
-        return Ok(());
-    }
-    Err(Refusal::invalid(
-        format!("{name:?} cannot be the name of a {kind}"),
-        format!(
-            "use 1 to {} letters, digits, '-', '_' or '.', beginning with a letter or digit",
-            limits::NAME_BYTES_MAX
-        ),
-    ))
-}
-
-fn check_nqn(nqn: &str) -> Result<(), Refusal> {
-    let plain = nqn.bytes().all(|b| b.is_ascii_graphic());
-    if nqn.starts_with("nqn.") && plain && nqn.len() <= limits::NQN_BYTES_MAX {
-        return Ok(());
-    }
-    Err(Refusal::invalid(
-        format!("{nqn:?} is not an NVMe qualified name"),
-        "it begins with \"nqn.\" and has at most 223 printable characters",
-    ))
-}
-
-fn check_limit(kind: &str, have: usize, max: usize) -> Result<(), Refusal> {
-    if have < max {
-        return Ok(());
-    }
-    Err(Refusal::new(
-        RefusalCode::Limit,
-        format!("the cluster has {have} {kind}s, which is the most it can have"),
-        format!("remove a {kind} first"),
-    ))
 }

@@ -6,7 +6,7 @@ use super::super::indexes::VolumeKey;
 use super::super::limits;
 use super::super::model::{Content, Origin, Phase, State, Volume};
 use super::super::refusal::{Refusal, RefusalCode};
-use super::volume::check_new_name;
+use super::checks::check_new_name;
 use super::{Step, check_limit};
 use shardmap::device::Via;
 use shardmap::generations::{FIRST_GENERATION, SnapshotState};

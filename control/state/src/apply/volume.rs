@@ -1,17 +1,18 @@
 //! Creates and deletes volumes, and records the creation and removal of their slices.
 
 use super::super::command::{Change, NewVolume, Reply};
-use super::super::indexes::{SliceKey, VolumeKey};
+use super::super::indexes::SliceKey;
 use super::super::limits;
 use super::super::model::{
     AdminState, Content, Domain, Phase, SetId, Slice, State, StrideSet, Volume,
 };
 use super::super::refusal::{Refusal, RefusalCode};
 use super::super::schedule::SnapshotOwner;
+use super::checks::check_new_name;
 use super::clone::{Deletion, check_has_no_clones};
 use super::device::check_sector_size;
 use super::view::check_no_views;
-use super::{Step, check_limit, check_name};
+use super::{Step, check_limit};
 use crate::query::{bytes_at, domain_of, last_shard_at, no_such_label};
 use crate::wording::text;
 use shardmap::device::Via;
@@ -23,7 +24,6 @@ use shardmap::units::{
     BLOCK_BYTES, Epoch, MembershipSeq, Nsid, SHARD_BYTES_RANGE, StoreId, VolumeId, format_bytes,
 };
 use std::collections::{BTreeMap, BTreeSet};
-use uuid::Uuid;
 
 /// Runs the checks and the placement of `CreateVolume` without changing the state.
 pub fn plan_volume(state: &State, new: &NewVolume) -> Result<Choice, Refusal> {
@@ -58,42 +58,6 @@ pub fn place_volume(state: &State, new: &NewVolume) -> Result<Choice, Refusal> {
     };
     placement::choose(request, &candidates, &catalogue)
         .map_err(|error| placement_refusal(state, new, &error))
-}
-
-/// Checks that a new volume can have this name and ID.
-pub(super) fn check_new_name(state: &State, id: VolumeId, name: &str) -> Result<(), Refusal> {
-    check_free_name(state, name)?;
-    if state.volumes.contains_key(&id) {
-        return Err(name_taken(name));
-    }
-    Ok(())
-}
-
-fn name_taken(name: &str) -> Refusal {
-    Refusal::new(
-        RefusalCode::NameTaken,
-        format!("there is a volume {name} already"),
-        "choose another name, or delete the other volume",
-    )
-}
-
-/// Checks that a volume name is valid, and is not the name or the ID of another volume.
-pub(super) fn check_free_name(state: &State, name: &str) -> Result<(), Refusal> {
-    check_name("volume", name)?;
-    let meant = Uuid::try_parse(name).map(|id| VolumeId(id.into_bytes()));
-    let other = meant.ok().and_then(|id| state.volumes.get(&id));
-    if let Some(other) = other.filter(|_| state.level() >= Level(12)) {
-        return Err(Refusal::new(
-            RefusalCode::NameTaken,
-            format!("{name} is the id of volume {}", other.name),
-            text!("choose another name, because this one would be ambiguous"),
-        ));
-    }
-    let mut same_name = state.volumes.by_key(VolumeKey::Name(name.to_owned()));
-    if same_name.any(|(_, v)| !v.is_deleted()) {
-        return Err(name_taken(name));
-    }
-    Ok(())
 }
 
 pub(super) fn check_size(name: &str, size: u64) -> Result<(), Refusal> {

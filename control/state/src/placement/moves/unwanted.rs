@@ -1,0 +1,40 @@
+//! Decides which replicas should leave their stores, and whether a volume is already moving.
+
+use super::types::PlanInput;
+use crate::model::{State, Volume};
+use shardmap::units::{StoreId, VolumeId};
+use std::collections::BTreeSet;
+
+/// Returns the stores that a volume must leave because of their failure domain. A clone follows its parent.
+pub(super) fn misplaced(
+    state: &State,
+    input: &PlanInput,
+    (id, volume): (VolumeId, &Volume),
+) -> Vec<StoreId> {
+    let of = volume.clone_of.map(|of| of.volume);
+    if let Some((id, of)) = of.and_then(|id| Some((id, state.volumes.get(&id)?))) {
+        let below = misplaced(state, input, (id, of)).into_iter();
+        return below
+            .filter_map(|store| of.alias_in(store, volume))
+            .collect();
+    }
+    let domain = input.domain_of(state, id, volume);
+    domain.map_or_else(Vec::new, |domain| volume.misplaced(state, &domain))
+}
+
+/// Returns whether a replica should leave this store, because the store is draining, lost or in the wrong failure
+/// domain.
+pub(super) fn is_unwanted(
+    input: &PlanInput,
+    drained: &BTreeSet<StoreId>,
+    misplaced: &[StoreId],
+    store: StoreId,
+) -> bool {
+    let disk = store.real_id();
+    drained.contains(&disk) || input.lost.contains(&disk) || misplaced.contains(&store)
+}
+
+/// Returns whether a volume is gaining or leaving a store.
+pub fn is_moving(volume: &Volume) -> bool {
+    !volume.map.has_one_store_per_group() || !volume.joining.is_empty()
+}

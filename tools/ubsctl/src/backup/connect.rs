@@ -1,0 +1,28 @@
+//! Opens the bucket and the cluster that a `backup` command works on.
+
+use crate::context::{Context, Globals};
+use crate::failure::Failure;
+use backup::jobs::{MetadCluster, Repository};
+
+/// The `--bucket` option.
+#[derive(clap::Args)]
+pub(crate) struct BucketArg {
+    /// Use this bucket, named after its file in /etc/ublkstor/buckets.
+    #[arg(long, value_name = "BUCKET")]
+    pub(super) bucket: String,
+}
+
+pub(super) fn open_bucket(name: &str, globals: &Globals) -> Result<Repository, Failure> {
+    Ok(Repository::open(
+        &globals.buckets(),
+        name,
+        globals.timeout_duration(),
+    )?)
+}
+
+pub(super) fn cluster(context: &Context) -> MetadCluster {
+    MetadCluster {
+        client: context.client.clone(),
+        timeout: context.timeout,
+    }
+}

@@ -1,0 +1,10 @@
+//! Reports an operation that is still running when the command stops waiting for it.
+
+use crate::failure::Failure;
+
+pub(super) fn or_still_running<T>(
+    end: Option<T>,
+    sentence: impl FnOnce() -> String,
+) -> Result<T, Failure> {
+    end.ok_or_else(|| Failure::StillRunning(sentence()))
+}
