@@ -3,8 +3,8 @@
 //! A canary counts as caught only if a guarantee is violated. A hang or a panic does not count, because it would also
 //! be found without checking any guarantee.
 
-use crate::run::{FindingKind, run};
 use crate::runner::run_one;
+use crate::sim::run::{FindingKind, run};
 use anyhow::{Context, Result, bail};
 use clap::Args;
 use shardmap::canary::{Mechanism, disable};

@@ -1,12 +1,15 @@
 //! The plan of a seed: the cluster's size, the volume's options and the workload. All of it is drawn before the first
 //! event.
 
-use crate::disks::SHARED_DISKS;
 use reactor::sim::Prng;
 use shardmap::map::Layout;
 use shardmap::units::{EXTENT_BLOCKS, REGION_BLOCKS, REGION_BYTES};
+use uuid::Uuid;
 use volume::VolumeOptions;
 
+pub(crate) const CLUSTER: Uuid = Uuid::from_u128(0xc1);
+/// The minimum number of disks per server in a cluster that uses the failure domain `store`.
+pub(crate) const SHARED_DISKS: u64 = 3;
 /// Salts that give later additions random streams of their own, so that seeds without them stay unchanged.
 const DETACHED_SALT: u64 = 0x61_6c6f_6e65_0000;
 const SIZE_SALT: u64 = 0x7369_7a65_0000_0000;

@@ -1,10 +1,9 @@
 //! Runs seeds on all cores and reports the results.
 
+use crate::args::{Many, Record};
 use crate::rare_paths::{Counts, Rare};
-use crate::run::{Outcome, run};
-use crate::{Many, Record};
+use crate::sim::run::{Outcome, run};
 use anyhow::{Context, Result};
-use std::cell::RefCell;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
@@ -13,23 +12,6 @@ use std::time::Instant;
 const SEEDS_FOR_COVERAGE: u64 = 200;
 /// The number of seeds between two progress messages.
 const PROGRESS_EVERY: u64 = 200;
-
-thread_local! {
-    static PANIC_LOCATION: RefCell<String> = const { RefCell::new(String::new()) };
-}
-
-/// Silences the panic hook. Panics of simulated processes are findings, which are reported with their seed.
-pub(crate) fn silence_panics() {
-    std::panic::set_hook(Box::new(|info| {
-        let location = info.location().map(ToString::to_string);
-        PANIC_LOCATION.with_borrow_mut(|kept| *kept = location.unwrap_or_default());
-    }));
-}
-
-/// Takes the source location of this thread's last panic.
-pub(crate) fn take_panic_location() -> String {
-    PANIC_LOCATION.with_borrow_mut(std::mem::take)
-}
 
 /// Runs one seed and prints the result. Returns true if nothing was found.
 pub(crate) fn run_one(seed: u64, trace: bool) -> bool {
@@ -63,7 +45,7 @@ fn seconds(ns: u64) -> f64 {
 pub(crate) fn run_recorded(record: &Record) -> Result<bool> {
     let mut passed = true;
     for seed in &record.seeds {
-        match crate::run::record(*seed, record) {
+        match crate::sim::run::record(*seed, record) {
             Ok((lines, reason)) => {
                 eprintln!("seed {seed}: {} events: {reason}", lines.len());
                 lines.iter().for_each(|line| println!("{line}"));

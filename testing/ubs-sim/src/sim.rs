@@ -1,46 +1,78 @@
 //! The simulation's state and event loop: the simulated world, its machines, and the agenda of scheduled tasks.
 
-use crate::addresses::Addresses;
-use crate::clocks::ClockJumps;
-use crate::clones::Clones;
-use crate::corruption::Corruption;
-use crate::disks::DiskLayout;
-use crate::faults::{CriticalMoment, FaultEnd};
-use crate::growth::Growths;
-use crate::host::Host;
-use crate::leader::Leadership;
-use crate::losses::{LossTask, Losses};
-use crate::metad::{Metad, MetadRequest, Purpose, VOLUME};
-use crate::metad_restore::Backups;
-use crate::moves::Moves;
-use crate::neighbours::Neighbours;
-use crate::offline_resilver::OfflineResilverModel;
-use crate::plan::Plan;
+mod addresses;
+mod bay;
+mod clocks;
+mod clones;
+mod corruption;
+mod device;
+mod disk_failures;
+mod disks;
+mod failure_domains;
+mod faults;
+mod growth;
+mod health;
+mod host;
+mod host_control;
+mod inbox;
+mod leader;
+mod log_cost;
+mod losses;
+pub(crate) mod metad;
+mod metad_restore;
+mod moves;
+mod neighbours;
+mod offline_resilver;
+pub(crate) mod recorder;
+mod reports;
+mod reverted_disks;
+mod rollbacks;
+pub(crate) mod run;
+mod scripts;
+mod server;
+mod server_control;
+mod snapshots;
+mod task;
+mod trash;
+mod visitor;
+mod workload;
+
+use self::addresses::Addresses;
+use self::clocks::ClockJumps;
+use self::clones::Clones;
+use self::corruption::Corruption;
+use self::disks::DiskLayout;
+use self::growth::Growths;
+use self::host::Host;
+use self::inbox::{Inbox, InboxEvent};
+use self::leader::Leadership;
+use self::losses::Losses;
+use self::metad::{Metad, MetadRequest, Purpose, VOLUME};
+use self::metad_restore::Backups;
+use self::moves::Moves;
+use self::neighbours::Neighbours;
+use self::offline_resilver::OfflineResilverModel;
+use self::recorder::Recorder;
+use self::reverted_disks::Reverts;
+use self::rollbacks::Rollbacks;
+use self::run::FindingKind;
+use self::scripts::Scripts;
+use self::server::Server;
+use self::snapshots::Snapshots;
+use self::task::{CriticalMoment, Party, Task};
+use crate::plan::{CLUSTER, Plan};
 use crate::rare_paths::Counts;
-use crate::recorder::Recorder;
-use crate::reverted_disks::Reverts;
-use crate::rollbacks::Rollbacks;
-use crate::run::FindingKind;
-use crate::scripts::Scripts;
-use crate::server::Server;
-use crate::snapshots::Snapshots;
 use crate::timeline::Timeline;
 use crate::write_log::WriteLog;
 use control_state::{ClientId, Command, NewVolume, Phase, Reply, Sequence};
-use host::Notice;
 use reactor::sim::{Prng, SimConfig, SimWorld};
 use reactor::{ArenaConfig, FileKind};
 use shardmap::units::MembershipSeq;
-use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
 use storaged_core::reactor_of;
-use storaged_shell::ReactorEvent;
 use ubs_verify::Oracle;
-use uuid::Uuid;
-use volume::VolumeEvent;
 
-pub(crate) const CLUSTER: Uuid = Uuid::from_u128(0xc1);
 const SECOND_NS: u64 = 1_000_000_000;
 /// Salts that give the snapshot user, backups, scripts, quick reattaches and the choice of disks their own random
 /// streams.
@@ -89,107 +121,6 @@ fn hosts_of(world: &mut SimWorld, plan: &Plan) -> Vec<Host> {
         nodes.for_each(|node| world.set_arena(node, arena));
     }
     hosts
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Party {
-    Server(usize),
-    Host(usize),
-    Operator,
-}
-
-/// A task on the agenda, which is due at a point in virtual time.
-#[derive(Clone, Debug)]
-pub(crate) enum Task {
-    RequestArrives(u64, Box<MetadRequest>),
-    ReplyArrives(u64, Box<Reply>),
-    /// A request to metad has timed out.
-    RequestTimeout(u64),
-    /// A party's watch fires.
-    DesiredState(Party, u32),
-    Boot(Party),
-    Work(Party, u32),
-    /// The deadline of a control thread's state machine is reached.
-    Due(Party, u32),
-    Reattach(Party, u32),
-    /// The kernel reissues the requests that a killed clientd had not answered.
-    Reissue(Party, u32),
-    /// The deadline of a storaged's offline resilver scheduler is reached.
-    ResilverDue(Party, u32),
-    /// A storaged receives more data of an instant restore.
-    RestoreData(Party, u32),
-    /// A storaged looks up a store in metad.
-    FindStore(Party, u32, Uuid),
-    /// A daemon may send a health report.
-    Report(Party, u32),
-    /// metad's leader runs its duties, or one of its commands is committed.
-    Leader,
-    /// The operator tries again.
-    Operate,
-    Fault,
-    /// A fault strikes at the critical moment that it was waiting for.
-    TimedFault(CriticalMoment),
-    EndFault(FaultEnd),
-    /// The user plans the next action on snapshots.
-    User,
-    UserActs,
-    /// A disk may corrupt a block.
-    Corrupt,
-    ClockJump,
-    FailDisk,
-    /// A host overwrites a corrupt block.
-    Overwrite(u64),
-    /// metad answers a lookup of the volume's replicas.
-    Replicas(Party, u32),
-    Backup,
-    Restore,
-    /// The operator checks on a cluster whose metad was restored.
-    AfterRestore,
-    /// A disk may be reverted to an older image.
-    RevertDisk,
-    Grow,
-    Move,
-    /// A server loses power while its store grows.
-    CutDuringGrowth(usize),
-    RollBack,
-    /// The visitor's attachment of a clone ends.
-    EndVisit(u32),
-    /// An action on one of the neighbour volumes is due.
-    Neighbours,
-    /// A group snapshot of neighbours is taken or deleted.
-    Groups,
-    /// A neighbour is requested on its previous host again.
-    ReattachNeighbour(Box<Command>),
-    /// A script continues, unless the step that scheduled this task has ended.
-    Script(u64),
-    Loss(LossTask),
-    /// The health that the leader reports is compared with the truth.
-    CheckHealth,
-}
-
-pub(crate) enum InboxEvent {
-    /// An event from one of a server's reactors.
-    Server(usize, u32, (usize, ReactorEvent)),
-    Host(usize, u32, Notice<VolumeEvent>),
-    Visitor(u32, Notice<VolumeEvent>),
-}
-
-/// The events that applications have emitted and the simulation has not handled yet.
-#[derive(Default)]
-pub(crate) struct Inbox(RefCell<VecDeque<InboxEvent>>);
-
-impl Inbox {
-    pub(crate) fn put(&self, item: InboxEvent) {
-        self.0.borrow_mut().push_back(item);
-    }
-
-    fn take(&self) -> Option<InboxEvent> {
-        self.0.borrow_mut().pop_front()
-    }
-
-    fn is_empty(&self) -> bool {
-        self.0.borrow().is_empty()
-    }
 }
 
 #[derive(Default)]

@@ -1,7 +1,7 @@
 //! The contents of the simulated blocks: the stamps of the data verifier. A stamp tells which write a block came from,
 //! and distinguishes a torn, corrupt or misplaced block from one that is merely old.
 
-use crate::metad::VOLUME;
+use crate::sim::metad::VOLUME;
 use shardmap::units::{BLOCK_BYTES, Generation, Lba};
 use ubs_verify::{Content, Stamp, WriterId};
 

@@ -9,16 +9,18 @@ mod dense;
 mod first_read;
 mod memory;
 mod metad_restore;
+mod rows;
 mod sparse;
 
 use super::paired::{self, Side, median};
 use super::progress;
-use super::report::{self, Bound, Budget, Figures, Row};
+use super::report::{self, Budget, Figures, Row};
 use anyhow::{Context, Result, ensure};
 use chain::Chain;
 use clap::Args;
 use counting_bucket::CountingBucket;
 use dense::Dense;
+use rows::value_row;
 use std::path::PathBuf;
 use std::time::Instant;
 
@@ -256,14 +258,5 @@ fn rates(ours: &[f64], peer: &[f64], aim: f64) -> Row {
         peer: figures(peer),
         ratio: paired::ratio(ours, peer),
         ..Row::new("MB/s", Some(aim), None)
-    }
-}
-
-fn value_row(name: &str, found: f64, most: Option<f64>) -> Row {
-    Row {
-        ours: Some(Figures::from([("value", found)])),
-        checked_value: Some(found),
-        bound: Bound::AtMost,
-        ..Row::new(name, most, None)
     }
 }

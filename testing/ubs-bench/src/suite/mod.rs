@@ -10,6 +10,7 @@ mod guest;
 mod idle;
 mod native;
 mod paired;
+mod progress;
 mod reactors;
 mod report;
 mod scale;
@@ -20,6 +21,7 @@ use anyhow::{Context, Result};
 pub(crate) use backups::{BucketOptions, run as run_bucket};
 use child::Sampling;
 use clap::{Args, ValueEnum};
+use progress::progress;
 use report::Budget;
 pub(crate) use scale::{MockDaemonOptions, ScaleOptions, run as run_scale, run_mock_daemons};
 use serde_json::{Value, json};
@@ -135,11 +137,6 @@ pub(crate) fn run(options: &SuiteOptions) -> Result<()> {
         chart.display()
     );
     Ok(())
-}
-
-/// Prints a progress message to standard error.
-fn progress(what: &str) {
-    eprintln!("bench: {what}");
 }
 
 fn in_guest(options: &SuiteOptions, into: &Path) -> Vec<Budget> {

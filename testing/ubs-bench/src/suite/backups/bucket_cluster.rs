@@ -5,7 +5,7 @@ use super::super::paired::{self, median};
 use super::super::progress;
 use super::super::report::{Bound, Figures, Row};
 use super::counting_bucket::CountingBucket;
-use super::value_row;
+use super::rows::value_row;
 use anyhow::{Context, Result, bail};
 use bucket::{Bucket as _, list_all};
 use control_api::client::{ClientConfig, MetadClient};

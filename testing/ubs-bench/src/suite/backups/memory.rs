@@ -4,8 +4,8 @@ use super::super::progress;
 use super::super::report::Row;
 use super::chain::Chain;
 use super::counting_bucket::CountingBucket;
+use super::rows::value_row;
 use super::sparse::Sparse;
-use super::value_row;
 use anyhow::{Context, Result, ensure};
 
 /// 16 TiB.

@@ -3,7 +3,7 @@
 use super::super::report::Row;
 use super::super::{paired, progress};
 use super::bucket_cluster::{BucketCluster, block_on, client};
-use super::value_row;
+use super::rows::value_row;
 use anyhow::{Context, Result, bail, ensure};
 use control_api::client::{MetadClient, MetadError};
 use control_state::{Origin, VolumeChange};

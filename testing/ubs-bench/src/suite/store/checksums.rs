@@ -2,7 +2,8 @@
 //! and in the store alone, where the checksum is the first and only code to touch the data.
 
 use super::fixture::{self, Access, Rate, StoreFixture};
-use super::{GIB, RandomBlocks, SLICE, SLICE_BLOCKS, cpu_row, iops_row};
+use super::rows::{cpu_row, iops_row};
+use super::workload::{GIB, RandomBlocks, SLICE, SLICE_BLOCKS};
 use crate::serve::Backing;
 use crate::suite::child::{Sampling, Server, Workload};
 use crate::suite::native::compared;

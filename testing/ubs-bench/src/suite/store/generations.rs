@@ -1,7 +1,8 @@
 //! S3: the cost of reads from a slice that has many snapshots.
 
 use super::fixture::{self, Access, Rate, StoreFixture};
-use super::{GIB, RandomBlocks, SLICE, SLICE_BLOCKS, SNAPSHOTS, WRITES_BETWEEN, cpu_row, iops_row};
+use super::rows::{cpu_row, iops_row};
+use super::workload::{GIB, RandomBlocks, SLICE, SLICE_BLOCKS, SNAPSHOTS, WRITES_BETWEEN};
 use crate::suite::paired::{self, Pairs, Side};
 use crate::suite::progress;
 use crate::suite::report::{Budget, Row};

@@ -4,30 +4,25 @@ mod checksums;
 mod fixture;
 mod generations;
 mod opening;
+mod rows;
+mod workload;
 
-use super::paired::{self, Pairs, Side, median};
+use super::paired::{self, Side, median};
 use super::report::{self, Bound, Budget, Figures, Row};
 use super::{Scratch, progress};
 use anyhow::{Context, Result};
 use clap::Args;
-use fixture::{Rate, StoreFixture};
+use fixture::StoreFixture;
 use hdrhistogram::Histogram;
 pub(crate) use opening::{OpenOptions, open};
+use rows::value;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
+use workload::{BLOCK, GIB, RandomBlocks, SLICE, SLICE_BLOCKS};
 
-const GIB: u64 = 1 << 30;
-const BLOCK: u64 = 4096;
 const EXTENT_BLOCKS: u64 = 16;
-/// The slice that is read and snapshotted.
-const SLICE: u32 = 1;
-const SLICE_BLOCKS: u64 = GIB / 4 / BLOCK;
 /// The number of snapshots that are timed on each slice.
 const SNAPSHOT_PAIRS: usize = 40;
-/// The number of snapshots that are taken before the slice is read.
-const SNAPSHOTS: u32 = 1000;
-/// The number of random blocks that are written between two snapshots.
-const WRITES_BETWEEN: u64 = 64;
 
 /// The options of `ubs-bench store`.
 #[derive(Clone, Debug, Args)]
@@ -81,47 +76,6 @@ pub(crate) fn run(options: &StoreOptions) -> Result<()> {
     println!("{}", report::markdown(&budgets));
     println!("{}", options.output.display());
     Ok(())
-}
-
-fn value(value: f64) -> Option<Figures> {
-    Some(Figures::from([("value", value)]))
-}
-
-fn iops_row(name: String, found: &Pairs<Rate>) -> Row {
-    rate_row(name, found, "iops", |rate| rate.iops, Bound::AtLeast)
-}
-
-/// Builds a row with the CPU time per request, in microseconds.
-fn cpu_row(name: String, found: &Pairs<Rate>) -> Row {
-    rate_row(name, found, "value", |rate| rate.cpu_us, Bound::AtMost)
-}
-
-fn rate_row(
-    name: String,
-    found: &Pairs<Rate>,
-    unit: &'static str,
-    of: fn(&Rate) -> f64,
-    bound: Bound,
-) -> Row {
-    let [a, b] = [&found.a, &found.b].map(|side| side.iter().map(of).collect::<Vec<_>>());
-    let figures = |of: &[f64]| Some(Figures::from([(unit, median(of).unwrap_or_default())]));
-    Row {
-        ours: figures(&a),
-        peer: figures(&b),
-        ratio: paired::ratio(&a, &b),
-        bound,
-        ..Row::new(name, None, None)
-    }
-}
-
-/// A pseudo-random generator of block numbers, which gives the same sequence in every run.
-struct RandomBlocks(u64);
-
-impl RandomBlocks {
-    fn next(&mut self, below: u64) -> u64 {
-        self.0 = self.0.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(1);
-        (self.0 >> 33) % below
-    }
 }
 
 /// Measures S1: snapshots of a small and of a huge slice that contain the same amount of data.

@@ -2,7 +2,8 @@
 //! reused memory would hide the real usage.
 
 use super::fixture::{self, StoreFixture};
-use super::{BLOCK, GIB, RandomBlocks, SLICE, SNAPSHOTS, WRITES_BETWEEN, value};
+use super::rows::value;
+use super::workload::{BLOCK, GIB, RandomBlocks, SLICE, SNAPSHOTS, WRITES_BETWEEN};
 use crate::outcome::float;
 use crate::suite::progress;
 use crate::suite::report::{Bound, Budget, Row};

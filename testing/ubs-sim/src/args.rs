@@ -1,0 +1,41 @@
+//! The arguments of the `run` and `record` subcommands.
+
+use crate::sim::recorder;
+use clap::Args;
+
+/// Run many seeds.
+#[derive(Clone, Debug, Args)]
+pub(crate) struct Many {
+    /// Run this many seeds
+    #[arg(long, default_value_t = 200)]
+    pub(crate) seeds: u64,
+    /// Start at this seed and continue with the following ones
+    #[arg(long, default_value_t = 1)]
+    pub(crate) first: u64,
+    /// Also run the seeds in this file, one per line; text after the number is a comment
+    #[arg(long)]
+    pub(crate) file: Option<std::path::PathBuf>,
+    /// Start no further seed after this many seconds
+    #[arg(long)]
+    pub(crate) seconds: Option<u64>,
+    /// Use this many threads [default: one per core]
+    #[arg(long)]
+    pub(crate) jobs: Option<usize>,
+    /// Print the summary as JSON
+    #[arg(long)]
+    pub(crate) json: bool,
+}
+
+/// Record runs for checking against the TLA+ models.
+#[derive(Clone, Debug, Args)]
+pub(crate) struct Record {
+    /// Record these seeds
+    #[arg(required = true)]
+    pub(crate) seeds: Vec<u64>,
+    /// Record for this model
+    #[arg(long, value_enum, default_value = "resilver")]
+    pub(crate) model: recorder::Model,
+    /// Record at most this many events of each seed
+    #[arg(long, default_value_t = 300)]
+    pub(crate) events: usize,
+}

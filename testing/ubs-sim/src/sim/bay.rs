@@ -1,0 +1,25 @@
+//! Identifies a disk by its server and its position in that server.
+
+use std::fmt;
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Bay {
+    pub(crate) server: usize,
+    /// The index of the disk within its server.
+    pub(crate) disk: usize,
+}
+
+impl fmt::Debug for Bay {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}
+
+impl fmt::Display for Bay {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.disk {
+            0 => write!(f, "{}", self.server),
+            disk => write!(f, "{}.{disk}", self.server),
+        }
+    }
+}

@@ -1,0 +1,175 @@
+//! Simulates block devices that outlive their clientd, as with ublk user recovery.
+//!
+//! The kernel keeps the unanswered requests and reissues them to the next clientd. The application notices nothing, so
+//! every write that was acknowledged to it must still be present, whether it was flushed or not.
+
+use crate::rare_paths::Rare;
+use crate::sim::Sim;
+use crate::sim::task::{Party, Task};
+use host::{DeviceEvent, FrontEnd, Gate};
+use reactor::{Completion, Driver};
+use shardmap::grant::AttachGrant;
+use shardmap::units::{Epoch, Incarnation, StoreId, VolumeId};
+use std::collections::BTreeMap;
+use volume::VolumeEvent;
+
+/// The delay before a request that clientd did not accept is submitted again.
+const RETRY_NS: u64 = 10_000_000;
+
+/// A block device in a host's kernel.
+#[derive(Debug)]
+pub(crate) struct Device {
+    /// The oracle's era in which the device was created.
+    era: u32,
+    /// The current clientd may trust the stores' recorded incarnations for this device.
+    trusted: bool,
+    /// The requests that have not been reissued to the new clientd yet.
+    to_reissue: Vec<u64>,
+}
+
+/// The front end of a simulated host. It creates nothing, because the simulator plays the kernel and owns the device.
+#[derive(Debug, Default)]
+pub(crate) struct SimFrontEnd {
+    /// If the next volume to attach has a surviving device, the store incarnations that may be trusted.
+    pub(crate) takeover: Option<BTreeMap<StoreId, Incarnation>>,
+    events: Vec<DeviceEvent>,
+}
+
+impl FrontEnd for SimFrontEnd {
+    type Observed = VolumeEvent;
+
+    fn reserve(
+        &mut self,
+        _: &AttachGrant,
+    ) -> Result<Option<BTreeMap<StoreId, Incarnation>>, String> {
+        Ok(self.takeover.take())
+    }
+
+    fn open(&mut self, _: &mut dyn Driver, volume: VolumeId, _: u64) -> Result<(), String> {
+        self.events.push(DeviceEvent::Live(volume, String::new()));
+        Ok(())
+    }
+
+    fn grow(&mut self, _: VolumeId, _: u64) -> Result<(), String> {
+        Ok(())
+    }
+
+    /// Leaves the device in place until its volume is detached, because the application may still wait for answers.
+    fn stop(&mut self, _: &mut dyn Driver, _: &mut Gate, _: VolumeId) -> bool {
+        false
+    }
+
+    fn forbid_takeover(&mut self, _: VolumeId) {}
+
+    fn release(&mut self, _: VolumeId, _: bool) {}
+
+    fn on_event(&mut self, _: &mut dyn Driver, event: VolumeEvent) -> Option<VolumeEvent> {
+        Some(event)
+    }
+
+    fn on_completion(&mut self, _: &mut dyn Driver, _: &mut Gate, completion: Completion) {
+        unreachable!("{completion:?}: the front end submits no operations")
+    }
+
+    fn on_iteration_end(&mut self, _: &mut dyn Driver, _: &mut Gate) {}
+
+    fn take_events(&mut self) -> Vec<DeviceEvent> {
+        std::mem::take(&mut self.events)
+    }
+}
+
+impl Sim {
+    /// Handles a volume that starts serving. Creates its device or takes over the existing one, and returns the
+    /// device's era.
+    pub(crate) fn on_device_serving(&mut self, index: usize) -> u32 {
+        let current = self.oracle.era();
+        let host = &mut self.hosts[index];
+        if let Some(device) = &mut host.device {
+            let era = device.era;
+            device.to_reissue = host.ops.keys().copied().collect();
+            self.rare.note(Rare::DeviceTakenOver);
+            if era != current || self.offline_resilvers.superseded.contains_key(&era) {
+                self.fail(format!(
+                    "host {index}: took over a device although the volume was attached elsewhere \
+                     meanwhile"
+                ));
+            }
+            let boot_id = self.hosts[index].boot_id;
+            self.schedule(0, Task::Reissue(Party::Host(index), boot_id));
+            return era;
+        }
+        // Any other host that still serves the volume is superseded from now on.
+        let era = self.oracle.begin_era();
+        let began = self.oracle.tick();
+        self.eras.insert(era, began);
+        let host = &mut self.hosts[index];
+        host.device = Some(Device {
+            era,
+            trusted: true,
+            to_reissue: Vec::new(),
+        });
+        era
+    }
+
+    /// Removes a host's device. Its outstanding requests fail.
+    pub(crate) fn remove_device(&mut self, index: usize) {
+        let host = &mut self.hosts[index];
+        host.ops.clear();
+        host.takeover_state = None;
+        if host.device.take().is_some() {
+            self.log(format_args!("host {index}: its device is removed"));
+        }
+    }
+
+    /// Returns the incarnations that a new clientd may trust, for a volume that its host has held since `held_since`.
+    /// Returns `None` if there is no device.
+    pub(crate) fn trusted_incarnations(
+        &mut self,
+        index: usize,
+        held_since: Epoch,
+    ) -> Option<BTreeMap<StoreId, Incarnation>> {
+        let host = &mut self.hosts[index];
+        let device = host.device.as_mut()?;
+        let takeover_state = host.takeover_state.as_ref();
+        let trusted = takeover_state.and_then(|r| host::trusted(r, held_since));
+        device.trusted = trusted.is_some();
+        Some(trusted.cloned().unwrap_or_default())
+    }
+
+    /// Handles a takeover that failed because acknowledged writes may be lost. If the volume stayed on this host
+    /// throughout, checks that such a loss was really possible.
+    pub(crate) fn on_takeover_failed(&mut self, index: usize) {
+        self.rare.note(Rare::DeviceLost);
+        let host = &self.hosts[index];
+        let trusted = host.device.as_ref().is_some_and(|d| d.trusted);
+        if trusted {
+            self.check_data_was_lost(index);
+        }
+    }
+
+    /// Reissues the unanswered requests in random order, as the kernel does, concurrently with new ones.
+    pub(crate) fn reissue(&mut self, index: usize) {
+        loop {
+            let host = &mut self.hosts[index];
+            let Some(device) = &mut host.device else {
+                return;
+            };
+            let count = device.to_reissue.len() as u64;
+            if count == 0 {
+                return;
+            }
+            let nth = usize::try_from(self.load_prng.below(count)).expect("small");
+            let id = device.to_reissue[nth];
+            let op = host.ops[&id];
+            if !self.submit(index, id, &op) {
+                let boot_id = self.hosts[index].boot_id;
+                return self.schedule(RETRY_NS, Task::Reissue(Party::Host(index), boot_id));
+            }
+            self.log(format_args!("host {index}: #{id} reissued"));
+            self.write_log.issued_again(id);
+            self.rare.note(Rare::Reissued);
+            let device = self.hosts[index].device.as_mut().expect("checked above");
+            device.to_reissue.swap_remove(nth);
+        }
+    }
+}

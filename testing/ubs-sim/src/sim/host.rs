@@ -1,0 +1,725 @@
+//! A simulated host: the real volume shell on a simulated machine, and the handling of its events.
+
+use crate::plan::Plan;
+use crate::rare_paths::Rare;
+use crate::sim::Sim;
+use crate::sim::device::{Device, SimFrontEnd};
+use crate::sim::inbox::InboxEvent;
+use crate::sim::metad::{MetadRequest, Purpose, VOLUME};
+use crate::sim::reports::Reporting;
+use crate::sim::task::{CriticalMoment, Party, Task};
+use crate::sim::workload::InFlight;
+use control_state::{
+    CLIENTD_NQN_PREFIX, Command, DesiredAttachment, HostId, NewHost, RefusalCode, Reply,
+};
+use host::{AttachedVolumes, Gate, Notice, Request, TakeoverState, VolumeEvent as Happened};
+use nvmf::initiator;
+use reactor::sim::NodeId;
+use reactor::{App, Completion, Driver};
+use shardmap::generations::SnapshotReport;
+use shardmap::grant::MembershipRequest;
+use shardmap::map::FREE_SLOT;
+use shardmap::units::{Epoch, Incarnation, StoreId, VolumeId};
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use uuid::Uuid;
+use volume::{
+    AttachFault, FailReason, MetadAnswer, MetadVerdict, TraceEvent, VolumeEvent, VolumeOptions,
+    Volumes, VolumesConfig,
+};
+
+const OWNER_VOLUMES: u8 = 1;
+const OWNER_INITIATOR: u8 = 2;
+
+/// clientd without ublk. The workload submits the requests and receives the events.
+pub(crate) struct Client {
+    attached: AttachedVolumes<SimFrontEnd>,
+    notify: Box<dyn FnMut(Notice<VolumeEvent>)>,
+}
+
+impl Client {
+    pub(crate) fn new(
+        config: VolumesConfig,
+        options: VolumeOptions,
+        notify: impl FnMut(Notice<VolumeEvent>) + 'static,
+    ) -> Self {
+        Self {
+            attached: AttachedVolumes::new(config, options, SimFrontEnd::default()),
+            notify: Box::new(notify),
+        }
+    }
+
+    pub(crate) fn volumes(&self) -> &Volumes {
+        self.attached.volumes()
+    }
+
+    pub(crate) fn volumes_mut(&mut self) -> &mut Volumes {
+        self.attached.volumes_mut()
+    }
+
+    pub(crate) fn gate_mut(&mut self) -> &mut Gate {
+        self.attached.gate_mut()
+    }
+
+    /// Carries out a request of the host's state machine. `takeover` applies to the attach of a volume that still has a
+    /// device.
+    fn request(
+        &mut self,
+        io: &mut dyn Driver,
+        volume: VolumeId,
+        request: Request,
+        takeover: Option<BTreeMap<StoreId, Incarnation>>,
+    ) {
+        self.attached.front_end_mut().takeover = takeover;
+        self.attached.request(io, volume, request);
+        self.forward_notices();
+    }
+
+    fn forward_notices(&mut self) {
+        self.attached
+            .take_notices()
+            .into_iter()
+            .for_each(&mut self.notify);
+    }
+}
+
+impl App for Client {
+    fn on_completion(&mut self, io: &mut dyn Driver, completion: Completion) {
+        self.attached.on_completion(io, completion);
+        self.forward_notices();
+    }
+
+    fn on_iteration_end(&mut self, io: &mut dyn Driver) {
+        self.attached.on_iteration_end(io);
+        self.forward_notices();
+    }
+
+    fn is_finished(&self) -> bool {
+        false
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct Host {
+    pub(crate) node: NodeId,
+    pub(crate) uuid: Uuid,
+    pub(crate) boot_id: u32,
+    pub(crate) app: Option<Rc<RefCell<Client>>>,
+    pub(crate) id: Option<HostId>,
+    pub(crate) seen_index: u64,
+    pub(crate) update_due: bool,
+    /// The state machine that decides about the volumes, as in clientd.
+    pub(crate) control: host::Host,
+    pub(crate) reporting: Reporting,
+    /// The next scheduled deadline of `control`.
+    pub(crate) due_ns: Option<u64>,
+    pub(crate) granted_at_ns: u64,
+    pub(crate) detaching_since_ns: Option<u64>,
+    /// The kernel's block device for the volume.
+    pub(crate) device: Option<Device>,
+    /// The record that clientd keeps for its successor: which stores can be trusted, as of which attachment. `None`
+    /// means that the device must not be taken over.
+    pub(crate) takeover_state: Option<TakeoverState>,
+    /// The in-sync set as the client last knew it.
+    pub(crate) isr: BTreeSet<StoreId>,
+    /// The oracle's era in which the host serves the volume, if it does.
+    pub(crate) serving: Option<u32>,
+    pub(crate) failed: bool,
+    /// The tasks that wait until the suspended process resumes.
+    pub(crate) deferred: Vec<Task>,
+    pub(crate) ops: BTreeMap<u64, InFlight>,
+    /// Some regions are waiting for reconciliation.
+    pub(crate) reconciling: bool,
+    /// The desired attachment of the main volume, as last received from metad.
+    pub(crate) desired: Option<DesiredAttachment>,
+    /// The number of snapshots that remain to be copied to a returning store.
+    catching_up: u32,
+    /// The store that is being resilvered. `dropped` has the stores whose resilver was aborted in this attachment.
+    resilvering: Option<StoreId>,
+    dropped: BTreeSet<StoreId>,
+    /// What remains of the current burst; see `workload.rs`.
+    pub(crate) burst_left: u32,
+    /// The ranges that the host reads before it issues any other request.
+    pub(crate) to_read: Vec<(u64, u64)>,
+}
+
+/// The clearing of write-intent bits is a critical moment only if a write was issued within this time.
+const RECENT_WRITE_NS: u64 = 30_000_000;
+
+/// Returns the critical moment that a trace event represents, if any.
+pub(crate) fn critical_moment_of(what: TraceEvent) -> Option<CriticalMoment> {
+    match what {
+        TraceEvent::Propose { .. }
+        | TraceEvent::Join { .. }
+        | TraceEvent::Learn { .. }
+        | TraceEvent::StartRs { .. }
+        | TraceEvent::Planned { .. }
+        | TraceEvent::RsFlush { .. }
+        | TraceEvent::HeadBegun { .. }
+        | TraceEvent::SnapshotDurable { .. }
+        | TraceEvent::CatchUp { .. }
+        | TraceEvent::DropCatchUp { .. }
+        | TraceEvent::CaughtUp { .. }
+        | TraceEvent::ViewSource { .. } => Some(CriticalMoment::Change),
+        TraceEvent::Stable => Some(CriticalMoment::Clean),
+        TraceEvent::Establish { regions: 1.. } => Some(CriticalMoment::Reconcile),
+        TraceEvent::Establish { regions: 0 }
+        | TraceEvent::Open { .. }
+        | TraceEvent::ConnBreak { .. }
+        | TraceEvent::Suspect { .. }
+        | TraceEvent::Verify { .. }
+        | TraceEvent::Slow { .. }
+        | TraceEvent::Repaired { .. }
+        | TraceEvent::Lost { .. }
+        | TraceEvent::Stamp { .. }
+        | TraceEvent::Sent(_)
+        | TraceEvent::Answered(_)
+        | TraceEvent::Reconciled
+        | TraceEvent::DropRs { .. }
+        | TraceEvent::Resilvered(_) => None,
+    }
+}
+
+pub(crate) fn nqn(uuid: Uuid) -> String {
+    format!("{CLIENTD_NQN_PREFIX}{uuid}")
+}
+
+/// Returns the configuration of a clientd in this cluster.
+pub(crate) fn volumes_config(plan: &Plan, uuid: Uuid, seed: u64) -> VolumesConfig {
+    let initiator = initiator::Config {
+        kato_ms: plan.kato_ms,
+        command_deadline_ms: plan.deadline_ms,
+        admin_deadline_ms: plan.deadline_ms,
+        connect_timeout_ms: plan.deadline_ms,
+        queue_depth: plan.queue_depth,
+        header_digest: plan.header_digest,
+        data_digest: plan.data_digest,
+        ..initiator::Config::new(OWNER_INITIATOR, nqn(uuid), uuid.into_bytes())
+    };
+    VolumesConfig {
+        owner: OWNER_VOLUMES,
+        initiator,
+        seed,
+    }
+}
+
+impl Host {
+    pub(crate) fn new(node: NodeId, number: usize) -> Self {
+        Self {
+            node,
+            uuid: Uuid::from_u128(0xc1_0000 + number as u128),
+            ..Self::default()
+        }
+    }
+
+    pub(crate) fn is_up(&self) -> bool {
+        self.app.is_some()
+    }
+
+    pub(crate) fn attached(&self) -> Option<Epoch> {
+        self.control.attached(VOLUME)
+    }
+
+    /// Returns whether metad has ended the attachment with this epoch, as far as the host knows.
+    pub(crate) fn has_ended(&self, granted: Epoch) -> bool {
+        self.desired.as_ref().is_some_and(|d| d.has_ended(granted))
+    }
+
+    /// Resets the state that belongs to one attachment.
+    pub(crate) fn forget_attachment(&mut self) {
+        (self.serving, self.failed, self.reconciling) = (None, false, false);
+        self.detaching_since_ns = None;
+        self.resilvering = None;
+        self.catching_up = 0;
+        self.dropped.clear();
+        self.to_read.clear();
+    }
+}
+
+pub(crate) fn volume_of(event: &VolumeEvent) -> VolumeId {
+    match event {
+        VolumeEvent::HostDone { volume, .. }
+        | VolumeEvent::Attached { volume }
+        | VolumeEvent::AttachFailed { volume, .. }
+        | VolumeEvent::Detached { volume }
+        | VolumeEvent::Failed { volume, .. }
+        | VolumeEvent::AskMetad(MembershipRequest { volume, .. })
+        | VolumeEvent::SaveTakeoverState { volume, .. }
+        | VolumeEvent::Progress { volume, .. }
+        | VolumeEvent::Resilvered { volume, .. }
+        | VolumeEvent::Snapshot(SnapshotReport { volume, .. })
+        | VolumeEvent::Transition { volume, .. } => *volume,
+    }
+}
+
+impl Sim {
+    pub(crate) fn boot_host(&mut self, index: usize) {
+        if self.hosts[index].is_up() || self.host_is_lost(index) {
+            return;
+        }
+        let (ahead_ns, fast_ppm) = self.draw_clock();
+        let host = &mut self.hosts[index];
+        host.boot_id += 1;
+        (host.update_due, host.seen_index, host.id) = (false, 0, None);
+        let left_behind = host.device.iter().map(|_| VOLUME);
+        host.control = host::Host::new(left_behind.collect());
+        (host.due_ns, host.reporting) = (None, Reporting::default());
+        host.forget_attachment();
+        host.desired = None;
+        host.deferred.clear();
+        let (node, boot_id, uuid) = (host.node, host.boot_id, host.uuid);
+        let seed = u64::from(boot_id) << 8 | index as u64;
+        let (config, options) = (volumes_config(&self.plan, uuid, seed), self.plan.options);
+        let inbox = self.inbox.clone();
+        self.world.set_clock(node, ahead_ns, fast_ppm);
+        let app = self.world.boot(node, |_| {
+            Client::new(config, options, move |notice| {
+                inbox.put(InboxEvent::Host(index, boot_id, notice))
+            })
+        });
+        if self.recorder.is_some() {
+            app.borrow_mut().volumes_mut().record_commands();
+        }
+        self.hosts[index].app = Some(app);
+        self.log(format_args!("host {index}: boots"));
+        let new = NewHost {
+            uuid,
+            name: format!("c{index}"),
+            host_nqn: nqn(uuid),
+        };
+        let command = Command::RegisterHost(new);
+        self.send_to_metad(Party::Host(index), Purpose::RegisterHost, command);
+    }
+
+    /// Kills clientd, whose device survives, or cuts the host's power. Other machines cannot tell the two apart.
+    pub(crate) fn crash_host(&mut self, index: usize, power: bool) {
+        if !self.hosts[index].is_up() {
+            return;
+        }
+        if self.hosts[index].serving.is_some() {
+            self.rare.note(Rare::ClientKilled);
+        }
+        self.note_attachment_over(index);
+        self.record_client_gone(index);
+        self.end_neighbours_on(index);
+        let host = &mut self.hosts[index];
+        host.app = None;
+        host.forget_attachment();
+        if power {
+            self.remove_device(index);
+            self.world.power_cut(self.hosts[index].node);
+        } else {
+            self.world.crash(self.hosts[index].node);
+        }
+        self.drop_requests(Party::Host(index));
+    }
+
+    fn note_attachment_over(&mut self, index: usize) {
+        if self.hosts[index].reconciling {
+            self.rare.note(Rare::ReconcileInterrupted);
+        }
+        if self.hosts[index].catching_up > 0 {
+            self.rare.note(Rare::CatchUpInterrupted);
+        }
+    }
+
+    /// Suspends the process, like `SIGSTOP`.
+    pub(crate) fn suspend_host(&mut self, index: usize) {
+        self.world.suspend(self.hosts[index].node);
+    }
+
+    /// Resumes a suspended process.
+    pub(crate) fn resume_host(&mut self, index: usize) {
+        let host = &mut self.hosts[index];
+        if !host.is_up() || !self.world.is_suspended(host.node) {
+            return;
+        }
+        let deferred = std::mem::take(&mut host.deferred);
+        let old = host.serving.is_some_and(|era| era < self.oracle.era());
+        self.world.resume(self.hosts[index].node);
+        if old {
+            self.rare.note(Rare::SupersededResumed);
+        }
+        for task in deferred {
+            // A process that resumes after a long suspension does not learn everything at once.
+            let is_update = matches!(&task, Task::DesiredState(..));
+            let most_ns = if is_update { 8_000_000_000 } else { 1_000_000 };
+            let delay = self.control_prng.within(0, most_ns);
+            self.schedule(delay, task);
+        }
+    }
+
+    /// Passes a request to the host's client. Returns whether the client is running and has the volume afterwards.
+    pub(crate) fn submit_to_client(
+        &mut self,
+        index: usize,
+        volume: VolumeId,
+        request: Request,
+        takeover: Option<BTreeMap<StoreId, Incarnation>>,
+    ) -> bool {
+        let host = &self.hosts[index];
+        let Some(app) = host.app.clone() else {
+            return false;
+        };
+        self.world.on(host.node, |io| {
+            let mut client = app.borrow_mut();
+            client.request(io, volume, request, takeover);
+            client.volumes().list().any(|other| other == volume)
+        })
+    }
+
+    /// Runs `act` inside the host's process, if that is running.
+    pub(crate) fn on_host<R>(
+        &mut self,
+        index: usize,
+        act: impl FnOnce(&mut dyn Driver, &mut Volumes) -> R,
+    ) -> Option<R> {
+        let host = &self.hosts[index];
+        let app = host.app.clone()?;
+        Some(
+            self.world
+                .on(host.node, |io| act(io, app.borrow_mut().volumes_mut())),
+        )
+    }
+
+    pub(crate) fn on_host_reply(&mut self, index: usize, sent: MetadRequest, reply: Reply) {
+        match (sent.purpose, reply) {
+            (Purpose::RegisterHost, Reply::Host(id)) => {
+                self.hosts[index].id = Some(id);
+                self.send_desired_soon(Party::Host(index));
+                self.report_soon(Party::Host(index));
+            }
+            (Purpose::Attach | Purpose::Detach(_), reply) => {
+                self.on_attachment_reply(index, &sent, reply)
+            }
+            // The step was recorded, or this host no longer holds the volume.
+            (Purpose::Snapshot, Reply::Done | Reply::Fenced { .. }) => {}
+            // The volume or the snapshot was deleted in the meantime.
+            (Purpose::Snapshot, Reply::Refused(refusal))
+                if refusal.code == RefusalCode::NotFound => {}
+            (Purpose::Isr(request), reply) => {
+                let (Command::SetIsr {
+                    volume,
+                    epoch,
+                    new_isr,
+                    ..
+                }
+                | Command::VerifyMembership {
+                    volume,
+                    epoch,
+                    isr: new_isr,
+                    ..
+                }) = sent.command
+                else {
+                    unreachable!("the request changes an in-sync set")
+                };
+                if let Some(verdict) = self.verdict(reply, new_isr) {
+                    self.answer_isr(index, volume, epoch, request, verdict);
+                }
+            }
+            (purpose, reply) => {
+                self.fail(format!("host {index}: {purpose:?} answered by {reply:?}"))
+            }
+        }
+    }
+
+    pub(crate) fn verdict(&mut self, reply: Reply, isr: BTreeSet<StoreId>) -> Option<MetadVerdict> {
+        match reply {
+            Reply::IsrSet(seq) => Some(MetadVerdict::Committed { seq, isr }),
+            Reply::Stale { seq, isr } => Some(MetadVerdict::Stale { seq, isr }),
+            Reply::Fenced { .. } => Some(MetadVerdict::Fenced),
+            // As in clientd, a refusal counts as an unknown outcome.
+            Reply::Refused(refusal) => {
+                self.log(format_args!("metad refuses: {refusal}"));
+                Some(MetadVerdict::Unknown)
+            }
+            other @ (Reply::Done
+            | Reply::Server(_)
+            | Reply::Store(_)
+            | Reply::Host(_)
+            | Reply::Volume(_)
+            | Reply::Granted(_)
+            | Reply::Kept(_)) => {
+                self.fail(format!("SetIsr answered by {other:?}"));
+                None
+            }
+        }
+    }
+
+    pub(crate) fn answer_isr(
+        &mut self,
+        index: usize,
+        volume: VolumeId,
+        epoch: Epoch,
+        request: u64,
+        verdict: MetadVerdict,
+    ) {
+        let answer = MetadAnswer {
+            volume,
+            epoch,
+            request,
+            verdict,
+        };
+        self.on_host(index, |io, volumes| volumes.on_metad(io, answer));
+    }
+
+    /// Handles a notice that clientd's control thread would receive.
+    pub(crate) fn on_notice(&mut self, index: usize, notice: Notice<VolumeEvent>) {
+        self.log_resilver_of_host(index, &notice);
+        match notice {
+            Notice::Observed(event) => match volume_of(&event) {
+                VOLUME => self.on_volume_event(index, event),
+                other => self.on_neighbour_event(index, other, event),
+            },
+            Notice::Volume(volume, event) => {
+                match (&event, volume) {
+                    (Happened::Live(_), VOLUME) => self.on_live(index),
+                    (Happened::Live(_), other) => self.on_neighbour_live(index, other),
+                    _ => {}
+                }
+                self.step_host_volume(index, volume, event);
+            }
+            Notice::Membership(request) => self.request_membership(Party::Host(index), request),
+            Notice::Snapshot(report) => self.report_snapshot(Party::Host(index), report),
+            Notice::Progress(..) | Notice::ResilverAborted(_) | Notice::Resilvered(..) => {}
+        }
+    }
+
+    fn on_volume_event(&mut self, index: usize, event: VolumeEvent) {
+        self.record_event(index, &event);
+        match event {
+            VolumeEvent::HostDone {
+                id, result, buffer, ..
+            } => self.on_done(index, id, result, &buffer),
+            VolumeEvent::AttachFailed {
+                reason,
+                stores_needed,
+                ..
+            } => {
+                self.log(format_args!("host {index}: {reason} {stores_needed:?}"));
+                self.rare.note(Rare::AttachFailed);
+                self.note_attachment_over(index);
+                if reason == AttachFault::DataLost {
+                    self.on_takeover_failed(index);
+                }
+            }
+            VolumeEvent::Detached { .. } => self.on_detached(index),
+            VolumeEvent::Failed { reason, .. } => self.on_failed(index, reason),
+            VolumeEvent::AskMetad(_) => unreachable!("this event arrives as a notice"),
+            VolumeEvent::SaveTakeoverState { epoch, stores, .. } => {
+                self.hosts[index].takeover_state = Some(TakeoverState { epoch, stores });
+            }
+            // These arrive separately as notices, or need no handling.
+            VolumeEvent::Attached { .. }
+            | VolumeEvent::Snapshot(_)
+            | VolumeEvent::Progress { .. }
+            | VolumeEvent::Resilvered { .. } => {}
+            VolumeEvent::Transition {
+                what: TraceEvent::Sent(_) | TraceEvent::Answered(_),
+                ..
+            } => {} // for the recorder
+            VolumeEvent::Transition { what, .. } => self.on_transition(index, what),
+        }
+    }
+
+    pub(crate) fn request_membership(&mut self, party: Party, request: MembershipRequest) {
+        let MembershipRequest {
+            volume,
+            request,
+            epoch,
+            seq,
+            new_isr,
+            found,
+        } = request;
+        let command = if let Some(found) = found {
+            self.log(format_args!(
+                "{party:?}: has found {new_isr:?} and {found:?}"
+            ));
+            self.note_found(&new_isr);
+            Command::VerifyMembership {
+                volume,
+                epoch,
+                seq,
+                found,
+                isr: new_isr,
+            }
+        } else {
+            self.log(format_args!(
+                "{party:?}: proposes {new_isr:?} after {seq:?}"
+            ));
+            Command::SetIsr {
+                volume,
+                epoch,
+                seq,
+                new_isr,
+            }
+        };
+        self.send_to_metad(party, Purpose::Isr(request), command);
+    }
+
+    fn on_live(&mut self, index: usize) {
+        let era = self.on_device_serving(index);
+        let host = &mut self.hosts[index];
+        host.serving = Some(era);
+        self.log(format_args!("host {index}: attached, era {era}"));
+        self.plan_reading(index);
+        self.work_soon(index);
+    }
+
+    fn on_detached(&mut self, index: usize) {
+        self.note_attachment_over(index);
+        let host = &mut self.hosts[index];
+        let clean = !host.failed && host.serving == Some(self.oracle.era());
+        if host.detaching_since_ns.is_none() {
+            return self.fail(format!("host {index}: detached without being asked to"));
+        }
+        host.forget_attachment();
+        self.log(format_args!("host {index}: detached, clean {clean}"));
+        if clean {
+            self.oracle.end_era();
+            self.rare.note(Rare::Detached);
+        }
+        self.remove_device(index);
+    }
+
+    fn on_failed(&mut self, index: usize, reason: FailReason) {
+        self.log(format_args!("host {index}: device failed: {reason}"));
+        let host = &mut self.hosts[index];
+        host.failed = true;
+        host.takeover_state = None;
+        let Some(epoch) = host.attached() else {
+            return self.fail(format!("host {index}: failed without a volume"));
+        };
+        match reason {
+            FailReason::Fenced => {
+                self.rare.note(Rare::Fenced);
+                if self.main_volume().epoch == epoch {
+                    self.fail(format!(
+                        "host {index}: fenced although no newer epoch was granted"
+                    ));
+                }
+            }
+            FailReason::DataLost => {
+                self.rare.note(Rare::DataLost);
+                self.check_data_was_lost(index);
+            }
+            FailReason::Membership => {
+                self.fail(format!(
+                    "host {index}: the membership changed without its request"
+                ));
+            }
+        }
+        let pause = self.control_prng.within(500_000_000, 3_000_000_000);
+        let boot_id = self.hosts[index].boot_id;
+        self.schedule(pause, Task::Reattach(Party::Host(index), boot_id));
+    }
+
+    /// Checks that a device's failure for lost data was justified: every in-sync store of some shard must have lost its
+    /// volatile state during the attachment. The in-sync set is the client's, which may be outdated.
+    pub(crate) fn check_data_was_lost(&mut self, index: usize) {
+        let since_ns = self.hosts[index].granted_at_ns;
+        let volume = self.main_volume();
+        let isr = &self.hosts[index].isr;
+        let shards = (0..volume.map.shard_count()).map(shardmap::units::ShardIndex);
+        let lost = |store: &StoreId| {
+            let lost_at_ns = self.disk(self.bay_of(*store)).lost_at_ns;
+            lost_at_ns.is_some_and(|at| at >= since_ns)
+        };
+        let mut all_lost = shards.map(|shard| {
+            let mut members = volume.map.stores_of(shard).filter(|s| isr.contains(s));
+            members.all(|s| lost(&s))
+        });
+        if !all_lost.any(|lost| lost) {
+            self.fail(format!(
+                "host {index}: the device failed with a data loss, but no data was lost"
+            ));
+        }
+    }
+
+    fn on_transition(&mut self, index: usize, what: TraceEvent) {
+        self.log(format_args!("host {index}: {what:?}"));
+        self.script_on_event(what);
+        if let Some(moment) = critical_moment_of(what) {
+            let quiet_ns = self.world.now_ns() - self.wrote_at_ns;
+            if moment != CriticalMoment::Clean || quiet_ns < RECENT_WRITE_NS {
+                self.on_moment(moment);
+            }
+        }
+        let up = self.metad.up;
+        let stores = self.main_volume().map.stores.clone();
+        let host = &mut self.hosts[index];
+        let rare = &mut self.rare;
+        match what {
+            TraceEvent::Propose { .. } => {
+                rare.note(Rare::Degraded);
+                if !up {
+                    rare.note(Rare::DegradedWithoutMetad);
+                }
+                if host.resilvering.is_some() {
+                    rare.note(Rare::SecondFailure);
+                }
+            }
+            TraceEvent::Learn { isr, .. } | TraceEvent::Verify { isr, .. } => {
+                let members = isr.iter().filter_map(|at| stores.get(at.index()).copied());
+                host.isr = members.filter(|store| *store != FREE_SLOT).collect();
+            }
+            TraceEvent::Suspect { .. } => rare.note(Rare::Suspect),
+            TraceEvent::Join { .. } => rare.note(Rare::Joined),
+            TraceEvent::Establish { regions } => {
+                host.reconciling = regions > 0;
+                rare.add(Rare::Reconciling, u64::from(regions > 0));
+            }
+            TraceEvent::Reconciled => {
+                host.reconciling = false;
+                rare.note(Rare::Reconciled);
+            }
+            TraceEvent::StartRs { store } => {
+                host.resilvering = Some(store);
+                if host.dropped.contains(&store) {
+                    rare.note(Rare::ResilverRestarted);
+                }
+            }
+            TraceEvent::DropRs { store } => {
+                host.resilvering = None;
+                host.dropped.insert(store);
+                rare.note(Rare::ResilverAborted);
+            }
+            TraceEvent::Resilvered(_) => {
+                host.resilvering = None;
+                rare.note(Rare::Resilvered);
+            }
+            TraceEvent::Stable => rare.note(Rare::MarksCleared),
+            TraceEvent::Lost { .. } => rare.note(Rare::LostCopied),
+            TraceEvent::Open { .. }
+            | TraceEvent::ConnBreak { .. }
+            | TraceEvent::Sent(_)
+            | TraceEvent::Answered(_)
+            | TraceEvent::Stamp { .. }
+            | TraceEvent::Planned { .. }
+            | TraceEvent::RsFlush { .. }
+            | TraceEvent::Slow { .. }
+            | TraceEvent::HeadBegun { .. }
+            | TraceEvent::SnapshotDurable { .. }
+            | TraceEvent::CatchUp { .. }
+            | TraceEvent::DropCatchUp { .. }
+            | TraceEvent::CaughtUp { .. }
+            | TraceEvent::ViewSource { .. }
+            | TraceEvent::Repaired { .. } => self.note_catch_up(index, what),
+        }
+    }
+
+    /// Tracks the copying of missed snapshots to a returning store.
+    fn note_catch_up(&mut self, index: usize, what: TraceEvent) {
+        let host = &mut self.hosts[index];
+        if let TraceEvent::CatchUp { snapshots, .. } = what {
+            if host.catching_up > 0 {
+                self.rare.note(Rare::CatchUpInterrupted);
+            }
+            host.catching_up = snapshots;
+        } else if let TraceEvent::CaughtUp { .. } = what {
+            host.catching_up = host.catching_up.saturating_sub(1);
+            self.rare.note(Rare::SnapshotCaughtUp);
+        }
+    }
+}

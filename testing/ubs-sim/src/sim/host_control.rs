@@ -1,0 +1,215 @@
+//! Simulates clientd's control thread. The real [`host::Host`] makes the decisions, and this module carries out its
+//! effects on metad, the simulated client and the simulated device.
+
+use crate::rare_paths::Rare;
+use crate::sim::Sim;
+use crate::sim::metad::{MetadRequest, Purpose, VOLUME, host_index};
+use crate::sim::task::{CriticalMoment, FaultEnd, Party, Task};
+use control_state::desired_state::attachments_of_host;
+use control_state::{Command, Reply};
+use host::{Effect, Event, Request, VolumeEvent};
+use shardmap::grant::AttachGrant;
+use shardmap::units::{Epoch, Incarnation, Moment, StoreId, VolumeId};
+use std::collections::{BTreeMap, VecDeque};
+
+/// How long the operator waits for a detach before restarting clientd.
+const STUCK_NS: u64 = 60_000_000_000;
+
+/// An attach within this time after a detach finds the stores still processing the detach.
+pub(crate) const SOON_NS: u64 = 100_000_000;
+
+impl Sim {
+    /// Passes a volume's event to the host's state machine.
+    pub(crate) fn step_host_volume(&mut self, index: usize, volume: VolumeId, event: VolumeEvent) {
+        self.step_host(index, Event::Volume(volume, event));
+    }
+
+    fn step_host(&mut self, index: usize, event: Event) {
+        let mut events = VecDeque::from([event]);
+        while let Some(event) = events.pop_front() {
+            let now = Moment(self.world.now_ns());
+            let mut effects = Vec::new();
+            self.hosts[index].control.step(now, event, &mut effects);
+            for effect in effects {
+                let answer = self.run_host_effect(index, effect);
+                events.extend(answer);
+            }
+        }
+        self.report_soon(Party::Host(index));
+        self.schedule_host_deadline(index);
+    }
+
+    /// Schedules the next deadline of the host's state machine.
+    fn schedule_host_deadline(&mut self, index: usize) {
+        let host = &mut self.hosts[index];
+        let Some(due) = host.control.next_due() else {
+            return;
+        };
+        if host.due_ns.is_none_or(|earlier| due.0 < earlier) {
+            host.due_ns = Some(due.0);
+            let task = Task::Due(Party::Host(index), host.boot_id);
+            let pause_ns = due.since_ns(Moment(self.world.now_ns()));
+            self.schedule(pause_ns, task);
+        }
+    }
+
+    pub(crate) fn on_host_due(&mut self, index: usize) {
+        self.hosts[index].due_ns = None;
+        self.step_host(index, Event::Due);
+    }
+
+    /// Delivers the host's current desired state from metad.
+    pub(crate) fn on_host_desired_state(&mut self, index: usize) {
+        let host = &mut self.hosts[index];
+        let Some(id) = host.id else { return };
+        host.update_due = false;
+        let state = &self.metad.state;
+        host.seen_index = host_index(state, id);
+        let desired = attachments_of_host(state, id);
+        host.desired = desired.iter().find(|d| d.volume == VOLUME).cloned();
+        let ended = host.attached().filter(|epoch| host.has_ended(*epoch));
+        if ended.is_some()
+            && host.detaching_since_ns.is_none()
+            && host.desired.iter().any(|d| d.wanted)
+        {
+            self.rare.note(Rare::EndedAndWanted);
+        }
+        self.step_host(index, Event::Desired(desired));
+    }
+
+    /// Handles metad's reply to an attach or a detach.
+    pub(crate) fn on_attachment_reply(
+        &mut self,
+        index: usize,
+        request: &MetadRequest,
+        reply: Reply,
+    ) {
+        let (Command::Attach { volume, .. } | Command::Detach { volume, .. }) = request.command
+        else {
+            unreachable!("the request is an attach or a detach")
+        };
+        let event = match (request.purpose, reply) {
+            (Purpose::Attach, Reply::Granted(grant)) => {
+                if volume == VOLUME && self.hosts[index].has_ended(grant.epoch) {
+                    let epoch = grant.epoch;
+                    self.log(format_args!(
+                        "host {index}: granted {epoch:?}, which has already ended"
+                    ));
+                    self.rare.note(Rare::GrantLate);
+                }
+                VolumeEvent::Granted(grant)
+            }
+            (Purpose::Attach, Reply::Refused(refusal)) => {
+                self.log(format_args!("host {index}: {refusal}"));
+                VolumeEvent::NotGranted(refusal.to_string())
+            }
+            (Purpose::Detach(_), _) => VolumeEvent::Released,
+            (purpose, reply) => {
+                return self.fail(format!("host {index}: {purpose:?} answered by {reply:?}"));
+            }
+        };
+        self.step_host_volume(index, volume, event);
+    }
+
+    fn run_host_effect(&mut self, index: usize, effect: Effect) -> Option<Event> {
+        let party = Party::Host(index);
+        match effect {
+            Effect::RequestAttach(volume) => {
+                let host = self.hosts[index].id?;
+                self.send_to_metad(party, Purpose::Attach, Command::Attach { volume, host });
+            }
+            Effect::Release(volume, epoch) => {
+                let command = Command::Detach { volume, epoch };
+                self.send_to_metad(party, Purpose::Detach(epoch), command);
+            }
+            Effect::Clear(volume) => {
+                if volume == VOLUME {
+                    self.remove_device(index);
+                }
+                return Some(Event::Volume(volume, VolumeEvent::Cleared(Ok(()))));
+            }
+            Effect::Request(volume, request) => self.run_volume_request(index, volume, request),
+        }
+        None
+    }
+
+    /// Carries out a request of the host's state machine for a volume.
+    fn run_volume_request(&mut self, index: usize, volume: VolumeId, request: Request) {
+        let mut takeover = None;
+        match (&request, volume) {
+            (Request::Attach(grant), VOLUME) => takeover = self.on_granted(index, grant),
+            (Request::Attach(grant), _) => self.on_neighbour_granted(index, grant),
+            (Request::Detach, VOLUME) => self.on_detach_requested(index),
+            (Request::Grow(size_blocks), _) => self.on_neighbour_grown(volume, *size_blocks),
+            (Request::Slices(_), _) => self.rare.note(Rare::SlicesMoved),
+            (Request::Detach | Request::Generations(_), _) => {}
+        }
+        let attaches = matches!(&request, Request::Attach(_));
+        let is_here = self.submit_to_client(index, volume, request, takeover);
+        if attaches && !is_here && self.hosts[index].is_up() {
+            self.fail(format!("host {index}: the client did not accept {volume}"));
+        }
+    }
+
+    /// Handles the grant of the main volume. If a device has survived, returns the incarnations that may be trusted.
+    fn on_granted(
+        &mut self,
+        index: usize,
+        grant: &AttachGrant,
+    ) -> Option<BTreeMap<StoreId, Incarnation>> {
+        let now_ns = self.world.now_ns();
+        let host = &mut self.hosts[index];
+        if host.device.is_none() {
+            host.granted_at_ns = now_ns;
+        }
+        host.isr.clone_from(&grant.isr);
+        host.forget_attachment();
+        if self.resilvering_server().is_some() {
+            self.rare.note(Rare::OfflineTakenOver);
+        }
+        if self.hosts[index].device.is_some() {
+            self.record_take_over();
+        } else {
+            self.record_grant(index, &grant.isr);
+        }
+        let soon = |at_ns: u64| now_ns < at_ns + SOON_NS;
+        if self.detached_at_ns.is_some_and(soon) {
+            self.rare.note(Rare::ReattachedSoon);
+        }
+        let epoch = grant.epoch;
+        self.log(format_args!("host {index}: granted epoch {epoch:?}"));
+        self.on_moment(CriticalMoment::Attach);
+        self.trusted_incarnations(index, grant.held_since)
+    }
+
+    /// Notes the start of a detach. The request is repeated whenever the desired state changes in the meantime.
+    fn on_detach_requested(&mut self, index: usize) {
+        let now_ns = self.world.now_ns();
+        let host = &mut self.hosts[index];
+        if host.detaching_since_ns.is_none() {
+            host.detaching_since_ns = Some(now_ns);
+            let reattach = Task::Reattach(Party::Host(index), host.boot_id);
+            self.log(format_args!("host {index}: detach requested"));
+            self.schedule(STUCK_NS, reattach);
+        }
+    }
+
+    /// Handles a clean detach that metad has recorded. If the volume is to be attached again later, this may happen at
+    /// once.
+    pub(crate) fn on_clean_detach(&mut self) {
+        self.detached_at_ns = Some(self.world.now_ns());
+        if self.operator.idle && !self.faults_ended && self.reattach_prng.chance(1, 2) {
+            let soon = self.reattach_prng.within(0, SOON_NS / 2);
+            self.schedule(soon, Task::EndFault(FaultEnd::Detached));
+        }
+    }
+
+    /// Returns whether a detach has been stuck for too long. Requests that wait for a store to rejoin can wait forever
+    /// once metad has ended the attachment, because metad no longer changes its membership.
+    pub(crate) fn is_stuck(&self, index: usize) -> bool {
+        let host = &self.hosts[index];
+        let late = |since_ns| self.world.now_ns() >= since_ns + STUCK_NS;
+        let ended = |epoch: Epoch| host.has_ended(epoch);
+        host.detaching_since_ns.is_some_and(late) && host.attached().is_some_and(ended)
+    }
+}

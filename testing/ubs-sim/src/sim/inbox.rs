@@ -1,0 +1,32 @@
+//! The queue of events from the simulated daemons to the simulation.
+
+use host::Notice;
+use std::cell::RefCell;
+use std::collections::VecDeque;
+use storaged_shell::ReactorEvent;
+use volume::VolumeEvent;
+
+pub(crate) enum InboxEvent {
+    /// An event from one of a server's reactors.
+    Server(usize, u32, (usize, ReactorEvent)),
+    Host(usize, u32, Notice<VolumeEvent>),
+    Visitor(u32, Notice<VolumeEvent>),
+}
+
+/// The events that applications have emitted and the simulation has not handled yet.
+#[derive(Default)]
+pub(crate) struct Inbox(RefCell<VecDeque<InboxEvent>>);
+
+impl Inbox {
+    pub(crate) fn put(&self, item: InboxEvent) {
+        self.0.borrow_mut().push_back(item);
+    }
+
+    pub(super) fn take(&self) -> Option<InboxEvent> {
+        self.0.borrow_mut().pop_front()
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.borrow().is_empty()
+    }
+}

@@ -1,0 +1,286 @@
+//! What must hold after permanent losses, once the temporary faults have ended.
+//!
+//! 1. Without an operator, every volume becomes ready and fully replicated, except those for which the manual
+//!    prescribes a command. The leader reports volumes that have lost data as unavailable.
+//! 2. After these commands, every volume that still has its data becomes fully replicated and is reported as healthy.
+//! 3. The operator can delete the other volumes and remove the lost stores, servers and hosts.
+//!
+//! New machines with new identities then take the place of the lost ones, and the checks of every seed read all data.
+
+use crate::rare_paths::Rare;
+use crate::sim::Sim;
+use crate::sim::failure_domains::domain_of;
+use crate::sim::metad::VOLUME;
+use crate::sim::task::{FaultEnd, Party, Task};
+use control_api::health::Health;
+use control_state::{Command, Phase, Reply, Volume, fsck};
+use shardmap::units::{StoreId, VolumeId};
+use std::collections::BTreeSet;
+use uuid::Uuid;
+use volume::StoreState;
+
+/// The checks go through all volumes, so they run at this interval instead of after every event.
+const POLL_S: u64 = 5;
+/// Time for the repairs. A storaged pauses for up to 300 s after a failure, and a clone waits for its parent.
+const REPAIR_S: u64 = 900;
+/// The leader waits four times longer if several servers are offline, and twice that if they keep restarting.
+const WAIT_FACTOR: u64 = 8;
+/// Within this time a new leader knows which servers are offline, and has a report from all others.
+const REPORTS_S: u64 = 45;
+/// Added to the identity of a lost machine or disk to make that of its replacement.
+const NEW_IDENTITY: u128 = 1 << 64;
+
+impl Sim {
+    pub(crate) fn check_recovery_from_losses(&mut self) {
+        if self.losses.is_none() || self.finding.is_some() {
+            return;
+        }
+        self.wait_briefly("the operator's commands are done", |s| {
+            s.operator.todo.is_empty()
+        });
+        if self.losses().prng.chance(1, 2) {
+            self.change_leader_after_loss();
+        }
+        self.check_replicated("without an operator", Self::needs_operator);
+        self.check_reported_health(|sim, id| sim.is_destroyed(id).then_some(Health::Unavailable));
+        self.release_blocked_volumes();
+        self.check_replicated("after the forced detaches", Self::is_destroyed);
+        self.check_reported_health(|sim, id| match sim.is_destroyed(id) {
+            true => Some(Health::Unavailable),
+            false => (!sim.needs_operator(id)).then_some(Health::Healthy),
+        });
+        self.losses().flap_every_s = None;
+        self.delete_destroyed_volumes();
+        self.remove_lost_machines();
+        self.install_new_machines();
+    }
+
+    fn live_volume_ids(&self) -> Vec<VolumeId> {
+        let volumes = self.metad.state.volumes.iter();
+        let live = volumes.filter(|(_, volume)| !volume.is_deleted());
+        live.map(|(id, _)| *id).collect()
+    }
+
+    /// Returns whether a one-replica volume has lost data. Any other volume that has lost data fails the check for full
+    /// replication.
+    fn is_destroyed(&self, id: VolumeId) -> bool {
+        let volume = &self.metad.state.volumes[&id];
+        volume.map.replicas() == 1 && self.has_lost_data(volume)
+    }
+
+    /// Returns whether a volume cannot recover without an operator. Clones of the main volume move only together with
+    /// it.
+    fn needs_operator(&self, id: VolumeId) -> bool {
+        let volume = &self.metad.state.volumes[&id];
+        self.is_destroyed(id)
+            || self.is_on_lost_host(volume)
+            || self.blocking_host(id).is_some()
+            || volume.clone_of.is_some() && self.needs_operator(VOLUME)
+    }
+
+    /// Finds a running host on which the volume cannot continue: its device has failed, or all replicas of some
+    /// unflushed write have lost it and the host waits for the one on a lost server.
+    fn blocking_host(&self, id: VolumeId) -> Option<usize> {
+        (0..self.hosts.len()).find(|index| {
+            let host = &self.hosts[*index];
+            let Some(status) = host
+                .app
+                .as_ref()
+                .and_then(|app| app.borrow().volumes().status(id))
+            else {
+                return false;
+            };
+            let awaits_lost = status.isr.iter().any(|s| self.is_on_lost_server(*s));
+            let mut stores = status.stores.values();
+            let has_suspect = stores.any(|store| store.state == StoreState::Suspect);
+            let mut reports = host.control.reports().into_iter();
+            reports.any(|r| r.volume == id && r.health == control_api::VolumeHealth::Failed)
+                || awaits_lost && has_suspect
+        })
+    }
+
+    /// Returns why a volume is not fully replicated on the remaining servers, if it is not.
+    fn replication_defect(&self, volume: &Volume) -> Option<String> {
+        let state = &self.metad.state;
+        let mut stores = volume.map.slots().map(|(_, store)| store);
+        if volume.phase != Phase::Ready {
+            return Some(format!("its phase is {:?}", volume.phase));
+        }
+        if let Some(store) = stores.find(|store| self.is_on_lost_server(*store)) {
+            return Some(format!("it still uses {store}, which is lost"));
+        }
+        if let Some(store) = volume.out_of_sync().chain(volume.leaving.clone()).next() {
+            return Some(format!("{store} is out of sync or leaving"));
+        }
+        if volume.growing_to.is_some() {
+            return Some("it is still growing".into());
+        }
+        let rule = self.requested_domain(volume);
+        let short = volume.map.period().find(|shard| {
+            let stores = volume.map.stores_of(*shard);
+            let domains: BTreeSet<_> = stores.filter_map(|s| domain_of(state, &rule, s)).collect();
+            domains.len() < usize::from(volume.map.replicas())
+        });
+        short.map(|shard| format!("{shard} is in too few failure domains ({rule})"))
+    }
+
+    /// Checks that all volumes become fully replicated, unless they are exempt. A failure counts as a violated
+    /// guarantee, not as a delay, because the next loss would destroy the volume.
+    fn check_replicated(&mut self, when: &str, is_exempt: fn(&Self, VolumeId) -> bool) {
+        let first_defect = |sim: &Self| {
+            let mut ids = sim.live_volume_ids().into_iter();
+            ids.find_map(|id| {
+                let defect = sim.replication_defect(&sim.metad.state.volumes[&id])?;
+                (!is_exempt(sim, id)).then_some((id, defect))
+            })
+        };
+        let copies_s = self.plan.resilver_s() * (1 + self.snapshot_count());
+        let seconds = WAIT_FACTOR * self.losses().replace_after_s + REPAIR_S + copies_s;
+        for _ in 0..seconds / POLL_S {
+            if self.finding.is_some() || first_defect(self).is_none() {
+                return;
+            }
+            self.run_for(POLL_S);
+        }
+        if let Some((id, defect)) = first_defect(self) {
+            self.log_volume_state(id);
+            let name = self.metad.state.volume_name(id);
+            self.fail(format!(
+                "volume {name} is not fully replicated {when}, after {seconds} s: {defect}"
+            ));
+        }
+    }
+
+    /// Checks that the leader eventually reports the expected health of every volume for which there is an expectation.
+    fn check_reported_health(&mut self, expected: fn(&Self, VolumeId) -> Option<Health>) {
+        let first_wrong = |sim: &Self| {
+            sim.live_volume_ids().into_iter().find_map(|id| {
+                let (expected, reported) = (expected(sim, id)?, sim.reported_health(id));
+                (reported != Some(expected)).then_some((id, expected, reported))
+            })
+        };
+        for _ in 0..REPORTS_S / POLL_S {
+            if self.finding.is_some() || first_wrong(self).is_none() {
+                return;
+            }
+            self.run_for(POLL_S);
+        }
+        if let Some((id, expected, reported)) = first_wrong(self) {
+            self.log_volume_state(id);
+            let name = self.metad.state.volume_name(id);
+            self.fail(format!(
+                "volume {name} is {expected:?}, and the leader reports {reported:?}"
+            ));
+        }
+    }
+
+    /// Sends a command that the manual prescribes, and that must therefore succeed.
+    fn execute_prescribed(&mut self, command: Command) {
+        if self.finding.is_some() {
+            return;
+        }
+        let reply = self.execute(command.clone());
+        if reply != Reply::Done {
+            self.fail(format!("{command:?} is answered with {reply:?}"));
+        }
+    }
+
+    /// Runs `ubsctl volume force-detach`, and reboots the hosts on which volumes cannot continue.
+    fn release_blocked_volumes(&mut self) {
+        let mut reboots = BTreeSet::new();
+        for id in self.live_volume_ids() {
+            let on_lost_host = self.is_on_lost_host(&self.metad.state.volumes[&id]);
+            let blocking = self.blocking_host(id);
+            self.rare
+                .add(Rare::DetachedFromLostHost, on_lost_host.into());
+            reboots.extend(blocking);
+            if on_lost_host || blocking.is_some() {
+                self.execute_prescribed(Command::ForceDetach { volume: id });
+            }
+        }
+        reboots.into_iter().for_each(|host| self.reboot_host(host));
+    }
+
+    fn reboot_host(&mut self, host: usize) {
+        self.log(format_args!("operator: reboots host {host}"));
+        self.crash_host(host, true);
+        self.hosts[host].id = None; // until it has registered again
+        self.schedule(super::SECOND_NS, Task::Boot(Party::Host(host)));
+    }
+
+    /// Deletes the volumes that have lost data. Requests to them never finish, so their hosts are rebooted.
+    fn delete_destroyed_volumes(&mut self) {
+        let mut destroyed = self.live_volume_ids();
+        destroyed.retain(|id| self.is_destroyed(*id));
+        for volume in destroyed {
+            self.rare.note(Rare::OnlyReplicaLost);
+            self.execute_prescribed(Command::ForceDetach { volume });
+            self.execute_prescribed(Command::DeleteVolume {
+                volume,
+                with_snapshots: false,
+            });
+            self.forget_neighbour(volume);
+        }
+        for host in 0..self.hosts.len() {
+            let volumes = &self.metad.state.volumes;
+            let is_deleted = |id| volumes.get(&id).is_none_or(Volume::is_deleted);
+            let mut reports = self.hosts[host].control.reports().into_iter();
+            if self.hosts[host].is_up() && reports.any(|report| is_deleted(report.volume)) {
+                self.reboot_host(host);
+            }
+        }
+    }
+
+    /// Runs `ubsctl store rm`, `server rm` and `host rm` for the lost machines.
+    fn remove_lost_machines(&mut self) {
+        self.wait_briefly("the volumes in the trash expire", |sim| {
+            let mut volumes = sim.metad.state.volumes.values();
+            volumes.all(|volume| volume.trash.is_none() || volume.phase == Phase::Deleting)
+        });
+        for index in self.losses().lost_servers.clone() {
+            let disks = self.servers[index].disks.iter();
+            let stores: Vec<StoreId> = disks.filter_map(|disk| disk.store).collect();
+            for store in stores {
+                self.execute_prescribed(Command::RemoveStore { store });
+            }
+            let server = self.servers[index].id.expect("it was registered");
+            self.execute_prescribed(Command::RemoveServer { server });
+        }
+        for index in self.losses().lost_hosts.clone() {
+            let mut hosts = self.metad.state.hosts.iter();
+            let known = hosts.find(|(_, host)| host.uuid == self.hosts[index].uuid);
+            let host = *known.expect("it was registered").0;
+            self.execute_prescribed(Command::RemoveHost { host });
+        }
+        if let Some(finding) = fsck(&self.metad.state).first() {
+            self.fail(format!("fsck after the removals: {}", finding.sentence));
+        }
+    }
+
+    fn install_new_machines(&mut self) {
+        if self.finding.is_some() {
+            return;
+        }
+        let renewed = |uuid: Uuid| Uuid::from_u128(uuid.as_u128() + NEW_IDENTITY);
+        for index in std::mem::take(&mut self.losses().lost_servers) {
+            for bay in self.bays_of(index) {
+                let disk = self.disk_mut(bay);
+                (disk.uuid, disk.store) = (renewed(disk.uuid), None);
+                self.give_blank_store(bay);
+            }
+            let server = &mut self.servers[index];
+            (server.uuid, server.id) = (renewed(server.uuid), None);
+            server.saved_state = storaged_core::SavedState::default();
+            self.boot_server(index);
+        }
+        for index in std::mem::take(&mut self.losses().lost_hosts) {
+            self.hosts[index].uuid = renewed(self.hosts[index].uuid);
+            self.boot_host(index);
+        }
+        self.wait_briefly("the new machines are registered", Self::all_are_registered);
+        if self.main_volume().desired.is_none() {
+            self.operator.idle = true;
+            self.end_fault(FaultEnd::Detached);
+        }
+    }
+}

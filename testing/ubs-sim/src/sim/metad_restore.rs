@@ -1,0 +1,198 @@
+//! Simulates a restore of metad from a backup: its replicated state returns to an earlier moment and begins a new
+//! lineage. The stores have newer information, including which snapshots were created and deleted since, and must be
+//! consulted before a volume is served.
+//!
+//! metad is restored only when the manual says that it recovers without the operator declaring a store lost: the backup
+//! knows every slice, and the stores can tell the newest membership of every volume.
+
+mod lost_commands;
+
+use crate::rare_paths::Rare;
+use crate::sim::Sim;
+use crate::sim::metad::VOLUME;
+use crate::sim::task::Task;
+use control_state::{Command, Phase, Reply, RollbackEvent, State, Volume};
+use reactor::sim::Prng;
+use shardmap::units::{Nsid, StoreId, VolumeId};
+use std::collections::BTreeMap;
+
+const SECOND_NS: u64 = 1_000_000_000;
+/// The range of the pause before a backup is made. `AGE_NS` is the range of its age when metad is restored from it.
+const PAUSE_NS: (u64, u64) = (10 * SECOND_NS, 150 * SECOND_NS);
+const AGE_NS: (u64, u64) = (SECOND_NS / 10, 60 * SECOND_NS);
+/// The age of a backup that replaces one that lacked a slice.
+const SHORT_AGE_NS: (u64, u64) = (SECOND_NS / 10, 8 * SECOND_NS);
+/// The delay before checking again whether metad can be restored.
+const RETRY_NS: u64 = SECOND_NS / 2;
+/// The range of the time for which the volume stays detached after a restore.
+const IDLE_NS: (u64, u64) = (SECOND_NS / 2, 15 * SECOND_NS);
+
+#[derive(Debug)]
+struct Backup {
+    state: State,
+    index: u64,
+    created_ns: u64,
+}
+
+#[derive(Debug)]
+pub(crate) struct Backups {
+    prng: Prng,
+    latest: Option<Backup>,
+    /// The newest lineage so far.
+    lineage: u16,
+    /// Each volume as it was just before the last restore.
+    before: BTreeMap<VolumeId, Volume>,
+}
+
+impl Backups {
+    /// Returns `None` if metad is never restored in this run. `needed` says that a script requires a restore.
+    pub(crate) fn draw(mut prng: Prng, needed: bool) -> Option<Self> {
+        let restores = prng.chance(1, 3);
+        (restores || needed).then_some(Self {
+            prng,
+            latest: None,
+            lineage: 1,
+            before: BTreeMap::new(),
+        })
+    }
+}
+
+impl Sim {
+    /// Schedules the next backup.
+    pub(crate) fn schedule_backup(&mut self) {
+        if let Some(backups) = &mut self.backups {
+            let pause = backups.prng.within(PAUSE_NS.0, PAUSE_NS.1);
+            self.schedule(pause, Task::Backup);
+        }
+    }
+
+    pub(crate) fn on_backup(&mut self) {
+        if self.faults_ended {
+            return;
+        }
+        self.back_up_for_restore(AGE_NS);
+    }
+
+    fn backups(&mut self) -> &mut Backups {
+        self.backups.as_mut().expect("metad has backups")
+    }
+
+    fn back_up_for_restore(&mut self, age_ns: (u64, u64)) {
+        self.back_up_amid_commands();
+        let age_ns = self.backups().prng.within(age_ns.0, age_ns.1);
+        self.schedule(age_ns, Task::Restore);
+    }
+
+    pub(crate) fn back_up(&mut self) {
+        let backup = Backup {
+            state: self.metad.state.clone(),
+            index: self.metad.index,
+            created_ns: self.world.now_ns(),
+        };
+        if let Some(backups) = &mut self.backups {
+            backups.latest = Some(backup);
+        }
+    }
+
+    pub(crate) fn on_restore(&mut self) {
+        if self.faults_ended {
+            return;
+        }
+        let Some(backup) = self.backups.as_ref().and_then(|b| b.latest.as_ref()) else {
+            return; // metad was restored from it earlier
+        };
+        let state = &self.metad.state;
+        let is_known = |nsid: &Nsid| backup.state.slices.contains_key(nsid);
+        if !state.slices.keys().all(is_known) {
+            return self.back_up_for_restore(SHORT_AGE_NS);
+        }
+        let is_recoverable =
+            |(id, volume): (&VolumeId, _)| self.membership_is_on_stores(*id, volume, &backup.state);
+        if !state.volumes.iter().all(is_recoverable) {
+            return self.schedule(RETRY_NS, Task::Restore);
+        }
+        self.restore();
+        self.schedule_backup();
+    }
+
+    /// Returns whether there is a backup in which this member is not in sync.
+    pub(crate) fn backup_lacks(&self, member: StoreId) -> bool {
+        let latest = self.backups.as_ref().and_then(|b| b.latest.as_ref());
+        latest.is_some_and(|b| !b.state.volumes[&VOLUME].isr.contains(&member))
+    }
+
+    /// Returns whether the newest membership of a volume can be found on its stores. If a slice that an older
+    /// membership names may be blank or missing, all in-sync slices must be intact, and stamped unless the backup has
+    /// the same membership.
+    fn membership_is_on_stores(&self, id: VolumeId, volume: &Volume, backup: &State) -> bool {
+        if volume.phase == Phase::Deleting {
+            return true;
+        }
+        let is_in_backup = backup.volumes.get(&id).is_some_and(|v| v.seq == volume.seq);
+        let stamped = |(_, store, nsid): (u16, StoreId, Nsid)| {
+            let slice = self.with_store(store, |it| it.slice(nsid)).flatten();
+            let intact = slice.filter(|slice| !slice.incomplete);
+            let is_current = intact.is_some_and(|s| s.stamp.seq == volume.seq || is_in_backup);
+            !volume.isr.contains(&store) || is_current
+        };
+        let is_created = |nsid: &Nsid| self.metad.state.slices[nsid].confirmed;
+        // Only the host of the main volume is sure to notice soon that a dead disk was replaced.
+        let may_be_blank = self.wiped_at_seq.is_some()
+            || self.has_moves()
+            || !volume.slices.iter().all(is_created)
+            || id != VOLUME && self.disk_layout.has_several();
+        let is_settled = volume.verified && volume.phase != Phase::Creating;
+        is_settled && (!may_be_blank || volume.slices_by_slot().all(stamped))
+    }
+
+    pub(crate) fn all_are_verified(&self) -> bool {
+        let mut volumes = self.metad.state.volumes.values();
+        volumes.all(|volume| volume.verified || volume.phase == Phase::Deleting)
+    }
+
+    /// Restores metad's state and begins a new lineage, in which the volume has no holder. Sometimes the operator
+    /// leaves the volume detached for a while. Otherwise the host that the backup names attaches it again.
+    fn restore(&mut self) {
+        let backups = self.backups.as_mut().expect("metad has backups");
+        let backup = backups.latest.take().expect("checked above");
+        backups.lineage += 1;
+        let lineage = backups.lineage;
+        let idle_ns = backups.prng.within(IDLE_NS.0, IDLE_NS.1);
+        let detaches = backups.prng.chance(1, 2);
+        let age_ms = (self.world.now_ns() - backup.created_ns) / 1_000_000;
+        self.faults_count += 1;
+        self.log(format_args!(
+            "FAULT metad is restored from a backup that is {age_ms} ms old"
+        ));
+        self.rare.note(Rare::MetadRestored);
+        let forgets = backup.state.volumes[&VOLUME].rollback.is_none();
+        if forgets && self.main_volume().rollback.is_some() {
+            self.on_rollback_change(RollbackEvent::Aborted);
+        }
+        if self.clones.visits.is_some() {
+            self.end_visit();
+        }
+        self.note_lost_commands(&backup.state);
+        (self.metad.state, self.metad.index) = (backup.state, backup.index);
+        self.record_restore();
+        self.begin_term();
+        let begun = self.execute(Command::BeginLineage { lineage });
+        if begun != Reply::Done {
+            return self.fail(format!("cannot begin lineage {lineage}: {begun:?}"));
+        }
+        self.repeat_deletions();
+        if detaches || self.main_volume().desired.is_none() {
+            self.detach_for(idle_ns);
+        }
+    }
+
+    /// Counts whether the membership found on the stores is the restored one or a newer one.
+    pub(crate) fn note_found(&mut self, isr: &std::collections::BTreeSet<StoreId>) {
+        let found = if *isr == self.main_volume().isr {
+            Rare::FoundAsInBackup
+        } else {
+            Rare::FoundNewer
+        };
+        self.rare.note(found);
+    }
+}

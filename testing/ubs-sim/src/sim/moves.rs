@@ -1,0 +1,215 @@
+//! Simulates an operator who moves the volume between stores, changes its number of replicas and its stride, or drains
+//! stores and cancels that, while faults continue. The data must stay intact throughout, and no slice may be left
+//! behind.
+
+use crate::plan::index;
+use crate::rare_paths::Rare;
+use crate::sim::Sim;
+use crate::sim::metad::VOLUME;
+use crate::sim::task::Task;
+use control_api::{MoveStage, MoveView};
+use control_state::{AdminState, Command, Domain, NewSpaceLimits, Reply, VolumeChange};
+use reactor::sim::Prng;
+use shardmap::units::{StoreId, VolumeId};
+use std::collections::BTreeSet;
+
+/// Salts that give moves and drains random streams of their own.
+const MOVE_SALT: u64 = 0x6d6f_7665_7300_0000;
+const DRAIN_SALT: u64 = 0x6472_6169_6e00_0000;
+/// One seed in this many has such an operator.
+const ONE_IN: u64 = 4;
+const PAUSE_NS: (u64, u64) = (500_000_000, 40_000_000_000);
+/// One in this many of these operators drains stores, and leaves the placement to the leader.
+const DRAINS_ONE_IN: u64 = 3;
+/// The timeout after which the leader replaces an offline store, in seconds: shorter than many outages.
+const REPLACE_AFTER_S: (u64, u64) = (1, 10);
+/// The maximum number of stores that are draining at a time.
+const DRAINED_MAX: usize = 2;
+
+/// How many times the final check waits for the requested moves to finish.
+const WAITS_MAX: u32 = 60;
+
+/// The operator who requests the moves.
+pub(crate) struct Moves {
+    prng: Prng,
+    /// The stores that are draining, if this operator drains.
+    drained: Option<BTreeSet<StoreId>>,
+}
+
+impl Moves {
+    pub(crate) fn draw(seed: u64) -> Option<Self> {
+        let mut prng = Prng::new(seed ^ MOVE_SALT);
+        let drains = Prng::new(seed ^ DRAIN_SALT).chance(1, DRAINS_ONE_IN);
+        prng.chance(1, ONE_IN).then_some(Self {
+            prng,
+            drained: drains.then(BTreeSet::new),
+        })
+    }
+}
+
+impl Sim {
+    /// Returns whether volumes move between stores in this run.
+    pub(crate) fn has_moves(&self) -> bool {
+        self.moves.is_some() || self.losses.is_some()
+    }
+
+    pub(crate) fn begin_moves(&mut self) {
+        let Some(moves) = &mut self.moves else {
+            return;
+        };
+        let replace_after_s = Some(moves.prng.within(REPLACE_AFTER_S.0, REPLACE_AFTER_S.1));
+        self.execute(Command::SetSpaceLimits(NewSpaceLimits {
+            replace_after_s,
+            ..NewSpaceLimits::default()
+        }));
+        self.schedule_move();
+    }
+
+    fn schedule_move(&mut self) {
+        if let Some(moves) = &mut self.moves {
+            let pause = moves.prng.within(PAUSE_NS.0, PAUSE_NS.1);
+            self.schedule(pause, Task::Move);
+        }
+    }
+
+    pub(crate) fn on_move(&mut self) {
+        match self.drained() {
+            _ if self.faults_ended => return, // the last request continues
+            Some(_) => self.drain(),
+            None => self.change_volume(),
+        }
+        self.schedule_move();
+    }
+
+    fn drained(&self) -> Option<&BTreeSet<StoreId>> {
+        self.moves.as_ref()?.drained.as_ref()
+    }
+
+    /// Sometimes starts draining a store of the volume, or cancels a drain at whatever stage it has reached.
+    fn drain(&mut self) {
+        let slots = self.main_volume().map.slots();
+        let ours: Vec<StoreId> = slots.map(|(_, store)| store.real_id()).collect();
+        let Some(Moves {
+            prng,
+            drained: Some(drained),
+            ..
+        }) = &mut self.moves
+        else {
+            return;
+        };
+        if !self.metad.up || prng.chance(1, 2) {
+            return;
+        }
+        let (store, admin_state) = if index(prng, DRAINED_MAX) < drained.len() {
+            let store = *drained
+                .iter()
+                .nth(index(prng, drained.len()))
+                .expect("the index is in range");
+            drained.remove(&store);
+            (store, AdminState::Active)
+        } else {
+            let store = ours[index(prng, ours.len())];
+            drained.insert(store);
+            (store, AdminState::Draining)
+        };
+        self.log_fault(format_args!("the operator sets {store} to {admin_state:?}"));
+        self.execute(Command::SetStoreAdminState { store, admin_state });
+    }
+
+    /// Requests a random move, or a different number of replicas and stride. metad refuses what is not allowed.
+    fn change_volume(&mut self) {
+        let stores: Vec<StoreId> = self.metad.state.stores.keys().copied().collect();
+        let map = &self.main_volume().map;
+        let first = map.shape.stride;
+        let ours: Vec<StoreId> = map.slots().map(|(_, store)| store).collect();
+        let Some(Moves { prng, .. }) = &mut self.moves else {
+            return;
+        };
+        let from = ours[index(prng, ours.len())];
+        let to = stores[index(prng, stores.len())];
+        let replicas = prng.within(1, 4);
+        let (change, rare) = if prng.chance(1, 3) {
+            let replicas = u8::try_from(replicas).expect("few");
+            let widening = prng.within(0, 3);
+            let change = VolumeChange::Replication {
+                replicas,
+                domain: Domain::Server,
+                stride: first * u16::try_from(widening).expect("few"),
+            };
+            let is_wide = widening > 1;
+            (
+                change,
+                if is_wide {
+                    Rare::StrideIncreased
+                } else {
+                    Rare::ReplicasChanged
+                },
+            )
+        } else {
+            (VolumeChange::Move { from, to }, Rare::Moved)
+        };
+        let command = Command::ChangeVolume {
+            volume: VOLUME,
+            change: change.clone(),
+        };
+        if self.metad.up && self.execute(command) == Reply::Done {
+            self.log_fault(format_args!("the operator requests {change:?}"));
+            self.rare.note(rare);
+        }
+    }
+
+    /// Checks that the last requested changes and drains finish, as far as capacity allows. Then cordons all stores, so
+    /// that the volume stays where it is. Returns false if no move was pending.
+    pub(crate) fn check_moves_finish(&mut self) -> bool {
+        let mut was_pending = false;
+        for _ in 0..WAITS_MAX {
+            if self.finding.is_some() || !self.has_pending_moves() {
+                break;
+            }
+            was_pending = true;
+            self.run_for(PAUSE_NS.1 / 1_000_000_000);
+        }
+        if self.finding.is_none() && self.has_pending_moves() {
+            let plan = self.plan_of_moves();
+            let volumes: BTreeSet<VolumeId> = plan.iter().map(|m| m.volume).collect();
+            volumes.into_iter().for_each(|id| self.log_volume_state(id));
+            self.fail(format!("the moves do not finish: {plan:?}"));
+        }
+        if self.has_moves() {
+            for store in self.metad.state.stores.keys().copied().collect::<Vec<_>>() {
+                let admin_state = AdminState::Cordoned;
+                self.execute(Command::SetStoreAdminState { store, admin_state });
+            }
+        }
+        was_pending
+    }
+
+    pub(crate) fn log_volume_state(&mut self, volume: VolumeId) {
+        let record = format!("{:?}", self.metad.state.volumes[&volume]);
+        self.log(format_args!("metad has {record}"));
+        for planned in self.plan_of_moves() {
+            self.log(format_args!("the leader lists {planned:?}"));
+        }
+        for index in 0..self.hosts.len() {
+            let app = self.hosts[index].app.clone();
+            if let Some(status) = app.and_then(|app| app.borrow().volumes().status(volume)) {
+                self.log(format_args!("host {index} has {status:?}"));
+            }
+        }
+    }
+
+    /// Returns whether a replica is being added or removed, or is about to be. A move that has no target does not
+    /// count.
+    fn has_pending_moves(&self) -> bool {
+        let plan = self.plan_of_moves();
+        let is_running = |m: &MoveView| matches!(m.stage, MoveStage::Running | MoveStage::Next);
+        let waits = |m: &MoveView| m.stage == MoveStage::Waits;
+        plan.iter().any(is_running) || !plan.is_empty() && plan.iter().all(waits)
+    }
+
+    /// Returns the moves that the leader lists.
+    fn plan_of_moves(&self) -> Vec<MoveView> {
+        let plan = self.leader_view().moves(&BTreeSet::new(), false, None);
+        plan.expect("only a change of replicas can be refused")
+    }
+}

@@ -1,0 +1,115 @@
+//! Simulates storage servers whose disk is reverted to an image from an earlier clean stop. A reverted disk has lost
+//! everything written since, so this happens only while the disk could also be lost safely (see
+//! [`Sim::may_lose_a_disk`]).
+
+use crate::plan::index;
+use crate::rare_paths::Rare;
+use crate::sim::Sim;
+use crate::sim::bay::Bay;
+use crate::sim::task::Task;
+use control_state::Volume;
+use reactor::sim::{Image, Prng};
+use shardmap::units::{MembershipSeq, StoreId};
+use std::collections::BTreeMap;
+
+const REVERT_SALT: u64 = 0x73_6574_2062_6163;
+const SECOND_NS: u64 = 1_000_000_000;
+
+/// The saved disk images, and the pending revert.
+pub(crate) struct Reverts {
+    prng: Prng,
+    images: BTreeMap<Bay, Image>,
+    /// The disk to revert once its server has stopped, and the membership version when the stop began.
+    due: Option<(Bay, MembershipSeq)>,
+}
+
+impl Reverts {
+    /// Enables reverts in one cluster of four.
+    pub(crate) fn draw(seed: u64) -> Option<Self> {
+        let mut prng = Prng::new(seed ^ REVERT_SALT);
+        prng.chance(1, 4).then(|| Self {
+            prng,
+            images: BTreeMap::new(),
+            due: None,
+        })
+    }
+}
+
+impl Sim {
+    pub(crate) fn schedule_revert(&mut self) {
+        if let Some(reverts) = &mut self.reverts {
+            let pause = reverts.prng.within(10 * SECOND_NS, 80 * SECOND_NS);
+            self.schedule(pause, Task::RevertDisk);
+        }
+    }
+
+    /// Returns whether a store may just have been reverted. It counts as in sync until that is detected.
+    pub(crate) fn is_revert_undetected(&self, volume: &Volume, store: StoreId) -> bool {
+        let disk = self.disk(self.bay_of(store));
+        self.wiped_at_seq == Some(volume.seq) && disk.lost_at_ns.is_some()
+    }
+
+    /// Drops the image of a bay that has received another disk, which may be smaller.
+    pub(crate) fn forget_image(&mut self, bay: Bay) {
+        if let Some(reverts) = &mut self.reverts {
+            reverts.images.remove(&bay);
+        }
+    }
+
+    /// Stops a server cleanly, to revert one of its disks if there is an image of it.
+    pub(crate) fn on_revert_due(&mut self) {
+        self.schedule_revert();
+        let may = self.may_lose_a_disk();
+        let seq = self.main_volume().seq;
+        let Some(reverts) = self.reverts.as_mut() else {
+            return;
+        };
+        let server = index(&mut reverts.prng, self.servers.len());
+        let bay = self.any_bay_of(server);
+        let it = &self.servers[server];
+        if self.faults_ended || !it.listening || it.stopping {
+            return;
+        }
+        let reverts = self.reverts.as_mut().expect("checked above");
+        let will_revert = may && reverts.images.contains_key(&bay);
+        reverts.due = will_revert.then_some((bay, seq));
+        self.log_fault(format_args!(
+            "server {bay}: clean stop requested, revert its disk {will_revert}"
+        ));
+        self.stop_server(server);
+    }
+
+    /// After a clean stop, reverts a disk if that is due. Otherwise may save an image of it.
+    pub(crate) fn save_image_or_revert(&mut self, bay: Bay) {
+        let seq = self.main_volume().seq;
+        let settled = !self.membership_is_changing();
+        let Some(reverts) = self.reverts.as_mut() else {
+            return;
+        };
+        let due = reverts.due.take_if(|(due, _)| *due == bay);
+        let Some((_, of_seq)) = due else {
+            if reverts.prng.chance(1, 2) {
+                let image = self.medium(bay).image();
+                let reverts = self.reverts.as_mut().expect("checked above");
+                reverts.images.insert(bay, image);
+            }
+            return;
+        };
+        if of_seq != seq || !settled {
+            return;
+        }
+        let image = reverts.images.remove(&bay).expect("checked above");
+        let with_directory = reverts.prng.chance(1, 2);
+        let with_directory = with_directory && self.forget_open_id(bay);
+        self.undo_all_corruption();
+        self.log(format_args!(
+            "server {bay}: its disk is reverted, with its data directory {with_directory}"
+        ));
+        self.rare.note(Rare::StoreReverted);
+        self.wiped_at_seq = Some(seq);
+        self.medium_mut(bay).revert_to(&image);
+        self.disk_mut(bay).capacity_bytes = 0;
+        // To the clients that have written to the store, this is like a crash.
+        self.disk_mut(bay).lost_at_ns = Some(self.world.now_ns());
+    }
+}

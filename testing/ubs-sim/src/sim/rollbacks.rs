@@ -1,0 +1,280 @@
+//! Simulates a user who rolls the volume back to a snapshot (ADR 0015) while faults continue. The user detaches the
+//! volume first if necessary, and sometimes replaces a rollback halfway.
+//!
+//! The oracle treats a rollback as one write of every block, with the snapshot's observed contents. That write begins
+//! when the snapshot of the previous contents is complete, by which time all earlier clients are fenced. It is finished
+//! and durable when metad records it. Every in-sync store must then have the snapshot's contents.
+
+use crate::plan::index;
+use crate::rare_paths::Rare;
+use crate::sim::Sim;
+use crate::sim::metad::{Purpose, VOLUME, replicas_of};
+use crate::sim::snapshots::SNAPSHOTS_MAX;
+use crate::sim::task::{CriticalMoment, Party, Task};
+use control_state::{Command, Phase, Reply, Rollback, RollbackEvent};
+use reactor::sim::Prng;
+use shardmap::units::{Epoch, Generation};
+use std::collections::BTreeMap;
+
+/// A salt that gives rollbacks a random stream of their own.
+const ROLLBACK_SALT: u64 = 0x726f_6c6c_6261_636b;
+/// One seed in this many has rollbacks.
+const ONE_IN: u64 = 2;
+const PAUSE_NS: (u64, u64) = (5_000_000_000, 90_000_000_000);
+/// How long the volume stays detached for a rollback.
+const IDLE_NS: (u64, u64) = (1_000_000_000, 40_000_000_000);
+const SOON_NS: u64 = 2_000_000_000;
+
+#[derive(Debug)]
+struct Current {
+    rollback: Rollback,
+    /// The observed contents of the target snapshot. All other blocks are zero.
+    image: BTreeMap<u64, u64>,
+    /// When the rollback's writes began on the oracle's clock, and the blocks that they cover.
+    issued: Option<(u64, Vec<u64>)>,
+}
+
+#[derive(Debug)]
+pub(crate) struct Rollbacks {
+    prng: Prng,
+    current: Option<Current>,
+    /// A rollback that a restored metad has forgotten, and that its storaged may still be performing.
+    forgotten: Option<Current>,
+}
+
+impl Rollbacks {
+    /// Enables rollbacks in some seeds.
+    pub(crate) fn draw(seed: u64) -> Option<Self> {
+        let mut prng = Prng::new(seed ^ ROLLBACK_SALT);
+        prng.chance(1, ONE_IN).then_some(Self {
+            prng,
+            current: None,
+            forgotten: None,
+        })
+    }
+}
+
+impl Sim {
+    pub(crate) fn schedule_rollback(&mut self) {
+        if let Some(rollbacks) = &mut self.rollbacks {
+            let pause = rollbacks.prng.within(PAUSE_NS.0, PAUSE_NS.1);
+            self.schedule(pause, Task::RollBack);
+        }
+    }
+
+    pub(crate) fn on_roll_back(&mut self) {
+        // The models have no rollbacks, so recorded runs skip them.
+        if self.faults_ended || self.recorder.is_some() {
+            return;
+        }
+        self.schedule_rollback();
+        let volume = self.main_volume();
+        if !self.metad.up || !volume.verified || volume.pending_snapshot().is_some() {
+            return;
+        }
+        let unused = volume.desired.is_none() && volume.attachment.is_none();
+        let phase = volume.phase;
+        let Some(rollbacks) = &mut self.rollbacks else {
+            return;
+        };
+        let (one_in_3, one_in_6) = (rollbacks.prng.chance(1, 3), rollbacks.prng.chance(1, 6));
+        match phase {
+            Phase::Ready if unused => self.roll_back_to_any(),
+            Phase::RollingBack if one_in_6 => self.roll_back_to_any(),
+            Phase::Ready if one_in_3 => self.detach_to_roll_back(),
+            Phase::Ready | Phase::RollingBack | Phase::Creating | Phase::Deleting => {}
+        }
+    }
+
+    fn detach_to_roll_back(&mut self) {
+        let rollbacks = self.rollbacks.as_mut().expect("this seed has rollbacks");
+        let idle_ns = rollbacks.prng.within(IDLE_NS.0, IDLE_NS.1);
+        if self.operator.idle || !self.operator.todo.is_empty() {
+            return;
+        }
+        self.detach_for(idle_ns);
+        self.schedule(SOON_NS, Task::RollBack);
+    }
+
+    /// Rolls back to a random snapshot. If the volume has too many snapshots, deletes one first.
+    fn roll_back_to_any(&mut self) {
+        let mut complete = self.deletable_snapshots();
+        let rollbacks = self.rollbacks.as_mut().expect("this seed has rollbacks");
+        if complete.is_empty() {
+            return;
+        }
+        let nth = index(&mut rollbacks.prng, complete.len());
+        let to = complete.swap_remove(nth);
+        if complete.len() >= SNAPSHOTS_MAX {
+            let nth = index(&mut rollbacks.prng, complete.len());
+            self.delete_snapshot(complete[nth]);
+        }
+        self.roll_back(to);
+    }
+
+    fn roll_back(&mut self, to: Generation) {
+        let Some(image) = self.image_of(to, "when it is rolled back to") else {
+            return;
+        };
+        // The contents may be unreadable now, because stores are offline. A later step tries again.
+        if self
+            .write_log
+            .touched()
+            .any(|block| !image.contains_key(&block))
+        {
+            return;
+        }
+        let before = self.note_snapshot();
+        let command = Command::RollBack {
+            volume: VOLUME,
+            to,
+            keep_as: crate::sim::snapshots::name_of(before),
+        };
+        let reply = self.execute(command);
+        if reply != Reply::Done {
+            return self.fail(format!("cannot roll back to {to}: {reply:?}"));
+        }
+        self.log(format_args!(
+            "the user rolls back to {to} and keeps the previous contents as {before}"
+        ));
+        if let Some((at, blocks)) = self.take_rollback().and_then(|current| current.issued) {
+            self.rare.note(Rare::RollbackReplaced);
+            self.members_may_differ(); // the replaced rollback may have reached only some stores
+            let now = self.oracle.tick();
+            for block in blocks {
+                self.oracle.write_failed(block, at, now);
+            }
+        }
+        let rollbacks = self.rollbacks.as_mut().expect("this seed has rollbacks");
+        rollbacks.current = Some(Current {
+            rollback: Rollback { to, before },
+            image,
+            issued: None,
+        });
+    }
+
+    /// Drops a rollback that metad has forgotten. It cannot continue once the stores were opened under a newer epoch.
+    pub(crate) fn end_forgotten_rollback(&mut self) {
+        if let Some(rollbacks) = &mut self.rollbacks {
+            rollbacks.forgotten = None;
+        }
+    }
+
+    fn take_rollback(&mut self) -> Option<Current> {
+        self.rollbacks.as_mut()?.current.take()
+    }
+
+    /// Handles the holder's report of a complete snapshot. If a rollback was waiting for it, its writes may begin.
+    pub(crate) fn rollback_may_write(&mut self, generation: Generation) {
+        let Some(rollbacks) = &mut self.rollbacks else {
+            return;
+        };
+        let mut all = rollbacks.current.iter_mut().chain(&mut rollbacks.forgotten);
+        let begins = |it: &&mut Current| it.rollback.before == generation && it.issued.is_none();
+        let Some(current) = all.find(begins) else {
+            return;
+        };
+        let (at, blocks) = (self.oracle.tick(), self.oracle.touched());
+        for block in &blocks {
+            let value = current.image.get(block).copied().unwrap_or(0);
+            self.oracle.write_issued(*block, value, at);
+        }
+        current.issued = Some((at, blocks));
+    }
+
+    /// Returns whether a rollback may be writing to the detached volume.
+    pub(crate) fn is_rolling_back(&self) -> bool {
+        let current = self.rollbacks.as_ref().and_then(|r| r.current.as_ref());
+        current.is_some_and(|current| current.issued.is_some())
+    }
+
+    /// Forwards a storaged's report of a finished rollback to metad.
+    pub(crate) fn report_rolled_back(&mut self, server: usize, epoch: Epoch, rollback: Rollback) {
+        self.log(format_args!(
+            "server {server}: has rolled back {rollback:?}"
+        ));
+        self.on_moment(CriticalMoment::Change);
+        let command = Command::CompleteRollback {
+            volume: VOLUME,
+            epoch,
+            rollback,
+        };
+        self.send_to_metad(Party::Server(server), Purpose::RolledBack, command);
+    }
+
+    /// Handles a change in the state of a rollback in metad.
+    pub(crate) fn on_rollback_change(&mut self, outcome: RollbackEvent) {
+        match outcome {
+            RollbackEvent::Begun => {}
+            RollbackEvent::Aborted => {
+                self.rare.note(Rare::RollbackAbandoned);
+                // The rollback's writes may be partly applied, now or later.
+                let forgotten = self.take_rollback();
+                if let Some(rollbacks) = &mut self.rollbacks {
+                    rollbacks.forgotten = forgotten;
+                }
+            }
+            RollbackEvent::Completed => self.on_rolled_back(),
+        }
+    }
+
+    fn on_rolled_back(&mut self) {
+        self.rare.note(Rare::RolledBack);
+        let Some(current) = self.take_rollback() else {
+            return self.fail("a rollback completed that the user never requested".into());
+        };
+        let Some((at, blocks)) = current.issued else {
+            return self
+                .fail("a rollback completed before the snapshot of the previous contents".into());
+        };
+        let now = self.oracle.tick();
+        for block in blocks {
+            self.oracle.write_completed(block, at, now, true);
+        }
+        let volume = self.main_volume().clone();
+        for block in self.oracle.touched() {
+            let wanted = current.image.get(&block).copied().unwrap_or(0);
+            for (store, nsid) in replicas_of(&volume, block) {
+                let is_complete = self.slice_is_incomplete(store, nsid) == Some(false);
+                let failed = self.has_failed(store, nsid, block, Generation(0));
+                if !volume.isr.contains(&store) || !is_complete || failed {
+                    continue;
+                }
+                match self.peek(store, nsid, block, Generation(0)) {
+                    Ok(value) if value == wanted => {}
+                    Ok(value) => {
+                        return self.fail(format!(
+                            "rolled back, and block {block} is {value} on {store}, not {wanted}"
+                        ));
+                    }
+                    Err(reason) => return self.fail(format!("rolled back: {reason}")),
+                }
+            }
+        }
+    }
+
+    /// Checks that a running rollback finishes, after deleting the other snapshots to free space. A rollback to a
+    /// snapshot with an unreadable block is undone instead.
+    pub(crate) fn check_rollback_ends(&mut self, seconds: u64) {
+        let rollback = self.main_volume().rollback;
+        if rollback.is_some() {
+            for generation in self.deletable_snapshots() {
+                self.delete_clones_of(generation);
+                self.delete_snapshot(generation);
+            }
+        }
+        if let Some(rollback) = rollback
+            && !self.failed_blocks(rollback.to).is_empty()
+        {
+            self.wait_for(
+                seconds,
+                "the snapshot of the previous contents is complete",
+                |s| s.main_volume().pending_snapshot().is_none(),
+            );
+            self.roll_back(rollback.before);
+        }
+        self.wait_for(seconds, "the rollback ends", |s| {
+            s.main_volume().rollback.is_none()
+        });
+    }
+}

@@ -1,0 +1,366 @@
+//! A simulated storage server: the real storaged on a simulated machine. `server_control.rs` simulates its control
+//! thread.
+
+use crate::plan::{CLUSTER, JOURNAL_BYTES};
+use crate::rare_paths::Rare;
+use crate::sim::Sim;
+use crate::sim::bay::Bay;
+use crate::sim::disks::{self, Disk};
+use crate::sim::inbox::InboxEvent;
+use crate::sim::offline_resilver::OfflineResilverState;
+use crate::sim::reports::Reporting;
+use crate::sim::task::{Party, Task};
+use nvmf::target::{Target, TargetConfig};
+use reactor::sim::{Disk as Medium, NodeId};
+use reactor::{FileKind, Mailbox};
+use shardmap::units::{BLOCK_BYTES, Nsid, ServerId, StoreId};
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::rc::Rc;
+use std::sync::Arc;
+use storaged_core::{SavedState, SliceRestore, reactor_of};
+use storaged_shell::{CONTROL_TOKEN, OWNER_TARGET, ReactorRequest, Storaged, StoreStats};
+use store::{PrepareOptions, ScrubPace, Store};
+use uuid::Uuid;
+
+const PORT: u16 = 4420;
+const REQUESTS_MAX: usize = 256;
+
+/// A server's reactor. The simulated world treats it as a node of its own, which starts and stops with the server's
+/// others.
+pub(crate) struct Reactor {
+    pub(crate) node: NodeId,
+    /// The application, while the process runs.
+    app: Option<Rc<RefCell<Storaged>>>,
+    requests: Option<Mailbox<ReactorRequest>>,
+}
+
+#[derive(Default)]
+pub(crate) struct Server {
+    reactors: Vec<Reactor>,
+    pub(crate) port: u16,
+    pub(crate) uuid: Uuid,
+    pub(crate) disks: Vec<Disk>,
+    pub(crate) boot_id: u32,
+    /// The state machine that decides about the stores, as in storaged, while the process runs.
+    pub(crate) control: Option<storaged_core::Server>,
+    /// The next scheduled deadline of `control`.
+    pub(crate) due_ns: Option<u64>,
+    pub(crate) saved_state: SavedState,
+    pub(crate) openings: u32,
+    pub(crate) id: Option<ServerId>,
+    pub(crate) update_due: bool,
+    /// The server accepts connections.
+    pub(crate) listening: bool,
+    pub(crate) stopping: bool,
+    /// When the process stopped, if it is not running.
+    pub(crate) down_since_ns: Option<u64>,
+    /// The server's offline resilvers.
+    pub(crate) offline_resilver: OfflineResilverState,
+    pub(crate) reporting: Reporting,
+    /// The usage of each store, as its reactor publishes it.
+    pub(crate) stats: Arc<[StoreStats]>,
+    /// The slices whose instant restore is unfinished.
+    pub(crate) restoring: BTreeMap<Nsid, SliceRestore>,
+}
+
+impl Server {
+    pub(crate) fn new(nodes: Vec<NodeId>, number: usize, sizes: &[u64]) -> Self {
+        let disk = |(nth, size_bytes): (usize, &u64)| {
+            let store = Uuid::from_u128(0x57_0000 + (nth << 8 | number) as u128);
+            Disk::new(store, *size_bytes)
+        };
+        let reactor = |node| Reactor {
+            node,
+            app: None,
+            requests: None,
+        };
+        Self {
+            reactors: nodes.into_iter().map(reactor).collect(),
+            port: PORT,
+            uuid: Uuid::from_u128(0x5e_0000 + number as u128),
+            disks: sizes.iter().enumerate().map(disk).collect(),
+            ..Self::default()
+        }
+    }
+
+    pub(crate) fn is_up(&self) -> bool {
+        self.apps().next().is_some()
+    }
+
+    pub(crate) fn nodes(&self) -> impl Iterator<Item = NodeId> + '_ {
+        self.reactors.iter().map(|reactor| reactor.node)
+    }
+
+    /// Lists the applications that run on the server's reactors.
+    pub(crate) fn apps(&self) -> impl Iterator<Item = &Rc<RefCell<Storaged>>> {
+        self.reactors
+            .iter()
+            .filter_map(|reactor| reactor.app.as_ref())
+    }
+
+    pub(crate) fn reactor_of(&self, disk: usize) -> &Reactor {
+        &self.reactors[reactor_of(disk, self.reactors.len())]
+    }
+
+    /// Returns whether the current process is registered with metad.
+    pub(crate) fn is_registered(&self) -> bool {
+        let control = self.control.as_ref();
+        control.is_some_and(|control| control.id().is_some())
+    }
+
+    /// Swaps the identities of two stopped servers. The saved open IDs stay with the disk, because they may be the only
+    /// evidence that it was reverted.
+    pub(crate) fn swap_identities(&mut self, other: &mut Self) {
+        std::mem::swap(&mut self.uuid, &mut other.uuid);
+        std::mem::swap(&mut self.id, &mut other.id);
+        std::mem::swap(&mut self.saved_state.hosts, &mut other.saved_state.hosts);
+    }
+}
+
+impl Sim {
+    /// Returns the address of a store and the UUID of its server.
+    pub(crate) fn target_of(&self, bay: Bay) -> (SocketAddr, Uuid) {
+        let server = &self.servers[bay.server];
+        let (node, _) = self.device(bay);
+        let address = SocketAddr::new(self.world.ip(node), server.port);
+        (address, server.uuid)
+    }
+
+    /// Replaces the disk in a bay with one that holds a blank store.
+    pub(crate) fn give_blank_store(&mut self, bay: Bay) {
+        self.disk_mut(bay).capacity_bytes = 0;
+        let kind = if self.control_prng.chance(1, 2) {
+            FileKind::BlockDevice
+        } else {
+            FileKind::File
+        };
+        let size_bytes = self.disk(bay).size_bytes;
+        let options = PrepareOptions {
+            journal_bytes: Some(JOURNAL_BYTES),
+            ..PrepareOptions::new(CLUSTER, self.disk(bay).uuid)
+        };
+        let image = Store::blank(size_bytes, &options).expect("a size that fits");
+        let mut disk = Medium::new(kind, size_bytes, true);
+        // docs/internals/formats.md assumes that the device writes a block atomically.
+        disk.set_sector_bytes(BLOCK_BYTES as usize);
+        disk.tear_failed_writes();
+        for (offset, bytes) in image {
+            disk.preload(offset, &bytes);
+        }
+        *self.medium_mut(bay) = disk;
+    }
+
+    /// Starts storaged, unless it is running.
+    pub(crate) fn boot_server(&mut self, index: usize) {
+        if self.servers[index].is_up() || self.server_is_lost(index) {
+            return;
+        }
+        let (ahead_ns, fast_ppm) = self.draw_clock();
+        self.draw_address(index);
+        let server = &mut self.servers[index];
+        server.boot_id += 1;
+        server.down_since_ns = None;
+        (server.update_due, server.listening, server.stopping) = (false, false, false);
+        (server.due_ns, server.offline_resilver) = (None, OfflineResilverState::default());
+        server.restoring.clear();
+        server.reporting = Reporting::default();
+        server.stats = server.disks.iter().map(|_| StoreStats::default()).collect();
+        for reactor in 0..server.reactors.len() {
+            self.boot_reactor(index, reactor, (ahead_ns, fast_ppm));
+        }
+        self.log(format_args!("server {index}: boots"));
+        self.start_control(index);
+    }
+
+    /// Starts one reactor, with its own target for its disks.
+    fn boot_reactor(&mut self, index: usize, reactor: usize, clock: (u64, u32)) {
+        let server = &self.servers[index];
+        let (boot_id, uuid, port) = (server.boot_id, server.uuid, server.port);
+        let (disks, count) = (server.disks.len(), server.reactors.len());
+        let node = server.reactors[reactor].node;
+        let listen = SocketAddr::new(self.world.ip(node), port);
+        let (inbox, stats) = (self.inbox.clone(), Arc::clone(&server.stats));
+        let heals = self.corruption.is_enabled();
+        let records = self.recorder.as_ref().is_some_and(|r| r.needs_stores());
+        let mut requests = None;
+        self.world.set_clock(node, clock.0, clock.1);
+        let app = self.world.boot(node, |io| {
+            let doorbell = io
+                .doorbell(CONTROL_TOKEN)
+                .expect("a simulated doorbell cannot fail");
+            let mailbox = Mailbox::new(REQUESTS_MAX, doorbell);
+            requests = Some(mailbox.clone());
+            let config = TargetConfig {
+                granted_bytes_max: 2 << 20,
+                ..TargetConfig::new(OWNER_TARGET, storaged_shell::subsystem(uuid))
+            };
+            let target = Target::new(config.in_subsystem(reactor, &vec![port; count]));
+            let send_event = move |event| {
+                inbox.put(InboxEvent::Server(index, boot_id, (reactor, event)));
+                true
+            };
+            let storaged = Storaged::new(
+                (disks::paths(disks), stats),
+                (listen, target),
+                storaged_shell::OfflineVolumes::new(uuid),
+                mailbox,
+                Box::new(send_event),
+            )
+            .with_scrub(Some(ScrubPace {
+                period: std::time::Duration::from_secs(20),
+                bytes_per_s_max: 4 << 20,
+            }));
+            let storaged = if heals {
+                storaged.with_healing(uuid)
+            } else {
+                storaged
+            };
+            if records {
+                storaged.with_command_trace()
+            } else {
+                storaged
+            }
+        });
+        let reactor = &mut self.servers[index].reactors[reactor];
+        (reactor.app, reactor.requests) = (Some(app), requests);
+    }
+
+    pub(crate) fn send_to_reactors(&mut self, index: usize, request: ReactorRequest) {
+        let reactors = &self.servers[index].reactors;
+        for (reactor, request) in request.route(reactors.len()) {
+            if let Some(requests) = &reactors[reactor].requests {
+                requests.send(request).expect("the mailbox is not full");
+            }
+        }
+    }
+
+    /// Inspects a store directly. Returns `None` while the store is not in service, because its state is incomplete
+    /// until it has opened.
+    pub(crate) fn with_store<R>(
+        &self,
+        store: StoreId,
+        inspect: impl FnOnce(&Store) -> R,
+    ) -> Option<R> {
+        let bay = self.find_bay(store)?;
+        let server = &self.servers[bay.server];
+        server.control.as_ref()?.open_status(bay.disk)?;
+        let app = server.reactor_of(bay.disk).app.as_ref()?.borrow();
+        let (_, store) = app.slices().stores().find(|(at, _)| *at == bay.disk)?;
+        Some(inspect(store))
+    }
+
+    /// Counts what a store has merged. In a run without injected corruption, a checksum mismatch is a false alarm and
+    /// is reported as a finding.
+    pub(crate) fn note_counts(&mut self, bay: Bay) {
+        let store = self.disk(bay).store;
+        let counts = store.and_then(|store| self.with_store(store, |it| it.counters().core));
+        if let Some(counts) = counts {
+            let merged = counts.cells_moved + counts.cells_copied;
+            self.rare.add(Rare::Merged, merged);
+            if counts.blocks_corrupt > 0 && !self.corruption.is_enabled() {
+                let corrupt = counts.blocks_corrupt;
+                self.fail(format!(
+                    "server {bay}: {corrupt} intact blocks were reported as corrupt"
+                ));
+            }
+        }
+    }
+
+    /// Cleans up after a server's process has ended.
+    fn on_server_down(&mut self, index: usize, clean: bool) {
+        let bays = self.bays_of(index);
+        bays.iter().for_each(|bay| self.note_counts(*bay));
+        self.note_healing(index);
+        let server = &mut self.servers[index];
+        for reactor in &mut server.reactors {
+            (reactor.app, reactor.requests) = (None, None);
+        }
+        server.control = None;
+        server.down_since_ns.get_or_insert(self.world.now_ns());
+        (server.listening, server.stopping) = (false, false);
+        if !clean {
+            bays.into_iter().for_each(|bay| self.on_unclean_stop(bay));
+        }
+        self.drop_requests(Party::Server(index));
+    }
+
+    /// Records that a store may have lost its unflushed writes.
+    pub(crate) fn on_unclean_stop(&mut self, bay: Bay) {
+        self.disk_mut(bay).lost_at_ns = Some(self.world.now_ns());
+        self.record_cut(bay);
+    }
+
+    /// Undoes the corruption and the torn writes on the disks of a dying server. `corruption.rs` explains why.
+    fn undo_disk_damage(&mut self, index: usize, power: bool) {
+        for bay in self.bays_of(index) {
+            self.undo_torn_writes(bay);
+            self.undo_corruption(bay, power);
+        }
+    }
+
+    /// Kills the process, like `kill -9`.
+    pub(crate) fn crash_server(&mut self, index: usize) {
+        if self.servers[index].is_up() {
+            self.undo_disk_damage(index, false);
+            for node in self.nodes_of(index) {
+                self.world.crash(node);
+            }
+            self.on_server_down(index, false);
+        }
+    }
+
+    /// Cuts the server's power.
+    pub(crate) fn cut_server(&mut self, index: usize) {
+        self.undo_disk_damage(index, true);
+        for node in self.nodes_of(index) {
+            self.world.power_cut(node);
+        }
+        self.on_server_down(index, false);
+    }
+
+    /// Requests a clean stop. The process exits when its stores are closed.
+    pub(crate) fn stop_server(&mut self, index: usize) {
+        self.servers[index].stopping = true;
+        self.send_to_reactors(index, ReactorRequest::Stop);
+    }
+
+    pub(crate) fn reap_servers(&mut self) {
+        for index in 0..self.servers.len() {
+            let server = &self.servers[index];
+            if server.stopping && !server.nodes().any(|node| self.world.is_running(node)) {
+                self.log(format_args!("server {index}: stopped cleanly"));
+                // The checksums of marked regions are not durable (docs/known-gaps.md).
+                for bay in self.bays_of(index) {
+                    self.undo_corruption(bay, false);
+                    self.save_image_or_revert(bay);
+                }
+                self.on_server_down(index, true);
+                self.rare.note(Rare::StoreStopped);
+                self.restart_server(index, (1_000_000, 8_000_000_000));
+            }
+        }
+    }
+
+    /// Reverts the data directory too, by forgetting a store's open ID. This is done only if metad knows the current
+    /// open ID, since it is then the only witness. Returns whether it was done.
+    pub(crate) fn forget_open_id(&mut self, bay: Bay) -> bool {
+        let server = &mut self.servers[bay.server];
+        let disk = &server.disks[bay.disk];
+        let stores = &self.metad.state.stores;
+        let recorded = disk.store.and_then(|id| Some(stores.get(&id)?.open_id));
+        let control = server.control.as_ref();
+        let status = control.and_then(|control| control.open_status(bay.disk));
+        let is_known = recorded.is_some() && status.map(|status| status.open_id) == recorded;
+        if is_known {
+            server.saved_state.open_ids.remove(&disk.uuid);
+        }
+        is_known
+    }
+
+    pub(crate) fn restart_server(&mut self, index: usize, after_ns: (u64, u64)) {
+        let pause = self.control_prng.within(after_ns.0, after_ns.1);
+        self.schedule(pause, Task::Boot(Party::Server(index)));
+    }
+}
