@@ -366,7 +366,7 @@ impl Host {
                     (state.health, state.note) = health_of(serving, &missing);
                     if serving && to_reconcile > 0 {
                         state.note = format!(
-                            "reconciling the replicas after an unclean detach: {to_reconcile} regions of 4 MiB remain"
+                            "comparing the replicas after an unclean detach: {to_reconcile} regions of 4 MiB remain"
                         );
                     }
                 }

@@ -13,6 +13,8 @@ node_up() {
     node=$!
 }
 csi_up() {
+    # Several scripts run in one VM, and each of them must see only its own log lines.
+    rm -f /tmp/controller.log /tmp/node.log
     export KUBE_NODE=/run/clientd.sock
     controller_up
     node_up

@@ -270,8 +270,8 @@ impl Waiting {
                 text += &format!(": {}; {}", problem.description, problem.remedy);
             }
             let note = v.report.as_ref().map_or("", |r| &r.note);
-            // A storaged, and a clientd of release 0.2, begin this note with "comparing".
-            if note.starts_with("reconciling") || note.starts_with("comparing") {
+            // storaged and clientd begin their reconciliation note with this word. Release 0.2 relies on it too.
+            if note.starts_with("comparing") {
                 text += &format!("; {note}");
                 it.comparisons.push(note.to_owned());
             }

@@ -1,8 +1,6 @@
 //! A member's configuration, and the checks of its data directory at startup.
 
 use super::marker::Marker;
-use super::members;
-use crate::raft::Raft;
 use crate::raft::log::LogStore;
 use crate::raft::machine::Machine;
 use control_api::MemberAddress;

@@ -2,10 +2,8 @@
 
 use super::config::{NodeConfig, StartError};
 use super::desired_state::SentStates;
-use super::election;
 use super::election_state::Elections;
 use super::marker::Marker;
-use super::members;
 use super::progress::progress;
 use super::proposals::Proposals;
 use super::read_index::ReadIndex;

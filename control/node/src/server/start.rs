@@ -16,7 +16,6 @@ use control_leader::members::MemberIdentity;
 use control_leader::{HistoryCheck, Leader};
 use control_state::ClientId;
 use std::cell::{Cell, RefCell};
-use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
 use tokio::net::TcpListener;

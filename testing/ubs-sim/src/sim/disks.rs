@@ -86,8 +86,6 @@ impl DiskLayout {
     }
 }
 
-/// Prints the server's number, followed by the disk's index unless it is the first disk.
-
 /// What the simulator knows about the disk in a bay and about its store.
 #[derive(Default)]
 pub(crate) struct Disk {

@@ -1,6 +1,5 @@
 //! Parsers for arguments that several `volume` commands share.
 
-use crate::output::size;
 use shardmap::device::SectorSize;
 
 /// Parses the value of `--sector-size`.
