@@ -15,6 +15,7 @@ impl fmt::Debug for Bay {
     }
 }
 
+/// Prints the server's number, followed by the disk's index unless it is the first disk.
 impl fmt::Display for Bay {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.disk {
