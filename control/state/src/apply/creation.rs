@@ -4,6 +4,9 @@
 //! Move:   the slice is assigned to another store. No host has had the volume, so the new slice is in sync from the start.
 //! Spare:  the store leaves the in-sync set, and the volume is ready as soon as the other slices exist.
 //! ```
+//!
+//! A store that has left the in-sync set may have created its slice as incomplete. It therefore returns through a move
+//! to itself, which gives it a new slice. A clone's slice can move only to a store on which its parent is in sync.
 
 use super::super::command::{Change, Reply, VolumeEvent};
 use super::super::model::{Phase, Volume};
@@ -28,7 +31,9 @@ impl Step<'_> {
     ) -> Result<Reply, Refusal> {
         let volume = &self.state.volumes[&id];
         let shard_group = volume.map.group_of_store(from);
-        let Some(shard_group) = shard_group.filter(|_| from.real_id() != to.real_id()) else {
+        let is_intact = volume.isr.contains(&from) && !volume.reverted_stores.contains(&from);
+        let is_unchanged = is_intact && from.real_id() == to.real_id();
+        let Some(shard_group) = shard_group.filter(|_| !is_unchanged) else {
             return Err(Refusal::invalid(
                 format!("volume {} cannot move from {from} to {to}", volume.name),
                 "name a store of the volume, and a different store",

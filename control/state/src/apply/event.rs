@@ -206,11 +206,13 @@ fn admin_state_event(admin_state: AdminState) -> ([&'static str; 2], &'static st
 }
 
 fn placed_again(state: &State, from: StoreId, to: StoreId) -> (&'static str, String) {
+    let is_same_store = from.real_id() == to.real_id();
     let [from, to] = [from, to].map(|store| state.store_name(store));
-    (
-        "VolumePlacedAgain",
-        format!("is created on {to} instead of {from}"),
-    )
+    let text = match is_same_store {
+        true => format!("is created again on {to}"),
+        false => format!("is created on {to} instead of {from}"),
+    };
+    ("VolumePlacedAgain", text)
 }
 
 fn removing_replica(state: &State, from: StoreId) -> (&'static str, String) {

@@ -146,12 +146,10 @@ pub(crate) fn no_free_slot(volume: &Volume) -> Refusal {
     )
 }
 
-/// Checks that a new volume's slice is known to be empty and is not tied to a parent or clone, so that it can be
-/// assigned to another store.
+/// Checks that a new volume's slice is known to be empty and that no clone reads from it, so that it can be replaced.
 pub(crate) fn may_place_again(state: &State, id: VolumeId, from: StoreId) -> Result<(), Refusal> {
     let volume = &state.volumes[&id];
-    let is_bound = volume.clone_of.is_some() || has_clones_on(state, id, from);
-    match volume.verified && !is_bound {
+    match volume.verified && !has_clones_on(state, id, from) {
         true => Ok(()),
         false => Err(not_ready(volume)),
     }

@@ -9,6 +9,8 @@ use shardmap::level::Level;
 use shardmap::units::{BLOCK_BYTES, ServerId, StoreId, VolumeId};
 use std::collections::BTreeSet;
 
+const CLONE: VolumeId = VolumeId([9; 16]);
+
 fn offline(ids: &[u32]) -> PlanInput {
     PlanInput {
         avoid: stores(ids),
@@ -62,6 +64,32 @@ fn creating(replicas: u8) -> TestCluster {
         ..volume("v")
     }));
     it
+}
+
+/// Builds an attached volume on stores 1 to 3, and a clone of it whose slices do not exist yet.
+fn creating_clone() -> TestCluster {
+    let mut it = TestCluster::with_servers(3);
+    it.ready_volume();
+    let epoch = it.attach(1).epoch;
+    it.run(requests::snapshot(&[VOL], "mon"));
+    it.run(requests::complete(VOL, epoch, 1));
+    it.run(create(CLONE, "c", VOL, 1));
+    it
+}
+
+fn move_replica(volume: VolumeId, from: u32, to: u32) -> Command {
+    let (from, to) = (StoreId(from), StoreId(to));
+    let change = VolumeChange::Move { from, to };
+    Command::ChangeVolume { volume, change }
+}
+
+/// Removes stores 2 and 3 from the in-sync set of a new volume, as the leader does while they are offline.
+fn keep_only_store_1(it: &mut TestCluster, volume: VolumeId) {
+    for store in [2, 3] {
+        let change = VolumeChange::RemoveReplica(StoreId(store));
+        it.run(Command::ChangeVolume { volume, change });
+    }
+    assert_eq!(phase_and_isr(it, volume), (Phase::Creating, stores(&[1])));
 }
 
 #[test]
@@ -138,16 +166,63 @@ fn the_only_replica_of_a_new_volume_waits_for_a_spare_store() {
 
 #[test]
 fn a_new_clone_starts_without_an_offline_store() {
-    let mut it = TestCluster::with_servers(3);
-    it.ready_volume();
-    let epoch = it.attach(1).epoch;
-    it.run(requests::snapshot(&[VOL], "mon"));
-    it.run(requests::complete(VOL, epoch, 1));
-    let clone = VolumeId([9; 16]);
-    it.run(create(clone, "c", VOL, 1));
+    let mut it = creating_clone();
     add_server(&mut it, 4);
     follow_plan(&mut it, &offline(&[1]));
-    assert_eq!(phase_and_isr(&it, clone), (Phase::Ready, stores(&[2, 3])));
+    assert_eq!(phase_and_isr(&it, CLONE), (Phase::Ready, stores(&[2, 3])));
+}
+
+#[test]
+fn a_store_that_returns_replaces_the_last_in_sync_store_of_a_new_volume() {
+    for (mut it, volume) in [(creating(3), VOL), (creating_clone(), CLONE)] {
+        keep_only_store_1(&mut it, volume);
+        let plan = moves(&it.state, &offline(&[1, 2, 3]));
+        assert!(plan.iter().all(|m| m.change().is_none()), "{plan:?}");
+
+        let seen = offline(&[1, 3]);
+        let change = moves(&it.state, &seen)[0].change().unwrap();
+        let command = Command::ChangeVolume { volume, change };
+        assert_eq!(command, move_replica(volume, 2, 2));
+        assert_eq!(it.run(command), Reply::Done);
+        let mut slices = slices_of_server(&it.state, ServerId(2));
+        slices.retain(|slice| slice.volume == volume && !slice.remove);
+        assert_eq!(slices.len(), 1, "the old slice may be incomplete");
+        assert!(!slices[0].confirmed, "the new slice starts as complete");
+
+        assert_eq!(follow_plan(&mut it, &seen), []);
+        let (phase, isr) = phase_and_isr(&it, volume);
+        let isr: BTreeSet<StoreId> = isr.into_iter().map(StoreId::real_id).collect();
+        assert_eq!((phase, isr), (Phase::Ready, stores(&[2])));
+    }
+}
+
+#[test]
+fn a_new_clone_whose_stores_have_all_failed_follows_its_parent() {
+    let mut it = creating_clone();
+    keep_only_store_1(&mut it, CLONE);
+    add_server(&mut it, 4);
+    let seen = PlanInput {
+        lost: stores(&[1]),
+        to_drain: stores(&[1]),
+        ..offline(&[1, 2, 3])
+    };
+    follow_plan(&mut it, &seen);
+    assert_eq!(
+        it.refused(move_replica(CLONE, 1, 4)),
+        RefusalCode::Invalid,
+        "the parent is not in sync on store 4 yet"
+    );
+    let parent = &it.state.volumes[&VOL];
+    let (epoch, seq) = (parent.epoch, parent.seq.0);
+    it.run(requests::set_isr(VOL, epoch, seq, stores(&[1, 2, 3, 4])));
+    follow_plan(&mut it, &seen);
+    assert_eq!(phase_and_isr(&it, CLONE), (Phase::Ready, stores(&[4])));
+}
+
+#[test]
+fn an_in_sync_slice_of_a_new_volume_does_not_move_to_its_own_store() {
+    let mut it = creating(3);
+    assert_eq!(it.refused(move_replica(VOL, 1, 1)), RefusalCode::Invalid);
 }
 
 #[test]

@@ -1,13 +1,16 @@
 //! Finds volumes whose creation waits for a store that has failed.
 //!
 //! Such a volume has no data yet, so its slice is assigned to another store without a copy. If no store can take the
-//! slice, the volume becomes ready without that replica, and is repaired like any other volume.
+//! slice, the volume becomes ready without that replica, and is repaired like any other volume. If the failed
+//! store has the last in-sync replica of a shard, another replica of that shard is first created again.
 
 use super::PlanInput;
 use crate::model::{Phase, State, Volume};
+use crate::query::{may_place_again, may_take, next_free_slot, shard_without};
 use shardmap::canary::{Mechanism, enabled};
 use shardmap::level::Level;
-use shardmap::units::StoreId;
+use shardmap::map::ShardGroup;
+use shardmap::units::{StoreId, VolumeId};
 use std::collections::BTreeSet;
 
 /// Returns whether a new volume may become ready without a store.
@@ -38,4 +41,58 @@ pub(super) fn blocking_stores(
             || is_pending && input.full.contains(&store.real_id())
     };
     volume.isr.iter().copied().filter(blocks).collect()
+}
+
+/// A new in-sync slice on store `to`, which replaces the slice on `from`. Both may be the same store.
+pub(super) struct Substitute {
+    pub(super) from: StoreId,
+    pub(super) shard_group: ShardGroup,
+    pub(super) to: StoreId,
+}
+
+/// Lists the ways to give a new volume another replica of a shard whose last in-sync replica is on `failed`. A clone
+/// can use any store on which its parent is in sync. Other volumes can use their own stores that are online again.
+pub(super) fn substitutes(
+    state: &State,
+    input: &PlanInput,
+    drained: &BTreeSet<StoreId>,
+    (id, failed): (VolumeId, StoreId),
+) -> Vec<Substitute> {
+    let volume = &state.volumes[&id];
+    let mut others = &volume.isr - &volume.reverted_stores;
+    others.remove(&failed);
+    let Some(shard) = shard_without(&volume.map, &others) else {
+        return Vec::new();
+    };
+    let parent = volume.clone_of.and_then(|of| state.volumes.get(&of.volume));
+    let mut found = Vec::new();
+    for shard_group in volume.map.groups_of_shard(shard) {
+        let Some(from) = volume.map.stores_of_group(shard_group).next() else {
+            continue;
+        };
+        if may_place_again(state, id, from).is_err()
+            || next_free_slot(state, id, shard_group).is_none()
+        {
+            continue;
+        }
+        let targets: Vec<StoreId> = match parent {
+            Some(parent) => {
+                let stores = parent.map.stores_of_group(shard_group);
+                let intact = stores.filter(|s| !parent.reverted_stores.contains(s));
+                intact.map(StoreId::real_id).collect()
+            }
+            None => vec![from.real_id()],
+        };
+        let usable = targets.into_iter().filter(|to| {
+            input.can_still_join(*to, drained)
+                && !input.unreachable.contains(to)
+                && may_take(state, volume, shard_group, &[from], *to).is_ok()
+        });
+        found.extend(usable.map(|to| Substitute {
+            from,
+            shard_group,
+            to,
+        }));
+    }
+    found
 }

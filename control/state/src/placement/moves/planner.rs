@@ -3,15 +3,15 @@
 use super::balance::RebalanceMove;
 use super::capacity::{Capacity, Need, no_capacity_for_clone, no_target};
 use super::clones::{clones_at, gathering_disk, split_clones, target_of_clones};
-use super::creation::has_failed;
+use super::creation::{Substitute, has_failed, substitutes};
 use super::usage::UsageEstimator;
 use super::{Move, MoveReason, MoveStatus, PlanInput, is_moving, is_unwanted, misplaced};
 use crate::indexes::SliceKey;
 use crate::model::{AdminState, Domain, State, Store, Volume};
 use crate::query::{
     conflicting_stores, domain_of, has_clones_on, joining_replacement, joining_replicas, may_move,
-    may_place_again, may_start_without, may_take, next_free_slot, no_free_slot, replica_bytes,
-    successor,
+    may_place_again, may_start_without, may_take, next_free_slot, no_free_slot, not_ready,
+    replica_bytes, successor,
 };
 use crate::refusal::Refusal;
 use shardmap::canary::{Mechanism, enabled};
@@ -210,7 +210,16 @@ impl<'a> Planner<'a> {
             MoveReason::Joining { to, .. } => MoveStatus::Running(to),
             MoveReason::Missing { piece_of, .. } => self.add_replica(id, shard_group, piece_of),
             MoveReason::Stays(_) => MoveStatus::Waits,
-            MoveReason::BlocksCreation(from) => self.place_again(id, from, shard_group),
+            MoveReason::BlocksCreation(from) => {
+                let step = self.place_again(id, from, shard_group);
+                if matches!(step, MoveStatus::Stuck(_))
+                    && has_failed(self.input, from)
+                    && let Some(substitute) = self.plan_substitute(id, from)
+                {
+                    return substitute;
+                }
+                step
+            }
         };
         Move {
             volume: id,
@@ -230,7 +239,11 @@ impl<'a> Planner<'a> {
             provisioned: replica_bytes(self.state.level(), volume, shard_group),
             space: 0,
         };
-        let target = may_place_again(state, id, from)
+        let may_choose = match volume.clone_of {
+            Some(_) => Err(not_ready(volume)), // the parent determines the stores of a clone
+            None => may_place_again(state, id, from),
+        };
+        let target = may_choose
             .and_then(|()| {
                 next_free_slot(state, id, shard_group).ok_or_else(|| no_free_slot(volume))
             })
@@ -242,6 +255,40 @@ impl<'a> Planner<'a> {
             }
             Err(refusal) => MoveStatus::Stuck(refusal),
         }
+    }
+
+    /// Plans a new in-sync slice for a new volume that cannot become ready without the store `failed`.
+    fn plan_substitute(&mut self, id: VolumeId, failed: StoreId) -> Option<Move> {
+        let state = self.state;
+        if self.placed.contains_key(&id) {
+            return None; // the slice that is already planned may be enough
+        }
+        let all = substitutes(state, self.input, self.drained, (id, failed));
+        for Substitute {
+            from,
+            shard_group,
+            to,
+        } in all
+        {
+            let bytes = replica_bytes(state.level(), &state.volumes[&id], shard_group);
+            let need = Need {
+                provisioned: bytes,
+                space: 0,
+            };
+            let there = self.capacity_of(to);
+            if there.is_none_or(|there| there.take_for_clone(need, Need::default()).is_ok()) {
+                self.placed.entry(id).or_default().push((shard_group, to));
+                return Some(Move {
+                    volume: id,
+                    from,
+                    shard_group,
+                    is_piece: false,
+                    bytes,
+                    step: MoveStatus::Next(to),
+                });
+            }
+        }
+        None
     }
 
     fn leave(&mut self, id: VolumeId, from: StoreId) -> MoveStatus {
