@@ -88,7 +88,9 @@ most=60
 [ "$(systemd-detect-virt)" = kvm ] || most=180
 [ $took -le "${UBS_TEST_REBOOT_SECONDS:-$most}" ] || lose "the reboot took too long"
 # The kernel's clock watchdog also reports timeouts, when an emulated processor is late.
-! journalctl --boot=-1 | grep -v 'kernel: clocksource:' | grep -E 'timed out|Failed unmounting' || lose "the shutdown waited for a timeout"
+# So do the daemons, when a connection is slow; their retries do not delay the shutdown.
+! journalctl --boot=-1 | grep -vE 'kernel: clocksource:| (metad|storaged|clientd)\[[0-9]+\]: ' |
+    grep -E 'timed out|Failed unmounting' || lose "the shutdown waited for a timeout"
 
 say "the pods restart"
 export UBS_METAD=127.0.0.1:7700 KUBE_NODE=/run/clientd.sock
