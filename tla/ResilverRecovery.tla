@@ -34,7 +34,7 @@
 (*   Reopen, Exclude, Stable      replicas/sessions.rs, membership.rs,      *)
 (*                                write_intent.rs                           *)
 (*   LandLate, CopyLate, JoinLate a dead client's pending commands          *)
-(*   dirty, wit, pf               Missed::blocks, is_known, planned_for     *)
+(*   dirty, wit, pf               Missed::todo, is_known, planned_for       *)
 (*   unf, sus                     ReplicaFlushes, Replica::suspect          *)
 (****************************************************************************)
 EXTENDS Integers, FiniteSets, TLC

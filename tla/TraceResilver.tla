@@ -12,7 +12,7 @@
 (*                                                                           *)
 (*   action of the model   event      logged where                           *)
 (*                                    (volume: test/world/resilver_trace.rs, *)
-(*                                    testing/ubs-sim/src/recorder.rs)       *)
+(*                                    testing/ubs-sim/src/sim/recorder.rs)   *)
 (*   StartWrite            write,     the first command of a host's write    *)
 (*                         zero       or discard                             *)
 (*   Land                  land       an answer to Purpose::HostWrite        *)

@@ -15,7 +15,7 @@
 (*                                                                           *)
 (*   action of the model   event      logged where                           *)
 (*                                    (volume: test/world/shard_trace.rs,    *)
-(*                                    testing/ubs-sim/src/recorder/shard.rs) *)
+(*                                    ubs-sim: sim/recorder/shard.rs)        *)
 (*   Attach                attach     metad has granted the epoch            *)
 (*   Open                  opens      Command::OpenSlice                     *)
 (*   (no step)             open       TraceEvent::Open, and whether the      *)
