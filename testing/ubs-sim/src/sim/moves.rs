@@ -161,18 +161,23 @@ impl Sim {
     /// Checks that the last requested changes and drains finish, as far as capacity allows. Then cordons all stores, so
     /// that the volume stays where it is. Returns false if no move was pending.
     pub(crate) fn check_moves_finish(&mut self) -> bool {
-        let mut was_pending = false;
-        for _ in 0..WAITS_MAX {
-            if self.finding.is_some() || !self.has_pending_moves() {
-                break;
+        let was_pending = self.wait_for_moves();
+        if self.finding.is_none() && self.has_pending_moves() {
+            // A host does not resilver a volume whose device has failed, so its moves wait for the operator.
+            let mut failed = self.volumes_with_moves();
+            failed.retain(|id| self.host_of_failed_neighbour(*id).is_some());
+            if !failed.is_empty() {
+                for volume in failed {
+                    self.reattach_failed_neighbour(volume);
+                }
+                self.wait_for_moves();
             }
-            was_pending = true;
-            self.run_for(PAUSE_NS.1 / 1_000_000_000);
         }
         if self.finding.is_none() && self.has_pending_moves() {
+            for volume in self.volumes_with_moves() {
+                self.log_volume_state(volume);
+            }
             let plan = self.plan_of_moves();
-            let volumes: BTreeSet<VolumeId> = plan.iter().map(|m| m.volume).collect();
-            volumes.into_iter().for_each(|id| self.log_volume_state(id));
             self.fail(format!("the moves do not finish: {plan:?}"));
         }
         if self.has_moves() {
@@ -182,6 +187,23 @@ impl Sim {
             }
         }
         was_pending
+    }
+
+    /// Runs until no move is pending, or until the timeout. Returns false if no move was pending.
+    fn wait_for_moves(&mut self) -> bool {
+        let mut was_pending = false;
+        for _ in 0..WAITS_MAX {
+            if self.finding.is_some() || !self.has_pending_moves() {
+                break;
+            }
+            was_pending = true;
+            self.run_for(PAUSE_NS.1 / 1_000_000_000);
+        }
+        was_pending
+    }
+
+    fn volumes_with_moves(&self) -> BTreeSet<VolumeId> {
+        self.plan_of_moves().iter().map(|m| m.volume).collect()
     }
 
     pub(crate) fn log_volume_state(&mut self, volume: VolumeId) {

@@ -4,6 +4,7 @@
 //! Each neighbour has its own oracle. Its requests end with its clientd; only the main volume's device is taken over.
 
 mod clones;
+mod failed_devices;
 mod groups;
 mod instant_restore;
 mod lifecycle;

@@ -88,7 +88,7 @@ impl Sim {
         });
     }
 
-    fn execute_or_fail(&mut self, command: Command) {
+    pub(crate) fn execute_or_fail(&mut self, command: Command) {
         let reply = self.execute(command.clone());
         if reply != Reply::Done {
             self.fail(format!("operator: {command:?}: {reply:?}"));
