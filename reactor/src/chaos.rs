@@ -1,5 +1,5 @@
-//! A randomized stress test of both drivers. It submits, cancels and closes in random order, and
-//! checks that every op completes exactly once and returns its buffers.
+//! A randomized stress test of both IO drivers, `uring` and `sim`. It submits operations, cancels them and closes
+//! handles in random order, and checks that every operation completes exactly once and returns its buffers.
 
 use crate::sim::{Prng, SimConfig, SimWorld};
 use crate::*;

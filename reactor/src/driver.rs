@@ -1,4 +1,5 @@
-//! The `Driver` trait and its types: the asynchronous IO interface that shells use, with handles, ops and completions.
+//! Defines the `Driver` trait, the asynchronous IO interface that io_uring and the simulator both implement. A program
+//! submits operations (`Op`) on handles, such as sockets and files, and receives a `Completion` for each.
 
 use crate::arena::{Arena, Buf, BufMut};
 use crate::counters::Counters;

@@ -1,5 +1,5 @@
-//! `Mailbox`: a bounded queue with a doorbell, through which other threads send messages to a
-//! reactor.
+//! Lets other threads send messages to a reactor. A `Mailbox` is a bounded queue with a doorbell, which wakes the
+//! reactor's event loop.
 
 use crate::driver::Doorbell;
 use crossbeam::queue::ArrayQueue;

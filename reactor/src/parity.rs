@@ -1,5 +1,5 @@
-//! A parity test of the two drivers. It runs one scripted program under each, and checks that every
-//! actor in the program sees the same results.
+//! Tests that the simulated IO driver (`sim`) behaves like the real one (`uring`). It runs one scripted program under
+//! each, and checks that every actor in the program sees the same results.
 
 use crate::*;
 use std::collections::BTreeMap;

@@ -1,5 +1,5 @@
-//! Canaries: switches that each disable one safety mechanism of the cores, to prove that the simulator detects its
-//! absence.
+//! Defines test switches (*canaries*) that each disable one safety mechanism in the state machines (cores). A run with
+//! a mechanism disabled proves that the simulator detects the resulting fault.
 //!
 //! Only builds with debug assertions (tests and the simulator) have the switches. In a release build [`enabled`], which
 //! returns whether a mechanism is enabled, is a constant, so the compiler removes the checks.

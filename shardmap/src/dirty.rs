@@ -1,4 +1,5 @@
-//! Sets of blocks and of regions, used to track dirty, unflushed and present blocks and write-intent bits.
+//! Defines sets of 4 KiB blocks and of 4 MiB regions. They track which blocks are outdated on a replica (dirty), not
+//! yet flushed, or present on a store, and which regions have a write-intent bit.
 //!
 //! Both are compressed bitmaps, so their size depends on how scattered the members are, not on the size of the volume.
 //! Iteration is in ascending order, which keeps the cores deterministic.

@@ -1,4 +1,4 @@
-//! Generations of a volume, on which snapshots are built.
+//! Describes the snapshot history of a volume as a sequence of numbered *generations*.
 //!
 //! The head generation receives writes, and each snapshot is a generation that has ended. metad creates a pending
 //! snapshot. The volume's owner (the host or storaged that has it attached) completes it.

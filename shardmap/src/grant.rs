@@ -1,5 +1,6 @@
-//! What metad grants when a volume is attached, and the messages that change its membership. These are control-plane
-//! types that the data path uses unchanged.
+//! Defines the *grant*, metad's reply to an attach, which has everything that a client needs to serve the volume. Also
+//! defines the messages that change the volume's membership (its set of in-sync stores). These are control-plane types
+//! that the data path uses unchanged.
 
 use crate::device::{SectorSize, Via};
 use crate::generations::{Rollback, VolumeGenerations};

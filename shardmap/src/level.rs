@@ -1,4 +1,5 @@
-//! The level of a cluster: the version of metad's records and messages, and of what commands do.
+//! Supports rolling upgrades through the cluster's *level*: the version of metad's records and messages, and of what
+//! its commands do.
 //!
 //! This release works at every level from [`Level::FIRST`] to [`Level::NEWEST`]. All members write at the
 //! *cluster's* level, even if their program is newer, until `ubsctl upgrade finish` raises it. Until then

@@ -1,4 +1,4 @@
-//! Placement: chooses the stores of a new volume.
+//! Chooses the stores of a new volume. The list of stores over which a volume is spread is its *stride set*.
 //!
 //! Volumes share a *catalogue* of stride sets instead of each taking random stores. With random sets, nearly every
 //! R-tuple of servers is a copyset of some volume, so nearly every simultaneous loss of R servers loses data. With a

@@ -1,5 +1,5 @@
-//! Replica sets of a volume. The number of a replica set also encodes its stride, which is the number of
-//! stores that it is spread over.
+//! Numbers the *replica sets* of a volume, which are groups of replicas that were added together (see `map.rs`). The
+//! number of a replica set also encodes its stride, which is the number of stores that it is spread over.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,5 +1,5 @@
-//! The wire format of the command that grows a store into the added space of an enlarged device. It is the only command
-//! that addresses a store instead of a slice.
+//! Encodes the command that grows a store into the added space of an enlarged device. It is the only command that
+//! addresses a whole store instead of a slice (the store's part of one volume).
 
 use crate::wire::opcode::GROW_STORE;
 use crate::wire::{Field, Frame, Malformed, PROTOCOL_VERSION, Reader, Writer, header, take_header};

@@ -1,4 +1,5 @@
-//! A bit set of a volume's stores, identified by their position in the stride set.
+//! Defines `Members`, a bit set of the stores that hold a volume, such as its in-sync set. Each store is identified by
+//! its `Position`, which is its number within the volume (its replica slot).
 
 use std::fmt;
 

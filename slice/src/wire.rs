@@ -1,4 +1,5 @@
-//! The wire format of slice commands, which are sent as NVMe vendor commands.
+//! Encodes the commands that clients send to a slice (a store's part of a volume) as NVMe vendor commands, and decodes
+//! them.
 //!
 //! The table below is the only list of opcodes, and both the encoder and the decoder are generated from it.
 //! `docs/internals/protocol.md` describes the same bytes.

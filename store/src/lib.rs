@@ -1,8 +1,9 @@
-//! The storage engine: keeps the slices of many volumes on one backing device or file.
+//! The storage engine. A *store* keeps parts of many volumes on one backing device or file. The part of one volume is
+//! called a *slice*.
 //!
 //! [`core`] holds the logic (extent map, snapshots, journal, sessions, write-intent bits, checksums, crash recovery)
-//! and performs no IO. The shell, `Store`, executes the core's effects on a [`reactor::Driver`]. `docs/internals/formats.md`
-//! describes the on-disk format.
+//! and performs no IO. The shell, `Store`, executes the core's effects on a [`reactor::Driver`].
+//! `docs/internals/formats.md` describes the on-disk format.
 //!
 //! ```text
 //! Store::open(io, (owner, index), &Path, cluster: Uuid, &mut Vec<StoreEvent>) -> Result<Store, StoreFault>

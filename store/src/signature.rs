@@ -1,4 +1,4 @@
-//! Signatures of what may already be on a device, so that nothing is overwritten by mistake.
+//! Detects existing data on a device by its signature, so that formatting a store does not overwrite it by mistake.
 //!
 //! The table covers the file systems, volume managers, RAID formats and partition tables that `blkid` detects. Only
 //! magic numbers are compared, without the checksums that `blkid` verifies, so a damaged file system is found too.

@@ -1,5 +1,6 @@
-//! The store's shell. It turns the core's effects into driver operations, and their completions into events for the
-//! core. It owns the buffers and makes no decisions.
+//! Runs a store on a reactor. This *shell* performs the IO that the state machine in `core` requests: it turns the
+//! core's effects into driver operations, and their completions into events. It owns the buffers and makes no
+//! decisions.
 
 mod device;
 mod hash_requests;

@@ -1,5 +1,5 @@
-//! The shell of one initiator association. It turns the effects of the host state machine into
-//! reactor ops, and completions into its events.
+//! Performs the IO of one association (the admin and IO connections to one target). It turns the effects of the host
+//! state machine (`proto/host.rs`) into socket operations on the reactor, and their completions into events.
 
 use super::connection::{Connection, Pending, Socket};
 use super::limits::TERMINATE_NS;

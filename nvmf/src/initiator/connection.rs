@@ -1,5 +1,5 @@
-//! One of an association's two TCP connections: its socket, its sender and receiver, and its
-//! requests in flight.
+//! Holds the state of one TCP connection from the initiator to a target, for either the admin queue or the IO queue:
+//! its socket, its sender and receiver, and its requests in flight.
 
 use super::receiver::{Expect, Incoming, PendingReadBytes, Receiver};
 use super::request::Request;

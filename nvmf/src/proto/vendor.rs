@@ -1,5 +1,5 @@
-//! Slice commands are sent as vendor-specific commands on the admin queue. Bits 1:0 of an opcode give the direction of
-//! its data, as NVMe requires. The `slice` crate defines the commands.
+//! Recognizes this project's vendor-specific NVMe commands, which the `slice` crate defines and which are sent on the
+//! admin queue. Bits 1:0 of an opcode give the direction of its data, as NVMe requires.
 
 use super::sqe::Direction;
 use slice::wire::opcode;

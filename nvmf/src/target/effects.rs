@@ -1,4 +1,5 @@
-//! Performs the controller state machine's effects, as reactor ops and as calls to the backend.
+//! Carries out the actions (effects) that the NVMe/TCP controller state machine requests, as socket operations on the
+//! reactor and as calls to the storage backend.
 
 use super::buffers::Waiter;
 use super::command::kind_of;

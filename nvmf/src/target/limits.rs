@@ -1,5 +1,4 @@
-//! The limits and buffer sizes of the target's shell. The protocol's limits are in
-//! `proto::controller::limits`.
+//! The limits and buffer sizes of the target's socket IO. The protocol's limits are in `proto::controller::limits`.
 
 use crate::proto::controller::limits;
 use crate::proto::pdu::{HEADER_BYTES_MAX, TERM_REQ_BYTES_MAX};

@@ -1,4 +1,5 @@
-//! The IO state of one target connection, and the buffers of its commands.
+//! Holds the state that the target needs to perform IO on one TCP connection from a host, including the payload buffers
+//! of that connection's commands.
 
 use super::receiver::Receiver;
 use super::sender::Sender;

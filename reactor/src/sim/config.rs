@@ -1,4 +1,5 @@
-//! The configuration of a simulated world.
+//! Configures the `sim` driver: the random seed, the resource limits of each simulated node, and the latencies of the
+//! network and the disks.
 
 use crate::arena::ArenaConfig;
 

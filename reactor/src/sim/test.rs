@@ -1,3 +1,5 @@
+//! Tests of the `sim` driver, including its determinism and its simulated network and node failures.
+
 use super::*;
 use crate::driver::{Done, Handle, OpenFile};
 use crate::error::Errno;

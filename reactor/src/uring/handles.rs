@@ -1,4 +1,4 @@
-//! The open sockets, listeners, files and devices of one driver.
+//! Tracks the sockets, listeners, files and devices that a `uring` driver has open. Programs refer to them by handle.
 
 use crate::driver::Handle;
 use crate::slab::{Key, Slab};

@@ -1,5 +1,6 @@
-//! Stride sets with more stores than there are failure domains. Two stores may share a domain if they have no shard in
-//! common.
+//! Places a volume that is spread over more stores than there are failure domains (such as servers or racks). Two of
+//! its stores may share a domain if they have no shard in common, so that each shard's replicas stay in different
+//! domains.
 
 use super::{Candidate, PlacementError, PlacementRequest};
 use crate::map::{Layout, Shape};

@@ -1,3 +1,5 @@
+//! Tests of choosing the stores of a new volume: failure domains, free capacity and even filling of the stores.
+
 use super::*;
 use proptest::prelude::*;
 

@@ -1,4 +1,5 @@
-//! The encoding of single values in command dwords and in data: consecutive and little-endian.
+//! Encodes and decodes the individual fields of commands and responses. Fields are packed consecutively and
+//! little-endian, both in the dwords of an NVMe command and in its data.
 
 use super::opcode::{READ_PRESENCE, READ_SHOWN};
 use super::{Frame, Malformed, PROTOCOL_VERSION};

@@ -1,3 +1,6 @@
+//! Tests of the wire format: the exact bytes of commands and responses, the errors for malformed commands, and that the
+//! manual lists the same opcodes and statuses.
+
 use super::*;
 use crate::{Fault, Members, Presence, Response, RollbackCost, SliceSpace, SliceStatus, Stamp};
 use shardmap::generations::{SnapshotState, VolumeGenerations};

@@ -1,4 +1,5 @@
-//! The state of commands in progress, and the actions that wait for a journal entry.
+//! Records the state of each command that the store is executing (`Active`), and what the store must do next when a
+//! journal entry becomes durable (`Waiter`), such as starting a write or sending a response.
 
 use super::errors::StoreFault;
 use super::freed::Freed;

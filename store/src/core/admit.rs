@@ -1,4 +1,5 @@
-//! Command admission: checks the session, range and generation of each command, and dispatches it.
+//! Admits each command that arrives at the store: checks the client's session, the block range and the generation (the
+//! writable head or a snapshot), and passes the command to its handler.
 
 use super::errors::StoreFault;
 use super::generations::Change;

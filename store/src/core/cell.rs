@@ -1,5 +1,6 @@
-//! Cells of the extent map. A cell describes one extent in one generation: its physical extent, and the states of its
-//! sixteen blocks as two-bit lanes of a word. Generations are overlaid with bit arithmetic on these words.
+//! Defines the entry of the extent map, a *cell*. It describes one 64 KiB extent in one generation (a snapshot or the
+//! writable head): its physical extent, and the states of its sixteen blocks as two-bit lanes of a word. Generations
+//! are overlaid with bit arithmetic on these words.
 
 use super::format::page::ABSENT;
 

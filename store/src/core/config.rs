@@ -1,4 +1,5 @@
-//! The configuration with which the shell starts the core.
+//! The settings with which a store's state machine starts: properties of the device, such as its write cache and trim
+//! support, and options for opening it.
 
 use super::revert_detection::RevertCheck;
 

@@ -1,4 +1,8 @@
-//! Control commands: creating and deleting slices, membership stamps, ticks, write-intent bits and presence queries.
+//! Executes the commands that manage a slice (a store's part of a volume). They create and delete slices, record the
+//! membership (*stamp*), advance the logical clock (*tick*), and set, read and clear write-intent bits.
+//!
+//! `read_presence` lists the blocks that were written or zeroed between two snapshots. It thereby computes this store's
+//! part of the incremental set of a backup, and also tells a resilver which blocks to copy.
 
 use super::cell::known_lanes;
 use super::checksum_cache::AfterWrite;

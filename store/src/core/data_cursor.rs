@@ -1,5 +1,5 @@
-//! A cursor over all stored data that stays valid while the data changes. The scrub and offline checks use it. It
-//! visits cells in order of slice, extent and generation.
+//! Iterates over all data in a store, for the scrub and for offline checks. The cursor stays valid while the data
+//! changes. It visits the entries of the extent maps (cells) in order of slice, extent and generation.
 
 pub use super::format::cursor::Cursor;
 

@@ -1,4 +1,5 @@
-//! Flush processing. A flush run flushes the device and then journals the map changes whose data is now durable.
+//! Executes flush commands. Each *flush run* flushes the device, and then journals the changes to the extent map whose
+//! data is now durable.
 //!
 //! Only one run is active at a time, and later flush commands wait together for the next one. A flush that arrives
 //! after the device flush was submitted joins the active run only if no write has completed in between.

@@ -1,4 +1,5 @@
-//! The list of extents that a deletion or a merge frees.
+//! Iterates over the physical extents that are freed when a slice is deleted or a deleted snapshot is merged. A slice
+//! can have many millions of extents, so they are enumerated lazily.
 
 use super::leaf::Leaf;
 use std::collections::{BTreeMap, btree_map};

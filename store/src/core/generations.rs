@@ -1,4 +1,5 @@
-//! The generations of a slice: creating, completing and deleting snapshots, and which generations accept writes.
+//! Creates, completes and deletes the snapshots of a slice (a store's part of a volume). Each snapshot is a numbered
+//! *generation*, and so is the writable *head*. This module also decides which generations accept writes.
 //!
 //! A change takes effect when its journal entry is durable. Each slice has one change in flight at a time, and the
 //! others wait in a queue.

@@ -1,4 +1,5 @@
-//! Instant restore in the store: slices that serve IO while their data is still being fetched from a backup.
+//! Implements instant restore in the store: a slice (the store's part of a volume) serves IO while its data is still
+//! being fetched from a backup.
 //!
 //! Such a slice starts with an empty complete snapshot and a head that receives writes. The snapshot's
 //! content never changes, so the order and the source of its blocks do not matter. Clients never write to the snapshot,

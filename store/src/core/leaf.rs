@@ -1,4 +1,5 @@
-//! A leaf of the extent map: one part of a shard (at most 64 MiB), across all generations.
+//! Maps the blocks of a volume to physical extents. A *leaf* is the extent map of one part of a shard (at most 64 MiB),
+//! across all generations (the snapshots and the writable head).
 //!
 //! A *cell* describes one extent in one generation. The *base* is the generation that first wrote to the leaf. Its
 //! cells take four bytes per extent, and more only for extents with mixed block states. The cells of the other

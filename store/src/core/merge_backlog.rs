@@ -1,4 +1,5 @@
-//! The parts of a slice that still need merging, and the copies that have failed.
+//! Tracks the work that remains to reclaim the space of a slice's deleted snapshots (see `merge.rs`): the leaves of the
+//! extent map that may still need merging, and the extents whose blocks could not be copied and await a retry.
 
 use std::collections::{BTreeMap, BTreeSet};
 

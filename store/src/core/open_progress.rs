@@ -1,4 +1,5 @@
-//! The state of a store that is being opened: the pending reads and the metadata that has been loaded.
+//! Holds the intermediate state while a store is being opened (see `open.rs`): the device reads that are pending, and
+//! the metadata that has been loaded so far.
 
 use super::format::directory::PageCopy;
 use super::leaf::{CellsPage, Leaf};

@@ -1,4 +1,4 @@
-//! Tracks which blocks of a slice have been restored from a backup.
+//! Tracks which blocks of a slice (a store's part of a volume) an instant restore has already fetched from the backup.
 
 use super::generations::Generations;
 use shardmap::dirty::BlockSet;

@@ -1,8 +1,8 @@
 //! Detects and handles a store that was reverted to an older image, alone or together with its machine.
 //!
 //! The device alone cannot reveal a revert, because an older image is fully consistent. The store therefore keeps a
-//! history of open IDs (`Lives`), and metad and clients remember the last ID that they received. A store whose
-//! history lacks that ID was reverted.
+//! history with an ID for each time it was opened (`OpenHistory`), and metad and clients remember the last open ID that
+//! they received. A store whose history lacks that ID was reverted.
 //!
 //! A reverted store opens only after the server has asked metad which of its slices cannot be resilvered from other
 //! replicas. Those slices keep their data. The store treats everything else as lost: it starts a new incarnation, and

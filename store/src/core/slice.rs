@@ -1,4 +1,5 @@
-//! The in-memory state of a slice: extent map, generations, write-intent bits and session.
+//! Holds the in-memory state of a *slice*, the part of one volume that this store holds: its extent map, its
+//! generations (the snapshots and the writable head), its write-intent bits and the client's session.
 
 use super::errors::StoreFault;
 use super::format::page::{LEAF_BLOCKS, PageHead, PageKind};

@@ -1,4 +1,5 @@
-//! Counts the allocated space of each slice, in bounded steps.
+//! Counts the space that each slice (a store's part of a volume) has allocated, for usage reports. The count runs in
+//! bounded steps, so that it does not delay IO.
 
 use super::Core;
 use super::data_cursor::Cursor;

@@ -1,4 +1,5 @@
-//! Descriptions and status reports of stores and slices.
+//! Defines the types that describe a store and its slices (its parts of volumes) to callers: the specification and
+//! state of a slice, the store's space usage, and the results of opening, scrubbing and repairing.
 
 use shardmap::map::Shape;
 use shardmap::units::{Epoch, Generation, Incarnation, Lba, Nsid, OpenId, VolumeId, WriteTick};

@@ -1,6 +1,5 @@
-//! Checksum handling in the IO path. Reads are verified before they complete, and writes update the checksums.
-//! Checksums are written to the device before a write-intent bit is cleared and before a merge maps the blocks that it
-//! copied.
+//! Verifies block checksums before a read completes, and updates them on writes. Checksums are written to the device
+//! before a write-intent bit is cleared, and before the merge of a deleted snapshot maps the blocks that it copied.
 
 use super::checksum_cache::{AfterWrite, Check, Checksums, Requester, Span, VerifyResult};
 use super::errors::StoreFault;

@@ -1,4 +1,5 @@
-//! The write path.
+//! Executes writes. Snapshots are copy-on-write: each generation (a snapshot or the writable head) has its own entries
+//! in the extent map, called *cells*.
 //!
 //! A block that is present in a cell owned by the writing generation is overwritten in place. A first write goes to the
 //! generation's own extent before the map refers to it, and the map change is durable before the next flush completes.

@@ -1,5 +1,5 @@
-//! Discard and write-zeroes. Blocks get the zero state instead of the absent state, so that they hide older
-//! generations. A discard also frees extents that no longer hold data.
+//! Executes discard and write-zeroes commands. The extent map records the blocks as zero instead of absent, so that
+//! they hide the data of older snapshots. A discard also frees extents that no longer hold data.
 
 use super::cell::{Cell, lanes, present_lanes, with_state};
 use super::clones::{ParentChain, visible_states};

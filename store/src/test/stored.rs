@@ -1,5 +1,5 @@
-//! Compatibility test for stores with failed blocks that earlier releases wrote (`tests/stored`). Those blocks must
-//! stay failed until they are written, and all other blocks must be readable.
+//! Tests compatibility with store images that earlier releases wrote (`tests/stored`), which contain blocks whose last
+//! write failed. Reads of those blocks must fail until they are rewritten, and all other blocks must be readable.
 
 use super::*;
 use std::process::Command;

@@ -1,5 +1,5 @@
-//! A simulated kernel driver, single-block volume and host, around a ublk server that uses the real
-//! state machines.
+//! Simulates the environment of a ublk server for `tag_trace.rs`: the kernel driver, a volume of one block, and the
+//! host that issues IO. The server itself uses the real state machines.
 
 use std::fmt::Write as _;
 use ublk::TagIndex;

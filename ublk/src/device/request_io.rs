@@ -1,5 +1,5 @@
-//! The IO of the ublk request path. It performs the effects of [`Tags`] on the reactor: fetch and
-//! commit commands, buffer allocation and payload copies.
+//! Performs the IO of the ublk request path on the reactor, as the [`Tags`] state machine directs: it fetches requests
+//! from the kernel, allocates buffers, copies payloads and commits results.
 
 use super::{Device, RequestOp, UblkEvent};
 use crate::error::DeviceError;

@@ -1,3 +1,5 @@
+//! Tests of `Device` with a mock IO driver: serving requests, and starting, resizing and stopping the device.
+
 use super::*;
 use crate::control::DeviceState;
 use crate::uapi::{self, IoDesc};

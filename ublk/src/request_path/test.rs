@@ -1,3 +1,5 @@
+//! Tests of the state machine that tracks each ublk request from fetch to commit.
+
 use super::*;
 use crate::limits::BLOCK_BYTES;
 

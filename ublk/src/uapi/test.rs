@@ -1,3 +1,5 @@
+//! Checks the structure layouts and constants of `uapi.rs` against the kernel bindings in `libublk-rs-sys`.
+
 use super::*;
 use libublk_rs_sys as oracle;
 

@@ -1,5 +1,5 @@
-//! Attaching a volume (rules A1 to A6): open the slice on every store, remove the members that do not answer, then
-//! serve IO. This file also ends a failed attach and fails the device.
+//! Attaches a volume (rules A1 to A6): opens its slice on every store, removes the stores that do not answer from the
+//! in-sync set, and then serves IO. This file also ends a failed attach and fails the block device.
 
 use super::replicas::Replica;
 use super::{

@@ -1,4 +1,5 @@
-//! The layout of a volume: which store occupies each replica slot, and which stores hold a given block.
+//! Maps a block of the volume to the stores that hold it, and records which store occupies each of the volume's
+//! numbered replica slots.
 
 use super::event::Command;
 use super::members::{MEMBERS_MAX, Members, Position};

@@ -1,4 +1,5 @@
-//! The in-sync set (ISR; rules D3 and D4): its members, changes to it, and the stores that are stamped with it.
+//! Maintains the volume's in-sync set (ISR; rules D3 and D4): the stores that have every acknowledged write, which are
+//! called *members*. It tracks changes to the set, and which stores have recorded it durably (are *stamped*).
 //!
 //! metad commits every change before the client acknowledges a write under the new membership.
 

@@ -1,4 +1,5 @@
-//! The purpose of each command, copy and flush, which selects the handler for its completion.
+//! Defines the tags that record why the client issued each store command, copy between replicas or flush, for example
+//! for a host request or a resilver. When the operation completes, its tag selects the handler.
 
 use super::event::{CommandKind, CopyId, OpId};
 use shardmap::units::{Generation, MembershipSeq, RegionIndex};

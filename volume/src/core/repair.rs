@@ -1,5 +1,5 @@
-//! Copies between replicas, shared by resilver, snapshot catch-up, reconciliation and read repair. A copy reads one
-//! replica and writes to others, under the range lock.
+//! Copies blocks between replicas, for resilver, snapshot catch-up, reconciliation after a crash and read repair. Each
+//! copy reads one replica and writes to others, under the range lock.
 //!
 //! `repair/corrupt_blocks.rs` repairs a corrupt block that a read has found. The other modules bring replicas back in
 //! sync.

@@ -1,4 +1,5 @@
-//! The client's state for each replica: what it knows about the store, its session there, and the commands in flight.
+//! Tracks each replica of a volume from the client's side: what the client knows about the store, its session with that
+//! store, and the commands in flight to it.
 
 mod sessions;
 mod slow_members;

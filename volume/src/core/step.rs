@@ -1,4 +1,5 @@
-//! The context of one step of the state machine: the current time and the effects produced so far.
+//! Defines the context that each event handler of the replication state machine receives: the current time, and the
+//! list of actions (effects) that the caller must perform after the step.
 
 use super::event::{Effect, HostFault, OpId, Timer, TraceEvent};
 use shardmap::units::Moment;

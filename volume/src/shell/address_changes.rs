@@ -1,5 +1,5 @@
-//! Follows slices to a new address. That happens when a server restarts with another address, a disk is moved to
-//! another server, or the volume moves to another store.
+//! Reconnects an attached volume when the network address of one of its stores changes. That happens when a server
+//! restarts with another address, a disk is moved to another server, or the volume moves to another store.
 
 use super::Volumes;
 use super::associations::Path;

@@ -1,5 +1,5 @@
-//! The NVMe/TCP associations to the storageds. All volumes share them, and they are reconnected while any volume needs
-//! them.
+//! Manages the NVMe/TCP connections (*associations*) to the storage servers. All volumes share them, and they are
+//! reconnected while any volume needs them.
 //!
 //! Each server has one association, which carries the commands of all volumes to all of its stores. An unresponsive
 //! store must not block the others. So each store has its own queues, and may not have more commands in flight than the

@@ -1,4 +1,5 @@
-//! Carries out the effects of the cores as NVMe/TCP requests and timers, and passes the answers back to them as events.
+//! Carries out the actions (effects) that the replication state machines request, as NVMe/TCP requests and timers, and
+//! passes the answers back to them as events.
 
 use super::volume_state::CopyBuffer;
 use super::{PendingCommand, Volumes, is_zero, nvme_requests, timer_value};

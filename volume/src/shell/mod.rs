@@ -1,5 +1,5 @@
-//! The shell of the replication client. It sends the commands of the cores to the stores over NVMe/TCP and returns the
-//! answers, and makes no replication decisions.
+//! Performs the IO of the replication client. This *shell* sends the commands of the state machines in `core` to the
+//! stores over NVMe/TCP and returns the answers. It makes no replication decisions.
 //!
 //! All volumes of one reactor share one association per storaged. A read lends each part of the host's buffer to one
 //! request at a time. A write lends clones of one immutable buffer. Resilver copies take their buffers from the arena.

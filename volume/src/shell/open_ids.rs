@@ -1,4 +1,5 @@
-//! Tracks the last open ID that each store of a volume reported to metad or to this client.
+//! Helps to detect a store that was reverted to an old disk image. An *open ID* identifies one opening of a store. This
+//! module tracks the last one that each store of a volume reported to metad or to this client.
 //!
 //! The client sends it whenever it opens the slice. A store that was reverted to an old disk image detects that from
 //! the ID, before it serves any read.

@@ -1,4 +1,5 @@
-//! Tests of the shell against this project's NVMe/TCP target, over the simulated network.
+//! Tests of the replication client's IO layer (the shell) against this project's NVMe/TCP target, over the simulated
+//! network.
 
 mod address_changes;
 mod cluster;

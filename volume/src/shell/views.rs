@@ -1,4 +1,5 @@
-//! Opens views, which read a snapshot independently of the client that has the volume attached.
+//! Opens views. A *view* gives read-only access to a snapshot, independently of the client that has the volume
+//! attached.
 
 use super::volume_state::{Core, VolumeState};
 use super::{GrantFault, Volumes};

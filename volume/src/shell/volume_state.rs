@@ -1,4 +1,5 @@
-//! The shell's state for one volume: its core, its buffers and its counters.
+//! Holds what the client's IO layer (the shell) keeps for each volume: its replication state machine, the buffers of
+//! its host requests and of its copies between replicas, and its counters.
 
 use super::associations::Path;
 use super::open_ids::OpenIds;

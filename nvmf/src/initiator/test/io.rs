@@ -1,3 +1,5 @@
+//! Tests of the initiator's data path against the mock target: reads and writes, digests, batching and vendor commands.
+
 use super::*;
 use crate::proto::sqe::{CDW12_DEALLOCATE, CDW12_FUA};
 use slice::wire::Frame;

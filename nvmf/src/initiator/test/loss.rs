@@ -1,3 +1,5 @@
+//! Tests of how the initiator handles a lost or failed connection to a target. Every request must be returned once.
+
 use super::*;
 use crate::proto::pdu::FatalError;
 use proptest::prelude::*;

@@ -1,4 +1,5 @@
-//! The events, effects and input requests (`Need`) of the controller state machine.
+//! Defines the interface of the NVMe/TCP controller state machine: the events that it receives, the effects that its
+//! caller must perform, and `Need`, which tells the caller what input a connection requires next.
 
 use crate::proto::pdu::{FatalError, Header};
 use crate::proto::sqe::Sqe;

@@ -1,5 +1,5 @@
-//! The command slots of one controller connection. A slot is looked up by its index (TTAG), never
-//! by cid.
+//! Tracks the commands in progress on one controller connection, each in a slot of a table. A slot is looked up by its
+//! index, which is the transfer tag (TTAG), and never by the command identifier (cid) that the host chose.
 
 use super::super::sqe::Sqe;
 

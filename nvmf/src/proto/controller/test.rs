@@ -1,3 +1,5 @@
+//! Groups the unit tests of the NVMe/TCP controller state machine.
+
 mod bench;
 mod malformed;
 mod session;

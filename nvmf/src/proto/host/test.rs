@@ -1,3 +1,5 @@
+//! The harness and helpers for the unit tests of the NVMe/TCP host state machine.
+
 use super::*;
 use crate::proto::cqe::Cqe;
 use crate::proto::fabrics::{self, ConnectCommand};

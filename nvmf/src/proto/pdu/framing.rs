@@ -1,4 +1,4 @@
-//! Framing: digests, padding, and the checks of a common header.
+//! Frames NVMe/TCP PDUs: handles digests and padding, and validates the common header that starts every PDU.
 
 use super::{
     CommonHeader, DIGEST_BYTES, Digests, FLAG_DDGST, FLAG_HDGST, FatalError, Fes, Header, PduKind,

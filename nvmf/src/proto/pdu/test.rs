@@ -1,3 +1,5 @@
+//! Tests of encoding, decoding and validating NVMe/TCP PDU headers.
+
 use super::*;
 use crate::proto::sqe::{self, Sgl};
 use crate::proto::status::Status;

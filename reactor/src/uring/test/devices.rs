@@ -1,3 +1,5 @@
+//! Tests of the `uring` driver on loop block devices: exclusive opening, writes and discards.
+
 use super::*;
 use std::path::PathBuf;
 use std::process::Command;

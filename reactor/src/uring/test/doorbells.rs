@@ -1,3 +1,5 @@
+//! Tests of waking a reactor from another thread (doorbells). No wake-up may be lost.
+
 use super::*;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};

@@ -1,3 +1,5 @@
+//! Tests of the `uring` driver on files: opening, exclusive access, reads, writes and discards.
+
 use super::*;
 use std::path::PathBuf;
 

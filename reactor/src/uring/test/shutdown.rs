@@ -1,3 +1,5 @@
+//! Tests of shutting down the `uring` driver while operations are in flight.
+
 use super::*;
 
 /// Records each result and resubmits the op, until it has 20 results.

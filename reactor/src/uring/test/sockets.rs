@@ -1,3 +1,5 @@
+//! Tests of the `uring` driver on TCP sockets: connecting, sending, receiving, cancelling and closing.
+
 use super::*;
 
 fn recv(socket: Handle, into: BufMut) -> Op {

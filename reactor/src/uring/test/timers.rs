@@ -1,3 +1,5 @@
+//! Tests of the `uring` driver's timers, and that an idle reactor sleeps until the next one is due.
+
 use super::*;
 
 #[test]

@@ -1,4 +1,5 @@
-//! A position among the cells of a store. The superblock records one, so that the scrub resumes after a restart.
+//! Defines `Cursor`, the position of a scan over a store's extent maps. The superblock records one, so that the scrub
+//! resumes where it stopped after a restart.
 
 /// A cursor position. It refers to the cell at this position or, if there is none, to the next cell.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]

@@ -1,4 +1,5 @@
-//! The format of the segment table, which lists the segments that growths have added to the layout.
+//! The format of the segment table. Each time a store grows into an enlarged device, the added space becomes a new
+//! *segment* of the layout, which this table lists.
 //!
 //! A store that has grown *n* times has a table of *n* segments in copy *n* mod 2. The next growth writes the other
 //! copy, so the current table stays valid until a superblock commits the new one.

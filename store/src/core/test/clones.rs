@@ -1,4 +1,5 @@
-//! Tests of clones, one rule each. `generations` tests them with crashes and random histories.
+//! Tests of copy-on-write clones. Each test checks one rule. `generations.rs` tests clones with crashes and random
+//! histories.
 
 use super::generations::read_all;
 use super::world::{World, clone_of, create, range, write, zero};

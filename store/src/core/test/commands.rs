@@ -1,4 +1,5 @@
-//! Constructors for test commands. They address the head of a slice unless they take a generation.
+//! Helper functions that build store commands for tests. A command addresses the current contents of a slice (its
+//! head), unless the function takes a generation number.
 
 use super::world::{range, spec};
 use crate::core::io::{Command, Local};

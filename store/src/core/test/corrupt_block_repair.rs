@@ -1,4 +1,5 @@
-//! Tests of healing. A heal must write only the block's original content, whatever runs concurrently.
+//! Tests of repairing a corrupt block with data from another replica (a *heal*). A heal must write only the block's
+//! original content, whatever runs concurrently.
 
 use super::checksums::{copies, corrupt_block, snapshot, until_copying, world};
 use super::device::{Coin, Content};

@@ -1,5 +1,5 @@
-//! Random histories of writes, zeroes, snapshots and deletions, with crashes at any point. Every remaining generation
-//! must match the model, and the space of deleted generations must be freed.
+//! Tests snapshots with random histories of writes, zeroes, snapshots and deletions, with crashes at any point. Every
+//! remaining snapshot and the head must match the reference model, and the space of deleted snapshots must be freed.
 
 use super::crash::{clean, stop_and_start};
 use super::device::Coin;

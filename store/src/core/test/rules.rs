@@ -1,4 +1,5 @@
-//! Tests of individual rules of the store's core, one test per rule.
+//! Scripted tests of the store's guarantees, one test each: for example the order of durable writes, fencing,
+//! write-intent bits, and the handling of device errors and of a full store.
 
 use super::checksums::snapshot;
 use super::crash::stop_and_start;

@@ -1,4 +1,5 @@
-//! Test helpers for failed (torn) writes and what reads may return after them, and for counting crash states.
+//! Test helpers that fail a write part-way (a torn write) and decide which later reads may fail because of it. Other
+//! helpers count and identify the states that a power cut could leave, for `crash_states.rs`.
 
 use super::model::written;
 use super::world::{Outstanding, Pending, World};

@@ -1,6 +1,6 @@
-//! The read path (rules R1 to R3). A read goes to one member that is known to hold the last write, and fails over to
-//! the next one after an error. An allocation query is ordered and retried like a read, but reads the extent map
-//! instead of the data.
+//! Serves reads (rules R1 to R3). A read goes to one in-sync store that is known to hold the last write, and fails over
+//! to the next one after an error. A query for allocated blocks is ordered and retried like a read, but reads the
+//! extent map instead of the data.
 
 use super::Piece;
 use crate::core::event::presence_of;

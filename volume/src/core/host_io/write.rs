@@ -1,5 +1,5 @@
-//! The write path (rules W1 to W6), also for discards and write-zeroes. A write goes to every store in the write set,
-//! and is acknowledged when all required stores have answered on their current sessions.
+//! Replicates writes, discards and write-zeroes (rules W1 to W6). A write goes to every store that currently receives
+//! writes (the *write set*), and is acknowledged when all required stores have answered on their current sessions.
 
 use super::{Piece, Request, Stage};
 use crate::core::layout::Layout;

@@ -1,5 +1,5 @@
-//! Stamping: writes the membership durably to every member (rules D4 and T4), because the next attach may have to learn
-//! it from any one of them.
+//! Writes a durable copy of the volume's in-sync set (a *stamp*) to every store in that set (rules D4 and T4), because
+//! the next attach may have to learn the set from any one of them.
 
 use crate::core::replicas::Replica;
 use crate::core::{Command, Members, Position, Purpose, Replicator, Step, TraceEvent};

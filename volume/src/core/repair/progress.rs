@@ -1,5 +1,5 @@
-//! Progress reports of a resilver or snapshot catch-up. They are shown to the operator, and metad uses them to retain
-//! the snapshots that the copy needs (rule N10).
+//! Reports the progress of copying data and missed snapshots to an out-of-sync store (resilver and snapshot catch-up).
+//! The operator sees the reports, and metad uses them to retain the snapshots that are still needed (rule N10).
 
 use crate::core::{Effect, Progress, Replicator, Step};
 use crate::limits::PROGRESS_MS;

@@ -1,4 +1,5 @@
-//! The life cycle of sessions: opening a slice when its connection comes up, handling a lost connection, and reopening.
+//! Manages the client's session with each store of a volume. It opens the store's part of the volume (its slice) when
+//! the connection comes up, handles a lost connection, and reopens the slice afterwards.
 
 use super::{Eviction, Replica, Session};
 use crate::core::{

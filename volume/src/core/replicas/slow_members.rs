@@ -1,5 +1,5 @@
-//! Detection of slow members, which are removed like failed ones (rules D1 and D9), and the choice of the fastest
-//! replica for a read.
+//! Detects slow stores in the in-sync set (*members*), which are removed like failed ones (rules D1 and D9). Also
+//! chooses the fastest replica for a read.
 //!
 //! A member is slow if it leaves a write or flush unanswered for [`Config::slow_ms`](crate::core::Config::slow_ms)
 //! while another member of each of its shards keeps up. If no member keeps up, the cause is not the store. The timer is

@@ -1,4 +1,4 @@
-//! Tests of degraded operation: members that are offline, slow or suspect.
+//! Tests of a volume whose in-sync stores go offline, become slow or may have lost unflushed writes (are *suspect*).
 
 use super::script::{
     MS, Script, any, ask, at, command_to, config, done, failed, grant, is_read, is_write, members,

@@ -1,4 +1,5 @@
-//! Tests of rule T4: a store that has joined can be the only member left only after an older member has the new stamp.
+//! Tests of rule T4. A store that has just joined the in-sync set may become its only member only after an older member
+//! has durably recorded the new set (its *stamp*). Otherwise a restored metad could accept an outdated set.
 
 use super::script::{MS, Script, ask, at, done, grant, members, sends, write};
 use crate::core::{Answer, AttachFault, Command, Effect, Event, Grant, Members, StoreState, Timer};

@@ -1,4 +1,5 @@
-//! Tests of rule D2: a member is removed only after the remaining members have proved that they are alive.
+//! Tests of rule D2: a store is removed from the in-sync set only after the remaining stores have proved that they are
+//! alive.
 
 use super::script::{MS, Script, ask, at, command_to, is_read, members, range};
 use crate::core::{

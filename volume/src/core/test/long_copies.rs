@@ -1,5 +1,5 @@
-//! Tests of long copies to blank stores: snapshots are deleted meanwhile, other stores wait, and the target already has
-//! some of the data.
+//! Tests of long-running resilvers to new stores. They cover snapshots that are deleted during the resilver, other
+//! stores that wait for their turn, and a target that already has some of the data.
 
 use super::resilvering::copied;
 use super::script::{MS, Script, ask, config, done, grant, is_write, range, write};

@@ -1,5 +1,5 @@
-//! Tests of offline resilvers, in which no host has the volume (ADR 0006). Offline members are waited for, unless a
-//! snapshot is pending.
+//! Tests of offline resilvers, which a storaged performs while no host has the volume attached (ADR 0006). The resilver
+//! waits for in-sync stores that are offline, unless a snapshot is pending.
 
 use super::script::{
     MS, Script, ask, at, config, failed, grant, is_write, members, range, sends, write,

@@ -1,4 +1,5 @@
-//! Scripted tests of views.
+//! Scripted tests of views, which give read-only access to one snapshot: which stores a view reads from, and how it
+//! fails over between them.
 
 use super::script::{MS, at, members, presence, range};
 use crate::core::{

@@ -1,4 +1,4 @@
-//! Tests of slices whose address changes while the volume is attached.
+//! Tests of a volume whose stores change their network address while it is attached.
 
 use super::cluster::{Cluster, VOLUME};
 use crate::api::VolumeEvent;

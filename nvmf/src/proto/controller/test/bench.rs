@@ -1,4 +1,4 @@
-//! An in-memory test shell for the controller. It takes byte streams, collects the PDUs sent, and
+//! A test harness that runs the controller state machine in memory. It takes byte streams, collects the PDUs sent, and
 //! serves a small namespace.
 
 use crate::proto::controller::*;

@@ -1,3 +1,5 @@
+//! Tests of the host's connection setup: the commands that it sends, timeouts, and which controllers it refuses.
+
 use super::*;
 
 #[test]

@@ -1,5 +1,5 @@
-//! Group snapshots in the simulation. The fake metad plays the other volumes of the group, which hold their writes
-//! early, late or never.
+//! Simulates group snapshots, which are crash-consistent across several volumes. The fake metad stands in for the other
+//! volumes of the group, which pause their writes early, late or never.
 
 use super::{MS, SimEvent, World};
 use shardmap::generations::SnapshotStep;
