@@ -1,4 +1,5 @@
-//! The volumes that are attached on a host. Each one connects a replication client to a device of the front end.
+//! Manages the volumes that are attached on a host. For each one, it connects the replication client, which performs IO
+//! on the stores, to the device that applications use, such as a ublk block device.
 //!
 //! ```text
 //! Attaching ──sessions open──► Device ──detach──► Leaving ──device removed──► Detaching ──► detached

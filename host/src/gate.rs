@@ -1,4 +1,5 @@
-//! The gate between front ends and volumes: requests in bytes go in, and requests in 4 KiB blocks come out.
+//! Converts the byte-addressed IO requests of the front ends (ublk and NBD) into the 4 KiB block requests that volumes
+//! accept.
 //!
 //! A request to a volume with 4096-byte sectors passes unchanged. Requests to a volume with 512-byte sectors go through
 //! an [`Emulator`], which turns partial blocks into read-modify-write cycles.

@@ -1,4 +1,5 @@
-//! The health of a volume: one value that lists, metrics, alerts and the dashboard all show.
+//! Summarizes the state of a volume's replicas as one health value, which lists, metrics, alerts and the dashboard all
+//! show.
 //!
 //! It is computed from a [`VolumeView`] and is not sent over the wire, so it is also correct for the views of an
 //! earlier metad.

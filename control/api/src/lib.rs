@@ -1,5 +1,5 @@
-//! The interface of metad: its requests and responses, the [`client`] that daemons and `ubsctl` use, and the local
-//! socket of a [`host`]. This crate depends on neither openraft nor LMDB.
+//! Defines the interface of metad, the metadata service: its requests and responses, the [`client`] that daemons and
+//! `ubsctl` use, and the local socket of a [`host`]. This crate depends on neither openraft nor LMDB.
 
 #[cfg(test)]
 #[path = "../../state/src/test/commands.rs"]

@@ -1,4 +1,5 @@
-//! One Cap'n Proto connection to a metad member: message limits and socket options. Dropping a link closes it.
+//! Opens a Cap'n Proto RPC connection (`Link`) to one metad member, and sets its message size limits and TCP options.
+//! Dropping a link closes the connection.
 
 use capnp::message::ReaderOptions;
 use capnp_rpc::rpc_twoparty_capnp::Side;

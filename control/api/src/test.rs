@@ -1,4 +1,5 @@
-//! Tests that every message survives a round trip, and still means what it meant to earlier releases.
+//! Tests that every metad message is unchanged after encoding and decoding, and that its encoding stays compatible with
+//! earlier releases.
 
 mod generator;
 

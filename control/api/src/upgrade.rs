@@ -1,4 +1,5 @@
-//! The upgrade status of a cluster: which level each daemon supports.
+//! Describes the progress of a rolling upgrade: the cluster's *level* (the version of metad's state and commands) and
+//! the newest level that each daemon supports. The level can be raised only when the daemons support it.
 
 use control_state::{Refusal, RefusalCode};
 use serde::Serialize;

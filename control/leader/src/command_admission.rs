@@ -1,7 +1,7 @@
-//! What the leader checks in a client's command, and what it adds, before the command is proposed.
+//! Checks a client's command against the leader's health reports, and completes it, before it is proposed to Raft.
 //!
-//! The state machine must be deterministic, so it cannot read health reports. The leader writes what it has observed into
-//! the command instead.
+//! The state machine must be deterministic, so it cannot read health reports. The leader writes what it has observed
+//! into the command instead.
 
 use crate::events::daemon_name;
 use crate::maintenance_mode::UNREADABLE_MAX;

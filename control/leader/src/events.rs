@@ -1,4 +1,5 @@
-//! Changes in the leader's memory that are written to the event log.
+//! Turns the leader's observations into entries of the cluster's event log, for example that a daemon went offline or a
+//! resilver began. The leader observes these in memory only, so it must propose a command to record each one.
 
 use crate::Leader;
 use control_api::{Liveness, Reporter, ResilverOutcome, ResilverReport};

@@ -1,4 +1,5 @@
-//! What daemons have reported to this leader. It is kept in memory only, and lost when the term ends.
+//! Keeps the latest health report of each storaged and clientd, from which the leader learns which daemons and stores
+//! are online and how resilvers progress. The reports are kept in memory only, and are lost when the Raft term ends.
 
 use crate::Program;
 use crate::events::Event;

@@ -1,4 +1,5 @@
-//! Answers to queries, which combine the replicated state with the health reports.
+//! Answers the queries that list servers, stores, hosts, volumes and other objects. Each answer combines the replicated
+//! state with the daemons' latest health reports.
 
 use crate::{LeaderView, Page};
 use control_api::health::{Assessment, HealthSummary, assess};

@@ -1,7 +1,8 @@
-//! Detects that all members of metad were reverted to old copies and started without `--recover` (ADR 0038).
+//! Detects that metad has lost committed log entries, because the data directories of all members were reverted to old
+//! copies and started without `--recover` (ADR 0038).
 //!
-//! The watch of a daemon names the index of the last list that it received. Only committed lists are sent, so a leader
-//! that has applied every committed entry can have an older list only if committed entries were lost.
+//! When a daemon watches its desired state, it sends the log index of the last version that it received. Only committed
+//! versions are sent, so an up-to-date leader can have an older version only if committed entries were lost.
 
 use crate::events::daemon_name;
 use control_api::Reporter;

@@ -1,4 +1,5 @@
-//! Maintenance mode: which replicas count when a server enters it, and its end when the time has expired.
+//! Supports maintenance mode, in which a server may be offline without being replaced. Finds the replicas on other
+//! servers that are unavailable, so that an unsafe request can be refused, and ends the mode when its time has expired.
 
 use crate::LeaderView;
 use control_api::Liveness;

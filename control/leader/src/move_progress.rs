@@ -1,5 +1,5 @@
-//! Detects moves that make no progress, whatever the cause, so that they do not count against their stores' limits of
-//! concurrent moves.
+//! Detects replica moves that have stalled, whatever the cause. Each store allows only a few concurrent moves, and a
+//! stalled move does not count against that limit, so it cannot block the others.
 
 use control_api::{Reporter, ResilverReport};
 use control_state::placement::moves::is_moving;

@@ -1,4 +1,4 @@
-//! The leader's part in offline resilvers (ADR 0006), in which a storaged repairs a volume that no host has attached.
+//! Supervises offline resilvers (ADR 0006), in which a storaged repairs a volume that no host has attached.
 //!
 //! The state machine assigns the server. The leader uses the health reports to decide whether that server can start
 //! now, and whether another one should take over.

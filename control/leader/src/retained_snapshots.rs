@@ -1,4 +1,4 @@
-//! A snapshot that is deleted while a resilver copies it is retained until the target store has it (rule N10).
+//! Postpones the deletion of a snapshot that a resilver is copying, until the target store has it (rule N10).
 //!
 //! Otherwise the resilver would have to compare everything that it has copied with the next snapshot. With hourly
 //! backups, the resilver of a large volume would never finish. No decision here affects the safety of data.

@@ -1,5 +1,5 @@
-//! Decides when a store that was reverted to an old image may discard its replicas: only while another store serves the
-//! newer data.
+//! Decides when a store whose disk was reverted to an old image, for example by a VM snapshot, may discard its outdated
+//! replicas. It may do so only while another store serves the newer data.
 
 use crate::LeaderView;
 use control_api::{Liveness, StoreHealth};

@@ -1,5 +1,5 @@
-//! Deletes volumes whose retention in the trash has expired. A volume that is retained for its snapshots is deleted with
-//! the last of them instead.
+//! Permanently deletes the volumes in the trash whose retention period has expired. A deleted volume that is kept
+//! because it still has snapshots is deleted with its last snapshot instead.
 
 use crate::LeaderView;
 use control_state::{Command, Phase};

@@ -1,4 +1,5 @@
-//! Tracks which programs support which level, and decides whether the cluster may be upgraded to the next one.
+//! Tracks the newest *level* (version of metad's state and commands) that each daemon supports, and decides whether the
+//! cluster may be upgraded to the next level.
 //!
 //! A daemon states its level when it connects. A program that states none supports the first level only.
 

@@ -1,4 +1,5 @@
-//! A member of metad: Raft, its LMDB store, the RPC server, bootstrap and recovery.
+//! Implements one member of metad's Raft cluster: consensus, its storage in LMDB, the RPC server, bootstrap and
+//! recovery.
 //!
 //! The replicated state machine is in `control_state`, the leader's policy in `control_leader`, and the messages and
 //! the client in `control_api`. The only unsafe code is one call in `raft::env`.

@@ -1,4 +1,5 @@
-//! The desired state of each daemon: the slices, offline resilvers and attachments that it should have.
+//! Computes the *desired state* that metad sends to each daemon: the slices (parts of volumes) that a server should
+//! hold, the detached volumes that it should resilver, and the volumes that a host should attach.
 //!
 //! It is derived from the replicated state. A daemon watches it by the `desired_index` of its server or host, which is
 //! the log index of the last change with the lineage in the high bits. A watch therefore needs no polling and can

@@ -1,4 +1,5 @@
-//! The secondary index keys of volumes and slices, and how IDs are grouped into table chunks.
+//! Defines the secondary indexes of the volume and slice tables, for lookups by name, host or store without a scan.
+//! Also maps each record's ID to one of its table's copy-on-write chunks (see `table.rs`).
 
 use super::command::ClientId;
 use super::model::{ClientMemory, HostId, Slice, State, Volume};

@@ -1,4 +1,5 @@
-//! The limits of the replicated state, each with its reason.
+//! Defines the limits that metad enforces, such as the maximum numbers of servers, volumes and snapshots, and gives the
+//! reason for each.
 
 use std::ops::RangeInclusive;
 

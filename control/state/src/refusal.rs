@@ -1,4 +1,5 @@
-//! Typed refusals of commands. Each has a code, a sentence that states the problem, and a remedy.
+//! Defines `Refusal`, the error that metad returns when it rejects a command. Each has a code, a sentence that states
+//! the problem, and a remedy.
 
 use serde::{Deserialize, Serialize};
 use shardmap::level::Level;

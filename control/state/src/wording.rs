@@ -1,4 +1,5 @@
-//! Chooses the wording of events and refusals by the cluster's level.
+//! Chooses the text of event log entries and error messages by the cluster's *level* (the version of metad's state and
+//! commands), so that members of different releases stay identical during an upgrade.
 //!
 //! The texts that [`apply`](crate::apply::apply) produces are replicated state, so all members must produce the same
 //! bytes, whichever release they run. A message that was reworded at level 13 is therefore written with `text!`, which

@@ -1,4 +1,4 @@
-//! The controller's calls for snapshots of single volumes.
+//! Implements the CSI controller calls for the snapshots of single volumes. Group snapshots are in `groups.rs`.
 
 use super::metad::{self, named, reconcile, signed, status, volume_by_id_text};
 use super::volumes::{page_limit, size_of, wrong_token};

@@ -1,4 +1,4 @@
-//! Decides the steps that create the volume for a claim.
+//! Decides the steps that create the volume for a Kubernetes persistent volume claim.
 //!
 //! ```text
 //! blank:            CreateVolume ─► slices are ready ─► labels

@@ -1,4 +1,4 @@
-//! Pagination of list calls, and the health condition of a volume.
+//! Splits the results of the CSI list calls into pages, and describes a volume's health as a CSI volume condition.
 
 use control_api::VolumeView;
 use std::num::NonZeroUsize;

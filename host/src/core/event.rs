@@ -1,4 +1,5 @@
-//! The events and effects of the host's state machine.
+//! Defines the inputs (`Event`) and outputs (`Effect`) of the state machine that attaches and detaches a host's
+//! volumes. The state machine performs no IO: its caller carries out the effects and reports the results as events.
 
 use control_state::DesiredAttachment;
 use shardmap::generations::VolumeGenerations;

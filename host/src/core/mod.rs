@@ -1,4 +1,5 @@
-//! The decisions of a client host about its volumes. This module performs no IO.
+//! Decides when a client host attaches, retries and detaches its volumes, and how it splits and orders requests in
+//! 512-byte sectors. This module performs no IO.
 
 pub(crate) mod block_locks;
 mod event;

@@ -1,5 +1,5 @@
-//! Device takeover (rules K1 to K4): decides which stores a new process may trust when a device has outlived the
-//! process that served it.
+//! Decides which stores a restarted clientd may trust when it takes over a block device that outlived the previous
+//! process (rules K1 to K4). A store is trusted only if it still has every write that the device acknowledged.
 
 use shardmap::units::{Epoch, Incarnation, StoreId};
 use std::collections::BTreeMap;

@@ -1,3 +1,6 @@
+//! Tests the host's state machine with scripted events: attaching, retrying and detaching volumes, handling the devices
+//! of an earlier process, and passing on changes of size, snapshots and addresses.
+
 use super::*;
 use control_api::{VolumeHealth, VolumeReport};
 use control_state::{Content, DesiredAttachment};

@@ -1,4 +1,5 @@
-//! The host's state for one volume: the stage of its attachment, its retry backoffs and its health.
+//! Tracks one volume in the host's state machine: how far attaching or detaching it has come, when a failed step is
+//! retried, and the health that is reported to metad.
 
 use control_api::VolumeHealth;
 use shardmap::generations::VolumeGenerations;

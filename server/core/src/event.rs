@@ -1,4 +1,5 @@
-//! The inputs (events) and outputs (effects) of the server's state machine.
+//! Defines the inputs (`Event`) and outputs (`Effect`) of the state machine that manages a storage server's stores. The
+//! state machine performs no IO: storaged carries out the effects and reports the results as events.
 
 use crate::reopen::Fault;
 use control_state::{Command, DesiredSlice, NewServer, Reply};

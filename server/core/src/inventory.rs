@@ -1,4 +1,5 @@
-//! The slices that are on the stores of this server, whether metad knows them or not.
+//! Tracks which volume each slice (NVMe namespace) on this server's stores belongs to, including slices that metad does
+//! not know. This lets the server detect a namespace id that metad has assigned to two volumes.
 //!
 //! A restored metad has no record of the slices that were created after its backup. If it is restored from the same
 //! backup twice, it even gives their namespace ids to new slices. A request for such an id must not reach the old

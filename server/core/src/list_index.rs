@@ -1,5 +1,6 @@
-//! Detects a metad that was reverted to an old copy of its directory. Its desired state would undo changes that this
-//! server has already applied, so the server ignores it.
+//! Detects that metad was reverted to an old copy of its data directory, by comparing the log index of the desired
+//! state that it sends with the index that this server has saved. The server ignores an older desired state, which
+//! would undo changes that it has already applied.
 
 /// The index of the last desired state that the server received before it started.
 #[derive(Clone, Copy, Debug)]

@@ -1,4 +1,5 @@
-//! The server's state machine: admission of hosts, registration with metad, and timers. `disks.rs` handles the stores.
+//! Implements the top level of a storage server's state machine: registers the server with metad, decides when and
+//! which hosts may connect, and runs the timers. `disks.rs` handles the stores.
 
 use crate::desired_slices::DesiredSlices;
 use crate::disks::Disk;

@@ -1,5 +1,5 @@
-//! Garbage collection of snapshots: decides which generations a store drops, namely those that metad has deleted. This
-//! module performs no IO.
+//! Garbage collection of snapshots: decides which *generations* (the stored versions of a volume, one per snapshot) a
+//! store drops, namely those that metad has deleted. This module performs no IO.
 //!
 //! Only metad deletes generations, and a deleted generation never returns. An outdated list from metad can therefore
 //! only cause fewer drops.

@@ -1,5 +1,6 @@
-//! The application on each reactor thread. It routes completions to the NVMe/TCP target, the stores, the offline
-//! resilvers and the healer, and exchanges messages with the control thread.
+//! Runs storaged's work on each reactor (a single-threaded IO event loop). Routes IO completions to the NVMe/TCP
+//! target, the stores, the resilvers of detached volumes and the repair of corrupt blocks, and exchanges messages with
+//! the control thread.
 
 use crate::heal::Healer;
 use crate::messages::{EventSender, ReactorEvent, ReactorRequest, ReactorState};

@@ -1,4 +1,5 @@
-//! The requests with which an instant restore writes the contents of a backup into a slice.
+//! Defines the requests that ask a reactor to write data from a backup into a store. They are used by an *instant
+//! restore*, in which a volume is already in use while its data is fetched from the backup.
 
 use bytes::Bytes;
 use shardmap::dirty::BlockSet;

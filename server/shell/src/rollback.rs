@@ -1,5 +1,6 @@
-//! Performs the IO of a rollback on the reactor. It opens views of the two snapshots next to the attached volume, and
-//! carries out the operations that [`Rolling`] requests as a client of all three.
+//! Performs the IO that rolls a volume back to a snapshot, on the reactor. It opens read-only views of the target
+//! snapshot and of the snapshot taken just before the rollback, next to the attached volume. As a client of all three,
+//! it carries out the operations that [`Rolling`] requests.
 
 use control_state::Rollback;
 use reactor::{Buf, Driver};

@@ -1,4 +1,5 @@
-//! The completion owners of a storaged reactor. Each token names its owner, to which `app.rs` routes the completion.
+//! Defines the tokens that tag the IO operations and timers of a storaged reactor. Each token names the component that
+//! started the operation (its *owner*), so that `app.rs` can route the completion back to it.
 
 use reactor::Token;
 

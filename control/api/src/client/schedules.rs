@@ -1,4 +1,5 @@
-//! Requests about schedules and snapshot owners. Both need level 13, and each call says what it does below that.
+//! Client methods that list backup and snapshot schedules, and create snapshots that a schedule or backup may delete
+//! automatically (as their *owner*). Both need cluster level 13; each method says what it does at a lower level.
 
 use super::{MetadClient, MetadError};
 use crate::wall_clock::unix_ms;

@@ -1,4 +1,5 @@
-//! Watches a daemon's desired state. If metad knows which version the client has, it sends only the changes.
+//! Lets a daemon wait for changes of its desired state: the slices that a server should hold, or the volumes that a
+//! host should attach. If metad knows which version the client has, it sends only the changes.
 
 use super::{MetadClient, MetadError};
 use crate::incremental_updates::Incremental;

@@ -1,3 +1,5 @@
+//! Tests how a volume's health, and the cause reported for it, follow from the state of its replicas.
+
 use super::*;
 use crate::{VerificationBlockers, VolumeReport};
 use Liveness::{Offline, Online, Suspect, Unknown};

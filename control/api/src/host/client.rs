@@ -1,4 +1,5 @@
-//! The client of clientd's host socket, for other programs on the host such as the CSI driver.
+//! Connects to clientd's local Unix socket (the *host socket*), so that other programs on the host, such as the CSI
+//! driver, can ask about attached volumes and their devices.
 
 use super::HostState;
 use capnp::message::ReaderOptions;

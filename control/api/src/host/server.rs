@@ -1,4 +1,5 @@
-//! The server of the host socket, which runs in clientd.
+//! Answers requests on clientd's local Unix socket (the *host socket*), where programs such as the CSI driver ask about
+//! attached volumes and their devices. It runs in clientd.
 
 use super::HostState;
 use crate::Filter;

@@ -1,4 +1,5 @@
-//! Tests the client and the server over a socket. Requests that go on to metad are tested with the CSI driver.
+//! Tests the client and the server of clientd's local Unix socket. Requests that clientd forwards to metad are tested
+//! with the CSI driver.
 
 use super::*;
 use crate::VolumeHealth;

@@ -1,5 +1,5 @@
-//! Generates messages from the schema alone. Every union member appears in some message, and each field has a distinct
-//! value.
+//! Generates Cap'n Proto test messages from the schema alone, for the encoding tests. Every union member appears in
+//! some message, and each field has a distinct value.
 #![allow(
     clippy::wildcard_enum_match_arm,
     reason = "no message has values of the other kinds"

@@ -1,4 +1,4 @@
-//! Checks the operator's request to add or remove a member, so that an impossible one is refused at once.
+//! Checks the operator's request to add or remove a metad member, so that an impossible request is refused at once.
 
 use super::{LINEAGE_CLASSES, MembershipView, member_of, unusable_reason};
 use control_api::MemberInfo;

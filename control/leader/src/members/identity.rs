@@ -1,5 +1,6 @@
-//! A member's Raft id combines its member id with its incarnation. A member that restarts with an empty
-//! directory has forgotten its votes and acknowledgements, so it must return under a new Raft id.
+//! Builds a metad member's Raft id from its configured id and its *incarnation*, a number that changes when the member
+//! loses its data directory. Such a member has forgotten its votes and acknowledgements, so it must return under a new
+//! Raft id.
 
 use uuid::Uuid;
 

@@ -1,5 +1,6 @@
-//! Recovery by one member, from its own data or from a metadata backup: whether it is needed, and the member's new
-//! identity.
+//! Makes the decisions for restarting metad from a single member, with its own data or a metadata backup. Checks
+//! whether a quorum has survived, which makes recovery unnecessary. Chooses new numbers for the cluster's history
+//! (*lineage*) and for the member (*incarnation*), so that neither is confused with an earlier one.
 
 use super::{incarnation_of, member_of};
 use control_api::{MemberAddress, MemberInfo, Stage};

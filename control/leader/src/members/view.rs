@@ -1,4 +1,5 @@
-//! What the leader sees of the members at one moment.
+//! Defines `MembershipView`, the input from which the leader decides the next change of metad's Raft membership: the
+//! voters and learners, their progress and status, and the operator's requests to add or remove members.
 
 use crate::members::{MemberIdentity, id_of, incarnation_of, member_of};
 use control_api::{DirectoryState, MemberAddress, MemberInfo, Stage};

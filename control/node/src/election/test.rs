@@ -1,3 +1,5 @@
+//! Tests when a metad member stands for election and when a leader serves, with scripted probe results and times.
+
 use super::*;
 
 const TIMING: Timing = Timing {

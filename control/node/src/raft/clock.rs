@@ -1,4 +1,4 @@
-//! A member's monotonic clock.
+//! Measures monotonic time since the start of this metad member, and converts between `Instant` and `Moment`.
 
 use shardmap::units::Moment;
 use std::time::{Duration, Instant};

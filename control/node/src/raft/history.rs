@@ -1,5 +1,6 @@
-//! The replicated state together with its log position, outside Raft. It is used for metadata backups (images), and to
-//! start a new lineage in a recovery or restore.
+//! Handles a copy of metad's replicated state and its log position (`History`) outside a running Raft instance. Encodes
+//! it as a metadata backup (*image*). In a recovery or restore, writes it to a new data directory as the start of a new
+//! history of the cluster (*lineage*).
 //!
 //! ```text
 //! image   length of the first record u32 | SnapshotMeta record | Snapshot record     (see `record`)

@@ -1,4 +1,4 @@
-//! For tests: cuts the Raft messages and probes that one member sends to others.
+//! Simulates network partitions in tests, by blocking the Raft messages and probes that one member sends to others.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

@@ -1,4 +1,5 @@
-//! The replicated state machine as openraft sees it: in memory, with durable snapshots.
+//! Implements openraft's state machine interface for metad's replicated state, which is held in memory and saved in
+//! durable Raft snapshots.
 //!
 //! A snapshot and its position are written in one LMDB transaction. At startup, the state is loaded from the last
 //! snapshot, and openraft replays the later log entries. The log is purged only up to a durable snapshot.

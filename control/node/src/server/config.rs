@@ -1,4 +1,4 @@
-//! A member's configuration, and the checks of its data directory at startup.
+//! Defines the configuration of a metad member (`NodeConfig`), and checks its data directory at startup.
 
 use super::marker::Marker;
 use crate::raft::log::LogStore;

@@ -1,4 +1,5 @@
-//! Opens a member's data directory, and moves aside one that was reverted to an old image.
+//! Opens a metad member's data directory. A directory that was reverted to an old image, for example by a VM snapshot,
+//! is moved aside, because the member has forgotten votes and log entries that it acknowledged.
 
 use super::config::{NodeConfig, StartError, check_levels, check_marker};
 use super::marker::{self, Marker};

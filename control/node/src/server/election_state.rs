@@ -1,4 +1,5 @@
-//! A member's state for elections, and its view of the current leadership.
+//! Holds the election state that the tasks of a metad member share, including whether the member is the serving leader
+//! or is in contact with one (`Leadership`). `election.rs` updates it, and the other tasks wait for its changes.
 
 use super::config::NodeConfig;
 use crate::election::{Election, Timing};

@@ -1,4 +1,5 @@
-//! The marker file `member.toml`, which records the cluster, lineage and incarnation that a data directory belongs to.
+//! Reads and writes the marker file `member.toml`, which identifies a metad data directory. It records the cluster, its
+//! history since the last recovery (*lineage*), and the member's *incarnation*, which changes if its data is lost.
 //!
 //! A directory without a marker is blank. Its member never votes until it bootstraps a cluster with the others or is
 //! admitted again. This keeps a member that lost its disk from electing a leader that lacks a committed entry.

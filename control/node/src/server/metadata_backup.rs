@@ -1,5 +1,5 @@
-//! The member's interface for metadata backups (images), from which a cluster can be restored after all members are
-//! lost.
+//! Encodes a member's replicated state as a metadata backup (*image*), and provides the other calls that the backup
+//! task needs. A cluster can be restored from such a backup after all metad members are lost.
 
 use super::node::Node;
 use control_state::{Command, Subject};

@@ -1,4 +1,4 @@
-//! A member of metad: consensus, RPC, and the driver of the leader's policy.
+//! Runs one metad member: takes part in Raft, serves RPC requests, and runs the leader's duties while it is the leader.
 
 mod bootstrap;
 mod config;

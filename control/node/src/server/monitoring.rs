@@ -1,4 +1,5 @@
-//! What the leader contributes to the dashboard and to the metrics of its process.
+//! Provides the cluster's health to metad's dashboard and metrics. Only the leader has it, because only the leader
+//! receives the daemons' health reports.
 
 use super::node::Node;
 use control_leader::ClusterHealth;

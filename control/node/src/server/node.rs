@@ -1,4 +1,5 @@
-//! One metad member: its storage, its Raft instance, its status and its shutdown.
+//! Defines `Node`, the state that all tasks of a running metad member share, including its storage and its Raft
+//! instance. Also reports the member's status and shuts it down.
 
 use super::config::{NodeConfig, StartError};
 use super::desired_state::SentStates;

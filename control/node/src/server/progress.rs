@@ -1,4 +1,5 @@
-//! Computes how far a member's log and state have advanced.
+//! Computes a metad member's position in Raft from its vote and its last log index. Comparing this with what the member
+//! acknowledged earlier reveals a data directory that was reverted to an old image.
 
 use crate::raft::acknowledgements::Progress;
 use crate::raft::log::LogStore;

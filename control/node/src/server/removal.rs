@@ -1,4 +1,5 @@
-//! What a member knows about its own removal from the cluster.
+//! Defines `Removal`, which a metad member keeps once it learns that it was removed from the cluster. The member uses
+//! it to explain its status to the operator, and to redirect clients to the remaining members.
 
 use control_api::MemberAddress;
 

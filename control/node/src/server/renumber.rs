@@ -1,4 +1,5 @@
-//! Replaces the replicated address of a member that answers only at the address in the configuration.
+//! Handles a change of the metad members' network addresses. If a member no longer answers at the address in the Raft
+//! membership but answers at the one in the configuration file, the leader records the new address.
 
 use super::node::Node;
 use control_api::MemberAddress;

@@ -1,7 +1,7 @@
 //! Detects a member whose data directory was reverted to an old image, for example by a VM snapshot. Such a member has
 //! forgotten its votes and the entries that it acknowledged.
 //!
-//! The other members remember them for as long as they run ([`Acknowledgements`](crate::raft::progress::Acknowledgements)). A member
+//! The other members remember them for as long as they run (see `raft/acknowledgements.rs`). A member
 //! asks them before it joins Raft, and each of their messages repeats the information. If it finds that it was
 //! reverted, it moves its directory aside and is admitted again like an emptied member.
 

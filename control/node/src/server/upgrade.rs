@@ -1,5 +1,5 @@
-//! Asks members which level they support, and takes a snapshot after the level was raised. The rules are in
-//! [`control_leader::upgrade`].
+//! Performs the IO of a cluster upgrade: asks the metad members which *level* (version of the state and commands) they
+//! support, and takes a Raft snapshot after the level was raised. The rules are in [`control_leader::upgrade`].
 
 use super::node::Node;
 use crate::raft::Raft;

@@ -1,4 +1,5 @@
-//! Attaching and detaching volumes, fencing by epoch, and changes of the in-sync set.
+//! Applies the commands that attach and detach volumes and change their set of in-sync stores. Each attachment gets a
+//! higher *epoch* number, which fences the hosts that had the volume before.
 
 use super::super::command::{AttachGrant, Change, Reply, SliceAddress};
 use super::super::desired_state::slice_addresses;

@@ -1,4 +1,5 @@
-//! Cluster initialisation and settings, the registration of servers, stores and hosts, admin states, and notes.
+//! Applies the commands that initialise the cluster, change its settings, register servers, stores and hosts, set their
+//! admin state (such as cordoned or draining), and add notes to the event log.
 
 use super::super::command::{Change, NewHost, NewServer, NewSpaceLimits, NewStore, Reply, Subject};
 use super::super::limits;

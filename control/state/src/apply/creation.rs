@@ -1,7 +1,8 @@
-//! Completes the creation of a volume although one of its stores has failed. Available from level 13.
+//! Completes the creation of a volume although one of its stores has failed, by replacing that store (`Move`) or by
+//! starting without it (`Spare`). Available from cluster level 13.
 //!
 //! ```text
-//! Move:   the slice is assigned to another store. No host has had the volume, so the new slice is in sync from the start.
+//! Move:   the slice is assigned to another store. No host has had the volume, so the new slice starts in sync.
 //! Spare:  the store leaves the in-sync set, and the volume is ready as soon as the other slices exist.
 //! ```
 

@@ -1,4 +1,5 @@
-//! The front end and the sector size with which a host presents a volume. Both exist from level 13 on.
+//! Applies the commands that choose how a host presents a volume: its front end (ublk or NBD) and its sector size. Both
+//! settings exist from cluster level 13 on.
 //!
 //! A host reads them from the attach grant only, so neither may change while the volume is in use.
 

@@ -1,4 +1,4 @@
-//! Raises the cluster's level, which is the last step of an upgrade.
+//! Raises the cluster's *level*, the version of metad's state and commands. This is the last step of an upgrade.
 
 use super::super::command::{Change, Reply};
 use super::super::model::Phase;

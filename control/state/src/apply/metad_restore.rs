@@ -1,7 +1,8 @@
-//! Disaster recovery of metad: begins a new lineage, and verifies each restored membership against the stores.
+//! Applies the commands for the disaster recovery of metad. Begins a new history of the cluster (*lineage*), and
+//! verifies each volume's restored *membership*, its versioned set of in-sync stores, against the stores.
 //!
 //! A metadata backup may be out of date. Its in-sync sets may name stores that were removed later and lack acknowledged
-//! writes. Every membership was stamped on all of its members before any write was acknowledged under it, so the stores
+//! writes. Every membership was saved on all of its stores before any write was acknowledged under it, so the stores
 //! are authoritative (rule T2). They also know the volume's size and its snapshots, but not the snapshots' names.
 //!
 //! Any command after the backup may have been lost, so the restored state alone is never a reason to delete data.

@@ -1,5 +1,5 @@
-//! Volumes that an orchestrator such as Kubernetes attaches: the host that it requested, and whether the volume may be
-//! formatted.
+//! Applies the commands with which an orchestrator such as Kubernetes attaches (*publishes*) a volume. Records the host
+//! that it requested, and whether the volume is still empty and may be formatted.
 //!
 //! A volume is [`Content::Empty`] until a host may have written to it. That is recorded before the first write, so a
 //! file system is never created over existing data, even if that data looks unreadable.

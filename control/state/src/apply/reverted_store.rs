@@ -1,5 +1,5 @@
-//! Reverted stores: disks that were returned to an old image, for example by a VM snapshot. This module records the
-//! open IDs that reveal a revert, and decides which slices of such a store are discarded.
+//! Handles stores whose disks were reverted to an old image, for example by a VM snapshot. Records the ID of each
+//! store's latest opening (*open ID*), which a reverted disk lacks, and decides which of its replicas are discarded.
 
 use super::super::command::{Change, Reply, SnapshotEvent, VolumeEvent};
 use super::super::indexes::SliceKey;

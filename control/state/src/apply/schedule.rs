@@ -1,4 +1,5 @@
-//! Creates and deletes schedules, and grants each run to one scheduler.
+//! Creates and deletes backup and snapshot schedules. Grants each run to one scheduler with a lease, so that two
+//! schedulers do not perform it at once.
 //!
 //! ```text
 //! idle ──BeginRun──► running ──RenewRun──► running ──EndRun──► idle

@@ -1,5 +1,5 @@
-//! Creates, completes and deletes snapshots. metad records a snapshot's name and state, and the volume's holder
-//! advances the stores from one generation to the next.
+//! Creates, completes and deletes snapshots. metad records a snapshot's name and state. The daemon that has the volume
+//! attached then makes the stores freeze the writable *generation* (the head) and start the next one.
 //!
 //! ```text
 //! CreateSnapshot:    head g ──► snapshot g, pending + head g+1
@@ -8,7 +8,7 @@
 //! DeleteLater:       complete ──► retained for a resilver that is copying it ──DropKept──► deleted
 //! ```
 //!
-//! For crash-consistent snapshots of several volumes, see [`super::group`].
+//! For crash-consistent snapshots of several volumes, see `group_snapshot.rs`.
 
 use super::super::command::{Change, Reply, SnapshotEvent};
 use super::super::limits;

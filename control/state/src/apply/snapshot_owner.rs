@@ -1,4 +1,5 @@
-//! The owners of snapshots. Snapshots that backups or schedules own do not keep a deleted volume alive.
+//! Records the *owner* of each snapshot: the user, or the schedule or backup that created it and may delete it
+//! automatically. A deleted volume is kept for the user's snapshots, but not merely for those of schedules or backups.
 
 use super::super::command::{Change, Reply, VolumeEvent};
 use super::super::indexes::VolumeKey;

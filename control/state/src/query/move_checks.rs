@@ -1,4 +1,5 @@
-//! Whether a volume may move, and to which stores. The planner and the state machine use the same checks.
+//! Checks whether a volume's replicas may be moved now, and which stores may receive them. The move planner and the
+//! state machine use the same checks.
 
 use super::{conflicting_stores, has_clones_on, shard_without};
 use crate::model::{AdminState, Domain, Phase, State, Volume};

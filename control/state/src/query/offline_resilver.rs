@@ -1,4 +1,5 @@
-//! Whether a detached volume needs an offline resilver (ADR 0006), and which server should run it.
+//! Decides whether a volume that no host has attached needs a storaged to attach and repair it (an *offline resilver*,
+//! ADR 0006), and which server should do that.
 
 use crate::model::{OfflineResilver, Phase, State, Volume};
 use shardmap::level::Level;

@@ -1,4 +1,5 @@
-//! The replica slots of a volume: which store holds each, which store replaces which, and how much each may hold.
+//! Answers questions about a volume's *replica slots*, the numbered positions that determine which shards each of its
+//! stores holds: which store is in a slot, which store replaces it during a move, and how many bytes it may need.
 
 use crate::indexes::SliceKey;
 use crate::model::{State, Volume};

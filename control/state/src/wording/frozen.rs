@@ -1,4 +1,5 @@
-//! The wording that events and refusals have at levels 11 and 12.
+//! Preserves the exact text that event log entries and error messages have in clusters at the released levels (state
+//! versions) 11 and 12. Each pair has the current template and the released one.
 //!
 //! The second template of each pair is replicated state of released versions. Never change it, not even to correct it.
 //! A message that is not listed here has the same wording at all levels, and is just as frozen.

@@ -1,4 +1,5 @@
-//! Checks the frozen templates. The recorded histories cover only the messages that occur in them.
+//! Tests that the message templates of earlier releases (`frozen.rs`) are unchanged and still in use. Replaying the
+//! recorded command histories is not enough, because it covers only the messages that occur in them.
 
 use super::frozen::TEMPLATES;
 use super::substitute;

@@ -1,4 +1,5 @@
-//! metad's real state machine, with simulated daemons that perform their pending work when the test runs them.
+//! Simulates a cluster for the tests of the CSI driver's decisions. It uses metad's real state machine, and simulated
+//! daemons that perform their pending work only when the test runs them.
 
 use control_api::{HostView, Liveness, SliceView, SnapshotView, VolumeView};
 use control_state::{

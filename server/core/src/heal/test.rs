@@ -1,3 +1,6 @@
+//! Tests the decisions for repairing corrupt blocks: which replicas are tried, and when a repair is postponed or no
+//! longer needed.
+
 use super::*;
 use shardmap::map::Layout;
 

@@ -1,3 +1,6 @@
+//! Tests how a server schedules its work on detached volumes (resilvers, snapshots and rollbacks): when it attaches
+//! each volume, when it releases it, and how it retries after a failure.
+
 use super::*;
 use shardmap::generations::{SnapshotState, VolumeGenerations};
 use shardmap::units::{Generation, Incarnation, MembershipSeq};

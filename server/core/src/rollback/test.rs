@@ -1,3 +1,6 @@
+//! Tests that rolling a volume back to a snapshot writes each differing block once, with the snapshot's contents, and
+//! writes no other block.
+
 use super::*;
 use proptest::prelude::*;
 use shardmap::units::Blocks;

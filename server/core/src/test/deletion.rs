@@ -1,4 +1,5 @@
-//! A server removes many slices while metad sends its list again after every confirmation.
+//! Tests a server that removes many slices of deleted volumes while metad resends the desired state after every
+//! confirmation. Each removal must be confirmed once, and new slices must not wait behind the removals.
 
 use super::*;
 use std::collections::VecDeque;

@@ -1,4 +1,5 @@
-//! The stores have slices that a restored metad does not know, or that are larger than it knows.
+//! Tests a server after metad was restored from an older metadata backup. The stores then have slices (parts of
+//! volumes) that metad does not know, or that are larger than it has recorded. Their data must be kept.
 
 use super::deletion::slice;
 use super::*;

@@ -1,4 +1,5 @@
-//! Grows a store online. The vendor command for this addresses a store, not a slice.
+//! Handles the vendor-specific NVMe command that grows a store while it is in use. Unlike other commands, it addresses
+//! a whole store and not one of its namespaces (slices).
 
 use super::pending::{CommandHeader, Pending};
 use super::{AppEvent, Slices};

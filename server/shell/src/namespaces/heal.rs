@@ -1,5 +1,5 @@
-//! The store requests for the repair of corrupt blocks. Reads and the scrub find the blocks, and the healer rereads and
-//! rewrites them.
+//! Collects the corrupt blocks that reads and the scrub find, and submits the store requests that repair them: it
+//! rereads a block, and rewrites it with the data that the healer has fetched from another replica.
 
 use super::pending::Pending;
 use super::{HEAL_BIT, Slices};

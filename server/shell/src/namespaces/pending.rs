@@ -1,4 +1,5 @@
-//! The state of the host commands that the stores have not answered yet.
+//! Tracks the hosts' NVMe commands that are waiting for a store, so that each answer from a store can be turned into
+//! the reply to the right command.
 
 use nvmf::proto::status::Status;
 use nvmf::target::{AssociationId, CommandId};

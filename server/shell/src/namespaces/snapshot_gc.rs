@@ -1,4 +1,5 @@
-//! Drops the generations of deleted snapshots from the stores.
+//! Frees the space of deleted snapshots: submits the store requests that drop their data (*generations*) once metad no
+//! longer lists them.
 
 use super::{GC_BIT, Slices};
 use reactor::Driver;

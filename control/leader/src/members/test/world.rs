@@ -1,5 +1,5 @@
-//! A model of metad's members, whose directories can be lost. An entry is committed as in Raft, by a majority of each
-//! set of voters. Consensus itself is assumed to work, and only the membership changes are under test.
+//! Simulates a group of metad members that can lose their data directories, for the tests of membership changes. An
+//! entry is committed as in Raft, by a majority of each set of voters. Consensus itself is assumed to work.
 
 use super::{CLUSTER, REJOIN_AFTER_MS};
 use crate::members::{LINEAGES_SKIPPED, lineage_after};

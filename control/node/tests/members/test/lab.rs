@@ -1,4 +1,5 @@
-//! The test cluster: real members on their own ports, and helpers that play the daemons.
+//! Starts a metad cluster for the integration tests: real members on their own ports, and helpers that act as storaged
+//! and clientd.
 
 use control_api::MemberAddress;
 use control_api::client::{ClientConfig, MetadClient};

@@ -1,4 +1,5 @@
-//! All members get new addresses in their configurations.
+//! Tests that metad members find each other and record their new network addresses after the operator has changed all
+//! addresses in the configuration files.
 
 use super::lab::{Cluster, host, run};
 use control_api::MemberAddress;

@@ -1,3 +1,5 @@
+//! Tests renaming and labelling volumes, and moving them into and out of the trash.
+
 use crate::test::{TestCluster, VOL, requests};
 use crate::*;
 use shardmap::level::Level;

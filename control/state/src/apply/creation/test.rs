@@ -1,4 +1,5 @@
-//! A store fails while a volume is being created or grown. The plan and the state machine are the real ones.
+//! Tests that a volume can still be created or grown when one of its stores fails. The tests use the real move planner
+//! and the real state machine.
 
 use crate::apply::clone::test::create;
 use crate::desired_state::slices_of_server;

@@ -1,3 +1,6 @@
+//! Tests when a volume's front end (ublk or NBD) and sector size may change, and which sector size clones, views and
+//! restored volumes get.
+
 use crate::test::{TestCluster, VOL, requests, volume};
 use crate::*;
 use SectorSize::{Bytes512, Bytes4096};

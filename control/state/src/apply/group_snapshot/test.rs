@@ -1,4 +1,5 @@
-//! Tests of group snapshots: which holder may complete a part, and what aborts a group.
+//! Tests crash-consistent snapshots of several volumes (group snapshots): which host or server may complete each
+//! volume's snapshot, and which failures abort the whole group.
 
 use crate::desired_state::attachments_of_host;
 use crate::model::GroupStep;

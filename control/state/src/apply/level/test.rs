@@ -1,3 +1,6 @@
+//! Tests raising the cluster's *level* (the version of metad's state and commands), and which commands and fields each
+//! level accepts.
+
 use crate::desired_state::attachments_of_host;
 use crate::test::{TestCluster, VOL, server};
 use crate::*;

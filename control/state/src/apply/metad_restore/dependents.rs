@@ -1,4 +1,5 @@
-//! Removes the records of views and clones that were deleted after the backup, together with their snapshot (rule T15).
+//! After metad is restored from a metadata backup, removes the records of the read-only views and clones that were
+//! deleted after that backup, together with their snapshot (rule T15).
 //!
 //! metad lets the stores drop a snapshot only after its last view and the last slice of its last clone are gone. So if
 //! the stores have dropped the snapshot, these records describe volumes that no longer exist.

@@ -1,4 +1,5 @@
-//! Postpones the deletions that a backup has planned, because a lost command may have cancelled them.
+//! After metad is restored from a metadata backup, postpones the deletions that were pending in it, such as the expiry
+//! of the trash. A command that was lost with the later log entries may have cancelled them.
 //!
 //! This also runs at levels 11 and 12, so it must produce only states that those levels allow.
 

@@ -1,4 +1,5 @@
-//! Takes the size of a restored volume from its slices (rule T12).
+//! Corrects a volume's size after metad is restored from a metadata backup. The volume may have grown since that
+//! backup, so its size is taken from its replicas on the stores (rule T12).
 
 use crate::apply::Step;
 use crate::apply::volume::check_size;

@@ -1,4 +1,4 @@
-//! Tests that a published volume is formatted once, and never over data.
+//! Tests that a volume that an orchestrator such as Kubernetes attaches is formatted only once, and never over data.
 
 use crate::apply::clone::test::create;
 use crate::test::{TestCluster, VOL, requests};

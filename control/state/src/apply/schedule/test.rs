@@ -1,3 +1,6 @@
+//! Tests backup and snapshot schedules: which volumes they cover, the lease on each run, and what happens to
+//! automatically created snapshots when their volume is deleted.
+
 use crate::test::{TestCluster, VOL, requests, volume};
 use crate::*;
 use shardmap::level::Level;

@@ -1,4 +1,5 @@
-//! The input of the move planner, and the moves that it returns.
+//! Defines the input and output of the planner that moves replicas between stores: the leader's view of store health
+//! and usage (`PlanInput`), and the planned moves with their status (`Move`).
 
 use crate::command::{Replication, VolumeChange};
 use crate::model::{Domain, State, Volume};

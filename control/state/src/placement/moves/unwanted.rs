@@ -1,4 +1,5 @@
-//! Decides which replicas should leave their stores, and whether a volume is already moving.
+//! Decides which replicas must move because their store is draining, lost or in the wrong failure domain. Also
+//! determines whether a volume already has a move in progress.
 
 use super::types::PlanInput;
 use crate::model::{State, Volume};

@@ -1,4 +1,5 @@
-//! Real members with the default timers, behind loopback proxies, with clients that report and watch as storaged does.
+//! Starts a metad cluster for the network partition tests. Real members run with the default timers, behind loopback
+//! proxies that can block traffic. Test clients send health reports and watch for changes, as storaged does.
 
 use crate::server::{Node, NodeConfig};
 use control_api::client::{ClientConfig, MetadClient, ReportHandle};

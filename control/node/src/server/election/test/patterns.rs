@@ -1,4 +1,5 @@
-//! The ways to cut the links between members, up to symmetry.
+//! Enumerates the network partitions that the election tests try, as sets of one-way links between metad members.
+//! Partitions that differ only in the numbering of the followers are listed once.
 
 use std::fmt;
 

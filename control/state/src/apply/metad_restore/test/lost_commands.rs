@@ -1,4 +1,5 @@
-//! The backup lacks a later command, and the restored state must not destroy what that command created or saved.
+//! Tests restoring metad from a metadata backup that lacks later commands. The restored cluster must not delete data
+//! that those commands created or saved from deletion.
 
 use crate::apply::clone::test::create;
 use crate::desired_state::slices_of_server;

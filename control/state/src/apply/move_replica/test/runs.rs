@@ -1,4 +1,5 @@
-//! Random histories in which drains start and stop while volumes move, disks are lost, and requests arrive late.
+//! Tests replica moves with random sequences of operations, in which drains start and stop, disks are lost, and
+//! requests arrive late. Every volume must still reach a valid placement.
 
 use super::world::{STORES, World};
 use proptest::prelude::*;

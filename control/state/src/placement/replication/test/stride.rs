@@ -1,4 +1,5 @@
-//! Tests changing the stride: a volume is spread over more stores than it was created on, and then over fewer.
+//! Tests changing a volume's *stride*, the number of stores that its data is spread over. The volume is spread over
+//! more stores than it was created on, and then over fewer.
 
 use super::*;
 use crate::Refusal;
