@@ -1,4 +1,5 @@
-//! Virtual time for seeded tests.
+//! A simulated clock for the backup tests. It advances only when the test advances it, so that timeouts take no real
+//! time and a seeded test repeats exactly.
 
 use std::collections::BTreeMap;
 use std::pin::{Pin, pin};

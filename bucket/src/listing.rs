@@ -1,4 +1,5 @@
-//! Listings that span several pages.
+//! Lists all objects or directories under a prefix of a bucket, by requesting one page of results after another. A
+//! listing that cannot be completed is an error.
 
 use crate::{Bucket, Fault, ObjectInfo, Page};
 use uuid::Uuid;

@@ -1,4 +1,5 @@
-//! What the server needs from the storage behind its exports.
+//! Defines `Backend`, the interface through which the NBD server reads and writes the storage behind its exports. The
+//! server splits each client request into *pieces* of bounded size, and submits those to the backend.
 
 use crate::proto::reply::Fault;
 use reactor::{Buf, BufMut, Driver};

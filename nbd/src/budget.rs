@@ -1,4 +1,5 @@
-//! Limits the arena buffers that NBD requests hold, so that a stalled client or volume does not starve the others.
+//! Limits the buffers that NBD requests take from the reactor's shared pool (the *arena*), so that a stalled client or
+//! volume does not starve the others.
 //!
 //! All exports together may hold half of the buffers of each size. One export may hold no more than remains free of
 //! that half. So the first export that stalls takes at most half of the share, the second a quarter, and so on. Every

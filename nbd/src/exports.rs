@@ -1,4 +1,5 @@
-//! The table of exports, and the rules by which a connection joins one.
+//! Tracks the NBD server's exports and the connections to each, and decides whether a client may connect to an export.
+//! A new connection waits for an older one whose client has left, so that the old requests cannot overwrite newer data.
 
 use crate::backend::{Backend, ExportId};
 use crate::budget::BufferCounts;

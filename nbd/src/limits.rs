@@ -1,4 +1,4 @@
-//! Every limit of the server, with its reason.
+//! Defines the limits of the NBD server, such as the maximum request size, and gives the reason for each.
 
 /// The block size that clients are asked to prefer. Smaller writes need a read-modify-write.
 pub const BLOCK_BYTES: u32 = 4096;

@@ -1,4 +1,5 @@
-//! The identity of the process that holds a lease or reads a backup.
+//! Identifies the process that is writing, deleting or reading a volume's backups (`Claim`): its command, machine and
+//! process ID. The claim is stored in the bucket, so that other jobs can report which process is using the backups.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;

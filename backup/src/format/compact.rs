@@ -1,5 +1,6 @@
-//! Compaction merges the layers of a backup into one. Blocks in lost or sparse packs are read from the snapshot and
-//! sent again, so that the backup no longer needs those packs.
+//! Compacts an incremental backup: merges its *layers* (the block maps of a full backup and of each later increment)
+//! into one. Blocks whose data objects (*packs*) are lost or mostly obsolete are read from the snapshot and uploaded
+//! again, so that the backup no longer needs those packs.
 //!
 //! It makes two passes over the maps. The first measures how much of each pack is live, and the second writes the
 //! layer.

@@ -1,4 +1,5 @@
-//! A hold keeps the data of a backup while a process reads it, even if the backup is deleted meanwhile.
+//! Protects the data of a backup while a process reads it, even if the backup is deleted meanwhile. The protection is a
+//! marker object in the bucket, called a *hold*.
 //!
 //! A reader writes a hold object and then checks that the backup still exists. A deleting job marks the backup as void
 //! and then looks for holds. At least one of them sees the other, and a later sweep deletes the data. A reader renews

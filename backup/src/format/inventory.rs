@@ -1,5 +1,5 @@
-//! An inventory of a volume's objects, built from one listing. Comparing it with the objects that a backup needs
-//! reveals missing, truncated and archived objects.
+//! Detects missing, truncated and archived backup objects. It builds an inventory of a volume's objects from one
+//! listing of the bucket, and compares it with the objects that a backup needs.
 
 use super::job_states::JobStates;
 use super::listing::next_page;

@@ -1,4 +1,5 @@
-//! The state of each job of a volume, as a listing shows it.
+//! Determines from a bucket listing what became of each backup job of a volume: whether it created a backup, is
+//! unfinished, has failed or had its backup deleted. The state follows from which of the job's objects exist.
 
 use super::listing::next_page;
 use super::{Job, Object, VolumePrefix};

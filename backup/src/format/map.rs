@@ -1,5 +1,6 @@
-//! A map records which blocks of a volume are in which frame. It is divided into pages that cover 64 MiB of the volume,
-//! so that a reader can fetch one page with one request.
+//! Encodes and decodes a backup's index, the *map*, which records the compressed chunk (*frame*) that holds each block
+//! of the volume. A map is divided into pages that cover 64 MiB of the volume, so that a reader can fetch one page with
+//! one request.
 
 use super::Job;
 use super::cipher::ObjectCipher;

@@ -13,9 +13,9 @@
 //! void        the job failed, or its backup was deleted      until a sweep has deleted the rest
 //! ```
 //!
-//! A [`Lease`] lets one job at a time change a volume's backups. [`upload()`] creates a backup, and a [`BackupReader`] reads
-//! one while a [`Hold`] protects it. [`Lease::mark_deleted`] deletes backups, and [`Lease::sweep`] frees their data.
-//! `docs/internals/formats.md` specifies the byte layout.
+//! A [`Lease`] lets one job at a time change a volume's backups. [`upload()`] creates a backup, and a [`BackupReader`]
+//! reads one while a [`Hold`] protects it. [`Lease::mark_deleted`] deletes backups, and [`Lease::sweep`] frees their
+//! data. `docs/internals/formats.md` specifies the byte layout.
 
 mod catalog;
 mod checkpoint;

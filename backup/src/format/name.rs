@@ -1,5 +1,5 @@
-//! The names of the objects of a backup. No name is used twice: each job has a number that is new to its volume,
-//! and 64 random bits.
+//! Builds and parses the names of a backup's objects in the bucket. No name is used twice: each backup job has a number
+//! that is new to its volume, and 64 random bits.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;

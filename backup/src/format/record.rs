@@ -1,5 +1,5 @@
-//! The JSON records of a job. A backup record (the object "point") describes a backup:
-//! its volume, its snapshot, and its layers of maps.
+//! Defines the JSON records that a backup job stores in the bucket. The backup record (the object named `point`)
+//! describes one backup: its volume, its snapshot, and the layers of index objects (*maps*) that locate its blocks.
 
 use super::cipher::Cipher;
 use super::claim::Claim;

@@ -1,4 +1,5 @@
-//! The snapshot that a backup reads. [`crate::jobs::SnapshotSource`] implements it for a real cluster.
+//! Defines `BackupSource`, the interface through which a backup lists and reads the changed blocks of a snapshot.
+//! [`crate::jobs::SnapshotSource`] implements it for a real cluster.
 
 use super::BackupError;
 use futures::stream::Stream;

@@ -1,4 +1,5 @@
-//! Concurrent uploads, and the division of a layer into maps.
+//! Uploads the objects of a backup concurrently, with a limit on the uploads in flight (`UploadQueue`). `LayerWriter`
+//! splits the backup's block index into objects (*maps*) of bounded size.
 
 use super::listing::ConfirmingBucket;
 use super::map::{Entry, Map, MapWriter};

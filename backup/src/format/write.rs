@@ -1,4 +1,5 @@
-//! Writes the objects of a backup: packs and maps first, and the backup record last.
+//! Writes the objects of a backup to the bucket: first the data (*packs*) and the block index (*maps*), and last the
+//! backup record, which commits the backup.
 
 use super::checkpoint::Checkpoint;
 use super::map::{Entry, Piece};

@@ -1,4 +1,5 @@
-//! One client per bucket, shared by all restores of a server.
+//! Creates and caches one S3 client per bucket, which all instant restores on a storage server share. The bucket's
+//! configuration is read again for every attempt, so that a correction takes effect without a restart.
 
 use super::budget::{BucketBudget, Budget};
 use crate::format::Cipher;

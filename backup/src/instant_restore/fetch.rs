@@ -1,4 +1,5 @@
-//! Copies an open backup into a slice: the blocks that hosts wait for at once, and the rest in the background.
+//! Downloads a backup into a *slice*, the part of the restored volume that one store holds. Blocks that a host is
+//! waiting to read are fetched immediately, and the rest in the background.
 
 use super::Target;
 use super::budget::BucketBudget;

@@ -1,4 +1,5 @@
-//! Wraps the bucket for one slice: requests wait for the budget, are retried, and update the slice's status.
+//! Wraps the bucket client for the instant restore of one slice (a store's part of a volume). Each request waits for
+//! the server's concurrency limit (`budget.rs`), is retried after a failure, and updates the restore's status.
 
 use super::budget::Priority;
 use super::clients::Client;

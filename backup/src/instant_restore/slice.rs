@@ -1,4 +1,5 @@
-//! Restores one slice: opens the backup, protects it from deletion, and starts again after an error.
+//! Runs the instant restore of one *slice*, the part of a volume that one store holds. It opens the backup, protects it
+//! from deletion, and starts again after an error.
 
 use super::Target;
 use super::budget::Priority;

@@ -1,4 +1,5 @@
-//! The progress and the current problem of each slice that is being restored, for the reports to metad.
+//! Tracks the progress and the current error of each instant restore on a storage server, one per slice (a store's part
+//! of a volume). The server reports this status to metad.
 
 use super::error::Error;
 use control_api::client::ResilverLog;

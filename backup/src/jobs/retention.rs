@@ -1,4 +1,5 @@
-//! Retention: the choice of the backups to keep.
+//! Defines how a backup job is told which of a volume's backups to keep, and implements the retention policy of
+//! `--keep N`, which keeps the newest N backups.
 
 use std::collections::BTreeSet;
 

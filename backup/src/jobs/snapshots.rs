@@ -1,4 +1,5 @@
-//! The snapshots that backups create: their names, and which of them a job may delete.
+//! Names the snapshots that backup jobs take, and deletes them when they are no longer needed. A job deletes only the
+//! snapshots that metad or the bucket records as created by a backup to that bucket.
 
 use super::{Cluster, Observer, Owner, SnapshotInfo};
 use crate::format::Snapshot;

@@ -1,4 +1,5 @@
-//! Writes a backup to a new volume, and stops if the rest of it no longer fits.
+//! Performs a full restore: writes all data of a backup to a new volume. It monitors the free space of the stores, and
+//! stops if the remaining data no longer fits.
 
 use super::space::{self, ByStore, Footprint};
 use super::{Plan, Progress, VolumeWriter};

@@ -1,4 +1,4 @@
-//! The space that a restore needs in each store, and whether the stores have it.
+//! Computes the space that a restored volume needs on each store, and checks that the stores have that much free.
 
 use crate::format::{BackupError, BackupReader, Page};
 use bucket::Bucket;

@@ -1,4 +1,5 @@
-//! What the scheduler needs from the cluster, the buckets and the machine that it runs on.
+//! Defines `Environment`, the interface through which the backup scheduler reaches the cluster, the buckets and the
+//! local machine's clocks. Tests replace it with a model that runs in virtual time.
 
 use super::core::{Job, Policy, RunResult, Task};
 use control_api::SnapshotView;

@@ -1,8 +1,8 @@
 //! The scheduler for backups and snapshots, which `ubsctl backup run` calls.
 //!
 //! [`core`] makes the decisions without IO. The [`Runner`] performs them in an [`Environment`]: programs use
-//! [`RealEnvironment`], and the tests use a model in virtual time. Any number of runners may work on one cluster, because metad
-//! grants each run to one of them.
+//! [`RealEnvironment`], and the tests use a model in virtual time. Any number of runners may work on one cluster,
+//! because metad grants each run to one of them.
 
 pub mod core;
 mod environment;

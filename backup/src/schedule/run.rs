@@ -1,4 +1,5 @@
-//! One run of one task: take the lease, make the backup or snapshot, apply retention, and record the outcome.
+//! Performs one scheduled backup or snapshot of one volume: takes the lease on the run, creates the backup or snapshot,
+//! applies retention, and records the outcome.
 
 use super::core::{Job, Policy, RunResult, Task, TaskKey};
 use super::{Environment, Event, RunError};

@@ -1,4 +1,6 @@
-//! Lists and reads the metadata backups in a bucket, finds the clusters that they belong to, and records lineages.
+//! Lists and reads the backups of metad's state in a bucket, and finds the clusters that they belong to. It also
+//! records the number of each new *lineage*, the history that a restore begins, so that no two restores use the same
+//! number.
 
 use super::core::{MetadataBackupId, directory};
 use crate::frame::{self, FrameError, Header, Kind};

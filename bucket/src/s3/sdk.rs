@@ -1,4 +1,4 @@
-//! The configuration of the SDK. Every setting comes from the bucket file or is fixed here.
+//! Configures the AWS SDK's S3 client. Every setting comes from the bucket's configuration file or is fixed here.
 
 use super::credentials::Provider;
 use super::transport::Transport;

@@ -1,4 +1,5 @@
-//! The requests of a connection between their header and their reply.
+//! Tracks the NBD requests of one connection from the arrival of their header until their reply is sent. Each request
+//! is split into *pieces*, which the storage backend executes separately.
 //!
 //! A request is answered when all its pieces have completed. The exception is a read that is larger than the buffers
 //! that the connection may hold. It is *streamed*: each piece is sent as soon as those before it have been sent. That

@@ -1,4 +1,4 @@
-//! One client connection: its socket, its phase and its timeouts.
+//! Manages one NBD client connection: its socket, its protocol phase (handshake or transmission) and its timeouts.
 
 mod in_flight;
 mod inbox;

@@ -1,4 +1,5 @@
-//! The transmission phase of a connection: reads requests, and submits their pieces as far as the limits allow.
+//! Runs the transmission phase of an NBD connection: reads requests, splits them into *pieces* of bounded size, and
+//! submits those to the storage backend as far as the limits allow.
 
 use super::in_flight::InFlight;
 use super::inbox::Inbox;

@@ -1,4 +1,5 @@
-//! The client's side of the protocol. Its numbers are written out, so that a wrong constant of the server is noticed.
+//! The NBD client that the server's tests use. It spells out the protocol's numbers instead of importing the server's
+//! constants, so that the tests detect a wrong constant.
 
 use super::rig::Rig;
 use crate::Transport;

@@ -1,5 +1,5 @@
-//! The test rig: the server between a driver whose sockets are byte queues and a backend whose pieces the test
-//! completes.
+//! The fixture of the NBD server's tests. It runs the real server with simulated sockets, which are in-memory byte
+//! queues, and with a mock storage backend whose operations complete when the test completes them.
 
 use crate::{Backend, ExportId, ExportSpec, Fault, Outcome, Piece, PieceId, Server, Transport};
 use reactor::{

@@ -1,4 +1,4 @@
-//! The state for `--verify`: records what was written where, so that this run and later runs can verify reads.
+//! Implements `ubs-bench --verify`: records what was written where, so that this run and later runs can verify reads.
 //!
 //! The device is divided into aligned *ranges* of the size of one request.
 

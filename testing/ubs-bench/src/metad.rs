@@ -1,4 +1,5 @@
-//! The control path of the volume engine: a thread that talks to metad, so that the reactor never waits for an RPC.
+//! Connects `ubs-bench volume` to metad, to attach the volume, change its in-sync set and take snapshots. The requests
+//! run on a separate thread, so that the IO event loop never waits for an RPC.
 
 use crate::engine::VolumeOptions;
 use anyhow::{Context, Result, anyhow};

@@ -1,4 +1,5 @@
-//! Canaries: runs in which one mechanism of the cores is disabled. They show that the simulator is strict enough.
+//! Runs *canaries*: simulations in which one safety mechanism of the code under test is deliberately disabled. The
+//! simulator must then find a violation, which shows that its checks are strict enough.
 //!
 //! A canary counts as caught only if a guarantee is violated. A hang or a panic does not count, because it would also
 //! be found without checking any guarantee.

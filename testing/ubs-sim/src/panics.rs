@@ -1,4 +1,5 @@
-//! Captures the location of a panic, so that it can be reported as a finding.
+//! Captures the source location of a panic in a simulated process, so that the simulator can report the failure with
+//! its seed.
 
 use std::cell::RefCell;
 

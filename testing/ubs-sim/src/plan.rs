@@ -1,5 +1,5 @@
-//! The plan of a seed: the cluster's size, the volume's options and the workload. All of it is drawn before the first
-//! event.
+//! Derives the configuration of a simulation run (`Plan`) from its random seed: the cluster's size, the volume's
+//! options and the workload. All of it is chosen before the first event.
 
 use reactor::sim::Prng;
 use shardmap::map::Layout;

@@ -1,4 +1,5 @@
-//! The simulation's state and event loop: the simulated world, its machines, and the agenda of scheduled tasks.
+//! Holds the state of a simulation and runs its event loop: the simulated world, its machines, and the queue of events
+//! that are scheduled in virtual time (the *agenda*).
 
 mod addresses;
 mod bay;

@@ -1,5 +1,6 @@
-//! The contents of the simulated blocks: the stamps of the data verifier. A stamp tells which write a block came from,
-//! and distinguishes a torn, corrupt or misplaced block from one that is merely old.
+//! Generates and checks the contents of the blocks that simulated hosts write. Each block carries a *stamp* in the
+//! format of `ubs-verify`, which identifies the write that produced it. The stamp distinguishes a torn, corrupt or
+//! misplaced block from one that is merely old.
 
 use crate::sim::metad::VOLUME;
 use shardmap::units::{BLOCK_BYTES, Generation, Lba};

@@ -1,4 +1,5 @@
-//! Groups frames into batches and requests, and decodes the responses. No IO.
+//! Plans the range requests that download a backup's compressed chunks (*frames*), and decodes the responses into
+//! blocks. Frames are grouped into batches, and nearby frames share one request. This module performs no IO.
 
 use crate::format::cipher::ObjectCipher;
 use crate::format::map::Piece;

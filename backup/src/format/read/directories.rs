@@ -1,4 +1,5 @@
-//! Finds the pages of a backup. The directories of its maps are read on demand, and the recent ones are cached.
+//! Locates the pages of a backup's block index. Each index object (*map*) has a *directory* that lists its pages.
+//! Directories are read from the bucket on demand, and the recent ones are cached.
 
 use super::{BackupReader, REQUESTS_MAX};
 use crate::format::map::{Directory, Map, PAGE_EXTENTS};

@@ -1,4 +1,5 @@
-//! Reads map pages. A page holds, for 64 MiB of the volume, the entries of all layers that newer layers do not hide.
+//! Reads one `Page` of a backup's block index, which locates the data of 64 MiB of the volume. It combines the entries
+//! of the full backup and of its increments (*layers*), so that each block comes from the newest layer that has it.
 
 use super::{BackupReader, Batch, REQUESTS_MAX};
 use crate::format::BackupError;

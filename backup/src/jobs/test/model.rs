@@ -1,4 +1,5 @@
-//! A model of a cluster with one volume.
+//! An in-memory model of a cluster with one volume and its snapshots. It replaces metad and the storage servers in the
+//! tests of backup jobs.
 
 use crate::format::{BackupSource, Snapshot, Volume, VolumeOptions};
 use crate::jobs::{Cluster, JobError, Owner, SnapshotInfo, VolumeInfo};

@@ -1,4 +1,4 @@
-//! Decides which due tasks one scheduler starts, how many at once, and when it retries after a failure.
+//! Decides which due backups and snapshots one scheduler starts, how many at once, and when it retries after a failure.
 
 use super::clock::TrustedClock;
 use super::retention::CLOCK_TOLERANCE_MS;

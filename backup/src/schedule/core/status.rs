@@ -1,4 +1,5 @@
-//! Explains the state of a task from what metad has recorded.
+//! Derives the status of a volume's scheduled backups or snapshots (a *task*) from the runs that metad has recorded:
+//! for example, whether the next run is not yet due, the last one failed, or no scheduler is working on an overdue one.
 
 use super::task::Task;
 use control_state::{RunRecord, ScheduleAction};

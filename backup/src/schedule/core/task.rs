@@ -1,5 +1,5 @@
-//! A task is one schedule applied to one volume. Named schedules and those of `ubsctl backup schedule` become the same
-//! kind of task.
+//! Builds the scheduler's list of tasks. A *task* is one backup or snapshot schedule applied to one volume. Named
+//! schedules and those of `ubsctl backup schedule` become the same kind of task.
 
 use super::calendar::{next_after, zoned};
 use control_api::{BackupView, SchedulesView, VolumeView};

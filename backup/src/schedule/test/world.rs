@@ -1,4 +1,5 @@
-//! The real state machine of metad, with modelled buckets, clocks and machines.
+//! The test environment of the backup scheduler. It runs the real state machine of metad with simulated buckets, clocks
+//! and machines.
 
 use crate::schedule::core::{Job, Policy, RunResult, Task, tasks};
 use crate::schedule::{Environment, Event, Observation, RunError};

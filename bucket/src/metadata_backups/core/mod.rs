@@ -1,5 +1,5 @@
-//! The decisions about metadata backups (images), without IO: their names, when to upload one, their retention, and
-//! which one to restore.
+//! Decides, without IO, how the backups of metad's state (also called *images*) are named, when one is uploaded, which
+//! ones are retained, and which one is restored.
 
 mod retention;
 mod uploader;

@@ -1,5 +1,5 @@
-//! `ubs-bench bucket`: measures backups and restores on an S3 server (B1 to B9). The baseline is bare requests: plain
-//! PUTs and GETs of the same bytes.
+//! `ubs-bench bucket`: measures backups and restores on an S3 server (benchmarks B1 to B9). The baseline is plain PUTs
+//! and GETs of the same bytes, called *bare* requests.
 
 mod bucket_cluster;
 mod chain;

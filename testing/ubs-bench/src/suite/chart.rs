@@ -1,4 +1,5 @@
-//! Draws the report as an SVG chart, with a bar for each ratio and marks for its range and its aim.
+//! Draws the benchmark report as an SVG chart. Each bar is the ratio of a result to its baseline, with marks for the
+//! range of that ratio and for its target value.
 
 use super::report::{Budget, Row};
 use std::fmt::Write as _;

@@ -1,4 +1,5 @@
-//! The child processes of a benchmark. Servers are pinned to one CPU, and load generators to another.
+//! Starts and stops the server and load generator processes of a benchmark. Servers are pinned to one CPU, and load
+//! generators to another.
 
 use crate::outcome::Outcome;
 use crate::serve::{Backing, NQN, ServeCounters};

@@ -1,4 +1,5 @@
-//! T11: the commit rate of three metad members, compared with the fdatasync rate of their disk.
+//! Benchmark T11: measures the commit rate of three metad members, and compares it with the fdatasync rate of their
+//! disk.
 
 use super::child::{Sampling, processors};
 use super::cluster::Cluster;

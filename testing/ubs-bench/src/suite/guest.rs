@@ -1,5 +1,5 @@
-//! The benchmarks that need a VM (T7 and T8), which compare block devices in the guest. Only ratios are meaningful
-//! there.
+//! Runs benchmarks T7 and T8 in a VM. They compare a ublkstor block device with md-raid1 over the
+//! kernel's NVMe/TCP driver. Only the ratios between devices are meaningful in a VM.
 
 use super::paired::{self, Ratio};
 use super::report::{Budget, Figures, Row};

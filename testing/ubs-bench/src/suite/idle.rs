@@ -1,4 +1,4 @@
-//! T5: the CPU time and the wake-ups that idle volumes cost.
+//! Benchmark T5: measures the CPU time and the wake-ups that idle volumes cost.
 
 use super::child::{Sampling, processors};
 use super::cluster::{Cluster, SERVERS};

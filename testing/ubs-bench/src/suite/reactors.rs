@@ -1,4 +1,5 @@
-//! T15: the throughput of two reactors, compared with one.
+//! Benchmark T15: compares the throughput of a storage server that has two event loop threads (*reactors*) with that of
+//! a server that has one.
 
 use super::child::{Endpoint, Sampling, Server, Workload};
 use super::native::rates;

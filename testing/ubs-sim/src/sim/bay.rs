@@ -1,4 +1,4 @@
-//! Identifies a disk by its server and its position in that server.
+//! Defines `Bay`, the address of a simulated disk: its storage server, and its index among that server's disks.
 
 use std::fmt;
 

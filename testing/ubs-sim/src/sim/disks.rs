@@ -1,4 +1,5 @@
-//! The simulated disks of storage servers. Each sits in a *bay*, holds one store and has its own faults.
+//! Chooses the number and sizes of the simulated storage servers' disks, and tracks the state of each. A disk sits in a
+//! drive slot (*bay*), holds one store and has its own injected faults.
 
 use crate::plan::{DEVICE_BYTES, Plan, SHARED_DISKS, index};
 use crate::sim::Sim;

@@ -1,4 +1,5 @@
-//! A simulated host: the real volume shell on a simulated machine, and the handling of its events.
+//! Simulates a host, a machine that attaches volumes: runs the real replication client on a simulated machine, and
+//! handles the events that it emits.
 
 use crate::plan::Plan;
 use crate::rare_paths::Rare;

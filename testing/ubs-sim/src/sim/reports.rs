@@ -1,4 +1,4 @@
-//! The health reports that storaged and clientd send to the leader.
+//! Simulates the health reports that storaged and clientd send to the metad leader.
 //!
 //! As with `MetadClient::reporter`, a daemon sends its contents shortly after they change or when the leader asks for
 //! them, and a heartbeat otherwise.

@@ -1,4 +1,5 @@
-//! The tasks on the simulation's agenda, and the parties and faults that they refer to.
+//! The events that the simulator schedules in virtual time (`Task`), such as message arrivals, timeouts and faults. A
+//! `Party` identifies the server, host or operator that an event concerns.
 
 use crate::sim::bay::Bay;
 use crate::sim::metad::MetadRequest;

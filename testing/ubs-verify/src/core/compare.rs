@@ -1,4 +1,4 @@
-//! Compares replicas with each other block by block. This needs no history.
+//! Compares the replicas of a volume with each other, block by block. This needs no record of what was written.
 
 use super::stamp::Content;
 use crate::limits::DIFFERENCES_MAX;

@@ -1,4 +1,5 @@
-//! The events of a history, which are also the records of a journal.
+//! Defines the events that the verifier records about a volume, such as the start and the completion of a request. The
+//! same records make up the in-memory history and the journal that saves it.
 
 use serde::{Deserialize, Serialize};
 use shardmap::units::{BlockRange, Generation, VolumeId};

@@ -1,4 +1,5 @@
-//! A local cluster that is configured with a bucket, and B7, which measures an instant restore on it.
+//! Starts a local cluster that is configured with an S3 bucket, for the backup benchmarks. It also runs benchmark B7,
+//! which measures how soon a volume is readable during an instant restore, and the throughput of that restore.
 
 use super::super::cluster::Cluster;
 use super::super::paired::{self, median};

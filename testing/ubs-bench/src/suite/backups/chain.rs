@@ -1,4 +1,5 @@
-//! The backup chain of one synthetic volume. It is created, pruned and read by the same code as that of a real volume.
+//! Creates, prunes and reads a chain of full and incremental backups of a synthetic volume, for the backup benchmarks.
+//! It uses the same code as the backups of a real volume.
 
 use super::counting_bucket::CountingBucket;
 use anyhow::{Context, Result};

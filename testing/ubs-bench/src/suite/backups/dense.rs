@@ -1,4 +1,5 @@
-//! An in-memory volume that is full of incompressible data, and the baseline of plain S3 requests with the same bytes.
+//! Test data for the backup benchmarks. `Dense` is an in-memory volume full of incompressible data. `BareObjects`
+//! uploads and downloads the same bytes as plain S3 objects, as a baseline for backup and restore throughput.
 
 use super::counting_bucket::CountingBucket;
 use anyhow::Result;

@@ -1,4 +1,5 @@
-//! B9: how long a read waits during the instant restore of a large volume from a distant bucket.
+//! Benchmark B9: measures how long a read waits during the instant restore of a large volume from a high-latency
+//! bucket.
 
 use super::super::progress;
 use super::super::report::Row;

@@ -1,4 +1,4 @@
-//! B8: the peak memory of backups of a very large volume.
+//! Benchmark B8: measures the peak memory that is needed to create, prune and read backups of a 16 TiB volume.
 
 use super::super::progress;
 use super::super::report::Row;

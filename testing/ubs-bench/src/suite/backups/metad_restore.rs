@@ -1,4 +1,5 @@
-//! B6: how many seconds of commits are lost when all metad members are lost, and how long the restore takes.
+//! Benchmark B6: measures how many seconds of commits are lost when all metad members are lost, and how long it takes
+//! to restore metad from its backup.
 
 use super::super::report::Row;
 use super::super::{paired, progress};

@@ -1,4 +1,5 @@
-//! A very large volume that takes no memory: its blocks are evenly spread, and are computed when they are read.
+//! Test data for the backup benchmarks. `Sparse` is a very large synthetic volume that takes no memory: its data blocks
+//! are evenly spread, and their contents are computed when they are read.
 
 use super::dense::next_random;
 use backup::format::{BackupError, BackupSource};

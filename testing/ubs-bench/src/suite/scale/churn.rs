@@ -1,4 +1,5 @@
-//! D9 and D10: what creating and deleting many volumes costs metad.
+//! Benchmarks D9 and D10: measure the Raft log entries and the CPU time that metad needs to delete and create many
+//! volumes.
 
 use super::state::{new_server, volume_id};
 use super::{at_most, metads};

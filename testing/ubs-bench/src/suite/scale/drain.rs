@@ -1,4 +1,5 @@
-//! D1 and D2: drains of real storage servers that hold real data.
+//! Benchmarks D1 and D2: drain a real storage server, which moves its data to other servers. They measure the lowest
+//! number of in-sync replicas during the drain, and the bytes copied.
 
 use super::at_most;
 use crate::outcome::float;

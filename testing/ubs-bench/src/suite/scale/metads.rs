@@ -1,4 +1,5 @@
-//! Three metad members on loopback that start from a generated state, and the probes that measure them from outside.
+//! Starts three metad members on loopback from a generated cluster state, for the scale benchmarks. It also provides
+//! probes that measure a member's response times and network traffic from outside the process.
 
 use anyhow::{Context, Result, bail};
 use control_api::MemberAddress;

@@ -1,5 +1,5 @@
-//! S5: the cost of verifying checksums on every read and updating them on every write. It is measured over the network,
-//! and in the store alone, where the checksum is the first and only code to touch the data.
+//! Benchmark S5: measures the cost of verifying checksums on every read and updating them on every write. It is
+//! measured over the network, and in the store alone, where the checksum is the first and only code to touch the data.
 
 use super::fixture::{self, Access, Rate, StoreFixture};
 use super::rows::{cpu_row, iops_row};

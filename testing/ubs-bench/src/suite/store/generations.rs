@@ -1,4 +1,5 @@
-//! S3: the cost of reads from a slice that has many snapshots.
+//! Benchmark S3: measures how much many snapshots slow down reads from a store. The baseline is the same data without
+//! snapshots.
 
 use super::fixture::{self, Access, Rate, StoreFixture};
 use super::rows::{cpu_row, iops_row};

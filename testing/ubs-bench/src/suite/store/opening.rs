@@ -1,5 +1,5 @@
-//! S4: the time to open a store, and the memory that its map needs. Each store is opened by a new process, because
-//! reused memory would hide the real usage.
+//! Benchmark S4: measures the time to open a store, and the memory that its extent map needs. Each store is opened by a
+//! new process, because reused memory would hide the real usage.
 
 use super::fixture::{self, StoreFixture};
 use super::rows::value;

@@ -1,5 +1,6 @@
-//! Lost servers that keep restarting. Each start reports the stores as online and crashes before it serves a request,
-//! so no single outage lasts as long as `--replace-after`. The leader must replace the stores all the same.
+//! Simulates failed storage servers in a crash loop. After each start the server reports its stores as online and
+//! crashes before it serves a request, so no single outage lasts as long as `--replace-after`. The metad leader must
+//! still replace the stores.
 
 use super::SECOND_NS;
 use crate::rare_paths::Rare;

@@ -1,4 +1,5 @@
-//! What must hold after permanent losses, once the temporary faults have ended.
+//! Checks that the simulated cluster recovers from the permanent loss of servers and hosts, once the temporary faults
+//! have ended:
 //!
 //! 1. Without an operator, every volume becomes ready and fully replicated, except those for which the manual
 //!    prescribes a command. The leader reports volumes that have lost data as unavailable.

@@ -1,5 +1,6 @@
-//! The commands that a restore of metad loses, the operator who repeats them, and the oracles: no volume is truncated,
-//! no volume that is in use is deleted, and no complete group snapshot is lost.
+//! Simulates commands that are lost when metad is restored from an older backup, and an operator who repeats them. It
+//! checks that after the restore no volume is truncated, no volume that is in use is deleted, and no complete group
+//! snapshot is lost.
 
 use super::SECOND_NS;
 use crate::plan::index;

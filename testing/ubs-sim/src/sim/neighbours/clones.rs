@@ -1,5 +1,5 @@
-//! Simulates neighbours that are clones of a part of a group snapshot. They are used like any other volume: they are
-//! attached, grow, move, get snapshots and are cloned again.
+//! Simulates additional volumes (*neighbours*) that are cloned from one volume's snapshot within a group snapshot. The
+//! clones are used like any other volume: they are attached, grown, moved, snapshotted and cloned again.
 
 use super::groups::first_address;
 use super::state::{Neighbour, volume_id};

@@ -1,4 +1,5 @@
-//! Simulates group snapshots of several neighbours, on any hosts, and checks that they are crash-consistent.
+//! Simulates group snapshots of several of the additional volumes (*neighbours*), which may be attached to any hosts,
+//! and checks that the snapshots are crash-consistent.
 //!
 //! While a group is taken, a chain of dependent writes runs: each goes to one volume as soon as the previous one, on
 //! another volume, is acknowledged. An inconsistent group would contain a write without its predecessor.

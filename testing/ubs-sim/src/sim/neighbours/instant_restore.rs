@@ -1,4 +1,5 @@
-//! Simulates instant restores: neighbours that are used while they are restored from a backup.
+//! Simulates instant restores: hosts use additional volumes (*neighbours*) while these are being restored from a
+//! backup.
 //!
 //! The oracle treats the backup's contents as earlier flushed writes. Each server periodically receives parts of the
 //! backup in random order, including parts that it already has, and starts over after a crash.

@@ -1,4 +1,5 @@
-//! Creates, grows and deletes neighbours, regardless of what else is happening to them.
+//! Creates, grows and deletes the additional volumes (*neighbours*) that the simulator runs beside its main volume,
+//! regardless of what else is happening to them.
 
 use super::state::{Neighbour, volume_id};
 use crate::plan::index;

@@ -1,5 +1,6 @@
-//! The neighbours of clusters with permanent losses. They differ in replicas, stride and failure domain, and the
-//! operator moves their replicas and changes their number.
+//! Varies the additional volumes (*neighbours*) in simulations that permanently lose servers or hosts (`losses.rs`), so
+//! that recovery is tested with many layouts. The volumes differ in replica count, stride and failure domain. The
+//! simulated operator also moves replicas and changes the replica count.
 
 use super::Neighbours;
 use crate::plan::index;

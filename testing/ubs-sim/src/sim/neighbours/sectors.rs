@@ -1,4 +1,5 @@
-//! Neighbours with 512-byte sectors. Their requests go through the real gate, and their oracle tracks each sector.
+//! Simulates additional volumes (*neighbours*) with 512-byte sectors. Their requests go through clientd's real
+//! conversion from sectors to 4 KiB blocks (the *gate*), and the consistency checker tracks each sector.
 //!
 //! Requests come in bursts on a few blocks, so that partial writes overlap with each other and with writes of whole
 //! blocks.

@@ -1,5 +1,5 @@
-//! Simulates thinly provisioned neighbours that are far larger than their stores. Only a few widely separated blocks
-//! are written.
+//! Simulates additional volumes (*neighbours*) that are thinly provisioned and far larger than their stores. Only a few
+//! widely separated blocks are written.
 
 use super::Neighbours;
 use crate::plan::index;

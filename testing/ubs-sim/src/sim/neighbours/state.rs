@@ -1,4 +1,5 @@
-//! The state that the simulator tracks for one neighbour volume.
+//! Holds the simulator's state for one *neighbour*, an additional volume beside the main one: the expected contents of
+//! its blocks, its size, the host that serves it, and its requests in flight.
 
 use crate::sim::workload::InFlight;
 use shardmap::units::VolumeId;

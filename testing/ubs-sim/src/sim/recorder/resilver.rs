@@ -1,4 +1,5 @@
-//! Records what the successive clients of a volume see, for `tla/TraceResilver.tla`.
+//! Records the events that the successive clients of a simulated volume observe, as a trace that is validated against
+//! the TLA+ model of resilvering (`tla/TraceResilver.tla`).
 //!
 //! A trace ends at a failed write, and before a superseded client that keeps running.
 

@@ -1,4 +1,5 @@
-//! Records what the stores execute for the clients of a volume, including superseded clients, for `tla/TraceShard.tla`.
+//! Records the commands that the stores execute for the clients of a simulated volume, including superseded clients.
+//! The trace is validated against the TLA+ model of a shard (`tla/TraceShard.tla`).
 
 use super::Recorder;
 use super::trace::{ClientEvent, Trace, UNREADABLE};

@@ -1,4 +1,5 @@
-//! The trace that is being recorded, and the client events that enter it.
+//! Accumulates the events of one simulated block as TLA+ records (`Trace`), for validation against the models in
+//! `tla/`. It also defines the events of the replication client that those models represent (`ClientEvent`).
 
 use shardmap::units::{BlockRange, StoreId};
 use std::collections::BTreeSet;

@@ -1,4 +1,5 @@
-//! Tracks a client's view of the recorded block: its host's requests, and the writes that may be unflushed on a store.
+//! Tracks what a replication client knows about the one block that is traced for TLA+ validation: the host's requests
+//! to that block, and the writes that a store may not have flushed yet.
 
 use super::trace::Trace;
 use crate::sim::workload::{InFlight, Kind};
