@@ -1,5 +1,5 @@
-//! The reactor thread of clientd. It routes completions to the attached volumes and their devices, and exchanges
-//! messages with the control thread.
+//! Runs the data path of clientd on the reactor thread, a single-threaded `io_uring` event loop. It routes IO
+//! completions to the attached volumes and their devices, and exchanges messages with the control thread.
 
 use crate::channels::{ControlSender, ToReactor};
 use crate::front_ends::FrontEnds;

@@ -1,5 +1,6 @@
-//! The control thread of clientd. It runs the [`Host`] state machine and carries out its effects: calls to metad,
-//! requests to the reactor, and the removal of leftover devices.
+//! Runs the control thread of clientd, which attaches and detaches volumes as metad requests. It drives the [`Host`]
+//! state machine and carries out its decisions: calls to metad, requests to the reactor thread (the data path), and the
+//! removal of devices that an earlier clientd left in the kernel.
 
 use crate::channels::{self, ControlReceiver, ToReactor};
 use crate::config::ClientdConfig;

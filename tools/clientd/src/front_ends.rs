@@ -1,4 +1,5 @@
-//! Sends each attachment to the front end that serves it: ublk or NBD.
+//! Routes each attached volume to the front end that presents it to applications: ublk for a block device, or NBD for
+//! an export.
 
 use crate::app::OWNER_UBLK;
 use crate::nbd_front_end::NbdFrontEnd;

@@ -1,7 +1,8 @@
-//! The cleanup after clientd has stopped for a shutdown of the host (`--after-stop`).
+//! Implements `clientd --after-stop`, which makes the remaining block devices fail IO when the host is shutting down.
 //!
-//! The devices wait for the next clientd, which will never start. Before it powers off, systemd flushes the devices
-//! stacked on top of them, such as encrypted and logical volumes, and would hang forever.
+//! After clientd stops, its devices hold their IO until clientd restarts, which never happens during a shutdown. Before
+//! it powers off, systemd flushes the devices stacked on top of them, such as encrypted and logical volumes, and would
+//! hang forever.
 
 use crate::config::ClientdConfig;
 use crate::leftover_devices;

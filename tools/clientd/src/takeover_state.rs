@@ -1,6 +1,7 @@
-//! The takeover state, which survives a restart of clientd but not a reboot. It records which volumes may have a block
-//! device, and the incarnations under which their stores are trusted. The next clientd uses it to take over or remove
-//! each device.
+//! Saves what a restarted clientd needs to take over or remove the block devices of the previous process. This state
+//! survives a restart of clientd but not a reboot. It records which volumes may have a block device, and which stores
+//! hold all their acknowledged writes, each with its *incarnation*: a number that changes when the store loses its
+//! unflushed writes.
 //!
 //! The directory must be on tmpfs, so that writing to it never waits for a disk. A file from before a reboot would do
 //! no harm, because a file is used only if the old device is found too.

@@ -1,5 +1,5 @@
-//! The ublk front end of clientd. Attached volumes become block devices. This is the start of the ublk request path:
-//! each request of the kernel is submitted to the gate, and completed when the volume answers.
+//! Serves attached volumes as ublk block devices. This is the start of the ublk request path: each request of the
+//! kernel is submitted to the *gate*, which converts sectors to 4 KiB blocks, and is completed when the volume answers.
 
 use crate::config::UblkConfig;
 use crate::device_numbers::DeviceNumbers;

@@ -1,4 +1,5 @@
-//! The persistent identity of a daemon. It is generated at the first start and stored in the data directory.
+//! Stores a daemon's identity in its data directory, so that it survives restarts: the daemon's UUID, which is
+//! generated at the first start, and the cluster that it has joined.
 
 use serde::{Deserialize, Serialize};
 use std::fs::File;

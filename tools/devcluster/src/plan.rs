@@ -1,4 +1,5 @@
-//! Describes a development cluster: the plan from which it is created, and its daemons.
+//! Defines the settings from which a local development cluster is created (`Plan`), and the description of each of its
+//! daemons.
 
 use crate::process::ProcessIdentity;
 use serde::{Deserialize, Serialize};

@@ -1,5 +1,5 @@
-//! Starts, signals and waits for daemon processes. They outlive their parent, and are never confused with a process
-//! that reuses their ID.
+//! Starts, signals and waits for the daemons of a development cluster. The daemons outlive the process that started
+//! them, and are never confused with an unrelated process that later gets the same process ID.
 
 use crate::plan::Daemon;
 use crate::{Fault, with_context};

@@ -1,4 +1,4 @@
-//! The JSON document for an entry of the cluster's event log.
+//! Converts an entry of the cluster's event log to the JSON that `ubsctl -o json` prints.
 
 use control_state::{EventRecord, Subject};
 use serde_json::{Value, json};

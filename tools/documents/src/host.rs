@@ -1,4 +1,5 @@
-//! The state and the JSON document of a client host.
+//! Converts metad's record of a host (a machine that uses volumes) to a one-word state and to the JSON that
+//! `ubsctl -o json` prints.
 
 use control_api::HostView;
 use serde_json::{Value, json};

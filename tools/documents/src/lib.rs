@@ -1,5 +1,5 @@
-//! Converts metad's views to JSON documents for scripts. `ubsctl -o json` prints them, and metad's status page reads
-//! them.
+//! Converts metad's descriptions of volumes, servers and other objects to JSON documents for scripts. `ubsctl -o json`
+//! prints them, and metad's status page reads them.
 //!
 //! There is one module per kind of object. Each has `to_json`, and most have `state`, which summarizes the object in a
 //! word. Fields may be added, but are never removed or renamed.

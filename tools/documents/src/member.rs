@@ -1,4 +1,5 @@
-//! The JSON document for the status that a metad member reports about itself.
+//! Converts the status that a member of metad's Raft group reports about itself to the JSON that `ubsctl -o json`
+//! prints.
 
 use control_api::MemberStatus;
 use control_api::client::MetadError;

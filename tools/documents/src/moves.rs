@@ -1,4 +1,5 @@
-//! The state and the JSON document of a move, which copies part of a volume to another store.
+//! Converts metad's record of a move, which copies part of a volume to another store, to a one-word state and to the
+//! JSON that `ubsctl -o json` prints.
 
 use control_api::{MoveStage, MoveView};
 use serde_json::{Value, json};

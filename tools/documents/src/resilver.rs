@@ -1,4 +1,5 @@
-//! The state and the JSON document of a resilver, which resynchronizes a stale replica.
+//! Converts metad's record of a resilver, which resynchronizes a stale replica, to a one-word state and to the JSON
+//! that `ubsctl -o json` prints.
 
 use control_api::{ResilverOutcome, ResilverReport, ResilverView};
 use serde_json::{Value, json};

@@ -1,4 +1,4 @@
-//! The state and the JSON document of a storage server.
+//! Converts metad's record of a storage server to a one-word state and to the JSON that `ubsctl -o json` prints.
 
 use control_api::ServerView;
 use control_state::AdminState;

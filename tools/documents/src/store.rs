@@ -1,4 +1,5 @@
-//! The state and the JSON document of a store.
+//! Converts metad's record of a store (a disk or file of a storage server) to a one-word state and to the JSON that
+//! `ubsctl -o json` prints.
 
 use control_api::{Liveness, StoreView};
 use control_state::AdminState;

@@ -1,4 +1,5 @@
-//! The state, the health and the JSON document of a volume.
+//! Derives the state and the health of a volume from metad's record, and converts the record to the JSON that
+//! `ubsctl -o json` prints.
 
 use control_api::health::{Health, assess};
 use control_api::{Liveness, VolumeHealth, VolumeView};

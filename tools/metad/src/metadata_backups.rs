@@ -1,5 +1,6 @@
-//! Metadata backups (images) in a bucket. The leader uploads them, and a member with an empty data directory checks for
-//! them before it creates a cluster.
+//! Backs up the cluster's metadata to an S3 bucket for disaster recovery. The leader uploads the backups, which the
+//! command line calls *images*. A member with an empty data directory checks for existing backups before it creates a
+//! new cluster.
 
 use bucket::config::{BucketConfig, ConfigError};
 use bucket::metadata_backups::core::{MetadataBackupId, UploadAction, UploadResult, Uploader};

@@ -1,5 +1,5 @@
-//! The dashboard and `status.json`, which combines the lists of `ubsctl -o json`. Every member serves them, and queries
-//! the leader like any other client.
+//! Serves the web dashboard and `status.json`, a single document that combines the lists of `ubsctl -o json`. Every
+//! metad member serves them, and queries the leader like any other client.
 
 mod dashboard;
 pub(crate) mod problems;

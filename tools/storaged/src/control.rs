@@ -1,5 +1,6 @@
-//! The control thread. It runs the [`Server`] state machine and connects it to metad, the reactors and the device
-//! probes.
+//! Runs the control thread of storaged, which does the work outside the data path. It drives the [`Server`] state
+//! machine and connects it to metad, to the reactor threads that serve IO, and to the threads that probe devices before
+//! they are opened.
 
 use crate::channels::{EventReceiver, Reactors, ResilverEventReceiver};
 use crate::config::{StoragedConfig, address_of};

@@ -1,5 +1,6 @@
-//! Connects [`backup::instant_restore`] to the stores of this server. The restores run on a thread of their own, which
-//! starts when the first one does.
+//! Runs instant restores on the stores of this server, using [`backup::instant_restore`]. In an instant restore, a
+//! volume is usable while its blocks are still being fetched from a backup. The restores run on a thread of their own,
+//! which starts when the first one does.
 
 use crate::channels::Reactors;
 use crate::report::truncate_note;

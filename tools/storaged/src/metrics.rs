@@ -1,4 +1,5 @@
-//! storaged's Prometheus metrics. During a scrape, each reactor adds its own values on its own thread.
+//! Collects storaged's Prometheus metrics. During a scrape, each reactor (IO thread) adds its own values on its own
+//! thread.
 
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;

@@ -1,5 +1,6 @@
-//! The control thread's side of offline resilvers. It carries out the steps that [`ResilverScheduler`] decides, with metad
-//! and the reactor, and reports their progress.
+//! Runs offline resilvers, in which storaged resynchronizes the stale replicas of a volume that no host has attached.
+//! On the control thread, it carries out the steps that [`ResilverScheduler`] decides, through requests to metad and
+//! the reactor thread, and reports their progress.
 
 use crate::channels::{Reactors, ResilverEventReceiver};
 use control_api::client::{MembershipRequest, MetadClient, MetadError, ResilverLog};

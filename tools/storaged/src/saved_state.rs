@@ -1,4 +1,5 @@
-//! Saves state for the next start in the data directory, as text files with one entry per line.
+//! Saves what storaged needs at its next start, such as the path of each store and the hosts that may connect. The
+//! state is kept in the data directory, as text files with one entry per line.
 //!
 //! If a file is lost or outdated, metad and the clients supply what is missing, so files are renamed into place but not
 //! synced. A failed write is only logged, because a full system disk must not stop the server.

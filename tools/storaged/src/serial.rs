@@ -1,4 +1,4 @@
-//! The serial number of a store's disk, so that the operator can find it in the chassis.
+//! Looks up the serial number of a store's disk, so that the operator can find the disk in the chassis.
 
 use rustix::fs::{major, minor};
 use std::fs;

@@ -1,4 +1,5 @@
-//! Periodically counts the space that each slice uses. metad needs it to decide which stores have capacity for a slice.
+//! Periodically counts the space that each slice (the part of one volume on one store) uses. metad needs these figures
+//! to decide which stores have capacity for a slice.
 
 use crate::channels::Reactors;
 use control_api::HeldSlice;

@@ -1,4 +1,5 @@
-//! Sets the admin state (`AdminState`) of servers and stores, for `cordon`, `uncordon`, `drain` and `evacuate`.
+//! Sets whether servers and stores accept new replicas or are being emptied (their `AdminState`), for the commands
+//! `cordon`, `uncordon`, `drain` and `evacuate`.
 
 use crate::context::Context;
 use crate::failure::Failure;

@@ -1,4 +1,5 @@
-//! Detects that a store lacks the free space or metadata pages to create or resilver a slice, and suggests a remedy.
+//! Detects that a store lacks the free space or metadata pages to create or resilver its part of a volume (a *slice*),
+//! and suggests a remedy.
 
 use crate::listings::ClusterContext;
 use crate::output::size;

@@ -1,4 +1,5 @@
-//! `ubsctl host …`: lists, adds and removes hosts. A host either runs clientd or is a standard NVMe/TCP host.
+//! `ubsctl host …`: lists, adds and removes hosts, the machines that use volumes. A host either runs clientd or
+//! connects with a standard NVMe/TCP initiator.
 
 use crate::complete;
 use crate::context::Context;

@@ -1,4 +1,5 @@
-//! Fetches all of metad's listings once, as the input for `status` and `doctor`.
+//! Fetches metad's lists of servers, stores, volumes and other objects once, as the input for `ubsctl status` and
+//! `ubsctl doctor`.
 
 use crate::context::Context;
 use crate::failure::Failure;

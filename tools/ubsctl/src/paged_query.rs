@@ -1,5 +1,5 @@
-//! Runs paginated queries about slices, such as their space usage, on many storageds. Each server has one request in
-//! flight at a time.
+//! Runs paginated queries on many storage servers about their slices (the part of one volume on one store), such as
+//! queries for space usage. Each server has one request in flight at a time.
 
 use crate::storaged_pool::{Query, SERVERS_MAX, SliceCommand, Storaged, StoragedPool};
 use futures::stream::{StreamExt as _, iter};

@@ -1,5 +1,6 @@
-//! Sends requests directly to storageds over NVMe/TCP, with one association for each server, from a reactor on a
-//! separate thread. Nothing is retried: after the connection to a server is lost, further requests to it fail.
+//! Sends requests directly to storage servers over NVMe/TCP, with one NVMe association (set of connections) for each
+//! server, from an event loop on a separate thread. Nothing is retried: after the connection to a server is lost,
+//! further requests to it fail.
 
 use crate::context::Context;
 use crate::failure::Failure;

@@ -1,4 +1,5 @@
-//! `ubsctl upgrade …`: checks the progress of a rolling upgrade, and raises the cluster level to finish it.
+//! `ubsctl upgrade …`: checks the progress of a rolling upgrade, and finishes it by raising the cluster *level*, the
+//! version of metad's data format that determines which features are available.
 
 use crate::context::Context;
 use crate::failure::Failure;

@@ -1,5 +1,5 @@
-//! Checks that cores (pure state machines) do no IO, read no clock, start no thread, and hold tokens instead of
-//! buffers.
+//! Checks that the *cores*, the pure state machines of the workspace, do no IO, read no clock and start no thread, and
+//! that they refer to data buffers by handles (tokens) instead of holding them.
 
 use crate::finding::Finding;
 use crate::lexer::{PathUse, Token, path_uses, without_tests};

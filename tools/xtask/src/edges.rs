@@ -1,4 +1,5 @@
-//! Checks the dependencies between crates against the table of layers.
+//! Enforces the layering of the workspace: checks each crate's dependencies against a table of the crates that it may
+//! import.
 
 use cargo_metadata::Metadata;
 

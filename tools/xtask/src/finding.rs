@@ -1,4 +1,5 @@
-//! The result type that all checks of `cargo xtask layers` share.
+//! Defines `Finding`, a violation of a repository rule and its location, which all checks of `cargo xtask layers`
+//! report.
 
 use std::fmt;
 

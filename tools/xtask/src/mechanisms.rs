@@ -1,5 +1,6 @@
-//! Checks that every name in the tables of `docs/internals/mechanisms.md` exists, and that every mechanism
-//! which a model or the simulator disables has a row.
+//! Keeps `docs/internals/mechanisms.md`, which lists the safety mechanisms of the protocols, consistent with the code.
+//! Every name in its tables must exist, and every mechanism that a TLA+ model or the simulator disables must have a
+//! row.
 
 use std::collections::BTreeSet;
 use std::fs;

@@ -1,4 +1,5 @@
-//! Checks that every replication rule which the source or the manual cites, by letter and number, exists.
+//! Checks the citations of replication rules. The pages `docs/internals/replication-*.md` label each rule with a letter
+//! and a number, and every label that the source or the manual cites must exist there.
 
 use crate::mechanisms::{files, read};
 use std::collections::BTreeSet;

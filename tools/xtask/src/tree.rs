@@ -1,5 +1,5 @@
-//! Checks for every file in the repository: source files are short, and no file contains a machine-specific path or a
-//! registry host.
+//! Checks all files in the repository: source files must not exceed the length limit, and no file may contain a
+//! machine-specific path or the host name of a package registry.
 
 use std::path::Path;
 use std::process::Command;

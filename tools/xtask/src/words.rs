@@ -1,4 +1,5 @@
-//! Checks that Rust, Markdown and shell files, and the names of all files, contain no retired word.
+//! Checks that Rust, Markdown and shell files, and the names of all files, contain no *retired word*: a term that the
+//! project has replaced with a standard one.
 //!
 //! `retired-words.txt` lists the words with their replacements, and `allowed-words.txt` lists the exceptions.
 

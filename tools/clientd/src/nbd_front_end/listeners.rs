@@ -1,4 +1,5 @@
-//! The sockets on which the NBD server listens, and the URIs under which clients find an export there.
+//! Opens the sockets on which clientd's NBD server listens, and builds the URIs that NBD clients use to connect to an
+//! exported volume.
 
 use crate::config::{ClientdConfig, machine_name};
 use anyhow::{Context as _, Result, bail};

@@ -1,4 +1,5 @@
-//! The NBD front end of clientd: attached volumes become exports, and requests of NBD clients go to the gate.
+//! Serves attached volumes as NBD exports. The requests of NBD clients go to the *gate*, the layer that converts
+//! requests in sectors to the volume's 4 KiB blocks.
 
 mod listeners;
 mod records;

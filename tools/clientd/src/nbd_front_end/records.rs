@@ -1,4 +1,5 @@
-//! What the next clientd needs to know about the NBD exports of this one (rule K5), in `runtime_dir/nbd`.
+//! Saves the state of each NBD export in `runtime_dir/nbd`, so that a restarted clientd can decide whether it is safe
+//! to resume the export (rule K5 in `docs/internals/replication-failures.md`).
 //!
 //! An NBD client such as QEMU reconnects after a restart of clientd and carries on. So an export must keep its name,
 //! and writes that were acknowledged must still be there. If they may not be, the export stays closed until the

@@ -1,4 +1,5 @@
-//! The health of servers, stores, volumes and moves. Only the leader exports these metrics.
+//! Exports Prometheus metrics for the health of servers, stores, volumes and replica moves. Only the leader exports
+//! them.
 
 use control_api::health::Health;
 use control_api::{Liveness, MoveStage, ServerView, StoreHealth, StoreView};

@@ -1,4 +1,5 @@
-//! The documents that the dashboard reads. Unlike `status.json`, they are not a stable interface.
+//! Builds the JSON documents that the web dashboard fetches, such as `/overview.json` and `/volumes.json`. Unlike
+//! `status.json`, they are not a stable interface.
 
 use super::problems::{self, Cluster};
 use control_api::client::{MetadClient, MetadError};

@@ -1,4 +1,5 @@
-//! The problems that the dashboard's banner lists. Each kind of problem is one line, however many objects have it.
+//! Summarizes the cluster's problems for the banner of the web dashboard. Each kind of problem gets one line, however
+//! many objects it affects.
 
 use control_api::health::{Health, HealthSummary, assess};
 use control_api::{

@@ -1,4 +1,5 @@
-//! `ubsctl backup schedule`: the schedules without a name, each for one volume and one bucket.
+//! Implements `ubsctl backup schedule`, which sets and lists simple schedules that back up one volume to one bucket at
+//! an interval. Unlike the schedules of `ubsctl schedule`, they have no name.
 
 use super::{open_bucket, overdue};
 use crate::context::{Context, Globals};

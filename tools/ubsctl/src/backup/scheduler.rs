@@ -1,4 +1,5 @@
-//! `ubsctl backup run` and `ubsctl schedule run`: calls the scheduler and prints its results.
+//! Implements `ubsctl backup run` and `ubsctl schedule run`, which make scheduled backups and snapshots on this machine
+//! by calling the scheduler of the `backup` crate, and print the results.
 
 use super::{cluster, create};
 use crate::context::{Context, Globals};

@@ -1,4 +1,4 @@
-//! The doctor's checks of the cluster. They evaluate what metad has reported, and perform no IO.
+//! Implements the cluster health checks of `ubsctl doctor`. They evaluate what metad has reported, and perform no IO.
 
 use super::finding::{Finding, Level};
 use super::replicas::unhealthy;

@@ -1,4 +1,4 @@
-//! A finding of the doctor: its severity, what was found, and the remedy.
+//! Defines `Finding`, the result of one check of `ubsctl doctor`: its severity, what was found, and the remedy.
 
 use serde_json::{Value, json};
 

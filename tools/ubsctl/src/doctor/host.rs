@@ -1,4 +1,4 @@
-//! The doctor's checks of this machine: the kernel, io_uring, locked memory, drivers, and the configured stores.
+//! Checks this machine for `ubsctl doctor`: the kernel, io_uring, locked memory, drivers, and the configured stores.
 
 use super::configs::Configs;
 use super::finding::{Finding, Level};

@@ -1,4 +1,5 @@
-//! Findings about volumes that are not healthy, and about replicas that cannot be moved.
+//! Reports unavailable and degraded volumes for `ubsctl doctor`, and replica moves that are stuck because no store can
+//! take the replica.
 
 use super::finding::{Finding, Level};
 use crate::explain::some_names;

@@ -1,4 +1,5 @@
-//! Checks the stores in storaged's configuration, and the cluster that a data directory has joined.
+//! Checks, for `ubsctl doctor`, the disks and files that storaged's configuration lists as stores, and that a daemon's
+//! data directory belongs to the cluster that metad serves.
 
 use super::configs::{Configured, StorePath};
 use super::finding::{Finding, Level};

@@ -1,4 +1,5 @@
-//! The command-line options of a schedule: its volumes, its times and its retention.
+//! Parses the options of `ubsctl schedule create` and `set`: which volumes a schedule covers, when it runs, and how
+//! many backups or snapshots it keeps.
 
 use crate::complete;
 use crate::context::Context;

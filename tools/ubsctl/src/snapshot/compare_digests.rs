@@ -1,5 +1,5 @@
-//! Fetches digests of a complete snapshot from each replica, for `snapshot compare`. A complete snapshot never changes,
-//! so this needs no coordination with the host that has the volume attached.
+//! Fetches digests of a snapshot's data from each replica, for `ubsctl snapshot compare`. A snapshot never changes once
+//! all in-sync replicas have completed it, so this needs no coordination with the host that has the volume attached.
 
 use super::compare_findings::ChunkState;
 use crate::context::Context;

@@ -1,4 +1,6 @@
-//! The owners of snapshots, and `ubsctl snapshot keep`.
+//! Implements `ubsctl snapshot keep`, and formats the owner of a snapshot: the user, a schedule, or the backups to a
+//! bucket. Schedules and backups delete their own snapshots automatically. `keep` makes the user the owner of a
+//! scheduled snapshot, so that retention no longer deletes it.
 
 use super::{SnapshotName, full_name, snapshot};
 use crate::context::Context;

@@ -1,4 +1,4 @@
-//! Queries storageds for the space usage of slices.
+//! Asks the storage servers how much space each volume uses on each store, for `ubsctl volume space` and `store space`.
 
 use super::Space;
 use crate::paged_query::{self, PagedQuery, SliceAnswer};

@@ -1,10 +1,10 @@
-//! `ubsctl volume accept-reverted` makes a volume usable again after its last in-sync replica was reverted to an old
-//! image.
+//! `ubsctl volume accept-reverted` makes a volume usable again after the disk with its last in-sync replica was
+//! reverted to an old image, for example by a VM snapshot.
 //!
-//! Such a replica is at an older generation than metad's record, so no client trusts it. This command attaches the
-//! volume to a temporary host, deletes the snapshots that the replica lacks, and advances the replica to the volume's
-//! generation. It changes no data, and can be repeated after an interruption. metad reports the volume as unavailable
-//! until the last step.
+//! Each snapshot starts a new *generation* of a volume. The reverted replica is at an older generation than metad's
+//! record, so no client trusts it. This command attaches the volume to a temporary host, deletes the snapshots that the
+//! replica lacks, and advances the replica to the volume's generation. It changes no data, and can be repeated after an
+//! interruption. metad reports the volume as unavailable until the last step.
 
 use super::temporary_host::{RunNames, RunState, TemporaryHost, run_state};
 use super::transfer::{Signals, poll, with_timeout};

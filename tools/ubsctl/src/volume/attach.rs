@@ -1,5 +1,5 @@
-//! `ubsctl volume attach`, `detach` and `force-detach`: change a volume's desired attachment in metad, and optionally
-//! wait for the host to follow it.
+//! `ubsctl volume attach`, `detach` and `force-detach`: record in metad which host should have a volume attached, and
+//! optionally wait until the host has carried out the change.
 
 use super::or_still_running;
 use crate::context::Context;

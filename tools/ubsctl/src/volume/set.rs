@@ -1,5 +1,5 @@
-//! `ubsctl volume set`: changes a volume's number of replicas, failure domain, stride, minimum of in-sync replicas or
-//! sector size.
+//! `ubsctl volume set`: changes a volume's number of replicas, failure domain, stride (the number of stores that it is
+//! spread over), minimum of in-sync replicas or sector size.
 
 use super::create::domain;
 use crate::complete;

@@ -1,4 +1,4 @@
-//! `ubsctl volume show`: prints the details of volumes and of their slices.
+//! `ubsctl volume show`: prints the details of volumes and of their slices, the parts that the individual stores hold.
 
 use crate::context::Context;
 use crate::failure::Failure;

@@ -1,9 +1,9 @@
-//! The volume that an import or a restore fills, `importing-NAME` or `restoring-NAME`, and the cleanup after a run that
-//! failed or died.
+//! Manages the staging volume, `importing-NAME` or `restoring-NAME`, that an import or a restore writes to. The volume
+//! is renamed to `NAME` when it is complete, and is deleted if the command fails or was killed.
 //!
-//! A run registers a temporary host first, and then creates the volume. The name of the host is
-//! derived from the name and the ID of the volume. A volume therefore belongs to a run exactly
-//! if that host exists, and there is no moment at which it exists without this proof.
+//! The cleanup must never delete a user's volume that has such a name. The command therefore registers a temporary host
+//! in metad first, named after the name and the ID of the volume, and then creates the volume. A volume is a staging
+//! volume exactly if that host exists, and there is no moment at which it exists without this proof.
 
 use crate::context::Context;
 use crate::failure::Failure;

@@ -1,4 +1,4 @@
-//! A host entry that exists in metad for the duration of one command.
+//! Registers ubsctl as a host in metad for the duration of one command, such as an import or an export.
 //!
 //! It lets ubsctl attach a volume. Its heartbeats also show other processes, on any machine,
 //! whether the command is still running.

@@ -1,4 +1,5 @@
-//! Signals, timeouts and worker threads for the commands that copy whole volumes.
+//! Provides signal handling, timeouts and worker threads for the commands that copy whole volumes, such as
+//! `ubsctl volume import` and `export`.
 
 use crate::context::Context;
 use crate::failure::Failure;

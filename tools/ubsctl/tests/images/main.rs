@@ -1,4 +1,4 @@
-//! `ubsctl volume import` and `export` as processes, against real daemons on loopback.
+//! Tests `ubsctl volume import` and `export` by running them as processes, against real daemons on loopback.
 //!
 //! The daemons must have been built: `cargo build --workspace --bins`.
 

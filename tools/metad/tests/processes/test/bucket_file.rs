@@ -1,4 +1,5 @@
-//! metad with a bucket file that cannot be used.
+//! Tests that metad keeps serving and raises an event if it cannot use the file that configures the S3 bucket for its
+//! metadata backups.
 
 use super::lab::{Cluster, metad, note, run};
 use std::time::Duration;

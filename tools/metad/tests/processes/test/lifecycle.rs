@@ -1,4 +1,4 @@
-//! The lifecycle of a metad process: kill -9, restarts, clean stops, the dashboard and configuration errors.
+//! Tests the lifecycle of a metad process: kill -9, restarts, clean stops, the dashboard and configuration errors.
 
 use super::lab::{Cluster, get, metad, note, run};
 use std::net::TcpListener;

@@ -1,4 +1,5 @@
-//! Membership changes under load: members are wiped, replaced and removed, and leadership is transferred.
+//! Tests changes of metad's Raft membership under load: members are wiped, replaced and removed, and leadership is
+//! transferred.
 
 use super::lab::{Cluster, note, run};
 use super::lifecycle::stop;

@@ -1,4 +1,5 @@
-//! Servers that return at another address, and disks that return in another server, for attached and detached volumes.
+//! Tests that replicas are resilvered when a server restarts at another network address, or a disk is moved to another
+//! server, for attached and detached volumes.
 
 use super::client::Client;
 use super::fixtures::run;

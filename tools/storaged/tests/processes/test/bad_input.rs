@@ -1,4 +1,5 @@
-//! Unusable stores, PDUs and configurations: storaged reports the problem, keeps serving the rest and modifies nothing.
+//! Tests storaged with unusable stores, malformed NVMe/TCP PDUs and invalid configurations. It must report the problem,
+//! keep serving the rest and modify nothing.
 
 use super::fixtures::{Metad, Storaged, TIMEOUT, command, run};
 use control_api::{Filter, StoreHealth, StoreView};

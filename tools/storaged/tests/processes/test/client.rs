@@ -1,4 +1,5 @@
-//! A test client without a block device. It runs the volume shell on its own reactor.
+//! Lets tests attach and write a volume without clientd or a block device. This test client runs the real replication
+//! code of the `volume` crate on its own IO thread.
 
 use super::fixtures::{Metad, TIMEOUT};
 use super::offline_resilver::VOLUME;

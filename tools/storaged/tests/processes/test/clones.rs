@@ -1,4 +1,5 @@
-//! A clone of a snapshot on three storageds.
+//! Tests writable clones of a snapshot on three storage servers: a clone diverges from its parent, both can be
+//! resilvered, and deleting the last clone frees the space of the deleted snapshot.
 
 use super::client::Client;
 use super::fixtures::run;

@@ -1,4 +1,5 @@
-//! `ubsctl snapshot compare` compares the replicas of a snapshot while the volume is in use.
+//! Tests that `ubsctl snapshot compare` finds differences between the replicas of a snapshot while the volume is in
+//! use.
 
 use super::client::{CHUNK_BLOCKS, Client};
 use super::fixtures::run;

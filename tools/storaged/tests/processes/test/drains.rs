@@ -1,5 +1,5 @@
-//! Draining, replacing and rebalancing servers: attached and detached volumes move off a server that is drained or
-//! lost.
+//! Tests draining, replacing and rebalancing servers: attached and detached volumes move off a server that is drained
+//! or lost.
 
 use super::client::{CHUNK_BLOCKS, Client};
 use super::fixtures::run;

@@ -1,4 +1,5 @@
-//! Faults that the daemons once did not notice: damaged store files, and a metad that was reverted to an old copy.
+//! Tests that the cluster does not appear healthy after faults that are easy to miss: a truncated or deleted store
+//! file, or a metad whose data directory was reverted to an old copy.
 
 use super::fixtures::{Metad, Storaged, TIMEOUT, run};
 use super::programs::{Programs, program};

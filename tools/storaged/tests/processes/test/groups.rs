@@ -1,4 +1,4 @@
-//! Group snapshots are crash-consistent across their volumes (ADR 0012).
+//! Tests that a group snapshot, which covers several volumes at one moment, is crash-consistent across them (ADR 0012).
 
 use super::client::Client;
 use super::fixtures::{TIMEOUT, run};

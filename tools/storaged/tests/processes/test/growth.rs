@@ -1,4 +1,4 @@
-//! A store grows online after its file was enlarged (ADR 0014).
+//! Tests that a store can grow while it is in use, after its backing file was enlarged (ADR 0014).
 
 use super::client::{CHUNK_BLOCKS, Client};
 use super::fixtures::{Metad, Storaged, run};

@@ -1,4 +1,4 @@
-//! The scrub finds corrupt blocks, and they are healed from replicas on other servers (ADR 0011).
+//! Tests that the scrub finds corrupt blocks, and that they are repaired from replicas on other servers (ADR 0011).
 
 use super::client::{CHUNK_BLOCKS, Client, content};
 use super::fixtures::{TIMEOUT, run};

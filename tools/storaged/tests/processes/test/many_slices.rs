@@ -1,4 +1,5 @@
-//! A server with more slices than fit into any queue.
+//! Tests that storaged restarts and serves IO when it holds more slices (parts of volumes) than its internal message
+//! queues have entries.
 
 use super::fixtures::{Metad, Storaged, run};
 use control_api::{Filter, StoreHealth};

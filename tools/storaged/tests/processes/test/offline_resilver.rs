@@ -1,4 +1,5 @@
-//! Offline resilver: a storaged resilvers a volume that no host has attached (ADR 0006).
+//! Tests offline resilvers, in which a storaged resynchronizes the stale replicas of a volume that no host has attached
+//! (ADR 0006).
 
 use super::client::{CHUNK_BLOCKS, Client, stamp};
 use super::fixtures::{Metad, Setup, Storaged, TIMEOUT, run};

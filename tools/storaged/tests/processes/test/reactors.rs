@@ -1,4 +1,4 @@
-//! A server whose stores are distributed over two reactors.
+//! Tests a storaged with two reactors (IO threads): each store must be served at the network address of its reactor.
 
 use super::client::Client;
 use super::fixtures::{Metad, Setup, Storaged, run};

@@ -1,5 +1,5 @@
-//! Changing the number of replicas from two to three and back, for attached and detached volumes, and changing the
-//! stride.
+//! Tests changing the number of replicas from two to three and back, for attached and detached volumes, and changing
+//! the stride (the number of stores that a volume is spread over).
 
 use super::client::{CHUNK_BLOCKS, Client};
 use super::fixtures::run;

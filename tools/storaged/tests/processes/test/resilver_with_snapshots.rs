@@ -1,4 +1,5 @@
-//! A blank disk is resilvered while snapshots are created and deleted, as scheduled backups do.
+//! Tests that the resilver of a blank disk finishes although snapshots are continually created and deleted, as they are
+//! by scheduled backups.
 
 use super::client::Client;
 use super::fixtures::{TIMEOUT, run};

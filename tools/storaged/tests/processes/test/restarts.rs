@@ -1,5 +1,5 @@
-//! Restarts: storaged waits for a store that the previous process still holds, registers again with a restored metad,
-//! and prefers a disk to its copy.
+//! Tests restarts of storaged. It waits for a store that the previous process still holds, and registers again with a
+//! metad that was restored. If it finds both a disk and a copy of that disk, it serves the one that it served last.
 
 use super::fixtures::{Metad, Storaged, run};
 use control_api::{Filter, Liveness, StoreHealth, StoreView};

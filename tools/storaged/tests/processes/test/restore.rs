@@ -1,4 +1,4 @@
-//! Restores and exports of backups, with the real programs.
+//! Tests `ubsctl backup restore` and `backup export` against real daemons.
 
 use super::fixtures::run;
 use super::programs::Programs;

@@ -1,4 +1,5 @@
-//! The only replica of a volume is reverted to an image from before its newest snapshot.
+//! Tests a volume whose only replica is reverted to a disk image from before its newest snapshot. The cluster must
+//! report the problem, and `ubsctl volume accept-reverted` must make the volume usable again.
 
 use super::client::Client;
 use super::fixtures::run;

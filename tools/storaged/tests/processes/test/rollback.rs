@@ -1,4 +1,5 @@
-//! A volume is rolled back to a snapshot by a storaged (ADR 0015).
+//! Tests that a storaged rolls a volume back to a snapshot, even if a store is offline or the storaged is killed
+//! (ADR 0015).
 
 use super::client::Client;
 use super::fixtures::run;

@@ -1,4 +1,5 @@
-//! Named backup schedules, with real servers and a bucket.
+//! Tests backup schedules (`ubsctl schedule`) with real servers and an S3 bucket: each schedule prunes only its own
+//! backups, and a corrupt backup chain makes the next backup a full one.
 
 use super::fixtures::run;
 use super::programs::{OBJECTS, Programs};

@@ -1,4 +1,5 @@
-//! The sector size of a volume is carried through its backups and through metadata backups.
+//! Tests that a volume keeps its sector size when it is restored from a backup, and when metad is restored from a
+//! metadata backup.
 
 use super::fixtures::run;
 use super::programs::Programs;

@@ -1,4 +1,5 @@
-//! The reader that backups and exports use, while servers stop, restart and are drained.
+//! Tests the code that reads a snapshot from the storage servers for backups and exports, while servers stop, restart
+//! and are drained.
 
 use super::client::{CHUNK_BLOCKS, Client, content};
 use super::fixtures::{TIMEOUT, run};

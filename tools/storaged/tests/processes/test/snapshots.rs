@@ -1,4 +1,5 @@
-//! Snapshots of a volume on three storageds.
+//! Tests snapshots on three storage servers: they must be identical on all replicas, including one that was offline,
+//! and must be found again after metad is restored.
 
 use super::client::Client;
 use super::fixtures::run;

@@ -1,4 +1,5 @@
-//! Refuses to create a file where the operator probably meant a volume, a device or standard output.
+//! Checks the `--to` argument of `ubsctl snapshot import`, and refuses to create a file if the operator probably meant
+//! a volume, a device or standard output.
 
 use crate::context::Context;
 use crate::failure::Failure;

@@ -1,7 +1,8 @@
-//! The temporary snapshot that an export reads, and the cleanup after an export that died.
+//! Creates and deletes the temporary snapshot that `ubsctl volume export` reads, and deletes the snapshots that killed
+//! exports left behind.
 //!
-//! The snapshot has the name of the export's temporary host, whose heartbeats show whether the
-//! export is still running.
+//! Each export registers a temporary host in metad and names its snapshot after it. The heartbeats of that host show
+//! whether the export is still running.
 
 use crate::context::Context;
 use crate::failure::Failure;

@@ -1,4 +1,5 @@
-//! Export of a volume that a client is writing to.
+//! Tests the export of a volume that a client is writing to. The image must have the writes from before the export
+//! started, and no later ones.
 
 use super::cluster::{Cluster, MIB, expect, pattern};
 use std::io::{Read as _, Write as _};

@@ -1,4 +1,5 @@
-//! Input and destinations that are refused, without any change to the cluster or to files.
+//! Tests that `volume import` and `export` refuse invalid images, options and destinations, without changing the
+//! cluster or any file.
 
 use super::cluster::{Cluster, MIB, expect, pattern};
 use std::fs::File;

@@ -1,4 +1,4 @@
-//! A cluster from `ubsctl dev up` in a temporary directory, and helpers for image files.
+//! Starts a test cluster with `ubsctl dev up` in a temporary directory, and provides helper functions for image files.
 
 use serde_json::Value;
 use std::fs::File;

@@ -1,4 +1,5 @@
-//! Options of `ubsctl dev up` for a new and for an existing cluster.
+//! Tests that the options of `ubsctl dev up` apply to a new cluster, and that a differing option is reported for an
+//! existing one.
 
 use super::cluster::Cluster;
 

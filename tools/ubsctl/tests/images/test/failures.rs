@@ -1,4 +1,5 @@
-//! Signals, concurrent runs, full stores and offline servers.
+//! Tests how `volume import` and `export` fail and clean up: after signals, with concurrent runs, with full stores and
+//! with offline servers.
 
 use super::cluster::{Cluster, MIB, expect, pattern, wait_until};
 use rustix::process::{Pid, Signal, kill_process};

@@ -1,4 +1,4 @@
-//! Round trips: an imported image is exported unchanged.
+//! Tests that a disk image that is imported as a volume and then exported is unchanged.
 
 use super::cluster::{Cluster, MIB, allocated_bytes, expect, pattern, read_at};
 use rustix::fs::{SeekFrom, seek};

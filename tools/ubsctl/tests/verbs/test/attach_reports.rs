@@ -1,4 +1,5 @@
-//! `volume attach --wait` ignores outdated reports.
+//! Tests that `volume attach --wait` ignores a host's outdated status reports, such as those about an earlier
+//! attachment.
 
 use super::lab::Lab;
 use control_api::client::MetadClient;

@@ -1,4 +1,4 @@
-//! Bad input, as a user might type it, gives an error message and an exit code, and changes nothing.
+//! Tests that bad input, as a user might type it, gives an error message and an exit code, and changes nothing.
 
 use super::lab::Lab;
 use std::fs::{File, OpenOptions};

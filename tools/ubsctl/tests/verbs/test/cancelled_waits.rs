@@ -1,5 +1,5 @@
-//! A command that waits exits with 1 if another command cancels or supersedes its request, and with 5 if its volume is
-//! deleted.
+//! Tests that a command with `--wait` exits with code 1 if another command cancels or supersedes its request, and with
+//! code 5 if its volume is deleted.
 
 use super::lab::Lab;
 use control_api::Filter;

@@ -1,4 +1,5 @@
-//! `--via` and `--sector-size`.
+//! Tests the options that determine how a volume appears on its host: `volume attach --via` (ublk or NBD), and
+//! `--sector-size` of `volume create` and `volume set`.
 
 use super::lab::Lab;
 use serde_json::Value;

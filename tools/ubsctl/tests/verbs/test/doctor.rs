@@ -1,4 +1,5 @@
-//! `ubsctl doctor`. Its findings about this machine vary, so the tests check only that each check is reported.
+//! Tests `ubsctl doctor`. The results of its host checks depend on the machine, so the tests verify only that each
+//! check is reported.
 
 use super::lab::{Lab, closed_address};
 use serde_json::Value;

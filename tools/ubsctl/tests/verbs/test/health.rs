@@ -1,4 +1,4 @@
-//! Every command shows the same health for a volume.
+//! Tests that all commands that show the health of a volume agree on it.
 
 use super::lab::Lab;
 use control_api::Question;

@@ -1,4 +1,4 @@
-//! Adding and removing hosts, servers and stores, and maintenance mode.
+//! Tests the commands that add and remove hosts, servers and stores, and that put servers in maintenance mode.
 
 use super::lab::Lab;
 

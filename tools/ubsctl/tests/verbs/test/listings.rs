@@ -1,4 +1,4 @@
-//! The contents, order and formats of listings.
+//! Tests the contents, sort order and output formats of listing commands, such as `volume ls` and `events`.
 
 use super::lab::Lab;
 use control_state::NewStore;

@@ -1,4 +1,4 @@
-//! Membership changes of metad, with a single running member.
+//! Tests the `ubsctl meta` commands that change metad's Raft membership, with a single running member.
 
 use super::lab::{Lab, closed_address};
 

@@ -1,4 +1,4 @@
-//! The messages for an unreachable metad, for errors and for success.
+//! Tests what ubsctl prints when metad is unreachable, when a command fails and when it succeeds.
 
 use super::lab::{Lab, closed_address};
 use serde_json::Value;

@@ -1,4 +1,5 @@
-//! Refusals and progress output of drains, store replacements and replica changes.
+//! Tests the commands that move replicas (drains, store replacements and replica changes): when they are refused, and
+//! the progress that they print.
 
 use super::bad_input::{Case, refuse_all};
 use super::lab::Lab;

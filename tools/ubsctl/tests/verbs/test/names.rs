@@ -1,4 +1,4 @@
-//! The names, UUIDs and labels of volumes, and the trash.
+//! Tests looking up volumes by name, UUID and label, renaming them, and restoring deleted volumes from the trash.
 
 use super::lab::{Lab, closed_address};
 use std::process::Command;

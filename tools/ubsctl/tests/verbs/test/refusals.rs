@@ -1,4 +1,4 @@
-//! A command that is refused changes nothing, even if it consists of several requests to metad.
+//! Tests that a refused command changes nothing, even if it consists of several requests to metad.
 
 use super::lab::Lab;
 use shardmap::level::Level;

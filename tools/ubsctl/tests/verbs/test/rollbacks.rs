@@ -1,4 +1,5 @@
-//! `ubsctl snapshot rollback`. The mock daemons write nothing to the volumes.
+//! Tests the output and the refusals of `ubsctl snapshot rollback`. The daemons are mocks, which write no data to the
+//! volumes.
 
 use super::lab::Lab;
 use control_state::Rollback;

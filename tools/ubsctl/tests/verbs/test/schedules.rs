@@ -1,4 +1,4 @@
-//! Named schedules, with snapshots as their action.
+//! Tests the `ubsctl schedule` commands, using schedules that take snapshots instead of making backups.
 
 use super::lab::Lab;
 use shardmap::level::Level;

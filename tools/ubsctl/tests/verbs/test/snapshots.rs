@@ -1,4 +1,4 @@
-//! The commands for snapshots, snapshot groups and clones.
+//! Tests the commands for snapshots, group snapshots of several volumes, and clones.
 
 use super::lab::Lab;
 

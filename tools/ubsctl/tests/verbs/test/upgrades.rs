@@ -1,4 +1,5 @@
-//! `ubsctl upgrade check` and `finish`, which raises the cluster level.
+//! Tests `ubsctl upgrade check` and `finish`, which ends a rolling upgrade by raising the cluster level (the version of
+//! metad's data format).
 
 use super::lab::Lab;
 use control_api::client::{ClientConfig, MetadClient};

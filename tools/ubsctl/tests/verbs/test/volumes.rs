@@ -1,4 +1,5 @@
-//! The lifecycle of a volume, and behaviour that all commands share.
+//! Tests the lifecycle of a volume from creation to deletion, and behaviour that all commands share, such as timeouts
+//! and output formats.
 
 use super::lab::{Lab, closed_address};
 use std::fs::File;

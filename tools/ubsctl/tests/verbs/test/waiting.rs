@@ -1,4 +1,5 @@
-//! Commands that wait, and what they print when they are interrupted.
+//! Tests commands that wait for background work (`--wait`, `--watch`), and what they print when they are interrupted or
+//! time out.
 
 use super::lab::Lab;
 use rustix::process::{Pid, Signal, kill_process};

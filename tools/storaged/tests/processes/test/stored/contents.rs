@@ -1,4 +1,5 @@
-//! Digests of the contents of volumes and snapshots, and the file that lists them next to a release's stored data.
+//! Computes digests of volumes and snapshots for the format compatibility tests, and reads and writes the file that
+//! lists the expected digests next to the data of each release in `tests/stored`.
 
 use super::super::programs::{Programs, SERVERS};
 use control_api::Filter;

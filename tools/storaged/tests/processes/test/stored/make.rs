@@ -1,5 +1,5 @@
-//! Creates a release's data for `tests/stored`, with the programs of that release. `tests/stored/make.sh VERSION` runs
-//! it.
+//! Generates the fixtures in `tests/stored` for the format compatibility tests, by running the programs of one release
+//! and saving the data that they write. `tests/stored/make.sh VERSION` runs it.
 
 use super::super::client::Client;
 use super::super::fixtures::run;

@@ -1,5 +1,6 @@
-//! Opens the cluster with a bucket that each release since 0.2 has stored: a moved volume, a volume that gained a
-//! replica, a volume in the trash, backups of volumes, and metadata backups.
+//! Tests that this release can use the cluster data and the S3 objects that each release since 0.2 wrote
+//! (`tests/stored`). They include a moved volume, a volume that gained a replica, a volume in the trash, backups of
+//! volumes, and metadata backups.
 
 mod make;
 

@@ -1,5 +1,6 @@
-//! Creates the cluster with a bucket for `tests/stored/make.sh VERSION`. The digests are computed from what the test
-//! writes, not from what the programs return.
+//! Generates the format compatibility fixture that consists of a cluster and its S3 backups, for
+//! `tests/stored/make.sh VERSION`. The expected digests are computed from what the test writes, not from what the
+//! programs return.
 
 use super::super::super::client::content;
 use super::super::super::fixtures::run;
