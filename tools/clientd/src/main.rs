@@ -55,8 +55,8 @@ pub(crate) fn host_nqn(host: Uuid) -> String {
 struct Args {
     #[command(flatten)]
     common: Cli,
-    /// Fail the remaining block devices if the host is shutting down, so that they cannot block the shutdown (run by
-    /// the systemd unit after clientd has stopped)
+    /// If the host is shutting down, make the remaining block devices return IO errors so that they cannot block the
+    /// shutdown, then exit. The systemd unit runs this after clientd has stopped
     #[arg(long)]
     after_stop: bool,
 }

@@ -23,7 +23,8 @@ pub struct Cli {
     /// Print the configuration with all defaults filled in, then exit.
     #[arg(long)]
     pub print_config: bool,
-    /// Set the log filter, e.g. `info` or `volume=debug,info`.
+    /// Select which messages are logged: a log level such as `info`, or levels for individual modules such as
+    /// `volume=debug,info`.
     #[arg(
         long,
         env = "UBS_LOG",

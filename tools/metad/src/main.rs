@@ -47,7 +47,7 @@ enum Failure {
     Consensus(String),
 }
 
-/// Run a member of ublkstor's control plane
+/// Run a member of the Raft group that stores a ublkstor cluster's metadata
 #[derive(clap::Parser)]
 #[command(name = "metad", version)]
 struct CommandLine {

@@ -21,11 +21,12 @@ pub(crate) struct RestoreOptions {
     /// Fills this member's data directory and exits. The data directories of all members must be empty.
     #[arg(long, value_name = "CLUSTER", conflicts_with = "recover")]
     restore: Option<String>,
-    /// Restore this metadata backup instead of the newest one. `ubsctl meta images` lists them.
+    /// With --restore: use this metadata backup instead of the newest one. `ubsctl meta images` lists them.
     #[arg(long, requires = "restore", value_name = "IMAGE")]
     image: Option<MetadataBackupId>,
-    /// Test the restore: serve the backup for inspection on this loopback address until interrupted. The drill has a
-    /// different cluster identity, so stores and hosts do not accept it, and it leaves nothing behind.
+    /// With --restore: only test the restore, by serving the restored metadata on this loopback address until
+    /// interrupted. The test uses a different cluster identity, so stores and hosts do not accept it, and it leaves
+    /// nothing behind.
     #[arg(long, requires = "restore", value_name = "ADDRESS", num_args = 0..=1, default_missing_value = "127.0.0.1:7799")]
     drill: Option<SocketAddr>,
 }

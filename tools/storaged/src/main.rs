@@ -47,7 +47,7 @@ fn main() -> ExitCode {
     let cli = Cli::of(
         env!("CARGO_PKG_NAME"),
         env!("CARGO_PKG_VERSION"),
-        "Serves the stores of a storage server over NVMe/TCP",
+        "Serve the stores (disks and files) of this storage server over NVMe/TCP",
     );
     let config: StoragedConfig = match daemon::config::load_or_exit(&cli) {
         Ok(config) => config,

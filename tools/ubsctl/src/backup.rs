@@ -75,7 +75,7 @@ pub(crate) enum Verb {
         /// Write to this file, pipe or unused block device, which must be large enough. Use `-` for standard output.
         #[arg(long, value_name = "PATH")]
         to: PathBuf,
-        /// Overwrite a file or device that is not blank.
+        /// Overwrite the file or device even if it already contains data.
         #[arg(long)]
         overwrite: bool,
         #[command(flatten)]
@@ -101,7 +101,7 @@ pub(crate) enum Verb {
         /// Name or UUID of the volume to back up [default: list all schedules]
         #[arg(add = complete::volumes(), requires = "bucket")]
         volume: Option<String>,
-        /// Use this bucket, named after its file in /etc/ublkstor/buckets.
+        /// Use the S3 bucket that is configured in /etc/ublkstor/buckets/BUCKET.toml.
         #[arg(long, value_name = "BUCKET", requires = "volume")]
         bucket: Option<String>,
         /// Make a backup at this interval, such as 1h or 1d.
@@ -114,9 +114,10 @@ pub(crate) enum Verb {
         #[arg(long, conflicts_with_all = ["every", "keep"])]
         off: bool,
     },
-    /// Run the scheduler for all scheduled backups and snapshots, as ubs-backups.service does.
+    /// Run the scheduler, which makes all scheduled backups and snapshots when they are due. The systemd unit
+    /// ubs-backups.service runs this command.
     Run {
-        /// Perform the runs that are due, and exit.
+        /// Make the backups and snapshots that are due now, then exit.
         #[arg(long)]
         once: bool,
     },

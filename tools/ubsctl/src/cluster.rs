@@ -16,13 +16,15 @@ use serde_json::json;
 pub(crate) enum Verb {
     /// Show the status of each metad member, including unreachable ones. Works without a leader.
     Status,
-    /// Show or change the capacity limits, the trash retention and the replacement timeout.
+    /// Show or change the cluster's settings: the capacity limits of stores, how long deleted volumes stay in the
+    /// trash, and when failed stores are replaced.
     #[command(
         after_help = "Example: ubsctl cluster limits --overcommit-percent 400 --high-water-percent 80\n\
         Lowering a limit does not affect what is already provisioned or used."
     )]
     Limits {
-        /// Set how much volume size may be provisioned on a store, in percent of its capacity: 10 to 10000.
+        /// Limit thin provisioning: the space that volumes would use on a store if they were fully written may be at
+        /// most this percentage of its capacity, 10 to 10000.
         #[arg(long, value_name = "PERCENT")]
         overcommit_percent: Option<u32>,
         /// Place no new volumes on a store whose usage has reached this percentage: 1 to 100.

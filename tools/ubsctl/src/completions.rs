@@ -18,7 +18,7 @@ pub(crate) struct Args {
 /// The arguments of `man`.
 #[derive(clap::Args)]
 pub(crate) struct ManArgs {
-    /// An existing directory, which receives ubsctl.1 and a page for each command.
+    /// Write ubsctl.1 and a page for each command to this directory, which must exist.
     dir: PathBuf,
 }
 

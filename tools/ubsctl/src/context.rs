@@ -23,8 +23,8 @@ const COMMON: &str = "Global options";
 /// The options that every command accepts.
 #[derive(clap::Args)]
 pub(crate) struct Globals {
-    /// Connect to these metad members: host:port, separated by commas [default: `metad` in the configuration,
-    /// else 127.0.0.1:7700]
+    /// Connect to the metadata service (metad) at these addresses: host:port, separated by commas [default: `metad` in
+    /// the configuration file, or else 127.0.0.1:7700]
     #[arg(
         long,
         global = true,
@@ -40,13 +40,13 @@ pub(crate) struct Globals {
     config: Option<PathBuf>,
     /// Print the output in this format.
     #[arg(short, long, global = true, help_heading = COMMON, value_enum,
-        default_value_t = Output::Table)]
+        value_name = "FORMAT", default_value_t = Output::Table)]
     pub(crate) output: Output,
     /// Print tables without column headers.
     #[arg(long, global = true, help_heading = COMMON)]
     pub(crate) no_headers: bool,
-    /// Wait at most this many seconds for an answer, and for --wait. Connecting to metad times out after at most 5
-    /// seconds.
+    /// Wait at most this many seconds for an answer from the cluster, and for an operation to finish with --wait.
+    /// Connecting to metad times out after at most 5 seconds.
     #[arg(long, global = true, help_heading = COMMON, default_value_t = 60,
         value_name = "SECONDS",
         value_parser = clap::value_parser!(u64).range(1..=86_400))]

@@ -20,8 +20,8 @@ const DEFAULT_HEARTBEAT_MS: u64 = 250;
 /// The subcommands of `dev`.
 #[derive(clap::Subcommand)]
 pub(crate) enum Verb {
-    /// Create or start the cluster in a directory, and wait until it is ready. For an existing cluster, --storageds can
-    /// add servers; other options that differ are reported and ignored.
+    /// Create or start a development cluster in a directory, and wait until it is ready. For an existing cluster,
+    /// --storageds can add servers; other options that differ from its settings are reported and ignored.
     #[command(
         after_help = "Examples:\n  ubsctl dev up --dir /tmp/ubs\n  ubsctl dev up --dir /tmp/ubs --storageds \
          5  # add two servers like the existing ones\n  ubsctl dev up --dir /tmp/ubs --no-clientd   # servers \
@@ -53,26 +53,27 @@ pub(crate) struct Dir {
 pub(crate) struct Up {
     #[command(flatten)]
     at: Dir,
-    /// Run this many metad members: 1 or 3 [default: 3]
-    #[arg(long)]
+    /// Run this many members of the metadata service (metad): 1 or 3 [default: 3]
+    #[arg(long, value_name = "N")]
     metads: Option<u8>,
     /// Set metad's heartbeat interval for a new cluster, in milliseconds. Election timeouts scale with it, so raise it
     /// on a slow or emulated machine [default: 250]
     #[arg(long, env = "UBS_DEV_HEARTBEAT_MS", value_name = "MS", value_parser = clap::value_parser!(u64).range(10..=60_000))]
     heartbeat_ms: Option<u64>,
     /// Run this many storage servers [default: 3]
-    #[arg(long, value_parser = clap::value_parser!(u8).range(1..=16))]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=16))]
     storageds: Option<u8>,
     /// Create this many stores on each server [default: 1]
-    #[arg(long, value_parser = clap::value_parser!(u8).range(1..=24))]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=24))]
     stores: Option<u8>,
     /// Create stores of this size, such as 8GiB [default: 4GiB]
     #[arg(long, value_parser = parse, value_name = "SIZE")]
     store_bytes: Option<u64>,
-    /// Do not start clientd. By default it is started, and uses NBD if ublk is not available
+    /// Do not start clientd, the daemon that attaches volumes. By default it is started, and uses NBD if ublk is not
+    /// available
     #[arg(long)]
     no_clientd: bool,
-    /// Look for the daemons' executables in this directory [default: beside ubsctl]
+    /// Look for the daemons' executables in this directory [default: the directory that contains ubsctl]
     #[arg(long, value_name = "DIR")]
     programs: Option<PathBuf>,
 }

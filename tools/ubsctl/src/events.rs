@@ -10,7 +10,7 @@ use documents::event::to_json;
 /// The arguments of `events`.
 #[derive(clap::Args)]
 pub(crate) struct Args {
-    /// Show only the events after this index.
+    /// Show only the events after the one with this number in the INDEX column.
     #[arg(long, default_value_t = 0, value_name = "INDEX")]
     after: u64,
     /// Show only the events of this volume, including its snapshots and resilvers. Works for deleted volumes too.

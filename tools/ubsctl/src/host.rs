@@ -14,10 +14,11 @@ use uuid::Uuid;
 
 #[derive(Subcommand)]
 pub(crate) enum Verb {
-    /// List the hosts.
+    /// List the hosts, the machines that use volumes.
     #[command(visible_alias = "list")]
     Ls,
-    /// Allow a standard NVMe/TCP host to connect to open-access volumes. A host with clientd registers itself.
+    /// Allow a host to connect with a standard NVMe/TCP initiator to volumes that were created with --open-access. A
+    /// host that runs clientd registers itself and does not need this command.
     #[command(
         after_help = "Example: ubsctl host add web1 --nqn \"$(ssh web1 cat /etc/nvme/hostnqn)\""
     )]

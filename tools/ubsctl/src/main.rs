@@ -101,13 +101,13 @@ enum Noun {
     Rebalance(moves::RebalanceArgs),
     /// List the cluster's recent events.
     Events(events::Args),
-    /// Show the status of metad's members, and show or change the cluster's limits.
+    /// Show the status of the metadata service (metad), and show or change the cluster's limits.
     #[command(subcommand)]
     Cluster(cluster::Verb),
     /// Check and finish an upgrade to a new release.
     #[command(subcommand)]
     Upgrade(upgrade::Verb),
-    /// Manage metad's members, check its metadata, and list metadata backups.
+    /// Manage the members of the metadata service (metad), check its metadata, and list metadata backups.
     #[command(subcommand)]
     Meta(meta::Verb),
     /// Run a development cluster in one directory on this machine.

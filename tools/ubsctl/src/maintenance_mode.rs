@@ -25,7 +25,7 @@ pub(crate) struct Maintenance {
     /// Names, IDs or UUIDs of the servers.
     #[arg(required = true, value_name = "SERVER", add = complete::servers())]
     servers: Vec<String>,
-    /// Stay in maintenance mode for at most this long, such as 2h or 30m.
+    /// End maintenance mode automatically after this time, such as 2h or 30m.
     #[arg(long = "for", value_name = "TIME", value_parser = parse_seconds, required_unless_present = "end")]
     for_s: Option<u64>,
     /// End maintenance mode.

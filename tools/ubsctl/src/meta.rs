@@ -11,12 +11,12 @@ use serde_json::json;
 
 #[derive(Subcommand)]
 pub(crate) enum Verb {
-    /// List the members as the leader sees them, including pending changes.
+    /// List the members of metad's Raft group as the leader sees them, including pending membership changes.
     #[command(
         after_help = "`ubsctl cluster status` asks each member directly, and works without a leader."
     )]
     Members,
-    /// Add a member, or move a member to another address.
+    /// Add a member to metad's Raft group, or change the address of a member.
     #[command(
         after_help = "Start a new member with an empty data directory. A member that moves may keep its \
         directory, but never start a copy of it.\n\
@@ -25,7 +25,7 @@ pub(crate) enum Verb {
         ubsctl meta add 3 node9:7700 --wait  # move member 3 to another machine"
     )]
     Add(members::Add),
-    /// Remove members, if the remaining ones have a quorum.
+    /// Remove members from metad's Raft group, if the remaining ones have a quorum.
     #[command(
         visible_aliases = ["remove", "delete"],
         after_help = "The command is refused (exit code 3) if the remaining members that answer would have no \
@@ -34,9 +34,9 @@ pub(crate) enum Verb {
         ubsctl meta rm 4 --wait && ssh node4 systemctl disable --now metad"
     )]
     Rm(members::Rm),
-    /// Transfer the leadership to another member, without waiting for an election timeout.
+    /// Make another metad member the Raft leader, without waiting for an election timeout.
     Transfer(members::Transfer),
-    /// Check the leader's metadata for inconsistencies.
+    /// Check the cluster's metadata on the metad leader for inconsistencies.
     Fsck,
     /// List the metadata backups (images) in a bucket, newest last, for `metad --restore`. Needs only the bucket.
     #[command(after_help = "Example: ubsctl meta images --bucket site\n\

@@ -26,13 +26,13 @@ const UNEVEN_PERCENT: u64 = 10;
 /// The options of the commands that move replicas.
 #[derive(Args)]
 pub(crate) struct MoveOptions {
-    /// Show what would move and what cannot be placed, without changing anything.
+    /// Show which replicas would move and which have no suitable destination store, without changing anything.
     #[arg(long)]
     pub(crate) dry_run: bool,
-    /// Start even if some replicas cannot be placed. Those stay as they are.
+    /// Start even if some replicas have no suitable destination store. Those replicas are left unchanged.
     #[arg(long)]
     pub(crate) partly: bool,
-    /// Wait until the moves are complete.
+    /// Wait until the replicas have been moved.
     #[arg(long, conflicts_with = "dry_run")]
     pub(crate) wait: bool,
 }
@@ -65,8 +65,8 @@ impl MoveOptions {
 /// The arguments of `moves`.
 #[derive(Args)]
 pub(crate) struct MovesArgs {
-    /// Follow the moves until they are complete, for at most --timeout. Exits with code 3 if a replica cannot be
-    /// placed.
+    /// Show the progress of the moves until they are complete, for at most --timeout seconds. Exits with code 3 if a
+    /// replica has no suitable destination store.
     #[arg(long)]
     watch: bool,
 }
@@ -81,7 +81,7 @@ pub(crate) async fn ls(context: &Context, options: &MovesArgs) -> Result<(), Fai
 /// The arguments of `rebalance`.
 #[derive(Args)]
 pub(crate) struct RebalanceArgs {
-    /// Show what would move, without changing anything.
+    /// Show which replicas would move, without changing anything.
     #[arg(long, conflicts_with_all = ["stop", "wait"])]
     dry_run: bool,
     /// Stop the rebalance. Moves that have already started continue.

@@ -18,11 +18,12 @@ use std::time::Instant;
 
 #[derive(Subcommand)]
 pub(crate) enum Verb {
-    /// List the running resilvers, and those that have finished since metad's leader last changed.
+    /// List the running resilvers, which copy missed data to out-of-sync replicas, and those that have finished since
+    /// metad's leader last changed.
     #[command(visible_alias = "list")]
     Ls {
-        /// Follow the resilvers until every volume is fully replicated. Exits with code 4 if there is no progress
-        /// for --timeout, for example because a store stays offline.
+        /// Show the progress of the resilvers until every volume is fully replicated. Exits with code 4 if there is no
+        /// progress for --timeout seconds, for example because a store stays offline.
         #[arg(long)]
         watch: bool,
     },

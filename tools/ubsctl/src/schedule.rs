@@ -23,14 +23,14 @@ pub(crate) enum Verb {
         after_help = "Examples:\n  ubsctl schedule create nightly --selector tier=gold --bucket site --at 02:30 \
              --keep-daily 7 --keep-weekly 4\n  ubsctl schedule create hourly --volume data --snapshots --every \
              1h --keep-hourly 24\n  ubsctl schedule create weekend --all-volumes --bucket site --at 01:00 \
-             --days sat,sun --time-zone Europe/Berlin\nSchedules run where ubs-backups.service runs. A backup \
-             or snapshot is kept if any --keep option keeps it. A schedule deletes only the backups and \
-             snapshots that it has created."
+             --days sat,sun --time-zone Europe/Berlin\nSchedules are executed by the machines that run \
+             ubs-backups.service. A backup or snapshot is kept if any --keep option keeps it. A schedule deletes \
+             only the backups and snapshots that it has created."
     )]
     Create {
         /// Name of the schedule. The names of its snapshots begin with it.
         name: String,
-        /// Back up to this bucket, named after its file in /etc/ublkstor/buckets.
+        /// Back up to the S3 bucket that is configured in /etc/ublkstor/buckets/BUCKET.toml.
         #[arg(long, value_name = "BUCKET")]
         bucket: Option<String>,
         /// Take snapshots in the cluster instead of making backups. Needs a --keep option.
@@ -41,8 +41,8 @@ pub(crate) enum Verb {
     },
     /// Change a schedule. Options that are not given keep their values.
     #[command(after_help = "Examples:\n  ubsctl schedule set nightly --at 03:00\n  \
-        ubsctl schedule set nightly --keep-monthly 12 --keep-weekly 0    # 0 turns a tier off\n\
-        A new retention takes effect after the next successful run.")]
+        ubsctl schedule set nightly --keep-monthly 12 --keep-weekly 0    # 0 turns a --keep option off\n\
+        Changed --keep options take effect after the next successful run.")]
     Set {
         /// Name of the schedule.
         #[arg(add = complete::schedules())]
@@ -60,7 +60,8 @@ pub(crate) enum Verb {
         #[arg(add = complete::schedules())]
         name: String,
     },
-    /// Run a schedule now, on this machine, for all of its volumes, and apply its retention.
+    /// Make a schedule's backups or snapshots now, on this machine, for all of its volumes. Then delete the old ones
+    /// that its --keep options do not keep.
     Run {
         /// Name of the schedule.
         #[arg(add = complete::schedules())]

@@ -63,7 +63,8 @@ pub(crate) enum Verb {
         #[arg(required = true, value_name = "SERVER", add = complete::servers())]
         servers: Vec<String>,
     },
-    /// Put servers in maintenance mode, if the cluster can run without them. This does not stop them.
+    /// Put servers in maintenance mode, so that they can be offline without their replicas being rebuilt elsewhere. The
+    /// command is refused if the cluster cannot run without them, and it does not stop them.
     #[command(
         after_help = "Until the time is up or you use --end, the servers receive no new replicas, their stores \
         are not replaced, and maintenance mode is refused for any server that the cluster needs in \

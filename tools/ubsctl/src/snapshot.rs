@@ -68,7 +68,7 @@ pub(crate) enum Verb {
         was mounted during the snapshot cannot replay its journal on a view: mount ext4 with -o \
         ro,noload, and xfs with -o ro,norecovery,nouuid.")]
     View {
-        /// The snapshot that the view shows. It must be complete.
+        /// The snapshot that the view shows. It must not be pending (still being created).
         #[arg(value_name = "VOLUME@NAME", add = complete::snapshots())]
         snapshot: SnapshotName,
         /// Name of the new volume.
@@ -84,7 +84,7 @@ pub(crate) enum Verb {
         space is freed with the last clone. A clone has the same file system UUID as its origin, so \
         mount xfs with -o nouuid.")]
     Clone {
-        /// The snapshot to clone. It must be complete.
+        /// The snapshot to clone. It must not be pending (still being created).
         #[arg(value_name = "VOLUME@NAME", add = complete::snapshots())]
         snapshot: SnapshotName,
         /// Name of the new volume.
@@ -104,10 +104,11 @@ pub(crate) enum Verb {
         snapshots are kept. The volume cannot be attached until the rollback is complete. To \
         inspect the snapshot first, use `snapshot view`; to use both states, use `snapshot clone`.")]
     Rollback {
-        /// The snapshot to roll back to. It must be complete.
+        /// The snapshot to roll back to. It must not be pending (still being created).
         #[arg(value_name = "VOLUME@NAME", add = complete::snapshots())]
         snapshot: SnapshotName,
-        /// Save the current contents as a snapshot with this name [default: before-rollback- and the time, UTC]
+        /// Save the current contents as a snapshot with this name [default: before-rollback- followed by the time in
+        /// UTC]
         #[arg(long, value_name = "NAME")]
         keep_as: Option<String>,
         /// Confirm the rollback.
@@ -139,7 +140,7 @@ pub(crate) enum Verb {
         able to reach the storage servers. The exit code is 1 if stores have different data, cannot \
         read it, or do not answer. OFFSET and LENGTH are in bytes.")]
     Compare {
-        /// The snapshot to check. It must be complete.
+        /// The snapshot to check. It must not be pending (still being created).
         #[arg(value_name = "VOLUME@NAME", add = complete::snapshots())]
         snapshot: SnapshotName,
         /// Limit each store to reading this many bytes per second, such as 32MiB [default: no limit]
@@ -180,11 +181,12 @@ pub(crate) enum Verb {
         /// Write to this file, or to this unused block device, which must be at least as large as the volume.
         #[arg(long, value_name = "PATH")]
         to: PathBuf,
-        /// Overwrite a target that contains data, or apply an incremental stream to a base that cannot be verified.
+        /// Overwrite a target that contains data, or apply an incremental stream even if ubsctl cannot verify that the
+        /// target holds the snapshot that the stream is based on.
         #[arg(long)]
         overwrite: bool,
     },
-    /// Keep a scheduled snapshot, so that the schedule's retention no longer deletes it.
+    /// Keep a snapshot that a schedule created, so that the schedule's retention no longer deletes it.
     Keep {
         /// The snapshot to keep.
         #[arg(value_name = "VOLUME@NAME", add = complete::snapshots())]

@@ -27,7 +27,7 @@ use uuid::Uuid;
 
 #[derive(Subcommand)]
 pub(crate) enum Verb {
-    /// List the stores.
+    /// List the stores, the disks and files of the storage servers.
     #[command(visible_alias = "list")]
     Ls,
     /// Show the details of stores from metad, or read the superblock of a device or file on this machine.
@@ -104,22 +104,23 @@ pub(crate) enum Verb {
         /// IDs or UUIDs of the stores.
         #[arg(required = true, value_name = "STORE", add = complete::stores())]
         stores: Vec<String>,
-        /// Apply only to this volume, after a restore of metad: stop waiting for unknown stores to which its replicas
-        /// may have moved since the metadata backup. The named stores are still used if they answer.
+        /// Only let this volume continue, if it is blocked after a restore of metad. Its replicas may have moved since
+        /// the metadata backup, to stores that metad does not know, and the volume stops waiting for those. The stores
+        /// that you name are still used if they answer. `ubsctl volume explain` prints the command when it is needed.
         #[arg(long, value_name = "VOLUME", add = complete::volumes())]
         volume: Option<String>,
         /// Continue even if some data has no other reachable replica. The store's data is discarded even if it returns.
         #[arg(long)]
         yes: bool,
     },
-    /// Remove stores that hold no replicas and are no longer served.
+    /// Remove stores from the cluster. They must hold no replicas, and no storaged may be serving them.
     #[command(visible_alias = "delete")]
     Rm {
         /// IDs or UUIDs of the stores.
         #[arg(required = true, value_name = "STORE", add = complete::stores())]
         stores: Vec<String>,
     },
-    /// Check a store on this machine for corruption, without changing it. No storaged may have it open.
+    /// Check a store on this machine for corruption, without changing it. The store must not be in use by storaged.
     #[command(
         after_help = "The exit code is 0 if no damage is found. Corrupt blocks are listed; once the store is in \
         service, storaged repairs them from another replica when a read or the scrub finds them."
@@ -139,8 +140,8 @@ pub(crate) enum Verb {
     Prepare {
         #[command(flatten)]
         device: Device,
-        /// Prepare the store for the cluster with this UUID, without asking metad
-        /// [default: metad's cluster]
+        /// Prepare the store for the cluster with this UUID, without contacting metad [default: the UUID that metad
+        /// reports]
         #[arg(long, value_name = "UUID")]
         cluster: Option<Uuid>,
     },

@@ -23,8 +23,8 @@ use std::path::Path;
 /// The options of `store replace` that concern its safety checks.
 #[derive(Args)]
 pub(crate) struct Checks {
-    /// Assume that this server will use the new device
-    /// [default: the one on this machine, or else that of the lost store]
+    /// Name the server that will use the new device, for the check that replicas stay in different failure domains
+    /// [default: the server on this machine, or else the server of the lost store]
     #[arg(long, value_name = "SERVER", add = complete::servers())]
     server: Option<String>,
     /// Continue even if two replicas of the same data will be in one failure domain.

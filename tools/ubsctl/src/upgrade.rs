@@ -15,18 +15,20 @@ use std::collections::BTreeSet;
 pub(crate) enum Verb {
     /// List the programs that still run an old release, and show the next step.
     Check,
-    /// Raise the cluster to the newest level, which enables the new features. Earlier releases cannot be reinstalled
-    /// afterwards.
+    /// Finish a rolling upgrade: raise the cluster's level (the version of its metadata format) to the newest one,
+    /// which enables the new features. Earlier releases cannot be reinstalled afterwards.
     #[command(
         after_help = "The command is refused (exit code 3) until every metad member, server and host has reported \
         that it supports the newest level.\n\
         Example: ubsctl upgrade finish --without s4   # s4 is permanently lost"
     )]
     Finish {
-        /// Finish without these lost servers. A server that returns is used again once it runs the new release.
+        /// Do not require these lost servers to be upgraded. A server that returns is used again once it runs the new
+        /// release.
         #[arg(long, value_name = "SERVER", value_delimiter = ',')]
         without: Vec<String>,
-        /// Finish without these lost metad members, given by ID. A member that returns must run the new release.
+        /// Do not require these lost metad members, given by ID, to be upgraded. A member that returns must run the new
+        /// release.
         #[arg(long, value_name = "ID", value_delimiter = ',')]
         without_member: Vec<u64>,
     },

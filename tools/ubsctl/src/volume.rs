@@ -147,7 +147,7 @@ pub(crate) enum Verb {
         ubsctl volume grow data --size 200GiB --wait\n  \
         resize2fs /dev/ublkb0      # ext4, mounted or not\n  \
         xfs_growfs /mnt/data       # xfs, mounted\n\
-        The volume has its new size when all its stores have grown their slices. With Linux 6.16 or \
+        The volume has its new size when each store has grown its part of it. With Linux 6.16 or \
         later, an attached device grows at once; on earlier kernels, detach and attach the volume."
     )]
     Grow {
@@ -161,8 +161,8 @@ pub(crate) enum Verb {
         #[arg(long)]
         wait: bool,
     },
-    /// Change a volume's replicas, failure domain or stride while it is in use, or its sector size while it is
-    /// detached.
+    /// Change a volume's number of replicas, its failure domain or the number of stores that it is spread over, while
+    /// it is in use. The sector size can be changed while the volume is detached.
     #[command(after_help = "Examples:\n  \
         ubsctl volume set data --replicas 3 --dry-run   # what would be copied where\n  \
         ubsctl volume set data --replicas 3 --wait\n  \
@@ -183,7 +183,8 @@ pub(crate) enum Verb {
         /// Attach the volumes to this host.
         #[arg(long, value_name = "HOST", add = complete::hosts())]
         on: String,
-        /// Serve the volumes through this front end [default: ublk, or nbd if ublk is disabled on the host]
+        /// Choose how the host presents the volumes: as block devices or as NBD exports [default: ublk, or nbd if ublk
+        /// is disabled on the host]
         #[arg(long, value_enum, value_name = "FRONT_END")]
         via: Option<attach::ViaArg>,
         /// Wait for the devices and print their paths or NBD URIs.
@@ -208,7 +209,8 @@ pub(crate) enum Verb {
         #[arg(long)]
         yes: bool,
     },
-    /// Continue with the old data of a volume whose last in-sync replica was reverted to an old image.
+    /// Make a volume usable again, with old data, after the disk with its last in-sync replica was reverted to an
+    /// earlier state, for example by a VM snapshot.
     #[command(
         after_help = "Examples:\n  ubsctl volume accept-reverted data          # lists the snapshots that are lost\n  \
         ubsctl volume accept-reverted data --yes\n\
@@ -219,7 +221,7 @@ pub(crate) enum Verb {
         /// Name or UUID of the volume.
         #[arg(add = complete::volumes())]
         volume: String,
-        /// Delete the snapshots that the reverted replica lacks.
+        /// Confirm that you accept the old data, and that the snapshots which the reverted replica lacks are deleted.
         #[arg(long)]
         yes: bool,
     },

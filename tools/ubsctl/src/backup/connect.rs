@@ -7,7 +7,7 @@ use backup::jobs::{MetadCluster, Repository};
 /// The `--bucket` option.
 #[derive(clap::Args)]
 pub(crate) struct BucketArg {
-    /// Use this bucket, named after its file in /etc/ublkstor/buckets.
+    /// Use the S3 bucket that is configured in /etc/ublkstor/buckets/BUCKET.toml.
     #[arg(long, value_name = "BUCKET")]
     pub(super) bucket: String,
 }

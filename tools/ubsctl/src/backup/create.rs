@@ -20,13 +20,15 @@ pub(crate) struct Args {
     /// Name or UUID of the volume to back up.
     #[arg(add = complete::volumes())]
     volume: String,
-    /// Keep this many backups and delete the older ones afterwards, except those of named schedules [default: keep all]
+    /// After the backup, keep this many backups of the volume and delete the older ones. Backups made by a schedule
+    /// from `ubsctl schedule create` are not affected [default: keep all]
     #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u32).range(1..))]
     keep: Option<u32>,
     /// Make a full backup, which sends all data and does not depend on earlier backups.
     #[arg(long)]
     full: bool,
-    /// Allow a backup with another key, or without encryption, although earlier backups are encrypted.
+    /// Allow this backup to use a different encryption key than the volume's earlier backups, or no encryption although
+    /// they are encrypted.
     #[arg(long)]
     allow_key_change: bool,
 }

@@ -56,14 +56,17 @@ pub(super) async fn delete(
 #[derive(clap::Args)]
 #[group(id = "prune")]
 pub(crate) struct Args {
-    /// Name of a volume of this cluster, or UUID of any volume.
+    /// The volume whose backups are pruned, by name or UUID. A volume that is not in this cluster must be given by
+    /// UUID.
     volume: String,
     #[command(flatten)]
     keep: Keep,
-    /// Prune the backups of this named schedule [default: the backups that no named schedule made]
+    /// Prune the backups that this schedule made [default: the backups that no schedule from `ubsctl schedule create`
+    /// made]
     #[arg(long, value_name = "NAME", add = complete::schedules())]
     schedule: Option<String>,
-    /// Count the days of the retention in this time zone [default: the schedule's, or else this machine's]
+    /// Use this time zone to decide where each hour, day, week, month and year begins for the --keep options [default:
+    /// the time zone of the schedule whose backups are pruned, or else this machine's]
     #[arg(long, value_name = "ZONE", value_parser = parse_zone)]
     time_zone: Option<String>,
 }

@@ -22,8 +22,13 @@ use serde_json::json;
 #[derive(clap::Args)]
 #[command(
     mut_arg("replicas", |arg| arg.help("Keep this many replicas of the data [default: as in the backup]")),
-    mut_arg("min_in_sync", |arg| arg.help("Make IO wait while a shard has fewer in-sync replicas than this [default: as in the backup]")),
-    mut_arg("shard", |arg| arg.help("Divide the volume into shards of this size [default: as in the backup]")),
+    mut_arg("min_in_sync", |arg| arg.help(
+        "Pause IO to any part of the volume that has fewer than this many in-sync replicas [default: as in the backup]"
+    )),
+    mut_arg("shard", |arg| arg.help(
+        "Divide the volume into shards of this size. A shard is the unit of placement: each replica of a shard is on \
+         one store [default: as in the backup]"
+    )),
     mut_arg("layout", |arg| arg.help("Distribute the shards over the stores in this pattern [default: as in the backup]")),
     mut_arg("stride", |arg| arg.help("Spread the volume over this many stores [default: as in the backup, if the cluster is large enough]")),
     mut_arg("domain", |arg| arg.help(
@@ -39,7 +44,8 @@ pub(crate) struct Restore {
     /// Give the new volume this name [default: as in the backup]
     #[arg(long, value_name = "NAME")]
     to: Option<String>,
-    /// Make the volume usable at once. The storage servers fetch blocks on demand, and the rest in the background.
+    /// Make the volume usable before its data is restored. The storage servers fetch blocks from the bucket when they
+    /// are read, and the rest in the background.
     #[arg(long)]
     instant: bool,
     /// Give the new volume this size, which must be at least that of the backup [default: as in the backup]

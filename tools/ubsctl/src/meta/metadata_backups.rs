@@ -15,7 +15,7 @@ use serde_json::json;
 /// The arguments of `meta images`.
 #[derive(clap::Args)]
 pub(crate) struct Args {
-    /// Use this bucket, named after its file in /etc/ublkstor/buckets.
+    /// Use the S3 bucket that is configured in /etc/ublkstor/buckets/BUCKET.toml.
     #[arg(long, value_name = "BUCKET")]
     bucket: String,
 }

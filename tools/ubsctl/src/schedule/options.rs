@@ -24,13 +24,13 @@ const DAY_NAMES: [&str; 7] = [
 
 #[derive(clap::Args, Default, PartialEq)]
 pub(crate) struct Settings {
-    /// Cover this volume, given by name or UUID.
+    /// Apply the schedule to this volume, given by name or UUID.
     #[arg(long, add = complete::volumes(), conflicts_with_all = ["selector", "all_volumes"])]
     volume: Option<String>,
-    /// Cover every volume that has all of these labels, now or later.
+    /// Apply the schedule to every volume that has all of these labels, including volumes that get them later.
     #[arg(long, value_name = "KEY=VALUE,...", value_parser = parse_label, value_delimiter = ',', conflicts_with = "all_volumes")]
     selector: Vec<(String, String)>,
-    /// Cover every volume, including those that are created later.
+    /// Apply the schedule to every volume, including those that are created later.
     #[arg(long)]
     all_volumes: bool,
     /// Run at this interval, such as 15m, 6h or 1d. The first run is due immediately.
@@ -42,7 +42,8 @@ pub(crate) struct Settings {
     /// Run only on these days, such as mon-fri or sat,sun [default: every day]
     #[arg(long, value_parser = parse_days)]
     days: Option<u8>,
-    /// Use this time zone for --at and for the days of the retention, such as Europe/Berlin [default: this machine's]
+    /// Use this time zone, such as Europe/Berlin, for --at and --days, and to decide where each hour, day, week, month
+    /// and year begins for the --keep options [default: this machine's]
     #[arg(long, value_name = "ZONE", value_parser = parse_zone)]
     time_zone: Option<String>,
     #[command(flatten)]

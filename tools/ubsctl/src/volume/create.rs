@@ -34,7 +34,7 @@ pub(crate) struct Create {
     /// Expose the volume directly to standard NVMe/TCP hosts, without clientd. Needs --replicas 1 --stride 1.
     #[arg(long)]
     pub(super) open_access: bool,
-    /// Succeed if a volume with this name and size already exists.
+    /// Do nothing, instead of failing, if a volume with this name and size already exists.
     #[arg(long)]
     pub(super) if_not_exists: bool,
     /// Show where the volume would be placed, without creating it.
@@ -49,23 +49,25 @@ pub(crate) struct Create {
 #[derive(clap::Args)]
 pub(crate) struct Options {
     /// Keep this many replicas of the data [default: 3]
-    #[arg(long)]
+    #[arg(long, value_name = "N")]
     replicas: Option<u8>,
-    /// Make IO wait while a shard has fewer in-sync replicas than this [default: 1]
-    #[arg(long)]
+    /// Pause IO to any part of the volume that has fewer than this many in-sync replicas [default: 1]
+    #[arg(long, value_name = "N")]
     min_in_sync: Option<u8>,
-    /// Divide the volume into shards of this size, a power of two from 4MiB to 1GiB [default: 64MiB]
-    #[arg(long, value_parser = parse)]
+    /// Divide the volume into shards of this size, a power of two from 4MiB to 1GiB. A shard is the unit of placement:
+    /// each replica of a shard is on one store [default: 64MiB]
+    #[arg(long, value_name = "SIZE", value_parser = parse)]
     shard: Option<u64>,
     /// Distribute the shards over the stores in this pattern [default: ring]
-    #[arg(long, value_enum)]
+    #[arg(long, value_name = "PATTERN", value_enum)]
     layout: Option<LayoutArg>,
-    /// Spread the volume over this many stores [default: up to twice the replicas]
-    #[arg(long)]
+    /// Spread the volume over this many stores. More stores give it the speed and capacity of more disks [default: up
+    /// to twice the number of replicas]
+    #[arg(long, value_name = "N")]
     stride: Option<u16>,
     /// Place replicas in different failure domains of this kind: store, server, or the key of a server label such as
     /// rack [default: server]
-    #[arg(long)]
+    #[arg(long, value_name = "KIND")]
     domain: Option<String>,
     /// Use this logical sector size, in bytes: 512 or 4096 [default: 4096]
     #[arg(long, value_name = "BYTES", value_parser = super::parse_sector_size)]
@@ -97,9 +99,9 @@ impl Options {
 
 #[derive(Clone, Copy, ValueEnum)]
 enum LayoutArg {
-    /// Use overlapping groups of stores, which spreads a resilver over more stores.
+    /// Place shards on overlapping groups of stores, so that more stores share the work of rebuilding a replica.
     Ring,
-    /// Use fixed groups of stores, so that fewer combinations of failures lose data.
+    /// Place shards on fixed groups of stores, so that fewer combinations of failed stores lose data.
     Block,
 }
 

@@ -27,14 +27,15 @@ pub(crate) struct Delete {
     /// Delete the volumes' snapshots too. By default, a volume that has snapshots is refused.
     #[arg(long)]
     with_snapshots: bool,
-    /// Keep the volumes' snapshots. Each volume is then removed together with its last snapshot.
+    /// Delete the volumes but keep their snapshots, which can still be read and cloned. A volume is removed completely
+    /// when its last snapshot is deleted.
     #[arg(long, conflicts_with_all = ["with_snapshots", "keep_for", "now"])]
     keep_snapshots: bool,
     /// Keep the volumes in the trash for this long, such as 7d or 12h. Until then they can be restored.
     #[arg(long, value_name = "TIME", value_parser = parse_seconds)]
     keep_for: Option<u64>,
-    /// Delete permanently, bypassing the trash retention of `ubsctl cluster limits`. Name a volume that is already in
-    /// the trash by its UUID.
+    /// Delete the volumes permanently, even if `ubsctl cluster limits --keep-deleted` would keep them in the trash. To
+    /// delete a volume that is already in the trash, give its UUID.
     #[arg(long, conflicts_with = "keep_for")]
     now: bool,
     /// Wait until every server has deleted the data. Has no effect on volumes that go to the trash.

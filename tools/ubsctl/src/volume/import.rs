@@ -54,7 +54,7 @@ pub(crate) struct Import {
     /// Import the bytes as they are, even if they look like qcow2, VMDK, an archive or a compressed file.
     #[arg(long)]
     raw: bool,
-    /// Accept a pipe that ends before --size. A truncated image is then not detected.
+    /// Accept input from a pipe that is shorter than --size. A truncated image is then not detected.
     #[arg(long)]
     allow_short_input: bool,
 }

@@ -41,7 +41,7 @@ pub(crate) struct Args {
     #[arg(long)]
     deleted: bool,
     /// Sort by this column.
-    #[arg(long, value_enum, default_value_t = Key::Name)]
+    #[arg(long, value_name = "COLUMN", value_enum, default_value_t = Key::Name)]
     sort: Key,
     /// Reverse the sort order.
     #[arg(long)]

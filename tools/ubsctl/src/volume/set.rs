@@ -31,17 +31,18 @@ pub(crate) struct Set {
 #[group(required = true, multiple = true)]
 struct Changes {
     /// Keep this many replicas of the data.
-    #[arg(long)]
+    #[arg(long, value_name = "N")]
     replicas: Option<u8>,
     /// Place replicas in different failure domains of this kind: store, server, or the key of a server label such as
     /// rack.
-    #[arg(long)]
+    #[arg(long, value_name = "KIND")]
     domain: Option<String>,
-    /// Spread the volume over this many stores, which must be a multiple of its original stride.
-    #[arg(long, value_parser = clap::value_parser!(u16).range(1..))]
+    /// Spread the volume over this many stores. The number must be a multiple of the stride that the volume was created
+    /// with.
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
     stride: Option<u16>,
-    /// Make IO wait while a shard has fewer in-sync replicas than this.
-    #[arg(long)]
+    /// Pause IO to any part of the volume that has fewer than this many in-sync replicas.
+    #[arg(long, value_name = "N")]
     min_in_sync: Option<u8>,
     /// Change the logical sector size, in bytes: 512 or 4096. The volume must be detached.
     #[arg(long, value_name = "BYTES", value_parser = super::parse_sector_size,
