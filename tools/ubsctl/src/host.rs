@@ -1,4 +1,5 @@
-//! `ubsctl host …`: lists, adds and removes hosts. A host either runs clientd or is a standard NVMe/TCP host.
+//! `ubsctl host …`: lists, adds and removes hosts, the machines that use volumes. A host either runs clientd or
+//! connects with a standard NVMe/TCP initiator.
 
 use crate::complete;
 use crate::context::Context;
@@ -13,10 +14,11 @@ use uuid::Uuid;
 
 #[derive(Subcommand)]
 pub(crate) enum Verb {
-    /// List the hosts.
+    /// List the hosts, the machines that use volumes.
     #[command(visible_alias = "list")]
     Ls,
-    /// Allow a standard NVMe/TCP host to connect to open-access volumes. A host with clientd registers itself.
+    /// Allow a host to connect with a standard NVMe/TCP initiator to volumes that were created with --open-access. A
+    /// host that runs clientd registers itself and does not need this command.
     #[command(
         after_help = "Example: ubsctl host add web1 --nqn \"$(ssh web1 cat /etc/nvme/hostnqn)\""
     )]
