@@ -91,8 +91,8 @@ impl MemoryBucket {
         self.inner().faults = faults;
     }
 
-    /// Takes the bucket offline or back online. While it is offline, every request fails with [`Fault::Unreachable`] and has
-    /// no effect.
+    /// Takes the bucket offline or back online. While it is offline, every request fails with [`Fault::Unreachable`]
+    /// and has no effect.
     pub fn set_offline(&self, offline: bool) {
         self.inner().offline = offline;
     }

@@ -45,8 +45,8 @@ pub trait FrontEnd {
     /// Records that no later process may take over the device, which still exists.
     fn forbid_takeover(&mut self, volume: VolumeId);
 
-    /// Releases the resources of a volume that is no longer attached. If `keep_device`, a device of an earlier process may
-    /// still exist.
+    /// Releases the resources of a volume that is no longer attached. If `keep_device`, a device of an earlier process
+    /// may still exist.
     fn release(&mut self, volume: VolumeId, keep_device: bool);
 
     /// Handles an event of a volume, such as a completed request or new takeover state to save. A returned value is

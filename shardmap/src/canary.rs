@@ -130,7 +130,8 @@ mechanisms! {
     /// Hazard: a server removes and confirms its pending slices again with every new list, so N deletions cost N² log
     /// entries.
     RemoveOnce = "remove-once";
-    /// Hazard: the leader writes a refused deletion to the log in every round while a clone keeps its parent in the trash.
+    /// Hazard: the leader writes a refused deletion to the log in every round while a clone keeps its parent in the
+    /// trash.
     ClonesExpireFirst = "clones-first";
     /// Hazard: the leader deletes a volume that the operator has just restored from the trash.
     ExpiryGuard = "expiry-guard";

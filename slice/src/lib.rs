@@ -271,7 +271,8 @@ pub enum Fault {
 }
 
 impl Fault {
-    /// Maps an NVMe status to a fault. `code` combines status type and code as in `docs/internals/protocol.md`, and `dnr` is the
+    /// Maps an NVMe status to a fault. `code` combines status type and code as in `docs/internals/protocol.md`, and
+    /// `dnr` is the
     /// "do not retry" bit.
     pub const fn of_status(code: u16, dnr: bool) -> Self {
         match code {

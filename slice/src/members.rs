@@ -6,7 +6,7 @@ use std::fmt;
 /// The maximum number of stores of a volume. Stamps represent positions as the bits of one word.
 pub const MEMBERS_MAX: usize = 64;
 
-/// A store's position in the volume's stride set, below [`MEMBERS_MAX`].
+/// The replica slot that a store occupies in a volume, below [`MEMBERS_MAX`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Position(u8);
 

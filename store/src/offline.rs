@@ -142,7 +142,8 @@ impl OfflineStore {
         verified
     }
 
-    /// Returns the stored checksums of an extent's blocks. `checksum_block` caches the last checksum block that was read.
+    /// Returns the stored checksums of an extent's blocks. `checksum_block` caches the last checksum block that was
+    /// read.
     fn known(
         &self,
         physical: u32,

@@ -918,8 +918,8 @@ fn kind_of(command: &Command) -> (OpKind, u64) {
     }
 }
 
-/// Allocates the buffer for `ReadReplica` and `MarkLost`, which come without one. For `MarkLost` it is filled with zeroes. Any
-/// other command that gets here has a buffer of the wrong length, and fails.
+/// Allocates the buffer for `ReadReplica` and `MarkLost`, which come without one. For `MarkLost` it is filled with
+/// zeroes. Any other command that gets here has a buffer of the wrong length, and fails.
 fn allocate_block(io: &dyn Driver, command: &Command, bytes: u64) -> Result<Body, StoreFault> {
     let marks_lost = matches!(command, Command::MarkLost(..));
     if !marks_lost && !matches!(command, Command::ReadReplica(..)) {

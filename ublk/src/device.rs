@@ -279,8 +279,8 @@ impl Device {
         }
     }
 
-    /// Retries the requests that wait for a buffer, at the end of an event loop iteration. Call it before `on_iteration_end`
-    /// of the shells that send, so that they send these requests in the same iteration.
+    /// Retries the requests that wait for a buffer, at the end of an event loop iteration. Call it before
+    /// `on_iteration_end` of the shells that send, so that they send these requests in the same iteration.
     pub fn on_iteration_end(&mut self, io: &mut dyn Driver, out: &mut Vec<UblkEvent>) {
         if self
             .serving

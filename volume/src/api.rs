@@ -52,8 +52,9 @@ pub struct AttachGrant {
     pub verified: bool,
     /// Stores that were declared lost. The attach does not wait for their stamps.
     pub declared_lost: BTreeSet<StoreId>,
-    /// `Some` if the application or device outlived the previous client. Holds the last [`VolumeEvent::SaveTakeoverState`] of
-    /// that client; a store is trusted only if it still has the incarnation listed here.
+    /// `Some` if the application or device outlived the previous client. Holds the last
+    /// [`VolumeEvent::SaveTakeoverState`] of that client; a store is trusted only if it still has the incarnation
+    /// listed here.
     pub takeover: Option<BTreeMap<StoreId, Incarnation>>,
     pub generations: VolumeGenerations,
     /// Proof for the stores that metad issued the epoch.

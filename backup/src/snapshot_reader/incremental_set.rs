@@ -16,8 +16,8 @@ pub(super) const REQUESTS_MAX: usize = 8;
 /// The number of blocks that one request covers.
 const WINDOW_BLOCKS: u64 = PRESENCE_REGIONS as u64 * REGION_BLOCKS as u64;
 
-/// One item of [`Reader::changed_blocks`](super::Reader::changed_blocks): all changed blocks from the `end` of the previous item up
-/// to this `end`.
+/// One item of [`Reader::changed_blocks`](super::Reader::changed_blocks): all changed blocks from the `end` of the
+/// previous item up to this `end`.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ChangedBlocks {
     /// The changed blocks. The set may be empty, and spans at most 64 MiB.
@@ -27,8 +27,8 @@ pub struct ChangedBlocks {
     pub end: Lba,
 }
 
-/// Lists the changes from the window that contains `from` up to `size`. `request_window` returns the changes of the window that
-/// starts at a region.
+/// Lists the changes from the window that contains `from` up to `size`. `request_window` returns the changes of the
+/// window that starts at a region.
 pub(super) fn list_changed_blocks<E, F>(
     from: Lba,
     size: Lba,

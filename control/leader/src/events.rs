@@ -21,7 +21,8 @@ pub(crate) enum Event {
 }
 
 impl Leader {
-    /// Returns the commands that write new events to the event log. If one cannot be committed, the driver drops the rest.
+    /// Returns the commands that write new events to the event log. If one cannot be committed, the driver drops the
+    /// rest.
     pub fn take_events(&mut self, state: &State) -> Vec<Command> {
         let described = self.events.drain(..).map(|event| describe(state, &event));
         described

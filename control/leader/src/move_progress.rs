@@ -25,7 +25,8 @@ impl Moving {
 
 #[derive(Debug, Default)]
 pub(crate) struct MoveProgress {
-    /// The furthest that any attempt of each resilver has come. Attempts that keep failing at one block are not progress.
+    /// The furthest that any attempt of each resilver has come. Attempts that keep failing at one block are not
+    /// progress.
     furthest: BTreeMap<(VolumeId, StoreId), u64>,
     moving: BTreeMap<VolumeId, Moving>,
 }
@@ -65,8 +66,8 @@ impl MoveProgress {
             if targets.is_empty() {
                 continue;
             }
-            // A move that is queued behind another resilver of the same daemon keeps its slot. Otherwise one large volume
-            // would let all moves begin.
+            // A move that is queued behind another resilver of the same daemon keeps its slot. Otherwise one large
+            // volume would let all moves begin.
             let is_queued = |moving: &Moving| {
                 !moving.is_stalled(now) && worker(volume).is_some_and(|w| busy.contains(&w))
             };

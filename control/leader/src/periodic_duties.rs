@@ -7,7 +7,8 @@ use crate::{Leader, Time, store_replacement};
 use control_state::{Command, State};
 use shardmap::units::Moment;
 
-/// The interval between two rounds of all duties. It is short compared with the timeout after which a server is offline.
+/// The interval between two rounds of all duties. It is short compared with the timeout after which a server is
+/// offline.
 const ROUND_MS: u64 = 5_000;
 /// The interval between two rounds of [`MOVE_ROUND`] while moves start or finish. A small volume moves within seconds.
 const MOVE_ROUND_MS: u64 = 1_000;
@@ -117,8 +118,8 @@ impl Leader {
 
     /// Runs the next duty that is due, if any, and returns its commands.
     ///
-    /// The driver proposes them in order and stops at the first one that is not committed; a later round finds that work
-    /// again. It calls [`Self::on_outcome`] before the next tick.
+    /// The driver proposes them in order and stops at the first one that is not committed; a later round finds that
+    /// work again. It calls [`Self::on_outcome`] before the next tick.
     pub fn tick(&mut self, state: &State, time: Time) -> Vec<Command> {
         if self.schedule.remaining.is_empty() {
             self.events.extend(self.health.on_time(time.now));

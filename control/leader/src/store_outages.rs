@@ -41,16 +41,16 @@ impl Outages {
         }
     }
 
-    /// Forgets the outages of online stores that have recovered. `has_recovered` gets the nanoseconds that the store has been
-    /// online.
+    /// Forgets the outages of online stores that have recovered. `has_recovered` gets the nanoseconds that the store
+    /// has been online.
     pub(crate) fn forget(&mut self, now: Moment, has_recovered: impl Fn(StoreId, u64) -> bool) {
         self.0.retain(|store, outage| {
             outage.is_offline || !has_recovered(*store, now.since_ns(outage.since))
         });
     }
 
-    /// Records that these offline stores are being replaced. Returns those whose replacement begins now, and not those that
-    /// have only returned for a moment since it began.
+    /// Records that these offline stores are being replaced. Returns those whose replacement begins now, and not those
+    /// that have only returned for a moment since it began.
     pub(crate) fn begin_replacements(&mut self, replaced: &BTreeSet<StoreId>) -> Vec<StoreId> {
         let mut began = Vec::new();
         for (store, outage) in &mut self.0 {

@@ -17,16 +17,16 @@ use std::collections::{BTreeMap, BTreeSet};
 /// multiplied by this factor.
 const CORRELATED_OUTAGE_FACTOR: u64 = 4;
 
-/// A store must stay online for this long before its earlier outages are forgotten, or for the replacement timeout if that
-/// is shorter.
+/// A store must stay online for this long before its earlier outages are forgotten, or for the replacement timeout if
+/// that is shorter.
 const STABLE_S: u64 = 600;
 
 /// Earlier outages are forgotten after this long online even if a replica is still out of sync, for example because its
 /// volume cannot be repaired. Otherwise the next short outage would start a replacement at once.
 const FORGET_S: u64 = 24 * 3600;
 
-/// Records which stores are offline, and returns an event for each store whose replacement begins. The move planner then
-/// finds other stores for its replicas, and offline resilvers stop waiting for it.
+/// Records which stores are offline, and returns an event for each store whose replacement begins. The move planner
+/// then finds other stores for its replicas, and offline resilvers stop waiting for it.
 pub(crate) fn track_offline_stores(
     health: &mut HealthReports,
     state: &State,

@@ -100,8 +100,8 @@ impl LeaderView<'_> {
         servers.chain(hosts).collect()
     }
 
-    /// Refuses a command that raises the level if that would lock out a member or daemon that is in use. `member` is the
-    /// leader's own id.
+    /// Refuses a command that raises the level if that would lock out a member or daemon that is in use. `member` is
+    /// the leader's own id.
     pub fn check_level_raise(
         &self,
         member: u64,

@@ -2,7 +2,6 @@
 
 use super::model::{AdminState, Content, Domain, HostId, Origin, Rollback, SpaceLimits};
 pub use super::model::{ClientId, EventRecord, Reply, Subject};
-use super::refusal::Refusal;
 use super::schedule::{RunOutcome, Schedule, SnapshotOwner};
 use super::wire;
 use serde::{Deserialize, Serialize};
@@ -556,8 +555,8 @@ pub enum VolumeChange {
         version: u64,
         outcome: RunOutcome,
     },
-    /// Accept what the stores have after a replica was reverted to an old image: delete these snapshots, which it lacks.
-    /// The volume counts as reverted until [`Self::EndRevert`].
+    /// Accept what the stores have after a replica was reverted to an old image: delete these snapshots, which it
+    /// lacks. The volume counts as reverted until [`Self::EndRevert`].
     AcceptReverted(BTreeSet<Generation>),
     /// The reverted replica has reached the volume's generation, so the volume can be attached again.
     EndRevert,

@@ -39,7 +39,8 @@ fn desired_slices(state: &State) -> BTreeMap<Nsid, DesiredSlice> {
     slices.map(|slice| (slice.nsid, slice)).collect()
 }
 
-/// The leader sends only the slices that the journal names, so the journal must name every slice that a command changed.
+/// The leader sends only the slices that the journal names, so the journal must name every slice that a command
+/// changed.
 fn check_changed_slices(before: &BTreeMap<Nsid, DesiredSlice>, state: &State) {
     let Some(named) =
         desired_state::slices_changed_after(state, state.applied_index - 1, usize::MAX)

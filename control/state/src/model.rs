@@ -505,8 +505,8 @@ pub struct Volume {
     /// The progress of each schedule that covers the volume, by [`RunRecord::schedule`].
     #[serde(with = "Since::<13>")]
     pub runs: BTreeMap<String, RunRecord>,
-    /// The last in-sync replica of some of its data was reverted to an old image, and may lack snapshots. Cleared when the
-    /// operator's acceptance has finished, or when a holder shows that the replicas work.
+    /// The last in-sync replica of some of its data was reverted to an old image, and may lack snapshots. Cleared when
+    /// the operator's acceptance has finished, or when a holder shows that the replicas work.
     #[serde(with = "Since::<13>")]
     pub reverted: bool,
 }

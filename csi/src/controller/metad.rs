@@ -14,8 +14,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// A name that no volume can have.
 const IMPOSSIBLE_NAME: &str = "-";
 
-/// Reconciles a request: reads the state with `observe`, asks `decide` for the next step and performs it, until the call
-/// has a result or its deadline passes.
+/// Reconciles a request: reads the state with `observe`, asks `decide` for the next step and performs it, until the
+/// call has a result or its deadline passes.
 pub(super) async fn reconcile<Observed, Reply>(
     client: &MetadClient,
     deadline: Deadline,

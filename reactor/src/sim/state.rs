@@ -381,7 +381,8 @@ impl State {
         }
     }
 
-    /// Cleans up after a process has ended, as the kernel would. With `power_cut` (a power cut), peers are not notified.
+    /// Cleans up after a process has ended, as the kernel would. With `power_cut` (a power cut), peers are not
+    /// notified.
     pub(super) fn end_process(&mut self, node: usize, power_cut: bool) {
         let it = &mut self.nodes[node];
         it.running = false;

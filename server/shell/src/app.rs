@@ -62,8 +62,8 @@ impl Storaged {
     /// Creates the application for the stores at `paths`, served by `target` at `listen`. Stores open only when the
     /// control thread requests it.
     ///
-    /// `store_stats` has one entry for each store. The target's completion owner must be [`OWNER_TARGET`], and the doorbell of
-    /// `requests` must have the token [`CONTROL_TOKEN`](crate::CONTROL_TOKEN).
+    /// `store_stats` has one entry for each store. The target's completion owner must be [`OWNER_TARGET`], and the
+    /// doorbell of `requests` must have the token [`CONTROL_TOKEN`](crate::CONTROL_TOKEN).
     pub fn new(
         (paths, store_stats): (Vec<PathBuf>, Arc<[StoreStats]>),
         (listen, target): (SocketAddr, Target),
@@ -108,8 +108,8 @@ impl Storaged {
         self
     }
 
-    /// Reports every command that a store executes as [`ReactorEvent::Executed`], for runs that are checked against the TLA+
-    /// models.
+    /// Reports every command that a store executes as [`ReactorEvent::Executed`], for runs that are checked against the
+    /// TLA+ models.
     #[must_use]
     pub fn with_command_trace(mut self) -> Self {
         self.slices.record_commands();

@@ -17,8 +17,8 @@ use volume::{AttachGrant, MetadAnswer};
 pub enum ReactorRequest {
     /// A request of the server's state machine.
     Server(Request),
-    /// Attach a volume for an offline resilver, and perform the rollback if there is one. [`OfflineResilverEvent::Ended`]
-    /// reports the end of the attachment.
+    /// Attach a volume for an offline resilver, and perform the rollback if there is one.
+    /// [`OfflineResilverEvent::Ended`] reports the end of the attachment.
     Attach(Box<AttachGrant>, Option<Rollback>),
     /// Detach a volume that was attached for an offline resilver.
     Detach(VolumeId),
@@ -98,8 +98,8 @@ pub enum ReactorEvent {
     Listening {
         address: std::net::SocketAddr,
     },
-    /// Asks for the slices of a volume, to heal one of its blocks. Answered by [`ReactorRequest::Replicas`]. Only one lookup is
-    /// pending at a time, and it is repeated if no answer arrives.
+    /// Asks for the slices of a volume, to heal one of its blocks. Answered by [`ReactorRequest::Replicas`]. Only one
+    /// lookup is pending at a time, and it is repeated if no answer arrives.
     FindReplicas(VolumeId),
     /// A request is waiting for these blocks of an instant restore.
     BlocksNeeded(Nsid, BlockRange),

@@ -23,8 +23,9 @@ pub struct RestoreRequest {
 /// The steps of an instant restore.
 #[derive(Clone, Debug)]
 pub enum RestoreStep {
-    /// Declares the contents of a range with [`store::LocalOp::DeclareBackupBlocks`]. The answer lists the blocks that are still
-    /// missing. The empty range at block 0 begins an attempt, and makes the slice announce its waiting reads again.
+    /// Declares the contents of a range with [`store::LocalOp::DeclareBackupBlocks`]. The answer lists the blocks that
+    /// are still missing. The empty range at block 0 begins an attempt, and makes the slice announce its waiting reads
+    /// again.
     Declare {
         /// The range that is being declared.
         range: std::ops::Range<Lba>,

@@ -163,8 +163,8 @@ fn small_volumes_fill_all_stores_evenly() {
         };
         let six = || (1..=6).map(|i| store(i, i, 0)).collect();
         let (provisioned, _) = fill(one_shard, six(), 10);
-        let shard_bytes = u64::from(SHARD_BLOCKS) * u64::from(BLOCK_BYTES);
-        assert_eq!(provisioned, [5 * shard_bytes; 6], "{layout:?}");
+        let volume_bytes = 100 * u64::from(BLOCK_BYTES);
+        assert_eq!(provisioned, [5 * volume_bytes; 6], "{layout:?}");
         // The placement of the first release, which still applies at its level.
         let first = PlacementRequest {
             balanced: false,

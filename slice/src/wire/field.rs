@@ -141,7 +141,8 @@ impl Writer {
         for (cdw, word) in cdw10_15[1..].iter_mut().zip(self.words.as_chunks().0) {
             *cdw = u32::from_le_bytes(*word);
         }
-        // The `with_parents` flag (include a clone's parents) is encoded in the opcode. It applies only if `after` is zero.
+        // The `with_parents` flag (include a clone's parents) is encoded in the opcode. It applies only if `after` is
+        // zero.
         let with_parents = std::mem::take(&mut cdw10_15[5]) != 0 && cdw10_15[3] == 0;
         Frame {
             opcode: if with_parents { READ_SHOWN } else { opcode },

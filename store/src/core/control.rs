@@ -321,8 +321,8 @@ impl Core {
         Ok(())
     }
 
-    /// Reports the blocks written or zeroed by the generations after `after`, up to `upto`. If `with_parents` is set and
-    /// `after` is zero, it also includes the blocks of a clone's parents.
+    /// Reports the blocks written or zeroed by the generations after `after`, up to `upto`. If `with_parents` is set
+    /// and `after` is zero, it also includes the blocks of a clone's parents.
     pub(super) fn read_presence(
         &mut self,
         id: CommandId,

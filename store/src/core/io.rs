@@ -196,8 +196,8 @@ pub enum LocalResponse {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum IoKind {
-    /// A read or write for a command. `interval` is its interval in the data drain: an extent that is freed later is not
-    /// reused until this operation has finished.
+    /// A read or write for a command. `interval` is its interval in the data drain: an extent that is freed later is
+    /// not reused until this operation has finished.
     Data {
         command: CommandId,
         lba: Lba,

@@ -1,8 +1,8 @@
 //! Merges deleted snapshots into the next generation, to reclaim their space.
 //!
 //! When a snapshot is deleted, the next generation owns its cells immediately, because a lookup takes the newest cell
-//! regardless of which generation wrote it (see `Generations::owned_by`). Only the space remains to be reclaimed. Where a
-//! generation owns two cells of one extent, the older is merged into the newer. This changes only the map if one
+//! regardless of which generation wrote it (see `Generations::owned_by`). Only the space remains to be reclaimed. Where
+//! a generation owns two cells of one extent, the older is merged into the newer. This changes only the map if one
 //! physical extent is enough, and otherwise copies the blocks that the newer cell lacks. No step changes what any
 //! generation reads, so a crash between any two steps is safe.
 //!

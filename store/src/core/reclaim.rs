@@ -147,7 +147,8 @@ impl Core {
         if !self.config.trim_blocks_io {
             return TRIMS_MAX;
         }
-        // Extents cannot be allocated until they are trimmed. A resilver runs out first, because it may not use the reserve.
+        // Extents cannot be allocated until they are trimmed. A resilver runs out first, because it may not use the
+        // reserve.
         let is_short = u64::from(self.space.free_above_reserve()) < self.reclaim.waiting;
         // A busy store may have millions of holes left to punch, and a clean stop must not wait for them.
         let is_due = matches!(self.phase, Phase::Serving) && (self.active_count == 0 || is_short);

@@ -407,8 +407,8 @@ async fn sleep_until(started: Instant, due: Option<Moment>) {
     }
 }
 
-/// Removes a leftover device and its takeover state. `owner_tag` is `None` if ublk is disabled, because clientd may then
-/// lack the permission to use the driver.
+/// Removes a leftover device and its takeover state. `owner_tag` is `None` if ublk is disabled, because clientd may
+/// then lack the permission to use the driver.
 fn remove(owner_tag: Option<u64>, volume: VolumeId, runtime_dir: PathBuf) -> Result<(), String> {
     owner_tag.map_or(Ok(()), leftover_devices::remove)?;
     TakeoverStore::new(&runtime_dir).forget(volume);

@@ -37,7 +37,8 @@ pub(crate) struct MetadataBackups {
     pub(crate) name: String,
     /// The directory of the bucket file.
     directory: PathBuf,
-    /// `None` until the bucket file is read, and after a failure, so that a corrected file takes effect without a restart.
+    /// `None` until the bucket file is read, and after a failure, so that a corrected file takes effect without a
+    /// restart.
     client: RefCell<Option<Rc<Retrying<S3>>>>,
     began: Instant,
     /// On the leader, the time of the oldest change that is not backed up yet.

@@ -305,8 +305,8 @@ async fn create(
     Ok(())
 }
 
-/// Waits until the snapshot is no longer pending. `shown` is its name for messages. `is_single` is true if it is not part
-/// of a group.
+/// Waits until the snapshot is no longer pending. `shown` is its name for messages. `is_single` is true if it is not
+/// part of a group.
 async fn until_complete(
     context: &Context,
     wanted: &SnapshotName,

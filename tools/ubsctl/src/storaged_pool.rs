@@ -171,8 +171,8 @@ fn run(host_nqn: String, started: oneshot::Sender<Result<Mailbox<Message>, Strin
         Ok(driver) => driver,
         Err(reason) => return drop(started.send(Err(reason))),
     };
-    // The capacity is doubled because a caller that cancels a request may queue a `Disconnect` while the request is still in
-    // the mailbox.
+    // The capacity is doubled because a caller that cancels a request may queue a `Disconnect` while the request is
+    // still in the mailbox.
     let mailbox = Mailbox::new(2 * REQUESTS_MAX + 1, bell);
     let host_id = *Uuid::new_v4().as_bytes();
     let mut shell = Shell {

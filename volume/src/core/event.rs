@@ -28,8 +28,8 @@ pub struct Grant {
     /// Members that the operator or metad has declared lost. The client does not wait for them.
     pub declared_lost: Members,
     /// `Some` if the application or device outlived the previous client. Lists the incarnations under which the members
-    /// hold every acknowledged write ([`Effect::SaveTakeoverState`]). A member that is not listed, or has another incarnation,
-    /// may have lost writes.
+    /// hold every acknowledged write ([`Effect::SaveTakeoverState`]). A member that is not listed, or has another
+    /// incarnation, may have lost writes.
     pub takeover: Option<BTreeMap<Position, Incarnation>>,
     /// The head and the snapshots, as recorded by metad.
     pub generations: VolumeGenerations,

@@ -21,8 +21,8 @@ use std::collections::{BTreeMap, BTreeSet};
 /// A host request's buffer while the core works on it.
 #[derive(Debug)]
 pub(super) enum CallBuffer {
-    /// `parts` holds the available parts of the buffer, by their first block. `lent_parts` counts those lent to reads in
-    /// flight.
+    /// `parts` holds the available parts of the buffer, by their first block. `lent_parts` counts those lent to reads
+    /// in flight.
     Read {
         parts: BTreeMap<u32, BufMut>,
         lent_parts: u32,

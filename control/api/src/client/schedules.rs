@@ -15,8 +15,8 @@ const PENDING_PAUSE: Duration = Duration::from_millis(250);
 const PENDING_ATTEMPTS: u32 = 120;
 
 impl MetadClient {
-    /// Begins a snapshot that `owner` may delete automatically. Returns whether metad recorded the owner: below level 13
-    /// the snapshot is created without one, and is listed with [`SnapshotOwner::User`].
+    /// Begins a snapshot that `owner` may delete automatically. Returns whether metad recorded the owner: below level
+    /// 13 the snapshot is created without one, and is listed with [`SnapshotOwner::User`].
     ///
     /// A volume has at most one pending snapshot, so this waits for a limited time until another one is complete.
     pub async fn create_owned_snapshot(

@@ -85,8 +85,8 @@ impl MembershipView {
         self.ids_of(member).map(incarnation_of).fold(over, u16::max)
     }
 
-    /// Returns the value of [`DesiredMember::last_incarnation`] for this request. A directory that was initialized at another address
-    /// and has not answered since must not return as the incarnation that the new one gets.
+    /// Returns the value of [`DesiredMember::last_incarnation`] for this request. A directory that was initialized at
+    /// another address and has not answered since must not return as the incarnation that the new one gets.
     pub fn last_incarnation_for(&self, member: u64, address: &str) -> u16 {
         let now = self.desired_members().remove(&member).unwrap_or_default();
         if now == address {

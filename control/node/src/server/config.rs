@@ -38,8 +38,8 @@ pub struct NodeConfig {
     pub offline_after_ms: u64,
     /// A member whose directory has been empty for this long is admitted again.
     pub rejoin_after_ms: u64,
-    /// Do not bootstrap a cluster until [`super::Node::allow_bootstrap`] permits it. The caller first checks whether the
-    /// cluster existed before and all its members were lost.
+    /// Do not bootstrap a cluster until [`super::Node::allow_bootstrap`] permits it. The caller first checks whether
+    /// the cluster existed before and all its members were lost.
     pub bootstrap_needs_permission: bool,
     /// The levels that the member supports. Only tests set it to something other than this release's levels.
     pub levels: RangeInclusive<Level>,

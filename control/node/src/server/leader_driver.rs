@@ -90,8 +90,8 @@ impl Node {
         read(&leader.view(&state, self.now()))
     }
 
-    /// Calls an entry point of the leader's policy. Afterwards it wakes the duties if their deadline is earlier now, and
-    /// writes new events to the event log in the background.
+    /// Calls an entry point of the leader's policy. Afterwards it wakes the duties if their deadline is earlier now,
+    /// and writes new events to the event log in the background.
     pub(super) fn with_policy<T>(
         self: &Rc<Self>,
         call: impl FnOnce(&mut Leader, &State, Moment) -> T,

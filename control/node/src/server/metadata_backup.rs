@@ -17,7 +17,7 @@ pub struct EncodedBackup {
     pub index: u64,
     /// The level at which it is encoded.
     pub level: u16,
-    /// The encoded image, for [`super::Image::open`].
+    /// The encoded image, for [`super::MetadataBackup::open`].
     pub bytes: Vec<u8>,
 }
 

@@ -68,8 +68,8 @@ impl From<StorageError<u64>> for RecoverError {
 }
 
 /// Makes this stopped member the only member of the cluster called `name`, and returns where the old data is kept. A
-/// member that was removed needs `confirmed`, the operator's confirmation that all others are lost. After any error except
-/// `Unfinished`, nothing was changed.
+/// member that was removed needs `confirmed`, the operator's confirmation that all others are lost. After any error
+/// except `Unfinished`, nothing was changed.
 pub async fn recover(
     config: &NodeConfig,
     name: &str,

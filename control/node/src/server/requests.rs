@@ -140,8 +140,8 @@ impl Node {
         }
     }
 
-    /// Waits until `respond` returns an answer, and calls it again whenever a channel in `channels` changes. Stops waiting if
-    /// this member loses leadership. With `fresh`, it first makes the read linearizable.
+    /// Waits until `respond` returns an answer, and calls it again whenever a channel in `channels` changes. Stops
+    /// waiting if this member loses leadership. With `fresh`, it first makes the read linearizable.
     pub(super) async fn wait_for_answer(
         self: &Rc<Self>,
         fresh: bool,

@@ -80,8 +80,9 @@ impl Step<'_> {
             });
             self.wake_store(store);
         } else {
-            // The volume may have been used after the metadata backup was taken, so only the stores know the in-sync set.
-            // The volume now waits for this store like any restored volume, until the operator declares the store lost.
+            // The volume may have been used after the metadata backup was taken, so only the stores know the in-sync
+            // set. The volume now waits for this store like any restored volume, until the operator declares the store
+            // lost.
             let size_blocks = volume.map.size_blocks;
             let slice = self.state.slices.get_mut(&nsid).expect("a volume's slice");
             (slice.confirmed, slice.size_blocks) = (true, size_blocks);

@@ -14,8 +14,8 @@ use control_state::{VolumeChange, unnamed_schedule};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
-/// Sets or lists the unnamed schedules. `of` is the volume and the bucket. `setting` is the interval in seconds (0 removes
-/// the schedule) and the number of backups to retain.
+/// Sets or lists the unnamed schedules. `of` is the volume and the bucket. `setting` is the interval in seconds (0
+/// removes the schedule) and the number of backups to retain.
 pub(super) async fn run(
     context: &Context,
     of: Option<(String, String)>,

@@ -21,8 +21,8 @@ use shardmap::level::Level as ClusterLevel;
 const LOG_PERCENT_WARN: u8 = 50;
 const LOG_PERCENT_MAX: u8 = 75;
 
-/// Checks metad's members and its quorum. `replies` has each member's own status, and `seen` the leader's view, if there
-/// is one.
+/// Checks metad's members and its quorum. `replies` has each member's own status, and `seen` the leader's view, if
+/// there is one.
 pub(crate) fn members(replies: &[MemberReply], leader_view: &[MemberView]) -> Vec<Finding> {
     const CHECK: &str = "metad";
     let answers = current_members(replies);

@@ -154,8 +154,8 @@ fn print(format: Format, name: &str, findings: &Findings, replicas: &Replicas<'_
     }
 }
 
-/// Returns the JSON form of a finding. `holders` groups the stores by their content, and `minority` lists those that differ
-/// from the majority.
+/// Returns the JSON form of a finding. `holders` groups the stores by their content, and `minority` lists those that
+/// differ from the majority.
 fn range_json(found: &Found) -> Value {
     let mut json = json!({
         "offsetBytes": bytes(found.start.0),

@@ -132,8 +132,9 @@ fn check(volume: &VolumeView) -> Result<(), Failure> {
     }
 }
 
-/// Refuses if the in-sync replicas of a shard differ, as they do after a revert that the store could not detect (rule B7).
-/// Accepting the older replica would delete snapshots that the newer one has, and make clients trust its stale data.
+/// Refuses if the in-sync replicas of a shard differ, as they do after a revert that the store could not detect (rule
+/// B7). Accepting the older replica would delete snapshots that the newer one has, and make clients trust its stale
+/// data.
 fn check_no_newer_replica(
     volume: &VolumeView,
     progress: &BTreeMap<Nsid, Progress>,

@@ -91,8 +91,8 @@ async fn check(pattern: Pattern, cut: Cut) -> Duration {
     took
 }
 
-/// All clusters share one thread, and members that get too little CPU time fail their probes. Raise `UBS_CUTS_JOBS` only
-/// on an idle machine.
+/// All clusters share one thread, and members that get too little CPU time fail their probes. Raise `UBS_CUTS_JOBS`
+/// only on an idle machine.
 fn check_all(cases: impl IntoIterator<Item = (Pattern, Cut)>) {
     let checks = futures::stream::iter(cases).map(|(pattern, cut)| check(pattern, cut));
     let times: Vec<Duration> = run(checks

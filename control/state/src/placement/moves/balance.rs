@@ -12,7 +12,8 @@ use shardmap::units::{StoreId, VolumeId};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Two stores are uneven if their shares differ by more than this. A share is in hundredths of a percent of a store's size.
+/// Two stores are uneven if their shares differ by more than this. A share is in hundredths of a percent of a store's
+/// size.
 const UNEVEN: u64 = 10 * 100;
 /// A move for used space must reduce the higher of the two shares by more than this, because the figures are estimates.
 const GAIN_MIN: u64 = 10;

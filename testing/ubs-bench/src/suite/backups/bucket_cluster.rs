@@ -85,8 +85,8 @@ pub(super) fn client(members: &str) -> MetadClient {
     MetadClient::new(ClientConfig::new(members, "ubs-bench"))
 }
 
-/// Measures B7: the time until a volume can be read during an instant restore, and the rate of the restore. `get_rates` has
-/// the rates of bare GETs in MB/s, for comparison.
+/// Measures B7: the time until a volume can be read during an instant restore, and the rate of the restore. `get_rates`
+/// has the rates of bare GETs in MB/s, for comparison.
 pub(super) fn measure_instant_restore(
     bucket: &Path,
     scratch: &Path,
