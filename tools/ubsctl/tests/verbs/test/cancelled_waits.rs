@@ -86,7 +86,11 @@ fn a_rebalance_succeeds_unless_it_is_stopped() {
     let lab = lab_with_volume();
     // A rebalance does not end while any move is running.
     ok(&lab, "server drain s1");
-    let child = start(&lab, "rebalance --wait", ("events", "filled evenly"));
+    let child = start(
+        &lab,
+        "rebalance --wait",
+        ("events", "rebalancing is enabled"),
+    );
     ok(&lab, "rebalance --stop");
     assert_fails(child, "the rebalance was stopped");
 }
