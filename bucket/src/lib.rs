@@ -1,8 +1,8 @@
 //! Objects in an S3 bucket, for data that must survive the loss of the cluster.
 //!
-//! [`Bucket`] is the interface to an object store. [`s3::S3`] implements it for real servers, and [`memory::Memory`]
-//! for tests, with seeded faults. [`config`] reads the bucket file. [`frame`] is the header and trailer of every
-//! object.
+//! [`Bucket`] is the interface to an object store. [`s3::S3`] implements it for real servers, and
+//! [`memory::MemoryBucket`] for tests, with seeded faults. [`config`] reads the bucket file. [`frame`] is the header
+//! and trailer of every object.
 //!
 //! A name is never used for two different contents. A request whose response was lost can therefore be repeated, and
 //! nothing depends on which of two writers was the last.

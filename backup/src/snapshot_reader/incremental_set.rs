@@ -16,7 +16,7 @@ pub(super) const REQUESTS_MAX: usize = 8;
 /// The number of blocks that one request covers.
 const WINDOW_BLOCKS: u64 = PRESENCE_REGIONS as u64 * REGION_BLOCKS as u64;
 
-/// One item of [`Reader::changed_blocks`](super::Reader::changed_blocks): all changed blocks from the `end` of the
+/// One item of `SnapshotReader::changed_blocks`: all changed blocks from the `end` of the
 /// previous item up to this `end`.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ChangedBlocks {

@@ -18,9 +18,9 @@ pub enum Event {
 /// An event of one volume. The texts are messages for the operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum VolumeEvent {
-    /// metad has granted the attach. Answers [`Effect::Ask`].
+    /// metad has granted the attach. Answers [`Effect::RequestAttach`].
     Granted(Box<AttachGrant>),
-    /// metad has refused the attach or was unreachable. Answers [`Effect::Ask`].
+    /// metad has refused the attach or was unreachable. Answers [`Effect::RequestAttach`].
     NotGranted(String),
     /// metad has recorded the detach. Answers [`Effect::Release`].
     Released,

@@ -464,7 +464,7 @@ impl Host {
     }
 
     /// Checks the common header of the next PDU and returns the PDU's layout. The caller must
-    /// report a [`Fatal`] error with [`Event::ProtocolViolation`].
+    /// report a `FatalError` with [`Event::ProtocolViolation`].
     pub fn check_header(
         &self,
         queue: QueueId,

@@ -30,7 +30,7 @@ pub enum Event {
         /// The server's registration for metad, with the address of this reactor.
         registration: NewServer,
     },
-    /// metad's answer to [`Effect::Ask`].
+    /// metad's answer to [`Effect::CallMetad`].
     Answer(Answer),
     /// The server's complete desired state, from metad.
     Desired {

@@ -55,7 +55,8 @@ pub enum OfflineResilverEvent {
         /// The state transition, if there was one, for the log.
         what: Option<TraceEvent>,
     },
-    /// Asks metad to change the in-sync set. The answer returns as [`Order::Metad`](crate::Order::Metad).
+    /// Asks metad to change the in-sync set. The answer returns as
+    /// [`ReactorRequest::Metad`](crate::ReactorRequest::Metad).
     AskMetad(MembershipRequest),
     /// The progress of a snapshot, which metad must record under the given epoch.
     Snapshot(SnapshotReport),

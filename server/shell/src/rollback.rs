@@ -1,6 +1,6 @@
 //! Performs the IO that rolls a volume back to a snapshot, on the reactor. It opens read-only views of the target
 //! snapshot and of the snapshot taken just before the rollback, next to the attached volume. As a client of all three,
-//! it carries out the operations that [`Rolling`] requests.
+//! it carries out the operations that [`RollbackPlan`] requests.
 
 use control_state::Rollback;
 use reactor::{Buf, Driver};

@@ -18,8 +18,8 @@ pub struct CoreConfig {
     pub can_sweep: bool,
     /// A trim blocks other IO, as punching a hole in a file does. It waits until the store is idle or short of space.
     pub trim_blocks_io: bool,
-    /// Read and check all metadata, but write nothing and serve nothing. The result is [`Effect::Opened`] with the
-    /// status that a real open would report, or [`Effect::OpenFailed`].
+    /// Read and check all metadata, but write nothing and serve nothing. The result is `Effect::Opened` with the
+    /// status that a real open would report, or `Effect::OpenFailed`.
     pub check_only: bool,
     /// The open IDs that are known outside the store, used to detect a revert to an older image.
     pub revert_check: RevertCheck,

@@ -32,7 +32,7 @@ impl Phase {
 impl Replicator {
     /// Creates a state machine that does nothing until [`Event::Start`].
     ///
-    /// Panics if the map has no store or more than [`STRIDE_MAX`](super::STRIDE_MAX), or if the in-sync set is empty.
+    /// Panics if the map has no store or more than `MEMBERS_MAX`, or if the in-sync set is empty.
     pub fn new(config: Config, grant: Grant) -> Self {
         let membership = membership::Membership::new(&grant, config.min_in_sync);
         let mut replicas = Replicas::new(&grant.map.stores, config);

@@ -14,8 +14,8 @@ pub struct ResilverLog {
 }
 
 impl ResilverLog {
-    /// Like [`Self::moved`], for the volume's holder. A holder copies one generation to one store at a time, so a new
-    /// resilver marks the volume's other running ones as failed.
+    /// Like [`Self::on_progress`], for the volume's holder. A holder copies one generation to one store at a time, so a
+    /// new resilver marks the volume's other running ones as failed.
     pub fn on_holder_progress(
         &mut self,
         of: (VolumeId, StoreId),
