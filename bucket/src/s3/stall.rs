@@ -1,7 +1,8 @@
-//! Decides when a request has stalled. A request may take any time while it makes progress.
+//! Decides when an S3 request has stalled. A request may take any time while it makes progress.
 //!
 //! Progress of an upload is hard to see. The local socket buffer holds megabytes, so the kernel is asked how many bytes
-//! the peer has not acknowledged. Acknowledged bytes may still wait in the buffers of a proxy, so they earn extra time.
+//! the peer has not acknowledged. Acknowledged bytes may still wait in the buffers of a proxy, so they extend the
+//! timeout.
 
 use std::net::SocketAddr;
 use std::time::Duration;

@@ -2,6 +2,8 @@
 //!
 //! Otherwise the resilver would have to compare everything that it has copied with the next snapshot. With hourly
 //! backups, the resilver of a large volume would never finish. No decision here affects the safety of data.
+//!
+//! The numbered rules are in `docs/internals/replication-snapshots.md`.
 
 use crate::LeaderView;
 use control_state::{Command, Volume, VolumeChange};

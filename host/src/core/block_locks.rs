@@ -3,6 +3,8 @@
 //! A partial write reads its block, changes some sectors and writes the block back. That would undo any other write
 //! to the block in between. So a partial write waits for earlier overlapping writes, and later ones wait for it.
 //! Writes of whole blocks do not wait for each other here; the volume's range lock orders those.
+//!
+//! The numbered rules are in `docs/internals/replication-io.md`.
 
 use shardmap::canary::{Mechanism, enabled};
 use shardmap::units::BlockRange;

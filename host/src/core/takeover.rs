@@ -1,5 +1,7 @@
 //! Decides which stores a restarted clientd may trust when it takes over a block device that outlived the previous
 //! process (rules K1 to K4). A store is trusted only if it still has every write that the device acknowledged.
+//!
+//! The numbered rules are in `docs/internals/replication-failures.md`.
 
 use shardmap::units::{Epoch, Incarnation, StoreId};
 use std::collections::BTreeMap;

@@ -3,6 +3,8 @@
 //! A request is split into at most three parts. Whole blocks go to the volume directly, without a copy. A partial block
 //! is read into a scratch buffer; a read copies its sectors out, and a write changes them and writes the block back.
 //! This happens once on the host, so every replica receives the same whole block.
+//!
+//! The numbered rules are in `docs/internals/replication-io.md`.
 
 use super::DeviceOp;
 use crate::core::block_locks::BlockLocks;

@@ -1,6 +1,8 @@
 //! Fences previous clients. A client opens a *session* on a slice (a store's part of a volume) before it writes.
 //! Opening a session revokes the previous one, and waits until all commands that it had admitted have finished on the
 //! device. After that, the previous client cannot change anything (rule A1).
+//!
+//! The numbered rules are in `docs/internals/replication-io.md`.
 
 use super::errors::StoreFault;
 use super::format::entry::Entry;

@@ -2,6 +2,8 @@
 //!
 //! A region's bit is durable before the first data write to the region (rule M1). It is cleared when the client reports
 //! that all replicas agree and the region has not been written since (rule M2).
+//!
+//! The numbered rules are in `docs/internals/replication-io.md`.
 
 use super::errors::StoreFault;
 use super::format::entry::{Entry, runs_of};

@@ -90,13 +90,14 @@ pub(crate) enum Verb {
         come from another cluster."
     )]
     Restore(restore::Restore),
-    /// Schedule backups of one volume at an interval, or list such schedules. `ubsctl schedule` has more options.
+    /// Set, remove or list simple backup schedules, each of which backs up one volume to one bucket at a fixed
+    /// interval.
     #[command(after_help = "Examples:\n  \
         ubsctl backup schedule data --bucket site --every 1h --keep 24\n  \
         ubsctl backup schedule data --bucket site --off\n  \
         ubsctl backup schedule                 # list all, with their last and next backup\n\
-        The backups are made on the machines that run ubs-backups.service. `ubsctl schedule create` \
-        adds label selectors, times of day and tiered retention.")]
+        At least one machine must run ubs-backups.service, which makes the backups. To select volumes by label, \
+        back up at a time of day or use tiered retention, use `ubsctl schedule create` instead.")]
     Schedule {
         /// Name or UUID of the volume to back up [default: list all schedules]
         #[arg(add = complete::volumes(), requires = "bucket")]

@@ -155,7 +155,7 @@ pub(crate) struct Device {
     /// Create the file with this size, such as 10GiB, if it does not exist.
     #[arg(long, value_parser = parse, value_name = "SIZE")]
     size: Option<u64>,
-    /// Overwrite an existing file system, partition table or store.
+    /// Overwrite the new device or file even if it contains a file system, a partition table or a store.
     #[arg(long)]
     wipe: bool,
     /// Disable block checksums, so that the store cannot detect corruption. This cannot be changed later.

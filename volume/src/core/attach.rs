@@ -1,5 +1,7 @@
 //! Attaches a volume (rules A1 to A6): opens its slice on every store, removes the stores that do not answer from the
 //! in-sync set, and then serves IO. This file also ends a failed attach and fails the block device.
+//!
+//! The numbered rules are in `docs/internals/replication-io.md`.
 
 use super::replicas::Replica;
 use super::{

@@ -1,4 +1,6 @@
 //! Clean detach (rule E1): finish the outstanding requests, flush, clear all write-intent bits and close the sessions.
+//!
+//! The numbered rules are in `docs/internals/replication-io.md`.
 
 use super::replicas::Replica;
 use super::{

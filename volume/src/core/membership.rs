@@ -2,6 +2,8 @@
 //! called *members*. It tracks changes to the set, and which stores have recorded it durably (are *stamped*).
 //!
 //! metad commits every change before the client acknowledges a write under the new membership.
+//!
+//! The numbered rules are in `docs/internals/replication-failures.md`.
 
 mod degrade;
 mod stamps;

@@ -2,6 +2,8 @@
 //!
 //! Conflicting locks are granted in order of arrival, so no request starves. Two locks conflict if they share a block
 //! and at least one is exclusive. Ranges are not rounded up, so adjacent requests do not wait for each other.
+//!
+//! The numbered rules are in `docs/internals/replication-io.md`.
 
 use shardmap::canary::{Mechanism, enabled};
 use shardmap::units::{BlockRange, RegionIndex};

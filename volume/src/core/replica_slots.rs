@@ -6,6 +6,8 @@
 //! different replicas are wanted. A leaving store stays a member, and is written and read, until each of its shards has
 //! enough in-sync replicas without it. It is then removed by the same rules as a failed member, and never returns to
 //! its slot.
+//!
+//! The numbered rules are in `docs/internals/replication-moves.md`.
 
 use super::replicas::Eviction;
 use super::{Effect, Members, Phase, Position, Replicator, Step};

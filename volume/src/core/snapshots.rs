@@ -18,6 +18,8 @@
 //! After a crash the next attach resumes the snapshot. Every member begins the head before IO is served, the marked
 //! regions are reconciled in both generations, and the snapshot is completed. If one member has already completed it,
 //! all members have all of its data.
+//!
+//! The numbered rules are in `docs/internals/replication-snapshots.md`.
 
 use super::replicas::Replica;
 use super::{

@@ -3,6 +3,8 @@
 //!
 //! A write arms the timer for at most two passes, so an idle volume has no timer. Hot regions keep their bits, up to
 //! [`MARKS_MAX`] of them. Beyond that limit a pass runs early and clears the coldest ones.
+//!
+//! The numbered rules are in `docs/internals/replication-io.md`.
 
 use super::{
     Command, FlushFor, Members, Phase, Position, Purpose, Replicator, Step, Timer, TraceEvent,

@@ -6,6 +6,8 @@
 //! are authoritative (rule T2). They also know the volume's size and its snapshots, but not the snapshots' names.
 //!
 //! Any command after the backup may have been lost, so the restored state alone is never a reason to delete data.
+//!
+//! The numbered rules are in `docs/internals/replication-moves.md`.
 
 mod dependents;
 mod protect;

@@ -2,6 +2,8 @@
 //!
 //! A store cannot receive a snapshot again after dropping it. It gets an empty slice in a new replica slot instead, and
 //! is resilvered like the target of a move.
+//!
+//! The numbered rules are in `docs/internals/replication-moves.md`.
 
 use super::super::command::{Change, Reply, Subject};
 use super::super::model::State;

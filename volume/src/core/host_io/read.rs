@@ -1,6 +1,8 @@
 //! Serves reads (rules R1 to R3). A read goes to one in-sync store that is known to hold the last write, and fails over
 //! to the next one after an error. A query for allocated blocks is ordered and retried like a read, but reads the
 //! extent map instead of the data.
+//!
+//! The numbered rules are in `docs/internals/replication-io.md`.
 
 use super::Piece;
 use crate::core::event::presence_of;

@@ -1,5 +1,7 @@
 //! Replicates writes, discards and write-zeroes (rules W1 to W6). A write goes to every store that currently receives
 //! writes (the *write set*), and is acknowledged when all required stores have answered on their current sessions.
+//!
+//! The numbered rules are in `docs/internals/replication-io.md`.
 
 use super::{Piece, Request, Stage};
 use crate::core::layout::Layout;

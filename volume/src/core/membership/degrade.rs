@@ -5,6 +5,8 @@
 //! the blank store is left. So a removal relies only on members that have answered, on their current session, a command
 //! sent after the failure was detected. A member that does not answer eventually loses its connection and is not relied
 //! on.
+//!
+//! The numbered rules are in `docs/internals/replication-failures.md`.
 
 use super::Pending;
 use crate::core::replicas::{Eviction, Replica, Replicas};

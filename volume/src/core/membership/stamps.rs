@@ -1,5 +1,7 @@
 //! Writes a durable copy of the volume's in-sync set (a *stamp*) to every store in that set (rules D4 and T4), because
 //! the next attach may have to learn the set from any one of them.
+//!
+//! The numbered rules are in `docs/internals/replication-failures.md` and `docs/internals/replication-moves.md`.
 
 use crate::core::replicas::Replica;
 use crate::core::{Command, Members, Position, Purpose, Replicator, Step, TraceEvent};

@@ -8,6 +8,8 @@
 //!
 //! The stores also report the snapshots that were created or deleted since the metadata backup, and the size of the
 //! volume (rule T12).
+//!
+//! The numbered rules are in `docs/internals/replication-moves.md`.
 
 use crate::core::{AttachFault, Members, Phase, Replicator, Step, TraceEvent};
 use shardmap::canary::{Mechanism, enabled};

@@ -13,6 +13,8 @@
 //! A snapshot is completed on a store only when its data there is correct, which implies the same for all earlier
 //! snapshots. The next snapshot can then differ only in blocks that the store missed (in the head), and that the store
 //! or the members wrote between the two snapshots.
+//!
+//! The numbered rules are in `docs/internals/replication-snapshots.md`.
 
 use super::progress::Meter;
 use super::resume::Todo;

@@ -3,6 +3,8 @@
 //!
 //! The repair holds an exclusive lock. A store does not verify the checksum of a read that overlaps a write, so a
 //! concurrent read could return the corrupt data.
+//!
+//! The numbered rules are in `docs/internals/replication-io.md`.
 
 use super::{Copy, CopyStage};
 use crate::core::range_lock::Holder;

@@ -1,5 +1,7 @@
 //! Reports the progress of copying data and missed snapshots to an out-of-sync store (resilver and snapshot catch-up).
 //! The operator sees the reports, and metad uses them to retain the snapshots that are still needed (rule N10).
+//!
+//! The numbered rules are in `docs/internals/replication-snapshots.md`.
 
 use crate::core::{Effect, Progress, Replicator, Step};
 use crate::limits::PROGRESS_MS;

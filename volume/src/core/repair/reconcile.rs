@@ -7,6 +7,8 @@
 //! Regions are processed one at a time, starting with one that the host waits for. Each region is locked, the digests
 //! of all members are compared, and the chunks that differ are copied. The source does not change while a copy from it
 //! is in flight. A store whose session broke in between has drained those copies by the time it is reopened.
+//!
+//! The numbered rules are in `docs/internals/replication-io.md`.
 
 use super::CopyStage;
 use crate::core::range_lock::Holder;

@@ -5,6 +5,8 @@
 //! Marks --> [Presence] --> Copying <--> Flushing --> Inheriting --> Completing --> Joining
 //!   any failure of the target: abort, close its session, and later resume with the blocks still missing
 //! ```
+//!
+//! The numbered rules are in `docs/internals/replication-failures.md`.
 
 use super::Copy;
 use super::progress::Meter;

@@ -3,6 +3,8 @@
 //!
 //! The comparison needs no lock. A block that is written meanwhile either reaches both stores, or stays locked until a
 //! copy has delivered it. Any other block reads the same at any time.
+//!
+//! The numbered rules are in `docs/internals/replication-failures.md`.
 
 use super::throttle::COMPARED_SHARE;
 use crate::core::{Command, Members, Position, Purpose, Replicator, Step};

@@ -8,6 +8,8 @@
 //! ```text
 //! Probing --64 requests, or time is up--> Running --10 s--> Probing
 //! ```
+//!
+//! The numbered rules are in `docs/internals/replication-failures.md`.
 
 use crate::core::event::Timer;
 use crate::core::step::Step;

@@ -4,6 +4,8 @@
 //! A member is slow if it leaves a write or flush unanswered for [`Config::slow_ms`](crate::core::Config::slow_ms)
 //! while another member of each of its shards keeps up. If no member keeps up, the cause is not the store. The timer is
 //! armed only while such commands are outstanding.
+//!
+//! The numbered rules are in `docs/internals/replication-failures.md`.
 
 use super::{Eviction, Outstanding, Replica, Replicas};
 use crate::core::{Members, Position, Purpose, Replicator, Step, Timer, TraceEvent};

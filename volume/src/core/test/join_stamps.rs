@@ -1,5 +1,7 @@
 //! Tests of rule T4. A store that has just joined the in-sync set may become its only member only after an older member
 //! has durably recorded the new set (its *stamp*). Otherwise a restored metad could accept an outdated set.
+//!
+//! The numbered rules are in `docs/internals/replication-moves.md`.
 
 use super::script::{MS, Script, ask, at, done, grant, members, sends, write};
 use crate::core::{Answer, AttachFault, Command, Effect, Event, Grant, Members, StoreState, Timer};

@@ -1,5 +1,7 @@
 //! Tests of rule D2: a store is removed from the in-sync set only after the remaining stores have proved that they are
 //! alive.
+//!
+//! The numbered rules are in `docs/internals/replication-failures.md`.
 
 use super::script::{MS, Script, ask, at, command_to, is_read, members, range};
 use crate::core::{

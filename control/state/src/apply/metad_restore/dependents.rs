@@ -1,8 +1,10 @@
-//! After metad is restored from a metadata backup, removes the records of the read-only views and clones that were
-//! deleted after that backup, together with their snapshot (rule T15).
+//! Deletes obsolete records of snapshots, views and clones after metad is restored from a metadata backup (rule T15).
 //!
-//! metad lets the stores drop a snapshot only after its last view and the last slice of its last clone are gone. So if
-//! the stores have dropped the snapshot, these records describe volumes that no longer exist.
+//! The restored metadata may list a snapshot that was deleted after the backup was made, and that the stores no longer
+//! have. A store deletes a snapshot only after all of its views and clones have been deleted. metad therefore deletes
+//! the record of the missing snapshot, and also the views and clones that depend on it.
+//!
+//! The numbered rules are in `docs/internals/replication-moves.md`.
 
 use crate::apply::Step;
 use crate::command::{Change, SnapshotEvent};

@@ -1,5 +1,7 @@
 //! Corrects a volume's size after metad is restored from a metadata backup. The volume may have grown since that
 //! backup, so its size is taken from its replicas on the stores (rule T12).
+//!
+//! The numbered rules are in `docs/internals/replication-moves.md`.
 
 use crate::apply::Step;
 use crate::apply::volume::check_size;

@@ -2,6 +2,8 @@
 //!
 //! Consider a volume with three replicas that is spread over all five servers. Every server shares some shards with
 //! every other, so none can replace another. Yet each single shard has two servers without a replica of it.
+//!
+//! The numbered rules are in `docs/internals/replication-moves.md`.
 
 use crate::model::{AdminState, Domain, State, Volume};
 use crate::query::{conflicting_stores, domain_of, successor};
