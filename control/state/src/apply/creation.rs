@@ -13,7 +13,7 @@ use super::super::command::{Change, Reply, VolumeEvent};
 use super::super::model::{Phase, Volume};
 use super::super::refusal::Refusal;
 use super::Step;
-use crate::query::{may_place_again, may_start_without, may_take};
+use crate::query::{may_place_again, may_start_without, may_take, next_free_slot, no_free_slot};
 use shardmap::level::Level;
 use shardmap::units::{StoreId, VolumeId};
 
@@ -42,7 +42,12 @@ impl Step<'_> {
         };
         may_place_again(self.state, id, from)?;
         may_take(self.state, volume, shard_group, &[from], to)?;
-        let slot = self.slot_for(id, shard_group, to)?;
+        let slot = if from.real_id() == to.real_id() {
+            // The new slice takes over the space of the old one.
+            next_free_slot(self.state, id, shard_group).ok_or_else(|| no_free_slot(volume))?
+        } else {
+            self.slot_for(id, shard_group, to)?
+        };
         let to = self.assign_slot(id, slot, shard_group, to);
         let volume = self.volume(id)?;
         volume.isr.insert(to);

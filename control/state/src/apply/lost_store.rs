@@ -89,6 +89,9 @@ impl Step<'_> {
             left,
             joined: Vec::new(),
         });
+        if self.is_being_created(id) {
+            self.finish_creation(id);
+        }
     }
 }
 

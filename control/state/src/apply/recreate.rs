@@ -88,7 +88,7 @@ fn check_may_discard(
             format!(
                 "the replica of volume {name} on {on} may have needed data, and is not recreated"
             ),
-            "delete the clones and views of the snapshot that the store lacks",
+            "delete the clones and views of the snapshot that the store lacks, and then the snapshot",
         ));
     }
     let group = volume.slices_by_slot();

@@ -5,7 +5,7 @@ use crate::apply::clone::test::create;
 use crate::desired_state::slices_of_server;
 use crate::placement::moves::{Move, MoveStatus, PlanInput, moves};
 use crate::test::{TestCluster, VOL, requests, server, store, stores, volume};
-use crate::{Command, NewVolume, Phase, RefusalCode, Reply, VolumeChange};
+use crate::{Command, NewSpaceLimits, NewVolume, Phase, RefusalCode, Reply, VolumeChange};
 use shardmap::level::Level;
 use shardmap::units::{BLOCK_BYTES, ServerId, StoreId, VolumeId};
 use std::collections::BTreeSet;
@@ -37,6 +37,11 @@ fn follow_plan(it: &mut TestCluster, seen: &PlanInput) -> Vec<Move> {
             );
         }
     }
+    confirm_slices(it, seen);
+    moves(&it.state, seen)
+}
+
+fn confirm_slices(it: &mut TestCluster, seen: &PlanInput) {
     let servers: Vec<ServerId> = it.state.servers.keys().copied().collect();
     for server in servers {
         for slice in slices_of_server(&it.state, server) {
@@ -50,7 +55,6 @@ fn follow_plan(it: &mut TestCluster, seen: &PlanInput) -> Vec<Move> {
             }
         }
     }
-    moves(&it.state, seen)
 }
 
 fn phase_and_isr(it: &TestCluster, id: VolumeId) -> (Phase, BTreeSet<StoreId>) {
@@ -197,8 +201,40 @@ fn a_store_that_returns_replaces_the_last_in_sync_store_of_a_new_volume() {
     }
 }
 
+fn forbid_overcommit(it: &mut TestCluster) {
+    it.run(Command::SetSpaceLimits(NewSpaceLimits {
+        overcommit_percent: Some(100),
+        ..NewSpaceLimits::default()
+    }));
+}
+
 #[test]
-fn a_new_clone_whose_stores_have_all_failed_follows_its_parent() {
+fn a_slice_that_is_created_again_on_its_store_needs_no_more_space() {
+    let mut it = TestCluster::with_servers(3);
+    forbid_overcommit(&mut it);
+    it.run(Command::CreateVolume(NewVolume::new(VOL, "v", 40 << 30)));
+    keep_only_store_1(&mut it, VOL);
+    let seen = offline(&[1, 3]);
+    follow_plan(&mut it, &seen);
+    follow_plan(&mut it, &seen);
+    assert_eq!(it.state.volumes[&VOL].phase, Phase::Ready);
+}
+
+#[test]
+fn a_new_volume_is_ready_when_the_only_store_that_it_waits_for_is_declared_lost() {
+    let mut it = creating(3);
+    let hung = PlanInput {
+        offline: stores(&[1]),
+        ..PlanInput::default()
+    };
+    confirm_slices(&mut it, &hung);
+    assert_eq!(it.state.volumes[&VOL].phase, Phase::Creating);
+    it.run(Command::DeclareStoreLost { store: StoreId(1) });
+    assert_eq!(phase_and_isr(&it, VOL), (Phase::Ready, stores(&[2, 3])));
+}
+
+/// Builds a new clone whose stores have all failed, and whose parent is in sync on store 4.
+fn clone_behind_its_parent() -> (TestCluster, PlanInput) {
     let mut it = creating_clone();
     keep_only_store_1(&mut it, CLONE);
     add_server(&mut it, 4);
@@ -216,8 +252,30 @@ fn a_new_clone_whose_stores_have_all_failed_follows_its_parent() {
     let parent = &it.state.volumes[&VOL];
     let (epoch, seq) = (parent.epoch, parent.seq.0);
     it.run(requests::set_isr(VOL, epoch, seq, stores(&[1, 2, 3, 4])));
+    (it, seen)
+}
+
+#[test]
+fn a_new_clone_whose_stores_have_all_failed_follows_its_parent() {
+    let (mut it, seen) = clone_behind_its_parent();
     follow_plan(&mut it, &seen);
     assert_eq!(phase_and_isr(&it, CLONE), (Phase::Ready, stores(&[4])));
+}
+
+#[test]
+fn a_new_clone_is_not_planned_on_a_store_without_room() {
+    let (mut it, mut seen) = clone_behind_its_parent();
+    forbid_overcommit(&mut it);
+    it.run(Command::CreateVolume(NewVolume {
+        replicas: 1,
+        stride: Some(1),
+        ..NewVolume::new(VolumeId([8; 16]), "large", 63 << 30)
+    }));
+    assert_eq!(it.refused(move_replica(CLONE, 1, 4)), RefusalCode::NoRoom);
+    seen.avoid.insert(StoreId(4)); // above the high-water mark
+    let plan = moves(&it.state, &seen);
+    let mut of_clone = plan.iter().filter(|m| m.volume == CLONE);
+    assert!(of_clone.all(|m| m.change().is_none()), "{plan:?}");
 }
 
 #[test]

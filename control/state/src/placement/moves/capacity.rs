@@ -13,7 +13,7 @@ const REMEDY: &str = "add a server or a store, uncordon one, or raise the overco
 const NO_DOMAIN: &str = "add a server or a store in another failure domain, bring back or uncordon one, or ask for \
                          fewer replicas (`ubsctl volume set --replicas`)";
 
-/// The capacity that a replica needs, in bytes: provisioned space (`promises`) and used space (`space`).
+/// The capacity that a replica needs, in bytes: provisioned space (`provisioned`) and used space (`space`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Need {
     pub(super) provisioned: u64,

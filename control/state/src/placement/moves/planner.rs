@@ -160,8 +160,13 @@ impl<'a> Planner<'a> {
 
     /// Returns the free capacity of a draining store. It is not a regular target, but clones may gather there.
     fn capacity_of_draining(&self, store: StoreId) -> Option<Capacity> {
+        let is_draining = self.drained.contains(&store.real_id());
+        is_draining.then(|| self.capacity_outside_targets(store))?
+    }
+
+    fn capacity_outside_targets(&self, store: StoreId) -> Option<Capacity> {
         let (state, id) = (self.state, store.real_id());
-        let store = state.store(id).filter(|_| self.drained.contains(&id))?;
+        let store = state.store(id)?;
         let slices = state.slices.by_key(SliceKey::Store(id));
         let provisioned = slices.map(|(_, slice)| slice.provisioned_bytes).sum();
         Some(Capacity::of(state, self.input, (id, store), provisioned))
@@ -275,8 +280,8 @@ impl<'a> Planner<'a> {
                 provisioned: bytes,
                 space: 0,
             };
-            let there = self.capacity_of(to);
-            if there.is_none_or(|there| there.take_for_clone(need, Need::default()).is_ok()) {
+            // A slice on the same store takes over the space of the old one.
+            if from.real_id() == to.real_id() || self.take_if_room(to, need) {
                 self.placed.entry(id).or_default().push((shard_group, to));
                 return Some(Move {
                     volume: id,
@@ -289,6 +294,13 @@ impl<'a> Planner<'a> {
             }
         }
         None
+    }
+
+    /// Takes capacity on a store that need not be a regular target. Returns false if the store has too little.
+    fn take_if_room(&mut self, store: StoreId, need: Need) -> bool {
+        let mut other = self.capacity_outside_targets(store);
+        let there = self.capacity_of(store).or(other.as_mut());
+        there.is_some_and(|there| there.take_for_clone(need, Need::default()).is_ok())
     }
 
     fn leave(&mut self, id: VolumeId, from: StoreId) -> MoveStatus {
