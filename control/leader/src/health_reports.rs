@@ -417,6 +417,13 @@ impl HealthReports {
         )
     }
 
+    /// Returns whether a server has been reporting for `suspect_after_ms` without listing one of its stores.
+    pub(crate) fn is_overdue(&self, now: Moment, server: ServerId, store: StoreId) -> bool {
+        let last = self.reports.get(&Reporter::Server(server));
+        last.is_some_and(|h| now >= h.began.plus_ms(self.suspect_after_ms))
+            && self.reported_store(server, store).is_none()
+    }
+
     /// Returns whether the server's list of stores is complete. A server that has just started may not have opened any
     /// yet.
     fn has_listed_stores(&self, now: Moment, server: ServerId) -> bool {

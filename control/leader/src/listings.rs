@@ -62,6 +62,16 @@ impl LeaderView<'_> {
         of_server
     }
 
+    /// Like [`Self::store_liveness`], but a store that its restarted server is slow to list is suspect. Its replicas
+    /// do not answer, although it is too early to treat the store as offline.
+    fn replica_liveness(&self, id: StoreId, server: ServerId) -> Liveness {
+        let liveness = self.store_liveness(id, server);
+        if liveness == Liveness::Online && self.health.is_overdue(self.now, server, id) {
+            return Liveness::Suspect;
+        }
+        liveness
+    }
+
     pub fn servers(&self, name: &str, page: Page<'_>) -> Listed<ServerView> {
         let is_uuid = |(_, s): &(&ServerId, &Server)| s.uuid.to_string() == name;
         let servers = resolve(&self.state.servers, name, is_uuid, |s| &s.name);
@@ -313,7 +323,7 @@ impl LeaderView<'_> {
                 joining: joining.contains(&slice.store),
                 layer: volume.map.group_of_slot(slice.position).replica_set,
                 liveness: match enabled(Mechanism::ReplicaLiveness) {
-                    true => self.store_liveness(slice.store.real_id(), store.server),
+                    true => self.replica_liveness(slice.store.real_id(), store.server),
                     false => Liveness::Online,
                 },
                 full: self
