@@ -48,7 +48,7 @@ done
 touch /tmp/enough
 ends $pods 0 "pods that come and go: $(tail -n 3 /tmp/pods.out)"
 cat /tmp/pods.out
-kill -TERM $verify
+kill -TERM $verify || { cat /tmp/verify.out; lose "the load ended before it was stopped"; }
 ends $verify 0 "the load"
 cat /tmp/verify.out
 kube down "$busy" a
