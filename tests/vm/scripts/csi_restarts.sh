@@ -14,7 +14,7 @@ csi_up
 kube claim busy 32 --block
 busy=$said
 kube up "$busy" a --block
-ubs-verify write "$said" --journal /tmp/j --fresh --rate 200 > /tmp/verify.out 2>&1 &
+ubs-verify write "$said" --journal /tmp/restarts.journal --fresh --rate 200 > /tmp/verify.out 2>&1 &
 verify=$!
 
 pods() { # claims, mounts and deletes volumes until it is stopped; every call is made twice
@@ -53,7 +53,7 @@ ends $verify 0 "the load"
 cat /tmp/verify.out
 kube down "$busy" a
 kube up "$busy" b --block
-ubs-verify check "$said" --journal /tmp/j > /tmp/verify.out || { cat /tmp/verify.out; lose "the pod's data"; }
+ubs-verify check "$said" --journal /tmp/restarts.journal > /tmp/verify.out || { cat /tmp/verify.out; lose "the pod's data"; }
 kube down "$busy" b
 kube delete "$busy"
 wait_for 60 "all volumes to be deleted" no_volumes
