@@ -95,7 +95,7 @@ impl fmt::Display for Cause {
             Self::StoreFull => "a replica is on a full store, where writes that need space fail",
             Self::Restoring => "it is being restored, and some data is still only in the bucket",
             Self::Unverified => "its replicas have not been verified since metad was restored",
-            Self::NotReported => "a server has not reported to the new leader of metad yet",
+            Self::NotReported => "a server has not reported its store to the leader of metad yet",
         })
     }
 }
@@ -126,7 +126,8 @@ pub fn assess(volume: &VolumeView) -> Option<Assessment> {
         u8::try_from(fewest).unwrap_or(u8::MAX).min(wanted)
     };
     let available = fewest(|slice| slice.liveness == Liveness::Online);
-    // After an election, a server that has not reported yet is known neither to answer nor to be offline.
+    // After an election or a restart, a store that has not been reported yet is known neither to answer nor to be
+    // offline.
     let possible = match available < wanted {
         true => fewest(|slice| slice.liveness < Liveness::Suspect),
         false => available,

@@ -417,11 +417,11 @@ impl HealthReports {
         )
     }
 
-    /// Returns whether a server has been reporting for `suspect_after_ms` without listing one of its stores.
-    pub(crate) fn is_overdue(&self, now: Moment, server: ServerId, store: StoreId) -> bool {
+    /// Returns whether a server's process began to report at least `suspect_after_ms` ago, and so should have listed
+    /// its stores.
+    pub(crate) fn should_have_started(&self, now: Moment, server: ServerId) -> bool {
         let last = self.reports.get(&Reporter::Server(server));
         last.is_some_and(|h| now >= h.began.plus_ms(self.suspect_after_ms))
-            && self.reported_store(server, store).is_none()
     }
 
     /// Returns whether the server's list of stores is complete. A server that has just started may not have opened any

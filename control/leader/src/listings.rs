@@ -62,14 +62,17 @@ impl LeaderView<'_> {
         of_server
     }
 
-    /// Like [`Self::store_liveness`], but a store that its restarted server is slow to list is suspect. Its replicas
-    /// do not answer, although it is too early to treat the store as offline.
+    /// Like [`Self::store_liveness`], but a store is online only after its server has listed it. The planner waits
+    /// longer for a server that is starting, but health must not count a replica that does not answer.
     fn replica_liveness(&self, id: StoreId, server: ServerId) -> Liveness {
         let liveness = self.store_liveness(id, server);
-        if liveness == Liveness::Online && self.health.is_overdue(self.now, server, id) {
-            return Liveness::Suspect;
+        if liveness != Liveness::Online || self.health.reported_store(server, id).is_some() {
+            liveness
+        } else if self.health.should_have_started(self.now, server) {
+            Liveness::Suspect
+        } else {
+            Liveness::Unknown
         }
-        liveness
     }
 
     pub fn servers(&self, name: &str, page: Page<'_>) -> Listed<ServerView> {
@@ -508,6 +511,37 @@ mod test {
         let seen = view.volumes("", Page::ALL).unwrap().0.remove(0).slices;
         let seen: Vec<bool> = seen.iter().map(|slice| slice.in_sync).collect();
         assert_eq!(seen, [true, false, true]);
+    }
+
+    #[test]
+    fn a_replica_is_not_online_until_its_server_lists_the_store() {
+        let mut it = TestCluster::with_servers(3);
+        it.ready_volume();
+        let mut health = HealthReports::new(10, 30);
+        let mut after_report = |now_ms: u64, run: u128, stores| {
+            let report = control_api::Report {
+                run: uuid::Uuid::from_u128(run),
+                ..server_report(1, stores)
+            };
+            health.on_report(Moment(0).plus_ms(now_ms), 1, report);
+            let listed = view(&it.state, &health, now_ms).volumes("", Page::ALL);
+            let slices = listed.unwrap().0.remove(0).slices;
+            let first = slices.iter().find(|slice| slice.store == StoreId(1));
+            first.unwrap().liveness
+        };
+        assert_eq!(after_report(0, 1, Vec::new()), Liveness::Unknown);
+        assert_eq!(after_report(10, 1, Vec::new()), Liveness::Suspect);
+        // A server that keeps restarting without its disk never reaches the timeout.
+        for run in 2..6 {
+            let now_ms = u64::try_from(run).unwrap() * 8;
+            assert_eq!(after_report(now_ms, run, Vec::new()), Liveness::Unknown);
+        }
+        let store = StoreReport {
+            store: StoreId(1),
+            health: StoreHealth::Online,
+            ..StoreReport::default()
+        };
+        assert_eq!(after_report(48, 6, vec![store]), Liveness::Online);
     }
 
     #[test]
