@@ -160,10 +160,13 @@ impl<'a> Planner<'a> {
 
     /// Returns the free capacity of a draining store. It is not a regular target, but clones may gather there.
     fn capacity_of_draining(&self, store: StoreId) -> Option<Capacity> {
-        let is_draining = self.drained.contains(&store.real_id());
-        is_draining.then(|| self.capacity_outside_targets(store))?
+        if !self.drained.contains(&store.real_id()) {
+            return None;
+        }
+        self.capacity_outside_targets(store)
     }
 
+    /// Computes the free capacity of a store for which the planner keeps no running total.
     fn capacity_outside_targets(&self, store: StoreId) -> Option<Capacity> {
         let (state, id) = (self.state, store.real_id());
         let store = state.store(id)?;
