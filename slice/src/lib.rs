@@ -5,6 +5,7 @@
 //! `storaged` and `ubsctl` all use these types. [`wire`] defines their encoding as NVMe commands.
 
 pub mod growth;
+pub mod id_map;
 pub mod members;
 pub mod wire;
 

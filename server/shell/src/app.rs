@@ -47,6 +47,8 @@ pub struct Storaged {
     stage: Stage,
     /// Whether the control thread still receives events. If it does not, the stores are closed as for a normal stop.
     control_is_alive: bool,
+    /// Whether a store has handled a completion since the events were last processed.
+    has_deferred_events: bool,
 }
 
 impl fmt::Debug for Storaged {
@@ -83,6 +85,7 @@ impl Storaged {
             healer: None,
             stage: Stage::Waiting,
             control_is_alive: true,
+            has_deferred_events: false,
         }
     }
 
@@ -302,6 +305,7 @@ impl Storaged {
     }
 
     fn process_events(&mut self, io: &mut dyn Driver) {
+        self.has_deferred_events = false;
         for event in self.offline_volumes.take_outbox() {
             self.send_event(ReactorEvent::OfflineResilver(event));
         }
@@ -372,7 +376,13 @@ impl App for Storaged {
     fn on_completion(&mut self, io: &mut dyn Driver, completion: Completion) {
         match completion.token.owner {
             OWNER_TARGET => self.target.on_completion(io, &mut self.slices, completion),
-            OWNER_STORE => self.slices.on_completion(io, completion),
+            OWNER_STORE => {
+                if !self.slices.on_completion(io, completion) {
+                    // Replies are sent when the iteration ends, so one pass can handle all of them then.
+                    self.has_deferred_events = true;
+                    return;
+                }
+            }
             OWNER_VOLUMES | OWNER_INITIATOR if !self.is_serving() => {}
             OWNER_VOLUMES | OWNER_INITIATOR => self.offline_volumes.on_completion(io, completion),
             OWNER_HEALER | OWNER_HEALER_INITIATOR => {
@@ -395,6 +405,9 @@ impl App for Storaged {
     }
 
     fn on_iteration_end(&mut self, io: &mut dyn Driver) {
+        if self.has_deferred_events {
+            self.process_events(io);
+        }
         if self.is_serving() {
             self.offline_volumes.on_turn_end(io);
             if let Some(healer) = &mut self.healer {

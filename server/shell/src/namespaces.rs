@@ -22,6 +22,7 @@ use crate::store_stats::StoreStats;
 use nvmf::target::{AssociationId, Reply};
 use reactor::{Completion, Driver};
 use shardmap::units::Nsid;
+use slice::id_map::IdMap;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use storaged_core::heal::Healing;
@@ -62,7 +63,7 @@ pub struct Slices {
     app_events: VecDeque<AppEvent>,
     hosts: BTreeSet<String>,
     host_nqns: BTreeMap<AssociationId, String>,
-    pending: BTreeMap<u64, Pending>,
+    pending: IdMap<u64, Pending>,
     /// Host requests that wait until their store has capacity, by store. This is the backpressure on many hosts.
     queued: BTreeMap<usize, VecDeque<StoreRequest>>,
     deallocations: BTreeMap<u64, Deallocation>,
@@ -136,8 +137,9 @@ impl Slices {
         self.host_nqns.values().any(|nqn| !self.hosts.contains(nqn))
     }
 
-    /// Passes the completion of a device operation to its store.
-    pub(crate) fn on_completion(&mut self, io: &mut dyn Driver, completion: Completion) {
+    /// Passes the completion of a device operation to its store. Returns true if that caused events other than the
+    /// answers to hosts' commands.
+    pub(crate) fn on_completion(&mut self, io: &mut dyn Driver, completion: Completion) -> bool {
         let index = completion.token.index as usize;
         if !self.unresponsive.is_empty() && self.unresponsive.remove(&index) {
             let unresponsive = AppEvent::Store(index, StoreUpdate::Unresponsive(false));
@@ -147,7 +149,11 @@ impl Slices {
         if let Some(store) = &mut self.stores[index] {
             store.on_completion(io, completion, &mut events);
         }
+        let is_for_host =
+            |event: &_| matches!(event, StoreEvent::Reply { id, .. } if id & ANY_BIT == 0);
+        let only_for_hosts = events.iter().all(is_for_host) && self.app_events.is_empty();
         self.queue_events(index, events);
+        !only_for_hosts
     }
 
     fn queue_events(&mut self, index: usize, mut events: Vec<StoreEvent>) {
@@ -201,8 +207,8 @@ impl Slices {
     }
 
     /// Takes the replies for the target.
-    pub(crate) fn take_replies(&mut self) -> Vec<Reply> {
-        std::mem::take(&mut self.replies)
+    pub(crate) fn take_replies(&mut self) -> impl Iterator<Item = Reply> {
+        self.replies.drain(..)
     }
 
     fn publish(&self, index: usize) {

@@ -1,6 +1,6 @@
 //! Tracks the IO in flight on each physical extent, so that checksum verification can detect concurrent writes.
 
-use std::collections::BTreeMap;
+use ::slice::id_map::IdMap;
 
 #[derive(Debug, Default)]
 pub(super) struct InFlight {
@@ -13,49 +13,44 @@ pub(super) struct InFlight {
     pub(super) ended: [u64; 16],
 }
 
-/// The extents with IO in flight. The entries are large, and a B-tree would move several of them on each request, so
-/// the tree holds only indexes into a table.
+/// The extents with IO in flight.
 #[derive(Debug, Default)]
-pub(super) struct InFlightExtents {
-    indexes: BTreeMap<u32, usize>,
-    table: Vec<InFlight>,
-    free: Vec<usize>,
-}
+pub(super) struct InFlightExtents(IdMap<u32, InFlight>);
 
 impl InFlightExtents {
     /// Records the start of a device operation on an extent.
     pub(super) fn enter(&mut self, extent: u32) {
-        let index = *self.indexes.entry(extent).or_insert_with(|| {
-            self.free.pop().unwrap_or_else(|| {
-                self.table.push(InFlight::default());
-                self.table.len() - 1
-            })
-        });
-        self.table[index].ios += 1;
+        if let Some(state) = self.0.get_mut(&extent) {
+            state.ios += 1;
+        } else {
+            let state = InFlight {
+                ios: 1,
+                ..InFlight::default()
+            };
+            self.0.insert(extent, state);
+        }
     }
 
     /// Records the end of a device operation on an extent.
     pub(super) fn leave(&mut self, extent: u32) {
-        let index = self.indexes[&extent];
-        self.table[index].ios -= 1;
-        if self.table[index].ios == 0 {
-            self.table[index] = InFlight::default();
-            self.indexes.remove(&extent);
-            self.free.push(index);
+        let state = self.at_mut(extent);
+        state.ios -= 1;
+        if state.ios == 0 {
+            self.0.remove(&extent);
         }
     }
 
     /// Returns the state of an extent that has IO in flight.
     pub(super) fn at(&self, extent: u32) -> &InFlight {
-        &self.table[self.indexes[&extent]]
+        &self.0[&extent]
     }
 
     /// Returns the mutable state of an extent that has IO in flight.
     pub(super) fn at_mut(&mut self, extent: u32) -> &mut InFlight {
-        &mut self.table[self.indexes[&extent]]
+        self.0.get_mut(&extent).expect("it has IO in flight")
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.indexes.is_empty()
+        self.0.is_empty()
     }
 }

@@ -43,6 +43,18 @@ pub struct OpId(pub u64);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CommandId(pub u64);
 
+impl slice::id_map::Id for OpId {
+    fn number(self) -> u64 {
+        self.0
+    }
+}
+
+impl slice::id_map::Id for CommandId {
+    fn number(self) -> u64 {
+        self.0
+    }
+}
+
 /// The ID of a copy buffer in the shell. The core assigns it and never reuses it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CopyId(pub u64);

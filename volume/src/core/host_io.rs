@@ -14,8 +14,9 @@ use crate::limits::{IO_BLOCKS_MAX, PRESENCE_REGIONS, RESTORE_TIMEOUT_MS, ZERO_BL
 use shardmap::canary::{Mechanism, enabled};
 use shardmap::dirty::BlockSet;
 use shardmap::units::{BlockRange, Generation, Moment, REGION_BLOCKS, RegionIndex};
+use slice::id_map::IdMap;
 use smallvec::SmallVec;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
@@ -85,7 +86,7 @@ impl Request {
 /// The host's outstanding requests, except flushes.
 #[derive(Debug, Default)]
 pub(super) struct HostIo {
-    requests: BTreeMap<OpId, Request>,
+    requests: IdMap<OpId, Request>,
     parked: VecDeque<OpId>,
     last_start: u64,
 }
@@ -177,7 +178,7 @@ impl HostIo {
     }
 
     pub(super) fn check(&self) {
-        for (id, request) in &self.requests {
+        for (id, request) in self.requests.iter() {
             for piece in &request.pieces {
                 assert!(piece.sent.and(piece.done).is_empty(), "{id:?}");
                 assert!(piece.replicas.covers(piece.sent.or(piece.done)), "{id:?}");
@@ -418,8 +419,10 @@ impl Replicator {
 
     /// Fails all requests and aborts all copies, because the device has failed.
     pub(super) fn fail_all_requests(&mut self, step: &mut Step) {
-        let requests = std::mem::take(&mut self.host).requests.into_keys();
-        requests.for_each(|op| step.complete(op, Err(HostFault::Failed)));
+        let requests = std::mem::take(&mut self.host).requests;
+        for (op, _) in requests.iter() {
+            step.complete(*op, Err(HostFault::Failed));
+        }
         self.flushes.fail_all(step);
         self.copies.drop_all(step);
         let all = self.layout.occupied().iter();

@@ -38,6 +38,8 @@ impl Entry {
 #[derive(Debug, Default)]
 pub(super) struct RangeLock {
     entries: VecDeque<Entry>,
+    /// The number of entries that are not granted yet. It is usually zero, and a release then scans no later entries.
+    waiting: usize,
     /// Waiters that have been granted their lock and are not notified yet.
     granted: VecDeque<Holder>,
 }
@@ -61,6 +63,7 @@ impl RangeLock {
             exclusive,
             behind,
         });
+        self.waiting += usize::from(behind > 0);
         behind == 0
     }
 
@@ -99,11 +102,15 @@ impl RangeLock {
         }
         let at = at.expect("a holder releases what it acquired");
         let gone = self.entries.remove(at).expect("found above");
+        if self.waiting == 0 {
+            return;
+        }
         for entry in self.entries.range_mut(at..) {
             if gone.conflicts(entry.range, entry.exclusive) {
                 assert!(entry.behind > 0, "{:?} was not waiting", entry.holder);
                 entry.behind -= 1;
                 if entry.behind == 0 {
+                    self.waiting -= 1;
                     self.granted.push_back(entry.holder);
                 }
             }
@@ -117,6 +124,7 @@ impl RangeLock {
 
     pub(super) fn check(&self) {
         let mut granted: Vec<_> = self.entries.iter().filter(|e| e.behind == 0).collect();
+        assert_eq!(granted.len() + self.waiting, self.entries.len());
         granted.sort_unstable_by_key(|e| e.range.start());
         // The earlier entries that reach furthest: one among all entries, and one among the exclusive ones.
         let mut reach: [Option<&Entry>; 2] = [None, None];

@@ -19,7 +19,7 @@ use shardmap::generations::VolumeGenerations;
 use shardmap::units::{
     BlockRange, Blocks, Incarnation, Lba, MembershipSeq, Moment, REGION_BLOCKS, StoreId,
 };
-use std::collections::BTreeMap;
+use slice::id_map::IdMap;
 use std::ops::{Index, IndexMut};
 
 /// The state of a session.
@@ -239,7 +239,7 @@ pub(super) struct Outstanding {
 pub(super) struct Replicas {
     config: Config,
     replicas: Vec<Replica>,
-    commands: BTreeMap<CommandId, Outstanding>,
+    commands: IdMap<CommandId, Outstanding>,
     next_command: u64,
     /// When [`super::event::Timer::Slow`] is due, if it is armed.
     slow_due: Option<Moment>,
@@ -265,7 +265,7 @@ impl Replicas {
         Self {
             config,
             replicas: stores.iter().map(|store| Replica::new(*store)).collect(),
-            commands: BTreeMap::new(),
+            commands: IdMap::default(),
             next_command: 0,
             slow_due: None,
             random: config.seed | 1,

@@ -5,8 +5,7 @@ use super::volume_state::CopyBuffer;
 use super::{PendingCommand, Volumes, is_zero, nvme_requests, timer_value};
 use crate::api::VolumeEvent;
 use crate::core::{
-    Answer, Command, CommandId, Effect, Event, Fault, OpId, Outbox, Payload, Position, Timer,
-    TraceEvent,
+    Answer, Command, CommandId, Effect, Event, Fault, OpId, Payload, Position, Timer, TraceEvent,
 };
 use nvmf::initiator::{Failure, InitiatorEvent, Reply, Request};
 use reactor::{Driver, Token};
@@ -22,16 +21,17 @@ impl Volumes {
 
     /// Passes the queued events to their cores and carries out the effects, until the queue is empty.
     pub(super) fn drain_events(&mut self, io: &mut dyn Driver) {
+        let mut out = std::mem::take(&mut self.outbox);
         while let Some((slot, slot_gen, event)) = self.work.pop_front() {
             let Some(entry) = self.entry(slot, slot_gen) else {
                 continue;
             };
-            let mut out = Outbox::default();
             entry.core.step(Moment(io.now_ns()), event, &mut out);
             out.drain()
                 .for_each(|effect| self.carry_out(io, slot, slot_gen, effect));
             self.remove_if_ended(io, slot, slot_gen);
         }
+        self.outbox = out;
     }
 
     fn carry_out(&mut self, io: &mut dyn Driver, slot: u32, slot_gen: u32, effect: Effect) {

@@ -19,8 +19,8 @@ use crate::api::{
     StoreStatus, ViewGrant, VolumeEvent, VolumeStatus,
 };
 use crate::core::{
-    Command, CommandId, Config, CopyId, Event, Grant, HostOpKind, MEMBERS_MAX, OpId, Position,
-    Replicator, RequestId, Timer, Verdict,
+    Command, CommandId, Config, CopyId, Event, Grant, HostOpKind, MEMBERS_MAX, OpId, Outbox,
+    Position, Replicator, RequestId, Timer, Verdict,
 };
 use crate::latency::Latencies;
 use crate::limits::HOST_OPS_MAX;
@@ -30,6 +30,7 @@ use reactor::{Completion, Driver, Token};
 use shardmap::generations::VolumeGenerations;
 use shardmap::map::VolumeMap;
 use shardmap::units::{BlockRange, Generation, Moment, StoreId, VolumeId};
+use slice::id_map::IdMap;
 use std::collections::{BTreeMap, VecDeque};
 use volume_state::{Call, CallBuffer, Core, VolumeState};
 
@@ -95,10 +96,12 @@ pub struct Volumes {
     servers: Vec<Server>,
     slots: Vec<Slot>,
     by_id: BTreeMap<VolumeId, u32>,
-    commands: BTreeMap<u64, PendingCommand>,
+    commands: IdMap<u64, PendingCommand>,
     next_command: u64,
     /// Queued events for the cores, caused by the event that is being handled.
     work: VecDeque<(u32, u32, Event)>,
+    /// An empty list of effects, kept so that a step does not allocate one.
+    outbox: Outbox,
     /// Copy reads that wait for arena memory.
     waiting_copies: VecDeque<(u32, u32, CommandId, Position, CopyRead)>,
     events: Vec<VolumeEvent>,
@@ -121,9 +124,10 @@ impl Volumes {
             servers: Vec::new(),
             slots: Vec::new(),
             by_id: BTreeMap::new(),
-            commands: BTreeMap::new(),
+            commands: IdMap::default(),
             next_command: 0,
             work: VecDeque::new(),
+            outbox: Outbox::default(),
             waiting_copies: VecDeque::new(),
             events: Vec::new(),
             from_initiator: Vec::new(),

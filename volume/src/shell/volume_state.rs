@@ -15,16 +15,18 @@ use shardmap::grant::{MembershipRequest, StoreFindings};
 use shardmap::map::{FREE_SLOT, VolumeMap};
 use shardmap::replica_set::ReplicaSet;
 use shardmap::units::{BLOCK_BYTES, Epoch, Generation, MembershipSeq, Moment, StoreId, VolumeId};
+use slice::id_map::IdMap;
 use slice::wire::Opener;
+use smallvec::{SmallVec, smallvec};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A host request's buffer while the core works on it.
 #[derive(Debug)]
 pub(super) enum CallBuffer {
-    /// `parts` holds the available parts of the buffer, by their first block. `lent_parts` counts those lent to reads
-    /// in flight.
+    /// `parts` holds the available parts of the buffer in order, each with its first block. `lent_parts` counts those
+    /// lent to reads in flight.
     Read {
-        parts: BTreeMap<u32, BufMut>,
+        parts: SmallVec<[(u32, BufMut); 1]>,
         lent_parts: u32,
     },
     Write(Buf),
@@ -46,7 +48,7 @@ pub(super) struct Call {
 impl CallBuffer {
     pub(super) fn for_read(into: BufMut) -> Self {
         Self::Read {
-            parts: BTreeMap::from([(0, into)]),
+            parts: smallvec![(0, into)],
             lent_parts: 0,
         }
     }
@@ -56,18 +58,17 @@ impl CallBuffer {
         let Self::Read { parts, lent_parts } = self else {
             unreachable!("a read has a read buffer")
         };
-        let key = *parts
-            .range(..=first_block)
-            .next_back()
-            .expect("the part is not lent")
-            .0;
-        let mut part = parts.remove(&key).expect("just seen");
-        if key < first_block {
-            parts.insert(key, part.split_to((first_block - key) * BLOCK_BYTES));
+        let at = parts.iter().rposition(|(first, _)| *first <= first_block);
+        let mut at = at.expect("the part is not lent");
+        let (first, mut part) = parts.remove(at);
+        if first < first_block {
+            let before = part.split_to((first_block - first) * BLOCK_BYTES);
+            parts.insert(at, (first, before));
+            at += 1;
         }
         let lent = part.split_to(blocks * BLOCK_BYTES);
         if !part.is_empty() {
-            parts.insert(first_block + blocks, part);
+            parts.insert(at, (first_block + blocks, part));
         }
         *lent_parts += 1;
         lent
@@ -78,9 +79,10 @@ impl CallBuffer {
             unreachable!("a read has a read buffer")
         };
         *lent_parts -= 1;
-        assert!(
-            parts.insert(first_block, part).is_none(),
-            "a part was returned twice"
+        let at = parts.binary_search_by_key(&first_block, |(first, _)| *first);
+        parts.insert(
+            at.expect_err("a part was returned twice"),
+            (first_block, part),
         );
     }
 
@@ -91,7 +93,7 @@ impl CallBuffer {
     fn into_host(self) -> HostBuffer {
         match self {
             Self::Read { parts, .. } => {
-                let mut parts = parts.into_values();
+                let mut parts = parts.into_iter().map(|(_, part)| part);
                 let mut whole = parts.next().expect("all parts were returned");
                 parts.for_each(|part| whole.join(part));
                 HostBuffer::Read(whole)
@@ -161,7 +163,7 @@ pub(super) struct VolumeState {
     pub(super) min_in_sync: u8,
     /// metad's full list of slices, kept while some of them have no replica slot here yet.
     pub(super) unassigned: Vec<SliceSlot>,
-    pub(super) calls: BTreeMap<OpId, Call>,
+    pub(super) calls: IdMap<OpId, Call>,
     pub(super) copies: BTreeMap<CopyId, CopyBuffer>,
     pub(super) timers: BTreeMap<Timer, TimerId>,
     pub(super) counters: VolumeCounters,
@@ -214,7 +216,7 @@ impl VolumeState {
             new_paths: BTreeMap::new(),
             min_in_sync: 0,
             unassigned: Vec::new(),
-            calls: BTreeMap::new(),
+            calls: IdMap::default(),
             copies: BTreeMap::new(),
             timers: BTreeMap::new(),
             counters: VolumeCounters::default(),

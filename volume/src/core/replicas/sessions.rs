@@ -26,13 +26,13 @@ impl Replicator {
         let lost = self.replicas.filter(lost, |replica| replica.has_path);
         self.end_sessions(lost, step);
         let commands = &mut self.replicas.commands;
-        let ended: Vec<_> = commands.extract_if(.., |_, c| lost.has(c.to)).collect();
+        let ended = commands.remove_matching(|command| lost.has(command.to));
         for at in lost.iter() {
             let replica = &mut self.replicas[at];
             (replica.has_path, replica.outstanding) = (false, 0);
             step.wake_waiting = true;
         }
-        for (_, command) in ended {
+        for command in ended {
             self.on_no_answer(command.to, command.purpose, step);
         }
     }
