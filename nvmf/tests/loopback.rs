@@ -19,6 +19,7 @@ mod test {
     };
     use nvmf::proto::sqe::{Sgl, Sqe, io as opcode};
     use nvmf::proto::status::Status;
+    use nvmf::target::limits::BATCH_COMMANDS_MAX;
     use reactor::{App, ArenaConfig, Buf, Driver, Token, UringConfig, UringDriver};
     use slice::wire;
     use std::collections::{BTreeMap, BTreeSet};
@@ -26,7 +27,10 @@ mod test {
     use std::net::{SocketAddr, TcpStream};
     use zerocopy::IntoBytes;
 
+    const STANDARD_HOST: &str = "nqn.2014-08.org.nvmexpress:uuid:loop";
+
     struct World {
+        host_nqn: &'static str,
         io: UringDriver,
         arena: ArenaConfig,
         inside: BothEnds,
@@ -35,6 +39,10 @@ mod test {
 
     impl World {
         fn new(arena: [u32; 3], digests: Digests) -> Self {
+            Self::with_host(HOST, arena, digests)
+        }
+
+        fn with_host(host_nqn: &'static str, arena: [u32; 3], digests: Digests) -> Self {
             let arena = ArenaConfig::of(arena);
             let mut io = UringDriver::new(UringConfig {
                 arena,
@@ -42,6 +50,7 @@ mod test {
             })
             .unwrap();
             let mut config = BothEnds::config();
+            config.host_nqn = host_nqn.into();
             config.header_digest = digests.header;
             config.data_digest = digests.data;
             let mut inside = BothEnds::new(config);
@@ -50,6 +59,7 @@ mod test {
                 .listen(&mut io, "127.0.0.1:0".parse().unwrap())
                 .unwrap();
             Self {
+                host_nqn,
                 io,
                 arena,
                 inside,
@@ -92,7 +102,8 @@ mod test {
             let InitiatorEvent::Ready { association, info } = event else {
                 panic!("{event:?}")
             };
-            assert_eq!((association, info.in_capsule_bytes), (id, 16 * 1024));
+            let kib = if self.host_nqn == HOST { 128 } else { 16 };
+            assert_eq!((association, info.in_capsule_bytes), (id, kib * 1024));
             id
         }
 
@@ -232,8 +243,8 @@ mod test {
 
     #[test]
     fn every_byte_arrives_with_and_without_digests() {
-        for dgst in 0..4 {
-            let mut world = World::new([512, 64, 96], Digests::from_wire(dgst));
+        for (dgst, host_nqn) in (0..4).flat_map(|dgst| [(dgst, HOST), (dgst, STANDARD_HOST)]) {
+            let mut world = World::with_host(host_nqn, [512, 64, 96], Digests::from_wire(dgst));
             let on = world.connect();
             write_and_read_all(&mut world, on);
             assert_eq!(world.inside.target.counters().data_digest_errors, 0);
@@ -269,7 +280,7 @@ mod test {
     }
 
     #[test]
-    fn many_small_writes_arrive_in_one_receive_and_are_answered_in_one_send() {
+    fn many_small_writes_arrive_in_one_receive_and_are_answered_in_batches() {
         let mut world = World::plenty();
         let on = world.connect();
         write_at_depth(&mut world, &[on], 32, 4096);
@@ -279,7 +290,8 @@ mod test {
             "{} receives",
             counters.receives
         );
-        assert!(counters.sends < 4096 / 8, "{} sends", counters.sends);
+        let batches = 4096 / u64::from(BATCH_COMMANDS_MAX.min(16));
+        assert!(counters.sends < 2 * batches, "{} sends", counters.sends);
         world.stop();
     }
 
@@ -336,7 +348,7 @@ mod test {
 
     #[test]
     fn a_small_arena_makes_commands_wait_and_loses_none() {
-        let mut world = World::new([48, 12, 14], Digests::default());
+        let mut world = World::with_host(STANDARD_HOST, [48, 12, 14], Digests::default());
         let on = world.connect();
         write_and_read_all(&mut world, on);
         let waits = world.inside.target.counters().buffer_waits;

@@ -1,8 +1,21 @@
 //! Buffer allocation for the target's commands. When the arena is exhausted, commands wait
 //! (backpressure) instead of failing.
+//!
+//! A command that waits for a buffer for in-capsule data blocks everything behind it on its
+//! connection, including data that an R2T has requested. These rules prevent deadlock and
+//! starvation:
+//!
+//! * Small payloads have their own queue, so they never wait behind a large one.
+//! * Large capsules, large reads and R2Ts have a queue each, and the queues take turns. A connection
+//!   has at most one capsule waiting, so the connections take turns too.
+//! * R2Ts may hold only a share of the large slots. The others are freed without further input from
+//!   a blocked connection, so a waiting capsule always gets one.
+//! * Partly received capsules may hold only a share too, one per connection, so that hosts that
+//!   stall in the middle of a write leave slots for reads.
 
-use super::limits::GRANTED_BYTES_MAX_DEFAULT;
+use super::limits::{INCOMING_SHARE, SMALL_PAYLOAD_BYTES_MAX};
 use crate::proto::controller::BufferUse;
+use crate::proto::controller::limits::TRANSFER_BYTES_MAX;
 use reactor::{Arena, BufMut};
 use std::collections::VecDeque;
 
@@ -15,87 +28,142 @@ pub(super) struct Waiter {
     pub(super) purpose: BufferUse,
 }
 
-/// Two FIFO queues of commands that wait for a buffer. In-capsule data and reads have priority.
-/// Writes that need an R2T (*grants*) come second and are limited to a share of the arena, so that
-/// hosts that are slow to send the requested data cannot starve the others.
-#[derive(Debug)]
-pub(super) struct Buffers {
-    urgent: VecDeque<Waiter>,
-    grants: VecDeque<Waiter>,
-    granted_bytes: u64,
-    granted_bytes_max: u64,
+/// Returns whether a payload needs a large slot.
+pub(super) const fn is_large(len_bytes: u32) -> bool {
+    len_bytes > SMALL_PAYLOAD_BYTES_MAX
 }
 
-impl Default for Buffers {
-    fn default() -> Self {
-        Self {
-            urgent: VecDeque::new(),
-            grants: VecDeque::new(),
-            granted_bytes: 0,
-            granted_bytes_max: GRANTED_BYTES_MAX_DEFAULT,
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Queue {
+    /// Small capsules and small reads.
+    Small,
+    LargeCapsules,
+    LargeReads,
+    /// Writes of any size that need an R2T.
+    Grants,
+}
+
+impl Queue {
+    const fn of(purpose: BufferUse, len_bytes: u32) -> Self {
+        match (purpose, is_large(len_bytes)) {
+            (BufferUse::R2t, _) => Self::Grants,
+            (BufferUse::InCapsule | BufferUse::Read, false) => Self::Small,
+            (BufferUse::InCapsule, true) => Self::LargeCapsules,
+            (BufferUse::Read, true) => Self::LargeReads,
         }
     }
+}
+
+/// The commands that wait for a buffer, and the quotas of the buffers that wait for data.
+#[derive(Debug)]
+pub(super) struct Buffers {
+    /// The FIFO queues, indexed by [`Queue`].
+    queues: [VecDeque<Waiter>; 4],
+    /// The queues that take turns, with the next one first.
+    turns: [Queue; 3],
+    granted_bytes: u64,
+    granted_bytes_max: u64,
+    /// The numbers of large slots that wait for R2T data, and for the rest of a capsule.
+    large_grants: u32,
+    large_capsules: u32,
 }
 
 impl Buffers {
     pub(super) fn new(granted_bytes_max: u64) -> Self {
         Self {
+            queues: Default::default(),
+            turns: [Queue::LargeCapsules, Queue::LargeReads, Queue::Grants],
+            granted_bytes: 0,
             granted_bytes_max,
-            ..Self::default()
+            large_grants: 0,
+            large_capsules: 0,
         }
     }
 
     /// Allocates a buffer, or queues the waiter and returns `None`.
     pub(super) fn take(&mut self, arena: &Arena, waiter: Waiter) -> Option<BufMut> {
-        if self.queue_of(waiter.purpose).is_empty()
-            && let Some(buffer) = self.try_take(arena, &waiter)
-        {
+        let queue = Queue::of(waiter.purpose, waiter.len_bytes);
+        let wants_a_turn = |other: &Queue| {
+            let first = self.queues[*other as usize].front();
+            first.is_some_and(|first| self.is_within_quota(arena, first))
+        };
+        let must_queue = !self.queues[queue as usize].is_empty()
+            || queue != Queue::Small && self.turns.iter().any(wants_a_turn);
+        if !must_queue && let Some(buffer) = self.try_take(arena, &waiter) {
             return Some(buffer);
         }
-        self.queue_of(waiter.purpose).push_back(waiter);
+        self.queues[queue as usize].push_back(waiter);
         None
     }
 
     /// Returns the next waiter for which a buffer can be allocated now, with that buffer.
     pub(super) fn next(&mut self, arena: &Arena) -> Option<(Waiter, BufMut)> {
-        for purpose in [BufferUse::InCapsule, BufferUse::R2t] {
-            let Some(waiter) = self.queue_of(purpose).front().copied() else {
-                continue;
-            };
-            if let Some(buffer) = self.try_take(arena, &waiter) {
-                self.queue_of(purpose).pop_front();
-                return Some((waiter, buffer));
+        if let Some(served) = self.serve(arena, Queue::Small) {
+            return Some(served);
+        }
+        for turn in 0..self.turns.len() {
+            if let Some(served) = self.serve(arena, self.turns[turn]) {
+                self.turns[turn..].rotate_left(1);
+                return Some(served);
             }
         }
         None
     }
 
-    /// Releases a grant's quota, after its data has arrived or its connection has closed.
-    pub(super) fn grant_ended(&mut self, len_bytes: u32) {
-        self.granted_bytes -= u64::from(len_bytes);
+    /// Releases the quota of a buffer, after its data has arrived or its connection has closed.
+    pub(super) fn release(&mut self, purpose: BufferUse, len_bytes: u32) {
+        let large = u32::from(is_large(len_bytes));
+        match purpose {
+            BufferUse::InCapsule => self.large_capsules -= large,
+            BufferUse::Read => {}
+            BufferUse::R2t => {
+                self.granted_bytes -= u64::from(len_bytes);
+                self.large_grants -= large;
+            }
+        }
     }
 
     /// Removes the waiters of a connection.
     pub(super) fn remove_waiters(&mut self, connection: u32) {
-        self.urgent.retain(|waiter| waiter.connection != connection);
-        self.grants.retain(|waiter| waiter.connection != connection);
+        for queue in &mut self.queues {
+            queue.retain(|waiter| waiter.connection != connection);
+        }
     }
 
-    fn queue_of(&mut self, purpose: BufferUse) -> &mut VecDeque<Waiter> {
-        match purpose {
-            BufferUse::InCapsule | BufferUse::Read => &mut self.urgent,
-            BufferUse::R2t => &mut self.grants,
+    fn serve(&mut self, arena: &Arena, queue: Queue) -> Option<(Waiter, BufMut)> {
+        let waiter = *self.queues[queue as usize].front()?;
+        let buffer = self.try_take(arena, &waiter)?;
+        self.queues[queue as usize].pop_front();
+        Some((waiter, buffer))
+    }
+
+    fn is_within_quota(&self, arena: &Arena, waiter: &Waiter) -> bool {
+        let share = || (arena.slot_count(TRANSFER_BYTES_MAX) / INCOMING_SHARE).max(1);
+        let has_slot = |held: u32| !is_large(waiter.len_bytes) || held < share();
+        match waiter.purpose {
+            BufferUse::InCapsule => has_slot(self.large_capsules),
+            BufferUse::Read => true,
+            BufferUse::R2t => {
+                self.granted_bytes + u64::from(waiter.len_bytes) <= self.granted_bytes_max
+                    && has_slot(self.large_grants)
+            }
         }
     }
 
     fn try_take(&mut self, arena: &Arena, waiter: &Waiter) -> Option<BufMut> {
-        let len_bytes = u64::from(waiter.len_bytes);
-        let is_grant = waiter.purpose == BufferUse::R2t;
-        if is_grant && self.granted_bytes + len_bytes > self.granted_bytes_max {
+        if !self.is_within_quota(arena, waiter) {
             return None;
         }
         let buffer = arena.take(waiter.len_bytes)?;
-        self.granted_bytes += if is_grant { len_bytes } else { 0 };
+        let large = u32::from(is_large(waiter.len_bytes));
+        match waiter.purpose {
+            BufferUse::InCapsule => self.large_capsules += large,
+            BufferUse::Read => {}
+            BufferUse::R2t => {
+                self.granted_bytes += u64::from(waiter.len_bytes);
+                self.large_grants += large;
+            }
+        }
         Some(buffer)
     }
 }
@@ -129,14 +197,14 @@ mod test {
                 .is_some()
         );
         assert!(buffers.next(&arena).is_none());
-        buffers.grant_ended(4096);
+        buffers.release(BufferUse::R2t, 4096);
         assert_eq!(buffers.next(&arena).unwrap().0.slot, 2);
     }
 
     #[test]
     fn waiters_are_served_in_fifo_order() {
         let arena = Arena::new(&ArenaConfig::of([1, 0, 0])).unwrap();
-        let mut buffers = Buffers::default();
+        let mut buffers = Buffers::new(8192);
         let held = buffers.take(&arena, waiter(0, BufferUse::Read));
         assert!(
             buffers

@@ -20,6 +20,10 @@ pub struct TargetCounters {
     pub sent_bytes: u64,
     pub data_digest_errors: u64,
     pub buffer_waits: u64,
+    /// How often a connection paused after a full batch of commands.
+    pub batch_pauses: u64,
+    /// Requests for write data (R2T PDUs). Each costs its write a round trip.
+    pub r2ts: u64,
     /// Connections ended because of a protocol violation, indexed by [`Fes`] (1 to 6).
     pub violations: [u64; 7],
 }

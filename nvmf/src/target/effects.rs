@@ -1,7 +1,7 @@
 //! Carries out the actions (effects) that the NVMe/TCP controller state machine requests, as socket operations on the
 //! reactor and as calls to the storage backend.
 
-use super::buffers::Waiter;
+use super::buffers::{Waiter, is_large};
 use super::command::kind_of;
 use super::sender::Payload;
 use super::{Command, CommandId, Namespaces, Target};
@@ -151,6 +151,7 @@ impl Target {
                 let kind = kind_of(work, &sqe, buffer, len_bytes);
                 let nsid = sqe.nsid.get();
                 self.counters.commands_admitted += 1;
+                self.link_mut(connection).batch_commands += 1;
                 namespaces.admit(
                     io,
                     Command {
@@ -174,6 +175,9 @@ impl Target {
     }
 
     fn take_buffer(&mut self, io: &mut dyn Driver, waiter: Waiter) {
+        if waiter.purpose == BufferUse::InCapsule {
+            self.link_mut(waiter.connection).large_capsules = is_large(waiter.len_bytes);
+        }
         match self.buffers.take(io.arena(), waiter) {
             Some(buffer) => self.buffer_ready(io, waiter, buffer),
             None => self.counters.buffer_waits += 1,
@@ -224,7 +228,9 @@ impl Target {
             Outgoing::Bytes(bytes) => Payload::Bytes(bytes),
             Outgoing::Slot { slot, .. } => Payload::Buf(link.held.take_full(slot)),
         };
+        let is_r2t = matches!(pdu, Header::R2t(_));
         link.sender.push(pdu, framing, payload);
+        self.counters.r2ts += u64::from(is_r2t);
         self.mark_dirty(connection);
     }
 
@@ -237,28 +243,22 @@ impl Target {
             len_bytes,
             purpose,
         } = waiter;
-        let granted = purpose == BufferUse::R2t;
         let alive = self.links[connection as usize]
             .as_ref()
             .is_some_and(|l| l.generation == generation);
         if !alive || !self.core.is_open(connection) {
-            if granted {
-                self.buffers.grant_ended(len_bytes);
-            }
-            return;
+            return self.buffers.release(purpose, len_bytes);
         }
         self.link_mut(connection)
             .held
-            .hold_empty(slot, buffer, granted);
+            .hold_empty(slot, buffer, purpose);
         self.step(io, connection, Event::BufferReady { slot });
     }
 
-    /// Takes the command's buffer, if it has one, and releases its R2T quota.
+    /// Takes the command's buffer, if it has one, and releases its quota.
     fn take_slot_buffer(&mut self, connection: u32, slot: u16) -> Option<BufMut> {
-        let (buffer, granted) = self.link_mut(connection).held.take_empty(slot)?;
-        if granted {
-            self.buffers.grant_ended(buffer.len_bytes());
-        }
+        let (buffer, purpose) = self.link_mut(connection).held.take_empty(slot)?;
+        self.buffers.release(purpose, buffer.len_bytes());
         Some(buffer)
     }
 

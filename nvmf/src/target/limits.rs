@@ -5,6 +5,10 @@ use crate::proto::pdu::{HEADER_BYTES_MAX, TERM_REQ_BYTES_MAX};
 use reactor::SEND_PARTS_MAX;
 use reactor::arena::SLOT_BYTES;
 
+/// The number of commands that the target admits from one connection before it sends the replies
+/// that are ready. A smaller batch lets the host work while the server does, and a larger one needs
+/// fewer sends. A limit in bytes would slow down large reads.
+pub const BATCH_COMMANDS_MAX: u32 = 8;
 /// The size of a connection's staging buffer, which receives the bytes whose destination is not
 /// known yet.
 pub const STAGING_BYTES: u32 = 16 * 1024;
@@ -16,8 +20,8 @@ pub const STAGING_SHARE: u32 = 4;
 /// The interval at which borrowed staging buffers are reclaimed from connections that have not
 /// needed them.
 pub const STAGING_RECLAIM_NS: u64 = 1_000_000_000;
-/// The most that one receive stages while R2T data is expected, so that little of a large payload
-/// has to be copied.
+/// The most that one receive stages while a large payload is expected, so that little of it has to
+/// be copied.
 pub const STAGING_BYTES_BUSY: u32 = 4 * 1024;
 /// The space for the headers, digests and small data of one send.
 pub const HEADER_PAGE_BYTES: u32 = 4 * 1024;
@@ -32,6 +36,11 @@ pub const PARTS_FULL: usize = SEND_PARTS_MAX - 3;
 /// The default limit on bytes requested by R2T and not yet received. It is a quarter of the default
 /// arena, so that slow hosts cannot take the buffers needed for data that has already arrived.
 pub const GRANTED_BYTES_MAX_DEFAULT: u64 = 16 * 1024 * 1024;
+/// A payload longer than this needs one of the arena's large slots.
+pub const SMALL_PAYLOAD_BYTES_MAX: u32 = SLOT_BYTES[SLOT_BYTES.len() - 2];
+/// At most one in this many large slots waits for data that an R2T has requested, and at most one
+/// in this many waits for the rest of a capsule.
+pub const INCOMING_SHARE: u32 = 2;
 /// The delay before retrying a failed accept, for example when no descriptors are left.
 pub const ACCEPT_RETRY_NS: u64 = 100_000_000;
 
@@ -39,6 +48,9 @@ pub const ACCEPT_RETRY_NS: u64 = 100_000_000;
 pub(super) const ITEM_BYTES_MAX: u32 = 256;
 
 const _: () = assert!(HEADER_BYTES_MAX + 4 + COPIED_BYTES_MAX as usize <= ITEM_BYTES_MAX as usize);
+const _: () = assert!(BATCH_COMMANDS_MAX > 0);
+// R2Ts and staging loans must leave large slots for capsules, which R2T data can be queued behind.
+const _: () = assert!(INCOMING_SHARE + STAGING_SHARE < INCOMING_SHARE * STAGING_SHARE);
 const _: () = assert!(TERM_REQ_BYTES_MAX <= ITEM_BYTES_MAX);
 const _: () = assert!(ITEM_BYTES_MAX <= HEADER_PAGE_BYTES && HEADER_PAGE_BYTES == SLOT_BYTES[0]);
 const _: () = assert!(limits::TRANSFER_BYTES_MAX == SLOT_BYTES[SLOT_BYTES.len() - 1]);

@@ -3,6 +3,7 @@
 
 use super::receiver::Receiver;
 use super::sender::Sender;
+use crate::proto::controller::BufferUse;
 use reactor::{Buf, BufMut, Handle, OpId};
 use std::net::SocketAddr;
 
@@ -24,20 +25,26 @@ pub(super) struct Link {
     pub(super) dirty: bool,
     /// `Op::Close` is submitted.
     pub(super) closing: bool,
+    /// The number of commands admitted since the last receive or pause.
+    pub(super) batch_commands: u32,
+    /// The batch is full. The link neither parses nor receives until it is resumed.
+    pub(super) paused: bool,
+    /// The last in-capsule data was large, so the next is expected to be large too.
+    pub(super) large_capsules: bool,
 }
 
 /// The buffer of a command slot.
 #[derive(Debug)]
 enum SlotBuffer {
     Nothing,
-    /// A buffer to receive or read into. `granted` means that it counts towards the R2T quota.
+    /// A buffer to receive or read into. `purpose` selects the quota that it counts towards.
     Empty {
         buffer: BufMut,
-        granted: bool,
+        purpose: BufferUse,
     },
     /// The buffer is lent to a receive in flight.
     Lent {
-        granted: bool,
+        purpose: BufferUse,
     },
     /// Data for the host.
     Full(Buf),
@@ -49,8 +56,8 @@ pub(super) struct HeldBuffers(Vec<SlotBuffer>);
 
 impl HeldBuffers {
     /// Stores a buffer that the slot's command will receive or read into.
-    pub(super) fn hold_empty(&mut self, slot: u16, buffer: BufMut, granted: bool) {
-        let before = self.swap(slot, SlotBuffer::Empty { buffer, granted });
+    pub(super) fn hold_empty(&mut self, slot: u16, buffer: BufMut, purpose: BufferUse) {
+        let before = self.swap(slot, SlotBuffer::Empty { buffer, purpose });
         assert!(
             matches!(before, SlotBuffer::Nothing),
             "slot {slot} held {before:?}"
@@ -75,10 +82,10 @@ impl HeldBuffers {
         buf
     }
 
-    /// Takes the slot's buffer, if it has one, and returns it with its `granted` flag.
-    pub(super) fn take_empty(&mut self, slot: u16) -> Option<(BufMut, bool)> {
+    /// Takes the slot's buffer, if it has one, and returns it with its purpose.
+    pub(super) fn take_empty(&mut self, slot: u16) -> Option<(BufMut, BufferUse)> {
         match self.swap(slot, SlotBuffer::Nothing) {
-            SlotBuffer::Empty { buffer, granted } => Some((buffer, granted)),
+            SlotBuffer::Empty { buffer, purpose } => Some((buffer, purpose)),
             SlotBuffer::Nothing | SlotBuffer::Full(_) => None,
             SlotBuffer::Lent { .. } => panic!("slot {slot} is being received into"),
         }
@@ -95,31 +102,27 @@ impl HeldBuffers {
     }
 
     pub(super) fn lend(&mut self, slot: u16) -> BufMut {
-        let (buffer, granted) = self.take_empty(slot).expect("payload has a buffer");
-        self.swap(slot, SlotBuffer::Lent { granted });
+        let (buffer, purpose) = self.take_empty(slot).expect("payload has a buffer");
+        self.swap(slot, SlotBuffer::Lent { purpose });
         buffer
     }
 
     pub(super) fn give_back(&mut self, slot: u16, buffer: BufMut) {
         let held = self.swap(slot, SlotBuffer::Nothing);
-        let SlotBuffer::Lent { granted } = held else {
+        let SlotBuffer::Lent { purpose } = held else {
             panic!("slot {slot} held {held:?}")
         };
-        self.hold_empty(slot, buffer, granted);
+        self.hold_empty(slot, buffer, purpose);
     }
 
-    /// Drops all buffers and returns the R2T quota that they held, in bytes. No receive may be in
-    /// flight.
-    pub(super) fn clear(&mut self) -> u32 {
-        let granted = |held: SlotBuffer| match held {
-            SlotBuffer::Empty {
-                buffer,
-                granted: true,
-            } => buffer.len_bytes(),
-            SlotBuffer::Empty { .. } | SlotBuffer::Nothing | SlotBuffer::Full(_) => 0,
+    /// Drops all buffers and returns the purpose and length of each that was still waiting for
+    /// data. No receive may be in flight.
+    pub(super) fn clear(&mut self) -> impl Iterator<Item = (BufferUse, u32)> {
+        self.0.drain(..).filter_map(|held| match held {
+            SlotBuffer::Empty { buffer, purpose } => Some((purpose, buffer.len_bytes())),
+            SlotBuffer::Nothing | SlotBuffer::Full(_) => None,
             SlotBuffer::Lent { .. } => panic!("cleared during a receive"),
-        };
-        self.0.drain(..).map(granted).sum()
+        })
     }
 
     fn swap(&mut self, slot: u16, held: SlotBuffer) -> SlotBuffer {
@@ -151,6 +154,9 @@ impl Link {
             held,
             dirty: false,
             closing: false,
+            batch_commands: 0,
+            paused: false,
+            large_capsules: false,
         }
     }
 }

@@ -8,6 +8,7 @@
 //! The program must route completions for [`TargetConfig::owner`] here, call [`Target::on_iteration_end`] after each
 //! iteration, and answer every command from [`Namespaces::admit`] with [`Target::reply`].
 
+mod batches;
 mod buffers;
 mod command;
 mod counters;
@@ -27,6 +28,7 @@ pub use counters::TargetCounters;
 use crate::proto::controller::limits::{CNTLID_MAX, CONNECTIONS_MAX};
 use crate::proto::controller::{Core, Effect, Event, Need, Outgoing, Response};
 use crate::proto::pdu::{digest, digest_matches};
+use batches::Batches;
 use buffers::Buffers;
 use limits::{ACCEPT_RETRY_NS, GRANTED_BYTES_MAX_DEFAULT};
 use link::Link;
@@ -42,8 +44,11 @@ pub struct TargetConfig {
     /// The `Token::owner` of all its ops and timers.
     pub owner: u8,
     pub identity: Identity,
-    /// The limit on bytes requested by R2T and not yet received. It should be at most half of the arena.
+    /// The limit on bytes requested by R2T and not yet received. Half of the arena's large slots is a second limit.
     pub granted_bytes_max: u64,
+    /// Whether the cluster's own programs may send writes of any size in the capsule, without an R2T. The simulator
+    /// turns this off on some servers, which then behave like releases 0.1 and 0.2.
+    pub large_capsules: bool,
     /// The range from which it assigns controller IDs.
     pub cntlids: RangeInclusive<u16>,
     /// The ports of the other targets of the same subsystem.
@@ -57,6 +62,7 @@ impl TargetConfig {
             owner,
             identity,
             granted_bytes_max: GRANTED_BYTES_MAX_DEFAULT,
+            large_capsules: true,
             cntlids: 1..=CNTLID_MAX,
             other_ports: Vec::new(),
         }
@@ -90,10 +96,11 @@ enum Purpose {
     Deadline,
     RetryAccept,
     ReclaimStaging,
+    NextIteration,
 }
 
 impl Purpose {
-    const ALL: [Self; 8] = [
+    const ALL: [Self; 9] = [
         Self::Receive,
         Self::Send,
         Self::Close,
@@ -102,6 +109,7 @@ impl Purpose {
         Self::Deadline,
         Self::RetryAccept,
         Self::ReclaimStaging,
+        Self::NextIteration,
     ];
 
     fn of(token: Token) -> Self {
@@ -123,6 +131,7 @@ pub struct Target {
     generations: Vec<u32>,
     /// The links to flush at the end of the event loop iteration.
     dirty: Vec<u32>,
+    batches: Batches,
     buffers: Buffers,
     loans: StagingLoans,
     timer: Option<TimerId>,
@@ -135,8 +144,10 @@ impl Target {
     pub fn new(config: TargetConfig) -> Self {
         Self {
             core: Core::with_cntlids(config.identity.clone(), config.cntlids.clone())
-                .with_other_ports(config.other_ports.clone()),
+                .with_other_ports(config.other_ports.clone())
+                .with_large_capsules(config.large_capsules),
             buffers: Buffers::new(config.granted_bytes_max),
+            batches: Batches::default(),
             loans: StagingLoans::default(),
             config,
             listener: None,
@@ -218,6 +229,7 @@ impl Target {
                 self.perform_effects(io, namespaces);
             }
             (Purpose::ReclaimStaging, reactor::Event::Timer(_)) => self.reclaim_idle_loans(io),
+            (Purpose::NextIteration, reactor::Event::Timer(_)) => self.batches.on_next_iteration(),
             (_, reactor::Event::Timer(_)) => self.accept(io),
             (purpose, reactor::Event::Rung) => unreachable!("{purpose:?}: no doorbell here"),
         }
@@ -283,10 +295,12 @@ impl Target {
         self.perform_sends();
     }
 
-    /// Ends an event loop iteration: gives freed buffers to waiting commands, sends the queued PDUs, and updates the
-    /// timer.
+    /// Ends an event loop iteration: gives freed buffers to waiting commands, sends the queued PDUs, resumes paused
+    /// connections, and updates the timers.
     pub fn on_iteration_end(&mut self, io: &mut dyn Driver, namespaces: &mut dyn Namespaces) {
+        let mut admitted_late = false;
         while let Some((waiter, buffer)) = self.buffers.next(io.arena()) {
+            admitted_late = true;
             self.buffer_ready(io, waiter, buffer);
             self.perform_effects(io, namespaces);
             self.process_input(io, namespaces, waiter.connection);
@@ -298,6 +312,9 @@ impl Target {
         // Links that got no arena slot for their data stay in the list, to be retried.
         dirty.append(&mut self.dirty);
         self.dirty = dirty;
+        // This follows the sends, so that the kernel starts them before the device operations of the next batch.
+        admitted_late |= self.resume_paused(io, namespaces);
+        self.request_iteration(io, admitted_late);
         if self.core.take_deadlines_changed() {
             if let Some(timer) = self.timer.take() {
                 io.disarm(timer);
@@ -371,6 +388,7 @@ impl Target {
             Ok(_) | Err(_) => 0,
         };
         let link = self.link_mut(connection);
+        link.batch_commands = 0;
         let reclaiming = std::mem::take(&mut link.reclaiming);
         if let Some((slot, buffer, filled)) = link.receiver.on_received(into, len_bytes) {
             link.held.give_back(slot, buffer);
@@ -436,7 +454,7 @@ impl Target {
             .step(io.now_ns(), connection, event, &mut self.effects);
     }
 
-    /// Feeds the staged bytes to the state machine, then starts a receive if it needs more.
+    /// Feeds the staged bytes to the state machine until the batch is full, then starts a receive if it needs more.
     fn process_input(
         &mut self,
         io: &mut dyn Driver,
@@ -445,10 +463,11 @@ impl Target {
     ) {
         while self.links[connection as usize]
             .as_ref()
-            .is_some_and(|l| !l.closing)
+            .is_some_and(|l| !l.closing && !l.paused)
             && self.process_staged(io, connection)
         {
             self.perform_effects(io, namespaces);
+            self.pause_if_batch_is_full(connection);
         }
         self.receive(io, connection);
     }
@@ -561,6 +580,7 @@ impl Target {
         if !link.closing {
             link.closing = true;
             self.buffers.remove_waiters(connection);
+            self.batches.remove(connection);
             io.submit(
                 token,
                 Op::Close {
@@ -577,7 +597,9 @@ impl Target {
         let mut link = self.links[connection as usize]
             .take()
             .expect("an open link");
-        self.buffers.grant_ended(link.held.clear());
+        for (purpose, len_bytes) in link.held.clear() {
+            self.buffers.release(purpose, len_bytes);
+        }
         self.loans.release(&link.receiver);
         let generation = &mut self.generations[connection as usize];
         *generation = generation.wrapping_add(1);

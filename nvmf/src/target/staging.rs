@@ -59,13 +59,14 @@ impl StagingLoans {
 }
 
 impl Target {
-    /// Starts a receive, unless one is in flight, or the connection is closing, backpressured or waiting for a buffer.
+    /// Starts a receive, unless one is in flight, or the connection is closing, paused, backpressured or waiting for a
+    /// buffer.
     pub(super) fn receive(&mut self, io: &mut dyn Driver, connection: u32) {
         let token = self.token(connection, Purpose::Receive);
         let Some(link) = self.links[connection as usize].as_mut() else {
             return;
         };
-        if link.closing || link.receiver.is_in_flight() || link.sender.is_full() {
+        if link.closing || link.paused || link.receiver.is_in_flight() || link.sender.is_full() {
             return;
         }
         let need = self.core.need(connection);
@@ -74,8 +75,8 @@ impl Target {
         }
         self.loans.adjust(io.arena(), &mut link.receiver);
         let socket = link.socket;
-        // While R2T data is expected, stage little, so that most of it is received without a copy.
-        let busy = self.core.expects_data(connection);
+        // While a large payload is expected, stage little, so that most of it is received without a copy.
+        let busy = link.large_capsules || self.core.expects_data(connection);
         let op = match need {
             Need::Payload {
                 slot: Some(slot),

@@ -79,6 +79,8 @@ impl Scrape {
                 ("received_bytes", c.received_bytes),
                 ("sent_bytes", c.sent_bytes),
                 ("buffer_waits", c.buffer_waits),
+                ("batch_pauses", c.batch_pauses),
+                ("r2ts", c.r2ts),
                 ("breaches", c.violations.iter().sum()),
             ],
         );

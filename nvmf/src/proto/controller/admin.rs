@@ -192,7 +192,7 @@ impl Core {
             serial: &self.identity.serial,
             firmware: &self.identity.firmware,
             mdts: limits::MDTS,
-            in_capsule_bytes: limits::IN_CAPSULE_BYTES_MAX,
+            in_capsule_bytes: this.in_capsule_bytes_max,
             queue_depth: limits::QUEUE_DEPTH_MAX,
             namespaces_max: limits::NAMESPACES_MAX,
         };

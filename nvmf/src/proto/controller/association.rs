@@ -12,6 +12,8 @@ pub(super) struct Association {
     pub(super) discovery: bool,
     pub(super) host_nqn: String,
     pub(super) host_id: [u8; 16],
+    /// The limit on in-capsule data on its IO queues, which Identify reports as IOCCSZ.
+    pub(super) in_capsule_bytes_max: u32,
     /// Connection of the admin queue.
     pub(super) admin: u32,
     /// Connections of the IO queues, by qid.

@@ -4,7 +4,7 @@
 use super::super::cqe::{Cqe, SQHD_NO_FLOW_CONTROL};
 use super::super::fabrics::{
     CATTR_NO_FLOW_CONTROL, CNTLID_DYNAMIC, CONNECT_DATA_BYTES, ConnectCommand, ConnectData,
-    FCTYPE_CONNECT, fctype, invalid_parameter, nqn,
+    FCTYPE_CONNECT, OWN_NQN_PREFIX, fctype, invalid_parameter, nqn,
 };
 use super::super::sqe::{Sqe, admin};
 use super::super::status::Status;
@@ -174,12 +174,19 @@ impl Core {
         let cntlid = self.allocate_cntlid();
         self.associations_begun += 1;
         let id = AssociationId(self.associations_begun << 16 | u64::from(cntlid));
+        let host_nqn = nqn(&data.hostnqn).expect("checked");
+        let in_capsule_bytes_max = if self.large_capsules && host_nqn.starts_with(OWN_NQN_PREFIX) {
+            limits::OWN_IN_CAPSULE_BYTES_MAX
+        } else {
+            limits::IN_CAPSULE_BYTES_MAX
+        };
         let association = Association {
             id,
             cntlid,
             discovery,
-            host_nqn: nqn(&data.hostnqn).expect("checked").to_owned(),
+            host_nqn: host_nqn.to_owned(),
             host_id: data.hostid,
+            in_capsule_bytes_max,
             admin: connection,
             queues: BTreeMap::new(),
             queues_granted: limits::IO_QUEUES_MAX,
@@ -231,6 +238,7 @@ impl Core {
         out: &mut Vec<Effect>,
     ) {
         let cntlid = self.association(association).cntlid;
+        let in_capsule_bytes_max = self.association(association).in_capsule_bytes_max;
         self.deadlines_changed = true;
         let this = self.connection_mut(connection);
         let qid = command.qid.get();
@@ -241,7 +249,7 @@ impl Core {
         this.sqhd = 1;
         this.deadline_ns = None;
         if qid != 0 {
-            this.in_capsule_bytes_max = limits::IN_CAPSULE_BYTES_MAX;
+            this.in_capsule_bytes_max = in_capsule_bytes_max;
         }
         let sqhd = if this.flow_control {
             this.sqhd

@@ -108,8 +108,8 @@ impl Outgoing {
     }
 }
 
-/// What a buffer is needed for, in order of priority when buffers are scarce.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+/// What a buffer is needed for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BufferUse {
     /// Data that is already in the socket. The connection stalls until it has the buffer.
     InCapsule,

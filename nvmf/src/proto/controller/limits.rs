@@ -23,7 +23,11 @@ pub const MDTS: u8 = 5;
 pub const TRANSFER_BYTES_MAX: u32 = 4096 << MDTS;
 /// Longest range of a deallocation, in blocks (DMRSL).
 pub const DEALLOCATE_BLOCKS_MAX: u32 = 1 << 18;
+/// In-capsule data of IO commands from standard hosts, in bytes.
 pub const IN_CAPSULE_BYTES_MAX: u32 = 16 * 1024;
+/// In-capsule data of IO commands from the cluster's own programs, in bytes. None of their writes
+/// needs an R2T.
+pub const OWN_IN_CAPSULE_BYTES_MAX: u32 = TRANSFER_BYTES_MAX;
 /// In-capsule data of admin and fabrics commands, in bytes (fixed by NVMe-oF).
 pub const ADMIN_IN_CAPSULE_BYTES_MAX: u32 = 8 * 1024;
 /// The maximum number of outstanding asynchronous event requests per association (AERL is one

@@ -99,6 +99,7 @@ pub struct Core {
     cntlids: RangeInclusive<u16>,
     cntlid_next: u16,
     other_ports: Vec<u16>,
+    large_capsules: bool,
     associations_begun: u64,
     /// The time of the current event.
     now_ns: u64,
@@ -127,6 +128,7 @@ impl Core {
             cntlid_next: *cntlids.start(),
             cntlids,
             other_ports: Vec::new(),
+            large_capsules: false,
             associations_begun: 0,
             now_ns: 0,
             deadlines_changed: false,
@@ -138,6 +140,14 @@ impl Core {
     #[must_use]
     pub fn with_other_ports(mut self, ports: Vec<u16>) -> Self {
         self.other_ports = ports;
+        self
+    }
+
+    /// Sets whether the cluster's own programs may send writes of any size in the capsule. Otherwise
+    /// they have the limit of standard hosts.
+    #[must_use]
+    pub const fn with_large_capsules(mut self, large_capsules: bool) -> Self {
+        self.large_capsules = large_capsules;
         self
     }
 

@@ -69,7 +69,8 @@ impl Host {
             header: Header::CapsuleCmd(sqe),
             payload,
         });
-        if self.traffic_keeps_alive || self.phase != Phase::Ready {
+        // An IO command counts as traffic only when it completes. See `on_io_completed`.
+        if self.traffic_keeps_alive && queue_id == QueueId::Admin || self.phase != Phase::Ready {
             self.last_alive_ns = now_ns;
         }
         self.arm_before(deadline_ns, out);

@@ -190,6 +190,8 @@ impl Host {
             Purpose::User => {
                 if slot.queue == QueueId::Admin {
                     self.admin_commands -= 1;
+                } else {
+                    self.on_io_completed(command.deadline_ns);
                 }
                 let received_bytes = match command.transfer {
                     Transfer::ToHost { .. } => command.transferred_bytes,

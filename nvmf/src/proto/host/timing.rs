@@ -53,6 +53,15 @@ impl Host {
             .saturating_add(self.config.connect_timeout_ns)
     }
 
+    /// Postpones the next Keep Alive, because the controller has received an IO command. Sending
+    /// the command is not enough: it may be queued behind a capsule that waits for a buffer.
+    pub(super) fn on_io_completed(&mut self, deadline_ns: u64) {
+        if self.traffic_keeps_alive {
+            let sent_ns = deadline_ns.saturating_sub(self.config.io_deadline_ns);
+            self.last_alive_ns = self.last_alive_ns.max(sent_ns);
+        }
+    }
+
     fn keep_alive_due_ns(&self) -> u64 {
         match self.config.kato_ms {
             0 => u64::MAX,

@@ -194,6 +194,8 @@ impl Sim {
             requests = Some(mailbox.clone());
             let config = TargetConfig {
                 granted_bytes_max: 2 << 20,
+                // Every third server asks for large writes by R2T, as older releases do.
+                large_capsules: index % 3 != 2,
                 ..TargetConfig::new(OWNER_TARGET, storaged_shell::subsystem(uuid))
             };
             let target = Target::new(config.in_subsystem(reactor, &vec![port; count]));

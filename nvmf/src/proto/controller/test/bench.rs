@@ -37,6 +37,7 @@ pub(super) struct Bench {
     pub(super) starve: bool,
     pub(super) starved: Vec<(u32, u16, u32)>,
     pub(super) flow_control: bool,
+    pub(super) host_nqn: &'static str,
     buffers: BTreeMap<(u32, u16), Vec<u8>>,
     inbox: BTreeMap<u32, VecDeque<u8>>,
     open: BTreeSet<u32>,
@@ -64,6 +65,7 @@ impl Bench {
             starve: false,
             starved: Vec::new(),
             flow_control: true,
+            host_nqn: HOSTNQN,
             buffers: BTreeMap::new(),
             inbox: BTreeMap::new(),
             open: BTreeSet::new(),
@@ -368,7 +370,7 @@ impl Bench {
             CATTR_NO_FLOW_CONTROL
         };
         let command = ConnectCommand::new(1, qid, 31, cattr, 5000);
-        let data = ConnectData::new(HOSTID, cntlid, subnqn, HOSTNQN);
+        let data = ConnectData::new(HOSTID, cntlid, subnqn, self.host_nqn);
         self.feed(on, &capsule(command.to_sqe(), data.as_bytes()));
         self.completion(on)
     }
