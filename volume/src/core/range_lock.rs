@@ -102,6 +102,7 @@ impl RangeLock {
         }
         let at = at.expect("a holder releases what it acquired");
         let gone = self.entries.remove(at).expect("found above");
+        self.waiting -= usize::from(gone.behind > 0); // a repair can be cancelled while it waits
         if self.waiting == 0 {
             return;
         }
@@ -163,6 +164,18 @@ mod test {
     fn release(lock: &mut RangeLock, holder: Holder) -> Vec<Holder> {
         lock.release(holder);
         std::iter::from_fn(|| lock.next_granted()).collect()
+    }
+
+    #[test]
+    fn a_waiter_can_be_released_before_it_is_granted() {
+        let mut lock = RangeLock::default();
+        assert!(lock.acquire(host(1), range(0, 1), true));
+        assert!(!lock.acquire(host(2), range(0, 2), true));
+        assert!(!lock.acquire(host(3), range(1, 1), true));
+        lock.release(host(2));
+        assert_eq!(lock.next_granted(), Some(host(3)));
+        assert_eq!(lock.waiting, 0);
+        lock.check();
     }
 
     #[test]
