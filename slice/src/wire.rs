@@ -16,6 +16,9 @@ use shardmap::units::{BLOCK_BYTES, BlockRange, EXTENT_BLOCKS, OpenId, VolumeId};
 /// The protocol version of this release.
 pub const PROTOCOL_VERSION: u16 = 2;
 
+/// The NQN prefix of the cluster's own programs. Any other host is a standard host.
+pub const OWN_NQN_PREFIX: &str = "nqn.2026-01.io.ublkstor:";
+
 /// The maximum data transfer of a vendor command, in bytes.
 pub const DATA_BYTES_MAX: u32 = 64 * 1024;
 

@@ -14,8 +14,6 @@ pub const CATTR_NO_FLOW_CONTROL: u8 = 1 << 2;
 pub const CNTLID_DYNAMIC: u16 = 0xffff;
 /// The well-known name of a discovery subsystem.
 pub const DISCOVERY_NQN: &str = "nqn.2014-08.org.nvmexpress.discovery";
-/// The NQN prefix of the cluster's own programs. Any other host is a standard host.
-pub const OWN_NQN_PREFIX: &str = "nqn.2026-01.io.ublkstor:";
 /// Longest NQN, without its terminator.
 pub const NQN_BYTES_MAX: usize = 223;
 

@@ -10,6 +10,7 @@ use crate::reopen::ReopenSchedule;
 use control_state::desired_state::was_restored_between;
 use control_state::{Command, DesiredSlice, NewServer, Reply};
 use shardmap::units::{Moment, Nsid, OpenId, ServerId, StoreId, VolumeId};
+use slice::wire::OWN_NQN_PREFIX;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use store::OpenStatus;
@@ -24,8 +25,6 @@ const SLOW_STORES_WAIT_STANDARD_MS: u64 = 60_000;
 const STORE_RETRY_MS: u64 = 5000;
 /// The delay before a store registration or volume growth that metad refused is retried.
 const METAD_RETRY_MS: u64 = 30_000;
-/// The NQN prefix of the cluster's own programs. Any other NQN is a standard host's.
-const OWN_NQN_PREFIX: &str = "nqn.2026-01.io.ublkstor:";
 
 #[derive(Clone, Debug)]
 pub struct ServerConfig {

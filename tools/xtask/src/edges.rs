@@ -55,7 +55,14 @@ const ALLOWED: &[(&str, &[&str])] = &[
     // Only the tests of storaged-core import reactor.
     (
         "storaged-core",
-        &["shardmap", "reactor", "store", "volume", "control-state"],
+        &[
+            "shardmap",
+            "slice",
+            "reactor",
+            "store",
+            "volume",
+            "control-state",
+        ],
     ),
     (
         "storaged-shell",

@@ -4,7 +4,7 @@
 use super::super::cqe::{Cqe, SQHD_NO_FLOW_CONTROL};
 use super::super::fabrics::{
     CATTR_NO_FLOW_CONTROL, CNTLID_DYNAMIC, CONNECT_DATA_BYTES, ConnectCommand, ConnectData,
-    FCTYPE_CONNECT, OWN_NQN_PREFIX, fctype, invalid_parameter, nqn,
+    FCTYPE_CONNECT, fctype, invalid_parameter, nqn,
 };
 use super::super::sqe::{Sqe, admin};
 use super::super::status::Status;
@@ -12,6 +12,7 @@ use super::association::Association;
 use super::commands::Data;
 use super::slots::Dispatch;
 use super::{AssociationId, Core, Effect, Response, Stage, limits};
+use slice::wire::OWN_NQN_PREFIX;
 use std::collections::BTreeMap;
 use zerocopy::FromBytes;
 
