@@ -162,9 +162,10 @@ mod test {
         let mut rig = Rig::new(0, 16, true);
         let client = rig.client(OWN_HOST);
         let idle_bytes = rig.in_use_bytes();
-        let stall = |rig: &mut Rig, count| {
-            for _ in 0..count {
-                let peer = rig.peer(OWN_HOST);
+        let peers: Vec<_> = (0..20).map(|_| rig.peer(OWN_HOST)).collect();
+        let mut peers = peers.into_iter();
+        let mut stall = |rig: &mut Rig, count| {
+            for peer in peers.by_ref().take(count) {
                 rig.send(&peer, peer.io_queue, &partial_capsule());
             }
             rig.world.run_for(SECOND_NS / 100);
@@ -207,6 +208,43 @@ mod test {
         rig.finish(&other, 20);
     }
 
+    /// The backend keeps the first reads, as a hung disk does.
+    #[test]
+    fn a_host_that_connects_while_large_buffers_are_scarce_is_not_blocked_by_its_large_writes() {
+        for held in [12, 16] {
+            let mut rig = Rig::new(0, 16, true);
+            let first = rig.client(OWN_HOST);
+            rig.server.borrow_mut().replies_allowed = 0;
+            rig.submit(&first, Io::Read(32), held);
+            rig.world.run_for(SECOND_NS / 100);
+            let late = rig.client(OWN_HOST);
+            rig.submit(&late, Io::Write(32), 5);
+            rig.submit(&late, Io::Write(1), 10);
+            rig.world.run_for(SECOND_NS / 100);
+            assert_eq!(rig.counters().commands_admitted, 16 + 10, "{held}");
+            rig.on_server(|server, _| server.replies_allowed = usize::MAX);
+            rig.finish(&late, 15);
+            assert_eq!(rig.counters().r2ts, 5);
+
+            let after_recovery = rig.client(OWN_HOST);
+            rig.submit(&after_recovery, Io::Write(32), 5);
+            rig.finish(&after_recovery, 5);
+            assert_eq!(rig.counters().r2ts, 5);
+        }
+    }
+
+    #[test]
+    fn a_staging_loan_does_not_take_the_buffer_that_a_capsule_needs() {
+        let mut rig = Rig::new(0, 16, true);
+        let client = rig.client(OWN_HOST);
+        rig.server.borrow_mut().replies_allowed = 0;
+        rig.submit(&client, Io::Read(32), 15);
+        rig.submit(&client, Io::Write(1), 40);
+        rig.submit(&client, Io::Write(32), 1);
+        rig.world.run_for(SECOND_NS / 100);
+        assert_eq!(rig.counters().commands_admitted, 56);
+    }
+
     #[test]
     fn capsules_reads_and_r2ts_take_turns_for_scarce_buffers() {
         let mut rig = Rig::new(0, 16, true);
@@ -217,8 +255,8 @@ mod test {
             (OWN_HOST, Io::Write(32)),
             (OWN_HOST, Io::Write(32)),
         ];
-        let clients = loads.map(|(host_nqn, kind)| {
-            let client = rig.client(host_nqn);
+        let loads = loads.map(|(host_nqn, kind)| (rig.client(host_nqn), kind));
+        let clients = loads.map(|(client, kind)| {
             rig.submit(&client, kind, 100);
             rig.world.run_for(SECOND_NS / 100);
             client

@@ -335,6 +335,14 @@ impl Arena {
         self.0.count(class_for(len_bytes))
     }
 
+    /// Returns how many slots of that size are free.
+    ///
+    /// Panics if `len_bytes` is larger than the largest slot.
+    pub fn free_slot_count(&self, len_bytes: u32) -> u32 {
+        let free = self.0.free[class_for(len_bytes)].borrow().len();
+        u32::try_from(free).expect("at most the number of slots")
+    }
+
     /// Returns how many slots of that size are not reserved.
     ///
     /// Panics if `len_bytes` is larger than the largest slot.

@@ -12,8 +12,12 @@
 //!   a blocked connection, so a waiting capsule always gets one.
 //! * Partly received capsules may hold only a share too, one per connection, so that hosts that
 //!   stall in the middle of a write leave slots for reads.
+//!
+//! These rules assume that the backend returns its buffers, which a hung disk does not. So while
+//! large slots are scarce, the target lends none for staging, and new associations must use R2Ts
+//! for large writes. A blocked host times out and reconnects, and is then not blocked again.
 
-use super::limits::{INCOMING_SHARE, SMALL_PAYLOAD_BYTES_MAX};
+use super::limits::{INCOMING_SHARE, SMALL_PAYLOAD_BYTES_MAX, STAGING_SHARE};
 use crate::proto::controller::BufferUse;
 use crate::proto::controller::limits::TRANSFER_BYTES_MAX;
 use reactor::{Arena, BufMut};
@@ -31,6 +35,12 @@ pub(super) struct Waiter {
 /// Returns whether a payload needs a large slot.
 pub(super) const fn is_large(len_bytes: u32) -> bool {
     len_bytes > SMALL_PAYLOAD_BYTES_MAX
+}
+
+/// Returns whether so few large slots are free that staging loans could take all of them.
+pub(super) fn large_slots_are_scarce(arena: &Arena) -> bool {
+    let lendable = arena.slot_count(TRANSFER_BYTES_MAX) / STAGING_SHARE;
+    arena.free_slot_count(TRANSFER_BYTES_MAX) <= lendable
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

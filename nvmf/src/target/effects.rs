@@ -1,7 +1,7 @@
 //! Carries out the actions (effects) that the NVMe/TCP controller state machine requests, as socket operations on the
 //! reactor and as calls to the storage backend.
 
-use super::buffers::{Waiter, is_large};
+use super::buffers::{Waiter, is_large, large_slots_are_scarce};
 use super::command::kind_of;
 use super::sender::Payload;
 use super::{Command, CommandId, Namespaces, Target};
@@ -276,6 +276,8 @@ impl Target {
             .ok()
             .and_then(|data| nqn(&data.hostnqn))
             .is_some_and(|host| namespaces.admits_host(host));
+        let large_capsules = self.config.large_capsules && !large_slots_are_scarce(io.arena());
+        self.core.set_large_capsules(large_capsules);
         let event = Event::ConnectData {
             slot,
             data: buffer.bytes(),

@@ -144,8 +144,7 @@ impl Target {
     pub fn new(config: TargetConfig) -> Self {
         Self {
             core: Core::with_cntlids(config.identity.clone(), config.cntlids.clone())
-                .with_other_ports(config.other_ports.clone())
-                .with_large_capsules(config.large_capsules),
+                .with_other_ports(config.other_ports.clone()),
             buffers: Buffers::new(config.granted_bytes_max),
             batches: Batches::default(),
             loans: StagingLoans::default(),

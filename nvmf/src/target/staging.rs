@@ -5,6 +5,7 @@
 //! a current borrower returns its slot, so the loans rotate. A timer reclaims unneeded loans every second, and runs
 //! only while there are loans.
 
+use super::buffers::large_slots_are_scarce;
 use super::limits::{STAGING_BYTES_LENT, STAGING_RECLAIM_NS, STAGING_SHARE};
 use super::receiver::Receiver;
 use super::{Purpose, Target};
@@ -37,7 +38,10 @@ impl StagingLoans {
     }
 
     fn lend(&mut self, arena: &Arena) -> Option<BufMut> {
-        if self.lent >= arena.slot_count(STAGING_BYTES_LENT) / STAGING_SHARE {
+        // A connection cannot return its loan while a capsule in it waits, so a loan must not take the last slots.
+        if self.lent >= arena.slot_count(STAGING_BYTES_LENT) / STAGING_SHARE
+            || large_slots_are_scarce(arena)
+        {
             return None;
         }
         let loan = arena.take(STAGING_BYTES_LENT)?;

@@ -144,11 +144,9 @@ impl Core {
     }
 
     /// Sets whether the cluster's own programs may send writes of any size in the capsule. Otherwise
-    /// they have the limit of standard hosts.
-    #[must_use]
-    pub const fn with_large_capsules(mut self, large_capsules: bool) -> Self {
+    /// they have the limit of standard hosts. Existing associations keep their limit.
+    pub const fn set_large_capsules(&mut self, large_capsules: bool) {
         self.large_capsules = large_capsules;
-        self
     }
 
     pub fn step(&mut self, now_ns: u64, connection: u32, event: Event<'_>, out: &mut Vec<Effect>) {

@@ -253,9 +253,10 @@ fn only_own_hosts_may_send_large_capsules() {
     let standard = "nqn.2014-08.org.nvmexpress:uuid:1";
     for (host_nqn, blocks_max) in [(HOSTNQN, 32), (standard, 4)] {
         let mut bench = Bench::new();
-        bench.core = Core::new(identity()).with_large_capsules(true);
+        bench.core.set_large_capsules(true);
         bench.host_nqn = host_nqn;
         bench.association(0);
+        bench.core.set_large_capsules(false); // affects only later associations
         let write_blocks = |blocks| capsule(write(1, 0, blocks), &vec![0; blocks as usize * 4096]);
         bench.feed(1, &write_blocks(blocks_max));
         assert_eq!(bench.completion(1).status(), Status::SUCCESS);
