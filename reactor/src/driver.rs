@@ -226,8 +226,11 @@ pub struct OpenFile {
 pub struct FileInfo {
     pub kind: FileKind,
     pub size_bytes: u64,
-    /// Whether completed writes may be lost without a flush. False only if the device reports a write-through cache.
+    /// Whether completed writes may be lost without a flush. False only for a block device that reports a
+    /// write-through cache and is open with `O_DIRECT`.
     pub volatile_cache: bool,
+    /// The kernel's number for a block device. Zero for a file, and in a simulation.
+    pub device_number: u64,
     pub can_discard: bool,
     /// Whether a discard may be carried out by writing zeroes, as on block devices before Linux 6.12.
     pub discard_may_write: bool,

@@ -46,4 +46,4 @@ pub use error::{Errno, SetupError};
 pub use mailbox::Mailbox;
 pub use probe::{Feature, Features};
 pub use thread::{MailboxConfig, ReactorThread};
-pub use uring::{UringConfig, UringDriver};
+pub use uring::{UringConfig, UringDriver, is_write_through};

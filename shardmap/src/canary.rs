@@ -79,6 +79,9 @@ mechanisms! {
     FlushAll = "flush-all";
     /// Hazard: a FUA write is sent as an ordinary write, but counts as durable.
     Fua = "fua";
+    /// Hazard: a store on a write-through device answers that a write is durable before its map change is journaled.
+    /// Model: `FDurable`.
+    DurableAnswer = "durable-answer";
     /// Hazard: overlapping writes land in different orders on different replicas.
     RangeLock = "range-lock";
     /// Hazard: a read is served by a store that has lost acknowledged writes.

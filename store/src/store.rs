@@ -231,6 +231,17 @@ impl Store {
         &self.file_info
     }
 
+    /// Returns whether the store flushes its device. If not, it reports overwrites as durable.
+    pub const fn has_volatile_cache(&self) -> bool {
+        self.core.has_volatile_cache()
+    }
+
+    /// Tells a store in service that its device has a volatile write cache now. The store flushes the device at once,
+    /// and assumes such a cache until it is closed.
+    pub fn on_cache_enabled(&mut self, io: &mut dyn Driver, out: &mut Vec<StoreEvent>) {
+        self.step(io, CoreEvent::CacheEnabled, out);
+    }
+
     /// Iterates over all slices in order of namespace ID.
     pub fn slices(&self) -> impl Iterator<Item = SliceState> + '_ {
         self.core.slices()

@@ -203,6 +203,7 @@ impl Disk {
             kind: self.kind,
             size_bytes: self.size_bytes,
             volatile_cache: self.volatile_cache,
+            device_number: 0,
             can_discard: true,
             discard_may_write: false,
             direct,

@@ -36,7 +36,7 @@ pub(super) fn open(path: &Path, how: OpenFile) -> Result<(OwnedFd, FileInfo), Se
     let queue = queue_folder(stat.st_rdev);
     let (volatile_cache, can_discard) = match kind {
         FileKind::File => (true, how.writable && can_punch(&fd, size_bytes)),
-        FileKind::BlockDevice => (has_volatile_cache(&queue), can_discard(&queue)),
+        FileKind::BlockDevice => (!direct || has_volatile_cache(&queue), can_discard(&queue)),
     };
     Ok((
         fd,
@@ -44,6 +44,7 @@ pub(super) fn open(path: &Path, how: OpenFile) -> Result<(OwnedFd, FileInfo), Se
             kind,
             size_bytes,
             volatile_cache,
+            device_number: stat.st_rdev,
             can_discard,
             discard_may_write: false, // set by the driver
             direct,
@@ -164,14 +165,25 @@ fn can_punch(fd: &OwnedFd, size_bytes: u64) -> bool {
     fs::fallocate(fd.as_fd(), mode, size_bytes.next_multiple_of(4096), 4096).is_ok()
 }
 
-/// Returns the sysfs directory of a device's request queue. A partition uses the queue of its disk.
+/// Returns whether the kernel currently reports that a block device has no volatile write cache. It reads sysfs, so do
+/// not call it on a reactor's thread while that serves IO.
+pub fn is_write_through(device_number: u64) -> bool {
+    !has_volatile_cache(&queue_folder(device_number))
+}
+
+/// Returns the sysfs directory of a device's request queue.
 fn queue_folder(device: u64) -> PathBuf {
     let base = format!("/sys/dev/block/{}:{}", fs::major(device), fs::minor(device));
-    let own = PathBuf::from(&base).join("queue");
+    queue_folder_of(Path::new(&base))
+}
+
+/// Returns the queue directory for a device's directory in sysfs. A partition uses the queue of its disk.
+fn queue_folder_of(device: &Path) -> PathBuf {
+    let own = device.join("queue");
     if own.is_dir() {
         own
     } else {
-        PathBuf::from(base).join("../queue")
+        device.join("../queue")
     }
 }
 
@@ -215,6 +227,21 @@ mod test {
             Err::<(), _>(Os::NOENT)
         });
         assert_eq!((missing, tries), (Err(Os::NOENT), 1));
+    }
+
+    #[test]
+    fn a_partition_has_the_write_cache_of_its_disk() {
+        let sysfs = tempfile::tempdir().unwrap();
+        let at = |path: &str| sysfs.path().join(path);
+        for folder in ["sda/queue", "sda/sda1"] {
+            std::fs::create_dir_all(at(folder)).unwrap();
+        }
+        std::fs::write(at("sda/queue/write_cache"), "write through\n").unwrap();
+        for (link, device) in [("8:0", "sda"), ("8:1", "sda/sda1")] {
+            std::os::unix::fs::symlink(at(device), at(link)).unwrap();
+            assert!(!has_volatile_cache(&queue_folder_of(&at(link))), "{link}");
+        }
+        assert!(has_volatile_cache(&queue_folder_of(&at("8:2"))));
     }
 
     #[test]

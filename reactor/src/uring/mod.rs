@@ -18,6 +18,8 @@ mod spin;
 #[cfg(test)]
 pub(crate) mod test;
 
+pub use file::is_write_through;
+
 use crate::app::App;
 use crate::arena::{Arena, ArenaConfig};
 use crate::counters::Counters;

@@ -154,6 +154,10 @@ impl Storaged {
             ReactorRequest::Restore(restore_request) => {
                 self.slices.submit_restore(io, restore_request)
             }
+            ReactorRequest::CacheEnabled(store_index) => {
+                let path = &self.paths[store_index];
+                self.slices.on_cache_enabled(io, store_index, path);
+            }
             ReactorRequest::Inspect(inspect) => (inspect.0)(ReactorState {
                 slices: &self.slices,
                 target: &self.target,
@@ -250,6 +254,8 @@ impl Storaged {
             AppEvent::Store(store_index, event) => {
                 log(&self.paths[store_index], &event);
                 if let StoreUpdate::Opened(_) = event {
+                    self.slices
+                        .report_write_cache(store_index, &self.paths[store_index]);
                     self.slices.scrub(io, store_index);
                     // Standard hosts may have scanned the namespaces before the store opened.
                     self.target.namespaces_changed(io);

@@ -32,6 +32,8 @@ pub enum ReactorRequest {
     Replicas(VolumeId, Option<Replicas>),
     /// One step of the instant restore of a slice.
     Restore(RestoreRequest),
+    /// The write-through device of the store with this index now reports a volatile write cache.
+    CacheEnabled(usize),
     /// Run a callback that inspects the reactor's state.
     Inspect(Inspect),
     /// Stop cleanly: accept no new commands, flush the stores and mark them clean.
@@ -56,6 +58,7 @@ impl ReactorRequest {
                     Self::Restore(restore_request),
                 )]
             }
+            Self::CacheEnabled(store) => vec![(reactor_of(store, reactors), self)],
             Self::Stop => all(&|| Self::Stop),
             Self::Attach(..)
             | Self::Detach(_)

@@ -11,6 +11,8 @@ pub struct StoreStats {
     capacity_bytes: AtomicU64,
     metadata_percent: AtomicU8,
     corrupt_blocks: AtomicU64,
+    /// The number of the store's device while the store relies on it being write-through, and otherwise zero.
+    write_through_device: AtomicU64,
     scrub: ScrubStats,
 }
 
@@ -38,6 +40,17 @@ impl StoreStats {
     /// Publishes the number of corrupt blocks that are not healed yet. Called by the reactor.
     pub(crate) fn publish_corrupt(&self, blocks: u64) {
         self.corrupt_blocks.store(blocks, Ordering::Relaxed);
+    }
+
+    /// Publishes the number of the device that the store does not flush, if any. Called by the reactor.
+    pub(crate) fn publish_write_through(&self, device_number: Option<u64>) {
+        self.write_through_device
+            .store(device_number.unwrap_or(0), Ordering::Relaxed);
+    }
+
+    /// Returns the number of the store's block device if the store relies on it having no volatile write cache.
+    pub fn write_through_device(&self) -> Option<u64> {
+        Some(self.write_through_device.load(Ordering::Relaxed)).filter(|number| *number != 0)
     }
 
     /// Publishes the scrub statistics. Called by the reactor.

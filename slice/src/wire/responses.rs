@@ -7,10 +7,14 @@ use roaring::RoaringBitmap;
 use shardmap::generations::{SnapshotState, VolumeGenerations};
 use shardmap::units::{Generation, Incarnation, RegionIndex, WriteTick};
 
+/// The bit in the result of a write that reports it as durable. Release 0.2 and earlier neither set nor read it.
+const WRITE_DURABLE: u64 = 1;
+
 impl<L> Response<Presence, L> {
     pub fn encode(&self) -> (u64, Vec<u8>) {
         match self {
             Self::Done | Self::Copied { .. } | Self::Local(_) => (0, Vec::new()),
+            Self::Durable => (WRITE_DURABLE, Vec::new()),
             Self::Opened(Incarnation(result))
             | Self::Tick(WriteTick(result))
             | Self::MarksLeft(result) => (*result, Vec::new()),
@@ -38,6 +42,7 @@ impl<R, W, L> Command<R, W, L> {
     ) -> Result<Response<P, M>, Malformed> {
         let data = &mut data;
         Ok(match self {
+            Self::Write { .. } if result & WRITE_DURABLE != 0 => Response::Durable,
             Self::OpenSlice { .. } => Response::Opened(Incarnation(result)),
             Self::Tick => Response::Tick(WriteTick(result)),
             Self::ClearMarks { .. } => Response::MarksLeft(result),

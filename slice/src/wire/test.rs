@@ -260,8 +260,16 @@ fn responses_encode_to_the_expected_bytes() {
         from: RegionIndex(0),
     };
     let two_chunks = BlockRange::new(Lba(16), Blocks(32)).unwrap();
+    let write = || Command::Write {
+        range: two_chunks,
+        from: (),
+        fua: false,
+        generation: Generation(0),
+    };
     let all: [(TestCommand, TestResponse, u64, &str); _] = [
         (Command::CloseSlice, Response::Done, 0, ""),
+        (write(), Response::Done, 0, ""),
+        (write(), Response::Durable, 1, ""),
         (
             Command::OpenSlice { epoch: Epoch(1) },
             Response::Opened(Incarnation(0x102)),

@@ -28,6 +28,8 @@ pub(super) enum Kind {
         generation: u32,
         fua: bool,
         durable: bool,
+        /// The write has no FUA, but is durable once a write-through device has completed it.
+        writes_through: bool,
         first: SmallVec<[FirstWrite; 3]>,
         /// The write records a lost block: no replica has the content, and the data is only a filler.
         marks_lost: bool,

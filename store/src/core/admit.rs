@@ -198,6 +198,7 @@ impl Core {
                 generation,
                 fua,
                 durable: false,
+                writes_through: false,
                 first,
                 marks_lost,
                 restores: false,

@@ -228,7 +228,7 @@ impl Core {
             at_blocks: 0,
             blocks: 1,
             offset_bytes,
-            durable: self.config.volatile_cache,
+            durable: true,
         });
     }
 

@@ -157,6 +157,21 @@ impl Flusher {
 }
 
 impl Core {
+    /// Returns whether the store assumes that completed writes may be lost without a device flush.
+    pub const fn has_volatile_cache(&self) -> bool {
+        self.config.volatile_cache
+    }
+
+    /// Starts flushing a device whose write cache was enabled while the store was in service. The first flush is sent
+    /// at once, because the cache may hold writes that the store has reported as durable.
+    pub(super) const fn on_cache_enabled(&mut self) {
+        if matches!(self.phase, Phase::Serving) && !self.config.volatile_cache {
+            self.config.volatile_cache = true;
+            self.flusher.note_write();
+            self.flusher.want();
+        }
+    }
+
     /// Completes a command once all writes that have completed so far are durable.
     pub(super) fn join_flush(&mut self, id: CommandId, out: &mut Outbox) {
         let flusher = &mut self.flusher;

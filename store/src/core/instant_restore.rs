@@ -230,6 +230,7 @@ impl Core {
             generation: SNAPSHOT,
             fua: false,
             durable: false,
+            writes_through: false,
             first: SmallVec::new(),
             marks_lost: false,
             restores: true,

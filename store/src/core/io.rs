@@ -81,6 +81,8 @@ pub enum Event<'a> {
         /// Exactly the requested number of bytes.
         bytes: &'a [u8],
     },
+    /// The device, which was write-through, now has a volatile write cache.
+    CacheEnabled,
     Stop,
 }
 

@@ -153,6 +153,7 @@ impl Core {
             Event::IoDone { io, result } => self.on_io_done(io, result.map(|()| &[][..]), out),
             Event::DataDone { io, sums } => self.on_io_done(io, Ok(sums), out),
             Event::MetaRead { io, bytes } => self.on_meta_read(io, bytes, out),
+            Event::CacheEnabled => self.on_cache_enabled(),
             Event::Stop => self.begin_stop(out),
         }
         self.pump(out);

@@ -5,6 +5,9 @@
 //! generation's own extent before the map refers to it, and the map change is durable before the next flush completes.
 //! Data of older generations is never modified or copied: blocks that are absent in a new cell are still read from
 //! them.
+//!
+//! On a device without a volatile write cache, an overwrite is durable when it completes, unless it depends on metadata
+//! that is not durable yet. The response says so, and the client then sends no flush (rule F4).
 
 use super::active::FirstWrite;
 use super::allocator::Allocated;
@@ -18,6 +21,7 @@ use super::pages::PageOf;
 use super::slice::Slice;
 use super::{Core, Kind, Phase};
 use crate::limits::{RESERVE_DIVISOR, SPACE_WAIT_MS};
+use shardmap::canary::{Mechanism, enabled};
 use shardmap::units::{BLOCK_BYTES, BlockRange, EXTENT_BLOCKS, Lba};
 use smallvec::SmallVec;
 
@@ -38,8 +42,15 @@ struct Needs {
     first: bool,
     /// Some extent has a change that is not durable.
     pending: bool,
-    /// Some block is in the failed-block list.
+    /// Some block may be in the failed-block list, in memory or on the device.
     failed: bool,
+}
+
+impl Needs {
+    /// Returns whether durable data is not enough, because a flush run must also commit metadata.
+    const fn commit(&self) -> bool {
+        self.first || self.pending || self.failed
+    }
 }
 
 impl Slice {
@@ -80,7 +91,10 @@ impl Core {
 
     fn needs(&self, nsid: u32, range: BlockRange, generation: u32) -> Needs {
         let slice = &self.slices[&nsid];
-        let mut needs = Needs::default();
+        let mut needs = Needs {
+            failed: self.failed.is_unlisting(),
+            ..Needs::default()
+        };
         let mut missing_leaf = None;
         for piece in range.split_at_multiples(EXTENT_BLOCKS) {
             let (leaf, index) = slice.locate(piece.start());
@@ -136,6 +150,9 @@ impl Core {
             self.parked.push_back(id);
             return;
         }
+        if !fua && !self.config.volatile_cache {
+            self.note_write_through(id, nsid, range, generation);
+        }
         if !fua && let Some(offset_bytes) = self.overwrite_offset(nsid, range, generation) {
             self.counts.overwrites += 1;
             let run = (0, range.blocks().0, offset_bytes);
@@ -167,8 +184,9 @@ impl Core {
         } else {
             self.counts.overwrites += 1;
         }
-        let commit = fua && (needs.first || needs.pending || needs.failed);
-        let durable = fua && !commit && self.config.volatile_cache;
+        let commit = fua && needs.commit();
+        // A write-through device ignores FUA. It is set anyway, because the cache may be enabled during the write.
+        let durable = fua && !commit;
         let (first, runs) = self.allocate_range(nsid, range, generation);
         if let Kind::Write {
             fua,
@@ -181,6 +199,14 @@ impl Core {
         }
         for run in runs {
             self.write_run(id, range, run, durable, out);
+        }
+    }
+
+    /// Records whether a write that begins now on a write-through device will be durable when it completes.
+    fn note_write_through(&mut self, id: CommandId, nsid: u32, range: BlockRange, generation: u32) {
+        let commit = self.needs(nsid, range, generation).commit();
+        if let Kind::Write { writes_through, .. } = &mut self.active_mut(id).kind {
+            *writes_through = !commit || !enabled(Mechanism::DurableAnswer);
         }
     }
 
@@ -319,6 +345,7 @@ impl Core {
         let Kind::Write {
             fua: commit,
             durable,
+            writes_through,
             first,
             restores,
             ..
@@ -330,6 +357,7 @@ impl Core {
             return self.on_restored_write(id, out);
         }
         let (commit, durable, first) = (*commit, *durable, std::mem::take(first));
+        let written_through = *writes_through && !self.config.volatile_cache;
         if !durable && self.config.volatile_cache {
             self.flusher.note_write();
         }
@@ -340,6 +368,7 @@ impl Core {
             Some(fault) => self.finish_failed(id, fault, out),
             None if self.active_mut(id).listed_failed => self.finish_when_listed(id),
             None if commit => self.join_flush(id, out),
+            None if written_through => self.finish(id, Ok(Response::Durable), out),
             None => self.finish(id, Ok(Response::Done), out),
         }
     }

@@ -15,6 +15,7 @@ const DETACHED_SALT: u64 = 0x61_6c6f_6e65_0000;
 const SIZE_SALT: u64 = 0x7369_7a65_0000_0000;
 const DEPTH_SALT: u64 = 0x6465_6570_0000_0000;
 const QUEUE_SALT: u64 = 0x7175_6575_6500_0000;
+const CACHE_SALT: u64 = 0x6361_6368_6500_0000;
 const POWER_SALT: u64 = 0x726f_6f6d_0000_0000;
 
 /// The size of a store's device in bytes, or the smallest size if they differ.
@@ -66,6 +67,26 @@ const FOOTPRINTS: [Footprint; 6] = [
     footprint(3, 4, 3),
     footprint(2, 300, 3),
 ];
+
+/// The disks that have no volatile write cache, so that their stores report overwrites as durable.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum WriteThrough {
+    None,
+    /// The block devices, which are half of the disks. The others are files.
+    BlockDevices,
+    /// Every disk is a write-through block device.
+    All,
+}
+
+impl WriteThrough {
+    fn draw(prng: &mut Prng) -> Self {
+        match prng.below(8) {
+            0 => Self::BlockDevices,
+            1 => Self::All,
+            _ => Self::None,
+        }
+    }
+}
 
 /// The percentage of each kind of request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -133,6 +154,7 @@ pub(crate) struct Plan {
     pub(crate) deadline_ms: u32,
     /// metad loses power together with all other machines.
     pub(crate) shared_power: bool,
+    pub(crate) write_through: WriteThrough,
     pub(crate) fault_every_ms: u64,
     /// The mean pause between two actions of the user who manages snapshots, or `None` if there are no snapshots.
     pub(crate) snapshot_every_ms: Option<u64>,
@@ -159,6 +181,7 @@ impl Plan {
         plan.deepen(&mut Prng::new(seed ^ DEPTH_SALT));
         plan.narrow(&mut Prng::new(seed ^ QUEUE_SALT));
         plan.shared_power = Prng::new(seed ^ POWER_SALT).chance(1, 4);
+        plan.write_through = WriteThrough::draw(&mut Prng::new(seed ^ CACHE_SALT));
         plan
     }
 
@@ -218,6 +241,7 @@ impl Plan {
             kato_ms: u32::try_from(pick(prng, &[2_000, 5_000, 15_000])).expect("small"),
             deadline_ms: u32::try_from(pick(prng, &[1_000, 3_000, 8_000])).expect("small"),
             shared_power: false,
+            write_through: WriteThrough::None,
             fault_every_ms: pick(prng, &[3_000, 4_000, 5_000, 10_000]),
             snapshot_every_ms: None,
             recovers_detached: false,

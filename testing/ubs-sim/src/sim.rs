@@ -61,7 +61,7 @@ use self::scripts::Scripts;
 use self::server::Server;
 use self::snapshots::Snapshots;
 use self::task::{CriticalMoment, Party, Task};
-use crate::plan::{CLUSTER, Plan};
+use crate::plan::{CLUSTER, Plan, WriteThrough};
 use crate::rare_paths::Counts;
 use crate::timeline::Timeline;
 use crate::write_log::WriteLog;
@@ -215,9 +215,12 @@ impl Sim {
         sim
     }
 
-    /// Creates a simulation for recording. It has no permanent losses, because the models have none.
+    /// Creates a simulation for recording. It has no permanent losses, because the models have none, and no
+    /// write-through disks, because the recorders do not see which writes a store reports as durable.
     pub(crate) fn for_models(seed: u64) -> Self {
-        Self::draw(seed, |_, _| None, false)
+        let mut sim = Self::draw(seed, |_, _| None, false);
+        sim.plan.write_through = WriteThrough::None;
+        sim
     }
 
     fn draw(seed: u64, draw_losses: fn(u64, &mut Plan) -> Option<Losses>, show: bool) -> Self {

@@ -8,7 +8,7 @@ use crate::instant_restore::InstantRestores;
 use crate::offline_resilver::ResilverControl;
 use crate::report::Reports;
 use crate::slice_usage::SliceUsage;
-use crate::{metad_client, probe, saved_state};
+use crate::{metad_client, probe, saved_state, write_cache};
 use anyhow::{Context, Result, bail};
 use control_api::client::{ClientConfig, MetadClient, MetadError, ReportHandle};
 use control_api::{Filter, ReportContents, Reporter};
@@ -75,6 +75,8 @@ pub(crate) async fn run(
     let every = Duration::from_millis(config.report_interval_ms);
     let counting = (slice_usage.clone()).count(reactors.clone(), Arc::clone(&store_stats), every);
     tokio::task::spawn_local(counting);
+    let watching = write_cache::watch(reactors.clone(), Arc::clone(&store_stats), every);
+    tokio::task::spawn_local(watching);
     let instant_restores = InstantRestores::new(buckets, config.name.clone(), reactors.clone());
     let reports = Reports::new(store_stats, slice_usage, &config.stores);
     let mut control = Control {

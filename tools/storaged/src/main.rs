@@ -14,6 +14,7 @@ mod report;
 mod saved_state;
 mod serial;
 mod slice_usage;
+mod write_cache;
 
 use crate::channels::{REQUESTS_MAX, Reactors, Receivers, Senders};
 use crate::config::{StoragedConfig, address_of};

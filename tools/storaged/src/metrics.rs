@@ -33,6 +33,7 @@ pub(crate) struct Scrape {
     names: Arc<[String]>,
     store_bytes: Family<StoreKind, Gauge>,
     store_events: Family<StoreKind, Counter>,
+    volatile_cache: OfStore<Gauge>,
     scrub_passes: OfStore<Counter>,
     scrub_blocks: Family<StoreKind, Counter>,
     corrupt_blocks: OfStore<Gauge>,
@@ -110,6 +111,10 @@ impl Scrape {
             let counter = self.store_events.get_or_create(&label(kind));
             counter.inc_by(value);
         }
+        let volatile = self
+            .volatile_cache
+            .get_or_create(&[("store", name.clone())]);
+        volatile.set(store.has_volatile_cache().into());
         let c = store.scrub_counters();
         let passes = self.scrub_passes.get_or_create(&[("store", name.clone())]);
         passes.inc_by(c.passes);
@@ -184,6 +189,11 @@ impl Scrape {
             "store_events",
             "Operations and events of a store",
             self.store_events,
+        );
+        registry.register(
+            "store_volatile_cache",
+            "1 if a store flushes its device, 0 if the device is write-through",
+            self.volatile_cache,
         );
         registry.register(
             "store_scrub_passes",

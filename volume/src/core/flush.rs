@@ -1,4 +1,4 @@
-//! Flushes (rules F1 to F3). A flush goes to every store that has completed but unflushed writes. Each store has at
+//! Flushes (rules F1 to F4). A flush goes to every store that has completed but unflushed writes. Each store has at
 //! most one flush in flight; later requests are batched into the next one.
 //!
 //! The numbered rules are in `docs/internals/replication-io.md`.

@@ -231,12 +231,16 @@ impl Replicator {
             (Purpose::HostRead(piece), Answer::Presence(found)) => {
                 self.on_allocation_read(piece, at, &found.blocks, step);
             }
-            (Purpose::HostWrite(piece), Answer::Done) => self.on_write_done(piece, at, step),
+            (Purpose::HostWrite(piece), answer @ (Answer::Done | Answer::Durable)) => {
+                self.on_write_done(piece, at, matches!(answer, Answer::Durable), step);
+            }
             (Purpose::Flush, Answer::Done) => self.on_flushed(at, step),
             (Purpose::CopyRead(copy, _), Answer::Copied { all_zero }) => {
                 self.on_copy_read(copy, all_zero, step);
             }
-            (Purpose::CopyWrite(copy, _), Answer::Done) => self.on_copy_written(copy, at, step),
+            (Purpose::CopyWrite(copy, _), Answer::Done | Answer::Durable) => {
+                self.on_copy_written(copy, at, step);
+            }
             (Purpose::Hash(region, generation), Answer::Hashes(hashes)) => {
                 self.reconcile
                     .on_hashes(region, generation, at, Ok(hashes), step);

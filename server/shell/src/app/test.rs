@@ -5,7 +5,7 @@ use crate::{
     CONTROL_TOKEN, OWNER_TARGET, OfflineVolumes, ReactorEvent, ReactorRequest, StoreStats,
 };
 use nvmf::target::{Target, TargetConfig};
-use reactor::sim::{Fault, FaultKind, NodeId, SimConfig, SimWorld};
+use reactor::sim::{Disk, Fault, FaultKind, NodeId, SimConfig, SimWorld};
 use reactor::{Errno, FileKind, Mailbox};
 use shardmap::map::Shape;
 use shardmap::units::{Nsid, VolumeId};
@@ -35,6 +35,10 @@ fn disk(index: usize) -> PathBuf {
 
 impl Rig {
     fn new() -> Self {
+        Self::with_cache(true)
+    }
+
+    fn with_cache(volatile_cache: bool) -> Self {
         let mut world = SimWorld::new(SimConfig::seeded(7));
         let node = world.add_node();
         for index in 0..2 {
@@ -46,6 +50,7 @@ impl Rig {
             };
             let image = Store::blank(DEVICE_BYTES, &options).unwrap();
             let mut disk = world.disk(node, &path);
+            *disk = Disk::new(FileKind::BlockDevice, DEVICE_BYTES, volatile_cache);
             image
                 .iter()
                 .for_each(|(offset, bytes)| disk.preload(*offset, bytes));
@@ -243,4 +248,27 @@ fn a_poisoned_store_whose_disk_is_stuck_does_not_keep_the_others_from_stopping()
     rig.world.set_stuck(rig.node, &disk(0), false);
     let node = rig.node;
     assert!(rig.world.run_to(60_000_000_000, |w| !w.is_running(node)));
+}
+
+#[test]
+fn a_store_flushes_its_device_when_told_that_the_cache_is_enabled() {
+    let mut rig = Rig::with_cache(false);
+    rig.open(0);
+    rig.until("it opens", |n| {
+        matches!(n, ReactorEvent::Store(0, StoreUpdate::Opened(_)))
+    });
+    // A failing flush reveals the first flush that the store sends.
+    rig.world.disk(rig.node, &disk(0)).inject(Fault {
+        kind: FaultKind::Flush,
+        range_bytes: 0..DEVICE_BYTES,
+        errno: Errno::IO,
+        times: 1,
+    });
+    rig.create(0, 1);
+    assert_eq!(rig.until_created(1), COMPLETE);
+    rig.send(ReactorRequest::CacheEnabled(1)); // that store is not open
+    rig.send(ReactorRequest::CacheEnabled(0));
+    rig.until("the flush fails", |n| {
+        matches!(n, ReactorEvent::Store(0, StoreUpdate::Poisoned(_)))
+    });
 }

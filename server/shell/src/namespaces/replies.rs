@@ -35,6 +35,9 @@ impl Slices {
         }
         let told = match (result, pending.vendor) {
             (Ok(StoreReply::Read(buf)), None) => Ok((0, ReplyData::Buf(buf.freeze()))),
+            (Ok(reply @ StoreReply::Response(Response::Durable)), None) => {
+                fitting(encoded(reply), 0)
+            }
             (Ok(reply), Some(bytes_max)) => fitting(encoded(reply), bytes_max),
             (Err(StoreFault::Growth(fault)), Some(bytes_max)) => {
                 fitting((0, growth::encode_response(&Err(fault))), bytes_max)

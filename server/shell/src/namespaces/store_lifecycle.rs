@@ -87,6 +87,7 @@ impl Slices {
     /// Removes a store that has closed, and returns its last open ID.
     pub(super) fn on_closed(&mut self, index: usize) -> OpenId {
         let store = self.stores[index].take().expect("it was open");
+        self.store_stats[index].publish_write_through(None);
         let shown = store.slices().filter(|s| s.spec.open_access);
         self.offline_slices
             .extend(shown.map(|s| (s.spec.nsid.0, s)));
@@ -111,6 +112,32 @@ impl Slices {
             // Retry the generations that could not be dropped while the store was offline.
             self.gc.completed(slice.spec.nsid);
         }
+    }
+
+    /// Logs that a store that has opened relies on a write-through device, and lets the control thread watch the device.
+    pub(crate) fn report_write_cache(&self, index: usize, path: &Path) {
+        if let Some(store) = self.stores[index]
+            .as_ref()
+            .filter(|s| !s.has_volatile_cache())
+        {
+            tracing::info!(path = %path.display(),
+                "the device has no volatile write cache, so overwrites need no flush");
+            self.store_stats[index].publish_write_through(Some(store.device().device_number));
+        }
+    }
+
+    /// Makes a store flush its device from now on, because the device's write cache has been enabled.
+    pub(crate) fn on_cache_enabled(&mut self, io: &mut dyn Driver, index: usize, path: &Path) {
+        let relies_on_device = |s: &&mut Store| s.is_serving() && !s.has_volatile_cache();
+        let Some(store) = self.stores[index].as_mut().filter(relies_on_device) else {
+            return;
+        };
+        tracing::warn!(path = %path.display(),
+            "the device no longer reports \"write through\"; the store flushes it from now on");
+        let mut events = std::mem::take(&mut self.scratch);
+        store.on_cache_enabled(io, &mut events);
+        self.store_stats[index].publish_write_through(None);
+        self.queue_events(index, events);
     }
 
     /// Sets the scrub pace for stores that open from now on.

@@ -19,6 +19,7 @@ enum Op {
     Tear { nth: usize, seed: u64 },
     Crash { kill: bool, seed: u64 },
     Stop,
+    EnableCache,
 }
 
 /// Each volume is small (8 MiB), so that commands often hit the same blocks. The extents of the two slices interleave.
@@ -61,6 +62,7 @@ fn apply(world: &mut World, op: &Op) {
         }
         Op::Crash { kill, seed } => world.crash(kill, seed),
         Op::Stop => stop_and_start(world),
+        Op::EnableCache => world.enable_cache(),
     }
 }
 
@@ -111,6 +113,17 @@ proptest! {
         world.settle();
     }
 
+    #[test]
+    fn writes_reported_as_durable_survive_on_a_write_through_device(
+        mut ops in prop::collection::vec(op(), 1..250), cache_from in 0usize..400, kill: bool, seed: u64
+    ) {
+        let mut world = World::new(32 << 20, BLOCKS);
+        world.disable_cache();
+        ops.insert(cache_from.min(ops.len()), Op::EnableCache);
+        ops.iter().for_each(|op| apply(&mut world, op));
+        world.crash(kill, seed);
+        world.settle();
+    }
 }
 
 proptest! {

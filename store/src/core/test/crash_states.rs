@@ -115,6 +115,9 @@ fn history(seed: u64, totals: &Totals, wanted: u64) {
     let mut world = World::with(32 << 20, BLOCKS, checksums);
     // Some devices cannot trim.
     world.can_trim = !seed.is_multiple_of(3);
+    if seed % 7 >= 5 {
+        world.disable_cache();
+    }
     if seed.is_multiple_of(2) {
         fill_journal_almost_to_checkpoint(&mut world);
     }

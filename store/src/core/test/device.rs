@@ -16,6 +16,8 @@ pub(super) struct Device {
     /// Writes that have completed but are not flushed, indexed by their completion number.
     volatile: BTreeMap<u64, (u64, Content)>,
     completed: u64,
+    /// Every write is durable when it completes.
+    write_through: bool,
     /// The number of trims received.
     pub(super) trims: u32,
 }
@@ -55,12 +57,20 @@ impl Device {
     }
 
     pub(super) fn write(&mut self, block: u64, content: Content, durable: bool) {
-        if durable {
+        if durable || self.write_through {
             self.volatile.retain(|_, (b, _)| *b != block);
             self.durable.insert(block, content);
         } else {
             self.volatile.insert(self.completed, (block, content));
             self.completed += 1;
+        }
+    }
+
+    /// Enables or disables the volatile cache. Disabling it makes its content durable.
+    pub(super) fn set_cache(&mut self, volatile: bool) {
+        self.write_through = !volatile;
+        if self.write_through {
+            self.flush(self.completed);
         }
     }
 

@@ -17,7 +17,7 @@ fn is_data(pending: &Pending) -> bool {
 }
 
 /// Makes a write fail and leaves garbage in its blocks.
-fn tear(world: &mut World, start: u64, blocks: u32) {
+pub(super) fn tear(world: &mut World, start: u64, blocks: u32) {
     let id = world.submit(1, write(start, blocks, false));
     assert!(world.fail(is_data));
     for lba in start..start + u64::from(blocks) {

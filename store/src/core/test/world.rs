@@ -241,6 +241,7 @@ impl World {
 
     /// Like `start`, but with known open IDs for revert detection.
     pub(super) fn start_with_revert_check(&mut self, revert_check: RevertCheck) {
+        self.device.set_cache(self.volatile_cache);
         let config = config(self.device_bytes, self.can_trim, self.volatile_cache);
         self.core = Core::new(CoreConfig {
             revert_check,
@@ -352,7 +353,7 @@ impl World {
         }
         if result.is_ok() {
             self.record_response(&out);
-            self.check_response(&out);
+            self.check_response(&out, result == Ok(Response::Durable));
         } else if !matches!(
             result,
             Err(StoreFault::Medium { .. } | StoreFault::Corrupt { .. } | StoreFault::Lost { .. })
@@ -363,7 +364,7 @@ impl World {
         self.responses.insert(id, result);
     }
 
-    fn check_response(&mut self, out: &Outstanding) {
+    fn check_response(&mut self, out: &Outstanding, reported_durable: bool) {
         match &out.command {
             Command::Read {
                 range, generation, ..
@@ -383,8 +384,9 @@ impl World {
                 }
             }
             Command::Write { fua, .. } | Command::Zero { fua, .. } => {
-                self.model.done(out.nsid, out.version, *fua);
-                if *fua
+                let durable = *fua || reported_durable;
+                self.model.done(out.nsid, out.version, durable);
+                if durable
                     && let Command::Write { range, .. } | Command::Zero { range, .. } = &out.command
                 {
                     let blocks = range.start().0..range.end().0;

@@ -1,7 +1,7 @@
 //! A simulated storage server: the real storaged on a simulated machine. `server_control.rs` simulates its control
 //! thread.
 
-use crate::plan::{CLUSTER, JOURNAL_BYTES};
+use crate::plan::{CLUSTER, JOURNAL_BYTES, WriteThrough};
 use crate::rare_paths::Rare;
 use crate::sim::Sim;
 use crate::sim::bay::Bay;
@@ -131,7 +131,8 @@ impl Sim {
     /// Replaces the disk in a bay with one that holds a blank store.
     pub(crate) fn give_blank_store(&mut self, bay: Bay) {
         self.disk_mut(bay).capacity_bytes = 0;
-        let kind = if self.control_prng.chance(1, 2) {
+        let write_through = self.plan.write_through;
+        let kind = if self.control_prng.chance(1, 2) || write_through == WriteThrough::All {
             FileKind::BlockDevice
         } else {
             FileKind::File
@@ -142,7 +143,8 @@ impl Sim {
             ..PrepareOptions::new(CLUSTER, self.disk(bay).uuid)
         };
         let image = Store::blank(size_bytes, &options).expect("a size that fits");
-        let mut disk = Medium::new(kind, size_bytes, true);
+        let volatile_cache = kind == FileKind::File || write_through == WriteThrough::None;
+        let mut disk = Medium::new(kind, size_bytes, volatile_cache);
         // docs/internals/formats.md assumes that the device writes a block atomically.
         disk.set_sector_bytes(BLOCK_BYTES as usize);
         disk.tear_failed_writes();

@@ -144,7 +144,14 @@ impl Replicator {
         piece
     }
 
-    pub(in crate::core) fn on_write_done(&mut self, id: PieceId, at: Position, step: &mut Step) {
+    /// Handles a store's answer to a write. `reported_durable` is set if the store needs no flush for it (rule F4).
+    pub(in crate::core) fn on_write_done(
+        &mut self,
+        id: PieceId,
+        at: Position,
+        reported_durable: bool,
+        step: &mut Step,
+    ) {
         let is_target = self.target().has(at);
         let Some(piece) = self.written_piece(id) else {
             return;
@@ -154,7 +161,7 @@ impl Replicator {
         let range = piece.range;
         let request = &self.host.requests[&id.op];
         let (running, durable) = (request.stage == Stage::Running, request.is_durable());
-        self.note_written(at, range, durable);
+        self.note_written(at, range, durable || reported_durable);
         if is_target {
             self.replicas[at].missed.todo.remove(range);
             step.wake_waiting |= self.copies.overlap(range);

@@ -37,6 +37,32 @@ fn a_flush_with_nothing_written_is_answered_at_once() {
 }
 
 #[test]
+fn a_flush_skips_the_stores_that_reported_every_write_as_durable() {
+    let mut script = Script::attached(3);
+    let answers = [
+        [Answer::Durable, Answer::Done, Answer::Durable],
+        [Answer::Durable, Answer::Durable, Answer::Done],
+    ];
+    for (op, answers) in (1..).zip(answers) {
+        let sent = script.host(op, write(op, false));
+        for (store, answer) in (0..).zip(answers) {
+            script.answer(command_to(&sent, store, any), answer);
+        }
+    }
+    let sent = script.host(3, HostOpKind::Flush);
+    assert_eq!(sent.len(), 2, "{sent:?}");
+    let [first, second] = [1, 2].map(|s| command_to(&sent, s, |c| *c == Command::Flush));
+    assert_eq!(script.answer(first, Answer::Done), []);
+    assert_eq!(script.answer(second, Answer::Done), [done(3)]);
+
+    let sent = script.host(4, write(1, false));
+    for store in 0..3 {
+        script.answer(command_to(&sent, store, any), Answer::Durable);
+    }
+    assert_eq!(script.host(5, HostOpKind::Flush), [done(5)]);
+}
+
+#[test]
 fn a_flush_covers_a_completed_write_although_the_block_is_being_overwritten() {
     let mut script = Script::attached(1);
     let first = script.host(1, write(5, false));
