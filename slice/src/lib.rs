@@ -214,8 +214,8 @@ pub struct RollbackCost {
 #[derive(Clone, Debug, PartialEq)]
 pub enum Response<P = BlockSet, L = Infallible> {
     Done,
-    /// The response to a [`Command::Write`] without FUA that is nevertheless durable, so that it needs no flush. A store
-    /// may always respond with [`Self::Done`] instead.
+    /// The response to a [`Command::Write`] without FUA that is nevertheless durable, so that it needs no flush. A
+    /// store may always respond with [`Self::Done`] instead.
     Durable,
     /// The response to [`Command::OpenSlice`].
     Opened(Incarnation),

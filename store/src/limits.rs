@@ -53,10 +53,16 @@ pub const CHECKSUM_READ_TRIES_MAX: u32 = 3;
 /// The maximum number of concurrent writes of checksum blocks. They are background work, except when a merge or the
 /// clearing of write-intent bits waits for them.
 pub const CHECKSUM_WRITES_MAX: usize = 8;
-/// The minimum and maximum size of the checksum cache, in 4 KiB blocks: 16 to 64 MiB, covering 16 to 64 GiB of data.
-pub const CHECKSUM_BLOCKS_RANGE: std::ops::RangeInclusive<usize> = 4096..=16_384;
-/// Within that range, the cache has one checksum block per this many extents of the store, or 16 MiB per TiB.
-pub const CHECKSUM_EXTENTS_PER_BLOCK_IN_MEMORY: u32 = 4096;
+/// The maximum number of cached checksum blocks that one eviction examines, which takes a few microseconds.
+pub const CHECKSUM_EVICTION_STEPS_MAX: usize = 64;
+/// The memory for one cached checksum block, including its bookkeeping. The block covers almost 4 MiB of data.
+pub const CHECKSUM_BLOCK_MEMORY_BYTES: u64 = 4160;
+/// The default budget of the checksum cache is this size plus a share of the store's capacity.
+pub const CHECKSUM_CACHE_BASE_BYTES: u64 = 16 << 20;
+/// That share is 16 MiB per TiB, which is less than a quarter of the memory for the extent map of a full store.
+pub const CHECKSUM_CACHE_DIVISOR: u64 = 1 << 16;
+/// The smallest budget of the checksum cache. It has more blocks than the store reads and writes at a time.
+pub const CHECKSUM_CACHE_BYTES_MIN: u64 = 1 << 20;
 /// The number of extents that a scrub reads between pauses. This needs few wake-ups, and takes a small fraction of a
 /// second on any disk.
 pub const SCRUB_EXTENTS_AT_ONCE: u32 = 16;

@@ -261,6 +261,7 @@ pub(crate) fn open_checked(path: &Path) -> Result<(Core, File, OpenStatus), Stor
         can_trim: false,
         can_sweep: false,
         trim_blocks_io: false,
+        checksum_cache_bytes: None,
         check_only: true,
         revert_check: RevertCheck::default(),
     });

@@ -156,6 +156,16 @@ impl Store {
         }
     }
 
+    /// Replaces the default memory budget of the checksum cache. Call this right after opening.
+    pub const fn set_checksum_cache_bytes(&mut self, budget_bytes: u64) {
+        self.core.set_checksum_cache_bytes(budget_bytes);
+    }
+
+    /// Returns the memory that the checksum cache uses and the most that it may use, in bytes.
+    pub fn checksum_cache_bytes(&self) -> (u64, u64) {
+        self.core.checksum_cache_bytes()
+    }
+
     /// Like [`Self::open`], but also takes the known open IDs, to detect a revert to an older image.
     pub fn open_with_revert_check(
         io: &mut dyn Driver,
@@ -194,6 +204,7 @@ impl Store {
             // A file keeps the reservation of the space that was never written.
             can_sweep: file_info.can_discard && !is_file && !file_info.discard_may_write,
             trim_blocks_io: is_file,
+            checksum_cache_bytes: None,
             check_only: false,
             revert_check,
         });

@@ -100,6 +100,13 @@ impl Storaged {
         self
     }
 
+    /// Sets the memory budgets of the stores' checksum caches, by store index. `None` keeps a store's default.
+    #[must_use]
+    pub fn with_checksum_caches(mut self, budgets_bytes: Vec<Option<u64>>) -> Self {
+        self.slices.checksum_cache_bytes = budgets_bytes;
+        self
+    }
+
     /// Enables the healing of corrupt blocks from replicas on other servers. `server` is the identity with which this
     /// server connects to them.
     #[must_use]

@@ -73,6 +73,8 @@ pub struct Slices {
     gc: SnapshotGc,
     /// Whether stores on files punch holes where space is freed.
     pub(crate) trim_files: bool,
+    /// The configured memory budgets of the checksum caches, by store index.
+    pub(crate) checksum_cache_bytes: Vec<Option<u64>>,
     /// The number of garbage collection requests in flight.
     gc_in_flight: usize,
     /// Clients and slices for which the client has seen data that no replica has any more, after a store was reverted.

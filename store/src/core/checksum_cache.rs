@@ -10,6 +10,9 @@
 //!   content after a failed write is undefined (see the failed-block list). A read is verified only if no write to
 //!   the block was in flight during it.
 
+mod resident;
+
+use self::resident::{Resident, ResidentBlocks};
 use super::format::checksums::{CHECKSUM_EXTENTS, CHECKSUMS, Checksums as Values, UNKNOWN, encode};
 use super::in_flight::InFlightExtents;
 use super::io::CommandId;
@@ -102,30 +105,14 @@ impl VerifyResult {
     }
 }
 
-#[derive(Debug)]
-struct Resident {
-    values: Box<Values>,
-    /// The cache's clock at the last change of this block. Equal versions mean equal content.
-    version: u64,
-    /// The version that was last written to the device, where it may still be in the volatile cache.
-    written: u64,
-    writing: Option<u64>,
-    /// The number of device operations that need this block to stay in memory.
-    pins: u32,
-    /// The block was used since the eviction hand last passed it.
-    used: bool,
-}
-
-impl Resident {
-    const fn is_clean(&self) -> bool {
-        self.version == self.written
-    }
-}
-
 /// A checksum block that is being loaded.
 #[derive(Debug, Default)]
 struct Loading {
     pins: u32,
+    /// Its read is in flight.
+    reading: bool,
+    /// It has been added to the urgent queue.
+    urgent: bool,
     /// The number of failed attempts to read it.
     failures: u32,
     /// Checksum changes from writes that finished during the load, in order.
@@ -162,14 +149,18 @@ struct Batch {
 pub(super) struct Checksums {
     /// The maximum number of cached checksum blocks.
     limit: usize,
-    resident: BTreeMap<u32, Resident>,
+    resident: ResidentBlocks,
     loading: BTreeMap<u32, Loading>,
+    /// The blocks to load for which a read of data is waiting, and the others. The queues take turns, so that a backlog
+    /// from writes does not delay reads. A block may be in both.
+    urgent: VecDeque<u32>,
     queue: VecDeque<u32>,
+    urgent_was_last: bool,
     reads: usize,
+    /// The blocks that batches need written. They take turns with evictions, so that neither kind is starved.
     wanted: BTreeSet<u32>,
+    eviction_was_last: bool,
     writes: usize,
-    /// The position of the eviction hand (clock algorithm).
-    hand: u32,
     /// Writes of checksum blocks that have completed, and how many of them a flush has covered.
     completed: u64,
     flushed: u64,
@@ -196,6 +187,11 @@ impl Checksums {
 
     pub(super) const fn set_limit(&mut self, limit: usize) {
         self.limit = limit;
+    }
+
+    /// Returns the number of cached checksum blocks, and its limit.
+    pub(super) fn blocks_and_limit(&self) -> (usize, usize) {
+        (self.resident.len(), self.limit)
     }
 
     /// Keeps trusting the on-disk checksums of these blocks, even if their extent is untrusted.
@@ -227,14 +223,20 @@ impl Checksums {
                 in_flight.overlapped |= 1 << within;
             }
         }
-        self.pin(span.checksum_block());
+        self.pin(span.checksum_block(), !writes);
         self.clock
     }
 
-    fn pin(&mut self, checksum_block: u32) {
-        if let Some(resident) = self.resident.get_mut(&checksum_block) {
+    fn pin(&mut self, checksum_block: u32, urgent: bool) {
+        if let Some(resident) = self.resident.get_mut(checksum_block) {
             resident.pins += 1;
             resident.used = true;
+        } else if urgent {
+            let loading = self.loading.entry(checksum_block).or_default();
+            loading.pins += 1;
+            if !std::mem::replace(&mut loading.urgent, true) {
+                self.urgent.push_back(checksum_block);
+            }
         } else {
             self.load(checksum_block).pins += 1;
         }
@@ -252,7 +254,7 @@ impl Checksums {
         span.extents()
             .for_each(|extent| self.in_flight.leave(extent));
         let checksum_block = span.checksum_block();
-        let pins = match self.resident.get_mut(&checksum_block) {
+        let pins = match self.resident.get_mut(checksum_block) {
             Some(resident) => &mut resident.pins,
             None => &mut self.loading.get_mut(&checksum_block).expect("pinned").pins,
         };
@@ -277,7 +279,7 @@ impl Checksums {
                 None if !overlapped && enabled(Mechanism::FailedList) => continue,
                 Some(_) | None => UNKNOWN,
             };
-            match self.resident.get_mut(&checksum_block) {
+            match self.resident.get_mut(checksum_block) {
                 Some(resident) => resident.values[slot] = value,
                 None => {
                     let loading = self.loading.get_mut(&checksum_block).expect("pinned");
@@ -285,7 +287,7 @@ impl Checksums {
                 }
             }
         }
-        if let Some(resident) = self.resident.get_mut(&checksum_block) {
+        if let Some(resident) = self.resident.get_mut(checksum_block) {
             resident.version = self.clock;
         }
         self.end(span);
@@ -293,7 +295,7 @@ impl Checksums {
 
     /// Returns the checksum of the first block of a span, if it is known and cached.
     pub(super) fn known(&self, span: Span) -> Option<u32> {
-        let resident = self.resident.get(&span.checksum_block())?;
+        let resident = self.resident.get(span.checksum_block())?;
         let (.., slot) = span.each().next()?;
         Some(resident.values[slot]).filter(|value| *value != UNKNOWN)
     }
@@ -302,7 +304,7 @@ impl Checksums {
     /// [`HealCompare`](shardmap::canary::Mechanism::HealCompare) uses this.
     pub(super) fn force_checksum(&mut self, span: Span, sum: u32) {
         self.clock += 1;
-        let resident = self.resident.get_mut(&span.checksum_block());
+        let resident = self.resident.get_mut(span.checksum_block());
         let resident = resident.expect("just verified");
         for (.., slot) in span.each() {
             resident.values[slot] = sum;
@@ -313,7 +315,7 @@ impl Checksums {
     /// Returns whether the span's checksums are cached, so that it can be verified now. If not, call
     /// [`wait`](Self::wait).
     pub(super) fn is_resident(&self, span: Span) -> bool {
-        self.resident.contains_key(&span.checksum_block())
+        self.resident.get(span.checksum_block()).is_some()
     }
 
     pub(super) fn wait(&mut self, check: Check, sums: &[u32]) {
@@ -340,7 +342,7 @@ impl Checksums {
         learn: bool,
         failed: u32,
     ) -> VerifyResult {
-        let resident = self.resident.get_mut(&check.span.checksum_block());
+        let resident = self.resident.get_mut(check.span.checksum_block());
         let resident = resident.expect("pinned and loaded");
         let mut verified = VerifyResult::default();
         for (nth, extent, within, slot) in check.span.each() {
@@ -371,43 +373,35 @@ impl Checksums {
 
     /// Returns the next checksum block to read, if one is needed and the cache has space for it.
     pub(super) fn next_read(&mut self) -> Option<u32> {
-        if self.reads >= CHECKSUM_READS_MAX || self.queue.is_empty() {
+        if self.reads >= CHECKSUM_READS_MAX {
             return None;
         }
-        if self.resident.len() + self.reads >= self.limit && !self.evict_one() {
+        let has_begun = |block: &u32| self.loading.get(block).is_none_or(|l| l.reading);
+        for queue in [&mut self.urgent, &mut self.queue] {
+            while queue.front().is_some_and(has_begun) {
+                queue.pop_front();
+            }
+        }
+        if self.urgent.is_empty() && self.queue.is_empty() {
             return None;
         }
+        if self.resident.len() + self.reads >= self.limit && !self.resident.evict_one() {
+            return None;
+        }
+        let urgent = self.queue.is_empty() || !self.urgent.is_empty() && !self.urgent_was_last;
+        self.urgent_was_last = urgent;
+        let queue = if urgent {
+            &mut self.urgent
+        } else {
+            &mut self.queue
+        };
+        let checksum_block = queue.pop_front().expect("not empty");
+        self.loading
+            .get_mut(&checksum_block)
+            .expect("queued")
+            .reading = true;
         self.reads += 1;
-        self.queue.pop_front()
-    }
-
-    /// Evicts a checksum block that was not used recently, and returns whether it found one. If all blocks are pinned
-    /// or dirty, it queues some dirty ones for writing. In either case a later completion leads to another attempt.
-    fn evict_one(&mut self) -> bool {
-        for _ in 0..2 * self.resident.len() {
-            let next = self.resident.range_mut(self.hand..).next();
-            let Some((checksum_block, resident)) = next else {
-                self.hand = 0;
-                continue;
-            };
-            let checksum_block = *checksum_block;
-            self.hand = checksum_block + 1;
-            if resident.pins > 0 || resident.writing.is_some() {
-                continue;
-            }
-            if std::mem::take(&mut resident.used) {
-                continue;
-            }
-            if resident.is_clean() {
-                self.resident.remove(&checksum_block);
-                return true;
-            }
-            if self.wanted.len() >= 2 * CHECKSUM_WRITES_MAX {
-                break;
-            }
-            self.wanted.insert(checksum_block);
-        }
-        false
+        Some(checksum_block)
     }
 
     /// Handles a failed read of a checksum block, and returns whether the read will be retried. A transient error must
@@ -418,7 +412,8 @@ impl Checksums {
         let again = loading.failures < CHECKSUM_READ_TRIES_MAX;
         if again {
             self.reads -= 1;
-            self.queue.push_front(checksum_block);
+            loading.reading = false;
+            self.urgent.push_front(checksum_block);
         }
         again
     }
@@ -461,7 +456,7 @@ impl Checksums {
             written: 0,
             writing: None,
             pins: loading.pins,
-            used: true,
+            used: false,
         };
         self.resident.insert(checksum_block, resident);
         for batch in &mut self.batches {
@@ -479,23 +474,32 @@ impl Checksums {
         if self.writes >= CHECKSUM_WRITES_MAX {
             return None;
         }
+        let eviction = self.resident.next_to_write();
+        let wanted = if eviction.is_none() || self.eviction_was_last {
+            self.next_wanted()
+        } else {
+            None
+        };
+        let checksum_block = wanted.or(eviction)?;
+        self.eviction_was_last = wanted.is_none();
+        let resident = self.resident.get_mut(checksum_block).expect("dirty");
+        resident.writing = Some(resident.version);
+        self.writes += 1;
+        Some((
+            checksum_block,
+            encode(store, checksum_block, &resident.values),
+        ))
+    }
+
+    /// Takes the next dirty block that a batch needs and that is not being written.
+    fn next_wanted(&mut self) -> Option<u32> {
         loop {
             let all = &self.resident;
-            let idle =
-                |checksum_block: &&u32| all.get(checksum_block).is_none_or(|r| r.writing.is_none());
-            let checksum_block = self.wanted.iter().find(idle).copied()?;
+            let idle = |block: &u32| all.get(*block).is_none_or(|r| r.writing.is_none());
+            let checksum_block = self.wanted.iter().copied().find(idle)?;
             self.wanted.remove(&checksum_block);
-            let found = self
-                .resident
-                .get_mut(&checksum_block)
-                .filter(|r| !r.is_clean());
-            if let Some(resident) = found {
-                resident.writing = Some(resident.version);
-                self.writes += 1;
-                return Some((
-                    checksum_block,
-                    encode(store, checksum_block, &resident.values),
-                ));
+            if all.get(checksum_block).is_some_and(|r| !r.is_clean()) {
+                return Some(checksum_block);
             }
         }
     }
@@ -505,10 +509,11 @@ impl Checksums {
         self.completed += 1;
         let resident = self
             .resident
-            .get_mut(&checksum_block)
+            .get_mut(checksum_block)
             .expect("a block is not evicted while it is written");
         let written = resident.writing.take().expect("it was being written");
         resident.written = written;
+        self.resident.on_written(checksum_block);
         for batch in &mut self.batches {
             let satisfied = batch
                 .left
@@ -530,9 +535,8 @@ impl Checksums {
         let mut left = BTreeMap::new();
         for extent in extents {
             let checksum_block = extent / CHECKSUM_EXTENTS;
-            if let Some(resident) = self.resident.get(&checksum_block) {
-                if !resident.is_clean() {
-                    left.insert(checksum_block, resident.version);
+            if let Some(resident) = self.resident.get(checksum_block) {
+                if !resident.is_clean() && left.insert(checksum_block, resident.version).is_none() {
                     self.wanted.insert(checksum_block);
                 }
             } else if self.loading.contains_key(&checksum_block) || self.untrusted.contains(extent)
@@ -551,7 +555,7 @@ impl Checksums {
 
     /// Schedules `then` for when all cached checksums are durable.
     pub(super) fn start_batch_of_all(&mut self, then: AfterWrite) {
-        let checksum_blocks = self.resident.keys().chain(self.loading.keys());
+        let checksum_blocks = self.resident.numbers().chain(self.loading.keys().copied());
         let first: Vec<u32> = checksum_blocks
             .map(|checksum_block| checksum_block * CHECKSUM_EXTENTS)
             .collect();

@@ -18,6 +18,8 @@ pub struct CoreConfig {
     pub can_sweep: bool,
     /// A trim blocks other IO, as punching a hole in a file does. It waits until the store is idle or short of space.
     pub trim_blocks_io: bool,
+    /// The memory budget of the checksum cache. `None` means a default that depends on the store's capacity.
+    pub checksum_cache_bytes: Option<u64>,
     /// Read and check all metadata, but write nothing and serve nothing. The result is `Effect::Opened` with the
     /// status that a real open would report, or `Effect::OpenFailed`.
     pub check_only: bool,

@@ -28,6 +28,9 @@ pub struct CoreCounts {
     pub blocks_corrupt: u64,
     /// Corrupt blocks that were repaired with data from another replica.
     pub blocks_healed: u64,
+    /// Device reads and writes of data whose checksum block was in memory, and those whose block was not.
+    pub checksum_cache_hits: u64,
+    pub checksum_cache_misses: u64,
     pub checksum_blocks_read: u64,
     pub checksum_blocks_written: u64,
     /// Checksum blocks that were corrupt or unreadable.

@@ -186,7 +186,7 @@ impl Core {
         self.space.grow(geometry.extents());
         self.pages.grow(geometry.pages());
         if let Some(checksums) = &mut self.checksums {
-            checksums.set_limit(checksums_limit(geometry));
+            checksums.set_limit(checksums_limit(geometry, self.config.checksum_cache_bytes));
         }
         let sizes = self
             .growing

@@ -282,7 +282,7 @@ impl Core {
         let geometry = &self.sb.geometry;
         self.space = Allocator::new(geometry.extents());
         self.pages = Pages::new(geometry.pages());
-        self.checksums = checksums_of(geometry);
+        self.checksums = checksums_of(geometry, self.config.checksum_cache_bytes);
         self.failed = super::failed_blocks::FailedBlocks::load(&self.sb.failed);
         for index in 0..geometry.directory_pages() {
             let copy = self.sb.directory_copy(index);

@@ -7,22 +7,42 @@ use super::format::checksums::{UNKNOWN, decode};
 use super::format::{Corrupt, geometry::Geometry};
 use super::io::{CommandId, Effect, IoKind, Outbox};
 use super::{Core, Kind, Phase};
-use crate::limits::{CHECKSUM_BLOCKS_RANGE, CHECKSUM_EXTENTS_PER_BLOCK_IN_MEMORY};
+use crate::limits::{
+    CHECKSUM_BLOCK_MEMORY_BYTES, CHECKSUM_CACHE_BASE_BYTES, CHECKSUM_CACHE_BYTES_MIN,
+    CHECKSUM_CACHE_DIVISOR,
+};
 use shardmap::units::{Lba, Nsid, REGION_BLOCKS};
 
-pub(super) fn checksums_limit(geometry: &Geometry) -> usize {
-    let wanted = geometry.extents() / CHECKSUM_EXTENTS_PER_BLOCK_IN_MEMORY;
-    let (least, most) = CHECKSUM_BLOCKS_RANGE.into_inner();
-    (wanted as usize).clamp(least, most)
+/// Returns the number of checksum blocks that fit into the configured memory budget, or into the default one.
+pub(super) fn checksums_limit(geometry: &Geometry, budget_bytes: Option<u64>) -> usize {
+    let default_bytes =
+        CHECKSUM_CACHE_BASE_BYTES + geometry.capacity_bytes() / CHECKSUM_CACHE_DIVISOR;
+    let bytes = budget_bytes
+        .unwrap_or(default_bytes)
+        .max(CHECKSUM_CACHE_BYTES_MIN);
+    usize::try_from(bytes / CHECKSUM_BLOCK_MEMORY_BYTES).unwrap_or(usize::MAX)
 }
 
 /// Creates the checksum cache for a layout, or returns `None` if the store keeps no checksums.
-pub(super) fn checksums_of(geometry: &Geometry) -> Option<Checksums> {
-    let limit = checksums_limit(geometry);
+pub(super) fn checksums_of(geometry: &Geometry, budget_bytes: Option<u64>) -> Option<Checksums> {
+    let limit = checksums_limit(geometry, budget_bytes);
     geometry.has_checksums().then(|| Checksums::new(limit))
 }
 
 impl Core {
+    /// Sets the memory budget of the checksum cache. Call this before the first device operation completes.
+    pub const fn set_checksum_cache_bytes(&mut self, budget_bytes: u64) {
+        self.config.checksum_cache_bytes = Some(budget_bytes);
+    }
+
+    /// Returns the memory that the checksum cache uses and the most that it may use, in bytes.
+    pub fn checksum_cache_bytes(&self) -> (u64, u64) {
+        let cache = self.checksums.as_ref();
+        let (blocks, limit) = cache.map_or((0, 0), Checksums::blocks_and_limit);
+        let bytes = |blocks: usize| blocks as u64 * CHECKSUM_BLOCK_MEMORY_BYTES;
+        (bytes(blocks), bytes(limit))
+    }
+
     /// Returns whether the shell must supply the checksums of the data that it reads and writes.
     pub const fn has_checksums(&self) -> bool {
         self.checksums.is_some()
@@ -34,8 +54,15 @@ impl Core {
     }
 
     pub(super) fn begin_io(&mut self, span: Span, writes: bool) -> u64 {
-        let checksums = self.checksums.as_mut();
-        checksums.map_or(0, |c| c.begin(span, writes))
+        let Some(checksums) = &mut self.checksums else {
+            return 0;
+        };
+        if checksums.is_resident(span) {
+            self.counts.checksum_cache_hits += 1;
+        } else {
+            self.counts.checksum_cache_misses += 1;
+        }
+        checksums.begin(span, writes)
     }
 
     /// Handles a finished device read or write of a command.

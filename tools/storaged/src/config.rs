@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use store::core::format::geometry::DEVICE_BYTES_MIN;
+use store::limits::CHECKSUM_CACHE_BYTES_MIN;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -119,6 +120,10 @@ pub(crate) struct StoreConfig {
     /// If the path does not exist, create and prepare a file of this size: at least 32 MiB, rounded up to 4 KiB.
     #[serde(default, deserialize_with = "input::size::deserialize_some")]
     pub(crate) create_bytes: Option<u64>,
+    /// The memory budget of the store's [checksum cache](../operating/caches.md#the-checksum-cache), at least 1 MiB.
+    /// Each MiB covers about 1 GiB of data. Without it, the budget is 16 MiB plus 16 MiB for each TiB of the store.
+    #[serde(default, deserialize_with = "input::size::deserialize_some")]
+    pub(crate) checksum_cache_bytes: Option<u64>,
 }
 
 impl StoragedConfig {
@@ -151,6 +156,14 @@ impl StoragedConfig {
             if let Some(bytes) = store.create_bytes.filter(is_too_small) {
                 let remedy = format!("use at least {} MiB", DEVICE_BYTES_MIN >> 20);
                 return Err(InvalidValue::new("store.create_bytes", bytes, &remedy));
+            }
+            if let Some(bytes @ ..CHECKSUM_CACHE_BYTES_MIN) = store.checksum_cache_bytes {
+                let remedy = "use at least 1 MiB, or remove the key for the default";
+                return Err(InvalidValue::new(
+                    "store.checksum_cache_bytes",
+                    bytes,
+                    remedy,
+                ));
             }
             if self.stores[..i]
                 .iter()
@@ -426,6 +439,10 @@ mod test {
             (
                 format!("{GOOD}\ncreate_bytes = \"1MiB\""),
                 "store.create_bytes",
+            ),
+            (
+                format!("{GOOD}\nchecksum_cache_bytes = \"64KiB\""),
+                "store.checksum_cache_bytes",
             ),
         ] {
             assert_eq!(parse(&text).check().unwrap_err().key, key, "{text}");

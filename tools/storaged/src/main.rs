@@ -118,6 +118,11 @@ fn start_reactor(
     };
     let (listen, scrub) = (address_of(config.listen, reactor), config.scrub());
     let trim_files = config.trim_files;
+    let caches = config
+        .stores
+        .iter()
+        .map(|s| s.checksum_cache_bytes)
+        .collect();
     let paths: Vec<PathBuf> = config.stores.iter().map(|s| s.path.clone()).collect();
     let target = TargetConfig::new(OWNER_TARGET, storaged_shell::subsystem(server));
     let ports: Vec<u16> = config.listens().map(|listen| listen.port()).collect();
@@ -139,6 +144,7 @@ fn start_reactor(
         storaged
             .with_scrub(scrub)
             .with_trim_files(trim_files)
+            .with_checksum_caches(caches)
             .with_healing(server)
     };
     let name = format!("reactor-{reactor}");

@@ -97,12 +97,15 @@ impl Scrape {
             kind,
         };
         let usage = store.usage();
+        let (cache_bytes, cache_bytes_max) = store.checksum_cache_bytes();
         for (kind, value) in [
             ("capacity", usage.capacity_bytes),
             ("free", usage.free_bytes),
             ("returning", usage.returning_bytes),
             ("journal", usage.journal_bytes),
             ("journal_used", usage.journal_used_bytes),
+            ("checksum_cache", cache_bytes_max),
+            ("checksum_cache_used", cache_bytes),
         ] {
             let gauge = self.store_bytes.get_or_create(&label(kind));
             gauge.set(i64::try_from(value).unwrap_or(i64::MAX));
@@ -246,7 +249,7 @@ impl Scrape {
     }
 }
 
-fn store_events(c: &store::Counters) -> [(&'static str, u64); 17] {
+fn store_events(c: &store::Counters) -> [(&'static str, u64); 19] {
     [
         ("reads", c.reads),
         ("writes", c.writes),
@@ -262,6 +265,8 @@ fn store_events(c: &store::Counters) -> [(&'static str, u64); 17] {
         ("blocks_unverified", c.core.blocks_unverified),
         ("blocks_rotten", c.core.blocks_corrupt),
         ("blocks_healed", c.core.blocks_healed),
+        ("checksum_cache_hits", c.core.checksum_cache_hits),
+        ("checksum_cache_misses", c.core.checksum_cache_misses),
         ("checksum_blocks_read", c.core.checksum_blocks_read),
         ("checksum_blocks_written", c.core.checksum_blocks_written),
         ("checksum_blocks_damaged", c.core.checksum_blocks_damaged),

@@ -77,6 +77,7 @@ impl Rig {
                 mailbox,
                 Box::new(send),
             )
+            .with_checksum_caches(vec![None, Some(100 << 20)])
         });
         let requests = requests.unwrap();
         Self {
@@ -271,4 +272,26 @@ fn a_store_flushes_its_device_when_told_that_the_cache_is_enabled() {
     rig.until("the flush fails", |n| {
         matches!(n, ReactorEvent::Store(0, StoreUpdate::Poisoned(_)))
     });
+}
+
+#[test]
+fn each_store_has_its_own_checksum_budget() {
+    let mut rig = Rig::new();
+    for index in 0..2 {
+        rig.open(index);
+        rig.until("it opens", |n| {
+            matches!(n, ReactorEvent::Store(_, StoreUpdate::Opened(_)))
+        });
+    }
+    let (send, received) = std::sync::mpsc::channel();
+    rig.send(ReactorRequest::Inspect(crate::Inspect(Box::new(
+        move |state| {
+            let stores = state.slices.stores();
+            let budgets = stores.map(|(_, store)| store.checksum_cache_bytes().1.div_ceil(1 << 20));
+            send.send(budgets.collect::<Vec<_>>()).unwrap();
+        },
+    ))));
+    rig.create(0, 1);
+    rig.until_created(1);
+    assert_eq!(received.try_recv(), Ok(vec![16, 100]));
 }

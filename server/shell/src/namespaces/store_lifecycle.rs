@@ -33,6 +33,9 @@ impl Slices {
                 if !self.trim_files {
                     store.keep_file_blocks();
                 }
+                if let Some(Some(bytes)) = self.checksum_cache_bytes.get(index) {
+                    store.set_checksum_cache_bytes(*bytes);
+                }
                 self.stores[index] = Some(store);
             }
             Err(fault) => events.push(StoreEvent::OpenFailed(fault)),
@@ -114,7 +117,7 @@ impl Slices {
         }
     }
 
-    /// Logs that a store that has opened relies on a write-through device, and lets the control thread watch the device.
+    /// If a store has opened on a write-through device, logs that and lets the control thread watch the device.
     pub(crate) fn report_write_cache(&self, index: usize, path: &Path) {
         if let Some(store) = self.stores[index]
             .as_ref()

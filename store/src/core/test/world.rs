@@ -455,6 +455,7 @@ fn config(device_bytes: u64, can_trim: bool, volatile_cache: bool) -> CoreConfig
         can_trim,
         can_sweep: can_trim,
         trim_blocks_io: false,
+        checksum_cache_bytes: None,
         check_only: false,
         revert_check: RevertCheck::default(),
     }
