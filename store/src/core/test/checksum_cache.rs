@@ -84,16 +84,18 @@ fn a_read_is_one_device_read_once_its_checksum_block_is_cached() {
 /// Checksums are indexed by physical block, and the allocator packs the extents of a sparse volume.
 #[test]
 fn a_working_set_that_is_spread_over_a_large_volume_needs_few_checksum_blocks() {
-    const SPOTS: u64 = 8 * CHECKSUM_EXTENTS as u64;
-    const APART: u64 = 1 << 18;
+    // Four extents every 4 GiB of a volume of 504 GiB.
+    const SPOTS: u64 = 2 * CHECKSUM_EXTENTS as u64;
+    const APART: u64 = 1 << 20;
     let mut world = World::with(2 << 30, SPOTS * APART, Some(8));
     for spot in 0..SPOTS {
-        world.ok(1, write(spot * APART, 16, false));
+        world.ok(1, write(spot * APART, 32, false));
+        world.ok(1, write(spot * APART + 32, 32, false));
     }
     let mut coin = Coin(5);
     for _ in 0..2000 {
         let r = coin.next() >> 20;
-        world.ok(1, write(r % SPOTS * APART + (r >> 20) % 16, 1, false));
+        world.ok(1, write(r % SPOTS * APART + (r >> 20) % 64, 1, false));
     }
     let counts = world.core.counts();
     assert_eq!(
