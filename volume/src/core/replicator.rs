@@ -198,7 +198,14 @@ impl Replicator {
                 {
                     step.trace(TraceEvent::Answered(*trace));
                 }
-                self.on_answer(command, answer, step);
+                match (purpose, answer) {
+                    (Purpose::HostWrite(piece), Answer::Durable) => {
+                        self.on_write_done(piece, at, true, step);
+                    }
+                    // A copy without FUA always counts as unflushed.
+                    (_, Answer::Durable) => self.on_answer(command, Answer::Done, step),
+                    (_, answer) => self.on_answer(command, answer, step),
+                }
             }
         }
     }
@@ -231,16 +238,12 @@ impl Replicator {
             (Purpose::HostRead(piece), Answer::Presence(found)) => {
                 self.on_allocation_read(piece, at, &found.blocks, step);
             }
-            (Purpose::HostWrite(piece), answer @ (Answer::Done | Answer::Durable)) => {
-                self.on_write_done(piece, at, matches!(answer, Answer::Durable), step);
-            }
+            (Purpose::HostWrite(piece), Answer::Done) => self.on_write_done(piece, at, false, step),
             (Purpose::Flush, Answer::Done) => self.on_flushed(at, step),
             (Purpose::CopyRead(copy, _), Answer::Copied { all_zero }) => {
                 self.on_copy_read(copy, all_zero, step);
             }
-            (Purpose::CopyWrite(copy, _), Answer::Done | Answer::Durable) => {
-                self.on_copy_written(copy, at, step);
-            }
+            (Purpose::CopyWrite(copy, _), Answer::Done) => self.on_copy_written(copy, at, step),
             (Purpose::Hash(region, generation), Answer::Hashes(hashes)) => {
                 self.reconcile
                     .on_hashes(region, generation, at, Ok(hashes), step);
