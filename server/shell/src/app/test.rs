@@ -287,7 +287,8 @@ fn each_store_has_its_own_checksum_budget() {
     rig.send(ReactorRequest::Inspect(crate::Inspect(Box::new(
         move |state| {
             let stores = state.slices.stores();
-            let budgets = stores.map(|(_, store)| store.checksum_cache_bytes().1.div_ceil(1 << 20));
+            let budgets =
+                stores.map(|(_, store)| (store.checksum_cache_bytes().1 + (1 << 19)) >> 20);
             send.send(budgets.collect::<Vec<_>>()).unwrap();
         },
     ))));
