@@ -299,9 +299,16 @@ async fn rm(context: &Context, names: &[String]) -> Result<(), Failure> {
             .as_ref()
             .is_some_and(|r| r.health != StoreHealth::Faulted);
         if s.liveness == Liveness::Online && serves {
+            let evacuate = match s.slices {
+                0 => String::new(),
+                _ => format!(
+                    "it holds replicas, so run `ubsctl store evacuate {}`, then ",
+                    s.id
+                ),
+            };
             return Err(Failure::Unsafe(format!(
-                "{} is served by {} and would register again; remove it from storaged.toml on that server and \
-                 restart storaged first",
+                "{} is served by {} and would register again; {evacuate}remove it from storaged.toml on that \
+                 server and restart storaged first",
                 s.id, s.server_name
             )));
         }

@@ -76,11 +76,17 @@ fn servers_and_stores_in_use_cannot_be_removed() {
         message.contains("storaged runs on s1") && message.contains("stop it first"),
         "{message}"
     );
+    let (code, message) = lab.fails(&["store", "rm", "store-1"]);
+    assert_eq!(code, 3, "{message}");
+    assert!(
+        message.contains("would register again; remove it from storaged.toml"),
+        "{message}"
+    );
     lab.ok(&["volume", "create", "v", "--size", "1GiB", "--wait"]);
     let (code, message) = lab.fails(&["store", "rm", "store-1"]);
     assert_eq!(code, 3, "{message}");
     assert!(
-        message.contains("store-1 on s1 holds a replica of volume v"),
+        message.contains("it holds replicas, so run `ubsctl store evacuate store-1`"),
         "{message}"
     );
 }

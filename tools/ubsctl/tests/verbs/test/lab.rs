@@ -2,7 +2,7 @@
 
 use control_api::client::{ClientConfig, IsrResponse, MetadClient};
 use control_api::{
-    MemberAddress, Reporter, ResilverOutcome, ResilverReport, StoreReport, VolumeHealth,
+    Filter, MemberAddress, Reporter, ResilverOutcome, ResilverReport, StoreReport, VolumeHealth,
     VolumeReport,
 };
 use control_node::{Node, NodeConfig};
@@ -77,7 +77,7 @@ impl Lab {
                     heartbeat_ms: 50,
                     election_min_ms: 150,
                     election_max_ms: 300,
-                    // Otherwise the host `absent` and the unreported stores go offline during a slow test.
+                    // Otherwise the host `absent` and the store of the hung server go offline during a slow test.
                     offline_after_ms: 600_000,
                     log_map_bytes: 64 << 20,
                     state_map_bytes: 64 << 20,
@@ -105,6 +105,7 @@ impl Lab {
                 clientd(&client, 9, "absent").await;
                 let host = clientd(&client, 8, "h1").await;
                 tokio::task::spawn_local(run_mock_clientd(client.clone(), host));
+                wait_for_store_reports(&client).await;
                 sender.send(address).unwrap();
                 drop(stopped.await);
                 node.stop().await;
@@ -241,19 +242,29 @@ async fn storaged(client: &MetadClient, i: u16) -> ServerId {
     server
 }
 
-/// Runs a mock storaged. Only the third server reports its store, which is 80 % full. The mock holds a volume that is
-/// being rolled back, and writes nothing to it, until the test calls [`Lab::end_rollback`].
+/// Waits until the leader lists the three stores of the mock servers as online. Until then, no volume is healthy.
+async fn wait_for_store_reports(client: &MetadClient) {
+    for _ in 0..1000 {
+        let stores = client.stores(Filter::default()).await.unwrap().list;
+        if stores.iter().filter(|store| store.report.is_some()).count() == 3 {
+            return;
+        }
+        tokio::time::sleep(std::time::Duration::from_millis(10)).await;
+    }
+    panic!("the mock servers did not report their stores");
+}
+
+/// Runs a mock storaged. The store of the third server is 80 % full, and the others are empty. The mock holds a volume
+/// that is being rolled back, and writes nothing to it, until the test calls [`Lab::end_rollback`].
 async fn run_mock_storaged(client: MetadClient, server: ServerId) {
     let reports = client.reporter(Reporter::Server(server));
-    let third = StoreReport {
-        store: StoreId(3),
-        used_bytes: (1 << 36) / 5 * 4,
+    let store = StoreReport {
+        store: StoreId(server.0),
+        used_bytes: if server.0 == 3 { (1 << 36) / 5 * 4 } else { 0 },
         size_bytes: 1 << 36,
         ..StoreReport::default()
     };
-    if server.0 == 3 {
-        reports.change(|c| c.stores = vec![third]);
-    }
+    reports.change(|c| c.stores = vec![store]);
     let mut after = 0;
     let mut ours: BTreeMap<VolumeId, Epoch> = BTreeMap::new();
     loop {

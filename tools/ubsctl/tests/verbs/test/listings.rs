@@ -116,9 +116,7 @@ fn events_are_filtered_by_volume_even_after_its_deletion() {
 #[test]
 fn a_duplicate_of_a_store_on_another_server_is_reported() {
     let lab = Lab::start();
-    // This is the only store for which a mock server sends reports.
-    let served = || lab.json(&["store", "show", "store-3"])["state"] == "online";
-    lab.until(served);
+    assert_eq!(lab.json(&["store", "show", "store-3"])["state"], "online");
     assert!(!lab.ok(&["store", "ls"]).contains("NOTE"));
     lab.run(async |client| {
         let cluster = client.cluster().await.unwrap().uuid;
