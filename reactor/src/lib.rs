@@ -23,6 +23,7 @@ pub mod arena;
 #[cfg(test)]
 mod chaos;
 pub mod counters;
+pub mod crc;
 pub mod driver;
 pub mod error;
 pub mod mailbox;

@@ -9,7 +9,7 @@ pub fn content_hash(bytes: &[u8]) -> u64 {
 /// Returns the checksum of one block, which is its CRC32C. Zero means "unknown", so a CRC of zero is stored as
 /// `ffff ffff`.
 pub fn block_checksum(bytes: &[u8]) -> u32 {
-    match crc_fast::crc32_iscsi(bytes) {
+    match reactor::crc::crc32c(bytes) {
         0 => u32::MAX,
         crc => crc,
     }
