@@ -3,10 +3,11 @@
 
 use crate::backend::{Backend, ExportId};
 use crate::budget::BufferCounts;
+use crate::handover::{Handover, Peers};
 use crate::limits::EXPORT_CONNECTIONS_MAX;
 use crate::proto::Geometry;
 use crate::proto::handshake::Directory;
-use reactor::{Driver, Handle, Hangup};
+use reactor::{Driver, Handle, Hangup, Mailbox};
 use std::collections::BTreeMap;
 
 /// The kind of listener on which an export is offered. An export cannot be reached on the other kind.
@@ -83,6 +84,8 @@ pub(crate) struct Exports {
     pub(crate) all: BTreeMap<ExportId, Export>,
     /// The buffers of all exports.
     pub(crate) held: BufferCounts,
+    /// Set if the server shares its exports with the servers of other reactors.
+    pub(crate) peers: Option<Peers>,
 }
 
 impl Exports {
@@ -107,6 +110,8 @@ pub(crate) struct Negotiation<'a> {
     pub(crate) transport: Transport,
     pub(crate) member: Member,
     pub(crate) joined: Option<ExportId>,
+    /// The mailbox of the server that has the export which the client has named, if that is another server.
+    pub(crate) other_owner: Option<Mailbox<Handover>>,
 }
 
 impl Negotiation<'_> {
@@ -118,11 +123,20 @@ impl Negotiation<'_> {
 }
 
 impl Directory for Negotiation<'_> {
-    fn names(&self) -> Vec<&str> {
+    fn names(&self) -> Vec<String> {
+        if let Some(peers) = &self.exports.peers {
+            return peers.names(self.transport);
+        }
         self.exports
             .offered(self.transport)
-            .map(|(_, export)| export.spec.name.as_str())
+            .map(|(_, export)| export.spec.name.clone())
             .collect()
+    }
+
+    fn is_elsewhere(&mut self, name: &[u8]) -> bool {
+        let peers = self.exports.peers.as_ref();
+        self.other_owner = peers.and_then(|peers| peers.other_owner(self.transport, name));
+        self.other_owner.is_some()
     }
 
     fn describe(&self, name: &[u8]) -> Option<Geometry> {

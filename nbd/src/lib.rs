@@ -8,12 +8,14 @@ mod backend;
 mod budget;
 mod connection;
 mod exports;
+mod handover;
 pub mod limits;
 mod proto;
 mod server;
 
 pub use backend::{Backend, ExportId, Outcome, Piece, PieceId};
 pub use exports::{ExportSpec, Transport};
+pub use handover::SharedExports;
 pub use proto::reply::Fault;
 pub use server::Server;
 

@@ -1,11 +1,12 @@
 //! The NBD server: its listeners, its table of connections, and the lifecycle of exports.
 
 use crate::backend::{Backend, ExportId, Outcome, PieceId};
-use crate::connection::{Client, Connection, Shared};
+use crate::connection::{Client, Connection, Shared, Start};
 use crate::exports::{Export, ExportSpec, Exports, Transport};
+use crate::handover::{Handover, Peers, SharedExports};
 use crate::limits::{ACCEPT_PAUSE_NS, CONNECTIONS_MAX, PIECE_BYTES_MAX, SMALL_BUFFER_BYTES};
 use crate::proto::reply::Fault;
-use reactor::{BufMut, Completion, Done, Driver, Event, Handle, Op, Token};
+use reactor::{BufMut, Completion, Done, Driver, Event, Handle, Mailbox, Op, SetupError, Token};
 use std::collections::BTreeMap;
 
 /// `Token::value` holds one of these kinds, which determines what `Token::index` refers to.
@@ -13,6 +14,8 @@ const KIND_CONNECTION: u64 = 0;
 const KIND_LISTENER: u64 = 1;
 /// The close of a socket that was refused.
 const KIND_REFUSED: u64 = 2;
+/// The doorbell for connections that another server has handed over.
+const KIND_HANDOVER: u64 = 3;
 
 #[derive(Debug)]
 pub struct Server {
@@ -41,6 +44,19 @@ impl Server {
         }
     }
 
+    /// Makes the exports of this server reachable through the listeners of all servers that share the list, and theirs
+    /// through its own. Call it before the first export is added.
+    pub fn share_exports(
+        &mut self,
+        io: &mut dyn Driver,
+        shared: SharedExports,
+    ) -> Result<(), SetupError> {
+        assert!(self.exports.all.is_empty() && self.exports.peers.is_none());
+        let bell = io.doorbell(self.token(KIND_HANDOVER, 0))?;
+        self.exports.peers = Some(Peers::join(shared, Mailbox::new(CONNECTIONS_MAX, bell)));
+        Ok(())
+    }
+
     /// Accepts connections on a listening socket.
     pub fn listen(&mut self, io: &mut dyn Driver, listener: Handle, transport: Transport) {
         let index = u32::try_from(self.listeners.len()).expect("few listeners");
@@ -52,6 +68,9 @@ impl Server {
     pub fn add_export(&mut self, spec: ExportSpec) -> ExportId {
         let id = ExportId(self.next_export);
         self.next_export += 1;
+        if let Some(peers) = &self.exports.peers {
+            peers.publish(id, spec.clone());
+        }
         self.exports.all.insert(id, Export::new(spec));
         id
     }
@@ -76,6 +95,9 @@ impl Server {
             return Err(names);
         }
         self.exports.get_mut(export).is_leaving = true;
+        if let Some(peers) = &self.exports.peers {
+            peers.withdraw(export);
+        }
         self.finish_removal(export);
         Ok(())
     }
@@ -102,6 +124,11 @@ impl Server {
                 self.activate(token.index);
             }
             KIND_LISTENER => self.on_listener(io, token, event),
+            KIND_HANDOVER => {
+                while let Some(handover) = self.next_arrival() {
+                    self.resume_connection(io, handover);
+                }
+            }
             _ => {}
         }
     }
@@ -158,14 +185,12 @@ impl Server {
                     (Transport::Unix, Some(pid)) => format!("process {pid}"),
                     (Transport::Unix, None) => "a process in another PID namespace".to_owned(),
                 };
-                self.add_connection(
-                    io,
-                    Client {
-                        handle,
-                        transport,
-                        name,
-                    },
-                );
+                let client = Client {
+                    handle,
+                    transport,
+                    name,
+                };
+                self.add_connection(io, client, Start::accepted());
             }
             Event::Op { result, .. } => {
                 tracing::warn!(?result, "cannot accept an NBD connection");
@@ -177,7 +202,33 @@ impl Server {
         io.submit(token, Op::Accept { listener });
     }
 
-    fn add_connection(&mut self, io: &mut dyn Driver, client: Client) {
+    fn next_arrival(&self) -> Option<Handover> {
+        self.exports.peers.as_ref()?.arrivals.recv()
+    }
+
+    /// Continues the handshake of a connection that another server has handed over.
+    fn resume_connection(&mut self, io: &mut dyn Driver, handover: Handover) {
+        let name = handover.client_name;
+        let handle = match io.adopt(handover.socket) {
+            Ok(handle) => handle,
+            Err(error) => {
+                return tracing::warn!(client = name, why = %error, "refusing an NBD connection");
+            }
+        };
+        let client = Client {
+            handle,
+            transport: handover.transport,
+            name,
+        };
+        let start = Start {
+            handshake: handover.handshake,
+            unread: handover.unread,
+            remaining_ns: handover.remaining_ns,
+        };
+        self.add_connection(io, client, start);
+    }
+
+    fn add_connection(&mut self, io: &mut dyn Driver, client: Client, start: Start) {
         let free = (0..)
             .take(CONNECTIONS_MAX)
             .find(|index| !self.connections.contains_key(index));
@@ -193,8 +244,8 @@ impl Server {
         match admitted {
             Ok((index, buffers)) => {
                 let token = self.token(KIND_CONNECTION, index);
-                self.connections
-                    .insert(index, Connection::new(client, token, buffers, io.now_ns()));
+                let connection = Connection::new(client, token, buffers, start, io.now_ns());
+                self.connections.insert(index, connection);
                 self.activate(index);
             }
             Err(reason) => {

@@ -2,6 +2,7 @@
 
 mod client;
 mod fuzz;
+mod handover;
 mod handshake;
 mod isolation;
 mod requests;

@@ -303,7 +303,7 @@ pub trait Driver {
     /// Returns the current size of an open file or block device, in bytes.
     fn size_bytes(&self, file: Handle) -> Result<u64, Errno>;
 
-    /// Takes over an open descriptor: the ublk character device, or a listening socket.
+    /// Takes over an open descriptor: the ublk character device, or a socket.
     fn adopt(&mut self, fd: OwnedFd) -> Result<Handle, SetupError>;
 
     /// Returns the ID of the process that connected a Unix socket, or `None` for other sockets.
@@ -319,4 +319,10 @@ pub trait Driver {
 
     /// Creates a doorbell. Ringing it delivers [`Event::Rung`] with `token`.
     fn doorbell(&mut self, token: Token) -> Result<Doorbell, SetupError>;
+
+    /// Returns a second descriptor for a socket, which another reactor can [`adopt`](Self::adopt). The connection stays
+    /// open when the handle is closed. A driver without descriptors returns an error.
+    fn duplicate(&self, _socket: Handle) -> Result<OwnedFd, Errno> {
+        Err(Errno::BAD_HANDLE)
+    }
 }

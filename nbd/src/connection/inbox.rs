@@ -1,6 +1,7 @@
 //! The receive buffer of a connection.
 
 use reactor::BufMut;
+use std::collections::VecDeque;
 use std::ops::Range;
 
 #[derive(Debug)]
@@ -8,13 +9,17 @@ pub(super) struct Inbox {
     /// `None` while a receive operation owns the buffer.
     buffer: Option<BufMut>,
     unread: Range<usize>,
+    /// The bytes that another server received before it handed the connection over. They may not fit into the buffer,
+    /// which stays empty until they have been read.
+    carried: VecDeque<u8>,
 }
 
 impl Inbox {
-    pub(super) const fn new(buffer: BufMut) -> Self {
+    pub(super) fn new(buffer: BufMut, carried: Vec<u8>) -> Self {
         Self {
             buffer: Some(buffer),
             unread: 0..0,
+            carried: carried.into(),
         }
     }
 
@@ -23,11 +28,18 @@ impl Inbox {
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.unread.is_empty()
+        self.unread.is_empty() && self.carried.is_empty()
     }
 
     /// Lets `consume` take bytes from the front of what is unread.
     pub(super) fn read<T>(&mut self, consume: impl FnOnce(&mut &[u8]) -> T) -> T {
+        if !self.carried.is_empty() {
+            let mut input = &*self.carried.make_contiguous();
+            let result = consume(&mut input);
+            let remaining = input.len();
+            self.carried.drain(..self.carried.len() - remaining);
+            return result;
+        }
         let buffer = self.buffer.as_ref();
         let mut input = buffer.map_or(&[][..], |buffer| &buffer.bytes()[self.unread.clone()]);
         let result = consume(&mut input);
@@ -37,7 +49,8 @@ impl Inbox {
 
     /// Hands out the buffer for the next receive, once everything in it has been read.
     pub(super) fn lend(&mut self) -> Option<BufMut> {
-        self.buffer.take_if(|_| self.unread.is_empty())
+        let is_empty = self.is_empty();
+        self.buffer.take_if(|_| is_empty)
     }
 
     pub(super) fn refill(&mut self, buffer: BufMut, received_bytes: u32) {

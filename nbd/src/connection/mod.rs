@@ -7,13 +7,14 @@ mod session;
 
 use crate::backend::{Backend, ExportId, Outcome, PieceId};
 use crate::exports::{Exports, Member, Negotiation, Transport};
+use crate::handover::Handover;
 use crate::limits::{HANDSHAKE_NS, STALL_NS};
 use crate::proto::Violation;
 use crate::proto::handshake::{GREETING, Handshake, Progress};
 use crate::proto::reply::Fault;
 use inbox::Inbox;
 use outbox::Outbox;
-use reactor::{BufMut, Done, Driver, Errno, Event, Handle, Hangup, Op, TimerId, Token};
+use reactor::{BufMut, Done, Driver, Errno, Event, Handle, Hangup, Mailbox, Op, TimerId, Token};
 use session::Session;
 
 /// The state that all connections share.
@@ -58,6 +59,27 @@ pub(crate) struct Client {
     pub(crate) name: String,
 }
 
+/// The point of the handshake at which a connection begins on this server.
+#[derive(Debug)]
+pub(crate) struct Start {
+    pub(crate) handshake: Handshake,
+    /// The bytes that another server has received and not consumed.
+    pub(crate) unread: Vec<u8>,
+    /// The time that remains for the handshake.
+    pub(crate) remaining_ns: u64,
+}
+
+impl Start {
+    /// Returns the start of a connection that has just been accepted.
+    pub(crate) fn accepted() -> Self {
+        Self {
+            handshake: Handshake::default(),
+            unread: Vec::new(),
+            remaining_ns: HANDSHAKE_NS,
+        }
+    }
+}
+
 #[derive(Debug)]
 pub(crate) struct Connection {
     pub(crate) client: Client,
@@ -67,8 +89,8 @@ pub(crate) struct Connection {
     phase: Phase,
     inbox: Inbox,
     outbox: Outbox,
-    /// When it was accepted, and when the last receive and the last send were submitted.
-    accepted_ns: u64,
+    handshake_deadline_ns: u64,
+    /// When the last receive and the last send were submitted.
     receive_ns: u64,
     send_ns: u64,
     /// Armed only while the server waits for the client, so that an idle connection causes no wake-ups.
@@ -80,18 +102,22 @@ impl Connection {
         client: Client,
         token: Token,
         [receive, send]: [BufMut; 2],
+        start: Start,
         now_ns: u64,
     ) -> Self {
         let mut outbox = Outbox::new(send);
-        outbox.headers.extend(GREETING);
+        // A connection that was handed over has had its greeting.
+        if !start.handshake.has_deferred_option() {
+            outbox.headers.extend(GREETING);
+        }
         Self {
             client,
             token,
             socket: Socket::Open,
-            phase: Phase::Handshake(Handshake::default()),
-            inbox: Inbox::new(receive),
+            phase: Phase::Handshake(start.handshake),
+            inbox: Inbox::new(receive, start.unread),
             outbox,
-            accepted_ns: now_ns,
+            handshake_deadline_ns: now_ns + start.remaining_ns,
             receive_ns: now_ns,
             send_ns: now_ns,
             timer: None,
@@ -103,6 +129,10 @@ impl Connection {
             Phase::Handshake(_) => None,
             Phase::Transmission(session) => Some(session),
         }
+    }
+
+    fn has_deferred_option(&self) -> bool {
+        matches!(&self.phase, Phase::Handshake(handshake) if handshake.has_deferred_option())
     }
 
     pub(crate) fn export(&self) -> Option<ExportId> {
@@ -225,11 +255,12 @@ impl Connection {
         shared: &mut Shared<'_>,
     ) -> Result<Pause, Violation> {
         loop {
+            let needs_input = self.inbox.is_empty() && !self.has_deferred_option();
             let handshake = match &mut self.phase {
                 Phase::Transmission(session) => {
                     return session.receive(io, shared, &mut self.inbox, &self.outbox);
                 }
-                Phase::Handshake(_) if self.inbox.is_empty() => return Ok(Pause::Input),
+                Phase::Handshake(_) if needs_input => return Ok(Pause::Input),
                 Phase::Handshake(_) if self.outbox.is_full() => return Ok(Pause::Limit),
                 Phase::Handshake(handshake) => handshake,
             };
@@ -244,6 +275,7 @@ impl Connection {
                     socket: Some(self.client.handle),
                 },
                 joined: None,
+                other_owner: None,
             };
             let out = &mut self.outbox.headers;
             match self
@@ -251,6 +283,14 @@ impl Connection {
                 .read(|input| handshake.receive(input, &mut negotiation, out))?
             {
                 Progress::Negotiating => {}
+                Progress::Elsewhere => {
+                    let owner = negotiation.other_owner.expect("it was looked up");
+                    // Earlier replies are sent first. The end of that send drives the connection again.
+                    if self.outbox.is_empty() && !self.outbox.is_sending() {
+                        self.hand_over(io, shared.exports, &owner);
+                    }
+                    return Ok(Pause::Input);
+                }
                 Progress::Aborted => return Ok(Pause::Disconnect),
                 Progress::Agreed(terms) => {
                     let export = negotiation.joined.expect("it has joined");
@@ -266,6 +306,35 @@ impl Connection {
                 }
             }
         }
+    }
+
+    /// Passes the connection to the server that has its export, and closes this server's descriptor. No send or receive
+    /// may be in flight.
+    fn hand_over(&mut self, io: &mut dyn Driver, exports: &mut Exports, owner: &Mailbox<Handover>) {
+        assert!(!self.inbox.is_receiving() && !self.outbox.is_sending());
+        let Phase::Handshake(handshake) = &mut self.phase else {
+            unreachable!("a connection is handed over during its handshake")
+        };
+        let socket = match io.duplicate(self.client.handle) {
+            Ok(socket) => socket,
+            Err(errno) => {
+                let reason = format!("cannot pass it to the reactor of its export: {errno}");
+                return self.drop_client(io, exports, &reason);
+            }
+        };
+        let handover = Handover {
+            socket,
+            transport: self.client.transport,
+            client_name: self.client.name.clone(),
+            handshake: std::mem::take(handshake),
+            unread: self.inbox.read(|input| std::mem::take(input).to_vec()),
+            remaining_ns: self.handshake_deadline_ns.saturating_sub(io.now_ns()),
+        };
+        if owner.send(handover).is_err() {
+            let reason = "too many connections are waiting for the reactor of its export";
+            return self.drop_client(io, exports, &reason);
+        }
+        self.close(io, exports);
     }
 
     fn reply(&mut self, io: &mut dyn Driver, exports: &mut Exports) {
@@ -285,7 +354,9 @@ impl Connection {
             self.send_ns = io.now_ns();
             io.submit(self.token, Op::Send { socket, parts });
         }
+        // The bytes after a deferred option are left in the socket for the server that answers it.
         if self.socket == Socket::Open
+            && !self.has_deferred_option()
             && let Some(buffer) = self.inbox.lend()
         {
             self.receive_ns = io.now_ns();
@@ -309,7 +380,7 @@ impl Connection {
     fn deadline(&self) -> Option<(u64, &'static str)> {
         let Some(session) = self.session() else {
             return Some((
-                self.accepted_ns + HANDSHAKE_NS,
+                self.handshake_deadline_ns,
                 "the handshake took more than 10 s",
             ));
         };

@@ -45,7 +45,10 @@ pub(crate) const ALLOCATION_CONTEXT_ID: u32 = 1;
 
 /// The exports that a connection can reach.
 pub(crate) trait Directory {
-    fn names(&self) -> Vec<&str>;
+    fn names(&self) -> Vec<String>;
+
+    /// Returns whether the export belongs to the server of another reactor.
+    fn is_elsewhere(&mut self, name: &[u8]) -> bool;
 
     fn describe(&self, name: &[u8]) -> Option<Geometry>;
 
@@ -58,6 +61,8 @@ pub(crate) enum Progress {
     Negotiating,
     /// The client has joined an export, and requests follow.
     Agreed(Terms),
+    /// The option names an export of another server. It is not answered, and the next call handles it again.
+    Elsewhere,
     /// The client has ended the handshake without an export.
     Aborted,
 }
@@ -92,6 +97,8 @@ impl Replies<'_> {
 pub(crate) struct Handshake {
     /// The part of the next message that has arrived.
     message: Vec<u8>,
+    /// `message` is a complete option that was left for another server.
+    is_deferred: bool,
     client_flags: Option<u32>,
     structured_replies: bool,
     /// The export for which the client has selected `base:allocation`.
@@ -99,6 +106,11 @@ pub(crate) struct Handshake {
 }
 
 impl Handshake {
+    /// Returns whether an option is waiting for its answer, so that [`Self::receive`] needs no further input.
+    pub(crate) const fn has_deferred_option(&self) -> bool {
+        self.is_deferred
+    }
+
     /// Consumes `input` up to the end of one message at most, and appends the replies to `out`.
     pub(crate) fn receive(
         &mut self,
@@ -125,6 +137,11 @@ impl Handshake {
         }
         if !gather(&mut self.message, input, OPTION_HEADER_BYTES + len as usize) {
             return Ok(Progress::Negotiating);
+        }
+        let name = export_named_by(option, &self.message[OPTION_HEADER_BYTES..]);
+        self.is_deferred = name.is_some_and(|name| exports.is_elsewhere(name));
+        if self.is_deferred {
+            return Ok(Progress::Elsewhere);
         }
         let message = std::mem::take(&mut self.message);
         let data = &message[OPTION_HEADER_BYTES..];
@@ -168,7 +185,7 @@ impl Handshake {
             OPT_INFO | OPT_GO => return self.info(data, exports, replies),
             OPT_LIST | OPT_STRUCTURED_REPLY if !data.is_empty() => return Err(Refusal::malformed()),
             OPT_LIST => {
-                for name in exports.names().into_iter().map(str::as_bytes) {
+                for name in exports.names().iter().map(String::as_bytes) {
                     replies.push(REP_SERVER, &[&len_of(name), name]);
                 }
             }
@@ -270,6 +287,15 @@ impl Handshake {
             structured_replies: self.structured_replies,
             block_status: self.allocation_of.as_deref() == Some(name),
         })
+    }
+}
+
+/// Returns the name of the export that an option refers to, if there is one.
+fn export_named_by(option: u32, data: &[u8]) -> Option<&[u8]> {
+    match option {
+        OPT_EXPORT_NAME => Some(data),
+        OPT_INFO | OPT_GO | OPT_LIST_META_CONTEXT | OPT_SET_META_CONTEXT => Fields(data).string(),
+        _ => None,
     }
 }
 

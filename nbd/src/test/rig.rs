@@ -1,7 +1,9 @@
 //! The fixture of the NBD server's tests. It runs the real server with simulated sockets, which are in-memory byte
 //! queues, and with a mock storage backend whose operations complete when the test completes them.
 
-use crate::{Backend, ExportId, ExportSpec, Fault, Outcome, Piece, PieceId, Server, Transport};
+use crate::{
+    Backend, ExportId, ExportSpec, Fault, Outcome, Piece, PieceId, Server, SharedExports, Transport,
+};
 use reactor::{
     Arena, ArenaConfig, Completion, Counters, Done, Doorbell, Driver, Errno, Event, FileInfo,
     Handle, Hangup, Op, OpId, OpenFile, SetupError, TimerId, Token,
@@ -10,6 +12,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 pub(super) const SIZE_BYTES: u64 = 200 << 20;
 pub(super) const SECOND_NS: u64 = 1_000_000_000;
@@ -36,6 +40,8 @@ pub(super) struct Io {
     backlog: [VecDeque<u32>; 2],
     /// The maximum number of bytes that one receive returns.
     pub(super) receive_bytes: usize,
+    /// The token of the doorbell, and whether it has been rung.
+    doorbell: Option<(Token, Arc<AtomicBool>)>,
 }
 
 impl Io {
@@ -94,6 +100,12 @@ impl Io {
 
     fn completions(&mut self) -> Vec<Completion> {
         let mut done = Vec::new();
+        if let Some((token, rung)) = &self.doorbell
+            && rung.swap(false, Ordering::Relaxed)
+        {
+            let (token, event) = (*token, Event::Rung);
+            done.push(Completion { token, event });
+        }
         for (token, mut op) in std::mem::take(&mut self.ops) {
             match self.perform(&mut op) {
                 Some(result) => done.push(Completion {
@@ -154,7 +166,19 @@ impl Driver for Io {
         unreachable!("no files")
     }
     fn adopt(&mut self, _: OwnedFd) -> Result<Handle, SetupError> {
-        unreachable!("no descriptors")
+        let index = self.sockets.len().try_into().unwrap();
+        self.sockets.push(Socket::default());
+        let generation = 0;
+        Ok(Handle { index, generation })
+    }
+    /// Returns a placeholder. The adopted socket is a new one, on which the test continues as the same client.
+    fn duplicate(&self, socket: Handle) -> Result<OwnedFd, Errno> {
+        for (_, op) in &self.ops {
+            if let Op::Recv { socket: busy, .. } | Op::Send { socket: busy, .. } = op {
+                assert_ne!(*busy, socket);
+            }
+        }
+        Ok(std::io::pipe().unwrap().0.into())
     }
     fn peer_pid(&self, socket: Handle) -> Option<u32> {
         Some(socket.index)
@@ -172,8 +196,10 @@ impl Driver for Io {
             _ => Hangup::None,
         }
     }
-    fn doorbell(&mut self, _: Token) -> Result<Doorbell, SetupError> {
-        unreachable!("no other threads")
+    fn doorbell(&mut self, token: Token) -> Result<Doorbell, SetupError> {
+        let rung = Arc::new(AtomicBool::new(false));
+        self.doorbell = Some((token, Arc::clone(&rung)));
+        Ok(Doorbell::new(move || rung.store(true, Ordering::Relaxed)))
     }
 }
 
@@ -241,6 +267,11 @@ impl Rig {
     /// Creates a rig with these exports: "disk" and "other" with 512-byte sectors, "large" with 4096, "view" read-only,
     /// and "remote" on TCP.
     pub(super) fn with(arena: Arena) -> Self {
+        Self::sharing(arena, None)
+    }
+
+    /// Like [`Self::with`], for a server that may share its exports with others.
+    pub(super) fn sharing(arena: Arena, shared: Option<SharedExports>) -> Self {
         let mut io = Io {
             arena,
             now_ns: 0,
@@ -250,8 +281,12 @@ impl Rig {
             sockets: vec![Socket::default(), Socket::default()],
             backlog: Default::default(),
             receive_bytes: usize::MAX,
+            doorbell: None,
         };
         let mut server = Server::new(1);
+        if let Some(shared) = shared {
+            server.share_exports(&mut io, shared).unwrap();
+        }
         server.listen(
             &mut io,
             Handle {

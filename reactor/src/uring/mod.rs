@@ -354,4 +354,9 @@ impl Driver for UringDriver {
     fn doorbell(&mut self, token: Token) -> Result<Doorbell, SetupError> {
         Ok(self.doorbells.add(token))
     }
+
+    fn duplicate(&self, socket: Handle) -> Result<OwnedFd, Errno> {
+        let open = self.handles.get(socket).ok_or(Errno::BAD_HANDLE)?;
+        open.fd.try_clone().map_err(|error| Errno::of(&error))
+    }
 }
