@@ -1,9 +1,10 @@
 //! Attaches and detaches volumes on a client host, from metad's desired state to a usable device.
 //!
 //! [`Host`] decides when to ask metad for a volume, retry an attach, take over from an earlier process, and detach.
-//! [`AttachedVolumes`] holds the attached volumes, and a [`FrontEnd`] makes them usable, for example as block devices.
-//! The front end's IO requests reach a volume through the [`Gate`]. clientd and the simulator run all of these; only
-//! the front end differs.
+//! It also chooses the reactor (IO thread) of each volume.
+//! [`AttachedVolumes`] holds the volumes of one reactor, and a [`FrontEnd`] makes them usable, for example as block
+//! devices. The front end's IO requests reach a volume through the [`Gate`]. clientd and the simulator run all of
+//! these; only the front end differs.
 //!
 //! [`Host::step`] takes an [`Event`] and produces [`Effect`]s. It reads no clock and performs no IO. The caller must:
 //!

@@ -56,6 +56,16 @@ qemu_kill() {
     exec 3>&-
 }
 
+set_reactors() { sed -i -e '/^reactors = /d' -e "1i reactors = $1" "$cluster/clientd.toml"; }
+metrics() (
+    address=$(sed -n 's/^metrics_listen = "\(.*\)"/\1/p' "$cluster/clientd.toml")
+    exec 4<> "/dev/tcp/${address%:*}/${address#*:}"
+    printf 'GET /metrics HTTP/1.0\r\n\r\n' >&4
+    timeout $limit_s cat <&4
+)
+# placement_is INDEX...: these are the reactors of all attached volumes, in ascending order.
+placement_is() { [ "$(metrics | awk '/^ubs_volume_reactor/ { print $2 }' | sort -n | xargs)" = "$*" ]; }
+
 # ---- cases -------------------------------------------------------------------------------------
 
 copies() {
@@ -179,9 +189,40 @@ views_and_growth() {
     detach growing
 }
 
-cases=(copies holes_read_as_zeroes small_sectors restart_loses_no_write lost_writes_close_the_export tcp_and_malformed_input views_and_growth)
+# Volumes are spread over the reactors, and keep their data when clientd restarts with any number of reactors. The
+# writes of the connected client are not flushed.
+reactors_share_the_volumes() {
+    local left right step round=0 expected
+    left=$(new_volume left 16MiB)
+    right=$(new_volume right 16MiB)
+    placement_is 0 0 1 || fail "the volumes are not on both reactors: $(metrics | grep ubs_volume_reactor)"
+    must nbdinfo --list "$left"
+    [ "$(grep -c '^export="\(left\|right\|idle\)"' "$work/out")" = 3 ] || fail "not all exports are listed"
+    qemu_start left
+    for step in '2:0 0 1' '1:0 0 0' '3:0 1 2' '2:0 0 1'; do
+        round=$((round + 1)) expected=${step#*:}
+        qemu_do write -P $round ${round}M 1M
+        must qemu-io -f raw -c "write -P 2$round ${round}M 1M" "$right"
+        dev kill clientd
+        set_reactors "${step%:*}"
+        dev start clientd
+        wait_for "the volumes to be on reactors $expected" placement_is "$expected"
+        wait_for "the export" nbdinfo "$right"
+        qemu_do read -P $round ${round}M 1M
+        must qemu-io -f raw -c "read -P 2$round ${round}M 1M" "$right"
+    done
+    qemu_kill
+    must ubsctl snapshot create left@both right@both
+    detach left
+    detach right
+}
+
+cases=(reactors_share_the_volumes copies holes_read_as_zeroes small_sectors restart_loses_no_write lost_writes_close_the_export
+    tcp_and_malformed_input views_and_growth)
 [ $# = 0 ] || cases=("$@")
 start_cluster 1GiB
+# clientd has two reactors. This volume takes the first, so that connections to the next volume are handed over.
+new_volume idle 4MiB > /dev/null
 for name in "${cases[@]}"; do
     began=$SECONDS
     "$name"

@@ -37,7 +37,7 @@ pub const PRESENCE_REGIONS: u32 = 16;
 pub const MARKS_PER_COMMAND_MAX: usize = 6_500;
 /// The minimum interval between two progress reports of a resilver.
 pub const PROGRESS_MS: u64 = 500;
-/// The maximum number of digest requests in flight to a store, from all volumes of this host. One runs and one is
+/// The maximum number of digest requests in flight to a store, from all volumes of one reactor. One runs and one is
 /// queued, so that the commands behind them do not wait for long.
 pub const HASHES_MAX: usize = 2;
 

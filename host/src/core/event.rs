@@ -60,7 +60,8 @@ pub enum Effect {
     /// Remove the volume's device if an earlier process left one, because programs that have it open would hang
     /// forever. Ends in [`VolumeEvent::Cleared`].
     Clear(VolumeId),
-    /// Send a request to the volume's front end.
+    /// Send a request to the volume's front end, on the reactor that [`crate::Host::reactor_of`] returns after this
+    /// step.
     Request(VolumeId, Request),
 }
 

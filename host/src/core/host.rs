@@ -2,29 +2,41 @@
 //! attach, retry, take over and detach.
 
 use super::event::{Effect, Event, Request, VolumeEvent};
+use super::placement;
 use super::volume_state::{Attachment, Stage, VolumeState};
 use control_api::{VolumeHealth, VolumeReport};
 use control_state::DesiredAttachment;
 use shardmap::grant::AttachGrant;
 use shardmap::units::{Epoch, Moment, StoreId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
+use std::num::NonZeroUsize;
 
 /// The state of a client host since its process started.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug)]
 pub struct Host {
+    reactors: NonZeroUsize,
     desired: BTreeMap<VolumeId, DesiredAttachment>,
     volumes: BTreeMap<VolumeId, VolumeState>,
     /// Volumes that may have a device of an earlier process. The list is kept until metad has sent the desired state.
     leftovers: Vec<VolumeId>,
 }
 
+impl Default for Host {
+    /// Creates a host with one reactor and no devices of earlier processes.
+    fn default() -> Self {
+        Self::new(NonZeroUsize::MIN, Vec::new())
+    }
+}
+
 impl Host {
     /// Creates a host without attachments. `leftovers` lists the volumes for which earlier processes may have left
     /// devices.
-    pub fn new(leftovers: Vec<VolumeId>) -> Self {
+    pub const fn new(reactors: NonZeroUsize, leftovers: Vec<VolumeId>) -> Self {
         Self {
+            reactors,
+            desired: BTreeMap::new(),
+            volumes: BTreeMap::new(),
             leftovers,
-            ..Self::default()
         }
     }
 
@@ -53,8 +65,18 @@ impl Host {
     }
 
     pub fn attached(&self, volume: VolumeId) -> Option<Epoch> {
+        Some(self.attachment_of(volume)?.epoch)
+    }
+
+    /// Returns the index of the reactor that serves an attached volume. It stays the same from [`Request::Attach`]
+    /// until the reactor reports that it no longer has the volume.
+    pub fn reactor_of(&self, volume: VolumeId) -> Option<usize> {
+        Some(self.attachment_of(volume)?.reactor)
+    }
+
+    fn attachment_of(&self, volume: VolumeId) -> Option<&Attachment> {
         match &self.volumes.get(&volume)?.stage {
-            Stage::Attached(attachment) => Some(attachment.epoch),
+            Stage::Attached(attachment) => Some(attachment),
             Stage::Requesting | Stage::Clearing(_) | Stage::Releasing(_) | Stage::BackingOff => {
                 None
             }
@@ -383,10 +405,12 @@ impl Host {
             let reason = "it was detached by force before the grant arrived";
             return self.back_off(now, volume, reason.to_owned());
         }
+        let in_use = self.volumes.keys().filter_map(|v| self.reactor_of(*v));
+        let reactor = placement::least_loaded(self.reactors, in_use);
         let Some(state) = self.volumes.get_mut(&volume) else {
             return;
         };
-        state.enter(Stage::Attached(Attachment::new(&grant)), None);
+        state.enter(Stage::Attached(Attachment::new(&grant, reactor)), None);
         out.push(Effect::Request(volume, Request::Attach(Box::new(grant))));
         if self.is_wanted(volume) {
             self.pass_changes(volume, out);

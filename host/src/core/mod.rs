@@ -4,6 +4,7 @@
 pub(crate) mod block_locks;
 mod event;
 mod host;
+mod placement;
 pub(crate) mod sectors;
 mod takeover;
 #[cfg(test)]

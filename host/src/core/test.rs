@@ -10,6 +10,9 @@ use shardmap::grant::{AttachGrant, SliceAddress};
 use shardmap::map::{Shape, VolumeMap};
 use shardmap::replica_set::ReplicaSet;
 use shardmap::units::{Epoch, MembershipSeq, Moment, Nsid, ServerId, StoreId, VolumeId};
+use std::num::NonZeroUsize;
+
+mod placement;
 
 const VOLUME: VolumeId = VolumeId([7; 16]);
 const EPOCH: Epoch = Epoch(1);
@@ -307,12 +310,12 @@ fn a_leftover_device_is_removed_unless_its_volume_is_wanted() {
     ];
     for (desired, expected) in cases {
         let mut fixture = Fixture::new(true);
-        fixture.host = Host::new(vec![VOLUME]);
+        fixture.host = Host::new(NonZeroUsize::MIN, vec![VOLUME]);
         let effects = fixture.step(Event::Desired(desired.into_iter().collect()));
         assert_eq!(effects, expected);
     }
     let mut fixture = Fixture::new(true);
-    fixture.host = Host::new(vec![VOLUME]);
+    fixture.host = Host::new(NonZeroUsize::MIN, vec![VOLUME]);
     fixture.step(Event::Desired(Vec::new()));
     assert_eq!(fixture.on(VolumeEvent::Cleared(Ok(()))), [], "no report");
     assert_eq!(fixture.host.reports(), []);

@@ -53,6 +53,8 @@ pub(crate) enum Stage {
 #[derive(Clone, Debug)]
 pub(crate) struct Attachment {
     pub(crate) epoch: Epoch,
+    /// The index of the reactor that serves the volume.
+    pub(crate) reactor: usize,
     pub(crate) generations: Option<VolumeGenerations>,
     pub(crate) size_blocks: u64,
     pub(crate) slices: Vec<SliceAddress>,
@@ -65,9 +67,10 @@ pub(crate) struct Attachment {
 }
 
 impl Attachment {
-    pub(crate) fn new(granted: &AttachGrant) -> Self {
+    pub(crate) fn new(granted: &AttachGrant, reactor: usize) -> Self {
         Self {
             epoch: granted.epoch,
+            reactor,
             generations: None,
             size_blocks: granted.map.size_blocks,
             slices: granted.slices.clone(),

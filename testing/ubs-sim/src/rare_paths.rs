@@ -107,6 +107,9 @@ rare! {
     GroupAborted = "group snapshot aborted", true;
     /// A part of a group snapshot was cloned for hosts to use.
     NeighbourCloned = "clone of a group snapshot created", true;
+    BothReactorsServed = "both reactors of a host served volumes", true;
+    /// The volumes of a group snapshot were on different reactors of one host when it became complete.
+    GroupAcrossReactors = "group snapshot across the reactors of a host", false;
     CloneGrown = "clone grown", false;
     /// A volume of 256 GiB or more was used, on small stores.
     HugeVolume = "request to a volume of 256 GiB or more", true;

@@ -15,6 +15,7 @@ mod growth;
 mod health;
 mod host;
 mod host_control;
+mod host_reactors;
 mod inbox;
 mod leader;
 mod log_cost;
@@ -114,11 +115,12 @@ fn servers_of(world: &mut SimWorld, disk_layout: &DiskLayout) -> Vec<Server> {
     servers
 }
 
-fn hosts_of(world: &mut SimWorld, plan: &Plan) -> Vec<Host> {
-    let hosts = (0..plan.hosts).map(|n| Host::new(world.add_node(), n));
+fn hosts_of(world: &mut SimWorld, plan: &Plan, seed: u64) -> Vec<Host> {
+    let hosts =
+        (0..plan.hosts).map(|n| Host::new(std::array::from_fn(|_| world.add_node()), n, seed));
     let hosts: Vec<Host> = hosts.collect();
     if let Some(arena) = plan.host_buffers.map(ArenaConfig::of) {
-        let nodes = hosts.iter().map(|host| host.node);
+        let nodes = hosts.iter().flat_map(|host| host.nodes);
         nodes.for_each(|node| world.set_arena(node, arena));
     }
     hosts
@@ -235,7 +237,7 @@ impl Sim {
         let (control_prng, load_prng, fault_prng) =
             (world.fork_prng(), world.fork_prng(), world.fork_prng());
         let servers = servers_of(&mut world, &disk_layout);
-        let hosts = hosts_of(&mut world, &plan);
+        let hosts = hosts_of(&mut world, &plan, seed);
         let growths = Growths::draw(seed, &mut world);
         let clones = Clones::draw(seed, &mut world);
         let scripts = Scripts::draw(Prng::new(seed ^ SCRIPT_SALT));
@@ -601,7 +603,7 @@ impl Sim {
             return None;
         };
         let host = &self.hosts[index];
-        (host.is_up() && self.world.is_suspended(host.node)).then_some(index)
+        (host.is_up() && self.is_host_suspended(index)).then_some(index)
     }
 
     pub(crate) fn operate(&mut self) {

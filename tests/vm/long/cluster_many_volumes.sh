@@ -1,6 +1,6 @@
 #!/bin/sh
 # A host attaches many volumes. Each device has its own data, also after clientd and a storage server are killed, and
-# the host can detach all of them.
+# the host can detach all of them. clientd has two reactors, and is then restarted with one.
 # UBS_TEST_VOLUMES: the number of volumes.
 # vm: build=metad build=storaged build=clientd build=ubsctl mem=4G limit=1800 disk=4G,serial=cluster
 # vm: file=tests/vm/guest/cluster.sh:/usr/lib/ubs/cluster.sh
@@ -12,6 +12,7 @@ modprobe ublk_drv ublks_max=256
 new_cluster --metads 1
 # With the default of 128 requests per volume, the host would reach its limit before all are attached.
 printf '\n[ublk]\nqueue_depth = 32\n' >> $dir/clientd.toml
+sed -i '1i reactors = 2' $dir/clientd.toml
 ubsctl dev stop --dir $dir clientd > /dev/null
 ubsctl dev start --dir $dir clientd > /dev/null
 
@@ -45,6 +46,13 @@ ubsctl dev start --dir $dir clientd > /dev/null
 ubsctl dev start --dir $dir storaged2 > /dev/null
 holds_its_own
 wait_for 600 "all volumes to be fully replicated again" all_online
+
+say "a clientd with one reactor takes over all devices"
+ubsctl dev kill --dir $dir clientd > /dev/null
+sed -i '/^reactors = /d' $dir/clientd.toml
+ubsctl dev start --dir $dir clientd > /dev/null
+holds_its_own
+wait_for 600 "all volumes to be online with one reactor" all_online
 
 say "all are detached"
 for i in $(seq "$volumes"); do ubsctl volume detach v$i > /dev/null || lose "detach v$i"; done

@@ -1,7 +1,7 @@
 #!/bin/sh
 # Devices keep their names across a reboot, in whatever order the volumes are attached: both /dev/ublkbN and the links
 # that udev creates from clientd's records. Two volumes are mounted by each kind of name. After a power cut, every mount
-# point has the same volume again.
+# point has the same volume again. clientd has two reactors, which must agree on the numbers.
 # vm: build=metad build=storaged build=clientd build=ubsctl mem=3G limit=600 disk=4G,serial=cluster alone tool=udevadm
 # vm: file=tests/vm/guest/cluster.sh:/usr/lib/ubs/cluster.sh file=deploy/udev/61-ublkstor.rules:/usr/lib/udev/rules.d/61-ublkstor.rules
 . /usr/lib/ubs/prelude.sh
@@ -20,6 +20,9 @@ mkfs.ext4 -q -F /dev/disk/by-serial/cluster
 mount_cluster
 start_udev
 cluster_up --metads 1
+sed -i '1i reactors = 2' $dir/clientd.toml
+ubsctl dev stop --dir $dir clientd > /dev/null
+ubsctl dev start --dir $dir clientd > /dev/null
 for v in a b; do ubsctl volume create $v --size 64MiB --wait; done
 # Attach the volume with the higher ID first. Otherwise the device numbers could match by chance.
 for v in $(for v in a b; do echo "$(ubsctl volume show $v -o json | field id) $v"; done | sort -r | cut -d' ' -f2); do
@@ -32,6 +35,15 @@ for v in $(for v in a b; do echo "$(ubsctl volume show $v -o json | field id) $v
     mount /dev/ublkstor/$v /mnt/$v
     echo $v > /mnt/$v/whose
     echo "$v $dev" >> /mnt/cluster/attached
+done
+
+grep 'assigned to a reactor' $dir/clientd.log | grep -q 'reactor=1' || lose "no volume is on the second reactor"
+
+say "a new clientd takes over the devices of both reactors"
+ubsctl dev kill --dir $dir clientd > /dev/null
+ubsctl dev start --dir $dir clientd > /dev/null
+for v in a b; do
+    dd if=/dev/ublkstor/$v of=/dev/null bs=4k count=1 iflag=direct 2> /dev/null || lose "read $v after the restart"
 done
 
 say "detaching a volume removes its link"

@@ -1,12 +1,11 @@
-//! Runs the data path of clientd on the reactor thread, a single-threaded `io_uring` event loop. It routes IO
+//! Runs the data path of clientd on a reactor thread, a single-threaded `io_uring` event loop. It routes IO
 //! completions to the attached volumes and their devices, and exchanges messages with the control thread.
 
 use crate::channels::{ControlSender, ToReactor};
 use crate::front_ends::FrontEnds;
-use crate::metrics;
+use crate::metrics::ReactorMetrics;
 use host::AttachedVolumes;
 use reactor::{App, Completion, Driver, Event, Mailbox, Token};
-use std::sync::Arc;
 
 /// The retry interval for messages that did not fit into the channel to the control thread.
 const RETRY_INTERVAL_NS: u64 = 5_000_000;
@@ -25,7 +24,7 @@ pub(crate) const OWNER_NBD: u8 = 5;
 pub(crate) const CONTROL_TOKEN: Token = Token::of(OWNER_CONTROL);
 
 pub(crate) struct Clientd {
-    requests: Arc<Mailbox<ToReactor>>,
+    requests: Mailbox<ToReactor>,
     control: ControlSender,
     /// A timer is armed to retry the messages to the control thread.
     retry_armed: bool,
@@ -35,7 +34,7 @@ pub(crate) struct Clientd {
 impl Clientd {
     /// Creates the application. The control thread's messages arrive in `requests`.
     pub(crate) fn new(
-        requests: Arc<Mailbox<ToReactor>>,
+        requests: Mailbox<ToReactor>,
         control: ControlSender,
         attached: AttachedVolumes<FrontEnds>,
     ) -> Self {
@@ -53,8 +52,8 @@ impl Clientd {
             ToReactor::Wanted(volumes) => self.attached.front_end_mut().nbd.set_wanted(&volumes),
             ToReactor::Metad(answer) => self.attached.on_metad(io, answer),
             ToReactor::Metrics(answer) => {
-                let registry = metrics::registry(self.attached.volumes(), io.counters());
-                drop(answer.send(registry));
+                let metrics = ReactorMetrics::of(self.attached.volumes(), io.counters());
+                drop(answer.send(metrics));
             }
         }
     }

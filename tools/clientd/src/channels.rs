@@ -1,13 +1,16 @@
-//! The message channels between the control thread and the reactor thread.
+//! The message channels between the control thread and the reactor threads.
 //!
-//! Both directions are bounded, and neither loses messages. The control thread waits while the reactor's mailbox is
-//! full. The reactor never waits; it queues the messages that do not fit.
+//! Both directions are bounded, and neither loses messages. The control thread waits while a reactor's mailbox is
+//! full. A reactor never waits; it queues the messages that do not fit.
 
+use crate::metrics::{self, ReactorMetrics};
+use crate::nbd_front_end::NbdShared;
 use host::{Notice, Request, VolumeEvent};
 use prometheus_client::registry::Registry;
 use reactor::Mailbox;
 use shardmap::units::VolumeId;
 use std::collections::{BTreeSet, VecDeque};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::TrySendError;
@@ -15,7 +18,7 @@ use tokio::sync::oneshot;
 use volume::MetadAnswer;
 
 pub(crate) const TO_REACTOR_MAX: usize = 1024;
-/// The capacity of the channel to the control thread. The reactor queues further messages itself.
+/// The capacity of the channel to the control thread. A reactor queues further messages itself.
 pub(crate) const TO_CONTROL_MAX: usize = 4096;
 /// How long the control thread waits before it retries a full mailbox.
 const RETRY_INTERVAL: Duration = Duration::from_millis(1);
@@ -28,11 +31,54 @@ pub(crate) enum ToReactor {
     Wanted(BTreeSet<VolumeId>),
     Metad(MetadAnswer),
     /// A request for the current metrics.
-    Metrics(oneshot::Sender<Registry>),
+    Metrics(oneshot::Sender<ReactorMetrics>),
 }
 
-/// Sends a message to the reactor, waiting while its mailbox is full.
-pub(crate) async fn send(mailbox: &Mailbox<ToReactor>, mut message: ToReactor) {
+/// The control thread's ends of the channels to the reactors.
+#[derive(Clone, Debug)]
+pub(crate) struct Reactors {
+    mailboxes: Arc<[Mailbox<ToReactor>]>,
+    nbd: NbdShared,
+}
+
+impl Reactors {
+    pub(crate) fn new(mailboxes: Vec<Mailbox<ToReactor>>, nbd: NbdShared) -> Self {
+        let mailboxes = mailboxes.into();
+        Self { mailboxes, nbd }
+    }
+
+    pub(crate) async fn send(&self, reactor: usize, message: ToReactor) {
+        send(&self.mailboxes[reactor], message).await;
+    }
+
+    /// Tells all reactors which volumes are wanted on this host, and deletes the NBD records of the others.
+    pub(crate) async fn set_wanted(&self, wanted: &BTreeSet<VolumeId>) {
+        for mailbox in &*self.mailboxes {
+            send(mailbox, ToReactor::Wanted(wanted.clone())).await;
+        }
+        // The reactors do not delete the records themselves, because a reactor that lags behind would apply an old list
+        // to the new records of another.
+        self.nbd.forget_unwanted(wanted);
+    }
+
+    /// Collects the metrics of all reactors, one after another.
+    pub(crate) async fn scrape(&self) -> Registry {
+        let mut all = Vec::new();
+        for mailbox in &*self.mailboxes {
+            let (answer, answered) = oneshot::channel();
+            send(mailbox, ToReactor::Metrics(answer)).await;
+            match answered.await {
+                Ok(metrics) => all.push(metrics),
+                // The reactor is exiting, and so is the program.
+                Err(_) => return Registry::default(),
+            }
+        }
+        metrics::registry(&all)
+    }
+}
+
+/// Sends a message to a reactor, waiting while its mailbox is full.
+async fn send(mailbox: &Mailbox<ToReactor>, mut message: ToReactor) {
     while let Err(back) = mailbox.send(message) {
         message = back;
         tokio::time::sleep(RETRY_INTERVAL).await;
@@ -53,10 +99,10 @@ fn replaces(message: &Notice, earlier: &Notice) -> bool {
     }
 }
 
-/// The control thread's end of the channel from the reactor.
+/// The control thread's end of the channel from the reactors. The messages of each reactor arrive in order.
 pub(crate) type ControlReceiver = mpsc::Receiver<Notice>;
 
-/// The reactor's end of the channel to the control thread.
+/// A reactor's end of the channel to the control thread.
 #[derive(Debug)]
 pub(crate) struct ControlSender {
     channel: mpsc::Sender<Notice>,

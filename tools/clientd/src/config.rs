@@ -13,6 +13,9 @@ use volume::VolumeOptions;
 /// The size of `sockaddr_un.sun_path`, without the terminating zero.
 const SOCKET_PATH_BYTES_MAX: usize = 107;
 
+/// The maximum number of reactors of one clientd. Each uses a core when it is busy, and memory at all times.
+const REACTORS_MAX: u64 = 64;
+
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct ClientdConfig {
@@ -33,11 +36,14 @@ pub(crate) struct ClientdConfig {
     /// The interval of heartbeats and usage reports, 100 to 10 000. Keep it well below metad's `suspect_after_ms`.
     #[serde(default = "report_interval_ms_default")]
     pub(crate) report_interval_ms: u64,
+    /// The number of IO threads, called *reactors*, 1 to 64. Each attached volume is served by one of them.
+    #[serde(default = "reactors_default")]
+    pub(crate) reactors: usize,
     /// How long to poll for completions before sleeping while there is IO, at most 1000. 0 disables polling.
     #[serde(default)]
     pub(crate) spin_us: u32,
-    /// The pool of IO buffers, as for storaged. Requests wait when all buffers are in use. Each attached volume
-    /// reserves one buffer of 128 KiB, and an attach that would leave none free is refused.
+    /// The pool of IO buffers of each reactor, as for storaged. Requests wait when all buffers are in use. Each
+    /// attached volume reserves one buffer of 128 KiB, and an attach that would leave none free is refused.
     #[serde(default)]
     pub(crate) arena: ArenaConfig,
     /// The NVMe/TCP connections to the storage servers.
@@ -96,6 +102,10 @@ pub(crate) fn machine_name() -> String {
 
 fn runtime_dir_default() -> PathBuf {
     PathBuf::from("/run/ublkstor/clientd")
+}
+
+const fn reactors_default() -> usize {
+    1
 }
 
 const fn report_interval_ms_default() -> u64 {
@@ -282,6 +292,7 @@ impl Config for ClientdConfig {
                 "name at least one metad address",
             ));
         }
+        within("reactors", self.reactors as u64, 1, REACTORS_MAX)?;
         // metad suspects a daemon that is silent for 12 s.
         within("report_interval_ms", self.report_interval_ms, 100, 10_000)?;
         within(
@@ -415,6 +426,20 @@ mod test {
             refused(&interval(10_001)).unwrap().key,
             "report_interval_ms"
         );
+    }
+
+    #[test]
+    fn there_is_one_reactor_by_default_and_at_most_64() {
+        assert_eq!(toml::from_str::<ClientdConfig>(GOOD).unwrap().reactors, 1);
+        let reactors = |count: u32| refused(&format!("reactors = {count}\n{GOOD}"));
+        assert!(reactors(64).is_none());
+        for count in [0, 65] {
+            let refused = reactors(count).unwrap();
+            assert_eq!(
+                (&*refused.key, &*refused.remedy),
+                ("reactors", "use 1 to 64")
+            );
+        }
     }
 
     #[test]

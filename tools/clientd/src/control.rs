@@ -1,8 +1,8 @@
 //! Runs the control thread of clientd, which attaches and detaches volumes as metad requests. It drives the [`Host`]
-//! state machine and carries out its decisions: calls to metad, requests to the reactor thread (the data path), and the
-//! removal of devices that an earlier clientd left in the kernel.
+//! state machine and carries out its decisions: calls to metad, requests to the reactor threads (the data path), and
+//! the removal of devices that an earlier clientd left in the kernel.
 
-use crate::channels::{self, ControlReceiver, ToReactor};
+use crate::channels::{ControlReceiver, Reactors, ToReactor};
 use crate::config::ClientdConfig;
 use crate::device_numbers::{DeviceNumbers, NumberWriter, number_of};
 use crate::leftover_devices;
@@ -18,12 +18,11 @@ use control_api::{ReportContents, Reporter, VolumeHealth, VolumeReport};
 use control_state::{DesiredAttachment, HostId, NewHost};
 use daemon::identity::Identity;
 use daemon::service;
-use host::{Effect, Event, Host, Notice, VolumeEvent};
-use reactor::Mailbox;
+use host::{Effect, Event, Host, Notice, Request, VolumeEvent};
 use shardmap::units::{Epoch, Moment, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
+use std::num::NonZeroUsize;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
@@ -39,8 +38,8 @@ pub(crate) struct Control {
     config: ClientdConfig,
     identity: Identity,
     client: MetadClient,
-    to_reactor: Arc<Mailbox<ToReactor>>,
-    from_reactor: ControlReceiver,
+    reactors: Reactors,
+    from_reactors: ControlReceiver,
     host: Host,
     /// The origin of the state machine's clock.
     started: Instant,
@@ -64,8 +63,8 @@ impl Control {
         config: ClientdConfig,
         identity: Identity,
         numbers: DeviceNumbers,
-        to_reactor: Arc<Mailbox<ToReactor>>,
-        from_reactor: ControlReceiver,
+        reactors: Reactors,
+        from_reactors: ControlReceiver,
     ) -> Result<Self> {
         let members = config.metad.iter().map(ToString::to_string).collect();
         let mut client_config =
@@ -82,13 +81,14 @@ impl Control {
         });
         let (answers, answers_in) = mpsc::channel(ANSWERS_MAX);
         let number_writer = NumberWriter::start(config.data_dir.clone())?;
+        let count = NonZeroUsize::new(config.reactors).expect("the configuration was checked");
         Ok(Self {
             client: MetadClient::new(client_config),
             config,
             identity,
-            to_reactor,
-            from_reactor,
-            host: Host::new(leftover),
+            reactors,
+            from_reactors,
+            host: Host::new(count, leftover),
             started: Instant::now(),
             resilvers: ResilverLog::default(),
             numbers,
@@ -101,8 +101,7 @@ impl Control {
         })
     }
 
-    /// Runs until the reactor thread is gone. Returns an error if retrying cannot help, such as when metad refuses the
-    /// host.
+    /// Runs until the reactors are gone. Returns an error if retrying cannot help, such as when metad refuses the host.
     pub(crate) async fn run(mut self) -> Result<()> {
         service::notify_ready("waiting for metad");
         let (id, cluster) = self.register().await?;
@@ -119,14 +118,14 @@ impl Control {
                     let update = update.context("metad ended the watch")?;
                     watch.set(client.watch_attachments(id, update.index));
                     self.desired = update.volumes;
-                    channels::send(&self.to_reactor, ToReactor::Wanted(wanted_of(&self.desired))).await;
+                    self.reactors.set_wanted(&wanted_of(&self.desired)).await;
                     Some(self.desired_event())
                 }
                 Some(volume) = recreate_requests.recv() => {
                     self.recreating.insert(volume);
                     Some(self.desired_event())
                 }
-                message = self.from_reactor.recv() => match message {
+                message = self.from_reactors.recv() => match message {
                     Some(message) => self.on_message(message),
                     None => return Ok(()),
                 },
@@ -237,11 +236,20 @@ impl Control {
                 Effect::RequestAttach(volume) => self.request_attach(id, volume),
                 Effect::Release(volume, epoch) => self.release(volume, epoch),
                 Effect::Clear(volume) => self.clear(volume),
-                Effect::Request(volume, request) => {
-                    channels::send(&self.to_reactor, ToReactor::Volume(volume, request)).await;
-                }
+                Effect::Request(volume, request) => self.request(volume, request).await,
             }
         }
+    }
+
+    /// Sends a request to the reactor that serves the volume.
+    async fn request(&self, volume: VolumeId, request: Request) {
+        let reactor = self.host.reactor_of(volume);
+        let reactor = reactor.expect("only attached volumes get requests");
+        if matches!(request, Request::Attach(_)) {
+            tracing::info!(%volume, reactor, "assigned to a reactor");
+        }
+        let message = ToReactor::Volume(volume, request);
+        self.reactors.send(reactor, message).await;
     }
 
     /// Saves the device number of a volume for as long as the volume is wanted on this host.
@@ -307,7 +315,7 @@ impl Control {
         });
     }
 
-    /// Handles a notice from the reactor. Returns it as an event if it is for the host's state machine.
+    /// Handles a notice from a reactor. Returns it as an event if it is for the host's state machine.
     fn on_message(&mut self, message: Notice) -> Option<Event> {
         match message {
             Notice::Volume(volume, event) => {
@@ -342,16 +350,20 @@ impl Control {
         None
     }
 
-    /// Sends a request for a new in-sync set to metad, and passes the answer back to the reactor.
+    /// Sends a request for a new in-sync set to metad, and passes the answer back to the volume's reactor. If the
+    /// volume is detached in the meantime, the reactor ignores the answer.
     fn ask_for_membership(&self, ask: MembershipRequest) {
-        let (client, to_reactor) = (self.client.clone(), Arc::clone(&self.to_reactor));
+        let reactor = self.host.reactor_of(ask.volume);
+        let (client, reactors) = (self.client.clone(), self.reactors.clone());
         tokio::task::spawn_local(async move {
             let answer = client.change_membership(&ask).await;
             if let Err(error) = &answer {
                 tracing::warn!(%error, "metad did not change the in-sync set");
             }
-            let answer = MetadAnswer::of(ask, answer.ok());
-            channels::send(&to_reactor, ToReactor::Metad(answer)).await;
+            if let Some(reactor) = reactor {
+                let answer = MetadAnswer::of(ask, answer.ok());
+                reactors.send(reactor, ToReactor::Metad(answer)).await;
+            }
         });
     }
 

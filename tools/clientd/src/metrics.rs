@@ -1,4 +1,4 @@
-//! The Prometheus metrics of clientd, collected on the reactor thread for each scrape.
+//! The Prometheus metrics of clientd, for which each reactor copies its values during a scrape.
 
 use prometheus_client::encoding::{EncodeLabelSet, EncodeMetric, MetricEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;
@@ -7,9 +7,31 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::Registry;
+use shardmap::units::VolumeId;
+use std::collections::BTreeMap;
 use std::time::Duration;
-use volume::Volumes;
-use volume::latency::Histogram;
+use volume::latency::{Histogram, Latencies};
+use volume::{VolumeStatus, Volumes};
+
+/// The current values of one reactor.
+#[derive(Debug)]
+pub(crate) struct ReactorMetrics {
+    statuses: BTreeMap<VolumeId, VolumeStatus>,
+    latencies: BTreeMap<VolumeId, Latencies>,
+    counters: reactor::Counters,
+}
+
+impl ReactorMetrics {
+    pub(crate) fn of(volumes: &Volumes, counters: reactor::Counters) -> Self {
+        let status = |id| Some((id, volumes.status(id)?));
+        let latencies = |id| Some((id, *volumes.latencies(id)?));
+        Self {
+            statuses: volumes.list().filter_map(status).collect(),
+            latencies: volumes.list().filter_map(latencies).collect(),
+            counters,
+        }
+    }
+}
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct VolumeKind {
@@ -28,11 +50,9 @@ struct ReplicaKind {
 struct Histograms(Vec<(VolumeKind, Histogram)>);
 
 impl Histograms {
-    fn of(volumes: &Volumes) -> Self {
-        let timed = volumes
-            .list()
-            .filter_map(|id| Some((id, volumes.latencies(id)?)));
-        let all = timed.flat_map(|(id, of)| {
+    fn of(reactors: &[ReactorMetrics]) -> Self {
+        let timed: BTreeMap<_, _> = reactors.iter().flat_map(|r| &r.latencies).collect();
+        let all = timed.into_iter().flat_map(|(id, of)| {
             let kinds = [
                 ("reads", of.reads),
                 ("writes", of.writes),
@@ -72,8 +92,9 @@ impl EncodeMetric for Histograms {
     }
 }
 
-/// Returns a registry with the current values of all metrics.
-pub(crate) fn registry(volumes: &Volumes, reactor: reactor::Counters) -> Registry {
+/// Returns a registry with the current values of all metrics. A volume that has moved to another reactor during the
+/// scrape is counted once.
+pub(crate) fn registry(reactors: &[ReactorMetrics]) -> Registry {
     let mut registry = Registry::with_prefix("ubs");
     let labels = vec![
         ("version", env!("CARGO_PKG_VERSION")),
@@ -83,10 +104,8 @@ pub(crate) fn registry(volumes: &Volumes, reactor: reactor::Counters) -> Registr
     let io = Family::<VolumeKind, Counter>::default();
     let dirty = Family::<ReplicaKind, Gauge>::default();
     let redundancy = Family::<VolumeKind, Gauge>::default();
-    for (id, status) in volumes
-        .list()
-        .filter_map(|id| Some((id, volumes.status(id)?)))
-    {
+    let statuses: BTreeMap<_, _> = reactors.iter().flat_map(|r| &r.statuses).collect();
+    for (id, status) in statuses {
         let volume = id.to_string();
         let c = status.counters;
         for (kind, value) in [
@@ -135,9 +154,25 @@ pub(crate) fn registry(volumes: &Volumes, reactor: reactor::Counters) -> Registr
     let help = "In-sync stores (have) and all stores (stores) of a volume";
     registry.register("volume_redundancy", help, redundancy);
     let help = "Duration of the successful requests of a volume";
-    registry.register("volume_latency_seconds", help, Histograms::of(volumes));
-    daemon::metrics::register_reactor(&mut registry, reactor);
+    registry.register("volume_latency_seconds", help, Histograms::of(reactors));
+    register_reactors(&mut registry, reactors);
     registry
+}
+
+/// Registers the reactor of each volume, and the sum of the reactors' counters.
+fn register_reactors(registry: &mut Registry, reactors: &[ReactorMetrics]) {
+    let placement = Family::<[(&'static str, String); 1], Gauge>::default();
+    let mut sum = reactor::Counters::default();
+    for (index, reactor) in (0..).zip(reactors) {
+        sum = sum + reactor.counters;
+        for volume in reactor.statuses.keys() {
+            let label = [("volume", volume.to_string())];
+            placement.get_or_create(&label).set(index);
+        }
+    }
+    let help = "The index of the reactor that serves a volume";
+    registry.register("volume_reactor", help, placement);
+    daemon::metrics::register_reactor(registry, sum);
 }
 
 #[cfg(test)]
@@ -185,8 +220,15 @@ mod test {
         }
     }
 
-    #[test]
-    fn the_interface_keeps_metrics() {
+    /// Returns the metrics of reactors that have one volume each, and have run three iterations each.
+    fn scrape(volumes: &[VolumeId]) -> String {
+        let reactors: Vec<_> = volumes.iter().map(|id| reactor_with(*id)).collect();
+        let mut text = String::new();
+        prometheus_client::encoding::text::encode(&mut text, &registry(&reactors)).unwrap();
+        text
+    }
+
+    fn reactor_with(volume: VolumeId) -> ReactorMetrics {
         let arena = ArenaConfig::of([64, 16, 16]);
         let config = UringConfig {
             arena,
@@ -199,10 +241,31 @@ mod test {
             initiator,
             seed: 1,
         });
-        volumes.attach(&mut driver, &grant()).unwrap();
-        let registry = registry(&volumes, reactor::Counters::default());
-        let mut text = String::new();
-        prometheus_client::encoding::text::encode(&mut text, &registry).unwrap();
+        let grant = AttachGrant { volume, ..grant() };
+        volumes.attach(&mut driver, &grant).unwrap();
+        let counters = reactor::Counters {
+            iterations: 3,
+            ..reactor::Counters::default()
+        };
+        ReactorMetrics::of(&volumes, counters)
+    }
+
+    #[test]
+    fn the_counters_of_reactors_are_summed_and_each_volume_is_listed_once() {
+        let (one, two) = (VolumeId([1; 16]), VolumeId([2; 16]));
+        let text = scrape(&[one, two, one]);
+        for line in [
+            "ubs_reactor_events_total{kind=\"turns\"} 9\n".to_owned(),
+            format!("ubs_volume_reactor{{volume=\"{two}\"}} 1\n"),
+        ] {
+            assert!(text.contains(&line), "{text}");
+        }
+        assert_eq!(text.matches("le=\"+Inf\"").count(), 6, "{text}");
+    }
+
+    #[test]
+    fn the_interface_keeps_metrics() {
+        let text = scrape(&[grant().volume]);
         assert_eq!(text.matches("le=\"+Inf\"").count(), 3, "{text}");
         let there = interface::metrics("clientd", &text);
         interface::assert_compatible("metrics-clientd.txt", &there);

@@ -2,7 +2,7 @@
 //! kernel is submitted to the *gate*, which converts sectors to 4 KiB blocks, and is completed when the volume answers.
 
 use crate::config::UblkConfig;
-use crate::device_numbers::DeviceNumbers;
+use crate::device_table::{DeviceTable, REQUESTS_MAX};
 use crate::leftover_devices;
 use crate::takeover_state::TakeoverStore;
 use crate::udev::Udev;
@@ -32,25 +32,6 @@ const _: () = assert!(ublk::limits::IO_BYTES_MAX == volume::limits::IO_BLOCKS_MA
 const _: () =
     assert!(ublk::limits::RANGE_BYTES_MAX == volume::limits::ZERO_BLOCKS_MAX * BLOCK_BYTES);
 
-/// The maximum number of in-flight requests of all devices together. Each needs an op of the reactor.
-pub(crate) const REQUESTS_MAX: u32 = 16 * 1024;
-
-/// Checks that a device with this many requests fits beside the other devices.
-pub(crate) fn check_capacity(
-    others: impl Iterator<Item = u32> + Clone,
-    requests: u32,
-) -> Result<(), String> {
-    let (count, taken) = (others.clone().count(), others.sum::<u32>());
-    if taken + requests <= REQUESTS_MAX {
-        return Ok(());
-    }
-    Err(format!(
-        "the devices of this host may have {REQUESTS_MAX} requests in flight; {count} devices already use \
-         {taken}, and this one needs {requests}; lower ublk.queue_depth or ublk.queue_count in clientd.toml and \
-         restart clientd, then detach and attach volumes to apply the new setting"
-    ))
-}
-
 /// Returns how many new devices fit on this host.
 pub(crate) fn devices_max(settings: &UblkConfig) -> u32 {
     REQUESTS_MAX / requests_of_new(settings)
@@ -75,7 +56,6 @@ struct Reserved {
     name: String,
     /// The number of the device that an earlier clientd left, if any.
     leftover: Option<u32>,
-    requests: u32,
     read_only: bool,
     sector_size: SectorSize,
 }
@@ -85,12 +65,12 @@ pub(crate) struct UblkFrontEnd {
     owner: u8,
     host: Uuid,
     settings: UblkConfig,
-    numbers: DeviceNumbers,
+    table: DeviceTable,
     udev: Udev,
     takeover: TakeoverStore,
     /// The reservations of the volumes that are attached or about to be.
     reserved: BTreeMap<VolumeId, Reserved>,
-    /// The devices by token index. A process never reuses an index.
+    /// The devices by token index. A reactor never reuses an index.
     disks: BTreeMap<u32, UblkDevice>,
     next_index: u32,
     scratch: Vec<UblkEvent>,
@@ -103,7 +83,7 @@ impl UblkFrontEnd {
         owner: u8,
         host: Uuid,
         settings: UblkConfig,
-        numbers: DeviceNumbers,
+        table: DeviceTable,
         udev: Udev,
         takeover: TakeoverStore,
     ) -> Self {
@@ -111,7 +91,7 @@ impl UblkFrontEnd {
             owner,
             host,
             settings,
-            numbers,
+            table,
             udev,
             takeover,
             reserved: BTreeMap::new(),
@@ -149,7 +129,8 @@ impl UblkFrontEnd {
         self.next_index += 1;
         let reserved = &self.reserved[&volume];
         let leftover = reserved.leftover;
-        let number = leftover.unwrap_or_else(|| self.free_number(volume));
+        let exists = |number| ublk::char_path(number).exists();
+        let number = self.table.claim_number(volume, leftover, exists);
         let opened = match leftover {
             Some(device) => {
                 tracing::info!(%volume, device, "taking over the device of an earlier clientd");
@@ -172,8 +153,11 @@ impl UblkFrontEnd {
                 Device::create(io, DeviceConfig { owner, index, spec })
             }
         };
-        let device = opened.map_err(|error| error.to_string())?;
-        self.numbers.set(volume, number);
+        let device = opened.map_err(|error| {
+            self.table.cancel_claim(volume);
+            error.to_string()
+        })?;
+        self.table.confirm_number(volume, number);
         let disk = UblkDevice {
             volume,
             number,
@@ -183,17 +167,11 @@ impl UblkFrontEnd {
         Ok(())
     }
 
-    fn free_number(&self, volume: VolumeId) -> u32 {
-        let ours = |number| self.disks.values().any(|disk| disk.number == number);
-        self.numbers.choose(volume, |number| {
-            !ours(number) && !ublk::char_path(number).exists()
-        })
-    }
-
     fn remove(&mut self, index: u32) {
         if let Some(UblkDevice { volume, number, .. }) = self.disks.remove(&index) {
+            // In this order, because another reactor may describe a new device as soon as the number is free.
             self.udev.forget(number);
-            self.numbers.retain(|other| other != volume);
+            self.table.free_number(volume);
         }
     }
 
@@ -300,11 +278,10 @@ impl FrontEnd for UblkFrontEnd {
         let volume = granted.volume;
         let leftover = leftover_devices::find(owner_tag_of(self.host, volume))?;
         let requests = self.requests_of(leftover.as_ref());
-        check_capacity(self.reserved.values().map(|r| r.requests), requests)?;
+        self.table.reserve_requests(volume, requests)?;
         let reserved = Reserved {
             name: granted.name.clone(),
             leftover: leftover.map(|device| device.id),
-            requests,
             read_only: granted.view.is_some(),
             sector_size: granted.sector_size,
         };
@@ -356,6 +333,7 @@ impl FrontEnd for UblkFrontEnd {
 
     fn release(&mut self, volume: VolumeId, keep_device: bool) {
         self.reserved.remove(&volume);
+        self.table.release_requests(volume);
         if !keep_device {
             self.takeover.forget(volume);
         }
@@ -494,6 +472,7 @@ fn fault_of(fault: HostFault) -> Fault {
 #[cfg(test)]
 mod test {
     use super::*;
+    use crate::device_numbers::DeviceNumbers;
 
     #[test]
     fn device_and_tag_survive_the_request_id() {
@@ -510,23 +489,15 @@ mod test {
     }
 
     #[test]
-    fn a_device_that_needs_more_requests_than_are_left_is_refused_with_the_remedy() {
-        let others = [1024; 15];
-        assert_eq!(check_capacity(others.into_iter(), 1024), Ok(()));
-        let refused = check_capacity([1024; 16].into_iter(), 1).unwrap_err();
-        for output in ["16384 requests", "16 devices", "ublk.queue_depth"] {
-            assert!(refused.contains(output), "{refused}");
-        }
-    }
-
-    #[test]
     fn the_reported_device_limit_is_the_number_that_fits() {
         let settings = UblkConfig::default();
-        let most = devices_max(&settings);
-        let each = requests_of_new(&settings);
-        let others = std::iter::repeat_n(each, most as usize - 1);
-        assert_eq!(check_capacity(others.clone(), each), Ok(()));
-        assert!(check_capacity(others.chain([each]), each).is_err());
+        let most = u128::from(devices_max(&settings));
+        let table = DeviceTable::new(DeviceNumbers::default());
+        let reserve = |nth: u128| {
+            table.reserve_requests(VolumeId(nth.to_be_bytes()), requests_of_new(&settings))
+        };
+        assert_eq!((0..most).try_for_each(reserve), Ok(()));
+        assert!(reserve(most).is_err());
     }
 
     #[test]

@@ -199,12 +199,13 @@ fn clientd_toml(
     members: &[SocketAddr],
     front_end: FrontEnd,
 ) -> String {
-    let ublk = match front_end {
-        FrontEnd::Ublk => "",
-        FrontEnd::Nbd => "\n[ublk]\nenabled = false\n",
+    // The process tests use clusters with NBD, and must cover a clientd with several reactors.
+    let (reactors, ublk) = match front_end {
+        FrontEnd::Ublk => ("", ""),
+        FrontEnd::Nbd => ("reactors = 2\n", "\n[ublk]\nenabled = false\n"),
     };
     format!(
-        "name = \"dev\"\ndata_dir = {}\nruntime_dir = {}\nmetrics_listen = {}\n{}\n\
+        "name = \"dev\"\ndata_dir = {}\nruntime_dir = {}\nmetrics_listen = {}\n{reactors}{}\n\
          [arena]\nslots_4k = 1024\nslots_16k = 512\nslots_128k = 192\n\n\
          [nbd]\nlisten = {}\n{ublk}",
         quoted(dir.join(&daemon.name).display()),
@@ -255,6 +256,7 @@ mod test {
         let listen = format!("[nbd]\nlisten = \"{}\"\n", clientd.address);
         let nbd = std::fs::read_to_string(&clientd.config).unwrap();
         assert!(nbd.contains(&listen) && nbd.contains("[ublk]\nenabled = false"));
+        assert!(nbd.contains("\nreactors = 2\n"));
         let ublk = clientd_toml(clientd, dir.path(), &[], FrontEnd::Ublk);
         assert!(ublk.contains(&listen) && !ublk.contains("enabled"));
     }

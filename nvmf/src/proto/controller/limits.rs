@@ -3,7 +3,7 @@
 /// The maximum number of concurrent connections. Each holds a staging slot and a header slot of the
 /// arena.
 pub const CONNECTIONS_MAX: usize = 512;
-/// The maximum number of concurrent associations. A clientd has one, and a standard host has one
+/// The maximum number of concurrent associations. A clientd has one per reactor, and a standard host has one
 /// per subsystem.
 pub const ASSOCIATIONS_MAX: usize = 256;
 /// The highest valid controller ID. Higher values have special meanings.

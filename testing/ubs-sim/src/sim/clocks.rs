@@ -48,12 +48,11 @@ impl Sim {
         let all = self.servers.len() + self.hosts.len();
         let (nth, sort) = (index(prng, all), index(prng, JUMPS_NS.len()));
         let by_ns = prng.within(JUMPS_NS[sort].0, JUMPS_NS[sort].1);
-        let party = match nth.checked_sub(self.servers.len()) {
-            None => Party::Server(nth),
-            Some(host) => Party::Host(host),
+        let (party, nodes) = match nth.checked_sub(self.servers.len()) {
+            None => (Party::Server(nth), self.nodes_of(nth)),
+            Some(host) => (Party::Host(host), self.hosts[host].running_nodes().to_vec()),
         };
-        let nodes = self.nodes_of(nth);
-        if nodes.iter().all(|node| self.world.is_running(*node)) {
+        if !nodes.is_empty() && nodes.iter().all(|node| self.world.is_running(*node)) {
             self.log_fault(format_args!(
                 "the clock of {party:?} jumps by {} ms",
                 by_ns / 1_000_000

@@ -284,7 +284,7 @@ impl Sim {
         let Some(old_holder) = self.current_client() else {
             return;
         };
-        if self.hosts.len() < 2 || self.world.is_suspended(self.hosts[old_holder].node) {
+        if self.hosts.len() < 2 || self.is_host_suspended(old_holder) {
             return;
         }
         let successor =
@@ -374,7 +374,7 @@ impl Sim {
     pub(crate) fn nodes_of(&self, machine: usize) -> Vec<NodeId> {
         match machine.checked_sub(self.servers.len()) {
             None => self.servers[machine].nodes().collect(),
-            Some(host) => vec![self.hosts[host].node],
+            Some(host) => self.hosts[host].nodes.to_vec(),
         }
     }
 
@@ -413,7 +413,9 @@ impl Sim {
 
     /// Resets the client's connections to one member, which may be the source of a copy.
     fn reset_a_member(&mut self) {
-        let client = self.current_client().map(|host| self.hosts[host].node);
+        let client = self
+            .current_client()
+            .map(|host| self.hosts[host].node_of(self.volume));
         // An offline resilver runs on the first reactor.
         let resilverer = self
             .resilvering_server()

@@ -5,6 +5,7 @@ use crate::plan::Plan;
 use crate::rare_paths::Rare;
 use crate::sim::Sim;
 use crate::sim::device::{Device, SimFrontEnd};
+use crate::sim::host_reactors::REACTORS_MAX;
 use crate::sim::inbox::InboxEvent;
 use crate::sim::metad::{MetadRequest, Purpose, VOLUME};
 use crate::sim::reports::Reporting;
@@ -33,7 +34,7 @@ use volume::{
 const OWNER_VOLUMES: u8 = 1;
 const OWNER_INITIATOR: u8 = 2;
 
-/// clientd without ublk. The workload submits the requests and receives the events.
+/// One reactor of clientd, without ublk. The workload submits the requests and receives the events.
 pub(crate) struct Client {
     attached: AttachedVolumes<SimFrontEnd>,
     notify: Box<dyn FnMut(Notice<VolumeEvent>)>,
@@ -103,10 +104,14 @@ impl App for Client {
 
 #[derive(Default)]
 pub(crate) struct Host {
-    pub(crate) node: NodeId,
+    /// The node of each possible reactor.
+    pub(crate) nodes: [NodeId; REACTORS_MAX],
+    /// The seed from which each start of clientd draws its number of reactors.
+    pub(crate) reactor_seed: u64,
     pub(crate) uuid: Uuid,
     pub(crate) boot_id: u32,
-    pub(crate) app: Option<Rc<RefCell<Client>>>,
+    /// The reactors of the running clientd. There are none while it is down.
+    pub(crate) reactors: Vec<Rc<RefCell<Client>>>,
     pub(crate) id: Option<HostId>,
     pub(crate) seen_index: u64,
     pub(crate) update_due: bool,
@@ -206,16 +211,17 @@ pub(crate) fn volumes_config(plan: &Plan, uuid: Uuid, seed: u64) -> VolumesConfi
 }
 
 impl Host {
-    pub(crate) fn new(node: NodeId, number: usize) -> Self {
+    pub(crate) fn new(nodes: [NodeId; REACTORS_MAX], number: usize, seed: u64) -> Self {
         Self {
-            node,
+            nodes,
+            reactor_seed: seed ^ (number as u64) << 56,
             uuid: Uuid::from_u128(0xc1_0000 + number as u128),
             ..Self::default()
         }
     }
 
     pub(crate) fn is_up(&self) -> bool {
-        self.app.is_some()
+        !self.reactors.is_empty()
     }
 
     pub(crate) fn attached(&self) -> Option<Epoch> {
@@ -262,28 +268,31 @@ impl Sim {
         let (ahead_ns, fast_ppm) = self.draw_clock();
         let host = &mut self.hosts[index];
         host.boot_id += 1;
+        let reactors = host.draw_reactor_count();
         (host.update_due, host.seen_index, host.id) = (false, 0, None);
         let left_behind = host.device.iter().map(|_| VOLUME);
-        host.control = host::Host::new(left_behind.collect());
+        host.control = host::Host::new(reactors, left_behind.collect());
         (host.due_ns, host.reporting) = (None, Reporting::default());
         host.forget_attachment();
         host.desired = None;
         host.deferred.clear();
-        let (node, boot_id, uuid) = (host.node, host.boot_id, host.uuid);
-        let seed = u64::from(boot_id) << 8 | index as u64;
-        let (config, options) = (volumes_config(&self.plan, uuid, seed), self.plan.options);
-        let inbox = self.inbox.clone();
-        self.world.set_clock(node, ahead_ns, fast_ppm);
-        let app = self.world.boot(node, |_| {
-            Client::new(config, options, move |notice| {
-                inbox.put(InboxEvent::Host(index, boot_id, notice))
-            })
-        });
-        if self.recorder.is_some() {
-            app.borrow_mut().volumes_mut().record_commands();
+        let (nodes, boot_id, uuid) = (host.nodes, host.boot_id, host.uuid);
+        for (reactor, node) in (0_u64..).zip(nodes).take(reactors.get()) {
+            let seed = reactor << 48 | u64::from(boot_id) << 8 | index as u64;
+            let (config, options) = (volumes_config(&self.plan, uuid, seed), self.plan.options);
+            let inbox = self.inbox.clone();
+            self.world.set_clock(node, ahead_ns, fast_ppm);
+            let app = self.world.boot(node, |_| {
+                Client::new(config, options, move |notice| {
+                    inbox.put(InboxEvent::Host(index, boot_id, notice))
+                })
+            });
+            if self.recorder.is_some() {
+                app.borrow_mut().volumes_mut().record_commands();
+            }
+            self.hosts[index].reactors.push(app);
         }
-        self.hosts[index].app = Some(app);
-        self.log(format_args!("host {index}: boots"));
+        self.log(format_args!("host {index}: boots, reactors: {reactors}"));
         let new = NewHost {
             uuid,
             name: format!("c{index}"),
@@ -305,13 +314,18 @@ impl Sim {
         self.record_client_gone(index);
         self.end_neighbours_on(index);
         let host = &mut self.hosts[index];
-        host.app = None;
+        let nodes = host.running_nodes().to_vec();
+        host.reactors.clear();
         host.forget_attachment();
         if power {
             self.remove_device(index);
-            self.world.power_cut(self.hosts[index].node);
-        } else {
-            self.world.crash(self.hosts[index].node);
+        }
+        for node in nodes {
+            if power {
+                self.world.power_cut(node);
+            } else {
+                self.world.crash(node);
+            }
         }
         self.drop_requests(Party::Host(index));
     }
@@ -327,18 +341,22 @@ impl Sim {
 
     /// Suspends the process, like `SIGSTOP`.
     pub(crate) fn suspend_host(&mut self, index: usize) {
-        self.world.suspend(self.hosts[index].node);
+        for node in self.hosts[index].running_nodes() {
+            self.world.suspend(*node);
+        }
     }
 
     /// Resumes a suspended process.
     pub(crate) fn resume_host(&mut self, index: usize) {
-        let host = &mut self.hosts[index];
-        if !host.is_up() || !self.world.is_suspended(host.node) {
+        if !self.hosts[index].is_up() || !self.is_host_suspended(index) {
             return;
         }
+        let host = &mut self.hosts[index];
         let deferred = std::mem::take(&mut host.deferred);
         let old = host.serving.is_some_and(|era| era < self.oracle.era());
-        self.world.resume(self.hosts[index].node);
+        for node in host.running_nodes() {
+            self.world.resume(*node);
+        }
         if old {
             self.rare.note(Rare::SupersededResumed);
         }
@@ -351,37 +369,32 @@ impl Sim {
         }
     }
 
-    /// Passes a request to the host's client. Returns whether the client is running and has the volume afterwards.
+    /// Passes a request to the reactor of a volume, if clientd is running.
     pub(crate) fn submit_to_client(
         &mut self,
         index: usize,
         volume: VolumeId,
         request: Request,
         takeover: Option<BTreeMap<StoreId, Incarnation>>,
-    ) -> bool {
-        let host = &self.hosts[index];
-        let Some(app) = host.app.clone() else {
-            return false;
-        };
-        self.world.on(host.node, |io| {
-            let mut client = app.borrow_mut();
+    ) {
+        let submitted = self.on_reactor_of(index, volume, |io, client| {
             client.request(io, volume, request, takeover);
-            client.volumes().list().any(|other| other == volume)
-        })
+        });
+        if submitted.is_none() && self.hosts[index].is_up() {
+            self.fail(format!(
+                "host {index}: a request for {volume} has no reactor"
+            ));
+        }
     }
 
-    /// Runs `act` inside the host's process, if that is running.
+    /// Runs `act` on the reactor of a volume, if clientd is running and has attached the volume.
     pub(crate) fn on_host<R>(
         &mut self,
         index: usize,
+        volume: VolumeId,
         act: impl FnOnce(&mut dyn Driver, &mut Volumes) -> R,
     ) -> Option<R> {
-        let host = &self.hosts[index];
-        let app = host.app.clone()?;
-        Some(
-            self.world
-                .on(host.node, |io| act(io, app.borrow_mut().volumes_mut())),
-        )
+        self.on_reactor_of(index, volume, |io, client| act(io, client.volumes_mut()))
     }
 
     pub(crate) fn on_host_reply(&mut self, index: usize, sent: MetadRequest, reply: Reply) {
@@ -462,7 +475,7 @@ impl Sim {
             request,
             verdict,
         };
-        self.on_host(index, |io, volumes| volumes.on_metad(io, answer));
+        self.on_host(index, volume, |io, volumes| volumes.on_metad(io, answer));
     }
 
     /// Handles a notice that clientd's control thread would receive.
@@ -474,6 +487,9 @@ impl Sim {
                 other => self.on_neighbour_event(index, other, event),
             },
             Notice::Volume(volume, event) => {
+                if matches!(event, Happened::Live(_)) {
+                    self.note_busy_reactors(index);
+                }
                 match (&event, volume) {
                     (Happened::Live(_), VOLUME) => self.on_live(index),
                     (Happened::Live(_), other) => self.on_neighbour_live(index, other),

@@ -145,9 +145,9 @@ impl Sim {
             (Request::Detach | Request::Generations(_), _) => {}
         }
         let attaches = matches!(&request, Request::Attach(_));
-        let is_here = self.submit_to_client(index, volume, request, takeover);
-        if attaches && !is_here && self.hosts[index].is_up() {
-            self.fail(format!("host {index}: the client did not accept {volume}"));
+        self.submit_to_client(index, volume, request, takeover);
+        if attaches {
+            self.check_placement(index, volume);
         }
     }
 

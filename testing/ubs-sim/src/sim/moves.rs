@@ -213,8 +213,7 @@ impl Sim {
             self.log(format_args!("the leader lists {planned:?}"));
         }
         for index in 0..self.hosts.len() {
-            let app = self.hosts[index].app.clone();
-            if let Some(status) = app.and_then(|app| app.borrow().volumes().status(volume)) {
+            if let Some(status) = self.hosts[index].status(volume) {
                 self.log(format_args!("host {index} has {status:?}"));
             }
         }

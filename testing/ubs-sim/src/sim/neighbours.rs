@@ -239,7 +239,7 @@ impl Sim {
         let Some(served) = neighbour.served else {
             return;
         };
-        if neighbour.ops.len() >= DEPTH || self.world.is_suspended(self.hosts[served.host].node) {
+        if neighbour.ops.len() >= DEPTH || self.is_host_suspended(served.host) {
             return;
         }
         if let Some(range) = self.neighbour(id).to_read.pop() {
@@ -293,7 +293,7 @@ impl Sim {
         let is_accepted = if self.neighbours.in_sectors {
             self.submit_sectors(served.host, volume, id, &op)
         } else {
-            let accepted = self.on_host(served.host, |io, volumes| {
+            let accepted = self.on_host(served.host, volume, |io, volumes| {
                 let request = request_of(io, volume, id, &op)?;
                 volumes.submit(io, request).ok()
             });
@@ -479,8 +479,7 @@ impl Sim {
             |sim| {
                 let record = &sim.metad.state.volumes[&volume];
                 let epoch = record.attachment.map(|held| held.epoch);
-                let app = sim.hosts[0].app.as_ref();
-                let status = app.and_then(|app| app.borrow().volumes().status(volume));
+                let status = sim.hosts[0].status(volume);
                 let served = sim.neighbours.all[&volume].served.is_some()
                     && status.is_some_and(|status| status.serving);
                 let same = epoch.is_some() && epoch == sim.hosts[0].control.attached(volume);

@@ -255,9 +255,7 @@ impl Sim {
 
     /// Returns, as a TLA+ boolean, whether a host considers a store suspect after opening a session with it.
     fn suspects(&self, host: usize, store: StoreId) -> &'static str {
-        let status = self.hosts[host].app.as_ref();
-        let status =
-            status.and_then(|app| app.borrow().volumes().status(crate::sim::metad::VOLUME));
+        let status = self.status_of(host);
         let suspect = status.is_some_and(|s| s.stores[&store].state == StoreState::Suspect);
         if suspect { "TRUE" } else { "FALSE" }
     }

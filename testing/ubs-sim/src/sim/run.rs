@@ -176,7 +176,7 @@ impl Sim {
                 let held = self.hosts[index].control.reports();
                 let ops = self.hosts[index].ops.clone();
                 self.log(format_args!("host {index}: {held:?}, outstanding {ops:?}"));
-                if let Some(app) = self.hosts[index].app.clone() {
+                for app in self.hosts[index].reactors.clone() {
                     self.log(format_args!("host {index}: {:#?}", app.borrow().volumes()));
                 }
             }
@@ -223,8 +223,7 @@ impl Sim {
     }
 
     pub(crate) fn status_of(&self, host: usize) -> Option<volume::VolumeStatus> {
-        let app = self.hosts[host].app.as_ref()?;
-        app.borrow().volumes().status(VOLUME)
+        self.hosts[host].status(VOLUME)
     }
 
     /// Returns whether all stores are in sync, with no reconciliation, move, snapshot or request pending.

@@ -318,7 +318,8 @@ impl Sim {
             if member != target {
                 self.faults_count += 1;
                 let (node, path) = self.device(member);
-                self.world.reset_between(self.hosts[host].node, node);
+                let client = self.hosts[host].node_of(self.volume);
+                self.world.reset_between(client, node);
                 // This disk now answers later than the target.
                 let later_ns = (5 * MS, 20 * MS);
                 self.world.set_disk_delay(node, path, Some(later_ns));

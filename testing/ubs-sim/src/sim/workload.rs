@@ -312,7 +312,7 @@ impl Sim {
     /// Submits a request to clientd. Returns false if it was not accepted.
     pub(crate) fn submit(&mut self, host: usize, id: u64, op: &InFlight) -> bool {
         let mut starved = false;
-        let accepted = self.on_host(host, |io, volumes| {
+        let accepted = self.on_host(host, VOLUME, |io, volumes| {
             let request = request_of(io, VOLUME, id, op);
             starved = request.is_none();
             volumes.submit(io, request?).ok()

@@ -26,19 +26,30 @@ const KEEP_ALIVE_PROBES: u32 = 4;
 /// The same limit for a reply that is never acknowledged, during which no probes are sent.
 const UNACKNOWLEDGED_MS: u32 = 30_000;
 
+/// The listening sockets, before a reactor accepts connections on them.
 #[derive(Debug)]
+pub(crate) struct Listeners(Vec<(OwnedFd, Transport)>);
+
+impl Listeners {
+    /// Makes the server accept connections on these sockets.
+    pub(super) fn accept_on(self, io: &mut dyn Driver, server: &mut Server) -> Result<()> {
+        for (socket, transport) in self.0 {
+            let listener = io.adopt(socket)?;
+            server.listen(io, listener, transport);
+        }
+        Ok(())
+    }
+}
+
+#[derive(Clone, Debug)]
 pub(super) struct Addresses {
     socket: PathBuf,
     tcp: Option<SocketAddr>,
 }
 
 impl Addresses {
-    /// Opens the configured sockets and hands them to the server.
-    pub(super) fn listen(
-        io: &mut dyn Driver,
-        server: &mut Server,
-        config: &ClientdConfig,
-    ) -> Result<Self> {
+    /// Opens the configured sockets.
+    pub(super) fn listen(config: &ClientdConfig) -> Result<(Self, Listeners)> {
         let socket = std::path::absolute(config.nbd_socket())?;
         let unix = once_free(|| listen_unix(&socket, config.nbd.group.as_deref()));
         let unix = unix.with_context(|| {
@@ -47,18 +58,16 @@ impl Addresses {
                 socket.display()
             )
         })?;
-        let unix = io.adopt(unix)?;
-        server.listen(io, unix, Transport::Unix);
+        let mut listeners = vec![(unix, Transport::Unix)];
         let mut tcp = None;
         if let Some(address) = config.nbd.listen {
             let listener = once_free(|| listen_tcp(address)).with_context(|| {
                 format!("cannot listen for NBD clients on {address} (nbd.listen)")
             })?;
             tcp = Some(listener.local_addr()?);
-            let listener = io.adopt(listener.into())?;
-            server.listen(io, listener, Transport::Tcp);
+            listeners.push((listener.into(), Transport::Tcp));
         }
-        Ok(Self { socket, tcp })
+        Ok((Self { socket, tcp }, Listeners(listeners)))
     }
 
     /// Returns the URI of an export. Volume names need no escaping.

@@ -4,11 +4,13 @@
 mod listeners;
 mod records;
 
+pub(crate) use listeners::Listeners;
+
 use crate::config::ClientdConfig;
 use anyhow::Context as _;
 use host::{DeviceEvent, DeviceOp, FrontEnd, Gate};
 use listeners::Addresses;
-use nbd::{ExportId, ExportSpec, Fault, Outcome, Piece, PieceId, Server, Transport};
+use nbd::{ExportId, ExportSpec, Fault, Outcome, Piece, PieceId, Server, SharedExports, Transport};
 use reactor::{Completion, Driver};
 use records::Records;
 use shardmap::device::Via;
@@ -20,6 +22,7 @@ use shardmap::units::{
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::ops::Range;
+use std::sync::{Arc, Mutex, MutexGuard};
 use volume::limits::{HOST_OPS_MAX, IO_BLOCKS_MAX, PRESENCE_REGIONS, ZERO_BLOCKS_MAX};
 use volume::{HostBuffer, HostFault, VolumeEvent};
 
@@ -60,12 +63,51 @@ struct Export {
     is_wanted: bool,
 }
 
-/// The volumes that are exported, or about to be.
+/// The records of all exports of the host, which the reactors share.
+#[derive(Clone, Debug)]
+struct SharedRecords(Arc<Mutex<Records>>);
+
+impl SharedRecords {
+    fn lock(&self) -> MutexGuard<'_, Records> {
+        self.0.lock().expect("a panic aborts the process")
+    }
+}
+
+/// The state that the NBD front ends of all reactors share.
+#[derive(Clone, Debug)]
+pub(crate) struct NbdShared {
+    addresses: Addresses,
+    exports: SharedExports,
+    records: SharedRecords,
+}
+
+impl NbdShared {
+    /// Loads the records of an earlier clientd, and opens the listening sockets.
+    pub(crate) fn open(config: &ClientdConfig) -> anyhow::Result<(Self, Listeners)> {
+        let dir = &config.runtime_dir;
+        let records = Records::load(dir, boot_id()?)
+            .with_context(|| format!("cannot read {}/nbd", dir.display()))?;
+        let (addresses, listeners) = Addresses::listen(config)?;
+        let shared = Self {
+            addresses,
+            exports: SharedExports::default(),
+            records: SharedRecords(Arc::new(Mutex::new(records))),
+        };
+        Ok((shared, listeners))
+    }
+
+    /// Deletes the records of the volumes that are neither wanted on this host nor exported.
+    pub(crate) fn forget_unwanted(&self, wanted: &BTreeSet<VolumeId>) {
+        self.records.lock().forget_unwanted(wanted);
+    }
+}
+
+/// The volumes that this reactor exports, or is about to.
 #[derive(Debug)]
 struct Table {
     exports: BTreeMap<VolumeId, Export>,
     volumes: BTreeMap<ExportId, VolumeId>,
-    records: Records,
+    records: SharedRecords,
 }
 
 #[derive(Debug)]
@@ -77,38 +119,36 @@ pub(crate) struct NbdFrontEnd {
 }
 
 impl NbdFrontEnd {
-    /// Starts to listen. There are no exports yet.
+    /// Creates the front end of one reactor, without exports. The reactor that gets the listeners accepts all
+    /// connections, and hands each over to the reactor of its export.
     pub(crate) fn new(
         io: &mut dyn Driver,
         owner: u8,
-        config: &ClientdConfig,
+        shared: NbdShared,
+        listeners: Option<Listeners>,
     ) -> anyhow::Result<Self> {
-        let dir = &config.runtime_dir;
-        let records = Records::load(dir, boot_id()?)
-            .with_context(|| format!("cannot read {}/nbd", dir.display()))?;
         let mut server = Server::new(owner);
+        server.share_exports(io, shared.exports)?;
+        if let Some(listeners) = listeners {
+            listeners.accept_on(io, &mut server)?;
+        }
         Ok(Self {
-            addresses: Addresses::listen(io, &mut server, config)?,
+            addresses: shared.addresses,
             server,
             table: Table {
                 exports: BTreeMap::new(),
                 volumes: BTreeMap::new(),
-                records,
+                records: shared.records,
             },
             device_events: Vec::new(),
         })
     }
 
-    /// Sets the volumes that are wanted on this host. Other exports accept no new clients, and the records of an
-    /// earlier clientd about other volumes are deleted.
+    /// Sets the volumes that are wanted on this host. Other exports accept no new clients.
     pub(crate) fn set_wanted(&mut self, wanted: &BTreeSet<VolumeId>) {
-        let Table {
-            exports, records, ..
-        } = &mut self.table;
-        for (volume, export) in exports.iter_mut() {
+        for (volume, export) in &mut self.table.exports {
             export.is_wanted = wanted.contains(volume);
         }
-        records.retain(|volume| wanted.contains(&volume) || exports.contains_key(&volume));
     }
 
     fn complete(&mut self, id: PieceId, result: Result<(), HostFault>, buffer: HostBuffer) {
@@ -149,7 +189,8 @@ impl Table {
         export.has_flush_in_flight = false;
         if export.usage == Usage::Flushing && result.is_ok() {
             export.usage = Usage::Unused;
-            match self.records.set_in_use(volume, false) {
+            let recorded = self.records.lock().set_in_use(volume, false);
+            match recorded {
                 Ok(()) => tracing::info!(%volume, "flushed after the last NBD client left"),
                 Err(reason) => {
                     tracing::error!(%volume, why = reason, "the export is still recorded as in use")
@@ -196,7 +237,7 @@ impl nbd::Backend for Backend<'_> {
         }
         // Writes over TCP are durable before they are acknowledged, and a view has none.
         if export.spec.transport == Transport::Unix && !export.spec.read_only {
-            self.table.records.set_in_use(volume, true)?;
+            self.table.records.lock().set_in_use(volume, true)?;
             self.table.get_mut(volume).usage = Usage::Used;
         }
         Ok(())
@@ -222,11 +263,9 @@ impl FrontEnd for NbdFrontEnd {
         } else {
             Transport::Unix
         };
-        let name = self
-            .table
-            .records
-            .claim_name(granted.volume, &granted.name)?;
-        let trusted_stores = self.table.records.trusted_stores(granted)?;
+        let mut records = self.table.records.lock();
+        let name = records.claim_name(granted.volume, &granted.name)?;
+        let trusted_stores = records.trusted_stores(granted)?;
         let export = Export {
             uri: self.addresses.uri(transport, &name)?,
             spec: ExportSpec {
@@ -243,6 +282,7 @@ impl FrontEnd for NbdFrontEnd {
             has_failed: false,
             is_wanted: true,
         };
+        records.hold(granted.volume);
         self.table.exports.insert(granted.volume, export);
         Ok(trusted_stores)
     }
@@ -259,7 +299,7 @@ impl FrontEnd for NbdFrontEnd {
         export.id = Some(id);
         let uri = export.uri.clone();
         // A client of the previous clientd may never return. By rule K2 this flush covers its writes.
-        if self.table.records.is_in_use(volume) {
+        if self.table.records.lock().is_in_use(volume) {
             self.table.get_mut(volume).usage = Usage::Left;
         }
         self.device_events.push(DeviceEvent::Live(volume, uri));
@@ -297,7 +337,7 @@ impl FrontEnd for NbdFrontEnd {
     }
 
     fn forbid_takeover(&mut self, volume: VolumeId) {
-        self.table.records.forbid_takeover(volume);
+        self.table.records.lock().forbid_takeover(volume);
         if let Some(export) = self.table.exports.get_mut(&volume) {
             export.has_failed = true;
         }
@@ -305,9 +345,7 @@ impl FrontEnd for NbdFrontEnd {
 
     fn release(&mut self, volume: VolumeId, keep_device: bool) {
         self.table.exports.remove(&volume);
-        if !keep_device {
-            self.table.records.retain(|other| other != volume);
-        }
+        self.table.records.lock().release(volume, keep_device);
     }
 
     fn on_event(&mut self, _: &mut dyn Driver, event: VolumeEvent) -> Option<Infallible> {
@@ -317,7 +355,7 @@ impl FrontEnd for NbdFrontEnd {
             stores,
         } = &event
         {
-            self.table.records.trust(*volume, *epoch, stores);
+            self.table.records.lock().trust(*volume, *epoch, stores);
         } else if let VolumeEvent::HostDone {
             volume,
             id,

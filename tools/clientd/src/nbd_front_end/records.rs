@@ -9,7 +9,7 @@ use crate::takeover_state::TakeoverStore;
 use serde::{Deserialize, Serialize};
 use shardmap::grant::AttachGrant;
 use shardmap::units::{Epoch, Incarnation, StoreId, VolumeId};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 use uuid::Uuid;
@@ -33,6 +33,8 @@ pub(super) struct Records {
     /// Which stores hold everything that was acknowledged.
     trusted: TakeoverStore,
     records: BTreeMap<VolumeId, Record>,
+    /// The volumes that a reactor of this process exports, or is about to.
+    exported: BTreeSet<VolumeId>,
 }
 
 impl Records {
@@ -54,6 +56,7 @@ impl Records {
             dir,
             boot_id,
             records,
+            exported: BTreeSet::new(),
         })
     }
 
@@ -135,8 +138,27 @@ impl Records {
         self.trusted.forget(volume);
     }
 
+    /// Protects a volume's record from [`Self::forget_unwanted`] until the volume is released.
+    pub(super) fn hold(&mut self, volume: VolumeId) {
+        self.exported.insert(volume);
+    }
+
+    /// Notes that a volume is no longer exported. Its record is deleted unless `keep_record` is set.
+    pub(super) fn release(&mut self, volume: VolumeId, keep_record: bool) {
+        self.exported.remove(&volume);
+        if !keep_record {
+            self.retain(|other| other != volume);
+        }
+    }
+
+    /// Forgets the volumes that are neither wanted on this host nor exported.
+    pub(super) fn forget_unwanted(&mut self, wanted: &BTreeSet<VolumeId>) {
+        let keep = wanted | &self.exported;
+        self.retain(|volume| keep.contains(&volume));
+    }
+
     /// Forgets the volumes for which `keep` returns false.
-    pub(super) fn retain(&mut self, keep: impl Fn(VolumeId) -> bool) {
+    fn retain(&mut self, keep: impl Fn(VolumeId) -> bool) {
         for (volume, _) in self.records.extract_if(.., |volume, _| !keep(*volume)) {
             self.trusted.forget(volume);
             if let Err(error) = std::fs::remove_file(path(&self.dir, volume)) {
@@ -212,6 +234,23 @@ mod test {
                 .unwrap(),
             "a"
         );
+    }
+
+    #[test]
+    fn the_record_of_an_unwanted_volume_is_kept_while_a_reactor_exports_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut records = Records::load(dir.path(), "boot".into()).unwrap();
+        let exist = |records: &Records| [ONE, TWO].map(|v| path(&records.dir, v).exists());
+        records.claim_name(ONE, "a").unwrap();
+        records.claim_name(TWO, "b").unwrap();
+        records.hold(ONE);
+        records.forget_unwanted(&BTreeSet::new());
+        assert_eq!(exist(&records), [true, false]);
+        records.release(ONE, true);
+        records.forget_unwanted(&[ONE].into());
+        assert_eq!(exist(&records), [true, false]);
+        records.forget_unwanted(&BTreeSet::new());
+        assert_eq!(exist(&records), [false, false]);
     }
 
     #[test]

@@ -84,11 +84,7 @@ impl Sim {
     fn blocking_host(&self, id: VolumeId) -> Option<usize> {
         (0..self.hosts.len()).find(|index| {
             let host = &self.hosts[*index];
-            let Some(status) = host
-                .app
-                .as_ref()
-                .and_then(|app| app.borrow().volumes().status(id))
-            else {
+            let Some(status) = host.status(id) else {
                 return false;
             };
             let awaits_lost = status.isr.iter().any(|s| self.is_on_lost_server(*s));

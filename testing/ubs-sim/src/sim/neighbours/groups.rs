@@ -241,7 +241,7 @@ impl Sim {
         let block = groups.prng.below(BLOCKS.0);
         let serves = |id: &VolumeId| {
             let served = self.neighbours.all.get(id)?.served?;
-            let stopped = self.world.is_suspended(self.hosts[served.host].node);
+            let stopped = self.is_host_suspended(served.host);
             (!stopped).then_some((*id, served))
         };
         if let Some((id, served)) = others.iter().find_map(serves) {
@@ -321,6 +321,7 @@ impl Sim {
         };
         if !group.is_complete {
             group.is_complete = true;
+            self.note_reactors_of_group(&Vec::from_iter(group.parts.keys().copied()));
             self.check_group_is_consistent(name, &mut group);
         }
         let groups = self.neighbours.groups_mut();

@@ -146,13 +146,11 @@ impl Sim {
         op: &InFlight,
     ) -> bool {
         let asks_for_holes = !self.faults_ended && self.neighbours.prng.chance(1, 4);
-        let Some(app) = self.hosts[host].app.clone() else {
-            return false;
-        };
-        let taken = self.world.on(self.hosts[host].node, |io| {
+        let taken = self.on_reactor_of(host, volume, |io, client| {
             let op = device_op(io, id, op, asks_for_holes)?;
-            app.borrow_mut().gate_mut().submit(io, volume, id, op).ok()
+            client.gate_mut().submit(io, volume, id, op).ok()
         });
+        let taken = taken.flatten();
         let is_partial = !op.start.is_multiple_of(SECTORS) || !op.end.is_multiple_of(SECTORS);
         if taken.is_some() && is_partial && op.written_value(id).is_some() {
             self.rare.note(Rare::PartialWrite);

@@ -1,0 +1,133 @@
+//! Starts the reactors of clientd. Each has its own thread, ring, arena, front ends and connections to the storage
+//! servers. The first runs on the main thread and accepts the NBD connections.
+//!
+//! The reactors share only what must be unique on the host: device numbers, the limit on the requests of devices, and
+//! the names and records of NBD exports. No IO request takes a lock on those.
+//!
+//! A panic on any reactor aborts the process, and the next clientd takes over the devices of all reactors.
+
+use crate::app::{CONTROL_TOKEN, Clientd, OWNER_INITIATOR, OWNER_NBD, OWNER_UBLK, OWNER_VOLUMES};
+use crate::channels::{ControlSender, TO_REACTOR_MAX, ToReactor};
+use crate::config::ClientdConfig;
+use crate::device_table::{DeviceTable, REQUESTS_MAX};
+use crate::front_ends::FrontEnds;
+use crate::nbd_front_end::{Listeners, NbdFrontEnd, NbdShared};
+use crate::takeover_state::TakeoverStore;
+use crate::ublk_front_end::UblkFrontEnd;
+use crate::udev::Udev;
+use anyhow::{Context as _, Result};
+use host::{AttachedVolumes, Notice};
+use nvmf::initiator::Config as InitiatorConfig;
+use reactor::{Driver, Mailbox, UringConfig, UringDriver};
+use std::thread;
+use tokio::sync::mpsc;
+use uuid::Uuid;
+use volume::VolumesConfig;
+
+/// A reactor's ops in addition to those for device requests. Each server needs a few on two connections, and a cluster
+/// has up to 1024 servers.
+const OTHER_OPS_MAX: u32 = 8 * 1024;
+
+/// The settings and the shared state from which each reactor is built.
+#[derive(Clone)]
+pub(crate) struct ReactorSetup {
+    pub(crate) config: ClientdConfig,
+    pub(crate) host: Uuid,
+    pub(crate) devices: DeviceTable,
+    pub(crate) nbd: NbdShared,
+    pub(crate) to_control: mpsc::Sender<Notice>,
+}
+
+/// A reactor that is ready to run on the thread that built it.
+pub(crate) struct Reactor {
+    // Declared first, so that its buffers are dropped before the driver.
+    app: Clientd,
+    driver: UringDriver,
+    mailbox: Mailbox<ToReactor>,
+}
+
+impl Reactor {
+    pub(crate) fn run(mut self) {
+        self.driver.run(&mut self.app);
+    }
+}
+
+impl ReactorSetup {
+    /// Builds the first reactor on this thread, and starts the others. Returns the first, which the caller must run,
+    /// and the mailboxes of all.
+    pub(crate) fn start(self, listeners: Listeners) -> Result<(Reactor, Vec<Mailbox<ToReactor>>)> {
+        let count = self.config.reactors;
+        let failure = |index: usize| {
+            format!("cannot start reactor {index} (reactors = {count} in clientd.toml)")
+        };
+        let first = self.build(0, Some(listeners))?;
+        tracing::info!("{}", first.driver.features());
+        let mut mailboxes = vec![first.mailbox.clone()];
+        for index in 1..count {
+            mailboxes.push(self.spawn(index).with_context(|| failure(index))?);
+        }
+        Ok((first, mailboxes))
+    }
+
+    /// Builds and runs a reactor on a new thread, which ends only with the process.
+    fn spawn(&self, index: usize) -> Result<Mailbox<ToReactor>> {
+        let (setup, (started, outcome)) = (self.clone(), std::sync::mpsc::channel());
+        // The receiver waits for the outcome, so sending cannot fail.
+        let run = move || match setup.build(index, None) {
+            Ok(reactor) => {
+                drop(started.send(Ok(reactor.mailbox.clone())));
+                reactor.run();
+            }
+            Err(error) => drop(started.send(Err(error))),
+        };
+        let name = format!("reactor-{index}");
+        thread::Builder::new().name(name).spawn(run)?;
+        outcome.recv()?
+    }
+
+    fn build(&self, index: usize, listeners: Option<Listeners>) -> Result<Reactor> {
+        let config = &self.config;
+        let mut driver = UringDriver::new(UringConfig {
+            // Any reactor may have all devices of the host.
+            ops_max: REQUESTS_MAX + nbd::limits::OPS_MAX + OTHER_OPS_MAX,
+            spin_us: config.spin_us,
+            arena: config.arena.to_reactor(),
+            ..UringConfig::default()
+        })?;
+        let mailbox = Mailbox::new(TO_REACTOR_MAX, driver.doorbell(CONTROL_TOKEN)?);
+        let (seed, _) = self.host.as_u64_pair();
+        let volumes = VolumesConfig {
+            owner: OWNER_VOLUMES,
+            initiator: self.initiator(),
+            seed: seed ^ (index as u64) << 32,
+        };
+        let disks = UblkFrontEnd::new(
+            OWNER_UBLK,
+            self.host,
+            config.ublk.clone(),
+            self.devices.clone(),
+            Udev::new(&config.runtime_dir),
+            TakeoverStore::new(&config.runtime_dir),
+        );
+        let exports = NbdFrontEnd::new(&mut driver, OWNER_NBD, self.nbd.clone(), listeners)?;
+        let front_ends = FrontEnds::new(disks, exports, config.ublk.enabled);
+        let attached = AttachedVolumes::new(volumes, config.volume.options(), front_ends);
+        let control = ControlSender::new(self.to_control.clone());
+        Ok(Reactor {
+            app: Clientd::new(mailbox.clone(), control, attached),
+            driver,
+            mailbox,
+        })
+    }
+
+    /// Returns the NVMe/TCP settings. All reactors use the host's NQN, and each has its own association with a server.
+    fn initiator(&self) -> InitiatorConfig {
+        let (nqn, paths) = (crate::host_nqn(self.host), &self.config.paths);
+        let mut initiator = InitiatorConfig::new(OWNER_INITIATOR, nqn, *self.host.as_bytes());
+        initiator.kato_ms = paths.keep_alive_ms;
+        initiator.header_digest = paths.header_digest;
+        initiator.data_digest = paths.data_digest;
+        initiator.command_deadline_ms = paths.command_deadline_ms;
+        initiator
+    }
+}
