@@ -56,7 +56,7 @@ qemu_kill() {
     exec 3>&-
 }
 
-set_reactors() { sed -i -e '/^reactors = /d' -e "1i reactors = $1" "$cluster/clientd.toml"; }
+set_reactors() { sed -i -e "1i reactors = $1" -e '/^reactors = /d' "$cluster/clientd.toml"; }
 metrics() (
     address=$(sed -n 's/^metrics_listen = "\(.*\)"/\1/p' "$cluster/clientd.toml")
     exec 4<> "/dev/tcp/${address%:*}/${address#*:}"
