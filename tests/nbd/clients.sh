@@ -217,8 +217,8 @@ reactors_share_the_volumes() {
     detach right
 }
 
-cases=(reactors_share_the_volumes copies holes_read_as_zeroes small_sectors restart_loses_no_write lost_writes_close_the_export
-    tcp_and_malformed_input views_and_growth)
+cases=(reactors_share_the_volumes copies holes_read_as_zeroes small_sectors restart_loses_no_write
+    lost_writes_close_the_export tcp_and_malformed_input views_and_growth)
 [ $# = 0 ] || cases=("$@")
 start_cluster 1GiB
 # clientd has two reactors. This volume takes the first, so that connections to the next volume are handed over.
