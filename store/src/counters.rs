@@ -2,6 +2,7 @@
 //! path.
 
 use crate::core::CoreCounts;
+use reactor::Op;
 
 /// A latency histogram: bucket `i` counts operations of `[2^i, 2^(i+1))` nanoseconds.
 #[derive(Clone, Debug)]
@@ -42,6 +43,7 @@ pub struct Counters {
     pub faults: u64,
     /// Device operations that were queued because the limit on operations in flight was reached.
     pub device_ops_queued: u64,
+    pub device: DeviceCounters,
     /// The latency of reads, from submission to response.
     pub read_latency: Latency,
     pub write_latency: Latency,
@@ -84,6 +86,29 @@ impl Counters {
             OpKind::Flush => count(&mut self.flushes, Some(&mut self.flush_latency)),
             OpKind::Control => {}
         }
+    }
+}
+
+/// The operations that a store has issued to its device, for data and metadata together.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct DeviceCounters {
+    pub reads: u64,
+    pub writes: u64,
+    /// The writes that had to be durable on completion. Each costs a flush on a device without FUA.
+    pub durable_writes: u64,
+    pub write_bytes: u64,
+    pub flushes: u64,
+}
+
+impl DeviceCounters {
+    pub(crate) fn record(&mut self, op: &Op) {
+        if let Op::Write { from, durable, .. } = op {
+            self.writes += 1;
+            self.durable_writes += u64::from(*durable);
+            self.write_bytes += u64::from(from.len_bytes());
+        }
+        self.reads += u64::from(matches!(op, Op::Read { .. }));
+        self.flushes += u64::from(matches!(op, Op::Flush { .. }));
     }
 }
 

@@ -47,7 +47,7 @@ pub use crate::core::status::{
 };
 pub use api::{LocalOp, PrepareOptions, StoreEvent, StoreInfo, StoreOp, StoreReply, StoreRequest};
 pub use buffers::SLOTS;
-pub use counters::{Counters, ScrubCounters};
+pub use counters::{Counters, DeviceCounters, ScrubCounters};
 pub use offline::{OfflineStore, Verified};
 pub use prepare::PrepareError;
 pub use store::{ScrubPace, Store};

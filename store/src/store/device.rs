@@ -78,6 +78,7 @@ impl Store {
             self.contexts[index].replace(context).is_none(),
             "io {index} is outstanding"
         );
+        self.counters.device.record(&op);
         let token = Token {
             owner: self.token_owner,
             index: self.index,

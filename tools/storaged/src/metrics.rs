@@ -236,7 +236,7 @@ impl Scrape {
     }
 }
 
-fn store_events(c: &store::Counters) -> [(&'static str, u64); 17] {
+fn store_events(c: &store::Counters) -> [(&'static str, u64); 25] {
     [
         ("reads", c.reads),
         ("writes", c.writes),
@@ -246,6 +246,14 @@ fn store_events(c: &store::Counters) -> [(&'static str, u64); 17] {
         ("write_bytes", c.write_bytes),
         ("faults", c.faults),
         ("device_ops_queued", c.device_ops_queued),
+        ("device_reads", c.device.reads),
+        ("device_writes", c.device.writes),
+        ("device_durable_writes", c.device.durable_writes),
+        ("device_write_bytes", c.device.write_bytes),
+        ("device_flushes", c.device.flushes),
+        ("journal_commits", c.core.journal_commits),
+        ("marks", c.core.marks),
+        ("first_writes", c.core.first_writes),
         ("extents_allocated", c.core.extents_allocated),
         ("extents_recycled", c.core.extents_recycled),
         ("blocks_verified", c.core.blocks_verified),
