@@ -223,6 +223,8 @@ impl IdleVolumes {
         for volume in self.held.keys() {
             self.volumes.detach(driver, *volume);
         }
+        // Send the requests of the detach now, because the next iteration begins with a sleep.
+        self.on_iteration_end(driver);
         let held = self.held.len();
         self.wait(driver, TIMEOUT, |it| it.detached == held)?;
         for (grant, metad) in self.held.values_mut() {

@@ -103,7 +103,8 @@ pub(crate) fn run<E: Engine>(
         // The final counters have been sampled, so the engine can be stopped now.
         if load.stage == Stage::Draining && load.in_flight == 0 {
             load.stop(&mut driver);
-            load.take_events(&mut driver, Vec::new());
+            // Engines send their requests at the end of an iteration. The next iteration would sleep before that.
+            load.on_iteration_end(&mut driver);
         }
     }
     driver.run(&mut load);
@@ -523,4 +524,76 @@ fn ns(seconds: f64) -> u64 {
         .as_nanos()
         .try_into()
         .expect("at most a day")
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+    use crate::engine::OWNER_INITIATOR;
+    use clap::Parser;
+
+    /// An engine that completes everything on a timer, and that acts on `stop` only at the end of an iteration.
+    #[derive(Default)]
+    struct DeferredStop {
+        due: Vec<EngineEvent>,
+        stopped_in_iteration: Option<u64>,
+    }
+
+    impl DeferredStop {
+        fn emit_later(&mut self, io: &mut dyn Driver, event: EngineEvent) {
+            self.due.push(event);
+            io.arm(Token::of(OWNER_INITIATOR), io.now_ns());
+        }
+    }
+
+    impl Engine for DeferredStop {
+        const NAME: &'static str = "mock";
+
+        fn connections(&self) -> u32 {
+            1
+        }
+
+        fn start(&mut self, io: &mut dyn Driver, _: &mut Vec<EngineEvent>) {
+            self.emit_later(io, EngineEvent::Ready { size_blocks: 4 });
+        }
+
+        fn submit(&mut self, io: &mut dyn Driver, request: IoRequest) -> Result<(), IoRequest> {
+            let done = EngineEvent::Done {
+                slot: request.slot,
+                payload: request.payload,
+                fault: None,
+            };
+            self.emit_later(io, done);
+            Ok(())
+        }
+
+        fn on_completion(&mut self, _: &mut dyn Driver, _: Completion, out: &mut Vec<EngineEvent>) {
+            out.append(&mut self.due);
+        }
+
+        fn on_iteration_end(&mut self, io: &mut dyn Driver, out: &mut Vec<EngineEvent>) {
+            if let Some(iteration) = self.stopped_in_iteration.take() {
+                let now = io.counters().iterations;
+                assert_eq!(now, iteration, "the reactor slept before the stop");
+                out.push(EngineEvent::Stopped);
+            }
+        }
+
+        fn stop(&mut self, io: &mut dyn Driver, _: &mut Vec<EngineEvent>) {
+            self.stopped_in_iteration = Some(io.counters().iterations);
+        }
+    }
+
+    #[derive(Parser)]
+    struct Cli {
+        #[command(flatten)]
+        load: LoadOptions,
+    }
+
+    #[test]
+    fn the_engine_stops_without_waiting_for_another_event() {
+        let options = Cli::parse_from(["x", "--once"]).load;
+        let outcome = run(options, |_| Ok(DeferredStop::default())).unwrap();
+        assert_eq!(outcome.ios, 4);
+    }
 }
