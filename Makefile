@@ -136,7 +136,8 @@ trace: deps ## Check traces of the code against the models; faulty traces must b
 	@$(CARGO) xtask trace
 
 .PHONY: bench
-bench: deps ## Measure performance against its budgets into target/bench/report.json (QUICK=1: under two minutes)
+bench: deps ## Measure performance against its budgets into target/bench/report.json (QUICK=1, ONLY=T6,T16)
 	$(CARGO) build --release --workspace $(PROGRAMS:%=--bin %)
-	$(CARGO) build -q -p vmtest
-	$(or $(CARGO_TARGET_DIR),target)/release/ubs-bench suite $(if $(QUICK),--quick)
+	$(if $(ONLY),,$(CARGO) build -q -p vmtest)
+	$(or $(CARGO_TARGET_DIR),target)/release/ubs-bench suite $(if $(QUICK),--quick) \
+	    $(if $(ONLY),--only '$(ONLY)') $(if $(CASE),--case '$(CASE)')

@@ -6,6 +6,7 @@ use crate::ledger::Ledger;
 use crate::options::LoadOptions;
 use crate::outcome::{Counters, Outcome, Stats};
 use crate::pattern::{Direction, Pattern, splitmix64};
+use crate::store_metrics::StoreMetrics;
 use anyhow::{Context, Result, bail};
 use reactor::{App, ArenaConfig, Completion, Driver, Event, Token, UringConfig, UringDriver};
 use signal_hook::consts::{SIGINT, SIGTERM};
@@ -13,6 +14,7 @@ use signal_hook::flag;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Instant;
 
 const BLOCK_BYTES: u32 = 4096;
 /// The timeout for an engine to become ready, and to stop.
@@ -89,9 +91,9 @@ pub(crate) fn run<E: Engine>(
         }
         if before != load.stage {
             match load.stage {
-                Stage::Measuring => begin = load.sample_counters(&driver)?,
+                Stage::Measuring => begin = load.begin_measurement(&mut driver)?,
                 Stage::Draining if before == Stage::Measuring => {
-                    end = Some(load.sample_counters(&driver)?);
+                    end = Some(load.end_measurement(&driver)?);
                 }
                 Stage::Starting
                 | Stage::Ramping
@@ -151,6 +153,39 @@ fn config(options: &LoadOptions) -> UringConfig {
     }
 }
 
+fn make_pattern(options: &LoadOptions, size_blocks: u64) -> Result<Pattern, String> {
+    let wanted = options
+        .size
+        .map_or(size_blocks, |bytes| bytes / u64::from(BLOCK_BYTES));
+    if wanted > size_blocks {
+        return Err(format!(
+            "--size needs {wanted} blocks, but the device has only {size_blocks}"
+        ));
+    }
+    let io_blocks = options.bs / BLOCK_BYTES;
+    let mut pattern = Pattern::new(
+        options.rw,
+        options.rwmixread,
+        io_blocks,
+        wanted,
+        options.seed,
+    )
+    .ok_or_else(|| format!("a request of {io_blocks} blocks does not fit into {wanted} blocks"))?;
+    if let Some(count) = options.working_set {
+        let fit = pattern.range_count();
+        pattern = pattern.with_working_set(count).ok_or_else(|| {
+            format!("--working-set needs {count} offsets, but there are only {fit}")
+        })?;
+    }
+    if options.no_repeat {
+        pattern = pattern.without_repeats();
+    }
+    if options.warm_up {
+        pattern = pattern.with_warm_up();
+    }
+    Ok(pattern)
+}
+
 impl<E: Engine> Load<E> {
     fn new(engine: E, options: LoadOptions) -> Self {
         let connections = engine.connections();
@@ -178,6 +213,33 @@ impl<E: Engine> Load<E> {
         self.take_events(io, events);
     }
 
+    /// Samples the counters at the start of the measurement. The load pauses while it reads the servers' metrics, and
+    /// that pause counts neither as measured time nor as latency.
+    fn begin_measurement(&mut self, driver: &mut UringDriver) -> Result<Counters> {
+        let paused_at = Instant::now();
+        let stores = StoreMetrics::scrape(&self.options.peer_metrics)?;
+        let paused_ns = u64::try_from(paused_at.elapsed().as_nanos())?;
+        for slot in &mut self.slots {
+            slot.since_ns += paused_ns;
+        }
+        if !self.options.once {
+            arm(driver, TIMER_MEASURED, paused_ns + ns(self.options.runtime));
+        }
+        Ok(Counters {
+            at_ns: driver.now_ns() + paused_ns,
+            stores,
+            ..self.sample_counters(driver)?
+        })
+    }
+
+    fn end_measurement(&self, driver: &UringDriver) -> Result<Counters> {
+        let counters = self.sample_counters(driver)?;
+        Ok(Counters {
+            stores: StoreMetrics::scrape(&self.options.peer_metrics)?,
+            ..counters
+        })
+    }
+
     fn sample_counters(&self, driver: &UringDriver) -> Result<Counters> {
         let mut peer_cpu_ns = 0;
         for pid in &self.options.peer_pid {
@@ -189,6 +251,7 @@ impl<E: Engine> Load<E> {
             peer_cpu_ns,
             busy_ns: cpu::machine_busy_ns()?,
             enters: driver.counters().enters,
+            stores: StoreMetrics::default(),
         })
     }
 
@@ -245,26 +308,10 @@ impl<E: Engine> Load<E> {
             return;
         }
         let options = &self.options;
-        let wanted = options
-            .size
-            .map_or(size_blocks, |bytes| bytes / u64::from(BLOCK_BYTES));
-        if wanted > size_blocks {
-            let reason =
-                format!("--size needs {wanted} blocks, but the device has only {size_blocks}");
-            return self.fail(io, reason);
-        }
         let io_blocks = options.bs / BLOCK_BYTES;
-        let pattern = Pattern::new(
-            options.rw,
-            options.rwmixread,
-            io_blocks,
-            wanted,
-            options.seed,
-        );
-        let Some(pattern) = pattern else {
-            let reason =
-                format!("a request of {io_blocks} blocks does not fit into {wanted} blocks");
-            return self.fail(io, reason);
+        let pattern = match make_pattern(options, size_blocks) {
+            Ok(pattern) => pattern,
+            Err(reason) => return self.fail(io, reason),
         };
         let range_count = pattern.range_count();
         if let Some(path) = &options.verify {
@@ -289,7 +336,9 @@ impl<E: Engine> Load<E> {
             self.stage = Stage::Measuring;
         } else {
             self.stage = Stage::Ramping;
-            arm(io, TIMER_RAMPED, ns(self.options.ramp_time));
+            if !self.options.warm_up {
+                arm(io, TIMER_RAMPED, ns(self.options.ramp_time));
+            }
         }
         for slot in 0..self.options.iodepth {
             self.start(io, slot);
@@ -345,6 +394,7 @@ impl<E: Engine> Load<E> {
             .pattern
             .as_mut()
             .expect("the pattern is created when the engine is ready");
+        let was_warming_up = pattern.is_warming_up();
         let (direction, lba) = match &mut self.ledger {
             None => pattern.next(),
             Some(ledger) => loop {
@@ -354,6 +404,9 @@ impl<E: Engine> Load<E> {
                 }
             },
         };
+        if was_warming_up && !pattern.is_warming_up() {
+            arm(io, TIMER_RAMPED, ns(self.options.ramp_time));
+        }
         let slot_state = &mut self.slots[slot as usize];
         let mut payload = match direction {
             Direction::Read => slot_state.read.take(),
@@ -453,10 +506,7 @@ impl<E: Engine> Load<E> {
 
     fn on_timer(&mut self, io: &mut dyn Driver, timer: u64) {
         match (timer, self.stage) {
-            (TIMER_RAMPED, Stage::Ramping) => {
-                self.stage = Stage::Measuring;
-                arm(io, TIMER_MEASURED, ns(self.options.runtime));
-            }
+            (TIMER_RAMPED, Stage::Ramping) => self.stage = Stage::Measuring,
             (TIMER_MEASURED, Stage::Measuring) => self.stage = Stage::Draining,
             (TIMER_READY, Stage::Starting) => {
                 self.fail(

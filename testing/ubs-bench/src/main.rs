@@ -12,6 +12,7 @@ mod options;
 mod outcome;
 mod pattern;
 mod serve;
+mod store_metrics;
 mod suite;
 
 use anyhow::Result;

@@ -2,6 +2,7 @@
 
 use crate::pattern::Rw;
 use clap::Args;
+use std::net::SocketAddr;
 use std::path::PathBuf;
 
 /// The options that all engines share.
@@ -25,6 +26,15 @@ pub(crate) struct LoadOptions {
     /// Use only this many bytes at the start of the device
     #[arg(long, value_parser = parse_bytes)]
     pub(crate) size: Option<u64>,
+    /// Use only this many offsets, spread evenly over the size
+    #[arg(long, value_name = "COUNT", conflicts_with = "verify", value_parser = clap::value_parser!(u64).range(1..))]
+    pub(crate) working_set: Option<u64>,
+    /// With a random pattern, use every offset once before any is repeated
+    #[arg(long)]
+    pub(crate) no_repeat: bool,
+    /// Issue one request to every offset before the ramp time begins
+    #[arg(long, conflicts_with = "once")]
+    pub(crate) warm_up: bool,
     /// Issue as many requests as cover the size once, instead of running for a fixed time
     #[arg(long, conflicts_with_all = ["runtime", "ramp_time"])]
     pub(crate) once: bool,
@@ -53,6 +63,9 @@ pub(crate) struct LoadOptions {
     /// Also report the CPU time of this process; may be repeated
     #[arg(long)]
     pub(crate) peer_pid: Vec<u32>,
+    /// Also report the device operations of the storaged that serves its metrics at this address; may be repeated
+    #[arg(long, value_name = "ADDRESS:PORT")]
+    pub(crate) peer_metrics: Vec<SocketAddr>,
 }
 
 /// Parses a non-zero size in the syntax of `ubsctl`.

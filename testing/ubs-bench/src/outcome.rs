@@ -2,6 +2,7 @@
 
 use crate::options::LoadOptions;
 use crate::pattern::{Direction, Rw};
+use crate::store_metrics::{StoreMetrics, StoreWork};
 use hdrhistogram::Histogram;
 use serde::{Deserialize, Serialize};
 use tabled::builder::Builder;
@@ -52,6 +53,8 @@ pub(crate) struct Outcome {
     pub(crate) resilver: Option<ResilverOutcome>,
     /// The snapshots that completed during the measurement.
     pub(crate) snapshots: Option<SnapshotsOutcome>,
+    /// The work of all stores of the servers named by `--peer-metrics` during the measurement.
+    pub(crate) stores: Option<StoreWork>,
 }
 
 /// The duration of snapshots, and their effect on the load.
@@ -152,6 +155,7 @@ pub(crate) struct Counters {
     pub(crate) peer_cpu_ns: u64,
     pub(crate) busy_ns: u64,
     pub(crate) enters: u64,
+    pub(crate) stores: StoreMetrics,
 }
 
 impl Stats {
@@ -297,6 +301,7 @@ impl Stats {
             failed: self.failed,
             resilver: self.resilver.as_ref().and_then(|r| r.outcome(end.at_ns)),
             snapshots: self.snapshots.outcome(),
+            stores: (!options.peer_metrics.is_empty()).then(|| end.stores.since(&begin.stores)),
         }
     }
 }
@@ -376,10 +381,16 @@ pub(crate) fn table(outcome: &Outcome) -> String {
             s.count, s.p50_ms, s.max_ms, s.p99_us_during, s.max_us_during, s.p99_us_outside
         )
     });
+    let stores = outcome.stores.map_or_else(String::new, |work| {
+        format!(
+            "\ndevices: {} reads, {} writes of {} bytes, {} flushes and durable writes",
+            work.device_reads, work.device_writes, work.device_write_bytes, work.device_flushes
+        )
+    });
     format!(
         "{} {} bs={} iodepth={} connections={}: {} requests in {:.2} s, {} failed\n\
          {:.0} IOPS, {:.1} MB/s\n{}\n\
-         CPU s per million: ours {:.2}{peer}; enters per IO {:.3}; foreign load {:.0} %{snapshots}",
+         CPU s per million: ours {:.2}{peer}; enters per IO {:.3}; foreign load {:.0} %{snapshots}{stores}",
         outcome.engine,
         outcome.rw.name(),
         outcome.bs,
@@ -425,6 +436,7 @@ mod test {
             peer_cpu_ns: 1001 * 500,
             busy_ns: 1001 * 2500 + 1_000_000_000,
             enters: 2002,
+            ..Counters::default()
         };
         stats.outcome("target", &options, Counters::default(), end, 2)
     }

@@ -50,8 +50,14 @@ pub(crate) struct Pattern {
     rw: Rw,
     read_percent: u8,
     io_blocks: u64,
+    /// The number of ranges that fit into the size, and the number of those that are used.
+    ranges_total: u64,
     range_count: u64,
+    /// The distance from one range to the next, or `None` if ranges are chosen at random.
+    step: Option<u64>,
     next_index: u64,
+    /// The number of requests that remain in the sequential pass that precedes the pattern.
+    warm_up_left: u64,
     state: u64,
 }
 
@@ -71,21 +77,61 @@ impl Pattern {
             rw,
             read_percent,
             io_blocks,
+            ranges_total: range_count,
             range_count,
+            step: (!rw.is_random()).then_some(1),
             next_index: 0,
+            warm_up_left: 0,
             state: seed,
         })
     }
 
+    /// Uses only `count` ranges, spread evenly over the size. Returns `None` if the size has fewer ranges.
+    pub(crate) fn with_working_set(self, count: u64) -> Option<Self> {
+        (1..=self.ranges_total).contains(&count).then_some(Self {
+            range_count: count,
+            ..self
+        })
+    }
+
+    /// Makes a random pattern use every range once before it repeats any.
+    pub(crate) fn without_repeats(mut self) -> Self {
+        if self.rw.is_random() {
+            // A step that is coprime to the count reaches every range. Near the golden ratio of the count, it also
+            // scatters every part of the sequence evenly.
+            let count = self.range_count;
+            let golden = scale(count, 618_034, 1_000_000).max(1);
+            self.step = (golden..=count).find(|step| gcd(*step, count) == 1);
+            self.next_index = self.below(count);
+        }
+        self
+    }
+
+    /// Begins with one request to each range.
+    pub(crate) const fn with_warm_up(mut self) -> Self {
+        self.warm_up_left = self.range_count;
+        self
+    }
+
+    pub(crate) const fn is_warming_up(&self) -> bool {
+        self.warm_up_left > 0
+    }
+
     /// Returns the direction and the first block of the next request.
     pub(crate) fn next(&mut self) -> (Direction, u64) {
-        let index = if self.rw.is_random() {
-            self.below(self.range_count)
-        } else {
+        let mut index = if self.is_warming_up() {
+            self.warm_up_left -= 1;
+            self.range_count - 1 - self.warm_up_left
+        } else if let Some(step) = self.step {
             let index = self.next_index;
-            self.next_index = (index + 1) % self.range_count;
+            self.next_index = (index + step) % self.range_count;
             index
+        } else {
+            self.below(self.range_count)
         };
+        if self.range_count < self.ranges_total {
+            index = scale(index, self.ranges_total, self.range_count);
+        }
         let direction = match self.rw {
             Rw::Read | Rw::RandRead => Direction::Read,
             Rw::Write | Rw::RandWrite => Direction::Write,
@@ -111,6 +157,16 @@ impl Pattern {
         let random = splitmix64(&mut self.state);
         u64::try_from((u128::from(random) * u128::from(n)) >> 64).expect("below n")
     }
+}
+
+/// Returns `n * numerator / denominator`, without overflow in the product.
+fn scale(n: u64, numerator: u64, denominator: u64) -> u64 {
+    let scaled = u128::from(n) * u128::from(numerator) / u128::from(denominator);
+    u64::try_from(scaled).expect("at most the number of ranges")
+}
+
+const fn gcd(a: u64, b: u64) -> u64 {
+    if b == 0 { a } else { gcd(b, a % b) }
 }
 
 /// Returns the next number of the splitmix64 generator, which works well with any seed.
@@ -163,6 +219,37 @@ mod test {
             .filter(|(direction, _)| *direction == Direction::Read)
             .count();
         assert!((6500..7500).contains(&reads), "{reads}");
+    }
+
+    fn offsets(pattern: &mut Pattern, count: u64) -> Vec<u64> {
+        (0..count).map(|_| pattern.next().1).collect()
+    }
+
+    #[test]
+    fn a_warm_up_visits_the_working_set_and_later_requests_stay_in_it() {
+        let pattern = Pattern::new(Rw::RandWrite, 0, 1, 1000, 1).unwrap();
+        assert!(pattern.clone().with_working_set(1001).is_none());
+        let mut pattern = pattern.with_working_set(4).unwrap().with_warm_up();
+        assert_eq!(offsets(&mut pattern, 3), [0, 250, 500]);
+        assert!(pattern.is_warming_up());
+        assert_eq!(offsets(&mut pattern, 1), [750]);
+        assert!(!pattern.is_warming_up());
+        let mut later = offsets(&mut pattern, 100);
+        later.sort_unstable();
+        later.dedup();
+        assert_eq!(later, [0, 250, 500, 750]);
+    }
+
+    #[test]
+    fn a_pattern_without_repeats_is_a_scattered_permutation() {
+        for count in [1, 2, 3, 100, 1024, 2310] {
+            let pattern = Pattern::new(Rw::RandWrite, 0, 1, count, 5).unwrap();
+            let mut seen = offsets(&mut pattern.without_repeats(), count);
+            let is_scattered = |pair: &[u64]| pair[0].abs_diff(pair[1]) >= count / 4;
+            assert!(seen.windows(2).all(is_scattered), "{count}");
+            seen.sort_unstable();
+            assert_eq!(seen, (0..count).collect::<Vec<_>>());
+        }
     }
 
     #[test]

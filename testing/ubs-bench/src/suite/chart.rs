@@ -1,7 +1,7 @@
 //! Draws the benchmark report as an SVG chart. Each bar is the ratio of a result to its baseline, with marks for the
 //! range of that ratio and for its target value.
 
-use super::report::{Budget, Row};
+use super::report::{Bound, Budget, Row};
 use std::fmt::Write as _;
 
 const WIDTH: f64 = 960.0;
@@ -12,12 +12,12 @@ const LEFT: f64 = 430.0;
 const UNIT: f64 = 200.0;
 const RATIO_MAX: f64 = 2.4;
 
-/// Returns an SVG chart of all rows that have a ratio.
+/// Returns an SVG chart of all rows that have a ratio of throughputs.
 pub(super) fn draw(budgets: &[Budget], machine: &str) -> String {
     let rows: Vec<(&Budget, &Row)> = budgets
         .iter()
         .flat_map(|budget| budget.rows.iter().map(move |row| (budget, row)))
-        .filter(|(_, row)| row.ratio.is_some())
+        .filter(|(_, row)| row.ratio.is_some() && row.bound == Bound::AtLeast)
         .collect();
     let lines = u32::try_from(rows.len()).unwrap_or(u32::MAX);
     let bottom = TOP + LINE * f64::from(lines);

@@ -1,110 +1,38 @@
-//! The benchmarks that need a local cluster but no VM: replication, snapshots, failover and resilver. They use the
-//! volume core without a block device.
+//! A local cluster for benchmarks, and the loads that run on its volumes.
 
-use super::child::{Sampling, Workload, outcome_of, processors};
-use super::native::{compared, rates};
-use super::paired::{self, Pairs, Side};
-use super::report::{Bound, Budget, Figures, Row};
-use super::spdk::{Kind, Spdk};
-use crate::outcome::{Outcome, SnapshotsOutcome};
-use anyhow::{Context, Result, bail};
-use rustix::process::{Pid, Signal, kill_process};
+use super::child::{outcome_of, processors};
+use super::report::{Figures, figures};
+use crate::outcome::Outcome;
+use crate::store_metrics::{StoreMetrics, StoreWork};
+use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-/// The size of each store. It holds four volumes of size [`VOLUME`], and T10's snapshots of one until they are merged.
+/// The default size of a store. It holds four volumes of 128 MiB, and T10's snapshots of one until they are merged.
 const STORE_BYTES: u64 = 2 << 30;
-const VOLUME: &str = "128MiB";
-/// The target for the IO pause after a replica's connection breaks: the grace period plus a margin.
-const GAP_MS: f64 = 300.0 + 50.0;
-/// The target for the IO pause when a replica stops responding: the timeout for slow writes plus the same margin.
-const UNRESPONSIVE_GAP_MS: f64 = 3000.0 + 50.0;
+/// The size of a store that is not used.
+const UNUSED_STORE_BYTES: u64 = 64 << 20;
+pub(super) const REPLICAS: u64 = 3;
+/// The timeout for every wait. It only ends a run that hangs, so it allows for a busy machine.
+pub(super) const TIMEOUT: Duration = Duration::from_secs(120);
+pub(super) const TIMEOUT_S: &str = "120";
+/// Stores count as idle after this time without a device write.
+const IDLE_TIME: Duration = Duration::from_millis(100);
 
-/// The workloads of T6, with aim and floor for two and for three replicas.
-const LOADS: [(Workload, [(f64, f64); 2]); 3] = [
-    (load("4k", 1, "randwrite"), [(0.75, 0.6), (0.65, 0.45)]),
-    (load("4k", 32, "randwrite"), [(0.60, 0.55), (0.42, 0.34)]),
-    (load("128k", 16, "write"), [(0.5, 0.45), (0.35, 0.30)]),
-];
-
-const fn load(bs: &'static str, iodepth: u32, rw: &'static str) -> Workload {
-    Workload { rw, bs, iodepth }
-}
-
-/// The workload of T10, and the interval between its snapshots in seconds.
-const SNAPSHOT_LOAD: Workload = load("4k", 8, "randwrite");
-const SNAPSHOT_EVERY: &str = "0.1";
-
-/// The number of writes per flush, for the variant of T9 with flushes.
-const FSYNC: u32 = 8;
-
-/// The `ubsctl dev up` options for the cluster of T5, T6, T9, T10 and T14.
+/// The `ubsctl dev up` options for three storage servers without clientd.
 pub(super) const SERVERS: [&str; 5] = ["--metads", "1", "--storageds", "3", "--no-clientd"];
-
-/// One server with three stores, which matches SPDK's mirror over three namespaces of one target.
-const ONE_SERVER: [&str; 7] = [
-    "--metads",
-    "1",
-    "--storageds",
-    "1",
-    "--stores",
-    "3",
-    "--no-clientd",
-];
-
-/// Measures T6, T9, T10 and T14. A benchmark that fails is reported as absent, with the reason.
-pub(crate) fn run(sampling: Sampling, scratch: &Path, spdk: Option<&Spdk>) -> Vec<Budget> {
-    let (fan_out, killed) = ("fan-out to 2 and 3 replicas", "replica killed at QD32");
-    let (itself, deadline) = ("its own 1 replica", "the configured grace");
-    let resilver = "resilver after scattered writes";
-    let (snapshots, without) = ("snapshots under load, 3 replicas", "the same load without");
-    let md = "md with a bitmap of 64 KiB, a raw copy";
-    let measured = Cluster::up(&scratch.join("cluster"), &SERVERS).and_then(|cluster| {
-        cluster.make_volumes()?;
-        let mut fan_out = cluster.fan_out(sampling)?;
-        if let Some(spdk) = spdk {
-            let target = spdk.serve(Kind::Memory(3), scratch, 128 << 20)?;
-            let mirror = |load: Workload| spdk.mirror(&target, 3, scratch, load, sampling);
-            fan_out.extend(cluster.compare_with_spdk(&mirror, "3 replicas", sampling)?);
-            let one = Cluster::up(&scratch.join("one-server"), &ONE_SERVER)?;
-            one.make_volume("bench3", &["--replicas", "3", "--domain", "store"])?;
-            fan_out.extend(one.compare_with_spdk(&mirror, "3 replicas on one server", sampling)?);
-        }
-        let snapshots = cluster.snapshots(sampling);
-        let lost = cluster.failover(sampling);
-        Ok((fan_out, snapshots, lost, cluster.resilver(sampling)))
-    });
-    let budget = |key, what, against, found: Result<Vec<Row>>| match found {
-        Ok(rows) => Budget::of(key, what, against, rows),
-        Err(reason) => Budget::absent(key, what, against, &format!("{reason:#}")),
-    };
-    match measured {
-        Ok((t6, t10, t14, t9)) => vec![
-            budget("T6", fan_out, itself, Ok(t6)),
-            budget("T10", snapshots, without, t10),
-            budget("T14", killed, deadline, t14),
-            budget("T9", resilver, md, t9),
-        ],
-        Err(reason) => {
-            let reason = format!("{reason:#}");
-            vec![
-                Budget::absent("T6", fan_out, itself, &reason),
-                Budget::absent("T10", snapshots, without, &reason),
-                Budget::absent("T14", killed, deadline, &reason),
-                Budget::absent("T9", resilver, md, &reason),
-            ]
-        }
-    }
-}
 
 /// A local cluster whose daemons are pinned to the target CPU.
 pub(super) struct Cluster {
     ubsctl: PathBuf,
     pub(super) dir: PathBuf,
     pub(super) metad: String,
-    storageds: Vec<String>,
+    /// The process IDs of the storage servers, and the addresses of their metrics.
+    pub(super) storageds: Vec<String>,
+    metrics: Vec<SocketAddr>,
 }
 
 impl Cluster {
@@ -124,30 +52,58 @@ impl Cluster {
             dir: dir.to_owned(),
             metad: String::new(),
             storageds: Vec::new(),
+            metrics: Vec::new(),
         };
-        let size = store_bytes.to_string();
-        let options = ["--store-bytes", &size, "--timeout", "60"];
-        let up = [&["dev", "up"], shape, &options[..]].concat();
-        // The daemons inherit the CPU affinity that this process has when it starts them.
-        crate::cpu::pinned(processors().0, || cluster.ctl_with_dir(&up))??;
-        cluster.metad = members(&cluster.daemons()?, "metad", "address").join(",");
-        cluster.storageds = members(&cluster.daemons()?, "storaged", "pid");
+        cluster.start(store_bytes, shape)?;
         Ok(cluster)
     }
 
-    /// Creates and fills a volume each with one, two and three replicas.
-    fn make_volumes(&self) -> Result<()> {
-        for replicas in ["1", "2", "3"] {
-            self.make_volume(&format!("bench{replicas}"), &["--replicas", replicas])?;
+    /// Starts three servers whose stores are sparse files, and can therefore be larger than the file system.
+    ///
+    /// storaged allocates a file that it creates, so the files are prepared first. That needs a running cluster, whose
+    /// first server is cordoned and takes no part in the benchmark.
+    pub(super) fn with_sparse_stores_of(store_bytes: u64, dir: &Path) -> Result<Self> {
+        let shape = |servers| ["--metads", "1", "--storageds", servers, "--no-clientd"];
+        let mut cluster = Self::with_stores_of(UNUSED_STORE_BYTES, dir, &shape("1"))?;
+        cluster.ctl(&["server", "cordon", "storaged1"])?;
+        for server in ["storaged2", "storaged3", "storaged4"] {
+            std::fs::create_dir(dir.join(server))?;
+            let path = dir.join(server).join("store.img");
+            std::fs::File::create_new(&path)?.set_len(store_bytes)?;
+            let path = path.to_str().context("the path is not valid UTF-8")?;
+            cluster.ctl(&["store", "prepare", path])?;
         }
+        cluster.start(UNUSED_STORE_BYTES, &shape("4"))?;
+        cluster.storageds.remove(0);
+        cluster.metrics.remove(0);
+        Ok(cluster)
+    }
+
+    /// Starts the daemons that are not running yet.
+    fn start(&mut self, store_bytes: u64, shape: &[&str]) -> Result<()> {
+        let size = store_bytes.to_string();
+        let options = ["--store-bytes", &size, "--timeout", TIMEOUT_S];
+        let up = [&["dev", "up"], shape, &options[..]].concat();
+        // The daemons inherit the CPU affinity that this process has when it starts them.
+        crate::cpu::pinned(processors().0, || self.ctl_with_dir(&up))??;
+        let status = self.daemons()?;
+        self.metad = members(&status, "metad", "address").join(",");
+        self.storageds = members(&status, "storaged", "pid");
+        let metrics = members(&status, "storaged", "metrics");
+        self.metrics = metrics
+            .iter()
+            .map(|at| at.parse())
+            .collect::<Result<_, _>>()?;
         Ok(())
     }
 
-    fn make_volume(&self, name: &str, options: &[&str]) -> Result<()> {
-        let create = ["volume", "create", name, "--size", VOLUME, "--wait"];
-        self.ctl(&[&create[..], options].concat())?;
-        let fill = ["--rw", "write", "--bs", "128k", "--iodepth", "16", "--once"];
-        self.sample(name, &fill).map(|_| ())
+    /// Restarts clientd on the load CPU, and returns its process ID.
+    pub(super) fn move_clientd_to_load_cpu(&self) -> Result<u32> {
+        self.ctl_with_dir(&["dev", "stop", "clientd"])?;
+        let start = || self.ctl_with_dir(&["dev", "start", "clientd"]);
+        crate::cpu::pinned(processors().1, start)??;
+        let pid = members(&self.daemons()?, "clientd", "pid").pop();
+        Ok(pid.context("the cluster has no clientd")?.parse()?)
     }
 
     /// Returns every daemon as NAME=PID.
@@ -211,230 +167,124 @@ impl Cluster {
         outcome_of(&mut command)
     }
 
-    fn fan_out(&self, sampling: Sampling) -> Result<Vec<Row>> {
-        let mut rows = Vec::new();
-        for (what, bounds) in LOADS {
-            for (replicas, bounds) in ["2", "3"].into_iter().zip(bounds) {
-                let name = format!("{}, {replicas} replicas", what.name());
-                super::progress(&name);
-                let options = what.options(sampling);
-                let options: Vec<&str> = options.iter().map(String::as_str).collect();
-                let samples = paired::measure(sampling.pairs_count, |side| match side {
-                    Side::A => self.sample(&format!("bench{replicas}"), &options),
-                    Side::B => self.sample("bench1", &options),
-                })?;
-                rows.push(compared(name, what, &samples, Some(bounds)));
-            }
-        }
-        Ok(rows)
-    }
-
-    /// Compares three replicas with SPDK's raid1 over three in-memory namespaces of a polling target.
-    fn compare_with_spdk(
+    /// Runs a load on a volume that has three replicas, and counts the work of the stores. The load starts once the
+    /// stores are idle. It fails if it completed no request, or if a replica missed its writes.
+    pub(super) fn counted_sample(
         &self,
-        mirror: &dyn Fn(Workload) -> Result<f64>,
-        what_ours: &str,
-        sampling: Sampling,
-    ) -> Result<Vec<Row>> {
-        let mut rows = Vec::new();
-        for (what, _) in LOADS {
-            let name = format!("{}, {what_ours} / SPDK raid1", what.name());
-            super::progress(&name);
-            let options = what.options(sampling);
-            let options: Vec<&str> = options.iter().map(String::as_str).collect();
-            let samples = paired::measure(sampling.pairs_count, |side| match side {
-                Side::A => self.sample("bench3", &options).map(|found| found.iops),
-                Side::B => mirror(what),
-            })?;
-            rows.push(rates(name, &samples, (1.0, 0.7)));
-        }
-        Ok(rows)
-    }
-
-    /// Measures T10: the duration of snapshots, and their effect on the latency of a load.
-    fn snapshots(&self, sampling: Sampling) -> Result<Vec<Row>> {
-        super::progress("snapshots under load");
-        self.make_volume("snapped", &["--replicas", "3"])?;
-        let longer = Sampling {
-            runtime: sampling.runtime * 4.0,
-            ..sampling
-        };
-        let options = SNAPSHOT_LOAD.options(longer);
-        let plain: Vec<&str> = options.iter().map(String::as_str).collect();
-        let snapped = [&plain[..], &["--snapshot-every", SNAPSHOT_EVERY]].concat();
-        let samples = paired::measure(sampling.pairs_count, |side| match side {
-            Side::A => self.sample("snapped", &snapped),
-            Side::B => self.sample("snapped", &plain),
-        })?;
-        snapshot_rows(&samples)
-    }
-
-    /// Runs a load on the volume with three replicas for `runtime` seconds, with a flush after every `fsync` writes.
-    /// Calls `meanwhile` after the ramp-up.
-    fn load_during(
-        &self,
-        runtime: f64,
-        fsync: u32,
-        meanwhile: impl FnOnce() -> Result<()>,
+        volume: &str,
+        options: &[impl AsRef<str>],
     ) -> Result<Outcome> {
-        let sampling = Sampling {
-            runtime,
-            ramp_time: 0.3,
-            pairs_count: 1,
-        };
-        let mut options = load("4k", 32, "randwrite").options(sampling);
-        options.extend(["--fsync".into(), fsync.to_string()]);
-        let options: Vec<&str> = options.iter().map(String::as_str).collect();
-        let mut command = self.command("bench3", &options)?;
-        let load = std::thread::spawn(move || outcome_of(&mut command));
-        std::thread::sleep(Duration::from_secs_f64(sampling.ramp_time + 1.2));
-        let done = meanwhile();
-        let Ok(outcome) = load.join() else {
-            bail!("the load's thread panicked")
-        };
-        done.and(outcome)
+        self.wait_until_idle()?;
+        let addresses: Vec<String> = self.metrics.iter().map(ToString::to_string).collect();
+        let mut options: Vec<&str> = options.iter().map(AsRef::as_ref).collect();
+        options.extend(addresses.iter().flat_map(|at| ["--peer-metrics", at]));
+        let outcome = self.sample(volume, &options)?;
+        ensure!(outcome.ios > 0, "the load on {volume} completed no request");
+        let writes = outcome.write_us.map_or(0, |latency| latency.count);
+        // The requests that were in flight at the start may have reached the stores before it.
+        let writes = writes.saturating_sub(outcome.iodepth.into());
+        let work = outcome
+            .stores
+            .context("the load counted no device operations")?;
+        ensure_replicated(&work, writes * u64::from(outcome.bs))?;
+        Ok(outcome)
     }
 
-    /// Measures T14: the longest IO pause under load when a server stops responding, and when one is killed. Leaves the
-    /// second server stopped.
-    fn failover(&self, sampling: Sampling) -> Result<Vec<Row>> {
-        let gap = |name, outcome: &Outcome, aim, floor| Row {
-            ours: Some(Figures::from([("value", outcome.longest_gap_ms)])),
-            checked_value: Some(outcome.longest_gap_ms),
-            bound: Bound::AtMost,
-            ..Row::new(name, Some(aim), Some(floor))
-        };
-        let mut rows = Vec::new();
-        if sampling.pairs_count > 1 {
-            super::progress("a storage server stops responding");
-            let third: i32 = self.storageds[2].parse().context("a process id")?;
-            let third = Pid::from_raw(third).context("a process id")?;
-            let silent = self.load_during(8.0, 0, || Ok(kill_process(third, Signal::STOP)?));
-            kill_process(third, Signal::CONT)?;
-            let name = "longest gap in ms, server silent";
-            rows.push(gap(
-                name,
-                &silent?,
-                UNRESPONSIVE_GAP_MS,
-                UNRESPONSIVE_GAP_MS + 450.0,
-            ));
-            self.wait_for_resilver()?;
-        }
-        super::progress("a storage server is killed");
-        let kill = || self.ctl_with_dir(&["dev", "kill", "storaged2"]).map(|_| ());
-        let name = "longest gap in ms, connection reset";
-        rows.push(gap(name, &self.load_during(3.0, 0, kill)?, GAP_MS, 1000.0));
-        Ok(rows)
+    /// Runs a load like `counted_sample`, and returns its figures.
+    pub(super) fn counted_figures(
+        &self,
+        volume: &str,
+        options: &[impl AsRef<str>],
+    ) -> Result<Figures> {
+        figures(&[self.counted_sample(volume, options)?]).context("a sample has figures")
     }
 
-    /// Attaches the volume again and reads for three seconds, which gives stale replicas time to resilver.
-    fn wait_for_resilver(&self) -> Result<()> {
-        let options = ["--rw", "randread", "--runtime", "3"];
-        self.sample("bench3", &options).map(|_| ())
-    }
-
-    /// Measures T9: the resilver under load after the killed server restarts. Except in a quick run, repeats it under a
-    /// load with flushes.
-    fn resilver(&self, sampling: Sampling) -> Result<Vec<Row>> {
-        super::progress("the storage server restarts");
-        let mut rows = self.restart_under_load(0)?;
-        if sampling.pairs_count > 1 {
-            super::progress("the same with flushes");
-            let kill = || self.ctl_with_dir(&["dev", "kill", "storaged2"]).map(|_| ());
-            let found = self.load_during(3.0, FSYNC, kill);
-            match found.and_then(|_| self.restart_under_load(FSYNC)) {
-                Ok(flushed) => rows.extend(flushed.into_iter().map(|row| Row {
-                    name: format!("{}, with flushes", row.name),
-                    ..row
-                })),
-                Err(reason) => super::progress(&format!("not measured: {reason:#}")),
-            }
-        }
-        Ok(rows)
-    }
-
-    fn restart_under_load(&self, fsync: u32) -> Result<Vec<Row>> {
-        let restart = || {
-            self.ctl_with_dir(&["dev", "start", "storaged2"])
-                .map(|_| ())
-        };
-        // The interval between attempts to reconnect backs off to 5 s.
-        let outcome = self.load_during(12.0, fsync, restart)?;
-        let Some(found) = outcome.resilver else {
-            bail!("the restarted server was not in sync again in time");
-        };
-        let row = |name: &str, value: f64, bound, (aim, floor)| Row {
-            ours: Some(Figures::from([("value", value)])),
-            checked_value: Some(value),
-            bound,
-            ..Row::new(name, Some(aim), Some(floor))
-        };
-        Ok(vec![
-            row(
-                "bytes moved / bytes missed",
-                ratio_of(found.bytes_moved, found.bytes_missed),
-                Bound::AtMost,
-                (1.05, 1.1),
-            ),
-            row(
-                "foreground IOPS during / after",
-                found.iops_during / found.iops_after,
-                Bound::AtLeast,
-                (0.7, 0.5),
-            ),
-            row(
-                "foreground p99 during / after",
-                found.p99_us_during / found.p99_us_after,
-                Bound::AtMost,
-                (2.0, 4.0),
-            ),
-        ])
-    }
-}
-
-/// Builds the rows of T10. Each figure is the median of the samples.
-fn snapshot_rows(samples: &Pairs<Outcome>) -> Result<Vec<Row>> {
-    let found: Option<Vec<SnapshotsOutcome>> = samples.a.iter().map(|o| o.snapshots).collect();
-    let found = found.context("no snapshot was completed in time")?;
-    let middle = |of: &dyn Fn(&SnapshotsOutcome) -> f64| {
-        paired::median(&found.iter().map(of).collect::<Vec<_>>())
-    };
-    let writes = |outcome: &Outcome| outcome.write_us.unwrap_or_default();
-    let p99s: Vec<f64> = samples.b.iter().map(|o| writes(o).p99).collect();
-    let p99_9s: Vec<f64> = samples.b.iter().map(|o| writes(o).p99_9).collect();
-    let row = |name: &str, value: Option<f64>, bounds: Option<(f64, f64)>| Row {
-        ours: value.map(|value| Figures::from([("value", value)])),
-        checked_value: value.filter(|_| bounds.is_some()),
-        bound: Bound::AtMost,
-        ..Row::new(
+    /// Creates a volume. It has three replicas, unless `options` say otherwise.
+    pub(super) fn create_volume(&self, name: &str, bytes: u64, options: &[&str]) -> Result<()> {
+        let size = bytes.to_string();
+        let create = [
+            "volume",
+            "create",
             name,
-            bounds.map(|(aim, _)| aim),
-            bounds.map(|(_, floor)| floor),
-        )
-    };
-    let (took, p99) = (middle(&|s| s.p50_ms), middle(&|s| s.p99_us_during));
-    let stall = middle(&|s| s.max_us_during);
-    let over = |us: Option<f64>, of: &[f64]| Some(us? / paired::median(of).filter(|us| *us > 0.0)?);
-    let (slower, stalls) = (over(p99, &p99s), over(stall, &p99_9s));
-    Ok(vec![
-        row("ms until every store has it", took, Some((5.0, 20.0))),
-        row("p99 in µs while one is made", p99, None),
-        row("that / p99 without", slower, Some((2.0, 4.0))),
-        row(
-            "longest meanwhile / p99.9 without",
-            stalls,
-            Some((2.0, 8.0)),
-        ),
-    ])
+            "--size",
+            &size,
+            "--wait",
+            "--timeout",
+            TIMEOUT_S,
+        ];
+        self.ctl(&[&create[..], options].concat()).map(|_| ())
+    }
+
+    /// Creates a volume, and writes all of it.
+    pub(super) fn create_full_volume(
+        &self,
+        name: &str,
+        bytes: u64,
+        options: &[&str],
+    ) -> Result<()> {
+        self.create_volume(name, bytes, options)?;
+        let fill = ["--rw", "write", "--bs", "128k", "--iodepth", "16", "--once"];
+        self.sample(name, &fill).map(|_| ())
+    }
+
+    /// Returns the metrics of all stores.
+    pub(super) fn store_metrics(&self) -> Result<StoreMetrics> {
+        StoreMetrics::scrape(&self.metrics)
+    }
+
+    /// Waits until no store has written to its device for a moment, and returns the metrics of the stores.
+    pub(super) fn wait_until_idle(&self) -> Result<StoreMetrics> {
+        self.wait_until_idle_with("the stores to become idle", |_| true)
+    }
+
+    /// Waits until the stores are idle and `condition` holds for their metrics.
+    pub(super) fn wait_until_idle_with(
+        &self,
+        what: &str,
+        condition: impl Fn(&StoreMetrics) -> bool,
+    ) -> Result<StoreMetrics> {
+        let began = Instant::now();
+        let mut before = self.store_metrics()?;
+        while began.elapsed() < TIMEOUT {
+            std::thread::sleep(IDLE_TIME);
+            let now = self.store_metrics()?;
+            if now.since(&before).device_writes == 0 && condition(&now) {
+                return Ok(now);
+            }
+            before = now;
+        }
+        bail!("timed out after {TIMEOUT_S} s waiting for {what}")
+    }
 }
 
-fn ratio_of(a: u64, b: u64) -> f64 {
-    crate::outcome::float(a) / crate::outcome::float(b.max(1))
+/// Fails unless the stores have received three copies of `bytes`. A volume continues without a replica that has timed
+/// out, and its figures would then be those of two replicas.
+pub(super) fn ensure_replicated(work: &StoreWork, bytes: u64) -> Result<()> {
+    ensure!(
+        work.write_bytes >= REPLICAS * bytes,
+        "a replica missed writes: the load wrote {bytes} bytes, and all stores together received {}",
+        work.write_bytes
+    );
+    Ok(())
 }
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        if let Err(reason) = self.ctl_with_dir(&["dev", "down", "--wipe"]) {
+        let down = || self.ctl_with_dir(&["dev", "down", "--wipe"]);
+        // After a failed benchmark, a daemon may not stop cleanly, for example because a volume is still attached.
+        let killed = |reason: anyhow::Error| {
+            eprintln!("ubs-bench: killing the cluster: {reason:#}");
+            let status = self.daemons()?;
+            for program in ["clientd", "storaged", "metad"] {
+                for name in members(&status, program, "name") {
+                    if let Err(reason) = self.ctl_with_dir(&["dev", "kill", &name]) {
+                        eprintln!("ubs-bench: {reason:#}");
+                    }
+                }
+            }
+            down()
+        };
+        if let Err(reason) = down().or_else(killed) {
             eprintln!("ubs-bench: {reason:#}");
         }
     }
@@ -456,6 +306,16 @@ fn members(status: &Value, program: &str, field: &str) -> Vec<String> {
 #[cfg(test)]
 mod test {
     use super::*;
+
+    #[test]
+    fn a_load_that_reached_only_two_replicas_fails() {
+        let work = |write_bytes| StoreWork {
+            write_bytes,
+            ..StoreWork::default()
+        };
+        assert!(ensure_replicated(&work(3 * 4096), 4096).is_ok());
+        assert!(ensure_replicated(&work(2 * 4096), 4096).is_err());
+    }
 
     #[test]
     fn daemons_are_found_by_their_program() {

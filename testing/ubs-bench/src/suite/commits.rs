@@ -16,13 +16,10 @@ const MEMBERS: [&str; 5] = ["--metads", "3", "--storageds", "1", "--no-clientd"]
 /// The number of clients, with the aim and the floor for commits per fdatasync.
 const LOADS: [(&str, f64, f64); 2] = [("1", 0.4, 0.25), ("64", 5.0, 3.0)];
 
-/// Measures T11 in `dir`, which must be on the disk under test. A failure is reported as absent, with the reason.
+/// Measures T11 in `dir`, which must be on the disk under test.
 pub(crate) fn run(sampling: Sampling, dir: &Path) -> Budget {
     let (what, against) = ("metad, 3 members on one disk", "that disk's fdatasync rate");
-    match rows(sampling, dir) {
-        Ok(rows) => Budget::of("T11", what, against, rows),
-        Err(reason) => Budget::absent("T11", what, against, &format!("{reason:#}")),
-    }
+    Budget::measured("T11", what, against, rows(sampling, dir))
 }
 
 fn rows(sampling: Sampling, dir: &Path) -> Result<Vec<Row>> {

@@ -11,17 +11,15 @@ use std::process::{Command, Stdio};
 /// The wake-ups per second for keep-alives to three storage servers: a timer and a response per server every 7.5 s.
 const KEEP_ALIVES_PER_S: f64 = 3.0 * 2.0 / 7.5;
 
-/// Measures T5. A failure is reported as absent, with the reason.
+/// Measures T5.
 pub(crate) fn run(sampling: Sampling, scratch: &Path) -> Budget {
     let (volumes, seconds, what) = if sampling.pairs_count > 1 {
         (100, 60, "idle, 100 volumes, 60 s")
     } else {
         (10, 8, "idle, 10 volumes, 8 s")
     };
-    match rows(volumes, seconds, &scratch.join("idle")) {
-        Ok(rows) => Budget::of("T5", what, "zero", rows),
-        Err(reason) => Budget::absent("T5", what, "zero", &format!("{reason:#}")),
-    }
+    let rows = rows(volumes, seconds, &scratch.join("idle"));
+    Budget::measured("T5", what, "zero", rows)
 }
 
 fn rows(volumes: u32, seconds: u32, dir: &Path) -> Result<Vec<Row>> {

@@ -1,4 +1,4 @@
-//! `ubs-bench suite`: measures the performance targets (budgets) T1 to T15, as far as this machine allows.
+//! `ubs-bench suite`: measures the performance targets (budgets) T1 to T21, as far as this machine allows.
 //! docs/internals/benchmarks.md describes them.
 
 mod backups;
@@ -6,21 +6,29 @@ mod chart;
 mod child;
 mod cluster;
 mod commits;
+mod fio;
+mod first_writes;
+mod flushes;
 mod guest;
 mod idle;
+mod large_volume;
 mod native;
+mod nbd;
 mod paired;
+mod prerequisites;
 mod progress;
 mod reactors;
+mod replication;
 mod report;
+mod rotation;
 mod scale;
 mod spdk;
 mod store;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 pub(crate) use backups::{BucketOptions, run as run_bucket};
 use child::Sampling;
-use clap::{Args, ValueEnum};
+use clap::Args;
 use progress::progress;
 use report::Budget;
 pub(crate) use scale::{MockDaemonOptions, ScaleOptions, run as run_scale, run_mock_daemons};
@@ -29,10 +37,16 @@ use spdk::Spdk;
 use std::path::{Path, PathBuf};
 pub(crate) use store::{OpenOptions, StoreOptions, open as open_store, run as run_store};
 
+/// The keys of all benchmarks of the suite.
+const KEYS: [&str; 21] = [
+    "T1", "T2", "T3", "T4", "T5", "T6", "T7", "T8", "T9", "T10", "T11", "T12", "T13", "T14", "T15",
+    "T16", "T17", "T18", "T19", "T20", "T21",
+];
+
 /// The options of `ubs-bench suite`.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct SuiteOptions {
-    /// Take fewer and shorter samples, to finish in under two minutes
+    /// Take one short pair of samples per case, on less data
     #[arg(long)]
     quick: bool,
     /// Write the report to this file
@@ -41,28 +55,68 @@ pub(crate) struct SuiteOptions {
     /// Skip the benchmarks that need a VM
     #[arg(long)]
     no_vm: bool,
-    /// Run only this benchmark
-    #[arg(long)]
-    only: Option<Standalone>,
+    /// Run only these benchmarks
+    #[arg(long, value_name = "KEY", value_delimiter = ',', value_parser = KEYS)]
+    only: Vec<String>,
+    /// In T1, T2, T3 and T6, run only the cases whose names contain this text
+    #[arg(long, value_name = "TEXT")]
+    case: Option<String>,
+    /// Put the files of the benchmarks that need a disk in this directory [default: the directory of the report]
+    #[arg(long, value_name = "DIR")]
+    disk: Option<PathBuf>,
     /// Put temporary files in this directory. It should be in memory, so that no disk affects the results
     #[arg(long, default_value = "/dev/shm")]
     scratch: PathBuf,
 }
 
-/// The benchmarks that can run alone, because they do not depend on the state that others leave behind.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-#[value(rename_all = "upper")]
-enum Standalone {
-    /// The cost of idle volumes
-    T5,
-    /// The commit rate of metad
-    T11,
-    /// Two reactors compared with one
-    T15,
+/// What a run of the suite measures, and where.
+struct Plan {
+    options: SuiteOptions,
+    sampling: Sampling,
+    /// Directories for temporary files: one in memory, and one on a disk.
+    scratch: PathBuf,
+    disk: PathBuf,
+    spdk: Option<Spdk>,
+}
+
+impl Plan {
+    fn wants(&self, key: &str) -> bool {
+        let only = &self.options.only;
+        only.is_empty() || only.iter().any(|wanted| wanted == key)
+    }
+
+    fn wants_any(&self, keys: &[&str]) -> bool {
+        keys.iter().any(|key| self.wants(key))
+    }
+
+    fn wants_case(&self, name: &str) -> bool {
+        let case = self.options.case.as_ref();
+        case.is_none_or(|text| name.contains(text))
+    }
+
+    /// Returns the first value in a quick run, and the second otherwise.
+    fn quick_or<T>(&self, quick: T, full: T) -> T {
+        if self.options.quick { quick } else { full }
+    }
+
+    /// Returns the sampling for a benchmark whose samples last `runtime` seconds in a full run.
+    fn sampling_of(&self, runtime: f64) -> Sampling {
+        Sampling {
+            runtime: self.quick_or(1.0, runtime),
+            ..self.sampling
+        }
+    }
 }
 
 /// A directory that is deleted on drop.
 struct Scratch(PathBuf);
+
+impl Scratch {
+    fn create(dir: PathBuf) -> Result<Self> {
+        std::fs::create_dir_all(&dir).with_context(|| dir.display().to_string())?;
+        Ok(Self(dir))
+    }
+}
 
 impl Drop for Scratch {
     fn drop(&mut self) {
@@ -72,7 +126,7 @@ impl Drop for Scratch {
     }
 }
 
-/// Measures, writes the report and prints the table.
+/// Measures, writes the report and prints the table. Returns an error afterwards if a benchmark has failed.
 pub(crate) fn run(options: &SuiteOptions) -> Result<()> {
     let began = std::time::Instant::now();
     let spdk = Spdk::find()?;
@@ -84,36 +138,25 @@ pub(crate) fn run(options: &SuiteOptions) -> Result<()> {
         }
     } else {
         Sampling {
-            pairs_count: if spdk.is_some() { 5 } else { 3 },
+            pairs_count: 5,
             runtime: 1.0,
             ramp_time: 0.3,
         }
     };
     let into = options.output.parent().unwrap_or(Path::new("."));
     std::fs::create_dir_all(into).with_context(|| into.display().to_string())?;
-    let dir = options
-        .scratch
-        .join(format!("ubs-bench-{}", std::process::id()));
-    std::fs::create_dir_all(&dir).with_context(|| dir.display().to_string())?;
-    let scratch = Scratch(dir);
-    let size = if options.quick { 128 << 20 } else { 512 << 20 };
-    let standalone = |budget: Standalone| match budget {
-        Standalone::T5 => idle::run(sampling, &scratch.0),
-        Standalone::T11 => commits::run(sampling, into),
-        Standalone::T15 => reactors::run(sampling, &scratch.0, size / 2),
+    let name = format!("ubs-bench-{}", std::process::id());
+    let scratch = Scratch::create(options.scratch.join(&name))?;
+    let disk = options.disk.as_deref().unwrap_or(into);
+    let disk = Scratch::create(disk.join(name + "-disk"))?;
+    let plan = Plan {
+        options: options.clone(),
+        sampling,
+        scratch: scratch.0.clone(),
+        disk: disk.0.clone(),
+        spdk,
     };
-    let mut found = native::Native::default();
-    if let Some(budget) = options.only {
-        found.budgets.push(standalone(budget));
-    } else {
-        found = native::run(sampling, &scratch.0, size, spdk.as_ref())?;
-        let others = cluster::run(sampling, &scratch.0, spdk.as_ref());
-        found.budgets.extend(others);
-        found
-            .budgets
-            .extend(Standalone::value_variants().iter().copied().map(standalone));
-        found.budgets.extend(in_guest(options, into));
-    }
+    let found = measure(&plan, into)?;
     let mut budgets = found.budgets;
     budgets.sort_by_key(|budget| budget.key[1..].parse::<u32>().unwrap_or(u32::MAX));
     let about = about(
@@ -136,7 +179,43 @@ pub(crate) fn run(options: &SuiteOptions) -> Result<()> {
         options.output.display(),
         chart.display()
     );
+    let failed: Vec<&str> = budgets.iter().filter(|b| b.failed).map(|b| b.key).collect();
+    ensure!(failed.is_empty(), "failed: {}", failed.join(", "));
+    let has_result = |budget: &Budget| !budget.rows.is_empty() || budget.absent.is_some();
+    ensure!(budgets.iter().any(has_result), "no case matches --case");
     Ok(())
+}
+
+/// Runs the benchmarks that the plan selects. `into` is the directory of the report.
+fn measure(plan: &Plan, into: &Path) -> Result<native::Native> {
+    let (sampling, size) = (plan.sampling, plan.quick_or(128 << 20, 512 << 20));
+    let mut found = native::run(plan, size)?;
+    found.budgets.extend(replication::run(plan));
+    let independent: [(&str, &dyn Fn() -> Budget); 9] = [
+        ("T5", &|| idle::run(sampling, &plan.scratch)),
+        ("T11", &|| commits::run(sampling, &plan.disk)),
+        ("T15", &|| reactors::run(sampling, &plan.scratch, size / 2)),
+        ("T16", &|| large_volume::run(plan)),
+        ("T17", &|| flushes::run(plan)),
+        ("T18", &|| first_writes::run(plan)),
+        ("T19", &|| rotation::run(plan)),
+        ("T20", &|| nbd::run(plan)),
+        ("T21", &|| store::memory(&plan.scratch, plan.options.quick)),
+    ];
+    let wanted = independent.into_iter().filter(|(key, _)| plan.wants(key));
+    found.budgets.extend(wanted.map(|(_, run)| run()));
+    if plan.wants_any(&["T7", "T8"]) {
+        let both = in_guest(&plan.options, into).into_iter();
+        found
+            .budgets
+            .extend(both.filter(|budget| plan.wants(budget.key)));
+    }
+    if found.foreign.is_empty() {
+        let rows = found.budgets.iter().flat_map(|budget| &budget.rows);
+        let shares = rows.filter_map(|row| row.ours.as_ref()?.get("foreign_share"));
+        found.foreign.extend(shares);
+    }
+    Ok(found)
 }
 
 fn in_guest(options: &SuiteOptions, into: &Path) -> Vec<Budget> {

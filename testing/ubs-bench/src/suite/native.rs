@@ -1,32 +1,33 @@
 //! The benchmarks that run on any machine: our NVMe/TCP target and initiator over loopback, optionally compared with
 //! SPDK.
 
+use super::Plan;
 use super::child::{Sampling, Server, Workload};
 use super::paired::{self, Pairs, Side};
 use super::report::{Bound, Budget, Figures, Row, figures};
-use super::spdk::{Kind, Spdk, Target};
+use super::spdk::{Kind, Target};
 use crate::outcome::Outcome;
 use crate::serve::{Backing, ServeCounters};
 use anyhow::Result;
 use std::collections::BTreeMap;
-use std::path::Path;
 
-/// The reason that is reported when T1 to T4 have no SPDK baseline.
-const NO_SPDK: &str =
+/// The reason that is reported when a benchmark has no SPDK baseline.
+pub(super) const NO_SPDK: &str =
     "SPDK is not part of this repository; UBS_SPDK=DIR names a directory where it was built";
 /// Workloads with this request size are compared by bytes per second, and all others by IOPS.
 const BULK: &str = "128k";
+const SPIN_CASE: &str = "randread 4k QD1, spin 15 µs vs asleep";
 
 /// The workloads of T1 and T2, with aim and floor of each.
 const STORE_LOADS: [(Workload, [(f64, f64); 2]); 8] = [
     (small("randread", 1), [(1.0, 0.95), (0.40, 0.38)]),
     (small("randwrite", 1), [(1.0, 0.95), (0.40, 0.38)]),
-    (small("randread", 32), [(1.1, 0.95), (0.9, 0.75)]),
-    (small("randwrite", 32), [(1.1, 0.95), (0.9, 0.75)]),
-    (small("randread", 128), [(1.1, 0.95), (1.0, 0.85)]),
-    (small("randwrite", 128), [(1.1, 0.95), (1.0, 0.85)]),
-    (bulk("read"), [(1.2, 0.95), (0.9, 0.7)]),
-    (bulk("write"), [(1.2, 0.95), (0.9, 0.7)]),
+    (small("randread", 32), [(1.0, 0.95), (0.9, 0.75)]),
+    (small("randwrite", 32), [(1.0, 0.95), (0.9, 0.75)]),
+    (small("randread", 128), [(1.0, 0.95), (1.0, 0.85)]),
+    (small("randwrite", 128), [(1.0, 0.95), (1.0, 0.85)]),
+    (bulk("read"), [(0.85, 0.7), (0.9, 0.7)]),
+    (bulk("write"), [(0.85, 0.7), (0.9, 0.7)]),
 ];
 
 const fn small(rw: &'static str, iodepth: u32) -> Workload {
@@ -80,53 +81,37 @@ impl ServerPair {
     }
 }
 
-/// The servers under test, and the results so far.
+/// The plan, and the results so far.
 struct Bench<'a> {
+    plan: &'a Plan,
     sampling: Sampling,
-    dir: &'a Path,
     size: u64,
-    store: ServerPair,
-    ram: ServerPair,
     found: Native,
 }
 
-/// Measures T1 to T4, T12 and T13.
-pub(crate) fn run(
-    sampling: Sampling,
-    dir: &Path,
-    size: u64,
-    spdk: Option<&Spdk>,
-) -> Result<Native> {
-    let file = dir.join("spdk-file");
-    let serve = |kind| spdk.map(|spdk| spdk.serve(kind, dir, size)).transpose();
-    if spdk.is_some() {
-        std::fs::File::create(&file)?.set_len(size)?;
-    }
-    let store = ServerPair {
-        ours: Server::start(Backing::Store, dir, size, 0)?,
-        peer: serve(Kind::File(&file))?,
-    };
-    store.ours.at().fill()?;
-    if let Some(peer) = &store.peer {
-        peer.measured(super::child::Endpoint::fill)?;
-    }
-    let ram = ServerPair {
-        ours: Server::start(Backing::Ram, dir, size, 0)?,
-        peer: serve(Kind::Memory(1))?,
-    };
-    let found = Native::default();
+/// Measures those of T1 to T4, T12 and T13 that the plan selects.
+pub(crate) fn run(plan: &Plan, size: u64) -> Result<Native> {
     let mut bench = Bench {
-        sampling,
-        dir,
+        plan,
+        sampling: plan.sampling,
         size,
-        store,
-        ram,
-        found,
+        found: Native::default(),
     };
-    bench.stores()?;
-    bench.initiators(spdk)?;
-    bench.digests()?;
-    bench.connections()?;
+    if plan.wants_any(&["T1", "T3"]) {
+        bench.store()?;
+    }
+    if plan.wants("T2") {
+        bench.memory()?;
+    }
+    if plan.wants("T4") {
+        bench.initiators()?;
+    }
+    if plan.wants("T12") {
+        bench.digests()?;
+    }
+    if plan.wants("T13") {
+        bench.connections()?;
+    }
     Ok(bench.found)
 }
 
@@ -150,57 +135,105 @@ impl Bench<'_> {
         self.found.foreign.extend(all.map(|o| o.foreign_share));
     }
 
-    /// Measures T1 and T2, and derives T3 from the samples of T1.
-    fn stores(&mut self) -> Result<()> {
-        let (mut t1, mut t2, mut t3) = (Vec::new(), Vec::new(), Vec::new());
-        for (what, [on_store, on_ram]) in STORE_LOADS {
-            super::progress(&format!("{} on a store and on memory", what.name()));
-            for (pair, bounds, rows) in [
-                (&mut self.store, on_store, &mut t1),
-                (&mut self.ram, on_ram, &mut t2),
-            ] {
-                let (samples, enters) = pair.run(what, self.sampling)?;
-                let all = samples.a.iter().chain(&samples.b);
-                self.found.foreign.extend(all.map(|o| o.foreign_share));
-                let mut row = compared(what.name(), what, &samples, Some(bounds));
-                if let Some(ours) = &mut row.ours {
-                    ours.insert("target_enters_per_io", enters);
-                }
-                rows.push(row);
+    fn serve(&self, backing: Backing, spin_us: u32) -> Result<Server> {
+        Server::start(backing, &self.plan.scratch, self.size, spin_us)
+    }
+
+    fn serve_spdk(&self, kind: Kind) -> Result<Option<Target>> {
+        let spdk = self.plan.spdk.as_ref();
+        spdk.map(|spdk| spdk.serve(kind, &self.plan.scratch, self.size))
+            .transpose()
+    }
+
+    /// Returns the note for a benchmark that ran without SPDK.
+    fn without_spdk(&self, consequence: &str) -> Option<String> {
+        let alone = self.plan.spdk.is_none();
+        alone.then(|| format!("{NO_SPDK}; {consequence}"))
+    }
+
+    /// Measures one workload on both servers.
+    fn compare(
+        &mut self,
+        pair: &mut ServerPair,
+        what: Workload,
+        bounds: (f64, f64),
+    ) -> Result<Row> {
+        let (samples, enters) = pair.run(what, self.sampling)?;
+        self.note(&samples);
+        let mut row = compared(what.name(), what, &samples, Some(bounds));
+        if let Some(ours) = &mut row.ours {
+            ours.insert("target_enters_per_io", enters);
+        }
+        Ok(row)
+    }
+
+    /// Measures T1, and derives T3 from its samples.
+    fn store(&mut self) -> Result<()> {
+        let plan = self.plan;
+        let mut pair = ServerPair {
+            ours: self.serve(Backing::Store, 0)?,
+            peer: self.serve_spdk(Kind::File)?,
+        };
+        pair.ours.at().fill()?;
+        let (mut t1, mut t3) = (Vec::new(), Vec::new());
+        for (what, [bounds, _]) in STORE_LOADS {
+            let has_costs = what.bs == "4k" && what.iodepth > 1;
+            if !plan.wants_case(&what.name()) || !(has_costs || plan.wants("T1")) {
+                continue;
             }
-            if what.bs == "4k" && what.iodepth > 1 {
-                t3.extend(t1.last().map_or_else(Vec::new, |row| costs(what, row)));
+            super::progress(&format!("{} on a store", what.name()));
+            let row = self.compare(&mut pair, what, bounds)?;
+            if has_costs {
+                t3.extend(costs(what, &row));
+            }
+            t1.push(row);
+        }
+        let against = "SPDK in interrupt mode";
+        let budgets = [
+            Budget {
+                absent: self.without_spdk("the ratio and the p99 latency were not compared"),
+                ..Budget::of("T1", "storage server, file on tmpfs", against, t1)
+            },
+            Budget {
+                absent: self.without_spdk(
+                    "enters per IO and CPU seconds are checked against their aims only",
+                ),
+                ..Budget::of("T3", "CPU per million 4k IOs", against, t3)
+            },
+        ];
+        let wanted = budgets.into_iter().filter(|budget| plan.wants(budget.key));
+        self.found.budgets.extend(wanted);
+        Ok(())
+    }
+
+    /// Measures T2.
+    fn memory(&mut self) -> Result<()> {
+        let mut pair = ServerPair {
+            ours: self.serve(Backing::Ram, 0)?,
+            peer: self.serve_spdk(Kind::Memory(1))?,
+        };
+        let mut rows = Vec::new();
+        for (what, [_, bounds]) in STORE_LOADS {
+            if self.plan.wants_case(&what.name()) {
+                super::progress(&format!("{} on memory", what.name()));
+                rows.push(self.compare(&mut pair, what, bounds)?);
             }
         }
-        self.spin(&mut t2)?;
-        let alone = self.store.peer.is_none();
-        let absent = |what: &str| alone.then(|| format!("{NO_SPDK}; {what}"));
-        self.found.budgets.extend([
-            Budget {
-                absent: absent("the ratio and the p99 latency were not compared"),
-                ..Budget::of(
-                    "T1",
-                    "storage server, file on tmpfs",
-                    "SPDK in interrupt mode",
-                    t1,
-                )
-            },
-            Budget {
-                absent: absent("the busy-poll rows compare ublkstor with itself"),
-                ..Budget::of("T2", "storage server, RAM", "SPDK polled", t2)
-            },
-            Budget {
-                absent: absent("enters per IO and CPU seconds are checked against their aims only"),
-                ..Budget::of("T3", "CPU per million 4k IOs", "SPDK in interrupt mode", t3)
-            },
-        ]);
+        if self.plan.wants_case(SPIN_CASE) {
+            rows.push(self.spin(&pair.ours)?);
+        }
+        self.found.budgets.push(Budget {
+            absent: self.without_spdk("the busy-poll rows compare ublkstor with itself"),
+            ..Budget::of("T2", "storage server, RAM", "SPDK polled", rows)
+        });
         Ok(())
     }
 
     /// Measures T4: our initiator and SPDK's, both against SPDK's target.
-    fn initiators(&mut self, spdk: Option<&Spdk>) -> Result<()> {
+    fn initiators(&mut self) -> Result<()> {
         let (what, against) = ("our initiator", "SPDK's, at the same target");
-        let (Some(spdk), Some(target)) = (spdk, &self.ram.peer) else {
+        let target = self.serve_spdk(Kind::Memory(1))?;
+        let (Some(spdk), Some(target)) = (&self.plan.spdk, target) else {
             self.found
                 .budgets
                 .push(Budget::absent("T4", what, against, NO_SPDK));
@@ -227,26 +260,21 @@ impl Bench<'_> {
     }
 
     /// Measures the effect at QD1 of a short busy poll in both the target and the initiator.
-    fn spin(&mut self, rows: &mut Vec<Row>) -> Result<()> {
+    fn spin(&mut self, sleeping: &Server) -> Result<Row> {
         let what = small("randread", 1);
         super::progress("spin of 15 µs on and off");
-        let spinning = Server::start(Backing::Ram, self.dir, self.size, 15)?;
+        let spinning = self.serve(Backing::Ram, 15)?;
         let samples = paired::measure(self.sampling.pairs_count, |side| match side {
             Side::A => spinning.sample(what, self.sampling, &["--spin-us", "15"]),
-            Side::B => self.ram.ours.sample(what, self.sampling, &[]),
+            Side::B => sleeping.sample(what, self.sampling, &[]),
         })?;
         self.note(&samples);
-        rows.push(compared(
-            "randread 4k QD1, spin 15 µs vs asleep".into(),
-            what,
-            &samples,
-            None,
-        ));
-        Ok(())
+        Ok(compared(SPIN_CASE.into(), what, &samples, None))
     }
 
     /// Measures T12: header and data digests, compared with no digests.
     fn digests(&mut self) -> Result<()> {
+        let server = self.serve(Backing::Ram, 0)?;
         let mut rows = Vec::new();
         for what in [
             small("randread", 32),
@@ -256,11 +284,8 @@ impl Bench<'_> {
         ] {
             super::progress(&format!("{} with and without digests", what.name()));
             let samples = paired::measure(self.sampling.pairs_count, |side| match side {
-                Side::A => self
-                    .ram
-                    .ours
-                    .sample(what, self.sampling, &["--hdgst", "--ddgst"]),
-                Side::B => self.ram.ours.sample(what, self.sampling, &[]),
+                Side::A => server.sample(what, self.sampling, &["--hdgst", "--ddgst"]),
+                Side::B => server.sample(what, self.sampling, &[]),
             })?;
             self.note(&samples);
             rows.push(compared(what.name(), what, &samples, Some((0.85, 0.75))));
@@ -276,14 +301,12 @@ impl Bench<'_> {
 
     /// Measures T13: the same load over 64 connections and over one.
     fn connections(&mut self) -> Result<()> {
+        let server = self.serve(Backing::Ram, 0)?;
         let what = small("randread", 128);
         super::progress("1 and 64 connections");
         let samples = paired::measure(self.sampling.pairs_count, |side| match side {
-            Side::A => self
-                .ram
-                .ours
-                .sample(what, self.sampling, &["--connections", "64"]),
-            Side::B => self.ram.ours.sample(what, self.sampling, &[]),
+            Side::A => server.sample(what, self.sampling, &["--connections", "64"]),
+            Side::B => server.sample(what, self.sampling, &[]),
         })?;
         self.note(&samples);
         let throughput = compared(

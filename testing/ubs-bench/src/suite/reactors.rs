@@ -4,7 +4,7 @@
 use super::child::{Endpoint, Sampling, Server, Workload};
 use super::native::rates;
 use super::paired::{self, Side};
-use super::report::Budget;
+use super::report::{Budget, Row};
 use anyhow::Result;
 use std::path::Path;
 
@@ -21,21 +21,12 @@ const fn load(rw: &'static str) -> Workload {
 
 /// Runs the same two loads against a server with two reactors and a server with one. No process is pinned to a CPU.
 pub(crate) fn run(sampling: Sampling, dir: &Path, size: u64) -> Budget {
-    let budget = |reason: &str| {
-        let what = "two reactors, two loads";
-        Budget::absent("T15", what, "itself with one reactor", reason)
-    };
-    let mut found = budget("");
-    match measure(sampling, dir, size, &mut found) {
-        Ok(()) => Budget {
-            absent: None,
-            ..found
-        },
-        Err(reason) => budget(&format!("{reason:#}")),
-    }
+    let (what, against) = ("two reactors, two loads", "itself with one reactor");
+    Budget::measured("T15", what, against, rows(sampling, dir, size))
 }
 
-fn measure(sampling: Sampling, dir: &Path, size: u64, found: &mut Budget) -> Result<()> {
+fn rows(sampling: Sampling, dir: &Path, size: u64) -> Result<Vec<Row>> {
+    let mut rows = Vec::new();
     let serve = |reactors: usize| {
         let path = dir.join(format!("reactors-{reactors}"));
         let server = Server::start_unpinned(&path, size, reactors)?;
@@ -50,9 +41,9 @@ fn measure(sampling: Sampling, dir: &Path, size: u64, found: &mut Budget) -> Res
             Side::B => together(&one, what, sampling),
         })?;
         let row = rates(format!("2 × {}", what.name()), &samples, (1.4, 1.2));
-        found.rows.push(row);
+        rows.push(row);
     }
-    Ok(())
+    Ok(rows)
 }
 
 /// Returns the total IOPS of two concurrent loads.

@@ -3,8 +3,10 @@
 //! A *budget* is one benchmark, such as T1, and has a row for each case. A row can have an *aim*, which is the target
 //! value, and a *floor*, which is the worst acceptable value. The *peer* is the baseline for comparison.
 
-use super::paired::{Ratio, median};
-use crate::outcome::Outcome;
+use super::paired::{Pairs, Ratio, median, ratio};
+use super::prerequisites::Missing;
+use crate::outcome::{Outcome, float};
+use crate::store_metrics::StoreWork;
 use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
 use tabled::builder::Builder;
@@ -47,6 +49,16 @@ impl Row {
             bound: Bound::AtLeast,
             aim,
             floor,
+        }
+    }
+
+    /// Creates a row with a single value, which must not exceed `aim`.
+    pub(crate) fn at_most(name: impl Into<String>, value: f64, aim: Option<f64>) -> Self {
+        Self {
+            ours: Some(Figures::from([("value", value)])),
+            checked_value: aim.map(|_| value),
+            bound: Bound::AtMost,
+            ..Self::new(name, aim, None)
         }
     }
 
@@ -93,6 +105,8 @@ pub(crate) struct Budget {
     pub(crate) rows: Vec<Row>,
     /// The reason why the measurement or its baseline is missing.
     pub(crate) absent: Option<String>,
+    /// The benchmark was attempted and failed. `absent` has the error.
+    pub(crate) failed: bool,
 }
 
 impl Budget {
@@ -108,6 +122,23 @@ impl Budget {
             against,
             rows,
             absent: None,
+            failed: false,
+        }
+    }
+
+    /// Creates a budget from the result of a benchmark. Any error other than a [`Missing`] prerequisite is a failure.
+    pub(crate) fn measured(
+        key: &'static str,
+        what: &'static str,
+        against: &'static str,
+        result: anyhow::Result<Vec<Row>>,
+    ) -> Self {
+        match result {
+            Ok(rows) => Self::of(key, what, against, rows),
+            Err(reason) => Self {
+                failed: !reason.is::<Missing>(),
+                ..Self::absent(key, what, against, &format!("{reason:#}"))
+            },
         }
     }
 
@@ -148,6 +179,7 @@ impl Budget {
             "floor": column(&|row| row.floor.map(|floor| json!(floor))),
             "noisy": column(&|row| row.is_noisy().then_some(json!(true))),
             "absent": self.absent,
+            "failed": self.failed,
         })
     }
 }
@@ -194,17 +226,57 @@ pub(crate) fn markdown(budgets: &[Budget]) -> String {
             ]);
         }
         if let Some(reason) = &budget.absent {
+            let failed = if budget.failed { "FAILED: " } else { "" };
             notes.push(format!(
-                "- {} {} (against {}): {reason}",
+                "- {} {} (against {}): {failed}{reason}",
                 budget.key, budget.what, budget.against
             ));
         }
     }
-    let table = table.build().with(Style::markdown()).to_string();
-    format!(
-        "{table}\n\nNot measured, or without a peer:\n{}\n",
-        notes.join("\n")
-    )
+    let mut parts = vec![table.build().with(Style::markdown()).to_string()];
+    parts.extend(costs(budgets));
+    if !notes.is_empty() {
+        parts.push(format!(
+            "Not measured, or without a peer:\n{}",
+            notes.join("\n")
+        ));
+    }
+    parts.join("\n\n") + "\n"
+}
+
+/// The columns of the table of costs, and their figures. CPU seconds per million are microseconds per request.
+const COSTS: [(&str, &str); 7] = [
+    ("device reads", "device_reads_per_io"),
+    ("device writes", "device_writes_per_io"),
+    ("blocks written", "device_blocks_per_io"),
+    ("device flushes", "device_flushes_per_io"),
+    ("load CPU µs", "load_cpu_s_per_mio"),
+    ("client CPU µs", "client_cpu_s_per_mio"),
+    ("server CPU µs", "target_cpu_s_per_mio"),
+];
+
+/// Returns a table of the costs per request, for the rows that count device operations.
+fn costs(budgets: &[Budget]) -> Option<String> {
+    let mut table = Builder::default();
+    let titles = ["budget", "case", "side"].into_iter();
+    table.push_record(titles.chain(COSTS.map(|(title, _)| title)));
+    let is_counted = |figures: &Figures| figures.contains_key("device_writes_per_io");
+    for budget in budgets {
+        let rows = budget.rows.iter();
+        for row in rows.filter(|row| row.ours.as_ref().is_some_and(is_counted)) {
+            for (side, figures) in [("ours", &row.ours), ("peer", &row.peer)] {
+                let Some(figures) = figures else { continue };
+                let cell = |name| figures.get(name).map(|value| format!("{value:.2}"));
+                let cells = COSTS.map(|(_, name)| cell(name).unwrap_or_default());
+                let names = [budget.key, &row.name, side].map(str::to_owned);
+                table.push_record(names.into_iter().chain(cells));
+            }
+        }
+    }
+    (table.count_records() > 1).then(|| {
+        let table = table.build().with(Style::markdown()).to_string();
+        format!("Costs per request, summed over all replicas:\n\n{table}")
+    })
 }
 
 fn bounds(row: &Row) -> String {
@@ -266,7 +338,48 @@ pub(crate) fn figures(samples: &[Outcome]) -> Option<Figures> {
         let target = middle(&|o| o.peer_cpu_s_per_mio.unwrap_or_default());
         figures.insert("target_cpu_s_per_mio", target);
     }
+    let counted = samples
+        .iter()
+        .filter_map(|o| Some(device_figures(&o.stores?, o.ios)));
+    figures.extend(medians(&counted.collect::<Vec<_>>()).unwrap_or_default());
     Some(figures)
+}
+
+/// Returns the work of the stores per request.
+pub(crate) fn device_figures(work: &StoreWork, ios: u64) -> Figures {
+    let per_io = |count: u64| float(count) / float(ios.max(1));
+    Figures::from([
+        ("device_reads_per_io", per_io(work.device_reads)),
+        ("device_writes_per_io", per_io(work.device_writes)),
+        ("device_blocks_per_io", per_io(work.device_blocks())),
+        ("device_flushes_per_io", per_io(work.device_flushes)),
+        ("journal_commits_per_io", per_io(work.journal_commits)),
+        ("marks_per_io", per_io(work.marks)),
+        ("first_writes_per_io", per_io(work.first_writes)),
+    ])
+}
+
+/// Returns the median of each figure that the first sample has.
+pub(crate) fn medians(samples: &[Figures]) -> Option<Figures> {
+    let middle = |name: &&'static str| {
+        let values: Vec<f64> = samples
+            .iter()
+            .filter_map(|s| s.get(name).copied())
+            .collect();
+        Some((*name, median(&values)?))
+    };
+    samples.first()?.keys().map(middle).collect()
+}
+
+/// Builds a row that compares the IOPS of two sides. Every sample must have the figure `iops`.
+pub(crate) fn iops_row(name: impl Into<String>, samples: &Pairs<Figures>, aim: Option<f64>) -> Row {
+    let iops = |side: &[Figures]| side.iter().map(|s| s["iops"]).collect::<Vec<_>>();
+    Row {
+        ours: medians(&samples.a),
+        peer: medians(&samples.b),
+        ratio: ratio(&iops(&samples.a), &iops(&samples.b)),
+        ..Row::new(name, aim, None)
+    }
 }
 
 #[cfg(test)]
@@ -353,6 +466,41 @@ mod test {
             assert_eq!(document["T9"][column], Value::Null);
         }
         assert_eq!(document["T9"]["absent"], json!("later"));
+    }
+
+    #[test]
+    fn an_error_is_a_failure_unless_a_prerequisite_is_missing() {
+        let budget = |error| Budget::measured("T20", "w", "p", Err(error));
+        let broken = budget(anyhow::anyhow!("a request failed"));
+        assert_eq!(broken.json()["failed"], json!(true));
+        assert!(markdown(&[broken]).contains("FAILED: a request failed"));
+        let missing = budget(anyhow::Error::new(Missing("no fio".into())).context("T20"));
+        assert_eq!(
+            (missing.failed, missing.absent.as_deref()),
+            (false, Some("T20: no fio"))
+        );
+    }
+
+    #[test]
+    fn counted_rows_appear_in_the_table_of_costs() {
+        let sample = |iops, device_writes| {
+            let work = StoreWork {
+                device_writes,
+                ..StoreWork::default()
+            };
+            let mut figures = device_figures(&work, 100);
+            figures.insert("iops", iops);
+            figures
+        };
+        let samples = Pairs {
+            a: vec![sample(10.0, 300), sample(30.0, 900), sample(20.0, 325)],
+            b: vec![Figures::from([("iops", 10.0)]); 3],
+        };
+        let counted = iops_row("case", &samples, None);
+        assert_eq!(counted.ratio.map(|ratio| ratio.median), Some(2.0));
+        let table = |row| costs(&[Budget::of("T17", "w", "p", vec![row])]);
+        assert!(table(counted).unwrap().contains("| 3.25 "));
+        assert_eq!(table(row(1.0, Bound::AtLeast)), None);
     }
 
     #[test]

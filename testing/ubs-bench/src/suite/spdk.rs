@@ -1,8 +1,9 @@
 //! Runs SPDK as a baseline. Its programs must already be built, in the directory that `UBS_SPDK` names.
 
 use super::child::{Endpoint, Sampling, Workload, processors};
-use crate::cpu::pinned;
-use crate::outcome::Outcome;
+use super::report::Figures;
+use crate::cpu::{pinned, process_ns};
+use crate::outcome::{Outcome, float};
 use anyhow::{Context, Result, bail};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
@@ -27,9 +28,9 @@ pub(crate) struct Spdk {
 
 /// The storage that a target serves, and how it waits for work.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Kind<'a> {
-    /// A file, served in interrupt mode.
-    File(&'a Path),
+pub(crate) enum Kind {
+    /// A prefilled file, served in interrupt mode.
+    File,
     /// This many in-memory namespaces, served in polling mode.
     Memory(usize),
 }
@@ -40,6 +41,8 @@ pub(crate) enum Kind<'a> {
 pub(crate) struct Target {
     child: Child,
     at: Endpoint,
+    /// The file that it serves, which is deleted with the target.
+    file: Option<PathBuf>,
 }
 
 impl Spdk {
@@ -65,16 +68,17 @@ impl Spdk {
         }))
     }
 
-    /// Starts a target whose in-memory namespaces have `size` bytes each. Its configuration and log go to `dir`.
-    pub(crate) fn serve(&self, kind: Kind<'_>, dir: &Path, size: u64) -> Result<Target> {
+    /// Starts a target whose namespaces have `size` bytes each. Its file, configuration and log go to `dir`.
+    pub(crate) fn serve(&self, kind: Kind, dir: &Path, size: u64) -> Result<Target> {
         // This assumes that no other process takes the port before the target starts.
         let port = TcpListener::bind("127.0.0.1:0")?.local_addr()?.port();
         let name = format!("spdk-{port}");
         let config = dir.join(format!("{name}.json"));
-        std::fs::write(&config, served(kind, port, size).to_string())?;
+        let file = dir.join(format!("{name}.img"));
+        std::fs::write(&config, served(kind, &file, port, size).to_string())?;
         let mut command = Command::new(&self.target);
         let held = match kind {
-            Kind::File(_) => 0,
+            Kind::File => 0,
             Kind::Memory(namespaces) => namespaces as u64 * (size >> 20),
         };
         command.args(memory(MEMORY_MIB + held));
@@ -83,7 +87,9 @@ impl Spdk {
         command
             .args(["-m", &format!("[{}]", processors().0)])
             .args(SHARED_MACHINE_ARGS);
-        if matches!(kind, Kind::File(_)) {
+        let file = matches!(kind, Kind::File).then_some(file);
+        if let Some(file) = &file {
+            std::fs::File::create(file)?.set_len(size)?;
             command.arg("--interrupt-mode");
         }
         let log = std::fs::File::create(dir.join(format!("{name}.log")))?;
@@ -92,11 +98,14 @@ impl Spdk {
         let at = Endpoint {
             unpinned: false,
             address: format!("127.0.0.1:{port}"),
-            nqn: NQN.into(),
+            nqn: subsystem(port),
             pid: child.id(),
         };
-        let mut target = Target { child, at };
+        let mut target = Target { child, at, file };
         target.wait(dir, &name)?;
+        if target.file.is_some() {
+            target.at.fill()?;
+        }
         target.signal(Signal::STOP)?;
         Ok(target)
     }
@@ -118,24 +127,48 @@ impl Spdk {
         total_iops(&mut command, what, sampling)
     }
 
-    /// Measures the IOPS of a mirror (raid1) over the first `legs` namespaces of a target.
+    /// Measures a mirror (raid1) over all namespaces of the targets, each of which has `namespaces`.
     pub(crate) fn mirror(
         &self,
-        target: &Target,
-        legs: usize,
+        targets: &[Target],
+        namespaces: usize,
         dir: &Path,
         what: Workload,
         sampling: Sampling,
-    ) -> Result<f64> {
+    ) -> Result<Figures> {
         let config = dir.join("spdk-mirror.json");
-        std::fs::write(&config, mirrored(&target.at, legs)?.to_string())?;
+        let legs: Vec<&Endpoint> = targets.iter().map(|target| &target.at).collect();
+        std::fs::write(&config, mirrored(&legs, namespaces)?.to_string())?;
         let mut command = Command::new(&self.bdevperf);
         command.arg("-c").arg(&config).args(["-T", "mirror"]);
         command.arg("-r").arg(dir.join("spdk-mirror.sock"));
         command
             .args(["-m", &format!("[{}]", processors().1)])
             .args(SHARED_MACHINE_ARGS);
-        target.measured(|_| total_iops(&mut command, what, sampling))
+        let cpu_ns = || {
+            legs.iter()
+                .map(|at| process_ns(at.pid))
+                .sum::<Result<u64>>()
+        };
+        let before_ns = cpu_ns()?;
+        targets.iter().try_for_each(|t| t.signal(Signal::CONT))?;
+        let iops = total_iops(&mut command, what, sampling);
+        // A mirror continues without a leg whose target has crashed, and is then faster.
+        for at in &legs {
+            TcpStream::connect(&at.address).context("an SPDK target ended during the load")?;
+        }
+        targets.iter().try_for_each(|t| t.signal(Signal::STOP))?;
+        let iops = iops?;
+        let mut figures = Figures::from([("iops", iops)]);
+        // A polling target also uses its CPU while the load starts and stops.
+        if targets.iter().all(|target| target.file.is_some()) {
+            let cpu_us = float(cpu_ns()?.saturating_sub(before_ns)) / 1e3;
+            figures.insert(
+                "target_cpu_s_per_mio",
+                cpu_us / (iops * whole_seconds(sampling)),
+            );
+        }
+        Ok(figures)
     }
 }
 
@@ -182,6 +215,11 @@ impl Drop for Target {
         if let Err(reason) = self.child.kill().and_then(|()| self.child.wait()) {
             eprintln!("ubs-bench: cannot kill nvmf_tgt: {reason}");
         }
+        if let Some(file) = &self.file
+            && let Err(reason) = std::fs::remove_file(file)
+        {
+            eprintln!("ubs-bench: {}: {reason}", file.display());
+        }
     }
 }
 
@@ -198,19 +236,28 @@ const SHARED_MACHINE_ARGS: [&str; 4] = [
     "0",
 ];
 
+/// Returns the duration of a sample of SPDK's load generators, which accept only whole seconds.
+fn whole_seconds(sampling: Sampling) -> f64 {
+    sampling.runtime.ceil().max(1.0)
+}
+
 /// Runs one of SPDK's load generators, and returns its total IOPS.
 fn total_iops(command: &mut Command, what: Workload, sampling: Sampling) -> Result<f64> {
     let bytes = crate::options::parse_bytes(what.bs).map_err(anyhow::Error::msg)?;
-    // SPDK's load generators accept only whole seconds.
-    let seconds = sampling.runtime.ceil().max(1.0).to_string();
+    let seconds = whole_seconds(sampling).to_string();
     command.args(memory(MEMORY_MIB));
     command.args(["-q", &what.iodepth.to_string(), "-o", &bytes.to_string()]);
     command.args(["-w", what.rw, "-t", &seconds]);
     let done = pinned(processors().1, || command.stdin(Stdio::null()).output())??;
     let message = String::from_utf8_lossy(&done.stdout);
-    total(&message).with_context(|| {
+    let iops = total(&message).filter(|iops| done.status.success() && *iops > 0.0);
+    iops.with_context(|| {
         let errors = String::from_utf8_lossy(&done.stderr);
-        format!("SPDK's load printed no total: {}", errors.trim())
+        format!(
+            "SPDK's load has no result ({}): {}",
+            done.status,
+            errors.trim()
+        )
     })
 }
 
@@ -228,10 +275,17 @@ fn method(name: &str, params: Value) -> Value {
     json!({ "method": name, "params": params })
 }
 
-fn served(kind: Kind<'_>, port: u16, size: u64) -> Value {
+/// Returns the NQN of the target on a port. Each target has its own, so that a host does not take two of them for paths
+/// to the same subsystem.
+fn subsystem(port: u16) -> String {
+    format!("{NQN}{port}")
+}
+
+fn served(kind: Kind, file: &Path, port: u16, size: u64) -> Value {
+    let nqn = subsystem(port);
     let (disks, names): (Vec<Value>, Vec<String>) = match kind {
-        Kind::File(path) => {
-            let disk = json!({ "name": "m0", "filename": path, "block_size": 4096 });
+        Kind::File => {
+            let disk = json!({ "name": "m0", "filename": file, "block_size": 4096 });
             (vec![method("bdev_aio_create", disk)], vec!["m0".into()])
         }
         Kind::Memory(namespaces) => (0..namespaces)
@@ -246,17 +300,17 @@ fn served(kind: Kind<'_>, port: u16, size: u64) -> Value {
         method("nvmf_create_transport", json!({ "trtype": "TCP" })),
         method(
             "nvmf_create_subsystem",
-            json!({ "nqn": NQN, "allow_any_host": true, "serial_number": "BENCH" }),
+            json!({ "nqn": nqn, "allow_any_host": true, "serial_number": "BENCH" }),
         ),
     ];
     for name in names {
-        let namespace = json!({ "nqn": NQN, "namespace": { "bdev_name": name } });
+        let namespace = json!({ "nqn": nqn, "namespace": { "bdev_name": name } });
         nvmf.push(method("nvmf_subsystem_add_ns", namespace));
     }
     let listen = json!({ "trtype": "TCP", "adrfam": "IPv4", "traddr": "127.0.0.1", "trsvcid": port.to_string() });
     nvmf.push(method(
         "nvmf_subsystem_add_listener",
-        json!({ "nqn": NQN, "listen_address": listen }),
+        json!({ "nqn": nqn, "listen_address": listen }),
     ));
     json!({ "subsystems": [
         { "subsystem": "bdev", "config": disks },
@@ -264,18 +318,20 @@ fn served(kind: Kind<'_>, port: u16, size: u64) -> Value {
     ]})
 }
 
-/// Returns the configuration of a mirror over the namespaces of a target.
-fn mirrored(at: &Endpoint, legs: usize) -> Result<Value> {
-    let (host, port) = at.address.split_once(':').context("host:port")?;
-    let attach = json!({
-        "name": "leg", "trtype": "TCP", "adrfam": "IPv4", "traddr": host, "trsvcid": port, "subnqn": at.nqn,
-    });
-    let disks: Vec<String> = (1..=legs).map(|n| format!("legn{n}")).collect();
+/// Returns the configuration of a mirror over the namespaces of several targets.
+fn mirrored(targets: &[&Endpoint], namespaces: usize) -> Result<Value> {
+    let (mut config, mut disks) = (Vec::new(), Vec::new());
+    for (index, at) in targets.iter().enumerate() {
+        let (host, port) = at.address.split_once(':').context("host:port")?;
+        let name = format!("leg{index}");
+        disks.extend((1..=namespaces).map(|n| format!("{name}n{n}")));
+        let attach = json!({
+            "name": name, "trtype": "TCP", "adrfam": "IPv4", "traddr": host, "trsvcid": port, "subnqn": at.nqn,
+        });
+        config.push(method("bdev_nvme_attach_controller", attach));
+    }
     let mirror = json!({ "name": "mirror", "raid_level": "raid1", "base_bdevs": disks });
-    let config = [
-        method("bdev_nvme_attach_controller", attach),
-        method("bdev_raid_create", mirror),
-    ];
+    config.push(method("bdev_raid_create", mirror));
     Ok(json!({ "subsystems": [{ "subsystem": "bdev", "config": config }] }))
 }
 
@@ -291,8 +347,22 @@ mod test {
     }
 
     #[test]
+    fn a_mirror_has_a_leg_for_each_namespace_of_each_target() {
+        let at = Endpoint {
+            address: "127.0.0.1:4420".into(),
+            ..Endpoint::default()
+        };
+        let legs = |targets: &[&Endpoint], namespaces| {
+            let config = mirrored(targets, namespaces).unwrap();
+            config["subsystems"][0]["config"][targets.len()]["params"]["base_bdevs"].clone()
+        };
+        assert_eq!(legs(&[&at], 3), json!(["leg0n1", "leg0n2", "leg0n3"]));
+        assert_eq!(legs(&[&at; 3], 1), json!(["leg0n1", "leg1n1", "leg2n1"]));
+    }
+
+    #[test]
     fn memory_is_served_as_the_requested_number_of_namespaces() {
-        let config = served(Kind::Memory(3), 4420, 1 << 20);
+        let config = served(Kind::Memory(3), Path::new("unused"), 4420, 1 << 20);
         let [disks, nvmf] = [0, 1].map(|n| &config["subsystems"][n]["config"]);
         assert_eq!(disks.as_array().map(Vec::len), Some(3));
         assert_eq!(disks[2]["params"]["num_blocks"], json!(256));

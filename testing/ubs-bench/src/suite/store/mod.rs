@@ -14,7 +14,7 @@ use anyhow::{Context, Result};
 use clap::Args;
 use fixture::StoreFixture;
 use hdrhistogram::Histogram;
-pub(crate) use opening::{OpenOptions, open};
+pub(crate) use opening::{OpenOptions, memory, open};
 use rows::value;
 use std::path::{Path, PathBuf};
 use std::time::Instant;

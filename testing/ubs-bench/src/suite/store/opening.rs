@@ -1,10 +1,11 @@
-//! Benchmark S4: measures the time to open a store, and the memory that its extent map needs. Each store is opened by a
+//! Benchmarks S4 and T21: the time to open a store, and the memory that its extent map needs. Each store is opened by a
 //! new process, because reused memory would hide the real usage.
 
 use super::fixture::{self, StoreFixture};
 use super::rows::value;
 use super::workload::{BLOCK, GIB, RandomBlocks, SLICE, SNAPSHOTS, WRITES_BETWEEN};
 use crate::outcome::float;
+use crate::suite::prerequisites::{memory_bytes, require_space};
 use crate::suite::progress;
 use crate::suite::report::{Bound, Budget, Row};
 use anyhow::{Context, Result, bail};
@@ -25,20 +26,31 @@ const JOURNAL_BYTES: u64 = 1 << 20;
 const JOURNAL_READ_BYTES: u64 = 32 << 20;
 const JOURNAL_LARGE_BYTES: u64 = 256 << 20;
 
-/// Measures a store with a fully written slice, and the same store after many snapshots with scattered writes.
-pub(super) fn measure(dir: &Path, quick: bool) -> Result<Budget> {
+/// The memory per TB that release 0.2 needs for a full store, and for the same store after many snapshots, in MB.
+const MEMORY_BASELINE_MB: [f64; 2] = [72.0, 138.0];
+/// The factor by which later releases may exceed that.
+const MEMORY_GROWTH_MAX: f64 = 1.25;
+
+/// The costs of a store with a fully written slice, and of the same store after many snapshots with scattered writes.
+struct Costs {
+    blank: Opened,
+    full: OpenCost,
+    snapshots: u32,
+    many: OpenCost,
+}
+
+fn costs(dir: &Path, quick: bool) -> Result<Costs> {
     let (size, snapshots) = if quick {
         (4 * GIB, SNAPSHOTS / 10)
     } else {
         (16 * GIB, SNAPSHOTS)
     };
     progress(&format!("opening {} GiB of extents", size / GIB));
-    let blank = dir.join("blank");
-    fixture::prepare_with(&blank, GIB, true, Some(JOURNAL_BYTES))?;
-    let blank = opened(&blank)?;
-    let journal_s = journal_seconds(dir, &blank)?;
-
     let path = dir.join("opening");
+    fixture::prepare_with(&path, GIB, true, Some(JOURNAL_BYTES))?;
+    let blank = opened(&path)?;
+    std::fs::remove_file(&path)?;
+
     let device = size + size / 2 + GIB;
     fixture::prepare_with(&path, device, true, Some(JOURNAL_BYTES))?;
     let base = fill(&path, size)?;
@@ -47,17 +59,48 @@ pub(super) fn measure(dir: &Path, quick: bool) -> Result<Budget> {
     let all = scatter(&path, size, snapshots)?;
     let many = OpenCost::new(&opened(&path)?, &blank, all);
     std::fs::remove_file(&path)?;
+    Ok(Costs {
+        blank,
+        full,
+        snapshots,
+        many,
+    })
+}
 
+/// Measures T21, which compares the memory figures of S4 with those of release 0.2.
+pub(crate) fn memory(dir: &Path, quick: bool) -> Budget {
+    let found = require_space(dir, 2 * GIB).and_then(|()| costs(dir, quick));
+    let rows = found.map(|costs| {
+        let after = format!("MB per TB after {} snapshots", costs.snapshots);
+        let cases = [("MB per TB".to_owned(), costs.full), (after, costs.many)];
+        let row = |((name, cost), baseline): ((String, OpenCost), f64)| Row {
+            peer: value(baseline),
+            ..Row::at_most(name, cost.mb_per_tb(), Some(baseline * MEMORY_GROWTH_MAX))
+        };
+        cases.into_iter().zip(MEMORY_BASELINE_MB).map(row).collect()
+    });
+    Budget::measured("T21", "memory of a full store", "release 0.2", rows)
+}
+
+/// Measures S4.
+pub(super) fn measure(dir: &Path, quick: bool) -> Result<Budget> {
+    let Costs {
+        blank,
+        full,
+        snapshots,
+        many,
+    } = costs(dir, quick)?;
+    let journal_s = journal_seconds(dir, &blank)?;
     let row = |name: String, found: f64, aim: Option<f64>| Row {
         ours: value(found),
         checked_value: aim.map(|_| found),
         bound: Bound::AtMost,
         ..Row::new(name, aim, aim)
     };
-    let memory = |found: &OpenCost| found.map_bytes / found.used_bytes * 1e6;
     let time = |found: &OpenCost| found.seconds / found.used_bytes * 1e13 + journal_s;
     let after = format!("after {snapshots} snapshots");
-    let later_bytes = (many.map_bytes - full.map_bytes) / ((all - base) / 65_536.0);
+    let later_bytes =
+        (many.map_bytes - full.map_bytes) / ((many.used_bytes - full.used_bytes) / 65_536.0);
     Ok(Budget::of(
         "S4",
         "a full store",
@@ -65,7 +108,7 @@ pub(super) fn measure(dir: &Path, quick: bool) -> Result<Budget> {
         vec![
             row(
                 "memory of the map, MB per TB".into(),
-                memory(&full),
+                full.mb_per_tb(),
                 Some(80.0),
             ),
             row(
@@ -74,7 +117,7 @@ pub(super) fn measure(dir: &Path, quick: bool) -> Result<Budget> {
                 Some(5.0),
             ),
             row("of these for the journal".into(), journal_s, None),
-            row(format!("MB per TB {after}"), memory(&many), Some(160.0)),
+            row(format!("MB per TB {after}"), many.mb_per_tb(), Some(160.0)),
             row(format!("s per 10 TB {after}"), time(&many), Some(5.0)),
             row(
                 "bytes of memory per extent of these".into(),
@@ -93,6 +136,10 @@ struct OpenCost {
 }
 
 impl OpenCost {
+    fn mb_per_tb(&self) -> f64 {
+        self.map_bytes / self.used_bytes * 1e6
+    }
+
     fn new(opened: &Opened, blank: &Opened, used_bytes: f64) -> Self {
         let map_bytes = opened.resident_bytes.saturating_sub(blank.resident_bytes);
         Self {
@@ -213,19 +260,8 @@ pub(crate) fn open(options: &OpenOptions) -> Result<()> {
     let (fixture, took) = StoreFixture::open(&options.path)?;
     let found = Opened {
         seconds: took.as_secs_f64(),
-        resident_bytes: resident_bytes()?,
+        resident_bytes: memory_bytes("/proc/self/status", "VmRSS:")?,
     };
     println!("{}", serde_json::to_string(&found)?);
     fixture.stop()
-}
-
-fn resident_bytes() -> Result<u64> {
-    let text = std::fs::read_to_string("/proc/self/status").context("/proc/self/status")?;
-    let mut lines = text.lines();
-    let line = lines.find_map(|line| line.strip_prefix("VmRSS:"));
-    let kib = line.and_then(|rest| rest.trim().strip_suffix(" kB"));
-    let kib: u64 = kib
-        .context("cannot parse the task's status file")?
-        .parse()?;
-    Ok(kib * 1024)
 }
