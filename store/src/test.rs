@@ -499,6 +499,35 @@ fn a_running_store_grows_into_an_enlarged_file() {
 }
 
 #[test]
+fn device_counters_include_data_and_metadata() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut rig = opened(&prepared(dir.path()), 1);
+    let mut write_and_flush = || {
+        let before = rig.store.counters().device;
+        let write = rig.write_op(0, 2, 5, false);
+        rig.run(4, write).unwrap();
+        rig.run(4, StoreOp::Flush).unwrap();
+        let after = rig.store.counters().device;
+        (
+            after.writes - before.writes,
+            after.durable_writes - before.durable_writes,
+            after.write_bytes - before.write_bytes,
+            after.flushes - before.flushes,
+        )
+    };
+    let (_, durable_writes, bytes, _) = write_and_flush();
+    assert!(
+        durable_writes > 0 && bytes > 8192,
+        "a first write needs the journal"
+    );
+    assert_eq!(write_and_flush(), (1, 0, 8192, 1), "an overwrite does not");
+    let reads = rig.store.counters().device.reads;
+    rig.read(4, 0, 2).unwrap();
+    assert_eq!(rig.store.counters().device.reads, reads + 1);
+    rig.stop();
+}
+
+#[test]
 fn a_check_reads_everything_and_changes_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let path = prepared(dir.path());

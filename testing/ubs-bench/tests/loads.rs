@@ -154,12 +154,76 @@ mod test {
     }
 
     #[test]
+    fn a_warm_up_precedes_the_measurement_and_is_not_counted() {
+        let mut server = Server::start(&["--backing", "ram"]);
+        let times = ["--runtime", "0", "--ramp-time", "0"];
+        let seen = report(&server.load(&[&times[..], &["--warm-up"]].concat()));
+        assert!(
+            server.commands() >= seen["ios"].as_u64().unwrap() + 2047,
+            "{seen}"
+        );
+        server.end();
+    }
+
+    #[test]
+    fn the_suite_lists_its_keys_if_one_is_unknown() {
+        let mut suite = Command::new(PROGRAM);
+        let seen = suite.args(["suite", "--only", "T6,T0"]).output().unwrap();
+        let stderr = String::from_utf8_lossy(&seen.stderr);
+        assert!(
+            !seen.status.success() && stderr.contains("T1, T2, T3"),
+            "{stderr}"
+        );
+    }
+
+    #[test]
+    fn a_benchmark_that_fails_has_no_figures_and_fails_the_suite() {
+        // The suite looks for ubsctl next to itself, and this directory has none.
+        let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+        let program = dir.path().join("ubs-bench");
+        std::fs::hard_link(PROGRAM, &program).unwrap();
+        let mut suite = Command::new(program);
+        suite.current_dir(dir.path()).env_remove("UBS_SPDK");
+        suite.args([
+            "suite",
+            "--only",
+            "T10",
+            "--scratch",
+            ".",
+            "--output",
+            "report.json",
+        ]);
+        let seen = suite.output().unwrap();
+        let stderr = String::from_utf8_lossy(&seen.stderr);
+        assert!(
+            !seen.status.success() && stderr.contains("failed: T10\n"),
+            "{stderr}"
+        );
+        let text = std::fs::read(dir.path().join("report.json")).unwrap();
+        let report: Value = serde_json::from_slice(&text).unwrap();
+        assert_eq!(report["T10"]["failed"], true);
+        assert_eq!(
+            (&report["T10"]["ours"], &report["T6"]),
+            (&Value::Null, &Value::Null)
+        );
+        let files = std::fs::read_dir(dir.path()).unwrap().count();
+        assert_eq!(
+            files, 3,
+            "only the program, the report and the chart remain"
+        );
+    }
+
+    #[test]
     fn invalid_options_are_refused_with_a_reason() {
         let server = Server::start(&["--backing", "ram"]);
         for (options, word) in [
             (
                 &["--size", "9M"][..],
                 "--size needs 2304 blocks, but the device has only 2048",
+            ),
+            (
+                &["--working-set", "2049"],
+                "--working-set needs 2049 offsets, but there are only 2048",
             ),
             (&["--nsid", "7"], "there is no namespace 7"),
             (&["--peer-pid", "4194305"], "no process 4194305"),

@@ -13,7 +13,9 @@ use crate::cpu::{pinned, process_ns};
 use crate::outcome::float;
 use anyhow::{Context, Result, bail, ensure};
 use std::net::TcpListener;
-use std::path::Path;
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixListener;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
@@ -137,15 +139,22 @@ fn start_quorum(dir: &Path, bytes: u64) -> Result<(Vec<Daemon>, Export)> {
         let name = format!("leg{leg}");
         let file = dir.join(format!("{name}.img"));
         std::fs::File::create_new(&file)?.set_len(bytes)?;
-        // This assumes that no other process takes the port before the server starts.
-        let port = TcpListener::bind("127.0.0.1:0")?.local_addr()?.port();
+        let listener = TcpListener::bind("127.0.0.1:0")?;
+        let port = listener.local_addr()?.port();
+        // Some versions of QEMU leave Nagle's algorithm on, which delays replies. Connections inherit this option.
+        rustix::net::sockopt::set_tcp_nodelay(&listener, true)?;
         // With native AIO, the kernel copies to and from tmpfs during submission, as it does for ublkstor.
         let disk = format!(
             "driver=file,node-name=disk,filename={},aio=native,cache.direct=on",
             escaped(&file)
         );
-        let listen = format!("addr.type=inet,addr.host=127.0.0.1,addr.port={port}");
-        daemons.push(Daemon::start(dir, &name, processors().0, &[disk], &listen)?);
+        daemons.push(Daemon::start(
+            dir,
+            &name,
+            processors().0,
+            &[disk],
+            listener.into(),
+        )?);
         nodes.push(format!(
             "driver=nbd,node-name={name},export=disk,server.type=inet,server.host=127.0.0.1,server.port={port}"
         ));
@@ -153,8 +162,8 @@ fn start_quorum(dir: &Path, bytes: u64) -> Result<(Vec<Daemon>, Export)> {
     }
     nodes.push(quorum);
     let socket = dir.join("quorum.sock");
-    let listen = format!("addr.type=unix,addr.path={}", escaped(&socket));
-    let client = Daemon::start(dir, "quorum", processors().1, &nodes, &listen)?;
+    let listener = UnixListener::bind(&socket).with_context(|| socket.display().to_string())?;
+    let client = Daemon::start(dir, "quorum", processors().1, &nodes, listener.into())?;
     let export = Export {
         uri_option: format!("--uri=nbd+unix:///disk?socket={}", socket.display()),
         client: client.child.id(),
@@ -167,19 +176,25 @@ fn start_quorum(dir: &Path, bytes: u64) -> Result<(Vec<Daemon>, Export)> {
 /// A running `qemu-storage-daemon`, which is killed on drop.
 struct Daemon {
     child: Child,
-    log: std::path::PathBuf,
+    log: PathBuf,
 }
 
 impl Daemon {
-    /// Starts a daemon that exports the node `disk`, and waits until it is ready.
-    fn start(dir: &Path, name: &str, cpu: usize, nodes: &[String], listen: &str) -> Result<Self> {
+    /// Starts a daemon that exports the node `disk` on a listening socket, and waits until it is ready.
+    fn start(
+        dir: &Path,
+        name: &str,
+        cpu: usize,
+        nodes: &[String],
+        listener: OwnedFd,
+    ) -> Result<Self> {
         let [pidfile, log] = ["pid", "log"].map(|kind| dir.join(format!("{name}.{kind}")));
         let mut command = Command::new(QEMU);
         command.args(nodes.iter().flat_map(|node| ["--blockdev", node]));
-        command.args(["--nbd-server", listen]);
+        command.args(["--nbd-server", "addr.type=fd,addr.str=0"]);
         command.args(["--export", "type=nbd,id=export,node-name=disk,writable=on"]);
         command.arg("--pidfile").arg(&pidfile);
-        command.stdin(Stdio::null()).stdout(Stdio::null());
+        command.stdin(listener).stdout(Stdio::null());
         command.stderr(std::fs::File::create(&log)?);
         let child = pinned(cpu, || command.spawn())?.context(QEMU)?;
         let mut daemon = Self { child, log };

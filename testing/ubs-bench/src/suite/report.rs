@@ -313,6 +313,8 @@ fn brief(figures: &Figures) -> String {
 fn thousands(iops: f64) -> String {
     if iops >= 100_000.0 {
         format!("{:.0} k IOPS", iops / 1e3)
+    } else if iops < 1000.0 {
+        format!("{iops:.0} IOPS")
     } else {
         format!("{:.1} k IOPS", iops / 1e3)
     }
