@@ -8,7 +8,7 @@ use crate::outcome::float;
 use crate::suite::prerequisites::{memory_bytes, require_space};
 use crate::suite::progress;
 use crate::suite::report::{Bound, Budget, Row};
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
 use rustix::fs::FallocateFlags;
 use serde::{Deserialize, Serialize};
@@ -27,7 +27,7 @@ const JOURNAL_READ_BYTES: u64 = 32 << 20;
 const JOURNAL_LARGE_BYTES: u64 = 256 << 20;
 
 /// The memory per TB that release 0.2 needs for a full store, and for the same store after many snapshots, in MB.
-const MEMORY_BASELINE_MB: [f64; 2] = [72.0, 138.0];
+const MEMORY_BASELINE_MB: [f64; 2] = [71.0, 137.0];
 /// The factor by which later releases may exceed that.
 const MEMORY_GROWTH_MAX: f64 = 1.25;
 
@@ -54,10 +54,10 @@ fn costs(dir: &Path, quick: bool) -> Result<Costs> {
     let device = size + size / 2 + GIB;
     fixture::prepare_with(&path, device, true, Some(JOURNAL_BYTES))?;
     let base = fill(&path, size)?;
-    let full = OpenCost::new(&opened(&path)?, &blank, base);
+    let full = OpenCost::new(&opened(&path)?, &blank, base)?;
     progress(&format!("opening the same after {snapshots} snapshots"));
     let all = scatter(&path, size, snapshots)?;
-    let many = OpenCost::new(&opened(&path)?, &blank, all);
+    let many = OpenCost::new(&opened(&path)?, &blank, all)?;
     std::fs::remove_file(&path)?;
     Ok(Costs {
         blank,
@@ -140,13 +140,17 @@ impl OpenCost {
         self.map_bytes / self.used_bytes * 1e6
     }
 
-    fn new(opened: &Opened, blank: &Opened, used_bytes: f64) -> Self {
+    fn new(opened: &Opened, blank: &Opened, used_bytes: f64) -> Result<Self> {
         let map_bytes = opened.resident_bytes.saturating_sub(blank.resident_bytes);
-        Self {
+        ensure!(
+            map_bytes > 0,
+            "a full store used no more memory than a blank one"
+        );
+        Ok(Self {
             seconds: (opened.seconds - blank.seconds).max(0.0),
             map_bytes: float(map_bytes),
             used_bytes,
-        }
+        })
     }
 }
 
@@ -260,7 +264,8 @@ pub(crate) fn open(options: &OpenOptions) -> Result<()> {
     let (fixture, took) = StoreFixture::open(&options.path)?;
     let found = Opened {
         seconds: took.as_secs_f64(),
-        resident_bytes: memory_bytes("/proc/self/status", "VmRSS:")?,
+        // The resident pages of the executable vary by more than the size of a small map.
+        resident_bytes: memory_bytes("/proc/self/status", "RssAnon:")?,
     };
     println!("{}", serde_json::to_string(&found)?);
     fixture.stop()
