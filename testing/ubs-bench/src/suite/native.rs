@@ -178,7 +178,8 @@ impl Bench<'_> {
         let (mut t1, mut t3) = (Vec::new(), Vec::new());
         for (what, [bounds, _]) in STORE_LOADS {
             let has_costs = what.bs == "4k" && what.iodepth > 1;
-            if !plan.wants_case(&what.name()) || !(has_costs || plan.wants("T1")) {
+            let is_wanted = plan.wants_case(&what.name()) && (has_costs || plan.wants("T1"));
+            if !is_wanted {
                 continue;
             }
             super::progress(&format!("{} on a store", what.name()));
