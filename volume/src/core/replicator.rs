@@ -198,7 +198,14 @@ impl Replicator {
                 {
                     step.trace(TraceEvent::Answered(*trace));
                 }
-                self.on_answer(command, answer, step);
+                match (purpose, answer) {
+                    (Purpose::HostWrite(piece), Answer::Durable) => {
+                        self.on_write_done(piece, at, true, step);
+                    }
+                    // A copy without FUA always counts as unflushed.
+                    (_, Answer::Durable) => self.on_answer(command, Answer::Done, step),
+                    (_, answer) => self.on_answer(command, answer, step),
+                }
             }
         }
     }
@@ -231,7 +238,7 @@ impl Replicator {
             (Purpose::HostRead(piece), Answer::Presence(found)) => {
                 self.on_allocation_read(piece, at, &found.blocks, step);
             }
-            (Purpose::HostWrite(piece), Answer::Done) => self.on_write_done(piece, at, step),
+            (Purpose::HostWrite(piece), Answer::Done) => self.on_write_done(piece, at, false, step),
             (Purpose::Flush, Answer::Done) => self.on_flushed(at, step),
             (Purpose::CopyRead(copy, _), Answer::Copied { all_zero }) => {
                 self.on_copy_read(copy, all_zero, step);

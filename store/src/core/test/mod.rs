@@ -1,6 +1,7 @@
 //! Tests of the store's core, run against a device that loses unflushed writes and checked with a simple reference
 //! model.
 
+mod checksum_cache;
 mod checksums;
 mod clones;
 mod commands;
@@ -19,3 +20,4 @@ mod space_accounting;
 mod tla_trace;
 mod torn;
 mod world;
+mod write_through;
