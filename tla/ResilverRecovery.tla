@@ -161,14 +161,16 @@ AckFlush ==
   /\ g' = [g EXCEPT !.leg = [b \in Blocks |-> {n \in g.leg[b] : n >= cl.cur[b]}]]
   /\ UNCHANGED <<d, se, cl, w, cp, rs>>
 
-\* Each store clears its marks independently, and the client may die before the last one has.
+\* Each store clears its marks independently and in steps, and keeps those of any regions. The client
+\* may die between any two steps.
 Stable ==
   /\ cl.up /\ rs = NoRs /\ cl.out = {} /\ (FSticky => cl.isr = Seated)
   /\ cl.isr \subseteq Usable /\ \A s \in cl.isr : cl.unf[s] = {}
   /\ \A b \in Blocks : w[b] = NoW
   /\ \E clean \in SUBSET {s \in cl.isr : d[s].mark # {}} :
        /\ clean # {}
-       /\ d' = [s \in Stores |-> IF s \in clean THEN [d[s] EXCEPT !.mark = {}] ELSE d[s]]
+       /\ \E r \in UNION {d[s].mark : s \in clean} :
+            d' = [s \in Stores |-> IF s \in clean THEN [d[s] EXCEPT !.mark = @ \ {r}] ELSE d[s]]
   /\ UNCHANGED <<se, cl, w, cp, rs, g>>
 
 -----------------------------------------------------------------------------
