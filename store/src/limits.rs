@@ -19,6 +19,13 @@ pub const PRESENCE_REGIONS_MAX: u32 = 16;
 /// The maximum number of write-intent bits that one command reports or sets. A serialized bitmap of this many regions
 /// stays within 64 KiB even if they are scattered (2 bytes each, plus container headers).
 pub const MARKS_PER_CALL_MAX: usize = 16_384;
+/// The maximum number of write-intent bits that are cleared in one step. Each costs 64 lookups in the extent map,
+/// during which the server handles no other command.
+pub const UNMARK_STEP_REGIONS_MAX: u64 = 512;
+/// How long one command continues to clear write-intent bits. It is well below an admin command's timeout of 10 s.
+pub const UNMARK_MS_MAX: u64 = 1000;
+/// The number of ticks for which a slice remembers the written regions separately. Clients ask about the last two.
+pub const HISTORY_TICKS_MAX: usize = 4;
 /// The maximum number of slices in one store. Each has a descriptor in memory and a metadata page.
 pub const SLICES_MAX: usize = 16_384;
 /// The maximum length of a clone's chain of parents. Each parent costs a read one more lookup for absent blocks.

@@ -6,6 +6,7 @@ use super::freed::Freed;
 use super::io::{CommandId, Response};
 use super::leaf::CellKey;
 use super::status::Scrubbed;
+use roaring::RoaringBitmap;
 use shardmap::units::{BlockRange, Generation, Lba, Moment, Nsid};
 use smallvec::SmallVec;
 
@@ -42,11 +43,15 @@ pub(super) enum Kind {
         marked: SmallVec<[u32; 2]>,
     },
     Flush,
-    /// Waits for the checksums of `regions` to be durable, then clears their write-intent bits. The regions were last
-    /// written before `tick`.
+    /// Clears write-intent bits in steps. The regions were last written before `tick`.
     ClearMarks {
-        regions: Vec<u32>,
+        /// The regions of the current step, which waits for their checksums to be durable.
+        step: RoaringBitmap,
+        /// The regions of later steps.
+        rest: RoaringBitmap,
         tick: u64,
+        /// No further step begins after this time.
+        deadline: Moment,
     },
     Scrub(Scrubbing),
     Heal(Healing),
@@ -76,6 +81,8 @@ pub(super) enum Waiter {
         nsid: u32,
         regions: Vec<u32>,
     },
+    /// A step of clearing write-intent bits is durable.
+    Unmarked(CommandId),
     /// The write or zero may begin.
     Begin(CommandId),
     /// An admitted command is done.

@@ -295,11 +295,11 @@ impl Core {
                 let generation = slice.generations.head();
                 let head = slice.page_head(PageKind::Marks, generation, (0, window));
                 let mut image = PageImage::new(store, page, number, &head);
-                let pending = slice.marking.keys().copied();
-                for region in slice.marks.iter().chain(pending) {
-                    if region / MARK_REGIONS == window {
-                        image.set_mark(region % MARK_REGIONS);
-                    }
+                let first = window * MARK_REGIONS;
+                let regions = first..=first + (MARK_REGIONS - 1);
+                let pending = slice.marking.range(regions.clone()).map(|(r, _)| *r);
+                for region in slice.marks.range(regions).chain(pending) {
+                    image.set_mark(region - first);
                 }
                 image
             }

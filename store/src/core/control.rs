@@ -1,11 +1,10 @@
 //! Executes the commands that manage a slice (a store's part of a volume). They create and delete slices, record the
-//! membership (*stamp*), advance the logical clock (*tick*), and set, read and clear write-intent bits.
+//! membership (*stamp*), advance the logical clock (*tick*), and set and read write-intent bits.
 //!
 //! `read_presence` lists the blocks that were written or zeroed between two snapshots. It thereby computes this store's
 //! part of the incremental set of a backup, and also tells a resilver which blocks to copy.
 
 use super::cell::known_lanes;
-use super::checksum_cache::AfterWrite;
 use super::errors::StoreFault;
 use super::format::entry::{Entry, spec_error};
 use super::io::{CommandId, Effect, Outbox, Response};
@@ -208,67 +207,6 @@ impl Core {
         Ok(())
     }
 
-    pub(super) fn clear_marks(
-        &mut self,
-        id: CommandId,
-        nsid: Nsid,
-        tick: WriteTick,
-        idle_ticks: u32,
-        keep_max: u32,
-        out: &mut Outbox,
-    ) -> Result<(), StoreFault> {
-        let slice = &self.slices[&nsid.0];
-        let first = slice.session.map_or(self.first_tick(), |s| s.first_tick);
-        if tick.0 < first || tick.0 > slice.tick {
-            return Err(StoreFault::UnknownTick {
-                nsid,
-                requested: tick,
-            });
-        }
-        let idle_since = tick.0.saturating_sub(idle_ticks.into());
-        let keep_max = if keep_max == 0 { u32::MAX } else { keep_max };
-        let regions = self.settled_regions(nsid.0, idle_since, tick.0, keep_max);
-        let tick = tick.0;
-        self.activate(id, nsid.0, Kind::ClearMarks { regions, tick });
-        self.begin_clear_marks(id, out);
-        Ok(())
-    }
-
-    /// Makes the checksums of the regions durable, which must happen before their write-intent bits are cleared.
-    fn begin_clear_marks(&mut self, id: CommandId, out: &mut Outbox) {
-        let active = self.active[id.0 as usize].as_ref().expect("just admitted");
-        let Kind::ClearMarks { regions, .. } = &active.kind else {
-            unreachable!("admitted as such")
-        };
-        match &mut self.checksums {
-            Some(checksums) if !regions.is_empty() => {
-                let slice = &self.slices[&active.nsid];
-                let extents = regions.iter().flat_map(|r| slice.physical_of(*r));
-                checksums.start_batch(extents, true, AfterWrite::Unmark(id));
-            }
-            Some(_) | None => self.finish_clear_marks(id, out),
-        }
-    }
-
-    /// Clears the write-intent bits of the regions that have not been written in the meantime.
-    pub(super) fn finish_clear_marks(&mut self, id: CommandId, out: &mut Outbox) {
-        let active = self.active_mut(id);
-        let nsid = active.nsid;
-        let Kind::ClearMarks { regions, tick } = &mut active.kind else {
-            unreachable!("admitted as such")
-        };
-        let (regions, tick) = (std::mem::take(regions), *tick);
-        let (ticket, marks_left) = self.unmark(nsid, regions, tick);
-        let response = Response::MarksLeft(marks_left);
-        match ticket {
-            None => self.finish(id, Ok(response), out),
-            Some(ticket) => {
-                self.active_mut(id).kind = Kind::Entry(response);
-                self.wait_for(ticket, Waiter::Finish(id));
-            }
-        }
-    }
-
     pub(super) fn add_marks(
         &mut self,
         id: CommandId,
@@ -287,7 +225,7 @@ impl Core {
         }
         let tick = slice.tick;
         for region in regions.iter() {
-            slice.regions.entry(region.0).or_default().last_tick = tick;
+            slice.writes.record(region.0, tick);
         }
         match self.mark(nsid.0, regions.iter().map(|region| region.0))? {
             None => out.push(Effect::respond(id, Ok(Response::Done))),

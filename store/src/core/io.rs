@@ -298,6 +298,11 @@ impl Drain {
         self.interval - 1
     }
 
+    /// Returns whether this interval has ended, which means that something waits for its operations.
+    pub(super) const fn has_ended(&self, interval: u64) -> bool {
+        interval < self.interval
+    }
+
     /// Returns whether all operations of this interval and of earlier ones have finished.
     pub(super) fn is_drained(&self, interval: u64) -> bool {
         self.counts

@@ -63,6 +63,7 @@ mod space_accounting;
 mod stop;
 mod verify_checksums;
 mod write;
+mod write_history;
 mod write_intent;
 mod zero;
 
@@ -491,6 +492,7 @@ impl Core {
     fn on_durable(&mut self, waiter: Waiter, out: &mut Outbox) {
         match waiter {
             Waiter::Marked { nsid, regions } => self.on_marked(nsid, &regions),
+            Waiter::Unmarked(id) => self.continue_clear_marks(id, out),
             Waiter::Begin(id) => self.begin(id, out),
             Waiter::Finish(id) => {
                 let response = match &self.active_mut(id).kind {

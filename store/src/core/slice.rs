@@ -11,6 +11,7 @@ use super::leaf::Leaf;
 use super::merge_backlog::Merging;
 use super::restore_progress::{self, RestoreProgress};
 use super::status::{SliceSpec, SliceState, Stamp};
+use super::write_history::WriteHistory;
 use roaring::RoaringBitmap;
 use shardmap::canary::{Mechanism, enabled};
 use shardmap::units::{BlockRange, Epoch, Generation, Incarnation, OpenId, ShardIndex, WriteTick};
@@ -34,13 +35,6 @@ pub(super) struct Opening {
     pub(super) ticket: Option<Ticket>,
 }
 
-/// The write activity of a region since the store was opened.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct RegionActivity {
-    pub(super) last_tick: u64,
-    pub(super) in_flight: u32,
-}
-
 #[derive(Debug)]
 pub(super) struct Slice {
     pub(super) spec: SliceSpec,
@@ -59,7 +53,7 @@ pub(super) struct Slice {
     pub(super) marking: BTreeMap<u32, Ticket>,
     /// The metadata page for each window of write-intent bits.
     pub(super) mark_pages: BTreeMap<u32, u32>,
-    pub(super) regions: BTreeMap<u32, RegionActivity>,
+    pub(super) writes: WriteHistory,
     pub(super) tick: u64,
     pub(super) session: Option<Session>,
     pub(super) opening: Option<Opening>,
@@ -91,7 +85,7 @@ impl Slice {
             marks: RoaringBitmap::new(),
             marking: BTreeMap::new(),
             mark_pages: BTreeMap::new(),
-            regions: BTreeMap::new(),
+            writes: WriteHistory::default(),
             tick,
             session: None,
             opening: None,

@@ -208,7 +208,7 @@ impl Core {
         }
         while let Some(then) = self.next_done(out) {
             match then {
-                AfterWrite::Unmark(id) => self.finish_clear_marks(id, out),
+                AfterWrite::Unmark(id) => self.unmark_step(id, out),
                 AfterWrite::Copied => self.finish_copies(out),
                 AfterWrite::Restored(id) => self.map_restored_blocks(id, out),
                 AfterWrite::Stop => self.checksums_stopped = true,

@@ -3,38 +3,45 @@
 //! A region's bit is durable before the first data write to the region (rule M1). It is cleared when the client reports
 //! that all replicas agree and the region has not been written since (rule M2).
 //!
+//! Clearing a bit requires a walk through the region's part of the extent map, to find its checksums. A command
+//! therefore clears bits in steps of a bounded size, and other commands run while a step waits for the device.
+//!
 //! The numbered rules are in `docs/internals/replication-io.md`.
 
+use super::checksum_cache::AfterWrite;
 use super::errors::StoreFault;
 use super::format::entry::{Entry, runs_of};
 use super::format::page::MARK_REGIONS;
-use super::io::{CommandId, Outbox};
+use super::io::{CommandId, Outbox, Response};
 use super::journal::Ticket;
 use super::pages::PageOf;
 use super::slice::Slice;
-use super::{Core, Waiter};
+use super::{Core, Kind, Waiter};
+use crate::limits::{UNMARK_MS_MAX, UNMARK_STEP_REGIONS_MAX};
+use roaring::RoaringBitmap;
 use shardmap::canary::{Mechanism, enabled};
-use shardmap::units::{Generation, Nsid};
+use shardmap::units::{Generation, Nsid, REGION_BLOCKS, WriteTick};
 use std::collections::btree_map;
 
 impl Slice {
     pub(super) fn enter_region(&mut self, region: u32) {
-        let activity = self.regions.entry(region).or_default();
-        activity.last_tick = self.tick;
-        activity.in_flight += 1;
+        self.writes.enter(region, self.tick);
     }
 
     pub(super) fn leave_region(&mut self, region: u32) {
-        let activity = self.regions.get_mut(&region).expect("noted at admission");
-        activity.in_flight -= 1;
+        self.writes.leave(region);
     }
 
-    /// Returns whether the region's write-intent bit may be cleared: no write is in flight, and the last one was before
-    /// tick `before`.
-    fn is_settled(&self, region: u32, before: u64) -> bool {
-        self.regions
-            .get(&region)
-            .is_none_or(|n| n.in_flight == 0 && (n.last_tick < before || !enabled(Mechanism::Tick)))
+    /// Returns those of `regions` that are still marked, have no write in flight and were last written before `tick`.
+    fn clearable(&self, regions: RoaringBitmap, tick: u64) -> RoaringBitmap {
+        self.writes.settled(regions & &self.marks, tick)
+    }
+
+    /// Returns how many bits one step clears. It is at most half of the volume, so that small volumes, such as those of
+    /// the simulator, take several steps just as large ones do.
+    fn unmark_step_regions(&self) -> usize {
+        let half = self.spec.size_blocks.div_ceil(2 * u64::from(REGION_BLOCKS));
+        usize::try_from(half.min(UNMARK_STEP_REGIONS_MAX)).expect("at most the limit")
     }
 }
 
@@ -128,69 +135,113 @@ impl Core {
         }
     }
 
-    /// Returns the regions whose write-intent bits may be cleared: those last written before `before`, with no write in
-    /// flight. If more than `keep_max` bits would remain, adds the coldest regions that were last written before
-    /// `tick`.
-    pub(super) fn settled_regions(
-        &self,
-        nsid: u32,
-        before: u64,
-        tick: u64,
+    /// Admits a command that clears the bits of regions that were last written more than `idle_ticks` before `tick`. If
+    /// more than `keep_max` bits would remain, it also clears the coldest that were last written before `tick`.
+    pub(super) fn clear_marks(
+        &mut self,
+        id: CommandId,
+        nsid: Nsid,
+        tick: WriteTick,
+        idle_ticks: u32,
         keep_max: u32,
-    ) -> Vec<u32> {
-        let slice = &self.slices[&nsid];
-        let (mut settled, hot): (Vec<u32>, Vec<u32>) = slice
-            .marks
-            .iter()
-            .partition(|r| slice.is_settled(*r, before));
-        let excess = hot.len().saturating_sub(keep_max as usize);
-        if excess > 0 {
-            let mut older: Vec<(u64, u32)> = hot
-                .into_iter()
-                .filter(|r| slice.is_settled(*r, tick))
-                .map(|r| (slice.regions.get(&r).map_or(0, |n| n.last_tick), r))
-                .collect();
-            older.sort_unstable();
-            settled.extend(older.into_iter().take(excess).map(|(_, region)| region));
-            settled.sort_unstable();
+        out: &mut Outbox,
+    ) -> Result<(), StoreFault> {
+        let slice = &self.slices[&nsid.0];
+        let first = slice.session.map_or(self.first_tick(), |s| s.first_tick);
+        if tick.0 < first || tick.0 > slice.tick {
+            return Err(StoreFault::UnknownTick {
+                nsid,
+                requested: tick,
+            });
         }
-        settled
+        let before = tick.0.saturating_sub(idle_ticks.into());
+        let keep_max = u64::from(if keep_max == 0 { u32::MAX } else { keep_max });
+        let kind = Kind::ClearMarks {
+            step: RoaringBitmap::new(),
+            rest: slice.writes.select(&slice.marks, before, tick.0, keep_max),
+            tick: tick.0,
+            deadline: self.now.plus_ms(UNMARK_MS_MAX),
+        };
+        self.activate(id, nsid.0, kind);
+        self.begin_unmark_step(id, out);
+        Ok(())
     }
 
-    /// Clears the write-intent bits of the `settled` regions (ascending) that are still marked and have not been
-    /// written since `tick`. Returns the journal ticket to wait for and the number of bits that remain.
-    pub(super) fn unmark(
-        &mut self,
-        nsid: u32,
-        mut settled: Vec<u32>,
-        tick: u64,
-    ) -> (Option<Ticket>, u64) {
-        let slice = self.slices.get_mut(&nsid).expect("admitted");
-        settled.retain(|r| slice.marks.contains(*r) && slice.is_settled(*r, tick));
-        self.counts.unmarked += settled.len() as u64;
-        for region in &settled {
-            slice.marks.remove(*region);
-            slice.regions.remove(region);
+    /// Takes the regions of the next step, and makes their checksums durable. Ends the command if no region is left.
+    fn begin_unmark_step(&mut self, id: CommandId, out: &mut Outbox) {
+        let active = self.active[id.0 as usize].as_mut().expect("admitted");
+        let slice = &self.slices[&active.nsid];
+        let Kind::ClearMarks {
+            step, rest, tick, ..
+        } = &mut active.kind
+        else {
+            unreachable!("admitted as such")
+        };
+        *rest = slice.clearable(std::mem::take(rest), *tick);
+        *step = rest.iter().take(slice.unmark_step_regions()).collect();
+        *rest -= &*step;
+        if step.is_empty() {
+            return self.finish_clear_marks(id, out);
         }
-        // Also drop the entries of regions that never got a write-intent bit here, such as after a zero that changed
-        // nothing.
-        slice.regions.retain(|r, n| {
-            n.in_flight > 0 || slice.marks.contains(*r) || slice.marking.contains_key(r)
-        });
-        let mut windows: Vec<u32> = settled.iter().map(|r| r / MARK_REGIONS).collect();
+        match &mut self.checksums {
+            Some(checksums) => {
+                let extents = step.iter().flat_map(|region| slice.physical_of(region));
+                checksums.start_batch(extents, true, AfterWrite::Unmark(id));
+            }
+            None => self.unmark_step(id, out),
+        }
+    }
+
+    /// Clears the bits of the current step, whose checksums are durable. A region that was written in the meantime
+    /// keeps its bit.
+    pub(super) fn unmark_step(&mut self, id: CommandId, out: &mut Outbox) {
+        let active = self.active[id.0 as usize].as_mut().expect("admitted");
+        let slice = self.slices.get_mut(&active.nsid).expect("admitted");
+        let Kind::ClearMarks { step, tick, .. } = &mut active.kind else {
+            unreachable!("admitted as such")
+        };
+        let regions = slice.clearable(std::mem::take(step), *tick);
+        self.counts.unmarked += regions.len();
+        slice.marks -= &regions;
+        let mut windows: Vec<u32> = regions.iter().map(|r| r / MARK_REGIONS).collect();
         windows.dedup();
         for window in windows {
             self.pages.touch(slice.mark_pages[&window]);
         }
-        let left = slice.marks.len() + slice.marking.len() as u64;
         let mut ticket = None;
-        let head = Generation(slice.generations.head());
-        for runs in runs_of(settled) {
-            ticket = Some(
-                self.journal
-                    .append(&Entry::Unmarked(Nsid(nsid), head, runs)),
-            );
+        let (nsid, head) = (Nsid(active.nsid), Generation(slice.generations.head()));
+        for runs in runs_of(regions) {
+            ticket = Some(self.journal.append(&Entry::Unmarked(nsid, head, runs)));
         }
-        (ticket, left)
+        match ticket {
+            Some(ticket) => self.wait_for(ticket, Waiter::Unmarked(id)),
+            // A new step must not begin here: the checksum cache has already started its IO for this event, and no
+            // further event may follow. The next command clears the rest.
+            None => self.finish_clear_marks(id, out),
+        }
+    }
+
+    /// Begins the next step, unless the command's time is up or a session change, a snapshot or a deletion is waiting
+    /// for the command. The response tells the client how many bits remain.
+    pub(super) fn continue_clear_marks(&mut self, id: CommandId, out: &mut Outbox) {
+        let active = self.active[id.0 as usize].as_ref().expect("admitted");
+        let Kind::ClearMarks { deadline, .. } = active.kind else {
+            unreachable!("admitted as such")
+        };
+        let is_awaited = self.slices[&active.nsid].drain.has_ended(active.interval);
+        if is_awaited || self.now >= deadline {
+            self.finish_clear_marks(id, out);
+        } else {
+            self.begin_unmark_step(id, out);
+        }
+    }
+
+    fn finish_clear_marks(&mut self, id: CommandId, out: &mut Outbox) {
+        let nsid = self.active_mut(id).nsid;
+        let slice = self.slices.get_mut(&nsid).expect("admitted");
+        let mut marked = slice.marks.clone();
+        marked.extend(slice.marking.keys());
+        slice.writes.retain(&marked);
+        self.finish(id, Ok(Response::MarksLeft(marked.len())), out);
     }
 }

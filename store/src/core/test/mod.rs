@@ -19,3 +19,4 @@ mod space_accounting;
 mod tla_trace;
 mod torn;
 mod world;
+mod write_intent;
