@@ -144,6 +144,8 @@ pub struct VolumeOptions {
     pub resilver_bytes_per_s_max: u64,
     /// How long after a write the write-intent bits are cleared, in milliseconds. Zero disables periodic clearing.
     pub stable_period_ms: u64,
+    /// How much of the volume may keep its write-intent bits, in bytes. Beyond this, bits are cleared early.
+    pub write_intent_bytes_max: u64,
 }
 
 impl Default for VolumeOptions {
@@ -156,6 +158,7 @@ impl Default for VolumeOptions {
             may_shrink: true,
             resilver_bytes_per_s_max: 0,
             stable_period_ms: 45_000,
+            write_intent_bytes_max: crate::limits::WRITE_INTENT_BYTES_DEFAULT,
         }
     }
 }

@@ -25,9 +25,9 @@ pub const RECONCILE_COPIES_MAX: usize = 4;
 /// The maximum number of concurrent read repairs. Each holds a lock and an arena slot, and a disk that fails every read
 /// must not use up the slots.
 pub const REPAIRS_MAX: usize = 4;
-/// The maximum number of write-intent bits that a store keeps per slice (16 GiB of the volume). It bounds the data to
-/// compare after a crash.
-pub const MARKS_MAX: u32 = 4_096;
+/// The default for how much of a volume may keep its write-intent bits (1 TiB). A working set that is spread over more
+/// than this waits for journal writes. It bounds the data to compare after a crash.
+pub const WRITE_INTENT_BYTES_DEFAULT: u64 = 1 << 40;
 /// The minimum interval between two passes that run early because there are too many write-intent bits.
 pub const CLEAR_INTERVAL_MIN_MS: u64 = 2_000;
 /// The number of regions in one presence query (64 MiB, which is a bitmap of at most 2 KiB).

@@ -15,6 +15,7 @@ const DETACHED_SALT: u64 = 0x61_6c6f_6e65_0000;
 const SIZE_SALT: u64 = 0x7369_7a65_0000_0000;
 const DEPTH_SALT: u64 = 0x6465_6570_0000_0000;
 const QUEUE_SALT: u64 = 0x7175_6575_6500_0000;
+const MARKS_SALT: u64 = 0x6d61_726b_7300_0000;
 const POWER_SALT: u64 = 0x726f_6f6d_0000_0000;
 
 /// The size of a store's device in bytes, or the smallest size if they differ.
@@ -159,6 +160,9 @@ impl Plan {
         plan.deepen(&mut Prng::new(seed ^ DEPTH_SALT));
         plan.narrow(&mut Prng::new(seed ^ QUEUE_SALT));
         plan.shared_power = Prng::new(seed ^ POWER_SALT).chance(1, 4);
+        if Prng::new(seed ^ MARKS_SALT).chance(1, 4) {
+            plan.options.write_intent_bytes_max = 2 * REGION_BYTES;
+        }
         plan
     }
 
@@ -188,6 +192,7 @@ impl Plan {
             slow_ms: pick(prng, &[0, 1_000, 3_000]),
             resilver_bytes_per_s_max: pick(prng, &[0, 0, 256 << 10]),
             stable_period_ms: pick(prng, &[30, 400, 2_000, 10_000]),
+            ..VolumeOptions::default()
         };
         let mut hot = hot_spots(prng, size_bytes, shard_bytes);
         let footprint = FOOTPRINTS[index(prng, FOOTPRINTS.len())];

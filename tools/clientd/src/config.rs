@@ -143,6 +143,11 @@ pub(crate) struct VolumeConfig {
     /// How long after a write its write-intent bit is cleared. With 0 it is never cleared, and all data that was ever
     /// written is compared after a crash.
     pub(crate) stable_period_ms: u64,
+    /// How much of a volume may keep its write-intent bits, in regions of 4 MiB. A lower limit shortens the
+    /// [comparison after a crash](../concepts.md#recovery-after-a-host-crash), but slows down random writes that are
+    /// spread over more than the limit.
+    #[serde(deserialize_with = "input::size::deserialize")]
+    pub(crate) write_intent_bytes_max: u64,
 }
 
 impl Default for VolumeConfig {
@@ -154,6 +159,7 @@ impl Default for VolumeConfig {
             slow_ms: usual.slow_ms,
             resilver_bytes_per_s_max: usual.resilver_bytes_per_s_max,
             stable_period_ms: usual.stable_period_ms,
+            write_intent_bytes_max: usual.write_intent_bytes_max,
         }
     }
 }
@@ -167,6 +173,7 @@ impl VolumeConfig {
             slow_ms: self.slow_ms,
             resilver_bytes_per_s_max: self.resilver_bytes_per_s_max,
             stable_period_ms: self.stable_period_ms,
+            write_intent_bytes_max: self.write_intent_bytes_max,
             ..VolumeOptions::default()
         }
     }

@@ -1,5 +1,7 @@
 //! The timeouts and limits of the replication state machine.
 
+use crate::limits::WRITE_INTENT_BYTES_DEFAULT;
+
 /// The settings of the replication state machine. Times are in milliseconds.
 #[derive(Clone, Copy, Debug)]
 pub struct Config {
@@ -25,6 +27,8 @@ pub struct Config {
     pub resilver_bytes_per_s_max: u64,
     /// How long after a write the write-intent bits are cleared. Zero disables periodic clearing.
     pub stable_period_ms: u64,
+    /// How much of the volume may keep its write-intent bits. Beyond this, bits are cleared early.
+    pub write_intent_bytes_max: u64,
     /// How long a pending snapshot waits for its in-flight writes before it assumes that they need an out-of-sync
     /// store, and allows a resilver (rule N8).
     pub snapshot_stuck_ms: u64,
@@ -49,6 +53,7 @@ impl Default for Config {
             may_shrink: true,
             resilver_bytes_per_s_max: 0,
             stable_period_ms: 45_000,
+            write_intent_bytes_max: WRITE_INTENT_BYTES_DEFAULT,
             snapshot_stuck_ms: 2_000,
             snapshot_hold_ms: 3_000,
             seed: 1,

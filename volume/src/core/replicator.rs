@@ -61,7 +61,7 @@ impl Replicator {
             lock: RangeLock::default(),
             flushes: flush::Flushes::default(),
             snapshots: snapshots::Snapshots::new(grant.generations),
-            marks: write_intent::Marks::new(config.stable_period_ms),
+            marks: write_intent::Marks::new(&config),
             copies: repair::Copies::default(),
             reconcile: repair::reconcile::Reconcile::default(),
             resilver: None,

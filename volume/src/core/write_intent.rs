@@ -1,18 +1,20 @@
 //! Clearing write-intent bits (marks; rules M2 to M4). A region needs no bit once its writes are durable on all
 //! replicas.
 //!
-//! A write arms the timer for at most two passes, so an idle volume has no timer. Hot regions keep their bits, up to
-//! [`MARKS_MAX`] of them. Beyond that limit a pass runs early and clears the coldest ones.
+//! The bits follow the working set: a pass clears only the regions that were not written since the previous pass. If
+//! the working set exceeds the configured limit, passes run early. The second pass after the last write clears all
+//! bits, so an idle volume has no timer. No pass holds back a write.
 //!
 //! The numbered rules are in `docs/internals/replication-io.md`.
 
 use super::{
-    Command, FlushFor, Members, Phase, Position, Purpose, Replicator, Step, Timer, TraceEvent,
+    Command, Config, FlushFor, Members, Phase, Position, Purpose, Replicator, Step, Timer,
+    TraceEvent,
 };
-use crate::limits::{CLEAR_INTERVAL_MIN_MS, MARKS_MAX};
+use crate::limits::CLEAR_INTERVAL_MIN_MS;
 use shardmap::canary::{Mechanism, enabled};
 use shardmap::dirty::RegionSet;
-use shardmap::units::{BlockRange, Moment, WriteTick};
+use shardmap::units::{BlockRange, Moment, REGION_BYTES, WriteTick};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum PassStage {
@@ -32,21 +34,29 @@ struct Pass {
     ticks: Vec<(Position, WriteTick)>,
     /// The writes up to this start number must end before the flush.
     barrier: u64,
+    /// The largest number of bits that a store has reported as remaining.
+    left: u64,
+    /// If this pass continues an unfinished one, the number of bits that the earlier pass left.
+    left_before: Option<u64>,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Marks {
     /// The interval between passes. Zero disables periodic passes.
     period_ms: u64,
+    /// The number of bits above which passes run early.
+    limit: u32,
     due: Option<Moment>,
     rounds_left: u8,
     passes: u64,
     pass: Option<Pass>,
     began: Moment,
-    /// The regions written since the last pass began. They may have bits in addition to those counted in `marks_left`.
+    /// The regions written since the last pass began.
     written: RegionSet,
-    /// The largest number of bits that the last pass left on any store.
-    marks_left: u64,
+    /// The regions written since the pass before it began. The last pass did not clear their bits.
+    recent: RegionSet,
+    /// The estimated number of bits: those of `recent`, and any others that the last pass left.
+    estimate: u64,
 }
 
 /// The number of passes after the last write that clears all bits. A region that was written since the previous pass
@@ -55,9 +65,12 @@ const ROUNDS: u8 = 2;
 const HOT_TICKS: u32 = 1;
 
 impl Marks {
-    pub(super) fn new(period_ms: u64) -> Self {
+    pub(super) fn new(config: &Config) -> Self {
+        // To a store, a limit of zero means no limit.
+        let regions = (config.write_intent_bytes_max / REGION_BYTES).max(1);
         Self {
-            period_ms,
+            period_ms: config.stable_period_ms,
+            limit: u32::try_from(regions).unwrap_or(u32::MAX),
             ..Self::default()
         }
     }
@@ -77,11 +90,12 @@ impl Marks {
             return;
         }
         for region in range.regions() {
-            self.written.insert(region);
+            if self.written.insert(region) && self.recent.insert(region) {
+                self.estimate += 1;
+            }
         }
         self.note_marks(step);
-        let marks = self.written.len_regions() + self.marks_left;
-        if marks > u64::from(MARKS_MAX) && !self.is_clearing() {
+        if self.estimate > u64::from(self.limit) && !self.is_clearing() {
             let soonest = self.began.plus_ms(CLEAR_INTERVAL_MIN_MS);
             self.arm(soonest.max(step.now), step);
         }
@@ -114,9 +128,11 @@ impl Replicator {
         if self.phase != Phase::Serving || self.marks.rounds_left == 0 {
             return;
         }
-        self.marks.rounds_left -= 1;
-        if !self.marks.is_clearing() && self.may_clear_marks() {
-            self.clear_marks(step);
+        if !self.marks.is_clearing() {
+            self.marks.rounds_left -= 1;
+            if self.may_clear_marks() {
+                self.clear_marks(step);
+            }
         }
         if self.marks.rounds_left > 0 {
             let next = step.now.plus_ms(self.marks.period_ms);
@@ -145,15 +161,23 @@ impl Replicator {
             && self.replicas.evicted(stores).is_empty()
     }
 
-    /// Starts a pass by taking a tick from every store. Model: `Stable`, with the tick taken first.
+    /// Returns whether every bit should be cleared, because the volume is being detached or is idle.
+    fn clears_all_marks(&self) -> bool {
+        self.phase == Phase::Detaching || self.marks.rounds_left == 0
+    }
+
     pub(super) fn clear_marks(&mut self, step: &mut Step) {
+        self.start_pass(None, step);
+    }
+
+    /// Starts a pass by taking a tick from every store. Model: `Stable`, with the tick taken first.
+    fn start_pass(&mut self, left_before: Option<u64>, step: &mut Step) {
         assert!(self.may_clear_marks() && !self.marks.is_clearing());
         let awaiting = self.stores_to_clear();
         let marks = &mut self.marks;
         marks.passes += 1;
         marks.began = step.now;
-        marks.written.clear();
-        marks.marks_left = 0;
+        marks.recent = std::mem::take(&mut marks.written);
         let number = marks.passes;
         marks.pass = Some(Pass {
             number,
@@ -161,6 +185,8 @@ impl Replicator {
             awaiting,
             ticks: Vec::new(),
             barrier: 0,
+            left: 0,
+            left_before,
         });
         let purpose = Purpose::Tick(number);
         self.replicas.ask(awaiting, purpose, Command::Tick, step);
@@ -193,17 +219,17 @@ impl Replicator {
     }
 
     pub(super) fn on_clearing_flushed(&mut self, step: &mut Step) {
+        let (idle_ticks, keep_max) = if self.clears_all_marks() {
+            (0, 0)
+        } else {
+            (HOT_TICKS, self.marks.limit)
+        };
         let Some(pass) = self.marks.pass.as_mut() else {
             return;
         };
         assert_eq!(pass.stage, PassStage::Flushing);
         pass.stage = PassStage::Clearing;
         pass.awaiting = pass.ticks.iter().map(|(at, _)| *at).collect();
-        let (idle_ticks, keep_max) = if self.phase == Phase::Detaching {
-            (0, 0)
-        } else {
-            (HOT_TICKS, MARKS_MAX)
-        };
         for (at, tick) in &pass.ticks {
             let purpose = Purpose::ClearMarks(pass.number);
             let what = Command::ClearMarks {
@@ -226,12 +252,19 @@ impl Replicator {
             return;
         };
         pass.awaiting.remove(at);
-        let done = pass.awaiting.is_empty();
-        self.marks.marks_left = self.marks.marks_left.max(marks_left);
-        if done {
-            self.marks.pass = None;
-            step.wake_waiting = true;
-            step.trace(TraceEvent::Stable);
+        pass.left = pass.left.max(marks_left);
+        if !pass.awaiting.is_empty() {
+            return;
+        }
+        let (left, left_before) = (pass.left, pass.left_before);
+        self.marks.pass = None;
+        self.marks.estimate = left.max(self.marks.recent.len_regions());
+        step.wake_waiting = true;
+        step.trace(TraceEvent::Stable);
+        // A store limits the time that it spends on one command. If no later pass is due, continue while that helps.
+        let is_unfinished = left > 0 && left_before.is_none_or(|before| left < before);
+        if is_unfinished && self.clears_all_marks() && self.may_clear_marks() {
+            self.start_pass(Some(left), step);
         }
     }
 

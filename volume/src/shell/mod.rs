@@ -243,6 +243,7 @@ impl Volumes {
             may_shrink: options.may_shrink,
             resilver_bytes_per_s_max: options.resilver_bytes_per_s_max,
             stable_period_ms: options.stable_period_ms,
+            write_intent_bytes_max: options.write_intent_bytes_max,
             seed: self.config.seed ^ grant.epoch.0,
             record_commands: self.record_commands,
             ..Config::default()

@@ -4,9 +4,10 @@
 //! While a snapshot is pending, the region is reconciled in the snapshot's generation first and then in the head. The
 //! head shows the snapshot's blocks, so this order makes both equal.
 //!
-//! Regions are processed one at a time, starting with one that the host waits for. Each region is locked, the digests
-//! of all members are compared, and the chunks that differ are copied. The source does not change while a copy from it
-//! is in flight. A store whose session broke in between has drained those copies by the time it is reopened.
+//! Regions are processed one at a time, starting with the one that the host has waited for longest. Each region is
+//! locked, the digests of all members are compared, and the chunks that differ are copied. The source does not change
+//! while a copy from it is in flight. A store whose session broke in between has drained those copies by the time it is
+//! reopened.
 //!
 //! The numbered rules are in `docs/internals/replication-io.md`.
 
@@ -90,9 +91,9 @@ impl Reconcile {
         self.first_in(range).is_some()
     }
 
-    /// Prioritizes a range that the host waits for.
+    /// Prioritizes a range that the host waits for, unless an earlier request is waiting too.
     pub(in crate::core) fn prioritize(&mut self, range: BlockRange) {
-        self.wanted = self.first_in(range);
+        self.wanted = self.wanted.or_else(|| self.first_in(range));
     }
 
     /// Returns whether a resilver may start: either no region needs reconciliation, or the next one waits for the lock
@@ -396,6 +397,7 @@ impl Replicator {
             step.trace(TraceEvent::Reconciled);
             self.marks.note_marks(step);
         }
+        self.reconcile.wanted = None; // the oldest parked request chooses the next region
         self.admit_parked(step);
     }
 

@@ -23,4 +23,5 @@ mod snapshots;
 mod steady_state;
 mod store;
 mod view;
+mod working_set;
 mod world;

@@ -2,8 +2,7 @@
 
 use super::script::{MS, Script, discard, done, grant, range, sends, write};
 use crate::core::{Answer, Command, Config, Effect, Event, HostOpKind, Timer};
-use crate::limits::MARKS_MAX;
-use shardmap::units::WriteTick;
+use shardmap::units::{REGION_BYTES, WriteTick};
 
 fn is_data(what: &Command) -> bool {
     matches!(
@@ -66,9 +65,9 @@ fn hot_regions_keep_their_bits_and_the_timer_stops_after_two_idle_passes() {
     let mut script = Script::with(Config::default(), grant(2, 2)).attach();
     script.run(1, write(5, false));
     assert_eq!(script.armed[&Timer::Stable].0, 45_000 * MS);
-    let hot = [(0, 1, MARKS_MAX), (1, 1, MARKS_MAX)];
+    let hot = [(0, 1, 262_144), (1, 1, 262_144)];
     assert_eq!(pass(&mut script), hot, "idle for a whole period at least");
-    assert_eq!(pass(&mut script), hot);
+    assert_eq!(pass(&mut script), [(0, 0, 0), (1, 0, 0)], "all bits");
     script.armed.remove(&Timer::Stable);
     script.timer(Timer::Stable);
     assert!(!script.armed.contains_key(&Timer::Stable), "idle: no timer");
@@ -90,14 +89,18 @@ fn a_detach_clears_all_write_intent_bits() {
 
 #[test]
 fn too_many_write_intent_bits_are_cleared_early_but_not_too_often() {
-    let regions = u64::from(MARKS_MAX) + 2;
-    let mut script = Script::with(Config::default(), grant(1, regions)).attach();
+    const LIMIT: u64 = 16;
+    let config = Config {
+        write_intent_bytes_max: LIMIT * REGION_BYTES,
+        ..Config::default()
+    };
+    let mut script = Script::with(config, grant(1, LIMIT + 2)).attach();
     script.now = 3_000 * MS;
-    for region in 0..u64::from(MARKS_MAX) {
+    for region in 0..LIMIT {
         script.run(region, write(region * 1024, false));
     }
     assert_eq!(script.armed[&Timer::Stable].0, 48_000 * MS);
-    script.run(90_000, write(u64::from(MARKS_MAX) * 1024, false));
+    script.run(90_000, write(LIMIT * 1024, false));
     assert_eq!(script.armed[&Timer::Stable].0, 3_000 * MS, "at once");
     let ticks = script.timer(Timer::Stable);
     // The store reports that it could not clear the bits, so the next pass is delayed.
@@ -106,8 +109,7 @@ fn too_many_write_intent_bits_are_cleared_early_but_not_too_often() {
     };
     let flush = script.answer(id, Answer::Tick(WriteTick(1)));
     let stable = script.answer(sends(&flush)[0].0, Answer::Done);
-    let left = u64::from(MARKS_MAX);
-    script.answer(sends(&stable)[0].0, Answer::MarksLeft(left));
+    script.answer(sends(&stable)[0].0, Answer::MarksLeft(LIMIT + 1));
     script.run(90_001, write(5, false));
     assert_eq!(script.armed[&Timer::Stable].0, 5_000 * MS);
 }
