@@ -21,3 +21,4 @@ mod tla_trace;
 mod torn;
 mod world;
 mod write_through;
+mod write_intent;
