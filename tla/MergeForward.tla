@@ -12,6 +12,10 @@
 (* Not modelled: renaming the remainder of a part, free space in pages and *)
 (* journal, durable writes, and marks.                                     *)
 (*                                                                         *)
+(* If both cells have data, a forward merge copies into the newer extent   *)
+(* and a backward merge into the older one. The model allows either, so    *)
+(* safety does not depend on how the store chooses.                        *)
+(*                                                                         *)
 (* Each F* constant disables one mechanism, to show that it is needed.     *)
 (***************************************************************************)
 EXTENDS Integers, Sequences, FiniteSets, TLC
@@ -29,6 +33,7 @@ CONSTANTS
   MaxCkpt,       \* checkpoints
   MaxReads,      \* reads that take more than one step
   AnyExtent,     \* a write takes any free extent, and any valid name for a new cell
+  MayGoBack,     \* merges may also copy backward
   FData,         \* data is durable before the record that names it is written
   FZero,         \* a zero is a state of its own, and not the absence of data
   FCopy,         \* blocks that the newer cell lacks are copied; it keeps its extent
@@ -40,7 +45,12 @@ CONSTANTS
   FDrain,        \* no merge while writes from before the deletion are in flight
   FPark,         \* writes and zeroes wait while the extent's blocks are being copied
   FPin,          \* no merge of a cell whose first writes are in flight
-  FHide          \* an older cell is changed only where nothing newer of the same owner hides it
+  FHide,         \* an older cell is changed only where nothing newer of the same owner hides it
+  FBackUnmap,    \* a backward copy overwrites only blocks that the durable map does not list as present
+  FBackDrain,    \* ... and begins when the overwrites in flight have finished
+  FBackFlush,    \* ... and is durable before the newer cell takes over the older extent
+  FBackRecord,   \* the three entries of that takeover are in one record
+  FBackPark      \* writes and zeroes wait until that record is durable
 
 Gens == 1..MaxGen
 VARIABLES
@@ -193,7 +203,8 @@ Init ==
   /\ h = [k \in Gens |-> [b \in Blocks |-> [vs |-> {Num0(k, b)}, cur |-> Num0(k, b)]]]
   /\ g = [nw |-> IF Begun = 1 /\ HeadHas = {} THEN 0 ELSE Begun * Cardinality(Blocks), w |-> 0, z |-> {}, zs |-> 0, drops |-> 0, crash |-> 0, ckpt |-> 0, rds |-> 0, bad |-> "no"]
 
-Free(b) == ops[b] = NoOp /\ ~(rd.b = b /\ rd.g = mem.head) /\ (FPark => mg.st # "copy")
+Free(b) == ops[b] = NoOp /\ ~(rd.b = b /\ rd.g = mem.head) /\ (FPark => mg.st \in {"no", "commit"})
+           /\ (FBackPark => mg.st # "commit")
 Pinned(k) == (\E b \in Blocks : ops[b].first /\ ops[b].key = k) \/ (mg.st = "copy" /\ mg.t = k)
 
 -----------------------------------------------------------------------------
@@ -355,6 +366,64 @@ MergeStep ==
   /\ mg' = IF FFreedMerge THEN [mg EXCEPT !.freed = @ \cup mm.freed] ELSE [mg EXCEPT !.quar = @ \cup mm.freed]
   /\ UNCHANGED <<dev, img, open, fl, ck, ops, rd, run, h, g>>
 
+\* A backward merge: "unmap", "back", "landed", "flushed", "commit". The copy replaces blocks of the older extent
+\* that the newer cell hides. They first become zero in the older cell, so that a power cut cannot leave a present
+\* block whose content does not match its checksum.
+Extent(k, ph, pr, ze) == [t |-> "E", g |-> k, ph |-> ph, pr |-> pr, ze |-> ze]
+NoMerge == [mg EXCEPT !.st = "no", !.f = 0, !.t = 0, !.vals = <<>>]
+
+StartBack ==
+  LET f == Pair[1]  t == Pair[2]
+      hidden == IF FBackUnmap THEN Those(mem.cell[f], "p") \cap Those(mem.cell[t], "p") ELSE {}
+      e == Extent(f, mem.cell[f].ph, {}, hidden) IN
+  /\ MayGoBack /\ MayMerge /\ NeedsCopy /\ Those(mem.cell[t], "p") # {}
+  /\ mg' = [mg EXCEPT !.st = "unmap", !.f = f, !.t = t]
+  /\ IF hidden = {} THEN UNCHANGED <<mem, log>> ELSE mem' = Apply(mem, e) /\ Append1(e, "mg")
+  /\ UNCHANGED <<dev, img, open, fl, ck, ops, rd, run, h, g>>
+
+CopyBack ==
+  LET bs == Those(mem.cell[mg.t], "p")
+      mapped == bs \cap Those(Replay(img, log.jr).cell[mg.f], "p") IN
+  /\ mg.st = "unmap" /\ ~Awaits("mg")
+  /\ FBackDrain => \A b \in Blocks : ops[b].x \notin {mem.cell[mg.f].ph, mem.cell[mg.t].ph}
+  /\ mg' = [mg EXCEPT !.st = "back", !.vals = [b \in bs |-> dev[mem.cell[mg.t].ph][b].now]]
+  /\ g' = [g EXCEPT !.bad = IF mapped # {} THEN "copy onto a present block" ELSE @]
+  /\ UNCHANGED <<mem, dev, log, img, open, fl, ck, ops, rd, run, h>>
+
+LandBack ==
+  LET x == mem.cell[mg.f].ph  bs == DOMAIN mg.vals IN
+  /\ mg.st = "back"
+  /\ dev' = [dev EXCEPT ![x] = [b \in Blocks |-> IF b \in bs THEN [now |-> mg.vals[b], pd |-> @[b].pd \cup {mg.vals[b]}] ELSE @[b]]]
+  /\ mg' = [mg EXCEPT !.st = "landed", !.vals = <<>>]
+  /\ UNCHANGED <<mem, log, img, open, fl, ck, ops, rd, run, h, g>>
+
+FlushBack ==
+  /\ mg.st = "landed"
+  /\ dev' = IF FBackFlush THEN Flushed ELSE dev
+  /\ mg' = [mg EXCEPT !.st = "flushed"]
+  /\ UNCHANGED <<mem, log, img, open, fl, ck, ops, rd, run, h, g>>
+
+\* The newer cell releases its extent, inherits the older one by an ordinary merge, and maps the copied blocks there.
+CommitBack ==
+  LET bs == Those(mem.cell[mg.t], "p")
+      es == <<Extent(mg.t, 0, {}, bs), [t |-> "M", f |-> mg.f, g |-> mg.t], Extent(mg.t, mem.cell[mg.f].ph, bs, {})>> IN
+  /\ mg.st = "flushed" /\ (FExclude => ck = NoCk)
+  /\ mem' = Replay(mem, es)
+  /\ log' = [log EXCEPT !.lane = @ \o es, !.wait = @ \cup {"mg"}]
+  /\ mg' = [mg EXCEPT !.st = "commit", !.freed = @ \cup {mem.cell[mg.t].ph}]
+  /\ UNCHANGED <<dev, img, open, fl, ck, ops, rd, run, h, g>>
+
+EndBack ==
+  /\ mg.st = "commit" /\ ~Awaits("mg") /\ mg' = NoMerge
+  /\ UNCHANGED <<mem, dev, log, img, open, fl, ck, ops, rd, run, h, g>>
+
+\* Writes do not wait for a checkpoint: the store discards the copy and repeats it later.
+AbortBack ==
+  /\ mg.st = "flushed" /\ mg' = NoMerge
+  /\ UNCHANGED <<mem, dev, log, img, open, fl, ck, ops, rd, run, h, g>>
+
+Back == StartBack \/ CopyBack \/ LandBack \/ FlushBack \/ CommitBack \/ EndBack
+
 MergeDone ==
   /\ Hears("mg")
   /\ mg' = [mg EXCEPT !.quar = @ \cup mg.freed, !.freed = {}]
@@ -398,9 +467,9 @@ Places(im)  == {<<x, b>> \in Extents \X Blocks : \E k \in Gens : im.cell[k].ph =
 
 Crash ==
   /\ g.crash < MaxCrash
-  /\ \E there \in BOOLEAN :
-       /\ there => log.lane # <<>>
-       /\ LET jr == IF there THEN log.jr \o log.lane ELSE log.jr
+  /\ \E written \in 0..Len(log.lane) :
+       /\ FBackRecord => written \in {0, Len(log.lane)}
+       /\ LET jr == log.jr \o SubSeq(log.lane, 1, written)
               im == TLCEval(Replay(img, jr))
               hh == IF run = NoRun \/ Changed(mem, run) = mem \/ All(im) # All(Changed(mem, run)) THEN h ELSE Ghost(h, mem, run)
               all == TLCEval(Places(im))
@@ -426,6 +495,7 @@ Crash ==
 Work == \/ \E b \in Blocks : LandWrite(b)
         \/ EndRead \/ StartFlush \/ FlushDevice \/ WriteJournal \/ FlushDone \/ ChangeDone
         \/ StartCopy \/ LandCopy \/ MergeStep \/ MergeDone \/ CaptureGens \/ CaptureCells \/ Switch
+        \/ Back \/ (ck # NoCk /\ AbortBack)
         \/ \E x \in Extents : Release(x)
 Host == \/ \E b \in Blocks : StartWrite(b) \/ Zero(b) \/ \E k \in Gens : StartRead(k, b)
         \/ Begin \/ \E k \in Gens : Drop(k)
@@ -456,4 +526,5 @@ Merges == <>[](Pairs = {} /\ mg.quar = {} /\ mg.freed = {})
 NeverMerged == ~(g.crash > 0 /\ g.drops > 0 /\ g.w > 1 /\ Pairs = {} /\ Used(mem) # {} /\ ~Pending
                  /\ \E i \in 1..Len(log.jr) : log.jr[i].t = "M")
 NeverCopied == mg.st # "copy"
+NeverCopiedBack == mg.st # "commit"
 =============================================================================

@@ -31,6 +31,7 @@
 (*                                    process, and Effect::Opened: what all    *)
 (*                                    generations read                         *)
 (*   ChangeDone, StartCopy, LandCopy, MergeStep: silent, and seen at once,     *)
+(*   Back (the steps of a backward merge), AbortBack: likewise,                *)
 (*   FlushDone, MergeDone, CaptureGens, CaptureCells, Release: silent          *)
 (*******************************************************************************)
 EXTENDS MergeForward, TraceData
@@ -69,7 +70,7 @@ NoOpen == [ch |-> NoCh, freed |-> {}]
 Silent ==
   \/ (dev = Flushed /\ open # NoOpen /\ StartFlush) \/ (dev = Flushed /\ FlushDevice)
   \/ FlushDone \/ MergeDone \/ CaptureGens \/ CaptureCells
-  \/ ChangeDone \/ StartCopy \/ LandCopy \/ MergeStep
+  \/ ChangeDone \/ StartCopy \/ LandCopy \/ MergeStep \/ Back \/ AbortBack
   \/ (Ev.a = "write" /\ Release(Ev.x))
   \/ (Ev.a = "crash" /\ Switch)
 
