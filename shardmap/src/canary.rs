@@ -89,6 +89,8 @@ mechanisms! {
     DeviceFlush = "device-flush";
     /// Hazard: discarded or zeroed data reappears when its store restarts.
     ZeroEntry = "zero-entry";
+    /// Hazard: a backward merge maps copied blocks that a power cut can still lose. Model: `FBackFlush`.
+    MergeFlush = "merge-flush";
     /// Hazard: a blank store that has executed a zero command is assumed to match the other replicas in that region.
     /// Model: `FZeroMark`.
     ZeroMark = "zero-mark";

@@ -42,6 +42,9 @@ pub const RESERVE_DIVISOR: u32 = 40;
 /// The maximum number of extents that a merge copies before it writes their checksums together. Writes to any of them
 /// wait for the whole batch, so the number is small.
 pub const MERGE_COPIES_MAX: usize = 8;
+/// The number of runs of consecutive blocks at which a batch of backward merges is full. A batch costs two journal
+/// records and a flush, which this many copies outweigh. Writes to its extents wait for the whole batch.
+pub const MERGE_BACKWARD_RUNS_MAX: u32 = 32;
 /// The maximum number of cells that one space or rollback-cost query examines. This blocks the data path for well under
 /// a millisecond.
 pub const SPACE_CELLS_MAX: u64 = 4096;

@@ -22,6 +22,16 @@ pub(super) const fn present_lanes(states: u32) -> u32 {
     states & 0x5555_5555
 }
 
+/// Returns the present blocks as a sixteen-bit mask.
+pub(super) const fn present_mask(states: u32) -> u16 {
+    let mut x = present_lanes(states);
+    x = (x | x >> 1) & 0x3333_3333;
+    x = (x | x >> 2) & 0x0f0f_0f0f;
+    x = (x | x >> 4) & 0x00ff_00ff;
+    let [low, _, high, _] = x.to_le_bytes();
+    u16::from_le_bytes([low, high])
+}
+
 /// Returns the blocks that are present or zero, as two-bit lanes with the low bit set.
 pub(super) const fn known_lanes(states: u32) -> u32 {
     (states | states >> 1) & 0x5555_5555
@@ -73,6 +83,7 @@ mod test {
             for bit in 0..16 {
                 prop_assert_eq!(lanes(mask) >> (2 * bit) & 3, u32::from(mask >> bit & 1));
             }
+            prop_assert_eq!(present_mask(lanes(mask) | lanes(!mask) << 1), mask);
         }
     }
 }

@@ -18,8 +18,10 @@ pub struct CoreCounts {
     pub extents_freed: u64,
     /// Extents that were merged into the next generation by changing only the map.
     pub cells_moved: u64,
-    /// Extents that were merged by copying blocks to the next generation's extent.
+    /// Extents that were merged by copying blocks from one physical extent to the other.
     pub cells_copied: u64,
+    /// How many of those were copied from the newer extent to the older.
+    pub cells_copied_backward: u64,
     /// Blocks that were read and matched their checksum.
     pub blocks_verified: u64,
     /// Blocks that were read and had no known checksum, or were being written.

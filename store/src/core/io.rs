@@ -229,6 +229,8 @@ pub(super) enum IoKind {
         /// The failed-block list's clock when the operation began.
         began: u64,
     },
+    /// The flush after the copies of a backward merge.
+    MergeFlush,
     ChecksumsRead(u32),
     ChecksumsWrite(u32),
     ChecksumsFlush,

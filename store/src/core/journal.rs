@@ -72,8 +72,13 @@ impl Journal {
 
     /// Queues an entry and returns its ticket.
     pub(super) fn append(&mut self, entry: &Entry) -> Ticket {
-        let mut bytes = Vec::with_capacity(32);
-        entry.encode(&mut bytes);
+        self.append_in_one_record(std::slice::from_ref(entry))
+    }
+
+    /// Queues a few entries that must become durable together or not at all, and returns their common ticket.
+    pub(super) fn append_in_one_record(&mut self, entries: &[Entry]) -> Ticket {
+        let mut bytes = Vec::with_capacity(32 * entries.len());
+        entries.iter().for_each(|entry| entry.encode(&mut bytes));
         self.appended.0 += 1;
         let fits = |d: &&mut Draft| d.entries.len() + bytes.len() <= RECORD_ENTRIES_MAX;
         if let Some(draft) = self.drafts.back_mut().filter(fits) {

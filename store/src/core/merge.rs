@@ -3,19 +3,21 @@
 //! When a snapshot is deleted, the next generation owns its cells immediately, because a lookup takes the newest cell
 //! regardless of which generation wrote it (see `Generations::owned_by`). Only the space remains to be reclaimed. Where
 //! a generation owns two cells of one extent, the older is merged into the newer. This changes only the map if one
-//! physical extent is enough, and otherwise copies the blocks that the newer cell lacks. No step changes what any
-//! generation reads, so a crash between any two steps is safe.
+//! physical extent is enough, and otherwise copies blocks in the cheaper direction: forward, the blocks that the newer
+//! cell lacks, or backward, the blocks that it has (see `merge_backward`). No step changes what any generation reads,
+//! so a crash between any two steps is safe.
 //!
 //! Merge steps and checkpoints exclude each other. A checkpoint page never includes the effect of a step that replay
 //! would apply again, so replay sees exactly the cells that the step saw. Steps are appended only while the journal has
 //! space for them, so a checkpoint never waits for a step that is itself waiting for the checkpoint.
 
 use super::active::FirstWrite;
-use super::cell::{Cell, known_lanes, present_lanes};
+use super::cell::{Cell, known_lanes, present_lanes, present_mask};
 use super::checksum_cache::{AfterWrite, Check, Requester, Span};
 use super::format::entry::{Entry, Merge as MergeEntry};
 use super::io::{Effect, IoKind, Outbox};
 use super::leaf::{CellKey, Leaf};
+use super::merge_backward::{BackwardBatch, BackwardCopy, is_full_batch};
 use super::pages::Pages;
 use super::slice::Slice;
 use super::{Core, Phase, Waiter};
@@ -55,7 +57,9 @@ pub(super) struct Merge {
     after: Option<u64>,
     /// Merge steps have been appended to the journal but are not durable yet.
     unsettled: bool,
+    /// The batch of forward copies in progress, or that of backward copies. At most one of them exists.
     copying: Option<Copying>,
+    pub(super) backward: Option<BackwardBatch>,
 }
 
 impl Merge {
@@ -80,10 +84,22 @@ impl Merge {
         }
     }
 
-    /// Returns whether blocks are being copied, or their checksums are being written.
+    /// Returns whether blocks are being copied, or are not yet recorded in the map.
     pub(super) const fn is_copying(&self) -> bool {
-        self.copying.is_some()
+        self.copying.is_some() || self.backward.is_some()
     }
+}
+
+/// The work of one round of merging, whose steps are journaled together.
+struct Round {
+    /// The physical extents that the steps have freed.
+    freed: Vec<u32>,
+    /// The number of steps that may still be taken.
+    steps: usize,
+    /// The extents that are planned for a batch of backward copies. They may lie in several leaves of a slice.
+    backward: Vec<BackwardCopy>,
+    /// Some leaf must wait for a flush or for writes in flight.
+    blocked: bool,
 }
 
 enum Outcome {
@@ -91,6 +107,8 @@ enum Outcome {
     Done,
     /// The merge must wait for changes that are not durable yet, or for writes in flight.
     Blocked,
+    /// Extents were added to the round's backward batch, which has space for more.
+    Planned,
     /// Work remains for a later round, because this round's limit is reached or blocks must be copied.
     Busy,
 }
@@ -120,7 +138,7 @@ fn newest_merge_pair(
 
 /// Returns the blocks that are present in the older cell and absent in the newer, as two-bit lanes with the low bit
 /// set.
-const fn blocks_to_copy(older: Cell, newer: Cell) -> u32 {
+pub(super) const fn blocks_to_copy(older: Cell, newer: Cell) -> u32 {
     present_lanes(older.states) & !known_lanes(newer.states)
 }
 
@@ -171,26 +189,31 @@ impl Core {
     /// Returns whether a merge is copying blocks of an extent in the range. That extent must not change in the
     /// meantime.
     pub(super) fn is_merging(&self, nsid: u32, range: BlockRange) -> bool {
+        let overlaps = |extent: u64| {
+            let first = extent * u64::from(EXTENT_BLOCKS);
+            range.start().0 < first + u64::from(EXTENT_BLOCKS) && first < range.end().0
+        };
         let copying = self.merge.copying.as_ref().filter(|c| c.nsid == nsid);
-        copying.is_some_and(|c| {
-            c.copies.iter().any(|copy| {
-                let first = copy.extent * u64::from(EXTENT_BLOCKS);
-                range.start().0 < first + u64::from(EXTENT_BLOCKS) && first < range.end().0
-            })
-        })
+        let backward = self.merge.backward.as_ref();
+        copying.is_some_and(|c| c.copies.iter().any(|copy| overlaps(copy.extent)))
+            || backward.is_some_and(|batch| batch.extents(nsid).any(overlaps))
     }
 
     /// Returns whether merges may still free extents, either those in progress or those that wait for a flush.
     pub(super) fn merges_may_free_space(&self) -> bool {
         let merge = &self.merge;
         let may_begin = merge.ready || !self.flusher.is_settled();
-        merge.unsettled || merge.copying.is_some() || !merge.slices.is_empty() && may_begin
+        merge.unsettled || merge.is_copying() || !merge.slices.is_empty() && may_begin
+    }
+
+    /// Returns whether the journal has space for merge steps, and no checkpoint excludes them.
+    pub(super) fn may_append_merge_steps(&self) -> bool {
+        !self.journal.is_filling() && !self.journal.has_backlog() && self.checkpoint.is_none()
     }
 
     pub(super) fn continue_merge(&mut self, out: &mut Outbox) {
-        let busy = self.merge.unsettled || self.merge.copying.is_some();
-        let full = self.journal.is_filling() || self.journal.has_backlog();
-        if !self.merge.ready || busy || full || self.checkpoint.is_some() {
+        let busy = self.merge.unsettled || self.merge.is_copying();
+        if !self.merge.ready || busy || !self.may_append_merge_steps() {
             return;
         }
         let may_begin = self
@@ -201,46 +224,71 @@ impl Core {
             return;
         }
         (self.merge.ready, self.merge.after) = (false, None);
-        let (mut freed, mut steps, mut blocked) = (Vec::new(), MERGE_STEPS_MAX, false);
-        'all: for nsid in self.merge.slices.clone() {
-            let slice = self.slices.get(&nsid);
-            // Start no new copy for a slice that is being removed, because the removal waits only for earlier copies.
-            let wanted = |s: &&Slice| s.removing.is_none() && !s.merging.leaves.is_empty();
-            let Some(slice) = slice.filter(wanted) else {
-                self.merge.slices.remove(&nsid);
-                continue;
-            };
-            for number in slice.merging.leaves.clone() {
-                match self.merge_leaf(nsid, number, &mut freed, &mut steps, out) {
-                    Outcome::Done => {
-                        let slice = self.slices.get_mut(&nsid).expect("just seen");
-                        slice.merging.leaves.remove(&number);
-                    }
-                    Outcome::Blocked => blocked = true,
-                    Outcome::Busy => {
-                        self.merge.ready = true;
-                        break 'all;
-                    }
-                }
+        let mut round = Round {
+            freed: Vec::new(),
+            steps: MERGE_STEPS_MAX,
+            backward: Vec::new(),
+            blocked: false,
+        };
+        let mut appended = false;
+        for nsid in self.merge.slices.clone() {
+            self.merge_slice(nsid, &mut round, out);
+            // Only one batch is copied at a time. If a forward batch has started, a later round plans this one again.
+            if !round.backward.is_empty() && self.merge.copying.is_none() {
+                appended = self.start_backward(nsid, std::mem::take(&mut round.backward));
+                self.merge.ready = true;
             }
-            if self.slices[&nsid].merging.leaves.is_empty() {
-                self.merge.slices.remove(&nsid);
+            if self.merge.ready {
+                break;
             }
         }
-        if steps < MERGE_STEPS_MAX {
-            let ticket = self.journal.newest_pending().expect("steps were appended");
-            self.reclaim.waiting += freed.len() as u64;
-            self.counts.extents_freed += freed.len() as u64;
-            self.merge.unsettled = true;
-            self.wait_for(ticket, Waiter::Freed(freed.into()));
-            self.wait_for(ticket, Waiter::Merged);
-        } else if blocked {
+        if appended || round.steps < MERGE_STEPS_MAX {
+            self.wait_for_merge_steps(round.freed);
+        } else if round.blocked {
             self.flusher.want();
             self.start_flush_run(out);
         }
+        self.continue_backward(out);
         // Retry parked writes even if nothing was freed, so that their wait for space can time out.
         self.retry_parked(out);
         self.start_journal_record(out);
+    }
+
+    /// Merges the leaves of a slice. Sets `ready` if the round must end before all of them were visited.
+    fn merge_slice(&mut self, nsid: u32, round: &mut Round, out: &mut Outbox) {
+        // Start no new copy for a slice that is being removed, because the removal waits only for earlier copies.
+        let Some(slice) = self.slices.get(&nsid).filter(|s| s.removing.is_none()) else {
+            self.merge.slices.remove(&nsid);
+            return;
+        };
+        for number in slice.merging.leaves.clone() {
+            match self.merge_leaf(nsid, number, round, out) {
+                Outcome::Done => {
+                    let slice = self.slices.get_mut(&nsid).expect("just seen");
+                    slice.merging.leaves.remove(&number);
+                }
+                Outcome::Planned => {}
+                Outcome::Blocked => round.blocked = true,
+                Outcome::Busy => {
+                    self.merge.ready = true;
+                    return;
+                }
+            }
+        }
+        if self.slices[&nsid].merging.leaves.is_empty() {
+            self.merge.slices.remove(&nsid);
+        }
+    }
+
+    /// Holds back checkpoints and further merge steps until the steps just appended are durable, and then frees the
+    /// extents.
+    pub(super) fn wait_for_merge_steps(&mut self, freed: Vec<u32>) {
+        let ticket = self.journal.newest_pending().expect("steps were appended");
+        self.reclaim.waiting += freed.len() as u64;
+        self.counts.extents_freed += freed.len() as u64;
+        self.merge.unsettled = true;
+        self.wait_for(ticket, Waiter::Freed(freed.into()));
+        self.wait_for(ticket, Waiter::Merged);
     }
 
     pub(super) const fn on_merged(&mut self) {
@@ -248,13 +296,12 @@ impl Core {
         self.merge.ready = true;
     }
 
-    /// Performs merge steps in one leaf until it is done, is blocked, or has used up the budget in `steps`.
+    /// Performs merge steps in one leaf until it is done, is blocked, or has used up the round's budget.
     fn merge_leaf(
         &mut self,
         nsid: u32,
         number: u32,
-        freed: &mut Vec<u32>,
-        steps: &mut usize,
+        round: &mut Round,
         out: &mut Outbox,
     ) -> Outcome {
         loop {
@@ -273,14 +320,15 @@ impl Core {
             }
             let (mut outcome, mut to_copy) = (Outcome::Done, Vec::new());
             for index in both.iter().copied() {
-                if *steps == 0 || to_copy.len() == MERGE_COPIES_MAX {
+                let full = to_copy.len() == MERGE_COPIES_MAX || is_full_batch(&round.backward);
+                if round.steps == 0 || full {
                     outcome = Outcome::Busy;
                     break;
                 }
-                match self.merge_extent(nsid, number, index, from, to, freed) {
-                    Outcome::Done => *steps -= 1,
-                    Outcome::Blocked => outcome = Outcome::Blocked,
+                match self.merge_extent(nsid, number, index, from, to, round) {
+                    Outcome::Done => round.steps -= 1,
                     Outcome::Busy => to_copy.push(index),
+                    waits @ (Outcome::Blocked | Outcome::Planned) => outcome = waits,
                 }
             }
             if !to_copy.is_empty() {
@@ -288,7 +336,7 @@ impl Core {
                 return Outcome::Busy;
             }
             if both.is_empty() {
-                outcome = self.merge_rest(nsid, number, from, to, steps);
+                outcome = self.merge_rest(nsid, number, from, to, &mut round.steps);
             }
             if !matches!(outcome, Outcome::Done) {
                 return outcome;
@@ -296,7 +344,7 @@ impl Core {
         }
     }
 
-    /// Merges one extent for which both generations have a cell. Returns `Busy` if blocks must be copied first.
+    /// Merges one extent for which both generations have a cell. Returns `Busy` if blocks must be copied forward first.
     fn merge_extent(
         &mut self,
         nsid: u32,
@@ -304,7 +352,7 @@ impl Core {
         index: u16,
         from: u32,
         to: u32,
-        freed: &mut Vec<u32>,
+        round: &mut Round,
     ) -> Outcome {
         let extent = self.slices[&nsid].extent_number(number, index);
         if self.is_healing_extent(nsid, extent) {
@@ -318,13 +366,19 @@ impl Core {
         }
         let (older, newer) = (leaf.get((index, from)), leaf.get((index, to)));
         if blocks_to_copy(older, newer) != 0 && newer.physical.is_some() {
-            return Outcome::Busy;
+            let Some(copy) = self.plan_backward(nsid, number, index, from, to) else {
+                return Outcome::Busy;
+            };
+            round.backward.push(copy);
+            return Outcome::Planned;
         }
         for generation in [from, to] {
             self.pages.touch(leaf.page_of((index, generation)));
         }
         let named = leaf.merge(index, from, to);
-        freed.extend(named.expect("nothing is left to be copied"));
+        round
+            .freed
+            .extend(named.expect("nothing is left to be copied"));
         self.counts.cells_moved += 1;
         self.append_merge(nsid, extent, 1, from, to);
         Outcome::Done
@@ -434,21 +488,38 @@ impl Core {
         let extent = slice.extent_number(number, index);
         let leaf = slice.leaves.get_mut(&number).expect("being merged");
         let (older, newer) = (leaf.get((index, from)), leaf.get((index, to)));
-        let physical = |cell: Cell| cell.physical.expect("both have data");
-        let offset = |cell| self.sb.geometry.extent_offset(physical(cell));
-        let (source, target) = (offset(older), offset(newer));
+        let [source, target] = [older, newer].map(|cell| cell.physical.expect("both have data"));
         leaf.pin((index, to));
-        let wanted = blocks_to_copy(older, newer);
-        let blocks = (0..EXTENT_BLOCKS).filter(|b| wanted >> (2 * b) & 1 != 0);
-        let mut runs: Vec<(u32, u32)> = Vec::new();
-        for block in blocks.clone() {
-            match runs.last_mut() {
-                Some((first, count)) if *first + *count == block => *count += 1,
-                Some(_) | None => runs.push((block, 1)),
-            }
+        let mask = present_mask(blocks_to_copy(older, newer));
+        *ios += self.copy_blocks(source, target, mask, out);
+        Copy {
+            extent,
+            from,
+            source,
+            write: FirstWrite {
+                leaf: number,
+                key: (index, to),
+                mask,
+            },
+            failed: false,
         }
-        for (first, count) in runs {
-            *ios += 1;
+    }
+
+    /// Starts copying blocks from one physical extent to another, and returns the number of device operations.
+    pub(super) fn copy_blocks(
+        &mut self,
+        source: u32,
+        target: u32,
+        mask: u16,
+        out: &mut Outbox,
+    ) -> u32 {
+        let [source, target] = [source, target].map(|e| self.sb.geometry.extent_offset(e));
+        let (mut left, mut ios) = (u32::from(mask), 0);
+        while left != 0 {
+            let first = left.trailing_zeros();
+            let count = (left >> first).trailing_ones();
+            left &= u32::MAX << (first + count);
+            ios += 1;
             let interval = self.data.enter();
             let at = u64::from(first) * u64::from(BLOCK_BYTES);
             let (from, to) = (self.span(source + at, count), self.span(target + at, count));
@@ -468,17 +539,7 @@ impl Core {
                 len_bytes: count * BLOCK_BYTES,
             });
         }
-        Copy {
-            extent,
-            from,
-            source: physical(older),
-            write: FirstWrite {
-                leaf: number,
-                key: (index, to),
-                mask: blocks.fold(0, |mask, block| mask | 1 << block),
-            },
-            failed: false,
-        }
+        ios
     }
 
     /// Handles a finished copy. The copied blocks are used only if they match the checksums of their source.
@@ -512,7 +573,9 @@ impl Core {
     }
 
     pub(super) fn on_copied(&mut self, from: Span, good: bool, out: &mut Outbox) {
-        let copying = self.merge.copying.as_mut().expect("the copy is in flight");
+        let Some(copying) = &mut self.merge.copying else {
+            return self.on_copied_backward(from, good, out);
+        };
         copying.ios -= 1;
         let mut copies = copying.copies.iter_mut();
         let copy = copies.find(|copy| from.extents().contains(&copy.source));
@@ -535,9 +598,12 @@ impl Core {
         }
     }
 
-    /// Finishes a batch of copies: records the successful ones in the map, and remembers those that failed.
+    /// Finishes a batch of copies whose checksums are written. For a forward batch, it records the successful copies
+    /// in the map and remembers those that failed.
     pub(super) fn finish_copies(&mut self, out: &mut Outbox) {
-        let done = self.merge.copying.take().expect("just copied");
+        let Some(done) = self.merge.copying.take() else {
+            return self.flush_backward(out);
+        };
         if self.config.volatile_cache {
             self.flusher.note_write();
         }
@@ -552,10 +618,15 @@ impl Core {
             }
             self.counts.cells_copied += u64::from(!failed);
         }
-        let slice = self.slices.get_mut(&done.nsid).expect("waits for the copy");
-        slice.drain.leave(done.interval);
+        self.end_copy_batch(done.nsid, done.interval, out);
+    }
+
+    /// Resumes the commands that waited for a batch of copies.
+    pub(super) fn end_copy_batch(&mut self, nsid: u32, interval: u64, out: &mut Outbox) {
+        let slice = self.slices.get_mut(&nsid).expect("waits for the copy");
+        slice.drain.leave(interval);
         self.merge.ready = true;
-        self.on_drained(done.nsid, out);
+        self.on_drained(nsid, out);
         self.retry_parked(out);
     }
 }

@@ -10,6 +10,8 @@ pub(super) struct Merging {
     /// Extents, as (leaf, index), whose copy has failed since the store was opened, with the source and target
     /// generations. A different pair of generations may be mergeable without those blocks.
     pub(super) failed: BTreeMap<(u32, u16), (u32, u32)>,
+    /// Extents, as (leaf, index), whose backward copy has failed, and which are therefore merged forward.
+    pub(super) failed_backward: BTreeSet<(u32, u16)>,
 }
 
 impl Merging {
@@ -23,6 +25,7 @@ impl Merging {
     /// false if no copy had failed there.
     pub(super) fn retry_extent(&mut self, leaf: u32, index: u16) -> bool {
         let failed = self.failed.remove(&(leaf, index)).is_some();
+        self.failed_backward.remove(&(leaf, index));
         if failed {
             self.leaves.insert(leaf);
         }
@@ -32,6 +35,7 @@ impl Merging {
     /// Schedules another attempt for all failed copies, since the errors may have been transient. Called when a
     /// snapshot is deleted.
     pub(super) fn retry_all(&mut self) {
+        self.failed_backward.clear();
         let failed = std::mem::take(&mut self.failed);
         self.leaves.extend(failed.into_keys().map(|(leaf, _)| leaf));
     }

@@ -45,6 +45,7 @@ mod journal;
 mod leaf;
 mod merge;
 mod merge_backlog;
+mod merge_backward;
 mod open;
 mod open_progress;
 mod pages;
@@ -166,6 +167,7 @@ impl Core {
         }
         self.continue_releasing(out);
         self.pump_checksums(out);
+        self.continue_backward(out);
         self.start_flush_run(out);
         self.start_journal_record(out);
         self.start_checkpoint_if_due(out);
@@ -215,6 +217,7 @@ impl Core {
                 self.on_copy_io(from, to, since, sums, out);
                 self.release_drained(out);
             }
+            (IoKind::MergeFlush, result) => self.on_merge_flush(result, out),
             (IoKind::ChecksumsRead(checksum_block), Err(errno)) => {
                 self.on_checksums_read(checksum_block, Err(errno), out);
             }

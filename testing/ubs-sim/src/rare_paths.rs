@@ -182,6 +182,8 @@ rare! {
     SnapshotDeletedWithoutAll = "snapshot deleted while a store was offline or out of sync", true;
     /// Extents of a deleted snapshot were merged into the next generation.
     Merged = "extents of deleted snapshots merged", true;
+    /// The blocks of a newer generation were copied into the extent of a deleted snapshot.
+    MergedBackward = "extents of deleted snapshots merged backward", true;
     /// A storaged was granted a detached volume for an offline resilver.
     OfflineBegan = "offline resilver started", true;
     OfflineReconciled = "offline resilver reconciled a volume", true;

@@ -39,7 +39,7 @@ fn with_corrupt_snapshot() -> World {
     let mut world = world();
     world.ok(1, write(0, 16, true));
     snapshot(&mut world, 2);
-    world.ok(1, write(2, 1, true));
+    world.ok(1, write(7, 9, true));
     corrupt_block(&mut world, 5);
     snapshot(&mut world, 3);
     world
@@ -72,7 +72,7 @@ fn compare(start: u64, blocks: u32) -> Command {
 }
 
 /// Clears all write-intent bits.
-fn unmark(world: &mut World) -> Result<Response, StoreFault> {
+pub(super) fn unmark(world: &mut World) -> Result<Response, StoreFault> {
     let tick = world.tick(1);
     world.must_mark.retain(|(n, _), _| *n != 1);
     world.run(1, clear_marks(tick, 0, 0))
@@ -375,7 +375,7 @@ fn a_merge_maps_copied_blocks_only_after_writing_their_checksums() {
     unmark(&mut world).unwrap();
     world.ok(1, zero(16, u32::try_from(extents * 16 - 16).unwrap(), true));
     snapshot(&mut world, 2);
-    world.ok(1, write(2, 1, true));
+    world.ok(1, write(7, 9, true));
     unmark(&mut world).unwrap();
     world.submit(1, Command::Local(Local::DropGeneration(Generation(1))));
     let (mut cut, mut copied_before) = (0, false);
@@ -405,7 +405,7 @@ fn a_merge_does_not_copy_corrupt_blocks() {
     let mut world = world();
     world.ok(1, write(0, 16, true));
     snapshot(&mut world, 2);
-    world.ok(1, write(2, 1, true));
+    world.ok(1, write(7, 9, true));
     corrupt_block(&mut world, 5);
     world.ok(1, Command::Local(Local::DropGeneration(Generation(1))));
     assert_eq!(world.core.counts().cells_copied, 0);
@@ -434,7 +434,7 @@ fn a_failed_copy_is_retried_when_a_snapshot_is_deleted() {
     world.ok(1, write(0, 16, true));
     for head in 2..=4 {
         snapshot(&mut world, head);
-        world.ok(1, write(2, 1, true));
+        world.ok(1, write(7, 9, true));
     }
     world.submit(1, Command::Local(Local::DropGeneration(Generation(1))));
     until_copying(&mut world);
@@ -454,7 +454,7 @@ fn one_corrupt_extent_does_not_fail_the_rest_of_its_batch() {
     world.ok(1, write(32, 16, true));
     snapshot(&mut world, 2);
     for extent in 0..3 {
-        world.ok(1, write(extent * 16 + 2, 1, true));
+        world.ok(1, write(extent * 16 + 6, 9, true));
     }
     corrupt_block(&mut world, 16 + 5);
     world.submit(1, Command::Local(Local::DropGeneration(Generation(1))));
@@ -462,7 +462,7 @@ fn one_corrupt_extent_does_not_fail_the_rest_of_its_batch() {
     assert_eq!(
         copies(&world),
         6,
-        "two runs per extent, around the newer block"
+        "two runs per extent, around the newer blocks"
     );
     let late = world.submit(1, write(32 + 9, 1, false));
     assert_eq!(copies(&world), world.order.len(), "the write waits");
@@ -564,7 +564,7 @@ fn checksum_blocks_are_evicted_and_reloaded() {
     assert!(counts.checksum_blocks_written > 10 && counts.checksum_blocks_read > 10);
 }
 
-fn scrub_pass(world: &mut World) -> Vec<Scrubbed> {
+pub(super) fn scrub_pass(world: &mut World) -> Vec<Scrubbed> {
     let mut all = Vec::new();
     loop {
         let Response::Local(LocalResponse::Scrubbed(found)) =

@@ -253,7 +253,7 @@ fn snapshot_blocks_can_be_healed_and_a_failed_merge_then_resumes() {
     world.ok(1, write(0, 16, true));
     let content = correct_content(&world, 5);
     snapshot(&mut world, 2);
-    world.ok(1, write(2, 1, true));
+    world.ok(1, write(7, 9, true));
     corrupt_block(&mut world, 5);
     world.ok(1, Command::Local(Local::DropGeneration(Generation(1))));
     assert_eq!(world.core.counts().cells_copied, 0);
@@ -289,7 +289,7 @@ fn a_merge_and_a_heal_of_one_extent_exclude_each_other() {
     world.ok(1, write(0, 16, true));
     let content = correct_content(&world, 5);
     snapshot(&mut world, 2);
-    world.ok(1, write(2, 1, true));
+    world.ok(1, write(7, 9, true));
     corrupt_block(&mut world, 5);
     let heal = offer(&mut world, 5, 0, &content);
     world.submit(1, Command::Local(Local::DropGeneration(Generation(1))));
@@ -303,7 +303,7 @@ fn a_merge_and_a_heal_of_one_extent_exclude_each_other() {
     assert_eq!(world.core.counts().cells_copied, 1);
     // The opposite order: the merge comes first.
     snapshot(&mut world, 3);
-    world.ok(1, write(2, 1, true));
+    world.ok(1, write(7, 9, true));
     let content = correct_content(&world, 5);
     corrupt_block(&mut world, 5);
     world.submit(1, Command::Local(Local::DropGeneration(Generation(2))));

@@ -85,6 +85,7 @@ struct Totals {
     unmarked: AtomicU64,
     verified: AtomicU64,
     merges: AtomicU64,
+    backward_merges: AtomicU64,
     clones: AtomicU64,
     growths: AtomicU64,
     /// Extents added by growths that were in use at the end of a history.
@@ -171,6 +172,8 @@ fn history(seed: u64, totals: &Totals, wanted: u64) {
     totals
         .merges
         .fetch_add(counts.cells_moved + counts.cells_copied, Relaxed);
+    let backward = counts.cells_copied_backward;
+    totals.backward_merges.fetch_add(backward, Relaxed);
 }
 
 /// Fills the journal with the other slice's changes.
@@ -213,13 +216,14 @@ fn every_crash_state_opens_with_all_flushed_data() {
     });
     let count = |counter: &AtomicU64| counter.load(Relaxed);
     println!(
-        "crash: {} states at {} points of {} histories with {} checkpoints, {} merges, {} clones, {} growths ({} extents of them in use) and {} regions unmarked; \
+        "crash: {} states at {} points of {} histories with {} checkpoints, {} merges ({} backward), {} clones, {} growths ({} extents of them in use) and {} regions unmarked; \
          all subsets at {} of the points; cut again while opening {} times; {} blocks verified",
         count(&totals.states),
         count(&totals.points),
         count(&totals.histories),
         count(&totals.checkpoints),
         count(&totals.merges),
+        count(&totals.backward_merges),
         count(&totals.clones),
         count(&totals.growths),
         count(&totals.grown_used),
@@ -234,7 +238,7 @@ fn every_crash_state_opens_with_all_flushed_data() {
     // One history yields a few thousand states, so only larger runs are sure to cover every feature.
     if wanted >= 20_000 {
         assert!(count(&totals.checkpoints) > 0 && count(&totals.merges) > 0);
-        assert!(count(&totals.clones) > 0);
+        assert!(count(&totals.clones) > 0 && count(&totals.backward_merges) > 0);
         assert!(count(&totals.growths) > 0 && count(&totals.grown_used) > 0);
         assert!(count(&totals.unmarked) > 0 && count(&totals.verified) > 0);
     }

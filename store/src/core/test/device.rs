@@ -18,6 +18,8 @@ pub(super) struct Device {
     completed: u64,
     /// The number of trims received.
     pub(super) trims: u32,
+    /// The number of blocks in the writes that the store has completed.
+    pub(super) blocks_written: u64,
 }
 
 /// A seeded random generator that chooses which writes survive a power cut.

@@ -351,13 +351,38 @@ fn a_merge_copies_no_failed_block_in_a_store_without_checksums() {
     merge_beside_a_failed_block(World::with(64 << 20, SIZE, None));
 }
 
+/// A backward merge leaves a failed block of the older extent where it is. It cannot copy a failed block of the newer
+/// extent, and the merge then copies forward.
+#[test]
+fn a_failed_block_stays_unreadable_after_a_merge_in_either_direction() {
+    for (checksums, failed) in [(Some(64), 4), (None, 4), (Some(64), 1), (None, 1)] {
+        let mut world = World::with(32 << 20, SIZE, checksums);
+        world.ok(1, write(0, 16, true));
+        if failed == 4 {
+            tear(&mut world, 4, 1);
+        }
+        super::checksums::snapshot(&mut world, 2);
+        world.ok(1, write(0, 2, true));
+        if failed == 1 {
+            tear(&mut world, 1, 1);
+        }
+        world.ok(1, Command::Local(Local::DropGeneration(Generation(1))));
+        let backward = world.core.counts().cells_copied_backward;
+        assert_eq!((extents(&world), backward), (1, u64::from(failed == 4)));
+        assert_unreadable(&mut world, failed);
+        crash(&mut world, false);
+        assert_unreadable(&mut world, failed);
+        world.ok(1, read(5, 11));
+    }
+}
+
 fn merge_beside_a_failed_block(mut world: World) {
     world.ok(1, write(0, 16, true));
     tear(&mut world, 4, 1);
     crash(&mut world, false);
     world.ok(1, Command::BeginGeneration(Generation(2)));
     world.ok(1, Command::CompleteGeneration(Generation(1)));
-    world.ok(1, write(0, 2, true));
+    world.ok(1, write(7, 9, true));
     world.ok(1, Command::Local(Local::DropGeneration(Generation(1))));
     world.settle();
     assert_unreadable(&mut world, 4);

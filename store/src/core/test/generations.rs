@@ -5,6 +5,7 @@ use super::crash::{clean, stop_and_start};
 use super::device::Coin;
 use super::space_accounting::{check_sums, exclusive};
 use super::world::{World, clear_marks, clone_of, create, range, read_of, write_to, zero};
+use crate::core::CoreCounts;
 use crate::core::errors::StoreFault;
 use crate::core::io::{Command, Local, Response};
 use crate::core::status::Stamp;
@@ -411,7 +412,7 @@ pub(super) fn script(world: &mut World, seed: u64, steps: u64, inspect: &mut dyn
 }
 
 /// Cuts the power or kills the process after every `every` device completions of a history with deletions.
-fn crash_everywhere(seed: u64, steps: u64, every: u64) {
+fn crash_everywhere(seed: u64, steps: u64, every: u64) -> CoreCounts {
     let mut world = World::new(32 << 20, BLOCKS);
     let mut completions = 0;
     script(&mut world, seed, steps, &mut |world| {
@@ -433,16 +434,21 @@ fn crash_everywhere(seed: u64, steps: u64, every: u64) {
         counts.cells_moved > 0 && counts.cells_copied > 0,
         "{counts:?}"
     );
+    counts
 }
 
 #[test]
 fn a_crash_at_any_point_of_a_history_with_deletions_loses_nothing() {
-    crash_everywhere(1, 260, 1);
+    let counts = crash_everywhere(1, 260, 1);
+    let backward = counts.cells_copied_backward;
+    assert!(0 < backward && backward < counts.cells_copied, "{counts:?}");
 }
 
 #[test]
 fn a_crash_at_some_points_of_other_histories_loses_nothing() {
-    (2..8).for_each(|seed| crash_everywhere(seed * 977, 390, 13));
+    for seed in 2..8 {
+        crash_everywhere(seed * 977, 390, 13);
+    }
 }
 
 /// Returns a world whose first leaf has `cells` non-base cells in one page of 512, and whose journal is about to

@@ -12,6 +12,7 @@ mod failed_blocks;
 mod generations;
 mod grow;
 mod instant_restore;
+mod merge_backward;
 mod model;
 mod revert_detection;
 mod rules;

@@ -447,7 +447,7 @@ fn a_write_that_waits_for_space_triggers_the_flush_that_a_merge_needs() {
     let capacity = world.core.usage().capacity_bytes / 65_536;
     world.ok(1, write(0, 16, false));
     snapshot(&mut world, 2);
-    world.ok(1, write(2, 1, false));
+    world.ok(1, write(7, 9, false));
     for extent in 2..capacity {
         world.ok(2, write(extent * 16, 1, false));
     }

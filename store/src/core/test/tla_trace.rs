@@ -4,6 +4,7 @@
 )]
 //! Records traces of one extent of a slice (two blocks, all generations) for validation against `tla/TraceMerge.tla`.
 
+use super::checksums::until_copying;
 use super::device::{BLOCK, Coin};
 use super::world::{Outstanding, World, range, read_of, write, zero};
 use crate::core::cell::Cell;
@@ -346,10 +347,41 @@ fn run(seed: u64) -> Option<Vec<String>> {
     (!recorder.discarded).then_some(recorder.lines)
 }
 
+/// Records a backward merge, which random runs seldom reach. An overwrite arrives during the copy, and the power is cut
+/// after `completions` more device operations.
+fn backward_merge(completions: usize) -> Vec<String> {
+    let mut world = World::new(32 << 20, 64);
+    world.ok(NSID, write(40, 1, true));
+    world.recorder = Some(Recorder {
+        flushes: world.core.counts.flushes,
+        ..Recorder::default()
+    });
+    for command in [
+        write(0, 1, false),
+        write(1, 1, false),
+        Command::BeginGeneration(Generation(2)),
+        Command::CompleteGeneration(Generation(1)),
+        write(0, 1, false),
+        Command::Flush,
+    ] {
+        world.ok(NSID, command);
+    }
+    world.submit(NSID, Command::Local(Local::DropGeneration(Generation(1))));
+    until_copying(&mut world);
+    world.submit(NSID, write(0, 1, false));
+    for _ in 0..completions {
+        world.complete(0);
+    }
+    let merged = world.core.counts.cells_copied_backward;
+    world.crash(false, 1);
+    assert_eq!(merged + world.core.counts.cells_copied_backward, 1);
+    world.recorder.expect("recording").lines
+}
+
 #[test]
 fn runs_of_one_extent_are_recorded() {
     let mut text = String::new();
-    for lines in (1..=RUNS).filter_map(run) {
+    for lines in (1..=RUNS).filter_map(run).chain([2, 8].map(backward_merge)) {
         lines.iter().for_each(|line| text += &format!("{line}\n"));
         text += "\n";
     }

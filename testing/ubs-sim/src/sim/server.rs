@@ -259,6 +259,8 @@ impl Sim {
         if let Some(counts) = counts {
             let merged = counts.cells_moved + counts.cells_copied;
             self.rare.add(Rare::Merged, merged);
+            self.rare
+                .add(Rare::MergedBackward, counts.cells_copied_backward);
             if counts.blocks_corrupt > 0 && !self.corruption.is_enabled() {
                 let corrupt = counts.blocks_corrupt;
                 self.fail(format!(

@@ -241,6 +241,7 @@ impl World {
     }
 
     fn write_to_device(&mut self, blocks: Vec<(u64, Content)>, durable: bool) {
+        self.device.blocks_written += blocks.len() as u64;
         for (block, content) in blocks {
             self.device.write(block, content, durable);
         }
