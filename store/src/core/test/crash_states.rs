@@ -216,7 +216,8 @@ fn every_crash_state_opens_with_all_flushed_data() {
     });
     let count = |counter: &AtomicU64| counter.load(Relaxed);
     println!(
-        "crash: {} states at {} points of {} histories with {} checkpoints, {} merges ({} backward), {} clones, {} growths ({} extents of them in use) and {} regions unmarked; \
+        "crash: {} states at {} points of {} histories with {} checkpoints, {} merges ({} backward), \
+         {} clones, {} growths ({} extents of them in use) and {} regions unmarked; \
          all subsets at {} of the points; cut again while opening {} times; {} blocks verified",
         count(&totals.states),
         count(&totals.points),

@@ -133,9 +133,20 @@ fn a_power_cut_at_any_point_of_a_backward_merge_loses_nothing() {
 }
 
 #[test]
+#[cfg(debug_assertions)]
+#[should_panic(expected = "lba 2")]
+fn without_its_flush_a_backward_merge_loses_data_in_a_power_cut() {
+    let mut world = with_one_overwrite(world());
+    shardmap::canary::disable(Some(shardmap::canary::Mechanism::MergeFlush));
+    world.ok(1, DELETE);
+    shardmap::canary::disable(None);
+    world.cut(|| false);
+}
+
+#[test]
 fn a_backward_copy_waits_for_an_overwrite_in_flight() {
     let mut world = with_one_overwrite(world());
-    // A first write blocks the merge until it is flushed. The overwrite begins after the deletion, but before the merge.
+    // A first write blocks the merge until it is flushed, so the overwrite begins between deletion and merge.
     world.ok(1, write(3, 1, false));
     let deletion = world.submit(1, DELETE);
     while !world.responses.contains_key(&deletion) {

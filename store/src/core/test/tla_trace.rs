@@ -372,9 +372,10 @@ fn backward_merge(completions: usize) -> Vec<String> {
     for _ in 0..completions {
         world.complete(0);
     }
+    // The copy takes two completions, and its checksums and its flush take one each.
     let merged = world.core.counts.cells_copied_backward;
+    assert_eq!(merged, u64::from(completions >= 4));
     world.crash(false, 1);
-    assert_eq!(merged + world.core.counts.cells_copied_backward, 1);
     world.recorder.expect("recording").lines
 }
 
