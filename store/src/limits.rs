@@ -19,6 +19,13 @@ pub const PRESENCE_REGIONS_MAX: u32 = 16;
 /// The maximum number of write-intent bits that one command reports or sets. A serialized bitmap of this many regions
 /// stays within 64 KiB even if they are scattered (2 bytes each, plus container headers).
 pub const MARKS_PER_CALL_MAX: usize = 16_384;
+/// The maximum number of write-intent bits that are cleared in one step. Each costs 64 lookups in the extent map,
+/// during which the server handles no other command.
+pub const UNMARK_STEP_REGIONS_MAX: u64 = 512;
+/// How long one command continues to clear write-intent bits. It is well below an admin command's timeout of 10 s.
+pub const UNMARK_MS_MAX: u64 = 1000;
+/// The number of ticks for which a slice remembers the written regions separately. Clients ask about the last two.
+pub const HISTORY_TICKS_MAX: usize = 4;
 /// The maximum number of slices in one store. Each has a descriptor in memory and a metadata page.
 pub const SLICES_MAX: usize = 16_384;
 /// The maximum length of a clone's chain of parents. Each parent costs a read one more lookup for absent blocks.
@@ -42,6 +49,9 @@ pub const RESERVE_DIVISOR: u32 = 40;
 /// The maximum number of extents that a merge copies before it writes their checksums together. Writes to any of them
 /// wait for the whole batch, so the number is small.
 pub const MERGE_COPIES_MAX: usize = 8;
+/// The number of runs of consecutive blocks at which a batch of backward merges is full. A batch costs two journal
+/// records and a flush, which this many copies outweigh. Writes to its extents wait for the whole batch.
+pub const MERGE_BACKWARD_RUNS_MAX: u32 = 32;
 /// The maximum number of cells that one space or rollback-cost query examines. This blocks the data path for well under
 /// a millisecond.
 pub const SPACE_CELLS_MAX: u64 = 4096;

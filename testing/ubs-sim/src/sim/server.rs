@@ -196,6 +196,8 @@ impl Sim {
             requests = Some(mailbox.clone());
             let config = TargetConfig {
                 granted_bytes_max: 2 << 20,
+                // Every third server asks for large writes by R2T, as older releases do.
+                large_capsules: index % 3 != 2,
                 ..TargetConfig::new(OWNER_TARGET, storaged_shell::subsystem(uuid))
             };
             let target = Target::new(config.in_subsystem(reactor, &vec![port; count]));
@@ -261,6 +263,8 @@ impl Sim {
         if let Some(counts) = counts {
             let merged = counts.cells_moved + counts.cells_copied;
             self.rare.add(Rare::Merged, merged);
+            self.rare
+                .add(Rare::MergedBackward, counts.cells_copied_backward);
             if counts.blocks_corrupt > 0 && !self.corruption.is_enabled() {
                 let corrupt = counts.blocks_corrupt;
                 self.fail(format!(
