@@ -226,8 +226,11 @@ pub struct OpenFile {
 pub struct FileInfo {
     pub kind: FileKind,
     pub size_bytes: u64,
-    /// Whether completed writes may be lost without a flush. False only if the device reports a write-through cache.
+    /// Whether completed writes may be lost without a flush. False only for a block device that reports a
+    /// write-through cache and is open with `O_DIRECT`.
     pub volatile_cache: bool,
+    /// The kernel's number for a block device. Zero for a file, and in a simulation.
+    pub device_number: u64,
     pub can_discard: bool,
     /// Whether a discard may be carried out by writing zeroes, as on block devices before Linux 6.12.
     pub discard_may_write: bool,
@@ -303,7 +306,7 @@ pub trait Driver {
     /// Returns the current size of an open file or block device, in bytes.
     fn size_bytes(&self, file: Handle) -> Result<u64, Errno>;
 
-    /// Takes over an open descriptor: the ublk character device, or a listening socket.
+    /// Takes over an open descriptor: the ublk character device, or a socket.
     fn adopt(&mut self, fd: OwnedFd) -> Result<Handle, SetupError>;
 
     /// Returns the ID of the process that connected a Unix socket, or `None` for other sockets.
@@ -319,4 +322,10 @@ pub trait Driver {
 
     /// Creates a doorbell. Ringing it delivers [`Event::Rung`] with `token`.
     fn doorbell(&mut self, token: Token) -> Result<Doorbell, SetupError>;
+
+    /// Returns a second descriptor for a socket, which another reactor can [`adopt`](Self::adopt). The connection stays
+    /// open when the handle is closed. A driver without descriptors returns an error.
+    fn duplicate(&self, _socket: Handle) -> Result<OwnedFd, Errno> {
+        Err(Errno::BAD_HANDLE)
+    }
 }

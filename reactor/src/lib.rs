@@ -23,6 +23,7 @@ pub mod arena;
 #[cfg(test)]
 mod chaos;
 pub mod counters;
+pub mod crc;
 pub mod driver;
 pub mod error;
 pub mod mailbox;
@@ -46,4 +47,4 @@ pub use error::{Errno, SetupError};
 pub use mailbox::Mailbox;
 pub use probe::{Feature, Features};
 pub use thread::{MailboxConfig, ReactorThread};
-pub use uring::{UringConfig, UringDriver};
+pub use uring::{UringConfig, UringDriver, is_write_through};

@@ -79,6 +79,9 @@ mechanisms! {
     FlushAll = "flush-all";
     /// Hazard: a FUA write is sent as an ordinary write, but counts as durable.
     Fua = "fua";
+    /// Hazard: a store on a write-through device answers that a write is durable before its map change is journaled.
+    /// Model: `FDurable`.
+    DurableAnswer = "durable-answer";
     /// Hazard: overlapping writes land in different orders on different replicas.
     RangeLock = "range-lock";
     /// Hazard: a read is served by a store that has lost acknowledged writes.
@@ -89,6 +92,8 @@ mechanisms! {
     DeviceFlush = "device-flush";
     /// Hazard: discarded or zeroed data reappears when its store restarts.
     ZeroEntry = "zero-entry";
+    /// Hazard: a backward merge maps copied blocks that a power cut can still lose. Model: `FBackFlush`.
+    MergeFlush = "merge-flush";
     /// Hazard: a blank store that has executed a zero command is assumed to match the other replicas in that region.
     /// Model: `FZeroMark`.
     ZeroMark = "zero-mark";

@@ -19,6 +19,13 @@ pub const PRESENCE_REGIONS_MAX: u32 = 16;
 /// The maximum number of write-intent bits that one command reports or sets. A serialized bitmap of this many regions
 /// stays within 64 KiB even if they are scattered (2 bytes each, plus container headers).
 pub const MARKS_PER_CALL_MAX: usize = 16_384;
+/// The maximum number of write-intent bits that are cleared in one step. Each costs 64 lookups in the extent map,
+/// during which the server handles no other command.
+pub const UNMARK_STEP_REGIONS_MAX: u64 = 512;
+/// How long one command continues to clear write-intent bits. It is well below an admin command's timeout of 10 s.
+pub const UNMARK_MS_MAX: u64 = 1000;
+/// The number of ticks for which a slice remembers the written regions separately. Clients ask about the last two.
+pub const HISTORY_TICKS_MAX: usize = 4;
 /// The maximum number of slices in one store. Each has a descriptor in memory and a metadata page.
 pub const SLICES_MAX: usize = 16_384;
 /// The maximum length of a clone's chain of parents. Each parent costs a read one more lookup for absent blocks.
@@ -42,6 +49,9 @@ pub const RESERVE_DIVISOR: u32 = 40;
 /// The maximum number of extents that a merge copies before it writes their checksums together. Writes to any of them
 /// wait for the whole batch, so the number is small.
 pub const MERGE_COPIES_MAX: usize = 8;
+/// The number of runs of consecutive blocks at which a batch of backward merges is full. A batch costs two journal
+/// records and a flush, which this many copies outweigh. Writes to its extents wait for the whole batch.
+pub const MERGE_BACKWARD_RUNS_MAX: u32 = 32;
 /// The maximum number of cells that one space or rollback-cost query examines. This blocks the data path for well under
 /// a millisecond.
 pub const SPACE_CELLS_MAX: u64 = 4096;
@@ -53,10 +63,16 @@ pub const CHECKSUM_READ_TRIES_MAX: u32 = 3;
 /// The maximum number of concurrent writes of checksum blocks. They are background work, except when a merge or the
 /// clearing of write-intent bits waits for them.
 pub const CHECKSUM_WRITES_MAX: usize = 8;
-/// The minimum and maximum size of the checksum cache, in 4 KiB blocks: 16 to 64 MiB, covering 16 to 64 GiB of data.
-pub const CHECKSUM_BLOCKS_RANGE: std::ops::RangeInclusive<usize> = 4096..=16_384;
-/// Within that range, the cache has one checksum block per this many extents of the store, or 16 MiB per TiB.
-pub const CHECKSUM_EXTENTS_PER_BLOCK_IN_MEMORY: u32 = 4096;
+/// The maximum number of cached checksum blocks that one eviction examines, which takes a few microseconds.
+pub const CHECKSUM_EVICTION_STEPS_MAX: usize = 64;
+/// The memory for one cached checksum block, including its bookkeeping. The block covers almost 4 MiB of data.
+pub const CHECKSUM_BLOCK_MEMORY_BYTES: u64 = 4160;
+/// The default budget of the checksum cache is this size plus a share of the store's capacity.
+pub const CHECKSUM_CACHE_BASE_BYTES: u64 = 16 << 20;
+/// That share is 16 MiB per TiB, which is less than a quarter of the memory for the extent map of a full store.
+pub const CHECKSUM_CACHE_DIVISOR: u64 = 1 << 16;
+/// The smallest budget of the checksum cache. It has more blocks than the store reads and writes at a time.
+pub const CHECKSUM_CACHE_BYTES_MIN: u64 = 1 << 20;
 /// The number of extents that a scrub reads between pauses. This needs few wake-ups, and takes a small fraction of a
 /// second on any disk.
 pub const SCRUB_EXTENTS_AT_ONCE: u32 = 16;

@@ -18,6 +18,8 @@ mod spin;
 #[cfg(test)]
 pub(crate) mod test;
 
+pub use file::is_write_through;
+
 use crate::app::App;
 use crate::arena::{Arena, ArenaConfig};
 use crate::counters::Counters;
@@ -353,5 +355,10 @@ impl Driver for UringDriver {
 
     fn doorbell(&mut self, token: Token) -> Result<Doorbell, SetupError> {
         Ok(self.doorbells.add(token))
+    }
+
+    fn duplicate(&self, socket: Handle) -> Result<OwnedFd, Errno> {
+        let open = self.handles.get(socket).ok_or(Errno::BAD_HANDLE)?;
+        open.fd.try_clone().map_err(|error| Errno::of(&error))
     }
 }

@@ -103,6 +103,13 @@ impl Storaged {
         self
     }
 
+    /// Sets the memory budgets of the stores' checksum caches, by store index. `None` keeps a store's default.
+    #[must_use]
+    pub fn with_checksum_caches(mut self, budgets_bytes: Vec<Option<u64>>) -> Self {
+        self.slices.checksum_cache_bytes = budgets_bytes;
+        self
+    }
+
     /// Enables the healing of corrupt blocks from replicas on other servers. `server` is the identity with which this
     /// server connects to them.
     #[must_use]
@@ -156,6 +163,10 @@ impl Storaged {
             }
             ReactorRequest::Restore(restore_request) => {
                 self.slices.submit_restore(io, restore_request)
+            }
+            ReactorRequest::CacheEnabled(store_index) => {
+                let path = &self.paths[store_index];
+                self.slices.on_cache_enabled(io, store_index, path);
             }
             ReactorRequest::Inspect(inspect) => (inspect.0)(ReactorState {
                 slices: &self.slices,
@@ -253,6 +264,8 @@ impl Storaged {
             AppEvent::Store(store_index, event) => {
                 log(&self.paths[store_index], &event);
                 if let StoreUpdate::Opened(_) = event {
+                    self.slices
+                        .report_write_cache(store_index, &self.paths[store_index]);
                     self.slices.scrub(io, store_index);
                     // Standard hosts may have scanned the namespaces before the store opened.
                     self.target.namespaces_changed(io);

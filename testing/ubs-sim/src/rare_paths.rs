@@ -107,6 +107,9 @@ rare! {
     GroupAborted = "group snapshot aborted", true;
     /// A part of a group snapshot was cloned for hosts to use.
     NeighbourCloned = "clone of a group snapshot created", true;
+    BothReactorsServed = "both reactors of a host served volumes", true;
+    /// The volumes of a group snapshot were on different reactors of one host when it became complete.
+    GroupAcrossReactors = "group snapshot across the reactors of a host", false;
     CloneGrown = "clone grown", false;
     /// A volume of 256 GiB or more was used, on small stores.
     HugeVolume = "request to a volume of 256 GiB or more", true;
@@ -182,6 +185,8 @@ rare! {
     SnapshotDeletedWithoutAll = "snapshot deleted while a store was offline or out of sync", true;
     /// Extents of a deleted snapshot were merged into the next generation.
     Merged = "extents of deleted snapshots merged", true;
+    /// The blocks of a newer generation were copied into the extent of a deleted snapshot.
+    MergedBackward = "extents of deleted snapshots merged backward", true;
     /// A storaged was granted a detached volume for an offline resilver.
     OfflineBegan = "offline resilver started", true;
     OfflineReconciled = "offline resilver reconciled a volume", true;

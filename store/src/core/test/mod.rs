@@ -1,6 +1,7 @@
 //! Tests of the store's core, run against a device that loses unflushed writes and checked with a simple reference
 //! model.
 
+mod checksum_cache;
 mod checksums;
 mod clones;
 mod commands;
@@ -12,6 +13,7 @@ mod failed_blocks;
 mod generations;
 mod grow;
 mod instant_restore;
+mod merge_backward;
 mod model;
 mod revert_detection;
 mod rules;
@@ -19,3 +21,5 @@ mod space_accounting;
 mod tla_trace;
 mod torn;
 mod world;
+mod write_through;
+mod write_intent;
