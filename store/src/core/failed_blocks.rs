@@ -139,6 +139,11 @@ impl FailedBlocks {
         self.run_waits
     }
 
+    /// Returns whether the superblock on the device may still list blocks that were removed from the list in memory.
+    pub(super) fn is_unlisting(&self) -> bool {
+        self.run_waits || self.writing.as_ref().is_some_and(|w| w.ends_run)
+    }
+
     pub(super) const fn is_writing(&self) -> bool {
         self.writing.is_some()
     }

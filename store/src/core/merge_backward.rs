@@ -143,8 +143,8 @@ impl Core {
             failed: false,
         };
         // A listed block would stay listed after the copy until the next flush run, and a crash before that run would
-        // make intact data count as lost.
-        let listed = self.failed.has(copy.older, copy.mask);
+        // make intact data count as lost. The same holds for a block that only the superblock still lists.
+        let listed = self.failed.has(copy.older, copy.mask) || self.failed.is_unlisting();
         let has_failed = slice.merging.failed_backward.contains(&(number, index));
         (is_backward_cheaper(older, newer) && !listed && !has_failed).then_some(copy)
     }

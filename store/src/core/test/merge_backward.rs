@@ -1,10 +1,11 @@
 //! Tests of backward merges: their cost, and their behaviour with concurrent commands, faults and power cuts.
 
 use super::checksums::{copies, corrupt_block, scrub_pass, snapshot, unmark, until_copying, world};
-use super::device::Coin;
-use super::world::{Pending, STORE, World, read, read_of, write, zero};
+use super::device::{BLOCK, Coin};
+use super::world::{Pending, STORE, World, read, read_of, write, write_to, zero};
 use crate::core::errors::StoreFault;
 use crate::core::format::entry::Entry;
+use crate::core::format::geometry::SUPERBLOCK_OFFSETS;
 use crate::core::format::journal::decode;
 use crate::core::io::{Command, Event, Local, Response};
 use crate::core::journal::{Journal, Tail};
@@ -253,6 +254,34 @@ fn a_merge_does_not_copy_backward_onto_a_failed_block() {
     assert_eq!(world.core.counts().cells_copied, 1);
     assert_eq!(merged_backward(&world), 0);
     world.ok(1, read(0, 16));
+}
+
+#[test]
+fn a_merge_does_not_copy_backward_onto_a_block_that_the_superblock_still_lists() {
+    let mut world = World::plain(32 << 20, 4096);
+    world.ok(1, write(0, 16, true));
+    world.ok(1, Command::BeginGeneration(Generation(2)));
+    world.ok(1, write(2, 1, true));
+    world.submit(1, write_to(1, 2, 1, false));
+    assert!(world.tear(0, || true));
+    world.settle();
+    world.ok(1, write_to(1, 2, 1, false));
+    world.ok(1, Command::CompleteGeneration(Generation(1)));
+    // The flush removes the repaired block from the list, but its superblock write never completes.
+    let superblocks = SUPERBLOCK_OFFSETS.map(|offset| offset / BLOCK);
+    let is_superblock = |world: &World, io: &u32| {
+        let pending = &world.pending[io];
+        matches!(pending, Pending::Write { blocks, .. } if superblocks.contains(&blocks[0].0))
+    };
+    for command in [Command::Flush, DELETE] {
+        world.submit(1, command);
+        while let Some(at) = world.order.iter().position(|io| !is_superblock(&world, io)) {
+            world.complete(at);
+        }
+        assert_eq!(world.order.len(), 1);
+    }
+    world.cut(|| false);
+    world.ok(1, read(2, 1));
 }
 
 #[test]
