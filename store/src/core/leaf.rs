@@ -497,6 +497,30 @@ impl Leaf {
         joined
     }
 
+    /// Returns whether the cells would fit into fewer pages.
+    pub(super) fn has_spare_page(&self) -> bool {
+        let cells: usize = self.chunks.values().map(|chunk| chunk.cells.len()).sum();
+        cells.div_ceil(PAGE_CELLS) < self.chunks.len()
+    }
+
+    /// Fills the cells pages completely, and returns the pages that are no longer used. With `gap`, it leaves space for
+    /// a new cell at that key, which must fit into the existing pages.
+    pub(super) fn pack_pages(&mut self, gap: Option<CellKey>) -> Vec<u32> {
+        let old = std::mem::take(&mut self.chunks);
+        let records = || old.values().flat_map(|chunk| &chunk.cells);
+        let mut keys: Vec<CellKey> = records().map(key_of).chain(gap).collect();
+        keys.sort_unstable();
+        let (mut pages, mut records) = (old.values().map(|chunk| chunk.page), records());
+        for (nth, keys) in keys.chunks(PAGE_CELLS).enumerate() {
+            let count = keys.iter().filter(|key| Some(**key) != gap).count();
+            let cells = records.by_ref().take(count).copied().collect();
+            let page = pages.next().expect("the cells fit");
+            let start = if nth == 0 { (0, 0) } else { keys[0] };
+            self.chunks.insert(start, Chunk { page, cells });
+        }
+        pages.collect()
+    }
+
     pub(super) fn page_of(&self, key: CellKey) -> u32 {
         if key.1 == self.base {
             return self.page;

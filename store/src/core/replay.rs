@@ -11,7 +11,7 @@ use super::format::{Corrupt, NO_EXTENT};
 use super::generations::Change;
 use super::journal::Tail;
 use super::leaf::{CellKey, Leaf};
-use super::pages::PageOf;
+use super::pages::{PageOf, Pages};
 use super::slice::Slice;
 use shardmap::units::BLOCK_BYTES;
 
@@ -135,6 +135,14 @@ impl JournalReader {
             offset: (self.tail.offset + end) % self.ring_bytes,
         }
     }
+}
+
+/// Packs the cells pages of a leaf (see [`Leaf::pack_pages`]), and frees those that it no longer uses.
+fn pack_pages(leaf: &mut Leaf, gap: Option<CellKey>, pages: &mut Pages) {
+    for page in leaf.pack_pages(gap) {
+        pages.release(page);
+    }
+    leaf.cells_pages().for_each(|page| pages.touch(page));
 }
 
 impl Core {
@@ -266,10 +274,21 @@ impl Core {
     }
 
     fn replay_make_space(&mut self, nsid: u32, number: u32, key: CellKey) -> Result<(), Corrupt> {
-        if !self.slices[&nsid].leaves[&number].has_space(key, 1) {
-            self.find_page()?;
-            self.make_space(nsid, number, key);
+        let leaf = &self.slices[&nsid].leaves[&number];
+        if leaf.has_space(key, 1) || !leaf.get(key).is_empty() {
+            return Ok(());
         }
+        if self.find_page().is_ok() {
+            self.make_space(nsid, number, key);
+            return Ok(());
+        }
+        // No page is left for a split, but another page of this leaf may have space.
+        let slice = self.slices.get_mut(&nsid).expect("just seen");
+        let leaf = slice.leaves.get_mut(&number).expect("just seen");
+        if leaf.pages_needed(1) > 0 {
+            return Err(Corrupt::Value);
+        }
+        pack_pages(leaf, Some(key), &mut self.pages);
         Ok(())
     }
 
@@ -279,10 +298,17 @@ impl Core {
     }
 
     /// Ensures that a metadata page is free. Before the restart, pages freed by merges were reused immediately. Replay
-    /// frees those pages only when it needs one.
+    /// frees those pages only when it needs one. It also adds cells in a different order, which can leave pages less
+    /// full than they were, so as a last resort it packs them.
     fn find_page(&mut self) -> Result<(), Corrupt> {
         if self.pages.next_free().is_none() {
             self.compact_all_pages();
+        }
+        if self.pages.next_free().is_none() {
+            let leaves = self.slices.values_mut().flat_map(|s| s.leaves.values_mut());
+            for leaf in leaves.filter(|leaf| leaf.has_spare_page()) {
+                pack_pages(leaf, None, &mut self.pages);
+            }
         }
         self.pages.next_free().map(|_| ()).ok_or(Corrupt::Value)
     }

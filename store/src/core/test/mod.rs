@@ -14,6 +14,7 @@ mod grow;
 mod instant_restore;
 mod merge_backward;
 mod model;
+mod replay_pages;
 mod revert_detection;
 mod rules;
 mod space_accounting;

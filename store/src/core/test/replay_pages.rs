@@ -1,0 +1,97 @@
+//! Tests of the metadata pages that journal replay needs. A store must open even if no page was free before the crash.
+
+use super::checksums::{snapshot, world};
+use super::world::{World, create, spec, write, zero};
+use crate::core::cell::Cell;
+use crate::core::io::Command;
+use crate::core::leaf::Leaf;
+
+/// The number of extents in a leaf of the test volumes.
+const LEAF_EXTENTS: u64 = 64;
+
+fn with_full_leaf() -> World {
+    let mut world = world();
+    for start in (0..LEAF_EXTENTS * 16).step_by(32) {
+        world.ok(1, write(start, 32, false));
+    }
+    world.ok(1, Command::Flush);
+    world
+}
+
+/// Takes snapshots, and gives each new generation a cell for every extent of the first leaf.
+fn add_generations(world: &mut World, count: u32) {
+    for nth in 0..count {
+        snapshot(world, nth + 2);
+        for extent in 0..LEAF_EXTENTS {
+            world.ok(1, zero(extent * 16 + u64::from(nth), 1, false));
+        }
+    }
+    world.ok(1, Command::Flush);
+}
+
+/// Creates empty slices until only `free` metadata pages are left.
+fn use_pages(world: &mut World, free: u32) {
+    let usage = world.core.usage();
+    for _ in free..usage.pages - usage.pages_used {
+        let nsid = world.new_nsid();
+        world.ok(nsid, create(spec(nsid, 1024)));
+    }
+}
+
+#[test]
+fn replay_does_not_split_a_full_page_to_change_an_existing_cell() {
+    let mut world = with_full_leaf();
+    add_generations(&mut world, 8);
+    world.ok(1, zero(15, 1, true));
+    let used = world.core.usage().pages_used;
+    world.crash(false, 1);
+    assert_eq!(world.core.usage().pages_used, used);
+}
+
+/// The cells are created generation by generation and fill two pages. The journal lists them by extent, and in that
+/// order they need three.
+#[test]
+fn a_store_without_free_pages_opens_although_replay_splits_pages_differently() {
+    let mut world = with_full_leaf();
+    world.ok(2, write(40, 1, true));
+    use_pages(&mut world, 24);
+    while !world.has_journal_for(80) {
+        world.ok(2, zero(32, 16, true));
+        world.ok(2, write(40, 1, true));
+    }
+    let checkpoints = world.core.counts().checkpoints;
+    add_generations(&mut world, 15);
+    use_pages(&mut world, 0);
+    assert_eq!(world.core.counts().checkpoints, checkpoints);
+    world.crash(false, 1);
+    // After a checkpoint, the store reads the packed pages from the device.
+    for _ in 0..100 {
+        world.ok(2, zero(32, 16, true));
+        world.ok(2, write(40, 1, true));
+    }
+    assert!(world.core.counts().checkpoints > 0);
+    world.crash(false, 2);
+}
+
+#[test]
+fn packing_keeps_all_cells_and_leaves_space_for_a_new_one() {
+    let cell = |index: u16| Cell {
+        physical: Some(index.into()),
+        states: 0,
+    };
+    for gap in [0, 511, 512, 513, 1023] {
+        let mut leaf = Leaf::new(0, 1024, 1);
+        let mut pages = 1..;
+        for index in (0..1024).filter(|index| *index != gap) {
+            if !leaf.has_space((index, 2), 1) {
+                leaf.add_page((index, 2), pages.next().unwrap());
+            }
+            leaf.set((index, 2), cell(index));
+        }
+        assert!(leaf.has_spare_page());
+        assert_eq!(leaf.pack_pages(Some((gap, 2))), [3]);
+        leaf.set((gap, 2), cell(gap));
+        assert!(!leaf.has_spare_page());
+        assert!((0..1024).all(|index| leaf.get((index, 2)) == cell(index)));
+    }
+}
