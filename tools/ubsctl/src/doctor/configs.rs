@@ -37,6 +37,8 @@ pub(super) struct Settings {
     members: Vec<Member>,
     #[serde(default)]
     pub(super) arena: Option<Arena>,
+    /// Absent in the configurations of metad and of older daemons, which have one reactor at most.
+    reactors: Option<usize>,
     #[serde(default, rename = "store")]
     pub(super) stores: Vec<StorePath>,
     ublk: Option<Ublk>,
@@ -161,14 +163,15 @@ impl Configs {
         self.all.is_empty() || self.has(Program::Storaged) || self.has(Program::Clientd)
     }
 
-    /// Returns the largest arena of any daemon on this host.
-    pub(super) fn arena(&self) -> reactor::ArenaConfig {
+    /// Returns the arena of each reactor of each daemon on this host, or one default arena if there are none.
+    pub(super) fn arenas(&self) -> Vec<reactor::ArenaConfig> {
         let settings = self.all.iter().filter_map(|c| c.settings.as_ref());
-        settings
-            .filter_map(|s| s.arena)
-            .map(Arena::to_reactor)
-            .max_by_key(reactor::ArenaConfig::len_bytes)
-            .unwrap_or_default()
+        let of_daemon = |s: &Settings| Some(vec![s.arena?.to_reactor(); s.reactors.unwrap_or(1)]);
+        let mut arenas: Vec<_> = settings.filter_map(of_daemon).flatten().collect();
+        if arenas.is_empty() {
+            arenas.push(reactor::ArenaConfig::default());
+        }
+        arenas
     }
 
     /// Returns metad's addresses from the first configuration that has any.

@@ -4,7 +4,8 @@ use super::configs::Configs;
 use super::finding::{Finding, Level};
 use super::{stores, ublk_driver};
 use crate::output::size;
-use reactor::{UringConfig, UringDriver};
+use reactor::{ArenaConfig, SetupError, UringConfig, UringDriver};
+use rustix::thread::CapabilitySet;
 use std::path::Path;
 use uuid::Uuid;
 
@@ -72,13 +73,13 @@ fn kernel(configs: &Configs) -> Finding {
     }
 }
 
-/// Checks io_uring and its features, and whether a daemon's arena can be locked in memory.
+/// Checks io_uring and its features, and whether the daemons' arenas can be locked in memory.
 fn ring(configs: &Configs) -> Vec<Finding> {
     let level = level_for(configs.needs_reactor());
     let small = UringConfig {
         ops_max: 64,
         handles_max: 16,
-        arena: reactor::ArenaConfig::of([1, 0, 0]),
+        arena: ArenaConfig::of([1, 0, 0]),
         ..UringConfig::default()
     };
     let features = match UringDriver::new(small) {
@@ -102,32 +103,67 @@ fn ring(configs: &Configs) -> Vec<Finding> {
     vec![Finding::ok("io_uring", text), locked_memory(configs, level)]
 }
 
+/// Locks the largest arena, and compares the size of all arenas with the limit. Locking them all could exhaust the
+/// memory of a host on which the daemons are running.
 fn locked_memory(configs: &Configs, level: Level) -> Finding {
     const CHECK: &str = "locked memory";
-    let arena = configs.arena();
+    let arenas = configs.arenas();
+    let largest = arenas.iter().copied().max_by_key(ArenaConfig::len_bytes);
     let wanted = UringConfig {
-        arena,
+        arena: largest.unwrap_or_default(),
         ..UringConfig::default()
     };
     let driver = match UringDriver::new(wanted) {
         Ok(driver) => driver,
         Err(error) => return Finding::of_error(level, CHECK, &error),
     };
-    match driver.memlock_shortage() {
-        None => Finding::ok(
-            CHECK,
-            format!("an arena of {} can be locked", size(arena.len_bytes())),
-        ),
-        // The systemd units set their own limit, so this user's limit may not apply to the daemons.
-        Some(error) if !is_root() => Finding::of_error(Level::Hint, CHECK, error),
-        Some(error) => Finding::of_error(level, CHECK, error),
+    // The systemd units set their own limit, so this user's limit may not apply to the daemons.
+    let level = if is_root() { level } else { Level::Hint };
+    let shortage = shortage_of_all(&arenas, memlock_limit());
+    match shortage.as_ref().or(driver.memlock_shortage()) {
+        None => Finding::ok(CHECK, format!("{} can be locked", describe(&arenas))),
+        Some(error) => Finding::of_error(level, CHECK, error).needs(describe(&arenas)),
+    }
+}
+
+/// Returns the limit on locked memory that io_uring applies to this process, if there is one.
+fn memlock_limit() -> Option<u64> {
+    let capabilities = rustix::thread::capabilities(None);
+    let may_lock = capabilities.is_ok_and(|sets| sets.effective.contains(CapabilitySet::IPC_LOCK));
+    // The capability counts only in the initial user namespace, which maps all user IDs to themselves.
+    let users = std::fs::read_to_string("/proc/self/uid_map");
+    let is_nested = users.is_ok_and(|map| !map.split_whitespace().eq(["0", "0", "4294967295"]));
+    let limit = rustix::process::getrlimit(rustix::process::Resource::Memlock);
+    limit.current.filter(|_| !may_lock || is_nested)
+}
+
+/// Returns the error if the arenas together exceed the limit on locked memory.
+fn shortage_of_all(arenas: &[ArenaConfig], limit_bytes: Option<u64>) -> Option<SetupError> {
+    let (limit_bytes, needed_bytes) = (limit_bytes?, total_bytes(arenas));
+    (needed_bytes > limit_bytes).then_some(SetupError::MemlockTooLow {
+        limit_bytes,
+        needed_bytes,
+    })
+}
+
+fn total_bytes(arenas: &[ArenaConfig]) -> u64 {
+    arenas.iter().map(ArenaConfig::len_bytes).sum()
+}
+
+fn describe(arenas: &[ArenaConfig]) -> String {
+    let total = size(total_bytes(arenas));
+    match arenas.len() {
+        1 => format!("an arena of {total}"),
+        count => format!("{count} arenas of {total} in total"),
     }
 }
 
 fn huge_pages(configs: &Configs) -> Finding {
     const CHECK: &str = "huge pages";
-    let arena = configs.arena();
-    let wanted = arena.len_bytes().div_ceil(HUGE_PAGE_BYTES);
+    let mut arenas = configs.arenas();
+    arenas.retain(|arena| arena.huge_pages);
+    let pages = |arena: &ArenaConfig| arena.len_bytes().div_ceil(HUGE_PAGE_BYTES);
+    let wanted: u64 = arenas.iter().map(pages).sum();
     let table = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
     let Some(free) = meminfo(&table, "HugePages_Free") else {
         return Finding::ok(
@@ -135,19 +171,18 @@ fn huge_pages(configs: &Configs) -> Finding {
             "not supported by this kernel: arenas use normal pages",
         );
     };
-    if free >= wanted || !arena.huge_pages {
+    if free >= wanted {
         return Finding::ok(CHECK, format!("{free} free"));
     }
     Finding::new(
         Level::Hint,
         CHECK,
-        format!("{free} free: the arena uses normal pages, which is slightly slower"),
+        format!(
+            "{free} free: an arena that does not fit uses normal pages, which is slightly slower"
+        ),
         format!("run `sysctl -w vm.nr_hugepages={wanted}` before the daemons start"),
     )
-    .needs(format!(
-        "{wanted} pages of 2 MiB for an arena of {}",
-        size(arena.len_bytes())
-    ))
+    .needs(format!("{wanted} pages of 2 MiB for {}", describe(&arenas)))
 }
 
 fn meminfo(table: &str, key: &str) -> Option<u64> {
@@ -210,7 +245,32 @@ fn nvme_tcp() -> Finding {
 
 #[cfg(test)]
 mod test {
+    use super::super::configs::{Configured, Program};
     use super::*;
+
+    #[test]
+    fn locked_memory_is_needed_for_the_arena_of_each_reactor_of_each_daemon() {
+        let arena = "[arena]\nslots_4k = 0\nslots_16k = 0\nslots_128k = 8\nhuge_pages = true\n";
+        let configured = |(program, text): (Program, String)| Configured {
+            program,
+            settings: Some(toml::from_str(&text).unwrap()),
+        };
+        let daemons = [
+            (Program::Metad, String::new()),
+            (Program::Storaged, arena.to_owned()),
+            (Program::Clientd, format!("reactors = 3\n{arena}")),
+        ];
+        let configs = Configs {
+            all: daemons.map(configured).into(),
+            findings: Vec::new(),
+        };
+        let arenas = configs.arenas();
+        assert_eq!((arenas.len(), total_bytes(&arenas)), (4, 4 << 20));
+        let limits = [None, Some(4 << 20), Some(3 << 20)];
+        let is_short = limits.map(|limit| shortage_of_all(&arenas, limit).is_some());
+        assert_eq!(is_short, [false, false, true]);
+        assert_eq!(Configs::default().arenas(), [ArenaConfig::default()]);
+    }
 
     #[test]
     fn kernel_releases_of_distributions_are_parsed() {
