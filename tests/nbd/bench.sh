@@ -44,6 +44,10 @@ compare() { # compare TITLE COMMAND... -- BASELINE...
 }
 
 start_cluster 1GiB
+# With one reactor, the stalled client competes for the same buffers as the measured one, in any order of attaches.
+dev stop clientd
+sed -i '/^reactors = /d' "$cluster/clientd.toml"
+dev start clientd
 large=$(new_volume large 64MiB)
 small=$(new_volume small 64MiB --sector-size 512)
 new_volume stalled 64MiB > /dev/null
