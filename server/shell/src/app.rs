@@ -47,6 +47,8 @@ pub struct Storaged {
     stage: Stage,
     /// Whether the control thread still receives events. If it does not, the stores are closed as for a normal stop.
     control_is_alive: bool,
+    /// Whether a store has handled a completion since the events were last processed.
+    has_deferred_events: bool,
 }
 
 impl fmt::Debug for Storaged {
@@ -83,6 +85,7 @@ impl Storaged {
             healer: None,
             stage: Stage::Waiting,
             control_is_alive: true,
+            has_deferred_events: false,
         }
     }
 
@@ -97,6 +100,13 @@ impl Storaged {
     #[must_use]
     pub const fn with_trim_files(mut self, trim_files: bool) -> Self {
         self.slices.trim_files = trim_files;
+        self
+    }
+
+    /// Sets the memory budgets of the stores' checksum caches, by store index. `None` keeps a store's default.
+    #[must_use]
+    pub fn with_checksum_caches(mut self, budgets_bytes: Vec<Option<u64>>) -> Self {
+        self.slices.checksum_cache_bytes = budgets_bytes;
         self
     }
 
@@ -153,6 +163,10 @@ impl Storaged {
             }
             ReactorRequest::Restore(restore_request) => {
                 self.slices.submit_restore(io, restore_request)
+            }
+            ReactorRequest::CacheEnabled(store_index) => {
+                let path = &self.paths[store_index];
+                self.slices.on_cache_enabled(io, store_index, path);
             }
             ReactorRequest::Inspect(inspect) => (inspect.0)(ReactorState {
                 slices: &self.slices,
@@ -250,6 +264,8 @@ impl Storaged {
             AppEvent::Store(store_index, event) => {
                 log(&self.paths[store_index], &event);
                 if let StoreUpdate::Opened(_) = event {
+                    self.slices
+                        .report_write_cache(store_index, &self.paths[store_index]);
                     self.slices.scrub(io, store_index);
                     // Standard hosts may have scanned the namespaces before the store opened.
                     self.target.namespaces_changed(io);
@@ -302,6 +318,7 @@ impl Storaged {
     }
 
     fn process_events(&mut self, io: &mut dyn Driver) {
+        self.has_deferred_events = false;
         for event in self.offline_volumes.take_outbox() {
             self.send_event(ReactorEvent::OfflineResilver(event));
         }
@@ -372,7 +389,13 @@ impl App for Storaged {
     fn on_completion(&mut self, io: &mut dyn Driver, completion: Completion) {
         match completion.token.owner {
             OWNER_TARGET => self.target.on_completion(io, &mut self.slices, completion),
-            OWNER_STORE => self.slices.on_completion(io, completion),
+            OWNER_STORE => {
+                if !self.slices.on_completion(io, completion) {
+                    // Replies are sent when the iteration ends, so one pass can handle all of them then.
+                    self.has_deferred_events = true;
+                    return;
+                }
+            }
             OWNER_VOLUMES | OWNER_INITIATOR if !self.is_serving() => {}
             OWNER_VOLUMES | OWNER_INITIATOR => self.offline_volumes.on_completion(io, completion),
             OWNER_HEALER | OWNER_HEALER_INITIATOR => {
@@ -395,6 +418,9 @@ impl App for Storaged {
     }
 
     fn on_iteration_end(&mut self, io: &mut dyn Driver) {
+        if self.has_deferred_events {
+            self.process_events(io);
+        }
         if self.is_serving() {
             self.offline_volumes.on_turn_end(io);
             if let Some(healer) = &mut self.healer {

@@ -18,8 +18,10 @@ pub struct CoreCounts {
     pub extents_freed: u64,
     /// Extents that were merged into the next generation by changing only the map.
     pub cells_moved: u64,
-    /// Extents that were merged by copying blocks to the next generation's extent.
+    /// Extents that were merged by copying blocks from one physical extent to the other.
     pub cells_copied: u64,
+    /// How many of those were copied from the newer extent to the older.
+    pub cells_copied_backward: u64,
     /// Blocks that were read and matched their checksum.
     pub blocks_verified: u64,
     /// Blocks that were read and had no known checksum, or were being written.
@@ -28,6 +30,9 @@ pub struct CoreCounts {
     pub blocks_corrupt: u64,
     /// Corrupt blocks that were repaired with data from another replica.
     pub blocks_healed: u64,
+    /// Device reads and writes of data whose checksum block was in memory, and those whose block was not.
+    pub checksum_cache_hits: u64,
+    pub checksum_cache_misses: u64,
     pub checksum_blocks_read: u64,
     pub checksum_blocks_written: u64,
     /// Checksum blocks that were corrupt or unreadable.

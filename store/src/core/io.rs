@@ -81,6 +81,8 @@ pub enum Event<'a> {
         /// Exactly the requested number of bytes.
         bytes: &'a [u8],
     },
+    /// The device, which was write-through, now has a volatile write cache.
+    CacheEnabled,
     Stop,
 }
 
@@ -229,6 +231,8 @@ pub(super) enum IoKind {
         /// The failed-block list's clock when the operation began.
         began: u64,
     },
+    /// The flush after the copies of a backward merge.
+    MergeFlush,
     ChecksumsRead(u32),
     ChecksumsWrite(u32),
     ChecksumsFlush,
@@ -296,6 +300,11 @@ impl Drain {
     pub(super) fn next_interval(&mut self) -> u64 {
         self.interval += 1;
         self.interval - 1
+    }
+
+    /// Returns whether this interval has ended, which means that something waits for its operations.
+    pub(super) const fn has_ended(&self, interval: u64) -> bool {
+        interval < self.interval
     }
 
     /// Returns whether all operations of this interval and of earlier ones have finished.

@@ -45,6 +45,7 @@ mod journal;
 mod leaf;
 mod merge;
 mod merge_backlog;
+mod merge_backward;
 mod open;
 mod open_progress;
 mod pages;
@@ -63,6 +64,7 @@ mod space_accounting;
 mod stop;
 mod verify_checksums;
 mod write;
+mod write_history;
 mod write_intent;
 mod zero;
 
@@ -153,6 +155,7 @@ impl Core {
             Event::IoDone { io, result } => self.on_io_done(io, result.map(|()| &[][..]), out),
             Event::DataDone { io, sums } => self.on_io_done(io, Ok(sums), out),
             Event::MetaRead { io, bytes } => self.on_meta_read(io, bytes, out),
+            Event::CacheEnabled => self.on_cache_enabled(),
             Event::Stop => self.begin_stop(out),
         }
         self.pump(out);
@@ -166,6 +169,7 @@ impl Core {
         }
         self.continue_releasing(out);
         self.pump_checksums(out);
+        self.continue_backward(out);
         self.start_flush_run(out);
         self.start_journal_record(out);
         self.start_checkpoint_if_due(out);
@@ -215,6 +219,7 @@ impl Core {
                 self.on_copy_io(from, to, since, sums, out);
                 self.release_drained(out);
             }
+            (IoKind::MergeFlush, result) => self.on_merge_flush(result, out),
             (IoKind::ChecksumsRead(checksum_block), Err(errno)) => {
                 self.on_checksums_read(checksum_block, Err(errno), out);
             }
@@ -491,6 +496,7 @@ impl Core {
     fn on_durable(&mut self, waiter: Waiter, out: &mut Outbox) {
         match waiter {
             Waiter::Marked { nsid, regions } => self.on_marked(nsid, &regions),
+            Waiter::Unmarked(id) => self.continue_clear_marks(id, out),
             Waiter::Begin(id) => self.begin(id, out),
             Waiter::Finish(id) => {
                 let response = match &self.active_mut(id).kind {

@@ -33,6 +33,7 @@ pub(crate) struct Scrape {
     names: Arc<[String]>,
     store_bytes: Family<StoreKind, Gauge>,
     store_events: Family<StoreKind, Counter>,
+    volatile_cache: OfStore<Gauge>,
     scrub_passes: OfStore<Counter>,
     scrub_blocks: Family<StoreKind, Counter>,
     corrupt_blocks: OfStore<Gauge>,
@@ -79,6 +80,8 @@ impl Scrape {
                 ("received_bytes", c.received_bytes),
                 ("sent_bytes", c.sent_bytes),
                 ("buffer_waits", c.buffer_waits),
+                ("batch_pauses", c.batch_pauses),
+                ("r2ts", c.r2ts),
                 ("breaches", c.violations.iter().sum()),
             ],
         );
@@ -96,12 +99,15 @@ impl Scrape {
             kind,
         };
         let usage = store.usage();
+        let (cache_bytes, cache_bytes_max) = store.checksum_cache_bytes();
         for (kind, value) in [
             ("capacity", usage.capacity_bytes),
             ("free", usage.free_bytes),
             ("returning", usage.returning_bytes),
             ("journal", usage.journal_bytes),
             ("journal_used", usage.journal_used_bytes),
+            ("checksum_cache", cache_bytes_max),
+            ("checksum_cache_used", cache_bytes),
         ] {
             let gauge = self.store_bytes.get_or_create(&label(kind));
             gauge.set(i64::try_from(value).unwrap_or(i64::MAX));
@@ -110,6 +116,10 @@ impl Scrape {
             let counter = self.store_events.get_or_create(&label(kind));
             counter.inc_by(value);
         }
+        let volatile = self
+            .volatile_cache
+            .get_or_create(&[("store", name.clone())]);
+        volatile.set(store.has_volatile_cache().into());
         let c = store.scrub_counters();
         let passes = self.scrub_passes.get_or_create(&[("store", name.clone())]);
         passes.inc_by(c.passes);
@@ -186,6 +196,11 @@ impl Scrape {
             self.store_events,
         );
         registry.register(
+            "store_volatile_cache",
+            "1 if a store flushes its device, 0 if the device is write-through",
+            self.volatile_cache,
+        );
+        registry.register(
             "store_scrub_passes",
             "Completed scrub passes of a store",
             self.scrub_passes,
@@ -236,7 +251,7 @@ impl Scrape {
     }
 }
 
-fn store_events(c: &store::Counters) -> [(&'static str, u64); 17] {
+fn store_events(c: &store::Counters) -> [(&'static str, u64); 27] {
     [
         ("reads", c.reads),
         ("writes", c.writes),
@@ -246,12 +261,22 @@ fn store_events(c: &store::Counters) -> [(&'static str, u64); 17] {
         ("write_bytes", c.write_bytes),
         ("faults", c.faults),
         ("device_ops_queued", c.device_ops_queued),
+        ("device_reads", c.device.reads),
+        ("device_writes", c.device.writes),
+        ("device_durable_writes", c.device.durable_writes),
+        ("device_write_bytes", c.device.write_bytes),
+        ("device_flushes", c.device.flushes),
+        ("journal_commits", c.core.journal_commits),
+        ("marks", c.core.marks),
+        ("first_writes", c.core.first_writes),
         ("extents_allocated", c.core.extents_allocated),
         ("extents_recycled", c.core.extents_recycled),
         ("blocks_verified", c.core.blocks_verified),
         ("blocks_unverified", c.core.blocks_unverified),
         ("blocks_rotten", c.core.blocks_corrupt),
         ("blocks_healed", c.core.blocks_healed),
+        ("checksum_cache_hits", c.core.checksum_cache_hits),
+        ("checksum_cache_misses", c.core.checksum_cache_misses),
         ("checksum_blocks_read", c.core.checksum_blocks_read),
         ("checksum_blocks_written", c.core.checksum_blocks_written),
         ("checksum_blocks_damaged", c.core.checksum_blocks_damaged),

@@ -5,7 +5,7 @@ use crate::{
     CONTROL_TOKEN, OWNER_TARGET, OfflineVolumes, ReactorEvent, ReactorRequest, StoreStats,
 };
 use nvmf::target::{Target, TargetConfig};
-use reactor::sim::{Fault, FaultKind, NodeId, SimConfig, SimWorld};
+use reactor::sim::{Disk, Fault, FaultKind, NodeId, SimConfig, SimWorld};
 use reactor::{Errno, FileKind, Mailbox};
 use shardmap::map::Shape;
 use shardmap::units::{Nsid, VolumeId};
@@ -35,6 +35,10 @@ fn disk(index: usize) -> PathBuf {
 
 impl Rig {
     fn new() -> Self {
+        Self::with_cache(true)
+    }
+
+    fn with_cache(volatile_cache: bool) -> Self {
         let mut world = SimWorld::new(SimConfig::seeded(7));
         let node = world.add_node();
         for index in 0..2 {
@@ -46,6 +50,7 @@ impl Rig {
             };
             let image = Store::blank(DEVICE_BYTES, &options).unwrap();
             let mut disk = world.disk(node, &path);
+            *disk = Disk::new(FileKind::BlockDevice, DEVICE_BYTES, volatile_cache);
             image
                 .iter()
                 .for_each(|(offset, bytes)| disk.preload(*offset, bytes));
@@ -72,6 +77,7 @@ impl Rig {
                 mailbox,
                 Box::new(send),
             )
+            .with_checksum_caches(vec![None, Some(100 << 20)])
         });
         let requests = requests.unwrap();
         Self {
@@ -243,4 +249,49 @@ fn a_poisoned_store_whose_disk_is_stuck_does_not_keep_the_others_from_stopping()
     rig.world.set_stuck(rig.node, &disk(0), false);
     let node = rig.node;
     assert!(rig.world.run_to(60_000_000_000, |w| !w.is_running(node)));
+}
+
+#[test]
+fn a_store_flushes_its_device_when_told_that_the_cache_is_enabled() {
+    let mut rig = Rig::with_cache(false);
+    rig.open(0);
+    rig.until("it opens", |n| {
+        matches!(n, ReactorEvent::Store(0, StoreUpdate::Opened(_)))
+    });
+    // A failing flush reveals the first flush that the store sends.
+    rig.world.disk(rig.node, &disk(0)).inject(Fault {
+        kind: FaultKind::Flush,
+        range_bytes: 0..DEVICE_BYTES,
+        errno: Errno::IO,
+        times: 1,
+    });
+    rig.create(0, 1);
+    assert_eq!(rig.until_created(1), COMPLETE);
+    rig.send(ReactorRequest::CacheEnabled(1)); // that store is not open
+    rig.send(ReactorRequest::CacheEnabled(0));
+    rig.until("the flush fails", |n| {
+        matches!(n, ReactorEvent::Store(0, StoreUpdate::Poisoned(_)))
+    });
+}
+
+#[test]
+fn each_store_has_its_own_checksum_budget() {
+    let mut rig = Rig::new();
+    for index in 0..2 {
+        rig.open(index);
+        rig.until("it opens", |n| {
+            matches!(n, ReactorEvent::Store(_, StoreUpdate::Opened(_)))
+        });
+    }
+    let (send, received) = std::sync::mpsc::channel();
+    rig.send(ReactorRequest::Inspect(crate::Inspect(Box::new(
+        move |state| {
+            let stores = state.slices.stores();
+            let budgets = stores.map(|(_, store)| store.checksum_cache_bytes().1.div_ceil(1 << 20));
+            send.send(budgets.collect::<Vec<_>>()).unwrap();
+        },
+    ))));
+    rig.create(0, 1);
+    rig.until_created(1);
+    assert_eq!(received.try_recv(), Ok(vec![16, 100]));
 }
