@@ -204,6 +204,9 @@ impl Core {
 
     /// Records whether a write that begins now on a write-through device will be durable when it completes.
     fn note_write_through(&mut self, id: CommandId, nsid: u32, range: BlockRange, generation: u32) {
+        if self.slices[&nsid].spec.open_access {
+            return; // for a standard NVMe host, the result field of a write is reserved and must be zero
+        }
         let commit = self.needs(nsid, range, generation).commit();
         if let Kind::Write { writes_through, .. } = &mut self.active_mut(id).kind {
             *writes_through = !commit || !enabled(Mechanism::DurableAnswer);

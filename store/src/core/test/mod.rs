@@ -21,5 +21,5 @@ mod space_accounting;
 mod tla_trace;
 mod torn;
 mod world;
-mod write_through;
 mod write_intent;
+mod write_through;

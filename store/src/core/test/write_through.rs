@@ -2,9 +2,10 @@
 //! treats such a write like one with FUA, so every crash checks the promise.
 
 use super::checksums::{snapshot, world};
+use super::commands::create;
 use super::failed_blocks::tear;
 use super::generations::script;
-use super::world::{Pending, World, read, write, zero};
+use super::world::{Pending, World, read, spec, write, zero};
 use crate::core::io::{Command, Event, Response};
 
 impl World {
@@ -49,6 +50,17 @@ fn no_write_is_reported_as_durable_with_a_volatile_cache() {
     let mut world = world();
     world.ok(1, write(0, 16, true));
     assert_eq!(world.ok(1, write(3, 1, false)), Response::Done);
+}
+
+/// NVMe reserves the result field of a write, so a standard host must receive zero in it.
+#[test]
+fn no_write_is_reported_as_durable_to_a_standard_host() {
+    let mut world = write_through();
+    let mut open = spec(3, 1024);
+    open.open_access = true;
+    world.ok(3, create(open));
+    world.ok(3, write(0, 16, true));
+    assert_eq!(world.ok(3, write(3, 1, false)), Response::Done);
 }
 
 #[test]
