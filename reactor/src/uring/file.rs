@@ -165,8 +165,8 @@ fn can_punch(fd: &OwnedFd, size_bytes: u64) -> bool {
     fs::fallocate(fd.as_fd(), mode, size_bytes.next_multiple_of(4096), 4096).is_ok()
 }
 
-/// Returns whether the kernel currently reports that a block device has no volatile write cache. It reads sysfs, so do
-/// not call it on a reactor's thread while that serves IO.
+/// Returns whether the kernel currently reports that a block device has no volatile write cache. It reads sysfs,
+/// which can block for as long as the device hangs, so call it on a thread that has no other work.
 pub fn is_write_through(device_number: u64) -> bool {
     !has_volatile_cache(&queue_folder(device_number))
 }

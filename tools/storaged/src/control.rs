@@ -75,8 +75,7 @@ pub(crate) async fn run(
     let every = Duration::from_millis(config.report_interval_ms);
     let counting = (slice_usage.clone()).count(reactors.clone(), Arc::clone(&store_stats), every);
     tokio::task::spawn_local(counting);
-    let watching = write_cache::watch(reactors.clone(), Arc::clone(&store_stats), every);
-    tokio::task::spawn_local(watching);
+    write_cache::start_watching(&reactors, &store_stats, every);
     let instant_restores = InstantRestores::new(buckets, config.name.clone(), reactors.clone());
     let reports = Reports::new(store_stats, slice_usage, &config.stores);
     let mut control = Control {
