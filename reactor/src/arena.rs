@@ -22,8 +22,7 @@ pub const SLOT_BYTES: [u32; 3] = [4 * 1024, 16 * 1024, 128 * 1024];
 pub struct ArenaConfig {
     /// The number of slots of each size, in the order of [`SLOT_BYTES`].
     pub slot_counts: [u32; 3],
-    /// Try reserved huge pages first, then transparent ones, then normal pages. The arena's `Debug` output shows
-    /// whether it got reserved ones.
+    /// Try huge pages first, and fall back to normal pages. The arena's `Debug` output shows which it got.
     pub huge_pages: bool,
 }
 
@@ -82,11 +81,6 @@ impl Mapping {
             if let Ok(mapping) = Self::map(rounded, huge) {
                 return Ok(mapping);
             }
-            // Few machines reserve huge pages, but most provide transparent ones on request.
-            let mapping = Self::map(rounded, 0)?;
-            if mapping.advise(libc::MADV_HUGEPAGE) && mapping.advise(libc::MADV_POPULATE_WRITE) {
-                return Ok(mapping);
-            }
         }
         // Populate the pages now, so that registration cannot fault later.
         Self::map(wanted, libc::MAP_POPULATE)
@@ -95,12 +89,6 @@ impl Mapping {
     /// Maps memory that is never registered with a ring. Pages are allocated on first access.
     fn simulated(config: &ArenaConfig) -> Result<Self, SetupError> {
         Self::map(config.len_bytes().max(u64::from(SLOT_BYTES[0])), 0)
-    }
-
-    /// Passes `advice` for the whole mapping to the kernel. Returns false if the kernel refuses it.
-    fn advise(&self, advice: i32) -> bool {
-        // SAFETY: the range is this mapping, and the callers' advice does not change its contents.
-        unsafe { libc::madvise(self.base.as_ptr().cast(), self.len_bytes, advice) == 0 }
     }
 
     fn map(len: u64, extra: i32) -> Result<Self, SetupError> {
