@@ -101,6 +101,11 @@ impl<F: FrontEnd> AttachedVolumes<F> {
         match request {
             Request::Attach(granted) => self.attach(io, *granted),
             Request::Detach => self.detach(io, volume),
+            Request::PrepareExit => {
+                if !self.volumes_mut().prepare_exit(io, volume) {
+                    self.notify(volume, HostEvent::ReadyToExit);
+                }
+            }
             Request::Generations(generations) => {
                 // The update is ignored if the volume was detached meanwhile.
                 self.volumes_mut().set_generations(io, volume, generations);
@@ -258,6 +263,9 @@ impl<F: FrontEnd> AttachedVolumes<F> {
                     TraceEvent::DropRs { .. } | TraceEvent::DropCatchUp { .. }
                 ) {
                     self.notices.push(Notice::ResilverAborted(*volume));
+                }
+                if matches!(what, TraceEvent::ReadyToExit { .. }) {
+                    self.notify(*volume, HostEvent::ReadyToExit);
                 }
                 self.notify_status(*volume);
             }

@@ -17,7 +17,9 @@ mod core;
 mod front_end;
 mod gate;
 
-pub use self::core::{Effect, Event, Host, Request, TakeoverState, VolumeEvent, trusted};
+pub use self::core::{
+    Effect, Event, Host, Request, STOP_TIMEOUT_MS, TakeoverState, VolumeEvent, trusted,
+};
 pub use attached::{AttachedVolumes, Notice};
 pub use front_end::{DeviceEvent, FrontEnd};
 pub use gate::{DeviceOp, Gate};

@@ -139,6 +139,23 @@ restart_loses_no_write() {
     detach renamed
 }
 
+# A clientd that is stopped flushes and clears the write-intent bits, so the next one compares no region.
+planned_restart_compares_nothing() {
+    local first_line
+    new_volume planned 16MiB > /dev/null
+    qemu_start planned
+    qemu_do write -P 1 0 9M
+    dev stop clientd
+    first_line=$(($(wc -l < "$cluster/clientd.log") + 1))
+    dev start clientd
+    qemu_do read -P 1 0 9M
+    tail -n +$first_line "$cluster/clientd.log" > "$work/restart.log"
+    grep -q 'Establish { regions: 0 }' "$work/restart.log" || fail "no attach is logged"
+    ! grep 'Establish { regions: [1-9]' "$work/restart.log" || fail "regions were compared after a planned stop"
+    qemu_kill
+    detach planned
+}
+
 lost_writes_close_the_export() {
     local uri daemon
     uri=$(new_volume lost 16MiB)
@@ -218,7 +235,7 @@ reactors_share_the_volumes() {
 }
 
 cases=(reactors_share_the_volumes copies holes_read_as_zeroes small_sectors restart_loses_no_write
-    lost_writes_close_the_export tcp_and_malformed_input views_and_growth)
+    planned_restart_compares_nothing lost_writes_close_the_export tcp_and_malformed_input views_and_growth)
 [ $# = 0 ] || cases=("$@")
 start_cluster 1GiB
 # clientd has two reactors. This volume takes the first, so that connections to the next volume are handed over.

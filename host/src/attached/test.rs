@@ -210,4 +210,5 @@ fn a_failed_attach_releases_its_reservation_and_keeps_a_leftover_device() {
         assert_eq!(fixture.calls(), [Call::Reserve, released]);
     }
     assert_eq!(fixture.ask(Request::Detach), [], "it is not attached");
+    assert_eq!(fixture.ask(Request::PrepareExit), [HostEvent::ReadyToExit]);
 }

@@ -12,6 +12,8 @@ pub enum Event {
     Desired(Vec<DesiredAttachment>),
     /// The time that [`crate::Host::next_due`] returned has come.
     Due,
+    /// The operator has asked the process to stop. Ends in [`Effect::Exit`]. A repeated request is ignored.
+    Stop,
     Volume(VolumeId, VolumeEvent),
 }
 
@@ -39,6 +41,8 @@ pub enum VolumeEvent {
     DetachRefused(String),
     /// The volume is detached. Answers [`Request::Detach`].
     Detached,
+    /// The volume has cleared its write-intent bits, or cannot clear them now. Answers [`Request::PrepareExit`].
+    ReadyToExit,
     /// The volume has grown, but its device could not be resized.
     NotGrown(String),
     /// The device returns errors from now on.
@@ -63,6 +67,9 @@ pub enum Effect {
     /// Send a request to the volume's front end, on the reactor that [`crate::Host::reactor_of`] returns after this
     /// step.
     Request(VolumeId, Request),
+    /// Exit, and leave the devices and attachments to the next process. `timed_out` lists the volumes that were not
+    /// ready in time.
+    Exit { timed_out: Vec<VolumeId> },
 }
 
 /// A request to a front end.
@@ -75,6 +82,9 @@ pub enum Request {
     /// [`VolumeEvent::DetachRefused`]. If the volume is still attaching, it ends as [`Self::Attach`] does. The request
     /// may be repeated before it ends.
     Detach,
+    /// Hold back new IO requests and clear the write-intent bits, so that the next process has no region to compare.
+    /// Ends in [`VolumeEvent::ReadyToExit`].
+    PrepareExit,
     /// The head and the snapshots, as currently recorded by metad.
     Generations(VolumeGenerations),
     Grow(u64),

@@ -3,6 +3,7 @@
 
 use super::event::{Effect, Event, Request, VolumeEvent};
 use super::placement;
+use super::planned_stop::PlannedStop;
 use super::volume_state::{Attachment, Stage, VolumeState};
 use control_api::{VolumeHealth, VolumeReport};
 use control_state::DesiredAttachment;
@@ -19,6 +20,7 @@ pub struct Host {
     volumes: BTreeMap<VolumeId, VolumeState>,
     /// Volumes that may have a device of an earlier process. The list is kept until metad has sent the desired state.
     leftovers: Vec<VolumeId>,
+    stop: Option<PlannedStop>,
 }
 
 impl Default for Host {
@@ -37,6 +39,7 @@ impl Host {
             desired: BTreeMap::new(),
             volumes: BTreeMap::new(),
             leftovers,
+            stop: None,
         }
     }
 
@@ -45,13 +48,24 @@ impl Host {
         match event {
             Event::Desired(desired) => self.on_desired(desired, out),
             Event::Due => self.on_due(now, out),
+            Event::Stop => self.on_stop(now, out),
+            Event::Volume(volume, VolumeEvent::ReadyToExit) => {
+                if let Some(stop) = &mut self.stop {
+                    stop.on_ready(volume);
+                }
+            }
             Event::Volume(volume, event) => self.on_volume(now, volume, event, out),
+        }
+        if let Some(stop) = &mut self.stop {
+            stop.advance(now, out);
         }
     }
 
     /// Returns when the caller must next deliver [`Event::Due`].
     pub fn next_due(&self) -> Option<Moment> {
-        self.volumes.values().filter_map(|state| state.due).min()
+        let retries = self.volumes.values().filter_map(|state| state.due);
+        let stop = self.stop.as_ref().and_then(PlannedStop::deadline);
+        retries.chain(stop).min()
     }
 
     pub fn reports(&self) -> Vec<VolumeReport> {
@@ -108,6 +122,19 @@ impl Host {
     fn has_ended(&self, volume: VolumeId, epoch: Epoch) -> bool {
         let desired = self.desired.get(&volume);
         desired.is_none_or(|d| d.has_ended(epoch))
+    }
+
+    /// Asks every attached volume to prepare for the exit. All other work continues until the process exits.
+    fn on_stop(&mut self, now: Moment, out: &mut Vec<Effect>) {
+        if self.stop.is_some() {
+            return;
+        }
+        let volumes = self.volumes.keys().copied();
+        let attached: BTreeSet<_> = volumes.filter(|v| self.attached(*v).is_some()).collect();
+        for volume in &attached {
+            out.push(Effect::Request(*volume, Request::PrepareExit));
+        }
+        self.stop = Some(PlannedStop::new(now, attached));
     }
 
     fn on_desired(&mut self, desired: Vec<DesiredAttachment>, out: &mut Vec<Effect>) {
@@ -341,6 +368,7 @@ impl Host {
             VolumeEvent::NotGranted(reason) | VolumeEvent::AttachFailed(reason) => {
                 self.on_not_attached(now, volume, reason, out);
             }
+            VolumeEvent::ReadyToExit => unreachable!("handled by `step`"),
             VolumeEvent::Released => self.on_released(now, volume, out),
             VolumeEvent::Cleared(result) => self.on_cleared(now, volume, result, out),
             VolumeEvent::Live(device) => state.on_live(device),

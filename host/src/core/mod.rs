@@ -5,6 +5,7 @@ pub(crate) mod block_locks;
 mod event;
 mod host;
 mod placement;
+mod planned_stop;
 pub(crate) mod sectors;
 mod takeover;
 #[cfg(test)]
@@ -13,4 +14,5 @@ mod volume_state;
 
 pub use event::{Effect, Event, Request, VolumeEvent};
 pub use host::Host;
+pub use planned_stop::STOP_TIMEOUT_MS;
 pub use takeover::{TakeoverState, trusted};

@@ -13,6 +13,7 @@ use shardmap::units::{Epoch, MembershipSeq, Moment, Nsid, ServerId, StoreId, Vol
 use std::num::NonZeroUsize;
 
 mod placement;
+mod planned_stop;
 
 const VOLUME: VolumeId = VolumeId([7; 16]);
 const EPOCH: Epoch = Epoch(1);

@@ -134,6 +134,9 @@ rare! {
     StuckWhenEnded = "clientd restarted because its force-detached volume was stuck", false;
     /// A clientd was killed while it served the volume.
     ClientKilled = "client killed", true;
+    /// A clientd that was asked to stop left no write-intent bits for its successor.
+    StopCleared = "planned stop of a client cleared all write-intent bits", true;
+    StopTimedOut = "planned stop of a client timed out", false;
     DeviceTakenOver = "device taken over from a killed client", true;
     /// A request that the killed clientd had not answered was reissued.
     Reissued = "request of a killed client reissued", true;

@@ -16,6 +16,7 @@ mod health;
 mod host;
 mod host_control;
 mod host_reactors;
+mod host_stop;
 mod inbox;
 mod leader;
 mod log_cost;
@@ -498,6 +499,7 @@ impl Sim {
             | Task::Due(party, boot_id)
             | Task::Replicas(party, boot_id)
             | Task::Reissue(party, boot_id)
+            | Task::Exit(party, boot_id)
             | Task::Reattach(party, boot_id) => {
                 let up = match party {
                     Party::Server(index) => self.servers[index].is_up(),
@@ -552,6 +554,7 @@ impl Sim {
             (Task::Due(..), Party::Host(index)) => self.on_host_due(index),
             (Task::Due(..), Party::Server(index)) => self.on_server_due(index),
             (Task::Reattach(..), Party::Host(index)) => self.on_reattach(index),
+            (Task::Exit(..), Party::Host(index)) => self.on_host_exit(index),
             (Task::Reissue(..), Party::Host(index)) => self.reissue(index),
             (task, party) => unreachable!("{task:?} for {party:?}"),
         }
@@ -569,6 +572,7 @@ impl Sim {
             | Task::Work(party, _)
             | Task::Due(party, _)
             | Task::Reissue(party, _)
+            | Task::Exit(party, _)
             | Task::Reattach(party, _) => *party,
             Task::RequestArrives(..)
             | Task::Boot(_)

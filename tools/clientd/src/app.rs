@@ -97,7 +97,7 @@ impl App for Clientd {
         self.flush(io);
     }
 
-    /// Always returns false. The process exits without draining, so that the devices stay for the next clientd.
+    /// Always returns false. The process exits without detaching, so that the devices stay for the next clientd.
     fn is_finished(&self) -> bool {
         false
     }

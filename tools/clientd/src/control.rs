@@ -24,7 +24,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroUsize;
 use std::path::PathBuf;
 use std::time::Duration;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 use uuid::Uuid;
 use volume::MetadAnswer;
@@ -55,6 +55,8 @@ pub(crate) struct Control {
     recreating: BTreeSet<VolumeId>,
     /// The state that is published to other programs on this host.
     published: watch::Sender<HostState>,
+    /// The state machine has decided that the process exits.
+    is_exiting: bool,
 }
 
 impl Control {
@@ -98,20 +100,25 @@ impl Control {
             desired: Vec::new(),
             recreating: BTreeSet::new(),
             published: watch::Sender::default(),
+            is_exiting: false,
         })
     }
 
-    /// Runs until the reactors are gone. Returns an error if retrying cannot help, such as when metad refuses the host.
-    pub(crate) async fn run(mut self) -> Result<()> {
+    /// Runs until a stop that is requested through `stop` has finished, or the reactors are gone. Returns an error if
+    /// retrying cannot help, such as when metad refuses the host.
+    pub(crate) async fn run(mut self, mut stop: oneshot::Receiver<()>) -> Result<()> {
         service::notify_ready("waiting for metad");
-        let (id, cluster) = self.register().await?;
+        let (id, cluster) = tokio::select! {
+            registered = self.register() => registered?,
+            _ = &mut stop => return Ok(()), // no volume is attached yet
+        };
         service::notify_status("registered");
         let mut recreate_requests = self.serve_local_socket(cluster)?;
         let reporter = self.client.reporter(Reporter::Host(id));
         let client = self.client.clone();
         let watch = client.watch_attachments(id, 0);
         tokio::pin!(watch);
-        loop {
+        while !self.is_exiting {
             let due = self.host.next_due();
             let event = tokio::select! {
                 update = &mut watch => {
@@ -131,6 +138,7 @@ impl Control {
                 },
                 Some((volume, event)) = self.answers_in.recv() => Some(Event::Volume(volume, event)),
                 () = sleep_until(self.started, due) => Some(Event::Due),
+                _ = &mut stop, if !stop.is_terminated() => Some(Event::Stop),
             };
             if let Some(event) = event {
                 self.step(id, event).await;
@@ -141,6 +149,7 @@ impl Control {
             self.report(&reporter);
             self.publish();
         }
+        Ok(())
     }
 
     /// Serves the local socket for other programs on this host. Returns the channel of their requests to recreate
@@ -237,6 +246,15 @@ impl Control {
                 Effect::Release(volume, epoch) => self.release(volume, epoch),
                 Effect::Clear(volume) => self.clear(volume),
                 Effect::Request(volume, request) => self.request(volume, request).await,
+                Effect::Exit { timed_out } => {
+                    for volume in timed_out {
+                        tracing::warn!(
+                            %volume,
+                            "the stop timed out; the next clientd compares the remaining regions"
+                        );
+                    }
+                    self.is_exiting = true;
+                }
             }
         }
     }
@@ -262,7 +280,7 @@ impl Control {
                 let wanted = wanted_of(desired);
                 self.numbers.retain(|volume| wanted.contains(&volume))
             }
-            Event::Volume(..) | Event::Due => false,
+            Event::Volume(..) | Event::Due | Event::Stop => false,
         };
         if changed {
             self.number_writer.save(&self.numbers);
@@ -447,6 +465,7 @@ fn log(volume: VolumeId, event: &VolumeEvent) {
         | VolumeEvent::DeviceLost(_)
         | VolumeEvent::NoDevice(_)
         | VolumeEvent::Detached
+        | VolumeEvent::ReadyToExit
         | VolumeEvent::NotGrown(_)
         | VolumeEvent::Failed(_)
         | VolumeEvent::Status { .. } => {}

@@ -32,7 +32,8 @@ use daemon::{Cli, service};
 use std::path::Path;
 use std::process::ExitCode;
 use std::thread;
-use tokio::sync::mpsc;
+use std::time::Duration;
+use tokio::sync::{mpsc, oneshot};
 use uuid::Uuid;
 
 pub(crate) fn host_nqn(host: Uuid) -> String {
@@ -102,7 +103,7 @@ fn serve(config: ClientdConfig) -> Result<()> {
         .name("control".to_owned())
         .spawn(move || {
             let ended = run_control(config, identity, numbers, reactors, from_reactors);
-            // The process exits without draining its sessions and devices, so that the next clientd can take the
+            // The process exits without closing its sessions and devices, so that the next clientd can take the
             // devices over.
             match ended {
                 Ok(()) => std::process::exit(0),
@@ -152,16 +153,29 @@ fn run_control(
                 None => std::future::pending().await,
             }
         };
+        let (stop, stop_requested) = oneshot::channel();
         tokio::select! {
-            ended = control.run() => ended,
+            ended = control.run(stop_requested) => ended,
             ended = scraped => ended,
-            signal = service::stop_requested() => {
-                tracing::info!(signal = signal?, "leaving the devices to the next clientd");
-                service::notify_stopping();
-                Ok(())
-            }
+            ended = handle_signals(stop) => ended,
         }
     })
+}
+
+/// Requests a planned stop at the first signal. Returns when the process must exit without waiting for that stop.
+async fn handle_signals(stop: oneshot::Sender<()>) -> Result<()> {
+    let signal = service::stop_requested().await?;
+    tracing::info!(signal, "leaving the devices to the next clientd");
+    service::notify_stopping();
+    stop.send(())
+        .map_err(|()| anyhow::anyhow!("the control loop has ended"))?;
+    // The control loop applies the timeout itself, unless it is blocked on the full mailbox of a reactor.
+    let limit = Duration::from_millis(host::STOP_TIMEOUT_MS) + Duration::from_secs(1);
+    match tokio::time::timeout(limit, service::stop_requested()).await {
+        Ok(signal) => tracing::warn!(signal = signal?, "second signal; exiting at once"),
+        Err(_) => tracing::warn!("the stop timed out, because a reactor does not respond"),
+    }
+    Ok(())
 }
 
 #[cfg(test)]

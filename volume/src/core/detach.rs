@@ -45,6 +45,7 @@ impl Replicator {
             Phase::Attaching => self.fail_attach(AttachFault::Detached, step),
             Phase::Detaching | Phase::Ended => {}
             Phase::Serving => {
+                self.cancel_planned_stop(step);
                 self.phase = Phase::Detaching;
                 step.wake_waiting = true;
                 self.abort_clearing(step);

@@ -230,6 +230,9 @@ pub enum Event {
     /// Releases the volume at once, as a crash would. Outstanding writes may or may not have been applied, and the
     /// write-intent bits cover their regions.
     Abandon,
+    /// The process is about to exit. Holds back new requests and clears the write-intent bits, if that is allowed now.
+    /// Ends in [`TraceEvent::ReadyToExit`]. It is ignored while requests are already being held back.
+    PrepareExit,
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -482,6 +485,11 @@ pub enum TraceEvent {
     Resilvered(Resilvered),
     /// Write-intent bits were cleared on all stores. Model: `Stable`.
     Stable,
+    /// The process may exit. Answers [`Event::PrepareExit`]. Unless the write-intent bits were `cleared`, the next
+    /// client compares their regions.
+    ReadyToExit {
+        cleared: bool,
+    },
     /// New writes are tagged with this generation, because every required store has begun it.
     HeadBegun {
         head: Generation,

@@ -202,6 +202,7 @@ impl Replicator {
             _ if self.phase != Phase::Serving => {
                 return step.complete(op, Err(HostFault::NotAttached));
             }
+            _ if self.planned_stop.is_active() => return self.planned_stop.hold(op, what),
             HostOpKind::Flush => {
                 return self.start_flush(FlushFor::Host(op), self.write_set(), false, step);
             }
@@ -407,13 +408,13 @@ impl Replicator {
         let took_ns = step.now.since_ns(began);
         let resilver = self.resilver.iter_mut().map(|r| &mut r.throttle);
         let catch_up = self.catch_up.iter_mut().map(|c| &mut c.throttle);
-        let mut copies = self.phase == Phase::Detaching;
+        let mut copies = self.phase == Phase::Detaching || self.planned_stop.is_active();
         for throttle in resilver.chain(catch_up) {
             step.wake_waiting |= throttle.rate.on_host_done(step.now, took_ns);
             copies = true;
         }
         if copies && !self.is_host_busy() {
-            step.wake_waiting = true; // a detach can continue, and copies can speed up
+            step.wake_waiting = true; // a detach or a planned stop can continue, and copies can speed up
         }
     }
 
@@ -424,6 +425,7 @@ impl Replicator {
             step.complete(*op, Err(HostFault::Failed));
         }
         self.flushes.fail_all(step);
+        self.planned_stop.fail_all(step);
         self.copies.drop_all(step);
         let all = self.layout.occupied().iter();
         all.for_each(|at| self.replicas[at].flushes.forget_waiters());

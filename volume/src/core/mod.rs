@@ -30,6 +30,7 @@ mod layout;
 mod membership;
 mod missed_blocks;
 mod phase;
+mod planned_stop;
 mod purpose;
 mod range_lock;
 mod repair;
@@ -74,6 +75,7 @@ pub struct Replicator {
     membership: membership::Membership,
     attach: attach::Attach,
     detach: detach::Detach,
+    planned_stop: planned_stop::PlannedStop,
     host: host_io::HostIo,
     /// Orders overlapping host requests and copies.
     lock: range_lock::RangeLock,

@@ -7,8 +7,8 @@ use super::replicas::{Outstanding, Replicas};
 use super::{
     Answer, CatchUpStep, CommandId, Config, CopyFor, Event, Fault, Grant, Members, Outbox, Phase,
     Position, Purpose, Replicator, ResilverStep, SessionStep, Step, StoreState, Timer, TraceEvent,
-    attach, detach, flush, host_io, layout, membership, repair, replica_slots, snapshots,
-    write_intent,
+    attach, detach, flush, host_io, layout, membership, planned_stop, repair, replica_slots,
+    snapshots, write_intent,
 };
 use shardmap::canary::{Mechanism, enabled};
 use shardmap::generations::VolumeGenerations;
@@ -57,6 +57,7 @@ impl Replicator {
             membership,
             attach: attach::Attach::new(grant.takeover.is_some()),
             detach: detach::Detach::default(),
+            planned_stop: planned_stop::PlannedStop::default(),
             host: host_io::HostIo::default(),
             lock: RangeLock::default(),
             flushes: flush::Flushes::default(),
@@ -122,6 +123,7 @@ impl Replicator {
             }
             Event::Detach => self.on_detach(step),
             Event::Abandon => self.on_abandon(step),
+            Event::PrepareExit => self.on_prepare_exit(step),
         }
     }
 
@@ -166,6 +168,7 @@ impl Replicator {
         self.advance_repairs(step);
         self.save_takeover_state(step);
         self.advance_detach(step);
+        self.advance_planned_stop(step);
     }
 
     fn on_done(&mut self, id: CommandId, result: Result<Answer, Fault>, step: &mut Step) {

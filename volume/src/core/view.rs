@@ -124,7 +124,7 @@ impl View {
     pub fn step(&mut self, now: Moment, event: Event, out: &mut Outbox) {
         let step = &mut Step::new(now, out);
         // A request that comes after the end must still fail: the shell waits for its buffer.
-        if self.phase == Phase::Ended && !matches!(event, Event::Host { .. }) {
+        if self.phase == Phase::Ended && !matches!(event, Event::Host { .. } | Event::PrepareExit) {
             return; // late answers to commands that were in flight
         }
         match event {
@@ -140,6 +140,7 @@ impl View {
             Event::Host { op, what } => self.on_host(op, what, step),
             Event::Timer(_) => self.on_timer(step),
             Event::Detach | Event::Abandon => return self.end(step),
+            Event::PrepareExit => return step.trace(TraceEvent::ReadyToExit { cleared: true }),
             Event::ReplicaSlots { map, .. } => self.on_replica_slots(&map, step),
             Event::Metad { .. } | Event::Generations(_) | Event::Grown { .. } => {
                 unreachable!("a view receives no updates from metad")

@@ -79,6 +79,11 @@ impl Marks {
         self.pass.is_some()
     }
 
+    /// Returns whether the periodic passes have cleared the bits of all writes.
+    pub(super) fn is_idle(&self) -> bool {
+        self.period_ms > 0 && self.rounds_left == 0 && self.estimate == 0
+    }
+
     /// Returns whether the current pass waits for the write with this start number.
     pub(super) fn waits_for(&self, start_no: u64) -> bool {
         let pass = self.pass.as_ref();
@@ -161,9 +166,11 @@ impl Replicator {
             && self.replicas.evicted(stores).is_empty()
     }
 
-    /// Returns whether every bit should be cleared, because the volume is being detached or is idle.
+    /// Returns whether every bit should be cleared, because the volume is being detached, is stopping or is idle.
     fn clears_all_marks(&self) -> bool {
-        self.phase == Phase::Detaching || self.marks.rounds_left == 0
+        self.phase == Phase::Detaching
+            || self.planned_stop.is_active()
+            || self.marks.rounds_left == 0
     }
 
     pub(super) fn clear_marks(&mut self, step: &mut Step) {
@@ -260,6 +267,7 @@ impl Replicator {
         self.marks.pass = None;
         self.marks.estimate = left.max(self.marks.recent.len_regions());
         step.wake_waiting = true;
+        self.planned_stop.on_pass_completed(left);
         step.trace(TraceEvent::Stable);
         // A store limits the time that it spends on one command. If no later pass is due, continue while that helps.
         let is_unfinished = left > 0 && left_before.is_none_or(|before| left < before);

@@ -403,6 +403,16 @@ impl Volumes {
         true
     }
 
+    /// Prepares a volume for a planned exit of the process: holds back new requests and clears the write-intent bits.
+    /// The result is [`crate::TraceEvent::ReadyToExit`]. Returns false for an unknown volume.
+    pub fn prepare_exit(&mut self, io: &mut dyn Driver, volume: VolumeId) -> bool {
+        let Some(slot) = self.by_id.get(&volume).copied() else {
+            return false;
+        };
+        self.step(io, slot, Event::PrepareExit);
+        true
+    }
+
     /// Handles a completion of the shell or of its initiator, and appends the resulting events to `out`.
     pub fn on_completion(
         &mut self,

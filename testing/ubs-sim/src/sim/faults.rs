@@ -271,6 +271,9 @@ impl Sim {
         };
         if self.hosts[index].is_up() {
             let power = self.fault_prng.chance(1, 3);
+            if !power && self.is_stop_planned(index) {
+                return self.stop_host(index);
+            }
             self.log_fault(format_args!("host {index}: killed, power {power}"));
             self.crash_host(index, power);
             let after = self.duration_ns(10);

@@ -182,6 +182,7 @@ pub(crate) fn critical_moment_of(what: TraceEvent) -> Option<CriticalMoment> {
         | TraceEvent::Sent(_)
         | TraceEvent::Answered(_)
         | TraceEvent::Reconciled
+        | TraceEvent::ReadyToExit { .. }
         | TraceEvent::DropRs { .. }
         | TraceEvent::Resilvered(_) => None,
     }
@@ -707,6 +708,7 @@ impl Sim {
                 rare.note(Rare::Resilvered);
             }
             TraceEvent::Stable => rare.note(Rare::MarksCleared),
+            TraceEvent::ReadyToExit { cleared } => rare.add(Rare::StopCleared, cleared.into()),
             TraceEvent::Lost { .. } => rare.note(Rare::LostCopied),
             TraceEvent::Open { .. }
             | TraceEvent::ConnBreak { .. }

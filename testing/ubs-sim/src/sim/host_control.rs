@@ -24,7 +24,7 @@ impl Sim {
         self.step_host(index, Event::Volume(volume, event));
     }
 
-    fn step_host(&mut self, index: usize, event: Event) {
+    pub(crate) fn step_host(&mut self, index: usize, event: Event) {
         let mut events = VecDeque::from([event]);
         while let Some(event) = events.pop_front() {
             let now = Moment(self.world.now_ns());
@@ -129,6 +129,7 @@ impl Sim {
                 return Some(Event::Volume(volume, VolumeEvent::Cleared(Ok(()))));
             }
             Effect::Request(volume, request) => self.run_volume_request(index, volume, request),
+            Effect::Exit { timed_out } => self.schedule_host_exit(index, &timed_out),
         }
         None
     }
@@ -142,7 +143,7 @@ impl Sim {
             (Request::Detach, VOLUME) => self.on_detach_requested(index),
             (Request::Grow(size_blocks), _) => self.on_neighbour_grown(volume, *size_blocks),
             (Request::Slices(_), _) => self.rare.note(Rare::SlicesMoved),
-            (Request::Detach | Request::Generations(_), _) => {}
+            (Request::Detach | Request::PrepareExit | Request::Generations(_), _) => {}
         }
         let attaches = matches!(&request, Request::Attach(_));
         self.submit_to_client(index, volume, request, takeover);

@@ -217,6 +217,7 @@ impl Sim {
             | TraceEvent::Verify { .. }
             | TraceEvent::Slow { .. }
             | TraceEvent::Repaired { .. }
+            | TraceEvent::ReadyToExit { .. }
             | TraceEvent::Lost { .. }
             | TraceEvent::Stamp { .. }
             | TraceEvent::Establish { .. }

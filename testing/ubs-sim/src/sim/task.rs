@@ -27,6 +27,8 @@ pub(crate) enum Task {
     /// The deadline of a control thread's state machine is reached.
     Due(Party, u32),
     Reattach(Party, u32),
+    /// clientd exits at the end of a planned stop.
+    Exit(Party, u32),
     /// The kernel reissues the requests that a killed clientd had not answered.
     Reissue(Party, u32),
     /// The deadline of a storaged's offline resilver scheduler is reached.

@@ -13,6 +13,7 @@ mod liveness;
 mod long_copies;
 mod offline_resilver;
 mod oracle;
+mod planned_stop;
 mod read_repair;
 mod recovery;
 mod replica_moves;

@@ -1,8 +1,9 @@
 //! Tests that the write-intent bits of a large volume follow its working set, by counting the writes that need a new
 //! bit.
 
+use super::planned_stop::results;
 use super::script::{MS, Script, done, grant, sends, write};
-use crate::core::{Answer, Command, Config, Effect, Event, Timer};
+use crate::core::{Answer, Command, Config, Effect, Event, Timer, TraceEvent};
 use shardmap::units::{REGION_BYTES, WriteTick};
 use std::collections::{BTreeMap, VecDeque};
 
@@ -203,4 +204,27 @@ fn after_a_crash_regions_are_compared_in_the_order_in_which_the_host_asked_for_t
     let mut completed = script.serve(comparing);
     completed.retain(|effect| matches!(effect, Effect::Complete { .. }));
     assert_eq!(completed, [done(5), done(3), done(7)]);
+}
+
+#[test]
+fn the_attach_after_a_planned_stop_compares_no_region() {
+    for (is_planned, regions) in [(false, 1000), (true, 0)] {
+        let mut volume = Volume::new(Config::default());
+        volume.clears_max = 100;
+        volume.write(0..1000);
+        if is_planned {
+            let ticks = volume.script.step(Event::PrepareExit);
+            assert_eq!(volume.script.host(2000, write(0, false)), []);
+            assert_eq!(volume.serve(ticks), []);
+            assert_eq!(volume.script.host(2001, write(0, false)), []);
+            assert_eq!(results(&volume.script), [true]);
+        }
+        let mut takeover = grant(1, REGIONS);
+        takeover.takeover = Some(volume.script.takeover_state.clone());
+        let mut next = Script::with(Config::default(), takeover);
+        next.stores[0].marks = volume.marks.keys().copied().collect();
+        next.step(Event::Start);
+        assert!(next.open(0).contains(&Effect::Attached));
+        assert!(next.traced.contains(&TraceEvent::Establish { regions }));
+    }
 }

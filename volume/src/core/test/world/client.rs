@@ -222,6 +222,7 @@ impl World {
             | TraceEvent::Open { .. }
             | TraceEvent::ConnBreak { .. }
             | TraceEvent::ViewSource { .. }
+            | TraceEvent::ReadyToExit { .. }
             | TraceEvent::Join { .. }
             | TraceEvent::Learn { .. }
             | TraceEvent::Stamp { .. }

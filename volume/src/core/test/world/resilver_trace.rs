@@ -222,6 +222,7 @@ impl World {
             | TraceEvent::Verify { .. }
             | TraceEvent::Slow { .. }
             | TraceEvent::Repaired { .. }
+            | TraceEvent::ReadyToExit { .. }
             | TraceEvent::Lost { .. }
             | TraceEvent::HeadBegun { .. }
             | TraceEvent::SnapshotDurable { .. }

@@ -256,6 +256,7 @@ impl World {
             | TraceEvent::Suspect { .. }
             | TraceEvent::Planned { .. }
             | TraceEvent::Stable
+            | TraceEvent::ReadyToExit { .. }
             | TraceEvent::Stamp { .. }
             | TraceEvent::RsFlush { .. }
             | TraceEvent::Verify { .. }
