@@ -1,9 +1,9 @@
 //! Benchmark T18: writes to blocks that were never written, compared with overwrites. A first write also allocates
 //! space and changes the extent map.
 
-use super::Plan;
 use super::cluster::{Cluster, REPLICAS, SERVERS};
 use super::paired::{self, Side};
+use super::plan::Plan;
 use super::prerequisites::{require_disk, require_space};
 use super::report::{Budget, Row, iops_row};
 use anyhow::Result;

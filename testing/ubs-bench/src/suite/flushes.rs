@@ -1,10 +1,10 @@
 //! Benchmark T17: a write and a flush at a time on a disk, which is how a database commits. The baseline is fio on
 //! three plain files on the same disk.
 
-use super::Plan;
 use super::cluster::{Cluster, REPLICAS, SERVERS};
 use super::fio;
 use super::paired::{self, Side};
+use super::plan::Plan;
 use super::prerequisites::{require_disk, require_program};
 use super::replication::load;
 use super::report::{Budget, Row, iops_row};

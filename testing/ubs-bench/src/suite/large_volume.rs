@@ -1,9 +1,9 @@
 //! Benchmark T16: random overwrites of a 512 GiB volume, compared with the same number of blocks in a 1 GiB volume.
 
-use super::Plan;
 use super::cluster::{Cluster, REPLICAS};
 use super::native::compared;
 use super::paired::{self, Side};
+use super::plan::Plan;
 use super::prerequisites::{memory_bytes, require_space};
 use super::replication::load;
 use super::report::{Budget, Figures, Row};

@@ -15,6 +15,7 @@ mod large_volume;
 mod native;
 mod nbd;
 mod paired;
+mod plan;
 mod prerequisites;
 mod progress;
 mod reactors;
@@ -28,7 +29,8 @@ mod store;
 use anyhow::{Context, Result, ensure};
 pub(crate) use backups::{BucketOptions, run as run_bucket};
 use child::Sampling;
-use clap::Args;
+use plan::Plan;
+pub(crate) use plan::SuiteOptions;
 use progress::progress;
 use report::Budget;
 pub(crate) use scale::{MockDaemonOptions, ScaleOptions, run as run_scale, run_mock_daemons};
@@ -36,77 +38,6 @@ use serde_json::{Value, json};
 use spdk::Spdk;
 use std::path::{Path, PathBuf};
 pub(crate) use store::{OpenOptions, StoreOptions, open as open_store, run as run_store};
-
-/// The keys of all benchmarks of the suite.
-const KEYS: [&str; 21] = [
-    "T1", "T2", "T3", "T4", "T5", "T6", "T7", "T8", "T9", "T10", "T11", "T12", "T13", "T14", "T15",
-    "T16", "T17", "T18", "T19", "T20", "T21",
-];
-
-/// The options of `ubs-bench suite`.
-#[derive(Clone, Debug, Args)]
-pub(crate) struct SuiteOptions {
-    /// Take one short pair of samples per case, on less data
-    #[arg(long)]
-    quick: bool,
-    /// Write the report to this file
-    #[arg(long, default_value = "target/bench/report.json")]
-    output: PathBuf,
-    /// Skip the benchmarks that need a VM
-    #[arg(long)]
-    no_vm: bool,
-    /// Run only these benchmarks
-    #[arg(long, value_name = "KEY", value_delimiter = ',', value_parser = KEYS)]
-    only: Vec<String>,
-    /// In T1, T2, T3 and T6, run only the cases whose names contain this text
-    #[arg(long, value_name = "TEXT")]
-    case: Option<String>,
-    /// Put the files of the benchmarks that need a disk in this directory [default: the directory of the report]
-    #[arg(long, value_name = "DIR")]
-    disk: Option<PathBuf>,
-    /// Put temporary files in this directory. It should be in memory, so that no disk affects the results
-    #[arg(long, default_value = "/dev/shm")]
-    scratch: PathBuf,
-}
-
-/// What a run of the suite measures, and where.
-struct Plan {
-    options: SuiteOptions,
-    sampling: Sampling,
-    /// Directories for temporary files: one in memory, and one on a disk.
-    scratch: PathBuf,
-    disk: PathBuf,
-    spdk: Option<Spdk>,
-}
-
-impl Plan {
-    fn wants(&self, key: &str) -> bool {
-        let only = &self.options.only;
-        only.is_empty() || only.iter().any(|wanted| wanted == key)
-    }
-
-    fn wants_any(&self, keys: &[&str]) -> bool {
-        keys.iter().any(|key| self.wants(key))
-    }
-
-    fn wants_case(&self, name: &str) -> bool {
-        let case = self.options.case.as_ref();
-        case.is_none_or(|text| name.contains(text))
-    }
-
-    /// Returns the first value in a quick run, and the second otherwise.
-    fn quick_or<T>(&self, quick: T, full: T) -> T {
-        if self.options.quick { quick } else { full }
-    }
-
-    /// Returns the sampling for a benchmark whose samples last `runtime` seconds in a full run.
-    fn sampling_of(&self, runtime: f64) -> Sampling {
-        Sampling {
-            runtime: self.quick_or(1.0, runtime),
-            ..self.sampling
-        }
-    }
-}
 
 /// A directory that is deleted on drop.
 struct Scratch(PathBuf);

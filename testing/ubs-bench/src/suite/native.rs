@@ -1,9 +1,9 @@
 //! The benchmarks that run on any machine: our NVMe/TCP target and initiator over loopback, optionally compared with
 //! SPDK.
 
-use super::Plan;
 use super::child::{Sampling, Server, Workload};
 use super::paired::{self, Pairs, Side};
+use super::plan::Plan;
 use super::report::{Bound, Budget, Figures, Row, figures};
 use super::spdk::{Kind, Target};
 use crate::outcome::Outcome;

@@ -5,10 +5,11 @@
 
 use super::child::processors;
 use super::cluster::{Cluster, REPLICAS, TIMEOUT, TIMEOUT_S, ensure_replicated};
+use super::fio;
 use super::paired::{self, Side};
+use super::plan::Plan;
 use super::prerequisites::{require_program, require_space};
 use super::report::{Budget, Figures, Row, device_figures, iops_row};
-use super::{Plan, fio};
 use crate::cpu::{pinned, process_ns};
 use crate::outcome::float;
 use anyhow::{Context, Result, bail, ensure};

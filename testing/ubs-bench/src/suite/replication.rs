@@ -1,11 +1,11 @@
 //! Benchmarks T6, T9, T10 and T14: replication, resilver, snapshots and failover. They use the volume core on a local
 //! cluster, without a block device.
 
-use super::Plan;
 use super::child::{Sampling, Workload, outcome_of};
 use super::cluster::{Cluster, SERVERS};
 use super::native::{NO_SPDK, compared};
 use super::paired::{self, Pairs, Side};
+use super::plan::Plan;
 use super::report::{Bound, Budget, Figures, Row, iops_row};
 use super::spdk::{Kind, Spdk};
 use crate::outcome::{Outcome, SnapshotsOutcome};

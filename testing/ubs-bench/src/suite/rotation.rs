@@ -1,9 +1,9 @@
 //! Benchmark T19: the cost of rotating snapshots, for a full volume that receives scattered overwrites.
 
-use super::Plan;
 use super::child::Sampling;
 use super::cluster::{Cluster, REPLICAS, TIMEOUT_S};
 use super::paired::{self, Side, median};
+use super::plan::Plan;
 use super::prerequisites::require_space;
 use super::replication::load;
 use super::report::{Bound, Budget, Figures, Row};
