@@ -166,6 +166,7 @@ fn requests(effects: Vec<Effect>) -> Vec<Request> {
         other @ (Effect::RequestAttach(_)
         | Effect::Release(..)
         | Effect::Clear(_)
+        | Effect::Exit { .. }
         | Effect::Request(..)) => {
             panic!("{other:?}")
         }

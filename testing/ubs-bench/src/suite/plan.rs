@@ -38,7 +38,7 @@ pub(crate) struct SuiteOptions {
 }
 
 /// What a run of the suite measures, and where.
-pub(super) struct Plan {
+pub(crate) struct Plan {
     pub(super) options: SuiteOptions,
     pub(super) sampling: Sampling,
     /// Directories for temporary files: one in memory, and one on a disk.
