@@ -263,7 +263,14 @@ mod test {
             while begun < writes && begun < done + depth {
                 let request = request(world, false, begun % BLOCKS, 1).unwrap();
                 let at = usize::try_from(begun).unwrap() % on.len();
-                assert!(world.try_submit(on[at], begun, request));
+                // The writes accumulate on the slowest association, which may fill its queue.
+                if !world.try_submit(on[at], begun, request) {
+                    assert!(
+                        begun - done >= 127,
+                        "a queue that is not full refused a write"
+                    );
+                    break;
+                }
                 begun += 1;
             }
             world.inside.initiator.on_iteration_end(&mut world.io);
