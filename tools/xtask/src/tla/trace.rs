@@ -81,7 +81,8 @@ const SOURCES: &[Source] = &[
         module: "TraceShard",
         runs: "clusters-of-three",
         generator: TraceGenerator::simulator(&[
-            "record", "--model", "shard", "119", "502", "550", "326", "46", "283", "1", "7", "53",
+            "record", "--model", "shard", "119", "37", "58", "502", "550", "326", "46", "283", "1",
+            "7", "53",
         ]),
         writes_other_blocks: true,
         tampers: &[SHARD_TAMPERS, SHARD_CLUSTER_TAMPERS],
@@ -90,7 +91,8 @@ const SOURCES: &[Source] = &[
         module: "TraceShard",
         runs: "clusters-of-two",
         generator: TraceGenerator::simulator(&[
-            "record", "--model", "shard", "74", "48", "62", "103", "109", "28", "681", "807",
+            "record", "--model", "shard", "88", "133", "74", "48", "62", "103", "109", "28", "681",
+            "807",
         ]),
         writes_other_blocks: true,
         tampers: &[SHARD_TAMPERS, PAIR_TAMPERS, SHARD_CLUSTER_TAMPERS],
@@ -156,7 +158,7 @@ const SOURCES: &[Source] = &[
         module: "TraceResilver",
         runs: "clusters-of-three",
         generator: TraceGenerator::simulator(&[
-            "record", "46", "1", "15", "472", "498", "42", "7", "9", "20",
+            "record", "46", "1", "15", "168", "191", "303", "7", "9", "20",
         ]),
         writes_other_blocks: true,
         tampers: &[RESILVER_TAMPERS, CLUSTER_TAMPERS],
