@@ -160,6 +160,15 @@ mechanisms! {
     FailureDomains = "failure-domains";
     /// Hazard: a detached volume is reported as healthy although the server of an in-sync replica is down.
     ReplicaLiveness = "replica-liveness";
+    /// Hazard: an S3 slice offloads a deleted snapshot, whose extents the head has since overwritten in place.
+    /// Model: `FDeleted`.
+    OffloadDeleted = "offload-deleted";
+    /// Hazard: an S3 slice reads an offloaded extent that is not freed yet, and returns older data. Model: `FHide`.
+    OffloadHide = "offload-hide";
+    /// Hazard: a discard on an S3 slice leaves the data of the backup visible. Model: `FZero`.
+    OffloadZero = "offload-zero";
+    /// Hazard: a prune deletes a backup that an S3 slice reads from. Model: `FPin`.
+    OffloadPin = "offload-pin";
 }
 
 #[cfg(not(debug_assertions))]
@@ -170,17 +179,17 @@ pub const fn enabled(_mechanism: Mechanism) -> bool {
 
 #[cfg(debug_assertions)]
 thread_local! {
-    static DISABLED: std::cell::Cell<u64> = const { std::cell::Cell::new(0) };
+    static DISABLED: std::cell::Cell<Option<Mechanism>> = const { std::cell::Cell::new(None) };
 }
 
 #[cfg(debug_assertions)]
 #[inline]
 pub fn enabled(mechanism: Mechanism) -> bool {
-    DISABLED.get() & (1 << mechanism as u64) == 0
+    DISABLED.get() != Some(mechanism)
 }
 
 /// Disables one mechanism on this thread and enables all others. `None` enables all of them.
 #[cfg(debug_assertions)]
 pub fn disable(mechanism: Option<Mechanism>) {
-    DISABLED.set(mechanism.map_or(0, |m| 1 << m as u64));
+    DISABLED.set(mechanism);
 }

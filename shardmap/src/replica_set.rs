@@ -16,6 +16,14 @@ pub struct ReplicaSet(pub u8);
 impl ReplicaSet {
     /// The replica set that a volume is created with.
     pub const FIRST: Self = Self(0);
+    /// The replica set of an S3 replica, whose slices keep their older data in a bucket. It has the stride of the first
+    /// set, and no stride factor reaches its number.
+    pub const S3: Self = Self(u8::MAX);
+
+    /// Returns whether this is the replica set of an S3 replica.
+    pub const fn is_s3(self) -> bool {
+        self.0 == Self::S3.0
+    }
 
     /// Iterates in order over all replica sets whose stride is `stride_factor` times that of the first set.
     pub fn with_stride_factor(stride_factor: u8) -> impl Iterator<Item = Self> {
@@ -27,6 +35,9 @@ impl ReplicaSet {
 
     /// Returns the stride of this set as a multiple of the stride of the first set.
     pub const fn stride_factor(self) -> u8 {
+        if self.is_s3() {
+            return 1;
+        }
         self.0.saturating_sub(1) / SETS_PER_STRIDE + 1
     }
 }
@@ -54,6 +65,7 @@ mod test {
             );
             all.extend(replica_sets);
         }
+        assert!(!all.contains(&ReplicaSet::S3));
         assert!(all.is_sorted_by(|a, b| a < b));
         assert_eq!(all[..3], [ReplicaSet::FIRST, ReplicaSet(1), ReplicaSet(2)]);
     }

@@ -156,6 +156,9 @@ pub struct SliceStatus {
     pub open_id: OpenId,
     /// The size of the volume that the slice was created or grown for, in blocks. Release 0.2 and earlier report 0.
     pub size_blocks: u64,
+    /// For a slice of an S3 replica, the newest snapshot that it reads from the bucket. That snapshot and the older
+    /// ones are complete even if the slice is `incomplete`. Zero for every other slice.
+    pub offloaded: Generation,
 }
 
 /// Blocks that are present or zero, in a window of regions.

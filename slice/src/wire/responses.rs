@@ -114,7 +114,8 @@ impl Field for SliceStatus {
         self.snapshot_count.put(to);
         self.open_id.put(to);
         self.size_blocks.put(to);
-        [0; 36].put(to);
+        self.offloaded.put(to);
+        [0; 32].put(to);
     }
 
     fn take(from: &mut &[u8]) -> Result<Self, Malformed> {
@@ -134,8 +135,9 @@ impl Field for SliceStatus {
             snapshot_count: Field::take(from)?,
             open_id: Field::take(from)?,
             size_blocks: Field::take(from)?,
+            offloaded: Field::take(from)?,
         };
-        <[u8; 36]>::take(from)?;
+        <[u8; 32]>::take(from)?;
         Ok(status)
     }
 }

@@ -221,13 +221,15 @@ fn responses_encode_to_the_expected_bytes() {
         snapshot_count: 2,
         open_id: OpenId(0x0809),
         size_blocks: 0x090a,
+        offloaded: Generation(0x0b0c),
     };
     let status_bytes = "0200030000000000020100000000000003020000000000000403000000000000\
         0504000000000000050000000000000007000000000000000900000\
         0ffffffff0c0b0a0908070000020000000908000000000000"
         .to_owned()
         + "0a09000000000000"
-        + &"00".repeat(36);
+        + "0c0b0000"
+        + &"00".repeat(32);
     let regions = || [4, 70_000].map(RegionIndex).into_iter().collect();
     let regions_bytes = "3a300000020000000000000001000000180000001a00000004007011";
     let found = Presence {

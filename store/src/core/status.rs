@@ -76,6 +76,7 @@ impl SliceState {
             snapshot_count: self.snapshot_count,
             open_id: self.open_id,
             size_blocks: self.spec.size_blocks,
+            offloaded: Generation::default(),
         }
     }
 }
