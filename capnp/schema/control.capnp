@@ -191,7 +191,14 @@ struct VolumeChange {
     acceptReverted @49 :List(UInt32);  # the snapshots that a reverted replica lacks
     endRevert @50 :Void;               # that replica has reached the volume's generation
     recreateReplica :group { epoch @51 :UInt64; store @52 :UInt32; generation @53 :UInt32; }  # it lacks that snapshot
+    s3Replica @54 :Text;               # the bucket; empty: remove the S3 replica
+    s3BackedUp :group { bucket @55 :Text; backup @56 :S3Backup; }
   }
+}
+
+struct S3Backup {            # a backup that the slices of an S3 replica can read from
+  address @0 :Text;
+  generation @1 :UInt32;     # of its snapshot
 }
 
 struct SnapshotOwner {
@@ -286,6 +293,7 @@ struct NewVolume {
   openAccess @9 :Bool;
   avoid @10 :List(UInt32);
   sectorSize @11 :SectorSize; # level 13; an earlier metad ignores it, so clients check the level first
+  s3Replica @12 :Text;       # the bucket of its S3 replica; empty: none. Level 13
 }
 
 struct Command {
@@ -419,6 +427,8 @@ struct DesiredSlice {
   parentNsid @12 :UInt32;    # 0: not a clone
   parentGeneration @13 :UInt32;
   backup @14 :Text;          # the backup to fetch the first snapshot from; empty: none
+  isS3 @15 :Bool;            # it belongs to an S3 replica, and `s3` is set
+  s3 @16 :S3Backup;          # the newest backup
 }
 
 struct DesiredAttachment {
@@ -471,6 +481,19 @@ struct StoreReport {
   serial @10 :Text;          # of the disk; empty if it has none
   unknownSlices @11 :UInt32; # slices on it that metad has no record of
   unknownVolumes @12 :List(Uuid);  # the volumes of the first few
+  s3Slices @13 :List(S3SliceReport);
+  buckets @14 :List(Text);   # the names of the bucket files on its server
+}
+
+struct S3SliceReport {
+  volume @0 :Uuid;
+  nsid @1 :UInt32;
+  offloaded @2 :UInt32;      # the newest snapshot that it reads from the bucket; 0: none yet
+  localBytes @3 :UInt64;
+  changed @4 :Bool;          # something was written or zeroed after that snapshot
+  problem @5 :Text;          # "cause; remedy", or empty
+  problemSinceUnixMs @6 :UInt64;
+  damaged @7 :Bool;          # an object of a backup is lost or corrupt
 }
 
 struct HeldSlice {
@@ -689,6 +712,26 @@ struct VolumeView {
   sectorSize @38 :SectorSize;
   runs @39 :List(RunRecord);
   reverted @40 :Bool;        # its last in-sync replica was reverted to an old image
+  hasS3Replica @41 :Bool;    # `s3Replica` is set
+  s3Replica @42 :S3ReplicaView;
+}
+
+enum S3ReplicaState { waitingForBackup @0; unplaced @1; syncing @2; inSync @3; offline @4; removing @5; }
+
+struct S3ReplicaView {
+  bucket @0 :Text;
+  state @1 :S3ReplicaState;
+  gateways @2 :List(UInt32); # stores
+  localBytes @3 :UInt64;
+  reservedBytes @4 :UInt64;
+  backupUnixMs @5 :UInt64;   # when the snapshot of the newest backup was taken; 0: there is none
+  generation @6 :UInt32;     # of that snapshot
+  offloaded @7 :UInt32;      # the oldest over its slices
+  changed @8 :Bool;
+  wantsBackup @9 :Bool;
+  damaged @10 :Bool;
+  problem @11 :Text;         # "cause; remedy", or empty
+  retained @12 :List(SnapshotView);  # deleted snapshots that the stores still have
 }
 
 struct RunRecord {

@@ -204,6 +204,28 @@ impl VolumeMap {
             .shard_group(replica_set.copied().unwrap_or_default(), slot)
     }
 
+    /// Returns whether a replica slot belongs to an S3 replica.
+    pub fn is_s3_slot(&self, slot: u16) -> bool {
+        self.group_of_slot(slot).replica_set.is_s3()
+    }
+
+    /// Returns whether a store holds a slice of an S3 replica.
+    pub fn is_s3_store(&self, store: StoreId) -> bool {
+        self.slot_of(store)
+            .is_some_and(|slot| self.is_s3_slot(slot))
+    }
+
+    /// Iterates over the occupied slots of the full replicas, and their stores.
+    pub fn full_slots(&self) -> impl Iterator<Item = (u16, StoreId)> + '_ {
+        self.slots().filter(|(slot, _)| !self.is_s3_slot(*slot))
+    }
+
+    /// Iterates over the stores that hold slices of an S3 replica.
+    pub fn s3_stores(&self) -> impl Iterator<Item = StoreId> + '_ {
+        let slots = self.slots().filter(|(slot, _)| self.is_s3_slot(*slot));
+        slots.map(|(_, store)| store)
+    }
+
     /// Returns whether a shard group contains the shard.
     pub fn holds(&self, group: ShardGroup, shard: ShardIndex) -> bool {
         let shape = self.shape.of_replica_set(group.replica_set);

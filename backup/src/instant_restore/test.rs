@@ -41,6 +41,7 @@ pub(super) fn desired_slice(nsid: u32, size_blocks: u64, backup: String) -> Desi
         remove: false,
         generations: None,
         backup,
+        s3: None,
     }
 }
 

@@ -10,6 +10,7 @@ pub mod host;
 pub mod incremental_updates;
 pub mod link;
 mod question;
+mod s3_replica;
 mod upgrade;
 pub mod wall_clock;
 mod wire;
@@ -18,6 +19,7 @@ pub use question::{
     Answer, Filter, HostDesiredState, Listing, PlannedCommand, Question, Resilvers,
     ServerDesiredState, Versioned,
 };
+pub use s3_replica::{S3ReplicaState, S3ReplicaView, S3SliceReport};
 pub use upgrade::{ProgramKind, ProgramView, UpgradeView};
 
 use control_state::{
@@ -222,6 +224,9 @@ pub struct StoreReport {
     pub unknown_slices: u32,
     /// The volumes of the first few of those slices.
     pub unknown_volumes: BTreeSet<VolumeId>,
+    pub s3_slices: Vec<S3SliceReport>,
+    /// The names of the bucket files on its server. S3 replicas are preferably placed where their bucket's file is.
+    pub buckets: BTreeSet<String>,
 }
 
 /// The space that one slice uses on its store.
@@ -536,6 +541,8 @@ pub struct VolumeView {
     pub runs: Vec<RunRecord>,
     /// The last in-sync replica of some of its data was reverted to an old image, and may lack snapshots.
     pub reverted: bool,
+    #[wire(flag = has_s3_replica)]
+    pub s3_replica: Option<S3ReplicaView>,
 }
 
 /// The named schedules of the cluster. Their progress is in [`VolumeView::runs`].

@@ -264,6 +264,7 @@ impl LeaderView<'_> {
             sector_size: volume.sector_size,
             runs: volume.runs.values().cloned().collect(),
             reverted: volume.reverted,
+            s3_replica: None,
         }
     }
 

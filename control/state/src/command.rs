@@ -2,6 +2,7 @@
 
 use super::model::{AdminState, Content, Domain, HostId, Origin, Rollback, SpaceLimits};
 pub use super::model::{ClientId, EventRecord, Reply, Subject};
+use super::s3_replica::S3Backup;
 use super::schedule::{RunOutcome, Schedule, SnapshotOwner};
 use super::wire;
 use serde::{Deserialize, Serialize};
@@ -112,6 +113,9 @@ pub struct NewVolume {
     pub avoid: BTreeSet<StoreId>,
     #[serde(with = "Since::<13>")]
     pub sector_size: SectorSize,
+    /// The bucket of the volume's S3 replica, or empty if it has none.
+    #[serde(with = "Since::<13>")]
+    pub s3_replica: String,
 }
 
 impl NewVolume {
@@ -130,6 +134,7 @@ impl NewVolume {
             open_access: false,
             avoid: BTreeSet::new(),
             sector_size: SectorSize::default(),
+            s3_replica: String::new(),
         }
     }
 }
@@ -567,6 +572,13 @@ pub enum VolumeChange {
         store: StoreId,
         generation: Generation,
     },
+    /// Give the volume an S3 replica, and a backup schedule for its bucket unless there is one.
+    S3Replica {
+        /// The name of the bucket's configuration file. An empty name removes the S3 replica.
+        bucket: String,
+    },
+    /// Record a backup that the S3 replica can read from, because it lists the backups of all older snapshots.
+    S3BackedUp { bucket: String, backup: S3Backup },
 }
 
 /// The requested replication of a volume: the number of replicas, their failure domain and the stride.
@@ -748,6 +760,10 @@ pub enum VolumeEvent {
     PlacedAgain(StoreId, StoreId),
     /// The operator has accepted the data of a reverted replica.
     RevertAccepted,
+    /// The volume is to have an S3 replica in this bucket.
+    S3ReplicaAdded(String),
+    /// The operator has removed the S3 replica in this bucket.
+    S3ReplicaRemoved(String),
 }
 
 /// A stage of a rollback.

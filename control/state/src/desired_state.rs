@@ -11,6 +11,7 @@ use super::model::{
     Content, HostId, Phase, Rollback, Slice, State, Store, Volume, reader_host_nqn,
     storaged_host_nqn,
 };
+use super::s3_replica::S3Backup;
 use super::wire;
 use crate::query::joining_replicas;
 use serde::{Deserialize, Serialize};
@@ -72,6 +73,9 @@ pub struct DesiredSlice {
     pub generations: Option<VolumeGenerations>,
     /// The backup from which to fetch the first snapshot, or empty if there is nothing to fetch.
     pub backup: String,
+    /// Set for a slice of an S3 replica: the newest backup that it should read from.
+    #[wire(flag = is_s3)]
+    pub s3: Option<S3Backup>,
 }
 
 /// The snapshot that a clone's slice starts from: a complete snapshot of another slice on the same store.
@@ -167,6 +171,8 @@ pub fn slices_changed_after(
 /// [`slices_changed_after`] must follow.
 fn desired_slice(state: &State, nsid: Nsid, store: &Store, slice: &Slice) -> Option<DesiredSlice> {
     let volume = state.volumes.get(&slice.volume)?;
+    let is_s3 = !slice.dropped && volume.map.is_s3_slot(slice.position);
+    let s3_replica = volume.s3_replica.as_ref().filter(|_| is_s3);
     Some(DesiredSlice {
         store: slice.store.real_id(),
         store_uuid: store.uuid,
@@ -180,13 +186,14 @@ fn desired_slice(state: &State, nsid: Nsid, store: &Store, slice: &Slice) -> Opt
         },
         position: slice.position,
         open_access: volume.open_access,
-        parent: parent_of(state, volume, slice.store),
+        parent: parent_of(state, volume, slice.store).filter(|_| !is_s3),
         // A restored state may not know that the slice existed, and a newly created one would look complete. An
         // out-of-sync store gets its slice of a clone late, when the other replicas may already have writes.
         confirmed: slice.confirmed || !volume.verified || !volume.isr.contains(&slice.store),
         remove: slice.dropped || state.should_remove_slices(slice.volume),
         generations: volume.verified.then(|| volume.generations()),
         backup: backup_for(volume, slice.store),
+        s3: s3_replica.and_then(|s3_replica| s3_replica.newest.clone()),
     })
 }
 

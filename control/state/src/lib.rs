@@ -20,6 +20,7 @@ pub mod model;
 pub mod placement;
 pub mod query;
 pub mod refusal;
+mod s3_replica;
 mod schedule;
 mod sequence;
 pub mod table;
@@ -42,6 +43,7 @@ pub use model::{
     Trash, Volume, reader_host_nqn, storaged_host_nqn,
 };
 pub use refusal::{Refusal, RefusalCode};
+pub use s3_replica::{S3Backup, S3Replica};
 pub use schedule::{
     Retention, RunOutcome, RunRecord, Schedule, ScheduleAction, Selector, SnapshotOwner, Timing,
     unnamed_schedule,

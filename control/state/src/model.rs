@@ -5,6 +5,7 @@
 use super::indexes::{SliceKey, VolumeKey};
 use super::limits;
 use super::refusal::Refusal;
+use super::s3_replica::S3Replica;
 use super::schedule::{RunRecord, Schedule, SnapshotOwner};
 use super::table::Table;
 use serde::{Deserialize, Serialize};
@@ -509,6 +510,8 @@ pub struct Volume {
     /// the operator's acceptance has finished, or when a holder shows that the replicas work.
     #[serde(with = "Since::<13>")]
     pub reverted: bool,
+    #[serde(with = "Since::<13>")]
+    pub s3_replica: Option<S3Replica>,
 }
 
 /// The schedule and the latest backup of a volume in one bucket.

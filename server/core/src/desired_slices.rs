@@ -463,6 +463,7 @@ mod test {
             remove: false,
             generations: Some(VolumeGenerations::default()),
             backup: String::new(),
+            s3: None,
         }
     }
 

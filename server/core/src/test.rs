@@ -542,6 +542,7 @@ fn a_slice_is_created_on_the_assigned_store_and_confirmed() {
         remove: false,
         generations: None,
         backup: String::new(),
+        s3: None,
     };
     let wanted = fixture.step(Event::Desired {
         index: 9,

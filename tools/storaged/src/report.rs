@@ -134,6 +134,7 @@ impl Reports {
                 held: self.slice_usage.of(index),
                 unknown_slices: u32::try_from(unknown.len()).unwrap_or(u32::MAX),
                 unknown_volumes: unknown.into_iter().take(UNKNOWN_VOLUMES_MAX).collect(),
+                ..StoreReport::default()
             }
         });
         reports.collect()

@@ -23,6 +23,7 @@ use shardmap::units::{StoreId, VolumeId};
 use std::collections::BTreeMap;
 
 impl Step<'_> {
+    #[expect(clippy::too_many_lines, reason = "one arm for each change")]
     pub(super) fn change_volume(
         &mut self,
         id: VolumeId,
@@ -97,6 +98,8 @@ impl Step<'_> {
                 store,
                 generation,
             } => self.recreate_replica(id, generation, epoch, store),
+            V::S3Replica { bucket } => self.set_s3_replica(id, bucket),
+            V::S3BackedUp { bucket, backup } => self.s3_backed_up(id, &bucket, backup),
         }
     }
 

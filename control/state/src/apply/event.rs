@@ -239,6 +239,14 @@ fn backed_up(bucket: &str, number: u32) -> (&'static str, String) {
     ("BackupMade", what)
 }
 
+fn s3_replica(bucket: &str, is_wanted: bool) -> (&'static str, String) {
+    let (kind, what) = match is_wanted {
+        true => ("S3ReplicaAdded", "is to have an"),
+        false => ("S3ReplicaRemoved", "is to lose its"),
+    };
+    (kind, format!("{what} S3 replica in bucket {bucket}"))
+}
+
 fn min_in_sync(count: u8) -> (&'static str, String) {
     let what = text!(
         "now blocks IO when it has fewer than {count} in-sync replicas",
@@ -301,6 +309,8 @@ fn changed(state: &State, id: VolumeId, volume_event: &VolumeEvent) -> Descripti
         VolumeEvent::Scheduled(bucket, is_enabled) => backup_schedule(bucket, *is_enabled),
         VolumeEvent::BackedUp(bucket, number) => backed_up(bucket, *number),
         VolumeEvent::MinInSync(count) => min_in_sync(*count),
+        VolumeEvent::S3ReplicaAdded(bucket) => s3_replica(bucket, true),
+        VolumeEvent::S3ReplicaRemoved(bucket) => s3_replica(bucket, false),
     };
     volume(state, id, kind, &what)
 }

@@ -27,6 +27,7 @@ mod recreate;
 mod remove;
 mod reverted_store;
 mod rollback;
+mod s3_replica;
 mod schedule;
 mod snapshot;
 mod snapshot_owner;

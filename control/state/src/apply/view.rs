@@ -60,6 +60,7 @@ impl Step<'_> {
             backups: BTreeMap::new(),
             runs: BTreeMap::new(),
             reverted: false,
+            s3_replica: None,
             via: Via::Auto,
             sector_size: of.snapshots[&origin.generation].sector_size,
         };

@@ -326,6 +326,7 @@ impl Step<'_> {
             backups: BTreeMap::new(),
             runs: BTreeMap::new(),
             reverted: false,
+            s3_replica: None,
             via: Via::Auto,
             sector_size: new.sector_size,
         };

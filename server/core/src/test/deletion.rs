@@ -20,6 +20,7 @@ pub(super) fn slice(nsid: u32, remove: bool) -> DesiredSlice {
         remove,
         generations: None,
         backup: String::new(),
+        s3: None,
     }
 }
 

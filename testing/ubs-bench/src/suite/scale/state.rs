@@ -146,6 +146,7 @@ impl StateBuilder {
             open_access: false,
             avoid: BTreeSet::new(),
             sector_size: SectorSize::default(),
+            s3_replica: String::new(),
         }))?;
         let made = &self.state.volumes[&volume];
         let size_blocks = made.map.size_blocks;

@@ -1,0 +1,27 @@
+//! The record of a volume's *S3 replica*: a replica set whose slices hold only recent writes, and read everything older
+//! from the volume's backups in a bucket. The store of such a slice is its *gateway*. Available from level 13.
+
+use serde::{Deserialize, Serialize};
+use shardmap::units::Generation;
+use ubs_capnp::Wire;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct S3Replica {
+    /// The name of the bucket's configuration file.
+    pub bucket: String,
+    /// The newest backup that the slices can read from. They are placed once there is one.
+    pub newest: Option<S3Backup>,
+    /// When the snapshot of that backup was taken, in milliseconds since 1970.
+    pub newest_unix_ms: u64,
+    /// The operator has removed the S3 replica. Its slices stay until the full replicas are in sync.
+    pub removing: bool,
+}
+
+/// A backup that lists the backups of all older snapshots of its volume.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Wire)]
+pub struct S3Backup {
+    /// The location of the backup, in a form that the storageds can parse.
+    pub address: String,
+    /// The snapshot that was backed up.
+    pub generation: Generation,
+}
