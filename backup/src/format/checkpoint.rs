@@ -31,6 +31,8 @@ impl Checkpoint {
             layers: Vec::new(),
             usage: None,
             schedule: None,
+            older_snapshots: None,
+            late: false,
         };
         Self {
             record,

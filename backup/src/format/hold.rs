@@ -11,6 +11,7 @@
 use super::claim::Claim;
 use super::lease::{delete_if_allowed, has_heartbeat, is_valid_job, system_random};
 use super::listing::{exists, get_listed};
+use super::pin::{PIN_UNTIL_UNIX_MS, PinObject};
 use super::record;
 use super::{BackupError, Cipher, Job, LeaseClock, Object, VolumePrefix};
 use bucket::frame::Kind;
@@ -46,6 +47,11 @@ pub struct ActiveReader {
 }
 
 impl ActiveReader {
+    /// Returns whether the reader is an S3 replica, whose hold never expires.
+    pub const fn is_pin(&self) -> bool {
+        self.until_unix_ms == PIN_UNTIL_UNIX_MS
+    }
+
     pub(super) const fn unknown(job: Job) -> Self {
         Self {
             job,
@@ -188,15 +194,10 @@ impl<'a, B: Bucket> Hold<'a, B> {
     }
 
     fn object(&self, name: &str) -> Bytes {
-        let none = Cipher::default();
         let until = self
             .is_durable
             .then(|| unix_ms(SystemTime::now() + DURABLE_HOLD));
-        let held = HoldRecord {
-            reader: self.reader.clone(),
-            until_unix_ms: until.unwrap_or(0),
-        };
-        record::write(Kind::Claim, self.prefix.cluster, name, &none, &held)
+        hold_object(&self.prefix, name, &self.reader, until.unwrap_or(0))
     }
 
     /// Releases the hold.
@@ -218,6 +219,20 @@ impl<'a, B: Bucket> Hold<'a, B> {
         }
         Ok(())
     }
+}
+
+/// Encodes the content of a hold object.
+pub(super) fn hold_object(
+    prefix: &VolumePrefix,
+    name: &str,
+    reader: &Claim,
+    until_unix_ms: u64,
+) -> Bytes {
+    let held = HoldRecord {
+        reader: reader.clone(),
+        until_unix_ms,
+    };
+    record::write(Kind::Claim, prefix.cluster, name, &Cipher::default(), &held)
 }
 
 /// Returns the end of the longest durable hold among these, or zero if none is durable.
@@ -267,6 +282,12 @@ pub(super) async fn active_reader(
     let mut may_be_alive = None;
     for found in list_all(bucket, &holds).await? {
         let mut active = ActiveReader::unknown(job);
+        // The name identifies a pin, so a pin that is corrupt or archived does not expire either.
+        let parsed = prefix.parse(&found.name);
+        if parsed.is_some_and(|(_, object)| PinObject::parse(object).is_some()) {
+            active.until_unix_ms = PIN_UNTIL_UNIX_MS;
+            return Ok(Some(active));
+        }
         let object = match get_listed(bucket, &found.name).await {
             Ok(Some(object)) => object,
             // The reader has just renewed its hold, or has finished. The next sweep finds out which.

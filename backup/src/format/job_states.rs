@@ -2,9 +2,10 @@
 //! unfinished, has failed or had its backup deleted. The state follows from which of the job's objects exist.
 
 use super::listing::next_page;
+use super::pin::{Pin, PinObject};
 use super::{Job, Object, VolumePrefix};
 use bucket::{Bucket, Fault};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Records which objects a job has, apart from heartbeats, maps and packs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -33,7 +34,10 @@ pub(super) enum JobState {
 /// A backup exists while its job has a claim, a record and no void marker. Each is a single object, so a backup appears
 /// and disappears atomically, and a job that has lost its lease cannot create one.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct JobStates(BTreeMap<Job, JobObjects>);
+pub(super) struct JobStates {
+    jobs: BTreeMap<Job, JobObjects>,
+    pub(super) pins: BTreeSet<Pin>,
+}
 
 impl JobStates {
     /// Lists the jobs of a volume, skipping over their maps and packs.
@@ -60,7 +64,10 @@ impl JobStates {
     }
 
     pub(super) fn insert(&mut self, job: Job, object: Object) {
-        let seen = self.0.entry(job).or_default();
+        if let Some(PinObject { nsid, .. }) = PinObject::parse(object) {
+            self.pins.insert(Pin { job, nsid });
+        }
+        let seen = self.jobs.entry(job).or_default();
         match object {
             Object::Claim => seen.claim = true,
             Object::Record => seen.record = true,
@@ -72,7 +79,7 @@ impl JobStates {
     }
 
     pub(super) fn state(&self, job: Job) -> JobState {
-        match self.0.get(&job).copied().unwrap_or_default() {
+        match self.jobs.get(&job).copied().unwrap_or_default() {
             JobObjects { void: true, .. } => JobState::Void,
             JobObjects {
                 claim: true,
@@ -87,8 +94,8 @@ impl JobStates {
 
     /// Adds the claims and records of another listing, so that one incomplete listing cannot cause a deletion.
     pub(super) fn add_live(&mut self, other: &Self) {
-        for (job, other) in other.0.iter().filter(|(_, other)| !other.void) {
-            let seen = self.0.entry(*job).or_default();
+        for (job, other) in other.jobs.iter().filter(|(_, other)| !other.void) {
+            let seen = self.jobs.entry(*job).or_default();
             seen.claim |= other.claim;
             seen.record |= other.record;
         }
@@ -96,35 +103,35 @@ impl JobStates {
 
     /// Returns the jobs in a state, oldest first.
     pub(super) fn in_state(&self, state: JobState) -> impl DoubleEndedIterator<Item = Job> {
-        let jobs = self.0.keys().copied();
+        let jobs = self.jobs.keys().copied();
         jobs.filter(move |job| self.state(*job) == state)
     }
 
     /// Returns the deleted backups that may still have a reader.
     pub(super) fn void_with_readers(&self) -> impl Iterator<Item = Job> {
         self.in_state(JobState::Void)
-            .filter(|job| self.0[job].reader)
+            .filter(|job| self.jobs[job].reader)
     }
 
     pub(super) fn with_checkpoints(&self) -> impl Iterator<Item = Job> {
-        let jobs = self.0.iter();
+        let jobs = self.jobs.iter();
         jobs.filter_map(|(job, seen)| seen.checkpoint.then_some(*job))
     }
 
     /// Returns whether some job has failed before it wrote its record.
     pub(super) fn has_failed(&self) -> bool {
         self.in_state(JobState::Void)
-            .any(|job| !self.0[&job].record)
+            .any(|job| !self.jobs[&job].record)
     }
 
     /// Returns whether another job has the same number or a higher one.
     pub(super) fn has_same_or_higher_number(&self, job: Job) -> bool {
-        let mut others = self.0.keys().rev();
+        let mut others = self.jobs.keys().rev();
         others.any(|other| *other != job && other.number >= job.number)
     }
 
     pub(super) fn next_number(&self) -> u32 {
-        self.0
+        self.jobs
             .last_key_value()
             .map_or(1, |(job, _)| job.number.saturating_add(1))
     }

@@ -10,6 +10,7 @@
 //! s00000000…  checkpoints of a full backup                   until a backup is complete
 //! point       the volume, the snapshot, and the maps         written last; commits the backup
 //! r00000000…  holds: a process reads the backup              while it reads
+//! r70696e21…  pins: an S3 replica reads the backup           until the replica has a newer one
 //! void        the job failed, or its backup was deleted      until a sweep has deleted the rest
 //! ```
 //!
@@ -31,6 +32,7 @@ mod listing;
 mod map;
 mod name;
 mod pack;
+pub mod pin;
 mod read;
 mod record;
 mod source;
@@ -55,7 +57,9 @@ pub use lease::{Clock, Lease, LeaseClock, with_heartbeats};
 pub use map::{Map, PackRun};
 pub use name::{BackupAddress, Job, Object, VolumePrefix};
 pub use read::{BackupReader, Batch, Blocks, Fetched, Page};
-pub use record::{BackupRecord, ClaimRecord, Layer, Snapshot, Usage, Volume, VolumeOptions};
+pub use record::{
+    BackupRecord, ClaimRecord, Layer, Snapshot, SnapshotBackup, Usage, Volume, VolumeOptions,
+};
 pub use source::BackupSource;
 pub use sweep::SweepResult;
 pub use upload::{BackupBase, UploadPlan, UploadReport, Uploaded, upload};

@@ -34,6 +34,21 @@ pub struct BackupRecord {
     /// The named schedule that made the backup. Only that schedule's retention deletes it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub schedule: Option<String>,
+    /// For an S3 replica: the backups of all older snapshots that the volume had, oldest first. This includes deleted
+    /// snapshots that were retained for clones or resilvers. `None` in late and ordinary backups.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub older_snapshots: Option<Vec<SnapshotBackup>>,
+    /// The backup was made for an S3 replica from a snapshot that already existed. It never counts as the newest
+    /// backup.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub late: bool,
+}
+
+/// The backup of one snapshot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SnapshotBackup {
+    pub generation: u32,
+    pub job: Job,
 }
 
 /// Totals over the packs that a backup needs. With them, the next backup can tell from a listing whether a pack was

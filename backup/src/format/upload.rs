@@ -9,7 +9,7 @@ use super::record::Usage;
 use super::source::{BackupSource, extents, read_blocks};
 use super::{
     BackupError, BackupReader, BackupRecord, BackupWriter, Cipher, Lease, SizeLimits, Snapshot,
-    Volume,
+    SnapshotBackup, Volume,
 };
 use crate::mechanism::{Mechanism, enabled};
 use crate::snapshot_reader::READS_MAX;
@@ -69,6 +69,20 @@ impl<B: Bucket> Uploaded<'_, B> {
     #[must_use]
     pub fn with_schedule(mut self, schedule: Option<String>) -> Self {
         self.writer.schedule = schedule;
+        self
+    }
+
+    /// Sets [`BackupRecord::older_snapshots`].
+    #[must_use]
+    pub fn with_older_snapshots(mut self, older: Option<Vec<SnapshotBackup>>) -> Self {
+        self.writer.older_snapshots = older;
+        self
+    }
+
+    /// Sets [`BackupRecord::late`].
+    #[must_use]
+    pub const fn with_late(mut self, late: bool) -> Self {
+        self.writer.late = late;
         self
     }
 

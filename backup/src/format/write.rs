@@ -3,7 +3,7 @@
 
 use super::checkpoint::Checkpoint;
 use super::map::{Entry, Piece};
-use super::record::{self, BackupRecord, Layer, Snapshot, Usage, Volume};
+use super::record::{self, BackupRecord, Layer, Snapshot, SnapshotBackup, Usage, Volume};
 use super::upload_queue::{LayerWriter, UploadQueue, put};
 use super::{BackupError, Cipher, Lease, Object, pack};
 use bucket::frame::{self, Kind};
@@ -46,6 +46,9 @@ pub struct BackupWriter<'a, B> {
     /// The pack usage, including the layer that is being written.
     pub(super) usage: Option<Usage>,
     pub(super) schedule: Option<String>,
+    /// See [`BackupRecord::older_snapshots`].
+    pub older_snapshots: Option<Vec<SnapshotBackup>>,
+    pub(super) late: bool,
     pub(super) uploads: UploadQueue<'a, B>,
     pack: Vec<u8>,
     packs: u32,
@@ -76,6 +79,8 @@ impl<'a, B: Bucket> BackupWriter<'a, B> {
             layers_end_block: base.map_or(0, |record| record.volume.size_blocks),
             usage: base.map_or(Some(Usage::default()), |record| record.usage),
             schedule: None,
+            older_snapshots: None,
+            late: false,
             uploads: UploadQueue::new(lease.bucket, sizes.uploads_max),
             pack: Vec::new(),
             packs: 0,
@@ -198,6 +203,8 @@ impl<'a, B: Bucket> BackupWriter<'a, B> {
             layers: self.layers.clone(),
             usage: self.usage,
             schedule: self.schedule.clone(),
+            older_snapshots: self.older_snapshots.clone(),
+            late: self.late,
         }
     }
 
