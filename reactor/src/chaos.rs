@@ -1,4 +1,4 @@
-//! A randomized stress test of both IO drivers, `uring` and `sim`. It submits operations, cancels them and closes
+//! A randomized stress test of the drivers `uring`, `poll` and `sim`. It submits operations, cancels them and closes
 //! handles in random order, and checks that every operation completes exactly once and returns its buffers.
 
 use crate::sim::{Prng, SimConfig, SimWorld};
@@ -277,7 +277,7 @@ fn arena() -> ArenaConfig {
     ArenaConfig::of([48, 16, 4])
 }
 
-fn under_uring(seed: u64, registered_files: bool) {
+fn under_kernel(kind: DriverKind, seed: u64, registered_files: bool) {
     let binary = std::env::current_exe().unwrap();
     let folder = tempfile::tempdir_in(binary.parent().unwrap()).unwrap();
     let config = UringConfig {
@@ -287,23 +287,31 @@ fn under_uring(seed: u64, registered_files: bool) {
         arena: arena(),
         ..UringConfig::default()
     };
-    let mut io = crate::uring::test::driver(config);
+    let mut io = AnyDriver::new(kind, config).unwrap();
     let mut app = Chaos::start(&mut io, &folder.path().join("backing"), seed);
     io.run(&mut app);
     app.check();
     assert_eq!(io.counters().stale_cqes, 0);
+    assert_eq!(io.ops_and_handles(), (0, 0));
 }
 
 #[test]
 fn every_op_completes_once_under_uring() {
     for seed in 0..2 {
-        under_uring(seed, true);
+        under_kernel(DriverKind::Uring, seed, true);
+    }
+}
+
+#[test]
+fn every_op_completes_once_under_poll() {
+    for seed in 0..16 {
+        under_kernel(DriverKind::Poll, seed, false);
     }
 }
 
 #[test]
 fn every_op_completes_once_without_registered_files() {
-    under_uring(7, false);
+    under_kernel(DriverKind::Uring, 7, false);
 }
 
 #[test]

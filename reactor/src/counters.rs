@@ -6,9 +6,9 @@ use std::ops::Add;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counters {
     pub iterations: u64,
-    /// `io_uring_enter` calls.
+    /// `io_uring_enter` calls, or `epoll_wait` calls of the `poll` driver.
     pub enters: u64,
-    /// `io_uring_enter` calls that were allowed to sleep.
+    /// Those calls that were allowed to sleep.
     pub sleeps: u64,
     /// Submission queue entries handed to the kernel.
     pub sqes: u64,

@@ -1,4 +1,4 @@
-//! Defines the `Driver` trait, the asynchronous IO interface that io_uring and the simulator both implement. A program
+//! Defines the `Driver` trait, the asynchronous IO interface that every driver implements. A program
 //! submits operations (`Op`) on handles, such as sockets and files, and receives a `Completion` for each.
 
 use crate::arena::{Arena, Buf, BufMut};
@@ -271,12 +271,12 @@ impl std::fmt::Debug for Doorbell {
     }
 }
 
-/// The interface through which a shell performs IO and sets timers. `UringDriver` and `SimDriver` implement it.
+/// The interface through which a shell performs IO and sets timers. Every driver implements it.
 pub trait Driver {
     /// Returns monotonic nanoseconds since an arbitrary start. The clock is sampled once per event loop iteration.
     fn now_ns(&self) -> u64;
 
-    /// Returns the activity counters. A driver without a ring counts only ops.
+    /// Returns the activity counters. The simulated driver counts only ops.
     fn counters(&self) -> Counters;
 
     fn arena(&self) -> &Arena;
@@ -306,7 +306,7 @@ pub trait Driver {
     /// Returns the current size of an open file or block device, in bytes.
     fn size_bytes(&self, file: Handle) -> Result<u64, Errno>;
 
-    /// Takes over an open descriptor: the ublk character device, or a socket.
+    /// Takes over an open descriptor: a socket, or with the `uring` driver also the ublk character device.
     fn adopt(&mut self, fd: OwnedFd) -> Result<Handle, SetupError>;
 
     /// Returns the ID of the process that connected a Unix socket, or `None` for other sockets.

@@ -53,24 +53,28 @@ impl fmt::Debug for Errno {
 
 impl std::error::Error for Errno {}
 
+/// The remedy for every host on which io_uring cannot be used.
+const USE_POLL: &str = "or set io = \"poll\" in the daemon's configuration, which is slower";
+
 /// An error in setting up a reactor, a listener or a file. Each message names the value that was
 /// found and what the operator can do about it.
 #[derive(Debug, thiserror::Error)]
 pub enum SetupError {
     #[error(
         "io_uring is disabled on this host (kernel.io_uring_disabled = {value}); set it to 0 with \
-         `sysctl -w kernel.io_uring_disabled=0`"
+         `sysctl -w kernel.io_uring_disabled=0`, {USE_POLL}"
     )]
     Disabled { value: String },
     /// The sysctl allows io_uring, but the system call is still refused.
     #[error(
         "io_uring is refused ({errno}) although kernel.io_uring_disabled = 0: a seccomp filter of \
          the container or unit forbids it; allow io_uring_setup, io_uring_enter and \
-         io_uring_register there"
+         io_uring_register there, {USE_POLL}"
     )]
     Forbidden { errno: Errno },
     #[error(
-        "the kernel is too old: {missing} needs Linux {needed}, but this host runs {found}; upgrade the kernel"
+        "the kernel is too old: {missing} needs Linux {needed}, but this host runs {found}; upgrade the kernel, \
+         {USE_POLL}"
     )]
     KernelTooOld {
         missing: &'static str,
@@ -80,13 +84,19 @@ pub enum SetupError {
     #[error(
         "the locked-memory limit is {limit_bytes} bytes for all processes of this user together, the \
          buffer arena needs {needed_bytes}; set LimitMEMLOCK=infinity in the unit or run \
-         `ulimit -l unlimited`"
+         `ulimit -l unlimited`, {USE_POLL}"
     )]
     MemlockTooLow {
         /// `RLIMIT_MEMLOCK`.
         limit_bytes: u64,
         needed_bytes: u64,
     },
+    /// The kernel cannot create a ring. Recent kernels count its queues as locked memory.
+    #[error(
+        "cannot set up an io_uring: {errno}; raise the limit on locked memory with LimitMEMLOCK=infinity in \
+         the unit or with `ulimit -l unlimited`, {USE_POLL}"
+    )]
+    NoRingMemory { errno: Errno },
     #[error("{what}: {errno}")]
     Call {
         /// The operation that failed, with its argument ("listen on 127.0.0.1:4420", "open

@@ -1,12 +1,12 @@
-//! The event loop of the data path: completion-based IO with one thread, one io_uring and one
+//! The event loop of the data path: completion-based IO with one thread, one driver and one
 //! buffer arena.
 //!
 //! The reactor deals in bytes, descriptors and tokens; it knows nothing about blocks, shards or
 //! volumes. A shell [`submit`](Driver::submit)s an [`Op`] that owns every buffer the kernel may
 //! touch, and gets the same `Op` back in exactly one [`Completion`].
 //!
-//! There are two drivers: `uring` uses the kernel's io_uring, and `sim` is a deterministic
-//! simulation in virtual time. Both give the same guarantees:
+//! There are three drivers: `uring` uses the kernel's io_uring, `poll` uses epoll and worker threads
+//! where io_uring is forbidden, and `sim` is a deterministic simulation in virtual time. All give the same guarantees:
 //!
 //! * every submitted op completes exactly once, even after [`cancel`](Driver::cancel) and during
 //!   shutdown;
@@ -18,24 +18,32 @@
     reason = "this crate owns the memory that the kernel accesses"
 )]
 
+mod any_driver;
 pub mod app;
 pub mod arena;
 #[cfg(test)]
 mod chaos;
 pub mod counters;
 pub mod crc;
+mod doorbell;
 pub mod driver;
 pub mod error;
+mod file;
 pub mod mailbox;
 #[cfg(test)]
 mod parity;
+pub mod poll;
 pub mod probe;
 pub mod sim;
 mod slab;
+mod socket;
+#[cfg(test)]
+mod test;
 pub mod thread;
 mod timer;
 pub mod uring;
 
+pub use any_driver::{AnyDriver, DriverKind};
 pub use app::App;
 pub use arena::{Arena, ArenaConfig, Buf, BufMut};
 pub use counters::Counters;
@@ -44,7 +52,8 @@ pub use driver::{
     OpenFile, SEND_PARTS_MAX, TimerId, Token,
 };
 pub use error::{Errno, SetupError};
+pub use file::is_write_through;
 pub use mailbox::Mailbox;
 pub use probe::{Feature, Features};
 pub use thread::{MailboxConfig, ReactorThread};
-pub use uring::{UringConfig, UringDriver, is_write_through};
+pub use uring::{UringConfig, UringDriver};

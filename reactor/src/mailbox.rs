@@ -122,10 +122,11 @@ mod test {
     #[test]
     fn messages_reach_a_sleeping_reactor_in_the_order_of_each_sender() {
         let arena = ArenaConfig::of([1, 0, 0]);
-        let mut io = crate::uring::test::driver(UringConfig {
+        let mut io = crate::UringDriver::new(UringConfig {
             arena,
             ..UringConfig::default()
-        });
+        })
+        .unwrap();
         let bell = io.doorbell(Token::of(0)).unwrap();
         let mailbox = Mailbox::new(16, bell);
         let senders: Vec<_> = (0..2)

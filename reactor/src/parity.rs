@@ -1,5 +1,5 @@
-//! Tests that the simulated IO driver (`sim`) behaves like the real one (`uring`). It runs one scripted program under
-//! each, and checks that every actor in the program sees the same results.
+//! Tests that the simulated IO driver (`sim`) and the real ones (`uring` and `poll`) behave alike. It runs one scripted
+//! program under each, and checks that every actor in the program sees the same results.
 
 use crate::*;
 use std::collections::BTreeMap;
@@ -403,7 +403,7 @@ impl App for Script {
 
 const ARENA: ArenaConfig = ArenaConfig::of([16, 16, 8]);
 
-fn under_uring() -> BTreeMap<u8, Vec<String>> {
+fn under_kernel(kind: DriverKind) -> BTreeMap<u8, Vec<String>> {
     let binary = std::env::current_exe().unwrap();
     let folder = tempfile::tempdir_in(binary.parent().unwrap()).unwrap();
     let config = UringConfig {
@@ -411,7 +411,7 @@ fn under_uring() -> BTreeMap<u8, Vec<String>> {
         arena: ARENA,
         ..UringConfig::default()
     };
-    let mut io = crate::uring::test::driver(config);
+    let mut io = AnyDriver::new(kind, config).unwrap();
     let mut script = Script::start(&mut io, &folder.path().join("backing"));
     io.run(&mut script);
     script.log
@@ -430,10 +430,18 @@ fn under_sim(seed: u64) -> BTreeMap<u8, Vec<String>> {
 
 #[test]
 fn a_program_sees_the_same_results_under_uring_and_in_every_simulated_world() {
-    let real = under_uring();
+    let real = under_kernel(DriverKind::Uring);
     assert_eq!(real[&CLOCK], ["timer 2", "timer 4", "timer 1"]);
     assert!(real[&CLIENT].contains(&"echo complete".to_owned()));
     for seed in 0..25 {
         assert_eq!(under_sim(seed), real, "seed {seed}");
     }
+}
+
+#[test]
+fn a_program_sees_the_same_results_under_poll_and_under_uring() {
+    assert_eq!(
+        under_kernel(DriverKind::Poll),
+        under_kernel(DriverKind::Uring)
+    );
 }

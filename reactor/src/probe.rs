@@ -152,6 +152,7 @@ fn setup_error(errno: Errno, disabled: Option<String>, found: String) -> SetupEr
             needed: "6.1",
             found,
         },
+        (libc::ENOMEM, _) => SetupError::NoRingMemory { errno },
         _ => SetupError::Call {
             what: "set up an io_uring".to_owned(),
             errno,
@@ -268,8 +269,24 @@ mod test {
         assert_eq!(
             text(libc::EPERM, Some("2")),
             "io_uring is disabled on this host (kernel.io_uring_disabled = 2); set it to 0 with \
-             `sysctl -w kernel.io_uring_disabled=0`"
+             `sysctl -w kernel.io_uring_disabled=0`, or set io = \"poll\" in the daemon's configuration, which is slower"
         );
+    }
+
+    #[test]
+    fn every_refusal_of_io_uring_names_the_poll_driver() {
+        for errno in [
+            libc::EPERM,
+            libc::EACCES,
+            libc::ENOSYS,
+            libc::EINVAL,
+            libc::ENOMEM,
+        ] {
+            for disabled in [None, Some("0"), Some("2")] {
+                let message = text(errno, disabled);
+                assert!(message.contains("io = \"poll\""), "{message}");
+            }
+        }
     }
 
     #[test]
@@ -287,7 +304,7 @@ mod test {
         assert_eq!(
             text(libc::EINVAL, None),
             "the kernel is too old: deferred task work needs Linux 6.1, but this host runs 5.15.0-test; \
-             upgrade the kernel"
+             upgrade the kernel, or set io = \"poll\" in the daemon's configuration, which is slower"
         );
         assert!(text(libc::ENOSYS, None).contains("io_uring needs Linux 6.1"));
     }

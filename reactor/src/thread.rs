@@ -1,11 +1,12 @@
-//! Runs a reactor on a dedicated thread, with its own ring, arena, app and mailbox. A program may run several reactors;
+//! Runs a reactor on a dedicated thread, with its own driver, arena, app and mailbox. A program may run several reactors;
 //! they share nothing and pass nothing to each other.
 
+use crate::any_driver::{AnyDriver, DriverKind};
 use crate::app::App;
 use crate::driver::{Driver, Token};
 use crate::error::{Errno, SetupError};
 use crate::mailbox::Mailbox;
-use crate::uring::{UringConfig, UringDriver};
+use crate::uring::UringConfig;
 use std::sync::mpsc;
 use std::thread::{Builder, JoinHandle};
 
@@ -31,13 +32,14 @@ impl<M: Send + 'static> ReactorThread<M> {
     /// Starts the thread and calls `make` on it to build the app.
     pub fn start<A: App>(
         name: &str,
+        kind: DriverKind,
         config: UringConfig,
         mailbox_config: MailboxConfig,
-        make: impl FnOnce(&UringDriver, Mailbox<M>) -> A + Send + 'static,
+        make: impl FnOnce(&AnyDriver, Mailbox<M>) -> A + Send + 'static,
     ) -> Result<Self, SetupError> {
         let (started, receiver) = mpsc::channel();
         let run = move || {
-            let made = UringDriver::new(config).and_then(|mut driver| {
+            let made = AnyDriver::new(kind, config).and_then(|mut driver| {
                 let bell = driver.doorbell(mailbox_config.token)?;
                 Ok((driver, Mailbox::new(mailbox_config.messages_max, bell)))
             });
@@ -104,12 +106,12 @@ mod test {
             token: TOKEN,
             messages_max: 4,
         };
-        let start = |name| {
-            let make = |_: &UringDriver, mailbox| Once {
+        let start = |name, kind| {
+            let make = |_: &AnyDriver, mailbox| Once {
                 mailbox,
                 over: false,
             };
-            ReactorThread::start(name, config(), mailbox_config, make).unwrap()
+            ReactorThread::start(name, kind, config(), mailbox_config, make).unwrap()
         };
         let ran_on = |reactor: ReactorThread<mpsc::Sender<ThreadId>>| {
             let (requester, response) = mpsc::channel();
@@ -119,7 +121,10 @@ mod test {
             reactor.thread.join().unwrap();
             thread
         };
-        let (one, two) = (start("one"), start("two"));
+        let (one, two) = (
+            start("one", DriverKind::Uring),
+            start("two", DriverKind::Poll),
+        );
         assert_ne!(ran_on(one), ran_on(two));
     }
 
@@ -134,10 +139,12 @@ mod test {
             sq_entries: 0,
             ..config()
         };
-        let make = |_: &UringDriver, mailbox: Mailbox<mpsc::Sender<ThreadId>>| Once {
+        let make = |_: &AnyDriver, mailbox: Mailbox<mpsc::Sender<ThreadId>>| Once {
             mailbox,
             over: false,
         };
-        assert!(ReactorThread::start("none", none, mailbox_config, make).is_err());
+        assert!(
+            ReactorThread::start("none", DriverKind::Uring, none, mailbox_config, make).is_err()
+        );
     }
 }

@@ -206,20 +206,11 @@ ubsctl backup create data --bucket b > /dev/null
 refused 2 'several volumes that were named data' backup show data --bucket b
 ubsctl backup show "$(ubsctl backup ls data --bucket b -o name | tail -1)" --bucket b > /dev/null
 
-# Many containers forbid io_uring: error 1 for system call 425.
-cat > "$work/no_uring.py" << 'END'
-import ctypes, os, struct, sys
-rules = [(0x20, 0, 0, 0), (0x15, 0, 1, 425), (0x06, 0, 0, 0x50001), (0x06, 0, 0, 0x7fff0000)]
-code = ctypes.create_string_buffer(b"".join(struct.pack("HBBI", *rule) for rule in rules))
-program = struct.pack("HP", len(rules), ctypes.addressof(code))
-libc = ctypes.CDLL(None, use_errno=True)
-if libc.prctl(38, 1, 0, 0, 0) or libc.prctl(22, 2, program, 0, 0):
-    sys.exit(os.strerror(ctypes.get_errno()))
-os.execv(sys.argv[1], sys.argv[1:])
-END
-if python3 "$work/no_uring.py" "$programs/ubsctl" --config "$work/ubsctl.toml" backup restore older --bucket k --to no \
-    > "$work/said" 2>&1; then fail 'restored without io_uring'; fi
-grep -q io_uring "$work/said" || fail "the error does not name the cause: $(cat "$work/said")"
+# Many containers forbid io_uring. ubsctl then uses the poll driver.
+tests/demo/deny_io_uring.py "$programs/ubsctl" --config "$work/ubsctl.toml" backup restore older --bucket k --to polled \
+    > "$work/said" 2>&1 || fail "the restore without io_uring failed: $(cat "$work/said")"
+ubsctl snapshot create polled@now > /dev/null
+[ "$(shown polled@now)" = "$two" ] || fail 'the data differs after a restore without io_uring'
 if ubsctl volume ls -o name | grep '^restoring-'; then fail "a partly restored volume remains: $(cat "$work/said")"; fi
 if ubsctl host ls -o name | grep '^restore-'; then fail 'the host of the restore remains'; fi
 say 'a volume was restored intact after every daemon lost its data'

@@ -7,13 +7,12 @@ use super::scratch::{Part, ScratchLoan, ScratchPool};
 use crate::arena::{Buf, BufMut};
 use crate::driver::{Done, Op, Token, total_bytes};
 use crate::error::Errno;
+use crate::file::SECTOR_BYTES;
 use io_uring::{opcode, squeue, types};
 use std::os::fd::{AsRawFd, OwnedFd};
 
 /// `BLOCK_URING_CMD_DISCARD`, `_IO(0x12, 0)`.
 const BLOCK_DISCARD: u32 = 0x1200;
-/// Direct IO transfers multiples of this size, except at the end of a file.
-const SECTOR_BYTES: u32 = 512;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum OpState {

@@ -4,8 +4,6 @@
 //! iteration queued, sleeps until an op completes or the earliest timer is due, and runs the kernel's deferred work. An
 //! op stays in a slab from submission until its last CQE, and owns all memory that the kernel may access in that time.
 
-mod doorbell;
-mod file;
 mod handles;
 mod in_flight;
 mod ops;
@@ -13,16 +11,14 @@ mod ring;
 mod scratch;
 mod shutdown;
 mod sleep;
-mod socket;
 mod spin;
 #[cfg(test)]
-pub(crate) mod test;
-
-pub use file::is_write_through;
+mod test;
 
 use crate::app::App;
 use crate::arena::{Arena, ArenaConfig};
 use crate::counters::Counters;
+use crate::doorbell::Doorbells;
 use crate::driver::{
     Completion, Done, Doorbell, Driver, Event, FileInfo, FileKind, Handle, Hangup, Op, OpId,
     OpenFile, TimerId, Token,
@@ -31,16 +27,18 @@ use crate::error::{Errno, SetupError};
 use crate::probe::{self, Features};
 use crate::slab::{Key, Slab};
 use crate::timer::Timers;
-use doorbell::Doorbells;
+use crate::{file, socket};
 use handles::{Handles, Kind};
 use in_flight::{InFlightOp, OpState};
 use ring::Ring;
+use rustix::event::{EventfdFlags, eventfd};
 use scratch::ScratchPool;
 use spin::Spin;
 use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Instant;
 
 /// The `user_data` of cancel requests, whose own results are ignored.
@@ -101,6 +99,8 @@ pub struct UringDriver {
     arena_base: usize,
     timers: Timers,
     doorbells: Doorbells,
+    /// The eventfd through which doorbells end a sleep.
+    doorbell_event: Arc<OwnedFd>,
     doorbell_armed: bool,
     /// Ops whose results are determined, in delivery order.
     ready: VecDeque<(Key, Result<Done, Errno>)>,
@@ -127,6 +127,23 @@ impl std::fmt::Debug for UringDriver {
     }
 }
 
+/// Creates the doorbells, and the eventfd that they write to.
+fn create_doorbells() -> Result<(Doorbells, Arc<OwnedFd>), SetupError> {
+    #[allow(
+        clippy::host_endian_bytes,
+        reason = "eventfd(2) is defined in host order"
+    )]
+    const ONE: [u8; 8] = 1u64.to_ne_bytes();
+    let event = eventfd(0, EventfdFlags::CLOEXEC).map_err(|errno| SetupError::Call {
+        what: "create an eventfd for doorbells".to_owned(),
+        errno: errno.into(),
+    })?;
+    let event = Arc::new(event);
+    let written = Arc::clone(&event);
+    let doorbells = Doorbells::new(move || Ok(rustix::io::write(&written, &ONE).map(drop)?));
+    Ok((doorbells, event))
+}
+
 impl UringDriver {
     /// Probes the kernel, creates the ring, and maps and registers the arena.
     pub fn new(config: UringConfig) -> Result<Self, SetupError> {
@@ -144,6 +161,7 @@ impl UringDriver {
             ring.register_files(config.handles_max);
         }
         let arena_base = arena.as_iovec().iov_base.addr();
+        let (doorbells, doorbell_event) = create_doorbells()?;
         Ok(Self {
             ring,
             handles: Handles(Slab::new(config.handles_max)),
@@ -152,10 +170,8 @@ impl UringDriver {
             arena,
             arena_base,
             timers: Timers::new(config.timers_max),
-            doorbells: Doorbells::new().map_err(|errno| SetupError::Call {
-                what: "create an eventfd for doorbells".to_owned(),
-                errno: errno.into(),
-            })?,
+            doorbells,
+            doorbell_event,
             doorbell_armed: false,
             ready: VecDeque::new(),
             origin: Instant::now(),
@@ -237,6 +253,12 @@ impl UringDriver {
 
     fn clock_ns(&self) -> u64 {
         u64::try_from(self.origin.elapsed().as_nanos()).expect("up for less than 585 years")
+    }
+
+    /// Returns the numbers of ops in flight and of open handles.
+    #[cfg(test)]
+    pub(crate) fn ops_and_handles(&self) -> (usize, usize) {
+        (self.ops.len(), self.handles.0.len())
     }
 }
 

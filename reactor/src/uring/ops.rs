@@ -4,10 +4,11 @@
 use super::handles::{self, Closing, Kind, Open, Target};
 use super::in_flight::{NextStep, OpState};
 use super::ring::Cqe;
-use super::{CANCEL_TAG, DOORBELL_TAG, UringDriver, socket};
+use super::{CANCEL_TAG, DOORBELL_TAG, UringDriver};
 use crate::driver::{Completion, Done, Event, Handle, Op, SEND_PARTS_MAX, handle_of, total_bytes};
 use crate::error::Errno;
 use crate::slab::Key;
+use crate::socket;
 use io_uring::{opcode, types};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 

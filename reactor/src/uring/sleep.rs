@@ -83,7 +83,7 @@ impl UringDriver {
             return;
         }
         let readable = u32::from(libc::POLLIN.unsigned_abs());
-        let fd = types::Fd(self.doorbells.event().as_raw_fd());
+        let fd = types::Fd(self.doorbell_event.as_raw_fd());
         let entry = opcode::PollAdd::new(fd, readable)
             .multi(true)
             .build()

@@ -1,150 +1,189 @@
-//! Tests of the `uring` driver against the running kernel.
-
-mod devices;
-mod doorbells;
-mod files;
-mod shutdown;
-mod sockets;
-mod timers;
+//! Tests of what only the `uring` driver does: batching, busy polling, registered memory and device commands.
 
 use super::*;
-use crate::arena::{Buf, BufMut};
-use crate::driver::SEND_PARTS_MAX;
+use crate::test::devices::through_a_block_device;
+use crate::test::doorbells::every_ring_counts;
+use crate::test::files::{create, folder, read, write};
+use crate::test::sockets::{recv, send};
+use crate::test::timers::sleeps_once;
+use crate::test::{Bench, config, pattern, token};
+use crate::{AnyDriver, DriverKind};
 
-/// Collects all completions, so that tests can wait for specific ones.
-#[derive(Default)]
-pub(super) struct Inbox {
-    pub(super) arrived: VecDeque<Completion>,
-    pub(super) finished: bool,
-    pub(super) iteration_ends: u64,
-}
+const URING: DriverKind = DriverKind::Uring;
 
-impl App for Inbox {
-    fn on_completion(&mut self, _io: &mut dyn Driver, completion: Completion) {
-        self.arrived.push_back(completion);
-    }
-
-    fn on_iteration_end(&mut self, _io: &mut dyn Driver) {
-        self.iteration_ends += 1;
-    }
-
-    fn is_finished(&self) -> bool {
-        self.finished
+fn uring(bench: &mut Bench) -> &mut UringDriver {
+    match &mut bench.io {
+        AnyDriver::Uring(driver) => driver,
+        AnyDriver::Poll(_) => panic!("not a uring driver"),
     }
 }
 
-pub(crate) fn driver(config: UringConfig) -> UringDriver {
-    UringDriver::new(config).unwrap()
+#[test]
+fn busy_polling_collects_quick_completions_without_sleeping() {
+    let mut bench = Bench::with(
+        URING,
+        UringConfig {
+            spin_us: 1_000_000,
+            ..config()
+        },
+    );
+    let (near, far) = bench.pair();
+    for round in 0..50u8 {
+        let into = bench.window(8, |_| {});
+        bench.io.submit(token(1), recv(far, into));
+        let part = bench.buf(&[round; 8]);
+        bench.io.submit(token(2), send(near, vec![part]));
+        assert_eq!(bench.result(1).1, Ok(Done::Bytes(8)));
+        bench.result(2).1.unwrap();
+    }
+    let counters = bench.io.counters();
+    // Only the first wait may sleep, because every other one follows a short wait.
+    assert!(counters.sleeps <= 1, "{counters:?}");
 }
 
-pub(super) struct Bench {
-    pub(super) io: UringDriver,
-    pub(super) inbox: Inbox,
+#[test]
+fn a_batch_of_ops_costs_few_enters() {
+    let mut bench = Bench::new(URING);
+    let listener = bench.io.listen("127.0.0.1:0".parse().unwrap()).unwrap();
+    let to = bench.io.local_addr(listener).unwrap();
+    let pairs: Vec<_> = (0..10).map(|_| bench.pair_through(listener, to)).collect();
+    let before = bench.io.counters();
+    for (value, (near, _)) in (0..).zip(&pairs) {
+        let part = bench.buf(b"hello");
+        bench.io.submit(token(value), send(*near, vec![part]));
+    }
+    for value in 0..10 {
+        bench.result(value).1.unwrap();
+    }
+    let after = bench.io.counters();
+    assert_eq!(
+        (after.sqes - before.sqes, after.cqes - before.cqes),
+        (10, 10)
+    );
+    assert_eq!(after.enters - before.enters, 1);
 }
 
-/// Returns a configuration small enough that several drivers fit into an unprivileged user's
-/// locked-memory limit.
-pub(super) fn config() -> UringConfig {
-    UringConfig {
-        sq_entries: 32,
-        ops_max: 512,
-        handles_max: 128,
-        timers_max: 64,
-        spin_us: 0,
-        registered_files: true,
-        arena: ArenaConfig::of([32, 8, 4]),
-        drain_ms: 5000,
+#[test]
+fn more_ops_than_the_submission_queue_holds_all_complete() {
+    let mut bench = Bench::with(
+        URING,
+        UringConfig {
+            sq_entries: 4,
+            ..config()
+        },
+    );
+    let (_near, far) = bench.pair();
+    let ids: Vec<_> = (0..30)
+        .map(|value| {
+            bench
+                .io
+                .submit(token(value), recv(far, bench.window(8, |_| {})))
+        })
+        .collect();
+    assert!(bench.io.counters().queue_full > 0);
+    for op in ids {
+        bench.io.cancel(op);
     }
-}
-
-pub(super) fn token(value: u64) -> Token {
-    Token {
-        owner: 1,
-        index: 2,
-        value,
-    }
-}
-
-impl Bench {
-    pub(super) fn new() -> Self {
-        Self::with(config())
-    }
-
-    pub(super) fn with(config: UringConfig) -> Self {
-        Self {
-            io: driver(config),
-            inbox: Inbox::default(),
-        }
-    }
-
-    /// Runs the event loop until the completion with this token value arrives. Other completions
-    /// stay in the inbox.
-    pub(super) fn wait(&mut self, value: u64) -> Event {
-        loop {
-            let found = self
-                .inbox
-                .arrived
-                .iter()
-                .position(|c| c.token == token(value));
-            if let Some(index) = found {
-                return self.inbox.arrived.remove(index).unwrap().event;
-            }
-            self.io.run_once(&mut self.inbox);
-        }
-    }
-
-    pub(super) fn result(&mut self, value: u64) -> (Op, Result<Done, Errno>) {
-        match self.wait(value) {
-            Event::Op { op, result } => (op, result),
-            other @ (Event::Timer(_) | Event::Rung) => panic!("{other:?} under token {value}"),
-        }
-    }
-
-    /// Submits an op and waits for its completion.
-    pub(super) fn run(&mut self, op: Op) -> (Op, Result<Done, Errno>) {
-        const VALUE: u64 = u64::MAX;
-        self.io.submit(token(VALUE), op);
-        self.result(VALUE)
-    }
-
-    pub(super) fn buf(&self, bytes: &[u8]) -> Buf {
-        self.window(bytes.len(), |into| into.copy_from_slice(bytes))
-            .freeze()
-    }
-
-    pub(super) fn window(&self, len: usize, fill: impl FnOnce(&mut [u8])) -> BufMut {
-        let mut window = self.io.arena().take(u32::try_from(len).unwrap()).unwrap();
-        fill(window.bytes_mut());
-        window
-    }
-
-    /// Returns a connected pair of sockets: the connecting end and the accepting end.
-    pub(super) fn pair(&mut self) -> (Handle, Handle) {
-        let listener = self.io.listen("127.0.0.1:0".parse().unwrap()).unwrap();
-        let to = self.io.local_addr(listener).unwrap();
-        let ends = self.pair_through(listener, to);
-        self.run(Op::close(listener)).1.unwrap();
-        ends
-    }
-
-    pub(super) fn pair_through(&mut self, listener: Handle, to: SocketAddr) -> (Handle, Handle) {
-        self.io.submit(token(u64::MAX - 1), Op::Accept { listener });
-        let near = socket(self.run(Op::Connect { to }).1);
-        let far = socket(self.result(u64::MAX - 1).1);
-        assert_eq!(near.1, to);
-        (near.0, far.0)
+    for value in 0..30 {
+        assert_eq!(bench.result(value).1, Err(Errno::CANCELED));
     }
 }
 
-pub(super) fn socket(result: Result<Done, Errno>) -> (Handle, SocketAddr) {
-    match result.unwrap() {
-        Done::Socket { handle, peer } => (handle, peer),
-        other @ (Done::Bytes(_) | Done::Value(_) | Done::Nothing) => panic!("{other:?}"),
+#[test]
+fn one_thread_may_make_and_drop_many_drivers() {
+    // A task has 16 slots for registered rings.
+    for _ in 0..40 {
+        let mut bench = Bench::new(URING);
+        assert!(uring(&mut bench).features().has("registered ring"));
     }
 }
 
-pub(super) fn pattern(len: usize, seed: usize) -> Vec<u8> {
-    (0..len)
-        .map(|i| u8::try_from((i * 31 + (i >> 8) * 7 + seed) % 251).unwrap())
-        .collect()
+#[test]
+fn an_idle_reactor_sleeps_even_if_busy_polling_is_enabled() {
+    let bench = Bench::with(
+        URING,
+        UringConfig {
+            spin_us: 15,
+            ..config()
+        },
+    );
+    sleeps_once(bench);
+}
+
+#[test]
+fn no_wakeup_is_lost_when_the_reactor_spins_and_sleeps() {
+    every_ring_counts(URING, 30);
+}
+
+/// Returns whether the kernel has started an io_uring worker for this thread, which it does for
+/// blocking requests.
+fn has_worker() -> bool {
+    let name = format!("iou-wrk-{}", rustix::thread::gettid().as_raw_nonzero());
+    let tasks = std::fs::read_dir("/proc/self/task").unwrap();
+    let names = tasks.map(|task| std::fs::read_to_string(task.unwrap().path().join("comm")));
+    names.flatten().any(|found| name.starts_with(found.trim()))
+}
+
+#[test]
+fn io_on_a_tmpfs_file_needs_no_kernel_worker() {
+    let folder = tempfile::tempdir_in("/dev/shm").unwrap();
+    let mut bench = Bench::new(URING);
+    let (file, _) = create(&mut bench, &folder, 1 << 20);
+    let data = pattern(128 * 1024, 5);
+    write(&mut bench, file, 4096, &data, false);
+    assert!(read(&mut bench, file, 4096, 128 * 1024) == data);
+    assert!(!has_worker());
+    assert_eq!(bench.run(Op::Flush { file }).1, Ok(Done::Nothing));
+    assert!(has_worker(), "a flush always takes one");
+}
+
+#[test]
+fn an_adopted_device_is_not_given_registered_memory() {
+    let mut bench = Bench::new(URING);
+    let zero = std::fs::File::open("/dev/zero").unwrap();
+    let device = bench.io.adopt(zero.into()).unwrap();
+    assert!(
+        !uring(&mut bench)
+            .handles
+            .target(device)
+            .unwrap()
+            .fixed_memory
+    );
+    assert_eq!(read(&mut bench, device, 0, 4096), [0; 4096]);
+    let folder = folder();
+    let (file, _) = create(&mut bench, &folder, 4096);
+    assert!(uring(&mut bench).handles.target(file).unwrap().fixed_memory);
+}
+
+#[test]
+fn a_command_to_a_file_without_command_support_fails() {
+    let mut bench = Bench::new(URING);
+    let device = std::fs::File::open("/dev/zero").unwrap();
+    let file = bench.io.adopt(device.into()).unwrap();
+    let result = bench
+        .run(Op::Command {
+            file,
+            command: 0xdead,
+            payload: [0; 16],
+        })
+        .1;
+    assert!(result.is_err(), "{result:?}");
+}
+
+#[test]
+fn the_running_kernel_has_all_required_features() {
+    let mut bench = Bench::new(URING);
+    println!("{}", uring(&mut bench).features());
+    assert!(uring(&mut bench).features().require().is_ok());
+}
+
+#[test]
+fn a_block_device_is_discarded_by_fallocate_where_the_command_is_missing() {
+    let mut bench = Bench::new(URING);
+    // Behave as on a kernel without the discard command.
+    uring(&mut bench)
+        .ring
+        .features
+        .set(probe::BLOCK_DISCARD, false);
+    through_a_block_device(URING, bench, true);
 }

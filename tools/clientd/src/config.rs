@@ -3,7 +3,9 @@
 //! `make reference` copies the doc comments of the fields to `docs/reference/configuration.md`.
 
 use control_state::check_name;
-use daemon::config::{ArenaConfig, Config, InvalidValue, check_metrics_listen, check_spin};
+use daemon::config::{
+    ArenaConfig, Config, InvalidValue, IoDriver, check_metrics_listen, check_spin,
+};
 use input::Address;
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
@@ -39,6 +41,10 @@ pub(crate) struct ClientdConfig {
     /// The number of IO threads, called *reactors*, 1 to 64. Each attached volume is served by one of them.
     #[serde(default = "reactors_default")]
     pub(crate) reactors: usize,
+    /// `"uring"`, or `"poll"` for a [host without io_uring](../install.md#hosts-without-io_uring), which is slower and
+    /// ignores `spin_us`. With `"poll"`, clientd serves only NBD.
+    #[serde(default)]
+    pub(crate) io: IoDriver,
     /// How long to poll for completions before sleeping while there is IO, at most 1000. 0 disables polling.
     #[serde(default)]
     pub(crate) spin_us: u32,
@@ -85,6 +91,19 @@ impl ClientdConfig {
         match (self.metrics_listen, self.nbd.listen) {
             (Some(metrics), Some(nbd)) => check_metrics_listen(metrics, "nbd.listen", nbd),
             _ => Ok(()),
+        }
+    }
+
+    /// Returns why this host has no block devices and how to get them, or `None` if it has them.
+    pub(crate) const fn ublk_refusal(&self) -> Option<&'static str> {
+        match (self.io, self.ublk.enabled) {
+            (IoDriver::Poll, _) => {
+                Some("ublk needs io_uring, but clientd.toml has io = \"poll\"; remove that setting")
+            }
+            (IoDriver::Uring, false) => {
+                Some("ublk is disabled on this host (ublk.enabled in clientd.toml); enable it")
+            }
+            (IoDriver::Uring, true) => None,
         }
     }
 

@@ -17,17 +17,22 @@ use volume::VolumeEvent;
 pub(crate) struct FrontEnds {
     ublk: UblkFrontEnd,
     pub(crate) nbd: NbdFrontEnd,
-    has_ublk: bool,
+    /// Why this host has no block devices, if it has none.
+    ublk_refusal: Option<&'static str>,
     /// The volumes that are reserved at the NBD front end.
     exported: BTreeSet<VolumeId>,
 }
 
 impl FrontEnds {
-    pub(crate) const fn new(disks: UblkFrontEnd, exports: NbdFrontEnd, has_ublk: bool) -> Self {
+    pub(crate) const fn new(
+        disks: UblkFrontEnd,
+        exports: NbdFrontEnd,
+        ublk_refusal: Option<&'static str>,
+    ) -> Self {
         Self {
             ublk: disks,
             nbd: exports,
-            has_ublk,
+            ublk_refusal,
             exported: BTreeSet::new(),
         }
     }
@@ -42,16 +47,13 @@ impl FrontEnds {
 }
 
 /// Returns whether an attachment is served by NBD.
-fn is_nbd(via: Via, has_ublk: bool) -> Result<bool, String> {
-    match via {
-        Via::Auto => Ok(!has_ublk),
-        Via::Nbd | Via::NbdTcp => Ok(true),
-        Via::Ublk if has_ublk => Ok(false),
-        Via::Ublk => Err(
-            "ublk is disabled on this host (ublk.enabled in clientd.toml); enable it, or detach \
-             the volume and attach it with --via nbd"
-                .to_owned(),
-        ),
+fn is_nbd(via: Via, ublk_refusal: Option<&str>) -> Result<bool, String> {
+    match (via, ublk_refusal) {
+        (Via::Nbd | Via::NbdTcp, _) | (Via::Auto, Some(_)) => Ok(true),
+        (Via::Auto | Via::Ublk, None) => Ok(false),
+        (Via::Ublk, Some(reason)) => Err(format!(
+            "{reason}, or detach the volume and attach it with --via nbd"
+        )),
     }
 }
 
@@ -62,10 +64,10 @@ impl FrontEnd for FrontEnds {
         &mut self,
         granted: &AttachGrant,
     ) -> Result<Option<BTreeMap<StoreId, Incarnation>>, String> {
-        // A change of `ublk.enabled` moves an attachment to the other front end. Clients of the previous front end then
-        // have stale state, and must never be served again as if nothing had happened.
+        // A change of `ublk.enabled` or `io` moves an attachment to the other front end. Clients of the previous one
+        // then have stale state, and must never be served again as if nothing had happened.
         let volume = granted.volume;
-        if is_nbd(granted.via, self.has_ublk)? {
+        if is_nbd(granted.via, self.ublk_refusal)? {
             self.ublk.forbid_takeover_of_leftover(volume);
             self.exported.insert(volume);
         } else {
@@ -135,9 +137,13 @@ mod test {
 
     #[test]
     fn ublk_is_the_default_wherever_it_is_enabled() {
-        assert_eq!(is_nbd(Via::Auto, true), Ok(false));
-        assert_eq!(is_nbd(Via::Auto, false), Ok(true));
-        assert_eq!(is_nbd(Via::Nbd, true), Ok(true));
-        assert!(is_nbd(Via::Ublk, false).unwrap_err().contains("--via nbd"));
+        assert_eq!(is_nbd(Via::Auto, None), Ok(false));
+        assert_eq!(is_nbd(Via::Auto, Some("off")), Ok(true));
+        assert_eq!(is_nbd(Via::Nbd, None), Ok(true));
+        assert!(
+            is_nbd(Via::Ublk, Some("off"))
+                .unwrap_err()
+                .contains("--via nbd")
+        );
     }
 }

@@ -83,8 +83,9 @@ fn serve(config: ClientdConfig) -> Result<()> {
         DirLock::acquire(&config.data_dir)?,
         DirLock::acquire(runtime_dir).context("runtime_dir")?,
     ];
-    if config.ublk.enabled {
-        protect_process(&config)?;
+    match config.ublk_refusal() {
+        None => protect_process(&config)?,
+        Some(reason) => tracing::info!("serving only NBD: {reason}"),
     }
     let identity = Identity::load_or_create(&config.data_dir)?;
     let numbers = DeviceNumbers::load(&config.data_dir)?;

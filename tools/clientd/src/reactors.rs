@@ -1,4 +1,4 @@
-//! Starts the reactors of clientd. Each has its own thread, ring, arena, front ends and connections to the storage
+//! Starts the reactors of clientd. Each has its own thread, driver, arena, front ends and connections to the storage
 //! servers. The first runs on the main thread and accepts the NBD connections.
 //!
 //! The reactors share only what must be unique on the host: device numbers, the limit on the requests of devices, and
@@ -18,7 +18,7 @@ use crate::udev::Udev;
 use anyhow::{Context as _, Result};
 use host::{AttachedVolumes, Notice};
 use nvmf::initiator::Config as InitiatorConfig;
-use reactor::{Driver, Mailbox, UringConfig, UringDriver};
+use reactor::{AnyDriver, Driver, Mailbox, UringConfig};
 use std::thread;
 use tokio::sync::mpsc;
 use uuid::Uuid;
@@ -42,7 +42,7 @@ pub(crate) struct ReactorSetup {
 pub(crate) struct Reactor {
     // Declared first, so that its buffers are dropped before the driver.
     app: Clientd,
-    driver: UringDriver,
+    driver: AnyDriver,
     mailbox: Mailbox<ToReactor>,
 }
 
@@ -61,7 +61,7 @@ impl ReactorSetup {
             format!("cannot start reactor {index} (reactors = {count} in clientd.toml)")
         };
         let first = self.build(0, Some(listeners))?;
-        tracing::info!("{}", first.driver.features());
+        tracing::info!("{}", first.driver.description());
         let mut mailboxes = vec![first.mailbox.clone()];
         for index in 1..count {
             mailboxes.push(self.spawn(index).with_context(|| failure(index))?);
@@ -87,13 +87,16 @@ impl ReactorSetup {
 
     fn build(&self, index: usize, listeners: Option<Listeners>) -> Result<Reactor> {
         let config = &self.config;
-        let mut driver = UringDriver::new(UringConfig {
-            // Any reactor may have all devices of the host.
-            ops_max: REQUESTS_MAX + nbd::limits::OPS_MAX + OTHER_OPS_MAX,
-            spin_us: config.spin_us,
-            arena: config.arena.to_reactor(),
-            ..UringConfig::default()
-        })?;
+        let mut driver = AnyDriver::new(
+            config.io.to_reactor(),
+            UringConfig {
+                // Any reactor may have all devices of the host.
+                ops_max: REQUESTS_MAX + nbd::limits::OPS_MAX + OTHER_OPS_MAX,
+                spin_us: config.spin_us,
+                arena: config.arena.to_reactor(),
+                ..UringConfig::default()
+            },
+        )?;
         let mailbox = Mailbox::new(TO_REACTOR_MAX, driver.doorbell(CONTROL_TOKEN)?);
         let (seed, _) = self.host.as_u64_pair();
         let volumes = VolumesConfig {
@@ -110,7 +113,7 @@ impl ReactorSetup {
             TakeoverStore::new(&config.runtime_dir),
         );
         let exports = NbdFrontEnd::new(&mut driver, OWNER_NBD, self.nbd.clone(), listeners)?;
-        let front_ends = FrontEnds::new(disks, exports, config.ublk.enabled);
+        let front_ends = FrontEnds::new(disks, exports, config.ublk_refusal());
         let attached = AttachedVolumes::new(volumes, config.volume.options(), front_ends);
         let control = ControlSender::new(self.to_control.clone());
         Ok(Reactor {

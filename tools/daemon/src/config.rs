@@ -124,6 +124,24 @@ pub fn load_or_exit<C: Config>(cli: &Cli) -> Result<C, ExitCode> {
     Ok(config)
 }
 
+/// The value of `io`: how the reactors of a daemon perform IO.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum IoDriver {
+    #[default]
+    Uring,
+    Poll,
+}
+
+impl IoDriver {
+    pub const fn to_reactor(self) -> reactor::DriverKind {
+        match self {
+            Self::Uring => reactor::DriverKind::Uring,
+            Self::Poll => reactor::DriverKind::Poll,
+        }
+    }
+}
+
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct ArenaConfig {

@@ -67,7 +67,7 @@ pub(crate) fn lay_out(dir: &Path, plan: &Plan) -> Result<Vec<Daemon>, Fault> {
         all.push(daemon);
     }
     if let Some((daemon, front_end)) = clientd {
-        let text = clientd_toml(&daemon, dir, &members, front_end);
+        let text = clientd_toml(&daemon, dir, &members, front_end, plan);
         write_config(dir, &daemon, &text)?;
         all.push(daemon);
     }
@@ -137,6 +137,10 @@ fn metad_list(members: &[SocketAddr]) -> String {
     format!("metad = [{}]\n", quoted.join(", "))
 }
 
+const fn io_setting(plan: &Plan) -> &'static str {
+    if plan.poll { "io = \"poll\"\n" } else { "" }
+}
+
 fn metad_toml(
     daemon: &Daemon,
     id: usize,
@@ -164,12 +168,13 @@ fn metad_toml(
 fn storaged_toml(daemon: &Daemon, dir: &Path, members: &[SocketAddr], plan: &Plan) -> String {
     let data_dir = dir.join(&daemon.name);
     let mut text = format!(
-        "name = {}\ndata_dir = {}\nlisten = {}\nmetrics_listen = {}\n{}\n\
+        "name = {}\ndata_dir = {}\nlisten = {}\nmetrics_listen = {}\n{}{}\n\
          [arena]\nslots_4k = 1024\nslots_16k = 512\nslots_128k = 192\n",
         quoted(&daemon.name),
         quoted(data_dir.display()),
         quoted(daemon.address),
         quoted(daemon.metrics),
+        io_setting(plan),
         metad_list(members),
     );
     for store in 1..=plan.stores {
@@ -198,6 +203,7 @@ fn clientd_toml(
     dir: &Path,
     members: &[SocketAddr],
     front_end: FrontEnd,
+    plan: &Plan,
 ) -> String {
     // The process tests use clusters with NBD, and must cover a clientd with several reactors.
     let (reactors, ublk) = match front_end {
@@ -205,12 +211,13 @@ fn clientd_toml(
         FrontEnd::Nbd => ("reactors = 2\n", "\n[ublk]\nenabled = false\n"),
     };
     format!(
-        "name = \"dev\"\ndata_dir = {}\nruntime_dir = {}\nmetrics_listen = {}\n{reactors}{}\n\
+        "name = \"dev\"\ndata_dir = {}\nruntime_dir = {}\nmetrics_listen = {}\n{reactors}{}{}\n\
          [arena]\nslots_4k = 1024\nslots_16k = 512\nslots_128k = 192\n\n\
          [nbd]\nlisten = {}\n{ublk}",
         quoted(dir.join(&daemon.name).display()),
         quoted(clientd_runtime_dir(dir).display()),
         quoted(daemon.metrics),
+        io_setting(plan),
         metad_list(members),
         quoted(daemon.address),
     )
@@ -232,6 +239,7 @@ mod test {
             stores: 2,
             store_bytes: 1 << 30,
             clientd: Some(FrontEnd::Nbd),
+            poll: false,
         };
         let daemons = lay_out(dir.path(), &plan).unwrap();
         assert_eq!(daemons.len(), 7);
@@ -257,7 +265,7 @@ mod test {
         let nbd = std::fs::read_to_string(&clientd.config).unwrap();
         assert!(nbd.contains(&listen) && nbd.contains("[ublk]\nenabled = false"));
         assert!(nbd.contains("\nreactors = 2\n"));
-        let ublk = clientd_toml(clientd, dir.path(), &[], FrontEnd::Ublk);
+        let ublk = clientd_toml(clientd, dir.path(), &[], FrontEnd::Ublk, &plan);
         assert!(ublk.contains(&listen) && !ublk.contains("enabled"));
     }
 

@@ -290,6 +290,7 @@ mod test {
             stores: 1,
             store_bytes: 1 << 20,
             clientd: None,
+            poll: false,
         };
         Cluster::create(&plan).unwrap();
         assert_eq!(Cluster::open(&one).unwrap().daemons().len(), 2);
@@ -314,6 +315,7 @@ mod test {
             stores: 1,
             store_bytes: 1 << 20,
             clientd: Some(FrontEnd::Nbd),
+            poll: false,
         };
         Cluster::create(&plan).unwrap();
         let mut cluster = Cluster::open(&plan.dir).unwrap();
@@ -368,6 +370,7 @@ mod test {
             stores: 1,
             store_bytes: 1 << 20,
             clientd: None,
+            poll: false,
         };
         let mut cluster = Cluster::create(&plan).unwrap();
         cluster.start_missing(&mut BTreeSet::new()).unwrap();
@@ -405,6 +408,7 @@ mod test {
                 stores: 1,
                 store_bytes: 1 << 20,
                 clientd: Some(FrontEnd::Nbd),
+                poll: false,
             };
             let created = Cluster::create(&plan);
             let refused = matches!(created, Err(Fault::SocketPathTooLong { .. }));
@@ -431,6 +435,7 @@ mod test {
             stores: 2,
             store_bytes: 1 << 60,
             clientd: None,
+            poll: false,
         };
         let fault = Cluster::create(&plan).unwrap_err();
         assert!(matches!(fault, Fault::NoSpace { stores: 6, .. }), "{fault}");

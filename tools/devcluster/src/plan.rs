@@ -20,6 +20,8 @@ pub struct Plan {
     pub store_bytes: u64,
     /// The default front end of clientd, or `None` for a cluster without clientd.
     pub clientd: Option<FrontEnd>,
+    /// Whether storaged and clientd get `io = "poll"`, because the machine does not allow io_uring.
+    pub poll: bool,
 }
 
 /// How clientd serves an attachment that does not ask for a particular front end.

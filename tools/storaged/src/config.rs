@@ -3,7 +3,9 @@
 //! `make reference` copies the doc comments of the fields to `docs/reference/configuration.md`.
 
 use control_state::{check_labels_of, check_name};
-use daemon::config::{ArenaConfig, Config, InvalidValue, check_metrics_listen, check_spin};
+use daemon::config::{
+    ArenaConfig, Config, InvalidValue, IoDriver, check_metrics_listen, check_spin,
+};
 use input::Address;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -57,6 +59,10 @@ pub(crate) struct StoragedConfig {
         deserialize_with = "input::size::deserialize"
     )]
     pub(crate) scrub_bytes_per_s_max: u64,
+    /// `"uring"`, or `"poll"` for a [host without io_uring](../install.md#hosts-without-io_uring), which is slower and
+    /// ignores `spin_us`.
+    #[serde(default)]
+    pub(crate) io: IoDriver,
     /// How long to poll for completions before sleeping while there is IO, at most 1000. 0 disables polling.
     #[serde(default)]
     pub(crate) spin_us: u32,

@@ -24,7 +24,7 @@ use daemon::dir_lock::DirLock;
 use daemon::identity::Identity;
 use daemon::{Cli, service};
 use nvmf::target::{Target, TargetConfig};
-use reactor::{MailboxConfig, ReactorThread, UringConfig, UringDriver};
+use reactor::{AnyDriver, MailboxConfig, ReactorThread, UringConfig};
 use std::io::ErrorKind::AddrInUse;
 use std::net::{SocketAddr, TcpListener};
 use std::path::PathBuf;
@@ -127,9 +127,9 @@ fn start_reactor(
     let target = TargetConfig::new(OWNER_TARGET, storaged_shell::subsystem(server));
     let ports: Vec<u16> = config.listens().map(|listen| listen.port()).collect();
     let target = target.in_subsystem(reactor, &ports);
-    let make = move |driver: &UringDriver, requests| {
+    let make = move |driver: &AnyDriver, requests| {
         if reactor == 0 {
-            tracing::info!("{}", driver.features());
+            tracing::info!("{}", driver.description());
         }
         let listen = (listen, Target::new(target));
         let (offline_volumes, event_sender) =
@@ -148,7 +148,8 @@ fn start_reactor(
             .with_healing(server)
     };
     let name = format!("reactor-{reactor}");
-    let started = ReactorThread::start(&name, ring_for(config, reactor)?, entrance, make)?;
+    let (io, limits) = (config.io.to_reactor(), ring_for(config, reactor)?);
+    let started = ReactorThread::start(&name, io, limits, entrance, make)?;
     Ok(started)
 }
 

@@ -157,12 +157,16 @@ fn open(at: &Dir) -> Result<Cluster, Failure> {
 }
 
 async fn start_cluster(up: &Up, format: Format, timeout: Duration) -> Result<(), Failure> {
-    let no_ublk = ublk_unavailable_reason();
+    let no_uring = crate::doctor::probe_io_uring().err();
+    let no_ublk = match no_uring {
+        Some(_) => Some("ublk needs io_uring".to_owned()),
+        None => ublk_unavailable_reason(),
+    };
     let front_end = match no_ublk {
         Some(_) => FrontEnd::Nbd,
         None => FrontEnd::Ublk,
     };
-    let plan = plan(up, front_end)?;
+    let plan = plan(up, front_end, no_uring.is_some())?;
     // In an existing cluster, one online store is enough for a server to count as ready, because others may have been
     // lost since its creation.
     let (mut cluster, stores) = match Cluster::open(&up.at.dir) {
@@ -173,6 +177,13 @@ async fn start_cluster(up: &Up, format: Format, timeout: Duration) -> Result<(),
         }
         Err(devcluster::Fault::None { .. }) => {
             let cluster = Cluster::create(&plan).map_err(failure)?;
+            if let Some(error) = no_uring.map(|error| error.to_string()) {
+                // The text after the semicolon is the remedy, which this cluster does not need.
+                let reason = error.split("; ").next().unwrap_or(&error);
+                eprint_line(&format!(
+                    "ubsctl: this cluster uses io = \"poll\", which is slower than io_uring: {reason}"
+                ));
+            }
             if let Some(reason) = no_ublk.filter(|_| !up.no_clientd) {
                 eprint_line(&format!(
                     "ubsctl: volumes of this cluster are attached over NBD, because {reason}"
@@ -200,7 +211,7 @@ fn ublk_unavailable_reason() -> Option<String> {
     Some(format!("ublk is not usable: {error}"))
 }
 
-fn plan(up: &Up, front_end: FrontEnd) -> Result<Plan, Failure> {
+fn plan(up: &Up, front_end: FrontEnd, poll: bool) -> Result<Plan, Failure> {
     let metads = up.metads.unwrap_or(3);
     if ![1, 3].contains(&metads) {
         return Err(Failure::usage(format!("--metads {metads}: use 1 or 3")));
@@ -223,6 +234,7 @@ fn plan(up: &Up, front_end: FrontEnd) -> Result<Plan, Failure> {
         stores: up.stores.unwrap_or(1),
         store_bytes,
         clientd: (!up.no_clientd).then_some(front_end),
+        poll,
     })
 }
 

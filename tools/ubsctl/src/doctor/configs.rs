@@ -39,6 +39,8 @@ pub(super) struct Settings {
     pub(super) arena: Option<Arena>,
     /// Absent in the configurations of metad and of older daemons, which have one reactor at most.
     reactors: Option<usize>,
+    /// Absent in the configurations of metad and of older daemons, which always use io_uring.
+    io: Option<String>,
     #[serde(default, rename = "store")]
     pub(super) stores: Vec<StorePath>,
     ublk: Option<Ublk>,
@@ -87,6 +89,11 @@ pub(super) struct Configured {
 }
 
 impl Configured {
+    fn uses_io_uring(&self) -> bool {
+        let io = self.settings.as_ref().and_then(|s| s.io.as_deref());
+        self.program != Program::Metad && io != Some("poll")
+    }
+
     /// Returns the cluster that the data directory has joined, if that can be read.
     pub(super) fn cluster(&self) -> Option<Uuid> {
         #[derive(Deserialize)]
@@ -146,21 +153,16 @@ impl Configs {
         it
     }
 
-    /// Returns whether this host has a configuration for the daemon.
-    pub(super) fn has(&self, program: Program) -> bool {
-        self.all.iter().any(|c| c.program == program)
-    }
-
     /// Returns whether this host runs a clientd that has not disabled ublk.
     pub(super) fn needs_ublk(&self) -> bool {
         let enabled = |c: &Configured| c.settings.as_ref()?.ublk.as_ref()?.enabled;
         let mut clientds = self.all.iter().filter(|c| c.program == Program::Clientd);
-        clientds.any(|c| enabled(c).unwrap_or(true))
+        clientds.any(|c| c.uses_io_uring() && enabled(c).unwrap_or(true))
     }
 
-    /// Returns whether this host runs a daemon with a reactor. A host without any configuration may get one later.
-    pub(super) fn needs_reactor(&self) -> bool {
-        self.all.is_empty() || self.has(Program::Storaged) || self.has(Program::Clientd)
+    /// Returns whether this host runs a daemon on io_uring. A host without any configuration may get one later.
+    pub(super) fn needs_io_uring(&self) -> bool {
+        self.all.is_empty() || self.all.iter().any(Configured::uses_io_uring)
     }
 
     /// Returns the arena of each reactor of each daemon on this host, or one default arena if there are none.

@@ -4,7 +4,7 @@ use super::configs::Configs;
 use super::finding::{Finding, Level};
 use super::{stores, ublk_driver};
 use crate::output::size;
-use reactor::{ArenaConfig, SetupError, UringConfig, UringDriver};
+use reactor::{ArenaConfig, Features, SetupError, UringConfig, UringDriver};
 use rustix::thread::CapabilitySet;
 use std::path::Path;
 use uuid::Uuid;
@@ -60,7 +60,7 @@ fn kernel(configs: &Configs) -> Finding {
     match version(&release) {
         Some(found) if found >= wanted => Finding::ok("kernel", release),
         Some(_) => {
-            let level = level_for(configs.needs_reactor());
+            let level = level_for(configs.needs_io_uring());
             Finding::new(
                 level,
                 "kernel",
@@ -73,17 +73,22 @@ fn kernel(configs: &Configs) -> Finding {
     }
 }
 
-/// Checks io_uring and its features, and whether the daemons' arenas can be locked in memory.
-fn ring(configs: &Configs) -> Vec<Finding> {
-    let level = level_for(configs.needs_reactor());
+/// Creates a small io_uring, and returns its features or the reason why this process cannot use one.
+pub(crate) fn probe_io_uring() -> Result<Features, SetupError> {
     let small = UringConfig {
         ops_max: 64,
         handles_max: 16,
         arena: ArenaConfig::of([1, 0, 0]),
         ..UringConfig::default()
     };
-    let features = match UringDriver::new(small) {
-        Ok(driver) => driver.features().clone(),
+    UringDriver::new(small).map(|driver| driver.features().clone())
+}
+
+/// Checks io_uring and its features, and whether the daemons' arenas can be locked in memory.
+fn ring(configs: &Configs) -> Vec<Finding> {
+    let level = level_for(configs.needs_io_uring());
+    let features = match probe_io_uring() {
+        Ok(features) => features,
         Err(error) => return vec![Finding::of_error(level, "io_uring", &error)],
     };
     let absent: Vec<String> = features

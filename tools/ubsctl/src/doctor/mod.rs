@@ -16,6 +16,7 @@ mod ublk_driver;
 
 pub(crate) use cluster::{check_listings, members};
 pub(crate) use finding::{Finding, Level};
+pub(crate) use host::probe_io_uring;
 pub(crate) use replicas::stuck_moves;
 
 use crate::cluster::Quorum;

@@ -1,15 +1,35 @@
-//! Tests of the `uring` driver on TCP sockets: connecting, sending, receiving, cancelling and closing.
+//! Tests of both kernel drivers on TCP sockets: connecting, sending, receiving, cancelling and closing.
 
 use super::*;
 
-fn recv(socket: Handle, into: BufMut) -> Op {
+on_both_drivers!(
+    a_send_that_is_followed_by_a_close_arrives,
+    the_end_of_the_stream_is_seen_after_data_that_arrived_with_it,
+    a_duplicated_socket_works_in_another_reactor,
+    a_blocked_send_fails_when_the_peer_resets,
+    a_cancelled_connect_leaves_no_handle_unless_it_succeeded,
+    large_multipart_sends_arrive_intact_and_in_order,
+    sends_with_one_part_and_with_the_maximum_number_of_parts_work,
+    data_of_concurrent_connections_is_not_mixed,
+    a_cancelled_receive_returns_its_buffer_and_leaves_the_connection_usable,
+    a_cancelled_half_done_send_fails_and_is_not_continued,
+    close_completes_after_everything_on_its_handle,
+    a_closed_connection_ends_the_peers_stream,
+    a_reset_reaches_the_peer_immediately,
+    connecting_to_a_port_without_a_listener_is_refused,
+    a_stale_handle_is_rejected,
+    connections_beyond_the_handle_limit_are_refused,
+    the_error_for_an_address_in_use_names_the_address,
+);
+
+pub(crate) fn recv(socket: Handle, into: BufMut) -> Op {
     Op::Recv {
         socket,
         into: (into, None),
     }
 }
 
-fn send(socket: Handle, parts: Vec<Buf>) -> Op {
+pub(crate) fn send(socket: Handle, parts: Vec<Buf>) -> Op {
     Op::Send { socket, parts }
 }
 
@@ -47,9 +67,8 @@ fn drain(bench: &mut Bench, socket: Handle, len: usize) -> Vec<u8> {
     got
 }
 
-#[test]
-fn large_multipart_sends_arrive_intact_and_in_order() {
-    let mut bench = Bench::new();
+fn large_multipart_sends_arrive_intact_and_in_order(kind: DriverKind) {
+    let mut bench = Bench::new(kind);
     let (near, far) = bench.pair();
     let mut expected = Vec::new();
     for round in 0..40 {
@@ -69,29 +88,8 @@ fn large_multipart_sends_arrive_intact_and_in_order() {
     assert_eq!(bench.io.arena().in_use_bytes(), 0);
 }
 
-#[test]
-fn busy_polling_collects_quick_completions_without_sleeping() {
-    let mut bench = Bench::with(UringConfig {
-        spin_us: 1_000_000,
-        ..config()
-    });
-    let (near, far) = bench.pair();
-    for round in 0..50u8 {
-        let into = bench.window(8, |_| {});
-        bench.io.submit(token(1), recv(far, into));
-        let part = bench.buf(&[round; 8]);
-        bench.io.submit(token(2), send(near, vec![part]));
-        assert_eq!(bench.result(1).1, Ok(Done::Bytes(8)));
-        bench.result(2).1.unwrap();
-    }
-    let counters = bench.io.counters();
-    // Only the first wait may sleep, because every other one follows a short wait.
-    assert!(counters.sleeps <= 1, "{counters:?}");
-}
-
-#[test]
-fn sends_with_one_part_and_with_the_maximum_number_of_parts_work() {
-    let mut bench = Bench::new();
+fn sends_with_one_part_and_with_the_maximum_number_of_parts_work(kind: DriverKind) {
+    let mut bench = Bench::new(kind);
     let (near, far) = bench.pair();
     bench
         .io
@@ -107,9 +105,8 @@ fn sends_with_one_part_and_with_the_maximum_number_of_parts_work() {
     bench.result(1).1.unwrap();
 }
 
-#[test]
-fn data_of_concurrent_connections_is_not_mixed() {
-    let mut bench = Bench::new();
+fn data_of_concurrent_connections_is_not_mixed(kind: DriverKind) {
+    let mut bench = Bench::new(kind);
     let listener = bench.io.listen("127.0.0.1:0".parse().unwrap()).unwrap();
     let to = bench.io.local_addr(listener).unwrap();
     let pairs: Vec<_> = (0..16).map(|_| bench.pair_through(listener, to)).collect();
@@ -135,31 +132,8 @@ fn data_of_concurrent_connections_is_not_mixed() {
     }
 }
 
-#[test]
-fn a_batch_of_ops_costs_few_enters() {
-    let mut bench = Bench::new();
-    let listener = bench.io.listen("127.0.0.1:0".parse().unwrap()).unwrap();
-    let to = bench.io.local_addr(listener).unwrap();
-    let pairs: Vec<_> = (0..10).map(|_| bench.pair_through(listener, to)).collect();
-    let before = bench.io.counters();
-    for (value, (near, _)) in (0..).zip(&pairs) {
-        let part = bench.buf(b"hello");
-        bench.io.submit(token(value), send(*near, vec![part]));
-    }
-    for value in 0..10 {
-        bench.result(value).1.unwrap();
-    }
-    let after = bench.io.counters();
-    assert_eq!(
-        (after.sqes - before.sqes, after.cqes - before.cqes),
-        (10, 10)
-    );
-    assert_eq!(after.enters - before.enters, 1);
-}
-
-#[test]
-fn a_cancelled_receive_returns_its_buffer_and_leaves_the_connection_usable() {
-    let mut bench = Bench::new();
+fn a_cancelled_receive_returns_its_buffer_and_leaves_the_connection_usable(kind: DriverKind) {
+    let mut bench = Bench::new(kind);
     let (near, far) = bench.pair();
     let op = bench
         .io
@@ -176,9 +150,8 @@ fn a_cancelled_receive_returns_its_buffer_and_leaves_the_connection_usable() {
     bench.result(2).1.unwrap();
 }
 
-#[test]
-fn a_cancelled_half_done_send_fails_and_is_not_continued() {
-    let mut bench = Bench::new();
+fn a_cancelled_half_done_send_fails_and_is_not_continued(kind: DriverKind) {
+    let mut bench = Bench::new(kind);
     let (near, far) = bench.pair();
     let big = bench.buf(&pattern(128 * 1024, 1));
     // The peer does not read, and the socket buffers cannot hold 32 MiB.
@@ -200,9 +173,8 @@ fn a_cancelled_half_done_send_fails_and_is_not_continued() {
     bench.run(Op::reset(far)).1.unwrap();
 }
 
-#[test]
-fn close_completes_after_everything_on_its_handle() {
-    let mut bench = Bench::new();
+fn close_completes_after_everything_on_its_handle(kind: DriverKind) {
+    let mut bench = Bench::new(kind);
     let (near, _far) = bench.pair();
     for value in 1..=8 {
         bench
@@ -228,9 +200,8 @@ fn close_completes_after_everything_on_its_handle() {
     assert_eq!(bench.result(10).1, Err(Errno::BAD_HANDLE));
 }
 
-#[test]
-fn a_closed_connection_ends_the_peers_stream() {
-    let mut bench = Bench::new();
+fn a_closed_connection_ends_the_peers_stream(kind: DriverKind) {
+    let mut bench = Bench::new(kind);
     let (near, far) = bench.pair();
     bench
         .io
@@ -242,9 +213,8 @@ fn a_closed_connection_ends_the_peers_stream() {
     assert_eq!(end, Ok(Done::Bytes(0)));
 }
 
-#[test]
-fn a_reset_reaches_the_peer_immediately() {
-    let mut bench = Bench::new();
+fn a_reset_reaches_the_peer_immediately(kind: DriverKind) {
+    let mut bench = Bench::new(kind);
     let (near, far) = bench.pair();
     bench
         .io
@@ -258,9 +228,8 @@ fn a_reset_reaches_the_peer_immediately() {
     assert_eq!(bench.result(3).1, Ok(Done::Nothing));
 }
 
-#[test]
-fn connecting_to_a_port_without_a_listener_is_refused() {
-    let mut bench = Bench::new();
+fn connecting_to_a_port_without_a_listener_is_refused(kind: DriverKind) {
+    let mut bench = Bench::new(kind);
     let listener = bench.io.listen("127.0.0.1:0".parse().unwrap()).unwrap();
     let to = bench.io.local_addr(listener).unwrap();
     bench.run(Op::close(listener)).1.unwrap();
@@ -268,12 +237,11 @@ fn connecting_to_a_port_without_a_listener_is_refused() {
         bench.run(Op::Connect { to }).1,
         Err(Errno::CONNECTION_REFUSED)
     );
-    assert_eq!(bench.io.handles.0.len(), 0);
+    assert_eq!(bench.io.ops_and_handles().1, 0);
 }
 
-#[test]
-fn a_stale_handle_is_rejected() {
-    let mut bench = Bench::new();
+fn a_stale_handle_is_rejected(kind: DriverKind) {
+    let mut bench = Bench::new(kind);
     let (near, far) = bench.pair();
     bench.run(Op::close(near)).1.unwrap();
     let again = bench.io.listen("127.0.0.1:0".parse().unwrap()).unwrap();
@@ -285,12 +253,14 @@ fn a_stale_handle_is_rejected() {
     assert!(bench.io.local_addr(far).is_some());
 }
 
-#[test]
-fn connections_beyond_the_handle_limit_are_refused() {
-    let mut bench = Bench::with(UringConfig {
-        handles_max: 2,
-        ..config()
-    });
+fn connections_beyond_the_handle_limit_are_refused(kind: DriverKind) {
+    let mut bench = Bench::with(
+        kind,
+        UringConfig {
+            handles_max: 2,
+            ..config()
+        },
+    );
     let listener = bench.io.listen("127.0.0.1:0".parse().unwrap()).unwrap();
     let to = bench.io.local_addr(listener).unwrap();
     bench.io.submit(token(1), Op::Accept { listener });
@@ -300,9 +270,8 @@ fn connections_beyond_the_handle_limit_are_refused() {
     assert!(results.contains(&Err(Errno::TOO_MANY_HANDLES)));
 }
 
-#[test]
-fn the_error_for_an_address_in_use_names_the_address() {
-    let mut bench = Bench::new();
+fn the_error_for_an_address_in_use_names_the_address(kind: DriverKind) {
+    let mut bench = Bench::new(kind);
     let listener = bench.io.listen("127.0.0.1:0".parse().unwrap()).unwrap();
     let at = bench.io.local_addr(listener).unwrap();
     let message = bench.io.listen(at).unwrap_err().to_string();
@@ -314,8 +283,18 @@ fn the_error_for_an_address_in_use_names_the_address() {
 
 #[test]
 #[should_panic(expected = "two sends in flight on one socket")]
-fn two_sends_on_one_socket_are_a_bug() {
-    let mut bench = Bench::new();
+fn two_sends_on_one_socket_are_a_bug_under_uring() {
+    send_twice(DriverKind::Uring);
+}
+
+#[test]
+#[should_panic(expected = "two sends in flight on one socket")]
+fn two_sends_on_one_socket_are_a_bug_under_poll() {
+    send_twice(DriverKind::Poll);
+}
+
+fn send_twice(kind: DriverKind) {
+    let mut bench = Bench::new(kind);
     let (near, _) = bench.pair();
     for value in 0..2 {
         bench
@@ -324,25 +303,70 @@ fn two_sends_on_one_socket_are_a_bug() {
     }
 }
 
-#[test]
-fn more_ops_than_the_submission_queue_holds_all_complete() {
-    let mut bench = Bench::with(UringConfig {
-        sq_entries: 4,
-        ..config()
-    });
-    let (_near, far) = bench.pair();
-    let ids: Vec<_> = (0..30)
-        .map(|value| {
-            bench
-                .io
-                .submit(token(value), recv(far, bench.window(8, |_| {})))
-        })
-        .collect();
-    assert!(bench.io.counters().queue_full > 0);
-    for op in ids {
-        bench.io.cancel(op);
+fn a_send_that_is_followed_by_a_close_arrives(kind: DriverKind) {
+    let mut bench = Bench::new(kind);
+    let (near, far) = bench.pair();
+    let part = bench.buf(b"bye");
+    bench.io.submit(token(1), send(near, vec![part]));
+    bench.run(Op::close(near)).1.unwrap();
+    assert_eq!(bench.result(1).1, Ok(Done::Bytes(3)));
+    assert_eq!(drain(&mut bench, far, 3), b"bye");
+}
+
+fn the_end_of_the_stream_is_seen_after_data_that_arrived_with_it(kind: DriverKind) {
+    let mut bench = Bench::new(kind);
+    let (ours, mut peer) = std::os::unix::net::UnixStream::pair().unwrap();
+    std::io::Write::write_all(&mut peer, b"12345").unwrap();
+    drop(peer);
+    // One event reports all of this.
+    let socket = bench.io.adopt(ours.into()).unwrap();
+    for count in [2, 2, 1, 0, 0] {
+        let result = bench.run(recv(socket, bench.window(2, |_| {}))).1;
+        assert_eq!(result, Ok(Done::Bytes(count)));
     }
-    for value in 0..30 {
-        assert_eq!(bench.result(value).1, Err(Errno::CANCELED));
-    }
+}
+
+fn a_duplicated_socket_works_in_another_reactor(kind: DriverKind) {
+    let (mut first, mut second) = (Bench::new(kind), Bench::new(kind));
+    let (near, far) = first.pair();
+    let duplicate = first.io.duplicate(far).unwrap();
+    first.run(Op::close(far)).1.unwrap();
+    first.run(send(near, vec![first.buf(b"moved")])).1.unwrap();
+    // The data must not wake the first reactor.
+    let before = first.io.counters().iterations;
+    first.io.arm(token(1), first.io.now_ns() + 20_000_000);
+    first.wait(1);
+    assert_eq!(first.io.counters().iterations, before + 1);
+    let far = second.io.adopt(duplicate).unwrap();
+    assert_eq!(drain(&mut second, far, 5), b"moved");
+}
+
+fn a_blocked_send_fails_when_the_peer_resets(kind: DriverKind) {
+    let mut bench = Bench::new(kind);
+    let (near, far) = bench.pair();
+    // The peer does not read, and the buffers of this socket cannot hold 8 MiB.
+    let duplicate = bench.io.duplicate(near).unwrap();
+    rustix::net::sockopt::set_socket_send_buffer_size(duplicate, 4096).unwrap();
+    let parts = vec![bench.buf(&pattern(128 * 1024, 1)); SEND_PARTS_MAX];
+    bench.io.submit(token(1), send(near, parts));
+    bench.run(Op::reset(far)).1.unwrap();
+    let errno = bench.result(1).1.unwrap_err();
+    assert!(
+        [libc::ECONNRESET, libc::EPIPE].contains(&errno.0),
+        "{errno}"
+    );
+}
+
+fn a_cancelled_connect_leaves_no_handle_unless_it_succeeded(kind: DriverKind) {
+    let mut bench = Bench::new(kind);
+    let listener = bench.io.listen("127.0.0.1:0".parse().unwrap()).unwrap();
+    let to = bench.io.local_addr(listener).unwrap();
+    let op = bench.io.submit(token(1), Op::Connect { to });
+    bench.io.cancel(op);
+    let result = bench.result(1).1;
+    assert!(matches!(result, Ok(_) | Err(Errno::CANCELED)), "{result:?}");
+    assert_eq!(
+        bench.io.ops_and_handles(),
+        (0, 1 + usize::from(result.is_ok()))
+    );
 }

@@ -24,7 +24,7 @@ fn tcp(address: &SocketAddr) -> Result<OwnedFd, rustix::io::Errno> {
     )
 }
 
-pub(super) fn for_connect(to: &SocketAddr) -> Result<OwnedFd, Errno> {
+pub(crate) fn for_connect(to: &SocketAddr) -> Result<OwnedFd, Errno> {
     let fd = tcp(to)?;
     sockopt::set_tcp_nodelay(&fd, true)?;
     Ok(fd)
@@ -32,7 +32,7 @@ pub(super) fn for_connect(to: &SocketAddr) -> Result<OwnedFd, Errno> {
 
 /// Configures an accepted socket and returns its peer's address. If the peer has already disconnected, the first
 /// receive reports that.
-pub(super) fn accepted(fd: BorrowedFd<'_>) -> SocketAddr {
+pub(crate) fn accepted(fd: BorrowedFd<'_>) -> SocketAddr {
     let nodelay = sockopt::set_tcp_nodelay(fd, true);
     let is_unix = nodelay == Err(rustix::io::Errno::OPNOTSUPP);
     debug_assert!(nodelay.is_ok() || is_unix, "set TCP_NODELAY: {nodelay:?}");
@@ -43,7 +43,7 @@ pub(super) fn accepted(fd: BorrowedFd<'_>) -> SocketAddr {
     peer.unwrap_or_else(|| SocketAddr::from(([0, 0, 0, 0], 0)))
 }
 
-pub(super) fn listen(at: &SocketAddr) -> Result<OwnedFd, SetupError> {
+pub(crate) fn listen(at: &SocketAddr) -> Result<OwnedFd, SetupError> {
     let listening = || {
         let fd = tcp(at)?;
         sockopt::set_socket_reuseaddr(&fd, true)?;
@@ -57,11 +57,11 @@ pub(super) fn listen(at: &SocketAddr) -> Result<OwnedFd, SetupError> {
     })
 }
 
-pub(super) fn local_addr(fd: BorrowedFd<'_>) -> Option<SocketAddr> {
+pub(crate) fn local_addr(fd: BorrowedFd<'_>) -> Option<SocketAddr> {
     SocketAddr::try_from(net::getsockname(fd).ok()?).ok()
 }
 
-pub(super) fn peer_pid(fd: BorrowedFd<'_>) -> Option<u32> {
+pub(crate) fn peer_pid(fd: BorrowedFd<'_>) -> Option<u32> {
     // Use libc, because rustix's result type cannot hold the pid 0 of a TCP peer or of a peer in another PID namespace.
     let mut peer = libc::ucred {
         pid: 0,
@@ -85,7 +85,7 @@ pub(super) fn peer_pid(fd: BorrowedFd<'_>) -> Option<u32> {
         .filter(|pid| done == 0 && *pid != 0)
 }
 
-pub(super) fn peer_hangup(fd: BorrowedFd<'_>) -> Hangup {
+pub(crate) fn peer_hangup(fd: BorrowedFd<'_>) -> Hangup {
     // Hang-ups and errors are always reported.
     let mut polled = [PollFd::from_borrowed_fd(fd, PollFlags::RDHUP)];
     let ready = rustix::io::retry_on_intr(|| poll(&mut polled, Some(&Timespec::default())));
@@ -97,7 +97,7 @@ pub(super) fn peer_hangup(fd: BorrowedFd<'_>) -> Hangup {
 }
 
 /// Makes the next close abort the connection. A socket that never connected has nothing to abort.
-pub(super) fn reset_on_close(fd: BorrowedFd<'_>) {
+pub(crate) fn reset_on_close(fd: BorrowedFd<'_>) {
     let linger = sockopt::set_socket_linger(fd, Some(Duration::ZERO));
     debug_assert!(linger.is_ok(), "set SO_LINGER: {linger:?}");
 }

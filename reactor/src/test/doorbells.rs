@@ -4,6 +4,14 @@ use super::*;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 
+on_both_drivers!(
+    no_wakeup_is_lost_when_the_reactor_sleeps,
+    each_ring_of_a_ping_pong_wakes_the_sleeper,
+    ringing_an_awake_reactor_makes_no_system_call,
+    each_doorbell_is_delivered_with_its_own_token,
+    a_doorbell_may_outlive_its_reactor,
+);
+
 /// Reads a shared counter on each doorbell event, and finishes when it reaches `wanted`.
 struct Counter {
     shared: Arc<AtomicU64>,
@@ -24,23 +32,20 @@ impl App for Counter {
     }
 }
 
-#[test]
-fn no_wakeup_is_lost_when_the_reactor_sleeps() {
-    every_ring_counts(0);
+fn no_wakeup_is_lost_when_the_reactor_sleeps(kind: DriverKind) {
+    every_ring_counts(kind, 0);
 }
 
-#[test]
-fn no_wakeup_is_lost_when_the_reactor_spins_and_sleeps() {
-    every_ring_counts(30);
-}
-
-fn every_ring_counts(spin_us: u32) {
+pub(crate) fn every_ring_counts(kind: DriverKind, spin_us: u32) {
     const THREADS: u64 = 3;
     const RINGS: u64 = 20_000;
-    let mut io = driver(UringConfig {
-        spin_us,
-        ..config()
-    });
+    let mut io = driver(
+        kind,
+        UringConfig {
+            spin_us,
+            ..config()
+        },
+    );
     let bell = io.doorbell(token(1)).unwrap();
     let shared = Arc::new(AtomicU64::new(0));
     let threads: Vec<_> = (0..THREADS)
@@ -73,9 +78,8 @@ fn every_ring_counts(spin_us: u32) {
     assert_eq!(io.counters().stale_cqes, 0);
 }
 
-#[test]
-fn each_ring_of_a_ping_pong_wakes_the_sleeper() {
-    let mut bench = Bench::new();
+fn each_ring_of_a_ping_pong_wakes_the_sleeper(kind: DriverKind) {
+    let mut bench = Bench::new(kind);
     let bell = bench.io.doorbell(token(1)).unwrap();
     let (ask, asked) = std::sync::mpsc::channel::<()>();
     let ringer = std::thread::spawn(move || {
@@ -91,9 +95,8 @@ fn each_ring_of_a_ping_pong_wakes_the_sleeper() {
     ringer.join().unwrap();
 }
 
-#[test]
-fn ringing_an_awake_reactor_makes_no_system_call() {
-    let mut bench = Bench::new();
+fn ringing_an_awake_reactor_makes_no_system_call(kind: DriverKind) {
+    let mut bench = Bench::new(kind);
     let bell = bench.io.doorbell(token(1)).unwrap();
     for _ in 0..100 {
         bell.ring();
@@ -103,9 +106,8 @@ fn ringing_an_awake_reactor_makes_no_system_call() {
     assert_eq!(bench.io.counters().sleeps, 0);
 }
 
-#[test]
-fn each_doorbell_is_delivered_with_its_own_token() {
-    let mut bench = Bench::new();
+fn each_doorbell_is_delivered_with_its_own_token(kind: DriverKind) {
+    let mut bench = Bench::new(kind);
     let first = bench.io.doorbell(token(1)).unwrap();
     let second = bench.io.doorbell(token(2)).unwrap();
     second.ring();
@@ -117,8 +119,7 @@ fn each_doorbell_is_delivered_with_its_own_token() {
     assert!(bench.inbox.arrived.is_empty());
 }
 
-#[test]
-fn a_doorbell_may_outlive_its_reactor() {
-    let bell = Bench::new().io.doorbell(token(1)).unwrap();
+fn a_doorbell_may_outlive_its_reactor(kind: DriverKind) {
+    let bell = Bench::new(kind).io.doorbell(token(1)).unwrap();
     bell.ring();
 }

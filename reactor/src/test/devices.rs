@@ -1,8 +1,10 @@
-//! Tests of the `uring` driver on loop block devices: exclusive opening, writes and discards.
+//! Tests of both kernel drivers on loop block devices: exclusive opening, writes and discards.
 
 use super::*;
 use std::path::PathBuf;
 use std::process::Command;
+
+on_both_drivers!(a_block_device_is_claimed_written_discarded_and_released,);
 
 const RW: OpenFile = OpenFile {
     exclusive: true,
@@ -106,15 +108,10 @@ fn write_discard_read(bench: &mut Bench, file: Handle, info: FileInfo) {
     assert_eq!(bench.run(past).1, Err(Errno::NO_SPACE));
 }
 
-fn through_a_block_device(fallocate: bool) {
+pub(crate) fn through_a_block_device(kind: DriverKind, mut bench: Bench, fallocate: bool) {
     let Some(device) = Loop::new(1 << 20) else {
         return;
     };
-    let mut bench = Bench::new();
-    if fallocate {
-        // Behave as on a kernel without the discard command.
-        bench.io.ring.features.set(probe::BLOCK_DISCARD, false);
-    }
     let (file, info) = bench.io.open(&device.path, RW).unwrap();
     assert_eq!(
         (info.kind, info.size_bytes),
@@ -122,7 +119,7 @@ fn through_a_block_device(fallocate: bool) {
     );
     assert!(info.direct && info.volatile_cache);
     assert_eq!(info.discard_may_write, fallocate);
-    let mut other = Bench::new();
+    let mut other = Bench::new(kind);
     let message = other.io.open(&device.path, RW).unwrap_err().to_string();
     assert!(
         message.contains("mounted, or another process has it"),
@@ -136,12 +133,6 @@ fn through_a_block_device(fallocate: bool) {
     other.run(Op::close(file)).1.unwrap();
 }
 
-#[test]
-fn a_block_device_is_claimed_written_discarded_and_released() {
-    through_a_block_device(false);
-}
-
-#[test]
-fn a_block_device_is_discarded_by_fallocate_where_the_command_is_missing() {
-    through_a_block_device(true);
+fn a_block_device_is_claimed_written_discarded_and_released(kind: DriverKind) {
+    through_a_block_device(kind, Bench::new(kind), false);
 }

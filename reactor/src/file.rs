@@ -8,7 +8,10 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-pub(super) fn open(path: &Path, how: OpenFile) -> Result<(OwnedFd, FileInfo), SetupError> {
+/// Direct IO transfers multiples of this size, except at the end of a file.
+pub(crate) const SECTOR_BYTES: u32 = 512;
+
+pub(crate) fn open(path: &Path, how: OpenFile) -> Result<(OwnedFd, FileInfo), SetupError> {
     let (fd, direct) = open_or_create(path, how)?;
     let failed = |what: &str, errno: Os| call(what, path, errno);
     let stat = fs::fstat(&fd).map_err(|e| failed("examine", e))?;
@@ -29,9 +32,7 @@ pub(super) fn open(path: &Path, how: OpenFile) -> Result<(OwnedFd, FileInfo), Se
             failed("lock (another process has it open)", errno)
         })?;
     }
-    if kind == FileKind::File {
-        set_nonblocking_on_tmpfs(&fd).map_err(|e| failed("set flags of", e))?;
-    }
+    set_nonblocking_on_tmpfs(&fd, kind).map_err(|e| failed("set flags of", e))?;
     let size_bytes = size(fd.as_fd()).map_err(|e| failed("size", e))?;
     let queue = queue_folder(stat.st_rdev);
     let (volatile_cache, can_discard) = match kind {
@@ -46,7 +47,7 @@ pub(super) fn open(path: &Path, how: OpenFile) -> Result<(OwnedFd, FileInfo), Se
             volatile_cache,
             device_number: stat.st_rdev,
             can_discard,
-            discard_may_write: false, // set by the driver
+            discard_may_write: false, // the `uring` driver may set it
             direct,
         },
     ))
@@ -55,16 +56,21 @@ pub(super) fn open(path: &Path, how: OpenFile) -> Result<(OwnedFd, FileInfo), Se
 /// Sets `O_NONBLOCK` on a tmpfs file. IO on tmpfs is a memory copy that does not block, but tmpfs does not advertise
 /// this, so io_uring would pass every request to a kernel worker thread. The flag prevents that and has no other effect
 /// on a regular file.
-fn set_nonblocking_on_tmpfs(fd: &OwnedFd) -> Result<(), Os> {
-    const TMPFS: i64 = 0x0102_1994;
-    if fs::fstatfs(fd)?.f_type == TMPFS {
+fn set_nonblocking_on_tmpfs(fd: &OwnedFd, kind: FileKind) -> Result<(), Os> {
+    if is_on_tmpfs(fd.as_fd(), kind)? {
         fs::fcntl_setfl(fd, fs::fcntl_getfl(fd)? | OFlags::NONBLOCK)?;
     }
     Ok(())
 }
 
+/// Returns whether this is a regular file on tmpfs. The node of a block device does not count, although `/dev` is one.
+pub(crate) fn is_on_tmpfs(fd: BorrowedFd<'_>, kind: FileKind) -> Result<bool, Os> {
+    const TMPFS: i64 = 0x0102_1994;
+    Ok(kind == FileKind::File && fs::fstatfs(fd)?.f_type == TMPFS)
+}
+
 /// Returns the size of a file or block device, in bytes. It moves the file position, which no op uses.
-pub(super) fn size(fd: BorrowedFd<'_>) -> Result<u64, Os> {
+pub(crate) fn size(fd: BorrowedFd<'_>) -> Result<u64, Os> {
     fs::seek(fd, SeekFrom::End(0))
 }
 

@@ -6,7 +6,7 @@
 //! of the following holds in their total order:
 //!
 //! * The ringing thread's load follows the reactor's store. The thread sees `parked` and writes to
-//!   the eventfd, which the ring always polls, so the sleep ends.
+//!   the eventfd, which the driver always polls, so the sleep ends.
 //! * The reactor's load follows the ringing thread's store. The reactor sees `rung` and does not
 //!   sleep.
 //!
@@ -18,15 +18,13 @@
 //! order, and all of these are read-modify-writes, so they form one release sequence.
 
 use crate::driver::{Doorbell, Token};
-use rustix::event::{EventfdFlags, eventfd};
-use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 
 /// The wake-up state that a reactor shares with the threads that ring it.
-pub(super) struct Waker {
+struct Waker {
     parked: AtomicBool,
-    event: OwnedFd,
+    write_eventfd: Box<dyn Fn() -> std::io::Result<()> + Send + Sync>,
 }
 
 impl Waker {
@@ -34,18 +32,11 @@ impl Waker {
         if self.parked.load(SeqCst) && self.parked.swap(false, SeqCst) {
             // EAGAIN would mean that the counter is full of unread wake-ups, so the reactor would
             // still wake.
-            let written = rustix::io::write(&self.event, &ONE);
+            let written = (self.write_eventfd)();
             debug_assert!(written.is_ok(), "ring the eventfd: {written:?}");
         }
     }
 }
-
-/// The value 1 in the format that an eventfd expects: eight bytes in host order.
-#[allow(
-    clippy::host_endian_bytes,
-    reason = "eventfd(2) is defined in host order"
-)]
-const ONE: [u8; 8] = 1u64.to_ne_bytes();
 
 struct DoorbellState {
     token: Token,
@@ -59,25 +50,27 @@ impl DoorbellState {
     }
 }
 
-pub(super) struct Doorbells {
-    pub(super) waker: Arc<Waker>,
+pub(crate) struct Doorbells {
+    waker: Arc<Waker>,
     doorbells: Vec<DoorbellState>,
 }
 
 impl Doorbells {
-    pub(super) fn new() -> Result<Self, rustix::io::Errno> {
-        let event = eventfd(0, EventfdFlags::CLOEXEC)?;
+    /// Creates the doorbells of a driver whose sleep ends when `write_eventfd` is called.
+    pub(crate) fn new(
+        write_eventfd: impl Fn() -> std::io::Result<()> + Send + Sync + 'static,
+    ) -> Self {
         let waker = Arc::new(Waker {
             parked: AtomicBool::new(false),
-            event,
+            write_eventfd: Box::new(write_eventfd),
         });
-        Ok(Self {
+        Self {
             waker,
             doorbells: Vec::new(),
-        })
+        }
     }
 
-    pub(super) fn add(&mut self, token: Token) -> Doorbell {
+    pub(crate) fn add(&mut self, token: Token) -> Doorbell {
         let rung = Arc::new(AtomicBool::new(false));
         let bell = DoorbellState {
             token,
@@ -100,34 +93,30 @@ impl Doorbells {
 
     /// Announces that the reactor is about to sleep, so that ringing writes to the eventfd. Returns
     /// false if a doorbell was already rung, in which case the reactor must not sleep.
-    pub(super) fn park(&self) -> bool {
+    pub(crate) fn park(&self) -> bool {
         self.waker.parked.store(true, SeqCst);
         !self.any_rung()
     }
 
-    pub(super) fn any_rung(&self) -> bool {
+    pub(crate) fn any_rung(&self) -> bool {
         self.doorbells.iter().any(|bell| bell.rung.load(SeqCst))
     }
 
     /// Announces that the reactor is awake, so that ringing needs no system call.
-    pub(super) fn unpark(&self) {
+    pub(crate) fn unpark(&self) {
         self.waker.parked.store(false, SeqCst);
     }
 
-    pub(super) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.doorbells.len()
     }
 
     /// Clears a doorbell and returns its token if it was rung since the last call.
-    pub(super) fn take(&self, index: usize) -> Option<Token> {
+    pub(crate) fn take(&self, index: usize) -> Option<Token> {
         let bell = &self.doorbells[index];
         // The load avoids a locked instruction for doorbells that were not rung. It may miss a
         // concurrent ring, but `park` will see that one.
         (bell.rung.load(SeqCst) && bell.rung.swap(false, SeqCst)).then_some(bell.token)
-    }
-
-    pub(super) fn event(&self) -> &OwnedFd {
-        &self.waker.event
     }
 }
 
@@ -145,7 +134,7 @@ mod test {
 
     #[test]
     fn the_slot_of_a_dropped_doorbell_is_reused() {
-        let mut doorbells = Doorbells::new().unwrap();
+        let mut doorbells = Doorbells::new(|| Ok(()));
         let kept = doorbells.add(token(0));
         for index in 1..100 {
             drop(doorbells.add(token(index)));
@@ -157,7 +146,7 @@ mod test {
 
     #[test]
     fn a_ring_is_delivered_after_its_doorbell_is_dropped() {
-        let mut doorbells = Doorbells::new().unwrap();
+        let mut doorbells = Doorbells::new(|| Ok(()));
         doorbells.add(token(1)).ring();
         let _other = doorbells.add(token(2));
         assert_eq!(doorbells.take(0), Some(token(1)));

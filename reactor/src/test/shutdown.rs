@@ -1,6 +1,13 @@
-//! Tests of shutting down the `uring` driver while operations are in flight.
+//! Tests of shutting down both kernel drivers while operations are in flight.
 
 use super::*;
+
+on_both_drivers!(
+    shutdown_completes_every_op_once,
+    ops_submitted_while_draining_are_cancelled_immediately,
+    a_close_during_the_drain_still_closes,
+    dropping_a_driver_drains_its_ops_and_frees_their_buffers,
+);
 
 /// Records each result and resubmits the op, until it has 20 results.
 struct Resubmitter {
@@ -23,9 +30,8 @@ impl App for Resubmitter {
     }
 }
 
-#[test]
-fn shutdown_completes_every_op_once() {
-    let mut bench = Bench::new();
+fn shutdown_completes_every_op_once(kind: DriverKind) {
+    let mut bench = Bench::new(kind);
     let (near, far) = bench.pair();
     for socket in [near, far, near] {
         let into = (bench.window(100, |_| {}), None);
@@ -38,14 +44,16 @@ fn shutdown_completes_every_op_once() {
         assert_eq!(bench.result(1).1, Err(Errno::CANCELED));
     }
     assert_eq!(
-        (bench.io.ops.len(), bench.io.arena().in_use_bytes()),
+        (
+            bench.io.ops_and_handles().0,
+            bench.io.arena().in_use_bytes()
+        ),
         (0, 0)
     );
 }
 
-#[test]
-fn ops_submitted_while_draining_are_cancelled_immediately() {
-    let mut bench = Bench::new();
+fn ops_submitted_while_draining_are_cancelled_immediately(kind: DriverKind) {
+    let mut bench = Bench::new(kind);
     let (near, _far) = bench.pair();
     let into = (bench.window(100, |_| {}), None);
     bench.io.submit(token(1), Op::Recv { socket: near, into });
@@ -55,11 +63,10 @@ fn ops_submitted_while_draining_are_cancelled_immediately() {
     };
     bench.io.run(&mut app);
     assert_eq!(app.ended, vec![Err(Errno::CANCELED); 20]);
-    assert_eq!(bench.io.ops.len(), 0);
+    assert_eq!(bench.io.ops_and_handles().0, 0);
 }
 
-#[test]
-fn a_close_during_the_drain_still_closes() {
+fn a_close_during_the_drain_still_closes(kind: DriverKind) {
     struct Closer(Handle, Vec<Result<Done, Errno>>);
     impl App for Closer {
         fn on_completion(&mut self, io: &mut dyn Driver, completion: Completion) {
@@ -75,7 +82,7 @@ fn a_close_during_the_drain_still_closes() {
             true
         }
     }
-    let mut bench = Bench::new();
+    let mut bench = Bench::new(kind);
     let (near, _far) = bench.pair();
     let into = (bench.window(100, |_| {}), None);
     bench.io.submit(token(1), Op::Recv { socket: near, into });
@@ -84,9 +91,8 @@ fn a_close_during_the_drain_still_closes() {
     assert_eq!(app.1, [Err(Errno::CANCELED), Ok(Done::Nothing)]);
 }
 
-#[test]
-fn dropping_a_driver_drains_its_ops_and_frees_their_buffers() {
-    let mut bench = Bench::new();
+fn dropping_a_driver_drains_its_ops_and_frees_their_buffers(kind: DriverKind) {
+    let mut bench = Bench::new(kind);
     let arena = bench.io.arena().clone();
     let (near, far) = bench.pair();
     for value in 0..4 {
@@ -112,13 +118,4 @@ fn dropping_a_driver_drains_its_ops_and_frees_their_buffers() {
     assert!(arena.in_use_bytes() > 0);
     drop(bench);
     assert_eq!(arena.in_use_bytes(), 0);
-}
-
-#[test]
-fn one_thread_may_make_and_drop_many_drivers() {
-    // A task has 16 slots for registered rings.
-    for _ in 0..40 {
-        let bench = Bench::new();
-        assert!(bench.io.features().has("registered ring"));
-    }
 }

@@ -1,7 +1,16 @@
-//! Tests of the `uring` driver on files: opening, exclusive access, reads, writes and discards.
+//! Tests of both kernel drivers on files: opening, exclusive access, reads, writes and discards.
 
 use super::*;
 use std::path::PathBuf;
+
+on_both_drivers!(
+    written_data_is_read_back_after_reopening,
+    reads_past_the_end_are_short,
+    concurrent_file_ops_each_transfer_their_own_bytes,
+    a_discarded_range_of_a_file_frees_its_space,
+    an_exclusive_file_is_refused_to_a_second_owner_until_it_is_closed,
+    open_errors_name_the_failed_step,
+);
 
 const RW: OpenFile = OpenFile {
     exclusive: true,
@@ -12,12 +21,16 @@ const RW: OpenFile = OpenFile {
 
 /// Creates a directory next to the test binary, because the default temporary directory may be on a
 /// tmpfs.
-fn folder() -> tempfile::TempDir {
+pub(crate) fn folder() -> tempfile::TempDir {
     let binary = std::env::current_exe().unwrap();
     tempfile::tempdir_in(binary.parent().unwrap()).unwrap()
 }
 
-fn create(bench: &mut Bench, folder: &tempfile::TempDir, bytes: u64) -> (Handle, PathBuf) {
+pub(crate) fn create(
+    bench: &mut Bench,
+    folder: &tempfile::TempDir,
+    bytes: u64,
+) -> (Handle, PathBuf) {
     let path = folder.path().join("backing");
     let how = OpenFile {
         create_bytes: Some(bytes),
@@ -29,7 +42,7 @@ fn create(bench: &mut Bench, folder: &tempfile::TempDir, bytes: u64) -> (Handle,
     (file, path)
 }
 
-fn read(bench: &mut Bench, file: Handle, offset_bytes: u64, len: usize) -> Vec<u8> {
+pub(crate) fn read(bench: &mut Bench, file: Handle, offset_bytes: u64, len: usize) -> Vec<u8> {
     let into = bench.window(len, |bytes| bytes.fill(0xee));
     let (op, result) = bench.run(Op::Read {
         file,
@@ -42,7 +55,13 @@ fn read(bench: &mut Bench, file: Handle, offset_bytes: u64, len: usize) -> Vec<u
     into.bytes()[..count as usize].to_vec()
 }
 
-fn write(bench: &mut Bench, file: Handle, offset_bytes: u64, bytes: &[u8], durable: bool) {
+pub(crate) fn write(
+    bench: &mut Bench,
+    file: Handle,
+    offset_bytes: u64,
+    bytes: &[u8],
+    durable: bool,
+) {
     let from = bench.buf(bytes);
     let result = bench
         .run(Op::Write {
@@ -55,10 +74,9 @@ fn write(bench: &mut Bench, file: Handle, offset_bytes: u64, bytes: &[u8], durab
     assert_eq!(result, Ok(Done::Bytes(u32::try_from(bytes.len()).unwrap())));
 }
 
-#[test]
-fn written_data_is_read_back_after_reopening() {
+fn written_data_is_read_back_after_reopening(kind: DriverKind) {
     let folder = folder();
-    let mut bench = Bench::new();
+    let mut bench = Bench::new(kind);
     let (file, path) = create(&mut bench, &folder, 1 << 20);
     std::fs::OpenOptions::new()
         .write(true)
@@ -89,10 +107,9 @@ fn written_data_is_read_back_after_reopening() {
     assert!(read(&mut bench, file, 0, 4096).iter().all(|b| *b == 0));
 }
 
-#[test]
-fn reads_past_the_end_are_short() {
+fn reads_past_the_end_are_short(kind: DriverKind) {
     let folder = folder();
-    let mut bench = Bench::new();
+    let mut bench = Bench::new(kind);
     let path = folder.path().join("odd");
     std::fs::write(&path, pattern(10_000, 3)).unwrap();
     let (file, info) = bench.io.open(&path, RW).unwrap();
@@ -115,10 +132,9 @@ fn reads_past_the_end_are_short() {
     assert!(read(&mut bench, file, 0, 16 * 1024) == pattern(10_000, 3));
 }
 
-#[test]
-fn concurrent_file_ops_each_transfer_their_own_bytes() {
+fn concurrent_file_ops_each_transfer_their_own_bytes(kind: DriverKind) {
     let folder = folder();
-    let mut bench = Bench::new();
+    let mut bench = Bench::new(kind);
     let (file, _) = create(&mut bench, &folder, 1 << 20);
     for i in 0..16u64 {
         let from = bench.buf(&pattern(4096, usize::try_from(i).unwrap()));
@@ -159,33 +175,10 @@ fn concurrent_file_ops_each_transfer_their_own_bytes() {
     }
 }
 
-/// Returns whether the kernel has started an io_uring worker for this thread, which it does for
-/// blocking requests.
-fn has_worker() -> bool {
-    let name = format!("iou-wrk-{}", rustix::thread::gettid().as_raw_nonzero());
-    let tasks = std::fs::read_dir("/proc/self/task").unwrap();
-    let names = tasks.map(|task| std::fs::read_to_string(task.unwrap().path().join("comm")));
-    names.flatten().any(|found| name.starts_with(found.trim()))
-}
-
-#[test]
-fn io_on_a_tmpfs_file_needs_no_kernel_worker() {
-    let folder = tempfile::tempdir_in("/dev/shm").unwrap();
-    let mut bench = Bench::new();
-    let (file, _) = create(&mut bench, &folder, 1 << 20);
-    let data = pattern(128 * 1024, 5);
-    write(&mut bench, file, 4096, &data, false);
-    assert!(read(&mut bench, file, 4096, 128 * 1024) == data);
-    assert!(!has_worker());
-    assert_eq!(bench.run(Op::Flush { file }).1, Ok(Done::Nothing));
-    assert!(has_worker(), "a flush always takes one");
-}
-
-#[test]
-fn a_discarded_range_of_a_file_frees_its_space() {
+fn a_discarded_range_of_a_file_frees_its_space(kind: DriverKind) {
     use std::os::unix::fs::MetadataExt;
     let folder = folder();
-    let mut bench = Bench::new();
+    let mut bench = Bench::new(kind);
     let (file, path) = create(&mut bench, &folder, 1 << 20);
     write(&mut bench, file, 0, &pattern(128 * 1024, 4), true);
     let before = std::fs::metadata(&path).unwrap().blocks();
@@ -199,12 +192,11 @@ fn a_discarded_range_of_a_file_frees_its_space() {
     assert_eq!(std::fs::metadata(&path).unwrap().len(), 1 << 20);
 }
 
-#[test]
-fn an_exclusive_file_is_refused_to_a_second_owner_until_it_is_closed() {
+fn an_exclusive_file_is_refused_to_a_second_owner_until_it_is_closed(kind: DriverKind) {
     let folder = folder();
-    let mut bench = Bench::new();
+    let mut bench = Bench::new(kind);
     let (file, path) = create(&mut bench, &folder, 8192);
-    let mut other = Bench::new();
+    let mut other = Bench::new(kind);
     let message = other.io.open(&path, RW).unwrap_err().to_string();
     assert!(
         message.contains("another process has it open") && message.contains("backing"),
@@ -218,10 +210,9 @@ fn an_exclusive_file_is_refused_to_a_second_owner_until_it_is_closed() {
     bench.io.open(&path, RW).unwrap();
 }
 
-#[test]
-fn open_errors_name_the_failed_step() {
+fn open_errors_name_the_failed_step(kind: DriverKind) {
     let folder = folder();
-    let mut bench = Bench::new();
+    let mut bench = Bench::new(kind);
     let missing = folder.path().join("missing");
     let message = bench.io.open(&missing, RW).unwrap_err().to_string();
     assert!(
@@ -244,38 +235,4 @@ fn open_errors_name_the_failed_step() {
         "{message}"
     );
     assert!(!missing.exists());
-}
-
-#[test]
-fn an_adopted_device_is_not_given_registered_memory() {
-    let mut bench = Bench::new();
-    let zero = std::fs::File::open("/dev/zero").unwrap();
-    let device = bench.io.adopt(zero.into()).unwrap();
-    assert!(!bench.io.handles.target(device).unwrap().fixed_memory);
-    assert_eq!(read(&mut bench, device, 0, 4096), [0; 4096]);
-    let folder = folder();
-    let (file, _) = create(&mut bench, &folder, 4096);
-    assert!(bench.io.handles.target(file).unwrap().fixed_memory);
-}
-
-#[test]
-fn a_command_to_a_file_without_command_support_fails() {
-    let mut bench = Bench::new();
-    let device = std::fs::File::open("/dev/zero").unwrap();
-    let file = bench.io.adopt(device.into()).unwrap();
-    let result = bench
-        .run(Op::Command {
-            file,
-            command: 0xdead,
-            payload: [0; 16],
-        })
-        .1;
-    assert!(result.is_err(), "{result:?}");
-}
-
-#[test]
-fn the_running_kernel_has_all_required_features() {
-    let bench = Bench::new();
-    println!("{}", bench.io.features());
-    assert!(bench.io.features().require().is_ok());
 }

@@ -1,10 +1,16 @@
-//! Tests of the `uring` driver's timers, and that an idle reactor sleeps until the next one is due.
+//! Tests of both kernel drivers' timers, and that an idle reactor sleeps until the next one is due.
 
 use super::*;
 
-#[test]
-fn timers_fire_in_order_and_not_early() {
-    let mut bench = Bench::new();
+on_both_drivers!(
+    timers_fire_in_order_and_not_early,
+    a_timer_disarmed_by_an_earlier_timer_does_not_fire,
+    a_timer_armed_in_the_past_by_a_timer_does_not_starve_the_event_loop,
+    an_idle_reactor_sleeps_once_until_its_only_timer,
+);
+
+fn timers_fire_in_order_and_not_early(kind: DriverKind) {
+    let mut bench = Bench::new(kind);
     let start = bench.io.now_ns();
     for (value, after_ms) in [(1, 6), (2, 2), (3, 4)] {
         bench.io.arm(token(value), start + after_ms * 1_000_000);
@@ -22,8 +28,7 @@ fn timers_fire_in_order_and_not_early() {
     assert_eq!(order, [2, 3, 1]);
 }
 
-#[test]
-fn a_timer_disarmed_by_an_earlier_timer_does_not_fire() {
+fn a_timer_disarmed_by_an_earlier_timer_does_not_fire(kind: DriverKind) {
     struct Disarmer {
         victim: TimerId,
         fired: Vec<u64>,
@@ -38,7 +43,7 @@ fn a_timer_disarmed_by_an_earlier_timer_does_not_fire() {
             self.fired.contains(&3)
         }
     }
-    let mut bench = Bench::new();
+    let mut bench = Bench::new(kind);
     let at = bench.io.now_ns() + 1_000_000;
     bench.io.arm(token(1), at);
     let victim = bench.io.arm(token(2), at);
@@ -51,8 +56,7 @@ fn a_timer_disarmed_by_an_earlier_timer_does_not_fire() {
     assert_eq!(app.fired, [1, 3]);
 }
 
-#[test]
-fn a_timer_armed_in_the_past_by_a_timer_does_not_starve_the_ring() {
+fn a_timer_armed_in_the_past_by_a_timer_does_not_starve_the_event_loop(kind: DriverKind) {
     struct Eager(u32);
     impl App for Eager {
         fn on_completion(&mut self, io: &mut dyn Driver, completion: Completion) {
@@ -64,27 +68,17 @@ fn a_timer_armed_in_the_past_by_a_timer_does_not_starve_the_ring() {
             self.0 >= 10
         }
     }
-    let mut bench = Bench::new();
+    let mut bench = Bench::new(kind);
     bench.io.arm(token(1), 0);
     bench.io.run(&mut Eager(0));
     assert!(bench.io.counters().iterations >= 10);
 }
 
-#[test]
-fn an_idle_reactor_sleeps_in_one_enter_until_its_only_timer() {
-    sleeps_once(Bench::new());
+fn an_idle_reactor_sleeps_once_until_its_only_timer(kind: DriverKind) {
+    sleeps_once(Bench::new(kind));
 }
 
-#[test]
-fn an_idle_reactor_sleeps_even_if_busy_polling_is_enabled() {
-    let bench = Bench::with(UringConfig {
-        spin_us: 15,
-        ..config()
-    });
-    sleeps_once(bench);
-}
-
-fn sleeps_once(mut bench: Bench) {
+pub(crate) fn sleeps_once(mut bench: Bench) {
     bench.io.doorbell(token(7)).unwrap();
     let listener = bench.io.listen("127.0.0.1:0".parse().unwrap()).unwrap();
     bench.io.submit(token(2), Op::Accept { listener });
