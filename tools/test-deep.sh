@@ -34,6 +34,14 @@ vm_tests() { # vm_tests PART_OF_A_NAME: scripts of tests/vm/scripts
     [ $code = 0 ] || return 1
     [ -z "$why" ] || { echo "$why"; return 77; }
 }
+storaged_process_tests() {
+    "$cargo" build -q --workspace --bin metad --bin storaged --bin clientd --bin ubsctl || return
+    if has cargo-nextest; then
+        "$cargo" nextest run --workspace --no-fail-fast --test-threads $((2 * $(nproc))) -E 'binary_id(storaged::processes)'
+    else
+        "$cargo" test -p storaged --test processes
+    fi
+}
 needs_root() { [ "$(id -u)" = 0 ] || { echo "needs root"; return 77; }; }
 needs_mmdebstrap() { needs_root && tools/deps.sh mmdebstrap; }
 
@@ -52,6 +60,8 @@ run_part() {
         drills) tests/drills/run.sh ;;
         s3) tests/conform/s3.sh moto ;;
         demo-unprivileged) needs_root && tests/demo/run.sh unprivileged ;;
+        demo-no-io-uring) tests/demo/run.sh no-io-uring ;;
+        storaged-on-poll) UBS_TEST_IO=poll storaged_process_tests ;;
         dashboard) tools/deps.sh --for browser && "$cargo" build -q --workspace --bin metad --bin storaged --bin ubsctl && tests/dashboard/test_dashboard.py ;;
         demo-vm) tests/demo/run.sh vm ;;
         packages) needs_mmdebstrap && PROFILE=dev tools/packages.sh && tests/deploy/packages.sh ;;

@@ -132,6 +132,8 @@ show ubsctl dev up --dir cluster --store-bytes 128MiB --timeout $limit_s
 UBS_METAD=$(ubsctl dev status --dir cluster | sed -n 's/^export UBS_METAD=//p')
 [ -n "$UBS_METAD" ] || fail "\`ubsctl dev status\` did not print the addresses of metad"
 export UBS_METAD
+io=io_uring
+if grep -qx 'io = "poll"' cluster/storaged1.toml; then io=poll; fi
 
 step "Build an ext4 image from the files of this repository, and import it with three replicas"
 mkdir tree
@@ -232,6 +234,7 @@ echo
 row "measurement" "value"
 echo "|---------------------------------------------|--------------|"
 row "front end" $front_end
+row "IO driver" $io
 row "files in the file system" "$files"
 row "written by fio" "$(($(written_kib) / 1024)) MiB"
 row "read back and verified by fio" "$(($(load_figure 6) / 1024)) MiB"
@@ -245,4 +248,5 @@ row "resilvered under load" "$((resilvered_under_load / 1024)) KiB"
 row "resilvered for $((scattered / 1024)) KiB of scattered writes" "$((resilvered / 1024)) KiB"
 row "total time" "$(hundredths $(($(now) - began))) s"
 echo
+[ $io = io_uring ] || echo "demo: io_uring is not available here, so the daemons used io = \"poll\", which is slower"
 echo "demo: ok"

@@ -2,6 +2,7 @@
 # Builds the programs and runs tests/demo/demo.sh. PROFILE is the cargo profile.
 #   tests/demo/run.sh               on this machine: on ublk if we are root and have it, otherwise over NBD
 #   tests/demo/run.sh vm            on ublk, in a VM with a Debian kernel
+#   tests/demo/run.sh no-io-uring   over NBD, under a seccomp filter that forbids io_uring, as in a container
 #   tests/demo/run.sh unprivileged  as user 65534 with Debian's default limits and PATH; start it as root
 set -euo pipefail
 cd "$(dirname "$0")/../.."
@@ -11,9 +12,9 @@ target=${CARGO_TARGET_DIR:-target}
 programs=(metad storaged clientd ubsctl)
 build=("${programs[@]}")
 case $mode in
-    native | unprivileged) ;;
+    native | unprivileged | no-io-uring) ;;
     vm) build+=(vmtest) ;;
-    *) echo "demo: '$mode' is not a mode; use vm, unprivileged, or no argument" >&2; exit 2 ;;
+    *) echo "demo: '$mode' is not a mode; use vm, unprivileged, no-io-uring, or no argument" >&2; exit 2 ;;
 esac
 
 echo "demo: building the programs, which takes several minutes the first time"
@@ -72,5 +73,6 @@ GUEST
 case $mode in
     native) native ;;
     unprivileged) unprivileged ;;
+    no-io-uring) PATH=$bin:$PATH exec tests/demo/deny_io_uring.py sh tests/demo/demo.sh "$work/tree.tar" ;;
     vm) vm ;;
 esac

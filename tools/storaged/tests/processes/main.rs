@@ -30,4 +30,5 @@ mod test {
     mod snapshot_reader;
     mod snapshots;
     mod stored;
+    mod without_io_uring;
 }

@@ -1,6 +1,6 @@
 //! Test fixtures: a single-member metad in the test's process, and storageds as child processes.
 
-use super::programs::program;
+use super::programs::{io_setting, program};
 use control_api::client::{ClientConfig, MetadClient};
 use control_api::{Filter, MemberAddress, StoreView, VolumeView};
 use control_node::{Node, NodeConfig};
@@ -168,9 +168,10 @@ impl Storaged {
         let of = |end: &str| dir.join(format!("{name}.{end}"));
         let (config, log, data) = (of("toml"), of("log"), of("data"));
         std::fs::create_dir_all(&data).unwrap();
+        let io = io_setting();
         let text = format!(
             "name = \"{name}\"\ndata_dir = \"{}\"\nlisten = \"{listen}\"\n\
-             metad = [\"{metad}\"]\nreport_interval_ms = 100\n{more}\n\
+             metad = [\"{metad}\"]\nreport_interval_ms = 100\n{io}{more}\n\
              [arena]\nslots_4k = 256\nslots_16k = 64\nslots_128k = 32\n{tables}",
             data.display()
         );

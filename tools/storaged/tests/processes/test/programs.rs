@@ -29,6 +29,11 @@ pub(super) fn program(name: &str) -> PathBuf {
     path
 }
 
+/// Returns the line of storaged's configuration that selects the driver in `UBS_TEST_IO`, if that variable is set.
+pub(super) fn io_setting() -> String {
+    std::env::var("UBS_TEST_IO").map_or_else(|_| String::new(), |io| format!("io = \"{io}\"\n"))
+}
+
 /// The addresses of a cluster: a loopback address that is unique to the test process, and ports that are unique within
 /// it. A restarted daemon gets the same address again.
 #[derive(Clone, Copy, Debug)]
@@ -153,10 +158,10 @@ impl Programs {
     }
 
     pub(super) fn start_server(&mut self, number: u16) {
-        let name = format!("s{number}");
+        let (name, io) = (format!("s{number}"), io_setting());
         let text = format!(
             "name = \"{name}\"\ndata_dir = \"{}\"\nlisten = \"{}\"\nmetad = [\"{}\"]\n\
-             metrics_listen = \"{}\"\nreport_interval_ms = 100\nlabels = {{ rack = \"r{number}\" }}\n{}\n\
+             metrics_listen = \"{}\"\nreport_interval_ms = 100\nlabels = {{ rack = \"r{number}\" }}\n{io}{}\n\
              [arena]\nslots_4k = 256\nslots_16k = 64\nslots_128k = 32\n\
              [[store]]\npath = \"{}\"\ncreate_bytes = {STORE_BYTES}\n",
             self.dir.join(&name).display(),
