@@ -97,6 +97,28 @@ impl Cluster {
         Ok(())
     }
 
+    /// Restarts the cluster with one more top-level setting in the configurations of the storageds and of clientd.
+    pub(super) fn restart_with(
+        &mut self,
+        setting: &str,
+        store_bytes: u64,
+        shape: &[&str],
+    ) -> Result<()> {
+        let status = self.daemons()?;
+        self.ctl_with_dir(&["dev", "down"])?;
+        for name in ["storaged", "clientd"]
+            .map(|program| members(&status, program, "name"))
+            .concat()
+        {
+            let path = self.dir.join(format!("{name}.toml"));
+            std::fs::write(
+                &path,
+                format!("{setting}\n{}", std::fs::read_to_string(&path)?),
+            )?;
+        }
+        self.start(store_bytes, shape)
+    }
+
     /// Restarts clientd on the load CPU, and returns its process ID.
     pub(super) fn move_clientd_to_load_cpu(&self) -> Result<u32> {
         self.ctl_with_dir(&["dev", "stop", "clientd"])?;

@@ -21,7 +21,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 const QEMU: &str = "qemu-storage-daemon";
-const IODEPTH: u64 = 32;
+pub(super) const IODEPTH: u64 = 32;
 const AIM: f64 = 1.5;
 const SAMPLE_S: f64 = 2.0;
 
@@ -41,16 +41,8 @@ fn rows(plan: &Plan) -> Result<Vec<Row>> {
     let ours = attach(&cluster, bytes)?;
     // The files of the quorum are deleted with the cluster's directory.
     let (mut daemons, theirs) = start_quorum(&cluster.dir, bytes)?;
-    for export in [&ours, &theirs] {
-        let fill = [
-            "--ioengine=nbd",
-            &export.uri_option,
-            "--rw=write",
-            "--bs=128k",
-            "--iodepth=8",
-        ];
-        fio::run(&fill)?;
-    }
+    ours.fill()?;
+    theirs.fill()?;
     let sampling = plan.sampling_of(SAMPLE_S);
     let mut rows = Vec::new();
     for rw in ["randwrite", "randread"] {
@@ -81,7 +73,7 @@ fn rows(plan: &Plan) -> Result<Vec<Row>> {
 }
 
 /// An NBD export, and the processes behind it.
-struct Export {
+pub(super) struct Export {
     /// The option that names the export to fio.
     uri_option: String,
     client: u32,
@@ -89,8 +81,24 @@ struct Export {
 }
 
 impl Export {
+    pub(super) fn pids(&self) -> impl Iterator<Item = u32> {
+        self.servers.iter().copied().chain([self.client])
+    }
+
+    /// Writes the whole export.
+    pub(super) fn fill(&self) -> Result<()> {
+        let fill = [
+            "--ioengine=nbd",
+            &self.uri_option,
+            "--rw=write",
+            "--bs=128k",
+            "--iodepth=8",
+        ];
+        fio::run(&fill).map(|_| ())
+    }
+
     /// Runs one sample. Returns its figures and its number of requests.
-    fn sample(&self, rw: &str, seconds: f64) -> Result<(Figures, u64)> {
+    pub(super) fn sample(&self, rw: &str, seconds: f64) -> Result<(Figures, u64)> {
         let cpu_ns = || {
             let servers = self.servers.iter().map(|pid| process_ns(*pid));
             anyhow::Ok([process_ns(self.client)?, servers.sum::<Result<u64>>()?])
@@ -112,7 +120,7 @@ impl Export {
 }
 
 /// Creates a volume, and attaches it through clientd.
-fn attach(cluster: &Cluster, bytes: u64) -> Result<Export> {
+pub(super) fn attach(cluster: &Cluster, bytes: u64) -> Result<Export> {
     let client = cluster.move_clientd_to_load_cpu()?;
     cluster.create_volume("nbd", bytes, &[])?;
     let attach = ["volume", "attach", "nbd", "--on", "dev", "--via", "nbd"];
