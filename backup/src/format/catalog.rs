@@ -25,6 +25,13 @@ pub struct StoredBackup {
     pub encryption: Option<Encryption>,
 }
 
+impl StoredBackup {
+    /// See [`BackupRecord::late`]. A backup whose record cannot be read does not count as late.
+    pub fn is_late(&self) -> bool {
+        self.record.as_ref().is_ok_and(|record| record.late)
+    }
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Encryption {
     None,
@@ -63,16 +70,51 @@ pub async fn list_backups(
     summaries(bucket, prefix, complete_jobs(bucket, prefix).await?, cipher).await
 }
 
-/// Returns the newest backup of a volume, without its layers.
+/// Returns the newest backup of a volume, without its layers. That is a late backup only if the volume has no other.
 pub async fn newest_backup(
     bucket: &impl Bucket,
     prefix: &VolumePrefix,
     cipher: &Cipher,
 ) -> Result<Option<StoredBackup>, BackupError> {
-    let last = complete_jobs(bucket, prefix).await?.pop();
-    Ok(summaries(bucket, prefix, Vec::from_iter(last), cipher)
-        .await?
-        .pop())
+    let mut last_late = None;
+    for job in complete_jobs(bucket, prefix).await?.into_iter().rev() {
+        match summaries(bucket, prefix, vec![job], cipher).await?.pop() {
+            Some(backup) if !backup.is_late() => return Ok(Some(backup)),
+            other => last_late = last_late.or(other),
+        }
+    }
+    Ok(last_late)
+}
+
+/// Returns the reason why one of these backups cannot be restored, if a listing of the bucket reveals one.
+pub async fn find_loss(
+    bucket: &impl Bucket,
+    prefix: &VolumePrefix,
+    jobs: &[Job],
+    cipher: &Cipher,
+) -> Result<Option<String>, BackupError> {
+    let inventory = Inventory::list(bucket, prefix).await?;
+    for job in jobs {
+        let record = match read_backup(bucket, prefix, *job, cipher).await? {
+            Some(found) if inventory.jobs.state(*job) == JobState::Complete => found.record,
+            Some(_) | None => return Ok(Some("it has been deleted".into())),
+        };
+        let record = match record {
+            Ok(record) => record,
+            Err(reason) => return Ok(Some(reason.to_string())),
+        };
+        let audit = inventory.audit(&record.layers);
+        if let Some(loss) = audit.lost_map.or(audit.lost_pack) {
+            return Ok(Some(loss.to_string()));
+        }
+        if record
+            .usage
+            .is_some_and(|u| audit.pack_bytes < u.pack_bytes)
+        {
+            return Ok(Some("one of its packs is truncated".into()));
+        }
+    }
+    Ok(None)
 }
 
 /// Reads the whole record of one backup. Returns `None` if the record does not exist.
@@ -155,25 +197,5 @@ impl<B: Bucket> Lease<'_, B> {
             &self.prefix.name(job, object),
             "it was deleted after it was listed",
         )
-    }
-
-    /// Returns the reason why a backup cannot be restored, if a listing of the bucket reveals one.
-    pub async fn find_loss(
-        &self,
-        job: Job,
-        cipher: &Cipher,
-    ) -> Result<Option<String>, BackupError> {
-        let record = self.read_record(job, cipher).await?;
-        let inventory = Inventory::list(self.bucket, &self.prefix).await?;
-        if inventory.jobs.state(job) != JobState::Complete {
-            return Ok(Some("it has been deleted".into()));
-        }
-        let audit = inventory.audit(&record.layers);
-        let loss = audit.lost_map.or(audit.lost_pack);
-        let is_short = record
-            .usage
-            .is_some_and(|u| audit.pack_bytes < u.pack_bytes);
-        let truncated = || is_short.then(|| "one of its packs is truncated".to_owned());
-        Ok(loss.map(|loss| loss.to_string()).or_else(truncated))
     }
 }

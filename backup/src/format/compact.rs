@@ -19,19 +19,39 @@ use shardmap::units::EXTENT_BLOCKS;
 use std::collections::BTreeMap;
 use std::pin::pin;
 
-/// An extent that is spread over more frames is sent again as one.
-const PIECES_MAX: usize = 4;
-/// A backup is compacted when its garbage may exceed this percentage of its live data.
-const GARBAGE_PERCENT_MAX: u64 = 40;
-/// Compaction reduces the garbage to this percentage.
-const GARBAGE_PERCENT_TARGET: u64 = 20;
 /// The resolution with which packs are ranked by their live fraction.
 const RANKS: u64 = 1000;
 
+/// How a backup trades uploads against space in the bucket.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct CompactionPolicy {
+    /// A backup is compacted when its garbage may exceed this percentage of its live data.
+    garbage_percent_max: u64,
+    /// Compaction reduces the garbage to this percentage.
+    garbage_percent_target: u64,
+    /// An extent that is spread over more frames is sent again as one.
+    pieces_max: usize,
+}
+
+impl CompactionPolicy {
+    pub const ORDINARY: Self = Self {
+        garbage_percent_max: 40,
+        garbage_percent_target: 20,
+        pieces_max: 4,
+    };
+    /// Backups that are minutes apart send each small write on its own. The ordinary policy would send the data
+    /// around those writes again several times.
+    pub const S3_REPLICA: Self = Self {
+        garbage_percent_max: 75,
+        garbage_percent_target: 60,
+        pieces_max: EXTENT_BLOCKS as usize,
+    };
+}
+
 impl Usage {
-    pub(super) fn needs_compaction(self) -> bool {
+    pub(super) fn needs_compaction(self, policy: CompactionPolicy) -> bool {
         let live_bytes_min = self.pack_bytes.saturating_sub(self.garbage_bytes_max);
-        self.garbage_bytes_max.saturating_mul(100) > live_bytes_min * GARBAGE_PERCENT_MAX
+        self.garbage_bytes_max.saturating_mul(100) > live_bytes_min * policy.garbage_percent_max
     }
 }
 
@@ -55,7 +75,11 @@ impl PackUsage {
 }
 
 /// Returns the lowest rank of the packs to keep. The sparsest packs are dropped until the garbage is within the target.
-fn lowest_rank(packs: impl Iterator<Item = PackUsage>, resent_bytes: u64) -> u64 {
+fn lowest_rank(
+    packs: impl Iterator<Item = PackUsage>,
+    resent_bytes: u64,
+    policy: CompactionPolicy,
+) -> u64 {
     let mut garbage_by_rank: BTreeMap<u64, u64> = BTreeMap::new();
     let mut live_bytes = resent_bytes;
     for pack in packs {
@@ -65,7 +89,7 @@ fn lowest_rank(packs: impl Iterator<Item = PackUsage>, resent_bytes: u64) -> u64
     let mut garbage_bytes = 0;
     for (rank, bytes) in garbage_by_rank.into_iter().rev() {
         garbage_bytes += bytes;
-        if garbage_bytes * 100 > live_bytes * GARBAGE_PERCENT_TARGET {
+        if garbage_bytes * 100 > live_bytes * policy.garbage_percent_target {
             return rank + 1;
         }
     }
@@ -74,6 +98,7 @@ fn lowest_rank(packs: impl Iterator<Item = PackUsage>, resent_bytes: u64) -> u64
 
 /// The result of the first pass.
 pub(super) struct CompactionPlan {
+    policy: CompactionPolicy,
     inventory: Inventory,
     /// The live bytes of each object, in the order of the inventory.
     live_bytes: BTreeMap<Job, Vec<u32>>,
@@ -89,11 +114,13 @@ impl CompactionPlan {
     pub(super) async fn scan<B: Bucket>(
         reader: &BackupReader<'_, B>,
         inventory: Inventory,
+        policy: CompactionPolicy,
     ) -> Result<Self, BackupError> {
         let jobs = inventory.objects.iter();
         let mut plan = Self {
             live_bytes: jobs.map(|(job, all)| (*job, vec![0; all.len()])).collect(),
             inventory,
+            policy,
             resent_bytes: 0,
             lowest_rank: 0,
             loss: None,
@@ -101,13 +128,13 @@ impl CompactionPlan {
         let mut groups = pin!(reader.live_pieces());
         while let Some(group) = groups.try_next().await? {
             for pieces in extents(&group) {
-                let is_scattered = pieces.len() > PIECES_MAX;
+                let is_scattered = pieces.len() > policy.pieces_max;
                 for piece in pieces {
                     plan.count(piece, is_scattered);
                 }
             }
         }
-        plan.lowest_rank = lowest_rank(plan.packs(), plan.resent_bytes);
+        plan.lowest_rank = lowest_rank(plan.packs(), plan.resent_bytes, policy);
         Ok(plan)
     }
 
@@ -189,7 +216,8 @@ impl CompactionPlan {
             };
             let steps = stream::iter(extents(&pieces)).map(|pieces| async move {
                 let extent = pieces[0].frame.extent;
-                let is_kept = |piece: &&Piece| pieces.len() <= PIECES_MAX && self.keeps(piece);
+                let is_kept =
+                    |piece: &&Piece| pieces.len() <= self.policy.pieces_max && self.keeps(piece);
                 let (kept, resent): (Vec<&Piece>, Vec<&Piece>) = pieces.iter().partition(is_kept);
                 let blocks = resent.iter().fold(0, |all, piece| all | piece.blocks);
                 let data = read_blocks(source, extent, blocks).await?;
@@ -232,7 +260,11 @@ mod test {
             live_bytes: percent * 10_000,
         };
         let kept = |percents: &[u64]| {
-            let lowest = lowest_rank(percents.iter().copied().map(pack), 0);
+            let lowest = lowest_rank(
+                percents.iter().copied().map(pack),
+                0,
+                CompactionPolicy::ORDINARY,
+            );
             let kept = percents.iter().copied();
             Vec::from_iter(kept.filter(|percent| pack(*percent).rank() >= lowest))
         };

@@ -30,6 +30,7 @@ mod job_states;
 mod lease;
 mod listing;
 mod map;
+mod merge;
 mod name;
 mod pack;
 pub mod pin;
@@ -44,12 +45,13 @@ mod upload_queue;
 mod write;
 
 pub use catalog::{
-    Encryption, StoredBackup, complete_jobs, list_backups, list_volume_prefixes, newest_backup,
-    read_backup,
+    Encryption, StoredBackup, complete_jobs, find_loss, list_backups, list_volume_prefixes,
+    newest_backup, read_backup,
 };
 pub use checkpoint::{Checkpoint, SavedCheckpoint};
 pub use cipher::Cipher;
 pub use claim::Claim;
+pub use compact::CompactionPolicy;
 pub use error::BackupError;
 pub use hold::{ActiveReader, Hold};
 pub use inventory::{LossKind, LostObject};

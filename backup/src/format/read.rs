@@ -6,6 +6,7 @@
 
 mod batch;
 mod directories;
+mod entries;
 mod page;
 
 use super::map::{Map, Piece};

@@ -3,6 +3,7 @@
 
 mod disk;
 mod hold;
+mod pin;
 mod race;
 
 use super::*;

@@ -1,10 +1,11 @@
 //! Uploads a full or incremental backup of a snapshot, and checks that the bucket has every object that it needs.
 
 use super::checkpoint::Checkpoint;
-use super::compact::CompactionPlan;
+use super::compact::{CompactionPlan, CompactionPolicy};
 use super::inventory::{Audit, Inventory, LossKind, LostObject};
 use super::listing::ConfirmingBucket;
 use super::map::PAGE_EXTENTS;
+use super::merge::{has_small_upper_layers, merge_upper_layers};
 use super::record::Usage;
 use super::source::{BackupSource, extents, read_blocks};
 use super::{
@@ -44,6 +45,7 @@ pub struct UploadPlan {
     pub snapshot: Snapshot,
     pub base: BackupBase,
     pub sizes: SizeLimits,
+    pub compaction: CompactionPolicy,
 }
 
 /// What an upload had to do besides sending the changes.
@@ -118,9 +120,11 @@ pub async fn upload<'a, B: Bucket, S: BackupSource>(
         },
         source,
         progress,
+        compaction: plan.compaction,
         report: UploadReport::default(),
     };
-    if since.is_some() {
+    // A late backup may resume from a checkpoint of its own snapshot.
+    if since.is_some_and(|since| since.0 != upload.backup.snapshot.generation) {
         upload.send(since, 0..base_end).await?;
     }
     upload.send(None, base_end..size_blocks).await?;
@@ -132,6 +136,7 @@ struct Upload<'a, 'b, B, S> {
     backup: Uploaded<'a, B>,
     source: &'b S,
     progress: &'b dyn Fn(u64, u64),
+    compaction: CompactionPolicy,
     report: UploadReport,
 }
 
@@ -187,9 +192,11 @@ impl<B: Bucket, S: BackupSource> Upload<'_, '_, B, S> {
             let inventory = inventory.map_err(BackupError::from)?;
             let audit = inventory.audit(&writer.layers);
             let is_intact = is_intact(&audit, writer.usage);
-            let is_sparse = writer.usage.is_none_or(Usage::needs_compaction);
-            let is_wasteful = (is_sparse && enabled(Mechanism::Compaction))
-                || writer.layers.len() > writer.sizes.layers;
+            let is_sparse = writer
+                .usage
+                .is_none_or(|usage| usage.needs_compaction(self.compaction));
+            let is_sparse = is_sparse && enabled(Mechanism::Compaction);
+            let is_wasteful = is_sparse || writer.layers.len() > writer.sizes.layers;
             if is_intact && (self.report.compacted || !is_wasteful) {
                 return Ok(());
             }
@@ -198,6 +205,9 @@ impl<B: Bucket, S: BackupSource> Upload<'_, '_, B, S> {
             }
             let lost_map = match audit.lost_map {
                 Some(loss) if !is_intact => Some(loss),
+                None if is_intact && !is_sparse && has_small_upper_layers(&writer.layers) => {
+                    self.merge(&inventory).await?
+                }
                 Some(_) | None => self.compact(inventory).await?,
             };
             self.report.loss = self.report.loss.take().or(audit.lost_pack);
@@ -224,7 +234,7 @@ impl<B: Bucket, S: BackupSource> Upload<'_, '_, B, S> {
         let bucket = ConfirmingBucket(lease.bucket);
         let planned = async {
             let reader = BackupReader::from_record(&bucket, lease.prefix, record, cipher).await?;
-            let plan = CompactionPlan::scan(&reader, inventory).await?;
+            let plan = CompactionPlan::scan(&reader, inventory, self.compaction).await?;
             Ok::<_, BackupError>((reader, plan))
         };
         let result = match planned.await {
@@ -235,16 +245,22 @@ impl<B: Bucket, S: BackupSource> Upload<'_, '_, B, S> {
             }
             Err(error) => Err(error),
         };
-        let (object, kind) = match result {
-            Ok(()) => {
-                self.report.compacted = true;
-                return Ok(None);
-            }
-            Err(BackupError::Corrupt { object, .. }) => (object, LossKind::Corrupt),
-            Err(BackupError::Bucket(Fault::Archived(object))) => (object, LossKind::Archived),
-            Err(error) => return Err(error.into()),
-        };
-        Ok(Some(LostObject { object, kind }))
+        self.report.compacted |= result.is_ok();
+        Ok(unreadable_map(result)?)
+    }
+
+    /// Merges the upper layers. Returns the map that could not be read, if there is one.
+    async fn merge(&mut self, inventory: &Inventory) -> Result<Option<LostObject>, BackupError> {
+        let Uploaded {
+            writer,
+            volume,
+            snapshot,
+        } = &mut self.backup;
+        let (lease, mut record) = (writer.lease, writer.record(volume, snapshot));
+        record.layers.pop();
+        let (bucket, cipher) = (ConfirmingBucket(lease.bucket), writer.cipher.clone());
+        let upper = BackupReader::from_record(&bucket, lease.prefix, record, cipher).await?;
+        unreadable_map(merge_upper_layers(&upper, writer, inventory).await)
     }
 
     /// Sends all data. Without a map it is unknown which blocks its layer had.
@@ -255,6 +271,17 @@ impl<B: Bucket, S: BackupSource> Upload<'_, '_, B, S> {
         self.backup.writer.replace_layers(Usage::default());
         self.send(None, 0..self.backup.volume.size_blocks).await
     }
+}
+
+/// Separates the failure to read one map, which a full upload repairs, from other errors.
+fn unreadable_map(result: Result<(), BackupError>) -> Result<Option<LostObject>, BackupError> {
+    let (object, kind) = match result {
+        Ok(()) => return Ok(None),
+        Err(BackupError::Corrupt { object, .. }) => (object, LossKind::Corrupt),
+        Err(BackupError::Bucket(Fault::Archived(object))) => (object, LossKind::Archived),
+        Err(error) => return Err(error),
+    };
+    Ok(Some(LostObject { object, kind }))
 }
 
 /// Returns whether all objects are readable and the packs have the recorded size. A base of release 0.2 records none.

@@ -17,7 +17,7 @@ pub struct SizeLimits {
     pub pack_bytes: usize,
     /// A map ends with the page in which it reaches this many entries.
     pub map_entries: usize,
-    /// A backup with more layers is compacted.
+    /// If a backup has more layers, they are merged.
     pub layers: usize,
     /// The maximum number of concurrent uploads.
     pub uploads_max: usize,

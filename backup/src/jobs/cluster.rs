@@ -3,7 +3,8 @@
 use super::JobError;
 use crate::format::{BackupAddress, BackupSource, Snapshot, Volume};
 use shardmap::device::SectorSize;
-use std::collections::BTreeMap;
+use shardmap::units::Nsid;
+use std::collections::{BTreeMap, BTreeSet};
 use uuid::Uuid;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -18,6 +19,25 @@ pub struct VolumeInfo {
     pub restores_from: Option<BackupAddress>,
     /// For each bucket, the number of the last backup that metad has recorded.
     pub last_backups: BTreeMap<String, u32>,
+    pub s3_replica: Option<S3ReplicaInfo>,
+}
+
+impl VolumeInfo {
+    /// Returns the volume's S3 replica if it is in this bucket.
+    pub(super) fn s3_replica_in(&self, bucket: &str) -> Option<&S3ReplicaInfo> {
+        self.s3_replica
+            .as_ref()
+            .filter(|replica| replica.bucket == bucket)
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct S3ReplicaInfo {
+    pub bucket: String,
+    /// The snapshot of the newest backup that metad has recorded for the replica, or 0.
+    pub generation: u32,
+    /// A gateway has found a lost or corrupt object, so the next run uploads everything again.
+    pub damaged: bool,
 }
 
 /// What metad records about the creator of a snapshot.
@@ -53,6 +73,19 @@ pub trait Cluster {
 
     fn snapshots(&self, volume: Uuid) -> impl Future<Output = Result<Vec<SnapshotInfo>, JobError>>;
 
+    /// Returns the deleted snapshots that the stores still have, if the volume has an S3 replica.
+    fn retained_snapshots(
+        &self,
+        volume: Uuid,
+    ) -> impl Future<Output = Result<Vec<SnapshotInfo>, JobError>>;
+
+    /// Returns the slices of a volume; a volume that does not exist has none. Returns `None` if metad was restored and
+    /// may not know all of them.
+    fn slices(
+        &self,
+        volume: Uuid,
+    ) -> impl Future<Output = Result<Option<BTreeSet<Nsid>>, JobError>>;
+
     /// Starts a snapshot for a backup to `bucket`. The result may still be pending.
     fn create_snapshot(
         &self,
@@ -81,6 +114,14 @@ pub trait Cluster {
         bucket: &str,
         number: u32,
         created_unix_ms: u64,
+    ) -> impl Future<Output = Result<(), JobError>>;
+
+    /// Records the backup to which the volume's S3 replica offloads next. `generation` is that of its snapshot.
+    fn record_s3_backup(
+        &self,
+        volume: Uuid,
+        address: &BackupAddress,
+        generation: u32,
     ) -> impl Future<Output = Result<(), JobError>>;
 
     /// Adds an entry to `ubsctl events`.

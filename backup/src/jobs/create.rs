@@ -1,21 +1,29 @@
 //! The job that creates a full or incremental backup of a volume.
 
+mod late_backups;
+
 use super::find::StoredVolume;
 use super::prune::{DeletedBackups, after_backup};
+use super::s3_replica::{publish, remove_stale_pins};
 use super::{
     Cluster, JobError, Owner, Progress, Repository, Retention, Runtime, SnapshotInfo, encryption,
     snapshots,
 };
 use crate::format::{
-    BackupBase, BackupError, BackupRecord, Checkpoint, Claim, ClaimRecord, Lease, LostObject,
-    SizeLimits, Snapshot, StoredBackup, UploadPlan, Volume, VolumePrefix, upload, with_heartbeats,
+    BackupBase, BackupError, BackupRecord, Checkpoint, Claim, ClaimRecord, CompactionPolicy, Lease,
+    LostObject, SizeLimits, Snapshot, SnapshotBackup, StoredBackup, UploadPlan, Volume,
+    VolumePrefix, upload, with_heartbeats,
 };
 use crate::mechanism::{Mechanism, enabled};
 use bucket::{Bucket, Fault};
 use futures::future::{Either, FutureExt as _, LocalBoxFuture, pending, ready, select};
-use std::cell::RefCell;
+use shardmap::generations::SNAPSHOTS_MAX;
+use std::cell::{Cell, RefCell};
 use std::pin::pin;
 use uuid::Uuid;
+
+/// With [`CreateOptions::hourly_sweep`], only the first backup in each period of this length frees space.
+const SWEEP_PERIOD_MS: u64 = 3_600_000;
 
 pub struct CreateOptions<'a> {
     pub volume: Uuid,
@@ -35,6 +43,8 @@ pub struct CreateOptions<'a> {
     pub schedule: Option<String>,
     /// Records the backup in metad. The scheduler does that itself, after it has verified the backup.
     pub record: bool,
+    /// Frees the space of deleted backups only once an hour, because a sweep lists every pack.
+    pub hourly_sweep: bool,
 }
 
 impl CreateOptions<'_> {
@@ -50,6 +60,7 @@ impl CreateOptions<'_> {
             sizes: SizeLimits::default(),
             schedule: None,
             record: true,
+            hourly_sweep: false,
         }
     }
 }
@@ -80,16 +91,19 @@ pub struct CreatedBackup {
     pub resumed: bool,
     /// The first object that the bucket was found to have lost. This backup does not need it.
     pub repaired: Option<LostObject>,
+    /// `false` if [`CreateOptions::hourly_sweep`] leaves the sweep to a later backup.
+    pub sweep_due: bool,
     /// What retention deleted. The backup is complete even if this is an error.
     pub pruned: Result<DeletedBackups, JobError>,
 }
 
-/// Takes a snapshot of a volume and uploads it.
+/// Takes a snapshot of a volume and uploads it. If the volume has an S3 replica in this bucket, its older snapshots get
+/// a backup first.
 pub async fn create<B: Bucket>(
     repository: &Repository<B>,
     cluster: &impl Cluster,
     runtime: &impl Runtime,
-    options: CreateOptions<'_>,
+    mut options: CreateOptions<'_>,
 ) -> Result<Outcome, JobError> {
     let volume = cluster.volume(options.volume).await?;
     if let Some(reason) = volume.unsupported {
@@ -111,23 +125,40 @@ pub async fn create<B: Bucket>(
         claim: runtime.claim("backup create"),
         schedule: options.schedule.clone(),
     };
-    let lease = match Lease::take_with(&repository.bucket, prefix, &claim, number_above, runtime)
-        .await
-    {
-        Err(BackupError::Busy(holder)) => return Ok(Outcome::Busy(holder)),
-        lease => lease.map_err(|reason| with_remedy(reason.into(), repository, &volume.record))?,
-    };
-    let job = CreateJob {
-        repository,
-        cluster,
-        runtime,
-        lease,
-        prefix,
-        volume: volume.record,
-        last_recorded,
-        snapshot: RefCell::new(None),
-    };
-    job.run(options).await
+    let s3_replica = volume.s3_replica_in(&repository.name);
+    options.full |= s3_replica.is_some_and(|replica| replica.damaged);
+    let run = RunState::default();
+    // Each job but the last has backed up an older snapshot, or has found that one was deleted.
+    for _ in 0..=2 * SNAPSHOTS_MAX {
+        let taken = Lease::take_with(&repository.bucket, prefix, &claim, number_above, runtime);
+        let lease = match taken.await {
+            Err(BackupError::Busy(holder)) => return Ok(Outcome::Busy(holder)),
+            lease => {
+                lease.map_err(|reason| with_remedy(reason.into(), repository, &volume.record))?
+            }
+        };
+        let job = CreateJob {
+            repository,
+            cluster,
+            runtime,
+            lease,
+            prefix,
+            volume: volume.record.clone(),
+            last_recorded,
+            has_s3_replica: s3_replica.is_some(),
+            run: &run,
+            borrowed: RefCell::default(),
+            is_late: Cell::new(false),
+        };
+        if let Some(outcome) = job.run(&mut options).await? {
+            return Ok(outcome);
+        }
+    }
+    Err(JobError::Failed(format!(
+        "the backups of the older snapshots of volume {} keep disappearing from bucket {}; check the bucket's \
+         lifecycle rules, and that no release 0.2 prunes it",
+        volume.record.name, repository.name
+    )))
 }
 
 /// Adds to the error of a full bucket how to free space.
@@ -152,59 +183,79 @@ struct CreateJob<'a, B, C, R> {
     volume: Volume,
     /// The number of the last backup that metad has recorded, or 0.
     last_recorded: u32,
-    /// The snapshot that this job has created.
-    snapshot: RefCell<Option<Snapshot>>,
+    /// The volume has an S3 replica in this bucket.
+    has_s3_replica: bool,
+    run: &'a RunState,
+    /// The older snapshots that this job reads or compares with, and that the run does not own.
+    borrowed: RefCell<Vec<Snapshot>>,
+    /// This job uploads an older snapshot.
+    is_late: Cell<bool>,
 }
 
-/// The backups, checkpoints and snapshots of earlier jobs that this job uses.
+/// What the jobs of one run share. A run has one job, plus one for each late backup.
+#[derive(Default)]
+struct RunState {
+    /// The snapshot that the run has created.
+    snapshot: RefCell<Option<SnapshotInfo>>,
+    /// The number of the run's first job.
+    first_number: Cell<u32>,
+    /// The snapshots of earlier runs that are needed until this one is complete.
+    obsolete_snapshots: RefCell<Vec<Snapshot>>,
+    /// The first object that the bucket was found to have lost.
+    loss: RefCell<Option<LostObject>>,
+    left_garbage: Cell<bool>,
+}
+
+/// The backup or checkpoint of an earlier job that this job builds on.
 struct ChosenBase {
     start: BackupBase,
     /// The number of the backup in [`BackupBase::Incremental`].
     base_number: Option<u32>,
-    /// Snapshots that are needed until this backup is complete.
-    retained: Vec<Snapshot>,
 }
 
-/// A complete backup, before the cleanup.
-struct Committed {
-    created: CreatedBackup,
-    obsolete_snapshots: Vec<Snapshot>,
-    left_garbage: bool,
-    record: bool,
+/// The snapshot that a job uploads, with the fields of its [`BackupRecord`] that an S3 replica needs.
+struct Target {
+    snapshot: SnapshotInfo,
+    late: bool,
+    older_snapshots: Option<Vec<SnapshotBackup>>,
 }
 
 impl<B: Bucket, C: Cluster, R: Runtime> CreateJob<'_, B, C, R> {
-    async fn run(self, mut options: CreateOptions<'_>) -> Result<Outcome, JobError> {
-        let interrupt = std::mem::replace(&mut options.interrupt, pending().boxed_local());
-        let retention = options.retention;
-        let result = {
+    /// Returns `None` if the run continues with another job.
+    async fn run(self, options: &mut CreateOptions<'_>) -> Result<Option<Outcome>, JobError> {
+        let mut interrupt = std::mem::replace(&mut options.interrupt, pending().boxed_local());
+        let (result, interrupted) = {
             let heartbeat = async || self.lease.heartbeat().await;
             let work = pin!(with_heartbeats(
                 self.runtime,
                 heartbeat,
                 self.back_up(options)
             ));
-            match select(work, interrupt).await {
-                Either::Left((result, _)) => result,
-                Either::Right(_) if self.lease.may_have_committed() => {
-                    Err(JobError::Failed("interrupted during the commit".into()))
-                }
-                Either::Right(_) => Err(JobError::Failed(format!(
-                    "interrupted: volume {} has no new backup; its earlier backups are unchanged",
-                    self.volume.name
-                ))),
+            match select(work, &mut interrupt).await {
+                Either::Left((result, _)) => (result, false),
+                Either::Right(_) => (Err(self.interrupted_error()), true),
             }
         };
+        options.interrupt = interrupt;
         match result {
-            Ok(Some(committed)) => {
-                let created = self.clean_up(committed, retention).await;
-                Ok(Outcome::CreatedBackup(Box::new(created)))
+            Ok(Some(created)) if created.record.late => {
+                self.finish_lease().await;
+                Ok(None)
+            }
+            Ok(Some(created)) => {
+                let created = self.clean_up(created, options).await;
+                Ok(Some(Outcome::CreatedBackup(Box::new(created))))
             }
             Ok(None) => {
                 self.abort().await;
-                Ok(Outcome::NotWanted)
+                Ok(Some(Outcome::NotWanted))
             }
             Err(error) => {
+                let may_continue = !interrupted && !self.lease.may_have_committed();
+                if may_continue && matches!(self.deleted_borrowed_snapshot().await, Ok(Some(_))) {
+                    self.lease.abandon().await?;
+                    return Ok(None);
+                }
                 let error = with_remedy(error, self.repository, &self.volume);
                 self.abort().await;
                 Err(error)
@@ -212,34 +263,132 @@ impl<B: Bucket, C: Cluster, R: Runtime> CreateJob<'_, B, C, R> {
         }
     }
 
-    /// Takes the snapshot, uploads it and commits the backup. Returns `None` if the backup is no longer wanted.
-    async fn back_up(&self, options: CreateOptions<'_>) -> Result<Option<Committed>, JobError> {
-        if !options.still_wanted.await? {
+    fn interrupted_error(&self) -> JobError {
+        JobError::Failed(match self.lease.may_have_committed() {
+            true => "interrupted during the commit".into(),
+            false => format!(
+                "interrupted: volume {} has no new backup; its earlier backups are unchanged",
+                self.volume.name
+            ),
+        })
+    }
+
+    /// Chooses a snapshot, uploads it and commits the backup. Returns `None` if the backup is no longer wanted.
+    async fn back_up(
+        &self,
+        options: &mut CreateOptions<'_>,
+    ) -> Result<Option<CreatedBackup>, JobError> {
+        let still_wanted =
+            std::mem::replace(&mut options.still_wanted, ready(Ok(true)).boxed_local());
+        if !still_wanted.await? {
             return Ok(None);
         }
-        let cipher = &self.repository.cipher;
-        let backups = self.lease.summaries(cipher).await?;
+        let backups = self.lease.summaries(&self.repository.cipher).await?;
+        let taken = self.run.snapshot.borrow().clone();
+        let (snapshot, base) = match taken {
+            Some(snapshot) => (snapshot, None),
+            None => {
+                self.check_earlier_backups(&backups, options).await?;
+                self.begin_run(&backups, options.full).await?
+            }
+        };
+        let (target, base) = match base {
+            Some(base) => {
+                let target = Target {
+                    snapshot,
+                    late: false,
+                    older_snapshots: None,
+                };
+                (target, base)
+            }
+            None => {
+                let number_min = if options.full {
+                    self.run.first_number.get()
+                } else {
+                    0
+                };
+                let (target, base) = self
+                    .next_for_s3_replica(snapshot, &backups, number_min)
+                    .await?;
+                self.sweep_failed_jobs(&base).await;
+                (target, base)
+            }
+        };
+        let mut created = self.upload(target, base, options).await?;
+        let period = |record: &BackupRecord| record.snapshot.created_unix_ms / SWEEP_PERIOD_MS;
+        let previous = backups.iter().rev().find(|backup| !backup.is_late());
+        let previous = previous.and_then(|backup| backup.record.as_ref().ok());
+        created.sweep_due =
+            !options.hourly_sweep || previous.map(period) != Some(period(&created.record));
+        Ok(Some(created))
+    }
+
+    /// Removes stale pins, refuses a change of the key, and warns if the previous backup has disappeared.
+    async fn check_earlier_backups(
+        &self,
+        backups: &[StoredBackup],
+        options: &CreateOptions<'_>,
+    ) -> Result<(), JobError> {
+        let Repository { name, bucket, .. } = self.repository;
+        let pins = self.lease.pins();
+        let pins = remove_stale_pins(bucket, self.cluster, self.runtime, self.prefix, pins).await?;
+        if !pins.all.is_empty() {
+            encryption::check_key_of_pinned(name, &self.volume.name, backups)?;
+        }
         if !options.allow_key_change && enabled(Mechanism::KeyCheck) {
-            encryption::check_key_unchanged(self.repository, self.prefix, &backups).await?;
+            encryption::check_key_unchanged(self.repository, self.prefix, backups).await?;
         }
         if backups.last().map_or(0, |newest| newest.job.number) < self.last_recorded {
             self.runtime.warning(&format!(
-                "the previous backup, {}@{}, is no longer in bucket {}; unless you deleted it, check the \
+                "the previous backup, {}@{}, is no longer in bucket {name}; unless you deleted it, check the \
                  bucket's lifecycle rules",
-                self.volume.name, self.last_recorded, self.repository.name
+                self.volume.name, self.last_recorded
             ));
         }
-        let previous = self.choose_incremental_base(&backups, options.full).await?;
-        let resumed = matches!(previous.start, BackupBase::Resume(_));
-        // The data of failed jobs must not use up the quota that this one needs.
-        if !resumed
+        Ok(())
+    }
+
+    /// Takes the run's snapshot. Also returns its base, unless the volume has an S3 replica, whose jobs each choose
+    /// their own.
+    async fn begin_run(
+        &self,
+        backups: &[StoredBackup],
+        full: bool,
+    ) -> Result<(SnapshotInfo, Option<ChosenBase>), JobError> {
+        self.run.first_number.set(self.lease.number());
+        let base = self.choose_incremental_base(backups, full).await?;
+        if let Some(base) = &base {
+            self.sweep_failed_jobs(base).await;
+        }
+        Ok((self.take_snapshot().await?, base))
+    }
+
+    /// Deletes the data of failed jobs, which must not use up the quota that this one needs.
+    async fn sweep_failed_jobs(&self, base: &ChosenBase) {
+        if !matches!(base.start, BackupBase::Resume(_))
             && self.lease.has_failed_jobs()
-            && let Err(reason) = self.lease.sweep(cipher, self.runtime).await
+            && let Err(reason) = self
+                .lease
+                .sweep(&self.repository.cipher, self.runtime)
+                .await
         {
             let text = format!("cannot delete the data of failed backups: {reason}");
             self.runtime.warning(&text);
         }
-        let snapshot = self.take_snapshot().await?;
+    }
+
+    async fn upload(
+        &self,
+        target: Target,
+        base: ChosenBase,
+        options: &CreateOptions<'_>,
+    ) -> Result<CreatedBackup, JobError> {
+        let Target {
+            snapshot,
+            late,
+            older_snapshots,
+        } = target;
+        self.is_late.set(late);
         let opening = self
             .cluster
             .open_snapshot(self.prefix.volume, &snapshot.record);
@@ -253,37 +402,54 @@ impl<B: Bucket, C: Cluster, R: Runtime> CreateJob<'_, B, C, R> {
                 sent_bytes,
             });
         };
+        let resumed = matches!(base.start, BackupBase::Resume(_));
         let plan = UploadPlan {
             volume,
             snapshot: snapshot.record.clone(),
-            base: previous.start,
+            base: base.start,
             sizes: options.sizes,
+            compaction: match self.has_s3_replica {
+                true => CompactionPolicy::S3_REPLICA,
+                false => CompactionPolicy::ORDINARY,
+            },
         };
+        let cipher = &self.repository.cipher;
         let (uploaded, report) = upload(&self.lease, cipher, plan, &source, &progress).await?;
-        self.check_still_exists(&snapshot.record).await?;
-        let created = CreatedBackup {
+        self.check_borrowed_snapshots().await?;
+        if !late {
+            self.check_still_exists(&snapshot.record).await?;
+        }
+        let uploaded = uploaded
+            .with_schedule(options.schedule.clone())
+            .with_late(late);
+        let record = uploaded
+            .with_older_snapshots(older_snapshots)
+            .commit()
+            .await?;
+        let run = self.run;
+        run.left_garbage
+            .set(run.left_garbage.get() || report.compacted || report.restarted);
+        let repaired = run.loss.take().or(report.loss);
+        run.loss.replace(repaired.clone());
+        Ok(CreatedBackup {
             prefix: self.prefix,
             job: self.lease.job(),
-            record: uploaded.with_schedule(options.schedule).commit().await?,
-            base_number: previous.base_number.filter(|_| !report.restarted),
+            record,
+            base_number: base.base_number.filter(|_| !report.restarted),
             resumed: resumed && !report.restarted,
-            repaired: report.loss,
+            repaired,
+            sweep_due: true,
             pruned: Ok(DeletedBackups::default()),
-        };
-        Ok(Some(Committed {
-            created,
-            obsolete_snapshots: previous.retained,
-            left_garbage: report.compacted || report.restarted,
-            record: options.record,
-        }))
+        })
     }
 
     /// Chooses the base of an incremental or resumed backup, and deletes the snapshots that earlier jobs left behind.
+    /// With an S3 replica it only deletes them, and returns `None`.
     async fn choose_incremental_base(
         &self,
         backups: &[StoredBackup],
         full: bool,
-    ) -> Result<ChosenBase, JobError> {
+    ) -> Result<Option<ChosenBase>, JobError> {
         let Repository { name, cipher, .. } = self.repository;
         let checkpoints = self.lease.checkpoints(cipher).await?;
         let records = backups.iter().filter_map(|b| b.record.as_ref().ok());
@@ -297,7 +463,8 @@ impl<B: Bucket, C: Cluster, R: Runtime> CreateJob<'_, B, C, R> {
         let exists = |wanted: &Snapshot| owned.iter().any(|s| !s.pending && s.record == *wanted);
         let base = backups.iter().rev().find_map(|backup| {
             let record = backup.record.as_ref().ok()?;
-            (backup.same_key && exists(&record.snapshot)).then_some((backup.job, &record.snapshot))
+            let is_usable = backup.same_key && (!record.late || self.has_s3_replica);
+            (is_usable && exists(&record.snapshot)).then_some((backup.job, &record.snapshot))
         });
         let newest = backups.last().map(|backup| backup.job);
         let checkpoint = checkpoints.iter().rev().find(|saved| {
@@ -310,6 +477,10 @@ impl<B: Bucket, C: Cluster, R: Runtime> CreateJob<'_, B, C, R> {
         let unused = owned.iter().map(|snapshot| &snapshot.record);
         let unused = unused.filter(|snapshot| !retained.contains(snapshot));
         snapshots::delete_all(self.cluster, self.runtime, self.prefix.volume, unused).await;
+        self.run.obsolete_snapshots.replace(retained);
+        if self.has_s3_replica {
+            return Ok(None);
+        }
 
         let (start, base) = match (checkpoint, base) {
             (Some(saved), _) => {
@@ -322,11 +493,10 @@ impl<B: Bucket, C: Cluster, R: Runtime> CreateJob<'_, B, C, R> {
             }
             (None, _) => (BackupBase::Full, None),
         };
-        Ok(ChosenBase {
+        Ok(Some(ChosenBase {
             start,
             base_number: base,
-            retained,
-        })
+        }))
     }
 
     async fn take_snapshot(&self) -> Result<SnapshotInfo, JobError> {
@@ -334,7 +504,7 @@ impl<B: Bucket, C: Cluster, R: Runtime> CreateJob<'_, B, C, R> {
         let existing = self.cluster.snapshots(volume).await?;
         let name = snapshots::unused_name(bucket, self.lease.number(), &existing);
         let snapshot = self.cluster.create_snapshot(volume, &name, bucket).await?;
-        self.snapshot.replace(Some(snapshot.record.clone()));
+        self.run.snapshot.replace(Some(snapshot.clone()));
         if snapshot.owner == Owner::Unrecorded {
             // If this job is killed, the checkpoint proves to the next one that it may delete the snapshot.
             let checkpoint = Checkpoint::empty(self.volume.clone(), snapshot.record.clone());
@@ -353,7 +523,7 @@ impl<B: Bucket, C: Cluster, R: Runtime> CreateJob<'_, B, C, R> {
         {
             return Ok(());
         }
-        self.snapshot.replace(None);
+        self.run.snapshot.replace(None);
         Err(JobError::Failed(format!(
             "snapshot {}@{} was deleted while the backup read it; run the backup again",
             self.volume.name, snapshot.name
@@ -370,11 +540,20 @@ impl<B: Bucket, C: Cluster, R: Runtime> CreateJob<'_, B, C, R> {
                 self.lease.number()
             ));
         }
-        let snapshot = self.snapshot.into_inner();
-        let unused = snapshot.filter(|_| !self.lease.is_resumable());
+        let snapshot = self.run.snapshot.take().map(|snapshot| snapshot.record);
+        let unused = snapshot.filter(|_| self.is_late.get() || !self.lease.is_resumable());
         snapshots::delete_all(self.cluster, self.runtime, self.prefix.volume, &unused).await;
         if let Err(reason) = self.lease.abandon().await {
             let text = format!("cannot release the lease; the next job takes it over: {reason}");
+            self.runtime.warning(&text);
+        }
+    }
+
+    async fn finish_lease(&self) {
+        if let Err(reason) = self.lease.finish().await {
+            let text = format!(
+                "the backup is complete, but its temporary objects were not deleted: {reason}"
+            );
             self.runtime.warning(&text);
         }
     }
@@ -383,20 +562,22 @@ impl<B: Bucket, C: Cluster, R: Runtime> CreateJob<'_, B, C, R> {
     /// here does not make the backup fail.
     async fn clean_up(
         &self,
-        committed: Committed,
-        retention: Option<Retention<'_>>,
+        mut created: CreatedBackup,
+        options: &CreateOptions<'_>,
     ) -> CreatedBackup {
-        let mut created = committed.created;
         let (volume, bucket) = (self.prefix.volume, &self.repository.name);
         let warn = |what: &str, reason: JobError| {
             let text = format!("the backup is complete, but {what}: {reason}");
             self.runtime.warning(&text);
         };
-        if let Err(reason) = self.lease.finish().await {
-            warn("its temporary objects were not deleted", reason.into());
+        self.finish_lease().await;
+        if options.record
+            && let Err(reason) = publish(self.cluster, bucket, &created).await
+        {
+            warn("the S3 replica cannot use it", reason);
         }
         let (number, time) = (created.job.number, created.record.snapshot.created_unix_ms);
-        if committed.record
+        if options.record
             && let Err(reason) = self
                 .cluster
                 .record_backup(volume, bucket, number, time)
@@ -415,12 +596,15 @@ impl<B: Bucket, C: Cluster, R: Runtime> CreateJob<'_, B, C, R> {
                 warn("no event reports the lost object", reason);
             }
         }
-        let obsolete = &committed.obsolete_snapshots;
-        snapshots::delete_all(self.cluster, self.runtime, volume, obsolete).await;
-        if retention.is_some() || committed.left_garbage || self.lease.has_leftovers() {
+        // If an S3 replica has offloaded to one of these, metad retains it until it has recorded a newer backup.
+        let obsolete = self.run.obsolete_snapshots.take();
+        snapshots::delete_all(self.cluster, self.runtime, volume, &obsolete).await;
+        let (retention, sweep) = (options.retention, created.sweep_due);
+        let has_garbage = self.run.left_garbage.get() || self.lease.has_leftovers();
+        if retention.is_some() || (sweep && has_garbage) {
             let target = StoredVolume::new(self.prefix, self.volume.name.clone());
             let (repository, cluster) = (self.repository, self.cluster);
-            match after_backup(repository, cluster, self.runtime, &target, retention).await {
+            match after_backup(repository, cluster, self.runtime, &target, retention, sweep).await {
                 Err(reason) if retention.is_none() => {
                     warn("unused objects were not deleted", reason)
                 }

@@ -43,6 +43,24 @@ pub(super) async fn check_key_unchanged(
     )))
 }
 
+/// Fails if a new backup would be encrypted differently from those that an S3 replica has pinned. The gateway reads all
+/// of them with one key.
+pub(super) fn check_key_of_pinned(
+    bucket: &str,
+    volume: &str,
+    backups: &[StoredBackup],
+) -> Result<(), JobError> {
+    let latest = backups.iter().rev().find(|b| b.encryption.is_some());
+    if latest.is_none_or(|backup| backup.same_key) {
+        return Ok(());
+    }
+    Err(JobError::Unsafe(format!(
+        "`key_file` in bucket file {bucket}.toml does not match the backups that the S3 replica of volume {volume} \
+         has pinned; correct the file, or remove the S3 replica before you change the key (`ubsctl volume set \
+         {volume} --no-s3-replica`)"
+    )))
+}
+
 /// Returns whether a sample of the cluster's other volumes has encrypted backups and no unencrypted ones.
 async fn others_are_encrypted(
     repository: &Repository<impl Bucket>,

@@ -212,6 +212,13 @@ impl ClusterVolumes {
         })
     }
 
+    /// Returns whether the volume has an S3 replica in this bucket. A volume in the trash keeps its replica.
+    pub(super) fn has_s3_replica(&self, prefix: VolumePrefix, bucket: &str) -> bool {
+        let is_it =
+            |v: &VolumeInfo| v.record.id == prefix.volume && v.s3_replica_in(bucket).is_some();
+        prefix.cluster == self.uuid && self.volumes.iter().any(is_it)
+    }
+
     pub(super) fn has(&self, prefix: VolumePrefix) -> bool {
         let is_it = |volume: &VolumeInfo| volume.record.id == prefix.volume && !volume.deleted;
         prefix.cluster == self.uuid && self.volumes.iter().any(is_it)
@@ -297,7 +304,13 @@ pub async fn backup(
     let Repository { bucket, cipher, .. } = repository;
     let all = volumes(repository).await?;
     let volume = resolve(all, &name.volume, &repository.name, cluster)?;
-    let jobs = complete_jobs(bucket, &volume.prefix).await?;
+    let jobs = match name.id {
+        Some(_) => complete_jobs(bucket, &volume.prefix).await?,
+        None => {
+            let newest = newest_backup(bucket, &volume.prefix, cipher).await?;
+            Vec::from_iter(newest.filter(|b| !b.is_late()).map(|b| b.job))
+        }
+    };
     let job = name.select(&jobs, &repository.name)?;
     let found = read_backup(bucket, &volume.prefix, job, cipher).await?;
     let found = found.ok_or_else(|| name.not_found(&repository.name))?;
@@ -442,6 +455,7 @@ mod test {
             unsupported: None,
             restores_from: None,
             last_backups: Default::default(),
+            s3_replica: None,
         }
     }
 

@@ -1,14 +1,16 @@
 //! Implements [`Cluster`] for a real cluster: metad provides the metadata, and the snapshot reader provides the data.
 
-use super::{Cluster, JobError, Owner, SnapshotInfo, VolumeInfo};
-use crate::format::{BackupSource, Snapshot, Volume, VolumeOptions};
+use super::{Cluster, JobError, Owner, S3ReplicaInfo, SnapshotInfo, VolumeInfo};
+use crate::format::{BackupAddress, BackupSource, Snapshot, Volume, VolumeOptions};
 use crate::snapshot_reader::SnapshotReader;
 use control_api::client::MetadClient;
-use control_api::{Filter, SnapshotView, VolumeView};
-use control_state::{Command, SnapshotOwner, Subject, VolumeChange};
+use control_api::{Filter, S3ReplicaView, SnapshotView, VolumeView};
+use control_state::limits::RESTORE_HOLD_S;
+use control_state::{Command, S3Backup, SnapshotOwner, Subject, VolumeChange};
 use futures::stream::{Stream, TryStreamExt as _};
 use shardmap::dirty::BlockSet;
-use shardmap::units::{BLOCK_BYTES, BlockRange, Generation, Lba, VolumeId};
+use shardmap::units::{BLOCK_BYTES, BlockRange, Generation, Lba, Nsid, VolumeId};
+use std::collections::BTreeSet;
 use std::time::Duration;
 use uuid::Uuid;
 
@@ -53,6 +55,11 @@ impl MetadCluster {
         })
     }
 
+    async fn retained(&self, volume: Uuid) -> Result<Vec<SnapshotView>, JobError> {
+        let replica = self.volume_view(volume).await?.s3_replica;
+        Ok(replica.map_or_else(Vec::new, |replica| replica.retained))
+    }
+
     async fn wait_until_complete(
         &self,
         volume: Uuid,
@@ -63,7 +70,11 @@ impl MetadCluster {
             let seen = self.client.snapshots(filter(volume, version)).await?;
             version = seen.version;
             let mut all = seen.list.into_iter();
-            let found = all.find(|view| snapshot_info(view).record == *snapshot);
+            let is_wanted = |view: &SnapshotView| SnapshotInfo::from(view).record == *snapshot;
+            let found = match all.find(is_wanted) {
+                None => self.retained(volume).await?.into_iter().find(is_wanted),
+                found => found,
+            };
             let found = found.ok_or_else(|| snapshot_deleted(&snapshot.name))?;
             if !found.pending {
                 return Ok(found);
@@ -90,7 +101,22 @@ impl Cluster for MetadCluster {
 
     async fn snapshots(&self, volume: Uuid) -> Result<Vec<SnapshotInfo>, JobError> {
         let all = self.client.snapshots(filter(volume, 0)).await?.list;
-        Ok(all.iter().map(snapshot_info).collect())
+        Ok(all.iter().map(SnapshotInfo::from).collect())
+    }
+
+    async fn retained_snapshots(&self, volume: Uuid) -> Result<Vec<SnapshotInfo>, JobError> {
+        let all = self.retained(volume).await?;
+        Ok(all.iter().map(SnapshotInfo::from).collect())
+    }
+
+    async fn slices(&self, volume: Uuid) -> Result<Option<BTreeSet<Nsid>>, JobError> {
+        let found = self.client.volumes(filter(volume, 0)).await?.list;
+        let times = self.client.schedules().await?;
+        let trusted_from = times.restored_unix_ms.saturating_add(RESTORE_HOLD_S * 1000);
+        let is_trusted =
+            times.now_unix_ms >= trusted_from && found.iter().all(|view| view.unverified.is_none());
+        let slices = found.iter().flat_map(|view| &view.slices);
+        Ok(is_trusted.then(|| slices.map(|slice| slice.nsid).collect()))
     }
 
     async fn create_snapshot(
@@ -145,6 +171,22 @@ impl Cluster for MetadCluster {
             bucket: bucket.to_owned(),
             point: number,
             at_unix_ms: created_unix_ms,
+        };
+        Ok(self.client.change_volume(id(volume), change).await?)
+    }
+
+    async fn record_s3_backup(
+        &self,
+        volume: Uuid,
+        address: &BackupAddress,
+        generation: u32,
+    ) -> Result<(), JobError> {
+        let change = VolumeChange::S3BackedUp {
+            bucket: address.bucket.clone(),
+            backup: S3Backup {
+                address: address.to_string(),
+                generation: Generation(generation),
+            },
         };
         Ok(self.client.change_volume(id(volume), change).await?)
     }
@@ -213,7 +255,21 @@ impl TryFrom<&VolumeView> for VolumeInfo {
                 .iter()
                 .map(|b| (b.bucket.clone(), b.last_backup))
                 .collect(),
+            s3_replica: view.s3_replica.as_ref().map(S3ReplicaInfo::from),
         })
+    }
+}
+
+impl From<&S3ReplicaView> for S3ReplicaInfo {
+    fn from(view: &S3ReplicaView) -> Self {
+        // A gateway reports damage until it has offloaded to the backup that repairs it. That report must not cause
+        // another full upload.
+        let is_outdated = view.offloaded.0 > 0 && view.offloaded < view.generation;
+        Self {
+            bucket: view.bucket.clone(),
+            generation: view.generation.0,
+            damaged: view.damaged && !is_outdated,
+        }
     }
 }
 
@@ -236,19 +292,21 @@ fn volume_record(view: &VolumeView) -> Volume {
     }
 }
 
-fn snapshot_info(view: &SnapshotView) -> SnapshotInfo {
-    SnapshotInfo {
-        record: Snapshot {
-            name: view.name.clone(),
-            generation: view.generation.0,
-            created_unix_ms: view.created_unix_ms,
-        },
-        pending: view.pending,
-        owner: match &view.owner {
-            SnapshotOwner::User => Owner::Unrecorded,
-            SnapshotOwner::Backup(bucket) => Owner::Backup(bucket.clone()),
-            SnapshotOwner::Schedule(_) => Owner::Other,
-        },
-        sector_size: view.sector_size,
+impl From<&SnapshotView> for SnapshotInfo {
+    fn from(view: &SnapshotView) -> Self {
+        Self {
+            record: Snapshot {
+                name: view.name.clone(),
+                generation: view.generation.0,
+                created_unix_ms: view.created_unix_ms,
+            },
+            pending: view.pending,
+            owner: match &view.owner {
+                SnapshotOwner::User => Owner::Unrecorded,
+                SnapshotOwner::Backup(bucket) => Owner::Backup(bucket.clone()),
+                SnapshotOwner::Schedule(_) => Owner::Other,
+            },
+            sector_size: view.sector_size,
+        }
     }
 }

@@ -14,11 +14,12 @@ mod prune;
 mod repository;
 mod retention;
 mod runtime;
+mod s3_replica;
 mod snapshots;
 #[cfg(test)]
 mod test;
 
-pub use cluster::{Cluster, Owner, SnapshotInfo, VolumeInfo};
+pub use cluster::{Cluster, Owner, S3ReplicaInfo, SnapshotInfo, VolumeInfo};
 pub use create::{CreateOptions, CreatedBackup, Outcome, create};
 pub use error::JobError;
 pub use metad_cluster::{MetadCluster, SnapshotSource};
@@ -27,3 +28,5 @@ pub use prune::{DeletedBackups, delete, prune};
 pub use repository::{Repository, RetryingS3, with_hold};
 pub use retention::{BackupTime, Retention, keep_newest};
 pub use runtime::{Observer, Process, Progress, Runtime, host_name};
+pub(crate) use s3_replica::publish;
+pub use s3_replica::{BackupCheck, check_s3_backups};

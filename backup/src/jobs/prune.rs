@@ -1,9 +1,12 @@
 //! The jobs that delete backups, either individually or by applying a retention policy.
 
 use super::find::{self, BackupName, ClusterVolumes, StoredVolume, format_time};
+use super::s3_replica::{Pins, all_snapshots, needed_backups, remove_stale_pins};
 use super::{BackupTime, Cluster, JobError, Repository, Retention, Runtime, snapshots};
+use crate::format::pin::unpin;
 use crate::format::{
-    ActiveReader, BackupError, Job, Lease, Snapshot, StoredBackup, SweepResult, with_heartbeats,
+    ActiveReader, BackupError, Job, Lease, Snapshot, StoredBackup, SweepResult, find_loss,
+    with_heartbeats,
 };
 use crate::mechanism::{Mechanism, enabled};
 use bucket::Bucket;
@@ -33,18 +36,22 @@ enum Selection<'a> {
     /// The job only deletes objects that no backup needs.
     Nothing,
     One(&'a BackupName),
+    /// Like `One`, but first removes the pins that metad does not confirm. The backup may already be marked as deleted.
+    Unpinned(&'a BackupName),
     /// The backups that retention does not keep. The job is refused if an instant restore reads one of them.
     Expired(Retention<'a>),
     /// Like `Expired`, but skips the backups that an instant restore reads.
     ExpiredAndUnused(Retention<'a>),
 }
 
-/// Deletes one backup. `cluster` is `None` if no cluster can be reached.
+/// Deletes one backup. `cluster` is `None` if no cluster can be reached. With `unpin`, a backup that an S3 replica of a
+/// lost cluster has pinned is deleted too.
 pub async fn delete<C: Cluster>(
     repository: &Repository<impl Bucket>,
     cluster: Option<&C>,
     runtime: &impl Runtime,
     name: &BackupName,
+    unpin: bool,
 ) -> Result<DeletedBackups, JobError> {
     let known = match cluster {
         Some(cluster) => Some(ClusterVolumes::of(cluster).await?),
@@ -57,8 +64,14 @@ pub async fn delete<C: Cluster>(
         cluster: cluster.zip(known.as_ref()),
         runtime,
         volume: &volume,
+        sweep: true,
     };
-    job.run("backup delete", Selection::One(name)).await
+    let selection = if unpin {
+        Selection::Unpinned(name)
+    } else {
+        Selection::One(name)
+    };
+    job.run("backup delete", selection).await
 }
 
 /// Deletes the backups of a volume that `retention` does not keep. `volume` is a name or a UUID.
@@ -76,17 +89,20 @@ pub async fn prune(
         cluster: Some((cluster, &known)),
         runtime,
         volume: &volume,
+        sweep: true,
     };
     job.run("backup prune", Selection::Expired(retention)).await
 }
 
-/// Applies retention, if there is any, and deletes the objects that no backup needs.
+/// Applies retention, if there is any, after a backup that has just checked its objects. With `sweep`, it also deletes
+/// the objects that no backup needs.
 pub(crate) async fn after_backup(
     repository: &Repository<impl Bucket>,
     cluster: &impl Cluster,
     runtime: &impl Runtime,
     volume: &StoredVolume,
     retention: Option<Retention<'_>>,
+    sweep: bool,
 ) -> Result<DeletedBackups, JobError> {
     let known = ClusterVolumes::of(cluster).await?;
     let job = DeleteJob {
@@ -94,6 +110,7 @@ pub(crate) async fn after_backup(
         cluster: Some((cluster, &known)),
         runtime,
         volume,
+        sweep,
     };
     let selection = retention.map_or(Selection::Nothing, Selection::ExpiredAndUnused);
     job.run("backup prune", selection).await
@@ -104,6 +121,8 @@ struct DeleteJob<'a, B, C, R> {
     cluster: Option<(&'a C, &'a ClusterVolumes)>,
     runtime: &'a R,
     volume: &'a StoredVolume,
+    /// Without a sweep, the job only marks backups as deleted and does not list their packs.
+    sweep: bool,
 }
 
 impl<B: Bucket, C: Cluster, R: Runtime> DeleteJob<'_, B, C, R> {
@@ -138,7 +157,11 @@ impl<B: Bucket, C: Cluster, R: Runtime> DeleteJob<'_, B, C, R> {
             let volume = self.volume.prefix.volume;
             snapshots::delete_all(cluster, self.runtime, volume, &snapshots).await;
         }
-        let swept = match lease.sweep(cipher, self.runtime).await {
+        let swept = match self.sweep {
+            true => lease.sweep(cipher, self.runtime).await,
+            false => Ok(SweepResult::default()),
+        };
+        let swept = match swept {
             Err(reason @ BackupError::Corrupt { .. }) => {
                 return Err(JobError::Failed(format!(
                     "no space was freed, because a remaining backup cannot be read: {reason}; find it with `ubsctl \
@@ -162,14 +185,29 @@ impl<B: Bucket, C: Cluster, R: Runtime> DeleteJob<'_, B, C, R> {
         backups: &[StoredBackup],
         selection: Selection<'_>,
     ) -> Result<Vec<Job>, JobError> {
+        let pins = self.pins(lease).await?;
+        let mut protected = self.needed_by_s3_replica(backups).await?;
+        if matches!(selection, Selection::Unpinned(_)) {
+            protected.extend(pins.in_use.iter().map(|pin| pin.job));
+        } else {
+            protected.extend(pins.all.iter().map(|pin| pin.job));
+        }
         let jobs = match selection {
             Selection::Nothing => Vec::new(),
-            Selection::One(name) => {
-                vec![name.select(&lease.complete_jobs(), &self.repository.name)?]
+            Selection::One(name) | Selection::Unpinned(name) => {
+                let pinned = pins.all.iter().map(|pin| pin.job);
+                let all: BTreeSet<Job> = pinned.chain(lease.complete_jobs()).collect();
+                let job = name.select(&Vec::from_iter(all), &self.repository.name)?;
+                if protected.contains(&job) {
+                    return Err(self.s3_replica_error(job, &pins));
+                }
+                vec![job]
             }
-            Selection::Expired(retention) => self.expired(lease, backups, retention).await?,
+            Selection::Expired(retention) => {
+                self.expired(lease, backups, retention, &protected).await?
+            }
             Selection::ExpiredAndUnused(retention) => {
-                let mut jobs = self.expired(lease, backups, retention).await?;
+                let mut jobs = self.expired(lease, backups, retention, &protected).await?;
                 jobs.retain(|job| self.restored_volume(*job).is_none());
                 jobs
             }
@@ -183,28 +221,87 @@ impl<B: Bucket, C: Cluster, R: Runtime> DeleteJob<'_, B, C, R> {
                 )));
             }
         }
+        // Only `Unpinned` can have selected a pinned backup.
+        for pin in pins.all.iter().filter(|pin| jobs.contains(&pin.job)) {
+            unpin(
+                &self.repository.bucket,
+                &self.volume.prefix,
+                pin.job,
+                pin.nsid,
+            )
+            .await?;
+        }
         Ok(jobs)
     }
 
-    /// Returns the backups that retention does not keep. Fails if there are any and the newest backup cannot be
-    /// restored.
+    /// Returns the volume's pins, after removing the stale ones if there is a cluster to ask.
+    async fn pins(&self, lease: &Lease<'_, B>) -> Result<Pins, JobError> {
+        let Some((cluster, _)) = self.cluster else {
+            return Ok(Pins {
+                all: lease.pins().clone(),
+                ..Pins::default()
+            });
+        };
+        let (bucket, prefix) = (&self.repository.bucket, self.volume.prefix);
+        remove_stale_pins(bucket, cluster, self.runtime, prefix, lease.pins()).await
+    }
+
+    /// Returns the backups that the volume's S3 replica may pin next.
+    async fn needed_by_s3_replica(
+        &self,
+        backups: &[StoredBackup],
+    ) -> Result<BTreeSet<Job>, JobError> {
+        let (prefix, bucket) = (self.volume.prefix, &self.repository.name);
+        let Some((cluster, _)) = self
+            .cluster
+            .filter(|(_, known)| known.has_s3_replica(prefix, bucket))
+        else {
+            return Ok(BTreeSet::new());
+        };
+        // The list of volumes was read before the lease was taken, and may name an older backup.
+        let volume = cluster.volume(prefix.volume).await?;
+        let generation = volume.s3_replica_in(bucket).map_or(0, |s3| s3.generation);
+        let snapshots = all_snapshots(cluster, prefix.volume).await?;
+        Ok(needed_backups(backups, &snapshots, generation))
+    }
+
+    fn s3_replica_error(&self, job: Job, pins: &Pins) -> JobError {
+        let (name, number) = (&self.volume.name, job.number);
+        let is_unconfirmed = pins.all.difference(&pins.in_use).any(|pin| pin.job == job);
+        let lost_cluster = match is_unconfirmed {
+            true => ", or use --unpin if its cluster is lost",
+            false => "",
+        };
+        JobError::Unsafe(format!(
+            "the S3 replica of volume {name} needs backup {name}@{number}, which is pinned or about to be; remove the \
+             S3 replica first (`ubsctl volume set {name} --no-s3-replica`){lost_cluster}"
+        ))
+    }
+
+    /// Returns the backups that neither retention nor an S3 replica keeps. Retention does not count or keep late
+    /// backups. Fails if there are any and the newest backup cannot be restored.
     async fn expired(
         &self,
         lease: &Lease<'_, B>,
         backups: &[StoredBackup],
         retention: Retention<'_>,
+        protected: &BTreeSet<Job>,
     ) -> Result<Vec<Job>, JobError> {
-        let Some((newest, older)) = backups.split_last() else {
+        let Some(newest) = backups.iter().rev().find(|backup| !backup.is_late()) else {
             return Ok(Vec::new());
         };
         let keep = retained(lease, backups, retention).await?;
-        let expired = older.iter().map(|backup| backup.job);
-        let expired: Vec<Job> = expired.filter(|job| !keep.contains(&job.number)).collect();
+        let is_expired = |job: &Job| {
+            *job != newest.job && !keep.contains(&job.number) && !protected.contains(job)
+        };
+        let expired: Vec<Job> = backups.iter().map(|b| b.job).filter(is_expired).collect();
         if expired.is_empty() || !enabled(Mechanism::NewestCheck) {
             return Ok(expired);
         }
+        let Repository { bucket, cipher, .. } = self.repository;
         let problem = match &newest.record {
-            Ok(_) => lease.find_loss(newest.job, &self.repository.cipher).await?,
+            Ok(_) if !self.sweep => None,
+            Ok(_) => find_loss(bucket, &self.volume.prefix, &[newest.job], cipher).await?,
             Err(reason) => Some(reason.to_string()),
         };
         problem.map_or(Ok(expired), |problem| {
@@ -276,7 +373,7 @@ async fn retained(
     retention: Retention<'_>,
 ) -> Result<BTreeSet<u32>, JobError> {
     let mut times = Vec::new();
-    for backup in backups {
+    for backup in backups.iter().filter(|backup| !backup.is_late()) {
         let (created_unix_ms, schedule) = match &backup.record {
             Ok(backup_record) => (
                 Some(backup_record.snapshot.created_unix_ms),
@@ -305,6 +402,13 @@ async fn retained(
 
 /// Explains why a deleted backup still takes space.
 fn still_read_warning(volume: &str, active: &ActiveReader) -> String {
+    if active.is_pin() {
+        return format!(
+            "an S3 replica has pinned the deleted backup {volume}@{0}, so its data stays; if the replica's cluster is \
+             lost, run `ubsctl backup delete {volume}@{0} --unpin`",
+            active.job.number
+        );
+    }
     let reader = active.reader.as_ref();
     let reader = reader.map_or_else(|| "another process".into(), ToString::to_string);
     let until = match active.until_unix_ms {

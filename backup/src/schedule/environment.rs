@@ -2,6 +2,7 @@
 //! local machine's clocks. Tests replace it with a model that runs in virtual time.
 
 use super::core::{Job, Policy, RunResult, Task};
+use crate::jobs::BackupCheck;
 use control_api::SnapshotView;
 use control_api::client::MetadError;
 use control_state::Command;
@@ -98,6 +99,12 @@ pub trait Environment {
 
     /// Reads a sample of the data that the backup depends on. A corrupt object is an error with [`RunResult::Corrupt`].
     fn verify(&self, backup: &Self::Backup) -> impl Future<Output = Result<(), RunError>>;
+
+    /// Lets the volume's S3 replica offload to a verified backup. Does nothing for an ordinary backup.
+    fn publish(&self, backup: &Self::Backup) -> impl Future<Output = Result<(), RunError>>;
+
+    /// Compares the backups of the volume's S3 replica with a listing of the bucket.
+    fn check_s3_backups(&self, task: &Task) -> impl Future<Output = Result<BackupCheck, RunError>>;
 
     /// Deletes the task's expired backups if there is a policy, and reports the verified backup to the program.
     fn finish_backup(

@@ -5,8 +5,8 @@ use super::{Environment, Event, Observation, RunError, kept_backups};
 use crate::format::BackupError;
 use crate::jobs::find::StoredVolume;
 use crate::jobs::{
-    self, BackupTime, CreateOptions, CreatedBackup, JobError, MetadCluster, Outcome, Repository,
-    Runtime,
+    self, BackupCheck, BackupTime, CreateOptions, CreatedBackup, JobError, MetadCluster, Outcome,
+    Repository, Runtime,
 };
 use crate::restore::{SAMPLE_EXTENTS, verify_sample};
 use bucket::Fault;
@@ -189,7 +189,8 @@ impl<R: Runtime, L: Listener> Environment for RealEnvironment<R, L> {
         let mut options = CreateOptions::new(Uuid::from_bytes(task.volume.0));
         (options.full, options.record) = (job.full, false);
         options.schedule.clone_from(&task.name);
-        if task.name.is_none() {
+        options.hourly_sweep = task.s3_replica.is_some();
+        if task.name.is_none() && !job.is_forced {
             // Manual backups and release 0.2 take no lease in metad, and may have just made the backup.
             let still_due = async {
                 let now = self.observe(Some(task.volume)).await?;
@@ -230,6 +231,16 @@ impl<R: Runtime, L: Listener> Environment for RealEnvironment<R, L> {
         }
     }
 
+    async fn publish(&self, (repository, created): &Self::Backup) -> Result<(), RunError> {
+        Ok(jobs::publish(&self.cluster, &repository.name, created).await?)
+    }
+
+    async fn check_s3_backups(&self, task: &Task) -> Result<BackupCheck, RunError> {
+        let repository = self.open(task.bucket().expect("the task is a backup"))?;
+        let volume = Uuid::from_bytes(task.volume.0);
+        Ok(jobs::check_s3_backups(&repository, &self.cluster, volume).await?)
+    }
+
     async fn finish_backup(
         &self,
         task: &Task,
@@ -246,6 +257,7 @@ impl<R: Runtime, L: Listener> Environment for RealEnvironment<R, L> {
                     &self.runtime,
                     &volume,
                     Some(&retention),
+                    created.sweep_due,
                 );
                 created.pruned = pruning.await;
                 if retries_left == 0

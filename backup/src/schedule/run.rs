@@ -3,6 +3,7 @@
 
 use super::core::{Job, Policy, RunResult, Task, TaskKey};
 use super::{Environment, Event, RunError};
+use crate::jobs::BackupCheck;
 use control_api::client::MetadError;
 use control_state::{
     Command, RefusalCode, RunOutcome, SnapshotOwner, Subject, VolumeChange, limits,
@@ -112,6 +113,22 @@ impl<E: Environment> Run<'_, E> {
         Ok(Some(text))
     }
 
+    /// Checks the backups of an S3 replica, and reports a lost object. It takes no lease, because it changes nothing.
+    pub(super) async fn check(&self) -> Result<BackupCheck, RunError> {
+        let task = &self.job.task;
+        let result = self.env.check_s3_backups(task).await?;
+        if let BackupCheck::Damaged(loss) = &result {
+            let text = format!(
+                "a backup of the S3 replica of volume {} is damaged, and the next backup will be full: {loss}; check \
+                 the bucket's lifecycle rules",
+                task.volume_name
+            );
+            self.env.report(Event::Warning(&text));
+            self.record_event(&text).await;
+        }
+        Ok(result)
+    }
+
     async fn change(&self, change: VolumeChange) -> Result<(), MetadError> {
         let volume = self.job.task.volume;
         self.env
@@ -200,6 +217,7 @@ impl<E: Environment> Run<'_, E> {
             };
             return Err(RunError::new(error.run_result, message));
         }
+        self.env.publish(&backup).await?;
         if task.name.is_none() {
             let (bucket, record) = (bucket.to_owned(), number);
             self.change(VolumeChange::BackedUp {

@@ -3,6 +3,7 @@
 use super::core::{ClockReading, Planner, RunResult, Task};
 use super::run::{Leases, Run};
 use super::{Environment, Event, Observation, RunError};
+use crate::jobs::BackupCheck;
 use control_api::client::MetadError;
 use futures::future::{Either, FutureExt as _, LocalBoxFuture, select};
 use futures::stream::{FuturesUnordered, StreamExt as _};
@@ -32,6 +33,7 @@ enum Step {
     Observed(Result<Observation, MetadError>),
     /// A successful run may have failed to apply its retention.
     Ended(Box<Task>, Result<Option<String>, RunError>),
+    Checked(Box<Task>, Result<BackupCheck, RunError>),
 }
 
 pub struct Runner<'a, E> {
@@ -131,6 +133,11 @@ impl<E: Environment> Pass<'_, E> {
                         env.report(Event::Warning(&failure));
                     }
                 }
+                Step::Checked(task, result) => {
+                    if let Some(failure) = self.finish_check(&task, result) {
+                        env.report(Event::Warning(&failure));
+                    }
+                }
             }
             self.start_jobs();
         }
@@ -150,15 +157,22 @@ impl<E: Environment> Pass<'_, E> {
         }
         summary.tasks = observation.tasks.len();
         self.start_jobs();
-        while let Some(Step::Ended(task, result)) = self.pending.next().await {
-            match &result {
-                Ok(_) => summary.succeeded += 1,
-                Err(error) if error.run_result == RunResult::Skipped => {
-                    summary.busy.push(format!("{task}: {error}"))
+        while let Some(step) = self.pending.next().await {
+            let failure = match step {
+                Step::Observed(_) => unreachable!("a single pass observes only at its start"),
+                Step::Checked(task, result) => self.finish_check(&task, result),
+                Step::Ended(task, result) => {
+                    match &result {
+                        Ok(_) => summary.succeeded += 1,
+                        Err(error) if error.run_result == RunResult::Skipped => {
+                            summary.busy.push(format!("{task}: {error}"))
+                        }
+                        Err(_) => {}
+                    }
+                    self.finish(&task, result)
                 }
-                Err(_) => {}
-            }
-            summary.failures.extend(self.finish(&task, result));
+            };
+            summary.failures.extend(failure);
             self.start_jobs();
         }
         let waiting = self.planner.waiting().iter();
@@ -228,11 +242,30 @@ impl<E: Environment> Pass<'_, E> {
                 job,
             };
             let ended = async move {
+                if run.job.is_check {
+                    let result = run.check().await;
+                    return Step::Checked(Box::new(run.job.task), result);
+                }
                 let result = run.perform().await;
                 Step::Ended(Box::new(run.job.task), result)
             };
             self.pending.push(ended.boxed_local());
         }
+    }
+
+    /// Reports the end of a check to the planner. Returns the failure message, if there is one.
+    fn finish_check(
+        &mut self,
+        task: &Task,
+        result: Result<BackupCheck, RunError>,
+    ) -> Option<String> {
+        let elapsed = self.runner.env.elapsed();
+        self.planner
+            .finish_check(task, result.as_ref().ok(), elapsed);
+        let name = &task.volume_name;
+        result.err().map(|error| {
+            format!("cannot check the backups of the S3 replica of volume {name}: {error}")
+        })
     }
 
     /// Reports the end of a run to the planner. Returns the failure message, if there is one.

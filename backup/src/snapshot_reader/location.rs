@@ -59,7 +59,11 @@ pub(super) async fn snapshots(
     id: VolumeId,
 ) -> Result<BTreeSet<Generation>, Fault> {
     let snapshots = client.snapshots(volume_filter(id)).await?.list;
-    let own = snapshots.iter().filter(|snapshot| snapshot.volume == id);
+    // The backups of an S3 replica also read deleted snapshots that are retained.
+    let volumes = client.volumes(volume_filter(id)).await?.list;
+    let replicas = volumes.iter().filter_map(|view| view.s3_replica.as_ref());
+    let all = snapshots.iter().chain(replicas.flat_map(|s3| &s3.retained));
+    let own = all.filter(|snapshot| snapshot.volume == id);
     Ok(own.map(|snapshot| snapshot.generation).collect())
 }
 

@@ -147,7 +147,7 @@ impl<B: Bucket> BackupReader<'_, B> {
     }
 
     /// Returns the entries that one map has for these pages, by index into `numbers`.
-    async fn read_entries(
+    pub(super) async fn read_entries(
         &self,
         map: &Map,
         directory: &Directory,

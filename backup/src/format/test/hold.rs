@@ -14,7 +14,7 @@ const READER_ID: u64 = 7;
 
 /// A clock that is ahead by the given duration. Its sleeps return immediately.
 #[derive(Debug)]
-struct AdvancedClock(Duration);
+pub(super) struct AdvancedClock(pub(super) Duration);
 
 impl Clock for AdvancedClock {
     fn now(&self) -> (Instant, SystemTime) {
@@ -33,7 +33,7 @@ impl LeaseClock for AdvancedClock {
 }
 
 /// Keeps only the newest backup, as a schedule does.
-async fn prune(world: &World, clock: &AdvancedClock) -> usize {
+pub(super) async fn prune(world: &World, clock: &AdvancedClock) -> usize {
     let link = Link::new(&world.memory, u64::MAX);
     let lease = Lease::take(&link, PREFIX, &claim(), 0, clock)
         .await
@@ -94,7 +94,7 @@ fn a_durable_hold_protects_a_backup_for_days_without_heartbeats() {
 }
 
 /// Creates a volume with two backups. Also returns the job of the first backup.
-async fn two_backups(seed: u64) -> (World, Job) {
+pub(super) async fn two_backups(seed: u64) -> (World, Job) {
     let mut world = World::new(seed);
     for _ in 0..2 {
         world.disk.write();

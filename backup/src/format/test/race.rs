@@ -1,10 +1,11 @@
-//! Several machines create, delete and read the backups of one volume at the same time. The bucket is busy, loses
+//! Several machines create, delete, pin and read the backups of one volume at the same time. The bucket is busy, loses
 //! responses, and executes some requests late. Machines are suspended for minutes, and their processes are killed at
 //! any point.
 //! Time is virtual, so a seed repeats exactly.
 
 use super::disk::Disk;
 use super::{InstantClock, Link, PREFIX, contents, generation};
+use crate::format::pin::{list_pins, pin as pin_backup, pins_of, unpin};
 use crate::format::{
     BackupError, BackupReader, Cipher, Claim, Clock, Hold, Job, Lease, LeaseClock, Object,
     list_backups, with_heartbeats,
@@ -16,6 +17,7 @@ use bytes::Bytes;
 use futures::executor::{LocalPool, block_on};
 use futures::future::{Either, select};
 use futures::task::LocalSpawnExt as _;
+use shardmap::units::Nsid;
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
@@ -23,6 +25,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 
 const MACHINES: u32 = 3;
+const GATEWAYS: u32 = 2;
 /// The duration of a run.
 const RUN_MS: u64 = 20 * 60_000;
 /// A request that has timed out is executed within this time.
@@ -43,6 +46,8 @@ enum DisabledMechanism {
     Confirmation,
     /// A sweep does not see holds.
     Readers,
+    /// A sweep does not see pins.
+    Pins,
 }
 
 /// The state that all machines share.
@@ -73,10 +78,11 @@ struct Counts {
     read: AtomicU32,
     read_and_deleted: AtomicU32,
     late: AtomicU32,
+    pinned_and_deleted: AtomicU32,
 }
 
 impl Counts {
-    fn all(&self) -> [(&'static str, u32); 6] {
+    fn all(&self) -> [(&'static str, u32); 7] {
         let Self {
             backups: records,
             killed,
@@ -84,6 +90,7 @@ impl Counts {
             read,
             read_and_deleted,
             late,
+            pinned_and_deleted,
         } = self;
         [
             ("points", records),
@@ -92,6 +99,7 @@ impl Counts {
             ("read", read),
             ("read and deleted", read_and_deleted),
             ("late", late),
+            ("pinned and deleted", pinned_and_deleted),
         ]
         .map(|(what, often)| (what, often.load(Ordering::Relaxed)))
     }
@@ -149,6 +157,9 @@ impl World {
         self.memory.set_faults(Faults::default());
         let link = Link::new(&self.memory, u64::MAX);
         let lease = Lease::take(&link, PREFIX, &super::claim(), 0, &InstantClock).await?;
+        for left in list_pins(&link, &PREFIX).await? {
+            unpin(&link, &PREFIX, left.job, left.nsid).await?;
+        }
         lease.mark_deleted(lease.complete_jobs()).await?;
         lease.sweep(&self.cipher, &InstantClock).await?;
         lease.release().await?;
@@ -299,10 +310,55 @@ impl Machine {
         }
     }
 
+    /// Acts as a gateway until the end of the run: pins a backup, reads it minutes later, and unpins it. A pin must
+    /// outlast any suspension, so every error is a violation.
+    async fn run_gateway(self) {
+        while self.world.time.now_ms() < RUN_MS {
+            self.sleep(self.world.draw(20_000)).await;
+            if let Err(error) = self.pin_and_read().await {
+                return self.world.find(format!("gateway {}: {error}", self.number));
+            }
+        }
+    }
+
+    async fn pin_and_read(&self) -> Result<(), BackupError> {
+        let (nsid, cipher) = (Nsid(self.number), &self.world.cipher);
+        let all = list_backups(self, &PREFIX, cipher).await?;
+        let Some(stored) = all.first().filter(|stored| stored.record.is_ok()) else {
+            return Ok(());
+        };
+        // By now a sweep may be deleting the backup.
+        self.sleep(self.world.draw(30_000)).await;
+        match pin_backup(self, &PREFIX, stored.job, nsid, &self.claim()).await {
+            Err(BackupError::Deleted) => return Ok(()),
+            pinned => pinned?,
+        }
+        self.sleep(self.world.draw(200_000)).await;
+        pin_backup(self, &PREFIX, stored.job, nsid, &self.claim()).await?;
+        let reader = BackupReader::open(self, PREFIX, stored.job, cipher).await?;
+        if contents(&reader).await? != self.world.disk.contents_of(generation(stored)) {
+            self.world.find(format!(
+                "{} was pinned, and has the wrong contents",
+                stored.job
+            ));
+        }
+        let void = PREFIX.name(stored.job, Object::Void);
+        if self.world.memory.objects().contains_key(&void) {
+            count(&self.world.seen.pinned_and_deleted);
+        }
+        for job in pins_of(self, &PREFIX, nsid).await? {
+            unpin(self, &PREFIX, job, nsid).await?;
+        }
+        // A gateway never returns to a backup that it has unpinned, but this test does.
+        self.sleep(2 * LATE_MS).await;
+        Ok(())
+    }
+
     fn is_hidden(&self, name: &str) -> bool {
         let (job, object) = name.rsplit_once('/').unwrap();
         match self.world.missing {
             Some(DisabledMechanism::Readers) => object.starts_with('r'),
+            Some(DisabledMechanism::Pins) => object.starts_with("r70696e21"),
             Some(DisabledMechanism::OtherClaims) => {
                 let is_open = || {
                     let objects = self.world.memory.objects();
@@ -448,7 +504,7 @@ impl Bucket for Machine {
             .request(|| self.world.memory.list(prefix, after))
             .await?;
         for found in &mut page.objects {
-            if !is_claim && self.is_hidden(&found.name) {
+            if !is_claim && self.number < MACHINES && self.is_hidden(&found.name) {
                 found.name.push('x'); // makes it a foreign object
             }
         }
@@ -465,7 +521,7 @@ fn run(seed: u64, missing: Option<DisabledMechanism>) -> Result<Arc<World>, Stri
     fastrand::seed(seed);
     let world = Arc::new(World::new(seed, missing));
     let mut pool = LocalPool::new();
-    for number in 0..MACHINES {
+    for number in 0..MACHINES + GATEWAYS {
         let machine = Machine {
             world: Arc::clone(&world),
             number,
@@ -474,7 +530,10 @@ fn run(seed: u64, missing: Option<DisabledMechanism>) -> Result<Arc<World>, Stri
             slept_ms: Arc::default(),
             claims: Arc::default(),
         };
-        pool.spawner().spawn_local(machine.run_jobs()).unwrap();
+        match number < MACHINES {
+            true => pool.spawner().spawn_local(machine.run_jobs()).unwrap(),
+            false => pool.spawner().spawn_local(machine.run_gateway()).unwrap(),
+        }
     }
     let mut check_at_ms = 0;
     loop {
@@ -520,6 +579,7 @@ fn the_canaries_of_the_lease_fail() {
         DisabledMechanism::OtherClaims,
         DisabledMechanism::Confirmation,
         DisabledMechanism::Readers,
+        DisabledMechanism::Pins,
     ] {
         let caught = (0..10 * SEEDS).find_map(|seed| run(seed, Some(missing)).err());
         println!(

@@ -4,7 +4,9 @@
 
 mod model;
 mod oracle;
+mod s3_replica;
 mod seeded;
+mod short_intervals;
 mod world;
 
 use super::{BackupTime, CreateOptions, CreatedBackup, JobError, Owner, keep_newest};

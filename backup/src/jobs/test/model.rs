@@ -1,15 +1,15 @@
 //! An in-memory model of a cluster with one volume and its snapshots. It replaces metad and the storage servers in the
 //! tests of backup jobs.
 
-use crate::format::{BackupSource, Snapshot, Volume, VolumeOptions};
+use crate::format::{BackupAddress, BackupSource, Snapshot, Volume, VolumeOptions};
 use crate::jobs::{Cluster, JobError, Owner, SnapshotInfo, VolumeInfo};
 use crate::virtual_time::Time;
 use futures::stream::{self, Stream};
 use shardmap::device::SectorSize;
 use shardmap::dirty::BlockSet;
-use shardmap::units::{BlockRange, Blocks, Generation, Lba};
+use shardmap::units::{BlockRange, Blocks, Generation, Lba, Nsid};
 use std::cell::{RefCell, RefMut};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use uuid::Uuid;
 
@@ -44,6 +44,14 @@ pub(super) struct State {
     /// The generation and the block of each write.
     written: Vec<(u32, u64)>,
     pub(super) snapshots: Vec<SnapshotInfo>,
+    /// Deleted snapshots that the stores still have.
+    pub(super) retained: Vec<SnapshotInfo>,
+    /// `None` after a restore of metad.
+    pub(super) slices: Option<BTreeSet<Nsid>>,
+    /// The newest backup that was recorded for the S3 replica.
+    pub(super) s3_backup: Option<BackupAddress>,
+    /// The time between two snapshots by metad's clock.
+    pub(super) snapshot_interval_ms: u64,
     /// The contents of all snapshots, including deleted ones.
     pub(super) history: BTreeMap<u32, Contents>,
     /// Reads wait until this time, because the volume is moving to other stores.
@@ -72,7 +80,7 @@ impl State {
             record: Snapshot {
                 name: name.to_owned(),
                 generation: self.head,
-                created_unix_ms: 1_000 * u64::from(self.head),
+                created_unix_ms: self.snapshot_interval_ms * u64::from(self.head),
             },
             pending: false,
             owner,
@@ -119,6 +127,7 @@ impl Model {
                 unsupported: None,
                 restores_from: None,
                 last_backups: Default::default(),
+                s3_replica: None,
             },
             has_owners: true,
             contents: Contents::new(),
@@ -126,6 +135,10 @@ impl Model {
             head: 1,
             written: Vec::new(),
             snapshots: Vec::new(),
+            retained: Vec::new(),
+            slices: Some(BTreeSet::new()),
+            s3_backup: None,
+            snapshot_interval_ms: 1_000,
             history: BTreeMap::new(),
             moving_until_ms: 0,
             reads_fail: false,
@@ -170,6 +183,26 @@ impl Cluster for Model {
     async fn snapshots(&self, _: Uuid) -> Result<Vec<SnapshotInfo>, JobError> {
         self.time.sleep(5).await;
         Ok(self.state().snapshots.clone())
+    }
+
+    async fn retained_snapshots(&self, _: Uuid) -> Result<Vec<SnapshotInfo>, JobError> {
+        Ok(self.state().retained.clone())
+    }
+
+    async fn slices(&self, _: Uuid) -> Result<Option<BTreeSet<Nsid>>, JobError> {
+        Ok(self.state().slices.clone())
+    }
+
+    async fn record_s3_backup(
+        &self,
+        _: Uuid,
+        address: &BackupAddress,
+        generation: u32,
+    ) -> Result<(), JobError> {
+        let mut state = self.state();
+        state.s3_backup = Some(address.clone());
+        state.info.s3_replica.as_mut().unwrap().generation = generation;
+        Ok(())
     }
 
     async fn create_snapshot(
@@ -261,6 +294,7 @@ impl BackupSource for ModelSnapshot {
         let exists = state
             .snapshots
             .iter()
+            .chain(&state.retained)
             .any(|s| s.record.generation == self.generation);
         let contents = exists.then(|| &state.history[&self.generation]);
         let read = |lba| {

@@ -40,6 +40,7 @@ pub(super) struct Link {
     pub(super) latency_ms: u64,
     pub(super) bytes_per_ms: u64,
     busy_until_ms: AtomicU64,
+    sent_bytes: AtomicU64,
 }
 
 impl Link {
@@ -71,6 +72,8 @@ impl Link {
 
 impl Bucket for Link {
     async fn put(&self, name: &str, content: Bytes) -> Result<(), Fault> {
+        self.sent_bytes
+            .fetch_add(content.len() as u64, Ordering::Relaxed);
         self.transfer(content.len()).await;
         self.request(|| self.memory.put(name, content.clone()))
             .await
@@ -163,6 +166,7 @@ impl World {
             latency_ms: 40,
             bytes_per_ms: 1_000,
             busy_until_ms: AtomicU64::new(0),
+            sent_bytes: AtomicU64::new(0),
         };
         Self {
             repository: Repository {
@@ -221,7 +225,14 @@ impl World {
 
     pub(super) async fn delete(&self, name: &str) -> Result<DeletedBackups, JobError> {
         let name = name.parse().unwrap();
-        jobs::delete(&self.repository, Some(&self.cluster), &self.machine, &name).await
+        jobs::delete(
+            &self.repository,
+            Some(&self.cluster),
+            &self.machine,
+            &name,
+            false,
+        )
+        .await
     }
 
     /// Runs a job and kills it after `ms`. Returns `None` if it was killed.
@@ -282,6 +293,11 @@ impl World {
         let prefix = self.prefix();
         let all = self.memory.objects().into_keys();
         all.filter(|name| prefix.parse(name).is_some()).collect()
+    }
+
+    /// Returns the total size of all objects that were ever uploaded.
+    pub(super) fn sent_bytes(&self) -> u64 {
+        self.repository.bucket.sent_bytes.load(Ordering::Relaxed)
     }
 
     pub(super) fn stored_bytes(&self) -> u64 {

@@ -10,4 +10,4 @@ mod task;
 pub use planner::{ClockReading, Job, Planner, RunResult};
 pub use retention::Policy;
 pub use status::{Activity, Status};
-pub use task::{Task, TaskKey, tasks};
+pub use task::{S3Demand, Task, TaskKey, tasks};

@@ -3,17 +3,21 @@
 use super::clock::TrustedClock;
 use super::retention::CLOCK_TOLERANCE_MS;
 use super::status::{Activity, Status};
-use super::task::{Task, TaskKey};
+use super::task::{EARLY_GAP_MS, S3Demand, Task, TaskKey};
+use crate::jobs::BackupCheck;
 use control_state::{ScheduleAction, Timing};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// Snapshots are cheap, and have their own limit so that no backup delays them.
 const SNAPSHOTS_AT_ONCE: usize = 8;
-const BACKUPS_PER_BUCKET: usize = 2;
 /// A bucket gets a second job only below this total. Its first job is never limited, so that dead buckets cannot use
 /// up the slots of a healthy one.
 const BACKUPS_AT_ONCE: usize = 4;
+/// A full upload can take hours, and must leave slots for the incremental backups of other volumes.
+const FULL_UPLOADS_PER_BUCKET: usize = 2;
+/// How often the backups of an S3 replica are compared with a listing of the bucket.
+const CHECK_INTERVAL: Duration = Duration::from_hours(1);
 
 /// The first delay after a failure. It doubles with each further failure, up to the limit for the kind of failure.
 const RETRY_FIRST: Duration = Duration::from_secs(30);
@@ -38,9 +42,24 @@ pub struct Job {
     pub task: Task,
     /// The last verification failed, so the backup must not depend on earlier ones.
     pub full: bool,
+    /// The job only checks the backups of an S3 replica. The caller reports its end to [`Planner::finish_check`].
+    pub is_check: bool,
+    /// Such a check has found that a backup is needed, whether it is due or not.
+    pub is_forced: bool,
     /// Why this machine cannot perform the run. No other machine has performed it, so the job records this as the
     /// failure.
     pub obstacle: Option<String>,
+}
+
+impl Job {
+    fn is_full_upload(&self) -> bool {
+        let is_first = self.task.record.succeeded_unix_ms == 0;
+        let for_s3 = self
+            .task
+            .s3_replica
+            .is_some_and(|s3| s3.damaged || !s3.has_backup);
+        !self.is_check && (self.full || is_first || for_s3)
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -82,6 +101,12 @@ struct TaskHistory {
     not_before: Duration,
     backoff: Backoff,
     needs_full: bool,
+    /// A check has found that the backups of the S3 replica are outdated or damaged.
+    needs_run: bool,
+    /// The monotonic time of the next check, and the size of the volume at the last one.
+    next_check: (Duration, u64),
+    /// A run was due when the current check was queued.
+    due_after_check: bool,
 }
 
 impl TaskHistory {
@@ -95,7 +120,31 @@ impl TaskHistory {
             not_before: Duration::ZERO,
             backoff: Backoff::default(),
             needs_full: false,
+            needs_run: false,
+            next_check: (Duration::ZERO, 0),
+            due_after_check: false,
         }
+    }
+
+    fn note_success(&mut self) {
+        (self.backoff, self.needs_full, self.needs_run) = (Backoff::default(), false, false);
+    }
+
+    fn is_check_due(&self, task: &Task, elapsed: Duration) -> bool {
+        let (at, size_blocks) = self.next_check;
+        let is_due =
+            |s3: S3Demand| s3.has_backup && (elapsed >= at || s3.size_blocks != size_blocks);
+        !self.needs_run && task.s3_replica.is_some_and(is_due)
+    }
+
+    fn is_run_due(&self, task: &Task, now: ClockReading) -> bool {
+        let not_before = match task.is_early() {
+            true => self
+                .not_before
+                .min(self.before_start + Duration::from_millis(EARLY_GAP_MS)),
+            false => self.not_before,
+        };
+        self.needs_run || (task.is_due(now.leader_unix_ms) && now.elapsed >= not_before)
     }
 
     /// Returns when a due task joined the queue. After a failure it rejoins at the back, so that it neither blocks
@@ -127,7 +176,7 @@ impl TaskHistory {
             let gap_ms = task.due_after(self.succeeded_unix_ms) - self.succeeded_unix_ms;
             let gap_ms = gap_ms.min(task.timing.period_s() * 1000);
             self.not_before = self.before_start + Duration::from_millis(gap_ms - gap_ms / 100);
-            (self.backoff, self.needs_full) = (Backoff::default(), false);
+            self.note_success();
         } else if was_edited {
             self.not_before = Duration::ZERO;
         }
@@ -141,7 +190,7 @@ pub struct Planner {
     buckets: BTreeMap<String, Backoff>,
     /// The jobs that were due at the last observation and have not started, most urgent first.
     queue: Vec<Job>,
-    running: Vec<(TaskKey, ScheduleAction)>,
+    running: Vec<Job>,
     observed_at: Duration,
     clock: TrustedClock,
     /// The time that retention may take as the present, and whether that is well before the leader's.
@@ -158,19 +207,26 @@ impl Planner {
     ) {
         self.update_histories(tasks, now);
         let activity = Activity::new(tasks, now.leader_unix_ms);
-        for task in tasks.iter().filter(|task| task.is_due(now.leader_unix_ms)) {
-            let history = &self.histories[&task.key()];
+        for task in tasks {
+            let history = self.histories.get_mut(&task.key()).expect("just updated");
+            let is_run_due = history.is_run_due(task, now);
+            let is_check_due = history.is_check_due(task, now.elapsed);
             let status = activity.status(task);
-            if status == Status::Running
-                || now.elapsed < history.not_before.max(history.backoff.retry_at)
+            if !(is_run_due || is_check_due)
+                || status == Status::Running
+                || now.elapsed < history.backoff.retry_at
             {
                 continue;
             }
+            history.due_after_check = is_run_due;
             // Another machine may have the bucket file or time zone that this one lacks, so give it time to begin the
             // run.
-            let obstacle = obstacle(task);
-            if obstacle.is_none() || status == Status::Overdue {
-                self.enqueue(task, obstacle);
+            match obstacle(task) {
+                None => self.enqueue(task, None, is_check_due),
+                obstacle if is_run_due && status == Status::Overdue => {
+                    self.enqueue(task, obstacle, false)
+                }
+                Some(_) => {}
             }
         }
         let histories = &self.histories;
@@ -181,7 +237,9 @@ impl Planner {
     /// Queues all of the tasks, whether they are due or not. Otherwise it works like [`Self::observe`].
     pub fn force(&mut self, tasks: &[Task], now: ClockReading) {
         self.update_histories(tasks, now);
-        tasks.iter().for_each(|task| self.enqueue(task, None));
+        tasks
+            .iter()
+            .for_each(|task| self.enqueue(task, None, false));
     }
 
     fn update_histories(&mut self, tasks: &[Task], now: ClockReading) {
@@ -201,13 +259,15 @@ impl Planner {
         self.trusted = (trusted, now.leader_unix_ms - trusted > CLOCK_TOLERANCE_MS);
     }
 
-    fn enqueue(&mut self, task: &Task, obstacle: Option<String>) {
+    fn enqueue(&mut self, task: &Task, obstacle: Option<String>, is_check: bool) {
         let key = task.key();
-        if self.running.iter().all(|(other, _)| *other != key) {
-            let (task, full) = (task.clone(), self.histories[&key].needs_full);
+        if self.running.iter().all(|other| other.task.key() != key) {
+            let history = &self.histories[&key];
             self.queue.push(Job {
-                task,
-                full,
+                task: task.clone(),
+                full: history.needs_full,
+                is_check,
+                is_forced: history.needs_run,
                 obstacle,
             });
         }
@@ -229,9 +289,9 @@ impl Planner {
         let index = self
             .queue
             .iter()
-            .position(|job| self.has_slot(&job.task, elapsed))?;
+            .position(|job| self.has_slot(job, elapsed))?;
         let job = self.queue.remove(index);
-        self.running.push((job.task.key(), job.task.action.clone()));
+        self.running.push(job.clone());
         Some(job)
     }
 
@@ -240,13 +300,14 @@ impl Planner {
         &self.queue
     }
 
-    fn has_slot(&self, task: &Task, elapsed: Duration) -> bool {
+    fn has_slot(&self, job: &Job, elapsed: Duration) -> bool {
+        let task = &job.task;
         let same = || {
             self.running
                 .iter()
-                .filter(|(_, action)| *action == task.action)
+                .filter(|other| other.task.action == task.action)
         };
-        if same().any(|((volume, _), _)| *volume == task.volume) {
+        if same().any(|other| other.task.volume == task.volume) {
             return false;
         }
         let Some(bucket) = task.bucket() else {
@@ -256,21 +317,44 @@ impl Planner {
         let backups = self
             .running
             .iter()
-            .filter(|(_, action)| *action != ScheduleAction::Snapshot);
+            .filter(|other| other.task.action != ScheduleAction::Snapshot);
+        let full_uploads = same().filter(|other| other.is_full_upload()).count();
         match same().count() {
             0 => elapsed >= backoff.retry_at,
             // A failing bucket is probed with one job at a time.
-            count => {
+            _ => {
                 backoff.failures == 0
-                    && count < BACKUPS_PER_BUCKET
+                    && (!job.is_full_upload() || full_uploads < FULL_UPLOADS_PER_BUCKET)
                     && backups.count() < BACKUPS_AT_ONCE
             }
         }
     }
 
+    /// Takes the result of a check, or `None` if it failed. Queues the task's run if that is needed or due.
+    pub fn finish_check(&mut self, task: &Task, result: Option<&BackupCheck>, elapsed: Duration) {
+        let key = task.key();
+        self.running.retain(|other| other.task.key() != key);
+        let Some(history) = self.histories.get_mut(&key) else {
+            return;
+        };
+        let delay = result.map_or(RETRY_TASK_MAX, |_| CHECK_INTERVAL);
+        history.next_check = (
+            elapsed + delay,
+            task.s3_replica.map_or(0, |s3| s3.size_blocks),
+        );
+        match result {
+            Some(BackupCheck::Current) | None => {}
+            Some(BackupCheck::Outdated) => history.needs_run = true,
+            Some(BackupCheck::Damaged(_)) => (history.needs_run, history.needs_full) = (true, true),
+        }
+        if history.needs_run || history.due_after_check {
+            self.enqueue(task, None, false);
+        }
+    }
+
     pub fn finish(&mut self, task: &Task, run_result: RunResult, elapsed: Duration) {
         let key = task.key();
-        self.running.retain(|(other, _)| *other != key);
+        self.running.retain(|other| other.task.key() != key);
         if let Some(bucket) = task.bucket() {
             if run_result == RunResult::BucketFailed {
                 let backoff = self.buckets.entry(bucket.to_owned()).or_default();
@@ -283,9 +367,7 @@ impl Planner {
             return;
         };
         match run_result {
-            RunResult::Succeeded => {
-                (history.backoff, history.needs_full) = (Backoff::default(), false)
-            }
+            RunResult::Succeeded => history.note_success(),
             RunResult::Skipped => {}
             RunResult::BucketFailed => history.backoff.fail(elapsed, RETRY_BUCKET_MAX),
             RunResult::Failed => history.backoff.fail(elapsed, RETRY_TASK_MAX),

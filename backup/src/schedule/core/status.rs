@@ -14,7 +14,7 @@ const ATTENTION_GRACE_MS: u64 = 600_000;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Status<'a> {
     Paused,
-    /// The next run is not due, or has only just become due.
+    /// The next run is not due, has only just become due, or is skipped because nothing has changed.
     OnTime,
     Running,
     /// The last completed run failed.
@@ -66,7 +66,7 @@ impl<'a> Activity<'a> {
             return Status::Failed;
         }
         let waited_ms = self.waited_ms(task);
-        if waited_ms < START_GRACE_MS {
+        if waited_ms < START_GRACE_MS || task.is_idle() {
             return Status::OnTime;
         }
         let Some(&latest) = self.latest.get(&task.action) else {
@@ -88,9 +88,12 @@ impl<'a> Activity<'a> {
     pub fn needs_attention(&self, task: &Task) -> bool {
         let age_ms = task.record.age_ms(self.now_unix_ms, task.timing);
         let is_stalled = matches!(self.status(task), Status::Blocked(_) | Status::Overdue);
+        // The last backup of an S3 replica is old after every idle period.
+        let may_be_old = task.is_idle()
+            || (task.s3_replica.is_some() && task.record.is_running(self.now_unix_ms));
         !task.paused
             && (!task.record.failure.is_empty()
-                || age_ms > 2 * 1000 * task.timing.period_s()
+                || (age_ms > 2 * 1000 * task.timing.period_s() && !may_be_old)
                 || (is_stalled && self.waited_ms(task) > ATTENTION_GRACE_MS))
     }
 

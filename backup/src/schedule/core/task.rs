@@ -2,6 +2,7 @@
 //! schedules and those of `ubsctl backup schedule` become the same kind of task.
 
 use super::calendar::{next_after, zoned};
+use crate::jobs::S3ReplicaInfo;
 use control_api::{BackupView, SchedulesView, VolumeView};
 use control_state::limits::RESTORE_HOLD_S;
 use control_state::{
@@ -11,6 +12,9 @@ use jiff::tz::TimeZone;
 use shardmap::level::Level;
 use shardmap::units::VolumeId;
 use std::collections::BTreeMap;
+
+/// A backup that an S3 replica requests early starts at least this long after the previous one.
+pub(super) const EARLY_GAP_MS: u64 = 30_000;
 
 /// The volume and [`RunRecord::schedule`].
 pub type TaskKey = (VolumeId, String);
@@ -35,6 +39,43 @@ pub struct Task {
     pub record: RunRecord,
     /// Whether metad grants leases on runs and records their outcome, as it does from level 13 on.
     pub is_leased: bool,
+    /// Set for the schedule that makes the backups of an S3 replica. A named schedule never skips or advances a run.
+    pub s3_replica: Option<S3Demand>,
+}
+
+/// What the S3 replica of a volume needs from its schedule.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct S3Demand {
+    /// The newest backup has all data and all snapshots, so no run is due.
+    pub idle: bool,
+    /// The next run does not wait for the interval.
+    pub early: bool,
+    pub has_backup: bool,
+    /// The next run uploads everything again.
+    pub damaged: bool,
+    /// Growth changes no data, so the scheduler compares the size with that of the newest backup.
+    pub size_blocks: u64,
+}
+
+impl S3Demand {
+    fn of(volume: &VolumeView, bucket: &str) -> Option<Self> {
+        let view = volume
+            .s3_replica
+            .as_ref()
+            .filter(|s3| s3.bucket == bucket)?;
+        let has_backup = view.generation.0 > 0;
+        let is_offloaded = has_backup && view.offloaded == view.generation;
+        // Each snapshot advances the head.
+        let has_newer_snapshot = volume.head.0 > view.generation.0.saturating_add(1);
+        let idle = is_offloaded && !view.changed && !view.damaged && !has_newer_snapshot;
+        Some(Self {
+            idle,
+            early: !idle && (view.wants_backup || (view.damaged && is_offloaded)),
+            has_backup,
+            damaged: S3ReplicaInfo::from(view).damaged,
+            size_blocks: volume.map.size_blocks,
+        })
+    }
 }
 
 /// Returns the tasks of all volumes that are not deleted. `find_zone` looks up a time zone by name.
@@ -100,6 +141,7 @@ impl Task {
             paused: schedule.paused,
             record: record.clone(),
             is_leased: true,
+            s3_replica: None,
         }
     }
 
@@ -136,6 +178,7 @@ impl Task {
             paused: false,
             record,
             is_leased,
+            s3_replica: S3Demand::of(volume, &backups.bucket),
         }
     }
 
@@ -190,13 +233,24 @@ impl Task {
         }
         match self.timing {
             Timing::Every(_) if succeeded == 0 => since.min(now_unix_ms),
+            Timing::Every(_) if self.is_early() => succeeded.saturating_add(EARLY_GAP_MS),
             Timing::Daily { .. } if since <= latest => self.due_after(succeeded.max(since)),
             Timing::Every(_) | Timing::Daily { .. } => self.due_after(succeeded),
         }
     }
 
     pub fn is_due(&self, now_unix_ms: u64) -> bool {
-        !self.paused && self.due_unix_ms(now_unix_ms) <= now_unix_ms
+        !self.paused && !self.is_idle() && self.due_unix_ms(now_unix_ms) <= now_unix_ms
+    }
+
+    /// Returns whether runs are skipped because the volume's S3 replica reports nothing new.
+    pub fn is_idle(&self) -> bool {
+        // Only a successful run clears a failure.
+        self.s3_replica.is_some_and(|s3| s3.idle) && self.record.failure.is_empty()
+    }
+
+    pub(super) fn is_early(&self) -> bool {
+        self.s3_replica.is_some_and(|s3| s3.early)
     }
 }
 

@@ -1,5 +1,6 @@
 //! Tests of the real planner, runner and metad state machine, in virtual time.
 
+mod s3_replica;
 mod world;
 
 use super::Runner;

@@ -1,11 +1,12 @@
 //! The test environment of the backup scheduler. It runs the real state machine of metad with simulated buckets, clocks
 //! and machines.
 
+use crate::jobs::BackupCheck;
 use crate::schedule::core::{Job, Policy, RunResult, Task, tasks};
 use crate::schedule::{Environment, Event, Observation, RunError};
 use crate::virtual_time::{Sleep, Time};
 use control_api::client::MetadError;
-use control_api::{BackupView, SchedulesView, SnapshotView, VolumeView};
+use control_api::{BackupView, S3ReplicaView, SchedulesView, SnapshotView, VolumeView};
 use control_state::fixtures::{TestCluster, requests, volume};
 use control_state::{
     ClientId, Command, Envelope, NewVolume, Reply, SnapshotOwner, State, VolumeChange, apply,
@@ -13,7 +14,7 @@ use control_state::{
 use jiff::tz::TimeZone;
 use shardmap::generations::SnapshotState;
 use shardmap::level::Level;
-use shardmap::units::VolumeId;
+use shardmap::units::{Generation, VolumeId};
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -52,7 +53,12 @@ pub(super) struct World {
     pub(super) warnings: RefCell<Vec<String>>,
     /// When the lease on a volume's backups in a bucket ends, even if its holder has crashed.
     busy_until: RefCell<BTreeMap<(VolumeId, String), Duration>>,
-    empty_view: VolumeView,
+    /// The S3 replica of the first volume. Its gateway offloads to each backup as soon as that is published.
+    pub(super) s3_replica: RefCell<Option<S3ReplicaView>>,
+    /// What the next check of its backups finds.
+    pub(super) check_result: RefCell<BackupCheck>,
+    pub(super) checks: Cell<u32>,
+    pub(super) empty_view: RefCell<VolumeView>,
 }
 
 pub(super) const fn id(number: u8) -> VolumeId {
@@ -83,7 +89,10 @@ impl World {
             attempts: RefCell::default(),
             warnings: RefCell::default(),
             busy_until: RefCell::default(),
-            empty_view: VolumeView::default(),
+            s3_replica: RefCell::default(),
+            check_result: RefCell::new(BackupCheck::Current),
+            checks: Cell::new(0),
+            empty_view: RefCell::default(),
         }
     }
 
@@ -195,7 +204,13 @@ impl World {
                     last_unix_ms: b.last_unix_ms,
                 })
                 .collect(),
-            ..self.empty_view.clone()
+            head: v.head,
+            s3_replica: self
+                .s3_replica
+                .borrow()
+                .clone()
+                .filter(|_| *id == self::id(1)),
+            ..self.empty_view.borrow().clone()
         });
         let schedules = SchedulesView {
             level: state.level(),
@@ -376,6 +391,22 @@ impl Environment for Machine<'_> {
             return Err(RunError::new(RunResult::Corrupt, "a pack is corrupt"));
         }
         Ok(())
+    }
+
+    async fn publish(&self, backup: &Backup) -> Result<(), RunError> {
+        let mut replica = self.world.s3_replica.borrow_mut();
+        if let Some(view) = replica.as_mut().filter(|_| backup.volume == id(1)) {
+            let newest = self.world.state.borrow().volumes[&backup.volume].head.0 - 1;
+            (view.generation, view.offloaded) = (Generation(newest), Generation(newest));
+            view.damaged = false;
+        }
+        Ok(())
+    }
+
+    async fn check_s3_backups(&self, _: &Task) -> Result<BackupCheck, RunError> {
+        self.sleep(Duration::from_secs(1)).await;
+        self.world.checks.set(self.world.checks.get() + 1);
+        Ok(self.world.check_result.replace(BackupCheck::Current))
     }
 
     async fn finish_backup(

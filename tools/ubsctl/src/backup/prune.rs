@@ -47,7 +47,8 @@ pub(super) async fn delete(
     });
     let process = Process(Terminal::default());
     for name in names {
-        let deleted = jobs::delete(repository, cluster.as_ref().ok(), &process, name).await?;
+        let deleted =
+            jobs::delete(repository, cluster.as_ref().ok(), &process, name, false).await?;
         print(&deleted, globals.format());
     }
     Ok(())
