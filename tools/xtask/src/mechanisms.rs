@@ -7,11 +7,12 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// The heading of each table, and the models whose mechanisms the table lists.
-const TABLES: [(&str, &[&str]); 6] = [
+const TABLES: [(&str, &[&str]); 7] = [
     ("## Replication", &["ReplicatedShard", "ResilverRecovery"]),
     ("## Volumes that move", &["MetadShardDispatcher"]),
     ("## The leader and its log", &[]),
     ("## Members of metad", &["MetadRaftRecover"]),
+    ("## Backups of an S3 replica", &[]),
     ("## The ublk device", &["UblkDrv"]),
     ("## Generations in a store", &["MergeForward"]),
 ];

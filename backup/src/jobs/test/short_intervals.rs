@@ -8,7 +8,8 @@ use crate::format::pin::unpin;
 use crate::jobs::{BackupCheck, CreateOptions, CreatedBackup, keep_newest};
 
 const DATA_BLOCKS: u64 = 4096;
-const INTERVALS: u64 = 100;
+/// The number of blocks that each interval overwrites: 1 % of the data.
+const CHANGED_BLOCKS: usize = 41;
 
 /// Creates a volume with 16 MiB of data and an S3 replica, whose snapshots are five minutes apart.
 fn filled_world() -> World {
@@ -34,17 +35,17 @@ fn scheduled_run(world: &World) -> CreatedBackup {
     world.time.run(world.create(options)).unwrap()
 }
 
-/// Overwrites `changed` blocks in each interval. Returns the peak size of the bucket as a percentage of the data, and
+/// Overwrites some blocks in each interval. Returns the peak size of the bucket as a percentage of the data, and
 /// the uploaded bytes as a percentage of the changed bytes.
-fn measure(name: &str, changed: usize, mut next_block: impl FnMut() -> u64) -> (u64, u64) {
+fn measure(name: &str, intervals: u64, mut next_block: impl FnMut() -> u64) -> (u64, u64) {
     let world = filled_world();
     let mut newest = scheduled_run(&world).job;
     world.pin(newest);
     let (before, sent_before) = (world.memory.requests(), world.sent_bytes());
     let (mut peak_bytes, mut sweeps) = (0, 0);
-    for _ in 0..INTERVALS {
+    for _ in 0..intervals {
         let mut blocks = std::collections::BTreeSet::new();
-        while blocks.len() < changed {
+        while blocks.len() < CHANGED_BLOCKS {
             blocks.insert(next_block());
         }
         world.cluster.write(blocks);
@@ -61,18 +62,19 @@ fn measure(name: &str, changed: usize, mut next_block: impl FnMut() -> u64) -> (
             .unwrap();
         newest = created.job;
     }
-    assert_eq!((sweeps, world.backups().len()), (INTERVALS / 12, 24));
+    assert_eq!((sweeps, world.backups().len()), (intervals / 12, 24));
     world.verify(newest).unwrap();
     let after = world.memory.requests();
     let bucket = peak_bytes * 100 / (DATA_BLOCKS * 4096);
-    let upload = (world.sent_bytes() - sent_before) * 100 / (INTERVALS * changed as u64 * 4096);
+    let upload =
+        (world.sent_bytes() - sent_before) * 100 / (intervals * CHANGED_BLOCKS as u64 * 4096);
     println!(
         "{name}: bucket {bucket} % of the data, upload {upload} % of the changes; per run {} PUT, {} GET, {} LIST (10 \
          names per page), {} DELETE",
-        (after.puts - before.puts) / INTERVALS,
-        (after.gets - before.gets) / INTERVALS,
-        (after.lists - before.lists) / INTERVALS,
-        (after.deletes - before.deletes) / INTERVALS,
+        (after.puts - before.puts) / intervals,
+        (after.gets - before.gets) / intervals,
+        (after.lists - before.lists) / intervals,
+        (after.deletes - before.deletes) / intervals,
     );
     (bucket, upload)
 }
@@ -86,7 +88,7 @@ fn a_hundred_intervals_with_hot_data_stay_within_the_bounds() {
     };
     let (bucket, upload) = measure(
         "1 % per interval, 90 % of it in a tenth of the data",
-        41,
+        100,
         next_block,
     );
     assert!(bucket <= 220 && upload <= 130);
@@ -95,7 +97,7 @@ fn a_hundred_intervals_with_hot_data_stay_within_the_bounds() {
 #[test]
 fn a_hundred_intervals_of_sequential_writes_stay_within_the_bounds() {
     let mut blocks = (0..DATA_BLOCKS).cycle();
-    let (bucket, upload) = measure("1 % per interval, sequential", 41, || {
+    let (bucket, upload) = measure("1 % per interval, sequential", 100, || {
         blocks.next().unwrap()
     });
     assert!(bucket <= 220 && upload <= 130);
@@ -104,10 +106,20 @@ fn a_hundred_intervals_of_sequential_writes_stay_within_the_bounds() {
 #[test]
 fn a_hundred_intervals_of_uniformly_random_writes_stay_within_the_bounds() {
     let mut random = fastrand::Rng::with_seed(1);
-    let (bucket, upload) = measure("1 % per interval, uniform", 41, || {
+    let (bucket, upload) = measure("1 % per interval, uniform", 100, || {
         random.u64(..DATA_BLOCKS)
     });
     assert!(bucket <= 220 && upload <= 130);
+}
+
+/// This is the worst case for compaction, because all packs lose their live data at the same rate.
+#[test]
+fn the_cost_of_uniformly_random_writes_stays_bounded_in_the_long_run() {
+    let mut random = fastrand::Rng::with_seed(1);
+    let (bucket, upload) = measure("1 % per interval, uniform, 400 intervals", 400, || {
+        random.u64(..DATA_BLOCKS)
+    });
+    assert!(bucket <= 280 && upload <= 220);
 }
 
 #[test]
