@@ -3,7 +3,7 @@
 use crate::core::errors::StoreFault;
 use crate::core::format::geometry::GROWTH_BYTES_MIN;
 use crate::core::io::Response;
-use crate::core::status::{BadBlock, OpenStatus, SliceSpec};
+use crate::core::status::{BadBlock, Offloaded, OpenStatus, SliceSpec};
 use reactor::{Buf, BufMut};
 use shardmap::dirty::BlockSet;
 use shardmap::units::{BlockRange, Generation, Lba, Nsid};
@@ -72,6 +72,17 @@ pub enum LocalOp {
     },
     /// Ends the restore, after which the slice is an ordinary one. Fails until all blocks of the backup are durable.
     FinishRestore,
+    /// Durably declares that the snapshots of an S3 slice up to `offloaded` are exactly `snapshots`, and that their
+    /// content is in backups. The store frees their space in the background. Repeating the request succeeds, and the
+    /// same snapshot with another job replaces the job.
+    ///
+    /// A slice that is new or outdated moves to that snapshot, and its head to the next generation. The session ends if
+    /// the slice is incomplete or had not completed the snapshot.
+    Offload {
+        offloaded: Offloaded,
+        /// In ascending order, ending with the offloaded snapshot.
+        snapshots: Vec<Generation>,
+    },
     /// Grows the store into the added space of an enlarged device. The request's slice is ignored. The growth is
     /// durable when the store responds with `LocalResponse::Grown`.
     Grow,
@@ -80,6 +91,16 @@ pub enum LocalOp {
 #[derive(Debug)]
 pub enum StoreReply {
     Read(BufMut),
+    /// The reply to a read of an S3 slice that needs blocks from a backup. The other blocks have been read.
+    PartialRead {
+        /// The missing blocks are filled with zeroes.
+        buffer: BufMut,
+        /// Bit i is set if block i of the range must come from the backup. A block beyond the end of the backup is
+        /// zero, because the volume has grown since.
+        missing: u32,
+        /// The snapshot whose backup has these blocks: the requested one, or the offloaded one if that is older.
+        snapshot: Generation,
+    },
     /// The response to any command that returns no buffer.
     Response(Response),
 }

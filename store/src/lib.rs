@@ -36,14 +36,14 @@ mod store;
 mod test;
 
 pub use crate::core::data_cursor::Cursor;
-pub use crate::core::errors::{OpenFault, StoreFault};
+pub use crate::core::errors::{OffloadRefusal, OpenFault, StoreFault};
 pub use crate::core::format::open_history::OpenIdMatch;
 pub use crate::core::io::{LocalResponse, Response};
 pub use crate::core::revert_detection::RevertCheck;
 pub use crate::core::slice_usage::SliceUsage;
 pub use crate::core::status::{
-    BadBlock, Growth, GrowthFault, HealOutcome, OpenStatus, Parent, SliceSpec, SliceState, Stamp,
-    StoreUsage,
+    BackupJob, BadBlock, Growth, GrowthFault, HealOutcome, Offloaded, OpenStatus, Parent,
+    SliceSpec, SliceState, Stamp, StoreUsage,
 };
 pub use api::{LocalOp, PrepareOptions, StoreEvent, StoreInfo, StoreOp, StoreReply, StoreRequest};
 pub use buffers::SLOTS;

@@ -46,6 +46,11 @@ pub const SPACE_WAIT_MS: u64 = 2000;
 /// One in this many extents is reserved for complete slices, so that a resilver or restore cannot make writes to
 /// in-sync replicas fail. The alert `UblkstorStoreFull` fires before only the reserve is left.
 pub const RESERVE_DIVISOR: u32 = 40;
+/// S3 slices may allocate only while at most this share of the store's extents and metadata pages is used. During an
+/// outage of the bucket, the rest remains for the full replicas of other volumes.
+pub const HIGH_WATER_PERCENT: u32 = 90;
+/// Freeing this many offloaded cells counts as one merge step, which bounds the time for which it delays other IO.
+pub const OFFLOADED_CELLS_PER_STEP: usize = 64;
 /// The maximum number of extents that a merge copies before it writes their checksums together. Writes to any of them
 /// wait for the whole batch, so the number is small.
 pub const MERGE_COPIES_MAX: usize = 8;

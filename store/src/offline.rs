@@ -44,7 +44,8 @@ impl OfflineStore {
     }
 
     /// Reads a range of the slice's head into `into`, which must have the length of the range. Absent blocks read as
-    /// zeroes. This needs no session and also works on an incomplete slice.
+    /// zeroes. This needs no session and also works on an incomplete slice. On an S3 slice, it fails if a block of the
+    /// range is in the bucket.
     pub fn read(&self, nsid: Nsid, range: BlockRange, into: &mut [u8]) -> Result<(), StoreFault> {
         self.read_in(nsid, Generation(0), range, into)
     }

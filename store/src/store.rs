@@ -16,6 +16,7 @@ use crate::buffers::Buffers;
 use crate::core::data_cursor::Cursor;
 use crate::core::errors::{OpenFault, StoreFault};
 use crate::core::format::open_history::OpenIdMatch;
+use crate::core::io::LocalResponse;
 use crate::core::io::{Command, CommandId, Effect, Event as CoreEvent, IoId, Local, Response};
 use crate::core::revert_detection::RevertCheck;
 use crate::core::slice_usage::SliceUsage;
@@ -263,7 +264,8 @@ impl Store {
     }
 
     /// Returns the device offset from which a generation (zero means the head) would read a block, or `None` if the
-    /// block reads as zeroes. For test checkers that compare replicas by reading the devices directly.
+    /// block reads as zeroes. Fails if the block is offloaded. For test checkers that compare replicas by reading the
+    /// devices directly.
     pub fn device_offset(
         &self,
         nsid: Nsid,
@@ -273,6 +275,11 @@ impl Store {
         let range = BlockRange::new(lba, Blocks(1)).expect("one block");
         let runs = self.core.locate_range(nsid, range, generation)?;
         Ok(runs[0].1)
+    }
+
+    /// Returns the snapshot from whose backup a read would take a block, if the block is offloaded. For test checkers.
+    pub fn offloaded_to(&self, nsid: Nsid, lba: Lba, generation: Generation) -> Option<Generation> {
+        self.core.offloaded_to(nsid, lba, generation)
     }
 
     /// Returns the expected checksum of a block in a generation (zero means the head), if it is known and cached. For
@@ -862,9 +869,16 @@ impl Store {
         let took_ns = io.now_ns().saturating_sub(slot.since_ns);
         self.counters
             .record(slot.kind, slot.bytes, took_ns, result.is_ok());
-        let result = result.map(|response| match buffer {
-            Some(buffer) => StoreReply::Read(buffer),
-            None => StoreReply::Response(response),
+        let result = result.map(|response| match (buffer, response) {
+            (Some(buffer), Response::Local(LocalResponse::PartialRead { missing, snapshot })) => {
+                StoreReply::PartialRead {
+                    buffer,
+                    missing,
+                    snapshot,
+                }
+            }
+            (Some(buffer), _) => StoreReply::Read(buffer),
+            (None, response) => StoreReply::Response(response),
         });
         out.push(StoreEvent::Reply { id, result });
     }
@@ -913,6 +927,13 @@ fn split(op: StoreOp, device_bytes: impl FnOnce() -> Result<u64, i32>) -> (Comma
             Local::RestoreBlocks(range)
         }
         LocalOp::FinishRestore => Local::FinishRestore,
+        LocalOp::Offload {
+            offloaded,
+            snapshots,
+        } => Local::Offload {
+            offloaded,
+            snapshots,
+        },
     };
     let read = |into| body.set(Body::read(into));
     let command = op.map(read, |from| body.set(Body::Write(from)), local);

@@ -77,6 +77,7 @@ fn spec(nsid: u32) -> SliceSpec {
         shape: Shape::single(1024),
         parent: None,
         restoring: false,
+        s3: false,
         position: 0,
         open_access: false,
     }

@@ -282,6 +282,7 @@ impl DesiredSlices {
                     generation: p.generation,
                 }),
                 restoring: !slice.backup.is_empty(),
+                s3: slice.s3.is_some(),
             };
             Request::Create {
                 store_index,

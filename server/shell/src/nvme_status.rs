@@ -19,6 +19,8 @@ pub(crate) fn status_of(fault: &StoreFault) -> Status {
         | StoreFault::TooLong { .. }
         | StoreFault::WrongGeneration { .. }
         | StoreFault::UnknownGeneration { .. }
+        | StoreFault::SnapshotOffloaded { .. }
+        | StoreFault::OffloadRefused(_)
         | StoreFault::UnknownTick { .. } => Status::INVALID_FIELD,
         StoreFault::Fenced { .. } | StoreFault::SessionRevoked { .. } => Status::SESSION_REVOKED,
         StoreFault::NotOpen { .. } => Status::NOT_OPEN,
@@ -27,6 +29,7 @@ pub(crate) fn status_of(fault: &StoreFault) -> Status {
         StoreFault::Incomplete { .. } => Status::SLICE_INCOMPLETE,
         StoreFault::NoSpace { .. }
         | StoreFault::ReserveReached { .. }
+        | StoreFault::HighWaterMark { .. }
         | StoreFault::NoPages { .. }
         | StoreFault::TooManyLost { .. }
         | StoreFault::TooManySnapshots { .. } => Status::CAPACITY_EXCEEDED,
@@ -35,11 +38,15 @@ pub(crate) fn status_of(fault: &StoreFault) -> Status {
         StoreFault::Medium { what: "read", .. } | StoreFault::Corrupt { .. } => {
             Status::UNRECOVERED_READ
         }
+        // A hash never waits for the bucket. The client copies the range instead of comparing it.
+        StoreFault::BlockOffloaded { .. } => Status::UNRECOVERED_READ,
         StoreFault::NotRestoredYet { .. } => Status::BLOCK_NOT_RESTORED,
         StoreFault::Medium { .. } => Status::WRITE_FAULT,
         // The reply to a growth request carries the details of this error.
         StoreFault::Growth(_) => Status::INVALID_FIELD,
-        StoreFault::Busy { .. } | StoreFault::NoBuffer => Status::COMMAND_INTERRUPTED,
+        StoreFault::Busy { .. } | StoreFault::NoBuffer | StoreFault::NotOffloadedYet { .. } => {
+            Status::COMMAND_INTERRUPTED
+        }
         StoreFault::Open(_) => Status::STORE_FAULTED,
         // The store will return. Until then its path is down, as if the server were offline.
         StoreFault::Stopping | StoreFault::Poisoned { .. } => Status::PATH_INACCESSIBLE,

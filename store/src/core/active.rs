@@ -23,6 +23,8 @@ pub(super) enum Kind {
     Read {
         /// The read is part of a replica comparison, so unknown checksums are set from the data that is read.
         compare: bool,
+        /// The blocks that must come from a backup, as a bit mask, and the snapshot of that backup.
+        offloaded: Option<(u32, Generation)>,
     },
     Write {
         range: BlockRange,

@@ -2,6 +2,7 @@
 //! writable head or a snapshot), and passes the command to its handler.
 
 use super::errors::StoreFault;
+use super::format::offload::Offload;
 use super::generations::Change;
 use super::io::{Command, CommandId, Effect, Local, Outbox};
 use super::{Core, Kind, Phase};
@@ -56,9 +57,12 @@ impl Core {
                 range, generation, ..
             } => self.admit_read(id, nsid, range, generation, false, out),
             Command::Hash(range, generation) => {
+                let slice = &self.slices[&nsid.0];
+                slice.check_range(range, IO_BLOCKS_MAX)?;
+                slice.check_not_offloaded(range, slice.check_readable(generation)?)?;
                 // A comparison of complete snapshots is not followed by a reconcile, so it must not set unknown
                 // checksums. Otherwise corrupt data could be accepted as valid (ADR 0009).
-                let learn = !self.slices[&nsid.0].has_complete(generation);
+                let learn = !slice.has_complete(generation);
                 self.admit_read(id, nsid, range, generation, learn, out)
             }
             Command::Write {
@@ -146,6 +150,16 @@ impl Core {
             }
             Local::RestoreBlocks(range) => self.restore_blocks(id, nsid, range, out),
             Local::FinishRestore => self.finish_restore(id, nsid, out),
+            Local::Offload {
+                offloaded,
+                snapshots,
+            } => {
+                let offload = Offload {
+                    offloaded,
+                    snapshots,
+                };
+                self.change_generations(id, nsid, Change::Offload(offload), out)
+            }
             Local::Scrub => {
                 self.scrub(id, out);
                 Ok(())
@@ -164,13 +178,12 @@ impl Core {
     ) -> Result<(), StoreFault> {
         let slice = &self.slices[&nsid.0];
         slice.check_range(range, IO_BLOCKS_MAX)?;
-        if slice.incomplete && !compare {
+        if slice.incomplete && !compare && !slice.has_complete(generation) {
             return Err(StoreFault::Incomplete { nsid });
         }
         let generation = slice.check_readable(generation)?;
         slice.check_restored(range, generation)?;
-        self.activate(id, nsid.0, Kind::Read { compare });
-        self.start_read(id, nsid.0, range, generation, out);
+        self.start_read(id, nsid.0, range, generation, compare, out);
         Ok(())
     }
 

@@ -9,13 +9,14 @@
 //! durable. Replay may also apply older records to such a page again; see `Leaf::replay`.
 
 use super::Core;
+use super::format;
 use super::format::directory::{self, PAGES_PER_DIRECTORY_PAGE, PageCopy};
 use super::format::page::{MARK_REGIONS, PageImage, PageKind};
 use super::io::{Effect, IoKind, Outbox};
 use super::journal::Tail;
 use super::leaf::CellKey;
 use super::pages::PageOf;
-use super::{Phase, format};
+use super::phase::{Phase, StopStage};
 use crate::limits::CHECKPOINT_WRITES_MAX;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -40,13 +41,20 @@ pub(super) struct Checkpoint {
     flips: Vec<u32>,
     staged: BTreeMap<u32, PageCopy>,
     in_flight: usize,
+    /// The feature bit for S3 slices in the superblock that commits the checkpoint.
+    s3_feature: bool,
 }
 
 impl Core {
     pub(super) fn start_checkpoint_if_due(&mut self, out: &mut Outbox) {
         let busy = self.checkpoint.is_some() || self.growing.is_some();
         let busy = busy || self.merge.is_unsettled();
-        if busy || !self.journal.is_filling() {
+        let may_change = matches!(
+            self.phase,
+            Phase::Serving | Phase::Stopping(StopStage::Draining)
+        );
+        let changes_feature = may_change && self.needs_s3_feature() != self.s3_feature.is_set();
+        if busy || !(self.journal.is_filling() || changes_feature) {
             return;
         }
         self.checkpoint = Some(Checkpoint {
@@ -58,6 +66,7 @@ impl Core {
             flips: Vec::new(),
             staged: BTreeMap::new(),
             in_flight: 0,
+            s3_feature: self.begin_s3_feature_update(),
         });
         self.continue_checkpoint(out);
     }
@@ -227,6 +236,7 @@ impl Core {
     pub(super) fn commit_checkpoint(&mut self, out: &mut Outbox) {
         let checkpoint = self.checkpoint.as_ref().expect("running");
         self.sb.checkpoint += 1;
+        self.sb.s3_slices = checkpoint.s3_feature;
         self.sb.tail_sequence = checkpoint.tail.sequence;
         self.sb.tail_offset = checkpoint.tail.offset;
         for index in &checkpoint.flips {
@@ -247,6 +257,7 @@ impl Core {
         self.journal.move_tail(checkpoint.tail);
         self.counts.checkpoints += 1;
         self.merge.ready = true;
+        self.finish_s3_feature_update(out);
         self.retry_parked(out);
     }
 
@@ -262,7 +273,8 @@ impl Core {
         match of {
             PageOf::Slice(_) => {
                 let generations = slice.generations_on_disk();
-                let head = slice.page_head(PageKind::Slice, generations.head(), (0, 0));
+                let mut head = slice.page_head(PageKind::Slice, generations.head(), (0, 0));
+                head.offloaded = generations.offloaded();
                 let mut image = PageImage::new(store, page, number, &head);
                 for (slot, (snapshot, pending)) in generations.snapshots().iter().enumerate() {
                     image.set_snapshot(slot, *snapshot, *pending);

@@ -32,7 +32,10 @@ pub(super) fn visible_states(parent_chain: &[(&Slice, u32)], lba: Lba) -> u32 {
         // A clone has the same shards as its parents, so the leaf numbers match.
         let (leaf, index) = slice.locate(lba);
         if let Some(leaf) = slice.leaves.get(&leaf) {
-            states = overlay(states, leaf.states(index, &(1..=*generation)));
+            states = overlay(
+                states,
+                leaf.states(index, &(slice.first_visible()..=*generation)),
+            );
         }
     }
     states
@@ -41,7 +44,7 @@ pub(super) fn visible_states(parent_chain: &[(&Slice, u32)], lba: Lba) -> u32 {
 /// Returns whether a snapshot of a slice has all its data, so that it can be the parent of a clone.
 fn can_be_parent(parent: &Slice, generation: u32) -> bool {
     let complete = parent.generations.snapshots().get(&generation) == Some(&false);
-    complete && !parent.incomplete && !parent.spec.restoring
+    complete && !parent.incomplete && !parent.spec.restoring && !parent.spec.s3
 }
 
 fn have_same_shards(clone: &SliceSpec, parent: &SliceSpec) -> bool {
@@ -96,7 +99,7 @@ impl Core {
             |s: &&Slice| can_be_parent(s, generation) || !enabled(Mechanism::CloneParent);
         let found = found.filter(|s| s.removing.is_none()).filter(is_usable);
         let found = found.filter(|s| !s.changes.is_completing());
-        let stays = |s: &&Slice| !s.changes.is_running(Change::Drop(generation));
+        let stays = |s: &&Slice| !s.changes.is_running(&Change::Drop(generation));
         let Some(found) = found.filter(stays) else {
             return Err(StoreFault::ParentNotComplete { nsid, parent });
         };

@@ -65,6 +65,10 @@ impl Core {
             self.pages.touch(slice.page);
         } else {
             self.check_parent(&spec)?;
+            if spec.s3 && !self.s3_feature.is_set() {
+                self.s3_feature.wait(id, spec, incomplete);
+                return Ok(());
+            }
             let pages = self.pages.count();
             if self.slices.len() >= SLICES_MAX {
                 return Err(StoreFault::NoPages { pages });
@@ -74,6 +78,9 @@ impl Core {
             let mut slice = Slice::new(spec, page, self.first_tick());
             slice.incomplete = incomplete;
             self.slices.insert(nsid.0, slice);
+            if spec.s3 {
+                self.s3_feature.on_created();
+            }
         }
         let ticket = self.journal.append(&Entry::Slice { spec, incomplete });
         self.wait_for(ticket, Waiter::Respond(id, Response::Done));
@@ -92,6 +99,9 @@ impl Core {
         nsid: Nsid,
         out: &mut Outbox,
     ) -> Result<(), StoreFault> {
+        let removed = StoreFault::UnknownSlice { nsid };
+        self.s3_feature
+            .fail_waiting(|spec| spec.nsid == nsid, &removed, out);
         let Some(slice) = self.slices.get(&nsid.0) else {
             match self.journal.newest_pending() {
                 Some(ticket) => self.wait_for(ticket, Waiter::Respond(id, Response::Done)),
@@ -141,6 +151,9 @@ impl Core {
         self.pages.release(slice.page);
         self.flusher.forget_slice(nsid.0);
         let ticket = self.journal.append(&Entry::SliceRemoved(nsid));
+        if slice.spec.s3 {
+            self.s3_feature.on_removed(ticket);
+        }
         self.reclaim.waiting += extents;
         self.counts.extents_freed += extents;
         let leaves = std::mem::take(&mut slice.leaves);
@@ -260,7 +273,8 @@ impl Core {
     }
 
     /// Reports the blocks written or zeroed by the generations after `after`, up to `upto`. If `with_parents` is set
-    /// and `after` is zero, it also includes the blocks of a clone's parents.
+    /// and `after` is zero, it also includes the blocks of a clone's parents. An S3 slice reports only the generations
+    /// after its offloaded snapshot, and the server adds the others from the backups.
     pub(super) fn read_presence(
         &mut self,
         id: CommandId,
@@ -277,7 +291,7 @@ impl Core {
         if after.0 != 0 {
             slice.check_readable(after)?;
         }
-        let own = (slice, after.0 + 1..=last);
+        let own = (slice, slice.first_visible().max(after.0 + 1)..=last);
         let mut sources: Sources<'_> = [own].into_iter().collect();
         if with_parents && after.0 == 0 {
             let parents = self.parent_chain(nsid.0, last).into_iter().skip(1);

@@ -68,8 +68,8 @@ impl Core {
         }
         let generation = slice.owner_of(generation);
         slice.check_restored(range, generation)?;
-        self.activate(id, nsid.0, Kind::Read { compare: false });
-        self.start_read(id, nsid.0, range, generation, out);
+        slice.check_has_content()?;
+        self.start_read(id, nsid.0, range, generation, false, out);
         Ok(())
     }
 

@@ -37,7 +37,7 @@ impl DataCell {
 }
 
 impl Core {
-    /// Returns the next cell with data at or after a position.
+    /// Returns the next cell with data at or after a position. Offloaded cells are skipped.
     pub(crate) fn next_data(&self, from: Cursor) -> Option<DataCell> {
         let slices = self.slices.range(from.nsid..);
         let mut slices = slices.filter(|(_, slice)| slice.removing.is_none());
@@ -71,7 +71,9 @@ impl Slice {
                     };
                     (cursor, cell)
                 });
-                let ahead = cursors.take_while(|(cursor, _)| *cursor >= from);
+                let ahead = cursors.take_while(|(cursor, _)| {
+                    *cursor >= from && cursor.generation >= self.first_visible()
+                });
                 let data = ahead.filter_map(|(cursor, cell)| {
                     let lanes = present_lanes(cell.states);
                     let blocks = (0..EXTENT_BLOCKS).filter(|b| lanes >> (2 * b) & 1 != 0);

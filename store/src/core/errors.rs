@@ -41,6 +41,19 @@ pub enum StoreFault {
     Incomplete { nsid: Nsid },
     #[error("{lba} of {nsid} has not been restored from the backup yet")]
     NotRestoredYet { nsid: Nsid, lba: Lba },
+    /// Until then the slice does not know what the volume contains, and a resilver would copy all of it.
+    #[error("{nsid} belongs to an S3 replica and waits for its first backup; try again")]
+    NotOffloadedYet { nsid: Nsid },
+    #[error(
+        "{lba} of {nsid} is not on this store, but in a backup in the bucket of its S3 replica"
+    )]
+    BlockOffloaded { nsid: Nsid, lba: Lba },
+    #[error(
+        "{nsid} reads from the backup of {generation}, which it keeps until a newer backup replaces it"
+    )]
+    SnapshotOffloaded { nsid: Nsid, generation: Generation },
+    #[error(transparent)]
+    OffloadRefused(#[from] OffloadRefusal),
     #[error("{nsid}: writes go to {head}, not {requested}")]
     WrongGeneration {
         nsid: Nsid,
@@ -65,6 +78,15 @@ pub enum StoreFault {
          run `ubsctl store grow`"
     )]
     ReserveReached { free: u32 },
+    #[error(
+        "{nsid} belongs to an S3 replica, which may not use more than {percent} % of the store's {what}; the next \
+         backup of the volume frees its space"
+    )]
+    HighWaterMark {
+        nsid: Nsid,
+        what: &'static str,
+        percent: u32,
+    },
     #[error(
         "the store has used all {pages} metadata pages; delete snapshots or volumes, or grow it"
     )]
@@ -108,6 +130,28 @@ pub enum StoreFault {
     Growth(#[from] GrowthFault),
     #[error(transparent)]
     Open(#[from] OpenFault),
+}
+
+/// The reason why a slice refused to offload its snapshots. The slice is unchanged.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum OffloadRefusal {
+    #[error("{nsid} belongs to a full replica, and only an S3 replica can be offloaded")]
+    NotS3 { nsid: Nsid },
+    #[error(
+        "{nsid}: the list of snapshots must ascend and end with the offloaded snapshot, {requested}"
+    )]
+    BadList { nsid: Nsid, requested: Generation },
+    #[error("{nsid} has already offloaded {current}, which is newer than {requested}")]
+    Outdated {
+        nsid: Nsid,
+        current: Generation,
+        requested: Generation,
+    },
+    /// Later writes may have overwritten the snapshot's extents in place, and the offload would delete them.
+    #[error(
+        "{nsid} has deleted or skipped {requested}, so it cannot use that backup; it will use the next one"
+    )]
+    Deleted { nsid: Nsid, requested: Generation },
 }
 
 /// Returns the remedy for a store that is too damaged to open: wipe it, if other replicas exist.

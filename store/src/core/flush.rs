@@ -102,6 +102,18 @@ impl Flusher {
         some(&self.open) || self.run.as_ref().is_some_and(|r| some(&r.changes))
     }
 
+    /// Like `are_pending`, but only for the generations up to `upto`.
+    pub(super) fn are_pending_upto(
+        &self,
+        nsid: u32,
+        extents: RangeInclusive<u64>,
+        upto: u32,
+    ) -> bool {
+        let keys = (nsid, *extents.start(), 0)..=(nsid, *extents.end(), u32::MAX);
+        let some = |changes: &Changes| changes.range(keys.clone()).any(|((.., g), _)| *g <= upto);
+        some(&self.open) || self.run.as_ref().is_some_and(|r| some(&r.changes))
+    }
+
     /// Returns whether any extent of a generation has a map change that is not yet durable.
     pub(super) fn is_pending_in(&self, nsid: u32, generation: u32) -> bool {
         let keys = (nsid, 0, 0)..=(nsid, u64::MAX, u32::MAX);

@@ -8,14 +8,17 @@
 //! Begin g+1:   head g ──► snapshot g (pending: accepts writes that were issued earlier) + head g+1
 //! Complete g:  pending ──► complete (immutable); the store responds when all earlier commands have finished
 //! Drop g:      snapshot g ──► deleted; the next generation inherits its cells (see `merge`)
+//! Offload g:   the snapshots up to g ──► complete, and read from backups; the head is at least g+1 (see `offload`)
 //! ```
 
 use super::errors::StoreFault;
 use super::format::entry::Entry;
+use super::format::offload::Offload;
 use super::format::page::PAGE_SNAPSHOTS;
 use super::io::{Command, CommandId, Effect, Outbox, Response};
 use super::journal::Ticket;
 use super::slice::Slice;
+use super::status::Offloaded;
 use super::{Core, Waiter};
 use shardmap::canary::{Mechanism, enabled};
 use shardmap::generations::{SnapshotState, VolumeGenerations};
@@ -28,16 +31,18 @@ use std::ops::RangeInclusive;
 const FIRST: u32 = 1;
 
 /// A state change of a generation.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Change {
     Begin(u32),
     Complete(u32),
     Drop(u32),
+    Offload(Offload),
 }
 
 impl Change {
-    pub(super) const fn entry(self, nsid: Nsid) -> Entry {
-        match self {
+    pub(super) fn entry(&self, nsid: Nsid) -> Entry {
+        match *self {
+            Self::Offload(ref offload) => Entry::Offloaded(nsid, offload.clone()),
             Self::Begin(g) => Entry::GenerationBegun(nsid, Generation(g)),
             Self::Complete(g) => Entry::GenerationCompleted(nsid, Generation(g)),
             Self::Drop(g) => Entry::GenerationDropped(nsid, Generation(g)),
@@ -50,6 +55,8 @@ pub(super) struct Generations {
     head: u32,
     /// The snapshots, and whether each is pending.
     snapshots: BTreeMap<u32, bool>,
+    /// For an S3 slice, the newest snapshot that is read from a backup. It cannot be deleted.
+    offloaded: Option<Offloaded>,
 }
 
 impl Default for Generations {
@@ -57,13 +64,36 @@ impl Default for Generations {
         Self {
             head: FIRST,
             snapshots: BTreeMap::new(),
+            offloaded: None,
         }
     }
 }
 
 impl Generations {
     pub(super) const fn load(head: u32, snapshots: BTreeMap<u32, bool>) -> Self {
-        Self { head, snapshots }
+        Self {
+            head,
+            snapshots,
+            offloaded: None,
+        }
+    }
+
+    pub(super) const fn with_offloaded(mut self, offloaded: Option<Offloaded>) -> Self {
+        self.offloaded = offloaded;
+        self
+    }
+
+    pub(super) const fn offloaded(&self) -> Option<Offloaded> {
+        self.offloaded
+    }
+
+    /// Returns the number of the offloaded snapshot, or zero if there is none.
+    pub(super) fn offloaded_upto(&self) -> u32 {
+        self.offloaded.map_or(0, |o| o.generation.0)
+    }
+
+    pub(super) fn is_offloaded(&self, generation: u32) -> bool {
+        (1..=self.offloaded_upto()).contains(&generation)
     }
 
     pub(super) const fn head(&self) -> u32 {
@@ -94,18 +124,19 @@ impl Generations {
     }
 
     /// Iterates over the ranges of deleted generations, newest first. Each range ends with the generation that
-    /// inherited them.
+    /// inherited them. Offloaded generations are omitted, because their cells are freed instead of merged.
     pub(super) fn inherited(&self) -> impl Iterator<Item = RangeInclusive<u32>> + '_ {
         let snapshots = || self.snapshots.keys().rev().copied();
         let owners = iter::once(self.head).chain(snapshots());
         let before = snapshots().chain([0]);
         let ranges = owners.zip(before).map(|(owner, before)| before + 1..=owner);
-        ranges.filter(|own| own.start() < own.end())
+        ranges.filter(|own| own.start() < own.end() && !self.is_offloaded(*own.end()))
     }
 
     /// Applies a change. This is harmless when replay applies an entry that is older than the slice's page.
-    pub(super) fn apply(&mut self, change: Change) {
-        match change {
+    pub(super) fn apply(&mut self, change: &Change) {
+        match *change {
+            Change::Offload(ref offload) => self.offload(offload),
             Change::Begin(head) if head > self.head => {
                 self.snapshots.insert(self.head, true);
                 self.head = head;
@@ -119,6 +150,17 @@ impl Generations {
             Change::Drop(generation) => {
                 self.snapshots.remove(&generation);
             }
+        }
+    }
+
+    fn offload(&mut self, offload: &Offload) {
+        let upto = offload.offloaded.generation.0;
+        if upto >= self.offloaded_upto() {
+            self.snapshots = self.snapshots.split_off(&(upto + 1));
+            self.snapshots
+                .extend(offload.snapshots.iter().map(|g| (g.0, false)));
+            self.head = self.head.max(upto + 1);
+            self.offloaded = Some(offload.offloaded);
         }
     }
 }
@@ -148,8 +190,10 @@ impl Changes {
     }
 
     /// Returns whether the journal entry of this change is in flight.
-    pub(super) fn is_running(&self, change: Change) -> bool {
-        self.running.is_some_and(|(running, ..)| running == change)
+    pub(super) fn is_running(&self, change: &Change) -> bool {
+        self.running
+            .as_ref()
+            .is_some_and(|(running, ..)| running == change)
     }
 
     pub(super) const fn is_completing(&self) -> bool {
@@ -181,10 +225,12 @@ impl Slice {
     }
 
     /// Returns whether the generation is a complete snapshot of a slice that is not incomplete. Such a snapshot never
-    /// changes, so it can be read regardless of which client has the slice open.
+    /// changes, so it can be read regardless of which client has the slice open. The same holds for an offloaded
+    /// snapshot of any slice.
     pub(super) fn has_complete(&self, generation: Generation) -> bool {
         let complete = self.generations.snapshots().get(&generation.0) == Some(&false);
-        complete && !self.incomplete && self.removing.is_none()
+        let is_trusted = !self.incomplete || self.generations.is_offloaded(generation.0);
+        complete && is_trusted && self.removing.is_none()
     }
 
     /// Returns whether a command reads only complete snapshots, in which case it needs no session.
@@ -200,12 +246,12 @@ impl Slice {
 
     /// Checks that a generation accepts writes, and returns its number. The head and pending snapshots do. Normally
     /// only the snapshot before the head is pending, but a store that was offline can have several. An incomplete slice
-    /// accepts writes to any of its snapshots.
+    /// accepts writes to any of its snapshots that are not offloaded.
     pub(super) fn check_writable(&self, requested: Generation) -> Result<u32, StoreFault> {
         let generation = self.resolve(requested);
         let snapshot = self.generations.snapshots().get(&generation);
         let writable = snapshot.map_or(generation == self.generations.head(), |pending| {
-            *pending || self.incomplete
+            *pending || self.incomplete && !self.generations.is_offloaded(generation)
         });
         if writable {
             Ok(generation)
@@ -220,7 +266,7 @@ impl Slice {
 
     /// Responds to a change that is now durable or was already in effect. A snapshot completion first waits for earlier
     /// commands to finish.
-    fn respond_to_change(&mut self, change: Change, id: CommandId, out: &mut Outbox) {
+    fn respond_to_change(&mut self, change: &Change, id: CommandId, out: &mut Outbox) {
         if let Change::Complete(_) = change {
             let interval = self.drain.next_interval();
             self.changes.completing.push((id, interval));
@@ -245,21 +291,45 @@ impl Slice {
     /// Returns the generations as they will be on disk once the change in flight is durable.
     pub(super) fn generations_on_disk(&self) -> Generations {
         let mut generations = self.generations.clone();
-        if let Some((change, ..)) = self.changes.running {
+        if let Some((change, ..)) = &self.changes.running {
             generations.apply(change);
         }
         generations
     }
 
+    /// Ends the session if its client may still be writing to the snapshots up to `upto`, which are about to be
+    /// offloaded. The client then opens the slice again and reads its new state. Returns whether that is so.
+    fn end_session_if_outdated(&mut self, upto: Generation, out: &mut Outbox) -> bool {
+        let is_outdated =
+            self.incomplete || self.generations.snapshots().get(&upto.0) != Some(&false);
+        if is_outdated {
+            self.session = None;
+            let nsid = self.spec.nsid;
+            self.changes.queue.retain(|(change, id)| {
+                let from_client = matches!(change, Change::Begin(_) | Change::Complete(_));
+                if from_client {
+                    out.push(Effect::respond(*id, Err(StoreFault::NotOpen { nsid })));
+                }
+                !from_client
+            });
+        }
+        is_outdated
+    }
+
     /// Validates a change. Returns `Ok(false)` if it is already in effect.
-    fn check_change(&self, change: Change) -> Result<bool, StoreFault> {
+    fn check_change(&self, change: &Change) -> Result<bool, StoreFault> {
         let nsid = self.spec.nsid;
         let generations = &self.generations;
         let unknown = |requested| StoreFault::UnknownGeneration {
             nsid,
             requested: Generation(requested),
         };
-        match change {
+        match *change {
+            Change::Offload(ref offload) => self.check_offload(offload),
+            Change::Drop(upto) if upto != 0 && upto == generations.offloaded_upto() => {
+                let generation = Generation(upto);
+                Err(StoreFault::SnapshotOffloaded { nsid, generation })
+            }
             Change::Begin(head) if head == generations.head() => Ok(false),
             Change::Begin(head) => {
                 if head < generations.head() {
@@ -321,12 +391,12 @@ impl Core {
             };
             let allowed = match change {
                 Change::Drop(generation) => self.may_drop(nsid, generation),
-                Change::Begin(_) | Change::Complete(_) => Ok(()),
+                Change::Begin(_) | Change::Complete(_) | Change::Offload(_) => Ok(()),
             };
             let slice = self.slices.get_mut(&nsid.0).expect("has changes");
-            match allowed.and_then(|()| slice.check_change(change)) {
+            match allowed.and_then(|()| slice.check_change(&change)) {
                 Err(fault) => out.push(Effect::respond(id, Err(fault))),
-                Ok(false) => slice.respond_to_change(change, id, out),
+                Ok(false) => slice.respond_to_change(&change, id, out),
                 Ok(true) => {
                     self.pages.touch(slice.page);
                     let ticket = self.journal.append(&change.entry(nsid));
@@ -351,10 +421,20 @@ impl Core {
         }) else {
             return;
         };
-        slice.generations.apply(change);
-        slice.respond_to_change(change, id, out);
-        if let Change::Drop(generation) = change {
-            self.inherit(nsid, generation);
+        let was_outdated = match &change {
+            Change::Offload(offload) => {
+                slice.end_session_if_outdated(offload.offloaded.generation, out)
+            }
+            Change::Begin(_) | Change::Complete(_) | Change::Drop(_) => false,
+        };
+        slice.generations.apply(&change);
+        slice.respond_to_change(&change, id, out);
+        match change {
+            Change::Drop(generation) => self.inherit(nsid, generation),
+            // Without the mechanism, outdated cells also stay allocated, or they would be gone before the first read.
+            Change::Offload(_) if was_outdated && !enabled(Mechanism::OffloadHide) => {}
+            Change::Offload(_) => self.schedule_freeing(nsid),
+            Change::Begin(_) | Change::Complete(_) => {}
         }
         self.start_change(Nsid(nsid), out);
     }

@@ -2,7 +2,7 @@
 
 use super::checksum_cache::Span;
 use super::errors::StoreFault;
-use super::status::{Growth, HealOutcome, OpenStatus, Scrubbed, SliceSpec};
+use super::status::{Growth, HealOutcome, Offloaded, OpenStatus, Scrubbed, SliceSpec};
 use shardmap::dirty::BlockSet;
 use shardmap::units::{BlockRange, Generation, Lba, Nsid};
 use slice::Presence;
@@ -48,6 +48,10 @@ pub enum Local {
     /// Writes blocks that were fetched from a backup. The shell holds the data, as for a write.
     RestoreBlocks(BlockRange),
     FinishRestore,
+    Offload {
+        offloaded: Offloaded,
+        snapshots: Vec<Generation>,
+    },
     /// Reads the next cell of the scrub into an extent-sized buffer. The shell issues this command itself.
     Scrub,
 }
@@ -194,6 +198,8 @@ pub enum LocalResponse {
     Grown(Growth),
     /// The expected blocks that have not been restored yet.
     Missing(BlockSet),
+    /// A read of an S3 slice needs blocks from a backup. The shell turns this into `StoreReply::PartialRead`.
+    PartialRead { missing: u32, snapshot: Generation },
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

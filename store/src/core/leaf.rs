@@ -9,6 +9,8 @@
 //! The cells of the other generations are kept in *cells pages*. Each page holds a range of them as an array of sixteen
 //! bytes per cell, both in memory and on disk.
 
+mod offloaded_cells;
+
 use super::cell::{
     Cell, inherited, known_lanes, lanes, overlay, present_lanes, uniform, with_state,
 };

@@ -169,7 +169,7 @@ impl Core {
         self.merge.ready = true;
     }
 
-    /// Resumes unfinished merges after the store was opened.
+    /// Resumes unfinished merges, and the freeing of offloaded cells, after the store was opened.
     pub(super) fn resume_merges(&mut self) {
         self.compact_all_pages();
         for (nsid, slice) in &mut self.slices {
@@ -182,6 +182,13 @@ impl Core {
             if !slice.merging.leaves.is_empty() {
                 self.merge.slices.insert(*nsid);
             }
+        }
+        let offloaded = self
+            .slices
+            .iter()
+            .filter(|(_, s)| s.generations.offloaded().is_some());
+        for nsid in offloaded.map(|(nsid, _)| *nsid).collect::<Vec<_>>() {
+            self.schedule_freeing(nsid);
         }
         self.merge.ready = true;
     }
@@ -230,6 +237,10 @@ impl Core {
             backward: Vec::new(),
             blocked: false,
         };
+        // Offloaded cells come first: they need no copy, and must not wait for a long merge of another slice.
+        for nsid in self.merge.slices.clone() {
+            round.blocked |= self.free_offloaded(nsid, &mut round.steps, &mut round.freed);
+        }
         let mut appended = false;
         for nsid in self.merge.slices.clone() {
             self.merge_slice(nsid, &mut round, out);
@@ -275,7 +286,7 @@ impl Core {
                 }
             }
         }
-        if self.slices[&nsid].merging.leaves.is_empty() {
+        if self.slices[&nsid].merging.is_done() {
             self.merge.slices.remove(&nsid);
         }
     }
@@ -634,7 +645,7 @@ impl Core {
 impl Slice {
     #[cfg(test)]
     pub(super) fn is_merged(&self) -> bool {
-        self.merging.leaves.is_empty()
+        self.merging.is_done()
     }
 }
 

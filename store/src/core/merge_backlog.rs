@@ -7,6 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(super) struct Merging {
     /// Leaves in which a generation may own more than one cell of an extent.
     pub(super) leaves: BTreeSet<u32>,
+    /// Leaves of an S3 slice whose offloaded cells have not been freed yet.
+    pub(super) offloaded: BTreeSet<u32>,
     /// Extents, as (leaf, index), whose copy has failed since the store was opened, with the source and target
     /// generations. A different pair of generations may be mergeable without those blocks.
     pub(super) failed: BTreeMap<(u32, u16), (u32, u32)>,
@@ -15,6 +17,17 @@ pub(super) struct Merging {
 }
 
 impl Merging {
+    pub(super) fn is_done(&self) -> bool {
+        self.leaves.is_empty() && self.offloaded.is_empty()
+    }
+
+    /// Forgets a leaf that no longer exists.
+    pub(super) fn forget_leaf(&mut self, leaf: u32) {
+        self.leaves.remove(&leaf);
+        self.failed.retain(|(number, _), _| *number != leaf);
+        self.failed_backward.retain(|(number, _)| *number != leaf);
+    }
+
     /// Records that an extent has changed. It may now hide inherited blocks, including those that could not be copied.
     pub(super) fn changed(&mut self, leaf: u32, index: u16) {
         self.leaves.insert(leaf);

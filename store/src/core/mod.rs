@@ -46,6 +46,8 @@ mod leaf;
 mod merge;
 mod merge_backlog;
 mod merge_backward;
+mod offload;
+mod offload_reclaim;
 mod open;
 mod open_progress;
 mod pages;
@@ -56,6 +58,7 @@ mod replay;
 mod restore_progress;
 pub mod revert_detection;
 mod rollback_cost;
+mod s3_feature;
 mod scrub;
 mod session;
 mod slice;
@@ -123,6 +126,7 @@ pub struct Core {
     checkpoint: Option<checkpoint::Checkpoint>,
     growing: Option<grow::Growing>,
     merge: merge::Merge,
+    s3_feature: s3_feature::S3Feature,
     checksums: Option<Checksums>,
     failed: FailedBlocks,
     /// The slice and block that a heal is currently overwriting.
@@ -310,6 +314,7 @@ impl Core {
         self.sb_second_copy = None;
         self.parked.clear();
         self.failed.drop_waiters();
+        self.s3_feature.fail_waiting(|_| true, &fault, out);
         self.end_growth(Err(fault.clone()), out);
         for (_, waiter) in std::mem::take(&mut self.waiters) {
             if let Waiter::Respond(command, _) = waiter {
@@ -453,8 +458,7 @@ impl Core {
         } else if matches!(active.kind, Kind::Scrub(_)) {
             self.finish_scrub(id, out);
         } else {
-            let result = fault.map_or(Ok(Response::Done), Err);
-            self.finish(id, result, out);
+            self.finish_read(id, fault, out);
         }
     }
 

@@ -10,7 +10,9 @@ use super::errors::OpenFault;
 use super::format::directory::{self, PAGES_PER_DIRECTORY_PAGE, PageCopy};
 use super::format::geometry::{DEVICE_BYTES_MIN, Geometry, JOURNAL_OFFSET, SUPERBLOCK_OFFSETS};
 use super::format::open_history::{OPEN_HISTORY_OFFSETS, OpenHistory, number};
-use super::format::page::{CellRecord, MARK_REGIONS, PAGE_BYTES, PageKind, PageView};
+use super::format::page::{
+    CellRecord, MARK_REGIONS, PAGE_BYTES, PAGE_SNAPSHOTS, PageKind, PageView,
+};
 use super::format::superblock::{SUPERBLOCK_BYTES, Superblock};
 use super::format::{Corrupt, NO_EXTENT, VERSION, segments};
 use super::generations::Generations;
@@ -21,6 +23,7 @@ use super::open_progress::{MetaRead, Opening, Stage, What};
 use super::pages::{PageOf, Pages};
 use super::replay::{JournalReader, Next};
 use super::revert_detection::NoPages;
+use super::s3_feature::S3Feature;
 use super::slice::Slice;
 use super::status::OpenStatus;
 use super::verify_checksums::checksums_of;
@@ -61,6 +64,7 @@ impl Core {
             checkpoint: None,
             growing: None,
             merge: super::merge::Merge::default(),
+            s3_feature: S3Feature::default(),
             checksums: None,
             failed: super::failed_blocks::FailedBlocks::default(),
             healing: None,
@@ -362,7 +366,8 @@ impl Core {
                 slice.stamp = head.stamp;
                 slice.incomplete = head.incomplete;
                 let snapshots = view.snapshots()?.into_iter().collect();
-                slice.generations = Generations::load(head.generation, snapshots);
+                slice.generations =
+                    Generations::load(head.generation, snapshots).with_offloaded(head.offloaded);
                 if self.slices.insert(nsid, slice).is_some() {
                     return Err(Corrupt::Value);
                 }
@@ -524,12 +529,27 @@ impl Core {
         if let Some(page) = self.opening().orphans.values().flatten().next().copied() {
             return Err(self.corruption_fault("metadata page", page.into(), Corrupt::Value));
         }
+        let s3_slices = self.slices.values().filter(|s| s.spec.s3).count();
+        self.s3_feature = S3Feature::load(self.sb.s3_slices, s3_slices);
         self.check_generations()
     }
 
-    /// Checks that no cell belongs to a generation that has not begun, and that every clone has a valid parent.
+    /// Checks that the snapshots fit into their page and include the offloaded one, that no cell belongs to a
+    /// generation that has not begun, and that every clone has a valid parent.
     fn check_generations(&self) -> Result<(), OpenFault> {
         for slice in self.slices.values() {
+            let snapshots = slice.generations.snapshots();
+            let is_valid = |upto| slice.spec.s3 && snapshots.get(&upto) == Some(&false);
+            let offloaded = slice.generations.offloaded();
+            if snapshots.len() > PAGE_SNAPSHOTS
+                || !offloaded.is_none_or(|o| is_valid(o.generation.0))
+            {
+                return Err(self.corruption_fault(
+                    "metadata page",
+                    slice.page.into(),
+                    Corrupt::Value,
+                ));
+            }
             let begun = 1..=slice.generations.head();
             let wrong = slice.leaves.values().find(|leaf| {
                 !leaf

@@ -1,12 +1,12 @@
 //! The read path. It issues one device read per physically contiguous run. Absent and zero blocks need no device IO.
 
-use super::Core;
 use super::cell::{known_lanes, lanes, present_lanes};
 use super::errors::StoreFault;
 use super::format::geometry::Geometry;
-use super::io::{CommandId, Effect, Outbox, Response};
+use super::io::{CommandId, Effect, LocalResponse, Outbox, Response};
 use super::slice::Slice;
 use super::write::mask_of;
+use super::{Core, Kind};
 use crate::limits::IO_BLOCKS_MAX;
 use shardmap::units::{BLOCK_BYTES, BlockRange, EXTENT_BLOCKS, Generation, Lba, Nsid};
 use smallvec::SmallVec;
@@ -51,7 +51,10 @@ pub(super) fn sources(parent_chain: &[(&Slice, u32)], piece: BlockRange) -> [Opt
             continue;
         };
         let mut cells = leaf.cells(index, *generation);
-        while let Some((_, cell)) = cells.find(|(_, c)| known_lanes(c.states) & wanted != 0) {
+        while let Some((written_in, cell)) =
+            cells.find(|(_, c)| known_lanes(c.states) & wanted != 0)
+            && written_in >= slice.first_visible()
+        {
             let mut present = present_lanes(cell.states) & wanted;
             wanted &= !known_lanes(cell.states);
             if present == all {
@@ -71,7 +74,7 @@ pub(super) fn sources(parent_chain: &[(&Slice, u32)], piece: BlockRange) -> [Opt
 
 impl Core {
     /// Maps a range of a generation to the device. Returns runs of blocks, each with its byte offset or `None` for
-    /// zeroes. The range may have at most [`IO_BLOCKS_MAX`] blocks.
+    /// zeroes. The range may have at most [`IO_BLOCKS_MAX`] blocks. Fails if a block is offloaded.
     pub(crate) fn locate_range(
         &self,
         nsid: Nsid,
@@ -82,18 +85,23 @@ impl Core {
         let slice = slice.ok_or(StoreFault::UnknownSlice { nsid })?;
         slice.check_range(range, IO_BLOCKS_MAX)?;
         let generation = slice.check_readable(generation)?;
+        slice.check_not_offloaded(range, generation)?;
         let runs = self.plan_read(nsid.0, range, generation);
         Ok(runs.iter().map(|r| (r.blocks, r.source)).collect())
     }
 
+    /// Starts an admitted read. Offloaded blocks are filled with zeroes, and the response lists them.
     pub(super) fn start_read(
         &mut self,
         id: CommandId,
         nsid: u32,
         range: BlockRange,
         generation: u32,
+        compare: bool,
         out: &mut Outbox,
     ) {
+        let offloaded = self.slices[&nsid].offloaded_blocks(range, generation);
+        self.activate(id, nsid, Kind::Read { compare, offloaded });
         let mut touches_device = false;
         for run in self.plan_read(nsid, range, generation) {
             let Run {
@@ -114,8 +122,23 @@ impl Core {
             }
         }
         if !touches_device {
-            self.finish(id, Ok(Response::Done), out);
+            self.finish_read(id, None, out);
         }
+    }
+
+    pub(super) fn finish_read(
+        &mut self,
+        id: CommandId,
+        fault: Option<StoreFault>,
+        out: &mut Outbox,
+    ) {
+        let Kind::Read { offloaded, .. } = self.active_mut(id).kind else {
+            unreachable!("the command is a read")
+        };
+        let response = offloaded.map_or(Response::Done, |(missing, snapshot)| {
+            Response::Local(LocalResponse::PartialRead { missing, snapshot })
+        });
+        self.finish(id, fault.map_or(Ok(response), Err), out);
     }
 
     /// Reads a run from the device into a part of a command's buffer. `lba` is the run's first block in the volume.

@@ -6,7 +6,7 @@
 use super::Core;
 use super::format::entry::{Entry, ExtentChange, Merge};
 use super::format::journal::{claimed_bytes, decode};
-use super::format::page::{MARK_REGIONS, PAGE_SNAPSHOTS};
+use super::format::page::MARK_REGIONS;
 use super::format::{Corrupt, NO_EXTENT};
 use super::generations::Change;
 use super::journal::Tail;
@@ -166,20 +166,7 @@ impl Core {
                     self.slices.insert(spec.nsid.0, slice);
                 }
             }
-            Entry::SliceRemoved(nsid) => {
-                self.release_orphans(nsid.0);
-                if let Some(slice) = self.slices.remove(&nsid.0) {
-                    let leaves = slice.leaves.values();
-                    leaves
-                        .flat_map(Leaf::pages)
-                        .for_each(|page| self.pages.release(page));
-                    slice
-                        .mark_pages
-                        .values()
-                        .for_each(|page| self.pages.release(*page));
-                    self.pages.release(slice.page);
-                }
-            }
+            Entry::SliceRemoved(nsid) => self.replay_removal(nsid.0),
             Entry::Epoch(nsid, epoch) => {
                 self.replay_slice(nsid.0, |slice| slice.epoch = epoch);
             }
@@ -199,14 +186,18 @@ impl Core {
                 self.replay_zeroes(nsid.0, generation.0, extent, count)?;
             }
             Entry::GenerationBegun(nsid, generation) => {
-                self.replay_change(nsid.0, Change::Begin(generation.0))?;
+                self.replay_change(nsid.0, &Change::Begin(generation.0));
             }
             Entry::GenerationCompleted(nsid, generation) => {
-                self.replay_change(nsid.0, Change::Complete(generation.0))?;
+                self.replay_change(nsid.0, &Change::Complete(generation.0));
             }
             Entry::GenerationDropped(nsid, generation) => {
-                self.replay_change(nsid.0, Change::Drop(generation.0))?;
+                self.replay_change(nsid.0, &Change::Drop(generation.0));
             }
+            Entry::Offloaded(nsid, offload) => {
+                self.replay_change(nsid.0, &Change::Offload(offload))
+            }
+            Entry::LeafFreed(freed) => self.replay_leaf_freed(freed)?,
             Entry::Merged(merge) => self.replay_merge(&merge)?,
             Entry::Marked(nsid, _, runs) => {
                 let regions = runs.iter().flat_map(|r| r.start..r.start + r.count);
@@ -218,6 +209,17 @@ impl Core {
             }
         }
         Ok(())
+    }
+
+    fn replay_removal(&mut self, nsid: u32) {
+        self.release_orphans(nsid);
+        if let Some(slice) = self.slices.remove(&nsid) {
+            let leaves = slice.leaves.values().flat_map(Leaf::pages);
+            let marks = slice.mark_pages.values().copied();
+            for page in leaves.chain(marks).chain([slice.page]) {
+                self.pages.release(page);
+            }
+        }
     }
 
     fn replay_zeroes(
@@ -313,15 +315,10 @@ impl Core {
         self.pages.next_free().map(|_| ()).ok_or(Corrupt::Value)
     }
 
-    fn replay_change(&mut self, nsid: u32, change: Change) -> Result<(), Corrupt> {
+    /// Replays a change of a slice's generations. The number of snapshots is checked when replay has finished, because
+    /// an offload that is older than the slice's page can bring back snapshots that later entries delete again.
+    fn replay_change(&mut self, nsid: u32, change: &Change) {
         self.replay_slice(nsid, |slice| slice.generations.apply(change));
-        let slice = self.slices.get(&nsid);
-        let snapshots = slice.map_or(0, |s| s.generations.snapshots().len());
-        if snapshots <= PAGE_SNAPSHOTS {
-            Ok(())
-        } else {
-            Err(Corrupt::Value)
-        }
     }
 
     /// Replays a merge step. It sees exactly the cells that the original step saw, so a mismatch means corruption.

@@ -3,6 +3,10 @@
 //! A rollback rewrites every block that changed after the snapshot, in a new generation. It therefore allocates one
 //! extent for each extent in which the snapshot has data for a changed block. Changed blocks that the snapshot lacks
 //! are zeroed, which needs only a cell.
+//!
+//! An S3 slice does not know what its backups contain. It counts every locally changed block that the snapshot may have
+//! in a backup, and cannot count the changes between two offloaded snapshots. Its free space ends at the high-water
+//! mark.
 
 use super::Core;
 use super::cell::{known_lanes, present_lanes};
@@ -42,12 +46,17 @@ impl Core {
         cells_max: u64,
     ) -> RollbackCost {
         let (slice, parent_chain) = (&self.slices[&nsid], self.parent_chain(nsid, to));
-        let newer = to + 1..=u32::MAX;
+        let newer = slice.first_visible().max(to + 1)..=u32::MAX;
         let mut cost = RollbackCost {
             free_bytes: self.usage().free_bytes,
             free_pages: self.pages.free_for_leaves() as u64,
             ..RollbackCost::default()
         };
+        if slice.spec.s3 {
+            let (extents, pages) = self.free_for_s3_slices();
+            cost.free_bytes = extents * u64::from(EXTENT_BYTES);
+            cost.free_pages = cost.free_pages.min(pages);
+        }
         let mut visited = 0;
         // An out-of-range start lies after the last leaf, so the loop finds nothing.
         let first = u32::try_from(from / u64::from(slice.leaf_extents())).unwrap_or(u32::MAX);
@@ -68,7 +77,12 @@ impl Core {
                     let extent = slice.extent_number(*number, index);
                     let states =
                         visible_states(&parent_chain, Lba(extent * u64::from(EXTENT_BLOCKS)));
-                    let is_copied = present_lanes(states) & differing != 0;
+                    let in_backup = if slice.spec.s3 {
+                        !known_lanes(states)
+                    } else {
+                        0
+                    };
+                    let is_copied = (present_lanes(states) | in_backup) & differing != 0;
                     cost.needed_bytes += u64::from(is_copied) * u64::from(EXTENT_BYTES);
                     cells += 1;
                 }

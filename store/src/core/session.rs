@@ -26,6 +26,7 @@ impl Core {
             .get_mut(&nsid.0)
             .filter(|s| s.removing.is_none());
         let slice = slice.ok_or(StoreFault::UnknownSlice { nsid })?;
+        slice.check_has_content()?;
         if epoch < slice.epoch && enabled(Mechanism::EpochFence) {
             return Err(StoreFault::Fenced {
                 nsid,

@@ -204,6 +204,8 @@ impl Slice {
             clean,
             open_id,
             used_blocks: self.used_extents() * u64::from(EXTENT_BLOCKS),
+            offloaded: self.generations.offloaded(),
+            changed: self.has_changed_since_offload(),
         }
     }
 
@@ -219,6 +221,7 @@ impl Slice {
             shard,
             part,
             spec: self.spec,
+            offloaded: self.generations.offloaded(),
             epoch: self.epoch.0,
             stamp: self.stamp,
             incomplete: self.incomplete,

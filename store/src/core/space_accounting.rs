@@ -5,7 +5,8 @@
 //!
 //! The cells of an extent that one generation owns are merged into one ([`inherited`]). *Live* space is what would
 //! remain if all cells were merged, as if no snapshot existed. Snapshot space is what the snapshots need in addition.
-//! *Reclaimable* space is what is freed when each generation merges its own cells.
+//! *Reclaimable* space is what is freed when each generation merges its own cells, and when the offloaded cells of
+//! an S3 slice are freed.
 
 use super::Core;
 use super::cell::{Cell, inherited};
@@ -50,6 +51,9 @@ impl Totals {
         for (generation, cell) in cells {
             count += 1;
             allocated += u64::from(cell.physical.is_some());
+            if generations.is_offloaded(generation) {
+                continue;
+            }
             all = Some(all.map_or(cell, |newer| inherited(newer, cell)));
             let owner = generations.owner_of(generation);
             match &mut current {
@@ -122,7 +126,8 @@ impl Slice {
             if visited >= cells_max {
                 return totals.into_report(Some(start));
             }
-            if leaf.generation_counts().len() < 2 && skipped == 0 {
+            let has_offloaded = leaf.has_generations_upto(self.generations.offloaded_upto());
+            if leaf.generation_counts().len() < 2 && skipped == 0 && !has_offloaded {
                 totals.add_single_generation(leaf);
                 visited += 1;
                 continue;

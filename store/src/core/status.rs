@@ -33,6 +33,23 @@ pub struct SliceSpec {
     pub parent: Option<Parent>,
     /// The volume is being restored from a backup, and the data of its first snapshot is still being fetched.
     pub restoring: bool,
+    /// The slice belongs to an S3 replica: it holds only what was written after its offloaded snapshot, and the rest is
+    /// in backups. Such a slice has no parent, is not being restored, and has no open access.
+    pub s3: bool,
+}
+
+/// Identifies the job that made a backup, and thereby the backup's objects in the bucket.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct BackupJob {
+    pub number: u32,
+    pub random: u64,
+}
+
+/// The newest snapshot that an S3 slice reads from the bucket, and the backup of that snapshot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Offloaded {
+    pub generation: Generation,
+    pub job: BackupJob,
 }
 
 /// The status of a slice, as reported to its client and to `ubsctl`.
@@ -57,6 +74,10 @@ pub struct SliceState {
     pub open_id: OpenId,
     /// The space allocated to the slice, in blocks. Always a whole number of extents.
     pub used_blocks: u64,
+    /// Set for an S3 slice from its first offload on.
+    pub offloaded: Option<Offloaded>,
+    /// An S3 slice has written or zeroed a block after its offloaded snapshot. Always false for other slices.
+    pub changed: bool,
 }
 
 impl SliceState {
@@ -76,7 +97,7 @@ impl SliceState {
             snapshot_count: self.snapshot_count,
             open_id: self.open_id,
             size_blocks: self.spec.size_blocks,
-            offloaded: Generation::default(),
+            offloaded: self.offloaded.map_or(Generation(0), |o| o.generation),
         }
     }
 }

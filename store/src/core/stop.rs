@@ -3,6 +3,7 @@
 
 use super::Core;
 use super::checksum_cache::{AfterWrite, Checksums};
+use super::errors::StoreFault;
 use super::io::{Effect, Outbox};
 use super::phase::{Phase, StopStage};
 
@@ -14,6 +15,8 @@ impl Core {
                     slice.session = None;
                 }
                 self.phase = Phase::Stopping(StopStage::Draining);
+                self.s3_feature
+                    .fail_waiting(|_| true, &StoreFault::Stopping, out);
                 // Merges stop now and free no more space, so parked writes must not keep waiting for them.
                 self.retry_parked(out);
             }

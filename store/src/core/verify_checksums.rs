@@ -80,7 +80,7 @@ impl Core {
         let nsid = Nsid(active.nsid);
         let heals = matches!(active.kind, Kind::Heal(_));
         let (what, learn) = match active.kind {
-            Kind::Read { compare } => ("read", compare),
+            Kind::Read { compare, .. } => ("read", compare),
             Kind::Scrub(scrubbing) => ("read", scrubbing.learn),
             Kind::Write { .. }
             | Kind::Heal(_)

@@ -146,6 +146,9 @@ impl Core {
         out: &mut Outbox,
     ) {
         let nsid = self.active_mut(id).nsid;
+        if let Some(fault) = self.offloaded_meanwhile(nsid, generation) {
+            return self.finish(id, Err(fault), out);
+        }
         if self.is_merging(nsid, range) || self.is_healing(nsid, range) {
             self.parked.push_back(id);
             return;
@@ -159,6 +162,9 @@ impl Core {
             return self.write_run(id, range, run, false, out);
         }
         let needs = self.needs(nsid, range, generation);
+        if let Some(fault) = self.high_water_fault(nsid, needs.extents, needs.pages) {
+            return self.wait_for_space_or_fail(id, fault, out);
+        }
         let (free, needed) = (self.space.free(), needs.extents);
         if self.takes_the_reserve(id, &needs) {
             return self.finish(id, Err(StoreFault::ReserveReached { free }), out);
@@ -256,6 +262,20 @@ impl Core {
     pub(super) fn park_for_space(&mut self, id: CommandId) {
         self.flusher.want();
         self.parked.push_back(id);
+    }
+
+    /// Parks a command if merges or offloads may still free space in time, and fails it otherwise.
+    pub(super) fn wait_for_space_or_fail(
+        &mut self,
+        id: CommandId,
+        fault: StoreFault,
+        out: &mut Outbox,
+    ) {
+        if self.may_wait_for_space(id) {
+            self.park_for_space(id);
+        } else {
+            self.finish(id, Err(fault), out);
+        }
     }
 
     /// Returns whether a command should keep waiting for merges to free space.
@@ -386,7 +406,7 @@ impl Core {
         let leaf = slice
             .leaves
             .get_mut(&leaf_number)
-            .expect("leaves are never removed");
+            .expect("a leaf with a pinned cell is never removed");
         leaf.unpin(key);
         let Cell { physical, states } = leaf.get(key);
         let named = physical.expect("pinned until now");

@@ -1,7 +1,7 @@
 //! Executes discard and write-zeroes commands. The extent map records the blocks as zero instead of absent, so that
 //! they hide the data of older snapshots. A discard also frees extents that no longer hold data.
 
-use super::cell::{Cell, lanes, present_lanes, with_state};
+use super::cell::{Cell, known_lanes, lanes, present_lanes, with_state};
 use super::clones::{ParentChain, visible_states};
 use super::errors::StoreFault;
 use super::format::NO_EXTENT;
@@ -17,16 +17,19 @@ use smallvec::SmallVec;
 
 /// Iterates over the per-extent pieces of a range in which the generation reads data, or will once it is restored.
 /// Yields `(leaf, extent, blocks)`. The rest of the range is absent in all generations or already zero, so it needs no
-/// change.
+/// change. On an S3 slice an absent block may have data in the backup, so it is always zeroed.
 fn present_pieces<'a>(
     parent_chain: &'a ParentChain<'_>,
     range: BlockRange,
 ) -> impl Iterator<Item = (u32, u16, BlockRange)> + 'a {
     let slice = parent_chain[0].0;
+    let hides_backup = slice.spec.s3 && enabled(Mechanism::OffloadZero);
     let has_leaf = move |part: &BlockRange| {
         let (leaf, _) = slice.locate(part.start());
         let mut slices = parent_chain.iter();
-        slice.spec.restoring || slices.any(|(slice, _)| slice.leaves.contains_key(&leaf))
+        slice.spec.restoring
+            || hides_backup
+            || slices.any(|(slice, _)| slice.leaves.contains_key(&leaf))
     };
     range
         .split_at_multiples(slice.leaf_blocks())
@@ -36,6 +39,7 @@ fn present_pieces<'a>(
             let states = visible_states(parent_chain, piece.start());
             present_lanes(states) & lanes(mask_of(*piece)) != 0
                 || slice.missing(*piece, states) != 0
+                || hides_backup && !known_lanes(states) & lanes(mask_of(*piece)) != 0
         })
         .map(move |piece| {
             let (leaf, index) = slice.locate(piece.start());
@@ -157,6 +161,9 @@ impl Core {
         };
         let (nsid, range, generation, deallocate, fua) =
             (*nsid, *range, *generation, *deallocate, *fua);
+        if let Some(fault) = self.offloaded_meanwhile(nsid, generation) {
+            return self.finish(id, Err(fault), out);
+        }
         if self.is_merging(nsid, range) {
             self.parked.push_back(id);
             return;
@@ -174,12 +181,12 @@ impl Core {
             let needed = pages_for(parent_chain[0], range, &pieces);
             (pieces, needed)
         };
+        if let Some(fault) = self.high_water_fault(nsid, 0, needed) {
+            return self.wait_for_space_or_fail(id, fault, out);
+        }
         if needed > self.pages.free_for_leaves() {
-            if self.may_wait_for_space(id) {
-                return self.park_for_space(id);
-            }
             let pages = self.pages.count();
-            return self.finish(id, Err(StoreFault::NoPages { pages }), out);
+            return self.wait_for_space_or_fail(id, StoreFault::NoPages { pages }, out);
         }
         for (leaf, index, piece) in pieces {
             self.zero_extent(nsid, leaf, index, generation, mask_of(piece), deallocate);

@@ -369,6 +369,7 @@ impl Served {
             open_access: true,
             parent: None,
             restoring: false,
+            s3: false,
         };
         self.submit(
             io,

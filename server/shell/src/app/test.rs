@@ -116,6 +116,7 @@ impl Rig {
             open_access: false,
             parent: None,
             restoring: false,
+            s3: false,
         };
         self.request(Request::Create {
             store_index,

@@ -129,6 +129,7 @@ fn reread_result(fault: &StoreFault) -> RereadResult {
             RereadResult::Corrupt
         }
         StoreFault::UnknownSlice { .. }
+        | StoreFault::BlockOffloaded { .. }
         | StoreFault::OutOfRange { .. }
         | StoreFault::ShardNotHere { .. } => RereadResult::Freed,
         // An incomplete slice is resilvered first, and the block is reread after that.
@@ -153,6 +154,10 @@ fn reread_result(fault: &StoreFault) -> RereadResult {
         | StoreFault::ParentNotComplete { .. }
         | StoreFault::HasClones { .. }
         | StoreFault::UnknownTick { .. }
+        | StoreFault::NotOffloadedYet { .. }
+        | StoreFault::SnapshotOffloaded { .. }
+        | StoreFault::OffloadRefused(_)
+        | StoreFault::HighWaterMark { .. }
         | StoreFault::NoSpace { .. }
         | StoreFault::ReserveReached { .. }
         | StoreFault::NoPages { .. } => RereadResult::Busy,

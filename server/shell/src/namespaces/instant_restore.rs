@@ -216,7 +216,9 @@ impl Slices {
         }
         (callback.0)(result.map(|reply| match reply {
             StoreReply::Response(Response::Local(LocalResponse::Missing(blocks))) => blocks,
-            StoreReply::Response(_) | StoreReply::Read(_) => BlockSet::new(),
+            StoreReply::Response(_) | StoreReply::Read(_) | StoreReply::PartialRead { .. } => {
+                BlockSet::new()
+            }
         }));
         if !(is_last && succeeded) {
             return None;

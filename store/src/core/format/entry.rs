@@ -1,7 +1,8 @@
 //! The format of journal entries. Each entry describes one state change, and several are packed into one record.
 
 use super::Corrupt;
-use crate::core::status::{Parent, SliceSpec, Stamp};
+use super::offload::{LeafFreed, Offload, RawOffloaded};
+use crate::core::status::{Offloaded, Parent, SliceSpec, Stamp};
 use shardmap::map::{Layout, SLOTS_MAX, Shape};
 use shardmap::units::{Epoch, Generation, MembershipSeq, Nsid, VolumeId};
 use shardmap::units::{REGION_BLOCKS, SHARD_BYTES_RANGE};
@@ -23,15 +24,16 @@ pub struct SliceRecord {
     stride: U16,
     position: U16,
     replicas: u8,
-    layout: u8,             // 0 ring, 1 block
-    flags: U16,             // bit 0: open access; bit 1, in entries only: created incomplete
-    parent_nsid: U32,       // of a clone; otherwise zero
+    layout: u8,              // 0 ring, 1 block
+    flags: U16, // bit 0: open access; bit 1, in entries only: created incomplete; bit 2: S3
+    parent_nsid: U32, // of a clone; otherwise zero
     parent_generation: U32, // of a clone; 1 without a parent: the slice is being restored
-    reserved: [u8; 16],
+    offloaded: RawOffloaded, // in pages only; zero before the first offload
 }
 
 const OPEN_ACCESS: u16 = 1;
 const CREATED_INCOMPLETE: u16 = 2;
+const S3: u16 = 4;
 /// The parent generation that, without a parent, marks a slice as being restored. Releases that do not know this value
 /// refuse to open the store.
 const RESTORING: u32 = 1;
@@ -51,7 +53,7 @@ impl From<&SliceSpec> for SliceRecord {
                 Layout::Ring => 0,
                 Layout::Block => 1,
             },
-            flags: if spec.open_access { OPEN_ACCESS } else { 0 }.into(),
+            flags: ((u16::from(spec.open_access) * OPEN_ACCESS) | (u16::from(spec.s3) * S3)).into(),
             parent_nsid: spec.parent.map_or(0, |p| p.nsid.0).into(),
             parent_generation: match spec.parent {
                 Some(parent) => parent.generation.0,
@@ -59,12 +61,21 @@ impl From<&SliceSpec> for SliceRecord {
                 None => 0,
             }
             .into(),
-            reserved: [0; 16],
+            offloaded: RawOffloaded::default(),
         }
     }
 }
 
 impl SliceRecord {
+    pub fn with_offloaded(self, offloaded: Option<Offloaded>) -> Self {
+        let offloaded = offloaded.map(RawOffloaded::from).unwrap_or_default();
+        Self { offloaded, ..self }
+    }
+
+    pub fn offloaded(self) -> Option<Offloaded> {
+        Some(Offloaded::from(self.offloaded)).filter(|o| o.generation.0 != 0)
+    }
+
     pub fn to_spec(self) -> Result<SliceSpec, Corrupt> {
         let layout = match self.layout {
             0 => Layout::Ring,
@@ -91,6 +102,7 @@ impl SliceRecord {
             open_access: self.flags.get() & OPEN_ACCESS != 0,
             parent: is_clone.then_some(parent),
             restoring,
+            s3: self.flags.get() & S3 != 0,
         };
         if spec_error(&spec).is_some() {
             Err(Corrupt::Value)
@@ -128,6 +140,8 @@ pub fn spec_error(spec: &SliceSpec) -> Option<&'static str> {
         Some("the parent of a clone must be a snapshot, not the head")
     } else if spec.restoring && (spec.parent.is_some() || spec.open_access) {
         Some("a slice that is being restored cannot be a clone or have open access")
+    } else if spec.s3 && (spec.parent.is_some() || spec.restoring || spec.open_access) {
+        Some("an S3 slice cannot have a parent, be restored from a backup, or have open access")
     } else {
         None
     }
@@ -206,6 +220,9 @@ pub enum Entry {
     GenerationDropped(Nsid, Generation),
     /// Cells of a deleted generation were merged into the next generation.
     Merged(Merge),
+    /// The cells up to the offloaded snapshot are hidden from now on.
+    Offloaded(Nsid, Offload),
+    LeafFreed(LeafFreed),
 }
 
 mod tag {
@@ -223,6 +240,8 @@ mod tag {
     pub(super) const GENERATION_DROPPED: u8 = 18;
     // 19 reserved: region sealed with checksums
     pub(super) const MERGED: u8 = 20;
+    pub(super) const OFFLOADED: u8 = 21;
+    pub(super) const LEAF_FREED: u8 = 22;
 }
 
 #[derive(FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
@@ -344,6 +363,8 @@ impl Entry {
                 out.extend_from_slice(&generation.0.to_le_bytes());
             }
             Self::Merged(merge) => out.extend_from_slice(RawMerge::from(merge).as_bytes()),
+            Self::Offloaded(_, offload) => offload.encode(out),
+            Self::LeafFreed(freed) => freed.encode(out),
         }
         let len = u16::try_from(out.len() - at).expect("an entry is at most 8 204 bytes");
         out[at + 2..at + 4].copy_from_slice(&len.to_le_bytes());
@@ -364,6 +385,8 @@ impl Entry {
             Self::GenerationCompleted(nsid, _) => (tag::GENERATION_COMPLETED, nsid.0),
             Self::GenerationDropped(nsid, _) => (tag::GENERATION_DROPPED, nsid.0),
             Self::Merged(merge) => (tag::MERGED, merge.nsid),
+            Self::Offloaded(nsid, _) => (tag::OFFLOADED, nsid.0),
+            Self::LeafFreed(freed) => (tag::LEAF_FREED, freed.nsid),
         }
     }
 
@@ -429,6 +452,8 @@ impl Entry {
             tag::GENERATION_COMPLETED => Self::GenerationCompleted(nsid, decode_generation(body)?),
             tag::GENERATION_DROPPED => Self::GenerationDropped(nsid, decode_generation(body)?),
             tag::MERGED => Self::Merged(decode_merge(nsid, body)?),
+            tag::OFFLOADED => Self::Offloaded(nsid, Offload::decode(body)?),
+            tag::LEAF_FREED => Self::LeafFreed(LeafFreed::decode(nsid, body)?),
             _ => return Err(Corrupt::Unknown),
         })
     }
@@ -548,7 +573,37 @@ pub(crate) mod test {
                 generation: Generation(nsid),
             }),
             restoring: nsid.is_multiple_of(4) && !nsid.is_multiple_of(3),
+            s3: nsid % 12 == 2,
         }
+    }
+
+    fn offload_entry() -> impl Strategy<Value = Entry> {
+        prop_oneof![
+            (
+                prop::collection::btree_set(1..u32::MAX, 1..9),
+                any::<(u32, u64)>()
+            )
+                .prop_map(|(all, (number, random))| {
+                    let snapshots: Vec<_> = all.into_iter().map(Generation).collect();
+                    let (generation, job) = (
+                        snapshots[snapshots.len() - 1],
+                        crate::BackupJob { number, random },
+                    );
+                    let offloaded = Offloaded { generation, job };
+                    Entry::Offloaded(
+                        Nsid(2),
+                        Offload {
+                            offloaded,
+                            snapshots,
+                        },
+                    )
+                }),
+            any::<(u32, u32, u64)>().prop_map(|(nsid, upto, extent)| Entry::LeafFreed(LeafFreed {
+                nsid,
+                upto,
+                extent
+            })),
+        ]
     }
 
     fn entry() -> impl Strategy<Value = Entry> {
@@ -608,6 +663,7 @@ pub(crate) mod test {
                     _ => Entry::GenerationDropped(nsid, generation),
                 }
             }),
+            offload_entry(),
             any::<(u32, u32, u64, u32)>().prop_map(|(from, to, extent, count)| {
                 let nsid = 7;
                 Entry::Merged(Merge {

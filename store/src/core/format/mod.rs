@@ -21,6 +21,7 @@ pub mod directory;
 pub mod entry;
 pub mod geometry;
 pub mod journal;
+pub mod offload;
 pub mod open_history;
 pub mod page;
 pub mod segments;

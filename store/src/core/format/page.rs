@@ -4,7 +4,7 @@
 
 use super::entry::SliceRecord;
 use super::{Corrupt, NO_EXTENT, VERSION, check, write_checksum};
-use crate::core::status::{SliceSpec, Stamp};
+use crate::core::status::{Offloaded, SliceSpec, Stamp};
 use shardmap::units::EXTENT_BLOCKS;
 use slice::Members;
 use std::mem::offset_of;
@@ -110,6 +110,7 @@ pub struct PageHead {
     /// The part of the shard, or the window of write-intent bits.
     pub part: u32,
     pub spec: SliceSpec,
+    pub offloaded: Option<Offloaded>,
     pub epoch: u64,
     pub stamp: Stamp,
     /// The slice must be resilvered before it may be trusted.
@@ -178,7 +179,7 @@ impl PageImage {
             shard: head.shard.into(),
             part: head.part.into(),
             reserved_a: 0.into(),
-            slice: SliceRecord::from(&head.spec),
+            slice: SliceRecord::from(&head.spec).with_offloaded(head.offloaded),
             epoch: head.epoch.into(),
             stamp_seq: head.stamp.seq.0.into(),
             stamp_in_sync: head.stamp.isr.0.into(),
@@ -264,6 +265,7 @@ impl<'a> PageView<'a> {
             shard: raw.shard.get(),
             part: raw.part.get(),
             spec: raw.slice.to_spec()?,
+            offloaded: raw.slice.offloaded(),
             epoch: raw.epoch.get(),
             stamp: Stamp {
                 seq: shardmap::units::MembershipSeq(raw.stamp_seq.get()),
@@ -363,7 +365,14 @@ mod test {
             generation: 1,
             shard: 5,
             part: 2,
-            spec: spec(17),
+            spec: spec(14),
+            offloaded: Some(Offloaded {
+                generation: shardmap::units::Generation(8),
+                job: crate::BackupJob {
+                    number: 5,
+                    random: u64::MAX - 1,
+                },
+            }),
             epoch: 3,
             stamp: Stamp {
                 seq: shardmap::units::MembershipSeq(8),

@@ -41,8 +41,10 @@ const NO_FAILED: RawFailed = RawFailed {
 };
 /// Feature: the store has grown, and the segment table describes the rest of its layout.
 const GROWN: u64 = 4;
+/// Feature: the metadata may describe slices of S3 replicas.
+const S3_SLICES: u64 = 8;
 /// All features that this release knows.
-const FEATURES: u64 = CHECKSUMS | FAILED | GROWN;
+const FEATURES: u64 = CHECKSUMS | FAILED | GROWN | S3_SLICES;
 
 /// The on-disk superblock. There are two copies. The valid copy with the larger `update` is current, and the next
 /// update overwrites the other one first.
@@ -73,7 +75,7 @@ struct Raw {
     tail_sequence: U64, // first journal record to replay
     tail_offset: U64,   // its byte offset in the ring
     proven: U64,        // highest journal sequence known durable when this was written
-    features: U64,      // required bits: 0 checksums, 1 failed blocks, 2 grown
+    features: U64,      // required bits: 0 checksums, 1 failed blocks, 2 grown, 3 S3 slices
     checksums_offset: U64,
     checksum_blocks: U32,
     scrub_nsid: U32, // the scrub resumes at this cell, or at the next one
@@ -106,6 +108,8 @@ pub struct Superblock {
     pub geometry: Geometry,
     /// How often the store has grown, which is the number of entries in the segment table.
     pub growths: u32,
+    /// The metadata may describe slices of S3 replicas, which earlier releases would misread.
+    pub s3_slices: bool,
     pub clean: bool,
     /// The checksums of marked regions are untrusted, even if the store was stopped cleanly.
     pub untrusted_checksums: bool,
@@ -150,6 +154,7 @@ impl Superblock {
             update: 1,
             geometry,
             growths: 0,
+            s3_slices: false,
             clean: true,
             untrusted_checksums: false,
             incarnation: 1,
@@ -177,7 +182,8 @@ impl Superblock {
     fn features(&self) -> u64 {
         let checksums = u64::from(self.geometry.has_checksums()) * CHECKSUMS;
         let grown = u64::from(self.growths > 0) * GROWN;
-        checksums | grown | (u64::from(!self.failed.is_empty()) * FAILED)
+        let s3_slices = u64::from(self.s3_slices) * S3_SLICES;
+        checksums | grown | s3_slices | (u64::from(!self.failed.is_empty()) * FAILED)
     }
 
     fn raw_failed(&self) -> [RawFailed; FAILED_EXTENTS_MAX] {
@@ -284,6 +290,7 @@ impl Superblock {
             failed,
             geometry,
             growths,
+            s3_slices: raw.features.get() & S3_SLICES != 0,
             clean: raw.flags.get() & CLEAN != 0,
             untrusted_checksums: raw.flags.get() & UNTRUSTED_CHECKSUMS != 0,
             incarnation: raw.incarnation.get(),
@@ -393,6 +400,7 @@ mod test {
             s.untrusted_checksums = untrusted_checksums;
             s.failed = failed;
             s.growths = growths;
+            s.s3_slices = incarnation % 2 == 1;
             s.scrub = Cursor { nsid: 7, extent: incarnation, generation: u32::MAX };
             let mut bytes = s.encode();
             prop_assert_eq!(&Superblock::decode(&bytes).unwrap(), &s);

@@ -122,6 +122,7 @@ pub(super) fn spec(nsid: u32, size_blocks: u64) -> SliceSpec {
         open_access: false,
         parent: None,
         restoring: false,
+        s3: false,
     }
 }
 

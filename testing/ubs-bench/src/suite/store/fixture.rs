@@ -151,6 +151,7 @@ impl StoreFixture {
             open_access: true,
             parent: None,
             restoring: false,
+            s3: false,
         };
         let create = LocalOp::Create {
             spec,
