@@ -119,7 +119,7 @@ fn the_cost_of_uniformly_random_writes_stays_bounded_in_the_long_run() {
     let (bucket, upload) = measure("1 % per interval, uniform, 400 intervals", 400, || {
         random.u64(..DATA_BLOCKS)
     });
-    assert!(bucket <= 280 && upload <= 220);
+    assert!(bucket <= 240 && upload <= 150);
 }
 
 #[test]
