@@ -11,7 +11,7 @@
 use super::claim::Claim;
 use super::lease::{delete_if_allowed, has_heartbeat, is_valid_job, system_random};
 use super::listing::{exists, get_listed};
-use super::pin::{PIN_UNTIL_UNIX_MS, PinObject};
+use super::pin_name::{PIN_UNTIL_UNIX_MS, PinObject};
 use super::record;
 use super::{BackupError, Cipher, Job, LeaseClock, Object, VolumePrefix};
 use bucket::frame::Kind;

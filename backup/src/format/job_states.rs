@@ -2,7 +2,7 @@
 //! unfinished, has failed or had its backup deleted. The state follows from which of the job's objects exist.
 
 use super::listing::next_page;
-use super::pin::{Pin, PinObject};
+use super::pin_name::{Pin, PinObject};
 use super::{Job, Object, VolumePrefix};
 use bucket::{Bucket, Fault};
 use std::collections::{BTreeMap, BTreeSet};

@@ -34,6 +34,7 @@ mod merge;
 mod name;
 mod pack;
 pub mod pin;
+mod pin_name;
 mod read;
 mod record;
 mod source;

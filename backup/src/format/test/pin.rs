@@ -2,7 +2,8 @@
 
 use super::hold::{AdvancedClock, prune, two_backups};
 use super::{Link, PREFIX, claim, contents};
-use crate::format::pin::{PIN_UNTIL_UNIX_MS, list_pins, pin, pins_of, unpin};
+use crate::format::pin::{list_pins, pin, pins_of, unpin};
+use crate::format::pin_name::PIN_UNTIL_UNIX_MS;
 use crate::format::{BackupError, BackupReader, Cipher, Object, record};
 use bucket::frame::Kind;
 use futures::executor::block_on;
