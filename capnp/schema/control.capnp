@@ -193,6 +193,8 @@ struct VolumeChange {
     recreateReplica :group { epoch @51 :UInt64; store @52 :UInt32; generation @53 :UInt32; }  # it lacks that snapshot
     s3Replica @54 :Text;               # the bucket; empty: remove the S3 replica
     s3BackedUp :group { bucket @55 :Text; backup @56 :S3Backup; }
+    replicationWithS3 :group { replicas @57 :UInt8; domain @58 :Domain; bucket @59 :Text; }
+    s3Status :group { problem @60 :Text; idle @61 :Bool; }  # sent by the leader
   }
 }
 
@@ -369,6 +371,7 @@ struct Command {
     sliceArrived :group { store @102 :UInt32; nsid @103 :UInt32; }
     setSchedule :group { schedule @104 :Schedule; update @105 :Bool; }  # level 13
     deleteSchedule @106 :Text;                                          # level 13
+    reportRevertedWithGateways :group { store @109 :UInt32; gateways @110 :List(UInt32); }  # level 13
   }
 }
 
@@ -743,6 +746,7 @@ struct RunRecord {
   renewedUnixMs @5 :UInt64;  # 0: the latest run has ended
   machine @6 :Text;
   failure @7 :Text;          # empty: the last completed run succeeded
+  idle @8 :Bool;             # the volume has not changed since its last backup
 }
 
 struct SchedulesView {
@@ -764,6 +768,7 @@ struct BackupView {
   sinceUnixMs @3 :UInt64;
   lastPoint @4 :UInt32;      # the number of the latest backup; 0: none yet
   lastUnixMs @5 :UInt64;
+  idle @6 :Bool;             # the volume has not changed since that backup
 }
 
 struct SnapshotView {

@@ -246,26 +246,46 @@ impl VolumeMap {
 
     /// Returns whether the stores of two shard groups must be in different failure domains. They must be if the groups
     /// share a shard and have the same stride. Replicas with a different stride are replacements, so they may share a
-    /// domain with the replicas that they replace.
+    /// domain with the replicas that they replace. An S3 replica stays apart from full replicas of every stride.
     pub fn need_distinct_domains(&self, one: ShardGroup, other: ShardGroup) -> bool {
-        one.replica_set.stride_factor() == other.replica_set.stride_factor()
+        let (a, b) = (one.replica_set, other.replica_set);
+        (a.stride_factor() == b.stride_factor() || a.is_s3() || b.is_s3())
             && self.overlap(one, other)
     }
 
-    /// Counts the replicas of a shard that are guaranteed to be in different failure domains, among the shard groups
-    /// that `counts` accepts. This is the largest number of them that have the same stride.
+    /// Counts the full replicas of a shard that are guaranteed to be in different failure domains, among the shard
+    /// groups that `counts` accepts. This is the largest number of them that have the same stride.
     pub fn replicas_in_distinct_domains(
         &self,
         shard: ShardIndex,
         counts: impl Fn(ShardGroup) -> bool,
     ) -> usize {
         let mut by_stride = BTreeMap::<u8, usize>::new();
-        for group in self.groups_of_shard(shard).filter(|group| counts(*group)) {
+        let full = self
+            .groups_of_shard(shard)
+            .filter(|group| !group.replica_set.is_s3());
+        for group in full.filter(|group| counts(*group)) {
             *by_stride
                 .entry(group.replica_set.stride_factor())
                 .or_default() += 1;
         }
         by_stride.into_values().max().unwrap_or_default()
+    }
+
+    /// Returns the shard group of an S3 replica that contains a shard, whether or not the volume has that replica.
+    pub fn s3_group_of(&self, shard: ShardIndex) -> ShardGroup {
+        let shape = self.shape.of_replica_set(ReplicaSet::S3);
+        ShardGroup {
+            replica_set: ReplicaSet::S3,
+            position: shape.positions_of(shard).next().expect("one replica"),
+        }
+    }
+
+    /// Counts the replicas of a shard that are compared with a volume's `min_in_sync`: its full replicas, or else its
+    /// S3 replica. `counts` must reject a shard group that has no store.
+    pub fn usable_replicas(&self, shard: ShardIndex, counts: impl Fn(ShardGroup) -> bool) -> usize {
+        let s3 = usize::from(counts(self.s3_group_of(shard)));
+        self.replicas_in_distinct_domains(shard, counts).max(s3)
     }
 
     /// Returns the stores that hold a shard group: one, or more while the volume moves.

@@ -4,7 +4,9 @@
 //! It is computed from a [`VolumeView`] and is not sent over the wire, so it is also correct for the views of an
 //! earlier metad.
 
-use crate::{BackupView, Liveness, SliceView, VolumeHealth, VolumeReport, VolumeView};
+use crate::{
+    BackupView, Liveness, S3ReplicaState, SliceView, VolumeHealth, VolumeReport, VolumeView,
+};
 use control_state::{Phase, RunRecord, Schedule};
 use shardmap::map::ShardGroup;
 use std::cmp::Reverse;
@@ -50,6 +52,8 @@ pub enum Cause {
     StalledOnHost,
     GrowthBlocked,
     ReplicasMissing,
+    S3ReplicaProblem,
+    S3ReplicaMissing,
     StoreFull,
     Restoring,
     Unverified,
@@ -68,6 +72,8 @@ impl Cause {
             | Self::StalledOnHost => Health::Unavailable,
             Self::GrowthBlocked
             | Self::ReplicasMissing
+            | Self::S3ReplicaProblem
+            | Self::S3ReplicaMissing
             | Self::StoreFull
             | Self::Restoring
             | Self::Unverified
@@ -92,6 +98,8 @@ impl fmt::Display for Cause {
                 "a replica is offline, and the volume cannot finish growing without it"
             }
             Self::ReplicasMissing => "a replica is offline or out of sync",
+            Self::S3ReplicaProblem => "the gateway of its S3 replica reports a problem",
+            Self::S3ReplicaMissing => "its S3 replica is not placed yet, offline or out of sync",
             Self::StoreFull => "a replica is on a full store, where writes that need space fail",
             Self::Restoring => "it is being restored, and some data is still only in the bucket",
             Self::Unverified => "its replicas have not been verified since metad was restored",
@@ -102,7 +110,7 @@ impl fmt::Display for Cause {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Assessment {
-    /// In-sync replicas that answer, of the shard that has the fewest. Never more than `wanted`.
+    /// In-sync full replicas that answer, of the shard that has the fewest. Never more than `wanted`.
     pub available: u8,
     pub wanted: u8,
     /// `None` if the volume is healthy.
@@ -122,7 +130,9 @@ pub fn assess(volume: &VolumeView) -> Option<Assessment> {
     }
     let wanted = volume.map.replicas();
     let fewest = |counts: fn(&SliceView) -> bool| {
-        let fewest = in_sync_replicas(volume, counts).min().unwrap_or(0);
+        let fewest = in_sync_replicas(volume, |s| !s.layer.is_s3() && counts(s))
+            .min()
+            .unwrap_or(0);
         u8::try_from(fewest).unwrap_or(u8::MAX).min(wanted)
     };
     let available = fewest(|slice| slice.liveness == Liveness::Online);
@@ -132,8 +142,19 @@ pub fn assess(volume: &VolumeView) -> Option<Assessment> {
         true => fewest(|slice| slice.liveness < Liveness::Suspect),
         false => available,
     };
+    // An S3 replica that can be read stands in for the full replicas of a shard that has none.
+    let s3_is_readable = volume
+        .s3_replica
+        .as_ref()
+        .is_none_or(|s3| s3.problem.is_empty());
+    let is_readable =
+        |s: &SliceView| s.liveness < Liveness::Suspect && (s3_is_readable || !s.layer.is_s3());
+    let usable = match possible {
+        0 => u8::from(in_sync_replicas(volume, is_readable).all(|replicas| replicas > 0)),
+        _ => possible,
+    };
     let cause =
-        unavailable_cause(volume, possible).or_else(|| degraded_cause(volume, available, possible));
+        unavailable_cause(volume, usable).or_else(|| degraded_cause(volume, available, possible));
     Some(Assessment {
         available,
         wanted,
@@ -195,10 +216,20 @@ pub fn blocking_growth(volume: &VolumeView) -> impl Iterator<Item = &SliceView> 
 fn degraded_cause(volume: &VolumeView, available: u8, possible: u8) -> Option<Cause> {
     let wanted = volume.map.replicas();
     let is_writable = volume.shows.is_empty();
+    let s3 = volume
+        .s3_replica
+        .as_ref()
+        .filter(|s3| s3.state != S3ReplicaState::Removing);
+    let is_unreported =
+        |s: &SliceView| s.layer.is_s3() && s.in_sync && s.liveness == Liveness::Unknown;
     if blocking_growth(volume).next().is_some() {
         Some(Cause::GrowthBlocked)
     } else if possible < wanted {
         Some(Cause::ReplicasMissing)
+    } else if s3.is_some_and(|s3| !s3.problem.is_empty()) {
+        Some(Cause::S3ReplicaProblem)
+    } else if s3.is_some_and(|s3| s3.state != S3ReplicaState::InSync) {
+        Some(Cause::S3ReplicaMissing)
     } else if is_writable && volume.slices.iter().any(|s| s.in_sync && s.full) {
         Some(Cause::StoreFull)
     } else if !volume.restores_from.is_empty() {
@@ -206,11 +237,13 @@ fn degraded_cause(volume: &VolumeView, available: u8, possible: u8) -> Option<Ca
     } else if volume.unverified.is_some() {
         Some(Cause::Unverified)
     } else {
-        (available < wanted).then_some(Cause::NotReported)
+        (available < wanted || volume.slices.iter().any(is_unreported))
+            .then_some(Cause::NotReported)
     }
 }
 
-/// Counts, for each distinct shard layout of the volume, the in-sync replicas on slices that `counts` accepts.
+/// Counts, for each distinct shard layout of the volume, the in-sync replicas on slices that `counts` accepts. An S3
+/// replica counts as one of them.
 pub fn in_sync_replicas(
     volume: &VolumeView,
     counts: impl Fn(&SliceView) -> bool,
@@ -220,7 +253,10 @@ pub fn in_sync_replicas(
     let shard_groups: BTreeSet<ShardGroup> = shard_groups.collect();
     let is_counted = move |shard_group| shard_groups.contains(&shard_group);
     let shards = volume.map.existing_period();
-    shards.map(move |shard| volume.map.replicas_in_distinct_domains(shard, &is_counted))
+    shards.map(move |shard| {
+        let s3 = usize::from(is_counted(volume.map.s3_group_of(shard)));
+        volume.map.replicas_in_distinct_domains(shard, &is_counted) + s3
+    })
 }
 
 /// Returns whether a named schedule has not succeeded for two periods, as in the alert `UblkstorScheduleLate`.

@@ -584,6 +584,8 @@ pub struct BackupView {
     pub last_backup: u32,
     /// When the snapshot of the latest backup was taken.
     pub last_unix_ms: u64,
+    /// The volume's S3 replica shows that nothing has changed since that backup, so the schedule is on time.
+    pub idle: bool,
 }
 
 impl BackupView {
@@ -595,8 +597,12 @@ impl BackupView {
         })
     }
 
-    /// Returns the time since the latest backup, or since the schedule was created if that is later.
+    /// Returns the time since the latest backup, or since the schedule was created if that is later. The age is
+    /// zero while the volume is idle.
     pub fn age_ms(&self, now_unix_ms: u64) -> u64 {
+        if self.idle {
+            return 0;
+        }
         let known = [self.last_unix_ms, self.since_unix_ms].into_iter();
         let last = known.filter(|at| !self.is_ahead(*at, now_unix_ms)).max();
         now_unix_ms.saturating_sub(last.unwrap_or_default())

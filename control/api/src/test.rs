@@ -166,6 +166,7 @@ fn the_age_of_a_backup_ignores_a_time_that_a_wrong_clock_recorded() {
         since_unix_ms: 1_000,
         last_backup: 1,
         last_unix_ms: 5_000,
+        idle: false,
     };
     assert_eq!(backups.age_ms(64_999), 59_999);
     backups.last_unix_ms = 100_000;

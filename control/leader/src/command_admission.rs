@@ -34,6 +34,11 @@ impl Leader {
         }
         if let Command::ReportReverted { store } = command {
             self.health.on_reverted(now, *store);
+            self.health.waiting_reverted.insert(*store);
+            self.view(state, now).check_report_reverted(*store)?;
+        }
+        if let Command::ReportReverted { store } | Command::RecordOpenId { store, .. } = command {
+            self.health.waiting_reverted.remove(store);
         }
         self.expiry_guard.admit(state, now, command)?;
         let view = self.view(state, now);
@@ -81,9 +86,6 @@ fn registered_by(state: &State, command: &Command) -> Option<Reporter> {
 
 impl LeaderView<'_> {
     fn check(&self, command: &Command) -> Result<(), Refusal> {
-        if let Command::ReportReverted { store } = command {
-            self.check_report_reverted(*store)?;
-        }
         if let Command::BeginOfflineResilver { volume, .. } = command {
             self.check_offline_resilver(*volume)?;
         }
@@ -109,6 +111,11 @@ impl LeaderView<'_> {
             && let Some(other) = self.instead_of_deletion(volume, generation)
         {
             *command = other;
+        }
+        if let Command::ReportReverted { store }
+        | Command::ReportRevertedWithGateways { store, .. } = *command
+        {
+            *command = self.report_with_reverted_gateways(store);
         }
         if let Command::SetMaintenanceMode {
             server,

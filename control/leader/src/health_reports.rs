@@ -30,6 +30,8 @@ struct LastReport {
 
 /// The maximum number of stores, volumes or resilvers in one report.
 const REPORT_ITEMS_MAX: usize = 4096;
+/// The maximum number of S3 slices in one report. One server may be the gateway of most volumes.
+const REPORT_S3_SLICES_MAX: usize = 65_536;
 /// The longest text of one report item, in bytes.
 const REPORT_TEXT_MAX: usize = 512;
 /// How many ended resilvers the leader remembers.
@@ -60,6 +62,8 @@ pub(crate) struct HealthReports {
     history: VecDeque<ResilverReport>,
     /// When each store last reported that it was reverted to an old image.
     reverted: BTreeMap<StoreId, Moment>,
+    /// The reverted stores whose report the leader has refused for now. They stay closed until it is accepted.
+    pub(crate) waiting_reverted: BTreeSet<StoreId>,
     /// Which server offered a copy of a store that another server serves, and when.
     copies: BTreeMap<StoreId, (ServerId, Moment)>,
     pub(crate) outages: Outages,
@@ -171,8 +175,19 @@ impl HealthReports {
             return Ok(());
         };
         let restore_failures = || c.stores.iter().flat_map(|s| &s.not_restored);
+        let s3_slices = || c.stores.iter().flat_map(|s| &s.s3_slices);
+        if s3_slices().count() > REPORT_S3_SLICES_MAX {
+            let count = s3_slices().count();
+            return Err(format!(
+                "the report has {count} S3 slices; the maximum is {REPORT_S3_SLICES_MAX}"
+            ));
+        }
         let items = c.stores.len().max(c.volumes.len()).max(c.resilvers.len());
-        let unknown = c.stores.iter().map(|s| s.unknown_volumes.len()).max();
+        let unknown = c
+            .stores
+            .iter()
+            .map(|s| s.unknown_volumes.len().max(s.buckets.len()))
+            .max();
         let items = items
             .max(restore_failures().count())
             .max(unknown.unwrap_or(0));
@@ -190,6 +205,8 @@ impl HealthReports {
         let longest = stores
             .chain(volumes)
             .chain(restore_failures)
+            .chain(s3_slices().map(|slice| slice.problem.len()))
+            .chain(c.stores.iter().flat_map(|s| &s.buckets).map(String::len))
             .max()
             .unwrap_or(0);
         if longest > REPORT_TEXT_MAX {
@@ -235,7 +252,7 @@ impl HealthReports {
             contents,
         } = report;
         let mut events = Vec::new();
-        let Some(contents) = contents else {
+        let Some(mut contents) = contents else {
             let Some(last) = self
                 .reports
                 .get_mut(&from)
@@ -251,6 +268,9 @@ impl HealthReports {
             }
             return (true, events);
         };
+        for store in &mut contents.stores {
+            store.s3_slices.sort_unstable_by_key(|slice| slice.nsid); // for a binary search
+        }
         let before = self.reports.remove(&from);
         if let Some(before) = &before {
             if before.liveness != Liveness::Online {

@@ -34,6 +34,7 @@ mod pagination;
 mod periodic_duties;
 mod retained_snapshots;
 mod reverted_stores;
+mod s3_replicas;
 mod store_outages;
 mod store_replacement;
 mod trash_expiry;

@@ -12,14 +12,14 @@ use control_state::desired_state::slices_read;
 use control_state::limits;
 use control_state::query::joining_replicas;
 use control_state::{
-    Backups, Host, HostId, NewVolume, Refusal, RefusalCode, Server, Slice, SliceKey, Store, Volume,
-    VolumeKey,
+    Backups, Host, HostId, NewVolume, Refusal, RefusalCode, Server, Slice, SliceKey, Snapshot,
+    Store, Volume, VolumeKey,
 };
 use shardmap::canary::{Mechanism, enabled};
 use shardmap::generations::SnapshotState;
 use shardmap::level::Level;
 use shardmap::placement::forecast;
-use shardmap::units::{ServerId, StoreId, VolumeId};
+use shardmap::units::{Generation, ServerId, StoreId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 use uuid::Uuid;
 
@@ -35,6 +35,25 @@ pub fn backup_view((bucket, backups): (&String, &Backups)) -> BackupView {
         since_unix_ms: backups.since_unix_ms,
         last_backup: backups.last_backup,
         last_unix_ms: backups.last_unix_ms,
+        idle: backups.idle,
+    }
+}
+
+pub(crate) fn snapshot_view(
+    id: VolumeId,
+    volume: &Volume,
+    (generation, snapshot): (&Generation, &Snapshot),
+) -> SnapshotView {
+    SnapshotView {
+        volume: id,
+        volume_name: volume.name.clone(),
+        name: snapshot.name.clone(),
+        generation: *generation,
+        created_unix_ms: snapshot.created_unix_ms,
+        pending: snapshot.state == SnapshotState::Pending,
+        content: snapshot.content,
+        sector_size: snapshot.sector_size,
+        owner: snapshot.owner.clone(),
     }
 }
 
@@ -64,7 +83,7 @@ impl LeaderView<'_> {
 
     /// Like [`Self::store_liveness`], but a store is online only after its server has listed it. The planner waits
     /// longer for a server that is starting, but health must not count a replica that does not answer.
-    fn replica_liveness(&self, id: StoreId, server: ServerId) -> Liveness {
+    pub(crate) fn replica_liveness(&self, id: StoreId, server: ServerId) -> Liveness {
         let liveness = self.store_liveness(id, server);
         if liveness != Liveness::Online || self.health.reported_store(server, id).is_some() {
             liveness
@@ -208,7 +227,7 @@ impl LeaderView<'_> {
             id,
             name: volume.name.clone(),
             map: match volume.map.desired_replicas {
-                0 => volume.settled_map(),
+                0 if volume.map.s3_stores().next().is_none() => volume.settled_map(),
                 _ => volume.settled_slots(),
             },
             set: volume.set.0,
@@ -264,7 +283,7 @@ impl LeaderView<'_> {
             sector_size: volume.sector_size,
             runs: volume.runs.values().cloned().collect(),
             reverted: volume.reverted,
-            s3_replica: None,
+            s3_replica: self.s3_replica(id, volume),
         }
     }
 
@@ -290,17 +309,7 @@ impl LeaderView<'_> {
             .flat_map(|(id, v)| v.snapshots.iter().map(move |s| (id, v, s)));
         let ours = all.filter(|(_, _, (_, s))| only.is_none_or(|name| s.name == name));
         let ours = ours.filter(|(_, _, (_, s))| !s.aborted);
-        let views = ours.map(|(id, v, (generation, s))| SnapshotView {
-            volume: id,
-            volume_name: v.name.clone(),
-            name: s.name.clone(),
-            generation: *generation,
-            created_unix_ms: s.created_unix_ms,
-            pending: s.state == SnapshotState::Pending,
-            content: s.content,
-            sector_size: s.sector_size,
-            owner: s.owner.clone(),
-        });
+        let views = ours.map(|(id, v, snapshot)| snapshot_view(id, v, snapshot));
         Some((views.collect(), next))
     }
 

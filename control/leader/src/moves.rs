@@ -78,8 +78,10 @@ impl LeaderView<'_> {
         }
         let replaced = self.stores_to_replace();
         let mut volumes = self.state.volumes.values();
+        let can_join =
+            |volume, store| self.is_available(store) && self.check_gateway(volume, store).is_ok();
         self.silent_stores().all(|store| replaced.contains(&store))
-            && !volumes.any(|volume| volume.out_of_sync().any(|store| self.is_available(store)))
+            && !volumes.any(|volume| volume.out_of_sync().any(|store| can_join(volume, store)))
     }
 
     /// Lists the current moves, plus those that would follow from draining `empty`, from a rebalance, or from changing
@@ -137,6 +139,7 @@ impl LeaderView<'_> {
             offline: self.stores_with_liveness_from(Liveness::Offline),
             moved: self.health.moved(),
             too_small: self.health.too_small(self.now),
+            gateways: self.stores_by_bucket(),
             usage: reports.iter().map(|(id, r)| (*id, fill(r))).collect(),
         }
     }
@@ -215,6 +218,9 @@ impl LeaderView<'_> {
             let name = self.state.store_name(to);
             return format!("{name} is full: grow it, or delete snapshots or volumes on it");
         }
+        if let Err(refusal) = self.check_gateway(volume, to) {
+            return refusal.to_string();
+        }
         match self.check_offline_resilver(m.volume) {
             Err(refusal) if volume.attachment.is_none() => {
                 let from = m.from.real_id();
@@ -247,7 +253,14 @@ impl LeaderView<'_> {
         if let Some(silent) = self.waits_for_host(volume) {
             return silent;
         }
-        let reason = if volume.clone_of.is_some() {
+        let is_s3 = m.shard_group.replica_set.is_s3();
+        let reason = if is_s3 && volume.wanted_s3_replica().is_none() {
+            "after the full replicas are in sync"
+        } else if is_s3 {
+            "after others"
+        } else if volume.awaits_s3_replica(m.from) {
+            "after its S3 replica is in sync and has no problem"
+        } else if volume.clone_of.is_some() {
             "after its parent volume"
         } else if self.state.clones_of(m.volume, None).next().is_some() {
             "with its clones"

@@ -71,8 +71,13 @@ impl LeaderView<'_> {
         };
         if here
             .iter()
-            .any(|store| self.state.has_slice(volume, *store))
+            .all(|store| self.check_gateway(volume, *store).is_err())
         {
+            return self.check_gateway(volume, *first);
+        }
+        if here.iter().any(|store| {
+            self.state.has_slice(volume, *store) && self.check_gateway(volume, *store).is_ok()
+        }) {
             return Ok(());
         }
         Err(self.no_slice(volume, *first))
@@ -102,7 +107,7 @@ impl LeaderView<'_> {
         let map = &volume.map;
         let reports = |store: StoreId| volume.isr.contains(&store) && self.is_available(store);
         let has_minimum = |shard| {
-            let replicas = map.replicas_in_distinct_domains(shard, |shard_group| {
+            let replicas = map.usable_replicas(shard, |shard_group| {
                 map.stores_of_group(shard_group).any(reports)
             });
             replicas >= usize::from(volume.min_in_sync.max(1))
@@ -210,9 +215,11 @@ impl LeaderView<'_> {
         reassigned.take(ASSIGNED_PER_ROUND).collect()
     }
 
-    /// Returns the first server that reports and has an in-sync store of the volume.
+    /// Returns the first server that reports and has an in-sync store of the volume. Gateways come last.
     fn next_resilver_server(&self, volume: &Volume) -> Option<ServerId> {
-        let stores = volume.isr.iter();
+        let (gateways, full): (Vec<&StoreId>, Vec<_>) =
+            volume.isr.iter().partition(|s| volume.map.is_s3_store(**s));
+        let stores = full.into_iter().chain(gateways);
         let mut servers = stores.filter_map(|s| Some(self.state.store(*s)?.server));
         servers.find(|s| self.server_liveness(*s) == Liveness::Online)
     }

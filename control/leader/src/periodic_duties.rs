@@ -22,6 +22,7 @@ enum Duty {
     DropRetainedSnapshots,
     EndMaintenanceMode,
     TrackOfflineStores,
+    RecordS3Status,
     TrackMoves,
     AdvanceMoves,
 }
@@ -32,6 +33,7 @@ const ROUND: &[Duty] = &[
     Duty::DropRetainedSnapshots,
     Duty::EndMaintenanceMode,
     Duty::TrackOfflineStores,
+    Duty::RecordS3Status,
     Duty::TrackMoves,
     Duty::AdvanceMoves,
 ];
@@ -159,6 +161,7 @@ impl Leader {
                 self.events.extend(events);
                 Vec::new()
             }
+            Duty::RecordS3Status => self.view(state, now).record_s3_status(),
             Duty::TrackMoves => {
                 crate::moves::track_moves(&mut self.health, state, now);
                 Vec::new()

@@ -1,7 +1,8 @@
 //! Postpones the deletion of a snapshot that a resilver is copying, until the target store has it (rule N10).
 //!
 //! Otherwise the resilver would have to compare everything that it has copied with the next snapshot. With hourly
-//! backups, the resilver of a large volume would never finish. No decision here affects the safety of data.
+//! backups, the resilver of a large volume would never finish. The same applies to the snapshots that an S3 replica
+//! starts from (rule V13). No decision here affects the safety of data.
 //!
 //! The numbered rules are in `docs/internals/replication-snapshots.md`.
 
@@ -55,10 +56,11 @@ impl LeaderView<'_> {
     /// Returns the command that replaces a snapshot's deletion if a resilver needs the snapshot.
     fn deferred_deletion(&self, id: VolumeId, snapshot: Generation) -> Option<Command> {
         let volume = self.state.volumes.get(&id)?;
-        let copying = self.health.resilver_generation(self.now, id)?;
+        let copying = self.health.resilver_generation(self.now, id);
+        let is_copied = copying.is_some_and(|copying| needs(volume, copying, snapshot));
         let is_retained = self.state.level() >= Level(12)
-            && needs(volume, copying, snapshot)
-            && may_retain(volume, &self.full_stores());
+            && (is_copied && is_stale(volume) || self.is_used_by_s3_replica(volume, snapshot))
+            && has_space(volume, &self.full_stores());
         is_retained.then_some(Command::ChangeVolume {
             volume: id,
             change: VolumeChange::DeleteAndRetain(snapshot),
@@ -76,7 +78,9 @@ impl LeaderView<'_> {
                 None => self.health.may_have_unreported_resilvers(self.now),
             };
             let mut clones = self.state.clones_of(*id, Some(*retained));
-            !(is_needed && may_retain(volume, &full)) && clones.next().is_none()
+            let is_needed =
+                is_needed && is_stale(volume) || self.is_used_by_s3_replica(volume, *retained);
+            !(is_needed && has_space(volume, &full)) && clones.next().is_none()
         });
         let unneeded = unneeded.map(|(id, _, retained)| (id, retained));
         unneeded.take(DROPPED_PER_ROUND).collect()
@@ -89,11 +93,18 @@ fn needs(volume: &Volume, copying: Generation, snapshot: Generation) -> bool {
     snapshot == copying || Some(snapshot) == before
 }
 
-/// Returns whether a volume may retain snapshots for a resilver. Nothing is retained on a full store, because the
-/// operator deletes snapshots there to free space.
-fn may_retain(volume: &Volume, full: &BTreeSet<StoreId>) -> bool {
-    let is_full = |(_, store): (u16, StoreId)| full.contains(&store.real_id());
-    volume.out_of_sync().next().is_some() && !volume.map.slots().any(is_full)
+/// Returns whether the volume has a replica to resilver.
+fn is_stale(volume: &Volume) -> bool {
+    volume.out_of_sync().next().is_some()
+}
+
+/// Returns whether a volume may retain snapshots. Nothing is retained on a full store, because the operator deletes
+/// snapshots there to free space. That does not apply to a gateway, which needs the next backup instead.
+fn has_space(volume: &Volume, full: &BTreeSet<StoreId>) -> bool {
+    !volume
+        .map
+        .full_slots()
+        .any(|(_, store)| full.contains(&store.real_id()))
 }
 
 #[cfg(test)]

@@ -3,8 +3,9 @@
 
 use crate::LeaderView;
 use control_api::{Liveness, StoreHealth};
-use control_state::{Phase, Refusal, RefusalCode, Volume};
+use control_state::{Command, Phase, Refusal, RefusalCode, SliceKey, Volume};
 use shardmap::units::StoreId;
+use std::collections::BTreeSet;
 
 impl LeaderView<'_> {
     /// Refuses while the other in-sync replicas of a shard are all on stores that do not answer. Those may be lost for
@@ -18,6 +19,16 @@ impl LeaderView<'_> {
         let Some((volume, store)) = missed.next() else {
             return Ok(());
         };
+        if self.serves(store) {
+            let name = &volume.name;
+            return Err(Refusal::new(
+                RefusalCode::LastReplica,
+                format!(
+                    "{id} was reverted to an old image, and the S3 replica of volume {name}, which has newer data, has a problem"
+                ),
+                format!("see `ubsctl volume explain {name}`; the request is retried automatically"),
+            ));
+        }
         let store = self.state.store_name(store);
         Err(Refusal::new(
             RefusalCode::LastReplica,
@@ -27,6 +38,25 @@ impl LeaderView<'_> {
             ),
             "start the storaged of that store, or reconnect its disk; the request is retried automatically",
         ))
+    }
+
+    /// Returns the command for a store's report of a revert. It names the gateways of the store's volumes that are
+    /// waiting with the same report, so that the full replica survives whichever store is answered first (rule V17).
+    pub(crate) fn report_with_reverted_gateways(&self, store: StoreId) -> Command {
+        let slices = self.state.slices.by_key(SliceKey::Store(store));
+        let gateways =
+            slices.flat_map(|(_, slice)| self.state.volumes[&slice.volume].map.s3_stores());
+        let is_waiting = |gateway: &StoreId| {
+            self.health.waiting_reverted.contains(gateway)
+                && self.health.was_reverted(self.now, *gateway)
+                && !self.serves(*gateway)
+        };
+        let gateways: BTreeSet<StoreId> =
+            gateways.map(StoreId::real_id).filter(is_waiting).collect();
+        match gateways.is_empty() {
+            true => Command::ReportReverted { store },
+            false => Command::ReportRevertedWithGateways { store, gateways },
+        }
     }
 
     /// If no store serves the newer data of some shard, returns a store that should have it.
@@ -39,6 +69,9 @@ impl LeaderView<'_> {
         let map = &volume.map;
         let counts =
             |store| volume.isr.contains(&store) && !volume.reverted_stores.contains(&store);
+        let has_problem = volume.s3_replica.as_ref().is_some_and(|s3| s3.has_problem);
+        let is_readable =
+            |store: &StoreId| self.serves(*store) && !(has_problem && map.is_s3_store(*store));
         if !volume.verified || !volume.aliases_on(id).any(counts) {
             return None; // the store keeps all its data, or is resilvered anyway
         }
@@ -46,7 +79,7 @@ impl LeaderView<'_> {
             .filter(|shard| map.stores_of(*shard).any(|store| store.real_id() == id))
             .find_map(|shard| {
                 let others: Vec<StoreId> = map.stores_of(shard).filter(is_intact).collect();
-                if others.iter().any(|store| self.serves(*store)) {
+                if others.iter().any(is_readable) {
                     return None;
                 }
                 let mut others = others.into_iter();

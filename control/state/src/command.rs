@@ -428,6 +428,12 @@ pub enum Command {
     DeleteSchedule {
         name: String,
     },
+    /// Like [`Self::ReportReverted`], while other stores are waiting to report a revert too. The leader proposes this
+    /// instead, so that a full replica is not discarded in favour of a reverted S3 replica.
+    ReportRevertedWithGateways {
+        store: StoreId,
+        gateways: BTreeSet<StoreId>,
+    },
 }
 
 /// The change that [`Command::ChangeVolume`] makes. Append new variants.
@@ -579,6 +585,20 @@ pub enum VolumeChange {
     },
     /// Record a backup that the S3 replica can read from, because it lists the backups of all older snapshots.
     S3BackedUp { bucket: String, backup: S3Backup },
+    /// Apply [`Self::Replication`] and [`Self::S3Replica`] in one step. The failure domains need to suffice only for
+    /// the result, and no replica is removed between the two changes.
+    ReplicationWithS3 {
+        replicas: u8,
+        domain: Domain,
+        bucket: String,
+    },
+    /// The leader records what the gateways report about the S3 replica, whenever that changes.
+    S3Status {
+        /// Why a gateway cannot use the bucket or a backup, or empty.
+        problem: String,
+        /// The newest backup has all of the volume's data.
+        idle: bool,
+    },
 }
 
 /// The requested replication of a volume: the number of replicas, their failure domain and the stride.
@@ -764,6 +784,8 @@ pub enum VolumeEvent {
     S3ReplicaAdded(String),
     /// The operator has removed the S3 replica in this bucket.
     S3ReplicaRemoved(String),
+    /// A gateway has reported this problem. It is empty when the problem has ended.
+    S3Problem(String),
 }
 
 /// A stage of a rollback.
@@ -796,6 +818,8 @@ pub enum SnapshotEvent {
     RetainedForResilver,
     /// The retained snapshot was dropped, because no resilver needs it any more.
     ReleasedByResilver,
+    /// The snapshot was deleted, and is retained because the S3 replica starts from its backup.
+    RetainedForS3Replica,
 }
 
 impl From<SnapshotReport> for Command {

@@ -13,7 +13,7 @@ use super::model::{
 };
 use super::s3_replica::S3Backup;
 use super::wire;
-use crate::query::joining_replicas;
+use crate::query::{joining_replicas, successor};
 use serde::{Deserialize, Serialize};
 use shardmap::generations::VolumeGenerations;
 use shardmap::level::Level;
@@ -306,6 +306,17 @@ pub fn attachments_of_host(state: &State, host: HostId) -> Vec<DesiredAttachment
         .collect()
 }
 
+/// Returns whether the holder should remove a store from the in-sync set. The removal of a surplus full replica pauses
+/// whenever the S3 replica stops protecting its shards (rule V14).
+fn may_leave_now(volume: &Volume, store: StoreId) -> bool {
+    let is_paused = || {
+        volume.isr.contains(&store)
+            && successor(volume, store).is_none()
+            && volume.awaits_s3_replica(store)
+    };
+    volume.leaving.contains(&store) && !is_paused()
+}
+
 /// Returns the addresses of a volume's slices, in slot order. For a view, these are the slices of the snapshot's
 /// volume.
 pub fn slice_addresses(state: &State, volume: &Volume) -> Vec<SliceAddress> {
@@ -327,7 +338,7 @@ pub fn slice_addresses(state: &State, volume: &Volume) -> Vec<SliceAddress> {
                     state.address_of(store)?
                 },
                 subsystem_nqn: server.subsystem_nqn.clone(),
-                leaving: volume.leaving.contains(&slice.store),
+                leaving: may_leave_now(volume, slice.store),
                 joining: joining.contains(&slice.store),
                 replica_set: volume.map.group_of_slot(slice.position).replica_set,
                 replicas: volume.map.desired_replicas,

@@ -3,6 +3,7 @@
 //! This module is always compiled: a cargo feature would make `cargo test` build every dependent crate a second time.
 
 pub mod requests;
+pub mod s3_replica;
 
 use crate::*;
 use shardmap::level::Level;

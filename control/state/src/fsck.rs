@@ -135,7 +135,8 @@ fn check_slots(state: &State, volume: &Volume, found: &mut Findings) {
     let name = &volume.name;
     let map = &volume.map;
     let mut shards = map.period();
-    found.unless(shards.all(|s| map.stores_of(s).next().is_some()), || {
+    let has_full_replica = |shard| map.stores_of(shard).any(|store| !map.is_s3_store(store));
+    found.unless(shards.all(has_full_replica), || {
         format!("volume {name}: some shard is on none of {:?}", map.stores)
     });
     let mut moving = volume.leaving.union(&volume.joining);
@@ -218,7 +219,37 @@ fn check_volume(state: &State, id: VolumeId, volume: &Volume, found: &mut Findin
     check_snapshots(volume, found);
     check_holder(state, volume, found);
     check_device(state, volume, found);
+    check_s3_replica(state, volume, found);
     check_offline_resilver(state, (id, volume), found);
+}
+
+fn check_s3_replica(state: &State, volume: &Volume, found: &mut Findings) {
+    let name = &volume.name;
+    let has_slices = volume.origin.is_none() && volume.map.s3_stores().next().is_some();
+    let newest = volume.s3_replica.as_ref().and_then(|s3| s3.newest.as_ref());
+    found.unless(!has_slices || newest.is_some(), || {
+        format!("volume {name} has S3 slices, but no backup for them")
+    });
+    let Some(s3) = &volume.s3_replica else {
+        return;
+    };
+    let is_allowed =
+        volume.origin.is_none() && !volume.open_access && volume.instant_restore.is_none();
+    found.unless(is_allowed && state.level() >= Level(13), || {
+        format!("volume {name} has an S3 replica, which it cannot have")
+    });
+    found.unless(!s3.removing || has_slices, || {
+        format!("volume {name}: its S3 replica is being removed, but has no slices")
+    });
+    found.unless(
+        newest.is_none_or(|backup| backup.generation < volume.head),
+        || {
+            format!(
+                "volume {name}: the backup of its S3 replica is not older than its head, {}",
+                volume.head
+            )
+        },
+    );
 }
 
 fn check_device(state: &State, volume: &Volume, found: &mut Findings) {
@@ -301,11 +332,12 @@ fn check_clone(state: &State, clone: &Volume, found: &mut Findings) {
     let beside = |(slot, store, nsid): (u16, StoreId, Nsid)| {
         let shard_group = clone.map.group_of_slot(slot);
         let mut parts = of.slices_by_slot();
-        parts.any(|(of_slot, other, parent)| {
-            other.real_id() == store.real_id()
-                && of.map.group_of_slot(of_slot) == shard_group
-                && parent < nsid
-        })
+        shard_group.replica_set.is_s3()
+            || parts.any(|(of_slot, other, parent)| {
+                other.real_id() == store.real_id()
+                    && of.map.group_of_slot(of_slot) == shard_group
+                    && parent < nsid
+            })
     };
     let is_with_parent = clone.phase == Phase::Deleting || clone.slices_by_slot().all(beside);
     found.unless(is_with_parent && clone.map.shape == of.map.shape, || {

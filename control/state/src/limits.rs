@@ -63,6 +63,14 @@ pub const RETAINED_BACKUPS_MAX: u64 = 10_000;
 pub const RUN_LEASE_MS: u64 = 120_000;
 /// The maximum length of a backup's location, in bytes.
 pub const BACKUP_BYTES_MAX: usize = 512;
+/// The interval of the backup schedule that an S3 replica adds, in seconds.
+pub const S3_BACKUP_EVERY_S: u64 = 300;
+/// The number of backups that this schedule retains.
+pub const S3_BACKUPS_KEPT: u32 = 24;
+/// An S3 slice holds only the writes since the last backup, so its provisioned size is divided by this.
+pub const S3_RESERVATION_DIVISOR: u64 = 10;
+/// The maximum length of the description of an S3 replica's problem, in bytes: a gateway's name and its report.
+pub const S3_PROBLEM_BYTES_MAX: usize = 1024;
 /// Smallest volume: one write-intent region, in bytes.
 pub const VOLUME_BYTES_MIN: u64 = 4 * 1024 * 1024;
 /// Largest volume, in bytes (16 TiB at the default shard; the map allows 16 PiB).

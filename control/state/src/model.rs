@@ -527,6 +527,9 @@ pub struct Backups {
     pub last_backup: u32,
     /// When the snapshot of the latest backup was taken.
     pub last_unix_ms: u64,
+    /// The volume's S3 replica shows that nothing has changed since that backup, so the schedule is on time.
+    #[serde(with = "Since::<13>")]
+    pub idle: bool,
 }
 
 /// An instant restore in progress. The backup's data becomes the volume's first snapshot.
@@ -672,9 +675,10 @@ impl Volume {
     }
 
     /// Returns the alias under which `other`, a clone or the parent, has the same shard group on the same disk as
-    /// `store`.
+    /// `store`. An S3 slice has no such counterpart, because it has neither a parent nor clones.
     pub fn alias_in(&self, store: StoreId, other: &Self) -> Option<StoreId> {
-        let shard_group = self.map.group_of_store(store)?;
+        let shard_group = self.map.group_of_store(store);
+        let shard_group = shard_group.filter(|group| !group.replica_set.is_s3())?;
         let mut there = other.map.stores_of_group(shard_group);
         there.find(|theirs| theirs.real_id() == store.real_id())
     }

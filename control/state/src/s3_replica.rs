@@ -15,6 +15,8 @@ pub struct S3Replica {
     pub newest_unix_ms: u64,
     /// The operator has removed the S3 replica. Its slices stay until the full replicas are in sync.
     pub removing: bool,
+    /// A gateway has reported that it cannot use the bucket or a backup, so the S3 replica may be unreadable.
+    pub has_problem: bool,
 }
 
 /// A backup that lists the backups of all older snapshots of its volume.

@@ -92,6 +92,8 @@ pub struct RunRecord {
     pub machine: String,
     /// Why the last completed run failed; empty if it succeeded.
     pub failure: String,
+    /// See [`Backups::idle`](crate::Backups::idle).
+    pub idle: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Wire)]
@@ -167,8 +169,12 @@ impl RunRecord {
     }
 
     /// Returns the time since the last successful run, or since `since_unix_ms` if that is later. A time that is more
-    /// than one period in the future was recorded while the clock was wrong, and is ignored.
+    /// than one period in the future was recorded while the clock was wrong, and is ignored. The age is zero
+    /// while the volume is idle.
     pub fn age_ms(&self, now_unix_ms: u64, timing: Timing) -> u64 {
+        if self.idle {
+            return 0;
+        }
         let latest = now_unix_ms.saturating_add(timing.period_s() * 1000);
         let times = [self.succeeded_unix_ms, self.since_unix_ms].into_iter();
         now_unix_ms.saturating_sub(times.filter(|at| *at <= latest).max().unwrap_or_default())

@@ -603,8 +603,17 @@ proptest! {
     #[test]
     fn any_history_keeps_the_state_sound(
         history in proptest::collection::vec((any_command(), any::<bool>(), any::<bool>()), 1..150),
+        has_s3_replica: bool,
     ) {
         let mut it = TestCluster::with_servers(3);
+        if has_s3_replica {
+            // Random commands would rarely get as far as an S3 slice that is in sync.
+            let id = VolumeId([0; 16]);
+            it.run(Command::CreateVolume(NewVolume { id, ..fixtures::s3_replica::new_volume() }));
+            it.confirm_all();
+            it.back_up(id);
+            it.settle(&placement::moves::PlanInput::default());
+        }
         for (command, confirm, repeat) in history {
             let before = it.state.clone();
             let reply = it.run(command.clone());
@@ -613,7 +622,8 @@ proptest! {
                 prop_assert!(after.epoch >= volume.epoch && after.seq >= volume.seq);
                 let changed_hands = after.attachment.map(|a| a.host) != volume.attachment.map(|a| a.host);
                 let resilver_epoch = after.offline_resilver.is_some();
-                prop_assert!(!resilver_epoch || after.attachment.is_none() && after.desired.is_none());
+                let may_resilver = after.desired.is_none() || after.rollback.is_some(); // the host waits for it
+                prop_assert!(!resilver_epoch || after.attachment.is_none() && may_resilver);
                 let freed = after.attachment.is_none() || volume.attachment.is_none();
                 prop_assert!(!changed_hands || freed, "taken from a holder in one step");
                 let device = |v: &Volume| (v.via, v.sector_size);

@@ -175,6 +175,7 @@ mod test {
             since_unix_ms: 1000,
             last_backup: 0,
             last_unix_ms: 0,
+            idle: false,
         };
         let mut registry = Registry::with_prefix("ubs_metad");
         add_backups(&mut registry, &[("data".into(), backups)], 8_201_000);

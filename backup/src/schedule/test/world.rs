@@ -202,6 +202,7 @@ impl World {
                     since_unix_ms: b.since_unix_ms,
                     last_backup: b.last_backup,
                     last_unix_ms: b.last_unix_ms,
+                    idle: b.idle,
                 })
                 .collect(),
             head: v.head,

@@ -66,7 +66,7 @@ impl Filler {
                     if let TypeVariant::Struct(_) = item.which() {
                         self.fill(list.reborrow().get(i).unwrap().downcast(), way);
                     } else {
-                        let text = self.text("");
+                        let text = format!("{}-{i}", self.text("")); // distinct, because some lists are sets
                         let value = value(item, way, (i + 1, &text));
                         list.set(i, value).unwrap();
                     }

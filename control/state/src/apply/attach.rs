@@ -266,6 +266,7 @@ impl Step<'_> {
             joined,
         });
         self.finish_growth(id);
+        self.review_paused_removals(id);
         Ok(Reply::IsrSet(seq))
     }
 }

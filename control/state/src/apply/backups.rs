@@ -7,6 +7,7 @@ use super::super::refusal::{Refusal, RefusalCode};
 use super::super::schedule::unnamed_schedule;
 use super::Step;
 use super::change_volume::check_time;
+use super::s3_replica::check_may_unschedule;
 use crate::wording::text;
 use shardmap::units::VolumeId;
 
@@ -27,6 +28,9 @@ impl Step<'_> {
         }
         let now = self.at_unix_ms;
         self.may_have_backups(id, &bucket)?;
+        if every_s == 0 {
+            check_may_unschedule(self.state, id, &bucket)?;
+        }
         let volume = self.volume(id)?;
         if every_s == 0 {
             volume.runs.remove(&unnamed_schedule(&bucket));
@@ -63,7 +67,7 @@ impl Step<'_> {
         Ok(Reply::Done)
     }
 
-    fn may_have_backups(&mut self, id: VolumeId, bucket: &str) -> Result<(), Refusal> {
+    pub(super) fn may_have_backups(&mut self, id: VolumeId, bucket: &str) -> Result<(), Refusal> {
         super::check_name("bucket", bucket)?;
         let volume = self.volume(id)?;
         let name = &volume.name;
@@ -134,6 +138,7 @@ mod test {
             since_unix_ms: 1,
             last_backup: 4,
             last_unix_ms: 900,
+            idle: false,
         };
         assert_eq!(it.state.volumes[&VOL].backups["site"], known);
         it.run(schedule("site", 0));

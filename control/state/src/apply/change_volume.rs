@@ -15,6 +15,7 @@ use super::Step;
 use super::checks::check_free_name;
 use super::clone::{Deletion, check_parent_not_in_trash};
 use super::cluster::check_labels_of;
+use super::s3_replica::check_labels_keep_schedule;
 use super::snapshot_owner::has_needed_snapshots;
 use super::volume::check_min_in_sync;
 use crate::query::not_ready;
@@ -100,6 +101,20 @@ impl Step<'_> {
             } => self.recreate_replica(id, generation, epoch, store),
             V::S3Replica { bucket } => self.set_s3_replica(id, bucket),
             V::S3BackedUp { bucket, backup } => self.s3_backed_up(id, &bucket, backup),
+            V::ReplicationWithS3 {
+                replicas,
+                domain,
+                bucket,
+            } => {
+                let replication = Replication {
+                    replicas,
+                    volume: id,
+                    domain,
+                    stride: 0,
+                };
+                self.set_replication_with_s3(replication, bucket)
+            }
+            V::S3Status { problem, idle } => self.set_s3_status(id, problem, idle),
         }
     }
 
@@ -146,7 +161,8 @@ impl Step<'_> {
         labels.retain(|_, value| !value.is_empty());
         check_labels_of(&format!("volume {}", volume.name), &labels)?;
         if labels != volume.labels {
-            volume.labels = labels;
+            check_labels_keep_schedule(self.state, id, &labels)?;
+            self.volume(id)?.labels = labels;
             self.apply_schedules(id, false);
             self.emit(Change::VolumeChanged(id, VolumeEvent::Labelled));
         }
@@ -206,6 +222,7 @@ impl Step<'_> {
         let volume = self.volume(id)?;
         (volume.name, volume.trash, volume.retired) = (name, None, false);
         self.apply_schedules(id, true);
+        self.ensure_s3_schedule(id);
         self.emit(Change::VolumeChanged(id, VolumeEvent::Restored));
         Ok(Reply::Done)
     }
@@ -312,6 +329,8 @@ fn used_by(command: &Command) -> Vec<VolumeId> {
             | VolumeChange::Label(_)
             | VolumeChange::MinInSync(_)
             | VolumeChange::Replication { .. }
+            | VolumeChange::ReplicationWithS3 { .. }
+            | VolumeChange::S3Replica { .. }
             | VolumeChange::AttachVia { .. }
             | VolumeChange::SectorSize(_)
             | VolumeChange::OwnedSnapshot { .. }

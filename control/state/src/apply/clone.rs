@@ -43,6 +43,7 @@ impl Step<'_> {
         check_not_leaving(of, &map)?;
         let isr = in_sync_for_clone(of, &map, avoid)?;
         let content = of.snapshots[&origin.generation].content;
+        let bucket = of.wanted_s3_replica().map(|s3| s3.bucket.clone());
         for (slot, store) in map.slots() {
             self.check_overcommit(
                 store,
@@ -97,6 +98,7 @@ impl Step<'_> {
         self.wake_stores(id);
         self.update_stride_set(id);
         self.emit(Change::CloneCreated(id));
+        self.apply_s3_replica(id, bucket.unwrap_or_default());
         Ok(Reply::Volume(id))
     }
 
@@ -123,16 +125,21 @@ impl Step<'_> {
         if of.is_some_and(|of| of.phase == Phase::Deleting) {
             self.wake_stores(origin.volume);
         }
-        self.release_snapshot(origin, SnapshotEvent::Released);
+        let of = self.state.volumes.get(&origin.volume);
+        if of.is_none_or(|of| of.s3_base() != Some(origin.generation)) {
+            self.release_snapshot(origin, SnapshotEvent::Released);
+        }
     }
 }
 
 /// Returns the volume map of a new clone: the parent's stores, without those that are receiving missing replicas. Such
-/// replicas may never complete, so the clone gets its own after the parent does.
+/// replicas may never complete, so the clone gets its own after the parent does. Its S3 slices are placed once it
+/// has a backup of its own.
 fn map_for_clone(of: &Volume) -> VolumeMap {
     let mut map = of.settled_slots();
-    let coming = of.joining.iter().filter_map(|store| of.map.slot_of(*store));
-    coming.for_each(|slot| map.free_slot(slot));
+    let left_out = of.joining.iter().copied().chain(of.map.s3_stores());
+    let left_out = left_out.filter_map(|store| of.map.slot_of(store));
+    left_out.for_each(|slot| map.free_slot(slot));
     map.trim();
     map
 }
@@ -181,6 +188,19 @@ fn in_sync_for_clone(
     }
     if shard_without(map, &members).is_none() {
         return Ok(members);
+    }
+    if of.map.s3_stores().any(|store| of.isr.contains(&store)) {
+        return Err(Refusal::new(
+            RefusalCode::NotReady,
+            format!(
+                "some data of volume {} has no full replica in sync, and a clone needs one",
+                of.name
+            ),
+            format!(
+                "try again when it is in sync (`ubsctl volume explain {}`)",
+                of.name
+            ),
+        ));
     }
     Err(Refusal::new(
         RefusalCode::NotReady,

@@ -247,6 +247,19 @@ fn s3_replica(bucket: &str, is_wanted: bool) -> (&'static str, String) {
     (kind, format!("{what} S3 replica in bucket {bucket}"))
 }
 
+fn s3_problem(problem: &str) -> (&'static str, String) {
+    match problem {
+        "" => (
+            "S3ReplicaRecovered",
+            "no longer has a problem with its S3 replica".into(),
+        ),
+        _ => (
+            "S3ReplicaProblem",
+            format!("has a problem with its S3 replica: {problem}"),
+        ),
+    }
+}
+
 fn min_in_sync(count: u8) -> (&'static str, String) {
     let what = text!(
         "now blocks IO when it has fewer than {count} in-sync replicas",
@@ -311,6 +324,7 @@ fn changed(state: &State, id: VolumeId, volume_event: &VolumeEvent) -> Descripti
         VolumeEvent::MinInSync(count) => min_in_sync(*count),
         VolumeEvent::S3ReplicaAdded(bucket) => s3_replica(bucket, true),
         VolumeEvent::S3ReplicaRemoved(bucket) => s3_replica(bucket, false),
+        VolumeEvent::S3Problem(problem) => s3_problem(problem),
     };
     volume(state, id, kind, &what)
 }
@@ -392,6 +406,10 @@ fn snapshot(state: &State, id: VolumeId, name: &str, stage: SnapshotEvent) -> De
         SnapshotEvent::RetainedForResilver => (
             "SnapshotKept",
             text!("is deleted; its space is freed when a running resilver has copied it"),
+        ),
+        SnapshotEvent::RetainedForS3Replica => (
+            "SnapshotKept",
+            "is deleted; its space is freed when the S3 replica has a newer backup",
         ),
         SnapshotEvent::ReleasedByResilver => (
             "SnapshotReleased",

@@ -14,6 +14,7 @@ use super::super::model::{Content, InstantRestore, Slice, Snapshot, Volume};
 use super::super::refusal::{Refusal, RefusalCode};
 use super::super::schedule::SnapshotOwner;
 use super::Step;
+use super::s3_replica::still_restoring;
 use crate::wording::text;
 use shardmap::generations::{FIRST_GENERATION, SnapshotState};
 use shardmap::level::Level;
@@ -45,6 +46,9 @@ impl Step<'_> {
                 ),
                 text!("restore it without open access, and attach it with clientd"),
             ));
+        }
+        if !new.s3_replica.is_empty() {
+            return Err(still_restoring(&new.name));
         }
         self.check_snapshot(NAME, 1)?;
         let id = new.id;

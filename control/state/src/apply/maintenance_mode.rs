@@ -119,15 +119,17 @@ fn fewest_replicas_left(
             .slices_by_slot()
             .any(|(_, s, nsid)| s == store && unreadable.contains(&nsid))
     };
+    let has_problem = volume.s3_replica.as_ref().is_some_and(|s3| s3.has_problem);
     let is_left = |store: StoreId| {
         let in_sync = volume.isr.contains(&store) && !volume.reverted_stores.contains(&store);
         in_sync
             && !is_unreadable(store)
+            && !(has_problem && map.is_s3_store(store))
             && server_of(state, store).is_some_and(|server| !gone.contains(&server))
     };
     let is_there = |shard_group| map.stores_of_group(shard_group).any(is_left);
     let shards = map.existing_period();
-    let left = shards.map(|shard| map.replicas_in_distinct_domains(shard, is_there));
+    let left = shards.map(|shard| map.usable_replicas(shard, is_there));
     left.min().unwrap_or_default()
 }
 

@@ -299,7 +299,10 @@ impl Step<'_> {
             } => self.verify_membership(volume, epoch, seq, found, isr),
             Command::SetLevel { level, without, .. } => self.set_level(level, without),
             Command::RecordOpenId { store, open_id } => self.record_open_id(store, open_id),
-            Command::ReportReverted { store } => self.report_reverted(store),
+            Command::ReportReverted { store } => self.report_reverted(store, &BTreeSet::new()),
+            Command::ReportRevertedWithGateways { store, gateways } => {
+                self.report_reverted(store, &gateways)
+            }
             Command::DeclareStoreLost { store } => self.declare_store_lost(store),
             Command::ChangeVolume { volume, change } => self.change_volume(volume, change),
             Command::SetMember {

@@ -23,6 +23,7 @@ use super::super::indexes::VolumeKey;
 use super::super::model::{Domain, Phase, SetId, StrideSet};
 use super::super::refusal::{Refusal, RefusalCode};
 use super::Step;
+use super::s3_replica::check_not_needed_for_s3;
 use crate::placement::replication;
 use crate::query::{
     check_no_clones_on, clones_joining, has_clones_on, is_replaced, is_rotation,
@@ -71,7 +72,13 @@ impl Step<'_> {
                 ));
             }
             let gone: Vec<StoreId> = successor.into_iter().chain([from]).collect();
-            may_take(self.state, volume, shard_group, &gone, to)?;
+            may_take(
+                self.state,
+                volume,
+                shard_group,
+                &volume.yielding_to(shard_group, &gone),
+                to,
+            )?;
             let goes = successor.and_then(|successor| {
                 let clones = clones_joining(self.state, id, successor)?;
                 Some((successor, clones))
@@ -96,6 +103,11 @@ impl Step<'_> {
     /// Sets the requested number of replicas, failure domain and stride.
     pub(super) fn set_replication(&mut self, replication: Replication) -> Result<Reply, Refusal> {
         replication::check(self.state, &replication)?;
+        self.apply_replication(replication)
+    }
+
+    /// Records a request that has passed [`replication::check`], unless it conflicts with the volume's `min_in_sync`.
+    pub(super) fn apply_replication(&mut self, replication: Replication) -> Result<Reply, Refusal> {
         let (id, replicas, domain) = (
             replication.volume,
             replication.replicas,
@@ -176,7 +188,14 @@ impl Step<'_> {
         shard_group: ShardGroup,
         to: StoreId,
     ) -> Result<Reply, Refusal> {
-        may_take(self.state, &self.state.volumes[&id], shard_group, &[], to)?;
+        let volume = &self.state.volumes[&id];
+        may_take(
+            self.state,
+            volume,
+            shard_group,
+            &volume.yielding_to(shard_group, &[]),
+            to,
+        )?;
         let slot = self.slot_for(id, shard_group, to)?;
         let to = self.assign_slot(id, slot, shard_group, to);
         self.volume(id)?.joining.insert(to);
@@ -199,6 +218,7 @@ impl Step<'_> {
         }
         let replicas = volume.map.replicas();
         if !volume.joining.contains(&store) && !volume.can_spare(store) {
+            check_not_needed_for_s3(self.state, volume, store)?;
             return Err(Refusal::new(
                 RefusalCode::LastReplica,
                 format!(

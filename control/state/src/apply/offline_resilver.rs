@@ -42,6 +42,7 @@ impl Step<'_> {
             self.reset_via(id);
             self.end_retired(id);
             self.end_moves(id);
+            self.end_s3_removal(id);
             self.review(id);
         }
     }

@@ -11,7 +11,7 @@ use super::super::refusal::{Refusal, RefusalCode};
 use super::Step;
 use super::view::check_no_views;
 use crate::placement::replication::family;
-use crate::query::{movable, next_free_slot, no_free_slot, shard_without};
+use crate::query::{may_add_s3_slice, movable, next_free_slot, no_free_slot, shard_without};
 use shardmap::map::ShardGroup;
 use shardmap::units::{Epoch, Generation, StoreId, VolumeId};
 
@@ -39,7 +39,11 @@ impl Step<'_> {
             return Ok(Reply::Done); // deleting the snapshot is enough (rule T8)
         }
         let mut replicas = Vec::new();
-        for member in family(state, id) {
+        let members = match shard_group.replica_set.is_s3() {
+            true => may_add_s3_slice(volume).map(|()| vec![id])?, // no clone reads from an S3 slice
+            false => family(state, id),
+        };
+        for member in members {
             let of = &state.volumes[&member];
             let here = of
                 .map

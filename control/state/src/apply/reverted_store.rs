@@ -31,8 +31,13 @@ impl Step<'_> {
     }
 
     /// Decides which slices a reverted store keeps. Most are discarded and resilvered, because other stores have newer
-    /// data. If all replicas were reverted, the store that reports last has the only copy and keeps it.
-    pub(super) fn report_reverted(&mut self, id: StoreId) -> Result<Reply, Refusal> {
+    /// data. If all replicas were reverted, the store that reports last has the only copy and keeps it. The S3 slices
+    /// on `gateways` were reverted too, and never take precedence over a full replica (rule V17).
+    pub(super) fn report_reverted(
+        &mut self,
+        id: StoreId,
+        gateways: &BTreeSet<StoreId>,
+    ) -> Result<Reply, Refusal> {
         if !self.state.stores.contains_key(&id) {
             return Err(Refusal::not_found("store", id));
         }
@@ -42,14 +47,23 @@ impl Step<'_> {
         let (mut kept, mut lost) = (BTreeSet::new(), BTreeSet::new());
         for volume in volumes {
             let goes = self.state.volumes[&volume].phase == Phase::Deleting;
-            let stays = !goes && self.is_last_copy(id, volume)?;
+            let stays = !goes && self.is_last_copy(id, volume, gateways)?;
             let into = if stays { &mut kept } else { &mut lost };
             into.insert(volume);
         }
         for clone in &kept {
             self.check_clone_can_stay(id, *clone, &lost)?;
         }
-        kept.iter().for_each(|volume| self.note_reverted(*volume));
+        for volume in &kept {
+            self.note_reverted(*volume);
+            let of = self.state.volumes.get_mut(volume).expect("it has slices");
+            let superseded = superseded_s3_slices(of, id, gateways);
+            of.reverted_stores.extend(&superseded);
+            for store in superseded {
+                self.touch(*volume);
+                self.emit(Change::SliceBlank(*volume, store.real_id()));
+            }
+        }
         for volume in lost {
             self.touch(volume);
             let of = self.state.volumes.get_mut(&volume).expect("it has slices");
@@ -108,6 +122,7 @@ impl Step<'_> {
                 );
             }
         }
+        self.discard_stale_s3_slices(id);
         Ok(Reply::Done)
     }
 
@@ -121,7 +136,12 @@ impl Step<'_> {
     /// Returns whether the store has the last in-sync replica of the volume that is not known to be reverted, and
     /// refuses if that is true for only some shards. Always true for an unverified volume, because only the stamps show
     /// its in-sync set.
-    fn is_last_copy(&self, id: StoreId, volume: VolumeId) -> Result<bool, Refusal> {
+    fn is_last_copy(
+        &self,
+        id: StoreId,
+        volume: VolumeId,
+        gateways: &BTreeSet<StoreId>,
+    ) -> Result<bool, Refusal> {
         let volume = &self.state.volumes[&volume];
         if !volume.verified {
             return Ok(true);
@@ -131,7 +151,7 @@ impl Step<'_> {
         if sound.is_disjoint(&parts) {
             return Ok(false);
         }
-        sound = &sound - &parts;
+        sound = &(&sound - &parts) - &superseded_s3_slices(volume, id, gateways);
         let map = &volume.map;
         let here = map
             .existing_period()
@@ -163,7 +183,13 @@ impl Step<'_> {
         lost: &BTreeSet<VolumeId>,
     ) -> Result<(), Refusal> {
         let volume = &self.state.volumes[&clone];
-        let Some(of) = volume.clone_of.filter(|of| lost.contains(&of.volume)) else {
+        let has_parent = volume
+            .aliases_on(id)
+            .any(|store| !volume.map.is_s3_store(store));
+        let Some(of) = volume
+            .clone_of
+            .filter(|of| has_parent && lost.contains(&of.volume))
+        else {
             return Ok(());
         };
         Err(Refusal::new(
@@ -178,6 +204,28 @@ impl Step<'_> {
             "bring back another store of the clone, or delete the clone",
         ))
     }
+}
+
+/// Returns the in-sync S3 slices on the reverted `gateways` whose shards all have an in-sync full replica on the store
+/// `id`. A reverted S3 slice may not exist in the old image, or may need a backup that was pruned since.
+fn superseded_s3_slices(
+    volume: &Volume,
+    id: StoreId,
+    gateways: &BTreeSet<StoreId>,
+) -> BTreeSet<StoreId> {
+    let (map, sound) = (&volume.map, &volume.isr - &volume.reverted_stores);
+    let is_full_here =
+        |store: StoreId| store.real_id() == id && sound.contains(&store) && !map.is_s3_store(store);
+    let is_superseded = |s3: &StoreId| {
+        let mut shards = map
+            .period()
+            .filter(|shard| map.stores_of(*shard).any(|store| store == *s3));
+        shards.all(|shard| map.stores_of(shard).any(is_full_here))
+    };
+    let reverted = map
+        .s3_stores()
+        .filter(|s3| volume.verified && sound.contains(s3) && gateways.contains(&s3.real_id()));
+    reverted.filter(is_superseded).collect()
 }
 
 fn check_no_clones(state: &State, id: VolumeId, generation: Generation) -> Result<(), Refusal> {

@@ -1,10 +1,33 @@
-//! Adds and removes a volume's S3 replica, and records the backups that it reads from.
+//! Adds and removes a volume's S3 replica, and records its backups and its status. The move planner places its slices.
+//!
+//! ```text
+//! S3Replica(bucket):  the volume gets the record, and a backup schedule
+//! S3BackedUp:         there is a backup to start from ──► the slices are added like any missing replica
+//! S3Replica(""):      removing ──► the slices leave once the full replicas are in sync ──► the record is deleted
+//! ```
+//!
+//! The numbered rules are in `docs/internals/replication-moves.md`.
 
-use super::super::command::{Change, Reply, VolumeEvent};
-use super::super::refusal::Refusal;
+mod checks;
+mod schedule;
+
+pub(super) use checks::{check_new_volume, check_not_needed_for_s3, still_restoring};
+pub(super) use schedule::{
+    check_labels_keep_schedule, check_may_replace_schedule, check_may_unschedule,
+};
+
+use super::super::command::{Change, Replication, Reply, VolumeEvent};
+use super::super::limits;
+use super::super::model::Phase;
+use super::super::refusal::{Refusal, RefusalCode};
 use super::super::s3_replica::{S3Backup, S3Replica};
 use super::Step;
-use shardmap::units::VolumeId;
+use super::snapshot::not_verified;
+use crate::placement::replication::{check_with_s3, s3_replica::check_layout};
+use crate::query::shard_without;
+use shardmap::generations::SnapshotState;
+use shardmap::units::{StoreId, VolumeId};
+use std::collections::BTreeSet;
 
 impl Step<'_> {
     pub(super) fn set_s3_replica(
@@ -12,38 +35,190 @@ impl Step<'_> {
         id: VolumeId,
         bucket: String,
     ) -> Result<Reply, Refusal> {
-        let volume = self.volume(id)?;
-        let event = if bucket.is_empty() {
-            volume
-                .s3_replica
-                .take()
-                .map(|old| VolumeEvent::S3ReplicaRemoved(old.bucket))
-        } else {
-            volume.s3_replica = Some(S3Replica {
-                bucket: bucket.clone(),
-                ..S3Replica::default()
-            });
-            Some(VolumeEvent::S3ReplicaAdded(bucket))
-        };
-        self.changes
-            .extend(event.map(|event| Change::VolumeChanged(id, event)));
+        if self.check_s3_change(id, &bucket)? && !bucket.is_empty() {
+            let volume = &self.state.volumes[&id];
+            let domain = self.state.domain_of(volume);
+            let domain = domain.ok_or_else(|| Refusal::not_found("set", volume.set))?;
+            check_layout(self.state, volume, volume.map.replicas(), domain)?;
+        }
+        self.apply_s3_replica(id, bucket);
         Ok(Reply::Done)
     }
 
+    pub(super) fn set_replication_with_s3(
+        &mut self,
+        replication: Replication,
+        bucket: String,
+    ) -> Result<Reply, Refusal> {
+        let id = replication.volume;
+        self.check_s3_change(id, &bucket)?;
+        check_with_s3(self.state, &replication, !bucket.is_empty())?;
+        self.apply_replication(replication)?;
+        self.apply_s3_replica(id, bucket);
+        Ok(Reply::Done)
+    }
+
+    /// Checks a request for an S3 replica in `bucket`, or for none. Returns false if the volume is already as requested.
+    fn check_s3_change(&mut self, id: VolumeId, bucket: &str) -> Result<bool, Refusal> {
+        let volume = self.volume(id)?;
+        if volume.wanted_s3_replica().map_or("", |s3| &s3.bucket) == bucket {
+            return Ok(false);
+        }
+        checks::check_volume(self.state, &self.state.volumes[&id], bucket)?;
+        if !bucket.is_empty() {
+            self.may_have_backups(id, bucket)?;
+        }
+        Ok(true)
+    }
+
+    /// Records a checked request for an S3 replica in `bucket`, or for none if it is empty.
+    pub(super) fn apply_s3_replica(&mut self, id: VolumeId, bucket: String) {
+        let volume = self.state.volumes.get_mut(&id).expect("checked before");
+        let event = match &mut volume.s3_replica {
+            None if bucket.is_empty() => return,
+            Some(s3) if s3.removing == bucket.is_empty() => return,
+            Some(s3) if bucket.is_empty() => {
+                s3.removing = true;
+                VolumeEvent::S3ReplicaRemoved(s3.bucket.clone())
+            }
+            record => {
+                let s3 = record.get_or_insert_with(S3Replica::default);
+                (s3.bucket, s3.removing) = (bucket.clone(), false);
+                VolumeEvent::S3ReplicaAdded(bucket)
+            }
+        };
+        self.emit(Change::VolumeChanged(id, event));
+        self.set_idle(id, false);
+        self.ensure_s3_schedule(id);
+        self.wake_holders(id); // the removal of a full replica may pause or resume
+        self.touch(id);
+    }
+
+    /// Deletes the record of a removed S3 replica once it has no slices.
+    pub(super) fn end_s3_removal(&mut self, id: VolumeId) {
+        let has_ended = self.state.volumes.get(&id).is_some_and(|volume| {
+            volume.s3_replica.as_ref().is_some_and(|s3| s3.removing)
+                && volume.map.s3_stores().next().is_none()
+        });
+        if has_ended {
+            self.state
+                .volumes
+                .get_mut(&id)
+                .expect("just read")
+                .s3_replica = None;
+        }
+    }
+
+    /// Records the backup that the slices should offload to. Ignores a late report of an older backup, and a report for
+    /// an S3 replica that was removed meanwhile. Another backup of the same snapshot replaces a damaged one.
     pub(super) fn s3_backed_up(
         &mut self,
         id: VolumeId,
         bucket: &str,
         backup: S3Backup,
     ) -> Result<Reply, Refusal> {
-        if let Some(s3_replica) = self
-            .volume(id)?
-            .s3_replica
-            .as_mut()
-            .filter(|s| s.bucket == bucket)
-        {
-            s3_replica.newest = Some(backup);
+        checks::check_length(
+            "backup location",
+            &backup.address,
+            1,
+            limits::BACKUP_BYTES_MAX,
+        )?;
+        let volume = self.state.volumes.get(&id);
+        let volume = volume.ok_or_else(|| Refusal::not_found("volume", id))?;
+        let is_new = |s3: &S3Replica| {
+            let is_older =
+                |newest: &S3Backup| *newest != backup && newest.generation <= backup.generation;
+            s3.bucket == bucket && s3.newest.as_ref().is_none_or(is_older)
+        };
+        if !volume.s3_replica.as_ref().is_some_and(is_new) {
+            return Ok(Reply::Done);
         }
+        if !volume.verified {
+            return Err(not_verified(self.state, volume));
+        }
+        let generation = backup.generation;
+        let snapshot = volume
+            .snapshots
+            .get(&generation)
+            .or_else(|| volume.retained.get(&generation));
+        let Some(snapshot) = snapshot.filter(|s| s.state == SnapshotState::Complete) else {
+            return Err(Refusal::new(
+                RefusalCode::NotFound,
+                format!(
+                    "{generation} of volume {} is not a complete snapshot",
+                    volume.name
+                ),
+                "create another backup, and keep its snapshot until it has finished",
+            ));
+        };
+        let created_unix_ms = snapshot.created_unix_ms;
+        let s3 = self.volume(id)?.s3_replica.as_mut().expect("just read");
+        (s3.newest, s3.newest_unix_ms) = (Some(backup), created_unix_ms);
+        self.wake_stores(id);
+        self.retry_offline_resilver(id); // the gateway may have space now
         Ok(Reply::Done)
     }
+
+    pub(super) fn set_s3_status(
+        &mut self,
+        id: VolumeId,
+        problem: String,
+        idle: bool,
+    ) -> Result<Reply, Refusal> {
+        checks::check_length(
+            "description of the problem",
+            &problem,
+            0,
+            limits::S3_PROBLEM_BYTES_MAX,
+        )?;
+        let Some(s3) = &mut self.volume(id)?.s3_replica else {
+            return Ok(Reply::Done);
+        };
+        let idle = idle && !s3.removing;
+        if s3.has_problem == problem.is_empty() {
+            s3.has_problem = !problem.is_empty();
+            self.emit(Change::VolumeChanged(id, VolumeEvent::S3Problem(problem)));
+            self.review_paused_removals(id);
+            self.retry_offline_resilver(id);
+        }
+        self.set_idle(id, idle);
+        Ok(Reply::Done)
+    }
+
+    /// Tells the holder about the leaving full replicas again, after a change that may pause or resume their removal.
+    pub(super) fn review_paused_removals(&mut self, id: VolumeId) {
+        let volume = &self.state.volumes[&id];
+        if volume.s3_replica.is_some() && !volume.leaving.is_empty() {
+            self.wake_holders(id);
+        }
+    }
+
+    /// Removes the S3 slices that are not in sync, after the operator has accepted a reverted full replica. They may
+    /// have offloaded to a backup of the history that was lost, which no resilver would undo (rule V17).
+    pub(super) fn discard_stale_s3_slices(&mut self, id: VolumeId) {
+        let volume = &self.state.volumes[&id];
+        let sound = &volume.isr - &volume.reverted_stores;
+        let stale: BTreeSet<StoreId> = volume
+            .map
+            .s3_stores()
+            .filter(|store| !sound.contains(store))
+            .collect();
+        if stale.is_empty()
+            || volume.phase == Phase::Deleting
+            || shard_without(&volume.map, &sound).is_some()
+        {
+            return;
+        }
+        self.state
+            .volumes
+            .get_mut(&id)
+            .expect("just read")
+            .leaving
+            .extend(stale);
+        self.wake_holders(id);
+        self.retry_offline_resilver(id);
+    }
 }
+
+#[cfg(test)]
+mod test;

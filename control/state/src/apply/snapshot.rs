@@ -14,6 +14,7 @@ use super::super::command::{Change, Reply, SnapshotEvent};
 use super::super::limits;
 use super::super::model::{Origin, Phase, Snapshot, State, Volume};
 use super::super::refusal::{Refusal, RefusalCode};
+use super::super::s3_replica::S3Replica;
 use super::super::schedule::SnapshotOwner;
 use super::instant_restore::check_not_restoring;
 use super::rollback::check_not_in_rollback;
@@ -127,7 +128,8 @@ impl Step<'_> {
         Ok(Reply::Done)
     }
 
-    /// Deletes a snapshot. If it has clones, or `is_copied` says that a resilver is copying it, its data is retained.
+    /// Deletes a snapshot. Its data is retained if it has clones, if the S3 replica starts from it, or if `is_copied`
+    /// says that a resilver is copying it.
     pub(super) fn delete_snapshot(
         &mut self,
         id: VolumeId,
@@ -159,11 +161,15 @@ impl Step<'_> {
         check_no_views(self.state, id, Some(generation))?;
         let has_clones = self.state.clones_of(id, Some(generation)).next().is_some();
         let volume = self.volume(id)?;
+        let is_s3_base = volume.s3_base() == Some(generation);
         let deleted = volume.snapshots.remove(&generation).expect("just read");
-        if has_clones || is_copied {
+        if has_clones || is_copied || is_s3_base {
+            let is_s3_backup = |s3: &S3Replica| matches!(&deleted.owner, SnapshotOwner::Backup(b) if *b == s3.bucket);
+            let is_for_s3 = is_s3_base || volume.s3_replica.as_ref().is_some_and(is_s3_backup);
             volume.retained.insert(generation, deleted);
             let stage = match has_clones {
                 true => SnapshotEvent::RetainedForClones,
+                false if is_for_s3 => SnapshotEvent::RetainedForS3Replica,
                 false => SnapshotEvent::RetainedForResilver,
             };
             self.emit(Change::Snapshot(id, name, stage));

@@ -96,7 +96,8 @@ pub(super) fn has_needed_snapshots(state: &State, id: VolumeId) -> bool {
         })
     };
     let mut snapshots = volume.snapshots.iter();
-    !volume.retained.is_empty()
+    let is_needed = |g: &Generation| volume.s3_base() != Some(*g) || is_shown(*g);
+    volume.retained.keys().any(is_needed)
         || snapshots.any(|(g, s)| s.owner == SnapshotOwner::User || is_shown(*g))
 }
 

@@ -12,7 +12,8 @@ use super::checks::check_new_name;
 use super::clone::{Deletion, check_has_no_clones};
 use super::device::check_sector_size;
 use super::view::check_no_views;
-use super::{Step, check_limit};
+use super::{Step, check_limit, s3_replica};
+use crate::placement::replication::s3_replica::check_slots;
 use crate::query::{bytes_at, domain_of, last_shard_at, no_such_label};
 use crate::wording::text;
 use shardmap::device::Via;
@@ -34,6 +35,7 @@ pub fn plan_volume(state: &State, new: &NewVolume) -> Result<Choice, Refusal> {
 /// Like `plan_volume`, for a volume that has no name yet.
 pub fn place_volume(state: &State, new: &NewVolume) -> Result<Choice, Refusal> {
     check_numbers(new)?;
+    s3_replica::check_new_volume(state, new)?;
     check_limit("volume", state.volumes.len(), limits::VOLUMES_MAX)?;
     let candidates = candidates(state, &new.domain, &new.avoid);
     let catalogue: Vec<KnownSet> = state
@@ -56,8 +58,12 @@ pub fn place_volume(state: &State, new: &NewVolume) -> Result<Choice, Refusal> {
         balanced: state.level() >= Level(12),
         last_shard: last_shard_at(state.level()),
     };
-    placement::choose(request, &candidates, &catalogue)
-        .map_err(|error| placement_refusal(state, new, &error))
+    let choice = placement::choose(request, &candidates, &catalogue)
+        .map_err(|error| placement_refusal(state, new, &error))?;
+    if !new.s3_replica.is_empty() {
+        check_slots(&new.name, choice.shape.stride, 1)?;
+    }
+    Ok(choice)
 }
 
 pub(super) fn check_size(name: &str, size: u64) -> Result<(), Refusal> {
@@ -334,6 +340,7 @@ impl Step<'_> {
         self.apply_schedules(new.id, false);
         self.wake_stores(new.id);
         self.emit(Change::VolumeCreated(new.id));
+        self.apply_s3_replica(new.id, new.s3_replica);
         Ok(Reply::Volume(new.id))
     }
 

@@ -8,6 +8,7 @@ mod capacity;
 mod clones;
 mod creation;
 mod planner;
+mod s3_replica;
 mod split;
 mod surplus;
 mod types;
@@ -18,6 +19,7 @@ use crate::model::{AdminState, Phase, State, Volume};
 use crate::query::{has_clones_on, joining_replacement, joining_replicas, successor};
 use clones::{CloneMoves, left_for_lost_target};
 use planner::Planner;
+use s3_replica::S3Plan;
 use shardmap::map::FREE_SLOT;
 use shardmap::units::{Nsid, StoreId, VolumeId};
 use split::Splitter;
@@ -36,7 +38,7 @@ pub fn moves(state: &State, input: &PlanInput) -> Vec<Move> {
     let drained = &drained | &input.to_drain;
     let even = input.rebalance || state.space_limits().even_out;
     let gone = &input.lost | &input.full;
-    let mut all = Vec::new();
+    let (mut all, mut yielding) = (Vec::new(), BTreeMap::new());
     let mut spare = Surplus {
         state,
         input,
@@ -61,12 +63,15 @@ pub fn moves(state: &State, input: &PlanInput) -> Vec<Move> {
             );
             continue;
         }
-        let mut parts = || replicas_to_move(&mut spare, &mut awaited, (*id, volume), even, &gone);
-        if needs_no_move(state, input, &drained, (*id, volume)) {
+        let s3 = S3Plan::new(&mut spare, *id, &input.as_requested(*id, volume));
+        let mut parts =
+            || replicas_to_move(&mut spare, &mut awaited, (*id, volume), &s3, even, &gone);
+        if s3.is_empty() && needs_no_move(state, input, &drained, (*id, volume)) {
             debug_assert!(parts().is_empty(), "volume {} moves", volume.name);
             continue;
         }
         all.extend(parts().into_iter().map(|part| (*id, part)));
+        yielding.extend((!s3.yielding.is_empty()).then_some((*id, s3.yielding)));
     }
     let rebalance_moves = match even {
         true => balance::rebalance_moves(state, input),
@@ -76,7 +81,7 @@ pub fn moves(state: &State, input: &PlanInput) -> Vec<Move> {
         return Vec::new();
     }
     sort_by_urgency(state, input, &mut all);
-    let mut planner = Planner::new(state, input, &drained);
+    let mut planner = Planner::new(state, input, &drained, yielding);
     let each = |(volume, part)| planner.part(volume, part);
     let mut moves: Vec<Move> = all.into_iter().map(each).collect();
     moves.extend(
@@ -137,13 +142,21 @@ fn replicas_to_move(
     spare: &mut Surplus<'_>,
     awaited: &mut CloneMoves<'_>,
     (id, volume): (VolumeId, &Volume),
+    s3: &S3Plan,
     even: bool,
     gone: &BTreeSet<StoreId>,
 ) -> Vec<MoveReason> {
     let (state, input, drained) = (spare.state, spare.input, spare.drained);
-    let misplaced = misplaced(state, input, (id, volume));
+    let mut misplaced = misplaced(state, input, (id, volume));
+    misplaced.extend(&s3.misplaced);
     let is_unwanted = |store| is_unwanted(input, drained, &misplaced, store);
-    let parts = changed(spare, (id, &input.as_requested(id, volume)), is_unwanted);
+    let mut parts = changed(
+        spare,
+        (id, &input.as_requested(id, volume)),
+        &s3.held,
+        is_unwanted,
+    );
+    parts.extend(&s3.parts);
     let mut awaited = awaited.stores_of(volume);
     awaited.extend(left_for_lost_target(state, (id, volume), drained));
     let is_planned = |store: &StoreId| parts.iter().any(|part| part.from() == *store);
@@ -181,10 +194,12 @@ pub fn joining_replicas_on(state: &State, stores: &BTreeSet<StoreId>) -> Vec<(Vo
     coming.filter(|(_, store)| stores.contains(store)).collect()
 }
 
-/// Returns the replicas to add and remove because the requested replication has changed, or a store is being split.
+/// Returns the full replicas to add and remove because the requested replication has changed, or a store is being
+/// split. The surplus replicas in `held` wait for the S3 replica.
 fn changed(
     spare: &mut Surplus<'_>,
     (id, volume): (VolumeId, &Volume),
+    held: &[StoreId],
     is_unwanted: impl Fn(StoreId) -> bool,
 ) -> Vec<MoveReason> {
     let mut going = spare.pieces.going(volume);
@@ -196,7 +211,7 @@ fn changed(
     for store in volume
         .joining
         .iter()
-        .filter(|s| !spared.contains(s))
+        .filter(|s| !spared.contains(s) && !volume.map.is_s3_store(**s))
         .copied()
         .collect::<Vec<_>>()
     {
@@ -236,7 +251,11 @@ fn changed(
         shard_group,
         piece_of: whole(shard_group),
     });
-    let mut parts: Vec<MoveReason> = spared.into_iter().map(MoveReason::Surplus).collect();
+    let surplus = |store| match held.contains(&store) {
+        true => MoveReason::Stays(store),
+        false => MoveReason::Surplus(store),
+    };
+    let mut parts: Vec<MoveReason> = spared.into_iter().map(surplus).collect();
     parts.extend(stay.into_iter().map(comes).chain(lacks));
     going.retain(|store| parts.iter().all(|part| part.from() != *store));
     parts.extend(going.into_iter().map(MoveReason::Stays));

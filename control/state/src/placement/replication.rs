@@ -16,6 +16,7 @@ use shardmap::replica_set::ReplicaSet;
 use shardmap::units::{ShardIndex, StoreId, VolumeId};
 use std::collections::BTreeSet;
 
+pub(crate) mod s3_replica;
 mod stride;
 
 impl Volume {
@@ -34,16 +35,17 @@ impl Volume {
         round.filter(move |shard| self.map.holds(shard_group, *shard))
     }
 
-    /// Returns whether a shard group belongs to a replica set with the requested stride.
+    /// Returns whether a shard group belongs to a set of full replicas with the requested stride.
     fn is_wide_enough(&self, shard_group: ShardGroup) -> bool {
-        shard_group.replica_set.stride_factor() == self.map.stride_factor()
+        let replica_set = shard_group.replica_set;
+        !replica_set.is_s3() && replica_set.stride_factor() == self.map.stride_factor()
     }
 
     /// Returns whether all replica sets are complete, have the requested stride, and add up to the requested number of
     /// replicas. Then no replica is missing and none is surplus.
     pub(crate) fn has_desired_replication(&self) -> bool {
         let map = &self.map;
-        let places = map.slots().map(|(slot, _)| map.group_of_slot(slot));
+        let places = map.full_slots().map(|(slot, _)| map.group_of_slot(slot));
         let places: BTreeSet<ShardGroup> = places.collect();
         let replica_sets: BTreeSet<ReplicaSet> = places
             .iter()
@@ -124,6 +126,13 @@ impl Volume {
         missing_groups
     }
 
+    /// Iterates over the shard groups of the S3 replica that have no store, once it has a backup to start from.
+    pub(crate) fn missing_s3_groups(&self) -> impl Iterator<Item = ShardGroup> + '_ {
+        let can_be_placed = self.wanted_s3_replica().is_some() && self.s3_base().is_some();
+        self.s3_groups()
+            .filter(move |group| can_be_placed && self.is_free(*group))
+    }
+
     fn is_free(&self, shard_group: ShardGroup) -> bool {
         self.map.stores_of_group(shard_group).next().is_none()
     }
@@ -131,6 +140,11 @@ impl Volume {
     /// Returns whether a store can be added to a shard group: the group is unoccupied, and its shards lack a replica. A
     /// clone that follows its parent may temporarily have one replica more than requested.
     pub(crate) fn can_fill(&self, shard_group: ShardGroup) -> bool {
+        if shard_group.replica_set.is_s3() {
+            return self
+                .missing_s3_groups()
+                .any(|missing| missing == shard_group);
+        }
         let stays = |store: &StoreId| !self.leaving.contains(store);
         let most = usize::from(self.map.replicas()) + usize::from(self.clone_of.is_some());
         let has_room = |shard| {
@@ -150,10 +164,11 @@ impl Volume {
             && self.is_free(shard_group)
     }
 
-    /// Returns whether a store holds some of the shards of a shard group.
+    /// Returns whether a store holds a full replica of some of the shards of a shard group.
     pub(crate) fn is_piece_of(&self, store: StoreId, shard_group: ShardGroup) -> bool {
         let whole = self.map.group_of_store(store);
-        whole.is_some_and(|whole| self.map.overlap(whole, shard_group))
+        whole
+            .is_some_and(|whole| !whole.replica_set.is_s3() && self.map.overlap(whole, shard_group))
     }
 
     /// Returns the lowest replica count of any shard. Stale replicas count, but joining and leaving ones do not.
@@ -170,12 +185,30 @@ impl Volume {
     }
 
     /// Returns whether all of a store's shards have enough in-sync replicas without it and without the leaving stores.
+    /// An S3 slice can be spared only if the S3 replica is being removed, or if the slice has lost its data.
     pub(crate) fn can_spare(&self, store: StoreId) -> bool {
-        self.is_surplus_without(&self.leaving, store)
+        let is_surplus = || self.is_surplus_without(&self.leaving, store);
+        match self.map.is_s3_store(store) {
+            true => {
+                self.reverted_stores.contains(&store)
+                    || self.wanted_s3_replica().is_none() && is_surplus()
+            }
+            false => !self.awaits_s3_replica(store) && is_surplus(),
+        }
     }
 
-    /// Like `can_spare`, for a given set of leaving stores. Only replicas with the requested stride count, because the
-    /// others may share a failure domain with them.
+    /// Returns the replicas that a new replica of a shard group may share a failure domain with: those in `gone`, and
+    /// for an S3 slice also the surplus full replicas, which leave once it is in sync (rule V15).
+    pub(crate) fn yielding_to(&self, shard_group: ShardGroup, gone: &[StoreId]) -> Vec<StoreId> {
+        let full = self.map.full_slots().map(|(_, store)| store);
+        let surplus = full.filter(|store| {
+            shard_group.replica_set.is_s3() && self.is_surplus_without(&self.leaving, *store)
+        });
+        surplus.chain(gone.iter().copied()).collect()
+    }
+
+    /// Returns whether a store's shards have enough other full replicas, for a given set of leaving stores. Only
+    /// replicas with the requested stride count, because the others may share a failure domain with them.
     fn is_surplus_without(&self, leaving: &BTreeSet<StoreId>, store: StoreId) -> bool {
         let Some(shard_group) = self.map.group_of_store(store) else {
             return false;
@@ -220,12 +253,15 @@ impl Volume {
         spared
     }
 
-    /// Returns the stores that share a failure domain with another replica of the same shards, or that have no failure
-    /// domain. Of two conflicting stores, it returns the one in the later slot.
+    /// Returns the full replicas that share a failure domain with another one of the same shards, or that have no
+    /// failure domain. Of two conflicting stores, it returns the one in the later slot.
     pub(crate) fn misplaced(&self, state: &State, domain: &Domain) -> Vec<StoreId> {
         let mut right: Vec<(ShardGroup, Option<String>)> = Vec::new();
         let mut misplaced = Vec::new();
-        let staying = self.map.slots().filter(|(_, s)| !self.leaving.contains(s));
+        let staying = self
+            .map
+            .full_slots()
+            .filter(|(_, s)| !self.leaving.contains(s));
         for (slot, store) in staying {
             let (shard_group, ours) = (
                 self.map.group_of_slot(slot),
@@ -267,6 +303,20 @@ impl Replication {
 /// # Errors
 /// Returns the reason why it cannot.
 pub fn check(state: &State, replication: &Replication) -> Result<(), Refusal> {
+    let volume = state.volumes.get(&replication.volume);
+    check_with_s3(
+        state,
+        replication,
+        volume.is_some_and(|v| v.wanted_s3_replica().is_some()),
+    )
+}
+
+/// Like [`check`], for a volume that will have an S3 replica exactly if `has_s3` is set.
+pub(crate) fn check_with_s3(
+    state: &State,
+    replication: &Replication,
+    has_s3: bool,
+) -> Result<(), Refusal> {
     let Some(volume) = state.volumes.get(&replication.volume) else {
         return Err(Refusal::not_found("volume", replication.volume));
     };
@@ -304,6 +354,10 @@ pub fn check(state: &State, replication: &Replication) -> Result<(), Refusal> {
         }));
     }
     check_family(state, volume, replication)?;
+    s3_replica::check_stride_is_kept(state, replication)?;
+    if has_s3 {
+        s3_replica::check_layout(state, volume, replicas, &replication.domain)?;
+    }
     stride::check(state, replication)
 }
 

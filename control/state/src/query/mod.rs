@@ -5,6 +5,7 @@ mod clones;
 mod move_checks;
 mod offline_resilver;
 mod replica_slots;
+mod s3_replica;
 
 pub(crate) use clones::{check_no_clones_on, clones_joining, clones_on, has_clones_on};
 pub(crate) use move_checks::{
@@ -19,3 +20,4 @@ pub(crate) use replica_slots::{
     bytes_at, conflicting_stores, is_replaced, is_rotation, joining_replacement, last_shard_at,
     next_free_slot, replica_bytes, shard_without, successor,
 };
+pub(crate) use s3_replica::{is_beside_s3_slice, may_add_s3_slice, shares_domain};

@@ -1,7 +1,7 @@
 //! Checks whether a volume's replicas may be moved now, and which stores may receive them. The move planner and the
 //! state machine use the same checks.
 
-use super::{conflicting_stores, has_clones_on, shard_without};
+use super::{conflicting_stores, has_clones_on, may_add_s3_slice, shard_without};
 use crate::model::{AdminState, Domain, Phase, State, Volume};
 use crate::refusal::{Refusal, RefusalCode};
 use crate::wording::text;
@@ -49,12 +49,17 @@ pub(crate) fn may_take(
     let Some(store) = state.store(to) else {
         return Err(Refusal::not_found("store", to));
     };
-    let (name, of) = (state.store_name(to), &volume.name);
+    let name = state.store_name(to);
     let admin_state = state.admin_state_of(store);
+    let is_s3 = shard_group.replica_set.is_s3();
+    if is_s3 {
+        may_add_s3_slice(volume)?;
+    }
+    let clone_of = volume.clone_of.filter(|_| !is_s3); // an S3 slice has no parent
     // Clones that are split between two draining stores must gather on one of them before their parent can leave.
     let gathers = admin_state == AdminState::Draining
         && state.level() >= Level(13)
-        && volume.clone_of.is_some()
+        && clone_of.is_some()
         && !gone.is_empty()
         && volume
             .map
@@ -66,7 +71,7 @@ pub(crate) fn may_take(
             "uncordon it, or name another store",
         ));
     }
-    if let Some(of) = volume.clone_of.and_then(|o| state.volumes.get(&o.volume)) {
+    if let Some(of) = clone_of.and_then(|o| state.volumes.get(&o.volume)) {
         if is_in_sync_on(of, shard_group, to) {
             return Ok(());
         }
@@ -80,6 +85,18 @@ pub(crate) fn may_take(
             text!("move {parent} there first", parent = of.name),
         ));
     }
+    check_domain(state, volume, shard_group, gone, to)
+}
+
+/// Checks that `to` is in a failure domain that has no other replica of the shard group's shards.
+fn check_domain(
+    state: &State,
+    volume: &Volume,
+    shard_group: ShardGroup,
+    gone: &[StoreId],
+    to: StoreId,
+) -> Result<(), Refusal> {
+    let (name, of) = (state.store_name(to), &volume.name);
     let domain = state.domain_of(volume);
     let domain = domain.ok_or_else(|| Refusal::not_found("set", volume.set))?;
     let ours = domain_of(state, domain, to);

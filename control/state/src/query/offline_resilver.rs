@@ -57,7 +57,15 @@ pub(crate) fn needed_offline_resilver(
     if let Some(before) = before.filter(|m| running || candidates.contains(&m.server)) {
         return Some(OfflineResilver { blank, ..before });
     }
-    // Choose by volume ID, to spread the work over the servers.
+    // A gateway is chosen only if no full replica is in sync. Otherwise choose by volume ID, to spread the work.
+    let full = volume
+        .isr
+        .iter()
+        .filter(|store| !volume.map.is_s3_store(**store));
+    let full: BTreeSet<ServerId> = full
+        .filter_map(|store| Some(state.store(*store)?.server))
+        .collect();
+    let candidates = if full.is_empty() { candidates } else { full };
     let spread = u128::from_le_bytes(id.0) % u128::try_from(candidates.len().max(1)).ok()?;
     let chosen = candidates.into_iter().nth(usize::try_from(spread).ok()?)?;
     Some(OfflineResilver {

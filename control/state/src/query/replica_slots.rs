@@ -2,6 +2,7 @@
 //! stores holds: which store is in a slot, which store replaces it during a move, and how many bytes it may need.
 
 use crate::indexes::SliceKey;
+use crate::limits::S3_RESERVATION_DIVISOR;
 use crate::model::{State, Volume};
 use shardmap::canary::{Mechanism, enabled};
 use shardmap::level::Level;
@@ -22,15 +23,22 @@ pub(crate) fn last_shard_at(level: Level) -> LastShard {
 /// Returns the provisioned bytes of one replica of a shard group, including a growth in progress.
 pub(crate) fn replica_bytes(level: Level, volume: &Volume, shard_group: ShardGroup) -> u64 {
     let blocks = volume.growing_to.unwrap_or(volume.map.size_blocks);
-    let shape = volume.map.shape.of_replica_set(shard_group.replica_set);
-    slice_bytes(shape, blocks, last_shard_at(level))[usize::from(shard_group.position)]
+    group_bytes(level, &volume.map, blocks, shard_group)
 }
 
 /// Returns the provisioned bytes of a replica slot, for a volume of `size_blocks`.
 pub(crate) fn bytes_at(level: Level, map: &VolumeMap, size_blocks: u64, slot: u16) -> u64 {
-    let shard_group = map.group_of_slot(slot);
+    group_bytes(level, map, size_blocks, map.group_of_slot(slot))
+}
+
+fn group_bytes(level: Level, map: &VolumeMap, size_blocks: u64, shard_group: ShardGroup) -> u64 {
     let shape = map.shape.of_replica_set(shard_group.replica_set);
-    slice_bytes(shape, size_blocks, last_shard_at(level))[usize::from(shard_group.position)]
+    let bytes =
+        slice_bytes(shape, size_blocks, last_shard_at(level))[usize::from(shard_group.position)];
+    match shard_group.replica_set.is_s3() {
+        true => bytes / S3_RESERVATION_DIVISOR,
+        false => bytes,
+    }
 }
 
 /// Returns whether `stores` is a rotation of `set`.
@@ -89,7 +97,8 @@ pub fn joining_replicas(volume: &Volume) -> impl Iterator<Item = StoreId> + '_ {
 }
 
 /// Iterates over the remaining stores with replicas of the same shards as `shard_group`, which must be in other failure
-/// domains. A surplus replica counts until it is removed, because it may be needed again.
+/// domains. A surplus replica counts until it is removed, because it may be needed again. An S3 replica that is
+/// being removed does not count, so that a full replica can take its place.
 pub(crate) fn conflicting_stores<'a>(
     volume: &'a Volume,
     shard_group: ShardGroup,
@@ -97,7 +106,11 @@ pub(crate) fn conflicting_stores<'a>(
 ) -> impl Iterator<Item = StoreId> + 'a {
     let others = volume.map.slots().filter(move |(slot, store)| {
         let goes = volume.leaving.contains(store) && successor(volume, *store).is_some();
-        let stays = !gone.contains(store) && !goes;
+        let is_superseded = match volume.map.is_s3_slot(*slot) {
+            true => volume.wanted_s3_replica().is_none(),
+            false => shard_group.replica_set.is_s3() && is_replaced(volume, *store),
+        };
+        let stays = !gone.contains(store) && !goes && !is_superseded;
         stays
             && volume
                 .map

@@ -323,6 +323,44 @@ fn any_replication() -> impl Strategy<Value = VolumeChange> {
     ]
 }
 
+fn any_bucket() -> impl Strategy<Value = String> {
+    proptest::sample::select(vec!["site", "site", "site", "other", ""]).prop_map(str::to_owned)
+}
+
+fn any_s3_replica() -> impl Strategy<Value = Command> {
+    let store = || (1u32..5).prop_map(StoreId);
+    let change = prop_oneof![
+        any_bucket().prop_map(|bucket| VolumeChange::S3Replica { bucket }),
+        (1u8..4, any_bucket()).prop_map(|(replicas, bucket)| {
+            VolumeChange::ReplicationWithS3 {
+                replicas,
+                domain: Domain::Server,
+                bucket,
+            }
+        }),
+        (any_bucket(), 0u32..4).prop_map(|(bucket, generation)| {
+            let backup = S3Backup {
+                address: format!("{bucket}:{generation}"),
+                generation: Generation(generation),
+            };
+            VolumeChange::S3BackedUp { bucket, backup }
+        }),
+        (any_bucket(), any::<bool>())
+            .prop_map(|(problem, idle)| VolumeChange::S3Status { problem, idle }),
+        (0u16..3, store()).prop_map(|(position, to)| {
+            let shard_group = ShardGroup {
+                replica_set: ReplicaSet::S3,
+                position,
+            };
+            VolumeChange::AddReplica { shard_group, to }
+        }),
+    ];
+    prop_oneof![
+        5 => (0u8..4, change).prop_map(|(id, change)| Command::ChangeVolume { volume: VolumeId([id; 16]), change }),
+        1 => (store(), any_isr()).prop_map(|(store, gateways)| Command::ReportRevertedWithGateways { store, gateways }),
+    ]
+}
+
 fn any_removal() -> impl Strategy<Value = Command> {
     prop_oneof![
         (0u32..6).prop_map(|h| Command::RemoveHost { host: HostId(h) }),
@@ -349,6 +387,9 @@ fn any_new_volume() -> impl Strategy<Value = Command> {
             v.stride = stride;
             v.sector_size = sector_size;
             v.open_access = open_access && replicas == 1;
+            if name == 0 {
+                v.s3_replica = "site".into();
+            }
             Command::CreateVolume(v)
         })
 }
@@ -391,6 +432,7 @@ pub(crate) fn any_command() -> impl Strategy<Value = Command> {
         any_size(),
         any_change(),
         any_schedule(),
+        any_s3_replica(),
         (1u32..7, 1u32..30).prop_map(|(s, n)| Command::ConfirmSliceGone {
             store: StoreId(s),
             nsid: Nsid(n)

@@ -96,6 +96,7 @@ mod test {
             since_unix_ms: 1_000,
             last_backup: 1,
             last_unix_ms: 10_000_000,
+            idle: false,
         }];
         let event = |at_unix_ms, kind: &str, text: &str| EventRecord {
             index: 1,

@@ -102,6 +102,7 @@ mod test {
             since_unix_ms: 1_000_000,
             last_backup: 0,
             last_unix_ms: 0,
+            idle: false,
         }];
         assert_eq!(findings(&[], &all, 1_120_000), []);
         let found = findings(&[], &all, 1_120_001).remove(0);

@@ -186,7 +186,9 @@ impl<'a> Loads<'a> {
                     volume: id,
                     used_bytes,
                 };
-                load.parts.extend(can_go.then_some(part));
+                // An S3 slice holds little data, and only briefly, so moving it would even out nothing.
+                load.parts
+                    .extend((can_go && !shard_group.replica_set.is_s3()).then_some(part));
             }
         }
     }
@@ -236,7 +238,9 @@ impl<'a> Loads<'a> {
             self.examined += 1;
             let (id, bytes) = (candidate.volume, candidate.bytes);
             let volume = &self.state.volumes[&id];
-            let part = volume.aliases_on(from).next();
+            let part = volume
+                .aliases_on(from)
+                .find(|part| !volume.map.is_s3_store(*part));
             let shard_group = part.and_then(|part| volume.map.group_of_store(part));
             let Some((part, shard_group)) = part.zip(shard_group) else {
                 continue;

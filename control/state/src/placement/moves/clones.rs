@@ -126,6 +126,9 @@ pub(super) fn clones_at(
     id: VolumeId,
     (shard_group, store): (ShardGroup, StoreId),
 ) -> Vec<VolumeId> {
+    if shard_group.replica_set.is_s3() {
+        return Vec::new();
+    }
     let mut clones = family(state, id).split_off(1);
     clones.retain(|clone| {
         let mut there = state.volumes[clone].map.stores_of_group(shard_group);

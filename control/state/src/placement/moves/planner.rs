@@ -4,14 +4,15 @@ use super::balance::RebalanceMove;
 use super::capacity::{Capacity, Need, no_capacity_for_clone, no_target};
 use super::clones::{clones_at, gathering_disk, split_clones, target_of_clones};
 use super::creation::{Substitute, has_failed, substitutes};
+use super::s3_replica::would_join_both_kinds;
 use super::usage::UsageEstimator;
 use super::{Move, MoveReason, MoveStatus, PlanInput, is_moving, is_unwanted, misplaced};
 use crate::indexes::SliceKey;
 use crate::model::{AdminState, Domain, State, Store, Volume};
 use crate::query::{
-    conflicting_stores, domain_of, has_clones_on, joining_replacement, joining_replicas, may_move,
-    may_place_again, may_start_without, may_take, next_free_slot, no_free_slot, not_ready,
-    replica_bytes, successor,
+    conflicting_stores, domain_of, has_clones_on, joining_replacement, joining_replicas,
+    may_add_s3_slice, may_move, may_place_again, may_start_without, may_take, next_free_slot,
+    no_free_slot, not_ready, replica_bytes, successor,
 };
 use crate::refusal::Refusal;
 use shardmap::canary::{Mechanism, enabled};
@@ -38,6 +39,8 @@ pub(super) struct Planner<'a> {
     domains: BTreeMap<Domain, BTreeMap<StoreId, usize>>,
     /// The targets chosen so far, by volume.
     placed: BTreeMap<VolumeId, Vec<(ShardGroup, StoreId)>>,
+    /// The surplus full replicas of each volume, whose failure domains its S3 slices may use.
+    yielding: BTreeMap<VolumeId, Vec<StoreId>>,
 }
 
 impl<'a> Planner<'a> {
@@ -45,6 +48,7 @@ impl<'a> Planner<'a> {
         state: &'a State,
         input: &'a PlanInput,
         drained: &'a BTreeSet<StoreId>,
+        yielding: BTreeMap<VolumeId, Vec<StoreId>>,
     ) -> Self {
         let provisioned = state.provisioned_bytes();
         let is_target = |id: &StoreId| !input.avoid.contains(id) && !drained.contains(id);
@@ -66,6 +70,7 @@ impl<'a> Planner<'a> {
             sending: BTreeMap::new(),
             domains: BTreeMap::new(),
             placed: BTreeMap::new(),
+            yielding,
         };
         planner.count_running_moves();
         planner
@@ -333,8 +338,7 @@ impl<'a> Planner<'a> {
             return MoveStatus::Waits;
         }
         let gone: Vec<StoreId> = replacement.into_iter().chain([from]).collect();
-        let parent = volume.clone_of.and_then(|of| state.volumes.get(&of.volume));
-        if let Some(of) = parent {
+        if let Some(of) = self.parent_to_follow(volume, shard_group) {
             let below = volume.alias_in(from, of);
             let below = below.and_then(|s| successor(of, s));
             let below = below.filter(|to| of.isr.contains(to));
@@ -354,6 +358,14 @@ impl<'a> Planner<'a> {
         self.plan_target(id, from, shard_group, &gone)
     }
 
+    /// Returns the volume that determines the store of a clone's shard group. An S3 slice has no parent.
+    fn parent_to_follow(&self, volume: &Volume, shard_group: ShardGroup) -> Option<&'a Volume> {
+        let origin = volume
+            .clone_of
+            .filter(|_| !shard_group.replica_set.is_s3())?;
+        self.state.volumes.get(&origin.volume)
+    }
+
     /// Plans the last step of a move, when `to` is in sync in the shard group of `from`.
     fn finish_move(&self, id: VolumeId, from: StoreId, to: StoreId) -> MoveStatus {
         let state = self.state;
@@ -368,6 +380,12 @@ impl<'a> Planner<'a> {
             {
                 return MoveStatus::Stuck(refusal);
             }
+        }
+        let volume = &state.volumes[&id];
+        let yielding = self.yielding.get(&id).map_or(&[][..], Vec::as_slice);
+        let is_readable = volume.isr.contains(&from) && !self.input.lost.contains(&from.real_id());
+        if is_readable && would_join_both_kinds(state, volume, from, to, yielding) {
+            return MoveStatus::Waits;
         }
         // A volume's clones must leave a store before it does.
         match has_clones_on(state, id, from) {
@@ -411,7 +429,7 @@ impl<'a> Planner<'a> {
         if !may_begin || self.input.stranded.contains(&id) {
             return MoveStatus::Waits;
         }
-        let Some(of) = volume.clone_of.and_then(|of| state.volumes.get(&of.volume)) else {
+        let Some(of) = self.parent_to_follow(volume, shard_group) else {
             return self.plan_target(id, from, shard_group, &[]);
         };
         if piece_of == FREE_SLOT
@@ -486,6 +504,11 @@ impl<'a> Planner<'a> {
     ) -> MoveStatus {
         let state = self.state;
         let volume = &state.volumes[&id];
+        if shard_group.replica_set.is_s3()
+            && let Err(refusal) = may_add_s3_slice(volume)
+        {
+            return MoveStatus::Stuck(refusal);
+        }
         let leaves = (!gone.is_empty()).then_some(from);
         let clones = leaves.map_or_else(Vec::new, |from| clones_at(state, id, (shard_group, from)));
         let clones = clones.iter().map(|clone| &state.volumes[clone]);
@@ -530,15 +553,28 @@ impl<'a> Planner<'a> {
         let fits = |target: &Capacity, need| {
             target.has(need) && !self.input.too_small.contains(&(id, target.store))
         };
-        // Prefer the store with the fewest slices of the volume, then one in a failure domain without any, then an idle
-        // one, then the one with the most free capacity.
+        let s3 = volume
+            .s3_replica
+            .as_ref()
+            .filter(|_| shard_group.replica_set.is_s3());
+        let gateways = s3.and_then(|s3| self.input.gateways.get(&s3.bucket));
+        // Prefer a gateway that has the bucket's file, then the store with the fewest slices of the volume, then one in
+        // a failure domain without any, then an idle one, then the one with the most free capacity.
         let best_for = |targets: &[&mut Capacity], need| {
             let fitting = targets.iter().enumerate().filter(|(_, p)| fits(p, need));
             let best = fitting.max_by_key(|(_, target)| {
                 let parts = Reverse(parts.get(&target.store).copied().unwrap_or_default());
                 let is_apart = !domains.get(&target.store).is_some_and(|d| ours.contains(d));
                 let is_idle = target.receiving < CONCURRENT_MOVES_MAX;
-                (parts, is_apart, is_idle, target.share_left(), target.store)
+                let has_file = gateways.is_some_and(|stores| stores.contains(&target.store));
+                (
+                    has_file,
+                    parts,
+                    is_apart,
+                    is_idle,
+                    target.share_left(),
+                    target.store,
+                )
             });
             best.map(|(at, _)| (at, need))
         };
@@ -573,7 +609,12 @@ impl<'a> Planner<'a> {
             self.domains.insert(domain.clone(), numbers);
         }
         let domains = &self.domains[&domain];
+        let yielding = self
+            .yielding
+            .get(&id)
+            .filter(|_| shard_group.replica_set.is_s3());
         let others = conflicting_stores(volume, shard_group, gone)
+            .filter(|s| yielding.is_none_or(|yielding| !yielding.contains(s)))
             .filter_map(|s| domains.get(&s.real_id()).copied());
         let placed = self.placed.get(&id).into_iter().flatten();
         let placed = placed.filter(|(at, _)| {

@@ -41,7 +41,7 @@ impl<'a> Splitter<'a> {
                 && successor(volume, *from).is_none_or(|replacement| is_drained(&replacement))
                 && !self.can_be_taken(volume, volume.map.group_of_slot(*slot))
         };
-        let going = volume.map.slots().filter(goes);
+        let going = volume.map.full_slots().filter(goes);
         going.map(|(_, store)| store).collect()
     }
 
@@ -80,6 +80,9 @@ impl<'a> Splitter<'a> {
         let taken: BTreeSet<String> = conflicting_stores(volume, shard_group, &[])
             .filter_map(domain)
             .collect();
-        taken.len() >= usize::from(volume.map.replicas()) && all.is_subset(&taken)
+        let has_s3 =
+            volume.wanted_s3_replica().is_some() && volume.map.s3_stores().next().is_some();
+        taken.len() >= usize::from(volume.map.replicas()) + usize::from(has_s3)
+            && all.is_subset(&taken)
     }
 }

@@ -6,6 +6,7 @@
 use super::split::Splitter;
 use super::{PlanInput, is_unwanted, misplaced};
 use crate::model::{Phase, State, Volume};
+use crate::query::is_beside_s3_slice;
 use shardmap::map::ShardGroup;
 use shardmap::units::{StoreId, VolumeId};
 use std::cmp::Reverse;
@@ -21,15 +22,16 @@ pub(super) struct Surplus<'a> {
 }
 
 impl Surplus<'_> {
-    /// Returns the surplus stores. Unreachable stores go first, then unwanted ones. A replacement has the same rank as
-    /// the store that it replaces, because it would otherwise be removed and added again forever.
+    /// Returns the surplus full replicas. Unreachable stores go first, then unwanted ones, then those in the failure
+    /// domain of an S3 slice. A replacement has the same rank as the store that it replaces, because it would
+    /// otherwise be removed and added again forever.
     pub(super) fn stores(&mut self, id: VolumeId, volume: &Volume) -> Vec<StoreId> {
         if volume.map.desired_replicas == 0 || volume.has_desired_replication() {
             return Vec::new();
         }
         let misplaced = misplaced(self.state, self.input, (id, volume));
         let is_unwanted = |store| is_unwanted(self.input, self.drained, &misplaced, store);
-        let mut all: Vec<(u16, StoreId)> = volume.map.slots().collect();
+        let mut all: Vec<(u16, StoreId)> = volume.map.full_slots().collect();
         all.retain(|(_, store)| !volume.leaving.contains(store));
         let clones = self.state.clones_of(id, None);
         let clones: Vec<&Volume> = clones.filter(|v| v.phase != Phase::Deleting).collect();
@@ -45,6 +47,7 @@ impl Surplus<'_> {
                 clones,
                 answers,
                 stays,
+                !there().any(|store| is_beside_s3_slice(self.state, volume, store)),
                 Reverse(shard_group),
                 volume.isr.contains(store),
                 Reverse(*slot),

@@ -83,7 +83,7 @@ pub(super) enum MoveReason {
         shard_group: ShardGroup,
         piece_of: StoreId,
     },
-    /// This store has been split, and is needed until the other replicas are in sync.
+    /// This store has been split or is surplus, and is needed until the other replicas are in sync.
     Stays(StoreId),
     /// The volume is still being created, and should not wait for this store.
     BlocksCreation(StoreId),
@@ -131,6 +131,8 @@ pub struct PlanInput {
     pub moved: BTreeSet<VolumeId>,
     /// Stores that recently ran out of space for a volume. The volume does not move there again.
     pub too_small: BTreeSet<(VolumeId, StoreId)>,
+    /// For each bucket, the stores whose server has its file. They are preferred as gateways.
+    pub gateways: BTreeMap<String, BTreeSet<StoreId>>,
     /// For a dry run: plan as if this replication had been requested.
     pub replication: Option<Replication>,
     /// Also choose targets for moves that cannot begin yet, so that the operator learns which ones have no target.

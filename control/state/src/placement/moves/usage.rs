@@ -52,7 +52,10 @@ impl<'a> UsageEstimator<'a> {
     /// replicas.
     pub(super) fn of(&self, volume: &Volume, shard_group: ShardGroup, bytes: u64) -> u64 {
         let map = &volume.map;
-        let same = |slot| map.overlap(shard_group, map.group_of_slot(slot));
+        let same = |slot| {
+            map.is_s3_slot(slot) == shard_group.replica_set.is_s3()
+                && map.overlap(shard_group, map.group_of_slot(slot))
+        };
         let parts = || volume.slices_by_slot().filter(|(slot, ..)| same(*slot));
         let in_sync = parts().filter(|(_, store, _)| volume.isr.contains(store));
         let reported = in_sync.filter_map(|(_, store, nsid)| self.reported(store, nsid));

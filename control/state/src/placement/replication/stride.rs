@@ -18,7 +18,7 @@ impl Volume {
     pub(crate) fn strides(&self) -> BTreeSet<u16> {
         let replica_sets = self
             .map
-            .slots()
+            .full_slots()
             .map(|(slot, _)| self.map.group_of_slot(slot).replica_set);
         replica_sets
             .map(|replica_set| self.map.shape.of_replica_set(replica_set).stride)

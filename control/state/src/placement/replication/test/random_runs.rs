@@ -3,8 +3,9 @@
 //! reach its requested placement.
 
 use super::{change, cloned_as, lab, remove_dropped_slices};
+use crate::fixtures::s3_replica::BUCKET;
 use crate::placement::moves::{Move, MoveStatus, PlanInput, moves};
-use crate::query::successor;
+use crate::query::{is_beside_s3_slice, successor};
 use crate::test::{TestCluster, VOL, requests, server, store, volume};
 use crate::{AdminState, Command, Domain, NewVolume, Origin, Reply, Volume, VolumeChange};
 use proptest::prelude::*;
@@ -34,6 +35,8 @@ enum Operation {
     Add,
     Replicas(usize, u8),
     Clone(usize),
+    /// Request this many full replicas, with or without an S3 replica.
+    S3Replica(usize, u8, bool),
 }
 
 fn any_operation() -> impl Strategy<Value = Operation> {
@@ -53,6 +56,11 @@ fn any_operation() -> impl Strategy<Value = Operation> {
     ]
 }
 
+fn any_operation_with_s3() -> impl Strategy<Value = Operation> {
+    let s3 = (0..60usize, 1..REPLICAS_MAX, prop::bool::weighted(0.75));
+    prop_oneof![4 => any_operation(), 1 => s3.prop_map(|(at, n, has_s3)| Operation::S3Replica(at, n, has_s3))]
+}
+
 /// An action that the leader or a holder can take next.
 enum Work {
     Begin(Move),
@@ -60,6 +68,8 @@ enum Work {
     Leave(VolumeId, StoreId),
     /// The next holder keeps a leaving store that is needed again.
     Take(VolumeId),
+    /// Make the first backup of an S3 replica.
+    BackUp(VolumeId),
 }
 
 /// The cluster under test. Each server has one store, with the same number as the server.
@@ -90,6 +100,17 @@ impl Model {
                 self.it.run(change(volume, replicas, Domain::Server));
             }
             Operation::Clone(at) => self.make_clone(self.volume_at(at)),
+            Operation::S3Replica(at, replicas, has_s3) => {
+                let (domain, bucket) =
+                    (Domain::Server, if has_s3 { BUCKET } else { "" }.to_owned());
+                let change = VolumeChange::ReplicationWithS3 {
+                    replicas,
+                    domain,
+                    bucket,
+                };
+                let volume = self.volume_at(at);
+                self.it.run(Command::ChangeVolume { volume, change });
+            }
         }
     }
 
@@ -122,7 +143,10 @@ impl Model {
             let stays = |s: StoreId| s.real_id() != store && !volume.leaving.contains(&s);
             let mut shards = volume.map.period();
             shards.all(|shard| {
-                count_groups(volume, shard, |s| stays(s) && volume.isr.contains(&s)) > 0
+                volume
+                    .map
+                    .stores_of(shard)
+                    .any(|s| stays(s) && volume.isr.contains(&s))
             })
         };
         if self.it.state.volumes.values().all(is_spared) {
@@ -194,8 +218,11 @@ impl Model {
                     let below = volume.alias_in(*store, of);
                     below.is_some_and(|below| of.isr.contains(&below))
                 };
-                !self.lost.contains(&store.real_id()) && of.is_none_or(is_whole)
+                !self.lost.contains(&store.real_id())
+                    && (volume.map.is_s3_store(*store) || of.is_none_or(is_whole))
             };
+            let lacks_backup = volume.wanted_s3_replica().is_some() && volume.s3_base().is_none();
+            work.extend(lacks_backup.then_some(Work::BackUp(*id)));
             let out = volume.out_of_sync().filter(can_join);
             work.extend(out.map(|store| Work::Join(*id, store)));
             let leaving = volume.leaving.iter().filter(|s| may_leave(volume, **s));
@@ -219,7 +246,7 @@ impl Model {
         if work.is_empty() {
             return false;
         }
-        let before = self.copies();
+        let (before, servers_before) = (self.copies(), self.servers_with_s3());
         match work.swap_remove(which % work.len()) {
             Work::Begin(planned) => {
                 let (volume, change) = (planned.volume, planned.change().unwrap());
@@ -234,10 +261,16 @@ impl Model {
                 .it
                 .run_offline_resilver(volume, |isr| isr.remove(&store)),
             Work::Take(volume) => self.it.run_offline_resilver(volume, |_| ()),
+            Work::BackUp(volume) => _ = self.it.back_up(volume),
         }
         let now = self.copies();
         let has_kept = now.iter().zip(&before).all(|(now, before)| now >= before);
         assert!(has_kept, "a replica was lost{self}");
+        let mut servers = self.servers_with_s3().into_iter().zip(servers_before);
+        assert!(
+            servers.all(|(now, before)| now >= before),
+            "an S3 replica protects less than before{self}"
+        );
         true
     }
 
@@ -256,6 +289,25 @@ impl Model {
             volume.map.period().map(of_shard).map(wanted).collect()
         };
         self.it.state.volumes.values().flat_map(of_volume).collect()
+    }
+
+    /// Counts the servers with an in-sync replica of either kind, for each shard of the volumes that should have an S3
+    /// replica, up to the requested number. A store stops counting when metad marks it as leaving.
+    fn servers_with_s3(&self) -> Vec<usize> {
+        let volumes = self
+            .it
+            .state
+            .volumes
+            .values()
+            .filter(|v| v.wanted_s3_replica().is_some());
+        let shards =
+            volumes.flat_map(|volume| volume.map.period().map(move |shard| (volume, shard)));
+        let counts = shards.map(|(volume, shard)| {
+            let groups: Vec<ShardGroup> = volume.map.groups_of_shard(shard).collect();
+            groups_on_distinct_servers(volume, &groups, &[])
+                .min(usize::from(volume.map.replicas()) + 1)
+        });
+        counts.collect()
     }
 
     /// Performs all possible work. Asserts that remaining moves have a reason, and that no clone has fewer replicas
@@ -316,6 +368,16 @@ impl Model {
             let misplaced = volume.misplaced(&self.it.state, &Domain::Server);
             let is_settled = volume.map.has_one_store_per_group() && misplaced.is_empty();
             assert!(is_whole && has_left && is_settled, "not as wanted{self}");
+            let gateways = volume
+                .wanted_s3_replica()
+                .map_or(0, |_| volume.s3_groups().count());
+            let mut full = volume.map.full_slots();
+            let is_apart =
+                !full.any(|(_, store)| is_beside_s3_slice(&self.it.state, volume, store));
+            assert!(
+                is_apart && volume.map.s3_stores().count() == gateways,
+                "the S3 replica is not as wanted{self}"
+            );
         }
     }
 }
@@ -371,6 +433,24 @@ fn count_groups(volume: &Volume, shard: ShardIndex, is: impl Fn(StoreId) -> bool
     volume.map.replicas_in_distinct_domains(shard, has)
 }
 
+/// Returns how many of these shard groups can each be given a different server on which it is in sync, other than those
+/// in `taken`.
+fn groups_on_distinct_servers(volume: &Volume, groups: &[ShardGroup], taken: &[StoreId]) -> usize {
+    let Some((first, rest)) = groups.split_first() else {
+        return 0;
+    };
+    let in_sync = volume
+        .map
+        .stores_of_group(*first)
+        .filter(|s| volume.stays_in_sync(*s));
+    let free = in_sync
+        .map(StoreId::real_id)
+        .filter(|server| !taken.contains(server));
+    let with_first = free
+        .map(|server| 1 + groups_on_distinct_servers(volume, rest, &[taken, &[server]].concat()));
+    with_first.fold(groups_on_distinct_servers(volume, rest, taken), usize::max)
+}
+
 /// Returns whether a holder would remove a leaving store: each of its shards has enough other in-sync replicas, or the
 /// store has a replacement and all remaining replicas are in sync.
 fn may_leave(volume: &Volume, store: StoreId) -> bool {
@@ -387,7 +467,8 @@ fn may_leave(volume: &Volume, store: StoreId) -> bool {
         .map
         .period()
         .filter(|s| volume.map.holds(shard_group, *s));
-    volume.isr.contains(&store) && shards.all(is_spared)
+    let is_paused = successor(volume, store).is_none() && volume.awaits_s3_replica(store);
+    volume.isr.contains(&store) && !is_paused && shards.all(is_spared)
 }
 
 /// A volume is moving to another store. One of its two clones has followed it when both stores begin to drain.
@@ -449,6 +530,18 @@ proptest! {
         history in prop::collection::vec(any_operation(), 1..24),
     ) {
         let mut years = Model::new(servers, replicas);
+        history.iter().for_each(|operation| years.perform(operation));
+        years.end();
+    }
+
+    #[test]
+    fn no_history_with_s3_replicas_ends_in_waiting(
+        servers in 2..=5u32,
+        replicas in 1..=2u8,
+        history in prop::collection::vec(any_operation_with_s3(), 1..24),
+    ) {
+        let mut years = Model::new(servers, replicas);
+        years.perform(&Operation::S3Replica(0, 1, true));
         history.iter().for_each(|operation| years.perform(operation));
         years.end();
     }

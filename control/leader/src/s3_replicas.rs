@@ -1,0 +1,300 @@
+//! Combines the record of each S3 replica with the reports of its gateways: for listings, for the decision whether a
+//! resilver to a gateway can succeed, and for the status that the leader records in the replicated state.
+
+use crate::LeaderView;
+use crate::listings::snapshot_view;
+use control_api::{Liveness, S3ReplicaState, S3ReplicaView, S3SliceReport, StoreReport};
+use control_state::{Command, Phase, Refusal, RefusalCode, S3Replica, Volume, VolumeChange};
+use shardmap::map::ShardGroup;
+use shardmap::units::{Generation, Nsid, StoreId, VolumeId};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The maximum number of volumes whose status one round records.
+const RECORDED_PER_ROUND: usize = 64;
+/// A store refuses writes to its S3 slices once it is 90 % full. It may stop just below that, and reports round down.
+const NO_SPACE_PERCENT: u64 = 89;
+/// From this usage on, a gateway asks for an early backup of each volume whose slice is worth freeing.
+const LOW_SPACE_PERCENT: u64 = 75;
+/// A slice is worth freeing if it uses at least this part of its store: one hundredth.
+const WORTH_FREEING_DIVISOR: u64 = 100;
+
+/// One S3 slice, with what its gateway has reported.
+struct Gateway<'a> {
+    store: StoreId,
+    shard_group: ShardGroup,
+    reserved_bytes: u64,
+    in_sync: bool,
+    liveness: Liveness,
+    disk: Option<&'a StoreReport>,
+    slice: Option<&'a S3SliceReport>,
+}
+
+impl Gateway<'_> {
+    fn offloaded(&self) -> Generation {
+        self.slice.map(|slice| slice.offloaded).unwrap_or_default()
+    }
+
+    /// Returns whether a backup would free space that is needed. One that the slice has not offloaded to yet does not
+    /// call for another.
+    fn wants_backup(&self, newest: Generation) -> bool {
+        let Some((disk, slice)) = self.disk.zip(self.slice) else {
+            return false;
+        };
+        let is_low = disk.used_percent() >= LOW_SPACE_PERCENT
+            && (slice.local_bytes >= disk.size_bytes / WORTH_FREEING_DIVISOR
+                || !self.in_sync && slice.local_bytes > 0);
+        slice.changed
+            && slice.offloaded >= newest
+            && (is_low || slice.local_bytes > self.reserved_bytes / 2)
+    }
+
+    /// Returns the problem that the gateway reports with the bucket or a backup.
+    fn problem(&self) -> Option<&str> {
+        let slice = self.slice?;
+        match slice.problem.as_str() {
+            "" if slice.damaged => {
+                Some("an object of a backup is lost or corrupt; the next backup repairs it")
+            }
+            "" => None,
+            problem => Some(problem),
+        }
+    }
+
+    /// Returns why the store cannot take the writes that an out-of-sync slice lacks.
+    fn lack_of_space(&self) -> Option<String> {
+        let percent = self.disk?.used_percent();
+        (!self.in_sync && percent >= NO_SPACE_PERCENT).then(|| {
+            format!(
+                "the store is {percent} % full; wait for the next backup, or grow the store, delete data on it or \
+                 evacuate it"
+            )
+        })
+    }
+}
+
+impl LeaderView<'_> {
+    fn gateway(
+        &self,
+        volume: &Volume,
+        (slot, store, nsid): (u16, StoreId, Nsid),
+    ) -> Option<Gateway<'_>> {
+        let server = self.state.store(store)?.server;
+        let disk = self.health.reported_store(server, store.real_id());
+        let slice = disk.and_then(|disk| {
+            let at = disk
+                .s3_slices
+                .binary_search_by_key(&nsid, |slice| slice.nsid);
+            at.ok().map(|at| &disk.s3_slices[at])
+        });
+        Some(Gateway {
+            store,
+            shard_group: volume.map.group_of_slot(slot),
+            reserved_bytes: self.state.slices.get(&nsid)?.provisioned_bytes,
+            in_sync: volume.isr.contains(&store) && !volume.reverted_stores.contains(&store),
+            liveness: self.replica_liveness(store.real_id(), server),
+            disk,
+            slice,
+        })
+    }
+
+    fn gateways(&self, volume: &Volume) -> Vec<Gateway<'_>> {
+        if volume.s3_replica.is_none() || volume.phase == Phase::Deleting {
+            return Vec::new();
+        }
+        let slices = volume
+            .slices_by_slot()
+            .filter(|(slot, ..)| volume.map.is_s3_slot(*slot));
+        slices
+            .filter_map(|slice| self.gateway(volume, slice))
+            .collect()
+    }
+
+    /// Returns the first problem that a gateway reports, with the name of its store.
+    fn reported_problem(&self, gateways: &[Gateway<'_>]) -> Option<String> {
+        let (store, problem) = gateways
+            .iter()
+            .find_map(|g| Some((g.store, g.problem()?)))?;
+        Some(format!("{}: {problem}", self.state.store_name(store)))
+    }
+
+    pub(crate) fn s3_replica(&self, id: VolumeId, volume: &Volume) -> Option<S3ReplicaView> {
+        let s3 = volume.s3_replica.as_ref()?;
+        let gateways = self.gateways(volume);
+        let reports = || gateways.iter().filter_map(|gateway| gateway.slice);
+        let state = state_of(volume, s3, &gateways);
+        let generation = s3
+            .newest
+            .as_ref()
+            .map(|backup| backup.generation)
+            .unwrap_or_default();
+        let lack_of_space = || {
+            let named = |g: &Gateway<'_>| {
+                let reason = g.lack_of_space()?;
+                Some(format!("{}: {reason}", self.state.store_name(g.store)))
+            };
+            gateways.iter().find_map(named)
+        };
+        let recorded = || {
+            let text =
+                "a gateway reported a problem and has not reported since; see `ubsctl events`";
+            (s3.has_problem && reports().count() < gateways.len()).then(|| text.to_owned())
+        };
+        let problem = self
+            .reported_problem(&gateways)
+            .or_else(lack_of_space)
+            .or_else(recorded);
+        let stores: BTreeSet<StoreId> = gateways.iter().map(|g| g.store.real_id()).collect();
+        let retained = volume.retained.iter();
+        Some(S3ReplicaView {
+            bucket: s3.bucket.clone(),
+            state,
+            gateways: stores.into_iter().collect(),
+            local_bytes: reports().fold(0, |sum, slice| sum.saturating_add(slice.local_bytes)),
+            reserved_bytes: gateways.iter().map(|g| g.reserved_bytes).sum(),
+            backup_unix_ms: s3.newest_unix_ms,
+            generation,
+            offloaded: gateways
+                .iter()
+                .map(Gateway::offloaded)
+                .min()
+                .unwrap_or_default(),
+            changed: state != S3ReplicaState::InSync || !gateways.iter().all(is_unchanged),
+            wants_backup: !s3.removing && volume.s3_base().is_none()
+                || gateways
+                    .iter()
+                    .any(|gateway| gateway.wants_backup(generation)),
+            damaged: reports().any(|slice| slice.damaged),
+            problem: problem.unwrap_or_default(),
+            retained: retained
+                .map(|snapshot| snapshot_view(id, volume, snapshot))
+                .collect(),
+        })
+    }
+
+    /// Refuses if `store` holds an S3 slice that no resilver can bring in sync now. Each attempt would cost an epoch and
+    /// two events, or fill the store again.
+    pub(crate) fn check_gateway(&self, volume: &Volume, store: StoreId) -> Result<(), Refusal> {
+        let gateways = self.gateways(volume);
+        let Some(gateway) = gateways.iter().find(|gateway| gateway.store == store) else {
+            return Ok(());
+        };
+        let not_offloaded = || {
+            let waiting = "it has not opened the volume's backup yet; wait";
+            (gateway.offloaded() == Generation(0))
+                .then(|| gateway.problem().unwrap_or(waiting).to_owned())
+        };
+        let Some(reason) = gateway.lack_of_space().or_else(not_offloaded) else {
+            return Ok(());
+        };
+        let (cause, remedy) = reason.split_once("; ").unwrap_or((&reason, "wait"));
+        let (name, on) = (&volume.name, self.state.store_name(store));
+        Err(Refusal::new(
+            RefusalCode::NotReady,
+            format!("the S3 replica of volume {name} cannot be resilvered to {on}: {cause}"),
+            remedy,
+        ))
+    }
+
+    /// Returns whether a new S3 slice would start from this snapshot, or an existing one that answers still does. The
+    /// full replicas need the snapshot to find out what has changed since.
+    pub(crate) fn is_used_by_s3_replica(&self, volume: &Volume, snapshot: Generation) -> bool {
+        let starts_there =
+            |g: &Gateway<'_>| g.liveness < Liveness::Suspect && g.offloaded() == snapshot;
+        volume.s3_base() == Some(snapshot) || self.gateways(volume).iter().any(starts_there)
+    }
+
+    /// Returns, for each bucket, the stores whose server has its file.
+    pub(crate) fn stores_by_bucket(&self) -> BTreeMap<String, BTreeSet<StoreId>> {
+        let mut stores = BTreeMap::<String, BTreeSet<StoreId>>::new();
+        for (id, report) in self.health.stores() {
+            for bucket in &report.buckets {
+                stores.entry(bucket.clone()).or_default().insert(id);
+            }
+        }
+        stores
+    }
+
+    /// Records the S3 replicas that have begun or ceased to have a problem or to be idle. A status that stays the same
+    /// writes nothing to the log.
+    pub(crate) fn record_s3_status(&self) -> Vec<Command> {
+        let volumes = self
+            .state
+            .volumes
+            .iter()
+            .filter(|(_, v)| v.phase != Phase::Deleting);
+        let changes = volumes.filter_map(|(id, volume)| {
+            let change = self.new_s3_status(volume)?;
+            Some(Command::ChangeVolume {
+                volume: *id,
+                change,
+            })
+        });
+        changes.take(RECORDED_PER_ROUND).collect()
+    }
+
+    fn new_s3_status(&self, volume: &Volume) -> Option<VolumeChange> {
+        let s3 = volume.s3_replica.as_ref()?;
+        let gateways = self.gateways(volume);
+        if gateways
+            .iter()
+            .any(|gateway| gateway.liveness == Liveness::Unknown)
+        {
+            return None; // a new leader waits for the reports
+        }
+        let mut problem = self.reported_problem(&gateways).unwrap_or_default();
+        if problem.is_empty()
+            && s3.has_problem
+            && gateways.iter().any(|g| g.in_sync && g.slice.is_none())
+        {
+            problem = "its gateway has not reported since the last problem".to_owned();
+        }
+        let has_all_data = |base: Generation| {
+            volume.head.0 == base.0 + 1
+                && gateways
+                    .iter()
+                    .all(|g| is_unchanged(g) && g.offloaded() == base)
+        };
+        let idle = problem.is_empty()
+            && state_of(volume, s3, &gateways) == S3ReplicaState::InSync
+            && volume.s3_base().is_some_and(has_all_data);
+        let runs = self.state.s3_runs(volume).map(|run| run.idle);
+        let mut recorded = runs.chain(volume.backups.get(&s3.bucket).map(|backups| backups.idle));
+        let is_recorded =
+            s3.has_problem != problem.is_empty() && recorded.all(|recorded| recorded == idle);
+        (!is_recorded).then_some(VolumeChange::S3Status { problem, idle })
+    }
+}
+
+fn is_unchanged(gateway: &Gateway<'_>) -> bool {
+    gateway.in_sync
+        && gateway.liveness == Liveness::Online
+        && gateway.slice.is_some_and(|slice| !slice.changed)
+}
+
+/// Returns the state of the shard group that is worst off. During a move, the better of its two slices counts.
+fn state_of(volume: &Volume, s3: &S3Replica, gateways: &[Gateway<'_>]) -> S3ReplicaState {
+    let all_groups_have = |is: fn(&Gateway<'_>) -> bool| {
+        let mut groups = volume.s3_groups();
+        groups.all(|group| {
+            gateways
+                .iter()
+                .any(|gateway| gateway.shard_group == group && is(gateway))
+        })
+    };
+    if s3.removing {
+        S3ReplicaState::Removing
+    } else if all_groups_have(|gateway| gateway.in_sync && gateway.liveness < Liveness::Suspect) {
+        S3ReplicaState::InSync
+    } else if all_groups_have(|gateway| gateway.liveness < Liveness::Suspect) {
+        S3ReplicaState::Syncing
+    } else if all_groups_have(|_| true) {
+        S3ReplicaState::Offline
+    } else if volume.s3_base().is_none() {
+        S3ReplicaState::WaitingForBackup
+    } else {
+        S3ReplicaState::Unplaced
+    }
+}
+
+#[cfg(test)]
+mod test;

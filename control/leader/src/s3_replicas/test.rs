@@ -1,0 +1,297 @@
+//! Tests what the leader derives from the reports of gateways. Store 1 has the full replica, and store 2 the S3 slice.
+
+use super::*;
+use crate::fixtures::{server_report, view};
+use crate::health_reports::HealthReports;
+use crate::{Config, Leader, Page};
+use control_api::health::{Cause, Health, assess, backup_is_late};
+use control_api::{StoreHealth, VolumeView};
+use control_state::fixtures::s3_replica::{BUCKET, change};
+use control_state::fixtures::{TestCluster, VOL, requests, stores};
+use control_state::placement::moves::PlanInput;
+use control_state::{ClientId, Reply};
+use shardmap::units::Moment;
+
+const GIB: u64 = 1 << 30;
+
+fn disk(store: u32) -> StoreReport {
+    StoreReport {
+        store: StoreId(store),
+        size_bytes: 100 * GIB,
+        ..StoreReport::default()
+    }
+}
+
+/// Builds the reports of both servers. The S3 slice has offloaded generation 1 and is unchanged, until `edit` is applied.
+fn reports(
+    it: &TestCluster,
+    edit: impl FnOnce(&mut StoreReport, &mut S3SliceReport),
+) -> HealthReports {
+    let mut slice = S3SliceReport {
+        volume: VOL,
+        nsid: *it.state.volumes[&VOL].slices.last().unwrap(),
+        offloaded: Generation(1),
+        local_bytes: 0,
+        changed: false,
+        problem: String::new(),
+        problem_since_unix_ms: 0,
+        damaged: false,
+    };
+    let mut gateway = disk(2);
+    edit(&mut gateway, &mut slice);
+    let other = S3SliceReport {
+        nsid: Nsid(99),
+        ..slice.clone()
+    };
+    gateway.s3_slices = vec![other.clone(), other, slice];
+    let mut health = HealthReports::new(10, 30);
+    health.on_report(Moment(0), 1, server_report(1, vec![disk(1)]));
+    health.on_report(Moment(0), 2, server_report(2, vec![gateway]));
+    health
+}
+
+fn listed(it: &TestCluster, health: &HealthReports) -> VolumeView {
+    view(&it.state, health, 0)
+        .volumes("v", Page::ALL)
+        .unwrap()
+        .0
+        .remove(0)
+}
+
+fn state_and_cause(it: &TestCluster, health: &HealthReports) -> (S3ReplicaState, Option<Cause>) {
+    let volume = listed(it, health);
+    (
+        volume.s3_replica.as_ref().unwrap().state,
+        assess(&volume).unwrap().cause,
+    )
+}
+
+/// Runs the duty, and returns the number of its commands.
+fn record(it: &mut TestCluster, health: &HealthReports) -> usize {
+    let commands = view(&it.state, health, 0).record_s3_status();
+    for command in &commands {
+        assert_eq!(it.run(command.clone()), Reply::Done);
+    }
+    commands.len()
+}
+
+fn no_key(_: &mut StoreReport, slice: &mut S3SliceReport) {
+    slice.problem = "the key is wrong; correct key_file".into();
+}
+
+#[test]
+fn a_volume_is_healthy_only_when_its_s3_replica_is_in_sync_without_a_problem() {
+    use S3ReplicaState::{InSync, Offline, Syncing, Unplaced, WaitingForBackup};
+    let missing = Some(Cause::S3ReplicaMissing);
+    let now = |it: &TestCluster| state_and_cause(it, &reports(it, |_, _| ()));
+    let mut it = TestCluster::awaiting_backup(2);
+    assert_eq!(now(&it), (WaitingForBackup, missing));
+    it.back_up(VOL);
+    assert_eq!(now(&it), (Unplaced, missing));
+    it.advance_moves(&PlanInput::default());
+    assert_eq!(now(&it), (Syncing, missing));
+    it.settle(&PlanInput::default());
+    assert_eq!(now(&it), (InSync, None));
+    let mut health = reports(&it, no_key);
+    assert_eq!(
+        state_and_cause(&it, &health),
+        (InSync, Some(Cause::S3ReplicaProblem))
+    );
+    let problem = listed(&it, &health).s3_replica.unwrap().problem;
+    assert_eq!(problem, "store-2 on s2: the key is wrong; correct key_file");
+    health = reports(&it, |_, slice| slice.damaged = true);
+    assert_eq!(
+        state_and_cause(&it, &health).1,
+        Some(Cause::S3ReplicaProblem)
+    );
+    health = reports(&it, |disk, _| disk.health = StoreHealth::Faulted);
+    assert_eq!(state_and_cause(&it, &health), (Offline, missing));
+    health = HealthReports::new(10, 30);
+    health.on_report(Moment(0), 1, server_report(1, vec![disk(1)]));
+    assert_eq!(state_and_cause(&it, &health).1, Some(Cause::NotReported));
+}
+
+#[test]
+fn a_readable_s3_replica_alone_keeps_the_volume_available() {
+    let it = TestCluster::with_s3_replica(2);
+    let without_full = |mut health: HealthReports| {
+        health.on_connection_lost(1);
+        let found = assess(&listed(&it, &health)).unwrap();
+        (found.available, found.health())
+    };
+    assert_eq!(without_full(reports(&it, |_, _| ())), (0, Health::Degraded));
+    assert_eq!(without_full(reports(&it, no_key)), (0, Health::Unavailable));
+}
+
+#[test]
+fn a_backup_is_wanted_at_first_and_whenever_it_would_free_needed_space() {
+    let wants = |it: &TestCluster, local_bytes, used_bytes| {
+        let health = reports(it, |disk, slice| {
+            (slice.changed, slice.local_bytes, disk.used_bytes) = (true, local_bytes, used_bytes);
+        });
+        listed(it, &health).s3_replica.unwrap().wants_backup
+    };
+    assert!(wants(&TestCluster::awaiting_backup(2), 0, 0));
+    let mut it = TestCluster::with_s3_replica(2);
+    assert!(!wants(&it, GIB / 21, 0) && wants(&it, GIB / 19, 0));
+    it.run(Command::GrowVolume {
+        volume: VOL,
+        size_bytes: 100 * GIB,
+    });
+    assert!(!wants(&it, GIB, 74 * GIB) && wants(&it, GIB, 75 * GIB));
+    assert!(!wants(&it, GIB / 2, 80 * GIB), "other data fills the store");
+    it.back_up(VOL);
+    assert!(
+        !wants(&it, 9 * GIB, 80 * GIB),
+        "the gateway has not used the last backup yet"
+    );
+}
+
+#[test]
+fn an_idle_volume_is_on_time_without_further_log_entries() {
+    let mut it = TestCluster::with_s3_replica(2);
+    let (idle, changed) = (
+        reports(&it, |_, _| ()),
+        reports(&it, |_, slice| slice.changed = true),
+    );
+    let is_late = |it: &TestCluster| backup_is_late(&listed(it, &idle).backups[0], 3_600_000);
+    assert_eq!((record(&mut it, &changed), is_late(&it)), (0, true));
+    assert_eq!(
+        (record(&mut it, &idle), record(&mut it, &idle), is_late(&it)),
+        (1, 0, false)
+    );
+    assert_eq!(
+        record(&mut it, &HealthReports::new(10, 30)),
+        0,
+        "a new leader has no reports yet"
+    );
+    assert_eq!((record(&mut it, &changed), is_late(&it)), (1, true));
+    it.run(requests::snapshot(&[VOL], "mon"));
+    assert_eq!(record(&mut it, &idle), 0, "the new snapshot needs a backup");
+}
+
+#[test]
+fn a_problem_is_recorded_until_the_gateway_reports_that_it_has_ended() {
+    let mut it = TestCluster::with_s3_replica(2);
+    let has_problem = |it: &TestCluster| {
+        it.state.volumes[&VOL]
+            .s3_replica
+            .as_ref()
+            .unwrap()
+            .has_problem
+    };
+    let bad = reports(&it, no_key);
+    assert_eq!(
+        (
+            record(&mut it, &bad),
+            record(&mut it, &bad),
+            has_problem(&it)
+        ),
+        (1, 0, true)
+    );
+    let restarted = reports(&it, |_, slice| slice.nsid = Nsid(98));
+    assert_eq!(record(&mut it, &restarted), 0);
+    assert_eq!(
+        state_and_cause(&it, &restarted).1,
+        Some(Cause::S3ReplicaProblem)
+    );
+    let good = reports(&it, |_, _| ());
+    assert_eq!((record(&mut it, &good), has_problem(&it)), (1, false));
+}
+
+#[test]
+fn no_offline_resilver_begins_while_the_gateway_has_no_backup_or_no_space() {
+    let mut it = TestCluster::awaiting_backup(2);
+    it.back_up(VOL);
+    it.advance_moves(&PlanInput::default());
+    let may = |it: &TestCluster, health: &HealthReports| {
+        view(&it.state, health, 0).check_offline_resilver(VOL)
+    };
+    let unopened = reports(&it, |disk, slice| {
+        no_key(disk, slice);
+        slice.offloaded = Generation(0);
+    });
+    assert_eq!(may(&it, &unopened).unwrap_err().remedy, "correct key_file");
+    let full = reports(&it, |disk, _| disk.used_bytes = 89 * GIB);
+    assert!(may(&it, &full).unwrap_err().sentence.contains("89 % full"));
+    assert_eq!(
+        may(&it, &reports(&it, |disk, _| disk.used_bytes = 88 * GIB)),
+        Ok(())
+    );
+    it.run(requests::snapshot(&[VOL], "next"));
+    assert_eq!(
+        may(&it, &full),
+        Ok(()),
+        "the next backup needs its snapshot"
+    );
+}
+
+#[test]
+fn a_deleted_snapshot_is_retained_until_the_gateway_has_offloaded_to_a_newer_one() {
+    let mut it = TestCluster::with_s3_replica(2);
+    let second = it.back_up(VOL);
+    let (behind, current) = (
+        reports(&it, |_, _| ()),
+        reports(&it, |_, slice| slice.offloaded = second),
+    );
+    for generation in [1, second.0] {
+        let mut command = requests::delete_snapshot(VOL, generation);
+        view(&it.state, &behind, 0).add_observations(&mut command);
+        it.run(command);
+    }
+    assert_eq!(listed(&it, &behind).s3_replica.unwrap().retained.len(), 2);
+    assert_eq!(view(&it.state, &behind, 0).drop_retained_snapshots(), []);
+    let drop_first = change(VOL, VolumeChange::DropRetained(Generation(1)));
+    assert_eq!(
+        view(&it.state, &current, 0).drop_retained_snapshots(),
+        [drop_first]
+    );
+}
+
+#[test]
+fn the_full_replica_survives_whichever_reverted_store_reports_first() {
+    for order in [[1, 2, 1], [2, 1, 2]] {
+        let mut it = TestCluster::with_s3_replica(2);
+        let mut leader = Leader::new(Config::default(), Moment(0));
+        let kept = order.map(|store| {
+            let mut command = Command::ReportReverted {
+                store: StoreId(store),
+            };
+            let admitted = leader.admit(
+                &it.state,
+                Moment(0),
+                ClientId(uuid::Uuid::nil()),
+                &mut command,
+            );
+            admitted
+                .ok()
+                .map(|()| it.run(command) != Reply::Kept([].into()))
+        });
+        assert_eq!(kept, [None, Some(order[1] == 1), Some(order[2] == 1)]);
+    }
+}
+
+#[test]
+fn a_reverted_full_replica_is_not_discarded_while_the_s3_replica_has_a_problem() {
+    let mut it = TestCluster::with_s3_replica(2);
+    let health = reports(&it, no_key);
+    assert_eq!(
+        view(&it.state, &health, 0).check_report_reverted(StoreId(1)),
+        Ok(())
+    );
+    record(&mut it, &health);
+    let refusal = view(&it.state, &health, 0)
+        .check_report_reverted(StoreId(1))
+        .unwrap_err();
+    assert!(refusal.sentence.contains("has a problem"), "{refusal}");
+}
+
+#[test]
+fn the_reported_bucket_files_reach_the_planner() {
+    let it = TestCluster::awaiting_backup(2);
+    let health = reports(&it, |disk, _| disk.buckets = [BUCKET.to_owned()].into());
+    assert_eq!(
+        view(&it.state, &health, 0).stores_by_bucket(),
+        [(BUCKET.to_owned(), stores(&[2]))].into()
+    );
+}

@@ -1,0 +1,145 @@
+//! Plans the slices of a volume's S3 replica, and holds back the full replicas that must wait for it (rules V13 to V16).
+//!
+//! An S3 slice leaves a draining or lost store like any replica. It has no parent, so it never follows or blocks a
+//! clone. The numbered rules are in `docs/internals/replication-moves.md`.
+
+use super::surplus::Surplus;
+use super::{MoveReason, is_unwanted};
+use crate::model::{State, Volume};
+use crate::query::{domain_of, is_beside_s3_slice, is_replaced, shares_domain};
+use shardmap::map::FREE_SLOT;
+use shardmap::units::{StoreId, VolumeId};
+
+#[derive(Default)]
+pub(super) struct S3Plan {
+    /// The S3 slices to add and remove.
+    pub(super) parts: Vec<MoveReason>,
+    /// The S3 slices that must move to another failure domain.
+    pub(super) misplaced: Vec<StoreId>,
+    /// The surplus and the leaving full replicas. An S3 slice may be placed in their failure domain.
+    pub(super) yielding: Vec<StoreId>,
+    /// The surplus replicas that cannot be removed yet.
+    pub(super) held: Vec<StoreId>,
+}
+
+impl S3Plan {
+    pub(super) fn new(spare: &mut Surplus<'_>, id: VolumeId, volume: &Volume) -> Self {
+        match &volume.s3_replica {
+            None => Self::default(),
+            Some(s3) if s3.removing => Self::for_removal(spare, volume),
+            Some(_) => Self::for_wanted(spare, id, volume),
+        }
+    }
+
+    /// Returns whether the S3 replica by itself gives no reason for a move.
+    pub(super) const fn is_empty(&self) -> bool {
+        self.parts.is_empty() && self.misplaced.is_empty()
+    }
+
+    /// Removes each slice once its shards have all their full replicas, in sync and on stores that answer.
+    fn for_removal(spare: &Surplus<'_>, volume: &Volume) -> Self {
+        let stores = || {
+            volume
+                .map
+                .s3_stores()
+                .filter(|store| !volume.leaving.contains(store))
+        };
+        let spared = volume.spared(stores(), &[], &spare.input.unreachable);
+        let part = |store| match spared.contains(&store) || volume.joining.contains(&store) {
+            true => MoveReason::Surplus(store),
+            false => MoveReason::Stays(store),
+        };
+        Self {
+            parts: stores().map(part).collect(),
+            ..Self::default()
+        }
+    }
+
+    fn for_wanted(spare: &mut Surplus<'_>, id: VolumeId, volume: &Volume) -> Self {
+        let (state, input) = (spare.state, spare.input);
+        let yielding = spare.stores(id, volume);
+        let answers = |store: StoreId| !input.unreachable.contains(&store.real_id());
+        let slices = || {
+            volume
+                .map
+                .s3_stores()
+                .filter(|store| !volume.leaving.contains(store))
+        };
+        let is_readable = |store: &StoreId| volume.isr.contains(store) && answers(*store);
+        let misplaced = slices().filter(|s3| is_misplaced(state, volume, *s3, &yielding));
+        let mut misplaced: Vec<StoreId> = misplaced.collect();
+        let is_apart = misplaced.is_empty();
+        // While a surplus replica is briefly out of sync or offline, another one may be chosen instead when it returns.
+        if !yielding
+            .iter()
+            .all(|s| is_readable(s) || is_unwanted(input, spare.drained, &[], *s))
+        {
+            misplaced.clear();
+        }
+        let gateways_answer = slices().all(|s3| answers(s3) || !volume.isr.contains(&s3));
+        let must_wait = |store: &StoreId| {
+            let is_needed = !gateways_answer
+                || volume.awaits_s3_replica(*store)
+                || !is_apart && is_readable(store);
+            is_needed && !volume.joining.contains(store)
+        };
+        let piece_of = FREE_SLOT;
+        let joining = slices()
+            .filter(|store| volume.joining.contains(store))
+            .map(|to| {
+                let cannot_join = is_unwanted(input, spare.drained, &misplaced, to)
+                    || input.full.contains(&to.real_id());
+                match cannot_join {
+                    true => MoveReason::Surplus(to), // so that another store can take over
+                    false => MoveReason::Joining { to, piece_of },
+                }
+            });
+        let leaving = volume
+            .leaving
+            .iter()
+            .copied()
+            .filter(|store| volume.awaits_s3_replica(*store));
+        let missing = volume.missing_s3_groups();
+        let missing = missing.map(|shard_group| MoveReason::Missing {
+            shard_group,
+            piece_of,
+        });
+        Self {
+            parts: joining.chain(missing).collect(),
+            held: yielding.iter().copied().filter(must_wait).collect(),
+            misplaced,
+            yielding: yielding.into_iter().chain(leaving).collect(),
+        }
+    }
+}
+
+/// Returns whether finishing a move would leave a full replica and an S3 slice in one failure domain, as happens when a
+/// clone follows its parent to its own gateway. The move then waits until the S3 slice has gone elsewhere.
+pub(super) fn would_join_both_kinds(
+    state: &State,
+    volume: &Volume,
+    from: StoreId,
+    to: StoreId,
+    yielding: &[StoreId],
+) -> bool {
+    let conflicts = |store| match volume.map.is_s3_store(store) {
+        true => is_misplaced(state, volume, store, yielding),
+        false => is_beside_s3_slice(state, volume, store),
+    };
+    volume.wanted_s3_replica().is_some() && conflicts(to) && !conflicts(from)
+}
+
+/// Returns whether an S3 slice has no failure domain, or shares it with a full replica that stays.
+fn is_misplaced(state: &State, volume: &Volume, s3: StoreId, yielding: &[StoreId]) -> bool {
+    let stays = |full: &StoreId| {
+        !yielding.contains(full) && !volume.leaving.contains(full) && !is_replaced(volume, *full)
+    };
+    let mut full = volume
+        .map
+        .full_slots()
+        .map(|(_, store)| store)
+        .filter(stays);
+    let domain = state.domain_of(volume);
+    domain.is_some_and(|domain| domain_of(state, domain, s3).is_none())
+        || full.any(|full| shares_domain(state, volume, full, s3))
+}
