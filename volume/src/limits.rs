@@ -40,8 +40,21 @@ pub const PROGRESS_MS: u64 = 500;
 /// The maximum number of digest requests in flight to a store, from all volumes of one reactor. One runs and one is
 /// queued, so that the commands behind them do not wait for long.
 pub const HASHES_MAX: usize = 2;
+/// The maximum number of reads in flight to an S3 slice. They may wait for the bucket, and must leave room on the
+/// connection for writes and flushes.
+pub const S3_READS_MAX: u32 = 16;
+/// The maximum number of copies in flight from an S3 slice while the host has outstanding requests. Host reads leave
+/// this many of [`S3_READS_MAX`] to the copies.
+pub const S3_COPIES_BUSY_MAX: u32 = 4;
+/// How long an S3 slice that ran out of space is not resilvered, unless it offloads earlier, in milliseconds.
+pub const S3_NO_SPACE_WAIT_MS: u64 = 30_000;
+/// The interval at which the client asks such a slice whether it has offloaded, in milliseconds.
+pub const S3_NO_SPACE_POLL_MS: u64 = 1_000;
+/// How long a view waits for a full replica to answer before it reads from an S3 slice, in milliseconds.
+pub const VIEW_FULL_REPLICA_WAIT_MS: u64 = 1_000;
 
 const _: () = assert!(COPIES_BUSY_MAX <= COPIES_MAX);
+const _: () = assert!(S3_COPIES_BUSY_MAX < S3_READS_MAX);
 const _: () = assert!(IO_BLOCKS_MAX * BLOCK_BYTES == 128 * 1024);
 const _: () = assert!(REGION_BLOCKS.is_multiple_of(EXTENT_BLOCKS));
 const _: () = assert!(IO_BLOCKS_MAX.is_multiple_of(EXTENT_BLOCKS));

@@ -49,7 +49,7 @@ struct Piece {
     full: Members,
     /// The stores in `failed` that could not read their medium.
     unreadable: Members,
-    /// Stores that have not yet restored these blocks from the backup. Other stores are asked first.
+    /// Stores that could not fetch these blocks from a backup in time. Other stores are asked first.
     restoring: Members,
     finished: bool,
     /// The piece has failed on every required member, or on one that cannot be removed.
@@ -71,6 +71,8 @@ struct Request {
     generation: Generation,
     /// For an allocation query: the allocated blocks that the stores have reported so far.
     found: BlockSet,
+    /// An S3 slice has served a part of the read.
+    from_s3: bool,
 }
 
 impl Request {
@@ -228,6 +230,7 @@ impl Replicator {
             fault: None,
             generation: self.snapshots.tag(),
             found: BlockSet::new(),
+            from_s3: false,
         };
         let before = self.host.requests.insert(op, request);
         assert!(before.is_none(), "{op:?} is already outstanding");
@@ -333,6 +336,7 @@ impl Replicator {
             return;
         }
         let (write_set, target) = (self.write_set(), self.target());
+        let s3_reads_max = self.s3_host_reads_max();
         let Some(request) = self.host.requests.get_mut(&id) else {
             return;
         };
@@ -343,7 +347,7 @@ impl Replicator {
             let has_enough = membership.has_enough(piece.replicas, &self.layout);
             if let HostOpKind::Read(_) | HostOpKind::Changes { .. } = what {
                 if has_enough {
-                    let fault = piece.advance_read(what, membership, replicas, step);
+                    let fault = piece.advance_read(what, membership, s3_reads_max, replicas, step);
                     request.fault = request.fault.or(fault);
                 }
                 continue;
@@ -383,7 +387,14 @@ impl Replicator {
         }
         step.complete(id, request.fault.map_or(Ok(()), Err));
         step.wake_waiting |= self.copies.wait_for_writes();
-        self.after_host_request(request.began, step);
+        // The latency of the bucket says nothing about the load that copies cause, so such a read counts as the
+        // fastest possible request.
+        let began = if request.from_s3 {
+            Moment(step.now.0.saturating_sub(1))
+        } else {
+            request.began
+        };
+        self.after_host_request(began, step);
         if !request.is_read() {
             step.wake_waiting |= self.marks.waits_for(request.start_no);
             if self.snapshots.draining() == Some(request.generation) {

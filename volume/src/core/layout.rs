@@ -17,7 +17,9 @@ pub(super) struct Layout {
     map: VolumeMap,
     /// The occupied replica slots.
     occupied: Members,
-    /// The occupied replica slots, grouped by the stride of their layer.
+    /// The occupied replica slots of the S3 replica.
+    s3: Members,
+    /// The occupied slots of the full replicas, grouped by the stride of their replica set.
     by_stride: Vec<Members>,
     /// The replicas of each shard in one period of the placement pattern, which repeats for the later shards.
     of_shards: Vec<Members>,
@@ -33,6 +35,7 @@ impl Layout {
         let mut layout = Self {
             map,
             occupied: Members::EMPTY,
+            s3: Members::EMPTY,
             by_stride: Vec::new(),
             of_shards: Vec::new(),
             replica_sets: Vec::new(),
@@ -46,8 +49,10 @@ impl Layout {
         self.occupied = slots
             .map(|(slot, _)| Position::new(usize::from(slot)))
             .collect();
+        let is_s3 = |at: &Position| self.map.group_of_slot(slot_of(*at)).replica_set.is_s3();
+        self.s3 = self.occupied.iter().filter(is_s3).collect();
         let mut by_stride = BTreeMap::new();
-        for at in self.occupied.iter() {
+        for at in self.occupied.minus(self.s3).iter() {
             let layer = self.map.group_of_slot(slot_of(at)).replica_set;
             let same = by_stride.entry(layer.stride_factor());
             same.or_insert(Members::EMPTY).insert(at);
@@ -89,6 +94,16 @@ impl Layout {
         self.occupied
     }
 
+    /// Returns the replica slots of the S3 replica.
+    pub(super) fn s3(&self) -> Members {
+        self.s3
+    }
+
+    /// Iterates over these stores, with the full replicas before the S3 slices.
+    pub(super) fn full_replicas_first(&self, among: Members) -> impl Iterator<Item = Position> {
+        among.minus(self.s3).iter().chain(among.and(self.s3).iter())
+    }
+
     pub(super) fn map(&self) -> &VolumeMap {
         &self.map
     }
@@ -112,7 +127,8 @@ impl Layout {
     }
 
     /// Counts the distinct shard groups of these stores, for the stride that has the most. Two stores in one shard
-    /// group, or of different strides, may share a failure domain and so do not count separately.
+    /// group, or of different strides, may share a failure domain and so do not count separately. S3 slices do not
+    /// count.
     pub(super) fn count_shard_groups(&self, by: Members) -> usize {
         let group = |at| self.map.group_of_slot(slot_of(at));
         let of_one = self.by_stride.iter().map(|same| by.and(*same).iter());
@@ -152,11 +168,12 @@ impl Layout {
     }
 
     /// Counts the replicas of a shard that are known to be in different failure domains. Only replicas of the same
-    /// stride count together.
+    /// stride count together. An S3 slice counts only if there is no full replica (rule X4).
     pub(super) fn count_independent(&self, replicas: Members) -> u32 {
         let of_one = self.by_stride.iter();
         let counts = of_one.map(|same| replicas.and(*same).count());
-        counts.max().unwrap_or_default()
+        let of_s3 = u32::from(!replicas.and(self.s3).is_empty());
+        counts.fold(of_s3, u32::max)
     }
 
     /// Returns the stores of the shard that holds the range's first block.
@@ -220,13 +237,19 @@ pub(super) struct Window {
 impl Window {
     /// Builds the command that asks a store for its blocks in the window that were written after snapshot `after` and
     /// up to snapshot `upto`. Zero means "since the beginning" and "up to the head", respectively.
-    pub(super) fn presence(&self, after: Generation, upto: Generation) -> Command {
+    /// `with_parents` includes the blocks that a clone inherits.
+    pub(super) fn presence(
+        &self,
+        after: Generation,
+        upto: Generation,
+        with_parents: bool,
+    ) -> Command {
         Command::ReadPresence {
             from: self.from,
             regions: self.regions,
             after,
             upto,
-            with_parents: false,
+            with_parents,
         }
     }
 

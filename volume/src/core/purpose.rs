@@ -14,6 +14,8 @@ pub(super) enum Purpose {
     CopyRead(CopyId, CopyFor),
     CopyWrite(CopyId, CopyFor),
     Hash(RegionIndex, Generation),
+    /// Asks which blocks of a region were written, to reconcile it with an S3 slice. Holds the number of the query.
+    WrittenBlocks(u64),
     /// A digest for comparing data that a target already has. Holds the number of the comparison.
     DigestCheck(u64),
     Resilver(ResilverStep),
@@ -96,6 +98,10 @@ pub(super) enum FlushFor {
 }
 
 impl Purpose {
+    pub(super) const fn is_read(self) -> bool {
+        matches!(self, Self::HostRead(_) | Self::CopyRead(..))
+    }
+
     /// Returns the kind of this command in the TLA+ models, if they describe it.
     pub(super) fn kind(self) -> Option<CommandKind> {
         match self {
@@ -114,6 +120,7 @@ impl Purpose {
             | Self::CopyRead(..)
             | Self::CopyWrite(..)
             | Self::Hash(..)
+            | Self::WrittenBlocks(_)
             | Self::DigestCheck(..)
             | Self::Resilver(_)
             | Self::CatchUp(_)

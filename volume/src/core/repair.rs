@@ -23,6 +23,7 @@ use super::{
     Command, CopyFor, CopyId, Effect, Fault, Members, Payload, Position, Purpose, Replicator, Step,
     TraceEvent,
 };
+use crate::limits::{COPIES_BUSY_MAX, S3_COPIES_BUSY_MAX, S3_READS_MAX};
 use shardmap::units::{BlockRange, Blocks, Generation, Moment};
 use std::collections::BTreeMap;
 use throttle::Throttle;
@@ -228,7 +229,7 @@ impl Replicator {
             let readable = copy.replicas.and(self.membership.read_set());
             self.replicas.choose_reader(readable, copy.tried, id.0)
         };
-        let Some(at) = source else {
+        let Some(at) = source.filter(|at| self.replicas[*at].accepts_read(S3_READS_MAX)) else {
             return self.on_no_source(id, step);
         };
         let copy = self.copies.all.get_mut(&id).expect("just seen");
@@ -339,6 +340,14 @@ impl Replicator {
         }
     }
 
+    /// Repeats the read of a copy.
+    pub(super) fn read_copy_again(&mut self, id: CopyId, step: &mut Step) {
+        if let Some(copy) = self.copies.all.get_mut(&id) {
+            copy.stage = CopyStage::Sourcing;
+            self.advance_copy(id, step);
+        }
+    }
+
     /// Handles a read error on the source by trying another source, if there is one.
     pub(super) fn on_copy_unreadable(
         &mut self,
@@ -354,7 +363,11 @@ impl Replicator {
         if fault == Fault::Lost {
             copy.lost.insert(at);
         } else if copy.purpose == CopyFor::Reconcile {
-            self.reconcile.exclude_source(at);
+            // The digests of an S3 slice may not have revealed that it has lost a block.
+            let unreadable = copy.lost.and(self.layout.s3()).with(at);
+            unreadable
+                .iter()
+                .for_each(|at| self.reconcile.exclude_source(at));
             return self.abandon_copy(id, step);
         }
         copy.stage = CopyStage::Sourcing;
@@ -419,6 +432,18 @@ impl Replicator {
     fn end_copies(&mut self, which: impl Fn(&Copy) -> bool, step: &mut Step) {
         let ended = self.copies.ids(which).into_iter();
         ended.for_each(|id| self.end_copy(id, step));
+    }
+
+    /// Returns how many copies to this store may be in flight while the host is busy. The gateway's read-ahead needs
+    /// more of them if an S3 slice is the only source of a shard.
+    fn busy_copies_max(&self, target: Position) -> usize {
+        let full = self.membership.read_set().minus(self.layout.s3());
+        let mut sets = self.layout.replica_sets_with(target);
+        if sets.any(|set| set.and(full).is_empty()) {
+            S3_COPIES_BUSY_MAX as usize
+        } else {
+            COPIES_BUSY_MAX
+        }
     }
 
     /// Creates the throttle for copies to an out-of-sync store.

@@ -96,7 +96,7 @@ impl Replicator {
             if serving && !self.layout.occupied().has(at) {
                 self.layout
                     .assign(at, store, desired.group_of_slot(slot).replica_set);
-                self.replicas.assign(at, store);
+                self.replicas.assign(at, &self.layout);
                 self.host.recompute_replicas(&self.layout);
                 step.push(Effect::Connect(at));
             }
@@ -156,7 +156,10 @@ impl Replicator {
             let may_leave = concerned.all(|set| {
                 let in_sync_groups = layout.count_shard_groups(set.and(stay));
                 let all_in_sync = in_sync_groups == layout.count_shard_groups(set.and(remaining));
-                in_sync_groups >= desired || has_replacement && all_in_sync
+                // A full replica does not leave in favour of an S3 replica that is out of sync (rule X4).
+                let s3 = set.and(remaining).and(layout.s3());
+                let s3_in_sync = s3.is_empty() || layout.s3().has(at) || !s3.and(stay).is_empty();
+                in_sync_groups >= desired && s3_in_sync || has_replacement && all_in_sync
             });
             let replica = &mut self.replicas[at];
             if may_leave && replica.is_open() {

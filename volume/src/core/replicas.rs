@@ -1,6 +1,7 @@
 //! Tracks each replica of a volume from the client's side: what the client knows about the store, its session with that
 //! store, and the commands in flight to it.
 
+mod s3_slices;
 mod sessions;
 mod slow_members;
 
@@ -9,6 +10,7 @@ use super::event::{
     Command, CommandId, CommandKind, CommandTrace, Effect, SliceStatus, Stamp, TraceEvent,
 };
 use super::flush::ReplicaFlushes;
+use super::layout::Layout;
 use super::members::{Members, Position};
 use super::missed_blocks::Missed;
 use super::purpose::{Purpose, SessionStep};
@@ -17,7 +19,7 @@ use shardmap::canary::{Mechanism, enabled};
 use shardmap::dirty::RegionSet;
 use shardmap::generations::VolumeGenerations;
 use shardmap::units::{
-    BlockRange, Blocks, Incarnation, Lba, MembershipSeq, Moment, REGION_BLOCKS, StoreId,
+    BlockRange, Blocks, Generation, Incarnation, Lba, MembershipSeq, Moment, REGION_BLOCKS, StoreId,
 };
 use slice::id_map::IdMap;
 use std::ops::{Index, IndexMut};
@@ -58,6 +60,8 @@ pub(super) enum Eviction {
 #[derive(Debug, Default)]
 pub(super) struct Replica {
     pub(super) store: StoreId,
+    /// The store holds a slice of the S3 replica.
+    is_s3: bool,
     /// The connection is up, so commands can be sent.
     has_path: bool,
     session: Session,
@@ -66,6 +70,11 @@ pub(super) struct Replica {
     /// The number of unanswered commands of any session. A new session waits until this is zero, because the store
     /// could otherwise admit an older command under the new session.
     outstanding: u32,
+    /// The number of reads in `outstanding`. Counted only for an S3 slice.
+    s3_reads: u32,
+    /// Set after an S3 slice ran out of space: its offloaded snapshot at that time, and the end of the wait for a newer
+    /// one.
+    no_space: Option<(Generation, Moment)>,
     /// The last successful command of the current session (`answered`), and the last ping (`pinged`).
     answered: Option<CommandId>,
     pinged: Option<CommandId>,
@@ -97,9 +106,10 @@ pub(super) struct Replica {
 }
 
 impl Replica {
-    fn new(store: StoreId) -> Self {
+    fn new(layout: &Layout, at: Position) -> Self {
         Self {
-            store,
+            store: layout.map().stores[at.index()],
+            is_s3: layout.s3().has(at),
             ..Self::default()
         }
     }
@@ -261,10 +271,11 @@ impl IndexMut<Position> for Replicas {
 }
 
 impl Replicas {
-    pub(super) fn new(stores: &[StoreId], config: Config) -> Self {
+    pub(super) fn new(layout: &Layout, config: Config) -> Self {
+        let slots = (0..layout.map().stores.len()).map(Position::new);
         Self {
             config,
-            replicas: stores.iter().map(|store| Replica::new(*store)).collect(),
+            replicas: slots.map(|at| Replica::new(layout, at)).collect(),
             commands: IdMap::default(),
             next_command: 0,
             slow_due: None,
@@ -273,10 +284,10 @@ impl Replicas {
     }
 
     /// Resets the state of a replica slot for a new store.
-    pub(super) fn assign(&mut self, at: Position, store: StoreId) {
+    pub(super) fn assign(&mut self, at: Position, layout: &Layout) {
         let slots = self.replicas.len().max(at.index() + 1);
         self.replicas.resize_with(slots, Replica::default);
-        self[at] = Replica::new(store);
+        self[at] = Replica::new(layout, at);
     }
 
     /// Returns the stores in `among` that satisfy the predicate.
@@ -317,6 +328,7 @@ impl Replicas {
             "no session with position {to}"
         );
         replica.outstanding += 1;
+        replica.s3_reads += u32::from(replica.is_s3 && purpose.is_read());
         let mut sent = Outstanding {
             to,
             session_no: replica.session_no,
@@ -373,6 +385,9 @@ impl Replicas {
             command.to
         );
         replica.outstanding -= 1;
+        if replica.is_s3 && command.purpose.is_read() {
+            replica.end_s3_read(step);
+        }
         step.wake_waiting |= !replica.has_session() && replica.outstanding == 0;
         let current = self.is_current(&command);
         (command, current)
@@ -419,6 +434,8 @@ impl Replicas {
                 "position {at}"
             );
             assert!(replica.has_path || !replica.has_session(), "position {at}");
+            let s3_reads = commands().filter(|c| replica.is_s3 && c.purpose.is_read());
+            assert_eq!(replica.s3_reads as usize, s3_reads.count(), "position {at}");
             let flushing = commands().any(|c| c.purpose == Purpose::Flush);
             assert!(
                 flushing || !replica.flushes.is_running(),

@@ -35,8 +35,8 @@ impl Replicator {
     /// Panics if the map has no store or more than `MEMBERS_MAX`, or if the in-sync set is empty.
     pub fn new(config: Config, grant: Grant) -> Self {
         let membership = membership::Membership::new(&grant, config.min_in_sync);
-        let mut replicas = Replicas::new(&grant.map.stores, config);
         let layout = layout::Layout::new(grant.map);
+        let mut replicas = Replicas::new(&layout, config);
         let (all, isr) = (layout.occupied(), grant.isr);
         assert!(!isr.is_empty() && all.covers(isr), "in-sync set {isr}");
         if let Some(takeover) = &grant.takeover
@@ -213,26 +213,35 @@ impl Replicator {
         }
     }
 
-    fn on_answer(&mut self, command: Outstanding, answer: Answer, step: &mut Step) {
-        use {CatchUpStep as CatchUp, ResilverStep as Target, SessionStep as Asked};
-        let at = command.to;
-        match (command.purpose, answer) {
-            (Purpose::Session(Asked::Open), Answer::Opened(incarnation)) => {
+    fn on_session_answer(
+        &mut self,
+        at: Position,
+        asked: SessionStep,
+        answer: Answer,
+        step: &mut Step,
+    ) {
+        match (asked, answer) {
+            (SessionStep::Open, Answer::Opened(incarnation)) => {
                 self.on_opened(at, incarnation, step)
             }
-            (Purpose::Session(Asked::Status), Answer::Status(status)) => {
-                self.on_slice_status(at, status, step)
-            }
-            (Purpose::Session(Asked::Generations), Answer::Generations(all)) => {
+            (SessionStep::Status, Answer::Status(status)) => self.on_slice_status(at, status, step),
+            (SessionStep::Generations, Answer::Generations(all)) => {
                 self.on_slice_generations(at, all, step);
             }
-            (Purpose::Session(Asked::Marks), Answer::Marks(marks, more)) => {
+            (SessionStep::Marks, Answer::Marks(marks, more)) => {
                 self.on_attach_marks(at, &marks, more, step);
             }
-            (Purpose::Session(Asked::Ping), Answer::Status(status)) => {
-                self.on_pong(at, status, step)
-            }
-            (Purpose::Session(Asked::Close), Answer::Done) => self.end_session(at, step),
+            (SessionStep::Ping, Answer::Status(status)) => self.on_pong(at, status, step),
+            (SessionStep::Close, Answer::Done) => self.end_session(at, step),
+            (asked, answer) => panic!("position {at}: {asked:?} answered by {answer:?}"),
+        }
+    }
+
+    fn on_answer(&mut self, command: Outstanding, answer: Answer, step: &mut Step) {
+        use {CatchUpStep as CatchUp, ResilverStep as Target};
+        let at = command.to;
+        match (command.purpose, answer) {
+            (Purpose::Session(asked), answer) => self.on_session_answer(at, asked, answer, step),
             (Purpose::Stamp(seq), Answer::Done) => self.on_stamped(at, seq, step),
             (Purpose::HostRead(piece), Answer::Done) => {
                 self.replicas[at].note_read_time(step.now.since_ns(command.sent_at));
@@ -250,6 +259,10 @@ impl Replicator {
             (Purpose::Hash(region, generation), Answer::Hashes(hashes)) => {
                 self.reconcile
                     .on_hashes(region, generation, at, Ok(hashes), step);
+            }
+            (Purpose::WrittenBlocks(query), Answer::Presence(found)) => {
+                self.reconcile
+                    .on_written_blocks(query, at, Some(&found.blocks), step);
             }
             (Purpose::DigestCheck(number), Answer::Hashes(digests)) => {
                 self.on_digests(at, number, Some(digests), step);
@@ -289,6 +302,9 @@ impl Replicator {
     /// not count as a failure of the store, which has already waited for a while.
     fn on_not_restored(&mut self, command: Outstanding, step: &mut Step) {
         let (at, purpose) = (command.to, command.purpose);
+        if self.layout.s3().has(at) {
+            return self.on_bucket_timeout(command, step);
+        }
         if let Purpose::Hash(..) | Purpose::CopyRead(_, CopyFor::Reconcile) = purpose {
             self.fail_parked(step);
         }
@@ -311,6 +327,31 @@ impl Replicator {
         }
     }
 
+    /// Handles a command for which an S3 slice got no data from the bucket in time (rule X2). The slice has already
+    /// waited, so a retry needs no backoff, and it has no deadline.
+    fn on_bucket_timeout(&mut self, command: Outstanding, step: &mut Step) {
+        let (at, purpose) = (command.to, command.purpose);
+        let is_source = self.membership.isr().has(at);
+        if let Purpose::HostRead(piece) = purpose {
+            self.on_s3_read_timeout(piece, at, step);
+        } else if let Purpose::CopyRead(copy, CopyFor::CatchUp) = purpose {
+            self.read_copy_again(copy, step); // keeps the reads sequential
+        } else if let Purpose::CopyRead(copy, CopyFor::Resilver | CopyFor::Reconcile) = purpose {
+            self.abandon_copy(copy, step); // frees the lock for the host until the retry
+        } else if let Purpose::Hash(..) = purpose {
+            self.on_fault(at, purpose, Fault::Medium, step);
+        } else if let Purpose::Resilver(_) | Purpose::CatchUp(_) = purpose
+            && let Some(what) = command.retry.filter(|_| is_source)
+        {
+            if self.awaits_presence(at, purpose) {
+                self.replicas.send(at, purpose, *what, step);
+            }
+        } else {
+            // This aborts a resilver to the slice, which would otherwise delay the resilver of other stores.
+            self.on_fault(at, purpose, Fault::NotRestoredYet, step);
+        }
+    }
+
     /// Returns whether the store's answer to this presence query is still needed.
     fn awaits_presence(&self, at: Position, purpose: Purpose) -> bool {
         if let Purpose::Resilver(ResilverStep::Presence(from)) = purpose {
@@ -326,11 +367,22 @@ impl Replicator {
 
     /// Handles an error that fails the command but does not by itself end the session.
     fn on_fault(&mut self, at: Position, purpose: Purpose, fault: Fault, step: &mut Step) {
+        if fault == Fault::NoSpace {
+            self.replicas[at].note_no_space(step.now);
+        }
         match purpose {
             Purpose::HostRead(piece) => self.on_read_fault(piece, at, fault, step),
             Purpose::HostWrite(piece) => self.on_write_fault(piece, at, fault, step),
             Purpose::CopyRead(copy, _) => self.on_copy_unreadable(copy, at, fault, step),
             Purpose::CopyWrite(copy, CopyFor::Repair) => self.repair_refused(copy, at, step),
+            Purpose::Hash(region, generation)
+                if fault == Fault::Medium && self.layout.s3().has(at) =>
+            {
+                self.reconcile.on_no_digests(region, generation, at, step);
+            }
+            Purpose::WrittenBlocks(query) => {
+                self.reconcile.on_written_blocks(query, at, None, step)
+            }
             Purpose::Hash(region, generation) if matches!(fault, Fault::Medium | Fault::Lost) => {
                 self.reconcile
                     .on_hashes(region, generation, at, Err(fault), step);

@@ -416,9 +416,14 @@ impl Replicator {
     }
 
     /// Handles a refused snapshot command. A store without capacity for another snapshot is retried, because dropping a
-    /// deleted snapshot frees some. After any other error the store is scheduled for removal.
+    /// deleted snapshot frees some. After any other error the store is scheduled for removal. So is an S3 slice
+    /// without space that is not the last replica, because it needs the backup of this snapshot to free its space
+    /// (rule X9).
     pub(super) fn on_snapshot_refused(&mut self, at: Position, fault: Fault, step: &mut Step) {
-        if fault == Fault::NoSpace {
+        let others = self.replicas.usable(self.membership.isr().without(at));
+        let may_leave =
+            self.layout.s3().has(at) && self.layout.uncovered_replica_set(others).is_none();
+        if fault == Fault::NoSpace && !may_leave {
             step.arm(Timer::Snapshot, step.now.plus_ms(NO_SPACE_RETRY_MS));
         } else {
             self.fail_store(at, step);

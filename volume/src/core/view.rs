@@ -2,7 +2,8 @@
 //!
 //! A complete snapshot never changes and is identical on every store that has it, regardless of the volume's holder and
 //! in-sync set. So a view opens no session, sends nothing to metad and blocks no other client. It asks the stores
-//! whether they have the snapshot, and reads from those that do.
+//! whether they have the snapshot, and reads from those that do. It reads from an S3 slice only if no full replica
+//! can serve the read (rules X1 and X2 in `docs/internals/replication-s3.md`).
 //!
 //! ```text
 //! Offline ──path up──► Asked ──has the snapshot──► Ready ──path lost──► Offline
@@ -19,7 +20,9 @@ use super::layout::Layout;
 use super::members::{Members, Position};
 use super::purpose::PieceId;
 use super::step::{Outbox, Step};
-use crate::limits::{IO_BLOCKS_MAX, PRESENCE_REGIONS, VIEW_TIMEOUT_MS};
+use crate::limits::{
+    IO_BLOCKS_MAX, PRESENCE_REGIONS, S3_READS_MAX, VIEW_FULL_REPLICA_WAIT_MS, VIEW_TIMEOUT_MS,
+};
 use shardmap::dirty::BlockSet;
 use shardmap::generations::SnapshotState;
 use shardmap::map::VolumeMap;
@@ -75,6 +78,15 @@ struct Store {
     source_state: SourceState,
     /// The number of commands in flight to the store.
     outstanding: u32,
+    /// Until this time, reads wait for a full replica that is connecting, instead of going to an S3 slice.
+    expected_until: Moment,
+}
+
+impl Store {
+    fn is_expected(&self, now: Moment) -> bool {
+        let connecting = matches!(self.source_state, SourceState::Offline | SourceState::Asked);
+        connecting && now < self.expected_until
+    }
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -132,7 +144,10 @@ impl View {
                 let until = step.now.plus_ms(self.attach_wait_ms);
                 self.phase = Phase::Attaching { until };
                 let all = self.layout.occupied().iter();
-                all.for_each(|at| step.push(Effect::Connect(at)));
+                for at in all {
+                    self.expect(at, step.now);
+                    step.push(Effect::Connect(at));
+                }
             }
             Event::PathUp(at) => self.ask(at, step),
             Event::PathLost(lost) => self.on_lost(lost, step),
@@ -189,6 +204,14 @@ impl View {
         &mut self.stores[at.index()]
     }
 
+    /// Lets reads wait briefly for a full replica that is about to connect.
+    fn expect(&mut self, at: Position, now: Moment) {
+        let s3 = self.layout.s3();
+        if !s3.is_empty() && !s3.has(at) {
+            self.store_mut(at).expected_until = now.plus_ms(VIEW_FULL_REPLICA_WAIT_MS);
+        }
+    }
+
     fn send(&mut self, at: Position, purpose: Purpose, what: Command, step: &mut Step) {
         self.next_command += 1;
         let command = CommandId(self.next_command);
@@ -208,6 +231,9 @@ impl View {
 
     fn on_lost(&mut self, lost: Members, step: &mut Step) {
         for at in lost.iter() {
+            if self.ready().has(at) {
+                self.expect(at, step.now);
+            }
             self.set_state(at, SourceState::Offline, step);
             self.store_mut(at).outstanding = 0;
         }
@@ -235,17 +261,27 @@ impl View {
             .commands
             .remove(&command)
             .expect("a command is answered once");
+        let was_at_limit = self.is_at_read_limit(at);
         self.store_mut(at).outstanding -= 1;
         match purpose {
             Purpose::Ask => self.on_status(at, result, step),
             Purpose::Piece(piece) => self.on_piece(at, piece, result, step),
         }
+        if was_at_limit {
+            self.advance_all(step);
+        }
+    }
+
+    fn is_at_read_limit(&self, at: Position) -> bool {
+        self.layout.s3().has(at) && self.stores[at.index()].outstanding >= S3_READS_MAX
     }
 
     /// Handles a store's answer about its slice or its generations.
     fn on_status(&mut self, at: Position, result: Result<Answer, Fault>, step: &mut Step) {
         let complete = match &result {
-            Ok(Answer::Status(status)) if !status.incomplete => {
+            Ok(Answer::Status(status))
+                if !status.incomplete || self.generation <= status.offloaded =>
+            {
                 return self.send(at, Purpose::Ask, Command::ReadGenerations, step);
             }
             Ok(Answer::Generations(has)) => {
@@ -254,7 +290,12 @@ impl View {
             Ok(_) | Err(_) => false,
         };
         if !complete {
-            return self.back_off(at, step);
+            let was_expected = self.stores[at.index()].is_expected(step.now);
+            self.back_off(at, step);
+            if was_expected {
+                self.advance_all(step);
+            }
+            return;
         }
         self.set_state(at, SourceState::Ready, step);
         if let Phase::Attaching { until } = self.phase {
@@ -283,7 +324,7 @@ impl View {
         result: Result<Answer, Fault>,
         step: &mut Step,
     ) {
-        let until = self.ops[&id.op].until;
+        let (until, is_s3) = (self.ops[&id.op].until, self.layout.s3().has(at));
         let piece = self.piece_mut(id);
         match result {
             Ok(answer) => {
@@ -303,7 +344,7 @@ impl View {
                 if piece.restoring.covers(piece.replicas) {
                     piece.restoring = Members::one(at);
                 }
-                if step.now >= until {
+                if step.now >= until && !is_s3 {
                     piece.tried = piece.replicas;
                 }
             }
@@ -417,7 +458,12 @@ impl View {
             Phase::Attaching { until } => Some(until),
             Phase::Serving | Phase::Ended => None,
         };
-        let due = unusable.chain(first_op).chain(attach).min();
+        let expected = self
+            .stores
+            .iter()
+            .filter(|store| store.is_expected(step.now));
+        let expected = expected.map(|store| store.expected_until);
+        let due = unusable.chain(first_op).chain(attach).chain(expected).min();
         if let Some(at) = due.filter(|at| self.armed.is_none_or(|armed| *at < armed)) {
             self.armed = Some(at);
             step.arm(Timer::View, at);
@@ -460,13 +506,13 @@ impl View {
                 break;
             }
             let among = piece.replicas.and(ready).minus(piece.tried);
-            let others = among.minus(piece.restoring);
-            let among = if others.is_empty() { among } else { others };
+            let has_source = !among.is_empty();
+            let among = self.preferred_sources(piece, among, step.now);
             let busy = |at: &Position| self.stores[at.index()].outstanding;
             let rotation = |at: &Position| (id.0 + at.index() as u64) % u64::from(among.count());
             match among.iter().min_by_key(|at| (busy(at), rotation(at))) {
                 Some(at) => sends.push((index, at)),
-                None if step.now >= op.until => fault = Some(HostFault::Failed),
+                None if step.now >= op.until && !has_source => fault = Some(HostFault::Failed),
                 None => {}
             }
         }
@@ -482,8 +528,21 @@ impl View {
             return self.complete(id, Ok(()), step);
         }
         for (index, at) in sends {
-            self.send_piece(id, index, at, step);
+            if !self.is_at_read_limit(at) {
+                self.send_piece(id, index, at, step);
+            }
         }
+    }
+
+    /// Returns the stores in `among` that should be asked for a piece now. S3 slices are among them only if no full
+    /// replica is ready or expected.
+    fn preferred_sources(&self, piece: &Piece, among: Members, now: Moment) -> Members {
+        let full = among.minus(self.layout.s3());
+        let mut untried = piece.replicas.minus(piece.tried).iter();
+        let use_s3 = full.is_empty() && !untried.any(|at| self.stores[at.index()].is_expected(now));
+        let among = if use_s3 { among } else { full };
+        let others = among.minus(piece.restoring);
+        if others.is_empty() { among } else { others }
     }
 
     fn send_piece(&mut self, id: OpId, index: usize, at: Position, step: &mut Step) {

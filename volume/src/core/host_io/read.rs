@@ -4,14 +4,14 @@
 //!
 //! The numbered rules are in `docs/internals/replication-io.md`.
 
-use super::Piece;
+use super::{Piece, Stage};
 use crate::core::event::presence_of;
 use crate::core::membership::Membership;
 use crate::core::replicas::{Eviction, Replicas};
 use crate::core::{
     Command, Fault, HostFault, HostOpKind, Members, PieceId, Position, Purpose, Replicator, Step,
 };
-use crate::limits::RESTORE_TIMEOUT_MS;
+use crate::limits::{RESTORE_TIMEOUT_MS, S3_COPIES_BUSY_MAX, S3_READS_MAX};
 use shardmap::dirty::BlockSet;
 use shardmap::units::Generation;
 
@@ -20,6 +20,7 @@ impl Piece {
         &mut self,
         what: HostOpKind,
         membership: &Membership,
+        s3_reads_max: u32,
         replicas: &mut Replicas,
         step: &mut Step,
     ) -> Option<HostFault> {
@@ -33,10 +34,11 @@ impl Piece {
         }
         let rotation = self.id.op.0;
         let at = replicas.choose_reader(readable, self.failed.or(self.restoring), rotation);
-        let at = at.or_else(|| {
+        let at = at.or_else(|| replicas.choose_reader(readable, self.failed, rotation));
+        let at = at.filter(|at| replicas[*at].accepts_read(s3_reads_max))?;
+        if self.restoring.has(at) {
             self.restoring = Members::EMPTY;
-            replicas.choose_reader(readable, self.failed, rotation)
-        })?;
+        }
         self.sent.insert(at);
         let what = if let HostOpKind::Changes { .. } = what {
             presence_of(self.range, Generation(0), Generation(0))
@@ -53,9 +55,42 @@ impl Piece {
 }
 
 impl Replicator {
-    pub(in crate::core) fn on_read_done(&mut self, id: PieceId, at: Position, step: &mut Step) {
+    /// Returns the number of reads in flight to an S3 slice at which host reads wait. They leave room for copies, so
+    /// that a busy host cannot stop the rebuild of a full replica.
+    pub(super) fn s3_host_reads_max(&self) -> u32 {
+        let copies = self.resilver.is_some() || self.catch_up.is_some();
+        S3_READS_MAX - if copies { S3_COPIES_BUSY_MAX } else { 0 }
+    }
+
+    /// Retries a read that an S3 slice could not fetch from the bucket in time. Reads that have not had their turn go
+    /// first, because their blocks may be on the slice's disk.
+    pub(in crate::core) fn on_s3_read_timeout(
+        &mut self,
+        id: PieceId,
+        at: Position,
+        step: &mut Step,
+    ) {
         let piece = self.host.piece_mut(id);
         let piece = piece.expect("an outstanding read has a request");
+        piece.sent.remove(at);
+        piece.restoring.insert(at);
+        let mut running = self.host.ids(Stage::Running);
+        running.sort_by_key(|op| {
+            self.host.requests[op]
+                .pieces
+                .iter()
+                .any(|p| p.restoring.has(at))
+        });
+        running
+            .into_iter()
+            .for_each(|op| self.advance_request(op, step));
+    }
+
+    pub(in crate::core) fn on_read_done(&mut self, id: PieceId, at: Position, step: &mut Step) {
+        let request = self.host.requests.get_mut(&id.op);
+        let request = request.expect("an outstanding read has a request");
+        request.from_s3 |= self.layout.s3().has(at);
+        let piece = &mut request.pieces[id.index];
         assert!(piece.sent.has(at) && !piece.finished);
         piece.sent.remove(at);
         piece.finished = true;

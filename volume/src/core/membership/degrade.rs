@@ -125,7 +125,7 @@ impl Replicator {
     }
 
     /// Returns the in-sync set without as many evicted members as can be removed when relying on `relied_on`. Suspects
-    /// are removed first.
+    /// are removed first, and then S3 slices.
     fn shrunk(&self, relied_on: Members) -> Members {
         let mut isr = self.membership.isr;
         let suspects = self.replicas.suspects(isr);
@@ -137,7 +137,8 @@ impl Replicator {
         };
         let evicted: Members = isr.iter().filter(is_removable).collect();
         let (first, then) = (evicted.and(suspects), evicted.minus(suspects));
-        for at in first.iter().chain(then.iter()) {
+        let (s3, full) = (then.and(self.layout.s3()), then.minus(self.layout.s3()));
+        for at in first.iter().chain(s3.iter()).chain(full.iter()) {
             if self.may_shrink_to(isr.without(at), at, relied_on) {
                 isr.remove(at);
             }

@@ -120,6 +120,8 @@ impl Replicator {
             Some((incarnation, snapshot)) if Some(incarnation) == replica.incarnation() => snapshot,
             Some(_) | None => Generation(0),
         };
+        // The offloaded snapshots of an S3 slice are backups, which are correct on any slice (rule X6).
+        let valid_up_to = valid_up_to.max(replica.status().offloaded);
         let has = |s: &Generation| {
             *s <= valid_up_to && slice.snapshots.get(s) == Some(&SnapshotState::Complete)
         };
@@ -183,7 +185,7 @@ impl Replicator {
             ours && self.dropped_at(*at).is_empty() && !self.has_caught_up(*at)
         };
         let outside = self.replicas.open(self.out_of_sync());
-        let Some(target) = outside.iter().find(lacks) else {
+        let Some(target) = self.layout.full_replicas_first(outside).find(lacks) else {
             return;
         };
         let plan = self.plan_catch_up(target);
@@ -374,7 +376,9 @@ impl Replicator {
             catch_up.present.clear();
             catch_up.awaiting = Members::one(source).with(target);
             let purpose = Purpose::CatchUp(CatchUpStep::Presence(window.from));
-            let what = window.presence(missing.after, missing.snapshot);
+            let with_parents = self.replicas[source].needs_parents_listed(missing.after);
+            catch_up.empty.set_with_parents(with_parents);
+            let what = window.presence(missing.after, missing.snapshot, with_parents);
             self.replicas.ask(catch_up.awaiting, purpose, what, step);
             return;
         }
@@ -432,6 +436,13 @@ impl Replicator {
     fn copy_snapshot(&mut self, step: &mut Step) {
         self.advance_copies(step);
         let host_busy = self.is_host_busy();
+        let Some(busy_max) = self
+            .catch_up
+            .as_ref()
+            .map(|c| self.busy_copies_max(c.target))
+        else {
+            return;
+        };
         loop {
             let in_flight = self.copies.count(CopyFor::CatchUp);
             let Some(catch_up) = self.catch_up.as_mut() else {
@@ -442,7 +453,7 @@ impl Replicator {
             let todo = &catch_up.todo.blocks;
             let next = catch_up
                 .throttle
-                .next_copy(todo, in_flight, host_busy, step);
+                .next_copy(todo, in_flight, host_busy, busy_max, step);
             if let Some(range) = next {
                 self.copy(CopyFor::CatchUp, range, snapshot, target, step);
                 continue;

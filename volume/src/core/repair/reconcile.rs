@@ -9,7 +9,11 @@
 //! while a copy from it is in flight. A store whose session broke in between has drained those copies by the time it is
 //! reopened.
 //!
+//! An S3 slice has no digests of offloaded blocks; `reconcile/written_blocks.rs` finds the blocks to copy instead.
+//!
 //! The numbered rules are in `docs/internals/replication-io.md`.
+
+mod written_blocks;
 
 use super::CopyStage;
 use crate::core::range_lock::Holder;
@@ -21,6 +25,7 @@ use shardmap::canary::{Mechanism, enabled};
 use shardmap::dirty::RegionSet;
 use shardmap::units::{BlockRange, EXTENT_BLOCKS, Generation, RegionIndex};
 use std::collections::{BTreeMap, VecDeque};
+use written_blocks::WrittenBlocks;
 
 /// The members' digests of a region, and the chunks to copy.
 #[derive(Debug, Default)]
@@ -31,11 +36,50 @@ struct Comparison {
     unreadable: Members,
     /// The members in `unreadable` that have permanently lost blocks.
     lost: Members,
+    /// S3 slices that have no digests of the region. They may differ from the other members in the `written` blocks.
+    no_digests: Members,
+    written: WrittenBlocks,
     /// The member from which differing chunks are copied. It is chosen once all members have answered.
     source: Option<Position>,
     chunks: VecDeque<(BlockRange, Members)>,
     /// The source was lost. The region is compared again once no copy from that source is in flight.
     again: bool,
+}
+
+impl Comparison {
+    fn digests_of(&self, at: Position) -> Option<&[u64]> {
+        let found = self.hashes.iter().find(|(of, _)| *of == at);
+        found.map(|(_, digests)| &digests[..])
+    }
+
+    /// Queues the copies that make the members equal to the source in this region. No two of them overlap.
+    fn plan_copies(&mut self, region: BlockRange, members: Members, source: Position) {
+        let hashed: Members = self.hashes.iter().map(|(at, _)| *at).collect();
+        // Without digests of the source, no member can be compared with it.
+        let not_compared = if hashed.has(source) {
+            self.no_digests
+        } else {
+            self.no_digests.or(hashed)
+        };
+        let not_compared = not_compared.and(members).without(source);
+        for (index, chunk) in region.split_at_multiples(EXTENT_BLOCKS).enumerate() {
+            let own = self.digests_of(source).map(|digests| digests[index]);
+            let hashes = self.hashes.iter();
+            let differ = hashes.filter(|(_, other)| own.is_some_and(|own| other[index] != own));
+            let differ: Members = differ.map(|(at, _)| *at).collect();
+            let differ = differ.or(self.unreadable.and(members)).without(source);
+            let mut written = self
+                .written
+                .runs_in(chunk)
+                .filter(|_| !not_compared.is_empty());
+            if differ.is_empty() {
+                self.chunks.extend(written.map(|run| (run, not_compared)));
+            } else {
+                let targets = written.next().map_or(differ, |_| differ.or(not_compared));
+                self.chunks.push_back((chunk, targets));
+            }
+        }
+    }
 }
 
 /// A region that is locked and being reconciled.
@@ -131,6 +175,19 @@ impl Reconcile {
         self.work.as_mut().expect("a region is locked")
     }
 
+    /// Returns the current work, if it has asked this store for these digests.
+    fn awaiting_digests(
+        &mut self,
+        region: RegionIndex,
+        generation: Generation,
+        at: Position,
+    ) -> Option<&mut Work> {
+        self.work.as_mut().filter(|work| {
+            let current = (work.region, work.generation) == (region, generation);
+            current && work.found.source.is_none() && work.found.asked.has(at)
+        })
+    }
+
     /// Handles a store's digests of a region, or its error if it cannot read the region or has lost blocks of it.
     /// Unreadable data is rewritten, just like data that differs.
     pub(in crate::core) fn on_hashes(
@@ -141,11 +198,7 @@ impl Reconcile {
         result: Result<Vec<u64>, Fault>,
         step: &mut Step,
     ) {
-        let asked = |work: &&mut Work| {
-            let current = (work.region, work.generation) == (region, generation);
-            current && work.found.source.is_none() && work.found.asked.has(at)
-        };
-        let Some(work) = self.work.as_mut().filter(asked) else {
+        let Some(work) = self.awaiting_digests(region, generation, at) else {
             return;
         };
         match result {
@@ -186,6 +239,8 @@ impl Reconcile {
             work.found.asked.remove(at);
             work.found.unreadable.remove(at);
             work.found.lost.remove(at);
+            work.found.no_digests.remove(at);
+            work.found.written.forget(at);
             work.found.hashes.retain(|(of, _)| *of != at);
         }
     }
@@ -265,8 +320,18 @@ impl Replicator {
         let work = self.reconcile.work_mut();
         let members = self.membership.ack_set().and(work.replicas);
         let got: Members = work.found.hashes.iter().map(|(at, _)| *at).collect();
-        if members.count() <= 1 || got.or(work.found.unreadable).covers(members) {
+        if members.count() <= 1 {
             return self.compare(members, step);
+        }
+        if got
+            .or(work.found.unreadable)
+            .or(work.found.no_digests)
+            .covers(members)
+        {
+            if self.ask_written_blocks(members, step) {
+                self.compare(members, step);
+            }
+            return;
         }
         let missing = self.replicas.usable(members).minus(work.found.asked);
         work.found.asked = work.found.asked.or(missing);
@@ -290,19 +355,23 @@ impl Replicator {
         let readable = self.replicas.usable(readable);
         let region = self.reconcile.work_mut().region;
         let failed = self.reconcile.failed.get(&region).copied();
-        let failed = failed.unwrap_or_default();
+        let (failed, s3) = (failed.unwrap_or_default(), self.layout.s3());
         let work = self.reconcile.work_mut();
         let found = &mut work.found;
         found.hashes.retain(|(at, _)| members.has(*at));
         let sources = readable.minus(work.bad_sources);
-        let trusted = found.hashes.iter().filter(|(at, _)| sources.has(*at));
-        let trusted = trusted.min_by_key(|(at, _)| !failed.has(*at));
+        let trusted = found
+            .hashes
+            .iter()
+            .map(|(at, _)| *at)
+            .chain(found.no_digests.iter());
+        let trusted = trusted.filter(|at| sources.has(*at));
+        let trusted = trusted.min_by_key(|at| (s3.has(*at), !failed.has(*at)));
         // If every member has lost blocks, each may still have blocks that the others lack. Everything is then copied,
         // block by block where necessary.
         let first = readable.iter().next();
         let first = first.filter(|_| found.lost.covers(members));
-        let first = first.map(|at| (at, Vec::new()));
-        let Some((source, own)) = trusted.cloned().or(first) else {
+        let Some(source) = trusted.or(first) else {
             if members.count() <= 1 {
                 self.region_done(step);
             } else if work.bad_sources.covers(members) {
@@ -310,18 +379,14 @@ impl Replicator {
             }
             return; // wait until a readable member returns or is removed
         };
-        for (index, chunk) in work.range.split_at_multiples(EXTENT_BLOCKS).enumerate() {
-            let hashes = found.hashes.iter();
-            let differ = hashes.filter(|(_, other)| other[index] != own[index]);
-            let differ: Members = differ.map(|(at, _)| *at).collect();
-            let differ = differ.or(found.unreadable.and(members)).without(source);
-            if !differ.is_empty() {
-                found.chunks.push_back((chunk, differ));
-                // An out-of-sync store may have been resilvered here from a member with other data.
-                for at in work.replicas.minus(members).iter() {
-                    self.replicas[at].missed.todo.blocks.insert(chunk);
-                }
-            }
+        found.plan_copies(work.range, members, source);
+        // An out-of-sync store may have been resilvered here from a member with other data.
+        for at in work.replicas.minus(members).iter() {
+            let missed = &mut self.replicas[at].missed.todo.blocks;
+            found
+                .chunks
+                .iter()
+                .for_each(|(chunk, _)| missed.insert(*chunk));
         }
         work.found.source = Some(source);
         let (generation, differs) = (work.generation, !work.found.chunks.is_empty());

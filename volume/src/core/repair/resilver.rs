@@ -187,7 +187,8 @@ impl Replicator {
         let head = self.snapshots.tag();
         let ready =
             |at: &Position| self.replicas[*at].generations.head == head && self.has_caught_up(*at);
-        self.replicas.open(self.out_of_sync()).iter().find(ready)
+        let outside = self.replicas.open(self.out_of_sync());
+        self.layout.full_replicas_first(outside).find(ready)
     }
 
     /// Starts the resilver of a store, which receives all writes from now on. `snapshot` is a pending snapshot that was
@@ -339,7 +340,10 @@ impl Replicator {
             rs.present.clear();
             rs.awaiting = Members::one(source).with(rs.target);
             let purpose = Purpose::Resilver(ResilverStep::Presence(window.from));
-            let what = window.presence(self.snapshots.newest_complete(), Generation(0));
+            let after = self.snapshots.newest_complete();
+            let with_parents = self.replicas[source].needs_parents_listed(after);
+            rs.empty.set_with_parents(with_parents);
+            let what = window.presence(after, Generation(0), with_parents);
             self.replicas.ask(rs.awaiting, purpose, what, step);
             return;
         }
@@ -421,13 +425,22 @@ impl Replicator {
         self.drop_obsolete_copies(step);
         self.advance_copies(step);
         let (host_busy, target) = (self.is_host_busy(), self.target());
+        let Some(busy_max) = self
+            .resilver
+            .as_ref()
+            .map(|rs| self.busy_copies_max(rs.target))
+        else {
+            return;
+        };
         while self.replicas.usable(target) == target {
             let in_flight = self.copies.count(CopyFor::Resilver);
             let Some(rs) = self.resilver.as_mut() else {
                 return; // aborted, because no source could be read
             };
             let missed = &self.replicas[rs.target].missed.todo.blocks;
-            let next = rs.throttle.next_copy(missed, in_flight, host_busy, step);
+            let next = rs
+                .throttle
+                .next_copy(missed, in_flight, host_busy, busy_max, step);
             let Some(range) = next else {
                 break;
             };

@@ -162,6 +162,15 @@ impl Replicator {
         let Some(source) = source else {
             return; // wait until a readable member returns or is removed
         };
+        if self.layout.s3().has(source) {
+            // An S3 slice has no digests of offloaded blocks. Copy the whole window, so that the reads are sequential.
+            let from = range.regions().next().expect("never empty");
+            let window = self.layout.window(from).expect("inside the volume");
+            let todo = self.todo().expect("just seen");
+            todo.apply_comparison(window.range, &BlockSet::new());
+            step.wake_waiting = true;
+            return;
+        }
         let throttle = match (&mut self.resilver, &mut self.catch_up) {
             (Some(resilver), _) => &mut resilver.throttle,
             (None, Some(catch_up)) => &mut catch_up.throttle,

@@ -13,7 +13,7 @@
 
 use crate::core::event::Timer;
 use crate::core::step::Step;
-use crate::limits::{COPIES_BUSY_MAX, COPIES_MAX, COPY_BLOCKS_MAX};
+use crate::limits::{COPIES_MAX, COPY_BLOCKS_MAX};
 use shardmap::dirty::BlockSet;
 use shardmap::units::{BlockRange, Lba, Moment};
 
@@ -79,21 +79,16 @@ impl Throttle {
     }
 
     /// Returns the next run of `todo` that is not already being copied, if another copy may start now. `host_busy`
-    /// says whether host requests are outstanding.
+    /// says whether host requests are outstanding, which limits the copies in flight to `busy_max`.
     pub(super) fn next_copy(
         &mut self,
         todo: &BlockSet,
         in_flight: usize,
         host_busy: bool,
+        busy_max: usize,
         step: &mut Step,
     ) -> Option<BlockRange> {
-        if in_flight
-            >= if host_busy {
-                COPIES_BUSY_MAX
-            } else {
-                COPIES_MAX
-            }
-        {
+        if in_flight >= if host_busy { busy_max } else { COPIES_MAX } {
             return None;
         }
         let limit = Some(self.next_copy_at).filter(|at| *at > step.now);

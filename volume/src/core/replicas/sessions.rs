@@ -29,7 +29,7 @@ impl Replicator {
         let ended = commands.remove_matching(|command| lost.has(command.to));
         for at in lost.iter() {
             let replica = &mut self.replicas[at];
-            (replica.has_path, replica.outstanding) = (false, 0);
+            (replica.has_path, replica.outstanding, replica.s3_reads) = (false, 0, 0);
             step.wake_waiting = true;
         }
         for command in ended {
@@ -144,6 +144,9 @@ impl Replicator {
             return self.fail_store(at, step);
         }
         replica.status = status;
+        if !self.membership.may_be_member(at) && replica.waits_for_offload(step.now) {
+            return self.end_session(at, step);
+        }
         let in_sync = self.membership.ack_set().has(at);
         if in_sync && status.incomplete && enabled(Mechanism::Incomplete) {
             replica.mark_suspect();

@@ -72,7 +72,8 @@ impl Replicas {
     }
 
     /// Chooses the store for a read: the fastest one that is not suspect, and among about equally fast ones the least
-    /// busy. Ties are broken round-robin. Members that are about to be removed come last.
+    /// busy. Ties are broken round-robin. Members that are about to be removed come after the others, and S3
+    /// slices come last (rule X1).
     pub(in crate::core) fn choose_reader(
         &self,
         readable: Members,
@@ -90,13 +91,16 @@ impl Replicas {
         let rank = |(order, at): &(u64, Position)| {
             let replica = &self[*at];
             (
+                replica.is_s3,
                 replica.eviction.is_some(),
                 replica.read_cost(rotation),
                 replica.outstanding,
                 (order + count - start) % count,
             )
         };
-        (0..).zip(among.iter()).min_by_key(rank).map(|(_, at)| at)
+        let (_, at) = (0..).zip(among.iter()).min_by_key(rank)?;
+        let waits = self[at].is_s3 && self.expects_full_replica(readable.minus(tried));
+        (!waits).then_some(at)
     }
 
     pub(super) fn arm_slow(&mut self, purpose: Purpose, step: &mut Step) {
@@ -154,7 +158,10 @@ impl Replicator {
 
     fn on_late(&mut self, at: Position, late: Members, step: &mut Step) {
         let quick = self.replicas.usable(self.membership.isr().minus(late));
-        let quick = quick.minus(self.replicas.evicted(quick));
+        let mut quick = quick.minus(self.replicas.evicted(quick));
+        if self.membership.ack_set().minus(self.layout.s3()).has(at) {
+            quick = quick.minus(self.layout.s3()); // reads from the bucket would be slower still (rule X3)
+        }
         let needed = |set: Members| set.and(quick).is_empty();
         if self.layout.replica_sets_with(at).any(needed) {
             return;

@@ -18,6 +18,8 @@ mod read_repair;
 mod recovery;
 mod replica_moves;
 mod resilvering;
+mod s3_reads;
+mod s3_recovery;
 mod script;
 mod seeds;
 mod snapshots;

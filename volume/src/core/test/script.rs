@@ -6,11 +6,12 @@ use crate::core::{
     TraceEvent, Verdict,
 };
 use shardmap::dirty::{BlockSet, RegionSet};
-use shardmap::generations::VolumeGenerations;
+use shardmap::generations::{SnapshotState, VolumeGenerations};
 use shardmap::map::{Layout, Shape, VolumeMap};
+use shardmap::replica_set::ReplicaSet;
 use shardmap::units::{
-    BlockRange, Blocks, EXTENT_BLOCKS, Epoch, Incarnation, Lba, MembershipSeq, Moment, RegionIndex,
-    StoreId, WriteTick,
+    BlockRange, Blocks, EXTENT_BLOCKS, Epoch, Generation, Incarnation, Lba, MembershipSeq, Moment,
+    RegionIndex, StoreId, WriteTick,
 };
 use std::collections::BTreeMap;
 
@@ -30,6 +31,7 @@ pub(super) struct ScriptedStore {
     pub(super) generations: VolumeGenerations,
     /// The numbers of the 64 KiB chunks whose digests differ from those of the other stores.
     pub(super) differs: Vec<u64>,
+    pub(super) offloaded: Generation,
 }
 
 /// A replication core with scripted stores. Each step returns its effects, except traces, timers and takeover state,
@@ -187,6 +189,26 @@ pub(super) fn grant(stores: u16, shards: u64) -> Grant {
     }
 }
 
+/// Returns generations with these complete snapshots, and the next number as the head.
+pub(super) fn complete_snapshots(snapshots: &[u32]) -> VolumeGenerations {
+    let head = snapshots.last().map_or(1, |newest| newest + 1);
+    VolumeGenerations::of(
+        head,
+        snapshots.iter().map(|s| (*s, SnapshotState::Complete)),
+    )
+}
+
+/// Returns a grant for a volume with `full` full replicas and an S3 slice in the next slot. All are in sync.
+pub(super) fn grant_with_s3(full: u16, snapshots: &[u32]) -> Grant {
+    let mut granted = grant(full, 1);
+    granted
+        .map
+        .assign_slot(full, StoreId(u32::from(full) + 1), ReplicaSet::S3);
+    granted.isr.insert(at(full.into()));
+    granted.generations = complete_snapshots(snapshots);
+    granted
+}
+
 /// Returns a configuration that disables the periodic clearing of write-intent bits.
 pub(super) fn config(min_in_sync: u32) -> Config {
     Config {
@@ -215,6 +237,7 @@ impl Script {
             present: Vec::new(),
             generations: VolumeGenerations::default(),
             differs: Vec::new(),
+            offloaded: Generation(0),
         };
         Self {
             stores: vec![scripted; grant.map.stores.len()],
@@ -225,6 +248,16 @@ impl Script {
             sent: Vec::new(),
             armed: BTreeMap::new(),
         }
+    }
+
+    /// Returns a script for [`grant_with_s3`]. The S3 slice has offloaded the first snapshot.
+    pub(super) fn with_s3(config: Config, full: u16, snapshots: &[u32]) -> Self {
+        let mut script = Self::with(config, grant_with_s3(full, snapshots));
+        for store in &mut script.stores {
+            store.generations = complete_snapshots(snapshots);
+        }
+        script.stores[usize::from(full)].offloaded = Generation(snapshots[0]);
+        script
     }
 
     /// Returns an attached volume with a session on every store.
@@ -400,6 +433,7 @@ impl ScriptedStore {
             head: self.generations.head,
             snapshot_count: u32::try_from(self.generations.snapshots.len()).unwrap(),
             size_blocks: self.size_blocks,
+            offloaded: self.offloaded,
             ..SliceStatus::default()
         }
     }

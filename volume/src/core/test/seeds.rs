@@ -25,6 +25,7 @@ fn plan(seed: u64) -> Plan {
         snapshots: false,
         zombies: false,
         moves: false,
+        s3_replica: false,
     }
 }
 
@@ -67,6 +68,19 @@ fn plan_with_leaving_stores(seed: u64) -> Plan {
     }
 }
 
+/// Returns a plan with an S3 replica. Most of these volumes have a single full replica.
+fn plan_with_s3_replica(seed: u64) -> Plan {
+    let (stores, replicas) = [(1, 1), (2, 1), (1, 1), (2, 2), (3, 2)][(seed % 5) as usize];
+    let plan = plan_with_snapshots(seed);
+    Plan {
+        stores,
+        replicas,
+        min_in_sync: plan.min_in_sync.min(replicas.into()),
+        s3_replica: true,
+        ..plan
+    }
+}
+
 /// Runs one simulation, and prints its log if `logging` is set.
 fn run(plan: Plan, logging: bool) -> Result<Coverage, String> {
     let mut world = World::new(plan);
@@ -106,6 +120,11 @@ fn add(into: &mut Coverage, coverage: Coverage) {
     into.spread += coverage.spread;
     into.left += coverage.left;
     into.returned += coverage.returned;
+    into.offloads += coverage.offloads;
+    into.jumps += coverage.jumps;
+    into.s3_reads += coverage.s3_reads;
+    into.s3_copy_reads += coverage.s3_copy_reads;
+    into.s3_reconciled += coverage.s3_reconciled;
 }
 
 fn number(name: &str) -> Option<u64> {
@@ -151,6 +170,24 @@ fn no_seed_breaks_a_snapshot() {
     assert!(
         count < 300 || rare.iter().all(|n| *n > 0),
         "a path was never taken: {all:?}"
+    );
+}
+
+#[test]
+fn no_seed_breaks_an_s3_replica() {
+    let (count, all) = run_all("no_seed_breaks_an_s3_replica", plan_with_s3_replica);
+    let rare = [
+        all.offloads,
+        all.jumps,
+        all.s3_reads,
+        all.s3_copy_reads,
+        all.s3_reconciled,
+        all.caught_up,
+        all.takeovers,
+    ];
+    assert!(
+        count < 300 || rare.iter().all(|n| *n > 10),
+        "a path was hardly taken: {all:?}"
     );
 }
 

@@ -1,6 +1,10 @@
 //! A fake store for the simulation. It models what the protocol sees: volatile and durable values, sessions,
 //! write-intent bits and incarnations.
 
+mod s3_slice;
+
+pub(super) use s3_slice::{Backups, S3Slice};
+
 use crate::core::{Answer, Command, Fault, Members, PresentBlocks, SliceStatus};
 use shardmap::dirty::{BlockSet, RegionSet};
 use shardmap::generations::{SnapshotState, VolumeGenerations};
@@ -63,6 +67,8 @@ pub(super) struct FakeStore {
     is_gone: bool,
     /// The restart count when this store got its replica slot. Older messages were meant for the previous store.
     since: u64,
+    /// Set if the store holds a slice of the S3 replica.
+    pub(super) s3: Option<S3Slice>,
 }
 
 impl FakeStore {
@@ -136,7 +142,10 @@ impl FakeStore {
     /// Drops the snapshots that metad has deleted.
     pub(super) fn drop_deleted(&mut self, wanted: &VolumeGenerations) {
         let gone = |s: &Generation| *s < wanted.head && !wanted.snapshots.contains_key(s);
-        self.generations.snapshots.retain(|s, _| !gone(s));
+        let offloaded = self.offloaded();
+        self.generations
+            .snapshots
+            .retain(|s, _| !gone(s) || *s == offloaded);
     }
 
     fn readable(&self, generation: Generation) -> Result<Generation, Fault> {
@@ -157,7 +166,7 @@ impl FakeStore {
             Some(state) => *state == SnapshotState::Pending || self.incomplete,
             None => generation == head,
         };
-        if !pending {
+        if !pending || generation <= self.offloaded() {
             return Err(Fault::Refused);
         }
         let before = self.generations.snapshots.range(..generation).next_back();
@@ -197,6 +206,7 @@ impl FakeStore {
         self.stamp = (0, Members::EMPTY);
         self.generations = VolumeGenerations::default();
         self.incomplete = true;
+        self.s3 = self.s3.map(|_| S3Slice::default());
         self.incarnation += 1;
         self.stop();
     }
@@ -223,6 +233,9 @@ impl FakeStore {
             return Err(Fault::Refused);
         }
         if let Command::OpenSlice { epoch } = message.what {
+            if self.awaits_first_offload() {
+                return Err(Fault::Transient);
+            }
             if epoch < self.epoch {
                 return Err(Fault::Fenced);
             }
@@ -233,6 +246,7 @@ impl FakeStore {
         if self.session != Some(association) {
             return Err(Fault::NotOpen);
         }
+        self.check_s3(&message.what)?;
         let mut data = Vec::new();
         let answer = match &message.what {
             Command::Read {
@@ -295,7 +309,9 @@ impl FakeStore {
                 generation
             };
             let nothing = |v: &u64| *v == 0;
-            if data.is_empty() && shown.0 > 1 && self.survivors(block, shown).iter().all(nothing) {
+            // An S3 slice always stores zeroes, because it does not know which blocks the backup has.
+            let may_skip = data.is_empty() && shown.0 > 1 && self.s3.is_none();
+            if may_skip && self.survivors(block, shown).iter().all(nothing) {
                 continue;
             }
             if fua {
@@ -318,6 +334,7 @@ impl FakeStore {
                 mark_count: u32::try_from(self.marks.len()).unwrap(),
                 head: self.generations.head,
                 snapshot_count: u32::try_from(self.generations.snapshots.len()).unwrap(),
+                offloaded: self.offloaded(),
                 ..SliceStatus::default()
             }),
             Command::Stamp(stamp) => {

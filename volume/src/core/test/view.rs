@@ -1,6 +1,8 @@
 //! Scripted tests of views, which give read-only access to one snapshot: which stores a view reads from, and how it
 //! fails over between them.
 
+mod s3_slices;
+
 use super::script::{MS, at, members, presence, range};
 use crate::core::{
     Answer, AttachFault, Command, CommandId, Effect, Event, Fault, HostFault, HostOpKind, Members,

@@ -32,6 +32,7 @@ mod metad;
 mod moves;
 mod network;
 mod resilver_trace;
+mod s3_replica;
 mod shard_trace;
 mod snapshots;
 mod zombies;
@@ -64,6 +65,8 @@ pub(super) struct Plan {
     pub(super) zombies: bool,
     /// The volume moves to other stores.
     pub(super) moves: bool,
+    /// The volume gets an S3 replica, on as many more stores as it has.
+    pub(super) s3_replica: bool,
 }
 
 #[derive(Debug)]
@@ -164,6 +167,8 @@ enum SimEvent {
     },
     /// A store learns which snapshots are deleted.
     DropDeleted(Position),
+    /// A gateway offloads to a backup, or its bucket or free space changes.
+    Gateway,
     Attach,
     HostStep,
     Fault,
@@ -203,6 +208,14 @@ pub(super) struct Coverage {
     pub(super) left: u64,
     /// Stores that had left and returned when metad was restored.
     pub(super) returned: u64,
+    pub(super) offloads: u64,
+    /// Offloads that moved a slice to a snapshot that it had not completed.
+    pub(super) jumps: u64,
+    /// Host reads and copy reads that were sent to an S3 slice.
+    pub(super) s3_reads: u64,
+    pub(super) s3_copy_reads: u64,
+    /// Reconciliation copies that were sent to an S3 slice.
+    pub(super) s3_reconciled: u64,
 }
 
 #[derive(Debug)]
@@ -303,6 +316,9 @@ impl World {
             recorder: resilver_trace::Recorder::default(),
             shard: shard_trace::Recorder::default(),
         };
+        if plan.s3_replica {
+            world.add_s3_replica();
+        }
         world.at(0, SimEvent::Attach);
         world.at(1, SimEvent::HostStep);
         if plan.fault_ms > 0 {
@@ -431,6 +447,10 @@ impl World {
             SimEvent::ReplicaSlots { client } => self.on_slots(client),
             SimEvent::DropDeleted(at) => {
                 self.drop_deleted(at);
+                Ok(())
+            }
+            SimEvent::Gateway => {
+                self.gateway_step();
                 Ok(())
             }
             SimEvent::HostStep => self.host_step(),

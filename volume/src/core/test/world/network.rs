@@ -7,6 +7,7 @@ use crate::core::{Answer, Command, CommandId, Event, Fault, Members, Payload, Po
 
 impl World {
     pub(super) fn send(&mut self, id: CommandId, at: Position, what: Command) {
+        self.check_s3_command(at, &what);
         let client = self.client.as_mut().expect("it sends");
         let association = client.associations[&at];
         let data = if let Command::Write { range, from, .. } = &what {

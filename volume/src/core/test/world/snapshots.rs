@@ -2,6 +2,7 @@
 //! write history.
 
 use super::super::oracle::{FAILED, Oracle, Written};
+use super::super::store::Backups;
 use super::groups::Group;
 use super::{MS, SimEvent, World};
 use crate::core::{Event, Position};
@@ -42,6 +43,18 @@ impl World {
         if self.rng.one_in(3) {
             return self.delete_snapshot();
         }
+        self.create_snapshot();
+    }
+
+    /// Returns the contents of the complete snapshots up to this one.
+    pub(super) fn backups_up_to(&self, newest: Generation) -> Backups {
+        let all = self.snapshots.all.range(..=newest);
+        let image = |snapshot: &Snapshot| snapshot.image.clone().expect("it is complete");
+        all.map(|(number, snapshot)| (*number, image(snapshot)))
+            .collect()
+    }
+
+    pub(super) fn create_snapshot(&mut self) {
         let metad = &mut self.metad;
         if metad.generations.pending().is_some() || metad.generations.snapshots.len() > 4 {
             return;

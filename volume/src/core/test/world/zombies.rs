@@ -37,6 +37,7 @@ impl SimEvent {
             | Self::OthersHold(_)
             | Self::Attach
             | Self::HostStep
+            | Self::Gateway
             | Self::Fault => None,
         }
     }
