@@ -4,13 +4,14 @@
 //! servers, and computes the incremental set of a backup (`snapshot_reader/incremental_set.rs`).
 //! [`jobs`] creates, finds and deletes backups. [`restore`] restores, exports and verifies them, and
 //! [`instant_restore`] is the storage server's part of a restore. `schedule` runs scheduled backups and snapshots and
-//! applies their retention.
+//! applies their retention. [`s3_replica`] lets a storage server serve an S3 replica from its backups.
 
 pub mod format;
 pub mod instant_restore;
 pub mod jobs;
 mod mechanism;
 pub mod restore;
+pub mod s3_replica;
 pub mod schedule;
 pub mod snapshot_reader;
 #[cfg(test)]

@@ -3,7 +3,7 @@
 
 use crate::format::{
     BackupRecord, BackupWriter, Cipher, Claim, Clock, Job, Lease, LeaseClock, SizeLimits, Snapshot,
-    Volume, VolumeOptions, VolumePrefix,
+    SnapshotBackup, Volume, VolumeOptions, VolumePrefix,
 };
 use crate::virtual_time::Time;
 use bucket::memory::MemoryBucket;
@@ -166,6 +166,8 @@ pub(crate) struct Chain {
     pub(crate) size_blocks: u64,
     /// The version of each block that is not zero, in the newest backup.
     pub(crate) blocks: BTreeMap<u64, u32>,
+    /// The list for the next backup's record. Each backup is added to it.
+    pub(crate) older_snapshots: Option<Vec<SnapshotBackup>>,
     newest: Option<(Job, BackupRecord)>,
 }
 
@@ -177,6 +179,7 @@ impl Chain {
             sizes: SizeLimits::default(),
             size_blocks,
             blocks: BTreeMap::new(),
+            older_snapshots: None,
             newest: None,
         }
     }
@@ -190,8 +193,18 @@ impl Chain {
         let changes = Vec::from_iter(BTreeMap::from_iter(changes));
         let clock = VirtualClock::new();
         self.newest = Some(clock.run(self.upload(&changes, &clock)));
+        let (job, generation) = (self.job(), self.job().number);
+        if let Some(older) = &mut self.older_snapshots {
+            older.push(SnapshotBackup { generation, job });
+        }
         self.blocks.extend(changes);
         self.blocks.retain(|_, version| *version != 0);
+    }
+
+    /// Makes the next backup a full one, of a volume that has only the blocks that are passed to it.
+    pub(crate) fn begin_full_backup(&mut self) {
+        self.newest = None;
+        self.blocks.clear();
     }
 
     async fn upload(&self, changes: &[(u64, u32)], clock: &VirtualClock) -> (Job, BackupRecord) {
@@ -207,6 +220,7 @@ impl Chain {
         let base = self.newest.as_ref().map(|(_, record)| record);
         let writer = BackupWriter::begin(&lease, &self.cipher, self.sizes, base);
         let mut writer = writer.await.unwrap();
+        writer.older_snapshots.clone_from(&self.older_snapshots);
         for extent in changes.chunk_by(|a, b| a.0 / 16 == b.0 / 16) {
             let mask = extent.iter().fold(0, |all, (lba, _)| all | 1 << (lba % 16));
             let data: Vec<_> = extent.iter().map(|(lba, v)| content(*lba, *v)).collect();

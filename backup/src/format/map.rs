@@ -279,6 +279,10 @@ impl Map {
 }
 
 impl Directory {
+    pub(super) fn memory_bytes(&self) -> usize {
+        size_of_val(&self.pages[..]) + size_of_val(&self.packs[..])
+    }
+
     pub(super) fn pages(&self) -> impl Iterator<Item = u32> {
         self.pages.iter().map(|page| page.page.get())
     }

@@ -5,9 +5,11 @@
 //! next one needs, so neither memory nor the time to the first block depends on the size of the volume.
 
 mod batch;
+mod changes;
 mod directories;
 mod entries;
 mod page;
+mod selection;
 
 use super::map::{Map, Piece};
 use super::record::{self, BackupRecord};
@@ -21,6 +23,7 @@ use futures::channel::mpsc;
 use futures::future::{self, Either};
 use futures::stream::{self, Stream, StreamExt as _, TryStreamExt as _};
 pub use page::Page;
+pub use selection::StoredBlocks;
 use std::ops::Range;
 use std::pin::pin;
 use std::sync::Arc;
@@ -44,7 +47,7 @@ pub struct BackupReader<'a, B> {
     prefix: VolumePrefix,
     cipher: Cipher,
     record: Arc<BackupRecord>,
-    directories: Directories,
+    directories: Arc<Directories>,
 }
 
 pub(super) async fn read_record(
@@ -56,6 +59,41 @@ pub(super) async fn read_record(
     let name = prefix.name(job, Object::Record);
     let object = bucket.get(&name, Part::All).await?;
     record::read(Kind::BackupRecord, prefix.cluster, &name, cipher, &object)
+}
+
+impl<B> BackupReader<'_, B> {
+    pub fn record(&self) -> &BackupRecord {
+        &self.record
+    }
+
+    /// Returns all maps. Those of the newest layer come first.
+    fn maps(&self) -> impl Iterator<Item = &Map> {
+        self.record.layers.iter().flat_map(|layer| &layer.maps)
+    }
+
+    /// Returns a reader of the same backup that sends its requests through `bucket`, and shares the cached directories.
+    pub fn share<'b, C>(&self, bucket: &'b C) -> BackupReader<'b, C> {
+        BackupReader {
+            bucket,
+            prefix: self.prefix,
+            cipher: self.cipher.clone(),
+            record: Arc::clone(&self.record),
+            directories: Arc::clone(&self.directories),
+        }
+    }
+
+    /// Returns the approximate memory of the record and of the cached directories.
+    pub fn memory_bytes(&self) -> usize {
+        let maps = self
+            .maps()
+            .map(|map| size_of::<Map>() + size_of_val(&map.packs[..]));
+        let older = self
+            .record
+            .older_snapshots
+            .as_deref()
+            .map_or(0, size_of_val);
+        maps.sum::<usize>() + older + self.directories.memory_bytes()
+    }
 }
 
 impl<'a, B: Bucket> BackupReader<'a, B> {
@@ -81,7 +119,7 @@ impl<'a, B: Bucket> BackupReader<'a, B> {
             prefix,
             cipher,
             record: Arc::new(record),
-            directories: Directories::default(),
+            directories: Arc::default(),
         })
     }
 
@@ -93,17 +131,22 @@ impl<'a, B: Bucket> BackupReader<'a, B> {
             prefix: self.prefix,
             cipher: self.cipher.clone(),
             record: Arc::clone(&self.record),
-            directories: Directories::default(),
+            directories: Arc::default(),
         }
     }
 
-    pub fn record(&self) -> &BackupRecord {
-        &self.record
-    }
-
-    /// Returns all maps. Those of the newest layer come first.
-    fn maps(&self) -> impl Iterator<Item = &Map> {
-        self.record.layers.iter().flat_map(|layer| &layer.maps)
+    /// Checks that the backup of `job` holds this generation of the volume below whose prefix it is stored.
+    pub fn expect_snapshot(self, job: Job, generation: u32) -> Result<Self, BackupError> {
+        let (volume, found) = (self.record.volume.id, self.record.snapshot.generation);
+        if (volume, found) == (self.prefix.volume, generation) {
+            return Ok(self);
+        }
+        let what =
+            format!("it holds generation {found} of volume {volume}, not generation {generation}");
+        Err(BackupError::corrupt(
+            &self.prefix.name(job, Object::Record),
+            what,
+        ))
     }
 
     fn map_name(&self, map: &Map) -> String {

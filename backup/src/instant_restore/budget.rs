@@ -16,7 +16,7 @@ const BUCKET_BACKGROUND_MAX: usize = BACKGROUND_MAX / 2;
 const WRITING_BATCHES_MAX: usize = 2;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Priority {
+pub(crate) enum Priority {
     /// A host is waiting for the result, or will be soon.
     Urgent,
     Background,

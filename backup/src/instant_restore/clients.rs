@@ -59,7 +59,7 @@ impl Connector for BucketFiles {
 }
 
 /// The client of a bucket, with its part of the budget.
-pub(super) struct Client<B> {
+pub(crate) struct Client<B> {
     pub(super) name: String,
     pub(super) bucket: B,
     pub(super) share: BucketBudget,
@@ -69,7 +69,7 @@ type ClientOf<C> = Client<<C as Connector>::Client>;
 type Cached<C> = (<C as Connector>::Config, Weak<ClientOf<C>>);
 
 /// The clients that are in use. A client closes its connections when its last restore ends.
-pub(super) struct Clients<C: Connector> {
+pub(crate) struct Clients<C: Connector> {
     connector: C,
     budget: Arc<Budget>,
     by_name: RefCell<BTreeMap<String, Cached<C>>>,
@@ -84,7 +84,7 @@ impl<C: Connector> Clients<C> {
         }
     }
 
-    pub(super) fn open(&self, name: &str) -> Result<(Arc<ClientOf<C>>, Cipher), String> {
+    pub(crate) fn open(&self, name: &str) -> Result<(Arc<ClientOf<C>>, Cipher), String> {
         let settings = self.connector.settings(name)?;
         let mut by_name = self.by_name.borrow_mut();
         by_name.retain(|_, (_, client)| client.strong_count() > 0);

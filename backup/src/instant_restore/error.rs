@@ -16,7 +16,7 @@ pub enum StoreError {
 }
 
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Error {
+pub(crate) enum Error {
     #[error("{0}")]
     Config(String),
     #[error(
@@ -37,7 +37,7 @@ pub(super) enum Error {
 }
 
 impl Error {
-    pub(super) fn from_backup_error(bucket: &str, error: BackupError) -> Self {
+    pub(crate) fn from_backup_error(bucket: &str, error: BackupError) -> Self {
         let bucket = bucket.to_owned();
         if let BackupError::Bucket(Fault::Transient(reason) | Fault::Unreachable(reason)) = error {
             Self::Unreachable(bucket, reason)

@@ -11,7 +11,7 @@
 //! fails only if it keeps failing.
 //!
 //! A server has one [`Restorer`], and runs [`Restorer::restore`] for each slice. All restores share one client per
-//! bucket and one request budget.
+//! bucket and one request budget, which the server's S3 slices use too.
 
 mod budget;
 mod clients;
@@ -23,9 +23,13 @@ mod status;
 #[cfg(test)]
 mod test;
 
+pub(crate) use budget::Priority;
 use bytes::Bytes;
+pub(crate) use clients::Client;
 pub use clients::{BucketFiles, Connector, Settings};
+pub(crate) use error::Error;
 pub use error::StoreError;
+pub(crate) use requests::{RequestObserver, Requests};
 use shardmap::dirty::BlockSet;
 use shardmap::units::{BlockRange, Lba};
 pub use slice::{Restorer, SystemClock};

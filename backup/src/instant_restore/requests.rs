@@ -1,10 +1,9 @@
-//! Wraps the bucket client for the instant restore of one slice (a store's part of a volume). Each request waits for
-//! the server's concurrency limit (`budget.rs`), is retried after a failure, and updates the restore's status.
+//! Wraps the bucket client for an instant restore or for the S3 slices of a server. Each request waits for the
+//! server's concurrency limit (`budget.rs`), and is retried after a failure.
 
 use super::budget::Priority;
 use super::clients::Client;
 use super::error::Error;
-use super::status::Status;
 use crate::format::LeaseClock;
 use bucket::{Backoff, Bucket, Fault, Page, Part};
 use bytes::Bytes;
@@ -16,11 +15,19 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 /// The longest pause between the attempts of an urgent request. A host waits for 30 s in total.
 const URGENT_PAUSE_MAX: Duration = Duration::from_secs(2);
 
-pub(super) struct Requests<'a, B, W> {
-    pub(super) client: &'a Client<B>,
-    pub(super) priority: Priority,
-    pub(super) status: &'a Status,
-    pub(super) clock: &'a W,
+/// Receives the outcome of each attempt.
+pub(crate) trait RequestObserver: Sync {
+    /// Records that a request has failed and may be retried.
+    fn request_failed(&self, error: &Error);
+
+    fn bucket_answered(&self);
+}
+
+pub(crate) struct Requests<'a, B, W> {
+    pub(crate) client: &'a Client<B>,
+    pub(crate) priority: Priority,
+    pub(crate) observer: &'a dyn RequestObserver,
+    pub(crate) clock: &'a W,
 }
 
 impl<B: Bucket, W: LeaseClock> Requests<'_, B, W> {
@@ -42,12 +49,12 @@ impl<B: Bucket, W: LeaseClock> Requests<'_, B, W> {
                     (reason, took)
                 }
                 (result, _) => {
-                    self.status.bucket_answered();
+                    self.observer.bucket_answered();
                     return result;
                 }
             };
             let error = Error::Unreachable(self.client.name.clone(), reason.clone());
-            self.status.request_failed(&error);
+            self.observer.request_failed(&error);
             let pause = match self.priority {
                 Priority::Urgent => backoff.pause().min(URGENT_PAUSE_MAX),
                 Priority::Background => backoff.pause(),

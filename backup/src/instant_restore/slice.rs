@@ -44,9 +44,9 @@ impl LeaseClock for SystemClock {
 /// Runs the instant restores of a server, on one thread.
 pub struct Restorer<C: Connector, W> {
     /// The name of the server. `backup prune` shows it as the reader of the backup.
-    server: String,
-    clients: Clients<C>,
-    clock: W,
+    pub(crate) server: String,
+    pub(crate) clients: Clients<C>,
+    pub(crate) clock: W,
     statuses: Statuses,
 }
 
@@ -127,7 +127,7 @@ impl<C: Connector, W: LeaseClock, T: Target> SliceRestore<'_, C, W, T> {
         Requests {
             client,
             priority,
-            status: &self.status,
+            observer: &self.status,
             clock: &self.restorer.clock,
         }
     }

@@ -2,6 +2,7 @@
 //! of a volume). The server reports this status to metad.
 
 use super::error::Error;
+use super::requests::RequestObserver;
 use control_api::client::ResilverLog;
 use control_api::wall_clock::unix_ms;
 use control_api::{NotRestored, ResilverReport};
@@ -206,10 +207,11 @@ impl Status {
             state.set_problem(error, false);
         });
     }
+}
 
-    /// Records that a request has failed and will be retried. This does not replace the problem of a failed attempt or
-    /// fetch.
-    pub(super) fn request_failed(&self, error: &Error) {
+impl RequestObserver for Status {
+    /// This does not replace the problem of a failed attempt or fetch.
+    fn request_failed(&self, error: &Error) {
         self.update(|state| {
             if state.problem.as_ref().is_none_or(|p| p.is_retrying) {
                 state.set_problem(error, true);
@@ -217,7 +219,7 @@ impl Status {
         });
     }
 
-    pub(super) fn bucket_answered(&self) {
+    fn bucket_answered(&self) {
         self.update(|state| drop(state.problem.take_if(|p| p.is_unreachable)));
     }
 }

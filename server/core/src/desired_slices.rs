@@ -296,6 +296,12 @@ impl DesiredSlices {
         Some(request)
     }
 
+    /// Returns the slice as it was requested, and the index of its store, while a request for it is in flight.
+    pub(crate) fn request_in_flight(&self, nsid: Nsid) -> Option<(usize, &DesiredSlice)> {
+        let (store_index, slice) = self.in_flight.get(&nsid)?;
+        Some((*store_index, slice))
+    }
+
     /// Holds back a clone's slice whose parent is not complete on the store, until [`Self::parent_changed`].
     pub(crate) fn wait_for_parent(&mut self, nsid: Nsid) {
         if let Some(slice) = self.end_request(nsid) {

@@ -221,6 +221,7 @@ impl Server {
         self.unknown_open_ids.retain(|(of, _)| *of != store);
         self.save_open_id(store, open_status.open_id, out);
         self.slices.opened(index, &open_status.slices);
+        self.offloads.on_store_opened(index, &open_status.slices);
         let disk = &mut self.disks[index];
         if disk.store.replace(store) != Some(store) {
             disk.id = None;
@@ -239,6 +240,7 @@ impl Server {
         let disk = &mut self.disks[index];
         (disk.open_status, disk.failure) = (None, Some(reason));
         self.slices.on_store_closed(index);
+        self.offloads.on_store_closed(index);
         self.register_store(index);
     }
 

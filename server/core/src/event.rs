@@ -1,13 +1,14 @@
 //! Defines the inputs (`Event`) and outputs (`Effect`) of the state machine that manages a storage server's stores. The
 //! state machine performs no IO: storaged carries out the effects and reports the results as events.
 
+use crate::offload::{BucketEvent, BucketTask, SavedS3Slice};
 use crate::reopen::Fault;
 use control_state::{Command, DesiredSlice, NewServer, Reply};
 use shardmap::generations::VolumeGenerations;
-use shardmap::units::{Nsid, OpenId, ServerId, StoreId};
+use shardmap::units::{Generation, Nsid, OpenId, ServerId, StoreId};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use store::{Growth, OpenStatus, RevertCheck, SliceSpec};
+use store::{Growth, Offloaded, OpenStatus, RevertCheck, SliceSpec};
 use uuid::Uuid;
 
 #[derive(Clone, Debug)]
@@ -24,6 +25,8 @@ pub enum Event {
     },
     Store(usize, StoreUpdate),
     Slice(Nsid, SliceUpdate),
+    /// An event of the bucket of an S3 slice.
+    Bucket(Nsid, BucketEvent),
     /// A reactor accepts connections from hosts. Each reactor answers [`Request::Listen`] with this event.
     Listening {
         reactor: usize,
@@ -78,6 +81,8 @@ pub enum SliceUpdate {
     Changed,
     /// The instant restore of the slice has finished. Completes [`Effect::StartRestore`].
     Restored,
+    /// The store has durably offloaded the slice, or has refused for this reason. Completes [`Request::Offload`].
+    Offloaded(Result<(), String>),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -128,6 +133,12 @@ pub enum Effect {
     SaveOpenIds(BTreeMap<Uuid, OpenId>),
     /// Save for the next start the hosts that may connect.
     SaveHosts(Vec<String>),
+    /// Save the S3 slices for the next start.
+    SaveS3Slices(BTreeMap<Nsid, SavedS3Slice>),
+    /// Access the bucket of an S3 slice. Completed by [`Event::Bucket`] with [`BucketEvent::Done`].
+    Bucket(BucketTask),
+    /// Log why an S3 slice cannot use its bucket. Emitted once for each reason.
+    S3Problem(Nsid, String),
     /// Start the instant restore of a slice, or restart it if it is running. Completed by [`SliceUpdate::Restored`].
     StartRestore(Box<SliceRestore>),
     /// Log why a store failed to open. Emitted once for each reason.
@@ -199,6 +210,15 @@ pub enum Request {
         nsid: Nsid,
         generations: VolumeGenerations,
     },
+    /// Replace the generations of an S3 slice up to a snapshot with their backups. Completed by
+    /// [`SliceUpdate::Offloaded`].
+    Offload {
+        store_index: usize,
+        nsid: Nsid,
+        offloaded: Offloaded,
+        /// The snapshots that have a backup, in ascending order. The last is the offloaded one.
+        snapshots: Vec<Generation>,
+    },
     Hosts(Vec<String>),
 }
 
@@ -211,6 +231,7 @@ impl Request {
             | Self::CheckOpenId { store_index, .. }
             | Self::Create { store_index, .. }
             | Self::Remove { store_index, .. }
+            | Self::Offload { store_index, .. }
             | Self::KeepGenerations { store_index, .. } => Some(*store_index),
             Self::Listen | Self::Hosts(_) => None,
         }

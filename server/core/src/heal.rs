@@ -51,6 +51,8 @@ pub struct Replica {
     pub position: u16,
     /// The shard layout of its replica set.
     pub shape: Shape,
+    /// It belongs to the S3 replica, so reading it may need the bucket.
+    pub s3: bool,
     /// The address of its storaged.
     pub address: SocketAddr,
     pub subsystem_nqn: String,
@@ -59,7 +61,7 @@ pub struct Replica {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Replicas {
     pub shape: Shape,
-    /// All slices of the volume, in the order in which they are tried.
+    /// All slices of the volume, in the order in which they are tried. S3 slices are tried last in any case.
     pub slices: Vec<Replica>,
 }
 
@@ -303,9 +305,10 @@ impl Healing {
         if self.findings[&location].volume != volume {
             return None; // the answer to a lookup that has timed out
         }
-        let Some(replicas) = replicas else {
+        let Some(mut replicas) = replicas else {
             return self.postpone(now, "cannot get the volume's replicas from metad");
         };
+        replicas.slices.sort_by_key(|replica| replica.s3);
         self.cached = Some(CachedReplicas {
             volume,
             at: now,

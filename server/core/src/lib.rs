@@ -4,6 +4,7 @@
 //! * [`heal`] decides which corrupt block is repaired next, and from which replica.
 //! * [`integrity`] decides whether the file or device of an open store was truncated or deleted.
 //! * [`offline_resilver`] decides which detached volumes the server attaches to resilver them.
+//! * [`offload`] decides when an S3 slice replaces its local data with a backup.
 //! * [`rollback`] plans the writes of a rollback.
 //! * [`snapshot_gc`] decides which generations of deleted snapshots a store drops.
 //!
@@ -25,6 +26,7 @@ mod inventory;
 mod list_index;
 mod metad_queue;
 pub mod offline_resilver;
+pub mod offload;
 mod reactors;
 mod reopen;
 pub mod rollback;

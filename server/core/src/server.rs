@@ -5,6 +5,7 @@ use crate::desired_slices::DesiredSlices;
 use crate::disks::Disk;
 use crate::event::{Answer, Effect, Event, Request, SliceOutcome, SliceUpdate};
 use crate::metad_queue::{MetadQueue, MetadRequest};
+use crate::offload::{Offloads, S3SliceStatus, SavedS3Slice};
 use crate::reactors::Reactors;
 use crate::reopen::ReopenSchedule;
 use control_state::desired_state::was_restored_between;
@@ -43,6 +44,8 @@ pub struct SavedState {
     pub open_ids: BTreeMap<Uuid, OpenId>,
     /// Saved by [`Effect::SaveHosts`].
     pub hosts: Vec<String>,
+    /// Saved by [`Effect::SaveS3Slices`].
+    pub s3_slices: BTreeMap<Nsid, SavedS3Slice>,
 }
 
 /// The control state of one storaged process.
@@ -53,6 +56,7 @@ pub struct Server {
     pub(crate) disks: Vec<Disk>,
     pub(crate) reopen_schedule: ReopenSchedule,
     pub(crate) slices: DesiredSlices,
+    pub(crate) offloads: Offloads,
     pub(crate) metad_queue: MetadQueue,
     /// The store that last opened at each path.
     pub(crate) stores: BTreeMap<PathBuf, Uuid>,
@@ -95,6 +99,7 @@ impl Server {
             reopen_schedule: ReopenSchedule::new(paths.len()),
             disks: paths.into_iter().map(Disk::new).collect(),
             slices: DesiredSlices::default(),
+            offloads: Offloads::new(saved_state.s3_slices),
             metad_queue: MetadQueue::default(),
             stores: saved_state.stores,
             open_ids: saved_state.open_ids,
@@ -122,6 +127,7 @@ impl Server {
             } => self.on_probed(now, store_index, store, random, out),
             Event::Store(index, update) => self.on_store(now, index, update, out),
             Event::Slice(nsid, update) => self.on_slice(now, nsid, update, out),
+            Event::Bucket(nsid, event) => self.offloads.on_bucket(now, nsid, event),
             Event::Listening {
                 reactor,
                 registration,
@@ -139,6 +145,7 @@ impl Server {
     /// Returns when the next [`Event::Due`] must be delivered.
     pub fn next_due(&self) -> Option<Moment> {
         let due = self.reopen_schedule.next_at().into_iter();
+        let due = due.chain(self.offloads.next_due());
         due.chain(self.listen_at).chain(self.retry_at).min()
     }
 
@@ -178,6 +185,17 @@ impl Server {
         self.slices.unknown_slices(index)
     }
 
+    /// Returns the name of the bucket file of an S3 slice. It is unknown only if the saved state was lost and metad has
+    /// not answered yet.
+    pub fn bucket_of(&self, nsid: Nsid) -> Option<&str> {
+        self.offloads.bucket_of(nsid)
+    }
+
+    /// Returns the state of the S3 slices on the store at this index, while the store is open.
+    pub fn s3_slices(&self, index: usize) -> Vec<S3SliceStatus> {
+        self.offloads.statuses(index)
+    }
+
     fn advance(&mut self, now: Moment, out: &mut Vec<Effect>) {
         while let Some(index) = self.reopen_schedule.next_due(now) {
             self.disks[index].found = None;
@@ -196,6 +214,8 @@ impl Server {
         for command in self.slices.take_commands() {
             self.metad_queue.push_back(MetadRequest::Command(command));
         }
+        // A removal is saved before metad learns of it, so that a restart does not forget the slice's pins.
+        self.offloads.advance(now, out);
         self.metad_queue.send_next(out);
     }
 
@@ -222,6 +242,7 @@ impl Server {
                 {
                     out.push(Effect::SliceRefused(nsid, reason.clone()));
                 }
+                self.note_s3_slice(nsid, &outcome);
                 for command in self.slices.done(nsid, &outcome) {
                     self.metad_queue.push_back(MetadRequest::Command(command));
                 }
@@ -231,6 +252,7 @@ impl Server {
                     self.retry_by(now.plus_ms(STORE_RETRY_MS));
                 }
             }
+            SliceUpdate::Offloaded(result) => self.offloads.on_offloaded(now, nsid, result),
             SliceUpdate::CloneWaits => self.slices.wait_for_parent(nsid),
             SliceUpdate::Changed => self.slices.parent_changed(nsid),
             SliceUpdate::Restored => {
@@ -241,6 +263,21 @@ impl Server {
                     .into_iter()
                     .for_each(|command| self.metad_queue.push_back(MetadRequest::Command(command)));
             }
+        }
+    }
+
+    /// Tells the offload decision that a store has created or removed a slice.
+    fn note_s3_slice(&mut self, nsid: Nsid, outcome: &SliceOutcome) {
+        let Some((store_index, slice)) = self.slices.request_in_flight(nsid) else {
+            return;
+        };
+        let is_open = self.disks[store_index].open_status.is_some();
+        match outcome {
+            SliceOutcome::Created { .. } if slice.s3.is_some() && is_open => {
+                self.offloads.on_created(store_index, nsid, slice.volume);
+            }
+            SliceOutcome::Removed => self.offloads.on_removed(nsid, slice.volume),
+            SliceOutcome::Created { .. } | SliceOutcome::Refused(_) => {}
         }
     }
 
@@ -258,6 +295,7 @@ impl Server {
         }
         out.push(Effect::SaveHosts(host_nqns.clone()));
         out.push(Effect::Request(Request::Hosts(host_nqns)));
+        self.offloads.set_desired(&slices);
         self.slices.set_desired(slices);
     }
 

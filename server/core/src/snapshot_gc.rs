@@ -57,7 +57,14 @@ impl SnapshotGc {
     /// This includes incomplete slices, because during a slow resilver the store would otherwise fill with short-lived
     /// snapshots. A drop does not change the contents of other generations. A client that is copying a dropped snapshot
     /// is refused, and continues with the remaining ones.
-    pub fn on_listed(&mut self, nsid: Nsid, has: &VolumeGenerations) {
+    ///
+    /// The `offloaded` snapshot of an S3 slice stays until the next offload, because later generations build on it.
+    pub fn on_listed(
+        &mut self,
+        nsid: Nsid,
+        has: &VolumeGenerations,
+        offloaded: Option<Generation>,
+    ) {
         let Some(desired) = self.desired.get(&nsid) else {
             return;
         };
@@ -65,6 +72,7 @@ impl SnapshotGc {
         // completed here, so it is dropped too.
         let deleted = |g: &&Generation| **g < desired.head && !desired.snapshots.contains_key(g);
         let deleted = has.snapshots.keys().filter(deleted);
+        let deleted = deleted.filter(|g| Some(**g) != offloaded);
         self.drops.extend(deleted.map(|g| (nsid, *g)));
     }
 
@@ -124,7 +132,7 @@ mod test {
         let mut gc = SnapshotGc::default();
         gc.set_desired(N, desired(6, &[2, 5]));
         assert_eq!(requests(&mut gc), [GcRequest::List(N)]);
-        gc.on_listed(N, &has(&[1, 2, 3, 5, 6]));
+        gc.on_listed(N, &has(&[1, 2, 3, 5, 6]), None);
         assert_eq!(requests(&mut gc), [drop_of(1), drop_of(3)]);
         gc.dropped();
         gc.refused();
@@ -140,11 +148,11 @@ mod test {
         let mut gc = SnapshotGc::default();
         gc.set_desired(N, desired(4, &[]));
         assert_eq!(requests(&mut gc), [GcRequest::List(N)]);
-        gc.on_listed(N, &has(&[3]));
+        gc.on_listed(N, &has(&[3]), None);
         assert_eq!(requests(&mut gc), [], "it is behind: 3 is its head");
         gc.completed(N);
         assert_eq!(requests(&mut gc), [GcRequest::List(N)]);
-        gc.on_listed(N, &has(&[3, -4, 5]));
+        gc.on_listed(N, &has(&[3, -4, 5]), None);
         assert_eq!(
             requests(&mut gc),
             [drop_of(3)],
@@ -157,7 +165,18 @@ mod test {
         let mut gc = SnapshotGc::default();
         gc.set_desired(N, desired(6, &[5]));
         assert_eq!(requests(&mut gc), [GcRequest::List(N)]);
-        gc.on_listed(N, &has(&[-3, -5, 6]));
+        gc.on_listed(N, &has(&[-3, -5, 6]), None);
+        assert_eq!(requests(&mut gc), [drop_of(3)]);
+    }
+
+    #[test]
+    fn the_offloaded_snapshot_is_kept_until_the_next_offload() {
+        let mut gc = SnapshotGc::default();
+        gc.set_desired(N, desired(6, &[5]));
+        assert_eq!(requests(&mut gc), [GcRequest::List(N)]);
+        gc.on_listed(N, &has(&[2, 3, 5, 6]), Some(Generation(3)));
+        assert_eq!(requests(&mut gc), [drop_of(2)]);
+        gc.on_listed(N, &has(&[3, 5, 6]), Some(Generation(5)));
         assert_eq!(requests(&mut gc), [drop_of(3)]);
     }
 
@@ -168,7 +187,7 @@ mod test {
         assert_eq!(requests(&mut gc), [GcRequest::List(N)]);
         gc.forget(N);
         gc.completed(N);
-        gc.on_listed(N, &has(&[3, 4]));
+        gc.on_listed(N, &has(&[3, 4]), None);
         assert_eq!(requests(&mut gc), []);
     }
 }

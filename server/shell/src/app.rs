@@ -164,6 +164,7 @@ impl Storaged {
             ReactorRequest::Restore(restore_request) => {
                 self.slices.submit_restore(io, restore_request)
             }
+            ReactorRequest::BackupRead(answer) => self.slices.on_backup_read(io, answer),
             ReactorRequest::CacheEnabled(store_index) => {
                 let path = &self.paths[store_index];
                 self.slices.on_cache_enabled(io, store_index, path);
@@ -210,6 +211,14 @@ impl Storaged {
             } => {
                 self.slices.keep_generations(nsid, generations);
             }
+            Request::Offload {
+                store_index,
+                nsid,
+                offloaded,
+                snapshots,
+            } => self
+                .slices
+                .offload(io, store_index, nsid, offloaded, snapshots),
             Request::Hosts(nqns) => {
                 if self.slices.admit_hosts(nqns) {
                     // The hosts' kernels rescan the namespaces and remove their devices.
@@ -323,7 +332,7 @@ impl Storaged {
             self.send_event(ReactorEvent::OfflineResilver(event));
         }
         loop {
-            while let Some(app_event) = self.slices.next_app_event() {
+            while let Some(app_event) = self.slices.next_app_event(io) {
                 self.on_app_event(io, app_event);
             }
             // A store may answer these requests at once, which produces more events.
@@ -336,6 +345,10 @@ impl Storaged {
         }
         for (nsid, range) in self.slices.take_needed_blocks() {
             self.send_event(ReactorEvent::BlocksNeeded(nsid, range));
+        }
+        self.slices.expire_backup_reads(io);
+        for read in self.slices.take_backup_reads() {
+            self.send_event(ReactorEvent::BackupRead(read));
         }
         for reply in self.slices.take_replies() {
             self.target.reply(io, reply);

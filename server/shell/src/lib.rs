@@ -20,7 +20,7 @@ mod tokens;
 pub use app::Storaged;
 pub use command_trace::{ExecutedCommand, StoreAction};
 pub use messages::{EventSender, Inspect, ReactorEvent, ReactorRequest, ReactorState};
-pub use namespaces::Slices;
+pub use namespaces::{OffloadCounters, ReadThroughCounters, Slices};
 pub use offline_resilver::{OfflineResilverCounters, OfflineResilverEvent, OfflineVolumes};
 pub use restore_request::{RestoreCallback, RestoreRequest, RestoreStep};
 pub use store_stats::StoreStats;

@@ -10,6 +10,7 @@ use shardmap::generations::VolumeGenerations;
 use shardmap::units::{BlockRange, Nsid, VolumeId};
 use std::fmt;
 use storaged_core::heal::{Healing, Replicas};
+use storaged_core::offload::{BackupRead, BackupReadAnswer};
 use storaged_core::{Request, SliceUpdate, StoreUpdate, reactor_of};
 use volume::{AttachGrant, MetadAnswer};
 
@@ -32,6 +33,8 @@ pub enum ReactorRequest {
     Replicas(VolumeId, Option<Replicas>),
     /// One step of the instant restore of a slice.
     Restore(RestoreRequest),
+    /// The answer to [`ReactorEvent::BackupRead`].
+    BackupRead(BackupReadAnswer),
     /// The write-through device of the store with this index now reports a volatile write cache.
     CacheEnabled(usize),
     /// Run a callback that inspects the reactor's state.
@@ -57,6 +60,9 @@ impl ReactorRequest {
                     reactor_of(restore_request.store_index, reactors),
                     Self::Restore(restore_request),
                 )]
+            }
+            Self::BackupRead(ref answer) => {
+                vec![(reactor_of(answer.id.store_index, reactors), self)]
             }
             Self::CacheEnabled(store) => vec![(reactor_of(store, reactors), self)],
             Self::Stop => all(&|| Self::Stop),
@@ -106,6 +112,9 @@ pub enum ReactorEvent {
     FindReplicas(VolumeId),
     /// A request is waiting for these blocks of an instant restore.
     BlocksNeeded(Nsid, BlockRange),
+    /// A command to an S3 slice needs its backups. Without a [`ReactorRequest::BackupRead`] in time, the host is asked
+    /// to repeat the command.
+    BackupRead(BackupRead),
     /// An event of an offline resilver. Losing one is harmless, because the volume repeats its requests and its status
     /// is polled.
     OfflineResilver(OfflineResilverEvent),

@@ -5,8 +5,10 @@ mod deallocate;
 mod growth;
 mod heal;
 mod instant_restore;
+mod offload;
 mod pending;
 mod provision;
+mod read_through;
 mod replies;
 mod snapshot_gc;
 mod store_events;
@@ -14,9 +16,12 @@ mod store_lifecycle;
 mod target;
 
 pub(crate) use self::heal::{CorruptBlock, HealAnswer};
+pub use self::offload::OffloadCounters;
+pub use self::read_through::ReadThroughCounters;
 
 use self::instant_restore::Restores;
 use self::pending::{Deallocation, Pending};
+use self::read_through::ReadThrough;
 use crate::command_trace::{CommandTrace, ExecutedCommand};
 use crate::store_stats::StoreStats;
 use nvmf::target::{AssociationId, Reply};
@@ -42,7 +47,9 @@ const GC_BIT: u64 = 1 << 61;
 const HEAL_BIT: u64 = 1 << 60;
 /// Marks the requests of instant restores.
 const RESTORE_BIT: u64 = 1 << 59;
-const ANY_BIT: u64 = CONTROL_BIT | DISCONNECT_BIT | GC_BIT | HEAL_BIT | RESTORE_BIT;
+/// Marks offloads. The ID also holds the NSID.
+const OFFLOAD_BIT: u64 = 1 << 58;
+const ANY_BIT: u64 = CONTROL_BIT | DISCONNECT_BIT | GC_BIT | HEAL_BIT | RESTORE_BIT | OFFLOAD_BIT;
 
 /// The stores of one reactor, with their slices as namespaces.
 #[derive(Debug, Default)]
@@ -85,6 +92,12 @@ pub struct Slices {
     changed: BTreeSet<Nsid>,
     /// The slices that instant restores are filling, and the requests that wait for their data.
     restores: Restores,
+    s3_slices: BTreeSet<u32>,
+    /// The commands to S3 slices that need their backups.
+    read_through: ReadThrough,
+    offload_counters: OffloadCounters,
+    /// The number of store events so far. The usage of an S3 slice changes only with an event or with its store's usage.
+    event_count: u64,
     /// The pace of the scrub, or `None` if it is disabled.
     scrub_pace: Option<ScrubPace>,
     /// Store events that are not handled yet, each with the index of its store.
@@ -225,6 +238,9 @@ impl Slices {
             self.publish(index);
             let corrupt = healing.map_or(0, |h| h.findings_of(index));
             self.store_stats[index].publish_corrupt(corrupt as u64);
+            if !self.s3_slices.is_empty() {
+                self.store_stats[index].publish_s3_activity(self.event_count);
+            }
         }
     }
 

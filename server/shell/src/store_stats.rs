@@ -13,6 +13,7 @@ pub struct StoreStats {
     corrupt_blocks: AtomicU64,
     /// The number of the store's device while the store relies on it being write-through, and otherwise zero.
     write_through_device: AtomicU64,
+    s3_activity: AtomicU64,
     scrub: ScrubStats,
 }
 
@@ -51,6 +52,17 @@ impl StoreStats {
     /// Returns the number of the store's block device if the store relies on it having no volatile write cache.
     pub fn write_through_device(&self) -> Option<u64> {
         Some(self.write_through_device.load(Ordering::Relaxed)).filter(|number| *number != 0)
+    }
+
+    /// Publishes the number of store events of a reactor that has S3 slices. Called by the reactor.
+    pub(crate) fn publish_s3_activity(&self, events: u64) {
+        self.s3_activity.store(events, Ordering::Relaxed);
+    }
+
+    /// Returns a number that changes when the store's S3 slices may have changed. It is zero until the store's reactor
+    /// has an S3 slice.
+    pub fn s3_activity(&self) -> u64 {
+        self.s3_activity.load(Ordering::Relaxed)
     }
 
     /// Publishes the scrub statistics. Called by the reactor.

@@ -4,11 +4,16 @@
 //! block, so its channel is unbounded, and the control thread limits the requests that it has to answer.
 
 use crate::metrics::Scrape;
+use crate::s3_metrics::S3Metrics;
+use backup::s3_replica::GatewayCounters;
 use prometheus_client::registry::Registry;
 use reactor::Mailbox;
+use shardmap::units::Nsid;
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
+use storaged_core::offload::S3SliceUsage;
 use storaged_core::reactor_of;
 use storaged_shell::{EventSender, Inspect, OfflineResilverEvent, ReactorEvent, ReactorRequest};
 use store::{Cursor, SliceUsage};
@@ -23,7 +28,7 @@ const RESILVER_EVENTS_MAX: usize = 256;
 
 /// Receives events, each with the index of its reactor. The channel needs no limit of its own: it holds one answer for
 /// each slice request that the server's state machine has in flight, at most one event for each parent of a clone,
-/// and a few for each store.
+/// a few for each store, and the limited number of commands that wait for a bucket.
 pub(crate) type EventReceiver = mpsc::UnboundedReceiver<(usize, ReactorEvent)>;
 /// Receives the offline resilver events, which may be dropped.
 pub(crate) type ResilverEventReceiver = mpsc::Receiver<OfflineResilverEvent>;
@@ -114,9 +119,24 @@ impl Reactors {
         answered.await.ok().flatten()
     }
 
+    /// Returns the local data of a store's S3 slices. Returns `None` if the reactor has exited.
+    pub(crate) async fn s3_usage(
+        &self,
+        store_index: usize,
+    ) -> Option<BTreeMap<Nsid, S3SliceUsage>> {
+        let (answer, answered) = oneshot::channel();
+        let inspect = Inspect(Box::new(move |state| {
+            // The receiver is gone only when the program exits.
+            drop(answer.send(state.slices.s3_usage(store_index)));
+        }));
+        let reactor = reactor_of(store_index, self.count());
+        send(&self.0[reactor], ReactorRequest::Inspect(inspect)).await;
+        answered.await.ok()
+    }
+
     /// Collects the metrics of all reactors, one after another.
-    pub(crate) async fn scrape(&self, names: &Arc<[String]>) -> Registry {
-        let mut scrape = Scrape::new(Arc::clone(names));
+    pub(crate) async fn scrape(&self, names: &Arc<[String]>, s3: &GatewayCounters) -> Registry {
+        let mut scrape = Scrape::new(Arc::clone(names), S3Metrics::new(s3));
         for mailbox in &*self.0 {
             let (answer, answered) = oneshot::channel();
             let inspect = Inspect(Box::new(move |state| {

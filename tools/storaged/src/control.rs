@@ -2,14 +2,17 @@
 //! machine and connects it to metad, to the reactor threads that serve IO, and to the threads that probe devices before
 //! they are opened.
 
+use crate::bucket_thread::{BucketThread, Buckets, Setup};
 use crate::channels::{EventReceiver, Reactors, ResilverEventReceiver};
 use crate::config::{StoragedConfig, address_of};
-use crate::instant_restore::InstantRestores;
+use crate::instant_restore::{InstantRestores, RestoreMessage};
 use crate::offline_resilver::ResilverControl;
 use crate::report::Reports;
 use crate::slice_usage::SliceUsage;
 use crate::{metad_client, probe, saved_state, write_cache};
 use anyhow::{Context, Result, bail};
+use backup::instant_restore::Statuses;
+use backup::s3_replica::GatewayRequest;
 use control_api::client::{ClientConfig, MetadClient, MetadError, ReportHandle};
 use control_api::{Filter, ReportContents, Reporter};
 use control_state::{Command, NewServer, Subject};
@@ -17,7 +20,7 @@ use daemon::identity::Identity;
 use daemon::service;
 use shardmap::units::{Moment, ServerId, VolumeId};
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use storaged_core::heal::{Replica, Replicas};
@@ -36,10 +39,12 @@ struct Control {
     server: Server,
     /// The origin of the state machine's clock.
     began: Instant,
-    /// Carries the results of device probes and of requests to metad. There are only a few for each store.
+    /// Carries the results of device probes and of requests to metad and to buckets. Each answers a request, and the
+    /// requests in flight are limited.
     results: (UnboundedSender<Event>, UnboundedReceiver<Event>),
     reports: Reports,
     instant_restores: InstantRestores,
+    bucket_thread: BucketThread,
     /// The address of the first reactor's target.
     address: Option<SocketAddr>,
     /// The status last sent to the service manager.
@@ -51,7 +56,7 @@ struct Control {
 pub(crate) async fn run(
     config: StoragedConfig,
     mut identity: Identity,
-    buckets: PathBuf,
+    buckets: Buckets,
     reactors: Reactors,
     events: EventReceiver,
     resilver_events: ResilverEventReceiver,
@@ -71,12 +76,19 @@ pub(crate) async fn run(
     let saved = saved_state::load(&config.data_dir)?;
     let mut effects = Vec::new();
     let server = Server::begin(Moment::default(), parts, saved, &mut effects);
-    let slice_usage = SliceUsage::new(store_stats.len());
     let every = Duration::from_millis(config.report_interval_ms);
-    let counting = (slice_usage.clone()).count(reactors.clone(), Arc::clone(&store_stats), every);
-    tokio::task::spawn_local(counting);
+    let slice_usage = SliceUsage::start(&reactors, &store_stats, every);
     write_cache::start_watching(&reactors, &store_stats, every);
-    let instant_restores = InstantRestores::new(buckets, config.name.clone(), reactors.clone());
+    let (results, restore_statuses) = (unbounded_channel(), Statuses::default());
+    let instant_restores = InstantRestores::new(config.name.clone(), restore_statuses.clone());
+    let bucket_thread = BucketThread::new(Setup {
+        buckets,
+        server_name: config.name.clone(),
+        cluster,
+        reactors: reactors.clone(),
+        restore_statuses,
+        events: results.0.clone(),
+    });
     let reports = Reports::new(store_stats, slice_usage, &config.stores);
     let mut control = Control {
         config,
@@ -87,9 +99,10 @@ pub(crate) async fn run(
         events,
         server,
         began: Instant::now(),
-        results: unbounded_channel(),
+        results,
         reports,
         instant_restores,
+        bucket_thread,
         address: None,
         status: String::new(),
     };
@@ -98,7 +111,7 @@ pub(crate) async fn run(
         if let Some(server) = control.server.id() {
             return control.watch_and_report(server, resilver_events).await;
         }
-        match control.next().await {
+        match control.next().await? {
             Some(event) => control.step(event).await?,
             None => return Ok(()),
         }
@@ -130,7 +143,7 @@ async fn learn_cluster(
 
 impl Control {
     /// Waits for the next event for the state machine. Returns `None` once the reactors have exited.
-    async fn next(&mut self) -> Option<Event> {
+    async fn next(&mut self) -> Result<Option<Event>> {
         loop {
             let due = self.server.next_due();
             let due = due.map(|at| self.began + Duration::from_nanos(at.0));
@@ -140,20 +153,23 @@ impl Control {
                     None => std::future::pending().await,
                 }
             };
-            let (reactor, received) = tokio::select! {
-                received = self.events.recv() => received?,
-                Some(event) = self.results.1.recv() => return Some(event),
-                () = time => return Some(Event::Due),
+            let received = tokio::select! {
+                received = self.events.recv() => received,
+                Some(event) = self.results.1.recv() => return Ok(Some(event)),
+                () = time => return Ok(Some(Event::Due)),
             };
-            if let Some(event) = self.event_of(reactor, received) {
-                return Some(event);
+            let Some((reactor, received)) = received else {
+                return Ok(None);
+            };
+            if let Some(event) = self.event_of(reactor, received)? {
+                return Ok(Some(event));
             }
         }
     }
 
     /// Converts a reactor's event into one for the state machine, or handles it here and returns `None`.
-    fn event_of(&mut self, reactor: usize, event: ReactorEvent) -> Option<Event> {
-        match event {
+    fn event_of(&mut self, reactor: usize, event: ReactorEvent) -> Result<Option<Event>> {
+        Ok(match event {
             ReactorEvent::Store(index, event) => Some(Event::Store(index, event)),
             ReactorEvent::Slice(nsid, event) => Some(Event::Slice(nsid, event)),
             ReactorEvent::Listening { address } => {
@@ -171,11 +187,21 @@ impl Control {
                 None
             }
             ReactorEvent::BlocksNeeded(nsid, range) => {
-                self.instant_restores.prioritize(nsid, range);
+                self.bucket_thread
+                    .send_to_restores(RestoreMessage::Read(nsid, range))?;
+                None
+            }
+            ReactorEvent::BackupRead(read) => {
+                // Without the bucket's name the read times out, and its host repeats it.
+                if let Some(bucket) = self.server.bucket_of(read.slice.nsid) {
+                    let bucket = bucket.to_owned();
+                    self.bucket_thread
+                        .send_to_gateway(GatewayRequest::Read { bucket, read })?;
+                }
                 None
             }
             ReactorEvent::Executed(_) | ReactorEvent::OfflineResilver(_) => None,
-        }
+        })
     }
 
     /// Builds the server's registration for metad, with the advertised address of the reactor that listens at
@@ -238,7 +264,16 @@ impl Control {
                     tracing::error!(%nsid, why = reason,
                         "the slice could not be created or removed; it will be tried again");
                 }
-                Effect::StartRestore(restore) => self.instant_restores.start(restore)?,
+                Effect::SaveS3Slices(slices) => saved_state::save_s3_slices(data_dir, &slices),
+                Effect::Bucket(task) => self
+                    .bucket_thread
+                    .send_to_gateway(GatewayRequest::Task(task))?,
+                Effect::S3Problem(nsid, reason) => {
+                    tracing::error!(%nsid, why = reason, "an S3 slice cannot use its backups");
+                }
+                Effect::StartRestore(restore) => self
+                    .bucket_thread
+                    .send_to_restores(RestoreMessage::Start(restore))?,
                 Effect::Exit(reason) => bail!(reason),
             }
         }
@@ -297,7 +332,7 @@ impl Control {
                     resilver_control.on_desired(desired.offline_resilvers).await;
                 }
                 outcome = resilver_control.wait() => resilver_control.on_wait(outcome).await,
-                event = self.next() => match event {
+                event = self.next() => match event? {
                     Some(event) => self.step(event).await?,
                     None => return Ok(()),
                 },
@@ -363,6 +398,7 @@ async fn replicas(client: &MetadClient, volume: VolumeId) -> Result<Option<Repli
             nsid: slice.nsid,
             position: slice.position,
             shape: view.map.shape.of_replica_set(slice.layer),
+            s3: slice.layer.is_s3(),
             address: slice.address,
             subsystem_nqn: server.subsystem_nqn.clone(),
         })

@@ -1,10 +1,9 @@
 //! Runs instant restores on the stores of this server, using [`backup::instant_restore`]. In an instant restore, a
-//! volume is usable while its blocks are still being fetched from a backup. The restores run on a thread of their own,
-//! which starts when the first one does.
+//! volume is usable while its blocks are still being fetched from a backup. The restores run on the thread of
+//! `bucket_thread.rs`.
 
 use crate::channels::Reactors;
 use crate::report::truncate_note;
-use anyhow::{Context as _, Result};
 use backup::instant_restore::{BucketFiles, Restorer, Statuses, StoreError, SystemClock, Target};
 use bytes::Bytes;
 use control_api::wall_clock::unix_ms;
@@ -13,16 +12,14 @@ use shardmap::dirty::BlockSet;
 use shardmap::units::{BlockRange, Lba, Nsid, StoreId, VolumeId};
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::path::{Path, PathBuf};
 use std::rc::Rc;
-use std::thread;
 use std::time::Duration;
 use storaged_core::SliceRestore;
 use storaged_shell::{ReactorRequest, RestoreCallback, RestoreRequest, RestoreStep};
 use store::StoreFault;
-use tokio::sync::mpsc::{self, UnboundedReceiver, UnboundedSender};
+use tokio::sync::mpsc::{self, UnboundedReceiver};
 use tokio::sync::oneshot;
-use tokio::task::{AbortHandle, LocalSet};
+use tokio::task::AbortHandle;
 
 /// The maximum number of host reads that are queued for the restore of one slice. Further ones are dropped, and the
 /// hosts repeat them.
@@ -30,73 +27,27 @@ const READS_MAX: usize = 1024;
 /// The delay before an operation that a busy store has refused is retried.
 const BUSY_PAUSE: Duration = Duration::from_millis(20);
 
-/// Returns the directory of the bucket files, which is next to the daemon's configuration file.
-pub(crate) fn buckets_beside(config: &Path) -> PathBuf {
-    config.parent().unwrap_or(Path::new(".")).join("buckets")
-}
-
 #[derive(Debug)]
-enum Message {
+pub(crate) enum RestoreMessage {
+    /// Start the restore of a slice, or restart it if it is running.
     Start(Box<SliceRestore>),
+    /// Fetch these blocks first, because a host is waiting for them.
     Read(Nsid, BlockRange),
 }
 
-/// The control thread's handle to the restores.
+/// The control thread's view of the restores.
 #[derive(Debug)]
 pub(crate) struct InstantRestores {
-    buckets: PathBuf,
     server_name: String,
-    reactors: Reactors,
-    thread: Option<UnboundedSender<Message>>,
     statuses: Statuses,
 }
 
 impl InstantRestores {
-    pub(crate) fn new(buckets: PathBuf, server_name: String, reactors: Reactors) -> Self {
+    pub(crate) const fn new(server_name: String, statuses: Statuses) -> Self {
         Self {
-            buckets,
             server_name,
-            reactors,
-            thread: None,
-            statuses: Statuses::default(),
+            statuses,
         }
-    }
-
-    /// Starts the restore of a slice, or restarts it if it is running.
-    pub(crate) fn start(&mut self, slice: Box<SliceRestore>) -> Result<()> {
-        if self.thread.is_none() {
-            self.thread = Some(self.spawn()?);
-        }
-        self.send(Message::Start(slice));
-        Ok(())
-    }
-
-    /// Asks the restore to fetch these blocks first, because a host is waiting for them.
-    pub(crate) fn prioritize(&self, nsid: Nsid, range: BlockRange) {
-        self.send(Message::Read(nsid, range));
-    }
-
-    fn send(&self, message: Message) {
-        if let Some(thread) = &self.thread
-            && thread.send(message).is_err()
-        {
-            tracing::error!("the thread that restores volumes has ended; restart storaged");
-        }
-    }
-
-    fn spawn(&self) -> Result<UnboundedSender<Message>> {
-        let (sender, messages) = mpsc::unbounded_channel();
-        let (name, files) = (self.server_name.clone(), BucketFiles(self.buckets.clone()));
-        let (reactors, statuses) = (self.reactors.clone(), self.statuses.clone());
-        let mut runtime = tokio::runtime::Builder::new_current_thread();
-        let runtime = runtime.enable_all().build()?;
-        let main = move || {
-            let restorer = Rc::new(Restorer::new(name, files, SystemClock, statuses));
-            LocalSet::new().block_on(&runtime, serve(restorer, reactors, messages));
-        };
-        let spawned = thread::Builder::new().name("restore".into()).spawn(main);
-        spawned.context("cannot start the thread that restores volumes")?;
-        Ok(sender)
     }
 
     pub(crate) fn reports(&self) -> Vec<ResilverReport> {
@@ -127,15 +78,15 @@ impl InstantRestores {
     }
 }
 
-async fn serve(
+pub(crate) async fn serve(
     restorer: Rc<Restorer<BucketFiles, SystemClock>>,
     reactors: Reactors,
-    mut messages: UnboundedReceiver<Message>,
+    mut messages: UnboundedReceiver<RestoreMessage>,
 ) {
     let mut running: BTreeMap<Nsid, (mpsc::Sender<BlockRange>, AbortHandle)> = BTreeMap::new();
     while let Some(message) = messages.recv().await {
         match message {
-            Message::Start(slice) => {
+            RestoreMessage::Start(slice) => {
                 let (sender, reads) = mpsc::channel(READS_MAX);
                 let (nsid, restorer) = (slice.slice.nsid, Rc::clone(&restorer));
                 let target = StoreSlice {
@@ -150,7 +101,7 @@ async fn serve(
                     previous.abort();
                 }
             }
-            Message::Read(nsid, range) => {
+            RestoreMessage::Read(nsid, range) => {
                 let sent = running.get(&nsid).map(|(reads, _)| reads.try_send(range));
                 if !matches!(sent, Some(Ok(()))) {
                     tracing::debug!(%nsid, "the restore cannot take a read now; the host will repeat it");

@@ -1,6 +1,7 @@
 //! storaged serves stores over NVMe/TCP. It has one control thread, and one or more reactor threads over which the
 //! stores are distributed.
 
+mod bucket_thread;
 mod channels;
 mod config;
 mod control;
@@ -11,11 +12,13 @@ mod metrics;
 mod offline_resilver;
 mod probe;
 mod report;
+mod s3_metrics;
 mod saved_state;
 mod serial;
 mod slice_usage;
 mod write_cache;
 
+use crate::bucket_thread::Buckets;
 use crate::channels::{REQUESTS_MAX, Reactors, Receivers, Senders};
 use crate::config::{StoragedConfig, address_of};
 use crate::probe::{PREDECESSOR_STEP, PREDECESSOR_WAIT};
@@ -56,7 +59,7 @@ fn main() -> ExitCode {
     };
     match service::init_logging(&cli.log)
         .map_err(anyhow::Error::msg)
-        .and_then(|()| serve(config, instant_restore::buckets_beside(&cli.config)))
+        .and_then(|()| serve(config, Buckets::beside(&cli.config)))
     {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
@@ -67,7 +70,7 @@ fn main() -> ExitCode {
 }
 
 /// Starts the reactors, runs the control loop, and waits for all threads to exit.
-fn serve(config: StoragedConfig, buckets: PathBuf) -> Result<()> {
+fn serve(config: StoragedConfig, buckets: Buckets) -> Result<()> {
     // Set this before the first thread starts, so that all threads inherit it.
     if let Err(error) = rustix::process::configure_io_flusher_behavior(true) {
         tracing::info!(%error,
@@ -197,7 +200,7 @@ fn wait_for_port(listen: SocketAddr) -> Result<()> {
 async fn run_control(
     config: StoragedConfig,
     identity: Identity,
-    buckets: PathBuf,
+    buckets: Buckets,
     reactors: Reactors,
     receivers: Receivers,
     store_stats: Arc<[StoreStats]>,
@@ -205,11 +208,14 @@ async fn run_control(
     let metrics_listen = config.metrics_listen;
     let paths = config.stores.iter().map(|s| s.path.display().to_string());
     let names: Arc<[String]> = paths.collect();
+    let s3_counters = Arc::clone(&buckets.counters);
     let scraped = async {
         match metrics_listen {
-            Some(listen) => daemon::metrics::serve(listen, || reactors.scrape(&names))
-                .await
-                .with_context(|| format!("cannot serve /metrics on {listen}")),
+            Some(listen) => {
+                daemon::metrics::serve(listen, || reactors.scrape(&names, &s3_counters))
+                    .await
+                    .with_context(|| format!("cannot serve /metrics on {listen}"))
+            }
             None => std::future::pending().await,
         }
     };

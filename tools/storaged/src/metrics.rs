@@ -1,6 +1,7 @@
 //! Collects storaged's Prometheus metrics. During a scrape, each reactor (IO thread) adds its own values on its own
 //! thread.
 
+use crate::s3_metrics::S3Metrics;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -18,10 +19,10 @@ struct StoreKind {
 }
 
 /// Events by kind.
-type Kinds = Family<[(&'static str, &'static str); 1], Counter>;
+pub(crate) type Kinds = Family<[(&'static str, &'static str); 1], Counter>;
 type OfStore<M> = Family<[(&'static str, String); 1], M>;
 
-fn count(events: &Kinds, kinds: impl IntoIterator<Item = (&'static str, u64)>) {
+pub(crate) fn count(events: &Kinds, kinds: impl IntoIterator<Item = (&'static str, u64)>) {
     for (kind, value) in kinds {
         events.get_or_create(&[("kind", kind)]).inc_by(value);
     }
@@ -43,13 +44,15 @@ pub(crate) struct Scrape {
     resilver_volumes: Gauge,
     resilver_dirty_blocks: Family<[(&'static str, String); 1], Gauge>,
     resilver_events: Kinds,
+    s3: S3Metrics,
     reactor: reactor::Counters,
 }
 
 impl Scrape {
-    pub(crate) fn new(names: Arc<[String]>) -> Self {
+    pub(crate) fn new(names: Arc<[String]>, s3: S3Metrics) -> Self {
         Self {
             names,
+            s3,
             ..Self::default()
         }
     }
@@ -89,6 +92,7 @@ impl Scrape {
         let drops = [("dropped", c.dropped), ("refused", c.refused)];
         count(&self.generation_events, drops);
         self.add_offline_resilvers(state.offline_volumes);
+        self.s3.add(state.slices);
         self.reactor = self.reactor + state.reactor;
     }
 
@@ -246,6 +250,7 @@ impl Scrape {
             "Offline resilvers and rollbacks on this server, and their outcomes",
             self.resilver_events,
         );
+        self.s3.register(&mut registry);
         daemon::metrics::register_reactor(&mut registry, self.reactor);
         registry
     }

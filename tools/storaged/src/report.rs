@@ -4,6 +4,7 @@ use crate::config::StoreConfig;
 use crate::device_monitor::DeviceMonitor;
 use crate::serial;
 use crate::slice_usage::SliceUsage;
+use backup::s3_replica::slice_reports;
 use control_api::wall_clock::unix_ms;
 use control_api::{ScrubReport, StoreHealth, StoreReport};
 use shardmap::units::{BLOCK_BYTES, OpenId};
@@ -64,6 +65,8 @@ pub(crate) struct Reports {
     passes: Vec<Passes>,
     slice_usage: SliceUsage,
     devices: Vec<Device>,
+    /// The time at which the clock of the server's state machine was zero.
+    origin_unix_ms: u64,
 }
 
 impl Reports {
@@ -84,6 +87,7 @@ impl Reports {
             passes,
             slice_usage,
             devices: stores.iter().map(device).collect(),
+            origin_unix_ms: unix_ms(),
         }
     }
 
@@ -131,6 +135,11 @@ impl Reports {
                 scrub: scrub_report(stats, &mut self.passes[index]),
                 metadata_percent: stats.metadata_percent(),
                 not_restored: Vec::new(),
+                s3_slices: slice_reports(
+                    server.s3_slices(index),
+                    &self.slice_usage.s3_of(index),
+                    self.origin_unix_ms,
+                ),
                 held: self.slice_usage.of(index),
                 unknown_slices: u32::try_from(unknown.len()).unwrap_or(u32::MAX),
                 unknown_volumes: unknown.into_iter().take(UNKNOWN_VOLUMES_MAX).collect(),

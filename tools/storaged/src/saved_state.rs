@@ -5,11 +5,12 @@
 //! synced. A failed write is only logged, because a full system disk must not stop the server.
 
 use anyhow::{Context, Result};
-use shardmap::units::OpenId;
+use shardmap::units::{Nsid, OpenId, VolumeId};
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use storaged_core::SavedState;
+use storaged_core::offload::SavedS3Slice;
 use uuid::Uuid;
 
 /// Each line has a store's UUID, a space, and the path at which the store last opened.
@@ -18,6 +19,9 @@ const STORES: &str = "stores";
 const OPEN_IDS: &str = "lives";
 /// Each line has the NQN of a host that may connect.
 const HOSTS: &str = "hosts";
+/// Each line describes an S3 slice: its NSID, its volume, its bucket, `present` or `removed`, and the name of a damaged
+/// object if it has one. The fields are separated by spaces.
+const S3_SLICES: &str = "s3-slices";
 /// The cluster's UUID, a space, and the highest index of a list that its metad has sent. It reveals a reverted metad.
 const LIST_INDEX: &str = "list-index";
 
@@ -42,7 +46,37 @@ pub(crate) fn load(data_dir: &Path) -> Result<SavedState> {
             .filter_map(open_id_of)
             .collect(),
         hosts: read(data_dir, HOSTS)?.lines().map(str::to_owned).collect(),
+        s3_slices: read(data_dir, S3_SLICES)?
+            .lines()
+            .filter_map(s3_slice_of)
+            .collect(),
     })
+}
+
+fn s3_slice_of(line: &str) -> Option<(Nsid, SavedS3Slice)> {
+    let mut fields = line.split(' ');
+    let nsid = Nsid(fields.next()?.parse().ok()?);
+    let slice = SavedS3Slice {
+        volume: VolumeId(fields.next()?.parse::<Uuid>().ok()?.into_bytes()),
+        bucket: fields.next()?.to_owned(),
+        removed: fields.next()? == "removed",
+        damaged_object: fields.next().map(str::to_owned),
+    };
+    Some((nsid, slice))
+}
+
+pub(crate) fn save_s3_slices(data_dir: &Path, slices: &BTreeMap<Nsid, SavedS3Slice>) {
+    let lines = slices.iter().map(|(nsid, slice)| {
+        let volume = Uuid::from_bytes(slice.volume.0);
+        let state = if slice.removed { "removed" } else { "present" };
+        let damaged = slice
+            .damaged_object
+            .iter()
+            .map(|object| format!(" {object}"));
+        let damaged: String = damaged.collect();
+        format!("{} {volume} {} {state}{damaged}\n", nsid.0, slice.bucket)
+    });
+    write(data_dir, S3_SLICES, &lines.collect::<String>());
 }
 
 pub(crate) fn save_stores(data_dir: &Path, stores: &BTreeMap<PathBuf, Uuid>) {
@@ -98,7 +132,17 @@ mod test {
         let dir = dir.path();
         assert_eq!(load(dir).unwrap(), SavedState::default());
         let [one, two] = [1, 2].map(Uuid::from_u128);
+        let s3_slice = |removed, damaged_object: Option<&str>| SavedS3Slice {
+            volume: VolumeId([7; 16]),
+            bucket: "site".into(),
+            removed,
+            damaged_object: damaged_object.map(str::to_owned),
+        };
         let saved = SavedState {
+            s3_slices: BTreeMap::from([
+                (Nsid(3), s3_slice(true, None)),
+                (Nsid(4), s3_slice(false, Some("a/vol/b/c/p00000001"))),
+            ]),
             stores: BTreeMap::from([
                 (PathBuf::from("/dev/sdb"), one),
                 (PathBuf::from("/srv/with space.img"), two),
@@ -109,6 +153,7 @@ mod test {
         save_stores(dir, &saved.stores);
         save_open_ids(dir, &saved.open_ids);
         save_hosts(dir, &saved.hosts);
+        save_s3_slices(dir, &saved.s3_slices);
         assert_eq!(load(dir).unwrap(), saved);
         save_list_index(dir, one, 7);
         assert_eq!(load_list_index(dir, one).unwrap(), 7);

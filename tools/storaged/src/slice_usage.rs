@@ -11,32 +11,77 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
+use storaged_core::offload::S3SliceUsage;
 use storaged_shell::StoreStats;
 use store::Cursor;
 
 /// The pause between two counting steps, which gives priority to IO.
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// The largest slices of each store.
+#[derive(Clone, Debug, Default)]
+struct OfStore {
+    largest: Vec<HeldSlice>,
+    s3: BTreeMap<Nsid, S3SliceUsage>,
+}
+
+/// The largest slices and the S3 slices of each store.
 #[derive(Clone, Debug)]
-pub(crate) struct SliceUsage(Rc<RefCell<Vec<Vec<HeldSlice>>>>);
+pub(crate) struct SliceUsage(Rc<RefCell<Vec<OfStore>>>);
 
 impl SliceUsage {
-    pub(crate) fn new(stores: usize) -> Self {
-        Self(Rc::new(RefCell::new(vec![Vec::new(); stores])))
+    /// Starts the tasks that refresh the figures at the interval `every`.
+    pub(crate) fn start(
+        reactors: &Reactors,
+        store_stats: &Arc<[StoreStats]>,
+        every: Duration,
+    ) -> Self {
+        let usage = Self(Rc::new(RefCell::new(vec![
+            OfStore::default();
+            store_stats.len()
+        ])));
+        let stats = || Arc::clone(store_stats);
+        tokio::task::spawn_local(usage.clone().count(reactors.clone(), stats(), every));
+        tokio::task::spawn_local(
+            usage
+                .clone()
+                .inspect_s3_slices(reactors.clone(), stats(), every),
+        );
+        usage
     }
 
     pub(crate) fn of(&self, store_index: usize) -> Vec<HeldSlice> {
-        self.0.borrow()[store_index].clone()
+        self.0.borrow()[store_index].largest.clone()
     }
 
-    /// Recounts, at the interval `every`, the stores whose usage has changed. A closed store keeps its last count.
-    pub(crate) async fn count(
+    pub(crate) fn s3_of(&self, store_index: usize) -> BTreeMap<Nsid, S3SliceUsage> {
+        self.0.borrow()[store_index].s3.clone()
+    }
+
+    /// Inspects, at the interval `every`, the stores whose S3 slices may have changed. An idle reactor is not woken.
+    async fn inspect_s3_slices(
         self,
         reactors: Reactors,
         store_stats: Arc<[StoreStats]>,
         every: Duration,
     ) {
+        let mut inspected = vec![None; store_stats.len()];
+        loop {
+            for (store_index, stats) in store_stats.iter().enumerate() {
+                let activity = stats.s3_activity();
+                let now = (activity > 0).then(|| (activity, stats.used_and_capacity()));
+                if inspected[store_index] != now
+                    && let Some(usage) = reactors.s3_usage(store_index).await
+                {
+                    self.0.borrow_mut()[store_index].s3 = usage;
+                    inspected[store_index] = now;
+                }
+            }
+            tokio::time::sleep(every).await;
+        }
+    }
+
+    /// Recounts, at the interval `every`, the stores whose usage has changed. A closed store keeps its last count.
+    async fn count(self, reactors: Reactors, store_stats: Arc<[StoreStats]>, every: Duration) {
         let mut counted = vec![None; store_stats.len()];
         loop {
             for (store_index, stats) in store_stats.iter().enumerate() {
@@ -45,7 +90,7 @@ impl SliceUsage {
                     continue;
                 }
                 if let Some(held) = held_on(&reactors, store_index).await {
-                    self.0.borrow_mut()[store_index] = largest(held);
+                    self.0.borrow_mut()[store_index].largest = largest(held);
                     counted[store_index] = now;
                 }
             }

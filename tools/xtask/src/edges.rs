@@ -87,6 +87,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "volume",
             "control-api",
             "control-state",
+            "storaged-core",
         ],
     ),
     ("input", &[]),

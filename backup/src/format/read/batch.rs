@@ -106,6 +106,13 @@ impl Batch {
         batches
     }
 
+    /// Returns the bytes that reading the batch downloads, including the gaps between its frames.
+    pub fn download_bytes(&self) -> u64 {
+        let runs = Self(self.0.clone()).into_runs();
+        let ranges = runs.iter().map(|run| byte_range(run));
+        ranges.map(|range| range.end - range.start).sum()
+    }
+
     /// Groups the frames by request: frames of one pack that are close to each other.
     pub(super) fn into_runs(mut self) -> Vec<Vec<Piece>> {
         self.0

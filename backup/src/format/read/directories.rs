@@ -24,6 +24,14 @@ type Slot = Arc<OnceCell<Result<Arc<Directory>, String>>>;
 pub(super) struct Directories(Mutex<VecDeque<((Job, u32), Slot)>>);
 
 impl Directories {
+    pub(super) fn memory_bytes(&self) -> usize {
+        let cached = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let loaded = cached
+            .iter()
+            .filter_map(|(_, slot)| slot.get()?.as_ref().ok());
+        loaded.map(|directory| directory.memory_bytes()).sum()
+    }
+
     fn slot(&self, map: &Map) -> Slot {
         let key = (map.job, map.number);
         let mut cached = self.0.lock().unwrap_or_else(PoisonError::into_inner);

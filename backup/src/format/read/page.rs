@@ -16,7 +16,7 @@ use shardmap::units::{BlockRange, EXTENT_BLOCKS};
 pub struct Page {
     number: u32,
     /// The visible blocks of each frame, ordered by extent.
-    pieces: Vec<Piece>,
+    pub(super) pieces: Vec<Piece>,
 }
 
 impl Page {

@@ -35,6 +35,7 @@ const SHAPE: Shape = Shape {
 
 fn replica(position: u16) -> Replica {
     Replica {
+        s3: false,
         nsid: Nsid(10 + u32::from(position)),
         position,
         shape: SHAPE,
@@ -198,4 +199,19 @@ fn findings_are_limited_per_store() {
     assert_eq!(it.counters().not_remembered, 1);
     assert!(it.on_found(ms(0), 1, &rot(all), FoundBy::Scrub));
     assert_eq!((it.findings_of(0), it.findings_of(1)), (FINDINGS_MAX, 1));
+}
+
+#[test]
+fn an_s3_slice_is_tried_after_the_full_replicas() {
+    let mut it = Healing::default();
+    it.on_found(ms(0), 0, &rot(5), FoundBy::Scrub);
+    it.on_time(ms(0));
+    it.on_reread(ms(1), RereadResult::Corrupt);
+    let mut replicas = replicas();
+    replicas.slices[1].s3 = true;
+    let s3 = replicas.slices[1].clone();
+    let step = it.on_replicas(ms(2), rot(5).volume, Some(replicas));
+    assert_eq!(step, Some(Step::Fetch(location(5), replica(2))));
+    let step = it.on_fetched(ms(3), FetchResult::Refused);
+    assert_eq!(step, Some(Step::Fetch(location(5), s3)));
 }

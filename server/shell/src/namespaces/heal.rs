@@ -114,6 +114,8 @@ impl Slices {
             })
         } else {
             HealAnswer::Reread(match result {
+                // The block has been offloaded, so the store no longer reads its local copy.
+                Ok(StoreReply::PartialRead { .. }) => RereadResult::Freed,
                 Ok(_) => RereadResult::Intact,
                 Err(fault) => reread_result(&fault),
             })

@@ -56,6 +56,7 @@ impl Slices {
             self.gc.forget(Nsid(nsid));
             self.store_of_slice.remove(&nsid);
             self.standard.remove(&nsid);
+            self.note_s3(Nsid(nsid), None);
             SliceOutcome::Removed
         } else {
             self.store_of_slice.insert(nsid, index);
@@ -65,6 +66,7 @@ impl Slices {
                 self.standard.insert(nsid);
             }
             self.note_restoring(Nsid(nsid), slice.as_ref());
+            self.note_s3(Nsid(nsid), slice.as_ref());
             SliceOutcome::Created {
                 incomplete: slice.is_some_and(|s| s.incomplete),
                 restoring: slice.is_some_and(|s| s.spec.restoring),

@@ -56,7 +56,9 @@ impl Slices {
         self.gc_in_flight -= 1;
         match result {
             Ok(StoreReply::Response(Response::Generations(has))) => {
-                self.gc.on_listed(Nsid(nsid), &has)
+                let offloaded = self.slice(nsid).and_then(|slice| slice.offloaded);
+                self.gc
+                    .on_listed(Nsid(nsid), &has, offloaded.map(|o| o.generation));
             }
             Ok(_) => self.gc.dropped(),
             Err(fault) if drop => {

@@ -3,10 +3,13 @@
 use super::growth::growth_of;
 use super::heal::CorruptBlock;
 use super::store_lifecycle::kind_of;
-use super::{AppEvent, CONTROL_BIT, DISCONNECT_BIT, GC_BIT, HEAL_BIT, RESTORE_BIT, Slices};
+use super::{
+    AppEvent, CONTROL_BIT, DISCONNECT_BIT, GC_BIT, HEAL_BIT, OFFLOAD_BIT, RESTORE_BIT, Slices,
+};
+use reactor::Driver;
 use storaged_core::heal::FoundBy;
 use storaged_core::{SliceUpdate, StoreUpdate};
-use store::{StoreEvent, StoreFault};
+use store::{StoreEvent, StoreFault, StoreReply};
 
 impl Slices {
     pub(crate) fn has_events(&self) -> bool {
@@ -14,7 +17,7 @@ impl Slices {
     }
 
     /// Handles store events until one concerns the application, and returns it. Returns `None` when none are left.
-    pub(crate) fn next_app_event(&mut self) -> Option<AppEvent> {
+    pub(crate) fn next_app_event(&mut self, io: &dyn Driver) -> Option<AppEvent> {
         loop {
             if let Some(changed) = self.changed.pop_first() {
                 return Some(AppEvent::Slice(changed, SliceUpdate::Changed));
@@ -23,13 +26,14 @@ impl Slices {
                 return Some(app_event);
             }
             let (index, event) = self.events.pop_front()?;
-            if let Some(app_event) = self.on_event(index, event) {
+            self.event_count += 1;
+            if let Some(app_event) = self.on_event(io, index, event) {
                 return Some(app_event);
             }
         }
     }
 
-    fn on_event(&mut self, index: usize, event: StoreEvent) -> Option<AppEvent> {
+    fn on_event(&mut self, io: &dyn Driver, index: usize, event: StoreEvent) -> Option<AppEvent> {
         match event {
             StoreEvent::Opened(open_status) => {
                 self.on_opened(index, &open_status.slices);
@@ -81,21 +85,30 @@ impl Slices {
             StoreEvent::Reply { id, result } if id & RESTORE_BIT != 0 => {
                 self.on_restore_reply(id, result)
             }
+            StoreEvent::Reply { id, result } if id & OFFLOAD_BIT != 0 => {
+                Some(self.on_offload_reply(id, result))
+            }
             StoreEvent::Reply { id, result } if id & CONTROL_BIT != 0 => {
                 Some(self.on_slice_done(index, id, result.err().map(|f| f.to_string())))
             }
-            StoreEvent::Reply { id, result } => {
-                let pending = self
-                    .pending
-                    .remove(&id)
-                    .expect("a store answers each request once");
-                let growth = growth_of(&result);
-                let trace = self.trace.as_mut();
-                let executed = trace.and_then(|trace| trace.end(id, result.is_ok()));
-                self.on_answer(pending, result);
-                let grown = growth.map(|growth| self.on_grown(index, growth));
-                grown.or(executed.map(AppEvent::Executed))
-            }
+            StoreEvent::Reply { id, result } => self.on_host_reply(io, index, id, result),
         }
+    }
+
+    fn on_host_reply(
+        &mut self,
+        io: &dyn Driver,
+        index: usize,
+        id: u64,
+        result: Result<StoreReply, StoreFault>,
+    ) -> Option<AppEvent> {
+        let pending = self.pending.remove(&id);
+        let pending = pending.expect("a store answers each request once");
+        let growth = growth_of(&result);
+        let trace = self.trace.as_mut();
+        let executed = trace.and_then(|trace| trace.end(id, result.is_ok()));
+        self.answer_or_read_through(io, index, id, pending, result);
+        let grown = growth.map(|growth| self.on_grown(index, growth));
+        grown.or(executed.map(AppEvent::Executed))
     }
 }

@@ -112,6 +112,7 @@ impl Slices {
                 self.standard.insert(slice.spec.nsid.0);
             }
             self.note_restoring(slice.spec.nsid, Some(slice));
+            self.note_s3(slice.spec.nsid, Some(slice));
             // Retry the generations that could not be dropped while the store was offline.
             self.gc.completed(slice.spec.nsid);
         }

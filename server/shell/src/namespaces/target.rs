@@ -111,6 +111,9 @@ impl Slices {
         if let Some(trace) = &mut self.trace {
             trace.begin(&request);
         }
+        if self.s3_slices.contains(&command.nsid) {
+            self.read_through.begin(&request);
+        }
         let store_index = command.store_index;
         let Some(request) = self.unless_restoring(io.now_ns(), store_index, request) else {
             return;

@@ -538,6 +538,7 @@ impl Sim {
                     .map
                     .shape
                     .of_replica_set(volume.map.group_of_slot(position).replica_set),
+                s3: volume.map.group_of_slot(position).replica_set.is_s3(),
                 address: store.address.unwrap_or(server.address),
                 subsystem_nqn: server.subsystem_nqn.clone(),
             }

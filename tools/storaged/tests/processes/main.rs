@@ -24,6 +24,7 @@ mod test {
     mod restore;
     mod reverted;
     mod rollback;
+    mod s3_replica;
     mod s3_server;
     mod schedules;
     mod sector_size;

@@ -17,8 +17,8 @@ use tokio::task::AbortHandle;
 use ubs_verify::{Stamp, WriterId};
 use uuid::Uuid;
 use volume::{
-    AttachGrant, HostOp, HostRequest, MetadAnswer, TraceEvent, VolumeEvent, VolumeOptions, Volumes,
-    VolumesConfig,
+    AttachGrant, HostBuffer, HostOp, HostRequest, MetadAnswer, TraceEvent, VolumeEvent,
+    VolumeOptions, Volumes, VolumesConfig,
 };
 
 const OWNER_VOLUMES: u8 = 1;
@@ -27,6 +27,7 @@ const DOORBELL: Token = Token::of(3);
 pub(super) const CHUNK_BLOCKS: u32 = 32;
 
 enum ClientRequest {
+    Read(BlockRange),
     Write { range: BlockRange, version: u64 },
     Flush,
     Metad(MetadAnswer),
@@ -40,6 +41,7 @@ enum ClientRequest {
 enum ClientEvent {
     Attached,
     Done,
+    Data(Vec<u8>),
     Ask(MembershipRequest),
     Resilvered(StoreId),
     Snapshot(Generation),
@@ -79,6 +81,10 @@ impl Host {
     fn on_request(&mut self, io: &mut dyn Driver, message: ClientRequest) {
         let volume = self.volume;
         let op = match message {
+            ClientRequest::Read(range) => {
+                let into = io.arena().take(range.blocks().0 * 4096).unwrap();
+                HostOp::Read { range, into }
+            }
             ClientRequest::Write { range, version } => {
                 let (start, blocks) = (range.start().0, range.blocks().0);
                 let mut data = io.arena().take(blocks * 4096).unwrap();
@@ -107,6 +113,11 @@ impl Host {
         for event in self.events.drain(..) {
             let seen = match event {
                 VolumeEvent::Attached { .. } => ClientEvent::Attached,
+                VolumeEvent::HostDone {
+                    result: Ok(()),
+                    buffer: HostBuffer::Read(data),
+                    ..
+                } => ClientEvent::Data(data.bytes().to_vec()),
                 VolumeEvent::HostDone { result: Ok(()), .. } => ClientEvent::Done,
                 VolumeEvent::HostDone { result, .. } => ClientEvent::Failed(format!("{result:?}")),
                 VolumeEvent::Transition {
@@ -233,7 +244,7 @@ impl Client {
     }
 
     /// Waits for a matching event, and forwards membership changes to metad in the meantime.
-    async fn until(&mut self, done: impl Fn(&ClientEvent) -> bool) {
+    async fn until(&mut self, done: impl Fn(&ClientEvent) -> bool) -> ClientEvent {
         loop {
             let Ok(seen) = tokio::time::timeout(TIMEOUT, self.seen.recv()).await else {
                 let events = self.metad.events(0, false).await.unwrap();
@@ -249,9 +260,10 @@ impl Client {
                     self.send(ClientRequest::Metad(MetadAnswer::of(ask, answer.ok())));
                 }
                 ClientEvent::Failed(reason) => panic!("{reason}"),
-                seen if done(&seen) => return,
+                seen if done(&seen) => return seen,
                 ClientEvent::Attached
                 | ClientEvent::Done
+                | ClientEvent::Data(_)
                 | ClientEvent::Resilvered(_)
                 | ClientEvent::Snapshot(_)
                 | ClientEvent::Detached => {}
@@ -263,7 +275,7 @@ impl Client {
     pub(super) async fn meanwhile<T>(&mut self, other: impl Future<Output = T>) -> T {
         tokio::select! {
             done = other => done,
-            () = self.until(|_| false) => unreachable!("it has no end"),
+            _ = self.until(|_| false) => unreachable!("it has no end"),
         }
     }
 
@@ -277,6 +289,18 @@ impl Client {
     pub(super) async fn write_range(&mut self, range: BlockRange, version: u64) {
         self.send(ClientRequest::Write { range, version });
         self.until(|seen| matches!(seen, ClientEvent::Done)).await;
+    }
+
+    /// Reads a range of at most one chunk.
+    pub(super) async fn read(&mut self, range: BlockRange) -> Vec<u8> {
+        self.send(ClientRequest::Read(range));
+        let seen = self
+            .until(|seen| matches!(seen, ClientEvent::Data(_)))
+            .await;
+        let ClientEvent::Data(data) = seen else {
+            unreachable!("{seen:?}")
+        };
+        data
     }
 
     pub(super) async fn flush(&mut self) {

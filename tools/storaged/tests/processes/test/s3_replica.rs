@@ -1,0 +1,366 @@
+//! Tests a volume with one full replica and an S3 replica, with real servers and an S3 bucket.
+
+use super::client::{CHUNK_BLOCKS, Client, content};
+use super::fixtures::{TIMEOUT, run};
+use super::programs::{OBJECTS, Programs, SERVERS};
+use control_api::{S3ReplicaState, S3ReplicaView, VolumeView};
+use shardmap::units::{BlockRange, Blocks, Lba, VolumeId};
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+use store::{PrepareOptions, Store};
+
+const SIZE_BLOCKS: u64 = 4096;
+const KEY: &str = "key";
+
+/// The version of each block that has been written.
+type Contents = BTreeMap<u64, u64>;
+
+struct Cluster {
+    programs: Programs,
+    s3_server: SocketAddr,
+    volume: VolumeId,
+    hosts: u32,
+    head: Contents,
+    /// The contents of the snapshot `old`.
+    old: Contents,
+}
+
+fn s3(view: &VolumeView) -> &S3ReplicaView {
+    view.s3_replica.as_ref().expect("it has an S3 replica")
+}
+
+fn is_idle(view: &VolumeView) -> bool {
+    let all_in_sync = view.slices.iter().all(|slice| slice.in_sync);
+    all_in_sync && view.pending_snapshot.is_empty() && view.resilver_server.is_empty()
+}
+
+fn is_offloaded(view: &VolumeView) -> bool {
+    let s3 = s3(view);
+    let is_current = s3.state == S3ReplicaState::InSync && s3.offloaded == s3.generation;
+    is_idle(view) && is_current && s3.problem.is_empty()
+}
+
+fn range(start: u64, blocks: u32) -> BlockRange {
+    BlockRange::new(Lba(start), Blocks(blocks)).unwrap()
+}
+
+fn chunks(lbas: std::ops::Range<u64>) -> impl Iterator<Item = BlockRange> {
+    lbas.step_by(CHUNK_BLOCKS as usize)
+        .map(|lba| range(lba, CHUNK_BLOCKS))
+}
+
+fn image(contents: &Contents, lbas: std::ops::Range<u64>) -> Vec<u8> {
+    let block = |lba| {
+        contents
+            .get(&lba)
+            .map_or([0; 4096], |version| content(lba, *version))
+    };
+    lbas.map(block).collect::<Vec<_>>().concat()
+}
+
+/// Returns the files below `dir` whose names begin with `prefix`.
+fn objects(dir: &Path, prefix: &str) -> Vec<PathBuf> {
+    let mut found = Vec::new();
+    for entry in std::fs::read_dir(dir).unwrap().map(Result::unwrap) {
+        if entry.path().is_dir() {
+            found.extend(objects(&entry.path(), prefix));
+        } else if entry.file_name().to_str().unwrap().starts_with(prefix) {
+            found.push(entry.path());
+        }
+    }
+    found.sort();
+    found
+}
+
+impl Cluster {
+    /// Starts a cluster whose volume `data` has the snapshot `old` and later changes. All of it is offloaded.
+    async fn offloaded(dir: &Path) -> Self {
+        let mut programs = Programs::new(dir);
+        let s3_server = programs.start_s3_server();
+        programs.write_private(KEY, &"k".repeat(32));
+        programs.write_bucket_file("site", s3_server, Some(&programs.path(KEY)));
+        programs.start().await;
+        let create = "volume create data --size 16MiB --shard 4MiB --replicas 1 --s3-replica site";
+        programs.ctl(create).await;
+        let volume = programs
+            .metad
+            .one_until("data", "created", is_idle)
+            .await
+            .id;
+        let mut it = Self {
+            programs,
+            s3_server,
+            volume,
+            hosts: 0,
+            head: Contents::new(),
+            old: Contents::new(),
+        };
+        it.write(chunks(0..3072), 1).await;
+        it.programs.ctl("snapshot create data@old").await;
+        it.old = it.head.clone();
+        it.write((2000..4000).step_by(37).map(|lba| range(lba, 3)), 2)
+            .await;
+        it.back_up().await;
+        it
+    }
+
+    async fn until(&self, what: &str, done: impl Fn(&VolumeView) -> bool) -> VolumeView {
+        self.programs.metad.one_until("data", what, done).await
+    }
+
+    async fn attach(&mut self) -> Client {
+        self.hosts += 1;
+        Client::attach(
+            &self.programs.metad,
+            self.volume,
+            &format!("h{}", self.hosts),
+        )
+        .await
+    }
+
+    async fn write(&mut self, ranges: impl Iterator<Item = BlockRange>, version: u64) {
+        let mut host = self.attach().await;
+        for range in ranges {
+            host.write_range(range, version).await;
+            self.head
+                .extend((range.start().0..range.end().0).map(|lba| (lba, version)));
+        }
+        host.flush().await;
+        host.detach().await;
+    }
+
+    async fn back_up(&self) -> VolumeView {
+        let before = s3(&self.until("listed", |_| true).await).generation;
+        self.programs.ctl("backup create data --bucket site").await;
+        let is_done = |view: &VolumeView| is_offloaded(view) && s3(view).generation > before;
+        self.until("offloaded", is_done).await
+    }
+
+    /// Returns the numbers of the server with the full replica and of the gateway.
+    async fn servers(&self) -> (u16, u16) {
+        let view = self.until("listed", |_| true).await;
+        let server = |is_s3| {
+            let mut slices = view
+                .slices
+                .iter()
+                .filter(|slice| slice.layer.is_s3() == is_s3);
+            let (slice, other) = (slices.next().unwrap(), slices.next());
+            assert!(other.is_none(), "{view:#?}");
+            u16::try_from(slice.store.0).unwrap()
+        };
+        (server(false), server(true))
+    }
+
+    fn kill(&mut self, server: u16) {
+        self.programs.kill(&format!("s{server}"));
+    }
+
+    /// Replaces the disk of a stopped server with a blank one, and starts the server.
+    fn start_blank(&mut self, server: u16) {
+        let path = self.programs.store(server);
+        let was = Store::inspect(&path).unwrap();
+        std::fs::remove_file(&path).unwrap();
+        let options = PrepareOptions {
+            size_bytes: Some(was.device_bytes),
+            ..PrepareOptions::new(was.cluster, was.store)
+        };
+        Store::prepare(&path, &options).unwrap();
+        self.programs.start_server(server);
+    }
+
+    /// Wipes a server's disk, and waits until its replica has been rebuilt.
+    async fn wipe_and_resilver(&mut self, server: u16) {
+        self.kill(server);
+        self.start_blank(server);
+        self.until("degraded", |view| !is_idle(view)).await;
+        self.until("resilvered", is_offloaded).await;
+    }
+
+    async fn check_export(&self, name: &str, contents: &Contents) {
+        let path = self.programs.path("export.img");
+        self.programs
+            .ctl(&format!("volume export {name} --to {}", path.display()))
+            .await;
+        let exported = std::fs::read(&path).unwrap();
+        std::fs::remove_file(path).unwrap();
+        assert!(
+            exported == image(contents, 0..SIZE_BLOCKS),
+            "{name} differs"
+        );
+    }
+
+    async fn check_head(&self, host: &mut Client) {
+        for range in chunks(0..SIZE_BLOCKS) {
+            let expected = image(&self.head, range.start().0..range.end().0);
+            assert!(host.read(range).await == expected, "{range:?} differs");
+        }
+    }
+
+    async fn metric(&self, server: u16, name: &str) -> u64 {
+        let metrics = self.programs.metrics(server).await;
+        let value = metrics.lines().find_map(|line| line.strip_prefix(name));
+        value.expect(name).trim().parse().unwrap()
+    }
+
+    fn pins(&self) -> usize {
+        objects(&self.programs.path(OBJECTS), "r70696e21").len()
+    }
+
+    async fn until_pins(&self, count: usize) {
+        let began = Instant::now();
+        while self.pins() != count {
+            assert!(began.elapsed() < TIMEOUT, "{} pins", self.pins());
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    }
+}
+
+const READS: &str = "ubs_s3_events_total{kind=\"reads\"}";
+
+#[test]
+fn a_wiped_full_replica_is_rebuilt_from_the_s3_replica_with_its_snapshots() {
+    run(async |dir| {
+        let mut it = Cluster::offloaded(dir).await;
+        let (full, gateway) = it.servers().await;
+        // These writes are only on the disks, between blocks that are only in the bucket.
+        it.write((5..4000).step_by(101).map(|lba| range(lba, 2)), 3)
+            .await;
+        it.until("changed", |view| is_idle(view) && s3(view).changed)
+            .await;
+        it.check_export("data@old", &it.old).await;
+        assert_eq!(
+            it.metric(gateway, READS).await,
+            0,
+            "the full replica is in sync"
+        );
+
+        it.wipe_and_resilver(full).await;
+        assert!(
+            it.metric(gateway, "ubs_s3_requests_total{kind=\"get\"}")
+                .await
+                > 0
+        );
+        assert!(it.metric(gateway, READS).await > 0);
+        it.kill(gateway);
+        it.check_export("data@old", &it.old).await;
+        let mut host = it.attach().await;
+        it.check_head(&mut host).await;
+    });
+}
+
+#[test]
+fn the_s3_replica_alone_serves_the_volume_even_after_a_restart_without_metad() {
+    run(async |dir| {
+        let mut it = Cluster::offloaded(dir).await;
+        let (full, gateway) = it.servers().await;
+        it.kill(full);
+        it.write((5..4000).step_by(101).map(|lba| range(lba, 2)), 3)
+            .await;
+        it.check_export("data@old", &it.old).await;
+        it.check_export("data", &it.head).await;
+        let mut host = it.attach().await;
+        it.check_head(&mut host).await;
+
+        it.programs.stop("metad");
+        it.programs.stop(&format!("s{gateway}"));
+        it.programs.start_server(gateway);
+        it.check_head(&mut host).await;
+    });
+}
+
+#[test]
+fn an_offload_frees_the_local_data_and_the_pins_go_with_the_replica() {
+    run(async |dir| {
+        let mut it = Cluster::offloaded(dir).await;
+        it.until_pins(2).await;
+        it.write(chunks(0..1024), 3).await;
+        it.until("used", |view| s3(view).local_bytes >= 4 << 20)
+            .await;
+        it.back_up().await;
+        it.until("freed", |view| {
+            s3(view).local_bytes == 0 && !s3(view).changed
+        })
+        .await;
+        it.until_pins(2).await;
+
+        let (_, gateway) = it.servers().await;
+        it.wipe_and_resilver(gateway).await;
+        it.until("empty", |view| s3(view).local_bytes == 0).await;
+        it.programs
+            .ctl("volume set data --replicas 2 --no-s3-replica")
+            .await;
+        it.until("removed", |view| view.s3_replica.is_none() && is_idle(view))
+            .await;
+        it.until_pins(0).await;
+        it.check_export("data", &it.head).await;
+    });
+}
+
+#[test]
+fn a_rollback_reads_its_snapshot_from_the_s3_replica() {
+    run(async |dir| {
+        let mut it = Cluster::offloaded(dir).await;
+        let (full, _) = it.servers().await;
+        it.kill(full);
+        it.programs.ctl("snapshot rollback data@old --yes").await;
+        it.until("rolled back", |view| view.rolls_back_to.is_empty())
+            .await;
+        it.check_export("data", &it.old).await;
+    });
+}
+
+#[test]
+fn a_missing_bucket_file_or_a_wrong_key_is_reported_until_it_is_corrected() {
+    run(async |dir| {
+        let mut it = Cluster::offloaded(dir).await;
+        let (_, gateway) = it.servers().await;
+        it.kill(gateway);
+        std::fs::remove_file(it.programs.path("buckets/site.toml")).unwrap();
+        it.programs.start_server(gateway);
+        it.until("no file", |view| {
+            s3(view).problem.contains("buckets/site.toml")
+        })
+        .await;
+        it.programs.write_private("other", &"o".repeat(32));
+        let write = |key| {
+            it.programs
+                .write_bucket_file("site", it.s3_server, Some(&it.programs.path(key)))
+        };
+        write("other");
+        it.until("wrong key", |view| s3(view).problem.contains("key_file"))
+            .await;
+        write(KEY);
+        it.until("corrected", is_offloaded).await;
+        for server in SERVERS.filter(|server| *server != gateway) {
+            assert_eq!(
+                it.metric(server, "ubs_s3_requests_total{kind=\"get\"}")
+                    .await,
+                0
+            );
+        }
+    });
+}
+
+#[test]
+fn a_lost_object_fails_the_read_and_the_next_backup_repairs_it() {
+    run(async |dir| {
+        let mut it = Cluster::offloaded(dir).await;
+        let (full, _) = it.servers().await;
+        std::fs::remove_file(&objects(&it.programs.path(OBJECTS), "p0")[0]).unwrap();
+        it.kill(full);
+        let path = it.programs.path("failed.img");
+        let export = format!("volume export data@old --to {}", path.display());
+        assert!(!it.programs.try_ctl(&export).await.status.success());
+        let view = it.until("damaged", |view| s3(view).damaged).await;
+        assert!(s3(&view).problem.contains("p00000000"), "{view:#?}");
+
+        it.programs.start_server(full);
+        it.until("in sync", is_idle).await;
+        assert!(!s3(&it.back_up().await).damaged);
+        it.kill(full);
+        it.check_export("data@old", &it.old).await;
+        it.check_export("data", &it.head).await;
+    });
+}
