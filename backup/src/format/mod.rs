@@ -60,7 +60,9 @@ pub use lease::{Clock, Lease, LeaseClock, with_heartbeats};
 pub use map::{Map, PackRun};
 pub use name::{BackupAddress, Job, Object, VolumePrefix};
 pub use read::{BackupReader, Batch, Blocks, Fetched, Page, StoredBlocks};
-pub use record::{BackupRecord, ClaimRecord, Layer, Snapshot, SnapshotBackup, Usage, Volume, VolumeOptions};
+pub use record::{
+    BackupRecord, ClaimRecord, Layer, Snapshot, SnapshotBackup, Usage, Volume, VolumeOptions,
+};
 pub use source::BackupSource;
 pub use sweep::SweepResult;
 pub use upload::{BackupBase, UploadPlan, UploadReport, Uploaded, upload};

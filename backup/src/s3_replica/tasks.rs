@@ -1,5 +1,5 @@
-//! Executes the tasks of the offload decision: reads backup records, and adds and removes pins. Tasks bypass the caches,
-//! so their success shows that the bucket and its bucket file work now.
+//! Executes the tasks of the offload decision: reads backup records, and adds and removes pins. Tasks bypass the
+//! caches, so their success shows that the bucket and its bucket file work now.
 
 use super::access::{BucketState, Buckets, backup_job_of, job_of};
 use crate::format::pin::{pin, pins_of, unpin};

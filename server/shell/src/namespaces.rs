@@ -96,7 +96,7 @@ pub struct Slices {
     /// The commands to S3 slices that need their backups.
     read_through: ReadThrough,
     offload_counters: OffloadCounters,
-    /// The number of store events so far. The usage of an S3 slice changes only with an event or with its store's usage.
+    /// The number of store events so far. The usage of an S3 slice changes only with these or with its store's usage.
     event_count: u64,
     /// The pace of the scrub, or `None` if it is disabled.
     scrub_pace: Option<ScrubPace>,

@@ -53,7 +53,8 @@ impl Page {
     }
 
     /// Returns the blocks that are stored at different locations in two pages with the same number, or are zero in only
-    /// one. This includes every block whose content differs. Checksums are too short to prove that two frames are equal.
+    /// one. This includes every block whose content differs. Checksums are too short to prove that two frames are
+    /// equal.
     pub fn difference(&self, other: &Self) -> BlockSet {
         let mut blocks = BlockSet::new();
         for (page, other) in [(self, other), (other, self)] {

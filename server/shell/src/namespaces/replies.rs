@@ -34,7 +34,6 @@ impl Slices {
             return self.on_deallocation_part(deallocation, status);
         }
         let told = match (result, pending.vendor) {
-            (Ok(StoreReply::PartialRead { .. }), _) => Err(Status::BLOCK_NOT_RESTORED),
             (Ok(StoreReply::Read(buf)), None) => Ok((0, ReplyData::Buf(buf.freeze()))),
             (Ok(reply @ StoreReply::Response(Response::Durable)), None) => {
                 fitting(encoded(reply), 0)
@@ -71,7 +70,9 @@ pub(super) fn status_reply(id: CommandId, status: Status) -> Reply {
 fn encoded(reply: StoreReply) -> (u64, Vec<u8>) {
     match reply {
         StoreReply::Read(block) => (0, block.bytes().to_vec()),
-        StoreReply::PartialRead { .. } => unreachable!("a partial read is never sent to a host"),
+        StoreReply::PartialRead { .. } => {
+            unreachable!("a partial read is completed from the backup first")
+        }
         StoreReply::Response(Response::Local(LocalResponse::Grown(grown))) => {
             (0, growth::encode_response(&Ok(grown)))
         }
