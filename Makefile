@@ -86,9 +86,9 @@ bench-store: deps ## Measure snapshots, generations and opening of one store int
 	$(or $(CARGO_TARGET_DIR),target)/release/ubs-bench store $(if $(QUICK),--quick)
 
 .PHONY: bench-bucket
-bench-bucket: deps ## Measure backups against MinIO on loopback into target/bench/bucket.json
+bench-bucket: deps ## Measure backups and S3 replicas against MinIO into target/bench/bucket.json (ONLY=GROUP)
 	$(CARGO) build --release --workspace $(PROGRAMS:%=--bin %)
-	UBS_S3_RUN='$(or $(CARGO_TARGET_DIR),target)/release/ubs-bench bucket $(if $(QUICK),--quick)' tests/conform/s3.sh minio
+	UBS_S3_RUN='$(or $(CARGO_TARGET_DIR),target)/release/ubs-bench bucket $(if $(QUICK),--quick) $(if $(ONLY),--only $(ONLY))' tests/conform/s3.sh minio
 
 .PHONY: bench-metad
 bench-metad: deps ## Measure metad with thousands of simulated daemons, and data moves, into target/bench/metad.json
@@ -122,6 +122,10 @@ upgrade: deps ## Upgrade clusters of 0.2 and 0.1 under load, and roll back (FROM
 .PHONY: drills
 drills: deps ## Test the manual's procedures for lost disks, servers and members (DRILL="NAME..." for some)
 	@PROFILE=$(PROFILE) tests/drills/run.sh $(DRILL)
+
+.PHONY: drills-s3
+drills-s3: deps ## Test the manual's procedures for S3 replicas against MinIO (DRILL="NAME..." for some)
+	@tests/drills/s3_replicas/run.sh $(DRILL)
 
 .PHONY: tla
 tla: deps ## Check the models with TLC at small sizes, including the expected failures (minutes)

@@ -120,6 +120,26 @@ groups:
           summary: volume {{ $labels.volume }} is degraded
           description: "`ubsctl volume explain {{ $labels.volume }}` shows the cause and the remedy."
 
+      - alert: UblkstorS3ReplicaLag
+        expr: |
+          max without (instance) (
+            ubs_metad_s3_replica_lag_seconds > 2 * ubs_metad_backup_every_seconds
+            or ubs_metad_s3_replica_local_bytes > ubs_metad_s3_replica_reserved_bytes
+          )
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: backups to bucket {{ $labels.bucket }} do not keep up with the writes to volume {{ $labels.volume }}
+          description: "Its S3 replica falls out of sync when the gateway's store is full. `ubsctl doctor` shows why backups are late."
+
+      - alert: UblkstorS3ReplicaProblem
+        expr: max without (instance) (ubs_metad_s3_replica_problem) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: the S3 replica of volume {{ $labels.volume }} cannot use bucket {{ $labels.bucket }}
+          description: "`ubsctl volume explain {{ $labels.volume }}` shows the cause and the remedy."
+
       - alert: UblkstorVolumeFailing
         expr: increase(ubs_volume_events_total{kind="faults"}[5m]) > 0
         labels: {severity: critical}

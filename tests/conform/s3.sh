@@ -3,7 +3,7 @@
 #   tests/conform/s3.sh [moto] [s3s] [garage] [minio] [seaweedfs] [tls]      [default: moto]
 # tls is moto with a self-signed certificate. Servers are installed into UBS_S3_SERVERS [default: ~/.cache/ublkstor/s3].
 # micromamba installs minio and seaweedfs from conda-forge.
-# UBS_S3_RUN: a command to run with --bucket FILE instead of the tests.
+# UBS_S3_RUN: a command to run with --bucket FILE instead of the tests. It gets the server's pid in UBS_TEST_SERVER_PID.
 # Exit code 77: a server cannot be installed here.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
@@ -189,7 +189,7 @@ for name in "$@"; do
         trap end EXIT
         "begin_$name"
         if [ -n "${UBS_S3_RUN:-}" ]; then
-            $UBS_S3_RUN --bucket "$UBS_TEST_BUCKET"
+            UBS_TEST_SERVER_PID=$server $UBS_S3_RUN --bucket "$UBS_TEST_BUCKET"
             exit
         fi
         but=()

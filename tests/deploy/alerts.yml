@@ -129,3 +129,29 @@ tests:
         exp_samples:
           - {labels: '{alertname="UblkstorScheduleLate",volume="v"}', value: 1}
           - {labels: '{alertname="UblkstorScheduleFailing",volume="v"}', value: 1}
+
+  - name: S3 replicas that are on time, late, filling their gateway, and unable to use the bucket
+    interval: 1m
+    input_series:
+      - {series: 'ubs_metad_backup_every_seconds{instance="m1",volume="well",bucket="site"}', values: 300x30}
+      - {series: 'ubs_metad_s3_replica_lag_seconds{instance="m1",volume="well",bucket="site"}', values: 9000x5 600x25}
+      - {series: 'ubs_metad_s3_replica_local_bytes{instance="m1",volume="well",bucket="site"}', values: 10x30}
+      - {series: 'ubs_metad_s3_replica_reserved_bytes{instance="m1",volume="well",bucket="site"}', values: 10x30}
+      - {series: 'ubs_metad_s3_replica_problem{instance="m1",volume="well",bucket="site"}', values: 1x3 0x27}
+      - {series: 'ubs_metad_backup_every_seconds{instance="m1",volume="late",bucket="site"}', values: 300x30}
+      - {series: 'ubs_metad_s3_replica_lag_seconds{instance="m1",volume="late",bucket="site"}', values: 601+60x30}
+      - {series: 'ubs_metad_s3_replica_local_bytes{instance="m1",volume="filling",bucket="site"}', values: 11x30}
+      - {series: 'ubs_metad_s3_replica_reserved_bytes{instance="m1",volume="filling",bucket="site"}', values: 10x30}
+      - {series: 'ubs_metad_s3_replica_problem{instance="m1",volume="broken",bucket="site"}', values: 1x2 stale}
+      - {series: 'ubs_metad_s3_replica_problem{instance="m2",volume="broken",bucket="site"}', values: _x3 1x27}
+    promql_expr_test:
+      - expr: &s3 'count by (alertname, volume) (ALERTS{alertstate="firing", bucket="site"})'
+        eval_time: 6m
+        exp_samples:
+          - {labels: '{alertname="UblkstorS3ReplicaProblem",volume="broken"}', value: 1}
+      - expr: *s3
+        eval_time: 11m
+        exp_samples:
+          - {labels: '{alertname="UblkstorS3ReplicaProblem",volume="broken"}', value: 1}
+          - {labels: '{alertname="UblkstorS3ReplicaLag",volume="late"}', value: 1}
+          - {labels: '{alertname="UblkstorS3ReplicaLag",volume="filling"}', value: 1}

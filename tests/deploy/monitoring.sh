@@ -11,7 +11,7 @@ promised=$(cat tests/interface/metrics*.txt)
 has() { grep -qE "^[a-z]+ $1" <<< "$promised"; }
 unknown() { # reads queries from standard input, and prints the metrics, labels and kinds that no program exports
     local selector name label value
-    sed 's/\\"/"/g' | grep -oE '\bubs_[a-z_]+(\{[^}]*\})?' | sort -u | while read -r selector; do
+    sed 's/\\"/"/g' | grep -oE '\bubs_[a-z0-9_]+(\{[^}]*\})?' | sort -u | while read -r selector; do
         name=${selector%%\{*}
         has "$name(\{|\$)" || { echo "$name"; continue; }
         grep -oE '[a-z_]+(=~|!~|!=|=)"[^"]*"' <<< "$selector" | while IFS='=!~"' read -r label value; do

@@ -7,8 +7,8 @@
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 case $* in
-    0.1) before=1f686ed8b7e77eeb87b01130ac8b75181cf3d249 old_level=11 ;;
-    0.2) before=6d34ba63744c1d0bff4e3e6a449ee831eea59c91 old_level=12 ;;
+    0.1) old_level=11 ;;
+    0.2) old_level=12 ;;
     '')
         tests/upgrade/run.sh 0.2
         exec tests/upgrade/run.sh 0.1
@@ -38,20 +38,7 @@ fail() {
 
 # ---- the programs of both releases -------------------------------------------------------------
 
-old=$work/$before
-if [ ! -e "$old/built" ]; then
-    say "building release $from, commit ${before:0:7}"
-    git cat-file -e "$before^{commit}" 2> /dev/null ||
-        fail "commit $before is not in this clone; get it with \`git fetch --unshallow\`"
-    rm -rf "$work/source" "$old"
-    mkdir -p "$work/source" "$old"
-    # The releases share a build directory. With the commit's timestamps, cargo would consider older sources already
-    # built.
-    git archive "$before" | tar -x --touch -C "$work/source"
-    (cd "$work/source" && CARGO_TARGET_DIR=$work/build "$cargo" build -q --workspace "${programs[@]/#/--bin=}")
-    for program in "${programs[@]}"; do cp "$work/build/debug/$program" "$old/"; done
-    touch "$old/built"
-fi
+old=$(tests/upgrade/build.sh "$from")
 "$cargo" build -q --profile "$profile" --workspace "${programs[@]/#/--bin=}"
 new=$(cd "${CARGO_TARGET_DIR:-target}/$([ "$profile" = dev ] && echo debug || echo "$profile")" && pwd)
 

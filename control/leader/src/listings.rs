@@ -64,6 +64,8 @@ pub struct ClusterHealth {
     pub stores: Vec<StoreView>,
     /// The id, name and health of each volume that is not deleted.
     pub volumes: Vec<(VolumeId, String, Assessment)>,
+    /// Those of the volumes that have an S3 replica.
+    pub with_s3_replica: Vec<VolumeView>,
     pub moves: Vec<MoveView>,
 }
 
@@ -366,8 +368,12 @@ impl LeaderView<'_> {
     }
 
     pub fn cluster_health(&self) -> Option<ClusterHealth> {
-        let volumes = self.live_volumes();
-        let volumes = volumes.filter_map(|v| assess(&v).map(|found| (v.id, v.name, found)));
+        let (mut volumes, mut with_s3_replica) = (Vec::new(), Vec::new());
+        for v in self.live_volumes() {
+            let Some(found) = assess(&v) else { continue };
+            volumes.push((v.id, v.name.clone(), found));
+            with_s3_replica.extend(v.s3_replica.is_some().then_some(v));
+        }
         let moves = match self.state.level() >= Level(12) {
             true => self.moves(&BTreeSet::new(), false, None).ok()?,
             false => Vec::new(),
@@ -375,7 +381,8 @@ impl LeaderView<'_> {
         Some(ClusterHealth {
             servers: self.servers("", Page::ALL)?.0,
             stores: self.stores("", Page::ALL)?.0,
-            volumes: volumes.collect(),
+            volumes,
+            with_s3_replica,
             moves,
         })
     }

@@ -11,7 +11,7 @@
 use super::params::{Attributes, Class};
 use super::stage::is_encrypted;
 use super::{Code, Next};
-use control_api::{SnapshotView, VolumeView};
+use control_api::{S3ReplicaState, S3ReplicaView, SnapshotView, VolumeView};
 use control_state::{Command, Origin, Phase, VolumeChange};
 use shardmap::map::Shape;
 use shardmap::units::{BLOCK_BYTES, VolumeId};
@@ -167,6 +167,7 @@ fn clone(claim: &Claim, source: Source, seen: &Observed) -> Next<Command, Volume
     let encryption = encryption.map(|is| encryption_mismatch(of, is));
     if let Some(reason) = layout_mismatch(claim, of)
         .or(encryption)
+        .or_else(|| s3_replica_mismatch(claim, of))
         .or_else(|| sector_size_mismatch(claim, of, seen))
     {
         return Next::Refuse(Code::InvalidArgument, reason);
@@ -236,6 +237,21 @@ fn layout_mismatch(claim: &Claim, of: &VolumeView) -> Option<String> {
          value, or omits it",
         of.name, of.domain
     ))
+}
+
+/// Returns an error message if the class asks for an S3 replica that a clone would not inherit from its source.
+fn s3_replica_mismatch(claim: &Claim, of: &VolumeView) -> Option<String> {
+    let wanted = claim.class.s3_replica.as_ref()?;
+    let is_inherited = |replica: &S3ReplicaView| {
+        replica.bucket == *wanted && replica.state != S3ReplicaState::Removing
+    };
+    (!of.s3_replica.as_ref().is_some_and(is_inherited)).then(|| {
+        format!(
+            "a clone inherits the S3 replica of its source, and volume {} has none in bucket {wanted}; use a class \
+             without s3Replica",
+            of.name
+        )
+    })
 }
 
 /// Returns an error message if the class asks for another sector size than that of the snapshot, which a clone

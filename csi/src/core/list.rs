@@ -1,6 +1,6 @@
 //! Splits the results of the CSI list calls into pages, and describes a volume's health as a CSI volume condition.
 
-use control_api::VolumeView;
+use control_api::{S3ReplicaState, VolumeView};
 use std::num::NonZeroUsize;
 
 /// One page of a list.
@@ -31,6 +31,29 @@ pub fn page<T, K: Ord>(
 
 /// Returns whether a volume is abnormal, and a message that describes its condition.
 pub fn condition(volume: &VolumeView) -> (bool, String) {
+    match replica_condition(volume) {
+        (false, note) => s3_replica_problem(volume).map_or((false, note), |text| (true, text)),
+        abnormal => abnormal,
+    }
+}
+
+/// Describes the problems of an S3 replica that the volume's host cannot see.
+fn s3_replica_problem(volume: &VolumeView) -> Option<String> {
+    let replica = volume.s3_replica.as_ref()?;
+    let problem = match replica.state {
+        _ if !replica.problem.is_empty() => &replica.problem,
+        _ if replica.damaged => "a backup that it needs is damaged",
+        S3ReplicaState::WaitingForBackup => "it is waiting for the first backup",
+        S3ReplicaState::Unplaced => "it has no gateway",
+        _ => return None,
+    };
+    Some(format!(
+        "S3 replica in bucket {}: {problem}",
+        replica.bucket
+    ))
+}
+
+fn replica_condition(volume: &VolumeView) -> (bool, String) {
     if let Some(report) = &volume.report {
         return (report.health.is_abnormal(), report.note.clone());
     }

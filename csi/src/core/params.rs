@@ -1,6 +1,6 @@
 //! Parses the parameters of a StorageClass and of a VolumeAttributesClass.
 
-use control_state::{Domain, NewVolume, limits};
+use control_state::{Domain, NewVolume, check_name, limits};
 use input::size;
 use shardmap::device::SectorSize;
 use shardmap::map::Layout;
@@ -9,7 +9,8 @@ use std::collections::BTreeMap;
 use std::num::{NonZeroU8, NonZeroU16};
 
 /// The parameters that a StorageClass may have.
-const KEYS: &str = "replicas, minInSync, shard, stride, layout, domain, sectorSize, encrypted";
+const KEYS: &str =
+    "replicas, s3Replica, minInSync, shard, stride, layout, domain, sectorSize, encrypted";
 /// The only parameter that is also passed to the nodes, in the volume context.
 const ENCRYPTED: &str = "encrypted";
 /// The prefix of the parameters that the sidecars add.
@@ -26,6 +27,8 @@ const LABELS: [(&str, &str); 2] = [
 pub struct Class {
     /// The number of replicas of each shard.
     pub replicas: Option<u8>,
+    /// The name of the bucket file of an S3 replica, which is kept in addition to those replicas.
+    pub s3_replica: Option<String>,
     /// IO is paused while fewer replicas than this are in sync.
     pub min_in_sync: Option<u8>,
     pub shard_bytes: Option<u64>,
@@ -55,6 +58,11 @@ impl Class {
     fn set(&mut self, key: &str, value: &str) -> Result<(), String> {
         match key {
             "replicas" => self.replicas = Some(number(key, value)?),
+            "s3Replica" => {
+                let checked = check_name("bucket", value);
+                checked.map_err(|reason| format!("{key}: {reason}"))?;
+                self.s3_replica = Some(value.to_owned());
+            }
             "minInSync" => self.min_in_sync = Some(number(key, value)?),
             "stride" => self.stride = Some(number(key, value)?),
             "shard" => {
@@ -93,6 +101,7 @@ impl Class {
     pub fn volume(&self, id: VolumeId, name: String, size_bytes: u64) -> NewVolume {
         NewVolume {
             replicas: self.replicas.unwrap_or(3),
+            s3_replica: self.s3_replica.clone().unwrap_or_default(),
             shard_bytes: self.shard_bytes.unwrap_or(64 << 20),
             layout: self.layout.unwrap_or(Layout::Ring),
             stride: self.stride,
@@ -209,6 +218,7 @@ mod test {
     #[test]
     fn a_storage_class_accepts_the_options_of_ubsctl() {
         let class = Class::read(&map(&[
+            ("s3Replica", "site"),
             ("replicas", "2"),
             ("minInSync", "2"),
             ("shard", "16MiB"),
@@ -225,6 +235,7 @@ mod test {
         assert_eq!((new.shard_bytes, new.stride), (16 << 20, Some(4)));
         assert_eq!(new.sector_size, SectorSize::Bytes512);
         assert_eq!(new.layout, Layout::Block);
+        assert_eq!(new.s3_replica, "site");
         assert_eq!(new.domain, Domain::Label("rack".into()));
         assert_eq!(is_encrypted(&context(class.encrypted)), Ok(true));
         assert_eq!(is_encrypted(&context(false)), Ok(false));
@@ -234,6 +245,7 @@ mod test {
     #[test]
     fn the_interface_keeps_parameters_and_names() {
         let examples = [
+            ("s3Replica", "site"),
             ("replicas", "2"),
             ("minInSync", "2"),
             ("shard", "16MiB"),
@@ -281,6 +293,8 @@ mod test {
             ("replica", "2", "minInSync"),
             ("replicas", "two", "replicas"),
             ("replicas", "300", "replicas"),
+            ("s3Replica", "", "s3Replica"),
+            ("s3Replica", "s3://safe", "s3Replica"),
             ("shard", "64Q", "shard"),
             ("layout", "raid5", "ring"),
             ("sectorSize", "1024", "4096"),

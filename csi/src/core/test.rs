@@ -2,5 +2,6 @@
 
 mod condition;
 mod histories;
+mod s3_replicas;
 mod staging;
 mod world;

@@ -9,6 +9,7 @@ pub mod host;
 pub mod member;
 pub mod moves;
 pub mod resilver;
+pub mod s3_replica;
 pub mod server;
 pub mod store;
 pub mod volume;

@@ -1,6 +1,7 @@
 //! Derives the state and the health of a volume from metad's record, and converts the record to the JSON that
 //! `ubsctl -o json` prints.
 
+use crate::s3_replica;
 use control_api::health::{Health, assess};
 use control_api::{Liveness, VolumeHealth, VolumeView};
 use control_state::Phase;
@@ -68,11 +69,12 @@ pub fn health(v: &VolumeView) -> &'static str {
     assess(v).map_or("-", |found| found.health().name())
 }
 
-/// Formats the numbers of available and desired replicas, such as `2/3`.
+/// Formats the numbers of available and desired full replicas, such as `2/3`, or `1/1+S3` with an S3 replica.
 pub fn replicas(v: &VolumeView) -> String {
+    let s3 = if v.s3_replica.is_some() { "+S3" } else { "" };
     assess(v).map_or_else(
         || "-".into(),
-        |found| format!("{}/{}", found.available, found.wanted),
+        |found| format!("{}/{}{s3}", found.available, found.wanted),
     )
 }
 
@@ -87,6 +89,7 @@ pub fn add_health(object: &mut Value, v: &VolumeView) {
         .map(|cause| cause.to_string())
         .into();
     object["replicasAvailable"] = found.map(|found| found.available).into();
+    object["s3Replica"] = v.s3_replica.as_ref().map(s3_replica::to_json).into();
 }
 
 /// Computes the JSON key `health`. Releases 0.1 and 0.2 gave the host's report there, and scripts compare it with
@@ -119,6 +122,7 @@ pub fn to_json(v: &VolumeView) -> Value {
                 "joining": s.joining,
                 "leaving": s.leaving,
                 "full": s.full,
+                "s3": s.layer.is_s3(),
                 "serverLiveness": format!("{:?}", s.liveness).to_lowercase(),
             })
         })

@@ -1,6 +1,7 @@
 //! The Prometheus metrics of a metad member. The leader adds cluster health, backups and schedules.
 
 mod cluster;
+mod s3_replicas;
 
 use crate::metadata_backups::MetadataBackups;
 use control_api::BackupView;
@@ -68,6 +69,7 @@ pub(crate) fn gather(node: &Node, metadata_backups: Option<&MetadataBackups>) ->
     if status.role == "leader" {
         if let Some(health) = node.cluster_health() {
             cluster::register(&mut registry, &health);
+            s3_replicas::register(&mut registry, &health.with_s3_replica, unix_ms());
         }
         add_backups(&mut registry, &node.scheduled_backups(), unix_ms());
         add_schedules(&mut registry, &node.scheduled_runs(), unix_ms());

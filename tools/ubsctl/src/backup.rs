@@ -128,6 +128,10 @@ pub(crate) enum Verb {
         /// The backups to delete, each as a volume and a backup number, such as data@12.
         #[arg(required = true, value_name = "VOLUME@BACKUP")]
         points: Vec<BackupName>,
+        /// Delete the backups even if an S3 replica has pinned them. Use this only if that replica no longer exists,
+        /// for example because its cluster is lost.
+        #[arg(long)]
+        unpin: bool,
         /// Confirm the deletion.
         #[arg(long)]
         yes: bool,
@@ -209,9 +213,10 @@ pub(crate) async fn run(verb: Verb, globals: &Globals) -> Result<(), Failure> {
         Verb::Run { once } => scheduler::run(globals, once).await,
         Verb::Delete {
             points,
+            unpin,
             yes,
             bucket,
-        } => prune::delete(globals, &open(&bucket)?, &points, yes).await,
+        } => prune::delete(globals, &open(&bucket)?, &points, unpin, yes).await,
         Verb::Prune { args, bucket } => {
             prune::run(&Context::new(globals)?, &open(&bucket)?, args).await
         }

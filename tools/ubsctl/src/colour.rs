@@ -24,7 +24,7 @@ const STATES: [&str; 6] = [
 
 fn severity(text: &str) -> Option<Severity> {
     if let Some((have, all)) = text.split_once('/') {
-        return (have != all).then_some(Severity::Warning);
+        return (have != all.trim_end_matches("+S3")).then_some(Severity::Warning);
     }
     let word = |word: &str| match word {
         "failed" | "stalled" | "faulted" | "offline" | "problem" | "unavailable" | "critical" => {

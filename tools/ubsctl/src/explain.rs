@@ -8,6 +8,7 @@ use crate::listings::ClusterContext;
 use crate::lookup::named;
 use crate::output::{Format, document, print_line, size, time};
 use crate::recovery::{how_to_delete, verification_problems};
+use crate::s3_replica;
 use crate::volume::{is_import_host, is_restore_host};
 use control_api::health::{assess, awaits_acceptance, blocking_growth, in_sync_replicas};
 use control_api::{Liveness, SliceView, StoreHealth, StoreView, VolumeHealth, VolumeView};
@@ -77,8 +78,9 @@ pub(crate) fn headline(v: &VolumeView) -> String {
         .cause
         .map(|cause| format!(": {cause}"))
         .unwrap_or_default();
+    let kind = if v.s3_replica.is_some() { "full " } else { "" };
     format!(
-        "volume {name} is {health} (state: {state}), {available}/{wanted} replicas available{cause}"
+        "volume {name} is {health} (state: {state}), {available}/{wanted} {kind}replicas available{cause}"
     )
 }
 
@@ -99,6 +101,7 @@ fn lines(v: &VolumeView, cluster: ClusterContext<'_>) -> Vec<String> {
              fetched, which has priority (`ubsctl resilver ls` shows the progress)"
         ));
     }
+    lines.extend(s3_replica::summary(v));
     if is_idle(v) {
         lines.push("it is detached, and no attach is pending".into());
     }
@@ -267,7 +270,8 @@ pub(crate) fn problems(v: &VolumeView, cluster: ClusterContext<'_>) -> Vec<Probl
         .into_iter()
         .chain(verification_problems(v))
         .chain(blocked_growth(v))
-        .chain(restore_problems(v, cluster));
+        .chain(restore_problems(v, cluster))
+        .chain(s3_replica::problems(v));
     for problem in others.chain(replica_problems(v, cluster)) {
         if !problems.contains(&problem) {
             problems.push(problem);
@@ -632,7 +636,7 @@ fn safe_to_stop(v: &VolumeView) -> Vec<String> {
 }
 
 fn can_stop(v: &VolumeView, server: ServerId) -> bool {
-    least_in_sync(v, &[server]) >= usize::from(v.min_in_sync)
+    least_usable(v, &[server]) >= usize::from(v.min_in_sync)
 }
 
 /// Returns whether this store has the only in-sync replica of some shard.
@@ -646,10 +650,22 @@ pub(crate) fn has_last_copy(v: &VolumeView, store: StoreId) -> bool {
 /// Returns the smallest number of in-sync replicas of any shard. If `without` names servers to be stopped, only the
 /// replicas that remain readable count.
 pub(crate) fn least_in_sync(v: &VolumeView, without: &[ServerId]) -> usize {
-    let is_readable = |s: &SliceView| s.liveness < Liveness::Suspect && !s.restore_blocked;
-    let counts =
-        |s: &SliceView| without.is_empty() || (!without.contains(&s.server) && is_readable(s));
+    let counts = |s: &SliceView| remains_without(v, s, without);
     in_sync_replicas(v, counts).min().unwrap_or(0)
+}
+
+/// Like [`least_in_sync`], but returns the number that `--min-in-sync` applies to. An S3 replica counts only for a shard
+/// that has no full replica.
+pub(crate) fn least_usable(v: &VolumeView, without: &[ServerId]) -> usize {
+    let full = in_sync_replicas(v, |s| !s.layer.is_s3() && remains_without(v, s, without));
+    let full = full.min().unwrap_or(0);
+    full.max(least_in_sync(v, without).min(1))
+}
+
+fn remains_without(v: &VolumeView, s: &SliceView, stopped: &[ServerId]) -> bool {
+    let lacks_bucket = s.restore_blocked || (s.layer.is_s3() && s3_replica::is_unreadable(v));
+    let is_readable = s.liveness < Liveness::Suspect && !lacks_bucket;
+    stopped.is_empty() || (!stopped.contains(&s.server) && is_readable)
 }
 
 /// Returns the names of the first few volumes, and the number of the others.

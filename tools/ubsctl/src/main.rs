@@ -29,6 +29,7 @@ mod output;
 mod paged_query;
 mod recovery;
 mod resilver;
+mod s3_replica;
 mod schedule;
 mod server;
 mod snapshot;

@@ -3,7 +3,7 @@
 
 use crate::complete;
 use crate::context::Context;
-use crate::explain::{least_in_sync, some_names};
+use crate::explain::{least_in_sync, least_usable, some_names};
 use crate::failure::Failure;
 use crate::lookup::named;
 use crate::output::{Format, document, print_line, time};
@@ -129,7 +129,8 @@ pub(crate) async fn can_stop(context: &Context, names: &[String]) -> Result<(), 
 
 /// Returns whether some data of a replicated volume would have no redundancy without these servers.
 fn keeps_one_copy(v: &VolumeView, stopped: &[ServerId]) -> bool {
-    v.phase != Phase::Deleting && v.map.replicas() > 1 && least_in_sync(v, stopped) == 1
+    let is_replicated = v.map.replicas() > 1 || v.s3_replica.is_some();
+    v.phase != Phase::Deleting && is_replicated && least_in_sync(v, stopped) == 1
 }
 
 /// Returns a reason if the volume would have too few in-sync replicas without these servers.
@@ -138,7 +139,7 @@ fn volume_objection(v: &VolumeView, stopped: &[ServerId]) -> Option<String> {
     if !concerned || v.phase == Phase::Deleting {
         return None;
     }
-    let (left, needed) = (least_in_sync(v, stopped), usize::from(v.min_in_sync.max(1)));
+    let (left, needed) = (least_usable(v, stopped), usize::from(v.min_in_sync.max(1)));
     (left < needed).then(|| {
         format!(
             "some data of volume {} would have {left} in-sync replicas, and needs {needed}",

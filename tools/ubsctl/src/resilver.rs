@@ -6,6 +6,7 @@ use crate::failure::Failure;
 use crate::listings::ClusterContext;
 use crate::lookup::named;
 use crate::output::{Format, Row, print_line, print_list, size, time};
+use crate::s3_replica;
 use clap::Subcommand;
 use control_api::{Filter, ResilverOutcome, ResilverView, Resilvers, SliceView, VolumeView};
 use control_state::Phase;
@@ -263,11 +264,13 @@ impl Waiting {
                 continue;
             }
             let out: Vec<&SliceView> = v.slices.iter().filter(|s| !s.in_sync).collect();
-            if out.is_empty() {
+            let mut problems = s3_replica::problems(v);
+            problems.extend(out.iter().map(|s| out_of_sync(v, s, cluster)));
+            if problems.is_empty() {
                 continue;
             }
             let mut text = format!("volume {}", v.name);
-            for problem in out.iter().map(|s| out_of_sync(v, s, cluster)) {
+            for problem in problems {
                 text += &format!(": {}; {}", problem.description, problem.remedy);
             }
             let note = v.report.as_ref().map_or("", |r| &r.note);

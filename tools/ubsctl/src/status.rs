@@ -10,7 +10,7 @@ use crate::output::{Format, document, print_line, size};
 use control_api::Liveness;
 use control_api::health::{Health, assess};
 use control_state::AdminState;
-use documents::volume;
+use documents::{s3_replica, volume};
 use serde_json::{Value, json};
 use shardmap::level::Level as ClusterLevel;
 use std::collections::{BTreeMap, BTreeSet};
@@ -168,6 +168,16 @@ fn states(summary: &Summary) -> BTreeMap<String, usize> {
     states
 }
 
+/// Counts the S3 replicas in each state.
+fn s3_replica_states(summary: &Summary) -> BTreeMap<&'static str, usize> {
+    let live = summary.listings.volumes.iter().filter(|v| !v.is_deleted());
+    let mut states = BTreeMap::new();
+    for replica in live.flat_map(|v| &v.s3_replica) {
+        *states.entry(s3_replica::state(replica)).or_insert(0) += 1;
+    }
+    states
+}
+
 fn print(summary: &Summary) {
     let s = &summary.listings;
     let c = &s.cluster;
@@ -212,6 +222,11 @@ fn print(summary: &Summary) {
             .map(|health| format!("{} {}", volumes_with(summary, health), health.name()));
         print_line(&format!("          {}", counts.join(", ")));
     }
+    let s3_states = s3_replica_states(summary).into_iter();
+    let s3_states = Vec::from_iter(s3_states.map(|(state, count)| format!("{count} {state}")));
+    if !s3_states.is_empty() {
+        print_line(&format!("          S3 replicas: {}", s3_states.join(", ")));
+    }
     for r in &s.resilvers.running {
         let percent = r.report.done_bytes * 100 / r.report.total_bytes.max(1);
         let rate = size(r.report.bytes_per_s);
@@ -243,6 +258,7 @@ fn to_json(summary: &Summary) -> Value {
         "promisedBytes": s.stores.iter().map(|s| s.provisioned_bytes).sum::<u64>(),
         "volumes": states(summary),
         "volumeHealth": BTreeMap::from(Health::ALL.map(|health| (health.name(), volumes_with(summary, health)))),
+        "s3Replicas": s3_replica_states(summary),
         "resilversRunning": s.resilvers.running.len(),
     })
 }

@@ -42,6 +42,7 @@ pub(crate) enum Verb {
     #[command(
         after_help = "Examples:\n  ubsctl volume create data --size 100GiB --wait\n  \
         ubsctl volume create data --size 100GiB --dry-run   # where it would go\n  \
+        ubsctl volume create data --size 1TiB --replicas 1 --s3-replica site\n  \
         ubsctl volume create plain --size 10GiB --replicas 1 --stride 1 --open-access"
     )]
     Create(create::Create),
@@ -81,7 +82,7 @@ pub(crate) enum Verb {
     #[command(
         after_help = "LIVE is the space that would remain if all snapshots were deleted, SNAPSHOTS is the space \
         that this would free, and RECLAIMABLE is being freed in the background. ALLOCATED is their \
-        sum, over all replicas. For a single volume, the command also shows how much the deletion \
+        sum, over all full replicas. For a single volume, the command also shows how much the deletion \
         of each snapshot would free."
     )]
     Space {
@@ -161,11 +162,13 @@ pub(crate) enum Verb {
         #[arg(long)]
         wait: bool,
     },
-    /// Change a volume's number of replicas, its failure domain or the number of stores that it is spread over, while
-    /// it is in use. The sector size can be changed while the volume is detached.
+    /// Change a volume's number of replicas, its S3 replica, its failure domain or the number of stores that it is
+    /// spread over, while it is in use. The sector size can be changed while the volume is detached.
     #[command(after_help = "Examples:\n  \
         ubsctl volume set data --replicas 3 --dry-run   # what would be copied where\n  \
         ubsctl volume set data --replicas 3 --wait\n  \
+        ubsctl volume set data --replicas 1 --s3-replica site\n  \
+        ubsctl volume set data --replicas 2 --no-s3-replica\n  \
         ubsctl volume set data --domain rack\n  \
         ubsctl volume set data --sector-size 512 --yes\n\
         No replica is removed before the new ones are in sync. A new `volume set` replaces one that \

@@ -1,7 +1,7 @@
 //! Simulates a cluster for the tests of the CSI driver's decisions. It uses metad's real state machine, and simulated
 //! daemons that perform their pending work only when the test runs them.
 
-use control_api::{HostView, Liveness, SliceView, SnapshotView, VolumeView};
+use control_api::{HostView, Liveness, S3ReplicaView, SliceView, SnapshotView, VolumeView};
 use control_state::{
     ClientId, Command, Envelope, HostId, NewHost, NewServer, NewStore, Phase, Refusal, Reply,
     State, Volume, apply, fsck,
@@ -226,6 +226,10 @@ impl World {
             published_on: host(volume.published),
             begins_with: volume.clone_of,
             domain: self.state.sets[&volume.set].domain.to_string(),
+            s3_replica: volume.s3_replica.as_ref().map(|replica| S3ReplicaView {
+                bucket: replica.bucket.clone(),
+                ..S3ReplicaView::default()
+            }),
             ..VolumeView::default()
         }
     }

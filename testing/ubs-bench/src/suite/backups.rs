@@ -1,5 +1,5 @@
-//! `ubs-bench bucket`: measures backups and restores on an S3 server (benchmarks B1 to B9). The baseline is plain PUTs
-//! and GETs of the same bytes, called *bare* requests.
+//! `ubs-bench bucket`: measures backups and restores on an S3 server (benchmarks B1 to B9), and S3 replicas (B10 to
+//! B12). The baseline for backups is plain PUTs and GETs of the same bytes, called *bare* requests.
 
 mod bucket_cluster;
 mod chain;
@@ -10,17 +10,18 @@ mod first_read;
 mod memory;
 mod metad_restore;
 mod rows;
+mod s3_replicas;
 mod sparse;
 
 use super::paired::{self, Side, median};
 use super::progress;
-use super::report::{self, Budget, Figures, Row};
+use super::report::{self, Budget, Row};
 use anyhow::{Context, Result, ensure};
 use chain::Chain;
-use clap::Args;
+use clap::{Args, ValueEnum};
 use counting_bucket::CountingBucket;
 use dense::Dense;
-use rows::value_row;
+use rows::{rates, value_row};
 use std::path::PathBuf;
 use std::time::Instant;
 
@@ -43,6 +44,20 @@ pub(crate) struct BucketOptions {
     /// Write the report to this file
     #[arg(long, default_value = "target/bench/bucket.json")]
     output: PathBuf,
+    /// Run only this group of benchmarks
+    #[arg(long, value_enum, value_name = "GROUP")]
+    only: Option<Group>,
+    /// Put the stores of B10 to B12 in this directory. It should be in memory, so that no disk affects the results
+    #[arg(long, default_value = "/dev/shm")]
+    scratch: PathBuf,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum Group {
+    /// B1 to B9
+    Backups,
+    /// B10 to B12
+    S3Replicas,
 }
 
 /// The targets: the minimum throughput relative to bare requests, and the maximum bucket space per byte of live data.
@@ -88,12 +103,40 @@ const FULL: Sampling = Sampling {
 /// Measures, writes the report and prints the table.
 pub(crate) fn run(options: &BucketOptions) -> Result<()> {
     let sampling = if options.quick { QUICK } else { FULL };
+    let wants = |group| options.only.is_none_or(|only| only == group);
+    let mut budgets = Vec::new();
+    if wants(Group::Backups) {
+        budgets = backups(options, &sampling)?;
+    }
+    if wants(Group::S3Replicas) {
+        budgets.extend(s3_replicas::run(
+            &options.bucket,
+            &options.scratch,
+            options.quick,
+        ));
+    }
+    let about = serde_json::json!({ "quick": options.quick, "volumeBytes": sampling.volume_bytes });
+    let text = serde_json::to_string_pretty(&report::document(&budgets, about))?;
+    if let Some(into) = options.output.parent() {
+        std::fs::create_dir_all(into).with_context(|| into.display().to_string())?;
+    }
+    std::fs::write(&options.output, text + "\n")
+        .with_context(|| options.output.display().to_string())?;
+    println!("{}", report::markdown(&budgets));
+    println!("{}", options.output.display());
+    let failed: Vec<&str> = budgets.iter().filter(|b| b.failed).map(|b| b.key).collect();
+    ensure!(failed.is_empty(), "failed: {}", failed.join(", "));
+    Ok(())
+}
+
+/// Measures B1 to B9.
+fn backups(options: &BucketOptions, sampling: &Sampling) -> Result<Vec<Budget>> {
     let (file, scratch) = (&options.bucket, options.output.with_extension("scratch"));
     let (mut budgets, gets) = bucket_cluster::block_on(async {
         let bucket = CountingBucket::open(file)?;
         let memory = memory::run(&bucket, sampling.extents).await?;
-        let (mut budgets, gets) = throughput(&bucket, &sampling).await?;
-        budgets.extend(space(&bucket, &sampling).await?);
+        let (mut budgets, gets) = throughput(&bucket, sampling).await?;
+        budgets.extend(space(&bucket, sampling).await?);
         budgets.push(Budget::of("B8", "backups of 16 TiB", "the design", memory));
         Ok((budgets, gets))
     })?;
@@ -111,16 +154,7 @@ pub(crate) fn run(options: &BucketOptions) -> Result<()> {
         first_read::run(file, &scratch),
     ));
     budgets.sort_by_key(|budget| budget.key);
-    let about = serde_json::json!({ "quick": options.quick, "volumeBytes": sampling.volume_bytes });
-    let text = serde_json::to_string_pretty(&report::document(&budgets, about))?;
-    if let Some(into) = options.output.parent() {
-        std::fs::create_dir_all(into).with_context(|| into.display().to_string())?;
-    }
-    std::fs::write(&options.output, text + "\n")
-        .with_context(|| options.output.display().to_string())?;
-    println!("{}", report::markdown(&budgets));
-    println!("{}", options.output.display());
-    Ok(())
+    Ok(budgets)
 }
 
 fn or_absent(
@@ -248,15 +282,4 @@ async fn space(bucket: &CountingBucket, sampling: &Sampling) -> Result<[Budget; 
         Budget::of("B2", "scattered writes", "the design", sent),
         Budget::of("B4", what, "the design", stored),
     ])
-}
-
-/// Builds a row with the rates of both sides in MB/s, and their ratio.
-fn rates(ours: &[f64], peer: &[f64], aim: f64) -> Row {
-    let figures = |of: &[f64]| Some(Figures::from([("value", median(of).unwrap_or_default())]));
-    Row {
-        ours: figures(ours),
-        peer: figures(peer),
-        ratio: paired::ratio(ours, peer),
-        ..Row::new("MB/s", Some(aim), None)
-    }
 }

@@ -8,9 +8,9 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
-type Labels = Vec<(&'static str, String)>;
+pub(super) type Labels = Vec<(&'static str, String)>;
 
-fn add(
+pub(super) fn add(
     registry: &mut Registry,
     name: &str,
     help: &str,
@@ -150,6 +150,7 @@ mod test {
             servers: vec![server(1, Liveness::Online), server(2, Liveness::Suspect)],
             stores: vec![store(1, StoreHealth::Faulted, 0)],
             volumes: vec![(VolumeId([0; 16]), "data".into(), lost)],
+            with_s3_replica: Vec::new(),
             moves: Vec::new(),
         };
         let mut registry = Registry::with_prefix("ubs_metad");

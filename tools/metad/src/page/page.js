@@ -91,7 +91,7 @@ const device = (store) => store?.path && [element("code", store.path), note(stor
 const volumeTable = (volumes, empty) => table([
   ["Name", (v) => volumeLink(v.id, v.name)],
   ["Health", (v) => pills(v.overallHealth)],
-  ["Replicas", (v) => `${v.replicasAvailable}/${v.replicas}`],
+  ["Replicas", (v) => `${v.replicasAvailable}/${v.replicas}${v.s3Replica ? "+S3" : ""}`],
   ["Size", (v) => size(v.sizeBytes), "number"],
   ["State", (v) => v.state],
   ["Host", (v) => v.attachedOn || v.desiredOn],
@@ -201,8 +201,16 @@ const volumeListView = ({ volumes }) => {
   return [card("Volumes", wanted ? `${shown.length} of ${volumes.length}` : volumes.length, volumeTable(shown, "No volume matches."))];
 };
 
+const s3Facts = (s3) => (s3 ? [
+  ["S3 replica", `${s3.state} (bucket ${s3.bucket})`],
+  ["S3 local data", `${size(s3.localBytes)} (${size(s3.reservedBytes)} reserved)`],
+  ["S3 backup", time(s3.backupUnixMs) || "none yet"],
+  ["S3 problem", s3.problem],
+] : []);
+
 const volumeFacts = (v) => element("dl", [
   ["Replicas available", v.overallHealth && `${v.replicasAvailable} of ${v.replicas} (IO needs ${v.minInSync})`],
+  ...s3Facts(v.s3Replica),
   ["Size", size(v.sizeBytes) + (v.growingToBytes ? `, growing to ${size(v.growingToBytes)}` : "")],
   ["State", v.state],
   ["Host", v.attachedOn || v.desiredOn],
@@ -228,14 +236,15 @@ const sliceState = (s) => {
 const volumeView = ({ volume, snapshots, backups, schedules, moves, resilvers, events }, overview) => {
   if (!volume) return [card("Unknown volume", null, element("p", "This volume does not exist any more. ", link("#volumes", "Show all volumes")))];
   const storeOf = (slice) => overview.stores.find((store) => store.id === slice.store);
-  const spread = volume.slices.length > volume.replicas && `${volume.replicas} replicas of each shard, spread over ${volume.slices.length} slices`;
+  const fullSlices = volume.slices.filter((s) => !s.s3).length;
+  const spread = fullSlices > volume.replicas && `${volume.replicas} replicas of each shard, spread over ${fullSlices} slices`;
   return [
     element("section", element("h2.title", volume.name, volume.overallHealth && pills(volume.overallHealth), note(volume.healthReason)),
       volumeFacts(volume), element("p.more", note(volume.id))),
     card("Replicas", spread || null, table([
       ["Server", (s) => [element("b", s.server), note(s.address)]],
       ["Store", (s) => [`store-${s.store} `, pills(storeOf(s)?.state ?? s.serverLiveness)]],
-      ["Replica", (s) => pills(sliceState(s))],
+      ["Replica", (s) => [pills(sliceState(s)), note(s.s3 && "S3 gateway")]],
       ["Device", (s) => device(storeOf(s)), "text"],
       ["Store usage", (s) => storeOf(s) && usage(storeOf(s), overview.cluster), "meter"],
     ], volume.slices, "The volume has no replicas left.")),

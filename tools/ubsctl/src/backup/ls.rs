@@ -2,7 +2,8 @@
 //! a `point`.
 
 use crate::failure::Failure;
-use crate::output::{Format, Row, print_detail, print_list, size, time};
+use crate::output::{Format, Row, or_dash, print_detail, print_list, size, time};
+use backup::format::pin::list_pins;
 use backup::format::{BackupRecord, Encryption, StoredBackup, list_backups};
 use backup::jobs::Repository;
 use backup::jobs::find::{
@@ -24,9 +25,17 @@ pub(super) async fn run(
     for volume in &of {
         let name = volume.unique_name(&of);
         let all = list_backups(&repository.bucket, &volume.prefix, &repository.cipher).await?;
+        let pins = list_pins(&repository.bucket, &volume.prefix).await?;
         for stored in &all {
             let point = BackupId::unique(stored.job, all.iter().map(|stored| stored.job));
-            rows.push(row(volume, &name, point, stored));
+            let mut row = row(volume, &name, point, stored);
+            let is_pinned = pins.iter().any(|pin| pin.job == stored.job);
+            let is_late = stored.record.as_ref().is_ok_and(|record| record.late);
+            // The note goes before the cluster, which is shown only if there are several.
+            let note = or_dash(&note(is_pinned, is_late));
+            row.cells.insert(row.cells.len() - 1, note);
+            row.json["pinned"] = is_pinned.into();
+            rows.push(row);
         }
     }
     rows.sort_by(|a: &Row, b: &Row| a.cells[0].cmp(&b.cells[0]));
@@ -39,6 +48,7 @@ pub(super) async fn run(
         "VOLUME ID",
         "ENCRYPTED",
         "SCHEDULE",
+        "NOTE",
     ];
     if of
         .iter()
@@ -69,6 +79,8 @@ pub(super) async fn show(
     ) = find::backup(repository, name, &[]).await?;
     let shown = point?;
     let name = full_name(&shown, job.number);
+    let pins = list_pins(&repository.bucket, &volume.prefix).await?;
+    let is_pinned = pins.iter().any(|pin| pin.job == job);
     let pairs = [
         ("backup", name.clone()),
         ("created", time(shown.snapshot.created_unix_ms)),
@@ -78,12 +90,14 @@ pub(super) async fn show(
         ("replicas", shown.volume.replicas.to_string()),
         ("encrypted", yes_or_no(is_encrypted(encryption)).into()),
         ("schedule", shown.schedule.as_deref().unwrap_or("-").into()),
+        ("note", or_dash(&note(is_pinned, shown.late))),
         ("volume id", volume.prefix.volume.to_string()),
         ("cluster", volume.prefix.cluster.to_string()),
     ];
     let mut json = to_json(&volume, job.number, &shown);
     json["snapshot"] = shown.snapshot.name.into();
     json["encrypted"] = is_encrypted(encryption).into();
+    json["pinned"] = is_pinned.into();
     json["replicas"] = shown.volume.replicas.into();
     print_detail(format, "Backup", &name, &pairs, json);
     Ok(())
@@ -135,6 +149,12 @@ fn row(volume: &StoredVolume, volume_name: &str, id: BackupId, stored: &StoredBa
     row
 }
 
+/// Describes the role that a backup has for an S3 replica: `pinned`, `late`, both or neither.
+fn note(is_pinned: bool, is_late: bool) -> String {
+    let words = [is_pinned.then_some("pinned"), is_late.then_some("late")];
+    Vec::from_iter(words.into_iter().flatten()).join(",")
+}
+
 /// Returns `None` if the backup's record is corrupt or archived.
 fn is_encrypted(encryption: Option<Encryption>) -> Option<bool> {
     encryption.map(|encryption| encryption != Encryption::None)
@@ -164,5 +184,6 @@ pub(super) fn to_json(volume: &StoredVolume, number: u32, point: &BackupRecord) 
         "sectorSize": point.volume.sector_size.bytes(),
         "sentBytes": point.sent_bytes,
         "schedule": point.schedule,
+        "late": point.late,
     })
 }

@@ -21,6 +21,7 @@ pub(super) async fn delete(
     globals: &Globals,
     repository: &Repository,
     names: &[BackupName],
+    unpin: bool,
     yes: bool,
 ) -> Result<(), Failure> {
     if let Some(name) = names.iter().find(|name| name.id.is_none()) {
@@ -48,7 +49,7 @@ pub(super) async fn delete(
     let process = Process(Terminal::default());
     for name in names {
         let deleted =
-            jobs::delete(repository, cluster.as_ref().ok(), &process, name, false).await?;
+            jobs::delete(repository, cluster.as_ref().ok(), &process, name, unpin).await?;
         print(&deleted, globals.format());
     }
     Ok(())

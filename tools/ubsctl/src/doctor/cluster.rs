@@ -2,6 +2,7 @@
 
 use super::finding::{Finding, Level};
 use super::replicas::unhealthy;
+use super::s3_replicas;
 use crate::cluster::{Quorum, current_members};
 use crate::colocated_replicas::on_one_server;
 use crate::explain;
@@ -174,6 +175,7 @@ pub(crate) fn check_listings(listings: &Listings) -> Vec<Finding> {
     found.extend(recovery::postponed_deletions(listings));
     found.extend(recovery::unknown_replicas(&listings.stores));
     found.extend(unfinished_upgrade(listings.cluster.level));
+    found.extend(s3_replicas::findings(&listings.volumes));
     let mark = listings.cluster.space.high_water_percent;
     found.extend(listings.stores.iter().filter_map(|s| store(s, mark)));
     for h in listings
@@ -362,8 +364,9 @@ fn store(s: &StoreView, mark: u32) -> Option<Finding> {
 fn volume(v: &VolumeView, cluster: ClusterContext<'_>) -> Option<Finding> {
     let state = volume::state(v);
     let problems = explain::problems(v, cluster);
-    let least = explain::least_in_sync(v, &[]);
-    let alone = least == 1 && v.map.replicas() > 1;
+    let least = explain::least_usable(v, &[]);
+    let is_replicated = v.map.replicas() > 1 || v.s3_replica.is_some();
+    let alone = is_replicated && explain::least_in_sync(v, &[]) == 1;
     let held = least < usize::from(v.min_in_sync);
     let restore_blocked = !explain::restore_problems(v, cluster).is_empty();
     let is_blocked = awaits_acceptance(v) || blocking_growth(v).next().is_some();

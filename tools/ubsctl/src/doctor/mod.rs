@@ -10,6 +10,7 @@ mod finding;
 mod host;
 mod reachability;
 mod replicas;
+mod s3_replicas;
 mod schedules;
 mod stores;
 mod ublk_driver;

@@ -35,8 +35,12 @@ pub(super) async fn run(
     let name = full_name(&of);
     let volume = context.volume(&of.volume.to_string()).await?;
     if volume.map.replicas() < 2 {
+        let (kind, verify) = match volume.s3_replica {
+            Some(_) => ("full ", " and `ubsctl backup verify`"),
+            None => ("", ""),
+        };
         return Err(Failure::error(format!(
-            "volume {} has one replica, so there is nothing to compare; see `ubsctl store fsck --data`",
+            "volume {} has one {kind}replica, so there is nothing to compare; see `ubsctl store fsck --data`{verify}",
             volume.name
         )));
     }
@@ -76,7 +80,9 @@ fn verdict(name: &str, findings: &Findings, replicas: &Replicas<'_>) -> Result<(
             size(bytes(findings.unreadable_blocks))
         ));
     }
-    let missing = replicas.excluded().filter(|(r, _)| r.slice.in_sync);
+    let missing = replicas
+        .excluded()
+        .filter(|(r, _)| r.slice.in_sync && !r.slice.layer.is_s3());
     let missing: Vec<String> = missing
         .map(|(r, reason)| format!("{} {reason}", replica_name(r)))
         .collect();

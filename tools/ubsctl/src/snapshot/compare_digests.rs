@@ -77,7 +77,11 @@ impl<'a> Replicas<'a> {
             nsid,
             permits: Semaphore::new(PIECES_PER_STORE_MAX),
             free_at: Cell::new(Instant::now()),
-            excluded: if slice.in_sync {
+            excluded: if slice.layer.is_s3() {
+                OnceCell::from(
+                    "an S3 replica has no digests; see `ubsctl backup verify`".to_owned(),
+                )
+            } else if slice.in_sync {
                 OnceCell::new()
             } else {
                 OnceCell::from("out of sync".to_owned())

@@ -112,6 +112,14 @@ impl<'a> SliceUsages<'a> {
         (sum, missing)
     }
 
+    /// Returns the usage of a volume's full replicas, the space that its S3 replica uses on stores, and the number of
+    /// slices that did not answer.
+    fn of_volume(&self, id: VolumeId) -> (Space, u64, usize) {
+        let of_kind = |is_s3| self.sum(|v, s| v.id == id && s.layer.is_s3() == is_s3);
+        let ((full, missing), (s3, s3_missing)) = (of_kind(false), of_kind(true));
+        (full, s3.allocated_bytes(), missing + s3_missing)
+    }
+
     /// Fails if any slice did not answer. Call this after printing the known figures.
     fn complete(&self) -> Result<(), Failure> {
         let slices = self.slices.iter().zip(&self.answers);
@@ -160,7 +168,7 @@ pub(crate) async fn volumes(context: &Context, name: Option<&str>) -> Result<(),
     volumes.retain(|v| v.shows.is_empty());
     let usages = SliceUsages::query(context, &volumes, |_| true).await?;
     let rows = volumes.iter().map(|v| {
-        let (sum, missing) = usages.sum(|of, _| of.id == v.id);
+        let (sum, s3_bytes, missing) = usages.of_volume(v.id);
         // The provisioned size covers all replicas, like the rest of the row.
         let replicas = v.map.replicas();
         let mut cells = vec![v.name.clone(), size(provisioned(v) * u64::from(replicas))];
@@ -170,7 +178,7 @@ pub(crate) async fn volumes(context: &Context, name: Option<&str>) -> Result<(),
         Row {
             name: v.name.clone(),
             cells,
-            json: volume_json(v, &sum, missing),
+            json: volume_json(v, &sum, s3_bytes, missing),
         }
     });
     let columns = &[
@@ -191,8 +199,8 @@ fn provisioned(v: &VolumeView) -> u64 {
     v.map.size_bytes()
 }
 
-/// Returns the JSON form of a volume's usage: the sums over all replicas, and the logical amounts for one replica.
-fn volume_json(v: &VolumeView, sum: &Space, missing: usize) -> Value {
+/// Returns the JSON form of a volume's usage: the sums over all full replicas, and the logical amounts for one replica.
+fn volume_json(v: &VolumeView, sum: &Space, s3_bytes: u64, missing: usize) -> Value {
     let mut body = sum.json();
     let replicas = u64::from(v.map.replicas());
     let more = json!({
@@ -201,6 +209,7 @@ fn volume_json(v: &VolumeView, sum: &Space, missing: usize) -> Value {
         "replicas": replicas,
         "logicalLiveBytes": sum.live_bytes / replicas,
         "logicalSnapshotsBytes": sum.snapshots_bytes / replicas,
+        "s3LocalBytes": s3_bytes,
         "missingSlices": missing,
     });
     if let (Some(into), Value::Object(more)) = (body.as_object_mut(), more) {
@@ -226,7 +235,7 @@ async fn volume(context: &Context, name: &str) -> Result<(), Failure> {
     let volumes = [volume];
     let [volume] = &volumes;
     let usages = SliceUsages::query(context, &volumes, |_| true).await?;
-    let (sum, missing) = usages.sum(|_, _| true);
+    let (sum, s3_bytes, missing) = usages.of_volume(volume.id);
     let replicas = u64::from(volume.map.replicas());
     let both = |bytes: u64| {
         format!(
@@ -235,7 +244,7 @@ async fn volume(context: &Context, name: &str) -> Result<(), Failure> {
             size(bytes)
         )
     };
-    let pairs = [
+    let mut pairs = vec![
         ("volume", volume.name.clone()),
         ("provisioned", both(provisioned(volume) * replicas)),
         ("live", both(sum.live_bytes)),
@@ -244,6 +253,12 @@ async fn volume(context: &Context, name: &str) -> Result<(), Failure> {
         ("allocated", both(sum.allocated_bytes())),
         ("missing slices", missing.to_string()),
     ];
+    pairs.extend(
+        volume
+            .s3_replica
+            .iter()
+            .map(|_| ("S3 local data", size(s3_bytes))),
+    );
     let mut snapshots: BTreeMap<Generation, String> = BTreeMap::new();
     snapshots.extend(names.into_iter().map(|s| (s.generation, s.name)));
     for generation in sum.exclusive.keys() {
@@ -257,7 +272,7 @@ async fn volume(context: &Context, name: &str) -> Result<(), Failure> {
         .iter()
         .map(|(g, name)| vec![name.clone(), size(frees(g) / replicas), size(frees(g))])
         .collect();
-    let mut body = volume_json(volume, &sum, missing);
+    let mut body = volume_json(volume, &sum, s3_bytes, missing);
     body["snapshots"] = snapshots
         .iter()
         .map(|(g, name)| json!({ "name": name, "generation": g.0, "freesBytes": frees(g) }))

@@ -5,8 +5,10 @@ use crate::context::Context;
 use crate::failure::Failure;
 use crate::lookup::{deleted_meanwhile, named};
 use crate::output::{Format, document, print_line, size, table, whole_blocks};
+use crate::s3_replica;
 use backup::restore::Overrides;
 use clap::ValueEnum;
+use clap::builder::NonEmptyStringValueParser;
 use control_api::client::MetadError;
 use control_api::{PlanView, VolumeView};
 use control_state::{
@@ -31,6 +33,10 @@ pub(crate) struct Create {
     pub(super) size: u64,
     #[command(flatten)]
     pub(super) options: Options,
+    /// Keep an S3 replica in addition to the full replicas. It holds recent writes on another server, and older data in
+    /// backups in the bucket of /etc/ublkstor/buckets/BUCKET.toml.
+    #[arg(long, value_name = "BUCKET", value_parser = NonEmptyStringValueParser::new())]
+    pub(super) s3_replica: Option<String>,
     /// Expose the volume directly to standard NVMe/TCP hosts, without clientd. Needs --replicas 1 --stride 1.
     #[arg(long)]
     pub(super) open_access: bool,
@@ -40,7 +46,7 @@ pub(crate) struct Create {
     /// Show where the volume would be placed, without creating it.
     #[arg(long)]
     pub(super) dry_run: bool,
-    /// Wait until the volume is ready.
+    /// Wait until the volume is ready, and its S3 replica, if it has one, is in sync.
     #[arg(long)]
     wait: bool,
 }
@@ -125,6 +131,7 @@ impl Create {
             min_in_sync: given.min_in_sync.unwrap_or(default.min_in_sync),
             domain: given.domain.unwrap_or_else(|| default.domain.clone()),
             open_access: self.open_access,
+            s3_replica: self.s3_replica.clone().unwrap_or_default(),
             sector_size: given.sector_size.unwrap_or_default(),
             ..default
         }
@@ -146,6 +153,9 @@ pub(super) async fn run(context: &Context, create: Create) -> Result<(), Failure
     let new_id = VolumeId(Uuid::new_v4().into_bytes());
     let name = &create.name;
     let new = create.volume(new_id, whole_blocks(create.size));
+    if create.s3_replica.is_some() {
+        s3_replica::check_counts(name, new.replicas, new.min_in_sync)?;
+    }
     if create.dry_run {
         context
             .client
@@ -169,12 +179,18 @@ pub(super) async fn run(context: &Context, create: Create) -> Result<(), Failure
         made => made.map(|_| None)?,
     };
     let id = existing.unwrap_or(new_id);
+    if let Some(bucket) = create.s3_replica.as_ref().filter(|_| existing.is_some()) {
+        check_has_s3_replica(&context.volume(&id.to_string()).await?, bucket)?;
+    }
     if !create.options.labels.is_empty() && existing.is_none() {
         let labels = VolumeChange::Label(create.options.labels.into_iter().collect());
         context.client.change_volume(id, labels).await?;
     }
     if create.wait {
         until_ready(context, id, name).await?;
+        if let Some(bucket) = &create.s3_replica {
+            s3_replica::wait(context, id, name, bucket).await?;
+        }
     }
     let what = if existing.is_some() {
         "already exists"
@@ -216,6 +232,18 @@ pub(super) async fn check_existing(
         )));
     }
     Ok(existing.id)
+}
+
+/// Fails if an existing volume lacks the S3 replica that `--if-not-exists` asks for.
+fn check_has_s3_replica(existing: &VolumeView, bucket: &str) -> Result<(), Failure> {
+    if existing.s3_replica.iter().any(|r| r.bucket == bucket) {
+        return Ok(());
+    }
+    Err(Failure::error(format!(
+        "volume {0} already exists without an S3 replica in bucket {bucket}; add one with `ubsctl volume set {0} \
+         --s3-replica {bucket}`",
+        existing.name
+    )))
 }
 
 /// Waits until the servers have created the slices of a new volume.

@@ -136,6 +136,13 @@ fn open_source(import: &Import) -> Result<Source, Failure> {
              `nvme connect`, and copy the image to the device",
         ));
     }
+    if let Some(bucket) = &create.s3_replica {
+        return Err(Failure::usage(format!(
+            "an S3 replica would back up the incomplete image; import without --s3-replica, and then run `ubsctl \
+             volume set {} --s3-replica {bucket}`",
+            create.name
+        )));
+    }
     let size = Some(create.size).filter(|size| *size > 0);
     let source = Source::open(&import.from, size, import.allow_short_input)?;
     match format::detect(source.head()) {

@@ -1,5 +1,5 @@
-//! `ubsctl volume set`: changes a volume's number of replicas, failure domain, stride (the number of stores that it is
-//! spread over), minimum of in-sync replicas or sector size.
+//! `ubsctl volume set`: changes a volume's number of replicas, S3 replica, failure domain, stride (the number of stores
+//! that it is spread over), minimum of in-sync replicas or sector size.
 
 use super::create::domain;
 use crate::complete;
@@ -8,6 +8,8 @@ use crate::failure::Failure;
 use crate::lookup::not_deleted;
 use crate::moves::{self, MoveOptions};
 use crate::output::{count_of, print_success};
+use crate::s3_replica;
+use clap::builder::NonEmptyStringValueParser;
 use control_api::{MoveView, VolumeView};
 use control_state::{Command, Replication, VolumeChange};
 use shardmap::device::SectorSize;
@@ -30,9 +32,16 @@ pub(crate) struct Set {
 #[derive(clap::Args)]
 #[group(required = true, multiple = true)]
 struct Changes {
-    /// Keep this many replicas of the data.
+    /// Keep this many full replicas of the data.
     #[arg(long, value_name = "N")]
     replicas: Option<u8>,
+    /// Add an S3 replica. It holds recent writes on another server, and older data in backups in the bucket of
+    /// /etc/ublkstor/buckets/BUCKET.toml.
+    #[arg(long, value_name = "BUCKET", value_parser = NonEmptyStringValueParser::new(), conflicts_with = "stride")]
+    s3_replica: Option<String>,
+    /// Remove the S3 replica, as soon as all full replicas are in sync. The backups and their schedule are kept.
+    #[arg(long, conflicts_with_all = ["s3_replica", "stride"])]
+    no_s3_replica: bool,
     /// Place replicas in different failure domains of this kind: store, server, or the key of a server label such as
     /// rack.
     #[arg(long, value_name = "KIND")]
@@ -46,7 +55,8 @@ struct Changes {
     min_in_sync: Option<u8>,
     /// Change the logical sector size, in bytes: 512 or 4096. The volume must be detached.
     #[arg(long, value_name = "BYTES", value_parser = super::parse_sector_size,
-        conflicts_with_all = ["replicas", "domain", "stride", "min_in_sync", "dry_run", "partly"])]
+        conflicts_with_all = ["replicas", "s3_replica", "no_s3_replica", "domain", "stride", "min_in_sync", "dry_run",
+            "partly"])]
     sector_size: Option<SectorSize>,
 }
 
@@ -61,6 +71,10 @@ pub(super) async fn run(context: &Context, set: &Set) -> Result<(), Failure> {
     };
     let copies = set.what.copies(&volume);
     let minimum = lower_min.unwrap_or(volume.min_in_sync);
+    if set.what.keeps_s3_replica(&volume) {
+        let wanted = set.what.min_in_sync.unwrap_or(minimum);
+        s3_replica::check_counts(&volume.name, copies.replicas, wanted)?;
+    }
     if set.how.dry_run && copies.replicas < minimum {
         return Err(Failure::usage(format!(
             "volume {} needs {minimum} in-sync replicas for IO; add --min-in-sync {} or less",
@@ -76,8 +90,19 @@ pub(super) async fn run(context: &Context, set: &Set) -> Result<(), Failure> {
             set.how.wait || set.how.dry_run,
         )?;
     }
+    let commands = set.what.commands(&volume, lower_min);
     let mut planned = Vec::new();
-    if changes_copies {
+    if set.what.s3_bucket().is_some() {
+        for command in &commands {
+            context.client.check_level(command).await?;
+        }
+        context.dry_run(commands.clone()).await?;
+        if set.how.dry_run {
+            let settings = settings(&volume, &set.what);
+            let sentence = format!("volume {} would have {settings}", volume.name);
+            print_success(context.format, &sentence);
+        }
+    } else if changes_copies {
         planned = context.client.moves_for(copies.clone()).await?;
         planned.retain(|m| m.volume == volume.id);
         if !set.how.may_start(context, &planned)? {
@@ -87,56 +112,53 @@ pub(super) async fn run(context: &Context, set: &Set) -> Result<(), Failure> {
     if set.how.dry_run {
         return Ok(());
     }
-    apply(context, &volume, set, &copies, lower_min, higher_min).await?;
-    let (name, replicas) = (&volume.name, count_of(copies.replicas.into(), "replica"));
-    let spread = match copies.stride {
-        0 => String::new(),
-        stride => format!(", each on {stride} stores"),
-    };
-    let sentence = if planned.is_empty() || set.how.wait {
-        format!("volume {name} has {replicas}{spread}")
-    } else {
-        format!(
-            "volume {name} is changing to {replicas}{spread}; `ubsctl moves` shows the progress"
-        )
-    };
+    apply(context, &volume, set, commands, higher_min).await?;
+    let is_immediate = planned.is_empty() && set.what.s3_bucket().is_none();
+    let sentence = describe(&volume, &set.what, is_immediate || set.how.wait);
     print_success(context.format, &sentence);
     Ok(())
 }
 
-/// Sends the changes. `lower_min` and `higher_min` are a lower and a higher minimum of in-sync replicas.
+/// Describes the replicas that the volume has after the change.
+fn settings(volume: &VolumeView, what: &Changes) -> String {
+    let copies = what.copies(volume);
+    let mut settings = count_of(copies.replicas.into(), "replica");
+    if copies.stride > 0 {
+        settings += &format!(", each on {} stores", copies.stride);
+    }
+    match what.s3_bucket() {
+        None => {}
+        Some("") => settings += " and no S3 replica",
+        Some(bucket) => settings += &format!(" and an S3 replica in bucket {bucket}"),
+    }
+    settings
+}
+
+fn describe(volume: &VolumeView, what: &Changes, is_complete: bool) -> String {
+    let (name, settings) = (&volume.name, settings(volume, what));
+    if is_complete {
+        return format!("volume {name} has {settings}");
+    }
+    let progress = match what.s3_bucket() {
+        None => "moves".into(),
+        Some(_) => format!("volume explain {name}"),
+    };
+    format!("volume {name} is changing to {settings}; `ubsctl {progress}` shows the progress")
+}
+
+/// Sends the commands. A higher minimum of in-sync replicas is set last, after the new replicas exist.
 async fn apply(
     context: &Context,
     volume: &VolumeView,
     set: &Set,
-    copies: &Replication,
-    lower_min: Option<u8>,
+    commands: Vec<Command>,
     higher_min: Option<u8>,
 ) -> Result<(), Failure> {
-    let how = &set.how;
+    let (how, copies) = (&set.how, &set.what.copies(volume));
     let command = |change| Command::ChangeVolume {
         volume: volume.id,
         change,
     };
-    // The minimum is lowered before a replica is removed, and raised only after the new replicas exist.
-    let mut commands: Vec<Command> = lower_min
-        .map(VolumeChange::MinInSync)
-        .map(command)
-        .into_iter()
-        .collect();
-    if set.what.changes_copies() {
-        let Replication {
-            replicas,
-            domain,
-            stride,
-            ..
-        } = copies.clone();
-        commands.push(command(VolumeChange::Replication {
-            replicas,
-            domain,
-            stride,
-        }));
-    }
     let raise = higher_min.map(VolumeChange::MinInSync).map(command);
     let raise_now = raise.iter().filter(|_| !how.wait);
     context
@@ -146,6 +168,10 @@ async fn apply(
         context.client.run::<()>(command).await?;
     }
     if how.wait {
+        // A new S3 replica is in sync before a full replica leaves, and an old one leaves after the others are in sync.
+        if let Some(bucket) = &set.what.s3_replica {
+            s3_replica::wait(context, volume.id, &volume.name, bucket).await?;
+        }
         let is_complete = async |is_idle| {
             let now = context.volume_by_id(volume.id).await?;
             check_not_superseded(not_deleted(now.as_ref(), &volume.name)?, copies)?;
@@ -153,6 +179,9 @@ async fn apply(
         };
         let is_ours = |m: &MoveView| m.volume == volume.id;
         moves::wait(context, is_ours, how.partly, is_complete).await?;
+        if set.what.no_s3_replica {
+            s3_replica::wait(context, volume.id, &volume.name, "").await?;
+        }
     }
     if let Some(raise) = raise {
         context.client.run::<()>(raise).await?;
@@ -234,6 +263,49 @@ async fn set_sector_size(
 impl Changes {
     const fn changes_copies(&self) -> bool {
         self.replicas.is_some() || self.domain.is_some() || self.stride.is_some()
+    }
+
+    /// Returns the requested bucket of the S3 replica. It is empty if the replica is to be removed.
+    fn s3_bucket(&self) -> Option<&str> {
+        let removal = self.no_s3_replica.then_some("");
+        self.s3_replica.as_deref().or(removal)
+    }
+
+    /// Returns whether the volume has an S3 replica after the change.
+    const fn keeps_s3_replica(&self, volume: &VolumeView) -> bool {
+        self.s3_replica.is_some() || (volume.s3_replica.is_some() && !self.no_s3_replica)
+    }
+
+    /// Returns the commands in an order in which the volume is safe after each of them. The minimum of in-sync replicas
+    /// is lowered first. Both kinds of replicas change in one command, so that metad removes none before it knows of
+    /// the replacement.
+    fn commands(&self, volume: &VolumeView, lower_min: Option<u8>) -> Vec<Command> {
+        let Replication {
+            volume,
+            replicas,
+            domain,
+            stride,
+        } = self.copies(volume);
+        let change = match (self.s3_bucket().map(str::to_owned), self.changes_copies()) {
+            (None, false) => None,
+            (None, true) => Some(VolumeChange::Replication {
+                replicas,
+                domain,
+                stride,
+            }),
+            (Some(bucket), false) => Some(VolumeChange::S3Replica { bucket }),
+            (Some(bucket), true) => Some(VolumeChange::ReplicationWithS3 {
+                replicas,
+                domain,
+                bucket,
+            }),
+        };
+        let changes = lower_min
+            .map(VolumeChange::MinInSync)
+            .into_iter()
+            .chain(change);
+        let command = |change| Command::ChangeVolume { volume, change };
+        changes.map(command).collect()
     }
 
     /// Returns the requested replica settings. An option that was not given leaves its setting unchanged.

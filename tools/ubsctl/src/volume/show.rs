@@ -3,7 +3,8 @@
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::output::{Format, document, or_dash, print_detail, print_line, size, table, time};
-use control_api::VolumeView;
+use crate::s3_replica;
+use control_api::{SliceView, VolumeView};
 pub(crate) use documents::volume::to_json;
 use documents::volume::{health, replicas, state};
 use serde_json::{Value, json};
@@ -67,7 +68,7 @@ fn snapshots(v: &VolumeView) -> String {
 
 async fn one_volume(context: &Context, v: &VolumeView) -> Result<(), Failure> {
     let (layout, stride) = (v.map.shape.layout, v.map.stride());
-    let pairs = [
+    let mut pairs = vec![
         ("name", v.name.clone()),
         ("id", v.id.to_string()),
         ("size", size_of(v)),
@@ -76,6 +77,9 @@ async fn one_volume(context: &Context, v: &VolumeView) -> Result<(), Failure> {
         ("health", health(v).into()),
         ("replicas", replicas(v)),
         ("min in sync", v.min_in_sync.to_string()),
+    ];
+    pairs.extend(s3_replica::details(v));
+    pairs.extend([
         (
             "layout",
             format!("{layout:?} over {stride} stores (set-{})", v.set),
@@ -97,32 +101,10 @@ async fn one_volume(context: &Context, v: &VolumeView) -> Result<(), Failure> {
         ("labels", labels(&v.labels)),
         ("deleted", deleted(v)),
         ("membership", format!("{}, {}", v.epoch, v.seq)),
-    ];
+    ]);
     print_detail(context.format, "Volume", &v.name, &pairs, to_json(v));
     if context.format == Format::Table {
-        let rows: Vec<Vec<String>> = v
-            .slices
-            .iter()
-            .map(|s| {
-                let live = format!("{:?}", s.liveness).to_lowercase();
-                let sync = match (s.in_sync, s.leaving, s.joining) {
-                    (true, true, _) => "in sync, leaving",
-                    (true, false, _) => "in sync",
-                    (false, _, true) => "joining",
-                    (false, _, false) => "out of sync",
-                };
-                let made = if s.confirmed { sync } else { "not created yet" };
-                let (server, nsid) = (s.server_name.clone(), s.nsid.0.to_string());
-                vec![s.store.to_string(), server, live, nsid, made.into()]
-            })
-            .collect();
-        print_line(&format!(
-            "\n{}",
-            table(
-                &["STORE", "SERVER", "SERVER STATE", "NSID", "SLICE"],
-                rows.iter()
-            )
-        ));
+        print_slices(v);
         if let Some(slice) = v.slices.first().filter(|_| v.open_access) {
             let server = context.server(&slice.server.to_string()).await?;
             let (ip, port) = (slice.address.ip(), slice.address.port());
@@ -134,4 +116,27 @@ async fn one_volume(context: &Context, v: &VolumeView) -> Result<(), Failure> {
         }
     }
     Ok(())
+}
+
+fn print_slices(v: &VolumeView) {
+    let mut columns = vec!["STORE", "SERVER", "SERVER STATE", "NSID", "SLICE"];
+    let has_s3_slices = v.slices.iter().any(|s| s.layer.is_s3());
+    columns.extend(has_s3_slices.then_some("KIND"));
+    let row = |s: &SliceView| {
+        let live = format!("{:?}", s.liveness).to_lowercase();
+        let sync = match (s.in_sync, s.leaving, s.joining) {
+            (true, true, _) => "in sync, leaving",
+            (true, false, _) => "in sync",
+            (false, _, true) => "joining",
+            (false, _, false) => "out of sync",
+        };
+        let made = if s.confirmed { sync } else { "not created yet" };
+        let (server, nsid) = (s.server_name.clone(), s.nsid.0.to_string());
+        let mut cells = vec![s.store.to_string(), server, live, nsid, made.into()];
+        let kind = if s.layer.is_s3() { "S3" } else { "full" };
+        cells.extend(has_s3_slices.then(|| kind.to_owned()));
+        cells
+    };
+    let rows: Vec<Vec<String>> = v.slices.iter().map(row).collect();
+    print_line(&format!("\n{}", table(&columns, rows.iter())));
 }

@@ -17,6 +17,7 @@ mod test {
     mod names;
     mod refusals;
     mod rollbacks;
+    mod s3_replicas;
     mod schedules;
     mod snapshots;
     mod upgrades;

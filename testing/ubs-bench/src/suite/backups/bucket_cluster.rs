@@ -26,7 +26,11 @@ pub(super) struct BucketCluster {
 
 impl BucketCluster {
     pub(super) fn up(bucket: &Path, dir: &Path, shape: &[&str]) -> Result<Self> {
-        let cluster = Cluster::up(dir, shape)?;
+        Self::of(Cluster::up(dir, shape)?, bucket)
+    }
+
+    /// Gives a running cluster a copy of the bucket file, under the name `b`.
+    pub(super) fn of(cluster: Cluster, bucket: &Path) -> Result<Self> {
         let buckets = cluster.dir.join("buckets");
         std::fs::create_dir_all(&buckets)?;
         // Give the cluster its own prefix, which is emptied at the end.

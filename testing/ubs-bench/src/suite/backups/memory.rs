@@ -21,7 +21,7 @@ pub(super) async fn run(bucket: &CountingBucket, extents: u64) -> Result<Vec<Row
         progress(&format!("backups of 16 TiB with data in {extents} extents"));
         back_up_and_read(bucket, extents).await?;
         let name = format!("peak MiB with data in {extents} extents");
-        rows.push(value_row(&name, peak_mib()?, Some(AIM_MIB)));
+        rows.push(value_row(&name, peak_mib("self")?, Some(AIM_MIB)));
     }
     Ok(rows)
 }
@@ -47,11 +47,13 @@ async fn back_up_and_read(bucket: &CountingBucket, extents: u64) -> Result<()> {
     chain.prune(0).await
 }
 
-/// Returns the peak resident size of this process so far.
-fn peak_mib() -> Result<f64> {
-    let status = std::fs::read_to_string("/proc/self/status")?;
+/// Returns the peak resident size of a process so far. `process` is its ID, or `self`.
+pub(super) fn peak_mib(process: &str) -> Result<f64> {
+    let status = std::fs::read_to_string(format!("/proc/{process}/status"))?;
     let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));
     let kib = line.and_then(|line| line.split_whitespace().next());
-    let kib: f64 = kib.context("/proc/self/status has no VmHWM")?.parse()?;
+    let kib: f64 = kib
+        .context("the status of the process has no VmHWM")?
+        .parse()?;
     Ok(kib / 1024.0)
 }

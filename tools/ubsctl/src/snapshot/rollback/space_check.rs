@@ -34,7 +34,8 @@ impl PagedQuery for CostQuery {
 /// replaces a running one only gets a warning, because it may be the way out of such a stall.
 pub(super) async fn check(context: &Context, to: &SnapshotView) -> Result<(), Failure> {
     let volume = context.volume(&to.volume.to_string()).await?;
-    let answers = |s: &&SliceView| s.in_sync && s.liveness < Liveness::Suspect;
+    // An S3 slice that lacks space leaves the in-sync set, so it does not stall the rollback.
+    let answers = |s: &&SliceView| s.in_sync && s.liveness < Liveness::Suspect && !s.layer.is_s3();
     let slices: Vec<&SliceView> = volume.slices.iter().filter(answers).collect();
     let locations = locate(context, slices.iter().copied()).await?;
     let nqn = reader_host_nqn(context.client.cluster().await?.uuid);

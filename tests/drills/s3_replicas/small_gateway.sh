@@ -1,0 +1,31 @@
+#!/usr/bin/env bash
+# 2 GiB are written in ten rounds through a gateway store of 512 MiB, with scheduled backups only.
+. tests/drills/s3_replicas/common.sh
+round_mib=205 volume_mib=2050 cold_mib=2050
+start_cluster 2 512MiB
+truncate -s 4G "$dir/storaged1/store.img"
+ubsctl store grow "$(store_of storaged1)"
+create_volume
+[ "$(gateway)" = storaged2 ] || fail "the gateway is not the small store"
+
+has_at_most() { is "it['s3Replica']['localBytes'] <= $1 << 20"; } # has_at_most MIB
+degrades() { metric clientd 'ubs_volume_events_total.*kind="degrades"'; }
+has_space() { [ "$(metric storaged2 'ubs_store_bytes.*kind="free"')" -gt $((300 << 20)) ]; }
+for round in $(seq 0 9); do
+    write_cold $((round * round_mib)) $round_mib
+    wait_for 300 "the backup of round $round" has_space
+done
+is_unchanged() { is 'not it["s3Replica"]["changed"]' && has_at_most 1; }
+wait_for 300 "the last offload" is_unchanged
+[ "$(degrades)" = 0 ] || fail "the S3 replica did not stay in sync"
+is_protected data || fail "the volume is not healthy"
+
+stop_scheduler
+gets() { metric storaged2 'ubs_s3_requests_total.*kind="get"'; }
+before=$(gets)
+verify_cold
+[ "$(gets)" = "$before" ] || fail "reads caused $(($(gets) - before)) GETs while the full replica was in sync"
+dev kill storaged1
+verify_cold
+[ "$(gets)" -gt "$before" ] || fail "the gateway does not count its GETs"
+passed "2 GiB went through a store of 512 MiB, which now holds $(shown 'it["s3Replica"]["localBytes"]') bytes"

@@ -1,0 +1,221 @@
+//! Describes the state and the problems of a volume's S3 replica, and waits for it. An S3 replica keeps recent writes
+//! on a storage server, its *gateway*, and reads older data from the volume's backups.
+
+use crate::context::Context;
+use crate::explain::Problem;
+use crate::failure::Failure;
+use crate::lookup::not_deleted;
+use crate::output::{Format, eprint_line, size, time};
+use control_api::wall_clock::unix_ms;
+use control_api::{S3ReplicaState, S3ReplicaView, VolumeView};
+use control_state::unnamed_schedule;
+use documents::s3_replica::state;
+use shardmap::units::VolumeId;
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Refuses settings with which a volume cannot have an S3 replica.
+pub(crate) fn check_counts(name: &str, replicas: u8, min_in_sync: u8) -> Result<(), Failure> {
+    if replicas == 0 {
+        return Err(Failure::usage(format!(
+            "volume {name} needs a full replica in addition to its S3 replica; use --replicas 1 or more"
+        )));
+    }
+    if min_in_sync > replicas {
+        return Err(Failure::usage(format!(
+            "volume {name} cannot require {min_in_sync} in-sync replicas, because only its full replicas count; use \
+             --min-in-sync {replicas} or less"
+        )));
+    }
+    Ok(())
+}
+
+/// Returns whether a gateway has reported that it cannot use the bucket or a backup.
+pub(crate) fn is_unreadable(v: &VolumeView) -> bool {
+    let replica = v.s3_replica.as_ref();
+    replica.is_some_and(|replica| replica.damaged || !replica.problem.is_empty())
+}
+
+/// Lists the stores that hold the S3 replica, as `store-2 on s2`.
+fn gateways(v: &VolumeView) -> String {
+    let slices = v.slices.iter().filter(|s| s.layer.is_s3());
+    let names = slices.map(|s| format!("{} on {}", s.store.real_id(), s.server_name));
+    Vec::from_iter(names.collect::<BTreeSet<_>>()).join(", ")
+}
+
+/// Returns the lines of `volume show` that describe the S3 replica.
+pub(crate) fn details(v: &VolumeView) -> Vec<(&'static str, String)> {
+    let Some(replica) = &v.s3_replica else {
+        return vec![("S3 replica", "-".into())];
+    };
+    let summary = format!("{} (bucket {})", state(replica), replica.bucket);
+    let (local, reserved) = (size(replica.local_bytes), size(replica.reserved_bytes));
+    let mut pairs = vec![
+        ("S3 replica", summary),
+        ("S3 local data", format!("{local} ({reserved} reserved)")),
+        ("S3 backup", newest_backup(replica)),
+    ];
+    if !replica.problem.is_empty() {
+        pairs.push(("S3 problem", replica.problem.clone()));
+    }
+    pairs
+}
+
+fn newest_backup(replica: &S3ReplicaView) -> String {
+    if replica.backup_unix_ms == 0 {
+        return "none yet".into();
+    }
+    let note = if replica.offloaded < replica.generation {
+        ", not offloaded yet"
+    } else if replica.changed {
+        ""
+    } else {
+        ", no writes since"
+    };
+    format!("{}{note}", time(replica.backup_unix_ms))
+}
+
+/// Returns the line of `volume explain` that describes an S3 replica which has been placed.
+pub(crate) fn summary(v: &VolumeView) -> Option<String> {
+    let (replica, gateways) = (v.s3_replica.as_ref()?, gateways(v));
+    (!gateways.is_empty()).then(|| {
+        format!(
+            "its S3 replica ({}) has {} on {gateways}, and older data in bucket {}",
+            state(replica),
+            size(replica.local_bytes),
+            replica.bucket
+        )
+    })
+}
+
+/// Lists the reasons why the S3 replica does not protect the volume, except those that any slice can have, such as an
+/// offline store.
+pub(crate) fn problems(v: &VolumeView) -> Vec<Problem> {
+    let Some(replica) = v.s3_replica.as_ref().filter(|_| !v.is_deleted()) else {
+        return Vec::new();
+    };
+    let (name, bucket) = (&v.name, &replica.bucket);
+    let mut found = Vec::from_iter(reported_problem(replica));
+    match replica.state {
+        S3ReplicaState::WaitingForBackup => found.push(first_backup(v, bucket)),
+        S3ReplicaState::Unplaced if found.is_empty() => found.push(Problem::new(
+            "its S3 replica has no gateway yet",
+            format!(
+                "it needs an online store with {} free, in a failure domain that has no full replica; `ubsctl moves` \
+                 shows what is missing",
+                size(replica.reserved_bytes)
+            ),
+        )),
+        _ => {}
+    }
+    if replica.damaged {
+        found.push(Problem::new(
+            format!("a backup in bucket {bucket} that its S3 replica needs is damaged"),
+            format!(
+                "the next scheduled backup uploads all data again, and `ubsctl backup create {name} --bucket {bucket} \
+                 --full` does so now"
+            ),
+        ));
+    }
+    found
+}
+
+/// Returns the problem that a gateway has reported, in the form `cause; remedy`.
+fn reported_problem(replica: &S3ReplicaView) -> Option<Problem> {
+    let text = Some(replica.problem.as_str()).filter(|text| !text.is_empty())?;
+    let (cause, remedy) = text
+        .split_once("; ")
+        .unwrap_or((text, "see the log of the gateway's storaged"));
+    Some(Problem::new(
+        format!("its S3 replica has a problem: {cause}"),
+        remedy,
+    ))
+}
+
+/// Explains why the volume has no backup yet from which its S3 replica could start.
+fn first_backup(v: &VolumeView, bucket: &str) -> Problem {
+    let waits = format!("its S3 replica is waiting for the first backup to bucket {bucket}");
+    let schedule = unnamed_schedule(bucket);
+    match v.runs.iter().find(|run| run.schedule == schedule) {
+        Some(run) if run.is_running(unix_ms()) => Problem::new(
+            format!("{waits}, which is running on {}", run.machine),
+            "the replica is placed when that backup is complete",
+        ),
+        Some(run) if !run.failure.is_empty() => Problem::new(
+            format!("{waits}, which failed on {}", run.machine),
+            &run.failure,
+        ),
+        _ => Problem::new(
+            format!("{waits}, which no machine has started"),
+            format!(
+                "if no machine runs backups, run `systemctl enable --now ubs-backups` on one that has the file of \
+                 bucket {bucket}"
+            ),
+        ),
+    }
+}
+
+/// Returns why the S3 replica is not yet in the requested state, or `None` if it is. An empty `bucket` means that it is
+/// to be removed. Fails if another command has replaced the request.
+fn obstacle(v: &VolumeView, bucket: &str) -> Result<Option<String>, Failure> {
+    let name = &v.name;
+    let kept = v.s3_replica.as_ref();
+    let kept = kept.filter(|replica| replica.state != S3ReplicaState::Removing);
+    if kept.map_or("", |replica| &replica.bucket) != bucket {
+        return Err(Failure::error(format!(
+            "another `ubsctl volume set` changed the S3 replica of volume {name}; see `ubsctl volume show {name}`"
+        )));
+    }
+    let Some(replica) = &v.s3_replica else {
+        return Ok(None);
+    };
+    if bucket.is_empty() {
+        let text = "its S3 replica is removed when all full replicas are in sync";
+        return Ok(Some(text.into()));
+    }
+    Ok(match problems(v).first() {
+        Some(problem) => Some(format!("{}; {}", problem.description, problem.remedy)),
+        None if replica.state == S3ReplicaState::InSync => None,
+        None => Some(format!(
+            "its S3 replica on {} is {}; see `ubsctl volume explain {name}`",
+            gateways(v),
+            state(replica)
+        )),
+    })
+}
+
+/// Waits until the volume's S3 replica in `bucket` is in sync and has no problem, or, if `bucket` is empty, until it is
+/// removed. Prints each new reason for waiting.
+pub(crate) async fn wait(
+    context: &Context,
+    id: VolumeId,
+    name: &str,
+    bucket: &str,
+) -> Result<(), Failure> {
+    let mut reason = String::from("its S3 replica is not ready yet");
+    let follow = async {
+        loop {
+            let volume = context.volume_by_id(id).await?;
+            let Some(now) = obstacle(not_deleted(volume.as_ref(), name)?, bucket)? else {
+                return Ok(());
+            };
+            if now != reason && context.format == Format::Table {
+                eprint_line(&format!("volume {name}: {now}"));
+            }
+            reason = now;
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    };
+    let timed = tokio::time::timeout(context.timeout, follow);
+    match context.interrupts.during(timed).await {
+        Some(Ok(done)) => done,
+        Some(Err(_)) | None => Err(Failure::StillRunning(format!(
+            "volume {name} can be used, but {reason}"
+        ))),
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod test;
