@@ -22,6 +22,10 @@
 (* never written on a store is absent. Absent and discarded blocks read     *)
 (* the same.                                                                *)
 (*                                                                          *)
+(* A store in Gateways holds an S3 slice. One snapshot is backed up while   *)
+(* that store is out of sync, and the slice may jump to it at any moment.   *)
+(* Writes with higher numbers belong to the generation after the snapshot.  *)
+(*                                                                          *)
 (*   here                         code                                      *)
 (*   StartRs, rs.ph               volume/src/core/repair/resilver.rs        *)
 (*                                start_resilver, ResilverPhase             *)
@@ -34,6 +38,7 @@
 (*   Reopen, Exclude, Stable      replicas/sessions.rs, membership.rs,      *)
 (*                                write_intent.rs                           *)
 (*   LandLate, CopyLate, JoinLate a dead client's pending commands          *)
+(*   Jump                         store/src/core/offload.rs                 *)
 (*   dirty, wit, pf               Missed::todo, is_known, planned_for       *)
 (*   unf, sus                     ReplicaFlushes, Replica::suspect          *)
 (****************************************************************************)
@@ -42,6 +47,7 @@ EXTENDS Integers, FiniteSets, TLC
 CONSTANTS
   Stores, Blocks,
   Newcomers,     \* joining replicas; when one is in sync, another store may leave
+  Gateways,      \* stores with an S3 slice
   RegionOf,      \* region of each block: "own" (one each) or "one" (all in one)
   Written,       \* blocks that hold data at the start; the others are absent
   MaxWrites,
@@ -61,6 +67,7 @@ CONSTANTS
   FSticky,       \* marks are kept while a member is out
   FWhole,        \* data copied to a joining replica is flushed before the replica is recorded as complete
   FZeroMark,     \* a blank store marks zeroed blocks even though nothing changes
+  FS3Zero,       \* an S3 slice records a discard even where it reads zeroes
   FInc           \* a member that lost unflushed writes is suspect
 
 VARIABLES
@@ -100,7 +107,8 @@ InitWith(client, sessions) ==
   /\ cp = [b \in Blocks |-> -9]
   /\ rs = NoRs
   /\ g  = [nw |-> 0, z |-> {}, isr |-> First, left |-> {}, crash |-> 0, brk |-> 0, loss |-> 0, att |-> 1,
-           leg |-> [b \in Blocks |-> {V0(b)}], bad |-> "no"]
+           leg |-> [b \in Blocks |-> {V0(b)}], bad |-> "no",
+           backup |-> [b \in Blocks |-> Absent], cut |-> -1, jumped |-> {}]
 
 Init == InitWith([NoClient EXCEPT !.up = TRUE, !.isr = First, !.wit = First,
                     !.cur = [b \in Blocks |-> V0(b)], !.inc = [s \in Stores |-> 1]], First)
@@ -119,7 +127,7 @@ Idle(b)  == w[b] = NoW /\ cp[b] = -9
 \* on a blank store, which then differs from the stores that have data there and have not zeroed it
 \* yet.
 Store(s, b, n) ==
-  IF Cont(n) = -1 /\ Cont(d[s].v[b]) = -1
+  IF Cont(n) = -1 /\ Cont(d[s].v[b]) = -1 /\ ~(FS3Zero /\ s \in Gateways)
   THEN IF FZeroMark /\ d[s].blank THEN [d EXCEPT ![s].mark = @ \cup {Region(b)}] ELSE d
   ELSE [d EXCEPT ![s].v[b] = n, ![s].pd[b] = @ \cup {n}, ![s].mark = @ \cup {Region(b)}]
 
@@ -220,7 +228,7 @@ ConnBreak(s) ==
 DiskLoss(s) ==
   /\ g.loss < MaxLoss
   /\ \E q \in g.isr \ {s} : ~d[q].blank /\ (cl.up => q \in cl.isr \ UNION cl.out)
-  /\ g' = [g EXCEPT !.loss = @ + 1]
+  /\ g' = [g EXCEPT !.loss = @ + 1, !.jumped = @ \ {s}]
   /\ d' = [d EXCEPT ![s] = Blank(d[s].inc + 1)]
   /\ IF s \in se THEN EndSession(s) ELSE UNCHANGED <<se, cl, w, cp, rs>>
 
@@ -427,6 +435,34 @@ Join ==
   /\ UNCHANGED <<d, se, w, cp>>
 
 -----------------------------------------------------------------------------
+(* S3 slices *)
+
+\* A snapshot is complete and durable on all members, and is backed up. `cut` is its last write.
+Backup ==
+  /\ Gateways # {} /\ g.cut = -1 /\ Gateways \cap Counts = {}
+  /\ Healthy /\ rs = NoRs /\ \A b \in Blocks : w[b] = NoW
+  /\ \A s \in cl.isr : cl.unf[s] = {}
+  /\ g' = [g EXCEPT !.backup = cl.cur, !.cut = g.nw]
+  /\ UNCHANGED <<d, se, cl, w, cp, rs>>
+
+\* The backup replaces all that the slice held up to the snapshot. Later writes, the marks and `blank` stay.
+Jump(t) ==
+  LET new(b, x) == IF x <= g.cut THEN g.backup[b] ELSE x IN
+  /\ t \in Gateways \ (g.jumped \cup g.isr) /\ g.cut # -1
+  /\ g' = [g EXCEPT !.jumped = @ \cup {t}]
+  /\ d' = [d EXCEPT ![t].v = [b \in Blocks |-> new(b, @[b])], ![t].pd = [b \in Blocks |-> {new(b, x) : x \in @[b]}]]
+  /\ IF t \in se THEN EndSession(t) ELSE UNCHANGED <<se, cl, w, cp, rs>>
+
+\* A block that neither side wrote after the offloaded snapshot needs no copy.
+SkipOffloaded(b, src) ==
+  /\ cl.up /\ rs.ph = "copying" /\ rs.t \in g.jumped \cap Usable /\ b \in cl.dirty[rs.t] /\ Idle(b)
+  /\ src \in cl.isr \cap Usable /\ d[src].v[b] <= g.cut /\ d[rs.t].v[b] <= g.cut
+  /\ cl' = [cl EXCEPT !.dirty[rs.t] = @ \ {b}]
+  /\ UNCHANGED <<d, se, w, cp, rs, g>>
+
+S3 == Backup \/ \E s \in Stores : Jump(s) \/ \E b \in Blocks : SkipOffloaded(b, s)
+
+-----------------------------------------------------------------------------
 Work ==
   \/ \E b \in Blocks : AckWrite(b) \/ CopyLand(b) \/ \E s \in Stores : Land(s, b) \/ CopyRead(b, s)
   \/ \E s \in Stores : FlushStore(s) \/ Reopen(s) \/ StartRs(s) \/ AskMarks(s) \/ Leave(s)
@@ -438,7 +474,7 @@ Host   == Stable \/ \E b \in Blocks, z \in BOOLEAN : (z => Discards) /\ StartWri
 After  == JoinLate \/ \E b \in Blocks : CopyLate(b) \/ \E s \in Stores : LandLate(s, b) \/ \E src \in Stores : HalfAttach(src, s, b)
 Faults == ClientGone \/ After \/ \E s \in Stores : StoreCrash(s) \/ ConnBreak(s) \/ DiskLoss(s)
 
-Next == Work \/ Host \/ Faults
+Next == Work \/ Host \/ Faults \/ S3
 Spec == Init /\ [][Next]_vars
 
 Fair ==
@@ -471,5 +507,6 @@ Heals == <>[](cl.up /\ cl.isr = Seated /\ rs = NoRs)
 NeverRejoined == ~(g.nw > 0 /\ g.crash > 0 /\ g.att > 1 /\ cl.up /\ cl.isr = Stores /\ cl.cur # [b \in Blocks |-> V0(b)])
 NeverWhole    == ~(g.loss > 0 /\ cl.up /\ cl.isr = Stores /\ \A s \in Stores : ~d[s].blank)
 NeverMoved    == ~(g.left # {} /\ g.att > 1 /\ cl.up /\ cl.isr \cap Newcomers # {})
+NeverJumpedIn == ~(g.jumped \cap g.isr # {} /\ g.cut > 0)
 Symm == Permutations(Stores)
 =============================================================================

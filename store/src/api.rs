@@ -139,6 +139,9 @@ pub struct PrepareOptions {
     pub wipe: bool,
     /// The size of the journal ring in bytes. `None` means 1/256 of the device, clamped to 4 ..= 256 MiB.
     pub journal_bytes: Option<u64>,
+    /// The minimum number of metadata pages. The default of one per 8 MiB of the device may be too few for a small
+    /// store with S3 slices of large volumes, which need a page for every 64 MiB that they touch between two backups.
+    pub pages: Option<u32>,
     /// Keep a checksum of every block, which takes 0.1 % of the device.
     pub checksums: bool,
 }
@@ -152,6 +155,7 @@ impl PrepareOptions {
             size_bytes: None,
             wipe: false,
             journal_bytes: None,
+            pages: None,
             checksums: true,
         }
     }

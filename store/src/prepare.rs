@@ -66,6 +66,15 @@ pub enum PrepareError {
     )]
     Journal { path: String, found_bytes: u64 },
     #[error(
+        "{path}: {pages} metadata pages of 24 KiB each do not fit into a store of {found_bytes} bytes; choose fewer \
+         pages or a larger device"
+    )]
+    TooManyPages {
+        path: String,
+        found_bytes: u64,
+        pages: u32,
+    },
+    #[error(
         "{path}: {what} is {found_bytes} bytes, which is incompatible with 4096-byte blocks; use another device or size"
     )]
     Alignment {
@@ -144,7 +153,7 @@ impl Store {
         let journal_bytes = options
             .journal_bytes
             .unwrap_or(Geometry::journal_bytes_default(found_bytes));
-        let geometry = plan(path, found_bytes, journal_bytes, options.checksums)?;
+        let geometry = plan(path, found_bytes, journal_bytes, options)?;
         if let Some(what) = target.existing_signature()?.filter(|_| !options.wipe) {
             return Err(PrepareError::Occupied { path: name(), what });
         }
@@ -185,7 +194,7 @@ impl Store {
             .journal_bytes
             .unwrap_or(Geometry::journal_bytes_default(device_bytes));
         let path = Path::new("blank");
-        let geometry = plan(path, device_bytes, journal_bytes, options.checksums)?;
+        let geometry = plan(path, device_bytes, journal_bytes, options)?;
         let sb = Superblock::new(
             options.store.into_bytes(),
             options.cluster.into_bytes(),
@@ -454,20 +463,29 @@ fn plan(
     path: &Path,
     found_bytes: u64,
     journal_bytes: u64,
-    checksums: bool,
+    options: &PrepareOptions,
 ) -> Result<Geometry, PrepareError> {
     let path = path.display().to_string();
-    Geometry::plan(found_bytes, journal_bytes, checksums).map_err(|error| match error {
-        LayoutError::TooSmall => PrepareError::TooSmall {
-            path,
-            found_bytes,
-            journal_bytes,
-        },
-        LayoutError::TooLarge => PrepareError::TooLarge { path, found_bytes },
-        LayoutError::Journal => PrepareError::Journal {
-            path,
-            found_bytes: journal_bytes,
-        },
+    let (pages, checksums) = (options.pages.unwrap_or(0), options.checksums);
+    let fits_by_default = || Geometry::plan(found_bytes, journal_bytes, checksums).is_ok();
+    Geometry::plan_with_pages(found_bytes, journal_bytes, pages, checksums).map_err(|error| {
+        match error {
+            _ if fits_by_default() => PrepareError::TooManyPages {
+                path,
+                found_bytes,
+                pages,
+            },
+            LayoutError::TooSmall => PrepareError::TooSmall {
+                path,
+                found_bytes,
+                journal_bytes,
+            },
+            LayoutError::TooLarge => PrepareError::TooLarge { path, found_bytes },
+            LayoutError::Journal => PrepareError::Journal {
+                path,
+                found_bytes: journal_bytes,
+            },
+        }
     })
 }
 
@@ -546,6 +564,27 @@ mod test {
         PrepareOptions {
             size_bytes: Some(64 << 20),
             ..PrepareOptions::new(Uuid::from_u128(1), Uuid::from_u128(2))
+        }
+    }
+
+    #[test]
+    fn a_store_gets_the_requested_pages_if_they_fit() {
+        let dir = tempfile::tempdir().unwrap();
+        let prepare = |pages: u32| {
+            let path = dir.path().join(pages.to_string());
+            let pages = Some(pages);
+            let prepared = Store::prepare(&path, &PrepareOptions { pages, ..options() });
+            assert_eq!(path.exists(), prepared.is_ok());
+            prepared.inspect(|_| drop(Store::check(&path).unwrap()))
+        };
+        assert_eq!(prepare(1).unwrap().pages, 256);
+        assert_eq!(prepare(2000).unwrap().pages, 2000);
+        for pages in [3000, u32::MAX] {
+            let refused = prepare(pages).unwrap_err();
+            assert!(
+                matches!(refused, PrepareError::TooManyPages { .. }),
+                "{refused}"
+            );
         }
     }
 

@@ -1,7 +1,7 @@
 //! Executes discard and write-zeroes commands. The extent map records the blocks as zero instead of absent, so that
 //! they hide the data of older snapshots. A discard also frees extents that no longer hold data.
 
-use super::cell::{Cell, known_lanes, lanes, present_lanes, with_state};
+use super::cell::{Cell, lanes, present_lanes, with_state};
 use super::clones::{ParentChain, visible_states};
 use super::errors::StoreFault;
 use super::format::NO_EXTENT;
@@ -17,7 +17,10 @@ use smallvec::SmallVec;
 
 /// Iterates over the per-extent pieces of a range in which the generation reads data, or will once it is restored.
 /// Yields `(leaf, extent, blocks)`. The rest of the range is absent in all generations or already zero, so it needs no
-/// change. On an S3 slice an absent block may have data in the backup, so it is always zeroed.
+/// change.
+///
+/// An S3 slice records every zero. An absent block may have data in the backup, and an older generation's zero may be
+/// replaced by a backup with data, if that generation differs from the volume's.
 fn present_pieces<'a>(
     parent_chain: &'a ParentChain<'_>,
     range: BlockRange,
@@ -39,7 +42,7 @@ fn present_pieces<'a>(
             let states = visible_states(parent_chain, piece.start());
             present_lanes(states) & lanes(mask_of(*piece)) != 0
                 || slice.missing(*piece, states) != 0
-                || hides_backup && !known_lanes(states) & lanes(mask_of(*piece)) != 0
+                || hides_backup
         })
         .map(move |piece| {
             let (leaf, index) = slice.locate(piece.start());

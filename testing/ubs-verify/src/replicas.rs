@@ -25,6 +25,12 @@ pub(crate) fn compare(options: &Compare, output: Output) -> Result<ExitCode> {
             eprintln!("{name}: has no slice of volume {volume}");
             continue;
         };
+        if slice.spec.s3 {
+            eprintln!(
+                "{name}: holds an S3 replica, whose data is mostly in the bucket; not compared"
+            );
+            continue;
+        }
         replicas.push(Replica { name, store, slice });
     }
     let (trusted, stale) = partition_in_sync(replicas);

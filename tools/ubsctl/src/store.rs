@@ -161,6 +161,11 @@ pub(crate) struct Device {
     /// Disable block checksums, so that the store cannot detect corruption. This cannot be changed later.
     #[arg(long)]
     no_checksums: bool,
+    /// Reserve at least this many metadata pages, which take 24 KiB each. An S3 replica needs one for every 64 MiB of
+    /// its volume in which blocks are written or discarded between two backups [default: one per 8 MiB of the device,
+    /// at least 256]
+    #[arg(long, value_name = "N")]
+    pages: Option<u32>,
 }
 
 impl Device {
@@ -171,6 +176,7 @@ impl Device {
             size_bytes: self.size.map(whole_blocks),
             wipe: self.wipe,
             checksums: !self.no_checksums,
+            pages: self.pages,
             ..PrepareOptions::new(cluster.unwrap_or_default(), Uuid::new_v4())
         }
     }

@@ -7,7 +7,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// The heading of each table, and the models whose mechanisms the table lists.
-const TABLES: [(&str, &[&str]); 7] = [
+const TABLES: [(&str, &[&str]); 8] = [
     ("## Replication", &["ReplicatedShard", "ResilverRecovery"]),
     ("## Volumes that move", &["MetadShardDispatcher"]),
     ("## The leader and its log", &[]),
@@ -15,6 +15,7 @@ const TABLES: [(&str, &[&str]); 7] = [
     ("## Backups of an S3 replica", &[]),
     ("## The ublk device", &["UblkDrv"]),
     ("## Generations in a store", &["MergeForward"]),
+    ("## S3 slices", &["OffloadedSlice", "ResilverRecovery"]),
 ];
 const COLUMNS: usize = 5;
 const MODEL: usize = 2;

@@ -77,10 +77,12 @@ impl Segment {
         start: u64,
         device_bytes: u64,
         before: Totals,
+        pages_min: u32,
         checksums: bool,
     ) -> Result<Self, LayoutError> {
         let block = u64::from(BLOCK_BYTES);
-        let wanted = (device_bytes / DEVICE_BYTES_PER_PAGE).max(u64::from(PAGES_MIN));
+        let wanted =
+            (device_bytes / DEVICE_BYTES_PER_PAGE).max(u64::from(PAGES_MIN.max(pages_min)));
         let pages = wanted.saturating_sub(before.pages);
         let directory_pages = (before.pages + pages)
             .div_ceil(u64::from(PAGES_PER_DIRECTORY_PAGE))
@@ -193,6 +195,16 @@ impl Geometry {
         journal_bytes: u64,
         checksums: bool,
     ) -> Result<Self, LayoutError> {
+        Self::plan_with_pages(device_bytes, journal_bytes, PAGES_MIN, checksums)
+    }
+
+    /// Like `plan`, but with at least `pages_min` metadata pages.
+    pub fn plan_with_pages(
+        device_bytes: u64,
+        journal_bytes: u64,
+        pages_min: u32,
+        checksums: bool,
+    ) -> Result<Self, LayoutError> {
         if device_bytes < DEVICE_BYTES_MIN {
             return Err(LayoutError::TooSmall);
         }
@@ -201,7 +213,7 @@ impl Geometry {
             return Err(LayoutError::Journal);
         }
         let start = JOURNAL_OFFSET + journal_bytes;
-        let segment = Segment::plan(start, device_bytes, Totals::default(), checksums)?;
+        let segment = Segment::plan(start, device_bytes, Totals::default(), pages_min, checksums)?;
         let geometry = Self::new(device_bytes, journal_bytes, segment);
         if geometry.is_consistent() {
             Ok(geometry)
@@ -227,7 +239,7 @@ impl Geometry {
         let mut before = Totals::default();
         self.segments.iter().for_each(|segment| before.add(segment));
         let start = self.segments[self.segments.len() - 1].end();
-        let segment = Segment::plan(start, device_bytes, before, self.has_checksums())?;
+        let segment = Segment::plan(start, device_bytes, before, PAGES_MIN, self.has_checksums())?;
         let grown = Self {
             device_bytes,
             ..self.clone()

@@ -3,7 +3,7 @@
 
 use super::world::{range, spec};
 use crate::core::io::{Command, Local};
-use crate::core::status::{Parent, SliceSpec};
+use crate::core::status::{BackupJob, Offloaded, Parent, SliceSpec};
 use shardmap::units::{Generation, Nsid, WriteTick};
 
 /// Returns the description of a clone of a snapshot, with open access.
@@ -66,4 +66,24 @@ pub(super) const fn clear_marks(tick: WriteTick, idle_ticks: u32, keep_max: u32)
         idle_ticks,
         keep_max,
     }
+}
+
+/// Returns the description of a slice of an S3 replica.
+pub(super) fn s3_spec(nsid: u32, size_blocks: u64) -> SliceSpec {
+    SliceSpec {
+        s3: true,
+        ..spec(nsid, size_blocks)
+    }
+}
+
+/// Returns a command that offloads these snapshots, up to the last one.
+pub(super) fn offload(snapshots: &[u32]) -> Command {
+    let number = snapshots[snapshots.len() - 1];
+    Command::Local(Local::Offload {
+        offloaded: Offloaded {
+            generation: Generation(number),
+            job: BackupJob { number, random: 7 },
+        },
+        snapshots: snapshots.iter().copied().map(Generation).collect(),
+    })
 }

@@ -5,8 +5,8 @@
 //! `make crash STATES=n FIRST=seed` runs this test and prints statistics.
 
 use super::device::Coin;
-use super::generations::script;
 use super::world::{World, write, zero};
+use super::{generations, offload_histories};
 use std::fmt::Write as _;
 use std::iter;
 use std::sync::Mutex;
@@ -23,6 +23,16 @@ const CUT_AGAIN_EVERY: u64 = 7;
 const CONTINUE_EVERY: u64 = 997;
 const STEPS: u64 = 150;
 const BLOCKS: u64 = 1100;
+
+/// Runs a seeded history of some steps, and calls the closure at each point at which the power may be cut.
+type Script = fn(&mut World, u64, u64, &mut dyn FnMut(&World));
+
+/// A kind of history, and the check that reads all of its data.
+#[derive(Clone, Copy)]
+struct Workload {
+    script: Script,
+    read_all: fn(&mut World),
+}
 
 /// Selects which of the non-durable writes survive.
 #[derive(Clone, Copy, Debug)]
@@ -110,7 +120,7 @@ impl Drop for ReproductionHint {
     }
 }
 
-fn history(seed: u64, totals: &Totals, wanted: u64) {
+fn history(Workload { script, read_all }: Workload, seed: u64, totals: &Totals, wanted: u64) {
     // Some stores keep no checksums.
     let checksums = (!seed.is_multiple_of(5)).then_some(2);
     let mut world = World::with(32 << 20, BLOCKS, checksums);
@@ -158,7 +168,7 @@ fn history(seed: u64, totals: &Totals, wanted: u64) {
             totals.verified.fetch_add(counts.blocks_verified, Relaxed);
             if number.is_multiple_of(CONTINUE_EVERY) {
                 script(&mut crashed, seed + 1, 26, &mut |_| {});
-                super::generations::read_all(&mut crashed);
+                read_all(&mut crashed);
             }
         }
     });
@@ -195,9 +205,8 @@ fn number(name: &str, otherwise: u64) -> u64 {
     parsed.unwrap_or_else(|_| panic!("{name}={text}: expected a number"))
 }
 
-#[test]
-fn every_crash_state_opens_with_all_flushed_data() {
-    let wanted = number("UBS_CRASH_STATES", 4_000);
+/// Checks at least `wanted` crash states, and prints and returns the totals.
+fn enumerate(workload: Workload, wanted: u64) -> Totals {
     let next = AtomicU64::new(number("UBS_CRASH_FIRST", 1));
     let totals = Totals::default();
     let failed = Mutex::new(String::new());
@@ -207,7 +216,8 @@ fn every_crash_state_opens_with_all_flushed_data() {
             scope.spawn(|| {
                 while totals.states.load(Relaxed) < wanted {
                     let seed = next.fetch_add(1, Relaxed);
-                    let run = std::panic::AssertUnwindSafe(|| history(seed, &totals, wanted));
+                    let run =
+                        std::panic::AssertUnwindSafe(|| history(workload, seed, &totals, wanted));
                     if std::panic::catch_unwind(run).is_err() {
                         let mut failed = failed.lock().expect("never held over a panic");
                         write!(failed, " {seed}").expect("to memory");
@@ -217,7 +227,6 @@ fn every_crash_state_opens_with_all_flushed_data() {
             });
         }
     });
-    let count = |counter: &AtomicU64| counter.load(Relaxed);
     println!(
         "crash: {} states at {} points of {} histories with {} checkpoints, {} merges ({} backward), \
          {} clones, {} growths ({} extents of them in use) and {} regions unmarked; \
@@ -239,6 +248,30 @@ fn every_crash_state_opens_with_all_flushed_data() {
     let failed = failed.into_inner().expect("never held over a panic");
     assert!(failed.is_empty(), "histories that failed:{failed}");
     assert!(count(&totals.states) >= wanted);
+    totals
+}
+
+fn count(counter: &AtomicU64) -> u64 {
+    counter.load(Relaxed)
+}
+
+#[test]
+fn every_crash_state_of_an_s3_slice_opens_with_all_flushed_data() {
+    let workload = Workload {
+        script: offload_histories::script,
+        read_all: offload_histories::read_all,
+    };
+    enumerate(workload, number("UBS_CRASH_STATES", 4_000).div_ceil(2));
+}
+
+#[test]
+fn every_crash_state_opens_with_all_flushed_data() {
+    let wanted = number("UBS_CRASH_STATES", 4_000);
+    let workload = Workload {
+        script: generations::script,
+        read_all: generations::read_all,
+    };
+    let totals = enumerate(workload, wanted);
     // One history yields a few thousand states, so only larger runs are sure to cover every feature.
     if wanted >= 20_000 {
         assert!(count(&totals.checkpoints) > 0 && count(&totals.merges) > 0);

@@ -1,6 +1,6 @@
 //! The reference model of what a read may return. For each slice, generation and block it keeps the legal values, from
 //! the last one known to be durable to the newest. A block that a generation has not touched comes from the previous
-//! generation, or from the clone's parent.
+//! generation, from the clone's parent, or from the backup of an offloaded snapshot.
 
 use super::device::Content;
 use crate::core::status::SliceSpec;
@@ -73,6 +73,8 @@ pub(super) struct Model {
     layers: BTreeMap<(u32, u32), Generated>,
     /// The parent slice and snapshot of each clone.
     parents: BTreeMap<u32, (u32, u32)>,
+    /// The offloaded snapshot of each S3 slice.
+    offloaded: BTreeMap<u32, u32>,
     /// The generation and range of each write or zero in flight, indexed by version.
     in_flight: BTreeMap<u64, (u32, BlockRange)>,
 }
@@ -82,6 +84,11 @@ pub(super) fn data(nsid: u32, lba: u64, version: u64) -> Content {
     content.extend(lba.to_le_bytes());
     content.extend(version.to_le_bytes());
     content
+}
+
+/// Returns a block of the backup of a snapshot. It differs from everything that a test writes.
+pub(super) fn backup(nsid: u32, snapshot: u32, lba: u64) -> Content {
+    data(nsid, lba, u64::MAX - u64::from(snapshot))
 }
 
 /// Decodes the slice, block and version from a block's content.
@@ -167,6 +174,23 @@ impl Model {
     pub(super) fn remove(&mut self, nsid: u32) {
         self.layers.retain(|(n, _), _| *n != nsid);
         self.parents.remove(&nsid);
+        self.offloaded.remove(&nsid);
+    }
+
+    /// Returns the offloaded snapshot of a slice, or zero.
+    pub(super) fn offloaded(&self, nsid: u32) -> u32 {
+        self.offloaded.get(&nsid).copied().unwrap_or(0)
+    }
+
+    /// Replaces the generations up to the last of `snapshots` with backups.
+    pub(super) fn offload(&mut self, nsid: u32, snapshots: &[Generation]) {
+        let upto = snapshots[snapshots.len() - 1].0;
+        let head = self.head(nsid).max(upto + 1);
+        self.layers.retain(|(n, g), _| *n != nsid || *g > upto);
+        for generation in snapshots.iter().map(|g| g.0).chain([head]) {
+            self.layers.entry((nsid, generation)).or_default();
+        }
+        self.offloaded.insert(nsid, upto);
     }
 
     /// Returns whether a clone depends on the generation or, if none is given, on the slice.
@@ -221,19 +245,25 @@ impl Model {
         number: u64,
         zero: bool,
     ) {
+        self.in_flight.insert(number, (key.1, range));
+        if key.1 <= self.offloaded(key.0) {
+            return;
+        }
         let what = if zero { What::Zero } else { What::Data };
         for lba in range.start().0..range.end().0 {
             self.history(key, lba)
                 .versions
                 .push(Version { number, what });
         }
-        self.in_flight.insert(number, (key.1, range));
     }
 
     pub(super) fn refused(&mut self, nsid: u32, number: u64) {
         let Some((generation, range)) = self.in_flight.remove(&number) else {
             return;
         };
+        if generation <= self.offloaded(nsid) {
+            return;
+        }
         for lba in range.start().0..range.end().0 {
             let history = self.history((nsid, generation), lba);
             history.versions.retain(|v| v.number != number);
@@ -242,6 +272,9 @@ impl Model {
 
     pub(super) fn done(&mut self, nsid: u32, number: u64, fua: bool) {
         let (generation, range) = self.in_flight.remove(&number).expect("submitted");
+        if generation <= self.offloaded(nsid) {
+            return;
+        }
         for lba in range.start().0..range.end().0 {
             let history = self.history((nsid, generation), lba);
             history.current = number;
@@ -267,7 +300,8 @@ impl Model {
     }
 
     pub(super) fn flushed(&mut self, nsid: u32, covers: &BTreeMap<(u32, u64), u64>) {
-        for ((generation, lba), number) in covers {
+        let offloaded = self.offloaded(nsid);
+        for ((generation, lba), number) in covers.iter().filter(|((g, _), _)| *g > offloaded) {
             // If the generation was deleted in the meantime, its blocks belong to the next one, for which nothing is
             // assumed.
             if let Some(generated) = self.layers.get_mut(&(nsid, *generation)) {
@@ -291,6 +325,7 @@ impl Model {
         match version.what {
             What::Data => data(nsid, lba, version.number),
             What::Zero => Vec::new(),
+            What::Absent if generation <= self.offloaded(nsid) => backup(nsid, generation, lba),
             What::Absent => {
                 let before = self.layers.range((nsid, 0)..(nsid, generation)).next_back();
                 let before = before.map(|(key, _)| *key);

@@ -11,14 +11,14 @@ pub(super) use super::commands::{
     clear_marks, clone_of, create, read, read_of, write, write_to, zero,
 };
 use super::device::{BLOCK, Content, Device};
-use super::model::Model;
+use super::model::{Model, backup};
 use super::tla_trace::Recorder;
 use super::torn::Torn;
 use crate::core::errors::StoreFault;
 use crate::core::format::geometry::{Geometry, SUPERBLOCK_OFFSETS};
 use crate::core::format::superblock::Superblock;
 use crate::core::format::{directory, directory::PageCopy};
-use crate::core::io::{Command, CommandId, Event, Local, Response};
+use crate::core::io::{Command, CommandId, Event, Local, LocalResponse, Response};
 use crate::core::revert_detection::RevertCheck;
 use crate::core::status::{OpenStatus, SliceSpec};
 use crate::core::{Core, CoreConfig};
@@ -77,6 +77,22 @@ pub(super) struct Outstanding {
     pub(super) wanted: Vec<Content>,
     /// For a flush, the version that had completed when it was submitted, per generation and block of its slice.
     pub(super) covers: BTreeMap<(u32, u64), u64>,
+}
+
+impl Outstanding {
+    /// Completes a partial read from the backup, as a server does.
+    fn fetch_missing(&mut self, result: &CommandResult) {
+        if let Ok(Response::Local(LocalResponse::PartialRead { missing, snapshot })) = result
+            && let Command::Read { range, .. } = self.command
+        {
+            for (nth, content) in (0..).zip(&mut self.buffer) {
+                if missing >> nth & 1 == 1 {
+                    assert!(content.is_empty(), "a missing block is filled with zeroes");
+                    *content = backup(self.nsid, snapshot.0, range.start().0 + nth);
+                }
+            }
+        }
+    }
 }
 
 pub(super) struct World {
@@ -339,7 +355,8 @@ impl World {
     }
 
     fn on_response(&mut self, id: u32, result: CommandResult) {
-        let out = self.outstanding.remove(&id).expect("answered once");
+        let mut out = self.outstanding.remove(&id).expect("answered once");
+        out.fetch_missing(&result);
         if let (
             Err(fault),
             false,
@@ -403,6 +420,9 @@ impl World {
             Command::CompleteGeneration(g) => self.model.complete(out.nsid, g.0),
             Command::Local(Local::DropGeneration(g)) => self.model.drop(out.nsid, g.0),
             Command::Local(Local::Create { spec, .. }) => self.model.create(spec),
+            Command::Local(Local::Offload { snapshots, .. }) => {
+                self.model.offload(out.nsid, snapshots)
+            }
             Command::Local(Local::Remove) => self.model.remove(out.nsid),
             _ => {}
         }
@@ -441,7 +461,7 @@ impl World {
         self.outstanding.values().any(|o| match &o.command {
             Command::BeginGeneration(_)
             | Command::CompleteGeneration(_)
-            | Command::Local(Local::DropGeneration(_)) => o.nsid == nsid,
+            | Command::Local(Local::DropGeneration(_) | Local::Offload { .. }) => o.nsid == nsid,
             _ => false,
         })
     }

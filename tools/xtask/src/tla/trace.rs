@@ -98,6 +98,13 @@ const SOURCES: &[Source] = &[
         tampers: &[SHARD_TAMPERS, PAIR_TAMPERS, SHARD_CLUSTER_TAMPERS],
     },
     Source {
+        module: "TraceOffload",
+        runs: "s3-slice",
+        generator: TraceGenerator::test("store", "runs_of_an_s3_slice_are_recorded"),
+        writes_other_blocks: false,
+        tampers: &[OFFLOAD_TAMPERS],
+    },
+    Source {
         module: "TraceMembers",
         runs: "members",
         generator: TraceGenerator::test("control_leader", "runs_of_members_are_recorded"),
@@ -329,6 +336,26 @@ const MERGE_TAMPERS: &[Tamper] = &[
     Tamper::Alter("read", "v |-> ", "v |-> 9"),
     Tamper::Alter("crash", "<<1, 1, ", "<<1, 1, 9"),
     Tamper::Alter("write", "x |-> ", "x |-> 9"),
+];
+
+const OFFLOAD_TAMPERS: &[Tamper] = &[
+    Tamper::Drop("write"),
+    Tamper::Drop("snapshot"),
+    Tamper::Drop("offload"),
+    Tamper::Drop("drop"),
+    Tamper::Drop("resilver"),
+    // The store deletes its offloaded snapshot.
+    Tamper::Alter("kept", "\"kept\"", "\"drop\""),
+    // The store offloads a snapshot that is deleted or older than its offloaded one.
+    Tamper::Alter("refused", "\"refused\"", "\"offload\""),
+    Tamper::Alter("offload", "\"offload\"", "\"refused\""),
+    // An offloaded block reads as zeroes, or comes from the wrong backup.
+    Tamper::Alter("seen", ", -1, 1>>", ", 0, 0>>"),
+    Tamper::Alter("seen", ", -1, 2>>", ", -1, 1>>"),
+    // A discarded block shows the backup's data.
+    Tamper::Alter("seen", ", 0, 0>>", ", -1, 1>>"),
+    // An extent is never freed.
+    Tamper::Alter("seen", "x |-> 0", "x |-> 1"),
 ];
 
 /// Validates all traces. Returns true if every real trace was accepted and every kind of tampering was rejected.

@@ -5,10 +5,11 @@ use crate::core::Core;
 use crate::core::format::geometry::SUPERBLOCK_OFFSETS;
 use crate::core::io::{Command, CommandId, Effect, Event, Local, Response};
 use crate::core::test::device::{BLOCK, Content, coin_of};
+use crate::core::test::model::backup;
 use crate::core::test::torn::Torn;
 use crate::core::test::{instant_restore, space_accounting};
 use crate::hash::block_checksum;
-use shardmap::units::{Generation, Nsid};
+use shardmap::units::{Generation, Lba, Nsid};
 use std::collections::{BTreeMap, BTreeSet};
 
 impl World {
@@ -118,6 +119,12 @@ impl World {
                 Command::Local(Local::DropGeneration(g)) if !found.contains_key(&g.0) => {
                     self.model.drop(out.nsid, g.0);
                 }
+                Command::Local(Local::Offload {
+                    offloaded,
+                    snapshots,
+                }) if self.core.slice(Nsid(out.nsid)).unwrap().offloaded == Some(offloaded) => {
+                    self.model.offload(out.nsid, &snapshots);
+                }
                 Command::Local(Local::Create { spec, .. }) => self.model.create(&spec),
                 _ => {}
             }
@@ -137,7 +144,11 @@ impl World {
         let nsids: BTreeSet<u32> = self.core.slices().map(|s| s.spec.nsid.0).collect();
         for nsid in &nsids {
             self.check_marks(*nsid);
-            self.open_session(*nsid);
+            let state = self.core.slice(Nsid(*nsid)).unwrap();
+            assert_eq!(state.status().offloaded.0, self.model.offloaded(*nsid));
+            if !state.spec.s3 || state.offloaded.is_some() {
+                self.open_session(*nsid);
+            }
         }
         self.model.keep_slices(&nsids);
         for nsid in nsids {
@@ -195,6 +206,12 @@ impl World {
     fn peek(&mut self, nsid: u32, lba: u64, generation: u32) -> Option<Content> {
         if instant_restore::is_missing(self, nsid, lba, generation) {
             return Some(self.model.content(nsid, 1, lba));
+        }
+        if let Some(snapshot) = self
+            .core
+            .offloaded_to(Nsid(nsid), Lba(lba), Generation(generation))
+        {
+            return Some(backup(nsid, snapshot.0, lba));
         }
         let mut whole = true;
         let key = (nsid, generation);
