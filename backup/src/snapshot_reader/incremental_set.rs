@@ -29,7 +29,7 @@ pub struct ChangedBlocks {
 
 /// Lists the changes from the window that contains `from` up to `size`. `request_window` returns the changes of the
 /// window that starts at a region.
-pub(super) fn list_changed_blocks<E, F>(
+pub fn list_changed_blocks<E, F>(
     from: Lba,
     size: Lba,
     request_window: impl Fn(RegionIndex) -> F + Copy,

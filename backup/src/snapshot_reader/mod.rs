@@ -10,7 +10,7 @@ pub mod ring;
 mod session;
 pub mod volume_thread;
 
-pub use incremental_set::{ChangedBlocks, runs};
+pub use incremental_set::{ChangedBlocks, list_changed_blocks, runs};
 
 use control_api::client::{MetadClient, MetadError};
 use control_api::{SnapshotView, VolumeView};

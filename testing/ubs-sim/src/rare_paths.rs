@@ -294,6 +294,32 @@ rare! {
     /// A replica was missing when the reported health was checked.
     ReportedDegraded = "volume correctly reported as degraded", true;
     ReportedUnavailable = "volume without a replica reported as unavailable", true;
+    /// A gateway's store was far smaller than the volume.
+    SmallGateway = "S3 replica on a small store", true;
+    S3ReplicaAdded = "S3 replica added to a volume in use", true;
+    S3ReplicaRemoved = "S3 replica removed", true;
+    Offloaded = "S3 slice offloaded", true;
+    OffloadRefused = "offload refused by the store", true;
+    /// The user deleted the snapshot of the newest backup before a gateway had offloaded to it.
+    DeletedBeforeOffload = "snapshot deleted before its offload", true;
+    CloneBackedUp = "backup for the S3 replica of a clone", true;
+    ReadFromBucket = "blocks read from the bucket", true;
+    /// A gateway compared two backups for a resilver or a backup.
+    ChangesFromBucket = "changed blocks listed from the bucket", true;
+    BucketReadRepeated = "read repeated because the bucket was offline", true;
+    BucketReadDamaged = "read failed because a backup was damaged", false;
+    BucketOffline = "bucket offline", true;
+    BucketErased = "bucket lost permanently", true;
+    GatewayLost = "disk of a gateway lost", true;
+    FullReplicaLost = "full replica lost beside an S3 replica", true;
+    /// The backup machine read a whole snapshot for the user.
+    SnapshotRead = "snapshot read through a view", true;
+    BackupFailed = "backup job failed", true;
+    BackupKilled = "backup job killed", true;
+    BackupPruned = "backup deleted by retention", true;
+    PrunedWithoutGateway = "backups pruned while a gateway was offline", true;
+    ReadWithoutGet = "volume with an S3 replica read without a GET", true;
+    ReconciledWithoutBucket = "client killed while the bucket was offline", true;
     ReplyLost = "reply from metad lost", true;
     /// A command reached metad more than once.
     RequestRepeated = "request to metad repeated", true;

@@ -2,7 +2,7 @@
 
 use crate::args::{Many, Record};
 use crate::rare_paths::{Counts, Rare};
-use crate::sim::run::{Outcome, run};
+use crate::sim::run::{Outcome, has_s3_replicas, run};
 use anyhow::{Context, Result};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -89,7 +89,8 @@ pub(crate) fn run_many(many: &Many) -> Result<bool> {
         Some(path) => load_seeds(path)?,
         None => Vec::new(),
     };
-    seeds.extend(many.first..many.first + many.seeds);
+    let wanted = (many.first..).filter(|seed| !many.s3_replicas || has_s3_replicas(*seed));
+    seeds.extend(wanted.take(usize::try_from(many.seeds)?));
     let began = Instant::now();
     let next = AtomicUsize::new(0);
     let summary = Mutex::new(Summary::default());
@@ -123,7 +124,7 @@ pub(crate) fn run_many(many: &Many) -> Result<bool> {
         .expect("no thread panics while it holds the lock");
     summary.failed.sort();
     let elapsed_s = began.elapsed().as_secs_f64();
-    let missing = if summary.seeds >= SEEDS_FOR_COVERAGE {
+    let missing = if summary.seeds >= SEEDS_FOR_COVERAGE && !many.s3_replicas {
         summary.rare.missing()
     } else {
         Vec::new()

@@ -31,6 +31,7 @@ mod reports;
 mod reverted_disks;
 mod rollbacks;
 pub(crate) mod run;
+mod s3;
 mod scripts;
 mod server;
 mod server_control;
@@ -59,6 +60,7 @@ use self::recorder::Recorder;
 use self::reverted_disks::Reverts;
 use self::rollbacks::Rollbacks;
 use self::run::FindingKind;
+use self::s3::{S3Plan, S3Replicas};
 use self::scripts::Scripts;
 use self::server::Server;
 use self::snapshots::Snapshots;
@@ -127,6 +129,9 @@ fn hosts_of(world: &mut SimWorld, plan: &Plan, seed: u64) -> Vec<Host> {
     hosts
 }
 
+/// Decides whether a seed has a scenario, and adapts the plan to it.
+type Draw<T> = fn(u64, &mut Plan) -> Option<T>;
+
 #[derive(Default)]
 pub(crate) struct Operator {
     /// The pending commands, in order. The first may be in flight.
@@ -184,6 +189,8 @@ pub(crate) struct Sim {
     pub(crate) reverts: Option<Reverts>,
     /// Present in runs that lose servers and hosts permanently.
     pub(crate) losses: Option<Losses>,
+    /// Present in runs with S3 replicas.
+    pub(crate) s3: Option<S3Replicas>,
     /// The start of each era (attachment), on the oracle's clock.
     pub(crate) eras: BTreeMap<u32, u64>,
     pub(crate) next_op: u64,
@@ -194,6 +201,8 @@ pub(crate) struct Sim {
     pub(crate) wrote_at_ns: u64,
     pub(crate) faults_count: u64,
     pub(crate) ops_count: u64,
+    /// The number of requests to the main volume that have returned an error.
+    pub(crate) failed_requests: u64,
     /// The membership version when a store last lost its data.
     pub(crate) wiped_at_seq: Option<MembershipSeq>,
     pub(crate) volume: shardmap::units::VolumeId,
@@ -209,28 +218,35 @@ pub(crate) struct Sim {
 
 impl Sim {
     pub(crate) fn new(seed: u64, show: bool) -> Self {
-        let mut sim = Self::draw(seed, Losses::draw, show);
+        let mut sim = Self::draw(seed, Losses::draw, S3Plan::draw, show);
         if sim.losses.is_some() {
             sim.neighbours = Neighbours::mixed(seed);
             // Each of these could destroy the last copy, or assumes that every store returns.
             (sim.backups, sim.reverts, sim.moves) = (None, None, None);
         }
+        if sim.has_small_gateway() {
+            // The small store cannot take a full replica.
+            (sim.neighbours, sim.moves) = (Neighbours::none(), None);
+        }
         sim
     }
 
-    /// Creates a simulation for recording. It has no permanent losses, because the models have none, and no
-    /// write-through disks, because the recorders do not see which writes a store reports as durable.
+    /// Creates a simulation for recording. It has no permanent losses and no S3 replicas, because the models have none,
+    /// and no write-through disks, because the recorders do not see which writes a store reports as durable.
     pub(crate) fn for_models(seed: u64) -> Self {
-        let mut sim = Self::draw(seed, |_, _| None, false);
+        let mut sim = Self::draw(seed, |_, _| None, |_, _| None, false);
         sim.plan.write_through = WriteThrough::None;
         sim
     }
 
-    fn draw(seed: u64, draw_losses: fn(u64, &mut Plan) -> Option<Losses>, show: bool) -> Self {
+    fn draw(seed: u64, draw_losses: Draw<Losses>, draw_s3: Draw<S3Plan>, show: bool) -> Self {
         let mut world = world_of(seed);
         let mut plan = Plan::of(seed, &mut world.fork_prng());
         let mut losses = draw_losses(seed, &mut plan);
-        let disk_layout = DiskLayout::draw(seed, &mut plan, losses.as_mut());
+        let s3_plan = losses.is_none().then(|| draw_s3(seed, &mut plan)).flatten();
+        let disk_layout = s3_plan.as_ref().and_then(S3Plan::small_disk_layout);
+        let disk_layout =
+            disk_layout.unwrap_or_else(|| DiskLayout::draw(seed, &mut plan, losses.as_mut()));
         // The snapshot user has its own random stream, so that runs without snapshots are unaffected by it.
         let mut snapshots = Snapshots::new(Prng::new(seed ^ USER_SALT));
         plan.snapshot_every_ms = snapshots.draw_pause_ms();
@@ -246,6 +262,7 @@ impl Sim {
         let clones = Clones::draw(seed, &mut world);
         let scripts = Scripts::draw(Prng::new(seed ^ SCRIPT_SALT));
         let mut sim = Self {
+            s3: s3_plan.map(|plan| S3Replicas::new(plan, &mut world)),
             world,
             agenda: BTreeMap::new(),
             next_task: 0,
@@ -290,6 +307,7 @@ impl Sim {
             wrote_at_ns: 0,
             faults_count: 0,
             ops_count: 0,
+            failed_requests: 0,
             wiped_at_seq: None,
             volume: VOLUME,
             faults_ended: false,
@@ -336,8 +354,7 @@ impl Sim {
             return false;
         }
         self.allow_clones();
-        let new = self.new_volume();
-        let reply = self.metad.init(Command::CreateVolume(new));
+        let reply = self.create_main_volume();
         if reply != Reply::Volume(VOLUME) {
             self.fail(format!("cannot create the volume: {reply:?}"));
             return false;
@@ -440,6 +457,9 @@ impl Sim {
             while let Some(item) = self.inbox.take() {
                 self.on_inbox_event(item);
             }
+            if self.run_async_tasks() {
+                continue;
+            }
             self.reap_servers();
             self.reap_growth();
             if done(self) {
@@ -476,6 +496,7 @@ impl Sim {
             }
             InboxEvent::Server(..) | InboxEvent::Host(..) => {}
             InboxEvent::Visitor(number, notice) => self.on_visitor_notice(number, notice),
+            InboxEvent::SnapshotView(event) => self.on_snapshot_view_event(event),
         }
     }
 
@@ -534,6 +555,7 @@ impl Sim {
             Task::Groups => self.on_groups_time(),
             Task::ReattachNeighbour(command) => self.reattach_neighbour(*command),
             Task::Loss(task) => self.on_loss_task(task),
+            Task::S3(task) => self.on_s3_task(task),
             Task::CheckHealth => self.check_health(),
             Task::Script(of) => self.on_script(of),
             Task::Boot(Party::Operator) => unreachable!("the operator is not a process"),
@@ -601,6 +623,7 @@ impl Sim {
             | Task::Groups
             | Task::ReattachNeighbour(_)
             | Task::Loss(_)
+            | Task::S3(_)
             | Task::CheckHealth
             | Task::Script(_) => {
                 return None;

@@ -199,6 +199,8 @@ const ALLOWED: &[(&str, &[&str])] = &[
     (
         "ubs-sim",
         &[
+            "backup",
+            "bucket",
             "shardmap",
             "slice",
             "reactor",

@@ -99,7 +99,7 @@ impl Sim {
             // back.
             self.clones.chains = None;
         }
-        if self.has_clones() || self.has_neighbours() {
+        if self.has_clones() || self.has_neighbours() || self.has_small_gateway() {
             let limits = Command::SetSpaceLimits(NewSpaceLimits {
                 overcommit_percent: Some(OVERCOMMIT_PERCENT),
                 high_water_percent: None,
@@ -195,7 +195,7 @@ impl Sim {
         }
         let reply = self.execute(Command::DeleteVolume {
             volume: id,
-            with_snapshots: self.clones.chains.is_some() || self.backups.is_some(),
+            with_snapshots: self.clones.chains.is_some() || self.backups.is_some() || self.s3.is_some(),
         });
         if reply != Reply::Done {
             return self.fail(format!("cannot delete a clone: {reply:?}"));
@@ -242,6 +242,9 @@ impl Sim {
         generation: Generation,
     ) -> Result<bool, String> {
         let mut failed = self.has_failed(store, nsid, block, generation);
+        if volume.map.is_s3_store(store) {
+            return Ok(failed); // an S3 slice has no parent
+        }
         let (mut above, mut ours) = (volume, store);
         while let Some(origin) = above.clone_of {
             let of = &self.metad.state.volumes[&origin.volume];
@@ -316,7 +319,9 @@ impl Sim {
             let mut clones = sim.clones.all.keys();
             clones.all(|id| {
                 let volume = &volumes[id];
-                sim.is_replicated_clone(volume) && sim.generations_are_equal(volume)
+                sim.is_replicated_clone(volume)
+                    && sim.generations_are_equal(volume)
+                    && sim.s3_replica_is_settled(*id)
             })
         });
         for id in self.clones.all.keys().copied().collect::<Vec<_>>() {

@@ -700,6 +700,7 @@ impl Sim {
         self.faults_ended = true;
         self.log(format_args!("all faults end"));
         self.end_script();
+        self.end_s3_faults();
         for end in [FaultEnd::Net, FaultEnd::Metad, FaultEnd::LostReplies] {
             self.end_fault(end);
         }

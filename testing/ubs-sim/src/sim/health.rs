@@ -3,6 +3,7 @@
 use crate::rare_paths::Rare;
 use crate::sim::Sim;
 use crate::sim::task::Task;
+use control_api::VolumeView;
 use control_api::health::{Health, assess};
 use control_leader::Page;
 use control_state::{Phase, Volume};
@@ -18,10 +19,15 @@ impl Sim {
     /// Returns the health that `ubsctl volume ls` would show, or `None` while metad is down or the volume is being
     /// deleted.
     pub(crate) fn reported_health(&self, id: VolumeId) -> Option<Health> {
+        let assessment = assess(&self.volume_view(id)?).filter(|_| self.metad.up)?;
+        Some(assessment.health())
+    }
+
+    /// Returns the leader's description of a volume.
+    pub(crate) fn volume_view(&self, id: VolumeId) -> Option<VolumeView> {
         let name = Uuid::from_bytes(id.0).to_string();
         let (views, _) = self.leader_view().volumes(&name, Page::ALL)?;
-        let assessment = assess(views.first()?).filter(|_| self.metad.up)?;
-        Some(assessment.health())
+        views.into_iter().next()
     }
 
     pub(crate) fn check_health_later(&mut self) {
@@ -58,11 +64,12 @@ impl Sim {
             let down_since_ns = self.servers[self.bay_of(store).server].down_since_ns;
             volume.isr.contains(&store) && down_since_ns.is_none_or(|at| now_ns < at + notice_ns)
         };
-        let map = &volume.map;
+        let (map, wants_s3) = (&volume.map, volume.s3_replica.is_some());
         let is_short = |shard| {
             let places = map.groups_of_shard(shard);
             let available = places.filter(|place| map.stores_of_group(*place).any(counts));
-            available.count() < usize::from(map.replicas())
+            let (s3, full): (Vec<_>, Vec<_>) = available.partition(|at| at.replica_set.is_s3());
+            full.len() < usize::from(map.replicas()) || wants_s3 && s3.is_empty()
         };
         volume.phase != Phase::Deleting && map.existing_period().any(is_short)
     }

@@ -11,6 +11,8 @@ pub(crate) enum InboxEvent {
     Server(usize, u32, (usize, ReactorEvent)),
     Host(usize, u32, Notice<VolumeEvent>),
     Visitor(u32, Notice<VolumeEvent>),
+    /// An event of a snapshot that the backup machine reads.
+    SnapshotView(VolumeEvent),
 }
 
 /// The events that applications have emitted and the simulation has not handled yet.

@@ -109,14 +109,17 @@ const REGISTER_RETRY_NS: u64 = 2_000_000_000;
 /// How long a party waits for a reply before it repeats the request.
 const REPLY_TIMEOUT_NS: (u64, u64) = (1_000_000_000, 2_000_000_000);
 
-/// Returns the generation for a snapshot's name, whether the user chose it or a restored metad did.
-pub(crate) fn generation_of(name: &str) -> Generation {
-    let number = name.strip_prefix("restored-").or(name.strip_prefix('s'));
-    let number = number.and_then(|n| n.parse().ok());
-    Generation(number.expect("a snapshot's name contains its generation"))
-}
-
 impl Sim {
+    /// Returns the generation of a snapshot that has just been completed. The names that the user and a restored metad
+    /// choose contain it, and those of backups do not.
+    pub(crate) fn generation_of(&self, volume: VolumeId, name: &str) -> Generation {
+        let number = name.strip_prefix("restored-").or(name.strip_prefix('s'));
+        let in_name = number.and_then(|n| n.parse().ok()).map(Generation);
+        let mut snapshots = self.metad.state.volumes[&volume].snapshots.iter();
+        let found = in_name.or_else(|| snapshots.find(|(_, it)| it.name == name).map(|(g, _)| *g));
+        found.expect("metad has the snapshot")
+    }
+
     /// Sends a command to metad, and repeats it until it is answered or the party's process ends.
     pub(crate) fn send_to_metad(&mut self, party: Party, purpose: Purpose, command: Command) {
         let id = self.next_request;
@@ -239,7 +242,7 @@ impl Sim {
 
     fn on_snapshot_change(&mut self, volume: VolumeId, name: &str, outcome: SnapshotEvent) {
         if volume == VOLUME && outcome == SnapshotEvent::Completed {
-            self.on_snapshot_complete(generation_of(name));
+            self.on_snapshot_complete(self.generation_of(volume, name));
         }
         if self.clones.has(volume) {
             self.on_clone_snapshot(volume, name, outcome);

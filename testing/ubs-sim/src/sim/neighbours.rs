@@ -107,6 +107,11 @@ impl Neighbours {
         }
     }
 
+    /// Returns the state of a run without neighbours.
+    pub(crate) fn none() -> Self {
+        Self::draw(0)
+    }
+
     /// Returns the minimum number of hosts. Group snapshots should span volumes on several hosts.
     pub(crate) fn hosts_needed(&self) -> usize {
         if self.groups.is_some() { 2 } else { 1 }

@@ -51,6 +51,10 @@ pub(crate) struct Outcome {
     pub(crate) tail: Vec<String>,
 }
 
+pub(crate) fn has_s3_replicas(seed: u64) -> bool {
+    Sim::new(seed, false).s3.is_some()
+}
+
 /// Runs a seed. A panic of the code under test is a finding.
 pub(crate) fn run(seed: u64, show: bool) -> Outcome {
     let mut sim = Sim::new(seed, show);
@@ -138,6 +142,7 @@ fn run_and_check(sim: &mut Sim) {
     sim.schedule_groups();
     sim.schedule_revert();
     sim.begin_losses();
+    sim.begin_s3_replicas();
     sim.check_health_later();
     sim.run_for(FAULTS_S);
     sim.end_faults_and_recover();
@@ -145,12 +150,14 @@ fn run_and_check(sim: &mut Sim) {
     sim.check_trash_expires();
     sim.check_neighbours();
     sim.check_corruption_is_healed();
+    sim.check_s3_guarantees();
     sim.check_replicas_equal();
     sim.check_generations_equal();
     sim.check_reported_capacities();
     sim.check_clean_detach();
     sim.check_power_cut_loses_nothing();
     sim.check_clones_at_end();
+    sim.check_s3_replica_is_removed();
     sim.check_space_is_reclaimed();
     sim.check_log_is_quiet();
     sim.bays().into_iter().for_each(|bay| sim.note_counts(bay));
@@ -172,6 +179,7 @@ impl Sim {
         if !succeeded && self.finding.is_none() {
             let recorded = format!("{:?}", self.main_volume());
             self.log(format_args!("metad has {recorded}"));
+            self.log_s3_replicas();
             for index in 0..self.hosts.len() {
                 let held = self.hosts[index].control.reports();
                 let ops = self.hosts[index].ops.clone();
@@ -226,8 +234,12 @@ impl Sim {
         self.hosts[host].status(VOLUME)
     }
 
-    /// Returns whether all stores are in sync, with no reconciliation, move, snapshot or request pending.
     fn is_healthy(&self) -> bool {
+        self.all_members_are_in_sync() && self.s3_replica_is_settled(VOLUME)
+    }
+
+    /// Returns whether all stores are in sync, with no reconciliation, move, snapshot or request pending.
+    pub(crate) fn all_members_are_in_sync(&self) -> bool {
         let Some(host) = self.holder() else {
             return false;
         };
@@ -263,6 +275,7 @@ impl Sim {
             2 * RECOVERY_S + self.plan.resilver_s() * (1 + self.snapshot_count()),
         );
         self.check_recovery_from_losses();
+        self.clear_unreadable_blocks();
         if self.plan.recovers_detached && self.main_volume().verified {
             self.check_recovery_while_detached();
         }
@@ -314,7 +327,7 @@ impl Sim {
 
     /// Checks that the volume becomes healthy, is fully readable, and is still healthy afterwards. The reads may reveal
     /// that a store has lost data, which then has to leave and rejoin.
-    fn check_becomes_healthy(&mut self, what: &str) {
+    pub(crate) fn check_becomes_healthy(&mut self, what: &str) {
         for _ in 0..ATTEMPTS {
             let seconds = RECOVERY_S + self.plan.resilver_s() * (1 + self.snapshot_count());
             self.wait_for(seconds, what, Self::is_healthy);
@@ -353,7 +366,7 @@ impl Sim {
         self.rare.add(Rare::ReadFailover, failovers);
     }
 
-    /// Returns whether a block is a failed block on a store, which refuses to read it.
+    /// Returns whether a store refuses to read a block, because its write has failed or its backup is lost.
     pub(crate) fn has_failed(
         &self,
         store: StoreId,
@@ -362,7 +375,7 @@ impl Sim {
         generation: Generation,
     ) -> bool {
         let failed = self.with_store(store, |it| it.has_failed(nsid, Lba(block), generation));
-        failed == Some(true)
+        failed == Some(true) || self.has_erased_backups(store, nsid)
     }
 
     /// Returns the blocks of a generation (zero for the head) whose write has failed on any of their stores.
@@ -387,7 +400,7 @@ impl Sim {
     }
 
     /// Rewrites the blocks whose writes failed, as an application would, because they may be unreadable until then.
-    fn rewrite_failed_blocks(&mut self) {
+    pub(crate) fn rewrite_failed_blocks(&mut self) {
         let failed = self.failed_blocks(Generation(0));
         if failed.is_empty() || self.finding.is_some() {
             return;
@@ -491,13 +504,16 @@ impl Sim {
             .map_err(|content| format!("block {block} on server {bay} is {content}"))
     }
 
-    /// Reads the bytes of a block directly from a store's disk.
+    /// Reads the bytes of a block directly from a store's disk, or from the bucket if the block is offloaded.
     pub(crate) fn peek_bytes(
         &self,
         (store, nsid): (StoreId, Nsid),
         block: u64,
         generation: Generation,
     ) -> Result<[u8; 4096], String> {
+        if let Some(offloaded) = self.peek_offloaded((store, nsid), block, generation) {
+            return offloaded;
+        }
         let bay = self.bay_of(store);
         let location = self.with_store(store, |it| it.device_offset(nsid, Lba(block), generation));
         let location = location.ok_or_else(|| format!("server {bay} has no store open"))?;
@@ -593,6 +609,21 @@ mod test {
         assert!(ops > 50, "{ops} requests in a minute");
         assert_eq!(first_minute(1), (digest, ops));
         assert_ne!(first_minute(3).0, digest);
+    }
+
+    #[test]
+    fn the_same_seed_gives_the_same_run_with_s3_replicas() {
+        let two_minutes = || {
+            let mut sim = Sim::new(12, false);
+            assert!(sim.set_up());
+            sim.schedule(0, Task::Fault);
+            sim.begin_s3_replicas();
+            sim.run_for(120);
+            assert_eq!(sim.finding, None);
+            assert!(sim.rare.of(Rare::Offloaded) > 0);
+            sim.timeline.digest()
+        };
+        assert_eq!(two_minutes(), two_minutes());
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! A simulated storage server: the real storaged on a simulated machine. `server_control.rs` simulates its control
 //! thread.
 
-use crate::plan::{CLUSTER, JOURNAL_BYTES, WriteThrough};
+use crate::plan::{CLUSTER, WriteThrough};
 use crate::rare_paths::Rare;
 use crate::sim::Sim;
 use crate::sim::bay::Bay;
@@ -104,6 +104,11 @@ impl Server {
         &self.reactors[reactor_of(disk, self.reactors.len())]
     }
 
+    /// Returns the application that serves a disk, while the process runs.
+    pub(crate) fn app_of(&self, disk: usize) -> Option<&Rc<RefCell<Storaged>>> {
+        self.reactor_of(disk).app.as_ref()
+    }
+
     /// Returns whether the current process is registered with metad.
     pub(crate) fn is_registered(&self) -> bool {
         let control = self.control.as_ref();
@@ -139,7 +144,7 @@ impl Sim {
         };
         let size_bytes = self.disk(bay).size_bytes;
         let options = PrepareOptions {
-            journal_bytes: Some(JOURNAL_BYTES),
+            journal_bytes: Some(self.journal_bytes_for(size_bytes)),
             ..PrepareOptions::new(CLUSTER, self.disk(bay).uuid)
         };
         let image = Store::blank(size_bytes, &options).expect("a size that fits");
@@ -250,7 +255,7 @@ impl Sim {
         let bay = self.find_bay(store)?;
         let server = &self.servers[bay.server];
         server.control.as_ref()?.open_status(bay.disk)?;
-        let app = server.reactor_of(bay.disk).app.as_ref()?.borrow();
+        let app = server.app_of(bay.disk)?.borrow();
         let (_, store) = app.slices().stores().find(|(at, _)| *at == bay.disk)?;
         Some(inspect(store))
     }
@@ -279,6 +284,7 @@ impl Sim {
         let bays = self.bays_of(index);
         bays.iter().for_each(|bay| self.note_counts(*bay));
         self.note_healing(index);
+        self.stop_gateway(index);
         let server = &mut self.servers[index];
         for reactor in &mut server.reactors {
             (reactor.app, reactor.requests) = (None, None);

@@ -40,7 +40,7 @@ impl Sim {
     }
 
     /// Passes an event to a server's state machine.
-    fn step_server(&mut self, index: usize, event: Event) {
+    pub(crate) fn step_server(&mut self, index: usize, event: Event) {
         let now = Moment(self.world.now_ns());
         let mut effects = Vec::new();
         if let Some(control) = &mut self.servers[index].control {

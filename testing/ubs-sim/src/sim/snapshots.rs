@@ -9,12 +9,12 @@ use crate::sim::Sim;
 use crate::sim::metad::{Purpose, VOLUME, replicas_of};
 use crate::sim::task::{CriticalMoment, Party, Task};
 use crate::sim::workload::Kind;
-use crate::stamp::HEAD;
+use crate::stamp::{HEAD, write_id_of};
 use crate::write_log::WriteLog;
 use control_state::{Command, Reply, Volume};
 use reactor::sim::Prng;
 use shardmap::generations::{SnapshotReport, SnapshotStep, VolumeGenerations};
-use shardmap::units::{EXTENT_BYTES, Generation, Nsid, StoreId};
+use shardmap::units::{BLOCK_BYTES, EXTENT_BYTES, Generation, Lba, Nsid, StoreId, VolumeId};
 use std::collections::BTreeMap;
 use ubs_verify::SnapshotCandidates;
 
@@ -228,7 +228,7 @@ impl Sim {
         }
     }
 
-    fn note_snapshot_as(&mut self, generation: Generation) {
+    pub(crate) fn note_snapshot_as(&mut self, generation: Generation) {
         let candidates = self.oracle.snapshot_candidates();
         let snapshot = Snapshot::new(0, candidates, self.oracle.tick(), self.oracle.era());
         self.snapshots.all.insert(generation, snapshot);
@@ -250,12 +250,19 @@ impl Sim {
     }
 
     pub(crate) fn delete_snapshot(&mut self, generation: Generation) {
-        self.check_snapshot(generation, "when it is deleted");
-        let (snapshot, volume) = (generation, VOLUME);
-        let command = Command::DeleteSnapshot { volume, generation };
-        let reply = self.execute(command);
+        let reply = self.try_to_delete_snapshot(generation);
         if reply != Reply::Done {
-            return self.fail(format!("cannot delete {snapshot}: {reply:?}"));
+            self.fail(format!("cannot delete {generation}: {reply:?}"));
+        }
+    }
+
+    /// Checks a snapshot and asks metad to delete it.
+    pub(crate) fn try_to_delete_snapshot(&mut self, generation: Generation) -> Reply {
+        self.check_snapshot(generation, "when it is deleted");
+        let volume = VOLUME;
+        let reply = self.execute(Command::DeleteSnapshot { volume, generation });
+        if reply != Reply::Done {
+            return reply;
         }
         let deleted = self.snapshots.all.remove(&generation);
         self.snapshots
@@ -271,6 +278,7 @@ impl Sim {
                 deleted.completed = None;
             }
         }
+        reply
     }
 
     /// Deletes again a snapshot that a restored metad found on some stores, but that another store has dropped.
@@ -393,19 +401,30 @@ impl Sim {
                 // A clone also shows blocks of its parent, whose generations are unrelated to its own.
                 let stamped = volume.clone_of.map_or(generation, |_| HEAD);
                 let value = self.peek_as(stamped, (store, nsid), block, generation)?;
-                let seen = snapshot.image.get(&address).copied();
-                if seen.is_some_and(|seen| seen != value) {
-                    return Err(format!(
-                        "block {block} is {value} on {store}, and was {seen:?}"
-                    ));
-                }
-                if seen.is_none() {
-                    snapshot.check_value(address, value, log)?;
-                    snapshot.image.insert(address, value);
-                }
+                let observed = snapshot.observe(address, value, log);
+                observed.map_err(|reason| format!("on {store}, {reason}"))?;
             }
         }
         Ok(())
+    }
+
+    /// Checks blocks that a client has read from a snapshot, unless the snapshot was deleted meanwhile.
+    pub(crate) fn check_snapshot_read(
+        &mut self,
+        volume: VolumeId,
+        generation: Generation,
+        start: Lba,
+        bytes: &[u8],
+    ) {
+        let checked = if volume == VOLUME {
+            let snapshot = self.snapshots.all.get_mut(&generation);
+            snapshot.map_or(Ok(()), |it| it.verify_read(generation, start, bytes, &self.write_log))
+        } else {
+            self.verify_clone_read(volume, generation, start, bytes)
+        };
+        if let Err(reason) = checked {
+            self.fail(format!("a read of {generation} of {volume}: {reason}"));
+        }
     }
 
     /// Checks that every store of the volume eventually has exactly the snapshots that metad has.
@@ -422,9 +441,16 @@ impl Sim {
     /// Returns whether every store of a volume has exactly the generations that metad has.
     pub(crate) fn generations_are_equal(&self, volume: &Volume) -> bool {
         let wanted = volume.generations();
-        let parts = volume.slices_by_slot();
-        let mut found = parts.map(|(_, store, nsid)| self.generations_of(store, nsid));
-        found.all(|found| found.as_ref() == Some(&wanted))
+        volume.slices_by_slot().all(|(_, store, nsid)| {
+            let mut found = self.generations_of(store, nsid);
+            // An S3 slice keeps its offloaded snapshot until the next offload, even if the snapshot is deleted.
+            if let (Some(found), Some(offloaded)) = (&mut found, self.offloaded_of(store, nsid))
+                && !wanted.snapshots.contains_key(&offloaded.generation)
+            {
+                found.snapshots.remove(&offloaded.generation);
+            }
+            found.as_ref() == Some(&wanted)
+        })
     }
 
     /// Writes the generations and the usage of the volume's stores to the timeline.
@@ -513,6 +539,40 @@ impl Snapshot {
             completed: None,
             image: BTreeMap::new(),
         }
+    }
+
+    /// Checks that a block has a permitted value, and the same one as whenever it was seen before.
+    fn observe(&mut self, block: u64, value: u64, log: &WriteLog) -> Result<(), String> {
+        match self.image.get(&block) {
+            Some(seen) if *seen == value => {}
+            Some(seen) => return Err(format!("block {block} is {value}, and was {seen}")),
+            None => {
+                self.check_value(block, value, log)?;
+                self.image.insert(block, value);
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks blocks that were read from the snapshot. Their stamps must not be newer than `stamped`.
+    pub(crate) fn verify_read(
+        &mut self,
+        stamped: Generation,
+        start: Lba,
+        bytes: &[u8],
+        log: &WriteLog,
+    ) -> Result<(), String> {
+        if self.completed.is_none() {
+            return Ok(());
+        }
+        for (block, bytes) in (start.0..).zip(bytes.chunks_exact(BLOCK_BYTES as usize)) {
+            let value = write_id_of(bytes, block, stamped);
+            let value = value.map_err(|content| format!("block {block} is {content}"))?;
+            if value != 0 || log.was_written(block) {
+                self.observe(block, value, log)?;
+            }
+        }
+        Ok(())
     }
 
     /// Checks that a block's value was present when the snapshot was begun, or was written before it was complete.

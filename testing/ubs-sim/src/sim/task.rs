@@ -80,6 +80,7 @@ pub(crate) enum Task {
     /// A script continues, unless the step that scheduled this task has ended.
     Script(u64),
     Loss(LossTask),
+    S3(S3Task),
     /// The health that the leader reports is compared with the truth.
     CheckHealth,
 }
@@ -134,4 +135,28 @@ pub(crate) enum LossTask {
     ChangeLeader,
     /// Start this lost server for a moment.
     Flap(usize),
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum S3Task {
+    /// A timer of an asynchronous task expires.
+    Timer,
+    Fault,
+    /// One machine, or every machine, can reach the bucket again.
+    EndOutage(Option<BucketUser>),
+    EndBucketErrors,
+    /// The process that runs the backups is killed, or is started again.
+    KillRunner,
+    StartRunner,
+    /// The user reads a snapshot.
+    ReadSnapshot,
+}
+
+/// A client of the bucket.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum BucketUser {
+    Server(usize),
+    BackupMachine,
+    /// The oracle's requests have no delays and no faults.
+    Oracle,
 }

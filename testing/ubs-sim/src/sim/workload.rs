@@ -328,7 +328,7 @@ impl Sim {
         for block in self.blocks_to_track(start..end) {
             self.oracle.write_issued(block, value, issued);
         }
-        if !self.faults_ended {
+        if !self.faults_ended || self.backups_are_running() {
             let data = (value != 0).then_some(value);
             self.write_log.issued(id, data, (start, end), issued);
         }
@@ -355,6 +355,7 @@ impl Sim {
             Ok(()) => self.log(format_args!("host {host}: #{id} done")),
             Err(fault) => self.log(format_args!("host {host}: #{id} {fault}")),
         }
+        self.failed_requests += u64::from(result.is_err());
         if result == Err(HostFault::Medium) {
             self.rare.note(Rare::MediumFault);
         }

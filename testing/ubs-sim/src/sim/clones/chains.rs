@@ -5,11 +5,12 @@ use super::{Clones, OVERCOMMIT_PERCENT};
 use crate::plan::index;
 use crate::rare_paths::Rare;
 use crate::sim::Sim;
-use crate::sim::metad::{Refused, generation_of};
+use crate::sim::metad::Refused;
 use crate::sim::snapshots::{Snapshot, name_of};
+use crate::stamp::HEAD;
 use control_state::{Command, Origin, RefusalCode, Reply, SnapshotEvent};
 use reactor::sim::Prng;
-use shardmap::units::{Generation, VolumeId};
+use shardmap::units::{Generation, Lba, VolumeId};
 use std::collections::BTreeMap;
 
 /// A salt that gives clone chains a random stream of their own.
@@ -143,23 +144,51 @@ impl Sim {
 
     fn snapshot_clone(&mut self, id: VolumeId) {
         let generation = self.metad.state.volumes[&id].head;
-        let clone = self.clones.all.get_mut(&id).expect("the clone exists");
-        if clone.snapshots.len() >= SNAPSHOTS_MAX {
+        if self.clones.all[&id].snapshots.len() >= SNAPSHOTS_MAX {
             return;
         }
-        let may = clone.oracle.snapshot_candidates();
-        let snapshot = Snapshot::new(0, may, clone.oracle.tick(), clone.oracle.era());
         let reply = self.execute(Command::CreateSnapshot {
             volumes: [id].into(),
             name: name_of(generation),
         });
         if reply == Reply::Done {
-            let clone = self.clones.all.get_mut(&id).expect("the clone exists");
-            clone.snapshots.insert(generation, snapshot);
+            self.note_clone_snapshot(id, generation);
         } else if !reply.is_refused(&[RefusalCode::NotReady]) {
             // `NotReady` is expected while the clone waits for its slices or has a pending snapshot.
             self.fail(format!("cannot take a snapshot of a clone: {reply:?}"));
         }
+    }
+
+    /// Notes the permitted contents of a clone's snapshot that metad has just begun.
+    pub(crate) fn note_clone_snapshot(&mut self, id: VolumeId, generation: Generation) {
+        if let Some(clone) = self.clones.all.get_mut(&id) {
+            let may = clone.oracle.snapshot_candidates();
+            let snapshot = Snapshot::new(0, may, clone.oracle.tick(), clone.oracle.era());
+            clone.snapshots.insert(generation, snapshot);
+        }
+    }
+
+    /// Removes the model of a clone's snapshot that was deleted.
+    pub(crate) fn forget_clone_snapshot(&mut self, id: VolumeId, generation: Generation) {
+        if let Some(clone) = self.clones.all.get_mut(&id) {
+            clone.snapshots.remove(&generation);
+        }
+    }
+
+    /// Checks blocks that were read from a snapshot of a clone.
+    pub(crate) fn verify_clone_read(
+        &mut self,
+        id: VolumeId,
+        generation: Generation,
+        start: Lba,
+        bytes: &[u8],
+    ) -> Result<(), String> {
+        let Some(clone) = self.clones.all.get_mut(&id) else {
+            return Ok(());
+        };
+        let snapshot = clone.snapshots.get_mut(&generation);
+        // A clone also shows blocks of its parent, whose generations are unrelated to its own.
+        snapshot.map_or(Ok(()), |it| it.verify_read(HEAD, start, bytes, &clone.log))
     }
 
     /// Notifies the clone's holder of a snapshot event, and checks the snapshot once it is complete.
@@ -167,14 +196,14 @@ impl Sim {
         if self.clones.attached() == Some(id) {
             self.send_visitor_generations();
         }
+        // The oracle does not follow the snapshots of clones through a restore of metad.
+        if outcome != SnapshotEvent::Completed || self.backups.is_some() {
+            return;
+        }
+        let generation = self.generation_of(id, name);
         let Some(clone) = self.clones.all.get_mut(&id) else {
             return;
         };
-        let generation = generation_of(name);
-        // The verification of a restored clone may begin a snapshot of its own.
-        if outcome != SnapshotEvent::Completed || name.starts_with("restored-") {
-            return;
-        }
         let now = clone.oracle.tick();
         let Some(snapshot) = clone.snapshots.get_mut(&generation) else {
             return self.fail(format!(
@@ -233,8 +262,7 @@ impl Sim {
         if reply != Reply::Done {
             self.fail(format!("cannot delete {generation} of a clone: {reply:?}"));
         }
-        let clone = self.clones.all.get_mut(&volume).expect("checked above");
-        clone.snapshots.remove(&generation);
+        self.forget_clone_snapshot(volume, generation);
     }
 
     /// Counts the rare events for a new clone's depth.

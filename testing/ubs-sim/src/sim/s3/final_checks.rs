@@ -1,0 +1,226 @@
+//! Checks the guarantees of an S3 replica after the faults have ended: it recovers, it causes no GET while the full
+//! replica is in sync, and the volume survives the loss of the bucket, of the gateway and of the full replica.
+
+use super::s3_slices_of;
+use crate::rare_paths::Rare;
+use crate::sim::Sim;
+use crate::sim::metad::VOLUME;
+use crate::sim::task::{Party, S3Task, Task};
+use crate::sim::workload::{Kind, runs_of};
+use control_api::S3ReplicaState;
+use control_state::Reply;
+use shardmap::units::{Generation, Nsid, VolumeId};
+
+const SECOND_NS: u64 = 1_000_000_000;
+/// The virtual seconds within which a snapshot must be read, or a job must end.
+const STEP_S: u64 = 300;
+/// The number of writes that are in flight when the client is killed.
+const WRITES: usize = 8;
+
+impl Sim {
+    /// Returns whether a volume's S3 replica is in sync, has no problem, and has offloaded all its data. This is also
+    /// true for a volume that has none.
+    pub(crate) fn s3_replica_is_settled(&self, volume: VolumeId) -> bool {
+        let Some(s3) = &self.s3 else { return true };
+        let Some(view) = self.volume_view(volume).and_then(|view| view.s3_replica) else {
+            return s3.runner.is_idle();
+        };
+        // The operator may have drained or cordoned all other stores.
+        if view.state == S3ReplicaState::Unplaced && self.has_moves() {
+            return self.leaves_too_few_stores();
+        }
+        let is_offloaded = !view.changed && s3.runner.is_idle();
+        view.state == S3ReplicaState::InSync && view.problem.is_empty() && is_offloaded
+    }
+
+    fn leaves_too_few_stores(&self) -> bool {
+        let state = &self.metad.state;
+        let mut stores = state.stores.values();
+        stores.any(|store| state.admin_state_of(store) != control_state::AdminState::Active)
+    }
+
+    /// Has the operator remove what makes backups fail: blocks whose writes have failed, and snapshots and clones
+    /// that have such blocks.
+    pub(crate) fn clear_unreadable_blocks(&mut self) {
+        if self.s3.is_none() || self.finding.is_some() {
+            return;
+        }
+        self.rewrite_failed_blocks();
+        let retained = self.main_volume().retained.keys().copied();
+        for generation in retained.chain(self.deletable_snapshots()).collect::<Vec<_>>() {
+            if self.is_unreadable(generation) && self.all_are_verified() {
+                self.delete_clones_of(generation);
+            }
+        }
+        self.delete_unreadable_snapshots();
+    }
+
+    /// Runs the final scenarios, each on a healthy volume.
+    pub(crate) fn check_s3_guarantees(&mut self) {
+        if self.s3.is_none() || self.finding.is_some() {
+            return;
+        }
+        if !self.wants_s3_replica()
+            && !self.has_moves()
+            && let Reply::Refused(refusal) = self.set_s3_replica(true)
+        {
+            return self.fail(format!("cannot add the S3 replica: {refusal}"));
+        }
+        self.check_becomes_healthy("the S3 replica has offloaded all its data");
+        if !self.gateway_bays().is_empty() {
+            self.check_reads_cause_no_get();
+            self.check_bucket_may_be_lost();
+            self.check_disk_may_be_lost(true);
+            self.check_disk_may_be_lost(false);
+        }
+    }
+
+    /// Stops the backups and removes the S3 replica. Its slices and their pins must disappear.
+    pub(crate) fn check_s3_replica_is_removed(&mut self) {
+        if self.s3.is_none() || self.finding.is_some() {
+            return;
+        }
+        self.pause_backups();
+        self.check_needed_backups_exist();
+        let slices: Vec<Nsid> = s3_slices_of(self.main_volume()).map(|(_, nsid)| nsid).collect();
+        if let Reply::Refused(refusal) = self.set_s3_replica(false) {
+            return self.fail(format!("cannot remove the S3 replica: {refusal}"));
+        }
+        self.wait_for(STEP_S, "the S3 replica is removed", |sim| {
+            sim.main_volume().s3_replica.is_none() && sim.all_members_are_in_sync()
+        });
+        self.wait_for(STEP_S, "the gateways remove their pins", |sim| {
+            sim.pins().iter().all(|pin| !slices.contains(&pin.nsid))
+        });
+    }
+
+    /// Waits for the running job, and starts no other.
+    fn pause_backups(&mut self) {
+        self.s3_mut().runner.is_paused = true;
+        self.wait_for(STEP_S, "the backup ends", |sim| {
+            !sim.s3().runner.is_busy && sim.main_volume().pending_snapshot().is_none()
+        });
+    }
+
+    /// Reads the head and every snapshot. No read may fail, except for blocks whose writes have failed.
+    fn check_everything_is_readable(&mut self, when: &str) {
+        let errors = self.failed_requests;
+        self.read_everything();
+        if self.failed_requests > errors && self.failed_blocks(Generation(0)).is_empty() {
+            self.fail(format!("a request fails {when}"));
+        }
+        self.pause_backups();
+        for generation in self.deletable_snapshots() {
+            let result = self.read_snapshot(generation, &self.failed_blocks(generation));
+            self.wait_for(STEP_S, "a snapshot is read", |_| result.get().is_some());
+            if result.get() == Some(false) {
+                self.fail(format!("{generation} cannot be read {when}"));
+            }
+        }
+        self.s3_mut().runner.is_paused = false;
+    }
+
+    fn check_reads_cause_no_get(&mut self) {
+        let counts = |sim: &Self| (sim.s3().gateways.main_volume_reads, sim.s3().bucket.gateway_gets());
+        let before = counts(self);
+        self.check_everything_is_readable("while the volume is healthy");
+        let after = counts(self);
+        // The gateways of clones may be offloading.
+        if after.0 > before.0 || after.1 > before.1 && self.clones.count() == 0 {
+            self.fail(format!(
+                "the full replica is in sync, and {} reads caused {} GETs",
+                after.0 - before.0,
+                after.1 - before.1
+            ));
+        }
+        self.rare.note(Rare::ReadWithoutGet);
+    }
+
+    /// Starts writes to blocks that were written before. Returns the host.
+    fn start_some_writes(&mut self) -> Option<usize> {
+        let host = self.holder().filter(|_| self.finding.is_none())?;
+        let (era, blocks) = (self.oracle.era(), Vec::from_iter(self.write_log.touched()));
+        for (start, _) in runs_of(&blocks).into_iter().take(WRITES) {
+            self.start_io(host, era, Kind::Write { fua: false }, (start, start + 1));
+        }
+        Some(host)
+    }
+
+    /// Checks that the client can be killed and IO continues while the bucket is offline. In half of the runs the
+    /// bucket then returns empty, and the S3 replica must be rebuilt.
+    fn check_bucket_may_be_lost(&mut self) {
+        self.log_fault(format_args!("the bucket is offline"));
+        self.s3().bucket.set_cut_off(None, true);
+        let Some(host) = self.start_some_writes() else {
+            return;
+        };
+        let errors = self.failed_requests;
+        let until_ns = self.world.now_ns() + self.s3_mut().prng.within(0, 2_000_000);
+        self.schedule(until_ns - self.world.now_ns(), Task::S3(S3Task::Timer));
+        self.run_to(1, |sim| sim.world.now_ns() >= until_ns);
+        self.log_fault(format_args!("host {host}: killed"));
+        self.crash_host(host, false);
+        self.schedule(SECOND_NS / 10, Task::Boot(Party::Host(host)));
+        let what = "the replicas are reconciled and the writes complete without the bucket";
+        self.wait_for(STEP_S, what, Self::all_members_are_in_sync);
+        if self.failed_requests > errors {
+            self.fail("a write fails while the bucket is offline".into());
+        }
+        self.check_everything_is_readable("while the bucket is offline");
+        self.rare.note(Rare::ReconciledWithoutBucket);
+        self.s3().bucket.end_all_faults();
+        if self.clones.count() == 0 && self.s3_mut().prng.chance(1, 2) {
+            self.erase_bucket();
+        }
+        self.check_becomes_healthy("the volume is healthy after the loss of the bucket");
+        self.check_all_replicas("after the loss of the bucket");
+    }
+
+    /// Deletes all objects. The oracle cannot see offloaded data until a gateway has offloaded to a new backup.
+    fn erase_bucket(&mut self) {
+        self.pause_backups();
+        self.log_fault(format_args!("the bucket loses all objects"));
+        self.rare.note(Rare::BucketErased);
+        let head = self.main_volume().head;
+        let s3 = self.s3_mut();
+        s3.bucket.erase();
+        s3.offloaded.erased_below = head;
+        s3.runner.is_paused = false;
+        self.start_some_writes();
+        self.wait_for(2 * STEP_S, "the S3 replica has new backups", |sim| {
+            let view = sim.volume_view(VOLUME).and_then(|view| view.s3_replica);
+            view.is_some_and(|s3| s3.offloaded >= head)
+        });
+    }
+
+    /// Checks that all data can be read while the disk of an S3 slice or of a full slice is lost, and that the volume
+    /// recovers when a blank disk replaces it.
+    fn check_disk_may_be_lost(&mut self, is_s3: bool) {
+        let lost = if is_s3 { "the gateway" } else { "the full replica" };
+        // Some data is only on the gateway's disk, and the rest only in the bucket.
+        if let Some(host) = self.start_some_writes() {
+            self.wait_briefly("the writes complete", |sim| sim.hosts[host].ops.is_empty());
+            self.start_io(host, self.oracle.era(), Kind::Flush, (0, 0));
+        }
+        self.run_to(STEP_S, |sim| sim.all_members_are_in_sync() && sim.may_lose_a_disk());
+        // A volume that needs two replicas in sync waits for the blank disk.
+        let back_s = if self.plan.options.min_in_sync > 1 { 1 } else { 40 };
+        if self.finding.is_some() || !self.lose_disk_of(is_s3, (SECOND_NS, back_s * SECOND_NS)) {
+            return;
+        }
+        self.check_everything_is_readable(&format!("after the loss of {lost}"));
+        self.run_for(back_s);
+        // An idle host learns of the blank disk from its next command to it.
+        self.start_some_writes();
+        self.check_becomes_healthy(&format!("the volume is healthy after the loss of {lost}"));
+        self.check_all_replicas(&format!("after the loss of {lost}"));
+    }
+
+    fn check_all_replicas(&mut self, when: &str) {
+        self.check_replicas_equal();
+        if self.finding.is_none() {
+            self.check_snapshots(when);
+            self.check_needed_backups_exist();
+        }
+    }
+}
