@@ -195,7 +195,9 @@ impl Sim {
         }
         let reply = self.execute(Command::DeleteVolume {
             volume: id,
-            with_snapshots: self.clones.chains.is_some() || self.backups.is_some() || self.s3.is_some(),
+            with_snapshots: self.clones.chains.is_some()
+                || self.backups.is_some()
+                || self.s3.is_some(),
         });
         if reply != Reply::Done {
             return self.fail(format!("cannot delete a clone: {reply:?}"));

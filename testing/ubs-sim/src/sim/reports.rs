@@ -167,6 +167,7 @@ impl Sim {
                 size_bytes,
                 metadata_percent: stats.metadata_percent(),
                 held: self.held_on(store),
+                buckets: self.bucket_files(),
                 s3_slices: self.s3_slice_reports(index, disk),
                 ..StoreReport::default()
             }

@@ -130,7 +130,9 @@ impl S3Replicas {
 /// Lists the S3 slices of a volume.
 pub(crate) fn s3_slices_of(volume: &Volume) -> impl Iterator<Item = (StoreId, Nsid)> + '_ {
     let is_s3 = |slot| volume.map.group_of_slot(slot).replica_set.is_s3();
-    let slices = volume.slices_by_slot().filter(move |(slot, ..)| is_s3(*slot));
+    let slices = volume
+        .slices_by_slot()
+        .filter(move |(slot, ..)| is_s3(*slot));
     slices.map(|(_, store, nsid)| (store, nsid))
 }
 

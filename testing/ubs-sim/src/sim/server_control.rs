@@ -113,7 +113,11 @@ impl Sim {
             Effect::SaveStores(stores) => server.saved_state.stores = stores,
             Effect::SaveOpenIds(open_ids) => server.saved_state.open_ids = open_ids,
             Effect::SaveHosts(nqns) => server.saved_state.hosts = nqns,
-            Effect::NotOpened(reason) | Effect::SliceRefused(_, reason) => {
+            Effect::SaveS3Slices(slices) => server.saved_state.s3_slices = slices,
+            Effect::Bucket(task) => self.start_bucket_task(index, task),
+            Effect::NotOpened(reason)
+            | Effect::SliceRefused(_, reason)
+            | Effect::S3Problem(_, reason) => {
                 self.log(format_args!("server {index}: {reason}"));
             }
             Effect::StartRestore(restoring) => self.start_instant_restore(index, *restoring),
@@ -140,8 +144,12 @@ impl Sim {
                 if event == SliceUpdate::Restored {
                     self.servers[index].restoring.remove(&nsid);
                 }
+                if let SliceUpdate::Offloaded(result) = &event {
+                    self.on_offload_ended(index, nsid, result);
+                }
                 self.step_server(index, Event::Slice(nsid, event));
             }
+            ReactorEvent::BackupRead(read) => self.start_backup_read(index, read),
             ReactorEvent::BlocksNeeded(..) => self.rare.note(Rare::RestoreWait),
             ReactorEvent::Listening { address } => {
                 self.servers[index].listening = true;

@@ -418,7 +418,9 @@ impl Sim {
     ) {
         let checked = if volume == VOLUME {
             let snapshot = self.snapshots.all.get_mut(&generation);
-            snapshot.map_or(Ok(()), |it| it.verify_read(generation, start, bytes, &self.write_log))
+            snapshot.map_or(Ok(()), |it| {
+                it.verify_read(generation, start, bytes, &self.write_log)
+            })
         } else {
             self.verify_clone_read(volume, generation, start, bytes)
         };

@@ -113,13 +113,21 @@ impl Cluster for SimCluster {
         self.ask(move |sim| {
             // A restored metad is not trusted for a week, which is longer than any run.
             let is_trusted = sim.metad.state.restored_unix_ms() == 0;
-            let slices = sim.volume_view(id(volume)).into_iter().flat_map(|view| view.slices);
+            let slices = sim
+                .volume_view(id(volume))
+                .into_iter()
+                .flat_map(|view| view.slices);
             Ok(is_trusted.then(|| slices.map(|slice| slice.nsid).collect()))
         })
         .await
     }
 
-    async fn create_snapshot(&self, volume: Uuid, name: &str, bucket: &str) -> Result<SnapshotInfo, JobError> {
+    async fn create_snapshot(
+        &self,
+        volume: Uuid,
+        name: &str,
+        bucket: &str,
+    ) -> Result<SnapshotInfo, JobError> {
         let change = VolumeChange::OwnedSnapshot {
             name: name.to_owned(),
             owner: SnapshotOwner::Backup(bucket.to_owned()),
@@ -131,11 +139,18 @@ impl Cluster for SimCluster {
         found.ok_or_else(|| failed("the new snapshot was deleted"))
     }
 
-    async fn open_snapshot(&self, volume: Uuid, snapshot: &Snapshot) -> Result<(Volume, OpenSnapshot), JobError> {
+    async fn open_snapshot(
+        &self,
+        volume: Uuid,
+        snapshot: &Snapshot,
+    ) -> Result<(Volume, OpenSnapshot), JobError> {
         let wanted = snapshot.clone();
         self.poll(move |sim| {
             let retained = sim.volume_view(id(volume)).map(|view| retained_of(&view));
-            let mut all = sim.listed_snapshots(volume).into_iter().chain(retained.unwrap_or_default());
+            let mut all = sim
+                .listed_snapshots(volume)
+                .into_iter()
+                .chain(retained.unwrap_or_default());
             match all.find(|snapshot| snapshot.record == wanted) {
                 Some(found) => (!found.pending).then_some(Ok(())),
                 None => Some(Err(failed("the snapshot was deleted before it was read"))),
@@ -153,7 +168,13 @@ impl Cluster for SimCluster {
             .await
     }
 
-    async fn record_backup(&self, volume: Uuid, bucket: &str, number: u32, created_unix_ms: u64) -> Result<(), JobError> {
+    async fn record_backup(
+        &self,
+        volume: Uuid,
+        bucket: &str,
+        number: u32,
+        created_unix_ms: u64,
+    ) -> Result<(), JobError> {
         let change = VolumeChange::BackedUp {
             bucket: bucket.to_owned(),
             point: number,
@@ -163,7 +184,12 @@ impl Cluster for SimCluster {
         self.execute(Command::ChangeVolume { volume, change }).await
     }
 
-    async fn record_s3_backup(&self, volume: Uuid, address: &BackupAddress, generation: u32) -> Result<(), JobError> {
+    async fn record_s3_backup(
+        &self,
+        volume: Uuid,
+        address: &BackupAddress,
+        generation: u32,
+    ) -> Result<(), JobError> {
         let (volume, generation) = (id(volume), Generation(generation));
         let change = VolumeChange::S3BackedUp {
             bucket: address.bucket.clone(),
@@ -216,7 +242,11 @@ impl Sim {
     }
 
     /// Begins a snapshot, and tells the oracle. Returns `None` while another snapshot is pending.
-    fn create_backup_snapshot(&mut self, volume: VolumeId, change: VolumeChange) -> Option<Result<(), JobError>> {
+    fn create_backup_snapshot(
+        &mut self,
+        volume: VolumeId,
+        change: VolumeChange,
+    ) -> Option<Result<(), JobError>> {
         let Some(found) = self.metad.state.volumes.get(&volume) else {
             return Some(Err(failed("the volume was deleted")));
         };

@@ -290,12 +290,22 @@ impl Sim {
         }
         match result {
             Ok(Some(deleted)) => {
-                self.log(format_args!("backup machine: {job:?} has deleted {deleted} backups"));
+                self.log(format_args!(
+                    "backup machine: {job:?} has deleted {deleted} backups"
+                ));
                 self.rare.add(Rare::BackupPruned, *deleted as u64);
-                let is_gateway_off = self.gateway_bays().iter().any(|bay| !self.servers[bay.server].is_up());
-                self.rare.add(Rare::PrunedWithoutGateway, (*deleted > 0 && is_gateway_off).into());
+                let is_gateway_off = self
+                    .gateway_bays()
+                    .iter()
+                    .any(|bay| !self.servers[bay.server].is_up());
+                self.rare.add(
+                    Rare::PrunedWithoutGateway,
+                    (*deleted > 0 && is_gateway_off).into(),
+                );
             }
-            Ok(None) => self.log(format_args!("backup machine: {job:?} finds the volume busy")),
+            Ok(None) => self.log(format_args!(
+                "backup machine: {job:?} finds the volume busy"
+            )),
             Err(reason) => {
                 self.log(format_args!("backup machine: {job:?} fails: {reason}"));
                 self.rare.note(Rare::BackupFailed);

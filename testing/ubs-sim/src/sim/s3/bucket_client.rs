@@ -161,7 +161,10 @@ pub(super) struct BucketClient {
 }
 
 impl BucketClient {
-    async fn attempt<T>(&self, request: impl Future<Output = Result<T, Fault>>) -> Result<T, Fault> {
+    async fn attempt<T>(
+        &self,
+        request: impl Future<Output = Result<T, Fault>>,
+    ) -> Result<T, Fault> {
         let bucket = &self.bucket;
         bucket.transmit(self.user).await?;
         // The in-memory bucket answers without waiting, so the oracle never sees these faults.
@@ -215,7 +218,11 @@ impl Bucket for BucketClient {
 
     async fn get(&self, name: &str, part: Part) -> Result<Bytes, Fault> {
         match self.user {
-            BucketUser::Oracle => _ = locked(&self.bucket.network).oracle_reads.insert(name.into()),
+            BucketUser::Oracle => {
+                _ = locked(&self.bucket.network)
+                    .oracle_reads
+                    .insert(name.into())
+            }
             BucketUser::Server(_) => locked(&self.bucket.network).gateway_gets += 1,
             BucketUser::BackupMachine => {}
         }

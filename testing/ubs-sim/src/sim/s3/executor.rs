@@ -183,7 +183,10 @@ impl<S> Executor<S> {
 
     pub(super) fn next_timer_ns(&self) -> Option<u64> {
         let timers = locked(&self.handle.clock.0);
-        timers.waiting.first_key_value().map(|((at_ns, _), _)| *at_ns)
+        timers
+            .waiting
+            .first_key_value()
+            .map(|((at_ns, _), _)| *at_ns)
     }
 }
 

@@ -163,7 +163,11 @@ impl Sim {
         let has_s3 = !self.gateway_bays().is_empty();
         let bay = self.any_slice_bay(is_s3);
         let is_lost = has_s3 && bay.is_some_and(|bay| self.wipe(bay, back_ns));
-        let rare = if is_s3 { Rare::GatewayLost } else { Rare::FullReplicaLost };
+        let rare = if is_s3 {
+            Rare::GatewayLost
+        } else {
+            Rare::FullReplicaLost
+        };
         self.rare.add(rare, is_lost.into());
         is_lost
     }
@@ -182,7 +186,11 @@ impl Sim {
         let (volume, change) = (VOLUME, VolumeChange::S3Replica { bucket });
         self.log_fault(format_args!("the operator requests {change:?}"));
         let reply = self.execute(Command::ChangeVolume { volume, change });
-        let rare = if is_wanted { Rare::S3ReplicaAdded } else { Rare::S3ReplicaRemoved };
+        let rare = if is_wanted {
+            Rare::S3ReplicaAdded
+        } else {
+            Rare::S3ReplicaRemoved
+        };
         self.rare.add(rare, (reply == Reply::Done).into());
         reply
     }
@@ -190,7 +198,8 @@ impl Sim {
     /// Handles a backup of the main volume that metad has just recorded. Sometimes the user deletes its snapshot before
     /// a gateway can offload to it.
     pub(super) fn on_s3_backup_recorded(&mut self, generation: Generation) {
-        let is_possible = self.main_volume().verified && self.deletable_snapshots().contains(&generation);
+        let is_possible =
+            self.main_volume().verified && self.deletable_snapshots().contains(&generation);
         if !self.faults_ended
             && is_possible
             && self.s3_mut().prng.chance(1, 8)
@@ -206,7 +215,8 @@ impl Sim {
     pub(super) fn is_unreadable(&self, generation: Generation) -> bool {
         let volume = self.main_volume();
         self.failed_blocks(generation).into_iter().any(|block| {
-            let mut members = replicas_of(volume, block).filter(|(store, _)| volume.isr.contains(store));
+            let mut members =
+                replicas_of(volume, block).filter(|(store, _)| volume.isr.contains(store));
             members.all(|(store, nsid)| self.has_failed(store, nsid, block, generation))
         })
     }
@@ -218,7 +228,9 @@ impl Sim {
         }
         for generation in self.deletable_snapshots() {
             if self.is_unreadable(generation) {
-                self.log(format_args!("the operator deletes the unreadable {generation}"));
+                self.log(format_args!(
+                    "the operator deletes the unreadable {generation}"
+                ));
                 self.delete_snapshot(generation);
             }
         }

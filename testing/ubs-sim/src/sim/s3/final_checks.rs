@@ -47,7 +47,10 @@ impl Sim {
         }
         self.rewrite_failed_blocks();
         let retained = self.main_volume().retained.keys().copied();
-        for generation in retained.chain(self.deletable_snapshots()).collect::<Vec<_>>() {
+        for generation in retained
+            .chain(self.deletable_snapshots())
+            .collect::<Vec<_>>()
+        {
             if self.is_unreadable(generation) && self.all_are_verified() {
                 self.delete_clones_of(generation);
             }
@@ -82,7 +85,9 @@ impl Sim {
         }
         self.pause_backups();
         self.check_needed_backups_exist();
-        let slices: Vec<Nsid> = s3_slices_of(self.main_volume()).map(|(_, nsid)| nsid).collect();
+        let slices: Vec<Nsid> = s3_slices_of(self.main_volume())
+            .map(|(_, nsid)| nsid)
+            .collect();
         if let Reply::Refused(refusal) = self.set_s3_replica(false) {
             return self.fail(format!("cannot remove the S3 replica: {refusal}"));
         }
@@ -121,7 +126,12 @@ impl Sim {
     }
 
     fn check_reads_cause_no_get(&mut self) {
-        let counts = |sim: &Self| (sim.s3().gateways.main_volume_reads, sim.s3().bucket.gateway_gets());
+        let counts = |sim: &Self| {
+            (
+                sim.s3().gateways.main_volume_reads,
+                sim.s3().bucket.gateway_gets(),
+            )
+        };
         let before = counts(self);
         self.check_everything_is_readable("while the volume is healthy");
         let after = counts(self);
@@ -196,15 +206,25 @@ impl Sim {
     /// Checks that all data can be read while the disk of an S3 slice or of a full slice is lost, and that the volume
     /// recovers when a blank disk replaces it.
     fn check_disk_may_be_lost(&mut self, is_s3: bool) {
-        let lost = if is_s3 { "the gateway" } else { "the full replica" };
+        let lost = if is_s3 {
+            "the gateway"
+        } else {
+            "the full replica"
+        };
         // Some data is only on the gateway's disk, and the rest only in the bucket.
         if let Some(host) = self.start_some_writes() {
             self.wait_briefly("the writes complete", |sim| sim.hosts[host].ops.is_empty());
             self.start_io(host, self.oracle.era(), Kind::Flush, (0, 0));
         }
-        self.run_to(STEP_S, |sim| sim.all_members_are_in_sync() && sim.may_lose_a_disk());
+        self.run_to(STEP_S, |sim| {
+            sim.all_members_are_in_sync() && sim.may_lose_a_disk()
+        });
         // A volume that needs two replicas in sync waits for the blank disk.
-        let back_s = if self.plan.options.min_in_sync > 1 { 1 } else { 40 };
+        let back_s = if self.plan.options.min_in_sync > 1 {
+            1
+        } else {
+            40
+        };
         if self.finding.is_some() || !self.lose_disk_of(is_s3, (SECOND_NS, back_s * SECOND_NS)) {
             return;
         }

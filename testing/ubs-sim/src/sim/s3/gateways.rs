@@ -1,5 +1,6 @@
 //! Runs the real [`Gateway`] for each storaged, and connects it to the server's control thread and reactors.
 
+use super::bucket_client;
 use super::executor::TaskGuard;
 use crate::plan::CLUSTER;
 use crate::rare_paths::Rare;
@@ -9,7 +10,8 @@ use crate::sim::task::BucketUser;
 use backup::instant_restore::{Restorer, Statuses};
 use backup::s3_replica::{Gateway, GatewayAnswer, GatewayRequest, slice_reports};
 use control_api::S3SliceReport;
-use std::collections::BTreeMap;
+use shardmap::units::Nsid;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use storaged_core::Event;
 use storaged_core::offload::{BackupData, BackupQuery, BackupRead, BackupReadFault, BucketTask};
@@ -66,6 +68,21 @@ impl Sim {
         self.send_to_gateway(server, GatewayRequest::Task(task));
     }
 
+    pub(crate) fn on_offload_ended(
+        &mut self,
+        server: usize,
+        nsid: Nsid,
+        result: &Result<(), String>,
+    ) {
+        self.log(format_args!(
+            "server {server}: {nsid} is offloaded: {result:?}"
+        ));
+        self.rare.note(match result {
+            Ok(()) => Rare::Offloaded,
+            Err(_) => Rare::OffloadRefused,
+        });
+    }
+
     pub(crate) fn start_backup_read(&mut self, server: usize, read: BackupRead) {
         let (nsid, query) = (read.slice.nsid, read.query);
         self.log(format_args!("server {server}: {nsid} needs {query:?}"));
@@ -98,6 +115,11 @@ impl Sim {
                 self.send_to_reactors(server, ReactorRequest::BackupRead(answer));
             }
         }
+    }
+
+    /// Returns the names of a server's bucket files.
+    pub(crate) fn bucket_files(&self) -> BTreeSet<String> {
+        self.s3.iter().map(|_| bucket_client::NAME.into()).collect()
     }
 
     /// Returns the part of a store's report that describes its S3 slices.

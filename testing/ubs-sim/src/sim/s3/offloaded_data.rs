@@ -5,8 +5,8 @@ use super::bucket_client::SimBucket;
 use super::s3_slices_of;
 use crate::plan::CLUSTER;
 use crate::sim::Sim;
-use crate::sim::task::BucketUser;
 use crate::sim::metad::VOLUME;
+use crate::sim::task::BucketUser;
 use backup::format::pin::{Pin, list_pins};
 use backup::format::{BackupError, BackupReader, Job, VolumePrefix};
 use bytes::Bytes;
@@ -72,7 +72,8 @@ impl OffloadedData {
         let mut backup = self.backup(bucket, volume, newest)?;
         if snapshot != offloaded.generation {
             let job = backup.older_snapshots.get(&snapshot);
-            let job = job.ok_or_else(|| format!("backup {newest} lists no backup of {snapshot}"))?;
+            let job =
+                job.ok_or_else(|| format!("backup {newest} lists no backup of {snapshot}"))?;
             backup = self.backup(bucket, volume, *job)?;
         }
         if backup.generation != snapshot {
@@ -89,7 +90,11 @@ const fn prefix_of(volume: VolumeId) -> VolumePrefix {
     }
 }
 
-async fn read_backup(bucket: &SimBucket, volume: VolumeId, job: Job) -> Result<Backup, BackupError> {
+async fn read_backup(
+    bucket: &SimBucket,
+    volume: VolumeId,
+    job: Job,
+) -> Result<Backup, BackupError> {
     let client = bucket.client(BucketUser::Oracle);
     let reader = BackupReader::open(&client, prefix_of(volume), job, &bucket.cipher).await?;
     let mut blocks = BTreeMap::new();
@@ -104,7 +109,9 @@ async fn read_backup(bucket: &SimBucket, volume: VolumeId, job: Job) -> Result<B
     let older = record.older_snapshots.iter().flatten();
     Ok(Backup {
         generation: Generation(record.snapshot.generation),
-        older_snapshots: older.map(|it| (Generation(it.generation), it.job)).collect(),
+        older_snapshots: older
+            .map(|it| (Generation(it.generation), it.job))
+            .collect(),
         blocks,
         objects: bucket.take_oracle_reads(),
     })
@@ -145,7 +152,9 @@ impl Sim {
         let erased_below = self.s3.as_ref().map(|s3| s3.offloaded.erased_below);
         erased_below.is_some_and(|below| {
             below > Generation(0)
-                && self.offloaded_of(store, nsid).is_some_and(|it| it.generation < below)
+                && self
+                    .offloaded_of(store, nsid)
+                    .is_some_and(|it| it.generation < below)
         })
     }
 
@@ -182,15 +191,20 @@ impl Sim {
         let volumes = self.metad.state.volumes.iter();
         for (id, volume) in volumes.filter(|(id, volume)| volume.verified && self.is_in_use(**id)) {
             for (store, nsid) in s3_slices_of(volume) {
-                let is_valid = volume.isr.contains(&store) && !self.is_revert_undetected(volume, store);
+                let is_valid =
+                    volume.isr.contains(&store) && !self.is_revert_undetected(volume, store);
                 let offloaded = s3.offloaded.slices.get(&nsid).filter(|_| is_valid);
-                let Some(offloaded) = offloaded.filter(|it| it.generation >= s3.offloaded.erased_below) else {
+                let Some(offloaded) =
+                    offloaded.filter(|it| it.generation >= s3.offloaded.erased_below)
+                else {
                     continue;
                 };
                 let generations = volume.generations();
                 let older = generations.complete().filter(|g| *g < offloaded.generation);
                 for snapshot in older.chain([offloaded.generation]) {
-                    let backup = s3.offloaded.backup_of(&s3.bucket, (*id, *offloaded), snapshot);
+                    let backup = s3
+                        .offloaded
+                        .backup_of(&s3.bucket, (*id, *offloaded), snapshot);
                     backup.map_err(|reason| {
                         format!("{nsid} on {store} is in sync and has lost {snapshot}: {reason}")
                     })?;

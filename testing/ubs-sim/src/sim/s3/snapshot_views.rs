@@ -221,7 +221,10 @@ impl Sim {
         generation: Generation,
     ) -> Result<(OpenSnapshot, Pending), String> {
         let found = self.volume_view(volume).ok_or("the volume was deleted")?;
-        let (servers, _) = self.leader_view().servers("", Page::ALL).unwrap_or_default();
+        let (servers, _) = self
+            .leader_view()
+            .servers("", Page::ALL)
+            .unwrap_or_default();
         let slices = found.slices.iter().map(|slice| {
             let server = servers.iter().find(|server| server.id == slice.server);
             let path = SlicePath {
@@ -279,18 +282,24 @@ impl Sim {
     pub(crate) fn on_snapshot_view_event(&mut self, event: VolumeEvent) {
         let views = &mut self.s3_mut().views;
         let (responder, response) = match event {
-            VolumeEvent::Attached { volume } => (views.opening.remove(&volume), Ok(Response::Opened)),
+            VolumeEvent::Attached { volume } => {
+                (views.opening.remove(&volume), Ok(Response::Opened))
+            }
             VolumeEvent::AttachFailed { volume, reason, .. } => {
                 (views.opening.remove(&volume), Err(reason.to_string()))
             }
-            VolumeEvent::Detached { volume } => {
-                (views.opening.remove(&volume), Err("the view is closed".into()))
-            }
+            VolumeEvent::Detached { volume } => (
+                views.opening.remove(&volume),
+                Err("the view is closed".into()),
+            ),
             VolumeEvent::HostDone {
                 id, result, buffer, ..
             } => {
                 let response = result.map(|()| response_of(buffer));
-                (views.requests.remove(&id), response.map_err(|fault| fault.to_string()))
+                (
+                    views.requests.remove(&id),
+                    response.map_err(|fault| fault.to_string()),
+                )
             }
             VolumeEvent::Transition { what, .. } => {
                 return self.log(format_args!("backup machine: {what:?}"));
@@ -346,7 +355,11 @@ impl Sim {
     }
 }
 
-async fn read_blocks(sim: &Handle<Sim>, generation: Generation, blocks: &[u64]) -> Result<(), JobError> {
+async fn read_blocks(
+    sim: &Handle<Sim>,
+    generation: Generation,
+    blocks: &[u64],
+) -> Result<(), JobError> {
     let snapshot = OpenSnapshot::open(sim, VOLUME, generation).await?;
     for (start, end) in runs_of(blocks) {
         let count = Blocks(u32::try_from(end - start).expect("small"));
