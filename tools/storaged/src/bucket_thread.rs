@@ -21,7 +21,7 @@ const ENDED: &str = "the thread that accesses buckets has ended";
 /// The location of the bucket files, and the statistics of the requests for S3 slices.
 #[derive(Debug)]
 pub(crate) struct Buckets {
-    directory: PathBuf,
+    pub(crate) directory: PathBuf,
     pub(crate) counters: Arc<GatewayCounters>,
 }
 

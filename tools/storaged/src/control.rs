@@ -81,6 +81,8 @@ pub(crate) async fn run(
     write_cache::start_watching(&reactors, &store_stats, every);
     let (results, restore_statuses) = (unbounded_channel(), Statuses::default());
     let instant_restores = InstantRestores::new(config.name.clone(), restore_statuses.clone());
+    let bucket_dir = buckets.directory.clone();
+    let reports = Reports::new(store_stats, slice_usage, &config.stores, bucket_dir);
     let bucket_thread = BucketThread::new(Setup {
         buckets,
         server_name: config.name.clone(),
@@ -89,7 +91,6 @@ pub(crate) async fn run(
         restore_statuses,
         events: results.0.clone(),
     });
-    let reports = Reports::new(store_stats, slice_usage, &config.stores);
     let mut control = Control {
         config,
         identity,
@@ -336,7 +337,7 @@ impl Control {
                     Some(event) => self.step(event).await?,
                     None => return Ok(()),
                 },
-                _ = report_due.tick() => self.reports.check_devices(),
+                _ = report_due.tick() => self.reports.refresh(),
             }
             self.report(&reporter, &resilver_control);
         }

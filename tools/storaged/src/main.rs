@@ -1,6 +1,7 @@
 //! storaged serves stores over NVMe/TCP. It has one control thread, and one or more reactor threads over which the
 //! stores are distributed.
 
+mod bucket_names;
 mod bucket_thread;
 mod channels;
 mod config;

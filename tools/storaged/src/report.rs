@@ -1,5 +1,6 @@
 //! Builds the periodic reports to metad about each store's health, usage and scrub.
 
+use crate::bucket_names::bucket_names;
 use crate::config::StoreConfig;
 use crate::device_monitor::DeviceMonitor;
 use crate::serial;
@@ -8,6 +9,7 @@ use backup::s3_replica::slice_reports;
 use control_api::wall_clock::unix_ms;
 use control_api::{ScrubReport, StoreHealth, StoreReport};
 use shardmap::units::{BLOCK_BYTES, OpenId};
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 use storaged_core::Server;
@@ -67,6 +69,9 @@ pub(crate) struct Reports {
     devices: Vec<Device>,
     /// The time at which the clock of the server's state machine was zero.
     origin_unix_ms: u64,
+    bucket_dir: PathBuf,
+    /// The names of the bucket files in `bucket_dir`.
+    buckets: BTreeSet<String>,
 }
 
 impl Reports {
@@ -74,6 +79,7 @@ impl Reports {
         store_stats: Arc<[StoreStats]>,
         slice_usage: SliceUsage,
         stores: &[StoreConfig],
+        bucket_dir: PathBuf,
     ) -> Self {
         let device = |store: &StoreConfig| Device {
             path: store.path.clone(),
@@ -88,11 +94,15 @@ impl Reports {
             slice_usage,
             devices: stores.iter().map(device).collect(),
             origin_unix_ms: unix_ms(),
+            buckets: bucket_names(&bucket_dir),
+            bucket_dir,
         }
     }
 
-    /// Checks that the devices of the open stores are still complete. Called with each periodic report.
-    pub(crate) fn check_devices(&mut self) {
+    /// Checks that the devices of the open stores are still complete, and lists the bucket files. Called with each
+    /// periodic report.
+    pub(crate) fn refresh(&mut self) {
+        self.buckets = bucket_names(&self.bucket_dir);
         let open = self.devices.iter_mut().filter_map(|d| d.monitor.as_mut());
         open.for_each(|(_, monitor)| monitor.check());
     }
@@ -143,7 +153,7 @@ impl Reports {
                 held: self.slice_usage.of(index),
                 unknown_slices: u32::try_from(unknown.len()).unwrap_or(u32::MAX),
                 unknown_volumes: unknown.into_iter().take(UNKNOWN_VOLUMES_MAX).collect(),
-                ..StoreReport::default()
+                buckets: self.buckets.clone(),
             }
         });
         reports.collect()
