@@ -15,7 +15,7 @@ pub(crate) struct Many {
     /// Also run the seeds in this file, one per line; text after the number is a comment
     #[arg(long)]
     pub(crate) file: Option<std::path::PathBuf>,
-    /// Skip the seeds without S3 replicas, and continue until --seeds others have run
+    /// Run seeds with S3 replicas, by adding 1000000000000 to --first
     #[arg(long)]
     pub(crate) s3_replicas: bool,
     /// Start no further seed after this many seconds

@@ -6,6 +6,7 @@
 
 use crate::runner::run_one;
 use crate::sim::run::{FindingKind, run};
+use crate::sim::s3::FIRST_S3_SEED;
 use anyhow::{Context, Result, bail};
 use clap::Args;
 use shardmap::canary::{Mechanism, disable};
@@ -70,6 +71,12 @@ pub(crate) fn run_canaries(canary: &Canary) -> Result<bool> {
     for mechanism in &chosen {
         let known_seeds = known.get(mechanism.name()).map_or(&[][..], Vec::as_slice);
         let others = seeds.clone().filter(|seed| !known_seeds.contains(seed));
+        let offset = if mechanism.name().starts_with("offload-") {
+            FIRST_S3_SEED
+        } else {
+            0
+        };
+        let others = others.map(|seed| seed + offset);
         let order: Vec<u64> = known_seeds.iter().copied().chain(others).collect();
         caught += usize::from(is_caught(*mechanism, &order, canary.jobs));
     }

@@ -2,7 +2,8 @@
 
 use crate::args::{Many, Record};
 use crate::rare_paths::{Counts, Rare};
-use crate::sim::run::{Outcome, has_s3_replicas, run};
+use crate::sim::run::{Outcome, run};
+use crate::sim::s3::FIRST_S3_SEED;
 use anyhow::{Context, Result};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -89,8 +90,8 @@ pub(crate) fn run_many(many: &Many) -> Result<bool> {
         Some(path) => load_seeds(path)?,
         None => Vec::new(),
     };
-    let wanted = (many.first..).filter(|seed| !many.s3_replicas || has_s3_replicas(*seed));
-    seeds.extend(wanted.take(usize::try_from(many.seeds)?));
+    let first = many.first + if many.s3_replicas { FIRST_S3_SEED } else { 0 };
+    seeds.extend(first..first + many.seeds);
     let began = Instant::now();
     let next = AtomicUsize::new(0);
     let summary = Mutex::new(Summary::default());

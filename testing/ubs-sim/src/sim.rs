@@ -31,7 +31,7 @@ mod reports;
 mod reverted_disks;
 mod rollbacks;
 pub(crate) mod run;
-mod s3;
+pub(crate) mod s3;
 mod scripts;
 mod server;
 mod server_control;

@@ -51,10 +51,6 @@ pub(crate) struct Outcome {
     pub(crate) tail: Vec<String>,
 }
 
-pub(crate) fn has_s3_replicas(seed: u64) -> bool {
-    Sim::new(seed, false).s3.is_some()
-}
-
 /// Runs a seed. A panic of the code under test is a finding.
 pub(crate) fn run(seed: u64, show: bool) -> Outcome {
     let mut sim = Sim::new(seed, show);
@@ -614,7 +610,7 @@ mod test {
     #[test]
     fn the_same_seed_gives_the_same_run_with_s3_replicas() {
         let two_minutes = || {
-            let mut sim = Sim::new(12, false);
+            let mut sim = Sim::new(crate::sim::s3::FIRST_S3_SEED + 1, false);
             assert!(sim.set_up());
             sim.schedule(0, Task::Fault);
             sim.begin_s3_replicas();

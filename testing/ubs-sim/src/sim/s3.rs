@@ -33,11 +33,10 @@ use shardmap::units::{Nsid, StoreId};
 use store::{PrepareOptions, Store};
 use uuid::Uuid;
 
-/// A salt that gives S3 replicas a random stream of their own. With this value, none of the seeds that were in
-/// `seeds.txt` and `canaries.txt` before S3 replicas existed has one.
+/// A salt that gives S3 replicas a random stream of their own.
 const S3_SALT: u64 = 0x7333_0035_730e_e800;
-/// One seed in this many has S3 replicas, unless it has permanent losses.
-const ONE_IN: u64 = 4;
+/// This seed and all higher ones have S3 replicas, unless they have permanent losses.
+pub(crate) const FIRST_S3_SEED: u64 = 1_000_000_000_000;
 /// One in this many of those has only two servers, and a gateway store that is far smaller than the volume.
 const SMALL_GATEWAY_ONE_IN: u64 = 5;
 /// The smallest device that a store accepts. A large journal leaves only `SMALL_DATA_MIB` of it for data.
@@ -60,7 +59,7 @@ impl S3Plan {
     /// Returns `None` if the seed has no S3 replicas. Otherwise reduces the full replicas to one or two.
     pub(crate) fn draw(seed: u64, plan: &mut Plan) -> Option<Self> {
         let mut prng = Prng::new(seed ^ S3_SALT);
-        if !prng.chance(1, ONE_IN) {
+        if seed < FIRST_S3_SEED {
             return None;
         }
         let is_small = prng.chance(1, SMALL_GATEWAY_ONE_IN);
