@@ -45,7 +45,10 @@ fn s3_replica_problem(volume: &VolumeView) -> Option<String> {
         _ if replica.damaged => "a backup that it needs is damaged",
         S3ReplicaState::WaitingForBackup => "it is waiting for the first backup",
         S3ReplicaState::Unplaced => "it has no gateway",
-        _ => return None,
+        S3ReplicaState::Syncing
+        | S3ReplicaState::InSync
+        | S3ReplicaState::Offline
+        | S3ReplicaState::Removing => return None,
     };
     Some(format!(
         "S3 replica in bucket {}: {problem}",

@@ -15,7 +15,7 @@ pub(crate) struct Many {
     /// Also run the seeds in this file, one per line; text after the number is a comment
     #[arg(long)]
     pub(crate) file: Option<std::path::PathBuf>,
-    /// Run seeds with S3 replicas, by adding 1000000000000 to --first
+    /// Run seeds with S3 replicas, by adding 10^13 to --first
     #[arg(long)]
     pub(crate) s3_replicas: bool,
     /// Start no further seed after this many seconds

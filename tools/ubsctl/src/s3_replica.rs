@@ -108,7 +108,7 @@ pub(crate) fn problems(v: &VolumeView) -> Vec<Problem> {
                 size(replica.reserved_bytes)
             ),
         )),
-        _ => {}
+        S3ReplicaState::Unplaced | S3ReplicaState::Syncing | S3ReplicaState::InSync | S3ReplicaState::Offline | S3ReplicaState::Removing => {}
     }
     if replica.damaged {
         found.push(Problem::new(

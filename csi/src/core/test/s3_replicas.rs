@@ -74,7 +74,8 @@ fn a_clone_is_refused_if_it_would_lack_the_s3_replica_of_its_class() {
             Next::Refuse(Code::InvalidArgument, reason) => {
                 assert!(is_refused && reason.contains("s3Replica"), "{reason}");
             }
-            next => assert!(!is_refused && matches!(next, Next::Do(_))),
+            Next::Do(_) => assert!(!is_refused),
+            Next::Wait(_) | Next::Done(_) | Next::Refuse(..) => panic!("unexpected answer"),
         }
     }
 }

@@ -254,6 +254,7 @@ impl Sim {
                 | SnapshotEvent::Found
                 | SnapshotEvent::RetainedForClones
                 | SnapshotEvent::RetainedForResilver
+                | SnapshotEvent::RetainedForS3Replica
                 | SnapshotEvent::ReleasedByResilver
                 | SnapshotEvent::Released
                 | SnapshotEvent::Deleted => {}

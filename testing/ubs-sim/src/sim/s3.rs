@@ -35,8 +35,9 @@ use uuid::Uuid;
 
 /// A salt that gives S3 replicas a random stream of their own.
 const S3_SALT: u64 = 0x7333_0035_730e_e800;
-/// This seed and all higher ones have S3 replicas, unless they have permanent losses.
-pub(crate) const FIRST_S3_SEED: u64 = 1_000_000_000_000;
+/// This seed and all higher ones have S3 replicas, unless they have permanent losses. The seeds that CI derives
+/// from a commit are lower.
+pub(crate) const FIRST_S3_SEED: u64 = 10_000_000_000_000;
 /// One in this many of those has only two servers, and a gateway store that is far smaller than the volume.
 const SMALL_GATEWAY_ONE_IN: u64 = 5;
 /// The smallest device that a store accepts. A large journal leaves only `SMALL_DATA_MIB` of it for data.

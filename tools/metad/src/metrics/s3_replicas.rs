@@ -68,7 +68,11 @@ mod test {
             backups: vec![BackupView {
                 bucket: "site".into(),
                 since_unix_ms: 10_000,
-                ..BackupView::default()
+                every_s: 0,
+                keep: 0,
+                last_backup: 0,
+                last_unix_ms: 0,
+                idle: false,
             }],
             s3_replica: Some(S3ReplicaView {
                 bucket: "site".into(),

@@ -24,10 +24,11 @@ fn lose(it: &mut TestCluster, disk: u32) -> PlanInput {
 /// Reports a revert, and returns the number of slices that the store keeps.
 fn kept(it: &mut TestCluster, store: u32, gateways: &[u32]) -> usize {
     let (store, gateways) = (StoreId(store), stores(gateways));
-    match it.run(Command::ReportRevertedWithGateways { store, gateways }) {
-        Reply::Kept(kept) => kept.len(),
-        other => panic!("{other:?}"),
-    }
+    let reply = it.run(Command::ReportRevertedWithGateways { store, gateways });
+    let Reply::Kept(kept) = reply else {
+        panic!("{reply:?}")
+    };
+    kept.len()
 }
 
 #[test]
