@@ -146,6 +146,16 @@ impl Store {
     /// Formats a device or file as an empty, clean store. If the file does not exist and a size is given, creates it
     /// and reserves its space. Refuses a device with a known signature unless `wipe` is set. This call blocks.
     pub fn prepare(path: &Path, options: &PrepareOptions) -> Result<StoreInfo, PrepareError> {
+        if let Some(bytes) = options
+            .size_bytes
+            .filter(|_| options.pages.is_some() && !path.exists())
+        {
+            // Check before the file is created, so that a refusal leaves nothing behind.
+            let journal_bytes = options
+                .journal_bytes
+                .unwrap_or(Geometry::journal_bytes_default(bytes));
+            plan(path, bytes, journal_bytes, options)?;
+        }
         let target = open_target(path, Access::Write, options.size_bytes)?;
         let name = || target.name();
         check_alignment(&target)?;
