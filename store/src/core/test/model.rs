@@ -389,6 +389,13 @@ impl Model {
         };
     }
 
+    /// Discards the legal values that disagree about whether the generation itself wrote or zeroed the block. A lost
+    /// zero reads like an inherited one, but only until an offload replaces the older generation.
+    pub(super) fn pin_origin(&mut self, key: (u32, u32), lba: u64, is_own: bool) {
+        let versions = &mut self.history(key, lba).versions;
+        versions.retain(|v| (v.what != What::Absent) == is_own);
+    }
+
     /// Counts the extents to which a rollback to snapshot `to` writes data.
     pub(super) fn extents_written_back(&self, nsid: u32, to: u32) -> u64 {
         let later = self.of(nsid).filter(|(g, _)| *g > to);

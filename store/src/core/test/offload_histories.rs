@@ -61,7 +61,10 @@ fn act(world: &mut World, random: u64) {
     let fua = random >> 24 & 3 == 0;
     let command = match random % 16 {
         0..=4 => write(start, blocks, fua),
-        5 => write_to(world.model.pending(SLICE).unwrap_or(0), start, blocks, fua),
+        // A snapshot that is being completed may already refuse writes.
+        5 if !world.is_changing(SLICE) => {
+            write_to(world.model.pending(SLICE).unwrap_or(0), start, blocks, fua)
+        }
         6 => zero(start, 2 * blocks, fua),
         7 => Command::Flush,
         8..=9 => {

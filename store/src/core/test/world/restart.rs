@@ -156,6 +156,7 @@ impl World {
             assert_eq!(found, self.model.generations(nsid), "nsid {nsid}");
             for generation in found.into_keys() {
                 for lba in self.model.known_blocks(nsid) {
+                    self.pin_origin(nsid, generation, lba);
                     match self.peek(nsid, lba, generation) {
                         Some(content) => {
                             self.model.pin(nsid, generation, lba, &content);
@@ -179,6 +180,18 @@ impl World {
         }
         self.settle();
         self.check_space();
+    }
+
+    /// Tells the model whether a local generation of an S3 slice has its own state for a block.
+    fn pin_origin(&mut self, nsid: u32, generation: u32, lba: u64) {
+        let slice = &self.core.slices[&nsid];
+        if slice.spec.s3 && !slice.generations.is_offloaded(generation) {
+            let (leaf, index) = slice.locate(Lba(lba));
+            let own = slice.generations.owned_by(generation);
+            let states = slice.leaves.get(&leaf).map_or(0, |l| l.states(index, &own));
+            let is_own = states >> (2 * (lba % 16)) & 3 != 0;
+            self.model.pin_origin((nsid, generation), lba, is_own);
+        }
     }
 
     /// Checks that every extent is either free or used by a slice.
