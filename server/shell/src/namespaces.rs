@@ -19,6 +19,7 @@ pub(crate) use self::heal::{CorruptBlock, HealAnswer};
 pub use self::offload::OffloadCounters;
 pub use self::read_through::ReadThroughCounters;
 
+use self::heal::HEAL_BIT;
 use self::instant_restore::Restores;
 use self::pending::{Deallocation, Pending};
 use self::read_through::ReadThrough;
@@ -43,8 +44,6 @@ const DISCONNECT_BIT: u64 = 1 << 62;
 /// or 0 for a listing.
 const GC_BIT: u64 = 1 << 61;
 
-/// Marks the healer's requests. The lowest bit is 1 for a write of fetched data and 0 for a reread.
-const HEAL_BIT: u64 = 1 << 60;
 /// Marks the requests of instant restores.
 const RESTORE_BIT: u64 = 1 << 59;
 /// Marks offloads. The ID also holds the NSID.

@@ -129,6 +129,25 @@ fn hosts_of(world: &mut SimWorld, plan: &Plan, seed: u64) -> Vec<Host> {
     hosts
 }
 
+fn disk_layout_of(
+    seed: u64,
+    plan: &mut Plan,
+    losses: Option<&mut Losses>,
+    s3: Option<&S3Plan>,
+) -> DiskLayout {
+    let small = s3.and_then(S3Plan::small_disk_layout);
+    small.unwrap_or_else(|| DiskLayout::draw(seed, plan, losses))
+}
+
+/// Draws the other volumes, and gives the plan enough hosts and buffers for them.
+fn neighbours_of(seed: u64, plan: &mut Plan) -> Neighbours {
+    let neighbours = Neighbours::draw(seed);
+    // Each volume needs some buffers, so a crowd gets the full number.
+    plan.host_buffers.take_if(|_| neighbours.are_a_crowd());
+    plan.hosts = plan.hosts.max(neighbours.hosts_needed());
+    neighbours
+}
+
 /// Decides whether a seed has a scenario, and adapts the plan to it.
 type Draw<T> = fn(u64, &mut Plan) -> Option<T>;
 
@@ -244,24 +263,19 @@ impl Sim {
         let mut plan = Plan::of(seed, &mut world.fork_prng());
         let mut losses = draw_losses(seed, &mut plan);
         let s3_plan = losses.is_none().then(|| draw_s3(seed, &mut plan)).flatten();
-        let disk_layout = s3_plan.as_ref().and_then(S3Plan::small_disk_layout);
-        let disk_layout =
-            disk_layout.unwrap_or_else(|| DiskLayout::draw(seed, &mut plan, losses.as_mut()));
+        let disk_layout = disk_layout_of(seed, &mut plan, losses.as_mut(), s3_plan.as_ref());
         // The snapshot user has its own random stream, so that runs without snapshots are unaffected by it.
         let mut snapshots = Snapshots::new(Prng::new(seed ^ USER_SALT));
         plan.snapshot_every_ms = snapshots.draw_pause_ms();
-        let neighbours = Neighbours::draw(seed);
-        // Each volume needs some buffers, so a crowd gets the full number.
-        plan.host_buffers.take_if(|_| neighbours.are_a_crowd());
-        plan.hosts = plan.hosts.max(neighbours.hosts_needed());
+        let neighbours = neighbours_of(seed, &mut plan);
         let (control_prng, load_prng, fault_prng) =
             (world.fork_prng(), world.fork_prng(), world.fork_prng());
         let servers = servers_of(&mut world, &disk_layout);
         let hosts = hosts_of(&mut world, &plan, seed);
-        let growths = Growths::draw(seed, &mut world);
-        let clones = Clones::draw(seed, &mut world);
         let scripts = Scripts::draw(Prng::new(seed ^ SCRIPT_SALT));
         let mut sim = Self {
+            growths: Growths::draw(seed, &mut world),
+            clones: Clones::draw(seed, &mut world),
             s3: s3_plan.map(|plan| S3Replicas::new(plan, &mut world)),
             world,
             agenda: BTreeMap::new(),
@@ -290,8 +304,6 @@ impl Sim {
             jumps: ClockJumps::draw(seed),
             addresses: Addresses::draw(seed),
             neighbours,
-            clones,
-            growths,
             moves: Moves::draw(seed),
             rollbacks: Rollbacks::draw(seed),
             reverts: Reverts::draw(seed),

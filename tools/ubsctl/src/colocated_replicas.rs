@@ -1,7 +1,7 @@
 //! Detects replicas of the same data that share a server and would fail together. This happens when a disk is moved to
 //! a server that already has another replica.
 
-use crate::explain::Problem;
+use crate::problem::Problem;
 use control_api::{SliceView, VolumeView};
 
 /// Reports the first two replicas of the same data on one server, unless the volume's failure domain allows that.

@@ -7,6 +7,7 @@ use crate::free_space::lacks_space;
 use crate::listings::ClusterContext;
 use crate::lookup::named;
 use crate::output::{Format, document, print_line, size, time};
+use crate::problem::Problem;
 use crate::recovery::{how_to_delete, verification_problems};
 use crate::s3_replica;
 use crate::volume::{is_import_host, is_restore_host};
@@ -49,22 +50,6 @@ pub(crate) async fn volumes(context: &Context, names: &[String]) -> Result<(), F
         lines.iter().for_each(|line| print_line(line));
     }
     Ok(())
-}
-
-/// A problem of a volume, and its remedy.
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Problem {
-    pub(crate) description: String,
-    pub(crate) remedy: String,
-}
-
-impl Problem {
-    pub(crate) fn new(what: impl Into<String>, remedy: impl Into<String>) -> Self {
-        Self {
-            description: what.into(),
-            remedy: remedy.into(),
-        }
-    }
 }
 
 /// Returns the summary line, such as `volume v is degraded (state: online), 2/3 replicas available: …`.

@@ -27,6 +27,7 @@ mod meta;
 mod moves;
 mod output;
 mod paged_query;
+mod problem;
 mod recovery;
 mod resilver;
 mod s3_replica;

@@ -2,9 +2,9 @@
 //! operational.
 
 use crate::doctor::{Finding, Level};
-use crate::explain::Problem;
 use crate::listings::Listings;
 use crate::output::{count_of, time};
+use crate::problem::Problem;
 use control_api::health::verification_failure;
 use control_api::{MemberView, StoreView, VolumeView};
 use control_state::limits::RESTORE_HOLD_S;

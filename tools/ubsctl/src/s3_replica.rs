@@ -2,10 +2,10 @@
 //! on a storage server, its *gateway*, and reads older data from the volume's backups.
 
 use crate::context::Context;
-use crate::explain::Problem;
 use crate::failure::Failure;
 use crate::lookup::not_deleted;
 use crate::output::{Format, eprint_line, size, time};
+use crate::problem::Problem;
 use control_api::wall_clock::unix_ms;
 use control_api::{S3ReplicaState, S3ReplicaView, VolumeView};
 use control_state::unnamed_schedule;

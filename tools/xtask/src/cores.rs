@@ -12,7 +12,16 @@ const CORES: &[(&str, Option<&[&str]>)] = &[
     ("volume/src/core", Some(&["core", "limits"])),
     (
         "control/state/src/query",
-        Some(&["query", "model", "indexes", "refusal", "wording"]),
+        Some(&[
+            "query",
+            "model",
+            "s3_replica",
+            "schedule",
+            "limits",
+            "indexes",
+            "refusal",
+            "wording",
+        ]),
     ),
     (
         "control/state/src/placement",

@@ -14,7 +14,6 @@ use super::super::model::{Content, InstantRestore, Slice, Snapshot, Volume};
 use super::super::refusal::{Refusal, RefusalCode};
 use super::super::schedule::SnapshotOwner;
 use super::Step;
-use super::s3_replica::still_restoring;
 use crate::wording::text;
 use shardmap::generations::{FIRST_GENERATION, SnapshotState};
 use shardmap::level::Level;
@@ -22,6 +21,17 @@ use shardmap::units::{Generation, Nsid, StoreId, VolumeId};
 
 /// The name of the first snapshot.
 const NAME: &str = "restoring";
+
+/// Returns the refusal to add an S3 replica during an instant restore.
+pub(super) fn still_restoring(name: &str) -> Refusal {
+    Refusal::new(
+        RefusalCode::StillUsed,
+        format!("volume {name} cannot get an S3 replica while it is being restored from a backup"),
+        format!(
+            "add it when the restore is complete (`ubsctl volume set {name} --s3-replica BUCKET`)"
+        ),
+    )
+}
 
 impl Step<'_> {
     pub(super) fn restore_volume(

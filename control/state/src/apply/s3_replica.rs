@@ -11,7 +11,7 @@
 mod checks;
 mod schedule;
 
-pub(super) use checks::{check_new_volume, check_not_needed_for_s3, still_restoring};
+pub(super) use checks::{check_new_volume, check_not_needed_for_s3};
 pub(super) use schedule::{
     check_labels_keep_schedule, check_may_replace_schedule, check_may_unschedule,
 };

@@ -1,14 +1,17 @@
 //! Collects the corrupt blocks that reads and the scrub find, and submits the store requests that repair them: it
 //! rereads a block, and rewrites it with the data that the healer has fetched from another replica.
 
+use super::Slices;
 use super::pending::Pending;
-use super::{HEAL_BIT, Slices};
 use reactor::{Buf, Driver};
 use shardmap::units::Generation;
 use storaged_core::heal::{BlockLocation, FoundBy, RereadResult};
 use store::{
     BadBlock, HealOutcome, LocalOp, LocalResponse, Response, StoreFault, StoreOp, StoreReply,
 };
+
+/// Marks the healer's requests. The lowest bit is 1 for a write of fetched data and 0 for a reread.
+pub(super) const HEAL_BIT: u64 = 1 << 60;
 
 /// A block that was found to be corrupt or unreadable.
 #[derive(Debug)]

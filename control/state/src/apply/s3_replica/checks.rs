@@ -1,6 +1,7 @@
 //! Refuses the requests that an S3 replica does not allow.
 
 use crate::apply::check_name;
+use crate::apply::instant_restore::still_restoring;
 use crate::apply::snapshot::not_verified;
 use crate::command::NewVolume;
 use crate::model::{Phase, State, Volume};
@@ -10,7 +11,7 @@ use crate::refusal::{Refusal, RefusalCode};
 use shardmap::level::Level;
 use shardmap::units::StoreId;
 
-pub(in crate::apply) fn check_new_volume(state: &State, new: &NewVolume) -> Result<(), Refusal> {
+pub(crate) fn check_new_volume(state: &State, new: &NewVolume) -> Result<(), Refusal> {
     if new.s3_replica.is_empty() {
         return Ok(());
     }
@@ -69,18 +70,8 @@ fn open_access(name: &str) -> Refusal {
     )
 }
 
-pub(in crate::apply) fn still_restoring(name: &str) -> Refusal {
-    Refusal::new(
-        RefusalCode::StillUsed,
-        format!("volume {name} cannot get an S3 replica while it is being restored from a backup"),
-        format!(
-            "add it when the restore is complete (`ubsctl volume set {name} --s3-replica BUCKET`)"
-        ),
-    )
-}
-
 /// Refuses to remove a slice of an S3 replica that should stay, or a full replica that waits for the S3 replica.
-pub(in crate::apply) fn check_not_needed_for_s3(
+pub(crate) fn check_not_needed_for_s3(
     state: &State,
     volume: &Volume,
     store: StoreId,

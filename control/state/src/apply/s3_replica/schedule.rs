@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 
 impl Step<'_> {
     /// Adds the default schedule to a volume with an S3 replica, unless some schedule backs it up to that bucket.
-    pub(in crate::apply) fn ensure_s3_schedule(&mut self, id: VolumeId) {
+    pub(crate) fn ensure_s3_schedule(&mut self, id: VolumeId) {
         let volume = &self.state.volumes[&id];
         let Some(bucket) = bucket_without_own_schedule(volume).map(str::to_owned) else {
             return;
@@ -91,7 +91,7 @@ fn needs_schedule(volume: &Volume, bucket: &str) -> Refusal {
 }
 
 /// Refuses to end the volume's own schedule for a bucket if its S3 replica has no other one.
-pub(in crate::apply) fn check_may_unschedule(
+pub(crate) fn check_may_unschedule(
     state: &State,
     id: VolumeId,
     bucket: &str,
@@ -108,7 +108,7 @@ pub(in crate::apply) fn check_may_unschedule(
 }
 
 /// Refuses to delete, pause or narrow a named schedule that is the only one of some S3 replica.
-pub(in crate::apply) fn check_may_replace_schedule(
+pub(crate) fn check_may_replace_schedule(
     state: &State,
     name: &str,
     new: Option<&Schedule>,
@@ -129,7 +129,7 @@ pub(in crate::apply) fn check_may_replace_schedule(
 }
 
 /// Refuses labels with which no schedule would select a volume that has an S3 replica.
-pub(in crate::apply) fn check_labels_keep_schedule(
+pub(crate) fn check_labels_keep_schedule(
     state: &State,
     id: VolumeId,
     labels: &BTreeMap<String, String>,
