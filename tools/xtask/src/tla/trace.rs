@@ -590,7 +590,7 @@ fn data(traces: &[Vec<String>], others: bool) -> String {
         .max();
     let mut text = format!(
         "------------------------------ MODULE TraceData ------------------------------\n\
-         TraceStores == {{{}}}\n\nTraceEpochs == {}\n\nOthers == {}\n\nTraces == <<\n",
+         EXTENDS Integers\n\nTraceStores == {{{}}}\n\nTraceEpochs == {}\n\nOthers == {}\n\nTraces == <<\n",
         stores.join(", "),
         epochs.unwrap_or(0),
         if others { "TRUE" } else { "FALSE" },
