@@ -90,6 +90,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "storaged-core",
         ],
     ),
+    ("rescue", &["shardmap", "slice", "store"]),
     ("input", &[]),
     ("daemon", &["reactor", "input"]),
     ("devcluster", &[]),
@@ -180,6 +181,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "interface",
         ],
     ),
+    ("ubs-rescue", &["shardmap", "store", "rescue", "interface"]),
     (
         "ubs-bench",
         &[
