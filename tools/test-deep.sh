@@ -58,6 +58,7 @@ run_part() {
             unit_tests --ignored --nocapture in_every_cut ;;
         upgrade-*) tests/upgrade/run.sh "${1#upgrade-}" ;;
         drills) tests/drills/run.sh ;;
+        drills-s3) tests/drills/s3_replicas/run.sh ;;
         s3) tests/conform/s3.sh moto ;;
         demo-unprivileged) needs_root && tests/demo/run.sh unprivileged ;;
         demo-no-io-uring) tests/demo/run.sh no-io-uring ;;

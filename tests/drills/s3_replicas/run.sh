@@ -19,4 +19,5 @@ if [ -z "${UBS_PROGRAMS:-}" ]; then
 fi
 PATH=$(realpath "${UBS_PROGRAMS:-${CARGO_TARGET_DIR:-target}/debug}"):$PATH
 for drill; do step "$drill" env UBS_S3_RUN="bash $here/$drill.sh" tests/conform/s3.sh minio; done
-report
+report || exit
+[ ${#skipped[@]} = 0 ] || { echo "${skipped[0]#*: }"; exit 77; }
