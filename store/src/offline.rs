@@ -1,5 +1,7 @@
 //! Read-only offline access to a store that is not in use, for `ubs-verify compare` and `ubsctl store fsck`.
 
+mod history;
+
 use crate::core::Core;
 use crate::core::data_cursor::Cursor;
 use crate::core::errors::{OpenFault, StoreFault};
