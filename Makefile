@@ -61,6 +61,10 @@ reference: ## Regenerate the command and configuration reference in docs/referen
 	@tools/deps.sh --for build
 	UBS_REFERENCE=write $(CARGO) test -q --workspace --bins the_reference_
 
+.PHONY: manifests
+manifests: ## Regenerate the manifests in deploy/kubernetes from the Helm chart
+	@deploy/helm/generate.sh
+
 .PHONY: vm
 vm: deps ## Boot a real kernel and run SCRIPT= in it
 	@$(RUN) vmtest run --script $(SCRIPT)

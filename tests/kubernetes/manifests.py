@@ -56,7 +56,8 @@ def check(file, one, there):
     template = one.get("spec", {}).get("template")
     if template:
         check_pod(where, template["spec"], there)
-        if one["spec"]["selector"]["matchLabels"] != template["metadata"]["labels"]:
+        selected = one["spec"].get("selector", {}).get("matchLabels", {})
+        if not selected.items() <= template["metadata"]["labels"].items():
             faults.append(f"{where}: its selector does not find its pods")
     if kind.endswith("Binding") and (one["roleRef"]["kind"], one["roleRef"]["name"]) not in there:
         faults.append(f"{where}: there is no {one['roleRef']['name']}")

@@ -1,0 +1,150 @@
+{{/* The name and the namespace of an object. Takes (list $ NAME). */}}
+{{- define "ublkstor.metadata" -}}
+name: {{ index . 1 }}
+namespace: {{ (index . 0).Release.Namespace }}
+{{- end }}
+
+{{/* The labels of a pod. Selectors use only `app`, because released selectors cannot change. Takes the name. */}}
+{{- define "ublkstor.podLabels" -}}
+app: {{ . }}
+app.kubernetes.io/part-of: ublkstor
+{{- end }}
+
+{{- define "ublkstor.image" -}}
+image: {{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}
+imagePullPolicy: {{ .Values.image.pullPolicy }}
+{{- end }}
+
+{{/* The settings that all pods share. Takes (list $ VALUES), where VALUES may have nodeSelector and tolerations. */}}
+{{- define "ublkstor.pod" -}}
+enableServiceLinks: false
+{{- with (index . 0).Values.image.pullSecrets }}
+imagePullSecrets:
+  {{- range . }}
+  - name: {{ . | quote }}
+  {{- end }}
+{{- end }}
+{{- with (index . 1).nodeSelector }}
+nodeSelector:
+  {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- with (index . 1).tolerations }}
+tolerations:
+  {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- end }}
+
+{{- define "ublkstor.unprivilegedPod" -}}
+securityContext:
+  runAsNonRoot: true
+  runAsUser: 65532
+  runAsGroup: 65532
+  fsGroup: 65532
+  seccompProfile:
+    type: RuntimeDefault
+{{- end }}
+
+{{- define "ublkstor.unprivilegedContainer" -}}
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities:
+    drop: [ALL]
+{{- end }}
+
+{{/* Prefers different nodes for the pods of one Deployment. Takes the name. */}}
+{{- define "ublkstor.spread" -}}
+affinity:
+  podAntiAffinity:
+    preferredDuringSchedulingIgnoredDuringExecution:
+      - weight: 100
+        podAffinityTerm:
+          topologyKey: kubernetes.io/hostname
+          labelSelector:
+            matchLabels:
+              app: {{ . }}
+{{- end }}
+
+{{/* The addresses of metad, separated by commas. */}}
+{{- define "ublkstor.metadAddresses" -}}
+{{- $addresses := .Values.externalMetad }}
+{{- if .Values.metad.enabled }}
+  {{- range until (int .Values.metad.replicas) }}
+    {{- $addresses = append $addresses (printf "metad-%d.metad.%s.svc:7700" . $.Release.Namespace) }}
+  {{- end }}
+{{- end }}
+{{- join "," $addresses }}
+{{- end }}
+
+{{/* The addresses of metad, as a TOML array. */}}
+{{- define "ublkstor.metadArray" -}}
+["{{ include "ublkstor.metadAddresses" . | replace "," "\", \"" }}"]
+{{- end }}
+
+{{- define "ublkstor.metadVariable" -}}
+- name: UBS_METAD
+  valueFrom:
+    configMapKeyRef:
+      name: ublkstor
+      key: metad
+{{- end }}
+
+{{/* An environment variable with the value of a field of the pod. Takes (list NAME FIELD). */}}
+{{- define "ublkstor.fieldVariable" -}}
+- name: {{ index . 0 }}
+  valueFrom:
+    fieldRef:
+      fieldPath: {{ index . 1 }}
+{{- end }}
+
+{{/* The bucket files. The programs refuse a bucket file that other users can read, hence the mode 0440. */}}
+{{- define "ublkstor.bucketsVolume" -}}
+- name: buckets
+  {{- if .Values.backups.secretName }}
+  secret:
+    secretName: {{ .Values.backups.secretName | quote }}
+    defaultMode: 288
+  {{- else }}
+  emptyDir: {}
+  {{- end }}
+{{- end }}
+
+{{- define "ublkstor.bucketsMount" -}}
+- name: buckets
+  mountPath: /etc/ublkstor/buckets
+  readOnly: true
+{{- end }}
+
+{{/* The start of a sidecar's container. Takes (list NAME VALUES ARGUMENTS). */}}
+{{- define "ublkstor.sidecar" -}}
+{{- $values := index . 1 -}}
+- name: {{ index . 0 }}
+  image: {{ $values.image }}
+  {{- with $values.command }}
+  command:
+    {{- toYaml . | nindent 4 }}
+  {{- end }}
+  args:
+    {{- concat (list "--csi-address=/csi/csi.sock") (index . 2) ($values.extraArgs | default list) | toYaml | nindent 4 }}
+  resources:
+    {{- $values.resources | default (dict "requests" (dict "cpu" "10m" "memory" "32Mi")) | toYaml | nindent 4 }}
+{{- end }}
+
+{{/* The probes of a daemon, on its port `metrics`. Reading a long log or opening large stores can take many minutes. */}}
+{{- define "ublkstor.probes" -}}
+startupProbe:
+  httpGet: {path: /livez, port: metrics}
+  periodSeconds: 2
+  timeoutSeconds: 2
+  failureThreshold: 900
+livenessProbe:
+  httpGet: {path: /livez, port: metrics}
+  periodSeconds: 10
+  timeoutSeconds: 5
+  failureThreshold: 6
+readinessProbe:
+  httpGet: {path: /readyz, port: metrics}
+  periodSeconds: 3
+  timeoutSeconds: 3
+  failureThreshold: 3
+{{- end }}

@@ -1,0 +1,55 @@
+{{- define "ublkstor.storaged.config" -}}
+{{- $storaged := .Values.storaged -}}
+data_dir = "/var/lib/ublkstor/storaged"
+listen = "0.0.0.0:{{ int $storaged.port }}"
+metrics_listen = "0.0.0.0:{{ int $storaged.metricsPort }}"
+metad = {{ include "ublkstor.metadArray" . }}
+{{- with $storaged.extraConfig }}
+{{ trim . }}
+{{- end }}
+{{- range $node, $server := $storaged.nodes }}
+
+[[server]]
+name = "{{ $node }}"
+reactors = {{ int ($server.reactors | default 1) }}
+{{- range $key, $value := $server.labels }}
+labels."{{ $key }}" = "{{ $value }}"
+{{- end }}
+{{- range $server.stores }}
+
+[[server.store]]
+{{- if .device }}
+path = "{{ .device }}"
+{{- if .wipe }}
+wipe = true
+{{- end }}
+{{- else }}
+path = "/var/lib/ublkstor/storaged/{{ .file }}"
+create_bytes = "{{ .size }}"
+{{- end }}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{/* What storaged and the init container that prepares its stores share. Both open block devices of the node. */}}
+{{- define "ublkstor.storaged.container" -}}
+{{ include "ublkstor.image" . }}
+env:
+  {{- include "ublkstor.fieldVariable" (list "UBS_STORAGED__NAME" "spec.nodeName") | nindent 2 }}
+  {{- include "ublkstor.fieldVariable" (list "UBS_STORAGED__ADVERTISE" "status.hostIP") | nindent 2 }}
+  {{- include "ublkstor.metadVariable" . | nindent 2 }}
+resources:
+  {{- toYaml .Values.storaged.resources | nindent 2 }}
+securityContext:
+  privileged: true
+volumeMounts:
+  - name: data
+    mountPath: /var/lib/ublkstor/storaged
+  - name: dev
+    mountPath: /dev
+  - name: config
+    mountPath: /etc/ublkstor/storaged.toml
+    subPath: storaged.toml
+    readOnly: true
+  {{- include "ublkstor.bucketsMount" . | nindent 2 }}
+{{- end }}

@@ -1,0 +1,122 @@
+{{- define "ublkstor.clientd.config" -}}
+data_dir = "/var/lib/ublkstor/clientd"
+metad = {{ include "ublkstor.metadArray" . }}
+{{- with .Values.clientd.extraConfig }}
+{{ trim . }}
+{{- end }}
+{{- end }}
+
+{{- if .Values.clientd.enabled }}
+{{- $clientd := .Values.clientd -}}
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  {{- include "ublkstor.metadata" (list . "clientd") | nindent 2 }}
+data:
+  clientd.toml: |
+    {{- include "ublkstor.clientd.config" . | nindent 4 }}
+---
+apiVersion: apps/v1
+kind: DaemonSet
+metadata:
+  {{- include "ublkstor.metadata" (list . "clientd") | nindent 2 }}
+spec:
+  # IO pauses while clientd restarts. With OnDelete, a pod is updated only when you delete it.
+  updateStrategy:
+    type: {{ $clientd.updateStrategy }}
+  selector:
+    matchLabels:
+      app: clientd
+  template:
+    metadata:
+      labels:
+        {{- include "ublkstor.podLabels" "clientd" | nindent 8 }}
+      annotations:
+        kubectl.kubernetes.io/default-container: clientd
+        ublkstor.io/config-checksum: {{ include "ublkstor.clientd.config" . | sha256sum | quote }}
+    spec:
+      priorityClassName: system-node-critical
+      automountServiceAccountToken: false
+      hostNetwork: true
+      # The ublk driver needs the process ID from the host's PID namespace.
+      hostPID: true
+      dnsPolicy: ClusterFirstWithHostNet
+      {{- include "ublkstor.pod" (list . .Values.hosts) | nindent 6 }}
+      {{- if $clientd.ublk }}
+      initContainers:
+        - name: module
+          {{- include "ublkstor.image" . | nindent 10 }}
+          command:
+            - modprobe
+            - ublk_drv
+          securityContext:
+            privileged: true
+          volumeMounts:
+            - name: modules
+              mountPath: /lib/modules
+              readOnly: true
+      {{- end }}
+      containers:
+        - name: clientd
+          {{- include "ublkstor.image" . | nindent 10 }}
+          command:
+            - clientd
+            - --config
+            - /etc/ublkstor/clientd.toml
+          env:
+            - name: UBS_CLIENTD__METRICS_LISTEN
+              value: 0.0.0.0:{{ int $clientd.metricsPort }}
+            {{- if eq $clientd.hostName "nodeName" }}
+            {{- include "ublkstor.fieldVariable" (list "UBS_CLIENTD__NAME" "spec.nodeName") | nindent 12 }}
+            {{- end }}
+            {{- if not $clientd.ublk }}
+            - name: UBS_CLIENTD__UBLK__ENABLED
+              value: "false"
+            {{- end }}
+          ports:
+            - name: metrics
+              containerPort: {{ $clientd.metricsPort }}
+          {{- include "ublkstor.probes" . | nindent 10 }}
+          resources:
+            {{- toYaml $clientd.resources | nindent 12 }}
+          securityContext:
+            privileged: true
+          volumeMounts:
+            - name: config
+              mountPath: /etc/ublkstor
+            - name: data
+              mountPath: /var/lib/ublkstor
+            - name: run
+              mountPath: /run/ublkstor
+            - name: dev
+              mountPath: /dev
+        {{- with $clientd.extraContainers }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
+      # Do not mount kubelet's directory: copies of its mounts would keep devices open.
+      volumes:
+        - name: config
+          configMap:
+            name: clientd
+        {{- if $clientd.ublk }}
+        - name: modules
+          hostPath:
+            path: /lib/modules
+            type: Directory
+        {{- end }}
+        - name: data
+          hostPath:
+            path: /var/lib/ublkstor
+            type: DirectoryOrCreate
+        - name: run
+          hostPath:
+            path: /run/ublkstor
+            type: DirectoryOrCreate
+        - name: dev
+          hostPath:
+            path: /dev
+            type: Directory
+        {{- with $clientd.extraVolumes }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
+{{- end }}

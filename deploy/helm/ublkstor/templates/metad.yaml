@@ -1,0 +1,121 @@
+{{- if .Values.metad.enabled }}
+{{- $metad := .Values.metad -}}
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  {{- include "ublkstor.metadata" (list . "metad") | nindent 2 }}
+data:
+  metad.toml: |
+    {{- include "ublkstor.metad.config" . | nindent 4 }}
+---
+apiVersion: v1
+kind: Service
+metadata:
+  {{- include "ublkstor.metadata" (list . "metad") | nindent 2 }}
+spec:
+  clusterIP: None
+  # A member becomes ready only after it has reached the others by name.
+  publishNotReadyAddresses: true
+  selector:
+    app: metad
+  ports:
+    - name: rpc
+      port: 7700
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  {{- include "ublkstor.metadata" (list . "metad") | nindent 2 }}
+spec:
+  serviceName: metad
+  {{- if $metad.restore.enabled }}
+  # Only metad-0 is stopped. The others keep running, so that the restore is refused if one of them has data.
+  replicas: {{ sub (int $metad.replicas) 1 }}
+  ordinals:
+    start: 1
+  {{- else }}
+  replicas: {{ $metad.replicas }}
+  ordinals:
+    start: 0
+  {{- end }}
+  # No member is ready without a quorum, so they must start together.
+  podManagementPolicy: Parallel
+  minReadySeconds: 5
+  selector:
+    matchLabels:
+      app: metad
+  template:
+    metadata:
+      labels:
+        {{- include "ublkstor.podLabels" "metad" | nindent 8 }}
+      annotations:
+        ublkstor.io/config-checksum: {{ include "ublkstor.metad.config" . | sha256sum | quote }}
+    spec:
+      priorityClassName: system-cluster-critical
+      automountServiceAccountToken: false
+      {{- include "ublkstor.pod" (list . $metad) | nindent 6 }}
+      {{- include "ublkstor.unprivilegedPod" . | nindent 6 }}
+      {{- if $metad.storage.nodes }}
+      {{- include "ublkstor.metad.initContainers" . | nindent 6 }}
+      {{- else }}
+      affinity:
+        podAntiAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector:
+                matchLabels:
+                  app: metad
+      {{- end }}
+      containers:
+        - name: metad
+          command: [metad, --config, /etc/ublkstor/metad.toml]
+          env:
+            {{- include "ublkstor.fieldVariable" (list "UBS_METAD__NODE_ID" "metadata.name") | nindent 12 }}
+            # For `kubectl exec metad-0 -- ubsctl`.
+            {{- include "ublkstor.metadVariable" . | nindent 12 }}
+          ports:
+            - name: rpc
+              containerPort: 7700
+            - name: metrics
+              containerPort: 9701
+          {{- include "ublkstor.probes" . | nindent 10 }}
+          {{- include "ublkstor.metad.container" . | nindent 10 }}
+      volumes:
+        {{- include "ublkstor.metad.volumes" . | nindent 8 }}
+  volumeClaimTemplates:
+    - apiVersion: v1
+      kind: PersistentVolumeClaim
+      metadata:
+        name: data
+      spec:
+        accessModes: [ReadWriteOnce]
+        storageClassName: {{ $metad.storage.className | quote }}
+        resources:
+          requests:
+            storage: {{ $metad.storage.size }}
+{{- range $ordinal, $node := $metad.storage.nodes }}
+---
+apiVersion: v1
+kind: PersistentVolume
+metadata:
+  name: {{ $.Release.Namespace }}-metad-{{ $ordinal }}
+  annotations:
+    # The claims of a StatefulSet outlive `helm uninstall`, so their volumes must too.
+    helm.sh/resource-policy: keep
+spec:
+  capacity:
+    storage: {{ $metad.storage.size }}
+  accessModes: [ReadWriteOnce]
+  persistentVolumeReclaimPolicy: Retain
+  claimRef:
+    {{- include "ublkstor.metadata" (list $ (printf "data-metad-%d" $ordinal)) | nindent 4 }}
+  hostPath:
+    path: {{ $metad.storage.hostPath }}/metad-{{ $ordinal }}
+    type: DirectoryOrCreate
+  nodeAffinity:
+    required:
+      nodeSelectorTerms:
+        - matchExpressions:
+            - {key: kubernetes.io/hostname, operator: In, values: [{{ $node | quote }}]}
+{{- end }}
+{{- end }}

@@ -1,0 +1,209 @@
+# The default values of the chart. docs/kubernetes.md has a quick start, and values.schema.json refuses unknown keys.
+# A new cluster needs at least image.repository, metad.storage and storaged.nodes.
+
+image:
+  # The image that deploy/kubernetes/Containerfile builds. It contains all programs.
+  repository: registry.example/ublkstor/ublkstor
+  # Empty means the chart's appVersion.
+  tag: ""
+  pullPolicy: IfNotPresent
+  # The names of Secrets with registry credentials.
+  pullSecrets: []
+
+# kubelet's root directory on the nodes.
+kubeletDir: /var/lib/kubelet
+
+# The addresses (host:port) of a metad that runs outside this chart. They require metad.enabled: false.
+externalMetad: []
+
+metad:
+  enabled: true
+  # The number of members: 1, 3 or 5. Before you lower it, remove the last members with `ubsctl meta rm`.
+  replicas: 3
+  # The name of the cluster, under which its metadata backups are stored.
+  clusterName: ublkstor
+  # Set either `nodes` or `className`.
+  storage:
+    # One node for each member. Member N keeps its data in the directory hostPath/metad-N of its node.
+    nodes: []
+    hostPath: /var/lib/ublkstor
+    # A StorageClass for the members' volumes. It must not depend on ublkstor.
+    className: ""
+    size: 8Gi
+  # While this is enabled, the pod metad-0 is stopped, and a Job restores its volume from backups.metadataBucket.
+  restore:
+    enabled: false
+    # The name or UUID of the cluster to restore. Empty means clusterName.
+    cluster: ""
+    # The metadata backup to restore, from `ubsctl meta images`. Empty means the newest.
+    backup: ""
+  # TOML text that is added to metad.toml.
+  extraConfig: ""
+  nodeSelector: {}
+  tolerations: []
+  resources:
+    requests: {cpu: 100m, memory: 256Mi}
+
+storaged:
+  enabled: true
+  # The nodes that run storaged, by node name. The chart touches no device that is not listed here.
+  #   node1:
+  #     labels: {rack: a}                   # failure domains
+  #     reactors: 2                         # IO threads, at most one for each store
+  #     stores:
+  #       - device: /dev/disk/by-id/nvme-X  # prepared only if it is blank
+  #       - device: /dev/disk/by-id/nvme-Y
+  #         wipe: true                      # erased once, unless it is already a ublkstor store
+  #       - {file: store.img, size: 100GiB} # created in dataDir; the name ends in .img
+  nodes: {}
+  # The directory on each node for the server's identity and for stores in files.
+  dataDir: /var/lib/ublkstor/storaged
+  # The first NVMe/TCP port on the node's address. Each further reactor uses the next port.
+  port: 4420
+  metricsPort: 9702
+  # RollingUpdate restarts one server at a time, and waits until its replicas are in sync again.
+  updateStrategy: RollingUpdate
+  # TOML text that is added to storaged.toml.
+  extraConfig: ""
+  tolerations:
+    - operator: Exists
+  resources:
+    requests: {cpu: 250m, memory: 512Mi}
+
+clientd:
+  # Disable this if the nodes run clientd under systemd.
+  enabled: true
+  # With false, the module ublk_drv is not loaded and clientd serves only NBD. Pods then need another front end, see
+  # extraContainers and csi.node.hostSocket.
+  ublk: true
+  # The name under which a node registers with metad: nodeName is its name in Kubernetes, and hostname is its kernel's
+  # host name, which the manifests in deploy/kubernetes use.
+  hostName: nodeName
+  metricsPort: 9703
+  # IO pauses while clientd restarts, so by default a pod is updated only when you delete it.
+  updateStrategy: OnDelete
+  # TOML text that is added to clientd.toml.
+  extraConfig: ""
+  extraContainers: []
+  extraVolumes: []
+  # Do not set a memory limit: if clientd is killed, all IO of the node pauses.
+  resources:
+    requests: {cpu: 250m, memory: 256Mi}
+
+# The nodes that can use volumes. They run clientd and the CSI node plugin.
+hosts:
+  nodeSelector: {}
+  tolerations:
+    - operator: Exists
+
+csi:
+  # Lets kubelet mount volumes with their SELinux context. Enable it only if the nodes use SELinux.
+  seLinuxMount: false
+  controller:
+    replicas: 2
+    extraContainers: []
+    extraVolumes: []
+    nodeSelector: {}
+    tolerations: []
+    resources:
+      requests: {cpu: 10m, memory: 32Mi}
+  node:
+    # The socket of clientd on the node, below /run/ublkstor.
+    hostSocket: /run/ublkstor/clientd/host.sock
+    extraContainers: []
+    extraVolumes: []
+    resources:
+      requests: {cpu: 10m, memory: 32Mi}
+  # Each sidecar also accepts `command`, `extraArgs` and `resources`.
+  sidecars:
+    provisioner: {enabled: true, image: "registry.k8s.io/sig-storage/csi-provisioner:v6.3.0"}
+    attacher: {enabled: true, image: "registry.k8s.io/sig-storage/csi-attacher:v4.12.0"}
+    resizer: {enabled: true, image: "registry.k8s.io/sig-storage/csi-resizer:v2.2.1"}
+    snapshotter: {enabled: true, image: "registry.k8s.io/sig-storage/csi-snapshotter:v8.6.0"}
+    registrar: {enabled: true, image: "registry.k8s.io/sig-storage/csi-node-driver-registrar:v2.17.0"}
+    liveness: {enabled: true, image: "registry.k8s.io/sig-storage/livenessprobe:v2.19.0"}
+
+# Each class accepts `enabled`, `default`, `reclaimPolicy`, `mountOptions`, `parameters` and `keySecret`.
+# Kubernetes does not allow a change of the parameters or the reclaim policy of an existing class.
+storageClasses:
+  ublkstor:
+    parameters:
+      replicas: "3"
+  # For databases that do their own replication.
+  ublkstor-single:
+    parameters:
+      replicas: "1"
+      csi.storage.k8s.io/fstype: xfs
+  # The node encrypts all data, with the entry `passphrase` of this Secret in the chart's namespace.
+  ublkstor-encrypted:
+    keySecret: ublkstor-key
+    parameters:
+      replicas: "3"
+
+volumeAttributesClasses:
+  # Pauses IO while fewer than two replicas are in sync.
+  ublkstor-two-in-sync:
+    parameters:
+      minInSync: "2"
+
+# Needs the CRDs and the snapshot controller of kubernetes-csi/external-snapshotter.
+snapshotClass:
+  enabled: false
+  deletionPolicy: Delete
+
+# Also needs the CRDs of groupsnapshot.storage.k8s.io, and --feature-gates=CSIVolumeGroupSnapshot=true on the snapshot
+# controller.
+groupSnapshotClass:
+  enabled: false
+  deletionPolicy: Delete
+
+# The CSI SnapshotMetadata service, which reports changed blocks to backup programs. It needs the CRD
+# SnapshotMetadataService of kubernetes-csi/external-snapshot-metadata.
+changedBlocks:
+  enabled: false
+  # A Secret with tls.crt and tls.key for ubs-csi-changes.NAMESPACE.svc.
+  secretName: ubs-csi-changes
+  # The certificate of the issuing CA, in base64.
+  caCert: ""
+  sidecar: {image: "registry.k8s.io/sig-storage/csi-snapshot-metadata:v1.1.0"}
+  resources:
+    requests: {cpu: 10m, memory: 64Mi}
+
+backups:
+  # A Secret whose entries are bucket files, such as site.toml. The pods see them in /etc/ublkstor/buckets.
+  secretName: ""
+  # The bucket file for metadata backups, without .toml. Empty disables them.
+  metadataBucket: ""
+  # The number of schedulers, which run all scheduled backups and snapshots.
+  replicas: 1
+  # Schedules to create or update, by name. Removing one here does not delete it; use `ubsctl schedule delete`.
+  #   nightly:
+  #     bucket: site                        # or `snapshots: true`
+  #     at: "02:30"                         # or `every: 6h`; `days` and `timeZone` are optional
+  #     selector: {namespace: production}   # default: all volumes
+  #     keep: {daily: 7, weekly: 4}
+  schedules: {}
+  nodeSelector: {}
+  tolerations: []
+  resources:
+    requests: {cpu: 50m, memory: 128Mi}
+
+disruptionBudgets:
+  enabled: true
+
+# metad has no authentication. This policy lets only the chart's pods and the nodes connect to it.
+networkPolicy:
+  enabled: false
+  # The source addresses that metad's pods see for connections from the nodes. storaged and clientd use these.
+  nodeCIDRs: []
+  # Further peers that may connect to metad, in the format of a NetworkPolicy.
+  extraPeers: []
+  # The peers that may read metad's metrics and dashboard, such as Prometheus.
+  metricsPeers: []
+
+# Both need the CRDs of the Prometheus Operator.
+prometheus:
+  rules: false
+  podMonitor: false
+  # Labels by which Prometheus selects the two objects.
+  labels: {}
