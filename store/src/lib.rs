@@ -18,6 +18,7 @@
 //! Store::inspect(&Path) -> Result<StoreInfo, PrepareError>                     // blocking
 //! OfflineStore::open(&Path) -> Result<OfflineStore, StoreFault>                 // blocking, read-only
 //! offline.verify(&mut FnMut(u64)) -> Verified                                   // blocking, read-only
+//! offline.read_checked(Nsid, Generation, BlockRange, &mut [u8])                 // blocking; a state per block
 //! Store::check(&Path) -> Result<OpenStatus, StoreFault>                         // blocking, fsck
 //! ```
 //! Every call that takes the event vector may append to it. The caller handles the events afterwards.
@@ -35,6 +36,7 @@ mod store;
 #[cfg(test)]
 mod test;
 
+pub use crate::core::block_locations::BlockFault;
 pub use crate::core::data_cursor::Cursor;
 pub use crate::core::errors::{OffloadRefusal, OpenFault, StoreFault};
 pub use crate::core::format::open_history::OpenIdMatch;
@@ -48,6 +50,6 @@ pub use crate::core::status::{
 pub use api::{LocalOp, PrepareOptions, StoreEvent, StoreInfo, StoreOp, StoreReply, StoreRequest};
 pub use buffers::SLOTS;
 pub use counters::{Counters, DeviceCounters, ScrubCounters};
-pub use offline::{OfflineStore, Verified};
+pub use offline::{BlockState, OfflineStore, Verified};
 pub use prepare::PrepareError;
 pub use store::{ScrubPace, Store};

@@ -1,4 +1,9 @@
-//! Read-only offline access to a store that is not in use, for `ubs-verify compare` and `ubsctl store fsck`.
+//! Read-only offline access to a store that is not in use, for `ubs-verify compare`, `ubsctl store fsck` and
+//! `ubs-rescue`.
+
+mod checked_read;
+
+pub use checked_read::BlockState;
 
 mod history;
 
@@ -9,6 +14,7 @@ use crate::core::format::checksums::{Checksums, UNKNOWN};
 use crate::core::status::{BadBlock, OpenStatus, SliceState};
 use crate::hash::block_checksum;
 use crate::prepare::open_checked;
+use checked_read::ChecksumBlocks;
 use shardmap::units::{BLOCK_BYTES, BlockRange, EXTENT_BYTES, Generation, Nsid};
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -21,10 +27,11 @@ pub struct OfflineStore {
     status: OpenStatus,
     file: File,
     path: PathBuf,
+    checksum_blocks: ChecksumBlocks,
 }
 
 impl OfflineStore {
-    /// Reads and checks all metadata, like [`Store::check`](crate::Store::check). Fails with [`OpenFault::Setup`] if a
+    /// Reads and checks all metadata, like [`Store::check`](crate::Store::check). Fails with [`OpenFault::InUse`] if a
     /// storaged has the store open.
     pub fn open(path: &Path) -> Result<Self, StoreFault> {
         let (core, file, status) = open_checked(path)?;
@@ -33,6 +40,7 @@ impl OfflineStore {
             status,
             file,
             path: path.to_owned(),
+            checksum_blocks: ChecksumBlocks::default(),
         })
     }
 
@@ -43,6 +51,10 @@ impl OfflineStore {
     /// Iterates over all slices in order of namespace ID.
     pub fn slices(&self) -> impl Iterator<Item = SliceState> + '_ {
         self.core.slices()
+    }
+
+    pub const fn has_checksums(&self) -> bool {
+        self.core.has_checksums()
     }
 
     /// Reads a range of the slice's head into `into`, which must have the length of the range. Absent blocks read as

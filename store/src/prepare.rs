@@ -260,16 +260,14 @@ impl Store {
 
 /// Opens a store in check-only mode, and returns its core, its device and its status.
 pub(crate) fn open_checked(path: &Path) -> Result<(Core, File, OpenStatus), StoreFault> {
-    let setup = |e: &dyn std::fmt::Display| OpenFault::Setup {
-        path: path.display().to_string(),
-        reason: e.to_string(),
-    };
     // Refuse a running store, because its writes in progress would look like corruption.
     let target = open_target(path, Access::Examine, None).map_err(|e| {
+        let path = path.display().to_string();
         if matches!(e, PrepareError::InUse { .. }) {
-            setup(&"in use by a running store; stop it first")
+            OpenFault::InUse { path }
         } else {
-            setup(&e)
+            let reason = e.to_string();
+            OpenFault::Setup { path, reason }
         }
     })?;
     let mut core = Core::new(CoreConfig {

@@ -1,5 +1,6 @@
 //! Integration tests of the whole store on a file, using the io_uring driver.
 
+mod checked_read;
 mod integrity;
 mod stored;
 

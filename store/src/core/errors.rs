@@ -242,6 +242,11 @@ pub enum OpenFault {
     },
     #[error("{path}: {reason}; check that the device exists and that no other process uses it")]
     Setup { path: String, reason: String },
+    /// Only offline access reports this.
+    #[error(
+        "{path}: in use by a running store; stop it first, and check that no other process uses the device"
+    )]
+    InUse { path: String },
     #[error("{path}: the buffer arena is too small for the store's metadata buffers; enlarge it")]
     NoBuffers { path: String },
 }

@@ -25,6 +25,7 @@ pub mod status;
 mod active;
 mod admit;
 mod allocator;
+pub mod block_locations;
 mod cell;
 mod checkpoint;
 mod checksum_cache;
