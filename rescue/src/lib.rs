@@ -1,8 +1,21 @@
 //! Reads volumes from the disks of stopped storage servers, without metad and without storaged. All calls block, and
 //! nothing here writes to a store.
+//!
+//! ```text
+//! Disks::open ──► catalog::volumes ──► Selection::of ──► VolumeReader ──► BlockSource, or export::Export
+//! ```
 
+pub mod catalog;
 pub mod disks;
+pub mod export;
+mod freshness;
+mod reader;
+mod selection;
 pub mod source;
+#[cfg(test)]
+mod test;
 
 pub use disks::{Disk, DiskError, Disks};
+pub use reader::{ReadOptions, Unavailable, VolumeReader};
+pub use selection::{Coverage, SelectError, Selection, Staleness, Target};
 pub use source::{BlockSource, ReadError};

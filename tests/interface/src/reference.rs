@@ -9,7 +9,7 @@ mod fields;
 mod keys;
 mod pages;
 
-pub use commands::{check_commands, check_daemon_options};
+pub use commands::{check_commands, check_daemon_options, check_program};
 pub use keys::check_keys;
 
 use std::path::{Path, PathBuf};

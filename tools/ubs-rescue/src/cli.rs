@@ -13,11 +13,38 @@ pub(crate) struct Cli {
 #[derive(clap::Subcommand)]
 pub(crate) enum Verb {
     /// List the volumes and snapshots on a set of disks.
+    #[command(after_help = crate::ls::NOTES)]
     Ls(crate::ls::Args),
+    /// Copy a volume or snapshot from a set of disks into a raw image file.
+    #[command(after_help = crate::export::NOTES)]
+    Export(crate::export::Args),
 }
 
 pub(crate) fn run(verb: Verb) -> Result<(), Failure> {
     match verb {
         Verb::Ls(args) => crate::ls::run(&args),
+        Verb::Export(args) => crate::export::run(&args),
+    }
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+    use clap::CommandFactory as _;
+
+    #[test]
+    fn the_command_line_definition_is_valid() {
+        Cli::command().debug_assert();
+    }
+
+    #[test]
+    fn the_reference_describes_the_commands() {
+        interface::reference::check_program(Cli::command()).unwrap();
+    }
+
+    #[test]
+    fn the_interface_keeps_verbs_and_options() {
+        let current = interface::command_line(&Cli::command());
+        interface::assert_compatible("ubs-rescue.txt", &current);
     }
 }

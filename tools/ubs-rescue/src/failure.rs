@@ -1,10 +1,11 @@
 //! The errors of ubs-rescue, and the exit code of each. The codes have the same meaning as those of ubsctl.
 
-use rescue::DiskError;
+use rescue::export::ImageError;
+use rescue::{DiskError, SelectError};
 
 /// The summary of the exit codes in `--help`.
-pub(crate) const EXIT_CODES: &str =
-    "Exit codes: 0 success; 1 error; 2 wrong usage; 3 refused for safety; 5 not found.";
+pub(crate) const EXIT_CODES: &str = "Exit codes: 0 success; 1 error; 2 wrong usage; 3 refused for safety; \
+    4 the image is incomplete and can be continued; 5 not found.";
 
 /// The reason why a command failed, including the remedy.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -17,6 +18,9 @@ pub(crate) enum Failure {
     /// The command was refused, because it could return wrong data or overwrite other data.
     #[error("{0}")]
     Unsafe(String),
+    /// An export has copied what it could. Another run can continue the image.
+    #[error("{0}")]
+    Incomplete(String),
     #[error("{0}")]
     NotFound(String),
 }
@@ -27,6 +31,7 @@ impl Failure {
             Self::Error(_) => 1,
             Self::Usage(_) => 2,
             Self::Unsafe(_) => 3,
+            Self::Incomplete(_) => 4,
             Self::NotFound(_) => 5,
         }
     }
@@ -34,6 +39,39 @@ impl Failure {
 
 impl From<DiskError> for Failure {
     fn from(error: DiskError) -> Self {
-        Self::Unsafe(error.to_string())
+        let text = error.to_string();
+        match error {
+            DiskError::NoDisks | DiskError::Repeated { .. } => Self::Usage(text),
+            DiskError::NotFound { .. } => Self::NotFound(text),
+            DiskError::Io { .. } | DiskError::Unusable(_) => Self::Error(text),
+            DiskError::InUse { .. }
+            | DiskError::NotAStore { .. }
+            | DiskError::Damaged { .. }
+            | DiskError::OtherCluster { .. }
+            | DiskError::Copy { .. } => Self::Unsafe(text),
+        }
+    }
+}
+
+impl From<SelectError> for Failure {
+    fn from(error: SelectError) -> Self {
+        let text = error.to_string();
+        match error {
+            SelectError::NotFound(_) => Self::NotFound(text),
+            SelectError::Incomplete { .. } | SelectError::Pending { .. } => Self::Unsafe(text),
+        }
+    }
+}
+
+impl From<ImageError> for Failure {
+    fn from(error: ImageError) -> Self {
+        let text = error.to_string();
+        match error {
+            ImageError::Io { .. } => Self::Error(text),
+            ImageError::SourceDisk { .. }
+            | ImageError::Exists { .. }
+            | ImageError::Locked { .. }
+            | ImageError::Foreign { .. } => Self::Unsafe(text),
+        }
     }
 }

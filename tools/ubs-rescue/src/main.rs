@@ -1,8 +1,11 @@
 //! ubs-rescue reads volumes from the disks of stopped storage servers. It needs neither metad nor storaged.
 
 mod cli;
+mod export;
 mod failure;
 mod ls;
+mod output;
+mod volume_source;
 
 use clap::Parser as _;
 use std::process::ExitCode;
@@ -11,7 +14,7 @@ fn main() -> ExitCode {
     match cli::run(cli::Cli::parse().verb) {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
-            eprintln!("ubs-rescue: {failure}");
+            output::eprint(&format!("ubs-rescue: {failure}\n"));
             ExitCode::from(failure.exit_code())
         }
     }

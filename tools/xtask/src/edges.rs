@@ -90,7 +90,8 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "storaged-core",
         ],
     ),
-    ("rescue", &["shardmap", "slice", "store"]),
+    // Only the tests of rescue import reactor.
+    ("rescue", &["shardmap", "slice", "reactor", "store"]),
     ("input", &[]),
     ("daemon", &["reactor", "input"]),
     ("devcluster", &[]),

@@ -67,6 +67,14 @@ pub fn check_daemon_options(daemon: Command, shared: Command) -> io::Result<()> 
     pages.section("daemons.md", daemon.get_name(), &arguments(&daemon, is_own))
 }
 
+/// Checks the page of a program whose commands fit on one page.
+pub fn check_program(program: Command) -> io::Result<()> {
+    let program = built(program);
+    let name = program.get_name();
+    let text = sections(&program);
+    Pages::of(DIR).section(&format!("{name}.md"), name, text.trim_start())
+}
+
 fn built(command: Command) -> Command {
     let mut command = command.disable_help_subcommand(true);
     command.build();

@@ -1,0 +1,83 @@
+//! Tests of which replica a read uses, and of when it fails.
+
+use super::writer::{HEAD, Writer, corrupt, spec};
+use super::{OPTIONS, open, read_block};
+use crate::{BlockSource as _, ReadOptions};
+
+#[test]
+fn a_corrupt_block_comes_from_the_next_replica_but_never_from_a_stale_one() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = |slot, stamp, blocks: &[_]| {
+        let writer = Writer::new(dir.path(), spec(slot, 3, 3), stamp);
+        writer.write(blocks).stop()
+    };
+    let new = [(0, 11), (1, 12), (2, 13)];
+    let stale = store(0, (1, 0b111), &[(0, 1), (1, 2), (2, 3)]);
+    let (first, second) = (store(1, (2, 0b110), &new), store(2, (2, 0b110), &new));
+    for (disk, byte) in [(&first, 11), (&second, 12), (&first, 13), (&second, 13)] {
+        corrupt(disk, |block| block == [byte; 4096]);
+    }
+    let mut reader = open(&[&stale, &first, &second], HEAD, OPTIONS);
+    let mut data = vec![0; 2 * 4096];
+    reader.read_at(0, &mut data).unwrap();
+    assert!(data == [[11; 4096], [12; 4096]].concat());
+    assert_eq!(reader.bad_blocks(), [(first, 1), (second, 1)]);
+    let error = reader.read_at(4096, &mut data).unwrap_err();
+    assert_eq!(error.offset, 2 * 4096);
+    assert!(error.reason.contains("corrupt"), "{error}");
+}
+
+#[test]
+fn a_missing_shard_and_an_invalid_range_fail() {
+    let dir = tempfile::tempdir().unwrap();
+    let disk = Writer::new(dir.path(), spec(0, 2, 1), (1, 0b11)).stop();
+    let mut reader = open(&[disk], HEAD, OPTIONS);
+    assert_eq!(read_block(&mut reader, 1023), Ok([0; 4096]));
+    let error = reader.read_at(1023 * 4096, &mut [0; 8192]).unwrap_err();
+    assert_eq!(error.offset, 1024 * 4096);
+    assert_eq!(read_block(&mut reader, 3071), Ok([0; 4096]));
+    assert!(read_block(&mut reader, 3072).is_err());
+    assert!(reader.read_at(512, &mut [0; 4096]).is_err());
+}
+
+#[test]
+fn data_without_a_checksum_is_counted_unless_another_replica_verifies_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let writer = |slot| Writer::new(dir.path(), spec(slot, 2, 2), (1, 0b11));
+    // The second write reached only the first replica, which then crashed and has undetectable corruption.
+    let crashed = writer(0).write(&[(0, 1), (1, 2)]).crash();
+    let stopped = writer(1).write(&[(0, 1)]).stop();
+    corrupt(&crashed, |block| block == [1; 4096]);
+    let mut alone = open(&[&crashed], HEAD, OPTIONS);
+    assert_eq!(read_block(&mut alone, 1), Ok([2; 4096]));
+    assert_eq!(alone.unverified_blocks(), 1);
+    drop(alone);
+
+    // Make the crashed replica the first source.
+    let disks = crate::Disks::open(&[&crashed, &stopped]).unwrap();
+    let mut volumes = crate::catalog::volumes(&disks);
+    volumes[0].replicas[1].slice.clean = false;
+    let selection = crate::Selection::of(&volumes, HEAD).unwrap();
+    let mut both = crate::VolumeReader::new(disks, selection, OPTIONS);
+    assert_eq!(read_block(&mut both, 0), Ok([1; 4096]));
+    assert_eq!(both.unverified_blocks(), 0);
+    assert_eq!(read_block(&mut both, 1), Ok([2; 4096]));
+    assert_eq!(both.unverified_blocks(), 1);
+}
+
+#[test]
+fn data_with_a_corrupt_checksum_is_returned_only_on_request() {
+    let dir = tempfile::tempdir().unwrap();
+    let writer = Writer::new(dir.path(), spec(0, 1, 1), (1, 1));
+    let disk = [writer.write(&[(0, 1)]).stop()];
+    corrupt(&disk[0], |block| block[4..8] == *b"UBSC");
+    let error = read_block(&mut open(&disk, HEAD, OPTIONS), 0).unwrap_err();
+    assert!(error.contains("--accept-unverified"), "{error}");
+    let options = ReadOptions {
+        accept_unverified: true,
+        ..OPTIONS
+    };
+    let mut reader = open(&disk, HEAD, options);
+    assert_eq!(read_block(&mut reader, 0), Ok([1; 4096]));
+    assert_eq!(reader.unverified_blocks(), 1);
+}

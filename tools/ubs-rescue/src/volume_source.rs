@@ -1,0 +1,117 @@
+//! Opens a volume or snapshot on a set of disks, and applies the options that accept stale or incomplete data.
+
+use crate::failure::Failure;
+use crate::output::warn;
+use rescue::{Coverage, Disks, ReadOptions, Selection, Target, VolumeReader, catalog};
+use shardmap::units::BLOCK_BYTES;
+use std::path::PathBuf;
+
+/// The options of every verb that reads a volume from disks.
+#[derive(clap::Args)]
+pub(crate) struct Policy {
+    /// Read a volume even if these disks cannot prove that they have its newest data. This is usually needed with the
+    /// disks of one server. Snapshots never need it.
+    #[arg(long)]
+    accept_stale: bool,
+    /// Continue if some shards are not on these disks.
+    #[arg(long)]
+    partial: bool,
+    /// Use blocks whose checksums are corrupt or unreadable, if no other replica has them.
+    #[arg(long)]
+    accept_unverified: bool,
+}
+
+/// The options of a verb that shows a volume as a device.
+#[derive(clap::Args)]
+#[group(skip)]
+pub(crate) struct Options {
+    #[command(flatten)]
+    policy: Policy,
+    /// Use this logical sector size, in bytes: 512 or 4096. The disks do not record the volume's sector size.
+    #[arg(long, value_name = "BYTES", default_value_t = BLOCK_BYTES, value_parser = sector_size)]
+    sector_size: u32,
+}
+
+fn sector_size(text: &str) -> Result<u32, &'static str> {
+    let size = text
+        .parse()
+        .ok()
+        .filter(|size| [512, BLOCK_BYTES].contains(size));
+    size.ok_or("the sector size must be 512 or 4096")
+}
+
+/// Opens `UUID[@GENERATION]` for random reads. Refuses stale data and missing shards unless the options accept them.
+pub(crate) fn open(
+    volume: &str,
+    from: &[PathBuf],
+    options: &Options,
+) -> Result<VolumeReader, Failure> {
+    let target = volume.parse().map_err(Failure::Usage)?;
+    let reader = select(target, from, &options.policy, options.sector_size)?;
+    let selection = reader.selection();
+    check(
+        selection,
+        selection.coverage(),
+        &options.policy,
+        "reads of the missing data then fail",
+    )?;
+    Ok(reader)
+}
+
+/// Opens the disks and chooses the replicas. The caller must [`check`] the selection.
+pub(crate) fn select(
+    target: Target,
+    from: &[PathBuf],
+    policy: &Policy,
+    sector_size: u32,
+) -> Result<VolumeReader, Failure> {
+    let disks = Disks::open(from)?;
+    let selection = Selection::of(&catalog::volumes(&disks), target)?;
+    for disk in &selection.ignored {
+        let disk = disk.display();
+        warn(&format!(
+            "ignoring the replica on {disk}, which is stale or incomplete"
+        ));
+    }
+    let options = ReadOptions {
+        sector_size,
+        accept_unverified: policy.accept_unverified,
+    };
+    Ok(VolumeReader::new(disks, selection, options))
+}
+
+/// Fails if the selection is stale or lacks shards, unless the policy accepts that, in which case it warns. Both
+/// refusals are reported at once. `consequence` says what --partial leads to.
+pub(crate) fn check(
+    selection: &Selection,
+    coverage: Coverage,
+    policy: &Policy,
+    consequence: &str,
+) -> Result<(), Failure> {
+    let (target, staleness) = (selection.target, selection.staleness.as_ref());
+    let lacking = Some(coverage).filter(|coverage| !coverage.is_complete());
+    let mut refusals = Vec::new();
+    if let Some(staleness) = staleness.filter(|_| !policy.accept_stale) {
+        refusals.push(format!(
+            "{target}: {staleness}; add the disks of the other servers, use a snapshot, or pass --accept-stale"
+            ));
+    }
+    if let Some(lacking) = lacking.filter(|_| !policy.partial) {
+        refusals.push(format!(
+            "{target}: {lacking}; add the disks of the other servers, or pass --partial: {consequence}"
+            ));
+    }
+    if !refusals.is_empty() {
+        return Err(Failure::Unsafe(refusals.join("\nubs-rescue: ")));
+    }
+    if let Some(staleness) = staleness {
+        warn(&format!(
+            "{target}: {staleness}; a stale replica lacks later writes, and mixes old and new blocks if it was \
+             being resilvered"
+        ));
+    }
+    if let Some(lacking) = lacking {
+        warn(&format!("{target}: {lacking}"));
+    }
+    Ok(())
+}
