@@ -7,10 +7,10 @@ mod flow_rig;
 mod test {
     use super::flow_rig::{Io, OWN_HOST, Rig, SECOND_NS, STANDARD_HOST, capsule, write};
     use nvmf::proto::sqe::{Sgl, Sqe, io as opcode};
-    use nvmf::target::limits::BATCH_COMMANDS_MAX;
+    use nvmf::target::limits::{BATCH_COMMANDS_FIRST, BATCH_COMMANDS_MAX};
 
     const LARGE_BYTES: u32 = 128 * 1024;
-    const BATCH: usize = BATCH_COMMANDS_MAX as usize;
+    const BATCH: usize = BATCH_COMMANDS_FIRST as usize;
 
     fn flushes(count: usize) -> Vec<u8> {
         capsule(Sqe::new(opcode::FLUSH, 1, 1), 0).repeat(count)
@@ -25,13 +25,22 @@ mod test {
 
     #[test]
     fn a_full_queue_is_admitted_in_batches_with_replies_in_between() {
-        for (seed, kind) in (0..).zip([Io::Read(1), Io::Write(1), Io::Read(32)]) {
+        // One receive holds all reads, so their batches grow, but large reads also wait for buffers. A receive holds
+        // too few writes for a second full batch.
+        let most = BATCH_COMMANDS_MAX as usize;
+        let cases = [
+            (Io::Read(1), most..=most),
+            (Io::Write(1), BATCH..=BATCH),
+            (Io::Read(32), BATCH..=most),
+        ];
+        for (seed, (kind, largest)) in (0..).zip(cases) {
             let mut rig = Rig::new(seed, 256, true);
             let client = rig.client(OWN_HOST);
             let sends = rig.counters().sends;
             rig.submit(&client, kind, 120);
             rig.finish(&client, 120);
-            assert_eq!(rig.server.borrow().largest_batch, BATCH, "{kind:?}");
+            let found = rig.server.borrow().largest_batch;
+            assert!(largest.contains(&found), "{kind:?}: {found}");
             assert!(rig.counters().sends - sends > 1, "{kind:?}");
         }
     }

@@ -19,7 +19,7 @@ mod test {
     };
     use nvmf::proto::sqe::{Sgl, Sqe, io as opcode};
     use nvmf::proto::status::Status;
-    use nvmf::target::limits::BATCH_COMMANDS_MAX;
+    use nvmf::target::limits::BATCH_COMMANDS_FIRST;
     use reactor::{App, ArenaConfig, Buf, Driver, Token, UringConfig, UringDriver};
     use slice::wire;
     use std::collections::{BTreeMap, BTreeSet};
@@ -297,7 +297,7 @@ mod test {
             "{} receives",
             counters.receives
         );
-        let batches = 4096 / u64::from(BATCH_COMMANDS_MAX.min(16));
+        let batches = 4096 / u64::from(BATCH_COMMANDS_FIRST);
         assert!(counters.sends < 2 * batches, "{} sends", counters.sends);
         world.stop();
     }

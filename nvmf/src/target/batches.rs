@@ -2,7 +2,7 @@
 //!
 //! One receive can deliver a host's whole queue. If the target executed all of it before it sent the first reply, the
 //! host would be idle while the server works, and the server would be idle while the host works. So a connection
-//! pauses after [`BATCH_COMMANDS_MAX`] commands, and resumes at the end of the next event loop iteration, after the
+//! pauses after a batch of commands, and resumes at the end of the next event loop iteration, after the
 //! replies that are ready by then have been submitted. It never waits for the backend.
 //!
 //! A timer that is due immediately causes that iteration. It is armed only while there is such work.
@@ -40,7 +40,7 @@ impl Target {
     /// Pauses the connection if its batch is full and more input is staged.
     pub(super) fn pause_if_batch_is_full(&mut self, connection: u32) {
         let link = self.link_mut(connection);
-        if link.batch_commands >= BATCH_COMMANDS_MAX
+        if link.batch_commands >= link.batch_size
             && !link.closing
             && !link.receiver.staged().is_empty()
         {
@@ -63,6 +63,7 @@ impl Target {
         while let Some(connection) = self.batches.due.pop_front() {
             let link = self.link_mut(connection);
             (link.paused, link.batch_commands) = (false, 0);
+            link.batch_size = (2 * link.batch_size).min(BATCH_COMMANDS_MAX);
             self.process_input(io, namespaces, connection);
         }
         any

@@ -8,7 +8,10 @@ use reactor::arena::SLOT_BYTES;
 /// The number of commands that the target admits from one connection before it sends the replies
 /// that are ready. A smaller batch lets the host work while the server does, and a larger one needs
 /// fewer sends. A limit in bytes would slow down large reads.
-pub const BATCH_COMMANDS_MAX: u32 = 8;
+pub const BATCH_COMMANDS_FIRST: u32 = 16;
+/// Each further batch from the same receive is twice as large, up to this size, because a host with a
+/// deep queue already has replies to work on.
+pub const BATCH_COMMANDS_MAX: u32 = 64;
 /// The size of a connection's staging buffer, which receives the bytes whose destination is not
 /// known yet.
 pub const STAGING_BYTES: u32 = 16 * 1024;
@@ -48,7 +51,7 @@ pub const ACCEPT_RETRY_NS: u64 = 100_000_000;
 pub(super) const ITEM_BYTES_MAX: u32 = 256;
 
 const _: () = assert!(HEADER_BYTES_MAX + 4 + COPIED_BYTES_MAX as usize <= ITEM_BYTES_MAX as usize);
-const _: () = assert!(BATCH_COMMANDS_MAX > 0);
+const _: () = assert!(0 < BATCH_COMMANDS_FIRST && BATCH_COMMANDS_FIRST <= BATCH_COMMANDS_MAX);
 // R2Ts and staging loans must leave large slots for capsules, which R2T data can be queued behind.
 const _: () = assert!(INCOMING_SHARE + STAGING_SHARE < INCOMING_SHARE * STAGING_SHARE);
 const _: () = assert!(TERM_REQ_BYTES_MAX <= ITEM_BYTES_MAX);

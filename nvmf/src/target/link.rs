@@ -1,6 +1,7 @@
 //! Holds the state that the target needs to perform IO on one TCP connection from a host, including the payload buffers
 //! of that connection's commands.
 
+use super::limits::BATCH_COMMANDS_FIRST;
 use super::receiver::Receiver;
 use super::sender::Sender;
 use crate::proto::controller::BufferUse;
@@ -27,6 +28,8 @@ pub(super) struct Link {
     pub(super) closing: bool,
     /// The number of commands admitted since the last receive or pause.
     pub(super) batch_commands: u32,
+    /// The number of commands that fill the current batch.
+    pub(super) batch_size: u32,
     /// The batch is full. The link neither parses nor receives until it is resumed.
     pub(super) paused: bool,
     /// The last in-capsule data was large, so the next is expected to be large too.
@@ -155,6 +158,7 @@ impl Link {
             dirty: false,
             closing: false,
             batch_commands: 0,
+            batch_size: BATCH_COMMANDS_FIRST,
             paused: false,
             large_capsules: false,
         }

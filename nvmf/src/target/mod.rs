@@ -387,7 +387,7 @@ impl Target {
             Ok(_) | Err(_) => 0,
         };
         let link = self.link_mut(connection);
-        link.batch_commands = 0;
+        (link.batch_commands, link.batch_size) = (0, limits::BATCH_COMMANDS_FIRST);
         let reclaiming = std::mem::take(&mut link.reclaiming);
         if let Some((slot, buffer, filled)) = link.receiver.on_received(into, len_bytes) {
             link.held.give_back(slot, buffer);
