@@ -10,6 +10,9 @@ pub const ZERO_BLOCKS_MAX: u32 = 16_384;
 /// The maximum number of outstanding host requests per volume, enough for two full ublk queues. Further requests are
 /// refused until some complete.
 pub const HOST_OPS_MAX: usize = 1024;
+/// How many times in a row the host must follow one write with a flush before its next write is sent with FUA. A
+/// workload that does so only by chance then rarely waits for a device flush that it did not need.
+pub const COMMITS_BEFORE_FUA: u32 = 4;
 pub const COPY_BLOCKS_MAX: u32 = IO_BLOCKS_MAX;
 /// How long a request to a view may wait for a store that answers, in milliseconds. A backup gets the error before its
 /// reader times out, and a restart of a server causes no error.

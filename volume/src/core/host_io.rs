@@ -1,6 +1,7 @@
 //! The path of a host's read or write through the replication core: admission, ordering by range locks, and
 //! acknowledgement.
 
+mod commit_pattern;
 mod read;
 mod write;
 
@@ -11,6 +12,7 @@ use super::{
     PresentBlocks, Replicator, Step,
 };
 use crate::limits::{IO_BLOCKS_MAX, PRESENCE_REGIONS, RESTORE_TIMEOUT_MS, ZERO_BLOCKS_MAX};
+use commit_pattern::CommitPattern;
 use shardmap::canary::{Mechanism, enabled};
 use shardmap::dirty::BlockSet;
 use shardmap::units::{BlockRange, Generation, Moment, REGION_BLOCKS, RegionIndex};
@@ -91,11 +93,29 @@ pub(super) struct HostIo {
     requests: IdMap<OpId, Request>,
     parked: VecDeque<OpId>,
     last_start: u64,
+    commits: CommitPattern,
 }
 
 impl HostIo {
     pub(super) fn len(&self) -> usize {
         self.requests.len()
+    }
+
+    /// Records a write, and sets its FUA flag if the host is expected to flush next (rule F5). Model: `DeliverDurable`.
+    const fn anticipate_flush(&mut self, mut what: HostOpKind) -> HostOpKind {
+        if let HostOpKind::Write { fua, .. } = &mut what
+            && !*fua
+        {
+            *fua = self.commits.on_write();
+        } else if let HostOpKind::Zero { fua: false, .. } = what {
+            self.commits.on_write();
+        }
+        what
+    }
+
+    fn note_flush(&mut self) {
+        let is_writing = || self.requests.values().any(|request| !request.is_read());
+        self.commits.on_flush(is_writing);
     }
 
     fn ids(&self, stage: Stage) -> Vec<OpId> {
@@ -206,6 +226,7 @@ impl Replicator {
             }
             _ if self.planned_stop.is_active() => return self.planned_stop.hold(op, what),
             HostOpKind::Flush => {
+                self.host.note_flush();
                 return self.start_flush(FlushFor::Host(op), self.write_set(), false, step);
             }
             HostOpKind::Read(range) | HostOpKind::Write { range, .. } => (range, IO_BLOCKS_MAX),
@@ -221,7 +242,7 @@ impl Replicator {
             return step.complete(op, Err(HostFault::Range));
         }
         let request = Request {
-            what,
+            what: self.host.anticipate_flush(what),
             range,
             stage: Stage::Locking,
             began: step.now,

@@ -4,6 +4,7 @@
     reason = "a new slice command is no work for tests that do not know it"
 )]
 
+mod commits;
 mod degraded;
 mod empty_ranges;
 mod group_snapshots;
