@@ -254,6 +254,24 @@ impl Cluster {
         StoreMetrics::scrape(&self.metrics)
     }
 
+    /// Returns the metrics of the first server, which no benchmark stops.
+    pub(super) fn first_server_metrics(&self) -> Result<StoreMetrics> {
+        StoreMetrics::scrape(&self.metrics[..1])
+    }
+
+    /// Waits until a load has begun, which is when the first server has received a write since `before`.
+    pub(super) fn wait_for_writes_since(&self, before: &StoreMetrics) -> Result<()> {
+        let began = Instant::now();
+        while self.first_server_metrics()?.since(before).write_bytes == 0 {
+            ensure!(
+                began.elapsed() < TIMEOUT,
+                "timed out after {TIMEOUT_S} s waiting for the load's first write"
+            );
+            std::thread::sleep(IDLE_TIME);
+        }
+        Ok(())
+    }
+
     /// Waits until no store has written to its device for a moment, and returns the metrics of the stores.
     pub(super) fn wait_until_idle(&self) -> Result<StoreMetrics> {
         self.wait_until_idle_with("the stores to become idle", |_| true)

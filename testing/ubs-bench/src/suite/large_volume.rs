@@ -20,6 +20,8 @@ const BLOCKS: u64 = 131_072;
 const BLOCKS_QUICK: u64 = 8192;
 /// The duration of a sample. It exceeds the 2 s between two early passes that clear write-intent bits.
 const SAMPLE_S: f64 = 3.0;
+/// The duration of the one long sample. It includes the regular pass that clears write-intent bits every 45 s.
+const LONG_SAMPLE_S: f64 = 55.0;
 const RATIO_AIM: f64 = 0.9;
 const STALL_AIM_MS: f64 = 50.0;
 
@@ -42,15 +44,21 @@ fn rows(plan: &Plan) -> Result<Vec<Row>> {
     }
     super::progress("overwrites of a large and of a small volume");
     let (what, sampling) = (load("4k", 32, "randwrite"), plan.sampling_of(SAMPLE_S));
-    let mut options = what.options(sampling);
-    options.extend(working_set.map(str::to_owned));
-    // A detach clears the write-intent bits, so every sample needs its own warm-up.
-    options.push("--warm-up".into());
+    let options_for = |sampling| {
+        let mut options = what.options(sampling);
+        options.extend(working_set.map(str::to_owned));
+        // A detach clears the write-intent bits, so every sample needs its own warm-up.
+        options.push("--warm-up".into());
+        options
+    };
+    let options = options_for(sampling);
     let samples = paired::measure(sampling.pairs_count, |side| {
         let (volume, _) = VOLUMES[usize::from(side == Side::B)];
         cluster.counted_sample(volume, &options)
     })?;
-    let stall_ms = longest_stall_ms(&samples.a);
+    let long_options = options_for(plan.sampling_of(LONG_SAMPLE_S));
+    let long = cluster.counted_sample(VOLUMES[0].0, &long_options)?;
+    let stall_ms = longest_stall_ms(&samples.a).max(longest_stall_ms(&[long]));
     let status = format!("/proc/{}/status", cluster.storageds[0]);
     let peak_mb = float(memory_bytes(&status, "VmHWM:")?) / 1e6;
     Ok(vec![

@@ -230,9 +230,13 @@ impl Cluster {
         options.extend(["--fsync".into(), fsync.to_string()]);
         let options: Vec<&str> = options.iter().map(String::as_str).collect();
         let mut command = self.command("bench3", &options)?;
+        let before = self.first_server_metrics()?;
         let load = std::thread::spawn(move || outcome_of(&mut command));
-        std::thread::sleep(Duration::from_secs_f64(sampling.ramp_time + 1.2));
-        let done = meanwhile();
+        let done = self.wait_for_writes_since(&before).and_then(|()| {
+            // The sample begins after the ramp-up, and should contain a second of undisturbed load.
+            std::thread::sleep(Duration::from_secs_f64(sampling.ramp_time + 1.0));
+            meanwhile()
+        });
         let Ok(outcome) = load.join() else {
             bail!("the load's thread panicked")
         };
