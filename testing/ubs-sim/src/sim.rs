@@ -262,7 +262,7 @@ impl Sim {
         let mut world = world_of(seed);
         let mut plan = Plan::of(seed, &mut world.fork_prng());
         let mut losses = draw_losses(seed, &mut plan);
-        let s3_plan = losses.is_none().then(|| draw_s3(seed, &mut plan)).flatten();
+        let s3_plan = draw_s3(seed, &mut plan);
         let disk_layout = disk_layout_of(seed, &mut plan, losses.as_mut(), s3_plan.as_ref());
         // The snapshot user has its own random stream, so that runs without snapshots are unaffected by it.
         let mut snapshots = Snapshots::new(Prng::new(seed ^ USER_SALT));

@@ -180,9 +180,10 @@ impl Sim {
         }
         // Deleted clones that a store has not removed yet count as provisioned too, and may reach the limit.
         let full = |r: &Refusal| r.code == RefusalCode::NoRoom;
-        let moves = |r: &Refusal| self.has_moves() && r.code == RefusalCode::NotReady;
+        let may_wait = self.has_moves() || self.depends_on_s3_replica(origin.volume);
+        let waits = |r: &Refusal| may_wait && r.code == RefusalCode::NotReady;
         let deep = |r: &Refusal| r.code == RefusalCode::Limit && self.is_deepest(origin.volume);
-        if matches!(&reply, Reply::Refused(r) if full(r) || moves(r) || deep(r)) {
+        if matches!(&reply, Reply::Refused(r) if full(r) || waits(r) || deep(r)) {
             return self.log(format_args!("cannot clone {origin:?}: {reply:?}"));
         }
         self.fail(format!("cannot clone {origin:?}: {reply:?}"));

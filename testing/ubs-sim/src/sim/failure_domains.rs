@@ -6,7 +6,8 @@
 use crate::rare_paths::Rare;
 use crate::sim::Sim;
 use control_state::{Domain, Phase, Slice, State, Volume};
-use shardmap::units::{Nsid, StoreId};
+use shardmap::map::ShardGroup;
+use shardmap::units::{Nsid, ShardIndex, StoreId};
 
 /// Returns the failure domain of a store under a rule, or `None` if its server lacks the label.
 pub(crate) fn domain_of(state: &State, rule: &Domain, store: StoreId) -> Option<String> {
@@ -19,22 +20,44 @@ pub(crate) fn domain_of(state: &State, rule: &Domain, store: StoreId) -> Option<
 }
 
 /// Describes how a new slice violates the rule, if it does. It may share a failure domain with the replica that it
-/// replaces, with replicas that are leaving, and with those of another stride, which are all replaced in the end.
+/// replaces, and with replicas that are leaving or will leave.
 fn violation(state: &State, rule: &Domain, volume: &Volume, slice: &Slice) -> Option<String> {
     let (map, store) = (&volume.map, slice.store);
     let Some(ours) = domain_of(state, rule, store) else {
         return Some(format!("{store} is in no failure domain"));
     };
     let place = map.group_of_slot(slice.position);
-    let shards = map.period().filter(|shard| map.holds(place, *shard));
-    let places = shards.flat_map(|shard| map.groups_of_shard(shard));
-    let places = places.filter(|at| {
-        *at != place && at.replica_set.stride_factor() == place.replica_set.stride_factor()
-    });
-    let stores = places.flat_map(|at| map.stores_of_group(at));
-    let mut staying = stores.filter(|other| !volume.leaving.contains(other));
-    let other = staying.find(|other| domain_of(state, rule, *other).as_ref() == Some(&ours))?;
-    Some(format!("{store} and {other} are both in {ours}"))
+    for shard in map.period().filter(|shard| map.holds(place, *shard)) {
+        for at in map.groups_of_shard(shard).filter(|at| *at != place) {
+            let will_leave = |other| match (place.replica_set, at.replica_set) {
+                (_, theirs) if theirs.is_s3() => volume.wanted_s3_replica().is_none(),
+                (ours, _) if ours.is_s3() => is_surplus(volume, shard, at, other),
+                // A change of stride replaces all replicas of the other stride.
+                (ours, theirs) => ours.stride_factor() != theirs.stride_factor(),
+            };
+            let conflicts = |other: &StoreId| {
+                domain_of(state, rule, *other).as_ref() == Some(&ours)
+                    && !volume.leaving.contains(other)
+                    && !will_leave(*other)
+            };
+            if let Some(other) = map.stores_of_group(at).find(conflicts) {
+                return Some(format!("{store} and {other} are both in {ours}"));
+            }
+        }
+    }
+    None
+}
+
+/// Returns whether a shard can do without the full replica on `store`, because another store is in sync in its `place`
+/// or because enough other full replicas are. An S3 slice may then be placed in its failure domain.
+fn is_surplus(volume: &Volume, shard: ShardIndex, place: ShardGroup, store: StoreId) -> bool {
+    let map = &volume.map;
+    let stays =
+        |other| other != store && volume.isr.contains(&other) && !volume.leaving.contains(&other);
+    let is_in_sync =
+        |at: &ShardGroup| !at.replica_set.is_s3() && map.stores_of_group(*at).any(stays);
+    let in_sync = map.groups_of_shard(shard).filter(is_in_sync);
+    is_in_sync(&place) || in_sync.count() >= usize::from(map.replicas())
 }
 
 impl Sim {
@@ -68,7 +91,8 @@ impl Sim {
             };
             self.rare.add(rare, by_rack.into());
             if let Some(reason) = violation(state, &rule, volume, slice) {
-                let name = &volume.name;
+                let name = volume.name.clone();
+                self.log_volume_state(slice.volume);
                 self.fail(format!(
                     "volume {name} violates its failure domain ({rule}): {reason}"
                 ));

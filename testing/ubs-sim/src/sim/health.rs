@@ -56,7 +56,7 @@ impl Sim {
     }
 
     /// Returns whether some shard has too few replicas that are in sync and on a server that is running, or was until
-    /// recently.
+    /// recently. An S3 replica is no longer required once the operator has removed it, although its slices leave later.
     fn lacks_a_replica(&self, volume: &Volume) -> bool {
         let now_ns = self.world.now_ns();
         let notice_ns = (self.leader.config.suspect_after_ms + LATE_MS) * 1_000_000;
@@ -64,7 +64,7 @@ impl Sim {
             let down_since_ns = self.servers[self.bay_of(store).server].down_since_ns;
             volume.isr.contains(&store) && down_since_ns.is_none_or(|at| now_ns < at + notice_ns)
         };
-        let (map, wants_s3) = (&volume.map, volume.s3_replica.is_some());
+        let (map, wants_s3) = (&volume.map, volume.wanted_s3_replica().is_some());
         let is_short = |shard| {
             let places = map.groups_of_shard(shard);
             let available = places.filter(|place| map.stores_of_group(*place).any(counts));

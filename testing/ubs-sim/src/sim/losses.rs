@@ -40,6 +40,10 @@ const RACE_NS: u64 = 12_000_000;
 /// How long a server is down after a temporary fault in such a race.
 const DOWN_NS: (u64, u64) = (10_000_000, 60 * SECOND_NS);
 
+pub(crate) const fn has_losses(seed: u64) -> bool {
+    seed.is_multiple_of(SEED_PERIOD)
+}
+
 #[derive(Debug)]
 pub(crate) struct Losses {
     prng: Prng,
@@ -56,7 +60,7 @@ pub(crate) struct Losses {
 impl Losses {
     /// Enables losses in some seeds, and changes their plan to a cluster that has spare servers.
     pub(crate) fn draw(seed: u64, plan: &mut Plan) -> Option<Self> {
-        if !seed.is_multiple_of(SEED_PERIOD) {
+        if !has_losses(seed) {
             return None;
         }
         let mut prng = Prng::new(seed ^ LOSS_SALT);

@@ -24,25 +24,35 @@ use crate::plan::{DEVICE_BYTES, JOURNAL_BYTES, Plan};
 use crate::rare_paths::Rare;
 use crate::sim::Sim;
 use crate::sim::disks::DiskLayout;
+use crate::sim::losses::has_losses;
 use crate::sim::metad::VOLUME;
 use crate::sim::task::{S3Task, Task};
 use control_state::{AdminState, Command, Domain, NewVolume, Reply, Volume};
 use reactor::sim::{Prng, SimWorld};
 use shardmap::map::Layout;
-use shardmap::units::{Nsid, StoreId};
+use shardmap::units::{Nsid, StoreId, VolumeId};
 use store::{PrepareOptions, Store};
 use uuid::Uuid;
 
 /// A salt that gives S3 replicas a random stream of their own.
 const S3_SALT: u64 = 0x7333_0035_730e_e800;
-/// This seed and all higher ones have S3 replicas, unless they have permanent losses. The seeds that CI derives
-/// from a commit are lower.
+/// This seed and all higher ones have S3 replicas, unless they have permanent losses. The first seed that CI derives
+/// from a commit is lower.
 pub(crate) const FIRST_S3_SEED: u64 = 10_000_000_000_000;
 /// One in this many of those has only two servers, and a gateway store that is far smaller than the volume.
 const SMALL_GATEWAY_ONE_IN: u64 = 5;
 /// The smallest device that a store accepts. A large journal leaves only `SMALL_DATA_MIB` of it for data.
 const SMALL_DEVICE_BYTES: u64 = 32 << 20;
 const SMALL_DATA_MIB: (u64, u64) = (3, 6);
+
+/// Lists the seeds with S3 replicas, from `FIRST_S3_SEED + first` on.
+pub(crate) fn s3_seeds(first: u64) -> impl Iterator<Item = u64> {
+    (FIRST_S3_SEED + first..).filter(|seed| has_s3_replicas(*seed))
+}
+
+pub(crate) const fn has_s3_replicas(seed: u64) -> bool {
+    seed >= FIRST_S3_SEED && !has_losses(seed)
+}
 
 /// The choices that must be made before the cluster is built.
 #[derive(Clone, Debug)]
@@ -60,7 +70,7 @@ impl S3Plan {
     /// Returns `None` if the seed has no S3 replicas. Otherwise reduces the full replicas to one or two.
     pub(crate) fn draw(seed: u64, plan: &mut Plan) -> Option<Self> {
         let mut prng = Prng::new(seed ^ S3_SALT);
-        if seed < FIRST_S3_SEED {
+        if !has_s3_replicas(seed) {
             return None;
         }
         let is_small = prng.chance(1, SMALL_GATEWAY_ONE_IN);
@@ -243,6 +253,15 @@ impl Sim {
                 self.log(format_args!("volume {id} has {s3:?}"));
             }
         }
+    }
+
+    /// Returns whether some shard of a volume is in sync only on its S3 slice.
+    pub(crate) fn depends_on_s3_replica(&self, id: VolumeId) -> bool {
+        let Volume { map, isr, .. } = &self.metad.state.volumes[&id];
+        map.existing_period().any(|shard| {
+            let mut in_sync = map.stores_of(shard).filter(|store| isr.contains(store));
+            in_sync.all(|store| map.is_s3_store(store))
+        })
     }
 
     /// Returns whether the operator wants the main volume to have an S3 replica.

@@ -258,7 +258,10 @@ impl Sim {
 
     /// Checks a snapshot and asks metad to delete it.
     pub(crate) fn try_to_delete_snapshot(&mut self, generation: Generation) -> Reply {
-        self.check_snapshot(generation, "when it is deleted");
+        // A backup job may ask a restored metad, whose in-sync set is outdated until it is verified.
+        if self.main_volume().verified {
+            self.check_snapshot(generation, "when it is deleted");
+        }
         let volume = VOLUME;
         let reply = self.execute(Command::DeleteSnapshot { volume, generation });
         if reply != Reply::Done {
