@@ -6,16 +6,16 @@ use clap::Args;
 /// Run many seeds.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Many {
-    /// Run this many seeds
+    /// Run this many seeds, a quarter of them with S3 replicas
     #[arg(long, default_value_t = 200)]
-    pub(crate) seeds: u64,
-    /// Start at this seed and continue with the following ones
+    pub(crate) seeds: usize,
+    /// Start at this seed, and at 10^13 more for the seeds with S3 replicas
     #[arg(long, default_value_t = 1)]
     pub(crate) first: u64,
     /// Also run the seeds in this file, one per line; text after the number is a comment
     #[arg(long)]
     pub(crate) file: Option<std::path::PathBuf>,
-    /// Run seeds with S3 replicas, by adding 10^13 to --first
+    /// Choose only seeds with S3 replicas
     #[arg(long)]
     pub(crate) s3_replicas: bool,
     /// Start no further seed after this many seconds

@@ -12,6 +12,7 @@ mod panics;
 mod plan;
 mod rare_paths;
 mod runner;
+mod seeds;
 mod sim;
 mod stamp;
 mod timeline;

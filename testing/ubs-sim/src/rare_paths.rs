@@ -5,19 +5,25 @@
 use std::collections::BTreeMap;
 
 macro_rules! rare {
-    ($($(#[doc = $doc:literal])* $variant:ident = $name:literal, $must:literal;)*) => {
+    (
+        $($(#[doc = $doc:literal])* $variant:ident = $name:literal, $must:literal;)*
+        @with_s3_replicas
+        $($(#[doc = $s3_doc:literal])* $s3_variant:ident = $s3_name:literal, $s3_must:literal;)*
+    ) => {
         /// A rare path whose occurrences are counted.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
         pub(crate) enum Rare {
             $($(#[doc = $doc])* $variant,)*
+            $($(#[doc = $s3_doc])* $s3_variant,)*
         }
 
         impl Rare {
-            pub(crate) const ALL: &[Self] = &[$(Self::$variant,)*];
+            pub(crate) const ALL: &[Self] = &[$(Self::$variant,)* $(Self::$s3_variant,)*];
 
             pub(crate) const fn name(self) -> &'static str {
                 match self {
                     $(Self::$variant => $name,)*
+                    $(Self::$s3_variant => $s3_name,)*
                 }
             }
 
@@ -26,7 +32,13 @@ macro_rules! rare {
             pub(crate) const fn must_happen(self) -> bool {
                 match self {
                     $(Self::$variant => $must,)*
+                    $(Self::$s3_variant => $s3_must,)*
                 }
+            }
+
+            /// Returns whether only seeds with S3 replicas can take this path.
+            pub(crate) const fn needs_s3_replicas(self) -> bool {
+                matches!(self, $(Self::$s3_variant)|*)
             }
         }
     };
@@ -294,14 +306,21 @@ rare! {
     /// A replica was missing when the reported health was checked.
     ReportedDegraded = "volume correctly reported as degraded", true;
     ReportedUnavailable = "volume without a replica reported as unavailable", true;
+    ReplyLost = "reply from metad lost", true;
+    /// A command reached metad more than once.
+    RequestRepeated = "request to metad repeated", true;
+
+    @with_s3_replicas
     /// A gateway's store was far smaller than the volume.
     SmallGateway = "S3 replica on a small store", false;
     S3ReplicaAdded = "S3 replica added to a volume in use", false;
     S3ReplicaRemoved = "S3 replica removed", false;
-    Offloaded = "S3 slice offloaded", false;
+    Offloaded = "S3 slice offloaded", true;
     OffloadRefused = "offload refused by the store", false;
     /// The user deleted the snapshot of the newest backup before a gateway had offloaded to it.
     DeletedBeforeOffload = "snapshot deleted before its offload", false;
+    /// metad did not retain that snapshot, so the stores dropped it.
+    DroppedBeforeOffload = "snapshot dropped before its offload", false;
     CloneBackedUp = "backup for the S3 replica of a clone", false;
     ReadFromBucket = "blocks read from the bucket", false;
     /// A gateway compared two backups for a resilver or a backup.
@@ -320,9 +339,6 @@ rare! {
     PrunedWithoutGateway = "backups pruned while a gateway was offline", false;
     ReadWithoutGet = "volume with an S3 replica read without a GET", false;
     ReconciledWithoutBucket = "client killed while the bucket was offline", false;
-    ReplyLost = "reply from metad lost", true;
-    /// A command reached metad more than once.
-    RequestRepeated = "request to metad repeated", true;
 }
 
 /// The counters of one run, or the sum of many.
@@ -347,10 +363,8 @@ impl Counts {
     }
 
     /// Returns the required paths that were never taken.
-    pub(crate) fn missing(&self) -> Vec<&'static str> {
-        let never = Rare::ALL
-            .iter()
-            .filter(|r| r.must_happen() && self.of(**r) == 0);
-        never.map(|r| r.name()).collect()
+    pub(crate) fn missing(&self) -> impl Iterator<Item = Rare> {
+        let all = Rare::ALL.iter().copied();
+        all.filter(|path| path.must_happen() && self.of(*path) == 0)
     }
 }

@@ -2,15 +2,18 @@
 
 use crate::args::{Many, Record};
 use crate::rare_paths::{Counts, Rare};
+use crate::seeds::seeds_to_run;
 use crate::sim::run::{Outcome, run};
-use crate::sim::s3::FIRST_S3_SEED;
-use anyhow::{Context, Result};
+use crate::sim::s3::has_s3_replicas;
+use anyhow::Result;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
 
-/// With at least this many seeds, a required rare path that no seed took is a failure.
+/// With at least this many seeds without S3 replicas, a required rare path that no seed took is a failure.
 const SEEDS_FOR_COVERAGE: u64 = 200;
+/// The same for the seeds with S3 replicas, and the paths that only they can take.
+const S3_SEEDS_FOR_COVERAGE: u64 = 50;
 /// The number of seeds between two progress messages.
 const PROGRESS_EVERY: u64 = 200;
 
@@ -64,6 +67,8 @@ pub(crate) fn run_recorded(record: &Record) -> Result<bool> {
 #[derive(Debug, Default)]
 struct Summary {
     seeds: u64,
+    /// How many of the seeds had S3 replicas.
+    s3_seeds: u64,
     virtual_ns: u64,
     faults: u64,
     ops: u64,
@@ -74,6 +79,7 @@ struct Summary {
 impl Summary {
     fn add(&mut self, outcome: &Outcome) {
         self.seeds += 1;
+        self.s3_seeds += u64::from(has_s3_replicas(outcome.seed));
         self.virtual_ns += outcome.virtual_ns;
         self.faults += outcome.faults;
         self.ops += outcome.ops;
@@ -82,16 +88,30 @@ impl Summary {
             self.failed.push((outcome.seed, found.clone()));
         }
     }
+
+    /// Returns the number of seeds with or without S3 replicas, and how many the check of their rare paths needs.
+    const fn coverage_seeds(&self, with_s3: bool) -> (u64, u64) {
+        if with_s3 {
+            (self.s3_seeds, S3_SEEDS_FOR_COVERAGE)
+        } else {
+            (self.seeds - self.s3_seeds, SEEDS_FOR_COVERAGE)
+        }
+    }
+
+    /// Returns the required rare paths that were never taken, although enough seeds ran.
+    fn missing_paths(&self) -> Vec<&'static str> {
+        let is_checked = |path: &Rare| {
+            let (ran, needed) = self.coverage_seeds(path.needs_s3_replicas());
+            ran >= needed
+        };
+        let missing = self.rare.missing().filter(is_checked);
+        missing.map(Rare::name).collect()
+    }
 }
 
 /// Runs many seeds and prints a summary. Returns true if nothing was found and no required rare path is missing.
 pub(crate) fn run_many(many: &Many) -> Result<bool> {
-    let mut seeds = match &many.file {
-        Some(path) => load_seeds(path)?,
-        None => Vec::new(),
-    };
-    let first = many.first + if many.s3_replicas { FIRST_S3_SEED } else { 0 };
-    seeds.extend(first..first + many.seeds);
+    let seeds = seeds_to_run(many)?;
     let began = Instant::now();
     let next = AtomicUsize::new(0);
     let summary = Mutex::new(Summary::default());
@@ -125,11 +145,7 @@ pub(crate) fn run_many(many: &Many) -> Result<bool> {
         .expect("no thread panics while it holds the lock");
     summary.failed.sort();
     let elapsed_s = began.elapsed().as_secs_f64();
-    let missing = if summary.seeds >= SEEDS_FOR_COVERAGE && !many.s3_replicas {
-        summary.rare.missing()
-    } else {
-        Vec::new()
-    };
+    let missing = summary.missing_paths();
     if many.json {
         print_json(&summary, &missing, elapsed_s);
     } else {
@@ -143,20 +159,6 @@ fn replay(seed: u64) -> String {
     format!("cargo run -q -p ubs-sim -- --seed {seed} --trace")
 }
 
-fn load_seeds(path: &std::path::Path) -> Result<Vec<u64>> {
-    let text =
-        std::fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
-    let lines = text.lines().map(str::trim);
-    let seeds = lines.filter(|line| !line.is_empty() && !line.starts_with('#'));
-    seeds
-        .map(|line| {
-            let number = line.split_whitespace().next().unwrap_or_default();
-            let seed = number.parse();
-            seed.with_context(|| format!("{}: {number:?} is not a valid seed", path.display()))
-        })
-        .collect()
-}
-
 fn print_text(summary: &Summary, missing: &[&str], elapsed_s: f64) {
     for what in Rare::ALL {
         println!("{:>9}  {}", summary.rare.of(*what), what.name());
@@ -164,11 +166,13 @@ fn print_text(summary: &Summary, missing: &[&str], elapsed_s: f64) {
     for what in missing {
         println!("NEVER: {what}");
     }
-    if summary.seeds < SEEDS_FOR_COVERAGE {
-        println!(
-            "coverage of rare paths is not checked: {} seeds ran, and it needs {SEEDS_FOR_COVERAGE}",
-            summary.seeds
-        );
+    for (with_s3, kind) in [(false, "without"), (true, "with")] {
+        let (ran, needed) = summary.coverage_seeds(with_s3);
+        if ran < needed {
+            println!(
+                "coverage of rare paths {kind} S3 replicas is not checked: {ran} such seeds ran, and it needs {needed}"
+            );
+        }
     }
     #[allow(clippy::cast_precision_loss, reason = "the value is only displayed")]
     let rate = summary.seeds as f64 / elapsed_s;
@@ -191,6 +195,7 @@ fn print_json(summary: &Summary, missing: &[&str], elapsed_s: f64) {
     });
     let json = serde_json::json!({
         "seeds": summary.seeds,
+        "s3_seeds": summary.s3_seeds,
         "simulated_s": seconds(summary.virtual_ns),
         "elapsed_s": elapsed_s,
         "faults": summary.faults,
@@ -200,4 +205,25 @@ fn print_json(summary: &Summary, missing: &[&str], elapsed_s: f64) {
         "failed": failed.collect::<Vec<_>>(),
     });
     println!("{json:#}");
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+
+    #[test]
+    fn a_rare_path_is_required_once_enough_seeds_of_its_kind_have_run() {
+        let is_missing = |others: u64, s3_seeds| {
+            let summary = Summary {
+                seeds: others + s3_seeds,
+                s3_seeds,
+                ..Summary::default()
+            };
+            [Rare::Moved, Rare::Offloaded]
+                .map(|path| summary.missing_paths().contains(&path.name()))
+        };
+        assert_eq!(is_missing(199, 49), [false, false]);
+        assert_eq!(is_missing(200, 0), [true, false]);
+        assert_eq!(is_missing(0, 200), [false, true]);
+    }
 }

@@ -1,0 +1,99 @@
+//! Chooses the seeds of `ubs-sim run`, and their order.
+
+use crate::args::Many;
+use crate::sim::s3::s3_seeds;
+use anyhow::{Context, Result};
+
+/// One run in this many has S3 replicas.
+const S3_PERIOD: usize = 4;
+
+/// Returns the seeds of the file, followed by the requested number of new ones.
+pub(crate) fn seeds_to_run(many: &Many) -> Result<Vec<u64>> {
+    let from_file = match &many.file {
+        Some(path) => load_seeds(path)?,
+        None => Vec::new(),
+    };
+    let s3_count = if many.s3_replicas {
+        many.seeds
+    } else {
+        many.seeds / S3_PERIOD
+    };
+    let new = (many.first..).take(many.seeds - s3_count);
+    let s3 = s3_seeds(many.first).take(s3_count);
+    Ok(interleave(from_file.into_iter().chain(new), s3))
+}
+
+/// Puts a seed with S3 replicas at every fourth position, so that a run which reaches its time limit has its share.
+fn interleave(mut others: impl Iterator<Item = u64>, s3: impl Iterator<Item = u64>) -> Vec<u64> {
+    let mut seeds = Vec::new();
+    for seed in s3 {
+        seeds.extend(others.by_ref().take(S3_PERIOD - 1));
+        seeds.push(seed);
+    }
+    seeds.extend(others);
+    seeds
+}
+
+fn load_seeds(path: &std::path::Path) -> Result<Vec<u64>> {
+    let text =
+        std::fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
+    let lines = text.lines().map(str::trim);
+    let seeds = lines.filter(|line| !line.is_empty() && !line.starts_with('#'));
+    seeds
+        .map(|line| {
+            let number = line.split_whitespace().next().unwrap_or_default();
+            let seed = number.parse();
+            seed.with_context(|| format!("{}: {number:?} is not a valid seed", path.display()))
+        })
+        .collect()
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+    use crate::sim::s3::FIRST_S3_SEED as S3;
+
+    fn many(first: u64, seeds: usize) -> Many {
+        Many {
+            seeds,
+            first,
+            file: None,
+            s3_replicas: false,
+            seconds: None,
+            jobs: None,
+            json: false,
+        }
+    }
+
+    #[test]
+    fn every_fourth_seed_has_s3_replicas() {
+        // S3 + 4 is a multiple of seven, so it has permanent losses instead.
+        let expected = [3, 4, 5, S3 + 3, 6, 7, 8, S3 + 5, 9];
+        assert_eq!(seeds_to_run(&many(3, 9)).unwrap(), expected);
+    }
+
+    #[test]
+    fn seeds_with_s3_replicas_do_not_wait_for_the_end_of_the_file() {
+        let file = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("seeds.txt");
+        let from_file = load_seeds(&file).unwrap();
+        let many = Many {
+            file: Some(file),
+            ..many(1_000_000, 4)
+        };
+        let mut seeds = seeds_to_run(&many).unwrap();
+        assert_eq!(seeds.remove(3), S3 + 1_000_000);
+        assert_eq!(
+            seeds,
+            [from_file, vec![1_000_000, 1_000_001, 1_000_002]].concat()
+        );
+    }
+
+    #[test]
+    fn all_seeds_can_have_s3_replicas() {
+        let many = Many {
+            s3_replicas: true,
+            ..many(3, 3)
+        };
+        assert_eq!(seeds_to_run(&many).unwrap(), [S3 + 3, S3 + 5, S3 + 6]);
+    }
+}
