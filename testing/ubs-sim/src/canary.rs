@@ -2,18 +2,17 @@
 //! simulator must then find a violation, which shows that its checks are strict enough.
 //!
 //! A canary counts as caught only if a guarantee is violated. A hang or a panic does not count, because it would also
-//! be found without checking any guarantee.
+//! be found without checking any guarantee. A seed that also fails with all mechanisms enabled does not count either.
 
-use crate::runner::run_one;
-use crate::sim::run::{FindingKind, run};
-use crate::sim::s3::FIRST_S3_SEED;
+mod search;
+
+use self::search::{Finding, Search};
+use crate::sim::run::run;
+use crate::sim::s3::s3_seeds;
 use anyhow::{Context, Result, bail};
 use clap::Args;
 use shardmap::canary::{Mechanism, disable};
 use std::collections::BTreeMap;
-use std::ops::Range;
-use std::sync::Mutex;
-use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// Choose the canaries to run and the seeds to try.
 #[derive(Clone, Debug, Args)]
@@ -25,8 +24,8 @@ pub(crate) struct Canary {
     all: bool,
     /// Try at most this many seeds for each canary
     #[arg(long, default_value_t = 200)]
-    seeds: u64,
-    /// Start at this seed
+    seeds: usize,
+    /// Start at this seed, or at 10^13 more for the canaries of S3 replicas
     #[arg(long, default_value_t = 1)]
     first: u64,
     /// Run only this seed
@@ -43,19 +42,58 @@ pub(crate) struct Canary {
     jobs: Option<usize>,
 }
 
+impl Canary {
+    /// Returns the seeds that may be tried for a mechanism. An offload occurs only in seeds with S3 replicas.
+    fn seeds_for(&self, mechanism: Mechanism) -> Vec<u64> {
+        if mechanism.name().starts_with("offload-") {
+            s3_seeds(self.first).take(self.seeds).collect()
+        } else {
+            (self.first..).take(self.seeds).collect()
+        }
+    }
+
+    fn load_known_seeds(&self) -> Result<BTreeMap<Mechanism, Vec<u64>>> {
+        let Some(path) = &self.known else {
+            return Ok(BTreeMap::new());
+        };
+        let text = std::fs::read_to_string(path);
+        let text = text.with_context(|| format!("cannot read {}", path.display()))?;
+        let lines = text.lines().map(str::trim);
+        let lines = lines.filter(|line| !line.is_empty() && !line.starts_with('#'));
+        let known: Result<_> = lines.map(|line| self.parse_known_seeds(line)).collect();
+        known.with_context(|| path.display().to_string())
+    }
+
+    /// Parses a canary's name and the seeds that are known to catch it. They get no special allowance, so they must be
+    /// among the seeds that would be tried anyway.
+    fn parse_known_seeds(&self, line: &str) -> Result<(Mechanism, Vec<u64>)> {
+        let mut words = line.split_whitespace();
+        let name = words.next().unwrap_or_default();
+        let Some(mechanism) = Mechanism::ALL.iter().find(|m| m.name() == name) else {
+            bail!("{name:?} is not a known canary");
+        };
+        let allowed = self.seeds_for(*mechanism);
+        let parse = |word: &str| {
+            let seed = word.parse();
+            let seed = seed.with_context(|| format!("{word:?} is not a valid seed"))?;
+            if !allowed.contains(&seed) {
+                bail!(
+                    "{name}: seed {seed} is not among the {} seeds that start at {}; choose one of them",
+                    allowed.len(),
+                    allowed.first().unwrap_or(&self.first)
+                );
+            }
+            Ok(seed)
+        };
+        Ok((*mechanism, words.map(parse).collect::<Result<_>>()?))
+    }
+}
+
 /// Runs the chosen canaries. Returns true if all were caught.
 pub(crate) fn run_canaries(canary: &Canary) -> Result<bool> {
-    let named = |m: &&Mechanism| Some(m.name()) == canary.name.as_deref();
-    let seeds = canary.first..canary.first + canary.seeds;
-    let known = match &canary.known {
-        Some(path) => load_known_seeds(path, &seeds)?,
-        None => BTreeMap::new(),
-    };
-    let chosen: Vec<Mechanism> = if canary.all {
-        Mechanism::ALL.to_vec()
-    } else {
-        Mechanism::ALL.iter().filter(named).copied().collect()
-    };
+    let known = canary.load_known_seeds()?;
+    let is_chosen = |m: &Mechanism| canary.all || Some(m.name()) == canary.name.as_deref();
+    let chosen: Vec<Mechanism> = Mechanism::ALL.iter().copied().filter(is_chosen).collect();
     if chosen.is_empty() {
         let names: Vec<_> = Mechanism::ALL.iter().map(|m| m.name()).collect();
         bail!(
@@ -63,112 +101,61 @@ pub(crate) fn run_canaries(canary: &Canary) -> Result<bool> {
             names.join(", ")
         );
     }
-    if let (Some(seed), [one]) = (canary.seed, &chosen[..]) {
-        disable(Some(*one));
-        return Ok(!run_one(seed, canary.trace));
+    // The known seeds come first. They usually catch their canaries, so no thread runs another seed in vain.
+    let (mut known_trials, mut other_trials) = (Vec::new(), Vec::new());
+    for mechanism in chosen.iter().copied() {
+        let is_known = |seed| known.get(&mechanism).is_some_and(|k| k.contains(&seed));
+        let seeds = canary.seed.map(|seed| vec![seed]);
+        for seed in seeds.unwrap_or_else(|| canary.seeds_for(mechanism)) {
+            if is_known(seed) {
+                known_trials.push((mechanism, seed));
+            } else {
+                other_trials.push((mechanism, seed));
+            }
+        }
     }
-    let mut caught = 0;
-    for mechanism in &chosen {
-        let known_seeds = known.get(mechanism.name()).map_or(&[][..], Vec::as_slice);
-        let others = seeds.clone().filter(|seed| !known_seeds.contains(seed));
-        let offset = if mechanism.name().starts_with("offload-") {
-            FIRST_S3_SEED
-        } else {
-            0
-        };
-        let others = others.map(|seed| seed + offset);
-        let order: Vec<u64> = known_seeds.iter().copied().chain(others).collect();
-        caught += usize::from(is_caught(*mechanism, &order, canary.jobs));
-    }
+    let search = Search::new(|disabled, seed| simulate(disabled, seed, canary.trace));
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    let trials = [known_trials, other_trials].concat();
+    search.run(&trials, canary.jobs.unwrap_or(cores).max(1));
+    let caught = chosen.iter().filter(|m| search.conclude(**m)).count();
     println!("{caught} of {} canaries caught", chosen.len());
     Ok(caught == chosen.len())
 }
 
-/// Loads the seeds that are known to catch each canary. They get no special allowance, so they must lie within `seeds`.
-fn load_known_seeds(
-    path: &std::path::Path,
-    seeds: &Range<u64>,
-) -> Result<BTreeMap<String, Vec<u64>>> {
-    let text =
-        std::fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
-    let lines = text.lines().map(str::trim);
-    let lines = lines.filter(|line| !line.is_empty() && !line.starts_with('#'));
-    lines
-        .map(|line| {
-            let mut words = line.split_whitespace();
-            let name = words.next().unwrap_or_default();
-            if !Mechanism::ALL.iter().any(|m| m.name() == name) {
-                bail!("{}: {name:?} is not a known canary", path.display());
-            }
-            let seed = |word: &str| {
-                let number = word.parse();
-                let number = number
-                    .with_context(|| format!("{}: {word:?} is not a valid seed", path.display()));
-                let seed: u64 = number?;
-                if !seeds.contains(&seed) {
-                    bail!(
-                        "{}: {name}: seed {seed} is outside the {} seeds that start at {}; choose \
-                         a seed in that range",
-                        path.display(),
-                        seeds.end - seeds.start,
-                        seeds.start
-                    );
-                }
-                Ok(seed)
-            };
-            Ok((name.to_owned(), words.map(seed).collect::<Result<_>>()?))
-        })
-        .collect()
+/// Runs a seed on this thread. Only a run with a disabled mechanism prints its timeline.
+fn simulate(disabled: Option<Mechanism>, seed: u64, trace: bool) -> Option<Finding> {
+    disable(disabled);
+    let outcome = run(seed, trace && disabled.is_some());
+    let summary = outcome.finding?.lines().next().unwrap_or_default().into();
+    let kind = outcome.kind;
+    Some(Finding { kind, summary })
 }
 
-/// Runs the seeds in order until one finds a violated guarantee, and returns whether one did.
-fn is_caught(mechanism: Mechanism, seeds: &[u64], jobs: Option<usize>) -> bool {
-    let name = mechanism.name();
-    let (next, others) = (AtomicUsize::new(0), AtomicUsize::new(0));
-    let caught: Mutex<Option<(u64, String)>> = Mutex::new(None);
-    let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    std::thread::scope(|scope| {
-        for _ in 0..jobs.unwrap_or(cores).max(1) {
-            scope.spawn(|| {
-                disable(Some(mechanism));
-                while caught
-                    .lock()
-                    .expect("no thread panics while it holds the lock")
-                    .is_none()
-                    && let Some(seed) = seeds.get(next.fetch_add(1, Ordering::Relaxed))
-                {
-                    let outcome = run(*seed, false);
-                    let Some(found) = outcome.finding else {
-                        continue;
-                    };
-                    if outcome.kind == FindingKind::Violation {
-                        let mut caught = caught
-                            .lock()
-                            .expect("no thread panics while it holds the lock");
-                        caught.get_or_insert((*seed, found));
-                    } else {
-                        others.fetch_add(1, Ordering::Relaxed);
-                    }
-                }
-            });
-        }
-    });
-    match caught
-        .into_inner()
-        .expect("no thread panics while it holds the lock")
-    {
-        Some((seed, found)) => {
-            let found = found.lines().next().unwrap_or_default();
-            println!("caught     {name:16} seed {seed}: {found}");
-            true
-        }
-        None => {
-            let others = others.into_inner();
-            println!(
-                "NOT CAUGHT {name:16} within {} seeds; {others} hung or panicked",
-                seeds.len()
-            );
-            false
-        }
+#[cfg(test)]
+mod test {
+    use super::*;
+    use crate::sim::s3::FIRST_S3_SEED;
+
+    #[test]
+    fn a_known_seed_must_be_among_the_seeds_of_its_canary() {
+        let canary = Canary {
+            name: None,
+            all: true,
+            seeds: 200,
+            first: 1,
+            seed: None,
+            trace: false,
+            known: Some(concat!(env!("CARGO_MANIFEST_DIR"), "/canaries.txt").into()),
+            jobs: None,
+        };
+        let is_valid =
+            |name, seed: u64| canary.parse_known_seeds(&format!("{name} {seed}")).is_ok();
+        assert!(is_valid("mark", 200));
+        assert!(!is_valid("mark", 201));
+        assert!(!is_valid("mark", FIRST_S3_SEED + 1));
+        assert!(is_valid("offload-pin", FIRST_S3_SEED + 1));
+        assert!(!is_valid("offload-pin", 1));
+        canary.load_known_seeds().unwrap();
     }
 }
