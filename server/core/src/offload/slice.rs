@@ -173,7 +173,8 @@ impl S3Slice {
         let is_outdated = self
             .offloaded()
             .is_some_and(|current| backup.generation < current.generation);
-        let exists = generations.complete().any(|g| g == backup.generation);
+        let exists = generations.complete().any(|g| g == backup.generation)
+            || !enabled(Mechanism::OffloadDeleted);
         let is_settled = self.settled.as_ref() == Some(&backup.address);
         (exists && !is_outdated && !is_settled).then_some((backup, generations))
     }
