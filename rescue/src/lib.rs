@@ -9,6 +9,7 @@ pub mod catalog;
 pub mod disks;
 pub mod export;
 mod freshness;
+pub mod inventory;
 mod reader;
 mod selection;
 pub mod source;

@@ -8,6 +8,7 @@ mod config;
 mod metadata_backups;
 mod metrics;
 mod page;
+mod rebuild;
 mod restore;
 
 use clap::Parser as _;
@@ -33,6 +34,8 @@ enum Failure {
     Recover(#[from] RecoverError),
     #[error("{0}")]
     Restore(#[from] restore::Failure),
+    #[error("{0}")]
+    Rebuild(#[from] rebuild::Failure),
     #[error("cannot serve metrics on {at}: {source}; change metrics_listen")]
     Metrics {
         at: SocketAddr,
@@ -63,6 +66,8 @@ struct CommandLine {
     yes: bool,
     #[command(flatten)]
     restore: restore::RestoreOptions,
+    #[command(flatten)]
+    rebuild: rebuild::RebuildOptions,
 }
 
 fn main() -> ExitCode {
@@ -72,6 +77,7 @@ fn main() -> ExitCode {
         recover,
         yes,
         restore: wanted,
+        rebuild,
     } = CommandLine::parse();
     let config: MetadConfig = match daemon::config::load_or_exit(&cli) {
         Ok(config) => config,
@@ -105,6 +111,9 @@ fn main() -> ExitCode {
             (None, Some(cluster)) => {
                 let node = config.node();
                 Ok(restore::run(&node, metadata_backups.as_ref(), &wanted, cluster).await?)
+            }
+            (None, None) if rebuild.is_requested() => {
+                Ok(rebuild::run(&config, metadata_backups.as_ref(), &rebuild).await?)
             }
             (None, None) => run(&config, metadata_backups.as_ref()).await,
         }

@@ -13,6 +13,7 @@ use daemon::service;
 use std::io;
 use std::net::SocketAddr;
 use tokio::net::TcpListener;
+use uuid::Uuid;
 
 /// The restore options.
 #[derive(Debug, clap::Args)]
@@ -99,18 +100,8 @@ pub(crate) async fn run(
         return drill(config, image, at, &what).await;
     }
     let restore = Restore::prepare(config, image).await?;
-    let mut last = last_lineage(&*bucket, known.cluster)
-        .await
-        .map_err(failed)?;
-    let lineage = loop {
-        let lineage = restore.lineage(last)?;
-        let how = format!("restored by member {} from {id}", config.id);
-        match record_lineage(&*bucket, known.cluster, lineage, &how).await {
-            Ok(()) => break lineage,
-            Err(Fault::AlreadyExists(_)) => last = lineage,
-            Err(fault) => return Err(failed(fault)),
-        }
-    };
+    let how = format!("restored by member {} from {id}", config.id);
+    let lineage = reserve_lineage(metadata_backups, &restore, known.cluster, &how).await?;
     restore.begin(lineage).await?;
     println!(
         "member {} is now the only member of cluster {}: {what}. Start it, then start the other members with empty \
@@ -118,6 +109,29 @@ pub(crate) async fn run(
         config.id, known.name
     );
     Ok(())
+}
+
+/// Chooses a lineage above all that the bucket knows, and records it there so that no other restore uses it.
+pub(crate) async fn reserve_lineage(
+    metadata_backups: &MetadataBackups,
+    restore: &Restore<'_>,
+    cluster: Uuid,
+    how: &str,
+) -> Result<u16, Failure> {
+    let failed = |fault| Failure::Bucket {
+        bucket: metadata_backups.name.clone(),
+        fault,
+    };
+    let bucket = metadata_backups.open()?;
+    let mut last = last_lineage(&*bucket, cluster).await.map_err(failed)?;
+    loop {
+        let lineage = restore.lineage(last)?;
+        match record_lineage(&*bucket, cluster, lineage, how).await {
+            Ok(()) => return Ok(lineage),
+            Err(Fault::AlreadyExists(_)) => last = lineage,
+            Err(fault) => return Err(failed(fault)),
+        }
+    }
 }
 
 async fn find(metadata_backups: &MetadataBackups, asked: &str) -> Result<ClusterBackups, Failure> {

@@ -18,11 +18,14 @@ pub(crate) enum Verb {
     /// Copy a volume or snapshot from a set of disks into a raw image file.
     #[command(after_help = crate::export::NOTES)]
     Export(crate::export::Args),
+    /// Describe the stores of this stopped server as JSON, for `metad --rebuild`.
+    Inventory(crate::inventory::Args),
 }
 
 pub(crate) fn run(verb: Verb) -> Result<(), Failure> {
     match verb {
         Verb::Ls(args) => crate::ls::run(&args),
+        Verb::Inventory(args) => crate::inventory::run(&args),
         Verb::Export(args) => crate::export::run(&args),
     }
 }

@@ -3,6 +3,7 @@
 mod cli;
 mod export;
 mod failure;
+mod inventory;
 mod ls;
 mod output;
 mod volume_source;

@@ -38,6 +38,7 @@ const CORES: &[(&str, Option<&[&str]>)] = &[
     ),
     ("control/state/src", None),
     ("control/leader/src", None),
+    ("control/rebuild/src", None),
     ("testing/ubs-verify/src/core", Some(&["core", "limits"])),
     ("csi/src/core", Some(&["core"])),
     ("bucket/src/metadata_backups/core", None),

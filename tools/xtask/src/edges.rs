@@ -27,6 +27,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ),
     ("control-state", &["shardmap", "ubs-capnp"]),
     ("control-api", &["shardmap", "ubs-capnp", "control-state"]),
+    ("control-rebuild", &["shardmap", "control-state"]),
     (
         "control-leader",
         &["shardmap", "control-api", "control-state"],
@@ -91,7 +92,17 @@ const ALLOWED: &[(&str, &[&str])] = &[
         ],
     ),
     // Only the tests of rescue import reactor.
-    ("rescue", &["shardmap", "slice", "reactor", "store"]),
+    (
+        "rescue",
+        &[
+            "shardmap",
+            "slice",
+            "reactor",
+            "store",
+            "control-state",
+            "control-rebuild",
+        ],
+    ),
     ("input", &[]),
     ("daemon", &["reactor", "input"]),
     ("devcluster", &[]),
@@ -105,6 +116,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "shardmap",
             "control-api",
             "control-node",
+            "control-rebuild",
             "control-state",
             "interface",
         ],
@@ -182,7 +194,10 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "interface",
         ],
     ),
-    ("ubs-rescue", &["shardmap", "store", "rescue", "interface"]),
+    (
+        "ubs-rescue",
+        &["input", "shardmap", "store", "rescue", "interface"],
+    ),
     (
         "ubs-bench",
         &[

@@ -7,6 +7,7 @@ use super::bootstrap::{ask_info, connect};
 use super::config::{NodeConfig, StartError};
 use super::marker::Marker;
 use super::recover::{RecoverError, install_recovered, write_single_member};
+use crate::raft::LogId;
 use crate::raft::history::History;
 use crate::raft::log::LogStore;
 use control_api::{MemberAddress, Stage};
@@ -14,7 +15,7 @@ use control_leader::members::{
     LINEAGES_SKIPPED, MemberIdentity, lineage_class, member_of, next_incarnation,
 };
 use control_state::State;
-use openraft::StoredMembership;
+use openraft::{CommittedLeaderId, StoredMembership};
 use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
@@ -38,7 +39,7 @@ pub struct BackupSummary {
 pub enum RestoreError {
     #[error(
         "{0} is not empty: use `--recover` on a member that still has its data, which loses less; to restore a \
-         metadata backup instead, move the directory aside"
+         metadata backup or to rebuild instead, move the directory aside"
     )]
     OwnData(String),
     #[error(
@@ -59,6 +60,19 @@ impl From<io::Error> for RestoreError {
 impl MetadataBackup {
     pub fn open(bytes: &[u8]) -> io::Result<Self> {
         History::decode(bytes).map(Self)
+    }
+
+    /// Wraps a state that was rebuilt from the stores, so that it can be restored. It has no members and no log.
+    ///
+    /// # Panics
+    /// Panics if the state has no cluster.
+    pub fn of_rebuilt_state(state: State) -> Self {
+        assert!(state.cluster.is_some(), "a state without a cluster");
+        Self(History {
+            last: LogId::new(CommittedLeaderId::new(1, 1), state.applied_index),
+            membership: StoredMembership::default(),
+            state,
+        })
     }
 
     pub fn summary(&self) -> BackupSummary {

@@ -6,4 +6,5 @@ mod test {
     mod lab;
     mod lifecycle;
     mod members;
+    mod rebuild;
 }

@@ -1,0 +1,89 @@
+//! Decides from the stamps which slices of a volume hold every flushed write.
+//!
+//! The newest stamp names the in-sync replica slots. If each of them has a slice with an intact stamp, no later
+//! membership has acknowledged a write (rules T2 to T4). Otherwise the missing slice may have gone on alone, and the
+//! result is in doubt.
+
+use crate::inventory::{Slice, Stamp};
+use crate::report::{Doubt, Obstacle};
+use crate::survey::Found;
+use std::collections::{BTreeMap, BTreeSet};
+
+#[derive(Debug)]
+pub(crate) struct Membership<'a> {
+    /// The newest stamp. Its `seq` is 0 if the volume was never attached.
+    pub(crate) stamp: &'a Stamp,
+    /// The slices that are in sync according to the stamp.
+    pub(crate) members: Vec<Found<'a>>,
+    /// The slices that can be resilvered from the members.
+    pub(crate) stale: Vec<Found<'a>>,
+    pub(crate) doubt: Option<Doubt>,
+}
+
+impl<'a> Membership<'a> {
+    /// Evaluates the slices of one volume. There must be at least one.
+    pub(crate) fn of(slices: &[Found<'a>]) -> Result<Self, Obstacle> {
+        let stamps = || slices.iter().map(|found| &found.slice.stamp);
+        let stamp = stamps().max_by_key(|s| s.seq).expect("there is a slice");
+        if stamps().any(|other| other.seq == stamp.seq && other.in_sync != stamp.in_sync) {
+            return Err(Obstacle::Contradiction("in-sync sets of the same version"));
+        }
+        let current = one_per_slot(slices, stamp);
+        let newest_epoch = current.iter().map(|found| found.slice.epoch).max();
+        let (mut members, mut stale): (Vec<_>, Vec<_>) = current.into_iter().partition(|found| {
+            is_member(found.slice, stamp, Some(found.slice.epoch) == newest_epoch)
+        });
+        // A snapshot is complete on all members before the next one begins, so their heads differ by at most one.
+        let top = members.iter().map(|m| m.slice.head.0).max().unwrap_or(0);
+        stale.extend(members.extract_if(.., |member| member.slice.head.0 + 1 < top));
+        let bottom = members.iter().map(|m| m.slice.head.0).min();
+        let is_ahead = |other: &mut Found<'_>| bottom.is_some_and(|b| other.slice.head.0 > b + 1);
+        let ahead = stale.extract_if(.., is_ahead).count();
+
+        let missing = &stamp.in_sync - &slots_of(&members);
+        let doubt = if !missing.is_empty() {
+            Some(Doubt::MissingMembers(missing))
+        } else {
+            (ahead > 0).then_some(Doubt::NewerSnapshots)
+        };
+        Ok(Self {
+            stamp,
+            members,
+            stale,
+            doubt,
+        })
+    }
+
+    pub(crate) const fn is_stamped(&self) -> bool {
+        self.stamp.seq.0 > 0
+    }
+}
+
+pub(crate) fn slots_of(slices: &[Found<'_>]) -> BTreeSet<u16> {
+    slices.iter().map(|found| found.slice.slot).collect()
+}
+
+/// Picks the slice that occupies each replica slot. A slot has several if a store that was removed still has its old
+/// slice. The higher NSID is the later one, unless metad was restored in between, which the newest stamp reveals.
+fn one_per_slot<'a>(slices: &[Found<'a>], newest: &Stamp) -> Vec<Found<'a>> {
+    let mut ranked = slices.to_vec();
+    ranked.sort_by_key(|Found { slice, .. }| {
+        let has_newest_stamp = newest.seq.0 > 0 && slice.stamp.seq == newest.seq;
+        (has_newest_stamp && !slice.incomplete, slice.nsid)
+    });
+    // An open-access volume has one replica, and no stamps that could tell it from an abandoned first attempt.
+    let slot = |slice: &Slice| if slice.open_access { 0 } else { slice.slot };
+    let by_slot: BTreeMap<_, _> = ranked.into_iter().map(|f| (slot(f.slice), f)).collect();
+    by_slot.into_values().collect()
+}
+
+/// Returns whether a slice is the one that the newest stamp lists as in sync.
+///
+/// A member can lack that stamp if the holder stopped while it was stamping. A slice that lags further behind may be
+/// an earlier occupant of the slot, or a reverted disk. So may one that was never stamped, unless the last holder has
+/// opened it.
+fn is_member(slice: &Slice, newest: &Stamp, has_newest_epoch: bool) -> bool {
+    let (ours, is_listed) = (slice.stamp.seq.0, newest.in_sync.contains(&slice.slot));
+    let is_next = ours + 1 == newest.seq.0 && (ours > 0 || has_newest_epoch);
+    !slice.incomplete && (newest.seq.0 == 0 || is_listed && (ours == newest.seq.0 || is_next))
+}

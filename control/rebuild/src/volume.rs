@@ -1,0 +1,240 @@
+//! Decides whether a volume can be recovered from its slices, and with which replicas, size and snapshots.
+
+use crate::layout;
+use crate::membership::{Membership, slots_of};
+use crate::report::{Doubt, Obstacle};
+use crate::survey::{Found, Survey};
+use control_state::{Origin, State, Volume};
+use shardmap::generations::{SnapshotState, VolumeGenerations};
+use shardmap::map::VolumeMap;
+use shardmap::units::{Epoch, MembershipSeq, ShardIndex};
+use std::collections::BTreeSet;
+
+/// Everything that the stores show about a volume that can be recovered.
+#[derive(Debug)]
+pub(crate) struct Plan<'a> {
+    pub(crate) map: VolumeMap,
+    /// The slices of the map, in slot order.
+    pub(crate) slices: Vec<Found<'a>>,
+    /// The replica slots that are in sync.
+    pub(crate) in_sync: BTreeSet<u16>,
+    pub(crate) seq: MembershipSeq,
+    pub(crate) epoch: Epoch,
+    pub(crate) generations: VolumeGenerations,
+    pub(crate) clone_of: Option<Origin>,
+    /// The doubt that the operator has accepted.
+    pub(crate) doubt: Option<Doubt>,
+    /// The number of slices that are not in the map.
+    pub(crate) unused_slices: usize,
+    pub(crate) had_s3_replica: bool,
+}
+
+/// Evaluates all slices of one volume. `state` has the volumes that were recovered so far, including its parent.
+pub(crate) fn recover<'a>(
+    state: &State,
+    survey: &Survey<'_>,
+    all: &[Found<'a>],
+    accept_stale: bool,
+) -> Result<Plan<'a>, Obstacle> {
+    let membership = Membership::of(all)?;
+    let clone_of = origin_of(state, all)?;
+    let parent = clone_of.map(|origin| &state.volumes[&origin.volume]);
+    let usable = |slices: &[Found<'a>]| -> Vec<Found<'a>> {
+        let slices = slices.iter().copied();
+        slices.filter(|found| is_usable(state, *found)).collect()
+    };
+    let (members, stale) = (usable(&membership.members), usable(&membership.stale));
+    let in_sync = choose_in_sync(&members, &membership).map_err(|shard| {
+        let holds = |m: &&Found<'_>| m.slice.shape.holds(m.slice.slot, shard);
+        match membership.members.iter().find(holds).map(|m| m.slice) {
+            Some(slice) if slice.s3 => Obstacle::OnlyS3Replica(shard),
+            Some(slice) if slice.restoring => Obstacle::UnfinishedRestore(shard),
+            Some(_) | None => Obstacle::MissingShard(shard),
+        }
+    })?;
+
+    let mut slices = [members, stale].concat();
+    let nsids: BTreeSet<_> = slices.iter().map(|found| found.slice.nsid).collect();
+    if nsids.len() < slices.len() || nsids.iter().any(|nsid| state.slices.contains_key(nsid)) {
+        return Err(Obstacle::DuplicateNsid);
+    }
+    let mut map = match parent {
+        Some(parent) => layout::map_of_clone(state, parent, &slices)?,
+        None => layout::map_of(&slices)?,
+    };
+    map.size_blocks = smallest_size(&in_sync);
+    // metad needs a store even for the shards that the volume would get if it grew.
+    if let Some(shard) = map.period().find(|s| map.stores_of(*s).next().is_none()) {
+        return Err(Obstacle::MissingShard(shard));
+    }
+    set_replica_count(&mut map, parent, survey, &membership, all);
+
+    let never_attached = || doubt_without_stamps(&map, parent, survey, &membership);
+    let doubt = membership.doubt.clone().or_else(never_attached);
+    if let Some(doubt) = doubt.clone().filter(|_| !accept_stale) {
+        return Err(Obstacle::MayBeStale(doubt));
+    }
+    let in_sync = slots_of(&in_sync);
+    slices.sort_by_key(|found| found.slice.slot);
+    // Another in-sync set needs a newer version, so that the first holder prefers it to the stamps.
+    let seq = membership.stamp.seq.0 + u64::from(in_sync != membership.stamp.in_sync);
+    let epochs = all.iter().map(|found| found.slice.epoch);
+    Ok(Plan {
+        generations: generations_of(&slices, &in_sync)?,
+        seq: MembershipSeq(seq),
+        epoch: epochs.max().unwrap_or_default(),
+        unused_slices: all.len() - slices.len(),
+        had_s3_replica: all.iter().any(|found| found.slice.s3),
+        map,
+        slices,
+        in_sync,
+        clone_of,
+        doubt,
+    })
+}
+
+/// Returns whether the rebuilt metad can describe a slice to its store. It does not know the backups that an S3 slice
+/// and an unfinished instant restore read from.
+fn is_usable(state: &State, Found { store, slice }: Found<'_>) -> bool {
+    let is_recorded = |nsid| {
+        state
+            .slices
+            .get(&nsid)
+            .is_some_and(|s| s.store.real_id() == store)
+    };
+    !slice.s3 && !slice.restoring && slice.parent.is_none_or(|parent| is_recorded(parent.nsid))
+}
+
+/// Returns the snapshot that a clone starts from, or `None` if the volume is not a clone.
+fn origin_of(state: &State, all: &[Found<'_>]) -> Result<Option<Origin>, Obstacle> {
+    let full = || all.iter().filter(|found| !found.slice.s3);
+    if full().all(|found| found.slice.parent.is_none()) {
+        return Ok(None);
+    }
+    let origins = full()
+        .filter(|found| is_usable(state, **found))
+        .map(|found| {
+            let parent = found.slice.parent?;
+            Some((state.slices[&parent.nsid].volume, parent.generation))
+        });
+    let mut origins: BTreeSet<_> = origins.collect();
+    if origins.len() > 1 {
+        return Err(Obstacle::Contradiction("parents"));
+    }
+    let (volume, generation) = origins
+        .pop_first()
+        .flatten()
+        .ok_or(Obstacle::ParentLeftOut)?;
+    let snapshot = state.volumes[&volume].snapshots.get(&generation);
+    match snapshot.map(|snapshot| snapshot.state) {
+        Some(SnapshotState::Complete) => Ok(Some(Origin { volume, generation })),
+        Some(SnapshotState::Pending) | None => Err(Obstacle::ParentSnapshotMissing(generation)),
+    }
+}
+
+/// Returns the members to record as in sync, or a shard that none of them holds.
+///
+/// A member that missed the last stamp or the last attach is usually current, but a reverted disk looks the same. It
+/// is therefore resilvered, unless the volume depends on it.
+fn choose_in_sync<'a>(
+    members: &[Found<'a>],
+    membership: &Membership<'_>,
+) -> Result<Vec<Found<'a>>, ShardIndex> {
+    let newest_epoch = members.iter().map(|found| found.slice.epoch).max();
+    let mut newest = members.to_vec();
+    newest.retain(|Found { slice, .. }| {
+        slice.stamp.seq == membership.stamp.seq && Some(slice.epoch) == newest_epoch
+    });
+    if missing_shard(&newest).is_none() {
+        return Ok(newest);
+    }
+    missing_shard(members).map_or_else(|| Ok(members.to_vec()), Err)
+}
+
+/// A volume gets a new size only after all its slices have grown, so no data lies beyond the smallest one (rule T12).
+fn smallest_size(slices: &[Found<'_>]) -> u64 {
+    let sizes = slices.iter().map(|found| found.slice.size_blocks);
+    sizes.min().unwrap_or(0)
+}
+
+/// Returns a shard of the volume that none of these slices holds.
+fn missing_shard(slices: &[Found<'_>]) -> Option<ShardIndex> {
+    let Some(any) = slices.first() else {
+        return Some(ShardIndex(0));
+    };
+    let shards = smallest_size(slices).div_ceil(u64::from(any.slice.shape.shard_blocks));
+    // The distribution repeats after a common multiple of the strides.
+    let strides: BTreeSet<u16> = slices
+        .iter()
+        .map(|found| found.slice.shape.stride)
+        .collect();
+    let period = strides
+        .into_iter()
+        .map(u64::from)
+        .fold(1, u64::saturating_mul);
+    let count = u32::try_from(shards.min(period)).expect("sizes were checked");
+    let is_held = |shard| {
+        slices
+            .iter()
+            .any(|f| f.slice.shape.holds(f.slice.slot, shard))
+    };
+    (0..count).map(ShardIndex).find(|shard| !is_held(*shard))
+}
+
+fn set_replica_count(
+    map: &mut VolumeMap,
+    parent: Option<&Volume>,
+    survey: &Survey<'_>,
+    membership: &Membership<'_>,
+    all: &[Found<'_>],
+) {
+    let s3 = all.iter().filter(|found| found.slice.s3);
+    let mapped = map.slots().map(|(slot, _)| slot);
+    let explained: BTreeSet<u16> = mapped.chain(s3.map(|found| found.slice.slot)).collect();
+    let stamp = membership.stamp;
+    let unexplained = match membership.is_stamped() {
+        true => &stamp.members - &explained,
+        false => &(0..map.shape.stride).collect() - &explained,
+    };
+    let lost = match survey.has_gaps && membership.is_stamped() {
+        true => unexplained.clone(),
+        false => &stamp.in_sync - &explained,
+    };
+    let most = parent.map_or(u8::MAX, |parent| parent.map.replicas());
+    let replicas = layout::replica_count(map, &lost, &unexplained).min(most);
+    layout::set_replica_count(map, replicas);
+}
+
+/// Returns a doubt if no slice was ever stamped, and one may be missing. The first holder may have found only that one.
+fn doubt_without_stamps(
+    map: &VolumeMap,
+    parent: Option<&Volume>,
+    survey: &Survey<'_>,
+    membership: &Membership<'_>,
+) -> Option<Doubt> {
+    let positions = slots_of(&membership.members).into_iter();
+    let positions: BTreeSet<u16> = positions.map(|slot| slot % map.shape.stride).collect();
+    // A clone need not have a slice wherever its parent has one.
+    let lacks_position = parent.is_none() && positions.len() < usize::from(map.shape.stride);
+    let may_lack_slice = survey.has_gaps || lacks_position || !membership.stale.is_empty();
+    (!membership.is_stamped() && may_lack_slice).then_some(Doubt::NeverStamped)
+}
+
+/// Returns the generations that the first holder will find on these slices (rule T6).
+fn generations_of(
+    slices: &[Found<'_>],
+    in_sync: &BTreeSet<u16>,
+) -> Result<VolumeGenerations, Obstacle> {
+    let of = |is_member: bool| -> Vec<VolumeGenerations> {
+        let some = slices.iter().map(|found| found.slice);
+        let some = some.filter(|slice| in_sync.contains(&slice.slot) == is_member);
+        some.map(|slice| slice.generations()).collect()
+    };
+    let (members, others) = (of(true), of(false));
+    let (members, others): (Vec<_>, Vec<_>) = (members.iter().collect(), others.iter().collect());
+    let generations = VolumeGenerations::from_stores(&members, &others, true);
+    match generations.is_valid() {
+        true => Ok(generations),
+        false => Err(Obstacle::Contradiction("snapshots")),
+    }
+}

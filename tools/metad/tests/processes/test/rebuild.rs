@@ -1,0 +1,125 @@
+//! Tests `metad --rebuild` on a cluster of three members, with inventories that no real store has produced.
+
+use super::lab::{Cluster, metad, note, run};
+use control_api::{Filter, MemberView};
+use control_state::Command;
+use serde_json::{Value, json};
+use std::time::Duration;
+use uuid::Uuid;
+
+const CLUSTER: Uuid = Uuid::from_u128(0xc1);
+const VOLUME: Uuid = Uuid::from_u128(0x70);
+
+/// Returns the inventory of one of two servers that mirror a volume. They have seen lineage 70.
+fn inventory(number: u8) -> Value {
+    let slice = json!({
+        "nsid": number, "volume": VOLUME, "sizeBlocks": 1024, "slot": number - 1,
+        "shape": {"shardBlocks": 1024, "stride": 2, "replicas": 2, "layout": "ring"},
+        "openAccess": false, "parent": null, "restoring": false, "s3": false, "incomplete": false,
+        "epoch": 70_u64 << 48, "stamp": {"seq": 3, "inSync": [0, 1], "members": [0, 1]},
+        "head": 1, "snapshots": [], "pendingSnapshots": [],
+    });
+    let [server, store] = [0, 100].map(|base| Uuid::from_u128(base + u128::from(number)));
+    json!({
+        "format": "ublkstor-inventory", "version": 1, "cluster": CLUSTER,
+        "server": {"uuid": server, "name": format!("s{number}"), "address": "127.0.0.1:0", "labels": {}},
+        "listIndex": 0, "knownServers": ([1, 2].map(Uuid::from_u128)), "excludedStores": [],
+        "stores": [{"uuid": store, "path": "/dev/sdb", "capacityBytes": 1 << 30, "slices": [slice]}],
+    })
+}
+
+fn lay_out() -> Cluster {
+    let cluster = Cluster::lay_out(3, "");
+    let mut foreign = inventory(2);
+    foreign["cluster"] = json!(Uuid::from_u128(0xc2));
+    let files = [
+        ("s1.json", inventory(1).to_string()),
+        ("s2.json", inventory(2).to_string()),
+        ("copy.json", inventory(2).to_string()),
+        ("foreign.json", foreign.to_string()),
+        ("cut.json", inventory(2).to_string()[..100].to_owned()),
+    ];
+    for (name, text) in files {
+        std::fs::write(cluster.dir.path().join(name), text).unwrap();
+    }
+    cluster
+}
+
+/// Runs `metad --rebuild` for member `i`, checks its exit code, and returns all that it printed.
+fn rebuild(cluster: &Cluster, i: usize, arguments: &str, code: i32) -> String {
+    let mut command = metad();
+    command.current_dir(cluster.dir.path());
+    command
+        .arg("--config")
+        .arg(cluster.config(i))
+        .arg("--rebuild");
+    let output = command.args(arguments.split(' ')).output().unwrap();
+    assert_eq!(output.status.code(), Some(code), "{arguments}: {output:?}");
+    String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
+}
+
+#[test]
+fn a_dry_run_and_a_refused_rebuild_write_nothing() {
+    let cluster = lay_out();
+    let cases = [
+        ("s1.json s2.json --dry-run", 0, "volumes recovered: 1"),
+        ("s1.json --partial --accept-stale --dry-run", 0, "WARNING"),
+        ("s1.json --dry-run", 1, "has no inventory"),
+        ("s1.json --partial", 1, "use --accept-stale"),
+        (
+            "s1.json s2.json copy.json",
+            1,
+            "s2.json and copy.json both describe",
+        ),
+        (
+            "s1.json cut.json",
+            1,
+            "cannot use cut.json: it is empty or truncated",
+        ),
+        ("s1.json foreign.json", 1, "foreign.json belongs to cluster"),
+        ("s1.json absent.json", 1, "cannot read absent.json"),
+        ("s1.json s2.json --recover lab", 2, "cannot be used with"),
+    ];
+    for (arguments, code, part) in cases {
+        let printed = rebuild(&cluster, 0, arguments, code);
+        assert!(printed.contains(part), "{arguments}: {printed}");
+        assert!(!cluster.dir.path().join("member-1").exists(), "{arguments}");
+    }
+}
+
+#[test]
+fn one_member_is_rebuilt_and_admits_the_others() {
+    let mut cluster = lay_out();
+    rebuild(&cluster, 1, "s1.json s2.json", 0);
+    let again = rebuild(&cluster, 1, "s1.json s2.json", 1);
+    assert!(again.contains("is not empty"), "{again}");
+    cluster.start(1);
+    run(async {
+        let client = cluster.client();
+        let view = client.cluster().await.unwrap();
+        assert!(view.uuid == CLUSTER && view.lineage > 70, "{view:?}");
+        let second = rebuild(&cluster, 0, "s1.json s2.json", 1);
+        assert!(second.contains("already belongs to a cluster"), "{second}");
+
+        for (i, member) in [(0, 1), (2, 3)] {
+            cluster.start(i);
+            // Without this request, the leader waits a minute before it admits an empty member.
+            let request = Command::SetMember {
+                member,
+                address: cluster.addresses[i].clone(),
+                last_incarnation: 0,
+            };
+            client.command(request).await.unwrap();
+            let votes =
+                |m: &MemberView| m.id == member && m.role == "follower" && m.note.is_empty();
+            while !client.members().await.unwrap().iter().any(votes) {
+                tokio::time::sleep(Duration::from_millis(100)).await;
+            }
+        }
+        cluster.kill_9(1);
+        note(&client, "the other members have the state").await;
+        let volumes = client.volumes(Filter::default()).await.unwrap().list;
+        assert_eq!(volumes[0].name, format!("recovered-{VOLUME}"));
+        assert_eq!(client.fsck().await.unwrap(), Vec::<String>::new());
+    });
+}
