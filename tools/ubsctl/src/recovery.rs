@@ -186,7 +186,8 @@ pub(crate) fn unknown_replicas(stores: &[StoreView]) -> Option<Finding> {
     let volumes: Vec<&str> = volumes.iter().map(String::as_str).collect();
     let found = format!(
         "metad has no record of {} on {}, including those of {}. They were created after the metadata backup that metad was \
-         restored from, or deleted while the store was reverted or removed. They are never deleted automatically",
+         restored from, left out by a rebuild of metad, or deleted while the store was reverted or removed. \
+         They are never deleted automatically",
         count_of(count, "replica"),
         places.join(", "),
         volume_names(&volumes)
