@@ -19,6 +19,7 @@ pub(crate) enum Verb {
     #[command(after_help = crate::export::NOTES)]
     Export(crate::export::Args),
     /// Describe the stores of this stopped server as JSON, for `metad --rebuild`.
+    #[command(after_help = crate::inventory::NOTES)]
     Inventory(crate::inventory::Args),
 }
 

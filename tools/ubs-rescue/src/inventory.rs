@@ -10,6 +10,9 @@ use std::io::Write as _;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
+pub(crate) const NOTES: &str = "Example: ubs-rescue inventory --config /etc/ublkstor/storaged.toml > s1.json\n\
+    Run it on every storage server. It changes neither the stores nor the data directory.";
+
 #[derive(clap::Args)]
 pub(crate) struct Args {
     /// The configuration file of this server's storaged, which must be stopped.
