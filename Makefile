@@ -42,6 +42,11 @@ test: deps ## Run the Rust tests, the demo, NBD clients and the simulator; no VM
 test-deep: deps ## Run the tests that take hours; PART="NAME..." for some (tools/test-deep.sh --list)
 	@tools/test-deep.sh $(if $(SECONDS_LEFT),--for $(SECONDS_LEFT)) $(PART)
 
+.PHONY: test-kubernetes
+test-kubernetes: ## Test the Helm chart on real kubelets, in namespaces (root; SCENARIO="NAME..." for some)
+	@tools/deps.sh --for kubernetes
+	@tests/kubernetes/run.sh $(SCENARIO)
+
 .PHONY: lint
 lint: ## Check the sources: rustfmt, clippy, shellcheck, ruff, mypy, manifests, documentation
 	@tools/deps.sh --for lint

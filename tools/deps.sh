@@ -7,6 +7,7 @@
 #   lint   build, and the linters
 #   all    everything that the tests need (the default), except a browser
 #   browser  build, and Chromium for the test of the dashboard
+#   kubernetes  build, and the programs that start the Kubernetes cluster of the tests
 set -euo pipefail
 
 set=all
@@ -39,13 +40,18 @@ want_tests() {
     )
     want_program java default-jre-headless
 }
+want_kubernetes() {
+    packages+=(binutils curl iproute2 mmdebstrap openssl)
+    python3 -m pip --version > /dev/null 2>&1 || packages+=(python3-pip)
+}
 case $set in
     build) ;;
     demo) want_demo ;;
     lint) want_lint ;;
     browser) want_program chromium chromium; want_program python3 python3 ;;
+    kubernetes) want_kubernetes ;;
     all) want_demo; want_lint; want_tests ;;
-    *) echo "deps: --for '$set': use build, demo, lint, browser or all" >&2; exit 2 ;;
+    *) echo "deps: --for '$set': use build, demo, lint, browser, kubernetes or all" >&2; exit 2 ;;
 esac
 
 command -v cargo > /dev/null || { echo "deps: cargo is missing: install Rust (rustup, or a rustc of at least the version in Cargo.toml)" >&2; exit 2; }

@@ -1,0 +1,1 @@
+"""A Kubernetes cluster with three nodes, in Linux namespaces on one machine."""

@@ -1,0 +1,95 @@
+"""The Helm release of ublkstor, and the commands with which an operator inspects it."""
+
+import json
+
+from sidecars.api import CSI_NODE, POD, Api, Object
+
+from .bucket import BUCKET_FILE
+from .common import REPOSITORY, Argument, attempt, require, run, wait_for
+from .images import PRODUCT, SIDECARS, TAGS, sidecar_image
+from .node import is_ready
+from .setup import NODES, Setup
+
+NAME = NAMESPACE = "ublkstor"
+CHART = REPOSITORY / "deploy/helm/ublkstor"
+METAD = ",".join(f"metad-{ordinal}.metad.{NAMESPACE}.svc:7700" for ordinal in range(len(NODES)))
+# The applications that have one pod for each node.
+ON_EVERY_NODE = ["metad", "storaged", "clientd", "ubs-csi-node"]
+TIMEOUT = 420
+
+
+def values(setup: Setup) -> Object:
+    return {
+        "image": {"repository": PRODUCT, "tag": TAGS[0]},
+        "metad": {"storage": {"nodes": NODES}},
+        "storaged": {"nodes": {node: {"stores": [{"file": "store.img", "size": "4GiB"}]} for node in NODES}},
+        "clientd": {"ublk": False, "updateStrategy": "RollingUpdate"},
+        "csi": {
+            "node": {"hostSocket": "/run/ublkstor/devices.sock"},
+            # The stand-ins have no leader election.
+            "controller": {} if setup.real_sidecars else {"replicas": 1},
+            "sidecars": {name: {"image": sidecar_image(name)} for name in SIDECARS},
+        },
+        "storageClasses": {"ublkstor-xfs": {"parameters": {"replicas": "3", "csi.storage.k8s.io/fstype": "xfs"}}},
+        "snapshotClass": {"enabled": True},
+        "backups": {
+            "secretName": "buckets",
+            "metadataBucket": "site",
+            "schedules": {"often": {"bucket": "site", "every": "1m", "selector": {"claim": "scheduled"}}},
+        },
+    }
+
+
+def kubectl(*arguments: Argument) -> str:
+    return run("kubectl", "--namespace", NAMESPACE, *arguments, timeout=TIMEOUT + 30)
+
+
+class Release:
+    def __init__(self, setup: Setup, api: Api) -> None:
+        self.setup, self.api = setup, api
+
+    def install(self) -> None:
+        bucket_file, values_file = self.setup.work / "buckets/site.toml", self.setup.work / "values.json"
+        bucket_file.parent.mkdir()
+        bucket_file.write_text(BUCKET_FILE)
+        bucket_file.chmod(0o600)
+        (self.setup.work / "ubsctl.toml").touch()
+        values_file.write_text(json.dumps(values(self.setup)))
+        kubectl("create", "namespace", NAMESPACE)
+        kubectl("create", "secret", "generic", "buckets", "--from-file", bucket_file)
+        self.helm("install", "--values", values_file, "--wait")
+
+    def helm(self, verb: str, *options: Argument) -> None:
+        run("helm", verb, NAME, CHART, "--namespace", NAMESPACE, f"--timeout={TIMEOUT}s", *options, timeout=2 * TIMEOUT)
+
+    def upgrade(self, setting: str) -> None:
+        self.helm("upgrade", "--reuse-values", "--set", setting)
+
+    def ubsctl(self, *arguments: Argument) -> Object:
+        """Runs ubsctl outside the nodes, where it does not depend on any pod."""
+        options: list[Argument] = ["--config", self.setup.work / "ubsctl.toml", "--metad", METAD, "--output", "json"]
+        return dict(json.loads(run(self.setup.work / "product/usr/bin/ubsctl", *options, *arguments) or "{}"))
+
+    def volumes(self) -> dict[str, Object]:
+        return {volume["name"]: volume for volume in self.ubsctl("volume", "ls")["items"]}
+
+    def pods(self, *apps: str) -> list[Object]:
+        return [pod for pod in self.api.all(POD, NAMESPACE) if pod["metadata"]["labels"].get("app") in apps]
+
+    def check_pods(self) -> None:
+        pods = self.pods(*ON_EVERY_NODE, "ubs-csi-controller", "ubs-backups")
+        unready = [pod["metadata"]["name"] for pod in pods if not is_ready(pod)]
+        require(not unready, f"these pods are not ready: {unready}")
+        for app in ON_EVERY_NODE:
+            count = sum(pod["metadata"]["labels"]["app"] == app for pod in pods)
+            require(count == len(NODES), f"{app} has {count} pods")
+        for node in NODES:
+            require(self.api.get(CSI_NODE, node)["spec"]["drivers"], f"{node} has not registered the driver")
+
+    def wait_until_healthy(self) -> None:
+        def probe() -> None:
+            self.check_pods()
+            status = attempt(lambda: self.ubsctl("status"))
+            require(status["health"] == "ok", f"`ubsctl status` reports {status['health']}: {status['attention']}")
+
+        wait_for("a healthy cluster", TIMEOUT, probe, interval=1)

@@ -1,0 +1,11 @@
+#!/usr/bin/env bash
+# Installs the Helm chart in a real Kubernetes cluster on this machine, and runs scenarios against it.
+#   tests/kubernetes/run.sh [SCENARIO...]    the default scenarios, or the named ones
+#   tests/kubernetes/run.sh --list           the names of all scenarios
+# UBS_PROGRAMS: a directory with the programs; otherwise they are built.
+# UBS_CSI_SIDECARS: a directory with the real CSI sidecars; otherwise stand-ins are used.
+# Exit code 77: this machine cannot run the test. See docs/internals/kubernetes-tests.md.
+set -euo pipefail
+tests=$(dirname "$0")
+command -v python3 > /dev/null || { echo "kubernetes: python3 is missing"; exit 77; }
+PYTHONPATH=$(realpath "$tests") PYTHONDONTWRITEBYTECODE=1 exec python3 -m cluster "$@"

@@ -1,0 +1,14 @@
+"""The scenarios. Each is a module with a function `run`, and starts and ends with a healthy cluster without volumes."""
+
+SCENARIOS = [
+    "install",
+    "snapshots",
+    "growth",
+    "restore-chain",
+    "metad-restarts",
+    "rolling-update",
+    "node-death",
+    "metad-restore",
+    "many-claims",
+]
+DEFAULT = ["install", "snapshots", "growth", "metad-restarts"]

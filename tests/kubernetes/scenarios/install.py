@@ -1,0 +1,23 @@
+"""After `helm install`, a pod's data is on three storage servers, and the chart's schedule backs it up."""
+
+from cluster.cluster import Cluster
+from cluster.common import expect, require, wait_for
+from cluster.setup import NODES
+
+from .workload import Workload
+
+
+def run(cluster: Cluster, workload: Workload) -> None:
+    # The schedule selects the claim with this name.
+    writer = workload.writer("scheduled")
+    volume = cluster.release.volumes()[writer.volume]
+    expect(volume["attachedOn"] == writer.node, f"the pod is on {writer.node}, but the volume is {volume}")
+    servers = sorted(replica["server"] for replica in volume["slices"] if replica["inSync"])
+    expect(servers == NODES, f"the volume is in sync on {servers}")
+
+    def has_backup() -> None:
+        backups = cluster.release.ubsctl("backup", "ls", "--bucket", "site")["items"]
+        require(any(backup["volume"] == writer.volume for backup in backups), f"the bucket has {backups}")
+
+    wait_for("a scheduled backup", 180, has_backup, interval=2)
+    writer.finish()

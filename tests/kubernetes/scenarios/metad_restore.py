@@ -1,0 +1,54 @@
+"""The volumes of all three members of metad are wiped, and the chart's Job restores the metadata from the bucket."""
+
+import shutil
+import time
+
+from cluster.cluster import Cluster
+from cluster.common import attempt, expect, require, wait_for
+from cluster.release import TIMEOUT, kubectl
+from cluster.setup import NODES
+
+from .workload import Workload
+
+
+def wait_for_metadata_backup(cluster: Cluster) -> None:
+    """Waits for a backup that is newer than all changes so far."""
+    now_ms = time.time() * 1000
+    volume = next(iter(cluster.release.volumes()))
+    cluster.release.ubsctl("volume", "label", volume, "backed-up=yes")
+
+    def probe() -> None:
+        backups = cluster.release.ubsctl("meta", "images", "--bucket", "site")["items"]
+        require(any(backup["atUnixMs"] > now_ms for backup in backups), "all backups are older")
+
+    wait_for("a metadata backup", 120, probe, interval=1)
+
+
+def wipe_metad(cluster: Cluster) -> None:
+    kubectl("scale", "statefulset", "metad", "--replicas=0")
+    wait_for("the end of metad", 120, lambda: require(not cluster.release.pods("metad"), "some pods still exist"))
+    for ordinal, node in enumerate(NODES):
+        shutil.rmtree(cluster.nodes[node].disk / f"ublkstor/metad-{ordinal}")
+    kubectl("scale", "statefulset", "metad", f"--replicas={len(NODES)}")
+
+
+def run(cluster: Cluster, workload: Workload) -> None:
+    release, writer = cluster.release, workload.writer("data")
+    identity = release.ubsctl("status")["cluster"]
+    wait_for_metadata_backup(cluster)
+    wipe_metad(cluster)
+    writer.wait_for_progress()
+
+    release.upgrade("metad.restore.enabled=true")
+    kubectl("wait", "--for=condition=complete", f"--timeout={TIMEOUT}s", "job", "--selector=app=metad-restore")
+    release.upgrade("metad.restore.enabled=false")
+    wait_for("the restored members", TIMEOUT, release.check_pods)
+    status = wait_for("an answer from metad", 60, lambda: attempt(lambda: release.ubsctl("status")))
+    expect(status["cluster"] == identity, f"the cluster was {identity}, and is now {status['cluster']}")
+    expect(writer.volume in release.volumes(), f"the restored metad does not have the volume {writer.volume}")
+    writer.finish()
+
+    # The manual asks the operator to restart the pod of each attached volume. The new pod checks the data again.
+    writer.restart()
+    workload.writer("new").finish()
+    writer.finish()

@@ -1,0 +1,182 @@
+"""The claims, snapshots and pods of one scenario, in a namespace of their own."""
+
+import json
+from pathlib import Path
+
+from cluster.cluster import Cluster
+from cluster.common import expect, require, run, say, wait_for
+from cluster.images import WORKLOAD
+from cluster.node import is_ready
+from sidecars.api import (
+    CLAIM,
+    NAMESPACE,
+    POD,
+    SNAPSHOT,
+    STATEFUL_SET,
+    VOLUME,
+    Kind,
+    Object,
+)
+
+TIMEOUT = 180
+SIZE = "128Mi"
+# The journal of a writer grows by this much in a few seconds.
+PROGRESS_BYTES = 4096
+
+
+class Workload:
+    def __init__(self, cluster: Cluster, namespace: str) -> None:
+        self.cluster, self.api, self.namespace = cluster, cluster.api, namespace
+        self.api.create(NAMESPACE, {"metadata": {"name": namespace}})
+
+    def create(self, kind: Kind, name: str, spec: Object) -> None:
+        self.api.create(kind, {"metadata": {"name": name, "namespace": self.namespace}, "spec": spec})
+
+    def remove(self, kind: Kind, name: str) -> None:
+        self.api.delete(kind, self.api.get(kind, name, self.namespace))
+
+    def request(self, name: str, size: str, storage_class: str = "ublkstor", source: Object | None = None) -> None:
+        spec = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": size}}}
+        self.create(CLAIM, name, spec | {"storageClassName": storage_class, "dataSource": source})
+
+    def claim(self, name: str, size: str = SIZE, storage_class: str = "ublkstor", source: Object | None = None) -> str:
+        """Creates a claim, waits until it is bound, and returns the name of its volume."""
+        self.request(name, size, storage_class, source)
+
+        def probe() -> str:
+            claim = self.api.get(CLAIM, name, self.namespace)
+            require(claim["status"]["phase"] == "Bound", f"it is {claim['status']['phase']}")
+            return str(claim["spec"]["volumeName"])
+
+        return wait_for(f"the binding of the claim {name}", TIMEOUT, probe)
+
+    def snapshot(self, name: str, claim: str) -> Object:
+        """Takes a snapshot, and returns it as the source for a claim."""
+        spec = {"volumeSnapshotClassName": "ublkstor", "source": {"persistentVolumeClaimName": claim}}
+        self.create(SNAPSHOT, name, spec)
+
+        def probe() -> None:
+            status = self.api.get(SNAPSHOT, name, self.namespace).get("status", {})
+            require(status.get("readyToUse"), f"its status is {status}")
+
+        wait_for(f"the snapshot {name}", TIMEOUT, probe)
+        return {"apiGroup": "snapshot.storage.k8s.io", "kind": SNAPSHOT.name, "name": name}
+
+    def writer(self, claim: str, size: str = SIZE, storage_class: str = "ublkstor") -> "Writer":
+        """Creates an empty volume, and a pod that writes and verifies data on it."""
+        return Writer(self, claim, self.claim(claim, size, storage_class))
+
+    def delete(self) -> None:
+        """Deletes the namespace, and checks that its volumes disappear from Kubernetes and from metad."""
+        self.api.delete(NAMESPACE, {"metadata": {"name": self.namespace}})
+
+        def probe() -> None:
+            require(not self.api.find(NAMESPACE, self.namespace), "the namespace still exists")
+            left = [volume["metadata"]["name"] for volume in self.api.all(VOLUME) if "csi" in volume["spec"]]
+            require(not left, f"these PersistentVolumes still exist: {left}")
+            volumes = self.cluster.release.volumes()
+            require(not volumes, f"metad still has {list(volumes)}")
+
+        wait_for("the deletion of all volumes", TIMEOUT, probe, interval=1)
+
+
+class ClaimPod:
+    """The only pod of a StatefulSet, with a claim at /data and a directory of the test at /results."""
+
+    def __init__(self, workload: Workload, claim: str, script: str = "trap exit TERM; sleep infinity & wait") -> None:
+        self.workload, self.claim, self.name = workload, claim, f"{claim}-0"
+        relative = Path("results", workload.namespace, claim)
+        self.results = workload.cluster.setup.shared / relative
+        self.results.mkdir(parents=True)
+        mounts = [{"name": "data", "mountPath": "/data"}, {"name": "results", "mountPath": "/results"}]
+        container = {"name": "main", "image": WORKLOAD, "command": ["sh", "-c", script], "volumeMounts": mounts}
+        pod = {
+            "automountServiceAccountToken": False,
+            "containers": [container],
+            "volumes": [
+                {"name": "data", "persistentVolumeClaim": {"claimName": claim}},
+                {"name": "results", "hostPath": {"path": f"/shared/{relative}"}},
+            ],
+        }
+        labels = {"claim": claim}
+        template = {"metadata": {"labels": labels}, "spec": pod}
+        workload.create(STATEFUL_SET, claim, {"selector": {"matchLabels": labels}, "template": template})
+        self.uid = self.node = ""
+        self.wait_for_new_pod()
+
+    def wait_for_new_pod(self, seconds: int = TIMEOUT) -> None:
+        def probe() -> None:
+            pod = self.workload.api.find(POD, self.name, self.workload.namespace) or {}
+            require(pod and pod["metadata"]["uid"] != self.uid, "it has not been created")
+            require(is_ready(pod), f"it is {pod['status']['phase']}")
+            self.uid, self.node = pod["metadata"]["uid"], pod["spec"]["nodeName"]
+
+        wait_for(f"the pod {self.name}", seconds, probe)
+
+    def shell(self, script: str) -> str:
+        return run("kubectl", "--namespace", self.workload.namespace, "exec", self.name, "--", "sh", "-ec", script)
+
+    def write_sample(self, seed: int) -> None:
+        """Overwrites a part of the file /data/sample and flushes it. The journal records what the file must contain."""
+        self.shell(
+            "[ -e /data/sample ] || dd if=/dev/zero of=/data/sample bs=1M count=4 conv=fsync\n"
+            f"ubs-verify write /data/sample --journal /results/sample.journal --fresh --ops 300 --seed {seed}\n"
+            "sync --file-system /data"
+        )
+
+    def sample_journal(self) -> bytes:
+        return (self.results / "sample.journal").read_bytes()
+
+    def check_sample(self, journal: bytes) -> None:
+        """Checks that /data/sample has exactly the writes of this journal, which then becomes the pod's own."""
+        (self.results / "sample.journal").write_bytes(journal)
+        self.shell("ubs-verify check /data/sample --journal /results/sample.journal --since clean")
+
+    def delete(self) -> None:
+        self.workload.remove(STATEFUL_SET, self.claim)
+
+
+class Writer(ClaimPod):
+    """A pod that runs writer.sh."""
+
+    def __init__(self, workload: Workload, claim: str, volume: str) -> None:
+        super().__init__(workload, claim, Path(__file__).with_name("writer.sh").read_text())
+        self.volume = volume
+        self.wait_for_progress()
+
+    def reports(self) -> str:
+        return "".join(f"{path.name}: {path.read_text()}" for path in sorted(self.results.glob("*.json")))
+
+    def wait_for_progress(self) -> None:
+        def journal_bytes() -> int:
+            expect(not (self.results / "exit-code").exists(), f"the writer has stopped: {self.reports()}")
+            journal = self.results / "live.journal"
+            return journal.stat().st_size if journal.exists() else 0
+
+        goal = journal_bytes() + PROGRESS_BYTES
+        wait_for("IO of the writer", TIMEOUT, lambda: require(journal_bytes() >= goal, "its journal does not grow"))
+
+    def finish(self) -> None:
+        """Stops the writer, which then reads all its data. It must have seen no IO error and no wrong block."""
+        self.wait_for_progress()
+        pod = self.workload.api.get(POD, self.name, self.workload.namespace)
+        restarts = pod["status"]["containerStatuses"][0]["restartCount"]
+        expect(pod["metadata"]["uid"] == self.uid and restarts == 0, f"the pod {self.name} was restarted")
+        self.shell('kill "$(cat /tmp/pid)"')
+        exit_code = self.results / "exit-code"
+        wait_for("the writer's final check", TIMEOUT, lambda: require(exit_code.exists(), "it is still running"))
+        expect(exit_code.read_text() == "0\n", f"the writer exited with {exit_code.read_text()}{self.reports()}")
+        report, _ = json.JSONDecoder().raw_decode((self.results / "live.json").read_text())
+        expect(report["writes"] and report["reads"] and report["flushes"], f"the writer was idle: {report}")
+        say(f"the writer made {report['writes']} writes; its longest IO took {report['longestIoMs']} ms")
+
+    def restart(self) -> None:
+        """After `finish`: detaches the volume, and starts a new pod that checks and continues the journal."""
+        api, release = self.workload.api, self.workload.cluster.release
+        stateful_set = api.get(STATEFUL_SET, self.claim, self.workload.namespace)
+        api.patch(STATEFUL_SET, stateful_set, {"spec": {"replicas": 0}})
+        wait_for("the detach", TIMEOUT, lambda: require(not release.volumes()[self.volume]["attachedOn"], "attached"))
+        (self.results / "exit-code").unlink()
+        api.patch(STATEFUL_SET, stateful_set, {"spec": {"replicas": 1}})
+        self.wait_for_new_pod()
+        self.wait_for_progress()

@@ -1,0 +1,101 @@
+"""Stands in for csi-provisioner: creates a volume for each claim, and deletes released volumes."""
+
+from .api import (
+    CLAIM,
+    CSI_NODE,
+    NODE,
+    SNAPSHOT,
+    SNAPSHOT_CONTENT,
+    STORAGE_CLASS,
+    VOLUME,
+    Api,
+    Object,
+    bytes_of,
+)
+from .control_loop import ControlLoop
+from .driver import Driver, capability
+
+PROVISIONER = "volume.kubernetes.io/storage-provisioner"
+PROVISIONED_BY = "pv.kubernetes.io/provisioned-by"
+RESERVED = "csi.storage.k8s.io/"
+
+
+class Provisioner:
+    def __init__(self, api: Api, driver: Driver) -> None:
+        self.api, self.driver = api, driver
+
+    def start(self) -> None:
+        ControlLoop(self.api, CLAIM, self.provision).start()
+        ControlLoop(self.api, VOLUME, self.delete).start()
+
+    def provision(self, claim: Object) -> None:
+        metadata, spec = claim["metadata"], claim["spec"]
+        name = f"pvc-{metadata['uid']}"
+        is_ours = metadata.get("annotations", {}).get(PROVISIONER) == self.driver.name
+        if not is_ours or spec.get("volumeName") or self.api.find(VOLUME, name):
+            return
+        storage_class = self.api.get(STORAGE_CLASS, spec["storageClassName"])
+        parameters = storage_class.get("parameters", {})
+        fs_type = parameters.get(f"{RESERVED}fstype", "ext4")
+        extra = {"pvc/name": metadata["name"], "pvc/namespace": metadata["namespace"], "pv/name": name}
+        topologies = self.topologies()
+        request = {
+            "name": name,
+            "capacity_range": {"required_bytes": bytes_of(spec["resources"]["requests"]["storage"])},
+            "volume_capabilities": [capability(spec, fs_type)],
+            "parameters": {key: value for key, value in parameters.items() if not key.startswith(RESERVED)}
+            | {RESERVED + key: value for key, value in extra.items()},
+            "volume_content_source": self.source(claim),
+            "accessibility_requirements": {"requisite": topologies, "preferred": topologies},
+        }
+        volume = self.driver.call("Controller/CreateVolume", request)["volume"]
+        if request["volume_content_source"] and "content_source" not in volume:
+            raise ValueError("CreateVolume did not confirm the source of the volume")
+        csi = {"driver": self.driver.name, "volumeHandle": volume["volume_id"], "fsType": fs_type}
+        new = {
+            "accessModes": spec["accessModes"],
+            "capacity": {"storage": volume["capacity_bytes"]},
+            "claimRef": {key: metadata[key] for key in ("name", "namespace", "uid")},
+            "csi": csi | {"volumeAttributes": volume.get("volume_context")},
+            "mountOptions": storage_class.get("mountOptions"),
+            "nodeAffinity": {"required": {"nodeSelectorTerms": [term(one) for one in volume["accessible_topology"]]}},
+            "persistentVolumeReclaimPolicy": storage_class["reclaimPolicy"],
+            "storageClassName": spec["storageClassName"],
+        }
+        annotations = {PROVISIONED_BY: self.driver.name}
+        self.api.create(VOLUME, {"metadata": {"name": name, "annotations": annotations}, "spec": new})
+
+    def topologies(self) -> list[Object]:
+        """Returns the distinct topologies of the nodes that have the driver."""
+        labels = {node["metadata"]["name"]: node["metadata"]["labels"] for node in self.api.all(NODE)}
+        found: list[Object] = []
+        for node in self.api.all(CSI_NODE):
+            for driver in node["spec"]["drivers"] or []:
+                topology = {"segments": {key: labels[node["metadata"]["name"]][key] for key in driver["topologyKeys"]}}
+                if topology not in found:
+                    found.append(topology)
+        return found
+
+    def source(self, claim: Object) -> Object | None:
+        source, namespace = claim["spec"].get("dataSource"), claim["metadata"]["namespace"]
+        if not source:
+            return None
+        if source["kind"] == CLAIM.name:
+            volume = self.api.get(VOLUME, self.api.get(CLAIM, source["name"], namespace)["spec"]["volumeName"])
+            return {"volume": {"volume_id": volume["spec"]["csi"]["volumeHandle"]}}
+        status = self.api.get(SNAPSHOT, source["name"], namespace).get("status", {})
+        if not status.get("readyToUse"):
+            raise ValueError(f"the snapshot {source['name']} is not ready")
+        content = self.api.get(SNAPSHOT_CONTENT, status["boundVolumeSnapshotContentName"])
+        return {"snapshot": {"snapshot_id": content["status"]["snapshotHandle"]}}
+
+    def delete(self, volume: Object) -> None:
+        is_released = volume["status"].get("phase") == "Released" and "deletionTimestamp" not in volume["metadata"]
+        if is_released and volume["spec"]["persistentVolumeReclaimPolicy"] == "Delete":
+            self.driver.call("Controller/DeleteVolume", {"volume_id": volume["spec"]["csi"]["volumeHandle"]})
+            self.api.delete(VOLUME, volume)
+
+
+def term(topology: Object) -> Object:
+    segments = topology["segments"].items()
+    return {"matchExpressions": [{"key": key, "operator": "In", "values": [value]} for key, value in segments]}
