@@ -9,6 +9,7 @@
 pub mod format;
 pub mod instant_restore;
 pub mod jobs;
+mod lru;
 mod mechanism;
 pub mod restore;
 pub mod s3_replica;

@@ -1,4 +1,5 @@
-//! Restores a backup into a new volume, exports it as a raw image, or verifies it. This module prints nothing.
+//! Restores a backup into a new volume, exports it as a raw image, reads parts of it, or verifies it. This module
+//! prints nothing.
 //!
 //! A restore begins with [`plan()`], which chooses the options of the volume and checks that its data fits. Then either
 //! [`fill()`] writes the data from this process, or [`start_instant`] leaves that to the storage servers
@@ -9,6 +10,7 @@ mod full;
 mod instant;
 mod options;
 mod plan;
+mod random_access;
 mod space;
 #[cfg(test)]
 mod test;
@@ -21,6 +23,7 @@ pub use full::fill;
 pub use instant::{start_instant, wait_for_servers};
 pub use options::{Overrides, check_labels};
 pub use plan::{Mode, Plan, plan};
+pub use random_access::CachedReader;
 use shardmap::units::EXTENT_BLOCKS;
 pub use verify::{SAMPLE_EXTENTS, Verified, verify_all, verify_sample};
 pub use volume_writer::{HostIdentity, VolumeWriter};

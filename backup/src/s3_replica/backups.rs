@@ -2,9 +2,9 @@
 //! never change, so a cached entry stays valid when a slice moves to a newer backup.
 
 use super::access::{BucketState, Buckets, job_of};
-use super::lru::Lru;
 use crate::format::{BackupError, BackupReader, Job, LeaseClock, Page};
 use crate::instant_restore::{Client, Connector};
+use crate::lru::Lru;
 use shardmap::units::{Generation, VolumeId};
 use std::cell::RefCell;
 use std::rc::Rc;

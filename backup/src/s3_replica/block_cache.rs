@@ -5,8 +5,8 @@
 
 use super::GatewayCounters;
 use super::backups::BackupKey;
-use super::lru::Lru;
 use crate::format::{Blocks, StoredBlocks};
+use crate::lru::Lru;
 use bytes::Bytes;
 use shardmap::units::BLOCK_BYTES;
 use std::cell::RefCell;

@@ -19,7 +19,6 @@ mod backups;
 mod block_cache;
 mod changes;
 mod counters;
-mod lru;
 mod read_ahead;
 mod reads;
 mod report;

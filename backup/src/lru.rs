@@ -10,7 +10,7 @@ struct Entry<V> {
 }
 
 #[derive(Debug)]
-pub(super) struct Lru<K, V> {
+pub(crate) struct Lru<K, V> {
     entries: BTreeMap<K, Entry<V>>,
     by_use: BTreeMap<u64, K>,
     uses: u64,
@@ -18,7 +18,7 @@ pub(super) struct Lru<K, V> {
 }
 
 impl<K: Ord + Copy, V: Clone> Lru<K, V> {
-    pub(super) const fn new() -> Self {
+    pub(crate) const fn new() -> Self {
         Self {
             entries: BTreeMap::new(),
             by_use: BTreeMap::new(),
@@ -27,16 +27,16 @@ impl<K: Ord + Copy, V: Clone> Lru<K, V> {
         }
     }
 
-    pub(super) const fn bytes(&self) -> usize {
+    pub(crate) const fn bytes(&self) -> usize {
         self.bytes
     }
 
     /// Returns an entry without counting that as a use.
-    pub(super) fn peek(&self, key: &K) -> Option<&V> {
+    pub(crate) fn peek(&self, key: &K) -> Option<&V> {
         Some(&self.entries.get(key)?.value)
     }
 
-    pub(super) fn get(&mut self, key: &K) -> Option<V> {
+    pub(crate) fn get(&mut self, key: &K) -> Option<V> {
         let entry = self.entries.get_mut(key)?;
         self.by_use.remove(&entry.used_at);
         self.uses += 1;
@@ -46,7 +46,7 @@ impl<K: Ord + Copy, V: Clone> Lru<K, V> {
     }
 
     /// Adds or replaces an entry.
-    pub(super) fn insert(&mut self, key: K, value: V, bytes: usize) {
+    pub(crate) fn insert(&mut self, key: K, value: V, bytes: usize) {
         self.remove(&key);
         self.uses += 1;
         self.bytes += bytes;
@@ -60,14 +60,14 @@ impl<K: Ord + Copy, V: Clone> Lru<K, V> {
     }
 
     /// Changes the size of an entry, if it has not been evicted.
-    pub(super) fn resize(&mut self, key: &K, bytes: usize) {
+    pub(crate) fn resize(&mut self, key: &K, bytes: usize) {
         if let Some(entry) = self.entries.get_mut(key) {
             self.bytes = self.bytes - entry.bytes + bytes;
             entry.bytes = bytes;
         }
     }
 
-    pub(super) fn remove(&mut self, key: &K) {
+    pub(crate) fn remove(&mut self, key: &K) {
         if let Some(entry) = self.entries.remove(key) {
             self.by_use.remove(&entry.used_at);
             self.bytes -= entry.bytes;
@@ -75,7 +75,7 @@ impl<K: Ord + Copy, V: Clone> Lru<K, V> {
     }
 
     /// Evicts entries until the others fit. The two newest always stay, because one request may need both.
-    pub(super) fn trim(&mut self, bytes_max: usize) {
+    pub(crate) fn trim(&mut self, bytes_max: usize) {
         while self.bytes > bytes_max && self.entries.len() > 2 {
             let (_, oldest) = self.by_use.pop_first().expect("there are entries");
             self.remove(&oldest);
