@@ -2,12 +2,12 @@
 # Installs the Debian packages that are missing, and prints their names.
 #   tools/deps.sh [--for SET] [PACKAGE...]
 # SET is one of:
-#   build  the compiler's C dependencies
-#   demo   build, and the clients that `make demo` runs
+#   build  the C dependencies of all programs
+#   demo   those of the daemons and ubsctl, and the clients that `make demo` runs
 #   lint   build, and the linters
 #   all    everything that the tests need (the default), except a browser
-#   browser  build, and Chromium for the test of the dashboard
-#   kubernetes  build, and the programs that start the Kubernetes cluster of the tests
+#   browser  the C dependencies of the daemons, and Chromium for the test of the dashboard
+#   kubernetes  the same dependencies, and the programs that start the Kubernetes cluster of the tests
 set -euo pipefail
 
 set=all
@@ -21,6 +21,9 @@ installed() { dpkg-query -W -f '${db:Status-Status}\n' "$1" 2> /dev/null | grep 
 # Any package that provides the program will do.
 want_program() { command -v "$1" > /dev/null || packages+=("$2"); }
 
+# bindgen needs it for ubs-rescue, and for the tests that compare ublk's layouts with the kernel's header. Any version
+# will do.
+want_libclang() { installed 'libclang-*-dev' || packages+=(libclang-dev); }
 want_demo() {
     packages+=(e2fsprogs fio)
     want_program qemu-img qemu-utils
@@ -28,8 +31,7 @@ want_demo() {
 want_lint() {
     want_program shellcheck shellcheck
     python3 -m pip --version > /dev/null 2>&1 || packages+=(python3-pip)
-    # bindgen needs it for the tests that compare ublk's layouts with the kernel's header. Any version will do.
-    installed 'libclang-*-dev' || packages+=(libclang-dev)
+    want_libclang
 }
 want_tests() {
     # The contents of the test guest. Tools whose installation would change this machine (mdadm brings udev and units)
@@ -45,7 +47,7 @@ want_kubernetes() {
     python3 -m pip --version > /dev/null 2>&1 || packages+=(python3-pip)
 }
 case $set in
-    build) ;;
+    build) want_libclang ;;
     demo) want_demo ;;
     lint) want_lint ;;
     browser) want_program chromium chromium; want_program python3 python3 ;;

@@ -51,14 +51,15 @@ explains what to do after a failure.
 END
 done
 
-for program in ubs-bench ubs-verify; do
-    verbs=$($program --help | sed -n '/^Commands:/,/^$/s/^  \([a-z]\+\) .*/\1/p' | grep -vx help)
+for name in ubs-bench.1 ubs-verify.1 ubs-rescue.8; do
+    program=${name%.*} section=${name#*.}
+    verbs=$($program --help | sed -n '/^Commands:/,/^$/s/^  \([a-z-]\+\) .*/\1/p' | grep -vx help)
     {
         echo "[see also]"
-        printf ".BR $program\\-%s (1)\n" $verbs
-    } | page 1 $program
+        printf ".BR $program\\-%s ($section)\n" $verbs
+    } | page "$section" $program
     for verb in $verbs; do
-        printf '[see also]\n.BR %s (1)\n' "$program" | page 1 "$program" "$verb"
+        printf '[see also]\n.BR %s (%s)\n' "$program" "$section" | page "$section" "$program" "$verb"
     done
 done
 

@@ -5,7 +5,7 @@
 # Exit code 77: the user is not root, or mmdebstrap is missing.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
-packages=("${CARGO_TARGET_DIR:-target}"/packages/ublkstor-{metad,storage,client,tools}_*.deb)
+packages=("${CARGO_TARGET_DIR:-target}"/packages/ublkstor-{metad,storage,client,tools,rescue}_*.deb)
 [ "$(id -u)" = 0 ] || { echo "needs root"; exit 77; }
 [ -n "${DEBIAN:-}" ] || command -v mmdebstrap > /dev/null || { echo "mmdebstrap is not installed"; exit 77; }
 
@@ -54,7 +54,7 @@ forget
 inside sh -c 'apt-get -q -y install --no-install-recommends /packages/*.deb'
 there usr/lib/{udev/rules.d/61-ublkstor.rules,modules-load.d/ublkstor.conf} usr/share/ublkstor/{prometheus/ublkstor.rules.yml,grafana/ublkstor.json} \
     usr/share/{bash-completion/completions/ubsctl,zsh/vendor-completions/_ubsctl,fish/vendor_completions.d/ubsctl.fish} \
-    usr/share/man/man1/{ubsctl,ubsctl-volume-create,ubs-bench,ubs-verify-compare}.1.gz
+    usr/share/man/man1/{ubsctl,ubsctl-volume-create,ubs-bench,ubs-verify-compare}.1.gz usr/share/man/man8/ubs-rescue{,-map,-store-device}.8.gz
 for daemon in $daemons; do
     there "usr/lib/systemd/system/$daemon.service" "usr/share/man/man8/$daemon.8.gz"
     inside $daemon --config /etc/ublkstor/$daemon.toml --check-config
@@ -63,6 +63,8 @@ done
 there usr/lib/systemd/system/{ubs-backups.service,ubs-backup@.service,ubs-backup@.timer} etc/ssl/certs/ca-certificates.crt
 [ "$(inside systemctl is-enabled ubs-backups)" = disabled ] || fail "ubs-backups was enabled"
 inside ubsctl version > /dev/null || fail "ubsctl does not run"
+inside ubs-rescue --version > /dev/null || fail "ubs-rescue does not run"
+[ "$(inside dpkg --search /usr/bin/ubs-rescue)" = "ublkstor-rescue: /usr/bin/ubs-rescue" ] || fail "ubs-rescue is in another package"
 inside getent passwd ublkstor > /dev/null || fail "metad has no user"
 asked daemon-reload || fail "systemd was not reloaded"
 ! asked start || fail "something was started"
@@ -89,17 +91,18 @@ grep -q "ubsctl volume detach data" <<< "$said" || fail "the refusal does not gi
 there usr/bin/clientd
 rmdir "$root/sys/block/ublkb0"
 forget
-inside sh -c 'dpkg --remove ublkstor-metad ublkstor-storage ublkstor-client ublkstor-tools'
+inside sh -c 'dpkg --remove ublkstor-metad ublkstor-storage ublkstor-client ublkstor-tools ublkstor-rescue'
 for daemon in $daemons; do
     asked "stop $daemon.service" || fail "$daemon still runs after its removal"
     gone usr/bin/$daemon
     grep -qx '# mine' "$root/etc/ublkstor/$daemon.toml" || fail "the configuration of $daemon was not kept"
 done
+gone usr/bin/ubs-rescue
 asked "stop ubs-backups.service" || fail "ubs-backups still runs without its program"
 asked 'stop ubs-backup@\*.timer' || fail "the backup timers were not stopped"
 
 echo "== purged"
-inside sh -c 'dpkg --purge ublkstor-metad ublkstor-storage ublkstor-client ublkstor-tools'
+inside sh -c 'dpkg --purge ublkstor-metad ublkstor-storage ublkstor-client ublkstor-tools ublkstor-rescue'
 for daemon in $daemons; do
     gone etc/ublkstor/$daemon.toml etc/systemd/system/multi-user.target.wants/$daemon.service
     grep -qx kept "$root/var/lib/ublkstor/$daemon/data" || fail "the data of $daemon was not kept"
