@@ -11,8 +11,10 @@ pub mod export;
 mod freshness;
 pub mod inventory;
 mod reader;
+pub mod sectors;
 mod selection;
 pub mod source;
+pub mod store_device;
 #[cfg(test)]
 mod test;
 

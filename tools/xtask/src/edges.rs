@@ -196,7 +196,17 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ),
     (
         "ubs-rescue",
-        &["input", "shardmap", "store", "rescue", "interface"],
+        &[
+            "backup",
+            "bucket",
+            "daemon",
+            "input",
+            "ublk",
+            "shardmap",
+            "store",
+            "rescue",
+            "interface",
+        ],
     ),
     (
         "ubs-bench",
