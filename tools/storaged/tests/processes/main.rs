@@ -18,6 +18,7 @@ mod test {
     mod offline_resilver;
     mod programs;
     mod reactors;
+    mod rebuild;
     mod replica_count;
     mod resilver_with_snapshots;
     mod restarts;
