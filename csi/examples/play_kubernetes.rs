@@ -2,6 +2,8 @@
 //! and is retried until it is answered, even if the driver dies in the meantime. With `KUBE_TWICE`, each call is made
 //! twice concurrently.
 //!
+//! Like kubelet, it assumes that a call which ended with a final error has left nothing mounted, and never undoes it.
+//!
 //! ```text
 //! play_kubernetes claim NAME MIB [--from SNAPSHOT-OR-VOLUME] [--block]     prints the volume's identity
 //! play_kubernetes up VOLUME POD [--block] [--fs xfs]                       prints the pod's path
@@ -10,6 +12,8 @@
 
 use clap::{Parser, Subcommand};
 use std::collections::BTreeMap;
+use std::io::ErrorKind;
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -45,6 +49,9 @@ struct Cli {
     /// Encrypt volumes, as a StorageClass whose Secret has this passphrase would.
     #[arg(long, env = "KUBE_KEY")]
     key: Option<String>,
+    /// Mount file systems with these options, as a StorageClass with `mountOptions` would.
+    #[arg(long, env = "KUBE_MOUNT_OPTIONS", value_delimiter = ',')]
+    mount_options: Vec<String>,
     #[command(subcommand)]
     verb: Verb,
 }
@@ -122,6 +129,59 @@ struct Kubernetes {
     changes: SnapshotMetadataClient<Channel>,
     groups: GroupControllerClient<Channel>,
     node: NodeClient<Channel>,
+}
+
+/// kubelet's record of one mount. It is kept in a file, because each verb is a separate process.
+struct MountRecord(PathBuf);
+
+impl MountRecord {
+    const MOUNTED: &str = "mounted";
+    const UNMOUNTED: &str = "unmounted";
+    const UNCERTAIN: &str = "uncertain";
+
+    fn of(dir: &str, path: &str) -> Self {
+        let name = path.replace('/', "-");
+        Self(PathBuf::from(dir).join("records").join(name))
+    }
+
+    fn is(&self, state: &str) -> Result<bool, Status> {
+        match std::fs::read_to_string(&self.0) {
+            Ok(found) => Ok(found == state),
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    fn set(&self, state: &str) -> Result<(), Status> {
+        std::fs::create_dir_all(self.0.parent().expect("it is in a directory"))?;
+        Ok(std::fs::write(&self.0, state)?)
+    }
+
+    /// Records the result of the call that makes the mount, and returns that result. A final error also overrides the
+    /// uncertainty that an earlier attempt has left.
+    fn record<A>(&self, result: Result<A, Status>) -> Result<A, Status> {
+        match result.as_ref().map_err(Status::code) {
+            Ok(_) => self.set(Self::MOUNTED)?,
+            Err(_) if self.is(Self::MOUNTED)? => {}
+            Err(
+                Code::Cancelled
+                | Code::DeadlineExceeded
+                | Code::Unavailable
+                | Code::ResourceExhausted
+                | Code::Aborted,
+            ) => self.set(Self::UNCERTAIN)?,
+            Err(_) => self.set(Self::UNMOUNTED)?,
+        }
+        result
+    }
+
+    /// Makes the call that undoes the mount, unless the record says that nothing is mounted.
+    async fn undo<A>(&self, call: impl Future<Output = Result<A, Status>>) -> Result<(), Status> {
+        if !self.is(Self::UNMOUNTED)? {
+            call.await?;
+        }
+        self.set(Self::UNMOUNTED)
+    }
 }
 
 fn capability(block: bool, fs: &str) -> VolumeCapability {
@@ -269,6 +329,7 @@ impl Kubernetes {
         (staged, readonly): (bool, bool),
     ) -> Result<String, Status> {
         let (staging_target_path, target_path) = self.paths(&volume, pod);
+        let staging = MountRecord::of(&self.cli.dir, &staging_target_path);
         let publish = ControllerPublishVolumeRequest {
             volume_id: volume.clone(),
             node_id: self.node_id().await?,
@@ -287,7 +348,7 @@ impl Kubernetes {
         };
         let ask = async |r| self.node.clone().node_stage_volume(r).await;
         if !staged {
-            self.call(stage, ask).await?;
+            staging.record(self.call(stage, ask).await)?;
         }
         let publish = NodePublishVolumeRequest {
             volume_id: volume,
@@ -300,18 +361,20 @@ impl Kubernetes {
             ..Default::default()
         };
         let ask = async |r| self.node.clone().node_publish_volume(r).await;
-        self.call(publish, ask).await?;
+        MountRecord::of(&self.cli.dir, &target_path).record(self.call(publish, ask).await)?;
         Ok(target_path)
     }
 
     async fn down(&self, volume: String, pod: &str, staged: bool) -> Result<(), Status> {
         let (staging_target_path, target_path) = self.paths(&volume, pod);
+        let staging = MountRecord::of(&self.cli.dir, &staging_target_path);
+        let publishing = MountRecord::of(&self.cli.dir, &target_path);
         let unpublish = NodeUnpublishVolumeRequest {
             volume_id: volume.clone(),
             target_path,
         };
         let ask = async |r| self.node.clone().node_unpublish_volume(r).await;
-        self.call(unpublish, ask).await?;
+        publishing.undo(self.call(unpublish, ask)).await?;
         if staged {
             return Ok(());
         }
@@ -320,7 +383,7 @@ impl Kubernetes {
             staging_target_path,
         };
         let ask = async |r| self.node.clone().node_unstage_volume(r).await;
-        self.call(unstage, ask).await?;
+        staging.undo(self.call(unstage, ask)).await?;
         let node = self.node_id().await?;
         self.detach(volume, node).await
     }
@@ -461,6 +524,9 @@ impl Kubernetes {
                 read_only,
             } => {
                 let mut usage = capability(block, &fs);
+                if let Some(AccessType::Mount(mount)) = &mut usage.access_type {
+                    mount.mount_flags.clone_from(&self.cli.mount_options);
+                }
                 if alone {
                     let mode = Mode::SingleNodeSingleWriter.into();
                     usage.access_mode = Some(AccessMode { mode });

@@ -28,9 +28,7 @@ fn a_volume_stays_on_one_host_until_that_host_releases_it() {
 
         lab.unpublish(&volume, "h1").await.unwrap();
         lab.publish(&volume, "h2").await.unwrap();
-        for late in ["h1", "unknown"] {
-            lab.unpublish(&volume, late).await.unwrap();
-        }
+        lab.unpublish(&volume, "h1").await.unwrap();
         let state = lab.list().await.remove(0).status.unwrap();
         assert_eq!(state.published_node_ids, ["h2"], "a late repeat");
         lab.unpublish(&volume, "").await.unwrap();
@@ -74,6 +72,45 @@ fn an_offline_host_is_force_detached_and_gets_no_new_volume() {
         assert!(away.message().contains("h2"), "{}", away.message());
         lab.host("h2").await;
         lab.publish(&other, "h2").await.unwrap();
+    });
+}
+
+/// Kubernetes keeps the old name as the node's ID until the node plugin restarts.
+#[test]
+fn a_volume_is_detached_from_a_host_that_was_renamed() {
+    with_lab(async |lab| {
+        for (name, old, new, is_lost) in [("v", "h2", "h2-b", false), ("w", "h2-b", "h2-c", true)] {
+            let volume = lab.create(name).await;
+            lab.publish(&volume, old).await.unwrap();
+            let observe = |filter| lab.metad.volumes(filter);
+            until(observe, |volumes| volumes.iter().any(|v| v.held_by == old)).await;
+            lab.lose(old).await;
+            lab.host(new).await;
+            if is_lost {
+                lab.lose(new).await;
+            }
+            lab.unpublish(&volume, old).await.unwrap();
+            lab.publish(&volume, "h1").await.unwrap();
+            let unknown = lab.publish(&volume, old).await.unwrap_err();
+            assert_eq!(unknown.code(), Code::NotFound);
+            assert!(unknown.message().contains("renamed"), "{unknown}");
+        }
+    });
+}
+
+#[test]
+fn an_unknown_node_does_not_detach_a_volume_that_the_operator_attached() {
+    with_lab(async |lab| {
+        let volume = lab.create("v").await;
+        let id = ubs_csi::core::names::volume_id(&volume).unwrap();
+        let hosts = lab.metad.hosts(control_api::Filter::default()).await;
+        let host = hosts.unwrap().list.remove(0);
+        lab.metad.request_attach(id, host.id).await.unwrap();
+        let observe = |filter| lab.metad.volumes(filter);
+        until(observe, |volumes| volumes[0].held_by == host.name).await;
+        lab.unpublish(&volume, "unknown").await.unwrap();
+        let shown = lab.metad.volumes(control_api::Filter::default()).await;
+        assert_eq!(shown.unwrap().list[0].desired_on, host.name);
     });
 }
 

@@ -154,6 +154,7 @@ impl Lab {
     /// Starts a new host, or restarts an offline one.
     pub(super) async fn host(&mut self, name: &str) {
         let client = client(&self.address);
+        // Names with the same digit, such as `h2` and `h2-renamed`, belong to the same machine.
         let number = u128::from(name.as_bytes()[1]);
         let new = NewHost {
             uuid: Uuid::from_u128(number),

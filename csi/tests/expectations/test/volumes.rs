@@ -77,7 +77,7 @@ fn a_claim_sets_the_labels_and_the_topology_of_its_volume() {
         request.accessibility_requirements = requirement(&here);
         let made = lab.controller.create_volume(request.clone()).await;
         let made = made.unwrap().into_inner().volume.unwrap();
-        assert_eq!(made.accessible_topology, std::slice::from_ref(&here));
+        assert!(made.accessible_topology.contains(&here));
         assert_eq!(made.capacity_bytes, GIB);
         let shown = lab.metad.volumes(control_api::Filter {
             name: "pvc-1".into(),
@@ -110,6 +110,30 @@ fn a_claim_sets_the_labels_and_the_topology_of_its_volume() {
             let answer = lab.controller.get_capacity(asked).await.unwrap();
             assert_eq!(answer.into_inner().available_capacity > GIB, room);
         }
+    });
+}
+
+/// kubelet refuses a driver whose topology label has another value than the node's, so the key names the cluster.
+#[test]
+fn a_volume_is_accessible_only_from_nodes_with_the_key_of_its_cluster() {
+    with_lab(async |lab| {
+        let ours = lab.metad.cluster().await.unwrap().uuid;
+        let place = |cluster: uuid::Uuid| Topology {
+            segments: [(format!("csi.ublkstor.io/cluster-{cluster}"), "true".into())].into(),
+        };
+        let request = |cluster| CreateVolumeRequest {
+            accessibility_requirements: Some(TopologyRequirement {
+                requisite: vec![place(cluster)],
+                preferred: Vec::new(),
+            }),
+            ..claim("v")
+        };
+        let earlier = request(uuid::Uuid::from_u128(1));
+        let earlier = lab.controller.create_volume(earlier).await;
+        refused(earlier, Code::ResourceExhausted, &[&ours.to_string()]);
+        let made = lab.controller.create_volume(request(ours)).await;
+        let made = made.unwrap().into_inner().volume.unwrap();
+        assert!(made.accessible_topology.contains(&place(ours)));
     });
 }
 
