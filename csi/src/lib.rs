@@ -21,8 +21,8 @@ pub use serve::{Endpoint, Service, serve};
 
 /// The name by which Kubernetes objects refer to the driver.
 pub const DRIVER: &str = "csi.ublkstor.io";
-/// The driver's topology key, whose value is the cluster's UUID. All hosts can reach all stores, so a volume is usable
-/// on every node that runs a clientd of its cluster.
+/// The driver's topology key, or its prefix: see [`core::topology`]. All hosts can reach all stores, so a volume is
+/// usable on every node that runs a clientd of its cluster.
 pub const TOPOLOGY: &str = "csi.ublkstor.io/cluster";
 
 #[allow(

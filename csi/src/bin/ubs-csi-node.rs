@@ -4,6 +4,7 @@ use clap::Parser;
 use daemon::service;
 use std::path::PathBuf;
 use std::process::ExitCode;
+use ubs_csi::core::topology::TopologyKey;
 use ubs_csi::{Service, node};
 
 /// Run the CSI node plugin, which provides volumes to the pods of this host.
@@ -19,12 +20,16 @@ struct Cli {
         default_value = "/run/ublkstor/clientd/host.sock"
     )]
     host: PathBuf,
+    /// Label the node with this topology key.
+    #[arg(long, env = "UBS_TOPOLOGY_KEY", value_enum, default_value = "shared")]
+    topology_key: TopologyKey,
 }
 
 fn main() -> ExitCode {
     service::abort_on_panic();
     let cli = Cli::parse();
-    cli.service.run(|| node::services(cli.host))
+    cli.service
+        .run(|| node::services(cli.host, cli.topology_key))
 }
 
 #[cfg(test)]

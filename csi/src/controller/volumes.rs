@@ -10,6 +10,7 @@ use crate::core::modify;
 use crate::core::names;
 use crate::core::params::{self, Attributes, Class};
 use crate::core::stage::{Fs, is_encrypted};
+use crate::core::topology::{TopologyKey, is_accessible_from};
 use crate::proto::volume_content_source::{SnapshotSource, Type as SourceType, VolumeSource};
 use crate::proto::{
     ControllerGetVolumeResponse, CreateVolumeRequest, ListVolumesRequest, ListVolumesResponse,
@@ -126,18 +127,6 @@ fn source(content_source: &VolumeContentSource) -> Result<Source, Status> {
     }
 }
 
-fn topology(cluster: Uuid) -> Topology {
-    Topology {
-        segments: [(TOPOLOGY.to_owned(), cluster.to_string())].into(),
-    }
-}
-
-/// Returns whether the cluster's volumes are accessible from this topology.
-fn is_accessible_from(cluster: Uuid, location: &Topology) -> bool {
-    let wanted = location.segments.get(TOPOLOGY);
-    wanted.is_none_or(|wanted| *wanted == cluster.to_string())
-}
-
 pub(super) async fn create(
     client: MetadClient,
     deadline: Deadline,
@@ -152,11 +141,11 @@ pub(super) async fn create(
     if !topologies.is_empty()
         && !topologies
             .iter()
-            .any(|location| is_accessible_from(cluster, location))
+            .any(|location| is_accessible_from(cluster, &location.segments))
     {
         return Err(Status::resource_exhausted(format!(
-            "volumes of cluster {cluster} are not accessible from the requested topology; use nodes whose label \
-             {TOPOLOGY} is {cluster}"
+            "volumes of cluster {cluster} are not accessible from the requested topology; use nodes with the label \
+             {TOPOLOGY}={cluster} or {TOPOLOGY}-{cluster}"
         )));
     }
     let observe = async || observe(&client, claim).await;
@@ -213,13 +202,18 @@ pub(super) async fn detach(
     volume: VolumeId,
     node: String,
 ) -> Result<(), Status> {
-    let host = metad::host(&client, &node).await.map_err(status)?;
-    let from = match &host {
-        Some(host) => DetachFrom::Host(host),
-        None if node.is_empty() => DetachFrom::AnyHost,
-        None => return Ok(()), // an unknown host has no attached volume
-    };
     let observe = async || metad::volume(&client, volume).await;
+    let mut host = metad::host(&client, &node).await.map_err(status)?;
+    if host.is_none() && !node.is_empty() {
+        let found = observe().await.map_err(status)?;
+        let Some(name) = found.as_ref().and_then(attach::host_of_unknown_node) else {
+            return Ok(());
+        };
+        let renamed = metad::host(&client, name).await.map_err(status)?;
+        let changed = || Status::aborted(format!("host {name} has just been renamed or removed"));
+        host = Some(renamed.ok_or_else(changed)?);
+    }
+    let from = host.as_ref().map_or(DetachFrom::AnyHost, DetachFrom::Host);
     reconcile(&client, deadline, observe, |v| {
         attach::detach(v.as_ref(), from)
     })
@@ -227,6 +221,9 @@ pub(super) async fn detach(
 }
 
 fn to_csi_volume(volume: &VolumeView, cluster: Uuid) -> Volume {
+    let topology = |key: TopologyKey| Topology {
+        segments: key.segments(cluster),
+    };
     Volume {
         capacity_bytes: signed(volume.map.size_bytes()),
         volume_id: volume.id.to_string(),
@@ -236,7 +233,7 @@ fn to_csi_volume(volume: &VolumeView, cluster: Uuid) -> Volume {
                 snapshot_id: names::snapshot_id(origin),
             })),
         }),
-        accessible_topology: vec![topology(cluster)],
+        accessible_topology: TopologyKey::ALL.map(topology).into(),
     }
 }
 
@@ -321,7 +318,7 @@ pub(super) async fn capacity(
     location: Option<Topology>,
 ) -> Result<i64, Status> {
     let cluster = client.cluster().await.map_err(status)?.uuid;
-    if location.is_some_and(|location| !is_accessible_from(cluster, &location)) {
+    if location.is_some_and(|location| !is_accessible_from(cluster, &location.segments)) {
         return Ok(0);
     }
     let id = VolumeId(Uuid::new_v4().into_bytes());

@@ -17,7 +17,13 @@ pub fn attach(
         return Next::not_found("volume", asked.0);
     };
     let Some(host) = host else {
-        return Next::not_found("host", asked.1);
+        return Next::Refuse(
+            Code::NotFound,
+            format!(
+                "there is no host {}; if the host was renamed, restart the pod ubs-csi-node on that node",
+                asked.1
+            ),
+        );
     };
     let host_names = [&volume.held_by, &volume.desired_on];
     let elsewhere = |host_name: &&&String| !host_name.is_empty() && **host_name != &host.name;
@@ -75,6 +81,20 @@ impl DetachFrom<'_> {
             Self::Host(host) => Some(host.id),
         }
     }
+}
+
+/// Returns the host that a detach means if no host has the node's name. The host may have been renamed, so this is the
+/// one on which the driver published the volume, or the one that is still releasing it. A volume that the operator
+/// attached has no such host.
+///
+/// If the call is instead a late retry for a host that was removed, a pod on the returned host keeps its device:
+/// clientd does not release a device that is in use.
+pub fn host_of_unknown_node(volume: &VolumeView) -> Option<&str> {
+    let releasing = Some(&volume.held_by).filter(|_| volume.desired_on.is_empty());
+    let mut hosts = [Some(&volume.published_on), releasing]
+        .into_iter()
+        .flatten();
+    hosts.find(|name| !name.is_empty()).map(String::as_str)
 }
 
 /// Returns the next step to detach a volume from a host. A late retry for a previous host does not detach the volume

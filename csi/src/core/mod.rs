@@ -14,6 +14,7 @@ pub mod params;
 pub mod publish;
 pub mod snapshot;
 pub mod stage;
+pub mod topology;
 
 pub use tonic::Code;
 

@@ -7,7 +7,7 @@
 //! | an NBD export instead of a block device | refuse |
 //! | no device yet | wait |
 //! | mounted or mapped from a previous device | unmount, close the mapping |
-//! | mounted | grow the file system to the size of its device |
+//! | mounted | grow the file system to the size of its device, unless it is read-only |
 //! | to be encrypted, and not open | set up or open LUKS; see `encryption_step` |
 //! | never given to a pod | format, record that in metad, then mount |
 //! | a file system that the driver created | check and mount it |
@@ -93,6 +93,8 @@ pub struct Observed {
     pub mapping: Option<Mapping>,
     /// The device whose file system is mounted at the staging path.
     pub mounted: Option<DeviceNumber>,
+    /// Whether that file system is mounted read-only, so that it cannot grow.
+    pub is_read_only: bool,
     /// The steps that this call has completed.
     pub done: Done,
 }
@@ -179,7 +181,7 @@ pub fn stage(wanted: Wanted, seen: &Observed) -> Next<Action, ()> {
         return Next::Do(action);
     }
     if seen.mounted.is_some() && wanted.fs.is_some() {
-        return if seen.done.grown {
+        return if seen.done.grown || seen.is_read_only {
             Next::Done(())
         } else {
             Next::Do(Action::Grow)

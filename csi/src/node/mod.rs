@@ -1,14 +1,15 @@
 //! The CSI `Node` service, which kubelet calls to stage, publish and expand volumes on its node.
 
+mod failed_calls;
 mod luks;
 mod mounts;
 mod operations;
 mod programs;
 mod staging;
 
-use crate::TOPOLOGY;
 use crate::call::{Deadline, is_block, is_single_pod, requested_fs, required};
 use crate::core::params::is_encrypted;
+use crate::core::topology::TopologyKey;
 use crate::identity::Driver;
 use crate::local_executor::LocalExecutor;
 use crate::proto::identity_server::IdentityServer;
@@ -32,14 +33,15 @@ type Answer<T> = Result<Response<T>, Status>;
 #[derive(Debug)]
 struct Node {
     work: LocalExecutor<Rc<Operations>>,
+    topology_key: TopologyKey,
 }
 
 /// Builds the gRPC services of a node whose clientd listens at `host`. Must be called inside a `LocalSet`.
-pub fn services(host: PathBuf) -> Router {
+pub fn services(host: PathBuf, topology_key: TopologyKey) -> Router {
     let work = LocalExecutor::open(Rc::new(Operations::new(host)));
     Server::builder()
         .add_service(IdentityServer::new(Driver))
-        .add_service(NodeServer::new(Node { work }))
+        .add_service(NodeServer::new(Node { work, topology_key }))
 }
 
 /// The node's capabilities. `VOLUME_MOUNT_GROUP` is absent because kubelet changes the group of the files by itself.
@@ -98,7 +100,7 @@ impl node_server::Node for Node {
             node_id: host.name,
             max_volumes_per_node: host.devices_max.into(),
             accessible_topology: Some(Topology {
-                segments: [(TOPOLOGY.to_owned(), host.cluster.to_string())].into(),
+                segments: self.topology_key.segments(host.cluster),
             }),
         }))
     }
@@ -110,16 +112,19 @@ impl node_server::Node for Node {
         let deadline = Deadline::of(&request);
         let request = request.into_inner();
         let volume = required("volume_id", &request.volume_id)?.to_owned();
-        required("staging_target_path", &request.staging_target_path)?;
+        let path = PathBuf::from(required(
+            "staging_target_path",
+            &request.staging_target_path,
+        )?);
         let staging = staging(StagingFields {
             path: request.staging_target_path,
             capability: request.volume_capability,
             context: request.volume_context,
             secrets: request.secrets,
-        })?;
+        });
         let staged = self
             .work
-            .run(move |work| async move { work.stage(deadline, volume, staging).await });
+            .run(move |work| async move { work.stage(deadline, volume, path, staging).await });
         staged.await?;
         Ok(Response::new(NodeStageVolumeResponse {}))
     }
@@ -158,20 +163,21 @@ impl node_server::Node for Node {
             capability: request.volume_capability,
             context: request.volume_context,
             secrets: request.secrets,
-        })?;
-        required(
-            "staging_target_path",
-            staging.path.to_str().unwrap_or_default(),
-        )?;
-        let publishing = Publishing {
-            staging,
-            target,
-            single_pod,
-            read_only: request.readonly,
-        };
-        let published = self
-            .work
-            .run(move |work| async move { work.publish(deadline, volume, publishing).await });
+        });
+        let publishing = staging.and_then(|staging| {
+            required(
+                "staging_target_path",
+                staging.path.to_str().unwrap_or_default(),
+            )?;
+            Ok(Publishing {
+                staging,
+                single_pod,
+                read_only: request.readonly,
+            })
+        });
+        let published = self.work.run(move |work| async move {
+            work.publish(deadline, volume, target, publishing).await
+        });
         published.await?;
         Ok(Response::new(NodePublishVolumeResponse {}))
     }

@@ -18,6 +18,8 @@ pub(super) struct Mount {
     shown: Option<DeviceNumber>,
     pub(super) path: PathBuf,
     pub(super) kind: String,
+    /// Whether this mount or the whole file system is read-only.
+    pub(super) is_read_only: bool,
 }
 
 /// All mounts of this process's namespace, the newest last.
@@ -40,6 +42,12 @@ impl Mounts {
     pub(super) fn at(&self, path: &Path) -> Option<&Mount> {
         let path = resolved(path);
         self.0.iter().rev().find(|mount| mount.path == path)
+    }
+
+    /// Returns a mount through which the device's file system can be changed.
+    pub(super) fn writable(&self, device: &Device) -> Option<&Mount> {
+        let is_writable = |mount: &&Mount| mount.number == device.number && !mount.is_read_only;
+        self.0.iter().find(is_writable)
     }
 
     /// Returns whether the device, something else or nothing is mounted at a pod's path.
@@ -82,11 +90,16 @@ fn parse(line: &str) -> Option<Mount> {
     let (ours, theirs) = line.split_once(" - ")?;
     let mut words = ours.split(' ').skip(2);
     let (major, minor) = words.next()?.split_once(':')?;
+    let path = unescape(words.nth(1)?);
+    let options = [words.next()?, theirs.split(' ').nth(2)?];
     Some(Mount {
         number: (major.parse().ok()?, minor.parse().ok()?),
         shown: None,
-        path: unescape(words.nth(1)?),
+        path,
         kind: theirs.split(' ').next()?.to_owned(),
+        is_read_only: options
+            .iter()
+            .any(|options| options.split(',').next() == Some("ro")),
     })
 }
 
@@ -170,6 +183,19 @@ broken line";
         assert_eq!(at("/pods/c", &zero), TargetState::Nothing);
         let staged = Path::new("/mnt one");
         assert_eq!(mounts.others(&zero, [staged, staged]), ["/pods/a"]);
+    }
+
+    #[test]
+    fn a_mount_is_writable_only_if_its_file_system_is_too() {
+        let table = [
+            "36 35 98:0 / /pods/a ro - xfs /dev/ublkb0 rw",
+            "37 35 98:0 / /staged rw - xfs /dev/ublkb0 rw,nouuid",
+            "38 35 98:1 / /pods/b rw - ext4 /dev/ublkb1 ro,errors=remount-ro",
+        ];
+        let mounts = Mounts(table.into_iter().filter_map(parse).collect());
+        let writable = |minor| mounts.writable(&device("any", minor));
+        assert_eq!(writable(0).unwrap().path, Path::new("/staged"));
+        assert_eq!(writable(1), None);
     }
 
     #[test]

@@ -1,5 +1,6 @@
 //! Performs kubelet's requests on this host: stages, publishes, inspects and expands volumes.
 
+use super::failed_calls::failed_publishing;
 use super::luks::{self, Mapped};
 use super::mounts::{Device, Mounts};
 use super::programs;
@@ -29,7 +30,6 @@ const GROWTH_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Clone, Debug)]
 pub(super) struct Publishing {
     pub(super) staging: Staging,
-    pub(super) target: PathBuf,
     /// Whether the pod must be the only one that uses the volume (ReadWriteOncePod).
     pub(super) single_pod: bool,
     pub(super) read_only: bool,
@@ -158,45 +158,72 @@ impl Operations {
         }
     }
 
+    /// Stages the volume at `path`. An invalid request is passed in too, because an earlier call may have left a mount.
     pub(super) async fn stage(
         &self,
         deadline: Deadline,
         volume: String,
-        staging: Staging,
+        path: PathBuf,
+        staging: Result<Staging, Status>,
     ) -> Result<(), Status> {
         let _lock = self.lock_volume(&volume)?;
-        self.staged(deadline, &volume, &staging).await?;
-        Ok(())
+        let staged = async { self.staged(deadline, &volume, &staging?).await };
+        match staged.await {
+            Ok(_) => Ok(()),
+            Err(error) => Err(self.failed_staging(&volume, &path, error).await),
+        }
     }
 
     pub(super) async fn unstage(&self, volume: String, path: PathBuf) -> Result<(), Status> {
         let _lock = self.lock_volume(&volume)?;
-        let open = mapped(&volume, None)?;
-        if open.is_none() && mounts()?.at(&path).is_none() {
+        self.remove_staging(&volume, &path).await
+    }
+
+    /// Unmounts the staging path and closes the LUKS mapping. The caller holds the volume's lock.
+    pub(super) async fn remove_staging(&self, volume: &str, path: &Path) -> Result<(), Status> {
+        let open = mapped(volume, None)?;
+        if open.is_none() && mounts()?.at(path).is_none() {
             return Ok(());
         }
         self.host().await?; // without clientd the unmount would hang
-        unmount_all(&path).await?;
+        unmount_all(path).await?;
         match open {
             None => Ok(()),
             Some(open) => luks::close(&open.name).await,
         }
     }
 
+    /// Publishes the volume at `target`. Like `stage`, this also takes an invalid request.
     pub(super) async fn publish(
         &self,
         deadline: Deadline,
         volume: String,
-        wanted: Publishing,
+        target: PathBuf,
+        wanted: Result<Publishing, Status>,
     ) -> Result<(), Status> {
         let _lock = self.lock_volume(&volume)?;
+        let published = async { self.published(deadline, &volume, &target, &wanted?).await };
+        let published = published.await;
+        published.map_err(|error| failed_publishing(&target, error))
+    }
+
+    async fn published(
+        &self,
+        deadline: Deadline,
+        volume: &str,
+        target: &Path,
+        wanted: &Publishing,
+    ) -> Result<(), Status> {
         // Stage again here, because kubelet does not when a pod restarts after its device has failed.
-        let device = self.staged(deadline, &volume, &wanted.staging).await?;
-        let (target, staged) = (&wanted.target, &wanted.staging.path);
+        let device = self.staged(deadline, volume, &wanted.staging).await?;
+        let staged = &wanted.staging.path;
         let mut is_bound = false;
         loop {
             let mounts = mounts()?;
             if is_bound && mounts.shows(target, &device) != publish::TargetState::Volume {
+                programs::unmount(target)
+                    .await
+                    .map_err(|error| Status::aborted(error.message()))?;
                 return Err(Status::internal(format!(
                     "volume {volume} was mounted at {}, and the mount table does not show it there; is a part of \
                      that path a symbolic link?",
@@ -309,7 +336,7 @@ impl Operations {
             let size = here.below.size_bytes();
             let size = size.map_err(|e| failed("inspect", device, &e))?;
             if size >= min_bytes {
-                grow(here.mapped.as_ref(), &here.device().path, path).await?;
+                grow(here.mapped.as_ref(), here.device(), path).await?;
                 return Ok(size);
             }
             if deadline.has_passed() {

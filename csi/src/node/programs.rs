@@ -17,6 +17,9 @@ const NOTHING_FOUND: i32 = 2;
 pub(super) async fn run(program: &str, args: &[&OsStr], input: &str) -> Result<Output, Status> {
     let mut command = Command::new(program);
     command.args(args);
+    // With the new mount API, libmount 2.41 records `_netdev` under the mount's ID in this container. The node's copy of
+    // the mount has another ID, so its systemd would not find the record. With mount(2), the record names the path.
+    command.env("LIBMOUNT_FORCE_MOUNT2", "always");
     let input = input.to_owned();
     let ended = tokio::task::spawn_blocking(move || run_with_input(command, &input)).await;
     let ended = ended.map_err(|error| Status::internal(error.to_string()))?;
@@ -153,5 +156,16 @@ pub(super) async fn grow(kind: &str, device: &Path, at: &Path) -> Result<(), Sta
         "ext4" => succeed("resize2fs", &[device.as_os_str()], "").await,
         "xfs" => succeed("xfs_growfs", &[at.as_os_str()], "").await,
         _ => Ok(()), // not a file system that the driver creates
+    }
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+
+    #[tokio::test]
+    async fn programs_are_told_to_use_the_classic_mount_call() {
+        let ended = run("printenv", &[OsStr::new("LIBMOUNT_FORCE_MOUNT2")], "").await;
+        assert_eq!(ended.unwrap().stdout, b"always\n");
     }
 }

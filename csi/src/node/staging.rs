@@ -34,18 +34,15 @@ struct Subject<'a> {
 }
 
 impl Subject<'_> {
-    fn below(&self) -> &Path {
-        &self
-            .below
-            .as_ref()
-            .expect("this action is chosen only if the device exists")
-            .path
+    fn below(&self) -> &Device {
+        let below = self.below.as_ref();
+        below.expect("this action is chosen only if the device exists")
     }
 
     /// Returns the device that pods write to: the LUKS mapping if one is open.
-    fn device(&self) -> &Path {
+    fn device(&self) -> &Device {
         let open = self.mapped.as_ref();
-        open.map_or_else(|| self.below(), |open| &open.device.path)
+        open.map_or_else(|| self.below(), |open| &open.device)
     }
 
     fn key(&self) -> &Key {
@@ -79,13 +76,15 @@ impl Operations {
             let (version, held) = self.held(volume).await?;
             let below = held.as_ref().and_then(device_of);
             let mapped = mapped(volume, below.as_ref())?;
+            let mounted = mounts()?.at(&staging.path).cloned();
             let seen = Observed {
                 device: below.as_ref().map(|d| d.number),
                 mapping: mapped.as_ref().map(|open| Mapping {
                     number: open.device.number,
                     is_current: open.is_current,
                 }),
-                mounted: mounts()?.at(&staging.path).map(|m| m.number),
+                mounted: mounted.as_ref().map(|m| m.number),
+                is_read_only: mounted.is_some_and(|m| m.is_read_only),
                 volume: held,
                 done: done.clone(),
             };
@@ -147,15 +146,15 @@ impl Operations {
                     return Ok(false);
                 }
                 of.close().await?;
-                luks::encrypt(of.below(), of.key()).await?;
+                luks::encrypt(&of.below().path, of.key()).await?;
                 done.encrypted = true;
             }
-            Action::Open => luks::open(&volume.to_string(), of.below(), of.key()).await?,
+            Action::Open => luks::open(&volume.to_string(), &of.below().path, of.key()).await?,
             Action::Format(fs) => {
                 if !self.may_format(&of.held).await? {
                     return Ok(false);
                 }
-                programs::format(fs, of.device()).await?;
+                programs::format(fs, &of.device().path).await?;
                 done.formatted = true;
             }
             Action::Record(content) => {
@@ -166,14 +165,14 @@ impl Operations {
                 }
                 done.recorded = Some(content);
             }
-            Action::Probe => done.found = Some(programs::probe(of.device()).await?),
+            Action::Probe => done.found = Some(programs::probe(&of.device().path).await?),
             Action::Check(fs) => {
-                programs::check(fs, of.device()).await?;
+                programs::check(fs, &of.device().path).await?;
                 done.checked = true;
             }
             Action::Mount(fs) => {
                 fs::create_dir_all(path).map_err(|e| failed("create", path, &e))?;
-                programs::mount(fs, of.device(), path, &of.staging.options).await?;
+                programs::mount(fs, &of.device().path, path, &of.staging.options).await?;
             }
             Action::Grow => {
                 grow(of.mapped.as_ref(), of.device(), path).await?;
@@ -192,12 +191,26 @@ impl Operations {
     }
 }
 
-/// Grows the LUKS mapping and the mounted file system to the size of the volume.
-pub(super) async fn grow(open: Option<&Mapped>, device: &Path, path: &Path) -> Result<(), Status> {
+/// Grows the LUKS mapping and the file system at `path`, if there is one, to the size of the volume.
+pub(super) async fn grow(
+    open: Option<&Mapped>,
+    device: &Device,
+    path: &Path,
+) -> Result<(), Status> {
     if let Some(open) = open {
         luks::grow(&open.name).await?;
     }
     let mounts: Mounts = mounts()?;
-    let kind = mounts.at(path).map_or("", |m| m.kind.as_str());
-    programs::grow(kind, device, path).await
+    if mounts.at(path).is_none_or(|m| m.number != device.number) {
+        return Ok(()); // a raw block device
+    }
+    // A pod's own mount may be read-only while the staging mount is not.
+    let Some(writable) = mounts.writable(device) else {
+        // kubelet starts the pod despite this error.
+        return Err(Status::failed_precondition(format!(
+            "the file system at {} is read-only; it grows the next time it is mounted read-write",
+            path.display()
+        )));
+    };
+    programs::grow(&writable.kind, &device.path, &writable.path).await
 }

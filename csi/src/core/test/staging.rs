@@ -105,6 +105,7 @@ impl Node {
                 is_current: epoch == self.epoch,
             }),
             mounted: self.mounted,
+            is_read_only: false,
             done: self.done.clone(),
         }
     }
@@ -254,6 +255,17 @@ fn a_new_volume_is_formatted_recorded_and_mounted_in_this_order() {
             Action::Grow,
         ]
     );
+}
+
+#[test]
+fn a_read_only_file_system_is_not_grown() {
+    let mut node = Node::new(false);
+    actions(&mut node, Some(Fs::Ext4));
+    node.done = Done::default();
+    let (wanted, mut seen) = (node.wanted(Some(Fs::Ext4)), node.seen());
+    assert_eq!(stage(wanted, &seen), Next::Do(Action::Grow));
+    seen.is_read_only = true;
+    assert_eq!(stage(wanted, &seen), Next::Done(()));
 }
 
 /// Performs all actions until the call ends or waits, and returns them.

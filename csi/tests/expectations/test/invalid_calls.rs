@@ -7,6 +7,7 @@ use super::lab::{
 use control_api::client::{ClientConfig, MetadClient};
 use control_state::Content;
 use tonic::{Code, Status};
+use ubs_csi::core::topology::TopologyKey;
 use ubs_csi::proto::controller_client::ControllerClient;
 use ubs_csi::proto::volume_capability::access_mode::Mode;
 use ubs_csi::proto::volume_capability::{AccessType, MountVolume};
@@ -441,7 +442,8 @@ fn calls_fail_as_unavailable_while_metad_or_clientd_is_down() {
             Code::Unavailable,
             &["127.0.0.1:1"],
         );
-        let services = ubs_csi::node::services(lab.dir.path().join("missing.sock"));
+        let socket = lab.dir.path().join("missing.sock");
+        let services = ubs_csi::node::services(socket, TopologyKey::Shared);
         let channel = program(&lab.dir.path().join("node-alone.sock"), services).await;
         let mut alone = node_client::NodeClient::new(channel);
         refused(

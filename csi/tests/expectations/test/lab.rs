@@ -18,6 +18,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinHandle, spawn_local};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Response, Status};
+use ubs_csi::core::topology::TopologyKey;
 use ubs_csi::proto::controller_client::ControllerClient;
 use ubs_csi::proto::group_controller_client::GroupControllerClient;
 use ubs_csi::proto::identity_client::IdentityClient;
@@ -132,7 +133,7 @@ impl Lab {
         }
         let controller = ubs_csi::controller::services(client(&address));
         let controller = program(&dir.path().join("controller.sock"), controller).await;
-        let node = ubs_csi::node::services(dir.path().join(SOCKET));
+        let node = ubs_csi::node::services(dir.path().join(SOCKET), TopologyKey::Shared);
         let node = program(&dir.path().join("node.sock"), node).await;
         let mut lab = Self {
             controller: ControllerClient::new(controller.clone()),
