@@ -40,6 +40,7 @@ lint() {
     fi
     for linter in shellcheck ruff mypy; do step $linter tools/lint-scripts.sh $linter; done
     step manifests tests/kubernetes/manifests.sh
+    step chart tests/kubernetes/chart.sh
     step doctests "$cargo" test -q --workspace --doc --no-fail-fast
     step docs env RUSTDOCFLAGS="-D warnings" "$cargo" doc --workspace --no-deps --document-private-items
 }

@@ -28,9 +28,9 @@ def check_fields(where, has, wanted):
     faults.extend(f"{where}: {field} is missing" for field in sorted(needed - has))
 
 
-def check_pod(where, spec, there):
+def check_pod(where, spec, claims, there):
     """Checks that every object that a pod refers to exists."""
-    volumes = {volume["name"] for volume in spec.get("volumes", [])}
+    volumes = {volume["name"] for volume in spec.get("volumes", [])} | {claim["metadata"]["name"] for claim in claims}
     for container in spec["containers"] + spec.get("initContainers", []):
         name = f"{where}/{container['name']}"
         mounted = {mount["name"] for mount in container.get("volumeMounts", [])}
@@ -55,7 +55,7 @@ def check(file, one, there):
         faults.append(f"{where}: its name must be that of the driver")
     template = one.get("spec", {}).get("template")
     if template:
-        check_pod(where, template["spec"], there)
+        check_pod(where, template["spec"], one["spec"].get("volumeClaimTemplates", []), there)
         selected = one["spec"].get("selector", {}).get("matchLabels", {})
         if not selected.items() <= template["metadata"]["labels"].items():
             faults.append(f"{where}: its selector does not find its pods")

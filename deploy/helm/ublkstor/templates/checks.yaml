@@ -46,6 +46,10 @@
 {{- if and .Values.storaged.enabled (not .Values.storaged.nodes) }}
   {{- fail "storaged.nodes is empty; list the nodes and their stores, or set storaged.enabled to false" }}
 {{- end }}
+{{- $ports := list (int .Values.storaged.port) (int .Values.storaged.metricsPort) (int .Values.clientd.metricsPort) }}
+{{- if and .Values.storaged.enabled (ne (len (uniq $ports)) 3) }}
+  {{- fail "two of storaged.port, storaged.metricsPort and clientd.metricsPort are the same port of the node; change one" }}
+{{- end }}
 {{- range $node, $server := .Values.storaged.nodes }}
   {{- $paths := list }}
   {{- range $server.stores }}

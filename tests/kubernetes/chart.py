@@ -1,0 +1,202 @@
+"""Tests the Helm chart without a cluster: what it refuses, what it renders, and what must stay as it was released.
+
+Usage: HELM=PATH python3 tests/kubernetes/chart.py
+"""
+
+import json
+import os
+import subprocess
+import unittest
+from pathlib import Path
+from typing import Any
+
+import tomllib
+import yaml
+
+HERE = Path(__file__).resolve().parent
+DEPLOY = HERE.parent.parent / "deploy"
+Objects = dict[str, Any]
+
+DRIVER_ONLY = {"metad": {"enabled": False}, "storaged": {"enabled": False}, "externalMetad": ["metad.example:7700"]}
+# The smallest values for a whole cluster.
+CLUSTER = {
+    "metad": {"storage": {"nodes": ["a", "b", "c"]}},
+    "storaged": {"nodes": {"a": {"stores": [{"device": "/dev/sdb"}]}}},
+}
+EVERYTHING = yaml.safe_load((HERE / "chart-values.yaml").read_text())
+
+# Each row has a key, a wrong value for it in CLUSTER, and a part of the error message.
+WRONG_VALUES: list[tuple[str, Any, str]] = [
+    ("metda", {}, "metda"),
+    ("image.repository", "ublkstor:0.3", "repository"),
+    ("kubeletDir", "var/lib/kubelet", "kubeletDir"),
+    ("externalMetad", ["metad.example"], "externalMetad"),
+    ("externalMetad", ["metad.example:7700"], "set metad.enabled to false"),
+    ("metad.enabled", False, "externalMetad is empty"),
+    ("metad.replicas", 2, "replicas"),
+    ("metad.replicas", 5, "one node for each member"),
+    ("metad.clusterName", 'a"b', "clusterName"),
+    ("metad.storage.nodes", [], "exactly one of"),
+    ("metad.storage.className", "local", "exactly one of"),
+    ("metad.storage", {"nodes": [], "className": "ublkstor"}, "whose volumes need metad"),
+    ("metad.restore.enabled", True, "set backups.metadataBucket"),
+    ("storaged.nodes", None, "nodes"),
+    ("storaged.nodes.a.stores", [], "stores"),
+    ("storaged.nodes.a.stores", [{"device": "sdb"}], "device"),
+    ("storaged.nodes.a.stores", [{"device": "/dev/sd*"}], "device"),
+    ("storaged.nodes.a.stores", [{"device": "/dev/sdb", "wipe": "false"}], "wipe"),
+    ("storaged.nodes.a.stores", [{"device": "/dev/sdb", "size": "1GiB"}], "size"),
+    ("storaged.nodes.a.stores", [{"device": "/dev/sdb"}, {"device": "/dev/sdb", "wipe": True}], "twice"),
+    ("storaged.nodes.a.stores", [{"file": "a.img"}], "size"),
+    ("storaged.nodes.a.stores", [{"file": "identity.toml", "size": "1GiB"}], "file"),
+    ("storaged.nodes.a.stores", [{"file": "../a.img", "size": "1GiB"}], "file"),
+    ("storaged.nodes.a.wipe", True, "wipe"),
+    ("storaged.wipe", True, "wipe"),
+    ("storaged.metricsPort", 9703, "the same port"),
+    ("clientd.updateStrategy", "Recreate", "updateStrategy"),
+    ("csi.sidecars.attacher.image", "csi-attacher", "image"),
+    ("storageClasses.ublkstor.parameters.replicas", "6", "replicas"),
+    ("storageClasses.ublkstor.parameters.replica", "2", "replica"),
+    ("storageClasses", {"a": {"default": True}, "b": {"default": True}}, "at most one"),
+    ("backups.metadataBucket", "site", "set backups.secretName"),
+    ("backups", {"secretName": "s", "metadataBucket": "site.toml"}, "metadataBucket"),
+    ("backups.schedules.a", {"bucket": "site", "every": "1h"}, "set backups.secretName"),
+    ("backups.schedules.a", {"snapshots": True, "every": "1h"}, "keep"),
+    ("backups.schedules.a", {"snapshots": True, "at": "24:00", "keep": {"last": 1}}, "at"),
+    ("backups.schedules.a", {"snapshots": True, "every": "1h", "at": "02:00", "keep": {"last": 1}}, "schedules"),
+    ("networkPolicy.enabled", True, "nodeCIDRs"),
+    ("changedBlocks.enabled", True, "caCert"),
+]
+
+# Kubernetes refuses a change of these fields, so they must stay as they were in the manifests of release 0.2.
+RELEASED: Objects = yaml.safe_load((HERE / "released-objects.yaml").read_text())
+
+
+def with_value(values: Objects, key: str, value: Any) -> Objects:
+    first, _, rest = key.partition(".")
+    return {**values, first: with_value(values.get(first, {}), rest, value) if rest else value}
+
+
+def helm_template(values: Objects) -> subprocess.CompletedProcess[str]:
+    command = [os.environ["HELM"], "template", "test", str(DEPLOY / "helm/ublkstor")]
+    command += ["--namespace=storage", "--kube-version=1.34.0", "--values=-"]
+    return subprocess.run(command, input=json.dumps(values), capture_output=True, text=True, check=False)
+
+
+def parse(text: str) -> Objects:
+    return {f"{one['kind']}/{one['metadata']['name']}": one for one in yaml.safe_load_all(text) if one}
+
+
+def render(values: Objects) -> Objects:
+    result = helm_template(values)
+    assert result.returncode == 0, result.stderr
+    return parse(result.stdout)
+
+
+def pod(objects: Objects, name: str) -> Objects:
+    spec: Objects = objects[name]["spec"]["template"]["spec"]
+    return spec
+
+
+def config(objects: Objects, daemon: str) -> Objects:
+    return tomllib.loads(objects[f"ConfigMap/{daemon}"]["data"][f"{daemon}.toml"])
+
+
+def variables(container: Objects) -> dict[str, str]:
+    return {variable["name"]: variable.get("value") for variable in container["env"]}
+
+
+class ChartTest(unittest.TestCase):
+    everything: Objects
+
+    @classmethod
+    def setUpClass(cls) -> None:
+        cls.everything = render(EVERYTHING)
+
+    def test_wrong_values_are_refused(self) -> None:
+        render(CLUSTER)
+        for key, value, message in WRONG_VALUES:
+            with self.subTest(key=key, value=value):
+                result = helm_template(with_value(CLUSTER, key, value))
+                self.assertNotEqual(result.returncode, 0)
+                self.assertIn(message, result.stderr)
+
+    def test_only_the_named_device_is_wiped(self) -> None:
+        servers = config(self.everything, "storaged")["server"]
+        wiped = [(server["name"], store["path"]) for server in servers for store in server["store"] if "wipe" in store]
+        self.assertEqual(wiped, [("node1", "/dev/disk/by-id/wiped")])
+        self.assertNotIn("wipe", json.dumps(render(CLUSTER)))
+
+    def test_extra_configuration_does_not_displace_the_generated_keys(self) -> None:
+        metad = config(self.everything, "metad")
+        self.assertEqual((metad["raft"], metad["bucket"]), ({"heartbeat_ms": 300}, "site"))
+        members = [{"id": n + 1, "address": f"metad-{n}.metad.storage.svc:7700"} for n in range(3)]
+        self.assertEqual(metad["member"], members)
+        self.assertEqual(config(self.everything, "storaged")["scrub_days"], 14.0)
+
+    def test_the_driver_can_be_installed_alone(self) -> None:
+        objects = render(with_value(with_value(DRIVER_ONLY, "clientd.enabled", False), "backups.replicas", 0))
+        workloads = {name for name, one in objects.items() if "template" in one.get("spec", {})}
+        self.assertEqual(workloads, {"Deployment/ubs-csi-controller", "DaemonSet/ubs-csi-node"})
+        self.assertEqual(objects["ConfigMap/ublkstor"]["data"], {"metad": "metad.example:7700"})
+
+    def test_only_a_cluster_with_its_own_metad_uses_the_new_topology_key(self) -> None:
+        for objects, key in [(render(DRIVER_ONLY), "shared"), (self.everything, "per-cluster")]:
+            self.assertEqual(variables(pod(objects, "DaemonSet/ubs-csi-node")["containers"][0])["UBS_TOPOLOGY_KEY"], key)
+
+    def test_a_restore_stops_only_the_member_whose_volume_it_fills(self) -> None:
+        objects = render(with_value(EVERYTHING, "metad.restore.enabled", True))
+        during, before = (each["StatefulSet/metad"]["spec"] for each in (objects, self.everything))
+        self.assertEqual(during, {**before, "replicas": 2, "ordinals": {"start": 1}})
+        claim = pod(objects, "Job/metad-restore-1")["volumes"][0]["persistentVolumeClaim"]
+        self.assertEqual(claim, {"claimName": "data-metad-0"})
+        self.assertNotIn("Job/metad-restore-1", self.everything)
+
+    def test_a_changed_schedule_gets_a_new_job(self) -> None:
+        changed = render(with_value(EVERYTHING, "backups.schedules.nightly.keep.daily", 8))
+        (name,) = changed.keys() - self.everything.keys()
+        self.assertIn("--keep-daily=8", pod(changed, name)["containers"][0]["args"])
+
+    def test_the_namespace_and_the_directory_of_kubelet_are_not_fixed(self) -> None:
+        text = json.dumps(self.everything)
+        for fixed in ["/var/lib/kubelet", 'namespace": "ublkstor"', ".ublkstor.svc"]:
+            self.assertNotIn(fixed, text)
+
+    def test_the_controllers_are_unprivileged_and_have_their_own_host_names(self) -> None:
+        for name in ["Deployment/ubs-csi-controller", "Deployment/ubs-csi-changes"]:
+            self.assertNotIn("hostNetwork", pod(self.everything, name))
+            self.assertTrue(pod(self.everything, name)["securityContext"]["runAsNonRoot"])
+
+    def test_selinux_is_declared_only_with_the_files_that_mount_needs(self) -> None:
+        for objects, enabled in [(render(DRIVER_ONLY), False), (self.everything, True)]:
+            self.assertEqual(objects["CSIDriver/csi.ublkstor.io"]["spec"]["seLinuxMount"], enabled)
+            self.assertEqual("/etc/selinux" in json.dumps(objects["DaemonSet/ubs-csi-node"]), enabled)
+
+    def test_the_changed_block_sidecar_may_read_snapshot_classes(self) -> None:
+        rules = self.everything["ClusterRole/ubs-csi-changes"]["rules"]
+        (verbs,) = [rule["verbs"] for rule in rules if "volumesnapshotclasses" in rule["resources"]]
+        self.assertEqual(verbs, ["get", "list"])
+
+    def test_the_daemons_have_requests_and_probes(self) -> None:
+        for name in ["StatefulSet/metad", "DaemonSet/storaged", "DaemonSet/clientd"]:
+            container = pod(self.everything, name)["containers"][0]
+            self.assertLessEqual({"startupProbe", "livenessProbe", "readinessProbe"}, container.keys())
+            self.assertEqual(container["resources"]["requests"].keys(), {"cpu", "memory"})
+
+    def test_the_alert_rules_are_those_of_the_packages(self) -> None:
+        rules = yaml.safe_load((DEPLOY / "prometheus/ublkstor.rules.yml").read_text())
+        self.assertEqual(self.everything["PrometheusRule/ublkstor"]["spec"], rules)
+
+    def test_the_manifests_can_be_applied_over_those_of_release_0_2(self) -> None:
+        objects = parse("\n---\n".join(file.read_text() for file in (DEPLOY / "kubernetes").glob("*.yaml")))
+        for name, fields in RELEASED.items():
+            for path, released in fields.items():
+                value = objects[name]
+                for key in path.split("."):
+                    value = value[key]
+                self.assertEqual(value, released, f"{name}: {path}")
+            self.assertIn(name, objects)
+
+
+if __name__ == "__main__":
+    unittest.main()

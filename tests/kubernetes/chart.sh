@@ -1,0 +1,15 @@
+#!/usr/bin/env bash
+# Tests the Helm chart without a cluster, and checks that the manifests that are generated from it are current.
+set -euo pipefail
+cd "$(dirname "$0")/../.."
+HELM=$(tools/helm.sh)
+export HELM
+deploy/helm/generate.sh --check
+"$HELM" lint --quiet --strict --kube-version 1.34.0 deploy/helm/ublkstor --values tests/kubernetes/chart-values.yaml
+# The rendered objects get the same checks as the manifests.
+rendered=$(mktemp --suffix .yaml)
+trap 'rm -f "$rendered"' EXIT
+"$HELM" template ublkstor deploy/helm/ublkstor --kube-version 1.34.0 --values tests/kubernetes/chart-values.yaml \
+    --set metad.restore.enabled=true > "$rendered"
+tests/kubernetes/manifests.sh "$rendered"
+PYTHONPATH=${CARGO_TARGET_DIR:-target}/kubernetes-validate python3 tests/kubernetes/chart.py
