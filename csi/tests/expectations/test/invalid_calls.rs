@@ -234,7 +234,7 @@ fn the_depth_of_a_clone_chain_is_limited() {
                 Ok(made) => volume = made.into_inner().volume.unwrap().volume_id,
                 Err(end) => {
                     assert_eq!(end.code(), Code::ResourceExhausted, "{}", end.message());
-                    assert_eq!(depth, 9, "docs/kubernetes.md says eight");
+                    assert_eq!(depth, 9, "docs/kubernetes-volumes.md says eight");
                     return;
                 }
             }
