@@ -65,6 +65,8 @@ spec:
           env:
             - name: UBS_CLIENTD__METRICS_LISTEN
               value: 0.0.0.0:9703
+            - name: UBS_CLIENTD__REPLACE_OFFLINE_HOST
+              value: "true"
           ports:
             - name: metrics
               containerPort: 9703

@@ -218,6 +218,8 @@ spec:
           env:
             - name: UBS_HOST
               value: /run/ublkstor/clientd/host.sock
+            - name: UBS_TOPOLOGY_KEY
+              value: shared
           resources:
             requests:
               cpu: 10m

@@ -79,6 +79,8 @@ clientd:
   # The name under which a node registers with metad: nodeName is its name in Kubernetes, and hostname is its kernel's
   # host name, which the manifests in deploy/kubernetes use.
   hostName: nodeName
+  # Lets a reinstalled node take over the name of its earlier installation, once that is offline and has no volumes.
+  replaceOfflineHost: true
   metricsPort: 9703
   # IO pauses while clientd restarts, so by default a pod is updated only when you delete it.
   updateStrategy: OnDelete
@@ -99,6 +101,9 @@ hosts:
 csi:
   # Lets kubelet mount volumes with their SELinux context. Enable it only if the nodes use SELinux.
   seLinuxMount: false
+  # The label that ties a node to the cluster. `per-cluster` lets a node join a new cluster later. `shared` is required
+  # by PersistentVolumes that release 0.2 created. Empty means per-cluster with the chart's metad, and shared otherwise.
+  topologyKey: ""
   controller:
     replicas: 2
     extraContainers: []

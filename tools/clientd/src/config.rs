@@ -24,6 +24,10 @@ pub(crate) struct ClientdConfig {
     /// The host's name for `volume attach --on`; unique in the cluster. Default: the hostname.
     #[serde(default = "machine_name")]
     pub(crate) name: String,
+    /// Whether to take over `name` from an earlier installation of this machine. clientd then waits until that host is
+    /// offline and has no volumes, and removes it. Otherwise clientd exits if another host has the name.
+    #[serde(default)]
+    pub(crate) replace_offline_host: bool,
     /// The directory that holds `identity.toml` and `devices` (the device number of each volume).
     pub(crate) data_dir: PathBuf,
     /// The directory for the state that the next clientd needs to take over the devices; without that state, they fail

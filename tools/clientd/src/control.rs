@@ -215,6 +215,9 @@ impl Control {
         };
         loop {
             let registered = async {
+                if self.config.replace_offline_host {
+                    crate::earlier_installation::remove(&self.client, &new).await?;
+                }
                 let host = self.client.register_host(new.clone()).await?;
                 Ok((host, self.client.cluster().await?.uuid))
             };

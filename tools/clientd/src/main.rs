@@ -7,6 +7,7 @@ mod config;
 mod control;
 mod device_numbers;
 mod device_table;
+mod earlier_installation;
 mod front_ends;
 mod leftover_devices;
 mod metrics;

@@ -66,6 +66,8 @@ spec:
           env:
             - name: UBS_CLIENTD__METRICS_LISTEN
               value: 0.0.0.0:{{ int $clientd.metricsPort }}
+            - name: UBS_CLIENTD__REPLACE_OFFLINE_HOST
+              value: {{ $clientd.replaceOfflineHost | quote }}
             {{- if eq $clientd.hostName "nodeName" }}
             {{- include "ublkstor.fieldVariable" (list "UBS_CLIENTD__NAME" "spec.nodeName") | nindent 12 }}
             {{- end }}

@@ -32,6 +32,8 @@ spec:
           env:
             - name: UBS_HOST
               value: {{ $node.hostSocket }}
+            - name: UBS_TOPOLOGY_KEY
+              value: {{ .Values.csi.topologyKey | default (.Values.metad.enabled | ternary "per-cluster" "shared") }}
           resources:
             {{- toYaml $node.resources | nindent 12 }}
           securityContext:
