@@ -7,6 +7,7 @@ mod test {
     mod hosts;
     mod invalid_calls;
     mod lab;
+    mod mounts;
     mod node;
     mod sanity;
     mod snapshots;
