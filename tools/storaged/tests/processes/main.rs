@@ -20,6 +20,7 @@ mod test {
     mod reactors;
     mod rebuild;
     mod replica_count;
+    mod rescue;
     mod resilver_with_snapshots;
     mod restarts;
     mod restore;
