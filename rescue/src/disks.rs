@@ -1,9 +1,10 @@
 //! Opens the stores on a set of disks read-only, and refuses a disk that cannot be used.
 
-use std::fs::Metadata;
+use std::fs::{File, Metadata};
 use std::io;
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
+use store::core::format::geometry::JOURNAL_OFFSET;
 use store::{OfflineStore, OpenFault, StoreFault};
 use uuid::Uuid;
 
@@ -50,7 +51,7 @@ pub enum DiskError {
     NoDisks,
     #[error("{path} does not exist; name the disk or file of a store")]
     NotFound { path: PathBuf },
-    #[error("{path}: {source}")]
+    #[error("cannot open {path}: {source}")]
     Io { path: PathBuf, source: io::Error },
     #[error("{path} is the same disk as {other}; name each disk once")]
     Repeated { path: PathBuf, other: PathBuf },
@@ -124,6 +125,26 @@ impl DiskError {
     }
 }
 
+/// Checks that a path leads to a readable device or file that is large enough for the superblocks.
+fn identify(path: &Path) -> Result<FileIdentity, DiskError> {
+    let failed = |source: io::Error| {
+        let path = path.to_owned();
+        if source.kind() == io::ErrorKind::NotFound {
+            DiskError::NotFound { path }
+        } else {
+            DiskError::Io { path, source }
+        }
+    };
+    let metadata = path.metadata().map_err(failed)?;
+    let is_large_file = metadata.is_file() && metadata.len() >= JOURNAL_OFFSET;
+    if !is_large_file && !metadata.file_type().is_block_device() {
+        let path = path.to_owned();
+        return Err(DiskError::NotAStore { path });
+    }
+    File::open(path).map_err(failed)?;
+    Ok(FileIdentity::of(&metadata))
+}
+
 /// One or more different stores of one cluster.
 #[derive(Debug)]
 pub struct Disks(Vec<Disk>);
@@ -142,13 +163,7 @@ impl Disks {
     }
 
     fn add(&mut self, path: PathBuf) -> Result<(), DiskError> {
-        let identity = match path.metadata() {
-            Ok(metadata) => FileIdentity::of(&metadata),
-            Err(e) if e.kind() == io::ErrorKind::NotFound => {
-                return Err(DiskError::NotFound { path });
-            }
-            Err(source) => return Err(DiskError::Io { path, source }),
-        };
+        let identity = identify(&path)?;
         if let Some(other) = self.at(&path) {
             let other = other.path.clone();
             return Err(DiskError::Repeated { path, other });

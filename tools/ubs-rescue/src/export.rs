@@ -77,7 +77,7 @@ fn print_warnings(reader: &VolumeReader, report: &Report) {
         let bytes = size(blocks * u64::from(BLOCK_BYTES));
         warn(&format!(
             "{bytes} of the image ({blocks} blocks) could not be verified, because no replica has a checksum for it; \
-             this is normal for data that was written shortly before a crash"
+             this is expected after a crash, and on stores without checksums"
         ));
     }
 }

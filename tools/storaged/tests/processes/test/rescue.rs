@@ -252,6 +252,8 @@ fn each_refusal_names_the_disk_or_file() {
             ("superblocks", 3, "superblocks is damaged"),
             ("directory", 3, "directory is damaged"),
             ("foreign", 3, "foreign is not a ublkstor store"),
+            ("taken.partial", 3, "taken.partial is not a ublkstor store"),
+            ("metad", 3, "metad is not a ublkstor store"),
             ("absent", 5, "absent does not exist"),
         ] {
             assert_refused(dir, &format!("ls s1.img {disk}"), code, message);
