@@ -8,8 +8,8 @@ pub trait BlockSource {
     /// Returns the logical sector size in bytes: 512 or 4096.
     fn sector_size(&self) -> u32;
 
-    /// Fills `buffer` from `offset`. Both `offset` and the length of `buffer` are multiples of 4096. After an error, the
-    /// content of `buffer` is undefined.
+    /// Fills `buffer` from `offset`. Both `offset` and the length of `buffer` are multiples of 4096. After an error,
+    /// the content of `buffer` is undefined.
     fn read_at(&mut self, offset: u64, buffer: &mut [u8]) -> Result<(), ReadError>;
 }
 

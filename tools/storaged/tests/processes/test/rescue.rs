@@ -220,6 +220,47 @@ fn damaged_copy(it: &Programs, name: &str, select: impl Fn(&[u8]) -> bool) {
     }
 }
 
+fn assert_exports_are_refused(dir: &Path, volume: VolumeId) {
+    let unknown = Uuid::new_v4();
+    for (line, code, message) in [
+        (
+            format!("{volume} --to s2.img"),
+            3,
+            "s2.img is the disk s2.img",
+        ),
+        (
+            format!("{volume} --to link"),
+            3,
+            "link.partial is the disk s1.img",
+        ),
+        (
+            format!("{volume} --to foreign"),
+            3,
+            "foreign already exists",
+        ),
+        (
+            format!("{volume} --to taken"),
+            3,
+            "taken.partial cannot be continued",
+        ),
+        (
+            format!("{volume} --to no/image"),
+            1,
+            "cannot create no/image.partial",
+        ),
+        (format!("{volume}@1 --to image"), 5, "have no part of"),
+        (format!("{unknown} --to image"), 5, "have no part of"),
+        ("v --to image".into(), 2, "the disks do not store names"),
+    ] {
+        assert_refused(
+            dir,
+            &format!("export {line} --from s1.img s2.img s3.img"),
+            code,
+            message,
+        );
+    }
+}
+
 #[test]
 fn each_refusal_names_the_disk_or_file() {
     run(async |dir| {
@@ -258,44 +299,7 @@ fn each_refusal_names_the_disk_or_file() {
         ] {
             assert_refused(dir, &format!("ls s1.img {disk}"), code, message);
         }
-        let unknown = Uuid::new_v4();
-        for (line, code, message) in [
-            (
-                format!("{volume} --to s2.img"),
-                3,
-                "s2.img is the disk s2.img",
-            ),
-            (
-                format!("{volume} --to link"),
-                3,
-                "link.partial is the disk s1.img",
-            ),
-            (
-                format!("{volume} --to foreign"),
-                3,
-                "foreign already exists",
-            ),
-            (
-                format!("{volume} --to taken"),
-                3,
-                "taken.partial cannot be continued",
-            ),
-            (
-                format!("{volume} --to no/image"),
-                1,
-                "cannot create no/image.partial",
-            ),
-            (format!("{volume}@1 --to image"), 5, "have no part of"),
-            (format!("{unknown} --to image"), 5, "have no part of"),
-            ("v --to image".into(), 2, "the disks do not store names"),
-        ] {
-            assert_refused(
-                dir,
-                &format!("export {line} --from s1.img s2.img s3.img"),
-                code,
-                message,
-            );
-        }
+        assert_exports_are_refused(dir, volume);
         assert_eq!(digests(&it), before);
         assert_eq!(std::fs::read(it.path("taken.partial")).unwrap(), b"data");
         assert!(std::fs::read(it.path("foreign")).unwrap() == vec![1; 1 << 20]);
