@@ -18,7 +18,7 @@ mod front_end;
 mod gate;
 
 pub use self::core::{
-    Effect, Event, Host, Request, STOP_TIMEOUT_MS, TakeoverState, VolumeEvent, trusted,
+    Effect, Event, Host, Readiness, Request, STOP_TIMEOUT_MS, TakeoverState, VolumeEvent, trusted,
 };
 pub use attached::{AttachedVolumes, Notice};
 pub use front_end::{DeviceEvent, FrontEnd};

@@ -6,6 +6,7 @@ mod event;
 mod host;
 mod placement;
 mod planned_stop;
+mod readiness;
 pub(crate) mod sectors;
 mod takeover;
 #[cfg(test)]
@@ -15,4 +16,5 @@ mod volume_state;
 pub use event::{Effect, Event, Request, VolumeEvent};
 pub use host::Host;
 pub use planned_stop::STOP_TIMEOUT_MS;
+pub use readiness::Readiness;
 pub use takeover::{TakeoverState, trusted};

@@ -14,6 +14,7 @@ use std::num::NonZeroUsize;
 
 mod placement;
 mod planned_stop;
+mod readiness;
 
 const VOLUME: VolumeId = VolumeId([7; 16]);
 const EPOCH: Epoch = Epoch(1);

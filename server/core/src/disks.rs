@@ -15,7 +15,7 @@ use uuid::Uuid;
 
 #[derive(Debug, Default)]
 pub(crate) struct Disk {
-    path: PathBuf,
+    pub(crate) path: PathBuf,
     /// The result of opening the store, while it is open.
     pub(crate) open_status: Option<OpenStatus>,
     /// Why the store is not open or does not respond.

@@ -5,6 +5,8 @@
 //! * [`integrity`] decides whether the file or device of an open store was truncated or deleted.
 //! * [`offline_resilver`] decides which detached volumes the server attaches to resilver them.
 //! * [`offload`] decides when an S3 slice replaces its local data with a backup.
+//! * [`preparation`] decides which configured devices are formatted before the server starts.
+//! * [`readiness`] decides whether a rolling update may continue with the next server.
 //! * [`rollback`] plans the writes of a rollback.
 //! * [`snapshot_gc`] decides which generations of deleted snapshots a store drops.
 //!
@@ -27,7 +29,9 @@ mod list_index;
 mod metad_queue;
 pub mod offline_resilver;
 pub mod offload;
+pub mod preparation;
 mod reactors;
+pub mod readiness;
 mod reopen;
 pub mod rollback;
 mod server;

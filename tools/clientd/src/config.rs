@@ -36,7 +36,7 @@ pub(crate) struct ClientdConfig {
     pub(crate) runtime_dir: PathBuf,
     /// The members of metad, as a list of `host:port`. Names are resolved again for each connection.
     pub(crate) metad: Vec<Address>,
-    /// The `ip:port` for `/metrics`. Without it, no metrics are served.
+    /// The `ip:port` for `/metrics` and the [probes](../operating/monitoring.md#probes). Without it, neither is served.
     #[serde(default)]
     pub(crate) metrics_listen: Option<SocketAddr>,
     /// The interval of heartbeats and usage reports, 100 to 10 000. Keep it well below metad's `suspect_after_ms`.
@@ -298,6 +298,8 @@ impl NbdConfig {
 }
 
 impl Config for ClientdConfig {
+    const PROGRAM: &'static str = "clientd";
+
     fn check(&self) -> Result<(), InvalidValue> {
         let within = |key: &str, value: u64, min: u64, max: u64| {
             let good = (min..=max).contains(&value);

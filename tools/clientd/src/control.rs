@@ -18,11 +18,13 @@ use control_api::{ReportContents, Reporter, VolumeHealth, VolumeReport};
 use control_state::{DesiredAttachment, HostId, NewHost};
 use daemon::identity::Identity;
 use daemon::service;
-use host::{Effect, Event, Host, Notice, Request, VolumeEvent};
+use host::{Effect, Event, Host, Notice, Readiness, Request, VolumeEvent};
 use shardmap::units::{Epoch, Moment, VolumeId};
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroUsize;
 use std::path::PathBuf;
+use std::rc::Rc;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
@@ -57,6 +59,8 @@ pub(crate) struct Control {
     published: watch::Sender<HostState>,
     /// The state machine has decided that the process exits.
     is_exiting: bool,
+    /// Shared with the server of `/readyz`.
+    readiness: Rc<RefCell<Readiness>>,
 }
 
 impl Control {
@@ -101,7 +105,12 @@ impl Control {
             recreating: BTreeSet::new(),
             published: watch::Sender::default(),
             is_exiting: false,
+            readiness: Rc::default(),
         })
+    }
+
+    pub(crate) fn readiness(&self) -> Rc<RefCell<Readiness>> {
+        Rc::clone(&self.readiness)
     }
 
     /// Runs until a stop that is requested through `stop` has finished, or the reactors are gone. Returns an error if
@@ -125,6 +134,7 @@ impl Control {
                     let update = update.context("metad ended the watch")?;
                     watch.set(client.watch_attachments(id, update.index));
                     self.desired = update.volumes;
+                    self.readiness.borrow_mut().on_desired(&self.desired);
                     self.reactors.set_wanted(&wanted_of(&self.desired)).await;
                     Some(self.desired_event())
                 }
@@ -138,7 +148,10 @@ impl Control {
                 },
                 Some((volume, event)) = self.answers_in.recv() => Some(Event::Volume(volume, event)),
                 () = sleep_until(self.started, due) => Some(Event::Due),
-                _ = &mut stop, if !stop.is_terminated() => Some(Event::Stop),
+                _ = &mut stop, if !stop.is_terminated() => {
+                    self.readiness.borrow_mut().on_stop();
+                    Some(Event::Stop)
+                }
             };
             if let Some(event) = event {
                 self.step(id, event).await;
@@ -389,8 +402,10 @@ impl Control {
     }
 
     fn report(&self, reporter: &ReportHandle) {
+        let volumes = self.host.reports();
+        self.readiness.borrow_mut().on_reports(&volumes);
         reporter.update(ReportContents {
-            volumes: self.host.reports(),
+            volumes,
             resilvers: self.resilvers.reports(),
             ..ReportContents::default()
         });

@@ -147,11 +147,17 @@ fn run_control(
     local.block_on(&runtime, async {
         let metrics_listen = config.metrics_listen;
         let control = Control::new(config, identity, numbers, reactors.clone(), from_reactors)?;
+        let readiness = control.readiness();
+        let probes = async |path: &str| {
+            daemon::probes::answer(path, async || readiness.borrow().evaluate()).await
+        };
         let scraped = async {
             match metrics_listen {
-                Some(listen) => daemon::metrics::serve(listen, || reactors.scrape())
-                    .await
-                    .with_context(|| format!("cannot serve /metrics on {listen}")),
+                Some(listen) => {
+                    daemon::metrics::serve_with_pages(listen, || reactors.scrape(), probes)
+                        .await
+                        .with_context(|| format!("cannot serve /metrics on {listen}"))
+                }
                 None => std::future::pending().await,
             }
         };

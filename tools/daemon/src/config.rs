@@ -1,7 +1,7 @@
 //! The command line and the configuration of a daemon. Each daemon reads one TOML file into a typed struct, and unknown
-//! keys are errors.
+//! keys are errors. Environment variables can override its keys ([`crate::environment`]).
 
-use clap::{CommandFactory as _, FromArgMatches as _};
+use crate::environment::{Overrides, VariableError};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
@@ -14,7 +14,8 @@ pub const EXIT_USAGE: u8 = 2;
 /// The command line that all daemons share.
 #[derive(Debug, clap::Parser)]
 pub struct Cli {
-    /// Read the configuration from this TOML file.
+    /// Read the configuration from this TOML file. Environment variables such as `UBS_STORAGED__NAME` override its
+    /// keys.
     #[arg(long, value_name = "FILE")]
     pub config: PathBuf,
     /// Check the configuration and exit: with 0 if it is valid, and with 2 if it is not.
@@ -34,28 +35,16 @@ pub struct Cli {
     pub log: String,
 }
 
-impl Cli {
-    /// Parses the command line of a daemon. `--help` and `--version` show the given name, version and description.
-    /// Exits with [`EXIT_USAGE`] if the command line is invalid.
-    pub fn of(program: &'static str, version: &'static str, about: &'static str) -> Self {
-        let command = Self::command().name(program).version(version).about(about);
-        Self::from_arg_matches(&command.get_matches()).unwrap_or_else(|error| error.exit())
-    }
-}
-
-/// The reason why a configuration is rejected. Every message names the file.
+/// The reason why a configuration is rejected. Every message names the file or the environment variable.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
     /// The file cannot be read, or is not a configuration for this program.
     #[error(transparent)]
     File(#[from] input::FileError),
-    #[error("{path}: {key} = {value}: {remedy}")]
-    InvalidValue {
-        path: PathBuf,
-        key: String,
-        value: String,
-        remedy: String,
-    },
+    #[error("{path}: {reason}")]
+    Invalid { path: PathBuf, reason: String },
+    #[error(transparent)]
+    Variable(#[from] VariableError),
 }
 
 /// A value that parses but is invalid. The loader adds the path of the file.
@@ -78,20 +67,55 @@ impl InvalidValue {
 }
 
 pub trait Config: DeserializeOwned + Serialize {
+    /// The daemon's name, which determines the prefix of its environment variables.
+    const PROGRAM: &'static str;
+
+    /// Applies the parts of the configuration that depend on other keys. It runs before [`Self::check`].
+    fn resolve(&mut self) -> Result<(), InvalidValue> {
+        Ok(())
+    }
+
     /// Checks the constraints that types cannot express: ranges, and relations between keys.
     fn check(&self) -> Result<(), InvalidValue>;
 }
 
+/// Loads a configuration from its file alone.
 pub fn load<C: Config>(path: &Path) -> Result<C, ConfigError> {
-    let config: C = input::read_toml(path)?;
-    match config.check() {
+    load_with(path, &Overrides::default())
+}
+
+/// Loads a configuration from its file and the environment of this process.
+pub fn load_with_environment<C: Config>(path: &Path) -> Result<C, ConfigError> {
+    load_with(path, &Overrides::select(C::PROGRAM, std::env::vars_os())?)
+}
+
+/// Loads a configuration from its file and these variables. An error names a variable if one sets the invalid key.
+pub fn load_with<C: Config>(path: &Path, overrides: &Overrides) -> Result<C, ConfigError> {
+    let in_variable = |key: &str, reason: String| {
+        let name = overrides.variable_for(key)?.to_owned();
+        Some(ConfigError::Variable(VariableError { name, reason }))
+    };
+    let in_file = |reason: String| ConfigError::Invalid {
+        path: path.to_owned(),
+        reason,
+    };
+    let mut config: C = if overrides.is_empty() {
+        // Without a merge, errors can quote their line of the file.
+        input::read_toml(path)?
+    } else {
+        let merged = overrides.apply(input::read_toml(path)?);
+        merged.map_err(|error| match error.key.as_str() {
+            "" => in_file(error.to_string()),
+            key => in_variable(key, error.to_string())
+                .unwrap_or_else(|| in_file(format!("{key}: {error}"))),
+        })?
+    };
+    match config.resolve().and_then(|()| config.check()) {
         Ok(()) => Ok(config),
-        Err(InvalidValue { key, value, remedy }) => Err(ConfigError::InvalidValue {
-            path: path.to_owned(),
-            key,
-            value,
-            remedy,
-        }),
+        Err(InvalidValue { key, value, remedy }) => {
+            let reason = format!("{key} = {value}: {remedy}");
+            Err(in_variable(&key, reason.clone()).unwrap_or_else(|| in_file(reason)))
+        }
     }
 }
 
@@ -99,7 +123,7 @@ pub fn load<C: Config>(path: &Path) -> Result<C, ConfigError> {
 /// with. `Err` holds the code to exit with: success after one of these options, or [`EXIT_USAGE`] if the configuration
 /// is invalid.
 pub fn load_or_exit<C: Config>(cli: &Cli) -> Result<C, ExitCode> {
-    let config: C = load(&cli.config).map_err(|error| {
+    let config: C = load_with_environment(&cli.config).map_err(|error| {
         eprintln!("error: {error}");
         ExitCode::from(EXIT_USAGE)
     })?;
@@ -238,6 +262,8 @@ mod test {
     }
 
     impl Config for Sample {
+        const PROGRAM: &'static str = "sample";
+
         fn check(&self) -> Result<(), InvalidValue> {
             if self.queue_depth == 0 {
                 return Err(InvalidValue::new("queue_depth", 0, "use 1 to 4096"));

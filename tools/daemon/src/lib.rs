@@ -1,11 +1,13 @@
 //! Code that storaged, clientd and metad share: reading the configuration, logging, notifying systemd of readiness,
-//! serving `/metrics`, and stopping on a signal. Nothing here is specific to one daemon.
+//! serving `/metrics` and probes, and stopping on a signal. Nothing here is specific to one daemon.
 
 pub mod config;
 pub mod dir_lock;
+pub mod environment;
 mod exposition;
 pub mod identity;
 pub mod metrics;
+pub mod probes;
 pub mod service;
 
 pub use config::{Cli, ConfigError};

@@ -144,7 +144,7 @@ where
     }
 }
 
-const PLAIN: &str = "text/plain; charset=utf-8";
+pub(crate) const PLAIN: &str = "text/plain; charset=utf-8";
 
 fn metrics(registry: &Registry, modern: bool) -> Response<Full<Bytes>> {
     match encode(registry) {

@@ -2,6 +2,7 @@
 //!
 //! `make reference` copies the doc comments of the fields to `docs/reference/configuration.md`.
 
+use crate::node_id;
 use control_api::MemberAddress;
 use control_node::NodeConfig;
 use control_state::{check_name, limits};
@@ -17,7 +18,8 @@ const TIMEOUT_MS_MAX: u64 = 365 * 86_400_000;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct MetadConfig {
-    /// The `id` of this member.
+    /// The `id` of this member. The name of a StatefulSet's pod stands for its ordinal plus one: `"metad-0"` is 1.
+    #[serde(deserialize_with = "node_id::deserialize")]
     pub(crate) node_id: u64,
     /// The directory that holds the Raft log, its snapshots and `member.toml`.
     #[serde(default = "default_data_dir")]
@@ -31,8 +33,8 @@ pub(crate) struct MetadConfig {
     /// The name of the cluster, if this member creates it.
     #[serde(default = "default_cluster_name")]
     pub(crate) cluster_name: String,
-    /// The `ip:port` for [metrics and the dashboard](../operating/monitoring.md), which cannot be disabled. Members on
-    /// the same machine need different ports.
+    /// The `ip:port` for [metrics, probes and the dashboard](../operating/monitoring.md), which cannot be disabled.
+    /// Members on the same machine need different ports.
     #[serde(default = "default_metrics_listen")]
     pub(crate) metrics_listen: SocketAddr,
     /// The bucket for [metadata backups](../operating/metadata-backups.md): the name of a bucket file in `buckets/`,
@@ -140,6 +142,8 @@ fn default_metrics_listen() -> SocketAddr {
 }
 
 impl Config for MetadConfig {
+    const PROGRAM: &'static str = "metad";
+
     fn check(&self) -> Result<(), InvalidValue> {
         if !self.listen.ip().is_loopback() && !self.allow_plaintext_network {
             return Err(InvalidValue::new(
@@ -327,6 +331,17 @@ mod test {
         let config = load(GOOD).unwrap();
         assert_eq!(config.node().heartbeat_ms, 250);
         assert_eq!(config.metrics_listen, ([127, 0, 0, 1], 9701).into());
+    }
+
+    #[test]
+    fn the_node_id_is_a_number_or_the_name_of_a_pod() {
+        let with_id = |id: &str| load(&GOOD.replace("node_id = 1", &format!("node_id = {id}")));
+        assert_eq!(with_id("\"ublkstor-2-metad-0\"").unwrap().node_id, 1);
+        assert!(with_id("\"metad-1\"").unwrap_err().contains("node_id = 2"));
+        for wrong in ["\"metad\"", "\"1\"", "\"-0\"", "\"metad-+0\"", "-1"] {
+            let error = with_id(wrong).unwrap_err();
+            assert!(error.contains("a pod name such as"), "{error}");
+        }
     }
 
     /// Each of these settings was valid with the longer default timeouts of release 0.1, and must stay valid.

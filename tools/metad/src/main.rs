@@ -7,6 +7,7 @@
 mod config;
 mod metadata_backups;
 mod metrics;
+mod node_id;
 mod page;
 mod rebuild;
 mod restore;
@@ -199,7 +200,7 @@ async fn run_metadata_backups(
     metadata_backups.run_uploads(node, config.node_id).await;
 }
 
-/// Serves the metrics and the dashboard. Returns only if they cannot be served.
+/// Serves the metrics, the probes and the dashboard. Returns only if they cannot be served.
 async fn serve_metrics(
     config: &MetadConfig,
     node: &Rc<Node>,
@@ -212,7 +213,11 @@ async fn serve_metrics(
         let registry = metrics::gather(node, metadata_backups);
         async { registry }
     };
-    let page = async |path: &str| page::at(path, &client).await;
+    let page =
+        async |path: &str| match daemon::probes::answer(path, async || node.readiness()).await {
+            Some(answer) => Some(answer),
+            None => page::at(path, &client).await,
+        };
     match daemon::metrics::serve_with_pages(at, gather, page).await {
         Ok(()) => std::future::pending().await,
         Err(source) => Failure::Metrics { at, source },

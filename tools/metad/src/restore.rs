@@ -8,7 +8,9 @@ use bucket::metadata_backups::{
 };
 use control_api::MemberAddress;
 use control_api::wall_clock::unix_ms;
-use control_node::{MetadataBackup, Node, NodeConfig, Restore, RestoreError, StartError};
+use control_node::{
+    MetadataBackup, Node, NodeConfig, Restore, RestoreError, StartError, cluster_in,
+};
 use daemon::service;
 use std::io;
 use std::net::SocketAddr;
@@ -25,6 +27,10 @@ pub(crate) struct RestoreOptions {
     /// With --restore: use this metadata backup instead of the newest one. `ubsctl meta images` lists them.
     #[arg(long, requires = "restore", value_name = "IMAGE")]
     image: Option<MetadataBackupId>,
+    /// With --restore: succeed without a change if the data directory already holds this cluster, so that the command
+    /// can be repeated, for example by a Kubernetes Job.
+    #[arg(long, requires = "restore", conflicts_with = "drill")]
+    if_empty: bool,
     /// With --restore: only test the restore, by serving the restored metadata on this loopback address until
     /// interrupted. The test uses a different cluster identity, so stores and hosts do not accept it, and it leaves
     /// nothing behind.
@@ -86,6 +92,14 @@ pub(crate) async fn run(
         fault,
     };
     let known = find(metadata_backups, asked).await?;
+    if options.if_empty && cluster_in(&config.data_dir)? == Some(known.cluster) {
+        let dir = config.data_dir.display();
+        println!(
+            "{dir} already holds cluster {}; nothing was restored",
+            known.name
+        );
+        return Ok(());
+    }
     let id = choose_for_restore(&known.backups, options.image)?;
     let bucket = metadata_backups.open()?;
     let content = read(&*bucket, known.cluster, id).await.map_err(failed)?;

@@ -2,13 +2,14 @@
 //!
 //! `make reference` copies the doc comments of the fields to `docs/reference/configuration.md`.
 
+use crate::advertise;
 use control_state::{check_labels_of, check_name};
 use daemon::config::{
     ArenaConfig, Config, InvalidValue, IoDriver, check_metrics_listen, check_spin,
 };
 use input::Address;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use store::core::format::geometry::DEVICE_BYTES_MIN;
@@ -29,16 +30,16 @@ pub(crate) struct StoragedConfig {
     /// The number of IO threads, called *reactors*: at most 64, and at most the number of stores.
     #[serde(default = "reactors_default")]
     pub(crate) reactors: usize,
-    /// The `ip:port` that hosts connect to; required if `listen` is `0.0.0.0` or `[::]`. Port 0 means the port in use.
-    /// Default: `listen`.
-    #[serde(default)]
+    /// The `ip:port` that hosts connect to; required if `listen` is `0.0.0.0` or `[::]`. An address without a port, or
+    /// with port 0, means the port in use. Default: `listen`.
+    #[serde(default, deserialize_with = "advertise::deserialize")]
     pub(crate) advertise: Option<SocketAddr>,
     /// The members of metad, as a list of `host:port`. Names are resolved again for each connection.
     pub(crate) metad: Vec<Address>,
     /// Up to 16 labels with string values. `volume create --domain KEY` uses one as the failure domain.
     #[serde(default)]
     pub(crate) labels: BTreeMap<String, String>,
-    /// The `ip:port` for `/metrics`. Without it, no metrics are served.
+    /// The `ip:port` for `/metrics` and the [probes](../operating/monitoring.md#probes). Without it, neither is served.
     #[serde(default)]
     pub(crate) metrics_listen: Option<SocketAddr>,
     /// The interval of heartbeats and usage reports, 100 to 10 000. Keep it well below metad's `suspect_after_ms`.
@@ -76,7 +77,31 @@ pub(crate) struct StoragedConfig {
     /// One entry for each store. A server has 1 to 100 stores.
     #[serde(default, rename = "store")]
     pub(crate) stores: Vec<StoreConfig>,
+    /// Settings of [individual servers](#one-file-for-several-servers), so that all servers can share one file.
+    #[serde(default, rename = "server", skip_serializing_if = "Vec::is_empty")]
+    servers: Vec<ServerEntry>,
 }
+
+/// A `[[server]]` entry.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct ServerEntry {
+    /// The entry applies to the server with this `name`. The other servers ignore it.
+    name: String,
+    /// Replaces the top-level `advertise`.
+    #[serde(default, deserialize_with = "advertise::deserialize")]
+    advertise: Option<SocketAddr>,
+    /// Replaces the top-level `reactors`.
+    reactors: Option<usize>,
+    /// Labels that are added to the top-level `labels`, and replace those with the same key.
+    #[serde(default)]
+    labels: BTreeMap<String, String>,
+    /// `[[server.store]]` entries, with the keys of `[[store]]`. They replace all top-level stores.
+    store: Option<StoreList>,
+}
+
+/// With this alias, the reference does not list the keys of a store a second time.
+type StoreList = Vec<StoreConfig>;
 
 const fn reactors_default() -> usize {
     1
@@ -122,7 +147,7 @@ const RESILVER_BYTES_PER_S_MIN: u64 = 1 << 20;
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct StoreConfig {
-    /// A block device or file that was prepared with `ubsctl store prepare`.
+    /// A block device or file that was prepared with `ubsctl store prepare` or `storaged --prepare-stores`.
     pub(crate) path: PathBuf,
     /// If the path does not exist, create and prepare a file of this size: at least 32 MiB, rounded up to 4 KiB.
     #[serde(default, deserialize_with = "input::size::deserialize_some")]
@@ -131,6 +156,10 @@ pub(crate) struct StoreConfig {
     /// Each MiB covers about 1 GiB of data. Without it, the budget is 16 MiB plus 16 MiB for each TiB of the store.
     #[serde(default, deserialize_with = "input::size::deserialize_some")]
     pub(crate) checksum_cache_bytes: Option<u64>,
+    /// Whether [`--prepare-stores`](#prepare-stores-automatically) may overwrite data at this
+    /// path. It never overwrites a store, or a path that has held one.
+    #[serde(default)]
+    pub(crate) wipe: bool,
 }
 
 impl StoragedConfig {
@@ -147,7 +176,10 @@ impl StoragedConfig {
             return Err(InvalidValue::new(
                 "store",
                 "[]",
-                "add at least one [[store]] with a path",
+                &format!(
+                    "add at least one [[store]] with a path, or a [[server]] named {:?} that has one",
+                    self.name
+                ),
             ));
         }
         if self.stores.len() > STORES_MAX {
@@ -241,6 +273,28 @@ impl StoragedConfig {
 }
 
 impl Config for StoragedConfig {
+    const PROGRAM: &'static str = "storaged";
+
+    /// Applies this server's `[[server]]` entry, and drops the others.
+    fn resolve(&mut self) -> Result<(), InvalidValue> {
+        let mut names = BTreeSet::new();
+        for entry in std::mem::take(&mut self.servers) {
+            if !names.insert(entry.name.clone()) {
+                let remedy = "is listed twice; merge the two entries";
+                return Err(InvalidValue::new("server.name", entry.name, remedy));
+            }
+            if entry.name == self.name {
+                self.advertise = entry.advertise.or(self.advertise);
+                self.reactors = entry.reactors.unwrap_or(self.reactors);
+                self.labels.extend(entry.labels);
+                if let Some(stores) = entry.store {
+                    self.stores = stores;
+                }
+            }
+        }
+        Ok(())
+    }
+
     fn check(&self) -> Result<(), InvalidValue> {
         if let Err(no) = check_name("server", &self.name) {
             return Err(InvalidValue::new(
@@ -336,7 +390,51 @@ mod test {
 
     #[test]
     fn the_reference_describes_the_keys() {
-        interface::reference::check_keys::<StoragedConfig>("storaged", GOOD).unwrap();
+        let text = format!("{GOOD}[[server]]\nname = \"s2\"\n");
+        interface::reference::check_keys::<StoragedConfig>("storaged", &text).unwrap();
+    }
+
+    #[test]
+    fn each_server_gets_its_own_entry_of_a_shared_file() {
+        let shared = format!(
+            "labels = {{ rack = \"r1\", room = \"a\" }}\n{GOOD}\n\
+             [[server]]\nname = \"s2\"\nreactors = 2\nadvertise = \"192.0.2.2\"\nlabels.rack = \"r2\"\n\
+             [[server.store]]\npath = \"b\"\n[[server.store]]\npath = \"c\"\n\
+             [[server]]\nname = \"s3\"\n"
+        );
+        let summary = |name: &str| {
+            let mut config = parse(&shared);
+            config.name = name.into();
+            config.resolve().and_then(|()| config.check()).unwrap();
+            let paths: Vec<_> = config.stores.iter().map(|s| &s.path).collect();
+            let labels: Vec<_> = config.labels.values().collect();
+            format!(
+                "{paths:?} {labels:?} {} {:?}",
+                config.reactors, config.advertise
+            )
+        };
+        assert_eq!(summary("s1"), r#"["s1.img"] ["r1", "a"] 1 None"#);
+        assert_eq!(
+            summary("s2"),
+            r#"["b", "c"] ["r2", "a"] 2 Some(192.0.2.2:0)"#
+        );
+        assert_eq!(summary("s3"), summary("s1"));
+        let mut twice = parse(&shared.replace("s3", "s2"));
+        assert_eq!(twice.resolve().unwrap_err().key, "server.name");
+    }
+
+    #[test]
+    fn advertise_may_omit_the_port() {
+        for (given, expected) in [
+            ("2001:db8::1", "[2001:db8::1]:0"),
+            ("[2001:db8::1]:4420", "[2001:db8::1]:4420"),
+            ("192.0.2.1", "192.0.2.1:0"),
+        ] {
+            let config = parse(&format!("advertise = \"{given}\"\n{GOOD}"));
+            assert_eq!(config.advertise, expected.parse().ok());
+        }
+        let name = toml::from_str::<StoragedConfig>(&format!("advertise = \"node1:4420\"\n{GOOD}"));
+        assert!(name.unwrap_err().message().contains("socket address"));
     }
 
     #[test]

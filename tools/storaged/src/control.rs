@@ -7,13 +7,14 @@ use crate::channels::{EventReceiver, Reactors, ResilverEventReceiver};
 use crate::config::{StoragedConfig, address_of};
 use crate::instant_restore::{InstantRestores, RestoreMessage};
 use crate::offline_resilver::ResilverControl;
+use crate::readiness::ReadinessProbe;
 use crate::report::Reports;
 use crate::slice_usage::SliceUsage;
 use crate::{metad_client, probe, saved_state, write_cache};
 use anyhow::{Context, Result, bail};
 use backup::instant_restore::Statuses;
 use backup::s3_replica::GatewayRequest;
-use control_api::client::{ClientConfig, MetadClient, MetadError, ReportHandle};
+use control_api::client::{MetadClient, MetadError, ReportHandle};
 use control_api::{Filter, ReportContents, Reporter};
 use control_state::{Command, NewServer, Subject};
 use daemon::identity::Identity;
@@ -21,6 +22,7 @@ use daemon::service;
 use shardmap::units::{Moment, ServerId, VolumeId};
 use std::net::SocketAddr;
 use std::path::Path;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use storaged_core::heal::{Replica, Replicas};
@@ -49,6 +51,7 @@ struct Control {
     address: Option<SocketAddr>,
     /// The status last sent to the service manager.
     status: String,
+    readiness: Rc<ReadinessProbe>,
 }
 
 /// Runs until the reactor threads have exited. It must be called on a `LocalSet`. It fails only if retrying cannot
@@ -61,12 +64,9 @@ pub(crate) async fn run(
     events: EventReceiver,
     resilver_events: ResilverEventReceiver,
     store_stats: Arc<[StoreStats]>,
+    readiness: Rc<ReadinessProbe>,
 ) -> Result<()> {
-    let members = config.metad.iter().map(ToString::to_string).collect();
-    let mut client_config =
-        ClientConfig::new(members, concat!("storaged/", env!("CARGO_PKG_VERSION")));
-    client_config.heartbeat_ms = config.report_interval_ms;
-    let client = MetadClient::new(client_config);
+    let client = readiness.client().clone();
     let cluster = learn_cluster(&client, &mut identity, &config.data_dir).await?;
     let parts = ServerConfig {
         cluster,
@@ -106,6 +106,7 @@ pub(crate) async fn run(
         bucket_thread,
         address: None,
         status: String::new(),
+        readiness,
     };
     control.carry_out(effects).await?;
     loop {
@@ -120,7 +121,7 @@ pub(crate) async fn run(
 }
 
 /// Returns the cluster's UUID. metad is asked only if the data directory has not joined a cluster yet.
-async fn learn_cluster(
+pub(crate) async fn learn_cluster(
     client: &MetadClient,
     identity: &mut Identity,
     data_dir: &Path,
@@ -129,6 +130,7 @@ async fn learn_cluster(
         return Ok(cluster);
     }
     service::notify_status("waiting for the cluster's UUID from metad");
+    tracing::info!("waiting for the cluster's UUID from metad");
     loop {
         match client.cluster().await {
             Ok(view) => {
@@ -233,6 +235,7 @@ impl Control {
         self.server.step(now, event, &mut effects);
         self.carry_out(effects).await?;
         self.notify();
+        self.readiness.on_local_status(self.server.local_status());
         Ok(())
     }
 

@@ -1,6 +1,7 @@
 //! storaged serves stores over NVMe/TCP. It has one control thread, and one or more reactor threads over which the
 //! stores are distributed.
 
+mod advertise;
 mod bucket_names;
 mod bucket_thread;
 mod channels;
@@ -11,7 +12,9 @@ mod instant_restore;
 mod metad_client;
 mod metrics;
 mod offline_resilver;
+mod prepare_stores;
 mod probe;
+mod readiness;
 mod report;
 mod s3_metrics;
 mod saved_state;
@@ -23,7 +26,9 @@ use crate::bucket_thread::Buckets;
 use crate::channels::{REQUESTS_MAX, Reactors, Receivers, Senders};
 use crate::config::{StoragedConfig, address_of};
 use crate::probe::{PREDECESSOR_STEP, PREDECESSOR_WAIT};
+use crate::readiness::ReadinessProbe;
 use anyhow::{Context, Result};
+use clap::Parser as _;
 use daemon::dir_lock::DirLock;
 use daemon::identity::Identity;
 use daemon::{Cli, service};
@@ -33,6 +38,7 @@ use std::io::ErrorKind::AddrInUse;
 use std::net::{SocketAddr, TcpListener};
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::thread;
 use std::time::Instant;
@@ -47,22 +53,35 @@ use uuid::Uuid;
 /// The operations in flight besides those of stores: a receive and a send for each connection, plus a margin.
 const SOCKET_OPS_MAX: u32 = 4096;
 
+/// Serve the stores (disks and files) of this storage server over NVMe/TCP
+#[derive(clap::Parser)]
+#[command(name = "storaged", version)]
+struct Args {
+    #[command(flatten)]
+    common: Cli,
+    /// Format the configured stores that are new and blank, then exit. Existing stores are never changed, and other
+    /// data is overwritten only if the store has `wipe = true`. It is safe to run this before every start
+    #[arg(long)]
+    prepare_stores: bool,
+}
+
 fn main() -> ExitCode {
     service::abort_on_panic();
-    let cli = Cli::of(
-        env!("CARGO_PKG_NAME"),
-        env!("CARGO_PKG_VERSION"),
-        "Serve the stores (disks and files) of this storage server over NVMe/TCP",
-    );
+    let Args {
+        common: cli,
+        prepare_stores,
+    } = Args::parse();
     let config: StoragedConfig = match daemon::config::load_or_exit(&cli) {
         Ok(config) => config,
         Err(code) => return code,
     };
     match service::init_logging(&cli.log)
         .map_err(anyhow::Error::msg)
-        .and_then(|()| serve(config, Buckets::beside(&cli.config)))
-    {
-        Ok(()) => ExitCode::SUCCESS,
+        .and_then(|()| match prepare_stores {
+            true => prepare_stores::run(&config),
+            false => serve(config, Buckets::beside(&cli.config)).map(|()| ExitCode::SUCCESS),
+        }) {
+        Ok(code) => code,
         Err(error) => {
             eprintln!("storaged: {error:#}");
             ExitCode::FAILURE
@@ -210,10 +229,14 @@ async fn run_control(
     let paths = config.stores.iter().map(|s| s.path.display().to_string());
     let names: Arc<[String]> = paths.collect();
     let s3_counters = Arc::clone(&buckets.counters);
+    let readiness = ReadinessProbe::new(metad_client::new(&config));
+    let probes =
+        async |path: &str| daemon::probes::answer(path, async || readiness.evaluate().await).await;
     let scraped = async {
         match metrics_listen {
             Some(listen) => {
-                daemon::metrics::serve(listen, || reactors.scrape(&names, &s3_counters))
+                let gather = || reactors.scrape(&names, &s3_counters);
+                daemon::metrics::serve_with_pages(listen, gather, probes)
                     .await
                     .with_context(|| format!("cannot serve /metrics on {listen}"))
             }
@@ -233,6 +256,7 @@ async fn run_control(
         events,
         resilver_events,
         store_stats,
+        Rc::clone(&readiness),
     );
     tokio::pin!(run);
     let ended = tokio::select! {
@@ -260,5 +284,16 @@ async fn run_control(
         biased;
         ended = run => ended,
         _ = gone.recv() => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod test {
+    use clap::CommandFactory as _;
+
+    #[test]
+    fn the_reference_describes_the_options() {
+        interface::reference::check_daemon_options(super::Args::command(), super::Cli::command())
+            .unwrap();
     }
 }

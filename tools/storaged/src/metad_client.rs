@@ -1,13 +1,22 @@
 //! Sends the commands and queries of the [`Server`](storaged_core::Server) to metad, and retries until metad answers.
 
+use crate::config::StoragedConfig;
 use control_api::Filter;
-use control_api::client::{MetadClient, MetadError};
+use control_api::client::{ClientConfig, MetadClient, MetadError};
 use control_state::{Command, NewStore, Refusal, Reply};
 use shardmap::level::Level;
 use storaged_core::{Answer, MetadCall, RegisteredStore};
 
 /// The first level at which metad records an address for each store.
 const ADDRESSES_SINCE: Level = Level(12);
+
+pub(crate) fn new(config: &StoragedConfig) -> MetadClient {
+    let members = config.metad.iter().map(ToString::to_string).collect();
+    MetadClient::new(ClientConfig {
+        heartbeat_ms: config.report_interval_ms,
+        ..ClientConfig::new(members, concat!("storaged/", env!("CARGO_PKG_VERSION")))
+    })
+}
 
 /// Returns metad's answer to a question. Retries for as long as metad is unreachable.
 pub(crate) async fn send(client: &MetadClient, call: &MetadCall) -> Answer {

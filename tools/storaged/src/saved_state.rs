@@ -106,7 +106,7 @@ pub(crate) fn save_list_index(data_dir: &Path, cluster: Uuid, index: u64) {
     write(data_dir, LIST_INDEX, &format!("{cluster} {index}\n"));
 }
 
-fn read(data_dir: &Path, file: &str) -> Result<String> {
+pub(crate) fn read(data_dir: &Path, file: &str) -> Result<String> {
     let path = data_dir.join(file);
     match std::fs::read_to_string(&path) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(String::new()),

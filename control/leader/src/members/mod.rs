@@ -8,12 +8,14 @@
 
 mod admission;
 mod identity;
+mod readiness;
 mod recovery;
 mod transfer;
 mod view;
 
 pub use admission::{check_add, check_remove};
 pub use identity::{MemberIdentity, id_of, incarnation_of, is_for, member_of};
+pub use readiness::{Participation, readiness};
 pub use recovery::{
     LINEAGE_CLASSES, LINEAGES_SKIPPED, lineage_after, lineage_class, next_incarnation,
     surviving_quorum,

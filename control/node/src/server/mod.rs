@@ -18,6 +18,7 @@ mod prepared_state;
 mod progress;
 mod proposals;
 mod read_index;
+mod readiness;
 mod recover;
 mod removal;
 mod renumber;
@@ -34,7 +35,7 @@ pub use metadata_backup::EncodedBackup;
 pub use node::Node;
 pub use prepared_state::prepare_directory;
 pub use recover::{RecoverError, recover};
-pub use restore::{BackupSummary, MetadataBackup, Restore, RestoreError};
+pub use restore::{BackupSummary, MetadataBackup, Restore, RestoreError, cluster_in};
 pub use rpc::listen;
 
 /// The maximum number of connections that a member serves. Further ones are closed at once. Every server and host has

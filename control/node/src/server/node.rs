@@ -74,6 +74,8 @@ pub struct Node {
     pub(super) cuts: crate::raft::link_cuts::Cuts,
     /// What the other members have acknowledged to this one.
     pub(super) acknowledgements: Acknowledgements,
+    /// The highest commit index that a leader has sent to this process.
+    pub(super) leader_commit_index: Cell<Option<u64>>,
     pub(super) directory_state: Cell<DirectoryState>,
     /// Set when the directory turns out to be reverted, which stops the member.
     pub(super) is_reverted: watch::Sender<bool>,

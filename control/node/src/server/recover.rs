@@ -24,7 +24,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 /// The subdirectory in which the new lineage is written before it replaces the old data.
-const RECOVERED_DIR: &str = "recovered";
+pub(super) const RECOVERED_DIR: &str = "recovered";
 /// The parts of a data directory. The marker must be last.
 const PARTS: [&str; 3] = ["log", "state", marker::FILE];
 

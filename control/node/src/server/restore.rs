@@ -6,7 +6,7 @@
 use super::bootstrap::{ask_info, connect};
 use super::config::{NodeConfig, StartError};
 use super::marker::Marker;
-use super::recover::{RecoverError, install_recovered, write_single_member};
+use super::recover::{RECOVERED_DIR, RecoverError, install_recovered, write_single_member};
 use crate::raft::LogId;
 use crate::raft::history::History;
 use crate::raft::log::LogStore;
@@ -166,6 +166,16 @@ impl<'a> Restore<'a> {
         install_recovered(&config.data_dir).map_err(RecoverError::Unfinished)?;
         Ok(())
     }
+}
+
+/// Returns the cluster that a data directory belongs to, or `None` if it is empty. A restore that was completely
+/// written counts, because the next start installs it. Changes nothing.
+pub fn cluster_in(dir: &Path) -> Result<Option<Uuid>, RestoreError> {
+    let marker = match Marker::read(&dir.join(RECOVERED_DIR))? {
+        Some(marker) => Some(marker),
+        None => Marker::read(dir)?,
+    };
+    Ok(marker.map(|marker| marker.cluster))
 }
 
 /// Checks that the data directory is empty. The files of a metad that only waited there without a cluster do not count.

@@ -351,6 +351,7 @@ impl member::Server for Peer {
         let node = &self.node;
         node.check_not_reverted(Progress::get(params.get_known())?)?;
         node.check_not_diverged(&rpc)?;
+        node.on_leader_commit(rpc.leader_commit.map(|id| id.index));
         let answer = handle_append(&raft, &node.acknowledgements, self.level, rpc).await;
         let answer = answer.map_err(|e| malformed(&e))?;
         results.get().set_message(&answer);

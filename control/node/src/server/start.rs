@@ -61,6 +61,7 @@ impl Node {
             #[cfg(test)]
             cuts: crate::raft::link_cuts::Cuts::default(),
             acknowledgements: Acknowledgements::default(),
+            leader_commit_index: Cell::new(None),
             directory_state: Cell::new(if was_reverted {
                 DirectoryState::Reverted
             } else {

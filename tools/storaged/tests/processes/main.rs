@@ -15,7 +15,11 @@ mod test {
     mod healing;
     mod interface;
     mod many_slices;
+    mod metad_restore;
     mod offline_resilver;
+    mod pod_cluster;
+    mod prepare_stores;
+    mod probes;
     mod programs;
     mod reactors;
     mod rebuild;

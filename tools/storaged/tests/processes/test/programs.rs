@@ -130,14 +130,18 @@ impl Programs {
 
     /// Fills metad's empty data directory from the newest metadata backup.
     pub(super) fn restore_metad(&self) {
+        let output = self.try_restore_metad(&[]);
+        assert!(output.status.success(), "{output:?}");
+    }
+
+    pub(super) fn try_restore_metad(&self, options: &[&str]) -> Output {
         let config = self.path("metad.toml");
         std::fs::write(&config, self.metad_config()).unwrap();
         let mut command = Command::new(program("metad"));
         command
             .args(["--restore", "ublkstor", "--config"])
             .arg(config);
-        let output = command.output().unwrap();
-        assert!(output.status.success(), "{output:?}");
+        command.args(options).output().unwrap()
     }
 
     fn metad_config(&self) -> String {
