@@ -547,9 +547,16 @@ impl<E: Engine> App for Load<E> {
         if !self.parked.is_empty() {
             self.retry_parked(io);
         }
-        let mut events = std::mem::take(&mut self.events);
-        self.engine.on_iteration_end(io, &mut events);
-        self.take_events(io, events);
+        // A flush that has nothing to cover completes here, and the request that follows it must not be left unsent.
+        loop {
+            let mut events = std::mem::take(&mut self.events);
+            self.engine.on_iteration_end(io, &mut events);
+            let is_last = events.is_empty();
+            self.take_events(io, events);
+            if is_last || self.stage == Stage::Over {
+                return;
+            }
+        }
     }
 
     fn is_finished(&self) -> bool {
@@ -587,6 +594,9 @@ mod test {
     struct DeferredStop {
         due: Vec<EngineEvent>,
         stopped_in_iteration: Option<u64>,
+        /// Whether requests complete at the end of the iteration that submitted them, instead of on a timer.
+        immediate: bool,
+        submitted_in_iteration: u64,
     }
 
     impl DeferredStop {
@@ -613,7 +623,12 @@ mod test {
                 payload: request.payload,
                 fault: None,
             };
-            self.emit_later(io, done);
+            self.submitted_in_iteration = io.counters().iterations;
+            if self.immediate {
+                self.due.push(done);
+            } else {
+                self.emit_later(io, done);
+            }
             Ok(())
         }
 
@@ -622,6 +637,11 @@ mod test {
         }
 
         fn on_iteration_end(&mut self, io: &mut dyn Driver, out: &mut Vec<EngineEvent>) {
+            if self.immediate && matches!(self.due[..], [EngineEvent::Done { .. }]) {
+                let now = io.counters().iterations;
+                assert_eq!(now, self.submitted_in_iteration, "the reactor slept first");
+                out.append(&mut self.due);
+            }
             if let Some(iteration) = self.stopped_in_iteration.take() {
                 let now = io.counters().iterations;
                 assert_eq!(now, iteration, "the reactor slept before the stop");
@@ -645,5 +665,15 @@ mod test {
         let options = Cli::parse_from(["x", "--once"]).load;
         let outcome = run(options, |_| Ok(DeferredStop::default())).unwrap();
         assert_eq!(outcome.ios, 4);
+    }
+
+    #[test]
+    fn a_request_that_follows_an_immediate_completion_is_sent_in_the_same_iteration() {
+        let options = Cli::parse_from(["x", "--once", "--iodepth", "1"]).load;
+        let engine = DeferredStop {
+            immediate: true,
+            ..DeferredStop::default()
+        };
+        assert_eq!(run(options, |_| Ok(engine)).unwrap().ios, 4);
     }
 }

@@ -1,7 +1,7 @@
 //! Benchmarks B10 to B12: the speed of writes to a volume with an S3 replica, the speed of a resilver from an S3
 //! replica, and the memory of a gateway.
 
-use super::super::child::{Sampling, processors};
+use super::super::child::{Sampling, outcome_of, processors};
 use super::super::cluster::{Cluster, TIMEOUT, TIMEOUT_S};
 use super::super::paired::{self, Side};
 use super::super::prerequisites::require_space;
@@ -315,7 +315,8 @@ fn read_concurrently(cluster: &Cluster, names: &[String]) -> Result<()> {
                 "16",
                 "--once",
             ];
-            cluster.sample(name, &options).map(drop)
+            // `Cluster::sample` would read the CPU time of the stopped server.
+            outcome_of(&mut cluster.command(name, &options)?).map(drop)
         })
     };
     std::thread::scope(|scope| {
