@@ -23,6 +23,7 @@ mod test {
     mod programs;
     mod reactors;
     mod rebuild;
+    mod reinstalled_host;
     mod replica_count;
     mod rescue;
     mod resilver_with_snapshots;
