@@ -43,22 +43,23 @@ END
 } | generated kubernetes/csi.yaml \
     "The CSI driver, for a cluster that runs outside Kubernetes. See docs/kubernetes-cluster.md." \
     "Before you apply it, set the image (in two places) and the addresses of metad."
-render classes | generated kubernetes/classes.yaml "Example classes. docs/kubernetes-volumes.md describes all parameters."
+render classes | generated kubernetes/classes.yaml \
+    "Example classes. docs/kubernetes-volumes.md describes all parameters."
 render clientd | generated kubernetes/clientd.yaml \
     "Runs clientd as a pod, for nodes on which you cannot install packages." \
     "Before you apply it, set the image (in two places) and the addresses of metad."
 render snapshots | generated kubernetes/snapshots.yaml \
     "The snapshot class. It needs the CRDs and the snapshot controller of kubernetes-csi/external-snapshotter."
 render group-snapshots --set groupSnapshotClass.enabled=true | generated kubernetes/group-snapshots.yaml \
-    "A class for consistent snapshots of several volumes. It needs the three CRDs of groupsnapshot.storage.k8s.io, and" \
-    "--feature-gates=CSIVolumeGroupSnapshot=true on both the snapshot controller and the snapshotter in csi.yaml."
+    "A class for consistent snapshots of several volumes. It needs the three CRDs of groupsnapshot.storage.k8s.io," \
+    "and --feature-gates=CSIVolumeGroupSnapshot=true on both the snapshot controller and the snapshotter in csi.yaml."
 render changed-blocks | generated kubernetes/changed-blocks.yaml \
     "The CSI SnapshotMetadata service, which reports changed blocks to backup programs. Apply it after csi.yaml." \
     "It needs the CRD SnapshotMetadataService of kubernetes-csi/external-snapshot-metadata, and a certificate for" \
     "ubs-csi-changes.ublkstor.svc in the Secret ubs-csi-changes (keys tls.crt and tls.key)." \
     "Before you apply it, set the image, and set caCert to the certificate of the issuing CA in base64."
-generated helm/ublkstor/files/ublkstor.rules.yml "A copy of deploy/prometheus/ublkstor.rules.yml, which a chart cannot read." \
-    < prometheus/ublkstor.rules.yml
+generated helm/ublkstor/files/ublkstor.rules.yml \
+    "A copy of deploy/prometheus/ublkstor.rules.yml, which a chart cannot read." < prometheus/ublkstor.rules.yml
 
 outdated=0
 for new in "$work"/kubernetes/* "$work"/helm/ublkstor/files/*; do

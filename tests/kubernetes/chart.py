@@ -6,11 +6,11 @@ Usage: HELM=PATH python3 tests/kubernetes/chart.py
 import json
 import os
 import subprocess
+import tomllib
 import unittest
 from pathlib import Path
 from typing import Any
 
-import tomllib
 import yaml
 
 HERE = Path(__file__).resolve().parent
@@ -142,7 +142,8 @@ class ChartTest(unittest.TestCase):
 
     def test_only_a_cluster_with_its_own_metad_uses_the_new_topology_key(self) -> None:
         for objects, key in [(render(DRIVER_ONLY), "shared"), (self.everything, "per-cluster")]:
-            self.assertEqual(variables(pod(objects, "DaemonSet/ubs-csi-node")["containers"][0])["UBS_TOPOLOGY_KEY"], key)
+            driver = pod(objects, "DaemonSet/ubs-csi-node")["containers"][0]
+            self.assertEqual(variables(driver)["UBS_TOPOLOGY_KEY"], key)
 
     def test_a_restore_stops_only_the_member_whose_volume_it_fills(self) -> None:
         objects = render(with_value(EVERYTHING, "metad.restore.enabled", True))

@@ -17,8 +17,8 @@ const NOTHING_FOUND: i32 = 2;
 pub(super) async fn run(program: &str, args: &[&OsStr], input: &str) -> Result<Output, Status> {
     let mut command = Command::new(program);
     command.args(args);
-    // With the new mount API, libmount 2.41 records `_netdev` under the mount's ID in this container. The node's copy of
-    // the mount has another ID, so its systemd would not find the record. With mount(2), the record names the path.
+    // With the new mount API, libmount 2.41 records `_netdev` under the mount's ID in this container. The node's copy
+    // of the mount has another ID, so its systemd would not find the record. With mount(2), the record has no ID.
     command.env("LIBMOUNT_FORCE_MOUNT2", "always");
     let input = input.to_owned();
     let ended = tokio::task::spawn_blocking(move || run_with_input(command, &input)).await;

@@ -4,6 +4,7 @@
 # vm: cluster build=ubs-csi-controller build=ubs-csi-node build=ubs-csi/play_kubernetes tool=blkid tool=cryptsetup
 # vm: module=dm-crypt module=xts file=tests/vm/guest/csi.sh:/usr/lib/ubs/csi.sh
 # vm: limit=600
+# shellcheck disable=SC2034,SC2154 # cluster.sh reads $stores, and csi.sh sets $said
 . /usr/lib/ubs/prelude.sh
 . /usr/lib/ubs/cluster.sh
 . /usr/lib/ubs/csi.sh
@@ -20,7 +21,7 @@ exec $(command -v resize2fs) "\$@"
 END
 chmod +x /tmp/failing/resize2fs
 cheap_keys /tmp/failing
-export PATH=/tmp/failing:$PATH
+export PATH="/tmp/failing:$PATH"
 stores=1
 new_cluster --metads 1
 csi_up

@@ -24,7 +24,11 @@ pub(crate) async fn remove(client: &MetadClient, new: &NewHost) -> Result<(), Me
         let reason = if earlier.liveness == Liveness::Offline {
             match client.remove_host(earlier.id).await {
                 Ok(()) => {
-                    tracing::warn!(name = new.name, uuid = %earlier.uuid, "removed the offline host that had this name");
+                    tracing::warn!(
+                        name = new.name,
+                        uuid = %earlier.uuid,
+                        "removed the offline host that had this name"
+                    );
                     return Ok(());
                 }
                 Err(error) if error.refusal() == Some(RefusalCode::StillAttached) => {
