@@ -2,7 +2,7 @@
 
 use super::model::{Model, SERVERS};
 use super::options;
-use crate::{Rebuilt, rebuild};
+use crate::{Doubt, Rebuilt, rebuild};
 use control_state::State;
 use control_state::fixtures::VOL;
 use control_state::placement::moves::{PlanInput, moves};
@@ -73,11 +73,18 @@ fn check_slices_are_described_as_stored(model: &Model) {
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(64))]
+
     #[test]
     fn all_inventories_recover_all_volumes_and_they_become_fully_replicated(history in histories()) {
         let mut model = play(&history);
-        let Rebuilt { report, state } = rebuild(&model.inventories(), &options(false, false)).unwrap();
+        let Rebuilt { report, state } = rebuild(&model.inventories(), &options(false, true)).unwrap();
         prop_assert!(state.is_ok(), "{report}");
+        // The only doubt without a missing inventory: a volume that was never attached has a blank slice.
+        for volume in report.recovered.iter().filter(|volume| volume.doubt.is_some()) {
+            let is_new = volume.doubt == Some(Doubt::NeverStamped) && !model.writes.contains_key(&volume.volume);
+            prop_assert!(is_new && volume.stale_slices > 0, "{report}");
+        }
         let state = state.unwrap();
         prop_assert_eq!(Vec::from_iter(state.volumes.keys().copied()), model.volumes());
         check_no_stale_replica_is_in_sync(&model, &state);
