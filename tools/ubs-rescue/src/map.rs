@@ -70,6 +70,8 @@ fn serve(source: &mut dyn BlockSource) -> Result<(), Failure> {
         eprint(&format!(
             "The device is read-only. To mount an ext4 or XFS file system on it, run:\n  \
              mount -o ro,norecovery {device} /mnt\n\
+             That skips the journal. If the file system was not unmounted, recent files may be missing or \
+             unreadable; docs/operating/rescue.md shows how to replay the journal.\n\
              To remove the device, unmount it and press Ctrl-C.\n"
         ));
         Ok(())
