@@ -1,7 +1,7 @@
 //! Describes the stores of one stopped storage server as an [`Inventory`], from which `metad --rebuild` rebuilds the
 //! cluster's metadata.
 //!
-//! The server's data directory adds its identity, the other servers of the cluster, and the evidence of a reverted disk.
+//! The server's data directory adds its identity, the cluster's other servers, and the evidence of a reverted disk.
 
 use crate::disks::{Disk, DiskError, Disks};
 use control_rebuild::Inventory;
