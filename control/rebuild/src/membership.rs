@@ -17,6 +17,8 @@ pub(crate) struct Membership<'a> {
     pub(crate) members: Vec<Found<'a>>,
     /// The slices that can be resilvered from the members.
     pub(crate) stale: Vec<Found<'a>>,
+    /// The slots of the slices that may belong to another history, and must not be recorded.
+    pub(crate) diverged: BTreeSet<u16>,
     pub(crate) doubt: Option<Doubt>,
 }
 
@@ -28,7 +30,10 @@ impl<'a> Membership<'a> {
         if stamps().any(|other| other.seq == stamp.seq && other.in_sync != stamp.in_sync) {
             return Err(Obstacle::Contradiction("in-sync sets of the same version"));
         }
-        let current = one_per_slot(slices, stamp);
+        let mut slices = slices.to_vec();
+        let diverged = slices.extract_if(.., |found| may_have_diverged(found.slice, stamp));
+        let diverged = diverged.map(|found| found.slice.slot).collect();
+        let current = one_per_slot(&slices, stamp);
         let newest_epoch = current.iter().map(|found| found.slice.epoch).max();
         let (mut members, mut stale): (Vec<_>, Vec<_>) = current.into_iter().partition(|found| {
             is_member(found.slice, stamp, Some(found.slice.epoch) == newest_epoch)
@@ -50,6 +55,7 @@ impl<'a> Membership<'a> {
             stamp,
             members,
             stale,
+            diverged,
             doubt,
         })
     }
@@ -61,6 +67,18 @@ impl<'a> Membership<'a> {
 
 pub(crate) fn slots_of(slices: &[Found<'_>]) -> BTreeSet<u16> {
     slices.iter().map(|found| found.slice.slot).collect()
+}
+
+/// Returns whether a slice was last used before an earlier restore or rebuild of metad. The volume may have continued
+/// without it, and reused the generations of its snapshots for other data. A resilver would keep those snapshots, and
+/// rule T8 would delete the ones that the slice lacks.
+fn may_have_diverged(slice: &Slice, newest: &Stamp) -> bool {
+    let lineage = match (slice.stamp.seq.0, slice.epoch.0) {
+        (0, 0) => return false,
+        (0, _) => slice.epoch.lineage(),
+        _ => slice.stamp.seq.lineage(),
+    };
+    lineage < newest.seq.lineage()
 }
 
 /// Picks the slice that occupies each replica slot. A slot has several if a store that was removed still has its old

@@ -46,6 +46,7 @@ pub(crate) fn insert(
         snapshots: volume.snapshots.len(),
         clone_of: plan.clone_of,
         had_s3_replica: plan.had_s3_replica,
+        lagging_slots: plan.lagging,
         doubt: plan.doubt,
     };
     state.volumes.insert(id, volume);

@@ -14,6 +14,8 @@ pub struct Report {
     pub stores: usize,
     /// Servers that belonged to the cluster and have no inventory.
     pub missing_servers: BTreeSet<Uuid>,
+    /// False if no inventory lists the servers of the cluster, so that `missing_servers` proves nothing.
+    pub has_server_list: bool,
     /// The stores that were excluded from the inventories, each with its server.
     pub excluded_stores: Vec<String>,
     pub recovered: Vec<Recovered>,
@@ -35,6 +37,9 @@ pub struct Recovered {
     pub snapshots: usize,
     pub clone_of: Option<Origin>,
     pub had_s3_replica: bool,
+    /// The slots that are recorded as in sync although they missed the last stamp or attach, because a shard has no
+    /// other replica.
+    pub lagging_slots: BTreeSet<u16>,
     /// Why the data may be stale. The operator has accepted that.
     pub doubt: Option<Doubt>,
 }
@@ -108,6 +113,11 @@ pub enum Refused {
     )]
     MissingInventories,
     #[error(
+        "no inventory lists the servers of the cluster, so a missing server cannot be detected; check that every \
+         server has an inventory, and then use --partial"
+    )]
+    NoServerList,
+    #[error(
         "some volumes would be left out; follow the remedies in the report, or use --partial to continue without them"
     )]
     VolumesLeftOut,
@@ -128,6 +138,8 @@ impl Report {
         let has_gaps = !self.missing_servers.is_empty() || !self.excluded_stores.is_empty();
         if has_gaps && !partial {
             Err(Refused::MissingInventories)
+        } else if !self.has_server_list && !partial {
+            Err(Refused::NoServerList)
         } else if self.left_out.is_empty() {
             Ok(())
         } else if self.recovered.is_empty() {
@@ -147,6 +159,12 @@ impl fmt::Display for Report {
             "cluster {} (servers: {}, stores: {})",
             self.cluster, self.servers, self.stores
         )?;
+        if !self.has_server_list {
+            writeln!(
+                f,
+                "WARNING: no inventory lists the servers of the cluster, so servers may be missing"
+            )?;
+        }
         for server in &self.missing_servers {
             writeln!(
                 f,
@@ -197,6 +215,14 @@ impl fmt::Display for Recovered {
         }
         if let Some(doubt) = &self.doubt {
             writeln!(f, "    WARNING: its data may be stale: {doubt}")?;
+        }
+        if !self.lagging_slots.is_empty() {
+            writeln!(
+                f,
+                "    WARNING: the replicas in slots {:?} missed the last attachment or change of the in-sync set, and \
+                 are used because some shards have no other; their data is stale if those disks are old images",
+                self.lagging_slots
+            )?;
         }
         if self.had_s3_replica {
             writeln!(

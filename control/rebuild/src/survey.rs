@@ -63,7 +63,9 @@ pub(crate) struct Survey<'a> {
     pub(crate) files: Vec<&'a InventoryFile>,
     /// Servers that belonged to the cluster and have no inventory.
     missing_servers: BTreeSet<Uuid>,
-    /// Whether some store of the cluster is known to be missing from the inventories.
+    /// False if no inventory lists the servers of the cluster, so that a missing one cannot be detected.
+    has_server_list: bool,
+    /// Whether some store of the cluster may be missing from the inventories.
     pub(crate) has_gaps: bool,
 }
 
@@ -79,12 +81,15 @@ impl<'a> Survey<'a> {
         check_no_duplicates(files)?;
         let missing_servers = missing_servers(files);
         let excludes = |file: &InventoryFile| !file.inventory.excluded_stores.is_empty();
-        let has_gaps = !missing_servers.is_empty() || files.iter().any(excludes);
+        let has_server_list = files.iter().any(|f| !f.inventory.known_servers.is_empty());
+        let has_gaps =
+            !has_server_list || !missing_servers.is_empty() || files.iter().any(excludes);
         let mut files: Vec<&InventoryFile> = files.iter().collect();
         files.sort_by_key(|file| &file.inventory.server.name);
         Ok(Self {
             files,
             missing_servers,
+            has_server_list,
             has_gaps,
         })
     }
@@ -141,6 +146,7 @@ impl<'a> Survey<'a> {
             servers: self.files.len(),
             stores: self.stores().count(),
             missing_servers: self.missing_servers.clone(),
+            has_server_list: self.has_server_list,
             excluded_stores: excluded.collect(),
             recovered: Vec::new(),
             left_out: Vec::new(),

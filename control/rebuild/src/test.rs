@@ -3,6 +3,7 @@
 mod histories;
 mod input;
 mod model;
+mod outdated;
 
 use crate::inventory::{FORMAT, Parent, Server, Slice, Stamp, Store, VERSION};
 use crate::*;
@@ -451,7 +452,7 @@ fn replicas_on_one_server_keep_the_store_as_their_failure_domain() {
     files[0].inventory.stores.extend(moved);
     files
         .iter_mut()
-        .for_each(|f| f.inventory.known_servers.clear());
+        .for_each(|f| f.inventory.known_servers.retain(|s| s.as_u128() < 3));
     let state = state_of(&files);
     assert_eq!(state.domain_of(&state.volumes[&VOL]), Some(&Domain::Store));
 }

@@ -18,6 +18,8 @@ pub(crate) struct Plan<'a> {
     pub(crate) slices: Vec<Found<'a>>,
     /// The replica slots that are in sync.
     pub(crate) in_sync: BTreeSet<u16>,
+    /// Those of them that missed the last stamp or attach.
+    pub(crate) lagging: BTreeSet<u16>,
     pub(crate) seq: MembershipSeq,
     pub(crate) epoch: Epoch,
     pub(crate) generations: VolumeGenerations,
@@ -44,7 +46,7 @@ pub(crate) fn recover<'a>(
         slices.filter(|found| is_usable(state, *found)).collect()
     };
     let (members, stale) = (usable(&membership.members), usable(&membership.stale));
-    let in_sync = choose_in_sync(&members, &membership).map_err(|shard| {
+    let (in_sync, lagging) = choose_in_sync(&members, &membership).map_err(|shard| {
         let holds = |m: &&Found<'_>| m.slice.shape.holds(m.slice.slot, shard);
         match membership.members.iter().find(holds).map(|m| m.slice) {
             Some(slice) if slice.s3 => Obstacle::OnlyS3Replica(shard),
@@ -88,6 +90,7 @@ pub(crate) fn recover<'a>(
         map,
         slices,
         in_sync,
+        lagging,
         clone_of,
         doubt,
     })
@@ -132,23 +135,30 @@ fn origin_of(state: &State, all: &[Found<'_>]) -> Result<Option<Origin>, Obstacl
     }
 }
 
-/// Returns the members to record as in sync, or a shard that none of them holds.
+/// Returns the members to record as in sync and the slots of those that lag, or a shard that no member holds.
 ///
 /// A member that missed the last stamp or the last attach is usually current, but a reverted disk looks the same. It
 /// is therefore resilvered, unless the volume depends on it.
 fn choose_in_sync<'a>(
     members: &[Found<'a>],
     membership: &Membership<'_>,
-) -> Result<Vec<Found<'a>>, ShardIndex> {
+) -> Result<(Vec<Found<'a>>, BTreeSet<u16>), ShardIndex> {
     let newest_epoch = members.iter().map(|found| found.slice.epoch).max();
-    let mut newest = members.to_vec();
-    newest.retain(|Found { slice, .. }| {
-        slice.stamp.seq == membership.stamp.seq && Some(slice.epoch) == newest_epoch
+    let mut lagging = members.to_vec();
+    lagging.retain(|Found { slice, .. }| {
+        slice.stamp.seq != membership.stamp.seq || Some(slice.epoch) != newest_epoch
     });
-    if missing_shard(&newest).is_none() {
-        return Ok(newest);
+    lagging.sort_by_key(|Found { slice, .. }| (slice.stamp.seq, slice.epoch));
+    let mut chosen = members.to_vec();
+    for oldest in &lagging {
+        let mut others = chosen.clone();
+        others.retain(|found| found.slice.slot != oldest.slice.slot);
+        if missing_shard(&others).is_none() {
+            chosen = others;
+        }
     }
-    missing_shard(members).map_or_else(|| Ok(members.to_vec()), Err)
+    let needed = &slots_of(&lagging) & &slots_of(&chosen);
+    missing_shard(&chosen).map_or(Ok((chosen, needed)), Err)
 }
 
 /// A volume gets a new size only after all its slices have grown, so no data lies beyond the smallest one (rule T12).
@@ -193,11 +203,11 @@ fn set_replica_count(
     let explained: BTreeSet<u16> = mapped.chain(s3.map(|found| found.slice.slot)).collect();
     let stamp = membership.stamp;
     let unexplained = match membership.is_stamped() {
-        true => &stamp.members - &explained,
+        true => &(&stamp.members | &membership.diverged) - &explained,
         false => &(0..map.shape.stride).collect() - &explained,
     };
     let lost = match survey.has_gaps && membership.is_stamped() {
-        true => unexplained.clone(),
+        true => &stamp.members - &explained,
         false => &stamp.in_sync - &explained,
     };
     let most = parent.map_or(u8::MAX, |parent| parent.map.replicas());
