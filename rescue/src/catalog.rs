@@ -32,8 +32,6 @@ impl Replica {
 pub struct Origin {
     pub volume: VolumeId,
     pub generation: Generation,
-    /// The replica slots of that volume. The clone began with replicas in some or all of them.
-    pub(crate) slots: slice::Members,
 }
 
 /// What a set of disks has of one volume.
@@ -84,11 +82,9 @@ pub(crate) fn group(replicas: &[Replica]) -> Vec<Volume> {
         // A store does not open if the parent of one of its clones is missing.
         if let Some(parent) = spec.parent {
             let slice = slices[&(replica.disk, parent.nsid)];
-            let known = volume.origin.map(|origin| origin.slots).unwrap_or_default();
             volume.origin = Some(Origin {
                 volume: slice.spec.volume,
                 generation: parent.generation,
-                slots: known.or(slice.stamp.members),
             });
         }
     }

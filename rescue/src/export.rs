@@ -10,7 +10,7 @@ use crate::freshness::Version;
 use crate::reader::{BLOCK, Block, READ_BLOCKS_MAX, Unavailable, VolumeReader};
 use crate::selection::{Coverage, Selection};
 use image::{Image, Paths};
-use record::Record;
+use record::{Record, StoreState};
 use shardmap::units::{BLOCK_BYTES, Lba};
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -69,7 +69,8 @@ pub struct Export<'a> {
 }
 
 impl<'a> Export<'a> {
-    /// Checks that `to` does not exist, and loads the unfinished image of an earlier run if there is one.
+    /// Checks that `to` does not exist, and loads the unfinished image of an earlier run if there is one. Refuses
+    /// that image if the volume may have been written since.
     pub fn prepare(reader: &'a mut VolumeReader, to: &Path) -> Result<Self, ImageError> {
         let (disks, selection) = (reader.disks(), reader.selection());
         let paths = Paths::checked(to, disks)?;
@@ -78,6 +79,20 @@ impl<'a> Export<'a> {
         let (earlier, record) = Image::open(&paths, &new)?.unzip();
         let mut record = record.unwrap_or(new);
         record.observe(selection.newest_version());
+        if selection.target.snapshot.is_none() {
+            let newest = selection
+                .all_sources()
+                .filter(|s| s.version == record.newest);
+            let stores = newest.map(|source| {
+                let (epoch, open_id) = (source.epoch.0, source.open_id.0);
+                (
+                    disks.all()[source.disk].uuid(),
+                    StoreState { epoch, open_id },
+                )
+            });
+            let observed = record.observe_stores(stores.collect());
+            observed.map_err(|outdated| paths.foreign(outdated.to_string()))?;
+        }
         for shard in selection.shards() {
             if let Some(source) = selection.sources(Lba(shard.start)).first() {
                 record.discard_older(&shard, source.version);

@@ -19,13 +19,31 @@ pub(crate) struct Version {
     pub(crate) in_sync: bool,
 }
 
+/// The reason why a set of disks cannot prove that it has the newest data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Doubt {
+    #[error(
+        "these disks have {present} of the {in_sync} replicas that were last in sync, and only the others can show \
+         whether the volume was written after these went offline"
+    )]
+    AbsentMembers { present: u32, in_sync: u32 },
+    /// If a store goes offline while a volume is being created, metad replaces its slice, and the empty one remains.
+    #[error(
+        "these replicas were never used, so either the volume was never written, or it was written on other disks"
+    )]
+    NeverUsed,
+    #[error(
+        "an in-sync replica missed the last attachment, so its disk may be an old image of the store"
+    )]
+    MissedAttachment,
+}
+
 /// What the stamps prove about the replicas with the newest stamp.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Proof {
     /// They have all flushed writes.
     Current,
-    /// Some stores of the in-sync set are absent, and may have taken writes without the others.
-    Unconfirmed { present: u32, in_sync: u32 },
+    Unconfirmed(Doubt),
     /// Two stamps have the same sequence number and different in-sync sets.
     Conflict,
 }
@@ -47,24 +65,19 @@ fn is_unstamped(replica: &Replica) -> bool {
     replica.slice.stamp.isr.is_empty()
 }
 
-/// Returns the stores that a volume had when it was created, for a volume without a stamp.
-fn initial_members(volume: &Volume) -> Members {
-    let inherited = volume.origin.map(|origin| origin.slots);
-    let all = volume.replicas.iter().filter(|r| !r.slice.incomplete);
-    let present = all.clone().map(slot).fold(Members::EMPTY, Members::or);
-    let stride = all.map(|r| usize::from(r.slice.spec.shape.stride)).max();
-    let first_set = (0..stride.unwrap_or(0)).map(Position::new);
-    let inherited = inherited.filter(|slots| !slots.is_empty());
-    present.or(inherited.unwrap_or_else(|| first_set.collect()))
-}
-
 impl<'a> Membership<'a> {
     pub(crate) fn newest(volume: &'a Volume) -> Self {
-        let age = |r: &&Replica| (r.slice.stamp.seq, !is_unstamped(r), r.slice.epoch);
+        let age = |r: &&Replica| {
+            let slice = &r.slice;
+            // An open-access volume has one replica and no stamps. Any earlier slice was abandoned at its creation.
+            let attempt = slice.spec.open_access.then_some(slice.spec.nsid);
+            (attempt, slice.stamp.seq, !is_unstamped(r), slice.epoch)
+        };
         let witness = volume.replicas.iter().max_by_key(age);
         let witness = witness.expect("a volume has a replica");
         let in_sync = if is_unstamped(witness) {
-            initial_members(volume)
+            let slots = volume.replicas.iter().map(slot);
+            slots.fold(Members::EMPTY, Members::or)
         } else {
             witness.slice.stamp.isr
         };
@@ -74,6 +87,10 @@ impl<'a> Membership<'a> {
     /// Returns whether a replica has this stamp, and is a complete member of its in-sync set. A member with an older
     /// stamp does not count: it may be a former occupant of the same slot (rule V5).
     pub(crate) fn includes(&self, replica: &Replica) -> bool {
+        let spec = self.witness.slice.spec;
+        if spec.open_access && replica.slice.spec.nsid != spec.nsid {
+            return false;
+        }
         let (own, newest) = (replica.slice.stamp, self.witness.slice.stamp);
         let is_member = !self.in_sync.and(slot(replica)).is_empty();
         !replica.slice.incomplete && is_member && (own.seq, own.isr) == (newest.seq, newest.isr)
@@ -96,12 +113,24 @@ impl<'a> Membership<'a> {
         if stamps.any(|s| s.seq == newest.seq && !s.isr.is_empty() && s.isr != newest.isr) {
             return Proof::Conflict;
         }
-        let members = volume.replicas.iter().filter(|r| self.includes(r));
-        let present = members.map(slot).fold(Members::EMPTY, Members::or);
-        if present == self.in_sync {
-            return Proof::Current;
+        let witness = &self.witness.slice;
+        if is_unstamped(self.witness) {
+            // An open-access volume never moves, so a slice with data is its only replica.
+            return match witness.spec.open_access && witness.used_blocks > 0 {
+                true => Proof::Current,
+                false => Proof::Unconfirmed(Doubt::NeverUsed),
+            };
         }
-        let (present, in_sync) = (present.count(), self.in_sync.count());
-        Proof::Unconfirmed { present, in_sync }
+        let members = || volume.replicas.iter().filter(|r| self.includes(r));
+        let present = members().map(slot).fold(Members::EMPTY, Members::or);
+        let epochs = || members().map(|r| r.slice.epoch);
+        if present != self.in_sync {
+            let (present, in_sync) = (present.count(), self.in_sync.count());
+            Proof::Unconfirmed(Doubt::AbsentMembers { present, in_sync })
+        } else if epochs().min() != epochs().max() {
+            Proof::Unconfirmed(Doubt::MissedAttachment)
+        } else {
+            Proof::Current
+        }
     }
 }

@@ -19,6 +19,7 @@ pub mod store_device;
 mod test;
 
 pub use disks::{Disk, DiskError, Disks};
+pub use freshness::Doubt;
 pub use reader::{ReadOptions, Unavailable, VolumeReader};
 pub use selection::{Coverage, SelectError, Selection, Staleness, Target};
 pub use source::{BlockSource, ReadError};

@@ -69,6 +69,17 @@ fn is_better(later: BlockState, before: BlockState) -> bool {
     }
 }
 
+/// Returns whether a later source may provide blocks in place of the first. An older block passes its checksum, so it
+/// would corrupt the result silently.
+fn is_peer(later: &Source, first: &Source, is_snapshot: bool) -> bool {
+    match is_snapshot {
+        // After a restore or rebuild of metad without this replica, the generation may name another snapshot.
+        true => later.epoch.lineage() >= first.epoch.lineage(),
+        // A replica that missed the last attachment may be an old image of its store.
+        false => later.epoch >= first.epoch,
+    }
+}
+
 const fn is_bad(state: BlockState) -> bool {
     use BlockFault::{Corrupt, Lost, Unreadable};
     matches!(
@@ -137,12 +148,11 @@ impl VolumeReader {
         };
         let mut states = self.read_source(first, range, into);
         let mut spare = std::mem::take(&mut self.spare);
-        for source in others {
-            // Data without a checksum is not exchanged for that of a replica that missed the last attachment.
-            let is_peer = self.selection.target.snapshot.is_some() || source.epoch == first.epoch;
+        let is_snapshot = self.selection.target.snapshot.is_some();
+        for source in others.iter().filter(|s| is_peer(s, first, is_snapshot)) {
             let is_wanted = |state: &BlockState| match state {
                 BlockState::Verified | BlockState::Zero => false,
-                BlockState::NoChecksum => source.has_checksums && is_peer,
+                BlockState::NoChecksum => source.has_checksums,
                 BlockState::ChecksumCorrupt | BlockState::Missing(_) => true,
             };
             if !states.iter().any(is_wanted) {

@@ -4,8 +4,8 @@
 mod test;
 
 use crate::catalog::{Replica, Volume};
-use crate::freshness::{Membership, Proof, Version};
-use shardmap::units::{Epoch, Generation, Lba, Nsid, ShardIndex, VolumeId};
+use crate::freshness::{Doubt, Membership, Proof, Version};
+use shardmap::units::{Epoch, Generation, Lba, Nsid, OpenId, ShardIndex, VolumeId};
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::fmt;
@@ -90,16 +90,8 @@ pub enum Staleness {
         disks: Vec<PathBuf>,
         witness: PathBuf,
     },
-    #[error(
-        "the data on {} may be stale: these disks have {present} of the {in_sync} replicas that were last in sync, \
-         and only the others can show whether the volume was written after these went offline",
-        list(.disks)
-    )]
-    Unconfirmed {
-        disks: Vec<PathBuf>,
-        present: u32,
-        in_sync: u32,
-    },
+    #[error("the data on {} may be stale: {doubt}", list(.disks))]
+    Unconfirmed { disks: Vec<PathBuf>, doubt: Doubt },
     #[error(
         "the data on {} may be stale: the disks have conflicting records of which replicas were in sync",
         list(.disks)
@@ -124,6 +116,7 @@ pub(crate) struct Source {
     pub(crate) nsid: Nsid,
     pub(crate) version: Version,
     pub(crate) epoch: Epoch,
+    pub(crate) open_id: OpenId,
     pub(crate) has_checksums: bool,
     /// False if blocks without an entry in the extent map are in a bucket instead of being zero.
     pub(crate) has_all_blocks: bool,
@@ -232,6 +225,7 @@ impl Selection {
             nsid: replica.slice.spec.nsid,
             version: version(replica),
             epoch: replica.slice.epoch,
+            open_id: replica.slice.open_id,
             has_checksums: replica.has_checksums,
             has_all_blocks: has_all_blocks(replica),
         };
@@ -264,7 +258,12 @@ impl Selection {
 
     /// Returns the disks from which data is read, as indexes of [`Disks::all`](crate::Disks::all).
     pub fn disks(&self) -> BTreeSet<usize> {
-        self.period.iter().flatten().map(|s| s.disk).collect()
+        self.all_sources().map(|source| source.disk).collect()
+    }
+
+    /// Iterates over the sources of all shards. A source may occur several times.
+    pub(crate) fn all_sources(&self) -> impl Iterator<Item = &Source> {
+        self.period.iter().flatten()
     }
 
     /// Iterates over the blocks of each shard.
@@ -285,7 +284,7 @@ impl Selection {
     }
 
     pub(crate) fn newest_version(&self) -> Version {
-        let versions = self.period.iter().flatten().map(|source| source.version);
+        let versions = self.all_sources().map(|source| source.version);
         versions.max().unwrap_or_default()
     }
 }
@@ -345,15 +344,11 @@ fn staleness(volume: &Volume, membership: &Membership<'_>, used: &[&Replica]) ->
     let stale = paths(used.iter().copied().filter(|r| !membership.includes(r)));
     match membership.proof(volume) {
         Proof::Conflict => Some(Staleness::Conflict { disks }),
-        Proof::Current | Proof::Unconfirmed { .. } if !stale.is_empty() => Some(Staleness::Stale {
+        Proof::Current | Proof::Unconfirmed(_) if !stale.is_empty() => Some(Staleness::Stale {
             disks: stale,
             witness: membership.witness.path.clone(),
         }),
-        Proof::Unconfirmed { present, in_sync } => Some(Staleness::Unconfirmed {
-            disks,
-            present,
-            in_sync,
-        }),
+        Proof::Unconfirmed(doubt) => Some(Staleness::Unconfirmed { disks, doubt }),
         Proof::Current => None,
     }
 }

@@ -105,7 +105,7 @@ impl Paths {
         entry(&path)?.map_or(Ok(()), |_| Err(ImageError::Exists { path }))
     }
 
-    fn foreign(&self, reason: impl Into<String>) -> ImageError {
+    pub(super) fn foreign(&self, reason: impl Into<String>) -> ImageError {
         ImageError::Foreign {
             image: self.partial.clone(),
             record: self.record.clone(),

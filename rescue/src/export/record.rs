@@ -23,6 +23,31 @@ pub(super) struct Record {
     pub(super) unverified_blocks: u64,
     /// Maps the first block of each copied range to its end and its version. The ranges do not overlap.
     copied: BTreeMap<u64, (u64, Version)>,
+    /// The state in which the stores with the newest version were read, by UUID. Empty for a snapshot.
+    stores: BTreeMap<Uuid, StoreState>,
+}
+
+/// The values of which at least one changes before a host can write to a stopped store again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, rename_all = "camelCase")]
+pub(super) struct StoreState {
+    pub(super) epoch: u64,
+    /// Changes each time a storaged opens the store. A host that only reconnects keeps its epoch.
+    pub(super) open_id: u64,
+}
+
+/// The reason why the blocks that were copied earlier may be outdated, although the version is the same.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum Outdated {
+    #[error(
+        "store {0} has been in use since an earlier run read it, so the volume may have changed"
+    )]
+    StoreUsed(Uuid),
+    #[error(
+        "store {0} shows that the volume was attached again, so the data of the earlier runs may be outdated (begin \
+         with this store next time)"
+    )]
+    AttachedAgain(Uuid),
 }
 
 impl Record {
@@ -35,6 +60,7 @@ impl Record {
             newest: Version::default(),
             unverified_blocks: 0,
             copied: BTreeMap::new(),
+            stores: BTreeMap::new(),
         }
     }
 
@@ -57,7 +83,27 @@ impl Record {
     pub(super) fn observe(&mut self, version: Version) {
         if version > self.newest {
             (self.newest, self.unverified_blocks) = (version, 0);
+            self.stores.clear();
         }
+    }
+
+    /// Notes the stores from which a run reads the newest version. Fails if the volume may have been written since an
+    /// earlier run.
+    pub(super) fn observe_stores(
+        &mut self,
+        stores: BTreeMap<Uuid, StoreState>,
+    ) -> Result<(), Outdated> {
+        let last_epoch = self.stores.values().map(|state| state.epoch).max();
+        for (store, now) in &stores {
+            if self.stores.get(store).is_some_and(|then| then != now) {
+                return Err(Outdated::StoreUsed(*store));
+            }
+            if last_epoch.is_some_and(|epoch| now.epoch > epoch) {
+                return Err(Outdated::AttachedAgain(*store));
+            }
+        }
+        self.stores.extend(stores);
+        Ok(())
     }
 
     /// Iterates over the copied ranges that overlap `blocks`.

@@ -89,9 +89,10 @@ fn unconfirmed(selection: &Selection) -> Option<(u32, u32)> {
     match selection.staleness {
         None => None,
         Some(Staleness::Unconfirmed {
-            present, in_sync, ..
+            doubt: Doubt::AbsentMembers { present, in_sync },
+            ..
         }) => Some((present, in_sync)),
-        Some(Staleness::Stale { .. } | Staleness::Conflict { .. }) => panic!("{selection:?}"),
+        Some(_) => panic!("{selection:?}"),
     }
 }
 
@@ -186,20 +187,7 @@ fn conflicting_stamps_are_never_current() {
 }
 
 #[test]
-fn a_replica_without_a_stamp_may_have_missed_the_first_attachment() {
-    let all = [0, 1, 2].map(|slot| mirror(slot, 0, 0));
-    assert_eq!(unconfirmed(&select(&all, HEAD)), None);
-    assert_eq!(unconfirmed(&select(&all[..1], HEAD)), Some((1, 3)));
-    assert_eq!(
-        unconfirmed(&select(&[replica(0, (1, 1), (0, 0))], HEAD)),
-        None
-    );
-    let selection = select(&[mirror(0, 0, 0), mirror(1, 1, 0b010)], HEAD);
-    assert_eq!(disks_of(&selection, 0), [1]);
-}
-
-#[test]
-fn a_clone_without_a_stamp_needs_the_stores_of_its_parent() {
+fn a_clone_without_a_stamp_is_unconfirmed_and_names_its_origin() {
     // The parent began with one replica and has gained a second.
     let mut parent = replica(0, (1, 1), (4, 0b11));
     (parent.slice.spec.volume, parent.slice.spec.nsid) = (VolumeId([1; 16]), Nsid(1));
@@ -207,7 +195,7 @@ fn a_clone_without_a_stamp_needs_the_stores_of_its_parent() {
     let (nsid, generation) = (Nsid(1), Generation(1));
     clone.slice.spec.parent = Some(Parent { nsid, generation });
     let replicas = [parent, clone];
-    assert_eq!(unconfirmed(&select(&replicas, HEAD)), Some((1, 2)));
+    assert!(doubt(&replicas).contains("never used"));
     let origin = group(&replicas)[1].origin.unwrap();
     assert_eq!(
         (origin.volume, origin.generation),
@@ -308,4 +296,48 @@ fn a_target_is_a_uuid_with_an_optional_generation() {
             "{suffix}"
         );
     }
+}
+
+/// Returns the message that explains why the head is not current.
+fn doubt(replicas: &[Replica]) -> String {
+    let staleness = select(replicas, HEAD).staleness;
+    assert!(matches!(staleness, Some(Staleness::Unconfirmed { .. })));
+    staleness.unwrap().to_string()
+}
+
+#[test]
+fn a_volume_without_a_stamp_is_never_current() {
+    let abandoned = replica(0, (1, 1), (0, 0));
+    assert!(doubt(&[abandoned]).contains("never used"));
+    assert!(doubt(&[0, 1, 2].map(|slot| mirror(slot, 0, 0))).contains("never used"));
+    let selection = select(&[mirror(0, 0, 0), mirror(1, 1, 0b010)], HEAD);
+    assert_eq!(
+        (disks_of(&selection, 0), selection.staleness),
+        (vec![1], None)
+    );
+}
+
+#[test]
+fn an_open_access_volume_is_read_from_its_last_slice() {
+    let [mut abandoned, mut used] = [0, 1].map(|slot| replica(slot, (1, 1), (0, 0)));
+    (
+        abandoned.slice.spec.open_access,
+        used.slice.spec.open_access,
+    ) = (true, true);
+    used.slice.used_blocks = 256;
+    let selection = select(&[abandoned.clone(), used.clone()], HEAD);
+    assert_eq!(disks_of(&selection, 0), [1]);
+    assert_eq!(
+        (selection.staleness, selection.ignored),
+        (None, vec![disk(0)])
+    );
+    assert_eq!(select(&[used], HEAD).staleness, None);
+    assert!(doubt(&[abandoned]).contains("never used"));
+}
+
+#[test]
+fn a_member_that_missed_the_last_attachment_does_not_confirm_the_stamp() {
+    let mut replicas = [0, 1].map(|slot| replica(slot, (2, 1), (1, 0b11)));
+    replicas[0].slice.epoch = Epoch(9);
+    assert!(doubt(&replicas).contains("missed the last attachment"));
 }

@@ -4,6 +4,7 @@ use super::writer::{HEAD, Writer, spec};
 use super::{OPTIONS, open};
 use crate::Unavailable;
 use crate::export::{Export, Report};
+use shardmap::units::Epoch;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::Path;
 use store::{BlockFault, SliceSpec};
@@ -113,4 +114,36 @@ fn blocks_that_are_still_in_a_bucket_stay_missing_until_another_replica_has_them
     let report = export(&restored, &image);
     assert_eq!((report.is_complete(), report.unverified_blocks), (true, 1));
     assert_eq!(blocks_of(&image), [(7, 2), (500, 1)]);
+}
+
+fn refusal(disk: &Path, to: &Path) -> String {
+    let mut reader = open(&[disk], HEAD, OPTIONS);
+    let error = Export::prepare(&mut reader, to).map(drop).unwrap_err();
+    error.to_string()
+}
+
+/// A host that reconnects to a restarted server keeps its epoch, and the in-sync set does not change either.
+#[test]
+fn an_export_is_not_continued_after_its_store_has_run_again() {
+    let dir = tempfile::tempdir().unwrap();
+    let writer = Writer::new(dir.path(), spec(0, 2, 1), (1, 0b11));
+    let (disk, image) = (writer.write(&[(0, 1)]).stop(), dir.path().join("image"));
+    assert_eq!(export(&disk, &image).written_bytes, 4096);
+    assert_eq!(export(&disk, &image).written_bytes, 0);
+    let disk = Writer::start(disk).attach(Epoch(1)).write(&[(0, 2)]).stop();
+    assert!(refusal(&disk, &image).contains("has been in use since"));
+}
+
+#[test]
+fn an_export_is_not_continued_from_a_store_with_a_later_attachment() {
+    let dir = tempfile::tempdir().unwrap();
+    let writer = |slot| Writer::new(dir.path(), spec(slot, 2, 1), (1, 0b11));
+    let (earlier, later) = (writer(0).stop(), writer(1).attach(Epoch(2)).stop());
+    let image = dir.path().join("image");
+    export(&earlier, &image);
+    assert!(refusal(&later, &image).contains("was attached again"));
+    // The remedy is to begin with the later one.
+    let image = dir.path().join("other");
+    export(&later, &image);
+    assert!(export(&earlier, &image).is_complete());
 }

@@ -3,6 +3,7 @@
 use super::writer::{HEAD, Writer, corrupt, spec};
 use super::{OPTIONS, open, read_block};
 use crate::{BlockSource as _, ReadOptions};
+use shardmap::units::Epoch;
 
 #[test]
 fn a_corrupt_block_comes_from_the_next_replica_but_never_from_a_stale_one() {
@@ -80,4 +81,19 @@ fn data_with_a_corrupt_checksum_is_returned_only_on_request() {
     let mut reader = open(&disk, HEAD, options);
     assert_eq!(read_block(&mut reader, 0), Ok([1; 4096]));
     assert_eq!(reader.unverified_blocks(), 1);
+}
+
+#[test]
+fn a_corrupt_block_never_comes_from_an_old_image_with_the_same_stamp() {
+    let dir = tempfile::tempdir().unwrap();
+    let writer = |slot| Writer::new(dir.path(), spec(slot, 2, 2), (1, 0b11));
+    let current = writer(0).attach(Epoch(9));
+    let current = current.write(&[(0, 11), (1, 12)]).stop();
+    let old = writer(1).attach(Epoch(5)).write(&[(0, 1)]).stop();
+    for byte in [11, 12] {
+        corrupt(&current, |block| block == [byte; 4096]);
+    }
+    let mut reader = open(&[&old, &current], HEAD, OPTIONS);
+    // The old image has other data in block 0, and a hole in block 1.
+    assert!((0..2).all(|lba| read_block(&mut reader, lba).is_err()));
 }

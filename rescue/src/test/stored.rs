@@ -32,9 +32,15 @@ fn stores(dir: &Path) -> [PathBuf; 3] {
 
 fn digest(stores: &[PathBuf], target: Target) -> String {
     let mut reader = open(stores, target, OPTIONS);
-    assert_eq!(reader.selection().staleness, None, "{target}");
     let mut bytes = vec![0xee; usize::try_from(reader.size()).unwrap()];
     reader.read_at(0, &mut bytes).unwrap();
+    if let Some(staleness) = &reader.selection().staleness {
+        let is_unused = staleness.to_string().contains("never used");
+        assert!(
+            is_unused && bytes.iter().all(|byte| *byte == 0),
+            "{target}: {staleness}"
+        );
+    }
     format!("{:032x}", xxh3_128(&bytes))
 }
 

@@ -67,12 +67,33 @@ impl Writer {
             ..PrepareOptions::new(CLUSTER, Uuid::new_v4())
         };
         Store::prepare(&path, &options).unwrap();
+        let mut writer = Self::start(path);
+        let incomplete = false;
+        writer.run(StoreOp::Local(LocalOp::Create { spec, incomplete }));
+        let mut writer = writer.attach(Epoch(1));
+        writer.run(StoreOp::Stamp(Stamp {
+            seq: MembershipSeq(seq),
+            isr: Members(in_sync),
+            members: Members(in_sync),
+        }));
+        writer
+    }
+
+    /// Opens an existing store.
+    pub(super) fn start(path: PathBuf) -> Self {
         let config = UringConfig {
             arena: ArenaConfig::of([64, 64, 64]),
             ..UringConfig::default()
         };
         let (mut io, mut events) = (UringDriver::new(config).unwrap(), Vec::new());
-        let store = Store::open(&mut io, (1, 1), &path, CLUSTER, &mut events).unwrap();
+        // Like a storaged, record open IDs.
+        let check = store::RevertCheck {
+            random: [1, 2],
+            ..Default::default()
+        };
+        let store =
+            Store::open_with_revert_check(&mut io, (1, 1), &path, (CLUSTER, check), &mut events)
+                .unwrap();
         let mut writer = Self {
             path,
             store,
@@ -80,15 +101,13 @@ impl Writer {
             io,
         };
         assert!(matches!(writer.next_event(), StoreEvent::Opened(_)));
-        let incomplete = false;
-        writer.run(StoreOp::Local(LocalOp::Create { spec, incomplete }));
-        writer.run(StoreOp::OpenSlice { epoch: Epoch(1) });
-        writer.run(StoreOp::Stamp(Stamp {
-            seq: MembershipSeq(seq),
-            isr: Members(in_sync),
-            members: Members(in_sync),
-        }));
         writer
+    }
+
+    /// Opens the slice, as a host does when it attaches the volume or reconnects.
+    pub(super) fn attach(mut self, epoch: Epoch) -> Self {
+        self.run(StoreOp::OpenSlice { epoch });
+        self
     }
 
     fn next_event(&mut self) -> StoreEvent {

@@ -244,7 +244,7 @@ fn assert_exports_are_refused(dir: &Path, volume: VolumeId) {
             "taken.partial cannot be continued",
         ),
         (
-            format!("{volume} --to no/image"),
+            format!("{volume} --to no/image --accept-stale"),
             1,
             "cannot create no/image.partial",
         ),
