@@ -107,7 +107,10 @@ pub struct MemberInfo {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Wire)]
 pub struct MemberStatus {
     /// The member's identity and stage.
-    #[wire(name = facts, flat(id, stage, cluster, incarnation = life, lineage, start, last_index, directory_state = doubt))]
+    #[wire(
+        name = facts,
+        flat(id, stage, cluster, incarnation = life, lineage, start, last_index, directory_state = doubt)
+    )]
     #[serde(rename = "facts")]
     pub info: MemberInfo,
     /// "leader", "follower", "candidate", "learner", or "waiting".

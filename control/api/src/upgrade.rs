@@ -94,7 +94,8 @@ impl UpgradeView {
                 "these programs do not support {level}: {}",
                 behind.join("; ")
             ),
-            "install the newer release there (`ubsctl upgrade check` says what to do about machines that no longer exist)",
+            "install the newer release there (`ubsctl upgrade check` says what to do about machines that no longer \
+             exist)",
         ))
     }
 }

@@ -79,8 +79,9 @@ fn describe(state: &State, daemon: Reporter) -> String {
     let (_, name) = daemon_name(state, daemon);
     let cluster = state.cluster.as_ref().map_or("NAME", |c| c.name.as_str());
     format!(
-        "metad was reverted to an old copy and does not serve, because {name} has seen later changes; stop all members, \
-         run `metad --recover {cluster}` on one and start it, then start the others with empty data directories"
+        "metad was reverted to an old copy and does not serve, because {name} has seen later changes; stop all \
+         members, run `metad --recover {cluster}` on one and start it, then start the others with empty data \
+         directories"
     )
 }
 

@@ -24,7 +24,8 @@ impl LeaderView<'_> {
             return Err(Refusal::new(
                 RefusalCode::LastReplica,
                 format!(
-                    "{id} was reverted to an old image, and the S3 replica of volume {name}, which has newer data, has a problem"
+                    "{id} was reverted to an old image, and the S3 replica of volume {name}, which has newer data, \
+                     has a problem"
                 ),
                 format!("see `ubsctl volume explain {name}`; the request is retried automatically"),
             ));

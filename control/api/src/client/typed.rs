@@ -213,7 +213,10 @@ methods! {
         run(Command::SetServerAdminState { server, admin_state });
     /// Puts a server in maintenance mode until this time, in milliseconds since 1970. 0 ends maintenance mode.
     set_maintenance_mode(server: ServerId, until_unix_ms: u64) -> () =
-        run(Command::SetMaintenanceMode { server, until_unix_ms, silent: BTreeSet::new(), unreadable: BTreeSet::new() }); // filled in by the leader
+        // The leader fills in the two sets.
+        run(Command::SetMaintenanceMode {
+            server, until_unix_ms, silent: BTreeSet::new(), unreadable: BTreeSet::new()
+        });
     set_store_admin_state(store: StoreId, admin_state: AdminState) -> () =
         run(Command::SetStoreAdminState { store, admin_state });
     /// Changes the cluster's space limits.

@@ -92,7 +92,8 @@ impl Step<'_> {
         Err(Refusal::new(
             RefusalCode::LastReplica,
             format!(
-                "without server {} some data of volume {volume} would have {left} in-sync replicas, and needs {needed}{without}",
+                "without server {} some data of volume {volume} would have {left} in-sync replicas, and needs \
+                 {needed}{without}",
                 self.state.server_name(id)
             ),
             format!(

@@ -113,8 +113,13 @@ pub(super) fn split_clones(
         Refusal::invalid(
             format!("the clones of volume {} are split between {from} and {to}, which are both draining", volume.name),
             match state.level() < Level(13) {
-                true => format!("run `ubsctl upgrade finish`, or uncordon {from} until the clones have moved there, then drain it again"),
-                false => "bring back the store that is offline, or declare it lost with `ubsctl store give-up`".to_owned(),
+                true => format!(
+                    "run `ubsctl upgrade finish`, or uncordon {from} until the clones have moved there, then drain it \
+                     again"
+                ),
+                false => {
+                    "bring back the store that is offline, or declare it lost with `ubsctl store give-up`".to_owned()
+                }
             },
         )
     })

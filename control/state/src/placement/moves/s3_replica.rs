@@ -1,4 +1,4 @@
-//! Plans the slices of a volume's S3 replica, and holds back the full replicas that must wait for it (rules V13 to V16).
+//! Plans the slices of an S3 replica, and holds back the full replicas that must wait for it (rules V13 to V16).
 //!
 //! An S3 slice leaves a draining or lost store like any replica. It has no parent, so it never follows or blocks a
 //! clone. The numbered rules are in `docs/internals/replication-moves.md`.
