@@ -21,6 +21,7 @@ const WORTH_FREEING_DIVISOR: u64 = 100;
 /// One S3 slice, with what its gateway has reported.
 struct Gateway<'a> {
     store: StoreId,
+    bucket: &'a str,
     shard_group: ShardGroup,
     reserved_bytes: u64,
     in_sync: bool,
@@ -48,15 +49,21 @@ impl Gateway<'_> {
             && (is_low || slice.local_bytes > self.reserved_bytes / 2)
     }
 
-    /// Returns the problem that the gateway reports with the bucket or a backup.
-    fn problem(&self) -> Option<&str> {
-        let slice = self.slice?;
-        match slice.problem.as_str() {
-            "" if slice.damaged => {
-                Some("an object of a backup is lost or corrupt; the next backup repairs it")
-            }
-            "" => None,
-            problem => Some(problem),
+    /// Returns the problem that the gateway reports with the bucket or a backup. The gateway of an idle volume does not
+    /// open the bucket file, so only the list of files in its report shows that the file has been deleted.
+    fn problem(&self) -> Option<String> {
+        let (disk, slice) = self.disk.zip(self.slice)?;
+        if !slice.problem.is_empty() {
+            Some(slice.problem.clone())
+        } else if !disk.buckets.contains(self.bucket) {
+            Some(format!(
+                "the server has no bucket file buckets/{}.toml next to its storaged.toml; install the file, or \
+                 evacuate the store",
+                self.bucket
+            ))
+        } else {
+            let text = "an object of a backup is lost or corrupt; the next backup repairs it";
+            slice.damaged.then(|| text.to_owned())
         }
     }
 
@@ -73,11 +80,11 @@ impl Gateway<'_> {
 }
 
 impl LeaderView<'_> {
-    fn gateway(
-        &self,
-        volume: &Volume,
+    fn gateway<'a>(
+        &'a self,
+        volume: &'a Volume,
         (slot, store, nsid): (u16, StoreId, Nsid),
-    ) -> Option<Gateway<'_>> {
+    ) -> Option<Gateway<'a>> {
         let server = self.state.store(store)?.server;
         let disk = self.health.reported_store(server, store.real_id());
         let slice = disk.and_then(|disk| {
@@ -88,6 +95,7 @@ impl LeaderView<'_> {
         });
         Some(Gateway {
             store,
+            bucket: &volume.s3_replica.as_ref()?.bucket,
             shard_group: volume.map.group_of_slot(slot),
             reserved_bytes: self.state.slices.get(&nsid)?.provisioned_bytes,
             in_sync: volume.isr.contains(&store) && !volume.reverted_stores.contains(&store),
@@ -97,7 +105,7 @@ impl LeaderView<'_> {
         })
     }
 
-    fn gateways(&self, volume: &Volume) -> Vec<Gateway<'_>> {
+    fn gateways<'a>(&'a self, volume: &'a Volume) -> Vec<Gateway<'a>> {
         if volume.s3_replica.is_none() || volume.phase == Phase::Deleting {
             return Vec::new();
         }
@@ -171,8 +179,8 @@ impl LeaderView<'_> {
         })
     }
 
-    /// Refuses if `store` holds an S3 slice that no resilver can bring in sync now. Each attempt would cost an epoch and
-    /// two events, or fill the store again.
+    /// Refuses if `store` holds an S3 slice that no resilver can bring in sync now. Each attempt would cost an epoch
+    /// and two events, or fill the store again.
     pub(crate) fn check_gateway(&self, volume: &Volume, store: StoreId) -> Result<(), Refusal> {
         let gateways = self.gateways(volume);
         let Some(gateway) = gateways.iter().find(|gateway| gateway.store == store) else {
@@ -181,7 +189,7 @@ impl LeaderView<'_> {
         let not_offloaded = || {
             let waiting = "it has not opened the volume's backup yet; wait";
             (gateway.offloaded() == Generation(0))
-                .then(|| gateway.problem().unwrap_or(waiting).to_owned())
+                .then(|| gateway.problem().unwrap_or_else(|| waiting.to_owned()))
         };
         let Some(reason) = gateway.lack_of_space().or_else(not_offloaded) else {
             return Ok(());
@@ -257,8 +265,8 @@ impl LeaderView<'_> {
         let idle = problem.is_empty()
             && state_of(volume, s3, &gateways) == S3ReplicaState::InSync
             && volume.s3_base().is_some_and(has_all_data);
-        let runs = self.state.s3_runs(volume).map(|run| run.idle);
-        let mut recorded = runs.chain(volume.backups.get(&s3.bucket).map(|backups| backups.idle));
+        let run = volume.s3_run().map(|run| run.idle).into_iter();
+        let mut recorded = run.chain(volume.backups.get(&s3.bucket).map(|backups| backups.idle));
         let is_recorded =
             s3.has_problem != problem.is_empty() && recorded.all(|recorded| recorded == idle);
         (!is_recorded).then_some(VolumeChange::S3Status { problem, idle })

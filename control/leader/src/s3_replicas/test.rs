@@ -22,7 +22,8 @@ fn disk(store: u32) -> StoreReport {
     }
 }
 
-/// Builds the reports of both servers. The S3 slice has offloaded generation 1 and is unchanged, until `edit` is applied.
+/// Builds the reports of both servers. Before `edit` is applied, the gateway has the bucket file, and its S3 slice has
+/// offloaded generation 1 and is unchanged.
 fn reports(
     it: &TestCluster,
     edit: impl FnOnce(&mut StoreReport, &mut S3SliceReport),
@@ -38,6 +39,7 @@ fn reports(
         damaged: false,
     };
     let mut gateway = disk(2);
+    gateway.buckets = [BUCKET.to_owned()].into();
     edit(&mut gateway, &mut slice);
     let other = S3SliceReport {
         nsid: Nsid(99),
@@ -109,6 +111,21 @@ fn a_volume_is_healthy_only_when_its_s3_replica_is_in_sync_without_a_problem() {
     health = HealthReports::new(10, 30);
     health.on_report(Moment(0), 1, server_report(1, vec![disk(1)]));
     assert_eq!(state_and_cause(&it, &health).1, Some(Cause::NotReported));
+}
+
+#[test]
+fn a_deleted_bucket_file_is_a_problem_although_the_gateway_has_not_needed_it() {
+    let mut it = TestCluster::with_s3_replica(2);
+    let health = reports(&it, |disk, _| disk.buckets.clear());
+    assert_eq!(
+        state_and_cause(&it, &health).1,
+        Some(Cause::S3ReplicaProblem)
+    );
+    let problem = listed(&it, &health).s3_replica.unwrap().problem;
+    assert!(problem.starts_with("store-2 on s2: the server has no bucket file buckets/site.toml"));
+    record(&mut it, &health);
+    let s3 = it.state.volumes[&VOL].s3_replica.as_ref().unwrap();
+    assert!(s3.has_problem, "no full replica may be removed now");
 }
 
 #[test]
@@ -289,7 +306,7 @@ fn a_reverted_full_replica_is_not_discarded_while_the_s3_replica_has_a_problem()
 #[test]
 fn the_reported_bucket_files_reach_the_planner() {
     let it = TestCluster::awaiting_backup(2);
-    let health = reports(&it, |disk, _| disk.buckets = [BUCKET.to_owned()].into());
+    let health = reports(&it, |_, _| ());
     assert_eq!(
         view(&it.state, &health, 0).stores_by_bucket(),
         [(BUCKET.to_owned(), stores(&[2]))].into()

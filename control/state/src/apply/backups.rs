@@ -29,7 +29,7 @@ impl Step<'_> {
         let now = self.at_unix_ms;
         self.may_have_backups(id, &bucket)?;
         if every_s == 0 {
-            check_may_unschedule(self.state, id, &bucket)?;
+            check_may_unschedule(&self.state.volumes[&id], &bucket)?;
         }
         let volume = self.volume(id)?;
         if every_s == 0 {

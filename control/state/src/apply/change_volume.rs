@@ -15,7 +15,6 @@ use super::Step;
 use super::checks::check_free_name;
 use super::clone::{Deletion, check_parent_not_in_trash};
 use super::cluster::check_labels_of;
-use super::s3_replica::check_labels_keep_schedule;
 use super::snapshot_owner::has_needed_snapshots;
 use super::volume::check_min_in_sync;
 use crate::query::not_ready;
@@ -161,7 +160,6 @@ impl Step<'_> {
         labels.retain(|_, value| !value.is_empty());
         check_labels_of(&format!("volume {}", volume.name), &labels)?;
         if labels != volume.labels {
-            check_labels_keep_schedule(self.state, id, &labels)?;
             self.volume(id)?.labels = labels;
             self.apply_schedules(id, false);
             self.emit(Change::VolumeChanged(id, VolumeEvent::Labelled));

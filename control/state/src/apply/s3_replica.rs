@@ -12,9 +12,7 @@ mod checks;
 mod schedule;
 
 pub(super) use checks::{check_new_volume, check_not_needed_for_s3};
-pub(super) use schedule::{
-    check_labels_keep_schedule, check_may_replace_schedule, check_may_unschedule,
-};
+pub(super) use schedule::check_may_unschedule;
 
 use super::super::command::{Change, Replication, Reply, VolumeEvent};
 use super::super::limits;
@@ -58,7 +56,7 @@ impl Step<'_> {
         Ok(Reply::Done)
     }
 
-    /// Checks a request for an S3 replica in `bucket`, or for none. Returns false if the volume is already as requested.
+    /// Checks a request for an S3 replica in `bucket`, or for none. Returns false if nothing would change.
     fn check_s3_change(&mut self, id: VolumeId, bucket: &str) -> Result<bool, Refusal> {
         let volume = self.volume(id)?;
         if volume.wanted_s3_replica().map_or("", |s3| &s3.bucket) == bucket {

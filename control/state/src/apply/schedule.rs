@@ -17,7 +17,6 @@ use super::super::schedule::{
     RunOutcome, RunRecord, Schedule, ScheduleAction, Selector, Timing, UNNAMED_PREFIX,
 };
 use super::cluster::check_labels_of;
-use super::s3_replica::check_may_replace_schedule;
 use super::{Step, check_limit, check_name};
 use shardmap::units::VolumeId;
 use std::collections::BTreeMap;
@@ -46,7 +45,6 @@ impl Step<'_> {
             Some(_) | None => {}
         }
         check_selector(self.state, &new)?;
-        check_may_replace_schedule(self.state, &name, Some(&new))?;
         let restarts = old.is_some_and(|old| {
             (old.timing, &old.time_zone, old.paused) != (new.timing, &new.time_zone, new.paused)
         });
@@ -62,7 +60,6 @@ impl Step<'_> {
 
     /// Deletes a schedule. Its snapshots and backups are kept.
     pub(super) fn delete_schedule(&mut self, name: String) -> Result<Reply, Refusal> {
-        check_may_replace_schedule(self.state, &name, None)?;
         if self.schedules().remove(&name).is_none() {
             return Err(no_such_schedule(&name));
         }

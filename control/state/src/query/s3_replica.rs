@@ -4,7 +4,7 @@ use super::domain_of;
 use crate::model::{State, Volume};
 use crate::refusal::{Refusal, RefusalCode};
 use crate::s3_replica::S3Replica;
-use crate::schedule::{RunRecord, ScheduleAction, UNNAMED_PREFIX};
+use crate::schedule::{RunRecord, unnamed_schedule};
 use shardmap::map::ShardGroup;
 use shardmap::replica_set::ReplicaSet;
 use shardmap::units::{Generation, StoreId};
@@ -20,6 +20,12 @@ impl Volume {
     pub fn s3_base(&self) -> Option<Generation> {
         let base = self.s3_replica.as_ref()?.newest.as_ref()?.generation;
         (self.snapshots.contains_key(&base) || self.retained.contains_key(&base)).then_some(base)
+    }
+
+    /// Returns the run record of the schedule that makes the backups of the S3 replica, once that has run.
+    pub fn s3_run(&self) -> Option<&RunRecord> {
+        let bucket = &self.s3_replica.as_ref()?.bucket;
+        self.runs.get(&unnamed_schedule(bucket))
     }
 
     /// Iterates over the shard groups that an S3 replica of this volume consists of.
@@ -53,23 +59,6 @@ impl Volume {
             .s3_groups()
             .filter(|group| self.map.overlap(ours, *group));
         !ours.replica_set.is_s3() && (s3.has_problem || !groups.all(is_in_sync))
-    }
-}
-
-impl State {
-    /// Iterates over the run records of the schedules that back a volume up to the bucket of its S3 replica.
-    pub fn s3_runs<'a>(&'a self, volume: &'a Volume) -> impl Iterator<Item = &'a RunRecord> {
-        let bucket = volume.s3_replica.as_ref().map(|s3| s3.bucket.as_str());
-        volume.runs.values().filter(move |run| {
-            let named = self
-                .schedule(&run.schedule)
-                .and_then(|schedule| match &schedule.action {
-                    ScheduleAction::Backup(to) => Some(to.as_str()),
-                    ScheduleAction::Snapshot => None,
-                });
-            bucket.is_some()
-                && named.or_else(|| run.schedule.strip_prefix(UNNAMED_PREFIX)) == bucket
-        })
     }
 }
 

@@ -284,18 +284,23 @@ fn an_s3_replica_adds_a_schedule_that_cannot_be_ended() {
 }
 
 #[test]
-fn a_named_schedule_that_an_s3_replica_relies_on_cannot_stop_covering_it() {
+fn a_named_schedule_does_not_replace_the_schedule_of_an_s3_replica() {
     let mut it = with_replicas(2, 1);
     it.run(label("gold"));
     it.run(named_schedule(false));
     it.run(set_s3_replica(VOL, BUCKET));
-    assert!(of(&it).backups.is_empty());
-    let delete = Command::DeleteSchedule {
-        name: "gold".into(),
-    };
-    for command in [label("silver"), named_schedule(true), delete.clone()] {
-        assert_eq!(it.refused(command), RefusalCode::StillUsed);
+    assert_eq!(of(&it).backups[BUCKET].every_s, 300);
+    assert_eq!(it.refused(own_schedule(0)), RefusalCode::StillUsed);
+    let name = "gold".into();
+    let delete = Command::DeleteSchedule { name };
+    for command in [named_schedule(true), label("silver"), delete] {
+        assert_eq!(it.run(command), Reply::Done);
     }
+}
+
+#[test]
+fn a_volume_that_leaves_the_trash_has_the_schedule_of_its_s3_replica() {
+    let mut it = TestCluster::awaiting_backup(2);
     it.run(change(
         VOL,
         VolumeChange::Trash {
@@ -303,7 +308,7 @@ fn a_named_schedule_that_an_s3_replica_relies_on_cannot_stop_covering_it() {
             keep_s: 9,
         },
     ));
-    assert_eq!(it.run(delete), Reply::Done);
+    it.run(own_schedule(0));
     it.run(change(VOL, VolumeChange::Restore(String::new())));
     assert_eq!(of(&it).backups[BUCKET].every_s, 300);
 }
@@ -356,15 +361,25 @@ fn the_snapshot_of_the_newest_backup_is_retained_but_keeps_no_deleted_volume() {
 }
 
 #[test]
-fn an_idle_volume_is_on_time_and_its_schedules_restart_when_it_changes() {
+fn only_the_schedule_of_the_s3_replica_is_idle_and_it_restarts_when_the_volume_changes() {
     let mut it = TestCluster::with_s3_replica(2);
     it.run(label("gold"));
     it.run(named_schedule(false));
-    let age_ms = |it: &TestCluster| of(it).runs["gold"].age_ms(1_000_001, Timing::Every(60));
-    assert_eq!(age_ms(&it), 1_000_000);
+    let begin = VolumeChange::BeginRun {
+        schedule: unnamed_schedule(BUCKET),
+        version: 0,
+        machine: "alpha".into(),
+    };
+    assert_eq!(it.run(change(VOL, begin)), Reply::Done);
+    let ages_ms = |it: &TestCluster| {
+        let runs = [of(it).s3_run().unwrap(), &of(it).runs["gold"]];
+        runs.map(|run| run.age_ms(1_000_001, Timing::Every(60)))
+    };
+    assert_eq!(ages_ms(&it), [1_000_000; 2]);
     let events = it.state.events.len();
     it.run(status("", true));
-    assert_eq!((age_ms(&it), of(&it).backups[BUCKET].idle), (0, true));
+    assert_eq!(ages_ms(&it), [0, 1_000_000]);
+    assert!(of(&it).backups[BUCKET].idle);
     let envelope = Envelope {
         level: Level::NEWEST,
         client: ClientId(uuid::Uuid::from_u128(5)),
@@ -375,8 +390,8 @@ fn an_idle_volume_is_on_time_and_its_schedules_restart_when_it_changes() {
     let index = it.state.applied_index + 1;
     apply(&mut it.state, index, envelope);
     assert_eq!(
-        (age_ms(&it), of(&it).backups[BUCKET].since_unix_ms),
-        (100_000, 900_001)
+        (ages_ms(&it), of(&it).backups[BUCKET].since_unix_ms),
+        ([100_000, 1_000_000], 900_001)
     );
     assert_eq!(it.state.events.len(), events);
     it.run(status("", true));
