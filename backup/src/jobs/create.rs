@@ -414,7 +414,9 @@ impl<B: Bucket, C: Cluster, R: Runtime> CreateJob<'_, B, C, R> {
             },
         };
         let cipher = &self.repository.cipher;
-        let (uploaded, report) = upload(&self.lease, cipher, plan, &source, &progress).await?;
+        let uploaded = upload(&self.lease, cipher, plan, &source, &progress).await;
+        let (uploaded, report) =
+            uploaded.map_err(|error| self.name_late_snapshot(error, &snapshot))?;
         self.check_borrowed_snapshots().await?;
         if !late {
             self.check_still_exists(&snapshot.record).await?;

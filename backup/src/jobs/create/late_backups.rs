@@ -76,6 +76,21 @@ impl<B: Bucket, C: Cluster, R: Runtime> CreateJob<'_, B, C, R> {
         Ok((target, ChosenBase { start, base_number }))
     }
 
+    /// Adds the name of the snapshot to the error of a late backup that could not read it. Such a snapshot makes every
+    /// run fail, and no write to the volume changes it.
+    pub(super) fn name_late_snapshot(&self, error: JobError, snapshot: &SnapshotInfo) -> JobError {
+        if let JobError::Failed(text) = &error
+            && self.is_late.get()
+        {
+            return JobError::Failed(format!(
+                "the S3 replica needs a backup of the older snapshot {}@{}, so delete that snapshot and its clones if \
+                 it stays unreadable: {text}",
+                self.volume.name, snapshot.record.name
+            ));
+        }
+        error
+    }
+
     /// Fails if an older snapshot that this job has read, or has compared with, no longer exists. A user or a schedule
     /// may delete one at any time, and the stores then merge its blocks into another generation.
     pub(super) async fn check_borrowed_snapshots(&self) -> Result<(), JobError> {

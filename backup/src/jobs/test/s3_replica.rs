@@ -128,6 +128,20 @@ fn every_older_snapshot_gets_one_backup_and_shared_data_is_sent_once() {
 }
 
 #[test]
+fn an_older_snapshot_that_cannot_be_read_is_named() {
+    let world = s3_world();
+    world.user_snapshot("monday", 0..2);
+    world.cluster.state().reads_fail = true;
+    let failure = || {
+        let created = world.time.run(world.create(world.options()));
+        created.unwrap_err().to_string()
+    };
+    assert!(failure().contains("older snapshot data@monday"));
+    world.delete_snapshot("monday");
+    assert_eq!(failure(), "no store answers");
+}
+
+#[test]
 fn a_backup_to_another_bucket_is_an_ordinary_one() {
     let world = s3_world();
     world

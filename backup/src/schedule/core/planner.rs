@@ -88,6 +88,15 @@ impl Backoff {
     }
 }
 
+/// Returns the longest delay before a retry. The gateway of an S3 replica fills until a backup succeeds, so that backup
+/// is retried at least twice in each interval.
+fn longest_delay(task: &Task, limit: Duration) -> Duration {
+    match task.s3_replica {
+        Some(_) => limit.min(Duration::from_secs(task.timing.period_s() / 2)),
+        None => limit,
+    }
+}
+
 /// What this scheduler remembers about a task.
 #[derive(Debug)]
 struct TaskHistory {
@@ -358,7 +367,7 @@ impl Planner {
         if let Some(bucket) = task.bucket() {
             if run_result == RunResult::BucketFailed {
                 let backoff = self.buckets.entry(bucket.to_owned()).or_default();
-                backoff.fail(elapsed, RETRY_BUCKET_MAX);
+                backoff.fail(elapsed, longest_delay(task, RETRY_BUCKET_MAX));
             } else if run_result == RunResult::Succeeded {
                 self.buckets.remove(bucket);
             }
@@ -369,8 +378,12 @@ impl Planner {
         match run_result {
             RunResult::Succeeded => history.note_success(),
             RunResult::Skipped => {}
-            RunResult::BucketFailed => history.backoff.fail(elapsed, RETRY_BUCKET_MAX),
-            RunResult::Failed => history.backoff.fail(elapsed, RETRY_TASK_MAX),
+            RunResult::BucketFailed => history
+                .backoff
+                .fail(elapsed, longest_delay(task, RETRY_BUCKET_MAX)),
+            RunResult::Failed => history
+                .backoff
+                .fail(elapsed, longest_delay(task, RETRY_TASK_MAX)),
             RunResult::Corrupt => {
                 history.needs_full = true;
                 history.backoff.fail(elapsed, RETRY_CORRUPT_MAX);

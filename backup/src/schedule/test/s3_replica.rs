@@ -140,6 +140,30 @@ fn early_runs_are_half_a_minute_apart_and_need_a_change() {
 }
 
 #[test]
+fn a_backup_follows_within_two_intervals_after_an_outage_of_the_bucket() {
+    for outage in (10..20).map(|minutes| minutes * MINUTE) {
+        let world = world();
+        let change = VolumeChange::Schedule {
+            bucket: "site".into(),
+            every_s: 60,
+            keep: 24,
+        };
+        world.change(id(1), change).unwrap();
+        world.edit_replica(|view| view.changed = true);
+        world.dead_buckets.borrow_mut().insert("site".into());
+        let recover = async {
+            world.sleep(outage).await;
+            world.dead_buckets.borrow_mut().clear();
+        };
+        let machine = world.machine("alpha");
+        world
+            .time
+            .run(join(serve(&machine, outage + 2 * MINUTE), recover));
+        assert!(world.minutes("site").len() > 1, "after {outage:?}");
+    }
+}
+
+#[test]
 fn a_named_schedule_does_not_skip_an_idle_volume() {
     let world = world();
     world.create(hourly("hourly", Some("site"), 5));
