@@ -7,8 +7,9 @@ use crate::lookup::not_deleted;
 use crate::output::{Format, eprint_line, size, time};
 use crate::problem::Problem;
 use control_api::wall_clock::unix_ms;
-use control_api::{S3ReplicaState, S3ReplicaView, VolumeView};
-use control_state::unnamed_schedule;
+use control_api::{BackupView, S3ReplicaState, S3ReplicaView, VolumeView};
+use control_state::limits::{S3_BACKUP_EVERY_S, S3_BACKUPS_KEPT};
+use control_state::{RunRecord, unnamed_schedule};
 use documents::s3_replica::state;
 use shardmap::units::VolumeId;
 use std::collections::BTreeSet;
@@ -30,6 +31,20 @@ pub(crate) fn check_counts(name: &str, replicas: u8, min_in_sync: u8) -> Result<
         )));
     }
     Ok(())
+}
+
+/// Refuses to add an S3 replica if the retention of its default schedule would delete the volume's manual backups.
+pub(crate) fn check_manual_backups(v: &VolumeView, bucket: &str) -> Result<(), Failure> {
+    let is_unscheduled = |b: &BackupView| b.bucket == bucket && b.every_s == 0 && b.last_backup > 0;
+    if !v.backups.iter().any(is_unscheduled) {
+        return Ok(());
+    }
+    let (name, minutes) = (&v.name, S3_BACKUP_EVERY_S / 60);
+    Err(Failure::Unsafe(format!(
+        "volume {name} has backups in bucket {bucket}, which the schedule of an S3 replica would soon delete; use a \
+         bucket file with another prefix, or accept that by first running `ubsctl backup schedule {name} --bucket \
+         {bucket} --every {minutes}m --keep {S3_BACKUPS_KEPT}`"
+    )))
 }
 
 /// Returns whether a gateway has reported that it cannot use the bucket or a backup.
@@ -102,13 +117,14 @@ pub(crate) fn problems(v: &VolumeView) -> Vec<Problem> {
         S3ReplicaState::WaitingForBackup => found.push(first_backup(v, bucket)),
         S3ReplicaState::Unplaced if found.is_empty() => found.push(Problem::new(
             "its S3 replica has no gateway yet",
-            format!(
-                "it needs an online store with {} free, in a failure domain that has no full replica; `ubsctl moves` \
-                 shows what is missing",
-                size(replica.reserved_bytes)
-            ),
+            "it needs an online store with room for a tenth of the volume, in a failure domain that has no full \
+             replica; `ubsctl moves` shows what is missing",
         )),
-        S3ReplicaState::Unplaced | S3ReplicaState::Syncing | S3ReplicaState::InSync | S3ReplicaState::Offline | S3ReplicaState::Removing => {}
+        S3ReplicaState::Unplaced
+        | S3ReplicaState::Syncing
+        | S3ReplicaState::InSync
+        | S3ReplicaState::Offline
+        | S3ReplicaState::Removing => {}
     }
     if replica.damaged {
         found.push(Problem::new(
@@ -138,22 +154,37 @@ fn reported_problem(replica: &S3ReplicaView) -> Option<Problem> {
 fn first_backup(v: &VolumeView, bucket: &str) -> Problem {
     let waits = format!("its S3 replica is waiting for the first backup to bucket {bucket}");
     let schedule = unnamed_schedule(bucket);
-    match v.runs.iter().find(|run| run.schedule == schedule) {
-        Some(run) if run.is_running(unix_ms()) => Problem::new(
+    let own = v.runs.iter().find(|run| run.schedule == schedule);
+    let is_running = |run: &&RunRecord| run.is_running(unix_ms());
+    if let Some(run) = own.filter(is_running) {
+        Problem::new(
             format!("{waits}, which is running on {}", run.machine),
             "the replica is placed when that backup is complete",
-        ),
-        Some(run) if !run.failure.is_empty() => Problem::new(
+        )
+    } else if let Some(run) = own.filter(|run| !run.failure.is_empty()) {
+        Problem::new(
             format!("{waits}, which failed on {}", run.machine),
             &run.failure,
-        ),
-        _ => Problem::new(
+        )
+    } else if let Some(run) = v.runs.iter().find(is_running) {
+        Problem::new(
+            format!(
+                "{waits}, while schedule {} runs on {}",
+                run.schedule, run.machine
+            ),
+            format!(
+                "wait for that run; if it uses another bucket, check that a machine with the file of bucket {bucket} \
+                 runs ubs-backups"
+            ),
+        )
+    } else {
+        Problem::new(
             format!("{waits}, which no machine has started"),
             format!(
                 "if no machine runs backups, run `systemctl enable --now ubs-backups` on one that has the file of \
                  bucket {bucket}"
             ),
-        ),
+        )
     }
 }
 

@@ -4,7 +4,6 @@ use super::*;
 use crate::explain::test::volume;
 use crate::explain::{least_in_sync, least_usable};
 use control_api::SliceView;
-use control_state::RunRecord;
 use shardmap::replica_set::ReplicaSet;
 use shardmap::units::{ServerId, StoreId};
 
@@ -38,10 +37,14 @@ fn the_first_backup_is_reported_as_not_started_running_or_failed() {
     assert!(reason(&v).ends_with("failed on alpha; access denied"));
     v.runs[0].renewed_unix_ms = unix_ms();
     assert!(reason(&v).contains("which is running on alpha"));
+    v.runs[0].schedule = "nightly".into();
+    assert!(reason(&v).contains("while schedule nightly runs on alpha"));
 }
 
 #[test]
 fn a_wait_ends_only_when_the_replica_is_in_sync_without_a_problem() {
+    let unplaced = with_s3_replica(S3ReplicaState::Unplaced);
+    assert!(reason(&unplaced).contains("room for a tenth of the volume"));
     let syncing = with_s3_replica(S3ReplicaState::Syncing);
     assert!(reason(&syncing).contains("on store-3 on s3 is syncing"));
     let mut v = with_s3_replica(S3ReplicaState::InSync);

@@ -44,6 +44,7 @@ const WRITES_MAX: usize = 16;
     )),
     mut_arg("wait", |arg| arg.hide(true)),
     mut_arg("open_access", |arg| arg.hide(true)),
+    mut_arg("s3_replica", |arg| arg.hide(true)),
 )]
 pub(crate) struct Import {
     /// Read the raw image from this file, block device or pipe. Use `-` for standard input.

@@ -97,6 +97,9 @@ pub(super) async fn run(context: &Context, set: &Set) -> Result<(), Failure> {
             context.client.check_level(command).await?;
         }
         context.dry_run(commands.clone()).await?;
+        if let Some(bucket) = &set.what.s3_replica {
+            s3_replica::check_manual_backups(&volume, bucket)?;
+        }
         if set.how.dry_run {
             let settings = settings(&volume, &set.what);
             let sentence = format!("volume {} would have {settings}", volume.name);

@@ -3,7 +3,10 @@
 
 use super::bad_input::{Case, refuse_all};
 use super::lab::Lab;
+use control_state::VolumeChange;
 use shardmap::level::Level;
+use shardmap::units::VolumeId;
+use uuid::Uuid;
 
 fn words(line: &str) -> Vec<&str> {
     line.split(' ').collect()
@@ -68,14 +71,54 @@ fn a_full_replica_stays_until_the_s3_replica_is_in_sync() {
     assert!(shown["s3Replica"].is_null() && shown["overallHealth"] == "healthy");
 }
 
+#[test]
+fn a_named_schedule_leaves_an_s3_replica_its_own_schedule() {
+    let lab = Lab::start();
+    lab.ok(&words(
+        "schedule create nightly --all-volumes --bucket site --at 02:30 --time-zone UTC",
+    ));
+    lab.ok(&words(CREATE));
+    let schedules = lab.json(&words("backup schedule"));
+    assert_eq!(schedules["items"][0]["everySeconds"], 300, "{schedules}");
+    lab.ok(&words("schedule delete nightly"));
+}
+
+#[test]
+fn the_default_schedule_is_not_added_if_it_would_delete_manual_backups() {
+    let lab = Lab::start();
+    lab.ok(&words(
+        "volume create v --size 1GiB --replicas 1 --stride 1 --wait",
+    ));
+    let shown = lab.json(&words("volume show v"));
+    let id: Uuid = shown["id"].as_str().unwrap().parse().unwrap();
+    lab.run(async |client| {
+        let change = VolumeChange::BackedUp {
+            bucket: "site".into(),
+            point: 1,
+            at_unix_ms: 1,
+        };
+        let volume = VolumeId(id.into_bytes());
+        client.change_volume(volume, change).await.unwrap();
+    });
+    let (set, remedy) = (
+        "volume set v --s3-replica site",
+        "backup schedule v --bucket site --every 5m --keep 24",
+    );
+    refuse_all(&lab, &[(set, 3, "would soon delete", remedy)]);
+    lab.ok(&words("volume set v --s3-replica other --dry-run"));
+    lab.ok(&words(remedy));
+    lab.ok(&words(set));
+}
+
 #[rustfmt::skip]
-const REFUSED: [Case<'_>; 16] = [
+const REFUSED: [Case<'_>; 17] = [
     ("volume create w --size 1G --replicas 0 --s3-replica site", 2, "needs a full replica", "--replicas 1"),
     ("volume create w --size 1G --replicas 1 --min-in-sync 2 --s3-replica site", 2, "full replicas", "--min-in-sync 1"),
     ("volume create w --size 1G --replicas 1 --s3-replica ../site", 2, "../site", "use"),
     ("volume create w --size 1G --replicas 1 --s3-replica=", 2, "--s3-replica", "required"),
     ("volume create w --size 1G --replicas 3 --s3-replica site", 3, "S3 replica", "add"),
     ("volume create w --size 1G --replicas 1 --stride 1 --open-access --s3-replica site", 3, "S3 replica", ";"),
+    ("volume import w --from /dev/null --s3-replica site", 2, "incomplete image", "volume set w --s3-replica site"),
     ("volume set v --replicas 0", 2, "needs a full replica", "--replicas 1"),
     ("volume set v --min-in-sync 2", 2, "full replicas", "--min-in-sync 1"),
     ("volume set v --s3-replica site --no-s3-replica", 2, "--s3-replica", "cannot be used with"),
