@@ -259,8 +259,8 @@ impl Client {
                     let answer = self.metad.change_membership(&ask).await;
                     self.send(ClientRequest::Metad(MetadAnswer::of(ask, answer.ok())));
                 }
-                ClientEvent::Failed(reason) => panic!("{reason}"),
                 seen if done(&seen) => return seen,
+                ClientEvent::Failed(reason) => panic!("{reason}"),
                 ClientEvent::Attached
                 | ClientEvent::Done
                 | ClientEvent::Data(_)
@@ -301,6 +301,16 @@ impl Client {
             unreachable!("{seen:?}")
         };
         data
+    }
+
+    /// Sends a read that must fail, and returns its error.
+    pub(super) async fn failed_read(&mut self, range: BlockRange) -> String {
+        self.send(ClientRequest::Read(range));
+        let has_ended = |seen: &_| matches!(seen, ClientEvent::Data(_) | ClientEvent::Failed(_));
+        let ClientEvent::Failed(reason) = self.until(has_ended).await else {
+            panic!("{range:?} was read")
+        };
+        reason
     }
 
     pub(super) async fn flush(&mut self) {

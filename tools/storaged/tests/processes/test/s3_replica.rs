@@ -3,6 +3,7 @@
 use super::client::{CHUNK_BLOCKS, Client, content};
 use super::fixtures::{TIMEOUT, run};
 use super::programs::{OBJECTS, Programs, SERVERS};
+use super::s3_server::READ_ONLY_KEY;
 use control_api::{S3ReplicaState, S3ReplicaView, VolumeView};
 use shardmap::units::{BlockRange, Blocks, Lba, VolumeId};
 use std::collections::BTreeMap;
@@ -204,16 +205,31 @@ impl Cluster {
         value.expect(name).trim().parse().unwrap()
     }
 
-    fn pins(&self) -> usize {
-        objects(&self.programs.path(OBJECTS), "r70696e21").len()
+    /// Returns the numbers of the backups that `backup ls` shows as pinned.
+    async fn pinned(&self) -> Vec<u64> {
+        let listed = self.programs.json("backup ls data --bucket site").await;
+        let backups = listed["items"].as_array().unwrap().iter();
+        let pinned = backups.filter(|backup| backup["pinned"] == true);
+        pinned.map(|b| b["point"].as_u64().unwrap()).collect()
     }
 
-    async fn until_pins(&self, count: usize) {
+    async fn until_pinned(&self, expected: &[u64]) {
         let began = Instant::now();
-        while self.pins() != count {
-            assert!(began.elapsed() < TIMEOUT, "{} pins", self.pins());
-            tokio::time::sleep(Duration::from_millis(50)).await;
+        loop {
+            let pinned = self.pinned().await;
+            if pinned == expected {
+                return;
+            }
+            assert!(began.elapsed() < TIMEOUT, "{pinned:?} are pinned");
+            tokio::time::sleep(Duration::from_millis(100)).await;
         }
+    }
+
+    /// Runs `ubsctl`, which must exit with code 3, and returns its message.
+    async fn refused(&self, line: &str) -> String {
+        let output = self.programs.try_ctl(line).await;
+        assert_eq!(output.status.code(), Some(3), "{line}: {output:?}");
+        String::from_utf8(output.stderr).unwrap()
     }
 }
 
@@ -274,7 +290,7 @@ fn the_s3_replica_alone_serves_the_volume_even_after_a_restart_without_metad() {
 fn an_offload_frees_the_local_data_and_the_pins_go_with_the_replica() {
     run(async |dir| {
         let mut it = Cluster::offloaded(dir).await;
-        it.until_pins(2).await;
+        assert_eq!(it.pinned().await, [1, 2]);
         it.write(chunks(0..1024), 3).await;
         it.until("used", |view| s3(view).local_bytes >= 4 << 20)
             .await;
@@ -283,8 +299,14 @@ fn an_offload_frees_the_local_data_and_the_pins_go_with_the_replica() {
             s3(view).local_bytes == 0 && !s3(view).changed
         })
         .await;
-        // The previous backup's snapshot still existed during this backup, so it stays pinned until the next offload.
-        it.until_pins(3).await;
+        // The previous backup's snapshot still exists during an offload, so it stays pinned until the next one.
+        let is_dropped = |view: &VolumeView| s3(view).retained.is_empty();
+        it.until("dropped", is_dropped).await;
+        assert_eq!(it.pinned().await, [1, 2, 3]);
+        it.back_up().await;
+        it.until_pinned(&[1, 3, 4]).await;
+        it.until("dropped", is_dropped).await;
+        assert_eq!(it.pinned().await, [1, 3, 4]);
 
         let (_, gateway) = it.servers().await;
         it.wipe_and_resilver(gateway).await;
@@ -294,7 +316,7 @@ fn an_offload_frees_the_local_data_and_the_pins_go_with_the_replica() {
             .await;
         it.until("removed", |view| view.s3_replica.is_none() && is_idle(view))
             .await;
-        it.until_pins(0).await;
+        it.until_pinned(&[]).await;
         it.check_export("data", &it.head).await;
     });
 }
@@ -317,11 +339,18 @@ fn a_missing_bucket_file_or_a_wrong_key_is_reported_until_it_is_corrected() {
     run(async |dir| {
         let mut it = Cluster::offloaded(dir).await;
         let (_, gateway) = it.servers().await;
-        it.kill(gateway);
         std::fs::remove_file(it.programs.path("buckets/site.toml")).unwrap();
+        let lacks_file = |view: &VolumeView| s3(view).problem.contains("buckets/site.toml");
+        it.until("no file", lacks_file).await;
+        for line in ["volume explain data", "doctor --cluster-only"] {
+            let text = String::from_utf8(it.programs.try_ctl(line).await.stdout).unwrap();
+            let cause = format!("on s{gateway}: the server has no bucket file");
+            assert!(text.contains(&cause), "{text}");
+        }
+        it.kill(gateway);
         it.programs.start_server(gateway);
-        it.until("no file", |view| {
-            s3(view).problem.contains("buckets/site.toml")
+        it.until("no file at the start", |view| {
+            lacks_file(view) && s3(view).problem.contains("needs a working")
         })
         .await;
         it.programs.write_private("other", &"o".repeat(32));
@@ -345,15 +374,74 @@ fn a_missing_bucket_file_or_a_wrong_key_is_reported_until_it_is_corrected() {
 }
 
 #[test]
+fn a_gateway_with_a_read_only_key_offloads_nothing_and_says_why() {
+    run(async |dir| {
+        let mut it = Cluster::offloaded(dir).await;
+        let (_, gateway) = it.servers().await;
+        // ubsctl shares the bucket file, so it makes the backup before the key is changed.
+        it.kill(gateway);
+        it.programs.ctl("backup create data --bucket site").await;
+        let file = "buckets/site.toml";
+        let writable = std::fs::read_to_string(it.programs.path(file)).unwrap();
+        let key = |id| format!("access_key_id = \"{id}\"");
+        let read_only = writable.replace(&key("test"), &key(READ_ONLY_KEY));
+        it.programs.write_private(file, &read_only);
+        it.programs.start_server(gateway);
+        let is_refused = |view: &VolumeView| s3(view).problem.contains("may write and delete");
+        let view = it.until("refused", is_refused).await;
+        assert!(s3(&view).offloaded < s3(&view).generation, "{view:#?}");
+        assert_eq!(it.pinned().await, [1, 2]);
+
+        it.programs.write_private(file, &writable);
+        it.until("corrected", is_offloaded).await;
+    });
+}
+
+#[test]
+fn pinned_backups_are_marked_and_only_those_of_a_lost_cluster_can_be_unpinned() {
+    run(async |dir| {
+        let mut it = Cluster::offloaded(dir).await;
+        let table = it.programs.ctl("backup ls data --bucket site").await;
+        let notes = table.lines().map(|line| line.split_whitespace().last());
+        assert_eq!(
+            Vec::from_iter(notes.flatten()),
+            ["NOTE", "pinned,late", "pinned"],
+            "{table}"
+        );
+        let delete = "backup delete data@2 --bucket site --yes";
+        for line in [delete.to_owned(), format!("{delete} --unpin")] {
+            let message = it.refused(&line).await;
+            assert!(message.contains("--no-s3-replica"), "{message}");
+            assert!(!message.contains("--unpin"), "{message}");
+        }
+
+        it.programs.stop_all();
+        let delete = format!("{delete} --timeout 3");
+        let message = it.refused(&delete).await;
+        assert!(
+            message.contains("--unpin if its cluster is lost"),
+            "{message}"
+        );
+        assert_eq!(it.pinned().await, [1, 2]);
+        it.programs.ctl(&format!("{delete} --unpin")).await;
+        let left = it
+            .programs
+            .ctl("backup ls data --bucket site -o name")
+            .await;
+        assert_eq!((left.as_str(), it.pinned().await), ("data@1\n", vec![1]));
+    });
+}
+
+#[test]
 fn a_lost_object_fails_the_read_and_the_next_backup_repairs_it() {
     run(async |dir| {
         let mut it = Cluster::offloaded(dir).await;
         let (full, _) = it.servers().await;
         std::fs::remove_file(&objects(&it.programs.path(OBJECTS), "p0")[0]).unwrap();
         it.kill(full);
-        let path = it.programs.path("failed.img");
-        let export = format!("volume export data@old --to {}", path.display());
-        assert!(!it.programs.try_ctl(&export).await.status.success());
+        let mut host = it.attach().await;
+        assert_eq!(host.failed_read(range(0, 1)).await, "Err(Medium)");
+        host.detach().await;
         let view = it.until("damaged", |view| s3(view).damaged).await;
         assert!(s3(&view).problem.contains("p00000000"), "{view:#?}");
 

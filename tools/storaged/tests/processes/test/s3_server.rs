@@ -9,6 +9,8 @@ use std::sync::{Arc, Mutex};
 
 /// The name of the only bucket.
 pub(super) const BUCKET: &str = "objects";
+/// The access key that may only read and list.
+pub(super) const READ_ONLY_KEY: &str = "read-only";
 
 /// Serves the files below `root` until the process ends.
 pub(super) fn start(root: &Path) -> SocketAddr {
@@ -95,7 +97,11 @@ fn percent_decode(text: &str) -> String {
 /// Returns the HTTP status and the body.
 fn respond(root: &Path, request: &Request) -> (u16, Vec<u8>) {
     let file = root.join(&request.key);
+    let is_read_only = request.headers["authorization"].contains(READ_ONLY_KEY);
     match request.method.as_str() {
+        "PUT" | "DELETE" if is_read_only => {
+            (403, b"<Error><Code>AccessDenied</Code></Error>".to_vec())
+        }
         "GET" if request.key.is_empty() => (200, list(root, &request.query).into_bytes()),
         "GET" | "DELETE" if !file.is_file() => {
             (404, b"<Error><Code>NoSuchKey</Code></Error>".to_vec())
