@@ -17,6 +17,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from browser import TIMEOUT_S, Browser, find_chromium
+from s3_server import start_s3_server
 
 TARGET = Path(__file__).resolve().parents[2] / os.environ.get("CARGO_TARGET_DIR", "target")
 BIN = Path(os.environ.get("UBS_BIN", TARGET / "debug"))
@@ -127,6 +128,38 @@ def fetches(page: Dashboard, name: str) -> int:
     return sum(url.endswith(name) for url in page.browser.requests)
 
 
+def s3_replica(page: Dashboard, cluster: Cluster) -> None:
+    """Begins and ends on the page of the volume `database`."""
+    config, bucket_file = cluster.directory / "ubsctl.toml", cluster.directory / "buckets" / "site.toml"
+    config.touch()
+    bucket_file.parent.mkdir(exist_ok=True)
+    bucket_file.touch(0o600)
+    bucket_file.write_text(start_s3_server())
+    cluster.ubsctl("volume create archive --size 4MiB --shard 4MiB --replicas 1 --stride 1 --s3-replica site")
+    page.expect_banner("amber", "archive")
+    page.click("Overview")
+    page.expect_view("archive", "1/1+S3")
+    page.click("archive")
+    page.expect_view("waiting-for-backup (bucket site)", "none yet")
+
+    cluster.ubsctl(f"backup create archive --bucket site --config {config}")
+    page.expect_view("in-sync (bucket site)", "S3 local data", "S3 gateway")
+    page.expect_banner("green")
+    assert not page.has("#view", "none yet")
+    page.screenshot("s3-replica")
+
+    bucket_file.unlink()
+    page.expect_view("S3 problem", "buckets/site.toml")
+    page.expect_banner("amber", "archive")
+    page.screenshot("s3-replica-problem")
+    cluster.ubsctl("volume delete archive --with-snapshots --now --yes")
+    page.expect_banner("green")
+    page.click("Overview")
+    page.expect_view("database")
+    page.click("database")
+    page.expect_view("3 of 3", "monday")
+
+
 def degraded(page: Dashboard, cluster: Cluster) -> None:
     cluster.dev("kill storaged2")
     page.expect_banner("amber", "storaged2", f"{VOLUMES} volumes are degraded")
@@ -186,6 +219,7 @@ def run(browser: Browser, cluster: Cluster, screenshots: Path) -> None:
     browser.call("Page.navigate", url=origin)
     page = Dashboard(browser, screenshots)
     healthy(page)
+    s3_replica(page, cluster)
     degraded(page, cluster)
     servers_down(page, cluster)
     metad_down(page, cluster)
