@@ -11,7 +11,8 @@ server=$(gateway)
 
 say "$server stops, and the volume gets newer backups"
 dev stop "$server"
-for _ in 1 2; do
+# The newest backup lists the one before it, so only the first of these three is not needed.
+for _ in 1 2 3; do
     write_cold 0 $cold_mib
     ubsctl backup create data --bucket site
 done

@@ -1,7 +1,9 @@
 #!/usr/bin/env bash
 # 2 GiB are written in ten rounds through a gateway store of 512 MiB, with scheduled backups only.
+# DRILL_ROUNDS: the number of rounds; three still exceed the store [default: 10].
 . tests/drills/s3_replicas/common.sh
-round_mib=205 volume_mib=2050 cold_mib=2050
+rounds=${DRILL_ROUNDS:-10} round_mib=205 volume_mib=2050
+cold_mib=$((rounds * round_mib))
 start_cluster 2 512MiB
 truncate -s 4G "$dir/storaged1/store.img"
 ubsctl store grow "$(store_of storaged1)"
@@ -11,7 +13,7 @@ create_volume
 has_at_most() { is "it['s3Replica']['localBytes'] <= $1 << 20"; } # has_at_most MIB
 degrades() { metric clientd 'ubs_volume_events_total.*kind="degrades"'; }
 has_space() { [ "$(metric storaged2 'ubs_store_bytes.*kind="free"')" -gt $((300 << 20)) ]; }
-for round in $(seq 0 9); do
+for round in $(seq 0 $((rounds - 1))); do
     write_cold $((round * round_mib)) $round_mib
     wait_for 300 "the backup of round $round" has_space
 done
@@ -28,4 +30,4 @@ verify_cold
 dev kill storaged1
 verify_cold
 [ "$(gets)" -gt "$before" ] || fail "the gateway does not count its GETs"
-passed "2 GiB went through a store of 512 MiB, which now holds $(shown 'it["s3Replica"]["localBytes"]') bytes"
+passed "$cold_mib MiB went through a store of 512 MiB, which now holds $(shown 'it["s3Replica"]["localBytes"]') bytes"
