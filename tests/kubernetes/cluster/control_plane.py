@@ -14,6 +14,12 @@ ETCD = "http://127.0.0.1:2379"
 # Answers are cached for 30 s, so a restarted pod is first looked for at its old address.
 COREFILE = """.:53 {{
     bind {address}
+    template ANY ANY {{
+        rcode NXDOMAIN
+    }}
+}}
+cluster.local:53 {{
+    bind {address}
     errors
     kubernetes cluster.local {{
         kubeconfig {kubeconfig} test

@@ -56,6 +56,8 @@ if [ ! -e /var/lib/containerd/imported ]; then
     ctr --connect-timeout 60s --namespace k8s.io images import /shared/images.tar
     touch /var/lib/containerd/imported
 fi
-kubelet --config /etc/kubelet.json --kubeconfig /shared/credentials/kubeconfig --node-ip "$(cat /etc/address)" \
-    >> /var/log/kubelet.log 2>&1 &
-wait $!
+# kubelet exits if containerd is still loading its state. A service manager would restart it too.
+for _ in $(seq 20); do
+    kubelet --config /etc/kubelet.json --kubeconfig /shared/credentials/kubeconfig --node-ip "$(cat /etc/address)" \
+        >> /var/log/kubelet.log 2>&1 || sleep 2
+done

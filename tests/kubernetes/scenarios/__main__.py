@@ -14,7 +14,7 @@ from cluster.cluster import Cluster
 from cluster.common import Failure, say
 from cluster.setup import Setup
 
-from .workload import Workload
+from .workload import Workload, delete_workload
 
 
 def passes(cluster: Cluster, name: str, step: Callable[[], None]) -> bool:
@@ -36,9 +36,12 @@ def install(cluster: Cluster) -> None:
 
 
 def run_scenario(cluster: Cluster, name: str) -> None:
-    workload = Workload(cluster, name)
-    importlib.import_module(f"scenarios.{name.replace('-', '_')}").run(cluster, workload)
-    workload.delete()
+    importlib.import_module(f"scenarios.{name.replace('-', '_')}").run(cluster, Workload(cluster, name))
+    clean_up(cluster, name)
+
+
+def clean_up(cluster: Cluster, name: str) -> None:
+    delete_workload(cluster, name)
     cluster.release.wait_until_healthy()
 
 
@@ -49,14 +52,19 @@ def main(setup: Setup) -> int:
     except Failure as failure:
         say(f"FAILED to start the cluster: {failure}")
         return 1
-    steps = [("helm-install", partial(install, cluster))]
-    steps += [(name, partial(run_scenario, cluster, name)) for name in dict.fromkeys(setup.scenarios)]
-    for position, (name, step) in enumerate(steps):
-        if not passes(cluster, name, step):
-            say(f"FAILED: {name}; not run: {' '.join(later for later, _ in steps[position + 1 :]) or 'nothing'}")
-            return 1
-    say(f"passed: {' '.join(setup.scenarios)}")
-    return 0
+    if not passes(cluster, "helm-install", partial(install, cluster)):
+        return 1
+    results = dict.fromkeys(setup.scenarios, "not run")
+    for name in results:
+        if passes(cluster, name, partial(run_scenario, cluster, name)):
+            results[name] = "passed"
+            continue
+        results[name] = "FAILED"
+        if not passes(cluster, f"{name}-cleanup", partial(clean_up, cluster, name)):
+            break
+    for name, result in results.items():
+        say(f"{result:8} {name}")
+    return 0 if all(result == "passed" for result in results.values()) else 1
 
 
 if os.getpid() != 1:

@@ -66,18 +66,19 @@ class Workload:
         """Creates an empty volume, and a pod that writes and verifies data on it."""
         return Writer(self, claim, self.claim(claim, size, storage_class))
 
-    def delete(self) -> None:
-        """Deletes the namespace, and checks that its volumes disappear from Kubernetes and from metad."""
-        self.api.delete(NAMESPACE, {"metadata": {"name": self.namespace}})
 
-        def probe() -> None:
-            require(not self.api.find(NAMESPACE, self.namespace), "the namespace still exists")
-            left = [volume["metadata"]["name"] for volume in self.api.all(VOLUME) if "csi" in volume["spec"]]
-            require(not left, f"these PersistentVolumes still exist: {left}")
-            volumes = self.cluster.release.volumes()
-            require(not volumes, f"metad still has {list(volumes)}")
+def delete_workload(cluster: Cluster, namespace: str) -> None:
+    """Deletes a namespace, and checks that its volumes disappear from Kubernetes and from metad."""
+    run("kubectl", "delete", "namespace", namespace, "--ignore-not-found", "--wait=false")
 
-        wait_for("the deletion of all volumes", TIMEOUT, probe, interval=1)
+    def probe() -> None:
+        require(not cluster.api.find(NAMESPACE, namespace), "the namespace still exists")
+        left = [volume["metadata"]["name"] for volume in cluster.api.all(VOLUME) if "csi" in volume["spec"]]
+        require(not left, f"these PersistentVolumes still exist: {left}")
+        volumes = cluster.release.volumes()
+        require(not volumes, f"metad still has {list(volumes)}")
+
+    wait_for("the deletion of all volumes", TIMEOUT, probe, interval=1)
 
 
 class ClaimPod:
