@@ -11,4 +11,5 @@ SCENARIOS = [
     "metad-restore",
     "many-claims",
 ]
-DEFAULT = ["install", "snapshots", "growth", "metad-restarts"]
+# restore-chain needs a driver that flattens clones, because a chain of clones ends after eight.
+DEFAULT = [name for name in SCENARIOS if name not in ("restore-chain", "metad-restore")]

@@ -8,6 +8,7 @@ from cluster.common import expect, require, run, say, wait_for
 from cluster.images import WORKLOAD
 from cluster.node import is_ready
 from sidecars.api import (
+    ATTACHMENT,
     CLAIM,
     NAMESPACE,
     POD,
@@ -173,10 +174,15 @@ class Writer(ClaimPod):
 
     def restart(self) -> None:
         """After `finish`: detaches the volume, and starts a new pod that checks and continues the journal."""
-        api, release = self.workload.api, self.workload.cluster.release
+        api = self.workload.api
+
+        def is_detached() -> None:
+            volumes = [attachment["spec"]["source"]["persistentVolumeName"] for attachment in api.all(ATTACHMENT)]
+            require(self.volume not in volumes, "its VolumeAttachment still exists")
+
         stateful_set = api.get(STATEFUL_SET, self.claim, self.workload.namespace)
         api.patch(STATEFUL_SET, stateful_set, {"spec": {"replicas": 0}})
-        wait_for("the detach", TIMEOUT, lambda: require(not release.volumes()[self.volume]["attachedOn"], "attached"))
+        wait_for("the detach", TIMEOUT, is_detached)
         (self.results / "exit-code").unlink()
         api.patch(STATEFUL_SET, stateful_set, {"spec": {"replicas": 1}})
         self.wait_for_new_pod()

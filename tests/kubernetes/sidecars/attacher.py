@@ -1,7 +1,10 @@
 """Stands in for csi-attacher: attaches and detaches volumes as their VolumeAttachments request."""
 
+import threading
+import time
+
 from .api import ATTACHMENT, CSI_NODE, VOLUME, Api, Object
-from .control_loop import ControlLoop
+from .control_loop import ControlLoop, log
 from .driver import Driver, capability
 
 FINALIZER = "external-attacher/csi-ublkstor-io"
@@ -9,6 +12,8 @@ FINALIZER = "external-attacher/csi-ublkstor-io"
 # deleted first.
 NODE_ID = "csi.alpha.kubernetes.io/node-id"
 VOLUME_ID = "test.ublkstor.io/volume-id"
+# The real sidecar compares the attachments with the driver's list once a minute.
+COMPARE_SECONDS = 15
 
 
 class Attacher:
@@ -17,6 +22,28 @@ class Attacher:
 
     def start(self) -> None:
         ControlLoop(self.api, ATTACHMENT, self.reconcile).start()
+        threading.Thread(target=self.compare_periodically, daemon=True).start()
+
+    def compare_periodically(self) -> None:
+        while True:
+            time.sleep(COMPARE_SECONDS)
+            try:
+                self.repeat_lost_attachments()
+            except Exception:  # noqa: BLE001 (every failure is logged and retried)
+                log.exception("cannot compare the attachments with the driver's list")
+
+    def repeat_lost_attachments(self) -> None:
+        """Attaches volumes again that the driver no longer lists on their node, as after a restore of metad."""
+        attached = [attachment for attachment in self.api.all(ATTACHMENT) if attachment["status"]["attached"]]
+        if not attached:
+            return
+        entries = self.driver.call("Controller/ListVolumes", {}).get("entries", [])
+        nodes = {entry["volume"]["volume_id"]: entry["status"].get("published_node_ids", []) for entry in entries}
+        for attachment in attached:
+            saved = attachment["metadata"]["annotations"]
+            is_lost = saved[VOLUME_ID] in nodes and saved[NODE_ID] not in nodes[saved[VOLUME_ID]]
+            if is_lost and "deletionTimestamp" not in attachment["metadata"]:
+                self.api.patch_status(ATTACHMENT, attachment, {"attached": False})
 
     def reconcile(self, attachment: Object) -> None:
         if "deletionTimestamp" in attachment["metadata"]:

@@ -47,7 +47,7 @@ class Driver:
             raise DriverError(f"{name}: {error.code().name}: {error.details()}") from None
         decoded = message_class(f"csi.v1.{name}Response").FromString(encoded)
         response: Object = json_format.MessageToDict(decoded, preserving_proto_field_name=True)
-        if service != "Identity":
+        if service != "Identity" and name != "ListVolumes":
             log.info("%s %s: %s", name, request, response)
         return response
 
