@@ -6,7 +6,8 @@ use crate::sim::Sim;
 use crate::sim::host::{Client, Host};
 use reactor::Driver;
 use reactor::sim::{NodeId, Prng};
-use shardmap::units::VolumeId;
+use shardmap::device::SectorSize;
+use shardmap::units::{BLOCK_BYTES, VolumeId};
 use std::collections::BTreeSet;
 use std::num::NonZeroUsize;
 use volume::VolumeStatus;
@@ -75,11 +76,22 @@ impl Sim {
     pub(crate) fn check_placement(&mut self, index: usize, volume: VolumeId) {
         let host = &self.hosts[index];
         let (chosen, found) = (host.control.reactor_of(volume), host.reactors_with(volume));
-        if host.is_up() && found != chosen.as_slice() {
+        let is_misplaced = host.is_up() && found != chosen.as_slice();
+        if is_misplaced && !(found.is_empty() && self.lacks_sector_buffer(index, volume)) {
             self.fail(format!(
                 "host {index}: {volume} belongs on reactor {chosen:?}, and is on reactors {found:?}"
             ));
         }
+    }
+
+    /// Returns whether a volume has 512-byte sectors, and its reactor has no free buffer for emulating them. clientd then
+    /// refuses the attach and tries again later.
+    fn lacks_sector_buffer(&mut self, index: usize, volume: VolumeId) -> bool {
+        let record = self.metad.state.volumes.get(&volume);
+        let is_exhausted =
+            |io: &mut dyn Driver, _: &mut Client| io.arena().take_unreserved(BLOCK_BYTES).is_none();
+        record.is_some_and(|record| record.sector_size == SectorSize::Bytes512)
+            && self.on_reactor_of(index, volume, is_exhausted) == Some(true)
     }
 
     /// Records whether a host has the volumes of a complete group snapshot on different reactors.
