@@ -312,33 +312,33 @@ rare! {
 
     @with_s3_replicas
     /// A gateway's store was far smaller than the volume.
-    SmallGateway = "S3 replica on a small store", false;
-    S3ReplicaAdded = "S3 replica added to a volume in use", false;
-    S3ReplicaRemoved = "S3 replica removed", false;
+    SmallGateway = "S3 replica on a small store", true;
+    S3ReplicaAdded = "S3 replica added to a volume in use", true;
+    S3ReplicaRemoved = "S3 replica removed", true;
     Offloaded = "S3 slice offloaded", true;
     OffloadRefused = "offload refused by the store", false;
     /// The user deleted the snapshot of the newest backup before a gateway had offloaded to it.
-    DeletedBeforeOffload = "snapshot deleted before its offload", false;
+    DeletedBeforeOffload = "snapshot deleted before its offload", true;
     /// metad did not retain that snapshot, so the stores dropped it.
-    DroppedBeforeOffload = "snapshot dropped before its offload", false;
-    CloneBackedUp = "backup for the S3 replica of a clone", false;
-    ReadFromBucket = "blocks read from the bucket", false;
+    DroppedBeforeOffload = "snapshot dropped before its offload", true;
+    CloneBackedUp = "backup for the S3 replica of a clone", true;
+    ReadFromBucket = "blocks read from the bucket", true;
     /// A gateway compared two backups for a resilver or a backup.
-    ChangesFromBucket = "changed blocks listed from the bucket", false;
+    ChangesFromBucket = "changed blocks listed from the bucket", true;
     BucketReadRepeated = "read repeated because the bucket was offline", false;
     BucketReadDamaged = "read failed because a backup was damaged", false;
-    BucketOffline = "bucket offline", false;
-    BucketErased = "bucket lost permanently", false;
-    GatewayLost = "disk of a gateway lost", false;
-    FullReplicaLost = "full replica lost beside an S3 replica", false;
+    BucketOffline = "bucket offline", true;
+    BucketErased = "bucket lost permanently", true;
+    GatewayLost = "disk of a gateway lost", true;
+    FullReplicaLost = "full replica lost beside an S3 replica", true;
     /// The backup machine read a whole snapshot for the user.
-    SnapshotRead = "snapshot read through a view", false;
-    BackupFailed = "backup job failed", false;
-    BackupKilled = "backup job killed", false;
-    BackupPruned = "backup deleted by retention", false;
-    PrunedWithoutGateway = "backups pruned while a gateway was offline", false;
-    ReadWithoutGet = "volume with an S3 replica read without a GET", false;
-    ReconciledWithoutBucket = "client killed while the bucket was offline", false;
+    SnapshotRead = "snapshot read through a view", true;
+    BackupFailed = "backup job failed", true;
+    BackupKilled = "backup job killed", true;
+    BackupPruned = "backup deleted by retention", true;
+    PrunedWithoutGateway = "backups pruned while a gateway was offline", true;
+    ReadWithoutGet = "volume with an S3 replica read without a GET", true;
+    ReconciledWithoutBucket = "client killed while the bucket was offline", true;
 }
 
 /// The counters of one run, or the sum of many.
