@@ -209,20 +209,20 @@ impl Sim {
             self.rare.note(Rare::DeletedBeforeOffload);
             self.delete_snapshot(generation);
             if self.s3_mut().prng.chance(1, 2) {
-                self.drop_before_offload(generation);
+                self.drop_retained_snapshot(generation);
+                // The gateway should return to the bucket before there is a newer backup.
+                self.schedule(0, Task::S3(S3Task::KillRunner));
             }
         }
     }
 
     /// Drops the retained snapshot of the newest backup, as the leader does when the store of a full replica is full.
-    /// The backup job is killed too, so that the gateway returns to the bucket before there is a newer backup.
-    fn drop_before_offload(&mut self, generation: Generation) {
+    pub(super) fn drop_retained_snapshot(&mut self, generation: Generation) {
         self.log_fault(format_args!("metad does not retain {generation}"));
         let (volume, change) = (VOLUME, VolumeChange::DropRetained(generation));
         self.commit(Command::ChangeVolume { volume, change });
         let is_dropped = !self.main_volume().retained.contains_key(&generation);
         self.rare.add(Rare::DroppedBeforeOffload, is_dropped.into());
-        self.schedule(0, Task::S3(S3Task::KillRunner));
     }
 
     /// Returns whether failed writes have made a block of a snapshot unreadable on every in-sync store.

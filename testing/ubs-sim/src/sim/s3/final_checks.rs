@@ -1,11 +1,12 @@
 //! Checks the guarantees of an S3 replica after the faults have ended: it recovers, it causes no GET while the full
 //! replica is in sync, and the volume survives the loss of the bucket, of the gateway and of the full replica.
 
+use super::backup_runner::BackupJob;
 use super::s3_slices_of;
 use crate::rare_paths::Rare;
 use crate::sim::Sim;
 use crate::sim::metad::VOLUME;
-use crate::sim::task::{Party, S3Task, Task};
+use crate::sim::task::{BucketUser, Party, S3Task, Task};
 use crate::sim::workload::{Kind, runs_of};
 use control_api::S3ReplicaState;
 use control_state::Reply;
@@ -14,6 +15,8 @@ use shardmap::units::{Generation, Nsid, VolumeId};
 const SECOND_NS: u64 = 1_000_000_000;
 /// The virtual seconds within which a snapshot must be read, or a job must end.
 const STEP_S: u64 = 300;
+/// The virtual seconds within which a gateway repeats a step that has failed, and completes it.
+const GATEWAY_RETRY_S: u64 = 45;
 /// The number of writes that are in flight when the client is killed.
 const WRITES: usize = 8;
 
@@ -75,6 +78,7 @@ impl Sim {
             self.check_bucket_may_be_lost();
             self.check_disk_may_be_lost(true);
             self.check_disk_may_be_lost(false);
+            self.check_dropped_snapshot_is_not_offloaded();
         }
     }
 
@@ -156,6 +160,13 @@ impl Sim {
         Some(host)
     }
 
+    /// Overwrites some blocks and waits for the result. Returns the host.
+    fn write_some_blocks(&mut self) -> Option<usize> {
+        let host = self.start_some_writes()?;
+        self.wait_briefly("the writes complete", |sim| sim.hosts[host].ops.is_empty());
+        Some(host)
+    }
+
     /// Checks that the client can be killed and IO continues while the bucket is offline. In half of the runs the
     /// bucket then returns empty, and the S3 replica must be rebuilt.
     fn check_bucket_may_be_lost(&mut self) {
@@ -212,8 +223,7 @@ impl Sim {
             "the full replica"
         };
         // Some data is only on the gateway's disk, and the rest only in the bucket.
-        if let Some(host) = self.start_some_writes() {
-            self.wait_briefly("the writes complete", |sim| sim.hosts[host].ops.is_empty());
+        if let Some(host) = self.write_some_blocks() {
             self.start_io(host, self.oracle.era(), Kind::Flush, (0, 0));
         }
         self.run_to(STEP_S, |sim| {
@@ -234,6 +244,43 @@ impl Sim {
         self.start_some_writes();
         self.check_becomes_healthy(&format!("the volume is healthy after the loss of {lost}"));
         self.check_all_replicas(&format!("after the loss of {lost}"));
+    }
+
+    /// Checks that the gateways keep the writes that follow a backup whose snapshot was dropped before they could
+    /// offload to it. No other backup runs meanwhile, because its offload would repair the loss.
+    fn check_dropped_snapshot_is_not_offloaded(&mut self) {
+        self.log_fault(format_args!("the bucket is offline for the gateways"));
+        for bay in self.gateway_bays() {
+            let user = BucketUser::Server(bay.server);
+            self.s3().bucket.set_cut_off(Some(user), true);
+        }
+        let head = self.main_volume().head;
+        self.write_some_blocks();
+        self.s3_mut()
+            .runner
+            .request(BackupJob::Create(VOLUME, false, None));
+        self.wait_for(STEP_S, "there is a new backup", |sim| {
+            sim.main_volume().s3_base() >= Some(head)
+        });
+        self.pause_backups();
+        let Some(base) = self
+            .main_volume()
+            .s3_base()
+            .filter(|_| self.finding.is_none())
+        else {
+            return;
+        };
+        if self.deletable_snapshots().contains(&base) {
+            self.delete_snapshot(base);
+        }
+        self.drop_retained_snapshot(base);
+        self.check_generations_equal();
+        self.write_some_blocks();
+        self.s3().bucket.end_all_faults();
+        self.run_for(GATEWAY_RETRY_S);
+        self.check_all_replicas("after the snapshot of the newest backup was dropped");
+        self.s3_mut().runner.is_paused = false;
+        self.check_becomes_healthy("the S3 replica offloads to the next backup");
     }
 
     fn check_all_replicas(&mut self, when: &str) {
