@@ -246,7 +246,8 @@ impl Cluster {
     ) -> Result<()> {
         self.create_volume(name, bytes, options)?;
         let fill = ["--rw", "write", "--bs", "128k", "--iodepth", "16", "--once"];
-        self.sample(name, &fill).map(|_| ())
+        // `sample` would read the CPU time of the original servers, and a benchmark may have restarted one.
+        outcome_of(&mut self.command(name, &fill)?).map(drop)
     }
 
     /// Returns the metrics of all stores.
