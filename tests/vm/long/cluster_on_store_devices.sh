@@ -25,7 +25,7 @@ storaged2=$(pid_of storaged2)
 # On every server, the two volumes are on different disks.
 online_stores() { [ "$(ubsctl store ls -o json | grep -c '"state": "online"')" = "$1" ]; }
 wait_for 120 "six stores" online_stores 6
-for name in v1 v2; do ubsctl volume create $name --size 64MiB --replicas 3 --wait; done
+for name in v1 v2; do ubsctl volume create $name --size 16MiB --replicas 3 --wait; done
 id=$(ubsctl store ls -o json | awk -v uuid="$uuid" -F'[:,]' '/"id"/ {id = $2 + 0} index($0, uuid) {print id}')
 is_on_victim() { ubsctl volume show "$1" -o json | grep -q "\"store\": $id\$"; }
 if is_on_victim v1; then affected=v1 other=v2; else affected=v2 other=v1; fi
@@ -67,8 +67,9 @@ ends $verify 0 "the load"
 ends $beside 0 "the load on the other volume"
 
 say "the machine loses power"
-ubsctl volume detach v2 --wait || lose "detach"
-dev=$(ubsctl volume show v1 -o json | field device)
+for name in v1 v2; do ubsctl volume detach $name --wait || lose "detach"; done
+ubsctl volume create v3 --size 64MiB --replicas 3 --wait
+attach v3 dev
 sync
 echo gone > "$dir/unflushed"
 writes() { awk '{print $5}' "/sys/block/${dev##*/}/stat"; }
@@ -92,9 +93,9 @@ for medium in "$dir"/storaged?/*.medium; do
     start_device "${drive##*/}" store-device "$drive" --link "${medium%.medium}"
 done
 cluster_up --metads 1
-is_attached() { dev=$(ubsctl volume show v1 -o json | field device); [ -b "$dev" ]; }
+is_attached() { dev=$(ubsctl volume show v3 -o json | field device); [ -b "$dev" ]; }
 wait_for 120 "the device" is_attached
 ubs-verify check "$dev" --journal /tmp/j --since unclean || lose "flushed data is gone"
-ubsctl volume detach v1 --wait || lose "detach"
-same_replicas v1 v2
+ubsctl volume detach v3 --wait || lose "detach"
+same_replicas v1 v2 v3
 ubsctl dev down --dir "$dir" > /dev/null || lose "dev down"

@@ -17,6 +17,7 @@ cat > /etc/ublkstor/buckets/site.toml << END
 endpoint = "http://127.0.0.1:9000"
 region = "here"
 bucket = "safe"
+prefix = "ublkstor"
 access_key_id = "key"
 secret_access_key = "secret"
 key_file = "/etc/ublkstor/site.key"
@@ -26,7 +27,7 @@ packs() { find /mnt/cluster/s3/safe -type f -name 'p0*' | sort; }
 say "an encrypted backup of a volume with 512-byte sectors"
 ubsctl volume create data --size 32MiB --sector-size 512 --wait || lose "a volume"
 attach data dev
-mkfs.ext4 -q -b 1024 "$dev"
+mkfs.ext4 -q "$dev"
 mount "$dev" /mnt/files
 cp -r /usr/lib/ubs /mnt/files
 head -c 3m /dev/urandom > /mnt/files/random
