@@ -12,4 +12,4 @@ SCENARIOS = [
     "many-claims",
 ]
 # restore-chain needs a driver that flattens clones, because a chain of clones ends after eight.
-DEFAULT = [name for name in SCENARIOS if name not in ("restore-chain", "metad-restore")]
+DEFAULT = [name for name in SCENARIOS if name != "restore-chain"]
