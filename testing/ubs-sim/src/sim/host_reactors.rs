@@ -84,8 +84,8 @@ impl Sim {
         }
     }
 
-    /// Returns whether a volume has 512-byte sectors, and its reactor has no free buffer for emulating them. clientd then
-    /// refuses the attach and tries again later.
+    /// Returns whether a volume has 512-byte sectors, and its reactor has no free buffer for emulating them. clientd
+    /// then refuses the attach and tries again later.
     fn lacks_sector_buffer(&mut self, index: usize, volume: VolumeId) -> bool {
         let record = self.metad.state.volumes.get(&volume);
         let is_exhausted =
