@@ -505,6 +505,15 @@ impl Kubernetes {
         Ok(output)
     }
 
+    async fn delete(&self, volume_id: String) -> Result<(), Status> {
+        let delete = DeleteVolumeRequest {
+            volume_id,
+            ..Default::default()
+        };
+        let ask = async |r| self.controller.clone().delete_volume(r).await;
+        self.call(delete, ask).await.map(drop)
+    }
+
     async fn run(&self) -> Result<String, Status> {
         let nothing = |()| String::new();
         match self.cli.verb.clone() {
@@ -548,14 +557,7 @@ impl Kubernetes {
                 let usage = capability(block, "");
                 self.grow(volume, &pod, mib, usage).await.map(nothing)
             }
-            Verb::Delete { volume } => {
-                let delete = DeleteVolumeRequest {
-                    volume_id: volume,
-                    ..Default::default()
-                };
-                let ask = async |r| self.controller.clone().delete_volume(r).await;
-                self.call(delete, ask).await.map(|_| String::new())
-            }
+            Verb::Delete { volume } => self.delete(volume).await.map(nothing),
             Verb::Snapshot { volume, name } => self.snapshot(volume, name).await,
             Verb::DeleteSnapshot { snapshot } => {
                 let delete = DeleteSnapshotRequest {
