@@ -90,7 +90,7 @@ pub(crate) async fn run(
         "member {} is now the only member of cluster {}. Start it, then the other members with empty data \
          directories, then storaged and clientd everywhere, and run `ubsctl doctor`. The stores do not record names, \
          labels, schedules or sector sizes: before you attach a volume that had 512-byte sectors, run `ubsctl volume \
-         set VOLUME --sector-size 512`",
+         set VOLUME --sector-size 512 --yes`",
         node.id, config.cluster_name
     );
     Ok(())

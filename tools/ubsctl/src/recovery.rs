@@ -192,8 +192,10 @@ pub(crate) fn unknown_replicas(stores: &[StoreView]) -> Option<Finding> {
         places.join(", "),
         volume_names(&volumes)
     );
-    let remedy = "if you need these volumes, restore metad from a newer metadata backup, or restore them with `ubsctl backup \
-                  restore`. To free the space, and to finish deleting the origin of such a clone, run `ubsctl store \
+    let remedy = "if you need a volume that `ubsctl volume ls` lacks, these replicas may be its only copy: copy them with \
+                  `ubs-rescue export`, restore metad from a newer metadata backup, or repeat `metad --rebuild` with new \
+                  inventories of all servers. `ubsctl backup restore` can restore it from a backup instead. \
+                  To free the space, and to finish deleting the origin of such a clone, run `ubsctl store \
                   evacuate` for each store, remove it with `ubsctl store rm`, and run `ubsctl store prepare --wipe`";
     (count > 0).then(|| Finding::new(Level::Warning, "recovery", found, remedy))
 }
