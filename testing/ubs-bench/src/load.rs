@@ -594,9 +594,10 @@ mod test {
     struct DeferredStop {
         due: Vec<EngineEvent>,
         stopped_in_iteration: Option<u64>,
-        /// Whether requests complete at the end of the iteration that submitted them, instead of on a timer.
+        /// Whether the requests after the first complete at the end of the iteration that submitted them.
         immediate: bool,
-        submitted_in_iteration: u64,
+        completed: Option<EngineEvent>,
+        submitted_in_iteration: Option<u64>,
     }
 
     impl DeferredStop {
@@ -623,9 +624,11 @@ mod test {
                 payload: request.payload,
                 fault: None,
             };
-            self.submitted_in_iteration = io.counters().iterations;
-            if self.immediate {
-                self.due.push(done);
+            let earlier = self
+                .submitted_in_iteration
+                .replace(io.counters().iterations);
+            if self.immediate && earlier.is_some() {
+                self.completed = Some(done);
             } else {
                 self.emit_later(io, done);
             }
@@ -637,10 +640,10 @@ mod test {
         }
 
         fn on_iteration_end(&mut self, io: &mut dyn Driver, out: &mut Vec<EngineEvent>) {
-            if self.immediate && matches!(self.due[..], [EngineEvent::Done { .. }]) {
-                let now = io.counters().iterations;
+            if let Some(done) = self.completed.take() {
+                let now = Some(io.counters().iterations);
                 assert_eq!(now, self.submitted_in_iteration, "the reactor slept first");
-                out.append(&mut self.due);
+                out.push(done);
             }
             if let Some(iteration) = self.stopped_in_iteration.take() {
                 let now = io.counters().iterations;

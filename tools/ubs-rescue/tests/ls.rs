@@ -59,11 +59,19 @@ mod test {
             (&list["kind"], &list["disks"][0]["clean"]),
             (&json!("RescueList"), &json!(false))
         );
-        for item in list["items"].as_array().unwrap() {
-            assert_eq!(
-                (&item["state"], &item["missingShards"]),
-                (&json!("current"), &json!(0))
-            );
-        }
+        let items = list["items"].as_array().unwrap();
+        assert!(
+            items.iter().all(|item| item["missingShards"] == 0),
+            "{text}"
+        );
+        // The archive's open-access volume is empty, so its slice cannot be told from an abandoned one.
+        let doubtful = Vec::from_iter(items.iter().filter(|item| item["state"] != "current"));
+        assert_eq!(doubtful.len(), 1, "{text}");
+        assert_eq!(doubtful[0]["state"], "unconfirmed");
+        let item = doubtful[0].to_string();
+        assert!(
+            item.contains("never used") && !item.contains(VOLUME),
+            "{item}"
+        );
     }
 }
