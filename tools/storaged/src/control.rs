@@ -10,6 +10,7 @@ use crate::offline_resilver::ResilverControl;
 use crate::readiness::ReadinessProbe;
 use crate::report::Reports;
 use crate::slice_usage::SliceUsage;
+use crate::ticks::Ticks;
 use crate::{metad_client, probe, saved_state, write_cache};
 use anyhow::{Context, Result, bail};
 use backup::instant_restore::Statuses;
@@ -76,9 +77,9 @@ pub(crate) async fn run(
     let saved = saved_state::load(&config.data_dir)?;
     let mut effects = Vec::new();
     let server = Server::begin(Moment::default(), parts, saved, &mut effects);
-    let every = Duration::from_millis(config.report_interval_ms);
-    let slice_usage = SliceUsage::start(&reactors, &store_stats, every);
-    write_cache::start_watching(&reactors, &store_stats, every);
+    let ticks = Ticks::starting_now(Duration::from_millis(config.report_interval_ms));
+    let slice_usage = SliceUsage::start(&reactors, &store_stats, ticks);
+    write_cache::start_watching(&reactors, &store_stats, ticks);
     let (results, restore_statuses) = (unbounded_channel(), Statuses::default());
     let instant_restores = InstantRestores::new(config.name.clone(), restore_statuses.clone());
     let bucket_dir = buckets.directory.clone();
@@ -111,7 +112,9 @@ pub(crate) async fn run(
     control.carry_out(effects).await?;
     loop {
         if let Some(server) = control.server.id() {
-            return control.watch_and_report(server, resilver_events).await;
+            return control
+                .watch_and_report(server, resilver_events, ticks)
+                .await;
         }
         match control.next().await? {
             Some(event) => control.step(event).await?,
@@ -302,10 +305,10 @@ impl Control {
         &mut self,
         server: ServerId,
         resilver_events: ResilverEventReceiver,
+        ticks: Ticks,
     ) -> Result<()> {
         let reporter = self.client.reporter(Reporter::Server(server));
-        let every = Duration::from_millis(self.config.report_interval_ms);
-        let mut report_due = tokio::time::interval(every);
+        let report_due = tokio::time::sleep(Duration::ZERO);
         let client = self.client.clone();
         let mut resilver_control = ResilverControl::new(
             server,
@@ -317,7 +320,7 @@ impl Control {
         let saved = saved_state::load_list_index(&self.config.data_dir, self.cluster)?;
         let saved = SavedListIndex(saved);
         let watch = client.watch_slices(server, self.server.desired_index());
-        tokio::pin!(watch);
+        tokio::pin!(watch, report_due);
         loop {
             tokio::select! {
                 desired = &mut watch => {
@@ -340,7 +343,10 @@ impl Control {
                     Some(event) => self.step(event).await?,
                     None => return Ok(()),
                 },
-                _ = report_due.tick() => self.reports.refresh(),
+                () = &mut report_due => {
+                    report_due.set(ticks.next());
+                    self.reports.refresh();
+                }
             }
             self.report(&reporter, &resilver_control);
         }

@@ -20,6 +20,7 @@ mod s3_metrics;
 mod saved_state;
 mod serial;
 mod slice_usage;
+mod ticks;
 mod write_cache;
 
 use crate::bucket_thread::Buckets;

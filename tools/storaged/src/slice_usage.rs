@@ -2,6 +2,7 @@
 //! to decide which stores have capacity for a slice.
 
 use crate::channels::Reactors;
+use crate::ticks::Ticks;
 use control_api::HeldSlice;
 use control_state::limits::HELD_SLICES_MAX;
 use shardmap::units::Nsid;
@@ -29,22 +30,22 @@ struct OfStore {
 pub(crate) struct SliceUsage(Rc<RefCell<Vec<OfStore>>>);
 
 impl SliceUsage {
-    /// Starts the tasks that refresh the figures at the interval `every`.
+    /// Starts the tasks that refresh the figures at each tick.
     pub(crate) fn start(
         reactors: &Reactors,
         store_stats: &Arc<[StoreStats]>,
-        every: Duration,
+        ticks: Ticks,
     ) -> Self {
         let usage = Self(Rc::new(RefCell::new(vec![
             OfStore::default();
             store_stats.len()
         ])));
         let stats = || Arc::clone(store_stats);
-        tokio::task::spawn_local(usage.clone().count(reactors.clone(), stats(), every));
+        tokio::task::spawn_local(usage.clone().count(reactors.clone(), stats(), ticks));
         tokio::task::spawn_local(
             usage
                 .clone()
-                .inspect_s3_slices(reactors.clone(), stats(), every),
+                .inspect_s3_slices(reactors.clone(), stats(), ticks),
         );
         usage
     }
@@ -57,12 +58,12 @@ impl SliceUsage {
         self.0.borrow()[store_index].s3.clone()
     }
 
-    /// Inspects, at the interval `every`, the stores whose S3 slices may have changed. An idle reactor is not woken.
+    /// Inspects, at each tick, the stores whose S3 slices may have changed. An idle reactor is not woken.
     async fn inspect_s3_slices(
         self,
         reactors: Reactors,
         store_stats: Arc<[StoreStats]>,
-        every: Duration,
+        ticks: Ticks,
     ) {
         let mut inspected = vec![None; store_stats.len()];
         loop {
@@ -76,12 +77,12 @@ impl SliceUsage {
                     inspected[store_index] = now;
                 }
             }
-            tokio::time::sleep(every).await;
+            ticks.next().await;
         }
     }
 
-    /// Recounts, at the interval `every`, the stores whose usage has changed. A closed store keeps its last count.
-    async fn count(self, reactors: Reactors, store_stats: Arc<[StoreStats]>, every: Duration) {
+    /// Recounts, at each tick, the stores whose usage has changed. A closed store keeps its last count.
+    async fn count(self, reactors: Reactors, store_stats: Arc<[StoreStats]>, ticks: Ticks) {
         let mut counted = vec![None; store_stats.len()];
         loop {
             for (store_index, stats) in store_stats.iter().enumerate() {
@@ -94,7 +95,7 @@ impl SliceUsage {
                     counted[store_index] = now;
                 }
             }
-            tokio::time::sleep(every).await;
+            ticks.next().await;
         }
     }
 }

@@ -1,30 +1,22 @@
 //! Detects that the operator has enabled the volatile write cache of a device whose store sends it no flushes.
 
 use crate::channels::Reactors;
+use crate::ticks::Ticks;
 use std::sync::Arc;
-use std::time::Duration;
 use storaged_shell::{ReactorRequest, StoreStats};
 
-/// Checks the write-through devices at this interval, and notifies the stores of those that have changed. The kernel
+/// Checks the write-through devices at each tick, and notifies the stores of those that have changed. The kernel
 /// sends no event for such a change. Each store has its own task, so that a hung device delays no other store's check.
-pub(crate) fn start_watching(
-    reactors: &Reactors,
-    store_stats: &Arc<[StoreStats]>,
-    every: Duration,
-) {
-    // All tasks share their deadlines, so that the control thread wakes once for all of them.
-    let start = tokio::time::Instant::now();
+pub(crate) fn start_watching(reactors: &Reactors, store_stats: &Arc<[StoreStats]>, ticks: Ticks) {
     for index in 0..store_stats.len() {
         let (reactors, store_stats) = (reactors.clone(), Arc::clone(store_stats));
-        let mut due = tokio::time::interval_at(start, every);
-        due.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
         tokio::task::spawn_local(async move {
             loop {
-                due.tick().await;
                 let device = store_stats[index].write_through_device();
                 if must_start_flushing(device, reactor::is_write_through).await {
                     reactors.send(ReactorRequest::CacheEnabled(index)).await;
                 }
+                ticks.next().await;
             }
         });
     }
