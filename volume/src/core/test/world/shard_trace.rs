@@ -165,8 +165,9 @@ impl World {
             Command::OpenSlice { .. } => ("opens", String::new()),
             Command::Write {
                 from: Payload::Host { .. },
+                fua,
                 ..
-            } => ("W", value),
+            } => (if *fua { "WF" } else { "W" }, value),
             Command::Write { range, fua, .. } | Command::Zero { range, fua, .. }
                 if first(range) =>
             {
