@@ -195,6 +195,8 @@ struct VolumeChange {
     s3BackedUp :group { bucket @55 :Text; backup @56 :S3Backup; }
     replicationWithS3 :group { replicas @57 :UInt8; domain @58 :Domain; bucket @59 :Text; }
     s3Status :group { problem @60 :Text; idle @61 :Bool; }  # sent by the leader
+    flatten @62 :Void;
+    sliceFlattened @63 :UInt32;        # the NSID of a slice that has no parent
   }
 }
 
@@ -432,6 +434,7 @@ struct DesiredSlice {
   backup @14 :Text;          # the backup to fetch the first snapshot from; empty: none
   isS3 @15 :Bool;            # it belongs to an S3 replica, and `s3` is set
   s3 @16 :S3Backup;          # the newest backup
+  independent @17 :Bool;     # flatten the slice if it has a parent
 }
 
 struct DesiredAttachment {
@@ -486,6 +489,7 @@ struct StoreReport {
   unknownVolumes @12 :List(Uuid);  # the volumes of the first few
   s3Slices @13 :List(S3SliceReport);
   buckets @14 :List(Text);   # the names of the bucket files on its server
+  flattens @15 :List(FlattenReport);
 }
 
 struct S3SliceReport {
@@ -508,6 +512,21 @@ struct NotRestored {
   volume @0 :Uuid;
   sinceUnixMs @1 :UInt64;
   why @2 :Text;
+}
+
+struct FlattenReport {
+  nsid @0 :UInt32;
+  copiedBytes @1 :UInt64;
+  totalBytes @2 :UInt64;
+  problem @3 :Text;
+}
+
+struct FlattenView {
+  copiedBytes @0 :UInt64;
+  totalBytes @1 :UInt64;
+  replicasDone @2 :UInt32;
+  replicas @3 :UInt32;
+  problem @4 :Text;
 }
 
 struct ScrubReport {
@@ -717,6 +736,9 @@ struct VolumeView {
   reverted @40 :Bool;        # its last in-sync replica was reverted to an old image
   hasS3Replica @41 :Bool;    # `s3Replica` is set
   s3Replica @42 :S3ReplicaView;
+  cloneDepth @43 :UInt8;     # the number of parent volumes; 0: not a clone
+  isFlattening @44 :Bool;    # `flatten` is set
+  flatten @45 :FlattenView;
 }
 
 enum S3ReplicaState { waitingForBackup @0; unplaced @1; syncing @2; inSync @3; offline @4; removing @5; }

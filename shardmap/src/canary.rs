@@ -103,6 +103,8 @@ mechanisms! {
     FailedList = "failed-list";
     /// Hazard: a clone is created on an incomplete parent, and reads zeroes instead of the parent's data.
     CloneParent = "clone-parent";
+    /// Hazard: a flatten copies the parent's data into the head, and the clone's snapshots lose it.
+    FlattenOldest = "flatten-oldest";
     /// Hazard: a store that was reverted to an older image is treated as up to date.
     RevertDetection = "lives";
     /// Hazard: the superblock refers to metadata that a store growth has written but a power cut can still lose.

@@ -133,6 +133,8 @@ pub struct SliceStatus {
     pub clean: bool,
     /// The slice must be resilvered before it may be trusted.
     pub incomplete: bool,
+    /// The slice reads absent blocks from a parent. The replicas of a clone differ in this while it is flattened.
+    pub has_parent: bool,
     /// The current incarnation of the store's volatile state.
     pub incarnation: Incarnation,
     /// The last incarnation that began after an unclean stop.

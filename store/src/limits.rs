@@ -57,6 +57,10 @@ pub const MERGE_COPIES_MAX: usize = 8;
 /// The number of runs of consecutive blocks at which a batch of backward merges is full. A batch costs two journal
 /// records and a flush, which this many copies outweigh. Writes to its extents wait for the whole batch.
 pub const MERGE_BACKWARD_RUNS_MAX: u32 = 32;
+/// The maximum number of extents that one step of a flatten examines. This blocks the data path for under a millisecond.
+pub const FLATTEN_STEP_EXTENTS_MAX: u32 = 4096;
+/// The maximum number of batches that one step of a flatten copies (16 MiB). Merges get their turn between steps.
+pub const FLATTEN_STEP_BATCHES_MAX: u32 = 32;
 /// The maximum number of cells that one space or rollback-cost query examines. This blocks the data path for well under
 /// a millisecond.
 pub const SPACE_CELLS_MAX: u64 = 4096;

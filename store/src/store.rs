@@ -927,6 +927,7 @@ fn split(op: StoreOp, device_bytes: impl FnOnce() -> Result<u64, i32>) -> (Comma
             Local::RestoreBlocks(range)
         }
         LocalOp::FinishRestore => Local::FinishRestore,
+        LocalOp::Flatten => Local::Flatten,
         LocalOp::Offload {
             offloaded,
             snapshots,

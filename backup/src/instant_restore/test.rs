@@ -42,6 +42,7 @@ pub(super) fn desired_slice(nsid: u32, size_blocks: u64, backup: String) -> Desi
         generations: None,
         backup,
         s3: None,
+        independent: true,
     }
 }
 

@@ -5,6 +5,7 @@
 #[path = "../../state/src/test/commands.rs"]
 mod any_command;
 pub mod client;
+mod flatten;
 pub mod health;
 pub mod host;
 pub mod incremental_updates;
@@ -15,6 +16,7 @@ mod upgrade;
 pub mod wall_clock;
 mod wire;
 
+pub use flatten::{FlattenReport, FlattenView};
 pub use question::{
     Answer, Filter, HostDesiredState, Listing, PlannedCommand, Question, Resilvers,
     ServerDesiredState, Versioned,
@@ -230,6 +232,8 @@ pub struct StoreReport {
     pub s3_slices: Vec<S3SliceReport>,
     /// The names of the bucket files on its server. S3 replicas are preferably placed where their bucket's file is.
     pub buckets: BTreeSet<String>,
+    /// The first few slices that are being flattened.
+    pub flattens: Vec<FlattenReport>,
 }
 
 /// The space that one slice uses on its store.
@@ -546,6 +550,11 @@ pub struct VolumeView {
     pub reverted: bool,
     #[wire(flag = has_s3_replica)]
     pub s3_replica: Option<S3ReplicaView>,
+    /// The number of parent volumes in its chain. 0 means that it is not a clone.
+    pub clone_depth: u8,
+    /// Set while a clone is being flattened.
+    #[wire(flag = is_flattening)]
+    pub flatten: Option<FlattenView>,
 }
 
 /// The named schedules of the cluster. Their progress is in [`VolumeView::runs`].

@@ -186,7 +186,12 @@ impl HealthReports {
         let unknown = c
             .stores
             .iter()
-            .map(|s| s.unknown_volumes.len().max(s.buckets.len()))
+            .map(|s| {
+                s.unknown_volumes
+                    .len()
+                    .max(s.buckets.len())
+                    .max(s.flattens.len())
+            })
             .max();
         let items = items
             .max(restore_failures().count())
@@ -206,6 +211,12 @@ impl HealthReports {
             .chain(volumes)
             .chain(restore_failures)
             .chain(s3_slices().map(|slice| slice.problem.len()))
+            .chain(
+                c.stores
+                    .iter()
+                    .flat_map(|s| &s.flattens)
+                    .map(|f| f.problem.len()),
+            )
             .chain(c.stores.iter().flat_map(|s| &s.buckets).map(String::len))
             .max()
             .unwrap_or(0);

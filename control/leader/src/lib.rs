@@ -22,6 +22,7 @@ mod events;
 mod expiry_guard;
 #[cfg(test)]
 mod fixtures;
+mod flatten_progress;
 mod health_reports;
 mod listings;
 mod lost_history;

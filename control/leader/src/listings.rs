@@ -286,6 +286,8 @@ impl LeaderView<'_> {
             runs: volume.runs.values().cloned().collect(),
             reverted: volume.reverted,
             s3_replica: self.s3_replica(id, volume),
+            clone_depth: u8::try_from(self.state.clone_depth(volume)).unwrap_or(u8::MAX),
+            flatten: self.flatten_progress(volume),
         }
     }
 

@@ -6,12 +6,12 @@ use control_state::{
     Content, Domain, OfflineResilver, Phase, SetId, Slice, Snapshot, SnapshotOwner, State,
     StrideSet, Volume,
 };
-use shardmap::device::{SectorSize, Via};
+use shardmap::device::SectorSize;
 use shardmap::generations::SnapshotState;
 use shardmap::map::FREE_SLOT;
 use shardmap::placement::{LastShard, slice_bytes};
 use shardmap::units::{Generation, StoreId, VolumeId};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 pub(crate) fn insert(
     state: &mut State,
@@ -79,46 +79,21 @@ fn volume_of(id: VolumeId, plan: &Plan<'_>, now_unix_ms: u64) -> Volume {
     let snapshots = plan.generations.snapshots.iter();
     let snapshots = snapshots.map(|(g, state)| (*g, snapshot(*g, *state, now_unix_ms)));
     let aliases: BTreeSet<StoreId> = map.slots().map(|(_, store)| store).collect();
+    // The content stays unknown, so that the CSI driver never formats the volume.
     Volume {
-        name: Recovered::name_of(id),
-        map: map.clone(),
-        set: SetId::default(),
-        growing_to: None,
         slices: plan.slices.iter().map(|found| found.slice.nsid).collect(),
-        min_in_sync: 1,
         open_access: plan.slices.iter().any(|found| found.slice.open_access),
         phase: Phase::Ready,
-        desired: None,
-        attachment: None,
         epoch: plan.epoch,
         seq: plan.seq,
         isr: in_sync.map(|(_, store)| store).collect(),
         verified: false,
-        offline_resilver: None,
         head: plan.generations.head,
         snapshots: snapshots.collect(),
-        origin: None,
         clone_of: plan.clone_of,
-        retained: BTreeMap::new(),
         unfenced: true,
-        rollback: None,
-        reverted_stores: BTreeSet::new(),
-        declared_lost: BTreeSet::new(),
-        labels: BTreeMap::new(),
-        trash: None,
-        retired: false,
-        content: Content::Unknown, // so that the CSI driver never formats it
-        published: None,
-        leaving: BTreeSet::new(),
-        joining: BTreeSet::new(),
         last_alias: aliases.into_iter().map(|s| (s.real_id(), s)).collect(),
-        instant_restore: None,
-        backups: BTreeMap::new(),
-        via: Via::Auto,
-        sector_size: SectorSize::Bytes4096,
-        runs: BTreeMap::new(),
-        reverted: false,
-        s3_replica: None,
+        ..Volume::new(Recovered::name_of(id), map.clone(), SetId::default())
     }
 }
 

@@ -390,6 +390,15 @@ fn a_clone_is_recovered_only_with_its_parent_and_its_snapshot() {
 }
 
 #[test]
+fn a_clone_with_one_flattened_slice_is_recovered_as_an_ordinary_volume() {
+    let mut files = with_clone();
+    slices_of(&mut files[0])[1].parent = None;
+    let state = state_of(&files);
+    let volume = &state.volumes[&OTHER];
+    assert_eq!((volume.clone_of, volume.isr.len()), (None, files.len()));
+}
+
+#[test]
 fn slices_that_read_from_a_bucket_are_witnesses_but_not_replicas() {
     let both = stamp(3, &[0, 1], &[0, 1]);
     let full = slice(1, shape(1, 1), 0, both.clone());

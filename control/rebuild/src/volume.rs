@@ -43,7 +43,9 @@ pub(crate) fn recover<'a>(
     let parent = clone_of.map(|origin| &state.volumes[&origin.volume]);
     let usable = |slices: &[Found<'a>]| -> Vec<Found<'a>> {
         let slices = slices.iter().copied();
-        slices.filter(|found| is_usable(state, *found)).collect()
+        slices
+            .filter(|found| is_usable(state, *found, clone_of.is_some()))
+            .collect()
     };
     let (members, stale) = (usable(&membership.members), usable(&membership.stale));
     let (in_sync, lagging) = choose_in_sync(&members, &membership).map_err(|shard| {
@@ -98,24 +100,26 @@ pub(crate) fn recover<'a>(
 
 /// Returns whether the rebuilt metad can describe a slice to its store. It does not know the backups that an S3 slice
 /// and an unfinished instant restore read from.
-fn is_usable(state: &State, Found { store, slice }: Found<'_>) -> bool {
+fn is_usable(state: &State, Found { store, slice }: Found<'_>, is_clone: bool) -> bool {
     let is_recorded = |nsid| {
         state
             .slices
             .get(&nsid)
             .is_some_and(|s| s.store.real_id() == store)
     };
-    !slice.s3 && !slice.restoring && slice.parent.is_none_or(|parent| is_recorded(parent.nsid))
+    let parent = slice.parent.filter(|_| is_clone);
+    !slice.s3 && !slice.restoring && parent.is_none_or(|parent| is_recorded(parent.nsid))
 }
 
-/// Returns the snapshot that a clone starts from, or `None` if the volume is not a clone.
+/// Returns the snapshot that a clone starts from, or `None` if the volume is not a clone. One slice without a parent
+/// shows that a flatten has begun. The storageds then flatten the others, and keep their parents until then.
 fn origin_of(state: &State, all: &[Found<'_>]) -> Result<Option<Origin>, Obstacle> {
     let full = || all.iter().filter(|found| !found.slice.s3);
-    if full().all(|found| found.slice.parent.is_none()) {
+    if full().next().is_none() || full().any(|found| found.slice.parent.is_none()) {
         return Ok(None);
     }
     let origins = full()
-        .filter(|found| is_usable(state, **found))
+        .filter(|found| is_usable(state, **found, true))
         .map(|found| {
             let parent = found.slice.parent?;
             Some((state.slices[&parent.nsid].volume, parent.generation))

@@ -599,6 +599,10 @@ pub enum VolumeChange {
         /// The newest backup has all of the volume's data.
         idle: bool,
     },
+    /// Make a clone independent of its parent. Does nothing if the volume is not a clone.
+    Flatten,
+    /// A storaged reports that this slice of a clone has no parent.
+    SliceFlattened(Nsid),
 }
 
 /// The requested replication of a volume: the number of replicas, their failure domain and the stride.
@@ -786,6 +790,12 @@ pub enum VolumeEvent {
     S3ReplicaRemoved(String),
     /// A gateway has reported this problem. It is empty when the problem has ended.
     S3Problem(String),
+    /// The stores have been asked to copy the data that the clone reads from its parent.
+    Flattening,
+    /// The volume is no longer a clone of the snapshot with this name.
+    Flattened(String),
+    /// A restored metad has found that the stores no longer have the snapshot of which the volume was a clone.
+    ParentMissing(String),
 }
 
 /// A stage of a rollback.

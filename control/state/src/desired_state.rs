@@ -76,6 +76,9 @@ pub struct DesiredSlice {
     /// Set for a slice of an S3 replica: the newest backup that it should read from.
     #[wire(flag = is_s3)]
     pub s3: Option<S3Backup>,
+    /// The slice must not depend on a parent, so the storaged flattens it if it does. During a flatten, `parent` is
+    /// still set, and a missing slice is created as a clone.
+    pub independent: bool,
 }
 
 /// The snapshot that a clone's slice starts from: a complete snapshot of another slice on the same store.
@@ -194,6 +197,7 @@ fn desired_slice(state: &State, nsid: Nsid, store: &Store, slice: &Slice) -> Opt
         generations: volume.verified.then(|| volume.generations()),
         backup: backup_for(volume, slice.store),
         s3: s3_replica.and_then(|s3_replica| s3_replica.newest.clone()),
+        independent: volume.clone_of.is_none() || volume.flatten.is_some(),
     })
 }
 

@@ -313,10 +313,12 @@ fn check_origin(state: &State, volume: &Volume, found: &mut Findings) {
 }
 
 fn check_clone(state: &State, clone: &Volume, found: &mut Findings) {
-    let Some(origin) = clone.clone_of else {
-        return;
-    };
     let name = &clone.name;
+    let Some(origin) = clone.clone_of else {
+        return found.unless(clone.flatten.is_none(), || {
+            format!("volume {name} is being flattened, but is not a clone")
+        });
+    };
     let Some(of) = state.volumes.get(&origin.volume) else {
         found.unless(false, || format!("clone {name}: its parent does not exist"));
         return;

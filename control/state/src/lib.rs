@@ -17,6 +17,7 @@ pub mod fsck;
 mod indexes;
 pub mod limits;
 pub mod model;
+mod new_volume;
 pub mod placement;
 pub mod query;
 pub mod refusal;

@@ -512,6 +512,9 @@ pub struct Volume {
     pub reverted: bool,
     #[serde(with = "Since::<13>")]
     pub s3_replica: Option<S3Replica>,
+    /// Set while a clone is being flattened: the slices that have reported that they no longer have a parent.
+    #[serde(with = "Since::<13>")]
+    pub flatten: Option<BTreeSet<Nsid>>,
 }
 
 /// The schedule and the latest backup of a volume in one bucket.

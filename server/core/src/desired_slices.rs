@@ -2,13 +2,14 @@
 //! confirms the results to metad.
 
 use crate::event::{Request, SliceOutcome, SliceRestore};
+use crate::flatten::Flattens;
 use crate::inventory::Inventory;
 use control_state::{Command, DesiredSlice};
 use shardmap::canary::{Mechanism, enabled};
 use shardmap::generations::{FIRST_GENERATION, VolumeGenerations};
 use shardmap::units::{BLOCK_BYTES, Nsid, StoreId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
-use store::{Parent, SliceSpec, SliceState};
+use store::{FlattenProgress, Parent, SliceSpec, SliceState};
 
 /// The maximum number of slices that are being created or removed at once. A store accepts a limited number of commands
 /// and must also serve its hosts, so further requests wait here.
@@ -47,6 +48,7 @@ pub(crate) struct DesiredSlices {
     /// Existing slices whose instant restore must be started.
     restores: Vec<SliceRestore>,
     inventory: Inventory,
+    pub(crate) flattens: Flattens,
     /// Whether metad has sent a list yet.
     has_list: bool,
     /// The new size in bytes of each volume that metad has refused to grow to the size of its slice, and the reason.
@@ -90,6 +92,7 @@ impl DesiredSlices {
 
     /// Records that the store at this index is out of service.
     pub(crate) fn on_store_closed(&mut self, store_index: usize) {
+        self.flattens.on_store_closed(store_index);
         if let Some(id) = self.ids.get_mut(store_index) {
             *id = None;
         }
@@ -107,6 +110,7 @@ impl DesiredSlices {
         self.due_removals.clear();
         self.due = self.desired.keys().copied().collect();
         self.refused.retain(|nsid, _| self.due.contains(nsid));
+        self.flattens.retain(|nsid| self.due.contains(nsid));
         self.has_list = true;
         self.refused_growths
             .retain(|volume, (size_bytes, _)| is_smaller(&self.desired, *volume, *size_bytes));
@@ -144,12 +148,14 @@ impl DesiredSlices {
         self.confirmed.clear();
         self.created.clear();
         self.generations.clear();
+        self.flattens.forget_reports();
         self.outdated = self.in_flight.keys().copied().collect();
     }
 
     /// Retries the refused requests. They may succeed now, for example because space was freed.
     pub(crate) fn retry(&mut self) {
         self.due.extend(self.refused.keys());
+        self.flattens.retry();
         let growths = std::mem::take(&mut self.refused_growths).into_iter();
         let growths =
             growths.map(|(volume, (size_bytes, _))| Command::GrowVolume { volume, size_bytes });
@@ -194,6 +200,7 @@ impl DesiredSlices {
                 slice.confirmed = true;
                 slice.has_blocks = slice.has_blocks.max(*confirmed_blocks);
             }
+            self.review_flatten(&slice);
             self.next = self.drop_request(&slice);
             let request = self.request_for(slice).or_else(|| self.next.take());
             if request.is_some() {
@@ -201,6 +208,22 @@ impl DesiredSlices {
             }
         }
         None
+    }
+
+    /// Starts or reports the flatten of a slice, once its store has told whether it has a parent.
+    fn review_flatten(&mut self, slice: &DesiredSlice) {
+        let is_known = self.created.contains_key(&slice.nsid);
+        if let Some(store_index) = self.index_of(slice).filter(|_| is_known) {
+            self.commands
+                .extend(self.flattens.review(slice, store_index));
+        }
+    }
+
+    /// Handles a store's answer to a step of a flatten.
+    pub(crate) fn on_flatten_step(&mut self, nsid: Nsid, result: Result<FlattenProgress, String>) {
+        if self.flattens.on_step(nsid, result) {
+            self.due.insert(nsid);
+        }
     }
 
     /// Skips this slice and returns true if a slice of another volume has its id. The other slice is left untouched:
@@ -331,10 +354,14 @@ impl DesiredSlices {
     pub(crate) fn done(&mut self, nsid: Nsid, outcome: &SliceOutcome) -> Vec<Command> {
         if let Some((store_index, slice)) = self.in_flight.get(&nsid) {
             match outcome {
-                SliceOutcome::Created { .. } => {
-                    self.inventory.insert(*store_index, nsid, slice.volume)
+                SliceOutcome::Created { has_parent, .. } => {
+                    self.inventory.insert(*store_index, nsid, slice.volume);
+                    self.flattens.observe(nsid, *has_parent);
                 }
-                SliceOutcome::Removed => self.inventory.remove(*store_index, nsid),
+                SliceOutcome::Removed => {
+                    self.inventory.remove(*store_index, nsid);
+                    self.flattens.observe(nsid, false);
+                }
                 SliceOutcome::Refused(_) => {}
             }
         }
@@ -358,6 +385,7 @@ impl DesiredSlices {
                 incomplete,
                 restoring,
                 size_blocks,
+                ..
             } => (*incomplete, *restoring, *size_blocks),
         };
         self.created.insert(nsid, slice.size_blocks);
@@ -450,6 +478,7 @@ mod test {
         SliceOutcome::Created {
             incomplete,
             restoring,
+            has_parent: false,
             size_blocks: 4096,
         }
     }
@@ -471,6 +500,7 @@ mod test {
             generations: Some(VolumeGenerations::default()),
             backup: String::new(),
             s3: None,
+            independent: true,
         }
     }
 
@@ -619,6 +649,7 @@ mod test {
         let larger = SliceOutcome::Created {
             incomplete: false,
             restoring: false,
+            has_parent: false,
             size_blocks: 8192,
         };
         let slice = desired(5, true);
@@ -741,6 +772,7 @@ mod test {
         let restoring = SliceOutcome::Created {
             incomplete: false,
             restoring: true,
+            has_parent: false,
             size_blocks: 4096,
         };
         assert_eq!(desired_slices.done(Nsid(5), &restoring).len(), 1);

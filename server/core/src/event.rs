@@ -8,7 +8,7 @@ use shardmap::generations::VolumeGenerations;
 use shardmap::units::{Generation, Nsid, OpenId, ServerId, StoreId};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use store::{Growth, Offloaded, OpenStatus, RevertCheck, SliceSpec};
+use store::{FlattenProgress, Growth, Offloaded, OpenStatus, RevertCheck, SliceSpec};
 use uuid::Uuid;
 
 #[derive(Clone, Debug)]
@@ -83,6 +83,8 @@ pub enum SliceUpdate {
     Restored,
     /// The store has durably offloaded the slice, or has refused for this reason. Completes [`Request::Offload`].
     Offloaded(Result<(), String>),
+    /// The store has performed a step of a flatten, or has failed for this reason. Completes [`Request::Flatten`].
+    Flattened(Result<FlattenProgress, String>),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -92,6 +94,8 @@ pub enum SliceOutcome {
         incomplete: bool,
         /// An instant restore is still filling the slice.
         restoring: bool,
+        /// The slice reads from a parent. A flatten may have changed that since metad's list was made.
+        has_parent: bool,
         /// Its size in blocks. It exceeds the requested size if metad was restored from before a growth.
         size_blocks: u64,
     },
@@ -219,6 +223,11 @@ pub enum Request {
         /// The snapshots that have a backup, in ascending order. The last is the offloaded one.
         snapshots: Vec<Generation>,
     },
+    /// Perform one step of making a slice independent of its parent. Completed by [`SliceUpdate::Flattened`].
+    Flatten {
+        store_index: usize,
+        nsid: Nsid,
+    },
     Hosts(Vec<String>),
 }
 
@@ -232,6 +241,7 @@ impl Request {
             | Self::Create { store_index, .. }
             | Self::Remove { store_index, .. }
             | Self::Offload { store_index, .. }
+            | Self::Flatten { store_index, .. }
             | Self::KeepGenerations { store_index, .. } => Some(*store_index),
             Self::Listen | Self::Hosts(_) => None,
         }

@@ -22,6 +22,7 @@
 mod desired_slices;
 mod disks;
 mod event;
+mod flatten;
 pub mod heal;
 pub mod integrity;
 mod inventory;
@@ -43,6 +44,7 @@ pub use event::{
     Answer, Effect, Event, MetadCall, RegisteredStore, Request, SliceOutcome, SliceRestore,
     SliceUpdate, StoreUpdate,
 };
+pub use flatten::FlattenStatus;
 pub use list_index::SavedListIndex;
 pub use reactors::reactor_of;
 pub use reopen::Fault;

@@ -4,12 +4,13 @@
 use crate::desired_slices::DesiredSlices;
 use crate::disks::Disk;
 use crate::event::{Answer, Effect, Event, Request, SliceOutcome, SliceUpdate};
+use crate::flatten::FlattenStatus;
 use crate::metad_queue::{MetadQueue, MetadRequest};
 use crate::offload::{Offloads, S3SliceStatus, SavedS3Slice};
 use crate::reactors::Reactors;
 use crate::reopen::ReopenSchedule;
 use control_state::desired_state::was_restored_between;
-use control_state::{Command, DesiredSlice, NewServer, Reply};
+use control_state::{Command, DesiredSlice, NewServer, Reply, VolumeChange};
 use shardmap::units::{Moment, Nsid, OpenId, ServerId, StoreId, VolumeId};
 use slice::wire::OWN_NQN_PREFIX;
 use std::collections::{BTreeMap, BTreeSet};
@@ -196,6 +197,11 @@ impl Server {
         self.offloads.statuses(index)
     }
 
+    /// Lists the slices that are being flattened on the store at this index.
+    pub fn flattens(&self, index: usize) -> impl Iterator<Item = (Nsid, &FlattenStatus)> {
+        self.slices.flattens.statuses(index)
+    }
+
     fn advance(&mut self, now: Moment, out: &mut Vec<Effect>) {
         while let Some(index) = self.reopen_schedule.next_due(now) {
             self.disks[index].found = None;
@@ -211,6 +217,8 @@ impl Server {
         }
         let requests = std::iter::from_fn(|| self.slices.next_request());
         out.extend(requests.map(Effect::Request));
+        let steps = std::iter::from_fn(|| self.slices.flattens.next_request());
+        out.extend(steps.map(Effect::Request));
         for command in self.slices.take_commands() {
             self.metad_queue.push_back(MetadRequest::Command(command));
         }
@@ -253,6 +261,12 @@ impl Server {
                 }
             }
             SliceUpdate::Offloaded(result) => self.offloads.on_offloaded(now, nsid, result),
+            SliceUpdate::Flattened(result) => {
+                if result.is_err() {
+                    self.retry_by(now.plus_ms(STORE_RETRY_MS));
+                }
+                self.slices.on_flatten_step(nsid, result);
+            }
             SliceUpdate::CloneWaits => self.slices.wait_for_parent(nsid),
             SliceUpdate::Changed => self.slices.parent_changed(nsid),
             SliceUpdate::Restored => {
@@ -358,6 +372,13 @@ impl Server {
                 self.slices.growth_refused(volume, size_bytes, &reason);
                 self.retry_by(now.plus_ms(METAD_RETRY_MS));
             }
+            (
+                MetadRequest::Command(Command::ChangeVolume {
+                    change: VolumeChange::SliceFlattened(_),
+                    ..
+                }),
+                Answer::Refused(_),
+            ) => self.slices.flattens.forget_reports(),
             // The store stays unused for now. Its previous server may not have noticed yet that it is gone.
             (MetadRequest::RegisterStore(..), _) => self.retry_by(now.plus_ms(METAD_RETRY_MS)),
             // The shell has already logged any refusal.

@@ -1,6 +1,6 @@
 //! Tests of the server's state machine. Each test supplies the answers of metad, the reactor and the disks.
 
-mod deletion;
+pub(crate) mod deletion;
 mod restored_metad;
 
 use crate::reopen::Fault;
@@ -543,6 +543,7 @@ fn a_slice_is_created_on_the_assigned_store_and_confirmed() {
         generations: None,
         backup: String::new(),
         s3: None,
+        independent: true,
     };
     let wanted = fixture.step(Event::Desired {
         index: 9,
@@ -554,6 +555,7 @@ fn a_slice_is_created_on_the_assigned_store_and_confirmed() {
     let end = SliceOutcome::Created {
         incomplete: false,
         restoring: false,
+        has_parent: false,
         size_blocks: 4096,
     };
     let done = fixture.step(Event::Slice(Nsid(4), SliceUpdate::Done(end)));

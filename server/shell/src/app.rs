@@ -219,6 +219,7 @@ impl Storaged {
             } => self
                 .slices
                 .offload(io, store_index, nsid, offloaded, snapshots),
+            Request::Flatten { store_index, nsid } => self.slices.flatten(io, store_index, nsid),
             Request::Hosts(nqns) => {
                 if self.slices.admit_hosts(nqns) {
                     // The hosts' kernels rescan the namespaces and remove their devices.

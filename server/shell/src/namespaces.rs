@@ -2,6 +2,7 @@
 //! and events to the target, the healer or the control thread.
 
 mod deallocate;
+mod flatten;
 mod growth;
 mod heal;
 mod instant_restore;
@@ -48,7 +49,10 @@ const GC_BIT: u64 = 1 << 61;
 const RESTORE_BIT: u64 = 1 << 59;
 /// Marks offloads. The ID also holds the NSID.
 const OFFLOAD_BIT: u64 = 1 << 58;
-const ANY_BIT: u64 = CONTROL_BIT | DISCONNECT_BIT | GC_BIT | HEAL_BIT | RESTORE_BIT | OFFLOAD_BIT;
+/// Marks the steps of flattens. The ID also holds the NSID.
+const FLATTEN_BIT: u64 = 1 << 57;
+const ANY_BIT: u64 =
+    CONTROL_BIT | DISCONNECT_BIT | GC_BIT | HEAL_BIT | RESTORE_BIT | OFFLOAD_BIT | FLATTEN_BIT;
 
 /// The stores of one reactor, with their slices as namespaces.
 #[derive(Debug, Default)]
@@ -89,6 +93,8 @@ pub struct Slices {
     /// The slices that clones wait for. `changed` has those of them that have changed since.
     awaited_parents: BTreeSet<Nsid>,
     changed: BTreeSet<Nsid>,
+    /// The parent of each slice for which a step of a flatten is in flight.
+    flatten_parents: BTreeMap<Nsid, Nsid>,
     /// The slices that instant restores are filling, and the requests that wait for their data.
     restores: Restores,
     s3_slices: BTreeSet<u32>,

@@ -29,15 +29,16 @@ pub(crate) fn status_of(fault: &StoreFault) -> Status {
         StoreFault::Incomplete { .. } => Status::SLICE_INCOMPLETE,
         StoreFault::NoSpace { .. }
         | StoreFault::ReserveReached { .. }
+        | StoreFault::NoSpaceToFlatten { .. }
         | StoreFault::HighWaterMark { .. }
         | StoreFault::NoPages { .. }
         | StoreFault::TooManyLost { .. }
         | StoreFault::TooManySnapshots { .. } => Status::CAPACITY_EXCEEDED,
         StoreFault::Lost { .. } => Status::BLOCK_LOST,
         // After a read error the client reads another replica and rewrites this one. Corrupt blocks need the same.
-        StoreFault::Medium { what: "read", .. } | StoreFault::Corrupt { .. } => {
-            Status::UNRECOVERED_READ
-        }
+        StoreFault::Medium { what: "read", .. }
+        | StoreFault::Corrupt { .. }
+        | StoreFault::ParentUnreadable { .. } => Status::UNRECOVERED_READ,
         // A hash never waits for the bucket. The client copies the range instead of comparing it.
         StoreFault::BlockOffloaded { .. } => Status::UNRECOVERED_READ,
         StoreFault::NotRestoredYet { .. } => Status::BLOCK_NOT_RESTORED,

@@ -100,7 +100,9 @@ impl Field for RoaringBitmap {
 
 impl Field for SliceStatus {
     fn put(&self, to: &mut Vec<u8>) {
-        let flags = u16::from(self.clean) | u16::from(self.incomplete) << 1;
+        let flags = u16::from(self.clean)
+            | u16::from(self.incomplete) << 1
+            | u16::from(self.has_parent) << 2;
         header(flags, 0).put(to);
         self.incarnation.put(to);
         self.lost_at.put(to);
@@ -123,6 +125,7 @@ impl Field for SliceStatus {
         let status = Self {
             clean: flags & 1 != 0,
             incomplete: flags & 2 != 0,
+            has_parent: flags & 4 != 0,
             incarnation: Field::take(from)?,
             lost_at: Field::take(from)?,
             epoch: Field::take(from)?,

@@ -150,6 +150,7 @@ impl Core {
             }
             Local::RestoreBlocks(range) => self.restore_blocks(id, nsid, range, out),
             Local::FinishRestore => self.finish_restore(id, nsid, out),
+            Local::Flatten => self.admit_flatten(id, nsid),
             Local::Offload {
                 offloaded,
                 snapshots,

@@ -127,6 +127,8 @@ pub(super) enum AfterWrite {
     Unmark(CommandId),
     /// Record the blocks that a merge has copied in the extent map.
     Copied,
+    /// Record the copies of a flatten in the map.
+    Flattened,
     /// Record the blocks restored from a backup in the extent map.
     Restored(CommandId),
     /// Continue the clean stop.

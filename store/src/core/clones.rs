@@ -6,6 +6,8 @@
 //! this store, is neither incomplete nor being restored, and has completed the snapshot. While the clone exists, the
 //! parent cannot be removed or marked incomplete, and the snapshot cannot be deleted. Opening the store verifies this
 //! invariant.
+//!
+//! `flatten.rs` makes a clone's slice independent of its parent.
 
 use super::Core;
 use super::cell::{known_lanes, overlay, uniform};

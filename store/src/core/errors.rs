@@ -1,7 +1,7 @@
 //! The errors of a store: why a command failed, or why the store did not open.
 
-use super::status::{GrowthFault, Parent};
-use shardmap::units::{BlockRange, Epoch, Generation, Lba, Nsid, ShardIndex, WriteTick};
+use super::status::{BadBlock, GrowthFault, Parent};
+use shardmap::units::{BlockRange, Epoch, Generation, Lba, Nsid, ShardIndex, VolumeId, WriteTick};
 
 /// The reason why a command, an open or the whole store failed. The message includes all relevant numbers.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -19,6 +19,21 @@ pub enum StoreFault {
     /// A clone on this store depends on the data that the command would remove.
     #[error("{nsid} is the parent of the clone {clone} on this store; remove the clone first")]
     HasClones { nsid: Nsid, clone: Nsid },
+    #[error(
+        "flattening {nsid} needs {needed_mib} MiB, and the store has {free_mib} MiB free above its reserve; delete \
+         volumes or snapshots on the store, or enlarge its device and run `ubsctl store grow`"
+    )]
+    NoSpaceToFlatten {
+        nsid: Nsid,
+        needed_mib: u64,
+        free_mib: u64,
+    },
+    /// A flatten could not copy a block of a parent: it is corrupt or lost, or the device failed to read or write it.
+    #[error(
+        "{nsid} cannot be flattened, because {block} is corrupt or could not be copied; the flatten continues when \
+         the block is repaired from another replica"
+    )]
+    ParentUnreadable { nsid: Nsid, block: BadBlock },
     #[error("{nsid}: invalid slice description: {reason}")]
     BadSpec { nsid: Nsid, reason: &'static str },
     #[error("{nsid}: {requested} is fenced, because {current} has opened the slice")]
@@ -162,7 +177,8 @@ pub(crate) fn wipe_advice(path: &str) -> String {
     )
 }
 
-/// The reason why a store did not open. Except for `NoPages` and a failed write, the device is unchanged.
+/// The reason why a store did not open. Except for `NoPages`, `ParentNotRetained` and a failed write, the device
+/// is unchanged.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OpenFault {
     #[error(
@@ -186,6 +202,11 @@ pub enum OpenFault {
          write-intent bits of the retained slices"
     )]
     NoPages { path: String, pages: u32 },
+    #[error(
+        "{path}: reverted to an image from before volume {clone} was flattened, and has its last replica; bring back \
+         another store of the volume, or copy its data with `ubs-rescue` and delete it"
+    )]
+    ParentNotRetained { path: String, clone: VolumeId },
     #[error(
         "{path}: format version {found} is not supported (this release writes version {known}); use a newer release"
     )]

@@ -51,6 +51,8 @@ pub(super) struct Flusher {
     /// How many of those writes a flush has covered.
     flushed: u64,
     run: Option<Run>,
+    /// The number of runs that have ended.
+    runs: u64,
     waiting: Vec<CommandId>,
     wanted: bool,
     /// A failed block was repaired since the last run began.
@@ -71,6 +73,15 @@ impl Flusher {
     /// Requests a flush run although no command is waiting for one.
     pub(super) const fn want(&mut self) {
         self.wanted = true;
+    }
+
+    /// Returns the number of the next run to begin, which covers all changes that were recorded so far.
+    pub(super) fn next_run(&self) -> u64 {
+        self.runs + u64::from(self.run.is_some())
+    }
+
+    pub(super) const fn has_ended(&self, run: u64) -> bool {
+        run < self.runs
     }
 
     /// Records a change of the extent map. The data of the `present` blocks has already been written.
@@ -258,6 +269,7 @@ impl Core {
 
     pub(super) fn end_flush_run(&mut self, out: &mut Outbox) {
         let run = self.flusher.run.take().expect("running");
+        self.flusher.runs += 1;
         for id in run.waiters {
             self.finish(id, Ok(Response::Done), out);
         }

@@ -2,7 +2,9 @@
 
 use super::checksum_cache::Span;
 use super::errors::StoreFault;
-use super::status::{Growth, HealOutcome, Offloaded, OpenStatus, Scrubbed, SliceSpec};
+use super::status::{
+    FlattenProgress, Growth, HealOutcome, Offloaded, OpenStatus, Scrubbed, SliceSpec,
+};
 use shardmap::dirty::BlockSet;
 use shardmap::units::{BlockRange, Generation, Lba, Nsid};
 use slice::Presence;
@@ -48,6 +50,7 @@ pub enum Local {
     /// Writes blocks that were fetched from a backup. The shell holds the data, as for a write.
     RestoreBlocks(BlockRange),
     FinishRestore,
+    Flatten,
     Offload {
         offloaded: Offloaded,
         snapshots: Vec<Generation>,
@@ -198,6 +201,8 @@ pub enum LocalResponse {
     Grown(Growth),
     /// The expected blocks that have not been restored yet.
     Missing(BlockSet),
+    /// The state of a flatten after one step.
+    Flattened(FlattenProgress),
     /// A read of an S3 slice needs blocks from a backup. The shell turns this into `StoreReply::PartialRead`.
     PartialRead { missing: u32, snapshot: Generation },
 }

@@ -193,8 +193,8 @@ impl Core {
         self.merge.ready = true;
     }
 
-    /// Returns whether a merge is copying blocks of an extent in the range. That extent must not change in the
-    /// meantime.
+    /// Returns whether a merge or a flatten is copying blocks of an extent in the range. That extent must not change in
+    /// the meantime.
     pub(super) fn is_merging(&self, nsid: u32, range: BlockRange) -> bool {
         let overlaps = |extent: u64| {
             let first = extent * u64::from(EXTENT_BLOCKS);
@@ -202,8 +202,10 @@ impl Core {
         };
         let copying = self.merge.copying.as_ref().filter(|c| c.nsid == nsid);
         let backward = self.merge.backward.as_ref();
+        let flatten = self.flatten_batch.as_ref();
         copying.is_some_and(|c| c.copies.iter().any(|copy| overlaps(copy.extent)))
             || backward.is_some_and(|batch| batch.extents(nsid).any(overlaps))
+            || flatten.is_some_and(|batch| batch.extents(nsid).any(overlaps))
     }
 
     /// Returns whether merges may still free extents, either those in progress or those that wait for a flush.
@@ -219,7 +221,7 @@ impl Core {
     }
 
     pub(super) fn continue_merge(&mut self, out: &mut Outbox) {
-        let busy = self.merge.unsettled || self.merge.is_copying();
+        let busy = self.merge.unsettled || self.merge.is_copying() || self.flatten_batch.is_some();
         if !self.merge.ready || busy || !self.may_append_merge_steps() {
             return;
         }
@@ -584,6 +586,9 @@ impl Core {
     }
 
     pub(super) fn on_copied(&mut self, from: Span, good: bool, out: &mut Outbox) {
+        if self.flatten_batch.is_some() {
+            return self.on_flatten_copied(from, good, out);
+        }
         let Some(copying) = &mut self.merge.copying else {
             return self.on_copied_backward(from, good, out);
         };

@@ -36,6 +36,9 @@ mod corrupt_block_repair;
 mod counts;
 pub mod data_cursor;
 mod failed_blocks;
+mod flatten;
+mod flatten_copy;
+mod flatten_cursor;
 mod flush;
 mod freed;
 mod generations;
@@ -127,6 +130,8 @@ pub struct Core {
     checkpoint: Option<checkpoint::Checkpoint>,
     growing: Option<grow::Growing>,
     merge: merge::Merge,
+    flatten_step: Option<flatten::FlattenStep>,
+    flatten_batch: Option<flatten_copy::FlattenBatch>,
     s3_feature: s3_feature::S3Feature,
     checksums: Option<Checksums>,
     failed: FailedBlocks,
@@ -175,6 +180,7 @@ impl Core {
         self.continue_releasing(out);
         self.pump_checksums(out);
         self.continue_backward(out);
+        self.continue_flatten(out);
         self.start_flush_run(out);
         self.start_journal_record(out);
         self.start_checkpoint_if_due(out);
@@ -317,6 +323,9 @@ impl Core {
         self.failed.drop_waiters();
         self.s3_feature.fail_waiting(|_| true, &fault, out);
         self.end_growth(Err(fault.clone()), out);
+        if let Some(step) = self.flatten_step.take() {
+            out.push(Effect::respond(step.command, Err(fault.clone())));
+        }
         for (_, waiter) in std::mem::take(&mut self.waiters) {
             if let Waiter::Respond(command, _) = waiter {
                 out.push(Effect::respond(command, Err(fault.clone())));

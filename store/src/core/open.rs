@@ -64,6 +64,8 @@ impl Core {
             checkpoint: None,
             growing: None,
             merge: super::merge::Merge::default(),
+            flatten_step: None,
+            flatten_batch: None,
             s3_feature: S3Feature::default(),
             checksums: None,
             failed: super::failed_blocks::FailedBlocks::default(),
@@ -639,6 +641,13 @@ impl Core {
         self.slices.values_mut().for_each(|s| s.tick = tick);
         self.phase = Phase::Serving;
         let reverted = !opening.foreign.is_empty();
+        if let Some(clone) = reverted
+            .then(|| self.clone_without_retained_parent())
+            .flatten()
+        {
+            let path = self.config.path.clone();
+            return self.fail_open(OpenFault::ParentNotRetained { path, clone }, out);
+        }
         let invalidated = match reverted.then(|| self.invalidate_slices()).transpose() {
             Ok(invalidated) => invalidated,
             Err(NoPages) => {

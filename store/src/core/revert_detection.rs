@@ -16,7 +16,7 @@ use super::io::{Effect, IoKind, Outbox};
 use super::journal::Ticket;
 use super::phase::{Phase, StopStage};
 use shardmap::canary::{Mechanism, enabled};
-use shardmap::units::{Lba, Nsid, OpenId, REGION_BLOCKS};
+use shardmap::units::{Lba, Nsid, OpenId, REGION_BLOCKS, VolumeId};
 use std::collections::BTreeSet;
 
 /// The inputs for revert detection: the open IDs that are known outside the store, and random bits for the next IDs.
@@ -107,6 +107,16 @@ impl Core {
             .iter()
             .for_each(|open_id| self.open_history.record_foreign(*open_id));
         self.write_open_history(out);
+    }
+
+    /// Returns the volume of a retained slice whose parent would become incomplete or be deleted. metad rules that out
+    /// for the clones that it knows, but the image may be from before a flatten.
+    pub(super) fn clone_without_retained_parent(&self) -> Option<VolumeId> {
+        let retained = self.config.revert_check.retained.as_ref()?;
+        let slices = retained.iter().filter_map(|nsid| self.slices.get(&nsid.0));
+        let mut specs = slices.map(|slice| slice.spec);
+        let clone = specs.find(|s| s.parent.is_some_and(|p| !retained.contains(&p.nsid)));
+        clone.map(|spec| spec.volume)
     }
 
     /// Marks every slice that can be resilvered from other replicas as incomplete, and returns the ticket to wait for.

@@ -2,6 +2,7 @@
 //! generations (the snapshots and the writable head), its write-intent bits and the client's session.
 
 use super::errors::StoreFault;
+use super::flatten_cursor::FlattenCursor;
 use super::format::page::{LEAF_BLOCKS, PageHead, PageKind};
 use super::format::superblock::Superblock;
 use super::generations::{Changes, Generations};
@@ -47,6 +48,7 @@ pub(super) struct Slice {
     pub(super) merging: Merging,
     /// The progress of the restore, while the slice is being restored from a backup.
     pub(super) restore: RestoreProgress,
+    pub(super) flatten: FlattenCursor,
     pub(super) leaves: BTreeMap<u32, Leaf>,
     pub(super) marks: RoaringBitmap,
     /// Write-intent bits whose journal entries are not durable yet.
@@ -81,6 +83,7 @@ impl Slice {
             changes: Changes::default(),
             merging: Merging::default(),
             restore: RestoreProgress::default(),
+            flatten: FlattenCursor::default(),
             leaves: BTreeMap::new(),
             marks: RoaringBitmap::new(),
             marking: BTreeMap::new(),

@@ -15,8 +15,8 @@ pub struct Parent {
     pub generation: Generation,
 }
 
-/// The description of a slice, provided by metad. It never changes, except that the size can grow and a restore can
-/// end.
+/// The description of a slice, provided by metad. It never changes, except that the size can grow, a restore can
+/// end, and a flatten can remove the parent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SliceSpec {
     /// The NVMe namespace ID, which is never reused.
@@ -85,6 +85,7 @@ impl SliceState {
         SliceStatus {
             clean: self.clean,
             incomplete: self.incomplete,
+            has_parent: self.spec.parent.is_some(),
             incarnation: self.incarnation,
             lost_at: self.lost_at,
             epoch: self.epoch,
@@ -100,6 +101,16 @@ impl SliceState {
             offloaded: self.offloaded.map_or(Generation(0), |o| o.generation),
         }
     }
+}
+
+/// The progress of a slice's flatten since the store was opened.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct FlattenProgress {
+    pub copied_bytes: u64,
+    /// The data that the slice read from its parents when it was counted. Host writes can make a part of it obsolete.
+    pub total_bytes: u64,
+    /// The slice durably has no parent.
+    pub is_complete: bool,
 }
 
 /// The location of a corrupt or unreadable block.

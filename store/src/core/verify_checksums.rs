@@ -197,7 +197,13 @@ impl Core {
                 };
                 self.on_data_done(id, outcome, out);
             }
-            Requester::Copy => self.on_copied(check.span, verified.bad == 0, out),
+            Requester::Copy => {
+                if let (Some(batch), Some((nth, _))) = (&mut self.flatten_batch, verified.first_bad)
+                {
+                    batch.fail(check.span, nth);
+                }
+                self.on_copied(check.span, verified.bad == 0, out);
+            }
         }
     }
 
@@ -237,6 +243,7 @@ impl Core {
             match then {
                 AfterWrite::Unmark(id) => self.unmark_step(id, out),
                 AfterWrite::Copied => self.finish_copies(out),
+                AfterWrite::Flattened => self.finish_flatten_batch(out),
                 AfterWrite::Restored(id) => self.map_restored_blocks(id, out),
                 AfterWrite::Stop => self.checksums_stopped = true,
                 AfterWrite::List(id) => self.list_for(id),

@@ -34,8 +34,8 @@ pub(super) fn mask_of(piece: BlockRange) -> u16 {
 
 /// What a write needs before it can start.
 #[derive(Default)]
-struct Needs {
-    extents: u32,
+pub(super) struct Needs {
+    pub(super) extents: u32,
     /// An upper bound on the number of metadata pages.
     pages: usize,
     /// Some block becomes present.
@@ -89,7 +89,7 @@ impl Core {
         }
     }
 
-    fn needs(&self, nsid: u32, range: BlockRange, generation: u32) -> Needs {
+    pub(super) fn needs(&self, nsid: u32, range: BlockRange, generation: u32) -> Needs {
         let slice = &self.slices[&nsid];
         let mut needs = Needs {
             failed: self.failed.is_unlisting(),
@@ -288,7 +288,7 @@ impl Core {
 
     /// Allocates the missing physical extents for a range. Returns its first writes and its runs on the device.
     #[allow(clippy::type_complexity, reason = "two local lists")]
-    fn allocate_range(
+    pub(super) fn allocate_range(
         &mut self,
         nsid: u32,
         range: BlockRange,

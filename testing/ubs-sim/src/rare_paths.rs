@@ -259,6 +259,7 @@ rare! {
     /// A snapshot of a clone was cloned.
     CloneOfClone = "clone of a clone created", true;
     CloneDeepest = "clone with eight ancestors created", true;
+    CloneFlattened = "clone flattened", true;
     CloneSnapshot = "snapshot of a clone complete", true;
     CloneWritten = "clone written to", true;
     /// A clone's client died without detaching.

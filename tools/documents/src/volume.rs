@@ -163,8 +163,22 @@ pub fn to_json(v: &VolumeView) -> Value {
         "keptUntilUnixMs": v.trash.map(|t| t.until_unix_ms),
         "slices": slices,
     });
+    add_flatten(&mut document, v);
     add_health(&mut document, v);
     document
+}
+
+fn add_flatten(document: &mut Value, v: &VolumeView) {
+    document["cloneDepth"] = json!(v.clone_depth);
+    document["flatten"] = v.flatten.as_ref().map_or(Value::Null, |flatten| {
+        json!({
+            "copiedBytes": flatten.copied_bytes,
+            "totalBytes": flatten.total_bytes,
+            "replicasDone": flatten.replicas_done,
+            "replicas": flatten.replicas,
+            "problem": Some(&flatten.problem).filter(|s| !s.is_empty()),
+        })
+    });
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ use crate::serial;
 use crate::slice_usage::SliceUsage;
 use backup::s3_replica::slice_reports;
 use control_api::wall_clock::unix_ms;
-use control_api::{ScrubReport, StoreHealth, StoreReport};
+use control_api::{FlattenReport, ScrubReport, StoreHealth, StoreReport};
 use shardmap::units::{BLOCK_BYTES, OpenId};
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -154,10 +154,23 @@ impl Reports {
                 unknown_slices: u32::try_from(unknown.len()).unwrap_or(u32::MAX),
                 unknown_volumes: unknown.into_iter().take(UNKNOWN_VOLUMES_MAX).collect(),
                 buckets: self.buckets.clone(),
+                flattens: flatten_reports(server, index),
             }
         });
         reports.collect()
     }
+}
+
+fn flatten_reports(server: &Server, index: usize) -> Vec<FlattenReport> {
+    const FLATTENS_MAX: usize = 64;
+    let slices = server.flattens(index).take(FLATTENS_MAX);
+    let reports = slices.map(|(nsid, status)| FlattenReport {
+        nsid,
+        copied_bytes: status.progress.copied_bytes,
+        total_bytes: status.progress.total_bytes,
+        problem: truncate_note(&status.problem),
+    });
+    reports.collect()
 }
 
 fn scrub_report(stats: &StoreStats, passes: &mut Passes) -> ScrubReport {

@@ -10,7 +10,7 @@ use crate::output::{Format, document, print_line, size, time};
 use crate::problem::Problem;
 use crate::recovery::{how_to_delete, verification_problems};
 use crate::s3_replica;
-use crate::volume::{is_import_host, is_restore_host};
+use crate::volume::{flatten, is_import_host, is_restore_host};
 use control_api::health::{assess, awaits_acceptance, blocking_growth, in_sync_replicas};
 use control_api::{Liveness, SliceView, StoreHealth, StoreView, VolumeHealth, VolumeView};
 use control_state::Phase;
@@ -80,6 +80,8 @@ fn lines(v: &VolumeView, cluster: ClusterContext<'_>) -> Vec<String> {
     if !v.clone_of.is_empty() {
         lines.push(format!("it is a clone of snapshot {}", v.clone_of));
     }
+    let flattening = v.flatten.as_ref().map(flatten::progress);
+    lines.extend(flattening.map(|progress| format!("it is being flattened: {progress}")));
     if let Some((bucket, _)) = v.restores_from.split_once(':') {
         lines.push(format!(
             "it is being restored from bucket {bucket}: a read of missing data waits until that data is \
@@ -255,6 +257,7 @@ pub(crate) fn problems(v: &VolumeView, cluster: ClusterContext<'_>) -> Vec<Probl
         .into_iter()
         .chain(verification_problems(v))
         .chain(blocked_growth(v))
+        .chain(flatten::problem(v))
         .chain(restore_problems(v, cluster))
         .chain(s3_replica::problems(v));
     for problem in others.chain(replica_problems(v, cluster)) {

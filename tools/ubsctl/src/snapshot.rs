@@ -81,7 +81,8 @@ pub(crate) enum Verb {
         ubsctl volume attach data2 --on HOST --wait\n\
         No data is copied: a clone is on the stores of its origin, and uses space only for what is \
         written to it. The origin cannot be deleted while it has clones. The snapshot can, and its \
-        space is freed with the last clone. A clone has the same file system UUID as its origin, so \
+        space is freed with the last clone. `volume flatten` makes a clone independent. \
+        A clone has the same file system UUID as its origin, so \
         mount xfs with -o nouuid.")]
     Clone {
         /// The snapshot to clone. It must not be pending (still being created).

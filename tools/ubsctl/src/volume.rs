@@ -6,6 +6,7 @@ mod attach;
 mod create;
 mod delete;
 pub(crate) mod export;
+pub(crate) mod flatten;
 mod import;
 mod list;
 mod set;
@@ -162,6 +163,21 @@ pub(crate) enum Verb {
         #[arg(long)]
         wait: bool,
     },
+    /// Make a clone independent of its origin by copying the data that they share, even while it is in use.
+    #[command(after_help = "Examples:\n  \
+        ubsctl volume flatten data2 --wait\n  \
+        ubsctl volume delete data --with-snapshots --yes   # the origin is no longer needed\n\
+        Each store copies the data locally, and needs free space for it. The snapshots and clones of \
+        the volume keep their contents. A flatten cannot be cancelled or undone. The command succeeds \
+        if the volume is not a clone.")]
+    Flatten {
+        /// Name or UUID of the volume.
+        #[arg(add = complete::volumes())]
+        volume: String,
+        /// Wait until the volume is independent.
+        #[arg(long)]
+        wait: bool,
+    },
     /// Change a volume's number of replicas, its S3 replica, its failure domain or the number of stores that it is
     /// spread over, while it is in use. The sector size can be changed while the volume is detached.
     #[command(after_help = "Examples:\n  \
@@ -244,6 +260,7 @@ pub(crate) async fn run(verb: Verb, context: &Context) -> Result<(), Failure> {
         Verb::Rename { volume, name } => rename(context, &volume, name).await,
         Verb::Label { volume, labels } => label(context, &volume, labels).await,
         Verb::Grow { volume, size, wait } => grow(context, &volume, whole_blocks(size), wait).await,
+        Verb::Flatten { volume, wait } => flatten::run(context, &volume, wait).await,
         Verb::Set(args) => set::run(context, &args).await,
         Verb::Attach {
             volumes,

@@ -254,6 +254,9 @@ methods! {
     /// Creates a clone: a writable volume that starts with the contents of a complete snapshot.
     create_clone(id: VolumeId, name: String, origin: Origin) -> () =
         run(Command::CreateClone { id, name, origin, avoid: BTreeSet::new() }); // filled in by the leader
+    /// Starts making a clone independent of its parent. Does nothing if the volume is not a clone.
+    flatten_volume(volume: VolumeId) -> () =
+        run(Command::ChangeVolume { volume, change: VolumeChange::Flatten });
     /// Rolls a detached volume back to a complete snapshot, and preserves its current contents as the snapshot
     /// `keep_as`. No host can attach the volume until the rollback is complete.
     roll_back(volume: VolumeId, to: Generation, keep_as: String) -> () =

@@ -114,6 +114,8 @@ impl Step<'_> {
                 self.set_replication_with_s3(replication, bucket)
             }
             V::S3Status { problem, idle } => self.set_s3_status(id, problem, idle),
+            V::Flatten => self.flatten(id),
+            V::SliceFlattened(nsid) => self.slice_flattened(id, nsid),
         }
     }
 

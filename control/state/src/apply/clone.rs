@@ -19,12 +19,10 @@ use super::view::complete_snapshot;
 use super::{Step, check_limit};
 use crate::query::{bytes_at, shard_without};
 use crate::wording::text;
-use shardmap::device::Via;
-use shardmap::generations::FIRST_GENERATION;
 use shardmap::level::Level;
 use shardmap::map::VolumeMap;
-use shardmap::units::{Epoch, MembershipSeq, StoreId, VolumeId};
-use std::collections::{BTreeMap, BTreeSet};
+use shardmap::units::{StoreId, VolumeId};
+use std::collections::BTreeSet;
 
 impl Step<'_> {
     pub(super) fn create_clone(
@@ -52,45 +50,13 @@ impl Step<'_> {
             )?;
         }
         let volume = Volume {
-            name,
-            map,
-            growing_to: None,
-            set: of.set,
-            slices: Vec::new(),
             min_in_sync: of.min_in_sync,
-            open_access: false,
-            phase: Phase::Creating,
-            desired: None,
-            attachment: None,
-            epoch: Epoch(0),
-            seq: MembershipSeq(1),
             isr,
-            verified: true,
-            offline_resilver: None,
-            head: FIRST_GENERATION,
-            snapshots: BTreeMap::new(),
-            origin: None,
             clone_of: Some(origin),
-            retained: BTreeMap::new(),
-            unfenced: false,
-            rollback: None,
-            reverted_stores: BTreeSet::new(),
-            declared_lost: BTreeSet::new(),
-            labels: BTreeMap::new(),
-            trash: None,
-            retired: false,
             content,
-            published: None,
-            leaving: BTreeSet::new(),
-            joining: BTreeSet::new(),
             last_alias: of.last_alias.clone(), // it inherits the parent's aliases
-            instant_restore: None,
-            backups: BTreeMap::new(),
-            runs: BTreeMap::new(),
-            reverted: false,
-            s3_replica: None,
-            via: Via::Auto,
             sector_size: of.snapshots[&origin.generation].sector_size,
+            ..Volume::new(name, map, of.set)
         };
         let slices = self.add_slices(id, &volume.map);
         self.state.volumes.insert(id, Volume { slices, ..volume });
@@ -115,8 +81,8 @@ impl Step<'_> {
         }
     }
 
-    /// Handles the removal of a clone. Drops the parent's retained snapshot if this was its last clone, and wakes the
-    /// stores of a parent whose deletion was waiting for the clone.
+    /// Handles the removal or flatten of a clone. Drops the parent's retained snapshot if this was its last clone, and
+    /// wakes the stores of a parent whose deletion was waiting for the clone.
     pub(super) fn release_parent(&mut self, clone_of: Option<Origin>) {
         let Some(origin) = clone_of else {
             return;
@@ -216,12 +182,22 @@ fn in_sync_for_clone(
 }
 
 fn check_depth(state: &State, of: &Volume, origin: Origin) -> Result<(), Refusal> {
-    let above = |v: &Volume| v.clone_of.and_then(|o| state.volumes.get(&o.volume));
-    let parents = std::iter::successors(Some(of), |v| above(v)).count();
+    let parents = state.clone_depth(of) + 1;
     if parents <= limits::PARENTS_MAX {
         return Ok(());
     }
     let max = limits::PARENTS_MAX;
+    let remedy = if state.level() >= Level(13) {
+        let name = &of.name;
+        format!(
+            "the limit is {max}; run `ubsctl volume flatten {name} --wait`, and clone the snapshot again"
+        )
+    } else {
+        text!(
+            "the limit is {max}; make a full copy (`ubsctl snapshot export`, `import`), and clone the copy",
+            max
+        )
+    };
     Err(Refusal::new(
         RefusalCode::Limit,
         text!(
@@ -229,10 +205,7 @@ fn check_depth(state: &State, of: &Volume, origin: Origin) -> Result<(), Refusal
             snapshot = state.snapshot_name(origin),
             parents
         ),
-        text!(
-            "the limit is {max}; make a full copy (`ubsctl snapshot export`, `import`), and clone the copy",
-            max
-        ),
+        remedy,
     ))
 }
 
@@ -288,6 +261,11 @@ pub(super) fn check_has_no_clones(
     };
     let (of, names) = (state.volume_name(id), clones.join(", "));
     let mut remedy = format!("delete them first (`ubsctl volume delete {first}`)");
+    if state.level() >= Level(13) {
+        remedy.push_str(&format!(
+            ", or make them independent (`ubsctl volume flatten {first} --wait`)"
+        ));
+    }
     if all_are_kept {
         remedy = "they are in the trash; remove them first (`ubsctl volume delete UUID --now`), or move this volume to \
                   the trash too (--keep-for)".into();

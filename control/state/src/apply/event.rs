@@ -325,8 +325,22 @@ fn changed(state: &State, id: VolumeId, volume_event: &VolumeEvent) -> Descripti
         VolumeEvent::S3ReplicaAdded(bucket) => s3_replica(bucket, true),
         VolumeEvent::S3ReplicaRemoved(bucket) => s3_replica(bucket, false),
         VolumeEvent::S3Problem(problem) => s3_problem(problem),
+        VolumeEvent::Flattening => ("VolumeFlattening", "is being flattened".into()),
+        VolumeEvent::Flattened(snapshot) => (
+            "VolumeFlattened",
+            format!("no longer depends on {snapshot}"),
+        ),
+        VolumeEvent::ParentMissing(snapshot) => parent_missing(snapshot),
     };
     volume(state, id, kind, &what)
+}
+
+fn parent_missing(snapshot: &str) -> (&'static str, String) {
+    let what = format!(
+        "was flattened or deleted after the metadata backup, because {snapshot} no longer exists; if it was deleted, \
+         delete it again"
+    );
+    ("VolumeParentMissing", what)
 }
 
 fn isr(

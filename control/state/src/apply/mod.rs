@@ -12,6 +12,7 @@ mod cluster;
 mod creation;
 mod device;
 mod event;
+mod flatten;
 mod group_snapshot;
 mod grow;
 mod instant_restore;

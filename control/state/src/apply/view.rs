@@ -4,14 +4,12 @@
 use super::super::command::{Change, Reply};
 use super::super::indexes::VolumeKey;
 use super::super::limits;
-use super::super::model::{Content, Origin, Phase, State, Volume};
+use super::super::model::{Origin, Phase, State, Volume};
 use super::super::refusal::{Refusal, RefusalCode};
 use super::checks::check_new_name;
 use super::{Step, check_limit};
-use shardmap::device::Via;
-use shardmap::generations::{FIRST_GENERATION, SnapshotState};
-use shardmap::units::{Epoch, Generation, MembershipSeq, VolumeId};
-use std::collections::{BTreeMap, BTreeSet};
+use shardmap::generations::SnapshotState;
+use shardmap::units::{Generation, VolumeId};
 
 impl Step<'_> {
     pub(super) fn create_view(
@@ -24,45 +22,11 @@ impl Step<'_> {
         check_limit("volume", self.state.volumes.len(), limits::VOLUMES_MAX)?;
         let of = complete_snapshot(self.state, origin)?;
         let view = Volume {
-            name,
-            map: of.map.clone(),
-            growing_to: None,
-            set: of.set,
-            slices: Vec::new(),
             min_in_sync: of.min_in_sync,
-            open_access: false,
             phase: Phase::Ready,
-            desired: None,
-            attachment: None,
-            epoch: Epoch(0),
-            seq: MembershipSeq(1),
-            isr: of.map.slots().map(|(_, store)| store).collect(),
-            verified: true,
-            offline_resilver: None,
-            head: FIRST_GENERATION,
-            snapshots: BTreeMap::new(),
             origin: Some(origin),
-            clone_of: None,
-            retained: BTreeMap::new(),
-            unfenced: false,
-            rollback: None,
-            reverted_stores: BTreeSet::new(),
-            declared_lost: BTreeSet::new(),
-            labels: BTreeMap::new(),
-            trash: None,
-            retired: false,
-            content: Content::Unknown,
-            published: None,
-            leaving: BTreeSet::new(),
-            joining: BTreeSet::new(),
-            last_alias: BTreeMap::new(),
-            instant_restore: None,
-            backups: BTreeMap::new(),
-            runs: BTreeMap::new(),
-            reverted: false,
-            s3_replica: None,
-            via: Via::Auto,
             sector_size: of.snapshots[&origin.generation].sector_size,
+            ..Volume::new(name, of.map.clone(), of.set)
         };
         self.state.volumes.insert(id, view);
         self.emit(Change::ViewCreated(id));

@@ -16,15 +16,11 @@ use super::{Step, check_limit, s3_replica};
 use crate::placement::replication::s3_replica::check_slots;
 use crate::query::{bytes_at, domain_of, last_shard_at, no_such_label};
 use crate::wording::text;
-use shardmap::device::Via;
-use shardmap::generations::FIRST_GENERATION;
 use shardmap::level::Level;
 use shardmap::map::VolumeMap;
 use shardmap::placement::{self, Candidate, Choice, KnownSet, PlacementError, PlacementRequest};
-use shardmap::units::{
-    BLOCK_BYTES, Epoch, MembershipSeq, Nsid, SHARD_BYTES_RANGE, StoreId, VolumeId, format_bytes,
-};
-use std::collections::{BTreeMap, BTreeSet};
+use shardmap::units::{BLOCK_BYTES, Nsid, SHARD_BYTES_RANGE, StoreId, VolumeId, format_bytes};
+use std::collections::BTreeSet;
 
 /// Runs the checks and the placement of `CreateVolume` without changing the state.
 pub fn plan_volume(state: &State, new: &NewVolume) -> Result<Choice, Refusal> {
@@ -296,45 +292,12 @@ impl Step<'_> {
             Content::Unknown
         };
         let volume = Volume {
-            name: new.name,
-            map,
-            growing_to: None,
-            set,
             slices,
             min_in_sync: new.min_in_sync,
             open_access: new.open_access,
-            phase: Phase::Creating,
-            desired: None,
-            attachment: None,
-            epoch: Epoch(0),
-            seq: MembershipSeq(1),
-            isr: choice.stores.iter().copied().collect(),
-            verified: true,
-            offline_resilver: None,
-            head: FIRST_GENERATION,
-            snapshots: BTreeMap::new(),
-            origin: None,
-            clone_of: None,
-            retained: BTreeMap::new(),
-            unfenced: false,
-            rollback: None,
-            reverted_stores: BTreeSet::new(),
-            declared_lost: BTreeSet::new(),
-            labels: BTreeMap::new(),
-            trash: None,
-            retired: false,
             content,
-            published: None,
-            leaving: BTreeSet::new(),
-            joining: BTreeSet::new(),
-            last_alias: BTreeMap::new(),
-            instant_restore: None,
-            backups: BTreeMap::new(),
-            runs: BTreeMap::new(),
-            reverted: false,
-            s3_replica: None,
-            via: Via::Auto,
             sector_size: new.sector_size,
+            ..Volume::new(new.name, map, set)
         };
         self.state.volumes.insert(new.id, volume);
         self.apply_schedules(new.id, false);

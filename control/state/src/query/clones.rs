@@ -1,11 +1,30 @@
 //! Finds the clones that share a store with their parent. They must leave the store before the parent does.
+//! Also measures chains of clones, and lists the slices that a flatten waits for.
 
 use super::successor;
 use crate::indexes::VolumeKey;
 use crate::model::{Phase, State, Volume};
 use crate::refusal::{Refusal, RefusalCode};
 use crate::wording::text;
-use shardmap::units::{StoreId, VolumeId};
+use shardmap::units::{Nsid, StoreId, VolumeId};
+
+impl State {
+    /// Returns the number of parents in a volume's chain, which is 0 if it is not a clone.
+    pub fn clone_depth(&self, volume: &Volume) -> usize {
+        let parent = |v: &&Volume| v.clone_of.and_then(|o| self.volumes.get(&o.volume));
+        std::iter::successors(parent(&volume), parent).count()
+    }
+}
+
+impl Volume {
+    /// Iterates over the slices that a flatten waits for: those of the in-sync full replicas.
+    pub fn slices_to_flatten(&self) -> impl Iterator<Item = Nsid> + '_ {
+        let slices = self.slices_by_slot();
+        let awaited = slices
+            .filter(|(slot, store, _)| self.isr.contains(store) && !self.map.is_s3_slot(*slot));
+        awaited.map(|(.., nsid)| nsid)
+    }
+}
 
 /// Returns whether the volume has clones on the store, which must leave it first. Clones that are being deleted do not
 /// count: the store itself waits for those, and it may be permanently lost.

@@ -361,6 +361,17 @@ fn any_s3_replica() -> impl Strategy<Value = Command> {
     ]
 }
 
+fn any_flatten() -> impl Strategy<Value = Command> {
+    let change = prop_oneof![
+        1 => Just(VolumeChange::Flatten),
+        3 => (1u32..30).prop_map(|nsid| VolumeChange::SliceFlattened(Nsid(nsid))),
+    ];
+    (0u8..4, change).prop_map(|(id, change)| Command::ChangeVolume {
+        volume: VolumeId([id; 16]),
+        change,
+    })
+}
+
 fn any_removal() -> impl Strategy<Value = Command> {
     prop_oneof![
         (0u32..6).prop_map(|h| Command::RemoveHost { host: HostId(h) }),
@@ -433,6 +444,7 @@ pub(crate) fn any_command() -> impl Strategy<Value = Command> {
         any_change(),
         any_schedule(),
         any_s3_replica(),
+        any_flatten(),
         (1u32..7, 1u32..30).prop_map(|(s, n)| Command::ConfirmSliceGone {
             store: StoreId(s),
             nsid: Nsid(n)

@@ -44,6 +44,7 @@ fn desired(generation: u32, snapshots: &[u32]) -> DesiredSlice {
         remove: false,
         generations: Some(VolumeGenerations::of(100, snapshots)),
         backup: String::new(),
+        independent: true,
         s3: Some(S3Backup {
             address: format!("site:{generation}"),
             generation: Generation(generation),

@@ -4,7 +4,7 @@
 use super::*;
 use std::collections::VecDeque;
 
-pub(super) fn slice(nsid: u32, remove: bool) -> DesiredSlice {
+pub(crate) fn slice(nsid: u32, remove: bool) -> DesiredSlice {
     DesiredSlice {
         store: StoreId(7),
         store_uuid: A,
@@ -21,6 +21,7 @@ pub(super) fn slice(nsid: u32, remove: bool) -> DesiredSlice {
         generations: None,
         backup: String::new(),
         s3: None,
+        independent: true,
     }
 }
 
@@ -74,6 +75,7 @@ impl Deletion {
                     SliceOutcome::Created {
                         incomplete,
                         restoring,
+                        has_parent: false,
                         size_blocks: spec.size_blocks,
                     },
                 )

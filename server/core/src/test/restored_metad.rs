@@ -18,6 +18,7 @@ fn created(size_blocks: u64) -> Event {
     let end = SliceOutcome::Created {
         incomplete: false,
         restoring: false,
+        has_parent: false,
         size_blocks,
     };
     Event::Slice(Nsid(5), SliceUpdate::Done(end))

@@ -147,6 +147,7 @@ impl Rig {
 const COMPLETE: SliceOutcome = SliceOutcome::Created {
     incomplete: false,
     restoring: false,
+    has_parent: false,
     size_blocks: 1024,
 };
 

@@ -158,6 +158,8 @@ fn reread_result(fault: &StoreFault) -> RereadResult {
         | StoreFault::TooManyLost { .. }
         | StoreFault::ParentNotComplete { .. }
         | StoreFault::HasClones { .. }
+        | StoreFault::NoSpaceToFlatten { .. }
+        | StoreFault::ParentUnreadable { .. }
         | StoreFault::UnknownTick { .. }
         | StoreFault::NotOffloadedYet { .. }
         | StoreFault::SnapshotOffloaded { .. }

@@ -26,9 +26,13 @@ impl Slices {
         let existing = store.and_then(|store| store.slice(spec.nsid));
         let size_blocks = existing.map_or(0, |slice| slice.spec.size_blocks);
         let size_blocks = size_blocks.max(spec.size_blocks);
+        // Only a flatten changes whether a slice has a parent, and it may be ahead of metad's record or behind it.
+        let found = existing.map(|slice| slice.spec.parent);
+        let parent = found.filter(|found| found.is_some() != spec.parent.is_some());
         let create = LocalOp::Create {
             spec: SliceSpec {
                 size_blocks,
+                parent: parent.unwrap_or(spec.parent),
                 ..spec
             },
             incomplete: confirmed,
@@ -70,6 +74,8 @@ impl Slices {
             SliceOutcome::Created {
                 incomplete: slice.is_some_and(|s| s.incomplete),
                 restoring: slice.is_some_and(|s| s.spec.restoring),
+                // If the store has closed meanwhile, the slice must not be reported as flattened.
+                has_parent: slice.is_none_or(|s| s.spec.parent.is_some()),
                 size_blocks: slice.map_or(0, |s| s.spec.size_blocks),
             }
         };

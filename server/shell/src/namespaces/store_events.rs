@@ -4,7 +4,8 @@ use super::growth::growth_of;
 use super::heal::CorruptBlock;
 use super::store_lifecycle::kind_of;
 use super::{
-    AppEvent, CONTROL_BIT, DISCONNECT_BIT, GC_BIT, HEAL_BIT, OFFLOAD_BIT, RESTORE_BIT, Slices,
+    AppEvent, CONTROL_BIT, DISCONNECT_BIT, FLATTEN_BIT, GC_BIT, HEAL_BIT, OFFLOAD_BIT, RESTORE_BIT,
+    Slices,
 };
 use reactor::Driver;
 use storaged_core::heal::FoundBy;
@@ -84,6 +85,9 @@ impl Slices {
             }
             StoreEvent::Reply { id, result } if id & RESTORE_BIT != 0 => {
                 self.on_restore_reply(id, result)
+            }
+            StoreEvent::Reply { id, result } if id & FLATTEN_BIT != 0 => {
+                Some(self.on_flatten_reply(index, id, result))
             }
             StoreEvent::Reply { id, result } if id & OFFLOAD_BIT != 0 => {
                 Some(self.on_offload_reply(id, result))

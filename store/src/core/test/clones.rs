@@ -14,7 +14,7 @@ const BLOCKS: u64 = 1100;
 const CLONE: u32 = 3;
 
 /// Turns the head into a complete snapshot, and returns its generation.
-fn snapshot(world: &mut World, nsid: u32) -> u32 {
+pub(super) fn snapshot(world: &mut World, nsid: u32) -> u32 {
     let before = world.model.head(nsid);
     world.ok(nsid, Command::BeginGeneration(Generation(before + 1)));
     world.ok(nsid, Command::CompleteGeneration(Generation(before)));
@@ -31,7 +31,7 @@ fn with_clone() -> World {
     world
 }
 
-fn used_extents(world: &World, nsid: u32) -> u64 {
+pub(super) fn used_extents(world: &World, nsid: u32) -> u64 {
     world.core.slice(Nsid(nsid)).unwrap().used_blocks / 16
 }
 

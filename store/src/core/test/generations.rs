@@ -14,7 +14,7 @@ use shardmap::units::{Generation, Nsid, RegionIndex, WriteTick};
 use slice::Presence;
 
 /// The size of each slice: one full leaf and part of a second.
-const BLOCKS: u64 = 1100;
+pub(super) const BLOCKS: u64 = 1100;
 /// The shard size of the test world's slices.
 const SHARD_BLOCKS: u64 = 1024;
 /// The number of blocks by which a clone is larger than an ordinary slice.
@@ -23,7 +23,7 @@ const MORE: u64 = 40;
 const SLICES_MAX: usize = 7;
 
 #[derive(Clone, Copy, Debug)]
-enum Op {
+pub(super) enum Op {
     Write { at: At, fua: bool, pending: bool },
     Zero { at: At, fua: bool, pending: bool },
     Read { at: At, nth: usize },
@@ -40,7 +40,7 @@ enum Op {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct At {
+pub(super) struct At {
     nsid: u32,
     start: u64,
     blocks: u32,
@@ -55,7 +55,7 @@ fn at() -> impl Strategy<Value = At> {
     })
 }
 
-fn op(crashes: bool) -> impl Strategy<Value = Op> {
+pub(super) fn op(crashes: bool) -> impl Strategy<Value = Op> {
     let flag = || prop::bool::weighted(0.15);
     prop_oneof![
         10 => (at(), flag(), any::<bool>())
@@ -88,7 +88,7 @@ fn tag(world: &World, at: At, pending: bool) -> Generation {
 }
 
 /// Picks an existing slice. The first two are picked more often than clones.
-fn slice(world: &World, nth: u32) -> u32 {
+pub(super) fn slice(world: &World, nth: u32) -> u32 {
     let is_here = |nsid: &u32| world.core.slice(Nsid(*nsid)).is_some();
     let slices: Vec<u32> = world.model.slices().into_iter().filter(is_here).collect();
     slices[nth as usize % slices.len()]
@@ -105,7 +105,7 @@ fn within_slice(world: &World, at: At) -> At {
     At { nsid, start, ..at }
 }
 
-fn apply(world: &mut World, op: Op) {
+pub(super) fn apply(world: &mut World, op: Op) {
     match op {
         Op::Write { .. } | Op::Zero { .. } | Op::Read { .. } => apply_at(world, op),
         Op::Complete { nth, count } => {
@@ -250,7 +250,7 @@ fn used_bytes(world: &World) -> u64 {
 }
 
 /// Completes all pending snapshots and flushes all writes, so that a later crash loses nothing.
-fn complete_and_flush_all(world: &mut World) {
+pub(super) fn complete_and_flush_all(world: &mut World) {
     world.settle();
     for nsid in world.model.slices() {
         while world.model.pending(nsid).is_some() {
@@ -278,7 +278,7 @@ fn delete(world: &mut World, (nsid, command): (u32, Command), crash: Option<&mut
 
 /// Deletes all snapshots and clones in a random order, with or without crashes. Each deletion must free the predicted
 /// space and leave all other data unchanged. In the end all space must be free.
-fn delete_all(world: &mut World, order: u64, crashes: bool) {
+pub(super) fn delete_all(world: &mut World, order: u64, crashes: bool) {
     let mut coin = Coin(order | 1);
     loop {
         let left = deletable(world);

@@ -10,6 +10,7 @@ mod crash;
 mod crash_states;
 mod device;
 mod failed_blocks;
+mod flatten;
 mod generations;
 mod grow;
 mod instant_restore;

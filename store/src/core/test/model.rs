@@ -13,6 +13,8 @@ enum What {
     /// The block comes from the previous generation, or from the clone's parent.
     Absent,
     Data,
+    /// A flatten has copied the data that this slice wrote with this version.
+    Copied(u32, u64),
     Zero,
 }
 
@@ -171,6 +173,22 @@ impl Model {
         };
     }
 
+    /// Records that a clone has lost its parent, whose data now belongs to its oldest generation.
+    pub(super) fn flatten(&mut self, nsid: u32) {
+        let Some((parent, generation)) = self.parents.remove(&nsid) else {
+            return;
+        };
+        let oldest = self.of(nsid).next().map_or(1, |(oldest, _)| oldest);
+        for lba in self.known_blocks(parent) {
+            let content = self.content(parent, generation, lba);
+            let versions = self.history((nsid, oldest), lba).versions.iter_mut();
+            for version in versions.filter(|v| **v == UNTOUCHED && !content.is_empty()) {
+                let (writer, _, number) = written(&content);
+                version.what = What::Copied(writer, number);
+            }
+        }
+    }
+
     pub(super) fn remove(&mut self, nsid: u32) {
         self.layers.retain(|(n, _), _| *n != nsid);
         self.parents.remove(&nsid);
@@ -324,6 +342,7 @@ impl Model {
     fn content_of(&self, nsid: u32, generation: u32, lba: u64, version: Version) -> Content {
         match version.what {
             What::Data => data(nsid, lba, version.number),
+            What::Copied(writer, number) => data(writer, lba, number),
             What::Zero => Vec::new(),
             What::Absent if generation <= self.offloaded(nsid) => backup(nsid, generation, lba),
             What::Absent => {
@@ -411,7 +430,9 @@ impl Model {
     pub(super) fn extents_needed(&self, nsid: u32) -> u64 {
         let layers = self.of(nsid).map(|(_, generated)| {
             let own = generated.layer.iter();
-            let own = own.filter(|(_, history)| history.current().what == What::Data);
+            let own = own.filter(|(_, history)| {
+                matches!(history.current().what, What::Data | What::Copied(..))
+            });
             let extents: BTreeSet<u64> = own.map(|(lba, _)| lba / 16).collect();
             extents.len() as u64
         });

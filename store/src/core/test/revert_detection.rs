@@ -173,3 +173,15 @@ fn unreadable_open_ids_are_not_mistaken_for_a_revert() {
     let failed = format!("{:?}", world.failed);
     assert!(failed.contains("errno: 5"), "{failed}");
 }
+
+/// metad no longer knows that the slice has a parent if the image is from before a flatten.
+#[test]
+fn a_reverted_store_does_not_open_if_it_would_keep_a_clone_without_its_parent() {
+    let mut world = stopped();
+    world.begin(&[FOREIGN_ID], Some(&[1, 2, 4]));
+    world.settle();
+    let refused = world.failed.clone().expect("refused").to_string();
+    assert!(refused.contains("was flattened"), "{refused}");
+    world.open_store(&[FOREIGN_ID]);
+    assert_eq!(world.incomplete(), [3]);
+}

@@ -11,6 +11,7 @@ pub(super) use super::commands::{
     clear_marks, clone_of, create, read, read_of, write, write_to, zero,
 };
 use super::device::{BLOCK, Content, Device};
+use super::flatten;
 use super::model::{Model, backup};
 use super::tla_trace::Recorder;
 use super::torn::Torn;
@@ -372,6 +373,9 @@ impl World {
         if result.is_ok() {
             self.record_response(&out);
             self.check_response(&out, result == Ok(Response::Durable));
+            if flatten::is_complete(&result) {
+                self.model.flatten(out.nsid);
+            }
         } else if !matches!(
             result,
             Err(StoreFault::Medium { .. } | StoreFault::Corrupt { .. } | StoreFault::Lost { .. })

@@ -5,6 +5,7 @@
 //! was offline gets the clone's slice from its storaged, and an offline resilver fills it.
 
 mod chains;
+mod flatten;
 
 use crate::plan::index;
 use crate::rare_paths::Rare;
@@ -15,6 +16,7 @@ use crate::sim::visitor::Visits;
 use crate::write_log::WriteLog;
 use chains::Chains;
 use control_state::{Command, NewSpaceLimits, Origin, Phase, Refusal, RefusalCode, Reply, Volume};
+use flatten::Flattens;
 use reactor::sim::{Prng, SimWorld};
 use shardmap::units::{Generation, Nsid, StoreId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -50,6 +52,8 @@ pub(crate) struct Clones {
     pub(crate) visits: Option<Visits>,
     /// Present in runs with clones of clones.
     chains: Option<Chains>,
+    /// Present in runs that flatten clones, if they also have chains.
+    flattens: Option<Flattens>,
 }
 
 impl Clones {
@@ -61,6 +65,7 @@ impl Clones {
             all: BTreeMap::new(),
             visits: are_made.then(|| Visits::new(seed, world)),
             chains: Chains::draw(seed),
+            flattens: Flattens::draw(seed),
         }
     }
 
@@ -120,6 +125,7 @@ impl Sim {
             return;
         }
         if self.clones.chains.is_some() {
+            self.use_flattens();
             return self.use_chains();
         }
         self.check_clones("while in use");

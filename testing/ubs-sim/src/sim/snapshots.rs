@@ -402,7 +402,11 @@ impl Sim {
                     continue;
                 }
                 // A clone also shows blocks of its parent, whose generations are unrelated to its own.
-                let stamped = volume.clone_of.map_or(generation, |_| HEAD);
+                let stamped = if self.clones.has_inherited(volume) {
+                    HEAD
+                } else {
+                    generation
+                };
                 let value = self.peek_as(stamped, (store, nsid), block, generation)?;
                 let observed = snapshot.observe(address, value, log);
                 observed.map_err(|reason| format!("on {store}, {reason}"))?;

@@ -10,6 +10,7 @@ mod test {
     mod drains;
     mod false_health;
     mod fixtures;
+    mod flatten;
     mod groups;
     mod growth;
     mod healing;

@@ -58,6 +58,17 @@ fn size_of(v: &VolumeView) -> String {
     }
 }
 
+fn clone_of(v: &VolumeView) -> String {
+    let mut text = or_dash(&v.clone_of);
+    if v.clone_depth > 1 {
+        text += &format!(", at depth {}", v.clone_depth);
+    }
+    if let Some(flatten) = &v.flatten {
+        text += &format!(" (being flattened: {})", super::flatten::progress(flatten));
+    }
+    text
+}
+
 /// Formats the number of snapshots and the pending one, if any, as `3, NAME pending`.
 fn snapshots(v: &VolumeView) -> String {
     match v.pending_snapshot.as_str() {
@@ -97,7 +108,7 @@ async fn one_volume(context: &Context, v: &VolumeView) -> Result<(), Failure> {
         ("rolls back to", or_dash(&v.rolls_back_to)),
         ("restored from", or_dash(&v.restores_from)),
         ("view of", or_dash(&v.shows)),
-        ("clone of", or_dash(&v.clone_of)),
+        ("clone of", clone_of(v)),
         ("labels", labels(&v.labels)),
         ("deleted", deleted(v)),
         ("membership", format!("{}, {}", v.epoch, v.seq)),

@@ -376,7 +376,8 @@ impl Replicator {
             catch_up.present.clear();
             catch_up.awaiting = Members::one(source).with(target);
             let purpose = Purpose::CatchUp(CatchUpStep::Presence(window.from));
-            let with_parents = self.replicas[source].needs_parents_listed(missing.after);
+            let with_parents =
+                self.replicas[source].needs_parents_listed(&self.replicas[target], missing.after);
             catch_up.empty.set_with_parents(with_parents);
             let what = window.presence(missing.after, missing.snapshot, with_parents);
             self.replicas.ask(catch_up.awaiting, purpose, what, step);

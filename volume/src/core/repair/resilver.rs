@@ -341,7 +341,8 @@ impl Replicator {
             rs.awaiting = Members::one(source).with(rs.target);
             let purpose = Purpose::Resilver(ResilverStep::Presence(window.from));
             let after = self.snapshots.newest_complete();
-            let with_parents = self.replicas[source].needs_parents_listed(after);
+            let with_parents =
+                self.replicas[source].needs_parents_listed(&self.replicas[rs.target], after);
             rs.empty.set_with_parents(with_parents);
             let what = window.presence(after, Generation(0), with_parents);
             self.replicas.ask(rs.awaiting, purpose, what, step);

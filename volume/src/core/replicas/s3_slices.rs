@@ -20,10 +20,12 @@ impl Replica {
         self.s3_reads -= 1;
     }
 
-    /// Returns whether a scan with this store as its source must list the blocks that the target inherits from a parent
-    /// (rule X8). The backups of a clone have no record of the inherited blocks that the clone has discarded.
-    pub(in crate::core) fn needs_parents_listed(&self, after: Generation) -> bool {
-        self.is_s3 && after == Generation(0)
+    /// Returns whether a scan with this store as its source must list the blocks that it or the target inherits from a
+    /// parent. The backups of a clone have no record of the inherited blocks that the clone has discarded (rule X8).
+    /// A flatten can leave a parent on only one of the two sides (rule O5).
+    pub(in crate::core) fn needs_parents_listed(&self, target: &Self, after: Generation) -> bool {
+        let is_mixed = !target.is_s3 && self.status.has_parent != target.status.has_parent;
+        (self.is_s3 || is_mixed) && after == Generation(0)
     }
 
     /// Records that the store has refused a command for lack of space.

@@ -381,6 +381,34 @@ fn a_clone_that_is_resilvered_from_an_s3_slice_lists_its_inherited_blocks() {
 }
 
 #[test]
+fn a_resilver_lists_inherited_blocks_if_only_one_of_two_full_replicas_has_a_parent() {
+    for (source, target) in [(true, false), (false, true), (true, true)] {
+        let mut script = Script::with_s3(config(1), 2, &[1]);
+        script.stores[0].has_parent = source;
+        let mut script = script.attach();
+        script.lose(1, (0, 1), &[0, 2]);
+        (script.stores[1].incomplete, script.stores[1].incarnation) = (true, 2);
+        script.stores[1].has_parent = target;
+        script.now += 60_000 * MS;
+        let opened = script.open(1);
+        assert_eq!(script.serve(opened), [ask(1, 1, &[0, 1, 2])]);
+        let lists_parents = |store| {
+            script.sent.iter().any(|(to, what)| {
+                *to == store
+                    && matches!(
+                        what,
+                        Command::ReadPresence {
+                            with_parents: true,
+                            ..
+                        }
+                    )
+            })
+        };
+        assert_eq!([0, 1].map(lists_parents), [source != target; 2]);
+    }
+}
+
+#[test]
 fn an_s3_slice_is_removed_first_if_both_replicas_refuse_commands() {
     let mut script = attached();
     let sent = script.host(1, read(5));

@@ -23,6 +23,7 @@ pub(super) struct ScriptedStore {
     pub(super) incarnation: u64,
     pub(super) stamp: (u64, Members),
     pub(super) incomplete: bool,
+    pub(super) has_parent: bool,
     /// 0: the store does not report it.
     pub(super) size_blocks: u64,
     pub(super) marks: Vec<u32>,
@@ -232,6 +233,7 @@ impl Script {
             incarnation: 1,
             stamp: (0, Members::EMPTY),
             incomplete: false,
+            has_parent: false,
             size_blocks: 0,
             marks: Vec::new(),
             present: Vec::new(),
@@ -427,6 +429,7 @@ impl ScriptedStore {
         SliceStatus {
             incarnation: Incarnation(self.incarnation),
             incomplete: self.incomplete,
+            has_parent: self.has_parent,
             stamp_seq: MembershipSeq(self.stamp.0),
             stamp_isr: self.stamp.1,
             mark_count: u32::try_from(self.marks.len()).unwrap(),

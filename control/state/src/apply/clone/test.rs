@@ -27,7 +27,7 @@ pub(in crate::apply) fn create(
 }
 
 /// Builds a volume that is attached to host 1 and has the complete snapshot `mon`.
-fn with_snapshot() -> TestCluster {
+pub(in crate::apply) fn with_snapshot() -> TestCluster {
     let mut it = TestCluster::with_servers(3);
     it.ready_volume();
     let epoch = it.attach(1).epoch;
@@ -43,13 +43,13 @@ fn remain(it: &mut TestCluster, stores: &[u32]) {
     it.run(requests::set_isr(VOL, epoch, seq.0, test::stores(stores)));
 }
 
-fn desired(it: &TestCluster, volume: VolumeId) -> Vec<DesiredSlice> {
+pub(in crate::apply) fn desired(it: &TestCluster, volume: VolumeId) -> Vec<DesiredSlice> {
     let all = (1..4).flat_map(|s| slices_of_server(&it.state, ServerId(s)));
     all.filter(|s| s.volume == volume).collect()
 }
 
 /// Confirms the removal of the volume's slices, as the storageds would.
-fn gone(it: &mut TestCluster, volume: VolumeId) {
+pub(in crate::apply) fn gone(it: &mut TestCluster, volume: VolumeId) {
     for slice in desired(it, volume) {
         assert!(slice.remove);
         let (store, nsid) = (slice.store, slice.nsid);

@@ -108,10 +108,10 @@ fn a_field_of_a_later_level_is_omitted_earlier_and_never_silently_lost() {
     let more = 3 + 2 * 3 + 3 * 3 + 15 + 4;
     assert_eq!(write(new, &it.state).unwrap().len(), bytes.len() + more);
     // Level 13 adds the cluster's schedules and restore time, and the volume's front end, sector size, run records,
-    // `reverted` and S3 replica.
+    // `reverted`, S3 replica and flatten.
     assert_eq!(
         write(Level(13), &it.state).unwrap().len(),
-        bytes.len() + more + 7
+        bytes.len() + more + 8
     );
     it.state.servers.get_mut(&ServerId(2)).unwrap().left_out = true;
     assert!(write(old, &it.state).is_err());

@@ -9,10 +9,10 @@ use control_state::{Origin, Phase};
 use shardmap::units::{Generation, StoreId, VolumeId};
 use std::collections::BTreeMap;
 
-const CLONE: VolumeId = VolumeId([9; 16]);
+pub(super) const CLONE: VolumeId = VolumeId([9; 16]);
 
 /// Starts a cluster with a partly written volume, one snapshot of it, and a clone of that snapshot.
-async fn with_clone(dir: &std::path::Path) -> Cluster {
+pub(super) async fn with_clone(dir: &std::path::Path) -> Cluster {
     let mut it = Cluster::begin(dir, "").await;
     let metad = it.metad.client.clone();
     let mut host = Client::attach(&it.metad, VOLUME, "h1").await;
@@ -35,7 +35,7 @@ async fn with_clone(dir: &std::path::Path) -> Cluster {
     it
 }
 
-async fn write(
+pub(super) async fn write(
     client: &mut Client,
     written: &mut BTreeMap<u64, u64>,
     chunks: impl Iterator<Item = u64>,

@@ -62,7 +62,7 @@ async fn create(it: &Programs, name: &str, options: &str) -> VolumeId {
     settled(it, name).await.id
 }
 
-async fn settled(it: &Programs, name: &str) -> VolumeView {
+pub(super) async fn settled(it: &Programs, name: &str) -> VolumeView {
     let is_settled = |v: &VolumeView| {
         assess(v).is_some_and(|it| it.health() == Health::Healthy)
             && v.unverified.is_none()
@@ -86,7 +86,7 @@ async fn write(it: &Programs, volume: VolumeId, version: u64) {
     client.detach().await;
 }
 
-async fn content(it: &Programs, name: &str) -> Vec<u8> {
+pub(super) async fn content(it: &Programs, name: &str) -> Vec<u8> {
     let output = it.try_ctl(&format!("volume export {name} --to -")).await;
     let message = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{name}: {message}");

@@ -226,7 +226,7 @@ fn a_group_snapshot_that_completed_after_the_backup_is_kept() {
 }
 
 #[test]
-fn views_and_clones_follow_a_snapshot_that_was_deleted_after_the_backup() {
+fn a_snapshot_that_was_deleted_after_the_backup_loses_its_views_and_releases_its_clones() {
     let [clone, nested, view] = [9, 10, 11].map(|id| VolumeId([id; 16]));
     for snapshots in [vec![], vec![(1, Complete)]] {
         let mut it = with_volume(Level::NEWEST);
@@ -251,9 +251,10 @@ fn views_and_clones_follow_a_snapshot_that_was_deleted_after_the_backup() {
         let volumes = &it.state.volumes;
         assert_eq!(volumes[&VOL].generations(), on_stores);
         assert_eq!(volumes.contains_key(&view), !is_deleted);
-        for id in [clone, nested] {
-            assert_eq!(volumes[&id].phase == Phase::Deleting, is_deleted);
-        }
+        // The clone may have been flattened, and must not be deleted.
+        assert_eq!(volumes[&clone].clone_of.is_none(), is_deleted);
+        assert!(volumes[&nested].clone_of.is_some());
+        assert!(volumes.values().all(|v| v.phase != Phase::Deleting));
     }
 }
 

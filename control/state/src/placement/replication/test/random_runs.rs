@@ -35,6 +35,8 @@ enum Operation {
     Add,
     Replicas(usize, u8),
     Clone(usize),
+    /// Flatten a clone, whose stores all finish at once.
+    Flatten(usize),
     /// Request this many full replicas, with or without an S3 replica.
     S3Replica(usize, u8, bool),
 }
@@ -59,6 +61,10 @@ fn any_operation() -> impl Strategy<Value = Operation> {
 fn any_operation_with_s3() -> impl Strategy<Value = Operation> {
     let s3 = (0..60usize, 1..REPLICAS_MAX, prop::bool::weighted(0.75));
     prop_oneof![4 => any_operation(), 1 => s3.prop_map(|(at, n, has_s3)| Operation::S3Replica(at, n, has_s3))]
+}
+
+fn any_operation_with_flatten() -> impl Strategy<Value = Operation> {
+    prop_oneof![12 => any_operation(), 1 => (0..60usize).prop_map(Operation::Flatten)]
 }
 
 /// An action that the leader or a holder can take next.
@@ -100,6 +106,13 @@ impl Model {
                 self.it.run(change(volume, replicas, Domain::Server));
             }
             Operation::Clone(at) => self.make_clone(self.volume_at(at)),
+            Operation::Flatten(at) => {
+                let volume = self.volume_at(at);
+                for nsid in self.it.state.volumes[&volume].slices.clone() {
+                    let change = VolumeChange::SliceFlattened(nsid);
+                    self.it.run(Command::ChangeVolume { volume, change });
+                }
+            }
             Operation::S3Replica(at, replicas, has_s3) => {
                 let (domain, bucket) =
                     (Domain::Server, if has_s3 { BUCKET } else { "" }.to_owned());
@@ -530,6 +543,18 @@ proptest! {
         history in prop::collection::vec(any_operation(), 1..24),
     ) {
         let mut years = Model::new(servers, replicas);
+        history.iter().for_each(|operation| years.perform(operation));
+        years.end();
+    }
+
+    #[test]
+    fn no_history_with_flattens_ends_in_waiting(
+        servers in 3..=6u32,
+        replicas in 2..=REPLICAS_MAX,
+        history in prop::collection::vec(any_operation_with_flatten(), 1..24),
+    ) {
+        let mut years = Model::new(servers, replicas);
+        years.perform(&Operation::Clone(0));
         history.iter().for_each(|operation| years.perform(operation));
         years.end();
     }

@@ -1,0 +1,51 @@
+//! Submits the steps that flatten a clone's slice, at the request of the control thread.
+
+use super::heal::CorruptBlock;
+use super::{AppEvent, FLATTEN_BIT, Slices};
+use reactor::Driver;
+use shardmap::units::Nsid;
+use storaged_core::SliceUpdate;
+use storaged_core::heal::FoundBy;
+use store::{LocalOp, LocalResponse, Response, StoreFault, StoreReply};
+
+impl Slices {
+    pub(crate) fn flatten(&mut self, io: &mut dyn Driver, store_index: usize, nsid: Nsid) {
+        if let Some(parent) = self.slice(nsid.0).and_then(|slice| slice.spec.parent) {
+            self.flatten_parents.insert(nsid, parent.nsid);
+        }
+        let id = FLATTEN_BIT | u64::from(nsid.0);
+        self.submit_local(io, store_index, id, nsid, LocalOp::Flatten);
+    }
+
+    pub(super) fn on_flatten_reply(
+        &mut self,
+        store_index: usize,
+        id: u64,
+        result: Result<StoreReply, StoreFault>,
+    ) -> AppEvent {
+        let nsid = Nsid(u32::try_from(id & !FLATTEN_BIT).expect("the ID holds an NSID"));
+        let parent = self.flatten_parents.remove(&nsid);
+        let result = result.map(|reply| {
+            let StoreReply::Response(Response::Local(LocalResponse::Flattened(progress))) = reply
+            else {
+                unreachable!("a step of a flatten is answered with its progress")
+            };
+            progress
+        });
+        if let Some(parent) = parent.filter(|_| result.as_ref().is_ok_and(|p| p.is_complete)) {
+            tracing::info!(%nsid, %parent, "the slice no longer depends on its parent");
+            // The store may have refused to drop the parent's snapshot.
+            self.gc.completed(parent);
+        }
+        if let Err(StoreFault::ParentUnreadable { block, .. }) = result {
+            self.corrupt_blocks.push(CorruptBlock {
+                store_index,
+                rot: block,
+                by: FoundBy::Read,
+            });
+        }
+        self.publish(store_index);
+        let result = result.map_err(|fault| fault.to_string());
+        AppEvent::Slice(nsid, SliceUpdate::Flattened(result))
+    }
+}

@@ -1,0 +1,338 @@
+//! Flattens a clone's slice: copies the blocks that it reads from its parents into its own oldest generation, and then
+//! removes its link to the parent (ADR 0048).
+//!
+//! Only blocks that are absent in the oldest generation are copied, so no step changes what any generation reads. A
+//! flatten therefore needs no session, no write-intent bit and no agreement with other replicas. Its progress is not
+//! stored: after a restart the scan begins again, and finds nothing to copy where the copies were durable.
+//!
+//! ```text
+//! Counting ──enough space──► Copying ──no inherited block left──► Flushing ──map durable──► the link is removed
+//! ```
+//!
+//! The server drives the work with one command per *step*. `flatten_copy` copies the batches.
+
+use super::cell::{known_lanes, present_lanes, present_mask, uniform};
+use super::clones::visible_states;
+use super::errors::StoreFault;
+use super::flatten_cursor::{FlattenCursor, Inherited, Stage};
+use super::format::entry::Entry;
+use super::format::page::PRESENT;
+use super::io::{CommandId, Effect, LocalResponse, Outbox, Response};
+use super::slice::Slice;
+use super::status::{BadBlock, FlattenProgress};
+use super::{Core, Phase, Waiter};
+use crate::limits::{
+    FLATTEN_STEP_BATCHES_MAX, FLATTEN_STEP_EXTENTS_MAX, MERGE_COPIES_MAX, RESERVE_DIVISOR,
+};
+use shardmap::canary::{Mechanism, enabled};
+use shardmap::units::{BLOCK_BYTES, EXTENT_BLOCKS, EXTENT_BYTES, Generation, Lba, Nsid};
+use smallvec::SmallVec;
+
+/// The flatten command that a store is executing. There is at most one.
+#[derive(Debug)]
+pub(super) struct FlattenStep {
+    pub(super) command: CommandId,
+    pub(super) nsid: u32,
+    /// How many more extents the step may examine, and how many more batches it may copy.
+    extents_left: u32,
+    batches_left: u32,
+    /// Why a copy of the last batch has failed.
+    pub(super) fault: Option<StoreFault>,
+}
+
+/// The state of a step after it has done all that it can do now.
+enum Outcome {
+    /// It waits for a batch, a first write or a flush run.
+    Waits,
+    /// It has used up its budget.
+    Paused,
+    /// The slice has all its data durably.
+    Complete,
+}
+
+const fn first_block(extent: u64) -> Lba {
+    Lba(extent * EXTENT_BLOCKS as u64)
+}
+
+/// Returns the blocks of an extent that the first slice of the chain reads from its parents, by their source.
+fn inherited(parent_chain: &[(&Slice, u32)], extent: u64) -> SmallVec<[Inherited; 2]> {
+    let lba = first_block(extent);
+    let mut wanted = uniform(PRESENT) & !known_lanes(visible_states(&parent_chain[..1], lba));
+    let mut found = SmallVec::new();
+    for (parent, generation) in &parent_chain[1..] {
+        let (leaf, index) = parent.locate(lba);
+        let cells = parent
+            .leaves
+            .get(&leaf)
+            .map(|l| l.cells(index, *generation));
+        for (_, cell) in cells.into_iter().flatten() {
+            if wanted == 0 {
+                return found;
+            }
+            let mask = present_mask(present_lanes(cell.states) & wanted);
+            wanted &= !known_lanes(cell.states);
+            if let Some(physical) = cell.physical.filter(|_| mask != 0) {
+                let first = BadBlock {
+                    nsid: parent.spec.nsid,
+                    volume: parent.spec.volume,
+                    generation: Generation(*generation),
+                    lba,
+                };
+                found.push(Inherited {
+                    physical,
+                    mask,
+                    first,
+                });
+            }
+        }
+    }
+    found
+}
+
+/// Returns the first extent from `from` on that lies in a leaf in which a parent's snapshot has cells.
+fn next_extent(parent_chain: &[(&Slice, u32)], from: u64) -> Option<u64> {
+    let (slice, _) = parent_chain[0];
+    let (leaf, _) = slice.locate_extent(from)?;
+    let leaves = parent_chain[1..].iter().filter_map(|(parent, generation)| {
+        let mut later = parent.leaves.range(leaf..);
+        let found = later.find(|(_, l)| !l.generation_counts_in(&(1..=*generation)).is_empty());
+        found.map(|(number, _)| *number)
+    });
+    let next = slice.extent_number(leaves.min()?, 0).max(from);
+    slice.locate_extent(next).map(|_| next)
+}
+
+impl Slice {
+    /// Returns the generation that receives the copies. Every other generation reads through it.
+    pub(super) fn oldest_generation(&self) -> u32 {
+        if !enabled(Mechanism::FlattenOldest) {
+            return self.generations.head();
+        }
+        self.generations.owner_of(1)
+    }
+
+    /// Returns whether a first write to the oldest generation is in flight in this extent. Its blocks still count as
+    /// absent, and a copy would overwrite or hide them.
+    fn is_being_written(&self, extent: u64) -> bool {
+        let (leaf, index) = self.locate(first_block(extent));
+        self.leaves.get(&leaf).is_some_and(|leaf| {
+            let mut cells = leaf.cells(index, self.oldest_generation());
+            cells.any(|(generation, _)| leaf.is_pinned((index, generation)))
+        })
+    }
+
+    fn flatten_progress(&self) -> Response {
+        let bytes = |blocks: u64| blocks * u64::from(BLOCK_BYTES);
+        let cursor = &self.flatten;
+        Response::Local(LocalResponse::Flattened(FlattenProgress {
+            copied_bytes: bytes(cursor.blocks_copied),
+            total_bytes: bytes(cursor.blocks_total),
+            is_complete: self.spec.parent.is_none(),
+        }))
+    }
+}
+
+impl Core {
+    /// Admits one step of a flatten. [`Self::continue_flatten`] executes it.
+    pub(super) fn admit_flatten(&mut self, id: CommandId, nsid: Nsid) -> Result<(), StoreFault> {
+        if self.flatten_step.is_some() || self.flatten_batch.is_some() {
+            return Err(StoreFault::Busy { max: 1 });
+        }
+        self.flatten_step = Some(FlattenStep {
+            command: id,
+            nsid: nsid.0,
+            extents_left: FLATTEN_STEP_EXTENTS_MAX,
+            batches_left: FLATTEN_STEP_BATCHES_MAX,
+            fault: None,
+        });
+        Ok(())
+    }
+
+    pub(super) fn continue_flatten(&mut self, out: &mut Outbox) {
+        let Some(mut step) = self.flatten_step.take() else {
+            return;
+        };
+        let result = match self.advance_flatten(&mut step, out) {
+            Ok(Outcome::Waits) => {
+                self.flatten_step = Some(step);
+                return;
+            }
+            Ok(Outcome::Complete) => return self.remove_parent_link(&step, out),
+            Ok(Outcome::Paused) => Ok(self.slices[&step.nsid].flatten_progress()),
+            Err(fault) => Err(fault),
+        };
+        out.push(Effect::respond(step.command, result));
+    }
+
+    fn advance_flatten(
+        &mut self,
+        step: &mut FlattenStep,
+        out: &mut Outbox,
+    ) -> Result<Outcome, StoreFault> {
+        if self.flatten_batch.is_some() {
+            return Ok(Outcome::Waits);
+        }
+        if !matches!(self.phase, Phase::Serving) {
+            return Err(StoreFault::Stopping);
+        }
+        let nsid = Nsid(step.nsid);
+        let slice = self.slices.get(&nsid.0).filter(|s| s.removing.is_none());
+        let slice = slice.ok_or(StoreFault::UnknownSlice { nsid })?;
+        if let Some(fault) = step.fault.take() {
+            return Err(fault);
+        }
+        if slice.spec.parent.is_none() {
+            return Ok(Outcome::Complete);
+        }
+        match slice.flatten.stage {
+            Stage::Counting => self.count_inherited(step),
+            Stage::Copying => self.copy_inherited(step, out),
+            Stage::Flushing { run } => Ok(self.await_durable_map(step.nsid, run)),
+        }
+    }
+
+    pub(super) fn flatten_cursor(&mut self, nsid: u32) -> &mut FlattenCursor {
+        &mut self.slices.get_mut(&nsid).expect("being flattened").flatten
+    }
+
+    /// Counts what must be copied, so that a flatten that cannot finish does not fill the store.
+    fn count_inherited(&mut self, step: &mut FlattenStep) -> Result<Outcome, StoreFault> {
+        let slice = &self.slices[&step.nsid];
+        let (generation, mut cursor) = (slice.oldest_generation(), slice.flatten);
+        let parent_chain = self.parent_chain(step.nsid, generation);
+        while step.extents_left > 0 {
+            let Some(extent) = next_extent(&parent_chain, cursor.next) else {
+                (cursor.stage, cursor.next) = (Stage::Copying, 0);
+                break;
+            };
+            let sources = inherited(&parent_chain, extent);
+            if let Some(source) = sources.first() {
+                let needs = self.needs(step.nsid, source.first_block(), generation);
+                cursor.extents_needed += u64::from(needs.extents);
+            }
+            cursor.blocks_total += sources.iter().map(Inherited::blocks).sum::<u64>();
+            cursor.next = extent + 1;
+            step.extents_left -= 1;
+        }
+        drop(parent_chain);
+        *self.flatten_cursor(step.nsid) = cursor;
+        if cursor.stage == Stage::Copying {
+            self.check_flatten_space(step.nsid, cursor.extents_needed)?;
+        }
+        Ok(Outcome::Paused)
+    }
+
+    /// Fails unless this many extents are free above the reserve for host writes. The next attempt then counts again.
+    fn check_flatten_space(&mut self, nsid: u32, extents: u64) -> Result<(), StoreFault> {
+        let free = u64::from(self.space.free_above_reserve());
+        if extents <= free {
+            return Ok(());
+        }
+        let cursor = std::mem::take(self.flatten_cursor(nsid));
+        let bytes = |extents: u64| extents * u64::from(EXTENT_BYTES);
+        Err(StoreFault::NoSpaceToFlatten {
+            nsid: Nsid(nsid),
+            needed_mib: bytes(cursor.extents_needed.max(extents)).div_ceil(1 << 20),
+            free_mib: bytes(free) >> 20,
+        })
+    }
+
+    /// Starts the next batch of copies. The cursor passes an extent only once it inherits nothing, so a failed copy is
+    /// found again.
+    fn copy_inherited(
+        &mut self,
+        step: &mut FlattenStep,
+        out: &mut Outbox,
+    ) -> Result<Outcome, StoreFault> {
+        if self.merge.is_copying() {
+            return Ok(Outcome::Waits);
+        }
+        let nsid = step.nsid;
+        let slice = &self.slices[&nsid];
+        let parent_chain = self.parent_chain(nsid, slice.oldest_generation());
+        let (mut passed, mut batch) = (slice.flatten.next, Vec::new());
+        let (mut next, mut is_blocked) = (next_extent(&parent_chain, passed), false);
+        while let Some(extent) = next
+            && step.extents_left > 0
+            && step.batches_left > 0
+            && batch.len() < MERGE_COPIES_MAX
+        {
+            let sources = inherited(&parent_chain, extent);
+            if !sources.is_empty() {
+                is_blocked = slice.is_being_written(extent);
+                if is_blocked {
+                    break;
+                }
+                batch.push(sources);
+            } else if batch.is_empty() {
+                passed = extent + 1;
+            }
+            step.extents_left -= 1;
+            next = next_extent(&parent_chain, extent + 1);
+        }
+        drop(parent_chain);
+        self.flatten_cursor(nsid).next = passed;
+        if !batch.is_empty() {
+            self.check_batch_space(nsid, &batch)?;
+            step.batches_left -= 1;
+            self.start_flatten_batch(nsid, batch.into_iter().flatten(), out);
+            return Ok(Outcome::Waits);
+        }
+        if next.is_some() {
+            return Ok(if is_blocked {
+                Outcome::Waits
+            } else {
+                Outcome::Paused
+            });
+        }
+        let run = self.flusher.next_run();
+        self.flatten_cursor(nsid).stage = Stage::Flushing { run };
+        Ok(self.await_durable_map(nsid, run))
+    }
+
+    /// Fails if a batch would take extents or metadata pages that are reserved for host writes.
+    fn check_batch_space(
+        &mut self,
+        nsid: u32,
+        batch: &[SmallVec<[Inherited; 2]>],
+    ) -> Result<(), StoreFault> {
+        let generation = self.slices[&nsid].oldest_generation();
+        let needs = batch.iter().map(|sources| sources[0].first_block());
+        let needs = needs.map(|block| self.needs(nsid, block, generation).extents);
+        let extents = u64::from(needs.sum::<u32>());
+        self.check_flatten_space(nsid, extents)?;
+        // Each extent adds at most one cell, and so at most one page.
+        let pages = self.pages.count();
+        if self.pages.free_for_leaves() < batch.len() + (pages / RESERVE_DIVISOR) as usize {
+            return Err(StoreFault::NoPages { pages });
+        }
+        let cursor = self.flatten_cursor(nsid);
+        cursor.extents_needed = cursor.extents_needed.saturating_sub(extents);
+        Ok(())
+    }
+
+    /// Waits until the map that the scan saw is durable. That includes the unflushed writes and zeroes of hosts: if a
+    /// power cut undid one, its block would be read from the parent again.
+    fn await_durable_map(&mut self, nsid: u32, run: u64) -> Outcome {
+        if self.flusher.has_ended(run) || !self.flusher.are_pending(nsid, 0..=u64::MAX) {
+            return Outcome::Complete;
+        }
+        self.flusher.want();
+        Outcome::Waits
+    }
+
+    /// Removes the link, and responds when that is durable. The journal orders it before any removal of the parent.
+    fn remove_parent_link(&mut self, step: &FlattenStep, out: &mut Outbox) {
+        let slice = self.slices.get_mut(&step.nsid).expect("being flattened");
+        if slice.spec.parent.take().is_some() {
+            self.pages.touch(slice.page);
+            let (spec, incomplete) = (slice.spec, false);
+            self.journal.append(&Entry::Slice { spec, incomplete });
+        }
+        let response = slice.flatten_progress();
+        match self.journal.newest_pending() {
+            Some(ticket) => self.wait_for(ticket, Waiter::Respond(step.command, response)),
+            None => out.push(Effect::respond(step.command, Ok(response))),
+        }
+    }
+}

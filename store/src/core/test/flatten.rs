@@ -1,0 +1,237 @@
+//! Tests of flattening a clone's slice: one test for each rule, and random histories with crashes.
+
+use super::checksums::{copies, corrupt_block, until_copying};
+use super::clones::{snapshot, used_extents};
+use super::crash::stop_and_start;
+use super::generations::{self, BLOCKS, read_all};
+use super::world::{CommandResult, Pending, World, clone_of, create, read, spec, write, zero};
+use crate::core::errors::StoreFault;
+use crate::core::io::{Command, Local, LocalResponse, Response};
+use crate::core::status::FlattenProgress;
+use proptest::prelude::*;
+use shardmap::units::{Generation, Lba, Nsid};
+
+const CLONE: u32 = 3;
+const STEP: Command = Command::Local(Local::Flatten);
+
+pub(super) const fn is_complete(result: &CommandResult) -> bool {
+    matches!(result, Ok(Response::Local(LocalResponse::Flattened(p))) if p.is_complete)
+}
+
+/// Runs steps until the flatten is complete or fails.
+fn flatten(world: &mut World, nsid: u32) -> Result<FlattenProgress, StoreFault> {
+    for _ in 0..100 {
+        let Response::Local(LocalResponse::Flattened(progress)) = world.run(nsid, STEP)? else {
+            panic!("a step responds with its progress")
+        };
+        if progress.is_complete {
+            return Ok(progress);
+        }
+    }
+    panic!("the flatten of {nsid} does not end")
+}
+
+fn has_parent(world: &World, nsid: u32) -> bool {
+    world.core.slice(Nsid(nsid)).unwrap().status().has_parent
+}
+
+/// Returns a world in which slice 1 has a snapshot with the blocks 4 to 43 and 1050, and an open clone of it.
+fn with_clone(mut world: World) -> World {
+    for (start, blocks) in [(4, 20), (24, 20), (1050, 1)] {
+        world.ok(1, write(start, blocks, true));
+    }
+    let generation = snapshot(&mut world, 1);
+    world.ok(CLONE, create(clone_of(CLONE, BLOCKS, (1, generation))));
+    world.open_session(CLONE);
+    world
+}
+
+fn world() -> World {
+    with_clone(World::new(32 << 20, BLOCKS))
+}
+
+#[test]
+fn a_flattened_clone_keeps_its_data_and_snapshots_and_releases_its_parent() {
+    for mut world in [world(), with_clone(World::plain(32 << 20, BLOCKS))] {
+        world.ok(CLONE, write(8, 2, false));
+        world.ok(CLONE, zero(16, 16, false));
+        let own = snapshot(&mut world, CLONE);
+        world.ok(CLONE, write(40, 8, true));
+        world.ok(4, create(clone_of(4, BLOCKS, (CLONE, own))));
+        let progress = flatten(&mut world, CLONE).unwrap();
+        let inherited = (41 - 2 - 16) * 4096;
+        assert_eq!(progress.total_bytes, inherited);
+        assert_eq!(progress.copied_bytes, inherited);
+        world.ok(1, Command::Local(Local::DropGeneration(Generation(1))));
+        world.ok(1, Command::Local(Local::Remove));
+        world.cut(|| false);
+        assert!(!has_parent(&world, CLONE) && has_parent(&world, 4));
+        read_all(&mut world);
+        world.check_merged();
+        assert!(flatten(&mut world, CLONE).is_ok(), "it can be repeated");
+    }
+}
+
+#[test]
+fn a_power_cut_at_any_point_of_a_flatten_loses_nothing() {
+    let mut was_complete = false;
+    for cut in 0..40u64 {
+        for seed in [None, Some(cut + 1)] {
+            let mut world = world();
+            // These hide blocks of the parent, which are therefore not copied, and a power cut can undo them.
+            world.ok(CLONE, write(8, 2, false));
+            world.ok(CLONE, zero(1050, 1, false));
+            world.ok(CLONE, STEP);
+            world.submit(CLONE, STEP);
+            for nth in 0..cut {
+                world.complete(usize::try_from(nth % 3).unwrap());
+            }
+            match seed {
+                None => world.cut(|| false),
+                Some(seed) => world.crash(false, seed),
+            }
+            was_complete = !has_parent(&world, CLONE);
+            flatten(&mut world, CLONE).unwrap();
+            read_all(&mut world);
+            world.check_merged();
+        }
+    }
+    assert!(was_complete, "the last cut is after the end");
+}
+
+#[test]
+fn a_copy_and_a_write_of_one_extent_exclude_each_other() {
+    let mut world = world();
+    world.ok(CLONE, write(1000, 1, true)); // sets the write-intent bit
+    world.ok(CLONE, STEP);
+    let early = world.submit(CLONE, write(5, 1, false));
+    world.submit(CLONE, STEP);
+    assert_eq!(copies(&world), 0, "the copy waits for the write");
+    until_copying(&mut world);
+    assert_eq!(world.take_response(early), Ok(Response::Done));
+    let pending = world.pending.len();
+    world.submit(CLONE, write(6, 1, false));
+    let discard = world.submit(CLONE, zero(7, 1, false));
+    assert!(world.pending.len() == pending && !world.responses.contains_key(&discard));
+    world.settle();
+    assert!(!has_parent(&world, CLONE));
+    read_all(&mut world);
+}
+
+#[test]
+fn a_corrupt_block_of_the_parent_is_not_copied_and_stops_the_flatten() {
+    let mut world = world();
+    corrupt_block(&mut world, 21);
+    for _ in 0..2 {
+        let Err(StoreFault::ParentUnreadable { block, .. }) = flatten(&mut world, CLONE) else {
+            panic!("the copy is refused")
+        };
+        assert_eq!((block.nsid, block.lba), (Nsid(1), Lba(21)));
+        let fault = world.run(CLONE, read(21, 1));
+        assert!(matches!(fault, Err(StoreFault::Corrupt { .. })));
+    }
+    world.ok(CLONE, write(21, 1, false));
+    flatten(&mut world, CLONE).unwrap();
+    world.ok(CLONE, read(4, 32));
+}
+
+#[test]
+fn a_failed_copy_is_repeated_by_the_next_step() {
+    let mut world = world();
+    world.ok(CLONE, STEP);
+    let step = world.submit(CLONE, STEP);
+    assert!(world.fail(|pending| matches!(pending, Pending::Copy { .. })));
+    world.settle();
+    assert!(world.take_response(step).is_err() && has_parent(&world, CLONE));
+    flatten(&mut world, CLONE).unwrap();
+    read_all(&mut world);
+}
+
+#[test]
+fn a_flatten_that_does_not_fit_copies_nothing_until_space_is_freed() {
+    let mut world = world();
+    let extents = world.core.usage().free_bytes >> 16;
+    let mut filler = spec(9, extents * 16);
+    filler.volume.0[1] = 9;
+    world.ok(9, create(filler));
+    world.open_session(9);
+    for extent in 0..extents - 5 {
+        world.ok(9, write(extent * 16, 1, false));
+    }
+    let fault = flatten(&mut world, CLONE);
+    assert!(matches!(fault, Err(StoreFault::NoSpaceToFlatten { .. })));
+    assert_eq!(used_extents(&world, CLONE), 0);
+    world.ok(CLONE, write(500, 1, false));
+    world.ok(9, Command::Local(Local::Remove));
+    flatten(&mut world, CLONE).unwrap();
+    read_all(&mut world);
+}
+
+#[test]
+fn the_cost_of_a_flatten_does_not_depend_on_the_size_of_the_volume() {
+    let mut world = World::new(32 << 20, 1 << 32);
+    world.ok(1, write(0, 1, false));
+    world.ok(1, write((1 << 32) - 1, 1, false));
+    let generation = snapshot(&mut world, 1);
+    world.ok(CLONE, create(clone_of(CLONE, 1 << 32, (1, generation))));
+    world.ok(CLONE, STEP);
+    assert!(is_complete(&world.run(CLONE, STEP)));
+    assert_eq!(used_extents(&world, CLONE), 2);
+}
+
+#[test]
+fn a_removal_or_a_stop_ends_a_step() {
+    let mut world = world();
+    world.ok(CLONE, STEP);
+    let step = world.submit(CLONE, STEP);
+    let second = world.submit(CLONE, STEP);
+    assert_eq!(
+        world.take_response(second),
+        Err(StoreFault::Busy { max: 1 })
+    );
+    stop_and_start(&mut world);
+    assert_eq!(world.take_response(step), Err(StoreFault::Stopping));
+
+    let mut world = self::world();
+    world.ok(CLONE, STEP);
+    let step = world.submit(CLONE, STEP);
+    world.ok(CLONE, Command::Local(Local::Remove));
+    let nsid = Nsid(CLONE);
+    assert_eq!(
+        world.take_response(step),
+        Err(StoreFault::UnknownSlice { nsid })
+    );
+    world.check_merged();
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(ProptestConfig::default().cases / 2))]
+
+    /// Each operation is followed by a step of some slice's flatten, or by none.
+    #[test]
+    fn flattens_survive_random_operations_and_crashes(
+        ops in prop::collection::vec((generations::op(true), prop::option::weighted(0.2, 0u32..9)), 1..200),
+        kill: bool, seed: u64, order: u64
+    ) {
+        let mut world = World::new(32 << 20, BLOCKS);
+        for start in [0, 20, 1000, 1030] {
+            world.ok(1, write(start, 25, true));
+        }
+        let (generation, clone) = (snapshot(&mut world, 1), world.new_nsid());
+        world.ok(clone, create(clone_of(clone, BLOCKS + 40, (1, generation))));
+        for (op, step) in ops {
+            generations::apply(&mut world, op);
+            if let Some(nth) = step {
+                let nsid = generations::slice(&world, nth);
+                world.submit(nsid, STEP);
+            }
+        }
+        world.crash(kill, seed);
+        for nsid in world.model.slices() {
+            flatten(&mut world, nsid).unwrap();
+        }
+        generations::complete_and_flush_all(&mut world);
+        read_all(&mut world);
+        generations::delete_all(&mut world, order, true);
+    }
+}

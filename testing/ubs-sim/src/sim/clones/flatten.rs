@@ -1,0 +1,73 @@
+//! Simulates an operator who flattens clones while they are in use (ADR 0048). The checks of clones and of their
+//! snapshots apply unchanged, because a flatten must not change what they show.
+
+use super::Clones;
+use crate::plan::index;
+use crate::rare_paths::Rare;
+use crate::sim::Sim;
+use crate::sim::metad::Refused;
+use control_state::{Command, RefusalCode, Reply, Volume, VolumeChange};
+use reactor::sim::Prng;
+use shardmap::units::VolumeId;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// A salt that gives flattens a random stream of their own.
+const FLATTEN_SALT: u64 = 0x666c_6174_7465_6e00;
+/// A flatten is requested in one of this many steps of the user.
+const FLATTEN_ONE_IN: u64 = 3;
+
+pub(super) struct Flattens {
+    prng: Prng,
+    /// The flattens that have not been seen to end.
+    running: BTreeSet<VolumeId>,
+    /// The name of each clone whose flatten was requested.
+    requested: BTreeMap<VolumeId, String>,
+}
+
+impl Flattens {
+    /// Enables flattens in half of the runs with chains of clones.
+    pub(super) fn draw(seed: u64) -> Option<Self> {
+        let mut prng = Prng::new(seed ^ FLATTEN_SALT);
+        prng.chance(1, 2).then(|| Self {
+            prng,
+            running: BTreeSet::new(),
+            requested: BTreeMap::new(),
+        })
+    }
+}
+
+impl Clones {
+    /// Returns whether a volume is or was a clone, and so may have blocks that another volume wrote.
+    pub(crate) fn has_inherited(&self, volume: &Volume) -> bool {
+        let mut names = self.flattens.iter().flat_map(|f| f.requested.values());
+        volume.clone_of.is_some() || names.any(|name| *name == volume.name)
+    }
+}
+
+impl Sim {
+    /// Counts the flattens that have ended, and may request another.
+    pub(super) fn use_flattens(&mut self) {
+        let Some(flattens) = &mut self.clones.flattens else {
+            return;
+        };
+        let volumes = &self.metad.state.volumes;
+        let is_independent = |id: &VolumeId| volumes.get(id).is_some_and(|v| v.clone_of.is_none());
+        let ended = flattens.running.extract_if(.., is_independent).count();
+        self.rare.add(Rare::CloneFlattened, ended as u64);
+        let ids = self.clones.all.keys().copied();
+        let clones: Vec<VolumeId> = ids.filter(|id| !is_independent(id)).collect();
+        if clones.is_empty() || !flattens.prng.chance(1, FLATTEN_ONE_IN) {
+            return;
+        }
+        let volume = clones[index(&mut flattens.prng, clones.len())];
+        flattens.running.insert(volume);
+        let name = volumes[&volume].name.clone();
+        flattens.requested.insert(volume, name);
+        let change = VolumeChange::Flatten;
+        let reply = self.execute(Command::ChangeVolume { volume, change });
+        // `NotReady` is expected while the clone waits for its slices.
+        if reply != Reply::Done && !reply.is_refused(&[RefusalCode::NotReady]) {
+            self.fail(format!("cannot flatten a clone: {reply:?}"));
+        }
+    }
+}

@@ -1,0 +1,97 @@
+//! `ubsctl volume flatten`: makes a clone independent of its origin, and describes the progress of that.
+
+use super::timeout::or_still_running;
+use crate::context::Context;
+use crate::failure::Failure;
+use crate::lookup::not_deleted;
+use crate::output::{eprint_line, print_success, size};
+use crate::problem::Problem;
+use control_api::{FlattenView, VolumeView};
+use indicatif::ProgressBar;
+
+pub(super) async fn run(context: &Context, volume: &str, wait: bool) -> Result<(), Failure> {
+    let volume = context.volume(volume).await?;
+    context.client.flatten_volume(volume.id).await?;
+    let (name, origin) = (&volume.name, &volume.clone_of);
+    let sentence = if origin.is_empty() {
+        format!("volume {name} is not a clone, so there is nothing to flatten")
+    } else if wait {
+        until_independent(context, &volume).await?;
+        format!("volume {name} no longer depends on {origin}")
+    } else {
+        format!(
+            "volume {name} is being flattened; `ubsctl volume explain {name}` shows the progress"
+        )
+    };
+    print_success(context.format, &sentence);
+    Ok(())
+}
+
+async fn until_independent(context: &Context, volume: &VolumeView) -> Result<(), Failure> {
+    let name = &volume.name;
+    // The spinner is drawn on standard error, and only if that is a terminal.
+    let spinner = ProgressBar::new_spinner();
+    let mut printed = String::new();
+    let check = |v: Option<&VolumeView>| {
+        let v = not_deleted(v, name)?;
+        if let Some(flatten) = &v.flatten {
+            spinner.set_message(progress(flatten));
+            spinner.tick();
+            if !flatten.problem.is_empty() && flatten.problem != printed {
+                printed.clone_from(&flatten.problem);
+                spinner.suspend(|| eprint_line(&format!("ubsctl: volume {name}: {printed}")));
+            }
+        }
+        Ok(v.clone_of.is_empty().then_some(()))
+    };
+    let ended = context.follow_volume(&volume.id.to_string(), check).await;
+    spinner.finish_and_clear();
+    or_still_running(ended?, || {
+        format!("volume {name} is still being flattened; see `ubsctl volume explain {name}`")
+    })
+}
+
+pub(crate) fn progress(flatten: &FlattenView) -> String {
+    format!(
+        "{} of {} copied, {} of {} stores finished",
+        size(flatten.copied_bytes),
+        size(flatten.total_bytes),
+        flatten.replicas_done,
+        flatten.replicas
+    )
+}
+
+/// Returns why the volume's flatten is stalled, if it is.
+pub(crate) fn problem(v: &VolumeView) -> Option<Problem> {
+    let problem = &v.flatten.as_ref()?.problem;
+    let (what, remedy) = problem
+        .split_once("; ")
+        .unwrap_or((problem, "it is retried automatically"));
+    (!what.is_empty()).then(|| Problem::new(format!("its flatten is stalled: {what}"), remedy))
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+
+    #[test]
+    fn a_stalled_flatten_is_a_problem_with_a_remedy() {
+        let with = |problem: &str| VolumeView {
+            flatten: Some(FlattenView {
+                problem: problem.into(),
+                ..FlattenView::default()
+            }),
+            ..VolumeView::default()
+        };
+        assert_eq!(problem(&VolumeView::default()), None);
+        assert_eq!(problem(&with("")), None);
+        let expected = Problem::new(
+            "its flatten is stalled: store-1 is offline",
+            "bring it back",
+        );
+        assert_eq!(
+            problem(&with("store-1 is offline; bring it back")),
+            Some(expected)
+        );
+    }
+}
