@@ -7,5 +7,6 @@
 # Exit code 77: this machine cannot run the test. See docs/internals/kubernetes-tests.md.
 set -euo pipefail
 tests=$(dirname "$0")
-command -v python3 > /dev/null || { echo "kubernetes: python3 is missing"; exit 77; }
+python3 -c 'import sys; sys.exit(sys.version_info < (3, 11))' ||
+    { echo "kubernetes: skipped: the test needs Python 3.11 or later"; exit 77; }
 PYTHONPATH=$(realpath "$tests") PYTHONDONTWRITEBYTECODE=1 exec python3 -m cluster "$@"

@@ -21,6 +21,7 @@ from .images import write_images
 from .setup import LOOP_DEVICES_PER_NODE, NODES, Setup
 
 TARGET = REPOSITORY / os.environ.get("CARGO_TARGET_DIR", "target")
+TEMPORARY = Path(os.environ.get("TMPDIR") or "/var/tmp")
 SIGNALS = (signal.SIGHUP, signal.SIGINT, signal.SIGTERM)
 
 
@@ -53,6 +54,7 @@ def run_in_namespaces(setup: Setup, cgroup: Path) -> int:
 def test(scenarios: list[str]) -> int:
     machine.check()
     programs, downloads = build_programs(), download()
+    machine.check_capacity(TEMPORARY)
     logs = Path(os.environ.get("UBS_KUBERNETES_LOGS", TARGET / "kubernetes")).resolve() / "logs"
     shutil.rmtree(logs, ignore_errors=True)
     logs.mkdir(parents=True)
@@ -61,7 +63,7 @@ def test(scenarios: list[str]) -> int:
         # A signal must not arrive between the creation of a resource and the registration of its cleanup.
         signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)
         cleanup.enter_context(machine.unchanged_sysctls())
-        work = tempfile.TemporaryDirectory(prefix="ublkstor-kubernetes.", dir=os.environ.get("TMPDIR", "/var/tmp"))
+        work = tempfile.TemporaryDirectory(prefix="ublkstor-kubernetes.", dir=TEMPORARY)
         directory = Path(cleanup.enter_context(work)).resolve()
         loops = {
             node: [cleanup.enter_context(machine.loop_device()) for _ in range(LOOP_DEVICES_PER_NODE)] for node in NODES

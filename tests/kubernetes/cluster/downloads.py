@@ -12,7 +12,14 @@ from pathlib import Path
 from .common import Failure, Unsupported, run, say
 from .containerfile import Containerfile
 
-CONDA = ["kubernetes-server=1.34.3", "kubernetes-client=1.34.3", "kubernetes-helm=4", "coredns", "minio-server"]
+# The versions are fixed, so that a new release of one of these programs cannot make the test fail.
+CONDA = [
+    "kubernetes-server=1.34.3",
+    "kubernetes-client=1.34.3",
+    "kubernetes-helm=4.2.0",
+    "coredns=1.8.4",
+    "minio-server=2025.01.20.14.49.07",
+]
 # The API server's watch cache needs progress notifications, which conda-forge's etcd is too old for.
 ETCD = ["etcd-server"]
 PYPI = ["pycapnp==2.2.4", "grpcio-tools==1.85.1"]

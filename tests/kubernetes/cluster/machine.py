@@ -3,6 +3,7 @@
 import errno
 import fcntl
 import os
+import re
 import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -20,9 +21,33 @@ KUBELET_SYSCTLS = {
     "kernel/keys/root_maxbytes": 25000000,
 }
 PROGRAMS = ["curl", "ip", "mmdebstrap", "nsenter", "openssl", "setpriv", "strip", "unshare"]
+FILE_SYSTEMS = ["ext4", "overlay", "xfs"]
+MEMORY_GIB = 6
+# The three stores are allocated in full.
+DISK_GIB = 14
 LOOP_CTL_ADD, LOOP_CTL_REMOVE = 0x4C80, 0x4C81
 # Other programs take the free loop device with the lowest number, so they do not take these.
 LOOP_NUMBERS = range(7000, 8000)
+
+
+def has_file_system(name: str) -> bool:
+    """Whether the kernel has this file system, or can load it as a module."""
+    if name in Path("/proc/filesystems").read_text().split():
+        return True
+    try:
+        run("modprobe", "--dry-run", f"fs-{name}")
+    except (Failure, FileNotFoundError):
+        return False
+    return True
+
+
+def check_capacity(temporary: Path) -> None:
+    memory_gib = int(re.findall(r"MemAvailable: +(\d+) kB", Path("/proc/meminfo").read_text())[0]) >> 20
+    if memory_gib < MEMORY_GIB:
+        raise Unsupported(f"the test needs {MEMORY_GIB} GiB of free memory, and this machine has {memory_gib} GiB")
+    disk_gib = shutil.disk_usage(temporary).free >> 30
+    if disk_gib < DISK_GIB:
+        raise Unsupported(f"the test needs {DISK_GIB} GiB in {temporary}, which has {disk_gib} GiB free; set TMPDIR")
 
 
 def check() -> None:
@@ -30,6 +55,7 @@ def check() -> None:
         raise Unsupported("the test needs root")
     needed = [name for name in PROGRAMS if not shutil.which(name)]
     needed += [path for path in ("/dev/fuse", "/dev/loop-control") if not Path(path).exists()]
+    needed += [f"the file system {name}" for name in FILE_SYSTEMS if not has_file_system(name)]
     if needed:
         raise Unsupported(f"this machine lacks {', '.join(needed)}")
     try:
