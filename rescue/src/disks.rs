@@ -116,6 +116,7 @@ impl DiskError {
             }
             OpenFault::Reverted { .. }
             | OpenFault::NoPages { .. }
+            | OpenFault::ParentNotRetained { .. }
             | OpenFault::Version { .. }
             | OpenFault::OtherCluster { .. }
             | OpenFault::Setup { .. }
