@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Installs the Helm chart in a real Kubernetes cluster on this machine, and runs scenarios against it.
-#   tests/kubernetes/run.sh [SCENARIO...]    the default scenarios, or the named ones
+#   tests/kubernetes/run.sh [SCENARIO...]    all scenarios, or the named ones
 #   tests/kubernetes/run.sh --list           the names of all scenarios
 # UBS_PROGRAMS: a directory with the programs; otherwise they are built.
 # UBS_CSI_SIDECARS: a directory with the real CSI sidecars; otherwise stand-ins are used.

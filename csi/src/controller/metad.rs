@@ -4,7 +4,7 @@ use crate::call::Deadline;
 use crate::core::{Next, names};
 use control_api::client::{MetadClient, MetadError};
 use control_api::{Filter, HostView, SnapshotView, VolumeView};
-use control_state::{Command, Origin, RefusalCode, VolumeChange};
+use control_state::{Command, Origin, RefusalCode, VolumeChange, limits};
 use shardmap::units::VolumeId;
 use std::time::Duration;
 use tonic::{Code, Status};
@@ -111,6 +111,22 @@ pub(super) async fn volume(
 ) -> Result<Option<VolumeView>, MetadError> {
     let found = client.volumes(named(id)).await?.list;
     Ok(found.into_iter().find(|v| v.id == id))
+}
+
+/// Looks up the volumes from which a clone reads, the nearest first. The list ends early if a concurrent flatten has
+/// released one of them.
+pub(super) async fn parents(
+    client: &MetadClient,
+    clone: &VolumeView,
+) -> Result<Vec<VolumeView>, MetadError> {
+    let mut parents: Vec<VolumeView> = Vec::new();
+    while parents.len() < limits::PARENTS_MAX
+        && let Some(origin) = parents.last().unwrap_or(clone).begins_with
+        && let Some(parent) = volume(client, origin.volume).await?
+    {
+        parents.push(parent);
+    }
+    Ok(parents)
 }
 
 /// Looks up a volume by the ID string that a caller sent. An invalid ID matches no volume.

@@ -5,6 +5,7 @@ use crate::TOPOLOGY;
 use crate::call::{Deadline, requested_fs, required, sizes};
 use crate::core::attach::{self, DetachFrom};
 use crate::core::create::{Claim, Observed, Source, clean_up, create as create_next};
+use crate::core::flatten::{self, Chain};
 use crate::core::list::{condition, page};
 use crate::core::modify;
 use crate::core::names;
@@ -17,9 +18,10 @@ use crate::proto::{
     Topology, Volume, VolumeCondition, VolumeContentSource, controller_get_volume_response,
     list_volumes_response,
 };
-use control_api::VolumeView;
 use control_api::client::{MetadClient, MetadError};
+use control_api::{ClusterView, VolumeView};
 use control_state::{Origin, limits};
+use shardmap::level::Level;
 use shardmap::units::VolumeId;
 use std::collections::BTreeSet;
 use std::num::NonZeroUsize;
@@ -132,7 +134,11 @@ pub(super) async fn create(
     deadline: Deadline,
     wanted: CreateRequest,
 ) -> Result<Volume, Status> {
-    let cluster = client.cluster().await.map_err(status)?.uuid;
+    let ClusterView {
+        uuid: cluster,
+        level,
+        ..
+    } = client.cluster().await.map_err(status)?;
     let CreateRequest {
         claim,
         source,
@@ -148,7 +154,7 @@ pub(super) async fn create(
              {TOPOLOGY}={cluster} or {TOPOLOGY}-{cluster}"
         )));
     }
-    let observe = async || observe(&client, claim).await;
+    let observe = async || observe(&client, claim, level).await;
     let made = reconcile(&client, deadline, &observe, |seen| create_next(claim, seen)).await;
     let volume = match made {
         Ok(volume) => volume,
@@ -159,11 +165,30 @@ pub(super) async fn create(
         }
         Err(other) => return Err(other),
     };
+    if flatten::has_deep_source(&volume)
+        && let Err(error) = flatten_source(&client, claim, level).await
+    {
+        // The new volume is usable, and the next clone in this chain repeats the request.
+        tracing::warn!(volume = volume.name, %error, "cannot flatten the source of the volume");
+    }
     Ok(Volume {
         content_source: source.clone(),
         volume_context: params::context(claim.class.encrypted),
         ..to_csi_volume(&volume, cluster)
     })
+}
+
+/// Asks metad to flatten the source of a new clone, if its chain needs that.
+async fn flatten_source(
+    client: &MetadClient,
+    claim: &Claim,
+    level: Level,
+) -> Result<(), MetadError> {
+    let seen = observe(client, claim, level).await?;
+    if let Some(command) = seen.chain().and_then(Chain::in_background) {
+        client.command(command).await?;
+    }
+    Ok(())
 }
 
 fn is_final(code: Code) -> bool {
@@ -173,10 +198,15 @@ fn is_final(code: Code) -> bool {
     )
 }
 
-async fn observe(client: &MetadClient, claim: &Claim) -> Result<Observed, MetadError> {
+async fn observe(
+    client: &MetadClient,
+    claim: &Claim,
+    level: Level,
+) -> Result<Observed, MetadError> {
     let same_name = client.volumes(named(&claim.name)).await?.list;
     let is_it = |v: &VolumeView| v.name == claim.name && !v.is_deleted();
     let mut seen = Observed {
+        level,
         existing: same_name.into_iter().find(is_it),
         ..Observed::default()
     };
@@ -192,6 +222,9 @@ async fn observe(client: &MetadClient, claim: &Claim) -> Result<Observed, MetadE
             let ours = client.snapshots(ours).await?.list;
             seen.snapshot = ours.into_iter().find(|s| s.volume == volume);
         }
+    }
+    if let Some(origin) = seen.origin.as_ref().filter(|v| flatten::is_deep(v)) {
+        seen.parents = metad::parents(client, origin).await?;
     }
     Ok(seen)
 }

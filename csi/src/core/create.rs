@@ -6,16 +6,21 @@
 //! from a volume:    CreateSnapshot ─► as from a snapshot ─► DeleteSnapshot (metad retains it for the clone)
 //! ```
 //!
-//! A retried call finds the volume by its name.
+//! A retried call finds the volume by its name. A source at the depth limit is [flattened](super::flatten) first.
 
+use super::flatten::Chain;
 use super::params::{Attributes, Class};
 use super::stage::is_encrypted;
 use super::{Code, Next};
 use control_api::{S3ReplicaState, S3ReplicaView, SnapshotView, VolumeView};
 use control_state::{Command, Origin, Phase, VolumeChange};
+use shardmap::level::Level;
 use shardmap::map::Shape;
 use shardmap::units::{BLOCK_BYTES, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
+
+/// The label that records the source of a clone. metad forgets the source when the clone is flattened.
+const SOURCE_LABEL: &str = "csi-source";
 
 #[derive(Clone, Debug)]
 pub struct Claim {
@@ -41,15 +46,38 @@ pub enum Source {
     Volume(VolumeId),
 }
 
+impl Source {
+    /// Returns the value of [`SOURCE_LABEL`]. A label cannot contain the `@` of a snapshot ID.
+    fn label(self) -> String {
+        match self {
+            Self::Snapshot(origin) => format!("{}.{}", origin.volume, origin.generation.0),
+            Self::Volume(volume) => volume.to_string(),
+        }
+    }
+}
+
 /// The objects in metad that relate to a claim.
 #[derive(Clone, Debug, Default)]
 pub struct Observed {
+    pub level: Level,
     /// The volume with the claim's name, unless it is deleted.
     pub existing: Option<VolumeView>,
     /// The source volume, or the volume of the source snapshot.
     pub origin: Option<VolumeView>,
     /// The source snapshot, or the snapshot of the source volume that was created for this claim.
     pub snapshot: Option<SnapshotView>,
+    /// The parents of `origin`, the nearest first. They are read only if it [is deep](super::flatten::is_deep).
+    pub parents: Vec<VolumeView>,
+}
+
+impl Observed {
+    pub fn chain(&self) -> Option<Chain<'_>> {
+        Some(Chain {
+            source: self.origin.as_ref()?,
+            parents: &self.parents,
+            level: self.level,
+        })
+    }
 }
 
 /// Returns the next step to create the volume.
@@ -96,8 +124,10 @@ fn finish(claim: &Claim, seen: &Observed, made: &VolumeView) -> Next<Command, Vo
         return Next::Do(Command::ChangeVolume { volume, change });
     }
     let has = |(key, value): (&String, &String)| made.labels.get(key) == Some(value);
-    if !claim.labels.iter().all(has) {
-        let change = VolumeChange::Label(claim.labels.clone());
+    let mut labels = claim.labels.clone();
+    labels.extend(claim.source.map(|s| (SOURCE_LABEL.to_owned(), s.label())));
+    if !labels.iter().all(has) {
+        let change = VolumeChange::Label(labels);
         return Next::Do(Command::ChangeVolume { volume, change });
     }
     Next::Done(made.clone())
@@ -108,10 +138,11 @@ fn finish(claim: &Claim, seen: &Observed, made: &VolumeView) -> Next<Command, Vo
 fn matches_claim(claim: &Claim, made: &VolumeView) -> bool {
     let size_bytes = made.map.size_bytes();
     let same_source = match (claim.source, made.begins_with) {
-        (None, None) => size_bytes >= claim.min_bytes,
+        (None, None) => size_bytes >= claim.min_bytes && !made.labels.contains_key(SOURCE_LABEL),
         (Some(Source::Snapshot(of)), Some(origin)) => of == origin,
         (Some(Source::Volume(of)), Some(origin)) => of == origin.volume,
-        (None, Some(_)) | (Some(_), None) => false,
+        (Some(source), None) => made.labels.get(SOURCE_LABEL) == Some(&source.label()),
+        (None, Some(_)) => false,
     };
     let same_sectors = claim
         .class
@@ -180,16 +211,18 @@ fn clone(claim: &Claim, source: Source, seen: &Observed) -> Next<Command, Volume
         );
         return Next::Refuse(Code::OutOfRange, reason);
     }
+    if let (Source::Snapshot(origin), None) = (source, &seen.snapshot) {
+        return Next::not_found("snapshot", super::names::snapshot_id(origin));
+    }
+    // This comes before the snapshot of a source volume, which would remain if the claim were deleted during the wait.
+    if let Some(next) = seen.chain().and_then(Chain::at_limit) {
+        return next;
+    }
     let Some(snapshot) = &seen.snapshot else {
-        return match source {
-            Source::Snapshot(origin) => {
-                Next::not_found("snapshot", super::names::snapshot_id(origin))
-            }
-            Source::Volume(volume) => Next::Do(Command::CreateSnapshot {
-                volumes: [volume].into(),
-                name: claim.name.clone(),
-            }),
-        };
+        return Next::Do(Command::CreateSnapshot {
+            volumes: [of.id].into(),
+            name: claim.name.clone(),
+        });
     };
     if snapshot.pending {
         return Next::Wait(super::snapshot::waits(snapshot));

@@ -6,6 +6,7 @@
 pub mod attach;
 pub mod create;
 pub mod delete;
+pub mod flatten;
 pub mod group;
 pub mod list;
 pub mod modify;

@@ -1,6 +1,7 @@
 //! Tests of the driver's decisions against metad's real state machine, and against a simple model of a node.
 
 mod condition;
+mod flatten;
 mod histories;
 mod s3_replicas;
 mod staging;

@@ -4,6 +4,7 @@
 #[cfg(test)]
 mod test {
     mod disks;
+    mod flatten;
     mod hosts;
     mod invalid_calls;
     mod lab;

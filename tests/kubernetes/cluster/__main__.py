@@ -11,7 +11,7 @@ import tempfile
 from contextlib import ExitStack
 from pathlib import Path
 
-from scenarios import DEFAULT, SCENARIOS
+from scenarios import SCENARIOS
 
 from . import machine
 from .common import REPOSITORY, TESTS, Failure, Unsupported, say
@@ -81,7 +81,7 @@ def test(scenarios: list[str]) -> int:
 def main() -> int:
     parser = argparse.ArgumentParser(prog="run.sh")
     parser.add_argument("--list", action="store_true", help="print the names of all scenarios")
-    parser.add_argument("scenarios", nargs="*", metavar="SCENARIO", default=DEFAULT)
+    parser.add_argument("scenarios", nargs="*", metavar="SCENARIO", default=SCENARIOS)
     options = parser.parse_args()
     if options.list:
         print("\n".join(SCENARIOS))

@@ -73,6 +73,11 @@ class Release:
     def volumes(self) -> dict[str, Object]:
         return {volume["name"]: volume for volume in self.ubsctl("volume", "ls")["items"]}
 
+    def retired_volumes(self) -> list[str]:
+        """Returns the deleted volumes that metad keeps for their snapshots or clones, and not for the trash."""
+        deleted = self.ubsctl("volume", "ls", "--deleted")["items"]
+        return [volume["name"] for volume in deleted if volume["deletedUnixMs"] is None]
+
     def pods(self, *apps: str) -> list[Object]:
         return [pod for pod in self.api.all(POD, NAMESPACE) if pod["metadata"]["labels"].get("app") in apps]
 

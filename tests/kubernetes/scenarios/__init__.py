@@ -11,5 +11,3 @@ SCENARIOS = [
     "metad-restore",
     "many-claims",
 ]
-# restore-chain needs a driver that flattens clones, because a chain of clones ends after eight.
-DEFAULT = [name for name in SCENARIOS if name != "restore-chain"]

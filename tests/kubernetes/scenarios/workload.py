@@ -76,8 +76,8 @@ def delete_workload(cluster: Cluster, namespace: str) -> None:
         require(not cluster.api.find(NAMESPACE, namespace), "the namespace still exists")
         left = [volume["metadata"]["name"] for volume in cluster.api.all(VOLUME) if "csi" in volume["spec"]]
         require(not left, f"these PersistentVolumes still exist: {left}")
-        volumes = cluster.release.volumes()
-        require(not volumes, f"metad still has {list(volumes)}")
+        volumes = [*cluster.release.volumes(), *cluster.release.retired_volumes()]
+        require(not volumes, f"metad still has {volumes}")
 
     wait_for("the deletion of all volumes", TIMEOUT, probe, interval=1)
 

@@ -4,7 +4,7 @@
 
 use super::world::{HOSTS, World};
 use crate::core::attach::{DetachFrom, attach, detach, expand};
-use crate::core::create::{Claim, Observed, Source, clean_up, create};
+use crate::core::create::{Claim, Source, clean_up, create};
 use crate::core::delete::delete;
 use crate::core::params::{Attributes, Class};
 use crate::core::{Next, snapshot};
@@ -81,33 +81,6 @@ impl Kubernetes {
             source,
             id: VolumeId([self.made; 16]),
         })
-    }
-
-    fn seen(&self, claim: &Claim) -> Observed {
-        let volumes = self.world.volumes().into_iter();
-        let snapshots = self.world.snapshots();
-        let (origin, snapshot) = match claim.source {
-            None => (None, None),
-            Some(Source::Snapshot(o)) => {
-                let is_it = |s: &&control_api::SnapshotView| {
-                    (s.volume, s.generation) == (o.volume, o.generation)
-                };
-                (self.world.volume(o.volume), snapshots.iter().find(is_it))
-            }
-            Some(Source::Volume(v)) => {
-                let ours = snapshots
-                    .iter()
-                    .find(|s| s.volume == v && s.name == claim.name);
-                (self.world.volume(v), ours)
-            }
-        };
-        Observed {
-            existing: volumes
-                .into_iter()
-                .find(|v| v.name == claim.name && !v.is_deleted()),
-            origin,
-            snapshot: snapshot.cloned(),
-        }
     }
 
     /// Performs the next step. Returns the state of the call, and its reply if it is done.
@@ -199,11 +172,11 @@ impl Kubernetes {
         let Some(claim) = wanted.then(|| self.claim(at)).flatten() else {
             return End::Refused;
         };
-        let next = create(&claim, &self.seen(&claim));
+        let next = create(&claim, &self.world.observe(&claim));
         let (end, made) = self.follow(next);
         if let Some(made) = made {
             assert!(made.map.size_bytes() >= claim.min_bytes);
-            assert_eq!(made.labels, claim.labels);
+            assert_eq!(made.labels["claim"], claim.name);
             let before = self.volumes.insert(at, made.id);
             assert!(
                 before.is_none_or(|id| id == made.id),
@@ -212,7 +185,7 @@ impl Kubernetes {
         }
         if end == End::Refused {
             for _ in 0..STEPS_MAX {
-                let next = clean_up(&claim, &self.seen(&claim));
+                let next = clean_up(&claim, &self.world.observe(&claim));
                 if self.follow(next).0 == End::Done {
                     self.sources.remove(&at);
                     return End::Refused;

@@ -1,10 +1,14 @@
 //! Simulates a cluster for the tests of the CSI driver's decisions. It uses metad's real state machine, and simulated
 //! daemons that perform their pending work only when the test runs them.
 
-use control_api::{HostView, Liveness, S3ReplicaView, SliceView, SnapshotView, VolumeView};
+use crate::core::create::{Claim, Observed, Source};
+use crate::core::flatten::is_deep;
+use control_api::{
+    FlattenView, HostView, Liveness, S3ReplicaView, SliceView, SnapshotView, VolumeView,
+};
 use control_state::{
     ClientId, Command, Envelope, HostId, NewHost, NewServer, NewStore, Phase, Refusal, Reply,
-    State, Volume, apply, fsck,
+    State, Volume, VolumeChange, apply, fsck,
 };
 use shardmap::generations::SnapshotState;
 use shardmap::level::Level;
@@ -78,7 +82,17 @@ impl World {
         self.run(command).expect("what daemons do is right");
     }
 
-    /// Performs all work that the daemons currently have.
+    /// Completes all running flattens.
+    pub(super) fn finish_flattens(&mut self) {
+        for running in self.volumes().iter().filter(|v| v.flatten.is_some()) {
+            for slice in &running.slices {
+                let (volume, change) = (running.id, VolumeChange::SliceFlattened(slice.nsid));
+                self.expect(Command::ChangeVolume { volume, change });
+            }
+        }
+    }
+
+    /// Performs all work that the daemons currently have, except flattens.
     pub(super) fn daemons(&mut self) {
         let state = self.state.clone();
         for (nsid, slice) in state.slices.iter() {
@@ -133,6 +147,32 @@ impl World {
         }
         if now.desired.is_none() || now.attachment.is_none() {
             self.expect(Command::Detach { volume, epoch });
+        }
+    }
+
+    /// Reads the objects that relate to a claim, as the controller does.
+    pub(super) fn observe(&self, claim: &Claim) -> Observed {
+        let mut snapshots = self.snapshots().into_iter();
+        let (origin, snapshot) = match claim.source {
+            None => (None, None),
+            Some(Source::Snapshot(o)) => (
+                self.volume(o.volume),
+                snapshots.find(|s| (s.volume, s.generation) == (o.volume, o.generation)),
+            ),
+            Some(Source::Volume(v)) => (
+                self.volume(v),
+                snapshots.find(|s| s.volume == v && s.name == claim.name),
+            ),
+        };
+        let parent = |v: &VolumeView| self.volume(v.begins_with?.volume);
+        let first = origin.as_ref().filter(|v| is_deep(v)).and_then(parent);
+        let mut volumes = self.volumes().into_iter();
+        Observed {
+            level: self.state.level(),
+            existing: volumes.find(|v| v.name == claim.name && !v.is_deleted()),
+            origin,
+            snapshot,
+            parents: std::iter::successors(first, parent).collect(),
         }
     }
 
@@ -225,6 +265,8 @@ impl World {
             sector_size: volume.sector_size,
             published_on: host(volume.published),
             begins_with: volume.clone_of,
+            clone_depth: u8::try_from(self.state.clone_depth(volume)).expect("few"),
+            flatten: volume.flatten.as_ref().map(|_| FlattenView::default()),
             domain: self.state.sets[&volume.set].domain.to_string(),
             s3_replica: volume.s3_replica.as_ref().map(|replica| S3ReplicaView {
                 bucket: replica.bucket.clone(),

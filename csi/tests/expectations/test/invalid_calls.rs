@@ -218,31 +218,6 @@ fn a_clone_has_the_layout_of_its_source_and_is_not_smaller() {
 }
 
 #[test]
-fn the_depth_of_a_clone_chain_is_limited() {
-    with_lab(async |lab| {
-        let mut volume = lab.create("v0").await;
-        for depth in 1.. {
-            let snapshot = lab
-                .snapshot(&volume, &format!("s{depth}"))
-                .await
-                .snapshot_id;
-            let restored = CreateVolumeRequest {
-                volume_content_source: from_snapshot(&snapshot),
-                ..claim(&format!("v{depth}"))
-            };
-            match lab.controller.create_volume(restored).await {
-                Ok(made) => volume = made.into_inner().volume.unwrap().volume_id,
-                Err(end) => {
-                    assert_eq!(end.code(), Code::ResourceExhausted, "{}", end.message());
-                    assert_eq!(depth, 9, "docs/kubernetes-volumes.md says eight");
-                    return;
-                }
-            }
-        }
-    });
-}
-
-#[test]
 fn a_clone_must_match_the_encryption_of_its_source() {
     with_lab(async |lab| {
         let encrypted = |name: &str| CreateVolumeRequest {
