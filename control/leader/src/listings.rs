@@ -218,6 +218,7 @@ impl LeaderView<'_> {
 
     fn volume(&self, id: VolumeId, volume: &Volume) -> VolumeView {
         let host = |id| self.state.host_name(id);
+        let snapshot = |origin| self.state.snapshot_name(origin);
         let holder = volume.attachment.map(|a| a.host);
         let resilver_server = volume.offline_resilver.map(|m| m.server);
         let user = holder.or(volume.desired);
@@ -259,14 +260,8 @@ impl LeaderView<'_> {
                 .rollback
                 .map(|rollback| volume.snapshots[&rollback.to].name.clone())
                 .unwrap_or_default(),
-            shows: volume
-                .origin
-                .map(|origin| self.state.snapshot_name(origin))
-                .unwrap_or_default(),
-            clone_of: volume
-                .clone_of
-                .map(|origin| self.state.snapshot_name(origin))
-                .unwrap_or_default(),
+            shows: volume.origin.map(snapshot).unwrap_or_default(),
+            clone_of: volume.clone_of.map(snapshot).unwrap_or_default(),
             labels: volume.labels.clone(),
             trash: volume.trash,
             retired: volume.retired,
