@@ -7,7 +7,7 @@
 #   lint   build, and the linters
 #   all    everything that the tests need (the default), except a browser
 #   browser  the C dependencies of the daemons, and Chromium for the test of the dashboard
-#   kubernetes  the same dependencies, and the programs that start the Kubernetes cluster of the tests
+#   kubernetes  build, and the programs that start the Kubernetes cluster of the tests
 set -euo pipefail
 
 set=all
@@ -44,6 +44,7 @@ want_tests() {
 }
 want_kubernetes() {
     packages+=(binutils curl iproute2 mmdebstrap openssl)
+    want_libclang
     python3 -m pip --version > /dev/null 2>&1 || packages+=(python3-pip)
 }
 case $set in

@@ -64,6 +64,7 @@ run_part() {
         demo-no-io-uring) tests/demo/run.sh no-io-uring ;;
         storaged-on-poll) UBS_TEST_IO=poll storaged_process_tests ;;
         dashboard) tools/deps.sh --for browser && "$cargo" build -q --workspace --bin metad --bin storaged --bin ubsctl && tests/dashboard/test_dashboard.py ;;
+        kubernetes) needs_root && tools/deps.sh --for kubernetes && tests/kubernetes/run.sh ;;
         demo-vm) tests/demo/run.sh vm ;;
         packages) needs_mmdebstrap && PROFILE=dev tools/packages.sh && tests/deploy/packages.sh ;;
         first-day) needs_mmdebstrap && PROFILE=dev tools/packages.sh && tests/deploy/first-day.sh ;;

@@ -38,7 +38,7 @@ def run_in_namespaces(setup: Setup, cgroup: Path) -> int:
     (setup.work / "setup").write_bytes(pickle.dumps(setup))
     join_cgroup = ["sh", "-c", 'echo $$ > "$0/cgroup.procs" && exec "$@"', str(cgroup)]
     end_with_parent = ["setpriv", "--pdeathsig", "KILL"]
-    unshare = ["unshare", "--net", "--mount", "--pid", "--cgroup", "--ipc", "--uts", "--kill-child", "--mount-proc"]
+    unshare = ["unshare", *machine.NAMESPACES, "--kill-child", "--mount-proc"]
     scenarios = [sys.executable, "-m", "scenarios", str(setup.work / "setup")]
     # No other variable is passed on, so the cluster sees none of the user's proxies, credentials or clusters.
     environment = {
@@ -53,7 +53,9 @@ def run_in_namespaces(setup: Setup, cgroup: Path) -> int:
 
 def test(scenarios: list[str]) -> int:
     machine.check()
-    programs, downloads = build_programs(), download()
+    machine.check_capacity(TEMPORARY)
+    downloads, programs = download(), build_programs()
+    # The downloads and the build may have used the same disk.
     machine.check_capacity(TEMPORARY)
     logs = Path(os.environ.get("UBS_KUBERNETES_LOGS", TARGET / "kubernetes")).resolve() / "logs"
     shutil.rmtree(logs, ignore_errors=True)
@@ -94,7 +96,8 @@ def main() -> int:
     try:
         return test(options.scenarios)
     except Unsupported as reason:
-        say(f"skipped: {reason}")
+        # The report of CI shows only the last line.
+        say(f"skipped: {' '.join(str(reason).split())}")
         return 77
     except (Failure, subprocess.CalledProcessError) as failure:
         say(f"FAILED: {failure}")

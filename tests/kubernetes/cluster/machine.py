@@ -22,6 +22,7 @@ KUBELET_SYSCTLS = {
 }
 PROGRAMS = ["curl", "ip", "mmdebstrap", "nsenter", "openssl", "setpriv", "strip", "unshare"]
 FILE_SYSTEMS = ["ext4", "overlay", "xfs"]
+NAMESPACES = ["--net", "--mount", "--pid", "--cgroup", "--ipc", "--uts"]
 MEMORY_GIB = 6
 # The three stores are allocated in full.
 DISK_GIB = 14
@@ -41,6 +42,15 @@ def has_file_system(name: str) -> bool:
     return True
 
 
+def can_open(device: str) -> bool:
+    """A container can have a device file that it may not use, or lack the file of a new device."""
+    try:
+        os.close(os.open(device, os.O_RDWR))
+    except OSError:
+        return False
+    return True
+
+
 def check_capacity(temporary: Path) -> None:
     memory_gib = int(re.findall(r"MemAvailable: +(\d+) kB", Path("/proc/meminfo").read_text())[0]) >> 20
     if memory_gib < MEMORY_GIB:
@@ -54,14 +64,15 @@ def check() -> None:
     if os.geteuid() != 0:
         raise Unsupported("the test needs root")
     needed = [name for name in PROGRAMS if not shutil.which(name)]
-    needed += [path for path in ("/dev/fuse", "/dev/loop-control") if not Path(path).exists()]
+    needed += [f"access to {path}" for path in ("/dev/fuse", "/dev/loop-control") if not can_open(path)]
     needed += [f"the file system {name}" for name in FILE_SYSTEMS if not has_file_system(name)]
     if needed:
         raise Unsupported(f"this machine lacks {', '.join(needed)}")
-    try:
-        run("unshare", "--net", "--mount", "--pid", "--cgroup", "--fork", "ip", "link", "add", "type", "veth")
-    except Failure as failure:
-        raise Unsupported(f"this machine does not allow namespaces with veth devices: {failure}") from None
+    for kind in ("bridge", "veth"):
+        try:
+            run("unshare", *NAMESPACES, "--fork", "--mount-proc", "ip", "link", "add", "type", kind)
+        except Failure as failure:
+            raise Unsupported(f"this machine does not allow namespaces with a {kind} device: {failure}") from None
 
 
 @contextmanager
@@ -102,6 +113,8 @@ def loop_device() -> Iterator[str]:
             raise NotYet(str(error)) from None
 
     try:
+        if not can_open(f"/dev/loop{number}"):
+            raise Unsupported(f"cannot open the new loop device /dev/loop{number}; /dev must be a devtmpfs")
         yield f"/dev/loop{number}"
     finally:
         wait_for(f"the removal of /dev/loop{number}", 30, remove, interval=0.1)

@@ -12,8 +12,14 @@ def run(cluster: Cluster, workload: Workload) -> None:
     writer = workload.writer("scheduled")
     volume = cluster.release.volumes()[writer.volume]
     expect(volume["attachedOn"] == writer.node, f"the pod is on {writer.node}, but the volume is {volume}")
-    servers = sorted(replica["server"] for replica in volume["slices"] if replica["inSync"])
-    expect(servers == NODES, f"the volume is in sync on {servers}")
+
+    # A stall of this machine can put a replica out of sync for a moment.
+    def is_replicated() -> None:
+        replicas = cluster.release.volumes()[writer.volume]["slices"]
+        servers = sorted(replica["server"] for replica in replicas if replica["inSync"])
+        require(servers == NODES, f"the volume is in sync on {servers}")
+
+    wait_for("a replica on each node", 60, is_replicated, interval=1)
 
     def has_backup() -> None:
         backups = cluster.release.ubsctl("backup", "ls", "--bucket", "site")["items"]
