@@ -73,6 +73,8 @@ spec:
     spec:
       serviceAccountName: ubs-csi-changes
       enableServiceLinks: false
+      nodeSelector:
+        kubernetes.io/os: linux
       securityContext:
         runAsNonRoot: true
         runAsUser: 65532

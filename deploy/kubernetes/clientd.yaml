@@ -39,6 +39,8 @@ spec:
       hostPID: true
       dnsPolicy: ClusterFirstWithHostNet
       enableServiceLinks: false
+      nodeSelector:
+        kubernetes.io/os: linux
       tolerations:
         - operator: Exists
       initContainers:

@@ -28,6 +28,7 @@ changedBlocks: {enabled: true, caCert: Y2E=}
 backups:
   secretName: buckets
   metadataBucket: site
+  tokenAudience: sts.example
   schedules:
     nightly: {bucket: site, at: "02:30", selector: {namespace: shop}, keep: {daily: 7}}
     hourly: {snapshots: true, every: 1h, keep: {hourly: 24}}

@@ -24,12 +24,16 @@ CLUSTER = {
     "storaged": {"nodes": {"a": {"stores": [{"device": "/dev/sdb"}]}}},
 }
 EVERYTHING = yaml.safe_load((HERE / "chart-values.yaml").read_text())
+TWO_REACTORS = {"reactors": 2, "stores": [{"device": "/dev/sdb"}, {"device": "/dev/sdc"}]}
 
 # Each row has a key, a wrong value for it in CLUSTER, and a part of the error message.
 WRONG_VALUES: list[tuple[str, Any, str]] = [
     ("metda", {}, "metda"),
-    ("image.repository", "ublkstor:0.3", "repository"),
-    ("kubeletDir", "var/lib/kubelet", "kubeletDir"),
+    ("image.repository", "ublkstor:0.3", "move that to image.tag"),
+    ("image.repository", "localhost:5000/ublkstor@sha256:00", "move that to image.tag"),
+    ("kubeletDir", "var/lib/kubelet", "kubeletDir is var/lib/kubelet; use an absolute path"),
+    ("kubeletDir", "/var/lib/kubelet/", "does not end with a slash"),
+    ("storaged.dataDir", "/", "storaged.dataDir is /;"),
     ("externalMetad", ["metad.example"], "externalMetad"),
     ("externalMetad", ["metad.example:7700"], "set metad.enabled to false"),
     ("metad.enabled", False, "externalMetad is empty"),
@@ -37,6 +41,10 @@ WRONG_VALUES: list[tuple[str, Any, str]] = [
     ("metad.replicas", 5, "one node for each member"),
     ("metad.clusterName", 'a"b', "clusterName"),
     ("metad.storage.nodes", [], "exactly one of"),
+    ("metad.storage.nodes", ["a", "a", "c"], "a node twice"),
+    ("metad.extraConfig", 'listen = "[::]:7700"', "metad.extraConfig is not valid TOML, or repeats a key"),
+    ("storaged.extraConfig", "scrub_days: 14", "storaged.extraConfig is not valid TOML"),
+    ("clientd.extraConfig", "metad = []", "clientd.extraConfig is not valid TOML"),
     ("metad.storage.className", "local", "exactly one of"),
     ("metad.storage", {"nodes": [], "className": "ublkstor"}, "whose volumes need metad"),
     ("metad.restore.enabled", True, "set backups.metadataBucket"),
@@ -50,6 +58,12 @@ WRONG_VALUES: list[tuple[str, Any, str]] = [
     ("storaged.nodes.a.stores", [{"file": "a.img"}], "size"),
     ("storaged.nodes.a.stores", [{"file": "identity.toml", "size": "1GiB"}], "file"),
     ("storaged.nodes.a.stores", [{"file": "../a.img", "size": "1GiB"}], "file"),
+    ("storaged.nodes.a.stores", [{"file": "a.img", "size": "31MiB"}], "at least 32MiB"),
+    ("storaged.nodes.a.stores", [{"file": "a.img", "size": "33MB"}], "at least 32MiB"),
+    ("storaged.nodes.a.stores", [{"file": "a.img", "size": "20"}], "at least 32MiB"),
+    ("storaged.nodes.a.reactors", 2, "use at most 1"),
+    ("storaged", {"port": 9701, "nodes": {"a": TWO_REACTORS}}, "the same port"),
+    ("storaged", {"port": 65535, "nodes": {"a": TWO_REACTORS}}, "lower storaged.port"),
     ("storaged.nodes.a.wipe", True, "wipe"),
     ("storaged.wipe", True, "wipe"),
     ("storaged.metricsPort", 9703, "the same port"),
@@ -58,8 +72,15 @@ WRONG_VALUES: list[tuple[str, Any, str]] = [
     ("storageClasses.ublkstor.parameters.replicas", "6", "replicas"),
     ("storageClasses.ublkstor.parameters.replica", "2", "replica"),
     ("storageClasses", {"a": {"default": True}, "b": {"default": True}}, "at most one"),
+    ("storageClasses.ublkstor.parameters.encrypted", "true", "set its keySecret"),
+    ("storageClasses.ublkstor-encrypted.parameters.encrypted", "false", "remove one of them"),
+    ("storageClasses.ublkstor-single.parameters.minInSync", "2", "lower its minInSync"),
+    ("storageClasses.ublkstor.parameters.s3Replica", "site", "set backups.secretName"),
+    ("storageClasses.ublkstor.parameters.s3Replica", "site.toml", "without .toml"),
     ("backups.metadataBucket", "site", "set backups.secretName"),
-    ("backups", {"secretName": "s", "metadataBucket": "site.toml"}, "metadataBucket"),
+    ("backups", {"secretName": "s", "metadataBucket": "site.toml"}, "without .toml"),
+    ("backups.schedules.a", {"bucket": "site.toml", "every": "1h"}, "without .toml"),
+    ("backups.schedules.a", {"snapshots": True, "at": "02:00", "timeZone": "Berlin", "keep": {"last": 1}}, "timeZone"),
     ("backups.schedules.a", {"bucket": "site", "every": "1h"}, "set backups.secretName"),
     ("backups.schedules.a", {"snapshots": True, "every": "1h"}, "keep"),
     ("backups.schedules.a", {"snapshots": True, "at": "24:00", "keep": {"last": 1}}, "at"),
@@ -120,6 +141,27 @@ class ChartTest(unittest.TestCase):
                 result = helm_template(with_value(CLUSTER, key, value))
                 self.assertNotEqual(result.returncode, 0)
                 self.assertIn(message, result.stderr)
+
+    def test_values_near_the_limits_are_accepted(self) -> None:
+        for size in ["32MiB", "32M", "34 MB", "0.5Gi", "33554432", "2PiB"]:
+            render(with_value(CLUSTER, "storaged.nodes.a.stores", [{"file": "a.img", "size": size}]))
+        render(with_value(CLUSTER, "storaged", {"port": 9700, "nodes": {"a": TWO_REACTORS}}))
+        render(with_value(DRIVER_ONLY, "storageClasses.ublkstor.parameters.s3Replica", "site"))
+        volume = render(with_value(CLUSTER, "metad.storage.size", "2GiB"))["PersistentVolume/storage-metad-0"]
+        self.assertEqual(volume["spec"]["capacity"], {"storage": "2Gi"})
+
+    def test_a_snapshot_class_needs_the_snapshotter(self) -> None:
+        without = with_value(CLUSTER, "csi.sidecars.snapshotter.enabled", False)
+        render(without)
+        for key in ["snapshotClass.enabled", "groupSnapshotClass.enabled"]:
+            self.assertIn(f"{key} needs the snapshotter", helm_template(with_value(without, key, True)).stderr)
+
+    def test_every_pod_with_bucket_files_has_the_token_for_a_web_identity(self) -> None:
+        pods = [pod(self.everything, name) for name, one in self.everything.items() if "template" in one.get("spec", {})]
+        paths = [{mount["mountPath"] for mount in one["containers"][0].get("volumeMounts", [])} for one in pods]
+        tokens = ["/var/run/secrets/tokens" in own for own in paths if "/etc/ublkstor/buckets" in own]
+        self.assertEqual(tokens, [True] * 5)
+        self.assertNotIn("bucket-token", json.dumps(render(CLUSTER)))
 
     def test_only_the_named_device_is_wiped(self) -> None:
         servers = config(self.everything, "storaged")["server"]

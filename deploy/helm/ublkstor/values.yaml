@@ -10,7 +10,7 @@ image:
   # The names of Secrets with registry credentials.
   pullSecrets: []
 
-# kubelet's root directory on the nodes.
+# kubelet's root directory on the nodes. k0s and MicroK8s, for example, have another one.
 kubeletDir: /var/lib/kubelet
 
 # The addresses (host:port) of a metad that runs outside this chart. They require metad.enabled: false.
@@ -24,10 +24,12 @@ metad:
   clusterName: ublkstor
   # Set either `nodes` or `className`.
   storage:
-    # One node for each member. Member N keeps its data in the directory hostPath/metad-N of its node.
+    # A different node for each member, by its label kubernetes.io/hostname. Member N keeps its data in the directory
+    # hostPath/metad-N of its node.
     nodes: []
     hostPath: /var/lib/ublkstor
     # A StorageClass for the members' volumes. It must not depend on ublkstor.
+    # Kubernetes allows no change of className and size after the installation.
     className: ""
     size: 8Gi
   # While this is enabled, the pod metad-0 is stopped, and a Job restores its volume from backups.metadataBucket.
@@ -40,6 +42,7 @@ metad:
   # TOML text that is added to metad.toml.
   extraConfig: ""
   nodeSelector: {}
+  # Needed if the nodes have taints. Name each taint, because a pod that tolerates all of them cannot be drained.
   tolerations: []
   resources:
     requests: {cpu: 100m, memory: 256Mi}
@@ -179,6 +182,9 @@ backups:
   secretName: ""
   # The bucket file for metadata backups, without .toml. Empty disables them.
   metadataBucket: ""
+  # For a bucket file with a web identity: the audience of a token of the service account `default`, which the pods
+  # then find in /var/run/secrets/tokens/ublkstor.
+  tokenAudience: ""
   # The number of schedulers, which run all scheduled backups and snapshots.
   replicas: 1
   # Schedules to create or update, by name. Removing one here does not delete it; use `ubsctl schedule delete`.

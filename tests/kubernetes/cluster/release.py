@@ -1,11 +1,12 @@
 """The Helm release of ublkstor, and the commands with which an operator inspects it."""
 
 import json
+from pathlib import Path
 
 from sidecars.api import CSI_NODE, POD, Api, Object
 
 from .bucket import BUCKET_FILE
-from .common import REPOSITORY, Argument, attempt, require, run, wait_for
+from .common import REPOSITORY, Argument, Failure, attempt, expect, require, run, wait_for
 from .images import PRODUCT, SIDECARS, TAGS, sidecar_image
 from .node import is_ready
 from .setup import NODES, Setup
@@ -35,6 +36,7 @@ def values(setup: Setup) -> Object:
         "backups": {
             "secretName": "buckets",
             "metadataBucket": "site",
+            "tokenAudience": "test",
             "schedules": {"often": {"bucket": "site", "every": "1m", "selector": {"claim": "scheduled"}}},
         },
     }
@@ -57,7 +59,17 @@ class Release:
         values_file.write_text(json.dumps(values(self.setup)))
         kubectl("create", "namespace", NAMESPACE)
         kubectl("create", "secret", "generic", "buckets", "--from-file", bucket_file)
+        self.check_unknown_node_is_refused(values_file)
         self.helm("install", "--values", values_file, "--wait")
+
+    def check_unknown_node_is_refused(self, values_file: Path) -> None:
+        """This check of the chart needs a cluster, so chart.py cannot test it."""
+        try:
+            self.helm("install", "--values", values_file, "--set=metad.storage.nodes={node1,node2,unknown}")
+        except Failure as refusal:
+            expect("no node has the label kubernetes.io/hostname=unknown" in str(refusal), str(refusal))
+        else:
+            raise Failure("the chart has accepted an unknown node for metad")
 
     def helm(self, verb: str, *options: Argument) -> None:
         run("helm", verb, NAME, CHART, "--namespace", NAMESPACE, f"--timeout={TIMEOUT}s", *options, timeout=2 * TIMEOUT)

@@ -2,6 +2,7 @@
 
 from cluster.cluster import Cluster
 from cluster.common import expect, require, wait_for
+from cluster.release import kubectl
 from cluster.setup import NODES
 
 from .workload import Workload
@@ -26,4 +27,6 @@ def run(cluster: Cluster, workload: Workload) -> None:
         require(any(backup["volume"] == writer.volume for backup in backups), f"the bucket has {backups}")
 
     wait_for("a scheduled backup", 180, has_backup, interval=2)
+    # The bucket does not use a web identity, but the scheduler must be able to read the token.
+    kubectl("exec", "deployment/ubs-backups", "--", "grep", "--quiet", ".", "/var/run/secrets/tokens/ublkstor")
     writer.finish()

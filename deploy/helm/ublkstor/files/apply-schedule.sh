@@ -3,6 +3,10 @@
 set -eu
 name=$1 bucket=$2
 shift 2
+if [ -n "$bucket" ] && [ ! -e "/etc/ublkstor/buckets/$bucket.toml" ]; then
+    echo "schedule $name needs the bucket file $bucket.toml; add it to the Secret that backups.secretName names" >&2
+    exit 1
+fi
 status=0
 shown=$(ubsctl schedule show "$name" -o json) || status=$?
 case $status in

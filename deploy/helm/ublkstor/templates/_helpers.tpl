@@ -24,10 +24,8 @@ imagePullSecrets:
   - name: {{ . | quote }}
   {{- end }}
 {{- end }}
-{{- with (index . 1).nodeSelector }}
 nodeSelector:
-  {{- toYaml . | nindent 2 }}
-{{- end }}
+  {{- merge (dict "kubernetes.io/os" "linux") ((index . 1).nodeSelector | default dict) | toYaml | nindent 2 }}
 {{- with (index . 1).tolerations }}
 tolerations:
   {{- toYaml . | nindent 2 }}
@@ -63,6 +61,16 @@ affinity:
           labelSelector:
             matchLabels:
               app: {{ . }}
+{{- end }}
+
+{{/* The number of bytes in a size such as 20GiB. As in the programs, only KB, MB and so on are decimal. */}}
+{{- define "ublkstor.bytes" -}}
+{{- $unit := regexFind "[A-Za-z]*$" . }}
+{{- $bytes := regexFind "^[0-9.]+" . | float64 }}
+{{- range until (int (get (dict "K" 1 "M" 2 "G" 3 "T" 4 "P" 5) (trunc 1 $unit))) }}
+  {{- $bytes = mulf $bytes (regexMatch "^.B$" $unit | ternary 1000 1024) }}
+{{- end }}
+{{- printf "%.0f" $bytes }}
 {{- end }}
 
 {{/* The addresses of metad, separated by commas. */}}
@@ -107,12 +115,23 @@ affinity:
   {{- else }}
   emptyDir: {}
   {{- end }}
+{{- with .Values.backups.tokenAudience }}
+- name: bucket-token
+  projected:
+    sources:
+      - serviceAccountToken: {path: ublkstor, audience: {{ quote . }}}
+{{- end }}
 {{- end }}
 
 {{- define "ublkstor.bucketsMount" -}}
 - name: buckets
   mountPath: /etc/ublkstor/buckets
   readOnly: true
+{{- if .Values.backups.tokenAudience }}
+- name: bucket-token
+  mountPath: /var/run/secrets/tokens
+  readOnly: true
+{{- end }}
 {{- end }}
 
 {{/* The start of a sidecar's container. Takes (list NAME VALUES ARGUMENTS). */}}

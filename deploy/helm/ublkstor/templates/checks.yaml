@@ -2,6 +2,22 @@
 {{- $metad := .Values.metad }}
 {{- $backups := .Values.backups }}
 
+{{- if regexMatch "[:@][^/]*$" .Values.image.repository }}
+  {{- fail (printf "image.repository is %s, which includes a tag or digest; move that to image.tag" .Values.image.repository) }}
+{{- end }}
+{{- range $key, $path := dict "kubeletDir" .Values.kubeletDir "metad.storage.hostPath" $metad.storage.hostPath "storaged.dataDir" .Values.storaged.dataDir }}
+  {{- if not (regexMatch "^(/[^/]+)+$" $path) }}
+    {{- fail (printf "%s is %s; use an absolute path that does not end with a slash" $key $path) }}
+  {{- end }}
+{{- end }}
+{{- range $daemon := list "metad" "storaged" "clientd" }}
+  {{- if (get $.Values $daemon).extraConfig }}
+    {{- with (include (printf "ublkstor.%s.config" $daemon) $ | fromToml).Error }}
+      {{- fail (printf "%s.extraConfig is not valid TOML, or repeats a key that the chart sets: %s" $daemon .) }}
+    {{- end }}
+  {{- end }}
+{{- end }}
+
 {{- if and $metad.enabled .Values.externalMetad }}
   {{- fail "externalMetad is set, but so is metad.enabled; set metad.enabled to false, or remove externalMetad" }}
 {{- end }}
@@ -17,6 +33,21 @@
   {{- if and $metad.storage.nodes (ne (len $metad.storage.nodes) (int $metad.replicas)) }}
     {{- fail (printf "metad.storage.nodes lists %d nodes, but metad.replicas is %d; list one node for each member" (len $metad.storage.nodes) (int $metad.replicas)) }}
   {{- end }}
+  {{- if ne (len (uniq $metad.storage.nodes)) (len $metad.storage.nodes) }}
+    {{- fail "metad.storage.nodes lists a node twice, whose failure could end the quorum; list different nodes, or set metad.replicas to 1" }}
+  {{- end }}
+  {{- /* The node of a PersistentVolume cannot be corrected later. An upgrade must also work while a node is missing. */}}
+  {{- $hostNames := list }}
+  {{- if and .Release.IsInstall $metad.storage.nodes }}
+    {{- range (lookup "v1" "Node" "" "").items }}
+      {{- $hostNames = append $hostNames (dig "metadata" "labels" "kubernetes.io/hostname" "" .) }}
+    {{- end }}
+  {{- end }}
+  {{- range $metad.storage.nodes }}
+    {{- if and $hostNames (not (has . $hostNames)) }}
+      {{- fail (printf "metad.storage.nodes lists %s, but no node has the label kubernetes.io/hostname=%s; see `kubectl get nodes -L kubernetes.io/hostname`" . .) }}
+    {{- end }}
+  {{- end }}
   {{- if $class }}
     {{- $provisioner := get (lookup "storage.k8s.io/v1" "StorageClass" "" $class) "provisioner" }}
     {{- if or (hasKey .Values.storageClasses $class) (eq $provisioner "csi.ublkstor.io") }}
@@ -25,8 +56,24 @@
   {{- end }}
 {{- end }}
 
-{{- if and $backups.metadataBucket (not $backups.secretName) }}
-  {{- fail "backups.metadataBucket needs a bucket file; set backups.secretName" }}
+{{- $buckets := dict "backups.metadataBucket" $backups.metadataBucket }}
+{{- range $name, $schedule := $backups.schedules }}
+  {{- $_ := set $buckets (printf "backups.schedules.%s.bucket" $name) $schedule.bucket }}
+{{- end }}
+{{- range $name, $class := .Values.storageClasses }}
+  {{- if dig "enabled" true $class }}
+    {{- $_ := set $buckets (printf "storageClasses.%s.parameters.s3Replica" $name) (dig "parameters" "s3Replica" "" $class) }}
+  {{- end }}
+{{- end }}
+{{- range $key, $bucket := $buckets }}
+  {{- if hasSuffix ".toml" ($bucket | default "") }}
+    {{- fail (printf "%s is %s; give the name of the bucket file without .toml" $key $bucket) }}
+  {{- end }}
+  {{- /* Storage servers outside the chart have their own bucket files. */}}
+  {{- $isExternal := and (hasPrefix "storageClasses." $key) (not $.Values.storaged.enabled) }}
+  {{- if and $bucket (not $backups.secretName) (not $isExternal) }}
+    {{- fail (printf "%s needs a bucket file; set backups.secretName" $key) }}
+  {{- end }}
 {{- end }}
 {{- if and $backups.metadataBucket (not $metad.enabled) }}
   {{- fail "backups.metadataBucket has no effect without metad.enabled; set `bucket` in the metad.toml of the external metad" }}
@@ -35,8 +82,8 @@
   {{- fail "metad.restore.enabled needs the bucket to restore from; set backups.metadataBucket" }}
 {{- end }}
 {{- range $name, $schedule := $backups.schedules }}
-  {{- if and $schedule.bucket (not $backups.secretName) }}
-    {{- fail (printf "backups.schedules.%s needs a bucket file; set backups.secretName" $name) }}
+  {{- if not (regexMatch "^UTC$|/" ($schedule.timeZone | default "UTC")) }}
+    {{- fail (printf "backups.schedules.%s.timeZone is %s; use UTC, or a name such as Europe/Berlin" $name $schedule.timeZone) }}
   {{- end }}
   {{- if eq (int $backups.replicas) 0 }}
     {{- fail (printf "backups.schedules.%s would never run; set backups.replicas to 1 or more" $name) }}
@@ -46,11 +93,23 @@
 {{- if and .Values.storaged.enabled (not .Values.storaged.nodes) }}
   {{- fail "storaged.nodes is empty; list the nodes and their stores, or set storaged.enabled to false" }}
 {{- end }}
-{{- $ports := list (int .Values.storaged.port) (int .Values.storaged.metricsPort) (int .Values.clientd.metricsPort) }}
-{{- if and .Values.storaged.enabled (ne (len (uniq $ports)) 3) }}
-  {{- fail "two of storaged.port, storaged.metricsPort and clientd.metricsPort are the same port of the node; change one" }}
-{{- end }}
 {{- range $node, $server := .Values.storaged.nodes }}
+  {{- $reactors := int ($server.reactors | default 1) }}
+  {{- if gt $reactors (len $server.stores) }}
+    {{- fail (printf "storaged.nodes.%s has %d reactors; use at most %d, one for each store" $node $reactors (len $server.stores)) }}
+  {{- end }}
+  {{- $first := int $.Values.storaged.port }}
+  {{- $end := int (add $first $reactors) }}
+  {{- if gt $end 65536 }}
+    {{- fail (printf "the %d reactors of storaged.nodes.%s need ports above 65535; lower storaged.port" $reactors $node) }}
+  {{- end }}
+  {{- $ports := list (int $.Values.storaged.metricsPort) (int $.Values.clientd.metricsPort) }}
+  {{- range untilStep $first $end 1 }}
+    {{- $ports = append $ports . }}
+  {{- end }}
+  {{- if ne (len (uniq $ports)) (len $ports) }}
+    {{- fail (printf "on %s, two of storaged.port (and the next port for each further reactor), storaged.metricsPort and clientd.metricsPort are the same port; change one" $node) }}
+  {{- end }}
   {{- $paths := list }}
   {{- range $server.stores }}
     {{- $path := .device | default .file }}
@@ -58,17 +117,42 @@
       {{- fail (printf "storaged.nodes.%s lists %s twice; remove one of the entries" $node $path) }}
     {{- end }}
     {{- $paths = append $paths $path }}
+    {{- if and .file (lt (include "ublkstor.bytes" .size | float64) 33554432.0) }}
+      {{- fail (printf "storaged.nodes.%s gives %s the size %s; use at least 32MiB" $node $path .size) }}
+    {{- end }}
   {{- end }}
 {{- end }}
 
 {{- $defaults := list }}
 {{- range $name, $class := .Values.storageClasses }}
-  {{- if and (dig "enabled" true $class) $class.default }}
-    {{- $defaults = append $defaults $name }}
+  {{- if dig "enabled" true $class }}
+    {{- if $class.default }}
+      {{- $defaults = append $defaults $name }}
+    {{- end }}
+    {{- $parameters := $class.parameters | default dict }}
+    {{- $encrypted := get $parameters "encrypted" }}
+    {{- if and (eq $encrypted "true") (not $class.keySecret) (not (hasKey $parameters "csi.storage.k8s.io/node-stage-secret-name")) }}
+      {{- fail (printf "storageClasses.%s is encrypted, but has no key; set its keySecret" $name) }}
+    {{- end }}
+    {{- if and (eq $encrypted "false") $class.keySecret }}
+      {{- fail (printf "storageClasses.%s has a keySecret, but `encrypted` is false; remove one of them" $name) }}
+    {{- end }}
+    {{- $replicas := int (get $parameters "replicas" | default 3) }}
+    {{- if and (not $parameters.s3Replica) (gt (int $parameters.minInSync) $replicas) }}
+      {{- fail (printf "storageClasses.%s has %d replicas; lower its minInSync to at most that" $name $replicas) }}
+    {{- end }}
   {{- end }}
 {{- end }}
 {{- if gt (len $defaults) 1 }}
   {{- fail (printf "the storage classes %s are all marked as default; mark at most one" (join ", " $defaults)) }}
+{{- end }}
+
+{{- /* An extra container can replace the sidecar. */}}
+{{- $hasSnapshotter := or .Values.csi.sidecars.snapshotter.enabled .Values.csi.controller.extraContainers }}
+{{- range list "snapshotClass" "groupSnapshotClass" }}
+  {{- if and (get $.Values .).enabled (not $hasSnapshotter) }}
+    {{- fail (printf "%s.enabled needs the snapshotter; set csi.sidecars.snapshotter.enabled" .) }}
+  {{- end }}
 {{- end }}
 
 {{- if and .Values.networkPolicy.enabled (not .Values.networkPolicy.nodeCIDRs) }}

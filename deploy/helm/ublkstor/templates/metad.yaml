@@ -92,7 +92,7 @@ spec:
         storageClassName: {{ $metad.storage.className | quote }}
         resources:
           requests:
-            storage: {{ $metad.storage.size }}
+            storage: {{ trimSuffix "B" $metad.storage.size }}
 {{- range $ordinal, $node := $metad.storage.nodes }}
 ---
 apiVersion: v1
@@ -104,7 +104,7 @@ metadata:
     helm.sh/resource-policy: keep
 spec:
   capacity:
-    storage: {{ $metad.storage.size }}
+    storage: {{ trimSuffix "B" $metad.storage.size }}
   accessModes: [ReadWriteOnce]
   persistentVolumeReclaimPolicy: Retain
   claimRef:
