@@ -6,7 +6,16 @@ from pathlib import Path
 from sidecars.api import CSI_NODE, POD, Api, Object
 
 from .bucket import BUCKET_FILE
-from .common import REPOSITORY, Argument, Failure, attempt, expect, require, run, wait_for
+from .common import (
+    REPOSITORY,
+    Argument,
+    Failure,
+    attempt,
+    expect,
+    require,
+    run,
+    wait_for,
+)
 from .images import PRODUCT, SIDECARS, TAGS, sidecar_image
 from .node import is_ready
 from .setup import NODES, Setup
