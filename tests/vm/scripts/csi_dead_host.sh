@@ -12,7 +12,10 @@ stores=1 # two would take longer to start
 new_cluster --metads 1
 csi_up
 here=$node
+# metad suspects a host 12 s after its last report. With the default interval, that can be 7 s after the host stops.
+export UBS_CLIENTD__REPORT_INTERVAL_MS=1000
 second_host other
+unset UBS_CLIENTD__REPORT_INTERVAL_MS
 other=$second
 wait_for 60 "the second host's socket" test -S $dir/other/run/host.sock
 node_up other
