@@ -8,6 +8,7 @@ use super::super::refusal::{Refusal, RefusalCode};
 use super::Step;
 use crate::query::{not_ready, shard_without};
 use crate::wording::text;
+use shardmap::level::Level;
 use shardmap::units::{Epoch, MembershipSeq, OpenId, StoreId, VolumeId};
 use std::collections::BTreeSet;
 
@@ -201,6 +202,13 @@ impl Step<'_> {
         Ok(Reply::Done)
     }
 
+    /// Returns the reply to a holder's membership request for a volume that no longer exists. The holder would repeat a
+    /// refused request forever, so from level 13 it is fenced.
+    pub(super) fn fence_if_deleted(&self, id: VolumeId, epoch: Epoch) -> Option<Reply> {
+        let is_fenced = self.state.level() >= Level(13) && !self.state.volumes.contains_key(&id);
+        is_fenced.then_some(Reply::Fenced { epoch })
+    }
+
     pub(super) fn set_isr(
         &mut self,
         id: VolumeId,
@@ -208,6 +216,9 @@ impl Step<'_> {
         seq: MembershipSeq,
         new_isr: BTreeSet<StoreId>,
     ) -> Result<Reply, Refusal> {
+        if let Some(fenced) = self.fence_if_deleted(id, epoch) {
+            return Ok(fenced);
+        }
         let volume = self.volume(id)?;
         if !volume.is_held_under(epoch) {
             return Ok(Reply::Fenced {

@@ -134,6 +134,9 @@ impl Step<'_> {
         found: StoreFindings,
         isr: BTreeSet<StoreId>,
     ) -> Result<Reply, Refusal> {
+        if let Some(fenced) = self.fence_if_deleted(id, epoch) {
+            return Ok(fenced);
+        }
         let found_seq = found.seq;
         let lineage = self.state.cluster.as_ref().map_or(0, |c| c.lineage);
         let volume = self.volume(id)?;

@@ -8,6 +8,7 @@ use crate::{Command, HostId, RefusalCode, Reply, VolumeChange, limits};
 use shardmap::generations::SnapshotState::{Complete, Pending};
 use shardmap::generations::VolumeGenerations;
 use shardmap::grant::StoreFindings;
+use shardmap::level::Level;
 use shardmap::units::{Epoch, Generation, MembershipSeq, ServerId};
 
 /// Builds a state at the start of a new lineage, restored from a backup with three in-sync stores at seq 1.
@@ -108,6 +109,22 @@ fn every_server_learns_of_a_restore_exactly_once() {
     for (((id, before), (_, begun)), (_, later)) in before.into_iter().zip(begun).zip(later) {
         assert!(was_restored_between(before, begun), "{id}");
         assert!(later > begun && !was_restored_between(begun, later), "{id}");
+    }
+}
+
+#[test]
+fn the_holder_of_a_deleted_volume_is_fenced_from_level_13() {
+    for level in [Level(12), Level(13)] {
+        let mut it = TestCluster::at_level(level, 3);
+        let epoch = Epoch::new(1, 1).unwrap();
+        let shrink = requests::set_isr(VOL, epoch, 1, stores(&[1, 2]));
+        for request in [shrink, verify(epoch, 4, &[2])] {
+            if level == Level(12) {
+                assert_eq!(it.refused(request), RefusalCode::NotFound);
+            } else {
+                assert_eq!(it.run(request), Reply::Fenced { epoch });
+            }
+        }
     }
 }
 
