@@ -143,6 +143,26 @@ fn without_a_spare_store_a_new_volume_starts_degraded() {
 }
 
 #[test]
+fn a_new_volume_keeps_all_replicas_of_a_shard_while_they_are_all_offline() {
+    for (mut it, volume) in [(creating(3), VOL), (creating_clone(), CLONE)] {
+        follow_plan(&mut it, &offline(&[1, 2, 3]));
+        let waiting = (Phase::Creating, stores(&[1, 2, 3]));
+        assert_eq!(phase_and_isr(&it, volume), waiting);
+        follow_plan(&mut it, &offline(&[1, 3]));
+        assert_eq!(phase_and_isr(&it, volume), (Phase::Ready, stores(&[2])));
+    }
+}
+
+#[test]
+fn a_new_volume_keeps_an_offline_replica_while_the_other_replicas_are_suspect() {
+    let mut it = creating(3);
+    let mut seen = offline(&[1, 2, 3]);
+    seen.offline = stores(&[1]);
+    follow_plan(&mut it, &seen);
+    assert_eq!(it.state.volumes[&VOL].isr, stores(&[1, 2, 3]));
+}
+
+#[test]
 fn the_only_replica_of_a_new_volume_waits_for_a_spare_store() {
     let mut it = creating(1);
     let left = follow_plan(&mut it, &offline(&[1]));

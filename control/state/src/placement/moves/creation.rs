@@ -6,7 +6,7 @@
 
 use super::PlanInput;
 use crate::model::{Phase, State, Volume};
-use crate::query::{may_place_again, may_take, next_free_slot, shard_without};
+use crate::query::{may_place_again, may_start_without, may_take, next_free_slot, shard_without};
 use shardmap::canary::{Mechanism, enabled};
 use shardmap::level::Level;
 use shardmap::map::ShardGroup;
@@ -16,6 +16,23 @@ use std::collections::BTreeSet;
 /// Returns whether a new volume may become ready without a store.
 pub(super) fn has_failed(input: &PlanInput, store: StoreId) -> bool {
     input.offline.contains(&store.real_id()) || input.lost.contains(&store.real_id())
+}
+
+/// Returns whether a new volume should become ready without a failed store. If the other replicas of one of its shards
+/// do not answer either, the volume keeps them all, because any of them may be the one that returns.
+pub(super) fn should_start_without(input: &PlanInput, volume: &Volume, store: StoreId) -> bool {
+    let map = &volume.map;
+    let works = |other: StoreId| {
+        volume.isr.contains(&other)
+            && !volume.reverted_stores.contains(&other)
+            && !has_failed(input, other)
+            && !input.unreachable.contains(&other.real_id())
+    };
+    let is_served =
+        |shard| map.stores_of(shard).all(|s| s != store) || map.stores_of(shard).any(works);
+    has_failed(input, store)
+        && may_start_without(volume, store).is_ok()
+        && (!volume.verified || map.existing_period().all(is_served))
 }
 
 /// Returns the stores that a new volume should leave before it becomes ready.

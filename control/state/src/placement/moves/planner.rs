@@ -3,7 +3,7 @@
 use super::balance::RebalanceMove;
 use super::capacity::{Capacity, Need, no_capacity_for_clone, no_target};
 use super::clones::{clones_at, gathering_disk, split_clones, target_of_clones};
-use super::creation::{Substitute, has_failed, substitutes};
+use super::creation::{Substitute, has_failed, should_start_without, substitutes};
 use super::s3_replica::would_join_both_kinds;
 use super::usage::UsageEstimator;
 use super::{Move, MoveReason, MoveStatus, PlanInput, is_moving, is_unwanted, misplaced};
@@ -11,8 +11,8 @@ use crate::indexes::SliceKey;
 use crate::model::{AdminState, Domain, State, Store, Volume};
 use crate::query::{
     conflicting_stores, domain_of, has_clones_on, joining_replacement, joining_replicas,
-    may_add_s3_slice, may_move, may_place_again, may_start_without, may_take, next_free_slot,
-    no_free_slot, not_ready, replica_bytes, successor,
+    may_add_s3_slice, may_move, may_place_again, may_take, next_free_slot, no_free_slot, not_ready,
+    replica_bytes, successor,
 };
 use crate::refusal::Refusal;
 use shardmap::canary::{Mechanism, enabled};
@@ -263,9 +263,7 @@ impl<'a> Planner<'a> {
             .and_then(|_| self.choose_target(id, from, shard_group, &[from], need, need));
         match target {
             Ok((to, _)) => MoveStatus::Next(to),
-            Err(_) if has_failed(self.input, from) && may_start_without(volume, from).is_ok() => {
-                MoveStatus::Next(FREE_SLOT)
-            }
+            Err(_) if should_start_without(self.input, volume, from) => MoveStatus::Next(FREE_SLOT),
             Err(refusal) => MoveStatus::Stuck(refusal),
         }
     }
