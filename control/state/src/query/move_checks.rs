@@ -14,7 +14,11 @@ pub(crate) fn may_move(state: &State, id: VolumeId) -> Result<(), Refusal> {
     let volume = &state.volumes[&id];
     let name = &volume.name;
     check_not_view(volume, "has no stores of its own")?;
-    if volume.phase != Phase::Ready {
+    // A rollback that lacks its minimum of in-sync replicas cannot finish until the lost stores have been replaced.
+    let needs_repair = volume.phase == Phase::RollingBack
+        && state.level() >= Level(13)
+        && volume.out_of_sync().next().is_some();
+    if volume.phase != Phase::Ready && !needs_repair {
         return Err(not_ready(volume));
     }
     let reason = if volume.open_access {

@@ -1,10 +1,12 @@
 //! Tests of rolling a volume back.
 
 use crate::desired_state::{attachments_of_host, offline_resilvers_of_server};
-use crate::test::{TestCluster, VOL, requests};
-use crate::{Command, DesiredOfflineResilver, HostId, Phase, RefusalCode, Reply, Rollback};
+use crate::test::{TestCluster, VOL, requests, server, store, stores};
+use crate::{
+    Command, DesiredOfflineResilver, HostId, Phase, RefusalCode, Reply, Rollback, VolumeChange,
+};
 use shardmap::generations::SnapshotState;
-use shardmap::units::{Epoch, Generation};
+use shardmap::units::{Epoch, Generation, StoreId};
 
 const GOOD: Generation = Generation(1);
 
@@ -169,4 +171,30 @@ fn a_restored_metad_does_not_roll_back_again() {
     assert_eq!(reported(&it).and_then(|wanted| wanted.rollback), None);
     let kinds: Vec<_> = it.state.events.iter().map(|e| e.kind.as_str()).collect();
     assert!(kinds.contains(&"RollbackAbandoned"));
+}
+
+/// Below its minimum of in-sync replicas, the rollback cannot write until the lost store has been replaced.
+#[test]
+fn a_lost_store_is_replaced_during_a_rollback() {
+    let mut it = with_snapshot();
+    it.run(server(4));
+    it.run(store(4, 4));
+    it.run(roll_back(GOOD, "bad"));
+    let (from, to) = (StoreId(3), StoreId(4));
+    let change = VolumeChange::Move { from, to };
+    let replace = Command::ChangeVolume {
+        volume: VOL,
+        change,
+    };
+    assert_eq!(it.refused(replace.clone()), RefusalCode::NotReady);
+
+    let epoch = taken(&mut it);
+    let seq = it.state.volumes[&VOL].seq.0;
+    it.run(requests::set_isr(VOL, epoch, seq, stores(&[1, 2])));
+    let due_index = reported(&it).unwrap().due_index;
+    assert_eq!(it.run(replace), Reply::Done);
+    assert!(reported(&it).unwrap().due_index > due_index);
+    let volume = &it.state.volumes[&VOL];
+    assert!(volume.map.slot_of(to).is_some());
+    assert_eq!(volume.phase, Phase::RollingBack);
 }
