@@ -12,8 +12,9 @@
 
 use shardmap::canary::{Mechanism, enabled};
 use shardmap::dirty::BlockSet;
-use shardmap::units::{BlockRange, Lba, REGION_BLOCKS, RegionIndex};
-use std::collections::BTreeMap;
+use shardmap::units::{BlockRange, Lba, REGION_BLOCKS, RegionIndex, StoreId};
+use std::collections::{BTreeMap, BTreeSet};
+use volume::VolumeStatus;
 use volume::limits::{COPY_BLOCKS_MAX, PRESENCE_REGIONS, ZERO_BLOCKS_MAX};
 
 /// The maximum number of pieces in flight. Each may hold one large arena slot.
@@ -223,6 +224,27 @@ impl RollbackPlan {
         } else {
             Stage::ToListChanged
         };
+    }
+}
+
+/// Decides how long a volume stays attached after a write of its rollback has found all in-sync stores full. Releasing
+/// it at once would abort the resilver of a store that has space, in every attempt.
+#[derive(Debug)]
+pub struct SpaceWait {
+    full: BTreeSet<StoreId>,
+}
+
+impl SpaceWait {
+    pub fn new(status: &VolumeStatus) -> Self {
+        let full = status.isr.clone();
+        Self { full }
+    }
+
+    /// Returns whether a store has joined the in-sync set, or none is left that could. If a resilver makes no progress,
+    /// the scheduler's timeout releases the volume instead.
+    pub fn is_over(&self, status: &VolumeStatus) -> bool {
+        let mut stores = status.stores.keys();
+        !status.isr.is_subset(&self.full) || stores.all(|store| status.isr.contains(store))
     }
 }
 

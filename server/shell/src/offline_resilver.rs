@@ -163,8 +163,8 @@ impl OfflineVolumes {
     /// Detaches a volume. One with an unfinished rollback is abandoned at once, because its writes may be held for as
     /// long as a store is offline.
     pub(crate) fn detach(&mut self, io: &mut dyn Driver, volume: VolumeId) {
-        if self.rollback_runner.end(io, &mut self.volumes, volume) {
-            return self.abandon(io, volume, "not rolled back yet".into());
+        if let Some(reason) = self.rollback_runner.end(io, &mut self.volumes, volume) {
+            return self.abandon(io, volume, reason);
         }
         if !self.volumes.detach(io, volume) {
             self.ended(volume, AttachmentEnd::Detached);

@@ -7,7 +7,7 @@ use reactor::{Buf, Driver};
 use shardmap::generations::{SnapshotState, VolumeGenerations};
 use shardmap::units::{BLOCK_BYTES, BlockRange, Epoch, Generation, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
-use storaged_core::rollback::{Operation, PIECES_MAX, RollbackPlan};
+use storaged_core::rollback::{Operation, PIECES_MAX, RollbackPlan, SpaceWait};
 use volume::{
     AttachFault, AttachGrant, HostBuffer, HostFault, HostOp, HostRequest, ViewGrant, VolumeEvent,
     Volumes,
@@ -36,6 +36,8 @@ enum Stage {
     /// Waiting for this many views to open.
     Opening(u8),
     Running(RollbackPlan),
+    /// The in-sync stores are full. The volume stays attached, so that a store with free space can be resilvered.
+    OutOfSpace(SpaceWait),
     Done,
     /// The rollback has failed or was superseded.
     Aborted,
@@ -105,19 +107,21 @@ impl RollbackRunner {
         true
     }
 
-    /// Ends the rollback of a volume that is being released. Returns true if requests may still be outstanding, which
-    /// may be held for a long time.
+    /// Ends the rollback of a volume that is being released. Returns why it is unfinished if requests may still be
+    /// outstanding, which may be held for a long time.
     pub(crate) fn end(
         &mut self,
         io: &mut dyn Driver,
         volumes: &mut Volumes,
         volume: VolumeId,
-    ) -> bool {
-        let Some(job) = self.job.take_if(|job| job.grant.volume == volume) else {
-            return false;
-        };
+    ) -> Option<String> {
+        let job = self.job.take_if(|job| job.grant.volume == volume)?;
         close(io, volumes, &job);
-        !matches!(job.stage, Stage::Waiting | Stage::Opening(_) | Stage::Done)
+        match job.stage {
+            Stage::Waiting | Stage::Opening(_) | Stage::Done => None,
+            Stage::Running(_) | Stage::Aborted => Some("not rolled back yet".into()),
+            Stage::OutOfSpace(_) => Some(format!("not rolled back: {}", out_of_space())),
+        }
     }
 
     pub(crate) fn has_view(&self, id: VolumeId) -> bool {
@@ -179,7 +183,11 @@ impl RollbackRunner {
                 let size_blocks = job.grant.map.size_blocks;
                 job.stage = Stage::Running(RollbackPlan::new(size_blocks));
             }
-            Stage::Waiting | Stage::Running(_) | Stage::Done | Stage::Aborted => {}
+            Stage::Waiting
+            | Stage::Running(_)
+            | Stage::OutOfSpace(_)
+            | Stage::Done
+            | Stage::Aborted => {}
         }
     }
 
@@ -196,6 +204,12 @@ impl RollbackRunner {
         match &mut job.stage {
             Stage::Waiting => self.open(io, volumes),
             Stage::Running(_) => self.submit_operations(io, volumes),
+            Stage::OutOfSpace(wait) => {
+                let status = volumes.status(job.grant.volume);
+                if status.is_some_and(|status| wait.is_over(&status)) {
+                    self.fail(io, volumes, out_of_space());
+                }
+            }
             Stage::Opening(_) | Stage::Done | Stage::Aborted => {}
         }
     }
@@ -275,6 +289,13 @@ impl RollbackRunner {
         if !is_ours {
             return; // the request belongs to the previous job
         }
+        if result == Err(HostFault::NoSpace)
+            && let Some(status) = volumes.status(job.grant.volume)
+        {
+            job.stage = Stage::OutOfSpace(SpaceWait::new(&status));
+            job.read.clear();
+            return close(io, volumes, job);
+        }
         if let Err(fault) = result {
             let what = if of == job.grant.volume {
                 "the volume"
@@ -324,6 +345,10 @@ fn close(io: &mut dyn Driver, volumes: &mut Volumes, job: &Job) {
     for view in job.views() {
         volumes.detach(io, view);
     }
+}
+
+fn out_of_space() -> String {
+    format!("the volume: {}", HostFault::NoSpace)
 }
 
 fn len_bytes(range: BlockRange) -> u32 {

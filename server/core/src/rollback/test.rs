@@ -125,3 +125,42 @@ fn identical_snapshots_cost_one_listing_per_window_and_a_flush() {
     it.on_flushed();
     assert!(it.is_done());
 }
+
+/// Returns the status of a volume on stores 1 to 3 with this in-sync set.
+fn status(isr: &[u32]) -> VolumeStatus {
+    let store = |id| {
+        let state = match isr.contains(&id) {
+            true => volume::StoreState::InSync,
+            false => volume::StoreState::Out,
+        };
+        let status = volume::StoreStatus {
+            state,
+            incarnation: None,
+            dirty_blocks: 0,
+            outstanding: 0,
+        };
+        (StoreId(id), status)
+    };
+    VolumeStatus {
+        epoch: shardmap::units::Epoch(1),
+        seq: shardmap::units::MembershipSeq(1),
+        isr: isr.iter().copied().map(StoreId).collect(),
+        generations: shardmap::generations::VolumeGenerations::default(),
+        serving: true,
+        regions_to_reconcile: 0,
+        resilver_steps: 0,
+        failed_attempts: 0,
+        leaving_stores: 0,
+        stores: (1..=3).map(store).collect(),
+        counters: volume::VolumeCounters::default(),
+    }
+}
+
+#[test]
+fn a_rollback_without_space_waits_until_another_store_has_joined() {
+    let wait = SpaceWait::new(&status(&[1]));
+    assert!(!wait.is_over(&status(&[1])));
+    assert!(wait.is_over(&status(&[1, 2])));
+    let healthy = status(&[1, 2, 3]);
+    assert!(SpaceWait::new(&healthy).is_over(&healthy));
+}
