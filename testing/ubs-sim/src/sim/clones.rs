@@ -285,7 +285,8 @@ impl Sim {
                 let failed =
                     self.has_failed_in_chain(volume, (store, nsid), block, Generation(0))?;
                 let is_complete = self.slice_is_incomplete(store, nsid) == Some(false);
-                if !is_complete || !volume.isr.contains(&store) || failed {
+                let is_reverted = self.disk(self.bay_of(store)).is_reverted;
+                if !is_complete || !volume.isr.contains(&store) || failed || is_reverted {
                     continue;
                 }
                 let value = self.peek(store, nsid, block, Generation(0))?;

@@ -11,6 +11,7 @@ use control_state::Volume;
 use reactor::sim::{Image, Prng};
 use shardmap::units::{MembershipSeq, StoreId};
 use std::collections::BTreeMap;
+use store::Store;
 
 const REVERT_SALT: u64 = 0x73_6574_2062_6163;
 const SECOND_NS: u64 = 1_000_000_000;
@@ -46,11 +47,20 @@ impl Sim {
     /// Returns whether a store may just have been reverted. It counts as in sync until that is detected.
     pub(crate) fn is_revert_undetected(&self, volume: &Volume, store: StoreId) -> bool {
         let disk = self.disk(self.bay_of(store));
-        self.wiped_at_seq == Some(volume.seq) && disk.lost_at_ns.is_some()
+        disk.is_reverted || self.wiped_at_seq == Some(volume.seq) && disk.lost_at_ns.is_some()
+    }
+
+    /// Returns whether a revert has brought back a slice that had been moved or deleted. The store keeps it, because it
+    /// never deletes a slice that metad does not know (see docs/known-gaps.md).
+    pub(crate) fn has_slice_left_by_revert(&self, store: StoreId) -> bool {
+        let is_unknown = |nsid| !self.metad.state.slices.contains_key(&nsid);
+        let has_unknown = |it: &Store| it.slices().any(|slice| is_unknown(slice.spec.nsid));
+        self.reverts.is_some() && self.with_store(store, has_unknown) == Some(true)
     }
 
     /// Drops the image of a bay that has received another disk, which may be smaller.
     pub(crate) fn forget_image(&mut self, bay: Bay) {
+        self.disk_mut(bay).is_reverted = false;
         if let Some(reverts) = &mut self.reverts {
             reverts.images.remove(&bay);
         }
@@ -109,6 +119,7 @@ impl Sim {
         self.wiped_at_seq = Some(seq);
         self.medium_mut(bay).revert_to(&image);
         self.disk_mut(bay).capacity_bytes = 0;
+        self.disk_mut(bay).is_reverted = true;
         // To the clients that have written to the store, this is like a crash.
         self.disk_mut(bay).lost_at_ns = Some(self.world.now_ns());
     }

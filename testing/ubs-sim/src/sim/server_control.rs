@@ -186,6 +186,7 @@ impl Sim {
             }
             StoreUpdate::Failed(fault, reason) => {
                 self.rare.note(Rare::StoreNotOpened);
+                self.disk_mut(bay).is_reverted &= *fault != Fault::Reverted;
                 if *fault != Fault::Reverted && !self.disk(bay).may_fail {
                     self.fail(format!("server {bay} cannot open its store: {reason}"));
                 }
@@ -213,7 +214,9 @@ impl Sim {
                 self.rare.note(Rare::DiskUnresponsive);
             }
             StoreUpdate::Grown(growth) => self.on_grown(bay, growth.capacity_bytes),
-            StoreUpdate::OpenIdConfirmed(_) | StoreUpdate::Stopped(_) => {}
+            // The store has passed metad's check, so its data must be right even if it was reverted.
+            StoreUpdate::OpenIdConfirmed(_) => self.disk_mut(bay).is_reverted = false,
+            StoreUpdate::Stopped(_) => {}
         }
     }
 

@@ -487,11 +487,11 @@ impl Sim {
         });
         self.check_generations_equal();
         self.discard_everything();
-        // A reverted store may again have a slice that had moved away, and nothing removes it.
-        let may_stay = self.reverts.is_some() && self.has_moves();
         self.wait_briefly("the space of all deleted data is reclaimed", |sim| {
             let mut slots = sim.main_volume().map.slots();
-            may_stay || slots.all(|(_, store)| sim.used_extents(store) == Some(0))
+            slots.all(|(_, store)| {
+                sim.used_extents(store) == Some(0) || sim.has_slice_left_by_revert(store)
+            })
         });
         if self.finding.is_some() {
             self.log_generations();
