@@ -136,9 +136,15 @@ impl Sim {
             !volume.isr.contains(&store) || is_current
         };
         let is_created = |nsid: &Nsid| self.metad.state.slices[nsid].confirmed;
+        // A store that left the in-sync set of a new volume creates its slice as incomplete.
+        let was_new = backup
+            .volumes
+            .get(&id)
+            .is_some_and(|v| v.phase == Phase::Creating);
         // Only the host of the main volume is sure to notice soon that a dead disk was replaced.
         let may_be_blank = self.wiped_at_seq.is_some()
             || self.has_moves()
+            || was_new && !is_in_backup
             || !volume.slices.iter().all(is_created)
             || id != VOLUME && self.disk_layout.has_several();
         let is_settled = volume.verified && volume.phase != Phase::Creating;
