@@ -5,6 +5,7 @@ use super::state::{Neighbour, volume_id};
 use crate::plan::index;
 use crate::rare_paths::Rare;
 use crate::sim::Sim;
+use crate::sim::metad::Refused;
 use crate::sim::task::Party;
 use crate::sim::trash::RETENTION_S_MAX;
 use control_state::{Command, NewVolume, RefusalCode, Reply, VolumeChange};
@@ -39,9 +40,9 @@ impl Sim {
         let new = self.neighbours.vary(new);
         let (create, oracle) = self.create_command(new);
         let reply = self.execute(create);
-        // While too many servers are offline, the operator tries again later.
-        let too_few = RefusalCode::TooFewServers;
-        let waits = matches!(&reply, Reply::Refused(refusal) if refusal.code == too_few);
+        // The operator tries again later if too many servers are offline, or if clones have reached the overcommit limit.
+        let waits = reply.is_refused(&[RefusalCode::TooFewServers])
+            || self.clones.count() > 0 && reply.is_refused(&[RefusalCode::NoRoom]);
         if let Reply::Volume(_) = reply {
             let neighbour = Neighbour {
                 oracle,

@@ -229,8 +229,8 @@ impl Sim {
         self.run_to(STEP_S, |sim| {
             sim.all_members_are_in_sync() && sim.may_lose_a_disk()
         });
-        // A volume that needs two replicas in sync waits for the blank disk.
-        let back_s = if self.plan.options.min_in_sync > 1 {
+        // The whole server is off meanwhile. A volume waits for it if it needs two replicas in sync, or has both there.
+        let back_s = if self.plan.options.min_in_sync > 1 || self.replicas_share_a_server() {
             1
         } else {
             40
