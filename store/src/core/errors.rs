@@ -20,8 +20,8 @@ pub enum StoreFault {
     #[error("{nsid} is the parent of the clone {clone} on this store; remove the clone first")]
     HasClones { nsid: Nsid, clone: Nsid },
     #[error(
-        "flattening {nsid} needs {needed_mib} MiB, and the store has {free_mib} MiB free above its reserve; delete \
-         volumes or snapshots on the store, or enlarge its device and run `ubsctl store grow`"
+        "the copy for {nsid} needs {needed_mib} MiB, and only {free_mib} MiB of the store are available for it; \
+         delete volumes or snapshots on the store, or enlarge its device and run `ubsctl store grow`"
     )]
     NoSpaceToFlatten {
         nsid: Nsid,

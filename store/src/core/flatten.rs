@@ -290,7 +290,7 @@ impl Core {
         Ok(self.await_durable_map(nsid, run))
     }
 
-    /// Fails if a batch would take extents or metadata pages that are reserved for host writes.
+    /// Fails if the remaining copies would take extents, or a batch metadata pages, that are reserved for host writes.
     fn check_batch_space(
         &mut self,
         nsid: u32,
@@ -300,7 +300,9 @@ impl Core {
         let needs = batch.iter().map(|sources| sources[0].first_block());
         let needs = needs.map(|block| self.needs(nsid, block, generation).extents);
         let extents = u64::from(needs.sum::<u32>());
-        self.check_flatten_space(nsid, extents)?;
+        // Hosts or another flatten may have taken space since the count.
+        let remaining = self.slices[&nsid].flatten.extents_needed;
+        self.check_flatten_space(nsid, extents.max(remaining))?;
         // Each extent adds at most one cell, and so at most one page.
         let pages = self.pages.count();
         if self.pages.free_for_leaves() < batch.len() + (pages / RESERVE_DIVISOR) as usize {
