@@ -133,8 +133,9 @@ pub struct SliceStatus {
     pub clean: bool,
     /// The slice must be resilvered before it may be trusted.
     pub incomplete: bool,
-    /// The slice reads absent blocks from a parent. The replicas of a clone differ in this while it is flattened.
-    pub has_parent: bool,
+    /// Whether the slice reads absent blocks from a parent. The replicas of a clone differ in this while it is
+    /// flattened. `None` from a storaged of 0.1 or 0.2, with which no clone can be flattened.
+    pub has_parent: Option<bool>,
     /// The current incarnation of the store's volatile state.
     pub incarnation: Incarnation,
     /// The last incarnation that began after an unclean stop.

@@ -102,7 +102,8 @@ impl Field for SliceStatus {
     fn put(&self, to: &mut Vec<u8>) {
         let flags = u16::from(self.clean)
             | u16::from(self.incomplete) << 1
-            | u16::from(self.has_parent) << 2;
+            | u16::from(self.has_parent == Some(true)) << 2
+            | u16::from(self.has_parent.is_some()) << 3;
         header(flags, 0).put(to);
         self.incarnation.put(to);
         self.lost_at.put(to);
@@ -125,7 +126,7 @@ impl Field for SliceStatus {
         let status = Self {
             clean: flags & 1 != 0,
             incomplete: flags & 2 != 0,
-            has_parent: flags & 4 != 0,
+            has_parent: (flags & 8 != 0).then_some(flags & 4 != 0),
             incarnation: Field::take(from)?,
             lost_at: Field::take(from)?,
             epoch: Field::take(from)?,

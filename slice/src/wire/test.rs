@@ -209,7 +209,7 @@ fn responses_encode_to_the_expected_bytes() {
     let status = SliceStatus {
         clean: true,
         incomplete: true,
-        has_parent: false,
+        has_parent: None,
         incarnation: Incarnation(0x0102),
         lost_at: Incarnation(0x0203),
         epoch: Epoch(0x0304),

@@ -85,7 +85,7 @@ impl SliceState {
         SliceStatus {
             clean: self.clean,
             incomplete: self.incomplete,
-            has_parent: self.spec.parent.is_some(),
+            has_parent: Some(self.spec.parent.is_some()),
             incarnation: self.incarnation,
             lost_at: self.lost_at,
             epoch: self.epoch,

@@ -32,7 +32,7 @@ fn flatten(world: &mut World, nsid: u32) -> Result<FlattenProgress, StoreFault> 
 }
 
 fn has_parent(world: &World, nsid: u32) -> bool {
-    world.core.slice(Nsid(nsid)).unwrap().status().has_parent
+    world.core.slice(Nsid(nsid)).unwrap().status().has_parent == Some(true)
 }
 
 /// Returns a world in which slice 1 has a snapshot with the blocks 4 to 43 and 1050, and an open clone of it.
@@ -147,17 +147,41 @@ fn a_failed_copy_is_repeated_by_the_next_step() {
     read_all(&mut world);
 }
 
-#[test]
-fn a_flatten_that_does_not_fit_copies_nothing_until_space_is_freed() {
-    let mut world = world();
+/// Fills the store with slice 9, until only this many extents are free.
+fn fill(world: &mut World, free_extents: u64) {
     let extents = world.core.usage().free_bytes >> 16;
     let mut filler = spec(9, extents * 16);
     filler.volume.0[1] = 9;
     world.ok(9, create(filler));
     world.open_session(9);
-    for extent in 0..extents - 5 {
+    for extent in 0..extents - free_extents {
         world.ok(9, write(extent * 16, 1, false));
     }
+}
+
+#[test]
+fn a_flatten_stops_if_its_space_is_taken_after_the_count() {
+    const EXTENTS: u64 = 64;
+    let mut world = World::new(32 << 20, EXTENTS * 16);
+    for extent in 0..EXTENTS {
+        world.ok(1, write(extent * 16, 1, false));
+    }
+    let generation = snapshot(&mut world, 1);
+    world.ok(
+        CLONE,
+        create(clone_of(CLONE, EXTENTS * 16, (1, generation))),
+    );
+    world.ok(CLONE, STEP);
+    fill(&mut world, EXTENTS - 1);
+    let fault = flatten(&mut world, CLONE);
+    assert!(matches!(fault, Err(StoreFault::NoSpaceToFlatten { .. })));
+    assert_eq!(used_extents(&world, CLONE), 0);
+}
+
+#[test]
+fn a_flatten_that_does_not_fit_copies_nothing_until_space_is_freed() {
+    let mut world = world();
+    fill(&mut world, 5);
     let fault = flatten(&mut world, CLONE);
     assert!(matches!(fault, Err(StoreFault::NoSpaceToFlatten { .. })));
     assert_eq!(used_extents(&world, CLONE), 0);

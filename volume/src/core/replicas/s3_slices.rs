@@ -24,7 +24,8 @@ impl Replica {
     /// parent. The backups of a clone have no record of the inherited blocks that the clone has discarded (rule X8).
     /// A flatten can leave a parent on only one of the two sides (rule O5).
     pub(in crate::core) fn needs_parents_listed(&self, target: &Self, after: Generation) -> bool {
-        let is_mixed = !target.is_s3 && self.status.has_parent != target.status.has_parent;
+        let both = self.status.has_parent.zip(target.status.has_parent);
+        let is_mixed = !target.is_s3 && both.is_some_and(|(source, target)| source != target);
         (self.is_s3 || is_mixed) && after == Generation(0)
     }
 

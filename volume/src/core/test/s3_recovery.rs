@@ -382,7 +382,14 @@ fn a_clone_that_is_resilvered_from_an_s3_slice_lists_its_inherited_blocks() {
 
 #[test]
 fn a_resilver_lists_inherited_blocks_if_only_one_of_two_full_replicas_has_a_parent() {
-    for (source, target) in [(true, false), (false, true), (true, true)] {
+    let (clone, flattened, old_release) = (Some(true), Some(false), None);
+    for (source, target, expected) in [
+        (clone, flattened, true),
+        (flattened, clone, true),
+        (clone, clone, false),
+        (clone, old_release, false),
+        (old_release, clone, false),
+    ] {
         let mut script = Script::with_s3(config(1), 2, &[1]);
         script.stores[0].has_parent = source;
         let mut script = script.attach();
@@ -404,7 +411,7 @@ fn a_resilver_lists_inherited_blocks_if_only_one_of_two_full_replicas_has_a_pare
                     )
             })
         };
-        assert_eq!([0, 1].map(lists_parents), [source != target; 2]);
+        assert_eq!([0, 1].map(lists_parents), [expected; 2]);
     }
 }
 

@@ -23,7 +23,7 @@ pub(super) struct ScriptedStore {
     pub(super) incarnation: u64,
     pub(super) stamp: (u64, Members),
     pub(super) incomplete: bool,
-    pub(super) has_parent: bool,
+    pub(super) has_parent: Option<bool>,
     /// 0: the store does not report it.
     pub(super) size_blocks: u64,
     pub(super) marks: Vec<u32>,
@@ -233,7 +233,7 @@ impl Script {
             incarnation: 1,
             stamp: (0, Members::EMPTY),
             incomplete: false,
-            has_parent: false,
+            has_parent: Some(false),
             size_blocks: 0,
             marks: Vec::new(),
             present: Vec::new(),
