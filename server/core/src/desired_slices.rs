@@ -155,7 +155,7 @@ impl DesiredSlices {
     /// Retries the refused requests. They may succeed now, for example because space was freed.
     pub(crate) fn retry(&mut self) {
         self.due.extend(self.refused.keys());
-        self.flattens.retry();
+        self.due.extend(self.flattens.retry());
         let growths = std::mem::take(&mut self.refused_growths).into_iter();
         let growths =
             growths.map(|(volume, (size_bytes, _))| Command::GrowVolume { volume, size_bytes });

@@ -29,6 +29,8 @@ pub(crate) struct Flattens {
     running: BTreeMap<usize, Nsid>,
     /// Independent slices that were reported to metad, which still lists them with a parent.
     reported: BTreeSet<Nsid>,
+    /// Those of them whose report metad has refused.
+    refused: BTreeSet<Nsid>,
 }
 
 impl Flattens {
@@ -69,18 +71,24 @@ impl Flattens {
         self.reported.retain(is_listed);
     }
 
-    /// Has the independent slices reported again, because metad has refused or lost a report.
+    /// Has the independent slices reported again, because metad may have lost the reports.
     pub(crate) fn forget_reports(&mut self) {
         self.reported.clear();
+    }
+
+    pub(crate) fn on_report_refused(&mut self, nsid: Nsid) {
+        self.refused.insert(nsid);
     }
 
     pub(crate) fn on_store_closed(&mut self, store_index: usize) {
         self.statuses.retain(|_, s| s.store_index != store_index);
     }
 
-    /// Resumes the slices whose last step has failed.
-    pub(crate) fn retry(&mut self) {
+    /// Resumes the slices whose last step has failed, and returns those that must be reviewed to repeat their report.
+    pub(crate) fn retry(&mut self) -> Vec<Nsid> {
         self.statuses.values_mut().for_each(|s| s.is_paused = false);
+        let refused = std::mem::take(&mut self.refused).into_iter();
+        refused.filter(|nsid| self.reported.remove(nsid)).collect()
     }
 
     /// Returns the next step for a store that has none in flight.
@@ -168,6 +176,9 @@ mod test {
         assert!(it.review(&clone(5, true), 0).is_some());
         assert_eq!(it.review(&clone(5, true), 0), None);
         assert_eq!(it.next_request(), None);
+        it.on_report_refused(Nsid(5));
+        assert_eq!((it.retry(), it.retry()), (vec![Nsid(5)], vec![]));
+        assert!(it.review(&clone(5, true), 0).is_some());
         it.forget_reports();
         let before_the_flatten = clone(5, false);
         assert!(it.review(&before_the_flatten, 0).is_some());

@@ -374,11 +374,14 @@ impl Server {
             }
             (
                 MetadRequest::Command(Command::ChangeVolume {
-                    change: VolumeChange::SliceFlattened(_),
+                    change: VolumeChange::SliceFlattened(nsid),
                     ..
                 }),
                 Answer::Refused(_),
-            ) => self.slices.flattens.forget_reports(),
+            ) => {
+                self.slices.flattens.on_report_refused(nsid);
+                self.retry_by(now.plus_ms(METAD_RETRY_MS));
+            }
             // The store stays unused for now. Its previous server may not have noticed yet that it is gone.
             (MetadRequest::RegisterStore(..), _) => self.retry_by(now.plus_ms(METAD_RETRY_MS)),
             // The shell has already logged any refusal.

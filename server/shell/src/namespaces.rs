@@ -95,6 +95,8 @@ pub struct Slices {
     changed: BTreeSet<Nsid>,
     /// The parent of each slice for which a step of a flatten is in flight.
     flatten_parents: BTreeMap<Nsid, Nsid>,
+    /// The parent of each clone that is being removed.
+    removal_parents: BTreeMap<Nsid, Nsid>,
     /// The slices that instant restores are filling, and the requests that wait for their data.
     restores: Restores,
     s3_slices: BTreeSet<u32>,

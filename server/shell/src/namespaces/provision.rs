@@ -41,6 +41,9 @@ impl Slices {
     }
 
     pub(crate) fn remove(&mut self, io: &mut dyn Driver, index: usize, nsid: Nsid) {
+        if let Some(parent) = self.slice(nsid.0).and_then(|slice| slice.spec.parent) {
+            self.removal_parents.insert(nsid, parent.nsid);
+        }
         let id = CONTROL_BIT | u64::from(nsid.0) << 1 | 1;
         self.submit_local(io, index, id, nsid, LocalOp::Remove);
     }
@@ -54,10 +57,15 @@ impl Slices {
         let number = (id & !CONTROL_BIT) >> 1;
         let nsid = u32::try_from(number).expect("the ID of a control request holds an NSID");
         let removal = id & 1 == 1;
+        let parent = self.removal_parents.remove(&Nsid(nsid));
         let end = if let Some(reason) = refused {
             SliceOutcome::Refused(reason)
         } else if removal {
             self.gc.forget(Nsid(nsid));
+            // If this store has missed a flatten, it may have refused to drop the parent's snapshot.
+            if let Some(parent) = parent {
+                self.gc.completed(parent);
+            }
             self.store_of_slice.remove(&nsid);
             self.standard.remove(&nsid);
             self.note_s3(Nsid(nsid), None);
