@@ -255,11 +255,19 @@ pub(super) fn check_has_no_clones(
         .filter(|v| deletion == Deletion::Final || !is_kept(v))
         .collect();
     let all_are_kept = clones.iter().all(|clone| is_kept(clone));
-    let clones: Vec<&str> = clones.iter().map(|v| v.name.as_str()).collect();
-    let Some(first) = clones.first() else {
+    let Some(first) = clones.iter().min_by_key(|clone| is_kept(clone)) else {
         return Ok(());
     };
-    let (of, names) = (state.volume_name(id), clones.join(", "));
+    let first = &first.name;
+    let names = clones.iter().map(|clone| {
+        let place = if is_kept(clone) {
+            " (in the trash)"
+        } else {
+            ""
+        };
+        format!("{}{place}", clone.name)
+    });
+    let (of, names) = (state.volume_name(id), Vec::from_iter(names).join(", "));
     let mut remedy = format!("delete them first (`ubsctl volume delete {first}`)");
     if state.level() >= Level(13) {
         remedy.push_str(&format!(

@@ -176,6 +176,7 @@ pub(crate) fn check_listings(listings: &Listings) -> Vec<Finding> {
     found.extend(recovery::unknown_replicas(&listings.stores));
     found.extend(unfinished_upgrade(listings.cluster.level));
     found.extend(s3_replicas::findings(&listings.volumes));
+    found.extend(super::flattens::finding(&listings.volumes));
     let mark = listings.cluster.space.high_water_percent;
     found.extend(listings.stores.iter().filter_map(|s| store(s, mark)));
     for h in listings

@@ -7,6 +7,7 @@
 mod cluster;
 mod configs;
 mod finding;
+mod flattens;
 mod host;
 mod reachability;
 mod replicas;

@@ -13,6 +13,10 @@ pub(super) async fn run(context: &Context, volume: &str, wait: bool) -> Result<(
     let volume = context.volume(volume).await?;
     context.client.flatten_volume(volume.id).await?;
     let (name, origin) = (&volume.name, &volume.clone_of);
+    if let Some(stalled) = problem(&volume).filter(|_| origin.is_empty()) {
+        let (what, remedy) = (stalled.description, stalled.remedy);
+        return Err(Failure::error(format!("volume {name}: {what}; {remedy}")));
+    }
     let sentence = if origin.is_empty() {
         format!("volume {name} is not a clone, so there is nothing to flatten")
     } else if wait {
@@ -52,13 +56,14 @@ async fn until_independent(context: &Context, volume: &VolumeView) -> Result<(),
 }
 
 pub(crate) fn progress(flatten: &FlattenView) -> String {
-    format!(
-        "{} of {} copied, {} of {} stores finished",
-        size(flatten.copied_bytes),
-        size(flatten.total_bytes),
-        flatten.replicas_done,
-        flatten.replicas
-    )
+    let (done, replicas) = (flatten.replicas_done, flatten.replicas);
+    let stores = format!("{done} of {replicas} stores finished");
+    // A store reports its total only after it has begun to copy.
+    if flatten.total_bytes == 0 {
+        return stores;
+    }
+    let (copied, total) = (size(flatten.copied_bytes), size(flatten.total_bytes));
+    format!("{copied} of {total} copied, {stores}")
 }
 
 /// Returns why the volume's flatten is stalled, if it is.

@@ -112,6 +112,9 @@ fn a_flatten_waits_for_an_offline_store_and_explains_that() {
             text.contains("2 of 3 stores finished") && text.contains("flatten is stalled"),
             "{text}"
         );
+        let status = it.metad.ubsctl(&["status"]).await.unwrap();
+        let status = String::from_utf8(status.stdout).unwrap();
+        assert!(status.contains("its flatten is stalled"), "{status}");
         it.start(3);
         ctl(&it, "volume flatten c --wait", 0).await;
     });
