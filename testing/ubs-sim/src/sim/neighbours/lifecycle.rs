@@ -40,7 +40,7 @@ impl Sim {
         let new = self.neighbours.vary(new);
         let (create, oracle) = self.create_command(new);
         let reply = self.execute(create);
-        // The operator tries again later if too many servers are offline, or if clones have reached the overcommit limit.
+        // The operator tries again later if too many servers are offline, or clones have reached the overcommit limit.
         let waits = reply.is_refused(&[RefusalCode::TooFewServers])
             || self.clones.count() > 0 && reply.is_refused(&[RefusalCode::NoRoom]);
         if let Reply::Volume(_) = reply {
