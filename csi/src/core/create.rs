@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! blank:            CreateVolume ─► slices are ready ─► labels
-//! from a snapshot:  CreateClone  ─► slices are ready ─► GrowVolume, if the claim is larger ─► labels
+//! from a snapshot:  CreateClone  ─► source label ─► slices are ready ─► GrowVolume, if the claim is larger ─► labels
 //! from a volume:    CreateSnapshot ─► as from a snapshot ─► DeleteSnapshot (metad retains it for the clone)
 //! ```
 //!
@@ -109,6 +109,12 @@ fn finish(claim: &Claim, seen: &Observed, made: &VolumeView) -> Next<Command, Vo
         );
         return Next::Refuse(Code::AlreadyExists, reason);
     }
+    // The source is recorded before any wait, during which the operator may flatten the clone. The claim's labels come
+    // last, because they can make a schedule cover the volume.
+    let source = claim.source.map(|s| (SOURCE_LABEL.to_owned(), s.label()));
+    if let Some(command) = add_labels(made, source.into_iter().collect()) {
+        return Next::Do(command);
+    }
     if made.phase != Phase::Ready {
         return Next::Wait(waits_for_slices(made));
     }
@@ -123,14 +129,16 @@ fn finish(claim: &Claim, seen: &Observed, made: &VolumeView) -> Next<Command, Vo
         let change = VolumeChange::MinInSync(wanted);
         return Next::Do(Command::ChangeVolume { volume, change });
     }
-    let has = |(key, value): (&String, &String)| made.labels.get(key) == Some(value);
-    let mut labels = claim.labels.clone();
-    labels.extend(claim.source.map(|s| (SOURCE_LABEL.to_owned(), s.label())));
-    if !labels.iter().all(has) {
-        let change = VolumeChange::Label(labels);
-        return Next::Do(Command::ChangeVolume { volume, change });
-    }
-    Next::Done(made.clone())
+    add_labels(made, claim.labels.clone()).map_or_else(|| Next::Done(made.clone()), Next::Do)
+}
+
+/// Returns the command that sets these labels, unless the volume already has them.
+fn add_labels(volume: &VolumeView, labels: BTreeMap<String, String>) -> Option<Command> {
+    let has = |(key, value): (&String, &String)| volume.labels.get(key) == Some(value);
+    (!labels.iter().all(has)).then_some(Command::ChangeVolume {
+        volume: volume.id,
+        change: VolumeChange::Label(labels),
+    })
 }
 
 /// Returns whether an earlier call for this claim may have created the volume. A clone may still be smaller than

@@ -194,6 +194,27 @@ fn a_repeated_call_recognizes_its_flattened_volume() {
 }
 
 #[test]
+fn a_clone_that_is_flattened_at_any_step_of_its_creation_is_recognized() {
+    // A driver that stops immediately after `CreateClone` has had no opportunity to record the source.
+    for steps in 2..6 {
+        let mut world = chain(0);
+        let mut larger = claim(1, Some(Source::Snapshot(snapshot(&mut world, 0))));
+        larger.min_bytes *= 2;
+        for _ in 0..steps {
+            if let Next::Do(command) = create(&larger, &world.observe(&larger)) {
+                world.run(command).unwrap();
+            }
+        }
+        world.daemons();
+        flatten(&mut world, 1);
+        world.finish_flattens();
+        let made = provision(&mut world, &larger).unwrap();
+        assert_eq!(made.begins_with, None);
+        assert_eq!(made.map.size_bytes(), larger.min_bytes);
+    }
+}
+
+#[test]
 fn an_endless_chain_of_restores_keeps_few_deleted_volumes() {
     let mut world = chain(0);
     for number in 1..=30 {
