@@ -41,7 +41,7 @@ metadata:
 END
     for template in csi-driver csi-controller csi-node csi-rbac; do render "$template"; done
 } | generated kubernetes/csi.yaml \
-    "The CSI driver, for a cluster that runs outside Kubernetes. See docs/kubernetes-cluster.md." \
+    "The CSI driver, for a cluster that runs outside Kubernetes. See docs/kubernetes-external.md." \
     "Before you apply it, set the image (in two places) and the addresses of metad."
 render classes | generated kubernetes/classes.yaml \
     "Example classes. docs/kubernetes-volumes.md describes all parameters."

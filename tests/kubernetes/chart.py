@@ -39,6 +39,7 @@ WRONG_VALUES: list[tuple[str, Any, str]] = [
     ("metad.enabled", False, "externalMetad is empty"),
     ("metad.replicas", 2, "replicas"),
     ("metad.replicas", 5, "one node for each member"),
+    ("metad.updateStrategy", "Recreate", "updateStrategy"),
     ("metad.clusterName", 'a"b', "clusterName"),
     ("metad.storage.nodes", [], "exactly one of"),
     ("metad.storage.nodes", ["a", "a", "c"], "a node twice"),
@@ -61,6 +62,7 @@ WRONG_VALUES: list[tuple[str, Any, str]] = [
     ("storaged.nodes.a.stores", [{"file": "a.img", "size": "31MiB"}], "at least 32MiB"),
     ("storaged.nodes.a.stores", [{"file": "a.img", "size": "33MB"}], "at least 32MiB"),
     ("storaged.nodes.a.stores", [{"file": "a.img", "size": "20"}], "at least 32MiB"),
+    ("storaged.nodes.a.stores", [{"device": "/dev/x-part1"}, {"device": "/dev/x"}], "and its partition /dev/x-part1"),
     ("storaged.nodes.a.reactors", 2, "use at most 1"),
     ("storaged", {"port": 9701, "nodes": {"a": TWO_REACTORS}}, "the same port"),
     ("storaged", {"port": 65535, "nodes": {"a": TWO_REACTORS}}, "lower storaged.port"),
@@ -157,7 +159,8 @@ class ChartTest(unittest.TestCase):
             self.assertIn(f"{key} needs the snapshotter", helm_template(with_value(without, key, True)).stderr)
 
     def test_every_pod_with_bucket_files_has_the_token_for_a_web_identity(self) -> None:
-        pods = [pod(self.everything, name) for name, one in self.everything.items() if "template" in one.get("spec", {})]
+        names = [name for name, one in self.everything.items() if "template" in one.get("spec", {})]
+        pods = [pod(self.everything, name) for name in names]
         paths = [{mount["mountPath"] for mount in one["containers"][0].get("volumeMounts", [])} for one in pods]
         tokens = ["/var/run/secrets/tokens" in own for own in paths if "/etc/ublkstor/buckets" in own]
         self.assertEqual(tokens, [True] * 5)
@@ -214,6 +217,19 @@ class ChartTest(unittest.TestCase):
         for objects, enabled in [(render(DRIVER_ONLY), False), (self.everything, True)]:
             self.assertEqual(objects["CSIDriver/csi.ublkstor.io"]["spec"]["seLinuxMount"], enabled)
             self.assertEqual("/etc/selinux" in json.dumps(objects["DaemonSet/ubs-csi-node"]), enabled)
+
+    def test_selinux_lets_exactly_the_pods_that_need_it_use_directories_of_the_node(self) -> None:
+        def unconfined(values: Objects) -> set[str]:
+            objects = render(with_value(values, "metad.restore.enabled", True))
+            names = [name for name, one in objects.items() if "template" in one.get("spec", {})]
+            contexts = {name: pod(objects, name).get("securityContext", {}) for name in names}
+            return {name for name, context in contexts.items() if context.get("seLinuxOptions") == {"type": "spc_t"}}
+
+        on_nodes = with_value(EVERYTHING, "metad.storage", {"nodes": ["a", "b", "c"]})
+        on_claims = with_value(EVERYTHING, "metad.storage", {"className": "local"})
+        self.assertEqual(unconfined(on_nodes), {"DaemonSet/ubs-csi-node", "StatefulSet/metad", "Job/metad-restore-1"})
+        self.assertEqual(unconfined(on_claims), {"DaemonSet/ubs-csi-node"})
+        self.assertEqual(unconfined(with_value(on_nodes, "csi.seLinuxMount", False)), set())
 
     def test_the_changed_block_sidecar_may_read_snapshot_classes(self) -> None:
         rules = self.everything["ClusterRole/ubs-csi-changes"]["rules"]

@@ -39,6 +39,8 @@ metad:
     cluster: ""
     # The metadata backup to restore, from `ubsctl meta images`. Empty means the newest.
     backup: ""
+  # RollingUpdate restarts one member at a time, even if another one is down. Use OnDelete while a member is down.
+  updateStrategy: RollingUpdate
   # TOML text that is added to metad.toml.
   extraConfig: ""
   nodeSelector: {}
@@ -102,7 +104,8 @@ hosts:
     - operator: Exists
 
 csi:
-  # Lets kubelet mount volumes with their SELinux context. Enable it only if the nodes use SELinux.
+  # Enable this if, and only if, the nodes use SELinux. kubelet then mounts volumes with their SELinux context, and the
+  # pods that use directories of the node run with the unconfined type spc_t.
   seLinuxMount: false
   # The label that ties a node to the cluster. `per-cluster` lets a node join a new cluster later. `shared` is required
   # by PersistentVolumes that release 0.2 created. Empty means per-cluster with the chart's metad, and shared otherwise.

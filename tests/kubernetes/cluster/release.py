@@ -68,17 +68,18 @@ class Release:
         values_file.write_text(json.dumps(values(self.setup)))
         kubectl("create", "namespace", NAMESPACE)
         kubectl("create", "secret", "generic", "buckets", "--from-file", bucket_file)
-        self.check_unknown_node_is_refused(values_file)
+        self.check_refusal(values_file, "metad.storage.nodes={node1,node2,unknown}", "kubernetes.io/hostname=unknown")
+        self.check_refusal(values_file, "metad.restore.enabled=true", "needs the claim data-metad-0")
         self.helm("install", "--values", values_file, "--wait")
 
-    def check_unknown_node_is_refused(self, values_file: Path) -> None:
-        """This check of the chart needs a cluster, so chart.py cannot test it."""
+    def check_refusal(self, values_file: Path, setting: str, message: str) -> None:
+        """Tests a check of the chart that needs a cluster, which chart.py lacks."""
         try:
-            self.helm("install", "--values", values_file, "--set=metad.storage.nodes={node1,node2,unknown}")
+            self.helm("install", "--values", values_file, f"--set={setting}")
         except Failure as refusal:
-            expect("no node has the label kubernetes.io/hostname=unknown" in str(refusal), str(refusal))
+            expect(message in str(refusal), str(refusal))
         else:
-            raise Failure("the chart has accepted an unknown node for metad")
+            raise Failure(f"the chart has accepted {setting}")
 
     def helm(self, verb: str, *options: Argument) -> None:
         run("helm", verb, NAME, CHART, "--namespace", NAMESPACE, f"--timeout={TIMEOUT}s", *options, timeout=2 * TIMEOUT)

@@ -42,6 +42,12 @@ securityContext:
     type: RuntimeDefault
 {{- end }}
 
+{{/* For the securityContext of a pod. SELinux denies confined containers the node's directories and sockets. */}}
+{{- define "ublkstor.nodeDirectoryAccess" -}}
+seLinuxOptions:
+  type: spc_t
+{{- end }}
+
 {{- define "ublkstor.unprivilegedContainer" -}}
 securityContext:
   allowPrivilegeEscalation: false

@@ -81,6 +81,12 @@
 {{- if and $metad.restore.enabled (not $backups.metadataBucket) }}
   {{- fail "metad.restore.enabled needs the bucket to restore from; set backups.metadataBucket" }}
 {{- end }}
+{{- /* Only the pod metad-0 creates the claim that the Job needs. Without a cluster, `lookup` finds nothing. */}}
+{{- if and $metad.restore.enabled (lookup "v1" "Namespace" "" "kube-system") }}
+  {{- if not (lookup "v1" "PersistentVolumeClaim" .Release.Namespace "data-metad-0") }}
+    {{- fail "metad.restore.enabled needs the claim data-metad-0, which does not exist; first install or upgrade the release without metad.restore.enabled" }}
+  {{- end }}
+{{- end }}
 {{- range $name, $schedule := $backups.schedules }}
   {{- if not (regexMatch "^UTC$|/" ($schedule.timeZone | default "UTC")) }}
     {{- fail (printf "backups.schedules.%s.timeZone is %s; use UTC, or a name such as Europe/Berlin" $name $schedule.timeZone) }}
@@ -119,6 +125,12 @@
     {{- $paths = append $paths $path }}
     {{- if and .file (lt (include "ublkstor.bytes" .size | float64) 33554432.0) }}
       {{- fail (printf "storaged.nodes.%s gives %s the size %s; use at least 32MiB" $node $path .size) }}
+    {{- end }}
+  {{- end }}
+  {{- range $paths }}
+    {{- $disk := regexReplaceAll "-part[0-9]+$" . "" }}
+    {{- if and (ne $disk .) (has $disk $paths) }}
+      {{- fail (printf "storaged.nodes.%s lists both the disk %s and its partition %s; remove one of the entries" $node $disk .) }}
     {{- end }}
   {{- end }}
 {{- end }}

@@ -24,6 +24,10 @@ spec:
       priorityClassName: system-node-critical
       automountServiceAccountToken: false
       {{- include "ublkstor.pod" (list . .Values.hosts) | nindent 6 }}
+      {{- if .Values.csi.seLinuxMount }}
+      securityContext:
+        {{- include "ublkstor.nodeDirectoryAccess" . | nindent 8 }}
+      {{- end }}
       containers:
         - name: driver
           {{- include "ublkstor.image" . | nindent 10 }}

@@ -20,6 +20,9 @@ spec:
       {{- include "ublkstor.pod" (list . $metad) | nindent 6 }}
       {{- include "ublkstor.unprivilegedPod" . | nindent 6 }}
       {{- if $metad.storage.nodes }}
+      {{- if .Values.csi.seLinuxMount }}
+        {{- include "ublkstor.nodeDirectoryAccess" . | nindent 8 }}
+      {{- end }}
       {{- include "ublkstor.metad.initContainers" . | nindent 6 }}
       {{- end }}
       containers:

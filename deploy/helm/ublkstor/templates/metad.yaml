@@ -41,6 +41,13 @@ spec:
   # No member is ready without a quorum, so they must start together.
   podManagementPolicy: Parallel
   minReadySeconds: 5
+  updateStrategy:
+    type: {{ $metad.updateStrategy }}
+    {{- if eq $metad.updateStrategy "RollingUpdate" }}
+    # Without this, Kubernetes can recreate a deleted pod from the old template during an update.
+    rollingUpdate:
+      partition: 0
+    {{- end }}
   selector:
     matchLabels:
       app: metad
@@ -56,6 +63,9 @@ spec:
       {{- include "ublkstor.pod" (list . $metad) | nindent 6 }}
       {{- include "ublkstor.unprivilegedPod" . | nindent 6 }}
       {{- if $metad.storage.nodes }}
+      {{- if .Values.csi.seLinuxMount }}
+        {{- include "ublkstor.nodeDirectoryAccess" . | nindent 8 }}
+      {{- end }}
       {{- include "ublkstor.metad.initContainers" . | nindent 6 }}
       {{- else }}
       affinity:
