@@ -7,7 +7,7 @@ use crate::handover::{Handover, Peers, SharedExports};
 use crate::limits::{ACCEPT_PAUSE_NS, CONNECTIONS_MAX, PIECE_BYTES_MAX, SMALL_BUFFER_BYTES};
 use crate::proto::reply::Fault;
 use reactor::{BufMut, Completion, Done, Driver, Event, Handle, Mailbox, Op, SetupError, Token};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 
 /// `Token::value` holds one of these kinds, which determines what `Token::index` refers to.
 const KIND_CONNECTION: u64 = 0;
@@ -23,6 +23,8 @@ pub struct Server {
     listeners: Vec<(Handle, Transport)>,
     /// The connections by index. A new connection takes the lowest free index.
     connections: BTreeMap<u32, Connection>,
+    /// Accepted sockets without buffers. Each waits for the close of a connection that was evicted for it.
+    parked: VecDeque<(Client, Start)>,
     /// The connections to drive at the end of the reactor iteration.
     active: Vec<u32>,
     exports: Exports,
@@ -37,6 +39,7 @@ impl Server {
             owner,
             listeners: Vec::new(),
             connections: BTreeMap::new(),
+            parked: VecDeque::new(),
             active: Vec::new(),
             exports: Exports::default(),
             next_export: 0,
@@ -137,7 +140,14 @@ impl Server {
     pub fn on_iteration_end(&mut self, io: &mut dyn Driver, backend: &mut dyn Backend) {
         let mut active = std::mem::take(&mut self.active);
         // Remove finished connections first, because other connections may be waiting for them to end.
+        let count = active.len();
         active.retain(|index| !self.remove_if_finished(backend, *index));
+        for _ in active.len()..count {
+            if let Some((client, start)) = self.parked.pop_front() {
+                self.add_connection(io, client, start);
+                active.append(&mut self.active);
+            }
+        }
         let mut shared = Shared {
             exports: &mut self.exports,
             backend,
@@ -156,7 +166,10 @@ impl Server {
     /// Returns whether no connection is left, and every buffer has been accounted for.
     #[cfg(test)]
     pub(crate) fn is_idle(&self) -> bool {
-        self.connections.is_empty() && self.active.is_empty() && self.exports.held.bytes() == 0
+        self.connections.is_empty()
+            && self.parked.is_empty()
+            && self.active.is_empty()
+            && self.exports.held.bytes() == 0
     }
 
     const fn token(&self, value: u64, index: u32) -> Token {
@@ -248,6 +261,7 @@ impl Server {
                 self.connections.insert(index, connection);
                 self.activate(index);
             }
+            Err(_) if self.evict_oldest_handshake(io) => self.parked.push_back((client, start)),
             Err(reason) => {
                 tracing::warn!(
                     client = client.name,
@@ -257,6 +271,18 @@ impl Server {
                 io.submit(self.token(KIND_REFUSED, 0), Op::close(client.handle));
             }
         }
+    }
+
+    /// Closes the TCP connection that has been in its handshake for longest, and returns whether there was one.
+    /// Otherwise any peer that reaches the TCP port could occupy all connections, including those for the Unix socket.
+    fn evict_oldest_handshake(&mut self, io: &mut dyn Driver) -> bool {
+        let connections = self.connections.values_mut();
+        let handshakes = connections.filter_map(|c| Some((c.tcp_handshake_deadline_ns()?, c)));
+        let Some((_, oldest)) = handshakes.min_by_key(|(deadline_ns, _)| *deadline_ns) else {
+            return false;
+        };
+        oldest.evict(io, &mut self.exports);
+        true
     }
 
     fn remove_if_finished(&mut self, backend: &mut dyn Backend, index: u32) -> bool {

@@ -144,6 +144,23 @@ impl Connection {
         self.socket != Socket::Open || io.peer_hangup(self.client.handle) != Hangup::None
     }
 
+    /// Returns the deadline of the handshake, if this is an open TCP connection that has not chosen an export yet.
+    pub(crate) fn tcp_handshake_deadline_ns(&self) -> Option<u64> {
+        let is_open = matches!(self.socket, Socket::Open | Socket::Draining);
+        (is_open && self.client.transport == Transport::Tcp && self.session().is_none())
+            .then_some(self.handshake_deadline_ns)
+    }
+
+    /// Closes the connection in favour of a newer one. A peer can cause this as often as it can connect, so it is not
+    /// logged as a warning.
+    pub(crate) fn evict(&mut self, io: &mut dyn Driver, exports: &mut Exports) {
+        tracing::debug!(
+            client = self.client.name,
+            "evicting an NBD connection in its handshake"
+        );
+        self.close(io, exports);
+    }
+
     /// Returns whether the socket is closed and no piece is at the backend.
     pub(crate) fn is_finished(&self) -> bool {
         self.socket == Socket::Closed && self.session().is_none_or(|session| session.pieces == 0)

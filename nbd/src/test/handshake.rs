@@ -140,9 +140,10 @@ fn connections_are_limited_per_export_and_in_total() {
     rig.open("remote", true);
     let sockets: Vec<usize> = (0..300).map(|_| rig.dial(Transport::Unix)).collect();
     rig.run();
+    // 17 clients are connected. Of the two that were refused an export, the one on TCP is evicted.
     assert_eq!(
         sockets.iter().filter(|s| !rig.is_closed(**s)).count(),
-        256 - 19
+        256 - 18
     );
     rig.finish();
 }

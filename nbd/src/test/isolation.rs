@@ -145,3 +145,27 @@ fn an_export_gets_a_buffer_even_if_stalled_exports_have_used_up_the_share() {
         1 << 20
     );
 }
+
+#[test]
+fn silent_tcp_peers_do_not_lock_out_clients() {
+    // The limit is 256 connections with the first arena, and 16 with the second.
+    for (slots, limit) in [([8, 1024, 8], 256), ([8, 64, 8], 16)] {
+        let mut rig = Rig::with(Arena::new(&ArenaConfig::of(slots)).unwrap());
+        let established = rig.open("disk", true);
+        let oldest = rig.greet(Transport::Tcp);
+        rig.sleep(SECOND_NS);
+        let silent: Vec<usize> = (2..limit).map(|_| rig.greet(Transport::Tcp)).collect();
+        rig.sleep(SECOND_NS);
+        let local = rig.open("other", true);
+        assert!(rig.is_closed(oldest) && !silent.iter().any(|socket| rig.is_closed(*socket)));
+        (0..2 * limit).for_each(|_| _ = rig.dial(Transport::Tcp));
+        rig.run();
+        let remote = rig.open("remote", true);
+        for socket in [established, local, remote] {
+            assert_eq!(rig.call(socket, &write(1, 0, &[1; 512])).error, 0);
+        }
+        let open = rig.io.sockets[2..].iter().filter(|s| !s.server_closed);
+        assert_eq!(open.count(), limit);
+        rig.finish();
+    }
+}
