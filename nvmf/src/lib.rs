@@ -4,3 +4,10 @@
 pub mod initiator;
 pub mod proto;
 pub mod target;
+
+#[cfg(test)]
+#[expect(
+    clippy::wildcard_enum_match_arm,
+    reason = "tests look for single events and PDUs among many"
+)]
+mod test;

@@ -411,10 +411,11 @@ impl Association {
         if self.ending.is_some() {
             return;
         }
+        let is_overfull = self.connections[queue.index()].sender().is_overfull();
         let lost = match result {
             Ok(Done::Bytes(0)) => Some(LostReason::PeerClosed { queue }),
             Err(Errno(errno)) => Some(LostReason::Socket { queue, errno }),
-            Ok(_) => None,
+            Ok(_) => is_overfull.then_some(LostReason::UnreadCommands { queue }),
         };
         if let Some(reason) = lost {
             return self.step(io, Event::Disconnected(reason), context);

@@ -1,6 +1,6 @@
 //! The limits and buffer sizes of the initiator.
 
-use crate::proto::host::{ADMIN_BYTES_MAX, IO_BYTES_MAX};
+use crate::proto::host::{ADMIN_BYTES_MAX, IO_BYTES_MAX, MAXH2CDATA_MIN, QUEUE_DEPTH_MAX};
 use crate::proto::pdu::HEADER_BYTES_MAX;
 use reactor::arena::SLOT_BYTES;
 use slice::wire::DATA_BYTES_MAX;
@@ -22,6 +22,10 @@ pub const HEADER_PAGE_BYTES: u32 = 16 * 1024;
 pub const BUFFERS_PER_ASSOCIATION: [u32; 2] = [2, 4];
 /// How long sending a terminate request may take before the connection is reset.
 pub const TERMINATE_NS: u64 = 1_000_000_000;
+/// The maximum number of PDUs that wait to be sent on one connection. It is twice what a full queue of the largest
+/// writes needs, so only a controller that answers commands without reading them can exceed it.
+pub const UNSENT_PDUS_MAX: usize =
+    2 * QUEUE_DEPTH_MAX as usize * (1 + (IO_BYTES_MAX / MAXH2CDATA_MIN) as usize);
 /// The maximum number of ranges in one deallocation (NR has eight bits).
 pub const RANGES_MAX: usize = 256;
 

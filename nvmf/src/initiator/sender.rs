@@ -5,7 +5,7 @@
 //! directly from the caller's buffers. Only one send is in flight at a time, so the page is free
 //! again when it completes.
 
-use super::limits::HEADER_PAGE_BYTES;
+use super::limits::{HEADER_PAGE_BYTES, UNSENT_PDUS_MAX};
 use crate::proto::fabrics::{CONNECT_DATA_BYTES, ConnectData};
 use crate::proto::pdu::{DIGEST_BYTES, Framing, HEADER_BYTES_MAX, Header, digest};
 use reactor::driver::SEND_PARTS_MAX;
@@ -68,6 +68,10 @@ impl Sender {
 
     pub(super) fn push(&mut self, header: Header, body: Body) {
         self.waiting.push_back((header, body));
+    }
+
+    pub(super) fn is_overfull(&self) -> bool {
+        self.waiting.len() > UNSENT_PDUS_MAX
     }
 
     /// Builds the parts of the next send. Returns `None` if nothing is queued or a send is in

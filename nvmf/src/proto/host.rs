@@ -288,6 +288,8 @@ pub enum LostReason {
     },
     #[error("no buffers for the connection of the {queue:?} queue")]
     NoBuffers { queue: QueueId },
+    #[error("the controller answers commands on the {queue:?} queue without reading them")]
+    UnreadCommands { queue: QueueId },
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]

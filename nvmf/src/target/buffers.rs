@@ -102,8 +102,20 @@ impl Buffers {
         if !must_queue && let Some(buffer) = self.try_take(arena, &waiter) {
             return Some(buffer);
         }
-        self.queues[queue as usize].push_back(waiter);
+        self.enqueue(waiter);
         None
+    }
+
+    /// Queues a waiter for [`Self::next`].
+    pub(super) fn enqueue(&mut self, waiter: Waiter) {
+        self.queues[Queue::of(waiter.purpose, waiter.len_bytes) as usize].push_back(waiter);
+    }
+
+    /// Returns whether no command waits and no quota is in use.
+    #[cfg(test)]
+    pub(super) fn is_unused(&self) -> bool {
+        self.queues.iter().all(VecDeque::is_empty)
+            && (self.granted_bytes, self.large_grants, self.large_capsules) == (0, 0, 0)
     }
 
     /// Returns the next waiter for which a buffer can be allocated now, with that buffer.

@@ -7,6 +7,10 @@ pub struct TargetCounters {
     pub connections_accepted: u64,
     /// Connections that were closed immediately because no buffers were available.
     pub connections_refused: u64,
+    /// Connections of peers that were not admitted hosts, closed in favour of a newer connection.
+    pub connections_evicted: u64,
+    /// Connections that were closed because they held buffers and made no progress.
+    pub connections_stalled: u64,
     pub associations_begun: u64,
     pub commands_admitted: u64,
     /// Commands that completed with an error status.

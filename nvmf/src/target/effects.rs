@@ -4,6 +4,7 @@
 use super::buffers::{Waiter, is_large, large_slots_are_scarce};
 use super::command::kind_of;
 use super::sender::Payload;
+use super::shares::SlotCounts;
 use super::{Command, CommandId, Namespaces, Target};
 use crate::proto::controller::{
     AssociationId, BufferUse, CloseReason, Effect, Event, IdentifyQuery, Outgoing, Response,
@@ -83,7 +84,7 @@ impl Target {
                 );
             }
             Effect::ReleaseBuffer { connection, slot } => {
-                drop(self.take_slot_buffer(connection, slot));
+                drop(self.take_slot_buffer(io, connection, slot));
             }
             Effect::ReadConnectData { .. } | Effect::Identify { .. } | Effect::Admit { .. } => {
                 self.call_backend(io, namespaces, effect);
@@ -142,7 +143,7 @@ impl Target {
                 sqe,
                 len_bytes,
             } => {
-                let buffer = self.take_slot_buffer(connection, slot);
+                let buffer = self.take_slot_buffer(io, connection, slot);
                 let id = CommandId {
                     connection,
                     generation: self.link_mut(connection).generation,
@@ -177,6 +178,9 @@ impl Target {
     fn take_buffer(&mut self, io: &mut dyn Driver, waiter: Waiter) {
         if waiter.purpose == BufferUse::InCapsule {
             self.link_mut(waiter.connection).large_capsules = is_large(waiter.len_bytes);
+        } else if !self.claim_share(io.arena(), waiter) {
+            self.counters.buffer_waits += 1;
+            return;
         }
         match self.buffers.take(io.arena(), waiter) {
             Some(buffer) => self.buffer_ready(io, waiter, buffer),
@@ -191,8 +195,12 @@ impl Target {
         reset: bool,
         reason: CloseReason,
     ) {
-        if reason != CloseReason::PeerClosed {
-            let peer = self.link_mut(on).peer;
+        let peer = self.link_mut(on).peer;
+        if reason == CloseReason::Evicted {
+            // A peer can cause this as often as it can connect, so it must not fill the log.
+            self.counters.connections_evicted += 1;
+            tracing::debug!(%peer, why = ?reason, "connection closed");
+        } else if reason != CloseReason::PeerClosed {
             tracing::info!(%peer, why = ?reason, "connection closed");
         }
         self.close(io, on, reset);
@@ -229,7 +237,14 @@ impl Target {
             Outgoing::Slot { slot, .. } => Payload::Buf(link.held.take_full(slot)),
         };
         let is_r2t = matches!(pdu, Header::R2t(_));
+        let buffer_bytes = match &payload {
+            Payload::Buf(buf) => Some(buf.len_bytes()),
+            Payload::None | Payload::Bytes(_) => None,
+        };
         link.sender.push(pdu, framing, payload);
+        if let Some(len_bytes) = buffer_bytes {
+            self.charge_share(connection, len_bytes);
+        }
         self.counters.r2ts += u64::from(is_r2t);
         self.mark_dirty(connection);
     }
@@ -249,15 +264,30 @@ impl Target {
         if !alive || !self.core.is_open(connection) {
             return self.buffers.release(purpose, len_bytes);
         }
-        self.link_mut(connection)
-            .held
-            .hold_empty(slot, buffer, purpose);
+        let link = self.link_mut(connection);
+        link.held.hold_empty(slot, buffer, purpose);
+        if purpose != BufferUse::Read {
+            // A capsule that waited for its buffer has kept the target from receiving, which is not the host's fault.
+            if link.incoming_buffers == 0 || purpose == BufferUse::InCapsule {
+                link.incoming_ns = io.now_ns();
+            }
+            link.incoming_buffers += 1;
+            self.timeouts.watch_for_stall();
+        }
         self.step(io, connection, Event::BufferReady { slot });
     }
 
     /// Takes the command's buffer, if it has one, and releases its quota.
-    fn take_slot_buffer(&mut self, connection: u32, slot: u16) -> Option<BufMut> {
-        let (buffer, purpose) = self.link_mut(connection).held.take_empty(slot)?;
+    fn take_slot_buffer(&mut self, io: &dyn Driver, connection: u32, slot: u16) -> Option<BufMut> {
+        let link = self.link_mut(connection);
+        let (buffer, purpose) = link.held.take_empty(slot)?;
+        if purpose != BufferUse::Read {
+            link.incoming_buffers -= 1;
+            link.incoming_ns = io.now_ns();
+        }
+        if purpose == BufferUse::R2t {
+            self.release_share(connection, SlotCounts::one(buffer.len_bytes()));
+        }
         self.buffers.release(purpose, buffer.len_bytes());
         Some(buffer)
     }
@@ -270,7 +300,7 @@ impl Target {
         slot: u16,
     ) {
         let buffer = self
-            .take_slot_buffer(connection, slot)
+            .take_slot_buffer(io, connection, slot)
             .expect("Connect has data");
         let host_allowed = ConnectData::ref_from_bytes(buffer.bytes())
             .ok()
@@ -284,6 +314,14 @@ impl Target {
             host_allowed,
         };
         self.step(io, connection, event);
+        if let Some(queue) = self.core.admitted_queue(connection)
+            && !self.link_mut(connection).is_admitted()
+        {
+            let claimed = self.link_mut(connection).claimed;
+            let share = self.shares.join(queue.association, claimed);
+            let link = self.link_mut(connection);
+            (link.share, link.is_admin_queue) = (Some(share), queue.qid == 0);
+        }
     }
 }
 

@@ -46,6 +46,28 @@ pub const SMALL_PAYLOAD_BYTES_MAX: u32 = SLOT_BYTES[SLOT_BYTES.len() - 2];
 pub const INCOMING_SHARE: u32 = 2;
 /// The delay before retrying a failed accept, for example when no descriptors are left.
 pub const ACCEPT_RETRY_NS: u64 = 100_000_000;
+/// The maximum number of unadmitted connections: those before a successful Connect, and those for
+/// discovery. It exceeds what a full set of clients needs to reconnect at once.
+pub const UNADMITTED_MAX: usize = 384;
+/// Unadmitted connections hold at most one in this many slots of the sizes that a connection needs.
+/// A client has two connections and sets up one at a time, so this suffices for as many clients as
+/// the arena can serve.
+pub const UNADMITTED_SHARE: u32 = 2;
+/// A host completes Connect well within this time, so an older unadmitted connection is evicted
+/// first.
+pub const UNADMITTED_GRACE_NS: u64 = 1_000_000_000;
+/// If an unadmitted connection has more queued reply bytes than this, the target parses no further
+/// command from it.
+pub const UNADMITTED_QUEUED_BYTES_MAX: u64 = 4096;
+/// The reads and R2Ts of one association hold at most one in this many slots of each size.
+pub const ASSOCIATION_SHARE: u32 = 4;
+/// An association's share is at least one full queue, so that it does not slow down a single client.
+pub const ASSOCIATION_SLOTS_MIN: u32 = limits::QUEUE_DEPTH_MAX as u32;
+/// How long a connection that holds buffers may leave a send or the data of a command unfinished.
+pub const STALL_NS: u64 = 30_000_000_000;
+/// If the target's timer is this late, the target itself was suspended, and its hosts get a new
+/// [`STALL_NS`].
+pub const SUSPENDED_NS: u64 = 1_000_000_000;
 
 /// The most header page space that one PDU needs: its header, both digests, and small data.
 pub(super) const ITEM_BYTES_MAX: u32 = 256;
@@ -54,6 +76,8 @@ const _: () = assert!(HEADER_BYTES_MAX + 4 + COPIED_BYTES_MAX as usize <= ITEM_B
 const _: () = assert!(0 < BATCH_COMMANDS_FIRST && BATCH_COMMANDS_FIRST <= BATCH_COMMANDS_MAX);
 // R2Ts and staging loans must leave large slots for capsules, which R2T data can be queued behind.
 const _: () = assert!(INCOMING_SHARE + STAGING_SHARE < INCOMING_SHARE * STAGING_SHARE);
+const _: () =
+    assert!(UNADMITTED_MAX >= limits::ASSOCIATIONS_MAX + limits::DISCOVERY_ASSOCIATIONS_MAX);
 const _: () = assert!(TERM_REQ_BYTES_MAX <= ITEM_BYTES_MAX);
 const _: () = assert!(ITEM_BYTES_MAX <= HEADER_PAGE_BYTES && HEADER_PAGE_BYTES == SLOT_BYTES[0]);
 const _: () = assert!(limits::TRANSFER_BYTES_MAX == SLOT_BYTES[SLOT_BYTES.len() - 1]);

@@ -1,9 +1,10 @@
 //! Holds the state that the target needs to perform IO on one TCP connection from a host, including the payload buffers
 //! of that connection's commands.
 
-use super::limits::BATCH_COMMANDS_FIRST;
+use super::limits::{BATCH_COMMANDS_FIRST, UNADMITTED_QUEUED_BYTES_MAX};
 use super::receiver::Receiver;
 use super::sender::Sender;
+use super::shares::{ShareId, SlotCounts};
 use crate::proto::controller::BufferUse;
 use reactor::{Buf, BufMut, Handle, OpId};
 use std::net::SocketAddr;
@@ -34,6 +35,17 @@ pub(super) struct Link {
     pub(super) paused: bool,
     /// The last in-capsule data was large, so the next is expected to be large too.
     pub(super) large_capsules: bool,
+    /// The buffer share of its association, once it has connected to the IO subsystem as an admitted host.
+    pub(super) share: Option<ShareId>,
+    /// The buffers that its reads and R2Ts hold or wait for, unless they are deferred.
+    pub(super) claimed: SlotCounts,
+    pub(super) is_admin_queue: bool,
+    pub(super) opened_ns: u64,
+    /// When the most recent send was submitted.
+    pub(super) send_ns: u64,
+    /// The number of buffers that wait for data from the host, and since when the host has completed none of them.
+    pub(super) incoming_buffers: u32,
+    pub(super) incoming_ns: u64,
 }
 
 /// The buffer of a command slot.
@@ -144,6 +156,7 @@ impl Link {
         generation: u32,
         receiver: Receiver,
         sender: Sender,
+        now_ns: u64,
     ) -> Self {
         let held = HeldBuffers::default();
         Self {
@@ -161,6 +174,33 @@ impl Link {
             batch_size: BATCH_COMMANDS_FIRST,
             paused: false,
             large_capsules: false,
+            share: None,
+            claimed: SlotCounts::default(),
+            is_admin_queue: false,
+            opened_ns: now_ns,
+            send_ns: now_ns,
+            incoming_buffers: 0,
+            incoming_ns: now_ns,
         }
+    }
+
+    pub(super) fn is_admitted(&self) -> bool {
+        self.share.is_some()
+    }
+
+    /// Returns whether the target must not parse further commands until the peer has read some replies. The replies of
+    /// an IO queue need no such limit, because their data is in buffers of the association's share. Other replies are
+    /// built on the heap, and a command of 72 bytes can ask for 128 KiB.
+    pub(super) fn is_backlogged(&self) -> bool {
+        if self.is_admitted() {
+            self.is_admin_queue && self.sender.is_full()
+        } else {
+            self.sender.unsent_bytes() > UNADMITTED_QUEUED_BYTES_MAX
+        }
+    }
+
+    /// Returns whether the target receives nothing until the peer has read some replies.
+    pub(super) fn is_backpressured(&self) -> bool {
+        self.sender.is_full() || self.is_backlogged()
     }
 }

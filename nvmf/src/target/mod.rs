@@ -8,6 +8,7 @@
 //! The program must route completions for [`TargetConfig::owner`] here, call [`Target::on_iteration_end`] after each
 //! iteration, and answer every command from [`Namespaces::admit`] with [`Target::reply`].
 
+mod accept;
 mod batches;
 mod buffers;
 mod command;
@@ -17,7 +18,9 @@ pub mod limits;
 mod link;
 mod receiver;
 mod sender;
+mod shares;
 mod staging;
+mod timeouts;
 
 pub use crate::proto::controller::{AssociationId, Identity};
 pub use crate::proto::identify::NamespaceInfo;
@@ -25,19 +28,19 @@ pub use crate::proto::status::Status;
 pub use command::{Command, CommandId, CommandKind, Namespaces, Reply, ReplyData};
 pub use counters::TargetCounters;
 
-use crate::proto::controller::limits::{CNTLID_MAX, CONNECTIONS_MAX};
+use crate::proto::controller::limits::CNTLID_MAX;
 use crate::proto::controller::{Core, Effect, Event, Need, Outgoing, Response};
 use crate::proto::pdu::{digest, digest_matches};
 use batches::Batches;
-use buffers::Buffers;
-use limits::{ACCEPT_RETRY_NS, GRANTED_BYTES_MAX_DEFAULT};
+use buffers::{Buffers, large_slots_are_scarce};
+use limits::{GRANTED_BYTES_MAX_DEFAULT, SMALL_PAYLOAD_BYTES_MAX};
 use link::Link;
-use reactor::{BufMut, Completion, Done, Driver, Errno, Handle, Op, SetupError, TimerId, Token};
-use receiver::Receiver;
-use sender::Sender;
+use reactor::{BufMut, Completion, Done, Driver, Errno, Handle, Op, SetupError, Token};
+use shares::{Shares, SlotCounts};
 use staging::StagingLoans;
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
+use timeouts::Timeouts;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TargetConfig {
@@ -124,6 +127,8 @@ pub struct Target {
     core: Core,
     listener: Option<Handle>,
     accepting: bool,
+    /// An accepted socket that waits for another connection to close. It has no buffers yet.
+    parked: Option<(Handle, SocketAddr)>,
     /// Set by `stop`. No new connections are accepted.
     stopping: bool,
     links: Vec<Option<Link>>,
@@ -134,7 +139,8 @@ pub struct Target {
     batches: Batches,
     buffers: Buffers,
     loans: StagingLoans,
-    timer: Option<TimerId>,
+    shares: Shares,
+    timeouts: Timeouts,
     effects: Vec<Effect>,
     effects_spare: Vec<Effect>,
     counters: TargetCounters,
@@ -151,12 +157,14 @@ impl Target {
             config,
             listener: None,
             accepting: false,
+            parked: None,
             stopping: false,
             links: Vec::new(),
             free: Vec::new(),
             generations: Vec::new(),
             dirty: Vec::new(),
-            timer: None,
+            shares: Shares::default(),
+            timeouts: Timeouts::default(),
             effects: Vec::new(),
             effects_spare: Vec::new(),
             counters: TargetCounters::default(),
@@ -184,6 +192,9 @@ impl Target {
         self.stopping = true;
         if let Some(handle) = self.listener.take() {
             io.submit(self.token(0, Purpose::Listener), Op::close(handle));
+        }
+        if let Some((socket, _)) = self.parked.take() {
+            io.submit(self.token(0, Purpose::Listener), Op::reset(socket));
         }
         for connection in 0..self.links.len() {
             self.close(io, index(connection), true);
@@ -223,7 +234,7 @@ impl Target {
                 self.on_op(io, namespaces, token.index, purpose, op, result);
             }
             (Purpose::Deadline, reactor::Event::Timer(_)) => {
-                self.timer = None;
+                self.timeouts.on_timer();
                 self.core.on_time(io.now_ns(), &mut self.effects);
                 self.perform_effects(io, namespaces);
             }
@@ -254,6 +265,10 @@ impl Target {
         }
         self.counters.commands_failed += u64::from(!status.is_success());
         let len_bytes = self.core.data_bytes(id.connection, id.slot);
+        if self.core.is_read(id.connection, id.slot) {
+            // The buffer is charged again if it is sent.
+            self.release_share(id.connection, SlotCounts::one(len_bytes));
+        }
         let data = match data {
             ReplyData::Buf(buf) if status.is_success() => {
                 let len_bytes = buf.len_bytes();
@@ -298,6 +313,7 @@ impl Target {
     /// connections, and updates the timers.
     pub fn on_iteration_end(&mut self, io: &mut dyn Driver, namespaces: &mut dyn Namespaces) {
         let mut admitted_late = false;
+        self.resume_deferred(io.arena());
         while let Some((waiter, buffer)) = self.buffers.next(io.arena()) {
             admitted_late = true;
             self.buffer_ready(io, waiter, buffer);
@@ -314,13 +330,7 @@ impl Target {
         // This follows the sends, so that the kernel starts them before the device operations of the next batch.
         admitted_late |= self.resume_paused(io, namespaces);
         self.request_iteration(io, admitted_late);
-        if self.core.take_deadlines_changed() {
-            if let Some(timer) = self.timer.take() {
-                io.disarm(timer);
-            }
-            let token = self.token(0, Purpose::Deadline);
-            self.timer = self.core.deadline_ns().map(|at_ns| io.arm(token, at_ns));
-        }
+        self.update_timer(io, namespaces);
     }
 
     fn token(&self, connection: u32, purpose: Purpose) -> Token {
@@ -335,14 +345,6 @@ impl Target {
         self.links[connection as usize]
             .as_mut()
             .expect("an open link")
-    }
-
-    fn accept(&mut self, io: &mut dyn Driver) {
-        let full = self.links.len() - self.free.len() >= CONNECTIONS_MAX;
-        if let Some(listener) = self.listener.filter(|_| !self.accepting && !full) {
-            self.accepting = true;
-            io.submit(self.token(0, Purpose::Accept), Op::Accept { listener });
-        }
     }
 
     fn on_op(
@@ -360,7 +362,15 @@ impl Target {
             }
             (Purpose::Send, Op::Send { parts, .. }) => {
                 let link = self.link_mut(connection);
-                link.sender.on_sent(parts);
+                if link.is_backpressured() {
+                    // The target has not been receiving, so the host could not deliver any data.
+                    link.incoming_ns = io.now_ns();
+                }
+                let freed = link.sender.on_sent(parts);
+                if link.incoming_buffers > 0 {
+                    self.timeouts.watch_for_stall();
+                }
+                self.release_share(connection, freed);
                 if result.is_err() {
                     return self.on_peer_closed(io, namespaces, connection);
                 }
@@ -368,7 +378,7 @@ impl Target {
                 self.process_input(io, namespaces, connection);
             }
             (Purpose::Close, Op::Close { .. }) => self.closed(io, namespaces, connection),
-            (Purpose::Accept, Op::Accept { .. }) => self.accepted(io, result),
+            (Purpose::Accept, Op::Accept { .. }) => self.accepted(io, namespaces, result),
             (Purpose::Listener, Op::Close { .. }) => {}
             (purpose, op) => unreachable!("{purpose:?} completed with {op:?}"),
         }
@@ -406,48 +416,6 @@ impl Target {
         self.process_input(io, namespaces, connection);
     }
 
-    fn accepted(&mut self, io: &mut dyn Driver, result: Result<Done, Errno>) {
-        self.accepting = false;
-        match result {
-            Ok(Done::Socket { handle, peer }) if !self.stopping => {
-                self.open(io, handle, peer);
-                self.accept(io);
-            }
-            Ok(Done::Socket { handle, .. }) => {
-                io.submit(self.token(0, Purpose::Listener), Op::reset(handle));
-            }
-            Ok(_) | Err(Errno::CANCELED) => {}
-            Err(errno) => {
-                tracing::warn!(%errno, "accept failed");
-                io.arm(
-                    self.token(0, Purpose::RetryAccept),
-                    io.now_ns() + ACCEPT_RETRY_NS,
-                );
-            }
-        }
-    }
-
-    fn open(&mut self, io: &mut dyn Driver, socket: Handle, peer: SocketAddr) {
-        let (Some(receiver), Some(page)) = (Receiver::new(io.arena()), sender::page(io.arena()))
-        else {
-            self.counters.connections_refused += 1;
-            io.submit(self.token(0, Purpose::Listener), Op::reset(socket));
-            return;
-        };
-        let connection = self.free.pop().unwrap_or_else(|| {
-            self.links.push(None);
-            self.generations.push(0);
-            index(self.links.len() - 1)
-        });
-        let generation = self.generations[connection as usize];
-        let link = Link::new(socket, peer, generation, receiver, Sender::new(page));
-        self.links[connection as usize] = Some(link);
-        self.counters.connections_accepted += 1;
-        let local = io.local_addr(socket).unwrap_or(peer);
-        self.step(io, connection, Event::Opened { local });
-        self.receive(io, connection);
-    }
-
     fn step(&mut self, io: &mut dyn Driver, connection: u32, event: Event<'_>) {
         self.core
             .step(io.now_ns(), connection, event, &mut self.effects);
@@ -462,7 +430,7 @@ impl Target {
     ) {
         while self.links[connection as usize]
             .as_ref()
-            .is_some_and(|l| !l.closing && !l.paused)
+            .is_some_and(|l| !l.closing && !l.paused && !l.is_backlogged())
             && self.process_staged(io, connection)
         {
             self.perform_effects(io, namespaces);
@@ -548,10 +516,22 @@ impl Target {
         if link.closing {
             return;
         }
+        if link.sender.has_payload() {
+            self.timeouts.watch_for_stall();
+        }
         let was_idle = link.sender.is_idle();
+        // A large reply to an unadmitted peer must not take one of the last large slots.
+        if !link.is_admitted()
+            && was_idle
+            && link.sender.unsent_bytes() > u64::from(SMALL_PAYLOAD_BYTES_MAX)
+            && large_slots_are_scarce(io.arena())
+        {
+            return self.mark_dirty(connection);
+        }
         match link.sender.gather(io.arena()) {
             Some(parts) => {
                 let socket = link.socket;
+                link.send_ns = io.now_ns();
                 let len: u64 = parts.iter().map(|part| u64::from(part.len_bytes())).sum();
                 self.counters.sends += 1;
                 self.counters.sent_bytes += len;
@@ -579,6 +559,9 @@ impl Target {
         if !link.closing {
             link.closing = true;
             self.buffers.remove_waiters(connection);
+            if let Some(share) = link.share {
+                self.shares.remove_deferred(share, connection);
+            }
             self.batches.remove(connection);
             io.submit(
                 token,
@@ -600,9 +583,15 @@ impl Target {
             self.buffers.release(purpose, len_bytes);
         }
         self.loans.release(&link.receiver);
+        if let Some(share) = link.share {
+            self.shares.leave(share, link.claimed);
+        }
+        // Free the link's own buffers before a parked socket asks for some.
+        drop(link);
         let generation = &mut self.generations[connection as usize];
         *generation = generation.wrapping_add(1);
         self.free.push(connection);
+        self.open_parked(io, namespaces);
         self.accept(io);
     }
 }

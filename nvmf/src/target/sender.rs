@@ -3,6 +3,7 @@
 use super::limits::{
     COPIED_BYTES_MAX, HEADER_PAGE_BYTES, ITEM_BYTES_MAX, PARTS_FULL, QUEUED_BYTES_MAX,
 };
+use super::shares::SlotCounts;
 use crate::proto::pdu::{Framing, HEADER_BYTES_MAX, Header, digest};
 use reactor::{Arena, Buf, BufMut};
 use std::collections::VecDeque;
@@ -49,6 +50,11 @@ pub(super) struct Sender {
     queued_bytes: u64,
     in_flight_bytes: u64,
     in_flight: bool,
+    /// The numbers of queued PDUs and of PDUs in flight that have data.
+    queued_payloads: u32,
+    in_flight_payloads: u32,
+    /// The buffers in flight that were pushed as [`Payload::Buf`].
+    in_flight_buffers: SlotCounts,
     /// The slot that headers are written to. It is `None` while a send is in flight.
     page: Option<BufMut>,
     /// The unused part of that slot while a send is in flight.
@@ -64,6 +70,9 @@ impl Sender {
             queued_bytes: 0,
             in_flight_bytes: 0,
             in_flight: false,
+            queued_payloads: 0,
+            in_flight_payloads: 0,
+            in_flight_buffers: SlotCounts::default(),
             page: Some(page),
             page_rest: None,
             parts: Vec::new(),
@@ -71,6 +80,7 @@ impl Sender {
     }
 
     pub(super) fn push(&mut self, header: Header, framing: Framing, payload: Payload) {
+        self.queued_payloads += u32::from(payload.len_bytes() > 0);
         self.push_item(Item::Pdu {
             header,
             framing,
@@ -90,7 +100,17 @@ impl Sender {
     /// Returns whether too many reply bytes are queued. The target then stops receiving from this
     /// host.
     pub(super) fn is_full(&self) -> bool {
-        self.queued_bytes + self.in_flight_bytes > QUEUED_BYTES_MAX
+        self.unsent_bytes() > QUEUED_BYTES_MAX
+    }
+
+    /// Returns the size of the PDUs that are queued or in flight.
+    pub(super) fn unsent_bytes(&self) -> u64 {
+        self.queued_bytes + self.in_flight_bytes
+    }
+
+    /// Returns whether a PDU with data is queued or in flight.
+    pub(super) fn has_payload(&self) -> bool {
+        self.queued_payloads + self.in_flight_payloads > 0
     }
 
     pub(super) fn is_idle(&self) -> bool {
@@ -122,8 +142,15 @@ impl Sender {
             if run.parts.len() >= PARTS_FULL || run.free_bytes() < ITEM_BYTES_MAX {
                 break;
             }
-            if !make_sendable(item, arena) {
-                break;
+            if let Item::Pdu { payload, .. } = item {
+                if let Payload::Buf(buf) = payload {
+                    self.in_flight_buffers.add(buf.len_bytes());
+                } else if !make_sendable(payload, arena) {
+                    break;
+                }
+                let has_data = u32::from(payload.len_bytes() > 0);
+                self.queued_payloads -= has_data;
+                self.in_flight_payloads += has_data;
             }
             let item = self.queue.pop_front().expect("the queue is not empty");
             let len_bytes = item.len_bytes();
@@ -142,11 +169,13 @@ impl Sender {
         Some(run.parts)
     }
 
-    /// Handles a completed send, and reclaims its vector and the header page.
-    pub(super) fn on_sent(&mut self, mut parts: Vec<Buf>) {
+    /// Handles a completed send, and reclaims its vector and the header page. Returns the counts of the buffers that
+    /// were pushed as [`Payload::Buf`] and are now free.
+    pub(super) fn on_sent(&mut self, mut parts: Vec<Buf>) -> SlotCounts {
         assert!(self.in_flight);
         self.in_flight = false;
         self.in_flight_bytes = 0;
+        self.in_flight_payloads = 0;
         self.page_rest = None;
         // The first part is a header, so it is a window of the page.
         parts.truncate(1);
@@ -157,15 +186,13 @@ impl Sender {
                 .expect("the page has no other windows left"),
         );
         self.parts = parts;
+        std::mem::take(&mut self.in_flight_buffers)
     }
 }
 
 /// Copies a payload into an arena slot, unless it is small or already in the arena. Returns false
 /// if no slot is free.
-fn make_sendable(item: &mut Item, arena: &Arena) -> bool {
-    let Item::Pdu { payload, .. } = item else {
-        return true;
-    };
+fn make_sendable(payload: &mut Payload, arena: &Arena) -> bool {
     let len_bytes = payload.len_bytes();
     let Payload::Bytes(bytes) = payload else {
         return true;

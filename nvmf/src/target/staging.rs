@@ -56,6 +56,11 @@ impl StagingLoans {
         }
     }
 
+    #[cfg(test)]
+    pub(super) fn is_unused(&self) -> bool {
+        self.lent == 0
+    }
+
     /// Ends the loan of a closed connection, whose staging buffer is about to be dropped.
     pub(super) fn release(&mut self, receiver: &Receiver) {
         self.lent -= u32::from(receiver.has_loan());
@@ -70,14 +75,16 @@ impl Target {
         let Some(link) = self.links[connection as usize].as_mut() else {
             return;
         };
-        if link.closing || link.paused || link.receiver.is_in_flight() || link.sender.is_full() {
+        if link.closing || link.paused || link.receiver.is_in_flight() || link.is_backpressured() {
             return;
         }
         let need = self.core.need(connection);
         if need == Need::Buffer {
             return;
         }
-        self.loans.adjust(io.arena(), &mut link.receiver);
+        if link.is_admitted() {
+            self.loans.adjust(io.arena(), &mut link.receiver);
+        }
         let socket = link.socket;
         // While a large payload is expected, stage little, so that most of it is received without a copy.
         let busy = link.large_capsules || self.core.expects_data(connection);

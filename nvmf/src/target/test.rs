@@ -1,6 +1,45 @@
 //! Unit tests of the target that need no reactor. The other tests are in `tests/`.
 
 use super::*;
+use reactor::Arena;
+
+impl Target {
+    /// Checks the limits that hold whatever the peers send.
+    pub(crate) fn assert_within_limits(&self, arena: &Arena) {
+        let reply_bytes = u64::from(crate::proto::controller::limits::TRANSFER_BYTES_MAX) + 48;
+        let unadmitted = || {
+            self.links
+                .iter()
+                .flatten()
+                .filter(|link| !link.is_admitted())
+        };
+        assert!(unadmitted().count() <= accept::unadmitted_max(arena));
+        for link in unadmitted() {
+            assert!(
+                link.sender.unsent_bytes() <= limits::UNADMITTED_QUEUED_BYTES_MAX + reply_bytes
+            );
+            assert!(!link.receiver.has_loan() && link.incoming_buffers <= 2);
+        }
+    }
+
+    /// Returns the size of the replies that the peers have not taken yet.
+    pub(crate) fn unsent_bytes(&self) -> u64 {
+        self.links
+            .iter()
+            .flatten()
+            .map(|link| link.sender.unsent_bytes())
+            .sum()
+    }
+
+    /// Checks that no connection is left, and that every quota has been released.
+    pub(crate) fn assert_unused(&self) {
+        assert_eq!(self.connection_and_association_counts(), (0, 0));
+        assert!(self.parked.is_none() && self.dirty.is_empty());
+        assert!(self.buffers.is_unused(), "{:?}", self.buffers);
+        assert!(self.shares.is_unused(), "{:?}", self.shares);
+        assert!(self.loans.is_unused(), "{:?}", self.loans);
+    }
+}
 
 #[test]
 fn targets_of_one_subsystem_have_disjoint_controller_ids() {

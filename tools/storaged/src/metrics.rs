@@ -75,6 +75,8 @@ impl Scrape {
             [
                 ("connections_accepted", c.connections_accepted),
                 ("connections_refused", c.connections_refused),
+                ("connections_evicted", c.connections_evicted),
+                ("connections_stalled", c.connections_stalled),
                 ("associations_begun", c.associations_begun),
                 ("commands_admitted", c.commands_admitted),
                 ("commands_failed", c.commands_failed),

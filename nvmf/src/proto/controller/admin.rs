@@ -73,6 +73,10 @@ impl Core {
             admin::IDENTIFY => Ok((validate_identify(sqe, this.discovery)?, Data::Out)),
             admin::GET_LOG_PAGE => Ok((Dispatch::Local, Data::Out)),
             admin::GET_FEATURES if sqe.sgl.length.get() > 0 => Ok((Dispatch::Local, Data::Out)),
+            // No feature of discovery has data, and a peer that is not admitted must not get buffers for it.
+            admin::SET_FEATURES if sqe.sgl.length.get() > 0 && this.discovery => {
+                Err(Status::INVALID_FIELD)
+            }
             admin::SET_FEATURES if sqe.sgl.length.get() > 0 => Ok((Dispatch::Local, Data::In)),
             admin::GET_FEATURES
             | admin::SET_FEATURES

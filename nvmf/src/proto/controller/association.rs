@@ -11,6 +11,8 @@ pub(super) struct Association {
     pub(super) cntlid: u16,
     pub(super) discovery: bool,
     pub(super) host_nqn: String,
+    /// Whether the backend admitted the host NQN at Connect. Only a discovery association can exist without that.
+    pub(super) host_allowed: bool,
     pub(super) host_id: [u8; 16],
     /// The limit on in-capsule data on its IO queues, which Identify reports as IOCCSZ.
     pub(super) in_capsule_bytes_max: u32,

@@ -11,7 +11,7 @@ use super::super::status::Status;
 use super::association::Association;
 use super::commands::Data;
 use super::slots::Dispatch;
-use super::{AssociationId, Core, Effect, Response, Stage, limits};
+use super::{AssociationId, CloseReason, Core, Effect, Response, Stage, limits};
 use slice::wire::OWN_NQN_PREFIX;
 use std::collections::BTreeMap;
 use zerocopy::FromBytes;
@@ -39,8 +39,14 @@ fn in_data(offset: u16) -> ConnectError {
 
 /// The kind of queue that a valid Connect creates.
 enum QueueKind {
-    Admin { discovery: bool },
-    Io { association: usize },
+    Admin {
+        discovery: bool,
+        /// The connection of a discovery association that must end, because the limit is reached.
+        replaces: Option<u32>,
+    },
+    Io {
+        association: usize,
+    },
 }
 
 impl Core {
@@ -75,8 +81,21 @@ impl Core {
         match self.check_connect(&command, &data, host_allowed) {
             Ok(kind) => {
                 let association = match kind {
-                    QueueKind::Admin { discovery } => {
-                        self.begin_association(connection, &command, &data, discovery, out)
+                    QueueKind::Admin {
+                        discovery,
+                        replaces,
+                    } => {
+                        if let Some(other) = replaces {
+                            self.detach_and_reset(other, CloseReason::Evicted, out);
+                        }
+                        self.begin_association(
+                            connection,
+                            &command,
+                            &data,
+                            discovery,
+                            host_allowed,
+                            out,
+                        )
                     }
                     QueueKind::Io { association } => {
                         let queues = &mut self.association_mut(association).queues;
@@ -126,10 +145,38 @@ impl Core {
         if command.kato_ms.get() > limits::KATO_MS_MAX {
             return Err(in_command(48));
         }
-        if self.association_count() >= limits::ASSOCIATIONS_MAX {
-            return Err((Status::CONNECT_CONTROLLER_BUSY, 0));
+        self.check_capacity(discovery, host_allowed)
+    }
+
+    /// Checks the limit on the associations of one subsystem. At the limit, an admitted host replaces the oldest
+    /// discovery association of an unknown host, so that unknown hosts cannot deny it the discovery log.
+    fn check_capacity(
+        &self,
+        discovery: bool,
+        host_allowed: bool,
+    ) -> Result<QueueKind, ConnectError> {
+        let existing = || {
+            self.associations
+                .iter()
+                .flatten()
+                .filter(|a| a.discovery == discovery)
+        };
+        let count_max = if discovery {
+            limits::DISCOVERY_ASSOCIATIONS_MAX
+        } else {
+            limits::ASSOCIATIONS_MAX
+        };
+        let mut replaces = None;
+        if existing().count() >= count_max {
+            let oldest = existing()
+                .filter(|a| host_allowed && !a.host_allowed)
+                .min_by_key(|a| a.id);
+            replaces = Some(oldest.ok_or((Status::CONNECT_CONTROLLER_BUSY, 0))?.admin);
         }
-        Ok(QueueKind::Admin { discovery })
+        Ok(QueueKind::Admin {
+            discovery,
+            replaces,
+        })
     }
 
     fn check_io_queue(
@@ -170,6 +217,7 @@ impl Core {
         command: &ConnectCommand,
         data: &ConnectData,
         discovery: bool,
+        host_allowed: bool,
         out: &mut Vec<Effect>,
     ) -> usize {
         let cntlid = self.allocate_cntlid();
@@ -186,6 +234,7 @@ impl Core {
             cntlid,
             discovery,
             host_nqn: host_nqn.to_owned(),
+            host_allowed,
             host_id: data.hostid,
             in_capsule_bytes_max,
             admin: connection,

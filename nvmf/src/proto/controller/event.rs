@@ -11,6 +11,13 @@ use std::net::SocketAddr;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct AssociationId(pub u64);
 
+/// A queue of an association with the IO subsystem, which only an admitted host can connect.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct AdmittedQueue {
+    pub association: AssociationId,
+    pub qid: u16,
+}
+
 #[derive(Debug)]
 pub enum Event<'a> {
     /// A connection was accepted. The caller chooses its number `connection`, which must be unused
@@ -215,6 +222,10 @@ pub enum CloseReason {
     AssociationEnded,
     /// The host disabled or shut down the controller.
     Disabled,
+    /// The connection held buffers, and the host neither read its replies nor sent the data that it owed.
+    Stalled,
+    /// The peer was not an admitted host, and a newer connection needed its resources.
+    Evicted,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

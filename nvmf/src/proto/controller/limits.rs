@@ -3,9 +3,11 @@
 /// The maximum number of concurrent connections. Each holds a staging slot and a header slot of the
 /// arena.
 pub const CONNECTIONS_MAX: usize = 512;
-/// The maximum number of concurrent associations. A clientd has one per reactor, and a standard host has one
-/// per subsystem.
+/// The maximum number of concurrent associations with the IO subsystem. A clientd has one per reactor, and a standard
+/// host has one per subsystem.
 pub const ASSOCIATIONS_MAX: usize = 256;
+/// The maximum number of concurrent associations with the discovery subsystem, which any peer may create.
+pub const DISCOVERY_ASSOCIATIONS_MAX: usize = 32;
 /// The highest valid controller ID. Higher values have special meanings.
 pub const CNTLID_MAX: u16 = 0xffef;
 /// The maximum number of IO queues per association. Hosts want one per CPU core, up to this cap.

@@ -37,12 +37,12 @@ mod slots;
 mod timing;
 
 pub use event::{
-    AssociationId, BackendOp, BufferUse, CloseReason, Effect, Event, IdentifyQuery, Need, Outgoing,
-    Response,
+    AdmittedQueue, AssociationId, BackendOp, BufferUse, CloseReason, Effect, Event, IdentifyQuery,
+    Need, Outgoing, Response,
 };
 
 use association::Association;
-use slots::Slots;
+use slots::{Dispatch, Slots};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Identity {
@@ -118,7 +118,7 @@ impl Core {
     /// must use disjoint ranges.
     pub fn with_cntlids(identity: Identity, cntlids: RangeInclusive<u16>) -> Self {
         assert!(
-            cntlids.len() > limits::ASSOCIATIONS_MAX,
+            cntlids.len() > limits::ASSOCIATIONS_MAX + limits::DISCOVERY_ASSOCIATIONS_MAX,
             "each association needs a controller ID"
         );
         Self {
@@ -278,6 +278,36 @@ impl Core {
             .slots
             .get(slot)
             .map_or(0, |entry| entry.len_bytes)
+    }
+
+    /// Returns whether the command in this slot is a Read.
+    pub fn is_read(&self, connection: u32, slot: u16) -> bool {
+        let entry = self.connection(connection).slots.get(slot);
+        entry.is_some_and(|entry| entry.dispatch == Dispatch::Backend(BackendOp::Read))
+    }
+
+    /// Returns the queue of a connection, or `None` before its Connect, for discovery, and while it is closing.
+    pub fn admitted_queue(&self, connection: u32) -> Option<AdmittedQueue> {
+        let Stage::Live { association, qid } = self.connection(connection).stage else {
+            return None;
+        };
+        let found = self.association(association);
+        (!found.discovery).then_some(AdmittedQueue {
+            association: found.id,
+            qid,
+        })
+    }
+
+    /// Closes a connection with a TCP reset, and ends its association if it is the admin queue.
+    pub fn abort(
+        &mut self,
+        now_ns: u64,
+        connection: u32,
+        reason: CloseReason,
+        out: &mut Vec<Effect>,
+    ) {
+        self.now_ns = now_ns;
+        self.detach_and_reset(connection, reason, out);
     }
 
     pub fn association_count(&self) -> usize {

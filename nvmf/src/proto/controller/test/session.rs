@@ -429,12 +429,12 @@ fn the_same_cid_twice_in_flight_is_two_commands() {
 #[test]
 fn controller_ids_wrap_within_the_targets_range() {
     let mut bench = Bench::new();
-    bench.core = Core::with_cntlids(identity(), 1000..=1256);
-    let given = (0..258).map(|on| {
+    bench.core = Core::with_cntlids(identity(), 1000..=1288);
+    let given = (0..290).map(|on| {
         let cntlid = bench.admin(on, SUBNQN);
         bench.step(on, Event::PeerClosed);
         cntlid
     });
     let given: Vec<u16> = given.collect();
-    assert_eq!(given, (1000..=1256).chain([1000]).collect::<Vec<u16>>());
+    assert_eq!(given, (1000..=1288).chain([1000]).collect::<Vec<u16>>());
 }

@@ -1,0 +1,10 @@
+//! Tests of the target and the initiator against faulty peers, on a simulated network.
+
+mod client;
+mod fuzz;
+mod fuzz_initiator;
+mod fuzz_target;
+mod limits;
+mod rig;
+mod sockets;
+mod wire;
