@@ -282,11 +282,18 @@ fn run_case(seed: u64) -> TargetCounters {
         &[DEFAULT_SLOTS, DEFAULT_SLOTS, [256, 64, 32], [64, 16, 16]],
     );
     let mut rig = Rig::new(prng.next_u64(), slots);
-    let client = Client::new(&mut rig.world, client::config(OWN_HOST));
+    let (hosts, may_flood) = (prng.within(1, 3), prng.chance(1, 2));
+    // With the default arena, hosts that do not flood cannot even delay another one, and a single flooding host can
+    // delay only its R2Ts. Otherwise they can take all buffers until they time out, which outlasts a keep-alive.
+    let is_isolated = slots == DEFAULT_SLOTS && !may_flood;
+    let mut config = client::config(OWN_HOST);
+    if slots != DEFAULT_SLOTS || may_flood && hosts > 1 {
+        config.kato_ms = 0;
+    }
+    let client = Client::new(&mut rig.world, config);
     let good = client.connect(&mut rig.world, rig.at);
     let good_at_target = *rig.server.borrow().backend.associations.first().unwrap();
     let machine = Machine::new(&mut rig.world);
-    let (hosts, may_flood) = (prng.within(1, 3), prng.chance(1, 2));
     let mut queues = Vec::new();
     for _ in 0..hosts {
         let name = any_admin_queue(prng);
@@ -307,9 +314,6 @@ fn run_case(seed: u64) -> TargetCounters {
     }
     rig.on_server(|server, _| server.backend.is_hung = false);
 
-    // With the default arena, hosts that do not flood cannot even delay another one. Otherwise they can, until their
-    // connections time out one after the other.
-    let is_isolated = slots == DEFAULT_SLOTS && !may_flood;
     client.expect_success(
         &mut rig.world,
         good,
