@@ -53,7 +53,7 @@ run_part() {
         sim) simulate 300 "${UBS_SIM_SECONDS:-360}" ;;
         sim-canary) program ubs-sim canary --all --known testing/ubs-sim/canaries.txt ;;
         histories) PROPTEST_CASES=${PROPTEST_CASES:-2000} UBS_SEEDS=${UBS_SEEDS:-3000} unit_tests histor crash survive seed possible ;;
-        fuzz-nbd) UBS_FUZZ_SECONDS=${UBS_FUZZ_SECONDS:-120} unit_tests fuzz ;;
+        fuzz) UBS_FUZZ_SECONDS=${UBS_FUZZ_SECONDS:-120} unit_tests fuzz ;;
         metad-cuts) UBS_CUTS_MAX=${UBS_CUTS_MAX:-200} UBS_CUTS_OFFSET=${UBS_CUTS_OFFSET:-$((16#$(git rev-parse --short=7 HEAD)))} \
             unit_tests --ignored --nocapture in_every_cut ;;
         upgrade-*) tests/upgrade/run.sh "${1#upgrade-}" ;;
