@@ -10,9 +10,10 @@ use super::limits::{
     UNADMITTED_SHARE,
 };
 use super::link::Link;
+use super::purpose::Purpose;
 use super::receiver::Receiver;
 use super::sender::{self, Sender};
-use super::{Namespaces, Purpose, Target};
+use super::{Namespaces, Target};
 use crate::proto::controller::limits::CONNECTIONS_MAX;
 use crate::proto::controller::{CloseReason, Event};
 use reactor::{Arena, Done, Driver, Errno, Handle, Op};

@@ -8,7 +8,8 @@
 //! A timer that is due immediately causes that iteration. It is armed only while there is such work.
 
 use super::limits::BATCH_COMMANDS_MAX;
-use super::{Namespaces, Purpose, Target};
+use super::purpose::Purpose;
+use super::{Namespaces, Target};
 use reactor::Driver;
 use std::collections::VecDeque;
 

@@ -16,6 +16,7 @@ mod counters;
 mod effects;
 pub mod limits;
 mod link;
+mod purpose;
 mod receiver;
 mod sender;
 mod shares;
@@ -35,6 +36,7 @@ use batches::Batches;
 use buffers::{Buffers, large_slots_are_scarce};
 use limits::{GRANTED_BYTES_MAX_DEFAULT, SMALL_PAYLOAD_BYTES_MAX};
 use link::Link;
+use purpose::Purpose;
 use reactor::{BufMut, Completion, Done, Driver, Errno, Handle, Op, SetupError, Token};
 use shares::{Shares, SlotCounts};
 use staging::StagingLoans;
@@ -85,39 +87,6 @@ impl TargetConfig {
             .filter(|(n, port)| *n != nth && **port > 0);
         self.other_ports = others.map(|(_, port)| *port).collect();
         self
-    }
-}
-
-/// The kind of op or timer that a completion belongs to, stored in `Token::value`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Purpose {
-    Receive,
-    Send,
-    Close,
-    Accept,
-    Listener,
-    Deadline,
-    RetryAccept,
-    ReclaimStaging,
-    NextIteration,
-}
-
-impl Purpose {
-    const ALL: [Self; 9] = [
-        Self::Receive,
-        Self::Send,
-        Self::Close,
-        Self::Accept,
-        Self::Listener,
-        Self::Deadline,
-        Self::RetryAccept,
-        Self::ReclaimStaging,
-        Self::NextIteration,
-    ];
-
-    fn of(token: Token) -> Self {
-        let index = usize::try_from(token.value).expect("small");
-        Self::ALL[index]
     }
 }
 

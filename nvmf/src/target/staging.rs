@@ -5,10 +5,11 @@
 //! a current borrower returns its slot, so the loans rotate. A timer reclaims unneeded loans every second, and runs
 //! only while there are loans.
 
+use super::Target;
 use super::buffers::large_slots_are_scarce;
 use super::limits::{STAGING_BYTES_LENT, STAGING_RECLAIM_NS, STAGING_SHARE};
+use super::purpose::Purpose;
 use super::receiver::Receiver;
-use super::{Purpose, Target};
 use crate::proto::controller::Need;
 use reactor::{Arena, BufMut, Driver};
 

@@ -8,7 +8,8 @@
 //! timer only if that would fire more than [`STALL_NS`] later, which an ordinary keep-alive timeout rules out.
 
 use super::limits::{STALL_NS, SUSPENDED_NS};
-use super::{Namespaces, Purpose, Target};
+use super::purpose::Purpose;
+use super::{Namespaces, Target};
 use crate::proto::controller::{CloseReason, Need};
 use reactor::{Driver, TimerId};
 
