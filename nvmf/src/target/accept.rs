@@ -7,7 +7,7 @@
 
 use super::limits::{
     ACCEPT_RETRY_NS, HEADER_PAGE_BYTES, STAGING_BYTES, UNADMITTED_GRACE_NS, UNADMITTED_MAX,
-    UNADMITTED_SHARE,
+    UNADMITTED_MIN, UNADMITTED_SHARE,
 };
 use super::link::Link;
 use super::purpose::Purpose;
@@ -134,5 +134,5 @@ pub(super) fn unadmitted_max(arena: &Arena) -> usize {
     let slots = arena
         .slot_count(STAGING_BYTES)
         .min(arena.slot_count(HEADER_PAGE_BYTES));
-    ((slots / UNADMITTED_SHARE) as usize).clamp(1, UNADMITTED_MAX)
+    ((slots / UNADMITTED_SHARE) as usize).clamp(UNADMITTED_MIN, UNADMITTED_MAX)
 }

@@ -53,6 +53,9 @@ pub const UNADMITTED_MAX: usize = 384;
 /// A client has two connections and sets up one at a time, so this suffices for as many clients as
 /// the arena can serve.
 pub const UNADMITTED_SHARE: u32 = 2;
+/// The limit on unadmitted connections is at least this, because Linux opens all IO queues of an
+/// association before it sends Connect on any of them.
+pub const UNADMITTED_MIN: usize = limits::IO_QUEUES_MAX as usize;
 /// A host completes Connect well within this time, so an older unadmitted connection is evicted
 /// first.
 pub const UNADMITTED_GRACE_NS: u64 = 1_000_000_000;

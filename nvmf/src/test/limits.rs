@@ -139,7 +139,7 @@ fn r2t_data(r2t: &R2t) -> Vec<u8> {
 
 #[test]
 fn silent_peers_hold_limited_memory_and_do_not_lock_out_hosts() {
-    for (slots, limit) in [(DEFAULT_SLOTS, UNADMITTED_MAX), (SMALLEST_SLOTS, 8)] {
+    for (slots, limit) in [(DEFAULT_SLOTS, UNADMITTED_MAX), ([256, 64, 32], 32)] {
         let mut fixture = Fixture::new(slots);
         (0..600).for_each(|_| _ = fixture.dial());
         fixture.sleep(100 * MS_NS);
@@ -154,6 +154,15 @@ fn silent_peers_hold_limited_memory_and_do_not_lock_out_hosts() {
         fixture.expect_service();
         fixture.finish();
     }
+}
+
+#[test]
+fn a_standard_host_can_open_all_its_io_queues_before_connect_with_the_smallest_arena() {
+    let mut fixture = Fixture::new(SMALLEST_SLOTS);
+    fixture.associate(SUBSYSTEM, STANDARD_HOST, 0);
+    (0..16).for_each(|_| _ = fixture.dial());
+    fixture.sleep(100 * MS_NS);
+    assert_eq!(fixture.rig.connections(), 1 + 16);
 }
 
 #[test]
