@@ -27,6 +27,10 @@ def run(cluster: Cluster, workload: Workload) -> None:
         require(not old, f"these pods have the old image: {old}")
         release.check_pods()
 
+    # Kubernetes refuses OnDelete if a StatefulSet still has the settings of RollingUpdate.
+    for strategy in ("OnDelete", "RollingUpdate"):
+        release.upgrade(f"metad.updateStrategy={strategy},storaged.updateStrategy={strategy}")
+
     with ThreadPoolExecutor(1) as background:
         # helm waits for its hooks, and the pods must be observed meanwhile.
         upgrade = background.submit(release.upgrade, f"image.tag={TAGS[1]}")
