@@ -12,6 +12,7 @@ mod instant_restore;
 mod metad_client;
 mod metrics;
 mod offline_resilver;
+mod overlapping_devices;
 mod prepare_stores;
 mod probe;
 mod readiness;

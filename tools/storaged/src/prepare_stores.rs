@@ -1,7 +1,7 @@
 //! `storaged --prepare-stores`: examines and formats the configured stores, as [`storaged_core::preparation`] decides.
 
 use crate::config::{StoragedConfig, StoreConfig};
-use crate::{control, metad_client, saved_state};
+use crate::{control, metad_client, overlapping_devices, saved_state};
 use anyhow::{Context as _, Result};
 use daemon::dir_lock::DirLock;
 use daemon::identity::Identity;
@@ -97,6 +97,40 @@ fn cluster_of(config: &StoragedConfig) -> Result<Uuid> {
 }
 
 fn examine(path: &Path, cluster: Uuid) -> Content {
+    let content = examine_device(path, cluster);
+    if !matches!(content, Content::Blank | Content::Foreign(_)) {
+        return content;
+    }
+    match overlapping_devices::of(path) {
+        Ok(others) => find_store(&others).unwrap_or(content),
+        Err(error) => Content::Unreadable(format!(
+            "cannot list its partitions in /sys/dev/block: {error}"
+        )),
+    }
+}
+
+/// Looks for a store on the devices that would be overwritten together with another one.
+fn find_store(overlapping: &[PathBuf]) -> Option<Content> {
+    overlapping.iter().find_map(|other| {
+        let path = other.display();
+        match Store::inspect(other) {
+            Err(PrepareError::NotAStore { .. }) => None,
+            Ok(_)
+            | Err(
+                PrepareError::Version { .. }
+                | PrepareError::SuperblockCorrupt { .. }
+                | PrepareError::SegmentTableCorrupt { .. },
+            ) => Some(Content::Protected(format!(
+                "it overlaps the store on {path}; correct the path, or erase that store first"
+            ))),
+            Err(error) => Some(Content::Unreadable(format!(
+                "it overlaps {path}, which cannot be examined: {error}"
+            ))),
+        }
+    })
+}
+
+fn examine_device(path: &Path, cluster: Uuid) -> Content {
     let erase = format!(
         "to erase it, run `ubsctl store prepare --wipe {}`",
         path.display()
@@ -180,4 +214,76 @@ fn write_prepared_paths(data_dir: &Path, paths: &BTreeSet<PathBuf>) -> Result<()
         File::open(data_dir)?.sync_all()
     };
     write().with_context(|| format!("cannot write {}", path.display()))
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+    use std::process::Command;
+
+    const CLUSTER: Uuid = Uuid::from_u128(1);
+
+    fn prepare(path: &Path, size_bytes: Option<u64>) {
+        let options = PrepareOptions {
+            size_bytes,
+            wipe: true,
+            ..PrepareOptions::new(CLUSTER, Uuid::new_v4())
+        };
+        Store::prepare(path, &options).unwrap();
+    }
+
+    fn overlaps_store(content: Option<Content>) -> bool {
+        matches!(content, Some(Content::Protected(reason)) if reason.contains("overlaps the store"))
+    }
+
+    #[test]
+    fn an_overlapping_device_that_may_be_a_store_prevents_formatting() {
+        let dir = tempfile::tempdir().unwrap();
+        let [other, store, absent] = ["other", "store", "absent"].map(|n| dir.path().join(n));
+        std::fs::write(&other, [1; 1024]).unwrap();
+        prepare(&store, Some(48 << 20));
+        assert_eq!(find_store(std::slice::from_ref(&other)), None);
+        assert!(overlaps_store(find_store(&[other, store])));
+        let content = find_store(&[absent]);
+        assert!(matches!(content, Some(Content::Unreadable(_))));
+    }
+
+    fn output_of(program: &str, args: &[&str]) -> String {
+        let ended = Command::new(program).args(args).output().unwrap();
+        assert!(ended.status.success(), "{program} {args:?}: {ended:?}");
+        String::from_utf8(ended.stdout).unwrap().trim().to_owned()
+    }
+
+    struct LoopDevice(String);
+
+    impl Drop for LoopDevice {
+        fn drop(&mut self) {
+            output_of("losetup", &["--detach", &self.0]);
+        }
+    }
+
+    #[test]
+    #[ignore = "needs root and loop devices"]
+    fn a_store_protects_its_disk_and_the_partitions_within_it() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        file.as_file().set_len(128 << 20).unwrap();
+        let image = file.path().to_str().unwrap();
+        let options = ["--find", "--show", "--partscan", image];
+        let device = LoopDevice(output_of("losetup", &options));
+        // Two partitions of 48 MiB each.
+        output_of("addpart", &[&device.0, "1", "4096", "98304"]);
+        output_of("addpart", &[&device.0, "2", "102400", "98304"]);
+        let [disk, first, second] =
+            ["", "p1", "p2"].map(|suffix| PathBuf::from(format!("{}{suffix}", device.0)));
+        assert_eq!(examine(&disk, CLUSTER), Content::Blank);
+
+        prepare(&first, None);
+        assert_eq!(examine(&first, CLUSTER), Content::OwnStore);
+        assert_eq!(examine(&second, CLUSTER), Content::Blank);
+        assert!(overlaps_store(Some(examine(&disk, CLUSTER))));
+
+        prepare(&disk, None);
+        assert_eq!(examine(&disk, CLUSTER), Content::OwnStore);
+        assert!(overlaps_store(Some(examine(&second, CLUSTER))));
+    }
 }
