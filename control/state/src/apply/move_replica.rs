@@ -319,9 +319,7 @@ impl Step<'_> {
             is_left
                 && (has_replacement
                     || shard_group.is_some_and(|shard_group| volume.is_group_leaving(shard_group)))
-                || has_replacement
-                    && is_replaced(volume, *store)
-                    && !has_clones_on(self.state, id, *store)
+                || is_replaced(volume, *store) && !has_clones_on(self.state, id, *store)
         };
         let gone: Vec<StoreId> = volume.out_of_sync().filter(goes).collect();
         let any = !gone.is_empty();

@@ -68,7 +68,11 @@ pub(crate) fn joining_replacement(volume: &Volume, store: StoreId) -> Option<Sto
 }
 
 /// Returns whether a newer store is in sync in the same shard group. The holder then no longer waits for `store`.
+/// That ends if the move is reversed, so that no other in-sync store stays in the shard group.
 pub(crate) fn is_replaced(volume: &Volume, store: StoreId) -> bool {
+    if !successor(volume, store).is_some_and(|other| volume.isr.contains(&other)) {
+        return false;
+    }
     let map = &volume.map;
     let ours = volume
         .slices_by_slot()

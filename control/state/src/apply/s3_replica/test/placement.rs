@@ -251,3 +251,21 @@ fn a_clone_inherits_the_setting_and_gets_s3_slices_of_its_own() {
         [(vec![2], vec![3]), (vec![2], vec![3])]
     );
 }
+
+#[test]
+fn an_s3_slice_is_not_placed_beside_a_full_replica_whose_move_was_reversed() {
+    let mut it = TestCluster::awaiting_backup(3);
+    it.back_up(VOL);
+    let (old, new) = (StoreId(1), StoreId(2));
+    let move_replica = |from, to| change(VOL, VolumeChange::Move { from, to });
+    assert_eq!(it.run(move_replica(old, new)), Reply::Done);
+    it.confirm_all();
+    it.run_offline_resilver(VOL, |isr| isr.insert(new));
+    assert_eq!(it.run(move_replica(new, old)), Reply::Done);
+    assert!(it.state.volumes[&VOL].leaving.contains(&new));
+
+    let shard_group = it.state.volumes[&VOL].missing_s3_groups().next().unwrap();
+    let add = |to| change(VOL, VolumeChange::AddReplica { shard_group, to });
+    assert_eq!(it.refused(add(old)), RefusalCode::Invalid);
+    assert_eq!(it.run(add(StoreId(3))), Reply::Done);
+}
