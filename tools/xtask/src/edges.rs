@@ -9,6 +9,7 @@ use crate::finding::Finding;
 /// layers (docs/ARCHITECTURE.md).
 const ALLOWED: &[(&str, &[&str])] = &[
     ("shardmap", &[]),
+    ("trust", &[]),
     ("bucket", &["shardmap"]),
     ("slice", &["shardmap"]),
     ("reactor", &[]),
@@ -26,7 +27,10 @@ const ALLOWED: &[(&str, &[&str])] = &[
         &["shardmap", "slice", "reactor", "nvmf", "ubs-verify"],
     ),
     ("control-state", &["shardmap", "ubs-capnp"]),
-    ("control-api", &["shardmap", "ubs-capnp", "control-state"]),
+    (
+        "control-api",
+        &["shardmap", "trust", "ubs-capnp", "control-state"],
+    ),
     ("control-rebuild", &["shardmap", "control-state"]),
     (
         "control-leader",
@@ -36,6 +40,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
         "control-node",
         &[
             "shardmap",
+            "trust",
             "ubs-capnp",
             "control-api",
             "control-leader",
@@ -110,6 +115,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     (
         "metad",
         &[
+            "trust",
             "bucket",
             "daemon",
             "documents",
@@ -176,6 +182,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     (
         "ubsctl",
         &[
+            "trust",
             "bucket",
             "input",
             "devcluster",
@@ -263,6 +270,7 @@ const NOT_IN_DATA_PATH: &[&str] = &[
     "capnp-rpc",
     "tonic",
     "bucket",
+    "rustls",
 ];
 
 /// Crates that search for credentials in the environment, in files or at an instance-metadata address. Our programs use

@@ -1,0 +1,29 @@
+//! The identities of a cluster: its key, certificates, join tokens and TLS configurations. This crate performs no IO
+//! and reads no clock.
+//!
+//! A cluster has one secret, the [`ClusterKey`]. The certificate authority, the key of join tokens and the key of
+//! metadata backups are derived from it. Every metad holds it in a [`KeyRing`], which has a second key during a
+//! rotation. Every other program holds an [`Identity`]: a private key, and one certificate for each key of the ring.
+//!
+//! ring provides the cryptography, rcgen writes the certificates, and rustls verifies them.
+
+mod certificate;
+mod error;
+mod identity;
+mod key;
+mod key_ring;
+mod name;
+mod text;
+pub mod tls;
+mod token;
+
+pub use certificate::{CertificateRequest, KeyId, Peer};
+pub use error::Error;
+pub use identity::{Identity, PrivateKey};
+pub use key::ClusterKey;
+pub use key_ring::{IMAGE_MAC_BYTES, KeyRing};
+pub use name::{Name, Role};
+pub use token::{Claims, Token};
+
+#[cfg(test)]
+mod test;
