@@ -28,6 +28,11 @@ impl KeyRing {
         }
     }
 
+    /// Returns whether a text is meant to be a cluster key, even if it is malformed.
+    pub fn has_prefix(line: &str) -> bool {
+        line.trim().starts_with(PREFIX)
+    }
+
     /// Parses the result of [`Self::encode`]. Ignores surrounding white space.
     pub fn parse(line: &str) -> Result<Self, Error> {
         let bytes = text::decode(PREFIX, line.trim()).map_err(Error::MalformedKey)?;
@@ -83,6 +88,14 @@ impl KeyRing {
     /// Returns the ring that completes a rotation.
     pub fn newest_only(&self) -> Self {
         Self::new(self.newest.clone())
+    }
+
+    /// Returns the ring without the keys that `ids` does not list, or `None` if no key remains.
+    pub fn only(&self, ids: &[KeyId]) -> Option<Self> {
+        let mut kept: Vec<_> = self.keys().filter(|key| ids.contains(&key.id())).collect();
+        let newest = kept.pop()?.clone();
+        let old = kept.pop().cloned();
+        Some(Self { old, newest })
     }
 
     fn credentials(

@@ -5,13 +5,17 @@
 #[path = "../../state/src/test/commands.rs"]
 mod any_command;
 pub mod client;
+mod credentials;
 mod flatten;
 pub mod health;
 pub mod host;
+pub mod identity_file;
 pub mod incremental_updates;
+pub mod key_files;
 pub mod link;
 mod question;
 mod s3_replica;
+mod security;
 mod upgrade;
 pub mod wall_clock;
 mod wire;
@@ -22,6 +26,9 @@ pub use question::{
     ServerDesiredState, Versioned,
 };
 pub use s3_replica::{S3ReplicaState, S3ReplicaView, S3SliceReport};
+pub use security::{
+    DaemonView, IdentityView, Issued, NewToken, PlaintextPeer, Secret, SecurityView,
+};
 pub use upgrade::{ProgramKind, ProgramView, UpgradeView};
 
 use control_state::{

@@ -1,6 +1,7 @@
-//! Opens a Cap'n Proto RPC connection (`Link`) to one metad member, and sets its message size limits and TCP options.
-//! Dropping a link closes the connection.
+//! Opens a Cap'n Proto RPC connection (`Link`) to one metad member, in plaintext or over TLS, and sets its message size
+//! limits and TCP options. Dropping a link closes the connection.
 
+use crate::credentials::Credentials;
 use capnp::message::ReaderOptions;
 use capnp_rpc::rpc_twoparty_capnp::Side;
 use capnp_rpc::{RpcSystem, twoparty};
@@ -8,13 +9,20 @@ use futures::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, BufReader, BufWriter
 use std::cell::Cell;
 use std::io;
 use std::net::SocketAddr;
+use std::pin::Pin;
 use std::rc::Rc;
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio::task::JoinHandle;
 use tokio_util::compat::TokioAsyncReadCompatExt as _;
 use ubs_capnp::control_capnp::entrance;
 
+pub use crate::credentials::MEMBER_HINT;
+
+/// Begins the error with which a member refuses all requests of a connection, because the caller is not authenticated
+/// or was revoked. It is an RPC error and not an answer, so that earlier releases display it and retry.
+pub const ACCESS_DENIED: &str = "access denied: ";
 /// The maximum size of an answer that a client reads, in words. It must fit a listing of all volumes.
 const ANSWER_WORDS_MAX: usize = 8 * 1024 * 1024;
 /// The maximum size of a message that a member reads, in words. It must fit a batch of log entries or a snapshot chunk.
@@ -52,9 +60,35 @@ pub fn set_socket_options(stream: &TcpStream) -> io::Result<()> {
 
 /// Splits a connection into buffered halves, so that a message of several segments costs one system call. The queue of
 /// capnp-rpc flushes after each message.
-pub fn halves(stream: TcpStream) -> (impl AsyncRead + Unpin, impl AsyncWrite + Unpin) {
+pub fn halves(
+    stream: impl tokio::io::AsyncRead + tokio::io::AsyncWrite,
+) -> (impl AsyncRead + Unpin, impl AsyncWrite + Unpin) {
     let (reader, writer) = stream.compat().split();
-    (BufReader::new(reader), BufWriter::new(writer))
+    (BufReader::new(PlainEof(reader)), BufWriter::new(writer))
+}
+
+/// Reports the end of a TLS connection without `close_notify` as an ordinary end. A dropped link sends none, and the
+/// framing of Cap'n Proto detects a truncated message.
+struct PlainEof<R>(R);
+
+impl<R: AsyncRead + Unpin> AsyncRead for PlainEof<R> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut [u8],
+    ) -> Poll<io::Result<usize>> {
+        match ready!(Pin::new(&mut self.0).poll_read(context, buffer)) {
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Poll::Ready(Ok(0)),
+            read => Poll::Ready(read),
+        }
+    }
+}
+
+async fn dial(address: &str) -> io::Result<(TcpStream, SocketAddr)> {
+    let stream = TcpStream::connect(address).await?;
+    set_socket_options(&stream)?;
+    let socket = stream.peer_addr()?;
+    Ok((stream, socket))
 }
 
 /// The client's end of a connection to a member. Dropping it closes the connection, and its pending requests then fail
@@ -79,14 +113,37 @@ impl std::fmt::Debug for Entrance {
 }
 
 impl Link {
-    /// Connects to a member, with a timeout. Needs a `LocalSet`.
-    pub async fn connect(address: &str, timeout: Duration) -> io::Result<Self> {
-        let late = || io::Error::new(io::ErrorKind::TimedOut, "connection timed out");
-        let stream = tokio::time::timeout(timeout, TcpStream::connect(address))
-            .await
-            .map_err(|_| late())??;
-        set_socket_options(&stream)?;
-        let socket = stream.peer_addr()?;
+    /// Connects to a member, with a timeout. Without credentials, the connection is plaintext. Needs a `LocalSet`.
+    ///
+    /// The error has the kind `PermissionDenied` if the member has none of the caller's cluster keys.
+    pub async fn connect(
+        address: &str,
+        credentials: Option<&Credentials>,
+        timeout: Duration,
+    ) -> io::Result<Self> {
+        let late = |_| io::Error::new(io::ErrorKind::TimedOut, "connection timed out");
+        let connected = tokio::time::timeout(timeout, Self::open(address, credentials));
+        connected.await.map_err(late)?
+    }
+
+    async fn open(address: &str, credentials: Option<&Credentials>) -> io::Result<Self> {
+        if let Some(credentials) = credentials {
+            let (stream, socket) = dial(address).await?;
+            match credentials.handshake(stream).await {
+                Ok(stream) => return Ok(Self::start(address, socket, stream)),
+                Err(error) if !credentials.falls_back_after(&error) => return Err(error),
+                Err(error) => tracing::debug!(%address, %error, "falling back to plaintext"),
+            }
+        }
+        let (stream, socket) = dial(address).await?;
+        Ok(Self::start(address, socket, stream))
+    }
+
+    fn start(
+        address: &str,
+        socket: SocketAddr,
+        stream: impl tokio::io::AsyncRead + tokio::io::AsyncWrite + 'static,
+    ) -> Self {
         let (reader, writer) = halves(stream);
         let network = twoparty::VatNetwork::new(
             reader,
@@ -107,13 +164,13 @@ impl Link {
                 closed.set(true);
             }
         });
-        Ok(Self {
+        Self {
             address: address.to_owned(),
             socket,
             entrance,
             closed,
             task,
-        })
+        }
     }
 
     /// Returns false once the connection has ended.

@@ -6,13 +6,15 @@ use super::{
     wire,
 };
 use crate::health::HealthSummary;
+use crate::security::{Issued, NewToken, Secret, SecurityView};
 use control_state::{
     ClientId, Command, DesiredAttachment, DesiredOfflineResilver, DesiredSlice, EventRecord,
-    HostId, NewVolume, Refusal, Replication, Reply,
+    HostId, KeyId, NewVolume, Refusal, Replication, Reply,
 };
 use shardmap::units::{Nsid, ServerId, StoreId, VolumeId};
 use std::collections::BTreeSet;
 use ubs_capnp::Wire;
+use uuid::Uuid;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Wire)]
 pub struct Filter {
@@ -127,6 +129,22 @@ macro_rules! questions {
                 sequence: u64,
                 command: Command,
             },
+            /// Exchange a member's token for the cluster key. Only the member that made the token answers this, with
+            /// [`Answer::Secret`].
+            JoinMember {
+                token: Secret,
+                member: u64,
+                /// Only this client may repeat the request.
+                client: ClientId,
+            },
+            /// Request the first certificate of a registered daemon over plaintext, or renew the caller's own over TLS.
+            /// The answer is [`Answer::Issued`].
+            Certificate {
+                uuid: Uuid,
+                public_key: Vec<u8>,
+            },
+            /// Give every member a new cluster key, and begin the rotation. The answer is [`Answer::Keys`].
+            Rekey,
             $($(#[$doc])* $question $(($($value)*))? $({$($fields)*})?,)*
         }
 
@@ -253,6 +271,19 @@ questions! {
     /// Whether all these commands would be accepted, in this order. The answer is their number, or the first refusal.
     /// Changes nothing. Releases before level 13 do not understand this question.
     DryRun(Vec<PlannedCommand>) -> DryRun(u32);
+    /// The security mode and the identities. Releases before level 13 understand neither this question nor the other
+    /// ones about security.
+    Security -> Security(SecurityView);
+    /// Create a join token.
+    Token(NewToken) -> Secret(Secret);
+    /// Exchange a token for a certificate.
+    Join {
+        token: Secret,
+        name: String,
+        public_key: Vec<u8>,
+    } -> Issued(Issued);
+    /// The cluster keys, once they differ from those of the caller's certificates.
+    WatchKeys(Vec<KeyId>) -> Keys(Vec<KeyId>);
 }
 
 impl Question {
@@ -272,7 +303,7 @@ impl Question {
         newer
             || matches!(
                 self,
-                Self::WatchSlices { .. } | Self::WatchAttachments { .. }
+                Self::WatchSlices { .. } | Self::WatchAttachments { .. } | Self::WatchKeys(_)
             )
     }
 }

@@ -12,11 +12,13 @@
 //! | after each of these | [`Leader::take_events`], and proposes them in the background |
 //!
 //! [`Leader::view`] answers queries. `periodic_duties.rs` defines which duty runs when, and `command_admission.rs` what
-//! the leader checks in a client's command. Changes of metad's own membership are decided in [`members`].
+//! the leader checks in a client's command. Changes of metad's own membership are decided in [`members`], and the
+//! rights of each role in [`access`].
 //!
 //! A store is replaced in three steps. `store_outages.rs` measures how long it has been offline, `store_replacement.rs`
 //! decides when that is too long, and `moves.rs` then moves its replicas to other stores.
 
+pub mod access;
 mod command_admission;
 mod events;
 mod expiry_guard;

@@ -14,5 +14,5 @@ mod server;
 pub use control_leader::ClusterHealth;
 pub use server::{
     BackupSummary, EncodedBackup, MetadataBackup, Node, NodeConfig, Quorum, RecoverError, Restore,
-    RestoreError, StartError, cluster_in, listen, prepare_directory, recover,
+    RestoreError, SignatureError, StartError, cluster_in, listen, prepare_directory, recover,
 };

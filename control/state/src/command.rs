@@ -4,6 +4,7 @@ use super::model::{AdminState, Content, Domain, HostId, Origin, Rollback, SpaceL
 pub use super::model::{ClientId, EventRecord, Reply, Subject};
 use super::s3_replica::S3Backup;
 use super::schedule::{RunOutcome, Schedule, SnapshotOwner};
+use super::security::{KeyId, SecurityChange};
 use super::wire;
 use serde::{Deserialize, Serialize};
 use shardmap::device::{SectorSize, Via};
@@ -434,6 +435,14 @@ pub enum Command {
         store: StoreId,
         gateways: BTreeSet<StoreId>,
     },
+    /// Like [`Self::InitCluster`], for a cluster that requires TLS from the start.
+    InitSecureCluster {
+        uuid: Uuid,
+        name: String,
+        key: KeyId,
+    },
+    /// Change the security mode, the identities or the cluster keys.
+    Security(SecurityChange),
 }
 
 /// The change that [`Command::ChangeVolume`] makes. Append new variants.
@@ -734,6 +743,8 @@ pub enum Change {
     /// The operator changed a store's admin state.
     StoreAdminState(StoreId, AdminState),
     Schedule(String, ScheduleEvent),
+    /// The security state changed: the kind of the event, and its text.
+    Security(&'static str, String),
 }
 
 /// What happened to a named schedule.

@@ -23,12 +23,15 @@ pub mod query;
 pub mod refusal;
 mod s3_replica;
 mod schedule;
+mod security;
 mod sequence;
 pub mod table;
 mod wire;
 mod wording;
 
-pub use apply::{Woken, apply, apply_and_wake, apply_restore, check_labels_of, check_name};
+pub use apply::{
+    Woken, apply, apply_and_wake, apply_restore, check_labels_of, check_name, list_names,
+};
 pub use command::{
     AttachGrant, Change, ClientId, Command, Envelope, EventRecord, NewHost, NewServer,
     NewSpaceLimits, NewStore, NewVolume, Replication, Reply, RollbackEvent, ScheduleEvent,
@@ -48,6 +51,10 @@ pub use s3_replica::{S3Backup, S3Replica};
 pub use schedule::{
     Retention, RunOutcome, RunRecord, Schedule, ScheduleAction, Selector, SnapshotOwner, Timing,
     unnamed_schedule,
+};
+pub use security::{
+    Certificate, Identity, KeyId, NewIdentity, Revocation, Role, Security, SecurityChange,
+    SecurityMode,
 };
 pub use sequence::Sequence;
 

@@ -97,6 +97,12 @@ pub const MAINTENANCE_S_MAX: u64 = 7 * 24 * 3600;
 /// The default time that a store may be offline before its replicas are replaced, in seconds. It is longer than a
 /// reboot or the exchange of a hardware part takes.
 pub const REPLACE_AFTER_S_DEFAULT: u64 = 3600;
+/// The maximum number of named identities: all servers and hosts, and thousands of people and programs.
+pub const IDENTITIES_MAX: usize = 16_384;
+/// The maximum number of revoked UUIDs. A rotation of the cluster key shortens the list.
+pub const REVOCATIONS_MAX: usize = 65_536;
+/// The maximum length of an identity's public key, in bytes.
+pub const PUBLIC_KEY_BYTES_MAX: usize = 64;
 
 const _: () = assert!(REPLIES_PER_CLIENT_MAX > CLIENT_IN_FLIGHT_MAX);
 const _: () = assert!(VOLUME_BYTES_MIN.is_multiple_of(shardmap::units::REGION_BYTES));

@@ -7,6 +7,7 @@ use super::limits;
 use super::refusal::Refusal;
 use super::s3_replica::S3Replica;
 use super::schedule::{RunRecord, Schedule, SnapshotOwner};
+use super::security::Security;
 use super::table::Table;
 use serde::{Deserialize, Serialize};
 use shardmap::device::{SectorSize, Via};
@@ -95,6 +96,8 @@ pub struct Cluster {
     /// When the current lineage began with a restore; 0 in the first lineage. Read it with [`State::restored_unix_ms`].
     #[serde(with = "Since::<13>")]
     pub restored_unix_ms: u64,
+    #[serde(with = "Since::<13>")]
+    pub security: Security,
 }
 
 /// The desired state of a metad member.

@@ -36,11 +36,13 @@ pub enum RefusalCode {
     /// The cluster's level is too low for the request, or too high for the program that sent it.
     Schema,
     StillUsed,
+    /// The sender is not authenticated, or its role does not permit the request.
+    Forbidden,
 }
 
 impl RefusalCode {
     /// All codes, for tables and tests.
-    pub const ALL: [Self; 16] = [
+    pub const ALL: [Self; 17] = [
         Self::NotInitialised,
         Self::WrongCluster,
         Self::NameTaken,
@@ -57,6 +59,7 @@ impl RefusalCode {
         Self::TooOld,
         Self::Schema,
         Self::StillUsed,
+        Self::Forbidden,
     ];
 
     /// Returns the stable name.
@@ -78,6 +81,7 @@ impl RefusalCode {
             Self::TooOld => "TooOld",
             Self::Schema => "Schema",
             Self::StillUsed => "StillUsed",
+            Self::Forbidden => "Forbidden",
         }
     }
 }
@@ -137,6 +141,15 @@ impl Refusal {
             RefusalCode::Schema,
             format!("the cluster is at {level}, which does not have this yet"),
             "finish the upgrade first (`ubsctl upgrade check` says what is missing)",
+        )
+    }
+
+    /// Returns the refusal for a request that needs a cluster key.
+    pub fn security_is_off() -> Self {
+        Self::new(
+            RefusalCode::NotReady,
+            "security is not enabled in this cluster",
+            "run `ubsctl security begin` as root on a member of metad",
         )
     }
 

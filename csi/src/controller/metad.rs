@@ -77,6 +77,7 @@ pub(super) fn status(error: MetadError) -> Status {
         None if matches!(error, MetadError::Unreachable { .. }) => Code::Unavailable,
         None => Code::Internal,
         Some(RefusalCode::NotInitialised) => Code::Unavailable,
+        Some(RefusalCode::Forbidden) => Code::PermissionDenied,
         Some(RefusalCode::NotFound) => Code::NotFound,
         Some(RefusalCode::Invalid) => Code::InvalidArgument,
         Some(RefusalCode::NameTaken) => Code::AlreadyExists,

@@ -59,6 +59,19 @@ where
     F: Fn() -> G,
     G: Future<Output = Registry>,
 {
+    serve_with_peer_pages(listen, gather, async |path: &str, _| page(path).await).await
+}
+
+/// Like `serve_with_pages`, for pages that depend on the address of the client.
+pub async fn serve_with_peer_pages<F, G>(
+    listen: SocketAddr,
+    gather: F,
+    page: impl AsyncFn(&str, SocketAddr) -> Option<Page>,
+) -> std::io::Result<()>
+where
+    F: Fn() -> G,
+    G: Future<Output = Registry>,
+{
     let listener = TcpListener::bind(listen).await?;
     let mut connections = FuturesUnordered::new();
     loop {
@@ -80,11 +93,12 @@ async fn serve_connection<F, G>(
     stream: TcpStream,
     peer: SocketAddr,
     gather: &F,
-    page: &impl AsyncFn(&str) -> Option<Page>,
+    page: &impl AsyncFn(&str, SocketAddr) -> Option<Page>,
 ) where
     F: Fn() -> G,
     G: Future<Output = Registry>,
 {
+    let page = &async |path: &str| page(path, peer).await;
     let service =
         service_fn(async |request| Ok::<_, Infallible>(answer(request, gather, page).await));
     let mut http = http1::Builder::new();

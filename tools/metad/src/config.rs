@@ -4,6 +4,7 @@
 
 use crate::node_id;
 use control_api::MemberAddress;
+use control_api::key_files::CLUSTER_KEY_FILE;
 use control_node::NodeConfig;
 use control_state::{check_name, limits};
 use daemon::config::{Config, InvalidValue, check_metrics_listen};
@@ -26,10 +27,15 @@ pub(crate) struct MetadConfig {
     pub(crate) data_dir: PathBuf,
     /// The `ip:port` for daemons, `ubsctl` and the other members.
     pub(crate) listen: SocketAddr,
-    /// Must be `true` if `listen` is not a loopback address. The RPC has no encryption or authentication, so this is
-    /// safe only on a network that is dedicated to the cluster.
+    /// Allows connections without encryption or authentication if `listen` is not a loopback address. This is safe only
+    /// on a network that is dedicated to the cluster. A member without a cluster key must set it, and so must a member
+    /// of a cluster that does not require TLS yet.
     #[serde(default)]
     pub(crate) allow_plaintext_network: bool,
+    /// The file that holds the cluster key, which must exist if this is set. Otherwise the member uses `cluster.key` in
+    /// `data_dir`, as soon as that file exists.
+    #[serde(default)]
+    pub(crate) cluster_key: Option<PathBuf>,
     /// The name of the cluster, if this member creates it.
     #[serde(default = "default_cluster_name")]
     pub(crate) cluster_name: String,
@@ -37,6 +43,10 @@ pub(crate) struct MetadConfig {
     /// Members on the same machine need different ports.
     #[serde(default = "default_metrics_listen")]
     pub(crate) metrics_listen: SocketAddr,
+    /// Serves the dashboard to other machines although the cluster requires TLS. The dashboard has no authentication, and
+    /// shows names, addresses and events.
+    #[serde(default)]
+    pub(crate) public_dashboard: bool,
     /// The bucket for [metadata backups](../operating/metadata-backups.md): the name of a bucket file in `buckets/`,
     /// next to the configuration file.
     #[serde(default)]
@@ -145,12 +155,20 @@ impl Config for MetadConfig {
     const PROGRAM: &'static str = "metad";
 
     fn check(&self) -> Result<(), InvalidValue> {
-        if !self.listen.ip().is_loopback() && !self.allow_plaintext_network {
+        // A file that cannot be examined is reported when it is read.
+        let has_key = !matches!(self.cluster_key_path().try_exists(), Ok(false));
+        if let Some(path) = self.cluster_key.as_ref().filter(|_| !has_key) {
+            let remedy = "the file does not exist; copy the cluster's key there, or create the key of a new cluster \
+                with `ubsctl security key --new`";
+            return Err(InvalidValue::new("cluster_key", path.display(), remedy));
+        }
+        if !self.allows_plaintext() && !has_key {
             return Err(InvalidValue::new(
                 "listen",
                 self.listen,
                 "other machines can reach this address and the RPC is not encrypted; use a loopback address, or set \
-                 allow_plaintext_network = true on a network that is dedicated to the cluster",
+                 allow_plaintext_network = true on a network that is dedicated to the cluster, or put a cluster.key \
+                 into data_dir",
             ));
         }
         if let Err(refusal) = check_name("cluster", &self.cluster_name)
@@ -271,6 +289,15 @@ impl MetadConfig {
         Ok(())
     }
 
+    pub(crate) const fn allows_plaintext(&self) -> bool {
+        self.listen.ip().is_loopback() || self.allow_plaintext_network
+    }
+
+    pub(crate) fn cluster_key_path(&self) -> PathBuf {
+        let default = || self.data_dir.join(CLUSTER_KEY_FILE);
+        self.cluster_key.clone().unwrap_or_else(default)
+    }
+
     /// Returns true if this member has the lowest ID, and so is the one that creates the cluster.
     pub(crate) fn creates_the_cluster(&self) -> bool {
         self.member.iter().all(|m| m.id >= self.node_id)
@@ -302,6 +329,8 @@ impl MetadConfig {
             suspect_after_ms: self.liveness.suspect_after_ms,
             offline_after_ms: self.liveness.offline_after_ms,
             bootstrap_needs_permission: self.bucket.is_some(),
+            cluster_key: self.cluster_key.clone(),
+            allows_plaintext: self.allows_plaintext(),
             ..NodeConfig::new(self.node_id, &self.data_dir, members)
         }
     }
@@ -358,6 +387,22 @@ mod test {
             let found = (node.election_min_ms, node.election_max_ms);
             assert_eq!(found, expected, "{given}");
         }
+    }
+
+    #[test]
+    fn a_member_with_a_key_may_listen_on_the_network_but_not_in_plaintext() {
+        let dir = tempfile::tempdir().unwrap();
+        let public = GOOD.replace("listen = \"127.0.0.1", "listen = \"0.0.0.0");
+        let path = dir.path().join(CLUSTER_KEY_FILE);
+        let by_default = format!("data_dir = {:?}\n{public}", dir.path());
+        let configured =
+            format!("cluster_key = {path:?}\nallow_plaintext_network = true\n{public}");
+        assert!(load(&by_default).unwrap_err().contains("listen = "));
+        assert!(load(&configured).unwrap_err().contains("cluster_key = "));
+        std::fs::write(&path, "").unwrap();
+        assert!(!load(&by_default).unwrap().node().allows_plaintext);
+        let node = load(&configured).unwrap().node();
+        assert!(node.allows_plaintext && node.cluster_key_path() == path);
     }
 
     #[test]

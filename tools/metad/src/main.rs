@@ -14,6 +14,7 @@ mod restore;
 
 use clap::Parser as _;
 use config::MetadConfig;
+use control_api::key_files::read_key_ring;
 use control_node::{Node, RecoverError, StartError, listen};
 use daemon::config::Cli;
 use daemon::service;
@@ -84,6 +85,12 @@ fn main() -> ExitCode {
         Ok(config) => config,
         Err(code) => return code,
     };
+    // A wrong mode is a mistake in the setup, like an invalid configuration. Other errors are reported at the start.
+    if let Err(error) = read_key_ring(&config.cluster_key_path())
+        && error.is_exposed()
+    {
+        return usage(&error);
+    }
     let bucket = config.bucket.as_deref();
     let metadata_backups = bucket.map(|name| MetadataBackups::new(&cli.config, name));
     if let Err(error) = service::init_logging(&cli.log) {
@@ -154,12 +161,12 @@ async fn run(
     config: &MetadConfig,
     metadata_backups: Option<&MetadataBackups>,
 ) -> Result<(), Failure> {
-    if !config.listen.ip().is_loopback() {
-        tracing::warn!(at = %config.listen, "the RPC is not encrypted (allow_plaintext_network)");
-    }
     let at = config.listen;
     let listener = listen(at).map_err(|source| Failure::Listen { at, source })?;
     let node = Node::start(config.node(), listener).await?;
+    if !at.ip().is_loopback() && node.accepts_plaintext() {
+        tracing::warn!(%at, "the RPC is not encrypted (allow_plaintext_network)");
+    }
     tracing::info!(%at, id = config.node_id, data_dir = %config.data_dir.display(), "serving");
     service::notify_ready(&describe(&node));
     let outcome = tokio::select! {
@@ -213,12 +220,20 @@ async fn serve_metrics(
         let registry = metrics::gather(node, metadata_backups);
         async { registry }
     };
-    let page =
-        async |path: &str| match daemon::probes::answer(path, async || node.readiness()).await {
-            Some(answer) => Some(answer),
-            None => page::at(path, &client).await,
-        };
-    match daemon::metrics::serve_with_pages(at, gather, page).await {
+    let page = async |path: &str, peer: SocketAddr| {
+        if let Some(answer) = daemon::probes::answer(path, async || node.readiness()).await {
+            return Some(answer);
+        }
+        let is_private = !node.accepts_plaintext() && !config.public_dashboard;
+        if let Some(refusal) = page::refusal(is_private, peer) {
+            return Some(refusal);
+        }
+        if let Some(credentials) = node.dashboard_credentials() {
+            client.set_credentials(credentials);
+        }
+        page::at(path, &client).await
+    };
+    match daemon::metrics::serve_with_peer_pages(at, gather, page).await {
         Ok(()) => std::future::pending().await,
         Err(source) => Failure::Metrics { at, source },
     }

@@ -9,6 +9,7 @@ use control_api::client::{ClientConfig, MetadClient, MetadError};
 use daemon::metrics::Page;
 use documents::{API_VERSION, event, host, resilver, server, store, volume};
 use serde_json::{Value, json};
+use std::net::SocketAddr;
 use uuid::Uuid;
 
 /// The number of recent events in `status.json`.
@@ -25,6 +26,17 @@ pub(crate) fn client(members: Vec<String>) -> MetadClient {
     config.answer_timeout_ms = DEADLINE_MS;
     config.connect_timeout_ms = DEADLINE_MS / 3;
     MetadClient::new(config)
+}
+
+/// Returns the page with which a private dashboard refuses a client on another machine.
+pub(crate) fn refusal(is_private: bool, peer: SocketAddr) -> Option<Page> {
+    const TEXT: &str = "this cluster requires TLS, so the dashboard is served only on loopback; use an SSH tunnel, or \
+        set public_dashboard = true in metad.toml\n";
+    (is_private && !peer.ip().to_canonical().is_loopback()).then(|| Page {
+        kind: "text/plain; charset=utf-8",
+        ok: false,
+        body: TEXT.into(),
+    })
 }
 
 /// Returns the page at `path`, or `None` if there is none.
@@ -102,4 +114,19 @@ async fn status(client: &MetadClient) -> Result<Value, MetadError> {
         "resilvers": resilvers.map(resilver::to_json).collect::<Vec<_>>(),
         "events": events.map(event::to_json).collect::<Vec<_>>(),
     }))
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+
+    #[test]
+    fn a_private_dashboard_is_served_only_on_loopback() {
+        let is_served =
+            |is_private, peer: &str| refusal(is_private, peer.parse().unwrap()).is_none();
+        for local in ["127.0.0.1:1", "[::1]:1", "[::ffff:127.0.0.1]:1"] {
+            assert!(is_served(true, local), "{local}");
+        }
+        assert!(is_served(false, "192.0.2.1:1") && !is_served(true, "192.0.2.1:1"));
+    }
 }

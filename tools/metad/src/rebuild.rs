@@ -4,8 +4,9 @@
 use crate::config::MetadConfig;
 use crate::metadata_backups::MetadataBackups;
 use crate::restore;
+use control_api::key_files::{KeyFileError, read_key_ring};
 use control_api::wall_clock::unix_ms;
-use control_node::{MetadataBackup, Restore, RestoreError};
+use control_node::{MetadataBackup, Restore, RestoreError, SignatureError};
 use control_rebuild::inventory::BYTES_MAX;
 use control_rebuild::{InputError, Inventory, InventoryFile, Options, Refused, rebuild};
 use std::fs::File;
@@ -44,6 +45,10 @@ pub(crate) enum Failure {
     #[error("nothing was changed: {0}")]
     Refused(#[from] Refused),
     #[error("{0}")]
+    Key(#[from] KeyFileError),
+    #[error("the rebuilt metadata cannot be used: {0}")]
+    Signature(#[from] SignatureError),
+    #[error("{0}")]
     Restore(#[from] RestoreError),
     #[error("{0}; if the bucket is permanently lost, remove `bucket` from the configuration")]
     Bucket(#[from] restore::Failure),
@@ -76,7 +81,13 @@ pub(crate) async fn run(
         return writeln!(io::stdout(), "dry run: nothing was changed").map_err(Failure::Report);
     }
     let node = config.node();
-    let restore = Restore::prepare(&node, MetadataBackup::of_rebuilt_state(state)).await?;
+    let mut image = MetadataBackup::of_rebuilt_state(state);
+    // The stores do not record the security mode. With a key, the safe assumption is that TLS was required.
+    let ring = read_key_ring(&node.cluster_key_path())?;
+    if let Some(ring) = &ring {
+        image = image.with_new_key(ring)?;
+    }
+    let restore = Restore::prepare(&node, image).await?;
     // A later restore takes the backup with the highest lineage, which must be one of the rebuilt cluster.
     let lineage = match metadata_backups {
         Some(bucket) => {
@@ -93,6 +104,9 @@ pub(crate) async fn run(
          set VOLUME --sector-size 512 --yes`",
         node.id, config.cluster_name
     );
+    if ring.is_some() {
+        println!("{}", restore::REVOCATIONS_NOTICE);
+    }
     Ok(())
 }
 

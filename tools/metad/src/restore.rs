@@ -7,15 +7,20 @@ use bucket::metadata_backups::{
     ClusterBackups, last_lineage, read, record_lineage, rehearse_lineage,
 };
 use control_api::MemberAddress;
+use control_api::key_files::{KeyFileError, read_key_ring, write_key_ring};
 use control_api::wall_clock::unix_ms;
 use control_node::{
-    MetadataBackup, Node, NodeConfig, Restore, RestoreError, StartError, cluster_in,
+    MetadataBackup, Node, NodeConfig, Restore, RestoreError, SignatureError, StartError, cluster_in,
 };
 use daemon::service;
 use std::io;
 use std::net::SocketAddr;
 use tokio::net::TcpListener;
+use trust::{ClusterKey, KeyRing};
 use uuid::Uuid;
+
+pub(crate) const REVOCATIONS_NOTICE: &str = "The other members need the cluster key too. Revocations may have been \
+    lost: check `ubsctl security`, and revoke those identities again or rotate the key";
 
 /// The restore options.
 #[derive(Debug, clap::Args)]
@@ -31,6 +36,10 @@ pub(crate) struct RestoreOptions {
     /// can be repeated, for example by a Kubernetes Job.
     #[arg(long, requires = "restore", conflicts_with = "drill")]
     if_empty: bool,
+    /// With --restore: restore a cluster whose key was lost. The backup's signature is not verified, and every machine
+    /// and person must join again. The new key is taken from the key file, or generated if there is none.
+    #[arg(long, requires = "restore")]
+    new_key: bool,
     /// With --restore: only test the restore, by serving the restored metadata on this loopback address until
     /// interrupted. The test uses a different cluster identity, so stores and hosts do not accept it, and it leaves
     /// nothing behind.
@@ -62,6 +71,13 @@ pub(crate) enum Failure {
         why: String,
         remedy: String,
     },
+    #[error("metadata backup {image} cannot be used: {source}")]
+    Signature {
+        image: MetadataBackupId,
+        source: SignatureError,
+    },
+    #[error("{0}")]
+    Key(#[from] KeyFileError),
     #[error("{0}")]
     Restore(#[from] RestoreError),
     #[error(
@@ -104,7 +120,17 @@ pub(crate) async fn run(
     let bucket = metadata_backups.open()?;
     let content = read(&*bucket, known.cluster, id).await.map_err(failed)?;
     let content = content.map_err(|e| damaged(&known, id, &e))?;
-    let image = MetadataBackup::open(&content).map_err(|e| damaged(&known, id, &e))?;
+    let key_path = config.cluster_key_path();
+    let stored = read_key_ring(&key_path)?;
+    let generate = || KeyRing::new(ClusterKey::generate());
+    let generated = (options.new_key && stored.is_none()).then(generate);
+    let ring = stored.as_ref().or(generated.as_ref());
+    let image = open(&content, ring, options.new_key).map_err(|source| {
+        if let SignatureError::Damaged(error) = &source {
+            return damaged(&known, id, error);
+        }
+        Failure::Signature { image: id, source }
+    })?;
     let volumes = image.summary().volumes;
     let what = format!("{volumes} volumes, as of {} ago ({id})", age(id));
     if let Some(at) = options.drill {
@@ -116,13 +142,36 @@ pub(crate) async fn run(
     let restore = Restore::prepare(config, image).await?;
     let how = format!("restored by member {} from {id}", config.id);
     let lineage = reserve_lineage(metadata_backups, &restore, known.cluster, &how).await?;
+    if let Some(ring) = &generated {
+        write_key_ring(&key_path, ring)?;
+    }
     restore.begin(lineage).await?;
     println!(
         "member {} is now the only member of cluster {}: {what}. Start it, then start the other members with empty \
          data directories: they are admitted within minutes. Then detach every attached volume and attach it again",
         config.id, known.name
     );
+    if options.new_key {
+        println!(
+            "The cluster has a new key. Save it with `ubsctl security key`, and let every member, machine and person \
+             join again with `ubsctl token ROLE --for NAME` and `ubsctl join --again`"
+        );
+    } else if ring.is_some() {
+        println!("{REVOCATIONS_NOTICE}");
+    }
     Ok(())
+}
+
+/// Decodes a backup, and verifies its signature unless the cluster gets a new key.
+fn open(
+    content: &[u8],
+    ring: Option<&KeyRing>,
+    is_new_key: bool,
+) -> Result<MetadataBackup, SignatureError> {
+    match ring.filter(|_| is_new_key) {
+        Some(ring) => MetadataBackup::open(content)?.with_new_key(ring),
+        None => MetadataBackup::open_verified(content, ring),
+    }
 }
 
 /// Chooses a lineage above all that the bucket knows, and records it there so that no other restore uses it.
@@ -225,6 +274,8 @@ async fn drill(
     let dir = tempfile::tempdir().map_err(cannot)?;
     let config = NodeConfig {
         data_dir: dir.path().join("metad"),
+        cluster_key: None,
+        allows_plaintext: true,
         members: vec![MemberAddress {
             id: config.id,
             address: at.to_string(),

@@ -8,18 +8,20 @@ mod error;
 mod report;
 mod resilvers;
 mod schedules;
+mod security;
 mod typed;
 mod watch;
 
+pub use crate::credentials::Credentials;
 pub use error::MetadError;
 pub use report::ReportHandle;
 pub use resilvers::ResilverLog;
 pub use shardmap::grant::{IsrResponse, MembershipRequest};
 pub use typed::Outcome;
 
-use crate::link::Link;
+use crate::link::{ACCESS_DENIED, Link};
 use crate::{Answer, MemberStatus, Question};
-use control_state::{ClientId, Command, Refusal, Reply, Sequence, limits};
+use control_state::{ClientId, Command, Refusal, RefusalCode, Reply, Sequence, limits};
 use shardmap::level::Level;
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -48,6 +50,11 @@ pub struct ClientConfig {
     pub heartbeat_ms: u64,
     /// The newest level that the program supports. Only tests set it to something other than this release's level.
     pub max_level: Level,
+    /// The TLS credentials. Without them, connections are plaintext.
+    pub credentials: Option<Credentials>,
+    /// Whether a request fails at once, with [`RefusalCode::Forbidden`], if a member does not accept the credentials.
+    /// Otherwise the client retries as if that member were unreachable, which a daemon must do.
+    pub fail_when_denied: bool,
 }
 
 impl ClientConfig {
@@ -61,6 +68,8 @@ impl ClientConfig {
             first_contact_timeout_ms: None,
             heartbeat_ms: 5_000,
             max_level: Level::NEWEST,
+            credentials: None,
+            fail_when_denied: false,
         }
     }
 }
@@ -81,6 +90,8 @@ pub struct MetadClient(Rc<Shared>);
 #[derive(Debug)]
 struct Shared {
     config: ClientConfig,
+    /// The credentials for new connections. They replace those in `config`.
+    credentials: RefCell<Option<Credentials>>,
     id: ClientId,
     sequence: RefCell<Sequence>,
     /// Notified when a command has ended.
@@ -171,6 +182,26 @@ enum AttemptError {
     Replaced,
     /// The connection is no longer usable, for this reason.
     Broken(String),
+    /// The member does not accept the client's credentials, for this reason.
+    Denied(String),
+}
+
+impl AttemptError {
+    fn of_connect(address: &str, error: &io::Error) -> Self {
+        let reason = format!("{address}: {error}");
+        // The kernel reports this kind too, for example if a firewall rejects the connection.
+        if error.kind() == io::ErrorKind::PermissionDenied && error.raw_os_error().is_none() {
+            return Self::Denied(reason);
+        }
+        Self::Broken(reason)
+    }
+
+    fn of_request(address: &str, error: &capnp::Error) -> Self {
+        match error.extra.split_once(ACCESS_DENIED) {
+            Some((_, reason)) => Self::Denied(format!("{address}: {reason}")),
+            None => Self::Broken(format!("{address}: {}", error.extra)),
+        }
+    }
 }
 
 impl MetadClient {
@@ -180,6 +211,7 @@ impl MetadClient {
             "a client needs the address of a member"
         );
         Self(Rc::new(Shared {
+            credentials: RefCell::new(config.credentials.clone()),
             config,
             id: ClientId(Uuid::new_v4()),
             sequence: RefCell::default(),
@@ -294,7 +326,11 @@ impl MetadClient {
                 }
                 Err(AttemptError::Replaced) => continue,
                 Err(AttemptError::Redirected(_)) => "the members have no leader".to_owned(),
-                Err(AttemptError::Broken(reason)) => reason,
+                Err(AttemptError::Denied(reason)) if self.0.config.fail_when_denied => {
+                    let refusal = Refusal::new(RefusalCode::Forbidden, reason, "");
+                    return Err(MetadError::Refused(refusal));
+                }
+                Err(AttemptError::Broken(reason) | AttemptError::Denied(reason)) => reason,
             };
             self.0.is_retrying.set(true);
             redirections = 0;
@@ -381,10 +417,7 @@ impl MetadClient {
             }
             Err(e) => {
                 self.discard(&link);
-                Err(AttemptError::Broken(format!(
-                    "{}: {}",
-                    link.address, e.extra
-                )))
+                Err(AttemptError::of_request(&link.address, &e))
             }
         }
     }
@@ -430,7 +463,9 @@ impl MetadClient {
         let is_searching =
             redirect.is_none() && self.is_retrying() && self.0.config.members.len() > 1;
         let address = redirect.unwrap_or_else(|| self.next_member());
+        let credentials = self.credentials();
         match self.connect(&address, is_searching).await {
+            Ok(_) if credentials != self.credentials() => Err(AttemptError::Replaced),
             Ok(link) => {
                 self.0.has_reached.set(true);
                 let link = Rc::new(link);
@@ -444,7 +479,7 @@ impl MetadClient {
                 if e.kind() == io::ErrorKind::TimedOut {
                     self.on_timeout(&address);
                 }
-                Err(AttemptError::Broken(format!("{address}: {e}")))
+                Err(AttemptError::of_connect(&address, &e))
             }
         }
     }
@@ -455,7 +490,7 @@ impl MetadClient {
     async fn connect(&self, address: &str, is_searching: bool) -> io::Result<Link> {
         let config = &self.0.config;
         let timeout = Duration::from_millis(config.connect_timeout_ms);
-        let link = Link::connect(address, timeout).await?;
+        let link = Link::connect(address, self.credentials().as_ref(), timeout).await?;
         if is_searching {
             self.0.has_reached.set(true);
             let status = ask_on_link(
@@ -595,7 +630,7 @@ impl MetadClient {
             last,
         };
         let timeout = Duration::from_millis(config.connect_timeout_ms);
-        let link = Link::connect(address, timeout)
+        let link = Link::connect(address, self.credentials().as_ref(), timeout)
             .await
             .map_err(|e| unreachable(e.to_string()))?;
         let asked = ask_on_link(
@@ -606,6 +641,7 @@ impl MetadClient {
         );
         match tokio::time::timeout(timeout, asked).await {
             Ok(Ok(Answer::MemberStatus(status))) => Ok(status),
+            Ok(Ok(Answer::Refused(refusal))) => Err(MetadError::Refused(refusal)),
             Ok(Ok(other)) => Err(MetadError::unexpected(&Question::MemberStatus, &other)),
             Ok(Err(e)) => Err(unreachable(e.extra)),
             Err(_) => Err(unreachable(format!("no answer in {timeout:?}"))),

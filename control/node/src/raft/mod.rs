@@ -12,6 +12,7 @@
 
 pub(crate) mod acknowledgements;
 pub(crate) mod clock;
+pub(crate) mod dialer;
 pub(crate) mod disk;
 mod env;
 pub(crate) mod history;

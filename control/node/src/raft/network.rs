@@ -2,6 +2,7 @@
 
 use super::acknowledgements::{Acknowledgements, Progress};
 use super::clock::Clock;
+use super::dialer::Dialer;
 use super::machine::Machine;
 use super::record::{decode, encode};
 use super::{LogId, Raft, TypeConfig, level_of};
@@ -40,6 +41,7 @@ pub(crate) struct Network {
     pub(crate) machine: Machine,
     /// The levels that this member supports.
     pub(crate) levels: RangeInclusive<Level>,
+    pub(crate) dialer: Dialer,
     /// The open connections, by Raft id.
     pub(crate) links: Links,
     /// What the other members have acknowledged to this one.
@@ -148,7 +150,7 @@ impl Peer {
         if let Some(link) = there.filter(|l| l.is_open() && l.address == address) {
             return Ok(link);
         }
-        let link = Rc::new(Link::connect(&address, timeout).await?);
+        let link = Rc::new(self.network.dialer.connect(&address, timeout).await?);
         links.borrow_mut().insert(self.id, Rc::clone(&link));
         Ok(link)
     }

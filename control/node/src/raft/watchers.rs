@@ -16,6 +16,8 @@ pub(crate) struct Watchers {
     of: Rc<RefCell<BTreeMap<Reporter, Rc<WatchChannel>>>>,
     /// Signals all servers that a host or server was added or removed.
     pub(crate) admissions: Rc<WatchChannel>,
+    /// Signals that the security mode, the cluster keys or the revocations changed.
+    pub(crate) security: Rc<WatchChannel>,
     /// The last number that was sent on any channel.
     last: Rc<Cell<u64>>,
 }
@@ -25,6 +27,7 @@ impl Default for Watchers {
         Self {
             of: Rc::default(),
             admissions: Rc::new(WatchChannel::new(0)),
+            security: Rc::new(WatchChannel::new(0)),
             last: Rc::default(),
         }
     }
@@ -56,13 +59,16 @@ impl Watchers {
         if woken.admissions {
             self.admissions.send_replace(self.next());
         }
+        if woken.security {
+            self.security.send_replace(self.next());
+        }
     }
 
     /// Signals all daemons, and drops the channels that no watch is using.
     pub(super) fn notify_all(&self) {
         let mut all = self.of.borrow_mut();
         all.retain(|_, channel| Rc::strong_count(channel) > 1);
-        for channel in all.values().chain([&self.admissions]) {
+        for channel in all.values().chain([&self.admissions, &self.security]) {
             channel.send_replace(self.next());
         }
     }

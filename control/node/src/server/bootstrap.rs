@@ -11,6 +11,7 @@
 use super::config::NodeConfig;
 use super::node::Node;
 use crate::raft::acknowledgements::Progress;
+use crate::raft::dialer::Dialer;
 use crate::raft::network::member_interface;
 use control_api::link::Link;
 use control_api::{MemberAddress, MemberInfo, Stage};
@@ -74,7 +75,7 @@ async fn create_cluster(node: &Node, own: &MemberInfo) -> Result<(), String> {
     let members = &node.config.members;
     let mut others = Vec::new();
     for peer in members.iter().filter(|m| m.id != node.config.id) {
-        let link = connect(peer).await?;
+        let link = connect(&node.keys.dialer, peer).await?;
         let info = ask_info(&node.config, &link, peer).await?;
         check_peer(peer, &info)?;
         others.push((peer, link));
@@ -119,8 +120,9 @@ fn check_peer(peer: &MemberAddress, info: &MemberInfo) -> Result<(), String> {
     Ok(())
 }
 
-pub(super) async fn connect(peer: &MemberAddress) -> Result<Link, String> {
-    Link::connect(&peer.address, REQUEST_TIMEOUT)
+pub(super) async fn connect(dialer: &Dialer, peer: &MemberAddress) -> Result<Link, String> {
+    dialer
+        .connect(&peer.address, REQUEST_TIMEOUT)
         .await
         .map_err(|e| format!("waits for member {} at {}: {e}", peer.id, peer.address))
 }
@@ -188,10 +190,11 @@ pub(super) struct RecordedProgress {
 /// Asks another member what this one has acknowledged to it.
 pub(super) async fn ask_recorded_progress(
     config: &NodeConfig,
+    dialer: &Dialer,
     peer: &MemberAddress,
     (at, us): (MemberIdentity, u64),
 ) -> Result<RecordedProgress, String> {
-    let link = connect(peer).await?;
+    let link = connect(dialer, peer).await?;
     let mut request = member_client(config, &link).recall_request();
     request.get().set_cluster(at.cluster.put()).done();
     request.get().set_member(us);
@@ -207,7 +210,7 @@ pub(super) async fn ask_recorded_progress(
     with_timeout(peer, asked).await
 }
 
-async fn with_timeout<T>(
+pub(super) async fn with_timeout<T>(
     peer: &MemberAddress,
     asked: impl Future<Output = Result<T, capnp::Error>>,
 ) -> Result<T, String> {

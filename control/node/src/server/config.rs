@@ -4,6 +4,7 @@ use super::marker::Marker;
 use crate::raft::log::LogStore;
 use crate::raft::machine::Machine;
 use control_api::MemberAddress;
+use control_api::key_files::{CLUSTER_KEY_FILE, KeyFileError};
 use shardmap::level::Level;
 use std::collections::BTreeSet;
 use std::io;
@@ -41,6 +42,10 @@ pub struct NodeConfig {
     /// Do not bootstrap a cluster until [`super::Node::allow_bootstrap`] permits it. The caller first checks whether
     /// the cluster existed before and all its members were lost.
     pub bootstrap_needs_permission: bool,
+    /// The file of the cluster key, if it is not in `data_dir`. See [`Self::cluster_key_path`].
+    pub cluster_key: Option<PathBuf>,
+    /// Whether the member may accept plaintext connections. It does so only while the cluster does not require TLS.
+    pub allows_plaintext: bool,
     /// The levels that the member supports. Only tests set it to something other than this release's levels.
     pub levels: RangeInclusive<Level>,
 }
@@ -64,8 +69,16 @@ impl NodeConfig {
             offline_after_ms: leader.offline_after_ms,
             rejoin_after_ms: leader.rejoin_after_ms,
             bootstrap_needs_permission: false,
+            cluster_key: None,
+            allows_plaintext: true,
             levels: Level::FIRST..=Level::NEWEST,
         }
+    }
+
+    /// Returns the file of the cluster key. The member speaks TLS as soon as that file exists.
+    pub fn cluster_key_path(&self) -> PathBuf {
+        let default = || self.data_dir.join(CLUSTER_KEY_FILE);
+        self.cluster_key.clone().unwrap_or_else(default)
     }
 
     pub(super) const fn leader(&self) -> control_leader::Config {
@@ -101,6 +114,8 @@ pub enum StartError {
         found: Level,
         known: RangeInclusive<Level>,
     },
+    #[error(transparent)]
+    Key(#[from] KeyFileError),
     #[error("cannot start Raft: {0}")]
     Raft(String),
 }

@@ -174,7 +174,7 @@ impl Node {
         let probe = async {
             #[cfg(test)]
             self.cuts.pass(id).await?;
-            let link = Link::connect(dial, timeout).await?;
+            let link = self.keys.dialer.connect(dial, timeout).await?;
             let state = match self.ask_state(&link, id).await {
                 Ok(state) => Some(state),
                 Err(error) if error.kind == capnp::ErrorKind::Unimplemented => None,

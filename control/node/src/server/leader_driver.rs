@@ -71,11 +71,19 @@ async fn initialize_cluster(node: &Rc<Node>) -> bool {
         return true;
     }
     let level = upgrade::first_level(&node.ask_members().await);
-    tracing::info!("initializing the cluster at {level}, which all members support");
-    let begin = Command::InitCluster {
-        uuid: node.cluster(),
-        name: node.config.cluster_name.clone(),
+    let (uuid, name) = (node.cluster(), node.config.cluster_name.clone());
+    let begin = match node.keys.ids().last().copied() {
+        Some(key) => Command::InitSecureCluster { uuid, name, key },
+        None => Command::InitCluster { uuid, name },
     };
+    if !begin.is_known_at(level) {
+        let needed = begin.required_level();
+        tracing::warn!(
+            "a cluster with a key needs {needed}; waiting until every member answers and supports it"
+        );
+        return false;
+    }
+    tracing::info!("initializing the cluster at {level}, which all members support");
     node.propose_at(level, begin).await
 }
 
@@ -128,16 +136,19 @@ impl Node {
         self.propose_at(self.level(), command).await
     }
 
+    pub(super) fn next_own_sequence(&self) -> u64 {
+        self.own_sequence.set(self.own_sequence.get() + 1);
+        self.own_sequence.get()
+    }
+
     async fn propose_at(self: &Rc<Self>, level: Level, command: Command) -> bool {
         let Some(raft) = self.raft().filter(|_| self.lost_history().is_none()) else {
             return false;
         };
-        let sequence = self.own_sequence.get() + 1;
-        self.own_sequence.set(sequence);
         let envelope = Envelope {
             level,
             client: self.own_client,
-            sequence,
+            sequence: self.next_own_sequence(),
             at_unix_ms: unix_ms(),
             command,
         };

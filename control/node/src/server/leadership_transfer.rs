@@ -92,7 +92,7 @@ impl Node {
             address: view.nodes[&target].clone(),
         };
         self.until_vote_can_be_granted().await;
-        let link = connect(&to).await.map_err(failed)?;
+        let link = connect(&self.keys.dialer, &to).await.map_err(failed)?;
 
         // Block new commands until another member leads. Their clients then resend them there.
         let quiet = tokio::time::timeout(self.leader_lease(), self.writing.write()).await;

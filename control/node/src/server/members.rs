@@ -96,7 +96,7 @@ async fn perform_step(
 ) -> Result<(), String> {
     match step {
         Step::Adopt(member, incarnation) => {
-            let link = connect(&member).await?;
+            let link = connect(&node.keys.dialer, &member).await?;
             let at = MemberIdentity {
                 incarnation,
                 ..node.identity()
@@ -280,7 +280,7 @@ impl Node {
     /// Returns the status of the process at an address, or `None` if it does not answer.
     pub(super) async fn info_at(&self, address: String) -> Option<MemberInfo> {
         let peer = MemberAddress { id: 0, address };
-        let link = connect(&peer).await.ok()?;
+        let link = connect(&self.keys.dialer, &peer).await.ok()?;
         ask_info(&self.config, &link, &peer).await.ok()
     }
 

@@ -1,6 +1,7 @@
 //! Encodes a member's replicated state as a metadata backup (*image*), and provides the other calls that the backup
 //! task needs. A cluster can be restored from such a backup after all metad members are lost.
 
+use super::backup_signature::sign;
 use super::node::Node;
 use control_state::{Command, Subject};
 use std::io;
@@ -17,7 +18,7 @@ pub struct EncodedBackup {
     pub index: u64,
     /// The level at which it is encoded.
     pub level: u16,
-    /// The encoded image, for [`super::MetadataBackup::open`].
+    /// The encoded image, which is signed if the member has a cluster key, for [`super::MetadataBackup::open`].
     pub bytes: Vec<u8>,
 }
 
@@ -30,8 +31,10 @@ impl Node {
         let cluster = history.state.cluster.as_ref().expect("filtered");
         let (cluster, lineage, level) = (cluster.uuid, cluster.lineage, cluster.level.0);
         let index = history.last.index;
+        let ring = self.keys.signing_ring(&history.state);
+        let ring = ring.or_else(|| self.keys.ring());
         // Encode on another thread, because the state can be several megabytes.
-        let encoding = tokio::task::spawn_blocking(move || history.encode());
+        let encoding = tokio::task::spawn_blocking(move || sign(history.encode(), ring.as_ref()));
         Ok(EncodedBackup {
             cluster,
             lineage,

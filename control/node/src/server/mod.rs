@@ -1,5 +1,8 @@
 //! Runs one metad member: takes part in Raft, serves RPC requests, and runs the leader's duties while it is the leader.
 
+mod audit;
+mod authorization;
+mod backup_signature;
 mod bootstrap;
 mod config;
 mod desired_state;
@@ -7,6 +10,10 @@ mod directory;
 mod dry_run;
 mod election;
 mod election_state;
+mod gate;
+mod joins;
+mod key_upkeep;
+mod keys;
 mod leader_driver;
 mod leadership_transfer;
 mod marker;
@@ -14,6 +21,7 @@ mod members;
 mod metadata_backup;
 mod monitoring;
 mod node;
+mod plaintext_peers;
 mod prepared_state;
 mod progress;
 mod proposals;
@@ -26,9 +34,11 @@ mod requests;
 mod restore;
 mod revert_detection;
 mod rpc;
+mod security;
 mod start;
 mod upgrade;
 
+pub use backup_signature::SignatureError;
 pub use config::{NodeConfig, StartError};
 pub use election::Quorum;
 pub use metadata_backup::EncodedBackup;
@@ -44,6 +54,8 @@ const CONNECTIONS_MAX: usize = 8192;
 /// The maximum number of connections from programs other than storaged and clientd, so that the daemons can always
 /// connect.
 const TOOLS_MAX: usize = 1024;
+/// The maximum number of connections with the certificate of one storaged or clientd, which normally has one.
+const CONNECTIONS_PER_DAEMON_MAX: usize = 16;
 /// The maximum number of open requests on one connection, including watches.
 const QUESTIONS_PER_CONNECTION_MAX: usize = 256;
 /// The maximum number of commands that are waiting to be committed.

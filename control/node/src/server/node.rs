@@ -4,7 +4,11 @@
 use super::config::{NodeConfig, StartError};
 use super::desired_state::SentStates;
 use super::election_state::Elections;
+use super::gate::Gate;
+use super::joins::MemberTokens;
+use super::keys::Keys;
 use super::marker::Marker;
+use super::plaintext_peers::PlaintextPeers;
 use super::progress::progress;
 use super::proposals::Proposals;
 use super::read_index::ReadIndex;
@@ -45,6 +49,11 @@ pub struct Node {
     pub(super) history_check: RefCell<HistoryCheck>,
     /// Permits for connections from programs other than daemons.
     pub(super) tools: Arc<Semaphore>,
+    pub(super) keys: Keys,
+    /// Authenticates new connections.
+    pub(super) gate: Gate,
+    pub(super) member_tokens: MemberTokens,
+    pub(super) plaintext_peers: PlaintextPeers,
     /// The desired states that the leader has sent to the daemons.
     pub(super) sent_states: RefCell<SentStates>,
     /// Increases whenever the leader's memory changes.
@@ -119,6 +128,7 @@ impl Node {
             identity: Rc::clone(&self.identity),
             machine: self.machine.clone(),
             levels: c.levels.clone(),
+            dialer: self.keys.dialer.clone(),
             links: Rc::default(),
             acknowledgements: self.acknowledgements.clone(),
             election: Rc::clone(&self.elections.core),
@@ -250,6 +260,7 @@ impl Node {
             version: env!("CARGO_PKG_VERSION").into(),
             note: self
                 .lost_history()
+                .or_else(|| self.missing_key_note())
                 .unwrap_or_else(|| self.note.borrow().clone()),
             applied_index: self.machine.state().applied_index,
             log_fill_percent: self.log_fill_percent(),

@@ -5,9 +5,11 @@
 //! backup. Its epochs are higher than all earlier ones, and the stores determine each volume's latest membership.
 
 use super::config::{NodeConfig, StartError, check_levels, check_marker};
+use super::keys::offline_dialer;
 use super::marker::{self, Marker};
 use super::members::removal_message;
 use super::upgrade::ask_status;
+use crate::raft::dialer::Dialer;
 use crate::raft::history::History;
 use crate::raft::log::LogStore;
 use crate::raft::machine::Machine;
@@ -118,7 +120,8 @@ async fn begin(
     let history = machine.history().expect("the state has a cluster");
     let requests = machine.state().cluster.as_ref().map(|c| c.members.clone());
     let requests = requests.expect("the state has a cluster");
-    let others = ask_others(config, &membership, &requests).await;
+    let dialer = offline_dialer(config)?;
+    let others = ask_others(config, &dialer, &membership, &requests).await;
     check_others(config, marker, &membership, &others)?;
     let is_unwanted = requests
         .get(&config.id)
@@ -175,6 +178,7 @@ pub(super) async fn write_single_member(
 /// Returns the status of the other members that answer.
 async fn ask_others(
     config: &NodeConfig,
+    dialer: &Dialer,
     membership: &StoredMembership<u64, BasicNode>,
     requests: &BTreeMap<u64, DesiredMember>,
 ) -> Vec<MemberStatus> {
@@ -189,7 +193,7 @@ async fn ask_others(
     let others = all.into_iter();
     let others = others.filter(|(address, id)| *id != config.id && !address.is_empty());
     let asked = others.map(async |(address, id)| {
-        ask_status(&MemberAddress { id, address }, *config.levels.end()).await
+        ask_status(dialer, &MemberAddress { id, address }, *config.levels.end()).await
     });
     let answers = futures::future::join_all(asked).await;
     answers.into_iter().flatten().collect()

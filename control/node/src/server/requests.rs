@@ -1,9 +1,11 @@
 //! Serves client requests. Commands go through the Raft log, listings are read from the state, and watches are answered
 //! when the state changes.
 
+use super::audit::Origin;
 use super::desired_state::WatchVersions;
 use super::node::Node;
 use super::proposals::CommitError;
+use super::security::Failure;
 use super::{COMMAND_BYTES_MAX, LOG_FILL_PERCENT_MAX};
 use crate::raft::record;
 use control_api::wall_clock::unix_ms;
@@ -11,7 +13,7 @@ use control_api::{
     Answer, ClusterView, Filter, Listing, Question, Report, Reporter, Resilvers, SchedulesView,
     Versioned,
 };
-use control_leader::{Connection, HistoryCheck, LeaderView, Page, Program, upgrade};
+use control_leader::{Connection, HistoryCheck, LeaderView, Page, Program, access, upgrade};
 use control_state::{ClientId, Command, Envelope, HostId, NewVolume, Refusal, RefusalCode, fsck};
 use futures::future::select_all;
 use shardmap::level::Level;
@@ -40,27 +42,22 @@ fn schedules(view: &LeaderView<'_>) -> Answer {
     })
 }
 
+fn answer_of(result: Result<impl Into<Answer>, Failure>) -> Answer {
+    result.map_or_else(Answer::from, Into::into)
+}
+
 impl Node {
-    /// Answers one request that a program sent over a connection.
-    pub(super) async fn answer(
-        self: &Rc<Self>,
-        connection: u64,
-        program: &Rc<Program>,
-        question: Question,
-    ) -> Answer {
-        if question != Question::MemberStatus
-            && let Some(answer) = self.reject(program, &question)
-        {
-            return answer;
-        }
+    /// Answers one request that has passed `authorize`.
+    #[expect(clippy::too_many_lines, reason = "one arm for each question")]
+    pub(super) async fn dispatch(self: &Rc<Self>, origin: &Origin, question: Question) -> Answer {
         match question {
             Question::MemberStatus => Answer::MemberStatus(self.status()),
             Question::Command {
                 client,
                 sequence,
                 command,
-            } => self.execute_command(client, sequence, command).await,
-            Question::Report(report) => self.handle_report(connection, program, report),
+            } => self.answer_command(origin, client, sequence, command).await,
+            Question::Report(report) => self.handle_report(origin, report),
             Question::Upgrade => self.answer_upgrade().await,
             Question::Members => self.answer_members().await,
             Question::HandOver { from, to } => self.answer_transfer(from, to).await,
@@ -110,11 +107,28 @@ impl Node {
                     .await
             }
             Question::Resilvers(of) => self.answer_when_changed(&of.filter, resilvers).await,
+            Question::Security => self.answer_security().await,
+            Question::Token(new) => answer_of(self.create_token(new)),
+            Question::Join {
+                token,
+                name,
+                public_key,
+            } => answer_of(self.join(&token, name, public_key).await),
+            Question::JoinMember {
+                token,
+                member,
+                client,
+            } => answer_of(self.join_member(&token, member, client)),
+            Question::Certificate { uuid, public_key } => {
+                answer_of(self.certify(origin.caller, uuid, public_key).await)
+            }
+            Question::WatchKeys(known) => self.watch_keys(&known).await,
+            Question::Rekey => answer_of(self.rekey().await),
         }
     }
 
     /// Returns the answer for a question that this member cannot serve as the leader, or `None` if it can.
-    fn reject(&self, program: &Program, question: &Question) -> Option<Answer> {
+    pub(super) fn reject(&self, program: &Program, question: &Question) -> Option<Answer> {
         if !self.is_leader() {
             return Some(self.not_leader());
         }
@@ -388,7 +402,20 @@ impl Node {
         (!newer.is_empty() || !wait).then_some(Answer::Events(newer))
     }
 
-    async fn execute_command(
+    async fn answer_command(
+        self: &Rc<Self>,
+        origin: &Origin,
+        client: ClientId,
+        sequence: u64,
+        command: Command,
+    ) -> Answer {
+        match self.prepare_command(origin.caller, &command).await {
+            Ok(()) => self.execute_command(client, sequence, command).await,
+            Err(failure) => failure.into(),
+        }
+    }
+
+    pub(super) async fn execute_command(
         self: &Rc<Self>,
         client: ClientId,
         sequence: u64,
@@ -482,7 +509,9 @@ impl Node {
         }
     }
 
-    fn handle_report(self: &Rc<Self>, id: u64, program: &Rc<Program>, report: Report) -> Answer {
+    fn handle_report(self: &Rc<Self>, origin: &Origin, mut report: Report) -> Answer {
+        access::drop_foreign_stores(origin.caller, &self.machine.state(), &mut report);
+        let (id, program) = (origin.connection, &origin.program);
         let has_contents = report.contents.is_some();
         let connection = Connection { id, program };
         match self

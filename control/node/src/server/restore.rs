@@ -3,8 +3,10 @@
 //!
 //! As with [`super::recover()`], a new lineage begins, and the stores determine the latest memberships and snapshots.
 
+use super::backup_signature::{self, SignatureError};
 use super::bootstrap::{ask_info, connect};
 use super::config::{NodeConfig, StartError};
+use super::keys::offline_dialer;
 use super::marker::Marker;
 use super::recover::{RECOVERED_DIR, RecoverError, install_recovered, write_single_member};
 use crate::raft::LogId;
@@ -14,11 +16,12 @@ use control_api::{MemberAddress, Stage};
 use control_leader::members::{
     LINEAGES_SKIPPED, MemberIdentity, lineage_class, member_of, next_incarnation,
 };
-use control_state::State;
+use control_state::{Security, State};
 use openraft::{CommittedLeaderId, StoredMembership};
 use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
+use trust::KeyRing;
 use uuid::Uuid;
 
 /// A decoded metadata backup: the whole state of a cluster, as [`super::Node::metadata_backup`] produced it.
@@ -58,8 +61,26 @@ impl From<io::Error> for RestoreError {
 }
 
 impl MetadataBackup {
+    /// Decodes a backup without verifying its signature.
     pub fn open(bytes: &[u8]) -> io::Result<Self> {
-        History::decode(bytes).map(Self)
+        History::decode(backup_signature::split(bytes).1).map(Self)
+    }
+
+    /// Decodes a backup for a restore. With a cluster key, the backup must be signed with it. Without one, the backup
+    /// must be from a cluster that had none.
+    pub fn open_verified(bytes: &[u8], ring: Option<&KeyRing>) -> Result<Self, SignatureError> {
+        backup_signature::verify(bytes, ring)?;
+        let mut backup = Self::open(bytes)?;
+        if let Some(ring) = ring {
+            backup_signature::adopt_keys(&mut backup.0.state, ring);
+        }
+        Ok(backup)
+    }
+
+    /// Makes the cluster require TLS under a key that the backup does not know, and forgets its identities.
+    pub fn with_new_key(mut self, ring: &KeyRing) -> Result<Self, SignatureError> {
+        backup_signature::replace_keys(&mut self.0.state, ring)?;
+        Ok(self)
     }
 
     /// Wraps a state that was rebuilt from the stores, so that it can be restored. It has no members and no log.
@@ -91,6 +112,8 @@ impl MetadataBackup {
         let cluster = cluster.expect("checked when it was opened");
         cluster.uuid = Uuid::new_v4();
         cluster.name.push_str("-drill");
+        // A drill runs without a cluster key, so that it cannot issue valid certificates.
+        cluster.security = Security::default();
         // The backup's members belong to the real cluster.
         self.0.membership = StoredMembership::default();
         self
@@ -116,6 +139,7 @@ impl<'a> Restore<'a> {
         image: MetadataBackup,
     ) -> Result<Self, RestoreError> {
         check_empty(config)?;
+        let dialer = offline_dialer(config).map_err(RecoverError::from)?;
         // Check the members in the backup as well as those in the configuration.
         let then = image.0.membership.nodes();
         let then = then.map(|(id, node)| (node.addr.clone(), member_of(*id)));
@@ -130,7 +154,7 @@ impl<'a> Restore<'a> {
             {
                 continue; // this member
             }
-            let Ok(link) = connect(&peer).await else {
+            let Ok(link) = connect(&dialer, &peer).await else {
                 continue; // unreachable, as expected
             };
             let info = ask_info(config, &link, &peer).await;

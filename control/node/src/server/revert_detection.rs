@@ -12,6 +12,7 @@ use super::node::Node;
 use super::progress::progress;
 use crate::raft::Raft;
 use crate::raft::acknowledgements::Progress;
+use crate::raft::dialer::Dialer;
 use crate::raft::network::{Append, Ballot};
 use control_api::{DirectoryState, MemberAddress};
 use control_leader::members::{MemberIdentity, id_of, member_of};
@@ -27,6 +28,7 @@ const TIMEOUT: Duration = Duration::from_secs(1);
 /// Returns the progress that this member has acknowledged to others, if it is later than what the directory holds.
 pub(super) async fn lost_progress(
     config: &NodeConfig,
+    dialer: &Dialer,
     directory: &mut Directory,
 ) -> Result<Option<Progress>, StorageError<u64>> {
     let Some(marker) = &directory.marker else {
@@ -46,7 +48,7 @@ pub(super) async fn lost_progress(
         // The member has moved. The leader checks that this is its current directory before it uses the new address.
         return Ok(None);
     }
-    let all = ask_others(config, (identity, us), &nodes, TIMEOUT).await;
+    let all = ask_others(config, dialer, (identity, us), &nodes, TIMEOUT).await;
     let latest = all.into_iter().map(|(_, known)| known.acknowledged).max();
     Ok(latest.filter(|latest| *latest > progress(&directory.log, &directory.machine)))
 }
@@ -54,6 +56,7 @@ pub(super) async fn lost_progress(
 /// Asks the other members what they remember of this one, and returns the answers that arrive in time.
 async fn ask_others(
     config: &NodeConfig,
+    dialer: &Dialer,
     us: (MemberIdentity, u64),
     nodes: &BTreeMap<u64, BasicNode>,
     timeout: Duration,
@@ -64,7 +67,8 @@ async fn ask_others(
             id: member_of(*id),
             address: node.addr.clone(),
         };
-        let answer = tokio::time::timeout(timeout, ask_recorded_progress(config, &peer, us)).await;
+        let asked = ask_recorded_progress(config, dialer, &peer, us);
+        let answer = tokio::time::timeout(timeout, asked).await;
         Some((peer.id, answer.ok()?.ok()?))
     });
     let answers = futures::future::join_all(asked).await;
@@ -108,7 +112,7 @@ impl Node {
         // election before this candidate has its votes.
         let timeout = Duration::from_millis(self.config.election_min_ms / 8);
         let us = (self.identity(), self.raft_id());
-        let all = ask_others(&self.config, us, &nodes, timeout).await;
+        let all = ask_others(&self.config, &self.keys.dialer, us, &nodes, timeout).await;
         let (other, known) = all.into_iter().max_by_key(|(_, known)| known.committed)?;
         if known.committed <= ask.last_log_id.map(Progress::from).unwrap_or_default() {
             return None;

@@ -1,7 +1,10 @@
 //! The RPC listener for clients and other members. A malformed message closes its own connection, and affects no other.
 
+use super::audit::Origin;
 use super::election::RAFT_HANGS;
+use super::gate::Admitted;
 use super::node::Node;
+use super::plaintext_peers::OpenConnection;
 use super::{CONNECTIONS_MAX, QUESTIONS_PER_CONNECTION_MAX, TOOLS_MAX};
 use crate::raft::Raft;
 use crate::raft::acknowledgements::Progress;
@@ -13,10 +16,13 @@ use capnp::Error;
 use capnp::capability::Rc as CapRc;
 use capnp_rpc::rpc_twoparty_capnp::Side;
 use capnp_rpc::{RpcSystem, twoparty};
-use control_api::link::{halves, server_reader_options, set_socket_options};
+use control_api::link::{ACCESS_DENIED, halves, server_reader_options, set_socket_options};
 use control_api::{Answer, MemberAddress, Question};
 use control_leader::Program;
+use control_leader::access::Caller;
 use control_leader::members::{MemberIdentity, incarnation_of, is_for};
+use control_state::Role;
+use futures::AsyncReadExt as _;
 use shardmap::level::Level;
 use std::cell::{Cell, RefCell};
 use std::io;
@@ -26,6 +32,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use trust::KeyRing;
 use ubs_capnp::control_capnp::{entrance, member, metad};
 use ubs_capnp::wire::{Wire as _, Written as _};
 use uuid::Uuid;
@@ -33,6 +40,8 @@ use uuid::Uuid;
 /// The delay after a failed accept. The usual cause is a lack of file descriptors, so some connections must close
 /// first.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+/// The number of bytes that are read from a connection that is not authenticated. It is ample for a join.
+const UNAUTHENTICATED_BYTES_MAX: u64 = 64 * 1024;
 
 /// Creates a listener with a backlog for all daemons of a cluster. They all connect at once after a leader change, and
 /// a connection that does not fit in the backlog is retried only after seconds.
@@ -71,7 +80,7 @@ pub(super) async fn serve(node: Rc<Node>, listener: TcpListener) {
         open.set(open.get() + 1);
         let (served, open, id) = (Rc::clone(&node), Rc::clone(&open), next_id);
         node.spawn(async move {
-            if let Err(e) = connection(&served, stream, id).await {
+            if let Err(e) = connection(&served, stream, peer, id).await {
                 tracing::info!(%peer, error = %e, "connection closed");
             }
             open.set(open.get() - 1);
@@ -80,34 +89,86 @@ pub(super) async fn serve(node: Rc<Node>, listener: TcpListener) {
     }
 }
 
-async fn connection(node: &Rc<Node>, stream: TcpStream, id: u64) -> Result<(), Error> {
+async fn connection(
+    node: &Rc<Node>,
+    stream: TcpStream,
+    peer: SocketAddr,
+    id: u64,
+) -> Result<(), Error> {
     set_socket_options(&stream).map_err(|e| Error::failed(e.to_string()))?;
+    let Some(admitted) = node.admit(stream, peer, id).await else {
+        return Ok(());
+    };
+    let Admitted {
+        stream,
+        caller,
+        deadline,
+        permits: _permits,
+    } = admitted;
     let (reader, writer) = halves(stream);
+    let reader = reader.take(deadline.map_or(u64::MAX, |_| UNAUTHENTICATED_BYTES_MAX));
     let network = twoparty::VatNetwork::new(reader, writer, Side::Server, server_reader_options());
-    let questions = Semaphore::new(QUESTIONS_PER_CONNECTION_MAX);
     let shared = Rc::new(Connection {
         node: Rc::clone(node),
         id,
-        questions,
+        peer,
+        caller,
+        questions: Semaphore::new(QUESTIONS_PER_CONNECTION_MAX),
         permit: RefCell::default(),
+        listed: RefCell::default(),
     });
     let server: entrance::Client = capnp_rpc::new_client(EntranceServer(shared));
-    RpcSystem::new(Box::new(network), Some(server.client)).await
+    let system = RpcSystem::new(Box::new(network), Some(server.client));
+    if let Some(deadline) = deadline {
+        // An error of an unauthenticated peer is not logged, so that it cannot flood the log.
+        drop(tokio::time::timeout_at(deadline, system).await);
+        return Ok(());
+    }
+    tokio::select! {
+        ended = system => ended,
+        reason = node.until_denied(caller) => Err(Error::failed(reason)),
+    }
 }
 
 struct Connection {
     node: Rc<Node>,
     id: u64,
+    peer: SocketAddr,
+    caller: Caller,
     questions: Semaphore,
     /// The permit of a connection from a program that is not a daemon.
     permit: RefCell<Option<OwnedSemaphorePermit>>,
+    /// The entry of a plaintext connection in the list for `ubsctl security`.
+    listed: RefCell<Option<OpenConnection>>,
 }
 
 impl Connection {
-    /// Refuses a connection from a tool if `TOOLS_MAX` of them are open.
+    /// Refuses a caller that the member does not accept. `remedy` is for a caller without a certificate.
+    fn check_caller(&self, remedy: &str) -> Result<(), Error> {
+        let Err(mut reason) = self.node.check_caller(self.caller) else {
+            return Ok(());
+        };
+        if self.caller == Caller::Plaintext {
+            reason = format!("{reason}; {remedy}");
+        }
+        self.node.gate.warn(self.peer, &reason);
+        Err(Error::failed(format!("{ACCESS_DENIED}{reason}")))
+    }
+
+    fn is_member(&self) -> bool {
+        matches!(self.caller, Caller::Certified(own) if own.role == Role::Metad)
+    }
+
+    /// Refuses a connection from a tool if `TOOLS_MAX` of them are open. Only in plaintext does the name that a program
+    /// gives decide whether it is a daemon.
     fn admit(&self, program: &Program) -> Result<(), Error> {
+        let is_tool = match self.caller {
+            Caller::Plaintext => !program.is_daemon(),
+            Caller::Anonymous => false,
+            Caller::Certified(own) => !own.role.is_daemon() && !self.is_member(),
+        };
         let mut permit = self.permit.borrow_mut();
-        if permit.is_none() && !program.is_daemon() {
+        if permit.is_none() && is_tool {
             let free = Arc::clone(&self.node.tools).try_acquire_owned();
             let full = |_| {
                 format!(
@@ -115,6 +176,14 @@ impl Connection {
                 )
             };
             *permit = Some(free.map_err(full).map_err(Error::overloaded)?);
+        }
+        let mut listed = self.listed.borrow_mut();
+        if listed.is_none() && self.caller == Caller::Plaintext {
+            *listed = Some(
+                self.node
+                    .plaintext_peers
+                    .open(self.peer.ip(), &program.name),
+            );
         }
         Ok(())
     }
@@ -155,10 +224,18 @@ impl entrance::Server for EntranceServer {
         let params = params.get()?;
         check_protocol(params.get_protocol())?;
         let program = Program::new(String::get(params.get_program())?, params.get_knows());
+        self.0.check_caller(
+            "run ubsctl as root on a member of metad, or get an identity with `ubsctl token` and `ubsctl join`",
+        )?;
         self.0.admit(&program)?;
         let asked = MetadServer {
             connection: Rc::clone(&self.0),
-            program: Rc::new(program),
+            origin: Origin {
+                connection: self.0.id,
+                peer: self.0.peer,
+                caller: self.0.caller,
+                program: Rc::new(program),
+            },
         };
         results.get().set_metad(capnp_rpc::new_client(asked));
         Ok(())
@@ -170,10 +247,20 @@ impl entrance::Server for EntranceServer {
         mut results: entrance::MemberResults,
     ) -> Result<(), Error> {
         let params = params.get()?;
+        self.0.check_caller(
+            "run `ubsctl token metad --for ID` as root on a member that has the cluster key, and `ubsctl join` on the \
+             member that does not",
+        )?;
+        if self.0.caller != Caller::Plaintext && !self.0.is_member() {
+            let reason = "only a member of metad may use the interface for members";
+            self.0.node.gate.warn(self.0.peer, reason);
+            return Err(Error::failed(format!("{ACCESS_DENIED}{reason}")));
+        }
         let node = Rc::clone(&self.0.node);
         let peer = Peer {
             level: check_level(&node, params.get_protocol())?,
             max_level: Level(params.get_knows()).max(Level::FIRST),
+            is_authenticated: self.0.is_member(),
             node,
         };
         results.get().set_member(capnp_rpc::new_client(peer));
@@ -183,7 +270,7 @@ impl entrance::Server for EntranceServer {
 
 struct MetadServer {
     connection: Rc<Connection>,
-    program: Rc<Program>,
+    origin: Origin,
 }
 
 impl metad::Server for MetadServer {
@@ -195,16 +282,13 @@ impl metad::Server for MetadServer {
         let question = Question::get(params.get()?.get_question())?;
         drop(params);
         let Connection {
-            node,
-            id,
-            questions,
-            ..
+            node, questions, ..
         } = self.connection.as_ref();
         let answer = match questions.try_acquire() {
             Ok(_open) => {
                 // A leadership transfer is answered after this member has stopped serving.
                 let is_transfer = matches!(question, Question::HandOver { .. });
-                let answer = node.answer(*id, &self.program, question);
+                let answer = node.answer(&self.origin, question);
                 if is_transfer {
                     answer.await
                 } else {
@@ -226,6 +310,8 @@ struct Peer {
     level: Level,
     /// The newest level that it supports.
     max_level: Level,
+    /// Whether it has presented a member's certificate.
+    is_authenticated: bool,
 }
 
 impl Peer {
@@ -415,6 +501,28 @@ impl member::Server for Peer {
             results.get().set_committed(node.committed().put()).done();
         }
         Ok(())
+    }
+
+    async fn keys(
+        self: CapRc<Self>,
+        _: member::KeysParams,
+        mut results: member::KeysResults,
+    ) -> Result<(), Error> {
+        self.node.reload_keys().await;
+        results.get().set_keys(self.node.keys.ids().put())
+    }
+
+    async fn store_keys(
+        self: CapRc<Self>,
+        params: member::StoreKeysParams,
+        _: member::StoreKeysResults,
+    ) -> Result<(), Error> {
+        if !self.is_authenticated {
+            return Err(Error::failed("keys are accepted only over TLS".into()));
+        }
+        let text = String::get(params.get()?.get_keys())?;
+        let ring = KeyRing::parse(&text).map_err(|e| Error::failed(e.to_string()))?;
+        self.node.store_keys(ring).await.map_err(Error::failed)
     }
 
     async fn install_snapshot(

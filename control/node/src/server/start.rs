@@ -4,11 +4,17 @@ use super::config::{NodeConfig, StartError};
 use super::directory::{Directory, move_aside};
 use super::election;
 use super::election_state::Elections;
+use super::gate::Gate;
+use super::joins::MemberTokens;
+use super::keys::Keys;
 use super::node::Node;
+use super::plaintext_peers::PlaintextPeers;
 use super::proposals::Proposals;
 use super::read_index::ReadIndex;
 use super::revert_detection::{lost_progress, reverted_message};
-use super::{PROPOSALS_MAX, TOOLS_MAX, bootstrap, leader_driver, members, rpc, upgrade};
+use super::{
+    PROPOSALS_MAX, TOOLS_MAX, bootstrap, key_upkeep, leader_driver, members, rpc, upgrade,
+};
 use crate::raft::acknowledgements::Acknowledgements;
 use crate::raft::clock::Clock;
 use control_api::DirectoryState;
@@ -26,19 +32,41 @@ use uuid::Uuid;
 impl Node {
     /// Opens the data directory and starts serving. Raft starts as soon as the directory belongs to a cluster.
     pub async fn start(config: NodeConfig, listener: TcpListener) -> Result<Rc<Self>, StartError> {
+        let keys = Keys::open(&config)?;
+        let directory = open_checked_directory(&config, &keys).await?;
+        let node = Rc::new(Self::new(config, keys, directory));
+        if node.cluster() != Uuid::nil() {
+            node.start_raft().await?;
+        }
+        node.refresh_keys();
+        node.spawn(key_upkeep::run(Rc::clone(&node)));
+        node.spawn(rpc::serve(Rc::clone(&node), listener));
+        node.spawn(bootstrap::run(Rc::clone(&node)));
+        node.spawn(election::run(Rc::clone(&node)));
+        node.spawn(leader_driver::run(Rc::clone(&node)));
+        node.spawn(upgrade::run(Rc::clone(&node)));
+        node.spawn(members::run(Rc::clone(&node)));
+        Ok(node)
+    }
+
+    fn new(config: NodeConfig, keys: Keys, directory: Directory) -> Self {
         let Directory {
             marker,
             log,
             machine,
             was_reverted,
-        } = open_checked_directory(&config).await?;
+        } = directory;
         let identity = marker.map_or(MemberIdentity::first(Uuid::nil()), |m| m.identity());
         let clock = Clock::start();
-        let node = Rc::new(Self {
+        Self {
             machine,
             policy: RefCell::new(Leader::new(config.leader(), clock.now())),
             history_check: RefCell::new(HistoryCheck::new(config.offline_after_ms)),
             tools: Arc::new(Semaphore::new(TOOLS_MAX)),
+            keys,
+            gate: Gate::new(&config),
+            member_tokens: MemberTokens::default(),
+            plaintext_peers: PlaintextPeers::default(),
             sent_states: RefCell::default(),
             reported: watch::Sender::new(0),
             deadline_moved: Notify::new(),
@@ -75,17 +103,7 @@ impl Node {
             clock,
             tasks: RefCell::new(JoinSet::new()),
             config,
-        });
-        if identity.cluster != Uuid::nil() {
-            node.start_raft().await?;
         }
-        node.spawn(rpc::serve(Rc::clone(&node), listener));
-        node.spawn(bootstrap::run(Rc::clone(&node)));
-        node.spawn(election::run(Rc::clone(&node)));
-        node.spawn(leader_driver::run(Rc::clone(&node)));
-        node.spawn(upgrade::run(Rc::clone(&node)));
-        node.spawn(members::run(Rc::clone(&node)));
-        Ok(node)
     }
 
     /// Starts a cluster with a single member.
@@ -103,9 +121,10 @@ impl Node {
 }
 
 /// Opens the data directory. If the other members show that it was reverted, moves it aside and opens an empty one.
-async fn open_checked_directory(config: &NodeConfig) -> Result<Directory, StartError> {
+async fn open_checked_directory(config: &NodeConfig, keys: &Keys) -> Result<Directory, StartError> {
     let mut directory = Directory::open(config)?;
-    let known = lost_progress(config, &mut directory).await;
+    keys.refresh(&directory.machine.state(), false);
+    let known = lost_progress(config, &keys.dialer, &mut directory).await;
     let Some(known) = known.map_err(|e| StartError::Raft(e.to_string()))? else {
         return Ok(directory);
     };

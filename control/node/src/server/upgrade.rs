@@ -3,8 +3,8 @@
 
 use super::node::Node;
 use crate::raft::Raft;
+use crate::raft::dialer::Dialer;
 use control_api::client::ask_on_link;
-use control_api::link::Link;
 use control_api::{
     Answer, MemberAddress, MemberStatus, ProgramKind, ProgramView, Question, UpgradeView,
 };
@@ -19,9 +19,16 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 const FIRST_REPORTS: Duration = Duration::from_secs(3);
 
 /// Returns a member's status, or `None` if it does not answer.
-pub(super) async fn ask_status(member: &MemberAddress, max_level: Level) -> Option<MemberStatus> {
+pub(super) async fn ask_status(
+    dialer: &Dialer,
+    member: &MemberAddress,
+    max_level: Level,
+) -> Option<MemberStatus> {
     let asked = async {
-        let link = Link::connect(&member.address, REQUEST_TIMEOUT).await.ok()?;
+        let link = dialer
+            .connect(&member.address, REQUEST_TIMEOUT)
+            .await
+            .ok()?;
         let asked = ask_on_link(&link, &Question::MemberStatus, "metad", max_level);
         if let Answer::MemberStatus(status) = asked.await.ok()? {
             return Some(status);
@@ -75,7 +82,7 @@ impl Node {
         if member.id == self.config.id {
             return Some(self.status());
         }
-        ask_status(member, self.max_level()).await
+        ask_status(&self.keys.dialer, member, self.max_level()).await
     }
 
     /// Returns a member's version and level, which are empty if it does not answer.

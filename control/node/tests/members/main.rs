@@ -8,4 +8,5 @@ mod test {
     mod renumbering;
     mod restores;
     mod reverted_members;
+    mod security;
 }

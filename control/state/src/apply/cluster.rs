@@ -10,6 +10,7 @@ use super::super::model::{
 use super::super::refusal::{Refusal, RefusalCode};
 use super::change_volume::{check_retention, check_time};
 use super::{Step, check_limit, check_name, check_nqn};
+use crate::security::{Role, Security};
 use crate::wording::text;
 use shardmap::level::Level;
 use shardmap::units::{OpenId, ServerId, StoreId};
@@ -39,6 +40,7 @@ impl Step<'_> {
             members: BTreeMap::new(),
             schedules: BTreeMap::new(),
             restored_unix_ms: 0,
+            security: Security::default(),
         });
         self.emit(Change::ClusterInitialised);
         Ok(Reply::Done)
@@ -119,11 +121,14 @@ impl Step<'_> {
             }
             return Err(taken);
         }
+        self.check_identity_name(Role::Storage, new.uuid, &new.name)?;
         if let Some(id) = known {
+            self.rename_identity(Role::Storage, new.uuid, &new.name);
             self.update_server(id, new);
             return Ok(Reply::Server(id));
         }
         check_limit("server", self.state.servers.len(), limits::SERVERS_MAX)?;
+        self.rename_identity(Role::Storage, new.uuid, &new.name);
         self.state.last_ids.server += 1;
         let id = ServerId(self.state.last_ids.server);
         let server = Server {
@@ -241,9 +246,11 @@ impl Step<'_> {
             .find(|(_, h)| h.uuid == new.uuid)
             .map(|(id, _)| *id);
         self.check_host_is_free(&new, known)?;
+        self.check_identity_name(Role::Client, new.uuid, &new.name)?;
         let Some(id) = known else {
             return self.new_host(new);
         };
+        self.rename_identity(Role::Client, new.uuid, &new.name);
         let host = self.state.hosts.get_mut(&id).expect("found by uuid");
         if host.name != new.name || host.host_nqn != new.host_nqn {
             host.name = new.name;
@@ -284,6 +291,7 @@ impl Step<'_> {
             return Ok(Reply::Host(*id));
         }
         self.check_host_is_free(&new, None)?;
+        self.check_identity_name(Role::Client, new.uuid, &new.name)?;
         self.new_host(new)
     }
 
@@ -307,6 +315,7 @@ impl Step<'_> {
 
     fn new_host(&mut self, new: NewHost) -> Result<Reply, Refusal> {
         check_limit("host", self.state.hosts.len(), limits::HOSTS_MAX)?;
+        self.rename_identity(Role::Client, new.uuid, &new.name);
         self.state.last_ids.host += 1;
         let id = HostId(self.state.last_ids.host);
         let host = Host {

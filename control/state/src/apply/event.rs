@@ -131,6 +131,7 @@ fn describe(state: &State, change: &Change) -> Description {
         Change::LevelRaised(level) => level_raised(*level),
         Change::VolumeChanged(id, volume_event) => changed(state, *id, volume_event),
         Change::Schedule(name, event) => schedule(name, *event),
+        Change::Security(kind, text) => (Subject::Cluster, kind, text.clone()),
         Change::Noted(subject, text) => (*subject, "Noted", text.clone()),
         Change::HostRemoved(id, was) => removed(Subject::Host(*id), "HostRemoved", was),
         Change::StoreRemoved(id, was) => removed(Subject::Store(*id), "StoreRemoved", was),

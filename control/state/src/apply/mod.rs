@@ -15,6 +15,7 @@ mod event;
 mod flatten;
 mod group_snapshot;
 mod grow;
+mod identity;
 mod instant_restore;
 mod level;
 mod lost_store;
@@ -30,6 +31,7 @@ mod reverted_store;
 mod rollback;
 mod s3_replica;
 mod schedule;
+mod security;
 mod snapshot;
 mod snapshot_owner;
 mod view;
@@ -37,6 +39,7 @@ mod volume;
 
 pub use cluster::check_labels_of;
 pub use metad_restore::apply_restore;
+pub use security::list_names;
 pub use volume::{place_volume, plan_volume};
 
 use super::command::{Change, ClientId, Command, Envelope, Reply};
@@ -60,6 +63,8 @@ pub struct Woken {
     pub hosts: BTreeSet<HostId>,
     /// Whether the admitted NQNs changed, which concerns all servers.
     pub admissions: bool,
+    /// Whether the security mode, the cluster keys or the revocations changed.
+    pub security: bool,
 }
 
 struct Step<'a> {
@@ -181,7 +186,10 @@ impl Step<'_> {
     /// Checks and applies a command. `level` is the level at which it was proposed, which is lower than the cluster's
     /// if the level was raised meanwhile.
     fn execute(&mut self, level: Level, command: Command) -> Result<Reply, Refusal> {
-        if !matches!(command, Command::InitCluster { .. }) {
+        if !matches!(
+            command,
+            Command::InitCluster { .. } | Command::InitSecureCluster { .. }
+        ) {
             self.may_begin(level, &command)?;
         }
         let reply = self.dispatch(level, command)?;
@@ -321,6 +329,10 @@ impl Step<'_> {
             Command::SliceRestored { store, nsid } => self.slice_restored(store, nsid),
             Command::SetSchedule { schedule, update } => self.set_schedule(schedule, update),
             Command::DeleteSchedule { name } => self.delete_schedule(name),
+            Command::InitSecureCluster { uuid, name, key } => {
+                self.init_secure_cluster(uuid, name, key, level)
+            }
+            Command::Security(change) => self.change_security(change),
         }
     }
 

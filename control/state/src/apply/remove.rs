@@ -11,7 +11,8 @@ use shardmap::units::{Nsid, ServerId, StoreId};
 use std::cmp::Reverse;
 
 impl Step<'_> {
-    /// Removes a host that has no volumes. If its clientd is still running, it will register again.
+    /// Removes a host that has no volumes, and revokes its certificates. Without security, a clientd that is still
+    /// running registers again.
     pub(super) fn remove_host(&mut self, id: HostId) -> Result<Reply, Refusal> {
         if !self.state.hosts.contains_key(&id) {
             return Err(Refusal::not_found("host", id));
@@ -27,6 +28,9 @@ impl Step<'_> {
                     volume.name
                 ),
             ));
+        }
+        if !self.state.hosts[&id].is_standard() {
+            self.remove_identity(self.state.hosts[&id].uuid)?;
         }
         self.state.hosts.remove(&id);
         self.emit(Change::HostRemoved(id, format!("host {name}")));
@@ -81,7 +85,7 @@ impl Step<'_> {
         Ok(Reply::Done)
     }
 
-    /// Removes a server that has no stores.
+    /// Removes a server that has no stores, and revokes its certificates.
     pub(super) fn remove_server(&mut self, id: ServerId) -> Result<Reply, Refusal> {
         if !self.state.servers.contains_key(&id) {
             return Err(Refusal::not_found("server", id));
@@ -96,6 +100,7 @@ impl Step<'_> {
             let reason = format!("server {name} has {store}");
             return Err(Refusal::new(RefusalCode::StillUsed, reason, remedy));
         }
+        self.remove_identity(self.state.servers[&id].uuid)?;
         self.state.servers.remove(&id);
         // It may still be assigned offline resilvers, if its stores moved to another server meanwhile.
         let left = self.state.volumes.by_key(VolumeKey::ResilverServer(id));

@@ -6,6 +6,7 @@ mod move_checks;
 mod offline_resilver;
 mod replica_slots;
 mod s3_replica;
+mod security;
 
 pub(crate) use clones::{check_no_clones_on, clones_joining, clones_on, has_clones_on};
 pub(crate) use move_checks::{

@@ -7,4 +7,5 @@ mod test {
     mod lifecycle;
     mod members;
     mod rebuild;
+    mod security;
 }

@@ -190,7 +190,7 @@ async fn old_daemons_are_refused(cluster: &Cluster, s2: ServerId) {
 /// Makes a member start an election without a pre-vote, as the election timer of releases 0.1 and 0.2 does.
 async fn stand_for_election(address: &str, cluster: uuid::Uuid) {
     use ubs_capnp::wire::{Wire as _, Written as _};
-    let link = control_api::link::Link::connect(address, std::time::Duration::from_secs(30));
+    let link = control_api::link::Link::connect(address, None, std::time::Duration::from_secs(30));
     let link = link.await.unwrap();
     let mut enter = link.entrance().member_request();
     enter.get().set_protocol(ubs_capnp::PROTOCOL);

@@ -1,6 +1,7 @@
 //! The test fixture: metad processes on loopback, with their files in a temporary directory.
 
-use control_api::client::{ClientConfig, MetadClient};
+use control_api::client::{ClientConfig, Credentials, MetadClient};
+use control_api::key_files::{CLUSTER_KEY_FILE, write_key_ring};
 use control_state::{Command as Order, Subject};
 use std::io::{Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
@@ -8,6 +9,7 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 use tempfile::TempDir;
+use trust::{Identity, KeyRing, tls};
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -96,6 +98,21 @@ impl Cluster {
         let mut child = self.children[i].take().unwrap();
         child.kill().unwrap();
         child.wait().unwrap();
+    }
+
+    /// Writes the cluster key into a member's data directory, and returns the path of the file.
+    pub(super) fn write_key(&self, i: usize, ring: &KeyRing) -> PathBuf {
+        let dir = self.dir.path().join(format!("member-{}", i + 1));
+        std::fs::create_dir_all(&dir).unwrap();
+        let path = dir.join(CLUSTER_KEY_FILE);
+        write_key_ring(&path, ring).unwrap();
+        path
+    }
+
+    pub(super) fn client_as(&self, identity: &Identity) -> MetadClient {
+        let client = self.client();
+        client.set_credentials(Credentials::new(tls::client_config(identity)));
+        client
     }
 
     pub(super) fn client(&self) -> MetadClient {

@@ -3,18 +3,26 @@
 
 use super::lab::{Cluster, get, metad, note, run};
 use control_api::client::{ClientConfig, MetadClient};
+use control_api::key_files::read_key_ring;
 use std::fs::{self, Permissions};
 use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt as _;
 use std::process::{Command, Output, Stdio};
 use std::time::Duration;
+use trust::{ClusterKey, KeyRing, Name};
 
 /// The polling interval.
 const PAUSE: Duration = Duration::from_millis(100);
 
 /// Starts three members that upload metadata backups under a prefix that is unique to the test.
 fn begin(prefix: &str) -> Cluster {
-    let mut cluster = Cluster::lay_out(3, "bucket = \"b\"\n");
+    let mut cluster = lay_out(prefix);
+    (0..3).for_each(|i| cluster.start(i));
+    cluster
+}
+
+fn lay_out(prefix: &str) -> Cluster {
+    let cluster = Cluster::lay_out(3, "bucket = \"b\"\n");
     let file = std::env::var("UBS_TEST_BUCKET").expect("run tests/conform/s3.sh");
     let text = fs::read_to_string(&file).unwrap();
     let text = text.replace(
@@ -26,7 +34,6 @@ fn begin(prefix: &str) -> Cluster {
     let path = buckets.join("b.toml");
     fs::write(&path, text).unwrap();
     fs::set_permissions(&path, Permissions::from_mode(0o600)).unwrap();
-    (0..3).for_each(|i| cluster.start(i));
     cluster
 }
 
@@ -166,5 +173,40 @@ fn a_drill_serves_the_backup_while_the_cluster_runs() {
         let interrupted = Command::new("kill").args(["-INT", &pid]).status();
         assert!(interrupted.unwrap().success());
         assert!(drill.wait().unwrap().success());
+    });
+}
+
+#[test]
+#[ignore = "needs an S3 server: tests/conform/s3.sh"]
+fn a_cluster_with_a_key_is_restored_with_that_key_or_with_a_new_one() {
+    let (mut cluster, ring) = (lay_out("keyed"), KeyRing::new(ClusterKey::generate()));
+    for i in 0..3 {
+        cluster.write_key(i, &ring);
+        cluster.start(i);
+    }
+    run(async {
+        let client = cluster.client_as(&ring.identity(Name::ROOT));
+        note(&client, "seen").await;
+        all_is_sent(&cluster).await;
+        lose_all(&mut cluster);
+        let said = refused(&restore(&cluster, 0, &["--restore", "lab"]));
+        assert!(
+            said.contains("has no cluster key") && said.contains("--new-key"),
+            "{said}"
+        );
+        let path = cluster.write_key(0, &ring);
+        let done = restore(&cluster, 0, &["--restore", "lab"]);
+        assert!(done.status.success(), "{done:?}");
+        cluster.start(0);
+        assert!(knows(&client, "seen").await);
+
+        cluster.kill_9(0);
+        fs::remove_dir_all(path.parent().unwrap()).unwrap();
+        let done = restore(&cluster, 0, &["--restore", "lab", "--new-key"]);
+        assert!(done.status.success(), "{done:?}");
+        let new = read_key_ring(&path).unwrap().unwrap();
+        assert_ne!(new.ids(), ring.ids());
+        cluster.start(0);
+        assert!(knows(&cluster.client_as(&new.identity(Name::ROOT)), "seen").await);
     });
 }

@@ -1,0 +1,329 @@
+//! A table of requests and the callers that may send them.
+
+use super::*;
+use control_api::{Listing, NewToken, PlannedCommand, ReportContents, Secret, StoreReport};
+use control_state::fixtures::{self, TestCluster, VOL, requests};
+use control_state::{ClientId, KeyId, NewHost, NewVolume, Origin, Reply, Subject};
+
+const KEY: KeyId = KeyId(1);
+/// The volume of the CSI driver. [`VOL`] is an administrator's, and is attached on h1.
+const CLAIMED: VolumeId = VolumeId([8; 16]);
+const UNUSED: VolumeId = VolumeId([9; 16]);
+const ADMINS: &str = "plaintext root alice";
+const AUTHENTICATED: &str = "root alice viewer backup csi s1 s2 h1 h2 metad";
+
+const fn certified(role: Role, uuid: u128) -> Caller {
+    Caller::Certified(Certificate {
+        uuid: Uuid::from_u128(uuid),
+        role,
+        serial: 1,
+        key: KEY,
+    })
+}
+
+const CALLERS: [(&str, Caller); 13] = [
+    ("anonymous", Caller::Anonymous),
+    ("plaintext", Caller::Plaintext),
+    ("root", certified(Role::Admin, 0)),
+    ("alice", certified(Role::Admin, 71)),
+    ("viewer", certified(Role::Viewer, 72)),
+    ("backup", certified(Role::Backup, 73)),
+    ("csi", certified(Role::Csi, 74)),
+    ("s1", certified(Role::Storage, 1)),
+    ("s2", certified(Role::Storage, 2)),
+    ("h1", certified(Role::Client, 2001)),
+    ("h2", certified(Role::Client, 2002)),
+    ("metad", certified(Role::Metad, 0)),
+    ("revoked", certified(Role::Admin, 75)),
+];
+
+/// [`VOL`] has a user's snapshot in generation 1, and a schedule's in generation 2.
+fn cluster() -> (TestCluster, Epoch) {
+    let mut it = TestCluster::with_servers(3);
+    it.ready_volume();
+    it.second_volume();
+    let epoch = it.attach(1).epoch;
+    let (name, owner) = ("auto".into(), SnapshotOwner::Schedule("daily".into()));
+    let uuid = Uuid::from_u128(75);
+    for command in [
+        Command::Security(SecurityChange::Begin { key: KEY }),
+        Command::Security(SecurityChange::GiveToCsi { volume: CLAIMED }),
+        Command::Security(SecurityChange::Revoke { uuid }),
+        requests::snapshot(&[VOL], "mine"),
+        requests::complete(VOL, epoch, 1),
+        change(VOL, VolumeChange::OwnedSnapshot { name, owner }),
+    ] {
+        assert_eq!(it.run(command.clone()), Reply::Done, "{command:?}");
+    }
+    (it, epoch)
+}
+
+const fn change(volume: VolumeId, change: VolumeChange) -> Command {
+    Command::ChangeVolume { volume, change }
+}
+
+const fn ask(command: Command) -> Question {
+    Question::Command {
+        client: ClientId(Uuid::from_u128(1)),
+        sequence: 1,
+        command,
+    }
+}
+
+fn report(from: Reporter, stores: &[u32]) -> Report {
+    let store = |id: &u32| StoreReport {
+        store: StoreId(*id),
+        ..StoreReport::default()
+    };
+    Report {
+        from,
+        run: Uuid::nil(),
+        client: None,
+        version: 1,
+        contents: Some(ReportContents {
+            stores: stores.iter().map(store).collect(),
+            ..ReportContents::default()
+        }),
+    }
+}
+
+fn allowed(state: &State, question: &Question) -> String {
+    let callers = CALLERS
+        .iter()
+        .filter(|(_, who)| may(*who, state, question).is_ok());
+    callers.map(|(name, _)| *name).collect::<Vec<_>>().join(" ")
+}
+
+/// Each row has a command, and the callers that may send it in addition to the administrators.
+fn check_commands(state: &State, table: impl IntoIterator<Item = (Command, &'static str)>) {
+    for (command, others) in table {
+        let (question, expected) = (ask(command), format!("{ADMINS} {others}"));
+        assert_eq!(allowed(state, &question), expected.trim(), "{question:?}");
+    }
+}
+
+#[test]
+fn a_daemon_acts_only_for_itself() {
+    let (it, epoch) = cluster();
+    let uuid = Uuid::from_u128(2001);
+    let host = |nqn_of: Uuid| {
+        let (name, host_nqn) = ("h1".into(), format!("{CLIENTD_NQN_PREFIX}{nqn_of}"));
+        Command::RegisterHost(NewHost {
+            uuid,
+            name,
+            host_nqn,
+        })
+    };
+    let mut slices = it.state.slices.iter();
+    let (nsid, _) = slices
+        .find(|(_, s)| s.volume == VOL && s.store == StoreId(2))
+        .unwrap();
+    let (store, nsid, subject, text) = (StoreId(2), *nsid, Subject::Cluster, String::new());
+    let isr = |epoch| requests::set_isr(VOL, epoch, 1, [].into());
+    check_commands(
+        &it.state,
+        [
+            (fixtures::server(1), "s1"),
+            (fixtures::store(9, 2), "s2"),
+            (host(uuid), "h1"),
+            (host(Uuid::from_u128(2002)), ""),
+            (Command::ReportBlankSlice { store, nsid }, "s2"),
+            (Command::ReportReverted { store }, "s2"),
+            (change(VOL, VolumeChange::SliceFlattened(nsid)), "s2"),
+            (requests::begin_offline_resilver(CLAIMED, ServerId(1)), "s1"),
+            (requests::attach(VOL, 2), "h2"),
+            (requests::request_attach(CLAIMED, 2), ""),
+            (Command::RemoveHost { host: HostId(2) }, ""),
+            (Command::ForceDetach { volume: VOL }, ""),
+            (Command::Note { subject, text }, "backup s1 s2"),
+            (Command::Detach { volume: VOL, epoch }, "h1"),
+            (isr(epoch), "h1"),
+            (isr(Epoch(epoch.0 - 1)), "s1 s2 h1 h2"),
+            (isr(epoch.next()), ""),
+        ],
+    );
+    let early = may(
+        certified(Role::Client, 2002),
+        &it.state,
+        &ask(isr(epoch.next())),
+    );
+    assert_eq!(early, Err(Denial::Fenced(epoch)));
+}
+
+#[test]
+fn the_csi_driver_and_backups_touch_only_what_is_theirs() {
+    let (mut it, _) = cluster();
+    let clone = |id, volume| Command::CreateClone {
+        id,
+        name: "clone".into(),
+        origin: Origin {
+            volume,
+            generation: Generation(1),
+        },
+        avoid: [].into(),
+    };
+    let create = |id| Command::CreateVolume(NewVolume::new(id, "new", 1 << 30));
+    let grow = |volume| Command::GrowVolume {
+        volume,
+        size_bytes: 1 << 31,
+    };
+    let owned = |owner| {
+        change(
+            VOL,
+            VolumeChange::OwnedSnapshot {
+                name: "s".into(),
+                owner,
+            },
+        )
+    };
+    let (generation, owner) = (Generation(1), SnapshotOwner::Backup("b".into()));
+    check_commands(
+        &it.state,
+        [
+            (create(UNUSED), "csi"),
+            (create(VOL), ""),
+            (clone(UNUSED, CLAIMED), "csi"),
+            (clone(UNUSED, VOL), ""),
+            (change(CLAIMED, VolumeChange::Publish(HostId(2))), "csi"),
+            (change(VOL, VolumeChange::Publish(HostId(2))), ""),
+            (requests::delete(CLAIMED, true), "csi"),
+            (requests::delete(VOL, true), ""),
+            (requests::snapshot(&[CLAIMED], "s"), "csi"),
+            (requests::snapshot(&[CLAIMED, VOL], "s"), ""),
+            (grow(CLAIMED), "csi"),
+            (grow(VOL), ""),
+            (owned(owner.clone()), "backup"),
+            (owned(SnapshotOwner::User), ""),
+            (
+                change(VOL, VolumeChange::SnapshotOwner { generation, owner }),
+                "",
+            ),
+            (requests::delete_snapshot(VOL, 1), ""),
+            (requests::delete_snapshot(VOL, 2), "backup"),
+            (requests::delete_snapshot(VOL, 3), ""),
+        ],
+    );
+    let csi = certified(Role::Csi, 74);
+    assert_eq!(
+        new_csi_volume(csi, &it.state, &create(UNUSED)),
+        Some(UNUSED)
+    );
+    assert_eq!(new_csi_volume(csi, &it.state, &create(VOL)), None);
+    assert_eq!(
+        new_csi_volume(Caller::Plaintext, &it.state, &create(UNUSED)),
+        None
+    );
+
+    it.state.cluster.as_mut().unwrap().lineage = 2;
+    let lost = [
+        (grow(VOL), "s1 s2"),
+        (requests::delete_snapshot(VOL, 1), "h1"),
+    ];
+    check_commands(&it.state, lost);
+}
+
+#[test]
+#[expect(clippy::too_many_lines, reason = "one table")]
+fn questions_and_changes_of_security_need_their_roles() {
+    let (it, _) = cluster();
+    let token = |role| {
+        Question::Token(NewToken {
+            role,
+            name: String::new(),
+            member: 0,
+            valid_s: 1,
+        })
+    };
+    let certificate = |uuid| Question::Certificate {
+        uuid: Uuid::from_u128(uuid),
+        public_key: vec![1],
+    };
+    let security = |change| ask(Command::Security(change));
+    let (uuid, public_key) = (Uuid::from_u128(2001), vec![1]);
+    let join = Question::Join {
+        token: Secret {
+            text: String::new(),
+        },
+        name: String::new(),
+        public_key: public_key.clone(),
+    };
+    let planned = |command| PlannedCommand {
+        client: ClientId(uuid),
+        sequence: 1,
+        command,
+    };
+    let deletions = [CLAIMED, VOL].map(|volume| planned(requests::delete(volume, false)));
+    let (after, known, name) = (0, 0, String::new());
+    for (question, expected) in [
+        (
+            Question::Volumes(Listing::default()),
+            format!("plaintext {AUTHENTICATED}").as_str(),
+        ),
+        (
+            Question::MemberStatus,
+            &format!("plaintext {AUTHENTICATED}"),
+        ),
+        (Question::Security, "plaintext root alice viewer"),
+        (
+            Question::WatchSlices {
+                server: ServerId(1),
+                after,
+                known,
+            },
+            "plaintext root alice s1",
+        ),
+        (
+            Question::WatchAttachments {
+                host: HostId(2),
+                after,
+                known,
+            },
+            "plaintext root alice h2",
+        ),
+        (
+            Question::Report(report(Reporter::Host(HostId(1)), &[])),
+            "plaintext root alice h1",
+        ),
+        (Question::DryRun(deletions.into()), ADMINS),
+        (Question::HandOver { from: 1, to: 2 }, ADMINS),
+        (token(Role::Admin), "root alice"),
+        (token(Role::Metad), "root"),
+        (join, &format!("anonymous {AUTHENTICATED}")),
+        (certificate(2001), "plaintext h1"),
+        (certificate(0), "plaintext"),
+        (Question::Rekey, "root alice"),
+        (security(SecurityChange::Begin { key: KEY }), ADMINS),
+        (security(SecurityChange::Relax), "root alice"),
+        (
+            security(SecurityChange::GiveToCsi { volume: VOL }),
+            "root alice",
+        ),
+        (security(SecurityChange::AddKey { key: KEY }), ""),
+        (security(SecurityChange::Claim { uuid, public_key }), ""),
+        (
+            ask(Command::InitSecureCluster {
+                uuid,
+                name,
+                key: KEY,
+            }),
+            "",
+        ),
+    ] {
+        assert_eq!(allowed(&it.state, &question), expected, "{question:?}");
+    }
+}
+
+#[test]
+fn a_daemon_cannot_report_the_stores_of_another() {
+    let (it, _) = cluster();
+    let (server, host) = (Reporter::Server(ServerId(1)), Reporter::Host(HostId(1)));
+    for (who, from, kept) in [
+        (certified(Role::Storage, 1), server, &[1][..]),
+        (certified(Role::Client, 2001), host, &[]),
+        (Caller::Plaintext, server, &[1, 2]),
+    ] {
+        let mut sent = report(from, &[1, 2]);
+        drop_foreign_stores(who, &it.state, &mut sent);
+        assert_eq!(sent, report(from, kept));
+    }
+}
