@@ -2,8 +2,10 @@
 
 use clap::Parser;
 use control_api::client::{ClientConfig, MetadClient};
+use control_api::identity_file::IdentityFile;
 use daemon::service;
 use input::Address;
+use std::path::PathBuf;
 use std::process::ExitCode;
 use ubs_csi::{Service, controller};
 
@@ -16,6 +18,9 @@ struct Cli {
     /// Connect to these metad members (host:port, separated by commas).
     #[arg(long, env = "UBS_METAD", value_delimiter = ',', required = true)]
     metad: Vec<Address>,
+    /// Authenticate to metad with this identity file, which `ubsctl join` creates from a token of the role csi.
+    #[arg(long, env = "UBS_IDENTITY", value_name = "FILE")]
+    identity: Option<PathBuf>,
 }
 
 /// How long a call waits for metad before it fails and reports that metad is unreachable.
@@ -27,8 +32,21 @@ fn main() -> ExitCode {
     let members = cli.metad.iter().map(ToString::to_string).collect();
     let mut config = ClientConfig::new(members, concat!("ubs-csi/", env!("CARGO_PKG_VERSION")));
     config.deadline_ms = ANSWER_MS;
-    cli.service
-        .run(|| controller::services(MetadClient::new(config)))
+    let identity = match cli.identity.as_deref().map(IdentityFile::open).transpose() {
+        Ok(identity) => identity,
+        Err(error) => {
+            eprintln!("error: {error}");
+            return ExitCode::FAILURE;
+        }
+    };
+    config.credentials = identity.as_ref().and_then(IdentityFile::credentials);
+    cli.service.run(|| {
+        let client = MetadClient::new(config);
+        if let Some(identity) = identity {
+            identity.spawn_renewal(&client);
+        }
+        controller::services(client)
+    })
 }
 
 #[cfg(test)]

@@ -1,9 +1,10 @@
 //! `ubs-bench metad`: measures metad's commit rate and latency with clients that submit one command after another.
 
+use crate::identity::IdentityOption;
 use crate::outcome::float;
 use anyhow::{Context, Result, bail};
 use clap::Args;
-use control_api::client::{ClientConfig, MetadClient};
+use control_api::client::MetadClient;
 use control_state::NewHost;
 use hdrhistogram::Histogram;
 use serde::{Deserialize, Serialize};
@@ -21,6 +22,8 @@ pub(crate) struct CommitOptions {
         value_delimiter = ','
     )]
     metad: Vec<String>,
+    #[command(flatten)]
+    identity: IdentityOption,
     /// Run this many clients, each with its own connection and one command in flight
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=256))]
     clients: u32,
@@ -55,8 +58,7 @@ pub(crate) fn run(options: &CommitOptions) -> Result<Commits> {
 async fn measure(options: &CommitOptions) -> Result<Commits> {
     let mut clients = Vec::new();
     for number in 0..options.clients {
-        let program = concat!("ubs-bench/", env!("CARGO_PKG_VERSION"));
-        let client = MetadClient::new(ClientConfig::new(options.metad.clone(), program));
+        let client = options.identity.client(&options.metad);
         // The first command also connects, so it is not measured.
         commit(&client, number).await?;
         clients.push((number, client));

@@ -2,6 +2,7 @@
 
 use crate::cpu;
 use crate::engine::{OWNER_INITIATOR, OWNER_LOAD, OWNER_VOLUMES, VolumeOptions};
+use crate::identity::IdentityOption;
 use crate::metad::{Metad, MetadMessage, Request};
 use anyhow::{Context, Result, bail};
 use clap::Args;
@@ -31,6 +32,8 @@ pub(crate) struct IdleOptions {
         value_delimiter = ','
     )]
     metad: Vec<String>,
+    #[command(flatten)]
+    identity: IdentityOption,
     /// Attach the volumes with these names. They must be detached
     #[arg(long, required = true, value_delimiter = ',')]
     volumes: Vec<String>,
@@ -168,6 +171,7 @@ impl IdleVolumes {
         for name in &options.volumes {
             let one = VolumeOptions {
                 metad: options.metad.clone(),
+                identity: options.identity.clone(),
                 volume: name.clone(),
                 host: options.host.clone(),
                 snapshot_every: None,

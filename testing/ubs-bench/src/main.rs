@@ -4,6 +4,7 @@
 mod commits;
 mod cpu;
 mod engine;
+mod identity;
 mod idle;
 mod ledger;
 mod load;

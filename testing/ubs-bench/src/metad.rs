@@ -3,7 +3,7 @@
 
 use crate::engine::VolumeOptions;
 use anyhow::{Context, Result, anyhow};
-use control_api::client::{ClientConfig, MetadClient, MetadError};
+use control_api::client::{MetadClient, MetadError};
 use control_api::{Filter, Reporter};
 use control_state::{HostId, NewHost};
 use reactor::Mailbox;
@@ -116,8 +116,7 @@ async fn serve(
     mut requests: mpsc::Receiver<Request>,
     mailbox: Mailbox<MetadMessage>,
 ) {
-    let program = concat!("ubs-bench/", env!("CARGO_PKG_VERSION"));
-    let client = MetadClient::new(ClientConfig::new(options.metad.clone(), program));
+    let client = options.identity.client(&options.metad);
     let attached = attach(&client, &options, registered).await;
     let ours = attached.as_ref().ok();
     let ours = ours.map(|attachment| {

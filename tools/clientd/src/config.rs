@@ -28,7 +28,8 @@ pub(crate) struct ClientdConfig {
     /// offline and has no volumes, and removes it. Otherwise clientd exits if another host has the name.
     #[serde(default)]
     pub(crate) replace_offline_host: bool,
-    /// The directory that holds `identity.toml` and `devices` (the device number of each volume).
+    /// The directory that holds `identity.toml` and `devices` (the device number of each volume). With
+    /// [security](../operating/security.md), it also holds `identity.pem`.
     pub(crate) data_dir: PathBuf,
     /// The directory for the state that the next clientd needs to take over the devices; without that state, they fail
     /// when clientd restarts. It must survive a restart of clientd, be emptied by a reboot, and differ from `data_dir`.

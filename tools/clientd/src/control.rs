@@ -13,6 +13,7 @@ use control_api::client::{
     ClientConfig, MembershipRequest, MetadClient, MetadError, ReportHandle, ResilverLog,
 };
 use control_api::host::{HeldVolume, HostServer, HostState, SOCKET};
+use control_api::identity_file::IdentityFile;
 use control_api::wall_clock::unix_ms;
 use control_api::{ReportContents, Reporter, VolumeHealth, VolumeReport};
 use control_state::{DesiredAttachment, HostId, NewHost};
@@ -64,10 +65,12 @@ pub(crate) struct Control {
 }
 
 impl Control {
-    /// Creates the control thread's state, and looks for devices that an earlier clientd may have left.
+    /// Creates the control thread's state, and looks for devices that an earlier clientd may have left. Starts
+    /// the task that renews the certificate, so it needs a `LocalSet`.
     pub(crate) fn new(
         config: ClientdConfig,
         identity: Identity,
+        certificate: IdentityFile,
         numbers: DeviceNumbers,
         reactors: Reactors,
         from_reactors: ControlReceiver,
@@ -76,6 +79,9 @@ impl Control {
         let mut client_config =
             ClientConfig::new(members, concat!("clientd/", env!("CARGO_PKG_VERSION")));
         client_config.heartbeat_ms = config.report_interval_ms;
+        client_config.credentials = certificate.credentials();
+        let client = MetadClient::new(client_config);
+        certificate.spawn_renewal(&client);
         let leftover = TakeoverStore::new(&config.runtime_dir).volumes();
         let leftover = leftover.unwrap_or_else(|error| {
             tracing::error!(
@@ -89,7 +95,7 @@ impl Control {
         let number_writer = NumberWriter::start(config.data_dir.clone())?;
         let count = NonZeroUsize::new(config.reactors).expect("the configuration was checked");
         Ok(Self {
-            client: MetadClient::new(client_config),
+            client,
             config,
             identity,
             reactors,

@@ -27,6 +27,7 @@ use crate::nbd_front_end::NbdShared;
 use crate::reactors::ReactorSetup;
 use anyhow::{Context, Result};
 use clap::Parser as _;
+use control_api::identity_file::IdentityFile;
 use daemon::dir_lock::DirLock;
 use daemon::identity::Identity;
 use daemon::{Cli, service};
@@ -35,6 +36,7 @@ use std::process::ExitCode;
 use std::thread;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
+use trust::{Name, Role};
 use uuid::Uuid;
 
 pub(crate) fn host_nqn(host: Uuid) -> String {
@@ -89,6 +91,11 @@ fn serve(config: ClientdConfig) -> Result<()> {
         Some(reason) => tracing::info!("serving only NBD: {reason}"),
     }
     let identity = Identity::load_or_create(&config.data_dir)?;
+    let name = Name {
+        role: Role::Client,
+        uuid: identity.uuid,
+    };
+    let certificate = IdentityFile::of_daemon(&config.data_dir, name)?;
     let numbers = DeviceNumbers::load(&config.data_dir)?;
     let (nbd, listeners) = NbdShared::open(&config)?;
     let (to_control, from_reactors) = mpsc::channel(TO_CONTROL_MAX);
@@ -104,7 +111,14 @@ fn serve(config: ClientdConfig) -> Result<()> {
     let control = thread::Builder::new()
         .name("control".to_owned())
         .spawn(move || {
-            let ended = run_control(config, identity, numbers, reactors, from_reactors);
+            let ended = run_control(
+                config,
+                identity,
+                certificate,
+                numbers,
+                reactors,
+                from_reactors,
+            );
             // The process exits without closing its sessions and devices, so that the next clientd can take the
             // devices over.
             match ended {
@@ -136,6 +150,7 @@ fn protect_process(config: &ClientdConfig) -> Result<()> {
 fn run_control(
     config: ClientdConfig,
     identity: Identity,
+    certificate: IdentityFile,
     numbers: DeviceNumbers,
     reactors: Reactors,
     from_reactors: ControlReceiver,
@@ -146,7 +161,14 @@ fn run_control(
     let local = tokio::task::LocalSet::new();
     local.block_on(&runtime, async {
         let metrics_listen = config.metrics_listen;
-        let control = Control::new(config, identity, numbers, reactors.clone(), from_reactors)?;
+        let control = Control::new(
+            config,
+            identity,
+            certificate,
+            numbers,
+            reactors.clone(),
+            from_reactors,
+        )?;
         let readiness = control.readiness();
         let probes = async |path: &str| {
             daemon::probes::answer(path, async || readiness.borrow().evaluate()).await

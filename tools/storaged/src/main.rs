@@ -31,6 +31,7 @@ use crate::probe::{PREDECESSOR_STEP, PREDECESSOR_WAIT};
 use crate::readiness::ReadinessProbe;
 use anyhow::{Context, Result};
 use clap::Parser as _;
+use control_api::identity_file::IdentityFile;
 use daemon::dir_lock::DirLock;
 use daemon::identity::Identity;
 use daemon::{Cli, service};
@@ -102,6 +103,7 @@ fn serve(config: StoragedConfig, buckets: Buckets) -> Result<()> {
     let _own = DirLock::acquire(&config.data_dir)?;
     config.listens().try_for_each(wait_for_port)?;
     let identity = Identity::load_or_create(&config.data_dir)?;
+    let certificate = metad_client::read_certificate(&config, identity.uuid)?;
     let store_stats: Arc<[StoreStats]> = config
         .stores
         .iter()
@@ -119,7 +121,15 @@ fn serve(config: StoragedConfig, buckets: Buckets) -> Result<()> {
         threads.push(started.thread);
     }
     let reactors = Reactors::new(mailboxes);
-    let control = run_control(config, identity, buckets, reactors, receivers, store_stats);
+    let control = run_control(
+        config,
+        identity,
+        certificate,
+        buckets,
+        reactors,
+        receivers,
+        store_stats,
+    );
     let ended = LocalSet::new().block_on(&runtime, control);
     // However the control loop ended, the reactors were asked to stop and are closing their stores.
     for thread in threads {
@@ -222,6 +232,7 @@ fn wait_for_port(listen: SocketAddr) -> Result<()> {
 async fn run_control(
     config: StoragedConfig,
     identity: Identity,
+    certificate: IdentityFile,
     buckets: Buckets,
     reactors: Reactors,
     receivers: Receivers,
@@ -231,7 +242,8 @@ async fn run_control(
     let paths = config.stores.iter().map(|s| s.path.display().to_string());
     let names: Arc<[String]> = paths.collect();
     let s3_counters = Arc::clone(&buckets.counters);
-    let readiness = ReadinessProbe::new(metad_client::new(&config));
+    let readiness = ReadinessProbe::new(metad_client::new(&config, &certificate));
+    certificate.spawn_renewal(readiness.client());
     let probes =
         async |path: &str| daemon::probes::answer(path, async || readiness.evaluate().await).await;
     let scraped = async {

@@ -3,16 +3,29 @@
 use crate::config::StoragedConfig;
 use control_api::Filter;
 use control_api::client::{ClientConfig, MetadClient, MetadError};
+use control_api::identity_file::{IdentityFile, IdentityFileError};
 use control_state::{Command, NewStore, Refusal, Reply};
 use shardmap::level::Level;
 use storaged_core::{Answer, MetadCall, RegisteredStore};
+use trust::{Name, Role};
+use uuid::Uuid;
 
 /// The first level at which metad records an address for each store.
 const ADDRESSES_SINCE: Level = Level(12);
 
-pub(crate) fn new(config: &StoragedConfig) -> MetadClient {
+/// Reads the certificate of the server with this UUID, if it has one.
+pub(crate) fn read_certificate(
+    config: &StoragedConfig,
+    uuid: Uuid,
+) -> Result<IdentityFile, IdentityFileError> {
+    let role = Role::Storage;
+    IdentityFile::of_daemon(&config.data_dir, Name { role, uuid })
+}
+
+pub(crate) fn new(config: &StoragedConfig, certificate: &IdentityFile) -> MetadClient {
     let members = config.metad.iter().map(ToString::to_string).collect();
     MetadClient::new(ClientConfig {
+        credentials: certificate.credentials(),
         heartbeat_ms: config.report_interval_ms,
         ..ClientConfig::new(members, concat!("storaged/", env!("CARGO_PKG_VERSION")))
     })

@@ -84,7 +84,8 @@ fn cluster_of(config: &StoragedConfig) -> Result<Uuid> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
-    let client = metad_client::new(config);
+    let certificate = metad_client::read_certificate(config, identity.uuid)?;
+    let client = metad_client::new(config, &certificate);
     LocalSet::new().block_on(&runtime, async {
         tokio::select! {
             cluster = control::learn_cluster(&client, &mut identity, &config.data_dir) => cluster,

@@ -130,6 +130,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     (
         "storaged",
         &[
+            "trust",
             "backup",
             "bucket",
             "input",
@@ -152,6 +153,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     (
         "clientd",
         &[
+            "trust",
             "input",
             "daemon",
             "shardmap",
@@ -166,9 +168,11 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "interface",
         ],
     ),
+    // Only the tests of ubs-csi import trust.
     (
         "ubs-csi",
         &[
+            "trust",
             "input",
             "daemon",
             "shardmap",
@@ -182,6 +186,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     (
         "ubsctl",
         &[
+            "daemon",
             "trust",
             "bucket",
             "input",

@@ -1,11 +1,10 @@
 //! Seeded fuzzing of the parsers. Damaged input must be refused, or have the same meaning as the original.
 //!
-//! `UBS_FUZZ_SECONDS` runs cases for that long instead of a fixed number. `UBS_FUZZ_SEED` sets the first seed.
+//! `UBS_FUZZ_CASES` sets the number of cases, and `UBS_FUZZ_SEED` the first seed.
 
 use super::{HOST, claims, ring};
 use crate::{Identity, KeyRing, PrivateKey, Token, text};
 use fastrand::Rng;
-use std::time::{Duration, Instant};
 
 const CASES: u64 = 3000;
 
@@ -15,20 +14,14 @@ fn run_cases(case: impl Fn(&mut Rng)) {
             .ok()
             .map(|value| value.parse::<u64>().expect(name))
     };
-    let end =
-        setting("UBS_FUZZ_SECONDS").map(|seconds| Instant::now() + Duration::from_secs(seconds));
     let first = setting("UBS_FUZZ_SEED").unwrap_or(1);
-    let mut cases = 0;
-    while end.map_or(cases < CASES, |end| Instant::now() < end) {
-        let seed = first + cases;
+    for seed in first..first + setting("UBS_FUZZ_CASES").unwrap_or(CASES) {
         let run = std::panic::AssertUnwindSafe(|| case(&mut Rng::with_seed(seed)));
         assert!(
             std::panic::catch_unwind(run).is_ok(),
             "again: UBS_FUZZ_SEED={seed} cargo test -p trust --lib fuzz"
         );
-        cases += 1;
     }
-    println!("{cases} cases from seed {first}");
 }
 
 fn damage(rng: &mut Rng, original: &[u8]) -> Vec<u8> {

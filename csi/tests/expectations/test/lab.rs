@@ -1,8 +1,9 @@
 //! The test environment: a single-member metad, simulated daemons, and the driver's services on their sockets.
 
 use super::disks::Disks;
-use control_api::client::{ClientConfig, MetadClient, MetadError};
+use control_api::client::{ClientConfig, Credentials, MetadClient, MetadError};
 use control_api::host::{HeldVolume, HostServer, HostState, SOCKET};
+use control_api::key_files::{CLUSTER_KEY_FILE, write_key_ring};
 use control_api::{
     Filter, HostView, Liveness, MemberAddress, Reporter, Versioned, VolumeHealth, VolumeReport,
 };
@@ -18,6 +19,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinHandle, spawn_local};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Response, Status};
+use trust::{ClusterKey, KeyRing, Name, Role, tls};
 use ubs_csi::core::topology::TopologyKey;
 use ubs_csi::proto::controller_client::ControllerClient;
 use ubs_csi::proto::group_controller_client::GroupControllerClient;
@@ -48,6 +50,10 @@ pub(super) const GIB: i64 = 1 << 30;
 const STORE_BYTES: u64 = 64 << 30;
 /// A daemon that has not reported for this long becomes suspect.
 const SILENCE_MS: u64 = 3_000;
+const CONTROLLER: Name = Name {
+    role: Role::Csi,
+    uuid: Uuid::from_u128(0xc51),
+};
 
 pub(super) struct Lab {
     pub(super) controller: ControllerClient<Channel>,
@@ -60,6 +66,7 @@ pub(super) struct Lab {
     hosts: BTreeMap<String, JoinHandle<()>>,
     has_disks: bool,
     address: String,
+    ring: KeyRing,
     pub(super) dir: TempDir,
 }
 
@@ -84,9 +91,10 @@ fn run(test: impl AsyncFnOnce(&mut Lab), has_disks: bool) {
     });
 }
 
-fn client(address: &str) -> MetadClient {
+fn client(address: &str, ring: &KeyRing, name: Name) -> MetadClient {
     let mut config = ClientConfig::new(vec![address.into()], "test");
     config.heartbeat_ms = 200;
+    config.credentials = Some(Credentials::new(tls::client_config(&ring.identity(name))));
     MetadClient::new(config)
 }
 
@@ -121,17 +129,21 @@ impl Lab {
             suspect_after_ms: SILENCE_MS,
             ..NodeConfig::new(1, dir.path().join("metad"), members)
         };
+        // metad requires certificates, so that every test also shows that the role csi is sufficient.
+        let ring = KeyRing::new(ClusterKey::generate());
+        std::fs::create_dir(dir.path().join("metad")).unwrap();
+        write_key_ring(&dir.path().join("metad").join(CLUSTER_KEY_FILE), &ring).unwrap();
         let member = Node::start(config, listener).await.unwrap();
         spawn_local(async move {
             std::future::pending::<()>().await;
             drop(member);
         });
-        let metad = client(&address);
+        let metad = client(&address, &ring, Name::ROOT);
         for i in 1..=3 {
             let server = register_server(&metad, i).await;
-            spawn_local(storaged(client(&address), server));
+            spawn_local(storaged(client(&address, &ring, Name::ROOT), server));
         }
-        let controller = ubs_csi::controller::services(client(&address));
+        let controller = ubs_csi::controller::services(client(&address, &ring, CONTROLLER));
         let controller = program(&dir.path().join("controller.sock"), controller).await;
         let node = ubs_csi::node::services(dir.path().join(SOCKET), TopologyKey::Shared);
         let node = program(&dir.path().join("node.sock"), node).await;
@@ -145,6 +157,7 @@ impl Lab {
             hosts: BTreeMap::new(),
             has_disks,
             address,
+            ring,
             dir,
         };
         lab.host("h1").await;
@@ -154,7 +167,7 @@ impl Lab {
 
     /// Starts a new host, or restarts an offline one.
     pub(super) async fn host(&mut self, name: &str) {
-        let client = client(&self.address);
+        let client = client(&self.address, &self.ring, Name::ROOT);
         // Names with the same digit, such as `h2` and `h2-renamed`, belong to the same machine.
         let number = u128::from(name.as_bytes()[1]);
         let new = NewHost {

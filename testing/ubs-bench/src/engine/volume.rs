@@ -2,6 +2,7 @@
 //! device.
 
 use super::{Engine, EngineEvent, IoRequest, OWNER_INITIATOR, OWNER_LOAD, OWNER_VOLUMES, Payload};
+use crate::identity::IdentityOption;
 use crate::metad::{Metad, MetadMessage, Request};
 use crate::options::parse_seconds;
 use anyhow::{Context, Result};
@@ -29,6 +30,8 @@ pub(crate) struct VolumeOptions {
         value_delimiter = ','
     )]
     pub(crate) metad: Vec<String>,
+    #[command(flatten)]
+    pub(crate) identity: IdentityOption,
     /// Use the volume with this name. It must be detached, and writes overwrite its data
     #[arg(long)]
     pub(crate) volume: String,
