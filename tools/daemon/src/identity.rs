@@ -40,20 +40,28 @@ pub enum IdentityError {
 impl Identity {
     /// Reads the identity from a data directory, or creates one if there is none.
     pub fn load_or_create(data_dir: &Path) -> Result<Self, IdentityError> {
+        if let Some(identity) = Self::load(data_dir)? {
+            return Ok(identity);
+        }
+        let identity = Self {
+            uuid: Uuid::new_v4(),
+            cluster: None,
+        };
+        identity.save(data_dir)?;
+        Ok(identity)
+    }
+
+    /// Reads the identity from a data directory, if it has one.
+    pub fn load(data_dir: &Path) -> Result<Option<Self>, IdentityError> {
         let path = data_dir.join(FILE);
         match std::fs::read_to_string(&path) {
-            Ok(text) => toml::from_str(&text).map_err(|source| IdentityError::Damaged {
-                path,
-                source: Box::new(source),
-            }),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                let identity = Self {
-                    uuid: Uuid::new_v4(),
-                    cluster: None,
-                };
-                identity.save(data_dir)?;
-                Ok(identity)
-            }
+            Ok(text) => toml::from_str(&text)
+                .map(Some)
+                .map_err(|source| IdentityError::Damaged {
+                    path,
+                    source: Box::new(source),
+                }),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(source) => Err(IdentityError::System {
                 what: "read",
                 path,

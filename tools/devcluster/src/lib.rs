@@ -130,6 +130,10 @@ impl Cluster {
             .collect()
     }
 
+    pub fn data_dir(&self, daemon: &Daemon) -> PathBuf {
+        self.dir.join(&daemon.name)
+    }
+
     pub fn dir(&self) -> &Path {
         &self.dir
     }
@@ -138,7 +142,17 @@ impl Cluster {
     /// that is still being killed during one call is started by a later call. Fails with [`Fault::Ended`] if a daemon
     /// in `started` has exited.
     pub fn start_missing(&mut self, started: &mut BTreeSet<String>) -> Result<(), Fault> {
-        let missing = self.daemons.iter().filter(|d| d.alive().is_none());
+        self.start_missing_up_to(Kind::Clientd, started)
+    }
+
+    /// Like [`Self::start_missing`], but omits the kinds of daemon that start after `last`.
+    pub fn start_missing_up_to(
+        &mut self,
+        last: Kind,
+        started: &mut BTreeSet<String>,
+    ) -> Result<(), Fault> {
+        let wanted = self.daemons.iter().filter(|d| d.kind <= last);
+        let missing = wanted.filter(|d| d.alive().is_none());
         let missing: Vec<String> = missing.map(|d| d.name.clone()).collect();
         for name in missing {
             if !started.insert(name.clone()) {

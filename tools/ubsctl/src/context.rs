@@ -1,9 +1,11 @@
 //! The global options, and the context that commands share: the metad client, the output format and the timeout.
 
 use crate::failure::Failure;
+use crate::identity;
 use crate::interrupt::Interrupts;
 use crate::output::{Format, Output, eprint_line};
 use control_api::client::{ClientConfig, MetadClient};
+use control_api::identity_file::IdentityFile;
 use input::{Address, read_toml};
 use serde::Deserialize;
 use std::path::{Path, PathBuf};
@@ -38,6 +40,12 @@ pub(crate) struct Globals {
     /// Read this configuration file [default: /etc/ublkstor/ubsctl.toml, if it exists]
     #[arg(long, global = true, help_heading = COMMON, value_name = "FILE")]
     config: Option<PathBuf>,
+    /// Authenticate to metad with this identity file or cluster key, or without one if FILE is `none` [default:
+    /// ~/.config/ublkstor/identity.pem, or else the cluster key of this machine's metad, or else this machine's own
+    /// identity]
+    #[arg(long, global = true, env = "UBS_IDENTITY", hide_env_values = true, help_heading = COMMON,
+        value_name = "FILE", value_hint = clap::ValueHint::FilePath)]
+    pub(crate) identity: Option<String>,
     /// Print the output in this format.
     #[arg(short, long, global = true, help_heading = COMMON, value_enum,
         value_name = "FORMAT", default_value_t = Output::Table)]
@@ -62,9 +70,26 @@ impl Globals {
         self.output.into()
     }
 
+    /// Returns the settings of a client of these members, without credentials.
+    pub(crate) fn client_config(&self, members: Vec<String>) -> ClientConfig {
+        let mut config = ClientConfig::new(members, concat!("ubsctl ", env!("CARGO_PKG_VERSION")));
+        config.fail_when_denied = true;
+        config.deadline_ms = self.timeout * 1_000;
+        config.first_contact_timeout_ms = Some(CONNECT_TIMEOUT_MS.min(config.deadline_ms));
+        // Divide the time among the members, so that each of them is tried.
+        let count = u64::try_from(config.members.len()).unwrap_or(u64::MAX);
+        config.connect_timeout_ms = (CONNECT_TIMEOUT_MS * 9 / 10 / count).clamp(200, 2_000);
+        config
+    }
+
     /// Returns the directory of the bucket files, which is beside the configuration file.
     pub(crate) fn buckets(&self) -> PathBuf {
         self.config_path().with_file_name("buckets")
+    }
+
+    /// Returns the configuration file of a daemon on this machine, which is beside that of ubsctl.
+    pub(crate) fn daemon_config(&self, program: &str) -> PathBuf {
+        self.config_path().with_file_name(format!("{program}.toml"))
     }
 
     fn config_path(&self) -> &Path {
@@ -118,6 +143,8 @@ fn read_config(path: Option<&Path>) -> Result<Config, Failure> {
 
 pub(crate) struct Context {
     pub(crate) client: MetadClient,
+    /// The file that the client's credentials came from.
+    pub(crate) identity: Option<IdentityFile>,
     pub(crate) format: Format,
     pub(crate) timeout: Duration,
     pub(crate) interrupts: Interrupts,
@@ -144,17 +171,22 @@ impl Context {
         globals: &Globals,
         members: Option<Vec<String>>,
     ) -> Result<Self, Failure> {
+        Self::with_identity(globals, members, identity::find(globals)?)
+    }
+
+    /// Like [`Self::with_members`], but ignores `--identity`.
+    pub(crate) fn with_identity(
+        globals: &Globals,
+        members: Option<Vec<String>>,
+        identity: Option<IdentityFile>,
+    ) -> Result<Self, Failure> {
         let members = members.unwrap_or_else(|| vec![METAD_DEFAULT.into()]);
         for member in &members {
             let address = member.parse::<Address>();
             address.map_err(|reason| Failure::usage(format!("metad: {reason}")))?;
         }
-        let mut config = ClientConfig::new(members, concat!("ubsctl ", env!("CARGO_PKG_VERSION")));
-        config.deadline_ms = globals.timeout * 1_000;
-        config.first_contact_timeout_ms = Some(CONNECT_TIMEOUT_MS.min(config.deadline_ms));
-        // Divide the time among the members, so that each of them is tried.
-        let count = u64::try_from(config.members.len()).unwrap_or(u64::MAX);
-        config.connect_timeout_ms = (CONNECT_TIMEOUT_MS * 9 / 10 / count).clamp(200, 2_000);
+        let mut config = globals.client_config(members);
+        config.credentials = identity.as_ref().and_then(IdentityFile::credentials);
         let client = MetadClient::new(config);
         let format = globals.format();
         // Print these notices only for tables. With JSON output, standard error must hold a single error document.
@@ -164,6 +196,7 @@ impl Context {
         }
         Ok(Self {
             client,
+            identity,
             format,
             timeout: globals.timeout_duration(),
             interrupts: Interrupts::default(),

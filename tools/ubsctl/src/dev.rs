@@ -1,9 +1,12 @@
 //! `ubsctl dev …`: runs a development cluster as child processes, with all its files in one directory.
 
+mod secure;
+
 use crate::failure::Failure;
 use crate::output::{Format, Row, eprint_line, print_line, print_list, size, whole_blocks};
 use ::store::core::format::geometry::DEVICE_BYTES_MIN;
 use control_api::client::{ClientConfig, MetadClient};
+use control_api::identity_file::IdentityFile;
 use control_api::{Filter, Liveness, StoreView};
 use devcluster::{Cluster, Daemon, FrontEnd, Kind, Plan};
 use input::size::parse;
@@ -73,6 +76,9 @@ pub(crate) struct Up {
     /// available
     #[arg(long)]
     no_clientd: bool,
+    /// Give the cluster a key, so that metad accepts only authenticated connections
+    #[arg(long)]
+    secure: bool,
     /// Look for the daemons' executables in this directory [default: the directory that contains ubsctl]
     #[arg(long, value_name = "DIR")]
     programs: Option<PathBuf>,
@@ -177,6 +183,9 @@ async fn start_cluster(up: &Up, format: Format, timeout: Duration) -> Result<(),
         }
         Err(devcluster::Fault::None { .. }) => {
             let cluster = Cluster::create(&plan).map_err(failure)?;
+            if up.secure {
+                secure::create_key(&cluster)?;
+            }
             if let Some(error) = no_uring.map(|error| error.to_string()) {
                 // The text after the semicolon is the remedy, which this cluster does not need.
                 let reason = error.split("; ").next().unwrap_or(&error);
@@ -346,6 +355,9 @@ fn warn_of_ignored_options(up: &Up, plan: &Plan, cluster: &Cluster) {
     if up.no_clientd && count(Kind::Clientd) > 0 {
         ignored.push("--no-clientd (it has one)".into());
     }
+    if up.secure && secure::key_path(cluster).is_none() {
+        ignored.push("--secure (it has no key)".into());
+    }
     let others = |d: &&Daemon| d.program.parent() != Some(&plan.programs);
     if let Some(daemon) = cluster
         .daemons()
@@ -373,13 +385,24 @@ async fn start_until_serving(
     timeout: Duration,
 ) -> Result<(), Failure> {
     let deadline = Instant::now() + timeout;
+    let identity = secure::key_path(cluster).map(|path| IdentityFile::open(&path));
+    let identity = identity.transpose()?;
     let mut started = BTreeSet::new();
+    if let Some(ring) = identity.as_ref().and_then(IdentityFile::key_ring) {
+        cluster
+            .start_missing_up_to(Kind::Metad, &mut started)
+            .map_err(failure)?;
+        tokio::select! {
+            joined = secure::join_new_daemons(cluster, ring, timeout) => joined?,
+            () = first_exit(cluster, Kind::Metad) => {}
+        }
+    }
     loop {
         cluster.start_missing(&mut started).map_err(failure)?;
         let left = deadline.saturating_duration_since(Instant::now());
         tokio::select! {
-            ended = wait_until_ready(cluster, stores, left) => return ended,
-            () = first_exit(cluster) => {}
+            ended = wait_until_ready(cluster, identity.as_ref(), stores, left) => return ended,
+            () = first_exit(cluster, Kind::Clientd) => {}
         }
     }
 }
@@ -387,6 +410,7 @@ async fn start_until_serving(
 /// Waits until metad has a leader and reports clientd, and `stores` stores of each storaged, as online.
 async fn wait_until_ready(
     cluster: &Cluster,
+    identity: Option<&IdentityFile>,
     stores: usize,
     timeout: Duration,
 ) -> Result<(), Failure> {
@@ -395,6 +419,7 @@ async fn wait_until_ready(
     let members = members.iter().map(ToString::to_string).collect();
     let mut config = ClientConfig::new(members, concat!("ubsctl/", env!("CARGO_PKG_VERSION")));
     config.deadline_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
+    config.credentials = identity.and_then(IdentityFile::credentials);
     let client = MetadClient::new(config);
     let count = |kind| cluster.daemons().iter().filter(|d| d.kind == kind).count();
     for (what, wanted) in [
@@ -441,9 +466,10 @@ fn count_online(stores: &[StoreView], of_server: usize) -> usize {
     servers.values().map(|count| (*count).min(of_server)).sum()
 }
 
-/// Completes as soon as any daemon is not running.
-async fn first_exit(cluster: &Cluster) {
-    while cluster.daemons().iter().all(|d| d.alive().is_some()) {
+/// Completes as soon as a daemon is not running. Ignores the kinds that start after `last`.
+async fn first_exit(cluster: &Cluster, last: Kind) {
+    let daemons = || cluster.daemons().iter().filter(|d| d.kind <= last);
+    while daemons().all(|d| d.alive().is_some()) {
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
 }
@@ -453,6 +479,9 @@ fn print_metad_variable(cluster: &Cluster, format: Format) {
         let members = cluster.metad_addresses();
         let members: Vec<String> = members.iter().map(ToString::to_string).collect();
         print_line(&format!("\nexport UBS_METAD={}", members.join(",")));
+        if let Some(key) = secure::key_path(cluster) {
+            print_line(&format!("export UBS_IDENTITY={}", key.display()));
+        }
     }
 }
 

@@ -88,6 +88,7 @@ impl From<MetadError> for Failure {
             | RefusalCode::NotReady
             | RefusalCode::NotDesired
             | RefusalCode::Limit
+            | RefusalCode::Forbidden
             | RefusalCode::TooOld => Self::Error(text),
         }
     }

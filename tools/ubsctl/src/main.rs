@@ -19,7 +19,9 @@ mod explain;
 mod failure;
 mod free_space;
 mod host;
+mod identity;
 mod interrupt;
+mod join;
 mod listings;
 mod lookup;
 mod maintenance_mode;
@@ -32,6 +34,7 @@ mod recovery;
 mod resilver;
 mod s3_replica;
 mod schedule;
+mod security;
 mod server;
 mod snapshot;
 mod space;
@@ -42,6 +45,7 @@ mod store_fsck;
 mod store_grow;
 mod store_replace;
 mod store_replace_domain;
+mod token;
 mod upgrade;
 mod volume;
 
@@ -112,6 +116,15 @@ enum Noun {
     /// Manage the members of the metadata service (metad), check its metadata, and list metadata backups.
     #[command(subcommand)]
     Meta(meta::Verb),
+    /// Show or change how connections to the metadata service (metad) are authenticated.
+    #[command(after_help = security::HELP)]
+    Security(security::Args),
+    /// Create a token with which a machine or a person can join a secured cluster.
+    #[command(after_help = token::HELP)]
+    Token(token::Args),
+    /// Join a secured cluster with a token, and store the new identity on this machine.
+    #[command(after_help = join::HELP)]
+    Join(join::Args),
     /// Run a development cluster in one directory on this machine.
     #[command(subcommand)]
     Dev(dev::Verb),
@@ -212,6 +225,9 @@ async fn dispatch(globals: &Globals, noun: Noun) -> Result<(), Failure> {
         Noun::Events(args) => events::run(&args, &context()?).await,
         Noun::Meta(verb) => meta::run(verb, globals).await,
         Noun::Upgrade(verb) => upgrade::run(verb, &context()?).await,
+        Noun::Security(args) => security::run(args, globals).await,
+        Noun::Token(args) => token::run(&args, globals).await,
+        Noun::Join(args) => join::run(&args, globals).await,
         Noun::Doctor(args) => doctor::run(&args, globals).await,
         Noun::Dev(verb) => dev::run(verb, globals.format(), globals.timeout_duration()).await,
         Noun::Completions(args) => completions::run(&args),

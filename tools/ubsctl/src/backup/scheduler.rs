@@ -92,6 +92,10 @@ pub(super) async fn run(globals: &Globals, once: bool) -> Result<(), Failure> {
     if once {
         return run_once(&context, globals, None).await;
     }
+    if let Some(identity) = context.identity.clone() {
+        let warn = |text: &str| Warnings.warning(text);
+        tokio::task::spawn_local(identity.keep_current(context.client.clone(), warn));
+    }
     Runner::new(&environment(&context, globals))
         .run(stop_signal()?)
         .await;

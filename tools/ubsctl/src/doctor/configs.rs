@@ -31,6 +31,7 @@ impl Program {
 pub(super) struct Settings {
     #[serde(default)]
     pub(super) data_dir: PathBuf,
+    pub(super) cluster_key: Option<PathBuf>,
     #[serde(default)]
     metad: Vec<String>,
     #[serde(default, rename = "member")]

@@ -13,6 +13,7 @@ mod reachability;
 mod replicas;
 mod s3_replicas;
 mod schedules;
+mod security;
 mod stores;
 mod ublk_driver;
 
@@ -28,6 +29,7 @@ use crate::failure::Failure;
 use crate::listings::Listings;
 use crate::output::{Format, count_of, document, print_line};
 use configs::Configs;
+use control_state::RefusalCode;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -69,7 +71,8 @@ pub(crate) async fn run(args: &Args, globals: &Globals) -> Result<(), Failure> {
         cluster = uuid;
     }
     if !args.cluster_only {
-        let found = host::findings(&configs, cluster);
+        let mut found = host::findings(&configs, cluster);
+        found.extend(security::key_files(&configs));
         diagnosis.splice(0..0, found.into_iter().map(|f| ("host", f)));
     }
     report(&diagnosis, globals.format())
@@ -151,6 +154,14 @@ async fn leader_checks(context: &Context, listings: &Listings) -> Result<Vec<Fin
     if listings.cluster.level >= shardmap::level::Level(12) {
         let moves = context.client.moves(BTreeSet::new(), false).await?;
         found.extend(stuck_moves(&moves));
+    }
+    if listings.cluster.level >= shardmap::level::Level(13) {
+        match context.client.security().await {
+            Ok(view) => found.extend(security::cluster(&view)),
+            // Not every role may see the identities.
+            Err(error) if error.refusal() == Some(RefusalCode::Forbidden) => {}
+            Err(error) => return Err(error.into()),
+        }
     }
     found.extend(cluster::fsck(&context.client.fsck().await?));
     let stuck = listings.stuck_resilvers(context, RESILVER_TIMEOUT).await?;

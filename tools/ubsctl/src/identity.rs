@@ -1,0 +1,150 @@
+//! Finds the identity with which ubsctl authenticates to metad, and the files of the daemons on this machine.
+
+use crate::context::Globals;
+use crate::failure::Failure;
+use control_api::identity_file::{IdentityFile, IdentityFileError};
+use control_api::key_files::{CLUSTER_KEY_FILE, IDENTITY_FILE, KeyFileError};
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+
+/// The value of `--identity` that selects a plaintext connection.
+const NO_IDENTITY: &str = "none";
+/// The default location of an identity of the role backup, which the systemd units can reach.
+pub(crate) const BACKUP_IDENTITY: &str = "/var/lib/ublkstor/backup/identity.pem";
+/// metad's default for `data_dir`.
+const METAD_DATA_DIR: &str = "/var/lib/ublkstor/metad";
+
+/// The keys of `storaged.toml` and `clientd.toml` that determine the identity. The daemon itself checks all other keys.
+#[derive(Debug, Default, Deserialize)]
+pub(crate) struct DaemonConfig {
+    pub(crate) name: Option<String>,
+    pub(crate) data_dir: Option<PathBuf>,
+}
+
+impl DaemonConfig {
+    /// Returns `None` if the file does not exist.
+    pub(crate) fn read(path: &Path) -> Result<Option<Self>, Failure> {
+        read_optional(path)
+    }
+}
+
+/// The keys of `metad.toml` that concern the cluster key.
+#[derive(Debug, Deserialize)]
+pub(crate) struct MetadConfig {
+    data_dir: Option<PathBuf>,
+    cluster_key: Option<PathBuf>,
+    listen: Option<SocketAddr>,
+    #[serde(default)]
+    allow_plaintext_network: bool,
+}
+
+impl MetadConfig {
+    /// Returns `None` if no metad is configured on this machine.
+    pub(crate) fn read(globals: &Globals) -> Result<Option<Self>, Failure> {
+        read_optional(&globals.daemon_config("metad"))
+    }
+
+    pub(crate) fn data_dir(&self) -> &Path {
+        self.data_dir
+            .as_deref()
+            .unwrap_or(Path::new(METAD_DATA_DIR))
+    }
+
+    pub(crate) fn key_path(&self) -> PathBuf {
+        let configured = self.cluster_key.clone();
+        configured.unwrap_or_else(|| self.data_dir().join(CLUSTER_KEY_FILE))
+    }
+
+    fn forbids_plaintext(&self) -> bool {
+        !self.allow_plaintext_network && self.listen.is_some_and(|at| !at.ip().is_loopback())
+    }
+}
+
+fn read_optional<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, Failure> {
+    match input::read_toml(path) {
+        Err(error) if error.is_absent() => Ok(None),
+        read => read.map(Some).map_err(|e| Failure::usage(e.to_string())),
+    }
+}
+
+/// Returns the default location of a person's identity.
+pub(crate) fn personal_path() -> Option<PathBuf> {
+    let directory = |variable| {
+        let path = std::env::var_os(variable).map(PathBuf::from);
+        path.filter(|path| path.is_absolute())
+    };
+    let config = directory("XDG_CONFIG_HOME").or_else(|| Some(directory("HOME")?.join(".config")));
+    Some(config?.join("ublkstor").join(IDENTITY_FILE))
+}
+
+/// Returns the file that `--identity` or UBS_IDENTITY names.
+pub(crate) fn given_path(globals: &Globals) -> Option<&Path> {
+    let given = globals.identity.as_deref();
+    let path = given.filter(|path| !path.is_empty() && *path != NO_IDENTITY);
+    path.map(Path::new)
+}
+
+/// Reads the identity that was given, or else the first one in a default location that this user has access to.
+pub(crate) fn find(globals: &Globals) -> Result<Option<IdentityFile>, Failure> {
+    // An unreadable or invalid configuration of a daemon is not an error of this command. `ubsctl doctor` reports it.
+    let metad = MetadConfig::read(globals).ok().flatten();
+    let mut found = open_first(globals, metad.as_ref())?;
+    if metad.is_some_and(|metad| metad.forbids_plaintext()) {
+        found.iter_mut().for_each(IdentityFile::forbid_plaintext);
+    }
+    Ok(found)
+}
+
+fn open_first(
+    globals: &Globals,
+    metad: Option<&MetadConfig>,
+) -> Result<Option<IdentityFile>, Failure> {
+    if let Some(path) = given_path(globals) {
+        return Ok(Some(IdentityFile::open(path)?));
+    }
+    if globals.identity.as_deref() == Some(NO_IDENTITY) {
+        return Ok(None);
+    }
+    let of_daemon = |program| {
+        let config = DaemonConfig::read(&globals.daemon_config(program)).ok()??;
+        Some(config.data_dir?.join(IDENTITY_FILE))
+    };
+    let defaults = [
+        personal_path(),
+        metad.map(MetadConfig::key_path),
+        Some(BACKUP_IDENTITY.into()),
+        of_daemon("storaged"),
+        of_daemon("clientd"),
+    ];
+    for path in defaults.iter().flatten().filter(|path| path.exists()) {
+        match IdentityFile::open(path) {
+            Err(IdentityFileError::File(error)) if error.is_permission_denied() => {}
+            opened => return Ok(Some(opened?)),
+        }
+    }
+    Ok(None)
+}
+
+impl From<KeyFileError> for Failure {
+    fn from(error: KeyFileError) -> Self {
+        if error.is_exposed() {
+            return Self::Usage(error.to_string());
+        }
+        Self::Error(error.to_string())
+    }
+}
+
+impl From<IdentityFileError> for Failure {
+    fn from(error: IdentityFileError) -> Self {
+        match error {
+            IdentityFileError::File(error) => error.into(),
+            IdentityFileError::Metad(error) => error.into(),
+            IdentityFileError::Missing(_) => Self::Usage(error.to_string()),
+            IdentityFileError::WrongName { .. } | IdentityFileError::Issued(_) => {
+                Self::Error(error.to_string())
+            }
+        }
+    }
+}

@@ -1,0 +1,328 @@
+//! `ubsctl join`: exchanges a token for an identity, or for the cluster key if this machine runs a member of metad.
+
+use crate::context::Globals;
+use crate::failure::Failure;
+use crate::identity::{self, BACKUP_IDENTITY, DaemonConfig, MetadConfig};
+use crate::output::{Format, document, print_line};
+use crate::token;
+use control_api::client::{ClientConfig, Credentials, MetadClient, MetadError};
+use control_api::key_files::{self, CLUSTER_KEY_FILE, IDENTITY_FILE, KeyFileError, KeyOrIdentity};
+use control_api::wall_clock::unix_ms;
+use control_state::RefusalCode;
+use input::Address;
+use serde_json::json;
+use std::io::Read as _;
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::{Path, PathBuf};
+use trust::{Identity, KeyRing, Role, Token, tls};
+use uuid::Uuid;
+
+/// The number of bytes that are read from standard input. It exceeds the size of any token.
+const INPUT_BYTES_MAX: u64 = 16 * 1024;
+
+pub(crate) const HELP: &str = "The token holds the addresses of metad, and its role determines what is stored:\n  \
+    storage, client  identity.pem and identity.toml in the daemon's data directory\n  \
+    metad            cluster.key in metad's data directory\n  \
+    admin, viewer    the file given with --identity, or else ~/.config/ublkstor/identity.pem\n  \
+    backup           the file given with --identity, or else /var/lib/ublkstor/backup/identity.pem\n  \
+    csi              the file given with --identity\n\
+    \nThe private key is generated on this machine and is never sent.\n\
+    \nExamples:\n  \
+    ubsctl join ubs1...\n  \
+    ubsctl token csi | ubsctl join - --name kubernetes --identity csi.pem";
+
+/// The arguments of `join`.
+#[derive(clap::Args)]
+pub(crate) struct Args {
+    /// The token from `ubsctl token`, or - to read it from standard input, which hides it from other users.
+    token: String,
+    /// Join under this name [default: the name in the token, or else `name` in the daemon's configuration, or else the
+    /// hostname]
+    #[arg(long)]
+    name: Option<String>,
+    /// Store the identity of a daemon in this directory [default: `data_dir` in its configuration in /etc/ublkstor]
+    #[arg(long, value_name = "DIR")]
+    data_dir: Option<PathBuf>,
+    /// Replace an existing identity or cluster key.
+    #[arg(long)]
+    again: bool,
+}
+
+/// A token, and an anonymous connection to the metad that it names.
+pub(crate) struct Request {
+    token: Token,
+    client: MetadClient,
+}
+
+impl Request {
+    pub(crate) fn new(token: Token, mut config: ClientConfig) -> Self {
+        config.credentials = Some(Credentials::new(tls::join_config(&token)));
+        let client = MetadClient::new(config);
+        Self { token, client }
+    }
+
+    /// metad's clock decides whether a token has expired. This machine's clock only explains a failure.
+    fn failure(&self, error: MetadError) -> Failure {
+        let claims = self.token.claims();
+        if claims.is_expired(unix_ms() / 1_000) {
+            return Failure::usage(format!(
+                "the token expired at {}; create a new one with `ubsctl token {}`",
+                token::expiry(claims),
+                claims.role
+            ));
+        }
+        match error {
+            // The addresses come from the token, so the usual remark about their source would be wrong.
+            MetadError::Unreachable { .. } => Failure::error(error.to_string()),
+            _ if error.refusal() == Some(RefusalCode::Forbidden) => {
+                Failure::usage(error.to_string())
+            }
+            MetadError::Refused(_) | MetadError::Unexpected { .. } => error.into(),
+        }
+    }
+
+    /// Requests the certificates for the identity file at `path`. After a failure, the request can be repeated.
+    async fn fetch_identity(&self, path: &Path, name: &str) -> Result<Identity, Failure> {
+        create_parent(path)?;
+        let key = key_files::pending_key(path)?;
+        let (token, public_key) = (self.token.encode(), key.request().as_bytes().to_vec());
+        let issued = self.client.join(&token, name, public_key).await;
+        let issued = issued.map_err(|error| self.failure(error))?;
+        Identity::new(key, &issued.certificates)
+            .map_err(|e| Failure::error(format!("metad issued an invalid certificate: {e}")))
+    }
+
+    /// Gives a storaged or a clientd its certificate and its UUID, and returns the UUID.
+    pub(crate) async fn join_daemon(
+        &self,
+        data_dir: &Path,
+        name: &str,
+        again: bool,
+    ) -> Result<Uuid, Failure> {
+        let path = data_dir.join(IDENTITY_FILE);
+        let earlier = daemon::identity::Identity::load(data_dir)?;
+        let identity = self.fetch_identity(&path, name).await?;
+        let uuid = identity.name().uuid;
+        let cluster = earlier.as_ref().and_then(|earlier| earlier.cluster);
+        if let Some(earlier) = earlier.filter(|e| e.uuid != uuid && cluster.is_some() && !again) {
+            return Err(Failure::Unsafe(format!(
+                "{} belongs to server {}, but the name {name} has the UUID {uuid}; use a token for the name under \
+                 which this server is registered, or add --again to make it a new server",
+                data_dir.display(),
+                earlier.uuid
+            )));
+        }
+        daemon::identity::Identity { uuid, cluster }.save(data_dir)?;
+        key_files::write_identity(&path, &identity)?;
+        Ok(uuid)
+    }
+
+    async fn join_member(&self, path: &Path) -> Result<(), Failure> {
+        create_parent(path)?;
+        // The token works only once, so find out first whether the key can be stored.
+        rustix::fs::access(path.with_file_name("."), rustix::fs::Access::WRITE_OK).map_err(
+            |e| {
+                let path = path.display();
+                Failure::error(format!("cannot write {path}: {e}; run the command as root"))
+            },
+        )?;
+        let (token, member) = (self.token.encode(), self.token.claims().member);
+        let secret = self.client.join_member(&token, member).await;
+        let ring = KeyRing::parse(&secret.map_err(|error| self.failure(error))?.text)
+            .map_err(|e| Failure::error(format!("metad sent an invalid key: {e}")))?;
+        Ok(key_files::write_key_ring(path, &ring)?)
+    }
+}
+
+impl From<daemon::identity::IdentityError> for Failure {
+    fn from(error: daemon::identity::IdentityError) -> Self {
+        Self::Error(error.to_string())
+    }
+}
+
+/// Creates the directory of a file, for its owner alone. Missing ancestors get the usual mode, because the daemons of
+/// other users may share them.
+fn create_parent(path: &Path) -> Result<(), Failure> {
+    let parent = path.parent().filter(|dir| !dir.as_os_str().is_empty());
+    let Some(dir) = parent.filter(|dir| !dir.exists()) else {
+        return Ok(());
+    };
+    let ancestors = dir.parent().map_or(Ok(()), std::fs::create_dir_all);
+    let created = ancestors.and_then(|()| std::fs::DirBuilder::new().mode(0o700).create(dir));
+    created.map_err(|error| Failure::error(format!("cannot create {}: {error}", dir.display())))
+}
+
+fn read_token(argument: &str) -> Result<Token, Failure> {
+    let mut input = Vec::new();
+    let text = if argument == "-" {
+        let mut stdin = std::io::stdin().take(INPUT_BYTES_MAX);
+        let read = stdin.read_to_end(&mut input);
+        read.map_err(|error| Failure::error(format!("cannot read standard input: {error}")))?;
+        String::from_utf8_lossy(&input)
+    } else {
+        argument.into()
+    };
+    if text.trim().is_empty() {
+        return Err(Failure::usage(
+            "the token is empty; create one with `ubsctl token`",
+        ));
+    }
+    let token = Token::parse(&text).map_err(|error| Failure::usage(error.to_string()))?;
+    let members = &token.claims().members;
+    if members.is_empty() || members.iter().any(|m| m.parse::<Address>().is_err()) {
+        return Err(Failure::usage(
+            "the token holds no valid addresses of metad; create a new one with `ubsctl token`",
+        ));
+    }
+    Ok(token)
+}
+
+const fn program_of(role: Role) -> Option<&'static str> {
+    match role {
+        Role::Metad => Some("metad"),
+        Role::Storage => Some("storaged"),
+        Role::Client => Some("clientd"),
+        Role::Csi | Role::Backup | Role::Admin | Role::Viewer => None,
+    }
+}
+
+/// Returns the file to write for a daemon, and the name in its configuration.
+fn daemon_destination(
+    args: &Args,
+    globals: &Globals,
+    role: Role,
+    program: &str,
+) -> Result<(PathBuf, Option<String>), Failure> {
+    let file = match role == Role::Metad {
+        true => CLUSTER_KEY_FILE,
+        false => IDENTITY_FILE,
+    };
+    if let Some(dir) = &args.data_dir {
+        return Ok((dir.join(file), None));
+    }
+    let config_path = globals.daemon_config(program);
+    let mut config = DaemonConfig::read(&config_path)?.unwrap_or_default();
+    if role == Role::Metad
+        && let Some(metad) = MetadConfig::read(globals)?
+    {
+        return Ok((metad.key_path(), None));
+    }
+    if role == Role::Client {
+        config.name.get_or_insert_with(hostname);
+    }
+    let dir = config.data_dir.ok_or_else(|| {
+        Failure::usage(format!(
+            "the token is for the role {role}, but {} does not exist or has no `data_dir`; configure {program} first, \
+             add --data-dir, or create a token for another role",
+            config_path.display()
+        ))
+    })?;
+    Ok((dir.join(file), config.name))
+}
+
+/// Returns the file to write for a role that has no daemon.
+fn file_destination(args: &Args, globals: &Globals, role: Role) -> Result<PathBuf, Failure> {
+    if args.data_dir.is_some() {
+        return Err(Failure::usage(format!(
+            "the token is for the role {role}, which has no data directory; omit --data-dir, or create a token for \
+             the role storage, client or metad"
+        )));
+    }
+    let default = || match role {
+        Role::Backup => Some(BACKUP_IDENTITY.into()),
+        Role::Admin | Role::Viewer => identity::personal_path(),
+        Role::Csi | Role::Metad | Role::Storage | Role::Client => None,
+    };
+    let path = identity::given_path(globals).map(PathBuf::from);
+    let path = path.or_else(default).ok_or_else(|| {
+        Failure::usage(format!(
+            "name the file for the new {role} identity with --identity"
+        ))
+    })?;
+    let contents = key_files::read_key_or_identity(&path);
+    if path.ends_with(CLUSTER_KEY_FILE)
+        || matches!(
+            contents,
+            Ok(Some(KeyOrIdentity::Key(_))) | Err(KeyFileError::DamagedKey { .. })
+        )
+    {
+        return Err(Failure::Unsafe(format!(
+            "{} is a cluster key; name another file for the new identity with --identity",
+            path.display()
+        )));
+    }
+    Ok(path)
+}
+
+fn hostname() -> String {
+    rustix::system::uname().nodename().to_string_lossy().into()
+}
+
+fn choose_name(args: &Args, token: &Token, configured: Option<String>) -> Result<String, Failure> {
+    let allowed = Some(token.claims().name.clone()).filter(|name| !name.is_empty());
+    let name = match (args.name.clone().or(configured), allowed) {
+        (Some(name), Some(allowed)) if name != allowed => {
+            return Err(Failure::usage(format!(
+                "the token is for the name {allowed}, not {name}; create one with `ubsctl token {} --for {name}`",
+                token.claims().role
+            )));
+        }
+        (Some(name), _) | (None, Some(name)) => name,
+        (None, None) => hostname(),
+    };
+    let checked = control_state::check_name("identity", &name);
+    checked.map_err(|refusal| Failure::usage(refusal.to_string()))?;
+    Ok(name)
+}
+
+pub(crate) async fn run(args: &Args, globals: &Globals) -> Result<(), Failure> {
+    let token = read_token(&args.token)?;
+    let role = token.claims().role;
+    let (path, configured) = match program_of(role) {
+        Some(program) => daemon_destination(args, globals, role, program)?,
+        None => (file_destination(args, globals, role)?, None),
+    };
+    let name = match role == Role::Metad {
+        true => token.claims().member.to_string(),
+        false => choose_name(args, &token, configured)?,
+    };
+    if path.exists() && !args.again {
+        return Err(Failure::Unsafe(format!(
+            "{} already exists; add --again to replace it",
+            path.display()
+        )));
+    }
+    let config = globals.client_config(token.claims().members.clone());
+    let request = Request::new(token, config);
+    let uuid = match role {
+        Role::Metad => request.join_member(&path).await.map(|()| None)?,
+        Role::Storage | Role::Client => {
+            let data_dir = path.parent().expect("the path ends in a file name");
+            Some(request.join_daemon(data_dir, &name, args.again).await?)
+        }
+        Role::Csi | Role::Backup | Role::Admin | Role::Viewer => {
+            let identity = request.fetch_identity(&path, &name).await?;
+            key_files::write_identity(&path, &identity)?;
+            Some(identity.name().uuid)
+        }
+    };
+    let shown = path.display();
+    match (globals.format(), program_of(role)) {
+        (Format::Json, _) => {
+            let file = shown.to_string();
+            let body = json!({ "role": role.name(), "name": name, "uuid": uuid, "file": file });
+            document("Identity", body);
+        }
+        (Format::Name, _) => print_line(&name),
+        (Format::Table, _) if role == Role::Metad => print_line(&format!(
+            "member {name} has the cluster key in {shown}; a running metad needs no restart"
+        )),
+        (Format::Table, Some(program)) => print_line(&format!(
+            "joined as {role} {name}; the identity is in {shown}\nnext: start {program}, or restart it if it is running"
+        )),
+        (Format::Table, None) => print_line(&format!(
+            "joined as {role} {name}; the identity is in {shown}"
+        )),
+    }
+    Ok(())
+}

@@ -1,0 +1,283 @@
+//! `ubsctl security …`: enables authentication at metad, revokes identities, and rotates the cluster key.
+
+mod begin;
+mod show;
+
+pub(crate) use show::{DATA_PATH_NOTICE, next_step};
+
+use crate::complete;
+use crate::context::{Context, Globals};
+use crate::failure::Failure;
+use crate::output::{Format, document, print_line, print_success};
+use crate::{identity, token};
+use control_api::SecurityView;
+use control_api::identity_file::IdentityFile;
+use control_state::{Role, SecurityChange, SecurityMode};
+use serde_json::json;
+use std::path::PathBuf;
+use trust::{ClusterKey, KeyRing};
+use uuid::Uuid;
+
+pub(crate) const HELP: &str = "Without a command, it shows the mode, the identities, and the programs that still \
+    connect without one.\n\
+    \nOnly connections to metad are protected. The data path (NVMe/TCP and NBD) is neither authenticated nor \
+    encrypted yet, so keep the cluster on a dedicated network.\n\
+    \nExample:\n  \
+    ubsctl security begin      # as root on a member of metad; prints the commands for the other members\n  \
+    ubsctl security            # lists what still connects without a certificate\n  \
+    ubsctl security require";
+
+/// The arguments of `security`.
+#[derive(clap::Args)]
+pub(crate) struct Args {
+    #[command(subcommand)]
+    verb: Option<Verb>,
+}
+
+#[derive(clap::Subcommand)]
+enum Verb {
+    /// Create the cluster key, and let metad accept TLS in addition to plaintext. Run it as root on a member of metad.
+    #[command(
+        after_help = "The command prints an `ubsctl join` command for each other member. When all members have the \
+        key, storaged and clientd fetch their certificates without a restart. Repeat the command to get new tokens."
+    )]
+    Begin {
+        /// Store the key in this data directory of a metad [default: `data_dir` in /etc/ublkstor/metad.toml]
+        #[arg(long, value_name = "DIR")]
+        data_dir: Option<PathBuf>,
+    },
+    /// Make metad refuse connections without a certificate.
+    #[command(
+        after_help = "The command is refused (exit code 3) while a daemon or another program still needs plaintext."
+    )]
+    Require {
+        /// Proceed even if this locks out daemons or other programs.
+        #[arg(long)]
+        force: bool,
+    },
+    /// Make metad accept plaintext connections again. They have the rights of an administrator.
+    Relax,
+    /// Revoke the certificates of a machine or a person, and close its connections to metad.
+    #[command(
+        after_help = "To admit the name again, create a token for it with `ubsctl token ROLE --for NAME`.\n\
+        \nExamples:\n  \
+        ubsctl security revoke alice\n  \
+        ubsctl security revoke node4 --role client"
+    )]
+    Revoke {
+        /// Name or UUID of the identity, as `ubsctl security` lists it.
+        name: String,
+        /// Select the identity of this role, if several have the name.
+        #[arg(long, value_parser = token::role_parser())]
+        role: Option<trust::Role>,
+    },
+    /// Rotate the cluster key: add a new key, and later remove the old one with --finish.
+    #[command(
+        after_help = "Daemons renew their certificates without a restart. People run `ubsctl security renew`. \
+        --finish is refused (exit code 3) while an identity still needs the old key."
+    )]
+    Rekey {
+        /// Remove the old key, which invalidates its certificates and tokens.
+        #[arg(long)]
+        finish: bool,
+        /// Remove the old key even if this locks out identities that still need it.
+        #[arg(long, requires = "finish")]
+        force: bool,
+    },
+    /// Renew the certificate in your identity file after the cluster key was rotated.
+    Renew,
+    /// Print the cluster key, so that you can store it safely. Run it as root on a member of metad.
+    Key {
+        /// Print a new random key instead, for a cluster that has not been started yet.
+        #[arg(long)]
+        new: bool,
+    },
+    /// Allow the CSI driver to manage a volume that it did not create.
+    GiveToCsi {
+        /// Name or UUID of the volume.
+        #[arg(add = complete::volumes())]
+        volume: String,
+    },
+}
+
+pub(crate) async fn run(args: Args, globals: &Globals) -> Result<(), Failure> {
+    let context = || Context::new(globals);
+    let Some(verb) = args.verb else {
+        return show::run(&context()?).await;
+    };
+    match verb {
+        Verb::Begin { data_dir } => begin::run(globals, data_dir).await,
+        Verb::Require { force } => {
+            let done = format!(
+                "metad accepts only connections with a certificate\nnote: {DATA_PATH_NOTICE}"
+            );
+            change(&context()?, SecurityChange::Require { force }, &done).await
+        }
+        Verb::Relax => {
+            let done =
+                "metad accepts plaintext connections again, with the rights of an administrator";
+            change(&context()?, SecurityChange::Relax, done).await
+        }
+        Verb::Revoke { name, role } => revoke(&context()?, &name, role.map(token::wire_role)).await,
+        Verb::Rekey { finish: false, .. } => rekey(&context()?).await,
+        Verb::Rekey { force, .. } => finish_rekey(&context()?, force).await,
+        Verb::Renew => renew(&context()?).await,
+        Verb::Key { new } => print_key(globals, new),
+        Verb::GiveToCsi { volume } => {
+            let context = context()?;
+            let volume = context.volume(&volume).await?;
+            let done = format!("the CSI driver may manage volume {}", volume.name);
+            change(
+                &context,
+                SecurityChange::GiveToCsi { volume: volume.id },
+                &done,
+            )
+            .await
+        }
+    }
+}
+
+async fn change(context: &Context, change: SecurityChange, done: &str) -> Result<(), Failure> {
+    context.client.change_security(change).await?;
+    report(context, done).await
+}
+
+/// Prints a sentence, or the new state as a document.
+async fn report(context: &Context, done: &str) -> Result<(), Failure> {
+    if context.format == Format::Json {
+        return show::run(context).await;
+    }
+    print_success(context.format, done);
+    Ok(())
+}
+
+/// Finds the identity or the daemon without a certificate that has this name or UUID.
+fn find_identity(view: &SecurityView, name: &str, role: Option<Role>) -> Result<Uuid, Failure> {
+    let identities = view.identities.iter().map(|i| (i.role, &i.name, i.uuid));
+    let daemons = view.without_certificate.iter();
+    let all = identities.chain(daemons.map(|d| (d.role, &d.name, d.uuid)));
+    let named = all.filter(|(r, n, _)| *n == name && role.is_none_or(|role| role == *r));
+    match &named.collect::<Vec<_>>()[..] {
+        [(_, _, uuid)] => Ok(*uuid),
+        // A certificate is valid without a record, for example after a restore of metad.
+        [] => name.parse().map_err(|_| {
+            let role = role.map(|role| format!("{role} ")).unwrap_or_default();
+            Failure::NotFound(format!(
+                "there is no {role}identity {name}; see `ubsctl security`"
+            ))
+        }),
+        several => {
+            let roles: Vec<String> = several.iter().map(|(r, ..)| r.to_string()).collect();
+            Err(Failure::usage(format!(
+                "the name {name} has the roles {}; select one with --role",
+                roles.join(" and ")
+            )))
+        }
+    }
+}
+
+async fn revoke(context: &Context, name: &str, role: Option<Role>) -> Result<(), Failure> {
+    let view = show::fetch(context).await?;
+    let uuid = find_identity(&view, name, role)?;
+    if uuid.is_nil() {
+        return Err(Failure::usage(
+            "the holder of the cluster key cannot be revoked; rotate the key with `ubsctl security rekey`",
+        ));
+    }
+    let client = &context.client;
+    if context
+        .identity
+        .as_ref()
+        .is_some_and(|own| own.name().uuid == uuid)
+    {
+        return Err(Failure::Unsafe(format!(
+            "{name} is the identity that this command uses; run it as another administrator, or as root on a member \
+             of metad"
+        )));
+    }
+    client
+        .change_security(SecurityChange::Revoke { uuid })
+        .await?;
+    let mut done = format!("the certificates of {name} are revoked");
+    if view.mode == SecurityMode::Optional {
+        done += "\nnote: it can still connect in plaintext until you run `ubsctl security require`";
+    }
+    report(context, &done).await
+}
+
+async fn rekey(context: &Context) -> Result<(), Failure> {
+    context.client.rekey().await?;
+    let done = "the cluster has a new key, and the daemons are renewing their certificates\n\
+        next: save the key with `ubsctl security key`, let each person run `ubsctl security renew`, and run \
+        `ubsctl security rekey --finish`";
+    report(context, done).await
+}
+
+async fn finish_rekey(context: &Context, force: bool) -> Result<(), Failure> {
+    let view = show::fetch(context).await?;
+    if let [key] = view.keys[..] {
+        let done = format!("no key rotation is in progress; the cluster uses key {key}");
+        return report(context, &done).await;
+    }
+    let done = "the old key is removed, and its certificates and tokens are invalid";
+    change(context, SecurityChange::FinishRekey { force }, done).await
+}
+
+async fn renew(context: &Context) -> Result<(), Failure> {
+    let Some(mut identity) = context.identity.clone() else {
+        return Err(Failure::usage(
+            "there is no identity to renew; name its file with --identity",
+        ));
+    };
+    let path = identity.path().display().to_string();
+    if identity.key_ring().is_some() {
+        return Err(Failure::usage(format!(
+            "{path} is the cluster key, which needs no renewal; name an identity file with --identity"
+        )));
+    }
+    identity.renew(&context.client).await?;
+    // metad records the renewal when it sees a connection with the new certificate.
+    context.client.cluster().await?;
+    let keys: Vec<String> = identity.key_ids().iter().map(ToString::to_string).collect();
+    match context.format {
+        Format::Json => document("Renewal", json!({ "file": path, "keys": keys })),
+        Format::Table | Format::Name => {
+            let done = format!("{path} is valid under key {}", keys.join(" and key "));
+            print_success(context.format, &done);
+        }
+    }
+    Ok(())
+}
+
+/// Reads the cluster key that `--identity` names, or else that of this machine's metad.
+fn read_key(globals: &Globals) -> Result<KeyRing, Failure> {
+    let path = match identity::given_path(globals) {
+        Some(path) => Some(path.to_owned()),
+        None => identity::MetadConfig::read(globals)?.map(|metad| metad.key_path()),
+    };
+    let path = path.filter(|path| !matches!(path.try_exists(), Ok(false)));
+    let file = path.map(|path| IdentityFile::open(&path)).transpose()?;
+    let ring = file.as_ref().and_then(IdentityFile::key_ring).cloned();
+    ring.ok_or_else(|| {
+        Failure::NotFound(
+            "there is no cluster key here; run the command as root on a member of metad, after `ubsctl security \
+             begin`, or name the file cluster.key with --identity"
+                .into(),
+        )
+    })
+}
+
+fn print_key(globals: &Globals, new: bool) -> Result<(), Failure> {
+    let ring = match new {
+        true => KeyRing::new(ClusterKey::generate()),
+        false => read_key(globals)?,
+    };
+    match globals.format() {
+        Format::Json => {
+            let ids: Vec<String> = ring.ids().iter().map(ToString::to_string).collect();
+            document("ClusterKey", json!({ "key": ring.encode(), "keys": ids }));
+        }
+        Format::Table | Format::Name => print_line(&ring.encode()),
+    }
+    Ok(())
+}

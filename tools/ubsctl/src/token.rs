@@ -1,0 +1,153 @@
+//! `ubsctl token`: creates a join token, the secret with which a machine or a person obtains an identity.
+
+use crate::context::{Context, Globals};
+use crate::failure::Failure;
+use crate::output::{Format, document, eprint_line, print_line, time};
+use clap::builder::{PossibleValuesParser, TypedValueParser};
+use control_api::NewToken;
+use control_api::identity_file::IdentityFile;
+use serde_json::{Value, json};
+use trust::{Claims, Role, Token};
+
+/// The default lifetime of a token, in seconds.
+pub(crate) const VALID_S: u64 = 3_600;
+/// The lifetime of a token for a member of metad. It is short because such a token yields the cluster key.
+const MEMBER_VALID_S: u64 = 600;
+
+pub(crate) const HELP: &str = "Roles:\n  \
+    storage  a storage server (storaged)\n  \
+    client   a host that uses volumes (clientd)\n  \
+    metad    a member of metad, which receives the cluster key; needs --for ID, and root on another member\n  \
+    admin    a person who may do everything; needs --for NAME\n  \
+    viewer   a person or program that may only read listings and events; needs --for NAME\n  \
+    backup   a machine that runs backups and schedules\n  \
+    csi      the controller of the CSI driver\n\
+    \nA token is a secret. Without --for, any number of machines can join with it until it expires.\n\
+    \nExamples:\n  \
+    ubsctl token admin --for alice\n  \
+    ubsctl token storage --for node4 | ssh node4 ubsctl join -";
+
+/// The arguments of `token`.
+#[derive(clap::Args)]
+pub(crate) struct Args {
+    /// Role of the new identity.
+    #[arg(value_parser = role_parser())]
+    role: Role,
+    /// Allow only this name to join, and only once. If the name has an identity, the new one replaces it. For the role
+    /// metad, give the member's ID
+    #[arg(long = "for", value_name = "NAME")]
+    name: Option<String>,
+    /// Let the token expire after this many hours. A token for metad always expires after 10 minutes [default: 1]
+    #[arg(long, value_name = "HOURS", value_parser = clap::value_parser!(u64).range(1..=87_600))]
+    hours: Option<u64>,
+}
+
+pub(crate) fn role_parser() -> impl TypedValueParser<Value = Role> {
+    PossibleValuesParser::new(Role::ALL.map(Role::name)).try_map(|name| name.parse::<Role>())
+}
+
+/// Converts a role to the type of metad's messages.
+pub(crate) const fn wire_role(role: Role) -> control_state::Role {
+    match role {
+        Role::Metad => control_state::Role::Metad,
+        Role::Storage => control_state::Role::Storage,
+        Role::Client => control_state::Role::Client,
+        Role::Csi => control_state::Role::Csi,
+        Role::Backup => control_state::Role::Backup,
+        Role::Admin => control_state::Role::Admin,
+        Role::Viewer => control_state::Role::Viewer,
+    }
+}
+
+/// Requests a token. For the role metad, the context must use the cluster key.
+pub(crate) async fn request(context: &Context, new: NewToken) -> Result<Token, Failure> {
+    let text = context.client.token(new).await?.text;
+    // A client with the cluster key may have fallen back to plaintext, where the answer is not authenticated.
+    let ring = context.identity.as_ref().and_then(IdentityFile::key_ring);
+    let verify = |token| {
+        ring.map_or(Ok(()), |ring| ring.verify_token(&token))
+            .map(|()| token)
+    };
+    let token = Token::parse(&text).and_then(verify);
+    token.map_err(|error| Failure::error(format!("metad returned an invalid token: {error}")))
+}
+
+pub(crate) const fn for_member(member: u64) -> NewToken {
+    NewToken {
+        role: control_state::Role::Metad,
+        name: String::new(),
+        member,
+        valid_s: MEMBER_VALID_S,
+    }
+}
+
+impl Args {
+    fn to_new_token(&self) -> Result<NewToken, Failure> {
+        let mut request = NewToken {
+            role: wire_role(self.role),
+            name: String::new(),
+            member: 0,
+            valid_s: self.hours.map_or(VALID_S, |hours| hours * 3_600),
+        };
+        match (self.role, &self.name) {
+            (Role::Metad, _) if self.hours.is_some() => {
+                return Err(Failure::usage(
+                    "a token for metad always expires after 10 minutes; omit --hours",
+                ));
+            }
+            (Role::Metad, name) => {
+                let id = name.as_ref().and_then(|id| id.parse().ok());
+                return id.filter(|id| *id > 0).map(for_member).ok_or_else(|| {
+                    Failure::usage(
+                        "a token for metad needs the member's `node_id`, as in `ubsctl token metad --for 2`",
+                    )
+                });
+            }
+            (role @ (Role::Admin | Role::Viewer), None) => {
+                return Err(Failure::usage(format!(
+                    "a token for the role {role} needs a name, as in `ubsctl token {role} --for alice`"
+                )));
+            }
+            (_, Some(name)) => {
+                let checked = control_state::check_name("identity", name);
+                checked.map_err(|refusal| Failure::usage(refusal.to_string()))?;
+                request.name.clone_from(name);
+            }
+            (_, None) => {}
+        }
+        Ok(request)
+    }
+}
+
+pub(crate) async fn run(args: &Args, globals: &Globals) -> Result<(), Failure> {
+    let new = args.to_new_token()?;
+    let context = Context::new(globals)?;
+    let token = request(&context, new).await?;
+    match context.format {
+        Format::Json => document("Token", to_json(&token)),
+        Format::Name => print_line(&token.encode()),
+        Format::Table => {
+            print_line(&token.encode());
+            eprint_line(&format!(
+                "ubsctl: run `ubsctl join TOKEN` on the joining machine before {}",
+                expiry(token.claims())
+            ));
+        }
+    }
+    Ok(())
+}
+
+pub(crate) fn expiry(claims: &Claims) -> String {
+    time(claims.expires_at.saturating_mul(1_000))
+}
+
+pub(crate) fn to_json(token: &Token) -> Value {
+    let claims = token.claims();
+    json!({
+        "token": token.encode(),
+        "role": claims.role.name(),
+        "name": Some(&claims.name).filter(|name| !name.is_empty()),
+        "member": Some(claims.member).filter(|member| *member > 0),
+        "expires": expiry(claims),
+    })
+}

@@ -1,0 +1,61 @@
+//! Tests the rotation of the cluster key.
+
+use super::cluster::{Cluster, KEY, wait_until};
+use super::workload::Workload;
+
+#[test]
+fn a_rotation_needs_no_restart_and_invalidates_the_old_key() {
+    let cluster = Cluster::start("--secure --metads 3 --storageds 1");
+    let (workload, pids) = (Workload::start(&cluster, "data"), cluster.pids());
+    cluster.join("admin", "alice");
+    cluster.join("viewer", "bob");
+    let token = cluster.ok("token csi");
+    for (from, to) in [(KEY, "old.key"), ("alice.pem", "old.pem")] {
+        std::fs::copy(cluster.path(from), cluster.path(to)).unwrap();
+    }
+
+    cluster.ok("security rekey --identity alice.pem");
+    wait_until("the daemons have renewed", || {
+        cluster.identities("old-key") == ["alice", "bob"]
+    });
+    cluster.fails("security rekey --finish", 3, "alice");
+    let renewed = cluster.json("security renew --identity alice.pem");
+    assert_eq!(renewed["keys"], cluster.json("security key")["keys"]);
+    wait_until("alice has renewed", || {
+        cluster.identities("old-key") == ["bob"]
+    });
+    cluster.ok("volume ls --identity bob.pem");
+    cluster.ok("security rekey --finish --force --identity alice.pem");
+
+    let new_key = || {
+        cluster.json("security key")["keys"]
+            .as_array()
+            .unwrap()
+            .len()
+            == 1
+    };
+    wait_until("the first member has dropped the old key", new_key);
+    for member in ["metad2", "metad3"] {
+        let key = || cluster.read(&format!("c/{member}/cluster.key"));
+        wait_until("all members have the same key", || {
+            key() == cluster.read(KEY)
+        });
+    }
+    for file in ["c/storaged1/identity.pem", "c/clientd/identity.pem"] {
+        let certificates = || cluster.read(file).matches("BEGIN CERTIFICATE").count();
+        wait_until("the daemon has dropped the old key", || certificates() == 1);
+    }
+    for old in ["old.key", "old.pem", "bob.pem"] {
+        cluster.fails(&format!("volume ls --identity {old}"), 1, "key rotation");
+    }
+    cluster.fails(
+        &format!("join {token} --identity csi.pem"),
+        2,
+        "key rotation",
+    );
+    cluster.ok("snapshot create data@rotated --identity alice.pem");
+    workload.finish();
+    assert_eq!(cluster.pids(), pids);
+    cluster.ok("volume detach data --wait");
+    cluster.restart();
+}

@@ -1,0 +1,64 @@
+//! Tests the revocation of people and daemons.
+
+use super::cluster::{Cluster, wait_until};
+use super::workload::Workload;
+
+#[test]
+fn a_revoked_person_is_refused_until_a_newer_token_admits_the_name() {
+    let cluster = Cluster::start("--secure --metads 1 --storageds 1 --no-clientd");
+    cluster.join("admin", "alice");
+    let early = cluster.ok("token admin --for alice");
+    cluster.fails(
+        "security revoke alice --identity alice.pem",
+        3,
+        "this command uses",
+    );
+    cluster.fails("security revoke bob", 5, "no identity bob");
+    cluster.ok("security revoke alice");
+    assert_eq!(cluster.identities("revoked"), ["alice"]);
+    cluster.fails("volume ls --identity alice.pem", 1, "revoked");
+    cluster.fails("security renew --identity alice.pem", 1, "revoked");
+    cluster.fails(&format!("join {early} --identity early.pem"), 1, "revoked");
+
+    cluster.join("viewer", "storaged1");
+    cluster.fails("security revoke storaged1", 2, "--role");
+    cluster.ok("security revoke storaged1 --role viewer");
+
+    cluster.restart();
+    let token = cluster.ok("token admin --for alice");
+    cluster.ok(&format!("join {token} --identity new.pem"));
+    cluster.ok("volume ls --identity new.pem");
+    cluster.fails("volume ls --identity alice.pem", 1, "revoked");
+}
+
+#[test]
+fn a_revoked_host_loses_metad_but_keeps_its_io_and_can_join_again() {
+    let cluster = Cluster::start("--secure --metads 1 --storageds 1");
+    let workload = Workload::start(&cluster, "data");
+    let host = |key| cluster.column("host ls", "items", key)["dev"].clone();
+    let uuid = host("uuid");
+    cluster.ok("security revoke dev");
+    wait_until("metad has closed the connection", || {
+        host("liveness") != "online"
+    });
+    wait_until("clientd logs why", || {
+        cluster.read("c/clientd.log").contains("revoked")
+    });
+    workload.finish();
+
+    let join = format!(
+        "join {} --data-dir c/clientd",
+        cluster.ok("token client --for dev")
+    );
+    cluster.fails(&join, 3, "identity.pem already exists");
+    cluster.ok(&format!("{join} --again"));
+    cluster.ok("dev stop --dir c clientd");
+    cluster.ok("dev up --dir c");
+    assert_eq!(host("uuid"), uuid);
+    cluster.ok("volume detach data --wait");
+
+    cluster.ok("dev stop --dir c clientd");
+    wait_until("the host is not online", || host("liveness") != "online");
+    cluster.ok("host rm dev");
+    cluster.fails("volume ls --identity c/clientd/identity.pem", 1, "revoked");
+}
