@@ -82,6 +82,7 @@ const BACKOFF_MS_MAX: u64 = 2_000;
 const COMMAND_BACKOFF_MS_MAX: u64 = 500;
 /// The number of leader addresses remembered in addition to the configured members, which may all have been replaced.
 const LEARNED_ADDRESSES_MAX: usize = 8;
+const DENIAL_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// A client of metad. Clones share the connection.
 #[derive(Clone, Debug)]
@@ -113,6 +114,7 @@ struct Shared {
     found_removed_member: Notify,
     /// Whether the last attempt failed.
     is_retrying: Cell<bool>,
+    denial_logged: Cell<Option<Instant>>,
     /// The last desired state that was received for each daemon.
     desired_states: RefCell<watch::DesiredStates>,
     /// Notified after each new connection, so that reports are resent to a new leader at once.
@@ -227,6 +229,7 @@ impl MetadClient {
             removed_member: RefCell::default(),
             found_removed_member: Notify::new(),
             is_retrying: Cell::new(false),
+            denial_logged: Cell::new(None),
             desired_states: RefCell::default(),
             relinked: Notify::new(),
             link_has_answered: Cell::new(false),
@@ -330,7 +333,11 @@ impl MetadClient {
                     let refusal = Refusal::new(RefusalCode::Forbidden, reason, "");
                     return Err(MetadError::Refused(refusal));
                 }
-                Err(AttemptError::Broken(reason) | AttemptError::Denied(reason)) => reason,
+                Err(AttemptError::Denied(reason)) => {
+                    self.log_denial(&reason);
+                    reason
+                }
+                Err(AttemptError::Broken(reason)) => reason,
             };
             self.0.is_retrying.set(true);
             redirections = 0;
@@ -359,6 +366,15 @@ impl MetadClient {
             }
             tracing::debug!(why = %reason, ?pause, "metad did not answer");
             tokio::time::sleep(pause).await;
+        }
+    }
+
+    /// Logs why metad does not accept a daemon. Its watches have no timeout, and would otherwise retry silently.
+    fn log_denial(&self, reason: &str) {
+        let last = self.0.denial_logged.get();
+        if last.is_none_or(|at| at.elapsed() >= DENIAL_LOG_INTERVAL) {
+            self.0.denial_logged.set(Some(Instant::now()));
+            tracing::warn!("metad refuses this program; retrying: {reason}");
         }
     }
 
@@ -629,10 +645,16 @@ impl MetadClient {
             waited_ms: config.connect_timeout_ms,
             last,
         };
+        let failed = |kind: AttemptError, last: String| {
+            if let AttemptError::Denied(reason) = kind {
+                return MetadError::Refused(Refusal::new(RefusalCode::Forbidden, reason, ""));
+            }
+            unreachable(last)
+        };
         let timeout = Duration::from_millis(config.connect_timeout_ms);
         let link = Link::connect(address, self.credentials().as_ref(), timeout)
             .await
-            .map_err(|e| unreachable(e.to_string()))?;
+            .map_err(|e| failed(AttemptError::of_connect(address, &e), e.to_string()))?;
         let asked = ask_on_link(
             &link,
             &Question::MemberStatus,
@@ -643,7 +665,7 @@ impl MetadClient {
             Ok(Ok(Answer::MemberStatus(status))) => Ok(status),
             Ok(Ok(Answer::Refused(refusal))) => Err(MetadError::Refused(refusal)),
             Ok(Ok(other)) => Err(MetadError::unexpected(&Question::MemberStatus, &other)),
-            Ok(Err(e)) => Err(unreachable(e.extra)),
+            Ok(Err(e)) => Err(failed(AttemptError::of_request(address, &e), e.extra)),
             Err(_) => Err(unreachable(format!("no answer in {timeout:?}"))),
         }
     }
