@@ -2,7 +2,7 @@
 
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::listings::MemberReply;
+use crate::listings::{MemberReply, check_access};
 use crate::output::{Row, or_dash, print_detail, print_list};
 use crate::volume::{parse_seconds, seconds};
 use clap::Subcommand;
@@ -95,6 +95,7 @@ async fn limits(context: &Context, new: NewSpaceLimits) -> Result<(), Failure> {
 /// Prints the status that each member reports. Fails if there is no leader with a quorum.
 async fn status(context: &Context) -> Result<(), Failure> {
     let members = context.client.member_statuses().await;
+    check_access(&members)?;
     let quorum = Quorum::of(&members);
     let rows = members.iter().map(|(address, status)| row(address, status));
     let columns = &[

@@ -41,7 +41,7 @@ pub(crate) struct Globals {
     #[arg(long, global = true, help_heading = COMMON, value_name = "FILE")]
     config: Option<PathBuf>,
     /// Authenticate to metad with this identity file or cluster key, or without one if FILE is `none` [default:
-    /// ~/.config/ublkstor/identity.pem, or else the cluster key of this machine's metad, or else this machine's own
+    /// ~/.config/ublkstor/identity.pem, or else the cluster key of this machine's metad, or else this machine's backup
     /// identity]
     #[arg(long, global = true, env = "UBS_IDENTITY", hide_env_values = true, help_heading = COMMON,
         value_name = "FILE", value_hint = clap::ValueHint::FilePath)]
@@ -59,6 +59,9 @@ pub(crate) struct Globals {
         value_name = "SECONDS",
         value_parser = clap::value_parser!(u64).range(1..=86_400))]
     pub(crate) timeout: u64,
+    /// Whether the command may use the identity of this machine's storaged or clientd.
+    #[arg(skip)]
+    pub(crate) accepts_daemon_identity: bool,
 }
 
 impl Globals {

@@ -8,6 +8,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use uuid::Uuid;
 
 /// The value of `--identity` that selects a plaintext connection.
 const NO_IDENTITY: &str = "none";
@@ -21,6 +22,8 @@ const METAD_DATA_DIR: &str = "/var/lib/ublkstor/metad";
 pub(crate) struct DaemonConfig {
     pub(crate) name: Option<String>,
     pub(crate) data_dir: Option<PathBuf>,
+    #[serde(default)]
+    pub(crate) metad: Vec<String>,
 }
 
 impl DaemonConfig {
@@ -33,6 +36,8 @@ impl DaemonConfig {
 /// The keys of `metad.toml` that concern the cluster key.
 #[derive(Debug, Deserialize)]
 pub(crate) struct MetadConfig {
+    /// A number, or the name of a pod.
+    pub(crate) node_id: Option<toml::Value>,
     data_dir: Option<PathBuf>,
     cluster_key: Option<PathBuf>,
     listen: Option<SocketAddr>,
@@ -59,6 +64,20 @@ impl MetadConfig {
 
     fn forbids_plaintext(&self) -> bool {
         !self.allow_plaintext_network && self.listen.is_some_and(|at| !at.ip().is_loopback())
+    }
+}
+
+/// The part of `member.toml` that identifies the owner of a metad's data directory.
+#[derive(Clone, Copy, Debug, Deserialize)]
+pub(crate) struct Member {
+    pub(crate) cluster: Uuid,
+    pub(crate) node_id: u64,
+}
+
+impl Member {
+    /// Returns `None` if the directory does not belong to a cluster yet.
+    pub(crate) fn read(data_dir: &Path) -> Result<Option<Self>, Failure> {
+        read_optional(&data_dir.join("member.toml"))
     }
 }
 
@@ -109,7 +128,8 @@ fn open_first(
     }
     let of_daemon = |program| {
         let config = DaemonConfig::read(&globals.daemon_config(program)).ok()??;
-        Some(config.data_dir?.join(IDENTITY_FILE))
+        let path = config.data_dir?.join(IDENTITY_FILE);
+        globals.accepts_daemon_identity.then_some(path)
     };
     let defaults = [
         personal_path(),

@@ -1,8 +1,10 @@
 //! `ubsctl join`: exchanges a token for an identity, or for the cluster key if this machine runs a member of metad.
 
-use crate::context::Globals;
+mod member;
+
+use crate::context::{Context, Globals};
 use crate::failure::Failure;
-use crate::identity::{self, BACKUP_IDENTITY, DaemonConfig, MetadConfig};
+use crate::identity::{self, BACKUP_IDENTITY, DaemonConfig};
 use crate::output::{Format, document, print_line};
 use crate::token;
 use control_api::client::{ClientConfig, Credentials, MetadClient, MetadError};
@@ -14,13 +16,15 @@ use serde_json::json;
 use std::io::Read as _;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
-use trust::{Identity, KeyRing, Role, Token, tls};
+use trust::{Identity, Role, Token, tls};
 use uuid::Uuid;
 
 /// The number of bytes that are read from standard input. It exceeds the size of any token.
 const INPUT_BYTES_MAX: u64 = 16 * 1024;
 
-pub(crate) const HELP: &str = "The token holds the addresses of metad, and its role determines what is stored:\n  \
+pub(crate) const HELP: &str = "The command contacts the metad in the daemon's configuration, or else the configured one, or \
+    else the addresses in the token.\n\
+    \nThe token's role determines what is stored:\n  \
     storage, client  identity.pem and identity.toml in the daemon's data directory\n  \
     metad            cluster.key in metad's data directory\n  \
     admin, viewer    the file given with --identity, or else ~/.config/ublkstor/identity.pem\n  \
@@ -48,7 +52,7 @@ pub(crate) struct Args {
     again: bool,
 }
 
-/// A token, and an anonymous connection to the metad that it names.
+/// A token, and an anonymous connection to metad. The handshake fails if the token is from another cluster.
 pub(crate) struct Request {
     token: Token,
     client: MetadClient,
@@ -72,7 +76,7 @@ impl Request {
             ));
         }
         match error {
-            // The addresses come from the token, so the usual remark about their source would be wrong.
+            // The addresses may come from the token, so the usual remark about their source would be wrong.
             MetadError::Unreachable { .. } => Failure::error(error.to_string()),
             _ if error.refusal() == Some(RefusalCode::Forbidden) => {
                 Failure::usage(error.to_string())
@@ -115,22 +119,6 @@ impl Request {
         daemon::identity::Identity { uuid, cluster }.save(data_dir)?;
         key_files::write_identity(&path, &identity)?;
         Ok(uuid)
-    }
-
-    async fn join_member(&self, path: &Path) -> Result<(), Failure> {
-        create_parent(path)?;
-        // The token works only once, so find out first whether the key can be stored.
-        rustix::fs::access(path.with_file_name("."), rustix::fs::Access::WRITE_OK).map_err(
-            |e| {
-                let path = path.display();
-                Failure::error(format!("cannot write {path}: {e}; run the command as root"))
-            },
-        )?;
-        let (token, member) = (self.token.encode(), self.token.claims().member);
-        let secret = self.client.join_member(&token, member).await;
-        let ring = KeyRing::parse(&secret.map_err(|error| self.failure(error))?.text)
-            .map_err(|e| Failure::error(format!("metad sent an invalid key: {e}")))?;
-        Ok(key_files::write_key_ring(path, &ring)?)
     }
 }
 
@@ -177,47 +165,52 @@ fn read_token(argument: &str) -> Result<Token, Failure> {
     Ok(token)
 }
 
+/// Returns the daemon that keeps an identity of this role in its data directory.
 const fn program_of(role: Role) -> Option<&'static str> {
     match role {
-        Role::Metad => Some("metad"),
         Role::Storage => Some("storaged"),
         Role::Client => Some("clientd"),
-        Role::Csi | Role::Backup | Role::Admin | Role::Viewer => None,
+        Role::Metad | Role::Csi | Role::Backup | Role::Admin | Role::Viewer => None,
     }
 }
 
-/// Returns the file to write for a daemon, and the name in its configuration.
-fn daemon_destination(
+/// Returns the data directory of a storaged or a clientd, and its configuration unless `--data-dir` is given.
+fn locate_daemon(
     args: &Args,
     globals: &Globals,
     role: Role,
     program: &str,
-) -> Result<(PathBuf, Option<String>), Failure> {
-    let file = match role == Role::Metad {
-        true => CLUSTER_KEY_FILE,
-        false => IDENTITY_FILE,
-    };
+) -> Result<(PathBuf, DaemonConfig), Failure> {
     if let Some(dir) = &args.data_dir {
-        return Ok((dir.join(file), None));
+        return Ok((dir.clone(), DaemonConfig::default()));
     }
-    let config_path = globals.daemon_config(program);
-    let mut config = DaemonConfig::read(&config_path)?.unwrap_or_default();
-    if role == Role::Metad
-        && let Some(metad) = MetadConfig::read(globals)?
-    {
-        return Ok((metad.key_path(), None));
-    }
+    let mut config = DaemonConfig::read(&globals.daemon_config(program))?.unwrap_or_default();
     if role == Role::Client {
         config.name.get_or_insert_with(hostname);
     }
-    let dir = config.data_dir.ok_or_else(|| {
-        Failure::usage(format!(
-            "the token is for the role {role}, but {} does not exist or has no `data_dir`; configure {program} first, \
-             add --data-dir, or create a token for another role",
-            config_path.display()
-        ))
-    })?;
-    Ok((dir.join(file), config.name))
+    let dir = config.data_dir.take();
+    Ok((
+        dir.ok_or_else(|| not_configured(globals, role, program))?,
+        config,
+    ))
+}
+
+fn not_configured(globals: &Globals, role: Role, program: &str) -> Failure {
+    Failure::usage(format!(
+        "the token is for the role {role}, but {} does not exist or has no `data_dir`; configure {program} first, \
+         add --data-dir, or create a token for another role",
+        globals.daemon_config(program).display()
+    ))
+}
+
+fn check_absent(path: &Path, again: bool) -> Result<(), Failure> {
+    if path.exists() && !again {
+        let path = path.display();
+        return Err(Failure::Unsafe(format!(
+            "{path} already exists; add --again to replace it"
+        )));
+    }
+    Ok(())
 }
 
 /// Returns the file to write for a role that has no daemon.
@@ -270,59 +263,71 @@ fn choose_name(args: &Args, token: &Token, configured: Option<String>) -> Result
         (Some(name), _) | (None, Some(name)) => name,
         (None, None) => hostname(),
     };
-    let checked = control_state::check_name("identity", &name);
+    let checked = control_state::check_name("person or machine", &name);
     checked.map_err(|refusal| Failure::usage(refusal.to_string()))?;
     Ok(name)
 }
 
 pub(crate) async fn run(args: &Args, globals: &Globals) -> Result<(), Failure> {
     let token = read_token(&args.token)?;
-    let role = token.claims().role;
-    let (path, configured) = match program_of(role) {
-        Some(program) => daemon_destination(args, globals, role, program)?,
-        None => (file_destination(args, globals, role)?, None),
-    };
-    let name = match role == Role::Metad {
-        true => token.claims().member.to_string(),
-        false => choose_name(args, &token, configured)?,
-    };
-    if path.exists() && !args.again {
-        return Err(Failure::Unsafe(format!(
-            "{} already exists; add --again to replace it",
-            path.display()
-        )));
+    let (role, format) = (token.claims().role, globals.format());
+    if role == Role::Metad {
+        let id = token.claims().member.to_string();
+        let path = member::join(token, args, globals).await?;
+        print(format, role, &id, None, &path);
+        return Ok(());
     }
-    let config = globals.client_config(token.claims().members.clone());
-    let request = Request::new(token, config);
-    let uuid = match role {
-        Role::Metad => request.join_member(&path).await.map(|()| None)?,
-        Role::Storage | Role::Client => {
-            let data_dir = path.parent().expect("the path ends in a file name");
-            Some(request.join_daemon(data_dir, &name, args.again).await?)
+    let (path, config) = match program_of(role) {
+        Some(program) => {
+            let (dir, config) = locate_daemon(args, globals, role, program)?;
+            (dir.join(IDENTITY_FILE), config)
         }
-        Role::Csi | Role::Backup | Role::Admin | Role::Viewer => {
-            let identity = request.fetch_identity(&path, &name).await?;
-            key_files::write_identity(&path, &identity)?;
-            Some(identity.name().uuid)
-        }
+        None => (
+            file_destination(args, globals, role)?,
+            DaemonConfig::default(),
+        ),
     };
-    let shown = path.display();
-    match (globals.format(), program_of(role)) {
-        (Format::Json, _) => {
-            let file = shown.to_string();
+    let name = choose_name(args, &token, config.name)?;
+    check_absent(&path, args.again)?;
+    // The configured addresses come first, so that a token from another cluster fails before it changes anything.
+    let members = match config.metad.is_empty() {
+        true => Context::members(globals)?,
+        false => Some(config.metad),
+    };
+    let members = members.unwrap_or_else(|| token.claims().members.clone());
+    let request = Request::new(token, globals.client_config(members));
+    let uuid = if program_of(role).is_some() {
+        let data_dir = path.parent().expect("the path ends in a file name");
+        request.join_daemon(data_dir, &name, args.again).await?
+    } else {
+        let identity = request.fetch_identity(&path, &name).await?;
+        key_files::write_identity(&path, &identity)?;
+        identity.name().uuid
+    };
+    print(format, role, &name, Some(uuid), &path);
+    Ok(())
+}
+
+fn print(format: Format, role: Role, name: &str, uuid: Option<Uuid>, path: &Path) {
+    let file = path.display().to_string();
+    match format {
+        Format::Json => {
             let body = json!({ "role": role.name(), "name": name, "uuid": uuid, "file": file });
             document("Identity", body);
         }
-        (Format::Name, _) => print_line(&name),
-        (Format::Table, _) if role == Role::Metad => print_line(&format!(
-            "member {name} has the cluster key in {shown}; a running metad needs no restart"
+        Format::Name => print_line(name),
+        Format::Table if role == Role::Metad => print_line(&format!(
+            "member {name} has the cluster key in {file}; a running metad needs no restart"
         )),
-        (Format::Table, Some(program)) => print_line(&format!(
-            "joined as {role} {name}; the identity is in {shown}\nnext: start {program}, or restart it if it is running"
-        )),
-        (Format::Table, None) => print_line(&format!(
-            "joined as {role} {name}; the identity is in {shown}"
-        )),
+        Format::Table => {
+            print_line(&format!(
+                "joined as {role} {name}; the identity is in {file}"
+            ));
+            if let Some(program) = program_of(role) {
+                print_line(&format!(
+                    "next: start {program}, or restart it if it is running"
+                ));
+            }
+        }
     }
-    Ok(())
 }

@@ -11,12 +11,25 @@ use control_api::{
     ClusterView, Filter, HostView, MemberStatus, MemberView, ResilverView, Resilvers, ServerView,
     StoreView, VolumeView,
 };
-use control_state::EventRecord;
+use control_state::{EventRecord, RefusalCode};
 use shardmap::level::Level;
 use std::time::{Duration, Instant};
 
 /// A configured address of metad, and the status that the member at this address reports.
 pub(crate) type MemberReply = (String, Result<MemberStatus, MetadError>);
+
+/// Fails if no member has answered and one has refused the identity, which must not be mistaken for a lost quorum.
+pub(crate) fn check_access(replies: &[MemberReply]) -> Result<(), Failure> {
+    let mut errors = replies
+        .iter()
+        .filter_map(|(_, status)| status.as_ref().err());
+    match errors.find(|error| error.refusal() == Some(RefusalCode::Forbidden)) {
+        Some(denial) if replies.iter().all(|(_, status)| status.is_err()) => {
+            Err(denial.clone().into())
+        }
+        Some(_) | None => Ok(()),
+    }
+}
 
 /// The cluster state, besides the volume itself, that is needed to explain a volume's health.
 #[derive(Clone, Copy, Debug)]

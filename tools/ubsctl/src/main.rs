@@ -138,6 +138,18 @@ enum Noun {
     Version,
 }
 
+impl Noun {
+    /// Returns whether this is one of the commands that root runs on a storage server or a host, and that the role of
+    /// a daemon permits. Other commands must not use a daemon's identity: it appears by itself during a migration, and
+    /// would take away the rights that they still have in plaintext.
+    const fn needs_only_listings(&self) -> bool {
+        matches!(
+            self,
+            Self::Status | Self::Doctor(_) | Self::Store(store::Verb::Prepare { .. })
+        )
+    }
+}
+
 /// Examples of the most common commands, for `--help`.
 const EXAMPLES: &str = "Examples:\n  \
         ubsctl dev up --dir /tmp/ubs           # a cluster to try out\n  \
@@ -156,7 +168,8 @@ fn main() -> ExitCode {
         Ok(cli) => cli,
         Err(error) => return handle_parse_error(&error),
     };
-    let Cli { globals, noun } = cli;
+    let Cli { mut globals, noun } = cli;
+    globals.accepts_daemon_identity = noun.needs_only_listings();
     output::init(globals.output, globals.no_headers);
     let Err(failure) = run(&globals, noun) else {
         return ExitCode::SUCCESS;

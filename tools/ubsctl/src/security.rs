@@ -3,7 +3,7 @@
 mod begin;
 mod show;
 
-pub(crate) use show::{DATA_PATH_NOTICE, next_step};
+pub(crate) use show::{DATA_PATH_NOTICE, explain_refusal, locked_out, next_step};
 
 use crate::complete;
 use crate::context::{Context, Globals};
@@ -107,12 +107,7 @@ pub(crate) async fn run(args: Args, globals: &Globals) -> Result<(), Failure> {
     };
     match verb {
         Verb::Begin { data_dir } => begin::run(globals, data_dir).await,
-        Verb::Require { force } => {
-            let done = format!(
-                "metad accepts only connections with a certificate\nnote: {DATA_PATH_NOTICE}"
-            );
-            change(&context()?, SecurityChange::Require { force }, &done).await
-        }
+        Verb::Require { force } => require(&context()?, force).await,
         Verb::Relax => {
             let done =
                 "metad accepts plaintext connections again, with the rights of an administrator";
@@ -140,6 +135,19 @@ pub(crate) async fn run(args: Args, globals: &Globals) -> Result<(), Failure> {
 async fn change(context: &Context, change: SecurityChange, done: &str) -> Result<(), Failure> {
     context.client.change_security(change).await?;
     report(context, done).await
+}
+
+async fn require(context: &Context, force: bool) -> Result<(), Failure> {
+    let changed = context
+        .client
+        .change_security(SecurityChange::Require { force })
+        .await;
+    if let Err(error) = changed {
+        return Err(explain_refusal(context, error).await);
+    }
+    let done =
+        format!("metad accepts only connections with a certificate\nnote: {DATA_PATH_NOTICE}");
+    report(context, &done).await
 }
 
 /// Prints a sentence, or the new state as a document.
@@ -198,7 +206,10 @@ async fn revoke(context: &Context, name: &str, role: Option<Role>) -> Result<(),
     client
         .change_security(SecurityChange::Revoke { uuid })
         .await?;
-    let mut done = format!("the certificates of {name} are revoked");
+    let mut done = match role {
+        Some(role) => format!("the certificates of {role} {name} are revoked"),
+        None => format!("the certificates of {name} are revoked"),
+    };
     if view.mode == SecurityMode::Optional {
         done += "\nnote: it can still connect in plaintext until you run `ubsctl security require`";
     }
@@ -207,7 +218,7 @@ async fn revoke(context: &Context, name: &str, role: Option<Role>) -> Result<(),
 
 async fn rekey(context: &Context) -> Result<(), Failure> {
     context.client.rekey().await?;
-    let done = "the cluster has a new key, and the daemons are renewing their certificates\n\
+    let done = "the key rotation is in progress, and the daemons renew their certificates\n\
         next: save the key with `ubsctl security key`, let each person run `ubsctl security renew`, and run \
         `ubsctl security rekey --finish`";
     report(context, done).await
@@ -219,8 +230,24 @@ async fn finish_rekey(context: &Context, force: bool) -> Result<(), Failure> {
         let done = format!("no key rotation is in progress; the cluster uses key {key}");
         return report(context, &done).await;
     }
-    let done = "the old key is removed, and its certificates and tokens are invalid";
-    change(context, SecurityChange::FinishRekey { force }, done).await
+    let own = context
+        .identity
+        .as_ref()
+        .filter(|own| own.key_ring().is_none());
+    if own.is_some_and(|own| own.key_ids().last() != view.keys.last()) {
+        return Err(Failure::Unsafe(
+            "the identity that this command uses still needs the old key; run `ubsctl security renew` first".into(),
+        ));
+    }
+    let mut done = "the old key is removed, and its certificates and tokens are invalid".to_owned();
+    for identity in view
+        .identities
+        .iter()
+        .filter(|i| show::state(&view, i) == "old-key")
+    {
+        done += &format!("\nlocked out: {} {}", identity.role, identity.name);
+    }
+    change(context, SecurityChange::FinishRekey { force }, &done).await
 }
 
 async fn renew(context: &Context) -> Result<(), Failure> {

@@ -5,7 +5,7 @@ use crate::colour;
 use crate::context::Context;
 use crate::doctor::{self, Finding, Level};
 use crate::failure::Failure;
-use crate::listings::{Listings, MemberReply};
+use crate::listings::{Listings, MemberReply, check_access};
 use crate::output::{Format, document, print_line, size};
 use control_api::Liveness;
 use control_api::health::{Health, assess};
@@ -29,6 +29,7 @@ struct Summary {
 
 pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
     let mut members = context.client.member_statuses().await;
+    check_access(&members)?;
     let listings = match Quorum::of(&members) {
         Quorum::HasLeader => Listings::fetch(context).await?,
         quorum @ (Quorum::Leaderless | Quorum::Minority { .. }) => {

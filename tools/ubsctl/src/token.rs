@@ -2,10 +2,12 @@
 
 use crate::context::{Context, Globals};
 use crate::failure::Failure;
+use crate::lookup::named;
 use crate::output::{Format, document, eprint_line, print_line, time};
+use crate::security::explain_refusal;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
-use control_api::NewToken;
 use control_api::identity_file::IdentityFile;
+use control_api::{Liveness, NewToken};
 use serde_json::{Value, json};
 use trust::{Claims, Role, Token};
 
@@ -33,13 +35,17 @@ pub(crate) struct Args {
     /// Role of the new identity.
     #[arg(value_parser = role_parser())]
     role: Role,
-    /// Allow only this name to join, and only once. If the name has an identity, the new one replaces it. For the role
+    /// Allow only this name to join, and only once. If the name has an identity of this role, the new one replaces it. For the role
     /// metad, give the member's ID
     #[arg(long = "for", value_name = "NAME")]
     name: Option<String>,
     /// Let the token expire after this many hours. A token for metad always expires after 10 minutes [default: 1]
     #[arg(long, value_name = "HOURS", value_parser = clap::value_parser!(u64).range(1..=87_600))]
     hours: Option<u64>,
+    /// Create the token even if the named server or host is online. The machine that joins with it takes over the name
+    /// and the attached volumes
+    #[arg(long, requires = "name")]
+    force: bool,
 }
 
 pub(crate) fn role_parser() -> impl TypedValueParser<Value = Role> {
@@ -61,7 +67,10 @@ pub(crate) const fn wire_role(role: Role) -> control_state::Role {
 
 /// Requests a token. For the role metad, the context must use the cluster key.
 pub(crate) async fn request(context: &Context, new: NewToken) -> Result<Token, Failure> {
-    let text = context.client.token(new).await?.text;
+    let text = match context.client.token(new).await {
+        Ok(secret) => secret.text,
+        Err(error) => return Err(explain_refusal(context, error).await),
+    };
     // A client with the cluster key may have fallen back to plaintext, where the answer is not authenticated.
     let ring = context.identity.as_ref().and_then(IdentityFile::key_ring);
     let verify = |token| {
@@ -109,7 +118,7 @@ impl Args {
                 )));
             }
             (_, Some(name)) => {
-                let checked = control_state::check_name("identity", name);
+                let checked = control_state::check_name("person or machine", name);
                 checked.map_err(|refusal| Failure::usage(refusal.to_string()))?;
                 request.name.clone_from(name);
             }
@@ -122,7 +131,13 @@ impl Args {
 pub(crate) async fn run(args: &Args, globals: &Globals) -> Result<(), Failure> {
     let new = args.to_new_token()?;
     let context = Context::new(globals)?;
+    if !new.name.is_empty() && !args.force {
+        check_not_online(&context, args.role, &new.name).await?;
+    }
     let token = request(&context, new).await?;
+    if context.format == Format::Table {
+        warn_of_other_role(&context, token.claims()).await?;
+    }
     match context.format {
         Format::Json => document("Token", to_json(&token)),
         Format::Name => print_line(&token.encode()),
@@ -133,6 +148,47 @@ pub(crate) async fn run(args: &Args, globals: &Globals) -> Result<(), Failure> {
                 expiry(token.claims())
             ));
         }
+    }
+    Ok(())
+}
+
+/// Refuses a token that would replace a running daemon, as happens if two machines are given one name by mistake.
+async fn check_not_online(context: &Context, role: Role, name: &str) -> Result<(), Failure> {
+    let is_online = |found: &str, liveness| found == name && liveness == Liveness::Online;
+    let is_in_use = match role {
+        Role::Storage => {
+            let servers = context.client.servers(named(name)).await?.list;
+            servers.iter().any(|s| is_online(&s.name, s.liveness))
+        }
+        Role::Client => {
+            let hosts = context.client.hosts(named(name)).await?.list;
+            hosts.iter().any(|h| is_online(&h.name, h.liveness))
+        }
+        Role::Metad | Role::Csi | Role::Backup | Role::Admin | Role::Viewer => false,
+    };
+    if is_in_use {
+        return Err(Failure::Unsafe(format!(
+            "{role} {name} is online, and a machine that joins under its name would replace it; give the new machine \
+             another name, stop the daemon on {name}, or add --force"
+        )));
+    }
+    Ok(())
+}
+
+/// Warns that a token does not change the role of a person.
+async fn warn_of_other_role(context: &Context, claims: &Claims) -> Result<(), Failure> {
+    if claims.role != Role::Viewer {
+        return Ok(());
+    }
+    let (name, view) = (&claims.name, context.client.security().await?);
+    let mut admins = view
+        .identities
+        .iter()
+        .filter(|i| i.role == control_state::Role::Admin);
+    if admins.any(|admin| admin.name == *name && !admin.revoked) {
+        eprint_line(&format!(
+            "ubsctl: {name} remains an administrator until you run `ubsctl security revoke {name} --role admin`"
+        ));
     }
     Ok(())
 }

@@ -26,7 +26,7 @@ use crate::cluster::Quorum;
 use crate::colour;
 use crate::context::{Context, Globals};
 use crate::failure::Failure;
-use crate::listings::Listings;
+use crate::listings::{Listings, check_access};
 use crate::output::{Format, count_of, document, print_line};
 use configs::Configs;
 use control_state::RefusalCode;
@@ -106,6 +106,12 @@ async fn examine_cluster(
         }
     };
     let replies = context.client.member_statuses().await;
+    if let Err(denial) = check_access(&replies) {
+        return (
+            vec![Finding::of_error(Level::Problem, "security", &denial)],
+            None,
+        );
+    }
     let none_answers = replies.iter().all(|(_, status)| status.is_err());
     if none_answers && !expected {
         let hint = Finding::new(
@@ -158,12 +164,21 @@ async fn leader_checks(context: &Context, listings: &Listings) -> Result<Vec<Fin
     if listings.cluster.level >= shardmap::level::Level(13) {
         match context.client.security().await {
             Ok(view) => found.extend(security::cluster(&view)),
-            // Not every role may see the identities.
+            // The next check reports this.
             Err(error) if error.refusal() == Some(RefusalCode::Forbidden) => {}
             Err(error) => return Err(error.into()),
         }
     }
-    found.extend(cluster::fsck(&context.client.fsck().await?));
+    match context.client.fsck().await {
+        Ok(report) => found.extend(cluster::fsck(&report)),
+        Err(error) if error.refusal() == Some(RefusalCode::Forbidden) => found.push(Finding::new(
+            Level::Hint,
+            "security",
+            "the metadata and the identities were not checked, because this identity's role may not read them",
+            "run the doctor as an administrator or a viewer",
+        )),
+        Err(error) => return Err(error.into()),
+    }
     let stuck = listings.stuck_resilvers(context, RESILVER_TIMEOUT).await?;
     found.extend(cluster::stuck(&stuck));
     Ok(found)

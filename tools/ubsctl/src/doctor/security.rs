@@ -2,7 +2,7 @@
 
 use super::configs::{Configs, Program};
 use super::finding::{Finding, Level};
-use crate::security::{DATA_PATH_NOTICE, next_step};
+use crate::security::{DATA_PATH_NOTICE, locked_out, next_step};
 use control_api::SecurityView;
 use control_api::key_files::{CLUSTER_KEY_FILE, IDENTITY_FILE, read_key_or_identity};
 use control_state::SecurityMode;
@@ -33,6 +33,9 @@ pub(super) fn cluster(view: &SecurityView) -> Option<Finding> {
     let warning = match view.mode {
         SecurityMode::Off => return None,
         SecurityMode::Optional => "metad has a key, but still accepts plaintext connections",
+        SecurityMode::Required if !locked_out(view).is_empty() => {
+            "some servers or hosts have no valid certificate (see `ubsctl security`)"
+        }
         SecurityMode::Required if view.keys.len() > 1 => {
             "the rotation of the cluster key is not finished"
         }

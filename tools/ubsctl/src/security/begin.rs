@@ -3,31 +3,29 @@
 use super::show::{self, SECURITY_SINCE};
 use crate::context::{Context, Globals};
 use crate::failure::Failure;
+use crate::identity::{self, Member};
 use crate::output::{Format, document, print_line};
-use crate::{identity, token};
+use crate::token;
 use control_api::identity_file::IdentityFile;
 use control_api::key_files::{CLUSTER_KEY_FILE, write_key_ring};
 use control_api::{ClusterView, SecurityView};
 use control_state::{KeyId, SecurityChange, SecurityMode};
-use serde::Deserialize;
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
 use trust::{ClusterKey, KeyRing, Token};
-use uuid::Uuid;
-
-/// The part of `member.toml` that identifies the owner of a data directory.
-#[derive(Deserialize)]
-struct Member {
-    cluster: Uuid,
-    node_id: u64,
-}
 
 const REMEDY: &str =
     "run the command as root on a member of metad, or name its data directory with --data-dir";
 
 fn read_member(data_dir: &Path) -> Result<Member, Failure> {
-    input::read_toml(&data_dir.join("member.toml"))
-        .map_err(|error| Failure::usage(format!("{error}; {REMEDY}")))
+    let member =
+        Member::read(data_dir).map_err(|error| Failure::usage(format!("{error}; {REMEDY}")))?;
+    member.ok_or_else(|| {
+        let dir = data_dir.display();
+        Failure::usage(format!(
+            "{dir} is not the data directory of a member; {REMEDY}"
+        ))
+    })
 }
 
 /// Refuses a cluster whose programs may not support security.

@@ -3,8 +3,9 @@
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::output::{Format, document, print_line, table, time};
+use control_api::client::MetadError;
 use control_api::{IdentityView, SecurityView};
-use control_state::SecurityMode;
+use control_state::{RefusalCode, SecurityMode};
 use serde_json::{Value, json};
 use shardmap::level::Level;
 
@@ -30,7 +31,7 @@ pub(super) async fn fetch(context: &Context) -> Result<SecurityView, Failure> {
     Ok(context.client.security().await?)
 }
 
-fn state(view: &SecurityView, identity: &IdentityView) -> &'static str {
+pub(super) fn state(view: &SecurityView, identity: &IdentityView) -> &'static str {
     if identity.revoked {
         "revoked"
     } else if Some(&identity.key) == view.keys.last() {
@@ -40,6 +41,41 @@ fn state(view: &SecurityView, identity: &IdentityView) -> &'static str {
     } else {
         "locked-out"
     }
+}
+
+/// Converts the error of a request that needs TLS. If the leader lacks the key, it is reached in plaintext, and reports
+/// only that the request needs a certificate.
+pub(crate) async fn explain_refusal(context: &Context, error: MetadError) -> Failure {
+    let has_key = context
+        .identity
+        .as_ref()
+        .is_some_and(|own| own.key_ring().is_some());
+    if has_key
+        && error.refusal() == Some(RefusalCode::Forbidden)
+        && let Ok(view) = fetch(context).await
+        && let Some(step) = next_step(&view).filter(|_| !view.members_without_key.is_empty())
+    {
+        return Failure::Unsafe(format!(
+            "not all members of metad have the cluster key; {step}"
+        ));
+    }
+    error.into()
+}
+
+/// Returns the servers and hosts that metad refuses because they have no valid certificate, except revoked ones.
+pub(crate) fn locked_out(view: &SecurityView) -> Vec<String> {
+    if view.mode != SecurityMode::Required {
+        return Vec::new();
+    }
+    let outdated = view
+        .identities
+        .iter()
+        .filter(|i| state(view, i) == "locked-out");
+    let outdated = outdated.map(|i| format!("{} {}", i.role, i.name));
+    let missing = view.without_certificate.iter();
+    outdated
+        .chain(missing.map(|d| format!("{} {}", d.role, d.name)))
+        .collect()
 }
 
 /// Returns what the operator has to do to complete a migration or a key rotation.
@@ -62,6 +98,10 @@ pub(crate) fn next_step(view: &SecurityView) -> Option<String> {
             "give the programs that use plaintext an identity, with `ubsctl token` and `ubsctl join`"
         }
         (SecurityMode::Optional, None) => "run `ubsctl security require`",
+        (SecurityMode::Required, None) if !locked_out(view).is_empty() => {
+            "join the daemons in the states locked-out and no-certificate again, with `ubsctl token ROLE --for NAME` \
+             and `ubsctl join --again`, or remove them"
+        }
         (SecurityMode::Required, None) if view.keys.len() < 2 => return None,
         (SecurityMode::Required, None) if view.identities.iter().any(has_old_key) => {
             "renew the identities in the state old-key with `ubsctl security renew`, start their daemons, or revoke them"

@@ -53,6 +53,8 @@ fn an_invalid_identity_is_refused_and_never_replaced() {
     for line in ["volume ls", "status", "cluster status", "security"] {
         cluster.fails(&format!("{line} --identity none"), 1, "ubsctl token");
     }
+    let doctor = cluster.run("doctor --cluster-only --identity none -o name");
+    assert_eq!(doctor.stdout, b"cluster/security\n");
     assert!(cluster.read("c/metad1.log").contains("plaintext"));
     cluster.fails(
         "volume ls --identity absent.pem",
@@ -83,4 +85,21 @@ fn an_invalid_identity_is_refused_and_never_replaced() {
     cluster.fails(&format!("volume ls --identity {file}"), 1, "join --again");
     let doctor = cluster.run("doctor --host-only --config-dir c");
     assert!(String::from_utf8_lossy(&doctor.stdout).contains("identity.pem is damaged"));
+}
+
+#[test]
+fn a_token_of_another_running_cluster_changes_neither_cluster() {
+    let (ours, other) = (Cluster::start(SMALL), Cluster::start(SMALL));
+    let files = ["c/storaged1/identity.pem", "c/storaged1/identity.toml", KEY];
+    let before = files.map(|file| ours.read(file));
+    for (role, dir) in [
+        ("storage --for storaged1 --force", "storaged1"),
+        ("metad --for 1", "metad1"),
+    ] {
+        let token = other.ok(&format!("token {role}"));
+        let output = ours.run(&format!("join {token} --again --data-dir c/{dir}"));
+        assert_eq!(output.status.code(), Some(2), "{output:?}");
+    }
+    assert_eq!(files.map(|file| ours.read(file)), before);
+    other.ok("volume ls --identity c/storaged1/identity.pem");
 }

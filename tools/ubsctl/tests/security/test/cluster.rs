@@ -118,7 +118,7 @@ impl Drop for Cluster {
             for name in ["metad1", "metad2", "metad3", "storaged1", "clientd"] {
                 let log = std::fs::read_to_string(self.path(&format!("c/{name}.log")));
                 let log = log.unwrap_or_default();
-                let last: Vec<&str> = log.lines().rev().take(12).collect();
+                let last: Vec<&str> = log.lines().rev().take(6).collect();
                 last.iter()
                     .rev()
                     .for_each(|line| println!("{name}: {line}"));

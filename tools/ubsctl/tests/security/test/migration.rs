@@ -46,12 +46,17 @@ fn a_running_cluster_migrates_without_a_restart_or_an_io_error() {
         3,
         "token metad --for 2",
     );
-    cluster.fails("security require", 3, "");
+    cluster.fails("security require", 3, "token metad --for 2");
     cluster.ok("security begin --data-dir c/metad1");
     assert_eq!(cluster.read(KEY), key);
 
     assert_eq!(begun["tokens"][0]["member"], 2);
     let printed = begun["tokens"][0]["token"].as_str().unwrap();
+    cluster.fails(
+        &format!("join {printed} --data-dir c/metad3"),
+        2,
+        "this is member 3",
+    );
     cluster.ok(&format!("join {printed} --data-dir c/metad2"));
     let created = cluster.ok("token metad --for 3");
     cluster.ok(&format!("join {created} --data-dir c/metad3"));
@@ -92,6 +97,7 @@ fn an_offline_daemon_blocks_the_migration_and_joins_later_under_its_uuid() {
     assert!(cluster.ok("security").contains("no-certificate"));
     cluster.fails("security require", 3, "storaged1");
     cluster.ok("security require --force");
+    assert!(cluster.ok("security").contains("join the daemons"));
 
     let join =
         |token: &str, name: &str| format!("join {token} --data-dir c/storaged1 --name {name}");

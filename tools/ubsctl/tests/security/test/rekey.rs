@@ -19,13 +19,19 @@ fn a_rotation_needs_no_restart_and_invalidates_the_old_key() {
         cluster.identities("old-key") == ["alice", "bob"]
     });
     cluster.fails("security rekey --finish", 3, "alice");
+    cluster.fails(
+        "security rekey --finish --force --identity alice.pem",
+        3,
+        "security renew",
+    );
     let renewed = cluster.json("security renew --identity alice.pem");
     assert_eq!(renewed["keys"], cluster.json("security key")["keys"]);
     wait_until("alice has renewed", || {
         cluster.identities("old-key") == ["bob"]
     });
     cluster.ok("volume ls --identity bob.pem");
-    cluster.ok("security rekey --finish --force --identity alice.pem");
+    let finished = cluster.ok("security rekey --finish --force --identity alice.pem");
+    assert!(finished.ends_with("locked out: viewer bob"), "{finished}");
 
     let new_key = || {
         cluster.json("security key")["keys"]

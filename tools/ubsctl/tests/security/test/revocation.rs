@@ -7,6 +7,7 @@ use super::workload::Workload;
 fn a_revoked_person_is_refused_until_a_newer_token_admits_the_name() {
     let cluster = Cluster::start("--secure --metads 1 --storageds 1 --no-clientd");
     cluster.join("admin", "alice");
+    cluster.fails("token viewer --for alice", 0, "remains an administrator");
     let early = cluster.ok("token admin --for alice");
     cluster.fails(
         "security revoke alice --identity alice.pem",
@@ -37,6 +38,7 @@ fn a_revoked_host_loses_metad_but_keeps_its_io_and_can_join_again() {
     let workload = Workload::start(&cluster, "data");
     let host = |key| cluster.column("host ls", "items", key)["dev"].clone();
     let uuid = host("uuid");
+    cluster.fails("token client --for dev", 3, "client dev is online");
     cluster.ok("security revoke dev");
     wait_until("metad has closed the connection", || {
         host("liveness") != "online"

@@ -17,7 +17,7 @@ fn each_role_is_refused_what_it_does_not_need() {
         let with = |line: &str| format!("{line} --identity {identity}");
         assert_eq!(cluster.ok(&with("volume ls -o name")), "data");
         for line in [
-            "volume delete data",
+            "volume delete data --yes",
             "volume attach data --on dev --via nbd",
             "server cordon storaged1",
             "token admin --for mallory",
@@ -46,7 +46,7 @@ fn each_role_is_refused_what_it_does_not_need() {
     );
     cluster.ok("security give-to-csi data --identity admin.pem");
     cluster.ok("volume grow data --size 8MiB --identity csi.pem");
-    cluster.ok("volume delete data --identity admin.pem");
+    cluster.ok("volume delete data --yes --identity admin.pem");
     let log = cluster.read("c/metad1.log");
     assert!(
         log.lines()
@@ -76,7 +76,11 @@ fn ubsctl_finds_the_identity_of_the_person_or_the_machine() {
         format!("uuid = \"{uuid}\"\n")
     );
     cluster.ok(&here("store prepare new/store.img --size 64MiB"));
-    cluster.fails(&here("token viewer --for alice"), 1, "may not");
+    cluster.ok(&here("status"));
+    cluster.fails(&here("volume ls"), 1, "ubsctl token");
+    // Where plaintext is accepted, the daemon's identity does not limit the operator.
+    cluster.ok("security relax");
+    cluster.ok(&here("server cordon storaged1"));
 
     install("c/metad1.toml", "etc/metad.toml");
     assert_eq!(
