@@ -6,10 +6,13 @@
 use control_api::{Question, Report, Reporter};
 use control_state::{
     CLIENTD_NQN_PREFIX, Certificate, Command, HostId, Refusal, RefusalCode, Role, SecurityChange,
-    SecurityMode, SnapshotOwner, State, Volume, VolumeChange,
+    SecurityMode, Snapshot, SnapshotOwner, State, Volume, VolumeChange,
 };
 use shardmap::units::{Epoch, Generation, Nsid, ServerId, StoreId, VolumeId};
 use uuid::Uuid;
+
+/// Begins the name of a snapshot that a restored metad has found on the stores.
+const DISCOVERED_PREFIX: &str = "restored-";
 
 /// What a connection has proved about its caller.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,7 +58,7 @@ pub fn revoked(state: &State, certificate: &Certificate) -> Refusal {
         RefusalCode::Forbidden,
         format!("the certificate of {role} {name} is revoked"),
         format!(
-            "join again with `ubsctl join --again` and a token from `ubsctl token {role} --for NAME`"
+            "join again with `ubsctl join --again` and a token from `ubsctl token {role} --for {name}`"
         ),
     )
 }
@@ -343,7 +346,15 @@ impl Rules<'_> {
             // The head could become a user's snapshot before the command is applied.
             None => generation < volume.head,
         };
-        self.has(Role::Backup) && is_automatic || self.is_restored() && self.holds(volume)
+        // A snapshot that metad found on the stores has the time of its discovery.
+        let is_old = |snapshot: &Snapshot| {
+            snapshot.created_unix_ms <= self.state.restored_unix_ms()
+                || snapshot.name.starts_with(DISCOVERED_PREFIX)
+        };
+        let snapshot = volume.snapshots.get(&generation);
+        let snapshot = snapshot.or(volume.retained.get(&generation));
+        let may_be_lost = self.is_restored() && snapshot.map_or(generation < volume.head, is_old);
+        self.has(Role::Backup) && is_automatic || may_be_lost && self.holds(volume)
     }
 
     /// A renewal keeps the name and the public key, so that it gives nothing to a forger who has only the old key.

@@ -457,7 +457,7 @@ impl HealthReports {
 
     /// Returns whether the server's list of stores is complete. A server that has just started may not have opened any
     /// yet.
-    fn has_listed_stores(&self, now: Moment, server: ServerId) -> bool {
+    pub(crate) fn has_listed_stores(&self, now: Moment, server: ServerId) -> bool {
         let last = self.reports.get(&Reporter::Server(server));
         last.is_some_and(|h| {
             let has_begun = now >= h.began.plus_ms(self.offline_after_ms);

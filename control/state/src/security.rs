@@ -200,8 +200,8 @@ pub enum SecurityChange {
     Join(NewIdentity),
     /// Record the first certificate of a server or host that was registered before security began.
     Claim { uuid: Uuid, public_key: Vec<u8> },
-    /// Record a certificate that the leader has seen in a handshake. It is under the new key of a rotation, or a restore
-    /// of metad has lost its record.
+    /// Record a certificate that the leader has seen in a handshake. It is under the new key of a rotation, or a
+    /// restore of metad has lost its record.
     Observe(Certificate),
 }
 

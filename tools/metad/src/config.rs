@@ -43,8 +43,8 @@ pub(crate) struct MetadConfig {
     /// Members on the same machine need different ports.
     #[serde(default = "default_metrics_listen")]
     pub(crate) metrics_listen: SocketAddr,
-    /// Serves the dashboard to other machines although the cluster requires TLS. The dashboard has no authentication, and
-    /// shows names, addresses and events.
+    /// Serves the dashboard to other machines although the cluster requires TLS. The dashboard has no authentication,
+    /// and shows names, addresses and events.
     #[serde(default)]
     pub(crate) public_dashboard: bool,
     /// The bucket for [metadata backups](../operating/metadata-backups.md): the name of a bucket file in `buckets/`,

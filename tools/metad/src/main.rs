@@ -154,6 +154,9 @@ async fn recover_alone(
         config.node_id,
         old.display()
     );
+    if config.cluster_key_path().exists() {
+        println!("{}", restore::REVOCATIONS_NOTICE);
+    }
     Ok(())
 }
 

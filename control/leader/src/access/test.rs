@@ -215,6 +215,8 @@ fn the_csi_driver_and_backups_touch_only_what_is_theirs() {
     );
 
     it.state.cluster.as_mut().unwrap().lineage = 2;
+    check_commands(&it.state, [(requests::delete_snapshot(VOL, 1), "")]);
+    it.state.cluster.as_mut().unwrap().restored_unix_ms = 2;
     let lost = [
         (grow(VOL), "s1 s2"),
         (requests::delete_snapshot(VOL, 1), "h1"),

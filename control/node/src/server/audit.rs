@@ -1,7 +1,7 @@
 //! The audit log: one line in the member's log for each change that a person or a tool requests, for each join, and for
 //! each request that is refused because of its caller's role. Only a member with a cluster key writes it.
 
-use control_api::{Answer, Question};
+use control_api::{Answer, NewToken, Question};
 use control_leader::Program;
 use control_leader::access::{self, Caller};
 use control_state::{Command, Reply, SecurityChange, State};
@@ -69,6 +69,11 @@ impl AuditLine {
         };
         let arguments = if let Question::Command { command, .. } = question {
             format!("{command:?}")
+        } else if matches!(
+            question,
+            Question::Join { .. } | Question::Certificate { .. }
+        ) {
+            String::new()
         } else {
             format!("{question:?}")
         };
@@ -131,13 +136,21 @@ impl Drop for AuditLine {
     }
 }
 
-/// Returns the name of the volume or the identity that a request is about.
+/// Returns the name of the volume, the machine or the person that a request is about.
 fn subject(state: &State, question: &Question) -> Option<String> {
     if let Question::Command { command, .. } = question {
         return subject_of_command(state, command);
     }
     if let Question::Certificate { uuid, .. } = question {
         return state.identity_name(*uuid).map(str::to_owned);
+    }
+    if let Question::JoinMember { member, .. }
+    | Question::Token(NewToken {
+        member: member @ 1..,
+        ..
+    }) = question
+    {
+        return Some(format!("member {member}"));
     }
     if let Question::Token(new) = question {
         return Some(new.name.clone());
@@ -167,6 +180,15 @@ fn subject_of_command(state: &State, command: &Command) -> Option<String> {
     }
     if let Command::Security(SecurityChange::Revoke { uuid }) = command {
         return state.identity_name(*uuid).map(str::to_owned);
+    }
+    if let Command::RemoveHost { host } = command {
+        return state.hosts.get(host).map(|host| host.name.clone());
+    }
+    if let Command::RemoveServer { server }
+    | Command::SetServerAdminState { server, .. }
+    | Command::SetMaintenanceMode { server, .. } = command
+    {
+        return state.servers.get(server).map(|server| server.name.clone());
     }
     let (Command::DeleteVolume { volume, .. }
     | Command::SetDesiredAttachment { volume, .. }

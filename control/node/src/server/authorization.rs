@@ -73,13 +73,20 @@ impl Node {
         if let Some(answer) = self.reject(&origin.program, question) {
             return defer(answer);
         }
-        // A new leader may not have applied the entry that gave the caller its rights.
-        if (first.is_err() || needs_current_state(question))
-            && let Some(answer) = self.linearizable().await
-        {
-            return defer(answer);
+        // A new leader may not have applied the entry that gave the caller its rights, or the one that ended them.
+        let term = self.raft().map(|raft| raft.metrics().borrow().current_term);
+        let is_new_term = self.keys.exist() && self.keys.confirmed_term.get() != term;
+        if is_new_term || first.is_err() || needs_current_state(question) {
+            if let Some(answer) = self.linearizable().await {
+                return defer(answer);
+            }
+            self.refresh_keys();
+            self.keys.confirmed_term.set(term);
         }
         self.observe(origin.caller).await;
+        if let Err(reason) = self.check_caller(origin.caller) {
+            return defer(Answer::Unavailable(reason));
+        }
         // Nothing is awaited between this decision and the proposal of a daemon's command.
         decide().map_or_else(Decision::Deny, |()| Decision::Serve)
     }

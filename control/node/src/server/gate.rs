@@ -10,6 +10,7 @@ mod limits;
 use super::CONNECTIONS_PER_DAEMON_MAX;
 use super::config::NodeConfig;
 use super::node::Node;
+use crate::raft::dialer::MEMBER_KEY_REMEDY;
 use control_api::link::MEMBER_HINT;
 use control_leader::access::{self, Caller};
 use control_state::{Certificate, KeyId, Role};
@@ -124,6 +125,10 @@ async fn handshake(
     let stream = start.into_stream(config).await.map_err(|error| {
         let Some(remedy) = tls::explain(&error) else {
             return failed(error);
+        };
+        let remedy = match offered.ends_with(MEMBER_HINT) {
+            true => MEMBER_KEY_REMEDY,
+            false => remedy,
         };
         let own: Vec<String> = own.iter().map(ToString::to_string).collect();
         let offered = offered.escape_ascii().take(OFFERED_CHARS_MAX);

@@ -63,6 +63,8 @@ pub(super) struct Keys {
     pub(super) changed: watch::Sender<u64>,
     /// The key that this member, as the leader, has found on every member.
     pub(super) on_all_members: Cell<Option<KeyId>>,
+    /// The last term in which this member, as the leader, has confirmed that it knows all earlier revocations.
+    pub(super) confirmed_term: Cell<Option<u64>>,
     /// Set when another member has tried to connect over TLS.
     pub(super) is_wanted: Cell<bool>,
     /// Serializes the beginning of rotations.
@@ -91,6 +93,7 @@ impl Keys {
             dialer: Dialer::default(),
             changed: watch::Sender::new(0),
             on_all_members: Cell::new(None),
+            confirmed_term: Cell::new(None),
             is_wanted: Cell::new(false),
             rotating: Mutex::new(()),
             problem: RefCell::default(),

@@ -12,7 +12,7 @@ mod election;
 mod election_state;
 mod gate;
 mod joins;
-mod key_upkeep;
+mod key_refresh;
 mod keys;
 mod leader_driver;
 mod leadership_transfer;

@@ -8,7 +8,7 @@ use super::config::{NodeConfig, StartError, check_levels, check_marker};
 use super::keys::offline_dialer;
 use super::marker::{self, Marker};
 use super::members::removal_message;
-use super::upgrade::ask_status;
+use super::upgrade::{Denied, ask_status};
 use crate::raft::dialer::Dialer;
 use crate::raft::history::History;
 use crate::raft::log::LogStore;
@@ -121,7 +121,7 @@ async fn begin(
     let requests = machine.state().cluster.as_ref().map(|c| c.members.clone());
     let requests = requests.expect("the state has a cluster");
     let dialer = offline_dialer(config)?;
-    let others = ask_others(config, &dialer, &membership, &requests).await;
+    let others = ask_others(config, &dialer, &membership, &requests).await?;
     check_others(config, marker, &membership, &others)?;
     let is_unwanted = requests
         .get(&config.id)
@@ -175,13 +175,13 @@ pub(super) async fn write_single_member(
     Ok(())
 }
 
-/// Returns the status of the other members that answer.
+/// Returns the status of the other members that answer. Fails if one denies access, because it may have a quorum.
 async fn ask_others(
     config: &NodeConfig,
     dialer: &Dialer,
     membership: &StoredMembership<u64, BasicNode>,
     requests: &BTreeMap<u64, DesiredMember>,
-) -> Vec<MemberStatus> {
+) -> Result<Vec<MemberStatus>, RecoverError> {
     // Members may have moved since this one last heard from them, so try every known address.
     let then = membership.nodes();
     let then = then.map(|(id, node)| (node.addr.clone(), member_of(*id)));
@@ -193,10 +193,18 @@ async fn ask_others(
     let others = all.into_iter();
     let others = others.filter(|(address, id)| *id != config.id && !address.is_empty());
     let asked = others.map(async |(address, id)| {
-        ask_status(dialer, &MemberAddress { id, address }, *config.levels.end()).await
+        let member = MemberAddress { id, address };
+        let status = ask_status(dialer, &member, *config.levels.end()).await;
+        status.map_err(|Denied| {
+            RecoverError::StillRunning(format!(
+                "member {id} at {} is running, and this member lacks its cluster key: fetch the key with `ubsctl token \
+                 metad` and `ubsctl join --again`, or stop that member",
+                member.address
+            ))
+        })
     });
-    let answers = futures::future::join_all(asked).await;
-    answers.into_iter().flatten().collect()
+    let answers = futures::future::try_join_all(asked).await?;
+    Ok(answers.into_iter().flatten().collect())
 }
 
 /// Refuses if the cluster is running without this member, or if a quorum still has its data.

@@ -8,7 +8,8 @@ use crate::raft::dialer::Dialer;
 use control_api::{Answer, DaemonView, IdentityView, MemberAddress, SecurityView};
 use control_leader::access::{Caller, new_csi_volume};
 use control_state::{
-    Command, Identity, KeyId, Refusal, RefusalCode, Reply, SecurityChange, SecurityMode, list_names,
+    Command, Identity, KeyId, Refusal, RefusalCode, Reply, Role, SecurityChange, SecurityMode,
+    limits, list_names,
 };
 use std::rc::Rc;
 use std::time::Duration;
@@ -79,6 +80,11 @@ impl Node {
                 .change_security(SecurityChange::GiveToCsi { volume })
                 .await;
         }
+        if let (Command::RegisterStore(new), Caller::Certified(own)) = (command, caller)
+            && own.role == Role::Storage
+        {
+            return Ok(self.with_view(|view| view.check_store_takeover(new))?);
+        }
         let Command::Security(change) = command else {
             return Ok(());
         };
@@ -96,10 +102,35 @@ impl Node {
                 Ok(self.check_no_plaintext_peers(*force)?)
             }
             (SecurityChange::FinishRekey { force }, [_, newest]) => {
-                Ok(self.check_members_have(*newest, *force).await?)
+                self.check_members_have(*newest, *force).await?;
+                if *force {
+                    self.revoke_users_of_old_key(caller).await?;
+                }
+                Ok(())
             }
             _ => Ok(()),
         }
+    }
+
+    /// Revokes the identities that a forced end of a rotation locks out, except the caller. One of them may have
+    /// fetched a certificate under the new key without using it.
+    async fn revoke_users_of_old_key(self: &Rc<Self>, caller: Caller) -> Result<(), Failure> {
+        let uuids: Vec<Uuid> = {
+            let state = self.machine.state();
+            let security = state.security();
+            let users = security.identities.iter().filter(|(uuid, user)| {
+                Some(user.key) != security.newest_key() && !security.is_revoked(**uuid, user.serial)
+            });
+            let users = users.map(|(uuid, _)| *uuid);
+            let is_caller =
+                |uuid: &Uuid| matches!(caller, Caller::Certified(own) if own.uuid == *uuid);
+            users.filter(|uuid| !is_caller(uuid)).collect()
+        };
+        for some in uuids.chunks(limits::CLIENT_IN_FLIGHT_MAX) {
+            let revoke = |uuid: &Uuid| self.change_security(SecurityChange::Revoke { uuid: *uuid });
+            futures::future::try_join_all(some.iter().map(revoke)).await?;
+        }
+        Ok(())
     }
 
     /// Refuses a change that would lock out a member. `force` overlooks only members that do not answer, so the members

@@ -13,7 +13,7 @@ use super::proposals::Proposals;
 use super::read_index::ReadIndex;
 use super::revert_detection::{lost_progress, reverted_message};
 use super::{
-    PROPOSALS_MAX, TOOLS_MAX, bootstrap, key_upkeep, leader_driver, members, rpc, upgrade,
+    PROPOSALS_MAX, TOOLS_MAX, bootstrap, key_refresh, leader_driver, members, rpc, upgrade,
 };
 use crate::raft::acknowledgements::Acknowledgements;
 use crate::raft::clock::Clock;
@@ -39,7 +39,7 @@ impl Node {
             node.start_raft().await?;
         }
         node.refresh_keys();
-        node.spawn(key_upkeep::run(Rc::clone(&node)));
+        node.spawn(key_refresh::run(Rc::clone(&node)));
         node.spawn(rpc::serve(Rc::clone(&node), listener));
         node.spawn(bootstrap::run(Rc::clone(&node)));
         node.spawn(election::run(Rc::clone(&node)));

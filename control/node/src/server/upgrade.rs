@@ -5,6 +5,7 @@ use super::node::Node;
 use crate::raft::Raft;
 use crate::raft::dialer::Dialer;
 use control_api::client::ask_on_link;
+use control_api::link::ACCESS_DENIED;
 use control_api::{
     Answer, MemberAddress, MemberStatus, ProgramKind, ProgramView, Question, UpgradeView,
 };
@@ -18,28 +19,25 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a new leader waits for the daemons' first reports. It is shorter than a client's answer timeout.
 const FIRST_REPORTS: Duration = Duration::from_secs(3);
 
+/// A member that is running, but does not accept this one's key, or its lack of one.
+#[derive(Debug)]
+pub(super) struct Denied;
+
 /// Returns a member's status, or `None` if it does not answer.
 pub(super) async fn ask_status(
     dialer: &Dialer,
     member: &MemberAddress,
     max_level: Level,
-) -> Option<MemberStatus> {
+) -> Result<Option<MemberStatus>, Denied> {
     let asked = async {
-        let link = dialer
-            .connect(&member.address, REQUEST_TIMEOUT)
-            .await
-            .ok()?;
-        let asked = ask_on_link(&link, &Question::MemberStatus, "metad", max_level);
-        if let Answer::MemberStatus(status) = asked.await.ok()? {
-            return Some(status);
-        }
-        None
+        let link = dialer.connect(&member.address, REQUEST_TIMEOUT).await?;
+        ask_on_link(&link, &Question::MemberStatus, "metad", max_level).await
     };
-    let status = tokio::time::timeout(REQUEST_TIMEOUT, asked)
-        .await
-        .ok()
-        .flatten();
-    status.filter(|s| s.info.id == member.id)
+    match tokio::time::timeout(REQUEST_TIMEOUT, asked).await {
+        Ok(Ok(Answer::MemberStatus(status))) if status.info.id == member.id => Ok(Some(status)),
+        Ok(Err(error)) if error.extra.contains(ACCESS_DENIED) => Err(Denied),
+        Ok(_) | Err(_) => Ok(None),
+    }
 }
 
 impl Node {
@@ -82,7 +80,8 @@ impl Node {
         if member.id == self.config.id {
             return Some(self.status());
         }
-        ask_status(&self.keys.dialer, member, self.max_level()).await
+        let asked = ask_status(&self.keys.dialer, member, self.max_level());
+        asked.await.unwrap_or_default()
     }
 
     /// Returns a member's version and level, which are empty if it does not answer.

@@ -382,3 +382,43 @@ fn the_key_is_rotated_without_a_restart() {
         cluster.stop_all().await;
     });
 }
+
+#[test]
+fn a_forced_end_of_a_rotation_locks_out_a_renewal_that_was_never_used() {
+    run(async {
+        let (cluster, _, root) = begin_secure(1).await;
+        let identity = join(&root, Role::Admin, "alice").await;
+        let (alice, key) = (client_as(&cluster, &identity), identity.private_key());
+        root.rekey().await.unwrap();
+        let issued = alice
+            .certificate(identity.name().uuid, public_key(key))
+            .await
+            .unwrap();
+        let renewed = Identity::new(key.clone(), &issued.certificates).unwrap();
+        let root = client_as(&cluster, &stored_key(&cluster, 0).identity(Name::ROOT));
+        root.change_security(SecurityChange::FinishRekey { force: true })
+            .await
+            .unwrap();
+        assert_forbidden(client_as(&cluster, &renewed).cluster().await, "revoked");
+        cluster.stop_all().await;
+    });
+}
+
+#[test]
+fn a_member_without_the_key_is_not_recovered_beside_the_running_cluster() {
+    run(async {
+        let (mut cluster, _, _) = begin_secure(3).await;
+        until(|| cluster.node(2).applied_index() >= 2).await;
+        cluster.stop(2).await;
+        let config = cluster.members[2].config.clone();
+        std::fs::remove_file(config.cluster_key_path()).unwrap();
+        let error = control_node::recover(&config, &config.cluster_name, true)
+            .await
+            .unwrap_err();
+        assert!(
+            error.to_string().contains("lacks its cluster key"),
+            "{error}"
+        );
+        cluster.stop_all().await;
+    });
+}

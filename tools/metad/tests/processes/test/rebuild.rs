@@ -2,9 +2,10 @@
 
 use super::lab::{Cluster, metad, note, run};
 use control_api::{Filter, MemberView};
-use control_state::Command;
+use control_state::{Command, SecurityMode};
 use serde_json::{Value, json};
 use std::time::Duration;
+use trust::{ClusterKey, KeyRing, Name};
 use uuid::Uuid;
 
 const CLUSTER: Uuid = Uuid::from_u128(0xc1);
@@ -122,4 +123,18 @@ fn one_member_is_rebuilt_and_admits_the_others() {
         assert_eq!(volumes[0].name, format!("recovered-{VOLUME}"));
         assert_eq!(client.fsck().await.unwrap(), Vec::<String>::new());
     });
+}
+
+#[test]
+fn a_cluster_that_is_rebuilt_with_a_key_requires_tls() {
+    let (mut cluster, ring) = (lay_out(), KeyRing::new(ClusterKey::generate()));
+    cluster.write_key(0, &ring);
+    let printed = rebuild(&cluster, 0, "s1.json s2.json", 0);
+    assert!(
+        printed.contains("Revocations may have been lost"),
+        "{printed}"
+    );
+    cluster.start(0);
+    let root = cluster.client_as(&ring.identity(Name::ROOT));
+    assert_eq!(run(root.security()).unwrap().mode, SecurityMode::Required);
 }

@@ -7,7 +7,7 @@ use control_api::key_files::read_key_ring;
 use std::fs::{self, Permissions};
 use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt as _;
-use std::process::{Command, Output, Stdio};
+use std::process::{Child, Command, Output, Stdio};
 use std::time::Duration;
 use trust::{ClusterKey, KeyRing, Name};
 
@@ -48,6 +48,34 @@ fn restore(cluster: &Cluster, i: usize, arguments: &[&str]) -> Output {
     let mut command = metad();
     command.arg("--config").arg(cluster.config(i));
     command.args(arguments).output().unwrap()
+}
+
+/// Starts a drill with the configuration of the first member, and returns a plaintext client of it.
+fn start_drill(cluster: &Cluster) -> (Child, MetadClient) {
+    let at = TcpListener::bind("127.0.0.1:0")
+        .unwrap()
+        .local_addr()
+        .unwrap()
+        .to_string();
+    let mut drill = metad();
+    drill.arg("--config").arg(cluster.config(0)).args([
+        "--restore",
+        "lab",
+        &format!("--drill={at}"),
+    ]);
+    let drill = drill.stdout(Stdio::null()).spawn().unwrap();
+    let config = ClientConfig {
+        deadline_ms: 60_000,
+        ..ClientConfig::new(vec![at], "test")
+    };
+    (drill, MetadClient::new(config))
+}
+
+fn end_drill(mut drill: Child) {
+    let pid = drill.id().to_string();
+    let interrupted = Command::new("kill").args(["-INT", &pid]).status();
+    assert!(interrupted.unwrap().success());
+    assert!(drill.wait().unwrap().success());
 }
 
 /// Checks that the command exited with 1, and returns its standard error.
@@ -145,23 +173,7 @@ fn a_drill_serves_the_backup_while_the_cluster_runs() {
         let client = cluster.client();
         note(&client, "seen").await;
         all_is_sent(&cluster).await;
-        let at = TcpListener::bind("127.0.0.1:0")
-            .unwrap()
-            .local_addr()
-            .unwrap()
-            .to_string();
-        let mut drill = metad();
-        drill.arg("--config").arg(cluster.config(0)).args([
-            "--restore",
-            "lab",
-            &format!("--drill={at}"),
-        ]);
-        let mut drill = drill.stdout(Stdio::null()).spawn().unwrap();
-        let config = ClientConfig {
-            deadline_ms: 60_000,
-            ..ClientConfig::new(vec![at], "test")
-        };
-        let shown = MetadClient::new(config);
+        let (drill, shown) = start_drill(&cluster);
         assert!(knows(&shown, "seen").await);
         let (there, here) = (
             shown.cluster().await.unwrap(),
@@ -169,10 +181,7 @@ fn a_drill_serves_the_backup_while_the_cluster_runs() {
         );
         assert_eq!(there.name, "lab-drill");
         assert_ne!(there.uuid, here.uuid);
-        let pid = drill.id().to_string();
-        let interrupted = Command::new("kill").args(["-INT", &pid]).status();
-        assert!(interrupted.unwrap().success());
-        assert!(drill.wait().unwrap().success());
+        end_drill(drill);
     });
 }
 
@@ -195,6 +204,9 @@ fn a_cluster_with_a_key_is_restored_with_that_key_or_with_a_new_one() {
             "{said}"
         );
         let path = cluster.write_key(0, &ring);
+        let (drill, shown) = start_drill(&cluster);
+        assert_eq!(shown.security().await.unwrap().keys, []);
+        end_drill(drill);
         let done = restore(&cluster, 0, &["--restore", "lab"]);
         assert!(done.status.success(), "{done:?}");
         cluster.start(0);

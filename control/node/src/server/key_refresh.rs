@@ -47,6 +47,12 @@ async fn take_snapshot(node: &Node) {
 async fn follow_file(node: &Node) {
     let mut only_key = None;
     loop {
+        // A cluster without a key needs no timer. Its members read the file when a TLS connection arrives.
+        let is_off = || node.machine.state().security().mode == SecurityMode::Off;
+        until(node, || {
+            node.keys.exist() || !is_off() || node.info().stage == Stage::Blank
+        })
+        .await;
         tokio::time::sleep(POLL_INTERVAL).await;
         node.reload_keys().await;
         let keys = node.machine.state().security().keys.clone();
@@ -63,20 +69,34 @@ async fn follow_file(node: &Node) {
 
 /// Finds out when every member has the key. Daemons get certificates only then, because they never return to plaintext.
 async fn poll_members(node: &Node) {
+    let unconfirmed_key = || {
+        let state = node.machine.state();
+        let key = state.security().newest_key();
+        let is_optional = state.security().mode == SecurityMode::Optional;
+        key.filter(|_| is_optional && node.keys.on_all_members.get() != key)
+    };
     loop {
+        until(node, || unconfirmed_key().is_some()).await;
         tokio::time::sleep(POLL_INTERVAL).await;
-        let (mode, key) = {
-            let state = node.machine.state();
-            (state.security().mode, state.security().newest_key())
-        };
-        let is_needed = mode == SecurityMode::Optional && node.keys.on_all_members.get() != key;
-        if let Some(key) = key.filter(|_| is_needed && node.is_leader())
+        if let Some(key) = unconfirmed_key().filter(|_| node.is_leader())
             && node.members_without(key).await.is_empty()
         {
             node.keys.on_all_members.set(Some(key));
             node.keys.notify();
         }
     }
+}
+
+/// Waits until a change of the keys or of the security state makes the condition true.
+async fn until(node: &Node, condition: impl Fn() -> bool) {
+    // The node owns the sender, so the channel cannot close.
+    drop(
+        node.keys
+            .changed
+            .subscribe()
+            .wait_for(|_| condition())
+            .await,
+    );
 }
 
 impl Node {
