@@ -22,8 +22,8 @@ use uuid::Uuid;
 /// The number of bytes that are read from standard input. It exceeds the size of any token.
 const INPUT_BYTES_MAX: u64 = 16 * 1024;
 
-pub(crate) const HELP: &str = "The command contacts the metad in the daemon's configuration, or else the configured one, or \
-    else the addresses in the token.\n\
+pub(crate) const HELP: &str = "The command contacts the metad in the daemon's configuration, or else the \
+    configured one, or else the addresses in the token.\n\
     \nThe token's role determines what is stored:\n  \
     storage, client  identity.pem and identity.toml in the daemon's data directory\n  \
     metad            cluster.key in metad's data directory\n  \

@@ -35,8 +35,8 @@ pub(crate) struct Args {
     /// Role of the new identity.
     #[arg(value_parser = role_parser())]
     role: Role,
-    /// Allow only this name to join, and only once. If the name has an identity of this role, the new one replaces it. For the role
-    /// metad, give the member's ID
+    /// Allow only this name to join, and only once. If the name has an identity of this role, the new one replaces it.
+    /// For the role metad, give the member's ID
     #[arg(long = "for", value_name = "NAME")]
     name: Option<String>,
     /// Let the token expire after this many hours. A token for metad always expires after 10 minutes [default: 1]

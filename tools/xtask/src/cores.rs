@@ -17,6 +17,7 @@ const CORES: &[(&str, Option<&[&str]>)] = &[
             "model",
             "s3_replica",
             "schedule",
+            "security",
             "limits",
             "indexes",
             "refusal",

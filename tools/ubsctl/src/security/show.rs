@@ -104,7 +104,8 @@ pub(crate) fn next_step(view: &SecurityView) -> Option<String> {
         }
         (SecurityMode::Required, None) if view.keys.len() < 2 => return None,
         (SecurityMode::Required, None) if view.identities.iter().any(has_old_key) => {
-            "renew the identities in the state old-key with `ubsctl security renew`, start their daemons, or revoke them"
+            "renew the identities in the state old-key with `ubsctl security renew`, start their daemons, or revoke \
+             them"
         }
         (SecurityMode::Required, None) => "run `ubsctl security rekey --finish`",
     };
