@@ -6,16 +6,16 @@
 
 mod crypto_thread;
 mod limits;
+mod resources;
+
+pub(super) use resources::Gate;
 
 use super::CONNECTIONS_PER_DAEMON_MAX;
-use super::config::NodeConfig;
 use super::node::Node;
 use crate::raft::dialer::MEMBER_KEY_REMEDY;
 use control_api::link::MEMBER_HINT;
 use control_leader::access::{self, Caller};
 use control_state::{Certificate, KeyId, Role};
-use crypto_thread::CryptoThread;
-use limits::{Quota, Slots, Throttle};
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -27,7 +27,6 @@ use tokio::time::{Instant, timeout_at};
 use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::server::TlsStream;
 use trust::tls;
-use uuid::Uuid;
 
 /// How long a connection may stay open without being authenticated.
 const UNAUTHENTICATED_TIMEOUT: Duration = Duration::from_secs(10);
@@ -48,43 +47,6 @@ pub(super) struct Admitted {
     pub(super) deadline: Option<Instant>,
     /// The connection's share of the limits. The permits must be held until it is closed.
     pub(super) permits: Vec<OwnedSemaphorePermit>,
-}
-
-#[derive(Debug)]
-pub(super) struct Gate {
-    slots: Slots,
-    daemons: Quota<Uuid>,
-    warnings: Throttle,
-    pub(super) crypto: CryptoThread,
-}
-
-impl Gate {
-    pub(super) fn new(config: &NodeConfig) -> Self {
-        let slots = Slots::new();
-        let addresses = config
-            .members
-            .iter()
-            .map(|m| m.address.parse::<SocketAddr>());
-        addresses.flatten().for_each(|at| slots.add_member(at.ip()));
-        Self {
-            slots,
-            daemons: Quota::new(CONNECTIONS_PER_DAEMON_MAX),
-            warnings: Throttle::default(),
-            crypto: CryptoThread::default(),
-        }
-    }
-
-    /// Logs why a connection is refused, at most once a minute for each address.
-    pub(super) fn warn(&self, peer: SocketAddr, reason: &str) {
-        if self.may_log(peer) {
-            tracing::warn!(%peer, "refused a connection: {reason}");
-        }
-    }
-
-    /// Returns true at most once a minute for each address, so that an unauthenticated peer cannot flood the log.
-    pub(super) fn may_log(&self, peer: SocketAddr) -> bool {
-        self.warnings.allows(peer.ip(), Instant::now())
-    }
 }
 
 /// What the first bytes of a connection show.

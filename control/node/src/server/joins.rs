@@ -10,8 +10,6 @@ use control_state::{
     ClientId, KeyId, NewIdentity, Refusal, RefusalCode, Role, SecurityChange, SecurityMode,
     check_name, limits,
 };
-use std::cell::RefCell;
-use std::collections::BTreeMap;
 use std::rc::Rc;
 use trust::{CertificateRequest, Claims, KeyRing, Name, Token};
 use uuid::Uuid;
@@ -20,50 +18,6 @@ use uuid::Uuid;
 const VALID_S_MAX: u64 = 10 * 365 * 86_400;
 /// The longest lifetime of a member's token, in seconds. It is short because the token yields the cluster key.
 const MEMBER_VALID_S_MAX: u64 = 600;
-/// The number of tokens for members that a member remembers.
-const MEMBER_TOKENS_MAX: usize = 64;
-
-/// The tokens for members that this process has made, by ID. Such a token is valid only here. It can therefore be used
-/// only once, even while the members have no leader or no cluster.
-#[derive(Debug, Default)]
-pub(super) struct MemberTokens(RefCell<BTreeMap<Uuid, MemberToken>>);
-
-#[derive(Debug)]
-struct MemberToken {
-    expires_at: u64,
-    used_by: Option<ClientId>,
-}
-
-impl MemberTokens {
-    fn add(&self, claims: &Claims) -> Result<(), Refusal> {
-        let mut tokens = self.0.borrow_mut();
-        tokens.retain(|_, token| token.expires_at > claims.issued_at);
-        if tokens.len() >= MEMBER_TOKENS_MAX {
-            return Err(Refusal::new(
-                RefusalCode::Limit,
-                format!("{MEMBER_TOKENS_MAX} tokens for members have not expired yet"),
-                "use one of them, or wait 10 minutes",
-            ));
-        }
-        let (expires_at, used_by) = (claims.expires_at, None);
-        tokens.insert(
-            claims.id,
-            MemberToken {
-                expires_at,
-                used_by,
-            },
-        );
-        Ok(())
-    }
-
-    /// Returns false if the token is unknown, or another client has used it.
-    fn redeem(&self, id: Uuid, client: ClientId) -> bool {
-        let mut tokens = self.0.borrow_mut();
-        tokens
-            .get_mut(&id)
-            .is_some_and(|token| *token.used_by.get_or_insert(client) == client)
-    }
-}
 
 fn certificate_role(role: Role) -> trust::Role {
     let found = trust::Role::ALL.into_iter().find(|r| role_of(*r) == role);

@@ -17,6 +17,7 @@ mod keys;
 mod leader_driver;
 mod leadership_transfer;
 mod marker;
+mod member_tokens;
 mod members;
 mod metadata_backup;
 mod monitoring;

@@ -1,0 +1,46 @@
+//! What all new connections of a member share: their limits, the log of refusals, and the thread for handshakes.
+
+use super::crypto_thread::CryptoThread;
+use super::limits::{Quota, Slots, Throttle};
+use crate::server::CONNECTIONS_PER_DAEMON_MAX;
+use crate::server::config::NodeConfig;
+use std::net::SocketAddr;
+use tokio::time::Instant;
+use uuid::Uuid;
+
+#[derive(Debug)]
+pub(crate) struct Gate {
+    pub(super) slots: Slots,
+    pub(super) daemons: Quota<Uuid>,
+    warnings: Throttle,
+    pub(crate) crypto: CryptoThread,
+}
+
+impl Gate {
+    pub(crate) fn new(config: &NodeConfig) -> Self {
+        let slots = Slots::new();
+        let addresses = config
+            .members
+            .iter()
+            .map(|m| m.address.parse::<SocketAddr>());
+        addresses.flatten().for_each(|at| slots.add_member(at.ip()));
+        Self {
+            slots,
+            daemons: Quota::new(CONNECTIONS_PER_DAEMON_MAX),
+            warnings: Throttle::default(),
+            crypto: CryptoThread::default(),
+        }
+    }
+
+    /// Logs why a connection is refused, at most once a minute for each address.
+    pub(crate) fn warn(&self, peer: SocketAddr, reason: &str) {
+        if self.may_log(peer) {
+            tracing::warn!(%peer, "refused a connection: {reason}");
+        }
+    }
+
+    /// Returns true at most once a minute for each address, so that an unauthenticated peer cannot flood the log.
+    pub(crate) fn may_log(&self, peer: SocketAddr) -> bool {
+        self.warnings.allows(peer.ip(), Instant::now())
+    }
+}
