@@ -9,6 +9,7 @@ fn main() {
         .src_prefix("schema")
         .file("schema/control.capnp")
         .file("schema/host.capnp")
+        .file("schema/security.capnp")
         .run();
     if let Err(e) = generated {
         eprintln!("ubs-capnp: {e}");
@@ -16,7 +17,7 @@ fn main() {
         std::process::exit(1);
     }
     let generated = env::var("OUT_DIR").expect("cargo sets it");
-    for file in ["control_capnp.rs", "host_capnp.rs"] {
+    for file in ["control_capnp.rs", "host_capnp.rs", "security_capnp.rs"] {
         let file = Path::new(&generated).join(file);
         let text = fs::read_to_string(&file).expect("capnpc has written it");
         let lines: Vec<String> = text.lines().map(widen_setter).collect();

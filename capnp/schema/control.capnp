@@ -4,6 +4,8 @@
 # Appending a field or a union member is a compatible change. Any other change raises `protocol`. A member speaks its
 # own protocol and the previous one.
 
+using Security = import "security.capnp";
+
 const protocol :UInt16 = 1;
 
 struct Uuid {
@@ -377,41 +379,8 @@ struct Command {
     deleteSchedule @106 :Text;                                          # level 13
     reportRevertedWithGateways :group { store @109 :UInt32; gateways @110 :List(UInt32); }  # level 13
     initSecureCluster :group { uuid @111 :Uuid; name @112 :Text; key @113 :UInt64; }        # level 13
-    security @114 :SecurityChange;                                                          # level 13
+    security @114 :Security.SecurityChange;                                                          # level 13
   }
-}
-
-enum SecurityMode { off @0; optional @1; required @2; }
-enum Role { metad @0; storage @1; client @2; csi @3; backup @4; admin @5; viewer @6; }
-
-struct SecurityChange {      # a `key` is the ID of a cluster key
-  union {
-    begin @0 :UInt64;        # the key
-    require @1 :Bool;        # force
-    relax @2 :Void;
-    revoke @3 :Uuid;
-    addKey @4 :UInt64;
-    finishRekey @5 :Bool;    # force
-    giveToCsi @6 :Uuid;      # a volume
-    join @7 :NewIdentity;
-    claim :group { uuid @8 :Uuid; publicKey @9 :List(UInt8); }
-    observe @10 :Certificate;
-  }
-}
-
-struct Certificate {
-  uuid @0 :Uuid;
-  role @1 :Role;
-  serial @2 :UInt64;
-  key @3 :UInt64;
-}
-
-struct NewIdentity {
-  uuid @0 :Uuid;
-  role @1 :Role;
-  name @2 :Text;
-  publicKey @3 :List(UInt8);
-  namedTokenUnixMs @4 :UInt64;  # when the token was made, if it was made for this name; otherwise 0
 }
 
 struct AttachGrant {
@@ -883,55 +852,6 @@ struct Move {
   enum Stage { running @0; next @1; waits @2; stuck @3; }
 }
 
-struct SecurityView {
-  mode @0 :SecurityMode;
-  keys @1 :List(UInt64);     # oldest first; two during a rotation
-  identities @2 :List(IdentityView);
-  withoutCertificate @3 :List(DaemonView);
-  plaintextPeers @4 :List(PlaintextPeer);
-  membersWithoutKey @5 :List(MemberAddress);  # those that lack the newest key, or do not answer
-  revocations @6 :UInt32;
-}
-
-struct IdentityView {
-  uuid @0 :Uuid;
-  role @1 :Role;
-  name @2 :Text;
-  serial @3 :UInt64;
-  key @4 :UInt64;
-  revoked @5 :Bool;
-}
-
-struct DaemonView {
-  uuid @0 :Uuid;
-  role @1 :Role;
-  name @2 :Text;
-}
-
-struct PlaintextPeer {
-  address @0 :Text;          # without the port
-  program @1 :Text;
-  connections @2 :UInt32;    # that are open now
-  lastUnixMs @3 :UInt64;     # when it last opened or closed one
-}
-
-struct NewToken {
-  role @0 :Role;
-  name @1 :Text;             # empty: any unused name
-  member @2 :UInt64;         # for the role metad; otherwise 0
-  validS @3 :UInt64;
-}
-
-struct Issued {
-  uuid @0 :Uuid;
-  name @1 :Text;
-  certificates @2 :Text;     # PEM: one certificate and its authority for each cluster key
-}
-
-struct Secret {
-  text @0 :Text;
-}
-
 # ---- questions and answers ---------------------------------------------------------------------
 
 struct HealthSummary {       # of the volumes that are not deleted
@@ -985,9 +905,9 @@ struct Question {
     health @32 :Void;
     dryRun @33 :List(Command);  # would these be accepted, in this order? Changes nothing
     security @34 :Void;      # level 13, like all that follow
-    token @35 :NewToken;
-    join :group { token @36 :Secret; name @37 :Text; publicKey @38 :List(UInt8); }
-    joinMember :group { token @39 :Secret; member @40 :UInt64; client @41 :Uuid; }
+    token @35 :Security.NewToken;
+    join :group { token @36 :Security.Secret; name @37 :Text; publicKey @38 :List(UInt8); }
+    joinMember :group { token @39 :Security.Secret; member @40 :UInt64; client @41 :Uuid; }
     certificate :group { uuid @42 :Uuid; publicKey @43 :List(UInt8); }
     watchKeys @44 :List(UInt64);  # the keys of the caller's certificates
     rekey @45 :Void;
@@ -1034,9 +954,9 @@ struct Answer {
     schedules @50 :SchedulesView;
     health @51 :HealthSummary;
     dryRun @52 :UInt32;      # the number of commands, which would all be accepted
-    security @53 :SecurityView;
-    secret @54 :Secret;      # a token, or the text of cluster.key
-    issued @55 :Issued;
+    security @53 :Security.SecurityView;
+    secret @54 :Security.Secret;      # a token, or the text of cluster.key
+    issued @55 :Security.Issued;
     keys @56 :List(UInt64);  # oldest first
   }
 }

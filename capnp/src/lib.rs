@@ -21,17 +21,22 @@ extern crate self as ubs_capnp;
 )]
 mod generated {
     pub mod control_capnp {
+        // The two schemas form one protocol, so the derive looks for the messages of both here.
+        pub use super::security_capnp::*;
         include!(concat!(env!("OUT_DIR"), "/control_capnp.rs"));
     }
     pub mod host_capnp {
         include!(concat!(env!("OUT_DIR"), "/host_capnp.rs"));
+    }
+    pub mod security_capnp {
+        include!(concat!(env!("OUT_DIR"), "/security_capnp.rs"));
     }
 }
 
 mod basic_types;
 pub mod wire;
 
-pub use generated::{control_capnp, host_capnp};
+pub use generated::{control_capnp, host_capnp, security_capnp};
 
 pub use control_capnp::PROTOCOL;
 pub use ubs_capnp_derive::Wire;
