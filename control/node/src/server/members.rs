@@ -302,7 +302,10 @@ impl Node {
         let Evaluated { at, id, state } = member;
         let role = match id {
             Some(id) if id == seen.us => "leader",
-            Some(id) if seen.is_voter(id) => "follower",
+            // During a joint configuration, the cluster cannot yet rely on the new member's vote.
+            Some(id) if seen.is_voter(id) && seen.voters.iter().all(|set| set.contains(&id)) => {
+                "follower"
+            }
             Some(_) => "learner",
             None => "waiting",
         };

@@ -117,6 +117,7 @@ fn one_member_is_rebuilt_and_admits_the_others() {
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
         }
+        note(&client, "the last change of the membership is committed").await;
         cluster.kill_9(1);
         note(&client, "the other members have the state").await;
         let volumes = client.volumes(Filter::default()).await.unwrap().list;
