@@ -29,7 +29,7 @@ fn claims() -> Claims {
     Claims {
         id: Uuid::from_u128(7),
         role: Role::Storage,
-        issued_at: 1000,
+        issued_unix_ms: 1000,
         expires_at: 4600,
         members: vec!["10.0.0.1:7400".into(), "[::1]:7400".into()],
         name: "server-1".into(),

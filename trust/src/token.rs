@@ -18,8 +18,8 @@ pub struct Claims {
     /// A random number that identifies the token.
     pub id: Uuid,
     pub role: Role,
-    /// In seconds since the Unix epoch.
-    pub issued_at: u64,
+    /// In milliseconds since the Unix epoch, like the serial numbers with which metad compares it.
+    pub issued_unix_ms: u64,
     /// In seconds since the Unix epoch.
     pub expires_at: u64,
     /// The addresses of metad.
@@ -54,7 +54,7 @@ fn encode_fields(claims: &Claims, authorities: &[Authority]) -> Option<Vec<u8>> 
     }
     let mut bytes = vec![claims.role as u8];
     bytes.extend(claims.id.as_bytes());
-    for number in [claims.issued_at, claims.expires_at, claims.member] {
+    for number in [claims.issued_unix_ms, claims.expires_at, claims.member] {
         bytes.extend(number.to_be_bytes());
     }
     bytes.extend(string(&claims.name)?);
@@ -125,7 +125,7 @@ impl Token {
         let claims = Claims {
             role: Role::ALL.into_iter().find(|known| *known as u8 == role)?,
             id: Uuid::from_bytes(reader.array()?),
-            issued_at: reader.number()?,
+            issued_unix_ms: reader.number()?,
             expires_at: reader.number()?,
             member: reader.number()?,
             name: reader.string()?,

@@ -99,7 +99,7 @@ impl Node {
 
     pub(super) fn create_token(&self, new: NewToken) -> Result<Secret, Failure> {
         check_new_token(&new)?;
-        let (now, mut members) = (unix_ms() / 1_000, self.status().members);
+        let (now, mut members) = (unix_ms(), self.status().members);
         let is_for_member = new.role == Role::Metad;
         let (ring, valid_s) = match is_for_member {
             true => (self.own_ring()?, new.valid_s.min(MEMBER_VALID_S_MAX)),
@@ -109,8 +109,8 @@ impl Node {
         let claims = Claims {
             id: Uuid::new_v4(),
             role: certificate_role(new.role),
-            issued_at: now.max(self.earliest_takeover_s(&new)),
-            expires_at: now + valid_s,
+            issued_unix_ms: now.max(self.earliest_takeover_ms(&new)),
+            expires_at: now / 1_000 + valid_s,
             members: members.into_iter().map(|member| member.address).collect(),
             name: new.name,
             member: new.member,
@@ -127,11 +127,13 @@ impl Node {
     }
 
     /// A token replaces the identity of its name only if it is newer than that identity's last join or revocation.
-    /// Returns the first issue time for which that holds, because tokens count whole seconds and clocks may be wrong.
-    fn earliest_takeover_s(&self, new: &NewToken) -> u64 {
+    /// Returns the first issue time for which that holds, because clocks may be wrong.
+    fn earliest_takeover_ms(&self, new: &NewToken) -> u64 {
         let state = self.machine.state();
         let uuid = state.uuid_named(new.role, &new.name);
-        uuid.map_or(0, |uuid| state.security().last_serial(uuid) / 1_000 + 1)
+        uuid.map_or(0, |uuid| {
+            state.security().last_serial(uuid).saturating_add(1)
+        })
     }
 
     pub(super) fn join_member(
@@ -175,7 +177,7 @@ impl Node {
             role,
             name: name.clone(),
             public_key,
-            named_token_unix_ms: is_named.then(|| claims.issued_at.saturating_mul(1_000)),
+            named_token_unix_ms: is_named.then_some(claims.issued_unix_ms),
         };
         self.change_security(SecurityChange::Join(new)).await?;
         let uuid = self.machine.state().uuid_named(role, &name);

@@ -23,7 +23,7 @@ struct MemberToken {
 impl MemberTokens {
     pub(super) fn add(&self, claims: &Claims) -> Result<(), Refusal> {
         let mut tokens = self.0.borrow_mut();
-        tokens.retain(|_, token| token.expires_at > claims.issued_at);
+        tokens.retain(|_, token| token.expires_at > claims.issued_unix_ms / 1_000);
         if tokens.len() >= MEMBER_TOKENS_MAX {
             return Err(Refusal::new(
                 RefusalCode::Limit,

@@ -149,8 +149,9 @@ impl Step<'_> {
         }
         let name = self.state.identity_name(uuid);
         let name = name.map_or_else(|| uuid.to_string(), |name| format!("{name} ({uuid})"));
-        let last = self.state.security().last_serial(uuid);
-        self.revoke_up_to(uuid, self.at_unix_ms.max(last))?;
+        // If the clock is behind the last serial number, tokens for the name carry the next number as their time.
+        let next = self.state.security().last_serial(uuid).saturating_add(1);
+        self.revoke_up_to(uuid, self.at_unix_ms.max(next))?;
         let text = format!("the certificates of {name} were revoked");
         self.security_event("IdentityRevoked", text);
         Ok(())

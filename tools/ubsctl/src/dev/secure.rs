@@ -34,12 +34,12 @@ pub(super) fn key_path(cluster: &Cluster) -> Option<PathBuf> {
 
 /// Signs a token here, because a member that has only just started has no leader to ask.
 fn create_token(ring: &KeyRing, role: Role, members: Vec<String>) -> Result<Token, Failure> {
-    let issued_at = unix_ms() / 1_000;
+    let issued_unix_ms = unix_ms();
     let token = ring.token(Claims {
         id: Uuid::new_v4(),
         role,
-        issued_at,
-        expires_at: issued_at + token::VALID_S,
+        issued_unix_ms,
+        expires_at: issued_unix_ms / 1_000 + token::VALID_S,
         members,
         name: String::new(),
         member: 0,

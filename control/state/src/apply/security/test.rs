@@ -111,6 +111,16 @@ fn a_repeated_join_does_not_undo_a_revocation() {
 }
 
 #[test]
+fn a_revocation_cancels_earlier_tokens_although_the_clock_is_behind() {
+    let mut it = begun();
+    accept(&mut it, join(Role::Admin, "alice", 1, Some(5_000)));
+    let made = it.state.security().last_serial(ALICE) + 1;
+    accept(&mut it, SecurityChange::Revoke { uuid: ALICE });
+    let early = join(Role::Admin, "alice", 2, Some(made));
+    assert_eq!(refuse(&mut it, early), RefusalCode::NameTaken);
+}
+
+#[test]
 fn a_name_belongs_to_the_machine_that_joined_under_it() {
     let mut it = begun();
     accept(&mut it, join(Role::Client, "h3", 1, None));
