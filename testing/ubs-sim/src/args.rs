@@ -18,7 +18,7 @@ pub(crate) struct Many {
     /// Choose only seeds with S3 replicas
     #[arg(long)]
     pub(crate) s3_replicas: bool,
-    /// Start no further seed after this many seconds
+    /// Start no further seed after this many seconds, except those of the file
     #[arg(long)]
     pub(crate) seconds: Option<u64>,
     /// Use this many threads [default: one per core]

@@ -2,7 +2,7 @@
 
 use crate::args::{Many, Record};
 use crate::rare_paths::{Counts, Rare};
-use crate::seeds::seeds_to_run;
+use crate::seeds::{may_start, regression_seeds, seeds_to_run};
 use crate::sim::run::{Outcome, run};
 use crate::sim::s3::has_s3_replicas;
 use anyhow::Result;
@@ -111,7 +111,7 @@ impl Summary {
 
 /// Runs many seeds and prints a summary. Returns true if nothing was found and no required rare path is missing.
 pub(crate) fn run_many(many: &Many) -> Result<bool> {
-    let seeds = seeds_to_run(many)?;
+    let (seeds, regressions) = (seeds_to_run(many)?, regression_seeds(many)?);
     let began = Instant::now();
     let next = AtomicUsize::new(0);
     let summary = Mutex::new(Summary::default());
@@ -120,11 +120,10 @@ pub(crate) fn run_many(many: &Many) -> Result<bool> {
     std::thread::scope(|scope| {
         for _ in 0..jobs {
             scope.spawn(|| {
-                while many
-                    .seconds
-                    .is_none_or(|most| began.elapsed().as_secs() < most)
-                    && let Some(seed) = seeds.get(next.fetch_add(1, Ordering::Relaxed))
-                {
+                while let Some(seed) = seeds.get(next.fetch_add(1, Ordering::Relaxed)) {
+                    if !may_start(many, &regressions, *seed, began.elapsed().as_secs()) {
+                        continue;
+                    }
                     let outcome = run(*seed, false);
                     if let Some(found) = &outcome.finding {
                         eprintln!("seed {seed}: {found}\n    replay: {}", replay(*seed));

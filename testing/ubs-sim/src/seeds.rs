@@ -7,12 +7,19 @@ use anyhow::{Context, Result};
 /// One run in this many has S3 replicas.
 const S3_PERIOD: usize = 4;
 
+/// Returns the seeds of the file.
+pub(crate) fn regression_seeds(many: &Many) -> Result<Vec<u64>> {
+    many.file.as_deref().map_or(Ok(Vec::new()), load_seeds)
+}
+
+/// Returns whether a seed still runs after `elapsed_s`. The time limit never skips a regression seed.
+pub(crate) fn may_start(many: &Many, regressions: &[u64], seed: u64, elapsed_s: u64) -> bool {
+    many.seconds.is_none_or(|limit| elapsed_s < limit) || regressions.contains(&seed)
+}
+
 /// Returns the seeds of the file, followed by the requested number of new ones.
 pub(crate) fn seeds_to_run(many: &Many) -> Result<Vec<u64>> {
-    let from_file = match &many.file {
-        Some(path) => load_seeds(path)?,
-        None => Vec::new(),
-    };
+    let from_file = regression_seeds(many)?;
     let s3_count = if many.s3_replicas {
         many.seeds
     } else {
@@ -63,6 +70,14 @@ mod test {
             jobs: None,
             json: false,
         }
+    }
+
+    #[test]
+    fn the_time_limit_skips_only_new_seeds() {
+        let mut limited = many(1, 9);
+        limited.seconds = Some(60);
+        let starts = |seed, elapsed_s| may_start(&limited, &[7], seed, elapsed_s);
+        assert!(starts(1, 59) && !starts(1, 60) && starts(7, 60));
     }
 
     #[test]
