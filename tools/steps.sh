@@ -61,9 +61,9 @@ seeds_of_commit() {
     commit=$(git rev-parse HEAD 2> /dev/null) || commit=1
     echo "${UBS_SIM_FIRST:-$((16#${commit:0:8}))000}"
 }
-simulate() { # simulate SEEDS SECONDS: runs the regression seeds, then new seeds until the time limit
+simulate() { # simulate SEEDS SECONDS [OPTION...]: runs new seeds until the time limit
     local first
     first=$(seeds_of_commit)
-    printf 'testing/ubs-sim/seeds.txt and seeds from %d on; to repeat: make sim FIRST=%d SEEDS=%d\n' "$first" "$first" "$1"
-    program ubs-sim run --file testing/ubs-sim/seeds.txt --first "$first" --seeds "$1" --seconds "$2"
+    printf 'new seeds from %d on; to repeat: make sim FIRST=%d SEEDS=%d\n' "$first" "$first" "$1"
+    program ubs-sim run --first "$first" --seeds "$1" --seconds "$2" "${@:3}"
 }

@@ -29,7 +29,7 @@ tests() {
     step rotation tests/ci/rotation.sh
     step units tests/deploy/units.sh
     step monitoring tests/deploy/monitoring.sh
-    step sim simulate 30 60
+    step sim simulate 30 60 --file testing/ubs-sim/seeds.txt
 }
 lint() {
     if has cargo-fmt; then step fmt "$cargo" fmt --all --check; else skip fmt "rustfmt is not installed"; fi
