@@ -209,6 +209,7 @@ impl Chaos {
             }
             Op::Accept { .. }
             | Op::Connect { .. }
+            | Op::Secure { .. }
             | Op::Read { .. }
             | Op::Write { .. }
             | Op::Flush { .. }

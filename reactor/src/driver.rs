@@ -53,6 +53,27 @@ pub struct OpId {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TimerId(pub u64);
 
+/// The part that this end plays in [`Op::Secure`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Side {
+    /// The socket was accepted.
+    Server,
+    /// The socket was connected. `server` is the UUID of the storaged that must be at the other end.
+    Client { server: [u8; 16] },
+}
+
+/// The identity that a peer has proved in [`Op::Secure`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PeerIdentity {
+    /// The role in the peer's certificate: `trust::Role as u8`.
+    pub role: u8,
+    pub uuid: [u8; 16],
+    /// The serial number of the peer's certificate.
+    pub serial: u64,
+    /// Whether the connection is encrypted. If not, it is *clear*: authenticated by the handshake, then plaintext.
+    pub encrypted: bool,
+}
+
 /// An asynchronous IO operation. It owns its buffers until its completion returns them.
 #[derive(Debug)]
 pub enum Op {
@@ -63,6 +84,9 @@ pub enum Op {
     },
     /// Connect a TCP socket with `TCP_NODELAY` and close-on-exec; completes with [`Done::Socket`].
     Connect { to: SocketAddr },
+    /// Authenticate the peer of a new socket; completes with [`Done::Secured`]. It must be the first op on the socket,
+    /// and is available only if [`Driver::secures`]. After an error or a cancellation, the socket can only be closed.
+    Secure { socket: Handle, side: Side },
     /// Receive at least one byte, filling `into` in order; zero bytes mean end of stream.
     Recv {
         socket: Handle,
@@ -138,7 +162,9 @@ pub(crate) fn handle_of(op: &Op) -> Option<Handle> {
     match op {
         Op::Accept { listener } => Some(*listener),
         Op::Connect { .. } => None,
-        Op::Recv { socket, .. } | Op::Send { socket, .. } => Some(*socket),
+        Op::Secure { socket, .. } | Op::Recv { socket, .. } | Op::Send { socket, .. } => {
+            Some(*socket)
+        }
         Op::Read { file, .. }
         | Op::Write { file, .. }
         | Op::Flush { file }
@@ -160,6 +186,7 @@ pub(crate) fn total_bytes(op: &Op) -> u32 {
         } => first.len_bytes() + second.as_ref().map_or(0, |window| window.len_bytes()),
         Op::Accept { .. }
         | Op::Connect { .. }
+        | Op::Secure { .. }
         | Op::Flush { .. }
         | Op::Discard { .. }
         | Op::Command { .. }
@@ -176,6 +203,8 @@ pub enum Done {
     Bytes(u32),
     /// A new socket (accept, connect) and its remote address.
     Socket { handle: Handle, peer: SocketAddr },
+    /// The identity that the peer has proved, or `None` if the connection continues in plaintext without one.
+    Secured(Option<PeerIdentity>),
     /// A device command's result.
     Value(i32),
     /// Nothing to report (flush, discard, close).
@@ -318,6 +347,12 @@ pub trait Driver {
     /// unread.
     fn peer_hangup(&self, _socket: Handle) -> Hangup {
         Hangup::None
+    }
+
+    /// Returns whether a shell must submit [`Op::Secure`] on each socket that it accepts or connects. The result may
+    /// change from false to true while the program runs.
+    fn secures(&self) -> bool {
+        false
     }
 
     /// Creates a doorbell. Ringing it delivers [`Event::Rung`] with `token`.

@@ -11,6 +11,11 @@ impl Errno {
     pub const CANCELED: Self = Self(libc::ECANCELED);
     pub const CONNECTION_RESET: Self = Self(libc::ECONNRESET);
     pub const CONNECTION_REFUSED: Self = Self(libc::ECONNREFUSED);
+    /// The peer could not prove an acceptable identity, or it has refused ours (`EACCES`).
+    pub const ACCESS_DENIED: Self = Self(libc::EACCES);
+    /// The peer has sent bytes that are not valid TLS, or they were altered in transit (`EBADMSG`).
+    pub const BAD_MESSAGE: Self = Self(libc::EBADMSG);
+    pub const TIMED_OUT: Self = Self(libc::ETIMEDOUT);
     /// An IO error of the storage medium (`EIO`).
     pub const IO: Self = Self(libc::EIO);
     /// The file system or device is full.

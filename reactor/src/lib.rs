@@ -49,7 +49,7 @@ pub use arena::{Arena, ArenaConfig, Buf, BufMut};
 pub use counters::Counters;
 pub use driver::{
     Completion, Done, Doorbell, Driver, Event, FileInfo, FileKind, Handle, Hangup, Op, OpId,
-    OpenFile, SEND_PARTS_MAX, TimerId, Token,
+    OpenFile, PeerIdentity, SEND_PARTS_MAX, Side, TimerId, Token,
 };
 pub use error::{Errno, SetupError};
 pub use file::is_write_through;

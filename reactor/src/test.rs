@@ -151,7 +151,9 @@ impl Bench {
 pub(crate) fn socket(result: Result<Done, Errno>) -> (Handle, SocketAddr) {
     match result.unwrap() {
         Done::Socket { handle, peer } => (handle, peer),
-        other @ (Done::Bytes(_) | Done::Value(_) | Done::Nothing) => panic!("{other:?}"),
+        other @ (Done::Bytes(_) | Done::Secured(_) | Done::Value(_) | Done::Nothing) => {
+            panic!("{other:?}")
+        }
     }
 }
 

@@ -90,6 +90,7 @@ impl Io {
             }
             Op::Close { .. } => Some(Ok(Done::Nothing)),
             Op::Connect { .. }
+            | Op::Secure { .. }
             | Op::Read { .. }
             | Op::Write { .. }
             | Op::Flush { .. }

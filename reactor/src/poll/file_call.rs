@@ -72,6 +72,7 @@ impl FileCall {
             }
             Op::Accept { .. }
             | Op::Connect { .. }
+            | Op::Secure { .. }
             | Op::Recv { .. }
             | Op::Send { .. }
             | Op::Command { .. }

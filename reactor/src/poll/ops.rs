@@ -25,7 +25,7 @@ impl PollDriver {
             | Op::Write { file, .. }
             | Op::Flush { file }
             | Op::Discard { file, .. } => self.start_call(key, file),
-            Op::Command { .. } => Err(Errno::NOT_SUPPORTED),
+            Op::Secure { .. } | Op::Command { .. } => Err(Errno::NOT_SUPPORTED),
         }
     }
 

@@ -46,7 +46,7 @@ fn fits(op: &Op, kind: &HandleKind) -> bool {
         Op::Read { .. } | Op::Write { .. } | Op::Flush { .. } | Op::Discard { .. } => {
             matches!(kind, HandleKind::File(_))
         }
-        Op::Command { .. } => false,
+        Op::Secure { .. } | Op::Command { .. } => false,
         Op::Connect { .. } | Op::Close { .. } => true,
     }
 }
@@ -216,6 +216,7 @@ impl Driver for SimDriver {
             Op::Recv { .. } => assert!(total_bytes(&op) > 0, "an empty receive"),
             Op::Accept { .. }
             | Op::Connect { .. }
+            | Op::Secure { .. }
             | Op::Read { .. }
             | Op::Write { .. }
             | Op::Flush { .. }

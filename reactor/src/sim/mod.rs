@@ -509,6 +509,7 @@ fn name(op: &Op) -> &'static str {
     match op {
         Op::Accept { .. } => "Accept",
         Op::Connect { .. } => "Connect",
+        Op::Secure { .. } => "Secure",
         Op::Recv { .. } => "Recv",
         Op::Send { .. } => "Send",
         Op::Read { .. } => "Read",

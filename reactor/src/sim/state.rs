@@ -362,7 +362,7 @@ impl State {
                 let end = *end;
                 self.forget_on_link(end, key);
             }
-            Op::Connect { .. } => {}
+            Op::Connect { .. } | Op::Secure { .. } => {}
             Op::Read { .. }
             | Op::Write { .. }
             | Op::Flush { .. }
@@ -518,6 +518,7 @@ impl State {
                 .map(|()| Done::Nothing),
             Op::Accept { .. }
             | Op::Connect { .. }
+            | Op::Secure { .. }
             | Op::Recv { .. }
             | Op::Send { .. }
             | Op::Command { .. }

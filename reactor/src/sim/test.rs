@@ -145,7 +145,9 @@ impl Bench {
                 assert_eq!(peer, to);
                 Ok(handle)
             }
-            other @ (Done::Bytes(_) | Done::Value(_) | Done::Nothing) => panic!("{other:?}"),
+            other @ (Done::Bytes(_) | Done::Secured(_) | Done::Value(_) | Done::Nothing) => {
+                panic!("{other:?}")
+            }
         }
     }
 

@@ -155,7 +155,7 @@ impl InFlightOp {
             Op::Command {
                 command, payload, ..
             } => opcode::UringCmd16::new(fd, *command).cmd(*payload).build(),
-            Op::Close { .. } => unreachable!("a close is not an SQE"),
+            Op::Secure { .. } | Op::Close { .. } => unreachable!("the op is not an SQE"),
         };
         entry.flags(target.flags())
     }
@@ -172,7 +172,7 @@ impl InFlightOp {
             Op::Flush { .. } | Op::Discard { .. } => NextStep::End(Ok(Done::Nothing)),
             Op::Command { .. } => NextStep::End(Ok(Done::Value(result))),
             Op::Send { .. } | Op::Read { .. } | Op::Write { .. } => self.on_count(count),
-            Op::Close { .. } => unreachable!("a close is not an SQE"),
+            Op::Secure { .. } | Op::Close { .. } => unreachable!("the op is not an SQE"),
         }
     }
 

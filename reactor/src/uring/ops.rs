@@ -164,6 +164,7 @@ impl UringDriver {
         }
         match &in_flight.op {
             Op::Connect { to } => in_flight.connecting = Some(socket::for_connect(to)?),
+            Op::Secure { .. } => return Err(Errno::NOT_SUPPORTED),
             Op::Send { parts, .. } => assert!((1..=SEND_PARTS_MAX).contains(&parts.len())),
             Op::Recv { .. } => assert!(total_bytes(&in_flight.op) > 0, "an empty receive"),
             Op::Accept { .. }

@@ -232,6 +232,7 @@ pub(crate) fn full_length(op: &Op, result: Result<Done, reactor::Errno>) -> Resu
         Op::Write { from, .. } => Some(from.len_bytes()),
         Op::Accept { .. }
         | Op::Connect { .. }
+        | Op::Secure { .. }
         | Op::Recv { .. }
         | Op::Send { .. }
         | Op::Flush { .. }
