@@ -7,6 +7,7 @@
 pub mod growth;
 pub mod id_map;
 pub mod members;
+pub mod show_ticket;
 pub mod wire;
 
 pub use members::Members;

@@ -171,6 +171,8 @@ commands! {
     others:
     /// Like [`READ_PRESENCE`], but includes the blocks that a clone inherits from its parents.
     0xd6 READ_SHOWN;
+    /// Presents a ticket for a slice: see [`show_ticket`](crate::show_ticket).
+    0xd1 SHOW_TICKET;
     /// Grows a store, and addresses no slice: see [`growth`](crate::growth).
     0xe2 GROW_STORE;
 }
@@ -185,7 +187,7 @@ fn chunks(range: BlockRange) -> u32 {
 pub struct Opener {
     /// The volume to which the slice must belong.
     pub volume: VolumeId,
-    /// The proof of the attachment that metad gave the client.
+    /// Reserved, and ignored by storaged. A client presents its ticket with [`show_ticket`](crate::show_ticket).
     pub ticket: [u8; 32],
     /// The store's known open IDs. Older clients do not send them.
     pub known: Option<KnownOpenIds>,

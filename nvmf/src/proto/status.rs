@@ -88,6 +88,8 @@ statuses! {
     PROTOCOL_VERSION = (0x7, 0x07, true), "vendor protocol version not supported";
     /// The block is still being fetched from a backup. The host should retry.
     BLOCK_NOT_RESTORED = (0x7, 0x09, false), "block not yet restored from the backup";
+    /// The ticket is invalid, has expired, or is for another host or volume. The host may retry with a new one.
+    TICKET_REFUSED = (0x7, 0x0a, false), "ticket refused";
 }
 
 impl Status {

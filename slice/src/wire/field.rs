@@ -182,7 +182,7 @@ impl<'a> Reader<'a> {
         Ok(&self.words)
     }
 
-    pub(crate) fn record(&self) -> Result<&[u8], Malformed> {
+    pub(crate) fn record(&self) -> Result<&'a [u8], Malformed> {
         self.data.get(8..).ok_or(Malformed::Length)
     }
 
