@@ -1,11 +1,12 @@
 //! The credentials with which a program connects to metad, and the client's side of the TLS handshake.
 
+use std::fmt;
 use std::io;
 use std::sync::Arc;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
-use trust::{Name, tls};
+use trust::{Identity, Name, tls};
 
 /// The ALPN protocol with which a member of metad asks for its handshake to be served first. It grants no rights.
 pub const MEMBER_HINT: &[u8] = b"ublkstor-member";
@@ -21,10 +22,21 @@ enum Fallback {
 }
 
 /// A TLS configuration for connections to metad. Two values are equal if one is a clone of the other.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct Credentials {
     config: Arc<rustls::ClientConfig>,
     fallback: Fallback,
+    /// The identity with which the program also connects to storage servers.
+    identity: Option<Arc<Identity>>,
+}
+
+impl fmt::Debug for Credentials {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Credentials")
+            .field("name", &self.identity.as_deref().map(Identity::name))
+            .field("fallback", &self.fallback)
+            .finish_non_exhaustive()
+    }
 }
 
 impl PartialEq for Credentials {
@@ -37,8 +49,24 @@ impl Eq for Credentials {}
 
 impl Credentials {
     pub const fn new(config: Arc<rustls::ClientConfig>) -> Self {
-        let fallback = Fallback::Never;
-        Self { config, fallback }
+        Self {
+            config,
+            fallback: Fallback::Never,
+            identity: None,
+        }
+    }
+
+    /// Returns the credentials of an identity, which [`crate::client::MetadClient::identity`] returns again.
+    pub fn of_identity(identity: Identity) -> Self {
+        Self {
+            config: tls::client_config(&identity),
+            fallback: Fallback::Never,
+            identity: Some(Arc::new(identity)),
+        }
+    }
+
+    pub(crate) fn identity(&self) -> Option<Arc<Identity>> {
+        self.identity.clone()
     }
 
     /// Allows plaintext connections to a member that has no cluster key. Such a member is not authenticated.
@@ -50,7 +78,7 @@ impl Credentials {
 
     /// Returns the credentials with which a member of metad connects to the others. While the cluster accepts
     /// plaintext, a missing or different key on one member must not cost the quorum.
-    pub fn of_member(identity: &trust::Identity, accepts_plaintext: bool) -> Self {
+    pub fn of_member(identity: &Identity, accepts_plaintext: bool) -> Self {
         let mut config = Arc::unwrap_or_clone(tls::client_config(identity));
         config.alpn_protocols.push(MEMBER_HINT.to_vec());
         Self {
@@ -59,6 +87,7 @@ impl Credentials {
                 true => Fallback::Always,
                 false => Fallback::Never,
             },
+            identity: None,
         }
     }
 

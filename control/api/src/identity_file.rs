@@ -7,7 +7,7 @@ use std::convert::Infallible;
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use trust::{Identity, KeyRing, Name, tls};
+use trust::{Identity, KeyRing, Name};
 
 /// The delay after the first failed renewal. It doubles with each further failure.
 const RETRY_MIN: Duration = Duration::from_millis(500);
@@ -123,9 +123,9 @@ impl IdentityFile {
 
     /// Returns the credentials for [`crate::client::ClientConfig`].
     pub fn credentials(&self) -> Option<Credentials> {
-        let credentials = Credentials::new(match self.contents.as_ref()? {
-            KeyOrIdentity::Key(ring) => tls::client_config(&ring.identity(Name::ROOT)),
-            KeyOrIdentity::Identity(identity) => tls::client_config(identity),
+        let credentials = Credentials::of_identity(match self.contents.as_ref()? {
+            KeyOrIdentity::Key(ring) => ring.identity(Name::ROOT),
+            KeyOrIdentity::Identity(identity) => identity.clone(),
         });
         Some(match self.allows_plaintext {
             true => credentials.or_plaintext(),

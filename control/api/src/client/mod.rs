@@ -93,6 +93,7 @@ struct Shared {
     config: ClientConfig,
     /// The credentials for new connections. They replace those in `config`.
     credentials: RefCell<Option<Credentials>>,
+    credentials_changed: Notify,
     id: ClientId,
     sequence: RefCell<Sequence>,
     /// Notified when a command has ended.
@@ -214,6 +215,7 @@ impl MetadClient {
         );
         Self(Rc::new(Shared {
             credentials: RefCell::new(config.credentials.clone()),
+            credentials_changed: Notify::new(),
             config,
             id: ClientId(Uuid::new_v4()),
             sequence: RefCell::default(),

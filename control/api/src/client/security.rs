@@ -4,7 +4,9 @@ use super::{Credentials, MetadClient, MetadError};
 use crate::{Answer, Issued, NewToken, Question, Secret, SecurityView};
 use control_state::{Command, KeyId, Refusal, Role, SecurityChange};
 use shardmap::level::Level;
+use std::sync::Arc;
 use std::time::Duration;
+use trust::Identity;
 use uuid::Uuid;
 
 /// The first level at which metad understands these requests. An earlier release fails them with an RPC error, which
@@ -18,6 +20,22 @@ impl MetadClient {
         self.0.credentials.borrow().clone()
     }
 
+    /// Returns the identity that this client uses now, which the program also needs for the data path.
+    pub fn identity(&self) -> Option<Arc<Identity>> {
+        self.0.credentials.borrow().as_ref()?.identity()
+    }
+
+    /// Waits until the client has an identity other than `known`, and returns it. It is safe to cancel.
+    pub async fn next_identity(&self, known: Option<Arc<Identity>>) -> Arc<Identity> {
+        let is_new = |now: &Arc<Identity>| known.as_ref().is_none_or(|k| !Arc::ptr_eq(k, now));
+        loop {
+            if let Some(identity) = self.identity().filter(is_new) {
+                return identity;
+            }
+            self.0.credentials_changed.notified().await;
+        }
+    }
+
     /// Uses other credentials from now on. Pending requests stay on the current connection until the leader has
     /// answered on a new one, so that a daemon does not appear to be disconnected in between.
     pub fn set_credentials(&self, credentials: Credentials) {
@@ -25,6 +43,7 @@ impl MetadClient {
             return;
         }
         self.0.credentials.replace(Some(credentials));
+        self.0.credentials_changed.notify_waiters();
         if let Some(link) = self.0.link.take() {
             self.0.leader.replace(Some(link.address.clone()));
             self.0.relinked.notify_waiters();
