@@ -12,11 +12,15 @@
 //! completions to [`Initiator::on_completion`], and must call [`Initiator::on_iteration_end`] after each event loop
 //! iteration, because that is when data is sent.
 //!
+//! If the driver [secures](Driver::secures) sockets, each connection begins with a TLS handshake, in which the server
+//! must prove the UUID at the end of the subsystem NQN. If the server does not speak TLS and the driver's policy allows
+//! that, the association continues on plaintext connections. Every new association tries TLS first.
+//!
 //! An idle association wakes only to send one Keep Alive per half keep-alive timeout.
 
 use crate::proto::host::{Event as HostEvent, HostConfig, LostReason, QueueId};
 use crate::proto::pdu::Digests;
-use reactor::{Completion, Driver, Event};
+use reactor::{Completion, Driver, Event, PeerIdentity};
 use std::fmt;
 use std::net::SocketAddr;
 
@@ -28,7 +32,7 @@ mod receiver;
 mod request;
 mod sender;
 
-pub use crate::proto::host::AssociationInfo;
+pub use crate::proto::host::{AssociationInfo, Protection};
 use association::{Association, Context, Purpose, unpack};
 pub use one_shot::{OneShot, OneShotError};
 use receiver::StagingLoans;
@@ -331,6 +335,12 @@ impl Initiator {
     /// Returns the capabilities of an association's controller, or `None` unless the association is ready.
     pub fn info(&self, association: AssociationId) -> Option<&AssociationInfo> {
         self.get(association)?.host.info()
+    }
+
+    /// Returns the identity that the server of a ready association has proved, and whether both queues are encrypted.
+    /// Returns `None` if the association uses plaintext.
+    pub fn peer(&self, association: AssociationId) -> Option<PeerIdentity> {
+        self.get(association)?.peer()
     }
 
     /// Returns whether the association's IO queue would accept a request now.

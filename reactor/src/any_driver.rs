@@ -124,6 +124,10 @@ impl Driver for AnyDriver {
         with_driver!(self, driver => driver.local_addr(handle))
     }
 
+    fn peer_addr(&self, socket: Handle) -> Option<SocketAddr> {
+        with_driver!(self, driver => driver.peer_addr(socket))
+    }
+
     fn open(&mut self, path: &Path, how: OpenFile) -> Result<(Handle, FileInfo), SetupError> {
         with_driver!(self, driver => driver.open(path, how))
     }

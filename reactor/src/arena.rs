@@ -87,7 +87,7 @@ impl Mapping {
     }
 
     /// Maps memory that is never registered with a ring. Pages are allocated on first access.
-    fn simulated(config: &ArenaConfig) -> Result<Self, SetupError> {
+    fn on_demand(config: &ArenaConfig) -> Result<Self, SetupError> {
         Self::map(config.len_bytes().max(u64::from(SLOT_BYTES[0])), 0)
     }
 
@@ -220,9 +220,10 @@ impl Arena {
         Ok(Self::from_mapping(config, Mapping::new(config)?))
     }
 
-    /// Creates an arena for a simulated process, which runs for seconds and touches few of its pages.
-    pub(crate) fn simulated(config: &ArenaConfig) -> Result<Self, SetupError> {
-        Ok(Self::from_mapping(config, Mapping::simulated(config)?))
+    /// Creates an arena whose pages are allocated on first access. It is not registered with a ring, so it suits only
+    /// sockets and simulated processes.
+    pub fn on_demand(config: &ArenaConfig) -> Result<Self, SetupError> {
+        Ok(Self::from_mapping(config, Mapping::on_demand(config)?))
     }
 
     fn from_mapping(config: &ArenaConfig, mapping: Mapping) -> Self {

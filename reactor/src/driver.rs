@@ -329,6 +329,11 @@ pub trait Driver {
 
     fn local_addr(&self, handle: Handle) -> Option<SocketAddr>;
 
+    /// Returns the remote address of a connected TCP socket, if the driver knows it.
+    fn peer_addr(&self, _socket: Handle) -> Option<SocketAddr> {
+        None
+    }
+
     /// Opens a backing file or block device.
     fn open(&mut self, path: &Path, how: OpenFile) -> Result<(Handle, FileInfo), SetupError>;
 

@@ -15,6 +15,9 @@ impl Errno {
     pub const ACCESS_DENIED: Self = Self(libc::EACCES);
     /// The peer has sent bytes that are not valid TLS, or they were altered in transit (`EBADMSG`).
     pub const BAD_MESSAGE: Self = Self(libc::EBADMSG);
+    /// The server does not speak TLS, and the policy allows a new connection without it (`EPROTONOSUPPORT`).
+    pub const PLAINTEXT_PEER: Self = Self(libc::EPROTONOSUPPORT);
+    pub const NO_MEMORY: Self = Self(libc::ENOMEM);
     pub const TIMED_OUT: Self = Self(libc::ETIMEDOUT);
     /// An IO error of the storage medium (`EIO`).
     pub const IO: Self = Self(libc::EIO);

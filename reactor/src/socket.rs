@@ -61,6 +61,10 @@ pub(crate) fn local_addr(fd: BorrowedFd<'_>) -> Option<SocketAddr> {
     SocketAddr::try_from(net::getsockname(fd).ok()?).ok()
 }
 
+pub(crate) fn peer_addr(fd: BorrowedFd<'_>) -> Option<SocketAddr> {
+    SocketAddr::try_from(net::getpeername(fd).ok()??).ok()
+}
+
 pub(crate) fn peer_pid(fd: BorrowedFd<'_>) -> Option<u32> {
     // Use libc, because rustix's result type cannot hold the pid 0 of a TCP peer or of a peer in another PID namespace.
     let mut peer = libc::ucred {

@@ -21,7 +21,7 @@ impl fmt::Display for KeyId {
 }
 
 impl KeyId {
-    fn of_subject(subject: &[u8]) -> Option<Self> {
+    pub(crate) fn of_subject(subject: &[u8]) -> Option<Self> {
         let digits = str::from_utf8(subject.strip_prefix(&SUBJECT_PREFIX)?).ok()?;
         u64::from_str_radix(digits, 16).ok().map(Self)
     }

@@ -11,7 +11,8 @@ use rustls::client::{ResolvesClientCert, Resumption, WantsClientCert};
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{ServerName, UnixTime};
 use rustls::server::{
-    ClientHello, NoServerSessionStorage, ResolvesServerCert, WebPkiClientVerifier,
+    ClientCertVerifierBuilder, ClientHello, NoServerSessionStorage, ResolvesServerCert,
+    WebPkiClientVerifier,
 };
 use rustls::sign::CertifiedKey;
 use rustls::time_provider::TimeProvider;
@@ -20,10 +21,14 @@ use rustls::{
     ServerConfig, SignatureScheme,
 };
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 /// The first byte that a TLS client sends.
 pub const FIRST_BYTE: u8 = 0x16;
+
+/// The ALPN protocol of the data path.
+pub const DATA_PATH_PROTOCOL: &[u8] = b"ublkstor-nvme/1";
+const KEY_PROTOCOL_PREFIX: &str = "ublkstor-key/";
 
 #[derive(Debug)]
 struct FixedTime;
@@ -55,7 +60,14 @@ fn authorities(identity: &Identity) -> Vec<Authority> {
 }
 
 fn key_protocol(id: KeyId) -> Vec<u8> {
-    format!("ublkstor-key/{id}").into_bytes()
+    format!("{KEY_PROTOCOL_PREFIX}{id}").into_bytes()
+}
+
+fn key_of_protocol(protocol: &[u8]) -> Option<KeyId> {
+    let digits = str::from_utf8(protocol)
+        .ok()?
+        .strip_prefix(KEY_PROTOCOL_PREFIX)?;
+    u64::from_str_radix(digits, 16).ok().map(KeyId)
 }
 
 /// The certificates of an identity, the oldest first.
@@ -107,26 +119,39 @@ impl ResolvesClientCert for Certificates {
 /// none. The caller must check [`peer`].
 pub fn server_config(ring: &KeyRing) -> Arc<ServerConfig> {
     let identity = ring.identity(Name::METAD);
-    let roots = Arc::new(roots(&authorities(&identity)));
-    let verifier = WebPkiClientVerifier::builder_with_provider(roots, provider())
-        .allow_unauthenticated()
+    Arc::new(server(
+        provider(),
+        &identity,
+        ClientCertVerifierBuilder::allow_unauthenticated,
+    ))
+}
+
+fn server(
+    provider: Arc<CryptoProvider>,
+    identity: &Identity,
+    adjust: impl FnOnce(ClientCertVerifierBuilder) -> ClientCertVerifierBuilder,
+) -> ServerConfig {
+    let roots = Arc::new(roots(&authorities(identity)));
+    let verifier = WebPkiClientVerifier::builder_with_provider(roots, Arc::clone(&provider));
+    let verifier = adjust(verifier)
         .build()
-        .expect("a ring has a key");
-    let mut config = ServerConfig::builder_with_details(provider(), Arc::new(FixedTime))
+        .expect("an identity has an authority");
+    let mut config = ServerConfig::builder_with_details(provider, Arc::new(FixedTime))
         .with_protocol_versions(&[&rustls::version::TLS13])
         .expect("ring supports TLS 1.3")
         .with_client_cert_verifier(verifier)
-        .with_cert_resolver(Certificates::of(&identity));
+        .with_cert_resolver(Certificates::of(identity));
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
-    Arc::new(config)
+    config
 }
 
 fn client(
+    provider: Arc<CryptoProvider>,
     authorities: &[Authority],
     finish: impl FnOnce(ConfigBuilder<ClientConfig, WantsClientCert>) -> ClientConfig,
-) -> Arc<ClientConfig> {
-    let builder = ClientConfig::builder_with_details(provider(), Arc::new(FixedTime))
+) -> ClientConfig {
+    let builder = ClientConfig::builder_with_details(provider, Arc::new(FixedTime))
         .with_protocol_versions(&[&rustls::version::TLS13])
         .expect("ring supports TLS 1.3")
         .with_root_certificates(roots(authorities));
@@ -136,19 +161,135 @@ fn client(
         .iter()
         .map(|one| key_protocol(one.id()))
         .collect();
-    Arc::new(config)
+    config
 }
 
 /// Returns the configuration of a client that presents `identity`. Callers may append to its ALPN protocols.
 pub fn client_config(identity: &Identity) -> Arc<ClientConfig> {
-    client(&authorities(identity), |builder| {
+    Arc::new(client(provider(), &authorities(identity), |builder| {
         builder.with_client_cert_resolver(Certificates::of(identity))
-    })
+    }))
 }
 
 /// Returns the configuration of a joining machine, which verifies metad and presents no certificate.
 pub fn join_config(token: &Token) -> Arc<ClientConfig> {
-    client(&token.authorities, |builder| builder.with_no_client_auth())
+    Arc::new(client(provider(), &token.authorities, |builder| {
+        builder.with_no_client_auth()
+    }))
+}
+
+/// The cluster keys that the peer of one handshake claims to have. They are not verified, and serve only to explain a
+/// failure.
+#[derive(Clone, Debug, Default)]
+pub struct PeerKeys(Arc<OnceLock<Vec<KeyId>>>);
+
+impl PeerKeys {
+    pub fn get(&self) -> &[KeyId] {
+        self.0.get().map_or(&[], Vec::as_slice)
+    }
+
+    fn record(&self, keys: impl Iterator<Item = KeyId>) {
+        // A key ring has at most two keys.
+        self.0.get_or_init(|| keys.take(2).collect());
+    }
+}
+
+/// Selects a certificate and records the peer's keys.
+#[derive(Debug)]
+struct RecordingResolver(Arc<Certificates>, PeerKeys);
+
+impl ResolvesServerCert for RecordingResolver {
+    fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        self.1.record(
+            hello
+                .alpn()
+                .into_iter()
+                .flatten()
+                .filter_map(key_of_protocol),
+        );
+        ResolvesServerCert::resolve(&*self.0, hello)
+    }
+}
+
+impl ResolvesClientCert for RecordingResolver {
+    fn resolve(
+        &self,
+        subjects: &[&[u8]],
+        schemes: &[SignatureScheme],
+    ) -> Option<Arc<CertifiedKey>> {
+        // A subject in a certificate request includes the tag and the length of its SEQUENCE.
+        let keys = subjects
+            .iter()
+            .filter_map(|one| KeyId::of_subject(one.get(2..)?));
+        self.1.record(keys);
+        ResolvesClientCert::resolve(&*self.0, subjects, schemes)
+    }
+
+    fn has_certs(&self) -> bool {
+        true
+    }
+}
+
+/// The configurations for both ends of a data path connection. Both ends must present a certificate. The only cipher is
+/// AES-128-GCM, and its keys can be extracted for the record layer of the data path.
+#[expect(missing_debug_implementations, reason = "a secret must not be logged")]
+pub struct DataPathConfig {
+    server: ServerConfig,
+    client: ClientConfig,
+    certificates: Arc<Certificates>,
+    key_ids: Vec<KeyId>,
+}
+
+impl DataPathConfig {
+    pub fn new(identity: &Identity) -> Self {
+        let provider = Arc::new(CryptoProvider {
+            cipher_suites: vec![rustls::crypto::ring::cipher_suite::TLS13_AES_128_GCM_SHA256],
+            ..Arc::unwrap_or_clone(provider())
+        });
+        let certificates = Certificates::of(identity);
+        let mut server = server(Arc::clone(&provider), identity, |verifier| verifier);
+        server.alpn_protocols.push(DATA_PATH_PROTOCOL.to_vec());
+        server.enable_secret_extraction = true;
+        let mut client = client(provider, &authorities(identity), |builder| {
+            builder.with_client_cert_resolver(certificates.clone())
+        });
+        client.alpn_protocols.push(DATA_PATH_PROTOCOL.to_vec());
+        client.enable_secret_extraction = true;
+        // The server has only one name, and the network need not learn it.
+        client.enable_sni = false;
+        Self {
+            server,
+            client,
+            certificates,
+            key_ids: identity.key_ids(),
+        }
+    }
+
+    /// Returns the cluster keys of the identity, the oldest first.
+    pub fn key_ids(&self) -> &[KeyId] {
+        &self.key_ids
+    }
+
+    /// Returns the configuration for one accepted connection, which records the client's keys in `peer_keys`.
+    pub fn server(&self, peer_keys: &PeerKeys) -> Arc<ServerConfig> {
+        let mut config = self.server.clone();
+        config.cert_resolver = self.resolver(peer_keys);
+        Arc::new(config)
+    }
+
+    /// Returns the configuration for one outgoing connection, which records the server's keys in `peer_keys`.
+    pub fn client(&self, peer_keys: &PeerKeys) -> Arc<ClientConfig> {
+        let mut config = self.client.clone();
+        config.client_auth_cert_resolver = self.resolver(peer_keys);
+        Arc::new(config)
+    }
+
+    fn resolver(&self, peer_keys: &PeerKeys) -> Arc<RecordingResolver> {
+        Arc::new(RecordingResolver(
+            Arc::clone(&self.certificates),
+            peer_keys.clone(),
+        ))
+    }
 }
 
 /// Returns the name that a client requires in the server's certificate.

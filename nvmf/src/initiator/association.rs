@@ -8,11 +8,12 @@ use super::request::{Failure, Reply, Request};
 use super::sender::{Body, Sender};
 use super::{AssociationId, Counters, InitiatorEvent};
 use crate::proto::host::{
-    Effect, Event, Host, HostConfig, LostReason, Outbox, Outcome, Payload, Phase, QueueId, SlotId,
+    Effect, Event, Host, HostConfig, LostReason, Outbox, Outcome, Payload, Phase, Protection,
+    QueueId, SlotId,
 };
 use crate::proto::pdu::{COMMON_BYTES, CommonHeader, DIGEST_BYTES, FatalError, Header, Role};
 use crate::proto::pdu::{digest_matches, term_req};
-use reactor::{Buf, BufMut, Done, Driver, Errno, Handle, Op, TimerId, Token};
+use reactor::{Buf, BufMut, Done, Driver, Errno, Handle, Op, PeerIdentity, Side, TimerId, Token};
 use std::net::SocketAddr;
 use zerocopy::FromBytes;
 
@@ -51,6 +52,23 @@ pub(super) fn unpack(value: u64) -> (u32, QueueId, Purpose) {
     )
 }
 
+/// Returns the UUID with which the subsystem NQN of a storaged ends.
+fn server_of(subsystem_nqn: &str) -> Option<[u8; 16]> {
+    let (_, uuid) = subsystem_nqn.rsplit_once(':')?;
+    let digits = Some(uuid.replace('-', "")).filter(|digits| digits.len() == 32)?;
+    let number = u128::from_str_radix(&digits, 16).ok()?;
+    Some(number.to_be_bytes())
+}
+
+/// Whether the connections of an association use TLS. The admin queue decides for both.
+#[derive(Clone, Copy, Debug)]
+enum Transport {
+    Undecided,
+    Plaintext,
+    /// The identity of the server. It counts as encrypted only if all connections so far are.
+    Secured(PeerIdentity),
+}
+
 #[derive(Debug)]
 struct Ending {
     reason: LostReason,
@@ -62,6 +80,9 @@ pub(super) struct Association {
     pub(super) id: AssociationId,
     owner: u8,
     to: SocketAddr,
+    /// The UUID that the server must prove, if the subsystem NQN has one.
+    server: Option<[u8; 16]>,
+    transport: Transport,
     pub(super) host: Host,
     outbox: Outbox,
     connections: [Connection; 2],
@@ -79,6 +100,8 @@ impl Association {
             id,
             owner,
             to,
+            server: server_of(&config.subsystem_nqn),
+            transport: Transport::Undecided,
             host: Host::new(config),
             outbox: Outbox::new(),
             connections: [Connection::new(), Connection::new()],
@@ -86,6 +109,14 @@ impl Association {
             ending: None,
             dirty: false,
             offending_header: Vec::new(),
+        }
+    }
+
+    /// Returns the identity that the server has proved, or `None` in plaintext.
+    pub(super) fn peer(&self) -> Option<PeerIdentity> {
+        match self.transport {
+            Transport::Secured(peer) => Some(peer),
+            Transport::Undecided | Transport::Plaintext => None,
         }
     }
 
@@ -127,11 +158,7 @@ impl Association {
 
     fn perform(&mut self, io: &mut dyn Driver, effect: Effect, context: &mut Context<'_>) {
         match effect {
-            Effect::Open { queue } => {
-                let token = self.token(queue, Purpose::Open);
-                let op = io.submit(token, Op::Connect { to: self.to });
-                self.connections[queue.index()].socket = Socket::Opening(op);
-            }
+            Effect::Open { queue } => self.connect(io, queue),
             Effect::Send {
                 queue,
                 header,
@@ -175,6 +202,12 @@ impl Association {
             }
             Effect::Lost { reason, terminate } => self.on_lost(io, reason, terminate, context),
         }
+    }
+
+    fn connect(&mut self, io: &mut dyn Driver, queue: QueueId) {
+        let token = self.token(queue, Purpose::Open);
+        let op = io.submit(token, Op::Connect { to: self.to });
+        self.connections[queue.index()].socket = Socket::Opening(op);
     }
 
     fn enqueue(
@@ -319,6 +352,7 @@ impl Association {
     ) {
         match (purpose, op) {
             (Purpose::Open, Op::Connect { .. }) => self.on_opened(io, queue, result, context),
+            (Purpose::Open, Op::Secure { .. }) => self.on_secured(io, queue, result, context),
             (Purpose::Receive, Op::Recv { into, .. }) => {
                 self.on_received(io, queue, into, result, context);
             }
@@ -326,7 +360,11 @@ impl Association {
                 self.on_sent(io, queue, parts, result, context)
             }
             (Purpose::Close, Op::Close { .. }) => {
-                self.connections[queue.index()].socket = Socket::Closed;
+                let socket = &mut self.connections[queue.index()].socket;
+                let previous = std::mem::replace(socket, Socket::Closed);
+                if matches!(previous, Socket::FallingBack) && self.ending.is_none() {
+                    self.connect(io, queue);
+                }
             }
             (purpose, op) => unreachable!("initiator: {purpose:?} completed with {op:?}"),
         }
@@ -351,10 +389,75 @@ impl Association {
                 );
             }
         };
-        self.connections[queue.index()].socket = Socket::Open(handle);
         if self.ending.is_some() {
             return self.close(io, queue, handle, true);
         }
+        if matches!(self.transport, Transport::Plaintext) || !io.secures() {
+            self.transport = Transport::Plaintext;
+            return self.begin(io, queue, handle, context);
+        }
+        self.connections[queue.index()].socket = Socket::Securing(handle);
+        let Some(server) = self.server else {
+            return self.on_secured(io, queue, Err(Errno::ACCESS_DENIED), context);
+        };
+        let (socket, side) = (handle, Side::Client { server });
+        io.submit(
+            self.token(queue, Purpose::Open),
+            Op::Secure { socket, side },
+        );
+    }
+
+    fn on_secured(
+        &mut self,
+        io: &mut dyn Driver,
+        queue: QueueId,
+        result: Result<Done, Errno>,
+        context: &mut Context<'_>,
+    ) {
+        let Socket::Securing(handle) = self.connections[queue.index()].socket else {
+            // The association was lost during the handshake, and the socket is being closed.
+            return;
+        };
+        let is_undecided = matches!(self.transport, Transport::Undecided);
+        let Errno(errno) = match result {
+            Ok(Done::Secured(Some(mut peer))) => {
+                peer.encrypted &= self.peer().is_none_or(|admin| admin.encrypted);
+                self.transport = Transport::Secured(peer);
+                self.host.set_protection(if peer.encrypted {
+                    Protection::Encrypted
+                } else {
+                    Protection::Clear
+                });
+                return self.begin(io, queue, handle, context);
+            }
+            Ok(Done::Secured(None)) if is_undecided => {
+                self.transport = Transport::Plaintext;
+                return self.begin(io, queue, handle, context);
+            }
+            Err(Errno::PLAINTEXT_PEER) if is_undecided => {
+                // The server has seen the start of a handshake, so plaintext needs a new connection.
+                self.transport = Transport::Plaintext;
+                self.close(io, queue, handle, true);
+                self.connections[queue.index()].socket = Socket::FallingBack;
+                return;
+            }
+            Ok(Done::Secured(None)) => Errno::PLAINTEXT_PEER,
+            Ok(other) => unreachable!("initiator: a handshake produced {other:?}"),
+            Err(errno) => errno,
+        };
+        let reason = LostReason::HandshakeFailed { queue, errno };
+        self.step(io, Event::Disconnected(reason), context);
+    }
+
+    /// Starts the NVMe/TCP protocol on a socket that is connected and, if necessary, secured.
+    fn begin(
+        &mut self,
+        io: &mut dyn Driver,
+        queue: QueueId,
+        handle: Handle,
+        context: &mut Context<'_>,
+    ) {
+        self.connections[queue.index()].socket = Socket::Open(handle);
         let halves = Sender::new(io.arena()).zip(Receiver::new(io.arena()));
         if halves.is_none() {
             return self.step(
@@ -390,7 +493,12 @@ impl Association {
                 }
             },
             Socket::Terminating(handle) => self.close(io, queue, handle, false),
-            Socket::Unopened | Socket::Opening(_) | Socket::Closing | Socket::Closed => {}
+            Socket::Unopened
+            | Socket::Opening(_)
+            | Socket::Securing(_)
+            | Socket::FallingBack
+            | Socket::Closing
+            | Socket::Closed => {}
         }
     }
 
@@ -599,6 +707,7 @@ impl Association {
             match self.connections[queue.index()].socket {
                 Socket::Unopened => self.connections[queue.index()].socket = Socket::Closed,
                 Socket::Opening(op) => io.cancel(op),
+                Socket::Securing(handle) => self.close(io, queue, handle, true),
                 Socket::Open(handle) => {
                     let fatal = terminate
                         .filter(|(on, _)| *on == queue)
@@ -607,7 +716,8 @@ impl Association {
                         self.close(io, queue, handle, true);
                     }
                 }
-                Socket::Terminating(_) | Socket::Closing | Socket::Closed => {}
+                Socket::FallingBack | Socket::Terminating(_) | Socket::Closing | Socket::Closed => {
+                }
             }
         }
     }

@@ -9,13 +9,18 @@ use crate::proto::pdu::digest;
 use reactor::{Buf, BufMut, Handle, OpId};
 
 /// ```text
-/// Unopened ─► Opening ─► Open ─► (Terminating) ─► Closing ─► Closed
-///     └───────────┴───────────────────────────────────────────▲
+///                ▼─ FallingBack ◄┐
+/// Unopened ─► Opening ─► (Securing) ─► Open ─► (Terminating) ─► Closing ─► Closed
+///     └───────────┴─────────────────────────────────────────────────────────▲
 /// ```
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Socket {
     Unopened,
     Opening(OpId),
+    /// The TLS handshake is in progress.
+    Securing(Handle),
+    /// The server does not speak TLS. The socket is being closed, and a plaintext connection follows.
+    FallingBack,
     Open(Handle),
     /// A terminate request is being sent, after which the socket closes.
     Terminating(Handle),

@@ -247,6 +247,18 @@ pub struct AssociationInfo {
     pub write_zeroes: bool,
     pub dataset_management: bool,
     pub namespace_change_events: bool,
+    pub protection: Protection,
+}
+
+/// How the connections of an association are protected. If they differ, this describes the weaker one.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Protection {
+    /// Neither end has proved its identity.
+    #[default]
+    Plaintext,
+    /// Both ends have proved their identities in a TLS handshake, and continue without encryption.
+    Clear,
+    Encrypted,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -255,6 +267,9 @@ pub enum LostReason {
     Aborted,
     #[error("connect of the {queue:?} queue failed with errno {errno}")]
     OpenFailed { queue: QueueId, errno: i32 },
+    /// The log of the TLS layer has the cause and the remedy.
+    #[error("the TLS handshake of the {queue:?} queue failed with errno {errno}")]
+    HandshakeFailed { queue: QueueId, errno: i32 },
     #[error("connection of the {queue:?} queue failed with errno {errno}")]
     Socket { queue: QueueId, errno: i32 },
     #[error("the controller closed the connection of the {queue:?} queue")]
@@ -428,6 +443,11 @@ impl Host {
 
     pub fn phase(&self) -> Phase {
         self.phase
+    }
+
+    /// Records the result of the shell's TLS handshakes, for [`AssociationInfo`].
+    pub const fn set_protection(&mut self, protection: Protection) {
+        self.info.protection = protection;
     }
 
     /// Returns the controller's capabilities, or `None` unless the association is ready.

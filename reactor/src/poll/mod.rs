@@ -254,6 +254,10 @@ impl Driver for PollDriver {
         socket::local_addr(self.handles.get(handle)?.fd.as_fd())
     }
 
+    fn peer_addr(&self, socket: Handle) -> Option<SocketAddr> {
+        socket::peer_addr(self.handles.get(socket)?.fd.as_fd())
+    }
+
     fn open(&mut self, path: &Path, how: OpenFile) -> Result<(Handle, FileInfo), SetupError> {
         let (fd, info) = file::open(path, how)?;
         let handle = self.add_file(fd, &info).map_err(|errno| {

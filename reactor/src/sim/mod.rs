@@ -101,7 +101,7 @@ impl SimWorld {
             state.reset_lost_connections(node.0);
             state.nodes[node.0].arena.unwrap_or(state.config.arena)
         };
-        let arena = Arena::simulated(&config).expect("memory for a small arena");
+        let arena = Arena::on_demand(&config).expect("memory for a small arena");
         let mut driver = SimDriver {
             state: self.state.clone(),
             node: node.0,

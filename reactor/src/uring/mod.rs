@@ -336,6 +336,10 @@ impl Driver for UringDriver {
         socket::local_addr(self.handles.get(handle)?.fd.as_fd())
     }
 
+    fn peer_addr(&self, socket: Handle) -> Option<SocketAddr> {
+        socket::peer_addr(self.handles.get(socket)?.fd.as_fd())
+    }
+
     fn open(&mut self, path: &Path, how: OpenFile) -> Result<(Handle, FileInfo), SetupError> {
         let (fd, mut info) = file::open(path, how)?;
         let discard_command = self.ring.features.has(probe::BLOCK_DISCARD);

@@ -16,6 +16,8 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("ubs-capnp-derive", &[]),
     ("ubs-capnp", &["shardmap", "ubs-capnp-derive"]),
     ("nvmf", &["slice", "reactor"]),
+    // Only the tests of reactor-tls import nvmf.
+    ("reactor-tls", &["trust", "reactor", "nvmf"]),
     ("ublk", &["reactor"]),
     ("nbd", &["reactor"]),
     ("store", &["shardmap", "slice", "reactor"]),
@@ -86,6 +88,8 @@ const ALLOWED: &[(&str, &[&str])] = &[
     (
         "backup",
         &[
+            "trust",
+            "reactor-tls",
             "bucket",
             "shardmap",
             "reactor",
@@ -109,7 +113,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
         ],
     ),
     ("input", &[]),
-    ("daemon", &["reactor", "input"]),
+    ("daemon", &["trust", "reactor-tls", "reactor", "input"]),
     ("devcluster", &[]),
     ("documents", &["shardmap", "control-api", "control-state"]),
     (
@@ -130,6 +134,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     (
         "storaged",
         &[
+            "reactor-tls",
             "trust",
             "backup",
             "bucket",
@@ -153,6 +158,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     (
         "clientd",
         &[
+            "reactor-tls",
             "trust",
             "input",
             "daemon",
@@ -168,10 +174,10 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "interface",
         ],
     ),
-    // Only the tests of ubs-csi import trust.
     (
         "ubs-csi",
         &[
+            "reactor-tls",
             "trust",
             "input",
             "daemon",
@@ -186,6 +192,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     (
         "ubsctl",
         &[
+            "reactor-tls",
             "daemon",
             "trust",
             "bucket",
@@ -223,6 +230,8 @@ const ALLOWED: &[(&str, &[&str])] = &[
     (
         "ubs-bench",
         &[
+            "trust",
+            "reactor-tls",
             "backup",
             "bucket",
             "input",
