@@ -41,6 +41,7 @@ pub(crate) enum Purpose {
     Authority,
     Token,
     Image,
+    HostSecret,
 }
 
 fn derive(secret: &[u8; 32], purpose: Purpose) -> [u8; 32] {
@@ -48,6 +49,7 @@ fn derive(secret: &[u8; 32], purpose: Purpose) -> [u8; 32] {
         Purpose::Authority => b"certificate authority",
         Purpose::Token => b"join token",
         Purpose::Image => b"metadata image",
+        Purpose::HostSecret => b"standard host secret",
     };
     let mut derived = [0; 32];
     hkdf::Salt::new(hkdf::HKDF_SHA256, b"ublkstor cluster key 1")

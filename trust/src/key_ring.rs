@@ -53,7 +53,7 @@ impl KeyRing {
         text::encode(PREFIX, &secrets)
     }
 
-    fn keys(&self) -> impl Iterator<Item = &ClusterKey> {
+    pub(crate) fn keys(&self) -> impl Iterator<Item = &ClusterKey> {
         self.old.iter().chain([&self.newest])
     }
 

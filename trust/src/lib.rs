@@ -9,6 +9,7 @@
 
 mod certificate;
 mod error;
+mod host_secret;
 mod identity;
 mod key;
 mod key_ring;
@@ -19,6 +20,7 @@ mod token;
 
 pub use certificate::{CertificateRequest, KeyId, Peer};
 pub use error::Error;
+pub use host_secret::{HOST_SECRET_BYTES, HostSecret};
 pub use identity::{Identity, PrivateKey};
 pub use key::ClusterKey;
 pub use key_ring::{IMAGE_MAC_BYTES, KeyRing};

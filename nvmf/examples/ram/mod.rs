@@ -2,7 +2,8 @@
 //! The example and the integration tests share it.
 
 use nvmf::target::{
-    AssociationId, Command, CommandKind, NamespaceInfo, Namespaces, Reply, ReplyData, Status,
+    AssociationId, Command, CommandKind, HostProof, NamespaceInfo, Namespaces, Reply, ReplyData,
+    Status,
 };
 use reactor::Driver;
 
@@ -122,7 +123,7 @@ impl Namespaces for Ram {
         });
     }
 
-    fn on_association(&mut self, association: AssociationId, _host_nqn: &str) {
+    fn on_association(&mut self, association: AssociationId, _host_nqn: &str, _: HostProof) {
         self.associations.push(association);
     }
 

@@ -68,6 +68,8 @@ statuses! {
     /// Connect: a parameter is wrong; the result says which.
     CONNECT_INVALID_PARAMETERS = (0x1, 0x82, true), "connect: invalid parameters";
     CONNECT_INVALID_HOST = (0x1, 0x84, true), "connect: invalid host";
+    /// The queue has not completed DH-HMAC-CHAP.
+    AUTHENTICATION_REQUIRED = (0x1, 0x91, true), "authentication required";
     /// The write to the medium failed.
     WRITE_FAULT = (0x2, 0x80, false), "write fault";
     /// The data is unreadable, because of a media error or a checksum mismatch.

@@ -1,17 +1,19 @@
 //! The interface between the target and its storage backend: the `Namespaces` trait, commands and
 //! replies.
 
-use crate::proto::controller::{AssociationId, BackendOp};
+use crate::proto::controller::{Admission, AssociationId, BackendOp, HostProof};
 use crate::proto::identify::NamespaceInfo;
 use crate::proto::sqe::{CDW12_DEALLOCATE, CDW12_FUA, Direction, DsmRange, Sqe};
 use crate::proto::status::Status;
-use reactor::{Buf, BufMut, Driver};
+use reactor::{Buf, BufMut, Driver, PeerIdentity};
 use zerocopy::FromBytes;
 
 pub trait Namespaces {
-    /// Returns whether this host may connect. By default, any host may.
-    fn admits_host(&self, host_nqn: &str) -> bool {
-        !host_nqn.is_empty()
+    /// Decides whether a host may connect a queue. `peer` is the identity that it proved in the TLS handshake, if any.
+    /// Discovery is open whatever the answer. By default, any host may connect.
+    fn admission(&self, host_nqn: &str, peer: Option<PeerIdentity>) -> Admission {
+        let _ = (host_nqn, peer);
+        Admission::Admit
     }
 
     /// Returns the active NSIDs for this host, in ascending order.
@@ -25,9 +27,9 @@ pub trait Namespaces {
     /// backend must check that the range lies within an existing namespace.
     fn admit(&mut self, io: &mut dyn Driver, command: Command);
 
-    /// Reports a new association. The default does nothing.
-    fn on_association(&mut self, association: AssociationId, host_nqn: &str) {
-        let _ = (association, host_nqn);
+    /// Reports a new association with the IO subsystem, once its host is admitted. The default does nothing.
+    fn on_association(&mut self, association: AssociationId, host_nqn: &str, proof: HostProof) {
+        let _ = (association, host_nqn, proof);
     }
 
     /// Reports that an association has ended, which closes its sessions. The backend must still

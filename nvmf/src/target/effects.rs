@@ -7,7 +7,8 @@ use super::sender::Payload;
 use super::shares::SlotCounts;
 use super::{Command, CommandId, Namespaces, Target};
 use crate::proto::controller::{
-    AssociationId, BufferUse, CloseReason, Effect, Event, IdentifyQuery, Outgoing, Response,
+    Admission, AssociationId, BufferUse, CloseReason, Effect, Event, HostProof, IdentifyQuery,
+    Outgoing, Response,
 };
 use crate::proto::fabrics::{ConnectData, nqn};
 use crate::proto::identify::{IDENTIFY_BYTES, IdentifyNamespace, active_list, descriptors};
@@ -96,8 +97,8 @@ impl Target {
             } => {
                 self.close_with_reason(io, connection, reset, reason);
             }
-            Effect::AssociationStarted { association } => {
-                self.on_association_started(namespaces, association)
+            Effect::AssociationStarted { association, proof } => {
+                self.on_association_started(namespaces, association, proof)
             }
             Effect::AssociationEnded {
                 association,
@@ -218,11 +219,12 @@ impl Target {
         &mut self,
         namespaces: &mut dyn Namespaces,
         association: AssociationId,
+        proof: HostProof,
     ) {
         self.counters.associations_begun += 1;
         let host = self.core.host_nqn(association).unwrap_or_default();
         tracing::info!(association = association.0, %host, "association begun");
-        namespaces.on_association(association, host);
+        namespaces.on_association(association, host, proof);
     }
 
     fn send(&mut self, connection: u32, pdu: Header, data: Outgoing) {
@@ -302,16 +304,18 @@ impl Target {
         let buffer = self
             .take_slot_buffer(io, connection, slot)
             .expect("Connect has data");
-        let host_allowed = ConnectData::ref_from_bytes(buffer.bytes())
+        let peer = self.link_mut(connection).identity;
+        let admission = ConnectData::ref_from_bytes(buffer.bytes())
             .ok()
             .and_then(|data| nqn(&data.hostnqn))
-            .is_some_and(|host| namespaces.admits_host(host));
+            .map_or(Admission::Refuse, |host| namespaces.admission(host, peer));
         let large_capsules = self.config.large_capsules && !large_slots_are_scarce(io.arena());
         self.core.set_large_capsules(large_capsules);
         let event = Event::ConnectData {
             slot,
             data: buffer.bytes(),
-            host_allowed,
+            peer,
+            admission,
         };
         self.step(io, connection, event);
         if let Some(queue) = self.core.admitted_queue(connection)

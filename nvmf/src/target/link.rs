@@ -6,13 +6,15 @@ use super::receiver::Receiver;
 use super::sender::Sender;
 use super::shares::{ShareId, SlotCounts};
 use crate::proto::controller::BufferUse;
-use reactor::{Buf, BufMut, Handle, OpId};
+use reactor::{Buf, BufMut, Handle, OpId, PeerIdentity};
 use std::net::SocketAddr;
 
 #[derive(Debug)]
 pub(super) struct Link {
     pub(super) socket: Handle,
     pub(super) peer: SocketAddr,
+    /// The identity that the peer proved in the TLS handshake.
+    pub(super) identity: Option<PeerIdentity>,
     /// The generation of the connection number: how many times it has been reused.
     pub(super) generation: u32,
     pub(super) receiver: Receiver,
@@ -162,6 +164,7 @@ impl Link {
         Self {
             socket,
             peer,
+            identity: None,
             generation,
             receiver,
             receiving: None,

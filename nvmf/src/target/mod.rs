@@ -23,7 +23,7 @@ mod shares;
 mod staging;
 mod timeouts;
 
-pub use crate::proto::controller::{AssociationId, Identity};
+pub use crate::proto::controller::{Admission, AssociationId, ChapSecret, HostProof, Identity};
 pub use crate::proto::identify::NamespaceInfo;
 pub use crate::proto::status::Status;
 pub use command::{Command, CommandId, CommandKind, Namespaces, Reply, ReplyData};
@@ -276,6 +276,28 @@ impl Target {
         let _ = io;
         self.core.on_namespaces_changed(&mut self.effects);
         self.perform_sends();
+    }
+
+    /// Ends an association and resets its connections. Does nothing if it has already ended. The backend receives
+    /// [`Namespaces::on_association_ended`] before this returns.
+    pub fn close_association(
+        &mut self,
+        io: &mut dyn Driver,
+        namespaces: &mut dyn Namespaces,
+        association: AssociationId,
+    ) {
+        self.core
+            .close_association(io.now_ns(), association, &mut self.effects);
+        self.perform_effects(io, namespaces);
+    }
+
+    /// Asks [`Namespaces::admission`] again for every association, and closes those whose proof it no longer accepts.
+    /// The program calls this after a change of the policy, the revocations or the secrets.
+    pub fn review_admission(&mut self, io: &mut dyn Driver, namespaces: &mut dyn Namespaces) {
+        let admission = |host_nqn: &str, peer| namespaces.admission(host_nqn, peer);
+        self.core
+            .review_admission(io.now_ns(), &admission, &mut self.effects);
+        self.perform_effects(io, namespaces);
     }
 
     /// Ends an event loop iteration: gives freed buffers to waiting commands, sends the queued PDUs, resumes paused

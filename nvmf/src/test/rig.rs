@@ -1,11 +1,11 @@
 //! A simulated server with the real target. Its backend answers in random order, and checks the data of writes.
 
 use crate::target::{
-    AssociationId, Command, CommandKind, Identity, NamespaceInfo, Namespaces, Reply, ReplyData,
-    Status, Target, TargetConfig, TargetCounters,
+    Admission, AssociationId, Command, CommandKind, HostProof, Identity, NamespaceInfo, Namespaces,
+    Reply, ReplyData, Status, Target, TargetConfig, TargetCounters,
 };
 use reactor::sim::{NodeId, Prng, SimConfig, SimWorld};
-use reactor::{App, ArenaConfig, Completion, Driver, Token};
+use reactor::{App, ArenaConfig, Completion, Driver, PeerIdentity, Token};
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -99,8 +99,8 @@ impl Backend {
 }
 
 impl Namespaces for Backend {
-    fn admits_host(&self, host_nqn: &str) -> bool {
-        host_nqn != UNKNOWN_HOST
+    fn admission(&self, host_nqn: &str, _peer: Option<PeerIdentity>) -> Admission {
+        Admission::admit_if(host_nqn != UNKNOWN_HOST)
     }
 
     fn list(&self, _host_nqn: &str) -> Vec<u32> {
@@ -123,7 +123,7 @@ impl Namespaces for Backend {
         self.pending.push(command);
     }
 
-    fn on_association(&mut self, association: AssociationId, _host_nqn: &str) {
+    fn on_association(&mut self, association: AssociationId, _host_nqn: &str, _: HostProof) {
         assert!(self.associations.insert(association));
     }
 

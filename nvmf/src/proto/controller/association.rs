@@ -3,6 +3,7 @@
 
 use super::AssociationId;
 use super::limits::KEEP_ALIVE_GRACE_MS;
+use reactor::PeerIdentity;
 use std::collections::BTreeMap;
 
 #[derive(Debug)]
@@ -13,6 +14,8 @@ pub(super) struct Association {
     pub(super) host_nqn: String,
     /// Whether the backend admitted the host NQN at Connect. Only a discovery association can exist without that.
     pub(super) host_allowed: bool,
+    /// The certificate of the peer, which is the same on all queues.
+    pub(super) peer: Option<PeerIdentity>,
     pub(super) host_id: [u8; 16],
     /// The limit on in-capsule data on its IO queues, which Identify reports as IOCCSZ.
     pub(super) in_capsule_bytes_max: u32,

@@ -11,7 +11,10 @@ use super::super::status::Status;
 use super::association::Association;
 use super::commands::Data;
 use super::slots::Dispatch;
-use super::{AssociationId, CloseReason, Core, Effect, Response, Stage, limits};
+use super::{
+    Admission, AssociationId, CloseReason, Core, Effect, HostProof, Response, Stage, limits,
+};
+use reactor::PeerIdentity;
 use slice::wire::OWN_NQN_PREFIX;
 use std::collections::BTreeMap;
 use zerocopy::FromBytes;
@@ -66,9 +69,11 @@ impl Core {
         connection: u32,
         slot: u16,
         data: &[u8],
-        host_allowed: bool,
+        peer: Option<PeerIdentity>,
+        admission: &Admission,
         out: &mut Vec<Effect>,
     ) {
+        let host_allowed = *admission == Admission::Admit;
         let this = self.connection(connection);
         if this.stage != Stage::AwaitingConnect {
             // Two Connects were in flight, and the other one succeeded first.
@@ -78,7 +83,7 @@ impl Core {
         let sqe = this.slots.get(slot).expect("a slot in use").sqe;
         let command = ConnectCommand::of(&sqe);
         let data = ConnectData::read_from_bytes(data).expect("the length was checked");
-        match self.check_connect(&command, &data, host_allowed) {
+        match self.check_connect(&command, &data, peer, host_allowed) {
             Ok(kind) => {
                 let association = match kind {
                     QueueKind::Admin {
@@ -93,6 +98,7 @@ impl Core {
                             &command,
                             &data,
                             discovery,
+                            peer,
                             host_allowed,
                             out,
                         )
@@ -119,6 +125,7 @@ impl Core {
         &self,
         command: &ConnectCommand,
         data: &ConnectData,
+        peer: Option<PeerIdentity>,
         host_allowed: bool,
     ) -> Result<QueueKind, ConnectError> {
         if command.recfmt.get() != 0 {
@@ -137,7 +144,7 @@ impl Core {
             return Err((Status::CONNECT_INVALID_HOST.retryable(), 0));
         }
         if command.qid.get() != 0 {
-            return self.check_io_queue(command, data, hostnqn, discovery);
+            return self.check_io_queue(command, data, hostnqn, peer, discovery);
         }
         if data.cntlid.get() != CNTLID_DYNAMIC {
             return Err(in_data(16));
@@ -184,6 +191,7 @@ impl Core {
         command: &ConnectCommand,
         data: &ConnectData,
         hostnqn: &str,
+        peer: Option<PeerIdentity>,
         discovery: bool,
     ) -> Result<QueueKind, ConnectError> {
         let known = |a: &Option<Association>| {
@@ -198,6 +206,9 @@ impl Core {
         let association = self.association(index);
         if association.host_nqn != hostnqn {
             return Err(in_data(512));
+        }
+        if association.peer != peer {
+            return Err((Status::CONNECT_INVALID_HOST.retryable(), 0));
         }
         if association.host_id != data.hostid {
             return Err(in_data(0));
@@ -217,6 +228,7 @@ impl Core {
         command: &ConnectCommand,
         data: &ConnectData,
         discovery: bool,
+        peer: Option<PeerIdentity>,
         host_allowed: bool,
         out: &mut Vec<Effect>,
     ) -> usize {
@@ -235,6 +247,7 @@ impl Core {
             discovery,
             host_nqn: host_nqn.to_owned(),
             host_allowed,
+            peer,
             host_id: data.hostid,
             in_capsule_bytes_max,
             admin: connection,
@@ -249,7 +262,13 @@ impl Core {
             namespaces_changed: false,
             event_sent: false,
         };
-        out.push(Effect::AssociationStarted { association: id });
+        if !discovery {
+            let proof = peer.map_or(HostProof::None, HostProof::Certificate);
+            out.push(Effect::AssociationStarted {
+                association: id,
+                proof,
+            });
+        }
         if let Some(index) = self.associations.iter().position(Option::is_none) {
             self.associations[index] = Some(association);
             return index;

@@ -1,9 +1,11 @@
 //! Defines the interface of the NVMe/TCP controller state machine: the events that it receives, the effects that its
 //! caller must perform, and `Need`, which tells the caller what input a connection requires next.
 
+use super::{Admission, HostProof};
 use crate::proto::pdu::{FatalError, Header};
 use crate::proto::sqe::Sqe;
 use crate::proto::status::Status;
+use reactor::PeerIdentity;
 use std::net::SocketAddr;
 
 /// Identifies an association and is never reused. The low 16 bits are the controller ID, and the
@@ -44,7 +46,9 @@ pub enum Event<'a> {
     ConnectData {
         slot: u16,
         data: &'a [u8],
-        host_allowed: bool,
+        /// The identity that the peer proved in the TLS handshake of this connection.
+        peer: Option<PeerIdentity>,
+        admission: Admission,
     },
     /// The backend has completed a command or an inquiry.
     Replied { slot: u16, response: Response },
@@ -163,10 +167,7 @@ pub enum Effect {
         purpose: BufferUse,
     },
     /// Pass the data of a Connect to the state machine with [`Event::ConnectData`].
-    ReadConnectData {
-        connection: u32,
-        slot: u16,
-    },
+    ReadConnectData { connection: u32, slot: u16 },
     /// Answer an Identify immediately from the backend's metadata, with [`Event::Replied`].
     Identify {
         connection: u32,
@@ -188,10 +189,7 @@ pub enum Effect {
         len_bytes: u32,
     },
     /// Free the command's buffer, because the command ends without passing it on.
-    ReleaseBuffer {
-        connection: u32,
-        slot: u16,
-    },
+    ReleaseBuffer { connection: u32, slot: u16 },
     /// Close the connection; [`Event::Closed`] follows.
     Close {
         connection: u32,
@@ -199,10 +197,12 @@ pub enum Effect {
         reset: bool,
         reason: CloseReason,
     },
+    /// An admitted host has an association with the IO subsystem. Discovery associations are not reported.
     AssociationStarted {
         association: AssociationId,
+        proof: HostProof,
     },
-    /// An association has ended, and its sessions end with it.
+    /// A reported association has ended, and its sessions end with it.
     AssociationEnded {
         association: AssociationId,
         host_nqn: String,
@@ -226,6 +226,8 @@ pub enum CloseReason {
     Stalled,
     /// The peer was not an admitted host, and a newer connection needed its resources.
     Evicted,
+    /// The backend no longer admits the host.
+    AccessEnded,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -25,6 +25,7 @@ use std::net::SocketAddr;
 use std::ops::RangeInclusive;
 
 mod admin;
+mod admission;
 mod association;
 mod commands;
 mod connect;
@@ -36,6 +37,7 @@ mod properties;
 mod slots;
 mod timing;
 
+pub use admission::{Admission, ChapSecret, HostProof};
 pub use event::{
     AdmittedQueue, AssociationId, BackendOp, BufferUse, CloseReason, Effect, Event, IdentifyQuery,
     Need, Outgoing, Response,
@@ -172,9 +174,10 @@ impl Core {
             Event::ConnectData {
                 slot,
                 data,
-                host_allowed,
+                peer,
+                admission,
             } => {
-                self.on_connect_data(connection, slot, data, host_allowed, out);
+                self.on_connect_data(connection, slot, data, peer, &admission, out);
             }
             Event::Replied { slot, response } => {
                 self.on_replied(connection, slot, response, out);
@@ -410,11 +413,13 @@ impl Core {
         for connection in gone.queues.into_values() {
             self.reset_connection(connection, CloseReason::AssociationEnded, out);
         }
-        out.push(Effect::AssociationEnded {
-            association: gone.id,
-            host_nqn: gone.host_nqn,
-            reason,
-        });
+        if !gone.discovery {
+            out.push(Effect::AssociationEnded {
+                association: gone.id,
+                host_nqn: gone.host_nqn,
+                reason,
+            });
+        }
     }
 
     /// Closes a connection that no longer belongs to an association.

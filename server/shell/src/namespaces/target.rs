@@ -6,8 +6,10 @@ use super::{ANY_BIT, AppEvent, DISCONNECT_BIT, Slices};
 use crate::nvme_status::status_of_malformed;
 use control_state::STORAGED_HOST_NQN_PREFIX;
 use nvmf::proto::status::Status;
-use nvmf::target::{AssociationId, Command, CommandKind, NamespaceInfo, Namespaces};
-use reactor::Driver;
+use nvmf::target::{
+    Admission, AssociationId, Command, CommandKind, HostProof, NamespaceInfo, Namespaces,
+};
+use reactor::{Driver, PeerIdentity};
 use shardmap::units::{BlockRange, Blocks, EXTENT_BLOCKS, Generation, Lba, Nsid, OpenId};
 use slice::wire::opcode::{GROW_STORE, OPEN_SLICE};
 use slice::wire::{KnownOpenIds, Opener};
@@ -269,8 +271,8 @@ fn operation(kind: CommandKind) -> Result<(StoreOp, Option<u32>), Status> {
 }
 
 impl Namespaces for Slices {
-    fn admits_host(&self, host_nqn: &str) -> bool {
-        self.hosts.contains(host_nqn)
+    fn admission(&self, host_nqn: &str, _peer: Option<PeerIdentity>) -> Admission {
+        Admission::admit_if(self.hosts.contains(host_nqn))
     }
 
     /// Lists only the open-access namespaces. Any other would appear on the host as a block device that refuses every
@@ -308,7 +310,7 @@ impl Namespaces for Slices {
         }
     }
 
-    fn on_association(&mut self, association: AssociationId, host_nqn: &str) {
+    fn on_association(&mut self, association: AssociationId, host_nqn: &str, _proof: HostProof) {
         self.host_nqns.insert(association, host_nqn.to_owned());
     }
 

@@ -138,7 +138,8 @@ impl Bench {
                         Event::ConnectData {
                             slot,
                             data: &data,
-                            host_allowed: true,
+                            peer: None,
+                            admission: Admission::Admit,
                         },
                     );
                 }
