@@ -265,6 +265,10 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "ubs-verify",
         ],
     ),
+    (
+        "ubs-enroll",
+        &["trust", "daemon", "control-api", "control-state"],
+    ),
     // For tests of programs only.
     ("xtask", &[]),
     ("vmtest", &[]),
@@ -336,7 +340,7 @@ pub(crate) fn workspace_crates(metadata: &Metadata) -> Vec<Crate> {
             .to_string();
         Crate {
             name: p.name.to_string(),
-            program: ["tools/", "testing/", "tests/", "csi/"]
+            program: ["tools/", "testing/", "tests/", "csi/", "enrollment/"]
                 .iter()
                 .any(|folder| manifest.starts_with(folder)),
             manifest,
