@@ -87,6 +87,9 @@ WRONG_VALUES: list[tuple[str, Any, str]] = [
     ("backups.schedules.a", {"snapshots": True, "every": "1h"}, "keep"),
     ("backups.schedules.a", {"snapshots": True, "at": "24:00", "keep": {"last": 1}}, "at"),
     ("backups.schedules.a", {"snapshots": True, "every": "1h", "at": "02:00", "keep": {"last": 1}}, "schedules"),
+    ("security.enabled", "yes", "enabled"),
+    ("security", {"enabled": False, "existingSecret": "key"}, "security.existingSecret has no effect"),
+    ("security.existingSecret", "ubs-csi-identity", "a Secret of its own"),
     ("networkPolicy.enabled", True, "nodeCIDRs"),
     ("changedBlocks.enabled", True, "caCert"),
 ]
@@ -129,6 +132,12 @@ def variables(container: Objects) -> dict[str, str]:
     return {variable["name"]: variable.get("value") for variable in container["env"]}
 
 
+def pods_with_secret(objects: Objects, secret: str) -> set[str]:
+    names = [name for name, one in objects.items() if "template" in one.get("spec", {})]
+    volumes = [(name, volume) for name in names for volume in pod(objects, name).get("volumes", [])]
+    return {name for name, volume in volumes if volume.get("secret", {}).get("secretName") == secret}
+
+
 class ChartTest(unittest.TestCase):
     everything: Objects
 
@@ -165,6 +174,57 @@ class ChartTest(unittest.TestCase):
         tokens = ["/var/run/secrets/tokens" in own for own in paths if "/etc/ublkstor/buckets" in own]
         self.assertEqual(tokens, [True] * 5)
         self.assertNotIn("bucket-token", json.dumps(render(CLUSTER)))
+
+    def test_a_new_cluster_is_secure_and_the_chart_contains_no_key(self) -> None:
+        objects = render(CLUSTER)
+        self.assertNotIn("allow_plaintext_network", config(objects, "metad"))
+        self.assertEqual(objects, render(CLUSTER))
+        self.assertEqual(objects, render(with_value(CLUSTER, "security", None)))
+        secret = objects["Secret/ublkstor-cluster-key"]
+        self.assertEqual(secret.keys(), {"apiVersion", "kind", "metadata", "type"})
+        self.assertEqual(secret["metadata"]["annotations"]["helm.sh/resource-policy"], "keep")
+
+    def test_security_can_be_disabled(self) -> None:
+        objects = render(with_value(EVERYTHING, "security.enabled", False))
+        self.assertTrue(config(objects, "metad")["allow_plaintext_network"])
+        for word in ["ubs-enroll", "UBS_IDENTITY", "cluster-key", "certificatesigningrequests"]:
+            self.assertNotIn(word, json.dumps(objects))
+        values = with_value(with_value(CLUSTER, "security.enabled", False), "metad.restore.newKey", True)
+        self.assertIn("set security.enabled to true", helm_template(values).stderr)
+
+    def test_the_cluster_key_reaches_only_the_nodes_of_metad(self) -> None:
+        names = pods_with_secret(self.everything, "ublkstor-cluster-key")
+        self.assertEqual([name.startswith("Job/ubs-schedule-") for name in names], [True, True])
+        for name in names:
+            affinity = pod(self.everything, name)["affinity"]["podAffinity"]
+            (term,) = affinity["requiredDuringSchedulingIgnoredDuringExecution"]
+            self.assertEqual(term["labelSelector"], {"matchLabels": {"app": "metad"}})
+        roles = {name: one for name, one in self.everything.items() if "rules" in one}
+        readers = [name for name, one in roles.items() if any("secrets" in rule["resources"] for rule in one["rules"])]
+        self.assertEqual(readers, ["Role/ubs-issuer"])
+        self.assertEqual([one["name"] for one in self.everything["RoleBinding/ubs-issuer"]["subjects"]], ["metad"])
+
+    def test_an_existing_secret_is_only_read(self) -> None:
+        objects = render(with_value(EVERYTHING, "security.existingSecret", "own"))
+        self.assertNotIn("ublkstor-cluster-key", json.dumps(objects))
+        self.assertNotIn("Secret/own", objects)
+        rules = objects["Role/ubs-issuer"]["rules"]
+        self.assertEqual([rule["verbs"] for rule in rules if "own" in rule["resourceNames"]], [["get"]])
+
+    def test_the_pods_for_an_external_cluster_use_the_secrets_of_the_operator(self) -> None:
+        self.assertNotIn("identity", json.dumps(render(DRIVER_ONLY)))
+        values = with_value(DRIVER_ONLY, "security.enabled", True)
+        objects = render(values)
+        self.assertNotIn("ubs-enroll", json.dumps(objects))
+        self.assertEqual([name for name in objects if name.startswith("Secret/")], [])
+        for secret, user in [
+            ("ubs-csi-identity", "Deployment/ubs-csi-controller"),
+            ("ubs-backup-identity", "Deployment/ubs-backups"),
+            ("ubs-clientd-token", "DaemonSet/clientd"),
+        ]:
+            self.assertEqual(pods_with_secret(objects, secret), {user})
+        values = with_value(values, "backups.schedules.a", {"snapshots": True, "every": "1h", "keep": {"last": 1}})
+        self.assertIn("run `ubsctl schedule create` there", helm_template(values).stderr)
 
     def test_only_the_named_device_is_wiped(self) -> None:
         servers = config(self.everything, "storaged")["server"]

@@ -16,6 +16,15 @@ kubeletDir: /var/lib/kubelet
 # The addresses (host:port) of a metad that runs outside this chart. They require metad.enabled: false.
 externalMetad: []
 
+# Mutual TLS and access control for metad and the data path. See docs/kubernetes-security.md.
+security:
+  # true, false or null. With null, a new cluster has security, an installed one keeps its setting, and an external
+  # cluster is assumed to have none. `helm template` cannot see an installed cluster, so set false if it has no key.
+  enabled: null
+  # A Secret with the entry cluster.key, from `ubsctl security key --new`. The chart never writes it.
+  # Empty means that the first pod of metad creates the key, in the Secret ublkstor-cluster-key.
+  existingSecret: ""
+
 metad:
   enabled: true
   # The number of members: 1, 3 or 5. Before you lower it, remove the last members with `ubsctl meta rm`.
@@ -39,6 +48,8 @@ metad:
     cluster: ""
     # The metadata backup to restore, from `ubsctl meta images`. Empty means the newest.
     backup: ""
+    # Restore a cluster whose key was lost. Every node then needs a new identity.
+    newKey: false
   # RollingUpdate restarts one member at a time, even if another one is down. Use OnDelete while a member is down.
   updateStrategy: RollingUpdate
   # TOML text that is added to metad.toml.
@@ -84,7 +95,8 @@ clientd:
   # The name under which a node registers with metad: nodeName is its name in Kubernetes, and hostname is its kernel's
   # host name, which the manifests in deploy/kubernetes use.
   hostName: nodeName
-  # Lets a reinstalled node take over the name of its earlier installation, once that is offline and has no volumes.
+  # Lets a reinstalled node take over the name of its earlier installation, once that is offline. Without security,
+  # it must also have no volumes.
   replaceOfflineHost: true
   metricsPort: 9703
   # IO pauses while clientd restarts, so by default a pod is updated only when you delete it.
@@ -185,7 +197,7 @@ backups:
   secretName: ""
   # The bucket file for metadata backups, without .toml. Empty disables them.
   metadataBucket: ""
-  # For a bucket file with a web identity: the audience of a token of the service account `default`, which the pods
+  # For a bucket file with a web identity: the audience of a token of their service account, which the pods
   # then find in /var/run/secrets/tokens/ublkstor.
   tokenAudience: ""
   # The number of schedulers, which run all scheduled backups and snapshots.
@@ -205,7 +217,7 @@ backups:
 disruptionBudgets:
   enabled: true
 
-# metad has no authentication. This policy lets only the chart's pods and the nodes connect to it.
+# This policy lets only the chart's pods and the nodes connect to metad.
 networkPolicy:
   enabled: false
   # The source addresses that metad's pods see for connections from the nodes. storaged and clientd use these.

@@ -10,7 +10,7 @@ from .node import CGROUPS, Node, is_ready
 from .release import Release
 from .setup import NODES, Setup
 
-KINDS = "nodes,pods,jobs,pvc,pv,csinodes,volumeattachments,volumesnapshots,volumesnapshotcontents"
+KINDS = "nodes,pods,jobs,csr,pvc,pv,csinodes,volumeattachments,volumesnapshots,volumesnapshotcontents"
 
 
 class Cluster:

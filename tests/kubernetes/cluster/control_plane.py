@@ -31,13 +31,17 @@ cluster.local:53 {{
 
 
 def write_credentials(setup: Setup) -> None:
-    """One self-signed certificate, and one token for the administrator, the controllers and the kubelets."""
+    """The API server's certificate, its authority, and one token for the administrator, controllers and kubelets."""
     directory, token = setup.credentials, secrets.token_hex()
     directory.mkdir()
+    create = ["openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-days", "2"]
+    run(*create, "-subj", "/CN=authority", "-keyout", directory / "ca.key", "-out", directory / "ca.crt")
     run(
-        *("openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-days", "2", "-subj", "/CN=kubernetes"),
+        *create,
+        *("-subj", "/CN=kubernetes", "-CA", directory / "ca.crt", "-CAkey", directory / "ca.key"),
+        *("-addext", "basicConstraints=CA:FALSE"),
         *("-addext", f"subjectAltName=IP:{CONTROL},IP:{API_SERVICE},IP:127.0.0.1"),
-        *("-keyout", directory / "key.pem", "-out", directory / "ca.crt"),
+        *("-keyout", directory / "key.pem", "-out", directory / "server.crt"),
     )
     (directory / "token").write_text(token)
     (directory / "tokens.csv").write_text(f"{token},admin,admin,system:masters\n")
@@ -61,7 +65,7 @@ def start_program(setup: Setup, program: str, options: dict[str, Argument]) -> N
 
 
 def start_api_server(setup: Setup) -> None:
-    key, certificate = setup.credentials / "key.pem", setup.credentials / "ca.crt"
+    key, certificate = setup.credentials / "key.pem", setup.credentials / "server.crt"
     urls = [f"--listen-client-urls={ETCD}", f"--advertise-client-urls={ETCD}"]
     start(setup.logs / "etcd.log", setup.downloads.etcd, "--data-dir=/run/etcd", *urls)
     options: dict[str, Argument] = {

@@ -19,6 +19,7 @@ PRODUCT = f"{REGISTRY}/ublkstor"
 # Both tags have the same content. A change of the tag causes a rolling update.
 TAGS = ["a", "b"]
 WORKLOAD = f"{REGISTRY}/workload:test"
+# This image also has Python.
 PAUSE = f"{REGISTRY}/pause:test"
 # The chart's name of each sidecar, and the name of the real program.
 SIDECARS = {

@@ -1,9 +1,10 @@
 """The Helm release of ublkstor, and the commands with which an operator inspects it."""
 
+import base64
 import json
 from pathlib import Path
 
-from sidecars.api import CSI_NODE, POD, Api, Object
+from sidecars.api import CSI_NODE, POD, SECRET, Api, Object
 
 from .bucket import BUCKET_FILE
 from .common import (
@@ -25,6 +26,7 @@ CHART = REPOSITORY / "deploy/helm/ublkstor"
 METAD = ",".join(f"metad-{ordinal}.metad.{NAMESPACE}.svc:7700" for ordinal in range(len(NODES)))
 # The applications that have one pod for each node.
 ON_EVERY_NODE = ["metad", "storaged", "clientd", "ubs-csi-node"]
+KEY_SECRET = "ublkstor-cluster-key"
 TIMEOUT = 420
 
 
@@ -58,9 +60,10 @@ def kubectl(*arguments: Argument) -> str:
 class Release:
     def __init__(self, setup: Setup, api: Api) -> None:
         self.setup, self.api = setup, api
+        self.values_file, self.key_file = setup.work / "values.json", setup.work / "cluster.key"
 
     def install(self) -> None:
-        bucket_file, values_file = self.setup.work / "buckets/site.toml", self.setup.work / "values.json"
+        bucket_file, values_file = self.setup.work / "buckets/site.toml", self.values_file
         bucket_file.parent.mkdir()
         bucket_file.write_text(BUCKET_FILE)
         bucket_file.chmod(0o600)
@@ -71,6 +74,21 @@ class Release:
         self.check_refusal(values_file, "metad.storage.nodes={node1,node2,unknown}", "kubernetes.io/hostname=unknown")
         self.check_refusal(values_file, "metad.restore.enabled=true", "needs the claim data-metad-0")
         self.helm("install", "--values", values_file, "--wait")
+        self.save_cluster_key()
+
+    def uninstall(self) -> None:
+        run("helm", "uninstall", NAME, "--namespace", NAMESPACE)
+        wait_for("the end of all pods", TIMEOUT, lambda: require(not self.api.all(POD, NAMESPACE), "some still exist"))
+
+    def cluster_key(self) -> str:
+        """Returns the contents of the key's Secret."""
+        entries = self.api.get(SECRET, KEY_SECRET, NAMESPACE).get("data", {})
+        return base64.b64decode(entries.get("cluster.key", "")).decode()
+
+    def save_cluster_key(self) -> None:
+        """Saves the key as the chart's notes advise. `ubsctl` uses this copy."""
+        self.key_file.touch(mode=0o600)
+        self.key_file.write_text(kubectl("exec", "metad-0", "-c", "metad", "--", "ubsctl", "security", "key"))
 
     def check_refusal(self, values_file: Path, setting: str, message: str) -> None:
         """Tests a check of the chart that needs a cluster, which chart.py lacks."""
@@ -90,6 +108,7 @@ class Release:
     def ubsctl(self, *arguments: Argument) -> Object:
         """Runs ubsctl outside the nodes, where it does not depend on any pod."""
         options: list[Argument] = ["--config", self.setup.work / "ubsctl.toml", "--metad", METAD, "--output", "json"]
+        options += ["--identity", self.key_file if self.key_file.exists() else "none"]
         return dict(json.loads(run(self.setup.work / "product/usr/bin/ubsctl", *options, *arguments) or "{}"))
 
     def volumes(self) -> dict[str, Object]:

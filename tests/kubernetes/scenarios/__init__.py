@@ -2,6 +2,7 @@
 
 SCENARIOS = [
     "install",
+    "security",
     "snapshots",
     "growth",
     "restore-chain",
@@ -10,4 +11,7 @@ SCENARIOS = [
     "node-death",
     "metad-restore",
     "many-claims",
+    "lost-identity",
+    "key-rotation",
+    "enable-security",
 ]

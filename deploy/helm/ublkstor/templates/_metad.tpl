@@ -3,7 +3,9 @@
 {{- define "ublkstor.metad.config" -}}
 {{- $metad := .Values.metad -}}
 listen = "0.0.0.0:7700"
+{{- if not (include "ublkstor.secure" .) }}
 allow_plaintext_network = true
+{{- end }}
 metrics_listen = "0.0.0.0:9701"
 data_dir = "/var/lib/ublkstor/metad"
 cluster_name = "{{ $metad.clusterName }}"
@@ -21,9 +23,24 @@ address = "{{ $address }}"
 {{- end }}
 {{- end }}
 
-{{/* kubelet does not apply fsGroup to a directory of the node, so it belongs to root when it is created. */}}
-{{- define "ublkstor.metad.initContainers" -}}
+{{/* The fields of the pod that concern its data directory and its key. */}}
+{{- define "ublkstor.metad.pod" -}}
+{{- $secure := include "ublkstor.secure" . }}
+{{- $isOnNode := .Values.metad.storage.nodes -}}
+{{ include "ublkstor.unprivilegedPod" . }}
+  # Otherwise kubelet makes cluster.key writable by the group at every start, and metad refuses it.
+  fsGroupChangePolicy: OnRootMismatch
+  {{- if and $isOnNode .Values.csi.seLinuxMount }}
+  {{- include "ublkstor.nodeDirectoryAccess" . | nindent 2 }}
+  {{- end }}
+{{- if $secure }}
+serviceAccountName: metad
+{{- end }}
+{{- if or $isOnNode $secure }}
 initContainers:
+{{- end }}
+  {{- if $isOnNode }}
+  # kubelet does not apply fsGroup to a directory of the node, so it belongs to root when it is created.
   - name: own-directory
     {{- include "ublkstor.image" . | nindent 4 }}
     command: [chown, "65532:65532", /var/lib/ublkstor]
@@ -38,6 +55,10 @@ initContainers:
     volumeMounts:
       - name: data
         mountPath: /var/lib/ublkstor
+  {{- end }}
+  {{- if $secure }}
+  {{- include "ublkstor.metad.enrollContainer" (list . "key") | nindent 2 }}
+  {{- end }}
 {{- end }}
 
 {{- define "ublkstor.metad.container" -}}
@@ -60,4 +81,7 @@ volumeMounts:
   configMap:
     name: metad
 {{ include "ublkstor.bucketsVolume" . }}
+{{- if include "ublkstor.secure" . }}
+{{ include "ublkstor.accountVolume" . }}
+{{- end }}
 {{- end }}

@@ -27,11 +27,20 @@ spec:
           command: [ubsctl, backup, run]
           env:
             {{- include "ublkstor.metadVariable" . | nindent 12 }}
+            {{- if include "ublkstor.secure" . }}
+            {{- include "ublkstor.identityVariable" . | nindent 12 }}
+            {{- end }}
           resources:
             {{- toYaml $backups.resources | nindent 12 }}
           {{- include "ublkstor.unprivilegedContainer" . | nindent 10 }}
           volumeMounts:
             {{- include "ublkstor.bucketsMount" . | nindent 12 }}
+            {{- if include "ublkstor.secure" . }}
+            {{- include "ublkstor.identityMount" . | nindent 12 }}
+            {{- end }}
       volumes:
         {{- include "ublkstor.bucketsVolume" . | nindent 8 }}
+        {{- if include "ublkstor.secure" . }}
+        {{- include "ublkstor.identityVolume" (list "ubs-backup-identity" "identity.pem") | nindent 8 }}
+        {{- end }}
 {{- end }}

@@ -47,12 +47,18 @@ spec:
             - ubs-csi-controller
           env:
             {{- include "ublkstor.metadVariable" . | nindent 12 }}
+            {{- if include "ublkstor.secure" . }}
+            {{- include "ublkstor.identityVariable" . | nindent 12 }}
+            {{- end }}
           resources:
             {{- toYaml $changes.resources | nindent 12 }}
           {{- include "ublkstor.unprivilegedContainer" . | nindent 10 }}
           volumeMounts:
             - name: socket
               mountPath: /csi
+            {{- if include "ublkstor.secure" . }}
+            {{- include "ublkstor.identityMount" . | nindent 12 }}
+            {{- end }}
         {{- $arguments := list "--tls-cert=/certificate/tls.crt" "--tls-key=/certificate/tls.key" }}
         {{- include "ublkstor.sidecar" (list "changes" $changes.sidecar $arguments) | nindent 8 }}
           ports:
@@ -68,6 +74,9 @@ spec:
       volumes:
         - name: socket
           emptyDir: {}
+        {{- if include "ublkstor.secure" . }}
+        {{- include "ublkstor.identityVolume" (list "ubs-csi-identity" "identity.pem") | nindent 8 }}
+        {{- end }}
         - name: certificate
           secret:
             secretName: {{ $changes.secretName }}

@@ -56,6 +56,22 @@
   {{- end }}
 {{- end }}
 
+{{- $secure := include "ublkstor.secure" . }}
+{{- with (.Values.security).existingSecret }}
+  {{- if not (include "ublkstor.issuesIdentities" $) }}
+    {{- fail "security.existingSecret has no effect without metad.enabled and security.enabled; set both, or remove it" }}
+  {{- end }}
+  {{- if has . (list "ubs-csi-identity" "ubs-backup-identity" $backups.secretName $.Values.changedBlocks.secretName) }}
+    {{- fail (printf "security.existingSecret is %s, which pods on any node can read; keep the cluster key in a Secret of its own" .) }}
+  {{- end }}
+{{- end }}
+{{- if and $secure (not $metad.enabled) $backups.schedules }}
+  {{- fail "backups.schedules needs an administrator of the external cluster; remove it, and run `ubsctl schedule create` there" }}
+{{- end }}
+{{- if and $metad.restore.newKey (not $secure) }}
+  {{- fail "metad.restore.newKey gives the cluster a key; set security.enabled to true" }}
+{{- end }}
+
 {{- $buckets := dict "backups.metadataBucket" $backups.metadataBucket }}
 {{- range $name, $schedule := $backups.schedules }}
   {{- $_ := set $buckets (printf "backups.schedules.%s.bucket" $name) $schedule.bucket }}

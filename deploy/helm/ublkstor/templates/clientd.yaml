@@ -36,14 +36,19 @@ spec:
         ublkstor.io/config-checksum: {{ include "ublkstor.clientd.config" . | sha256sum | quote }}
     spec:
       priorityClassName: system-node-critical
+      {{- if include "ublkstor.issuesIdentities" . }}
+      serviceAccountName: clientd
+      {{- end }}
       automountServiceAccountToken: false
       hostNetwork: true
       # The ublk driver needs the process ID from the host's PID namespace.
       hostPID: true
       dnsPolicy: ClusterFirstWithHostNet
       {{- include "ublkstor.pod" (list . .Values.hosts) | nindent 6 }}
-      {{- if $clientd.ublk }}
+      {{- if or $clientd.ublk (include "ublkstor.secure" .) }}
       initContainers:
+      {{- end }}
+        {{- if $clientd.ublk }}
         - name: module
           {{- include "ublkstor.image" . | nindent 10 }}
           command:
@@ -55,7 +60,10 @@ spec:
             - name: modules
               mountPath: /lib/modules
               readOnly: true
-      {{- end }}
+        {{- end }}
+        {{- if include "ublkstor.secure" . }}
+        {{- include "ublkstor.node.identityContainer" (list . "clientd" "/var/lib/ublkstor") | nindent 8 }}
+        {{- end }}
       containers:
         - name: clientd
           {{- include "ublkstor.image" . | nindent 10 }}
@@ -118,6 +126,9 @@ spec:
           hostPath:
             path: /dev
             type: Directory
+        {{- if include "ublkstor.secure" . }}
+        {{- include "ublkstor.node.identityVolume" (list . "clientd") | nindent 8 }}
+        {{- end }}
         {{- with $clientd.extraVolumes }}
         {{- toYaml . | nindent 8 }}
         {{- end }}

@@ -35,12 +35,18 @@ spec:
             - ubs-csi-controller
           env:
             {{- include "ublkstor.metadVariable" . | nindent 12 }}
+            {{- if include "ublkstor.secure" . }}
+            {{- include "ublkstor.identityVariable" . | nindent 12 }}
+            {{- end }}
           resources:
             {{- toYaml $controller.resources | nindent 12 }}
           {{- include "ublkstor.unprivilegedContainer" . | nindent 10 }}
           volumeMounts:
             - name: socket
               mountPath: /csi
+            {{- if include "ublkstor.secure" . }}
+            {{- include "ublkstor.identityMount" . | nindent 12 }}
+            {{- end }}
         {{- range $name := list "provisioner" "attacher" "resizer" "snapshotter" }}
         {{- $sidecar := get $.Values.csi.sidecars $name }}
         {{- if $sidecar.enabled }}
@@ -62,6 +68,9 @@ spec:
       volumes:
         - name: socket
           emptyDir: {}
+        {{- if include "ublkstor.secure" . }}
+        {{- include "ublkstor.identityVolume" (list "ubs-csi-identity" "identity.pem") | nindent 8 }}
+        {{- end }}
         {{- with $controller.extraVolumes }}
         {{- toYaml . | nindent 8 }}
         {{- end }}

@@ -14,17 +14,13 @@ spec:
     metadata:
       labels:
         {{- include "ublkstor.podLabels" "metad-restore" | nindent 8 }}
+      annotations:
+        kubectl.kubernetes.io/default-container: restore
     spec:
       restartPolicy: Never
       automountServiceAccountToken: false
       {{- include "ublkstor.pod" (list . $metad) | nindent 6 }}
-      {{- include "ublkstor.unprivilegedPod" . | nindent 6 }}
-      {{- if $metad.storage.nodes }}
-      {{- if .Values.csi.seLinuxMount }}
-        {{- include "ublkstor.nodeDirectoryAccess" . | nindent 8 }}
-      {{- end }}
-      {{- include "ublkstor.metad.initContainers" . | nindent 6 }}
-      {{- end }}
+      {{- include "ublkstor.metad.pod" . | nindent 6 }}
       containers:
         - name: restore
           command:
@@ -34,6 +30,9 @@ spec:
             - --if-empty
             {{- with $metad.restore.backup }}
             - --image={{ . }}
+            {{- end }}
+            {{- if $metad.restore.newKey }}
+            - --new-key
             {{- end }}
           env:
             - name: UBS_METAD__NODE_ID

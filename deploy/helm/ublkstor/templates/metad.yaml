@@ -4,6 +4,11 @@ apiVersion: v1
 kind: ConfigMap
 metadata:
   {{- include "ublkstor.metadata" (list . "metad") | nindent 2 }}
+  {{- if include "ublkstor.secure" . }}
+  annotations:
+    # A later upgrade finds the setting here if security.enabled is not set.
+    ublkstor.io/security: enabled
+  {{- end }}
 data:
   metad.toml: |
     {{- include "ublkstor.metad.config" . | nindent 4 }}
@@ -56,18 +61,14 @@ spec:
       labels:
         {{- include "ublkstor.podLabels" "metad" | nindent 8 }}
       annotations:
+        kubectl.kubernetes.io/default-container: metad
         ublkstor.io/config-checksum: {{ include "ublkstor.metad.config" . | sha256sum | quote }}
     spec:
       priorityClassName: system-cluster-critical
       automountServiceAccountToken: false
       {{- include "ublkstor.pod" (list . $metad) | nindent 6 }}
-      {{- include "ublkstor.unprivilegedPod" . | nindent 6 }}
-      {{- if $metad.storage.nodes }}
-      {{- if .Values.csi.seLinuxMount }}
-        {{- include "ublkstor.nodeDirectoryAccess" . | nindent 8 }}
-      {{- end }}
-      {{- include "ublkstor.metad.initContainers" . | nindent 6 }}
-      {{- else }}
+      {{- include "ublkstor.metad.pod" . | nindent 6 }}
+      {{- if not $metad.storage.nodes }}
       affinity:
         podAntiAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
@@ -90,6 +91,16 @@ spec:
               containerPort: 9701
           {{- include "ublkstor.probes" . | nindent 10 }}
           {{- include "ublkstor.metad.container" . | nindent 10 }}
+        {{- if include "ublkstor.secure" . }}
+        {{- $issuer := list . "issuer" "--csi-secret=ubs-csi-identity" }}
+        {{- if gt (int .Values.backups.replicas) 0 }}
+          {{- $issuer = append $issuer "--backup-secret=ubs-backup-identity" }}
+        {{- end }}
+        {{- if .Values.clientd.replaceOfflineHost }}
+          {{- $issuer = append $issuer "--replace-offline-hosts" }}
+        {{- end }}
+        {{- include "ublkstor.metad.enrollContainer" $issuer | nindent 8 }}
+        {{- end }}
       volumes:
         {{- include "ublkstor.metad.volumes" . | nindent 8 }}
   volumeClaimTemplates:

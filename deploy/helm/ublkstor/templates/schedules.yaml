@@ -21,10 +21,21 @@
 {{- /* Takes (list $ NAME SCHEDULE). */}}
 {{- define "ublkstor.schedule.pod" -}}
 {{- $root := index . 0 }}
+{{- $secure := include "ublkstor.secure" $root }}
 {{- $schedule := index . 2 -}}
 restartPolicy: OnFailure
 automountServiceAccountToken: false
-{{ include "ublkstor.pod" (list $root $root.Values.backups) }}
+{{ include "ublkstor.pod" (list $root (empty $secure | ternary $root.Values.backups $root.Values.metad)) }}
+{{- if $secure }}
+# Only an administrator may change schedules. The pod uses the cluster key, and so runs on a node that already has it.
+affinity:
+  podAffinity:
+    requiredDuringSchedulingIgnoredDuringExecution:
+      - topologyKey: kubernetes.io/hostname
+        labelSelector:
+          matchLabels:
+            app: metad
+{{- end }}
 {{ include "ublkstor.unprivilegedPod" $root }}
 containers:
   - name: schedule
@@ -40,11 +51,20 @@ containers:
       {{- include "ublkstor.schedule.options" $schedule | nindent 6 }}
     env:
       {{- include "ublkstor.metadVariable" $root | nindent 6 }}
+      {{- if $secure }}
+      {{- include "ublkstor.identityVariable" . | nindent 6 }}
+      {{- end }}
     {{- include "ublkstor.unprivilegedContainer" $root | nindent 4 }}
     volumeMounts:
       {{- include "ublkstor.bucketsMount" $root | nindent 6 }}
+      {{- if $secure }}
+      {{- include "ublkstor.identityMount" . | nindent 6 }}
+      {{- end }}
 volumes:
   {{- include "ublkstor.bucketsVolume" $root | nindent 2 }}
+  {{- if $secure }}
+  {{- include "ublkstor.identityVolume" (list (include "ublkstor.keySecret" $root) "cluster.key") | nindent 2 }}
+  {{- end }}
 {{- end }}
 
 {{- range $name, $schedule := .Values.backups.schedules }}

@@ -35,6 +35,9 @@ spec:
         ublkstor.io/config-checksum: {{ include "ublkstor.storaged.config" . | sha256sum | quote }}
     spec:
       priorityClassName: system-node-critical
+      {{- if include "ublkstor.issuesIdentities" . }}
+      serviceAccountName: storaged
+      {{- end }}
       automountServiceAccountToken: false
       # The server keeps its address across restarts, and IO does not pass through the pod network.
       hostNetwork: true
@@ -51,6 +54,9 @@ spec:
                   - {key: metadata.name, operator: In, values: [{{ $node | quote }}]}
               {{- end }}
       initContainers:
+        {{- if include "ublkstor.secure" . }}
+        {{- include "ublkstor.node.identityContainer" (list . "storaged" "/var/lib/ublkstor/storaged") | nindent 8 }}
+        {{- end }}
         - name: prepare-stores
           command: [storaged, --config, /etc/ublkstor/storaged.toml, --prepare-stores]
           {{- include "ublkstor.storaged.container" . | nindent 10 }}
@@ -77,4 +83,7 @@ spec:
           configMap:
             name: storaged
         {{- include "ublkstor.bucketsVolume" . | nindent 8 }}
+        {{- if include "ublkstor.secure" . }}
+        {{- include "ublkstor.node.identityVolume" (list . "storaged") | nindent 8 }}
+        {{- end }}
 {{- end }}
