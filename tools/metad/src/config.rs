@@ -16,6 +16,11 @@ use std::path::PathBuf;
 /// The longest timeout: one year.
 const TIMEOUT_MS_MAX: u64 = 365 * 86_400_000;
 
+/// The remedy for a member of an existing cluster for which [`MetadConfig::lacks_key`] holds.
+pub(crate) const MISSING_KEY: &str = "other machines can reach this address, and this member of an existing cluster \
+    has no cluster key; put the cluster's key into data_dir with `ubsctl join` or from your copy, or, if the cluster \
+    has no key, set allow_plaintext_network = true on a network that is dedicated to the cluster";
+
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct MetadConfig {
@@ -28,8 +33,8 @@ pub(crate) struct MetadConfig {
     /// The `ip:port` for daemons, `ubsctl` and the other members.
     pub(crate) listen: SocketAddr,
     /// Allows connections without encryption or authentication if `listen` is not a loopback address. This is safe only
-    /// on a network that is dedicated to the cluster. A member without a cluster key must set it, and so must a member
-    /// of a cluster that does not require TLS yet.
+    /// on a network that is dedicated to the cluster. An existing cluster needs it until it requires TLS. Without it, a
+    /// new cluster on such an address creates a cluster key, and is [secure](../operating/security.md) from the start.
     #[serde(default)]
     pub(crate) allow_plaintext_network: bool,
     /// The file that holds the cluster key, which must exist if this is set. Otherwise the member uses `cluster.key` in
@@ -155,21 +160,13 @@ impl Config for MetadConfig {
     const PROGRAM: &'static str = "metad";
 
     fn check(&self) -> Result<(), InvalidValue> {
-        // A file that cannot be examined is reported when it is read.
-        let has_key = !matches!(self.cluster_key_path().try_exists(), Ok(false));
-        if let Some(path) = self.cluster_key.as_ref().filter(|_| !has_key) {
+        if let Some(path) = self.cluster_key.as_ref().filter(|_| self.is_key_absent()) {
             let remedy = "the file does not exist; copy the cluster's key there, or create the key of a new cluster \
                 with `ubsctl security key --new`";
             return Err(InvalidValue::new("cluster_key", path.display(), remedy));
         }
-        if !self.allows_plaintext() && !has_key {
-            return Err(InvalidValue::new(
-                "listen",
-                self.listen,
-                "other machines can reach this address and the RPC is not encrypted; use a loopback address, or set \
-                 allow_plaintext_network = true on a network that is dedicated to the cluster, or put a cluster.key \
-                 into data_dir",
-            ));
+        if matches!(self.data_dir.join("member.toml").try_exists(), Ok(true)) && self.lacks_key() {
+            return Err(InvalidValue::new("listen", self.listen, MISSING_KEY));
         }
         if let Err(refusal) = check_name("cluster", &self.cluster_name)
             && self.creates_the_cluster()
@@ -293,6 +290,16 @@ impl MetadConfig {
         self.listen.ip().is_loopback() || self.allow_plaintext_network
     }
 
+    /// A file that cannot be examined does not count as absent. It is reported when it is read.
+    fn is_key_absent(&self) -> bool {
+        matches!(self.cluster_key_path().try_exists(), Ok(false))
+    }
+
+    /// Returns true if this member may accept only TLS, but has no cluster key. Only a new member may start like that.
+    pub(crate) fn lacks_key(&self) -> bool {
+        !self.allows_plaintext() && self.is_key_absent()
+    }
+
     pub(crate) fn cluster_key_path(&self) -> PathBuf {
         let default = || self.data_dir.join(CLUSTER_KEY_FILE);
         self.cluster_key.clone().unwrap_or_else(default)
@@ -390,14 +397,18 @@ mod test {
     }
 
     #[test]
-    fn a_member_with_a_key_may_listen_on_the_network_but_not_in_plaintext() {
+    fn only_a_new_member_may_listen_on_the_network_without_a_key() {
         let dir = tempfile::tempdir().unwrap();
         let public = GOOD.replace("listen = \"127.0.0.1", "listen = \"0.0.0.0");
         let path = dir.path().join(CLUSTER_KEY_FILE);
         let by_default = format!("data_dir = {:?}\n{public}", dir.path());
         let configured =
             format!("cluster_key = {path:?}\nallow_plaintext_network = true\n{public}");
-        assert!(load(&by_default).unwrap_err().contains("listen = "));
+        assert!(!load(&by_default).unwrap().node().allows_plaintext);
+        std::fs::write(dir.path().join("member.toml"), "").unwrap();
+        assert!(load(&by_default).unwrap_err().contains(MISSING_KEY));
+        let plaintext = format!("allow_plaintext_network = true\n{by_default}");
+        assert!(load(&plaintext).unwrap().node().allows_plaintext);
         assert!(load(&configured).unwrap_err().contains("cluster_key = "));
         std::fs::write(&path, "").unwrap();
         assert!(!load(&by_default).unwrap().node().allows_plaintext);
@@ -405,14 +416,21 @@ mod test {
         assert!(node.allows_plaintext && node.cluster_key_path() == path);
     }
 
+    /// The directory is a loop of symbolic links, because permissions would not stop root.
+    #[test]
+    fn the_example_is_secure_and_valid_even_if_the_data_directory_cannot_be_read() {
+        let dir = tempfile::tempdir().unwrap();
+        let unreadable = dir.path().join("loop");
+        std::os::unix::fs::symlink(&unreadable, &unreadable).unwrap();
+        let example = include_str!("../../../deploy/etc/metad.toml");
+        let config = load(&format!("data_dir = {unreadable:?}\n{example}")).unwrap();
+        assert!(!config.allows_plaintext());
+    }
+
     #[test]
     fn errors_name_the_key_and_the_remedy() {
         let cases = [
             (GOOD.replace("node_id = 1", "node_id = 2"), "node_id = 2"),
-            (
-                GOOD.replace("127.0.0.1:7700\"\n[[", "0.0.0.0:7700\"\n[["),
-                "allow_plaintext_network",
-            ),
             (
                 format!("{GOOD}[[member]]\nid = 2\naddress = \"a:1\"\n"),
                 "1, 3 or 5",

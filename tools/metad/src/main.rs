@@ -3,6 +3,9 @@
 //! A new cluster needs no bootstrap command. When every `[[member]]` has started once with an empty data directory, the
 //! member with the lowest ID creates the cluster. A member that finds its directory empty later neither creates another
 //! cluster nor votes. It reports the problem and waits.
+//!
+//! If plaintext is not allowed, the member with the lowest ID first creates the cluster key, and the cluster is created
+//! when the others have received it with `ubsctl join`.
 
 mod config;
 mod metadata_backups;
@@ -90,6 +93,14 @@ fn main() -> ExitCode {
         && error.is_exposed()
     {
         return usage(&error);
+    }
+    // These would write a data directory with which the member cannot start.
+    if (rebuild.is_requested() || wanted.needs_existing_key()) && config.lacks_key() {
+        return usage(&format!(
+            "listen = {}: {}",
+            config.listen,
+            config::MISSING_KEY
+        ));
     }
     let bucket = config.bucket.as_deref();
     let metadata_backups = bucket.map(|name| MetadataBackups::new(&cli.config, name));

@@ -89,6 +89,11 @@ pub(crate) enum Failure {
 }
 
 impl RestoreOptions {
+    /// Returns true if a restore is requested that does not create a cluster key.
+    pub(crate) const fn needs_existing_key(&self) -> bool {
+        self.restore.is_some() && !self.new_key
+    }
+
     /// Returns the cluster to restore, if `--restore` was given.
     pub(crate) fn cluster(&self) -> Option<&str> {
         self.restore.as_deref()

@@ -9,6 +9,7 @@
 //! be adopted again, and openraft initialises only an empty log.
 
 use super::config::NodeConfig;
+use super::first_key;
 use super::node::Node;
 use crate::raft::acknowledgements::Progress;
 use crate::raft::dialer::Dialer;
@@ -32,6 +33,9 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// Runs until the member is running in a cluster.
 pub(super) async fn run(node: Rc<Node>) {
     let lowest = node.config.members.iter().map(|m| m.id).min();
+    if let Some(note) = node.first_key_note() {
+        tracing::warn!("{note}");
+    }
     loop {
         let info = node.info();
         if info.stage == Stage::Running {
@@ -72,6 +76,9 @@ fn set_note(node: &Node, what: String) {
 
 async fn create_cluster(node: &Node, own: &MemberInfo) -> Result<(), String> {
     node.may_bootstrap.borrow().clone()?;
+    if node.awaits_first_key() {
+        first_key::create(node).await?;
+    }
     let members = &node.config.members;
     let mut others = Vec::new();
     for peer in members.iter().filter(|m| m.id != node.config.id) {
@@ -102,7 +109,7 @@ async fn create_cluster(node: &Node, own: &MemberInfo) -> Result<(), String> {
     Ok(())
 }
 
-fn check_peer(peer: &MemberAddress, info: &MemberInfo) -> Result<(), String> {
+pub(super) fn check_peer(peer: &MemberAddress, info: &MemberInfo) -> Result<(), String> {
     if info.id != peer.id {
         return Err(format!(
             "{} should be member {} and says that it is member {}; correct [[member]] in its \

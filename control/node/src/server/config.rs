@@ -45,6 +45,7 @@ pub struct NodeConfig {
     /// The file of the cluster key, if it is not in `data_dir`. See [`Self::cluster_key_path`].
     pub cluster_key: Option<PathBuf>,
     /// Whether the member may accept plaintext connections. It does so only while the cluster does not require TLS.
+    /// If it may not, a new cluster gets a key before it is created.
     pub allows_plaintext: bool,
     /// The levels that the member supports. Only tests set it to something other than this release's levels.
     pub levels: RangeInclusive<Level>,

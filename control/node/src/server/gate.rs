@@ -234,9 +234,7 @@ impl Node {
     pub(super) fn check_caller(&self, caller: Caller) -> Result<(), String> {
         let state = self.machine.state();
         match caller {
-            Caller::Plaintext if !self.keys.accepts_plaintext() => {
-                Err("this member of metad accepts only TLS, and the connection is plaintext".into())
-            }
+            Caller::Plaintext if !self.keys.accepts_plaintext() => Err(self.plaintext_refusal()),
             Caller::Certified(own) if state.security().is_revoked(own.uuid, own.serial) => {
                 Err(access::revoked(&state, &own).to_string())
             }

@@ -129,6 +129,9 @@ impl Node {
         if self.keys.exist() {
             return None;
         }
+        if let Some(note) = self.first_key_note() {
+            return Some(note);
+        }
         let is_invited = self.keys.is_wanted.get() && self.info().stage == Stage::Blank;
         (is_invited || self.requires_tls()).then(|| self.missing_key_message())
     }

@@ -10,6 +10,7 @@ mod directory;
 mod dry_run;
 mod election;
 mod election_state;
+mod first_key;
 mod gate;
 mod joins;
 mod key_refresh;
