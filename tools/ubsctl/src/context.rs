@@ -95,6 +95,10 @@ impl Globals {
         self.config_path().with_file_name(format!("{program}.toml"))
     }
 
+    pub(crate) fn has_default_config(&self) -> bool {
+        self.config_path() == Path::new(CONFIG)
+    }
+
     fn config_path(&self) -> &Path {
         self.config.as_deref().unwrap_or(Path::new(CONFIG))
     }

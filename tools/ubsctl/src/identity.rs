@@ -17,16 +17,45 @@ pub(crate) const BACKUP_IDENTITY: &str = "/var/lib/ublkstor/backup/identity.pem"
 /// metad's default for `data_dir`.
 const METAD_DATA_DIR: &str = "/var/lib/ublkstor/metad";
 
-/// The keys of `storaged.toml` and `clientd.toml` that determine the identity. The daemon itself checks all other keys.
+/// The keys of `storaged.toml` and `clientd.toml` that `join` needs. The daemon itself checks all other keys.
 #[derive(Debug, Default, Deserialize)]
 pub(crate) struct DaemonConfig {
     pub(crate) name: Option<String>,
     pub(crate) data_dir: Option<PathBuf>,
     #[serde(default)]
     pub(crate) metad: Vec<String>,
+    pub(crate) listen: Option<String>,
+    #[serde(default)]
+    store: Vec<StoreEntry>,
+    #[serde(default)]
+    server: Vec<ServerEntry>,
+}
+
+#[derive(Debug, Deserialize)]
+struct StoreEntry {
+    path: PathBuf,
+}
+
+#[derive(Debug, Deserialize)]
+struct ServerEntry {
+    name: String,
+    store: Option<Vec<StoreEntry>>,
 }
 
 impl DaemonConfig {
+    /// Returns the paths of the stores. Those of the server's `[[server]]` entry replace the others.
+    pub(crate) fn store_paths(&self) -> impl Iterator<Item = &Path> {
+        let own = self
+            .server
+            .iter()
+            .find(|s| Some(&s.name) == self.name.as_ref());
+        let stores = own.and_then(|own| own.store.as_ref());
+        stores
+            .unwrap_or(&self.store)
+            .iter()
+            .map(|s| s.path.as_path())
+    }
+
     /// Returns `None` if the file does not exist.
     pub(crate) fn read(path: &Path) -> Result<Option<Self>, Failure> {
         read_optional(path)

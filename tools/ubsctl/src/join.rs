@@ -1,19 +1,25 @@
-//! `ubsctl join`: exchanges a token for an identity, or for the cluster key if this machine runs a member of metad.
+//! `ubsctl join`: exchanges a token for an identity, or for the cluster key if this machine runs a member of metad, and
+//! sets up the daemon of the token's role.
 
+mod config_file;
+mod machine;
 mod member;
+mod report;
+mod stores;
+mod unit;
 
 use crate::context::{Context, Globals};
 use crate::failure::Failure;
-use crate::identity::{self, BACKUP_IDENTITY, DaemonConfig};
-use crate::output::{Format, document, print_line};
+use crate::identity::{self, BACKUP_IDENTITY};
 use crate::token;
 use control_api::client::{ClientConfig, Credentials, MetadClient, MetadError};
 use control_api::key_files::{self, CLUSTER_KEY_FILE, IDENTITY_FILE, KeyFileError, KeyOrIdentity};
 use control_api::wall_clock::unix_ms;
 use control_state::RefusalCode;
 use input::Address;
-use serde_json::json;
+use report::Joined;
 use std::io::Read as _;
+use std::net::SocketAddr;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use trust::{Identity, Role, Token, tls};
@@ -31,8 +37,12 @@ pub(crate) const HELP: &str = "The command contacts the metad in the daemon's co
     backup           the file given with --identity, or else /var/lib/ublkstor/backup/identity.pem\n  \
     csi              the file given with --identity\n\
     \nThe private key is generated on this machine and is never sent.\n\
+    \nFor storaged and clientd, the command also writes the configuration, unless you have written or edited it. If \
+    systemd runs, it enables and starts the daemon, except with --config or --data-dir. If the command fails, correct \
+    the cause and repeat it.\n\
     \nExamples:\n  \
-    ubsctl join ubs1...\n  \
+    ubsctl join ubs1... --store /dev/sdb\n  \
+    ubsctl token storage,client | ubsctl join - --store /dev/sdb\n  \
     ubsctl token csi | ubsctl join - --name kubernetes --identity csi.pem";
 
 /// The arguments of `join`.
@@ -44,12 +54,33 @@ pub(crate) struct Args {
     /// hostname]
     #[arg(long)]
     name: Option<String>,
-    /// Store the identity of a daemon in this directory [default: `data_dir` in its configuration in /etc/ublkstor]
+    /// Store the identity of a daemon in this directory. Without --store, no configuration is read or written
+    /// [default: `data_dir` in the daemon's configuration in /etc/ublkstor]
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
     /// Replace an existing identity or cluster key.
     #[arg(long)]
     again: bool,
+    /// Prepare this device or existing file as a store, which erases it. A store of this cluster is kept. Repeat the
+    /// option for several devices.
+    #[arg(long = "store", value_name = "DEVICE")]
+    stores: Vec<PathBuf>,
+    /// Overwrite a device even if it contains a file system, a partition table or a store of another cluster.
+    #[arg(long, requires = "stores")]
+    wipe: bool,
+    /// Let a new storaged listen on this ip:port [default: port 4420 of the address from which this machine reaches
+    /// metad]
+    #[arg(long, requires = "stores", value_name = "ADDRESS", value_parser = parse_listen)]
+    listen: Option<SocketAddr>,
+    /// Do not enable or start the daemon's systemd unit.
+    #[arg(long)]
+    no_start: bool,
+}
+
+fn parse_listen(text: &str) -> Result<SocketAddr, &'static str> {
+    let address = text.parse::<SocketAddr>().ok();
+    let address = address.filter(|address| !address.ip().is_unspecified());
+    address.ok_or("use the ip:port at which hosts reach this machine, such as 192.0.2.4:4420")
 }
 
 /// A token, and an anonymous connection to metad. The handshake fails if the token is from another cluster.
@@ -140,7 +171,8 @@ fn create_parent(path: &Path) -> Result<(), Failure> {
     created.map_err(|error| Failure::error(format!("cannot create {}: {error}", dir.display())))
 }
 
-fn read_token(argument: &str) -> Result<Token, Failure> {
+/// Reads one token, or several that are separated by commas.
+fn read_tokens(argument: &str) -> Result<Vec<Token>, Failure> {
     let mut input = Vec::new();
     let text = if argument == "-" {
         let mut stdin = std::io::stdin().take(INPUT_BYTES_MAX);
@@ -155,7 +187,11 @@ fn read_token(argument: &str) -> Result<Token, Failure> {
             "the token is empty; create one with `ubsctl token`",
         ));
     }
-    let token = Token::parse(&text).map_err(|error| Failure::usage(error.to_string()))?;
+    text.split(',').map(parse_token).collect()
+}
+
+fn parse_token(text: &str) -> Result<Token, Failure> {
+    let token = Token::parse(text).map_err(|error| Failure::usage(error.to_string()))?;
     let members = &token.claims().members;
     if members.is_empty() || members.iter().any(|m| m.parse::<Address>().is_err()) {
         return Err(Failure::usage(
@@ -174,33 +210,17 @@ const fn program_of(role: Role) -> Option<&'static str> {
     }
 }
 
-/// Returns the data directory of a storaged or a clientd, and its configuration unless `--data-dir` is given.
-fn locate_daemon(
-    args: &Args,
+/// Returns the addresses of metad. Configured ones take precedence, so that a token from another cluster fails before it
+/// changes anything.
+fn members(
+    token: &Token,
+    of_daemon: Vec<String>,
     globals: &Globals,
-    role: Role,
-    program: &str,
-) -> Result<(PathBuf, DaemonConfig), Failure> {
-    if let Some(dir) = &args.data_dir {
-        return Ok((dir.clone(), DaemonConfig::default()));
+) -> Result<Vec<String>, Failure> {
+    if !of_daemon.is_empty() {
+        return Ok(of_daemon);
     }
-    let mut config = DaemonConfig::read(&globals.daemon_config(program))?.unwrap_or_default();
-    if role == Role::Client {
-        config.name.get_or_insert_with(hostname);
-    }
-    let dir = config.data_dir.take();
-    Ok((
-        dir.ok_or_else(|| not_configured(globals, role, program))?,
-        config,
-    ))
-}
-
-fn not_configured(globals: &Globals, role: Role, program: &str) -> Failure {
-    Failure::usage(format!(
-        "the token is for the role {role}, but {} does not exist or has no `data_dir`; configure {program} first, \
-         add --data-dir, or create a token for another role",
-        globals.daemon_config(program).display()
-    ))
+    Ok(Context::members(globals)?.unwrap_or_else(|| token.claims().members.clone()))
 }
 
 fn check_absent(path: &Path, again: bool) -> Result<(), Failure> {
@@ -268,66 +288,66 @@ fn choose_name(args: &Args, token: &Token, configured: Option<String>) -> Result
     Ok(name)
 }
 
-pub(crate) async fn run(args: &Args, globals: &Globals) -> Result<(), Failure> {
-    let token = read_token(&args.token)?;
-    let (role, format) = (token.claims().role, globals.format());
-    if role == Role::Metad {
-        let id = token.claims().member.to_string();
-        let path = member::join(token, args, globals).await?;
-        print(format, role, &id, None, &path);
-        return Ok(());
+fn check_roles(roles: &[Role], args: &Args) -> Result<(), Failure> {
+    if !token::can_combine(roles) {
+        return Err(Failure::usage(
+            "only tokens for the roles storage and client can be combined; join with each token separately",
+        ));
     }
-    let (path, config) = match program_of(role) {
-        Some(program) => {
-            let (dir, config) = locate_daemon(args, globals, role, program)?;
-            (dir.join(IDENTITY_FILE), config)
-        }
-        None => (
-            file_destination(args, globals, role)?,
-            DaemonConfig::default(),
-        ),
-    };
-    let name = choose_name(args, &token, config.name)?;
-    check_absent(&path, args.again)?;
-    // The configured addresses come first, so that a token from another cluster fails before it changes anything.
-    let members = match config.metad.is_empty() {
-        true => Context::members(globals)?,
-        false => Some(config.metad),
-    };
-    let members = members.unwrap_or_else(|| token.claims().members.clone());
-    let request = Request::new(token, globals.client_config(members));
-    let uuid = if program_of(role).is_some() {
-        let data_dir = path.parent().expect("the path ends in a file name");
-        request.join_daemon(data_dir, &name, args.again).await?
-    } else {
-        let identity = request.fetch_identity(&path, &name).await?;
-        key_files::write_identity(&path, &identity)?;
-        identity.name().uuid
-    };
-    print(format, role, &name, Some(uuid), &path);
+    if roles.len() > 1 && args.data_dir.is_some() {
+        return Err(Failure::usage(
+            "two daemons cannot share --data-dir; join with each token separately",
+        ));
+    }
+    if !args.stores.is_empty() && !roles.contains(&Role::Storage) {
+        return Err(Failure::usage(format!(
+            "the token is for the role {}, which has no stores; omit --store, or create a token with `ubsctl token \
+             storage`",
+            roles[0]
+        )));
+    }
     Ok(())
 }
 
-fn print(format: Format, role: Role, name: &str, uuid: Option<Uuid>, path: &Path) {
-    let file = path.display().to_string();
-    match format {
-        Format::Json => {
-            let body = json!({ "role": role.name(), "name": name, "uuid": uuid, "file": file });
-            document("Identity", body);
-        }
-        Format::Name => print_line(name),
-        Format::Table if role == Role::Metad => print_line(&format!(
-            "member {name} has the cluster key in {file}; a running metad needs no restart"
-        )),
-        Format::Table => {
-            print_line(&format!(
-                "joined as {role} {name}; the identity is in {file}"
-            ));
-            if let Some(program) = program_of(role) {
-                print_line(&format!(
-                    "next: start {program}, or restart it if it is running"
-                ));
+/// Joins with a token of a role that has no daemon.
+async fn join_file(token: Token, args: &Args, globals: &Globals) -> Result<Joined, Failure> {
+    let role = token.claims().role;
+    let path = file_destination(args, globals, role)?;
+    let name = choose_name(args, &token, None)?;
+    check_absent(&path, args.again)?;
+    let config = globals.client_config(members(&token, Vec::new(), globals)?);
+    let identity = Request::new(token, config)
+        .fetch_identity(&path, &name)
+        .await?;
+    key_files::write_identity(&path, &identity)?;
+    Ok(Joined::new(role, name, Some(identity.name().uuid), path))
+}
+
+pub(crate) async fn run(args: &Args, globals: &Globals) -> Result<(), Failure> {
+    let tokens = read_tokens(&args.token)?;
+    check_roles(
+        &Vec::from_iter(tokens.iter().map(|t| t.claims().role)),
+        args,
+    )?;
+    let (mut plans, mut all) = (Vec::new(), Vec::new());
+    for token in tokens {
+        let role = token.claims().role;
+        match program_of(role) {
+            Some(program) => plans.push(machine::Plan::new(token, program, args, globals)?),
+            None if role == Role::Metad => {
+                let id = token.claims().member.to_string();
+                let path = member::join(token, args, globals).await?;
+                let mut joined = Joined::new(role, id, None, path);
+                joined.unit = unit::start("metad", args, globals)?;
+                all.push(joined);
             }
+            None => all.push(join_file(token, args, globals).await?),
         }
     }
+    for plan in &plans {
+        all.push(plan.run(args, globals).await?);
+    }
+    plans.iter().try_for_each(machine::Plan::finish)?;
+    report::print(globals.format(), &all);
+    Ok(())
 }

@@ -458,7 +458,7 @@ pub(crate) async fn prepare(
 
 /// Converts an error of `Store::prepare` or `Store::inspect`. A device that is in use or holds data is refused for
 /// safety.
-fn refusal(error: &PrepareError) -> Failure {
+pub(crate) fn refusal(error: &PrepareError) -> Failure {
     let text = error.to_string();
     if matches!(
         error,

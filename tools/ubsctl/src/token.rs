@@ -19,22 +19,24 @@ const MEMBER_VALID_S: u64 = 600;
 pub(crate) const HELP: &str = "Roles:\n  \
     storage  a storage server (storaged)\n  \
     client   a host that uses volumes (clientd)\n  \
-    metad    a member of metad, which receives the cluster key; needs --for ID, and root on another member\n  \
+    metad    a member of metad, which receives the cluster key; needs root on a member that has it\n  \
     admin    a person who may do everything; needs --for NAME\n  \
     viewer   a person or program that may only read listings and events; needs --for NAME\n  \
     backup   a machine that runs backups and schedules\n  \
     csi      the controller of the CSI driver\n\
     \nA token is a secret. Without --for, any number of machines can join with it until it expires.\n\
+    \nFor the role metad without --for, the command prints an `ubsctl join` command for each member that does not \
+    answer with the cluster key.\n\
     \nExamples:\n  \
     ubsctl token admin --for alice\n  \
-    ubsctl token storage --for node4 | ssh node4 ubsctl join -";
+    ubsctl token storage,client --for node4 | ssh node4 ubsctl join - --store /dev/sdb";
 
 /// The arguments of `token`.
 #[derive(clap::Args)]
 pub(crate) struct Args {
-    /// Role of the new identity.
-    #[arg(value_parser = role_parser())]
-    role: Role,
+    /// Role of the new identity, or `storage,client` for a machine that runs both daemons.
+    #[arg(required = true, value_name = "ROLE", value_delimiter = ',', value_parser = role_parser())]
+    roles: Vec<Role>,
     /// Allow only this name to join, and only once. If the name has an identity of this role, the new one replaces it.
     /// For the role metad, give the member's ID
     #[arg(long = "for", value_name = "NAME")]
@@ -50,6 +52,14 @@ pub(crate) struct Args {
 
 pub(crate) fn role_parser() -> impl TypedValueParser<Value = Role> {
     PossibleValuesParser::new(Role::ALL.map(Role::name)).try_map(|name| name.parse::<Role>())
+}
+
+/// Returns true if one command may create or use tokens for all these roles.
+pub(crate) const fn can_combine(roles: &[Role]) -> bool {
+    matches!(
+        roles,
+        [_] | [Role::Storage, Role::Client] | [Role::Client, Role::Storage]
+    )
 }
 
 /// Converts a role to the type of metad's messages.
@@ -91,14 +101,14 @@ pub(crate) const fn for_member(member: u64) -> NewToken {
 }
 
 impl Args {
-    fn to_new_token(&self) -> Result<NewToken, Failure> {
+    fn to_new_token(&self, role: Role) -> Result<NewToken, Failure> {
         let mut request = NewToken {
-            role: wire_role(self.role),
+            role: wire_role(role),
             name: String::new(),
             member: 0,
             valid_s: self.hours.map_or(VALID_S, |hours| hours * 3_600),
         };
-        match (self.role, &self.name) {
+        match (role, &self.name) {
             (Role::Metad, _) if self.hours.is_some() => {
                 return Err(Failure::usage(
                     "a token for metad always expires after 10 minutes; omit --hours",
@@ -129,27 +139,86 @@ impl Args {
 }
 
 pub(crate) async fn run(args: &Args, globals: &Globals) -> Result<(), Failure> {
-    let new = args.to_new_token()?;
+    if !can_combine(&args.roles) {
+        return Err(Failure::usage(
+            "only the roles storage and client can be combined; create the tokens separately",
+        ));
+    }
+    if args.roles == [Role::Metad] && args.name.is_none() && args.hours.is_none() {
+        return invite_members(&Context::new(globals)?).await;
+    }
+    let requests = args.roles.iter().map(|role| args.to_new_token(*role));
+    let requests: Vec<NewToken> = requests.collect::<Result<_, _>>()?;
     let context = Context::new(globals)?;
-    if !new.name.is_empty() && !args.force {
-        check_not_online(&context, args.role, &new.name).await?;
+    let mut tokens = Vec::new();
+    for (role, new) in args.roles.iter().zip(requests) {
+        if !new.name.is_empty() && !args.force {
+            check_not_online(&context, *role, &new.name).await?;
+        }
+        tokens.push(request(&context, new).await?);
     }
-    let token = request(&context, new).await?;
-    if context.format == Format::Table {
-        warn_of_other_role(&context, token.claims()).await?;
-    }
-    match context.format {
-        Format::Json => document("Token", to_json(&token)),
-        Format::Name => print_line(&token.encode()),
-        Format::Table => {
-            print_line(&token.encode());
+    let text = Vec::from_iter(tokens.iter().map(Token::encode)).join(",");
+    match (context.format, &tokens[..]) {
+        (Format::Json, [token]) => document("Token", to_json(token)),
+        (Format::Json, _) => print_json_list(tokens.iter()),
+        (Format::Name, _) => print_line(&text),
+        (Format::Table, _) => {
+            warn_of_other_role(&context, tokens[0].claims()).await?;
+            print_line(&text);
             eprint_line(&format!(
                 "ubsctl: run `ubsctl join TOKEN` on the joining machine before {}",
-                expiry(token.claims())
+                expiry(tokens[0].claims())
             ));
         }
     }
     Ok(())
+}
+
+fn print_json_list<'a>(tokens: impl Iterator<Item = &'a Token>) {
+    document(
+        "TokenList",
+        json!({ "items": Value::from_iter(tokens.map(to_json)) }),
+    );
+}
+
+/// Creates a token for each member that does not answer. A member without the key cannot answer over TLS.
+async fn invite_members(context: &Context) -> Result<(), Failure> {
+    let (mut statuses, mut errors) = (Vec::new(), Vec::new());
+    for (_, reply) in context.client.member_statuses().await {
+        match reply {
+            Ok(status) => statuses.push(status),
+            Err(error) => errors.push(error),
+        }
+    }
+    let Some(first) = statuses.first() else {
+        return Err(errors.swap_remove(0).into());
+    };
+    let mut tokens = Vec::new();
+    for member in &first.members {
+        if statuses.iter().all(|status| status.info.id != member.id) {
+            let token = request(context, for_member(member.id)).await?;
+            tokens.push((member.address.as_str(), token));
+        }
+    }
+    match context.format {
+        Format::Json => print_json_list(tokens.iter().map(|(_, token)| token)),
+        Format::Name => tokens.iter().for_each(|(_, t)| print_line(&t.encode())),
+        Format::Table if tokens.is_empty() => print_line(
+            "all members answer, so no token was created; for a new member, add --for with its `node_id`",
+        ),
+        Format::Table => print_member_commands(&tokens),
+    }
+    Ok(())
+}
+
+/// Prints the command to run on each member, given its address and its token.
+pub(crate) fn print_member_commands(tokens: &[(&str, Token)]) {
+    for (address, token) in tokens {
+        let (member, token) = (token.claims().member, token.encode());
+        print_line(&format!(
+            "\nas root on member {member} ({address}), within 10 minutes:\n  ubsctl join {token}"
+        ));
+    }
 }
 
 /// Refuses a token that would replace a running daemon, as happens if two machines are given one name by mistake.

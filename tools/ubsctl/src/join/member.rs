@@ -1,13 +1,13 @@
 //! `ubsctl join` on a member of metad: fetches the cluster key, and checks that it is meant for this member.
 
-use super::{Args, Request, check_absent, create_parent, not_configured};
+use super::{Args, Request, check_absent, create_parent};
 use crate::context::Globals;
 use crate::failure::Failure;
 use crate::identity::{Member, MetadConfig};
 use control_api::client::{Credentials, MetadClient};
 use control_api::key_files::{CLUSTER_KEY_FILE, write_key_ring};
 use std::path::PathBuf;
-use trust::{KeyRing, Name, Role, Token, tls};
+use trust::{KeyRing, Name, Token, tls};
 use uuid::Uuid;
 
 /// Returns the path of the key that it has stored.
@@ -16,7 +16,13 @@ pub(super) async fn join(token: Token, args: &Args, globals: &Globals) -> Result
         Some(dir) => (dir.join(CLUSTER_KEY_FILE), Member::read(dir)?, None),
         None => {
             let config = MetadConfig::read(globals)?;
-            let config = config.ok_or_else(|| not_configured(globals, Role::Metad, "metad"))?;
+            let config = config.ok_or_else(|| {
+                Failure::usage(format!(
+                    "the token is for the role metad, but {} does not exist; configure metad first, add --data-dir, \
+                     or create a token for another role",
+                    globals.daemon_config("metad").display()
+                ))
+            })?;
             let id = config.node_id.as_ref().and_then(toml::Value::as_integer);
             let id = id.and_then(|id| u64::try_from(id).ok());
             (config.key_path(), Member::read(config.data_dir())?, id)
@@ -26,8 +32,8 @@ pub(super) async fn join(token: Token, args: &Args, globals: &Globals) -> Result
     let own_id = local.map(|local| local.node_id).or(configured_id);
     if let Some(own) = own_id.filter(|own| *own != id) {
         return Err(Failure::usage(format!(
-            "the token is for member {id}, but this is member {own}; use the token for member {own}, or create one \
-             with `ubsctl token metad --for {own}`"
+            "the token is for member {id}, but this is member {own}; correct `node_id` in metad.toml, or create a \
+             token with `ubsctl token metad --for {own}`"
         )));
     }
     check_absent(&path, args.again)?;

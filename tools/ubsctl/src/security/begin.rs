@@ -138,12 +138,7 @@ fn print(format: Format, view: &SecurityView, path: &Path, tokens: &[(&str, Toke
                 "the cluster key is in {}; print it with `ubsctl security key`, and store a copy safely",
                 path.display()
             ));
-            for (address, token) in tokens {
-                let (member, token) = (token.claims().member, token.encode());
-                print_line(&format!(
-                    "\nas root on member {member} ({address}), within 10 minutes:\n  ubsctl join {token}"
-                ));
-            }
+            token::print_member_commands(tokens);
             print_line("\nnext: `ubsctl security` shows the progress and the remaining steps");
         }
     }

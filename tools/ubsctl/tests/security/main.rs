@@ -7,6 +7,7 @@ mod test {
     mod bad_input;
     mod cluster;
     mod migration;
+    mod new_machine;
     mod rekey;
     mod revocation;
     mod roles;

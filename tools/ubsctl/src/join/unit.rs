@@ -1,0 +1,47 @@
+//! Enables and starts the systemd unit of a daemon that has joined.
+
+use super::Args;
+use crate::context::Globals;
+use crate::failure::Failure;
+use std::path::Path;
+use std::process::{Command, Output, Stdio};
+
+/// This directory exists if systemd manages the machine.
+const SYSTEMD_DIR: &str = "/run/systemd/system";
+
+/// The state in which `join` leaves a daemon.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Unit {
+    /// The operator has to start the daemon.
+    NotManaged,
+    Started,
+    /// The daemon was not restarted, because only the operator knows when the cluster can spare it.
+    WasRunning,
+}
+
+fn systemctl(arguments: &[&str]) -> std::io::Result<Output> {
+    let mut command = Command::new("systemctl");
+    command.args(arguments).stdin(Stdio::null()).output()
+}
+
+/// The units use the files in the default locations, so nothing is started if the command names other ones.
+pub(super) fn start(program: &str, args: &Args, globals: &Globals) -> Result<Unit, Failure> {
+    let is_standard = args.data_dir.is_none() && globals.has_default_config();
+    if args.no_start || !is_standard || !Path::new(SYSTEMD_DIR).is_dir() {
+        return Ok(Unit::NotManaged);
+    }
+    let failed = |reason: &str| {
+        Failure::error(format!(
+            "this machine has joined, but `systemctl enable --now {program}` failed: {reason}; correct the cause (see \
+             `journalctl -u {program}`), and run that command again"
+        ))
+    };
+    let run = |arguments: &[&str]| systemctl(arguments).map_err(|error| failed(&error.to_string()));
+    let was_running = run(&["is-active", "--quiet", program])?.status.success();
+    let output = run(&["enable", "--now", program])?;
+    match (output.status.success(), was_running) {
+        (false, _) => Err(failed(String::from_utf8_lossy(&output.stderr).trim())),
+        (true, true) => Ok(Unit::WasRunning),
+        (true, false) => Ok(Unit::Started),
+    }
+}

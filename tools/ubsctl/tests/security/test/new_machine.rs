@@ -1,0 +1,116 @@
+//! Tests how `ubsctl join` sets up a new storage server.
+
+use super::cluster::{Cluster, wait_until};
+use std::fs::{File, create_dir, write};
+use std::os::unix::fs::FileExt as _;
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+
+const SMALL: &str = "--secure --metads 1 --storageds 1 --no-clientd";
+/// The options that keep the new machine's files in the test's directory.
+const MACHINE: &str = "--config etc/ubsctl.toml --data-dir state --name node4";
+const CONFIG: &str = "etc/storaged.toml";
+const EXAMPLE: &str = include_str!("../../../../../deploy/etc/storaged.toml");
+
+struct Daemon(Child);
+
+impl Drop for Daemon {
+    fn drop(&mut self) {
+        drop(self.0.kill());
+        drop(self.0.wait());
+    }
+}
+
+fn create_disk(cluster: &Cluster, name: &str) -> File {
+    let file = File::create(cluster.path(name)).unwrap();
+    file.set_len(64 << 20).unwrap();
+    file
+}
+
+#[test]
+fn one_command_sets_up_a_server_and_can_be_repeated_after_a_failure() {
+    let cluster = Cluster::start(SMALL);
+    create_disk(&cluster, "a.img");
+    create_disk(&cluster, "b.img");
+    cluster.ok("store prepare b.img --cluster 09090909-0909-0909-0909-090909090909");
+    create_dir(cluster.path("etc")).unwrap();
+    write(cluster.path(CONFIG), EXAMPLE).unwrap();
+    let token = cluster.ok("token storage --for node4");
+    let join = format!("join {token} {MACHINE} --listen 127.0.0.1:0 --store a.img --store b.img");
+
+    cluster.fails(&join, 3, "--wipe");
+    assert_eq!(cluster.read(CONFIG), EXAMPLE);
+    let kept = || {
+        (
+            cluster.read("state/identity.pem"),
+            cluster.ok("store show ./a.img -o name"),
+        )
+    };
+    let before = kept();
+    let joined = cluster.json(&format!("{join} --wipe"));
+    assert_eq!(kept(), before);
+    assert_eq!(joined["stores"][0]["prepared"], false);
+    assert_eq!(joined["stores"][1]["prepared"], true);
+    assert_eq!(joined["started"], false);
+    cluster.fails(&join, 3, "identity.pem already exists");
+
+    let mut storaged =
+        Command::new(Path::new(env!("CARGO_BIN_EXE_ubsctl")).with_file_name("storaged"));
+    storaged
+        .arg("--config")
+        .arg(cluster.path(CONFIG))
+        .stdin(Stdio::null());
+    // The test must also run where io_uring is forbidden.
+    let _storaged = Daemon(storaged.env("UBS_STORAGED__IO", "poll").spawn().unwrap());
+    wait_until("both stores are online", || {
+        let stores = cluster.ok("store ls");
+        let is_online = |line: &&str| line.contains("node4") && line.contains("online");
+        stores.lines().filter(is_online).count() == 2
+    });
+}
+
+#[test]
+fn wrong_options_are_refused_before_the_machine_joins() {
+    let cluster = Cluster::start(SMALL);
+    create_disk(&cluster, "empty.img");
+    let ext4_magic = [0x53, 0xef];
+    create_disk(&cluster, "ext4.img")
+        .write_all_at(&ext4_magic, 1080)
+        .unwrap();
+    let [storage, client, both] =
+        ["storage", "client", "storage,client"].map(|roles| cluster.ok(&format!("token {roles}")));
+    let fails = |token: &str, options: &str, code, message| {
+        cluster.fails(&format!("join {token} {MACHINE} {options}"), code, message);
+    };
+    fails(&storage, "--store absent.img", 5, "does not exist");
+    fails(&storage, "--store ext4.img", 3, "--wipe");
+    fails(
+        &storage,
+        "--store empty.img --store ./empty.img",
+        2,
+        "twice",
+    );
+    fails(
+        &storage,
+        "--store empty.img --listen 0.0.0.0:4420",
+        2,
+        "ip:port",
+    );
+    fails(&client, "--store empty.img", 2, "role client");
+    fails(&both, "--store empty.img", 2, "share --data-dir");
+    fails(&format!("{client},{client}"), "", 2, "can be combined");
+    cluster.fails(
+        &format!("join {storage} --config etc/ubsctl.toml"),
+        2,
+        "add --store",
+    );
+    cluster.fails("token storage,admin", 2, "can be combined");
+
+    let edited = EXAMPLE.replace("node1", "node4");
+    create_dir(cluster.path("etc")).unwrap();
+    write(cluster.path(CONFIG), &edited).unwrap();
+    fails(&storage, "--store empty.img", 2, "does not list");
+    assert_eq!(cluster.read(CONFIG), edited);
+    assert!(!cluster.path("state").exists());
+    assert!(!cluster.identities("valid").contains(&"node4".to_owned()));
+}
