@@ -67,6 +67,7 @@ run_part() {
         kubernetes) needs_root && tools/deps.sh --for kubernetes && tests/kubernetes/run.sh ;;
         demo-vm) tests/demo/run.sh vm ;;
         packages) needs_mmdebstrap && PROFILE=dev tools/packages.sh && tests/deploy/packages.sh ;;
+        three-machines) needs_root && tools/deps.sh --for demo iproute2 && "$cargo" build -q --workspace --bins && tests/deploy/three-machines.sh ;;
         first-day) needs_mmdebstrap && PROFILE=dev tools/packages.sh && tests/deploy/first-day.sh ;;
         vm-*) vm_tests "${1#vm-}" ;;
         long-csi_shutdown | long-backups_under_systemd)

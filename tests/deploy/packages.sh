@@ -60,6 +60,8 @@ for daemon in $daemons; do
     inside $daemon --config /etc/ublkstor/$daemon.toml --check-config
     [ "$(inside systemctl is-enabled $daemon)" = disabled ] || fail "$daemon was enabled"
 done
+inside metad --config /etc/ublkstor/metad.toml --print-config | grep -x 'allow_plaintext_network = false' ||
+    fail "the example configuration of metad allows plaintext"
 there usr/lib/systemd/system/{ubs-backups.service,ubs-backup@.service,ubs-backup@.timer} etc/ssl/certs/ca-certificates.crt
 [ "$(inside systemctl is-enabled ubs-backups)" = disabled ] || fail "ubs-backups was enabled"
 inside ubsctl version > /dev/null || fail "ubsctl does not run"

@@ -1,7 +1,7 @@
 #!/bin/sh
 # Tests an operator's first day on Debian with systemd. The commands of the manual build a cluster from the packages,
-# and the manual's fstab line mounts a volume after a reboot. The packages are upgraded under load, and each daemon is
-# restarted as they instruct. Then they are removed and reinstalled, and the data must remain.
+# which must be secure, and the manual's fstab line mounts a volume after a reboot. The packages are upgraded under load,
+# and each daemon is restarted as they instruct. Then they are removed and reinstalled, and the data must remain.
 # Two more storage servers run in network namespaces. `tests/deploy/first-day.sh` provides the required files.
 # vm: mem=4G limit=1800 disk=64G,serial=sdb disk=64G,serial=sdb2 disk=64G,serial=sdb3
 . /usr/lib/ubs/prelude.sh
@@ -50,31 +50,26 @@ systemctl enable --now machines
 echo force-unsafe-io > /etc/dpkg/dpkg.cfg.d/test
 cd /packages
 manual 'apt install ./ublkstor-{metad,storage,client,tools}_*.deb'
-# The example configurations fit the first machine, except for metad: three members overload emulated processors.
+hostname node1
+# The example configuration has three members, which would overload emulated processors.
 cat > /usr/local/bin/editor << 'END'
 #!/bin/sh -e
-cd /etc/ublkstor
-sed -i '/^\[\[member\]\]/,$d' metad.toml
-printf '[[member]]\nid = 1\naddress = "192.0.2.1:7700"\n' >> metad.toml
-sed -i 's/^metad = .*/metad = ["192.0.2.1:7700"]/' storaged.toml clientd.toml
+sed -i '/^\[\[member\]\]/,$d' "$1"
+printf '[[member]]\nid = 1\naddress = "192.0.2.1:7700"\n' >> "$1"
 END
 chmod +x /usr/local/bin/editor
-manual 'editor /etc/ublkstor/*.toml'
-for n in 2 3; do
-    mkdir /etc/ublkstor$n
-    sed -e "s/\"node1\"/\"node$n\"/" -e "s/192.0.2.1:4420/192.0.2.$n:4420/" -e "s,\"/dev/sdb\",\"/dev/sdb$n\"," \
-        -e "s,/var/lib/ublkstor,&$n," /etc/ublkstor/storaged.toml > /etc/ublkstor$n/storaged.toml
-    sed -e "/^\(ExecStart\|.*Directory\)=/s/ublkstor/&$n/" -e "/^\[Service\]/aNetworkNamespacePath=/run/netns/node$n" \
-        /usr/lib/systemd/system/storaged.service > /etc/systemd/system/storaged$n.service
-done
+manual 'editor /etc/ublkstor/metad.toml'
 manual 'systemctl enable --now metad'
 wait_for 300 "a leader" ubsctl cluster status
-manual 'ubsctl store prepare /dev/sdb'
+manual 'ubsctl token storage,client | ubsctl join - --store /dev/sdb'
 for n in 2 3; do
-    ip netns exec node$n ubsctl --metad 192.0.2.1:7700 store prepare /dev/sdb$n
+    ubsctl token storage | ip netns exec node$n ubsctl join - --store /dev/sdb$n --name node$n \
+        --metad 192.0.2.1:7700 --config /etc/ublkstor$n/ubsctl.toml --data-dir /var/lib/ublkstor$n/storaged
+    sed -e "/^\(ExecStart\|.*Directory\)=/s/ublkstor/&$n/" -e "/^\[Service\]/aNetworkNamespacePath=/run/netns/node$n" \
+        /usr/lib/systemd/system/storaged.service > /etc/systemd/system/storaged$n.service
     systemctl enable --now storaged$n
 done
-manual 'systemctl enable --now storaged clientd'
+ubsctl status | grep '^security  *required.*encrypted' || fail "the new cluster is not secure"
 serving() { [ "$(ubsctl store ls -o json | grep -c '"state": "online"')" = 3 ]; }
 wait_for 120 "three stores" serving
 manual 'ubsctl volume create data --size 100GiB --wait'
