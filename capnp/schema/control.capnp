@@ -402,6 +402,7 @@ struct AttachGrant {
   givenUp @15 :List(UInt32); # stores that were declared lost
   via @16 :Via;
   sectorSize @17 :SectorSize;
+  ticket @18 :List(UInt8);   # empty: none
 }
 
 struct Reply {
@@ -441,6 +442,7 @@ struct DesiredSlice {
   isS3 @15 :Bool;            # it belongs to an S3 replica, and `s3` is set
   s3 @16 :S3Backup;          # the newest backup
   independent @17 :Bool;     # flatten the slice if it has a parent
+  access @18 :Security.SliceAccess;
 }
 
 struct DesiredAttachment {
@@ -455,6 +457,7 @@ struct DesiredAttachment {
   newest @8 :UInt64;         # the volume's newest epoch; 0: none yet, or metad is too old to send it
   content @9 :Content;
   unverified @10 :Bool;      # `generations` come from a metadata backup
+  ticket @11 :List(UInt8);   # for `epoch`; empty: none
 }
 
 struct DesiredMaintenance {
@@ -465,6 +468,7 @@ struct DesiredMaintenance {
   rollbackTo @4 :UInt32;     # 0: no rollback is in progress
   rollbackBefore @5 :UInt32;
   unverified @6 :Bool;       # `generations` come from a metadata backup
+  epoch @7 :UInt64; ticket @8 :List(UInt8);  # while the server holds the volume and security is on
 }
 
 # ---- reports: volatile, kept in the leader's memory --------------------------------------------
@@ -571,6 +575,7 @@ struct Report {
   volumes @5 :List(VolumeReport);
   resilvers @6 :List(ResilverReport);
   client @7 :Uuid;           # the client ID with which the process sends commands; nil: not reported
+  dataPath @8 :Security.DataPathReport;
 }
 
 # ---- views -------------------------------------------------------------------------------------
@@ -911,6 +916,8 @@ struct Question {
     certificate :group { uuid @42 :Uuid; publicKey @43 :List(UInt8); }
     watchKeys @44 :List(UInt64);  # the keys of the caller's certificates
     rekey @45 :Void;
+    dataPathPolicy @46 :Void;
+    hostSecrets @47 :UInt32; # of a standard host
   }
 }
 
@@ -939,10 +946,13 @@ struct Answer {
       token @41 :UInt64;     # identifies the full list; 0: metad is too old to send it
       changes @42 :Bool;     # an incremental update to the list `known`, with the removals below
       goneSlices @43 :List(UInt32); goneNqns @44 :List(Text); goneMaintenance @45 :List(Uuid);
+      policy @57 :Security.DataPathPolicy; hostSecrets @58 :List(Security.HostSecrets);
+      samePolicy @59 :Bool;  # these two are as in the list `known`, and are not sent
     }
     attachments :group {
       index @25 :UInt64; list @26 :List(DesiredAttachment);
       token @46 :UInt64; changes @47 :Bool; gone @48 :List(Uuid);
+      policy @60 :Security.DataPathPolicy; samePolicy @61 :Bool;
     }
     reported @27 :Bool;        # false: send the contents, this leader does not have them
     snapshots :group { version @29 :UInt64; list @30 :List(SnapshotView); next @40 :Text; }
@@ -958,5 +968,7 @@ struct Answer {
     secret @54 :Security.Secret;      # a token, or the text of cluster.key
     issued @55 :Security.Issued;
     keys @56 :List(UInt64);  # oldest first
+    dataPathPolicy @62 :Security.DataPathPolicy;
+    hostSecrets @63 :List(Security.HostSecrets);
   }
 }

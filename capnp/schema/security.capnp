@@ -1,10 +1,11 @@
 @0xed974f761e7a5f4b;
-# The messages of `control.capnp` that concern identities, tokens and cluster keys. They need level 13. The
-# compatibility rules of that file apply.
+# The messages of `control.capnp` that concern identities, tokens, cluster keys and access to slices. They need
+# level 13. The compatibility rules of that file apply.
 
 using Control = import "control.capnp";
 
 enum SecurityMode { off @0; optional @1; required @2; }
+enum WireMode { clear @0; encrypted @1; }
 enum Role { metad @0; storage @1; client @2; csi @3; backup @4; admin @5; viewer @6; }
 
 struct SecurityChange {      # a `key` is the ID of a cluster key
@@ -19,6 +20,8 @@ struct SecurityChange {      # a `key` is the ID of a cluster key
     join @7 :NewIdentity;
     claim :group { uuid @8 :Control.Uuid; publicKey @9 :List(UInt8); }
     observe @10 :Certificate;
+    setWire @11 :WireMode;
+    recoverRevocations :group { server @12 :Control.Uuid; revoked @13 :List(RevokedCertificate); isLast @14 :Bool; }
   }
 }
 
@@ -45,6 +48,9 @@ struct SecurityView {
   plaintextPeers @4 :List(PlaintextPeer);
   membersWithoutKey @5 :List(Control.MemberAddress);  # those that lack the newest key, or do not answer
   revocations @6 :UInt32;
+  wire @7 :WireMode;
+  dataPathPeers @8 :List(PlaintextDataPeer);
+  standardHosts @9 :List(Text);
 }
 
 struct IdentityView {
@@ -84,4 +90,50 @@ struct Issued {
 
 struct Secret {
   text @0 :Text;
+}
+
+struct RevokedCertificate {
+  uuid @0 :Control.Uuid;
+  upToSerial @1 :UInt64;
+}
+
+struct DataPathPolicy {
+  mode @0 :SecurityMode;
+  wire @1 :WireMode;
+  revoked @2 :List(RevokedCertificate);  # ordered by UUID
+  incomplete @3 :Bool;       # metad was restored: keep the known revocations, and report them
+}
+
+struct SliceAccess {
+  lowestEpoch @0 :UInt64;
+  lowestRead @1 :UInt64;
+  openReads @2 :List(UInt64);  # the valid read numbers below `lowestRead`
+  csi @3 :Bool;
+  peers @4 :List(Control.Uuid);  # the servers that have a replica of the volume
+}
+
+struct HostSecrets {         # for DH-HMAC-CHAP, under one cluster key
+  hostNqn @0 :Text;
+  key @1 :UInt64;
+  host @2 :Secret;
+  controller @3 :Secret;
+}
+
+struct DataPathReport {
+  isReported @0 :Bool;       # `revocations` is set
+  revocations @1 :List(RevokedCertificate);
+  plaintextPeers @2 :List(DataPathPeer);
+}
+
+struct DataPathPeer {
+  hostNqn @0 :Text;
+  address @1 :Text;          # without the port; empty: not known
+}
+
+struct PlaintextDataPeer {
+  server @0 :Text;
+  name @1 :Text;             # of the host or server with this NQN; empty: none
+  hostNqn @2 :Text;
+  address @3 :Text;
+  standard @4 :Bool;
 }

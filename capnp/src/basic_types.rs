@@ -299,6 +299,7 @@ foreign! {
         declared_lost: _,
         via: _,
         sector_size: _,
+        ticket: _,
     }
 }
 

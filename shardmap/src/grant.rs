@@ -80,6 +80,9 @@ pub struct AttachGrant {
     pub via: Via,
     #[serde(with = "Since::<13>")]
     pub sector_size: SectorSize,
+    /// The ticket that the owner shows to the storageds, or empty. metad adds it after the commit and never stores it.
+    #[serde(skip)]
+    pub ticket: Vec<u8>,
 }
 
 /// metad's response to a request to change the in-sync set.

@@ -25,6 +25,8 @@ pub enum Error {
     TokenTooLarge,
     #[error("the token was altered; create a new one with `ubsctl token`")]
     TokenAltered,
+    #[error("the ticket is invalid ({0})")]
+    InvalidTicket(&'static str),
     #[error("the metadata backup does not match its signature; it was altered or is corrupt")]
     ImageAltered,
     /// A token or a metadata backup of another cluster, or from before a key rotation.

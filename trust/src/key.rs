@@ -4,7 +4,7 @@ use crate::certificate::Authority;
 use crate::{CertificateRequest, KeyId, Name};
 use rcgen::{CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose};
 use ring::rand::{SecureRandom as _, SystemRandom};
-use ring::signature::{Ed25519KeyPair, KeyPair as _};
+use ring::signature::{Ed25519KeyPair, KeyPair as _, Signature};
 use ring::{hkdf, hmac};
 use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer};
 use std::time::Duration;
@@ -79,7 +79,8 @@ impl ClusterKey {
         Self::from_secret(random_bytes())
     }
 
-    pub(crate) fn from_secret(secret: [u8; 32]) -> Self {
+    /// Creates a reproducible key, for the simulator. The secret must be random in a real cluster.
+    pub fn from_secret(secret: [u8; 32]) -> Self {
         let authority = Authority(public_key(&derive(&secret, Purpose::Authority)));
         Self { secret, authority }
     }
@@ -90,6 +91,12 @@ impl ClusterKey {
 
     pub(crate) fn mac_key(&self, purpose: Purpose) -> hmac::Key {
         hmac::Key::new(hmac::HMAC_SHA256, &derive(&self.secret, purpose))
+    }
+
+    /// Signs a message with the authority's key. The message must begin with a prefix that no certificate has.
+    pub(crate) fn sign_message(&self, message: &[u8]) -> Signature {
+        let pair = Ed25519KeyPair::from_seed_unchecked(&derive(&self.secret, Purpose::Authority));
+        pair.expect("any 32 bytes are a seed").sign(message)
     }
 
     /// Signs a certificate that never expires (RFC 5280, section 4.1.2.5).

@@ -1,5 +1,5 @@
-//! The identities of a cluster: its key, certificates, join tokens and TLS configurations. This crate performs no IO
-//! and reads no clock.
+//! The identities of a cluster: its key, certificates, join tokens, tickets and TLS configurations. This crate
+//! performs no IO and reads no clock.
 //!
 //! A cluster has one secret, the [`ClusterKey`]. The certificate authority, the key of join tokens and the key of
 //! metadata backups are derived from it. Every metad holds it in a [`KeyRing`], which has a second key during a
@@ -15,6 +15,7 @@ mod key;
 mod key_ring;
 mod name;
 mod text;
+mod ticket;
 pub mod tls;
 mod token;
 
@@ -25,6 +26,7 @@ pub use identity::{Identity, PrivateKey};
 pub use key::ClusterKey;
 pub use key_ring::{IMAGE_MAC_BYTES, KeyRing};
 pub use name::{Name, Role};
+pub use ticket::{TICKET_BYTES_MAX, Ticket, TicketClaims, TicketKind, TicketVerifier};
 pub use token::{Claims, Token};
 
 #[cfg(test)]

@@ -45,6 +45,10 @@ impl Incremental for ServerDesiredState {
             return Some(self);
         }
         let before = before?;
+        let (policy, host_secrets) = match self.same_policy {
+            true => (before.policy.clone(), before.host_secrets.clone()),
+            false => (self.policy, self.host_secrets),
+        };
         let gone_nqns: BTreeSet<String> = self.gone_nqns.into_iter().collect();
         let (slices, volumes) = (&self.gone_slices, &self.gone_offline_resilvers);
         Some(Self {
@@ -58,6 +62,8 @@ impl Incremental for ServerDesiredState {
                 |m| m.volume,
             ),
             token: self.token,
+            policy,
+            host_secrets,
             ..Self::default()
         })
     }
@@ -81,6 +87,10 @@ impl Incremental for HostDesiredState {
             index: self.index,
             volumes: merged(&before.volumes, self.volumes, &self.gone, |v| v.volume),
             token: self.token,
+            policy: match self.same_policy {
+                true => before.policy.clone(),
+                false => self.policy,
+            },
             ..Self::default()
         })
     }

@@ -27,7 +27,8 @@ pub use question::{
 };
 pub use s3_replica::{S3ReplicaState, S3ReplicaView, S3SliceReport};
 pub use security::{
-    DaemonView, IdentityView, Issued, NewToken, PlaintextPeer, Secret, SecurityView,
+    DaemonView, DataPathPeer, DataPathReport, HostSecrets, IdentityView, Issued, NewToken,
+    PlaintextDataPeer, PlaintextPeer, Secret, SecurityView,
 };
 pub use upgrade::{ProgramKind, ProgramView, UpgradeView};
 
@@ -341,6 +342,7 @@ pub struct ReportContents {
     pub volumes: Vec<VolumeReport>,
     /// Running and recently ended resilvers.
     pub resilvers: Vec<ResilverReport>,
+    pub data_path: DataPathReport,
 }
 
 /// A report or a heartbeat.
@@ -354,7 +356,7 @@ pub struct Report {
     #[wire(name = turn)]
     pub version: u64,
     /// `Normal` for a heartbeat, which confirms that the contents of this version are still current.
-    #[wire(flag = contents, flat(stores, volumes, resilvers))]
+    #[wire(flag = contents, flat(stores, volumes, resilvers, data_path))]
     pub contents: Option<ReportContents>,
 }
 

@@ -6,10 +6,10 @@ use super::{
     wire,
 };
 use crate::health::HealthSummary;
-use crate::security::{Issued, NewToken, Secret, SecurityView};
+use crate::security::{HostSecrets, Issued, NewToken, Secret, SecurityView};
 use control_state::{
-    ClientId, Command, DesiredAttachment, DesiredOfflineResilver, DesiredSlice, EventRecord,
-    HostId, KeyId, NewVolume, Refusal, Replication, Reply,
+    ClientId, Command, DataPathPolicy, DesiredAttachment, DesiredOfflineResilver, DesiredSlice,
+    EventRecord, HostId, KeyId, NewVolume, Refusal, Replication, Reply,
 };
 use shardmap::units::{Nsid, ServerId, StoreId, VolumeId};
 use std::collections::BTreeSet;
@@ -78,6 +78,11 @@ pub struct ServerDesiredState {
     pub gone_nqns: Vec<String>,
     /// The offline resilvers that were removed from the previous list.
     pub gone_offline_resilvers: BTreeSet<VolumeId>,
+    pub policy: DataPathPolicy,
+    /// The secrets of each standard host, for the oldest key first. Empty unless the storaged has proved its identity.
+    pub host_secrets: Vec<HostSecrets>,
+    /// In an incremental update: the policy and the secrets are as in the previous list, and are not sent.
+    pub same_policy: bool,
 }
 
 /// The desired state of a clientd: the volumes that it should attach or detach.
@@ -92,6 +97,9 @@ pub struct HostDesiredState {
     pub changes: bool,
     /// The volumes that were removed from the previous list.
     pub gone: BTreeSet<VolumeId>,
+    pub policy: DataPathPolicy,
+    /// In an incremental update: the policy is as in the previous list, and is not sent.
+    pub same_policy: bool,
 }
 
 /// Resilvers, running and past.
@@ -239,7 +247,7 @@ questions! {
     } -> Slices(
         #[wire(flat(
             index, slices, host_nqns, offline_resilvers = maintenance, token, changes, gone_slices, gone_nqns,
-            gone_offline_resilvers = gone_maintenance
+            gone_offline_resilvers = gone_maintenance, policy, host_secrets, same_policy
         ))]
         ServerDesiredState
     );
@@ -250,7 +258,10 @@ questions! {
         after: u64,
         /// The [`HostDesiredState::token`] of the list that the client has, or 0 if it has none.
         known: u64,
-    } -> Attachments(#[wire(flat(index, volumes = list, token, changes, gone))] HostDesiredState);
+    } -> Attachments(
+        #[wire(flat(index, volumes = list, token, changes, gone, policy, same_policy))]
+        HostDesiredState
+    );
     /// A report or a heartbeat. The answer is false if this leader lacks the contents, and the daemon must send them.
     Report(Report) -> Reported(bool);
     /// The level that each daemon supports.
@@ -284,6 +295,10 @@ questions! {
     } -> Issued(Issued);
     /// The cluster keys, once they differ from those of the caller's certificates.
     WatchKeys(Vec<KeyId>) -> Keys(Vec<KeyId>);
+    /// The policy for a tool that connects to storageds.
+    DataPathPolicy -> DataPathPolicy(DataPathPolicy);
+    /// The secrets of a standard host, for the oldest cluster key first.
+    HostSecrets(HostId) -> HostSecrets(Vec<HostSecrets>);
 }
 
 impl Question {

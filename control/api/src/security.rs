@@ -1,7 +1,7 @@
 //! The messages about identities, join tokens and the security mode.
 
 use crate::MemberAddress;
-use control_state::{KeyId, Role, SecurityMode};
+use control_state::{KeyId, RevokedCertificate, Role, SecurityMode, WireMode};
 use std::fmt;
 use ubs_capnp::Wire;
 use uuid::Uuid;
@@ -21,6 +21,11 @@ pub struct SecurityView {
     pub members_without_key: Vec<MemberAddress>,
     /// The number of UUIDs that have revoked certificates.
     pub revocations: u32,
+    pub wire: WireMode,
+    /// The connections to storageds that `security require` would close.
+    pub data_path_peers: Vec<PlaintextDataPeer>,
+    /// The names of the standard NVMe hosts, which authenticate with secrets instead of certificates.
+    pub standard_hosts: Vec<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Wire)]
@@ -55,6 +60,52 @@ pub struct PlaintextPeer {
     pub last_unix_ms: u64,
 }
 
+/// What a storaged reports about the security of its data path.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Wire)]
+pub struct DataPathReport {
+    /// See [`control_state::DataPathPolicy::revocations_to_report`].
+    #[wire(name = revocations, flag = is_reported)]
+    pub revoked: Option<Vec<RevokedCertificate>>,
+    /// The peers whose associations `security require` would close. At most [`Self::PEERS_MAX`].
+    pub plaintext_peers: Vec<DataPathPeer>,
+}
+
+impl DataPathReport {
+    pub const PEERS_MAX: usize = 64;
+}
+
+/// An unauthenticated peer of a storaged.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Wire)]
+pub struct DataPathPeer {
+    pub host_nqn: String,
+    /// The IP address without a port, or empty if it is not known.
+    pub address: String,
+}
+
+/// An unauthenticated peer of a storaged, with the names that metad knows.
+#[derive(Clone, Debug, PartialEq, Eq, Wire)]
+pub struct PlaintextDataPeer {
+    /// The name of the server that it is connected to.
+    pub server: String,
+    /// The name of the host or server that has its NQN, or empty.
+    pub name: String,
+    pub host_nqn: String,
+    pub address: String,
+    /// It is a standard NVMe host, which needs the secrets from `ubsctl host secret`.
+    pub standard: bool,
+}
+
+/// The DH-HMAC-CHAP secrets of a standard NVMe host under one cluster key, as DHHC-1 text.
+#[derive(Clone, Debug, PartialEq, Eq, Wire)]
+pub struct HostSecrets {
+    pub host_nqn: String,
+    pub key: KeyId,
+    /// Authenticates the host.
+    pub host: Secret,
+    /// Authenticates the storaged to the host.
+    pub controller: Secret,
+}
+
 /// A request for a join token.
 #[derive(Clone, Debug, PartialEq, Eq, Wire)]
 pub struct NewToken {
@@ -76,7 +127,7 @@ pub struct Issued {
     pub certificates: String,
 }
 
-/// A join token, or the text of `cluster.key`. `Debug` does not show it.
+/// A join token, a secret of a standard host, or the text of `cluster.key`. `Debug` does not show it.
 #[derive(Clone, PartialEq, Eq, Wire)]
 pub struct Secret {
     pub text: String,

@@ -162,6 +162,7 @@ impl Rules<'_> {
             | Question::Members
             | Question::Schedules
             | Question::Health
+            | Question::DataPathPolicy
             | Question::WatchKeys(_) => self.who != Caller::Anonymous,
             Question::Fsck | Question::Security => is_admin || self.has(Role::Viewer),
             // A daemon that metad does not know gets the answer NotFound, and then registers again.
@@ -180,7 +181,9 @@ impl Rules<'_> {
             Question::HandOver { .. } => is_admin,
             // A member's token yields the cluster key, which cannot be revoked as an administrator's certificate can.
             Question::Token(new) if new.role == Role::Metad => self.is(Role::Admin, Uuid::nil()),
-            Question::Token(_) | Question::Rekey => self.has(Role::Admin),
+            Question::Token(_) | Question::Rekey | Question::HostSecrets(_) => {
+                self.has(Role::Admin)
+            }
             Question::Join { .. } | Question::JoinMember { .. } => self.who != Caller::Plaintext,
             Question::Certificate { uuid, public_key } => {
                 self.who == Caller::Plaintext || self.may_renew(*uuid, public_key)
@@ -310,13 +313,15 @@ impl Rules<'_> {
             SecurityChange::Begin { .. } => self.is_admin(),
             SecurityChange::Require { .. }
             | SecurityChange::Relax
+            | SecurityChange::SetWire(_)
             | SecurityChange::Revoke { .. }
             | SecurityChange::FinishRekey { .. }
             | SecurityChange::GiveToCsi { .. } => self.has(Role::Admin),
-            // Only the leader proposes these, after it has checked a token, a certificate or the members' keys.
+            // Only the leader proposes these, after it has checked a token, a certificate, a report or the members' keys.
             SecurityChange::AddKey { .. }
             | SecurityChange::Join(_)
             | SecurityChange::Claim { .. }
+            | SecurityChange::RecoverRevocations { .. }
             | SecurityChange::Observe(_) => false,
         }
     }

@@ -6,10 +6,10 @@ use crate::events::Event;
 use crate::move_progress::MoveProgress;
 use crate::store_outages::Outages;
 use control_api::{
-    Liveness, Report, ReportContents, Reporter, ResilverOutcome, ResilverReport, StoreHealth,
-    StoreReport, VolumeReport,
+    DataPathPeer, DataPathReport, Liveness, Report, ReportContents, Reporter, ResilverOutcome,
+    ResilverReport, StoreHealth, StoreReport, VolumeReport,
 };
-use control_state::ClientId;
+use control_state::{ClientId, limits};
 use shardmap::units::{Generation, Moment, ServerId, StoreId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
@@ -48,6 +48,27 @@ const MOVED_MS: u64 = 30_000;
 
 /// How long a resilver is assumed to continue after its last report, while its daemon restarts or another takes over.
 const RESILVER_TIMEOUT_MS: u64 = 10 * 60_000;
+
+fn check_data_path(report: &DataPathReport) -> Result<(), String> {
+    let peers = &report.plaintext_peers;
+    let texts = peers.iter().map(|p| p.host_nqn.len().max(p.address.len()));
+    let revocations = report.revoked.as_ref().map_or(0, Vec::len);
+    let sizes = [
+        ("plaintext peers", peers.len(), DataPathReport::PEERS_MAX),
+        (
+            "bytes in the name of a peer",
+            texts.max().unwrap_or(0),
+            REPORT_TEXT_MAX,
+        ),
+        ("revocations", revocations, 2 * limits::REVOCATIONS_MAX),
+    ];
+    match sizes.into_iter().find(|(_, count, max)| count > max) {
+        Some((what, count, max)) => Err(format!(
+            "the report has {count} {what}; the maximum is {max}"
+        )),
+        None => Ok(()),
+    }
+}
 
 /// The leader's memory.
 #[derive(Debug, Default)]
@@ -169,11 +190,18 @@ impl HealthReports {
         self.programs.get(&of).map(Rc::as_ref)
     }
 
+    /// Returns the unauthenticated peers in a server's last report.
+    pub(crate) fn plaintext_peers(&self, server: ServerId) -> &[DataPathPeer] {
+        let last = self.reports.get(&Reporter::Server(server));
+        last.map_or(&[], |last| &last.contents.data_path.plaintext_peers)
+    }
+
     /// Checks a report against the size limits.
     pub(crate) fn check(report: &Report) -> Result<(), String> {
         let Some(c) = &report.contents else {
             return Ok(());
         };
+        check_data_path(&c.data_path)?;
         let restore_failures = || c.stores.iter().flat_map(|s| &s.not_restored);
         let s3_slices = || c.stores.iter().flat_map(|s| &s.s3_slices);
         if s3_slices().count() > REPORT_S3_SLICES_MAX {
@@ -279,6 +307,7 @@ impl HealthReports {
             }
             return (true, events);
         };
+        contents.data_path.revoked = None; // only `recovered_revocations` reads them
         for store in &mut contents.stores {
             store.s3_slices.sort_unstable_by_key(|slice| slice.nsid); // for a binary search
         }

@@ -20,6 +20,7 @@
 
 pub mod access;
 mod command_admission;
+pub mod data_path;
 mod events;
 mod expiry_guard;
 #[cfg(test)]
@@ -40,6 +41,7 @@ mod reverted_stores;
 mod s3_replicas;
 mod store_outages;
 mod store_replacement;
+pub mod tickets;
 mod trash_expiry;
 pub mod upgrade;
 

@@ -6,12 +6,14 @@
 //! resume on any member, even one that was restored from a backup.
 
 use super::command::SliceAddress;
+use super::data_path::SliceAccess;
 use super::indexes::{SliceKey, VolumeKey};
 use super::model::{
     Content, HostId, Phase, Rollback, Slice, State, Store, Volume, reader_host_nqn,
     storaged_host_nqn,
 };
 use super::s3_replica::S3Backup;
+use super::security::SecurityMode;
 use super::wire;
 use crate::query::{joining_replicas, successor};
 use serde::{Deserialize, Serialize};
@@ -23,6 +25,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use ubs_capnp::Wire;
 use uuid::Uuid;
+
+pub use crate::query::{policy_of_host, policy_of_server};
 
 /// The address that clients get for a server that they must not use. No server can listen on it.
 const UNREACHABLE_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
@@ -79,6 +83,7 @@ pub struct DesiredSlice {
     /// The slice must not depend on a parent, so the storaged flattens it if it does. During a flatten, `parent` is
     /// still set, and a missing slice is created as a clone.
     pub independent: bool,
+    pub access: SliceAccess,
 }
 
 /// The snapshot that a clone's slice starts from: a complete snapshot of another slice on the same store.
@@ -110,6 +115,8 @@ pub struct DesiredAttachment {
     pub generations: VolumeGenerations,
     /// The generations come from a metadata backup, and the stores may have different ones.
     pub unverified: bool,
+    /// The ticket for `epoch`, or empty. The leader adds it for a host that has proved its identity.
+    pub ticket: Vec<u8>,
 }
 
 impl DesiredAttachment {
@@ -171,7 +178,7 @@ pub fn slices_changed_after(
 }
 
 /// Reads the slice, its store, its volume, and that volume's origin and clones. If it ever reads more,
-/// [`slices_changed_after`] must follow.
+/// [`slices_changed_after`] must follow. A command that changes other inputs of the access marks the volume as changed.
 fn desired_slice(state: &State, nsid: Nsid, store: &Store, slice: &Slice) -> Option<DesiredSlice> {
     let volume = state.volumes.get(&slice.volume)?;
     let is_s3 = !slice.dropped && volume.map.is_s3_slot(slice.position);
@@ -198,6 +205,7 @@ fn desired_slice(state: &State, nsid: Nsid, store: &Store, slice: &Slice) -> Opt
         backup: backup_for(volume, slice.store),
         s3: s3_replica.and_then(|s3_replica| s3_replica.newest.clone()),
         independent: volume.clone_of.is_none() || volume.flatten.is_some(),
+        access: state.slice_access(slice.volume, volume),
     })
 }
 
@@ -248,6 +256,10 @@ pub struct DesiredOfflineResilver {
     /// The rollback to perform once the pending snapshot is complete.
     #[wire(flat(to = rollback_to, before = rollback_before))]
     pub rollback: Option<Rollback>,
+    /// The epoch under which the storaged holds the volume. Always `None` while security is off.
+    pub epoch: Option<Epoch>,
+    /// The ticket for `epoch`, or empty. The leader adds it for a server that has proved its identity.
+    pub ticket: Vec<u8>,
 }
 
 /// Returns the host NQNs that a storaged admits: the hosts in order of ID, then the storageds, then the snapshot
@@ -267,6 +279,7 @@ pub fn slices_read<'s>(state: &'s State, volume: &'s Volume) -> &'s [Nsid] {
 
 /// Returns the offline resilvers that a server's storaged should run, ordered by volume.
 pub fn offline_resilvers_of_server(state: &State, server: ServerId) -> Vec<DesiredOfflineResilver> {
+    let is_secured = state.security().mode != SecurityMode::Off;
     let volumes = state.volumes.by_key(VolumeKey::ResilverServer(server));
     let ours = volumes.filter_map(|(id, volume)| {
         let offline_resilver = volume.offline_resilver.filter(|m| m.server == server)?;
@@ -277,6 +290,8 @@ pub fn offline_resilvers_of_server(state: &State, server: ServerId) -> Vec<Desir
             generations: volume.generations(),
             unverified: !volume.verified,
             rollback: volume.rollback,
+            epoch: offline_resilver.epoch.filter(|_| is_secured),
+            ticket: Vec::new(),
         })
     });
     ours.collect()
@@ -305,6 +320,7 @@ pub fn attachments_of_host(state: &State, host: HostId) -> Vec<DesiredAttachment
                 slices: slice_addresses(state, volume),
                 generations: volume.generations(),
                 unverified: !volume.verified,
+                ticket: Vec::new(),
             })
         })
         .collect()

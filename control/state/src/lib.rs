@@ -10,6 +10,7 @@
 
 pub mod apply;
 pub mod command;
+mod data_path;
 pub mod desired_state;
 #[doc(hidden)]
 pub mod fixtures;
@@ -37,6 +38,7 @@ pub use command::{
     NewSpaceLimits, NewStore, NewVolume, Replication, Reply, RollbackEvent, ScheduleEvent,
     SliceAddress, SnapshotEvent, Subject, VolumeChange, VolumeEvent,
 };
+pub use data_path::{DataPathPolicy, ReadNumbers, RevokedCertificate, SliceAccess};
 pub use desired_state::{DesiredAttachment, DesiredOfflineResilver, DesiredSlice, SliceParent};
 pub use fsck::{Finding, fsck};
 pub use indexes::{SliceKey, VolumeKey};
@@ -54,7 +56,7 @@ pub use schedule::{
 };
 pub use security::{
     Certificate, Identity, KeyId, NewIdentity, Revocation, Role, Security, SecurityChange,
-    SecurityMode,
+    SecurityMode, WireMode,
 };
 pub use sequence::Sequence;
 

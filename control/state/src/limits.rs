@@ -101,6 +101,8 @@ pub const REPLACE_AFTER_S_DEFAULT: u64 = 3600;
 pub const IDENTITIES_MAX: usize = 16_384;
 /// The maximum number of revoked UUIDs. A rotation of the cluster key shortens the list.
 pub const REVOCATIONS_MAX: usize = 65_536;
+/// The number of revocations that one command recovers from a server after a restore of metad.
+pub const REVOCATIONS_PER_COMMAND_MAX: usize = 256;
 /// The maximum length of an identity's public key, in bytes.
 pub const PUBLIC_KEY_BYTES_MAX: usize = 64;
 

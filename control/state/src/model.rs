@@ -2,6 +2,7 @@
 //!
 //! Only `apply` changes them. All maps are ordered, so that iteration is the same on every member.
 
+use super::data_path::ReadNumbers;
 use super::indexes::{SliceKey, VolumeKey};
 use super::limits;
 use super::refusal::Refusal;
@@ -518,6 +519,8 @@ pub struct Volume {
     /// Set while a clone is being flattened: the slices that have reported that they no longer have a parent.
     #[serde(with = "Since::<13>")]
     pub flatten: Option<BTreeSet<Nsid>>,
+    #[serde(with = "Since::<13>")]
+    pub reads: ReadNumbers,
 }
 
 /// The schedule and the latest backup of a volume in one bucket.

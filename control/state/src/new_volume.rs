@@ -1,5 +1,6 @@
 //! Builds the record of a new volume, so that the initial value of each field is defined once.
 
+use crate::data_path::ReadNumbers;
 use crate::model::{Content, Phase, SetId, Volume};
 use shardmap::device::{SectorSize, Via};
 use shardmap::generations::FIRST_GENERATION;
@@ -51,6 +52,7 @@ impl Volume {
             reverted: false,
             s3_replica: None,
             flatten: None,
+            reads: ReadNumbers::default(),
         }
     }
 }

@@ -3,16 +3,17 @@
 //!
 //! A certificate is valid unless it is revoked, so it needs no record here. The records give certificates their names.
 
+use crate::data_path::RevokedCertificate;
 use crate::limits;
 use serde::{Deserialize, Serialize};
 use shardmap::units::VolumeId;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use ubs_capnp::Wire;
 use ubs_capnp::wire::{Decoded, Item};
 use uuid::Uuid;
 
-/// Which connections metad accepts.
+/// Which connections metad and the storageds accept.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Wire)]
 pub enum SecurityMode {
     /// The cluster has no key, and all connections are plaintext.
@@ -22,6 +23,15 @@ pub enum SecurityMode {
     Optional,
     /// Only TLS is accepted.
     Required,
+}
+
+/// Whether a connection to a storaged is encrypted after its TLS handshake.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Wire)]
+pub enum WireMode {
+    /// The handshake authenticates both ends, and the data is sent in plaintext.
+    #[default]
+    Clear,
+    Encrypted,
 }
 
 /// What the owner of a certificate is, which determines what it may do.
@@ -97,6 +107,9 @@ pub struct Security {
     /// The volumes that the CSI driver may manage, each with the time when it was added, in milliseconds since 1970. A
     /// volume is added just before the driver creates it.
     pub csi_volumes: BTreeMap<VolumeId, u64>,
+    pub wire: WireMode,
+    /// The UUIDs of the servers that have reported their revocations since the last restore of metad.
+    pub revocations_recovered_from: BTreeSet<Uuid>,
 }
 
 /// A person or machine that was issued a certificate.
@@ -122,6 +135,8 @@ pub struct Revocation {
     pub up_to_serial: u64,
     /// The newest cluster key that can have signed such a certificate.
     pub key: KeyId,
+    /// False if the UUID is known to have another role than `storage`. Hosts then need not know the revocation.
+    pub may_be_server: bool,
 }
 
 impl Security {
@@ -203,6 +218,15 @@ pub enum SecurityChange {
     /// Record a certificate that the leader has seen in a handshake. It is under the new key of a rotation, or a
     /// restore of metad has lost its record.
     Observe(Certificate),
+    /// Turn the encryption of the data path on or off.
+    SetWire(WireMode),
+    /// Add revocations that a restore of metad has lost. The leader proposes this from the report of a storaged.
+    RecoverRevocations {
+        server: Uuid,
+        revoked: Vec<RevokedCertificate>,
+        /// The server has no further revocations, and is not believed again until the next restore.
+        is_last: bool,
+    },
 }
 
 /// The fields of a certificate that was verified in a TLS handshake.
@@ -235,6 +259,8 @@ static OFF: Security = Security {
     identities: BTreeMap::new(),
     revoked: BTreeMap::new(),
     csi_volumes: BTreeMap::new(),
+    wire: WireMode::Clear,
+    revocations_recovered_from: BTreeSet::new(),
 };
 
 impl Security {

@@ -33,6 +33,7 @@ fn desired(wanted: bool) -> DesiredAttachment {
         slices: Vec::new(),
         generations: VolumeGenerations::default(),
         unverified: false,
+        ticket: Vec::new(),
     }
 }
 
@@ -63,6 +64,7 @@ fn granted() -> AttachGrant {
         declared_lost: [].into(),
         via: Via::default(),
         sector_size: SectorSize::default(),
+        ticket: Vec::new(),
     }
 }
 

@@ -501,6 +501,7 @@ mod test {
             backup: String::new(),
             s3: None,
             independent: true,
+            access: control_state::SliceAccess::default(),
         }
     }
 

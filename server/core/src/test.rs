@@ -544,6 +544,7 @@ fn a_slice_is_created_on_the_assigned_store_and_confirmed() {
         backup: String::new(),
         s3: None,
         independent: true,
+        access: control_state::SliceAccess::default(),
     };
     let wanted = fixture.step(Event::Desired {
         index: 9,

@@ -366,6 +366,7 @@ impl Control {
             stores,
             volumes,
             resilvers,
+            data_path: control_api::DataPathReport::default(),
         });
     }
 

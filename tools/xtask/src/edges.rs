@@ -36,7 +36,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("control-rebuild", &["shardmap", "control-state"]),
     (
         "control-leader",
-        &["shardmap", "control-api", "control-state"],
+        &["shardmap", "trust", "control-api", "control-state"],
     ),
     (
         "control-node",

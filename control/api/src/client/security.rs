@@ -1,8 +1,8 @@
 //! Client methods that obtain certificates, and that show and change the cluster's security. They need level 13.
 
 use super::{Credentials, MetadClient, MetadError};
-use crate::{Answer, Issued, NewToken, Question, Secret, SecurityView};
-use control_state::{Command, KeyId, Refusal, Role, SecurityChange};
+use crate::{Answer, HostSecrets, Issued, NewToken, Question, Secret, SecurityView};
+use control_state::{Command, DataPathPolicy, HostId, KeyId, Refusal, Role, SecurityChange};
 use shardmap::level::Level;
 use std::sync::Arc;
 use std::time::Duration;
@@ -71,6 +71,20 @@ impl MetadClient {
     pub async fn security(&self) -> Result<SecurityView, MetadError> {
         self.check_security_level().await?;
         self.query(Question::Security).await
+    }
+
+    /// Returns the policy for connections to storageds. Below level 13, security is off.
+    pub async fn data_path_policy(&self) -> Result<DataPathPolicy, MetadError> {
+        if self.cluster().await?.level < SECURITY_SINCE {
+            return Ok(DataPathPolicy::default());
+        }
+        self.query(Question::DataPathPolicy).await
+    }
+
+    /// Returns the secrets of a standard host, for the oldest cluster key first. The caller must be an administrator.
+    pub async fn host_secrets(&self, host: HostId) -> Result<Vec<HostSecrets>, MetadError> {
+        self.check_security_level().await?;
+        self.query(Question::HostSecrets(host)).await
     }
 
     pub async fn change_security(&self, change: SecurityChange) -> Result<(), MetadError> {

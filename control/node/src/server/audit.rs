@@ -38,6 +38,7 @@ pub(super) fn is_audited(origin: &Origin, question: &Question) -> bool {
                 | Question::JoinMember { .. }
                 | Question::Certificate { .. }
                 | Question::Rekey
+                | Question::HostSecrets(_)
         )
 }
 
@@ -140,6 +141,9 @@ impl Drop for AuditLine {
 fn subject(state: &State, question: &Question) -> Option<String> {
     if let Question::Command { command, .. } = question {
         return subject_of_command(state, command);
+    }
+    if let Question::HostSecrets(host) = question {
+        return state.hosts.get(host).map(|host| host.name.clone());
     }
     if let Question::Certificate { uuid, .. } = question {
         return state.identity_name(*uuid).map(str::to_owned);

@@ -18,7 +18,11 @@ fn is_about_member_token(question: &Question) -> bool {
 const fn needs_current_state(question: &Question) -> bool {
     matches!(
         question,
-        Question::Token(_) | Question::Join { .. } | Question::Certificate { .. } | Question::Rekey
+        Question::Token(_)
+            | Question::Join { .. }
+            | Question::Certificate { .. }
+            | Question::Rekey
+            | Question::HostSecrets(_)
     )
 }
 

@@ -3,17 +3,21 @@
 //! The leader remembers a checksum of every item in each list that it has sent. A daemon identifies its list by a
 //! token, which is a checksum of the whole list. A new leader can therefore continue with incremental updates, if the
 //! token matches the list that it would send.
+//!
+//! Tickets and secrets are added to an answer later, so only changed items are signed. The token covers the keys that
+//! sign them, and a daemon gets its full list again when those change.
 
 use control_api::{HostDesiredState, ServerDesiredState};
 use control_state::desired_state::{
-    attachments_of_host, known_hosts, offline_resilvers_of_server, slice_of_server,
-    slices_changed_after, slices_of_server,
+    attachments_of_host, known_hosts, offline_resilvers_of_server, policy_of_host,
+    policy_of_server, slice_of_server, slices_changed_after, slices_of_server,
 };
 use control_state::{DesiredSlice, HostId, State};
 use serde::Serialize;
 use shardmap::units::{Nsid, ServerId, StoreId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
+use trust::KeyRing;
 use uuid::Uuid;
 
 /// Up to this number of changes are always processed individually. More are processed that way only if the list is
@@ -62,11 +66,14 @@ fn keep_changes<K: Ord + Copy, T>(
     gone.copied().collect()
 }
 
-/// The host NQNs that storageds admit.
+/// The host NQNs that storageds admit, and the checksums of the policies that all daemons share.
 #[derive(Debug, Default)]
 struct Admitted {
     nqns: BTreeSet<String>,
     sum: u64,
+    /// Covers the mode, the wire, the revocations and the standard hosts.
+    server_policy: u64,
+    host_policy: u64,
 }
 
 /// The NQNs that were added, and those that were removed.
@@ -85,11 +92,43 @@ struct SentToServer {
     admitted: Rc<Admitted>,
     /// The value of the server's watch channel at that time.
     watch_version: u64,
+    policy: u64,
+    /// See [`WatchVersions::keys`].
+    keys: u64,
+}
+
+/// The checksums of the desired state that was last sent to a host's clientd.
+#[derive(Debug)]
+struct SentToHost {
+    volumes: Sums<VolumeId>,
+    policy: u64,
+    keys: u64,
+    /// The clientd has shown that it received a list with the tickets of these keys.
+    is_confirmed: bool,
+}
+
+impl SentToHost {
+    fn token(&self) -> u64 {
+        token(&(&self.volumes, self.policy), self.keys)
+    }
+}
+
+fn server_policy(state: &State, server: ServerId, admitted: &Admitted) -> u64 {
+    let incomplete = state.awaits_revocations_of(state.servers[&server].uuid);
+    checksum(&(admitted.server_policy, incomplete))
 }
 
 impl SentToServer {
     fn token(&self) -> u64 {
-        token(&(self.sum, &self.offline_resilvers, self.admitted.sum))
+        token(
+            &(
+                self.sum,
+                &self.offline_resilvers,
+                self.admitted.sum,
+                self.policy,
+            ),
+            self.keys,
+        )
     }
 
     /// Updates the list, and returns what has changed in it. The cost depends on the number of changes, not on the
@@ -140,16 +179,26 @@ impl SentToServer {
     }
 }
 
-/// Returns the token of a list. It is never 0, which means no list.
-fn token(of: &impl Serialize) -> u64 {
-    checksum(of).max(1)
+/// Returns the token of a list. It is never 0, which means no list. Its lowest bit is [`is_signed`].
+fn token(of: &impl Serialize, keys: u64) -> u64 {
+    (checksum(&(of, keys)) << 1).max(2) | u64::from(keys != 0)
+}
+
+/// Returns whether the list with this token was sent with tickets and secrets.
+pub(super) const fn is_signed(token: u64) -> bool {
+    token & 1 != 0
+}
+
+/// Returns the value for [`WatchVersions::keys`].
+pub(super) fn keys_checksum(ring: Option<&KeyRing>) -> u64 {
+    ring.map_or(0, |ring| checksum(&super::keys::ids_of(ring)).max(1))
 }
 
 /// What this leader has last sent to each daemon.
 #[derive(Debug, Default)]
 pub(super) struct SentStates {
     servers: BTreeMap<ServerId, SentToServer>,
-    hosts: BTreeMap<HostId, Sums<VolumeId>>,
+    hosts: BTreeMap<HostId, SentToHost>,
     admitted: Rc<Admitted>,
     /// The value of the admissions channel when `admitted` was computed.
     admissions: u64,
@@ -157,11 +206,13 @@ pub(super) struct SentStates {
     between: Option<(u64, u64, Rc<Admissions>)>,
 }
 
-/// The current values of a server's own watch channel, and of the admissions channel.
+/// The current values of a daemon's own watch channel, and of the admissions channel.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct WatchVersions {
     pub(super) own: u64,
     pub(super) admissions: u64,
+    /// The checksum of the keys that sign the daemon's tickets, or 0 if it gets none.
+    pub(super) keys: u64,
 }
 
 impl SentStates {
@@ -188,14 +239,29 @@ impl SentStates {
     }
 
     /// Like `has_slices`, for a clientd.
-    pub(super) fn has_attachments(&mut self, state: &State, host: HostId, known: u64) {
-        let sent = self.hosts.get(&host).map(token);
+    pub(super) fn has_attachments(
+        &mut self,
+        state: &State,
+        host: HostId,
+        known: u64,
+        versions: WatchVersions,
+    ) {
+        let sent = self.hosts.get(&host).map(SentToHost::token);
         if known != 0 && sent != Some(known) {
-            let list = sums(&attachments_of_host(state, host), |v| v.volume);
-            if token(&list) == known {
+            let (list, _) = self.host_state(state, host, versions);
+            if list.token() == known {
                 self.hosts.insert(host, list);
             }
         }
+        if let Some(sent) = self.hosts.get_mut(&host) {
+            sent.is_confirmed = sent.token() == known;
+        }
+    }
+
+    /// Returns whether a clientd is known to have tickets that are signed with these keys.
+    pub(super) fn has_confirmed(&self, host: HostId, keys: u64) -> bool {
+        let sent = self.hosts.get(&host);
+        sent.is_some_and(|sent| sent.is_confirmed && sent.keys == keys)
     }
 
     /// Returns the answer for a storaged that has the list with the token `known`.
@@ -208,7 +274,7 @@ impl SentStates {
     ) -> ServerDesiredState {
         let index = state.servers[&server].desired_index;
         let sent = self.servers.remove(&server);
-        let sent = sent.filter(|sent| known != 0 && sent.token() == known);
+        let sent = sent.filter(|sent| sent.token() == known && sent.keys == versions.keys);
         let Some(mut list) = sent else {
             let (list, answer) = self.full_state(state, server, versions);
             let (token, nqns) = (list.token(), list.admitted.nqns.iter());
@@ -218,6 +284,7 @@ impl SentStates {
                 index,
                 token,
                 host_nqns,
+                policy: policy_of_server(state, server),
                 ..answer
             };
         };
@@ -228,6 +295,11 @@ impl SentStates {
         } else {
             list.update(state, server)
         };
+        let policy = server_policy(state, server, &admitted);
+        answer.same_policy = std::mem::replace(&mut list.policy, policy) == policy;
+        if !answer.same_policy {
+            answer.policy = policy_of_server(state, server);
+        }
         (list.admitted, list.watch_version) = (admitted, versions.own);
         (answer.host_nqns, answer.gone_nqns) = (added, removed);
         (answer.index, answer.token, answer.changes) = (index, list.token(), true);
@@ -241,22 +313,42 @@ impl SentStates {
         state: &State,
         host: HostId,
         known: u64,
+        versions: WatchVersions,
     ) -> HostDesiredState {
-        let mut volumes = attachments_of_host(state, host);
-        let now = sums(&volumes, |v| v.volume);
+        let (mut now, mut answer) = self.host_state(state, host, versions);
         let sent = self.hosts.remove(&host);
-        let sent = sent.filter(|sent| known != 0 && token(sent) == known);
-        let changes = sent.is_some();
-        let gone = sent.map(|before| keep_changes(&mut volumes, (&before, &now), |v| v.volume));
-        let answer = HostDesiredState {
-            index: state.hosts[&host].desired_index,
-            volumes,
-            token: token(&now),
-            changes,
-            gone: gone.unwrap_or_default(),
-        };
+        if let Some(sent) = sent.filter(|sent| sent.token() == known && sent.keys == now.keys) {
+            let volumes = (&sent.volumes, &now.volumes);
+            answer.gone = keep_changes(&mut answer.volumes, volumes, |v| v.volume);
+            (answer.changes, answer.same_policy) = (true, sent.policy == now.policy);
+            now.is_confirmed = true;
+        }
+        if !answer.same_policy {
+            answer.policy = policy_of_host(state);
+        }
+        (answer.index, answer.token) = (state.hosts[&host].desired_index, now.token());
         self.hosts.insert(host, now);
         answer
+    }
+
+    /// Returns a host's checksums and all of its volumes.
+    fn host_state(
+        &mut self,
+        state: &State,
+        host: HostId,
+        versions: WatchVersions,
+    ) -> (SentToHost, HostDesiredState) {
+        let answer = HostDesiredState {
+            volumes: attachments_of_host(state, host),
+            ..HostDesiredState::default()
+        };
+        let list = SentToHost {
+            volumes: sums(&answer.volumes, |v| v.volume),
+            policy: self.admitted(state, versions.admissions).host_policy,
+            keys: versions.keys,
+            is_confirmed: false,
+        };
+        (list, answer)
     }
 
     /// Returns a server's checksums and its full desired state. The latter does not include the admitted NQNs yet.
@@ -283,6 +375,8 @@ impl SentStates {
             stores: stores_of(state, server),
             slices,
             offline_resilvers,
+            policy: server_policy(state, server, &admitted),
+            keys: versions.keys,
             admitted,
             watch_version: versions.own,
         };
@@ -292,8 +386,20 @@ impl SentStates {
     fn admitted(&mut self, state: &State, admissions: u64) -> Rc<Admitted> {
         if self.admissions != admissions || self.admitted.nqns.is_empty() {
             let nqns: BTreeSet<String> = known_hosts(state).into_iter().collect();
-            let sum = checksum(&nqns);
-            self.admitted = Rc::new(Admitted { nqns, sum });
+            let security = state.security();
+            let standard = state.hosts.values().filter(|host| host.is_standard());
+            let standard: Vec<_> = standard.map(|host| (host.uuid, &host.host_nqn)).collect();
+            self.admitted = Rc::new(Admitted {
+                sum: checksum(&nqns),
+                nqns,
+                server_policy: checksum(&(
+                    security.mode,
+                    security.wire,
+                    &security.revoked,
+                    standard,
+                )),
+                host_policy: checksum(&policy_of_host(state)),
+            });
             self.admissions = admissions;
         }
         Rc::clone(&self.admitted)

@@ -5,6 +5,7 @@ mod authorization;
 mod backup_signature;
 mod bootstrap;
 mod config;
+mod data_path;
 mod desired_state;
 mod directory;
 mod dry_run;
@@ -39,6 +40,7 @@ mod rpc;
 mod security;
 mod start;
 mod upgrade;
+mod watches;
 
 pub use backup_signature::SignatureError;
 pub use config::{NodeConfig, StartError};

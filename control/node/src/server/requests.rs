@@ -2,22 +2,21 @@
 //! when the state changes.
 
 use super::audit::Origin;
-use super::desired_state::WatchVersions;
 use super::node::Node;
 use super::proposals::CommitError;
 use super::security::Failure;
+use super::watches::Watch;
 use super::{COMMAND_BYTES_MAX, LOG_FILL_PERCENT_MAX};
 use crate::raft::record;
 use control_api::wall_clock::unix_ms;
 use control_api::{
-    Answer, ClusterView, Filter, Listing, Question, Report, Reporter, Resilvers, SchedulesView,
-    Versioned,
+    Answer, ClusterView, Filter, Listing, Question, Report, Resilvers, SchedulesView, Versioned,
 };
-use control_leader::{Connection, HistoryCheck, LeaderView, Page, Program, access, upgrade};
-use control_state::{ClientId, Command, Envelope, HostId, NewVolume, Refusal, RefusalCode, fsck};
+use control_leader::{Connection, LeaderView, Page, Program, access, upgrade};
+use control_state::desired_state::policy_of_host;
+use control_state::{ClientId, Command, Envelope, NewVolume, Refusal, RefusalCode, fsck};
 use futures::future::select_all;
 use shardmap::level::Level;
-use shardmap::units::ServerId;
 use std::rc::Rc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -50,6 +49,12 @@ impl Node {
     /// Answers one request that has passed `authorize`.
     #[expect(clippy::too_many_lines, reason = "one arm for each question")]
     pub(super) async fn dispatch(self: &Rc<Self>, origin: &Origin, question: Question) -> Answer {
+        let caller = origin.caller;
+        let watch = |after, known| Watch {
+            caller,
+            after,
+            known,
+        };
         match question {
             Question::MemberStatus => Answer::MemberStatus(self.status()),
             Question::Command {
@@ -57,7 +62,10 @@ impl Node {
                 sequence,
                 command,
             } => self.answer_command(origin, client, sequence, command).await,
-            Question::Report(report) => self.handle_report(origin, report),
+            Question::Report(report) => match self.recover_revocations(caller, &report).await {
+                Ok(()) => self.handle_report(origin, report),
+                Err(failure) => failure.into(),
+            },
             Question::Upgrade => self.answer_upgrade().await,
             Question::Members => self.answer_members().await,
             Question::HandOver { from, to } => self.answer_transfer(from, to).await,
@@ -70,9 +78,9 @@ impl Node {
                 server,
                 after,
                 known,
-            } => self.watch_slices(server, after, known).await,
+            } => self.watch_slices(server, watch(after, known)).await,
             Question::WatchAttachments { host, after, known } => {
-                self.watch_attachments(host, after, known).await
+                self.watch_attachments(host, watch(after, known)).await
             }
             Question::Cluster => self.answer_from_view(|view| self.cluster_view(view)).await,
             Question::Schedules => self.answer_from_view(schedules).await,
@@ -120,10 +128,15 @@ impl Node {
                 client,
             } => answer_of(self.join_member(&token, member, client)),
             Question::Certificate { uuid, public_key } => {
-                answer_of(self.certify(origin.caller, uuid, public_key).await)
+                answer_of(self.certify(caller, uuid, public_key).await)
             }
             Question::WatchKeys(known) => self.watch_keys(&known).await,
             Question::Rekey => answer_of(self.rekey().await),
+            Question::DataPathPolicy => {
+                self.answer_from_view(|view| policy_of_host(view.state).into())
+                    .await
+            }
+            Question::HostSecrets(host) => answer_of(self.host_secrets(host)),
         }
     }
 
@@ -297,83 +310,6 @@ impl Node {
         self.history_check.borrow().loss().map(str::to_owned)
     }
 
-    /// Compares the index that a daemon has seen with the state. Returns the answer if its watch must not be served.
-    async fn check_watch(self: &Rc<Self>, daemon: Reporter, after: u64) -> Option<Answer> {
-        let is_ahead = HistoryCheck::is_ahead(&self.machine.state(), daemon, after);
-        if (after == 0 || is_ahead)
-            && let Some(refused) = self.linearizable().await
-        {
-            return Some(refused);
-        }
-        let was_known = self.lost_history().is_some();
-        self.history_check
-            .borrow_mut()
-            .on_watch(&self.machine.state(), self.now(), daemon, after);
-        let reason = self.lost_history()?;
-        if !was_known {
-            tracing::error!("{reason}");
-        }
-        Some(Answer::Unavailable(reason))
-    }
-
-    async fn watch_slices(self: &Rc<Self>, server: ServerId, after: u64, known: u64) -> Answer {
-        if let Some(refused) = self.check_watch(Reporter::Server(server), after).await {
-            return refused;
-        }
-        if !self.machine.state().servers.contains_key(&server) {
-            return Answer::Refused(Refusal::not_found("server", server));
-        }
-        let watchers = self.machine.watchers();
-        let (own, admissions) = (watchers.of(Reporter::Server(server)), &watchers.admissions);
-        let versions = || WatchVersions {
-            own: *own.borrow(),
-            admissions: *admissions.borrow(),
-        };
-        {
-            let state = self.machine.state();
-            let mut lists = self.sent_states.borrow_mut();
-            lists.has_slices(&state, server, known, versions());
-        }
-        let channels = vec![own.subscribe(), admissions.subscribe()];
-        self.wait_for_answer(false, channels, |node| {
-            let state = node.machine.state();
-            let Some(found) = state.servers.get(&server) else {
-                return Some(Answer::Refused(Refusal::not_found("server", server)));
-            };
-            (found.desired_index > after).then(|| {
-                let mut lists = node.sent_states.borrow_mut();
-                Answer::Slices(lists.slices(&state, server, known, versions()))
-            })
-        })
-        .await
-    }
-
-    async fn watch_attachments(self: &Rc<Self>, host: HostId, after: u64, known: u64) -> Answer {
-        if let Some(refused) = self.check_watch(Reporter::Host(host), after).await {
-            return refused;
-        }
-        if !self.machine.state().hosts.contains_key(&host) {
-            return Answer::Refused(Refusal::not_found("host", host));
-        }
-        let own = self.machine.watchers().of(Reporter::Host(host));
-        {
-            let state = self.machine.state();
-            let mut lists = self.sent_states.borrow_mut();
-            lists.has_attachments(&state, host, known);
-        }
-        self.wait_for_answer(false, vec![own.subscribe()], |node| {
-            let state = node.machine.state();
-            let Some(found) = state.hosts.get(&host) else {
-                return Some(Answer::Refused(Refusal::not_found("host", host)));
-            };
-            (found.desired_index > after).then(|| {
-                let mut lists = node.sent_states.borrow_mut();
-                Answer::Attachments(lists.attachments(&state, host, known))
-            })
-        })
-        .await
-    }
-
     fn cluster_view(&self, view: &LeaderView<'_>) -> Answer {
         let Some(cluster) = &view.state.cluster else {
             return Answer::Unavailable("the cluster is not initialized yet".into());
@@ -409,10 +345,12 @@ impl Node {
         sequence: u64,
         command: Command,
     ) -> Answer {
-        match self.prepare_command(origin.caller, &command).await {
-            Ok(()) => self.execute_command(client, sequence, command).await,
-            Err(failure) => failure.into(),
+        if let Err(failure) = self.prepare_command(origin.caller, &command).await {
+            return failure.into();
         }
+        let mut answer = self.execute_command(client, sequence, command).await;
+        self.sign_grant(origin.caller, &mut answer);
+        answer
     }
 
     pub(super) async fn execute_command(

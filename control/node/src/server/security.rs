@@ -99,12 +99,18 @@ impl Node {
         match (change, &keys[..]) {
             (SecurityChange::Require { force }, [.., newest]) if mode == SecurityMode::Optional => {
                 self.check_members_have(*newest, *force).await?;
-                Ok(self.check_no_plaintext_peers(*force)?)
+                if !force {
+                    self.check_no_plaintext_peers()?;
+                    self.with_view(|view| view.check_no_plaintext_data_peers())?;
+                }
+                Ok(())
             }
             (SecurityChange::FinishRekey { force }, [_, newest]) => {
                 self.check_members_have(*newest, *force).await?;
                 if *force {
                     self.revoke_users_of_old_key(caller).await?;
+                } else {
+                    self.check_tickets_renewed()?;
                 }
                 Ok(())
             }
@@ -164,13 +170,13 @@ impl Node {
         ))
     }
 
-    fn check_no_plaintext_peers(&self, force: bool) -> Result<(), Refusal> {
+    fn check_no_plaintext_peers(&self) -> Result<(), Refusal> {
         let peers = self.plaintext_peers.list().into_iter();
         let open = peers.filter(|peer| peer.connections > 0);
         let open: Vec<String> = open
             .map(|p| format!("{} at {}", p.program, p.address))
             .collect();
-        if force || open.is_empty() {
+        if open.is_empty() {
             return Ok(());
         }
         Err(Refusal::new(
@@ -217,6 +223,7 @@ impl Node {
             Some(key) => self.members_without(key).await,
             None => Vec::new(),
         };
+        let data_path_peers = self.with_view(|view| view.plaintext_data_peers());
         let state = self.machine.state();
         let security = state.security();
         let identity = |(uuid, identity): (&Uuid, &Identity)| IdentityView {
@@ -235,6 +242,7 @@ impl Node {
             });
         let mut plaintext_peers = self.plaintext_peers.list();
         plaintext_peers.retain(|_| security.mode != SecurityMode::Required);
+        let standard_hosts = state.hosts.values().filter(|host| host.is_standard());
         Answer::Security(SecurityView {
             mode: security.mode,
             keys: security.keys.clone(),
@@ -243,6 +251,9 @@ impl Node {
             plaintext_peers,
             members_without_key: lacking.into_iter().map(|one| one.member).collect(),
             revocations: u32::try_from(security.revoked.len()).unwrap_or(u32::MAX),
+            wire: security.wire,
+            data_path_peers,
+            standard_hosts: standard_hosts.map(|host| host.name.clone()).collect(),
         })
     }
 

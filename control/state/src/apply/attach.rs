@@ -120,6 +120,9 @@ impl Step<'_> {
         volume.unfenced |= volume.attachment.is_some();
         volume.epoch = epoch;
         volume.attachment = Some(Attachment { host, epoch, since });
+        if since == epoch {
+            self.begin_read(id);
+        }
         self.emit(Change::Attached(id, host, epoch));
         self.on_new_holder(id, epoch);
         self.cancel_needed_removals(id);
@@ -157,6 +160,7 @@ impl Step<'_> {
             rollback: volume.rollback,
             via: volume.via,
             sector_size: volume.sector_size,
+            ticket: Vec::new(),
         }
     }
 
@@ -171,6 +175,7 @@ impl Step<'_> {
             self.emit(Change::Detached(id, held.host));
             self.wake_host(held.host);
             self.on_holder_lost(id);
+            self.end_ticket(id);
         } else if let Some(ours) = &mut volume.offline_resilver
             && ours.epoch.take().is_some()
         {
@@ -178,7 +183,11 @@ impl Step<'_> {
             ours.blank = false;
             let server = ours.server;
             self.emit(Change::OfflineResilverEnded(id, server));
+            if self.is_secured() {
+                self.wake_server(server);
+            }
             self.on_holder_lost(id);
+            self.end_ticket(id);
         }
         Ok(Reply::Done)
     }
@@ -194,6 +203,7 @@ impl Step<'_> {
             self.emit(Change::ForceDetached(id, held.host));
             self.wake_host(held.host);
             self.on_holder_lost(id);
+            self.end_ticket(id);
         }
         if let Some(host) = desired {
             self.emit(Change::DesiredAttachment(id, None));

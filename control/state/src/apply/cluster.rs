@@ -228,6 +228,8 @@ impl Step<'_> {
         }
         if moved {
             self.wake_store(id);
+            let volumes = self.volumes_on(id).into_iter();
+            volumes.for_each(|volume| self.on_access_changed(volume));
         }
         if elsewhere {
             self.wake_users_of(id);

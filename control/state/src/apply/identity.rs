@@ -202,8 +202,8 @@ impl Step<'_> {
         key.expect("security is not off")
     }
 
-    fn revoke_up_to(&mut self, uuid: Uuid, up_to_serial: u64) -> Result<(), Refusal> {
-        let key = self.signing_key();
+    pub(super) fn revoke_up_to(&mut self, uuid: Uuid, up_to_serial: u64) -> Result<(), Refusal> {
+        let (key, may_be_server) = (self.signing_key(), self.may_be_server(uuid));
         let revoked = &mut self.security_mut().revoked;
         if !revoked.contains_key(&uuid) && revoked.len() >= limits::REVOCATIONS_MAX {
             return Err(Refusal::new(
@@ -212,8 +212,21 @@ impl Step<'_> {
                 "rotate the cluster key with `ubsctl security rekey`, which shortens the list",
             ));
         }
-        revoked.insert(uuid, Revocation { up_to_serial, key });
-        self.woken.security = true;
+        revoked.insert(
+            uuid,
+            Revocation {
+                up_to_serial,
+                key,
+                may_be_server,
+            },
+        );
+        if may_be_server {
+            self.on_policy_changed();
+        } else {
+            self.woken.security = true;
+            self.wake_servers();
+        }
+        self.on_identity_changed(uuid);
         Ok(())
     }
 
@@ -233,5 +246,8 @@ impl Step<'_> {
             key: self.signing_key(),
         };
         self.security_mut().identities.insert(uuid, identity);
+        if self.state.security().revoked.contains_key(&uuid) {
+            self.on_identity_changed(uuid);
+        }
     }
 }

@@ -89,6 +89,7 @@ impl Step<'_> {
         // One member is left, and the configuration files say which members join it. No incarnation of the lost lineage
         // returns.
         cluster.members.clear();
+        cluster.security.revocations_recovered_from.clear();
         if cluster.level >= Level(13) {
             cluster.restored_unix_ms = self.at_unix_ms;
             protect::from_deletion(self.state, self.at_unix_ms);
@@ -98,6 +99,7 @@ impl Step<'_> {
             volume.attachment = None;
             volume.offline_resilver = None;
             volume.unfenced = true; // its holder in the lost lineage may still write
+            volume.reads.lowest = 0; // and its views may still be read
             // A view has no membership to verify.
             volume.verified = volume.origin.is_some();
         }

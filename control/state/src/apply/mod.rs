@@ -10,6 +10,7 @@ mod checks;
 mod clone;
 mod cluster;
 mod creation;
+mod data_path;
 mod device;
 mod event;
 mod flatten;

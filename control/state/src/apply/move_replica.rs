@@ -299,6 +299,7 @@ impl Step<'_> {
         volume.last_alias.insert(store.real_id(), store);
         let before = volume.map.slots().filter(|(other, _)| *other < slot);
         volume.slices.insert(before.count(), nsid);
+        self.on_access_changed(id);
         self.wake_store(store);
         self.update_views(id);
         store
@@ -374,6 +375,7 @@ impl Step<'_> {
         if let Some(of) = self.state.volumes[&id].clone_of {
             self.touch(of.volume); // the parent may have waited for this clone
         }
+        self.on_access_changed(id);
         self.wake_store(store);
         self.update_stride_set(id);
         self.finish_instant_restore(id);

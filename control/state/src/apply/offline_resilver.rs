@@ -65,6 +65,7 @@ impl Step<'_> {
         let running = before.and_then(|m| m.epoch);
         if running.is_some() && to.and_then(|m| m.epoch) != running {
             self.on_holder_lost(id);
+            self.end_ticket(id);
         }
         for concerned in [before, to].into_iter().flatten() {
             self.wake_server(concerned.server);
@@ -171,6 +172,10 @@ impl Step<'_> {
             ..offline_resilver
         });
         self.emit(Change::OfflineResilverBegan(id, server, epoch));
+        if self.is_secured() {
+            self.wake_server(server);
+            self.on_access_changed(id);
+        }
         self.on_new_holder(id, epoch);
         self.cancel_needed_removals(id);
         let mut grant = self.grant(id);

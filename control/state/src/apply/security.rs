@@ -5,7 +5,7 @@ use crate::command::{Change, Reply};
 use crate::limits;
 use crate::model::Volume;
 use crate::refusal::{Refusal, RefusalCode};
-use crate::security::{KeyId, Security, SecurityChange, SecurityMode};
+use crate::security::{KeyId, Security, SecurityChange, SecurityMode, WireMode};
 use shardmap::level::Level;
 use shardmap::units::VolumeId;
 use uuid::Uuid;
@@ -55,6 +55,7 @@ impl Step<'_> {
         let reply = self.init_cluster(uuid, name, level)?;
         if is_new {
             self.security_mut().keys = vec![key];
+            self.security_mut().wire = WireMode::Encrypted;
             self.set_mode(SecurityMode::Required);
         }
         Ok(reply)
@@ -76,6 +77,12 @@ impl Step<'_> {
             SecurityChange::Join(new) => self.join(new)?,
             SecurityChange::Claim { uuid, public_key } => self.claim(uuid, public_key)?,
             SecurityChange::Observe(certificate) => self.observe(certificate),
+            SecurityChange::SetWire(wire) => self.set_wire(wire),
+            SecurityChange::RecoverRevocations {
+                server,
+                revoked,
+                is_last,
+            } => self.recover_revocations(server, &revoked, is_last),
         }
         Ok(Reply::Done)
     }
@@ -95,9 +102,13 @@ impl Step<'_> {
             ));
         }
         self.security_mut().keys = vec![key];
-        self.woken.security = true;
+        self.on_policy_changed();
+        let was_off = !self.is_secured();
         self.adopt_csi_volumes();
         self.set_mode(SecurityMode::Optional);
+        if was_off {
+            self.begin_access_control();
+        }
         Ok(())
     }
 
@@ -125,11 +136,14 @@ impl Step<'_> {
         if std::mem::replace(&mut self.security_mut().mode, mode) == mode {
             return;
         }
-        self.woken.security = true;
+        self.on_policy_changed();
         let (kind, text) = if mode == SecurityMode::Required {
-            ("SecurityRequired", "metad accepts only TLS")
+            ("SecurityRequired", "the cluster accepts only TLS")
         } else {
-            ("SecurityOptional", "metad accepts both TLS and plaintext")
+            (
+                "SecurityOptional",
+                "the cluster accepts both TLS and plaintext",
+            )
         };
         self.security_event(kind, text.into());
     }
@@ -147,7 +161,7 @@ impl Step<'_> {
             ));
         }
         self.security_mut().keys.push(key);
-        self.woken.security = true;
+        self.on_policy_changed();
         self.security_event("KeyAdded", format!("the rotation to key {key} began"));
         Ok(())
     }
@@ -183,7 +197,7 @@ impl Step<'_> {
         } = security;
         identities.retain(|_, identity| identity.key == new || identity.role.is_daemon());
         revoked.retain(|uuid, revocation| revocation.key == new || identities.contains_key(uuid));
-        self.woken.security = true;
+        self.on_policy_changed();
         let text = format!("key {old} was removed, and its certificates are invalid");
         self.security_event("KeyRemoved", text);
         Ok(())
@@ -206,6 +220,7 @@ impl Step<'_> {
             given.retain(|id, since| is_needed(id, *since));
         }
         given.insert(volume, now);
+        self.on_access_changed(volume);
         Ok(())
     }
 
@@ -215,7 +230,11 @@ impl Step<'_> {
         let volumes = self.state.volumes.iter();
         let volumes = volumes.filter(|(_, volume)| looks_like_csi_volume(volume));
         let volumes: Vec<_> = volumes.map(|(id, _)| (*id, now)).collect();
-        self.security_mut().csi_volumes.extend(volumes);
+        for (id, since) in volumes {
+            if self.security_mut().csi_volumes.insert(id, since).is_none() {
+                self.on_access_changed(id);
+            }
+        }
     }
 }
 

@@ -2,6 +2,7 @@
 //! [`fsck`](mod@crate::fsck).
 
 mod clones;
+mod data_path;
 mod move_checks;
 mod offline_resilver;
 mod replica_slots;
@@ -9,6 +10,7 @@ mod s3_replica;
 mod security;
 
 pub(crate) use clones::{check_no_clones_on, clones_joining, clones_on, has_clones_on};
+pub use data_path::{policy_of_host, policy_of_server};
 pub(crate) use move_checks::{
     check_not_view, domain_of, may_move, may_place_again, may_start_without, may_take, movable,
     no_free_slot, no_such_label, not_ready,

@@ -22,6 +22,8 @@ fn desired(volumes: &[(u8, u64)]) -> Vec<DesiredOfflineResilver> {
         generations: VolumeGenerations::default(),
         unverified: false,
         rollback: None,
+        epoch: None,
+        ticket: Vec::new(),
     };
     volumes.iter().map(one).collect()
 }

@@ -49,6 +49,7 @@ fn desired(generation: u32, snapshots: &[u32]) -> DesiredSlice {
             address: format!("site:{generation}"),
             generation: Generation(generation),
         }),
+        access: control_state::SliceAccess::default(),
     }
 }
 

@@ -22,6 +22,7 @@ pub(crate) fn slice(nsid: u32, remove: bool) -> DesiredSlice {
         backup: String::new(),
         s3: None,
         independent: true,
+        access: control_state::SliceAccess::default(),
     }
 }
 

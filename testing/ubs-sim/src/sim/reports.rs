@@ -147,6 +147,7 @@ impl Sim {
                     stores: Vec::new(),
                     volumes: host.control.reports(),
                     resilvers: host.reporting.resilvers.reports(),
+                    data_path: control_api::DataPathReport::default(),
                 };
                 Some((Reporter::Host(host.id?), contents))
             }
@@ -186,6 +187,7 @@ impl Sim {
             stores: stores.collect(),
             volumes: volumes.collect(),
             resilvers: server.reporting.resilvers.reports(),
+            data_path: control_api::DataPathReport::default(),
         };
         Some((from, contents))
     }

@@ -18,6 +18,7 @@ struct World {
     lists: SentStates,
     own: BTreeMap<ServerId, u64>,
     admissions: u64,
+    keys: u64,
     servers: BTreeMap<ServerId, (ServerDesiredState, u64)>,
     hosts: BTreeMap<HostId, HostDesiredState>,
 }
@@ -27,6 +28,7 @@ impl World {
         WatchVersions {
             own: self.own.get(&server).copied().unwrap_or(0),
             admissions: self.admissions,
+            keys: self.keys,
         }
     }
 
@@ -47,7 +49,8 @@ impl World {
         }
         for host in state.hosts.keys() {
             let known = self.hosts.get(host).map_or(0, |has| has.token);
-            self.lists.has_attachments(state, *host, known);
+            let versions = self.versions(ServerId(0));
+            self.lists.has_attachments(state, *host, known, versions);
         }
     }
 
@@ -70,7 +73,8 @@ impl World {
         if state.hosts[&host].desired_index <= has.index {
             return None;
         }
-        let sent = self.lists.attachments(state, host, has.token);
+        let versions = self.versions(ServerId(0));
+        let sent = self.lists.attachments(state, host, has.token, versions);
         let now = sent.clone().apply_to(Some(&has)).unwrap();
         self.hosts.insert(host, now);
         Some(sent)
@@ -96,7 +100,8 @@ impl World {
         }
         for host in state.hosts.keys() {
             if self.update_host(state, *host).is_some() {
-                let whole = SentStates::default().attachments(state, *host, 0);
+                let whole =
+                    SentStates::default().attachments(state, *host, 0, self.versions(ServerId(0)));
                 assert_eq!(self.hosts[host], whole);
             }
         }
@@ -168,7 +173,7 @@ fn a_small_change_makes_a_small_update() {
     let sent = world.update_server(&it.state, first).unwrap();
     assert_eq!((&sent.host_nqns, &*sent.slices), (&vec![host_nqn], &[][..]));
     let bytes = bytes_of(Answer::Slices(sent));
-    assert!(bytes <= 256, "{bytes} bytes for a host");
+    assert!(bytes <= 384, "{bytes} bytes for a host");
 
     // A change that concerns no daemon wakes none.
     let labels = [("a".to_owned(), "b".to_owned())].into();

@@ -1,0 +1,152 @@
+//! Evaluates what storageds report about the data path, which is the revocations that they know and their plaintext
+//! peers, and derives the secrets of standard hosts.
+
+use crate::LeaderView;
+use crate::access::Caller;
+use control_api::{
+    DataPathPeer, HostSecrets, Liveness, PlaintextDataPeer, Report, Reporter, Secret,
+};
+use control_state::{
+    Command, Host, HostId, KeyId, Refusal, RefusalCode, Role, SecurityChange, SecurityMode, State,
+    limits, list_names, storaged_host_nqn,
+};
+use std::collections::{BTreeMap, BTreeSet};
+use trust::KeyRing;
+
+/// Returns the command that recovers revocations from a storaged's report, after a restore of metad has lost them. The
+/// driver proposes it, and calls this again with the same report until the result is `None`, because one command holds
+/// a limited number.
+///
+/// Each server is believed once after a restore, and only about certificates that are older than the restore. At any
+/// other time, a compromised server cannot revoke a certificate.
+pub fn recovered_revocations(state: &State, who: Caller, report: &Report) -> Option<Command> {
+    let (Caller::Certified(own), Reporter::Server(_)) = (who, report.from) else {
+        return None;
+    };
+    let reported = report.contents.as_ref()?.data_path.revoked.as_ref()?;
+    if own.role != Role::Storage || !state.awaits_revocations_of(own.uuid) {
+        return None;
+    }
+    let (security, restored) = (state.security(), state.restored_unix_ms());
+    let mut lost = reported.iter().filter(|one| {
+        !one.uuid.is_nil() && !security.is_revoked(one.uuid, one.up_to_serial.min(restored))
+    });
+    let some = lost.by_ref().take(limits::REVOCATIONS_PER_COMMAND_MAX);
+    let revoked = some.copied().collect();
+    Some(Command::Security(SecurityChange::RecoverRevocations {
+        server: own.uuid,
+        revoked,
+        is_last: lost.next().is_none(),
+    }))
+}
+
+fn derive_secrets(ring: &KeyRing, host: &Host) -> Vec<HostSecrets> {
+    let secrets = ring.host_secrets(host.uuid.into_bytes());
+    let entry = |(key, secret): (trust::KeyId, trust::HostSecret)| HostSecrets {
+        host_nqn: host.host_nqn.clone(),
+        key: KeyId(key.0),
+        host: Secret {
+            text: secret.host_text(),
+        },
+        controller: Secret {
+            text: secret.controller_text(),
+        },
+    };
+    ring.ids().into_iter().zip(secrets).map(entry).collect()
+}
+
+/// Returns the secrets of all standard hosts, for a storaged.
+pub fn all_host_secrets(state: &State, ring: &KeyRing) -> Vec<HostSecrets> {
+    let hosts = state.hosts.values().filter(|host| host.is_standard());
+    hosts.flat_map(|host| derive_secrets(ring, host)).collect()
+}
+
+/// Returns the secrets of one standard host, for the operator.
+pub fn secrets_of_host(
+    state: &State,
+    ring: &KeyRing,
+    id: HostId,
+) -> Result<Vec<HostSecrets>, Refusal> {
+    let host = state.hosts.get(&id);
+    let host = host.ok_or_else(|| Refusal::not_found("host", id))?;
+    if !host.is_standard() {
+        return Err(Refusal::invalid(
+            format!(
+                "host {} runs clientd, which has a certificate and no secret",
+                host.name
+            ),
+            "name a standard NVMe host that was added with `ubsctl host add`",
+        ));
+    }
+    Ok(derive_secrets(ring, host))
+}
+
+impl LeaderView<'_> {
+    /// Lists the unauthenticated peers of the storageds that are not offline, while such peers are accepted.
+    pub fn plaintext_data_peers(&self) -> Vec<PlaintextDataPeer> {
+        if self.state.security().mode != SecurityMode::Optional {
+            return Vec::new();
+        }
+        let (hosts, servers) = (self.state.hosts.values(), &self.state.servers);
+        let hosts = hosts.map(|h| (h.host_nqn.clone(), (h.name.as_str(), h.is_standard())));
+        let storageds = servers
+            .values()
+            .map(|s| (storaged_host_nqn(s.uuid), (s.name.as_str(), false)));
+        let names: BTreeMap<_, _> = hosts.chain(storageds).collect();
+        let mut all = Vec::new();
+        for (id, server) in servers {
+            if self.server_liveness(*id) == Liveness::Offline {
+                continue;
+            }
+            for DataPathPeer { host_nqn, address } in self.health.plaintext_peers(*id) {
+                let (name, standard) = names.get(host_nqn).copied().unwrap_or_default();
+                all.push(PlaintextDataPeer {
+                    server: server.name.clone(),
+                    name: name.to_owned(),
+                    host_nqn: host_nqn.clone(),
+                    address: address.clone(),
+                    standard,
+                });
+            }
+        }
+        all
+    }
+
+    /// Refuses to require security while that would close an association, or while a new leader cannot know that.
+    pub fn check_no_plaintext_data_peers(&self) -> Result<(), Refusal> {
+        let describe = |peer: PlaintextDataPeer| match peer.name.is_empty() {
+            true => peer.host_nqn,
+            false => peer.name,
+        };
+        let peers: BTreeSet<String> = self
+            .plaintext_data_peers()
+            .into_iter()
+            .map(describe)
+            .collect();
+        if !peers.is_empty() {
+            return Err(Refusal::new(
+                RefusalCode::StillUsed,
+                format!(
+                    "these still use a storaged without authentication: {}",
+                    list_names(&Vec::from_iter(peers))
+                ),
+                "wait until the daemons have reconnected, and reconnect standard hosts with the secrets from \
+                 `ubsctl host secret`; --force disconnects them",
+            ));
+        }
+        let servers = self.state.servers.iter();
+        let unknown = servers.filter(|(id, _)| self.server_liveness(**id) == Liveness::Unknown);
+        let unknown: Vec<String> = unknown.map(|(_, server)| server.name.clone()).collect();
+        if unknown.is_empty() {
+            return Ok(());
+        }
+        Err(Refusal::new(
+            RefusalCode::NotReady,
+            format!(
+                "these servers have not reported their connections to the leader yet: {}",
+                list_names(&unknown)
+            ),
+            "try again in a few seconds",
+        ))
+    }
+}
