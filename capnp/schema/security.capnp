@@ -22,6 +22,7 @@ struct SecurityChange {      # a `key` is the ID of a cluster key
     observe @10 :Certificate;
     setWire @11 :WireMode;
     recoverRevocations :group { server @12 :Control.Uuid; revoked @13 :List(RevokedCertificate); isLast @14 :Bool; }
+    allowStoreMove :group { store @15 :UInt32; server @16 :UInt32; }
   }
 }
 

@@ -5,14 +5,12 @@
 
 use control_api::{Question, Report, Reporter};
 use control_state::{
-    CLIENTD_NQN_PREFIX, Certificate, Command, HostId, Refusal, RefusalCode, Role, SecurityChange,
-    SecurityMode, Snapshot, SnapshotOwner, State, Volume, VolumeChange,
+    CLIENTD_NQN_PREFIX, Certificate, Command, DISCOVERED_SNAPSHOT_PREFIX, HostId, Refusal,
+    RefusalCode, Role, SecurityChange, SecurityMode, Snapshot, SnapshotOwner, State, Volume,
+    VolumeChange,
 };
 use shardmap::units::{Epoch, Generation, Nsid, ServerId, StoreId, VolumeId};
 use uuid::Uuid;
-
-/// Begins the name of a snapshot that a restored metad has found on the stores.
-const DISCOVERED_PREFIX: &str = "restored-";
 
 /// What a connection has proved about its caller.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -101,6 +99,33 @@ pub fn new_csi_volume(who: Caller, state: &State, command: &Command) -> Option<V
     };
     let is_new = !state.volumes.contains_key(&id);
     (Rules { who, state }.has(Role::Csi) && is_new).then_some(id)
+}
+
+/// Refuses an authenticated server the store of another server, unless the operator has allowed that move. Any server
+/// can read a store's UUID from the listings, so naming it does not prove that the server has the disk.
+pub fn check_store_move(who: Caller, state: &State, command: &Command) -> Result<(), Refusal> {
+    let Command::RegisterStore(new) = command else {
+        return Ok(());
+    };
+    let mut stores = state.stores.iter();
+    let Some((id, known)) = stores.find(|(_, store)| store.uuid == new.uuid) else {
+        return Ok(());
+    };
+    let is_allowed = state.security().allowed_store_moves.get(id) == Some(&new.server);
+    if known.server == new.server || is_allowed || (Rules { who, state }).is_admin() {
+        return Ok(());
+    }
+    let (from, to) = (
+        state.server_name(known.server),
+        state.server_name(new.server),
+    );
+    Err(Refusal::new(
+        RefusalCode::StillUsed,
+        format!("{id} belongs to {from}, not to {to}"),
+        format!(
+            "if you moved its disk, confirm that with `ubsctl security allow-move {id} --to {to}`"
+        ),
+    ))
 }
 
 /// Drops the parts of an authenticated daemon's report that describe the stores of other servers. A server may still
@@ -314,6 +339,7 @@ impl Rules<'_> {
             SecurityChange::Require { .. }
             | SecurityChange::Relax
             | SecurityChange::SetWire(_)
+            | SecurityChange::AllowStoreMove { .. }
             | SecurityChange::Revoke { .. }
             | SecurityChange::FinishRekey { .. }
             | SecurityChange::GiveToCsi { .. } => self.has(Role::Admin),
@@ -354,7 +380,7 @@ impl Rules<'_> {
         // A snapshot that metad found on the stores has the time of its discovery.
         let is_old = |snapshot: &Snapshot| {
             snapshot.created_unix_ms <= self.state.restored_unix_ms()
-                || snapshot.name.starts_with(DISCOVERED_PREFIX)
+                || snapshot.name.starts_with(DISCOVERED_SNAPSHOT_PREFIX)
         };
         let snapshot = volume.snapshots.get(&generation);
         let snapshot = snapshot.or(volume.retained.get(&generation));

@@ -165,27 +165,6 @@ impl LeaderView<'_> {
         Err((*id, refusal))
     }
 
-    /// Refuses an authenticated server the store of another server, unless that one is offline or has listed its stores
-    /// since it started. The lack of a report is no evidence after a leader change or during a restart.
-    pub fn check_store_takeover(&self, new: &NewStore) -> Result<(), Refusal> {
-        let mut stores = self.state.stores.iter();
-        let Some((id, known)) = stores.find(|(_, s)| s.uuid == new.uuid) else {
-            return Ok(());
-        };
-        if known.server == new.server
-            || self.server_liveness(known.server) == Liveness::Offline
-            || self.health.has_listed_stores(self.now, known.server)
-        {
-            return Ok(());
-        }
-        let server = self.state.server_name(known.server);
-        Err(Refusal::new(
-            RefusalCode::StillUsed,
-            format!("{id} belongs to {server}, which has not reported its stores yet"),
-            format!("if the disk was moved, wait until {server} reports or is offline"),
-        ))
-    }
-
     /// Refuses to take a volume from a host that still reports, because its applications may be writing.
     fn check_forced_release(&self, id: VolumeId, from: Option<HostId>) -> Result<(), Refusal> {
         let volume = self.state.volumes.get(&id);
@@ -214,20 +193,6 @@ mod test {
     use crate::fixtures::view;
     use crate::health_reports::HealthReports;
     use control_state::fixtures::{TestCluster, VOL};
-
-    #[test]
-    fn a_new_leader_does_not_let_a_server_take_over_the_store_of_another() {
-        let (it, health) = (TestCluster::with_servers(2), HealthReports::new(10, 30));
-        let check = |server, now_ms| {
-            let Command::RegisterStore(new) = control_state::fixtures::store(1, server) else {
-                panic!("another command")
-            };
-            view(&it.state, &health, now_ms).check_store_takeover(&new)
-        };
-        assert_eq!(check(1, 0), Ok(()));
-        assert_eq!(check(2, 29).unwrap_err().code, RefusalCode::StillUsed);
-        assert_eq!(check(2, 30), Ok(()));
-    }
 
     #[test]
     fn a_forced_release_needs_a_host_that_has_stopped_reporting() {

@@ -3,8 +3,8 @@
 use crate::report::Recovered;
 use crate::volume::Plan;
 use control_state::{
-    Content, Domain, OfflineResilver, Phase, SetId, Slice, Snapshot, SnapshotOwner, State,
-    StrideSet, Volume,
+    Content, DISCOVERED_SNAPSHOT_PREFIX, Domain, OfflineResilver, Phase, SetId, Slice, Snapshot,
+    SnapshotOwner, State, StrideSet, Volume,
 };
 use shardmap::device::SectorSize;
 use shardmap::generations::SnapshotState;
@@ -100,7 +100,7 @@ fn volume_of(id: VolumeId, plan: &Plan<'_>, now_unix_ms: u64) -> Volume {
 /// Returns a snapshot that belongs to the user, so that no schedule deletes it.
 fn snapshot(generation: Generation, state: SnapshotState, now_unix_ms: u64) -> Snapshot {
     Snapshot {
-        name: format!("restored-{}", generation.0),
+        name: format!("{DISCOVERED_SNAPSHOT_PREFIX}{}", generation.0),
         created_unix_ms: now_unix_ms,
         state,
         part: None,

@@ -43,10 +43,11 @@ pub use desired_state::{DesiredAttachment, DesiredOfflineResilver, DesiredSlice,
 pub use fsck::{Finding, fsck};
 pub use indexes::{SliceKey, VolumeKey};
 pub use model::{
-    AdminState, Attachment, Backups, CLIENTD_NQN_PREFIX, Cluster, Content, DesiredMember, Domain,
-    Host, HostId, InstantRestore, OfflineResilver, Origin, Phase, READER_HOST_NQN_PREFIX, Rollback,
-    STORAGED_HOST_NQN_PREFIX, Server, SetId, Slice, Snapshot, SpaceLimits, State, Store, StrideSet,
-    Trash, Volume, reader_host_nqn, storaged_host_nqn,
+    AdminState, Attachment, Backups, CLIENTD_NQN_PREFIX, Cluster, Content,
+    DISCOVERED_SNAPSHOT_PREFIX, DesiredMember, Domain, Host, HostId, InstantRestore,
+    OfflineResilver, Origin, Phase, READER_HOST_NQN_PREFIX, Rollback, STORAGED_HOST_NQN_PREFIX,
+    Server, SetId, Slice, Snapshot, SpaceLimits, State, Store, StrideSet, Trash, Volume,
+    reader_host_nqn, storaged_host_nqn,
 };
 pub use refusal::{Refusal, RefusalCode};
 pub use s3_replica::{S3Backup, S3Replica};

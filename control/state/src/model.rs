@@ -360,6 +360,9 @@ pub enum Content {
     LuksRaw,
 }
 
+/// Begins the name of a snapshot that metad found on the stores after a restore or a rebuild.
+pub const DISCOVERED_SNAPSHOT_PREFIX: &str = "restored-";
+
 /// A snapshot of a volume: a generation that has ended, or is about to.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Snapshot {

@@ -6,7 +6,7 @@
 use crate::data_path::RevokedCertificate;
 use crate::limits;
 use serde::{Deserialize, Serialize};
-use shardmap::units::VolumeId;
+use shardmap::units::{ServerId, StoreId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use ubs_capnp::Wire;
@@ -110,6 +110,11 @@ pub struct Security {
     pub wire: WireMode,
     /// The UUIDs of the servers that have reported their revocations since the last restore of metad.
     pub revocations_recovered_from: BTreeSet<Uuid>,
+    /// The server that may register each of these stores, because the operator has moved its disk there.
+    pub allowed_store_moves: BTreeMap<StoreId, ServerId>,
+    /// For each name, the time up to which its tokens were used or cancelled, in milliseconds since 1970. Unlike the
+    /// identity's record, this outlasts a removal or a rename.
+    pub spent_tokens: BTreeMap<(Role, String), u64>,
 }
 
 /// A person or machine that was issued a certificate.
@@ -227,6 +232,8 @@ pub enum SecurityChange {
         /// The server has no further revocations, and is not believed again until the next restore.
         is_last: bool,
     },
+    /// Let a server register a store that belongs to another server, once.
+    AllowStoreMove { store: StoreId, server: ServerId },
 }
 
 /// The fields of a certificate that was verified in a TLS handshake.
@@ -261,6 +268,8 @@ static OFF: Security = Security {
     csi_volumes: BTreeMap::new(),
     wire: WireMode::Clear,
     revocations_recovered_from: BTreeSet::new(),
+    allowed_store_moves: BTreeMap::new(),
+    spent_tokens: BTreeMap::new(),
 };
 
 impl Security {

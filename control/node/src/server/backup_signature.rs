@@ -8,7 +8,7 @@
 //! An unsigned image begins with a small length, and so never with the magic.
 
 use super::keys::ids_of;
-use control_state::{Security, SecurityMode, State};
+use control_state::{Security, SecurityMode, State, WireMode};
 use shardmap::level::Level;
 use std::io;
 use trust::{IMAGE_MAC_BYTES, KeyRing};
@@ -100,6 +100,11 @@ pub(super) fn replace_keys(state: &mut State, ring: &KeyRing) -> Result<(), Sign
     *security = Security {
         mode: SecurityMode::Required,
         keys,
+        // A rebuilt state does not know the setting, and is treated like a new cluster.
+        wire: match security.mode {
+            SecurityMode::Off => WireMode::Encrypted,
+            SecurityMode::Optional | SecurityMode::Required => security.wire,
+        },
         csi_volumes: std::mem::take(&mut security.csi_volumes),
         ..Security::default()
     };

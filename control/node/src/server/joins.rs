@@ -130,10 +130,9 @@ impl Node {
     /// Returns the first issue time for which that holds, because clocks may be wrong.
     fn earliest_takeover_ms(&self, new: &NewToken) -> u64 {
         let state = self.machine.state();
-        let uuid = state.uuid_named(new.role, &new.name);
-        uuid.map_or(0, |uuid| {
-            state.security().last_serial(uuid).saturating_add(1)
-        })
+        state
+            .tokens_spent_until(new.role, &new.name)
+            .saturating_add(1)
     }
 
     pub(super) fn join_member(

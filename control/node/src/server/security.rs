@@ -6,10 +6,10 @@ use super::keys::{dialer_of, ids_of};
 use super::node::Node;
 use crate::raft::dialer::Dialer;
 use control_api::{Answer, DaemonView, IdentityView, MemberAddress, SecurityView};
-use control_leader::access::{Caller, new_csi_volume};
+use control_leader::access::{Caller, check_store_move, new_csi_volume};
 use control_state::{
-    Command, Identity, KeyId, Refusal, RefusalCode, Reply, Role, SecurityChange, SecurityMode,
-    limits, list_names,
+    Command, Identity, KeyId, Refusal, RefusalCode, Reply, SecurityChange, SecurityMode, limits,
+    list_names,
 };
 use std::rc::Rc;
 use std::time::Duration;
@@ -80,11 +80,7 @@ impl Node {
                 .change_security(SecurityChange::GiveToCsi { volume })
                 .await;
         }
-        if let (Command::RegisterStore(new), Caller::Certified(own)) = (command, caller)
-            && own.role == Role::Storage
-        {
-            return Ok(self.with_view(|view| view.check_store_takeover(new))?);
-        }
+        check_store_move(caller, &self.machine.state(), command)?;
         let Command::Security(change) = command else {
             return Ok(());
         };

@@ -228,6 +228,7 @@ impl Step<'_> {
         }
         if moved {
             self.wake_store(id);
+            self.security_mut().allowed_store_moves.remove(&id);
             let volumes = self.volumes_on(id).into_iter();
             volumes.for_each(|volume| self.on_access_changed(volume));
         }

@@ -39,13 +39,16 @@ impl Step<'_> {
         let serial = self.at_unix_ms.max(made);
         let serial = serial.max(security.last_serial(uuid).saturating_add(1));
         let mut text = format!("{role} {name} joined as {uuid}");
+        self.check_token(&new, existing.is_some())?;
         if existing.is_some() {
-            self.check_takeover(&new, uuid)?;
             self.revoke_up_to(uuid, serial - 1)?;
             text.push_str(", and its earlier certificates are revoked");
         }
         if new.role == Role::Csi && self.state.security().mode == SecurityMode::Optional {
             self.adopt_csi_volumes();
+        }
+        if new.named_token_unix_ms.is_some() {
+            self.spend_tokens(new.role, new.name.clone(), serial);
         }
         self.record_identity(uuid, new.role, new.name, serial, new.public_key);
         self.security_event("IdentityJoined", text);
@@ -53,12 +56,15 @@ impl Step<'_> {
     }
 
     /// Only a token that was made for a name can take it over, and only if the token is newer than the name's last
-    /// join and revocation. Such a token therefore works once, and does not undo a revocation.
-    fn check_takeover(&self, new: &NewIdentity, uuid: Uuid) -> Result<(), Refusal> {
+    /// join, revocation and removal. Such a token therefore works once, and does not undo a revocation.
+    fn check_token(&self, new: &NewIdentity, is_in_use: bool) -> Result<(), Refusal> {
         let NewIdentity { role, name, .. } = new;
         let sentence = match new.named_token_unix_ms {
-            Some(made) if made > self.state.security().last_serial(uuid) => return Ok(()),
-            Some(_) => format!("{role} {name} has joined or was revoked since the token was made"),
+            Some(made) if made > self.state.tokens_spent_until(*role, name) => return Ok(()),
+            None if !is_in_use => return Ok(()),
+            Some(_) => format!(
+                "{role} {name} has joined or was revoked or removed since the token was made"
+            ),
             None => format!("the name {name} is in use for the role {role}"),
         };
         Err(Refusal::new(
@@ -158,12 +164,27 @@ impl Step<'_> {
     }
 
     /// Revokes the certificates of a server or host that is being removed, and frees its name.
-    pub(super) fn remove_identity(&mut self, uuid: Uuid) -> Result<(), Refusal> {
+    pub(super) fn remove_identity(&mut self, role: Role, uuid: Uuid) -> Result<(), Refusal> {
         if self.state.security().mode != SecurityMode::Off && !uuid.is_nil() {
             self.revoke(uuid)?;
+            if let Some(name) = self.state.identity_name(uuid).map(str::to_owned) {
+                self.spend_tokens(role, name, self.state.security().last_serial(uuid));
+            }
             self.security_mut().identities.remove(&uuid);
         }
         Ok(())
+    }
+
+    /// Cancels the tokens for a name that were made up to this time. A full list loses its oldest entry.
+    fn spend_tokens(&mut self, role: Role, name: String, until_unix_ms: u64) {
+        let spent = &mut self.security_mut().spent_tokens;
+        let until = spent.entry((role, name)).or_default();
+        *until = until_unix_ms.max(*until);
+        if spent.len() > limits::REVOCATIONS_MAX {
+            let oldest = spent.iter().min_by_key(|(_, until)| **until);
+            let oldest = oldest.map(|(key, _)| key.clone());
+            spent.remove(&oldest.expect("the list is full"));
+        }
     }
 
     /// Refuses the name of a registering daemon if another identity has joined under it.

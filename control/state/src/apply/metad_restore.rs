@@ -15,7 +15,7 @@ mod size;
 
 use super::super::command::{Change, Envelope, Reply, SnapshotEvent};
 use super::super::limits::NSIDS_SKIPPED;
-use super::super::model::{Content, Origin, Snapshot, State, Volume};
+use super::super::model::{Content, DISCOVERED_SNAPSHOT_PREFIX, Origin, Snapshot, State, Volume};
 use super::super::refusal::{Refusal, RefusalCode};
 use super::super::schedule::SnapshotOwner;
 use super::super::table::Table;
@@ -42,8 +42,8 @@ pub fn apply_restore(state: &mut State, index: u64, begin: Envelope) -> (Reply, 
 /// Returns an unused name for a snapshot whose original name or purpose is not known.
 fn restored_name(volume: &Volume, generation: Generation) -> String {
     let mut names = (0..).map(|n| match n {
-        0 => format!("restored-{}", generation.0),
-        n => format!("restored-{}-{n}", generation.0),
+        0 => format!("{DISCOVERED_SNAPSHOT_PREFIX}{}", generation.0),
+        n => format!("{DISCOVERED_SNAPSHOT_PREFIX}{}-{n}", generation.0),
     });
     let name = names.find(|name| volume.snapshot_named(name).is_none());
     name.expect("fewer snapshots than numbers")

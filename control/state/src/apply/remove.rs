@@ -5,6 +5,7 @@ use super::super::indexes::{SliceKey, VolumeKey};
 use super::super::model::{HostId, Phase, StrideSet};
 use super::super::refusal::{Refusal, RefusalCode};
 use super::Step;
+use crate::security::Role;
 use crate::wording::text;
 use shardmap::level::Level;
 use shardmap::units::{Nsid, ServerId, StoreId};
@@ -30,7 +31,7 @@ impl Step<'_> {
             ));
         }
         if !self.state.hosts[&id].is_standard() {
-            self.remove_identity(self.state.hosts[&id].uuid)?;
+            self.remove_identity(Role::Client, self.state.hosts[&id].uuid)?;
         }
         self.state.hosts.remove(&id);
         self.emit(Change::HostRemoved(id, format!("host {name}")));
@@ -81,6 +82,7 @@ impl Step<'_> {
         let is_on = |set: &StrideSet| set.stores.iter().any(|store| store.real_id() == id);
         self.state.sets.retain(|_, set| !is_on(set));
         self.state.stores.remove(&id);
+        self.security_mut().allowed_store_moves.remove(&id);
         self.emit(Change::StoreRemoved(id, name));
         Ok(Reply::Done)
     }
@@ -100,7 +102,7 @@ impl Step<'_> {
             let reason = format!("server {name} has {store}");
             return Err(Refusal::new(RefusalCode::StillUsed, reason, remedy));
         }
-        self.remove_identity(self.state.servers[&id].uuid)?;
+        self.remove_identity(Role::Storage, self.state.servers[&id].uuid)?;
         self.state.servers.remove(&id);
         // It may still be assigned offline resilvers, if its stores moved to another server meanwhile.
         let left = self.state.volumes.by_key(VolumeKey::ResilverServer(id));

@@ -7,7 +7,7 @@ use crate::model::Volume;
 use crate::refusal::{Refusal, RefusalCode};
 use crate::security::{KeyId, Security, SecurityChange, SecurityMode, WireMode};
 use shardmap::level::Level;
-use shardmap::units::VolumeId;
+use shardmap::units::{ServerId, StoreId, VolumeId};
 use uuid::Uuid;
 
 /// The number of names that a refusal lists.
@@ -77,6 +77,9 @@ impl Step<'_> {
             SecurityChange::Join(new) => self.join(new)?,
             SecurityChange::Claim { uuid, public_key } => self.claim(uuid, public_key)?,
             SecurityChange::Observe(certificate) => self.observe(certificate),
+            SecurityChange::AllowStoreMove { store, server } => {
+                self.allow_store_move(store, server)?
+            }
             SecurityChange::SetWire(wire) => self.set_wire(wire),
             SecurityChange::RecoverRevocations {
                 server,
@@ -200,6 +203,28 @@ impl Step<'_> {
         self.on_policy_changed();
         let text = format!("key {old} was removed, and its certificates are invalid");
         self.security_event("KeyRemoved", text);
+        Ok(())
+    }
+
+    fn allow_store_move(&mut self, store: StoreId, server: ServerId) -> Result<(), Refusal> {
+        let found = self.state.stores.get(&store);
+        let from = found
+            .ok_or_else(|| Refusal::not_found("store", store))?
+            .server;
+        if !self.state.servers.contains_key(&server) {
+            return Err(Refusal::not_found("server", server));
+        }
+        if from == server {
+            // Naming the current server withdraws an earlier permission.
+            self.security_mut().allowed_store_moves.remove(&store);
+            return Ok(());
+        }
+        self.security_mut()
+            .allowed_store_moves
+            .insert(store, server);
+        self.wake_server(server); // it then registers its refused stores again
+        let text = format!("{store} may move to {}", self.state.server_name(server));
+        self.security_event("StoreMoveAllowed", text);
         Ok(())
     }
 

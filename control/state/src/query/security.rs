@@ -35,6 +35,16 @@ impl State {
         })
     }
 
+    /// Returns the time up to which tokens for a name are no longer valid, in milliseconds since 1970, or 0.
+    pub fn tokens_spent_until(&self, role: Role, name: &str) -> u64 {
+        let security = self.security();
+        let spent = security.spent_tokens.get(&(role, name.to_owned())).copied();
+        let last = self
+            .uuid_named(role, name)
+            .map(|uuid| security.last_serial(uuid));
+        spent.max(last).unwrap_or(0)
+    }
+
     /// Returns the name of the identity, server or host with this UUID.
     pub fn identity_name(&self, uuid: Uuid) -> Option<&str> {
         let identity = self.security().identities.get(&uuid);
