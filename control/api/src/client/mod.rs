@@ -118,6 +118,8 @@ struct Shared {
     denial_logged: Cell<Option<Instant>>,
     /// The last desired state that was received for each daemon.
     desired_states: RefCell<watch::DesiredStates>,
+    /// Notified when `desired_states` has changed.
+    desired_state_received: Notify,
     /// Notified after each new connection, so that reports are resent to a new leader at once.
     relinked: Notify,
     /// Whether the current connection has delivered an answer.
@@ -233,6 +235,7 @@ impl MetadClient {
             is_retrying: Cell::new(false),
             denial_logged: Cell::new(None),
             desired_states: RefCell::default(),
+            desired_state_received: Notify::new(),
             relinked: Notify::new(),
             link_has_answered: Cell::new(false),
             leader_found: Notify::new(),

@@ -5,15 +5,12 @@ use crate::{Answer, HostSecrets, Issued, NewToken, Question, Secret, SecurityVie
 use control_state::{Command, DataPathPolicy, HostId, KeyId, Refusal, Role, SecurityChange};
 use shardmap::level::Level;
 use std::sync::Arc;
-use std::time::Duration;
 use trust::Identity;
 use uuid::Uuid;
 
 /// The first level at which metad understands these requests. An earlier release fails them with an RPC error, which
 /// closes the connection that all requests share.
 const SECURITY_SINCE: Level = Level(13);
-/// The interval at which a daemon checks whether the cluster has reached that level.
-const LEVEL_POLL_INTERVAL: Duration = Duration::from_secs(20);
 
 impl MetadClient {
     pub(super) fn credentials(&self) -> Option<Credentials> {
@@ -138,9 +135,12 @@ impl MetadClient {
 
     /// Waits until the caller should request a [`Self::certificate`], because the cluster's keys differ from `known`.
     /// If `known` is empty, it also waits until every member has the key. It has no timeout.
+    ///
+    /// Below level 13 metad does not understand the request, so the caller must also watch its desired state with this
+    /// client. That watch reveals when security begins.
     pub async fn wait_for_keys(&self, known: Vec<KeyId>) -> Result<(), MetadError> {
-        while known.is_empty() && !self.supports_security().await? {
-            tokio::time::sleep(LEVEL_POLL_INTERVAL).await;
+        if known.is_empty() && !self.supports_security().await? {
+            self.until_security_begins().await;
         }
         let changed = self.query::<Vec<KeyId>>(Question::WatchKeys(known));
         changed.await.map(drop)

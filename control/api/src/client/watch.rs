@@ -4,7 +4,7 @@
 use super::{MetadClient, MetadError};
 use crate::incremental_updates::Incremental;
 use crate::{Answer, HostDesiredState, Question, ServerDesiredState};
-use control_state::HostId;
+use control_state::{HostId, SecurityMode};
 use shardmap::units::ServerId;
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -35,6 +35,7 @@ impl MetadClient {
         let now = self.follow(before, after, ask).await?;
         let lists = &mut self.0.desired_states.borrow_mut().slices;
         lists.insert(server, Rc::clone(&now));
+        self.0.desired_state_received.notify_waiters();
         Ok((*now).clone())
     }
 
@@ -58,7 +59,21 @@ impl MetadClient {
         let now = self.follow(before, after, ask).await?;
         let lists = &mut self.0.desired_states.borrow_mut().attachments;
         lists.insert(host, Rc::clone(&now));
+        self.0.desired_state_received.notify_waiters();
         Ok((*now).clone())
+    }
+
+    /// Waits until a desired state that this client watches says that security has begun. It sends no request.
+    pub(super) async fn until_security_begins(&self) {
+        let has_begun = || {
+            let lists = self.0.desired_states.borrow();
+            let servers = lists.slices.values().map(|list| list.policy.mode);
+            let hosts = lists.attachments.values().map(|list| list.policy.mode);
+            servers.chain(hosts).any(|mode| mode != SecurityMode::Off)
+        };
+        while !has_begun() {
+            self.0.desired_state_received.notified().await;
+        }
     }
 
     async fn follow<T>(

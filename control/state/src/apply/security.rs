@@ -222,7 +222,6 @@ impl Step<'_> {
         self.security_mut()
             .allowed_store_moves
             .insert(store, server);
-        self.wake_server(server); // it then registers its refused stores again
         let text = format!("{store} may move to {}", self.state.server_name(server));
         self.security_event("StoreMoveAllowed", text);
         Ok(())
