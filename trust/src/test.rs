@@ -1,6 +1,7 @@
 mod formats;
 mod fuzz;
 mod handshakes;
+mod tickets;
 
 use crate::{Claims, ClusterKey, Identity, KeyRing, Name, PrivateKey, Role};
 use uuid::Uuid;

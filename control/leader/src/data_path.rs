@@ -150,3 +150,6 @@ impl LeaderView<'_> {
         ))
     }
 }
+
+#[cfg(test)]
+mod test;

@@ -1,11 +1,13 @@
 //! Setup that the tests of this crate share.
 
 use crate::LeaderView;
+use crate::access::Caller;
 use crate::health_reports::HealthReports;
 use control_api::{Report, ReportContents, Reporter, StoreReport};
 use control_state::fixtures::{TestCluster, VOL};
-use control_state::{Command, State, VolumeChange};
+use control_state::{Certificate, Command, KeyId, Role, SecurityChange, State, VolumeChange};
 use shardmap::units::{Moment, ServerId};
+use trust::{ClusterKey, KeyRing};
 use uuid::Uuid;
 
 pub(crate) fn view<'a>(state: &'a State, health: &'a HealthReports, now_ms: u64) -> LeaderView<'a> {
@@ -43,4 +45,24 @@ pub(crate) fn with_volume_in_trash() -> TestCluster {
     let volume = VOL;
     it.run(Command::ChangeVolume { volume, change });
     it
+}
+
+/// The ID under which the tests record the cluster key.
+pub(crate) const KEY: KeyId = KeyId(1);
+
+pub(crate) const fn certified(role: Role, uuid: u128) -> Caller {
+    Caller::Certified(Certificate {
+        uuid: Uuid::from_u128(uuid),
+        role,
+        serial: 1,
+        key: KEY,
+    })
+}
+
+/// Builds three servers and a ready volume in a cluster whose security has begun.
+pub(crate) fn secured() -> (TestCluster, KeyRing) {
+    let mut it = TestCluster::with_servers(3);
+    it.ready_volume();
+    it.run(Command::Security(SecurityChange::Begin { key: KEY }));
+    (it, KeyRing::new(ClusterKey::from_secret([1; 32])))
 }

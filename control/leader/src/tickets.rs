@@ -75,3 +75,100 @@ impl<'a> Issuer<'a> {
         })
     }
 }
+
+#[cfg(test)]
+mod test {
+    use super::*;
+    use crate::fixtures::{certified, secured};
+    use control_state::desired_state::{attachments_of_host, offline_resilvers_of_server};
+    use control_state::fixtures::{VOL, requests, stores};
+    use control_state::{Command, HostId, Origin};
+    use shardmap::units::Generation;
+    use uuid::Uuid;
+
+    fn name(role: trust::Role, uuid: u128) -> Name {
+        let uuid = Uuid::from_u128(uuid);
+        Name { role, uuid }
+    }
+
+    #[test]
+    fn only_the_proved_holder_gets_a_ticket() {
+        let (mut it, ring) = secured();
+        let (grant, holder) = (it.attach(1), certified(Role::Client, 2001));
+        let ticket = |state: &State, caller| {
+            let mut grant = grant.clone();
+            Issuer::new(state, Some(&ring), caller).sign_grant(&mut grant);
+            grant.ticket
+        };
+        let claims = TicketClaims {
+            kind: TicketKind::Hold {
+                epoch: grant.epoch.0,
+            },
+            volume: VOL.0,
+            bearer: name(trust::Role::Client, 2001),
+        };
+        let issued = ticket(&it.state, holder);
+        assert_eq!(ring.ticket_verifier().verify(&issued), Ok(claims));
+        for other in [
+            Caller::Plaintext,
+            certified(Role::Client, 2002),
+            certified(Role::Storage, 2001),
+            certified(Role::Admin, 0),
+        ] {
+            assert!(ticket(&it.state, other).is_empty(), "{other:?}");
+        }
+        it.run(Command::ForceDetach { volume: VOL });
+        assert!(ticket(&it.state, holder).is_empty(), "a repeated reply");
+    }
+
+    #[test]
+    fn a_view_gets_a_read_ticket_for_the_volume_that_it_shows() {
+        let (mut it, ring) = secured();
+        let epoch = it.attach(1).epoch;
+        it.run(requests::snapshot(&[VOL], "s"));
+        it.run(requests::complete(VOL, epoch, 1));
+        let (id, volume, generation) = (VolumeId([9; 16]), VOL, Generation(1));
+        let origin = Origin { volume, generation };
+        it.run(Command::CreateView {
+            id,
+            name: "view".into(),
+            origin,
+        });
+        it.attach_volume(id, 2);
+        let mut desired = attachments_of_host(&it.state, HostId(2));
+        Issuer::new(&it.state, Some(&ring), certified(Role::Client, 2002))
+            .sign_attachments(&mut desired);
+        let claims = ring.ticket_verifier().verify(&desired[0].ticket).unwrap();
+        let (number, generation) = ((1 << 48) + 1, 1);
+        assert_eq!(
+            (claims.kind, claims.volume),
+            (TicketKind::Read { number, generation }, VOL.0)
+        );
+    }
+
+    #[test]
+    fn a_storaged_gets_a_ticket_once_its_offline_resilver_has_begun() {
+        let (mut it, ring) = secured();
+        let (volume, epoch) = (VOL, it.attach(1).epoch);
+        it.run(requests::set_isr(VOL, epoch, 1, stores(&[1])));
+        it.run(Command::ClearDesiredAttachment { volume });
+        it.run(Command::Detach { volume, epoch });
+        let server = it.state.volumes[&VOL].offline_resilver.unwrap().server;
+        let ticket = |state: &State| {
+            let mut desired = offline_resilvers_of_server(state, server);
+            Issuer::new(state, Some(&ring), certified(Role::Storage, 1))
+                .sign_offline_resilvers(&mut desired);
+            desired.remove(0).ticket
+        };
+        assert!(ticket(&it.state).is_empty());
+        let epoch = it
+            .granted(requests::begin_offline_resilver(VOL, server))
+            .epoch
+            .0;
+        let claims = ring.ticket_verifier().verify(&ticket(&it.state)).unwrap();
+        assert_eq!(
+            (claims.kind, claims.bearer),
+            (TicketKind::Hold { epoch }, name(trust::Role::Storage, 1))
+        );
+    }
+}

@@ -55,6 +55,21 @@ fn check_changed_slices(before: &BTreeMap<Nsid, DesiredSlice>, state: &State) {
     }
 }
 
+/// A storaged learns of a ticket's end only if it is woken, so a command that changes the access to a slice must wake
+/// its server.
+fn check_woken_for_access(before: &BTreeMap<Nsid, DesiredSlice>, state: &State, woken: &Woken) {
+    for (nsid, slice) in desired_slices(state) {
+        let is_same = before
+            .get(&nsid)
+            .is_none_or(|old| old.access == slice.access);
+        let is_woken = woken.servers.contains(&state.stores[&slice.store].server);
+        assert!(
+            is_same || slice.remove || is_woken,
+            "the server of {nsid} was not woken"
+        );
+    }
+}
+
 pub const CLUSTER: Uuid = Uuid::from_u128(0xc1);
 pub const VOL: VolumeId = VolumeId([7; 16]);
 
@@ -97,7 +112,10 @@ impl TestCluster {
         };
         let index = self.state.applied_index + 1;
         let before = desired_slices(&self.state);
+        let earlier = std::mem::take(&mut self.woken.servers);
         let (reply, _) = apply_and_wake(&mut self.state, index, envelope, &mut self.woken);
+        check_woken_for_access(&before, &self.state, &self.woken);
+        self.woken.servers.extend(earlier);
         assert_eq!(fsck(&self.state), []);
         check_changed_slices(&before, &self.state);
         reply

@@ -114,3 +114,14 @@ fn fuzz_identities() {
         }
     });
 }
+
+#[test]
+fn fuzz_tickets() {
+    let ring = ring(&[1, 2]);
+    let (verifier, original) = (ring.ticket_verifier(), ring.ticket(super::tickets::HOLD));
+    run_cases(|rng| {
+        if let Ok(claims) = verifier.verify(&damage(rng, original.as_bytes())) {
+            assert_eq!(claims, super::tickets::HOLD);
+        }
+    });
+}

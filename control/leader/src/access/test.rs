@@ -1,25 +1,16 @@
 //! A table of requests and the callers that may send them.
 
 use super::*;
+use crate::fixtures::{KEY, certified};
 use control_api::{Listing, NewToken, PlannedCommand, ReportContents, Secret, StoreReport};
 use control_state::fixtures::{self, TestCluster, VOL, requests};
-use control_state::{ClientId, KeyId, NewHost, NewVolume, Origin, Reply, Subject};
+use control_state::{ClientId, NewHost, NewVolume, Origin, Reply, Subject, WireMode};
 
-const KEY: KeyId = KeyId(1);
 /// The volume of the CSI driver. [`VOL`] is an administrator's, and is attached on h1.
 const CLAIMED: VolumeId = VolumeId([8; 16]);
 const UNUSED: VolumeId = VolumeId([9; 16]);
 const ADMINS: &str = "plaintext root alice";
 const AUTHENTICATED: &str = "root alice viewer backup csi s1 s2 h1 h2 metad";
-
-const fn certified(role: Role, uuid: u128) -> Caller {
-    Caller::Certified(Certificate {
-        uuid: Uuid::from_u128(uuid),
-        role,
-        serial: 1,
-        key: KEY,
-    })
-}
 
 const CALLERS: [(&str, Caller); 13] = [
     ("anonymous", Caller::Anonymous),
@@ -327,5 +318,35 @@ fn a_daemon_cannot_report_the_stores_of_another() {
         let mut sent = report(from, &[1, 2]);
         drop_foreign_stores(who, &it.state, &mut sent);
         assert_eq!(sent, report(from, kept));
+    }
+}
+
+#[test]
+fn only_an_administrator_with_a_certificate_manages_the_data_path() {
+    let (it, _) = cluster();
+    let (store, server) = (StoreId(1), ServerId(2));
+    let recover = SecurityChange::RecoverRevocations {
+        server: Uuid::from_u128(1),
+        revoked: Vec::new(),
+        is_last: true,
+    };
+    let security = |change| ask(Command::Security(change));
+    for (question, expected) in [
+        (
+            Question::DataPathPolicy,
+            &*format!("plaintext {AUTHENTICATED}"),
+        ),
+        (Question::HostSecrets(HostId(1)), "root alice"),
+        (
+            security(SecurityChange::SetWire(WireMode::Clear)),
+            "root alice",
+        ),
+        (
+            security(SecurityChange::AllowStoreMove { store, server }),
+            "root alice",
+        ),
+        (security(recover), ""),
+    ] {
+        assert_eq!(allowed(&it.state, &question), expected, "{question:?}");
     }
 }

@@ -142,3 +142,6 @@ impl Step<'_> {
         }
     }
 }
+
+#[cfg(test)]
+mod test;

@@ -6,7 +6,9 @@ use capnp::message::Builder;
 use control_api::Answer;
 use control_api::incremental_updates::Incremental as _;
 use control_state::fixtures::{TestCluster, server, volume};
-use control_state::{Command, NewHost, NewVolume, VolumeChange, Woken};
+use control_state::{
+    Command, KeyId, NewHost, NewVolume, SecurityChange, VolumeChange, WireMode, Woken,
+};
 use proptest::prelude::*;
 use std::mem::take;
 use ubs_capnp::wire::Message as _;
@@ -89,7 +91,10 @@ impl World {
             };
             let (now, versions) = &self.servers[server];
             let whole = SentStates::default().slices(state, *server, 0, self.versions(*server));
-            assert_eq!(now.host_nqns, whole.host_nqns);
+            assert_eq!(
+                (&now.host_nqns, &now.policy),
+                (&whole.host_nqns, &whole.policy)
+            );
             match before {
                 Some((before, then)) if sent.changes && then == *versions => assert_eq!(
                     (&now.slices, &now.offline_resilvers),
@@ -108,10 +113,24 @@ impl World {
     }
 }
 
+fn any_command_or_security_change() -> impl Strategy<Value = Command> {
+    let uuid = prop_oneof![1u128..4, 2001u128..2003].prop_map(Uuid::from_u128);
+    let change = prop_oneof![
+        4 => Just(SecurityChange::Begin { key: KeyId(1) }),
+        1 => Just(SecurityChange::AddKey { key: KeyId(2) }),
+        1 => Just(SecurityChange::FinishRekey { force: true }),
+        1 => Just(SecurityChange::SetWire(WireMode::Encrypted)),
+        1 => uuid.clone().prop_map(|uuid| SecurityChange::Claim { uuid, public_key: vec![1] }),
+        1 => uuid.prop_map(|uuid| SecurityChange::Revoke { uuid }),
+        1 => (0u8..8).prop_map(|i| SecurityChange::GiveToCsi { volume: VolumeId([i; 16]) }),
+    ];
+    prop_oneof![4 => any_command(), 1 => change.prop_map(Command::Security)]
+}
+
 proptest! {
     #[test]
     fn incremental_updates_add_up_to_the_full_list(
-        history in prop::collection::vec((any_command(), 0..8u8), 1..80),
+        history in prop::collection::vec((any_command_or_security_change(), 0..8u8), 1..80),
     ) {
         let mut it = TestCluster::with_servers(3);
         it.ready_volume();
@@ -119,6 +138,7 @@ proptest! {
         for (command, luck) in history {
             it.run(command);
             world.wake(take(&mut it.woken));
+            world.keys = it.state.security().keys.len() as u64;
             match luck {
                 0 => world.elect(&it.state),
                 1..=3 => {} // daemons are busy
@@ -173,7 +193,7 @@ fn a_small_change_makes_a_small_update() {
     let sent = world.update_server(&it.state, first).unwrap();
     assert_eq!((&sent.host_nqns, &*sent.slices), (&vec![host_nqn], &[][..]));
     let bytes = bytes_of(Answer::Slices(sent));
-    assert!(bytes <= 384, "{bytes} bytes for a host");
+    assert!(bytes <= 256, "{bytes} bytes for a host");
 
     // A change that concerns no daemon wakes none.
     let labels = [("a".to_owned(), "b".to_owned())].into();
@@ -198,4 +218,27 @@ fn a_new_volume_makes_the_leader_examine_only_its_own_slices() {
     let changed = slices_changed_after(&it.state, it.state.applied_index - 1, FEW_CHANGES);
     let own = &it.state.volumes[&VolumeId([20; 16])].slices;
     assert_eq!(changed, Some(own.iter().copied().collect()));
+}
+
+#[test]
+fn only_changed_volumes_are_signed_again_unless_the_keys_change() {
+    let (mut it, mut world, host) = (TestCluster::with_servers(3), World::default(), HostId(1));
+    it.run(Command::Security(SecurityChange::Begin { key: KeyId(1) }));
+    it.ready_volume();
+    let second = it.second_volume();
+    it.attach(1);
+    assert!(!is_signed(
+        world.update_host(&it.state, host).unwrap().token
+    ));
+
+    world.keys = 1;
+    it.attach_volume(second, 1);
+    let sent = world.update_host(&it.state, host).unwrap();
+    assert!(is_signed(sent.token) && sent.volumes.len() == 2);
+    assert!(!world.lists.has_confirmed(host, 1));
+    world.elect(&it.state);
+    assert!(world.lists.has_confirmed(host, 1));
+    it.attach_volume(second, 1);
+    let sent = world.update_host(&it.state, host).unwrap();
+    assert!(sent.same_policy && sent.volumes.len() == 1);
 }

@@ -1,6 +1,7 @@
 //! Tests of TLS, joins, roles, revocation and key rotation, with real connections to members in this process.
 
 mod backups;
+mod data_path;
 mod first_key;
 mod limits;
 mod migration;

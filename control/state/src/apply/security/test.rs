@@ -140,6 +140,26 @@ fn removing_a_host_revokes_its_certificate() {
 }
 
 #[test]
+fn a_token_for_a_name_stays_spent_after_the_host_is_removed_or_renamed() {
+    let mut it = begun();
+    accept(&mut it, join(Role::Client, "h1", 1, Some(5)));
+    it.run(Command::RemoveHost { host: HostId(1) });
+    let spent = it.state.tokens_spent_until(Role::Client, "h1");
+    for made in [5, spent] {
+        let reused = join(Role::Client, "h1", 2, Some(made));
+        assert_eq!(refuse(&mut it, reused), RefusalCode::NameTaken);
+    }
+    let newer = |key| join(Role::Client, "h1", key, Some(spent + 1));
+    accept(&mut it, newer(2));
+    it.run(Command::RegisterHost(NewHost {
+        uuid: ALICE,
+        name: "renamed".into(),
+        host_nqn: format!("{CLIENTD_NQN_PREFIX}{ALICE}"),
+    }));
+    assert_eq!(refuse(&mut it, newer(3)), RefusalCode::NameTaken);
+}
+
+#[test]
 fn a_certificate_that_a_restore_has_forgotten_is_recorded_again() {
     let mut it = begun();
     accept(&mut it, observe(HOST, Role::Client, 5, OLD));

@@ -4,7 +4,7 @@ use super::*;
 use control_node::{MetadataBackup, Restore, SignatureError};
 
 /// Replaces the only member with one that has this key and is restored from the backup.
-async fn restore(cluster: &mut Cluster, backup: MetadataBackup, ring: &KeyRing) {
+pub(super) async fn restore(cluster: &mut Cluster, backup: MetadataBackup, ring: &KeyRing) {
     cluster.stop(0).await;
     let config = cluster.members[0].config.clone();
     std::fs::remove_dir_all(&config.data_dir).unwrap();
