@@ -21,7 +21,7 @@ mod token;
 
 pub use certificate::{CertificateRequest, KeyId, Peer};
 pub use error::Error;
-pub use host_secret::{HOST_SECRET_BYTES, HostSecret};
+pub use host_secret::HostSecret;
 pub use identity::{Identity, PrivateKey};
 pub use key::ClusterKey;
 pub use key_ring::{IMAGE_MAC_BYTES, KeyRing};

@@ -7,6 +7,13 @@ use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes, KnownLayout, Unaligne
 pub const FCTYPE_PROPERTY_SET: u8 = 0x00;
 pub const FCTYPE_CONNECT: u8 = 0x01;
 pub const FCTYPE_PROPERTY_GET: u8 = 0x04;
+pub const FCTYPE_AUTH_SEND: u8 = 0x05;
+pub const FCTYPE_AUTH_RECEIVE: u8 = 0x06;
+
+/// CDW10 of Authentication Send and Receive: the security protocol (E9h) and its two specific fields.
+pub const AUTH_PROTOCOL_CHAP: u32 = 0xe901_0100;
+/// The bit ATR in the result of Connect: the host must authenticate this queue.
+pub const CONNECT_AUTH_REQUIRED: u64 = 1 << 17;
 
 /// CATTR bit 2: the host disables SQ flow control.
 pub const CATTR_NO_FLOW_CONTROL: u8 = 1 << 2;

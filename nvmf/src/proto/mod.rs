@@ -3,6 +3,7 @@
 //! Nothing here uses sockets, clocks or payload bytes. Headers are passed as slices, payloads are
 //! described by offset and length, and the time is an argument in nanoseconds.
 
+pub mod chap;
 pub mod controller;
 pub mod cqe;
 pub mod fabrics;

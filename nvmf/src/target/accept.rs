@@ -1,6 +1,8 @@
 //! Accepts connections, and limits those of peers that have not connected as an admitted host.
 //!
-//! A connection is *unadmitted* until its Connect to the IO subsystem succeeds, so a discovery connection always is.
+//! A connection is *unadmitted* until its Connect to the IO subsystem and its authentication succeed, so a discovery
+//! connection always is. It has no buffers during its TLS handshake.
+//!
 //! Any peer that reaches the port can create one. Refusing new connections at a limit would let such peers lock out
 //! the hosts. The target therefore evicts an unadmitted connection instead, and parks the new socket without buffers
 //! until that one has closed. Further connections wait in the kernel's backlog in the meantime.
@@ -16,9 +18,19 @@ use super::sender::{self, Sender};
 use super::{Namespaces, Target};
 use crate::proto::controller::limits::CONNECTIONS_MAX;
 use crate::proto::controller::{CloseReason, Event};
-use reactor::{Arena, Done, Driver, Errno, Handle, Op};
+use reactor::{Arena, Done, Driver, Errno, Handle, Op, PeerIdentity, Side};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
+
+/// What the limits need to know about an unadmitted connection.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct NewSocket {
+    pub(super) socket: Handle,
+    pub(super) peer: SocketAddr,
+    pub(super) opened_ns: u64,
+    /// `Op::Close` is submitted.
+    pub(super) closing: bool,
+}
 
 impl Target {
     pub(super) fn accept(&mut self, io: &mut dyn Driver) {
@@ -64,7 +76,7 @@ impl Target {
         let Some((socket, peer)) = self.parked else {
             return;
         };
-        let is_full = self.links.len() - self.free.len() >= CONNECTIONS_MAX;
+        let is_full = self.connection_count() >= CONNECTIONS_MAX;
         if !is_full && self.unadmitted().count() < unadmitted_max(io.arena()) {
             self.parked = None;
             self.open(io, socket, peer);
@@ -77,11 +89,26 @@ impl Target {
         }
     }
 
-    fn unadmitted(&self) -> impl Iterator<Item = (u32, &Link)> {
+    pub(super) fn unadmitted(&self) -> impl Iterator<Item = (u32, NewSocket)> {
         let open = (0..)
             .zip(&self.links)
             .filter_map(|(connection, link)| Some((connection, link.as_ref()?)));
-        open.filter(|(_, link)| !link.is_admitted())
+        let links = open
+            .filter(|(_, link)| !link.is_admitted())
+            .map(|(connection, link)| {
+                let new = NewSocket {
+                    socket: link.socket,
+                    peer: link.peer,
+                    opened_ns: link.opened_ns,
+                    closing: link.closing,
+                };
+                (connection, new)
+            });
+        links.chain(
+            self.handshakes
+                .iter()
+                .map(|(connection, new)| (*connection, *new)),
+        )
     }
 
     /// Chooses the oldest unadmitted connection if it has had enough time to connect. Otherwise chooses the oldest of
@@ -95,36 +122,105 @@ impl Target {
         for (_, link) in self.unadmitted() {
             *counts.entry(link.peer.ip()).or_default() += 1;
         }
-        let rank = |link: &Link| (std::cmp::Reverse(counts[&link.peer.ip()]), link.opened_ns);
+        let rank = |link: &NewSocket| (std::cmp::Reverse(counts[&link.peer.ip()]), link.opened_ns);
         let (victim, _) = self.unadmitted().min_by_key(|(_, link)| rank(link))?;
         Some(victim)
     }
 
     fn open(&mut self, io: &mut dyn Driver, socket: Handle, peer: SocketAddr) {
-        let (Some(receiver), Some(page)) = (Receiver::new(io.arena()), sender::page(io.arena()))
-        else {
-            self.counters.connections_refused += 1;
-            io.submit(self.token(0, Purpose::Listener), Op::reset(socket));
-            return;
+        let new = NewSocket {
+            socket,
+            peer,
+            opened_ns: io.now_ns(),
+            closing: false,
         };
+        if io.secures() {
+            let connection = self.add_connection(io, new);
+            self.handshakes.insert(connection, new);
+            let side = Side::Server;
+            io.submit(
+                self.token(connection, Purpose::Secure),
+                Op::Secure { socket, side },
+            );
+        } else if let Some(buffers) = self.take_link_buffers(io.arena()) {
+            let connection = self.add_connection(io, new);
+            self.start_link(io, connection, new, None, buffers);
+        } else {
+            io.submit(self.token(0, Purpose::Listener), Op::reset(socket));
+        }
+    }
+
+    /// Handles the end of a TLS handshake. It also succeeds for a peer that speaks plaintext.
+    pub(super) fn secured(
+        &mut self,
+        io: &mut dyn Driver,
+        namespaces: &mut dyn Namespaces,
+        connection: u32,
+        result: Result<Done, Errno>,
+    ) {
+        let new = self.handshakes[&connection];
+        if new.closing {
+            return;
+        }
+        let reason = match result {
+            Ok(Done::Secured(identity)) => match self.take_link_buffers(io.arena()) {
+                Some(buffers) => {
+                    self.handshakes.remove(&connection);
+                    return self.start_link(io, connection, new, identity, buffers);
+                }
+                None => CloseReason::OutOfBuffers,
+            },
+            Ok(done) => unreachable!("a handshake completed with {done:?}"),
+            Err(errno) => {
+                self.counters.handshakes_failed += 1;
+                tracing::debug!(peer = %new.peer, %errno, "TLS handshake failed");
+                CloseReason::HandshakeFailed
+            }
+        };
+        self.core
+            .abort(io.now_ns(), connection, reason, &mut self.effects);
+        self.perform_effects(io, namespaces);
+    }
+
+    fn take_link_buffers(&mut self, arena: &Arena) -> Option<(Receiver, Sender)> {
+        let buffers = Receiver::new(arena).zip(sender::page(arena).map(Sender::new));
+        self.counters.connections_refused += u64::from(buffers.is_none());
+        buffers
+    }
+
+    /// Assigns a number to a socket, and starts the timeout of its setup.
+    fn add_connection(&mut self, io: &mut dyn Driver, new: NewSocket) -> u32 {
         let connection = self.free.pop().unwrap_or_else(|| {
             self.links.push(None);
             self.generations.push(0);
             u32::try_from(self.links.len() - 1).expect("connections are few")
         });
+        self.counters.connections_accepted += 1;
+        let local = io.local_addr(new.socket).unwrap_or(new.peer);
+        self.step(io, connection, Event::Opened { local });
+        connection
+    }
+
+    fn start_link(
+        &mut self,
+        io: &mut dyn Driver,
+        connection: u32,
+        new: NewSocket,
+        identity: Option<PeerIdentity>,
+        buffers: (Receiver, Sender),
+    ) {
+        let (receiver, sender) = buffers;
         let generation = self.generations[connection as usize];
         let link = Link::new(
-            socket,
-            peer,
+            new.socket,
+            new.peer,
+            identity,
             generation,
             receiver,
-            Sender::new(page),
-            io.now_ns(),
+            sender,
+            new.opened_ns,
         );
         self.links[connection as usize] = Some(link);
-        self.counters.connections_accepted += 1;
-        let local = io.local_addr(socket).unwrap_or(peer);
-        self.step(io, connection, Event::Opened { local });
         self.receive(io, connection);
     }
 }

@@ -10,10 +10,18 @@ use zerocopy::FromBytes;
 
 pub trait Namespaces {
     /// Decides whether a host may connect a queue. `peer` is the identity that it proved in the TLS handshake, if any.
-    /// Discovery is open whatever the answer. By default, any host may connect.
+    /// The target asks again for each message of DH-HMAC-CHAP. Discovery is open whatever the answer.
+    /// By default, any host may connect.
     fn admission(&self, host_nqn: &str, peer: Option<PeerIdentity>) -> Admission {
         let _ = (host_nqn, peer);
         Admission::Admit
+    }
+
+    /// Returns unpredictable bytes for a DH-HMAC-CHAP challenge. A simulated backend overrides this to stay
+    /// deterministic.
+    fn chap_challenge(&mut self) -> [u8; 32] {
+        let random = ring::rand::generate(&ring::rand::SystemRandom::new());
+        random.expect("the kernel provides random numbers").expose()
     }
 
     /// Returns the active NSIDs for this host, in ascending order.

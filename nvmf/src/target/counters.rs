@@ -11,6 +11,10 @@ pub struct TargetCounters {
     pub connections_evicted: u64,
     /// Connections that were closed because they held buffers and made no progress.
     pub connections_stalled: u64,
+    /// TLS handshakes that failed.
+    pub handshakes_failed: u64,
+    /// DH-HMAC-CHAP transactions that failed.
+    pub authentications_failed: u64,
     pub associations_begun: u64,
     pub commands_admitted: u64,
     /// Commands that completed with an error status.

@@ -6,6 +6,7 @@ use super::command::kind_of;
 use super::sender::Payload;
 use super::shares::SlotCounts;
 use super::{Command, CommandId, Namespaces, Target};
+use crate::proto::chap::ChapFailure;
 use crate::proto::controller::{
     Admission, AssociationId, BufferUse, CloseReason, Effect, Event, HostProof, IdentifyQuery,
     Outgoing, Response,
@@ -87,7 +88,14 @@ impl Target {
             Effect::ReleaseBuffer { connection, slot } => {
                 drop(self.take_slot_buffer(io, connection, slot));
             }
-            Effect::ReadConnectData { .. } | Effect::Identify { .. } | Effect::Admit { .. } => {
+            Effect::AuthenticationFailed {
+                connection,
+                failure,
+            } => self.on_authentication_failed(connection, failure),
+            Effect::ReadConnectData { .. }
+            | Effect::ReadAuthData { .. }
+            | Effect::Identify { .. }
+            | Effect::Admit { .. } => {
                 self.call_backend(io, namespaces, effect);
             }
             Effect::Close {
@@ -121,6 +129,9 @@ impl Target {
         match effect {
             Effect::ReadConnectData { connection, slot } => {
                 self.read_connect_data(io, namespaces, connection, slot);
+            }
+            Effect::ReadAuthData { connection, slot } => {
+                self.read_auth_data(io, namespaces, connection, slot)
             }
             Effect::Identify {
                 connection,
@@ -169,6 +180,7 @@ impl Target {
             | Effect::TakeBuffer { .. }
             | Effect::ReleaseBuffer { .. }
             | Effect::Close { .. }
+            | Effect::AuthenticationFailed { .. }
             | Effect::AssociationStarted { .. }
             | Effect::AssociationEnded { .. } => {
                 unreachable!("{effect:?} is not a call to the backend")
@@ -196,10 +208,16 @@ impl Target {
         reset: bool,
         reason: CloseReason,
     ) {
-        let peer = self.link_mut(on).peer;
-        if reason == CloseReason::Evicted {
+        let peer = match self.handshakes.get(&on) {
+            Some(new) => new.peer,
+            None => self.link_mut(on).peer,
+        };
+        if matches!(
+            reason,
+            CloseReason::Evicted | CloseReason::HandshakeFailed | CloseReason::OutOfBuffers
+        ) {
             // A peer can cause this as often as it can connect, so it must not fill the log.
-            self.counters.connections_evicted += 1;
+            self.counters.connections_evicted += u64::from(reason == CloseReason::Evicted);
             tracing::debug!(%peer, why = ?reason, "connection closed");
         } else if reason != CloseReason::PeerClosed {
             tracing::info!(%peer, why = ?reason, "connection closed");
@@ -213,6 +231,13 @@ impl Target {
         link.sender.push_raw(bytes);
         tracing::info!(peer = %link.peer, %fatal, "connection terminated");
         self.mark_dirty(connection);
+    }
+
+    fn on_authentication_failed(&mut self, connection: u32, failure: ChapFailure) {
+        self.counters.authentications_failed += 1;
+        let peer = self.link_mut(connection).peer;
+        let host = self.core.challenged_host(connection).unwrap_or_default();
+        tracing::info!(%peer, %host, "authentication failed: {failure}");
     }
 
     fn on_association_started(
@@ -318,6 +343,32 @@ impl Target {
             admission,
         };
         self.step(io, connection, event);
+        self.join_share_if_admitted(connection);
+    }
+
+    fn read_auth_data(
+        &mut self,
+        io: &mut dyn Driver,
+        namespaces: &mut dyn Namespaces,
+        connection: u32,
+        slot: u16,
+    ) {
+        let buffer = self
+            .take_slot_buffer(io, connection, slot)
+            .expect("Authentication Send has data");
+        let peer = self.link_mut(connection).identity;
+        let host = self.core.challenged_host(connection);
+        let event = Event::AuthData {
+            slot,
+            data: buffer.bytes(),
+            admission: namespaces.admission(host.expect("the command was validated"), peer),
+            random: namespaces.chap_challenge(),
+        };
+        self.step(io, connection, event);
+        self.join_share_if_admitted(connection);
+    }
+
+    fn join_share_if_admitted(&mut self, connection: u32) {
         if let Some(queue) = self.core.admitted_queue(connection)
             && !self.link_mut(connection).is_admitted()
         {

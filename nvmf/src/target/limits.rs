@@ -46,8 +46,8 @@ pub const SMALL_PAYLOAD_BYTES_MAX: u32 = SLOT_BYTES[SLOT_BYTES.len() - 2];
 pub const INCOMING_SHARE: u32 = 2;
 /// The delay before retrying a failed accept, for example when no descriptors are left.
 pub const ACCEPT_RETRY_NS: u64 = 100_000_000;
-/// The maximum number of unadmitted connections: those before a successful Connect, and those for
-/// discovery. It exceeds what a full set of clients needs to reconnect at once.
+/// The maximum number of unadmitted connections: those before a successful Connect and authentication, and
+/// those for discovery. It exceeds what a full set of clients needs to reconnect at once.
 pub const UNADMITTED_MAX: usize = 384;
 /// Unadmitted connections hold at most one in this many slots of the sizes that a connection needs.
 /// A client has two connections and sets up one at a time, so this suffices for as many clients as

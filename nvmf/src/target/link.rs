@@ -155,16 +155,17 @@ impl Link {
     pub(super) fn new(
         socket: Handle,
         peer: SocketAddr,
+        identity: Option<PeerIdentity>,
         generation: u32,
         receiver: Receiver,
         sender: Sender,
-        now_ns: u64,
+        opened_ns: u64,
     ) -> Self {
         let held = HeldBuffers::default();
         Self {
             socket,
             peer,
-            identity: None,
+            identity,
             generation,
             receiver,
             receiving: None,
@@ -180,10 +181,10 @@ impl Link {
             share: None,
             claimed: SlotCounts::default(),
             is_admin_queue: false,
-            opened_ns: now_ns,
-            send_ns: now_ns,
+            opened_ns,
+            send_ns: opened_ns,
             incoming_buffers: 0,
-            incoming_ns: now_ns,
+            incoming_ns: opened_ns,
         }
     }
 

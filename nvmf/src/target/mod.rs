@@ -23,7 +23,8 @@ mod shares;
 mod staging;
 mod timeouts;
 
-pub use crate::proto::controller::{Admission, AssociationId, ChapSecret, HostProof, Identity};
+pub use crate::proto::chap::ChapSecret;
+pub use crate::proto::controller::{Admission, AssociationId, HostProof, Identity};
 pub use crate::proto::identify::NamespaceInfo;
 pub use crate::proto::status::Status;
 pub use command::{Command, CommandId, CommandKind, Namespaces, Reply, ReplyData};
@@ -32,6 +33,7 @@ pub use counters::TargetCounters;
 use crate::proto::controller::limits::CNTLID_MAX;
 use crate::proto::controller::{Core, Effect, Event, Need, Outgoing, Response};
 use crate::proto::pdu::{digest, digest_matches};
+use accept::NewSocket;
 use batches::Batches;
 use buffers::{Buffers, large_slots_are_scarce};
 use limits::{GRANTED_BYTES_MAX_DEFAULT, SMALL_PAYLOAD_BYTES_MAX};
@@ -40,6 +42,7 @@ use purpose::Purpose;
 use reactor::{BufMut, Completion, Done, Driver, Errno, Handle, Op, SetupError, Token};
 use shares::{Shares, SlotCounts};
 use staging::StagingLoans;
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
 use timeouts::Timeouts;
@@ -100,6 +103,8 @@ pub struct Target {
     parked: Option<(Handle, SocketAddr)>,
     /// Set by `stop`. No new connections are accepted.
     stopping: bool,
+    /// The connections whose `Op::Secure` has not succeeded. They have a number, but no link and no buffers yet.
+    handshakes: BTreeMap<u32, NewSocket>,
     links: Vec<Option<Link>>,
     free: Vec<u32>,
     generations: Vec<u32>,
@@ -128,6 +133,7 @@ impl Target {
             accepting: false,
             parked: None,
             stopping: false,
+            handshakes: BTreeMap::new(),
             links: Vec::new(),
             free: Vec::new(),
             generations: Vec::new(),
@@ -172,7 +178,7 @@ impl Target {
 
     /// Returns whether all sockets have closed after [`Target::stop`].
     pub fn is_stopped(&self) -> bool {
-        self.stopping && !self.accepting && self.links.iter().all(Option::is_none)
+        self.stopping && !self.accepting && self.connection_count() == 0
     }
 
     pub fn counters(&self) -> &TargetCounters {
@@ -181,10 +187,17 @@ impl Target {
 
     /// Returns the numbers of open connections and of associations.
     pub fn connection_and_association_counts(&self) -> (usize, usize) {
-        (
-            self.links.iter().flatten().count(),
-            self.core.association_count(),
-        )
+        (self.connection_count(), self.core.association_count())
+    }
+
+    fn connection_count(&self) -> usize {
+        self.links.len() - self.free.len()
+    }
+
+    /// Returns the address from which the admin queue of an association was connected.
+    pub fn peer_address(&self, association: AssociationId) -> Option<SocketAddr> {
+        let connection = self.core.admin_connection(association)?;
+        Some(self.links[connection as usize].as_ref()?.peer)
     }
 
     pub fn host_nqn(&self, association: AssociationId) -> Option<&str> {
@@ -370,6 +383,9 @@ impl Target {
             }
             (Purpose::Close, Op::Close { .. }) => self.closed(io, namespaces, connection),
             (Purpose::Accept, Op::Accept { .. }) => self.accepted(io, namespaces, result),
+            (Purpose::Secure, Op::Secure { .. }) => {
+                self.secured(io, namespaces, connection, result)
+            }
             (Purpose::Listener, Op::Close { .. }) => {}
             (purpose, op) => unreachable!("{purpose:?} completed with {op:?}"),
         }
@@ -544,6 +560,11 @@ impl Target {
 
     fn close(&mut self, io: &mut dyn Driver, connection: u32, reset: bool) {
         let token = self.token(connection, Purpose::Close);
+        if let Some(new) = self.handshakes.get_mut(&connection)
+            && !std::mem::replace(&mut new.closing, true)
+        {
+            io.submit(token, Op::reset(new.socket));
+        }
         let Some(link) = self.links[connection as usize].as_mut() else {
             return;
         };
@@ -567,18 +588,17 @@ impl Target {
     fn closed(&mut self, io: &mut dyn Driver, namespaces: &mut dyn Namespaces, connection: u32) {
         self.step(io, connection, Event::Closed);
         self.perform_effects(io, namespaces);
-        let mut link = self.links[connection as usize]
-            .take()
-            .expect("an open link");
-        for (purpose, len_bytes) in link.held.clear() {
-            self.buffers.release(purpose, len_bytes);
+        self.handshakes.remove(&connection);
+        // The link's own buffers are freed at the end of this block, before a parked socket asks for some.
+        if let Some(mut link) = self.links[connection as usize].take() {
+            for (purpose, len_bytes) in link.held.clear() {
+                self.buffers.release(purpose, len_bytes);
+            }
+            self.loans.release(&link.receiver);
+            if let Some(share) = link.share {
+                self.shares.leave(share, link.claimed);
+            }
         }
-        self.loans.release(&link.receiver);
-        if let Some(share) = link.share {
-            self.shares.leave(share, link.claimed);
-        }
-        // Free the link's own buffers before a parked socket asks for some.
-        drop(link);
         let generation = &mut self.generations[connection as usize];
         *generation = generation.wrapping_add(1);
         self.free.push(connection);

@@ -14,10 +14,11 @@ pub(super) enum Purpose {
     RetryAccept,
     ReclaimStaging,
     NextIteration,
+    Secure,
 }
 
 impl Purpose {
-    const ALL: [Self; 9] = [
+    const ALL: [Self; 10] = [
         Self::Receive,
         Self::Send,
         Self::Close,
@@ -27,6 +28,7 @@ impl Purpose {
         Self::RetryAccept,
         Self::ReclaimStaging,
         Self::NextIteration,
+        Self::Secure,
     ];
 
     pub(super) fn of(token: Token) -> Self {

@@ -13,7 +13,7 @@ impl Target {
                 .flatten()
                 .filter(|link| !link.is_admitted())
         };
-        assert!(unadmitted().count() <= accept::unadmitted_max(arena));
+        assert!(self.unadmitted().count() <= accept::unadmitted_max(arena));
         for link in unadmitted() {
             assert!(
                 link.sender.unsent_bytes() <= limits::UNADMITTED_QUEUED_BYTES_MAX + reply_bytes
@@ -34,7 +34,7 @@ impl Target {
     /// Checks that no connection is left, and that every quota has been released.
     pub(crate) fn assert_unused(&self) {
         assert_eq!(self.connection_and_association_counts(), (0, 0));
-        assert!(self.parked.is_none() && self.dirty.is_empty());
+        assert!(self.parked.is_none() && self.dirty.is_empty() && self.handshakes.is_empty());
         assert!(self.buffers.is_unused(), "{:?}", self.buffers);
         assert!(self.shares.is_unused(), "{:?}", self.shares);
         assert!(self.loans.is_unused(), "{:?}", self.loans);

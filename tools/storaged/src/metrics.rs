@@ -75,6 +75,8 @@ impl Scrape {
             [
                 ("connections_accepted", c.connections_accepted),
                 ("connections_refused", c.connections_refused),
+                ("handshakes_failed", c.handshakes_failed),
+                ("authentications_failed", c.authentications_failed),
                 ("connections_evicted", c.connections_evicted),
                 ("connections_stalled", c.connections_stalled),
                 ("associations_begun", c.associations_begun),

@@ -94,6 +94,7 @@ const VALUES: &[&[&str]] = &[
     &["std", "net", "IpAddr"],
     &["std", "net", "Ipv4Addr"],
     &["std", "net", "Ipv6Addr"],
+    &["reactor", "PeerIdentity"],
 ];
 
 /// Words that a core may not use in any path segment, even as a suffix (`FxHashMap`).

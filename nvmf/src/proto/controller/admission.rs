@@ -1,9 +1,10 @@
 //! Which hosts may connect, what an association has proved about its host, and the review of existing associations
 //! after the backend's rules have changed.
 
+use super::super::chap::ChapSecret;
+use super::association::Association;
 use super::{AssociationId, CloseReason, Core, Effect};
 use reactor::PeerIdentity;
-use std::fmt;
 
 /// How the host of an association has proved its identity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,18 +32,12 @@ impl Admission {
     pub const fn admit_if(condition: bool) -> Self {
         if condition { Self::Admit } else { Self::Refuse }
     }
-}
 
-/// The two keys of bidirectional DH-HMAC-CHAP, before their transformation with SHA-256.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub struct ChapSecret {
-    pub host: [u8; 32],
-    pub controller: [u8; 32],
-}
-
-impl fmt::Debug for ChapSecret {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ChapSecret").finish_non_exhaustive()
+    pub(super) fn secrets(&self) -> &[ChapSecret] {
+        match self {
+            Self::Refuse | Self::Admit => &[],
+            Self::Challenge(secrets) => secrets,
+        }
     }
 }
 
@@ -63,11 +58,27 @@ impl Core {
         out: &mut Vec<Effect>,
     ) {
         let refused: Vec<AssociationId> = (self.associations.iter().flatten())
-            .filter(|a| !a.discovery && admission(&a.host_nqn, a.peer) != Admission::Admit)
+            .filter(|a| !a.discovery && !self.is_admitted(a, &admission(&a.host_nqn, a.peer)))
             .map(|a| a.id)
             .collect();
         for id in refused {
             self.close_association(now_ns, id, out);
         }
+    }
+
+    /// Returns the connection of an association's admin queue.
+    pub fn admin_connection(&self, id: AssociationId) -> Option<u32> {
+        let found = self.associations.iter().flatten().find(|a| a.id == id)?;
+        Some(found.admin)
+    }
+
+    fn is_admitted(&self, association: &Association, admission: &Admission) -> bool {
+        let has_valid_secret = |connection: &u32| {
+            let authentication = self.connection(*connection).authentication.as_ref();
+            let secret = authentication.and_then(|authentication| authentication.secret);
+            secret.is_some_and(|secret| admission.secrets().contains(&secret))
+        };
+        let mut queues = association.queues.values().chain([&association.admin]);
+        *admission == Admission::Admit || queues.all(has_valid_secret)
     }
 }

@@ -1,10 +1,39 @@
 //! The state of one association (one controller): a host's admin queue and the IO queues connected
-//! to it.
+//! to it. Also the state of a queue that is about to create or join one.
 
-use super::AssociationId;
+use super::super::chap::{ChapSecret, Transaction};
+use super::super::fabrics::ConnectCommand;
 use super::limits::KEEP_ALIVE_GRACE_MS;
+use super::{AssociationId, HostProof};
 use reactor::PeerIdentity;
 use std::collections::BTreeMap;
+
+/// A Connect whose parameters are valid by themselves.
+#[derive(Clone, Debug)]
+pub(super) struct ConnectRequest {
+    pub(super) command: ConnectCommand,
+    pub(super) discovery: bool,
+    pub(super) host_nqn: String,
+    /// Whether the backend knows the host NQN. Only discovery is possible without that.
+    pub(super) host_allowed: bool,
+    pub(super) host_id: [u8; 16],
+    /// The controller that an IO queue names, or the one that is reserved for an admin queue.
+    pub(super) cntlid: u16,
+    pub(super) peer: Option<PeerIdentity>,
+    /// What the host will have proved when the queue is created.
+    pub(super) proof: HostProof,
+}
+
+/// The DH-HMAC-CHAP state of one queue.
+#[derive(Debug)]
+pub(super) struct Authentication {
+    pub(super) request: ConnectRequest,
+    pub(super) transaction: Transaction,
+    /// The secret that the host has proved most recently on this queue.
+    pub(super) secret: Option<ChapSecret>,
+    /// Whether the first attempt has failed, so that the queue can never be created.
+    pub(super) has_failed: bool,
+}
 
 #[derive(Debug)]
 pub(super) struct Association {
@@ -16,6 +45,7 @@ pub(super) struct Association {
     pub(super) host_allowed: bool,
     /// The certificate of the peer, which is the same on all queues.
     pub(super) peer: Option<PeerIdentity>,
+    pub(super) proof: HostProof,
     pub(super) host_id: [u8; 16],
     /// The limit on in-capsule data on its IO queues, which Identify reports as IOCCSZ.
     pub(super) in_capsule_bytes_max: u32,

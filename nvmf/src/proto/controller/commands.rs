@@ -9,6 +9,7 @@ use super::super::pdu::{Digests, PDA_MAX, R2t};
 use super::super::receive::Progress;
 use super::super::sqe::{SglFault, Sqe, Transfer};
 use super::super::status::Status;
+use super::authentication::{is_authentication, validate_authentication};
 use super::slots::{Dispatch, Slot, Waiting};
 use super::{
     BufferUse, CloseReason, Core, Effect, Outgoing, PayloadTarget, Response, SEQUENCE, Stage,
@@ -157,13 +158,18 @@ impl Core {
         if sqe.fuse() != 0 || !sqe.uses_sgl() {
             return Err(Status::INVALID_FIELD);
         }
-        match self.connection(connection).stage {
+        let this = self.connection(connection);
+        if this.authentication.is_some() && is_authentication(sqe) {
+            return validate_authentication(sqe);
+        }
+        match this.stage {
             Stage::Live {
                 association,
                 qid: 0,
             } => self.validate_admin(association, sqe),
             Stage::Live { association, .. } => self.validate_io(association, sqe),
             Stage::AwaitingConnect => Self::validate_unconnected(sqe),
+            Stage::Authenticating => Err(Status::AUTHENTICATION_REQUIRED),
             Stage::AwaitingIcReq | Stage::Closing => unreachable!("no capsules in {connection}"),
         }
     }
@@ -326,10 +332,15 @@ impl Core {
         let entry = *this.slots.get(slot).expect("a slot in use");
         let association = match stage {
             Stage::Live { association, .. } => Some(self.association(association).id),
-            Stage::AwaitingIcReq | Stage::AwaitingConnect | Stage::Closing => None,
+            Stage::AwaitingIcReq
+            | Stage::AwaitingConnect
+            | Stage::Authenticating
+            | Stage::Closing => None,
         };
         match entry.dispatch {
             Dispatch::Connect => out.push(Effect::ReadConnectData { connection, slot }),
+            Dispatch::AuthSend => out.push(Effect::ReadAuthData { connection, slot }),
+            Dispatch::AuthReceive => self.on_auth_receive(connection, slot, out),
             Dispatch::Backend(op) => out.push(Effect::Admit {
                 connection,
                 slot,

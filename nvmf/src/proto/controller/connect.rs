@@ -1,14 +1,15 @@
 //! The Fabrics Connect command: validates the host and its parameters, then creates an association
-//! or adds an IO queue to one.
+//! or adds an IO queue to one. If the host must authenticate, the second step waits for that.
 
+use super::super::chap::Transaction;
 use super::super::cqe::{Cqe, SQHD_NO_FLOW_CONTROL};
 use super::super::fabrics::{
-    CATTR_NO_FLOW_CONTROL, CNTLID_DYNAMIC, CONNECT_DATA_BYTES, ConnectCommand, ConnectData,
-    FCTYPE_CONNECT, fctype, invalid_parameter, nqn,
+    CATTR_NO_FLOW_CONTROL, CNTLID_DYNAMIC, CONNECT_AUTH_REQUIRED, CONNECT_DATA_BYTES,
+    ConnectCommand, ConnectData, FCTYPE_CONNECT, fctype, invalid_parameter, nqn,
 };
 use super::super::sqe::{Sqe, admin};
 use super::super::status::Status;
-use super::association::Association;
+use super::association::{Association, Authentication, ConnectRequest};
 use super::commands::Data;
 use super::slots::Dispatch;
 use super::{
@@ -21,6 +22,9 @@ use zerocopy::FromBytes;
 
 /// The status and result dwords of a rejected Connect.
 type ConnectError = (Status, u64);
+
+/// The rejection of a host. It is retryable, because the host may be admitted later.
+const INVALID_HOST: ConnectError = (Status::CONNECT_INVALID_HOST.retryable(), 0);
 
 /// Builds the rejection for an invalid parameter at this offset of the command.
 fn in_command(offset: u16) -> ConnectError {
@@ -38,18 +42,6 @@ fn in_data(offset: u16) -> ConnectError {
         Status::CONNECT_INVALID_PARAMETERS.retryable(),
         invalid_parameter(offset, true),
     )
-}
-
-/// The kind of queue that a valid Connect creates.
-enum QueueKind {
-    Admin {
-        discovery: bool,
-        /// The connection of a discovery association that must end, because the limit is reached.
-        replaces: Option<u32>,
-    },
-    Io {
-        association: usize,
-    },
 }
 
 impl Core {
@@ -73,7 +65,6 @@ impl Core {
         admission: &Admission,
         out: &mut Vec<Effect>,
     ) {
-        let host_allowed = *admission == Admission::Admit;
         let this = self.connection(connection);
         if this.stage != Stage::AwaitingConnect {
             // Two Connects were in flight, and the other one succeeded first.
@@ -83,34 +74,9 @@ impl Core {
         let sqe = this.slots.get(slot).expect("a slot in use").sqe;
         let command = ConnectCommand::of(&sqe);
         let data = ConnectData::read_from_bytes(data).expect("the length was checked");
-        match self.check_connect(&command, &data, peer, host_allowed) {
-            Ok(kind) => {
-                let association = match kind {
-                    QueueKind::Admin {
-                        discovery,
-                        replaces,
-                    } => {
-                        if let Some(other) = replaces {
-                            self.detach_and_reset(other, CloseReason::Evicted, out);
-                        }
-                        self.begin_association(
-                            connection,
-                            &command,
-                            &data,
-                            discovery,
-                            peer,
-                            host_allowed,
-                            out,
-                        )
-                    }
-                    QueueKind::Io { association } => {
-                        let queues = &mut self.association_mut(association).queues;
-                        assert!(queues.insert(command.qid.get(), connection).is_none());
-                        association
-                    }
-                };
-                self.activate_queue(connection, slot, &command, association, out);
-            }
+        let accepted = self.check_connect(command, &data, peer, admission);
+        match accepted.and_then(|request| self.accept_connect(connection, request, out)) {
+            Ok(result) => self.complete_connect(connection, slot, &command, result, out),
             Err((status, result)) => {
                 let response = Response {
                     result,
@@ -121,13 +87,14 @@ impl Core {
         }
     }
 
+    /// Performs the checks that reveal nothing about the existing associations.
     fn check_connect(
         &self,
-        command: &ConnectCommand,
+        command: ConnectCommand,
         data: &ConnectData,
         peer: Option<PeerIdentity>,
-        host_allowed: bool,
-    ) -> Result<QueueKind, ConnectError> {
+        admission: &Admission,
+    ) -> Result<ConnectRequest, ConnectError> {
         if command.recfmt.get() != 0 {
             return Err((Status::CONNECT_INCOMPATIBLE_FORMAT, 0));
         }
@@ -140,63 +107,122 @@ impl Core {
         if !discovery && subnqn != self.identity.subnqn {
             return Err(in_data(256));
         }
+        let has_secrets = !admission.secrets().is_empty();
+        let host_allowed = has_secrets || *admission == Admission::Admit;
         if !discovery && !host_allowed {
-            return Err((Status::CONNECT_INVALID_HOST.retryable(), 0));
+            return Err(INVALID_HOST);
         }
-        if command.qid.get() != 0 {
-            return self.check_io_queue(command, data, hostnqn, peer, discovery);
-        }
-        if data.cntlid.get() != CNTLID_DYNAMIC {
+        if command.qid.get() == 0 && data.cntlid.get() != CNTLID_DYNAMIC {
             return Err(in_data(16));
         }
-        if command.kato_ms.get() > limits::KATO_MS_MAX {
+        if command.qid.get() == 0 && command.kato_ms.get() > limits::KATO_MS_MAX {
             return Err(in_command(48));
         }
-        self.check_capacity(discovery, host_allowed)
+        let proof = if has_secrets && !discovery {
+            HostProof::Secret
+        } else {
+            peer.map_or(HostProof::None, HostProof::Certificate)
+        };
+        Ok(ConnectRequest {
+            command,
+            discovery,
+            host_nqn: hostnqn.to_owned(),
+            host_allowed,
+            host_id: data.hostid,
+            cntlid: data.cntlid.get(),
+            peer,
+            proof,
+        })
     }
 
-    /// Checks the limit on the associations of one subsystem. At the limit, an admitted host replaces the oldest
-    /// discovery association of an unknown host, so that unknown hosts cannot deny it the discovery log.
-    fn check_capacity(
-        &self,
-        discovery: bool,
-        host_allowed: bool,
-    ) -> Result<QueueKind, ConnectError> {
+    /// Creates the queue, or begins to wait for the host's authentication. Returns the result dwords of Connect.
+    fn accept_connect(
+        &mut self,
+        connection: u32,
+        mut request: ConnectRequest,
+        out: &mut Vec<Effect>,
+    ) -> Result<u64, ConnectError> {
+        if request.command.qid.get() == 0 {
+            request.cntlid = self.allocate_cntlid();
+        }
+        let result = u64::from(request.cntlid);
+        if request.proof != HostProof::Secret {
+            return self
+                .create_queue(connection, &request, out)
+                .map(|()| result);
+        }
+        let this = self.connection_mut(connection);
+        this.stage = Stage::Authenticating;
+        this.authentication = Some(Box::new(Authentication {
+            request,
+            transaction: Transaction::default(),
+            secret: None,
+            has_failed: false,
+        }));
+        Ok(result | CONNECT_AUTH_REQUIRED)
+    }
+
+    /// Makes the connection the admin queue of a new association, or an IO queue of an existing one.
+    pub(super) fn create_queue(
+        &mut self,
+        connection: u32,
+        request: &ConnectRequest,
+        out: &mut Vec<Effect>,
+    ) -> Result<(), ConnectError> {
+        let qid = request.command.qid.get();
+        let association = if qid == 0 {
+            if let Some(other) = self.check_capacity(request)? {
+                self.detach_and_reset(other, CloseReason::Evicted, out);
+            }
+            self.begin_association(connection, request, out)
+        } else {
+            let index = self.check_io_queue(request)?;
+            let joined = self.association_mut(index);
+            assert!(joined.queues.insert(qid, connection).is_none());
+            let in_capsule_bytes_max = joined.in_capsule_bytes_max;
+            self.connection_mut(connection).in_capsule_bytes_max = in_capsule_bytes_max;
+            index
+        };
+        self.deadlines_changed = true;
+        let this = self.connection_mut(connection);
+        this.stage = Stage::Live { association, qid };
+        let queue_depth = request.command.sqsize.get() + 1;
+        this.slots.grow(queue_depth * limits::SLOTS_PER_ENTRY);
+        this.deadline_ns = None;
+        Ok(())
+    }
+
+    /// Checks the limit on the associations of one subsystem. At the limit, a known host replaces the oldest discovery
+    /// association of an unknown host, so that unknown hosts cannot deny it the discovery log. Returns the connection
+    /// of the association that must end, if any.
+    fn check_capacity(&self, request: &ConnectRequest) -> Result<Option<u32>, ConnectError> {
         let existing = || {
             self.associations
                 .iter()
                 .flatten()
-                .filter(|a| a.discovery == discovery)
+                .filter(|a| a.discovery == request.discovery)
         };
-        let count_max = if discovery {
+        let count_max = if request.discovery {
             limits::DISCOVERY_ASSOCIATIONS_MAX
         } else {
             limits::ASSOCIATIONS_MAX
         };
-        let mut replaces = None;
-        if existing().count() >= count_max {
-            let oldest = existing()
-                .filter(|a| host_allowed && !a.host_allowed)
-                .min_by_key(|a| a.id);
-            replaces = Some(oldest.ok_or((Status::CONNECT_CONTROLLER_BUSY, 0))?.admin);
+        if existing().count() < count_max {
+            return Ok(None);
         }
-        Ok(QueueKind::Admin {
-            discovery,
-            replaces,
-        })
+        let oldest = existing()
+            .filter(|a| request.host_allowed && !a.host_allowed)
+            .min_by_key(|a| a.id);
+        Ok(Some(
+            oldest.ok_or((Status::CONNECT_CONTROLLER_BUSY, 0))?.admin,
+        ))
     }
 
-    fn check_io_queue(
-        &self,
-        command: &ConnectCommand,
-        data: &ConnectData,
-        hostnqn: &str,
-        peer: Option<PeerIdentity>,
-        discovery: bool,
-    ) -> Result<QueueKind, ConnectError> {
+    /// Returns the index of the association that an IO queue may join.
+    fn check_io_queue(&self, request: &ConnectRequest) -> Result<usize, ConnectError> {
         let known = |a: &Option<Association>| {
             a.as_ref()
-                .is_some_and(|a| a.cntlid == data.cntlid.get() && a.discovery == discovery)
+                .is_some_and(|a| a.cntlid == request.cntlid && a.discovery == request.discovery)
         };
         let index = self
             .associations
@@ -204,69 +230,65 @@ impl Core {
             .position(known)
             .ok_or(in_data(16))?;
         let association = self.association(index);
-        if association.host_nqn != hostnqn {
+        if association.host_nqn != request.host_nqn {
             return Err(in_data(512));
         }
-        if association.peer != peer {
-            return Err((Status::CONNECT_INVALID_HOST.retryable(), 0));
+        if (association.peer, association.proof) != (request.peer, request.proof) {
+            return Err(INVALID_HOST);
         }
-        if association.host_id != data.hostid {
+        if association.host_id != request.host_id {
             return Err(in_data(0));
         }
-        if discovery || command.qid.get() > association.queues_granted {
+        let qid = request.command.qid.get();
+        if request.discovery || qid > association.queues_granted {
             return Err(in_command(42));
         }
-        if !association.is_ready() || association.queues.contains_key(&command.qid.get()) {
+        if !association.is_ready() || association.queues.contains_key(&qid) {
             return Err((Status::COMMAND_SEQUENCE, 0));
         }
-        Ok(QueueKind::Io { association: index })
+        Ok(index)
     }
 
     fn begin_association(
         &mut self,
         connection: u32,
-        command: &ConnectCommand,
-        data: &ConnectData,
-        discovery: bool,
-        peer: Option<PeerIdentity>,
-        host_allowed: bool,
+        request: &ConnectRequest,
         out: &mut Vec<Effect>,
     ) -> usize {
-        let cntlid = self.allocate_cntlid();
         self.associations_begun += 1;
-        let id = AssociationId(self.associations_begun << 16 | u64::from(cntlid));
-        let host_nqn = nqn(&data.hostnqn).expect("checked");
-        let in_capsule_bytes_max = if self.large_capsules && host_nqn.starts_with(OWN_NQN_PREFIX) {
+        let id = AssociationId(self.associations_begun << 16 | u64::from(request.cntlid));
+        let is_own_program = request.host_nqn.starts_with(OWN_NQN_PREFIX);
+        let in_capsule_bytes_max = if self.large_capsules && is_own_program {
             limits::OWN_IN_CAPSULE_BYTES_MAX
         } else {
             limits::IN_CAPSULE_BYTES_MAX
         };
         let association = Association {
             id,
-            cntlid,
-            discovery,
-            host_nqn: host_nqn.to_owned(),
-            host_allowed,
-            peer,
-            host_id: data.hostid,
+            cntlid: request.cntlid,
+            discovery: request.discovery,
+            host_nqn: request.host_nqn.clone(),
+            host_allowed: request.host_allowed,
+            peer: request.peer,
+            proof: request.proof,
+            host_id: request.host_id,
             in_capsule_bytes_max,
             admin: connection,
             queues: BTreeMap::new(),
             queues_granted: limits::IO_QUEUES_MAX,
             cc: 0,
             csts: 0,
-            kato_ms: command.kato_ms.get(),
+            kato_ms: request.command.kato_ms.get(),
             last_command_ns: self.now_ns,
             event_config: 0,
             event_requests: Vec::new(),
             namespaces_changed: false,
             event_sent: false,
         };
-        if !discovery {
-            let proof = peer.map_or(HostProof::None, HostProof::Certificate);
+        if !request.discovery {
             out.push(Effect::AssociationStarted {
                 association: id,
-                proof,
+                proof: request.proof,
             });
         }
         if let Some(index) = self.associations.iter().position(Option::is_none) {
@@ -278,7 +300,7 @@ impl Core {
     }
 
     /// Allocates a controller ID round-robin, so that an ID that was just released is not reused
-    /// immediately.
+    /// immediately. The IDs of queues that are authenticating are reserved.
     fn allocate_cntlid(&mut self) -> u16 {
         loop {
             let cntlid = self.cntlid_next;
@@ -287,46 +309,36 @@ impl Core {
             } else {
                 cntlid + 1
             };
-            if self
-                .associations
-                .iter()
-                .flatten()
-                .all(|a| a.cntlid != cntlid)
-            {
+            let reserved = (self.connections.iter().flatten())
+                .filter(|this| this.stage == Stage::Authenticating)
+                .filter_map(|this| Some(this.authentication.as_ref()?.request.cntlid));
+            let in_use = self.associations.iter().flatten().map(|a| a.cntlid);
+            if in_use.chain(reserved).all(|other| other != cntlid) {
                 return cntlid;
             }
         }
     }
 
-    fn activate_queue(
+    /// Applies the queue's parameters, and sends the completion of a successful Connect.
+    fn complete_connect(
         &mut self,
         connection: u32,
         slot: u16,
         command: &ConnectCommand,
-        association: usize,
+        result: u64,
         out: &mut Vec<Effect>,
     ) {
-        let cntlid = self.association(association).cntlid;
-        let in_capsule_bytes_max = self.association(association).in_capsule_bytes_max;
-        self.deadlines_changed = true;
         let this = self.connection_mut(connection);
-        let qid = command.qid.get();
-        this.stage = Stage::Live { association, qid };
         this.queue_depth = command.sqsize.get() + 1;
-        this.slots.grow(this.queue_depth * limits::SLOTS_PER_ENTRY);
         this.flow_control = command.cattr & CATTR_NO_FLOW_CONTROL == 0;
         this.sqhd = 1;
-        this.deadline_ns = None;
-        if qid != 0 {
-            this.in_capsule_bytes_max = in_capsule_bytes_max;
-        }
         let sqhd = if this.flow_control {
             this.sqhd
         } else {
             SQHD_NO_FLOW_CONTROL
         };
         this.slots.remove(slot);
-        let cqe = Cqe::new(command.cid.get(), sqhd, Status::SUCCESS, u64::from(cntlid));
+        let cqe = Cqe::new(command.cid.get(), sqhd, Status::SUCCESS, result);
         self.send_completion(connection, cqe, out);
     }
 }

@@ -2,6 +2,7 @@
 //! caller must perform, and `Need`, which tells the caller what input a connection requires next.
 
 use super::{Admission, HostProof};
+use crate::proto::chap::{ChapFailure, HASH_BYTES};
 use crate::proto::pdu::{FatalError, Header};
 use crate::proto::sqe::Sqe;
 use crate::proto::status::Status;
@@ -49,6 +50,15 @@ pub enum Event<'a> {
         /// The identity that the peer proved in the TLS handshake of this connection.
         peer: Option<PeerIdentity>,
         admission: Admission,
+    },
+    /// The data that [`Effect::ReadAuthData`] asked for.
+    AuthData {
+        slot: u16,
+        data: &'a [u8],
+        /// The backend's current answer for [`Core::challenged_host`](super::Core::challenged_host).
+        admission: Admission,
+        /// Unpredictable bytes for a challenge.
+        random: [u8; HASH_BYTES],
     },
     /// The backend has completed a command or an inquiry.
     Replied { slot: u16, response: Response },
@@ -168,6 +178,13 @@ pub enum Effect {
     },
     /// Pass the data of a Connect to the state machine with [`Event::ConnectData`].
     ReadConnectData { connection: u32, slot: u16 },
+    /// Pass the data of an Authentication Send to the state machine with [`Event::AuthData`].
+    ReadAuthData { connection: u32, slot: u16 },
+    /// Count and log a failed authentication.
+    AuthenticationFailed {
+        connection: u32,
+        failure: ChapFailure,
+    },
     /// Answer an Identify immediately from the backend's metadata, with [`Event::Replied`].
     Identify {
         connection: u32,
@@ -216,8 +233,8 @@ pub enum CloseReason {
     PeerTerminated,
     ProtocolViolation,
     KeepAliveExpired,
-    /// The peer did not send Connect in time after the accept, or did not close in time after a
-    /// terminate request.
+    /// The peer did not connect and authenticate in time after the accept, or did not close in time
+    /// after a terminate request.
     Timeout,
     AssociationEnded,
     /// The host disabled or shut down the controller.
@@ -228,6 +245,10 @@ pub enum CloseReason {
     Evicted,
     /// The backend no longer admits the host.
     AccessEnded,
+    /// The TLS handshake has failed.
+    HandshakeFailed,
+    /// The arena had no buffers for the connection after its TLS handshake.
+    OutOfBuffers,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

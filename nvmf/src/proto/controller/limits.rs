@@ -17,7 +17,7 @@ pub const QUEUE_DEPTH_MAX: u16 = 128;
 /// Command slots per queue entry. A host may reuse a cid before the send of its completion has
 /// finished.
 pub const SLOTS_PER_ENTRY: u16 = 2;
-/// Command slots of a connection before Connect: one for Connect and one for a premature command.
+/// Command slots of a connection before it is admitted: one for Connect and one for a premature command.
 pub const SLOTS_BEFORE_CONNECT: u16 = 2;
 /// Largest transfer, log2 of 4 KiB pages (MDTS).
 pub const MDTS: u8 = 5;
@@ -32,13 +32,15 @@ pub const IN_CAPSULE_BYTES_MAX: u32 = 16 * 1024;
 pub const OWN_IN_CAPSULE_BYTES_MAX: u32 = TRANSFER_BYTES_MAX;
 /// In-capsule data of admin and fabrics commands, in bytes (fixed by NVMe-oF).
 pub const ADMIN_IN_CAPSULE_BYTES_MAX: u32 = 8 * 1024;
+/// The data of an Authentication Send or Receive, in bytes. Linux receives into a buffer of this size.
+pub const AUTH_BYTES_MAX: u32 = 4096;
 /// The maximum number of outstanding asynchronous event requests per association (AERL is one
 /// less).
 pub const EVENT_REQUESTS_MAX: usize = 4;
 /// The maximum number of namespaces that a controller advertises (MNAN).
 pub const NAMESPACES_MAX: u32 = 65_536;
-/// How long a new connection may take to send Connect. It equals the time that hosts wait for
-/// ICResp.
+/// How long a new connection may take for the TLS handshake, Connect and authentication. It equals the time that
+/// hosts wait for ICResp.
 pub const SETUP_NS_MAX: u64 = 10_000_000_000;
 /// How long a peer may take to close after our terminate request.
 pub const TERMINATE_NS_MAX: u64 = 5_000_000_000;

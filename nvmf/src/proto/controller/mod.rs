@@ -12,8 +12,8 @@
 //! has closed.
 //!
 //! ```text
-//! AwaitingIcReq ─► AwaitingConnect ─► Live (admin or IO queue)
-//!       └─────────────────┴──────────────┴──► Closing ─► (closed)
+//! AwaitingIcReq ─► AwaitingConnect ─► [Authenticating] ─► Live (admin or IO queue)
+//!       └─────────────────┴──────────────────┴─────────────┴──► Closing ─► (closed)
 //! ```
 //!
 //! Sources: NVMe/TCP transport §3, NVMe over Fabrics (Base 2.x) §3.1 and §6.
@@ -27,6 +27,7 @@ use std::ops::RangeInclusive;
 mod admin;
 mod admission;
 mod association;
+mod authentication;
 mod commands;
 mod connect;
 mod event;
@@ -37,13 +38,13 @@ mod properties;
 mod slots;
 mod timing;
 
-pub use admission::{Admission, ChapSecret, HostProof};
+pub use admission::{Admission, HostProof};
 pub use event::{
     AdmittedQueue, AssociationId, BackendOp, BufferUse, CloseReason, Effect, Event, IdentifyQuery,
     Need, Outgoing, Response,
 };
 
-use association::Association;
+use association::{Association, Authentication};
 use slots::{Dispatch, Slots};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -71,7 +72,12 @@ enum PayloadTarget {
 enum Stage {
     AwaitingIcReq,
     AwaitingConnect,
-    Live { association: usize, qid: u16 },
+    /// Connect has succeeded, but the queue is created only when the host has authenticated.
+    Authenticating,
+    Live {
+        association: usize,
+        qid: u16,
+    },
     Closing,
 }
 
@@ -91,6 +97,8 @@ struct Connection {
     flow_control: bool,
     /// The deadline for the connection's setup or close, while one is in progress.
     deadline_ns: Option<u64>,
+    /// Present from the Connect of a host that must authenticate.
+    authentication: Option<Box<Authentication>>,
 }
 
 #[derive(Debug)]
@@ -103,6 +111,8 @@ pub struct Core {
     other_ports: Vec<u16>,
     large_capsules: bool,
     associations_begun: u64,
+    /// The sequence number of the most recent challenge, or zero.
+    challenge_sequence: u32,
     /// The time of the current event.
     now_ns: u64,
     /// Whether a deadline was added, removed or changed, other than by traffic extending a
@@ -120,8 +130,8 @@ impl Core {
     /// must use disjoint ranges.
     pub fn with_cntlids(identity: Identity, cntlids: RangeInclusive<u16>) -> Self {
         assert!(
-            cntlids.len() > limits::ASSOCIATIONS_MAX + limits::DISCOVERY_ASSOCIATIONS_MAX,
-            "each association needs a controller ID"
+            cntlids.len() > limits::CONNECTIONS_MAX,
+            "each connection may need a controller ID"
         );
         Self {
             identity,
@@ -132,6 +142,7 @@ impl Core {
             other_ports: Vec::new(),
             large_capsules: false,
             associations_begun: 0,
+            challenge_sequence: 0,
             now_ns: 0,
             deadlines_changed: false,
         }
@@ -179,6 +190,12 @@ impl Core {
             } => {
                 self.on_connect_data(connection, slot, data, peer, &admission, out);
             }
+            Event::AuthData {
+                slot,
+                data,
+                admission,
+                random,
+            } => self.on_auth_data(connection, slot, data, &admission, random, out),
             Event::Replied { slot, response } => {
                 self.on_replied(connection, slot, response, out);
             }
@@ -271,7 +288,10 @@ impl Core {
     pub fn host_of(&self, connection: u32) -> Option<&str> {
         match self.connection(connection).stage {
             Stage::Live { association, .. } => Some(&self.association(association).host_nqn),
-            Stage::AwaitingIcReq | Stage::AwaitingConnect | Stage::Closing => None,
+            Stage::AwaitingIcReq
+            | Stage::AwaitingConnect
+            | Stage::Authenticating
+            | Stage::Closing => None,
         }
     }
 
@@ -289,7 +309,7 @@ impl Core {
         entry.is_some_and(|entry| entry.dispatch == Dispatch::Backend(BackendOp::Read))
     }
 
-    /// Returns the queue of a connection, or `None` before its Connect, for discovery, and while it is closing.
+    /// Returns the queue of a connection, or `None` before it is admitted, for discovery, and while it is closing.
     pub fn admitted_queue(&self, connection: u32) -> Option<AdmittedQueue> {
         let Stage::Live { association, qid } = self.connection(connection).stage else {
             return None;
@@ -339,6 +359,7 @@ impl Core {
             sqhd: 0,
             flow_control: true,
             deadline_ns: Some(self.now_ns + limits::SETUP_NS_MAX),
+            authentication: None,
         };
         assert!(
             self.connections[index].replace(fresh).is_none(),

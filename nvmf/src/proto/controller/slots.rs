@@ -19,6 +19,8 @@ pub(super) enum Waiting {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Dispatch {
     Connect,
+    AuthSend,
+    AuthReceive,
     Backend(super::BackendOp),
     Identify(super::IdentifyQuery),
     /// The state machine answers the command itself, without the backend.

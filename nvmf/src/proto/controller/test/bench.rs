@@ -174,6 +174,9 @@ impl Bench {
                     assert!(self.buffers.remove(&(connection, slot)).is_some());
                 }
                 Effect::AssociationStarted { .. } => {}
+                Effect::ReadAuthData { .. } | Effect::AuthenticationFailed { .. } => {
+                    unreachable!("no host is challenged")
+                }
                 Effect::AssociationEnded {
                     association,
                     reason,
