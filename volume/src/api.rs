@@ -57,8 +57,8 @@ pub struct AttachGrant {
     /// listed here.
     pub takeover: Option<BTreeMap<StoreId, Incarnation>>,
     pub generations: VolumeGenerations,
-    /// Proof for the stores that metad issued the epoch.
-    pub ticket: [u8; 32],
+    /// metad's signed permission to use the volume under this epoch. Empty if the program has none or needs none.
+    pub ticket: Vec<u8>,
     /// One entry per store of the map.
     pub slices: BTreeMap<StoreId, SlicePath>,
     pub options: VolumeOptions,
@@ -87,7 +87,7 @@ impl AttachGrant {
             declared_lost: granted.declared_lost,
             takeover: None,
             generations: granted.generations,
-            ticket: [0; 32],
+            ticket: granted.ticket,
             slices: granted.slices.into_iter().map(path).collect(),
             options: VolumeOptions {
                 min_in_sync: granted.min_in_sync,
@@ -110,6 +110,8 @@ pub struct ViewGrant {
     pub slices: BTreeMap<StoreId, SlicePath>,
     /// How long to wait until every shard has a store that answers, in milliseconds.
     pub attach_wait_ms: u64,
+    /// metad's signed permission to read the volume. Empty if the program has none or needs none.
+    pub ticket: Vec<u8>,
 }
 
 impl ViewGrant {
@@ -122,6 +124,7 @@ impl ViewGrant {
             generation,
             slices: grant.slices.clone(),
             attach_wait_ms: grant.options.attach_wait_ms,
+            ticket: grant.ticket.clone(),
         })
     }
 }
@@ -383,6 +386,19 @@ pub struct StoreStatus {
     /// The number of blocks that the store is known to have missed.
     pub dirty_blocks: u64,
     pub outstanding: u32,
+}
+
+/// How the associations of one reactor are protected.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct SecurityStatus {
+    /// The number of associations without authentication.
+    pub plaintext: u32,
+    /// The number of associations that are authenticated but not encrypted.
+    pub clear: u32,
+    pub encrypted: u32,
+    /// How often an association was replaced because the policy or the certificate had changed.
+    pub renewals: u64,
+    pub tickets_refused: u64,
 }
 
 /// Counters of a volume since its attach.

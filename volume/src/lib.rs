@@ -12,9 +12,10 @@ pub mod shell;
 
 pub use api::{
     AttachGrant, HostBuffer, HostOp, HostRequest, MetadAnswer, MetadVerdict, RejectReason,
-    Rejected, SlicePath, StoreStatus, ViewGrant, VolumeCounters, VolumeEvent, VolumeOptions,
-    VolumeStatus, explain_attach,
+    Rejected, SecurityStatus, SlicePath, StoreStatus, ViewGrant, VolumeCounters, VolumeEvent,
+    VolumeOptions, VolumeStatus, explain_attach,
 };
+pub use core::renewal::PathPolicy;
 pub use core::{
     AttachFault, CommandKind, CommandTrace, FailReason, HostFault, PresentBlocks, Progress,
     Resilvered, StoreState, TraceEvent,

@@ -71,6 +71,7 @@ impl Job {
             generation,
             slices: self.grant.slices.clone(),
             attach_wait_ms: self.grant.options.attach_wait_ms,
+            ticket: Vec::new(),
         }
     }
 }

@@ -431,6 +431,10 @@ impl Replicator {
         }
     }
 
+    pub fn has_failed(&self) -> bool {
+        self.phase == Phase::Failed
+    }
+
     /// Returns the incarnation of a store's last session, the number of blocks it is known to have missed, and the
     /// number of its outstanding commands.
     pub fn store_status(&self, at: Position) -> (Option<Incarnation>, u64, u32) {

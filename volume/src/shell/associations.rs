@@ -7,9 +7,10 @@
 //! own, so that it no longer breaks the shared one.
 
 use crate::core::Position;
+use crate::core::renewal::{Offer, Protection};
 use crate::limits::HASHES_MAX;
 use nvmf::initiator::{AssociationId, Initiator, Request};
-use nvmf::proto::host::QueueId;
+use nvmf::proto::host::{LostReason, QueueId};
 use reactor::{Driver, TimerId, Token};
 use shardmap::map::FREE_SLOT;
 use shardmap::units::{Nsid, StoreId};
@@ -117,6 +118,10 @@ pub(super) struct Server {
     /// The isolated store, if this association is only for that store.
     pub(super) isolated: Option<StoreId>,
     pub(super) link: Link,
+    /// The protection of the association. Its peer is known once the link is ready.
+    pub(super) protection: Protection,
+    /// Why the last attempt to connect failed, if it did.
+    pub(super) connect_failure: Option<LostReason>,
     /// The stores that are used here, by the volume's slot and the store's position in the volume.
     pub(super) users: BTreeMap<(u32, Position), StoreId>,
     /// One lane per store that is in use or still has outstanding commands. There are few.
@@ -142,6 +147,8 @@ impl Server {
             subsystem_nqn,
             isolated,
             link: Link::Down,
+            protection: Protection::default(),
+            connect_failure: None,
             users: BTreeMap::new(),
             stores: Vec::new(),
             waiting: 0,
@@ -164,7 +171,18 @@ impl Server {
         }
     }
 
-    pub(super) fn connect(&mut self, io: &mut dyn Driver, initiator: &mut Initiator) {
+    /// Returns whether the association is ready and both ends have proved their identities.
+    pub(super) const fn is_authenticated(&self) -> bool {
+        matches!(self.link, Link::Ready(_)) && self.protection.peer.is_some()
+    }
+
+    pub(super) fn connect(
+        &mut self,
+        io: &mut dyn Driver,
+        initiator: &mut Initiator,
+        offer: Option<Offer>,
+    ) {
+        self.protection = Protection { offer, peer: None };
         let id = initiator.connect(io, self.address, &self.subsystem_nqn);
         self.link = Link::Connecting(id);
     }
@@ -176,7 +194,7 @@ impl Server {
         );
         self.held_back.clear(); // every waiting volume is notified now
         self.link = Link::Ready(id);
-        self.failures = 0;
+        (self.failures, self.connect_failure) = (0, None);
     }
 
     /// Schedules the next connection attempt. `jitter` is any number; it adds jitter, so that clients do not reconnect

@@ -171,13 +171,13 @@ impl Volumes {
         };
         if matches!(request, Request::Vendor { .. }) {
             entry.counters.admin_commands += 1;
+            self.show_ticket_before(io, slot, path, &what);
         }
         let pending = PendingCommand {
             slot,
             slot_gen,
-            command,
             path,
-            what,
+            of_core: Some((command, what)),
         };
         self.submit_request(io, pending, request);
     }
@@ -194,14 +194,22 @@ impl Volumes {
         };
         for (user, request) in self.servers[path.server].take_waiting(is_match) {
             let pending = self.commands.remove(&user).expect("it was queued");
-            self.return_buffer(slot, slot_gen, &pending.what, request, false);
-            let (command, result) = (pending.command, Err(Fault::NotOpen));
+            let Some((command, what)) = pending.of_core else {
+                continue;
+            };
+            self.return_buffer(slot, slot_gen, &what, request, false);
+            let result = Err(Fault::NotOpen);
             self.work
                 .push_back((slot, slot_gen, Event::Done { command, result }));
         }
     }
 
-    fn submit_request(&mut self, io: &mut dyn Driver, pending: PendingCommand, request: Request) {
+    pub(super) fn submit_request(
+        &mut self,
+        io: &mut dyn Driver,
+        pending: PendingCommand,
+        request: Request,
+    ) {
         let user = self.next_command;
         self.next_command += 1;
         let path = pending.path;
@@ -250,9 +258,8 @@ impl Volumes {
             let pending = PendingCommand {
                 slot,
                 slot_gen,
-                command,
                 path,
-                what,
+                of_core: Some((command, what)),
             };
             self.submit_request(io, pending, request);
         }
@@ -294,18 +301,20 @@ impl Volumes {
         let PendingCommand {
             slot,
             slot_gen,
-            command,
             path,
-            what,
+            of_core,
         } = pending;
-        if self.entry(slot, slot_gen).is_none() {
+        let Some(volume) = self.entry(slot, slot_gen).map(|entry| entry.volume) else {
             // The volume is gone. The buffers are freed with the request.
             let last = self.servers[path.server].on_orphan_done(path.nsid);
             if last && !matches!(result, Err(Failure::ConnectionLost)) {
                 self.on_slice_free(io, path.server);
             }
             return;
-        }
+        };
+        let Some((command, what)) = of_core else {
+            return self.on_ticket_answered(volume, path, &result);
+        };
         let read = self.return_buffer(slot, slot_gen, &what, request, result.is_ok());
         let result = match result {
             Err(Failure::ConnectionLost) => {

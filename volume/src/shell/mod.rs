@@ -11,6 +11,8 @@ mod effects;
 mod nvme_requests;
 mod open_ids;
 mod paths;
+mod security;
+mod tickets;
 mod views;
 mod volume_state;
 
@@ -18,6 +20,7 @@ use crate::api::{
     AttachGrant, HostOp, HostRequest, MetadAnswer, MetadVerdict, RejectReason, Rejected, SlicePath,
     StoreStatus, ViewGrant, VolumeEvent, VolumeStatus,
 };
+use crate::core::renewal::Renewal;
 use crate::core::{
     Command, CommandId, Config, CopyId, Event, Grant, HostOpKind, MEMBERS_MAX, OpId, Outbox,
     Position, Replicator, RequestId, Timer, Verdict,
@@ -26,7 +29,8 @@ use crate::latency::Latencies;
 use crate::limits::HOST_OPS_MAX;
 use associations::{Link, Path, Server};
 use nvmf::initiator::{self, Initiator, InitiatorEvent};
-use reactor::{Completion, Driver, Token};
+use reactor::{Completion, Driver, TimerId, Token};
+use security::Replacement;
 use shardmap::generations::VolumeGenerations;
 use shardmap::map::VolumeMap;
 use shardmap::units::{BlockRange, Generation, Moment, StoreId, VolumeId};
@@ -75,9 +79,9 @@ pub enum GrantFault {
 struct PendingCommand {
     slot: u32,
     slot_gen: u32,
-    command: CommandId,
     path: Path,
-    what: Command,
+    /// `None` for a ShowTicket, which the shell sends on its own.
+    of_core: Option<(CommandId, Command)>,
 }
 
 /// The read of a copy: its buffer, its range and its generation.
@@ -107,6 +111,11 @@ pub struct Volumes {
     events: Vec<VolumeEvent>,
     from_initiator: Vec<InitiatorEvent>,
     record_commands: bool,
+    renewal: Renewal,
+    renewal_timer: Option<TimerId>,
+    replacement: Option<Replacement>,
+    renewals: u64,
+    tickets_refused: u64,
 }
 
 impl Volumes {
@@ -132,6 +141,11 @@ impl Volumes {
             events: Vec::new(),
             from_initiator: Vec::new(),
             record_commands: false,
+            renewal: Renewal::default(),
+            renewal_timer: None,
+            replacement: None,
+            renewals: 0,
+            tickets_refused: 0,
         }
     }
 
@@ -508,12 +522,16 @@ impl Volumes {
     }
 
     fn on_timer(&mut self, io: &mut dyn Driver, token: Token) {
+        if token.value == RENEWAL_TIMER {
+            self.renewal_timer = None;
+            return self.advance_renewal(io);
+        }
         if token.value == SERVER_TIMER {
             let server = &mut self.servers[token.index as usize];
             assert!(matches!(server.link, Link::Waiting(_)));
             server.link = Link::Down;
             if !server.users.is_empty() {
-                server.connect(io, &mut self.initiator);
+                server.connect(io, &mut self.initiator, self.renewal.offer());
             }
             return;
         }
@@ -570,6 +588,7 @@ fn call_of(op: HostOp) -> (HostOpKind, CallBuffer) {
 }
 
 const SERVER_TIMER: u64 = u64::MAX;
+const RENEWAL_TIMER: u64 = u64::MAX - 1;
 
 /// Encodes a timer as a token value.
 fn timer_value(timer: Timer) -> u64 {

@@ -93,7 +93,7 @@ impl Volumes {
                     self.work.push_back((slot, slot_gen, Event::PathUp(at)));
                 }
             }
-            Link::Down => server.connect(io, &mut self.initiator),
+            Link::Down => server.connect(io, &mut self.initiator, self.renewal.offer()),
             Link::Waiting(_) | Link::Connecting(_) => {}
         }
     }
@@ -106,15 +106,21 @@ impl Volumes {
 
     pub(super) fn on_ready(&mut self, io: &mut dyn Driver, association: AssociationId) {
         let Some(index) = self.server_by(association) else {
-            return;
+            return self.on_replacement(io, association, true);
         };
+        let peer = self.peer_of(association);
         let server = &mut self.servers[index];
+        server.protection.peer = peer;
+        if self.renewal.forbids(server.protection) {
+            return self.close_forbidden(io, index);
+        }
         server.on_ready(association);
         let wanted: Vec<_> = server.users.keys().copied().collect();
         for (slot, at) in wanted {
             self.step(io, slot, Event::PathUp(at));
         }
         self.disconnect_if_unused(io, index);
+        self.advance_renewal(io);
     }
 
     /// Lets the current attachment open a slice after the last command of an earlier attachment has ended.
@@ -135,10 +141,13 @@ impl Volumes {
         reason: &LostReason,
     ) {
         let Some(index) = self.server_by(association) else {
-            return;
+            return self.on_replacement(io, association, false);
         };
         let server = &mut self.servers[index];
         let was_ready = matches!(server.link, Link::Ready(_));
+        if !was_ready && *reason != LostReason::Aborted {
+            server.connect_failure = Some(*reason);
+        }
         server.link = Link::Down;
         for (user, request) in server.take_waiting(|_| true) {
             let pending = self.commands.remove(&user).expect("it was queued");
@@ -152,6 +161,7 @@ impl Volumes {
         for (slot, at) in wanted {
             self.switch_path(io, slot, at);
         }
+        self.resolve_replacement(io, index, unresponsive.is_none());
         if let Some(store) = unresponsive {
             let isolated = self.isolate(index, store);
             self.reconnect(io, isolated);
@@ -272,6 +282,8 @@ impl Volumes {
         }
         tracing::info!(volume = %entry.volume, "volume closed");
         self.events.extend(entry.final_event);
+        // The volume may have been the last one without a ticket.
+        self.advance_renewal(io);
     }
 
     /// Cancels the queued commands of a volume that is ending.

@@ -148,6 +148,8 @@ pub(super) struct VolumeState {
     pub(super) volume: VolumeId,
     pub(super) core: Core,
     pub(super) opener: Opener,
+    /// Empty if there is none.
+    pub(super) ticket: Vec<u8>,
     pub(super) epoch: Epoch,
     /// A host uses the volume and may be waiting for its IO.
     pub(super) has_host: bool,
@@ -177,7 +179,7 @@ impl VolumeState {
     pub(super) fn new(grant: &AttachGrant, core: Core, paths: Vec<Path>) -> Self {
         let opener = Opener {
             volume: grant.volume,
-            ticket: grant.ticket,
+            ticket: [0; 32],
             known: None,
         };
         let entry = Self::with(opener, core, &grant.map, paths, grant.epoch);
@@ -187,19 +189,23 @@ impl VolumeState {
                 .map(|replica_slot| Position::new(replica_slot.into()))
                 .collect(),
             has_host: grant.options.may_shrink,
+            ticket: grant.ticket.clone(),
             open_ids: OpenIds::from_grant(&grant.slices),
             ..entry
         }
     }
 
-    /// Creates the state of a view. A view has no session, and so needs neither an epoch nor a ticket.
+    /// Creates the state of a view. A view has no session, and so needs no epoch.
     pub(super) fn of_view(grant: &ViewGrant, core: Core, paths: Vec<Path>) -> Self {
         let opener = Opener {
             volume: grant.id,
             ticket: [0; 32],
             known: None,
         };
-        Self::with(opener, core, &grant.map, paths, Epoch(0))
+        Self {
+            ticket: grant.ticket.clone(),
+            ..Self::with(opener, core, &grant.map, paths, Epoch(0))
+        }
     }
 
     fn with(opener: Opener, core: Core, map: &VolumeMap, paths: Vec<Path>, epoch: Epoch) -> Self {
@@ -207,6 +213,7 @@ impl VolumeState {
             volume: opener.volume,
             core,
             opener,
+            ticket: Vec::new(),
             epoch,
             has_host: false,
             map: map.clone(),

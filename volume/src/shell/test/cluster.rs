@@ -452,7 +452,7 @@ impl Cluster {
             declared_lost: [].into(),
             takeover: None,
             generations: VolumeGenerations::default(),
-            ticket: [0; 32],
+            ticket: Vec::new(),
             view: None,
             slices: locations.into_iter().map(path).collect(),
             options: VolumeOptions {

@@ -242,6 +242,7 @@ impl Sim {
             map: found.map.clone(),
             generation,
             attach_wait_ms: OPEN_MS,
+            ticket: Vec::new(),
         };
         let opened = self.with_reader(|io, volumes| volumes.open_view(io, &grant));
         opened.map_err(|fault| fault.to_string())?;
