@@ -114,6 +114,9 @@ impl<F: FrontEnd> AttachedVolumes<F> {
             Request::Slices(slices) => {
                 self.volumes_mut().set_slices(io, volume, slices);
             }
+            Request::Ticket(ticket) => {
+                self.volumes_mut().set_ticket(io, volume, ticket);
+            }
         }
         self.process_events(io);
     }

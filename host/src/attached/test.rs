@@ -164,6 +164,7 @@ fn attach() -> Request {
         held_since: Epoch(1),
         generations: VolumeGenerations::default(),
         min_in_sync: 1,
+        ticket: Vec::new(),
         slices: vec![SliceAddress {
             store,
             position: 0,

@@ -1,15 +1,20 @@
 //! Defines the inputs (`Event`) and outputs (`Effect`) of the state machine that attaches and detaches a host's
 //! volumes. The state machine performs no IO: its caller carries out the effects and reports the results as events.
 
-use control_state::DesiredAttachment;
+use control_state::{DataPathPolicy, DesiredAttachment};
 use shardmap::generations::VolumeGenerations;
 use shardmap::grant::{AttachGrant, SliceAddress};
 use shardmap::units::{Epoch, StoreId, VolumeId};
+use volume::PathPolicy;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
     /// The desired state from metad: the full list of volumes that the host should attach or detach.
     Desired(Vec<DesiredAttachment>),
+    /// metad's policy for the data path. It precedes the desired state with which it arrives.
+    Policy(DataPathPolicy),
+    /// The host has its first or a new certificate. The number differs from that of the previous one.
+    Certificate(u64),
     /// The time that [`crate::Host::next_due`] returned has come.
     Due,
     /// The operator has asked the process to stop. Ends in [`Effect::Exit`]. A repeated request is ignored.
@@ -67,6 +72,9 @@ pub enum Effect {
     /// Send a request to the volume's front end, on the reactor that [`crate::Host::reactor_of`] returns after this
     /// step.
     Request(VolumeId, Request),
+    /// Make later handshakes use the newest certificate and this policy, and then pass the policy to
+    /// `Volumes::set_path_policy` on every reactor. Until the first such effect, the host connects in plaintext.
+    Secure(PathPolicy),
     /// Exit, and leave the devices and attachments to the next process. `timed_out` lists the volumes that were not
     /// ready in time.
     Exit { timed_out: Vec<VolumeId> },
@@ -91,4 +99,6 @@ pub enum Request {
     /// The current addresses of the volume's slices, for example after a server has changed its address or a disk was
     /// moved.
     Slices(Vec<SliceAddress>),
+    /// A ticket that replaces the one in the grant, after security has begun or the cluster key was rotated.
+    Ticket(Vec<u8>),
 }

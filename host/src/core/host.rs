@@ -4,6 +4,7 @@
 use super::event::{Effect, Event, Request, VolumeEvent};
 use super::placement;
 use super::planned_stop::PlannedStop;
+use super::security::Security;
 use super::volume_state::{Attachment, Stage, VolumeState};
 use control_api::{VolumeHealth, VolumeReport};
 use control_state::DesiredAttachment;
@@ -21,6 +22,7 @@ pub struct Host {
     /// Volumes that may have a device of an earlier process. The list is kept until metad has sent the desired state.
     leftovers: Vec<VolumeId>,
     stop: Option<PlannedStop>,
+    security: Security,
 }
 
 impl Default for Host {
@@ -33,13 +35,14 @@ impl Default for Host {
 impl Host {
     /// Creates a host without attachments. `leftovers` lists the volumes for which earlier processes may have left
     /// devices.
-    pub const fn new(reactors: NonZeroUsize, leftovers: Vec<VolumeId>) -> Self {
+    pub fn new(reactors: NonZeroUsize, leftovers: Vec<VolumeId>) -> Self {
         Self {
             reactors,
             desired: BTreeMap::new(),
             volumes: BTreeMap::new(),
             leftovers,
             stop: None,
+            security: Security::default(),
         }
     }
 
@@ -47,6 +50,8 @@ impl Host {
     pub fn step(&mut self, now: Moment, event: Event, out: &mut Vec<Effect>) {
         match event {
             Event::Desired(desired) => self.on_desired(desired, out),
+            Event::Policy(policy) => self.security.on_policy(policy),
+            Event::Certificate(certificate) => self.security.on_certificate(certificate),
             Event::Due => self.on_due(now, out),
             Event::Stop => self.on_stop(now, out),
             Event::Volume(volume, VolumeEvent::ReadyToExit) => {
@@ -56,9 +61,21 @@ impl Host {
             }
             Event::Volume(volume, event) => self.on_volume(now, volume, event, out),
         }
+        let mut security = std::mem::take(&mut self.security);
+        out.extend(security.advance(|| self.have_tickets()).map(Effect::Secure));
+        self.security = security;
         if let Some(stop) = &mut self.stop {
             stop.advance(now, out);
         }
+    }
+
+    /// Returns whether every attachment has a ticket, except those that have ended and will never get one.
+    fn have_tickets(&self) -> bool {
+        let lacks_ticket = |volume: &VolumeId| {
+            let attachment = self.attachment_of(*volume);
+            attachment.is_some_and(|a| a.ticket.is_empty() && !self.has_ended(*volume, a.epoch))
+        };
+        !self.volumes.keys().any(lacks_ticket)
     }
 
     /// Returns when the caller must next deliver [`Event::Due`].
@@ -211,12 +228,14 @@ impl Host {
             self.pass_generations(volume, out);
         }
         self.pass_slices(volume, out);
+        self.pass_ticket(volume, out);
     }
 
-    /// Passes metad's changes of snapshots, slices and size to an attached volume.
+    /// Passes metad's changes of snapshots, slices, ticket and size to an attached volume.
     fn pass_changes(&mut self, volume: VolumeId, out: &mut Vec<Effect>) {
         self.pass_generations(volume, out);
         self.pass_slices(volume, out);
+        self.pass_ticket(volume, out);
         let Some((desired, attachment)) = self.attachment(volume) else {
             return;
         };
@@ -259,6 +278,21 @@ impl Host {
             attachment.slices.clone_from(&desired.slices);
             let slices = desired.slices.clone();
             out.push(Effect::Request(volume, Request::Slices(slices)));
+        }
+    }
+
+    /// Passes a new ticket to the volume. A ticket is valid only for the epoch for which metad issued it.
+    fn pass_ticket(&mut self, volume: VolumeId, out: &mut Vec<Effect>) {
+        let Some((desired, attachment)) = self.attachment(volume) else {
+            return;
+        };
+        let is_valid = desired.epoch == Some(attachment.epoch) && !desired.ticket.is_empty();
+        if is_valid && attachment.ticket != desired.ticket {
+            attachment.ticket.clone_from(&desired.ticket);
+            out.push(Effect::Request(
+                volume,
+                Request::Ticket(desired.ticket.clone()),
+            ));
         }
     }
 

@@ -8,6 +8,7 @@ mod placement;
 mod planned_stop;
 mod readiness;
 pub(crate) mod sectors;
+mod security;
 mod takeover;
 #[cfg(test)]
 mod test;

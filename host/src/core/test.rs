@@ -15,6 +15,7 @@ use std::num::NonZeroUsize;
 mod placement;
 mod planned_stop;
 mod readiness;
+mod security;
 
 const VOLUME: VolumeId = VolumeId([7; 16]);
 const EPOCH: Epoch = Epoch(1);
@@ -169,6 +170,7 @@ fn requests(effects: Vec<Effect>) -> Vec<Request> {
         other @ (Effect::RequestAttach(_)
         | Effect::Release(..)
         | Effect::Clear(_)
+        | Effect::Secure(_)
         | Effect::Exit { .. }
         | Effect::Request(..)) => {
             panic!("{other:?}")

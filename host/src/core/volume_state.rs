@@ -58,6 +58,8 @@ pub(crate) struct Attachment {
     pub(crate) generations: Option<VolumeGenerations>,
     pub(crate) size_blocks: u64,
     pub(crate) slices: Vec<SliceAddress>,
+    /// Empty if there is none.
+    pub(crate) ticket: Vec<u8>,
     /// The device returns errors, regardless of the state of the stores.
     pub(crate) failed: bool,
     /// Why the detach was refused, for as long as it is still wanted.
@@ -74,6 +76,7 @@ impl Attachment {
             generations: None,
             size_blocks: granted.map.size_blocks,
             slices: granted.slices.clone(),
+            ticket: granted.ticket.clone(),
             failed: false,
             refusal: None,
             not_grown: None,

@@ -51,6 +51,7 @@ impl Clientd {
             ToReactor::Volume(volume, request) => self.attached.request(io, volume, request),
             ToReactor::Wanted(volumes) => self.attached.front_end_mut().nbd.set_wanted(&volumes),
             ToReactor::Metad(answer) => self.attached.on_metad(io, answer),
+            ToReactor::Policy(policy) => self.attached.volumes_mut().set_path_policy(io, policy),
             ToReactor::Metrics(answer) => {
                 let metrics = ReactorMetrics::of(self.attached.volumes(), io.counters());
                 drop(answer.send(metrics));

@@ -8,6 +8,7 @@ use crate::nbd_front_end::NbdShared;
 use host::{Notice, Request, VolumeEvent};
 use prometheus_client::registry::Registry;
 use reactor::Mailbox;
+use reactor_tls::Credentials;
 use shardmap::units::VolumeId;
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -15,7 +16,7 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::oneshot;
-use volume::MetadAnswer;
+use volume::{MetadAnswer, PathPolicy};
 
 pub(crate) const TO_REACTOR_MAX: usize = 1024;
 /// The capacity of the channel to the control thread. A reactor queues further messages itself.
@@ -30,6 +31,8 @@ pub(crate) enum ToReactor {
     /// All volumes that the operator wants attached to this host.
     Wanted(BTreeSet<VolumeId>),
     Metad(MetadAnswer),
+    /// The policy that the credentials follow from now on.
+    Policy(PathPolicy),
     /// A request for the current metrics.
     Metrics(oneshot::Sender<ReactorMetrics>),
 }
@@ -39,12 +42,32 @@ pub(crate) enum ToReactor {
 pub(crate) struct Reactors {
     mailboxes: Arc<[Mailbox<ToReactor>]>,
     nbd: NbdShared,
+    credentials: Credentials,
 }
 
 impl Reactors {
-    pub(crate) fn new(mailboxes: Vec<Mailbox<ToReactor>>, nbd: NbdShared) -> Self {
+    pub(crate) fn new(
+        mailboxes: Vec<Mailbox<ToReactor>>,
+        nbd: NbdShared,
+        credentials: Credentials,
+    ) -> Self {
         let mailboxes = mailboxes.into();
-        Self { mailboxes, nbd }
+        Self {
+            mailboxes,
+            nbd,
+            credentials,
+        }
+    }
+
+    /// Returns the TLS credentials that all reactors share.
+    pub(crate) const fn credentials(&self) -> &Credentials {
+        &self.credentials
+    }
+
+    pub(crate) async fn set_policy(&self, policy: &PathPolicy) {
+        for mailbox in &*self.mailboxes {
+            send(mailbox, ToReactor::Policy(policy.clone())).await;
+        }
     }
 
     pub(crate) async fn send(&self, reactor: usize, message: ToReactor) {
@@ -73,7 +96,7 @@ impl Reactors {
                 Err(_) => return Registry::default(),
             }
         }
-        metrics::registry(&all)
+        metrics::registry(&all, self.credentials.counters())
     }
 }
 

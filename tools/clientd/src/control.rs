@@ -6,6 +6,7 @@ use crate::channels::{ControlReceiver, Reactors, ToReactor};
 use crate::config::ClientdConfig;
 use crate::device_numbers::{DeviceNumbers, NumberWriter, number_of};
 use crate::leftover_devices;
+use crate::security::Security;
 use crate::takeover_state::TakeoverStore;
 use crate::ublk_front_end::{devices_max, owner_tag_of};
 use anyhow::{Context, Result};
@@ -44,6 +45,7 @@ pub(crate) struct Control {
     reactors: Reactors,
     from_reactors: ControlReceiver,
     host: Host,
+    security: Security,
     /// The origin of the state machine's clock.
     started: Instant,
     resilvers: ResilverLog,
@@ -95,6 +97,7 @@ impl Control {
         let number_writer = NumberWriter::start(config.data_dir.clone())?;
         let count = NonZeroUsize::new(config.reactors).expect("the configuration was checked");
         Ok(Self {
+            security: Security::new(reactors.credentials().clone()),
             client,
             config,
             identity,
@@ -131,14 +134,21 @@ impl Control {
         let mut recreate_requests = self.serve_local_socket(cluster)?;
         let reporter = self.client.reporter(Reporter::Host(id));
         let client = self.client.clone();
+        if client.identity().is_some() {
+            // The certificate must be in use before the first attach.
+            let certificate = self.security.next_certificate(&client).await;
+            self.step(id, certificate).await;
+        }
         let watch = client.watch_attachments(id, 0);
         tokio::pin!(watch);
         while !self.is_exiting {
             let due = self.host.next_due();
             let event = tokio::select! {
+                event = self.security.next_certificate(&client) => Some(event),
                 update = &mut watch => {
                     let update = update.context("metad ended the watch")?;
                     watch.set(client.watch_attachments(id, update.index));
+                    self.step(id, Event::Policy(update.policy)).await;
                     self.desired = update.volumes;
                     self.readiness.borrow_mut().on_desired(&self.desired);
                     self.reactors.set_wanted(&wanted_of(&self.desired)).await;
@@ -268,6 +278,10 @@ impl Control {
                 Effect::Release(volume, epoch) => self.release(volume, epoch),
                 Effect::Clear(volume) => self.clear(volume),
                 Effect::Request(volume, request) => self.request(volume, request).await,
+                Effect::Secure(policy) => {
+                    self.security.apply(&policy);
+                    self.reactors.set_policy(&policy).await;
+                }
                 Effect::Exit { timed_out } => {
                     for volume in timed_out {
                         tracing::warn!(
@@ -302,7 +316,11 @@ impl Control {
                 let wanted = wanted_of(desired);
                 self.numbers.retain(|volume| wanted.contains(&volume))
             }
-            Event::Volume(..) | Event::Due | Event::Stop => false,
+            Event::Volume(..)
+            | Event::Policy(_)
+            | Event::Certificate(_)
+            | Event::Due
+            | Event::Stop => false,
         };
         if changed {
             self.number_writer.save(&self.numbers);

@@ -13,6 +13,7 @@ mod leftover_devices;
 mod metrics;
 mod nbd_front_end;
 mod reactors;
+mod security;
 mod shutdown;
 mod takeover_state;
 mod ublk_front_end;
@@ -31,6 +32,7 @@ use control_api::identity_file::IdentityFile;
 use daemon::dir_lock::DirLock;
 use daemon::identity::Identity;
 use daemon::{Cli, service};
+use reactor_tls::Credentials;
 use std::path::Path;
 use std::process::ExitCode;
 use std::thread;
@@ -99,7 +101,9 @@ fn serve(config: ClientdConfig) -> Result<()> {
     let numbers = DeviceNumbers::load(&config.data_dir)?;
     let (nbd, listeners) = NbdShared::open(&config)?;
     let (to_control, from_reactors) = mpsc::channel(TO_CONTROL_MAX);
+    let credentials = Credentials::new();
     let setup = ReactorSetup {
+        credentials: credentials.clone(),
         config: config.clone(),
         host: identity.uuid,
         devices: DeviceTable::new(numbers.clone()),
@@ -107,7 +111,7 @@ fn serve(config: ClientdConfig) -> Result<()> {
         to_control,
     };
     let (first_reactor, mailboxes) = setup.start(listeners)?;
-    let reactors = Reactors::new(mailboxes, nbd);
+    let reactors = Reactors::new(mailboxes, nbd, credentials);
     let control = thread::Builder::new()
         .name("control".to_owned())
         .spawn(move || {

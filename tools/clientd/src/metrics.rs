@@ -11,13 +11,14 @@ use shardmap::units::VolumeId;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use volume::latency::{Histogram, Latencies};
-use volume::{VolumeStatus, Volumes};
+use volume::{SecurityStatus, VolumeStatus, Volumes};
 
 /// The current values of one reactor.
 #[derive(Debug)]
 pub(crate) struct ReactorMetrics {
     statuses: BTreeMap<VolumeId, VolumeStatus>,
     latencies: BTreeMap<VolumeId, Latencies>,
+    security: SecurityStatus,
     counters: reactor::Counters,
 }
 
@@ -28,6 +29,7 @@ impl ReactorMetrics {
         Self {
             statuses: volumes.list().filter_map(status).collect(),
             latencies: volumes.list().filter_map(latencies).collect(),
+            security: volumes.security_status(),
             counters,
         }
     }
@@ -94,7 +96,7 @@ impl EncodeMetric for Histograms {
 
 /// Returns a registry with the current values of all metrics. A volume that has moved to another reactor during the
 /// scrape is counted once.
-pub(crate) fn registry(reactors: &[ReactorMetrics]) -> Registry {
+pub(crate) fn registry(reactors: &[ReactorMetrics], tls: reactor_tls::Counters) -> Registry {
     let mut registry = Registry::with_prefix("ubs");
     let labels = vec![
         ("version", env!("CARGO_PKG_VERSION")),
@@ -156,6 +158,8 @@ pub(crate) fn registry(reactors: &[ReactorMetrics]) -> Registry {
     let help = "Duration of the successful requests of a volume";
     registry.register("volume_latency_seconds", help, Histograms::of(reactors));
     register_reactors(&mut registry, reactors);
+    register_security(&mut registry, reactors);
+    daemon::metrics::register_tls(&mut registry, tls);
     registry
 }
 
@@ -173,6 +177,31 @@ fn register_reactors(registry: &mut Registry, reactors: &[ReactorMetrics]) {
     let help = "The index of the reactor that serves a volume";
     registry.register("volume_reactor", help, placement);
     daemon::metrics::register_reactor(registry, sum);
+}
+
+/// Registers how the associations of all reactors are protected.
+fn register_security(registry: &mut Registry, reactors: &[ReactorMetrics]) {
+    let associations = Family::<[(&'static str, &'static str); 1], Gauge>::default();
+    let (renewals, refused): (Counter, Counter) = Default::default();
+    for status in reactors.iter().map(|reactor| reactor.security) {
+        for (wire, count) in [
+            ("plaintext", status.plaintext),
+            ("clear", status.clear),
+            ("encrypted", status.encrypted),
+        ] {
+            let label = [("wire", wire)];
+            associations.get_or_create(&label).inc_by(count.into());
+        }
+        renewals.inc_by(status.renewals);
+        refused.inc_by(status.tickets_refused);
+    }
+    let help = "Associations with storage servers: not authenticated (plaintext), authenticated (clear), or also encrypted";
+    registry.register("host_associations", help, associations);
+    let help =
+        "Associations that were replaced because the security policy or the certificate changed";
+    registry.register("host_association_renewals", help, renewals);
+    let help = "Tickets that a storage server refused";
+    registry.register("host_tickets_refused", help, refused);
 }
 
 #[cfg(test)]
@@ -213,7 +242,7 @@ mod test {
             declared_lost: [].into(),
             takeover: None,
             generations: VolumeGenerations::default(),
-            ticket: [0; 32],
+            ticket: Vec::new(),
             slices: [(STORE, path)].into(),
             options: VolumeOptions::default(),
             view: None,
@@ -224,7 +253,11 @@ mod test {
     fn scrape(volumes: &[VolumeId]) -> String {
         let reactors: Vec<_> = volumes.iter().map(|id| reactor_with(*id)).collect();
         let mut text = String::new();
-        prometheus_client::encoding::text::encode(&mut text, &registry(&reactors)).unwrap();
+        prometheus_client::encoding::text::encode(
+            &mut text,
+            &registry(&reactors, reactor_tls::Counters::default()),
+        )
+        .unwrap();
         text
     }
 

@@ -19,6 +19,7 @@ use anyhow::{Context as _, Result};
 use host::{AttachedVolumes, Notice};
 use nvmf::initiator::Config as InitiatorConfig;
 use reactor::{AnyDriver, Driver, Mailbox, UringConfig};
+use reactor_tls::{Credentials, Secured};
 use std::thread;
 use tokio::sync::mpsc;
 use uuid::Uuid;
@@ -33,6 +34,7 @@ const OTHER_OPS_MAX: u32 = 8 * 1024;
 pub(crate) struct ReactorSetup {
     pub(crate) config: ClientdConfig,
     pub(crate) host: Uuid,
+    pub(crate) credentials: Credentials,
     pub(crate) devices: DeviceTable,
     pub(crate) nbd: NbdShared,
     pub(crate) to_control: mpsc::Sender<Notice>,
@@ -41,7 +43,7 @@ pub(crate) struct ReactorSetup {
 /// A reactor that is ready to run on the thread that built it.
 pub(crate) struct Reactor {
     // Declared first, so that its buffers are dropped before the driver.
-    app: Clientd,
+    app: Secured<Clientd>,
     driver: AnyDriver,
     mailbox: Mailbox<ToReactor>,
 }
@@ -116,8 +118,9 @@ impl ReactorSetup {
         let front_ends = FrontEnds::new(disks, exports, config.ublk_refusal());
         let attached = AttachedVolumes::new(volumes, config.volume.options(), front_ends);
         let control = ControlSender::new(self.to_control.clone());
+        let app = Clientd::new(mailbox.clone(), control, attached);
         Ok(Reactor {
-            app: Clientd::new(mailbox.clone(), control, attached),
+            app: Secured::new(app, self.credentials.clone()),
             driver,
             mailbox,
         })

@@ -135,6 +135,25 @@ pub fn register_reactor(registry: &mut Registry, c: reactor::Counters) {
     );
 }
 
+/// Registers the counters of the TLS connections of a daemon's data path.
+pub fn register_tls(registry: &mut Registry, c: reactor_tls::Counters) {
+    let events = Family::<[(&'static str, &'static str); 1], Counter>::default();
+    for (kind, value) in [
+        ("encrypted", c.encrypted),
+        ("clear", c.clear),
+        ("plaintext", c.plaintext),
+        ("fallbacks", c.fallbacks),
+        ("failures", c.failures),
+        ("timeouts", c.timeouts),
+        ("corrupt_records", c.corrupt_records),
+        ("key_updates", c.key_updates),
+    ] {
+        events.get_or_create(&[("kind", kind)]).inc_by(value);
+    }
+    let help = "Handshakes on the data path by outcome, and other TLS events";
+    registry.register("tls_events", help, events);
+}
+
 async fn answer<F, G>(
     request: Request<Incoming>,
     gather: &F,

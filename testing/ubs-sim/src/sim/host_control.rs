@@ -129,6 +129,7 @@ impl Sim {
                 return Some(Event::Volume(volume, VolumeEvent::Cleared(Ok(()))));
             }
             Effect::Request(volume, request) => self.run_volume_request(index, volume, request),
+            Effect::Secure(_) => unreachable!("the simulated hosts have no certificates"),
             Effect::Exit { timed_out } => self.schedule_host_exit(index, &timed_out),
         }
         None
@@ -143,7 +144,13 @@ impl Sim {
             (Request::Detach, VOLUME) => self.on_detach_requested(index),
             (Request::Grow(size_blocks), _) => self.on_neighbour_grown(volume, *size_blocks),
             (Request::Slices(_), _) => self.rare.note(Rare::SlicesMoved),
-            (Request::Detach | Request::PrepareExit | Request::Generations(_), _) => {}
+            (
+                Request::Detach
+                | Request::PrepareExit
+                | Request::Generations(_)
+                | Request::Ticket(_),
+                _,
+            ) => {}
         }
         let attaches = matches!(&request, Request::Attach(_));
         self.submit_to_client(index, volume, request, takeover);
