@@ -1,6 +1,7 @@
 //! Writes to a volume without a block device. This process acts as the volume's host, with a reactor on its own thread.
 
 use crate::jobs::JobError;
+use crate::snapshot_reader::Connector;
 use crate::snapshot_reader::volume_thread::{self, Handler, Started, ThreadState};
 use bytes::Bytes;
 use control_api::client::{MetadClient, MetadError};
@@ -137,12 +138,13 @@ impl Thread {
             attach_wait_ms: u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX),
             ..VolumeOptions::default()
         };
+        let connector = Connector::for_host(&attachment.client, host.nqn.clone()).await?;
         let grant = AttachGrant::new(attachment.grant().await?, options);
         let (membership, membership_requests) = mpsc::unbounded_channel();
         let (started, requests) = oneshot::channel();
         let (reply, attached) = oneshot::channel();
-        let (host_nqn, host_id) = (host.nqn.clone(), host.uuid.into_bytes());
-        std::thread::spawn(move || run(&grant, host_nqn, host_id, membership, reply, started));
+        let host_id = host.uuid.into_bytes();
+        std::thread::spawn(move || run(&grant, &connector, host_id, membership, reply, started));
         let broken = |_| JobError::Failed(ENDED.into());
         let requests = requests.await.map_err(broken)?.map_err(JobError::Failed)?;
         let answers = forward_membership_requests(
@@ -222,7 +224,7 @@ type MembershipSender = mpsc::UnboundedSender<MembershipRequest>;
 /// Runs the reactor thread until the volume is detached.
 fn run(
     grant: &AttachGrant,
-    host_nqn: String,
+    connector: &Connector,
     host_id: [u8; 16],
     membership: MembershipSender,
     attached: Reply,
@@ -239,7 +241,7 @@ fn run(
     };
     let open = |volumes: &mut Volumes, io: &mut dyn Driver| volumes.attach(io, grant);
     volume_thread::serve(
-        host_nqn,
+        connector,
         host_id,
         [64, 48, 32],
         REQUESTS_MAX,
@@ -328,7 +330,10 @@ impl Handler for WriterHandler {
                     .expect("a request completes once");
                 drop(reply.send(result.map_err(describe)));
             }
-            VolumeEvent::AttachFailed { reason, .. } => self.end(state, Err(reason.to_string())),
+            VolumeEvent::AttachFailed { reason, .. } => {
+                let reason = format!("{reason}{}", state.refusal());
+                self.end(state, Err(reason));
+            }
             // Writes fail from now on, and the volume is then detached.
             VolumeEvent::Failed { .. } => {}
             VolumeEvent::Detached { .. } => self.end(state, Ok(())),

@@ -4,17 +4,18 @@
 //! request stalls, the reader asks metad where the volume is now and reconnects if it has moved. A request fails only
 //! if it gets no answer for the whole timeout, if no replica can read its data, or if the snapshot is deleted.
 
+mod connector;
 mod incremental_set;
 mod location;
 pub mod ring;
 mod session;
 pub mod volume_thread;
 
+pub use connector::Connector;
 pub use incremental_set::{ChangedBlocks, list_changed_blocks, runs};
 
 use control_api::client::{MetadClient, MetadError};
 use control_api::{SnapshotView, VolumeView};
-use control_state::reader_host_nqn;
 use futures::stream::Stream;
 use location::Location;
 use session::{OpenError, Reply, Request, Session};
@@ -55,7 +56,7 @@ pub struct SnapshotReader {
     snapshot_name: String,
     generation: Generation,
     size_blocks: u64,
-    host_nqn: String,
+    connector: Connector,
     stall_timeout: Duration,
     /// Replaced when the volume has moved. Outstanding requests are then sent again.
     session: watch::Sender<Rc<Session>>,
@@ -75,8 +76,8 @@ impl SnapshotReader {
         volume: &VolumeView,
         snapshot: &SnapshotView,
     ) -> Result<Self, Fault> {
-        let host_nqn = reader_host_nqn(client.cluster().await?.uuid);
-        let session = connect(client, timeout, volume, snapshot, &host_nqn).await?;
+        let connector = Connector::for_reader(client).await?;
+        let session = connect(client, timeout, volume, snapshot, &connector).await?;
         Ok(Self {
             client: client.clone(),
             volume: volume.id,
@@ -84,7 +85,7 @@ impl SnapshotReader {
             snapshot_name: snapshot.name.clone(),
             generation: snapshot.generation,
             size_blocks: volume.map.size_blocks,
-            host_nqn,
+            connector,
             stall_timeout: timeout.max(Duration::from_millis(VIEW_TIMEOUT_MS)),
             session: watch::Sender::new(Rc::new(session)),
             next_lookup: Cell::new(Instant::now()),
@@ -163,8 +164,10 @@ impl SnapshotReader {
         ))
     }
 
-    /// Asks metad where the volume is, and replaces the session if the volume has moved.
+    /// Asks metad where the volume is, and replaces the session if the volume has moved. The stall may also come from a
+    /// rotation of the cluster key, so the credentials are refreshed too.
     async fn follow_volume(&self) -> Result<(), Fault> {
+        self.connector.refresh(&self.client).await?;
         let snapshots = location::snapshots(&self.client, self.volume).await?;
         self.snapshots.replace(Some(snapshots));
         let location = Location::look_up(&self.client, self.volume).await?;
@@ -172,7 +175,7 @@ impl SnapshotReader {
         if is_current(&location) {
             return Ok(());
         }
-        let session = Session::open(location, self.generation, &self.host_nqn, CONNECT_TIMEOUT);
+        let session = Session::open(location, self.generation, &self.connector, CONNECT_TIMEOUT);
         let session = session
             .await
             .map_err(|reason| Fault::StorageServers(reason.to_string()))?;
@@ -205,14 +208,14 @@ async fn connect(
     timeout: Duration,
     volume: &VolumeView,
     snapshot: &SnapshotView,
-    host_nqn: &str,
+    connector: &Connector,
 ) -> Result<Session, Fault> {
     let mut location = Location::of(client, volume).await?;
     let mut left = timeout;
     loop {
         let wait = left.min(CONNECT_TIMEOUT);
         left -= wait;
-        match Session::open(location, snapshot.generation, host_nqn, wait).await {
+        match Session::open(location, snapshot.generation, connector, wait).await {
             Ok(session) => return Ok(session),
             Err(OpenError::StoresOffline(_)) if !left.is_zero() => {
                 location = Location::look_up(client, volume.id).await?;

@@ -1,5 +1,6 @@
 //! Connections to the stores that hold a snapshot, served by a reactor in its own thread.
 
+use super::connector::Connector;
 use super::location::Location;
 use super::volume_thread::{self, Handler, ThreadState};
 use super::{Fault, READS_MAX, incremental_set};
@@ -48,7 +49,7 @@ impl Session {
     pub(super) async fn open(
         location: Location,
         generation: Generation,
-        host_nqn: &str,
+        connector: &Connector,
         timeout: Duration,
     ) -> Result<Self, OpenError> {
         let grant = ViewGrant {
@@ -57,10 +58,11 @@ impl Session {
             generation,
             slices: location.slices.clone(),
             attach_wait_ms: u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX),
+            ticket: Vec::new(),
         };
         let (opened, result) = oneshot::channel();
-        let host_nqn = host_nqn.to_owned();
-        std::thread::spawn(move || run(&grant, host_nqn, opened));
+        let connector = connector.clone();
+        std::thread::spawn(move || run(&grant, &connector, opened));
         let ended = |_| OpenError::Other(THREAD_ENDED.to_owned());
         let queue = result.await.map_err(ended)??;
         Ok(Self { location, queue })
@@ -98,7 +100,7 @@ impl Drop for Queue {
 type Opened = oneshot::Sender<Result<Queue, OpenError>>;
 
 /// Runs the session's reactor thread.
-fn run(grant: &ViewGrant, host_nqn: String, opened: Opened) {
+fn run(grant: &ViewGrant, connector: &Connector, opened: Opened) {
     let (started, mut mailbox) = oneshot::channel();
     let mut opened = Some(opened);
     let worker = Worker {
@@ -110,7 +112,7 @@ fn run(grant: &ViewGrant, host_nqn: String, opened: Opened) {
         last_id: 0,
     };
     volume_thread::serve(
-        host_nqn,
+        connector,
         *Uuid::new_v4().as_bytes(),
         [64, 32, 48],
         QUEUE_LENGTH,
@@ -232,7 +234,7 @@ impl Handler for Worker<'_> {
                 let error = if stores.is_empty() {
                     OpenError::Other(reason.to_string())
                 } else {
-                    OpenError::StoresOffline(stores.join(", "))
+                    OpenError::StoresOffline(stores.join(", ") + &state.refusal())
                 };
                 if let Some(opened) = self.opened.take() {
                     drop(opened.send(Err(error)));

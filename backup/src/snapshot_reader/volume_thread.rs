@@ -1,5 +1,6 @@
 //! Runs the replication client of one volume on a reactor in its own thread, which takes requests from async code.
 
+use super::connector::Connector;
 use super::ring;
 use nvmf::initiator;
 use reactor::{App, Completion, Driver, Mailbox, Token};
@@ -28,6 +29,14 @@ pub struct ThreadState {
     pub volumes: Volumes,
     /// Set by the handler. The thread then ends as soon as no operation is outstanding.
     pub finished: bool,
+    connector: Connector,
+}
+
+impl ThreadState {
+    /// Returns a clause for an error message that names a server that refused this program, or an empty string.
+    pub fn refusal(&self) -> String {
+        self.connector.refusal_by_any(&self.volumes)
+    }
 }
 
 /// Receives the queue of the thread, or the reason why the thread could not start.
@@ -36,7 +45,7 @@ pub type Started<R> = oneshot::Sender<Result<Mailbox<R>, String>>;
 /// Runs the reactor thread. Calls `open` to start attaching the volume, and serves requests until the handler has
 /// finished. `slots` is the number of buffers of each size, and `requests_max` is the capacity of the queue.
 pub fn serve<H: Handler>(
-    host_nqn: String,
+    connector: &Connector,
     host_id: [u8; 16],
     slots: [u32; 3],
     requests_max: usize,
@@ -52,25 +61,29 @@ pub fn serve<H: Handler>(
         Ok(driver) => driver,
         Err(reason) => return drop(started.send(Err(reason))),
     };
-    let mut volumes = Volumes::new(VolumesConfig {
+    let host_nqn = connector.host_nqn().to_owned();
+    let volumes = Volumes::new(VolumesConfig {
         owner: OWNER_VOLUMES,
         initiator: initiator::Config::new(OWNER_INITIATOR, host_nqn, host_id),
         seed: u64::from_le_bytes(host_id[..8].try_into().expect("eight bytes")),
     });
-    if let Err(fault) = open(&mut volumes, &mut driver) {
-        return drop(started.send(Err(fault.to_string())));
-    }
     let requests = Mailbox::new(requests_max, doorbell);
-    drop(started.send(Ok(requests.clone())));
-    driver.run(&mut Thread {
+    let mut thread = connector.start(&mut driver, |_| Thread {
         handler,
         state: ThreadState {
             volumes,
             finished: false,
+            connector: connector.clone(),
         },
-        requests,
+        requests: requests.clone(),
         events: Vec::new(),
     });
+    let opened = thread.with_io(&mut driver, |app, io| open(&mut app.state.volumes, io));
+    if let Err(fault) = opened {
+        return drop(started.send(Err(fault.to_string())));
+    }
+    drop(started.send(Ok(requests)));
+    driver.run(&mut thread);
 }
 
 struct Thread<H: Handler> {

@@ -2,6 +2,7 @@
 //! queries for space usage. Each server has one request in flight at a time.
 
 use crate::storaged_pool::{Query, SERVERS_MAX, SliceCommand, Storaged, StoragedPool};
+use backup::snapshot_reader::Connector;
 use futures::stream::{StreamExt as _, iter};
 use nvmf::initiator::{OneShotError, Reply};
 use nvmf::proto::status::Status;
@@ -25,12 +26,12 @@ pub(crate) trait PagedQuery {
 
 /// Queries every slice, and returns either all its parts or an error message, in the order of `slices`.
 pub(crate) async fn query_slices<S: PagedQuery>(
-    host_nqn: String,
+    connector: Connector,
     slices: Vec<(Storaged, Nsid)>,
     timeout: Duration,
     query: &S,
 ) -> Result<Vec<Result<Vec<S::Part>, String>>, String> {
-    let pool = &StoragedPool::start(host_nqn).await?;
+    let pool = &StoragedPool::start(connector).await?;
     let until = Instant::now() + timeout;
     let mut servers: BTreeMap<Storaged, Vec<(usize, Nsid)>> = BTreeMap::new();
     for (index, (storaged, nsid)) in slices.into_iter().enumerate() {
@@ -68,14 +69,14 @@ async fn parts<S: PagedQuery>(
         let question = Query::Slice(nsid, command.clone());
         let reply = pool.request(storaged, question).await;
         let Reply { result, data } = reply.map_err(|fault| match fault {
-            OneShotError::Lost(_) => format!("{} {fault}", storaged.address),
+            OneShotError::Lost(_) => format!("{} {}", storaged.address, pool.explain(fault)),
             OneShotError::Refused(Status::INVALID_OPCODE) => {
                 format!(
                     "the storaged at {} runs an earlier release",
                     storaged.address
                 )
             }
-            OneShotError::Refused(_) => format!("{nsid} {fault}"),
+            OneShotError::Refused(_) => format!("{nsid} {}", pool.explain(fault)),
         })?;
         let answer = command.decode_response(result, &data).ok();
         let (part, next) = match answer.and_then(|answer| query.part(answer)) {

@@ -5,7 +5,7 @@
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::lookup::named;
-use backup::snapshot_reader::ring;
+use backup::snapshot_reader::{Connector, ring};
 use control_api::SliceView;
 use nvmf::initiator::{
     self, AssociationId, Config, Initiator, InitiatorEvent, OneShotError, Reply, Request,
@@ -113,17 +113,20 @@ enum Message {
 pub(crate) struct StoragedPool {
     mailbox: Mailbox<Message>,
     thread: Option<JoinHandle<()>>,
+    connector: Connector,
 }
 
 impl StoragedPool {
     /// Starts the reactor thread, without connecting to any server yet.
-    pub(crate) async fn start(host_nqn: String) -> Result<Self, String> {
+    pub(crate) async fn start(connector: Connector) -> Result<Self, String> {
         let (started, mailbox) = oneshot::channel();
-        let thread = std::thread::spawn(move || run(host_nqn, started));
+        let shared = connector.clone();
+        let thread = std::thread::spawn(move || run(&shared, started));
         let mailbox = mailbox.await.map_err(|_| ended())??;
         Ok(Self {
             mailbox,
             thread: Some(thread),
+            connector,
         })
     }
 
@@ -136,6 +139,11 @@ impl StoragedPool {
         let (sender, receiver) = oneshot::channel();
         self.send(Message::Request(storaged.clone(), query, sender));
         receiver.await.expect("the thread answers every request")
+    }
+
+    /// Describes a failed request, as the predicate of a sentence about the storaged.
+    pub(crate) fn explain(&self, error: OneShotError) -> String {
+        self.connector.explain(error)
     }
 
     /// Closes the association with a storaged. A later request connects again.
@@ -162,7 +170,7 @@ impl Drop for StoragedPool {
     }
 }
 
-fn run(host_nqn: String, started: oneshot::Sender<Result<Mailbox<Message>, String>>) {
+fn run(connector: &Connector, started: oneshot::Sender<Result<Mailbox<Message>, String>>) {
     let driver = ring::driver([64, 32, 48]).and_then(|mut driver| {
         let bell = driver.doorbell(DOORBELL).map_err(|e| e.to_string())?;
         Ok((driver, bell))
@@ -175,7 +183,8 @@ fn run(host_nqn: String, started: oneshot::Sender<Result<Mailbox<Message>, Strin
     // still in the mailbox.
     let mailbox = Mailbox::new(2 * REQUESTS_MAX + 1, bell);
     let host_id = *Uuid::new_v4().as_bytes();
-    let mut shell = Shell {
+    let host_nqn = connector.host_nqn().to_owned();
+    let mut shell = connector.start(&mut driver, |_| Shell {
         initiator: Initiator::new(Config::new(OWNER_INITIATOR, host_nqn, host_id)),
         mailbox: mailbox.clone(),
         links: BTreeMap::new(),
@@ -183,7 +192,7 @@ fn run(host_nqn: String, started: oneshot::Sender<Result<Mailbox<Message>, Strin
         next_id: 0,
         events: Vec::new(),
         stopping: false,
-    };
+    });
     drop(started.send(Ok(mailbox)));
     driver.run(&mut shell);
 }

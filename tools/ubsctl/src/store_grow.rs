@@ -5,9 +5,8 @@ use crate::context::Context;
 use crate::failure::Failure;
 use crate::lookup::named;
 use crate::output::{Format, document, print_line, size};
-use backup::snapshot_reader::ring;
+use backup::snapshot_reader::{Connector, ring};
 use control_api::{ServerView, StoreView};
-use control_state::reader_host_nqn;
 use nvmf::initiator::{Config, OneShot, Request};
 use serde_json::{Value, json};
 use slice::growth::{self, Growth};
@@ -41,8 +40,8 @@ async fn grow_store(context: &Context, store: &StoreView) -> Result<Growth, Fail
     let server = servers.into_iter().find(|s| s.id == store.server);
     let mut server = server.ok_or_else(|| Failure::not_found("server", &store.server_name))?;
     server.address = store.address.unwrap_or(server.address);
-    let nqn = reader_host_nqn(context.client.cluster().await?.uuid);
-    let grown = request_growth(nqn, server, store.uuid, context.timeout).await;
+    let connector = Connector::for_reader(&context.client).await?;
+    let grown = request_growth(connector, server, store.uuid, context.timeout).await;
     let grown = grown.map_err(|reason| {
         Failure::error(format!("{} on {}: {reason}", store.id, store.server_name))
     })?;
@@ -103,7 +102,7 @@ fn print_one(format: Format, of: &(&StoreView, Growth)) {
 
 /// Sends the grow request to the store's server, from a reactor on a separate thread.
 async fn request_growth(
-    host_nqn: String,
+    connector: Connector,
     server: ServerView,
     store: Uuid,
     timeout: Duration,
@@ -111,7 +110,7 @@ async fn request_growth(
     let (sender, receiver) = oneshot::channel();
     let thread = std::thread::spawn(move || {
         // The send fails only if the caller has stopped waiting.
-        drop(sender.send(request_growth_blocking(host_nqn, &server, store, timeout)));
+        drop(sender.send(request_growth_blocking(&connector, &server, store, timeout)));
     });
     let answer = receiver
         .await
@@ -121,13 +120,14 @@ async fn request_growth(
 }
 
 fn request_growth_blocking(
-    host_nqn: String,
+    connector: &Connector,
     server: &ServerView,
     store: Uuid,
     timeout: Duration,
 ) -> Result<Growth, String> {
     let mut driver = ring::driver([64, 32, 48])?;
     let timeout_ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX);
+    let host_nqn = connector.host_nqn().to_owned();
     let mut config = Config::new(OWNER, host_nqn, *Uuid::new_v4().as_bytes());
     config.connect_timeout_ms = config.connect_timeout_ms.min(timeout_ms);
     config.admin_deadline_ms = config.admin_deadline_ms.min(timeout_ms);
@@ -136,12 +136,13 @@ fn request_growth_blocking(
         nsid: 0,
         frame: growth::encode_request(*store.as_bytes()),
     };
-    let mut call = OneShot::begin(&mut driver, config, to, request);
+    let mut call = connector.start(&mut driver, |io| OneShot::begin(io, config, to, request));
     driver.run(&mut call);
-    let reply = call.result().map_err(|fault| {
+    let reply = call.into_app().result().map_err(|fault| {
         format!(
-            "storaged at {} {fault}; see `ubsctl server ls`",
-            server.address
+            "storaged at {} {}; see `ubsctl server ls`",
+            server.address,
+            connector.explain(fault)
         )
     })?;
     let outcome = growth::decode_response(&reply.data).map_err(|_| {

@@ -5,8 +5,8 @@ use super::compare_findings::ChunkState;
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::storaged_pool::{Query, SliceCommand, Storaged, StoragedPool, locate};
+use backup::snapshot_reader::Connector;
 use control_api::{SliceView, VolumeView};
-use control_state::reader_host_nqn;
 use futures::future::join_all;
 use futures::stream::{Stream, StreamExt as _, iter, unfold};
 use nvmf::initiator::{OneShotError, Reply};
@@ -87,13 +87,15 @@ impl<'a> Replicas<'a> {
                 OnceCell::from("out of sync".to_owned())
             },
         };
-        let nqn = reader_host_nqn(context.client.cluster().await?.uuid);
+        let connector = Connector::for_reader(&context.client).await?;
         Ok(Self {
             volume,
             generation,
             bytes_per_s_max,
             timeout: context.timeout,
-            pool: StoragedPool::start(nqn).await.map_err(Failure::Error)?,
+            pool: StoragedPool::start(connector)
+                .await
+                .map_err(Failure::Error)?,
             all: volume.slices.iter().zip(locations).map(replica).collect(),
         })
     }
@@ -147,7 +149,7 @@ impl<'a> Replicas<'a> {
         let Reply { result, data } = self
             .send_command(replica, &command)
             .await
-            .map_err(describe_fault)?;
+            .map_err(|fault| describe_fault(&self.pool, fault))?;
         let answer = command.decode_response::<Presence, Infallible>(result, &data);
         if let Ok(Response::Presence(found)) = answer
             // An answer that does not advance would cause an endless loop.
@@ -240,7 +242,7 @@ impl<'a> Replicas<'a> {
                     lba: Lba(chunk.start().0 + u64::from(nth)),
                     generation: self.generation,
                 };
-                if readable(self.ask(replica, question).await)?.is_none() {
+                if readable(&self.pool, self.ask(replica, question).await)?.is_none() {
                     unreadable |= 1 << nth;
                 }
             }
@@ -258,7 +260,7 @@ impl<'a> Replicas<'a> {
         range: BlockRange,
     ) -> Result<Option<Vec<u64>>, String> {
         let command = SliceCommand::Hash(range, self.generation);
-        let Some(reply) = readable(self.send_command(replica, &command).await)? else {
+        let Some(reply) = readable(&self.pool, self.send_command(replica, &command).await)? else {
             return Ok(None);
         };
         match command.decode_response(reply.result, &reply.data) {
@@ -311,15 +313,15 @@ impl Replica<'_> {
 }
 
 /// Maps a medium error or a corrupt block to `None`, and any other error to its message.
-fn readable<T>(answer: Result<T, OneShotError>) -> Result<Option<T>, String> {
+fn readable<T>(pool: &StoragedPool, answer: Result<T, OneShotError>) -> Result<Option<T>, String> {
     match answer {
         Ok(answer) => Ok(Some(answer)),
         Err(OneShotError::Refused(Status::UNRECOVERED_READ | Status::BLOCK_LOST)) => Ok(None),
-        Err(fault) => Err(describe_fault(fault)),
+        Err(fault) => Err(describe_fault(pool, fault)),
     }
 }
 
-fn describe_fault(fault: OneShotError) -> String {
+fn describe_fault(pool: &StoragedPool, fault: OneShotError) -> String {
     if fault == OneShotError::Refused(Status::NOT_OPEN) {
         let whole = "does not have the complete snapshot";
         return format!("{whole}, or its storaged runs an earlier release");
@@ -327,7 +329,7 @@ fn describe_fault(fault: OneShotError) -> String {
     if fault == BUSY {
         return "was still busy when --timeout expired".into();
     }
-    fault.to_string()
+    pool.explain(fault)
 }
 
 #[cfg(test)]

@@ -10,8 +10,9 @@ use crate::failure::Failure;
 use crate::lookup::named;
 use crate::output::{Format, Row, print_detail, print_line, print_list, size, table};
 use crate::storaged_pool::locate;
+use backup::snapshot_reader::Connector;
 use control_api::{SliceView, StoreView, VolumeView};
-use control_state::{Phase, reader_host_nqn};
+use control_state::Phase;
 use query::Answer;
 use serde_json::{Value, json};
 use shardmap::units::{Generation, StoreId, VolumeId};
@@ -91,8 +92,8 @@ impl<'a> SliceUsages<'a> {
         let slices = real.flat_map(|v| v.slices.iter().map(move |s| (v, s)));
         let slices: Vec<_> = slices.filter(|(_, s)| s.confirmed && wanted(s)).collect();
         let locations = locate(context, slices.iter().map(|(_, s)| *s)).await?;
-        let nqn = reader_host_nqn(context.client.cluster().await?.uuid);
-        let answers = query::query_space(nqn, locations, context.timeout).await;
+        let connector = Connector::for_reader(&context.client).await?;
+        let answers = query::query_space(connector, locations, context.timeout).await;
         Ok(Self {
             slices,
             answers: answers.map_err(Failure::Error)?,

@@ -3,6 +3,7 @@
 use super::Space;
 use crate::paged_query::{self, PagedQuery, SliceAnswer};
 use crate::storaged_pool::{SliceCommand, Storaged};
+use backup::snapshot_reader::Connector;
 use shardmap::units::Nsid;
 use std::time::Duration;
 
@@ -29,11 +30,11 @@ impl PagedQuery for SpaceQuery {
 
 /// Returns the space usage of each slice, in the order of `slices`.
 pub(super) async fn query_space(
-    host_nqn: String,
+    connector: Connector,
     slices: Vec<(Storaged, Nsid)>,
     timeout: Duration,
 ) -> Result<Vec<Answer>, String> {
-    let answers = paged_query::query_slices(host_nqn, slices, timeout, &SpaceQuery).await?;
+    let answers = paged_query::query_slices(connector, slices, timeout, &SpaceQuery).await?;
     let sum = |parts: Vec<Space>| {
         let mut sum = Space::default();
         parts.iter().for_each(|part| sum.add(part));

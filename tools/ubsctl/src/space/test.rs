@@ -3,6 +3,7 @@
 use super::query::query_space;
 use super::*;
 use crate::storaged_pool::{SliceCommand, Storaged};
+use backup::snapshot_reader::Connector;
 use nvmf::proto::status::Status;
 use nvmf::target::{
     AssociationId, Command, CommandKind, Identity, NamespaceInfo, Namespaces, Reply, ReplyData,
@@ -154,7 +155,9 @@ fn run_queries(questions: &[(u32, SocketAddr)], timeout: Duration) -> Vec<query:
         .build()
         .unwrap();
     let nqn = "nqn.2026-01.io.ublkstor:reader:test".to_owned();
-    runtime.block_on(query_space(nqn, slices, timeout)).unwrap()
+    runtime
+        .block_on(query_space(Connector::plaintext(nqn), slices, timeout))
+        .unwrap()
 }
 
 #[test]

@@ -13,8 +13,9 @@ use crate::failure::Failure;
 use crate::lookup::named;
 use crate::output::print_success;
 use crate::storaged_pool::{Query, SliceCommand, Storaged, StoragedPool, locate};
+use backup::snapshot_reader::Connector;
 use control_api::{Liveness, VolumeView};
-use control_state::{Command, VolumeChange, reader_host_nqn};
+use control_state::{Command, VolumeChange};
 use nvmf::initiator::{OneShotError, Reply};
 use shardmap::generations::{SnapshotState, VolumeGenerations};
 use shardmap::units::{Generation, Nsid};
@@ -57,13 +58,8 @@ pub(super) async fn run(context: &Context, name: &str, yes: bool) -> Result<(), 
         .snapshots(named(&volume.id.to_string()))
         .await?
         .list;
-    let reader = reader_host_nqn(context.client.cluster().await?.uuid);
-    let replicas = read_replicas(
-        context,
-        &StoragedPool::start(reader).await.map_err(Failure::error)?,
-        &volume,
-    )
-    .await?;
+    let reader = Connector::for_reader(&context.client).await?;
+    let replicas = read_replicas(context, &start_pool(reader).await?, &volume).await?;
     let lost = snapshots
         .iter()
         .filter(|s| !s.pending && is_lost(s.generation, &replicas));
@@ -247,6 +243,10 @@ async fn as_temporary_host(context: &Context, volume: &VolumeView) -> Result<(),
     names.remove_dead_hosts(context).await
 }
 
+async fn start_pool(connector: Connector) -> Result<StoragedPool, Failure> {
+    StoragedPool::start(connector).await.map_err(Failure::error)
+}
+
 async fn advance(
     context: &Context,
     volume: &VolumeView,
@@ -259,9 +259,7 @@ async fn advance(
             volume.name
         )));
     }
-    let pool = &StoragedPool::start(host.nqn.clone())
-        .await
-        .map_err(Failure::error)?;
+    let pool = &start_pool(Connector::for_host(&context.client, host.nqn.clone()).await?).await?;
     let opener = Opener {
         volume: volume.id,
         ticket: [0; 32],
@@ -279,8 +277,9 @@ async fn advance(
                 Ok(None)
             }
             Err(fault @ OneShotError::Refused(_)) => Err(Failure::error(format!(
-                "{nsid} at {} {fault}",
-                storaged.address
+                "{nsid} at {} {}",
+                storaged.address,
+                pool.explain(fault)
             ))),
         };
         poll(
@@ -382,7 +381,8 @@ async fn ask(
         let reply = pool
             .request(storaged, Query::Slice(nsid, command.clone()))
             .await;
-        reply.map_err(|fault| Failure::error(format!("{nsid} at {address} {fault}")))
+        reply
+            .map_err(|fault| Failure::error(format!("{nsid} at {address} {}", pool.explain(fault))))
     };
     let Reply { result, data } =
         with_timeout(context, &format!("the storaged at {address}"), reply).await?;

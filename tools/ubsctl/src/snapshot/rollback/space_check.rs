@@ -7,8 +7,9 @@ use crate::output::{eprint_line, size};
 use crate::paged_query::{self, PagedQuery, SliceAnswer};
 use crate::snapshot::full_name;
 use crate::storaged_pool::{SliceCommand, locate};
+use backup::snapshot_reader::Connector;
 use control_api::{Liveness, SliceView, SnapshotView};
-use control_state::{Phase, reader_host_nqn};
+use control_state::Phase;
 use shardmap::units::{Generation, StoreId};
 use slice::RollbackCost;
 use std::collections::BTreeMap;
@@ -38,9 +39,14 @@ pub(super) async fn check(context: &Context, to: &SnapshotView) -> Result<(), Fa
     let answers = |s: &&SliceView| s.in_sync && s.liveness < Liveness::Suspect && !s.layer.is_s3();
     let slices: Vec<&SliceView> = volume.slices.iter().filter(answers).collect();
     let locations = locate(context, slices.iter().copied()).await?;
-    let nqn = reader_host_nqn(context.client.cluster().await?.uuid);
-    let costs =
-        paged_query::query_slices(nqn, locations, context.timeout, &CostQuery(to.generation)).await;
+    let connector = Connector::for_reader(&context.client).await?;
+    let costs = paged_query::query_slices(
+        connector,
+        locations,
+        context.timeout,
+        &CostQuery(to.generation),
+    )
+    .await;
     let costs = match costs {
         Ok(costs) => costs,
         Err(reason) => {
