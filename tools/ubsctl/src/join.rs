@@ -210,8 +210,8 @@ const fn program_of(role: Role) -> Option<&'static str> {
     }
 }
 
-/// Returns the addresses of metad. Configured ones take precedence, so that a token from another cluster fails before it
-/// changes anything.
+/// Returns the addresses of metad. Configured ones take precedence, so that a token from another cluster fails before
+/// it changes anything.
 fn members(
     token: &Token,
     of_daemon: Vec<String>,

@@ -2,7 +2,7 @@
 //!
 //! An empty data directory does not prove that the cluster is new, because the member's disk may have been replaced.
 //! The member with the lowest ID therefore creates the key only after every other member has said that it has neither a
-//! key nor a cluster. The answers cannot be authenticated, so a false one can yield an unused key, but discloses nothing.
+//! key nor a cluster. The answers cannot be authenticated, but a false one only yields an unused key.
 
 use super::bootstrap::{ask_info, check_peer, connect};
 use super::node::Node;

@@ -1,7 +1,7 @@
 //! `ubsctl join` for a storaged or a clientd: gets its identity, prepares its stores, and writes its configuration.
 //!
-//! A file beside the identity marks a join that has not finished. While it exists, a repeated command keeps the identity
-//! and performs the remaining steps.
+//! A file beside the identity marks a join that has not finished. While it exists, a repeated command keeps the
+//! identity and performs the remaining steps.
 
 use super::config_file::{self, NewConfig};
 use super::{Args, Joined, Request, check_absent, choose_name, hostname, stores, unit};

@@ -1,8 +1,13 @@
 //! Tests invalid tokens, identities and keys.
 
-use super::cluster::{Cluster, KEY};
+use super::cluster::{Cluster, KEY, wait_until};
+use control_api::MemberAddress;
+use control_api::key_files::write_key_ring;
+use control_node::{Node, NodeConfig};
+use shardmap::level::Level;
 use std::fs::{Permissions, set_permissions};
 use std::os::unix::fs::PermissionsExt as _;
+use std::process::Command;
 use trust::{Claims, ClusterKey, KeyRing, Token};
 
 const SMALL: &str = "--secure --metads 1 --storageds 1 --no-clientd";
@@ -102,4 +107,54 @@ fn a_token_of_another_running_cluster_changes_neither_cluster() {
     }
     assert_eq!(files.map(|file| ours.read(file)), before);
     other.ok("volume ls --identity c/storaged1/identity.pem");
+}
+
+#[test]
+fn the_refusal_of_a_foreign_certificate_names_both_keys() {
+    let cluster = Cluster::start(SMALL);
+    let foreign = KeyRing::new(ClusterKey::generate());
+    write_key_ring(&cluster.path("other.key"), &foreign).unwrap();
+    cluster.fails("volume ls --identity other.key", 1, "another cluster");
+    let own = KeyRing::parse(&cluster.read(KEY)).unwrap();
+    let ids = [own, foreign].map(|ring| ring.newest().to_string());
+    wait_until("metad logs both keys", || {
+        let log = cluster.read("c/metad1.log");
+        log.lines()
+            .any(|line| ids.iter().all(|id| line.contains(id)))
+    });
+}
+
+#[test]
+fn security_does_not_begin_while_a_member_runs_an_old_release() {
+    let dir = tempfile::tempdir().unwrap();
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .unwrap();
+    let output = tokio::task::LocalSet::new().block_on(&runtime, async {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        let members = vec![MemberAddress {
+            id: 1,
+            address: address.clone(),
+        }];
+        let config = NodeConfig {
+            levels: Level::FIRST..=Level(12),
+            ..NodeConfig::new(1, dir.path(), members)
+        };
+        let node = Node::start(config, listener).await.unwrap();
+        node.applied_after(0).await;
+        let mut command = Command::new(env!("CARGO_BIN_EXE_ubsctl"));
+        command
+            .env("UBS_METAD", address)
+            .args(["security", "begin", "--data-dir"])
+            .arg(dir.path());
+        let output = tokio::task::spawn_blocking(move || command.output()).await;
+        node.stop().await;
+        output.unwrap().unwrap()
+    });
+    let message = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(3), "{message}");
+    assert!(message.contains("member 1 runs release"), "{message}");
+    assert!(!dir.path().join("cluster.key").exists());
 }
