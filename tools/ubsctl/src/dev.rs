@@ -76,7 +76,7 @@ pub(crate) struct Up {
     /// available
     #[arg(long)]
     no_clientd: bool,
-    /// Give the cluster a key, so that metad accepts only authenticated connections
+    /// Give the cluster a key, so that all connections are authenticated and volume data is encrypted
     #[arg(long)]
     secure: bool,
     /// Look for the daemons' executables in this directory [default: the directory that contains ubsctl]

@@ -116,7 +116,7 @@ enum Noun {
     /// Manage the members of the metadata service (metad), check its metadata, and list metadata backups.
     #[command(subcommand)]
     Meta(meta::Verb),
-    /// Show or change how connections to the metadata service (metad) are authenticated.
+    /// Show or change how connections are authenticated and encrypted.
     #[command(after_help = security::HELP)]
     Security(security::Args),
     /// Create a token with which a machine or a person can join a secured cluster.

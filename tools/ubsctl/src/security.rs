@@ -1,9 +1,11 @@
-//! `ubsctl security …`: enables authentication at metad, revokes identities, and rotates the cluster key.
+//! `ubsctl security …`: enables authentication and encryption, revokes identities, and rotates the cluster key.
 
 mod begin;
 mod show;
 
-pub(crate) use show::{DATA_PATH_NOTICE, explain_refusal, locked_out, next_step};
+pub(crate) use show::{
+    explain_refusal, fetch, locked_out, mode_name, next_step, summary, wire_name,
+};
 
 use crate::complete;
 use crate::context::{Context, Globals};
@@ -12,20 +14,25 @@ use crate::output::{Format, document, print_line, print_success};
 use crate::{identity, token};
 use control_api::SecurityView;
 use control_api::identity_file::IdentityFile;
-use control_state::{Role, SecurityChange, SecurityMode};
+use control_state::{Role, SecurityChange, SecurityMode, WireMode};
 use serde_json::json;
 use std::path::PathBuf;
 use trust::{ClusterKey, KeyRing};
 use uuid::Uuid;
 
-pub(crate) const HELP: &str = "Without a command, it shows the mode, the identities, and the programs that still \
-    connect without one.\n\
-    \nOnly connections to metad are protected. The data path (NVMe/TCP and NBD) is neither authenticated nor \
-    encrypted yet, so keep the cluster on a dedicated network.\n\
-    \nExample:\n  \
+pub(crate) const HELP: &str = "Without a command, it shows the mode, the wire setting, the identities, and the programs \
+    and standard hosts that are not authenticated yet.\n\
+    \nA new cluster that listens beyond loopback is secure from the start. For an older cluster:\n  \
     ubsctl security begin      # as root on a member of metad; prints the commands for the other members\n  \
     ubsctl security            # lists what still connects without a certificate\n  \
-    ubsctl security require";
+    ubsctl security require\n  \
+    ubsctl security wire encrypted";
+
+#[derive(Clone, Copy, clap::ValueEnum)]
+enum Wire {
+    Encrypted,
+    Clear,
+}
 
 /// The arguments of `security`.
 #[derive(clap::Args)]
@@ -36,7 +43,7 @@ pub(crate) struct Args {
 
 #[derive(clap::Subcommand)]
 enum Verb {
-    /// Create the cluster key, and let metad accept TLS in addition to plaintext. Run it as root on a member of metad.
+    /// Create the cluster key, and let all daemons accept TLS in addition to plaintext. Run it as root on a member of metad.
     #[command(
         after_help = "The command prints an `ubsctl join` command for each other member. When all members have the \
         key, storaged and clientd fetch their certificates without a restart. Repeat the command to get new tokens."
@@ -46,7 +53,7 @@ enum Verb {
         #[arg(long, value_name = "DIR")]
         data_dir: Option<PathBuf>,
     },
-    /// Make metad refuse connections without a certificate.
+    /// Make metad and the storage servers refuse peers that are not authenticated.
     #[command(
         after_help = "The command is refused (exit code 3) while a daemon or another program still needs plaintext."
     )]
@@ -55,9 +62,20 @@ enum Verb {
         #[arg(long)]
         force: bool,
     },
-    /// Make metad accept plaintext connections again. They have the rights of an administrator.
+    /// Make metad and the storage servers accept plaintext connections again, without access control.
     Relax,
-    /// Revoke the certificates of a machine or a person, and close its connections to metad.
+    /// Choose whether volume data is encrypted between machines.
+    #[command(
+        after_help = "With `clear`, connections are still authenticated when they open, but an attacker on the network \
+        path can read and alter their data. Hosts replace their connections one server at a time, while IO continues. \
+        The setting does not affect standard NVMe hosts or NBD, which are never encrypted."
+    )]
+    Wire {
+        /// The new setting.
+        #[arg(value_enum)]
+        setting: Wire,
+    },
+    /// Revoke the certificates of a machine or a person, and close its connections.
     #[command(
         after_help = "To admit the name again, create a token for it with `ubsctl token ROLE --for NAME`.\n\
         \nExamples:\n  \
@@ -92,6 +110,19 @@ enum Verb {
         #[arg(long)]
         new: bool,
     },
+    /// Allow a server to take over a store whose disk was moved to it.
+    #[command(
+        after_help = "The new server retries by itself, and the move uses up the permission. To withdraw it, name the \
+        server that `ubsctl store ls` shows."
+    )]
+    AllowMove {
+        /// ID or UUID of the store.
+        #[arg(add = complete::stores())]
+        store: String,
+        /// Name or UUID of the server that has the disk now.
+        #[arg(long, value_name = "SERVER", add = complete::servers())]
+        to: String,
+    },
     /// Allow the CSI driver to manage a volume that it did not create.
     GiveToCsi {
         /// Name or UUID of the volume.
@@ -109,15 +140,16 @@ pub(crate) async fn run(args: Args, globals: &Globals) -> Result<(), Failure> {
         Verb::Begin { data_dir } => begin::run(globals, data_dir).await,
         Verb::Require { force } => require(&context()?, force).await,
         Verb::Relax => {
-            let done =
-                "metad accepts plaintext connections again, with the rights of an administrator";
+            let done = "metad and the storage servers accept plaintext connections again, without access control";
             change(&context()?, SecurityChange::Relax, done).await
         }
+        Verb::Wire { setting } => set_wire(&context()?, setting).await,
         Verb::Revoke { name, role } => revoke(&context()?, &name, role.map(token::wire_role)).await,
         Verb::Rekey { finish: false, .. } => rekey(&context()?).await,
         Verb::Rekey { force, .. } => finish_rekey(&context()?, force).await,
         Verb::Renew => renew(&context()?).await,
         Verb::Key { new } => print_key(globals, new),
+        Verb::AllowMove { store, to } => allow_move(&context()?, &store, &to).await,
         Verb::GiveToCsi { volume } => {
             let context = context()?;
             let volume = context.volume(&volume).await?;
@@ -145,9 +177,42 @@ async fn require(context: &Context, force: bool) -> Result<(), Failure> {
     if let Err(error) = changed {
         return Err(explain_refusal(context, error).await);
     }
-    let done =
-        format!("metad accepts only connections with a certificate\nnote: {DATA_PATH_NOTICE}");
+    let mut done = "metad and the storage servers accept only authenticated peers".to_owned();
+    if context.format == Format::Table
+        && context.client.data_path_policy().await?.wire == WireMode::Clear
+    {
+        done +=
+            "\nnote: volume data is not encrypted; `ubsctl security wire encrypted` changes that";
+    }
     report(context, &done).await
+}
+
+async fn set_wire(context: &Context, setting: Wire) -> Result<(), Failure> {
+    let wire = match setting {
+        Wire::Encrypted => WireMode::Encrypted,
+        Wire::Clear => WireMode::Clear,
+    };
+    let done = format!(
+        "the wire is set to {}; the hosts replace their connections one server at a time",
+        wire_name(wire)
+    );
+    change(context, SecurityChange::SetWire(wire), &done).await
+}
+
+async fn allow_move(context: &Context, store: &str, server: &str) -> Result<(), Failure> {
+    let (store, server) = (context.store(store).await?, context.server(server).await?);
+    let done = match store.server == server.id {
+        true => format!("{} stays on {}", store.id, server.name),
+        false => format!(
+            "{} may move from {} to {}",
+            store.id, store.server_name, server.name
+        ),
+    };
+    let allowed = SecurityChange::AllowStoreMove {
+        store: store.id,
+        server: server.id,
+    };
+    change(context, allowed, &done).await
 }
 
 /// Prints a sentence, or the new state as a document.
@@ -185,7 +250,7 @@ fn find_identity(view: &SecurityView, name: &str, role: Option<Role>) -> Result<
 }
 
 async fn revoke(context: &Context, name: &str, role: Option<Role>) -> Result<(), Failure> {
-    let view = show::fetch(context).await?;
+    let view = fetch(context).await?;
     let uuid = find_identity(&view, name, role)?;
     if uuid.is_nil() {
         return Err(Failure::usage(
@@ -225,7 +290,7 @@ async fn rekey(context: &Context) -> Result<(), Failure> {
 }
 
 async fn finish_rekey(context: &Context, force: bool) -> Result<(), Failure> {
-    let view = show::fetch(context).await?;
+    let view = fetch(context).await?;
     if let [key] = view.keys[..] {
         let done = format!("no key rotation is in progress; the cluster uses key {key}");
         return report(context, &done).await;

@@ -7,9 +7,10 @@ use crate::doctor::{self, Finding, Level};
 use crate::failure::Failure;
 use crate::listings::{Listings, MemberReply, check_access};
 use crate::output::{Format, document, print_line, size};
+use crate::security;
 use control_api::Liveness;
 use control_api::health::{Health, assess};
-use control_state::AdminState;
+use control_state::{AdminState, DataPathPolicy};
 use documents::{s3_replica, volume};
 use serde_json::{Value, json};
 use shardmap::level::Level as ClusterLevel;
@@ -25,6 +26,7 @@ struct Summary {
     members: Vec<MemberReply>,
     listings: Listings,
     findings: Vec<Finding>,
+    policy: DataPathPolicy,
 }
 
 pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
@@ -56,6 +58,7 @@ pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
     }
     let summary = Summary {
         findings: needing_attention(findings),
+        policy: context.client.data_path_policy().await?,
         members,
         listings,
     };
@@ -193,6 +196,11 @@ fn print(summary: &Summary) {
         current_members(&summary.members).len(),
         c.leader.id
     ));
+    let policy = &summary.policy;
+    print_line(&format!(
+        "security  {}",
+        security::summary(policy.mode, policy.wire)
+    ));
     let online = s.servers.iter().filter(|s| s.liveness == Liveness::Online);
     print_line(&format!(
         "servers   {} of {} online{}",
@@ -249,6 +257,7 @@ fn to_json(summary: &Summary) -> Value {
         "leader": { "id": s.cluster.leader.id, "address": s.cluster.leader.address },
         "members": s.cluster.members.len(),
         "silentMembers": unreachable_members(&summary.members),
+        "security": { "mode": security::mode_name(summary.policy.mode), "wire": security::wire_name(summary.policy.wire) },
         "servers": s.servers.len(),
         "serversOnline": s.servers.iter().filter(|s| s.liveness == Liveness::Online).count(),
         "serversCordoned": not_active.concat(),

@@ -161,14 +161,7 @@ async fn leader_checks(context: &Context, listings: &Listings) -> Result<Vec<Fin
         let moves = context.client.moves(BTreeSet::new(), false).await?;
         found.extend(stuck_moves(&moves));
     }
-    if listings.cluster.level >= shardmap::level::Level(13) {
-        match context.client.security().await {
-            Ok(view) => found.extend(security::cluster(&view)),
-            // The next check reports this.
-            Err(error) if error.refusal() == Some(RefusalCode::Forbidden) => {}
-            Err(error) => return Err(error.into()),
-        }
-    }
+    found.extend(security::cluster(context, listings).await?);
     match context.client.fsck().await {
         Ok(report) => found.extend(cluster::fsck(&report)),
         Err(error) if error.refusal() == Some(RefusalCode::Forbidden) => found.push(Finding::new(

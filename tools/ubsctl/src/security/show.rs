@@ -4,18 +4,32 @@ use crate::context::Context;
 use crate::failure::Failure;
 use crate::output::{Format, document, print_line, table, time};
 use control_api::client::MetadError;
-use control_api::{IdentityView, SecurityView};
-use control_state::{RefusalCode, SecurityMode};
+use control_api::{IdentityView, PlaintextDataPeer, SecurityView};
+use control_state::{RefusalCode, SecurityMode, WireMode};
 use serde_json::{Value, json};
 use shardmap::level::Level;
 
 /// The first level that has security.
 pub(super) const SECURITY_SINCE: Level = Level(13);
 
-pub(crate) const DATA_PATH_NOTICE: &str = "the data path (NVMe/TCP and NBD) is neither authenticated nor encrypted \
-    yet, so keep the cluster on a dedicated network";
+pub(crate) const fn wire_name(wire: WireMode) -> &'static str {
+    match wire {
+        WireMode::Clear => "clear",
+        WireMode::Encrypted => "encrypted",
+    }
+}
 
-const fn mode_name(mode: SecurityMode) -> &'static str {
+/// Describes the settings in one line.
+pub(crate) const fn summary(mode: SecurityMode, wire: WireMode) -> &'static str {
+    match (mode, wire) {
+        (SecurityMode::Off, _) => "off",
+        (SecurityMode::Optional, _) => "optional: plaintext is still accepted",
+        (SecurityMode::Required, WireMode::Clear) => "required, wire clear",
+        (SecurityMode::Required, WireMode::Encrypted) => "required, wire encrypted",
+    }
+}
+
+pub(crate) const fn mode_name(mode: SecurityMode) -> &'static str {
     match mode {
         SecurityMode::Off => "off",
         SecurityMode::Optional => "optional",
@@ -24,11 +38,11 @@ const fn mode_name(mode: SecurityMode) -> &'static str {
 }
 
 /// Returns the state of security. It is off below level 13, where the leader may not know the question.
-pub(super) async fn fetch(context: &Context) -> Result<SecurityView, Failure> {
+pub(crate) async fn fetch(context: &Context) -> Result<SecurityView, MetadError> {
     if context.client.cluster().await?.level < SECURITY_SINCE {
         return Ok(SecurityView::default());
     }
-    Ok(context.client.security().await?)
+    context.client.security().await
 }
 
 pub(super) fn state(view: &SecurityView, identity: &IdentityView) -> &'static str {
@@ -97,6 +111,13 @@ pub(crate) fn next_step(view: &SecurityView) -> Option<String> {
         (SecurityMode::Optional, None) if has_plaintext => {
             "give the programs that use plaintext an identity, with `ubsctl token` and `ubsctl join`"
         }
+        (SecurityMode::Optional, None) if view.data_path_peers.iter().any(|p| !p.standard) => {
+            "wait for the daemons to replace their plaintext connections to the storage servers, and for programs \
+             without an identity to finish"
+        }
+        (SecurityMode::Optional, None) if !view.data_path_peers.is_empty() => {
+            "connect each standard host again with the command from `ubsctl host secret NAME`"
+        }
         (SecurityMode::Optional, None) => "run `ubsctl security require`",
         (SecurityMode::Required, None) if !locked_out(view).is_empty() => {
             "join the daemons in the states locked-out and no-certificate again, with `ubsctl token ROLE --for NAME` \
@@ -122,17 +143,59 @@ pub(super) async fn run(context: &Context) -> Result<(), Failure> {
     Ok(())
 }
 
-fn print(view: &SecurityView) {
-    let line = |label: &str, text: &str| print_line(&format!("{label:10} {text}"));
+fn line(label: &str, text: &str) {
+    print_line(&format!("{label:10} {text}"));
+}
+
+fn describe_data_peer(peer: &PlaintextDataPeer) -> String {
+    let kind = if peer.standard { "standard host " } else { "" };
+    let name = if peer.name.is_empty() {
+        &peer.host_nqn
+    } else {
+        &peer.name
+    };
+    let from = if peer.address.is_empty() {
+        ""
+    } else {
+        " from "
+    };
+    format!(
+        "{kind}{}{from}{}, connected to server {}",
+        name.escape_debug(),
+        peer.address.escape_debug(),
+        peer.server
+    )
+}
+
+fn print_settings(view: &SecurityView) {
     let meaning = match view.mode {
-        SecurityMode::Off => "any machine that reaches metad can administer the cluster",
-        SecurityMode::Optional => {
-            "metad accepts TLS, but any machine can still administer the cluster in plaintext"
+        SecurityMode::Off => {
+            "any machine that reaches the daemons can administer the cluster and use its volumes"
         }
-        SecurityMode::Required => "metad accepts only connections with a certificate",
+        SecurityMode::Optional => {
+            "TLS is accepted, but any machine can still administer the cluster and use its volumes in plaintext"
+        }
+        SecurityMode::Required => "metad and the storage servers accept only authenticated peers",
     };
     line("mode", &format!("{}: {meaning}", mode_name(view.mode)));
-    line("note", DATA_PATH_NOTICE);
+    let meaning = match view.wire {
+        WireMode::Clear => "volume data is not encrypted",
+        WireMode::Encrypted => "volume data is encrypted between machines that have certificates",
+    };
+    line("wire", &format!("{}: {meaning}", wire_name(view.wire)));
+    if view.mode != SecurityMode::Off && !view.standard_hosts.is_empty() {
+        let hosts = view.standard_hosts.join(", ");
+        line(
+            "note",
+            &format!(
+                "standard hosts authenticate with secrets, and their data is not encrypted: {hosts}"
+            ),
+        );
+    }
+}
+
+fn print(view: &SecurityView) {
+    print_settings(view);
     match view.keys[..] {
         [key] => line("key", &key.to_string()),
         [old, new] => line("key", &format!("rotating from {old} to {new}")),
@@ -154,6 +217,9 @@ fn print(view: &SecurityView) {
             "plaintext",
             &format!("{} from {}, {seen}", peer.program, peer.address),
         );
+    }
+    for peer in &view.data_path_peers {
+        line("plaintext", &describe_data_peer(peer));
     }
     if let Some(step) = next_step(view) {
         line("next", &step);
@@ -194,11 +260,21 @@ pub(super) fn to_json(view: &SecurityView) -> Value {
             "connections": p.connections, "lastSeen": time(p.last_unix_ms),
         })
     });
+    let data_peers = view.data_path_peers.iter().map(|p| {
+        json!({
+            "server": p.server, "hostNqn": p.host_nqn, "standardHost": p.standard,
+            "name": Some(&p.name).filter(|name| !name.is_empty()),
+            "address": Some(&p.address).filter(|address| !address.is_empty()),
+        })
+    });
     let members = view.members_without_key.iter();
     let members = members.map(|m| json!({ "id": m.id, "address": m.address }));
     json!({
         "mode": mode_name(view.mode),
-        "dataPathAuthenticated": false,
+        "wire": wire_name(view.wire),
+        "dataPathAuthenticated": view.mode == SecurityMode::Required,
+        "plaintextDataPeers": Value::from_iter(data_peers),
+        "standardHosts": view.standard_hosts,
         "keys": Value::from_iter(view.keys.iter().map(ToString::to_string)),
         "identities": Value::from_iter(identities),
         "withoutCertificate": Value::from_iter(daemons),

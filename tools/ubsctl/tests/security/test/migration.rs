@@ -7,10 +7,11 @@ use super::workload::Workload;
 fn a_secure_development_cluster_serves_a_volume_and_accepts_new_servers() {
     let cluster = Cluster::start("--secure --metads 3 --storageds 1");
     assert_eq!(cluster.ok("security -o name"), "required");
+    assert_eq!(cluster.json("security")["wire"], "encrypted");
     assert!(
         cluster
-            .ok("security")
-            .contains("neither authenticated nor encrypted")
+            .ok("status")
+            .contains("security  required, wire encrypted")
     );
     assert_eq!(cluster.identities("valid"), ["dev", "storaged1"]);
     Workload::start(&cluster, "data").finish();
@@ -18,8 +19,11 @@ fn a_secure_development_cluster_serves_a_volume_and_accepts_new_servers() {
     assert!(
         cluster
             .ok("doctor --cluster-only")
-            .contains("metad requires certificates")
+            .contains("security is required")
     );
+    assert_eq!(cluster.json("security wire clear")["wire"], "clear");
+    assert_eq!(cluster.json("status")["security"]["wire"], "clear");
+    cluster.fails("security wire off", 2, "possible values");
 
     cluster.ok("dev up --dir c --storageds 2");
     assert_eq!(
@@ -35,11 +39,13 @@ fn a_running_cluster_migrates_without_a_restart_or_an_io_error() {
     let (workload, pids) = (Workload::start(&cluster, "data"), cluster.pids());
     assert_eq!(cluster.ok("security -o name"), "off");
     cluster.fails("token storage", 1, "security begin");
+    assert_eq!(cluster.json("status")["security"]["mode"], "off");
 
     // The leader is a member that does not get the key at first.
     cluster.ok("meta transfer --to 3");
     let begun = cluster.json("security begin --data-dir c/metad1");
     assert_eq!(begun["mode"], "optional");
+    assert_eq!(begun["wire"], "clear");
     let key = cluster.read(KEY);
     cluster.fails(
         "security begin --data-dir c/metad2",
@@ -49,6 +55,14 @@ fn a_running_cluster_migrates_without_a_restart_or_an_io_error() {
     cluster.fails("security require", 3, "token metad --for 2");
     cluster.ok("security begin --data-dir c/metad1");
     assert_eq!(cluster.read(KEY), key);
+
+    let peers = || cluster.json("security")["plaintextDataPeers"].clone();
+    wait_until("the host is listed", || peers()[0]["name"] == "dev");
+    assert!(
+        cluster
+            .ok("security")
+            .contains("connected to server storaged")
+    );
 
     assert_eq!(begun["tokens"][0]["member"], 2);
     let printed = begun["tokens"][0]["token"].as_str().unwrap();

@@ -21,6 +21,18 @@ impl Drop for Daemon {
     }
 }
 
+fn start_storaged(cluster: &Cluster) -> Daemon {
+    let mut command =
+        Command::new(Path::new(env!("CARGO_BIN_EXE_ubsctl")).with_file_name("storaged"));
+    command
+        .arg("--config")
+        .arg(cluster.path(CONFIG))
+        .stdin(Stdio::null());
+    command.stderr(File::create(cluster.path("node4.log")).unwrap());
+    // The test must also run where io_uring is forbidden.
+    Daemon(command.env("UBS_STORAGED__IO", "poll").spawn().unwrap())
+}
+
 fn create_disk(cluster: &Cluster, name: &str) -> File {
     let file = File::create(cluster.path(name)).unwrap();
     file.set_len(64 << 20).unwrap();
@@ -54,14 +66,7 @@ fn one_command_sets_up_a_server_and_can_be_repeated_after_a_failure() {
     assert_eq!(joined["started"], false);
     cluster.fails(&join, 3, "identity.pem already exists");
 
-    let mut storaged =
-        Command::new(Path::new(env!("CARGO_BIN_EXE_ubsctl")).with_file_name("storaged"));
-    storaged
-        .arg("--config")
-        .arg(cluster.path(CONFIG))
-        .stdin(Stdio::null());
-    // The test must also run where io_uring is forbidden.
-    let _storaged = Daemon(storaged.env("UBS_STORAGED__IO", "poll").spawn().unwrap());
+    let _storaged = start_storaged(&cluster);
     wait_until("both stores are online", || {
         let stores = cluster.ok("store ls");
         let is_online = |line: &&str| line.contains("node4") && line.contains("online");
@@ -113,4 +118,37 @@ fn wrong_options_are_refused_before_the_machine_joins() {
     assert_eq!(cluster.read(CONFIG), edited);
     assert!(!cluster.path("state").exists());
     assert!(!cluster.identities("valid").contains(&"node4".to_owned()));
+}
+
+#[test]
+fn a_disk_moves_to_a_new_server_only_with_permission() {
+    let cluster = Cluster::start(SMALL);
+    let store = cluster.ok("store ls -o name");
+    let disk = cluster.json(&format!("store show {store}"))["path"].clone();
+    cluster.ok("dev stop --dir c storaged1");
+    let token = cluster.ok("token storage");
+    let options = format!(
+        "--listen 127.0.0.1:0 --wipe --store {}",
+        disk.as_str().unwrap()
+    );
+    assert!(
+        cluster
+            .ok(&format!("join {token} {MACHINE} {options}"))
+            .contains("kept")
+    );
+
+    let _storaged = start_storaged(&cluster);
+    wait_until("the server is refused", || {
+        cluster.read("node4.log").contains("security allow-move")
+    });
+    assert!(cluster.ok("store ls").contains("storaged1"));
+    cluster.fails(
+        &format!("security allow-move {store} --to absent"),
+        5,
+        "absent",
+    );
+    cluster.ok(&format!("security allow-move {store} --to node4"));
+    wait_until("the store has moved", || {
+        cluster.ok("store ls").contains("node4")
+    });
 }
