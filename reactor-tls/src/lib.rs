@@ -35,3 +35,6 @@ mod token;
 pub use credentials::{Counters, Credentials, Policy};
 pub use secured::Secured;
 pub use token::OWNER;
+
+#[cfg(test)]
+mod test;
