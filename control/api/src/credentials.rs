@@ -65,7 +65,7 @@ impl Credentials {
         }
     }
 
-    pub(crate) fn identity(&self) -> Option<Arc<Identity>> {
+    pub fn identity(&self) -> Option<Arc<Identity>> {
         self.identity.clone()
     }
 

@@ -8,6 +8,7 @@ pub(crate) use volume::{VolumeEngine, VolumeOptions};
 
 use crate::pattern::Direction;
 use reactor::{Buf, BufMut, Completion, Driver};
+use reactor_tls::Credentials;
 
 /// The completion owner for the load generator's timers and mailbox.
 pub(crate) const OWNER_LOAD: u8 = 1;
@@ -75,6 +76,11 @@ pub(crate) trait Engine {
 
     /// Returns the number of connections. Slots are assigned to them round-robin.
     fn connections(&self) -> u32;
+
+    /// Returns the credentials for the engine's connections.
+    fn credentials(&self) -> Credentials {
+        Credentials::new()
+    }
 
     /// Starts connecting. The result is [`EngineEvent::Ready`] or [`EngineEvent::Failed`].
     fn start(&mut self, io: &mut dyn Driver, out: &mut Vec<EngineEvent>);

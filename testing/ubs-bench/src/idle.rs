@@ -2,12 +2,13 @@
 
 use crate::cpu;
 use crate::engine::{OWNER_INITIATOR, OWNER_LOAD, OWNER_VOLUMES, VolumeOptions};
-use crate::identity::IdentityOption;
+use crate::identity::{IdentityOption, Protection};
 use crate::metad::{Metad, MetadMessage, Request};
 use anyhow::{Context, Result, bail};
 use clap::Args;
 use nvmf::initiator;
 use reactor::{App, Completion, Driver, Event, Mailbox, Token, UringConfig, UringDriver};
+use reactor_tls::{Credentials, Secured};
 use serde::{Deserialize, Serialize};
 use shardmap::units::VolumeId;
 use std::collections::BTreeMap;
@@ -68,6 +69,7 @@ fn named_pid(text: &str) -> Result<(String, u32), String> {
 pub(crate) struct Idle {
     pub(crate) volumes: usize,
     pub(crate) seconds: f64,
+    pub(crate) protection: Protection,
     /// Calls of `io_uring_enter` on our own reactor.
     pub(crate) enters: u64,
     /// The cost of each process, by name. This process is called `volumes`.
@@ -106,23 +108,23 @@ pub(crate) fn run(options: &IdleOptions) -> Result<Idle> {
         bail!("at most {VOLUMES_MAX} volumes");
     }
     let mut driver = UringDriver::new(UringConfig::default()).context("cannot start io_uring")?;
-    let mut idle_volumes = IdleVolumes::attach(options, &mut driver)?;
+    let (idle_volumes, credentials) = IdleVolumes::new(options, &mut driver)?;
     let held = idle_volumes.held.len();
-    idle_volumes.wait(&mut driver, TIMEOUT, |it| it.attached == held)?;
-    let settle = Duration::from_secs_f64(options.settle);
-    idle_volumes.wait(&mut driver, settle, |_| false)?;
+    let mut reactor = Reactor {
+        driver,
+        app: Secured::new(idle_volumes, credentials.clone()),
+    };
+    reactor.attach()?;
+    reactor.wait(TIMEOUT, |it| it.attached == held)?;
+    reactor.wait(Duration::from_secs_f64(options.settle), |_| false)?;
     let before = sample(options)?;
-    let (began_ns, enters) = (driver.now_ns(), driver.counters().enters);
-    idle_volumes.wait(
-        &mut driver,
-        Duration::from_secs_f64(options.seconds),
-        |_| false,
-    )?;
-    let elapsed_ns = driver.now_ns() - began_ns;
-    let enters = driver.counters().enters - enters;
+    let (began_ns, enters) = (reactor.driver.now_ns(), reactor.driver.counters().enters);
+    reactor.wait(Duration::from_secs_f64(options.seconds), |_| false)?;
+    let elapsed_ns = reactor.driver.now_ns() - began_ns;
+    let enters = reactor.driver.counters().enters - enters;
     let after = sample(options)?;
-    idle_volumes.detach(&mut driver)?;
-    driver.run(&mut idle_volumes);
+    reactor.detach()?;
+    reactor.driver.run(&mut reactor.app);
     let cost = |(name, (cpu_ns, switches)): (String, (u64, u64))| {
         let (cpu_ns_before, switches_before) = before[&name];
         let spent = Duration::from_nanos(cpu_ns - cpu_ns_before);
@@ -135,6 +137,7 @@ pub(crate) fn run(options: &IdleOptions) -> Result<Idle> {
     Ok(Idle {
         volumes: held,
         seconds: Duration::from_nanos(elapsed_ns).as_secs_f64(),
+        protection: Protection::of(&credentials),
         enters,
         processes: after.into_iter().map(cost).collect(),
     })
@@ -146,6 +149,57 @@ fn sample(options: &IdleOptions) -> Result<BTreeMap<String, (u64, u64)>> {
     let all = options.peers.iter().cloned().chain([ours]);
     all.map(|(name, pid)| Ok((name, (cpu::process_ns(pid)?, cpu::voluntary_switches(pid)?))))
         .collect()
+}
+
+struct Reactor {
+    driver: UringDriver,
+    app: Secured<IdleVolumes>,
+}
+
+impl Reactor {
+    fn attach(&mut self) -> Result<()> {
+        self.app.with_io(&mut self.driver, |it, io| {
+            let mut grants = it.held.values();
+            Ok(grants.try_for_each(|(grant, _)| it.volumes.attach(io, grant))?)
+        })
+    }
+
+    /// Runs the reactor until `time` has passed or `until` is true. A timeout is not an error here.
+    fn wait(&mut self, time: Duration, until: impl Fn(&IdleVolumes) -> bool) -> Result<()> {
+        let Self { driver, app } = self;
+        app.app_mut().timer_fired = false;
+        let time_ns = u64::try_from(time.as_nanos()).expect("less than centuries");
+        let timer = driver.arm(token(TIMER_STAGE), driver.now_ns() + time_ns);
+        let is_over = |it: &IdleVolumes| it.timer_fired || until(it) || it.problem.is_some();
+        while !is_over(app.app()) {
+            driver.run_once(app);
+        }
+        driver.disarm(timer);
+        match app.app_mut().problem.take() {
+            Some(problem) => bail!(problem),
+            None => Ok(()),
+        }
+    }
+
+    fn detach(&mut self) -> Result<()> {
+        self.app.with_io(&mut self.driver, |it, io| {
+            for volume in it.held.keys() {
+                it.volumes.detach(io, *volume);
+            }
+            // Send the requests of the detach now, because the next iteration begins with a sleep.
+            it.on_iteration_end(io);
+        });
+        self.wait(TIMEOUT, IdleVolumes::is_finished)?;
+        let it = self.app.app_mut();
+        for (grant, metad) in it.held.values_mut() {
+            metad.detach(grant.epoch);
+        }
+        let held = it.held.len();
+        if it.detached < held {
+            bail!("{} of {held} volumes did not detach", held - it.detached);
+        }
+        Ok(())
+    }
 }
 
 struct IdleVolumes {
@@ -161,7 +215,8 @@ struct IdleVolumes {
 }
 
 impl IdleVolumes {
-    fn attach(options: &IdleOptions, driver: &mut UringDriver) -> Result<Self> {
+    /// Obtains the grants of the volumes from metad, and the credentials for the storage servers.
+    fn new(options: &IdleOptions, driver: &mut UringDriver) -> Result<(Self, Credentials)> {
         let doorbell = driver
             .doorbell(token(1))
             .context("cannot create a doorbell")?;
@@ -179,19 +234,20 @@ impl IdleVolumes {
             let (metad, attachment) = Metad::attach(&one, registered, mailbox.clone())
                 .with_context(|| format!("cannot attach volume {name}"))?;
             registered.get_or_insert(attachment.host);
-            identity.get_or_insert((attachment.host_nqn, attachment.host_id));
+            identity.get_or_insert((
+                attachment.host_nqn,
+                attachment.host_id,
+                attachment.credentials,
+            ));
             held.insert(attachment.grant.volume, (attachment.grant, metad));
         }
-        let (nqn, id) = identity.context("no volumes")?;
-        let mut volumes = Volumes::new(VolumesConfig {
+        let (nqn, id, credentials) = identity.context("no volumes")?;
+        let volumes = Volumes::new(VolumesConfig {
             owner: OWNER_VOLUMES,
             initiator: initiator::Config::new(OWNER_INITIATOR, nqn, id),
             seed: 1,
         });
-        for (grant, _) in held.values() {
-            volumes.attach(driver, grant)?;
-        }
-        Ok(Self {
+        let idle_volumes = Self {
             volumes,
             held,
             mailbox,
@@ -200,44 +256,8 @@ impl IdleVolumes {
             timer_fired: false,
             problem: None,
             events: Vec::new(),
-        })
-    }
-
-    /// Runs the reactor until `time` has passed or `until` is true. A timeout is not an error here.
-    fn wait(
-        &mut self,
-        driver: &mut UringDriver,
-        time: Duration,
-        until: impl Fn(&Self) -> bool,
-    ) -> Result<()> {
-        self.timer_fired = false;
-        let time_ns = u64::try_from(time.as_nanos()).expect("less than centuries");
-        let timer = driver.arm(token(TIMER_STAGE), driver.now_ns() + time_ns);
-        while !self.timer_fired && !until(self) && self.problem.is_none() {
-            driver.run_once(self);
-        }
-        driver.disarm(timer);
-        match self.problem.take() {
-            Some(problem) => bail!(problem),
-            None => Ok(()),
-        }
-    }
-
-    fn detach(&mut self, driver: &mut UringDriver) -> Result<()> {
-        for volume in self.held.keys() {
-            self.volumes.detach(driver, *volume);
-        }
-        // Send the requests of the detach now, because the next iteration begins with a sleep.
-        self.on_iteration_end(driver);
-        let held = self.held.len();
-        self.wait(driver, TIMEOUT, |it| it.detached == held)?;
-        for (grant, metad) in self.held.values_mut() {
-            metad.detach(grant.epoch);
-        }
-        if self.detached < held {
-            bail!("{} of {held} volumes did not detach", held - self.detached);
-        }
-        Ok(())
+        };
+        Ok((idle_volumes, credentials))
     }
 
     fn on_events(&mut self) {

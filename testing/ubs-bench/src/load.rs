@@ -2,6 +2,7 @@
 
 use crate::cpu;
 use crate::engine::{Engine, EngineEvent, IoRequest, OWNER_LOAD, Payload};
+use crate::identity::Protection;
 use crate::ledger::Ledger;
 use crate::options::LoadOptions;
 use crate::outcome::{Counters, Outcome, Stats};
@@ -9,6 +10,7 @@ use crate::pattern::{Direction, Pattern, splitmix64};
 use crate::store_metrics::StoreMetrics;
 use anyhow::{Context, Result, bail};
 use reactor::{App, ArenaConfig, Completion, Driver, Event, Token, UringConfig, UringDriver};
+use reactor_tls::Secured;
 use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::flag;
 use std::io;
@@ -80,12 +82,15 @@ pub(crate) fn run<E: Engine>(
     }
     let stop_requested = register_stop_signals().context("cannot catch signals")?;
     let mut driver = UringDriver::new(config(&options)).context("cannot start io_uring")?;
-    let mut load = Load::new(make(&mut driver)?, options);
-    load.begin(&mut driver);
+    let engine = make(&mut driver)?;
+    let credentials = engine.credentials();
+    let mut secured = Secured::new(Load::new(engine, options), credentials.clone());
+    secured.with_io(&mut driver, Load::begin);
     let (mut begin, mut end) = (Counters::default(), None);
-    while load.stage != Stage::Over {
-        let before = load.stage;
-        driver.run_once(&mut load);
+    while secured.app().stage != Stage::Over {
+        let before = secured.app().stage;
+        driver.run_once(&mut secured);
+        let load = secured.app_mut();
         if load.stage == Stage::Measuring && stop_requested.load(Ordering::Relaxed) {
             load.stage = Stage::Draining;
         }
@@ -104,12 +109,13 @@ pub(crate) fn run<E: Engine>(
         }
         // The final counters have been sampled, so the engine can be stopped now.
         if load.stage == Stage::Draining && load.in_flight == 0 {
-            load.stop(&mut driver);
+            secured.with_io(&mut driver, Load::stop);
             // Engines send their requests at the end of an iteration. The next iteration would sleep before that.
-            load.on_iteration_end(&mut driver);
+            secured.on_iteration_end(&mut driver);
         }
     }
-    driver.run(&mut load);
+    driver.run(&mut secured);
+    let load = secured.into_app();
     // Save the ledger even after a failure, because the earlier writes have reached the device.
     let saved = load.ledger.map_or(Ok(()), |ledger| ledger.save());
     if let Some(problem) = load.problem {
@@ -121,9 +127,12 @@ pub(crate) fn run<E: Engine>(
     saved?;
     let end = end.context("the load ended before anything was measured")?;
     let processors = cpu::processors()?;
-    Ok(load
-        .stats
-        .outcome(E::NAME, &load.options, begin, end, processors))
+    Ok(Outcome {
+        protection: Protection::of(&credentials),
+        ..load
+            .stats
+            .outcome(E::NAME, &load.options, begin, end, processors)
+    })
 }
 
 /// Returns a flag that the first Ctrl-C or SIGTERM sets. A second signal terminates the process immediately.

@@ -7,6 +7,7 @@ use control_api::client::{MetadClient, MetadError};
 use control_api::{Filter, Reporter};
 use control_state::{HostId, NewHost};
 use reactor::Mailbox;
+use reactor_tls::Credentials;
 use shardmap::generations::{SnapshotReport, VolumeGenerations};
 use shardmap::grant::{MembershipRequest, SliceAddress};
 use shardmap::units::{Epoch, Generation, VolumeId};
@@ -49,6 +50,7 @@ pub(crate) struct Attachment {
     pub(crate) host: HostId,
     pub(crate) host_nqn: String,
     pub(crate) host_id: [u8; 16],
+    pub(crate) credentials: Credentials,
 }
 
 #[derive(Debug)]
@@ -276,6 +278,9 @@ async fn attach(
     let volume = found.first().map(|view| view.id);
     let volume = volume.ok_or_else(|| anyhow!("there is no volume \"{}\"", options.volume))?;
     client.request_attach(volume, host).await?;
+    let host_client = options.identity.host_client(&options.metad, uuid);
+    let client = host_client.as_ref().unwrap_or(client);
+    let credentials = crate::identity::for_cluster(client).await?;
     let mut attempts = 0;
     let grant = loop {
         match client.attach(volume, host).await {
@@ -293,6 +298,7 @@ async fn attach(
         host,
         host_nqn,
         host_id: uuid.into_bytes(),
+        credentials,
     })
 }
 

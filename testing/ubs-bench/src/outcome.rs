@@ -1,5 +1,6 @@
 //! Collects the statistics of a load, and presents them as JSON or as a table.
 
+use crate::identity::Protection;
 use crate::options::LoadOptions;
 use crate::pattern::{Direction, Rw};
 use crate::store_metrics::{StoreMetrics, StoreWork};
@@ -28,6 +29,8 @@ pub(crate) struct Outcome {
     pub(crate) bs: u32,
     pub(crate) iodepth: u32,
     pub(crate) connections: u32,
+    #[serde(default)]
+    pub(crate) protection: Protection,
     pub(crate) seed: u64,
     pub(crate) seconds: f64,
     pub(crate) ios: u64,
@@ -273,6 +276,7 @@ impl Stats {
         };
         Outcome {
             engine: engine.to_owned(),
+            protection: Protection::default(),
             rw: options.rw,
             bs: options.bs,
             iodepth: options.iodepth,

@@ -1,10 +1,12 @@
 //! The engine of `ubs-bench target`: sends IO directly to a namespace of an NVMe/TCP target, with our initiator.
 
 use super::{Engine, EngineEvent, IoRequest, OWNER_INITIATOR, Payload};
+use crate::identity::IdentityOption;
 use clap::Args;
 use nvmf::initiator::{AssociationId, Config, Failure, Initiator, InitiatorEvent, Reply, Request};
 use nvmf::proto::identify::{IdentifyNamespace, cns};
 use reactor::{Completion, Driver};
+use reactor_tls::Credentials;
 use std::net::SocketAddr;
 use zerocopy::FromBytes;
 
@@ -20,6 +22,8 @@ pub(crate) struct TargetOptions {
     /// Connect to the subsystem with this NQN
     #[arg(long)]
     pub(crate) nqn: String,
+    #[command(flatten)]
+    pub(crate) identity: IdentityOption,
     /// Use the namespace with this ID
     #[arg(long, default_value_t = 1)]
     pub(crate) nsid: u32,
@@ -144,6 +148,10 @@ fn done(user: u64, request: Request, result: Result<Reply, Failure>) -> EngineEv
 
 impl Engine for TargetEngine {
     const NAME: &'static str = "target";
+
+    fn credentials(&self) -> Credentials {
+        self.options.identity.for_target()
+    }
 
     fn connections(&self) -> u32 {
         self.options.connections

@@ -9,6 +9,7 @@ use anyhow::{Context, Result};
 use clap::Args;
 use nvmf::initiator;
 use reactor::{Completion, Driver, Mailbox, Token, UringDriver};
+use reactor_tls::Credentials;
 use shardmap::generations::SnapshotStep;
 use shardmap::grant::MembershipRequest;
 use shardmap::units::{BlockRange, Blocks, Lba};
@@ -54,6 +55,7 @@ fn parse_pause(text: &str) -> Result<f64, String> {
 #[derive(Debug)]
 pub(crate) struct VolumeEngine {
     grant: AttachGrant,
+    credentials: Credentials,
     volumes: Volumes,
     metad: Metad,
     mailbox: Mailbox<MetadMessage>,
@@ -76,6 +78,7 @@ impl VolumeEngine {
         };
         Ok(Self {
             grant: attachment.grant,
+            credentials: attachment.credentials,
             volumes: Volumes::new(config),
             metad,
             mailbox,
@@ -157,6 +160,10 @@ impl VolumeEngine {
 
 impl Engine for VolumeEngine {
     const NAME: &'static str = "volume";
+
+    fn credentials(&self) -> Credentials {
+        self.credentials.clone()
+    }
 
     fn connections(&self) -> u32 {
         1

@@ -5,6 +5,7 @@ use super::report::{Figures, figures};
 use crate::outcome::Outcome;
 use crate::store_metrics::{StoreMetrics, StoreWork};
 use anyhow::{Context, Result, bail, ensure};
+use control_api::key_files::CLUSTER_KEY_FILE;
 use serde_json::Value;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -30,6 +31,8 @@ pub(super) struct Cluster {
     ubsctl: PathBuf,
     pub(super) dir: PathBuf,
     pub(super) metad: String,
+    /// The cluster key, if the cluster requires security.
+    key: Option<PathBuf>,
     /// The process IDs of the storage servers, and the addresses of their metrics.
     pub(super) storageds: Vec<String>,
     metrics: Vec<SocketAddr>,
@@ -51,6 +54,7 @@ impl Cluster {
             ubsctl,
             dir: dir.to_owned(),
             metad: String::new(),
+            key: None,
             storageds: Vec::new(),
             metrics: Vec::new(),
         };
@@ -88,6 +92,8 @@ impl Cluster {
         crate::cpu::pinned(processors().0, || self.ctl_with_dir(&up))??;
         let status = self.daemons()?;
         self.metad = members(&status, "metad", "address").join(",");
+        let first_member = self.dir.join("metad1");
+        self.key = Some(first_member.join(CLUSTER_KEY_FILE)).filter(|key| key.exists());
         self.storageds = members(&status, "storaged", "pid");
         let metrics = members(&status, "storaged", "metrics");
         self.metrics = metrics
@@ -148,6 +154,7 @@ impl Cluster {
         if !self.metad.is_empty() {
             command.env("UBS_METAD", &self.metad);
         }
+        command.envs(self.key.iter().map(|key| ("UBS_IDENTITY", key)));
         let done = command.output().context("cannot start ubsctl")?;
         if !done.status.success() {
             let message = String::from_utf8_lossy(&done.stderr).into_owned();
@@ -166,17 +173,20 @@ impl Cluster {
         serde_json::from_str(&text).context("ubsctl's JSON")
     }
 
-    pub(super) fn command(&self, volume: &str, options: &[&str]) -> Result<Command> {
+    /// Returns a command that runs a verb of this program against the cluster, on the load CPU.
+    pub(super) fn ubs_bench(&self, verb: &str) -> Result<Command> {
         let mut command = Command::new(std::env::current_exe()?);
-        command.args([
-            "volume",
-            "--metad",
-            &self.metad,
-            "--volume",
-            volume,
-            "--json",
-        ]);
+        command.args([verb, "--json", "--metad", &self.metad]);
         command.args(["--cpu", &processors().1.to_string()]);
+        if let Some(key) = &self.key {
+            command.arg("--identity").arg(key);
+        }
+        Ok(command)
+    }
+
+    pub(super) fn command(&self, volume: &str, options: &[&str]) -> Result<Command> {
+        let mut command = self.ubs_bench("volume")?;
+        command.args(["--volume", volume]);
         command.args(options);
         Ok(command)
     }

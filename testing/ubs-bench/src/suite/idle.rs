@@ -1,12 +1,12 @@
 //! Benchmark T5: measures the CPU time and the wake-ups that idle volumes cost.
 
-use super::child::{Sampling, processors};
+use super::child::Sampling;
 use super::cluster::{Cluster, SERVERS};
 use super::report::{Bound, Budget, Figures, Row};
 use crate::idle::Idle;
 use anyhow::{Context, Result, bail};
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 
 /// The wake-ups per second for keep-alives to three storage servers: a timer and a response per server every 7.5 s.
 const KEEP_ALIVES_PER_S: f64 = 3.0 * 2.0 / 7.5;
@@ -65,13 +65,11 @@ fn value_row(name: &str, value: f64, (aim, floor): (Option<f64>, Option<f64>)) -
     }
 }
 
-fn measure(cluster: &Cluster, names: &[String], seconds: u32) -> Result<Idle> {
-    let mut command = Command::new(std::env::current_exe()?);
-    command.args(["idle", "--json", "--metad", &cluster.metad]);
+pub(super) fn measure(cluster: &Cluster, names: &[String], seconds: u32) -> Result<Idle> {
+    let mut command = cluster.ubs_bench("idle")?;
     command.args(["--volumes", &names.join(",")]);
     command.args(["--seconds", &seconds.to_string()]);
     command.args(["--peers", &cluster.processes()?.join(",")]);
-    command.args(["--cpu", &processors().1.to_string()]);
     let done = command.stdin(Stdio::null()).output();
     let done = done.context("cannot start `ubs-bench idle`")?;
     if !done.status.success() {

@@ -1,4 +1,4 @@
-//! `ubs-bench suite`: measures the performance targets (budgets) T1 to T22, as far as this machine allows.
+//! `ubs-bench suite`: measures the performance targets (budgets) T1 to T22 and T24, as far as this machine allows.
 //! docs/internals/benchmarks.md describes them.
 
 mod backups;
@@ -24,6 +24,7 @@ mod replication;
 mod report;
 mod rotation;
 mod scale;
+mod security;
 mod spdk;
 mod store;
 
@@ -123,7 +124,7 @@ fn measure(plan: &Plan, into: &Path) -> Result<native::Native> {
     let (sampling, size) = (plan.sampling, plan.quick_or(128 << 20, 512 << 20));
     let mut found = native::run(plan, size)?;
     found.budgets.extend(replication::run(plan));
-    let independent: [(&str, &dyn Fn() -> Budget); 10] = [
+    let independent: [(&str, &dyn Fn() -> Budget); 11] = [
         ("T5", &|| idle::run(sampling, &plan.scratch)),
         ("T11", &|| commits::run(sampling, &plan.disk)),
         ("T15", &|| reactors::run(sampling, &plan.scratch, size / 2)),
@@ -134,6 +135,7 @@ fn measure(plan: &Plan, into: &Path) -> Result<native::Native> {
         ("T20", &|| nbd::run(plan)),
         ("T21", &|| store::memory(&plan.scratch, plan.options.quick)),
         ("T22", &|| poll_driver::run(plan)),
+        ("T24", &|| security::run(plan)),
     ];
     let wanted = independent.into_iter().filter(|(key, _)| plan.wants(key));
     found.budgets.extend(wanted.map(|(_, run)| run()));

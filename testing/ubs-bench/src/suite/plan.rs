@@ -6,9 +6,9 @@ use clap::Args;
 use std::path::PathBuf;
 
 /// The keys of all benchmarks of the suite.
-const KEYS: [&str; 22] = [
+const KEYS: [&str; 23] = [
     "T1", "T2", "T3", "T4", "T5", "T6", "T7", "T8", "T9", "T10", "T11", "T12", "T13", "T14", "T15",
-    "T16", "T17", "T18", "T19", "T20", "T21", "T22",
+    "T16", "T17", "T18", "T19", "T20", "T21", "T22", "T24",
 ];
 
 /// The options of `ubs-bench suite`.
@@ -26,7 +26,7 @@ pub(crate) struct SuiteOptions {
     /// Run only these benchmarks
     #[arg(long, value_name = "KEY", value_delimiter = ',', value_parser = KEYS)]
     pub(super) only: Vec<String>,
-    /// In T1, T2, T3 and T6, run only the cases whose names contain this text
+    /// In T1, T2, T3, T6 and T24, run only the cases whose names contain this text
     #[arg(long, value_name = "TEXT")]
     pub(super) case: Option<String>,
     /// Put the files of the benchmarks that need a disk in this directory [default: the directory of the report]
