@@ -4,12 +4,17 @@
 
 #[cfg(test)]
 mod test {
+    mod associations;
     mod bad_input;
     mod cluster;
+    mod data_path_migration;
+    mod encryption;
     mod migration;
     mod new_machine;
+    mod outages;
     mod rekey;
     mod revocation;
     mod roles;
+    mod tools;
     mod workload;
 }

@@ -1,4 +1,4 @@
-//! Tests backups, schedules, restores and imports in a cluster whose metad requires certificates.
+//! Tests backups, schedules, restores and imports in a cluster that requires certificates and encryption.
 
 use super::fixtures::{TIMEOUT, run};
 use super::programs::Programs;
@@ -14,6 +14,7 @@ async fn require_security(it: &Programs) {
     }
     // The test's own client has no certificate.
     it.ctl("security require --force").await;
+    it.ctl("security wire encrypted").await;
 }
 
 async fn join(it: &Programs, role: &str) -> String {
