@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Upgrades a cluster from an earlier release to this tree, rolls it back, and upgrades it again, one daemon at a time
 # and under a load that verifies what it reads. Then it raises the level and checks that the old programs are refused.
+# Finally it enables security under load, and prints the longest pause.
 #   tests/upgrade/run.sh [0.1 | 0.2]      [default: both]
 # PROFILE: cargo profile of the programs of this tree.
 # The old programs are built once and cached in target/upgrade/COMMIT.
@@ -39,17 +40,19 @@ fail() {
 # ---- the programs of both releases -------------------------------------------------------------
 
 old=$(tests/upgrade/build.sh "$from")
-"$cargo" build -q --profile "$profile" --workspace "${programs[@]/#/--bin=}"
+"$cargo" build -q --profile "$profile" --workspace "${programs[@]/#/--bin=}" --bin=clientd
 new=$(cd "${CARGO_TARGET_DIR:-target}/$([ "$profile" = dev ] && echo debug || echo "$profile")" && pwd)
 
 # ---- the cluster -------------------------------------------------------------------------------
 
-load=
+load='' fio='' clientd='' host_dir=''
 finish() { # stops every process that this script started
     code=$?
     trap - EXIT INT TERM
     touch "$work/stop"
     [ -z "$load" ] || wait "$load" || true
+    for pid in $fio $clientd; do { kill "$pid" && wait "$pid"; } 2> /dev/null || true; done
+    [ -z "$host_dir" ] || rm -rf "$host_dir"
     [ ! -e "$cluster/cluster.json" ] || "$new/ubsctl" dev down --dir "$cluster" --wipe > "$work/down.log" 2>&1 ||
         cat "$work/down.log" >&2
     exit $code
@@ -110,7 +113,7 @@ for program in "${programs[@]}"; do ln -s "$old/$program" "$bin/"; done
 say "a cluster of release $from"
 "$old/ubsctl" dev up --dir "$cluster" --programs "$bin" --no-clientd --store-bytes 1073741824 --timeout 120
 UBS_METAD=$(sed -n 's/^address = "\(.*\)"/\1/p' "$cluster/metad1.toml" | paste -s -d, -)
-export UBS_METAD
+export UBS_METAD UBS_IDENTITY=none
 
 "$old/ubsctl" volume create still --size 32MiB --wait
 ctl volume create load --size 64MiB --wait # the new ubsctl, the old metad
@@ -193,6 +196,51 @@ ctl snapshot create load@end
 ctl snapshot compare load@end
 ctl snapshot compare still@was
 same "$new" "after the upgrade"
+
+say "security is enabled under load"
+ctl host rm ubs-bench # it has no certificate
+host_dir=$(mktemp -d) # a short path, for the sockets
+metrics=127.0.0.1:$(python3 -c 'import socket; s = socket.socket(); s.bind(("127.0.0.1", 0)); print(s.getsockname()[1])')
+cat > "$host_dir/clientd.toml" << END
+name = "host"
+data_dir = "$host_dir/data"
+runtime_dir = "$host_dir/run"
+metrics_listen = "$metrics"
+metad = ["${UBS_METAD//,/\", \"}"]
+ublk.enabled = false
+END
+"$new/clientd" --config "$host_dir/clientd.toml" 2> "$cluster/clientd.log" &
+clientd=$!
+quietly() { "$@" > /dev/null 2>&1; }
+has_metric() { curl -fsS "http://$metrics/metrics" | grep -x "$1" > /dev/null; }
+has_associations() { has_metric "ubs_host_associations{wire=\"$1\"} 3"; }
+has_host() { ctl host ls -o name | grep -qx host; }
+wait_for 30 "clientd to register" has_host
+uri=$(ctl volume attach load --on host --via nbd --wait)
+fio --name=load --ioengine=nbd --uri="$uri" --rw=randwrite --bs=16k --iodepth=8 --rate_iops=500 --time_based \
+    --runtime=600 --verify=crc32c --verify_backlog=256 --verify_fatal=1 --aux-path="$host_dir" --eta=never \
+    --output-format=terse --terse-version=3 > "$cluster/fio.log" 2>&1 &
+fio=$!
+wait_for 30 "fio to write" has_metric 'ubs_volume_events_total{.*kind="writes"} [1-9][0-9]*'
+ctl security begin --data-dir "$cluster/metad1" > /dev/null
+export UBS_IDENTITY=$cluster/metad1/cluster.key
+for member in 2 3; do ctl join "$(ctl token metad --for "$member")" --data-dir "$cluster/metad$member" > /dev/null; done
+wait_for 120 "the host to authenticate to all servers" has_associations clear
+wait_for 120 "plaintext to end" quietly ctl security require
+ctl security wire encrypted
+wait_for 120 "the host to encrypt all associations" has_associations encrypted
+wait_for 120 "all replicas to be in sync" is_whole
+kill "$fio" || fail "fio ended early"
+wait "$fio" || true # the signal determines its exit code, and its report has the result
+fio=
+# The fields are the error, and the longest completion latencies of reads and writes in microseconds.
+read -r error pause_us <<< "$(awk -F';' 'NF > 120 { print $5, ($15 > $56 ? $15 : $56) }' "$cluster/fio.log")"
+[ "$error" = 0 ] || fail "fio reports an error"
+echo "the longest pause while security was enabled: $((pause_us / 1000)) ms"
+ctl snapshot create load@secure
+ctl volume detach load --wait
+ctl snapshot compare load@secure
+same "$new" "with security required"
 ctl meta fsck
 ctl upgrade check
 echo "upgrade from $from: ok"
