@@ -42,11 +42,13 @@ fn call(what: String, errno: i32) -> SetupError {
 fn fits(op: &Op, kind: &HandleKind) -> bool {
     match op {
         Op::Accept { .. } => matches!(kind, HandleKind::Listener { .. }),
-        Op::Recv { .. } | Op::Send { .. } => matches!(kind, HandleKind::Socket(_)),
+        Op::Secure { .. } | Op::Recv { .. } | Op::Send { .. } => {
+            matches!(kind, HandleKind::Socket(_))
+        }
         Op::Read { .. } | Op::Write { .. } | Op::Flush { .. } | Op::Discard { .. } => {
             matches!(kind, HandleKind::File(_))
         }
-        Op::Secure { .. } | Op::Command { .. } => false,
+        Op::Command { .. } => false,
         Op::Connect { .. } | Op::Close { .. } => true,
     }
 }
@@ -78,6 +80,7 @@ impl State {
             return Err(Errno::NOT_SUPPORTED);
         }
         let sending = matches!(op.op, Op::Send { .. });
+        let securing = matches!(op.op, Op::Secure { .. });
         let writing = matches!(op.op, Op::Write { .. });
         match &mut open.kind {
             HandleKind::Listener { accepts, .. } => {
@@ -86,10 +89,12 @@ impl State {
             }
             HandleKind::Socket(end) => {
                 let end = *end;
-                if sending {
-                    self.send(node, key, end)
+                if securing {
+                    self.secure(node, key, end)?;
+                } else if sending {
+                    self.send(node, key, end);
                 } else {
-                    self.recv(key, end)
+                    self.recv(key, end);
                 }
             }
             HandleKind::File(path) => {
@@ -298,6 +303,11 @@ impl Driver for SimDriver {
             what: "adopting a descriptor",
             driver: "sim",
         })
+    }
+
+    fn secures(&self) -> bool {
+        let state = self.state.borrow();
+        state.nodes[self.node].credentials.identity.is_some()
     }
 
     fn doorbell(&mut self, token: Token) -> Result<Doorbell, SetupError> {

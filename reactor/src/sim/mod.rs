@@ -11,6 +11,7 @@ mod disk;
 mod driver;
 mod net;
 mod prng;
+mod secure;
 mod state;
 #[cfg(test)]
 mod test;
@@ -29,6 +30,7 @@ pub use config::SimConfig;
 pub use disk::{Disk, Fault, FaultKind, Image, SECTOR_BYTES};
 pub use driver::SimDriver;
 pub use prng::Prng;
+pub use secure::{HandshakeCounts, HandshakeFaults, SimCredentials, SimIdentity};
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct NodeId(pub usize);
@@ -235,6 +237,22 @@ impl SimWorld {
     /// Sets the range of the one-way network latency, in nanoseconds.
     pub fn set_net_delay(&mut self, net_ns: (u64, u64)) {
         self.state.borrow_mut().config.net_ns = net_ns;
+    }
+
+    /// Returns a node's identity and policy, which outlive its processes. A change applies to later handshakes.
+    pub fn credentials(&self, node: NodeId) -> RefMut<'_, SimCredentials> {
+        RefMut::map(self.state.borrow_mut(), |state| {
+            &mut state.nodes[node.0].credentials
+        })
+    }
+
+    pub fn set_handshake_faults(&mut self, faults: HandshakeFaults) {
+        assert!(faults.fail_one_in != Some(0));
+        self.state.borrow_mut().handshake_faults = faults;
+    }
+
+    pub fn handshake_counts(&self) -> HandshakeCounts {
+        self.state.borrow().handshake_counts
     }
 
     /// Suspends the process on a node (`SIGSTOP`). It does not run and its timers do not fire, but the kernel keeps

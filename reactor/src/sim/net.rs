@@ -1,5 +1,6 @@
 //! Simulated TCP: two ordered byte streams per link, with random segmentation, latency and resets.
 
+use super::secure::Handshake;
 use super::state::{Action, State};
 use crate::driver::{Done, Op, total_bytes};
 use crate::error::Errno;
@@ -29,7 +30,7 @@ pub(super) struct LinkEnd {
 }
 
 impl LinkEnd {
-    const fn other(self) -> Self {
+    pub(super) const fn other(self) -> Self {
         let end = match self.end {
             End::Client => End::Server,
             End::Server => End::Client,
@@ -51,19 +52,20 @@ enum EndState {
 }
 
 pub(super) struct Side {
-    node: usize,
+    pub(super) node: usize,
     state: EndState,
-    arrived: VecDeque<u8>,
+    pub(super) arrived: VecDeque<u8>,
     /// Bytes that the other side has sent and that are still in transit.
     on_wire_bytes: usize,
-    end_of_stream: bool,
+    pub(super) end_of_stream: bool,
     /// Set once the connection is reset. The inner error is reported to the next op only.
-    aborted: Option<Option<Errno>>,
+    pub(super) aborted: Option<Option<Errno>>,
     recvs: VecDeque<Key>,
     /// The bytes that wait to be sent, and the send op that they belong to.
     queued: VecDeque<u8>,
     sending: Option<Key>,
     pub(super) last_arrival_ns: u64,
+    pub(super) handshake: Handshake,
 }
 
 impl Side {
@@ -79,6 +81,7 @@ impl Side {
             queued: VecDeque::new(),
             sending: None,
             last_arrival_ns: 0,
+            handshake: Handshake::default(),
         }
     }
 }
@@ -147,6 +150,16 @@ impl State {
         self.pump(end);
     }
 
+    /// Sends bytes that belong to no send op. They arrive after `delay_ns` at the earliest.
+    pub(super) fn send_after(&mut self, end: LinkEnd, delay_ns: u64, bytes: &[u8]) {
+        let at_ns = self.now_ns + delay_ns;
+        let to = self.side(end.other()).expect("links have two ends");
+        to.last_arrival_ns = to.last_arrival_ns.max(at_ns);
+        let from = self.side(end).expect("links have two ends");
+        from.queued.extend(bytes);
+        self.pump(end);
+    }
+
     /// Puts queued bytes on the wire as far as the window allows.
     fn pump(&mut self, end: LinkEnd) {
         loop {
@@ -206,8 +219,9 @@ impl State {
         self.serve_recvs(end);
     }
 
-    /// Completes waiting receives with the data that has arrived.
+    /// Passes the data that has arrived to a waiting handshake, or to waiting receives.
     fn serve_recvs(&mut self, end: LinkEnd) {
+        self.serve_handshake(end);
         loop {
             let Some(side) = self.side(end) else { return };
             let node = side.node;
@@ -260,10 +274,11 @@ impl State {
         (u32::try_from(count).expect("two windows"), bytes)
     }
 
-    /// Removes a cancelled receive or send from its link.
+    /// Removes a cancelled receive, send or handshake from its link.
     pub(super) fn forget_on_link(&mut self, end: LinkEnd, key: Key) {
         let side = self.side(end).expect("sim: an open socket has its link");
         side.recvs.retain(|waiting| *waiting != key);
+        side.handshake.waiting.take_if(|waiting| *waiting == key);
         if side.sending == Some(key) {
             side.sending = None;
             side.queued.clear();
@@ -348,6 +363,7 @@ impl State {
             return;
         };
         side.state = EndState::Closed;
+        side.handshake.waiting = None;
         side.recvs.clear();
         side.sending = None;
         side.queued.clear();
@@ -373,6 +389,7 @@ impl State {
     pub(super) fn lose_end(&mut self, end: LinkEnd) {
         if let Some(side) = self.side(end).filter(|side| side.state == EndState::Open) {
             side.state = EndState::Lost;
+            side.handshake.waiting = None;
             side.recvs.clear();
             side.sending = None;
             side.queued.clear();

@@ -4,6 +4,7 @@ use super::SimConfig;
 use super::disk::Disk;
 use super::net::{End, Link, LinkEnd};
 use super::prng::Prng;
+use super::secure::{HandshakeCounts, HandshakeFaults, SimCredentials};
 use crate::arena::ArenaConfig;
 use crate::driver::{Done, Handle, Op, TimerId, Token, handle_of};
 use crate::error::Errno;
@@ -134,6 +135,7 @@ pub(super) struct Node {
     pub(super) iteration_scheduled: bool,
     pub(super) draining: bool,
     pub(super) next_port: u16,
+    pub(super) credentials: SimCredentials,
     /// Its backing files and devices, which outlive its processes.
     pub(super) disks: BTreeMap<PathBuf, Disk>,
 }
@@ -150,6 +152,8 @@ pub(super) struct State {
     /// The blocked directions `(from, to)`. `held` has the traffic that waits on them.
     pub(super) partitions: BTreeSet<(usize, usize)>,
     pub(super) held: Vec<((usize, usize), Action)>,
+    pub(super) handshake_faults: HandshakeFaults,
+    pub(super) handshake_counts: HandshakeCounts,
 }
 
 impl State {
@@ -165,6 +169,8 @@ impl State {
             next_link: 0,
             partitions: BTreeSet::new(),
             held: Vec::new(),
+            handshake_faults: HandshakeFaults::default(),
+            handshake_counts: HandshakeCounts::default(),
         }
     }
 
@@ -184,6 +190,7 @@ impl State {
             iteration_scheduled: false,
             draining: false,
             next_port: 40_000,
+            credentials: SimCredentials::default(),
             disks: BTreeMap::new(),
         });
         self.nodes.len() - 1
@@ -354,7 +361,7 @@ impl State {
                 };
                 accepts.retain(|waiting| *waiting != key);
             }
-            Op::Recv { socket, .. } | Op::Send { socket, .. } => {
+            Op::Secure { socket, .. } | Op::Recv { socket, .. } | Op::Send { socket, .. } => {
                 let socket = *socket;
                 let HandleKind::Socket(end) = self.handle_kind(node, socket) else {
                     unreachable!("checked at submission")
@@ -362,7 +369,7 @@ impl State {
                 let end = *end;
                 self.forget_on_link(end, key);
             }
-            Op::Connect { .. } | Op::Secure { .. } => {}
+            Op::Connect { .. } => {}
             Op::Read { .. }
             | Op::Write { .. }
             | Op::Flush { .. }

@@ -1,5 +1,7 @@
 //! Tests of the `sim` driver, including its determinism and its simulated network and node failures.
 
+mod secure;
+
 use super::*;
 use crate::driver::{Done, Handle, OpenFile};
 use crate::error::Errno;
