@@ -4,6 +4,7 @@
 mod address_changes;
 mod cluster;
 mod scale;
+mod security;
 
 use crate::api::{HostOp, VolumeEvent};
 use crate::core::StoreState;

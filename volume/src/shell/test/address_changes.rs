@@ -1,6 +1,6 @@
 //! Tests of a volume whose stores change their network address while it is attached.
 
-use super::cluster::{Cluster, VOLUME};
+use super::cluster::{Cluster, SERVER_NQN, VOLUME};
 use crate::api::VolumeEvent;
 use crate::core::StoreState;
 use shardmap::grant::SliceAddress;
@@ -31,7 +31,7 @@ impl Cluster {
                 } else {
                     SocketAddr::new(self.address(server).ip(), PORT)
                 },
-                subsystem_nqn: "nqn.test:store".into(),
+                subsystem_nqn: SERVER_NQN.into(),
                 leaving: false,
                 joining: false,
                 replica_set: ReplicaSet::FIRST,

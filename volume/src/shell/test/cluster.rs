@@ -21,8 +21,8 @@ use shardmap::units::{
     BLOCK_BYTES, BlockRange, Blocks, Epoch, Generation, Incarnation, Lba, MembershipSeq, Nsid,
     OpenId, RegionIndex, StoreId, VolumeId, WriteTick,
 };
-use slice::wire::Opener;
-use slice::{Presence, Response, SliceStatus};
+use slice::wire::{Opener, opcode};
+use slice::{Presence, Response, SliceStatus, show_ticket};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -31,6 +31,9 @@ use std::rc::Rc;
 type Asked = slice::Command<(), ()>;
 
 pub(super) const VOLUME: VolumeId = VolumeId([3; 16]);
+/// All servers have this identity.
+pub(super) const SERVER_UUID: [u8; 16] = [0x55; 16];
+pub(super) const SERVER_NQN: &str = "nqn.test:55555555-5555-5555-5555-555555555555";
 pub(super) const SECOND_NS: u64 = 1_000_000_000;
 /// The number of stores of each volume.
 pub(super) const STORES: usize = 3;
@@ -44,6 +47,8 @@ pub(super) struct Medium {
     pub(super) marks_added: RegionSet,
     pub(super) writes: u64,
     pub(super) is_stuck: bool,
+    /// The ticket that must be shown before the slice is opened. Empty if none is needed.
+    pub(super) ticket: Vec<u8>,
 }
 
 impl Medium {
@@ -75,6 +80,8 @@ struct Slice {
     session: Option<AssociationId>,
     /// The newest epoch that has opened the slice.
     epoch: Epoch,
+    /// The association that last showed the ticket.
+    shown_by: Option<AssociationId>,
 }
 
 /// The slices of a server, by NSID starting at 1. Those of [`VOLUME`] come first.
@@ -133,6 +140,31 @@ impl Slice {
             other => panic!("{other:?}"),
         };
         answer.encode()
+    }
+
+    /// Returns the status of a ShowTicket, or of an OpenSlice that lacks its ticket.
+    fn check_ticket(&mut self, command: &Command) -> Option<Status> {
+        let CommandKind::Vendor {
+            opcode,
+            data,
+            cdw10_15,
+            ..
+        } = &command.kind
+        else {
+            return None;
+        };
+        let (expected, from) = (&self.medium.borrow().ticket, Some(command.association));
+        if *opcode != opcode::SHOW_TICKET {
+            let lacks_ticket = !expected.is_empty() && self.shown_by != from;
+            return (*opcode == opcode::OPEN_SLICE && lacks_ticket)
+                .then_some(Status::INVALID_NAMESPACE);
+        }
+        assert!(!expected.is_empty(), "a ticket was shown in plaintext");
+        if show_ticket::decode_request(*cdw10_15, data.as_deref().unwrap()) != Ok(&expected[..]) {
+            return Some(Status::TICKET_REFUSED);
+        }
+        self.shown_by = from;
+        Some(Status::SUCCESS)
     }
 
     fn data(&mut self, kind: CommandKind) -> ReplyData {
@@ -201,7 +233,9 @@ impl Namespaces for Slices {
             return self.stuck.push(command);
         }
         let vendor = matches!(command.kind, CommandKind::Vendor { .. });
-        let (status, result, data) = if vendor {
+        let (status, result, data) = if let Some(status) = slice.check_ticket(&command) {
+            (status, 0, ReplyData::None)
+        } else if vendor {
             let (result, bytes) = slice.vendor(command.association, &command.kind);
             (Status::SUCCESS, result, ReplyData::Bytes(bytes))
         } else if slice.session != Some(command.association) {
@@ -386,6 +420,7 @@ impl Cluster {
                     medium: medium.clone(),
                     session: None,
                     epoch: Epoch(0),
+                    shown_by: None,
                 };
                 if at == server {
                     slices.insert(nsid, slice);
@@ -395,7 +430,7 @@ impl Cluster {
         let at = self.address(server);
         self.world.boot(self.servers[server], |io| {
             let identity = Identity {
-                subnqn: "nqn.test:store".into(),
+                subnqn: SERVER_NQN.into(),
                 serial: "1".into(),
                 firmware: "1".into(),
             };
@@ -429,7 +464,7 @@ impl Cluster {
             let path = SlicePath {
                 nsid,
                 address: self.address(server),
-                subsystem_nqn: "nqn.test:store".into(),
+                subsystem_nqn: SERVER_NQN.into(),
                 open_id: OpenId::default(),
                 leaving: false,
             };
