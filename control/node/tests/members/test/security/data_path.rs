@@ -2,7 +2,7 @@
 
 use super::backups::restore;
 use super::*;
-use control_api::{DataPathReport, Reporter};
+use control_api::{DataPathReport, Liveness, Reporter};
 use control_node::MetadataBackup;
 use control_state::{HostId, NewServer, NewStore, WireMode};
 use shardmap::units::ServerId;
@@ -66,6 +66,45 @@ fn a_volume_that_was_attached_before_security_gets_its_ticket_over_tls() {
             (TicketKind::Hold { epoch }, uuid)
         );
         assert_eq!((proved.index, proved.policy), (plain.index, plain.policy));
+        cluster.stop_all().await;
+    });
+}
+
+#[test]
+fn a_daemon_that_started_below_level_13_learns_of_security_from_its_watch() {
+    run(async {
+        let ((mut cluster, mut listeners), ring) = (Cluster::prepare(1).await, new_ring());
+        cluster.members[0].config.levels = Level::FIRST..=Level(12);
+        cluster.start(0, listeners.remove(0)).await;
+        let daemon = client_with(&cluster.addresses, None);
+        let host = daemon
+            .register_host(new_host(Uuid::new_v4(), "h1"))
+            .await
+            .unwrap();
+        let _reports = daemon.reporter(Reporter::Host(host));
+        let waiter = daemon.clone();
+        let woken = tokio::task::spawn_local(async move { waiter.wait_for_keys(Vec::new()).await });
+        let index = daemon.watch_attachments(host, 0).await.unwrap().index;
+
+        cluster.stop(0).await;
+        cluster.members[0].config.levels = Level::FIRST..=Level::NEWEST;
+        cluster.restart(0).await;
+        while daemon.hosts(Filter::default()).await.unwrap().list[0].liveness != Liveness::Online {
+            tokio::task::yield_now().await;
+        }
+        daemon
+            .set_level(Level(13), [].into(), [].into())
+            .await
+            .unwrap();
+        give_key(&cluster, 0, &ring);
+        let key = KeyId(ring.newest().0);
+        daemon
+            .change_security(SecurityChange::Begin { key })
+            .await
+            .unwrap();
+        assert!(!woken.is_finished());
+        daemon.watch_attachments(host, index).await.unwrap();
+        woken.await.unwrap().unwrap();
         cluster.stop_all().await;
     });
 }
