@@ -1,8 +1,9 @@
 //! Benchmarks D9 and D10: measure the Raft log entries and the CPU time that metad needs to delete and create many
 //! volumes.
 
+use super::metads;
 use super::state::{new_server, volume_id};
-use super::{at_most, metads};
+use super::upper_bound::at_most;
 use crate::cpu::process_ns;
 use crate::outcome::float;
 use crate::suite::cluster::{Cluster, SERVERS};

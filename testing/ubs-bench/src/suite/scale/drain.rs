@@ -1,7 +1,7 @@
 //! Benchmarks D1 and D2: drain a real storage server, which moves its data to other servers. They measure the lowest
 //! number of in-sync replicas during the drain, and the bytes copied.
 
-use super::at_most;
+use super::upper_bound::at_most;
 use crate::outcome::float;
 use crate::suite::cluster::Cluster;
 use crate::suite::progress;

@@ -4,6 +4,7 @@
 use anyhow::{Context, Result, bail};
 use control_api::MemberAddress;
 use control_api::client::{ClientConfig, MetadClient};
+use control_api::key_files::write_key_ring;
 use control_node::{NodeConfig, prepare_directory};
 use control_state::State;
 use rustix::process::{Pid, Signal, kill_process};
@@ -16,6 +17,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
+use trust::KeyRing;
 
 /// Low enough that several Raft snapshots are taken during a measurement.
 const SNAPSHOT_ENTRIES: u64 = 500;
@@ -39,11 +41,21 @@ pub(super) struct MetadCluster {
     dir: PathBuf,
     pub(super) addresses: Vec<String>,
     processes: Vec<Option<Child>>,
+    /// A copy of the cluster key, if the cluster has one.
+    key_path: Option<PathBuf>,
 }
 
 impl MetadCluster {
     /// Starts three members, each with a copy of `state`.
     pub(super) async fn start(dir: &Path, state: &State) -> Result<Self> {
+        Self::start_with_key(dir, state, None).await
+    }
+
+    pub(super) async fn start_with_key(
+        dir: &Path,
+        state: &State,
+        ring: Option<&KeyRing>,
+    ) -> Result<Self> {
         let program = std::env::current_exe()?.with_file_name("metad");
         if !program.exists() {
             bail!("{} is not built", program.display());
@@ -55,6 +67,7 @@ impl MetadCluster {
             dir: dir.to_owned(),
             addresses: listen.iter().map(ToString::to_string).collect(),
             processes: Vec::new(),
+            key_path: None,
         };
         let members: Vec<MemberAddress> = (1..)
             .zip(&metads.addresses)
@@ -65,11 +78,11 @@ impl MetadCluster {
             .collect();
         for (member, metrics) in members.iter().zip(metrics) {
             let data_dir = dir.join(member.id.to_string());
-            prepare_directory(
-                &NodeConfig::new(member.id, &data_dir, members.clone()),
-                state.clone(),
-            )
-            .await?;
+            let config = NodeConfig::new(member.id, &data_dir, members.clone());
+            prepare_directory(&config, state.clone()).await?;
+            if let Some(ring) = ring {
+                write_key_ring(metads.key_path.insert(config.cluster_key_path()), ring)?;
+            }
             std::fs::write(
                 metads.config(member.id),
                 configuration(member, &members, &data_dir, *metrics)?,
@@ -195,6 +208,9 @@ impl MockDaemons {
             ("--hosts", size.hosts),
         ] {
             command.args([option, &value.to_string()]);
+        }
+        if let Some(path) = &metads.key_path {
+            command.arg("--cluster-key").arg(path);
         }
         let mut child = command
             .stdin(Stdio::piped())

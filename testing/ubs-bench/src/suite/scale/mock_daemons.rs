@@ -1,15 +1,19 @@
 //! Thousands of mock daemons. They watch metad and report their health as storaged and clientd do, but serve no IO.
 
+use super::state::{SERIAL, new_host, new_server};
 use anyhow::{Context, Result};
 use clap::Args;
-use control_api::client::{ClientConfig, MetadClient, MetadError};
+use control_api::client::{ClientConfig, Credentials, MetadClient, MetadError};
+use control_api::key_files::read_key_ring;
 use control_api::{ReportContents, Reporter, StoreReport, VolumeHealth, VolumeReport};
 use control_state::HostId;
 use rustix::process::{Resource, getrlimit, setrlimit};
 use shardmap::units::{ServerId, StoreId};
 use std::io::Read as _;
+use std::path::PathBuf;
 use std::time::Duration;
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
+use trust::{Identity, KeyRing, Name, PrivateKey, Role, tls};
 
 /// The number of daemons that connect per millisecond.
 const BURST: u32 = 2;
@@ -29,6 +33,9 @@ pub(crate) struct MockDaemonOptions {
     /// Mock the hosts from 1 up to this number
     #[arg(long)]
     hosts: u32,
+    /// Connect over TLS, with a certificate for each daemon that is signed with the key in this file
+    #[arg(long)]
+    cluster_key: Option<PathBuf>,
 }
 
 /// Raises the limit on open files to its maximum, for this process and its children.
@@ -41,6 +48,12 @@ pub(super) fn raise_file_limit() -> Result<()> {
 /// Runs the mock daemons until standard input is closed. Prints `ready` when metad has answered all of them.
 pub(crate) fn run_mock_daemons(options: &MockDaemonOptions) -> Result<()> {
     raise_file_limit()?;
+    let ring = match &options.cluster_key {
+        Some(path) => {
+            Some(read_key_ring(path)?.with_context(|| format!("{} is missing", path.display()))?)
+        }
+        None => None,
+    };
     let (ended, mut input) = tokio::sync::mpsc::channel::<()>(1);
     std::thread::spawn(move || {
         // Stop at the end of the input, and also after a read error.
@@ -57,7 +70,13 @@ pub(crate) fn run_mock_daemons(options: &MockDaemonOptions) -> Result<()> {
         let hosts = (1..=options.hosts).map(|id| Reporter::Host(HostId(id)));
         let all: Vec<Reporter> = servers.chain(hosts).collect();
         for (number, daemon) in (0u32..).zip(&all) {
-            let task = run_daemon(options.clone(), *daemon, answered.clone());
+            let credentials = ring.as_ref().map(|ring| credentials_of(ring, *daemon));
+            let task = run_daemon(
+                options.clone(),
+                *daemon,
+                credentials.transpose()?,
+                answered.clone(),
+            );
             tokio::task::spawn_local(async move {
                 if let Err(reason) = task.await {
                     eprintln!("ubs-bench: a mock daemon failed: {reason}");
@@ -76,9 +95,22 @@ pub(crate) fn run_mock_daemons(options: &MockDaemonOptions) -> Result<()> {
     })
 }
 
+fn credentials_of(ring: &KeyRing, daemon: Reporter) -> Result<Credentials> {
+    let (role, uuid) = match daemon {
+        Reporter::Server(server) => (Role::Storage, new_server(server.0).uuid),
+        Reporter::Host(host) => (Role::Client, new_host(host.0).uuid),
+    };
+    let key = PrivateKey::generate();
+    let issued = ring.issue(&key.request(), Name { role, uuid }, SERIAL);
+    Ok(Credentials::new(tls::client_config(&Identity::new(
+        key, &issued,
+    )?)))
+}
+
 async fn run_daemon(
     options: MockDaemonOptions,
     daemon: Reporter,
+    credentials: Option<Credentials>,
     answered: UnboundedSender<()>,
 ) -> Result<(), MetadError> {
     let program = match daemon {
@@ -87,6 +119,7 @@ async fn run_daemon(
     };
     let mut config = ClientConfig::new(options.metad.clone(), program);
     config.deadline_ms = 120_000;
+    config.credentials = credentials;
     let client = MetadClient::new(config);
     let reports = client.reporter(daemon);
     let mut after = 0;

@@ -6,8 +6,10 @@ mod drain;
 mod metads;
 mod mock_daemons;
 mod state;
+mod tls_failover;
+mod upper_bound;
 
-use super::report::{self, Bound, Budget, Figures, Row};
+use super::report::{self, Budget, Figures, Row};
 use super::{Scratch, paired, progress};
 use crate::commits::Commits;
 use anyhow::{Context, Result, bail, ensure};
@@ -21,6 +23,7 @@ use shardmap::units::{ServerId, VolumeId};
 use state::Size;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
+use upper_bound::at_most;
 
 const SIZES: [Size; 2] = [
     Size {
@@ -53,6 +56,12 @@ pub(crate) struct ScaleOptions {
     /// Measure only the creation and deletion of many volumes
     #[arg(long)]
     churn_only: bool,
+    /// Measure only the failover of the leader with TLS
+    #[arg(long, conflicts_with = "churn_only")]
+    tls_only: bool,
+    /// The number of daemons for that failover
+    #[arg(long, default_value_t = 5_000, value_parser = clap::value_parser!(u32).range(50..=5_100))]
+    tls_daemons: u32,
     /// Write the report to this file. The metad members keep their data in the same directory
     #[arg(long, default_value = "target/bench/metad.json")]
     output: PathBuf,
@@ -85,7 +94,8 @@ pub(crate) fn run(options: &ScaleOptions) -> Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
-    let sizes = if options.churn_only {
+    let is_partial = options.churn_only || options.tls_only;
+    let sizes = if is_partial {
         &[]
     } else if options.quick {
         &SIZES[..1]
@@ -98,7 +108,7 @@ pub(crate) fn run(options: &ScaleOptions) -> Result<()> {
         anyhow::Ok(Scratch(dir))
     };
     let mut results = Vec::new();
-    if !options.churn_only {
+    if !is_partial {
         results = drain::measure(&new_scratch()?.0)?.budgets();
     }
     let mut all = Vec::new();
@@ -114,19 +124,30 @@ pub(crate) fn run(options: &ScaleOptions) -> Result<()> {
     if !all.is_empty() {
         results.extend(budgets(&all));
     }
-    let scratch = new_scratch()?;
-    let churn = churn::measure(&scratch.0, options.quick);
-    results.extend(tokio::task::LocalSet::new().block_on(&runtime, churn)?);
+    if !options.tls_only {
+        let scratch = new_scratch()?;
+        let churn = churn::measure(&scratch.0, options.quick);
+        results.extend(tokio::task::LocalSet::new().block_on(&runtime, churn)?);
+    }
+    if !options.churn_only {
+        let scratch = new_scratch()?;
+        let failover = tls_failover::measure(&scratch.0, options.tls_daemons);
+        results.push(tokio::task::LocalSet::new().block_on(&runtime, failover)?);
+    }
+    write_report(options, &results, began)
+}
+
+fn write_report(options: &ScaleOptions, results: &[Budget], began: Instant) -> Result<()> {
     let about = serde_json::json!({
         "quick": options.quick,
         "seconds": began.elapsed().as_secs_f64(),
         "processors": crate::cpu::processors()?,
         "loadavg": std::fs::read_to_string("/proc/loadavg")?.trim(),
     });
-    let text = serde_json::to_string_pretty(&report::document(&results, about))?;
+    let text = serde_json::to_string_pretty(&report::document(results, about))?;
     std::fs::write(&options.output, text + "\n")
         .with_context(|| options.output.display().to_string())?;
-    println!("{}", report::markdown(&results));
+    println!("{}", report::markdown(results));
     println!("{}", options.output.display());
     Ok(())
 }
@@ -322,13 +343,4 @@ fn budgets(all: &[Results]) -> Vec<Budget> {
             vec![row]
         }),
     ]
-}
-
-fn at_most(name: &str, found: f64, aim: f64) -> Row {
-    Row {
-        ours: Some(Figures::from([("value", found)])),
-        checked_value: Some(found),
-        bound: Bound::AtMost,
-        ..Row::new(name, Some(aim), None)
-    }
 }

@@ -3,18 +3,21 @@
 use anyhow::{Result, bail, ensure};
 use control_api::wall_clock::unix_ms;
 use control_state::{
-    Attachment, ClientId, Command, Domain, Envelope, HostId, NewHost, NewServer, NewStore,
-    NewVolume, Reply, Slice, State, Volume, apply, fsck,
+    Attachment, Certificate, ClientId, Command, Domain, Envelope, HostId, KeyId, NewHost,
+    NewServer, NewStore, NewVolume, Reply, SecurityChange, Slice, State, Volume, apply, fsck,
 };
 use shardmap::device::SectorSize;
 use shardmap::level::Level;
 use shardmap::map::Layout;
 use shardmap::units::{Nsid, ServerId, StoreId, VolumeId};
 use std::collections::BTreeSet;
+use trust::KeyRing;
 use uuid::Uuid;
 
 const GIB: u64 = 1 << 30;
 const CLUSTER: Uuid = Uuid::from_u128(0x0073_6361_6c65);
+/// The serial number of every mock daemon's certificate.
+pub(super) const SERIAL: u64 = 1;
 
 /// The number of objects of each kind in the cluster.
 #[derive(Clone, Copy, Debug)]
@@ -65,6 +68,31 @@ pub(super) fn make(size: Size) -> Result<State> {
         "the generated state is inconsistent: {}",
         findings[0].sentence
     );
+    Ok(builder.state)
+}
+
+/// Makes the cluster require TLS, with a record of each daemon's certificate.
+pub(super) fn require_security(state: State, ring: &KeyRing) -> Result<State> {
+    let key = KeyId(ring.newest().0);
+    let observe = |(role, uuid, _)| {
+        SecurityChange::Observe(Certificate {
+            uuid,
+            role,
+            serial: SERIAL,
+            key,
+        })
+    };
+    let mut changes = vec![SecurityChange::Begin { key }];
+    changes.extend(state.daemons().map(observe));
+    changes.push(SecurityChange::Require { force: false });
+    let mut builder = StateBuilder {
+        sequence: state.applied_index,
+        state,
+        hosts: 0,
+    };
+    for change in changes {
+        builder.run(Command::Security(change))?;
+    }
     Ok(builder.state)
 }
 
