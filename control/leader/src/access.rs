@@ -343,7 +343,7 @@ impl Rules<'_> {
             | SecurityChange::Revoke { .. }
             | SecurityChange::FinishRekey { .. }
             | SecurityChange::GiveToCsi { .. } => self.has(Role::Admin),
-            // Only the leader proposes these, after it has checked a token, a certificate, a report or the members' keys.
+            // Only the leader proposes these, after checking a token, a certificate, a report or the members' keys.
             SecurityChange::AddKey { .. }
             | SecurityChange::Join(_)
             | SecurityChange::Claim { .. }

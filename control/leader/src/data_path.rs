@@ -114,40 +114,50 @@ impl LeaderView<'_> {
 
     /// Refuses to require security while that would close an association, or while a new leader cannot know that.
     pub fn check_no_plaintext_data_peers(&self) -> Result<(), Refusal> {
-        let describe = |peer: PlaintextDataPeer| match peer.name.is_empty() {
-            true => peer.host_nqn,
-            false => peer.name,
+        let peers = self.plaintext_data_peers();
+        let names = |standard: bool| -> Vec<String> {
+            let peers = peers.iter().filter(|peer| peer.standard == standard);
+            let names = peers.map(|p| {
+                if p.name.is_empty() {
+                    &p.host_nqn
+                } else {
+                    &p.name
+                }
+            });
+            BTreeSet::from_iter(names).into_iter().cloned().collect()
         };
-        let peers: BTreeSet<String> = self
-            .plaintext_data_peers()
-            .into_iter()
-            .map(describe)
-            .collect();
-        if !peers.is_empty() {
-            return Err(Refusal::new(
-                RefusalCode::StillUsed,
-                format!(
-                    "these still use a storaged without authentication: {}",
-                    list_names(&Vec::from_iter(peers))
-                ),
-                "wait until the daemons have reconnected, and reconnect standard hosts with the secrets from \
-                 `ubsctl host secret`; --force disconnects them",
-            ));
-        }
         let servers = self.state.servers.iter();
         let unknown = servers.filter(|(id, _)| self.server_liveness(**id) == Liveness::Unknown);
-        let unknown: Vec<String> = unknown.map(|(_, server)| server.name.clone()).collect();
-        if unknown.is_empty() {
-            return Ok(());
-        }
-        Err(Refusal::new(
-            RefusalCode::NotReady,
-            format!(
-                "these servers have not reported their connections to the leader yet: {}",
-                list_names(&unknown)
+        // Standard hosts come last, because their remedy is --force, which also skips the other checks.
+        let obstacles = [
+            (
+                names(false),
+                RefusalCode::StillUsed,
+                "these still use a storaged without authentication",
+                "wait until the daemons have reconnected, and stop other programs; --force disconnects them",
             ),
-            "try again in a few seconds",
-        ))
+            (
+                unknown.map(|(_, server)| server.name.clone()).collect(),
+                RefusalCode::NotReady,
+                "these servers have not reported their connections to the leader yet",
+                "try again in a few seconds",
+            ),
+            (
+                names(true),
+                RefusalCode::StillUsed,
+                "these standard hosts are connected, and authenticate only once security is required",
+                "connect each one with the options from `ubsctl host secret`, and then use --force; they reconnect \
+                 by themselves, but a host without its secrets loses its devices",
+            ),
+        ];
+        match obstacles.into_iter().find(|(names, ..)| !names.is_empty()) {
+            Some((names, code, problem, remedy)) => Err(Refusal::new(
+                code,
+                format!("{problem}: {}", list_names(&names)),
+                remedy,
+            )),
+            None => Ok(()),
+        }
     }
 }
 

@@ -95,6 +95,13 @@ fn security_is_not_required_while_a_storaged_has_plaintext_peers() {
     let listed = view(&it.state, &health, 0).plaintext_data_peers().remove(0);
     assert_eq!((listed.server.as_str(), listed.standard), ("s2", true));
 
+    data_path.plaintext_peers.push(DataPathPeer {
+        host_nqn: "nqn.2026-01.io.ublkstor:clientd:1".into(),
+        address: String::new(),
+    });
+    health.on_report(Moment(0), 1, report(2, data_path.clone()));
+    assert!(check(&health, 0).unwrap_err().sentence.ends_with(": h1"));
+
     data_path.plaintext_peers = vec![peer; DataPathReport::PEERS_MAX + 1];
     assert!(HealthReports::check(&report(2, data_path)).is_err());
 }

@@ -107,11 +107,11 @@ fn a_field_of_a_later_level_is_omitted_earlier_and_never_silently_lost() {
     // One byte for each slice, two for each server, three for each store, 15 for the volume, four for the cluster.
     let more = 3 + 2 * 3 + 3 * 3 + 15 + 4;
     assert_eq!(write(new, &it.state).unwrap().len(), bytes.len() + more);
-    // Level 13 adds the cluster's schedules, restore time and five fields of security, and the volume's front end,
-    // sector size, run records, `reverted`, S3 replica and flatten.
+    // Level 13 adds the cluster's schedules, restore time and nine fields of security, and the volume's front end,
+    // sector size, run records, `reverted`, S3 replica, flatten and two read numbers.
     assert_eq!(
         write(Level(13), &it.state).unwrap().len(),
-        bytes.len() + more + 13
+        bytes.len() + more + 19
     );
     it.state.servers.get_mut(&ServerId(2)).unwrap().left_out = true;
     assert!(write(old, &it.state).is_err());
