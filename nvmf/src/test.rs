@@ -1,9 +1,13 @@
 //! Tests of the target and the initiator against faulty peers, on a simulated network.
 
+mod authentication;
+mod chap_host;
 mod client;
+mod fixture;
 mod fuzz;
 mod fuzz_initiator;
 mod fuzz_target;
+mod handshakes;
 mod limits;
 mod rig;
 mod sockets;

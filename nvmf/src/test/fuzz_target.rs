@@ -1,21 +1,28 @@
 //! Fuzzes the target. In each case, scripted hosts hold valid conversations in which some PDUs are corrupted, and
 //! stall or disconnect at random, while a real initiator checks every reply that it gets. The simulated network cuts
-//! all streams at random points.
+//! all streams at random points. Some hosts authenticate with DH-HMAC-CHAP, with the right or a wrong secret.
 
+use super::chap_host::{self, ChapHost};
 use super::client::{self, Client, any_request};
-use super::fuzz::{Mutator, for_each_seed, pick};
+use super::fuzz::{Mutator, below, for_each_seed, pick};
 use super::rig::*;
 use super::sockets::Machine;
 use super::wire::*;
-use crate::proto::fabrics::{CNTLID_DYNAMIC, ConnectCommand, DISCOVERY_NQN, PropertyCommand};
+use crate::proto::fabrics::{
+    CNTLID_DYNAMIC, CONNECT_AUTH_REQUIRED, ConnectCommand, DISCOVERY_NQN, PropertyCommand,
+};
 use crate::proto::pdu::{Digests, Framing, Header, IcReq};
 use crate::proto::sqe::{Sgl, Sqe, admin, io};
 use crate::proto::vendor;
-use crate::target::TargetCounters;
+use crate::target::{ChapSecret, HostProof, TargetCounters};
 use reactor::sim::Prng;
 use slice::wire::opcode;
 
 const CONNECT_CID: u16 = 1;
+const WRONG_SECRET: ChapSecret = ChapSecret {
+    host: [3; 32],
+    ..SECRET
+};
 const STEP_NS: u64 = 300_000;
 
 /// A command and its in-capsule data.
@@ -106,6 +113,7 @@ struct QueueName {
     host_nqn: &'static str,
     cntlid: u16,
     qid: u16,
+    secret: ChapSecret,
 }
 
 /// One connection of a scripted host.
@@ -116,6 +124,10 @@ struct Queue {
     mutator: Mutator,
     is_connected: bool,
     ignores_r2ts: bool,
+    /// The authentication in progress.
+    chap: Option<ChapHost>,
+    /// The controller ID that Connect has returned.
+    cntlid: Option<u16>,
 }
 
 impl Queue {
@@ -129,6 +141,8 @@ impl Queue {
             mutator: Mutator::new(prng, fixes_digests),
             is_connected: false,
             ignores_r2ts: prng.chance(1, 8),
+            chap: None,
+            cntlid: None,
         };
         let icreq = IcReq {
             hpda: pick(prng, &[0, 0, 3, 17, 31]),
@@ -173,9 +187,49 @@ impl Queue {
         self.send(machine, pdu(self.framing, &Header::CapsuleCmd(sqe), &data));
     }
 
-    /// Answers the R2Ts that have arrived. Returns the controller ID if the queue has just connected.
+    fn begin_authentication(&mut self, machine: &Machine, prng: &mut Prng) {
+        let chap = ChapHost {
+            is_bidirectional: prng.chance(3, 4),
+            ..ChapHost::new(self.name.secret)
+        };
+        self.send_message(machine, prng, chap.negotiate());
+        self.send_command(machine, (chap_host::receive(), Vec::new()));
+        self.chap = Some(chap);
+    }
+
+    /// Sends a message of DH-HMAC-CHAP. Some are corrupted here, because most mutations of a PDU hit its header.
+    fn send_message(&mut self, machine: &Machine, prng: &mut Prng, mut message: Vec<u8>) {
+        match prng.below(24) {
+            0 => message.truncate(1 + below(prng, message.len())),
+            1..3 => message[below(prng, 16)] = pick(prng, &[0, 1, 2, 4, 31, 32, 0xf0, 0xff]),
+            _ => {}
+        }
+        self.send_command(machine, (chap_host::send(&message), message));
+    }
+
+    /// Answers a message of the controller. Returns true if that completes the authentication.
+    fn continue_authentication(
+        &mut self,
+        machine: &Machine,
+        prng: &mut Prng,
+        message: &[u8],
+    ) -> bool {
+        let Some(chap) = self.chap else { return false };
+        if message.starts_with(&chap_host::CHALLENGE) {
+            self.send_message(machine, prng, chap.reply(message));
+            self.send_command(machine, (chap_host::receive(), Vec::new()));
+        } else if message.starts_with(&chap_host::SUCCESS1) {
+            self.chap = None;
+            if chap.is_bidirectional {
+                self.send_message(machine, prng, chap.success2());
+            }
+        }
+        self.chap.is_none()
+    }
+
+    /// Answers the R2Ts and challenges that have arrived. Returns the controller ID if the queue has just connected.
     fn receive(&mut self, machine: &Machine, prng: &mut Prng) -> Option<u16> {
-        let mut cntlid = None;
+        let was_connected = self.is_connected;
         let pdus: Vec<_> = std::iter::from_fn(|| machine.socket(self.socket).take_pdu()).collect();
         for pdu in pdus {
             if let Some(r2t) = as_r2t(&pdu).filter(|_| !self.ignores_r2ts) {
@@ -185,15 +239,22 @@ impl Queue {
                 for (chunk, offset) in data.chunks(len).zip((0..).step_by(len)) {
                     self.send(machine, h2c_data(self.framing, &r2t, offset, chunk));
                 }
+            } else if let Some(message) = chap_host::as_message(&pdu) {
+                self.is_connected |= self.continue_authentication(machine, prng, message);
             } else if let Some(cqe) = as_completion(&pdu)
                 && cqe.cid.get() == CONNECT_CID
                 && cqe.status().is_success()
-                && !std::mem::replace(&mut self.is_connected, true)
+                && self.cntlid.is_none()
             {
-                cntlid = u16::try_from(cqe.result.get()).ok();
+                self.cntlid = u16::try_from(cqe.result.get() & 0xffff).ok();
+                if cqe.result.get() & CONNECT_AUTH_REQUIRED == 0 {
+                    self.is_connected = true;
+                } else {
+                    self.begin_authentication(machine, prng);
+                }
             }
         }
-        cntlid
+        self.cntlid.filter(|_| self.is_connected && !was_connected)
     }
 
     fn act(&mut self, machine: &Machine, prng: &mut Prng, may_flood: bool) {
@@ -210,6 +271,7 @@ impl Queue {
             0 => return machine.socket(self.socket).must_close = true,
             1..6 => return machine.socket(self.socket).is_stalled ^= true,
             _ if !self.is_connected && prng.chance(9, 10) => return,
+            290.. => return self.begin_authentication(machine, prng),
             6..10 if may_flood => {
                 machine.socket(self.socket).is_stalled = prng.chance(1, 2);
                 let capsule = command(prng);
@@ -224,7 +286,7 @@ impl Queue {
     }
 }
 
-fn any_admin_queue(prng: &mut Prng) -> QueueName {
+fn any_admin_queue(prng: &mut Prng, secret: ChapSecret) -> QueueName {
     QueueName {
         subsystem_nqn: pick(prng, &[SUBSYSTEM, SUBSYSTEM, SUBSYSTEM, DISCOVERY_NQN]),
         host_nqn: pick(
@@ -235,10 +297,14 @@ fn any_admin_queue(prng: &mut Prng) -> QueueName {
                 STANDARD_HOST,
                 STANDARD_HOST,
                 UNKNOWN_HOST,
+                CHAP_HOST,
+                CHAP_HOST,
+                CHAP_HOST,
             ],
         ),
         cntlid: CNTLID_DYNAMIC,
         qid: 0,
+        secret,
     }
 }
 
@@ -275,7 +341,23 @@ fn step_hosts(
     machine.flush(&mut rig.world);
 }
 
-fn run_case(seed: u64) -> TargetCounters {
+/// Opens the admin queues of the scripted hosts.
+fn open_hosts(
+    rig: &mut Rig,
+    machine: &Machine,
+    prng: &mut Prng,
+    count: u64,
+    secret: ChapSecret,
+) -> Vec<Queue> {
+    let open = |_| {
+        let name = any_admin_queue(prng, secret);
+        Queue::open(rig, machine, prng, name)
+    };
+    (0..count).map(open).collect()
+}
+
+/// Returns the target's counters, and whether a host has proved its secret.
+fn run_case(seed: u64) -> (TargetCounters, bool) {
     let prng = &mut Prng::new(seed);
     let slots = pick(
         prng,
@@ -294,11 +376,8 @@ fn run_case(seed: u64) -> TargetCounters {
     let good = client.connect(&mut rig.world, rig.at);
     let good_at_target = *rig.server.borrow().backend.associations.first().unwrap();
     let machine = Machine::new(&mut rig.world);
-    let mut queues = Vec::new();
-    for _ in 0..hosts {
-        let name = any_admin_queue(prng);
-        queues.push(Queue::open(&mut rig, &machine, prng, name));
-    }
+    let secret = pick(prng, &[SECRET, SECRET, SECRET, WRONG_SECRET]);
+    let mut queues = open_hosts(&mut rig, &machine, prng, hosts, secret);
     for _ in 0..prng.within(10, 60) {
         step_hosts(&mut rig, &machine, prng, &mut queues, may_flood);
         if prng.chance(1, 3) {
@@ -314,22 +393,13 @@ fn run_case(seed: u64) -> TargetCounters {
     }
     rig.on_server(|server, _| server.backend.is_hung = false);
 
-    client.expect_success(
-        &mut rig.world,
-        good,
-        if is_isolated {
-            SECOND_NS
-        } else {
-            400 * SECOND_NS
-        },
-    );
-    assert!(
-        !rig.server
-            .borrow()
-            .backend
-            .corrupt_writers
-            .contains(&good_at_target)
-    );
+    let within_s = if is_isolated { 1 } else { 400 };
+    client.expect_success(&mut rig.world, good, within_s * SECOND_NS);
+    let server = rig.server.borrow();
+    assert!(!server.backend.corrupt_writers.contains(&good_at_target));
+    let has_proved = server.backend.proofs.contains(&HostProof::Secret);
+    assert!(secret == SECRET || !has_proved, "a wrong secret has passed");
+    drop(server);
     rig.world.run_for(400 * SECOND_NS);
     if slots == DEFAULT_SLOTS {
         assert_eq!(
@@ -341,14 +411,15 @@ fn run_case(seed: u64) -> TargetCounters {
     client.expect_success(&mut rig.world, good, 0);
     let counters = rig.counters();
     rig.finish(&[client.node, machine.node]);
-    counters
+    (counters, has_proved)
 }
 
 #[test]
 fn fuzzed_hosts_cause_no_panic_no_leak_and_no_wrong_reply_to_others() {
-    let mut all = Vec::new();
+    let (mut all, mut any_has_proved) = (Vec::new(), false);
     let is_default = for_each_seed("fuzz_target", |seed| {
-        let counters = run_case(seed);
+        let (counters, has_proved) = run_case(seed);
+        any_has_proved |= has_proved;
         all.extend((all.len() < 1000).then_some(counters));
     });
     if is_default {
@@ -357,6 +428,7 @@ fn fuzzed_hosts_cause_no_panic_no_leak_and_no_wrong_reply_to_others() {
         // The statuses 1 to 5 are all that the target sends.
         assert!((1..=5).all(|fes| occurs(&|c| c.violations[fes])), "{all:?}");
         assert!(occurs(&|c| c.data_digest_errors) && occurs(&|c| c.connections_stalled));
+        assert!(any_has_proved && occurs(&|c| c.authentications_failed));
         assert!(occurs(&|c| c.buffer_waits) && occurs(&|c| c.replies_dropped));
     }
 }

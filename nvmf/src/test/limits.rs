@@ -1,132 +1,22 @@
 //! Tests the limits on what one peer can occupy in the target or in the initiator.
 
 use super::client::{self, Client};
+use super::fixture::{Fixture, icreq};
 use super::rig::*;
 use super::sockets::Machine;
 use super::wire::*;
 use crate::proto::controller::limits::{CONNECTIONS_MAX, DISCOVERY_ASSOCIATIONS_MAX};
 use crate::proto::cqe::Cqe;
-use crate::proto::fabrics::{CNTLID_DYNAMIC, ConnectCommand, DISCOVERY_NQN};
+use crate::proto::fabrics::{CNTLID_DYNAMIC, DISCOVERY_NQN};
 use crate::proto::host::LostReason;
 use crate::proto::log::lid;
-use crate::proto::pdu::{Digests, Framing, Header, IcReq, R2t};
+use crate::proto::pdu::{Framing, Header, R2t};
 use crate::proto::sqe::{Sgl, Sqe, admin, io};
 use crate::proto::status::Status;
 use crate::target::limits::{QUEUED_BYTES_MAX, STALL_NS, UNADMITTED_MAX};
 
 const LARGE_BYTES: u32 = 128 * 1024;
 const SMALLEST_SLOTS: [u32; 3] = [64, 16, 16];
-
-/// A server, and a machine with scripted hosts that have no keep-alive timeout.
-struct Fixture {
-    rig: Rig,
-    machine: Machine,
-}
-
-impl Fixture {
-    fn new(slots: [u32; 3]) -> Self {
-        let mut rig = Rig::new(0, slots);
-        let machine = Machine::new(&mut rig.world);
-        Self { rig, machine }
-    }
-
-    fn sleep(&mut self, duration_ns: u64) {
-        self.rig.world.run_for(duration_ns);
-    }
-
-    fn dial(&mut self) -> usize {
-        self.machine.connect(&mut self.rig.world, self.rig.at)
-    }
-
-    /// Sends bytes, and waits long enough for the target to handle them.
-    fn send(&mut self, socket: usize, bytes: &[u8]) {
-        self.machine.send(&mut self.rig.world, socket, bytes);
-        self.sleep(5 * MS_NS);
-    }
-
-    fn take_pdus(&self, socket: usize) -> Vec<Vec<u8>> {
-        std::iter::from_fn(|| self.machine.socket(socket).take_pdu()).collect()
-    }
-
-    fn call(&mut self, socket: usize, bytes: &[u8]) -> Cqe {
-        self.send(socket, bytes);
-        as_completion(self.take_pdus(socket).last().expect("a reply")).expect("a completion")
-    }
-
-    fn connect(
-        &mut self,
-        subsystem_nqn: &str,
-        host_nqn: &str,
-        cntlid: u16,
-        qid: u16,
-    ) -> (usize, Cqe) {
-        let socket = self.dial();
-        let data = connect_data(cntlid, subsystem_nqn, host_nqn);
-        let connect = capsule(ConnectCommand::new(1, qid, 127, 0, 0).to_sqe(), &data);
-        (socket, self.call(socket, &[icreq(), connect].concat()))
-    }
-
-    /// Connects an association, and returns its admin queue followed by its IO queues.
-    fn associate(&mut self, subsystem_nqn: &str, host_nqn: &str, io_queues: u16) -> Vec<usize> {
-        let (admin, cqe) = self.connect(subsystem_nqn, host_nqn, CNTLID_DYNAMIC, 0);
-        assert_eq!(cqe.status(), Status::SUCCESS);
-        assert_eq!(
-            self.call(admin, &capsule(enable(), &[])).status(),
-            Status::SUCCESS
-        );
-        let cntlid = cqe.result.get().try_into().unwrap();
-        let queues =
-            (1..=io_queues).map(|qid| self.connect(subsystem_nqn, host_nqn, cntlid, qid).0);
-        std::iter::once(admin).chain(queues).collect()
-    }
-
-    fn io_queue(&mut self) -> usize {
-        self.associate(SUBSYSTEM, OWN_HOST, 1)[1]
-    }
-
-    /// Sends a command many times, and reads none of the replies.
-    fn flood(&mut self, socket: usize, sqe: Sqe, count: usize) {
-        self.machine.socket(socket).is_stalled = true;
-        self.send(socket, &capsule(sqe, &[]).repeat(count));
-    }
-
-    fn request_r2ts(&mut self, socket: usize, count: usize) -> Vec<R2t> {
-        self.send(socket, &capsule(transfer(io::WRITE, 1), &[]).repeat(count));
-        self.take_pdus(socket)
-            .iter()
-            .map(|pdu| as_r2t(pdu).unwrap())
-            .collect()
-    }
-
-    /// Checks that a new client connects and completes large and small requests without waiting for a timeout.
-    fn expect_service(&mut self) {
-        let world = &mut self.rig.world;
-        let client = Client::new(world, client::config(OWN_HOST));
-        let association = client.connect(world, self.rig.at);
-        for blocks in [1, 4, 32].repeat(10) {
-            assert!(client.submit(world, association, |arena| client::read(arena, 0, blocks)));
-            assert!(client.submit(world, association, |arena| client::write(arena, 0, blocks)));
-        }
-        client.expect_success(world, association, 100 * MS_NS);
-        client.disconnect(world);
-    }
-
-    fn stalled(&self) -> u64 {
-        self.rig.counters().connections_stalled
-    }
-
-    fn finish(self) {
-        self.rig.finish(&[self.machine.node]);
-    }
-}
-
-fn icreq() -> Vec<u8> {
-    pdu(
-        Framing::default(),
-        &Header::IcReq(IcReq::new(Digests::default())),
-        &[],
-    )
-}
 
 fn large_capsule() -> Vec<u8> {
     let sqe = transfer(io::WRITE, 32).with_sgl(Sgl::in_capsule(LARGE_BYTES));

@@ -1,8 +1,8 @@
 //! A simulated server with the real target. Its backend answers in random order, and checks the data of writes.
 
 use crate::target::{
-    Admission, AssociationId, Command, CommandKind, HostProof, Identity, NamespaceInfo, Namespaces,
-    Reply, ReplyData, Status, Target, TargetConfig, TargetCounters,
+    Admission, AssociationId, ChapSecret, Command, CommandKind, HostProof, Identity, NamespaceInfo,
+    Namespaces, Reply, ReplyData, Status, Target, TargetConfig, TargetCounters,
 };
 use reactor::sim::{NodeId, Prng, SimConfig, SimWorld};
 use reactor::{App, ArenaConfig, Completion, Driver, PeerIdentity, Token};
@@ -14,14 +14,22 @@ use std::sync::LazyLock;
 
 pub(super) const MS_NS: u64 = 1_000_000;
 pub(super) const SECOND_NS: u64 = 1_000 * MS_NS;
-pub(super) const SUBSYSTEM: &str = "nqn.2026-01.io.ublkstor:storaged:test";
+pub(super) const SUBSYSTEM: &str =
+    "nqn.2026-01.io.ublkstor:storaged:07070707-0707-0707-0707-070707070707";
+pub(super) const SERVER_UUID: [u8; 16] = [7; 16];
 pub(super) const OWN_HOST: &str = "nqn.2026-01.io.ublkstor:clientd:test";
 pub(super) const STANDARD_HOST: &str = "nqn.2014-08.org.nvmexpress:uuid:test";
 /// The only host that the backend does not admit.
 pub(super) const UNKNOWN_HOST: &str = "nqn.2014-08.org.nvmexpress:uuid:unknown";
+/// The only host that must authenticate with DH-HMAC-CHAP.
+pub(super) const CHAP_HOST: &str = "nqn.2014-08.org.nvmexpress:uuid:chap";
 pub(super) const DEFAULT_SLOTS: [u32; 3] = [4096, 1024, 256];
 /// The arena memory of an idle connection.
 pub(super) const CONNECTION_BYTES: u64 = 20 * 1024;
+pub(super) const SECRET: ChapSecret = ChapSecret {
+    host: [1; 32],
+    controller: [2; 32],
+};
 const BACKEND_OWNER: u8 = 1;
 
 /// Returns the content that a block always has.
@@ -57,6 +65,13 @@ pub(super) struct Backend {
     pub(super) associations: BTreeSet<AssociationId>,
     /// The associations that have written something other than a block's content.
     pub(super) corrupt_writers: BTreeSet<AssociationId>,
+    /// The proof of every association so far.
+    pub(super) proofs: Vec<HostProof>,
+    /// The valid secrets of [`CHAP_HOST`].
+    pub(super) secrets: Vec<ChapSecret>,
+    /// The answer for every host that has no certificate, if it is not the usual one.
+    pub(super) plaintext: Option<Admission>,
+    challenges: u64,
 }
 
 impl Backend {
@@ -99,8 +114,18 @@ impl Backend {
 }
 
 impl Namespaces for Backend {
-    fn admission(&self, host_nqn: &str, _peer: Option<PeerIdentity>) -> Admission {
-        Admission::admit_if(host_nqn != UNKNOWN_HOST)
+    fn admission(&self, host_nqn: &str, peer: Option<PeerIdentity>) -> Admission {
+        match (&self.plaintext, peer) {
+            (Some(admission), None) => admission.clone(),
+            _ if host_nqn == CHAP_HOST => Admission::Challenge(self.secrets.clone()),
+            _ => Admission::admit_if(host_nqn != UNKNOWN_HOST),
+        }
+    }
+
+    fn chap_challenge(&mut self) -> [u8; 32] {
+        self.challenges += 1;
+        let mut prng = Prng::new(self.challenges);
+        std::array::from_fn(|_| prng.next_u64().to_le_bytes()[0])
     }
 
     fn list(&self, _host_nqn: &str) -> Vec<u32> {
@@ -123,7 +148,8 @@ impl Namespaces for Backend {
         self.pending.push(command);
     }
 
-    fn on_association(&mut self, association: AssociationId, _host_nqn: &str, _: HostProof) {
+    fn on_association(&mut self, association: AssociationId, _host_nqn: &str, proof: HostProof) {
+        self.proofs.push(proof);
         assert!(self.associations.insert(association));
     }
 
@@ -205,7 +231,10 @@ impl Rig {
             target.listen(io, at).unwrap();
             Server {
                 target,
-                backend: Backend::default(),
+                backend: Backend {
+                    secrets: vec![SECRET],
+                    ..Backend::default()
+                },
                 iterations: 0,
                 peak_bytes: 0,
                 prng,

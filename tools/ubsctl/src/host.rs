@@ -1,15 +1,18 @@
 //! `ubsctl host …`: lists, adds and removes hosts, the machines that use volumes. A host either runs clientd or
-//! connects with a standard NVMe/TCP initiator.
+//! connects with a standard NVMe/TCP initiator, for which these commands also print the secrets.
 
 use crate::complete;
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::lookup::named;
 use crate::output::{Format, Row, document, print_line, print_list};
+use crate::security::explain_refusal;
 use clap::Subcommand;
-use control_api::Liveness;
-use control_state::{Command, NewHost};
+use control_api::client::MetadError;
+use control_api::{HostSecrets, HostView, Liveness};
+use control_state::{Command, NewHost, Refusal};
 use documents::host::{state, to_json};
+use serde_json::Value;
 use uuid::Uuid;
 
 #[derive(Subcommand)]
@@ -18,7 +21,8 @@ pub(crate) enum Verb {
     #[command(visible_alias = "list")]
     Ls,
     /// Allow a host to connect with a standard NVMe/TCP initiator to volumes that were created with --open-access. A
-    /// host that runs clientd registers itself and does not need this command.
+    /// host that runs clientd registers itself and does not need this command. If security is enabled, the command
+    /// also prints the host's secrets.
     #[command(
         after_help = "Example: ubsctl host add web1 --nqn \"$(ssh web1 cat /etc/nvme/hostnqn)\""
     )]
@@ -28,6 +32,14 @@ pub(crate) enum Verb {
         /// Identify the host by this NQN, from its file /etc/nvme/hostnqn.
         #[arg(long)]
         nqn: String,
+    },
+    /// Print the options of `nvme connect` with which a standard NVMe host authenticates (DH-HMAC-CHAP). They are
+    /// secret. During a rotation of the cluster key, the command prints the new secrets.
+    #[command(after_help = "Example: ubsctl host secret web1")]
+    Secret {
+        /// Name, ID or UUID of the host.
+        #[arg(value_name = "HOST", add = complete::hosts())]
+        host: String,
     },
     /// Remove hosts that have no volumes: standard NVMe hosts, or hosts whose clientd is permanently stopped.
     #[command(visible_alias = "delete")]
@@ -42,6 +54,7 @@ pub(crate) async fn run(verb: Verb, context: &Context) -> Result<(), Failure> {
     match verb {
         Verb::Ls => ls(context).await,
         Verb::Add { name, nqn } => add(context, name, nqn).await,
+        Verb::Secret { host } => secret(context, &host).await,
         Verb::Rm { hosts } => rm(context, &hosts).await,
     }
 }
@@ -72,15 +85,79 @@ async fn add(context: &Context, name: String, nqn: String) -> Result<(), Failure
     };
     context.client.add_host(new).await?;
     let host = context.host(&name).await?;
+    let secrets = secrets_of_new_host(context, &host).await?;
     match context.format {
-        Format::Table => print_line(&format!(
-            "host {name} may connect to every open-access volume as {}",
-            host.host_nqn
-        )),
-        Format::Json => document("Host", to_json(&host)),
+        Format::Table => {
+            print_line(&format!(
+                "host {name} may connect to every open-access volume as {}",
+                host.host_nqn
+            ));
+            if let Some(secrets) = &secrets {
+                let options = connect_options(secrets);
+                print_line(&format!(
+                    "add these options to `nvme connect` on {name}, and keep them secret:\n{options}"
+                ));
+            }
+        }
+        Format::Json => document("Host", with_secrets(&host, secrets.as_ref())),
         Format::Name => print_line(&name),
     }
     Ok(())
+}
+
+/// Returns `None` if security is off, or if the caller has no identity, which is possible until security is required.
+async fn secrets_of_new_host(
+    context: &Context,
+    host: &HostView,
+) -> Result<Option<HostSecrets>, Failure> {
+    if context.identity.is_none() {
+        return Ok(None);
+    }
+    match context.client.host_secrets(host.id).await {
+        Ok(mut all) => Ok(all.pop()),
+        Err(MetadError::Refused(refusal)) if refusal == Refusal::security_is_off() => Ok(None),
+        Err(error) => Err(Failure::error(format!(
+            "host {0} was added, but its secrets could not be read: {error}; then run `ubsctl host secret {0}`",
+            host.name
+        ))),
+    }
+}
+
+async fn secret(context: &Context, name: &str) -> Result<(), Failure> {
+    let host = context.host(name).await?;
+    if !host.standard {
+        return Err(Failure::usage(format!(
+            "host {} runs clientd, which authenticates with a certificate and has no secret; name a standard NVMe \
+             host that was added with `ubsctl host add`",
+            host.name
+        )));
+    }
+    let secrets = match context.client.host_secrets(host.id).await {
+        Ok(mut all) => all.pop(),
+        Err(error) => return Err(explain_refusal(context, error).await),
+    };
+    let missing = || Failure::error(format!("metad returned no secret for host {}", host.name));
+    let secrets = secrets.ok_or_else(missing)?;
+    match context.format {
+        Format::Table | Format::Name => print_line(&connect_options(&secrets)),
+        Format::Json => document("HostSecret", with_secrets(&host, Some(&secrets))),
+    }
+    Ok(())
+}
+
+fn connect_options(secrets: &HostSecrets) -> String {
+    let (host, controller) = (&secrets.host.text, &secrets.controller.text);
+    format!("--dhchap-secret {host} --dhchap-ctrl-secret {controller}")
+}
+
+fn with_secrets(host: &HostView, secrets: Option<&HostSecrets>) -> Value {
+    let mut json = to_json(host);
+    if let Some(secrets) = secrets {
+        json["dhchapSecret"] = secrets.host.text.as_str().into();
+        json["dhchapCtrlSecret"] = secrets.controller.text.as_str().into();
+        json["connectOptions"] = connect_options(secrets).into();
+    }
+    json
 }
 
 async fn rm(context: &Context, names: &[String]) -> Result<(), Failure> {

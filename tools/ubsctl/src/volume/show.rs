@@ -121,7 +121,8 @@ async fn one_volume(context: &Context, v: &VolumeView) -> Result<(), Failure> {
             let (ip, port) = (slice.address.ip(), slice.address.port());
             let nqn = server.subsystem_nqn;
             print_line(
-                "\nto connect, run this as root on a host that was added with `ubsctl host add`:",
+                "\nto connect, run this as root on a host that was added with `ubsctl host add` (if security is \
+                 enabled, add the options from `ubsctl host secret`):",
             );
             print_line(&format!("nvme connect -t tcp -a {ip} -s {port} -n {nqn}"));
         }

@@ -15,6 +15,7 @@ mod test {
     mod rekey;
     mod revocation;
     mod roles;
+    mod standard_hosts;
     mod tools;
     mod workload;
 }

@@ -37,6 +37,8 @@ pub(super) struct Bench {
     pub(super) starve: bool,
     pub(super) starved: Vec<(u32, u16, u32)>,
     pub(super) flow_control: bool,
+    /// The certificate that the next Connect comes with.
+    pub(super) peer: Option<reactor::PeerIdentity>,
     pub(super) host_nqn: &'static str,
     buffers: BTreeMap<(u32, u16), Vec<u8>>,
     inbox: BTreeMap<u32, VecDeque<u8>>,
@@ -65,6 +67,7 @@ impl Bench {
             starve: false,
             starved: Vec::new(),
             flow_control: true,
+            peer: None,
             host_nqn: HOSTNQN,
             buffers: BTreeMap::new(),
             inbox: BTreeMap::new(),
@@ -138,7 +141,7 @@ impl Bench {
                         Event::ConnectData {
                             slot,
                             data: &data,
-                            peer: None,
+                            peer: self.peer,
                             admission: Admission::Admit,
                         },
                     );

@@ -429,12 +429,43 @@ fn the_same_cid_twice_in_flight_is_two_commands() {
 #[test]
 fn controller_ids_wrap_within_the_targets_range() {
     let mut bench = Bench::new();
-    bench.core = Core::with_cntlids(identity(), 1000..=1288);
-    let given = (0..290).map(|on| {
-        let cntlid = bench.admin(on, SUBNQN);
-        bench.step(on, Event::PeerClosed);
+    bench.core = Core::with_cntlids(identity(), 1000..=1512);
+    let given = (0..514).map(|_| {
+        let cntlid = bench.admin(0, SUBNQN);
+        bench.step(0, Event::PeerClosed);
         cntlid
     });
     let given: Vec<u16> = given.collect();
-    assert_eq!(given, (1000..=1288).chain([1000]).collect::<Vec<u16>>());
+    assert_eq!(given, (1000..=1512).chain([1000]).collect::<Vec<u16>>());
+}
+
+#[test]
+fn an_io_queue_needs_the_certificate_of_its_admin_queue() {
+    let own = reactor::PeerIdentity {
+        role: 3,
+        uuid: [1; 16],
+        serial: 2,
+        encrypted: true,
+    };
+    let mut others = [own; 4];
+    (
+        others[0].role,
+        others[1].uuid,
+        others[2].serial,
+        others[3].encrypted,
+    ) = (2, [2; 16], 1, false);
+    let mut bench = Bench::new();
+    bench.peer = Some(own);
+    let cntlid = bench.admin(0, SUBNQN);
+    bench.send_icreq(1);
+    for peer in others.map(Some).into_iter().chain([None]) {
+        bench.peer = peer;
+        let status = bench.connect(1, 1, cntlid, SUBNQN).status();
+        assert_eq!(status, Status::CONNECT_INVALID_HOST.retryable(), "{peer:?}");
+    }
+    bench.peer = Some(own);
+    assert_eq!(
+        bench.connect(1, 1, cntlid, SUBNQN).status(),
+        Status::SUCCESS
+    );
 }
