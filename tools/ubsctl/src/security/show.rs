@@ -116,7 +116,8 @@ pub(crate) fn next_step(view: &SecurityView) -> Option<String> {
              without an identity to finish"
         }
         (SecurityMode::Optional, None) if !view.data_path_peers.is_empty() => {
-            "connect each standard host again with the command from `ubsctl host secret NAME`"
+            "connect each standard host again with the options from `ubsctl host secret NAME`, after which it is still \
+             listed, and then run `ubsctl security require --force`"
         }
         (SecurityMode::Optional, None) => "run `ubsctl security require`",
         (SecurityMode::Required, None) if !locked_out(view).is_empty() => {
