@@ -75,7 +75,9 @@ impl Joined {
         if let Some(program) = program_of(role) {
             print_line(&match self.unit {
                 Unit::Started => format!("{program} is enabled and started"),
-                Unit::WasRunning => format!("next: {program} was already running; restart it"),
+                Unit::WasRunning => format!(
+                    "next: {program} was already running; restart it if it started before the join"
+                ),
                 Unit::NotManaged => {
                     format!("next: start {program}, or restart it if it is running")
                 }
