@@ -171,6 +171,12 @@ mechanisms! {
     OffloadZero = "offload-zero";
     /// Hazard: a prune deletes a backup that an S3 slice reads from. Model: `FPin`.
     OffloadPin = "offload-pin";
+    /// Hazard: a host uses a volume without a valid ticket for it.
+    Ticket = "ticket";
+    /// Hazard: a host connects under the NQN of another host.
+    ProvedName = "proved-name";
+    /// Hazard: a host connects, or stays connected, with a revoked certificate.
+    Revoked = "revoked";
 }
 
 #[cfg(not(debug_assertions))]

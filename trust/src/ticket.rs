@@ -134,6 +134,11 @@ impl TicketVerifier {
         Self(authorities.map(|one| (one.id(), one)).collect())
     }
 
+    /// Returns whether it accepts an old and a new cluster key.
+    pub const fn is_in_rotation(&self) -> bool {
+        self.0.len() > 1
+    }
+
     /// Returns the claims of a genuine ticket, which may be padded with zeros. It verifies one signature: that of the
     /// newest key that both sides know. The caller must compare the bearer, the volume and the epoch or read number.
     pub fn verify(&self, ticket: &[u8]) -> Result<TicketClaims, Error> {

@@ -69,7 +69,7 @@ fn read_secret(path: &Path) -> Result<Option<String>, KeyFileError> {
 
 /// Replaces the file atomically and durably, with mode 0600. If root writes it, it gets the owner of its directory, so
 /// that a daemon with its own user can read what `ubsctl` wrote.
-fn write_secret(path: &Path, text: &str) -> Result<(), KeyFileError> {
+pub fn write_secret(path: &Path, text: &str) -> Result<(), KeyFileError> {
     let parent = path
         .parent()
         .filter(|parent| !parent.as_os_str().is_empty());

@@ -40,10 +40,15 @@ pub const fn was_restored_between(before: u64, after: u64) -> bool {
     before >> LOG_INDEX_BITS != after >> LOG_INDEX_BITS
 }
 
+/// Returns the lineage that a `desired_index` belongs to, as [`Epoch::lineage`] counts it.
+pub const fn lineage_of(desired_index: u64) -> u64 {
+    (desired_index >> LOG_INDEX_BITS) + 1
+}
+
 /// Returns whether a desired state belongs to an earlier lineage than `epoch`. The current lineage may never have had
 /// the snapshot changes that it describes.
 pub const fn is_of_earlier_lineage(desired_index: u64, epoch: Epoch) -> bool {
-    (desired_index >> LOG_INDEX_BITS) + 1 < epoch.lineage()
+    lineage_of(desired_index) < epoch.lineage()
 }
 
 /// A slice that a store should hold or remove.

@@ -1,14 +1,17 @@
 //! Defines the inputs (`Event`) and outputs (`Effect`) of the state machine that manages a storage server's stores. The
 //! state machine performs no IO: storaged carries out the effects and reports the results as events.
 
+use crate::access::{AccessRules, AccessUpdate, HostSecrets};
 use crate::offload::{BucketEvent, BucketTask, SavedS3Slice};
 use crate::reopen::Fault;
-use control_state::{Command, DesiredSlice, NewServer, Reply};
+use control_state::{Command, DataPathPolicy, DesiredSlice, NewServer, Reply};
 use shardmap::generations::VolumeGenerations;
 use shardmap::units::{Generation, Nsid, OpenId, ServerId, StoreId};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::sync::Arc;
 use store::{FlattenProgress, Growth, Offloaded, OpenStatus, RevertCheck, SliceSpec};
+use trust::TicketVerifier;
 use uuid::Uuid;
 
 #[derive(Clone, Debug)]
@@ -42,7 +45,11 @@ pub enum Event {
         /// The slices that the stores should hold or remove.
         slices: Vec<DesiredSlice>,
         host_nqns: Vec<String>,
+        policy: DataPathPolicy,
+        host_secrets: HostSecrets,
     },
+    /// The server's certificate was issued or renewed, and new connections already use it.
+    Identity(TicketVerifier),
 }
 
 /// An event of a store. The strings are messages for the operator.
@@ -137,6 +144,10 @@ pub enum Effect {
     SaveOpenIds(BTreeMap<Uuid, OpenId>),
     /// Save for the next start the hosts that may connect.
     SaveHosts(Vec<String>),
+    /// Save the access rules for the next start, durably and before the next effect.
+    SaveAccess(Arc<AccessRules>),
+    /// Apply this policy to new TLS handshakes. Until then, they require TLS and encryption.
+    SetPolicy(DataPathPolicy),
     /// Save the S3 slices for the next start.
     SaveS3Slices(BTreeMap<Nsid, SavedS3Slice>),
     /// Access the bucket of an S3 slice. Completed by [`Event::Bucket`] with [`BucketEvent::Done`].
@@ -229,6 +240,8 @@ pub enum Request {
         nsid: Nsid,
     },
     Hosts(Vec<String>),
+    /// Apply new access rules, and close the associations that they no longer admit.
+    Access(AccessUpdate),
 }
 
 impl Request {
@@ -243,7 +256,7 @@ impl Request {
             | Self::Offload { store_index, .. }
             | Self::Flatten { store_index, .. }
             | Self::KeepGenerations { store_index, .. } => Some(*store_index),
-            Self::Listen | Self::Hosts(_) => None,
+            Self::Listen | Self::Hosts(_) | Self::Access(_) => None,
         }
     }
 }

@@ -1,6 +1,7 @@
 //! The decisions of a storage server, as state machines that read no clock and perform no IO. storaged and the
 //! simulator run the same code.
 //!
+//! * [`access`] decides which hosts may connect, and which commands they may send.
 //! * [`heal`] decides which corrupt block is repaired next, and from which replica.
 //! * [`integrity`] decides whether the file or device of an open store was truncated or deleted.
 //! * [`offline_resilver`] decides which detached volumes the server attaches to resilver them.
@@ -19,6 +20,8 @@
 //!
 //! Stores are identified by their index in the configuration. `reactors.rs` assigns them to reactors.
 
+pub mod access;
+mod access_tracker;
 mod desired_slices;
 mod disks;
 mod event;

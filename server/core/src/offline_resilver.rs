@@ -100,6 +100,8 @@ struct Assigned {
     /// The generations come from a metadata backup and have not been checked against the stores.
     unverified: bool,
     rollback: Option<Rollback>,
+    /// The epoch that metad records for this server, and the ticket for it.
+    ticket: Option<(Epoch, Vec<u8>)>,
     due_index: u64,
     not_before: Moment,
     backoff_ms: u64,
@@ -284,6 +286,7 @@ impl ResilverScheduler {
                 generations: VolumeGenerations::default(),
                 unverified: false,
                 rollback: None,
+                ticket: None,
                 due_index: d.due_index,
                 not_before: now,
                 backoff_ms: BACKOFF_MS.0,
@@ -297,6 +300,9 @@ impl ResilverScheduler {
             }
             (assigned.generations, assigned.unverified) = (d.generations, d.unverified);
             assigned.rollback = d.rollback;
+            assigned.ticket = d
+                .epoch
+                .zip(Some(d.ticket).filter(|ticket| !ticket.is_empty()));
             self.assigned.insert(d.volume, assigned);
         }
         let mut steps = self.detach_unassigned(now);
@@ -334,6 +340,16 @@ impl ResilverScheduler {
             let is_known =
                 !assigned.unverified && !is_of_earlier_lineage(assigned.due_index, work.epoch);
             is_known.then_some((*volume, &assigned.generations))
+        })
+    }
+
+    /// Lists the attached volumes with their latest tickets. metad replaces a ticket when security begins and when the
+    /// cluster key is rotated.
+    pub fn tickets(&self) -> impl Iterator<Item = (VolumeId, &[u8])> {
+        let attached = self.work.iter().filter(|(_, work)| work.is_attached());
+        attached.filter_map(|(volume, work)| {
+            let (epoch, ticket) = self.assigned.get(volume)?.ticket.as_ref()?;
+            (*epoch == work.epoch).then_some((*volume, ticket.as_slice()))
         })
     }
 

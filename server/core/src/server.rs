@@ -1,6 +1,8 @@
 //! Implements the top level of a storage server's state machine: registers the server with metad, decides when and
 //! which hosts may connect, and runs the timers. `disks.rs` handles the stores.
 
+use crate::access::{AccessRules, HostSecrets};
+use crate::access_tracker::AccessTracker;
 use crate::desired_slices::DesiredSlices;
 use crate::disks::Disk;
 use crate::event::{Answer, Effect, Event, Request, SliceOutcome, SliceUpdate};
@@ -10,12 +12,14 @@ use crate::offload::{Offloads, S3SliceStatus, SavedS3Slice};
 use crate::reactors::Reactors;
 use crate::reopen::ReopenSchedule;
 use control_state::desired_state::was_restored_between;
-use control_state::{Command, DesiredSlice, NewServer, Reply, VolumeChange};
+use control_state::{Command, DataPathPolicy, DesiredSlice, NewServer, Reply, VolumeChange};
 use shardmap::units::{Moment, Nsid, OpenId, ServerId, StoreId, VolumeId};
 use slice::wire::OWN_NQN_PREFIX;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
+use std::sync::Arc;
 use store::OpenStatus;
+use trust::TicketVerifier;
 use uuid::Uuid;
 
 /// How long the server waits for slow stores before it accepts connections. A host that connects then uses the open
@@ -34,6 +38,8 @@ pub struct ServerConfig {
     pub paths: Vec<PathBuf>,
     /// The number of reactors over which the stores are distributed.
     pub reactors: usize,
+    /// `None` if the server has no certificate.
+    pub verifier: Option<TicketVerifier>,
 }
 
 /// The state that the previous process saved.
@@ -47,6 +53,8 @@ pub struct SavedState {
     pub hosts: Vec<String>,
     /// Saved by [`Effect::SaveS3Slices`].
     pub s3_slices: BTreeMap<Nsid, SavedS3Slice>,
+    /// Saved by [`Effect::SaveAccess`]. `None` if the rules were never saved or are damaged.
+    pub access: Option<Arc<AccessRules>>,
 }
 
 /// The control state of one storaged process.
@@ -59,6 +67,7 @@ pub struct Server {
     pub(crate) slices: DesiredSlices,
     pub(crate) offloads: Offloads,
     pub(crate) metad_queue: MetadQueue,
+    access: AccessTracker,
     /// The store that last opened at each path.
     pub(crate) stores: BTreeMap<PathBuf, Uuid>,
     /// The last open ID of each store. It reveals a reverted store if only the device was reverted. If this record was
@@ -84,6 +93,7 @@ impl Server {
             cluster,
             paths,
             reactors,
+            verifier,
         }: ServerConfig,
         saved_state: SavedState,
         out: &mut Vec<Effect>,
@@ -102,6 +112,7 @@ impl Server {
             slices: DesiredSlices::default(),
             offloads: Offloads::new(saved_state.s3_slices),
             metad_queue: MetadQueue::default(),
+            access: AccessTracker::begin(saved_state.access, verifier, out),
             stores: saved_state.stores,
             open_ids: saved_state.open_ids,
             unknown_open_ids: BTreeSet::new(),
@@ -138,7 +149,10 @@ impl Server {
                 index,
                 slices,
                 host_nqns,
-            } => self.on_desired(index, slices, host_nqns, out),
+                policy,
+                host_secrets,
+            } => self.on_desired(index, slices, host_nqns, (policy, host_secrets), out),
+            Event::Identity(verifier) => self.access.on_identity(verifier, out),
         }
         self.advance(now, out);
     }
@@ -159,6 +173,11 @@ impl Server {
     /// it.
     pub const fn desired_index(&self) -> u64 {
         self.desired_index
+    }
+
+    /// Returns the policy of the data path, unless the server has neither saved one nor heard from metad.
+    pub fn policy(&self) -> Option<&DataPathPolicy> {
+        self.access.policy()
     }
 
     pub fn serving(&self) -> usize {
@@ -300,6 +319,7 @@ impl Server {
         index: u64,
         slices: Vec<DesiredSlice>,
         host_nqns: Vec<String>,
+        (policy, host_secrets): (DataPathPolicy, HostSecrets),
         out: &mut Vec<Effect>,
     ) {
         let before = std::mem::replace(&mut self.desired_index, index);
@@ -308,7 +328,10 @@ impl Server {
             self.register();
         }
         out.push(Effect::SaveHosts(host_nqns.clone()));
-        out.push(Effect::Request(Request::Hosts(host_nqns)));
+        out.push(Effect::Request(Request::Hosts(host_nqns.clone())));
+        // The rules precede the requests that create slices, so that no slice is served without its floors.
+        self.access
+            .on_desired(index, policy, (&slices, &host_nqns), host_secrets, out);
         self.offloads.set_desired(&slices);
         self.slices.set_desired(slices);
     }

@@ -114,6 +114,7 @@ impl Fixture {
             cluster: CLUSTER,
             paths: (0..disks).map(path).collect(),
             reactors,
+            verifier: None,
         };
         let server = Server::begin(now, config, saved_state, &mut out);
         (Self { server, now }, out)
@@ -400,6 +401,8 @@ fn the_server_registers_again_with_a_restored_metad_and_must_get_the_same_id() {
         index: lineage << 48 | 9,
         slices: Vec::new(),
         host_nqns: vec!["h".into()],
+        policy: control_state::DataPathPolicy::default(),
+        host_secrets: crate::access::HostSecrets::default(),
     };
     let hosts = vec!["h".to_owned()];
     let kept = [
@@ -550,6 +553,8 @@ fn a_slice_is_created_on_the_assigned_store_and_confirmed() {
         index: 9,
         slices: vec![slice],
         host_nqns: Vec::new(),
+        policy: control_state::DataPathPolicy::default(),
+        host_secrets: crate::access::HostSecrets::default(),
     });
     let made = |e: &Effect| matches!(e, Effect::Request(Request::Create { store_index: 0, .. }));
     assert!(wanted.iter().any(made), "{wanted:?}");

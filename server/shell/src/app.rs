@@ -3,7 +3,7 @@
 //! the control thread.
 
 use crate::heal::Healer;
-use crate::messages::{EventSender, ReactorEvent, ReactorRequest, ReactorState};
+use crate::messages::{EventSender, PlaintextPeer, ReactorEvent, ReactorRequest, ReactorState};
 use crate::namespaces::{AppEvent, Slices};
 use crate::offline_resilver::OfflineVolumes;
 use crate::store_stats::StoreStats;
@@ -11,12 +11,15 @@ use crate::tokens::{
     OWNER_CONTROL, OWNER_HEALER, OWNER_HEALER_INITIATOR, OWNER_INITIATOR, OWNER_STORE,
     OWNER_TARGET, OWNER_VOLUMES,
 };
-use nvmf::target::Target;
+use nvmf::target::{AssociationId, Target};
 use reactor::{App, Completion, Driver, Mailbox};
+use shardmap::units::Moment;
+use std::collections::BTreeSet;
 use std::fmt;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use storaged_core::access::AccessUpdate;
 use storaged_core::heal::Healing;
 use storaged_core::{Request, SliceUpdate, StoreUpdate};
 use store::{RevertCheck, ScrubPace};
@@ -49,6 +52,8 @@ pub struct Storaged {
     control_is_alive: bool,
     /// Whether a store has handled a completion since the events were last processed.
     has_deferred_events: bool,
+    /// The plaintext peers that the control thread was last told of.
+    plaintext_peers: BTreeSet<PlaintextPeer>,
 }
 
 impl fmt::Debug for Storaged {
@@ -86,6 +91,7 @@ impl Storaged {
             stage: Stage::Waiting,
             control_is_alive: true,
             has_deferred_events: false,
+            plaintext_peers: BTreeSet::new(),
         }
     }
 
@@ -154,6 +160,9 @@ impl Storaged {
             ReactorRequest::Generations(volume, generations) => {
                 self.offline_volumes
                     .set_generations(io, volume, generations);
+            }
+            ReactorRequest::Ticket(volume, ticket) => {
+                self.offline_volumes.set_ticket(io, volume, ticket)
             }
             ReactorRequest::Metad(answer) => self.offline_volumes.on_metad(io, answer),
             ReactorRequest::Replicas(volume, replicas) => {
@@ -226,6 +235,41 @@ impl Storaged {
                     self.target.namespaces_changed(io);
                 }
             }
+            Request::Access(update) => self.update_access(io, update),
+        }
+    }
+
+    fn update_access(&mut self, io: &mut dyn Driver, update: AccessUpdate) {
+        if self.offline_volumes.update_path_policy(io, &update)
+            && let Some(healer) = &mut self.healer
+        {
+            healer.renew_association();
+        }
+        self.slices.update_access(update);
+        self.target.review_admission(io, &mut self.slices);
+    }
+
+    /// Logs refusals, and tells the control thread if the plaintext peers have changed.
+    fn report_access(&mut self, io: &dyn Driver) {
+        if self.slices.refusals().has_lines() {
+            self.slices.refusals().flush(Moment(io.now_ns()));
+        }
+        if !self.slices.take_plaintext_peers_changed() {
+            return;
+        }
+        let peer = |(id, host_nqn): (u64, &str)| PlaintextPeer {
+            host_nqn: host_nqn.to_owned(),
+            address: self
+                .target
+                .peer_address(AssociationId(id))
+                .map(|address| address.ip()),
+        };
+        let peers: BTreeSet<_> = self.slices.access().plaintext_peers().map(peer).collect();
+        if peers != self.plaintext_peers {
+            self.send_event(ReactorEvent::PlaintextPeers(
+                peers.iter().cloned().collect(),
+            ));
+            self.plaintext_peers = peers;
         }
     }
 
@@ -443,6 +487,7 @@ impl App for Storaged {
         }
         self.target.on_iteration_end(io, &mut self.slices);
         self.process_events(io);
+        self.report_access(io);
         self.slices
             .publish_all(self.healer.as_ref().map(Healer::healing));
     }

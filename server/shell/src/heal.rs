@@ -27,6 +27,8 @@ struct Connection {
     address: SocketAddr,
     subsystem_nqn: String,
     ready: bool,
+    /// The association was made under an earlier security policy, and must not be used for another block.
+    is_outdated: bool,
 }
 
 #[derive(Debug)]
@@ -64,6 +66,13 @@ impl Healer {
     /// Returns the state machine, with its findings and counters.
     pub(crate) const fn healing(&self) -> &Healing {
         &self.healing
+    }
+
+    /// Makes the next fetch use a new association, because the security policy has changed.
+    pub(crate) const fn renew_association(&mut self) {
+        if let Some(connection) = &mut self.connection {
+            connection.is_outdated = true;
+        }
     }
 
     pub(crate) fn on_replicas(
@@ -187,7 +196,9 @@ impl Healer {
         replica: Replica,
     ) -> Option<Step> {
         let same = |l: &Connection| {
-            l.address == replica.address && l.subsystem_nqn == replica.subsystem_nqn
+            !l.is_outdated
+                && l.address == replica.address
+                && l.subsystem_nqn == replica.subsystem_nqn
         };
         if self.connection.as_ref().is_some_and(same) {
             self.to_fetch = Some((location, replica));
@@ -201,6 +212,7 @@ impl Healer {
             address,
             subsystem_nqn,
             ready: false,
+            is_outdated: false,
         });
         self.to_fetch = Some((location, replica));
         None

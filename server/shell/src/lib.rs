@@ -12,6 +12,7 @@ mod messages;
 mod namespaces;
 mod nvme_status;
 pub mod offline_resilver;
+mod refusal_log;
 mod restore_request;
 mod rollback;
 mod store_stats;
@@ -19,9 +20,12 @@ mod tokens;
 
 pub use app::Storaged;
 pub use command_trace::{ExecutedCommand, StoreAction};
-pub use messages::{EventSender, Inspect, ReactorEvent, ReactorRequest, ReactorState};
+pub use messages::{
+    EventSender, Inspect, PlaintextPeer, ReactorEvent, ReactorRequest, ReactorState,
+};
 pub use namespaces::{OffloadCounters, ReadThroughCounters, Slices};
 pub use offline_resilver::{OfflineResilverCounters, OfflineResilverEvent, OfflineVolumes};
+pub use refusal_log::RefusalLog;
 pub use restore_request::{RestoreCallback, RestoreRequest, RestoreStep};
 pub use store_stats::StoreStats;
 pub use tokens::{CONTROL_TOKEN, OWNER_TARGET};

@@ -9,6 +9,7 @@ use nvmf::target::Target;
 use shardmap::generations::VolumeGenerations;
 use shardmap::units::{BlockRange, Nsid, VolumeId};
 use std::fmt;
+use std::net::IpAddr;
 use storaged_core::heal::{Healing, Replicas};
 use storaged_core::offload::{BackupRead, BackupReadAnswer};
 use storaged_core::{Request, SliceUpdate, StoreUpdate, reactor_of};
@@ -27,6 +28,8 @@ pub enum ReactorRequest {
     Abandon(VolumeId),
     /// metad's current head and snapshots of a volume that is attached for an offline resilver.
     Generations(VolumeId, VolumeGenerations),
+    /// metad's current ticket for a volume that is attached for an offline resilver.
+    Ticket(VolumeId, Vec<u8>),
     /// metad's answer to [`OfflineResilverEvent::AskMetad`].
     Metad(MetadAnswer),
     /// A volume's slices according to metad. `None` means that metad did not answer or has no such volume.
@@ -70,6 +73,7 @@ impl ReactorRequest {
             | Self::Detach(_)
             | Self::Abandon(_)
             | Self::Generations(..)
+            | Self::Ticket(..)
             | Self::Metad(_)
             | Self::Inspect(_) => vec![(0, self)],
         }
@@ -121,6 +125,14 @@ pub enum ReactorEvent {
     /// A store has executed a command. Sent only if
     /// [`Storaged::with_command_trace`](crate::Storaged::with_command_trace) enabled it.
     Executed(ExecutedCommand),
+    /// The hosts that are now connected to this reactor without authentication. It is never sent while security is off.
+    PlaintextPeers(Vec<PlaintextPeer>),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct PlaintextPeer {
+    pub host_nqn: String,
+    pub address: Option<IpAddr>,
 }
 
 /// Sends an event to the control thread. Returns false if that thread is gone.

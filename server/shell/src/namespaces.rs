@@ -1,6 +1,7 @@
 //! Presents the slices on a reactor's stores as NVMe namespaces. It routes requests to the stores, and their answers
 //! and events to the target, the healer or the control thread.
 
+mod access;
 mod deallocate;
 mod flatten;
 mod growth;
@@ -25,6 +26,7 @@ use self::instant_restore::Restores;
 use self::pending::{Deallocation, Pending};
 use self::read_through::ReadThrough;
 use crate::command_trace::{CommandTrace, ExecutedCommand};
+use crate::refusal_log::RefusalLog;
 use crate::store_stats::StoreStats;
 use nvmf::target::{AssociationId, Reply};
 use reactor::{Completion, Driver};
@@ -32,6 +34,7 @@ use shardmap::units::Nsid;
 use slice::id_map::IdMap;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
+use storaged_core::access::AccessControl;
 use storaged_core::heal::Healing;
 use storaged_core::snapshot_gc::SnapshotGc;
 use storaged_core::{SliceUpdate, StoreUpdate};
@@ -71,8 +74,9 @@ pub struct Slices {
     unresponsive: BTreeSet<usize>,
     /// Events that the application has not taken yet.
     app_events: VecDeque<AppEvent>,
-    hosts: BTreeSet<String>,
-    host_nqns: BTreeMap<AssociationId, String>,
+    access: AccessControl,
+    refusals: RefusalLog,
+    plaintext_peers_changed: bool,
     pending: IdMap<u64, Pending>,
     /// Host requests that wait until their store has capacity, by store. This is the backpressure on many hosts.
     queued: BTreeMap<usize, VecDeque<StoreRequest>>,
@@ -155,8 +159,7 @@ impl Slices {
 
     /// Sets the hosts that may connect. Returns true if a connected host is no longer among them.
     pub(crate) fn admit_hosts(&mut self, nqns: Vec<String>) -> bool {
-        self.hosts = nqns.into_iter().collect();
-        self.host_nqns.values().any(|nqn| !self.hosts.contains(nqn))
+        self.access.set_hosts(nqns)
     }
 
     /// Passes the completion of a device operation to its store. Returns true if that caused events other than the

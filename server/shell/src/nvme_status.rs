@@ -4,6 +4,7 @@
 use nvmf::proto::controller::limits::DEALLOCATE_BLOCKS_MAX;
 use nvmf::proto::status::Status;
 use slice::wire::Malformed;
+use storaged_core::access::Refusal;
 use store::StoreFault;
 
 // The limit that the target advertises to hosts must be the one that a store accepts.
@@ -51,6 +52,26 @@ pub(crate) fn status_of(fault: &StoreFault) -> Status {
         StoreFault::Open(_) => Status::STORE_FAULTED,
         // The store will return. Until then its path is down, as if the server were offline.
         StoreFault::Stopping | StoreFault::Poisoned { .. } => Status::PATH_INACCESSIBLE,
+    }
+}
+
+/// Returns the NVMe status for a command that the host may not send. A slice that a host may not use looks like one that
+/// does not exist.
+pub(crate) const fn status_of_refusal(refusal: Refusal) -> Status {
+    match refusal {
+        Refusal::NoRules
+        | Refusal::UnknownHost
+        | Refusal::Plaintext
+        | Refusal::WrongName
+        | Refusal::Revoked
+        | Refusal::Role
+        | Refusal::NoTicket => Status::INVALID_NAMESPACE,
+        Refusal::ReservedCommand => Status::NOT_OPEN,
+        Refusal::InvalidTicket | Refusal::ForeignTicket | Refusal::ExpiredTicket => {
+            Status::TICKET_REFUSED
+        }
+        Refusal::Fenced => Status::SESSION_REVOKED,
+        Refusal::TooManyTickets => Status::COMMAND_INTERRUPTED,
     }
 }
 

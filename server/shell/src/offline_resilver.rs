@@ -4,15 +4,17 @@
 
 use crate::rollback::{self, RollbackEvent, RollbackRunner};
 use crate::tokens::{OWNER_INITIATOR, OWNER_VOLUMES};
-use control_state::{Rollback, storaged_host_nqn};
+use control_state::{Rollback, SecurityMode, WireMode, storaged_host_nqn};
 use nvmf::initiator;
 use reactor::{Completion, Driver};
 use shardmap::generations::{SnapshotReport, VolumeGenerations};
 use shardmap::grant::MembershipRequest;
 use shardmap::units::{Epoch, VolumeId};
 use std::collections::BTreeMap;
+use storaged_core::access::AccessUpdate;
 use storaged_core::offline_resilver::{AttachmentEnd, RETRIED_AT_A_TIME, SNAPSHOTS_AT_A_TIME};
 use uuid::Uuid;
+use volume::PathPolicy;
 use volume::limits::{COPIES_MAX, RECONCILE_COPIES_MAX};
 use volume::{
     AttachFault, AttachGrant, FailReason, MetadAnswer, Progress, Resilvered, TraceEvent,
@@ -108,6 +110,8 @@ pub struct OfflineVolumes {
     /// The failure to report for each volume that is being detached after an error.
     failed: BTreeMap<VolumeId, AttachmentEnd>,
     counters: OfflineResilverCounters,
+    /// `None` until the server has a certificate and a policy.
+    path_policy: Option<PathPolicy>,
 }
 
 impl OfflineVolumes {
@@ -127,6 +131,7 @@ impl OfflineVolumes {
             rollback_runner: RollbackRunner::default(),
             failed: BTreeMap::new(),
             counters: OfflineResilverCounters::default(),
+            path_policy: None,
         }
     }
 
@@ -191,6 +196,46 @@ impl OfflineVolumes {
         }
         self.volumes.set_generations(io, volume, generations);
         self.rollback_runner.advance(io, &mut self.volumes);
+    }
+
+    /// Replaces the ticket of a volume, if it is still attached.
+    pub(crate) fn set_ticket(&mut self, io: &mut dyn Driver, volume: VolumeId, ticket: Vec<u8>) {
+        for id in self
+            .rollback_runner
+            .set_ticket(volume, &ticket)
+            .into_iter()
+            .flatten()
+        {
+            self.volumes.set_ticket(io, id, ticket.clone());
+        }
+        self.volumes.set_ticket(io, volume, ticket);
+    }
+
+    /// Renews the associations that no longer match the policy or the server's certificate. Returns whether either has
+    /// changed.
+    pub(crate) fn update_path_policy(
+        &mut self,
+        io: &mut dyn Driver,
+        update: &AccessUpdate,
+    ) -> bool {
+        let Some(rules) = update.rules.as_ref().filter(|_| update.verifier.is_some()) else {
+            return false;
+        };
+        let revoked = rules.policy.revoked.iter();
+        let policy = PathPolicy {
+            required: rules.policy.mode == SecurityMode::Required,
+            encrypt: rules.policy.wire == WireMode::Encrypted,
+            certificate: update.certificate,
+            revoked: revoked
+                .map(|one| (one.uuid.into_bytes(), one.up_to_serial))
+                .collect(),
+        };
+        let has_changed = self.path_policy.as_ref() != Some(&policy);
+        if has_changed {
+            self.volumes.set_path_policy(io, policy.clone());
+            self.path_policy = Some(policy);
+        }
+        has_changed
     }
 
     pub(crate) fn on_metad(&mut self, io: &mut dyn Driver, answer: MetadAnswer) {

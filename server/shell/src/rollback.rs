@@ -71,7 +71,7 @@ impl Job {
             generation,
             slices: self.grant.slices.clone(),
             attach_wait_ms: self.grant.options.attach_wait_ms,
-            ticket: Vec::new(),
+            ticket: self.grant.ticket.clone(),
         }
     }
 }
@@ -123,6 +123,13 @@ impl RollbackRunner {
             Stage::Running(_) | Stage::Aborted => Some("not rolled back yet".into()),
             Stage::OutOfSpace(_) => Some(format!("not rolled back: {}", out_of_space())),
         }
+    }
+
+    /// Replaces the ticket with which the rollback of this volume reads its snapshots, and returns the IDs of its views.
+    pub(crate) fn set_ticket(&mut self, volume: VolumeId, ticket: &[u8]) -> Option<[VolumeId; 2]> {
+        let job = self.job.as_mut().filter(|job| job.grant.volume == volume)?;
+        job.grant.ticket = ticket.to_vec();
+        Some(job.views())
     }
 
     pub(crate) fn has_view(&self, id: VolumeId) -> bool {

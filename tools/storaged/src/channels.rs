@@ -5,6 +5,7 @@
 
 use crate::metrics::Scrape;
 use crate::s3_metrics::S3Metrics;
+use crate::security_metrics::SecurityMetrics;
 use backup::s3_replica::GatewayCounters;
 use prometheus_client::registry::Registry;
 use reactor::Mailbox;
@@ -28,7 +29,8 @@ const RESILVER_EVENTS_MAX: usize = 256;
 
 /// Receives events, each with the index of its reactor. The channel needs no limit of its own: it holds one answer for
 /// each slice request that the server's state machine has in flight, at most one event for each parent of a clone,
-/// a few for each store, and the limited number of commands that wait for a bucket.
+/// a few for each store, and the limited number of commands that wait for a bucket. A change of the plaintext peers
+/// needs a new association, and is handled without waiting.
 pub(crate) type EventReceiver = mpsc::UnboundedReceiver<(usize, ReactorEvent)>;
 /// Receives the offline resilver events, which may be dropped.
 pub(crate) type ResilverEventReceiver = mpsc::Receiver<OfflineResilverEvent>;
@@ -135,8 +137,17 @@ impl Reactors {
     }
 
     /// Collects the metrics of all reactors, one after another.
-    pub(crate) async fn scrape(&self, names: &Arc<[String]>, s3: &GatewayCounters) -> Registry {
-        let mut scrape = Scrape::new(Arc::clone(names), S3Metrics::new(s3));
+    pub(crate) async fn scrape(
+        &self,
+        names: &Arc<[String]>,
+        s3: &GatewayCounters,
+        tls: reactor_tls::Counters,
+    ) -> Registry {
+        let mut scrape = Scrape::new(
+            Arc::clone(names),
+            S3Metrics::new(s3),
+            SecurityMetrics::new(tls),
+        );
         for mailbox in &*self.0 {
             let (answer, answered) = oneshot::channel();
             let inspect = Inspect(Box::new(move |state| {

@@ -23,7 +23,8 @@ pub(crate) struct StoragedConfig {
     /// The directory that holds `identity.toml` (the UUIDs of the server and the cluster) and five files that storaged
     /// reads after a restart: `hosts` (the admitted hosts), `stores` (the store at each path), `lives` (the last state
     /// of each store, to detect a reverted disk), `s3-slices` (the bucket of each S3 slice) and `list-index` (to
-    /// detect a reverted metad). With [security](../operating/security.md), it also holds `identity.pem`.
+    /// detect a reverted metad). With [security](../operating/security.md), it also holds `identity.pem` and
+    /// `access-rules`.
     pub(crate) data_dir: PathBuf,
     /// The `ip:port` of the NVMe/TCP target.
     pub(crate) listen: SocketAddr,

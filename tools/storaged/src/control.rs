@@ -9,9 +9,10 @@ use crate::instant_restore::{InstantRestores, RestoreMessage};
 use crate::offline_resilver::ResilverControl;
 use crate::readiness::ReadinessProbe;
 use crate::report::Reports;
+use crate::security::{self, Security};
 use crate::slice_usage::SliceUsage;
 use crate::ticks::Ticks;
-use crate::{metad_client, probe, saved_state, write_cache};
+use crate::{access_file, metad_client, probe, saved_state, write_cache};
 use anyhow::{Context, Result, bail};
 use backup::instant_restore::Statuses;
 use backup::s3_replica::GatewayRequest;
@@ -27,7 +28,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use storaged_core::heal::{Replica, Replicas};
-use storaged_core::{Effect, Event, SavedListIndex, Server, ServerConfig};
+use storaged_core::{Effect, Event, SavedListIndex, SavedState, Server, ServerConfig};
 use storaged_shell::{ReactorEvent, ReactorRequest, StoreStats};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use uuid::Uuid;
@@ -53,6 +54,7 @@ struct Control {
     /// The status last sent to the service manager.
     status: String,
     readiness: Rc<ReadinessProbe>,
+    security: Security,
 }
 
 /// Runs until the reactor threads have exited. It must be called on a `LocalSet`. It fails only if retrying cannot
@@ -62,21 +64,14 @@ pub(crate) async fn run(
     mut identity: Identity,
     buckets: Buckets,
     reactors: Reactors,
-    events: EventReceiver,
-    resilver_events: ResilverEventReceiver,
+    (events, resilver_events): (EventReceiver, ResilverEventReceiver),
+    security: Security,
     store_stats: Arc<[StoreStats]>,
     readiness: Rc<ReadinessProbe>,
 ) -> Result<()> {
     let client = readiness.client().clone();
     let cluster = learn_cluster(&client, &mut identity, &config.data_dir).await?;
-    let parts = ServerConfig {
-        cluster,
-        paths: config.stores.iter().map(|s| s.path.clone()).collect(),
-        reactors: reactors.count(),
-    };
-    let saved = saved_state::load(&config.data_dir)?;
-    let mut effects = Vec::new();
-    let server = Server::begin(Moment::default(), parts, saved, &mut effects);
+    let (server, effects) = begin_server(&config, cluster, &reactors, &security)?;
     let ticks = Ticks::starting_now(Duration::from_millis(config.report_interval_ms));
     let slice_usage = SliceUsage::start(&reactors, &store_stats, ticks);
     write_cache::start_watching(&reactors, &store_stats, ticks);
@@ -108,6 +103,7 @@ pub(crate) async fn run(
         address: None,
         status: String::new(),
         readiness,
+        security,
     };
     control.carry_out(effects).await?;
     loop {
@@ -121,6 +117,33 @@ pub(crate) async fn run(
             None => return Ok(()),
         }
     }
+}
+
+/// Starts the state machine from the saved state, and returns its first effects.
+fn begin_server(
+    config: &StoragedConfig,
+    cluster: Uuid,
+    reactors: &Reactors,
+    security: &Security,
+) -> Result<(Server, Vec<Effect>)> {
+    let parts = ServerConfig {
+        cluster,
+        paths: config.stores.iter().map(|s| s.path.clone()).collect(),
+        reactors: reactors.count(),
+        verifier: security.verifier(),
+    };
+    let saved = SavedState {
+        access: access_file::load(&config.data_dir, cluster),
+        ..saved_state::load(&config.data_dir)?
+    };
+    let mut effects = Vec::new();
+    let server = Server::begin(Moment::default(), parts, saved, &mut effects);
+    if server.policy().is_none() {
+        tracing::info!(
+            "this server has no saved access rules, so it refuses all hosts until it reaches metad"
+        );
+    }
+    Ok((server, effects))
 }
 
 /// Returns the cluster's UUID. metad is asked only if the data directory has not joined a cluster yet.
@@ -162,6 +185,7 @@ impl Control {
             let received = tokio::select! {
                 received = self.events.recv() => received,
                 Some(event) = self.results.1.recv() => return Ok(Some(event)),
+                verifier = self.security.next_identity() => return Ok(Some(Event::Identity(verifier))),
                 () = time => return Ok(Some(Event::Due)),
             };
             let Some((reactor, received)) = received else {
@@ -205,6 +229,11 @@ impl Control {
                         .send_to_gateway(GatewayRequest::Read { bucket, read })?;
                 }
                 None
+            }
+            ReactorEvent::PlaintextPeers(peers) => {
+                self.security.set_plaintext_peers(reactor, peers);
+                // The loop sends a report after every step.
+                Some(Event::Due)
             }
             ReactorEvent::Executed(_) | ReactorEvent::OfflineResilver(_) => None,
         })
@@ -264,6 +293,8 @@ impl Control {
                 Effect::SaveStores(stores) => saved_state::save_stores(data_dir, &stores),
                 Effect::SaveOpenIds(open_ids) => saved_state::save_open_ids(data_dir, &open_ids),
                 Effect::SaveHosts(nqns) => saved_state::save_hosts(data_dir, &nqns),
+                Effect::SaveAccess(rules) => access_file::save(data_dir, self.cluster, rules).await,
+                Effect::SetPolicy(policy) => self.security.set_policy(&policy),
                 Effect::NotOpened(reason) => {
                     tracing::error!(why = reason, "store not opened; it will be tried again");
                 }
@@ -335,6 +366,8 @@ impl Control {
                         index: desired.index,
                         slices: desired.slices,
                         host_nqns: desired.host_nqns,
+                        policy: desired.policy,
+                        host_secrets: security::host_secrets(desired.host_secrets),
                     }).await?;
                     resilver_control.on_desired(desired.offline_resilvers).await;
                 }
@@ -366,7 +399,7 @@ impl Control {
             stores,
             volumes,
             resilvers,
-            data_path: control_api::DataPathReport::default(),
+            data_path: self.security.report(self.server.policy()),
         });
     }
 

@@ -1,6 +1,7 @@
 //! storaged serves stores over NVMe/TCP. It has one control thread, and one or more reactor threads over which the
 //! stores are distributed.
 
+mod access_file;
 mod advertise;
 mod bucket_names;
 mod bucket_thread;
@@ -19,6 +20,8 @@ mod readiness;
 mod report;
 mod s3_metrics;
 mod saved_state;
+mod security;
+mod security_metrics;
 mod serial;
 mod slice_usage;
 mod ticks;
@@ -29,6 +32,7 @@ use crate::channels::{REQUESTS_MAX, Reactors, Receivers, Senders};
 use crate::config::{StoragedConfig, address_of};
 use crate::probe::{PREDECESSOR_STEP, PREDECESSOR_WAIT};
 use crate::readiness::ReadinessProbe;
+use crate::security::Security;
 use anyhow::{Context, Result};
 use clap::Parser as _;
 use control_api::identity_file::IdentityFile;
@@ -37,6 +41,7 @@ use daemon::identity::Identity;
 use daemon::{Cli, service};
 use nvmf::target::{Target, TargetConfig};
 use reactor::{AnyDriver, MailboxConfig, ReactorThread, UringConfig};
+use reactor_tls::{Credentials, Secured};
 use std::io::ErrorKind::AddrInUse;
 use std::net::{SocketAddr, TcpListener};
 use std::path::PathBuf;
@@ -113,10 +118,18 @@ fn serve(config: StoragedConfig, buckets: Buckets) -> Result<()> {
         .enable_all()
         .build()?;
     let (all_senders, receivers) = channels::channels(config.reactors);
+    let credentials = Credentials::new();
     let (mut mailboxes, mut threads) = (Vec::new(), Vec::new());
     for (reactor, senders) in all_senders.into_iter().enumerate() {
         let store_stats = Arc::clone(&store_stats);
-        let started = start_reactor(&config, reactor, identity.uuid, store_stats, senders)?;
+        let started = start_reactor(
+            &config,
+            reactor,
+            identity.uuid,
+            store_stats,
+            senders,
+            credentials.clone(),
+        )?;
         mailboxes.push(started.mailbox);
         threads.push(started.thread);
     }
@@ -124,7 +137,7 @@ fn serve(config: StoragedConfig, buckets: Buckets) -> Result<()> {
     let control = run_control(
         config,
         identity,
-        certificate,
+        (certificate, credentials),
         buckets,
         reactors,
         receivers,
@@ -146,6 +159,7 @@ fn start_reactor(
     server: Uuid,
     store_stats: Arc<[StoreStats]>,
     senders: Senders,
+    credentials: Credentials,
 ) -> Result<ReactorThread<ReactorRequest>> {
     let entrance = MailboxConfig {
         token: CONTROL_TOKEN,
@@ -176,11 +190,12 @@ fn start_reactor(
             requests,
             event_sender,
         );
-        storaged
+        let storaged = storaged
             .with_scrub(scrub)
             .with_trim_files(trim_files)
             .with_checksum_caches(caches)
-            .with_healing(server)
+            .with_healing(server);
+        Secured::new(storaged, credentials)
     };
     let name = format!("reactor-{reactor}");
     let (io, limits) = (config.io.to_reactor(), ring_for(config, reactor)?);
@@ -232,7 +247,7 @@ fn wait_for_port(listen: SocketAddr) -> Result<()> {
 async fn run_control(
     config: StoragedConfig,
     identity: Identity,
-    certificate: IdentityFile,
+    (certificate, credentials): (IdentityFile, Credentials),
     buckets: Buckets,
     reactors: Reactors,
     receivers: Receivers,
@@ -243,13 +258,14 @@ async fn run_control(
     let names: Arc<[String]> = paths.collect();
     let s3_counters = Arc::clone(&buckets.counters);
     let readiness = ReadinessProbe::new(metad_client::new(&config, &certificate));
+    let security = Security::new(credentials.clone(), readiness.client().clone());
     certificate.spawn_renewal(readiness.client());
     let probes =
         async |path: &str| daemon::probes::answer(path, async || readiness.evaluate().await).await;
     let scraped = async {
         match metrics_listen {
             Some(listen) => {
-                let gather = || reactors.scrape(&names, &s3_counters);
+                let gather = || reactors.scrape(&names, &s3_counters, credentials.counters());
                 daemon::metrics::serve_with_pages(listen, gather, probes)
                     .await
                     .with_context(|| format!("cannot serve /metrics on {listen}"))
@@ -267,8 +283,8 @@ async fn run_control(
         identity,
         buckets,
         reactors.clone(),
-        events,
-        resilver_events,
+        (events, resilver_events),
+        security,
         store_stats,
         Rc::clone(&readiness),
     );

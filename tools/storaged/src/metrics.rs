@@ -2,6 +2,7 @@
 //! thread.
 
 use crate::s3_metrics::S3Metrics;
+use crate::security_metrics::SecurityMetrics;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -45,14 +46,16 @@ pub(crate) struct Scrape {
     resilver_dirty_blocks: Family<[(&'static str, String); 1], Gauge>,
     resilver_events: Kinds,
     s3: S3Metrics,
+    security: SecurityMetrics,
     reactor: reactor::Counters,
 }
 
 impl Scrape {
-    pub(crate) fn new(names: Arc<[String]>, s3: S3Metrics) -> Self {
+    pub(crate) fn new(names: Arc<[String]>, s3: S3Metrics, security: SecurityMetrics) -> Self {
         Self {
             names,
             s3,
+            security,
             ..Self::default()
         }
     }
@@ -97,6 +100,7 @@ impl Scrape {
         count(&self.generation_events, drops);
         self.add_offline_resilvers(state.offline_volumes);
         self.s3.add(state.slices);
+        self.security.add(state.slices);
         self.reactor = self.reactor + state.reactor;
     }
 
@@ -187,12 +191,7 @@ impl Scrape {
 
     /// Registers all metrics with their names and help texts.
     pub(crate) fn registry(self) -> Registry {
-        let mut registry = Registry::with_prefix("ubs");
-        let labels = vec![
-            ("version", env!("CARGO_PKG_VERSION")),
-            ("program", "storaged"),
-        ];
-        registry.register("build", "The program and its version", Info::new(labels));
+        let mut registry = new_registry();
         registry.register(
             "store_bytes",
             "Space of a store, in bytes",
@@ -255,9 +254,20 @@ impl Scrape {
             self.resilver_events,
         );
         self.s3.register(&mut registry);
+        self.security.register(&mut registry);
         daemon::metrics::register_reactor(&mut registry, self.reactor);
         registry
     }
+}
+
+fn new_registry() -> Registry {
+    let mut registry = Registry::with_prefix("ubs");
+    let labels = vec![
+        ("version", env!("CARGO_PKG_VERSION")),
+        ("program", "storaged"),
+    ];
+    registry.register("build", "The program and its version", Info::new(labels));
+    registry
 }
 
 fn store_events(c: &store::Counters) -> [(&'static str, u64); 27] {

@@ -124,11 +124,17 @@ impl ResilverControl {
 
     pub(crate) async fn on_desired(&mut self, desired: Vec<DesiredOfflineResilver>) {
         let steps = self.scheduler.on_desired(self.now(), desired);
-        self.pass_generations().await;
+        self.pass_desired_state().await;
         self.carry_out(steps).await;
     }
 
-    async fn pass_generations(&self) {
+    /// Sends the latest tickets and generations of the attached volumes to the reactor.
+    async fn pass_desired_state(&self) {
+        for (volume, ticket) in self.scheduler.tickets() {
+            self.reactors
+                .send(ReactorRequest::Ticket(volume, ticket.to_vec()))
+                .await;
+        }
         for (volume, generations) in self.scheduler.generations() {
             let request = ReactorRequest::Generations(volume, generations.clone());
             self.reactors.send(request).await;
@@ -214,7 +220,7 @@ impl ResilverControl {
         self.reactors
             .send(ReactorRequest::Attach(Box::new(grant), rollback))
             .await;
-        self.pass_generations().await;
+        self.pass_desired_state().await;
     }
 
     fn request_volume(&self, volume: VolumeId) {

@@ -25,7 +25,7 @@ const S3_SLICES: &str = "s3-slices";
 /// The cluster's UUID, a space, and the highest index of a list that its metad has sent. It reveals a reverted metad.
 const LIST_INDEX: &str = "list-index";
 
-/// Loads the saved state, which is empty at the first start.
+/// Loads the saved state, which is empty at the first start. The access rules are loaded by [`crate::access_file`].
 pub(crate) fn load(data_dir: &Path) -> Result<SavedState> {
     let store_of = |line: &str| {
         let (store, path) = line.split_once(' ')?;
@@ -50,6 +50,7 @@ pub(crate) fn load(data_dir: &Path) -> Result<SavedState> {
             .lines()
             .filter_map(s3_slice_of)
             .collect(),
+        access: None,
     })
 }
 
@@ -149,6 +150,7 @@ mod test {
             ]),
             open_ids: BTreeMap::from([(one, OpenId(u64::MAX)), (two, OpenId(7))]),
             hosts: vec!["nqn.a".to_owned(), "nqn.b".to_owned()],
+            access: None,
         };
         save_stores(dir, &saved.stores);
         save_open_ids(dir, &saved.open_ids);

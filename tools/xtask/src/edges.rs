@@ -64,6 +64,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     (
         "storaged-core",
         &[
+            "trust",
             "shardmap",
             "slice",
             "reactor",
@@ -75,6 +76,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     (
         "storaged-shell",
         &[
+            "trust",
             "shardmap",
             "slice",
             "reactor",

@@ -55,6 +55,8 @@ impl Deletion {
             index: self.index,
             slices: self.list.clone(),
             host_nqns: Vec::new(),
+            policy: control_state::DataPathPolicy::default(),
+            host_secrets: crate::access::HostSecrets::default(),
         }
     }
 

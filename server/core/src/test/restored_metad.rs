@@ -11,6 +11,8 @@ fn list(fixture: &mut Fixture, restores: u64, slices: Vec<DesiredSlice>) -> Vec<
         index: (restores << 48) + 1,
         slices,
         host_nqns: Vec::new(),
+        policy: control_state::DataPathPolicy::default(),
+        host_secrets: crate::access::HostSecrets::default(),
     })
 }
 

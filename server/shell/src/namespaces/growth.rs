@@ -4,11 +4,11 @@
 use super::pending::{CommandHeader, Pending};
 use super::{AppEvent, Slices};
 use crate::nvme_status::status_of_malformed;
-use control_state::READER_HOST_NQN_PREFIX;
 use nvmf::proto::status::Status;
 use nvmf::target::{AssociationId, CommandId};
 use reactor::Driver;
 use storaged_core::StoreUpdate;
+use storaged_core::access::Operation;
 use store::{Growth, LocalOp, LocalResponse, Response, StoreFault, StoreOp, StoreReply};
 
 impl Slices {
@@ -21,9 +21,7 @@ impl Slices {
         reply_bytes_max: u32,
     ) -> Result<(), Status> {
         let uuid = slice::growth::decode_request(cdws).map_err(status_of_malformed)?;
-        if !self.host_has_prefix(association, READER_HOST_NQN_PREFIX) {
-            return Err(Status::NOT_OPEN);
-        }
+        self.authorize(association, 0, Operation::GrowStore)?;
         let store_index = self
             .stores()
             .find(|(_, store)| *store.uuid().as_bytes() == uuid);

@@ -4,7 +4,7 @@ use super::{AppEvent, CONTROL_BIT, Slices};
 use reactor::Driver;
 use shardmap::units::Nsid;
 use storaged_core::{SliceOutcome, SliceUpdate};
-use store::{LocalOp, SliceSpec};
+use store::{LocalOp, SliceSpec, SliceState};
 
 impl Slices {
     /// Creates or grows a slice. If metad expects the slice to exist (`confirmed`) and it does not, it was lost, so its
@@ -68,6 +68,7 @@ impl Slices {
             }
             self.store_of_slice.remove(&nsid);
             self.standard.remove(&nsid);
+            self.access.remove_slice(Nsid(nsid));
             self.note_s3(Nsid(nsid), None);
             SliceOutcome::Removed
         } else {
@@ -76,6 +77,10 @@ impl Slices {
             let slice = store.and_then(|store| store.slice(Nsid(nsid)));
             if slice.is_some_and(|s| s.spec.open_access) {
                 self.standard.insert(nsid);
+            }
+            if let Some(SliceState { spec, .. }) = slice {
+                self.access
+                    .set_slice(spec.nsid, spec.volume, spec.open_access);
             }
             self.note_restoring(Nsid(nsid), slice.as_ref());
             self.note_s3(Nsid(nsid), slice.as_ref());

@@ -3,7 +3,7 @@
 
 use super::{AppEvent, Slices};
 use reactor::Driver;
-use shardmap::units::OpenId;
+use shardmap::units::{Nsid, OpenId};
 use std::path::Path;
 use storaged_core::{Fault, StoreUpdate};
 use store::{
@@ -105,12 +105,15 @@ impl Slices {
             .extract_if(.., |_, store_index| *store_index == index);
         for (nsid, _) in gone {
             self.offline_slices.remove(&nsid);
+            self.access.remove_slice(Nsid(nsid));
         }
         for slice in slices {
             self.store_of_slice.insert(slice.spec.nsid.0, index);
             if slice.spec.open_access {
                 self.standard.insert(slice.spec.nsid.0);
             }
+            self.access
+                .set_slice(slice.spec.nsid, slice.spec.volume, slice.spec.open_access);
             self.note_restoring(slice.spec.nsid, Some(slice));
             self.note_s3(slice.spec.nsid, Some(slice));
             // Retry the generations that could not be dropped while the store was offline.

@@ -4,24 +4,24 @@ use super::pending::{CommandHeader, Pending};
 use super::replies::status_reply;
 use super::{ANY_BIT, AppEvent, DISCONNECT_BIT, Slices};
 use crate::nvme_status::status_of_malformed;
-use control_state::STORAGED_HOST_NQN_PREFIX;
 use nvmf::proto::status::Status;
 use nvmf::target::{
     Admission, AssociationId, Command, CommandKind, HostProof, NamespaceInfo, Namespaces,
 };
 use reactor::{Driver, PeerIdentity};
-use shardmap::units::{BlockRange, Blocks, EXTENT_BLOCKS, Generation, Lba, Nsid, OpenId};
-use slice::wire::opcode::{GROW_STORE, OPEN_SLICE};
+use shardmap::units::{BlockRange, Blocks, EXTENT_BLOCKS, Generation, Lba, Moment, Nsid, OpenId};
+use slice::wire::opcode::{GROW_STORE, OPEN_SLICE, SHOW_TICKET};
 use slice::wire::{KnownOpenIds, Opener};
 use storaged_core::StoreUpdate;
+use storaged_core::access::Operation;
 use store::{LocalOp, OpenIdMatch, SliceState, Store, StoreOp, StoreRequest};
 
 impl Slices {
     /// Returns whether an open-access namespace is closed to this association, because its host was removed from the
     /// cluster after it had connected.
     fn is_closed_to(&self, association: AssociationId, nsid: u32) -> bool {
-        let host_nqn = self.host_nqns.get(&association);
-        host_nqn.is_some_and(|nqn| !self.hosts.contains(nqn))
+        let host = self.access.host(association.0);
+        host.is_some_and(|(nqn, _)| !self.access.lists_host(nqn))
             && self.slice(nsid).is_some_and(|s| s.spec.open_access)
     }
 
@@ -34,13 +34,19 @@ impl Slices {
             kind,
         } = command;
         if let CommandKind::Vendor {
-            opcode: GROW_STORE,
+            opcode,
             cdw10_15,
+            data,
             reply_len_bytes,
-            ..
-        } = kind
+        } = &kind
         {
-            return self.begin_growth(io, id, association, cdw10_15, reply_len_bytes);
+            if *opcode == GROW_STORE {
+                return self.begin_growth(io, id, association, *cdw10_15, *reply_len_bytes);
+            }
+            if *opcode == SHOW_TICKET {
+                let (now, data) = (Moment(io.now_ns()), data.as_deref().unwrap_or_default());
+                return self.show_ticket(now, (id, association, nsid), *cdw10_15, data);
+            }
         }
         let store_index = self.store_of_slice.get(&nsid).copied();
         let store_index = store_index.filter(|_| !self.is_closed_to(association, nsid));
@@ -56,17 +62,11 @@ impl Slices {
             store_index,
         };
         if let CommandKind::Deallocate { ranges } = &kind {
+            self.authorize(association, nsid, Operation::Write)?;
             self.begin_deallocate(header, ranges);
             return Ok(());
         }
-        if let CommandKind::Vendor {
-            opcode: OPEN_SLICE,
-            data: Some(data),
-            ..
-        } = &kind
-        {
-            self.check_opener(&header, data)?;
-        }
+        let opener = opener_of(&kind)?;
         // For a standard host the tag field is a hint about the data, and its volume has no snapshots.
         let kind = if self.standard.contains(&nsid) {
             untagged(kind)
@@ -74,9 +74,9 @@ impl Slices {
             kind
         };
         let (op, vendor) = operation(kind)?;
-        let is_storaged_only = matches!(op, StoreOp::ReadReplica(..));
-        if is_storaged_only && !self.host_has_prefix(association, STORAGED_HOST_NQN_PREFIX) {
-            return Err(Status::NOT_OPEN);
+        self.authorize(association, nsid, Operation::of(&op))?;
+        if let Some(opener) = opener {
+            self.check_opener(&header, opener)?;
         }
         let completes = matches!(
             op,
@@ -152,12 +152,6 @@ impl Slices {
         any
     }
 
-    /// Returns whether the NQN of an association's host starts with this prefix.
-    pub(super) fn host_has_prefix(&self, association: AssociationId, nqn_prefix: &str) -> bool {
-        let host_nqn = self.host_nqns.get(&association);
-        host_nqn.is_some_and(|nqn| nqn.starts_with(nqn_prefix))
-    }
-
     /// Returns whether the store recognises the open IDs that a client presents: the one that the client saw itself,
     /// and the one that it got from metad. An unknown ID means that the store was reverted.
     fn knows_open_ids(&mut self, header: &CommandHeader, known: KnownOpenIds) -> bool {
@@ -185,8 +179,7 @@ impl Slices {
 
     /// Checks a request to open a slice: the store must recognise the client's open IDs, and the slice must belong to
     /// the volume that the client expects.
-    fn check_opener(&mut self, header: &CommandHeader, open: &[u8]) -> Result<(), Status> {
-        let opener = Opener::read(open).map_err(status_of_malformed)?;
+    fn check_opener(&mut self, header: &CommandHeader, opener: Opener) -> Result<(), Status> {
         if !self.knows_open_ids(header, opener.known.unwrap_or_default()) {
             return Err(Status::PATH_INACCESSIBLE);
         }
@@ -196,6 +189,19 @@ impl Slices {
         }
         Ok(())
     }
+}
+
+/// Decodes the client's part of an OpenSlice. Returns `None` for any other command.
+fn opener_of(kind: &CommandKind) -> Result<Option<Opener>, Status> {
+    let CommandKind::Vendor {
+        opcode: OPEN_SLICE,
+        data: Some(data),
+        ..
+    } = kind
+    else {
+        return Ok(None);
+    };
+    Opener::read(data).map(Some).map_err(status_of_malformed)
 }
 
 /// Clears the generation tag of a command, so that it addresses the head.
@@ -271,14 +277,14 @@ fn operation(kind: CommandKind) -> Result<(StoreOp, Option<u32>), Status> {
 }
 
 impl Namespaces for Slices {
-    fn admission(&self, host_nqn: &str, _peer: Option<PeerIdentity>) -> Admission {
-        Admission::admit_if(self.hosts.contains(host_nqn))
+    fn admission(&self, host_nqn: &str, peer: Option<PeerIdentity>) -> Admission {
+        self.decide_admission(host_nqn, peer)
     }
 
     /// Lists only the open-access namespaces. Any other would appear on the host as a block device that refuses every
     /// command. clientd learns its slices from metad.
     fn list(&self, host_nqn: &str) -> Vec<u32> {
-        if !self.hosts.contains(host_nqn) {
+        if !self.access.lists_host(host_nqn) {
             return Vec::new();
         }
         let open = |nsid: &u32| self.slice(*nsid).is_some_and(|s| s.spec.open_access);
@@ -310,12 +316,12 @@ impl Namespaces for Slices {
         }
     }
 
-    fn on_association(&mut self, association: AssociationId, host_nqn: &str, _proof: HostProof) {
-        self.host_nqns.insert(association, host_nqn.to_owned());
+    fn on_association(&mut self, association: AssociationId, host_nqn: &str, proof: HostProof) {
+        self.begin_association(association, host_nqn, proof);
     }
 
     fn on_association_ended(&mut self, io: &mut dyn Driver, association: AssociationId) {
-        self.host_nqns.remove(&association);
+        self.end_association(association);
         self.ahead_of_store
             .retain(|(client, _)| *client != association);
         for index in 0..self.stores.len() {

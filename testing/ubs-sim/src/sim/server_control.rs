@@ -32,6 +32,7 @@ impl Sim {
             cluster: CLUSTER,
             paths: disks::paths(server.disks.len()),
             reactors: server.nodes().count(),
+            verifier: None,
         };
         let mut effects = Vec::new();
         let control = Server::begin(now, parts, saved_state, &mut effects);
@@ -113,6 +114,7 @@ impl Sim {
             Effect::SaveStores(stores) => server.saved_state.stores = stores,
             Effect::SaveOpenIds(open_ids) => server.saved_state.open_ids = open_ids,
             Effect::SaveHosts(nqns) => server.saved_state.hosts = nqns,
+            Effect::SaveAccess(_) | Effect::SetPolicy(_) => unreachable!("security is off"),
             Effect::SaveS3Slices(slices) => server.saved_state.s3_slices = slices,
             Effect::Bucket(task) => self.start_bucket_task(index, task),
             Effect::NotOpened(reason)
@@ -166,6 +168,7 @@ impl Sim {
                 );
             }
             ReactorEvent::OfflineResilver(event) => self.on_resilver_event(index, event),
+            ReactorEvent::PlaintextPeers(_) => unreachable!("security is off"),
             ReactorEvent::Executed(performed) => self.record_executed(index, &performed),
             ReactorEvent::FindReplicas(_) => self.on_find_replicas(index),
         }
@@ -308,6 +311,8 @@ impl Sim {
             index: server_index(state, id),
             slices: slices_of_server(state, id),
             host_nqns: known_hosts(state),
+            policy: control_state::DataPathPolicy::default(),
+            host_secrets: storaged_core::access::HostSecrets::default(),
         };
         self.step_server(index, desired);
         self.send_resilver_assignments(index, id);
