@@ -12,10 +12,14 @@ mod test {
     mod migration;
     mod new_machine;
     mod outages;
+    mod refusals;
     mod rekey;
     mod revocation;
     mod roles;
+    #[path = "../../../../storaged/tests/processes/test/s3_server.rs"]
+    mod s3_server;
     mod standard_hosts;
+    mod test_host;
     mod tools;
     mod workload;
 }
