@@ -6,10 +6,10 @@ use clap::Args;
 /// Run many seeds.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Many {
-    /// Run this many seeds, a quarter of them with S3 replicas
+    /// Run this many seeds, a quarter of them with S3 replicas and a third with security
     #[arg(long, default_value_t = 200)]
     pub(crate) seeds: usize,
-    /// Start at this seed, and at 10^13 more for the seeds with S3 replicas
+    /// Start at this seed; S3 replicas add 10^13 to a seed, and security adds 7 * 10^13
     #[arg(long, default_value_t = 1)]
     pub(crate) first: u64,
     /// Also run the seeds in this file, one per line; text after the number is a comment
@@ -18,6 +18,9 @@ pub(crate) struct Many {
     /// Choose only seeds with S3 replicas
     #[arg(long)]
     pub(crate) s3_replicas: bool,
+    /// Choose only seeds with security
+    #[arg(long)]
+    pub(crate) secure: bool,
     /// Start no further seed after this many seconds, except those of the file
     #[arg(long)]
     pub(crate) seconds: Option<u64>,

@@ -9,10 +9,14 @@ mod search;
 use self::search::{Finding, Search};
 use crate::sim::run::run;
 use crate::sim::s3::s3_seeds;
+use crate::sim::security::FIRST_SECURE_SEED;
 use anyhow::{Context, Result, bail};
 use clap::Args;
 use shardmap::canary::{Mechanism, disable};
 use std::collections::BTreeMap;
+
+/// The canaries that only seeds with security can catch.
+const SECURITY_CANARIES: [&str; 3] = ["ticket", "proved-name", "revoked"];
 
 /// Choose the canaries to run and the seeds to try.
 #[derive(Clone, Debug, Args)]
@@ -25,7 +29,7 @@ pub(crate) struct Canary {
     /// Try at most this many seeds for each canary
     #[arg(long, default_value_t = 200)]
     seeds: usize,
-    /// Start at this seed, or at 10^13 more for the canaries of S3 replicas
+    /// Start at this seed; the canaries of S3 replicas add 10^13, and those of security 7 * 10^13
     #[arg(long, default_value_t = 1)]
     first: u64,
     /// Run only this seed
@@ -47,6 +51,10 @@ impl Canary {
     fn seeds_for(&self, mechanism: Mechanism) -> Vec<u64> {
         if mechanism.name().starts_with("offload-") {
             s3_seeds(self.first).take(self.seeds).collect()
+        } else if SECURITY_CANARIES.contains(&mechanism.name()) {
+            (FIRST_SECURE_SEED + self.first..)
+                .take(self.seeds)
+                .collect()
         } else {
             (self.first..).take(self.seeds).collect()
         }
@@ -156,6 +164,8 @@ mod test {
         assert!(!is_valid("mark", FIRST_S3_SEED + 1));
         assert!(is_valid("offload-pin", FIRST_S3_SEED + 1));
         assert!(!is_valid("offload-pin", 1));
+        assert!(is_valid("ticket", FIRST_SECURE_SEED + 1));
+        assert!(!is_valid("ticket", 1));
         canary.load_known_seeds().unwrap();
     }
 }

@@ -4,26 +4,29 @@
 
 use std::collections::BTreeMap;
 
+/// A kind of seed. Some rare paths occur only in one kind.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum SeedKind {
+    WithoutS3Replicas,
+    WithS3Replicas,
+    /// A seed with security is also of one of the other kinds.
+    WithSecurity,
+}
+
 macro_rules! rare {
-    (
-        $($(#[doc = $doc:literal])* $variant:ident = $name:literal, $must:literal;)*
-        @with_s3_replicas
-        $($(#[doc = $s3_doc:literal])* $s3_variant:ident = $s3_name:literal, $s3_must:literal;)*
-    ) => {
+    ($(@$kind:ident $($(#[doc = $doc:literal])* $variant:ident = $name:literal, $must:literal;)*)*) => {
         /// A rare path whose occurrences are counted.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
         pub(crate) enum Rare {
-            $($(#[doc = $doc])* $variant,)*
-            $($(#[doc = $s3_doc])* $s3_variant,)*
+            $($($(#[doc = $doc])* $variant,)*)*
         }
 
         impl Rare {
-            pub(crate) const ALL: &[Self] = &[$(Self::$variant,)* $(Self::$s3_variant,)*];
+            pub(crate) const ALL: &[Self] = &[$($(Self::$variant,)*)*];
 
             pub(crate) const fn name(self) -> &'static str {
                 match self {
-                    $(Self::$variant => $name,)*
-                    $(Self::$s3_variant => $s3_name,)*
+                    $($(Self::$variant => $name,)*)*
                 }
             }
 
@@ -31,20 +34,22 @@ macro_rules! rare {
             /// and are only counted.
             pub(crate) const fn must_happen(self) -> bool {
                 match self {
-                    $(Self::$variant => $must,)*
-                    $(Self::$s3_variant => $s3_must,)*
+                    $($(Self::$variant => $must,)*)*
                 }
             }
 
-            /// Returns whether only seeds with S3 replicas can take this path.
-            pub(crate) const fn needs_s3_replicas(self) -> bool {
-                matches!(self, $(Self::$s3_variant)|*)
+            /// Returns the kind of seed that is expected to take this path.
+            pub(crate) const fn seed_kind(self) -> SeedKind {
+                match self {
+                    $($(Self::$variant)|* => SeedKind::$kind,)*
+                }
             }
         }
     };
 }
 
 rare! {
+    @WithoutS3Replicas
     Moved = "replica moved to another store", true;
     Drained = "replica moved off a draining store", true;
     /// The leader replaced an offline store, or moved a clone after its parent.
@@ -311,7 +316,7 @@ rare! {
     /// A command reached metad more than once.
     RequestRepeated = "request to metad repeated", true;
 
-    @with_s3_replicas
+    @WithS3Replicas
     /// A gateway's store was far smaller than the volume.
     SmallGateway = "S3 replica on a small store", true;
     S3ReplicaAdded = "S3 replica added to a volume in use", true;
@@ -340,6 +345,35 @@ rare! {
     PrunedWithoutGateway = "backups pruned while a gateway was offline", true;
     ReadWithoutGet = "volume with an S3 replica read without a GET", true;
     ReconciledWithoutBucket = "client killed while the bucket was offline", true;
+
+    @WithSecurity
+    SecureFromStart = "security required from the start", true;
+    SecurityBegun = "security begun while a volume was attached", true;
+    SecurityRequired = "security required after a migration", true;
+    SecurityRelaxed = "security relaxed", true;
+    WireChanged = "wire mode changed", true;
+    Rekeyed = "key rotation finished", true;
+    StoreMoveAllowed = "move of a disk confirmed", false;
+    SecureRestore = "metad restored with security", true;
+    HandshakeEncrypted = "handshake for an encrypted wire", true;
+    HandshakeClear = "handshake for a clear wire", true;
+    HandshakeFailed = "handshake failed", true;
+    PlaintextFallback = "fallback to plaintext", true;
+    /// The intruder's commands succeeded while its rights were valid, so their later refusal has a meaning.
+    IntruderServed = "intruder served before its rights ended", true;
+    ForeignNqnRefused = "refused: NQN of another machine", true;
+    PlaintextRefused = "refused: plaintext", true;
+    NoTicketRefused = "refused: no ticket", true;
+    ForeignTicketRefused = "refused: ticket of another host", true;
+    ForgedTicketRefused = "refused: ticket signed with another key", true;
+    MadeUpEpochRefused = "refused: epoch that the ticket does not name", true;
+    EndedHoldRefused = "refused: ticket of an ended attachment", true;
+    EndedViewRefused = "refused: ticket of an ended view", true;
+    RevokedRefused = "refused: revoked certificate", true;
+    RefusedWhileConnected = "refused on an association that was served before", true;
+    /// The server had not heard from metad since its start.
+    RefusedAfterRestart = "refused from the saved state after a restart", true;
+    RefusedAfterRestore = "refused after a restore of metad", false;
 }
 
 /// The counters of one run, or the sum of many.

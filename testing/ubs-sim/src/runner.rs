@@ -1,10 +1,11 @@
 //! Runs seeds on all cores and reports the results.
 
 use crate::args::{Many, Record};
-use crate::rare_paths::{Counts, Rare};
+use crate::rare_paths::{Counts, Rare, SeedKind};
 use crate::seeds::{may_start, regression_seeds, seeds_to_run};
 use crate::sim::run::{Outcome, run};
 use crate::sim::s3::has_s3_replicas;
+use crate::sim::security::has_security;
 use anyhow::Result;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -14,6 +15,8 @@ use std::time::Instant;
 const SEEDS_FOR_COVERAGE: u64 = 200;
 /// The same for the seeds with S3 replicas, and the paths that only they can take.
 const S3_SEEDS_FOR_COVERAGE: u64 = 50;
+/// The same for the seeds with security.
+const SECURE_SEEDS_FOR_COVERAGE: u64 = 50;
 /// The number of seeds between two progress messages.
 const PROGRESS_EVERY: u64 = 200;
 
@@ -69,6 +72,7 @@ struct Summary {
     seeds: u64,
     /// How many of the seeds had S3 replicas.
     s3_seeds: u64,
+    secure_seeds: u64,
     virtual_ns: u64,
     faults: u64,
     ops: u64,
@@ -80,6 +84,7 @@ impl Summary {
     fn add(&mut self, outcome: &Outcome) {
         self.seeds += 1;
         self.s3_seeds += u64::from(has_s3_replicas(outcome.seed));
+        self.secure_seeds += u64::from(has_security(outcome.seed));
         self.virtual_ns += outcome.virtual_ns;
         self.faults += outcome.faults;
         self.ops += outcome.ops;
@@ -89,19 +94,19 @@ impl Summary {
         }
     }
 
-    /// Returns the number of seeds with or without S3 replicas, and how many the check of their rare paths needs.
-    const fn coverage_seeds(&self, with_s3: bool) -> (u64, u64) {
-        if with_s3 {
-            (self.s3_seeds, S3_SEEDS_FOR_COVERAGE)
-        } else {
-            (self.seeds - self.s3_seeds, SEEDS_FOR_COVERAGE)
+    /// Returns the number of seeds of a kind, and how many the check of their rare paths needs.
+    const fn coverage_seeds(&self, kind: SeedKind) -> (u64, u64) {
+        match kind {
+            SeedKind::WithoutS3Replicas => (self.seeds - self.s3_seeds, SEEDS_FOR_COVERAGE),
+            SeedKind::WithS3Replicas => (self.s3_seeds, S3_SEEDS_FOR_COVERAGE),
+            SeedKind::WithSecurity => (self.secure_seeds, SECURE_SEEDS_FOR_COVERAGE),
         }
     }
 
     /// Returns the required rare paths that were never taken, although enough seeds ran.
     fn missing_paths(&self) -> Vec<&'static str> {
         let is_checked = |path: &Rare| {
-            let (ran, needed) = self.coverage_seeds(path.needs_s3_replicas());
+            let (ran, needed) = self.coverage_seeds(path.seed_kind());
             ran >= needed
         };
         let missing = self.rare.missing().filter(is_checked);
@@ -165,11 +170,15 @@ fn print_text(summary: &Summary, missing: &[&str], elapsed_s: f64) {
     for what in missing {
         println!("NEVER: {what}");
     }
-    for (with_s3, kind) in [(false, "without"), (true, "with")] {
-        let (ran, needed) = summary.coverage_seeds(with_s3);
+    for (kind, which) in [
+        (SeedKind::WithoutS3Replicas, "without S3 replicas"),
+        (SeedKind::WithS3Replicas, "with S3 replicas"),
+        (SeedKind::WithSecurity, "with security"),
+    ] {
+        let (ran, needed) = summary.coverage_seeds(kind);
         if ran < needed {
             println!(
-                "coverage of rare paths {kind} S3 replicas is not checked: {ran} such seeds ran, and it needs {needed}"
+                "coverage of rare paths {which} is not checked: {ran} such seeds ran, and it needs {needed}"
             );
         }
     }
@@ -195,6 +204,7 @@ fn print_json(summary: &Summary, missing: &[&str], elapsed_s: f64) {
     let json = serde_json::json!({
         "seeds": summary.seeds,
         "s3_seeds": summary.s3_seeds,
+        "secure_seeds": summary.secure_seeds,
         "simulated_s": seconds(summary.virtual_ns),
         "elapsed_s": elapsed_s,
         "faults": summary.faults,
@@ -212,17 +222,19 @@ mod test {
 
     #[test]
     fn a_rare_path_is_required_once_enough_seeds_of_its_kind_have_run() {
-        let is_missing = |others: u64, s3_seeds| {
+        let is_missing = |others: u64, s3_seeds, secure_seeds| {
             let summary = Summary {
                 seeds: others + s3_seeds,
                 s3_seeds,
+                secure_seeds,
                 ..Summary::default()
             };
-            [Rare::Moved, Rare::Offloaded]
+            [Rare::Moved, Rare::Offloaded, Rare::Rekeyed]
                 .map(|path| summary.missing_paths().contains(&path.name()))
         };
-        assert_eq!(is_missing(199, 49), [false, false]);
-        assert_eq!(is_missing(200, 0), [true, false]);
-        assert_eq!(is_missing(0, 200), [false, true]);
+        assert_eq!(is_missing(199, 49, 49), [false, false, false]);
+        assert_eq!(is_missing(200, 0, 0), [true, false, false]);
+        assert_eq!(is_missing(0, 200, 0), [false, true, false]);
+        assert_eq!(is_missing(50, 0, 50), [false, false, true]);
     }
 }

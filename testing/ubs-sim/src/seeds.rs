@@ -2,10 +2,13 @@
 
 use crate::args::Many;
 use crate::sim::s3::s3_seeds;
+use crate::sim::security::FIRST_SECURE_SEED;
 use anyhow::{Context, Result};
 
 /// One run in this many has S3 replicas.
 const S3_PERIOD: usize = 4;
+/// One new seed in this many is replaced by a seed with security.
+const SECURE_PERIOD: u64 = 3;
 
 /// Returns the seeds of the file.
 pub(crate) fn regression_seeds(many: &Many) -> Result<Vec<u64>> {
@@ -25,8 +28,18 @@ pub(crate) fn seeds_to_run(many: &Many) -> Result<Vec<u64>> {
     } else {
         many.seeds / S3_PERIOD
     };
-    let new = (many.first..).take(many.seeds - s3_count);
-    let s3 = s3_seeds(many.first).take(s3_count);
+    let with_security = |seed: u64| {
+        let is_chosen = many.secure || seed.is_multiple_of(SECURE_PERIOD);
+        if is_chosen {
+            FIRST_SECURE_SEED + seed % FIRST_SECURE_SEED
+        } else {
+            seed
+        }
+    };
+    let new = (many.first..)
+        .take(many.seeds - s3_count)
+        .map(with_security);
+    let s3 = s3_seeds(many.first).take(s3_count).map(with_security);
     Ok(interleave(from_file.into_iter().chain(new), s3))
 }
 
@@ -59,6 +72,7 @@ fn load_seeds(path: &std::path::Path) -> Result<Vec<u64>> {
 mod test {
     use super::*;
     use crate::sim::s3::FIRST_S3_SEED as S3;
+    use crate::sim::security::FIRST_SECURE_SEED as SECURE;
 
     fn many(first: u64, seeds: usize) -> Many {
         Many {
@@ -66,6 +80,7 @@ mod test {
             first,
             file: None,
             s3_replicas: false,
+            secure: false,
             seconds: None,
             jobs: None,
             json: false,
@@ -81,9 +96,19 @@ mod test {
     }
 
     #[test]
-    fn every_fourth_seed_has_s3_replicas() {
+    fn every_fourth_seed_has_s3_replicas_and_every_third_has_security() {
         // S3 + 4 is a multiple of seven, so it has permanent losses instead.
-        let expected = [3, 4, 5, S3 + 3, 6, 7, 8, S3 + 5, 9];
+        let expected = [
+            SECURE + 3,
+            4,
+            5,
+            S3 + 3,
+            SECURE + 6,
+            7,
+            8,
+            SECURE + S3 + 5,
+            SECURE + 9,
+        ];
         assert_eq!(seeds_to_run(&many(3, 9)).unwrap(), expected);
     }
 
@@ -99,7 +124,7 @@ mod test {
         assert_eq!(seeds.remove(3), S3 + 1_000_000);
         assert_eq!(
             seeds,
-            [from_file, vec![1_000_000, 1_000_001, 1_000_002]].concat()
+            [from_file, vec![1_000_000, 1_000_001, SECURE + 1_000_002]].concat()
         );
     }
 
@@ -109,6 +134,19 @@ mod test {
             s3_replicas: true,
             ..many(3, 3)
         };
-        assert_eq!(seeds_to_run(&many).unwrap(), [S3 + 3, S3 + 5, S3 + 6]);
+        assert_eq!(
+            seeds_to_run(&many).unwrap(),
+            [S3 + 3, SECURE + S3 + 5, S3 + 6]
+        );
+    }
+
+    #[test]
+    fn all_seeds_can_have_security() {
+        let many = Many {
+            secure: true,
+            ..many(1, 4)
+        };
+        let expected = [1, 2, 3, S3 + 1].map(|seed| SECURE + seed);
+        assert_eq!(seeds_to_run(&many).unwrap(), expected);
     }
 }

@@ -33,6 +33,7 @@ mod rollbacks;
 pub(crate) mod run;
 pub(crate) mod s3;
 mod scripts;
+pub(crate) mod security;
 mod server;
 mod server_control;
 mod snapshots;
@@ -62,10 +63,11 @@ use self::rollbacks::Rollbacks;
 use self::run::FindingKind;
 use self::s3::{S3Plan, S3Replicas};
 use self::scripts::Scripts;
+use self::security::Security;
 use self::server::Server;
 use self::snapshots::Snapshots;
 use self::task::{CriticalMoment, Party, Task};
-use crate::plan::{CLUSTER, Plan, WriteThrough};
+use crate::plan::{Plan, WriteThrough};
 use crate::rare_paths::Counts;
 use crate::timeline::Timeline;
 use crate::write_log::WriteLog;
@@ -210,6 +212,8 @@ pub(crate) struct Sim {
     pub(crate) losses: Option<Losses>,
     /// Present in runs with S3 replicas.
     pub(crate) s3: Option<S3Replicas>,
+    /// Present in runs with security.
+    pub(crate) security: Option<Security>,
     /// The start of each era (attachment), on the oracle's clock.
     pub(crate) eras: BTreeMap<u32, u64>,
     pub(crate) next_op: u64,
@@ -277,6 +281,7 @@ impl Sim {
             growths: Growths::draw(seed, &mut world),
             clones: Clones::draw(seed, &mut world),
             s3: s3_plan.map(|plan| S3Replicas::new(plan, &mut world)),
+            security: Security::draw(seed, &mut world),
             world,
             agenda: BTreeMap::new(),
             next_task: 0,
@@ -347,11 +352,7 @@ impl Sim {
 
     /// Starts all machines and creates the volume. Returns false if that fails or times out.
     pub(crate) fn set_up(&mut self) -> bool {
-        let init = Command::InitCluster {
-            uuid: CLUSTER,
-            name: "sim".into(),
-        };
-        self.metad.init(init);
+        self.init_cluster();
         self.begin_term();
         for index in 0..self.servers.len() {
             for bay in self.bays_of(index) {
@@ -568,6 +569,7 @@ impl Sim {
             Task::ReattachNeighbour(command) => self.reattach_neighbour(*command),
             Task::Loss(task) => self.on_loss_task(task),
             Task::S3(task) => self.on_s3_task(task),
+            Task::Security(task) => self.on_security_task(task),
             Task::CheckHealth => self.check_health(),
             Task::Script(of) => self.on_script(of),
             Task::Boot(Party::Operator) => unreachable!("the operator is not a process"),
@@ -636,6 +638,7 @@ impl Sim {
             | Task::ReattachNeighbour(_)
             | Task::Loss(_)
             | Task::S3(_)
+            | Task::Security(_)
             | Task::CheckHealth
             | Task::Script(_) => {
                 return None;

@@ -264,6 +264,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "host",
             "storaged-core",
             "storaged-shell",
+            "trust",
             "ubs-verify",
         ],
     ),

@@ -701,6 +701,7 @@ impl Sim {
         self.log(format_args!("all faults end"));
         self.end_script();
         self.end_s3_faults();
+        self.end_security_faults();
         for end in [FaultEnd::Net, FaultEnd::Metad, FaultEnd::LostReplies] {
             self.end_fault(end);
         }

@@ -7,8 +7,9 @@ use crate::plan::{CLUSTER, DEVICE_BYTES, index};
 use crate::rare_paths::Rare;
 use crate::sim::Sim;
 use crate::sim::bay::Bay;
+use crate::sim::security::Machine;
 use crate::sim::task::Task;
-use control_state::reader_host_nqn;
+use control_state::{Role, reader_host_nqn};
 use nvmf::initiator::{Config, OneShot, OneShotError, Reply, Request};
 use reactor::sim::{NodeId, Prng, SimWorld};
 use slice::growth;
@@ -29,6 +30,8 @@ const CUT_NS: u64 = 4_000_000;
 const STEP_BYTES: (u64, u64) = (12 << 20, 40 << 20);
 const DISK_BYTES_MAX: u64 = 8 * DEVICE_BYTES;
 const OWNER: u8 = 1;
+/// The UUID in the operator's certificate.
+const OPERATOR: Uuid = Uuid::from_u128(0xc1_fffc);
 
 /// The operator's machine, and the request that it is running.
 pub(crate) struct Growths {
@@ -89,6 +92,18 @@ impl Sim {
             self.log_fault(format_args!("server {server}: power cut while it may grow"));
             self.cut_server(server);
             self.restart_server(server, RETRY_NS);
+        }
+    }
+
+    /// Updates the certificates and the policy of the operator's machine.
+    pub(crate) fn secure_growth_machine(&mut self) {
+        if let Some(node) = self.growths.as_ref().map(|growths| growths.node) {
+            let operator = Machine {
+                role: Role::Admin,
+                uuid: OPERATOR,
+                name: "operator".into(),
+            };
+            self.secure_tool(&operator, node);
         }
     }
 

@@ -267,6 +267,8 @@ impl Sim {
             return;
         }
         let (ahead_ns, fast_ppm) = self.draw_clock();
+        let nodes = self.hosts[index].nodes;
+        self.reset_credentials(Party::Host(index), &nodes);
         let host = &mut self.hosts[index];
         host.boot_id += 1;
         let reactors = host.draw_reactor_count();
@@ -277,7 +279,7 @@ impl Sim {
         host.forget_attachment();
         host.desired = None;
         host.deferred.clear();
-        let (nodes, boot_id, uuid) = (host.nodes, host.boot_id, host.uuid);
+        let (boot_id, uuid) = (host.boot_id, host.uuid);
         for (reactor, node) in (0_u64..).zip(nodes).take(reactors.get()) {
             let seed = reactor << 48 | u64::from(boot_id) << 8 | index as u64;
             let (config, options) = (volumes_config(&self.plan, uuid, seed), self.plan.options);
@@ -402,6 +404,7 @@ impl Sim {
         match (sent.purpose, reply) {
             (Purpose::RegisterHost, Reply::Host(id)) => {
                 self.hosts[index].id = Some(id);
+                self.announce_host_certificate(index);
                 self.send_desired_soon(Party::Host(index));
                 self.report_soon(Party::Host(index));
             }
@@ -612,7 +615,10 @@ impl Sim {
         match reason {
             FailReason::Fenced => {
                 self.rare.note(Rare::Fenced);
-                if self.main_volume().epoch == epoch {
+                // With security, the servers also fence a host whose attachment has ended.
+                let volume = self.main_volume();
+                let is_secure = !self.metad.state.security().keys.is_empty();
+                if volume.epoch == epoch && (volume.attachment.is_some() || !is_secure) {
                     self.fail(format!(
                         "host {index}: fenced although no newer epoch was granted"
                     ));

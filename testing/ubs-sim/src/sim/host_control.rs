@@ -5,7 +5,7 @@ use crate::rare_paths::Rare;
 use crate::sim::Sim;
 use crate::sim::metad::{MetadRequest, Purpose, VOLUME, host_index};
 use crate::sim::task::{CriticalMoment, FaultEnd, Party, Task};
-use control_state::desired_state::attachments_of_host;
+use control_state::desired_state::{attachments_of_host, policy_of_host};
 use control_state::{Command, Reply};
 use host::{Effect, Event, Request, VolumeEvent};
 use shardmap::grant::AttachGrant;
@@ -60,12 +60,19 @@ impl Sim {
 
     /// Delivers the host's current desired state from metad.
     pub(crate) fn on_host_desired_state(&mut self, index: usize) {
-        let host = &mut self.hosts[index];
-        let Some(id) = host.id else { return };
-        host.update_due = false;
+        let Some(id) = self.hosts[index].id else {
+            return;
+        };
+        if self.security.is_some() {
+            self.step_host(index, Event::Policy(policy_of_host(&self.metad.state)));
+        }
         let state = &self.metad.state;
+        let mut desired = attachments_of_host(state, id);
+        self.issuer(self.hosts[index].uuid)
+            .sign_attachments(&mut desired);
+        let host = &mut self.hosts[index];
+        host.update_due = false;
         host.seen_index = host_index(state, id);
-        let desired = attachments_of_host(state, id);
         host.desired = desired.iter().find(|d| d.volume == VOLUME).cloned();
         let ended = host.attached().filter(|epoch| host.has_ended(*epoch));
         if ended.is_some()
@@ -129,7 +136,7 @@ impl Sim {
                 return Some(Event::Volume(volume, VolumeEvent::Cleared(Ok(()))));
             }
             Effect::Request(volume, request) => self.run_volume_request(index, volume, request),
-            Effect::Secure(_) => unreachable!("the simulated hosts have no certificates"),
+            Effect::Secure(policy) => self.secure_host(index, &policy),
             Effect::Exit { timed_out } => self.schedule_host_exit(index, &timed_out),
         }
         None

@@ -173,7 +173,7 @@ impl Sim {
             .within(200_000, if slow { 300_000_000 } else { 5_000_000 })
     }
 
-    pub(crate) fn on_request_arrives(&mut self, id: u64, mut request: MetadRequest) {
+    pub(crate) fn on_request_arrives(&mut self, id: u64, request: MetadRequest) {
         if !self.reaches_metad(request.party) {
             return;
         }
@@ -182,19 +182,28 @@ impl Sim {
         if is_over && matches!(request.command, Command::RegisterServer(_)) {
             return;
         }
-        let reply = match self.admit(request.client, &mut request.command) {
-            Ok(()) => {
-                let sequence = request.sequence.expect("it was sent");
-                self.apply_command(request.client, sequence, request.command)
-            }
-            Err(refusal) => Reply::Refused(refusal),
-        };
+        let reply = self.answer_request(request);
         if self.metad.lossy && self.control_prng.chance(1, 2) {
             self.rare.note(Rare::ReplyLost);
             return;
         }
         let back = self.control_delay_ns();
         self.schedule(back, Task::ReplyArrives(id, Box::new(reply)));
+    }
+
+    fn answer_request(&mut self, mut request: MetadRequest) -> Reply {
+        if let Some(denial) = self.deny(request.party, request.client, &request.command) {
+            return denial;
+        }
+        if let Err(refusal) = self.admit(request.client, &mut request.command) {
+            return Reply::Refused(refusal);
+        }
+        let sequence = request.sequence.expect("it was sent");
+        let mut reply = self.apply_command(request.client, sequence, request.command);
+        if let Reply::Granted(grant) = &mut reply {
+            self.issuer(self.uuid_of(request.party)).sign_grant(grant);
+        }
+        reply
     }
 
     fn apply_command(&mut self, client: ClientId, sequence: u64, command: Command) -> Reply {

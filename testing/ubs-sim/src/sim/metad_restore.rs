@@ -3,13 +3,14 @@
 //! consulted before a volume is served.
 //!
 //! metad is restored only when the manual says that it recovers without the operator declaring a store lost: the backup
-//! knows every slice, and the stores can tell the newest membership of every volume.
+//! knows every slice and key, and the stores can tell the newest membership of every volume.
 
 mod lost_commands;
 
 use crate::rare_paths::Rare;
 use crate::sim::Sim;
 use crate::sim::metad::VOLUME;
+use crate::sim::security::has_same_keys;
 use crate::sim::task::Task;
 use control_state::{Command, Phase, Reply, RollbackEvent, State, Volume};
 use reactor::sim::Prng;
@@ -103,7 +104,7 @@ impl Sim {
         };
         let state = &self.metad.state;
         let is_known = |nsid: &Nsid| backup.state.slices.contains_key(nsid);
-        if !state.slices.keys().all(is_known) {
+        if !state.slices.keys().all(is_known) || !has_same_keys(&backup.state, state) {
             return self.back_up_for_restore(SHORT_AGE_NS);
         }
         let is_recoverable =
@@ -171,6 +172,8 @@ impl Sim {
             "FAULT metad is restored from a backup that is {age_ms} ms old"
         ));
         self.rare.note(Rare::MetadRestored);
+        let is_secure = !backup.state.security().keys.is_empty();
+        self.rare.add(Rare::SecureRestore, is_secure.into());
         let forgets = backup.state.volumes[&VOLUME].rollback.is_none();
         if forgets && self.main_volume().rollback.is_some() {
             self.on_rollback_change(RollbackEvent::Aborted);

@@ -71,19 +71,24 @@ impl Sim {
 
     /// Delivers the server's current offline resilver assignments from metad.
     pub(crate) fn send_resilver_assignments(&mut self, index: usize, id: ServerId) {
-        let desired = offline_resilvers_of_server(&self.metad.state, id);
+        let mut desired = offline_resilvers_of_server(&self.metad.state, id);
+        self.issuer(self.servers[index].uuid)
+            .sign_offline_resilvers(&mut desired);
         let now = self.moment();
         let scheduler = &mut self.servers[index].offline_resilver.scheduler;
         let steps = scheduler.on_desired(now, desired);
-        self.pass_generations(index);
+        self.pass_desired_state(index);
         self.run_resilver_steps(index, steps);
     }
 
-    fn pass_generations(&mut self, index: usize) {
+    /// Sends the latest tickets and generations of the attached volumes to the reactor.
+    fn pass_desired_state(&mut self, index: usize) {
+        let tickets = self.servers[index].offline_resilver.scheduler.tickets();
+        let tickets = tickets.map(|(volume, ticket)| ReactorRequest::Ticket(volume, ticket.into()));
         let generations = self.servers[index].offline_resilver.scheduler.generations();
         let requests =
             generations.map(|(volume, all)| ReactorRequest::Generations(volume, all.clone()));
-        for request in requests.collect::<Vec<_>>() {
+        for request in tickets.chain(requests).collect::<Vec<_>>() {
             self.send_to_reactors(index, request);
         }
     }
@@ -166,7 +171,7 @@ impl Sim {
         let options = offline_resilver::options(limit, &grant);
         let grant = volume::AttachGrant::new(*grant, options);
         self.send_to_reactors(index, ReactorRequest::Attach(Box::new(grant), rollback));
-        self.pass_generations(index);
+        self.pass_desired_state(index);
         if volume == VOLUME {
             self.on_moment(CriticalMoment::Attach);
         }
@@ -411,7 +416,7 @@ impl Sim {
                     self.check_members_equal("after the offline resilver");
                 }
             }
-            AttachmentEnd::Fenced => self.rare.note(Rare::OfflineFenced),
+            AttachmentEnd::Fenced => self.on_resilver_fenced(index, volume),
             AttachmentEnd::Failed(_) => self.rare.note(Rare::OfflineFailed),
         }
         let now = self.moment();
@@ -419,6 +424,17 @@ impl Sim {
         state.attached.remove(&volume);
         let steps = state.scheduler.on_ended(now, volume, how);
         self.run_resilver_steps(index, steps);
+    }
+
+    fn on_resilver_fenced(&mut self, index: usize, volume: VolumeId) {
+        self.rare.note(Rare::OfflineFenced);
+        let epoch = self.servers[index].offline_resilver.attached.get(&volume);
+        let recorded = self.metad.state.volumes.get(&volume);
+        if epoch.is_some() && recorded.and_then(|it| it.offline_resilver?.epoch).as_ref() == epoch {
+            self.fail(format!(
+                "server {index}: fenced although it still holds {volume}"
+            ));
+        }
     }
 
     /// Checks that all in-sync stores are equal and hold permitted values, provided that the volume has had no other

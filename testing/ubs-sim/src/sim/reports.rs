@@ -119,6 +119,7 @@ impl Sim {
             version,
             contents: is_new.then(|| reporting.contents.clone()),
         };
+        self.recover_revocations(party, &report);
         let name = match from {
             Reporter::Server(_) => "storaged/sim",
             Reporter::Host(_) => "clientd/sim",
@@ -187,7 +188,7 @@ impl Sim {
             stores: stores.collect(),
             volumes: volumes.collect(),
             resilvers: server.reporting.resilvers.reports(),
-            data_path: control_api::DataPathReport::default(),
+            data_path: self.data_path_report(index),
         };
         Some((from, contents))
     }

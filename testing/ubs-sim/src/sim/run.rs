@@ -23,7 +23,7 @@ const RECOVERY_S: u64 = 300;
 const STEP_TIMEOUT_S: u64 = 60;
 /// The virtual seconds after which all dead connections are detected, which exceeds the longest keep-alive timeout.
 /// Until then, a store that has lost its cache may still appear healthy.
-const DETECTION_S: u64 = 20;
+pub(super) const DETECTION_S: u64 = 20;
 /// How often the health check is attempted, since its reads may reveal that the volume is not healthy after all.
 const ATTEMPTS: u32 = 3;
 
@@ -139,9 +139,11 @@ fn run_and_check(sim: &mut Sim) {
     sim.schedule_revert();
     sim.begin_losses();
     sim.begin_s3_replicas();
+    sim.begin_security();
     sim.check_health_later();
     sim.run_for(FAULTS_S);
     sim.end_faults_and_recover();
+    sim.check_security_completes();
     sim.check_restore_is_complete();
     sim.check_trash_expires();
     sim.check_neighbours();
@@ -156,6 +158,7 @@ fn run_and_check(sim: &mut Sim) {
     sim.check_s3_replica_is_removed();
     sim.check_space_is_reclaimed();
     sim.check_log_is_quiet();
+    sim.note_handshakes();
     sim.bays().into_iter().for_each(|bay| sim.note_counts(bay));
     (0..sim.servers.len()).for_each(|server| sim.note_healing(server));
 }
@@ -618,6 +621,22 @@ mod test {
             assert_eq!(sim.finding, None);
             assert!(sim.rare.of(Rare::Offloaded) > 0);
             sim.timeline.digest()
+        };
+        assert_eq!(two_minutes(), two_minutes());
+    }
+
+    #[test]
+    fn the_same_seed_gives_the_same_run_with_security() {
+        let two_minutes = || {
+            let mut sim = Sim::new(crate::sim::security::FIRST_SECURE_SEED + 1, false);
+            assert!(sim.set_up());
+            sim.schedule(0, Task::Fault);
+            sim.begin_security();
+            sim.run_for(120);
+            assert_eq!(sim.finding, None);
+            let handshakes = sim.world.handshake_counts();
+            assert!(handshakes.encrypted + handshakes.clear > 0);
+            (sim.timeline.digest(), handshakes)
         };
         assert_eq!(two_minutes(), two_minutes());
     }

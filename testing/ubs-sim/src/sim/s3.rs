@@ -26,6 +26,7 @@ use crate::sim::Sim;
 use crate::sim::disks::DiskLayout;
 use crate::sim::losses::has_losses;
 use crate::sim::metad::VOLUME;
+use crate::sim::security::FIRST_SECURE_SEED;
 use crate::sim::task::{S3Task, Task};
 use control_state::{AdminState, Command, Domain, NewVolume, Reply, Volume};
 use reactor::sim::{Prng, SimWorld};
@@ -36,8 +37,8 @@ use uuid::Uuid;
 
 /// A salt that gives S3 replicas a random stream of their own.
 const S3_SALT: u64 = 0x7333_0035_730e_e800;
-/// This seed and all higher ones have S3 replicas, unless they have permanent losses. The first seed that CI derives
-/// from a commit is lower.
+/// This seed and the higher ones have S3 replicas, unless they have permanent losses. The secure seeds repeat that
+/// division. The first seed that CI derives from a commit is lower.
 pub(crate) const FIRST_S3_SEED: u64 = 10_000_000_000_000;
 /// One in this many of those has only two servers, and a gateway store that is far smaller than the volume.
 const SMALL_GATEWAY_ONE_IN: u64 = 5;
@@ -51,7 +52,7 @@ pub(crate) fn s3_seeds(first: u64) -> impl Iterator<Item = u64> {
 }
 
 pub(crate) const fn has_s3_replicas(seed: u64) -> bool {
-    seed >= FIRST_S3_SEED && !has_losses(seed)
+    seed % FIRST_SECURE_SEED >= FIRST_S3_SEED && !has_losses(seed)
 }
 
 /// The choices that must be made before the cluster is built.

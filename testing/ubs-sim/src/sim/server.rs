@@ -20,7 +20,9 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 use storaged_core::{SavedState, SliceRestore, reactor_of};
-use storaged_shell::{CONTROL_TOKEN, OWNER_TARGET, ReactorRequest, Storaged, StoreStats};
+use storaged_shell::{
+    CONTROL_TOKEN, OWNER_TARGET, PlaintextPeer, ReactorRequest, Storaged, StoreStats,
+};
 use store::{PrepareOptions, ScrubPace, Store};
 use uuid::Uuid;
 
@@ -59,6 +61,8 @@ pub(crate) struct Server {
     /// The server's offline resilvers.
     pub(crate) offline_resilver: OfflineResilverState,
     pub(crate) reporting: Reporting,
+    /// The plaintext associations that each reactor has reported.
+    pub(crate) plaintext_peers: BTreeMap<usize, Vec<PlaintextPeer>>,
     /// The usage of each store, as its reactor publishes it.
     pub(crate) stats: Arc<[StoreStats]>,
     /// The slices whose instant restore is unfinished.
@@ -83,6 +87,10 @@ impl Server {
             disks: sizes.iter().enumerate().map(disk).collect(),
             ..Self::default()
         }
+    }
+
+    pub(crate) fn name(&self) -> String {
+        format!("s{}", self.uuid.as_u128() & 0xff)
     }
 
     pub(crate) fn is_up(&self) -> bool {
@@ -121,6 +129,7 @@ impl Server {
         std::mem::swap(&mut self.uuid, &mut other.uuid);
         std::mem::swap(&mut self.id, &mut other.id);
         std::mem::swap(&mut self.saved_state.hosts, &mut other.saved_state.hosts);
+        std::mem::swap(&mut self.saved_state.access, &mut other.saved_state.access);
     }
 }
 
@@ -166,12 +175,14 @@ impl Sim {
         }
         let (ahead_ns, fast_ppm) = self.draw_clock();
         self.draw_address(index);
+        self.reset_credentials(Party::Server(index), &self.nodes_of(index));
         let server = &mut self.servers[index];
         server.boot_id += 1;
         server.down_since_ns = None;
         (server.update_due, server.listening, server.stopping) = (false, false, false);
         (server.due_ns, server.offline_resilver) = (None, OfflineResilverState::default());
         server.restoring.clear();
+        server.plaintext_peers.clear();
         server.reporting = Reporting::default();
         server.stats = server.disks.iter().map(|_| StoreStats::default()).collect();
         for reactor in 0..server.reactors.len() {

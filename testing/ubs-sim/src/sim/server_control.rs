@@ -8,7 +8,7 @@ use crate::sim::bay::Bay;
 use crate::sim::disks::{self};
 use crate::sim::metad::{MetadRequest, Purpose, server_index};
 use crate::sim::task::{Party, Task};
-use control_state::desired_state::{known_hosts, slices_of_server};
+use control_state::desired_state::{known_hosts, policy_of_server, slices_of_server};
 use control_state::{Command, NewServer, RefusalCode, Reply};
 use shardmap::units::{Moment, StoreId};
 use std::net::SocketAddr;
@@ -27,12 +27,13 @@ impl Sim {
     pub(crate) fn start_control(&mut self, index: usize) {
         let now = Moment(self.world.now_ns());
         let saved_state = self.servers[index].saved_state.clone();
+        let verifier = self.install_server_identity(index);
         let server = &self.servers[index];
         let parts = ServerConfig {
             cluster: CLUSTER,
             paths: disks::paths(server.disks.len()),
             reactors: server.nodes().count(),
-            verifier: None,
+            verifier,
         };
         let mut effects = Vec::new();
         let control = Server::begin(now, parts, saved_state, &mut effects);
@@ -114,7 +115,8 @@ impl Sim {
             Effect::SaveStores(stores) => server.saved_state.stores = stores,
             Effect::SaveOpenIds(open_ids) => server.saved_state.open_ids = open_ids,
             Effect::SaveHosts(nqns) => server.saved_state.hosts = nqns,
-            Effect::SaveAccess(_) | Effect::SetPolicy(_) => unreachable!("security is off"),
+            Effect::SaveAccess(rules) => server.saved_state.access = Some(rules),
+            Effect::SetPolicy(policy) => self.set_server_policy(index, &policy),
             Effect::SaveS3Slices(slices) => server.saved_state.s3_slices = slices,
             Effect::Bucket(task) => self.start_bucket_task(index, task),
             Effect::NotOpened(reason)
@@ -168,7 +170,10 @@ impl Sim {
                 );
             }
             ReactorEvent::OfflineResilver(event) => self.on_resilver_event(index, event),
-            ReactorEvent::PlaintextPeers(_) => unreachable!("security is off"),
+            ReactorEvent::PlaintextPeers(peers) => {
+                self.servers[index].plaintext_peers.insert(reactor, peers);
+                self.report_soon(Party::Server(index));
+            }
             ReactorEvent::Executed(performed) => self.record_executed(index, &performed),
             ReactorEvent::FindReplicas(_) => self.on_find_replicas(index),
         }
@@ -228,7 +233,7 @@ impl Sim {
         NewServer {
             cluster: Some(CLUSTER),
             uuid,
-            name: format!("s{}", uuid.as_u128() & 0xff),
+            name: self.servers[index].name(),
             address,
             subsystem_nqn: storaged_shell::subsystem_nqn(uuid),
             labels: self.labels_of(index),
@@ -306,12 +311,15 @@ impl Sim {
         let Some(id) = server.control.as_ref().and_then(Server::id) else {
             return;
         };
+        let policy = policy_of_server(&self.metad.state, id);
+        let slices = slices_of_server(&self.metad.state, id);
+        self.note_policy_heard(index, &policy, &slices);
         let state = &self.metad.state;
         let desired = Event::Desired {
             index: server_index(state, id),
-            slices: slices_of_server(state, id),
+            slices,
             host_nqns: known_hosts(state),
-            policy: control_state::DataPathPolicy::default(),
+            policy,
             host_secrets: storaged_core::access::HostSecrets::default(),
         };
         self.step_server(index, desired);

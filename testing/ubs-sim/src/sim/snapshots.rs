@@ -262,6 +262,7 @@ impl Sim {
         if self.main_volume().verified {
             self.check_snapshot(generation, "when it is deleted");
         }
+        self.delete_view_of(generation);
         let volume = VOLUME;
         let reply = self.execute(Command::DeleteSnapshot { volume, generation });
         if reply != Reply::Done {

@@ -81,6 +81,7 @@ pub(crate) enum Task {
     Script(u64),
     Loss(LossTask),
     S3(S3Task),
+    Security(SecurityTask),
     /// The health that the leader reports is compared with the truth.
     CheckHealth,
 }
@@ -150,6 +151,16 @@ pub(crate) enum S3Task {
     StartRunner,
     /// The user reads a snapshot.
     ReadSnapshot,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum SecurityTask {
+    /// The operator may change the security of the cluster.
+    Operate,
+    /// The machines may fetch or renew their certificates.
+    Renew,
+    /// The intruder sends its next commands.
+    Intrude,
 }
 
 /// A client of the bucket.

@@ -7,11 +7,13 @@ use crate::rare_paths::Rare;
 use crate::sim::Sim;
 use crate::sim::host::{Client, nqn, volumes_config};
 use crate::sim::inbox::InboxEvent;
+use crate::sim::security::Machine;
 use crate::sim::task::Task;
 use crate::sim::workload::{InFlight, Kind, check_completion, request_of, runs_of};
 use control_api::{Report, ReportContents, Reporter};
 use control_leader::{Connection, Program};
-use control_state::{Command, HostId, NewHost, Reply};
+use control_state::desired_state::attachments_of_host;
+use control_state::{Command, HostId, NewHost, Reply, Role};
 use host::Notice;
 use reactor::sim::{NodeId, Prng, SimWorld};
 use shardmap::grant::MembershipRequest;
@@ -103,12 +105,16 @@ impl Sim {
     /// Reports that the visitor uses no volume. A restored metad verifies a detached volume only after every host has
     /// done so.
     pub(crate) fn report_for_visitor(&mut self) {
-        let Some(host) = self.clones.visits.as_ref().and_then(|visits| visits.host) else {
-            return;
-        };
+        if let Some(host) = self.clones.visits.as_ref().and_then(|visits| visits.host) {
+            self.report_idle_host(host, VISITOR);
+        }
+    }
+
+    /// Sends the report of a host that runs no clientd and uses no volume.
+    pub(crate) fn report_idle_host(&mut self, host: HostId, uuid: Uuid) {
         let report = Report {
             from: Reporter::Host(host),
-            run: VISITOR,
+            run: uuid,
             client: None,
             version: 1,
             contents: Some(ReportContents::default()),
@@ -119,7 +125,37 @@ impl Sim {
             leader.on_report(state, time.now, connection, report)
         });
         if let Err(refusal) = answer {
-            self.fail(format!("the visitor's report is refused: {refusal}"));
+            self.fail(format!("the report of {host} is refused: {refusal}"));
+        }
+    }
+
+    /// Updates the visitor's certificates and policy, and the ticket of its clone.
+    pub(crate) fn secure_visitor(&mut self) {
+        let Some(&Visits {
+            node,
+            host: Some(host),
+            ..
+        }) = self.clones.visits.as_ref()
+        else {
+            return;
+        };
+        let machine = Machine {
+            role: Role::Client,
+            uuid: VISITOR,
+            name: "visitor".into(),
+        };
+        let Some(policy) = self.secure_tool(&machine, node) else {
+            return;
+        };
+        if self.world.is_running(node) {
+            let mut desired = attachments_of_host(&self.metad.state, host);
+            self.issuer(VISITOR).sign_attachments(&mut desired);
+            self.as_visitor(|io, client| {
+                for it in desired.into_iter().filter(|it| !it.ticket.is_empty()) {
+                    client.volumes_mut().set_ticket(io, it.volume, it.ticket);
+                }
+                client.volumes_mut().set_path_policy(io, policy);
+            });
         }
     }
 
@@ -143,11 +179,13 @@ impl Sim {
         let host = self.visits().host.expect("registered at the start");
         self.execute(Command::SetDesiredAttachment { volume, host });
         let reply = self.execute(Command::Attach { volume, host });
-        let Reply::Granted(grant) = reply else {
+        let Reply::Granted(mut grant) = reply else {
             self.log(format_args!("visitor: {reply:?}"));
             self.execute(Command::ClearDesiredAttachment { volume });
             return false;
         };
+        self.secure_visitor();
+        self.issuer(VISITOR).sign_grant(&mut grant);
         let (ahead_ns, fast_ppm) = self.draw_clock();
         let visits = self.visits();
         visits.begun += 1;

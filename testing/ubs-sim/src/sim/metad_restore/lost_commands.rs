@@ -166,6 +166,7 @@ impl Sim {
             return;
         }
         self.report_for_visitor();
+        self.report_for_intruder();
         if self.time().unix_ms < self.metad.state.restored_unix_ms() + TRASH_CHECK_AFTER_MS {
             return;
         }

@@ -10,13 +10,14 @@ use crate::sim::Sim;
 use crate::sim::host::volumes_config;
 use crate::sim::inbox::{Inbox, InboxEvent};
 use crate::sim::metad::VOLUME;
+use crate::sim::security::Machine;
 use crate::sim::task::{S3Task, Task};
 use crate::sim::workload::runs_of;
 use backup::format::BackupSource;
 use backup::jobs::JobError;
 use backup::snapshot_reader::list_changed_blocks;
 use control_leader::Page;
-use control_state::reader_host_nqn;
+use control_state::{Role, reader_host_nqn};
 use futures::channel::oneshot;
 use futures::stream::{Stream, TryStreamExt as _};
 use reactor::sim::NodeId;
@@ -199,6 +200,26 @@ impl Sim {
         };
         let node = self.s3().views.node;
         self.s3_mut().views.app = Some(self.world.boot(node, |_| reader));
+    }
+
+    /// Updates the certificates and the policy of the backup machine, if it runs.
+    pub(crate) fn secure_backup_machine(&mut self) {
+        let Some(views) = self
+            .s3
+            .as_ref()
+            .map(|s3| &s3.views)
+            .filter(|it| it.app.is_some())
+        else {
+            return;
+        };
+        let machine = Machine {
+            role: Role::Backup,
+            uuid: BACKUP_MACHINE,
+            name: "backup".into(),
+        };
+        if let Some(policy) = self.secure_tool(&machine, views.node) {
+            self.with_reader(|io, volumes| volumes.set_path_policy(io, policy));
+        }
     }
 
     fn with_reader<R>(&mut self, act: impl FnOnce(&mut dyn Driver, &mut Volumes) -> R) -> R {

@@ -1,0 +1,76 @@
+//! Applies the leader's real access rules to the daemons' commands, and carries the security part of their reports, as
+//! `control_node` and storaged's control thread do.
+
+use crate::rare_paths::Rare;
+use crate::sim::Sim;
+use crate::sim::task::Party;
+use control_api::{DataPathPeer, DataPathReport, Question, Report};
+use control_leader::access::{Denial, check_store_move, may};
+use control_leader::data_path::recovered_revocations;
+use control_state::{ClientId, Command, DataPathPolicy, Reply, SecurityChange};
+
+impl Sim {
+    /// Returns metad's reply to a command that the sender's certificate does not permit.
+    pub(crate) fn deny(
+        &mut self,
+        party: Party,
+        client: ClientId,
+        command: &Command,
+    ) -> Option<Reply> {
+        self.security.as_ref()?;
+        let (caller, state) = (self.caller(self.uuid_of(party)), &self.metad.state);
+        let question = Question::Command {
+            client,
+            sequence: 0,
+            command: command.clone(),
+        };
+        match may(caller, state, &question) {
+            Ok(()) => {}
+            Err(Denial::Fenced(epoch)) => return Some(Reply::Fenced { epoch }),
+            Err(Denial::Refused(refusal)) => return Some(Reply::Refused(refusal)),
+        }
+        let refusal = check_store_move(caller, state, command).err()?;
+        self.allow_store_move(command);
+        Some(Reply::Refused(refusal))
+    }
+
+    /// Has the operator confirm the move of a disk, so that the server's next attempt to register it succeeds.
+    fn allow_store_move(&mut self, refused: &Command) {
+        let Command::RegisterStore(new) = refused else {
+            unreachable!("only a registration moves a store")
+        };
+        let mut stores = self.metad.state.stores.iter();
+        let (store, _) = stores
+            .find(|(_, it)| it.uuid == new.uuid)
+            .expect("metad knows the store");
+        let change = SecurityChange::AllowStoreMove {
+            store: *store,
+            server: new.server,
+        };
+        self.change_security(change, Rare::StoreMoveAllowed);
+    }
+
+    pub(crate) fn data_path_report(&self, index: usize) -> DataPathReport {
+        let server = &self.servers[index];
+        let policy = server.control.as_ref().and_then(|control| control.policy());
+        let peers = server.plaintext_peers.values().flatten();
+        let peers = peers.map(|peer| DataPathPeer {
+            host_nqn: peer.host_nqn.clone(),
+            address: String::new(),
+        });
+        DataPathReport {
+            revoked: policy.and_then(DataPathPolicy::revocations_to_report),
+            plaintext_peers: peers.take(DataPathReport::PEERS_MAX).collect(),
+        }
+    }
+
+    /// Commits the revocations that a server has kept over a restore of metad.
+    pub(crate) fn recover_revocations(&mut self, party: Party, report: &Report) {
+        let caller = self.caller(self.uuid_of(party));
+        while let Some(command) = recovered_revocations(&self.metad.state, caller, report) {
+            if let Reply::Refused(refusal) = self.commit(command) {
+                return self.fail(format!("{party:?}: its revocations are refused: {refusal}"));
+            }
+        }
+    }
+}
