@@ -35,7 +35,11 @@ def write_credentials(setup: Setup) -> None:
     directory, token = setup.credentials, secrets.token_hex()
     directory.mkdir()
     create = ["openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-days", "2"]
-    run(*create, "-subj", "/CN=authority", "-keyout", directory / "ca.key", "-out", directory / "ca.crt")
+    run(
+        *create,
+        *("-subj", "/CN=authority", "-addext", "keyUsage=critical,keyCertSign"),
+        *("-keyout", directory / "ca.key", "-out", directory / "ca.crt"),
+    )
     run(
         *create,
         *("-subj", "/CN=kubernetes", "-CA", directory / "ca.crt", "-CAkey", directory / "ca.key"),
