@@ -98,6 +98,8 @@ pub(crate) struct Connected {
     pub(crate) protection: Protection,
     /// Every volume that will reopen a slice on the server has a ticket.
     pub(crate) has_tickets: bool,
+    /// Another server has refused the ticket of such a volume, so this one would probably refuse it too.
+    pub(crate) has_refused_ticket: bool,
     /// An in-sync replica on the server has no session.
     pub(crate) is_reopening: bool,
 }
@@ -183,6 +185,7 @@ impl Renewal {
     fn begin_next(&mut self, now: Moment, connected: &[Connected]) -> Option<Action> {
         let policy = self.policy.as_ref()?;
         let is_outdated = |c: &&Connected| match policy.conformance(c.protection) {
+            _ if c.has_refused_ticket => false,
             // A volume without a ticket could not reopen its slice on an authenticated association.
             Conformance::Plaintext => c.has_tickets,
             Conformance::OldCertificate | Conformance::OtherWire => true,

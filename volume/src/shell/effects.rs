@@ -304,16 +304,16 @@ impl Volumes {
             path,
             of_core,
         } = pending;
-        let Some(volume) = self.entry(slot, slot_gen).map(|entry| entry.volume) else {
+        if self.entry(slot, slot_gen).is_none() {
             // The volume is gone. The buffers are freed with the request.
             let last = self.servers[path.server].on_orphan_done(path.nsid);
             if last && !matches!(result, Err(Failure::ConnectionLost)) {
                 self.on_slice_free(io, path.server);
             }
             return;
-        };
+        }
         let Some((command, what)) = of_core else {
-            return self.on_ticket_answered(volume, path, &result);
+            return self.on_ticket_answered(io, slot, path, &result);
         };
         let read = self.return_buffer(slot, slot_gen, &what, request, result.is_ok());
         let result = match result {

@@ -100,6 +100,7 @@ impl Volumes {
             server: index,
             protection: server.protection,
             has_tickets: true,
+            has_refused_ticket: false,
             is_reopening: false,
         };
         for (slot, at) in server.users.keys() {
@@ -108,6 +109,7 @@ impl Volumes {
             // A failed volume never reopens its slices, and so needs no ticket.
             let has_failed = matches!(&entry.core, Core::Volume(core) if core.has_failed());
             connected.has_tickets &= has_failed || !entry.ticket.is_empty();
+            connected.has_refused_ticket |= !has_failed && entry.is_ticket_refused;
             connected.is_reopening |= !has_failed
                 && match &entry.core {
                     Core::Volume(core) => core.store_state(*at) == StoreState::Disconnected,

@@ -26,7 +26,7 @@ impl Volumes {
         if entry.ticket == ticket || entry.final_event.is_some() {
             return true;
         }
-        entry.ticket = ticket;
+        (entry.ticket, entry.is_ticket_refused) = (ticket, false);
         let ready_sources = match &entry.core {
             Core::View(view) => Some(view.ready()),
             Core::Volume(_) => None,
@@ -88,23 +88,34 @@ impl Volumes {
         self.submit_request(io, pending, request);
     }
 
-    /// Counts and logs a refused ticket. The core learns of it from the next command.
+    /// Records whether a server has accepted the ticket. The core learns of a refusal from the next command.
     pub(super) fn on_ticket_answered(
         &mut self,
-        volume: VolumeId,
+        io: &mut dyn Driver,
+        slot: u32,
         path: Path,
         result: &Result<Reply, Failure>,
     ) {
-        if let Err(Failure::Status(status)) = result
-            && u16::from_be_bytes([status.sct, status.sc]) == STATUS_REFUSED
-        {
-            self.tickets_refused += 1;
-            tracing::warn!(
-                %volume,
-                store = %path.store,
-                address = %self.servers[path.server].address,
-                "the server refused the ticket; waiting for a new one from metad"
-            );
+        let entry = self.slots[slot as usize].entry.as_mut();
+        let entry = entry.expect("the volume exists");
+        match result {
+            Ok(_) if entry.is_ticket_refused => {
+                entry.is_ticket_refused = false;
+                self.advance_renewal(io);
+            }
+            Err(Failure::Status(status))
+                if u16::from_be_bytes([status.sct, status.sc]) == STATUS_REFUSED =>
+            {
+                entry.is_ticket_refused = true;
+                self.tickets_refused += 1;
+                tracing::warn!(
+                    volume = %entry.volume,
+                    store = %path.store,
+                    address = %self.servers[path.server].address,
+                    "the server refused the ticket; waiting for a new one from metad"
+                );
+            }
+            Ok(_) | Err(_) => {}
         }
     }
 }

@@ -150,6 +150,8 @@ pub(super) struct VolumeState {
     pub(super) opener: Opener,
     /// Empty if there is none.
     pub(super) ticket: Vec<u8>,
+    /// The last server that checked the ticket refused it.
+    pub(super) is_ticket_refused: bool,
     pub(super) epoch: Epoch,
     /// A host uses the volume and may be waiting for its IO.
     pub(super) has_host: bool,
@@ -214,6 +216,7 @@ impl VolumeState {
             core,
             opener,
             ticket: Vec::new(),
+            is_ticket_refused: false,
             epoch,
             has_host: false,
             map: map.clone(),

@@ -35,6 +35,7 @@ fn connected(server: usize, protection: Protection) -> Connected {
         server,
         protection,
         has_tickets: true,
+        has_refused_ticket: false,
         is_reopening: false,
     }
 }

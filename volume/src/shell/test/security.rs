@@ -35,13 +35,16 @@ impl Cluster {
     }
 
     fn secure_client(&mut self, encrypt: bool) {
-        self.certify(self.client);
-        self.world.credentials(self.client).encrypt = encrypt;
-        let app = self.app.clone();
-        let policy = PathPolicy {
+        self.set_policy(PathPolicy {
             encrypt,
             ..PathPolicy::default()
-        };
+        });
+    }
+
+    fn set_policy(&mut self, policy: PathPolicy) {
+        self.certify(self.client);
+        self.world.credentials(self.client).encrypt = policy.encrypt;
+        let app = self.app.clone();
         self.world.on(self.client, |io| {
             app.borrow_mut().volumes.set_path_policy(io, policy);
         });
@@ -51,7 +54,7 @@ impl Cluster {
         self.app.borrow().volumes.security_status()
     }
 
-    /// Writes until the condition holds, and returns the duration of the slowest write.
+    /// Writes every 10 ms until the condition holds, and returns the duration of the slowest write.
     fn write_until(&mut self, done: impl Fn(SecurityStatus) -> bool) -> u64 {
         let (started_ns, mut longest_ns) = (self.world.now_ns(), 0);
         for fill in (1..=u8::MAX).cycle() {
@@ -66,6 +69,7 @@ impl Cluster {
             if was_done {
                 break;
             }
+            self.world.run_for(10 * MS_NS);
         }
         longest_ns
     }
@@ -123,11 +127,26 @@ fn associations_are_renewed_only_once_the_ticket_has_arrived() {
 }
 
 #[test]
-fn a_write_waits_for_a_valid_ticket_instead_of_failing() {
+fn a_refused_ticket_stops_the_renewal_before_it_costs_a_second_replica() {
     let mut cluster = Cluster::attached(1);
     (0..STORES).for_each(|server| cluster.secure_server(server));
     cluster.set_ticket(b"of an old key");
     cluster.secure_client(false);
+    cluster.write_until(|status| status.tickets_refused >= 8);
+    assert_eq!(cluster.security().plaintext, 2);
+    cluster.set_ticket(TICKET);
+    assert!(cluster.app.borrow().volumes.replacement.is_some());
+}
+
+#[test]
+fn a_write_waits_for_a_valid_ticket_instead_of_failing() {
+    let mut cluster = Cluster::attached(1);
+    (0..STORES).for_each(|server| cluster.secure_server(server));
+    cluster.set_ticket(b"of an old key");
+    cluster.set_policy(PathPolicy {
+        required: true,
+        ..PathPolicy::default()
+    });
     cluster.idle(60);
     assert!(cluster.security().tickets_refused >= 3);
     let write = cluster.write_op(0, 1, 7);
