@@ -3,8 +3,11 @@
 //! A file beside the identity marks a join that has not finished. While it exists, a repeated command keeps the
 //! identity and performs the remaining steps.
 
+use super::args::{Args, check_absent, choose_name, hostname, members};
 use super::config_file::{self, NewConfig};
-use super::{Args, Joined, Request, check_absent, choose_name, hostname, stores, unit};
+use super::report::Joined;
+use super::request::Request;
+use super::{stores, unit};
 use crate::context::{Context, Globals};
 use crate::failure::Failure;
 use crate::identity::DaemonConfig;
@@ -119,7 +122,7 @@ impl Plan {
         })?)?;
         let is_resumed = is_unfinished(&data_dir, &name, &token, args.again);
         check_absent(&data_dir.join(IDENTITY_FILE), args.again || is_resumed)?;
-        let members = super::members(&token, config.metad, globals)?;
+        let members = members(&token, config.metad, globals)?;
         let mut plan = Self {
             token,
             program,

@@ -1,6 +1,7 @@
 //! `ubsctl join` on a member of metad: fetches the cluster key, and checks that it is meant for this member.
 
-use super::{Args, Request, check_absent, create_parent};
+use super::args::{Args, check_absent};
+use super::request::{Request, create_parent};
 use crate::context::Globals;
 use crate::failure::Failure;
 use crate::identity::{Member, MetadConfig};

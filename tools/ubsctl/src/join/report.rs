@@ -1,6 +1,6 @@
 //! Prints what `ubsctl join` has done.
 
-use super::program_of;
+use super::args::program_of;
 use super::unit::Unit;
 use crate::output::{Format, document, print_line};
 use serde_json::{Value, json};

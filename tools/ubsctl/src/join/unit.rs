@@ -1,6 +1,6 @@
 //! Enables and starts the systemd unit of a daemon that has joined.
 
-use super::Args;
+use super::args::Args;
 use crate::context::Globals;
 use crate::failure::Failure;
 use std::path::Path;

@@ -1,0 +1,102 @@
+//! The arguments of `ubsctl join`, and the defaults and checks that all roles share.
+
+use crate::context::{Context, Globals};
+use crate::failure::Failure;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use trust::{Role, Token};
+
+/// The arguments of `join`.
+#[derive(clap::Args)]
+pub(crate) struct Args {
+    /// The token from `ubsctl token`, or - to read it from standard input, which hides it from other users.
+    pub(super) token: String,
+    /// Join under this name [default: the name in the token, or else `name` in the daemon's configuration, or else the
+    /// hostname]
+    #[arg(long)]
+    pub(super) name: Option<String>,
+    /// Store the identity of a daemon in this directory. Without --store, no configuration is read or written
+    /// [default: `data_dir` in the daemon's configuration in /etc/ublkstor]
+    #[arg(long, value_name = "DIR")]
+    pub(super) data_dir: Option<PathBuf>,
+    /// Replace an existing identity or cluster key.
+    #[arg(long)]
+    pub(super) again: bool,
+    /// Prepare this device or existing file as a store, which erases it. A store of this cluster is kept. Repeat the
+    /// option for several devices.
+    #[arg(long = "store", value_name = "DEVICE")]
+    pub(super) stores: Vec<PathBuf>,
+    /// Overwrite a device even if it contains a file system, a partition table or a store of another cluster.
+    #[arg(long, requires = "stores")]
+    pub(super) wipe: bool,
+    /// Let a new storaged listen on this ip:port [default: port 4420 of the address from which this machine reaches
+    /// metad]
+    #[arg(long, requires = "stores", value_name = "ADDRESS", value_parser = parse_listen)]
+    pub(super) listen: Option<SocketAddr>,
+    /// Do not enable or start the daemon's systemd unit.
+    #[arg(long)]
+    pub(super) no_start: bool,
+}
+
+fn parse_listen(text: &str) -> Result<SocketAddr, &'static str> {
+    let address = text.parse::<SocketAddr>().ok();
+    let address = address.filter(|address| !address.ip().is_unspecified());
+    address.ok_or("use the ip:port at which hosts reach this machine, such as 192.0.2.4:4420")
+}
+
+/// Returns the daemon that keeps an identity of this role in its data directory.
+pub(super) const fn program_of(role: Role) -> Option<&'static str> {
+    match role {
+        Role::Storage => Some("storaged"),
+        Role::Client => Some("clientd"),
+        Role::Metad | Role::Csi | Role::Backup | Role::Admin | Role::Viewer => None,
+    }
+}
+
+/// Returns the addresses of metad. Configured ones take precedence, so that a token from another cluster fails before
+/// it changes anything.
+pub(super) fn members(
+    token: &Token,
+    of_daemon: Vec<String>,
+    globals: &Globals,
+) -> Result<Vec<String>, Failure> {
+    if !of_daemon.is_empty() {
+        return Ok(of_daemon);
+    }
+    Ok(Context::members(globals)?.unwrap_or_else(|| token.claims().members.clone()))
+}
+
+pub(super) fn check_absent(path: &Path, again: bool) -> Result<(), Failure> {
+    if path.exists() && !again {
+        let path = path.display();
+        return Err(Failure::Unsafe(format!(
+            "{path} already exists; add --again to replace it"
+        )));
+    }
+    Ok(())
+}
+
+pub(super) fn hostname() -> String {
+    rustix::system::uname().nodename().to_string_lossy().into()
+}
+
+pub(super) fn choose_name(
+    args: &Args,
+    token: &Token,
+    configured: Option<String>,
+) -> Result<String, Failure> {
+    let allowed = Some(token.claims().name.clone()).filter(|name| !name.is_empty());
+    let name = match (args.name.clone().or(configured), allowed) {
+        (Some(name), Some(allowed)) if name != allowed => {
+            return Err(Failure::usage(format!(
+                "the token is for the name {allowed}, not {name}; create one with `ubsctl token {} --for {name}`",
+                token.claims().role
+            )));
+        }
+        (Some(name), _) | (None, Some(name)) => name,
+        (None, None) => hostname(),
+    };
+    let checked = control_state::check_name("person or machine", &name);
+    checked.map_err(|refusal| Failure::usage(refusal.to_string()))?;
+    Ok(name)
+}
