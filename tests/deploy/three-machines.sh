@@ -114,5 +114,6 @@ wait_for "the request for a token" has_logged 1 "ubsctl token metad --for 1"
 ! key_of 1 2> /dev/null || fail "member 1 created a second key"
 on 1 "ubsctl join $(on 2 'ubsctl token metad --for 1')"
 [ "$(key_of 1)" = "$(key_of 2)" ] || fail "member 1 has another key"
-on 1 'ubsctl volume show data' > /dev/null
+on 2 'ubsctl meta add 1 192.0.2.1:7700 --wait'
+wait_for "member 1 to serve" on 1 'ubsctl volume show data'
 echo "three-machines: the manual's commands build a secure cluster"
