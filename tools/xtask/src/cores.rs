@@ -18,6 +18,7 @@ const CORES: &[(&str, Option<&[&str]>)] = &[
             "s3_replica",
             "schedule",
             "security",
+            "data_path",
             "limits",
             "indexes",
             "refusal",
