@@ -133,6 +133,9 @@ fn a_rotation_does_not_end_before_a_holder_has_its_new_ticket() {
         h1.cluster().await.unwrap();
         let root = client_as(&cluster, &both.identity(Name::ROOT));
         let change = async |change| root.change_security(change).await;
+        // The test only plays this server, so it has no certificate to renew.
+        let uuid = Uuid::from_u128(1);
+        change(SecurityChange::Revoke { uuid }).await.unwrap();
         let finish = SecurityChange::FinishRekey { force: false };
         assert_refused(change(finish).await, RefusalCode::StillUsed, "new tickets");
 
