@@ -28,7 +28,7 @@ fn a_replicated_volume_migrates_under_load_although_one_server_is_late() {
         host_metric(&cluster, "ubs_tls_events_total{kind=\"fallbacks\"}") >= 4
     });
     assert_eq!(host_metric(&cluster, RENEWALS), 2);
-    cluster.fails("security require", 3, "storaged3");
+    cluster.fails("security require", 3, "connected in plaintext");
 
     std::fs::remove_dir(obstacle).unwrap();
     wait_for_associations(&cluster, [0, 3, 0]);
