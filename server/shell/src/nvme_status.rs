@@ -55,8 +55,8 @@ pub(crate) fn status_of(fault: &StoreFault) -> Status {
     }
 }
 
-/// Returns the NVMe status for a command that the host may not send. A slice that a host may not use looks like one that
-/// does not exist.
+/// Returns the NVMe status for a command that the host may not send. A slice that a host may not use looks like one
+/// that does not exist.
 pub(crate) const fn status_of_refusal(refusal: Refusal) -> Status {
     match refusal {
         Refusal::NoRules

@@ -125,7 +125,7 @@ impl RollbackRunner {
         }
     }
 
-    /// Replaces the ticket with which the rollback of this volume reads its snapshots, and returns the IDs of its views.
+    /// Replaces the ticket with which the rollback of this volume reads its snapshots, and returns the views' IDs.
     pub(crate) fn set_ticket(&mut self, volume: VolumeId, ticket: &[u8]) -> Option<[VolumeId; 2]> {
         let job = self.job.as_mut().filter(|job| job.grant.volume == volume)?;
         job.grant.ticket = ticket.to_vec();

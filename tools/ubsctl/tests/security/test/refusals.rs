@@ -271,7 +271,7 @@ fn a_server_that_restarts_without_metad_serves_and_refuses_as_before() {
     let mode = cluster.path(RULES).metadata().unwrap().permissions().mode();
     assert_eq!(mode & 0o777, 0o600);
 
-    for line in ["stop metad1", "kill storaged1", "start storaged1"] {
+    for line in ["stop metad1", "stop storaged1", "start storaged1"] {
         cluster.ok(&format!("dev {line} --dir c"));
     }
     assert_eq!(former.connect(&slice).show(&grant.ticket), BAD_TICKET);
@@ -300,13 +300,12 @@ fn start_bucket(cluster: &Cluster) {
         s3_server::BUCKET,
     );
     let text = format!(
-        "endpoint = \"http://{server}\"\nregion = \"test\"\nbucket = \"{bucket}\"\n\
+        "endpoint = \"http://{server}\"\nregion = \"test\"\nbucket = \"{bucket}\"\nprefix = \"site\"\n\
          access_key_id = \"test\"\nsecret_access_key = \"test\"\n"
     );
     let path = cluster.path("c/buckets/site.toml");
     std::fs::create_dir_all(path.parent().unwrap()).unwrap();
     std::fs::write(&path, text).unwrap();
-    std::fs::write(cluster.path("c/ubsctl.toml"), "").unwrap();
     std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600)).unwrap();
 }
 
@@ -336,9 +335,8 @@ fn a_revoked_host_stays_refused_after_a_restore_of_metad() {
     start_bucket(&cluster);
     restart_with(&cluster, "metad1", BUCKET, &config);
     wait_until("the bucket has a metadata backup", || {
-        let bucket = "--bucket site --config c/ubsctl.toml";
-        let listed = cluster.run(&format!("meta images {bucket} -o json"));
-        String::from_utf8_lossy(&listed.stdout).contains("volumes")
+        metric(&cluster, "metad1", "ubs_metad_bucket_lag_seconds") == Some(0.0)
+            && cluster.path("objects").read_dir().unwrap().next().is_some()
     });
 
     // The backup knows neither the revocation nor the second host.

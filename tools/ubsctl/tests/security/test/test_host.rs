@@ -1,5 +1,5 @@
-//! A host that the test controls: it has its own certificate, gets tickets from metad, and sends single NVMe commands to
-//! a storaged of the test's cluster.
+//! A host that the test controls: it has its own certificate, gets tickets from metad, and sends single NVMe commands
+//! to a storaged of the test's cluster.
 
 use super::cluster::{Cluster, KEY, wait_until};
 use backup::snapshot_reader::ring;
