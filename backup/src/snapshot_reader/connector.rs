@@ -87,6 +87,9 @@ impl Connector {
             (OneShotError::Refused(Status::INVALID_NAMESPACE), Some(role)) if role != "admin" => {
                 format!("{error}: the slice does not exist, or the role {role} may not use it")
             }
+            (OneShotError::Refused(Status::NOT_OPEN), Some(role)) if role != "admin" => {
+                format!("refused it, because the role {role} may only read (use an admin identity)")
+            }
             (OneShotError::Refused(_), _) => error.to_string(),
         }
     }
