@@ -10,7 +10,7 @@ use nvmf::proto::status::Status;
 use shardmap::units::Epoch;
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
-use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::fs::{FileExt as _, PermissionsExt as _};
 use std::path::Path;
 use std::process::Command;
 use trust::{Identity, KeyRing, TicketClaims, TicketKind};
@@ -291,6 +291,37 @@ fn a_server_that_restarts_without_metad_serves_and_refuses_as_before() {
     assert_refused_for(&cluster, "no_rules");
     cluster.ok("dev start metad1 --dir c");
     assert_eq!(former.connect(&slice).show(&grant.ticket), BAD_TICKET);
+}
+
+#[test]
+fn a_server_heals_a_corrupt_block_from_a_peer_without_a_ticket() {
+    const SCRUB: &str = "scrub_days = 0.00001\nscrub_bytes_per_s_max = 268435456\n";
+    let cluster = Cluster::start("--secure --metads 1 --storageds 2 --no-clientd");
+    let mut image = vec![1; 4 << 20];
+    image[..4096].fill(0xa5);
+    std::fs::write(cluster.path("image"), &image).unwrap();
+    cluster.ok("volume import data --from image --replicas 2 --shard 4MiB");
+    cluster.ok("dev stop storaged1 --dir c");
+    let path = cluster.path("c/storaged1/store.img");
+    let stored = std::fs::read(&path).unwrap();
+    let block = stored
+        .chunks(4096)
+        .position(|block| block == &image[..4096]);
+    let file = std::fs::OpenOptions::new().write(true).open(path).unwrap();
+    file.write_all_at(&[0], block.unwrap() as u64 * 4096)
+        .unwrap();
+    file.sync_all().unwrap();
+
+    let config = cluster.read("c/storaged1.toml");
+    std::fs::write(cluster.path("c/storaged1.toml"), format!("{SCRUB}{config}")).unwrap();
+    cluster.ok("dev start storaged1 --dir c");
+    wait_until("the block is healed", || {
+        metric(
+            &cluster,
+            "storaged1",
+            "ubs_healing_events_total{kind=\"healed\"}",
+        ) == Some(1.0)
+    });
 }
 
 /// Writes the bucket file `site`, for a new S3 server on loopback.
