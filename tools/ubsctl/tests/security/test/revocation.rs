@@ -1,7 +1,7 @@
 //! Tests the revocation of people and daemons.
 
 use super::cluster::{Cluster, wait_until};
-use super::workload::Workload;
+use super::workload::{Export, Workload};
 
 #[test]
 fn a_revoked_person_is_refused_until_a_newer_token_admits_the_name() {
@@ -33,9 +33,9 @@ fn a_revoked_person_is_refused_until_a_newer_token_admits_the_name() {
 }
 
 #[test]
-fn a_revoked_host_loses_metad_but_keeps_its_io_and_can_join_again() {
+fn a_revoked_host_is_disconnected_and_can_join_again() {
     let cluster = Cluster::start("--secure --metads 1 --storageds 1");
-    let workload = Workload::start(&cluster, "data");
+    Workload::start(&cluster, "data").finish();
     let host = |key| cluster.column("host ls", "items", key)["dev"].clone();
     let uuid = host("uuid");
     cluster.fails("token client --for dev", 3, "client dev is online");
@@ -46,7 +46,6 @@ fn a_revoked_host_loses_metad_but_keeps_its_io_and_can_join_again() {
     wait_until("clientd logs why", || {
         cluster.read("c/clientd.log").contains("revoked")
     });
-    workload.finish();
 
     let join = format!(
         "join {} --data-dir c/clientd",
@@ -57,6 +56,7 @@ fn a_revoked_host_loses_metad_but_keeps_its_io_and_can_join_again() {
     cluster.ok("dev stop --dir c clientd");
     cluster.ok("dev up --dir c");
     assert_eq!(host("uuid"), uuid);
+    Export::attach(&cluster, "data").write(0, 1).unwrap();
     cluster.ok("volume detach data --wait");
 
     cluster.ok("dev stop --dir c clientd");
