@@ -15,8 +15,8 @@ use self::identities::Certificates;
 use self::intruder::Intruder;
 use crate::plan::CLUSTER;
 use crate::rare_paths::Rare;
+use crate::sim::Sim;
 use crate::sim::task::{SecurityTask, Task};
-use crate::sim::{SECOND_NS, Sim};
 use control_state::{Command, KeyId, Reply, SecurityChange, SecurityMode, State, WireMode};
 use reactor::sim::{HandshakeFaults, Prng, SimWorld};
 use std::collections::BTreeMap;
@@ -26,6 +26,7 @@ use uuid::Uuid;
 /// This seed and all higher ones have security. It is a multiple of 7 and of 16, so adding it to a seed keeps the
 /// scenarios that depend on those remainders.
 pub(crate) const FIRST_SECURE_SEED: u64 = 70_000_000_000_000;
+const SECOND_NS: u64 = 1_000_000_000;
 /// A salt that gives security a random stream of its own.
 const SECURITY_SALT: u64 = 0x7365_6375_7265_0000;
 /// The pause between two commands of the operator.
@@ -37,6 +38,8 @@ const SLOW_HANDSHAKE_NS: (u64, u64) = (50_000, 30_000_000);
 const CORRUPT_ONE_IN: u64 = 40;
 /// The virtual seconds within which the operator completes a migration or a rotation, once the faults have ended.
 const FINISH_S: u64 = 120;
+/// The virtual seconds after which the hosts have noticed every association that the last change has closed.
+const RENEWAL_S: u64 = 20;
 
 pub(crate) const fn has_security(seed: u64) -> bool {
     seed >= FIRST_SECURE_SEED
@@ -243,7 +246,7 @@ impl Sim {
             self.run_for(1);
         }
         self.wait_for(0, "security is required under one key", is_complete);
-        self.run_for(super::run::DETECTION_S);
+        self.run_for(RENEWAL_S);
         self.check_becomes_healthy("the volume is healthy with security required");
     }
 

@@ -1,8 +1,7 @@
 //! Simulates how machines get and renew their certificates, and how metad identifies them when it issues tickets.
 
-use super::Security;
+use crate::sim::Sim;
 use crate::sim::task::{Party, SecurityTask};
-use crate::sim::{SECOND_NS, Sim};
 use control_leader::access::Caller;
 use control_leader::tickets::Issuer;
 use control_state::desired_state::policy_of_host;
@@ -15,6 +14,7 @@ use trust::{KeyRing, TicketVerifier};
 use uuid::Uuid;
 use volume::PathPolicy;
 
+const SECOND_NS: u64 = 1_000_000_000;
 /// The interval at which each machine may notice that it needs a certificate.
 const RENEW_NS: (u64, u64) = (SECOND_NS / 100, 3 * SECOND_NS);
 
@@ -133,11 +133,11 @@ impl Sim {
             return self.fail(format!("{machine:?} has no identity after it has joined"));
         };
         let (role, serial) = (record.role, record.serial);
-        let Security {
-            certificates, ring, ..
-        } = self.security();
-        let ring = ring.clone();
-        certificates.insert(machine.uuid, Certificates { role, serial, ring });
+        let security = self.security();
+        let ring = security.ring.clone();
+        security
+            .certificates
+            .insert(machine.uuid, Certificates { role, serial, ring });
     }
 
     /// Lets a machine connect to metad, and get or renew its certificates. Returns true if they have changed.
@@ -161,10 +161,9 @@ impl Sim {
         if self.metad.state.security().is_outdated_by(&own) {
             self.commit(Command::Security(SecurityChange::Observe(own)));
         }
-        let Security {
-            certificates, ring, ..
-        } = self.security();
-        let held = certificates.get_mut(&uuid).expect("it has a certificate");
+        let security = self.security();
+        let (ring, held) = (&security.ring, security.certificates.get_mut(&uuid));
+        let held = held.expect("it has a certificate");
         std::mem::replace(&mut held.ring, ring.clone()).ids() != ring.ids()
     }
 

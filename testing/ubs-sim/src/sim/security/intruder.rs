@@ -9,10 +9,10 @@ use super::identities::Machine;
 use super::probe::{Attempt, Probe, ProbeCommand};
 use crate::plan::index;
 use crate::rare_paths::Rare;
+use crate::sim::Sim;
 use crate::sim::host::{nqn, volumes_config};
 use crate::sim::metad::VOLUME;
 use crate::sim::task::{FaultEnd, Party, SecurityTask, Task};
-use crate::sim::{SECOND_NS, Sim};
 use control_state::{
     Command, DataPathPolicy, DesiredSlice, HostId, NewHost, Reply, Role, SecurityChange,
     SecurityMode,
@@ -26,6 +26,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use uuid::Uuid;
 
+const SECOND_NS: u64 = 1_000_000_000;
 const INTRUDER: Uuid = Uuid::from_u128(0xc1_fffd);
 /// The pause between two intrusions, and between two rounds of commands in one.
 const PAUSE_NS: (u64, u64) = (SECOND_NS, 20 * SECOND_NS);
