@@ -213,7 +213,7 @@ END
 clientd=$!
 quietly() { "$@" > /dev/null 2>&1; }
 has_metric() { curl -fsS "http://$metrics/metrics" | grep -x "$1" > /dev/null; }
-has_associations() { has_metric "ubs_host_associations{wire=\"$1\"} 3"; }
+has_associations() { has_metric "ubs_host_associations{kind=\"$1\"} 3"; }
 has_host() { ctl host ls -o name | grep -qx host; }
 wait_for 30 "clientd to register" has_host
 uri=$(ctl volume attach load --on host --via nbd --wait)

@@ -184,12 +184,12 @@ fn register_security(registry: &mut Registry, reactors: &[ReactorMetrics]) {
     let associations = Family::<[(&'static str, &'static str); 1], Gauge>::default();
     let (renewals, refused): (Counter, Counter) = Default::default();
     for status in reactors.iter().map(|reactor| reactor.security) {
-        for (wire, count) in [
+        for (kind, count) in [
             ("plaintext", status.plaintext),
             ("clear", status.clear),
             ("encrypted", status.encrypted),
         ] {
-            let label = [("wire", wire)];
+            let label = [("kind", kind)];
             associations.get_or_create(&label).inc_by(count.into());
         }
         renewals.inc_by(status.renewals);

@@ -26,7 +26,7 @@ pub(super) fn wait_for_associations(cluster: &Cluster, expected: [u64; 3]) {
     let count = |wire| {
         host_metric(
             cluster,
-            &format!("ubs_host_associations{{wire=\"{wire}\"}}"),
+            &format!("ubs_host_associations{{kind=\"{wire}\"}}"),
         )
     };
     wait_until(&format!("the associations are {expected:?}"), || {
