@@ -90,7 +90,7 @@ impl AccessRules {
         index: u64,
         policy: DataPathPolicy,
         (slices, host_nqns): (&[DesiredSlice], &[String]),
-        host_secrets: HostSecrets,
+        mut host_secrets: HostSecrets,
     ) -> Self {
         if policy.mode == SecurityMode::Off {
             return Self::default();
@@ -100,6 +100,12 @@ impl AccessRules {
         // The secrets of a forgotten standard host are gone, and it has no certificate that the operator could revoke.
         hosts.retain(|nqn, listed| *listed != lineage && nqn.starts_with(OWN_NQN_PREFIX));
         hosts.extend(host_nqns.iter().map(|nqn| (nqn.clone(), lineage)));
+        // A leader that lacks a cluster key sends no secrets. That must not disconnect the standard hosts.
+        for (nqn, secrets) in &self.host_secrets.0 {
+            if hosts.contains_key(nqn) && !host_secrets.0.contains_key(nqn) {
+                host_secrets.0.insert(nqn.clone(), secrets.clone());
+            }
+        }
         let known = self.volumes.iter();
         let forgotten = known.filter(|(_, volume)| volume.lineage != lineage);
         let mut volumes: BTreeMap<_, _> = forgotten.map(|(id, v)| (*id, v.clone())).collect();

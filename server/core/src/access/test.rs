@@ -415,6 +415,28 @@ fn revocations_outlast_a_key_rotation_until_the_server_drops_the_old_key() {
 }
 
 #[test]
+fn a_standard_host_keeps_its_secrets_until_they_are_replaced_or_it_is_removed() {
+    let fixture = Fixture::new(SecurityMode::Required);
+    let new = HostSecret {
+        host: [9; 32],
+        ..SECRET
+    };
+    for (hosts, sent, expected) in [
+        (&fixture.hosts[..], None, Some(SECRET)),
+        (&fixture.hosts[..], Some(new), Some(new)),
+        (&[], None, None),
+    ] {
+        let sent = sent
+            .iter()
+            .map(|secret| (STANDARD.to_owned(), *secret))
+            .collect();
+        let saved = fixture.saved.as_ref().unwrap();
+        let rules = saved.followed_by(2, fixture.policy.clone(), (&[], hosts), sent);
+        assert!(rules.host_secrets.of(STANDARD) == expected.as_slice());
+    }
+}
+
+#[test]
 fn a_restart_without_metad_keeps_the_rules_or_refuses_every_host() {
     let mut fixture = Fixture::new(SecurityMode::Required);
     fixture.policy.revoked = vec![revoked(2, 10)];

@@ -163,6 +163,13 @@ impl Slices {
             .into_iter()
             .find(unknown)
         {
+            let host = self.access.host(header.association.0).map(|(nqn, _)| nqn);
+            tracing::warn!(
+                host,
+                nsid = header.nsid,
+                open_id = open_id.0,
+                "a host presented an open ID that this store never had; the store is treated as reverted"
+            );
             let app_event =
                 AppEvent::Store(header.store_index, StoreUpdate::UnknownOpenId(open_id));
             self.app_events.push_back(app_event);
