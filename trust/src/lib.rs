@@ -13,6 +13,7 @@ mod host_secret;
 mod identity;
 mod key;
 mod key_ring;
+mod leaf_only;
 mod name;
 mod text;
 mod ticket;

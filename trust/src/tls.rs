@@ -6,8 +6,9 @@
 
 use crate::certificate::Authority;
 use crate::identity::VERIFICATION_TIME;
+use crate::leaf_only::LeafOnly;
 use crate::{Error, Identity, KeyId, KeyRing, Name, Peer, Token};
-use rustls::client::{ResolvesClientCert, Resumption, WantsClientCert};
+use rustls::client::{ResolvesClientCert, Resumption, WantsClientCert, WebPkiServerVerifier};
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{ServerName, UnixTime};
 use rustls::server::{
@@ -44,7 +45,11 @@ impl TimeProvider for FixedTime {
     reason = "rustls prefers aws-lc for its post-quantum key exchange; the workspace uses only ring"
 )]
 fn provider() -> Arc<CryptoProvider> {
-    Arc::new(rustls::crypto::ring::default_provider())
+    Arc::new(CryptoProvider {
+        // The client chooses the group before it is authenticated, and P-384 costs many times as much as X25519.
+        kx_groups: vec![rustls::crypto::ring::kx_group::X25519],
+        ..rustls::crypto::ring::default_provider()
+    })
 }
 
 fn roots(authorities: &[Authority]) -> RootCertStore {
@@ -139,7 +144,7 @@ fn server(
     let mut config = ServerConfig::builder_with_details(provider, Arc::new(FixedTime))
         .with_protocol_versions(&[&rustls::version::TLS13])
         .expect("ring supports TLS 1.3")
-        .with_client_cert_verifier(verifier)
+        .with_client_cert_verifier(Arc::new(LeafOnly(verifier)))
         .with_cert_resolver(Certificates::of(identity));
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
@@ -151,10 +156,15 @@ fn client(
     authorities: &[Authority],
     finish: impl FnOnce(ConfigBuilder<ClientConfig, WantsClientCert>) -> ClientConfig,
 ) -> ClientConfig {
+    let roots = Arc::new(roots(authorities));
+    let verifier = WebPkiServerVerifier::builder_with_provider(roots, Arc::clone(&provider))
+        .build()
+        .expect("an identity or a token has an authority");
     let builder = ClientConfig::builder_with_details(provider, Arc::new(FixedTime))
         .with_protocol_versions(&[&rustls::version::TLS13])
         .expect("ring supports TLS 1.3")
-        .with_root_certificates(roots(authorities));
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(LeafOnly(verifier)));
     let mut config = finish(builder);
     config.resumption = Resumption::disabled();
     config.alpn_protocols = authorities

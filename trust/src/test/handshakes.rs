@@ -1,7 +1,11 @@
 //! Handshakes in memory.
 
 use super::{HOST, claims, issue, ring};
-use crate::{Name, Peer, tls};
+use crate::tls::{DataPathConfig, PeerKeys};
+use crate::{Identity, Name, Peer, tls};
+use rustls::crypto::CryptoProvider;
+use rustls::crypto::ring::kx_group;
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{ClientConfig, ClientConnection, Connection, ServerConfig, ServerConnection};
 use std::io;
 use std::sync::Arc;
@@ -88,4 +92,56 @@ fn a_joining_machine_verifies_metad_and_is_anonymous() {
     assert_eq!(join(&[1]).unwrap(), None);
     assert_eq!(join(&[1, 2]).unwrap(), None);
     assert!(join(&[2]).is_err());
+}
+
+/// Returns the configurations of the control plane and of the data path, for a server with the name of metad.
+fn both_paths() -> [(Arc<ClientConfig>, Arc<ServerConfig>); 2] {
+    let ring = ring(&[1]);
+    let (host, keys) = (issue(&ring, HOST, 1), PeerKeys::default());
+    let server = DataPathConfig::new(&issue(&ring, Name::METAD, 1)).server(&keys);
+    [
+        (tls::client_config(&host), tls::server_config(&ring)),
+        (DataPathConfig::new(&host).client(&keys), server),
+    ]
+}
+
+/// Presents the identity's valid certificate, followed by a copy of it as an intermediate certificate.
+fn with_intermediate(identity: &Identity, provider: &CryptoProvider) -> Arc<SingleCertAndKey> {
+    let chain = vec![identity.credentials[0].certificate.clone(); 2];
+    let key = CertifiedKey::from_der(chain, identity.private_key().der(), provider);
+    Arc::new(key.unwrap().into())
+}
+
+#[test]
+fn both_ends_refuse_intermediate_certificates() {
+    for (client, server) in both_paths() {
+        let chain =
+            |name| with_intermediate(&issue(&ring(&[1]), name, 1), client.crypto_provider());
+        let (mut bad_client, mut bad_server) = ((*client).clone(), (*server).clone());
+        bad_client.client_auth_cert_resolver = chain(HOST);
+        bad_server.cert_resolver = chain(Name::METAD);
+        for (client, server) in [(bad_client.into(), server), (client, bad_server.into())] {
+            let error = handshake(client, server, Name::METAD).unwrap_err();
+            assert!(tls::explain(&error).is_some(), "{error}");
+        }
+    }
+}
+
+#[test]
+fn the_server_refuses_expensive_key_exchange_groups() {
+    for (client, server) in both_paths() {
+        for group in [kx_group::SECP256R1, kx_group::SECP384R1] {
+            let provider = CryptoProvider {
+                kx_groups: vec![group],
+                ..(**client.crypto_provider()).clone()
+            };
+            let client = ClientConfig::builder_with_provider(provider.into())
+                .with_protocol_versions(&[&rustls::version::TLS13])
+                .unwrap()
+                .with_root_certificates(rustls::RootCertStore::empty())
+                .with_no_client_auth();
+            let error = handshake(client.into(), Arc::clone(&server), Name::METAD).unwrap_err();
+            assert!(error.to_string().contains("NoKxGroupsInCommon"), "{error}");
+        }
+    }
 }
