@@ -116,13 +116,16 @@ pub(super) struct Claim {
     pub(super) epoch: Epoch,
     /// The snapshot that it reads.
     pub(super) snapshot: Option<Generation>,
+    /// When metad was last restored, at the start of the intrusion.
+    pub(super) restored_unix_ms: u64,
 }
 
 impl Claim {
     /// Returns whether a server that receives its desired state from `state` must refuse the intruder. `before` says
     /// that it had to already; a restore of metad must not undo that.
     ///
-    /// A restored metad does not know the holders of a volume, so it ends no ticket until it has verified the volume.
+    /// A restored metad does not know the holders of a volume, so it ends no holder's ticket until it has verified
+    /// the volume. It does not end the tickets of the views that it has forgotten (ADR 0051).
     pub(super) fn is_void(&self, state: &State, policy: &DataPathPolicy, before: bool) -> bool {
         let volume = &state.volumes[&VOLUME];
         match self.case {
@@ -140,7 +143,8 @@ impl Claim {
             }
             Case::EndedView => {
                 let view = state.volumes.get(&VIEW);
-                before || volume.verified && view.is_none_or(|view| view.attachment.is_none())
+                let is_restored = state.restored_unix_ms() != self.restored_unix_ms;
+                before || !is_restored && view.is_none_or(|view| view.attachment.is_none())
             }
             Case::Revoked => {
                 let identity = self.identity.as_ref().expect("it has a certificate");
@@ -171,6 +175,7 @@ impl Sim {
             ticket: Vec::new(),
             epoch: made_up,
             snapshot,
+            restored_unix_ms: self.metad.state.restored_unix_ms(),
         };
         match case {
             Case::NoTicket => {}

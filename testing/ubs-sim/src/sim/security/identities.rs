@@ -116,7 +116,8 @@ impl Sim {
     /// Runs `ubsctl join` with a new token for the machine's name.
     pub(super) fn join(&mut self, machine: &Machine) {
         let last_serial = self.metad.state.security().last_serial(machine.uuid);
-        let made_unix_ms = self.time().unix_ms.max(last_serial + 1);
+        // The token must be newer than the removal of a machine with this name, which may have happened just now.
+        let made_unix_ms = self.time().unix_ms.max(last_serial) + 1;
         let new = NewIdentity {
             uuid: machine.uuid,
             role: machine.role,

@@ -66,8 +66,6 @@ struct Intrusion {
     rights_left: Option<u64>,
     rounds_left: u64,
     connection: Option<Connection>,
-    /// When metad was last restored, at the start of the intrusion.
-    restored_unix_ms: u64,
 }
 
 struct Connection {
@@ -196,7 +194,6 @@ impl Sim {
             rights_left: case.begins_with_rights().then_some(with_rights),
             rounds_left: rounds(),
             connection: None,
-            restored_unix_ms: state.restored_unix_ms(),
         });
     }
 
@@ -364,7 +361,7 @@ impl Sim {
         let has_restarted = heard.is_some_and(|(_, heard_by)| *heard_by != boot_id);
         let restored_unix_ms = self.metad.state.restored_unix_ms();
         let intrusion = self.intrusion();
-        let is_restored = intrusion.restored_unix_ms != restored_unix_ms;
+        let is_restored = intrusion.claim.restored_unix_ms != restored_unix_ms;
         let case = intrusion.claim.case;
         self.log(format_args!("intruder: server {server} refuses {case:?}"));
         self.rare.note(case.counter());
