@@ -24,13 +24,15 @@ json() { sed -n "s/.*\"$1\": *\"\([^\"]*\)\".*/\1/p" | head -n 1; }
 connect_with() { nvme connect -t tcp -a "$ADDRESS" -s "$PORT" -n "$NQN" --ctrl-loss-tmo=0 "$@"; }
 # logged TEXT: the number of lines in storaged's log that contain TEXT.
 logged() { grep -c -e "$1" $dir/storaged1.log || true; }
+# kernel_lines TEXT: the same for the kernel's log.
+kernel_lines() { dmesg | grep -c -e "$1" || true; }
 # kernel_logged TEXT COUNT: whether the kernel has logged TEXT at least COUNT times.
-kernel_logged() { [ "$(dmesg | grep -c -e "$1")" -ge "$2" ]; }
+kernel_logged() { [ "$(kernel_lines "$1")" -ge "$2" ]; }
 # rejected WHAT KERNEL-MESSAGE OPTIONS...: the connection fails, and for the expected reason.
 rejected() {
     _case=$1 _message=$2
     shift 2
-    _before=$(dmesg | grep -c -e "$_message" || true)
+    _before=$(kernel_lines "$_message")
     refuses "$_case" connect_with "$@"
     kernel_logged "$_message" $((_before + 1)) || { dmesg | tail; fail "$_case: the kernel did not log '$_message'"; }
 }
@@ -93,16 +95,21 @@ old_secret=$host_secret
 ubsctl security rekey
 read_secrets web1
 [ "$host_secret" != "$old_secret" ] || fail 'the rotation did not change the secret'
-# A second controller shows which secrets storaged accepts at the moment.
+# accepts SECRET: whether storaged accepts a second controller with this secret.
 accepts() {
-    _probe=$(connect_with --duplicate-connect --dhchap-secret "$1" -o json | json device)
-    [ -n "$_probe" ] && nvme disconnect -d "$_probe"
+    _host="hostnqn=$(cat /etc/nvme/hostnqn),hostid=$(cat /etc/nvme/hostid),dhchap_secret=$1"
+    echo "transport=tcp,traddr=$ADDRESS,trsvcid=$PORT,nqn=$NQN,$_host,duplicate_connect" > /dev/nvme-fabrics || return 1
+    for _other in /sys/class/nvme/nvme*; do
+        if [ "${_other##*/}" != "$CTRL" ] && [ "$(cat "$_other/subsysnqn")" = "$NQN" ]; then
+            echo 1 > "$_other/delete_controller"
+        fi
+    done
 }
-wait_for 60 'storaged to accept the new secret' accepts "$host_secret"
+wait_for 20 'storaged to accept the new secret' accepts "$host_secret"
 accepts "$old_secret" || fail 'the old secret is refused during the rotation'
 cntlid=$(cat "/sys/class/nvme/$CTRL/cntlid")
-successes=$(dmesg | grep -c 'controller authenticated')
-rejections=$(dmesg | grep -c 'controller authentication failed')
+successes=$(kernel_lines 'controller authenticated')
+rejections=$(kernel_lines 'controller authentication failed')
 printf %s "$host_secret" > "/sys/class/nvme/$CTRL/dhchap_secret"
 wait_for 20 'the attempt with the old controller secret' \
     kernel_logged 'controller authentication failed' $((rejections + 1))
@@ -110,7 +117,7 @@ printf %s "$controller_secret" > "/sys/class/nvme/$CTRL/dhchap_ctrl_secret"
 wait_for 20 'the attempt with both new secrets' kernel_logged 'controller authenticated' $((successes + 1))
 wait_for 60 'the rotation to finish' ubsctl security rekey --finish
 is_refused() { ! accepts "$1"; }
-wait_for 60 'storaged to refuse the old secret' is_refused "$old_secret"
+wait_for 20 'storaged to refuse the old secret' is_refused "$old_secret"
 fio_verify "$DEV" 2M
 same 'the controller ID after the rotation' "$cntlid" "$(cat "/sys/class/nvme/$CTRL/cntlid")"
 
