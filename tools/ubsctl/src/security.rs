@@ -20,8 +20,8 @@ use std::path::PathBuf;
 use trust::{ClusterKey, KeyRing};
 use uuid::Uuid;
 
-pub(crate) const HELP: &str = "Without a command, it shows the mode, the wire setting, the identities, and the programs \
-    and standard hosts that are not authenticated yet.\n\
+pub(crate) const HELP: &str = "Without a command, it shows the mode, the wire setting, the identities, and the \
+    programs and standard hosts that are not authenticated yet.\n\
     \nA new cluster that listens beyond loopback is secure from the start. For an older cluster:\n  \
     ubsctl security begin      # as root on a member of metad; prints the commands for the other members\n  \
     ubsctl security            # lists what still connects without a certificate\n  \
@@ -66,9 +66,9 @@ enum Verb {
     Relax,
     /// Choose whether volume data is encrypted between machines.
     #[command(
-        after_help = "With `clear`, connections are still authenticated when they open, but an attacker on the network \
-        path can read and alter their data. Hosts replace their connections one server at a time, while IO continues. \
-        The setting does not affect standard NVMe hosts or NBD, which are never encrypted."
+        after_help = "With `clear`, connections are still authenticated when they open, but an attacker on the \
+        network path can read and alter their data. Hosts replace their connections one server at a time, while IO \
+        continues. The setting does not affect standard NVMe hosts or NBD, which are never encrypted."
     )]
     Wire {
         /// The new setting.

@@ -257,7 +257,10 @@ fn to_json(summary: &Summary) -> Value {
         "leader": { "id": s.cluster.leader.id, "address": s.cluster.leader.address },
         "members": s.cluster.members.len(),
         "silentMembers": unreachable_members(&summary.members),
-        "security": { "mode": security::mode_name(summary.policy.mode), "wire": security::wire_name(summary.policy.wire) },
+        "security": {
+            "mode": security::mode_name(summary.policy.mode),
+            "wire": security::wire_name(summary.policy.wire),
+        },
         "servers": s.servers.len(),
         "serversOnline": s.servers.iter().filter(|s| s.liveness == Liveness::Online).count(),
         "serversCordoned": not_active.concat(),
