@@ -9,7 +9,8 @@
 //! * Large capsules, large reads and R2Ts have a queue each, and the queues take turns. A connection
 //!   has at most one capsule waiting, so the connections take turns too.
 //! * R2Ts may hold only a share of the large slots. The others are freed without further input from
-//!   a blocked connection, so a waiting capsule always gets one.
+//!   a blocked connection, so a waiting capsule always gets one. The arena gives a small payload a
+//!   large slot when no other is free, so a small R2T may take that only if it is the only R2T.
 //! * Partly received capsules may hold only a share too, one per connection, so that hosts that
 //!   stall in the middle of a write leave slots for reads.
 //!
@@ -41,6 +42,12 @@ pub(super) const fn is_large(len_bytes: u32) -> bool {
 pub(super) fn large_slots_are_scarce(arena: &Arena) -> bool {
     let lendable = arena.slot_count(TRANSFER_BYTES_MAX) / STAGING_SHARE;
     arena.free_slot_count(TRANSFER_BYTES_MAX) <= lendable
+}
+
+/// Returns whether a small payload would get a large slot, because no smaller one is free.
+fn would_spill(arena: &Arena, len_bytes: u32) -> bool {
+    let has_none = |len_bytes| arena.free_slot_count(len_bytes) == 0;
+    !is_large(len_bytes) && has_none(len_bytes) && has_none(SMALL_PAYLOAD_BYTES_MAX)
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -168,6 +175,7 @@ impl Buffers {
             BufferUse::R2t => {
                 self.granted_bytes + u64::from(waiter.len_bytes) <= self.granted_bytes_max
                     && has_slot(self.large_grants)
+                    && (self.granted_bytes == 0 || !would_spill(arena, waiter.len_bytes))
             }
         }
     }

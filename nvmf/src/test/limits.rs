@@ -366,3 +366,15 @@ fn the_initiator_disconnects_a_controller_that_answers_commands_without_reading_
     );
     client.disconnect(world);
 }
+
+#[test]
+fn small_r2ts_leave_a_large_slot_for_the_capsule_in_front_of_their_data() {
+    let mut fixture = Fixture::new([256, 64, 32]);
+    let queue = fixture.io_queue();
+    fixture.send(queue, &capsule(transfer(io::WRITE, 4), &[]).repeat(120));
+    fixture.send(queue, &large_capsule());
+    fixture.sleep(100 * MS_NS);
+    let pdus = fixture.take_pdus(queue);
+    assert!(pdus.iter().any(|pdu| as_completion(pdu).is_some()));
+    fixture.finish();
+}
