@@ -115,7 +115,9 @@ wait_for 20 'the attempt with the old controller secret' \
     kernel_logged 'controller authentication failed' $((rejections + 1))
 printf %s "$controller_secret" > "/sys/class/nvme/$CTRL/dhchap_ctrl_secret"
 wait_for 20 'the attempt with both new secrets' kernel_logged 'controller authenticated' $((successes + 1))
-wait_for 60 'the rotation to finish' ubsctl security rekey --finish
+names_standard_hosts() { { ubsctl security rekey --finish 2>&1 || true; } | grep -q 'standard hosts'; }
+wait_for 60 'the daemons to renew their certificates' names_standard_hosts
+ubsctl security rekey --finish --force
 is_refused() { ! accepts "$1"; }
 wait_for 20 'storaged to refuse the old secret' is_refused "$old_secret"
 fio_verify "$DEV" 2M

@@ -92,7 +92,8 @@ enum Verb {
     /// Rotate the cluster key: add a new key, and later remove the old one with --finish.
     #[command(
         after_help = "Daemons renew their certificates without a restart. People run `ubsctl security renew`. \
-        --finish is refused (exit code 3) while an identity still needs the old key."
+        --finish is refused (exit code 3) while an identity still needs the old key. If the cluster has standard \
+        NVMe hosts, give them their new secrets, and confirm that with --force."
     )]
     Rekey {
         /// Remove the old key, which invalidates its certificates and tokens.

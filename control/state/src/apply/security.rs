@@ -190,6 +190,20 @@ impl Step<'_> {
                 "let them connect and renew their certificates, or revoke them; --force locks them out",
             ));
         }
+        // This check comes last, because its remedy is --force, which also skips the others.
+        let standard = self.state.hosts.values().filter(|host| host.is_standard());
+        let standard: Vec<String> = standard.map(|host| host.name.clone()).collect();
+        if !force && security.mode == SecurityMode::Required && !standard.is_empty() {
+            return Err(Refusal::new(
+                RefusalCode::StillUsed,
+                format!(
+                    "metad cannot check that these standard hosts have their new secrets: {}",
+                    list_names(&standard)
+                ),
+                "give each one the secrets from `ubsctl host secret`, and then use --force; a host that has only the \
+                 old secrets loses its devices",
+            ));
+        }
         let security = self.security_mut();
         security.keys = vec![new];
         // The old key's certificates are now invalid anyway, so most of their revocations can be forgotten.

@@ -129,6 +129,10 @@ pub(crate) fn next_step(view: &SecurityView) -> Option<String> {
             "renew the identities in the state old-key with `ubsctl security renew`, start their daemons, or revoke \
              them"
         }
+        (SecurityMode::Required, None) if !view.standard_hosts.is_empty() => {
+            "give each standard host its new secrets from `ubsctl host secret NAME`, and run `ubsctl security rekey \
+             --finish`; add --force when it names only standard hosts"
+        }
         (SecurityMode::Required, None) => "run `ubsctl security rekey --finish`",
     };
     Some(step.to_owned())

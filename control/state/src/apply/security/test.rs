@@ -189,3 +189,28 @@ fn a_rotation_ends_when_every_identity_uses_the_new_key() {
     assert_eq!(security.keys, [NEW]);
     assert_eq!(security.revoked.keys().collect::<Vec<_>>(), [&OTHER_HOST]);
 }
+
+#[test]
+fn the_operator_confirms_that_standard_hosts_have_their_new_secrets() {
+    let mut it = begun();
+    accept(&mut it, claim(HOST, 1));
+    accept(&mut it, SecurityChange::Revoke { uuid: OTHER_HOST });
+    accept(&mut it, SecurityChange::Require { force: false });
+    it.run(Command::AddHost(NewHost {
+        uuid: Uuid::from_u128(7),
+        name: "web1".into(),
+        host_nqn: "nqn.2014-08.example:web1".into(),
+    }));
+    accept(&mut it, SecurityChange::AddKey { key: NEW });
+    let refusal = |it: &mut TestCluster| {
+        let finish = SecurityChange::FinishRekey { force: false };
+        format!("{:?}", it.run(Command::Security(finish)))
+    };
+    // The advice to use --force must not appear while that would lock out a daemon.
+    assert!(refusal(&mut it).contains("still use key"));
+    accept(&mut it, observe(HOST, Role::Client, 1, NEW));
+    assert!(refusal(&mut it).contains("web1"));
+    assert_eq!(it.state.security().keys, [OLD, NEW]);
+    accept(&mut it, SecurityChange::FinishRekey { force: true });
+    assert_eq!(it.state.security().keys, [NEW]);
+}
