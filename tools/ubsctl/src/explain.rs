@@ -1,5 +1,6 @@
 //! `ubsctl volume explain`: describes a volume's problems, their remedies, and which servers can be stopped safely.
 
+use crate::admission::{Admission, Lockout};
 use crate::colocated_replicas::on_one_server;
 use crate::context::Context;
 use crate::failure::Failure;
@@ -24,9 +25,11 @@ pub(crate) async fn volumes(context: &Context, names: &[String]) -> Result<(), F
     let volumes = context.volumes(names).await?;
     let resilvers = context.client.resilvers(named("")).await?;
     let stores = context.client.stores(named("")).await?.list;
+    let admission = Admission::fetch(context).await?;
     let cluster = ClusterContext {
         resilvers: &resilvers,
         stores: &stores,
+        admission: &admission,
     };
     let explanations = volumes.iter().map(|v| (v, lines(v, cluster)));
     if context.format == Format::Json {
@@ -92,7 +95,7 @@ fn lines(v: &VolumeView, cluster: ClusterContext<'_>) -> Vec<String> {
     if is_idle(v) {
         lines.push("it is detached, and no attach is pending".into());
     }
-    if attachment(v).is_none() {
+    if attachment(v, cluster.admission).is_none() {
         lines.extend(import(v).map(|m| format!("{}; {}", m.description, m.remedy)));
     }
     if v.phase == Phase::RollingBack {
@@ -255,7 +258,7 @@ pub(crate) fn problems(v: &VolumeView, cluster: ClusterContext<'_>) -> Vec<Probl
     let mut problems = Vec::new();
     let others = reverted(v)
         .into_iter()
-        .chain(verification_problems(v))
+        .chain(verification_problems(v, cluster.admission))
         .chain(blocked_growth(v))
         .chain(flatten::problem(v))
         .chain(restore_problems(v, cluster))
@@ -339,7 +342,7 @@ fn replica_problems(v: &VolumeView, cluster: ClusterContext<'_>) -> Vec<Problem>
             .collect(),
         Phase::Ready => {
             let out = all_out_of_sync(v, cluster);
-            let problems = attachment(v).into_iter().chain(out);
+            let problems = attachment(v, cluster.admission).into_iter().chain(out);
             let problems = problems
                 .chain(not_served(v, cluster))
                 .chain(full_stores(v, cluster));
@@ -414,7 +417,29 @@ pub(crate) fn how_to_stop_users(v: &VolumeView) -> String {
     format!("unmount the device on {host} and stop the programs that have it open (`fuser -vm`)")
 }
 
-fn attachment(v: &VolumeView) -> Option<Problem> {
+/// Describes a volume whose host, or intended host, is refused by metad.
+fn host_locked_out(v: &VolumeView, lockout: &Lockout) -> Problem {
+    let (host, cause) = (&lockout.name, lockout.cause());
+    if v.held_by.is_empty() {
+        let what = format!("{host} cannot attach it, because {cause}");
+        return Problem::new(what, lockout.remedy());
+    }
+    let effect = if lockout.is_revoked {
+        "the storage servers refuse its IO"
+    } else {
+        "it cannot report to metad"
+    };
+    Problem::new(
+        format!("{host} has it attached, but {cause}, so {effect}"),
+        format!(
+            "{}; to use the volume on another host, run `ubsctl volume force-detach {}`",
+            lockout.remedy(),
+            v.name
+        ),
+    )
+}
+
+fn attachment(v: &VolumeView, admission: &Admission) -> Option<Problem> {
     let is_online = v.holder_liveness == Liveness::Online;
     let has_failed = v
         .report
@@ -422,6 +447,14 @@ fn attachment(v: &VolumeView) -> Option<Problem> {
         .is_some_and(|r| r.health == VolumeHealth::Failed);
     if let Some(import) = import(v) {
         return (!is_online).then_some(import);
+    }
+    let host = if v.held_by.is_empty() {
+        &v.desired_on
+    } else {
+        &v.held_by
+    };
+    if let Some(lockout) = admission.host(host) {
+        return Some(host_locked_out(v, lockout));
     }
     match (v.desired_on.as_str(), v.held_by.as_str()) {
         ("", "") => None,
@@ -501,15 +534,19 @@ fn remedy(s: &SliceView, cluster: ClusterContext<'_>) -> String {
 
 /// Describes how to return an offline store to service.
 fn how_to_serve(s: &SliceView, cluster: ClusterContext<'_>) -> String {
+    if let Some(lockout) = cluster.admission.server(&s.server_name) {
+        return format!("{}; {}", lockout.cause(), lockout.remedy());
+    }
     let id = s.store.real_id();
+    let if_moved = cluster.admission.moved_disk_advice(&id);
     let store = cluster.stores.iter().find(|store| store.id == id);
     let online = store.filter(|store| store.liveness == Liveness::Online);
     match online.and_then(|store| store.report.as_ref()) {
         Some(report) if report.health == StoreHealth::Faulted => format!(
-            "see the cause with `ubsctl store show {id}`, and if the disk has failed, run `ubsctl store \
+            "{if_moved}see the cause with `ubsctl store show {id}`, and if the disk has failed, run `ubsctl store \
              replace {id} DEVICE`"
         ),
-        _ => format!("start storaged there, or see `ubsctl store show {id}`"),
+        _ => format!("{if_moved}start storaged there, or see `ubsctl store show {id}`"),
     }
 }
 

@@ -104,6 +104,7 @@ pub(crate) mod test {
         let cluster = ClusterContext {
             resilvers,
             stores: &stores,
+            ..crate::explain::test::EMPTY_CLUSTER
         };
         let [problem] = &problems(v, cluster)[..] else {
             panic!("{:?}", problems(v, cluster))
@@ -166,6 +167,7 @@ pub(crate) mod test {
             let cluster = ClusterContext {
                 resilvers: &resilvers,
                 stores: &stores,
+                ..crate::explain::test::EMPTY_CLUSTER
             };
             how_to_unblock_rollback(&v, cluster)
         };

@@ -1,6 +1,7 @@
 //! Fetches metad's lists of servers, stores, volumes and other objects once, as the input for `ubsctl status` and
 //! `ubsctl doctor`.
 
+use crate::admission::Admission;
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::lookup::named;
@@ -36,6 +37,7 @@ pub(crate) fn check_access(replies: &[MemberReply]) -> Result<(), Failure> {
 pub(crate) struct ClusterContext<'a> {
     pub(crate) resilvers: &'a Resilvers,
     pub(crate) stores: &'a [StoreView],
+    pub(crate) admission: &'a Admission,
 }
 
 /// metad's listings. They come from separate requests, so they are not one atomic snapshot.
@@ -50,6 +52,7 @@ pub(crate) struct Listings {
     pub(crate) volumes: Vec<VolumeView>,
     pub(crate) resilvers: Resilvers,
     pub(crate) schedules: Observation,
+    pub(crate) admission: Admission,
     /// The events, which explain late backups below level 13. Empty if they are not needed.
     pub(crate) events: Vec<EventRecord>,
 }
@@ -82,6 +85,7 @@ impl Listings {
             volumes,
             resilvers: client.resilvers(named("")).await?,
             schedules,
+            admission: Admission::fetch(context).await?,
             events,
         })
     }
@@ -90,6 +94,7 @@ impl Listings {
         ClusterContext {
             resilvers: &self.resilvers,
             stores: &self.stores,
+            admission: &self.admission,
         }
     }
 

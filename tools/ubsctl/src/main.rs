@@ -4,6 +4,7 @@
 //! error goes to standard error as one sentence with a remedy, and the exit code identifies its kind ([`failure`]).
 
 mod admin_state;
+mod admission;
 mod backup;
 mod batch;
 mod cluster;

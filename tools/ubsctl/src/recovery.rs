@@ -1,6 +1,7 @@
 //! Lists, in order, what the operator must do after a recovery or restore of metad until the cluster is fully
 //! operational.
 
+use crate::admission::Admission;
 use crate::doctor::{Finding, Level};
 use crate::listings::Listings;
 use crate::output::{count_of, time};
@@ -20,36 +21,52 @@ pub(crate) fn is_waiting(member: &&MemberView) -> bool {
     member.role == "waiting"
 }
 
-fn store_remedy(store: StoreId, server: &str) -> String {
+fn store_remedy(store: StoreId, server: &str, admission: &Admission) -> String {
+    if let Some(lockout) = admission.server(server) {
+        return format!(
+            "metad refuses {server}, because {}; {}",
+            lockout.cause(),
+            lockout.remedy()
+        );
+    }
+    let if_moved = admission.moved_disk_advice(&store);
     format!(
-        "start storaged on {server}, or, if {store} is permanently lost, run `ubsctl store give-up {store}`"
+        "{if_moved}start storaged on {server}, or, if {store} is permanently lost, run `ubsctl store give-up {store}`"
     )
 }
 
-fn host_remedy(host: &str) -> String {
+fn host_remedy(host: &str, admission: &Admission) -> String {
+    let first = match admission.host(host) {
+        Some(lockout) => format!(
+            "metad refuses {host}, because {}; {}",
+            lockout.cause(),
+            lockout.remedy()
+        ),
+        None => format!("make sure that clientd is running on {host}"),
+    };
     format!(
-        "make sure that clientd is running on {host}, stop the programs that use the volume there, and attach \
-         it again; if {host} is permanently lost, run `ubsctl host rm {host}`"
+        "{first}; if the volume is attached there, stop the programs that use it, then detach and attach it; if \
+         {host} is permanently lost, run `ubsctl host rm {host}`"
     )
 }
 
 /// Lists what keeps the replicas of a volume from being verified.
-pub(crate) fn verification_problems(v: &VolumeView) -> Vec<Problem> {
+pub(crate) fn verification_problems(v: &VolumeView, admission: &Admission) -> Vec<Problem> {
     let Some(doubt) = &v.unverified else {
         return Vec::new();
     };
-    let what = "its replicas have not been verified since metad was restored";
     let stores = doubt.awaited.iter().map(|store| {
         let server = server_of(v, *store);
-        let what = format!("{what}, which needs {store} on {server}");
-        Problem::new(what, store_remedy(*store, server))
+        let what = format!("its verification needs {store} on {server}");
+        Problem::new(what, store_remedy(*store, server, admission))
     });
     let hosts = doubt.users.iter().map(|host| {
-        let what = format!("{what}, and {host} may still be using it from before the restore");
-        Problem::new(what, host_remedy(host))
+        let what = format!("{host} may still be using it from before the restore of metad");
+        Problem::new(what, host_remedy(host, admission))
     });
     let mut problems: Vec<Problem> = stores.chain(hosts).collect();
     if let Some(reason) = verification_failure(v) {
+        let what = "its verification after the restore of metad has failed";
         problems.push(Problem::new(what, after_failed_verification(v, reason)));
     }
     if problems.is_empty() {
@@ -58,6 +75,7 @@ pub(crate) fn verification_problems(v: &VolumeView) -> Vec<Problem> {
              backup; in that case run {}",
             how_to_delete(v)
         );
+        let what = "its verification after the restore of metad has not finished";
         problems.push(Problem::new(what, remedy));
     }
     problems
@@ -87,6 +105,18 @@ fn server_of(v: &VolumeView, store: StoreId) -> &str {
     slice.map_or("another server", |slice| &slice.server_name)
 }
 
+fn member_step(member: &MemberView, admission: &Admission) -> String {
+    let (id, address, note) = (member.id, &member.address, &member.note);
+    let step = format!("member {id} of metad, at {address}: it {note}");
+    if !admission.is_secure {
+        return step;
+    }
+    format!(
+        "{step}; if it is running and its log says that it lacks the cluster key, run `ubsctl token metad --for {id}` \
+         on a member that has the key, and `ubsctl join` on member {id}"
+    )
+}
+
 pub(crate) fn finding(listings: &Listings) -> Option<Finding> {
     let unverified: Vec<&VolumeView> = listings
         .volumes
@@ -96,9 +126,9 @@ pub(crate) fn finding(listings: &Listings) -> Option<Finding> {
     let waiting: Vec<&MemberView> = listings.members.iter().filter(is_waiting).collect();
     let mut steps: Vec<String> = waiting
         .iter()
-        .map(|m| format!("member {} of metad, at {}: it {}", m.id, m.address, m.note))
+        .map(|m| member_step(m, &listings.admission))
         .collect();
-    steps.extend(by_obstacle(&unverified));
+    steps.extend(by_obstacle(&unverified, &listings.admission));
     steps.extend(unverified.iter().filter_map(|v| {
         let remedy = after_failed_verification(v, verification_failure(v)?);
         Some(format!("volume {}: {remedy}", v.name))
@@ -201,7 +231,7 @@ pub(crate) fn unknown_replicas(stores: &[StoreView]) -> Option<Finding> {
 }
 
 /// Lists the stores and hosts that block verifications. Stores come first, because the hosts need them too.
-fn by_obstacle(unverified: &[&VolumeView]) -> Vec<String> {
+fn by_obstacle(unverified: &[&VolumeView], admission: &Admission) -> Vec<String> {
     let mut stores: BTreeMap<(StoreId, &str), Vec<&str>> = BTreeMap::new();
     let mut hosts: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for v in unverified {
@@ -215,13 +245,16 @@ fn by_obstacle(unverified: &[&VolumeView]) -> Vec<String> {
     }
     let stores = stores.into_iter().map(|((store, server), volumes)| {
         let volumes = volume_names(&volumes);
-        format!("{store}, for {volumes}: {}", store_remedy(store, server))
+        format!(
+            "{store}, for {volumes}: {}",
+            store_remedy(store, server, admission)
+        )
     });
     let hosts = hosts.into_iter().map(|(host, volumes)| {
         format!(
             "{host}, which may still use {}: {}",
             volume_names(&volumes),
-            host_remedy(host)
+            host_remedy(host, admission)
         )
     });
     stores.chain(hosts).collect()
@@ -257,6 +290,7 @@ mod test {
             volumes,
             resilvers: Resilvers::default(),
             schedules: backup::schedule::Observation::default(),
+            admission: Admission::default(),
             events: Vec::new(),
         }
     }

@@ -1,5 +1,6 @@
 //! `ubsctl resilver …`: lists and follows resilvers, which copy missed data to out-of-sync replicas.
 
+use crate::admission::Admission;
 use crate::context::Context;
 use crate::explain::{out_of_sync, restore_problems};
 use crate::failure::Failure;
@@ -255,7 +256,12 @@ impl Waiting {
         let volumes = context.client.volumes(named("")).await?.list;
         let stores = context.client.stores(named("")).await?.list;
         let stores = &stores;
-        let cluster = ClusterContext { resilvers, stores };
+        let admission = &Admission::fetch(context).await?;
+        let cluster = ClusterContext {
+            resilvers,
+            stores,
+            admission,
+        };
         let mut it = Self::default();
         let is_active = |v: &&VolumeView| matches!(v.phase, Phase::Ready | Phase::RollingBack);
         for v in volumes.iter().filter(is_active).filter(|v| !v.open_access) {

@@ -3,6 +3,7 @@
 use super::finding::{Finding, Level};
 use super::replicas::unhealthy;
 use super::s3_replicas;
+use crate::admission::{Admission, Lockout};
 use crate::cluster::{Quorum, current_members};
 use crate::colocated_replicas::on_one_server;
 use crate::explain;
@@ -11,7 +12,7 @@ use crate::output::{count_of, size};
 use crate::recovery::{self, is_waiting};
 use control_api::health::{Health, assess, awaits_acceptance, blocking_growth};
 use control_api::{
-    Liveness, MemberStatus, MemberView, ResilverView, ServerView, StoreHealth, StoreView,
+    HostView, Liveness, MemberStatus, MemberView, ResilverView, ServerView, StoreHealth, StoreView,
     VolumeView,
 };
 use control_state::{AdminState as Wanted, Phase};
@@ -168,8 +169,12 @@ pub(crate) fn check_listings(listings: &Listings) -> Vec<Finding> {
         let mut ours = listings.stores.iter().filter(|store| store.server == s.id);
         ours.all(|store| store.slices == 0)
     };
-    let servers = listings.servers.iter();
-    let mut found: Vec<Finding> = servers.filter_map(|s| server(s, is_empty(s))).collect();
+    let admission = &listings.admission;
+    let check_server = |s: &ServerView| match admission.server(&s.name) {
+        Some(lockout) => Some(locked_out("server", lockout)),
+        None => server(s, is_empty(s), admission),
+    };
+    let mut found: Vec<Finding> = listings.servers.iter().filter_map(check_server).collect();
     found.push(servers_summary(&listings.servers));
     found.extend(recovery::finding(listings));
     found.extend(recovery::postponed_deletions(listings));
@@ -178,23 +183,13 @@ pub(crate) fn check_listings(listings: &Listings) -> Vec<Finding> {
     found.extend(s3_replicas::findings(&listings.volumes));
     found.extend(super::flattens::finding(&listings.volumes));
     let mark = listings.cluster.space.high_water_percent;
-    found.extend(listings.stores.iter().filter_map(|s| store(s, mark)));
-    for h in listings
-        .hosts
-        .iter()
-        .filter(|h| !h.standard && h.liveness >= Liveness::Suspect)
-    {
-        // The host's attached volumes get findings of their own.
-        found.push(Finding::new(
-            Level::Hint,
-            "host",
-            format!("host {} is {}", h.name, liveness(h.liveness)),
-            format!(
-                "start clientd on that host; if the host is permanently lost, run `ubsctl host rm {}`",
-                h.name
-            ),
-        ));
-    }
+    found.extend(
+        listings
+            .stores
+            .iter()
+            .filter_map(|s| store(s, mark, admission)),
+    );
+    found.extend(listings.hosts.iter().filter_map(|h| host(h, admission)));
     let cluster = listings.cluster_context();
     let (mut volumes, mut others) = (Vec::new(), Vec::new());
     for v in &listings.volumes {
@@ -217,6 +212,38 @@ pub(crate) fn check_listings(listings: &Listings) -> Vec<Finding> {
         &listings.events,
     ));
     found
+}
+
+/// `kind` is `server` or `host`.
+fn locked_out(kind: &'static str, lockout: &Lockout) -> Finding {
+    let name = &lockout.name;
+    Finding::new(
+        Level::Warning,
+        kind,
+        format!("metad refuses {kind} {name}, because {}", lockout.cause()),
+        format!(
+            "{}; or remove it, as `ubsctl {kind} rm --help` describes",
+            lockout.remedy()
+        ),
+    )
+}
+
+/// The host's attached volumes get findings of their own.
+fn host(h: &HostView, admission: &Admission) -> Option<Finding> {
+    if let Some(lockout) = admission.host(&h.name) {
+        return Some(locked_out("host", lockout));
+    }
+    (!h.standard && h.liveness >= Liveness::Suspect).then(|| {
+        Finding::new(
+            Level::Hint,
+            "host",
+            format!("host {} is {}", h.name, liveness(h.liveness)),
+            format!(
+                "start clientd on that host; if the host is permanently lost, run `ubsctl host rm {}`",
+                h.name
+            ),
+        )
+    })
 }
 
 fn unfinished_upgrade(level: ClusterLevel) -> Option<Finding> {
@@ -252,8 +279,9 @@ fn servers_summary(servers: &[ServerView]) -> Finding {
     Finding::ok("server", text)
 }
 
-fn server(s: &ServerView, is_empty: bool) -> Option<Finding> {
+fn server(s: &ServerView, is_empty: bool, admission: &Admission) -> Option<Finding> {
     let name = &s.name;
+    let if_moved = admission.moved_disk_advice(&"STORE");
     match (s.liveness, s.admin_state) {
         (Liveness::Offline, Wanted::Draining) if is_empty => Some(Finding::new(
             Level::Warning,
@@ -266,7 +294,7 @@ fn server(s: &ServerView, is_empty: bool) -> Option<Finding> {
             "server",
             format!("server {name} is {}", liveness(s.liveness)),
             format!(
-                "start storaged on {name} and check its log; if the server is permanently lost, its replicas \
+                "{if_moved}start storaged on {name} and check its log; if the server is permanently lost, its replicas \
                  are rebuilt elsewhere after the replacement timeout (`ubsctl cluster limits`); to start now, \
                  run `ubsctl store give-up` for its stores, then `ubsctl server drain {name}`"
             ),
@@ -305,7 +333,7 @@ fn server(s: &ServerView, is_empty: bool) -> Option<Finding> {
 }
 
 /// Checks the health and the fill of a store. `mark` is the high-water mark in percent.
-fn store(s: &StoreView, mark: u32) -> Option<Finding> {
+fn store(s: &StoreView, mark: u32, admission: &Admission) -> Option<Finding> {
     const CHECK: &str = "store";
     let report = s.report.as_ref()?;
     let name = format!("{} on {}", s.id, s.server_name);
@@ -321,9 +349,11 @@ fn store(s: &StoreView, mark: u32) -> Option<Finding> {
                 report.note
             ),
             format!(
-                "make sure that the right device is present and restart storaged on {}; if the disk has \
+                "{}make sure that the right device is present and restart storaged on {}; if the disk has \
                  failed, run `ubsctl store replace {} DEVICE`",
-                s.server_name, s.id
+                admission.moved_disk_advice(&s.id),
+                s.server_name,
+                s.id
             ),
         )),
         StoreHealth::Opening => Some(Finding::new(

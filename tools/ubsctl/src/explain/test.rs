@@ -14,6 +14,10 @@ pub(crate) const EMPTY_CLUSTER: ClusterContext<'static> = ClusterContext {
         history: Vec::new(),
     },
     stores: &[],
+    admission: &Admission {
+        is_secure: false,
+        lockouts: Vec::new(),
+    },
 };
 
 pub(crate) fn volume(in_sync: [bool; 3]) -> VolumeView {
@@ -348,10 +352,13 @@ fn the_remedy_for_a_failed_or_busy_volume_fits_its_front_end() {
         let mut v = volume([true; 3]);
         let report = v.report.as_mut().unwrap();
         (report.health, report.device) = (VolumeHealth::Failed, device.into());
-        let failed = attachment(&v).unwrap().remedy;
+        let failed = attachment(&v, EMPTY_CLUSTER.admission).unwrap().remedy;
         assert!(failed.contains("detach v --wait` and `ubsctl volume attach v --on h"));
         v.desired_on.clear();
-        for text in [failed, attachment(&v).unwrap().remedy] {
+        for text in [
+            failed,
+            attachment(&v, EMPTY_CLUSTER.admission).unwrap().remedy,
+        ] {
             assert!(text.contains(remedy), "{text}");
             assert_eq!(text.contains("fuser"), remedy == "fuser", "{text}");
         }
@@ -425,4 +432,49 @@ fn an_unverified_volume_in_the_trash_names_the_command_that_deletes_it() {
         text.contains("does not expire") && text.contains(&command),
         "{text}"
     );
+}
+
+#[test]
+fn a_locked_out_server_or_host_is_not_reported_as_stopped() {
+    let lockout = |role, name: &str, is_revoked| Lockout {
+        role,
+        name: name.into(),
+        is_revoked,
+    };
+    let admission = Admission {
+        is_secure: true,
+        lockouts: vec![
+            lockout(control_state::Role::Client, "h", true),
+            lockout(control_state::Role::Storage, "s2", false),
+        ],
+    };
+    let cluster = ClusterContext {
+        admission: &admission,
+        ..EMPTY_CLUSTER
+    };
+    let mut v = volume([true, false, false]);
+    v.holder_liveness = Liveness::Offline;
+    let text = lines(&v, cluster).join("\n");
+    for expected in [
+        "h has it attached, but its identity is revoked",
+        "`ubsctl token client --for h`",
+        "it has no valid certificate; to admit s2 again, run `ubsctl token storage --for s2`",
+        "`ubsctl security allow-move store-3 --to SERVER`",
+    ] {
+        assert!(text.contains(expected), "{expected}: {text}");
+    }
+    assert!(!text.contains("can continue"), "{text}");
+    assert!(!lines(&v, EMPTY_CLUSTER).join("\n").contains("allow-move"));
+}
+
+#[test]
+fn the_cause_of_an_unverified_volume_is_stated_once() {
+    let mut v = volume([true; 3]);
+    v.unverified = Some(control_api::VerificationBlockers {
+        awaited: vec![StoreId(1), StoreId(2)],
+        users: vec!["other".into()],
+    });
+    let text = lines(&v, EMPTY_CLUSTER).join("\n");
+    assert!(text.matches("not been verified").count() <= 1, "{text}");
+    assert!(text.contains("needs store-2 on s2"), "{text}");
 }

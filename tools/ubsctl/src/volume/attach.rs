@@ -1,7 +1,7 @@
 //! `ubsctl volume attach`, `detach` and `force-detach`: record in metad which host should have a volume attached, and
 //! optionally wait until the host has carried out the change.
 
-use super::or_still_running;
+use super::{earlier_users, or_still_running};
 use crate::context::Context;
 use crate::explain::how_to_stop_users;
 use crate::failure::Failure;
@@ -272,10 +272,8 @@ pub(super) async fn detach(context: &Context, names: &[String], wait: bool) -> R
     for volume in &volumes {
         context.client.request_detach(volume.id).await?;
     }
-    for VolumeView {
-        id, name, held_by, ..
-    } in &volumes
-    {
+    for volume in &volumes {
+        let (id, name, held_by) = (&volume.id, &volume.name, &volume.held_by);
         let held_by = if held_by.is_empty() {
             // The host may have attached the volume just before the request.
             let now = context.volume_by_id(*id).await?;
@@ -284,7 +282,7 @@ pub(super) async fn detach(context: &Context, names: &[String], wait: bool) -> R
             held_by.clone()
         };
         if held_by.is_empty() {
-            print_success(context.format, &format!("volume {name} is not attached"));
+            earlier_users::finish_detach(context, volume, wait).await?;
         } else if wait {
             until_detached(context, &id.to_string(), name, &held_by).await?;
             print_success(
@@ -358,6 +356,10 @@ pub(super) async fn force_detach(
             }
             (host, _) => format!("volume {name} was force-detached from {host}"),
         };
+        let what = format!(
+            "{what}{}",
+            earlier_users::caveat(earlier_users::of(&volume))
+        );
         steps.push((Command::ForceDetach { volume: volume.id }, what));
     }
     context.run_all(steps).await

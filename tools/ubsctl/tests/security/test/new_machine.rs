@@ -142,6 +142,9 @@ fn a_disk_moves_to_a_new_server_only_with_permission() {
         cluster.read("node4.log").contains("security allow-move")
     });
     assert!(cluster.ok("store ls").contains("storaged1"));
+    wait_until("the doctor names the remedy", || {
+        String::from_utf8_lossy(&cluster.run("doctor").stdout).contains("security allow-move")
+    });
     cluster.fails(
         &format!("security allow-move {store} --to absent"),
         5,

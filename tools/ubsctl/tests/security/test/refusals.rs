@@ -3,7 +3,7 @@
 use super::cluster::{Cluster, KEY, wait_until};
 use super::s3_server;
 use super::test_host::{Connection, Slice, TestHost, ask, volume};
-use super::workload::Workload;
+use super::workload::{Export, Workload};
 use control_state::reader_host_nqn;
 use nvmf::initiator::Failure;
 use nvmf::proto::status::Status;
@@ -391,4 +391,35 @@ fn a_revoked_host_stays_refused_after_a_restore_of_metad() {
     create(&cluster, "later");
     assert!(revoked.try_connect(&slice).is_none());
     assert_eq!(kept.status(), NO_ACCESS, "a forgotten host stays connected");
+}
+
+#[test]
+fn a_detach_after_a_restore_of_metad_waits_for_the_host() {
+    const BUCKET: &str = "bucket = \"site\"\n";
+    let cluster = start("");
+    create(&cluster, "data");
+    let mut export = Export::attach(&cluster, "data");
+    export.write(0, 1).unwrap();
+    let config = cluster.read("c/metad1.toml");
+    start_bucket(&cluster);
+    restart_with(&cluster, "metad1", BUCKET, &config);
+    wait_until("the bucket has a metadata backup", || {
+        metric(&cluster, "metad1", "ubs_metad_bucket_lag_seconds") == Some(0.0)
+            && cluster.path("objects").read_dir().unwrap().next().is_some()
+    });
+    restore_metad(&cluster, &format!("{BUCKET}{config}"));
+
+    cluster.fails(
+        "volume detach data --wait --timeout 3",
+        4,
+        "may still be in use on dev",
+    );
+    assert!(
+        cluster
+            .ok("volume detach data")
+            .contains("dev may still be using it")
+    );
+    drop(export);
+    cluster.ok("volume detach data --wait --timeout 90");
+    assert_eq!(Export::attach(&cluster, "data").read(0), Ok([1; 4096]));
 }

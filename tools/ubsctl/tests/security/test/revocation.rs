@@ -47,6 +47,20 @@ fn a_revoked_host_is_disconnected_and_can_join_again() {
         cluster.read("c/clientd.log").contains("revoked")
     });
 
+    for command in ["status", "volume explain data"] {
+        let text = cluster.ok(command);
+        assert!(
+            text.contains("dev has it attached, but its identity is revoked"),
+            "{text}"
+        );
+    }
+    let doctor = String::from_utf8(cluster.run("doctor").stdout).unwrap();
+    assert!(doctor.contains("metad refuses host dev"), "{doctor}");
+    assert!(
+        doctor.contains("`ubsctl token client --for dev`"),
+        "{doctor}"
+    );
+
     let join = format!(
         "join {} --data-dir c/clientd",
         cluster.ok("token client --for dev")
