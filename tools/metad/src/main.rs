@@ -96,8 +96,14 @@ fn main() -> ExitCode {
     }
     // These would write a data directory with which the member cannot start.
     if (rebuild.is_requested() || wanted.needs_existing_key()) && config.lacks_key() {
+        let if_lost = match wanted.needs_existing_key() {
+            true => {
+                "; if the key is lost, add --new-key, after which every machine and person has to join again"
+            }
+            false => "",
+        };
         return usage(&format!(
-            "listen = {}: {}",
+            "listen = {}: {}{if_lost}",
             config.listen,
             config::MISSING_KEY
         ));

@@ -35,6 +35,24 @@ fn a_key_file_that_is_exposed_or_damaged_stops_the_start() {
 }
 
 #[test]
+fn a_restore_without_the_key_names_the_option_for_a_lost_key() {
+    let cluster = Cluster::lay_out(1, "");
+    let loopback = format!("listen = \"{}\"", cluster.addresses[0]);
+    let text = cluster
+        .text(0)
+        .replace(&loopback, &loopback.replace("127.0.0.1", "0.0.0.0"));
+    fs::write(cluster.config(0), text).unwrap();
+    let mut command = metad();
+    command.arg("--config").arg(cluster.config(0));
+    let output = command.args(["--restore", "lab"]).output().unwrap();
+    let said = String::from_utf8(output.stderr).unwrap();
+    assert!(
+        output.status.code() == Some(2) && said.contains("add --new-key"),
+        "{said}"
+    );
+}
+
+#[test]
 fn commands_and_refusals_are_logged() {
     let (mut cluster, ring) = (
         Cluster::lay_out(1, ""),
