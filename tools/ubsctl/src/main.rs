@@ -31,6 +31,7 @@ mod moves;
 mod output;
 mod paged_query;
 mod problem;
+mod read_access;
 mod recovery;
 mod resilver;
 mod s3_replica;

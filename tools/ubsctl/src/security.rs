@@ -12,13 +12,16 @@ use crate::context::{Context, Globals};
 use crate::failure::Failure;
 use crate::output::{Format, document, print_line, print_success};
 use crate::{identity, token};
-use control_api::SecurityView;
 use control_api::identity_file::IdentityFile;
+use control_api::{Filter, SecurityView};
 use control_state::{Role, SecurityChange, SecurityMode, WireMode};
 use serde_json::json;
 use std::path::PathBuf;
 use trust::{ClusterKey, KeyRing};
 use uuid::Uuid;
+
+/// The number of volumes that `revoke` lists by name.
+const VOLUMES_LISTED_MAX: usize = 20;
 
 pub(crate) const HELP: &str = "Without a command, it shows the mode, the wire setting, the identities, and the \
     programs and standard hosts that are not authenticated yet.\n\
@@ -62,7 +65,7 @@ enum Verb {
         #[arg(long)]
         force: bool,
     },
-    /// Make metad and the storage servers accept plaintext connections again, without access control.
+    /// Accept plaintext connections again, without access control. For metad, its configuration must allow them too.
     Relax,
     /// Choose whether volume data is encrypted between machines.
     #[command(
@@ -141,7 +144,9 @@ pub(crate) async fn run(args: Args, globals: &Globals) -> Result<(), Failure> {
         Verb::Begin { data_dir } => begin::run(globals, data_dir).await,
         Verb::Require { force } => require(&context()?, force).await,
         Verb::Relax => {
-            let done = "metad and the storage servers accept plaintext connections again, without access control";
+            let done = "the storage servers accept plaintext connections again, without access control\n\
+                note: a member of metad accepts them only if it listens on loopback, or was started with \
+                allow_plaintext_network = true";
             change(&context()?, SecurityChange::Relax, done).await
         }
         Verb::Wire { setting } => set_wire(&context()?, setting).await,
@@ -250,6 +255,43 @@ fn find_identity(view: &SecurityView, name: &str, role: Option<Role>) -> Result<
     }
 }
 
+/// Returns a note that names the volumes which the revocation of a host or a server affects, or an empty string.
+async fn describe_effect(
+    context: &Context,
+    view: &SecurityView,
+    uuid: Uuid,
+) -> Result<String, Failure> {
+    let is_daemon = |role| matches!(role, Role::Client | Role::Storage);
+    let mut identities = view.identities.iter();
+    let Some(daemon) = identities.find(|i| i.uuid == uuid && is_daemon(i.role)) else {
+        return Ok(String::new());
+    };
+    let (name, is_host) = (&daemon.name, daemon.role == Role::Client);
+    let volumes = context.client.volumes(Filter::default()).await?.list;
+    let affected = volumes.iter().filter(|volume| match is_host {
+        true => volume.held_by == *name,
+        false => volume.slices.iter().any(|s| s.server_name == *name),
+    });
+    let names: Vec<&str> = affected.map(|volume| volume.name.as_str()).collect();
+    if names.is_empty() {
+        return Ok(String::new());
+    }
+    let mut list = names[..names.len().min(VOLUMES_LISTED_MAX)].join(", ");
+    if names.len() > VOLUMES_LISTED_MAX {
+        list += &format!(" and {} more", names.len() - VOLUMES_LISTED_MAX);
+    }
+    Ok(match is_host {
+        true => format!(
+            "\nnote: IO stops on the volumes that are attached to {name}: {list}\n\
+             next: let {name} join again, or run `ubsctl volume force-detach` to use them elsewhere"
+        ),
+        false => format!(
+            "\nnote: these volumes have replicas on {name}, which go offline: {list}\n\
+             next: let {name} join again, or replace its stores; `ubsctl status` shows the health of the volumes"
+        ),
+    })
+}
+
 async fn revoke(context: &Context, name: &str, role: Option<Role>) -> Result<(), Failure> {
     let view = fetch(context).await?;
     let uuid = find_identity(&view, name, role)?;
@@ -269,6 +311,7 @@ async fn revoke(context: &Context, name: &str, role: Option<Role>) -> Result<(),
              of metad"
         )));
     }
+    let effect = describe_effect(context, &view, uuid).await?;
     client
         .change_security(SecurityChange::Revoke { uuid })
         .await?;
@@ -278,6 +321,8 @@ async fn revoke(context: &Context, name: &str, role: Option<Role>) -> Result<(),
     };
     if view.mode == SecurityMode::Optional {
         done += "\nnote: it can still connect in plaintext until you run `ubsctl security require`";
+    } else {
+        done += &effect;
     }
     report(context, &done).await
 }

@@ -183,11 +183,14 @@ fn print_json_list<'a>(tokens: impl Iterator<Item = &'a Token>) {
 
 /// Creates a token for each member that does not answer. A member without the key cannot answer over TLS.
 async fn invite_members(context: &Context) -> Result<(), Failure> {
-    let (mut statuses, mut errors) = (Vec::new(), Vec::new());
-    for (_, reply) in context.client.member_statuses().await {
+    let (mut statuses, mut errors, mut silent) = (Vec::new(), Vec::new(), Vec::new());
+    for (address, reply) in context.client.member_statuses().await {
         match reply {
             Ok(status) => statuses.push(status),
-            Err(error) => errors.push(error),
+            Err(error) => {
+                errors.push(error);
+                silent.push(address);
+            }
         }
     }
     let Some(first) = statuses.first() else {
@@ -198,6 +201,25 @@ async fn invite_members(context: &Context) -> Result<(), Failure> {
         if statuses.iter().all(|status| status.info.id != member.id) {
             let token = request(context, for_member(member.id)).await?;
             tokens.push((member.address.as_str(), token));
+        }
+    }
+    // After a restore, the other members are configured, but are not in the Raft group yet, so their IDs are unknown.
+    silent.retain(|address| {
+        tokens
+            .iter()
+            .all(|(invited, _)| *invited != address.as_str())
+    });
+    if !silent.is_empty() {
+        let message = format!(
+            "no metad answers with the cluster key at {}; for a member that is not in the Raft group yet, as after a \
+             restore, run `ubsctl token metad --for ID` with its `node_id`",
+            silent.join(", ")
+        );
+        if tokens.is_empty() {
+            return Err(Failure::error(message));
+        }
+        if context.format == Format::Table {
+            eprint_line(&format!("ubsctl: {message}"));
         }
     }
     match context.format {

@@ -46,6 +46,18 @@ pub(super) fn default_listen(members: &[String]) -> Result<SocketAddr, Failure> 
     })
 }
 
+/// Returns the address if its IP address belongs to this machine. The port is not tested, because a storaged that is
+/// about to be restarted may still use it.
+pub(super) fn check_listen(address: SocketAddr) -> Result<SocketAddr, Failure> {
+    let mut any_port = address;
+    any_port.set_port(0);
+    UdpSocket::bind(any_port).map(|_| address).map_err(|error| {
+        Failure::usage(format!(
+            "--listen {address}: {error}; use an address of this machine, as `ip address` lists them"
+        ))
+    })
+}
+
 /// The contents of a new configuration. A clientd has neither `listen` nor stores.
 pub(super) struct NewConfig<'a> {
     pub(super) program: &'a str,

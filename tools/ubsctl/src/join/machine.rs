@@ -65,6 +65,17 @@ fn check_options(args: &Args, config: &DaemonConfig, path: &Path) -> Result<(), 
     })
 }
 
+/// Refuses a name under which the daemon would not register, because its configuration gives it another one.
+fn check_name(args: &Args, configured: Option<&str>, path: &Path) -> Result<(), Failure> {
+    match (args.name.as_deref(), configured) {
+        (Some(name), Some(configured)) if name != configured => Err(Failure::usage(format!(
+            "with {}, the daemon is named {configured}, not {name}; omit --name, or set `name` in that file first",
+            path.display()
+        ))),
+        _ => Ok(()),
+    }
+}
+
 fn absolute(path: &Path) -> Result<PathBuf, Failure> {
     std::path::absolute(path).map_err(|e| Failure::usage(format!("{}: {e}", path.display())))
 }
@@ -114,7 +125,9 @@ impl Plan {
         }
         let default_name = (config.is_some() && !is_storage).then(hostname);
         let config = config.unwrap_or_default();
-        let name = choose_name(args, &token, config.name.or(default_name))?;
+        let configured_name = config.name.or(default_name);
+        check_name(args, configured_name.as_deref(), &path)?;
+        let name = choose_name(args, &token, configured_name)?;
         let default_dir = is_new.then(|| Path::new(STATE_DIR).join(program));
         let data_dir = args.data_dir.clone().or(config.data_dir).or(default_dir);
         let data_dir = absolute(&data_dir.ok_or_else(|| {
@@ -144,8 +157,10 @@ impl Plan {
         let recorded = self.token.claims().members.iter();
         members.extend(recorded.filter(|m| !self.members.contains(m)).cloned());
         let listen = || {
-            args.listen
-                .map_or_else(|| config_file::default_listen(&members), Ok)
+            args.listen.map_or_else(
+                || config_file::default_listen(&members),
+                config_file::check_listen,
+            )
         };
         let config = NewConfig {
             program: self.program,

@@ -1,7 +1,7 @@
 //! `ubsctl join` on a member of metad: fetches the cluster key, and checks that it is meant for this member.
 
 use super::args::{Args, check_absent};
-use super::request::{Request, create_parent};
+use super::request::{Request, create_parent, delete_drafts};
 use crate::context::Globals;
 use crate::failure::Failure;
 use crate::identity::{Member, MetadConfig};
@@ -48,6 +48,7 @@ pub(super) async fn join(token: Token, args: &Args, globals: &Globals) -> Result
             ))
         },
     )?;
+    delete_drafts(&path)?;
     // Only the member that created the token accepts it, so the configured addresses are of no use.
     let request = Request::new(token, globals.client_config(members.clone()));
     let secret = request

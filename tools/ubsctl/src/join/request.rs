@@ -51,6 +51,7 @@ impl Request {
         name: &str,
     ) -> Result<Identity, Failure> {
         create_parent(path)?;
+        delete_drafts(path)?;
         let key = key_files::pending_key(path)?;
         let (token, public_key) = (self.token.encode(), key.request().as_bytes().to_vec());
         let issued = self.client.join(&token, name, public_key).await;
@@ -101,4 +102,30 @@ pub(super) fn create_parent(path: &Path) -> Result<(), Failure> {
     let ancestors = dir.parent().map_or(Ok(()), std::fs::create_dir_all);
     let created = ancestors.and_then(|()| std::fs::DirBuilder::new().mode(0o700).create(dir));
     created.map_err(|error| Failure::error(format!("cannot create {}: {error}", dir.display())))
+}
+
+/// Deletes the temporary files that a killed command left while it wrote the secret at `path` or its pending key.
+pub(super) fn delete_drafts(path: &Path) -> Result<(), Failure> {
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    let prefix = format!("{name}.");
+    let is_draft = |file: &str| {
+        let middle = file.strip_prefix(prefix.as_str());
+        let middle = middle.and_then(|rest| rest.strip_suffix(".new"));
+        middle.is_some_and(|id| Uuid::try_parse(id.trim_start_matches("pending.")).is_ok())
+    };
+    let delete = || -> std::io::Result<()> {
+        for entry in std::fs::read_dir(path.with_file_name("."))? {
+            let entry = entry?;
+            if is_draft(&entry.file_name().to_string_lossy()) {
+                std::fs::remove_file(entry.path())?;
+            }
+        }
+        Ok(())
+    };
+    delete().map_err(|error| {
+        Failure::error(format!(
+            "cannot clean up the directory of {}: {error}; run the command as its owner or as root",
+            path.display()
+        ))
+    })
 }

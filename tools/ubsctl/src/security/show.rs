@@ -178,7 +178,8 @@ fn print_settings(view: &SecurityView) {
             "any machine that reaches the daemons can administer the cluster and use its volumes"
         }
         SecurityMode::Optional => {
-            "TLS is accepted, but any machine can still administer the cluster and use its volumes in plaintext"
+            "TLS is accepted, but any machine can still use the volumes in plaintext, and administer the cluster if \
+             metad has allow_plaintext_network"
         }
         SecurityMode::Required => "metad and the storage servers accept only authenticated peers",
     };

@@ -6,6 +6,7 @@ use super::{SnapshotName, full_name, progress, snapshot};
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::output::{Format, document, eprint_line, print_detail, print_line, size};
+use crate::read_access;
 use crate::volume::export::check_still_exists;
 use crate::volume::export::partial_file::PartialFile;
 use backup::snapshot_reader::{ChangedBlocks, READS_MAX, SnapshotReader, runs};
@@ -56,6 +57,7 @@ impl Pair {
                 Some(since)
             }
         };
+        read_access::check(context, &volume, of.generation).await?;
         let reader = SnapshotReader::open(&context.client, context.timeout, &volume, &of).await?;
         Ok(Self {
             volume,

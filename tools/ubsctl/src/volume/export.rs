@@ -9,6 +9,7 @@ use crate::complete;
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::output::{Format, eprint_line, print_detail, size};
+use crate::read_access;
 use crate::snapshot::progress;
 use backup::snapshot_reader::{READS_MAX, SnapshotReader, runs};
 use control_api::{SnapshotView, VolumeView};
@@ -195,6 +196,7 @@ async fn copy(
     let size_bytes = volume.map.size_bytes();
     let bar = progress(volume.name.clone(), size_bytes);
     let work = async {
+        read_access::check(context, &volume, snapshot.generation).await?;
         let reader =
             SnapshotReader::open(&context.client, context.timeout, &volume, snapshot).await?;
         let (queue, pieces) = mpsc::channel(QUEUE_LENGTH);

@@ -9,6 +9,7 @@ mod test {
     mod cluster;
     mod data_path_migration;
     mod encryption;
+    mod first_key;
     mod migration;
     mod new_machine;
     mod outages;

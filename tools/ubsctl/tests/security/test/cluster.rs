@@ -12,7 +12,7 @@ pub(super) const KEY: &str = "c/metad1/cluster.key";
 
 pub(super) struct Cluster {
     dir: TempDir,
-    metad: String,
+    pub(super) metad: String,
 }
 
 impl Cluster {

@@ -101,6 +101,12 @@ fn wrong_options_are_refused_before_the_machine_joins() {
         2,
         "ip:port",
     );
+    fails(
+        &storage,
+        "--store empty.img --listen 192.0.2.9:4420",
+        2,
+        "an address of this machine",
+    );
     fails(&client, "--store empty.img", 2, "role client");
     fails(&both, "--store empty.img", 2, "share --data-dir");
     fails(&format!("{client},{client}"), "", 2, "can be combined");
@@ -118,6 +124,35 @@ fn wrong_options_are_refused_before_the_machine_joins() {
     assert_eq!(cluster.read(CONFIG), edited);
     assert!(!cluster.path("state").exists());
     assert!(!cluster.identities("valid").contains(&"node4".to_owned()));
+}
+
+#[test]
+fn a_join_deletes_old_drafts_and_keeps_the_configured_name() {
+    let cluster = Cluster::start(SMALL);
+    create_dir(cluster.path("etc")).unwrap();
+    create_dir(cluster.path("state")).unwrap();
+    let config = "name = \"node4\"\ndata_dir = \"state\"\n";
+    write(cluster.path("etc/clientd.toml"), config).unwrap();
+    let id = "0123456789abcdef0123456789abcdef";
+    let files = [id.to_owned(), format!("pending.{id}"), "saved".to_owned()]
+        .map(|middle| cluster.path(&format!("state/identity.pem.{middle}.new")));
+    for file in &files {
+        write(file, "").unwrap();
+    }
+    let join = format!(
+        "join {} --config etc/ubsctl.toml",
+        cluster.ok("token client")
+    );
+    cluster.ok(&join);
+    assert_eq!(files.map(|file| file.exists()), [false, false, true]);
+
+    let identity = cluster.read("state/identity.pem");
+    cluster.fails(
+        &format!("{join} --again --name other"),
+        2,
+        "named node4, not other",
+    );
+    assert_eq!(cluster.read("state/identity.pem"), identity);
 }
 
 #[test]

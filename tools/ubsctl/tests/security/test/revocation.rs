@@ -33,6 +33,21 @@ fn a_revoked_person_is_refused_until_a_newer_token_admits_the_name() {
 }
 
 #[test]
+fn a_revocation_names_the_affected_volumes() {
+    let cluster = Cluster::start("--secure --metads 1 --storageds 1");
+    for name in ["idle", "used"] {
+        cluster.ok(&format!(
+            "volume create {name} --size 4MiB --replicas 1 --wait"
+        ));
+    }
+    cluster.ok("volume attach used --on dev --via nbd --wait");
+    let said = cluster.ok("security revoke dev");
+    assert!(said.contains("attached to dev: used\n"), "{said}");
+    let said = cluster.ok("security revoke storaged1");
+    assert!(said.contains("idle") && said.contains("used"), "{said}");
+}
+
+#[test]
 fn a_revoked_host_is_disconnected_and_can_join_again() {
     let cluster = Cluster::start("--secure --metads 1 --storageds 1");
     Workload::start(&cluster, "data").finish();

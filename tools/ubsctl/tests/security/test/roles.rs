@@ -79,7 +79,8 @@ fn ubsctl_finds_the_identity_of_the_person_or_the_machine() {
     cluster.ok(&here("status"));
     cluster.fails(&here("volume ls"), 1, "ubsctl token");
     // Where plaintext is accepted, the daemon's identity does not limit the operator.
-    cluster.ok("security relax");
+    let relaxed = cluster.ok("security relax");
+    assert!(relaxed.contains("allow_plaintext_network"), "{relaxed}");
     cluster.ok(&here("server cordon storaged1"));
 
     install("c/metad1.toml", "etc/metad.toml");

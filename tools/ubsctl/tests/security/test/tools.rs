@@ -87,6 +87,14 @@ fn each_role_reads_only_what_it_may_and_a_refusal_names_the_remedy() {
 
     // `snapshot diff` lists changed blocks with the reader that also serves CSI's snapshot metadata.
     let diff = |role| format!("snapshot diff data@first --timeout 3 --identity {role}.pem");
+    for role in ["viewer", "csi"] {
+        let refusal = format!("do not let the role {role} read volume data");
+        for verb in ["volume", "snapshot"] {
+            let export = format!("{verb} export data@first --to out --identity {role}.pem");
+            cluster.fails(&export, 1, &refusal);
+            assert!(!cluster.path("out.ubsctl-partial").exists());
+        }
+    }
     cluster.fails(&diff("viewer"), 1, "use an admin or backup identity");
     cluster.fails(&diff("csi"), 1, "give-to-csi");
     cluster.ok("security give-to-csi data");
