@@ -341,14 +341,18 @@ async fn finish_rekey(context: &Context, force: bool) -> Result<(), Failure> {
         let done = format!("no key rotation is in progress; the cluster uses key {key}");
         return report(context, &done).await;
     }
-    let own = context
-        .identity
-        .as_ref()
-        .filter(|own| own.key_ring().is_none());
-    if own.is_some_and(|own| own.key_ids().last() != view.keys.last()) {
-        return Err(Failure::Unsafe(
-            "the identity that this command uses still needs the old key; run `ubsctl security renew` first".into(),
-        ));
+    if let Some(own) = &context.identity
+        && own.key_ids().last() != view.keys.last()
+    {
+        let remedy = if own.key_ring().is_some() {
+            "use the current cluster.key of a member that has the new key"
+        } else {
+            "run `ubsctl security renew` first"
+        };
+        return Err(Failure::Unsafe(format!(
+            "this command uses {}, which still needs the old key; {remedy}",
+            own.path().display()
+        )));
     }
     let mut done = "the old key is removed, and its certificates and tokens are invalid".to_owned();
     for identity in view

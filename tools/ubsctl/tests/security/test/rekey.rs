@@ -24,6 +24,11 @@ fn a_rotation_needs_no_restart_and_invalidates_the_old_key() {
         3,
         "security renew",
     );
+    cluster.fails(
+        "security rekey --finish --force --identity old.key",
+        3,
+        "current cluster.key",
+    );
     let renewed = cluster.json("security renew --identity alice.pem");
     assert_eq!(renewed["keys"], cluster.json("security key")["keys"]);
     wait_until("alice has renewed", || {
