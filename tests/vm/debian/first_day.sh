@@ -69,9 +69,12 @@ for n in 2 3; do
         /usr/lib/systemd/system/storaged.service > /etc/systemd/system/storaged$n.service
     systemctl enable --now storaged$n
 done
-ubsctl status | grep '^security  *required.*encrypted' || fail "the new cluster is not secure"
 serving() { [ "$(ubsctl store ls -o json | grep -c '"state": "online"')" = 3 ]; }
 wait_for 120 "three stores" serving
+# Emulated processors can exceed the timeout of `status` while the daemons start.
+answers() { ubsctl status | grep '^security' > /var/tmp/security; }
+wait_for 3 "the status of the cluster" answers
+grep 'required.*encrypted' /var/tmp/security || fail "the new cluster is not secure"
 manual 'ubsctl volume create data --size 100GiB --wait'
 manual 'ubsctl volume attach data --on node1 --wait'
 manual 'mkfs.ext4 /dev/ublkstor/data'
