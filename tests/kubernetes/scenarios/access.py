@@ -62,5 +62,5 @@ def check_security_is_required(workload: Workload) -> None:
     security = workload.cluster.release.ubsctl("security")
     expect(security["mode"] == "required" and security["dataPathAuthenticated"], f"the state is {security}")
     metad, storaged = access_without_identity(workload, "refused")
-    expect("accepted" not in metad and "certificate" in metad, f"metad's answer to a pod without identity: {metad}")
+    expect("accepts only TLS" in metad, f"metad's answer to a pod without identity: {metad}")
     expect(storaged == INVALID_HOST, f"storaged's answer to a pod without identity: {storaged}")
