@@ -23,6 +23,7 @@ def run(cluster: Cluster, workload: Workload) -> None:
     release, writer = cluster.release, workload.writer("data")
     old = release.cluster_key()
     release.ubsctl("security", "rekey")
+    release.save_cluster_key()
     wait_for_identities(cluster)
     release.ubsctl("security", "rekey", "--finish")
     wait_for("the end of the rotation", 120, lambda: require(len(wait_for_secret(release)) == len(old), "two keys"))
