@@ -96,17 +96,7 @@ fn main() -> ExitCode {
     }
     // These would write a data directory with which the member cannot start.
     if (rebuild.is_requested() || wanted.needs_existing_key()) && config.lacks_key() {
-        let if_lost = match wanted.needs_existing_key() {
-            true => {
-                "; if the key is lost, add --new-key, after which every machine and person has to join again"
-            }
-            false => "",
-        };
-        return usage(&format!(
-            "listen = {}: {}{if_lost}",
-            config.listen,
-            config::MISSING_KEY
-        ));
+        return missing_key(&config, &wanted);
     }
     let bucket = config.bucket.as_deref();
     let metadata_backups = bucket.map(|name| MetadataBackups::new(&cli.config, name));
@@ -151,6 +141,14 @@ fn main() -> ExitCode {
             ExitCode::FAILURE
         }
     }
+}
+
+fn missing_key(config: &MetadConfig, wanted: &restore::RestoreOptions) -> ExitCode {
+    let mut message = format!("listen = {}: {}", config.listen, config::MISSING_KEY);
+    if wanted.needs_existing_key() {
+        message += "; if the key is lost, add --new-key, after which every machine and person has to join again";
+    }
+    usage(&message)
 }
 
 fn usage(error: &dyn std::fmt::Display) -> ExitCode {
