@@ -7,7 +7,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// The heading of each table, and the models whose mechanisms the table lists.
-const TABLES: [(&str, &[&str]); 8] = [
+const TABLES: [(&str, &[&str]); 9] = [
     ("## Replication", &["ReplicatedShard", "ResilverRecovery"]),
     ("## Volumes that move", &["MetadShardDispatcher"]),
     ("## The leader and its log", &[]),
@@ -16,6 +16,7 @@ const TABLES: [(&str, &[&str]); 8] = [
     ("## The ublk device", &["UblkDrv"]),
     ("## Generations in a store", &["MergeForward"]),
     ("## S3 slices", &["OffloadedSlice", "ResilverRecovery"]),
+    ("## Access control", &[]),
 ];
 const COLUMNS: usize = 5;
 const MODEL: usize = 2;
