@@ -159,7 +159,9 @@ fn a_join_deletes_old_drafts_and_keeps_the_configured_name() {
 fn a_disk_moves_to_a_new_server_only_with_permission() {
     let cluster = Cluster::start(SMALL);
     let store = cluster.ok("store ls -o name");
-    let disk = cluster.json(&format!("store show {store}"))["path"].clone();
+    let path = || cluster.json(&format!("store show {store}"))["path"].clone();
+    wait_until("the server has reported the path", || path().is_string());
+    let disk = path();
     cluster.ok("dev stop --dir c storaged1");
     let token = cluster.ok("token storage");
     let options = format!(
