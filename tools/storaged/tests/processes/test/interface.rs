@@ -6,7 +6,7 @@ use super::fixtures::{TIMEOUT, run};
 use super::healing::{corrupt, flipped};
 use super::programs::{Programs, program};
 use bucket::config::BucketConfig;
-use control_api::client::ReportHandle;
+use control_api::client::{ClientConfig, MetadClient, ReportHandle};
 use control_api::{
     Filter, Reporter, ResilverOutcome, ResilverReport, VolumeHealth, VolumeReport, VolumeView,
 };
@@ -91,7 +91,13 @@ impl Reader {
 /// until the handle is dropped.
 async fn report(it: &Programs, volume: VolumeId) -> ReportHandle {
     let host = it.metad.client.hosts(Filter::default()).await.unwrap().list;
-    let reports = it.metad.client.reporter(Reporter::Host(host[0].id));
+    // metad lists the resilver only while the host is online. This metad suspects a host after 3 s without a report,
+    // which is less than the default heartbeat interval.
+    let client = MetadClient::new(ClientConfig {
+        heartbeat_ms: 100,
+        ..ClientConfig::new(vec![it.metad.address.clone()], "test")
+    });
+    let reports = client.reporter(Reporter::Host(host[0].id));
     reports.change(|all| {
         all.volumes = vec![VolumeReport {
             volume,
