@@ -3,6 +3,15 @@
 use super::cluster::{Cluster, KEY, wait_until};
 use super::workload::Workload;
 
+/// Waits until the host has confirmed its new tickets, which can happen after it has renewed its certificate. Until
+/// then, the refusal of `--finish` names the host instead of the identities that still need the old key.
+fn wait_for_new_tickets(cluster: &Cluster) {
+    wait_until("the host has confirmed its new tickets", || {
+        let refusal = cluster.run("security rekey --finish").stderr;
+        !String::from_utf8_lossy(&refusal).contains("new tickets")
+    });
+}
+
 #[test]
 fn a_rotation_needs_no_restart_and_invalidates_the_old_key() {
     let cluster = Cluster::start("--secure --metads 3 --storageds 1");
@@ -18,6 +27,7 @@ fn a_rotation_needs_no_restart_and_invalidates_the_old_key() {
     wait_until("the daemons have renewed", || {
         cluster.identities("old-key") == ["alice", "bob"]
     });
+    wait_for_new_tickets(&cluster);
     cluster.fails("security rekey --finish", 3, "alice");
     cluster.fails(
         "security rekey --finish --force --identity alice.pem",
