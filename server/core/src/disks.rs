@@ -280,6 +280,14 @@ impl Server {
         }
     }
 
+    /// Forgets the ID of a store whose registration metad has refused, so that the registration is repeated. The store
+    /// still has an ID if metad was restored from a backup that precedes the move of the disk to this server.
+    pub(crate) fn on_store_refused(&mut self, index: usize, store: Uuid) {
+        if self.disks[index].store == Some(store) {
+            self.disks[index].id = None;
+        }
+    }
+
     /// Registers again the stores that are open but have no ID from metad.
     pub(crate) fn register_refused_stores(&mut self) {
         let refused = |disk: &Disk| disk.open_status.is_some() && disk.id.is_none();

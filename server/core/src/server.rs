@@ -406,7 +406,10 @@ impl Server {
                 self.retry_by(now.plus_ms(METAD_RETRY_MS));
             }
             // The store stays unused for now. Its previous server may not have noticed yet that it is gone.
-            (MetadRequest::RegisterStore(..), _) => self.retry_by(now.plus_ms(METAD_RETRY_MS)),
+            (MetadRequest::RegisterStore(index, new), _) => {
+                self.on_store_refused(index, new.uuid);
+                self.retry_by(now.plus_ms(METAD_RETRY_MS));
+            }
             // The shell has already logged any refusal.
             (
                 MetadRequest::FindOpenId(..)

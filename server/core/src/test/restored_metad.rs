@@ -113,3 +113,23 @@ fn a_refused_growth_is_requested_again_until_the_volume_has_grown() {
     assert_eq!(fixture.server.refusal_on(StoreId(7)), None);
     assert_eq!(fixture.wait(30_000), []);
 }
+
+/// The disk was moved to this server after the backup, so the operator must allow the move again.
+#[test]
+fn a_store_that_the_restored_metad_refuses_is_registered_again() {
+    let mut fixture = Fixture::serving(5);
+    list(&mut fixture, 0, Vec::new());
+    list(&mut fixture, 1, Vec::new());
+    fixture.reply(Reply::Server(US));
+    let reason = "store-7 belongs to s2".to_owned();
+    fixture.step(Event::Answer(Answer::Refused(reason)));
+    let again = fixture.wait(30_000);
+    assert!(matches!(
+        asked(&again)[..],
+        [MetadCall::Command(Command::RegisterStore(_))]
+    ));
+    assert_eq!(fixture.server.local_status().stores_in_service, 0);
+    fixture.reply(Reply::Store(StoreId(7)));
+    fixture.find(None);
+    assert_eq!(fixture.server.local_status().stores_in_service, 1);
+}

@@ -240,6 +240,16 @@ impl Sim {
         }
     }
 
+    /// Returns whether the server has a disk that metad has recorded on another server, or not at all.
+    fn has_unrecorded_disk(&self, index: usize) -> bool {
+        let server = &self.servers[index];
+        let is_recorded = |uuid| {
+            let mut stores = self.metad.state.stores.values();
+            stores.any(|store| store.uuid == uuid && Some(store.server) == server.id)
+        };
+        !server.disks.iter().all(|disk| is_recorded(disk.uuid))
+    }
+
     /// Handles metad's reply to a server, about the server and its stores or about an offline resilver.
     pub(crate) fn on_server_reply(&mut self, index: usize, request: &MetadRequest, reply: Reply) {
         if request.purpose != Purpose::ServerRequest {
@@ -265,13 +275,16 @@ impl Sim {
             self.rare
                 .add(Rare::RevertReportDeferred, is_reverted.into());
             // These may describe a history that metad has lost, or find the volume in the trash or larger already.
-            let is_outdated = self.metad.state.restored_unix_ms() > 0
-                && matches!(
-                    request.command,
-                    Command::ConfirmSlice { .. }
-                        | Command::ConfirmSliceGone { .. }
-                        | Command::GrowVolume { .. }
-                );
+            let may_be_outdated = matches!(
+                request.command,
+                Command::ConfirmSlice { .. }
+                    | Command::ConfirmSliceGone { .. }
+                    | Command::GrowVolume { .. }
+            );
+            let is_move_lost =
+                refusal.code == RefusalCode::Forbidden && self.has_unrecorded_disk(index);
+            let is_outdated =
+                self.metad.state.restored_unix_ms() > 0 && (may_be_outdated || is_move_lost);
             // `NotFound` is expected for a repeated report about a slice whose volume is gone.
             if refusal.code != RefusalCode::NotFound && !is_outdated && !is_reverted && !has_moved {
                 let command = &request.command;
