@@ -3,6 +3,7 @@
 
 use super::buffers::{Waiter, is_large, large_slots_are_scarce};
 use super::command::kind_of;
+use super::link::Link;
 use super::sender::Payload;
 use super::shares::SlotCounts;
 use super::{Command, CommandId, Namespaces, Target};
@@ -65,7 +66,7 @@ impl Target {
                 bytes,
                 fatal,
             } => {
-                self.terminate(connection, bytes, fatal);
+                self.terminate(io, connection, bytes, fatal);
             }
             Effect::TakeBuffer {
                 connection,
@@ -91,7 +92,7 @@ impl Target {
             Effect::AuthenticationFailed {
                 connection,
                 failure,
-            } => self.on_authentication_failed(connection, failure),
+            } => self.on_authentication_failed(io, connection, failure),
             Effect::ReadConnectData { .. }
             | Effect::ReadAuthData { .. }
             | Effect::Identify { .. }
@@ -219,25 +220,35 @@ impl Target {
             // A peer can cause this as often as it can connect, so it must not fill the log.
             self.counters.connections_evicted += u64::from(reason == CloseReason::Evicted);
             tracing::debug!(%peer, why = ?reason, "connection closed");
-        } else if reason != CloseReason::PeerClosed {
+        } else if reason != CloseReason::PeerClosed && self.may_log(io, on) {
             tracing::info!(%peer, why = ?reason, "connection closed");
         }
         self.close(io, on, reset);
     }
 
-    fn terminate(&mut self, connection: u32, bytes: Vec<u8>, fatal: FatalError) {
+    /// Returns whether to log an error of this connection. The errors of admitted hosts are always logged.
+    fn may_log(&mut self, io: &dyn Driver, connection: u32) -> bool {
+        let link = self.links[connection as usize].as_ref();
+        link.is_some_and(Link::is_admitted) || self.log_limit.allows(io.now_ns())
+    }
+
+    fn terminate(&mut self, io: &dyn Driver, connection: u32, bytes: Vec<u8>, fatal: FatalError) {
         self.counters.count_violation(fatal);
-        let link = self.link_mut(connection);
-        link.sender.push_raw(bytes);
-        tracing::info!(peer = %link.peer, %fatal, "connection terminated");
+        self.link_mut(connection).sender.push_raw(bytes);
+        if self.may_log(io, connection) {
+            let peer = self.link_mut(connection).peer;
+            tracing::info!(%peer, %fatal, "connection terminated");
+        }
         self.mark_dirty(connection);
     }
 
-    fn on_authentication_failed(&mut self, connection: u32, failure: ChapFailure) {
+    fn on_authentication_failed(&mut self, io: &dyn Driver, connection: u32, failure: ChapFailure) {
         self.counters.authentications_failed += 1;
-        let peer = self.link_mut(connection).peer;
-        let host = self.core.challenged_host(connection).unwrap_or_default();
-        tracing::info!(%peer, %host, "authentication failed: {failure}");
+        if self.may_log(io, connection) {
+            let peer = self.link_mut(connection).peer;
+            let host = self.core.challenged_host(connection).unwrap_or_default();
+            tracing::info!(%peer, %host, "authentication failed: {failure}");
+        }
     }
 
     fn on_association_started(

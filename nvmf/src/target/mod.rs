@@ -16,6 +16,7 @@ mod counters;
 mod effects;
 pub mod limits;
 mod link;
+mod log_limit;
 mod purpose;
 mod receiver;
 mod sender;
@@ -38,6 +39,7 @@ use batches::Batches;
 use buffers::{Buffers, large_slots_are_scarce};
 use limits::{GRANTED_BYTES_MAX_DEFAULT, SMALL_PAYLOAD_BYTES_MAX};
 use link::Link;
+use log_limit::LogLimit;
 use purpose::Purpose;
 use reactor::{BufMut, Completion, Done, Driver, Errno, Handle, Op, SetupError, Token};
 use shares::{Shares, SlotCounts};
@@ -118,6 +120,7 @@ pub struct Target {
     effects: Vec<Effect>,
     effects_spare: Vec<Effect>,
     counters: TargetCounters,
+    log_limit: LogLimit,
 }
 
 impl Target {
@@ -143,6 +146,7 @@ impl Target {
             effects: Vec::new(),
             effects_spare: Vec::new(),
             counters: TargetCounters::default(),
+            log_limit: LogLimit::default(),
         }
     }
 

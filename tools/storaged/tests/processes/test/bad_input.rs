@@ -185,6 +185,29 @@ fn malformed_pdus_do_not_affect_other_connections() {
 }
 
 #[test]
+fn a_peer_that_is_not_admitted_cannot_flood_the_log() {
+    run(async |dir| {
+        let metad = Metad::begin(dir).await;
+        let storaged = Storaged::with_store(dir, &metad, 64 << 20);
+        metad
+            .stores_until(|stores| stores.iter().any(|s| report(s).is_some()))
+            .await;
+        let servers = metad.client.servers(Filter::default()).await.unwrap().list;
+        for _ in 0..200 {
+            let mut stream = TcpStream::connect(servers[0].address).unwrap();
+            stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+            stream.write_all(&[0xff; 8]).unwrap();
+            stream.read_exact(&mut [0; 8]).unwrap();
+        }
+        let log = storaged.log();
+        let lines = log.lines().filter(|line| line.contains("peer="));
+        // The limit is 20 lines a minute, and a slow machine may need more than one minute.
+        assert!((20..=60).contains(&lines.count()), "{log}");
+        assert!(log.contains("further ones are not logged"), "{log}");
+    });
+}
+
+#[test]
 fn invalid_configurations_are_refused_before_anything_starts() {
     let dir = TempDir::new().unwrap();
     let good = "name = \"s1\"\ndata_dir = \"d\"\nlisten = \"127.0.0.1:0\"\n\
