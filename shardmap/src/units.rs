@@ -116,6 +116,16 @@ number!(
     /// the store was reverted to an older image.
     OpenId(u64), "open ID "
 );
+
+impl OpenId {
+    /// Returns false for the upper half of the IDs, which no store reaches by counting. A reverted store continues to
+    /// count above the ID that revealed the revert. If a host could name any ID, it could make that counter overflow,
+    /// and the store would never detect a revert again.
+    pub const fn is_plausible(self) -> bool {
+        self.0 < 1 << 63
+    }
+}
+
 number!(
     /// A position in a volume's sequence of snapshots. The head generation receives writes.
     Generation(u32), "generation "

@@ -163,6 +163,9 @@ impl Slices {
             .into_iter()
             .find(unknown)
         {
+            if !open_id.is_plausible() {
+                return false;
+            }
             let host = self.access.host(header.association.0).map(|(nqn, _)| nqn);
             tracing::warn!(
                 host,

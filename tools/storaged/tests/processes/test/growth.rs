@@ -55,7 +55,11 @@ async fn ask(
     asked.await.unwrap()
 }
 
-async fn ask_reader(metad: &Metad, nsid: u32, frame: Frame) -> Result<Reply, OneShotError> {
+pub(super) async fn ask_reader(
+    metad: &Metad,
+    nsid: u32,
+    frame: Frame,
+) -> Result<Reply, OneShotError> {
     let cluster = metad.client.cluster().await.unwrap().uuid;
     ask(metad, reader_host_nqn(cluster), (nsid, frame)).await
 }

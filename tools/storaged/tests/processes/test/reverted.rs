@@ -2,11 +2,15 @@
 //! report the problem, and `ubsctl volume accept-reverted` must make the volume usable again.
 
 use super::client::Client;
-use super::fixtures::run;
+use super::fixtures::{Metad, Storaged, run};
+use super::growth::ask_reader;
 use super::offline_resilver::{Cluster, store};
 use control_api::{Filter, VolumeView};
 use control_state::{Command, NewVolume, Phase, VolumeChange};
-use shardmap::units::VolumeId;
+use nvmf::initiator::OneShotError;
+use nvmf::proto::status::Status;
+use shardmap::units::{Epoch, OpenId, VolumeId};
+use slice::wire::{KnownOpenIds, Opener};
 use std::path::Path;
 
 const SINGLE: VolumeId = VolumeId([8; 16]);
@@ -119,5 +123,43 @@ fn a_reverted_replica_is_reported_and_can_be_accepted() {
         }
         let hosts = succeeds(&it, &["host", "ls"]).await;
         assert!(!hosts.contains("accept-"), "{hosts}");
+    });
+}
+
+#[test]
+fn a_host_cannot_make_the_open_ids_of_a_store_overflow() {
+    run(async |dir| {
+        let metad = Metad::begin(dir).await;
+        let server = Storaged::with_store(dir, &metad, 80 << 20);
+        metad.stores_until(|stores| stores.len() == 1).await;
+        let new = NewVolume {
+            replicas: 1,
+            shard_bytes: 4 << 20,
+            ..NewVolume::new(SINGLE, "single", 32 << 20)
+        };
+        metad.client.create_volume(new).await.unwrap();
+        let ready = |v: &VolumeView| v.phase == Phase::Ready;
+        let nsid = metad.one_until("single", "ready", ready).await.slices[0].nsid;
+        let open = async |from_store| {
+            let open = slice::Command::<(), ()>::OpenSlice { epoch: Epoch(1) };
+            let mut frame = open.frame().unwrap();
+            let from_metad = OpenId(0);
+            let opener = Opener {
+                volume: SINGLE,
+                ticket: [0; 32],
+                known: Some(KnownOpenIds {
+                    from_store,
+                    from_metad,
+                }),
+            };
+            opener.add_to(&mut frame);
+            ask_reader(&metad, nsid.0, frame).await.map(drop)
+        };
+        let refused = Err(OneShotError::Refused(Status::PATH_INACCESSIBLE));
+        let is_reverted = || server.log().contains("treated as reverted");
+        assert_eq!(open(OpenId(u64::MAX)).await, refused);
+        assert!(!is_reverted(), "{}", server.log());
+        assert_eq!(open(OpenId(1000 << 32)).await, refused);
+        assert!(is_reverted(), "{}", server.log());
     });
 }
