@@ -1,0 +1,441 @@
+//! The record of a volume, with its attachment, snapshots and backups.
+
+use super::ids::{HostId, SetId};
+use crate::data_path::ReadNumbers;
+use crate::s3_replica::S3Replica;
+use crate::schedule::{RunRecord, SnapshotOwner};
+use serde::{Deserialize, Serialize};
+use shardmap::device::{SectorSize, Via};
+use shardmap::generations::Rollback;
+use shardmap::generations::{SnapshotState, VolumeGenerations};
+use shardmap::level::Since;
+use shardmap::map::{FREE_SLOT, ShardGroup, VolumeMap};
+use shardmap::replica_set::ReplicaSet;
+use shardmap::units::{Epoch, Generation, MembershipSeq, Nsid, ServerId, StoreId, VolumeId};
+use std::collections::{BTreeMap, BTreeSet};
+use ubs_capnp::Wire;
+
+/// The stage of a volume's lifetime.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Wire)]
+pub enum Phase {
+    /// Some slice has not been confirmed by its storaged.
+    Creating,
+    /// The volume can be attached.
+    Ready,
+    /// The slices are being removed. The volume's record is removed with the last one.
+    Deleting,
+    /// A storaged is writing a snapshot's contents to the volume, and no host can attach it. See [`Rollback`].
+    RollingBack,
+}
+
+/// A volume's attachment to a host. Its epoch is the volume's epoch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Attachment {
+    pub host: HostId,
+    /// The epoch that was issued for this attachment.
+    pub epoch: Epoch,
+    /// The epoch at which the host first attached the volume, with no other holder since. A device that the host's
+    /// clientd left in the kernel under this or a later epoch may therefore be taken over.
+    pub since: Epoch,
+}
+
+/// The offline resilver of a detached volume, and the storaged that is assigned to it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OfflineResilver {
+    pub server: ServerId,
+    /// The epoch that was issued to the storaged, while it holds the volume. It is also the volume's epoch.
+    pub epoch: Option<Epoch>,
+    /// The log index of the last change that may let a failed attempt succeed.
+    pub due_index: u64,
+    /// A storaged reported that an in-sync store has lost its slice, so a holder must open the stores and check.
+    pub blank: bool,
+}
+
+/// What a volume is known to contain. Only a volume that is [`Content::Empty`] may be formatted.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Wire)]
+pub enum Content {
+    /// The volume may contain any data.
+    #[default]
+    Unknown,
+    /// No host has ever been allowed to write to the volume.
+    #[serde(rename = "Unmade")]
+    #[wire(name = Unmade)]
+    Empty,
+    /// An ext4 file system.
+    Ext4,
+    /// An XFS file system.
+    Xfs,
+    /// Data that was written to the raw block device.
+    Raw,
+    /// An ext4 file system inside LUKS.
+    LuksExt4,
+    /// An XFS file system inside LUKS.
+    LuksXfs,
+    /// Raw block data inside LUKS.
+    LuksRaw,
+}
+
+/// Begins the name of a snapshot that metad found on the stores after a restore or a rebuild.
+pub const DISCOVERED_SNAPSHOT_PREFIX: &str = "restored-";
+
+/// A snapshot of a volume: a generation that has ended, or is about to.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Snapshot {
+    /// Unique among the snapshots of the volume.
+    pub name: String,
+    /// The leader's wall clock when the snapshot was requested, in milliseconds since 1970.
+    pub created_unix_ms: u64,
+    pub state: SnapshotState,
+    /// Its progress in a group snapshot, while the group is pending.
+    pub part: Option<GroupPart>,
+    /// Its group snapshot was aborted, so it is deleted as soon as it completes.
+    pub aborted: bool,
+    #[serde(with = "Since::<12>")]
+    pub content: Content,
+    /// The volume's sector size when the snapshot was taken. Clones, views, backups and rollbacks use it.
+    #[serde(with = "Since::<13>")]
+    pub sector_size: SectorSize,
+    #[serde(with = "Since::<13>")]
+    pub owner: SnapshotOwner,
+}
+
+/// One volume's part in a pending group snapshot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GroupPart {
+    pub group: u64,
+    /// The epoch that may hold writes and complete this part: that of the holder when the group was created, or else of
+    /// the first holder before the cut. If this is `None`, any holder may complete the part.
+    pub holder: Option<Epoch>,
+    pub step: GroupStep,
+}
+
+/// The progress of one volume's part in a group snapshot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum GroupStep {
+    /// Writes of the volume may still belong to the snapshot.
+    Waiting,
+    /// The holder starts no new write.
+    Held,
+    /// All volumes were held at once. Writes resume, and do not belong to the snapshot.
+    Cut,
+    /// Complete on the stores.
+    Complete,
+}
+
+/// The snapshot that a view shows, or that a clone starts from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Origin {
+    pub volume: VolumeId,
+    pub generation: Generation,
+}
+
+/// The time that a deleted volume spends in the trash. Times are from the leader's wall clock, in milliseconds since
+/// 1970.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Trash {
+    pub since_unix_ms: u64,
+    /// When the retention expires and the volume may be deleted permanently.
+    pub until_unix_ms: u64,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Volume {
+    /// Unique among volumes that are not deleted.
+    pub name: String,
+    pub map: VolumeMap,
+    /// The stride set it took its stores from.
+    pub set: SetId,
+    /// During a growth, the size in blocks that the volume gets when every slice has grown.
+    pub growing_to: Option<u64>,
+    /// One slice for each occupied replica slot, in slot order.
+    pub slices: Vec<Nsid>,
+    /// Below this many in-sync replicas of a shard, clientd holds IO.
+    pub min_in_sync: u8,
+    /// Any known host may do IO on the single slice without a session (standard NVMe hosts).
+    pub open_access: bool,
+    pub phase: Phase,
+    /// The host that should attach the volume.
+    pub desired: Option<HostId>,
+    pub attachment: Option<Attachment>,
+    /// The last epoch that was issued, or `Epoch(0)` before the first attach.
+    pub epoch: Epoch,
+    /// Version of the membership.
+    pub seq: MembershipSeq,
+    pub isr: BTreeSet<StoreId>,
+    /// Whether the membership is known to be the newest. False after metad was restored, until a holder has read the
+    /// stamps of the stores.
+    pub verified: bool,
+    /// The offline resilver that the volume needs. `None` while a host has or should have the volume, and when all
+    /// replicas are in sync and no snapshot is pending.
+    pub offline_resilver: Option<OfflineResilver>,
+    /// The generation that receives writes. It only increases.
+    pub head: Generation,
+    /// The snapshots, by generation. A generation before the head that is missing here was deleted.
+    pub snapshots: BTreeMap<Generation, Snapshot>,
+    /// For a view, the snapshot that it shows. A view is read-only and has no slices of its own.
+    pub origin: Option<Origin>,
+    /// For a clone, the snapshot of its parent that it started from.
+    pub clone_of: Option<Origin>,
+    /// Retained snapshots: deleted, but still needed by a clone or a resilver.
+    pub retained: BTreeMap<Generation, Snapshot>,
+    /// The volume is unfenced: its previous host may still be writing until another holder opens the stores. Cleared
+    /// when a snapshot completes, which shows that this has happened.
+    pub unfenced: bool,
+    /// The rollback that is in progress.
+    pub rollback: Option<Rollback>,
+    /// Stores that were reverted to an old image and have not left the in-sync set yet.
+    #[serde(with = "Since::<12>")]
+    pub reverted_stores: BTreeSet<StoreId>,
+    /// Stores that were declared lost while the volume is unverified.
+    #[serde(with = "Since::<12>")]
+    pub declared_lost: BTreeSet<StoreId>,
+    /// Labels by which operators and schedules select the volume.
+    #[serde(with = "Since::<12>")]
+    pub labels: BTreeMap<String, String>,
+    /// Set while the deleted volume is in the trash, where it cannot be used.
+    #[serde(with = "Since::<12>")]
+    pub trash: Option<Trash>,
+    /// The volume was deleted, but its snapshots are still needed. It is removed with the last of them.
+    #[serde(with = "Since::<12>")]
+    pub retired: bool,
+    #[serde(with = "Since::<12>")]
+    pub content: Content,
+    /// The host on which an orchestrator such as the CSI driver wants the volume, even if an operator has since
+    /// attached or detached it.
+    #[serde(with = "Since::<12>")]
+    pub published: Option<HostId>,
+    /// Stores whose replicas are no longer needed and are being removed.
+    #[serde(with = "Since::<12>")]
+    pub leaving: BTreeSet<StoreId>,
+    /// Stores that are receiving missing replicas and have never been in sync.
+    #[serde(with = "Since::<12>")]
+    pub joining: BTreeSet<StoreId>,
+    /// The last alias of each store that the volume has added or left. A new replica on the store gets a later alias,
+    /// because the holder may not know of the change yet and may still refer to the old replica.
+    #[serde(with = "Since::<12>")]
+    pub last_alias: BTreeMap<StoreId, StoreId>,
+    /// The instant restore that is in progress.
+    #[serde(with = "Since::<12>")]
+    pub instant_restore: Option<InstantRestore>,
+    /// The volume's backups, by bucket name.
+    #[serde(with = "Since::<12>")]
+    pub backups: BTreeMap<String, Backups>,
+    /// The front end requested for the current attachment; [`Via::Auto`] while the volume is not in use.
+    #[serde(with = "Since::<13>")]
+    pub via: Via,
+    #[serde(with = "Since::<13>")]
+    pub sector_size: SectorSize,
+    /// The progress of each schedule that covers the volume, by [`RunRecord::schedule`].
+    #[serde(with = "Since::<13>")]
+    pub runs: BTreeMap<String, RunRecord>,
+    /// The last in-sync replica of some of its data was reverted to an old image, and may lack snapshots. Cleared when
+    /// the operator's acceptance has finished, or when a holder shows that the replicas work.
+    #[serde(with = "Since::<13>")]
+    pub reverted: bool,
+    #[serde(with = "Since::<13>")]
+    pub s3_replica: Option<S3Replica>,
+    /// Set while a clone is being flattened: the slices that have reported that they no longer have a parent.
+    #[serde(with = "Since::<13>")]
+    pub flatten: Option<BTreeSet<Nsid>>,
+    #[serde(with = "Since::<13>")]
+    pub reads: ReadNumbers,
+}
+
+/// The schedule and the latest backup of a volume in one bucket.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Backups {
+    /// The interval between automatic backups, in seconds. 0 means that there is no schedule.
+    pub every_s: u64,
+    /// The number of backups to retain. 0 retains all.
+    pub keep: u32,
+    /// When the schedule was created, by the leader's wall clock, in milliseconds since 1970.
+    pub since_unix_ms: u64,
+    /// The number of the latest backup, or 0 if there is none.
+    pub last_backup: u32,
+    /// When the snapshot of the latest backup was taken.
+    pub last_unix_ms: u64,
+    /// The volume's S3 replica shows that nothing has changed since that backup, so the schedule is on time.
+    #[serde(with = "Since::<13>")]
+    pub idle: bool,
+}
+
+/// An instant restore in progress. The backup's data becomes the volume's first snapshot.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct InstantRestore {
+    /// The location of the backup. See [`Command::RestoreVolume`](crate::Command::RestoreVolume).
+    pub backup: String,
+    /// Stores that have not fetched all of the backup yet.
+    pub stores: BTreeSet<StoreId>,
+}
+
+impl Volume {
+    /// Returns whether the volume is deleted, even if it can still be restored. Another volume may then use its name.
+    pub fn is_deleted(&self) -> bool {
+        self.phase == Phase::Deleting || self.is_restorable()
+    }
+
+    /// Returns whether the volume is in the trash or retired: deleted, but with its data kept.
+    pub fn is_restorable(&self) -> bool {
+        self.trash.is_some() || self.retired
+    }
+
+    /// Returns whether metad was restored and still has to learn the volume's state from its stores. An open-access
+    /// volume has one replica and no snapshots, so it is never verified and never waits for that.
+    pub const fn awaits_verification(&self) -> bool {
+        !self.verified && !self.open_access
+    }
+
+    /// Returns the host that has the volume attached or has been asked to attach it.
+    pub fn user(&self) -> Option<HostId> {
+        self.attachment.map(|held| held.host).or(self.desired)
+    }
+
+    /// Returns whether this is the epoch of the holder, which may change the membership. The holder is a host, or a
+    /// storaged that runs an offline resilver.
+    pub fn is_held_under(&self, epoch: Epoch) -> bool {
+        self.holder_epoch() == Some(epoch)
+    }
+
+    /// Returns the holder's epoch, if the volume has a holder.
+    pub fn holder_epoch(&self) -> Option<Epoch> {
+        let resilver_epoch = self.offline_resilver.and_then(|m| m.epoch);
+        self.attachment.map(|a| a.epoch).or(resilver_epoch)
+    }
+
+    /// Returns the next epoch to issue in the given lineage.
+    pub fn next_epoch(&self, lineage: u16) -> Epoch {
+        let floor = Epoch::new(lineage, 0).expect("counter zero fits");
+        self.epoch.max(floor).next()
+    }
+
+    /// Returns the head and the snapshots as the data path sees them, including retained snapshots.
+    pub fn generations(&self) -> VolumeGenerations {
+        let snapshots = self.snapshots.iter().chain(&self.retained);
+        VolumeGenerations {
+            head: self.head,
+            snapshots: snapshots.map(|(g, s)| (*g, s.state)).collect(),
+            hold: self.pending_part().is_some_and(|p| p.step < GroupStep::Cut),
+        }
+    }
+
+    /// Returns the snapshot that is not complete yet. Only the newest one can be pending.
+    pub fn pending_snapshot(&self) -> Option<(Generation, &Snapshot)> {
+        let newest = self.snapshots.last_key_value();
+        newest
+            .filter(|(_, s)| s.state == SnapshotState::Pending)
+            .map(|(g, s)| (*g, s))
+    }
+
+    /// Returns the volume's part in a pending group snapshot.
+    pub fn pending_part(&self) -> Option<GroupPart> {
+        self.pending_snapshot().and_then(|(_, s)| s.part)
+    }
+
+    /// Returns whether there is a snapshot that the holder still has to complete.
+    pub fn has_unfinished_snapshot(&self) -> bool {
+        let is_complete = self
+            .pending_part()
+            .is_some_and(|p| p.step == GroupStep::Complete);
+        self.pending_snapshot().is_some() && !is_complete
+    }
+
+    pub fn snapshot_named(&self, name: &str) -> Option<(Generation, &Snapshot)> {
+        let mut all = self.snapshots.iter();
+        all.find(|(_, s)| s.name == name).map(|(g, s)| (*g, s))
+    }
+
+    /// Picks one store for each shard group, ignoring moves in progress. Prefers a store that is in sync, and then one
+    /// that is not leaving. Omits shard groups whose stores are all leaving.
+    fn settled_stores(&self) -> BTreeMap<ShardGroup, StoreId> {
+        let mut settled_stores = BTreeMap::new();
+        for (slot, store) in self.map.slots() {
+            let rank = |s: &StoreId| (self.isr.contains(s), !self.leaving.contains(s));
+            let best = settled_stores
+                .entry(self.map.group_of_slot(slot))
+                .or_insert(store);
+            if rank(&store) >= rank(best) {
+                *best = store;
+            }
+        }
+        settled_stores.retain(|shard_group, _| !self.is_group_leaving(*shard_group));
+        settled_stores
+    }
+
+    /// Returns the volume map with one store at each position of the first replica set, ignoring moves in progress.
+    pub fn settled_map(&self) -> VolumeMap {
+        let settled_stores = self.settled_stores();
+        let at = |position| {
+            let replica_set = ReplicaSet::FIRST;
+            settled_stores
+                .get(&ShardGroup {
+                    replica_set,
+                    position,
+                })
+                .copied()
+        };
+        let positions = 0..self.map.shape.stride;
+        VolumeMap {
+            stores: positions.map(|p| at(p).unwrap_or(FREE_SLOT)).collect(),
+            replica_sets: Vec::new(),
+            ..self.map.clone()
+        }
+    }
+
+    /// Like `settled_map`, but for all replica sets and with each store in its current slot. A new clone is placed on
+    /// this map.
+    pub fn settled_slots(&self) -> VolumeMap {
+        let settled_stores: BTreeSet<StoreId> = self.settled_stores().into_values().collect();
+        let mut map = self.map.clone();
+        for (slot, store) in self.map.slots() {
+            if !settled_stores.contains(&store) {
+                map.free_slot(slot);
+            }
+        }
+        map.trim();
+        map
+    }
+
+    /// Returns whether all stores of a shard group are leaving.
+    pub fn is_group_leaving(&self, shard_group: ShardGroup) -> bool {
+        let mut there = self.map.stores_of_group(shard_group);
+        there.all(|store| self.leaving.contains(&store))
+    }
+
+    /// Returns the alias under which `other`, a clone or the parent, has the same shard group on the same disk as
+    /// `store`. An S3 slice has no such counterpart, because it has neither a parent nor clones.
+    pub fn alias_in(&self, store: StoreId, other: &Self) -> Option<StoreId> {
+        let shard_group = self.map.group_of_store(store);
+        let shard_group = shard_group.filter(|group| !group.replica_set.is_s3())?;
+        let mut there = other.map.stores_of_group(shard_group);
+        there.find(|theirs| theirs.real_id() == store.real_id())
+    }
+
+    /// Iterates over the aliases under which a disk holds replicas of the volume.
+    pub fn aliases_on(&self, disk: StoreId) -> impl Iterator<Item = StoreId> + '_ {
+        let stores = self.map.slots().map(|(_, store)| store);
+        stores.filter(move |store| store.real_id() == disk)
+    }
+
+    /// Iterates over the replica slot, store and NSID of each slice. The result is not valid while the volume is being
+    /// deleted.
+    pub fn slices_by_slot(&self) -> impl Iterator<Item = (u16, StoreId, Nsid)> + '_ {
+        let slots = self.map.slots().zip(&self.slices);
+        slots.map(|((slot, store), nsid)| (slot, store, *nsid))
+    }
+
+    /// Returns whether copying data to stale replicas is the only work left for an offline resilver.
+    pub fn needs_only_resilver(&self) -> bool {
+        self.verified
+            && !self.has_unfinished_snapshot()
+            && self.rollback.is_none()
+            && self.reverted_stores.is_empty()
+            && self.offline_resilver.is_none_or(|m| !m.blank)
+            && self.leaving.is_disjoint(&self.isr)
+    }
+
+    /// Iterates over the volume's stores that are not in the in-sync set.
+    pub fn out_of_sync(&self) -> impl Iterator<Item = StoreId> + '_ {
+        let stores = self.map.slots().map(|(_, store)| store);
+        stores.filter(|s| !self.isr.contains(s))
+    }
+}
