@@ -12,6 +12,8 @@ use trust::KeyRing;
 
 /// The interval at which the key file is read. During a migration, the leader also polls the members at this interval.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval at which the key file is read while the member expects no change of it. Each read wakes two threads.
+const STEADY_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Runs for the lifetime of the member. The parts are independent, so that a slow disk cannot delay a revocation.
 pub(super) async fn run(node: Rc<Node>) {
@@ -53,7 +55,15 @@ async fn follow_file(node: &Node) {
             node.keys.exist() || !is_off() || node.info().stage == Stage::Blank
         })
         .await;
+        let is_steady = || {
+            let keys = node.machine.state().security().keys.clone();
+            node.requires_tls() && node.keys.ids() == keys && keys == Vec::from_iter(only_key)
+        };
         tokio::time::sleep(POLL_INTERVAL).await;
+        let has_changed = until(node, || !is_steady());
+        tokio::time::timeout(STEADY_POLL_INTERVAL - POLL_INTERVAL, has_changed)
+            .await
+            .ok(); // the file is read in either case
         node.reload_keys().await;
         let keys = node.machine.state().security().keys.clone();
         if let [current] = keys[..]
