@@ -63,25 +63,9 @@ impl Failure {
     }
 }
 
-/// Replaces the remedy in the refusal of a member that waits for its first key. metad advises every plaintext caller to
-/// get an identity, which such a member cannot issue.
-fn explain_first_key(text: String) -> String {
-    match text.split_once("; run ubsctl as root on a member") {
-        Some((reason, _))
-            if reason.contains("has no cluster key and belongs to no cluster yet") =>
-        {
-            format!(
-                "{reason}; in a new cluster, start all members, so that the one with the lowest ID creates the key; \
-             then run `ubsctl token metad` as root on a member that has the key, and `ubsctl join` on the others"
-            )
-        }
-        Some(_) | None => text,
-    }
-}
-
 impl From<MetadError> for Failure {
     fn from(error: MetadError) -> Self {
-        let text = explain_first_key(error.to_string());
+        let text = error.to_string();
         if matches!(error, MetadError::Unreachable { .. }) {
             return Self::Unreachable(text);
         }

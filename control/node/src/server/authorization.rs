@@ -53,7 +53,10 @@ impl Node {
         };
         if let Some(line) = line {
             let has_joined = matches!(answer, Answer::Issued(_) | Answer::Secret(_));
-            if origin.caller != Caller::Anonymous || has_joined || self.gate.may_log(origin.peer) {
+            // The caller repeats such a request, and the audit log should show how the repetition ends.
+            let is_repeated = matches!(answer, Answer::NotLeader { .. } | Answer::Unavailable(_));
+            let is_anonymous_failure = origin.caller == Caller::Anonymous && !has_joined;
+            if !is_anonymous_failure || !is_repeated && self.gate.may_audit(origin.peer) {
                 line.end(&answer);
             } else {
                 line.discard();

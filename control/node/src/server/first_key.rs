@@ -30,6 +30,15 @@ impl Node {
         format!("this member of metad {ONLY_TLS}, and the connection is plaintext")
     }
 
+    /// Returns what a client must do after [`Self::plaintext_refusal`]. Without a key, a member can issue no identity.
+    pub(super) fn plaintext_remedy(&self) -> &'static str {
+        if self.awaits_first_key() {
+            return "in a new cluster, start all members, so that the one with the lowest ID creates the key; then run \
+                    `ubsctl token metad` as root on a member that has the key, and `ubsctl join` on the others";
+        }
+        "run ubsctl as root on a member of metad, or get an identity with `ubsctl token` and `ubsctl join`"
+    }
+
     /// Tells the operator where to get the key, unless this member is the one that creates it.
     pub(super) fn first_key_note(&self) -> Option<String> {
         let (id, lowest) = (

@@ -73,7 +73,8 @@ pub(super) async fn serve(node: Rc<Node>, listener: TcpListener) {
             }
         };
         if open.get() >= CONNECTIONS_MAX {
-            tracing::warn!(%peer, "refused a connection: {CONNECTIONS_MAX} connections are open");
+            let reason = format!("{CONNECTIONS_MAX} connections are open");
+            node.gate.warn(peer, &reason);
             continue;
         }
         next_id += 1;
@@ -224,9 +225,7 @@ impl entrance::Server for EntranceServer {
         let params = params.get()?;
         check_protocol(params.get_protocol())?;
         let program = Program::new(String::get(params.get_program())?, params.get_knows());
-        self.0.check_caller(
-            "run ubsctl as root on a member of metad, or get an identity with `ubsctl token` and `ubsctl join`",
-        )?;
+        self.0.check_caller(self.0.node.plaintext_remedy())?;
         self.0.admit(&program)?;
         let asked = MetadServer {
             connection: Rc::clone(&self.0),

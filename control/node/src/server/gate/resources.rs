@@ -13,6 +13,7 @@ pub(crate) struct Gate {
     pub(super) slots: Slots,
     pub(super) daemons: Quota<Uuid>,
     warnings: Throttle,
+    anonymous_audits: Throttle,
     pub(crate) crypto: CryptoThread,
 }
 
@@ -28,19 +29,20 @@ impl Gate {
             slots,
             daemons: Quota::new(CONNECTIONS_PER_DAEMON_MAX),
             warnings: Throttle::default(),
+            anonymous_audits: Throttle::default(),
             crypto: CryptoThread::default(),
         }
     }
 
     /// Logs why a connection is refused, at most once a minute for each address.
     pub(crate) fn warn(&self, peer: SocketAddr, reason: &str) {
-        if self.may_log(peer) {
+        if self.warnings.allows(peer.ip(), Instant::now()) {
             tracing::warn!(%peer, "refused a connection: {reason}");
         }
     }
 
-    /// Returns true at most once a minute for each address, so that an unauthenticated peer cannot flood the log.
-    pub(crate) fn may_log(&self, peer: SocketAddr) -> bool {
-        self.warnings.allows(peer.ip(), Instant::now())
+    /// Returns true at most once a minute for each address, so that an anonymous peer cannot flood the audit log.
+    pub(crate) fn may_audit(&self, peer: SocketAddr) -> bool {
+        self.anonymous_audits.allows(peer.ip(), Instant::now())
     }
 }
