@@ -1,6 +1,7 @@
 //! `ubsctl security …`: enables authentication and encryption, revokes identities, and rotates the cluster key.
 
 mod begin;
+mod relax;
 mod show;
 
 pub(crate) use show::{
@@ -144,10 +145,9 @@ pub(crate) async fn run(args: Args, globals: &Globals) -> Result<(), Failure> {
         Verb::Begin { data_dir } => begin::run(globals, data_dir).await,
         Verb::Require { force } => require(&context()?, force).await,
         Verb::Relax => {
-            let done = "the storage servers accept plaintext connections again, without access control\n\
-                note: a member of metad accepts them only if it listens on loopback, or was started with \
-                allow_plaintext_network = true";
-            change(&context()?, SecurityChange::Relax, done).await
+            let context = context()?;
+            relax::run(&context).await?;
+            report(&context, relax::DONE).await
         }
         Verb::Wire { setting } => set_wire(&context()?, setting).await,
         Verb::Revoke { name, role } => revoke(&context()?, &name, role.map(token::wire_role)).await,
