@@ -115,17 +115,18 @@ pub fn check_store_move(who: Caller, state: &State, command: &Command) -> Result
     if known.server == new.server || is_allowed || (Rules { who, state }).is_admin() {
         return Ok(());
     }
-    let (from, to) = (
-        state.server_name(known.server),
-        state.server_name(new.server),
-    );
-    Err(Refusal::new(
+    Err(move_refusal(state, *id, known.server, new.server))
+}
+
+fn move_refusal(state: &State, id: StoreId, from: ServerId, to: ServerId) -> Refusal {
+    let (from, to) = (state.server_name(from), state.server_name(to));
+    Refusal::new(
         RefusalCode::StillUsed,
         format!("{id} belongs to {from}, not to {to}"),
         format!(
             "if you moved its disk, confirm that with `ubsctl security allow-move {id} --to {to}`"
         ),
-    ))
+    )
 }
 
 /// Drops the parts of an authenticated daemon's report that describe the stores of other servers. A server may still
@@ -243,8 +244,11 @@ impl Rules<'_> {
             | Command::ReportBlankSlice { store, .. }
             | Command::ConfirmSliceGone { store, .. }
             | Command::RecordOpenId { store, .. }
-            | Command::ReportReverted { store }
             | Command::SliceRestored { store, .. } => self.serves_store(*store),
+            // A reverted store opens, and is registered, only after this report.
+            Command::ReportReverted { store } => {
+                self.serves_store(*store) || self.may_take_store(*store)
+            }
             Command::Note { .. } => self.has(Role::Storage) || self.has(Role::Backup),
             Command::CreateVolume(new) => self.is_csi_of(new.id),
             Command::CreateClone { id, origin, .. } => {
@@ -432,6 +436,12 @@ impl Rules<'_> {
         store.is_some_and(|store| self.is_server(store.server))
     }
 
+    /// Returns whether the operator has allowed the store's disk to move to the caller.
+    fn may_take_store(&self, id: StoreId) -> bool {
+        let to = self.state.security().allowed_store_moves.get(&id);
+        to.is_some_and(|to| self.is_server(*to))
+    }
+
     /// The state machine ignores a late report about a slice that no longer exists.
     fn serves_slice(&self, nsid: Nsid) -> bool {
         match self.state.slices.get(&nsid) {
@@ -463,7 +473,24 @@ impl Rules<'_> {
         self.state.cluster.as_ref().is_some_and(|c| c.lineage > 1)
     }
 
+    /// Returns the refusal for a server that reports the revert of a disk that was moved to it without permission.
+    fn moved_disk_refusal(&self, question: &Question) -> Option<Refusal> {
+        let Question::Command {
+            command: Command::ReportReverted { store },
+            ..
+        } = question
+        else {
+            return None;
+        };
+        let from = self.state.store(*store)?.server;
+        let to = self.state.servers.keys().find(|id| self.is_server(**id))?;
+        Some(move_refusal(self.state, *store, from, *to))
+    }
+
     fn refusal(&self, question: &Question) -> Refusal {
+        if let Some(refusal) = self.moved_disk_refusal(question) {
+            return refusal;
+        }
         let request = request_name(question);
         let (sentence, remedy) = match self.who {
             Caller::Plaintext if self.state.security().mode == SecurityMode::Off => {

@@ -350,3 +350,19 @@ fn only_an_administrator_with_a_certificate_manages_the_data_path() {
         assert_eq!(allowed(&it.state, &question), expected, "{question:?}");
     }
 }
+
+#[test]
+fn a_server_may_report_the_revert_of_a_moved_disk_once_the_move_is_allowed() {
+    let (mut it, _) = cluster();
+    let (store, server) = (StoreId(2), ServerId(1));
+    let report = Command::ReportReverted { store };
+    let denial = may(certified(Role::Storage, 1), &it.state, &ask(report.clone()));
+    let Err(Denial::Refused(refusal)) = denial else {
+        panic!("{denial:?}");
+    };
+    let text = refusal.to_string();
+    assert!(text.contains("security allow-move store-2 --to"), "{text}");
+    let allow = Command::Security(SecurityChange::AllowStoreMove { store, server });
+    assert_eq!(it.run(allow), Reply::Done);
+    check_commands(&it.state, [(report, "s1 s2")]);
+}

@@ -270,8 +270,10 @@ impl Sim {
             // registration of a moved disk while its last server seems to serve it.
             let is_reverted = matches!(request.command, Command::ReportReverted { .. })
                 && refusal.code == RefusalCode::LastReplica;
-            let has_moved = matches!(request.command, Command::RegisterStore(_))
-                && refusal.code == RefusalCode::StillUsed;
+            let has_moved = matches!(
+                request.command,
+                Command::RegisterStore(_) | Command::ReportReverted { .. }
+            ) && refusal.code == RefusalCode::StillUsed;
             self.rare
                 .add(Rare::RevertReportDeferred, is_reverted.into());
             // These may describe a history that metad has lost, or find the volume in the trash or larger already.

@@ -7,7 +7,7 @@ use crate::sim::task::Party;
 use control_api::{DataPathPeer, DataPathReport, Question, Report};
 use control_leader::access::{Denial, check_store_move, may};
 use control_leader::data_path::recovered_revocations;
-use control_state::{ClientId, Command, DataPathPolicy, Reply, SecurityChange};
+use control_state::{ClientId, Command, DataPathPolicy, RefusalCode, Reply, SecurityChange};
 
 impl Sim {
     /// Returns metad's reply to a command that the sender's certificate does not permit.
@@ -24,29 +24,31 @@ impl Sim {
             sequence: 0,
             command: command.clone(),
         };
-        match may(caller, state, &question) {
-            Ok(()) => {}
+        let refusal = match may(caller, state, &question) {
+            Ok(()) => check_store_move(caller, state, command).err()?,
             Err(Denial::Fenced(epoch)) => return Some(Reply::Fenced { epoch }),
-            Err(Denial::Refused(refusal)) => return Some(Reply::Refused(refusal)),
+            Err(Denial::Refused(refusal)) => refusal,
+        };
+        if refusal.code == RefusalCode::StillUsed {
+            self.allow_store_move(party, command);
         }
-        let refusal = check_store_move(caller, state, command).err()?;
-        self.allow_store_move(command);
         Some(Reply::Refused(refusal))
     }
 
-    /// Has the operator confirm the move of a disk, so that the server's next attempt to register it succeeds.
-    fn allow_store_move(&mut self, refused: &Command) {
-        let Command::RegisterStore(new) = refused else {
-            unreachable!("only a registration moves a store")
+    /// Has the operator confirm the move of a disk, so that the server's next attempt succeeds.
+    fn allow_store_move(&mut self, party: Party, refused: &Command) {
+        let (state, sender) = (&self.metad.state, self.uuid_of(party));
+        let store = if let Command::RegisterStore(new) = refused {
+            let found = state.stores.iter().find(|(_, it)| it.uuid == new.uuid);
+            *found.expect("metad knows the store").0
+        } else if let Command::ReportReverted { store } = refused {
+            *store
+        } else {
+            unreachable!("{refused:?} does not concern a moved disk")
         };
-        let mut stores = self.metad.state.stores.iter();
-        let (store, _) = stores
-            .find(|(_, it)| it.uuid == new.uuid)
-            .expect("metad knows the store");
-        let change = SecurityChange::AllowStoreMove {
-            store: *store,
-            server: new.server,
-        };
+        let found = state.servers.iter().find(|(_, it)| it.uuid == sender);
+        let server = *found.expect("metad knows the server").0;
+        let change = SecurityChange::AllowStoreMove { store, server };
         self.change_security(change, Rare::StoreMoveAllowed);
     }
 
