@@ -72,6 +72,7 @@ pub(crate) const fn status_of_refusal(refusal: Refusal) -> Status {
         }
         Refusal::Fenced => Status::SESSION_REVOKED,
         Refusal::TooManyTickets => Status::COMMAND_INTERRUPTED,
+        Refusal::FalseOpenId => Status::PATH_INACCESSIBLE,
     }
 }
 

@@ -25,10 +25,12 @@ pub enum Refusal {
     Fenced,
     /// The peer has used up its budget of signature checks.
     TooManyTickets,
+    /// The peer claims that the store was reverted, with an open ID that the store cannot have reached.
+    FalseOpenId,
 }
 
 impl Refusal {
-    pub const ALL: [Self; 13] = [
+    pub const ALL: [Self; 14] = [
         Self::NoRules,
         Self::UnknownHost,
         Self::Plaintext,
@@ -42,6 +44,7 @@ impl Refusal {
         Self::ExpiredTicket,
         Self::Fenced,
         Self::TooManyTickets,
+        Self::FalseOpenId,
     ];
 
     /// Returns the label of this reason in metrics and logs.
@@ -60,6 +63,7 @@ impl Refusal {
             Self::ExpiredTicket => "expired_ticket",
             Self::Fenced => "fenced",
             Self::TooManyTickets => "too_many_tickets",
+            Self::FalseOpenId => "false_open_id",
         }
     }
 
@@ -103,6 +107,10 @@ impl Refusal {
             }
             Self::TooManyTickets => {
                 "delayed a host that shows too many tickets; if this continues, check the log of its clientd"
+            }
+            Self::FalseOpenId => {
+                "refused a host that presents an open ID which this store cannot have reached; detach and attach the \
+                 volume, or run `ubsctl security revoke` if the host is compromised"
             }
         }
     }

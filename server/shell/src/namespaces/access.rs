@@ -103,7 +103,7 @@ impl Slices {
         checked.map_err(|refusal| self.refuse(refusal, association, nsid))
     }
 
-    fn refuse(&self, refusal: Refusal, association: AssociationId, nsid: u32) -> Status {
+    pub(super) fn refuse(&self, refusal: Refusal, association: AssociationId, nsid: u32) -> Status {
         let (host_nqn, proof) = self.access.host(association.0).unwrap_or(("", Proof::None));
         let name = match proof {
             Proof::Certificate(peer) => Some(peer.name),

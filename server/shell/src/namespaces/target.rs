@@ -13,8 +13,12 @@ use shardmap::units::{BlockRange, Blocks, EXTENT_BLOCKS, Generation, Lba, Moment
 use slice::wire::opcode::{GROW_STORE, OPEN_SLICE, SHOW_TICKET};
 use slice::wire::{KnownOpenIds, Opener};
 use storaged_core::StoreUpdate;
-use storaged_core::access::Operation;
+use storaged_core::access::{Operation, Refusal};
 use store::{LocalOp, OpenIdMatch, SliceState, Store, StoreOp, StoreRequest};
+
+/// The number of openings and stops that a host may claim a store has lost. Without this limit, one false claim could
+/// advance the store's counter to where its real IDs are no longer plausible.
+const LOST_OPEN_IDS_MAX: u64 = 1 << 16;
 
 impl Slices {
     /// Returns whether an open-access namespace is closed to this association, because its host was removed from the
@@ -163,7 +167,9 @@ impl Slices {
             .into_iter()
             .find(unknown)
         {
-            if !open_id.is_plausible() {
+            let lost = open_id.0.saturating_sub(store.open_id().0) >> 32;
+            if !open_id.is_plausible() || lost > LOST_OPEN_IDS_MAX {
+                self.refuse(Refusal::FalseOpenId, header.association, header.nsid);
                 return false;
             }
             let host = self.access.host(header.association.0).map(|(nqn, _)| nqn);

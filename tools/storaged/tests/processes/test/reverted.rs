@@ -157,8 +157,10 @@ fn a_host_cannot_make_the_open_ids_of_a_store_overflow() {
         };
         let refused = Err(OneShotError::Refused(Status::PATH_INACCESSIBLE));
         let is_reverted = || server.log().contains("treated as reverted");
-        assert_eq!(open(OpenId(u64::MAX)).await, refused);
-        assert!(!is_reverted(), "{}", server.log());
+        for false_id in [u64::MAX, u64::MAX / 2, 100_000 << 32] {
+            assert_eq!(open(OpenId(false_id)).await, refused);
+            assert!(!is_reverted(), "{}", server.log());
+        }
         assert_eq!(open(OpenId(1000 << 32)).await, refused);
         assert!(is_reverted(), "{}", server.log());
     });
