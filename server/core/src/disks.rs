@@ -285,6 +285,8 @@ impl Server {
     pub(crate) fn on_store_refused(&mut self, index: usize, store: Uuid) {
         if self.disks[index].store == Some(store) {
             self.disks[index].id = None;
+            // The restored metad may give the same ID to another store.
+            self.slices.on_store_closed(index);
         }
     }
 
