@@ -116,6 +116,14 @@ impl Node {
         self.keys.refresh(&self.machine.state(), is_behind);
     }
 
+    /// A member that was behind when it applied `relax` still refuses plaintext. `ubsctl security relax` relies on the
+    /// applied index in the member's status, so the member must catch up on this before it answers.
+    pub(super) fn refresh_if_relaxed(&self) {
+        if self.config.allows_plaintext && !self.accepts_plaintext() && !self.requires_tls() {
+            self.refresh_keys();
+        }
+    }
+
     pub(super) async fn reload_keys(&self) {
         self.keys.reload().await;
         self.refresh_keys();

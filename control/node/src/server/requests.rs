@@ -56,7 +56,10 @@ impl Node {
             known,
         };
         match question {
-            Question::MemberStatus => Answer::MemberStatus(self.status()),
+            Question::MemberStatus => {
+                self.refresh_if_relaxed();
+                Answer::MemberStatus(self.status())
+            }
             Question::Command {
                 client,
                 sequence,
