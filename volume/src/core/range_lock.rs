@@ -102,7 +102,9 @@ impl RangeLock {
         }
         let at = at.expect("a holder releases what it acquired");
         let gone = self.entries.remove(at).expect("found above");
-        self.waiting -= usize::from(gone.behind > 0); // a repair can be cancelled while it waits
+        // A repair can be cancelled while it waits, and also between the grant and its notification.
+        self.waiting -= usize::from(gone.behind > 0);
+        self.granted.retain(|granted| *granted != holder);
         if self.waiting == 0 {
             return;
         }
@@ -175,6 +177,16 @@ mod test {
         lock.release(host(2));
         assert_eq!(lock.next_granted(), Some(host(3)));
         assert_eq!(lock.waiting, 0);
+        lock.check();
+    }
+
+    #[test]
+    fn a_waiter_that_is_released_before_it_is_notified_is_not_notified() {
+        let mut lock = RangeLock::default();
+        assert!(lock.acquire(host(1), range(0, 1), true));
+        assert!(!lock.acquire(host(2), range(0, 1), true));
+        lock.release(host(1));
+        assert_eq!(release(&mut lock, host(2)), []);
         lock.check();
     }
 
