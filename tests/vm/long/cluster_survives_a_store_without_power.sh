@@ -5,7 +5,7 @@
 # The store is on a drive with a volatile cache: a loop device, whose writes stay in the page cache of the underlying
 # device until a flush. The underlying device is a device-mapper target. To cut the power, the test makes it fail all IO
 # and removes the loop device, which discards the cached writes.
-# UBS_TEST_CUTS: the number of power cuts.
+# UBS_TEST_CUTS: the minimum number of power cuts.
 # vm: build=metad build=storaged build=clientd build=ubsctl build=ubs-verify mem=3G limit=1800 tool=dmsetup
 # vm: disk=4G,serial=cluster disk=384M,serial=platter file=tests/vm/guest/cluster.sh:/usr/lib/ubs/cluster.sh
 . /usr/lib/ubs/prelude.sh
@@ -60,7 +60,8 @@ whole() { state_is v1 online; }
 degraded() { state_is v1 degraded; }
 
 count=0 round=0
-while [ $round -lt "$cuts" ]; do
+# A cut loses nothing if it follows a flush, so the test adds rounds until one has lost data.
+while [ $round -lt "$cuts" ] || { [ $count = 0 ] && [ $round -lt $((cuts + 8)) ]; }; do
     round=$((round + 1))
     moves "the beginning of round $round" 180
     cut_power
@@ -72,7 +73,7 @@ while [ $round -lt "$cuts" ]; do
     ubsctl dev start --dir $dir storaged2 > /dev/null
     moves "the return of the store in round $round" 180
     wait_for 300 "a fully replicated volume after round $round" whole
-    say "round $round of $cuts: data was lost: $lost"
+    say "round $round: data was lost: $lost"
 done
 [ $count -gt 0 ] || lose "no power cut lost any data, so the drive has no cache"
 
