@@ -47,6 +47,10 @@ test-kubernetes: ## Test the Helm chart on real kubelets, in namespaces (root; S
 	@tools/deps.sh --for kubernetes
 	@tests/kubernetes/run.sh $(SCENARIO)
 
+.PHONY: test-postgres
+test-postgres: deps ## Run PostgreSQL on a volume while daemons are killed (root; ON=native or ON=vm for one)
+	@$(if $(ON),tests/postgres/run.sh $(ON),tests/postgres/run.sh native && tests/postgres/run.sh vm)
+
 .PHONY: lint
 lint: ## Check the sources: rustfmt, clippy, shellcheck, ruff, mypy, manifests, documentation
 	@tools/deps.sh --for lint
@@ -125,7 +129,7 @@ demo: ## Start a cluster, import a file system, kill servers under load, and ver
 	@PROFILE=$(if $(filter file,$(origin PROFILE)),quick,$(PROFILE)) tests/demo/run.sh
 
 .PHONY: upgrade
-upgrade: deps ## Upgrade clusters of 0.2 and 0.1 under load, and roll back (FROM= for one release)
+upgrade: deps ## Upgrade clusters of 0.3, 0.2 and 0.1 under load, and roll back (FROM= for one release)
 	@tests/upgrade/run.sh $(FROM)
 
 .PHONY: drills

@@ -8,6 +8,7 @@
 #   all    everything that the tests need (the default), except a browser
 #   browser  the C dependencies of the daemons, and Chromium for the test of the dashboard
 #   kubernetes  build, and the programs that start the Kubernetes cluster of the tests
+#   postgres  build, the libraries of PostgreSQL, and the programs that put a block device on an NBD export
 set -euo pipefail
 
 set=all
@@ -47,14 +48,22 @@ want_kubernetes() {
     want_libclang
     python3 -m pip --version > /dev/null 2>&1 || packages+=(python3-pip)
 }
+want_postgres() {
+    # tests/postgres/run.sh unpacks PostgreSQL itself, because its packages would start a service.
+    packages+=(e2fsprogs xfsprogs libnbd-bin libpq5 libxml2 libicu-dev libreadline-dev)
+    want_program qemu-storage-daemon qemu-system-common
+    want_program python3 python3
+    want_libclang
+}
 case $set in
     build) want_libclang ;;
     demo) want_demo ;;
     lint) want_lint ;;
     browser) want_program chromium chromium; want_program python3 python3 ;;
     kubernetes) want_kubernetes ;;
+    postgres) want_postgres ;;
     all) want_demo; want_lint; want_tests ;;
-    *) echo "deps: --for '$set': use build, demo, lint, browser, kubernetes or all" >&2; exit 2 ;;
+    *) echo "deps: --for '$set': use build, demo, lint, browser, kubernetes, postgres or all" >&2; exit 2 ;;
 esac
 
 command -v cargo > /dev/null || { echo "deps: cargo is missing: install Rust (rustup, or a rustc of at least the version in Cargo.toml)" >&2; exit 2; }

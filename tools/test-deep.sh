@@ -57,6 +57,9 @@ run_part() {
         metad-cuts) UBS_CUTS_MAX=${UBS_CUTS_MAX:-200} UBS_CUTS_OFFSET=${UBS_CUTS_OFFSET:-$((16#$(git rev-parse --short=7 HEAD)))} \
             unit_tests --ignored --nocapture in_every_cut ;;
         upgrade-*) tests/upgrade/run.sh "${1#upgrade-}" ;;
+        install) tests/install/run.sh ;;
+        postgres) tests/postgres/run.sh native ;;
+        long-postgres) tests/postgres/run.sh vm ;;
         drills) tests/drills/run.sh ;;
         drills-s3) tests/drills/s3_replicas/run.sh ;;
         s3) tests/conform/s3.sh moto ;;
