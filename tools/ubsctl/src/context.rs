@@ -37,7 +37,8 @@ pub(crate) struct Globals {
         value_name = "ADDRESSES"
     )]
     metad: Vec<String>,
-    /// Read this configuration file [default: /etc/ublkstor/ubsctl.toml, if it exists]
+    /// Read this configuration file [default: ~/.config/ublkstor/ubsctl.toml or else /etc/ublkstor/ubsctl.toml, if it
+    /// exists]
     #[arg(long, global = true, help_heading = COMMON, value_name = "FILE")]
     config: Option<PathBuf>,
     /// Authenticate to metad with this identity file or cluster key, or without one if FILE is `none` [default:
@@ -99,8 +100,29 @@ impl Globals {
         self.config_path() == Path::new(CONFIG)
     }
 
-    fn config_path(&self) -> &Path {
+    /// Returns the machine's configuration file.
+    pub(crate) fn config_path(&self) -> &Path {
         self.config.as_deref().unwrap_or(Path::new(CONFIG))
+    }
+
+    /// Returns the file from which the addresses of metad are read, unless that is the machine's default file.
+    fn address_file(&self) -> Option<PathBuf> {
+        let personal = personal_config(self).filter(|path| path.exists());
+        personal.or_else(|| self.config.clone())
+    }
+
+    /// Like [`Context::members`], but ignores a person's file, which belongs to the cluster that the person joined last.
+    pub(crate) fn members_of_machine(&self) -> Result<Option<Vec<String>>, Failure> {
+        self.members_from(self.config.as_deref())
+    }
+
+    fn members_from(&self, file: Option<&Path>) -> Result<Option<Vec<String>>, Failure> {
+        let named = self.metad.iter().filter(|m| !m.is_empty());
+        let mut members: Vec<String> = named.cloned().collect();
+        if members.is_empty() {
+            members = read_config(file)?.metad;
+        }
+        Ok(Some(members).filter(|m| !m.is_empty()))
     }
 
     /// Describes where the addresses of metad came from, so that the operator can correct them if no member answers.
@@ -108,13 +130,14 @@ impl Globals {
         if self.metad.iter().any(|m| !m.is_empty()) {
             return format!("the addresses come from --metad or {METAD_VARIABLE}");
         }
-        let path = self.config_path().display();
+        let file = self.address_file().unwrap_or_else(|| CONFIG.into());
+        let path = file.display();
         let named = Context::members(self);
         if matches!(named, Ok(Some(_))) {
             return format!("the addresses come from {path}");
         }
         let has_variable = std::env::var_os(METAD_VARIABLE).is_some();
-        explain_default_address(has_variable, self.config_path())
+        explain_default_address(has_variable, &file)
     }
 }
 
@@ -148,6 +171,19 @@ fn read_config(path: Option<&Path>) -> Result<Config, Failure> {
     }
 }
 
+/// Returns the addresses of metad in a configuration file that may not exist.
+pub(crate) fn listed_members(path: &Path) -> Result<Vec<String>, Failure> {
+    Ok(identity::read_optional::<Config>(path)?
+        .unwrap_or_default()
+        .metad)
+}
+
+/// Returns the location of a person's configuration file, unless `--config` names another file.
+pub(crate) fn personal_config(globals: &Globals) -> Option<PathBuf> {
+    let identity = identity::personal_path().filter(|_| globals.config.is_none())?;
+    Some(identity.with_file_name("ubsctl.toml"))
+}
+
 pub(crate) struct Context {
     pub(crate) client: MetadClient,
     /// The file that the client's credentials came from.
@@ -164,12 +200,7 @@ impl Context {
 
     /// Returns the addresses of metad from the command line or the environment, or else from the configuration file.
     pub(crate) fn members(globals: &Globals) -> Result<Option<Vec<String>>, Failure> {
-        let named = globals.metad.iter().filter(|m| !m.is_empty());
-        let mut members: Vec<String> = named.cloned().collect();
-        if members.is_empty() {
-            members = read_config(globals.config.as_deref())?.metad;
-        }
-        Ok(Some(members).filter(|m| !m.is_empty()))
+        globals.members_from(globals.address_file().as_deref())
     }
 
     /// Creates a context that connects to these members. `None` means the default address on this machine. Needs a

@@ -15,7 +15,7 @@ const NO_IDENTITY: &str = "none";
 /// The default location of an identity of the role backup, which the systemd units can reach.
 pub(crate) const BACKUP_IDENTITY: &str = "/var/lib/ublkstor/backup/identity.pem";
 /// metad's default for `data_dir`.
-const METAD_DATA_DIR: &str = "/var/lib/ublkstor/metad";
+pub(crate) const METAD_DATA_DIR: &str = "/var/lib/ublkstor/metad";
 
 /// The keys of `storaged.toml` and `clientd.toml` that `join` needs. The daemon itself checks all other keys.
 #[derive(Debug, Default, Deserialize)]
@@ -110,7 +110,7 @@ impl Member {
     }
 }
 
-fn read_optional<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, Failure> {
+pub(crate) fn read_optional<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, Failure> {
     match input::read_toml(path) {
         Err(error) if error.is_absent() => Ok(None),
         read => read.map(Some).map_err(|e| Failure::usage(e.to_string())),
@@ -174,6 +174,16 @@ fn open_first(
         }
     }
     Ok(None)
+}
+
+/// Corrects metad's advice to run ubsctl on a member, if this machine is configured as a member but has no key.
+pub(crate) fn explain_missing_key(globals: &Globals, message: &str) -> Option<String> {
+    let (refusal, _) = message.split_once("run ubsctl as root on a member of metad")?;
+    let key = MetadConfig::read(globals).ok()??.key_path();
+    matches!(key.try_exists(), Ok(false)).then(|| format!(
+            "{refusal}this machine has no cluster key in {}: on a member that has the key, run `ubsctl token metad` if \
+             this machine is a member too, or else `ubsctl token admin --for NAME`, and then run `ubsctl join` here",
+key.display()))
 }
 
 impl From<KeyFileError> for Failure {

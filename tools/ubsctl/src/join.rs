@@ -1,23 +1,30 @@
 //! `ubsctl join`: exchanges a token for an identity, or for the cluster key if this machine runs a member of metad, and
-//! sets up the daemon of the token's role.
+//! sets up the daemon of the token's role. `ubsctl init` performs the same steps on the first machine of a cluster.
 
 mod args;
 mod config_file;
+pub(crate) mod init;
+mod kernel;
 mod machine;
 mod member;
+mod metad_setup;
+mod network;
+mod replacement;
 mod report;
 mod request;
+mod settings;
+mod stable_path;
 mod stores;
 mod unit;
+mod wait;
 
-pub(crate) use args::Args;
 pub(crate) use request::Request;
 
 use crate::context::Globals;
 use crate::failure::Failure;
 use crate::identity::{self, BACKUP_IDENTITY};
 use crate::token;
-use args::{check_absent, choose_name, members, program_of};
+use args::{Args, all_members, check_absent, choose_name, members, program_of};
 use control_api::key_files::{self, CLUSTER_KEY_FILE, KeyFileError, KeyOrIdentity};
 use input::Address;
 use report::Joined;
@@ -37,13 +44,23 @@ pub(crate) const HELP: &str = "The command contacts the metad in the daemon's co
     backup           the file given with --identity, or else /var/lib/ublkstor/backup/identity.pem\n  \
     csi              the file given with --identity\n\
     \nThe private key is generated on this machine and is never sent.\n\
-    \nFor storaged and clientd, the command also writes the configuration, unless you have written or edited it. If \
-    systemd runs, it enables and starts the daemon, except with --config or --data-dir. If the command fails, correct \
-    the cause and repeat it.\n\
+    \nFor a daemon, the command also writes the configuration, unless you have written or edited it. If systemd runs, \
+    it enables and starts the daemon, except with --config or --data-dir. It stores the addresses of metad in \
+    ubsctl.toml. With a token for metad, --store also sets up storaged and clientd. On a reinstalled server, an empty \
+    disk replaces a missing store. If the command fails, correct the cause and repeat it.\n\
     \nExamples:\n  \
     ubsctl join ubs1... --store /dev/sdb\n  \
     ubsctl token storage,client | ubsctl join - --store /dev/sdb\n  \
     ubsctl token csi | ubsctl join - --name kubernetes --identity csi.pem";
+
+/// The arguments of `join`.
+#[derive(clap::Args)]
+pub(crate) struct JoinArgs {
+    /// The token from `ubsctl token`, or - to read it from standard input, which hides it from other users.
+    token: String,
+    #[command(flatten)]
+    options: Args,
+}
 
 /// Reads one token, or several that are separated by commas.
 fn read_tokens(argument: &str) -> Result<Vec<Token>, Failure> {
@@ -115,12 +132,18 @@ fn check_roles(roles: &[Role], args: &Args) -> Result<(), Failure> {
             "only tokens for the roles storage and client can be combined; join with each token separately",
         ));
     }
-    if roles.len() > 1 && args.data_dir.is_some() {
+    let (is_member, has_stores) = (roles == [Role::Metad], !args.machine.stores.is_empty());
+    if args.machine.no_client && roles.contains(&Role::Client) {
+        return Err(Failure::usage(
+            "the token is for the role client; omit --no-client, or create a token with `ubsctl token storage`",
+        ));
+    }
+    if (roles.len() > 1 || is_member && has_stores) && args.data_dir.is_some() {
         return Err(Failure::usage(
             "two daemons cannot share --data-dir; join with each token separately",
         ));
     }
-    if !args.stores.is_empty() && !roles.contains(&Role::Storage) {
+    if has_stores && !is_member && !roles.contains(&Role::Storage) {
         return Err(Failure::usage(format!(
             "the token is for the role {}, which has no stores; omit --store, or create a token with `ubsctl token \
              storage`",
@@ -136,39 +159,31 @@ async fn join_file(token: Token, args: &Args, globals: &Globals) -> Result<Joine
     let path = file_destination(args, globals, role)?;
     let name = choose_name(args, &token, None)?;
     check_absent(&path, args.again)?;
-    let config = globals.client_config(members(&token, Vec::new(), globals)?);
-    let identity = Request::new(token, config)
+    let used = members(&token, Vec::new(), globals)?;
+    let members = all_members(&used, &token);
+    let identity = Request::new(token, globals.client_config(used))
         .fetch_identity(&path, &name)
         .await?;
     key_files::write_identity(&path, &identity)?;
-    Ok(Joined::new(role, name, Some(identity.name().uuid), path))
+    let mut joined = Joined::new(role, name, Some(identity.name().uuid), path);
+    joined.notes.extend(match identity::given_path(globals) {
+        // The file may be meant for another machine, or for a second cluster.
+        Some(_) => Some(config_file::address_advice(&members)),
+        None if role == Role::Backup => config_file::save_addresses(&members, globals),
+        None => config_file::save_personal_addresses(&members, globals),
+    });
+    Ok(joined)
 }
 
-pub(crate) async fn run(args: &Args, globals: &Globals) -> Result<(), Failure> {
-    let tokens = read_tokens(&args.token)?;
-    check_roles(
-        &Vec::from_iter(tokens.iter().map(|t| t.claims().role)),
-        args,
-    )?;
-    let (mut plans, mut all) = (Vec::new(), Vec::new());
-    for token in tokens {
-        let role = token.claims().role;
-        match program_of(role) {
-            Some(program) => plans.push(machine::Plan::new(token, program, args, globals)?),
-            None if role == Role::Metad => {
-                let id = token.claims().member.to_string();
-                let path = member::join(token, args, globals).await?;
-                let mut joined = Joined::new(role, id, None, path);
-                joined.unit = unit::start("metad", args, globals)?;
-                all.push(joined);
-            }
-            None => all.push(join_file(token, args, globals).await?),
-        }
-    }
-    for plan in &plans {
-        all.push(plan.run(args, globals).await?);
-    }
-    plans.iter().try_for_each(machine::Plan::finish)?;
+pub(crate) async fn run(join: &JoinArgs, globals: &Globals) -> Result<(), Failure> {
+    let (mut tokens, args) = (read_tokens(&join.token)?, &join.options);
+    let roles = Vec::from_iter(tokens.iter().map(|t| t.claims().role));
+    check_roles(&roles, args)?;
+    let all = match program_of(roles[0]) {
+        Some(_) => machine::join(tokens, &[], args, globals).await?,
+        None if roles[0] == Role::Metad => member::join(&tokens[0], args, globals).await?,
+        None => vec![join_file(tokens.swap_remove(0), args, globals).await?],
+    };
     report::print(globals.format(), &all);
     Ok(())
 }

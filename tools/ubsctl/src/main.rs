@@ -121,12 +121,15 @@ enum Noun {
     /// Show or change how connections are authenticated and encrypted.
     #[command(after_help = security::HELP)]
     Security(security::Args),
+    /// Create a new cluster, and set up this machine as its first member.
+    #[command(after_help = join::init::HELP)]
+    Init(join::init::InitArgs),
     /// Create a token with which a machine or a person can join a secured cluster.
     #[command(after_help = token::HELP)]
     Token(token::Args),
     /// Join a secured cluster with a token, and store the new identity on this machine.
     #[command(after_help = join::HELP)]
-    Join(join::Args),
+    Join(join::JoinArgs),
     /// Run a development cluster in one directory on this machine.
     #[command(subcommand)]
     Dev(dev::Verb),
@@ -176,7 +179,8 @@ fn main() -> ExitCode {
     let Err(failure) = run(&globals, noun) else {
         return ExitCode::SUCCESS;
     };
-    let mut message = failure.to_string();
+    let message = failure.to_string();
+    let mut message = identity::explain_missing_key(&globals, &message).unwrap_or(message);
     if matches!(failure, Failure::Unreachable(_)) {
         message = format!("{message}; {}", globals.address_source());
     }
@@ -242,6 +246,7 @@ async fn dispatch(globals: &Globals, noun: Noun) -> Result<(), Failure> {
         Noun::Upgrade(verb) => upgrade::run(verb, &context()?).await,
         Noun::Security(args) => security::run(args, globals).await,
         Noun::Token(args) => token::run(&args, globals).await,
+        Noun::Init(args) => join::init::run(args, globals).await,
         Noun::Join(args) => join::run(&args, globals).await,
         Noun::Doctor(args) => doctor::run(&args, globals).await,
         Noun::Dev(verb) => dev::run(verb, globals.format(), globals.timeout_duration()).await,

@@ -3,6 +3,8 @@
 mod members;
 mod metadata_backups;
 
+pub(crate) use members::has_joined;
+
 use crate::context::{Context, Globals};
 use crate::failure::Failure;
 use crate::output::{Format, document, print_line};

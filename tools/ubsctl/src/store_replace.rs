@@ -253,7 +253,7 @@ fn check_others_reachable(store: StoreId, volumes: &[VolumeView]) -> Result<(), 
     )))
 }
 
-fn check_size(old: &StoreView, path: &Path, bytes: u64) -> Result<(), Failure> {
+pub(crate) fn check_size(old: &StoreView, path: &Path, bytes: u64) -> Result<(), Failure> {
     let needed = old.size_bytes.min(old.provisioned_bytes);
     if bytes >= needed {
         return Ok(());

@@ -1,5 +1,6 @@
 //! `ubsctl token`: creates a join token, the secret with which a machine or a person obtains an identity.
 
+use crate::cluster::Quorum;
 use crate::context::{Context, Globals};
 use crate::failure::Failure;
 use crate::lookup::named;
@@ -7,8 +8,9 @@ use crate::output::{Format, document, eprint_line, print_line, time};
 use crate::security::explain_refusal;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use control_api::identity_file::IdentityFile;
-use control_api::{Liveness, NewToken};
+use control_api::{Liveness, MemberAddress, NewToken};
 use serde_json::{Value, json};
+use std::io::IsTerminal as _;
 use trust::{Claims, Role, Token};
 
 /// The default lifetime of a token, in seconds.
@@ -165,10 +167,13 @@ pub(crate) async fn run(args: &Args, globals: &Globals) -> Result<(), Failure> {
         (Format::Table, _) => {
             warn_of_other_role(&context, tokens[0].claims()).await?;
             print_line(&text);
-            eprint_line(&format!(
-                "ubsctl: run `ubsctl join TOKEN` on the joining machine before {}",
-                expiry(tokens[0].claims())
-            ));
+            // In a pipe, the operator has already typed that command.
+            if std::io::stdout().is_terminal() {
+                eprint_line(&format!(
+                    "ubsctl: run `ubsctl join TOKEN` on the joining machine before {}",
+                    expiry(tokens[0].claims())
+                ));
+            }
         }
     }
     Ok(())
@@ -184,7 +189,9 @@ fn print_json_list<'a>(tokens: impl Iterator<Item = &'a Token>) {
 /// Creates a token for each member that does not answer. A member without the key cannot answer over TLS.
 async fn invite_members(context: &Context) -> Result<(), Failure> {
     let (mut statuses, mut errors, mut silent) = (Vec::new(), Vec::new(), Vec::new());
-    for (address, reply) in context.client.member_statuses().await {
+    let replies = context.client.member_statuses().await;
+    let has_quorum = Quorum::of(&replies) == Quorum::HasLeader;
+    for (address, reply) in replies {
         match reply {
             Ok(status) => statuses.push(status),
             Err(error) => {
@@ -196,14 +203,24 @@ async fn invite_members(context: &Context) -> Result<(), Failure> {
     let Some(first) = statuses.first() else {
         return Err(errors.swap_remove(0).into());
     };
+    let mut members = first.members.clone();
+    // Only the leader lists the members that were added and have not started yet.
+    if has_quorum && statuses.iter().any(|status| status.role == "leader") {
+        let listed = context.client.members().await?.into_iter();
+        let waiting = listed.filter(|m| first.members.iter().all(|known| known.id != m.id));
+        members.extend(waiting.map(|m| MemberAddress {
+            id: m.id,
+            address: m.address,
+        }));
+    }
     let mut tokens = Vec::new();
-    for member in &first.members {
+    for member in &members {
         if statuses.iter().all(|status| status.info.id != member.id) {
             let token = request(context, for_member(member.id)).await?;
             tokens.push((member.address.as_str(), token));
         }
     }
-    // After a restore, the other members are configured, but are not in the Raft group yet, so their IDs are unknown.
+    // metad does not know the IDs of the members at the remaining addresses.
     silent.retain(|address| {
         tokens
             .iter()
@@ -243,10 +260,10 @@ pub(crate) fn print_member_commands(tokens: &[(&str, Token)]) {
     }
 }
 
-/// Refuses a token that would replace a running daemon, as happens if two machines are given one name by mistake.
-async fn check_not_online(context: &Context, role: Role, name: &str) -> Result<(), Failure> {
+/// Returns whether a daemon of this role and name is online.
+pub(crate) async fn is_online(context: &Context, role: Role, name: &str) -> Result<bool, Failure> {
     let is_online = |found: &str, liveness| found == name && liveness == Liveness::Online;
-    let is_in_use = match role {
+    Ok(match role {
         Role::Storage => {
             let servers = context.client.servers(named(name)).await?.list;
             servers.iter().any(|s| is_online(&s.name, s.liveness))
@@ -256,8 +273,12 @@ async fn check_not_online(context: &Context, role: Role, name: &str) -> Result<(
             hosts.iter().any(|h| is_online(&h.name, h.liveness))
         }
         Role::Metad | Role::Csi | Role::Backup | Role::Admin | Role::Viewer => false,
-    };
-    if is_in_use {
+    })
+}
+
+/// Refuses a token that would replace a running daemon, as happens if two machines are given one name by mistake.
+async fn check_not_online(context: &Context, role: Role, name: &str) -> Result<(), Failure> {
+    if is_online(context, role, name).await? {
         return Err(Failure::Unsafe(format!(
             "{role} {name} is online, and a machine that joins under its name would replace it; give the new machine \
              another name, stop the daemon on {name}, or add --force"

@@ -1,20 +1,15 @@
-//! The arguments of `ubsctl join`, and the defaults and checks that all roles share.
+//! The arguments of `ubsctl join` and `ubsctl init`, and the defaults and checks that all roles share.
 
-use crate::context::{Context, Globals};
+use super::network;
+use crate::context::Globals;
 use crate::failure::Failure;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use trust::{Role, Token};
 
-/// The arguments of `join`.
+/// The options of `join`.
 #[derive(clap::Args)]
 pub(crate) struct Args {
-    /// The token from `ubsctl token`, or - to read it from standard input, which hides it from other users.
-    pub(super) token: String,
-    /// Join under this name [default: the name in the token, or else `name` in the daemon's configuration, or else the
-    /// hostname]
-    #[arg(long)]
-    pub(super) name: Option<String>,
     /// Store the identity of a daemon in this directory. Without --store, no configuration is read or written
     /// [default: `data_dir` in the daemon's configuration in /etc/ublkstor]
     #[arg(long, value_name = "DIR")]
@@ -22,6 +17,17 @@ pub(crate) struct Args {
     /// Replace an existing identity or cluster key.
     #[arg(long)]
     pub(super) again: bool,
+    #[command(flatten)]
+    pub(super) machine: MachineArgs,
+}
+
+/// The options of `join` and `init` that describe this machine.
+#[derive(Default, clap::Args)]
+pub(crate) struct MachineArgs {
+    /// Join under this name [default: the name in the token, or else `name` in the daemon's configuration, or else the
+    /// hostname]
+    #[arg(long)]
+    pub(super) name: Option<String>,
     /// Prepare this device or existing file as a store, which erases it. A store of this cluster is kept. Repeat the
     /// option for several devices.
     #[arg(long = "store", value_name = "DEVICE")]
@@ -33,9 +39,30 @@ pub(crate) struct Args {
     /// metad]
     #[arg(long, requires = "stores", value_name = "ADDRESS", value_parser = parse_listen)]
     pub(super) listen: Option<SocketAddr>,
+    /// Let new daemons serve their metrics, which need no authentication, on this IP address [default: that of --listen
+    /// for storaged, and all addresses for metad and clientd]
+    #[arg(long, value_name = "IP")]
+    pub(super) metrics_ip: Option<IpAddr>,
+    /// On a member of metad, let --store set up only storaged, and not clientd.
+    #[arg(long, requires = "stores")]
+    pub(super) no_client: bool,
     /// Do not enable or start the daemon's systemd unit.
     #[arg(long)]
     pub(super) no_start: bool,
+}
+
+impl MachineArgs {
+    pub(super) fn name_or_hostname(&self) -> Result<String, Failure> {
+        valid_name(self.name.clone().unwrap_or_else(hostname))
+    }
+
+    pub(super) fn check_addresses(&self) -> Result<(), Failure> {
+        self.listen
+            .map_or(Ok(()), |at| network::check_local("--listen", at))?;
+        self.metrics_ip.map_or(Ok(()), |ip| {
+            network::check_local("--metrics-ip", (ip, 0).into())
+        })
+    }
 }
 
 fn parse_listen(text: &str) -> Result<SocketAddr, &'static str> {
@@ -63,7 +90,15 @@ pub(super) fn members(
     if !of_daemon.is_empty() {
         return Ok(of_daemon);
     }
-    Ok(Context::members(globals)?.unwrap_or_else(|| token.claims().members.clone()))
+    Ok(globals
+        .members_of_machine()?
+        .unwrap_or_else(|| token.claims().members.clone()))
+}
+
+/// Returns the addresses to store: those that were used, and then the others that the token lists.
+pub(super) fn all_members(used: &[String], token: &Token) -> Vec<String> {
+    let others = token.claims().members.iter().filter(|m| !used.contains(m));
+    used.iter().chain(others).cloned().collect()
 }
 
 pub(super) fn check_absent(path: &Path, again: bool) -> Result<(), Failure> {
@@ -86,7 +121,7 @@ pub(super) fn choose_name(
     configured: Option<String>,
 ) -> Result<String, Failure> {
     let allowed = Some(token.claims().name.clone()).filter(|name| !name.is_empty());
-    let name = match (args.name.clone().or(configured), allowed) {
+    let name = match (args.machine.name.clone().or(configured), allowed) {
         (Some(name), Some(allowed)) if name != allowed => {
             return Err(Failure::usage(format!(
                 "the token is for the name {allowed}, not {name}; create one with `ubsctl token {} --for {name}`",
@@ -96,6 +131,10 @@ pub(super) fn choose_name(
         (Some(name), _) | (None, Some(name)) => name,
         (None, None) => hostname(),
     };
+    valid_name(name)
+}
+
+fn valid_name(name: String) -> Result<String, Failure> {
     let checked = control_state::check_name("person or machine", &name);
     checked.map_err(|refusal| Failure::usage(refusal.to_string()))?;
     Ok(name)

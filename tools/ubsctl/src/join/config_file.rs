@@ -1,92 +1,128 @@
-//! Writes the configuration of a storaged or a clientd that joins.
+//! Writes the configuration files of a machine or a person that joins.
 
+use super::kernel::FrontEnd;
+use super::network;
+use crate::context::{Globals, listed_members, personal_config};
 use crate::failure::Failure;
 use std::fs::{File, Permissions};
 use std::io::{self, Write as _};
-use std::net::{SocketAddr, ToSocketAddrs as _, UdpSocket};
+use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use toml::Value;
 
 /// The configurations that the packages install.
-const EXAMPLES: [&str; 2] = [
+const EXAMPLES: [&str; 3] = [
+    include_str!("../../../../deploy/etc/metad.toml"),
     include_str!("../../../../deploy/etc/storaged.toml"),
     include_str!("../../../../deploy/etc/clientd.toml"),
 ];
-/// The port that is assigned to NVMe over Fabrics.
-const NVME_PORT: u16 = 4420;
+/// The marker of an unfinished join, beside the identity or the cluster key.
+pub(super) const UNFINISHED_FILE: &str = "join.unfinished";
 
 /// Returns true if the file is a package's example that the operator has not changed.
 pub(super) fn is_example(path: &Path) -> bool {
     std::fs::read_to_string(path).is_ok_and(|text| EXAMPLES.contains(&text.as_str()))
 }
 
-/// Returns the address from which this machine reaches metad. Hosts probably reach it there too. Sends no packet.
-pub(super) fn default_listen(members: &[String]) -> Result<SocketAddr, Failure> {
-    let source = |member: SocketAddr| {
-        let any = if member.is_ipv4() {
-            "0.0.0.0:0"
-        } else {
-            "[::]:0"
-        };
-        let socket = UdpSocket::bind(any).ok()?;
-        socket.connect(member).ok()?;
-        Some(socket.local_addr().ok()?.ip())
-    };
-    let resolved = members.iter().flat_map(|m| m.to_socket_addrs()).flatten();
-    // A machine may resolve its own name to a loopback address.
-    let ip = resolved
-        .filter_map(source)
-        .min_by_key(|ip| ip.is_loopback());
-    ip.map(|ip| SocketAddr::new(ip, NVME_PORT)).ok_or_else(|| {
-        Failure::error(format!(
-            "this machine has no route to metad at {}; check the network, or add --metad",
-            members.join(", ")
-        ))
-    })
+pub(super) fn header(program: &str) -> String {
+    format!(
+        "# Written by ubsctl. To list all keys, run `{program} --config FILE --print-config`.\n"
+    )
 }
 
-/// Returns the address if its IP address belongs to this machine. The port is not tested, because a storaged that is
-/// about to be restarted may still use it.
-pub(super) fn check_listen(address: SocketAddr) -> Result<SocketAddr, Failure> {
-    let mut any_port = address;
-    any_port.set_port(0);
-    UdpSocket::bind(any_port).map(|_| address).map_err(|error| {
-        Failure::usage(format!(
-            "--listen {address}: {error}; use an address of this machine, as `ip address` lists them"
-        ))
-    })
-}
-
-/// The contents of a new configuration. A clientd has neither `listen` nor stores.
-pub(super) struct NewConfig<'a> {
-    pub(super) program: &'a str,
-    pub(super) name: &'a str,
-    pub(super) data_dir: &'a Path,
-    pub(super) members: &'a [String],
+/// The contents of a new `storaged.toml` or `clientd.toml`.
+#[derive(Default)]
+pub(super) struct NewConfig {
+    pub(super) name: String,
+    pub(super) data_dir: PathBuf,
+    pub(super) members: Vec<String>,
+    pub(super) metrics: Option<SocketAddr>,
+    pub(super) uses_poll: bool,
+    /// Only for clientd.
+    pub(super) front_end: Option<FrontEnd>,
+    /// Only for storaged, like the stores.
     pub(super) listen: Option<SocketAddr>,
-    pub(super) stores: &'a [PathBuf],
+    pub(super) stores: Vec<PathBuf>,
+    /// What the operator should know about these settings.
+    pub(super) notes: Vec<String>,
 }
 
-impl NewConfig<'_> {
-    pub(super) fn text(&self) -> String {
+impl NewConfig {
+    pub(super) fn text(&self, program: &str) -> String {
         let path = |path: &Path| Value::from(path.display().to_string());
         let mut text = format!(
-            "# Written by `ubsctl join`. To list all keys, run `{} --config FILE --print-config`.\n\
-             name = {}\ndata_dir = {}\nmetad = {}\n",
-            self.program,
-            Value::from(self.name),
-            path(self.data_dir),
-            Value::from(self.members.to_vec()),
+            "{}name = {}\ndata_dir = {}\nmetad = {}\n",
+            header(program),
+            Value::from(self.name.as_str()),
+            path(&self.data_dir),
+            Value::from(self.members.clone()),
         );
-        if let Some(listen) = self.listen {
-            text += &format!("listen = \"{listen}\"\n");
-        }
-        for store in self.stores {
+        text.extend(self.listen.map(|at| format!("listen = \"{at}\"\n")));
+        text.extend(
+            self.metrics
+                .map(|at| format!("metrics_listen = \"{at}\"\n")),
+        );
+        text.extend(self.uses_poll.then_some("io = \"poll\"\n"));
+        text.extend(self.front_end.map(FrontEnd::setting));
+        for store in &self.stores {
             text += &format!("\n[[store]]\npath = {}\n", path(store));
         }
         text
     }
+}
+
+/// Stores the addresses of metad in the machine's `ubsctl.toml`, unless it lists some. Returns a note for the operator.
+pub(super) fn save_addresses(members: &[String], globals: &Globals) -> Option<String> {
+    let path = globals.config_path();
+    let outcome = match listed_members(path) {
+        Ok(listed) if listed.is_empty() => write_addresses(path, members),
+        Ok(listed) if listed.iter().any(|m| members.contains(m)) => return None,
+        Ok(_) => Err(Failure::error(format!(
+            "{} lists other addresses",
+            path.display()
+        ))),
+        Err(failure) => Err(failure),
+    };
+    Some(describe_saving(path, members, outcome))
+}
+
+/// Like [`save_addresses`], but uses the file beside a person's identity, unless the machine's file suffices.
+pub(super) fn save_personal_addresses(members: &[String], globals: &Globals) -> Option<String> {
+    let Some(path) = personal_config(globals) else {
+        return save_addresses(members, globals);
+    };
+    let of_machine = listed_members(globals.config_path());
+    let is_known = of_machine.is_ok_and(|listed| listed.iter().any(|m| members.contains(m)));
+    (path.exists() || !is_known)
+        .then(|| describe_saving(&path, members, write_addresses(&path, members)))
+}
+
+/// A member on this machine comes first, because it is the most likely to answer.
+fn write_addresses(path: &Path, members: &[String]) -> Result<(), Failure> {
+    let mut members = members.to_vec();
+    members.sort_by_cached_key(|member| !network::is_this_machine(member));
+    write(
+        path,
+        &format!("# Written by ubsctl.\nmetad = {}\n", Value::from(members)),
+    )
+}
+
+/// A failure does not fail the join, because the directory may be read-only on purpose.
+fn describe_saving(path: &Path, members: &[String], outcome: Result<(), Failure>) -> String {
+    match outcome {
+        Ok(()) => format!("wrote the addresses of metad to {}", path.display()),
+        Err(failure) => format!("{failure}; {}", address_advice(members)),
+    }
+}
+
+pub(super) fn address_advice(members: &[String]) -> String {
+    format!("to reach the cluster, set UBS_METAD={}", members.join(","))
+}
+
+pub(super) fn delete(path: &Path) -> Result<(), Failure> {
+    std::fs::remove_file(path)
+        .map_err(|error| Failure::error(format!("cannot delete {}: {error}", path.display())))
 }
 
 /// Replaces a file atomically and durably. All users may read it.

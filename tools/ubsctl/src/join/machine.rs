@@ -1,13 +1,16 @@
 //! `ubsctl join` for a storaged or a clientd: gets its identity, prepares its stores, and writes its configuration.
 //!
-//! A file beside the identity marks a join that has not finished. While it exists, a repeated command keeps the
-//! identity and performs the remaining steps.
+//! A file beside the identity marks a join that has not finished. It holds the name and the ID of the token. While it
+//! exists, a repeated command keeps the identity and performs the remaining steps.
 
-use super::args::{Args, check_absent, choose_name, hostname, members};
-use super::config_file::{self, NewConfig};
+use super::args::{Args, all_members, check_absent, choose_name, hostname, members, program_of};
+use super::config_file::{self, NewConfig, UNFINISHED_FILE};
 use super::report::Joined;
-use super::request::Request;
-use super::{stores, unit};
+use super::request::{Request, STATE_DIR};
+use super::stable_path::is_same;
+use super::stores::{self, Outcome};
+use super::unit::{self, Unit};
+use super::{settings, wait};
 use crate::context::{Context, Globals};
 use crate::failure::Failure;
 use crate::identity::DaemonConfig;
@@ -16,21 +19,18 @@ use control_api::key_files::IDENTITY_FILE;
 use std::path::{Path, PathBuf};
 use trust::{Role, Token};
 
-/// The marker of an unfinished join. It holds the name and the ID of the token.
-const UNFINISHED_FILE: &str = "join.unfinished";
-/// The directory in which the units create the data directories.
-const STATE_DIR: &str = "/var/lib/ublkstor";
-
 /// A join that has passed all checks that are possible without metad.
-pub(super) struct Plan {
+struct Plan {
     token: Token,
     program: &'static str,
     name: String,
     data_dir: PathBuf,
     members: Vec<String>,
     stores: Vec<PathBuf>,
-    /// The text of the configuration, if it is to be written.
-    new_config: Option<String>,
+    /// The paths of the stores in the operator's configuration.
+    configured_stores: Vec<PathBuf>,
+    new_config: Option<NewConfig>,
+    is_identity_only: bool,
     is_resumed: bool,
 }
 
@@ -49,6 +49,7 @@ fn read_config(path: &Path) -> Result<Option<DaemonConfig>, Failure> {
 fn check_options(args: &Args, config: &DaemonConfig, path: &Path) -> Result<(), Failure> {
     let path = path.display();
     if args
+        .machine
         .listen
         .is_some_and(|listen| config.listen != Some(listen.to_string()))
     {
@@ -56,8 +57,8 @@ fn check_options(args: &Args, config: &DaemonConfig, path: &Path) -> Result<(), 
             "{path} already exists; set `listen` there, and omit --listen"
         )));
     }
-    let is_listed = |store: &&PathBuf| config.store_paths().any(|p| stores::is_same(p, store));
-    args.stores.iter().find(|s| !is_listed(s)).map_or(Ok(()), |store| {
+    let is_listed = |store: &&PathBuf| config.store_paths().any(|p| is_same(p, store));
+    args.machine.stores.iter().find(|s| !is_listed(s)).map_or(Ok(()), |store| {
         Err(Failure::usage(format!(
             "{path} already exists and does not list {}; add a [[store]] with that path, or delete the file",
             store.display()
@@ -67,7 +68,7 @@ fn check_options(args: &Args, config: &DaemonConfig, path: &Path) -> Result<(), 
 
 /// Refuses a name under which the daemon would not register, because its configuration gives it another one.
 fn check_name(args: &Args, configured: Option<&str>, path: &Path) -> Result<(), Failure> {
-    match (args.name.as_deref(), configured) {
+    match (args.machine.name.as_deref(), configured) {
         (Some(name), Some(configured)) if name != configured => Err(Failure::usage(format!(
             "with {}, the daemon is named {configured}, not {name}; omit --name, or set `name` in that file first",
             path.display()
@@ -91,20 +92,41 @@ fn is_unfinished(data_dir: &Path, name: &str, token: &Token, again: bool) -> boo
         && IdentityFile::open(&data_dir.join(IDENTITY_FILE)).is_ok_and(is_of_cluster)
 }
 
+/// Sets up the daemons of these tokens. `known` has the addresses of metad if this machine is a member.
+pub(super) async fn join(
+    tokens: Vec<Token>,
+    known: &[String],
+    args: &Args,
+    globals: &Globals,
+) -> Result<Vec<Joined>, Failure> {
+    let roles = Vec::from_iter(tokens.iter().map(|token| token.claims().role.name())).join(",");
+    let plans = tokens
+        .into_iter()
+        .map(|token| Plan::new(token, known, args, globals));
+    let plans: Vec<Plan> = plans.collect::<Result<_, _>>()?;
+    let mut all = Vec::new();
+    for plan in &plans {
+        all.push(plan.run(&roles, args, globals).await?);
+    }
+    for plan in &plans {
+        config_file::delete(&plan.data_dir.join(UNFINISHED_FILE))?;
+    }
+    Ok(all)
+}
+
 impl Plan {
-    pub(super) fn new(
+    fn new(
         token: Token,
-        program: &'static str,
+        known: &[String],
         args: &Args,
         globals: &Globals,
     ) -> Result<Self, Failure> {
-        let (is_storage, path) = (
-            token.claims().role == Role::Storage,
-            globals.daemon_config(program),
-        );
-        let stores = args.stores.iter().filter(|_| is_storage);
+        let role = token.claims().role;
+        let program = program_of(role).expect("the token is for a daemon");
+        let (is_storage, path) = (role == Role::Storage, globals.daemon_config(program));
+        let stores = args.machine.stores.iter().filter(|_| is_storage);
         let stores: Vec<PathBuf> = stores.map(|s| absolute(s)).collect::<Result<_, _>>()?;
-        stores::check(&stores, args.wipe)?;
+        stores::check(&stores, args.machine.wipe)?;
         let is_identity_only = args.data_dir.is_some() && stores.is_empty();
         let config = if is_identity_only {
             None
@@ -125,6 +147,7 @@ impl Plan {
         }
         let default_name = (config.is_some() && !is_storage).then(hostname);
         let config = config.unwrap_or_default();
+        let configured_stores = config.store_paths().map(PathBuf::from).collect();
         let configured_name = config.name.or(default_name);
         check_name(args, configured_name.as_deref(), &path)?;
         let name = choose_name(args, &token, configured_name)?;
@@ -135,49 +158,37 @@ impl Plan {
         })?)?;
         let is_resumed = is_unfinished(&data_dir, &name, &token, args.again);
         check_absent(&data_dir.join(IDENTITY_FILE), args.again || is_resumed)?;
-        let members = members(&token, config.metad, globals)?;
-        let mut plan = Self {
+        let members = match known {
+            [] => members(&token, config.metad, globals)?,
+            known => known.to_vec(),
+        };
+        let settings =
+            is_new.then(|| settings::choose(all_members(&members, &token), &stores, &args.machine));
+        let new_config = settings.transpose()?.map(|settings| NewConfig {
+            name: name.clone(),
+            data_dir: data_dir.clone(),
+            ..settings
+        });
+        Ok(Self {
             token,
             program,
             name,
             data_dir,
             members,
             stores,
-            new_config: None,
+            configured_stores,
+            new_config,
+            is_identity_only,
             is_resumed,
-        };
-        if is_new {
-            plan.new_config = Some(plan.config_text(args)?);
-        }
-        Ok(plan)
+        })
     }
 
-    fn config_text(&self, args: &Args) -> Result<String, Failure> {
-        let mut members = self.members.clone();
-        let recorded = self.token.claims().members.iter();
-        members.extend(recorded.filter(|m| !self.members.contains(m)).cloned());
-        let listen = || {
-            args.listen.map_or_else(
-                || config_file::default_listen(&members),
-                config_file::check_listen,
-            )
-        };
-        let config = NewConfig {
-            program: self.program,
-            name: &self.name,
-            data_dir: &self.data_dir,
-            members: &members,
-            listen: (!self.stores.is_empty()).then(listen).transpose()?,
-            stores: &self.stores,
-        };
-        Ok(config.text())
-    }
-
-    /// Performs the join, which stays marked as unfinished until [`Self::finish`].
-    pub(super) async fn run(&self, args: &Args, globals: &Globals) -> Result<Joined, Failure> {
+    /// Performs the join, and leaves it marked as unfinished.
+    async fn run(&self, roles: &str, args: &Args, globals: &Globals) -> Result<Joined, Failure> {
         if !self.is_resumed {
             let config = globals.client_config(self.members.clone());
-            let request = Request::new(self.token.clone(), config);
+            let mut request = Request::new(self.token.clone(), config);
+            roles.clone_into(&mut request.roles);
             request
                 .join_daemon(&self.data_dir, &self.name, args.again)
                 .await?;
@@ -188,27 +199,45 @@ impl Plan {
         let identity = IdentityFile::open(&path)?;
         let uuid = Some(identity.name().uuid);
         let mut joined = Joined::new(self.token.claims().role, self.name.clone(), uuid, path);
+        if self.is_identity_only {
+            return Ok(joined);
+        }
+        let members = all_members(&self.members, &self.token);
+        joined
+            .notes
+            .extend(config_file::save_addresses(&members, globals));
+        let context = Context::with_identity(globals, Some(self.members.clone()), Some(identity))?;
         if !self.stores.is_empty() {
-            let context =
-                Context::with_identity(globals, Some(self.members.clone()), Some(identity))?;
-            let cluster = context.client.cluster().await?.uuid;
-            for store in &self.stores {
-                let is_prepared = stores::prepare(store, cluster, args.wipe)?;
-                joined.stores.push((store.clone(), is_prepared));
-            }
+            let (configured, wipe) = (&self.configured_stores, args.machine.wipe);
+            joined.stores =
+                stores::prepare(&context, &self.name, &self.stores, configured, wipe).await?;
         }
-        if let Some(text) = &self.new_config {
+        if let Some(config) = &self.new_config {
             let path = globals.daemon_config(self.program);
-            config_file::write(&path, text)?;
+            config_file::write(&path, &config.text(self.program))?;
             joined.config = Some(path);
+            (joined.metrics, joined.front_end) = (config.metrics, config.front_end);
+            joined.notes.extend_from_slice(&config.notes);
         }
-        joined.unit = unit::start(self.program, args, globals)?;
+        joined.unit = unit::start(self.program, unit::REPEAT, args, globals)?;
+        if joined.unit == Unit::Started || joined.unit == Unit::WasRunning && self.is_resumed {
+            self.wait_until_online(&context, &joined).await?;
+        }
         Ok(joined)
     }
 
-    pub(super) fn finish(&self) -> Result<(), Failure> {
-        let path = self.data_dir.join(UNFINISHED_FILE);
-        std::fs::remove_file(&path)
-            .map_err(|error| Failure::error(format!("cannot delete {}: {error}", path.display())))
+    async fn wait_until_online(&self, context: &Context, joined: &Joined) -> Result<(), Failure> {
+        if self.token.claims().role == Role::Client {
+            return wait::for_host(context, &self.name).await;
+        }
+        let disks = &joined.stores.disks;
+        // metad refuses the server's registration of a moved disk until an administrator confirms the move.
+        if disks
+            .iter()
+            .any(|disk| matches!(disk.outcome, Outcome::Moved(_)))
+        {
+            return Ok(());
+        }
+        wait::for_stores(context, &Vec::from_iter(disks.iter().map(|disk| disk.uuid))).await
     }
 }

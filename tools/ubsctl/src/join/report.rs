@@ -1,11 +1,16 @@
-//! Prints what `ubsctl join` has done.
+//! Prints what `ubsctl join` or `ubsctl init` has done.
 
 use super::args::program_of;
+use super::kernel::FrontEnd;
+use super::stores::{Outcome, Stores};
 use super::unit::Unit;
 use crate::output::{Format, document, print_line};
+use crate::token;
+use control_api::ClusterView;
 use serde_json::{Value, json};
+use std::net::SocketAddr;
 use std::path::PathBuf;
-use trust::Role;
+use trust::{Role, Token};
 use uuid::Uuid;
 
 /// The outcome of one token.
@@ -17,35 +22,76 @@ pub(super) struct Joined {
     file: PathBuf,
     /// The configuration, if it was written.
     pub(super) config: Option<PathBuf>,
-    /// Each store, and whether it was prepared and not kept.
-    pub(super) stores: Vec<(PathBuf, bool)>,
+    /// The address of the metrics in that configuration.
+    pub(super) metrics: Option<SocketAddr>,
+    pub(super) front_end: Option<FrontEnd>,
+    pub(super) stores: Stores,
+    pub(super) notes: Vec<String>,
     pub(super) unit: Unit,
 }
 
 impl Joined {
-    pub(super) const fn new(role: Role, name: String, uuid: Option<Uuid>, file: PathBuf) -> Self {
+    pub(super) fn new(role: Role, name: String, uuid: Option<Uuid>, file: PathBuf) -> Self {
         Self {
             role,
             name,
             uuid,
             file,
             config: None,
-            stores: Vec::new(),
+            metrics: None,
+            front_end: None,
+            stores: Stores::default(),
+            notes: Vec::new(),
             unit: Unit::NotManaged,
         }
     }
 
     fn to_json(&self) -> Value {
-        let stores = self.stores.iter().map(
-            |(path, is_prepared)| json!({ "path": path.display().to_string(), "prepared": is_prepared }),
-        );
+        let stores = self.stores.disks.iter().map(|disk| {
+            let (is_prepared, replaces) = match disk.outcome {
+                Outcome::Prepared => (true, None),
+                Outcome::Replaces(old) => (true, Some(old.to_string())),
+                Outcome::Kept | Outcome::Moved(_) => (false, None),
+            };
+            let path = disk.path.display().to_string();
+            json!({ "path": path, "prepared": is_prepared, "replaces": replaces })
+        });
         json!({
             "role": self.role.name(), "name": self.name, "uuid": self.uuid,
             "file": self.file.display().to_string(),
             "configWritten": self.config.as_ref().map(|path| path.display().to_string()),
             "stores": Value::from_iter(stores),
+            "missingStores": Value::from_iter(self.stores.missing.iter().map(ToString::to_string)),
+            "metrics": self.metrics,
+            "frontEnd": self.front_end.map(FrontEnd::name),
+            "notes": self.notes,
             "started": self.unit == Unit::Started,
         })
+    }
+
+    fn print_stores(&self) {
+        for disk in &self.stores.disks {
+            let path = disk.path.display();
+            print_line(&match disk.outcome {
+                Outcome::Prepared => format!("prepared {path} as a store"),
+                Outcome::Replaces(old) => format!(
+                    "prepared {path} to replace the missing {old}; `ubsctl resilver ls --watch` follows the repair. If \
+                     the old disk still exists, wipe it"
+                ),
+                Outcome::Kept => format!("kept {path}, which is a store of this cluster"),
+                Outcome::Moved(store) => format!(
+                    "kept {path}, which is {store} of another server; confirm the move with `ubsctl security \
+                     allow-move {store} --to {}`",
+                    self.name
+                ),
+            });
+        }
+        for store in &self.stores.missing {
+            print_line(&format!(
+                "{store} of this server is missing; add its disk to storaged.toml, or, if the disk is lost, run `ubsctl \
+                 store give-up {store}` and `ubsctl store evacuate {store}`"
+            ));
+        }
     }
 
     fn print(&self) {
@@ -58,20 +104,22 @@ impl Joined {
             print_line(&format!(
                 "member {name} has the cluster key in {file}; {state}"
             ));
-            return;
+        } else {
+            print_line(&format!(
+                "joined as {role} {name}; the identity is in {file}"
+            ));
         }
-        print_line(&format!(
-            "joined as {role} {name}; the identity is in {file}"
-        ));
-        for (path, is_prepared) in &self.stores {
-            print_line(&match is_prepared {
-                true => format!("prepared {} as a store", path.display()),
-                false => format!("kept {}, which is a store of this cluster", path.display()),
-            });
-        }
+        self.print_stores();
         if let Some(path) = &self.config {
             print_line(&format!("wrote {}", path.display()));
         }
+        if let Some(at) = self.metrics {
+            print_line(&format!("metrics are served on {at}"));
+        }
+        if let Some(front_end) = self.front_end {
+            print_line(front_end.description());
+        }
+        self.notes.iter().for_each(|note| print_line(note));
         if let Some(program) = program_of(role) {
             print_line(&match self.unit {
                 Unit::Started => format!("{program} is enabled and started"),
@@ -95,5 +143,40 @@ pub(super) fn print(format: Format, all: &[Joined]) {
         }
         (Format::Name, _) => all.iter().for_each(|joined| print_line(&joined.name)),
         (Format::Table, _) => all.iter().for_each(Joined::print),
+    }
+}
+
+/// Prints the outcome of `init`. `tokens` has the address and the token of each other member.
+pub(super) fn print_new_cluster(
+    format: Format,
+    cluster: &ClusterView,
+    all: &[Joined],
+    tokens: &[(&str, Token)],
+) {
+    match format {
+        Format::Json => {
+            let identities = Value::from_iter(all.iter().map(Joined::to_json));
+            let tokens = Value::from_iter(tokens.iter().map(|(_, token)| token::to_json(token)));
+            let (name, uuid) = (&cluster.name, cluster.uuid);
+            document(
+                "NewCluster",
+                json!({ "name": name, "uuid": uuid, "identities": identities, "tokens": tokens }),
+            );
+        }
+        Format::Name => print_line(&cluster.name),
+        Format::Table => {
+            all.iter().for_each(Joined::print);
+            print_line(&format!(
+                "\ncreated the cluster {}; print its key with `ubsctl security key`, and store a copy elsewhere",
+                cluster.name
+            ));
+            token::print_member_commands(tokens);
+            if !tokens.is_empty() {
+                print_line(
+                    "\nAdd --store DEVICE for each disk of that machine, which also sets up storaged and clientd.\n\
+                     `ubsctl token metad` prints new commands when these have expired.",
+                );
+            }
+        }
     }
 }

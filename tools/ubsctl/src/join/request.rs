@@ -6,14 +6,19 @@ use control_api::client::{ClientConfig, Credentials, MetadClient, MetadError};
 use control_api::key_files::{self, IDENTITY_FILE};
 use control_api::wall_clock::unix_ms;
 use control_state::RefusalCode;
-use std::os::unix::fs::DirBuilderExt as _;
+use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
 use std::path::Path;
 use trust::{Identity, Token, tls};
 use uuid::Uuid;
 
+/// The directory in which the units create the data directories.
+pub(super) const STATE_DIR: &str = "/var/lib/ublkstor";
+
 /// A token, and an anonymous connection to metad. The handshake fails if the token is from another cluster.
 pub(crate) struct Request {
-    pub(super) token: Token,
+    token: Token,
+    /// The roles of all tokens of the command, as `ubsctl token` takes them.
+    pub(super) roles: String,
     pub(super) client: MetadClient,
 }
 
@@ -21,7 +26,12 @@ impl Request {
     pub(crate) fn new(token: Token, mut config: ClientConfig) -> Self {
         config.credentials = Some(Credentials::new(tls::join_config(&token)));
         let client = MetadClient::new(config);
-        Self { token, client }
+        let roles = token.claims().role.to_string();
+        Self {
+            token,
+            roles,
+            client,
+        }
     }
 
     /// metad's clock decides whether a token has expired. This machine's clock only explains a failure.
@@ -31,12 +41,21 @@ impl Request {
             return Failure::usage(format!(
                 "the token expired at {}; create a new one with `ubsctl token {}`",
                 token::expiry(claims),
-                claims.role
+                self.roles
             ));
         }
         match error {
             // The addresses may come from the token, so the usual remark about their source would be wrong.
             MetadError::Unreachable { .. } => Failure::error(error.to_string()),
+            // metad's remedy names only one role, which would leave out the machine's other daemon.
+            MetadError::Refused(refusal) if refusal.code == RefusalCode::NameTaken => {
+                let command = |roles: &str| format!("ubsctl token {roles} ");
+                Failure::error(
+                    refusal
+                        .to_string()
+                        .replace(&command(claims.role.name()), &command(&self.roles)),
+                )
+            }
             _ if error.refusal() == Some(RefusalCode::Forbidden) => {
                 Failure::usage(error.to_string())
             }
@@ -99,9 +118,19 @@ pub(super) fn create_parent(path: &Path) -> Result<(), Failure> {
     let Some(dir) = parent.filter(|dir| !dir.exists()) else {
         return Ok(());
     };
-    let ancestors = dir.parent().map_or(Ok(()), std::fs::create_dir_all);
+    let ancestors = dir.parent().map_or(Ok(()), create_shared);
     let created = ancestors.and_then(|()| std::fs::DirBuilder::new().mode(0o700).create(dir));
     created.map_err(|error| Failure::error(format!("cannot create {}: {error}", dir.display())))
+}
+
+/// metad's user must be able to enter the state directory, whatever the umask of root is.
+fn create_shared(dir: &Path) -> std::io::Result<()> {
+    let is_new_state_dir = dir == Path::new(STATE_DIR) && !dir.exists();
+    std::fs::create_dir_all(dir)?;
+    if is_new_state_dir {
+        std::fs::set_permissions(dir, std::fs::Permissions::from_mode(0o755))?;
+    }
+    Ok(())
 }
 
 /// Deletes the temporary files that a killed command left while it wrote the secret at `path` or its pending key.

@@ -1,13 +1,38 @@
 //! Checks and prepares the devices of `ubsctl join --store`.
 
+use super::replacement;
+use super::stable_path::is_same;
+use crate::context::Context;
 use crate::failure::Failure;
+use crate::lookup::named;
 use crate::store::refusal;
 use ::store::{PrepareError, PrepareOptions, Store};
+use shardmap::units::StoreId;
 use std::path::{Path, PathBuf};
 use uuid::Uuid;
 
-pub(super) fn is_same(a: &Path, b: &Path) -> bool {
-    matches!((a.canonicalize(), b.canonicalize()), (Ok(a), Ok(b)) if a == b)
+/// What `join` has done with a device.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Outcome {
+    Prepared,
+    /// It was prepared with the identity of this missing store.
+    Replaces(StoreId),
+    Kept,
+    /// It was kept, and is this store of another server.
+    Moved(StoreId),
+}
+
+pub(super) struct Disk {
+    pub(super) path: PathBuf,
+    pub(super) uuid: Uuid,
+    pub(super) outcome: Outcome,
+}
+
+#[derive(Default)]
+pub(super) struct Stores {
+    pub(super) disks: Vec<Disk>,
+    /// The server's stores that no disk holds or replaces.
+    pub(super) missing: Vec<StoreId>,
 }
 
 /// Refuses a device that cannot become a store, before the machine joins. A device that holds a store passes, because
@@ -35,16 +60,84 @@ pub(super) fn check(paths: &[PathBuf], wipe: bool) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Prepares a device, and returns false if it is a store of this cluster already. Such a store is never erased: it may
-/// hold replicas, even if an earlier attempt of this command prepared it.
-pub(super) fn prepare(path: &Path, cluster: Uuid, wipe: bool) -> Result<bool, Failure> {
-    if Store::inspect(path).is_ok_and(|info| info.cluster == cluster) {
-        return Ok(false);
+/// Prepares the devices of a server, and compares them with the stores that it had. `configured` has the paths in the
+/// operator's configuration. A store of this cluster is never erased: it may hold replicas, even if an earlier attempt
+/// of this command prepared it.
+pub(super) async fn prepare(
+    context: &Context,
+    server: &str,
+    paths: &[PathBuf],
+    configured: &[PathBuf],
+    wipe: bool,
+) -> Result<Stores, Failure> {
+    let cluster = context.client.cluster().await?.uuid;
+    let store_on = |path: &PathBuf| {
+        Some(
+            Store::inspect(path)
+                .ok()
+                .filter(|info| info.cluster == cluster)?
+                .store,
+        )
+    };
+    let present: Vec<Uuid> = paths
+        .iter()
+        .chain(configured)
+        .filter_map(store_on)
+        .collect();
+    let registered = context.client.stores(named("")).await?.list.into_iter();
+    let (mut missing, foreign): (Vec<_>, Vec<_>) =
+        registered.partition(|store| store.server_name == server);
+    missing.retain(|store| !present.contains(&store.uuid));
+    let mut empty = Vec::new();
+    for path in paths.iter().filter(|path| store_on(path).is_none()) {
+        empty.push((
+            path.as_path(),
+            Store::device_bytes(path).map_err(|error| refusal(&error))?,
+        ));
     }
+    let volumes = match missing.is_empty() {
+        true => Vec::new(),
+        false => context.client.volumes(named("")).await?.list,
+    };
+    let replacements = replacement::choose(empty, &missing, volumes)?;
+    let mut disks = Vec::new();
+    for path in paths {
+        let replaced = replacements.iter().find(|(disk, _)| disk == path);
+        let (uuid, outcome) = match (store_on(path), replaced) {
+            (Some(uuid), _) => {
+                let moved = foreign.iter().find(|store| store.uuid == uuid);
+                (
+                    uuid,
+                    moved.map_or(Outcome::Kept, |store| Outcome::Moved(store.id)),
+                )
+            }
+            // storaged reports that the store is blank, and metad then has it resilvered.
+            (None, Some((_, old))) => (
+                format(path, cluster, old.uuid, wipe)?,
+                Outcome::Replaces(old.id),
+            ),
+            (None, None) => (
+                format(path, cluster, Uuid::new_v4(), wipe)?,
+                Outcome::Prepared,
+            ),
+        };
+        disks.push(Disk {
+            path: path.clone(),
+            uuid,
+            outcome,
+        });
+    }
+    missing.retain(|store| disks.iter().all(|disk| disk.uuid != store.uuid));
+    let missing = missing.iter().map(|store| store.id).collect();
+    Ok(Stores { disks, missing })
+}
+
+fn format(path: &Path, cluster: Uuid, store: Uuid, wipe: bool) -> Result<Uuid, Failure> {
     let options = PrepareOptions {
         wipe,
-        ..PrepareOptions::new(cluster, Uuid::new_v4())
+        ..PrepareOptions::new(cluster, store)
     };
-    Store::prepare(path, &options).map_err(|error| refusal(&error))?;
-    Ok(true)
+    Ok(Store::prepare(path, &options)
+        .map_err(|error| refusal(&error))?
+        .store)
 }

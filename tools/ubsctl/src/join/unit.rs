@@ -8,6 +8,8 @@ use std::process::{Command, Output, Stdio};
 
 /// This directory exists if systemd manages the machine.
 const SYSTEMD_DIR: &str = "/run/systemd/system";
+/// The way to continue a command that is marked as unfinished.
+pub(super) const REPEAT: &str = "repeat the ubsctl command";
 
 /// The state in which `join` leaves a daemon.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,21 +26,32 @@ fn systemctl(arguments: &[&str]) -> std::io::Result<Output> {
     command.args(arguments).stdin(Stdio::null()).output()
 }
 
-/// The units use the files in the default locations, so nothing is started if the command names other ones.
-pub(super) fn start(program: &str, args: &Args, globals: &Globals) -> Result<Unit, Failure> {
+pub(super) fn is_active(program: &str) -> bool {
+    Path::new(SYSTEMD_DIR).is_dir()
+        && systemctl(&["is-active", "--quiet", program]).is_ok_and(|output| output.status.success())
+}
+
+/// The units use the files in the default locations, so nothing is started if the command names other ones. `next` tells
+/// the operator how to continue after a failure.
+pub(super) fn start(
+    program: &str,
+    next: &str,
+    args: &Args,
+    globals: &Globals,
+) -> Result<Unit, Failure> {
     let is_standard = args.data_dir.is_none() && globals.has_default_config();
-    if args.no_start || !is_standard || !Path::new(SYSTEMD_DIR).is_dir() {
+    if args.machine.no_start || !is_standard || !Path::new(SYSTEMD_DIR).is_dir() {
         return Ok(Unit::NotManaged);
     }
     let failed = |reason: &str| {
         Failure::error(format!(
-            "this machine has joined, but `systemctl enable --now {program}` failed: {reason}; correct the cause (see \
-             `journalctl -u {program}`), and run that command again"
+            "`systemctl enable --now {program}` failed: {reason}; correct the cause (see \
+             `journalctl -u {program}`), and {next}"
         ))
     };
-    let run = |arguments: &[&str]| systemctl(arguments).map_err(|error| failed(&error.to_string()));
-    let was_running = run(&["is-active", "--quiet", program])?.status.success();
-    let output = run(&["enable", "--now", program])?;
+    let was_running = is_active(program);
+    let output =
+        systemctl(&["enable", "--now", program]).map_err(|error| failed(&error.to_string()))?;
     match (output.status.success(), was_running) {
         (false, _) => Err(failed(String::from_utf8_lossy(&output.stderr).trim())),
         (true, true) => Ok(Unit::WasRunning),

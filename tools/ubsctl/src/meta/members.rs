@@ -123,7 +123,7 @@ pub(crate) async fn rm(context: &Context, args: &Rm) -> Result<(), Failure> {
 }
 
 /// Returns whether the member votes. The leader lists a requested member at once, with the requested address.
-fn has_joined(members: &[MemberView], id: u64, address: &str) -> Result<bool, Failure> {
+pub(crate) fn has_joined(members: &[MemberView], id: u64, address: &str) -> Result<bool, Failure> {
     match members.iter().find(|m| m.id == id && m.address == address) {
         Some(m) => Ok(m.note.is_empty() && matches!(m.role.as_str(), "leader" | "follower")),
         None => Err(Failure::error(format!(

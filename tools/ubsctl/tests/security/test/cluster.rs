@@ -42,6 +42,10 @@ impl Cluster {
     /// Runs ubsctl with the cluster key once it exists, unless the line has `--identity` or `--config`. With
     /// `--config`, ubsctl looks for an identity in the default locations.
     pub(super) fn run(&self, line: &str) -> Output {
+        self.command(line).output().unwrap()
+    }
+
+    pub(super) fn command(&self, line: &str) -> Command {
         let mut command = Command::new(env!("CARGO_BIN_EXE_ubsctl"));
         command.args(line.split_whitespace()).stdin(Stdio::null());
         command.current_dir(&self.dir).env("HOME", self.dir.path());
@@ -53,7 +57,8 @@ impl Cluster {
             (false, true) => KEY,
             (false, false) => "none",
         };
-        command.env("UBS_IDENTITY", identity).output().unwrap()
+        command.env("UBS_IDENTITY", identity);
+        command
     }
 
     #[track_caller]

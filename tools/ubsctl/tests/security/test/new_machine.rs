@@ -1,4 +1,4 @@
-//! Tests how `ubsctl join` sets up a new storage server.
+//! Tests how `ubsctl join` sets up a new or reinstalled machine.
 
 use super::cluster::{Cluster, wait_until};
 use std::fs::{File, create_dir, write};
@@ -191,4 +191,120 @@ fn a_disk_moves_to_a_new_server_only_with_permission() {
     wait_until("the store has moved", || {
         cluster.ok("store ls").contains("node4")
     });
+}
+
+#[test]
+fn an_empty_disk_of_a_reinstalled_server_replaces_its_store_unless_that_has_the_only_copy() {
+    let cluster = Cluster::start("--secure --metads 1 --storageds 2");
+    let stores = cluster.ok("store ls -o name");
+    let data = Vec::from_iter((0..=250_u8).cycle().take(4 << 20));
+    write(cluster.path("data.raw"), &data).unwrap();
+    for name in ["attached", "detached"] {
+        cluster.ok(&format!(
+            "volume import {name} --from data.raw --replicas 2 --min-in-sync 1"
+        ));
+    }
+    cluster.ok("volume attach attached --on dev --via nbd --wait");
+    cluster.ok("server cordon storaged2");
+    cluster.ok("volume create single --size 4MiB --replicas 1 --wait");
+    cluster.ok("dev kill --dir c storaged1");
+    create_disk(&cluster, "new.img");
+    let token = cluster.ok("token storage --for storaged1 --force");
+    let machine = MACHINE.replace("node4", "storaged1");
+    let join = format!("join {token} {machine} --listen 127.0.0.1:0 --store new.img");
+    cluster.fails(&join, 3, "single has no other replica");
+    assert!(cluster.read("new.img").bytes().all(|byte| byte == 0));
+
+    cluster.ok("volume delete single --now --yes");
+    let joined = cluster.json(&join);
+    assert!(stores.contains(joined["stores"][0]["replaces"].as_str().unwrap()));
+    let _storaged = start_storaged(&cluster);
+    for name in ["attached", "detached"] {
+        wait_until("the volume is resilvered", || {
+            let events = cluster.ok("events");
+            let has_rejoined = |line: &str| line.contains("ReplicaInSync") && line.contains(name);
+            events.lines().any(has_rejoined)
+                && cluster.json(&format!("volume show {name}"))["overallHealth"] == "healthy"
+        });
+    }
+    assert_eq!(cluster.ok("store ls -o name"), stores);
+    cluster.ok("volume detach attached --wait");
+    cluster.ok("dev kill --dir c storaged2");
+    for name in ["attached", "detached"] {
+        cluster.ok(&format!("volume export {name} --to {name}.raw"));
+        assert!(std::fs::read(cluster.path(&format!("{name}.raw"))).unwrap() == data);
+    }
+}
+
+#[test]
+fn a_name_in_use_is_refused_with_a_remedy_for_both_daemons_and_a_missing_store_is_named() {
+    let cluster = Cluster::start(SMALL);
+    let old = cluster.ok("store ls -o name");
+    cluster.ok("dev stop --dir c storaged1");
+    cluster.ok("store prepare new.img --size 64MiB");
+    create_dir(cluster.path("etc")).unwrap();
+    let config = |dir| format!("name = \"storaged1\"\ndata_dir = \"{dir}\"\n");
+    write(
+        cluster.path(CONFIG),
+        config("s") + "[[store]]\npath = \"new.img\"\n",
+    )
+    .unwrap();
+    write(cluster.path("etc/clientd.toml"), config("h")).unwrap();
+    let join = |options| {
+        let token = cluster.ok(&format!("token storage,client {options}"));
+        format!("join {token} --config etc/ubsctl.toml --store new.img")
+    };
+    cluster.fails(
+        &join(""),
+        1,
+        "`ubsctl token storage,client --for storaged1`",
+    );
+    let said = cluster.ok(&join("--for storaged1 --force"));
+    assert!(said.contains(&format!("store evacuate {old}")), "{said}");
+    assert!(cluster.read("etc/ubsctl.toml").contains(&cluster.metad));
+}
+
+#[test]
+fn a_person_needs_no_option_after_joining() {
+    let cluster = Cluster::start(SMALL);
+    let token = cluster.run("token admin --for alice");
+    assert_eq!(token.stderr, b"", "a pipe needs no instructions");
+    write(cluster.path("token"), token.stdout).unwrap();
+    let mut join = cluster.command("join -");
+    join.stdin(File::open(cluster.path("token")).unwrap());
+    assert!(join.env_remove("UBS_IDENTITY").status().unwrap().success());
+    assert!(
+        cluster
+            .read(".config/ublkstor/ubsctl.toml")
+            .contains(&cluster.metad)
+    );
+    let mut list = cluster.command("server ls -o name");
+    list.env_remove("UBS_IDENTITY").env_remove("UBS_METAD");
+    assert_eq!(list.output().unwrap().stdout, b"storaged1\n");
+}
+
+#[test]
+fn a_server_without_io_uring_is_configured_to_poll() {
+    let cluster = Cluster::start(SMALL);
+    create_disk(&cluster, "a.img");
+    let line = format!(
+        "join {} {MACHINE} --store a.img",
+        cluster.ok("token storage")
+    );
+    let mut denied = Command::new(
+        Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/demo/deny_io_uring.py"),
+    );
+    denied
+        .arg(env!("CARGO_BIN_EXE_ubsctl"))
+        .args(line.split(' '));
+    denied
+        .env("UBS_METAD", &cluster.metad)
+        .current_dir(cluster.path("."));
+    let output = denied.output().unwrap();
+    assert!(
+        String::from_utf8_lossy(&output.stdout).contains("slower than io_uring"),
+        "{output:?}"
+    );
+    let config: toml::Table = cluster.read(CONFIG).parse().unwrap();
+    assert_eq!(config["io"].as_str(), Some("poll"));
 }

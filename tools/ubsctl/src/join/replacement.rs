@@ -1,0 +1,125 @@
+//! Decides which empty disks of a reinstalled server replace its missing stores. Performs no IO.
+//!
+//! The operator has not named the stores, so the rules are stricter than those of `ubsctl store replace`.
+
+use crate::explain::some_names;
+use crate::failure::Failure;
+use crate::store_replace::check_size;
+use control_api::health::{Cause, assess};
+use control_api::{Liveness, StoreView, VolumeView};
+use std::cmp::Reverse;
+use std::path::Path;
+
+/// Pairs empty disks, given with their sizes, with the stores that they replace. Other empty disks become new stores.
+pub(super) fn choose<'a>(
+    mut empty: Vec<(&'a Path, u64)>,
+    missing: &'a [StoreView],
+    volumes: Vec<VolumeView>,
+) -> Result<Vec<(&'a Path, &'a StoreView)>, Failure> {
+    if empty.is_empty() {
+        return Ok(Vec::new());
+    }
+    let refuse = |reason: String| {
+        let ids = Vec::from_iter(missing.iter().map(|store| store.id.to_string())).join(", ");
+        Failure::Unsafe(format!(
+            "this server had {ids}, which no --store holds, and {reason}; no disk was changed. Repeat the command with \
+             a --store for each old disk that still exists, or after `ubsctl store replace STORE DEVICE` for a lost \
+             one, or after `ubsctl store prepare DEVICE` for an additional one"
+        ))
+    };
+    if missing.iter().filter(|store| store.slices > 0).count() > empty.len() {
+        return Err(refuse(
+            "there are too few empty disks to replace them all".into(),
+        ));
+    }
+    let at_stake = volumes
+        .into_iter()
+        .filter_map(|v| unreadable_without(v, missing));
+    let at_stake: Vec<VolumeView> = at_stake.collect();
+    if !at_stake.is_empty() {
+        let names = some_names(&Vec::from_iter(&at_stake));
+        return Err(refuse(format!(
+            "some data of {names} has no other replica that is in sync and online"
+        )));
+    }
+    let mut stores = Vec::from_iter(missing);
+    stores.sort_by_key(|s| Reverse((s.slices > 0, s.size_bytes.min(s.provisioned_bytes))));
+    empty.sort_by_key(|(_, bytes)| Reverse(*bytes));
+    let pairs = empty.into_iter().zip(stores).map(|((path, bytes), store)| {
+        check_size(store, path, bytes).map_err(|failure| refuse(failure.to_string()))?;
+        Ok((path, store))
+    });
+    pairs.collect()
+}
+
+/// Returns the volume if it uses the missing stores, and the other stores are not known to have all its data.
+fn unreadable_without(mut volume: VolumeView, missing: &[StoreView]) -> Option<VolumeView> {
+    let mut is_affected = false;
+    for slice in &mut volume.slices {
+        let is_missing = missing
+            .iter()
+            .any(|store| store.id == slice.store.real_id());
+        is_affected |= is_missing;
+        if is_missing || slice.liveness != Liveness::Online {
+            slice.liveness = Liveness::Offline;
+        }
+    }
+    (is_affected && assess(&volume)?.cause == Some(Cause::NoReplica)).then_some(volume)
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+    use crate::explain::test::volume;
+    use shardmap::units::{ServerId, StoreId};
+
+    /// Returns the pairs for the disks `a` and `b`, and the missing stores 1 and 2, with these sizes.
+    fn pairs(disks: &[u64], stores: &[u64], volume: VolumeView) -> Result<String, String> {
+        let store = |(id, bytes): (u32, &u64)| StoreView {
+            id: StoreId(id),
+            uuid: uuid::Uuid::nil(),
+            server: ServerId(1),
+            server_name: "s1".into(),
+            size_bytes: *bytes,
+            provisioned_bytes: *bytes,
+            slices: 1,
+            liveness: Liveness::Offline,
+            report: None,
+            open_id: None,
+            admin_state: Default::default(),
+            address: None,
+            replaced_in_s: None,
+        };
+        let missing: Vec<StoreView> = (1..).zip(stores).map(store).collect();
+        let empty = ["a", "b"]
+            .map(Path::new)
+            .into_iter()
+            .zip(disks.iter().copied());
+        let pairs = choose(empty.collect(), &missing, vec![volume]).map_err(|e| e.to_string())?;
+        let shown = pairs
+            .iter()
+            .map(|(path, store)| format!("{}={}", path.display(), store.id));
+        Ok(Vec::from_iter(shown).join(" "))
+    }
+
+    #[test]
+    fn each_missing_store_needs_a_disk_that_is_large_enough() {
+        let pairs = |disks, stores| pairs(disks, stores, volume([true; 3]));
+        assert_eq!(pairs(&[10, 20], &[20, 10]).unwrap(), "b=store-1 a=store-2");
+        assert_eq!(pairs(&[10, 20], &[5]).unwrap(), "b=store-1");
+        assert_eq!(pairs(&[], &[5]).unwrap(), "");
+        assert!(pairs(&[10], &[20]).unwrap_err().contains("too small"));
+        assert!(pairs(&[10], &[5, 5]).unwrap_err().contains("too few"));
+    }
+
+    #[test]
+    fn the_missing_stores_together_must_not_have_the_only_readable_copy() {
+        assert!(pairs(&[9], &[9], volume([true, true, false])).is_ok());
+        let mut unknown = volume([true; 3]);
+        unknown.slices[2].liveness = Liveness::Unknown;
+        for volume in [volume([true, true, false]), unknown] {
+            let refusal = pairs(&[9, 9], &[9, 9], volume).unwrap_err();
+            assert!(refusal.contains("no other replica"), "{refusal}");
+        }
+    }
+}
