@@ -52,7 +52,7 @@ daemons="metad storaged clientd"
 echo "== installed"
 forget
 inside sh -c 'apt-get -q -y install --no-install-recommends /packages/*.deb'
-there usr/lib/{udev/rules.d/61-ublkstor.rules,modules-load.d/ublkstor.conf} usr/share/ublkstor/{prometheus/ublkstor.rules.yml,grafana/ublkstor.json} \
+there usr/lib/{udev/rules.d/61-ublkstor.rules,{modules-load,modprobe}.d/ublkstor.conf} usr/share/ublkstor/{prometheus/ublkstor.rules.yml,grafana/ublkstor.json} \
     usr/share/{bash-completion/completions/ubsctl,zsh/vendor-completions/_ubsctl,fish/vendor_completions.d/ubsctl.fish} \
     usr/share/man/man1/{ubsctl,ubsctl-volume-create,ubs-bench,ubs-verify-compare}.1.gz usr/share/man/man8/ubs-rescue{,-map,-store-device}.8.gz
 for daemon in $daemons; do
@@ -78,8 +78,17 @@ for daemon in $daemons; do
     echo kept > "$root/var/lib/ublkstor/$daemon/data"
     echo "# mine" >> "$root/etc/ublkstor/$daemon.toml"
 done
+# A modprobe for a kernel without ublk. It comes first in the search path.
+rm -f "$root/usr/sbin/modprobe"
+cat > "$root/usr/sbin/modprobe" << 'END'
+#!/bin/sh
+echo "$2" >> /modprobe.log
+[ "$2" = nbd ]
+END
+chmod +x "$root/usr/sbin/modprobe"
 forget
 said=$(inside sh -c 'dpkg -i /packages/*.deb')
+for module in ublk_drv nbd; do grep -qx $module "$root/modprobe.log" || fail "$module was not requested"; done
 for daemon in $daemons ubs-backups; do
     grep -q "systemctl restart $daemon" <<< "$said" || fail "the upgrade did not tell the operator to restart $daemon: $said"
 done
@@ -104,10 +113,11 @@ asked "stop ubs-backups.service" || fail "ubs-backups still runs without its pro
 asked 'stop ubs-backup@\*.timer' || fail "the backup timers were not stopped"
 
 echo "== purged"
+cp deploy/etc/ubsctl.toml "$root/etc/ublkstor"
 inside sh -c 'dpkg --purge ublkstor-metad ublkstor-storage ublkstor-client ublkstor-tools ublkstor-rescue'
 for daemon in $daemons; do
     gone etc/ublkstor/$daemon.toml etc/systemd/system/multi-user.target.wants/$daemon.service
     grep -qx kept "$root/var/lib/ublkstor/$daemon/data" || fail "the data of $daemon was not kept"
 done
-gone etc/systemd/system/multi-user.target.wants/ubs-backups.service
+gone etc/ublkstor/ubsctl.toml etc/systemd/system/multi-user.target.wants/ubs-backups.service
 echo "packages: installation, upgrade, removal and purge work, and keep the data"
