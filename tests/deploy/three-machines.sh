@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
 # Follows docs/install.md on three machines, each of which is a set of namespaces with the packages' example
-# configurations. The cluster must be secure from the beginning. Then the first member of metad loses its disk.
-# A script stands in for systemctl, a file for the disk, and NBD for ublk. `first-day.sh` uses the real ones.
+# configurations. It runs and counts the commands of "Set up three machines", reinstalls machines, and then builds a
+# second cluster from edited configurations. Both clusters must be secure from the beginning.
+# Scripts stand in for apt, systemctl and modprobe, a file for the disk, and NBD for ublk. `first-day.sh` uses the real ones.
 # PROGRAMS: the directory of the programs [default: target/debug]. Exit code 77: the user is not root.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
@@ -15,17 +16,24 @@ trap 'rm -rf "$work"' EXIT
 unset UBS_METAD UBS_IDENTITY XDG_CONFIG_HOME
 export HOME=$work PATH=$work/bin:$programs:$PATH
 machines=()
+commands_max=10
 
 fail() {
-    tail -n 12 "$work"/node*/lib/*.log
-    echo "three-machines: $*"
+    tail -n 12 "$work"/node*/lib/*.log >&2 || true
+    echo "three-machines: $*" >&2
     exit 1
 }
 on() { nsenter --target "${machines[$1]}" --net --mount --uts --wd=. bash -o pipefail -c "$2"; } # on MACHINE COMMAND
 manual() { # manual MACHINE COMMAND: runs a command, which must appear verbatim in the manual
     grep -qF -- "$2" docs/install.md || fail "the manual does not contain the command: $2"
     echo "node$1# $2" >&2
-    on "$1" "${2/\/dev\/sdb//var/lib/sdb}" || fail "node$1: $2"
+    on "$1" "$2" || fail "node$1: $2"
+}
+expect() { # expect MACHINE COMMAND EXIT_CODE TEXT
+    local code=0
+    on "$1" "$2" > "$work/said" 2>&1 || code=$?
+    [ $code = "$3" ] && grep -qF -- "$4" "$work/said" && return
+    fail "node$1: $2: expected exit code $3 and '$4', got $code and: $(cat "$work/said")"
 }
 wait_for() { # wait_for WHAT COMMAND...
     local deadline=$((SECONDS + 120))
@@ -44,27 +52,38 @@ daemon=${*: -1}
 is_active() { [ -e "/run/$daemon.pid" ]; }
 case $1 in
     is-active) is_active ;;
-    stop) kill -9 "$(cat "/run/$daemon.pid")" && rm "/run/$daemon.pid" ;;
+    stop) ! is_active || { kill -9 "$(cat "/run/$daemon.pid")" && rm "/run/$daemon.pid"; } ;;
     enable)
         is_active && exit
         [ ! -e "/run/$daemon.fails" ] || { echo "Job for $daemon.service failed." >&2; exit 1; }
         mkdir -p "/var/lib/ublkstor/$daemon" "/run/ublkstor/$daemon"
-        UBS_CLIENTD__UBLK__ENABLED=false "$daemon" --config "/etc/ublkstor/$daemon.toml" >> "/var/lib/$daemon.log" 2>&1 &
+        "$daemon" --config "/etc/ublkstor/$daemon.toml" >> "/var/lib/$daemon.log" 2>&1 &
         echo $! > "/run/$daemon.pid"
         ;;
     *) exit 2 ;;
 esac
 END
-chmod +x "$work/bin/systemctl"
+printf '#!/bin/sh\ncp deploy/etc/metad.toml deploy/etc/storaged.toml deploy/etc/clientd.toml /etc/ublkstor\n' > "$work/bin/apt"
+cat > "$work/bin/modprobe" << 'END'
+#!/bin/sh
+[ -e "/run/$1.ko" ]
+END
+chmod +x "$work"/bin/*
 
 ip link add cluster type bridge
 ip link set cluster up
 for n in 1 2 3; do
     root=$work/node$n
-    mkdir -p "$root"/{etc/ublkstor,lib,run/systemd/system}
-    cp deploy/etc/{metad,storaged,clientd}.toml "$root/etc/ublkstor"
-    truncate -s 256M "$root/lib/sdb"
+    mkdir -p "$root"/{etc/ublkstor,lib,run/systemd/system,dev/disk/by-id,modules}
+    # As on Debian, a machine's own name has a loopback address.
+    printf '192.0.2.%s node%s\n' 1 1 2 2 3 3 | sed "s/^192.0.2.$n /127.0.1.1 /" > "$root/etc/hosts"
+    echo 'hosts: files' > "$root/etc/nsswitch.conf"
+    truncate -s 256M "$root/dev/sdb"
+    ln -s ../../sdb "$root/dev/disk/by-id/wwn-$n"
+    touch "$root"/dev/{null,urandom}
     unshare --net --mount --uts sh -ec "hostname node$n; mount --bind $root/run /run; mount --bind $root/lib /var/lib
+        mount --bind /dev/null $root/dev/null; mount --bind /dev/urandom $root/dev/urandom; mount --rbind $root/dev /dev
+        [ ! -d /sys/module ] || mount --bind $root/modules /sys/module
         mount --bind $root/etc /etc; touch /run/booted; exec sleep infinity" &
     machines[n]=$!
     wait_for "node$n" test -e "$root/run/booted"
@@ -72,8 +91,133 @@ for n in 1 2 3; do
     on $n "ip address add 192.0.2.$n/24 dev eth0 && ip link set eth0 up && ip link set lo up"
 done
 
-echo "== metad"
+stop_daemons() {
+    on "$1" 'systemctl stop clientd && systemctl stop storaged && systemctl stop metad'
+    wait_for "the daemons to exit" on "$1" '! ss -Hltn | grep .'
+}
+reinstall() {
+    stop_daemons "$1"
+    on "$1" 'rm -rf /etc/ublkstor/* /var/lib/ublkstor /var/lib/*.log /run/ublkstor && apt install'
+}
+erase_disk() { on "$1" 'rm /dev/sd? && truncate -s 256M /dev/sdb && ln -sf ../../sdb /dev/disk/by-id/wwn-?'; }
+is_serving() { [ "$(on 1 'ubsctl store ls; ubsctl host ls' | grep -cw online)" = 6 ]; }
+has_three_voters() { [ "$(on 1 'ubsctl meta members' | grep -cE '(leader|follower) +-')" = 3 ]; }
+has_health() { on "$1" 'ubsctl volume show data -o json' | grep "\"overallHealth\": \"$2\""; }
+has_two_replicas() { on "$1" 'ubsctl volume show data -o json' | grep '"replicasAvailable": 2'; }
+check_data() {
+    rm -f "$work/read"
+    on 2 "ubsctl volume export data --to $work/read"
+    cmp -n 8M "$work/written" "$work/read"
+}
+check_cluster() {
+    is_serving || fail "the commands ended before three stores and three hosts were online"
+    has_three_voters || fail "metad does not have three voters"
+    expect 2 'ubsctl server ls' 0 192.0.2.3:4420
+    on 1 'ubsctl volume create data --size 64MiB --wait && ubsctl volume attach data --on node1 --wait'
+    head -c 8M /dev/urandom > "$work/written"
+    uri=$(on 1 'ubsctl volume show data' | grep -om 1 'nbd+unix://[^ ]*')
+    on 1 "qemu-img convert -n -f raw -O raw $work/written '$uri'"
+    on 2 'ubsctl volume detach data --wait'
+    check_data
+    on 3 'ubsctl status' | grep '^security  *required.*encrypted' || fail "the cluster is not secure"
+    expect 1 'ubsctl --identity none volume ls' 1 'only TLS'
+    on 1 'ubsctl doctor --cluster-only' | grep '^ok .* security' || fail "the doctor does not confirm security"
+}
+
+echo "== the commands of the manual"
+# \x60 is the backtick of a code block.
+mapfile -t lines < <(sed -n '/^## Set up three machines/,/^## /p' docs/install.md | sed -n '/^\x60\{3\}sh/,/^\x60/{/^\x60/!p}')
+count=0
+touch "$work/printed"
+for line in "${lines[@]}"; do
+    case $line in
+        *[\|\;\&]*\#*) fail "several commands on one line: $line" ;;
+        *'# on each machine') targets=(1 2 3) ;;
+        *'# on node'[123]) targets=("${line: -1}") ;;
+        *) fail "the manual does not say where to run: $line" ;;
+    esac
+    for n in "${targets[@]}"; do
+        token=$(sed -n "/^as root on member $n /{n;s/.* //p}" "$work/printed")
+        echo "node$n# $line"
+        on "$n" "${line/ubs1.../$token}" | tee -a "$work/printed" || fail "node$n: $line"
+        count=$((count + 1))
+    done
+done
+[ $count -le $commands_max ] || fail "the installation takes $count commands, more than $commands_max"
+check_cluster
+for port in 9701 9702 9703; do
+    expect 1 "exec 3<> /dev/tcp/192.0.2.3/$port && printf 'GET /metrics HTTP/1.0\r\n\r\n' >&3 && timeout 60 cat <&3" 0 ubs_
+done
+
+echo "== all machines restart, and a disk gets another name"
+for n in 1 2 3; do stop_daemons $n; done
+on 3 'mv /dev/sdb /dev/sdc && ln -sf ../../sdc /dev/disk/by-id/wwn-3'
+for n in 1 2 3; do on $n 'systemctl enable metad && systemctl enable storaged && systemctl enable clientd'; done
+wait_for "a healthy volume" has_health 1 healthy
+
+echo "== node1 is reinstalled with an empty disk"
+init='ubsctl init --members node1,node2,node3 --store /dev/sdb'
+expect 1 "$init" 3 'holds its metadata'
+reinstall 1
+erase_disk 1
+expect 1 "$init" 3 'node2:7700 accepts connections'
+expect 1 'ubsctl --metad node2:7700 volume ls' 1 'this machine has no cluster key'
+wait_for "the other stores to report" has_two_replicas 2
+expect 1 "ubsctl join $(on 2 'ubsctl token metad --for 3')" 2 'does not belong to this machine'
+! key_of 1 2> /dev/null || fail "node1 stored the key that was meant for node3"
+expect 1 "ubsctl join $(on 2 'ubsctl token metad --for 1') --store /dev/sdb" 0 'to replace the missing store-1'
+wait_for "the resilver" has_health 1 healthy
+
+echo "== node2 is reinstalled with its disk, and its join is repeated after failures"
+reinstall 2
+wait_for "the other stores to report" has_two_replicas 1
+join="ubsctl join $(on 1 'ubsctl token metad -o name') --store /dev/sdb"
+for daemon in metad clientd; do
+    touch "$work/node2/run/$daemon.fails"
+    expect 2 "$join" 1 "Job for $daemon.service failed"
+    rm "$work/node2/run/$daemon.fails"
+done
+expect 2 "$join" 0 'kept /dev/sdb'
+wait_for "a healthy volume" has_health 1 healthy
+wait_for "three stores and three hosts" is_serving
+has_three_voters || fail "the reinstalled members do not vote"
+check_data
+
+echo "== mistakes and failures of init"
+for n in 1 2 3; do reinstall $n; done
+expect 2 "$init" 2 'not this machine'
+expect 1 "$init" 3 'is a store'
+expect 1 'ubsctl init --members node1 --store /dev/sdb --wipe' 2 'add --listen'
+expect 1 'ubsctl init --members node1,node2,typo' 2 'does not resolve'
+! key_of 1 2> /dev/null || fail "a refused command created a key"
+for daemon in metad storaged; do
+    touch "$work/node1/run/$daemon.fails"
+    expect 1 "umask 077; $init --wipe" 1 "Job for $daemon.service failed"
+    rm "$work/node1/run/$daemon.fails"
+done
+expect 1 "$init --no-client -o json" 0 '"member": 3'
+expect 1 'stat -c %a /var/lib/ublkstor' 0 755
+on 1 '! systemctl is-active clientd' || fail "--no-client started clientd"
+expect 1 'ubsctl token metad' 0 'on member 3 (node3:7700)'
+expect 3 "ubsctl join $(on 1 'ubsctl token metad --for 3')" 0 'metad is enabled and started'
+
+echo "== a host whose kernel has only the NBD driver"
+touch "$work/node2/run/nbd.ko"
+expect 2 "ubsctl join $(on 1 'ubsctl token client') --no-start" 0 "the kernel's NBD client"
+expect 2 'cat /etc/ublkstor/clientd.toml' 0 'nbd.devices = true'
+expect 2 'ubsctl status' 0 required
+rm "$work/node2/run/nbd.ko"
+
+echo "== a cluster with one member"
+for n in 1 2 3; do reinstall $n; done
+erase_disk 1
+manual 1 'ubsctl init --members 192.0.2.1 --store /dev/sdb'
+on 1 'ubsctl volume create data --size 64MiB --replicas 1 --wait'
+reinstall 1
+
+echo "== a cluster from edited configurations"
 for n in 1 2 3; do
+    erase_disk $n
     sed -i "s/^node_id = 1/node_id = $n/" "$work/node$n/etc/ublkstor/metad.toml"
     manual $n 'systemctl enable --now metad'
 done
@@ -83,28 +227,9 @@ mapfile -t joins < <(manual 1 'ubsctl token metad' | grep 'ubsctl join')
 [ ${#joins[@]} = 2 ] || fail "expected two join commands, found ${#joins[@]}"
 on 2 "${joins[0]}"
 on 3 "${joins[1]}"
-
-echo "== storaged and clientd"
-join='ubsctl token storage,client | ubsctl join - --store /dev/sdb'
-touch "$work/node3/run/clientd.fails"
-if on 3 "${join/\/dev/\/var\/lib}"; then fail "join did not report that clientd failed to start"; fi
-rm "$work/node3/run/clientd.fails"
-for n in 1 2 3; do manual $n "$join"; done
-is_serving() { [ "$(on 1 'ubsctl store ls; ubsctl host ls' | grep -cw online)" = 6 ]; }
-wait_for "three stores and three hosts" is_serving
-on 2 'ubsctl server ls' | grep 192.0.2.3:4420 || fail "node3 does not listen on its own address"
-
-echo "== a volume"
-on 1 'ubsctl volume create data --size 64MiB --wait && ubsctl volume attach data --on node1 --wait'
-head -c 8M /dev/urandom > "$work/written"
-uri=$(on 1 'ubsctl volume show data' | grep -om 1 'nbd+unix://[^ ]*')
-on 1 "qemu-img convert -n -f raw -O raw $work/written '$uri'"
-on 2 'ubsctl volume detach data --wait'
-on 2 "ubsctl volume export data --to $work/read"
-cmp -n 8M "$work/written" "$work/read"
-on 3 'ubsctl status' | grep '^security  *required.*encrypted' || fail "the cluster is not secure"
-if on 1 'ubsctl --identity none volume ls'; then fail "metad accepted plaintext"; fi
-on 1 'ubsctl doctor --cluster-only' | grep '^ok .* security' || fail "the doctor does not confirm security"
+on 1 'ubsctl cluster status' || fail "the last join ended before the cluster was created"
+for n in 1 2 3; do manual $n 'ubsctl token storage,client | ubsctl join - --store /dev/sdb'; done
+check_cluster
 
 echo "== the first member loses its disk"
 on 1 'systemctl stop metad && rm -r /var/lib/ublkstor/metad'
@@ -116,4 +241,4 @@ on 1 "ubsctl join $(on 2 'ubsctl token metad --for 1')"
 [ "$(key_of 1)" = "$(key_of 2)" ] || fail "member 1 has another key"
 on 2 'ubsctl meta add 1 192.0.2.1:7700 --wait'
 wait_for "member 1 to serve" on 1 'ubsctl volume show data'
-echo "three-machines: the manual's commands build a secure cluster"
+echo "three-machines: the manual's $count commands build a secure cluster"

@@ -6,10 +6,10 @@
 # vm: mem=4G limit=1800 disk=64G,serial=sdb disk=64G,serial=sdb2 disk=64G,serial=sdb3
 . /usr/lib/ubs/prelude.sh
 
-manual() { # manual COMMAND: runs a command, which must appear verbatim in the manual
+manual() { # manual COMMAND [OPTIONS]: runs a command, which must appear verbatim in the manual
     grep -qF -- "$1" /usr/lib/ubs/install.md || fail "the manual does not contain the command: $1"
     say "$1"
-    bash -c "$1" || { told; fail "$1"; }
+    bash -c "$1 ${2:-}" || { told; fail "$1"; }
 }
 told() { journalctl --no-pager --lines=60 --output=cat --unit=metad --unit='storaged*' --unit=clientd; }
 
@@ -51,17 +51,9 @@ echo force-unsafe-io > /etc/dpkg/dpkg.cfg.d/test
 cd /packages
 manual 'apt install ./ublkstor-{metad,storage,client,tools}_*.deb'
 hostname node1
-# The example configuration has three members, which would overload emulated processors.
-cat > /usr/local/bin/editor << 'END'
-#!/bin/sh -e
-sed -i '/^\[\[member\]\]/,$d' "$1"
-printf '[[member]]\nid = 1\naddress = "192.0.2.1:7700"\n' >> "$1"
-END
-chmod +x /usr/local/bin/editor
-manual 'editor /etc/ublkstor/metad.toml'
-manual 'systemctl enable --now metad'
-wait_for 300 "a leader" ubsctl cluster status
-manual 'ubsctl token storage,client | ubsctl join - --store /dev/sdb'
+# Three members would overload emulated processors, on which the daemons also start slowly.
+manual 'ubsctl init --members 192.0.2.1 --store /dev/sdb' '--timeout 300'
+grep -x 'nbd.devices = true' /etc/ublkstor/clientd.toml || fail "clientd is not configured for block devices"
 for n in 2 3; do
     ubsctl token storage | ip netns exec node$n ubsctl join - --store /dev/sdb$n --name node$n \
         --metad 192.0.2.1:7700 --config /etc/ublkstor$n/ubsctl.toml --data-dir /var/lib/ublkstor$n/storaged
