@@ -77,7 +77,8 @@ impl Mapping {
         let wanted = config.len_bytes().max(u64::from(SLOT_BYTES[0]));
         if config.huge_pages {
             let rounded = wanted.next_multiple_of(HUGE_PAGE_BYTES);
-            let huge = libc::MAP_HUGETLB | libc::MAP_POPULATE;
+            // Name the page size, because the default can be as large as 1 GiB.
+            let huge = libc::MAP_HUGETLB | libc::MAP_HUGE_2MB | libc::MAP_POPULATE;
             if let Ok(mapping) = Self::map(rounded, huge) {
                 return Ok(mapping);
             }
