@@ -25,16 +25,11 @@ pub struct Features {
 }
 
 const REQUIRED: &str = "required";
-/// The kernel releases a file from the registered table as soon as that file's requests complete,
-/// instead of waiting for all requests that were in flight at the time. Linux 6.13 introduced this,
-/// but the first feature bit that implies it is from 6.15.
-pub(crate) const PROMPT_FILES: &str = "prompt file release";
 /// `io_uring_enter` refers to the ring by its registered slot instead of its descriptor.
 pub(crate) const REGISTERED_RING: &str = "registered ring";
-/// Ops refer to files by registered slot instead of by descriptor.
+/// Ops refer to files by registered slot instead of by descriptor. This needs a kernel that releases a registered file
+/// without waiting for the requests of other files.
 pub(crate) const FIXED_FILES: &str = "registered files";
-/// `BLOCK_URING_CMD_DISCARD`.
-pub(crate) const BLOCK_DISCARD: &str = "block discard command";
 
 impl Features {
     /// Returns whether the named feature is present. Panics if the name is not in the table.
@@ -182,7 +177,7 @@ fn memlock_error(errno: Errno, limit: Option<u64>, needed_bytes: u64) -> SetupEr
 }
 
 /// The rows of the feature report: name, first Linux version, and consequence if missing.
-const ROWS: [(&str, &str, &str); 13] = [
+const ROWS: [(&str, &str, &str); 11] = [
     ("deferred task work", "6.1", REQUIRED),
     ("enter with a deadline", "5.11", REQUIRED),
     ("no lost completions", "5.5", REQUIRED),
@@ -193,12 +188,7 @@ const ROWS: [(&str, &str, &str); 13] = [
         "5.18",
         "one extra descriptor lookup per enter",
     ),
-    (
-        PROMPT_FILES,
-        "6.15",
-        "files are not registered, because that would delay closing them",
-    ),
-    (FIXED_FILES, "6.15", "one extra descriptor lookup per op"),
+    (FIXED_FILES, "6.13", "one extra descriptor lookup per op"),
     (
         "sleep is not iowait",
         "6.15",
@@ -209,17 +199,14 @@ const ROWS: [(&str, &str, &str); 13] = [
         "6.12",
         "batches cannot be gathered by waiting (not used yet)",
     ),
-    (
-        BLOCK_DISCARD,
-        "6.12",
-        "discard by fallocate, in a worker thread",
-    ),
     ("zero-copy send", "6.1", "sends copy (the default anyway)"),
     ("vectored fixed IO", "6.15", "not used yet"),
 ];
 
 /// Queries the kernel for the features that it advertises. Features that can only be detected by
 /// trying them are reported as absent until [`Features::set`] records the result.
+///
+/// Stable kernels backport single features, so a feature bit or a version says nothing about any other feature.
 pub(crate) fn features(ring: &IoUring) -> Features {
     let params = ring.params();
     let mut probe = Probe::new();
@@ -230,11 +217,9 @@ pub(crate) fn features(ring: &IoUring) -> Features {
         "enter with a deadline" => params.is_feature_ext_arg(),
         "no lost completions" => params.is_feature_nodrop(),
         "send and receive" => op(opcode::SendMsg::CODE) && op(opcode::Recv::CODE),
-        // This also stands for cancelling all requests of one file, which came in the same release
-        // and has no feature bit.
         "driver commands" => op(opcode::UringCmd16::CODE),
-        "sleep is not iowait" | PROMPT_FILES => params.is_feature_no_iowait(),
-        "minimum wait" | BLOCK_DISCARD => params.is_feature_min_timeout(),
+        "sleep is not iowait" => params.is_feature_no_iowait(),
+        "minimum wait" => params.is_feature_min_timeout(),
         "zero-copy send" => op(opcode::SendMsgZc::CODE),
         "vectored fixed IO" => op(opcode::ReadvFixed::CODE),
         _ => false,
@@ -341,7 +326,7 @@ mod test {
     fn the_report_names_every_feature_and_the_kernel() {
         let ring = set_up(8, 16, false).unwrap();
         let mut features = features(&ring);
-        features.set(BLOCK_DISCARD, false);
+        features.set(FIXED_FILES, false);
         let report = features.to_string();
         println!("{report}");
         assert!(report.starts_with("kernel "));
@@ -351,6 +336,6 @@ mod test {
                 .iter()
                 .all(|feature| report.contains(feature.name))
         );
-        assert!(report.contains("discard by fallocate"));
+        assert!(report.contains("lookup per op"));
     }
 }

@@ -108,7 +108,15 @@ fn write_discard_read(bench: &mut Bench, file: Handle, info: FileInfo) {
     assert_eq!(bench.run(past).1, Err(Errno::NO_SPACE));
 }
 
-pub(crate) fn through_a_block_device(kind: DriverKind, mut bench: Bench, fallocate: bool) {
+/// Returns whether the kernel is older than 6.12, so that it may lack io_uring's discard command.
+fn predates_discard_command() -> bool {
+    let uname = rustix::system::uname();
+    let numbers = uname.release().to_str().unwrap().split(['.', '-']).take(2);
+    numbers.map(|n| n.parse::<u32>().unwrap()).lt([6, 12])
+}
+
+pub(crate) fn through_a_block_device(kind: DriverKind, after_open: fn(&mut Bench, Handle)) {
+    let mut bench = Bench::new(kind);
     let Some(device) = Loop::new(1 << 20) else {
         return;
     };
@@ -118,7 +126,8 @@ pub(crate) fn through_a_block_device(kind: DriverKind, mut bench: Bench, falloca
         (FileKind::BlockDevice, 1 << 20)
     );
     assert!(info.direct && info.volatile_cache);
-    assert_eq!(info.discard_may_write, fallocate);
+    assert!(!info.discard_may_write || (kind == DriverKind::Uring && predates_discard_command()));
+    after_open(&mut bench, file);
     let mut other = Bench::new(kind);
     let message = other.io.open(&device.path, RW).unwrap_err().to_string();
     assert!(
@@ -134,5 +143,5 @@ pub(crate) fn through_a_block_device(kind: DriverKind, mut bench: Bench, falloca
 }
 
 fn a_block_device_is_claimed_written_discarded_and_released(kind: DriverKind) {
-    through_a_block_device(kind, Bench::new(kind), false);
+    through_a_block_device(kind, |_, _| {});
 }

@@ -54,15 +54,6 @@ impl Target {
             squeue::Flags::empty()
         }
     }
-
-    pub(super) fn cancel_all(self) -> types::CancelBuilder {
-        if self.fixed {
-            let slot = u32::try_from(self.fd.0).expect("slots are not negative");
-            types::CancelBuilder::fd(types::Fixed(slot)).all()
-        } else {
-            types::CancelBuilder::fd(self.fd).all()
-        }
-    }
 }
 
 pub(super) struct Handles(pub(super) Slab<Open>);

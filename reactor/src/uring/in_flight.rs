@@ -286,7 +286,12 @@ fn write(
     clippy::host_endian_bytes,
     reason = "the kernel reads its own structs in host order"
 )]
-fn discard(fd: types::Fd, offset_bytes: u64, len_bytes: u64, command: bool) -> squeue::Entry {
+pub(super) fn discard(
+    fd: types::Fd,
+    offset_bytes: u64,
+    len_bytes: u64,
+    command: bool,
+) -> squeue::Entry {
     if command {
         // The length is `addr3`, which lies where the payload of a 64-byte SQE begins.
         let mut payload = [0; 16];

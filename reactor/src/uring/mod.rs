@@ -4,6 +4,7 @@
 //! iteration queued, sleeps until an op completes or the earliest timer is due, and runs the kernel's deferred work. An
 //! op stays in a slab from submission until its last CQE, and owns all memory that the kernel may access in that time.
 
+mod behaviour;
 mod handles;
 mod in_flight;
 mod ops;
@@ -24,7 +25,7 @@ use crate::driver::{
     OpenFile, TimerId, Token,
 };
 use crate::error::{Errno, SetupError};
-use crate::probe::{self, Features};
+use crate::probe::Features;
 use crate::slab::{Key, Slab};
 use crate::timer::Timers;
 use crate::{file, socket};
@@ -65,7 +66,7 @@ pub struct UringConfig {
     /// How long to busy-poll for completions before sleeping, in microseconds, for as long as polling is effective.
     /// Zero disables polling. An idle reactor sleeps in either case.
     pub spin_us: u32,
-    /// Use registered files if the kernel is recent enough. If false, the driver behaves as on kernels before 6.15.
+    /// Use registered files if the kernel releases them promptly. If false, the driver behaves as on other kernels.
     pub registered_files: bool,
     pub arena: ArenaConfig,
     /// How long to wait at shutdown for cancelled ops to complete, in milliseconds.
@@ -159,6 +160,10 @@ impl UringDriver {
         ring.register_arena(&arena)?;
         if config.registered_files {
             ring.register_files(config.handles_max);
+            if !behaviour::releases_files_promptly(&mut ring) {
+                ring.unregister_files();
+            }
+            ring.counters = Counters::default();
         }
         let arena_base = arena.as_iovec().iov_base.addr();
         let (doorbells, doorbell_event) = create_doorbells()?;
@@ -342,8 +347,10 @@ impl Driver for UringDriver {
 
     fn open(&mut self, path: &Path, how: OpenFile) -> Result<(Handle, FileInfo), SetupError> {
         let (fd, mut info) = file::open(path, how)?;
-        let discard_command = self.ring.features.has(probe::BLOCK_DISCARD);
-        info.discard_may_write = info.kind == FileKind::BlockDevice && !discard_command;
+        let is_device = info.kind == FileKind::BlockDevice;
+        let discard_command =
+            is_device && behaviour::has_discard_command(&mut self.ring, fd.as_fd());
+        info.discard_may_write = is_device && !discard_command;
         let kind = match info.kind {
             FileKind::File => Kind::File {
                 direct: info.direct,

@@ -234,22 +234,12 @@ impl UringDriver {
             self.finish_close(handle);
             return Ok(());
         }
-        self.stop_all_on(handle);
-        let target = self.handles.target(handle).expect("open");
-        let cancel = opcode::AsyncCancel2::new(target.cancel_all())
-            .build()
-            .user_data(CANCEL_TAG);
-        // SAFETY: a cancel points to no memory.
-        unsafe { self.ring.push(&cancel) };
-        Ok(())
-    }
-
-    /// Marks every op on the handle as stopping, so that partial transfers are not continued.
-    fn stop_all_on(&mut self, handle: Handle) {
         for key in self.ops.keys() {
-            let in_flight = self.ops.get_mut(key).expect("listed");
-            in_flight.stopping |= handle_of(&in_flight.op) == Some(handle);
+            if handle_of(&self.ops.get(key).expect("listed").op) == Some(handle) {
+                self.cancel_key(key);
+            }
         }
+        Ok(())
     }
 
     pub(super) fn cancel_key(&mut self, key: Key) {

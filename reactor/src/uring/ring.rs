@@ -169,16 +169,25 @@ impl Ring {
         self.buffers
     }
 
-    /// Creates the registered file table, if the kernel releases registered files promptly (see [`Features`]). The
-    /// kernel rejects a table larger than the process's open file limit, so the size is capped, and handles beyond the
-    /// table use plain descriptors.
+    /// Creates the registered file table. The kernel rejects a table larger than the process's open file limit, so the
+    /// size is capped, and handles beyond the table use plain descriptors.
     pub(super) fn register_files(&mut self, count: u32) {
         use rustix::process::{Resource, getrlimit};
         let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
         let count = count.min(u32::try_from(limit).unwrap_or(u32::MAX));
-        self.fixed_files = self.features.has(probe::PROMPT_FILES)
-            && self.ring.submitter().register_files_sparse(count).is_ok();
+        self.fixed_files = self.ring.submitter().register_files_sparse(count).is_ok();
         self.features.set(probe::FIXED_FILES, self.fixed_files);
+    }
+
+    /// Removes the registered file table and releases its files. Later ops use plain descriptors.
+    pub(super) fn unregister_files(&mut self) {
+        if self.fixed_files && self.ring.submitter().unregister_files().is_err() {
+            tracing::warn!(
+                "uring: cannot unregister files; they stay open until the kernel destroys the ring"
+            );
+        }
+        self.fixed_files = false;
+        self.features.set(probe::FIXED_FILES, false);
     }
 
     /// Adds a descriptor to the registered file table. Returns true if ops may use the slot.
@@ -292,11 +301,7 @@ impl Drop for Ring {
     /// a closed ring later, in a worker, and other processes may be waiting for the memory or for the files' locks and
     /// exclusive claims.
     fn drop(&mut self) {
-        if self.fixed_files && self.ring.submitter().unregister_files().is_err() {
-            tracing::warn!(
-                "uring: cannot unregister files; they stay open until the kernel destroys the ring"
-            );
-        }
+        self.unregister_files();
         if self.buffers && self.ring.submitter().unregister_buffers().is_err() {
             tracing::warn!(
                 "uring: cannot unregister buffers; they stay locked until the kernel destroys the ring"

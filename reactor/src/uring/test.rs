@@ -179,11 +179,38 @@ fn the_running_kernel_has_all_required_features() {
 
 #[test]
 fn a_block_device_is_discarded_by_fallocate_where_the_command_is_missing() {
+    through_a_block_device(URING, |bench, device| {
+        uring(bench).handles.get_mut(device).unwrap().kind = Kind::BlockDevice {
+            discard_command: false,
+        };
+    });
+}
+
+#[test]
+fn a_file_without_the_discard_command_fails_the_probe_and_ops_keep_their_completions() {
     let mut bench = Bench::new(URING);
-    // Behave as on a kernel without the discard command.
-    uring(&mut bench)
-        .ring
-        .features
-        .set(probe::BLOCK_DISCARD, false);
-    through_a_block_device(URING, bench, true);
+    let (near, _far) = bench.pair();
+    let part = bench.buf(b"queued");
+    bench.io.submit(token(1), send(near, vec![part]));
+    let file = tempfile::tempfile().unwrap();
+    let ring = &mut uring(&mut bench).ring;
+    assert!(!behaviour::has_discard_command(ring, file.as_fd()));
+    assert_eq!(bench.result(1).1, Ok(Done::Bytes(6)));
+    assert_eq!(bench.io.counters().stale_cqes, 0);
+}
+
+#[test]
+fn a_closed_socket_is_released_while_an_older_accept_waits() {
+    let mut bench = Bench::new(URING);
+    let listener = bench.io.listen("127.0.0.1:0".parse().unwrap()).unwrap();
+    bench.io.submit(token(1), Op::Accept { listener });
+    let (ours, mut peer) = std::os::unix::net::UnixStream::pair().unwrap();
+    let socket = bench.io.adopt(ours.into()).unwrap();
+    let into = bench.window(8, |_| {});
+    bench.io.submit(token(2), recv(socket, into));
+    bench.run(Op::close(socket)).1.unwrap();
+    let hang_limit = std::time::Duration::from_secs(30);
+    peer.set_read_timeout(Some(hang_limit)).unwrap();
+    let rest = std::io::Read::read_to_end(&mut peer, &mut Vec::new());
+    assert_eq!(rest.unwrap(), 0);
 }
