@@ -160,12 +160,13 @@ impl<F: FrontEnd> AttachedVolumes<F> {
     }
 
     fn attach(&mut self, io: &mut dyn Driver, granted: Granted) {
-        let (volume, sector_size) = (granted.volume, granted.sector_size);
+        let volume = granted.volume;
         assert!(
             !self.attached.contains_key(&volume),
             "{volume} is already attached"
         );
         let reserved = self.front_end.reserve(&granted);
+        let sector_size = self.front_end.request_unit(&granted);
         let mut grant = AttachGrant::new(granted, self.options);
         let begun = reserved.and_then(|takeover| {
             grant.takeover = takeover;

@@ -3,6 +3,7 @@
 
 use crate::gate::Gate;
 use reactor::{Completion, Driver};
+use shardmap::device::SectorSize;
 use shardmap::grant::AttachGrant;
 use shardmap::units::{Incarnation, StoreId, VolumeId};
 use std::collections::BTreeMap;
@@ -25,6 +26,11 @@ pub trait FrontEnd {
         &mut self,
         granted: &AttachGrant,
     ) -> Result<Option<BTreeMap<StoreId, Incarnation>>, String>;
+
+    /// Returns the unit of the requests that the front end submits for a volume that it has reserved.
+    fn request_unit(&self, granted: &AttachGrant) -> SectorSize {
+        granted.sector_size
+    }
 
     /// Creates the device, or takes over the one that an earlier process left. Ends in [`DeviceEvent::Live`] or
     /// [`DeviceEvent::Failed`].

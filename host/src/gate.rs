@@ -1,8 +1,8 @@
 //! Converts the byte-addressed IO requests of the front ends (ublk and NBD) into the 4 KiB block requests that volumes
 //! accept.
 //!
-//! A request to a volume with 4096-byte sectors passes unchanged. Requests to a volume with 512-byte sectors go through
-//! an [`Emulator`], which turns partial blocks into read-modify-write cycles.
+//! A request to a device with 4096-byte sectors passes unchanged. Requests to a device with 512-byte sectors, or to an
+//! NBD export, go through an [`Emulator`], which turns partial blocks into read-modify-write cycles.
 
 mod emulator;
 

@@ -21,5 +21,6 @@ pub use self::core::{
     Effect, Event, Host, Readiness, Request, STOP_TIMEOUT_MS, TakeoverState, VolumeEvent, trusted,
 };
 pub use attached::{AttachedVolumes, Notice};
+pub use core::front_end_choice::{FrontEndKind, FrontEndPolicy, KernelDevices};
 pub use front_end::{DeviceEvent, FrontEnd};
 pub use gate::{DeviceOp, Gate};

@@ -14,7 +14,7 @@ pub struct ExportId(pub(crate) u64);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PieceId(pub u64);
 
-/// A part of a client's request. It lies within the export and is aligned to its sectors.
+/// A part of a client's request. It lies within the export and is aligned to [`crate::limits::ALIGNMENT_BYTES`].
 #[derive(Debug)]
 pub enum Piece {
     Read {

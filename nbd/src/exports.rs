@@ -30,6 +30,17 @@ pub struct ExportSpec {
     pub read_only: bool,
 }
 
+impl ExportSpec {
+    pub(crate) fn geometry(&self) -> Geometry {
+        Geometry {
+            size_bytes: self.size_bytes,
+            sector_bytes: self.sector_bytes,
+            read_only: self.read_only,
+            multi_conn: self.transport == Transport::Unix,
+        }
+    }
+}
+
 /// A connection that has joined an export.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Member {
@@ -140,12 +151,7 @@ impl Directory for Negotiation<'_> {
     }
 
     fn describe(&self, name: &[u8]) -> Option<Geometry> {
-        self.find(name).map(|(_, Export { spec, .. })| Geometry {
-            size_bytes: spec.size_bytes,
-            sector_bytes: spec.sector_bytes,
-            read_only: spec.read_only,
-            multi_conn: spec.transport == Transport::Unix,
-        })
+        self.find(name).map(|(_, export)| export.spec.geometry())
     }
 
     fn join(&mut self, name: &[u8]) -> Result<(), String> {

@@ -2,6 +2,9 @@
 
 /// The block size that clients are asked to prefer. Smaller writes need a read-modify-write.
 pub const BLOCK_BYTES: u32 = 4096;
+/// The alignment that every request needs. It may be less than the export's sector size, because a client that asks for
+/// no block sizes, such as `nbd-client`, assumes this one.
+pub const ALIGNMENT_BYTES: u32 = 512;
 /// The largest read or write of a client: the largest that the protocol expects every server to accept.
 pub const REQUEST_BYTES_MAX: u32 = 32 << 20;
 /// The largest piece of a read or write: the largest buffer of the arena.

@@ -2,12 +2,15 @@
 
 use crate::backend::{Backend, ExportId, Outcome, PieceId};
 use crate::connection::{Client, Connection, Shared, Start};
-use crate::exports::{Export, ExportSpec, Exports, Transport};
+use crate::exports::{Export, ExportSpec, Exports, Member, Transport};
 use crate::handover::{Handover, Peers, SharedExports};
 use crate::limits::{ACCEPT_PAUSE_NS, CONNECTIONS_MAX, PIECE_BYTES_MAX, SMALL_BUFFER_BYTES};
 use crate::proto::reply::Fault;
-use reactor::{BufMut, Completion, Done, Driver, Event, Handle, Mailbox, Op, SetupError, Token};
+use reactor::{
+    Arena, BufMut, Completion, Done, Driver, Event, Handle, Mailbox, Op, SetupError, Token,
+};
 use std::collections::{BTreeMap, VecDeque};
+use std::os::fd::OwnedFd;
 
 /// `Token::value` holds one of these kinds, which determines what `Token::index` refers to.
 const KIND_CONNECTION: u64 = 0;
@@ -78,10 +81,47 @@ impl Server {
         id
     }
 
-    /// Sets the size that clients see when they connect from now on.
+    /// Returns how many connections a server on this arena can have.
+    pub fn connections_max(arena: &Arena) -> usize {
+        (arena.slot_count(SMALL_BUFFER_BYTES) as usize / 4).clamp(1, CONNECTIONS_MAX)
+    }
+
+    /// Serves an export on a socket whose other end belongs to a [kernel block device](crate::kernel).
+    /// [`Backend::on_unused`] reports the end of the connection.
+    pub fn serve_kernel(
+        &mut self,
+        io: &mut dyn Driver,
+        id: ExportId,
+        socket: OwnedFd,
+    ) -> Result<(), String> {
+        let (index, buffers) = self.allocate_connection(io)?;
+        let client = Client {
+            handle: io.adopt(socket).map_err(|error| error.to_string())?,
+            transport: Transport::Unix,
+            name: "the kernel".to_owned(),
+        };
+        let token = self.token(KIND_CONNECTION, index);
+        let export = self.exports.get_mut(id);
+        export.members.push(Member {
+            connection: index,
+            socket: Some(client.handle),
+        });
+        let mut connection =
+            Connection::new(client, token, buffers, Start::accepted(), io.now_ns());
+        connection.assign_to_kernel(id, export.spec.geometry());
+        self.connections.insert(index, connection);
+        self.activate(index);
+        Ok(())
+    }
+
+    /// Sets the size for the kernel's connection, and for the clients that connect from now on.
     pub fn grow(&mut self, export: ExportId, size_bytes: u64) {
-        let spec = &mut self.exports.get_mut(export).spec;
+        let Export { spec, members, .. } = self.exports.get_mut(export);
         spec.size_bytes = spec.size_bytes.max(size_bytes);
+        for member in members {
+            let connection = self.connections.get_mut(&member.connection);
+            connection.expect("it is a member").grow(spec.size_bytes);
+        }
     }
 
     /// Removes an export, or returns the names of the clients that still use it. [`Self::take_removed`] reports the
@@ -241,20 +281,19 @@ impl Server {
         self.add_connection(io, client, start);
     }
 
-    fn add_connection(&mut self, io: &mut dyn Driver, client: Client, start: Start) {
-        let free = (0..)
+    /// Returns the index and the buffers for a new connection.
+    fn allocate_connection(&self, io: &dyn Driver) -> Result<(u32, [BufMut; 2]), &'static str> {
+        let index = (0..)
             .take(CONNECTIONS_MAX)
-            .find(|index| !self.connections.contains_key(index));
-        let admitted = free
-            .ok_or("256 connections are open, which is the limit")
-            .and_then(|index| {
-                let buffers = buffers_for(io, index);
-                Ok((
-                    index,
-                    buffers.ok_or("no buffer is free; raise arena.slots_16k in clientd.toml")?,
-                ))
-            });
-        match admitted {
+            .find(|index| !self.connections.contains_key(index))
+            .ok_or("256 connections are open, which is the limit")?;
+        let buffers = buffers_for(io, index)
+            .ok_or("no buffer is free; raise arena.slots_16k in clientd.toml")?;
+        Ok((index, buffers))
+    }
+
+    fn add_connection(&mut self, io: &mut dyn Driver, client: Client, start: Start) {
+        match self.allocate_connection(io) {
             Ok((index, buffers)) => {
                 let token = self.token(KIND_CONNECTION, index);
                 let connection = Connection::new(client, token, buffers, start, io.now_ns());
@@ -314,7 +353,7 @@ impl Server {
 /// hold at most an eighth of the large buffers and half of the small ones.
 fn buffers_for(io: &dyn Driver, index: u32) -> Option<[BufMut; 2]> {
     let arena = io.arena();
-    if index >= (arena.slot_count(SMALL_BUFFER_BYTES) / 4).max(1) {
+    if index as usize >= Server::connections_max(arena) {
         return None;
     }
     let is_early = index < arena.unreserved_slot_count(PIECE_BYTES_MAX) / 8;

@@ -202,8 +202,8 @@ pub fn stage(wanted: Wanted, seen: &Observed) -> Next<Action, ()> {
 
 fn not_a_block_device(uri: &str) -> String {
     format!(
-        "this node serves the volume as the NBD export {uri}, and a pod needs a block device; enable ublk in the \
-         node's clientd.toml, and do not attach the volume with `--via nbd` or `--via nbd-tcp`"
+        "this node serves the volume as the NBD export {uri}, and a pod needs a block device; enable ublk or \
+         nbd.devices in the node's clientd.toml, and do not attach the volume with `--via nbd` or `--via nbd-tcp`"
     )
 }
 

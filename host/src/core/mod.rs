@@ -3,6 +3,7 @@
 
 pub(crate) mod block_locks;
 mod event;
+pub(crate) mod front_end_choice;
 mod host;
 mod placement;
 mod planned_stop;

@@ -9,9 +9,9 @@ use crate::backend::{Backend, ExportId, Outcome, PieceId};
 use crate::exports::{Exports, Member, Negotiation, Transport};
 use crate::handover::Handover;
 use crate::limits::{HANDSHAKE_NS, STALL_NS};
-use crate::proto::Violation;
 use crate::proto::handshake::{GREETING, Handshake, Progress};
 use crate::proto::reply::Fault;
+use crate::proto::{Geometry, Terms, Violation};
 use inbox::Inbox;
 use outbox::Outbox;
 use reactor::{BufMut, Done, Driver, Errno, Event, Handle, Hangup, Mailbox, Op, TimerId, Token};
@@ -95,6 +95,8 @@ pub(crate) struct Connection {
     send_ns: u64,
     /// Armed only while the server waits for the client, so that an idle connection causes no wake-ups.
     timer: Option<TimerId>,
+    /// The client is a block device of this machine's kernel. The server waits for it without a deadline.
+    is_kernel: bool,
 }
 
 impl Connection {
@@ -121,6 +123,27 @@ impl Connection {
             receive_ns: now_ns,
             send_ns: now_ns,
             timer: None,
+            is_kernel: false,
+        }
+    }
+
+    /// Turns a new connection into that of a kernel block device, which begins with requests instead of a handshake.
+    pub(crate) fn assign_to_kernel(&mut self, export: ExportId, geometry: Geometry) {
+        let terms = Terms {
+            geometry,
+            structured_replies: false,
+            block_status: false,
+        };
+        let session = Session::new(self.token.index, export, terms, self.client.transport);
+        self.phase = Phase::Transmission(Box::new(session));
+        self.outbox.headers.clear();
+        self.is_kernel = true;
+    }
+
+    /// Lets a kernel block device use the new size of its export. Other clients keep the size of their handshake.
+    pub(crate) fn grow(&mut self, size_bytes: u64) {
+        if let (Phase::Transmission(session), true) = (&mut self.phase, self.is_kernel) {
+            session.terms.geometry.size_bytes = size_bytes;
         }
     }
 
@@ -387,6 +410,7 @@ impl Connection {
         }
         // A deadline never becomes earlier, so a timer that is armed is never late.
         if self.timer.is_none()
+            && !self.is_kernel
             && let Some((at_ns, _)) = self.deadline()
         {
             self.timer = Some(io.arm(self.token, at_ns));

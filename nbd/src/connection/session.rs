@@ -35,7 +35,7 @@ impl PieceId {
 pub(super) struct Session {
     connection: u32,
     pub(super) export: ExportId,
-    terms: Terms,
+    pub(super) terms: Terms,
     write_through: bool,
     /// All older connections that the client has closed have finished their requests.
     may_start: bool,

@@ -318,6 +318,11 @@ fn parse_queries(data: &[u8]) -> Option<(&[u8], Vec<&[u8]>)> {
 }
 
 fn size_and_flags(geometry: Geometry) -> Vec<u8> {
+    let flags = transmission_flags(geometry).to_be_bytes();
+    [&geometry.size_bytes.to_be_bytes()[..], &flags].concat()
+}
+
+pub(crate) const fn transmission_flags(geometry: Geometry) -> u16 {
     let mut flags = FLAG_HAS_FLAGS | FLAG_SEND_FLUSH | FLAG_SEND_FUA;
     flags |= if geometry.read_only {
         FLAG_READ_ONLY
@@ -327,7 +332,7 @@ fn size_and_flags(geometry: Geometry) -> Vec<u8> {
     if geometry.multi_conn {
         flags |= FLAG_CAN_MULTI_CONN;
     }
-    [&geometry.size_bytes.to_be_bytes()[..], &flags.to_be_bytes()].concat()
+    flags
 }
 
 fn len_of(bytes: &[u8]) -> [u8; 4] {

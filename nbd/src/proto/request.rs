@@ -2,7 +2,9 @@
 
 use super::reply::Fault;
 use super::{Fields, Terms, Violation};
-use crate::limits::{BLOCK_BYTES, PIECE_BYTES_MAX, RANGE_BYTES_MAX, REQUEST_BYTES_MAX};
+use crate::limits::{
+    ALIGNMENT_BYTES, BLOCK_BYTES, PIECE_BYTES_MAX, RANGE_BYTES_MAX, REQUEST_BYTES_MAX,
+};
 
 pub(crate) const HEADER_BYTES: usize = 28;
 pub(crate) const MAGIC: u32 = 0x2560_9513;
@@ -83,14 +85,14 @@ impl Request {
             offset_bytes,
             len_bytes,
         };
-        if let Err(fault) = request.check(terms) {
+        if let Err(fault) = request.check(kind, terms) {
             request.command = Command::Invalid(fault);
             request.len_bytes = if kind == CMD_WRITE { len_bytes } else { 0 };
         }
         Ok(request)
     }
 
-    fn check(&self, terms: &Terms) -> Result<(), Fault> {
+    fn check(&self, kind: u16, terms: &Terms) -> Result<(), Fault> {
         let geometry = terms.geometry;
         match self.command {
             Command::Flush | Command::Disconnect => return Ok(()),
@@ -106,12 +108,12 @@ impl Request {
             | Command::BlockStatus { .. } => {}
         }
         let end = self.offset_bytes.checked_add(self.len_bytes.into());
-        let is_inside = self.len_bytes > 0 && end.is_some_and(|end| end <= geometry.size_bytes);
-        let is_aligned = self
-            .offset_bytes
-            .is_multiple_of(geometry.sector_bytes.into())
-            && self.len_bytes.is_multiple_of(geometry.sector_bytes);
-        if is_inside && is_aligned {
+        let is_inside = end.is_some_and(|end| end <= geometry.size_bytes);
+        let is_aligned = self.offset_bytes.is_multiple_of(ALIGNMENT_BYTES.into())
+            && self.len_bytes.is_multiple_of(ALIGNMENT_BYTES);
+        if !is_inside && matches!(kind, CMD_WRITE | CMD_WRITE_ZEROES) {
+            Err(Fault::NoSpace)
+        } else if is_inside && is_aligned && self.len_bytes > 0 {
             Ok(())
         } else {
             Err(Fault::Invalid)

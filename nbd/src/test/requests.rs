@@ -2,7 +2,7 @@
 
 use super::client::*;
 use super::rig::{Rig, SIZE_BYTES};
-use crate::{Fault, Piece};
+use crate::{ExportSpec, Fault, Piece, Transport};
 
 const MIB: u32 = 1 << 20;
 
@@ -29,9 +29,10 @@ fn an_invalid_request_gets_its_error_and_the_connection_continues() {
         let mut rig = Rig::new();
         let (large, view) = (rig.open("large", structured), rig.open("view", structured));
         for (socket, bytes, error) in [
-            (large, write(1, 512, &[1; 4096]), 22),
-            (large, write(1, 0, &[1; 512]), 22),
-            (large, write(1, SIZE_BYTES - 4096, &[1; 8192]), 22),
+            (large, write(1, 256, &[1; 4096]), 22),
+            (large, write(1, 0, &[1; 256]), 22),
+            (large, write(1, SIZE_BYTES - 4096, &[1; 8192]), 28),
+            (large, request(WRITE_ZEROES, 0, 1, SIZE_BYTES, 4096), 28),
             (large, request(READ, 0, 1, u64::MAX - 4095, 8192), 22),
             (large, request(READ, 0, 1, 0, 0), 22),
             (large, request(READ, 0, 1, 0, 33 * MIB), 22),
@@ -153,4 +154,43 @@ fn requests_before_a_disconnect_are_answered() {
     rig.serve();
     assert_eq!(rig.replies(socket, |_| None).len(), 1);
     assert!(rig.is_closed(socket));
+}
+
+#[test]
+fn an_export_with_large_sectors_serves_requests_of_512_bytes() {
+    let mut rig = Rig::new();
+    let socket = rig.open("large", false);
+    assert_eq!(rig.call(socket, &write(1, 1024, &[7; 512])).error, 0);
+    let read = rig.call(socket, &request(READ, 0, 2, 1024, 1024));
+    assert_eq!(read.data, [[7; 512], [0; 512]].concat());
+    rig.finish();
+}
+
+#[test]
+fn the_kernel_needs_no_handshake_has_no_deadline_and_sees_growth() {
+    let mut rig = Rig::new();
+    let export = rig.server.add_export(ExportSpec {
+        name: "device".to_owned(),
+        alias: String::new(),
+        transport: Transport::Unix,
+        size_bytes: 4096,
+        sector_bytes: 4096,
+        read_only: false,
+    });
+    let (socket, placeholder) = (rig.io.sockets.len(), std::io::pipe().unwrap().0);
+    let served = rig
+        .server
+        .serve_kernel(&mut rig.io, export, placeholder.into());
+    assert_eq!(served, Ok(()));
+    let beyond = write(1, 4096, &[7; 4096]);
+    assert_eq!(rig.call(socket, &beyond).error, 28);
+    rig.server.grow(export, 8192);
+    assert_eq!(rig.call(socket, &beyond).error, 0);
+
+    rig.send(socket, &beyond[..100]);
+    rig.run();
+    assert!(rig.io.timers.is_empty());
+    rig.io.sockets[socket].client_closed = true;
+    rig.serve();
+    assert_eq!(rig.memory.unused, [export]);
 }

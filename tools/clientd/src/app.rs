@@ -20,6 +20,10 @@ pub(crate) const OWNER_UBLK: u8 = 3;
 pub(crate) const OWNER_CONTROL: u8 = 4;
 /// The completion owner of the NBD server.
 pub(crate) const OWNER_NBD: u8 = 5;
+/// The completion owner of the connections of NBD devices.
+pub(crate) const OWNER_NBD_DEVICE_IO: u8 = 6;
+/// The completion owner of the jobs that create, resize and stop NBD devices.
+pub(crate) const OWNER_NBD_DEVICE_JOBS: u8 = 7;
 
 pub(crate) const CONTROL_TOKEN: Token = Token::of(OWNER_CONTROL);
 
@@ -78,7 +82,9 @@ impl App for Clientd {
     fn on_completion(&mut self, io: &mut dyn Driver, completion: Completion) {
         match completion.token.owner {
             OWNER_VOLUMES | OWNER_INITIATOR => self.attached.on_completion(io, completion),
-            OWNER_UBLK | OWNER_NBD => self.attached.on_device_completion(io, completion),
+            OWNER_UBLK | OWNER_NBD | OWNER_NBD_DEVICE_IO | OWNER_NBD_DEVICE_JOBS => {
+                self.attached.on_device_completion(io, completion)
+            }
             OWNER_CONTROL if matches!(completion.event, Event::Timer(_)) => {
                 self.retry_armed = false;
             }

@@ -47,7 +47,7 @@ pub(crate) struct ClientdConfig {
     #[serde(default = "reactors_default")]
     pub(crate) reactors: usize,
     /// `"uring"`, or `"poll"` for a [host without io_uring](../install.md#hosts-without-io_uring), which is slower and
-    /// ignores `spin_us`. With `"poll"`, clientd serves only NBD.
+    /// ignores `spin_us`. With `"poll"`, clientd does not use ublk.
     #[serde(default)]
     pub(crate) io: IoDriver,
     /// How long to poll for completions before sleeping while there is IO, at most 1000. 0 disables polling.
@@ -63,7 +63,7 @@ pub(crate) struct ClientdConfig {
     /// The timeouts and limits of each attached volume.
     #[serde(default)]
     pub(crate) volume: VolumeConfig,
-    /// The block devices.
+    /// The ublk block devices.
     #[serde(default)]
     pub(crate) ublk: UblkConfig,
     /// The NBD server.
@@ -99,7 +99,7 @@ impl ClientdConfig {
         }
     }
 
-    /// Returns why this host has no block devices and how to get them, or `None` if it has them.
+    /// Returns why this host must not use ublk and how to change that, or `None` if it may.
     pub(crate) const fn ublk_refusal(&self) -> Option<&'static str> {
         match (self.io, self.ublk.enabled) {
             (IoDriver::Poll, _) => {
@@ -216,8 +216,8 @@ impl VolumeConfig {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub(crate) struct UblkConfig {
-    /// With `false`, clientd needs no privileges and serves only [NBD](../operating/nbd.md). Detach all volumes before
-    /// you change it.
+    /// With `false`, clientd serves only [NBD](../operating/nbd.md), and needs privileges only for `nbd.devices`.
+    /// Detach all volumes before you change it.
     pub(crate) enabled: bool,
     /// The number of queues of each device, 1 to 16.
     pub(crate) queue_count: u16,
@@ -271,6 +271,9 @@ impl UblkConfig {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub(crate) struct NbdConfig {
+    /// Whether volumes become [`/dev/nbdN`](../operating/nbd.md#block-devices-without-ublk) where ublk is missing or
+    /// disabled. Detach all volumes before you change it.
+    pub(crate) devices: bool,
     /// The path of the Unix socket, at most 107 bytes. Default: `nbd.sock` in `runtime_dir`.
     pub(crate) socket: Option<PathBuf>,
     /// The group that may connect to the socket. Default: clientd's group.

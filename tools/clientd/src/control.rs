@@ -5,10 +5,9 @@
 use crate::channels::{ControlReceiver, Reactors, ToReactor};
 use crate::config::ClientdConfig;
 use crate::device_numbers::{DeviceNumbers, NumberWriter, number_of};
-use crate::leftover_devices;
+use crate::leftovers::Leftovers;
 use crate::security::Security;
-use crate::takeover_state::TakeoverStore;
-use crate::ublk_front_end::{devices_max, owner_tag_of};
+use crate::ublk_front_end::devices_max;
 use anyhow::{Context, Result};
 use control_api::client::{
     ClientConfig, MembershipRequest, MetadClient, MetadError, ReportHandle, ResilverLog,
@@ -25,7 +24,6 @@ use shardmap::units::{Epoch, Moment, VolumeId};
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroUsize;
-use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -45,6 +43,7 @@ pub(crate) struct Control {
     reactors: Reactors,
     from_reactors: ControlReceiver,
     host: Host,
+    leftovers: Leftovers,
     security: Security,
     /// The origin of the state machine's clock.
     started: Instant,
@@ -84,8 +83,8 @@ impl Control {
         client_config.credentials = certificate.credentials();
         let client = MetadClient::new(client_config);
         certificate.spawn_renewal(&client);
-        let leftover = TakeoverStore::new(&config.runtime_dir).volumes();
-        let leftover = leftover.unwrap_or_else(|error| {
+        let leftovers = Leftovers::open(&config, identity.uuid)?;
+        let leftover = leftovers.volumes().unwrap_or_else(|error| {
             tracing::error!(
                 %error,
                 dir = %config.runtime_dir.display(),
@@ -104,6 +103,7 @@ impl Control {
             reactors,
             from_reactors,
             host: Host::new(count, leftover),
+            leftovers,
             started: Instant::now(),
             resilvers: ResilverLog::default(),
             numbers,
@@ -348,16 +348,10 @@ impl Control {
 
     /// Removes the device that an earlier clientd left, if there is one.
     fn clear(&self, volume: VolumeId) {
-        let owner_tag = self
-            .config
-            .ublk
-            .enabled
-            .then(|| owner_tag_of(self.identity.uuid, volume));
-        let runtime_dir = self.config.runtime_dir.clone();
+        let leftovers = self.leftovers.clone();
         self.answer(volume, async move {
             // The driver may block for a long time on a device with outstanding requests.
-            let removed =
-                tokio::task::spawn_blocking(move || remove(owner_tag, volume, runtime_dir));
+            let removed = tokio::task::spawn_blocking(move || leftovers.remove(volume));
             let removed = removed.await;
             VolumeEvent::Cleared(removed.unwrap_or_else(|error| Err(error.to_string())))
         });
@@ -477,14 +471,6 @@ async fn sleep_until(started: Instant, due: Option<Moment>) {
         Some(due) => tokio::time::sleep_until(started + Duration::from_nanos(due.0)).await,
         None => std::future::pending().await,
     }
-}
-
-/// Removes a leftover device and its takeover state. `owner_tag` is `None` if ublk is disabled, because clientd may
-/// then lack the permission to use the driver.
-fn remove(owner_tag: Option<u64>, volume: VolumeId, runtime_dir: PathBuf) -> Result<(), String> {
-    owner_tag.map_or(Ok(()), leftover_devices::remove)?;
-    TakeoverStore::new(&runtime_dir).forget(volume);
-    Ok(())
 }
 
 /// Logs the events that explain to the operator why a volume is not attached or not detached.

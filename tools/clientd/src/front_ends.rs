@@ -1,15 +1,16 @@
-//! Routes each attached volume to the front end that presents it to applications: ublk for a block device, or NBD for
-//! an export.
+//! Routes each attached volume to the front end that presents it to applications: ublk or the kernel's NBD client for a
+//! block device, or the NBD server for an export.
 
-use crate::app::OWNER_UBLK;
+use crate::app::{OWNER_NBD, OWNER_UBLK};
+use crate::nbd_devices::NbdDevices;
 use crate::nbd_front_end::NbdFrontEnd;
 use crate::ublk_front_end::UblkFrontEnd;
-use host::{DeviceEvent, FrontEnd, Gate};
+use host::{DeviceEvent, FrontEnd, FrontEndKind, FrontEndPolicy, Gate, KernelDevices};
 use reactor::{Completion, Driver};
-use shardmap::device::Via;
+use shardmap::device::SectorSize;
 use shardmap::grant::AttachGrant;
 use shardmap::units::{Incarnation, StoreId, VolumeId};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use volume::VolumeEvent;
 
@@ -17,43 +18,45 @@ use volume::VolumeEvent;
 pub(crate) struct FrontEnds {
     ublk: UblkFrontEnd,
     pub(crate) nbd: NbdFrontEnd,
-    /// Why this host has no block devices, if it has none.
-    ublk_refusal: Option<&'static str>,
-    /// The volumes that are reserved at the NBD front end.
-    exported: BTreeSet<VolumeId>,
+    nbd_devices: NbdDevices,
+    policy: FrontEndPolicy,
+    /// The front end at which each volume is reserved.
+    kinds: BTreeMap<VolumeId, FrontEndKind>,
 }
 
 impl FrontEnds {
     pub(crate) const fn new(
-        disks: UblkFrontEnd,
-        exports: NbdFrontEnd,
-        ublk_refusal: Option<&'static str>,
+        ublk: UblkFrontEnd,
+        nbd: NbdFrontEnd,
+        nbd_devices: NbdDevices,
+        policy: FrontEndPolicy,
     ) -> Self {
         Self {
-            ublk: disks,
-            nbd: exports,
-            ublk_refusal,
-            exported: BTreeSet::new(),
+            ublk,
+            nbd,
+            nbd_devices,
+            policy,
+            kinds: BTreeMap::new(),
         }
     }
 
     fn of(&mut self, volume: VolumeId) -> &mut dyn FrontEnd<Observed = Infallible> {
-        if self.exported.contains(&volume) {
-            &mut self.nbd
-        } else {
-            &mut self.ublk
+        match self.kinds.get(&volume) {
+            Some(FrontEndKind::NbdExport) => &mut self.nbd,
+            Some(FrontEndKind::NbdDevice) => &mut self.nbd_devices,
+            Some(FrontEndKind::Ublk) | None => &mut self.ublk,
         }
     }
-}
 
-/// Returns whether an attachment is served by NBD.
-fn is_nbd(via: Via, ublk_refusal: Option<&str>) -> Result<bool, String> {
-    match (via, ublk_refusal) {
-        (Via::Nbd | Via::NbdTcp, _) | (Via::Auto, Some(_)) => Ok(true),
-        (Via::Auto | Via::Ublk, None) => Ok(false),
-        (Via::Ublk, Some(reason)) => Err(format!(
-            "{reason}, or detach the volume and attach it with --via nbd"
-        )),
+    fn examine_kernel(&self, granted: &AttachGrant) -> Result<KernelDevices, String> {
+        let leftover = self
+            .nbd_devices
+            .registry
+            .leftover(granted.volume, granted.held_since);
+        Ok(KernelDevices {
+            has_nbd_leftover: leftover.map_err(|error| error.to_string())?.is_some(),
+            has_ublk: self.ublk.is_available_for(granted.volume),
+        })
     }
 }
 
@@ -64,16 +67,30 @@ impl FrontEnd for FrontEnds {
         &mut self,
         granted: &AttachGrant,
     ) -> Result<Option<BTreeMap<StoreId, Incarnation>>, String> {
-        // A change of `ublk.enabled` or `io` moves an attachment to the other front end. Clients of the previous one
-        // then have stale state, and must never be served again as if nothing had happened.
         let volume = granted.volume;
-        if is_nbd(granted.via, self.ublk_refusal)? {
+        let kind = self
+            .policy
+            .choose(granted.via, || self.examine_kernel(granted))?;
+        // A change of the configuration can move an attachment to another front end. Clients of the previous one then
+        // have stale state, and must never be served again as if nothing had happened.
+        if kind != FrontEndKind::Ublk {
             self.ublk.forbid_takeover_of_leftover(volume);
-            self.exported.insert(volume);
-        } else {
+        }
+        if kind != FrontEndKind::NbdExport {
             self.nbd.forbid_takeover(volume);
         }
+        if kind != FrontEndKind::NbdDevice {
+            self.nbd_devices.registry.remove_in_background(volume, None);
+        }
+        self.kinds.insert(volume, kind);
         self.of(volume).reserve(granted)
+    }
+
+    fn request_unit(&self, granted: &AttachGrant) -> SectorSize {
+        match self.kinds.get(&granted.volume) {
+            Some(FrontEndKind::NbdExport) => self.nbd.request_unit(granted),
+            Some(FrontEndKind::Ublk | FrontEndKind::NbdDevice) | None => granted.sector_size,
+        }
     }
 
     fn open(
@@ -99,11 +116,11 @@ impl FrontEnd for FrontEnds {
 
     fn release(&mut self, volume: VolumeId, keep_device: bool) {
         self.of(volume).release(volume, keep_device);
-        self.exported.remove(&volume);
+        self.kinds.remove(&volume);
     }
 
     fn on_event(&mut self, io: &mut dyn Driver, event: VolumeEvent) -> Option<Infallible> {
-        // Neither front end has a use for other events.
+        // No front end has a use for other events.
         let (VolumeEvent::HostDone { volume, .. } | VolumeEvent::SaveTakeoverState { volume, .. }) =
             event
         else {
@@ -115,35 +132,21 @@ impl FrontEnd for FrontEnds {
     fn on_completion(&mut self, io: &mut dyn Driver, gate: &mut Gate, completion: Completion) {
         match completion.token.owner {
             OWNER_UBLK => self.ublk.on_completion(io, gate, completion),
-            _ => self.nbd.on_completion(io, gate, completion),
+            OWNER_NBD => self.nbd.on_completion(io, gate, completion),
+            _ => self.nbd_devices.on_completion(io, gate, completion),
         }
     }
 
     fn on_iteration_end(&mut self, io: &mut dyn Driver, gate: &mut Gate) {
         self.ublk.on_iteration_end(io, gate);
         self.nbd.on_iteration_end(io, gate);
+        self.nbd_devices.on_iteration_end(io, gate);
     }
 
     fn take_events(&mut self) -> Vec<DeviceEvent> {
         let mut device_events = self.ublk.take_events();
         device_events.append(&mut self.nbd.take_events());
+        device_events.append(&mut self.nbd_devices.take_events());
         device_events
-    }
-}
-
-#[cfg(test)]
-mod test {
-    use super::*;
-
-    #[test]
-    fn ublk_is_the_default_wherever_it_is_enabled() {
-        assert_eq!(is_nbd(Via::Auto, None), Ok(false));
-        assert_eq!(is_nbd(Via::Auto, Some("off")), Ok(true));
-        assert_eq!(is_nbd(Via::Nbd, None), Ok(true));
-        assert!(
-            is_nbd(Via::Ublk, Some("off"))
-                .unwrap_err()
-                .contains("--via nbd")
-        );
     }
 }

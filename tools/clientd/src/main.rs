@@ -1,5 +1,5 @@
-//! clientd serves volumes as `/dev/ublkbN` or as NBD exports. It has one or more reactor threads for the data path
-//! and one control thread.
+//! clientd serves volumes as `/dev/ublkbN`, as `/dev/nbdN` or as NBD exports. It has one or more reactor threads for
+//! the data path and one control thread.
 
 mod app;
 mod channels;
@@ -9,14 +9,17 @@ mod device_numbers;
 mod device_table;
 mod earlier_installation;
 mod front_ends;
-mod leftover_devices;
+mod leftovers;
 mod metrics;
+mod nbd_devices;
 mod nbd_front_end;
+mod nbd_pieces;
 mod reactors;
 mod security;
 mod shutdown;
 mod takeover_state;
 mod ublk_front_end;
+mod ublk_leftovers;
 mod udev;
 
 use crate::channels::{ControlReceiver, Reactors, TO_CONTROL_MAX};
@@ -32,6 +35,7 @@ use control_api::identity_file::IdentityFile;
 use daemon::dir_lock::DirLock;
 use daemon::identity::Identity;
 use daemon::{Cli, service};
+use host::FrontEndPolicy;
 use reactor_tls::Credentials;
 use std::path::Path;
 use std::process::ExitCode;
@@ -88,10 +92,7 @@ fn serve(config: ClientdConfig) -> Result<()> {
         DirLock::acquire(&config.data_dir)?,
         DirLock::acquire(runtime_dir).context("runtime_dir")?,
     ];
-    match config.ublk_refusal() {
-        None => protect_process(&config)?,
-        Some(reason) => tracing::info!("serving only NBD: {reason}"),
-    }
+    let policy = prepare_front_ends(&config)?;
     let identity = Identity::load_or_create(&config.data_dir)?;
     let name = Name {
         role: Role::Client,
@@ -108,6 +109,7 @@ fn serve(config: ClientdConfig) -> Result<()> {
         host: identity.uuid,
         devices: DeviceTable::new(numbers.clone()),
         nbd: nbd.clone(),
+        policy,
         to_control,
     };
     let (first_reactor, mailboxes) = setup.start(listeners)?;
@@ -139,15 +141,36 @@ fn serve(config: ClientdConfig) -> Result<()> {
         .map_err(|_| anyhow::anyhow!("the control thread panicked"))
 }
 
-/// Applies the protections that a process serving ublk devices needs. It must run before the first thread starts,
+/// Prepares the process for the block devices that the configuration allows, and returns what it can serve.
+fn prepare_front_ends(config: &ClientdConfig) -> Result<FrontEndPolicy> {
+    let mut policy = FrontEndPolicy {
+        ublk_refusal: config.ublk_refusal(),
+        nbd_devices: config.nbd.devices,
+        missing_privileges: None,
+    };
+    match (policy.nbd_devices, policy.ublk_refusal) {
+        (true, _) => {
+            if let Err(error) = protect_process(config) {
+                let reason = format!("block devices need privileges that clientd lacks: {error}");
+                tracing::warn!("serving only NBD exports: {reason}");
+                policy.missing_privileges = Some(reason);
+            }
+        }
+        (false, Some(reason)) => tracing::info!("serving only NBD: {reason}"),
+        (false, None) => protect_process(config)
+            .context("ublk needs privileges (to serve NBD only, set ublk.enabled = false)")?,
+    }
+    Ok(policy)
+}
+
+/// Applies the protections that a process serving block devices needs. It must run before the first thread starts,
 /// because threads inherit the settings.
 fn protect_process(config: &ClientdConfig) -> Result<()> {
     let (notify_socket, nbd_socket) = (service::notify_socket(), config.nbd_socket());
     let mut needed: Vec<&Path> = vec![&config.data_dir, &config.runtime_dir];
     needed.extend(notify_socket.as_deref());
     needed.extend(nbd_socket.parent());
-    let protected = ublk::protect_process(&needed);
-    protected.context("ublk needs privileges (to serve NBD only, set ublk.enabled = false)")
+    Ok(ublk::protect_process(&needed)?)
 }
 
 /// Runs the control thread, which talks to metad, serves metrics and handles signals.

@@ -11,12 +11,13 @@ use crate::channels::{ControlSender, TO_REACTOR_MAX, ToReactor};
 use crate::config::ClientdConfig;
 use crate::device_table::{DeviceTable, REQUESTS_MAX};
 use crate::front_ends::FrontEnds;
+use crate::nbd_devices::{NbdDevices, Registry};
 use crate::nbd_front_end::{Listeners, NbdFrontEnd, NbdShared};
 use crate::takeover_state::TakeoverStore;
 use crate::ublk_front_end::UblkFrontEnd;
 use crate::udev::Udev;
 use anyhow::{Context as _, Result};
-use host::{AttachedVolumes, Notice};
+use host::{AttachedVolumes, FrontEndPolicy, Notice};
 use nvmf::initiator::Config as InitiatorConfig;
 use reactor::{AnyDriver, Driver, Mailbox, UringConfig};
 use reactor_tls::{Credentials, Secured};
@@ -37,6 +38,7 @@ pub(crate) struct ReactorSetup {
     pub(crate) credentials: Credentials,
     pub(crate) devices: DeviceTable,
     pub(crate) nbd: NbdShared,
+    pub(crate) policy: FrontEndPolicy,
     pub(crate) to_control: mpsc::Sender<Notice>,
 }
 
@@ -92,8 +94,8 @@ impl ReactorSetup {
         let mut driver = AnyDriver::new(
             config.io.to_reactor(),
             UringConfig {
-                // Any reactor may have all devices of the host.
-                ops_max: REQUESTS_MAX + nbd::limits::OPS_MAX + OTHER_OPS_MAX,
+                // Any reactor may have all devices of the host. It has one NBD server for exports and one for devices.
+                ops_max: REQUESTS_MAX + 2 * nbd::limits::OPS_MAX + OTHER_OPS_MAX,
                 spin_us: config.spin_us,
                 arena: config.arena.to_reactor(),
                 ..UringConfig::default()
@@ -115,7 +117,9 @@ impl ReactorSetup {
             TakeoverStore::new(&config.runtime_dir),
         );
         let exports = NbdFrontEnd::new(&mut driver, OWNER_NBD, self.nbd.clone(), listeners)?;
-        let front_ends = FrontEnds::new(disks, exports, config.ublk_refusal());
+        let nbd_devices =
+            NbdDevices::new(&mut driver, Registry::open(&config.runtime_dir, self.host)?)?;
+        let front_ends = FrontEnds::new(disks, exports, nbd_devices, self.policy.clone());
         let attached = AttachedVolumes::new(volumes, config.volume.options(), front_ends);
         let control = ControlSender::new(self.to_control.clone());
         let app = Clientd::new(mailbox.clone(), control, attached);

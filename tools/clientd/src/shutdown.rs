@@ -5,9 +5,7 @@
 //! hang forever.
 
 use crate::config::ClientdConfig;
-use crate::leftover_devices;
-use crate::takeover_state::TakeoverStore;
-use crate::ublk_front_end::owner_tag_of;
+use crate::leftovers::Leftovers;
 use anyhow::{Context, Result};
 use daemon::identity::Identity;
 use std::process::Command;
@@ -18,8 +16,9 @@ pub(crate) fn after_stop(config: &ClientdConfig) -> Result<()> {
         return Ok(());
     }
     let host = Identity::load_or_create(&config.data_dir)?.uuid;
-    for volume in TakeoverStore::new(&config.runtime_dir).volumes()? {
-        if let Err(reason) = leftover_devices::fail(owner_tag_of(host, volume)) {
+    let leftovers = Leftovers::open(config, host)?;
+    for volume in leftovers.volumes()? {
+        if let Err(reason) = leftovers.fail(volume) {
             tracing::error!(%volume, why = reason, "cannot stop the device; it may block the shutdown");
         }
     }

@@ -14,7 +14,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use uuid::Uuid;
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct TakeoverStore {
     dir: PathBuf,
 }

@@ -3,8 +3,8 @@
 
 use crate::config::UblkConfig;
 use crate::device_table::{DeviceTable, REQUESTS_MAX};
-use crate::leftover_devices;
 use crate::takeover_state::TakeoverStore;
+use crate::ublk_leftovers;
 use crate::udev::Udev;
 use host::{DeviceEvent, DeviceOp, FrontEnd, Gate};
 use reactor::{Completion, Driver};
@@ -13,7 +13,10 @@ use shardmap::grant::AttachGrant;
 use shardmap::units::{BLOCK_BYTES, Incarnation, StoreId, VolumeId};
 use std::collections::BTreeMap;
 use std::convert::Infallible;
-use ublk::{Device, DeviceConfig, DeviceInfo, DeviceSpec, Fault, RequestOp, TagIndex, UblkEvent};
+use ublk::{
+    ControlError, Device, DeviceConfig, DeviceInfo, DeviceSpec, Fault, RequestOp, TagIndex,
+    UblkEvent,
+};
 use uuid::Uuid;
 use volume::{HostBuffer, HostFault, VolumeEvent};
 
@@ -102,6 +105,20 @@ impl UblkFrontEnd {
         }
     }
 
+    /// Returns whether the driver can serve a volume. An error that may pass does not count if an earlier clientd may
+    /// have left a device, because its users would lose it.
+    pub(crate) fn is_available_for(&self, volume: VolumeId) -> bool {
+        let Err(error) = ublk::Control::open() else {
+            return true;
+        };
+        tracing::info!(%volume, %error, "ublk is not available");
+        let is_permanent = matches!(
+            error,
+            ControlError::ModuleMissing | ControlError::DriverTooOld { .. }
+        );
+        !is_permanent && self.takeover.has(volume)
+    }
+
     /// Prevents any later takeover of the volume's device, if an earlier clientd may have left one.
     pub(crate) fn forbid_takeover_of_leftover(&mut self, volume: VolumeId) {
         if self.takeover.has(volume) {
@@ -137,9 +154,8 @@ impl UblkFrontEnd {
                 Device::recover(io, owner, index, device, owner_tag)
             }
             None => {
-                if let Err(error) = self.udev.describe(number, volume, &reserved.name) {
-                    tracing::warn!(%volume, %error, "cannot create the link in /dev/ublkstor");
-                }
+                self.udev
+                    .describe(&format!("ublkb{number}"), volume, &reserved.name);
                 let spec = DeviceSpec {
                     wanted_id: Some(number),
                     size_blocks,
@@ -170,7 +186,7 @@ impl UblkFrontEnd {
     fn remove(&mut self, index: u32) {
         if let Some(UblkDevice { volume, number, .. }) = self.disks.remove(&index) {
             // In this order, because another reactor may describe a new device as soon as the number is free.
-            self.udev.forget(number);
+            self.udev.forget(&format!("ublkb{number}"));
             self.table.free_number(volume);
         }
     }
@@ -276,7 +292,7 @@ impl FrontEnd for UblkFrontEnd {
         granted: &AttachGrant,
     ) -> Result<Option<BTreeMap<StoreId, Incarnation>>, String> {
         let volume = granted.volume;
-        let leftover = leftover_devices::find(owner_tag_of(self.host, volume))?;
+        let leftover = ublk_leftovers::find(owner_tag_of(self.host, volume))?;
         let requests = self.requests_of(leftover.as_ref());
         self.table.reserve_requests(volume, requests)?;
         let reserved = Reserved {

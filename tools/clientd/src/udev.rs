@@ -5,8 +5,9 @@ use shardmap::units::VolumeId;
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// The udev properties: one file per device, in a directory that a reboot empties.
-#[derive(Debug)]
+/// The udev properties: one file per device, in a directory that a reboot empties. The *key* that names the file is
+/// `ublkbN`, or the identifier of an NBD device, whose number is not known in advance.
+#[derive(Clone, Debug)]
 pub(crate) struct Udev {
     dir: PathBuf,
 }
@@ -18,23 +19,22 @@ impl Udev {
         }
     }
 
-    fn path(&self, number: u32) -> PathBuf {
-        self.dir.join(format!("ublkb{number}"))
-    }
-
-    /// Records which volume `/dev/ublkbN` serves. Call it before the kernel announces the device.
-    pub(crate) fn describe(&self, number: u32, volume: VolumeId, name: &str) -> io::Result<()> {
-        std::fs::create_dir_all(&self.dir)?;
+    /// Records which volume a device serves. Call it before the kernel announces the device.
+    pub(crate) fn describe(&self, key: &str, volume: VolumeId, name: &str) {
         // Volume names contain no characters that need quoting.
         let text = format!("UBLKSTOR_NAME={name}\nUBLKSTOR_ID={volume}\n");
-        std::fs::write(self.path(number), text)
+        let written = std::fs::create_dir_all(&self.dir)
+            .and_then(|()| std::fs::write(self.dir.join(key), text));
+        if let Err(error) = written {
+            tracing::warn!(%volume, %error, "cannot create the link in /dev/ublkstor");
+        }
     }
 
-    pub(crate) fn forget(&self, number: u32) {
-        match std::fs::remove_file(self.path(number)) {
+    pub(crate) fn forget(&self, key: &str) {
+        match std::fs::remove_file(self.dir.join(key)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
                 tracing::warn!(
-                    number,
+                    device = key,
                     %error,
                     "cannot delete the device's udev properties; a later device may get a wrong link"
                 );

@@ -209,6 +209,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "store",
             "volume",
             "ublk",
+            "nbd",
             "control-api",
             "control-node",
             "control-state",

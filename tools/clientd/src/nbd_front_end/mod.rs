@@ -7,33 +7,21 @@ mod records;
 pub(crate) use listeners::Listeners;
 
 use crate::config::ClientdConfig;
+use crate::nbd_pieces::{self, BLOCK};
 use anyhow::Context as _;
 use host::{DeviceEvent, DeviceOp, FrontEnd, Gate};
 use listeners::Addresses;
-use nbd::{ExportId, ExportSpec, Fault, Outcome, Piece, PieceId, Server, SharedExports, Transport};
+use nbd::{ExportId, ExportSpec, Fault, Piece, PieceId, Server, SharedExports, Transport};
 use reactor::{Completion, Driver};
 use records::Records;
-use shardmap::device::Via;
-use shardmap::dirty::BlockSet;
+use shardmap::device::{SectorSize, Via};
 use shardmap::grant::AttachGrant;
-use shardmap::units::{
-    BLOCK_BYTES, Incarnation, Lba, REGION_BLOCKS, RegionIndex, StoreId, VolumeId,
-};
+use shardmap::units::{Incarnation, StoreId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
-use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard};
-use volume::limits::{HOST_OPS_MAX, IO_BLOCKS_MAX, PRESENCE_REGIONS, ZERO_BLOCKS_MAX};
-use volume::{HostBuffer, HostFault, VolumeEvent};
+use volume::{HostFault, VolumeEvent};
 
-// Each piece is one request to the gate, and the pieces of an export plus one flush must fit in a volume.
-const _: () = assert!(nbd::limits::PIECE_BYTES_MAX == IO_BLOCKS_MAX * BLOCK_BYTES);
-const _: () = assert!(nbd::limits::RANGE_BYTES_MAX == ZERO_BLOCKS_MAX * BLOCK_BYTES);
-const _: () =
-    assert!(nbd::limits::RANGE_BYTES_MAX == PRESENCE_REGIONS * REGION_BLOCKS * BLOCK_BYTES);
-const _: () = assert!((nbd::limits::EXPORT_PIECES_MAX as usize) < HOST_OPS_MAX);
-
-const BLOCK: u64 = BLOCK_BYTES as u64;
 /// The request id of the flush that follows the last client. No piece has it.
 const OWN_FLUSH: u64 = 1 << 63;
 /// The maximum number of clients that a refused detach names. The message must fit in a report to metad.
@@ -150,21 +138,6 @@ impl NbdFrontEnd {
             export.is_wanted = wanted.contains(volume);
         }
     }
-
-    fn complete(&mut self, id: PieceId, result: Result<(), HostFault>, buffer: HostBuffer) {
-        match (result, buffer) {
-            (Err(fault), _) => self.server.complete(id, Err(fault_of(fault))),
-            (Ok(()), HostBuffer::Read(data)) => self.server.complete(id, Ok(Outcome::Read(data))),
-            (Ok(()), HostBuffer::Changes(found)) => {
-                let next_data = |offset_bytes| next_data(&found.blocks, offset_bytes);
-                self.server
-                    .complete(id, Ok(Outcome::Allocation(&next_data)));
-            }
-            (Ok(()), HostBuffer::Write(_) | HostBuffer::None) => {
-                self.server.complete(id, Ok(Outcome::Done))
-            }
-        }
-    }
 }
 
 impl Table {
@@ -215,9 +188,7 @@ impl nbd::Backend for Backend<'_> {
         piece: Piece,
     ) -> Result<(), Fault> {
         let volume = self.table.volumes[&export];
-        self.gate
-            .submit(io, volume, id.0, device_op(piece))
-            .map_err(fault_of)
+        nbd_pieces::submit(io, self.gate, volume, id.0, piece)
     }
 
     fn admit(&mut self, export: ExportId) -> Result<(), String> {
@@ -268,14 +239,7 @@ impl FrontEnd for NbdFrontEnd {
         let trusted_stores = records.trusted_stores(granted)?;
         let export = Export {
             uri: self.addresses.uri(transport, &name)?,
-            spec: ExportSpec {
-                name,
-                alias: granted.volume.to_string(),
-                transport,
-                size_bytes: granted.map.size_blocks * BLOCK,
-                sector_bytes: granted.sector_size.bytes(),
-                read_only: granted.view.is_some(),
-            },
+            spec: nbd_pieces::export_spec(granted, name, transport),
             id: None,
             usage: Usage::Unused,
             has_flush_in_flight: false,
@@ -285,6 +249,11 @@ impl FrontEnd for NbdFrontEnd {
         records.hold(granted.volume);
         self.table.exports.insert(granted.volume, export);
         Ok(trusted_stores)
+    }
+
+    /// The server accepts requests of [`nbd::limits::ALIGNMENT_BYTES`], whatever the volume's sector size.
+    fn request_unit(&self, _: &AttachGrant) -> SectorSize {
+        SectorSize::Bytes512
     }
 
     fn open(
@@ -365,7 +334,7 @@ impl FrontEnd for NbdFrontEnd {
         {
             match id {
                 OWN_FLUSH => self.table.on_flushed(volume, result),
-                _ => self.complete(PieceId(id), result, buffer),
+                _ => nbd_pieces::complete(&mut self.server, PieceId(id), result, buffer),
             }
         }
         None
@@ -396,51 +365,4 @@ fn boot_id() -> anyhow::Result<String> {
     const PATH: &str = "/proc/sys/kernel/random/boot_id";
     let id = std::fs::read_to_string(PATH).with_context(|| format!("cannot read {PATH}"))?;
     Ok(id.trim().to_owned())
-}
-
-fn device_op(piece: Piece) -> DeviceOp {
-    match piece {
-        Piece::Read { offset_bytes, into } => DeviceOp::Read { offset_bytes, into },
-        Piece::Write {
-            offset_bytes,
-            data,
-            fua,
-        } => DeviceOp::Write {
-            offset_bytes,
-            data,
-            fua,
-        },
-        Piece::Flush => DeviceOp::Flush,
-        Piece::Zero {
-            offset_bytes,
-            len_bytes,
-            no_hole,
-            fua,
-        } => DeviceOp::Zero {
-            offset_bytes,
-            len_bytes,
-            no_unmap: no_hole,
-            fua,
-        },
-        Piece::Allocation { offset_bytes } => {
-            let region = offset_bytes / BLOCK / u64::from(REGION_BLOCKS);
-            let from = RegionIndex(u32::try_from(region).expect("within the volume"));
-            DeviceOp::Allocation { from }
-        }
-    }
-}
-
-/// Returns the first run of allocated bytes that ends after an offset.
-fn next_data(blocks: &BlockSet, offset_bytes: u64) -> Option<Range<u64>> {
-    let run = blocks.first_run(Lba(offset_bytes / BLOCK), u32::MAX)?;
-    Some(run.offset_bytes()..run.offset_bytes() + run.len_bytes())
-}
-
-const fn fault_of(fault: HostFault) -> Fault {
-    match fault {
-        HostFault::NoSpace => Fault::NoSpace,
-        HostFault::ReadOnly => Fault::ReadOnly,
-        HostFault::Range => Fault::Invalid,
-        HostFault::Medium | HostFault::Failed | HostFault::NotAttached => Fault::Io,
-    }
 }

@@ -45,6 +45,13 @@ pub(super) struct Settings {
     #[serde(default, rename = "store")]
     pub(super) stores: Vec<StorePath>,
     ublk: Option<Ublk>,
+    nbd: Option<Nbd>,
+}
+
+#[derive(Debug, Deserialize)]
+struct Nbd {
+    /// Absent in the configuration of a clientd of release 0.3 or older.
+    devices: Option<bool>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -154,8 +161,18 @@ impl Configs {
         it
     }
 
-    /// Returns whether this host runs a clientd that has not disabled ublk.
+    /// Returns whether this host runs a clientd that has no block devices without ublk.
     pub(super) fn needs_ublk(&self) -> bool {
+        self.allows_ublk() && !self.allows_nbd_devices()
+    }
+
+    pub(super) fn allows_nbd_devices(&self) -> bool {
+        let devices = |c: &Configured| c.settings.as_ref()?.nbd.as_ref()?.devices;
+        self.all.iter().any(|c| devices(c) == Some(true))
+    }
+
+    /// Returns whether this host runs a clientd that has not disabled ublk.
+    pub(super) fn allows_ublk(&self) -> bool {
         let enabled = |c: &Configured| c.settings.as_ref()?.ublk.as_ref()?.enabled;
         let mut clientds = self.all.iter().filter(|c| c.program == Program::Clientd);
         clientds.any(|c| c.uses_io_uring() && enabled(c).unwrap_or(true))

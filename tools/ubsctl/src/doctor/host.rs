@@ -2,7 +2,7 @@
 
 use super::configs::Configs;
 use super::finding::{Finding, Level};
-use super::{stores, ublk_driver};
+use super::{nbd_driver, stores, ublk_driver};
 use crate::output::size;
 use reactor::{ArenaConfig, Features, SetupError, UringConfig, UringDriver};
 use rustix::thread::CapabilitySet;
@@ -10,6 +10,8 @@ use std::path::Path;
 use uuid::Uuid;
 
 const HUGE_PAGE_BYTES: u64 = 2 << 20;
+/// The pool of pages of that size. `/proc/meminfo` describes the default size, which may be another.
+const HUGE_PAGE_POOL: &str = "/sys/kernel/mm/hugepages/hugepages-2048kB";
 
 /// Runs all checks of this host. `cluster` is the cluster that metad reports.
 pub(super) fn findings(configs: &Configs, cluster: Option<Uuid>) -> Vec<Finding> {
@@ -17,6 +19,7 @@ pub(super) fn findings(configs: &Configs, cluster: Option<Uuid>) -> Vec<Finding>
     found.extend(ring(configs));
     found.push(huge_pages(configs));
     found.extend(ublk_driver::findings(configs));
+    found.extend(nbd_driver::finding(configs));
     found.push(nvme_tcp());
     found.extend(configs.findings.iter().cloned());
     for configured in &configs.all {
@@ -169,8 +172,8 @@ fn huge_pages(configs: &Configs) -> Finding {
     arenas.retain(|arena| arena.huge_pages);
     let pages = |arena: &ArenaConfig| arena.len_bytes().div_ceil(HUGE_PAGE_BYTES);
     let wanted: u64 = arenas.iter().map(pages).sum();
-    let table = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
-    let Some(free) = meminfo(&table, "HugePages_Free") else {
+    let free = std::fs::read_to_string(format!("{HUGE_PAGE_POOL}/free_hugepages"));
+    let Ok(free) = free.unwrap_or_default().trim().parse::<u64>() else {
         return Finding::ok(
             CHECK,
             "not supported by this kernel: arenas use normal pages",
@@ -185,16 +188,9 @@ fn huge_pages(configs: &Configs) -> Finding {
         format!(
             "{free} free: an arena that does not fit uses normal pages, which is slightly slower"
         ),
-        format!("run `sysctl -w vm.nr_hugepages={wanted}` before the daemons start"),
+        format!("run `echo {wanted} > {HUGE_PAGE_POOL}/nr_hugepages` before the daemons start"),
     )
     .needs(format!("{wanted} pages of 2 MiB for {}", describe(&arenas)))
-}
-
-fn meminfo(table: &str, key: &str) -> Option<u64> {
-    let line = table
-        .lines()
-        .find_map(|l| l.strip_prefix(key)?.strip_prefix(':'))?;
-    line.split_whitespace().next()?.parse().ok()
 }
 
 /// The state of a kernel module: loaded or built in, available for loading, or missing.
@@ -295,12 +291,5 @@ mod test {
             !lists_module(dep, "nvme_core"),
             "a module that is only listed as a dependency does not count"
         );
-    }
-
-    #[test]
-    fn numbers_are_read_from_meminfo() {
-        let table = "MemTotal:  100 kB\nHugePages_Total:      32\nHugePages_Free:       30\n";
-        assert_eq!(meminfo(table, "HugePages_Free"), Some(30));
-        assert_eq!(meminfo(table, "HugePages"), None);
     }
 }

@@ -9,6 +9,7 @@ mod configs;
 mod finding;
 mod flattens;
 mod host;
+mod nbd_driver;
 mod reachability;
 mod replicas;
 mod s3_replicas;

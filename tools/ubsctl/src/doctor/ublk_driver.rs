@@ -2,12 +2,12 @@
 
 use super::configs::Configs;
 use super::finding::{Finding, Level};
-use super::host::{Module, is_root, module};
+use super::host::{Module, is_root, kernel_release, module};
 use ublk::{Control, ControlError, DeviceInfo, DeviceState, uapi};
 
 const CHECK: &str = "ublk driver";
-const NBD_ALTERNATIVE: &str = "without ublk, clientd can serve volumes over NBD: set `enabled = false` \
-    in the [ublk] section of clientd.toml";
+const NBD_ALTERNATIVE: &str = "without ublk, clientd can serve volumes over NBD: in clientd.toml, set \
+    `nbd.devices = true` for block devices, or `ublk.enabled = false` for exports only";
 
 /// The optional features of the driver, each with the consequence of its absence.
 const OPTIONAL: [(u64, &str); 2] = [
@@ -29,6 +29,14 @@ pub(super) fn findings(configs: &Configs) -> Vec<Finding> {
     };
     let mut control = match Control::open() {
         Ok(control) => control,
+        Err(ControlError::ModuleMissing)
+            if configs.allows_nbd_devices() && module("ublk_drv") == Module::Absent =>
+        {
+            return vec![Finding::ok(
+                CHECK,
+                "not in this kernel; clientd uses the nbd driver",
+            )];
+        }
         Err(error) => {
             let mut finding = open_failure(&error, level);
             if !finding.remedy.is_empty() {
@@ -50,11 +58,32 @@ pub(super) fn findings(configs: &Configs) -> Vec<Finding> {
     };
     let text = format!("works, features {:#x}{without}", control.features());
     let mut found = vec![Finding::ok(CHECK, text)];
+    found.extend(crashing_kernel(&kernel_release(), configs.allows_ublk()));
     match control.list() {
         Ok(devices) => found.extend(devices.iter().filter_map(orphaned_device)),
         Err(error) => found.push(Finding::of_error(Level::Warning, "ublk devices", &error)),
     }
     found
+}
+
+/// Reports a kernel that is known to crash when a ublk device is created. No probe can detect that safely.
+fn crashing_kernel(release: &str, is_ublk_used: bool) -> Option<Finding> {
+    let version = release
+        .split(|c: char| !c.is_ascii_digit() && c != '.')
+        .next()?;
+    let is_cloud = release.contains("-aws") || release.contains("-azure");
+    let (level, which) = match version {
+        "6.18.4" | "6.18.5" => (Level::Problem, "this version has"),
+        // The release name does not show whether Ubuntu's fix is included.
+        "6.17.0" if is_cloud => (Level::Warning, "some builds of this kernel have"),
+        _ => return None,
+    };
+    Some(Finding::new(
+        if is_ublk_used { level } else { Level::Hint },
+        CHECK,
+        format!("{release}: {which} a bug that crashes the kernel when a ublk device is created"),
+        "boot another kernel, or set `ublk.enabled = false` and `nbd.devices = true` in clientd.toml",
+    ))
 }
 
 fn open_failure(error: &ControlError, level: Level) -> Finding {
@@ -137,7 +166,19 @@ mod test {
         assert!(needs(Program::Clientd, "[ublk]\nqueue_count = 1"));
         assert!(needs(Program::Clientd, "[ublk]\nenabled = true"));
         assert!(!needs(Program::Clientd, "[ublk]\nenabled = false"));
+        assert!(!needs(Program::Clientd, "[nbd]\ndevices = true"));
         assert!(!needs(Program::Storaged, ""));
+    }
+
+    #[test]
+    fn kernels_that_crash_with_ublk_are_reported_and_their_neighbours_are_not() {
+        let level = |release, is_used| crashing_kernel(release, is_used).map(|found| found.level);
+        assert_eq!(level("6.18.5+deb14-amd64", true), Some(Level::Problem));
+        assert_eq!(level("6.18.4", false), Some(Level::Hint));
+        assert_eq!(level("6.17.0-1015-azure", true), Some(Level::Warning));
+        for sound in ["6.18.40-1-lts", "6.18.6", "6.17.0-5-generic", "6.8.0-1-aws"] {
+            assert_eq!(level(sound, true), None, "{sound}");
+        }
     }
 
     #[test]

@@ -1,0 +1,368 @@
+//! Serves attached volumes as `/dev/nbdN`, on a host without ublk. Each device is the only client of an export on an NBD
+//! server that has no listener. A restarted clientd takes the devices over by the same rules as ublk devices.
+
+mod jobs;
+mod registry;
+
+pub(crate) use registry::Registry;
+
+use crate::app::{OWNER_NBD_DEVICE_IO, OWNER_NBD_DEVICE_JOBS};
+use crate::nbd_pieces::{self, BLOCK};
+use host::{DeviceEvent, FrontEnd, Gate};
+use jobs::{Job, JobResult, Jobs};
+use nbd::kernel::{Action, Device, Event, Lifecycle, Report};
+use nbd::{ExportId, ExportSpec, Fault, Piece, PieceId, Server, Transport};
+use reactor::{Completion, Driver, SetupError, TimerId, Token};
+use shardmap::grant::AttachGrant;
+use shardmap::units::{Incarnation, StoreId, VolumeId};
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
+use volume::VolumeEvent;
+
+/// The token of the jobs' doorbell, and of the pauses between connections.
+const JOBS_TOKEN: Token = Token::of(OWNER_NBD_DEVICE_JOBS);
+/// Set in the ID of a request that was submitted while its device was waiting to grow. No piece has this bit.
+const AFTER_GROW: u64 = 1 << 63;
+
+/// What is known about a volume's device before it is created or taken over.
+#[derive(Debug)]
+struct Reserved {
+    identifier: String,
+    spec: ExportSpec,
+    /// The device that an earlier clientd left, with its size in bytes.
+    leftover: Option<(Device, u64)>,
+}
+
+#[derive(Debug)]
+struct Disk {
+    identifier: String,
+    spec: ExportSpec,
+    export: ExportId,
+    /// `None` until the kernel has created it.
+    device: Option<Device>,
+    lifecycle: Lifecycle,
+    /// The number of requests in progress without [`AFTER_GROW`].
+    older_requests: u32,
+}
+
+impl Disk {
+    fn device(&self) -> Device {
+        self.device.clone().expect("it has been connected")
+    }
+
+    fn connect_job(&self) -> Job {
+        let (identifier, spec) = (self.identifier.clone(), self.spec.clone());
+        self.device
+            .clone()
+            .map_or(Job::Create { identifier, spec }, Job::Reconnect)
+    }
+}
+
+#[derive(Debug, Default)]
+struct Table {
+    disks: BTreeMap<VolumeId, Disk>,
+    volumes: BTreeMap<ExportId, VolumeId>,
+    /// The volumes whose lifecycle may have an action due.
+    changed: BTreeSet<VolumeId>,
+}
+
+impl Table {
+    fn disk(&mut self, volume: VolumeId) -> &mut Disk {
+        self.disks
+            .get_mut(&volume)
+            .expect("a disk outlives its jobs and requests")
+    }
+
+    /// Returns a lifecycle for a change. Its next action starts at the end of the reactor iteration.
+    fn lifecycle(&mut self, volume: VolumeId) -> &mut Lifecycle {
+        self.changed.insert(volume);
+        &mut self.disk(volume).lifecycle
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct NbdDevices {
+    pub(crate) registry: Registry,
+    server: Server,
+    devices_max: usize,
+    reserved: BTreeMap<VolumeId, Reserved>,
+    table: Table,
+    jobs: Jobs,
+    pauses: BTreeMap<TimerId, VolumeId>,
+    device_events: Vec<DeviceEvent>,
+}
+
+impl NbdDevices {
+    pub(crate) fn new(io: &mut dyn Driver, registry: Registry) -> Result<Self, SetupError> {
+        Ok(Self {
+            registry,
+            server: Server::new(OWNER_NBD_DEVICE_IO),
+            devices_max: Server::connections_max(io.arena()),
+            reserved: BTreeMap::new(),
+            table: Table::default(),
+            jobs: Jobs::new(io.doorbell(JOBS_TOKEN)?),
+            pauses: BTreeMap::new(),
+            device_events: Vec::new(),
+        })
+    }
+
+    fn on_job_result(&mut self, io: &mut dyn Driver, volume: VolumeId, result: JobResult) {
+        let event = match result {
+            JobResult::Event(event) => event,
+            JobResult::Connection(device, socket) => {
+                let disk = self.table.disk(volume);
+                disk.device = Some(device);
+                match self.server.serve_kernel(io, disk.export, socket) {
+                    Ok(()) => Event::Connected,
+                    Err(reason) => {
+                        tracing::warn!(%volume, why = reason, "cannot serve the device yet; its IO waits");
+                        Event::Closed
+                    }
+                }
+            }
+        };
+        if let Some(report) = self.table.lifecycle(volume).on_event(event) {
+            self.report(io, volume, report);
+        }
+    }
+
+    /// Starts the actions that are due for a volume.
+    fn advance(&mut self, io: &mut dyn Driver, volume: VolumeId) {
+        while let Some(disk) = self.table.disks.get_mut(&volume)
+            && let Some(action) = disk.lifecycle.next(disk.older_requests > 0)
+        {
+            let start = |job| self.jobs.start(volume, job);
+            match action {
+                Action::Connect => start(disk.connect_job()),
+                Action::Configure => start(Job::Configure {
+                    device: disk.device(),
+                    read_only: disk.spec.read_only,
+                }),
+                Action::Resize { size_bytes } => start(Job::Resize {
+                    device: disk.device(),
+                    size_bytes,
+                }),
+                Action::Stop => start(Job::Stop(disk.device())),
+                Action::Pause { ms } => {
+                    let timer = io.arm(JOBS_TOKEN, io.now_ns() + ms * 1_000_000);
+                    self.pauses.insert(timer, volume);
+                }
+                Action::Report(report) => self.report(io, volume, report),
+            }
+        }
+    }
+
+    fn report(&mut self, io: &dyn Driver, volume: VolumeId, report: Report) {
+        if matches!(report, Report::Gone | Report::Failed(_)) {
+            self.remove(io, volume);
+        }
+        self.device_events.push(match report {
+            Report::Live => {
+                let path = self.table.disk(volume).device().path();
+                DeviceEvent::Live(volume, path.display().to_string())
+            }
+            Report::Grown => DeviceEvent::Grown(volume),
+            Report::NotGrown(reason) => DeviceEvent::NotGrown(volume, reason),
+            Report::StopRefused(reason) => DeviceEvent::StopRefused(volume, reason),
+            Report::Gone => DeviceEvent::Gone(volume),
+            Report::Failed(reason) => DeviceEvent::Failed(volume, reason),
+        });
+    }
+
+    fn remove(&mut self, io: &dyn Driver, volume: VolumeId) {
+        let disk = self.table.disks.remove(&volume).expect("it has reported");
+        self.table.volumes.remove(&disk.export);
+        self.registry.udev.forget(&disk.identifier);
+        let removed = self.server.remove_export(io, disk.export);
+        removed.expect("its connection has ended");
+        self.server.take_removed();
+    }
+
+    fn find_leftover(
+        &self,
+        granted: &AttachGrant,
+    ) -> Result<Option<(Device, u64)>, nbd::kernel::Error> {
+        let leftover = self.registry.leftover(granted.volume, granted.held_since)?;
+        self.registry
+            .remove_in_background(granted.volume, leftover.as_ref());
+        let with_size = |device: Device| device.size_bytes().map(|bytes| (device, bytes));
+        leftover.map(with_size).transpose()
+    }
+}
+
+/// The storage back end of the NBD server, which sends its requests to the volumes.
+struct Backend<'a> {
+    table: &'a mut Table,
+    gate: &'a mut Gate,
+}
+
+impl nbd::Backend for Backend<'_> {
+    fn submit(
+        &mut self,
+        io: &mut dyn Driver,
+        export: ExportId,
+        id: PieceId,
+        piece: Piece,
+    ) -> Result<(), Fault> {
+        let volume = self.table.volumes[&export];
+        let disk = self.table.disk(volume);
+        let is_older = !disk.lifecycle.is_waiting_to_grow();
+        let id = if is_older { id.0 } else { id.0 | AFTER_GROW };
+        nbd_pieces::submit(io, self.gate, volume, id, piece)?;
+        disk.older_requests += u32::from(is_older);
+        Ok(())
+    }
+
+    fn admit(&mut self, _: ExportId) -> Result<(), String> {
+        unreachable!("the server has no listener")
+    }
+
+    fn on_unused(&mut self, export: ExportId) {
+        let volume = self.table.volumes[&export];
+        self.table.lifecycle(volume).on_event(Event::Closed);
+    }
+}
+
+impl FrontEnd for NbdDevices {
+    type Observed = Infallible;
+
+    fn reserve(
+        &mut self,
+        granted: &AttachGrant,
+    ) -> Result<Option<BTreeMap<StoreId, Incarnation>>, String> {
+        let volume = granted.volume;
+        if self.reserved.len() + self.table.disks.len() >= self.devices_max {
+            return Err(format!(
+                "each reactor of this host serves at most {} NBD devices; detach a volume, or raise reactors in \
+                 clientd.toml",
+                self.devices_max
+            ));
+        }
+        let leftover = self.find_leftover(granted).map_err(|e| e.to_string())?;
+        // A view is immutable and identical on every store, so it needs no takeover state.
+        let is_takeover = leftover.is_some() && granted.view.is_none();
+        let trusted = is_takeover.then(|| self.registry.takeover.load(volume, granted.held_since));
+        let reserved = Reserved {
+            identifier: match &leftover {
+                Some((device, _)) => device.identifier.clone(),
+                None => self.registry.identifier(volume, granted.epoch),
+            },
+            spec: nbd_pieces::export_spec(granted, granted.name.clone(), Transport::Unix),
+            leftover,
+        };
+        self.reserved.insert(volume, reserved);
+        Ok(trusted)
+    }
+
+    fn open(
+        &mut self,
+        _: &mut dyn Driver,
+        volume: VolumeId,
+        size_blocks: u64,
+    ) -> Result<(), String> {
+        let reserved = self.reserved.remove(&volume).expect("it was reserved");
+        let Reserved {
+            identifier,
+            mut spec,
+            leftover,
+        } = reserved;
+        spec.size_bytes = size_blocks * BLOCK;
+        let (device, device_bytes) = leftover.unzip();
+        match &device {
+            Some(device) => {
+                tracing::info!(%volume, device = device.number, "taking over the device of an earlier clientd");
+            }
+            None => self.registry.udev.describe(&identifier, volume, &spec.name),
+        }
+        let disk = Disk {
+            export: self.server.add_export(spec.clone()),
+            lifecycle: Lifecycle::new(device_bytes.unwrap_or(spec.size_bytes)),
+            identifier,
+            spec,
+            device,
+            older_requests: 0,
+        };
+        self.table.volumes.insert(disk.export, volume);
+        self.table.disks.insert(volume, disk);
+        self.table.changed.insert(volume);
+        Ok(())
+    }
+
+    fn grow(&mut self, volume: VolumeId, size_blocks: u64) -> Result<(), String> {
+        let disk = self.table.disks.get(&volume).ok_or("there is no device")?;
+        self.server.grow(disk.export, size_blocks * BLOCK);
+        self.table.lifecycle(volume).grow(size_blocks * BLOCK);
+        Ok(())
+    }
+
+    fn stop(&mut self, _: &mut dyn Driver, _: &mut Gate, volume: VolumeId) -> bool {
+        let has_device = self.table.disks.contains_key(&volume);
+        if has_device {
+            self.table.lifecycle(volume).stop();
+        }
+        has_device
+    }
+
+    fn forbid_takeover(&mut self, volume: VolumeId) {
+        self.registry.takeover.forget(volume);
+    }
+
+    fn release(&mut self, volume: VolumeId, keep_device: bool) {
+        self.reserved.remove(&volume);
+        if !keep_device {
+            self.registry.remove_in_background(volume, None);
+        }
+    }
+
+    fn on_event(&mut self, _: &mut dyn Driver, event: VolumeEvent) -> Option<Infallible> {
+        if let VolumeEvent::HostDone {
+            volume,
+            id,
+            result,
+            buffer,
+        } = event
+        {
+            nbd_pieces::complete(&mut self.server, PieceId(id & !AFTER_GROW), result, buffer);
+            let disk = self.table.disk(volume);
+            disk.older_requests -= u32::from(id & AFTER_GROW == 0);
+            if disk.lifecycle.is_waiting_to_grow() {
+                self.table.changed.insert(volume);
+            }
+        } else if let VolumeEvent::SaveTakeoverState {
+            volume,
+            epoch,
+            stores,
+        } = event
+            && let Err(error) = self.registry.takeover.save(volume, epoch, &stores)
+        {
+            tracing::error!(%volume, %error, "cannot save the takeover state; the device may fail if clientd restarts");
+        }
+        None
+    }
+
+    fn on_completion(&mut self, io: &mut dyn Driver, _: &mut Gate, completion: Completion) {
+        if completion.token != JOBS_TOKEN {
+            self.server.on_completion(io, completion);
+        } else if let reactor::Event::Timer(timer) = completion.event {
+            let volume = self.pauses.remove(&timer).expect("it was armed");
+            self.table.lifecycle(volume).on_event(Event::PauseEnded);
+        } else {
+            while let Some((volume, result)) = self.jobs.next_result() {
+                self.on_job_result(io, volume, result);
+            }
+        }
+    }
+
+    fn on_iteration_end(&mut self, io: &mut dyn Driver, gate: &mut Gate) {
+        let table = &mut self.table;
+        self.server
+            .on_iteration_end(io, &mut Backend { table, gate });
+        while let Some(volume) = self.table.changed.pop_first() {
+            self.advance(io, volume);
+        }
+    }
+
+    fn take_events(&mut self) -> Vec<DeviceEvent> {
+        std::mem::take(&mut self.device_events)
+    }
+}
