@@ -48,8 +48,13 @@ spec:
           image: registry.example/ublkstor/csi:0.3.0-dev
           imagePullPolicy: IfNotPresent
           command:
-            - modprobe
-            - ublk_drv
+            - sh
+            - -c
+            # One driver is enough. Some systems load it themselves, and do not let pods load modules.
+            - |
+              if [ -e /sys/class/misc/ublk-control ] || modprobe ublk_drv ublks_max=1024; then found=yes; fi
+              if [ -e /sys/module/nbd ] || modprobe nbd; then found=yes; fi
+              [ -n "$found" ] || { echo "no block device driver; load the module on the node itself" >&2; exit 1; }
           securityContext:
             privileged: true
           volumeMounts:
@@ -68,6 +73,8 @@ spec:
             - name: UBS_CLIENTD__METRICS_LISTEN
               value: 0.0.0.0:9703
             - name: UBS_CLIENTD__REPLACE_OFFLINE_HOST
+              value: "true"
+            - name: UBS_CLIENTD__NBD__DEVICES
               value: "true"
           ports:
             - name: metrics

@@ -89,9 +89,11 @@ storaged:
 clientd:
   # Disable this if the nodes run clientd under systemd.
   enabled: true
-  # With false, the module ublk_drv is not loaded and clientd serves only NBD. Pods then need another front end, see
-  # extraContainers and csi.node.hostSocket.
+  # With false, the module ublk_drv is not loaded and clientd does not use it.
   ublk: true
+  # Whether nodes without ublk use the kernel's NBD client: true, false, or auto for the same value as ublk. Without
+  # either, pods need another front end, see extraContainers and csi.node.hostSocket.
+  nbdDevices: auto
   # The name under which a node registers with metad: nodeName is its name in Kubernetes, and hostname is its kernel's
   # host name, which the manifests in deploy/kubernetes use.
   hostName: nodeName

@@ -7,7 +7,9 @@ metad = {{ include "ublkstor.metadArray" . }}
 {{- end }}
 
 {{- if .Values.clientd.enabled }}
-{{- $clientd := .Values.clientd -}}
+{{- $clientd := .Values.clientd }}
+{{- $nbdDevices := ternary $clientd.nbdDevices $clientd.ublk (kindIs "bool" $clientd.nbdDevices) }}
+{{- $loadsModule := or $clientd.ublk $nbdDevices -}}
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -45,15 +47,24 @@ spec:
       hostPID: true
       dnsPolicy: ClusterFirstWithHostNet
       {{- include "ublkstor.pod" (list . .Values.hosts) | nindent 6 }}
-      {{- if or $clientd.ublk (include "ublkstor.secure" .) }}
+      {{- if or $loadsModule (include "ublkstor.secure" .) }}
       initContainers:
       {{- end }}
-        {{- if $clientd.ublk }}
+        {{- if $loadsModule }}
         - name: module
           {{- include "ublkstor.image" . | nindent 10 }}
           command:
-            - modprobe
-            - ublk_drv
+            - sh
+            - -c
+            # One driver is enough. Some systems load it themselves, and do not let pods load modules.
+            - |
+              {{- if $clientd.ublk }}
+              if [ -e /sys/class/misc/ublk-control ] || modprobe ublk_drv ublks_max=1024; then found=yes; fi
+              {{- end }}
+              {{- if $nbdDevices }}
+              if [ -e /sys/module/nbd ] || modprobe nbd; then found=yes; fi
+              {{- end }}
+              [ -n "$found" ] || { echo "no block device driver; load the module on the node itself" >&2; exit 1; }
           securityContext:
             privileged: true
           volumeMounts:
@@ -83,6 +94,10 @@ spec:
             - name: UBS_CLIENTD__UBLK__ENABLED
               value: "false"
             {{- end }}
+            {{- if $nbdDevices }}
+            - name: UBS_CLIENTD__NBD__DEVICES
+              value: "true"
+            {{- end }}
           ports:
             - name: metrics
               containerPort: {{ $clientd.metricsPort }}
@@ -108,7 +123,7 @@ spec:
         - name: config
           configMap:
             name: clientd
-        {{- if $clientd.ublk }}
+        {{- if $loadsModule }}
         - name: modules
           hostPath:
             path: /lib/modules
