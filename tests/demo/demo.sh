@@ -61,6 +61,7 @@ attach() {
     device=$(ubsctl volume ls -o json | field device)
     case $device in
         nbd*) front_end=NBD ;;
+        /dev/nbd*) front_end="kernel NBD" ;;
         /dev/*) front_end=ublk ;;
         *) fail "the attached volume has the unexpected device '$device'" ;;
     esac
@@ -71,7 +72,7 @@ detach() { show ubsctl volume detach demo --wait --timeout $limit_s; }
 exec_fio() { # exec_fio OPTION...: 4 KiB random writes past the end of the file system; call it in a subshell
     case $front_end in
         NBD) set -- --ioengine=nbd --uri="$device" "$@" ;;
-        ublk) set -- --ioengine=libaio --direct=1 --filename="$device" "$@" ;;
+        *) set -- --ioengine=libaio --direct=1 --filename="$device" "$@" ;;
     esac
     exec fio --name=demo --thread --offset=$fs_bytes --size=$load_bytes --rw=randwrite --bs=4k --iodepth=16 \
         --eta=never "$@"
@@ -90,8 +91,8 @@ wait_for_writes() {
 
 stop_cluster() {
     [ ! -e mnt/README.md ] || umount mnt
-    # A ublk device outlives clientd, so it has to be removed first.
-    if [ "$front_end" = ublk ]; then ubsctl volume detach demo --wait --timeout 30; fi
+    # A block device outlives clientd, so it has to be removed first.
+    if [ "${front_end:-NBD}" != NBD ]; then ubsctl volume detach demo --wait --timeout 30; fi
     for daemon in clientd storaged1 storaged2 storaged3 metad1 metad2 metad3; do
         ubsctl dev kill --dir cluster $daemon
     done
@@ -205,7 +206,7 @@ show qemu-img compare -f raw -F raw export.img "$device"
 show truncate -s $fs_bytes original.img export.img
 show qemu-img compare -f raw -F raw original.img export.img
 show e2fsck -fn export.img
-if [ $front_end = ublk ]; then
+if [ "$front_end" != NBD ]; then
     mkdir mnt tree tree/lost+found
     tar -xf "$tree" -C tree
     show mount -o ro "$device" mnt
@@ -233,7 +234,7 @@ row() { printf '| %-43s | %-12s |\n' "$1" "$2"; }
 echo
 row "measurement" "value"
 echo "|---------------------------------------------|--------------|"
-row "front end" $front_end
+row "front end" "$front_end"
 row "IO driver" $io
 row "files in the file system" "$files"
 row "written by fio" "$(($(written_kib) / 1024)) MiB"

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Builds the programs and runs tests/demo/demo.sh. PROFILE is the cargo profile.
 #   tests/demo/run.sh               on this machine: on ublk if we are root and have it, otherwise over NBD
-#   tests/demo/run.sh vm            on ublk, in a VM with a Debian kernel
+#   tests/demo/run.sh vm            on a block device, in a VM with each kernel of tests/vm/kernels.sh
 #   tests/demo/run.sh no-io-uring   over NBD, under a seccomp filter that forbids io_uring, as in a container
 #   tests/demo/run.sh unprivileged  as user 65534 with Debian's default limits and PATH; start it as root
 set -euo pipefail
@@ -59,13 +59,15 @@ vm() {
     cat > "$work/in_vm.sh" << 'GUEST'
 #!/bin/sh
 . /usr/lib/ubs/prelude.sh
-modprobe ublk_drv
+load_block_driver
+front_end=ublk
+[ $device_prefix = ublkb ] || front_end="kernel NBD"
 mkfs.ext4 -q -F /dev/disk/by-serial/demo
 mkdir -p /mnt/demo
 mount /dev/disk/by-serial/demo /mnt/demo
-TMPDIR=/mnt/demo DEMO_FRONT_END=ublk exec sh /usr/share/ubs/demo.sh /usr/share/ubs/tree.tar
+TMPDIR=/mnt/demo DEMO_FRONT_END=$front_end exec sh /usr/share/ubs/demo.sh /usr/share/ubs/tree.tar
 GUEST
-    "$bin/vmtest" run --script "$work/in_vm.sh" --timeout 900 --mem 3G --disk 4G,serial=demo \
+    tests/vm/kernels.sh "$bin/vmtest" run --script "$work/in_vm.sh" --timeout 900 --mem 3G --disk 4G,serial=demo \
         --bin "${programs[@]/#/$bin/}" --tool qemu-img \
         --file tests/demo/demo.sh:/usr/share/ubs/demo.sh "$work/tree.tar:/usr/share/ubs/tree.tar"
 }

@@ -10,6 +10,14 @@ for disk in /sys/block/nvme*; do
     ln -sf "/dev/${disk##*/}" "/dev/disk/by-serial/$serial"
 done
 
+# Older kernels have the drivers of the ports as modules, and a port gets its name a moment after it appears.
+modprobe -qa virtio_pci virtio_console
+for _ in $(seq 300); do
+    named=yes
+    for at in /sys/class/virtio-ports/*; do [ -e "$at/name" ] || named=; done
+    [ -z "$named" ] || break
+    sleep 0.1
+done
 for name in /sys/class/virtio-ports/*/name; do
     at=${name%/name}
     at=/dev/${at##*/}

@@ -9,10 +9,10 @@ mount_cluster() {
 
 # cluster_up [OPTIONS OF dev up...]: creates or starts the cluster within UBS_TEST_UP_SECONDS. A busy machine needs more
 # than the default of 90.
-# Each server has two stores, or $stores.
+# Each server has two stores, or $stores, of 384 MiB, or $store_bytes.
 cluster_up() {
-    modprobe ublk_drv
-    ubsctl dev up --dir $dir --stores "${stores:-2}" --store-bytes 402653184 --timeout "${UBS_TEST_UP_SECONDS:-90}" "$@" > /tmp/up.out || { cat /tmp/up.out; lose "dev up"; }
+    load_block_driver
+    ubsctl dev up --dir $dir --stores "${stores:-2}" --store-bytes "${store_bytes:-402653184}" --timeout "${UBS_TEST_UP_SECONDS:-90}" "$@" > /tmp/up.out || { cat /tmp/up.out; lose "dev up"; }
     UBS_METAD=$(sed -n 's/^address = "\(.*\)"/\1/p' $dir/metad1.toml | tr '\n' ',' | sed 's/,$//')
     export UBS_METAD
 }

@@ -18,6 +18,18 @@ wait_for() {
     done
 }
 
+# load_block_driver: loads ublk, or NBD if the kernel has no ublk or UBS_TEST_DRIVER=nbd. Sets $device_prefix.
+load_block_driver() {
+    device_prefix=ublkb
+    if [ "${UBS_TEST_DRIVER:-}" != nbd ] && grep -q /ublk_drv.ko "/lib/modules/$(uname -r)/modules.dep"; then
+        modprobe ublk_drv
+    else
+        modprobe nbd
+        device_prefix=nbd
+        export UBS_CLIENTD__NBD__DEVICES=true UBS_CLIENTD__UBLK__ENABLED=false
+    fi
+}
+
 # same WHAT EXPECTED ACTUAL
 same() { [ "$2" = "$3" ] || fail "$1: expected '$2', got '$3'"; }
 

@@ -8,6 +8,7 @@
 # vm: file=deploy/systemd/metad.service:/etc/systemd/system/metad.service
 # vm: file=deploy/systemd/storaged.service:/etc/systemd/system/storaged.service
 # vm: file=deploy/systemd/clientd.service:/etc/systemd/system/clientd.service
+# vm: file=deploy/udev/61-ublkstor.rules:/usr/lib/udev/rules.d/61-ublkstor.rules
 # vm: file=deploy/systemd/ublkstor.sysusers.conf:/usr/lib/sysusers.d/ublkstor.conf
 # vm: file=tests/vm/guest/cluster.sh:/usr/lib/ubs/cluster.sh file=tests/vm/guest/csi.sh:/usr/lib/ubs/csi.sh
 . /usr/lib/ubs/prelude.sh
@@ -42,9 +43,9 @@ metad = ["127.0.0.1:7700"]
 path = "/dev/store"' > /etc/ublkstor/storaged.toml
 echo 'name = "node1"
 data_dir = "/var/lib/ublkstor/clientd"
-metad = ["127.0.0.1:7700"]' > /etc/ublkstor/clientd.toml
+metad = ["127.0.0.1:7700"]
+nbd.devices = true' > /etc/ublkstor/clientd.toml
 export UBS_METAD=127.0.0.1:7700
-modprobe ublk_drv
 systemctl daemon-reload
 systemctl enable --now metad
 wait_for 300 "a leader" ubsctl cluster status
@@ -103,4 +104,8 @@ for name in plain encrypted; do
     read -r volume
     kube up "$volume" pod
     same "the data of $name" "$(cat /var/tmp/$name)" "$(sha256sum < "$said/file")"
+    wait_for 60 "the link of $name" test -b /dev/ublkstor/$name
+    kube down "$volume" pod
+    wait_for 60 "the link of $name to disappear" test ! -L /dev/ublkstor/$name
 done < /var/tmp/volumes
+! journalctl --unit=clientd | grep 'default queue settings' || lose "the unit does not let clientd configure its devices"

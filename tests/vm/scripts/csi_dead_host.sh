@@ -29,7 +29,7 @@ kube up "$volume" a --block
 old=$said
 ubs-verify write "$old" --journal /tmp/j --fresh --depth 8 --rate 300 --flush-every 40 --errors-max 40 > /tmp/verify-old.out 2>&1 &
 load=$!
-some_writes() { grep -q 'ublkb' /proc/diskstats && [ "$(awk '/ublkb/ {n += $8} END {print n}' /proc/diskstats)" -gt 300 ]; }
+some_writes() { [ "$(awk '/ublkb|nbd/ {n += $8} END {print n + 0}' /proc/diskstats)" -gt 300 ]; }
 wait_for 60 "load" some_writes
 export KUBE_NODE=/run/clientd.sock
 kube_refuses other up "$volume" b --block

@@ -90,6 +90,6 @@ kube down "$xfs" f
 for one in $restored $copy $raw $xfs; do kube delete "$one"; done
 for one in $s1 $s2 $group; do kube delete-snapshot "$one"; done
 wait_for 60 "all volumes to be deleted" no_volumes
-! mount | grep -q ublkb || lose "something is mounted"
+! mount | grep -q "/dev/$device_prefix" || lose "something is mounted"
 csi_down
 cluster_down

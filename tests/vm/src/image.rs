@@ -76,6 +76,7 @@ const MODULES: &[&str] = &[
     "dm-log-writes",
     "dm-mod",
     "loop",
+    "nbd",
     "null_blk",
     "nvme-loop",
     "nvme-tcp",
@@ -85,6 +86,8 @@ const MODULES: &[&str] = &[
     "sch_netem",
     "ublk_drv",
     "veth",
+    "virtio_console",
+    "virtio_pci",
     "xfs",
 ];
 

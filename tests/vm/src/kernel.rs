@@ -21,10 +21,28 @@ const DOWNLOAD_ATTEMPTS: u32 = 3;
 pub struct Suite(pub String);
 
 impl Suite {
-    /// Reads the suite from `UBS_VM_SUITE`. The default, `trixie-backports`, has the newest packaged kernel. `trixie`
-    /// has the long-term kernel.
+    /// Reads `UBS_VM_SUITE`, which holds a Debian suite or one of the names `6.1`, `6.12` and `newest` (the default).
     pub fn from_env() -> Self {
-        Self(std::env::var("UBS_VM_SUITE").unwrap_or_else(|_| "trixie-backports".into()))
+        Self::named(&std::env::var("UBS_VM_SUITE").unwrap_or_default())
+    }
+
+    fn named(name: &str) -> Self {
+        let suite = match name {
+            "6.1" => "bookworm-security",
+            "6.12" => "trixie-security",
+            "newest" | "" => "trixie-backports",
+            suite => suite,
+        };
+        Self(suite.to_owned())
+    }
+
+    /// Returns the last component of the URI of the archive that has this suite.
+    fn archive(&self) -> &'static str {
+        if self.0.ends_with("-security") {
+            "/debian-security"
+        } else {
+            "/debian"
+        }
     }
 }
 
@@ -130,7 +148,7 @@ impl Cache {
         if age.is_some_and(|age| age < INDEX_AGE_MAX) {
             return Ok(());
         }
-        let mirrors = host_mirrors()?;
+        let mirrors = host_mirrors(&self.suite)?;
         let mut last = None;
         for mirror in &mirrors {
             self.write_configuration(mirror)?;
@@ -144,7 +162,12 @@ impl Cache {
                 Err(reason) => last = Some(reason),
             }
         }
-        Err(last.context("the host's apt sources contain no Debian mirror")?)
+        Err(last.with_context(|| {
+            format!(
+                "the host's apt sources contain no mirror of {}",
+                self.suite.archive()
+            )
+        })?)
     }
 
     fn write_configuration(&self, mirror: &str) -> Result<()> {
@@ -274,28 +297,26 @@ fn unpack(from: &Path, root: &Path, release: &str) -> Result<()> {
 }
 
 /// Returns the Debian mirrors in the host's apt configuration, in their configured order.
-fn host_mirrors() -> Result<Vec<String>> {
+fn host_mirrors(suite: &Suite) -> Result<Vec<String>> {
     let shown = output(Command::new("apt-get").args([
         "indextargets",
         "--format",
         "$(REPO_URI) $(RELEASE) $(COMPONENT)",
         "Created-By: Packages",
     ]))?;
-    Ok(debian_mirrors(&shown))
+    Ok(debian_mirrors(&shown, suite))
 }
 
-/// Returns the distinct URIs of the main archive from lines of the form `URI RELEASE COMPONENT`.
-fn debian_mirrors(index_targets: &str) -> Vec<String> {
+/// Returns the distinct URIs of the suite's archive from lines of the form `URI RELEASE COMPONENT`.
+fn debian_mirrors(index_targets: &str, suite: &Suite) -> Vec<String> {
     let mut mirrors = Vec::new();
     for line in index_targets.lines() {
         let mut words = line.split_whitespace();
-        let (Some(uri), Some(release), Some("main")) = (words.next(), words.next(), words.next())
-        else {
+        let (Some(uri), Some(_), Some("main")) = (words.next(), words.next(), words.next()) else {
             continue;
         };
-        let main_archive =
-            uri.trim_end_matches('/').ends_with("/debian") && !release.contains("security");
-        if main_archive && !mirrors.iter().any(|m| m == uri) {
+        let has_suite = uri.trim_end_matches('/').ends_with(suite.archive());
+        if has_suite && !mirrors.iter().any(|m| m == uri) {
             mirrors.push(uri.to_owned());
         }
     }
@@ -331,7 +352,7 @@ mod test {
     use super::*;
 
     #[test]
-    fn mirror_is_the_main_archive_of_the_hosts_own_sources() {
+    fn mirror_is_the_archive_of_the_suite_in_the_hosts_own_sources() {
         let shown = "http://one.example/debian/ bookworm main\n\
                      http://one.example/debian/ bookworm-updates main\n\
                      http://one.example/debian-security/ bookworm-security main\n\
@@ -342,7 +363,9 @@ mod test {
             "http://one.example/debian/",
             "https://two.example/mirror/debian/",
         ];
-        assert_eq!(debian_mirrors(shown), expected);
+        assert_eq!(debian_mirrors(shown, &Suite::named("newest")), expected);
+        let security = debian_mirrors(shown, &Suite::named("6.12"));
+        assert_eq!(security, ["http://one.example/debian-security/"]);
     }
 
     #[test]

@@ -92,6 +92,8 @@ fn run_scripts(run: Run) -> Result<ExitCode> {
         disks: run.disk,
         tools: run.tool,
         modules: run.module,
+        // The scripts decide, and one may ask for less than the default.
+        memory_bytes: 0,
         ..Spec::default()
     };
     for script in &scripts {

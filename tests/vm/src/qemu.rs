@@ -200,7 +200,7 @@ fn command_line(kernel: &Kernel, spec: &Spec, files: &Files, accel: Accel) -> Co
     };
     qemu.arg("-append").arg(format!(
         "root=PARTUUID={ROOT_PARTUUID} rootwait rw init={init} console=ttyS0 loglevel=5 panic=-1 \
-         mitigations=off nowatchdog"
+         mitigations=off nowatchdog no_timer_check"
     ));
     let root = files.root_image.display();
     let keep = match spec.root_image {

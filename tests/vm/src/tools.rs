@@ -20,7 +20,11 @@ pub(crate) fn find_program(name: &str) -> Option<PathBuf> {
 }
 
 /// Tools whose installation would change the host (units, udev rules), as program and package.
-const UNPACKED: &[(&str, &str)] = &[("mdadm", "mdadm"), ("udevadm", "udev")];
+const UNPACKED: &[(&str, &str)] = &[
+    ("mdadm", "mdadm"),
+    ("nbd-client", "nbd-client"),
+    ("udevadm", "udev"),
+];
 
 /// Third-party programs that are built from crates, as program, crate with version, and features.
 const CRATES: &[(&str, &str, &str)] = &[("s3s-fs", "s3s-fs@0.14.1", "binary")];
