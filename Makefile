@@ -47,6 +47,10 @@ test-kubernetes: ## Test the Helm chart on real kubelets, in namespaces (root; S
 	@tools/deps.sh --for kubernetes
 	@tests/kubernetes/run.sh $(SCENARIO)
 
+.PHONY: test-kernels
+test-kernels: deps ## Attach, use and detach a volume in a VM on Linux 6.1, 6.12 and the newest
+	@tools/test-deep.sh vm-every_kernel
+
 .PHONY: test-postgres
 test-postgres: deps ## Run PostgreSQL on a volume while daemons are killed (root; ON=native or ON=vm for one)
 	@$(if $(ON),tests/postgres/run.sh $(ON),tests/postgres/run.sh native && tests/postgres/run.sh vm)
@@ -120,7 +124,7 @@ crash: deps ## Test the store's recovery from STATES= simulated power cuts, from
 	    every_crash_state -- --nocapture
 
 .PHONY: demo-vm
-demo-vm: deps ## Run the demo on ublk, in a VM with a Debian kernel
+demo-vm: deps ## Run the demo on a block device, in a VM on each of three kernels (UBS_VM_SUITE= for one)
 	@PROFILE=$(PROFILE) tests/demo/run.sh vm
 
 .PHONY: demo

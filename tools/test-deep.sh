@@ -72,6 +72,10 @@ run_part() {
         packages) needs_mmdebstrap && PROFILE=dev tools/packages.sh && tests/deploy/packages.sh ;;
         three-machines) needs_root && tools/deps.sh --for demo iproute2 && "$cargo" build -q --workspace --bins && tests/deploy/three-machines.sh ;;
         first-day) needs_mmdebstrap && PROFILE=dev tools/packages.sh && tests/deploy/first-day.sh ;;
+        vm-every_kernel) "$cargo" build -q --workspace --bin vmtest &&
+            tests/vm/kernels.sh "${CARGO_TARGET_DIR:-target}/debug/vmtest" run --script tests/vm/scripts/every_kernel.sh ;;
+        no-ublk-*) UBS_VM_SUITE=6.1 run_part "${1#no-ublk-}" ;;
+        long-nbd_device_*) UBS_VM_SUITE=${UBS_VM_SUITE:-6.1} program vmtest run --script "tests/vm/long/${1#long-}.sh" ;;
         vm-*) vm_tests "${1#vm-}" ;;
         long-csi_shutdown | long-backups_under_systemd)
             needs_mmdebstrap && program vmtest run --script "tests/vm/long/${1#long-}.sh" ;;

@@ -103,6 +103,27 @@ holes_read_as_zeroes() {
     detach holes
 }
 
+# nbd-client asks for no block sizes, and sends requests of 512 bytes to a volume with 4096-byte sectors.
+client_assumes_small_sectors() {
+    local uri
+    uri=$(new_volume assumed 16MiB)
+    must qemu-io -f raw -c 'write -P 7 0 8k' "$uri"
+    must python3 - "${uri#*socket=}" << 'END'
+import socket, struct, sys
+link = socket.socket(socket.AF_UNIX)
+link.settimeout(60)
+link.connect(sys.argv[1])
+read = link.makefile("rb").read
+read(18)
+link.sendall(struct.pack(">I8sII7s", 3, b"IHAVEOPT", 1, 7, b"assumed"))
+read(10)
+link.sendall(struct.pack(">IHHQQI", 0x25609513, 0, 1, 1, 3584, 1024) + bytes([9]) * 1024)
+sys.exit(struct.unpack(">4xI8x", read(16))[0])
+END
+    must qemu-io -f raw -c 'read -P 7 0 3584' -c 'read -P 9 3584 1k' -c 'read -P 7 4608 3584' "$uri"
+    detach assumed
+}
+
 small_sectors() {
     local uri
     uri=$(new_volume sectors 16MiB --sector-size 512)
@@ -234,7 +255,7 @@ reactors_share_the_volumes() {
     detach right
 }
 
-cases=(reactors_share_the_volumes copies holes_read_as_zeroes small_sectors restart_loses_no_write
+cases=(reactors_share_the_volumes copies holes_read_as_zeroes small_sectors client_assumes_small_sectors restart_loses_no_write
     planned_restart_compares_nothing lost_writes_close_the_export tcp_and_malformed_input views_and_growth)
 [ $# = 0 ] || cases=("$@")
 start_cluster 1GiB
