@@ -203,8 +203,8 @@ pub(crate) enum Verb {
         /// Attach the volumes to this host.
         #[arg(long, value_name = "HOST", add = complete::hosts())]
         on: String,
-        /// Choose how the host presents the volumes: as block devices or as NBD exports [default: ublk, or nbd if ublk
-        /// is disabled on the host]
+        /// Choose how the host presents the volumes: as block devices or as NBD exports [default: a block device, or
+        /// nbd if the host has disabled them]
         #[arg(long, value_enum, value_name = "FRONT_END")]
         via: Option<attach::ViaArg>,
         /// Wait for the devices and print their paths or NBD URIs.
