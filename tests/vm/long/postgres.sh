@@ -8,7 +8,7 @@
 . /usr/lib/ubs/prelude.sh
 [ -e /usr/lib/ubs/postgres.tar ] || fail "the guest has no PostgreSQL; run: make test-postgres ON=vm"
 modprobe ublk_drv
-echo 'nobody:x:65534:65534::/:/bin/sh' >> /etc/passwd
+echo 'postgres:x:65534:65534::/:/bin/sh' >> /etc/passwd
 mkfs.ext4 -q -F /dev/disk/by-serial/cluster
 mkdir /mnt/cluster
 mount /dev/disk/by-serial/cluster /mnt/cluster
