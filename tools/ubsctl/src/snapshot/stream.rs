@@ -23,6 +23,12 @@ const DATA: u16 = 2;
 const ZEROES: u16 = 3;
 const END: u16 = 4;
 
+/// Returns whether a file with these first bytes is a stream.
+pub(crate) fn is_stream(head: &[u8]) -> bool {
+    head.get(HEADER_BYTES..)
+        .is_some_and(|body| body.starts_with(&MAGIC))
+}
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Header {
     pub(crate) volume: Uuid,

@@ -1,6 +1,7 @@
 //! `ubsctl volume import`: creates a volume from a raw disk image.
 
 mod format;
+mod length;
 mod sectors;
 mod source;
 
@@ -17,6 +18,7 @@ use control_state::check_name;
 use control_state::limits::VOLUME_BYTES_MIN;
 use futures::stream::{StreamExt as _, TryStreamExt as _, poll_fn};
 use indicatif::ProgressBar;
+use length::RecordedLength;
 use sectors::Detected;
 use serde_json::json;
 use shardmap::device::SectorSize;
@@ -52,10 +54,12 @@ pub(crate) struct Import {
     from: PathBuf,
     #[command(flatten)]
     create: Create,
-    /// Import the bytes as they are, even if they look like qcow2, VMDK, an archive or a compressed file.
+    /// Import the bytes as they are, even if they look like a truncated image or another kind of file, such as
+    /// qcow2, an archive or a compressed file.
     #[arg(long)]
     raw: bool,
-    /// Accept input from a pipe that is shorter than --size. A truncated image is then not detected.
+    /// Accept input from a pipe that is shorter than --size. A truncated image is then detected only by its partition
+    /// table or file system.
     #[arg(long)]
     allow_short_input: bool,
 }
@@ -111,19 +115,45 @@ pub(super) async fn run(context: &Context, import: Import) -> Result<(), Failure
     // Reports bad options and a lack of capacity under the name that the operator chose.
     context.client.plan_volume(new.clone()).await?;
     let has_gpt = sectors::has_gpt(source.head());
+    let recorded = RecordedLength::detect(source.head());
     let labels = create.options.labels.into_iter().collect();
     let fill = async |writer: &VolumeWriter| {
         let bar = progress(name.clone(), source.length());
-        copy(context, writer, source, bar).await
+        let copied = copy(context, writer, source, bar).await?;
+        // With --allow-short-input, the length of a pipe is known only now.
+        if let Some(recorded) = recorded.filter(|_| !import.raw) {
+            recorded.check("the input", copied.image_bytes)?;
+        }
+        Ok(copied)
     };
     let copied = staging.run(context, &new, labels, fill).await?;
-    if has_gpt && copied.image_bytes < create.size {
-        eprint_line(&format!(
-            "ubsctl: volume {name} is larger than the image, so the backup GPT is no longer at the \
-             end; to move it, attach the volume as a block device and run `sgdisk -e DEVICE`"
-        ));
+    if let Some(notice) = length_notice(recorded, has_gpt, copied.image_bytes, create.size) {
+        eprint_line(&format!("ubsctl: volume {name} {notice}"));
     }
     report(context, id, Some(copied)).await
+}
+
+/// Returns what the operator should know about the length of an imported image. It completes "volume NAME".
+fn length_notice(
+    recorded: Option<RecordedLength>,
+    has_gpt: bool,
+    image_bytes: u64,
+    volume_bytes: u64,
+) -> Option<String> {
+    match recorded {
+        Some(recorded) if image_bytes < recorded.bytes => Some(format!(
+            "holds a truncated image: {image_bytes} of {} bytes", recorded.bytes
+        )),
+        _ if has_gpt && image_bytes < volume_bytes => Some(
+            "is larger than the image, so the backup GPT is no longer at the end; to move it, attach the volume as a \
+             block device and run `sgdisk -e DEVICE`".to_owned()
+        ),
+        None if !image_bytes.is_multiple_of(512) => Some(format!(
+            "may not hold a complete disk image: the input has no known partition table or file system, and its \
+             {image_bytes} bytes are not a multiple of 512; check the volume before you delete the source"
+        )),
+        Some(_) | None => None,
+    }
 }
 
 /// Checks everything that can be checked without the cluster.
@@ -146,13 +176,17 @@ fn open_source(import: &Import) -> Result<Source, Failure> {
     }
     let size = Some(create.size).filter(|size| *size > 0);
     let source = Source::open(&import.from, size, import.allow_short_input)?;
-    match format::detect(source.head()) {
-        Some(found) if !import.raw => {
-            let advice = format::advice(found, source.seekable_path(), &create.name);
-            Err(Failure::usage(advice))
-        }
-        _ => Ok(source),
+    if import.raw {
+        return Ok(source);
     }
+    if let Some(found) = format::detect(source.head()) {
+        let advice = format::advice(found, source.seekable_path(), &create.name);
+        return Err(Failure::usage(advice));
+    }
+    if let Some(recorded) = RecordedLength::detect(source.head()) {
+        recorded.check(&source.length_origin(), source.length())?;
+    }
+    Ok(source)
 }
 
 /// Returns the detected sector size, if a cluster at this level supports it.

@@ -1,6 +1,9 @@
 //! Recognizes input that is not a raw disk image, and explains how to import it.
 
+use super::sectors::{field, has};
+use crate::snapshot::stream::is_stream;
 use std::path::Path;
+use trust::saved_text;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Format {
@@ -18,14 +21,25 @@ pub(super) enum Format {
         name: &'static str,
         extract: &'static str,
     },
+    /// The output of `ubsctl snapshot export`.
+    SnapshotStream,
+    /// Any other file: what it is, and how to get the image.
+    Other {
+        name: &'static str,
+        remedy: &'static str,
+    },
 }
 
 /// Returns the format that the first bytes of the input identify, or `None` for a raw image.
 pub(super) fn detect(head: &[u8]) -> Option<Format> {
-    let has = |offset: usize, magic: &[u8]| head.get(offset..offset + magic.len()) == Some(magic);
-    let field = |offset: usize| head.get(offset..)?.first_chunk::<8>().copied();
+    let probes = [container, archive, compressed, backup, document];
+    probes.iter().find_map(|probe| probe(head))
+}
+
+fn container(head: &[u8]) -> Option<Format> {
+    let has = |offset, magic: &[u8]| has(head, offset, magic);
+    let field = |offset| field::<8>(head, offset);
     let container = |driver, disk_bytes| Some(Format::Container { driver, disk_bytes });
-    let archive = |name, extract| Some(Format::Archive { name, extract });
     if has(0, b"QFI\xfb") {
         let driver = if has(4, &[0, 0, 0, 1]) {
             "qcow"
@@ -48,25 +62,92 @@ pub(super) fn detect(head: &[u8]) -> Option<Format> {
         container("qed", field(48).map(u64::from_le_bytes))
     } else if has(0, b"WithoutFreeSpace") || has(0, b"WithouFreSpacExt") {
         container("parallels", None)
-    } else if has(257, b"ustar\0") || has(257, b"ustar  \0") {
-        archive("tar or OVA", "tar -xf")
-    } else if has(0, b"PK\x03\x04") {
-        archive("zip", "unzip")
-    } else if has(0, b"7z\xbc\xaf\x27\x1c") {
-        archive("7z", "7z x")
-    } else if has(0, b"\x04\x22\x4d\x18") {
-        Some(Format::Compressed("lz4"))
-    } else if has(0, b"\x1f\x8b\x08") {
-        Some(Format::Compressed("gzip"))
-    } else if has(0, b"\xfd7zXZ\0") {
-        Some(Format::Compressed("xz"))
-    } else if has(0, b"\x28\xb5\x2f\xfd") {
-        Some(Format::Compressed("zstd"))
-    } else if has(0, b"BZh") && has(4, b"1AY&SY") {
-        Some(Format::Compressed("bzip2"))
     } else {
         None
     }
+}
+
+fn archive(head: &[u8]) -> Option<Format> {
+    let archives: [(usize, &[u8], _, _); 5] = [
+        (257, b"ustar\0", "tar or OVA", "tar -xf"),
+        (257, b"ustar  \0", "tar or OVA", "tar -xf"),
+        (0, b"PK\x03\x04", "zip", "unzip"),
+        (0, b"7z\xbc\xaf\x27\x1c", "7z", "7z x"),
+        (0, b"Rar!\x1a\x07", "RAR", "unrar x"),
+    ];
+    let found = archives
+        .into_iter()
+        .find(|(offset, magic, ..)| has(head, *offset, magic));
+    found.map(|(_, _, name, extract)| Format::Archive { name, extract })
+}
+
+fn compressed(head: &[u8]) -> Option<Format> {
+    let program = match head {
+        [0x04, 0x22, 0x4d, 0x18, ..] | [0x02, 0x21, 0x4c, 0x18, ..] => "lz4",
+        [0x1f, 0x8b, 0x08, ..] => "gzip",
+        // pzstd begins with a skippable frame.
+        [0x28, 0xb5, 0x2f, 0xfd, ..] | [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..] => "zstd",
+        _ if has(head, 0, b"\xfd7zXZ\0") => "xz",
+        _ if has(head, 0, b"BZh") && has(head, 4, b"1AY&SY") => "bzip2",
+        _ if has(head, 0, b"LZIP\x01") => "lzip",
+        _ if has(head, 0, b"\x89LZO\0\r\n") => "lzop",
+        _ if is_lzma(head) => "lzma",
+        _ => return None,
+    };
+    Some(Format::Compressed(program))
+}
+
+/// The format has no magic number. This looks for the default properties, a usual dictionary size, and a length that is
+/// unknown or plausible.
+fn is_lzma(head: &[u8]) -> bool {
+    let dictionary = field(head, 1).map_or(0, u32::from_le_bytes);
+    let length = field(head, 5).map_or(0, u64::from_le_bytes);
+    has(head, 0, b"\x5d\0\0")
+        && matches!(dictionary.count_ones(), 1 | 2)
+        && (length == u64::MAX || (1..1 << 48).contains(&length))
+}
+
+/// Recognizes files that hold a disk, but need the program that wrote them.
+fn backup(head: &[u8]) -> Option<Format> {
+    let (name, remedy) = if is_stream(head) {
+        return Some(Format::SnapshotStream);
+    } else if has(head, 0, b"UBSBUCKT") {
+        (
+            "an object of a ublkstor backup",
+            "Use `ubsctl backup restore`.",
+        )
+    } else if has(head, 0, b"VMA\0\0\0\0\x01") {
+        ("a Proxmox backup", "Extract its disks with `vma extract`.")
+    } else if has(head, 0, b"partclone-image") {
+        ("a Partclone image", "Convert it with `partclone.restore`.")
+    } else if has(head, 0, b"\x3a\xff\x26\xed\x01\0") {
+        ("an Android sparse image", "Convert it with `simg2img`.")
+    } else {
+        return None;
+    };
+    Some(Format::Other { name, remedy })
+}
+
+/// Recognizes what a failed download leaves in place of the image.
+fn document(head: &[u8]) -> Option<Format> {
+    let starts = [
+        ("<!doctype html", "an HTML page"),
+        ("<html", "an HTML page"),
+        ("<?xml", "an XML document"),
+        ("<error>", "an XML document"),
+        ("{\"", "a JSON document"),
+        ("{ \"", "a JSON document"),
+        ("version https:", "a Git LFS pointer"),
+    ];
+    let text = saved_text::to_string(head);
+    let words: Vec<&str> = text.split_whitespace().take(2).collect();
+    let first = words.join(" ").to_ascii_lowercase();
+    let (_, name) = starts
+        .into_iter()
+        .find(|(start, _)| first.starts_with(start))?;
+    let remedy = "The download may have failed; read this text, and download the image again.";
+    // Binary data may begin with the same few bytes.
+    (!text.contains('\0')).then_some(Format::Other { name, remedy })
 }
 
 /// Returns the error message, with the commands that import this format. `file` is `None` for a pipe.
@@ -96,6 +177,12 @@ pub(super) fn advice(format: Format, file: Option<&Path>, volume: &str) -> Strin
              {program} -dc {file} | ubsctl volume import {volume} --from - --size SIZE\n\
              SIZE is the uncompressed size, which `{program} -dc {file} | wc -c` prints."
         ),
+        Format::SnapshotStream => format!(
+            "{input} is a stream from `ubsctl snapshot export`, not a raw image. Convert it first:\n  \
+             ubsctl snapshot import --from {file} --to IMAGE\n  \
+             ubsctl volume import {volume} --from IMAGE"
+        ),
+        Format::Other { name, remedy } => format!("{input} is {name}, not a raw image. {remedy}"),
     };
     format!("{commands}\nIf it is a raw image that happens to begin with these bytes, add --raw.")
 }
@@ -149,12 +236,35 @@ mod test {
             (&b"\x1f\x8b\x08\0"[..], "gzip"),
             (b"\xfd7zXZ\0\0", "xz"),
             (b"\x28\xb5\x2f\xfd\x04", "zstd"),
+            (b"\x50\x2a\x4d\x18\x04\0\0\0", "zstd"),
+            (b"\x5d\0\0\x80\0\xff\xff\xff\xff\xff\xff\xff\xff", "lzma"),
+            (b"LZIP\x01", "lzip"),
             (b"BZh91AY&SY", "bzip2"),
         ] {
             assert_eq!(detect(head), Some(Format::Compressed(program)));
         }
         for raw in [&b""[..], b"QFI", b"\x1f\x8b\0", b"\xeb\x63\x90", &[0; 512]] {
             assert_eq!(detect(raw), None);
+        }
+    }
+
+    #[test]
+    fn failed_downloads_are_recognized_and_similar_raw_data_is_not() {
+        for (text, name) in [
+            ("\u{feff}\r\n<!DOCTYPE HTML PUBLIC", "HTML"),
+            ("<html><head><title>404", "HTML"),
+            ("<?xml version=\"1.0\"?><Error>", "XML"),
+            ("{\n  \"message\": \"Not Found\"}", "JSON"),
+            ("version https://example.org/spec/v1\n", "Git LFS"),
+        ] {
+            let message = advice(detect(text.as_bytes()).unwrap(), None, "v");
+            assert!(
+                message.contains(name) && message.contains("--raw"),
+                "{message}"
+            );
+        }
+        for start in [&b"{\""[..], b"<html", b"\x5d", b"\x5d\0\0\x80"] {
+            assert_eq!(detect(&head(&[(0, start)])), None);
         }
     }
 

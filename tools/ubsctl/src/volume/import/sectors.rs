@@ -36,15 +36,15 @@ pub(super) fn has_gpt(head: &[u8]) -> bool {
 /// The smallest unit that a structure addresses, in bytes, and its description.
 type Found = Option<(u32, &'static str)>;
 
-fn field<const N: usize>(head: &[u8], offset: usize) -> Option<[u8; N]> {
+pub(super) fn field<const N: usize>(head: &[u8], offset: usize) -> Option<[u8; N]> {
     head.get(offset..)?.first_chunk().copied()
 }
 
-fn has(head: &[u8], offset: usize, magic: &[u8]) -> bool {
+pub(super) fn has(head: &[u8], offset: usize, magic: &[u8]) -> bool {
     head.get(offset..offset + magic.len()) == Some(magic)
 }
 
-fn sector_field(bytes: u16) -> Option<u32> {
+pub(super) fn sector_field(bytes: u16) -> Option<u32> {
     (bytes.is_power_of_two() && bytes >= 512).then_some(bytes.into())
 }
 
@@ -56,13 +56,18 @@ fn gpt(head: &[u8]) -> Found {
 }
 
 fn mbr(head: &[u8]) -> Found {
+    (!mbr_partitions(head)?.is_empty()).then_some((512, "an MBR partition table"))
+}
+
+/// Returns the entries of a valid MBR that describe partitions.
+pub(super) fn mbr_partitions(head: &[u8]) -> Option<Vec<[u8; 16]>> {
     const PROTECTIVE: u8 = 0xee;
     let table: [u8; 64] = field(head, 446)?;
     let entries = table.as_chunks::<16>().0;
     let valid = entries.iter().all(|entry| matches!(entry[0], 0 | 0x80));
     let in_use = |entry: &[u8; 16]| !matches!(entry[4], 0 | PROTECTIVE) && entry[12..] != [0; 4];
-    let found = has(head, 510, b"\x55\xaa") && valid && entries.iter().any(in_use);
-    found.then_some((512, "an MBR partition table"))
+    let found = has(head, 510, b"\x55\xaa") && valid;
+    found.then(|| entries.iter().copied().filter(in_use).collect())
 }
 
 fn boot_sector(head: &[u8]) -> Found {
@@ -104,17 +109,17 @@ fn iso9660(head: &[u8]) -> Found {
 }
 
 #[cfg(test)]
-mod test {
+pub(super) mod test {
     use super::*;
 
-    type Part<'a> = (usize, &'a [u8]);
+    pub(crate) type Part<'a> = (usize, &'a [u8]);
 
-    const SIGNATURE: Part = (510, b"\x55\xaa");
-    const LINUX: Part = (446, &[0x80, 0, 0, 0, 0x83, 0, 0, 0, 0, 8, 0, 0, 0, 8, 0, 0]);
-    const PROTECTIVE: Part = (446, &[0, 0, 2, 0, 0xee, 0, 0, 0, 1, 0, 0, 0, 0, 8, 0, 0]);
+    pub(crate) const SIGNATURE: Part = (510, b"\x55\xaa");
+    pub(crate) const LINUX: Part = (446, &[0x80, 0, 0, 0, 0x83, 0, 0, 0, 0, 8, 0, 0, 0, 8, 0, 0]);
+    pub(crate) const PROTECTIVE: Part = (446, &[0, 0, 2, 0, 0xee, 0, 0, 0, 1, 0, 0, 0, 0, 8, 0, 0]);
 
-    fn image(parts: &[Part]) -> Vec<u8> {
-        let mut head = vec![0; 64 << 10];
+    pub(crate) fn image(parts: &[Part]) -> Vec<u8> {
+        let mut head = vec![0; 128 << 10];
         for (offset, bytes) in parts {
             head[*offset..][..bytes.len()].copy_from_slice(bytes);
         }

@@ -96,6 +96,14 @@ impl Source {
         self.length
     }
 
+    /// Names the origin of [`Self::length`], for messages.
+    pub(super) fn length_origin(&self) -> String {
+        match self.kind {
+            Kind::Stream { .. } => "the input, according to --size,".to_owned(),
+            Kind::File { .. } | Kind::Device => self.path.display().to_string(),
+        }
+    }
+
     /// Returns the path, if the input can be read a second time.
     pub(super) fn seekable_path(&self) -> Option<&Path> {
         (!self.is_stdin && !matches!(self.kind, Kind::Stream { .. })).then_some(&self.path)

@@ -51,6 +51,53 @@ fn bad_images_and_options_create_no_volume() {
 }
 
 #[test]
+fn a_truncated_file_system_needs_raw() {
+    let cluster = Cluster::start();
+    let mut mke2fs = std::process::Command::new("/sbin/mke2fs");
+    mke2fs
+        .args(["-q", "-t", "ext4"])
+        .arg(cluster.path("whole"))
+        .arg("5M");
+    expect(&mke2fs.output().unwrap(), 0, "");
+    let cut = &std::fs::read(cluster.path("whole")).unwrap()[..4 * MIB];
+    std::fs::write(cluster.path("cut"), cut).unwrap();
+    let cause = "truncated: its ext file system needs 5242880 bytes";
+    cluster.fails("volume import v --from cut", 2, cause);
+    cluster.fails("volume import v --from cut --size 8MiB", 2, "add --raw");
+    for (options, input) in [("4MiB", &cut[..4096]), ("8MiB --allow-short-input", cut)] {
+        let line = format!("volume import v --from - --size {options}");
+        expect(&cluster.run_with_input(&line, input), 2, cause);
+    }
+    cluster.assert_only(&[]);
+    cluster.ok("volume import whole --from whole");
+    expect(
+        &cluster.run("volume import v --from cut --raw"),
+        0,
+        "holds a truncated image",
+    );
+    assert!(cluster.content("v") == cut);
+}
+
+#[test]
+fn a_snapshot_stream_is_refused_with_commands_that_work() {
+    let cluster = Cluster::start();
+    let image = pattern(1, 4 * MIB);
+    cluster.import("old", &image);
+    cluster.ok("snapshot create old@s");
+    cluster.ok("snapshot export old@s --to stream");
+    let refusal = cluster.run("volume import v --from stream");
+    expect(&refusal, 2, "not a raw image");
+    let advice = String::from_utf8(refusal.stderr).unwrap();
+    for command in advice
+        .lines()
+        .filter_map(|line| line.strip_prefix("  ubsctl "))
+    {
+        cluster.ok(command);
+    }
+    assert!(cluster.content("v") == image);
+}
+
+#[test]
 fn a_pipe_of_the_wrong_length_is_an_error_and_bypasses_the_trash() {
     let cluster = Cluster::start();
     cluster.ok("cluster limits --keep-deleted 7d");

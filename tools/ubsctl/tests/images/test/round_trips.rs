@@ -37,7 +37,11 @@ fn pipes_small_images_and_long_names_work() {
     let exact = format!("volume import {name} --from - --size 300001");
     expect(&cluster.run_with_input(&exact, &image), 0, "minimum size");
     let short = "volume import short --from /dev/stdin --size 70MiB --allow-short-input";
-    expect(&cluster.run_with_input(short, &image), 0, "");
+    expect(
+        &cluster.run_with_input(short, &image),
+        0,
+        "not a multiple of 512",
+    );
     image.resize(4 * MIB, 0);
     assert!(cluster.content(&name) == image);
     let named_stdout = cluster.run(&format!("volume export {name} --to /dev/stdout -o json"));
