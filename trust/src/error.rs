@@ -15,6 +15,15 @@ pub enum Error {
         "the token is malformed ({0}); copy the whole token, or create a new one with `ubsctl token`"
     )]
     MalformedToken(&'static str),
+    #[error(
+        "the backup key is malformed ({0}); restore the line that `ubsctl backup new-key` wrote"
+    )]
+    MalformedBackupKey(&'static str),
+    #[error(
+        "a backup key must have 32 to 4096 bytes, including a final newline if it had one; restore it, or create a new \
+         one with `ubsctl backup new-key FILE`"
+    )]
+    BackupKeyLength,
     #[error("the identity is malformed ({0})")]
     MalformedIdentity(&'static str),
     #[error("the certificate is malformed ({0})")]

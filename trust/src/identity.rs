@@ -5,7 +5,7 @@
 
 use crate::certificate::{Authority, public_key_der};
 use crate::key::{private_key_der, public_key, random_bytes, seed_of_der};
-use crate::{CertificateRequest, Error, KeyId, Name, Peer};
+use crate::{CertificateRequest, Error, KeyId, Name, Peer, saved_text};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use rustls::pki_types::pem::{PemObject as _, SectionKind};
@@ -118,6 +118,18 @@ fn parse_sections(pem: &str) -> Result<Vec<Section>, Error> {
         .map_err(|_| Error::MalformedIdentity("it is not valid PEM"))
 }
 
+/// Rebuilds the lines of PEM that was indented, quoted, wrapped or joined into one line.
+fn restore_lines(saved: &str) -> String {
+    let mut pem = saved_text::compact(saved);
+    for label in ["PRIVATE KEY", "PUBLIC KEY", "CERTIFICATE"] {
+        for boundary in ["BEGIN", "END"] {
+            let line = format!("\n-----{boundary} {label}-----\n");
+            pem = pem.replace(&saved_text::compact(&line), &line);
+        }
+    }
+    pem
+}
+
 fn parse_credentials(sections: &[Section]) -> Result<Vec<Credential>, Error> {
     let credential = |pair: &[Section]| {
         let [
@@ -181,6 +193,11 @@ impl Identity {
 
     /// Parses and verifies the contents of an identity file.
     pub fn parse(pem: &str) -> Result<Self, Error> {
+        // Valid PEM is read as it is, because the text between its sections may be anything.
+        Self::parse_exact(pem).or_else(|_| Self::parse_exact(&restore_lines(pem)))
+    }
+
+    fn parse_exact(pem: &str) -> Result<Self, Error> {
         let sections = parse_sections(pem)?;
         let key = PrivateKey::of_section(sections.first())?;
         Self::of(key, parse_credentials(&sections[1..])?)

@@ -4,7 +4,8 @@
 use crate::identity::{Credential, encode_credentials};
 use crate::key::Purpose;
 use crate::{
-    CertificateRequest, Claims, ClusterKey, Error, Identity, KeyId, Name, PrivateKey, Token, text,
+    CertificateRequest, Claims, ClusterKey, Error, Identity, KeyId, Name, PrivateKey, Token,
+    saved_text, text,
 };
 use ring::hmac;
 
@@ -30,12 +31,14 @@ impl KeyRing {
 
     /// Returns whether a text is meant to be a cluster key, even if it is malformed.
     pub fn has_prefix(line: &str) -> bool {
-        line.trim().starts_with(PREFIX)
+        let text = saved_text::compact(line);
+        // An identity may have any text around its PEM sections.
+        text.contains(PREFIX) && !text.contains("-----BEGIN")
     }
 
-    /// Parses the result of [`Self::encode`]. Ignores surrounding white space.
+    /// Parses the result of [`Self::encode`]. Ignores white space and comments.
     pub fn parse(line: &str) -> Result<Self, Error> {
-        let bytes = text::decode(PREFIX, line.trim()).map_err(Error::MalformedKey)?;
+        let bytes = text::decode(PREFIX, line).map_err(Error::MalformedKey)?;
         match bytes.as_chunks() {
             ([only], []) => Ok(Self::new(ClusterKey::from_secret(*only))),
             ([old, newest], []) if old != newest => {

@@ -5,8 +5,11 @@
 //! metadata backups are derived from it. Every metad holds it in a [`KeyRing`], which has a second key during a
 //! rotation. Every other program holds an [`Identity`]: a private key, and one certificate for each key of the ring.
 //!
+//! Backups of volumes have their own secret, the [`BackupKey`]. All readers of secrets use [`saved_text`].
+//!
 //! ring provides the cryptography, rcgen writes the certificates, and rustls verifies them.
 
+mod backup_key;
 mod certificate;
 mod error;
 mod host_secret;
@@ -15,11 +18,13 @@ mod key;
 mod key_ring;
 mod leaf_only;
 mod name;
+pub mod saved_text;
 mod text;
 mod ticket;
 pub mod tls;
 mod token;
 
+pub use backup_key::BackupKey;
 pub use certificate::{CertificateRequest, KeyId, Peer};
 pub use error::Error;
 pub use host_secret::HostSecret;

@@ -1,6 +1,7 @@
 mod formats;
 mod fuzz;
 mod handshakes;
+mod saved_files;
 mod tickets;
 
 use crate::{Claims, ClusterKey, Identity, KeyRing, Name, PrivateKey, Role};

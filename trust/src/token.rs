@@ -111,9 +111,9 @@ impl Token {
         hmac::verify(key, &self.signed, &self.mac).map_err(|_| Error::TokenAltered)
     }
 
-    /// Parses a token without verifying it. Ignores surrounding white space.
+    /// Parses a token without verifying it. Ignores white space and comments.
     pub fn parse(token: &str) -> Result<Self, Error> {
-        let bytes = text::decode(PREFIX, token.trim()).map_err(Error::MalformedToken)?;
+        let bytes = text::decode(PREFIX, token).map_err(Error::MalformedToken)?;
         Self::from_bytes(&bytes).ok_or(Error::MalformedToken("its fields are invalid"))
     }
 

@@ -21,6 +21,8 @@ pub struct StoredBackup {
     pub record: Result<BackupRecord, BackupError>,
     /// Whether a new backup would be encrypted in the same way, and could therefore share its data.
     pub same_key: bool,
+    /// The [`Cipher::key_id`] of its record, if that can be read.
+    pub key_id: Option<[u8; 32]>,
     /// `None` if the record is corrupt or archived.
     pub encryption: Option<Encryption>,
 }
@@ -39,6 +41,17 @@ pub enum Encryption {
     ThisKey,
     /// A key that the bucket file does not name.
     OtherKey,
+}
+
+impl Cipher {
+    /// Returns the cipher for the next backup of a volume with these backups, oldest first. It keeps their form of the
+    /// key file, so that it can share their data, and every machine that reads them can read it.
+    #[must_use]
+    pub fn for_next_backup(&self, backups: &[StoredBackup]) -> Self {
+        let mut key_ids = backups.iter().rev().filter_map(|backup| backup.key_id);
+        let latest = key_ids.find_map(|key_id| self.with_key_id(key_id));
+        latest.unwrap_or_else(|| self.clone())
+    }
 }
 
 /// Returns all volumes that have objects in the bucket.
@@ -141,10 +154,11 @@ pub async fn read_backup(
         Err(BackupError::Key { .. }) => Some(Encryption::OtherKey),
         Err(_) => None,
     };
-    let same_key = decoded.as_ref();
+    let key_id = decoded.as_ref().ok().map(|(_, used)| used.key_id());
     Ok(Some(StoredBackup {
         job,
-        same_key: same_key.is_ok_and(|(_, used)| used.key_id() == cipher.key_id()),
+        same_key: key_id == Some(cipher.key_id()),
+        key_id,
         record: decoded.map(|(record, _)| record),
         encryption,
     }))
@@ -164,9 +178,14 @@ async fn summaries(
         Ok::<_, BackupError>(found)
     };
     let all = stream::iter(jobs).map(read).buffered(REQUESTS_MAX);
-    all.try_filter_map(|found| ready(Ok(found)))
-        .try_collect()
-        .await
+    let all = all.try_filter_map(|found| ready(Ok(found)));
+    let mut all: Vec<StoredBackup> = all.try_collect().await?;
+    // The form of the key that a new backup would use depends on the whole list.
+    let next = cipher.for_next_backup(&all).key_id();
+    for backup in &mut all {
+        backup.same_key = backup.key_id == Some(next);
+    }
+    Ok(all)
 }
 
 impl<B: Bucket> Lease<'_, B> {

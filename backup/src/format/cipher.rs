@@ -8,16 +8,17 @@ use bucket::frame::{Header, Kind};
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::hkdf::{HKDF_SHA256, Prk, Salt};
 use std::fmt;
-use std::io::{self, Read as _};
-use std::path::Path;
+use std::sync::Arc;
+use trust::BackupKey;
 use uuid::Uuid;
-
-/// The valid sizes of a key file.
-const KEY_BYTES: std::ops::RangeInclusive<usize> = 32..=4096;
 
 /// The encryption key of a bucket, or no encryption.
 #[derive(Clone, Default)]
-pub struct Cipher(Option<Key>);
+pub struct Cipher {
+    key: Option<Key>,
+    /// The keys that an existing object may have: `key`, and [`BackupKey::other_forms`].
+    forms: Arc<[Key]>,
+}
 
 #[derive(Clone)]
 struct Key {
@@ -26,9 +27,19 @@ struct Key {
     key_id: [u8; 32],
 }
 
+impl Key {
+    fn derive(bytes: &[u8]) -> Self {
+        // Both strings are part of the stored format. Changing one makes all encrypted backups unreadable.
+        let prk = Salt::new(HKDF_SHA256, b"ublkstor backups").extract(bytes);
+        let mut key_id = [0; 32];
+        expand(&prk, b"mark", &mut key_id);
+        Self { prk, key_id }
+    }
+}
+
 impl fmt::Debug for Cipher {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(if self.0.is_some() {
+        f.write_str(if self.key.is_some() {
             "Cipher(key)"
         } else {
             "Cipher"
@@ -36,38 +47,41 @@ impl fmt::Debug for Cipher {
     }
 }
 
-impl Cipher {
-    pub fn read(key_file: &Path) -> io::Result<Self> {
-        let mut key = Vec::new();
-        let bytes_max = *KEY_BYTES.end() as u64 + 1;
-        std::fs::File::open(key_file)?
-            .take(bytes_max)
-            .read_to_end(&mut key)?;
-        if !KEY_BYTES.contains(&key.len()) {
-            let (bytes_min, bytes_max) = KEY_BYTES.into_inner();
-            let reason = format!(
-                "a key must have {bytes_min} to {bytes_max} bytes; create one with `head -c 32 /dev/urandom > FILE`"
-            );
-            return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
+impl From<&BackupKey> for Cipher {
+    fn from(file: &BackupKey) -> Self {
+        let forms = file.other_forms.iter().chain([&file.bytes]);
+        Self {
+            key: Some(Key::derive(&file.bytes)),
+            forms: forms.map(|form| Key::derive(form)).collect(),
         }
-        Ok(Self::with_key(&key))
+    }
+}
+
+impl Cipher {
+    pub fn with_key(key: &[u8]) -> Self {
+        let key = Key::derive(key);
+        Self {
+            key: Some(key.clone()),
+            forms: Arc::new([key]),
+        }
     }
 
-    pub fn with_key(key: &[u8]) -> Self {
-        // Both strings are part of the stored format. Changing one makes all encrypted backups unreadable.
-        let prk = Salt::new(HKDF_SHA256, b"ublkstor backups").extract(key);
-        let mut key_id = [0; 32];
-        expand(&prk, b"mark", &mut key_id);
-        Self(Some(Key { prk, key_id }))
+    /// Returns the cipher that encrypts with the form of the key file that has this identifier.
+    pub(super) fn with_key_id(&self, key_id: [u8; 32]) -> Option<Self> {
+        let key = self.forms.iter().find(|form| form.key_id == key_id)?;
+        Some(Self {
+            key: Some(key.clone()),
+            forms: Arc::clone(&self.forms),
+        })
     }
 
     /// Returns the identifier of the key, or zeroes without a key.
     pub fn key_id(&self) -> [u8; 32] {
-        self.0.as_ref().map_or([0; 32], |key| key.key_id)
+        self.key.as_ref().map_or([0; 32], |key| key.key_id)
     }
 
     pub const fn has_key(&self) -> bool {
-        self.0.is_some()
+        self.key.is_some()
     }
 
     /// Returns the header for a new object. Release 0.2 cannot read encrypted frame headers, so encrypted objects have
@@ -80,21 +94,26 @@ impl Cipher {
         }
     }
 
-    /// Returns the cipher for an existing object and for all objects that it refers to: `self`, or no encryption.
+    /// Returns the cipher for an existing object and for all objects that it refers to.
     pub(super) fn for_header(&self, name: &str, header: &Header) -> Result<Self, BackupError> {
-        let problem = match &self.0 {
-            _ if header.key_id == [0; 32] => return Ok(Self(None)),
-            Some(key) if header.key_id == key.key_id => return Ok(self.clone()),
-            None => "and the bucket file names no key; set `key_file`",
-            Some(_) => "but not with the key in `key_file`; set the right key in the bucket file",
-        };
-        let object = name.to_owned();
-        Err(BackupError::Key { object, problem })
+        if header.key_id == [0; 32] {
+            return Ok(Self::default());
+        }
+        self.with_key_id(header.key_id)
+            .ok_or_else(|| BackupError::Key {
+                object: name.to_owned(),
+                problem: match self.key {
+                    None => "and the bucket file names no key; set `key_file`",
+                    Some(_) => {
+                        "but not with the key in `key_file`; set the right key in the bucket file"
+                    }
+                },
+            })
     }
 
     /// Derives the key for one object.
     pub(super) fn for_object(&self, name: &str) -> ObjectCipher {
-        ObjectCipher(self.0.as_ref().map(|key| {
+        ObjectCipher(self.key.as_ref().map(|key| {
             let mut bytes = [0; 32];
             expand(&key.prk, name.as_bytes(), &mut bytes);
             LessSafeKey::new(UnboundKey::new(&AES_256_GCM, &bytes).expect("32 bytes"))
@@ -202,19 +221,5 @@ mod test {
             let found = cipher.for_header("x", &of(written)).unwrap();
             assert_eq!(found.key_id(), written.key_id());
         }
-    }
-
-    #[test]
-    fn a_key_that_is_too_short_is_refused() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("key");
-        std::fs::write(&path, [7; 31]).unwrap();
-        let message = Cipher::read(&path).unwrap_err().to_string();
-        assert!(message.contains("32 to 4096"), "{message}");
-        std::fs::write(&path, [7; 32]).unwrap();
-        assert_eq!(
-            Cipher::read(&path).unwrap().key_id(),
-            Cipher::with_key(&[7; 32]).key_id()
-        );
     }
 }

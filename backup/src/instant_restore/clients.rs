@@ -3,6 +3,7 @@
 
 use super::budget::{BucketBudget, Budget};
 use crate::format::Cipher;
+use crate::key_file::KeyFile;
 use bucket::Bucket;
 use bucket::config::BucketConfig;
 use bucket::s3::S3;
@@ -41,11 +42,8 @@ impl Connector for BucketFiles {
 
     fn settings(&self, bucket: &str) -> Result<Settings<BucketConfig>, String> {
         let config = BucketConfig::load(&self.0, bucket).map_err(|e| e.to_string())?;
-        let cipher = match &config.key_file {
-            None => Cipher::default(),
-            Some(path) => Cipher::read(path)
-                .map_err(|e| format!("cannot use key_file {}: {e}", path.display()))?,
-        };
+        // The warnings are left to ubsctl and the scheduler. Here they would be repeated for every attempt.
+        let cipher = KeyFile::read(config.key_file.as_deref())?.cipher;
         Ok(Settings {
             connections: config.connections.into(),
             config,

@@ -10,9 +10,9 @@ use super::{
     snapshots,
 };
 use crate::format::{
-    BackupBase, BackupError, BackupRecord, Checkpoint, Claim, ClaimRecord, CompactionPolicy, Lease,
-    LostObject, SizeLimits, Snapshot, SnapshotBackup, StoredBackup, UploadPlan, Volume,
-    VolumePrefix, upload, with_heartbeats,
+    BackupBase, BackupError, BackupRecord, Checkpoint, Cipher, Claim, ClaimRecord,
+    CompactionPolicy, Lease, LostObject, SizeLimits, Snapshot, SnapshotBackup, StoredBackup,
+    UploadPlan, Volume, VolumePrefix, upload, with_heartbeats,
 };
 use crate::mechanism::{Mechanism, enabled};
 use bucket::{Bucket, Fault};
@@ -284,6 +284,7 @@ impl<B: Bucket, C: Cluster, R: Runtime> CreateJob<'_, B, C, R> {
             return Ok(None);
         }
         let backups = self.lease.summaries(&self.repository.cipher).await?;
+        let cipher = self.repository.cipher.for_next_backup(&backups);
         let taken = self.run.snapshot.borrow().clone();
         let (snapshot, base) = match taken {
             Some(snapshot) => (snapshot, None),
@@ -314,7 +315,7 @@ impl<B: Bucket, C: Cluster, R: Runtime> CreateJob<'_, B, C, R> {
                 (target, base)
             }
         };
-        let mut created = self.upload(target, base, options).await?;
+        let mut created = self.upload(target, base, &cipher, options).await?;
         let period = |record: &BackupRecord| record.snapshot.created_unix_ms / SWEEP_PERIOD_MS;
         let previous = backups.iter().rev().find(|backup| !backup.is_late());
         let previous = previous.and_then(|backup| backup.record.as_ref().ok());
@@ -360,7 +361,7 @@ impl<B: Bucket, C: Cluster, R: Runtime> CreateJob<'_, B, C, R> {
         if let Some(base) = &base {
             self.sweep_failed_jobs(base).await;
         }
-        Ok((self.take_snapshot().await?, base))
+        Ok((self.take_snapshot(backups).await?, base))
     }
 
     /// Deletes the data of failed jobs, which must not use up the quota that this one needs.
@@ -381,6 +382,7 @@ impl<B: Bucket, C: Cluster, R: Runtime> CreateJob<'_, B, C, R> {
         &self,
         target: Target,
         base: ChosenBase,
+        cipher: &Cipher,
         options: &CreateOptions<'_>,
     ) -> Result<CreatedBackup, JobError> {
         let Target {
@@ -413,7 +415,6 @@ impl<B: Bucket, C: Cluster, R: Runtime> CreateJob<'_, B, C, R> {
                 false => CompactionPolicy::ORDINARY,
             },
         };
-        let cipher = &self.repository.cipher;
         let uploaded = upload(&self.lease, cipher, plan, &source, &progress).await;
         let (uploaded, report) =
             uploaded.map_err(|error| self.name_late_snapshot(error, &snapshot))?;
@@ -452,7 +453,8 @@ impl<B: Bucket, C: Cluster, R: Runtime> CreateJob<'_, B, C, R> {
         backups: &[StoredBackup],
         full: bool,
     ) -> Result<Option<ChosenBase>, JobError> {
-        let Repository { name, cipher, .. } = self.repository;
+        let name = &self.repository.name;
+        let cipher = &self.repository.cipher.for_next_backup(backups);
         let checkpoints = self.lease.checkpoints(cipher).await?;
         let records = backups.iter().filter_map(|b| b.record.as_ref().ok());
         let records = records.chain(checkpoints.iter().map(|saved| &saved.record));
@@ -501,7 +503,7 @@ impl<B: Bucket, C: Cluster, R: Runtime> CreateJob<'_, B, C, R> {
         }))
     }
 
-    async fn take_snapshot(&self) -> Result<SnapshotInfo, JobError> {
+    async fn take_snapshot(&self, backups: &[StoredBackup]) -> Result<SnapshotInfo, JobError> {
         let (volume, bucket) = (self.prefix.volume, &self.repository.name);
         let existing = self.cluster.snapshots(volume).await?;
         let name = snapshots::unused_name(bucket, self.lease.number(), &existing);
@@ -510,7 +512,7 @@ impl<B: Bucket, C: Cluster, R: Runtime> CreateJob<'_, B, C, R> {
         if snapshot.owner == Owner::Unrecorded {
             // If this job is killed, the checkpoint proves to the next one that it may delete the snapshot.
             let checkpoint = Checkpoint::empty(self.volume.clone(), snapshot.record.clone());
-            let cipher = &self.repository.cipher;
+            let cipher = &self.repository.cipher.for_next_backup(backups);
             self.lease.save_checkpoint(&checkpoint, cipher).await?;
         }
         Ok(snapshot)

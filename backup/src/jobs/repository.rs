@@ -2,6 +2,7 @@
 
 use super::{JobError, Runtime};
 use crate::format::{BackupError, Cipher, Hold, Job, VolumePrefix, with_heartbeats};
+use crate::key_file::KeyFile;
 use bucket::config::BucketConfig;
 use bucket::s3::S3;
 use bucket::{Bucket, Fault, Retrying};
@@ -22,15 +23,19 @@ pub type RetryingS3 = Retrying<S3>;
 
 impl Repository {
     /// Reads the bucket file `NAME.toml` in `directory`, and its key file. Requests are retried for `timeout`.
-    pub fn open(directory: &Path, name: &str, timeout: Duration) -> Result<Self, JobError> {
+    pub fn open(
+        directory: &Path,
+        name: &str,
+        timeout: Duration,
+        warn: impl Fn(&str),
+    ) -> Result<Self, JobError> {
         let config = BucketConfig::load(directory, name);
         let config = config.map_err(|e| JobError::Usage(e.to_string()))?;
-        let cipher = match &config.key_file {
-            Some(path) => Cipher::read(path).map_err(|e| {
-                JobError::Usage(format!("cannot use key_file {}: {e}", path.display()))
-            })?,
-            None => Cipher::default(),
-        };
+        let KeyFile { cipher, warnings } =
+            KeyFile::read(config.key_file.as_deref()).map_err(JobError::Usage)?;
+        for warning in &warnings {
+            warn(warning);
+        }
         let client = S3::new(&config).map_err(|e| JobError::Failed(e.to_string()))?;
         Ok(Self {
             name: name.to_owned(),

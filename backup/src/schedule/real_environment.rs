@@ -95,8 +95,9 @@ impl From<JobError> for RunError {
 }
 
 impl<R, L> RealEnvironment<R, L> {
+    /// Omits the warnings about the key file, which each backup reports once.
     fn open(&self, bucket: &str) -> Result<Repository, JobError> {
-        Repository::open(&self.buckets, bucket, self.cluster.timeout)
+        Repository::open(&self.buckets, bucket, self.cluster.timeout, |_| ())
     }
 
     /// Waits until a snapshot is complete. Returns `false` if the snapshot was deleted instead.
@@ -185,7 +186,9 @@ impl<R: Runtime, L: Listener> Environment for RealEnvironment<R, L> {
 
     async fn create_backup(&self, job: &Job) -> Result<(Self::Backup, u32, u64), RunError> {
         let task = &job.task;
-        let repository = self.open(task.bucket().expect("the task is a backup"))?;
+        let bucket = task.bucket().expect("the task is a backup");
+        let warn = |text: &str| self.runtime.warning(text);
+        let repository = Repository::open(&self.buckets, bucket, self.cluster.timeout, warn)?;
         let mut options = CreateOptions::new(Uuid::from_bytes(task.volume.0));
         (options.full, options.record) = (job.full, false);
         options.schedule.clone_from(&task.name);

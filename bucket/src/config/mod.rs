@@ -9,6 +9,7 @@ use std::fmt;
 use std::io::{self, Read as _};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
+use trust::saved_text;
 
 /// The default directory of bucket files. A program with another configuration file uses `buckets/` beside that file.
 pub const DIRECTORY: &str = "/etc/ublkstor/buckets";
@@ -166,6 +167,7 @@ impl BucketConfig {
             }
         })?;
         config.normalize();
+        config.resolve_paths(directory);
         match config.check() {
             Ok(()) => Ok(config),
             Err((key, remedy)) => Err(ConfigError::Invalid { path, key, remedy }),
@@ -180,6 +182,22 @@ impl BucketConfig {
         let values = [&mut self.endpoint, &mut self.bucket, &mut self.prefix];
         for value in values.into_iter().chain(&mut self.sts_endpoint) {
             value.truncate(value.trim_end_matches('/').len());
+        }
+    }
+
+    /// Makes relative paths refer to the directory of the bucket file. Release 0.3 looks in the working directory, so a
+    /// file that exists there is still used.
+    fn resolve_paths(&mut self, directory: &Path) {
+        let paths = [
+            &mut self.key_file,
+            &mut self.ca_file,
+            &mut self.web_identity_token_file,
+        ];
+        for path in paths.into_iter().flatten() {
+            if path.is_relative() && !path.exists() {
+                let beside = directory.join(&path);
+                *path = std::path::absolute(&beside).unwrap_or(beside);
+            }
         }
     }
 
@@ -201,12 +219,14 @@ impl BucketConfig {
 pub(crate) fn read_limited(path: &Path, bytes_max: u64) -> io::Result<(String, u32)> {
     let file = std::fs::File::open(path)?;
     let mode = file.metadata()?.permissions().mode() & 0o7777;
-    let mut text = String::new();
-    if file.take(bytes_max + 1).read_to_string(&mut text)? as u64 > bytes_max {
+    let mut bytes = Vec::new();
+    if file.take(bytes_max + 1).read_to_end(&mut bytes)? as u64 > bytes_max {
         return Err(io::Error::other(format!(
             "it is larger than {} KiB",
             bytes_max >> 10
         )));
     }
+    let text = String::from_utf8(saved_text::to_utf8(&bytes).into_owned());
+    let text = text.map_err(|_| io::Error::other("it is not valid text; save it as UTF-8"))?;
     Ok((text, mode))
 }

@@ -12,7 +12,7 @@ const GOOD: &str = r#"
     secret_access_key = "hush-hush"
 "#;
 
-fn load(text: &str, mode: u32) -> Result<BucketConfig, String> {
+fn load(text: &(impl AsRef<[u8]> + ?Sized), mode: u32) -> Result<BucketConfig, String> {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("b.toml");
     fs::write(&path, text).unwrap();
@@ -156,4 +156,33 @@ fn debug_output_hides_the_session_token_and_the_proxy_password() {
     let lines = format!("session_token = 'hush'\nproxy = 'http://{login}proxy.example:3128'");
     let config = load(&format!("{GOOD}{lines}"), 0o600).unwrap();
     assert!(!format!("{config:?}").contains("hush"));
+}
+
+#[test]
+fn a_file_from_windows_has_the_same_meaning() {
+    let expected = load(GOOD, 0o600).unwrap();
+    let windows = format!("\u{feff}{}", GOOD.trim_end().replace('\n', "\r\n"));
+    let utf16: Vec<u8> = windows.encode_utf16().flat_map(u16::to_le_bytes).collect();
+    assert_eq!(load(&windows, 0o600).unwrap(), expected);
+    assert_eq!(load(&utf16, 0o600).unwrap(), expected);
+    assert!(
+        load(b"prefix = 'Z\xfcrich'", 0o600)
+            .unwrap_err()
+            .contains("save it as UTF-8")
+    );
+}
+
+#[test]
+fn a_relative_path_is_beside_the_bucket_file_unless_the_working_directory_has_it() {
+    let mut config = load(GOOD, 0o600).unwrap();
+    // Tests run in the directory of their crate.
+    for (written, used) in [
+        ("b.key", "/buckets/b.key"),
+        ("/b.key", "/b.key"),
+        ("Cargo.toml", "Cargo.toml"),
+    ] {
+        config.key_file = Some(written.into());
+        config.resolve_paths(Path::new("/buckets"));
+        assert_eq!(config.key_file, Some(used.into()));
+    }
 }

@@ -121,7 +121,7 @@ fn read(path: &Path) -> Result<InventoryFile, Failure> {
     if let Err(source) = read {
         return Err(Failure::Unreadable { file: name, source });
     }
-    match Inventory::from_json(&bytes) {
+    match Inventory::from_json(&trust::saved_text::to_utf8(&bytes)) {
         Ok(inventory) => Ok(InventoryFile { name, inventory }),
         Err(source) => Err(InputError::Invalid { file: name, source }.into()),
     }

@@ -45,7 +45,8 @@ impl BucketOptions {
         };
         let name = name.parse().map_err(Failure::Usage)?;
         let directory = self.config.with_file_name("buckets");
-        let repository = Repository::open(&directory, bucket, Duration::from_secs(self.timeout))?;
+        let repository =
+            Repository::open(&directory, bucket, Duration::from_secs(self.timeout), warn)?;
         BackupSource::open(repository, Process(Terminal), name).map(Some)
     }
 }

@@ -4,6 +4,7 @@ mod connect;
 mod create;
 mod export;
 mod ls;
+mod new_key;
 pub(crate) mod overdue;
 mod prune;
 mod restore;
@@ -150,6 +151,12 @@ pub(crate) enum Verb {
         #[command(flatten)]
         bucket: BucketArg,
     },
+    /// Create a key for encrypted backups: one line of text with a checksum. Needs neither the bucket nor the cluster.
+    #[command(after_help = "Example:\n  ubsctl backup new-key /etc/ublkstor/buckets/site.key")]
+    NewKey {
+        /// Write the key to this file, which must not exist. It gets mode 0600.
+        file: PathBuf,
+    },
 }
 
 impl From<JobError> for Failure {
@@ -210,6 +217,7 @@ pub(crate) async fn run(verb: Verb, globals: &Globals) -> Result<(), Failure> {
             }
             schedule::run(&context, volume.zip(bucket), setting).await
         }
+        Verb::NewKey { file } => new_key::run(&file, format),
         Verb::Run { once } => scheduler::run(globals, once).await,
         Verb::Delete {
             points,

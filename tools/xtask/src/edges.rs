@@ -10,7 +10,7 @@ use crate::finding::Finding;
 const ALLOWED: &[(&str, &[&str])] = &[
     ("shardmap", &[]),
     ("trust", &[]),
-    ("bucket", &["shardmap"]),
+    ("bucket", &["shardmap", "trust"]),
     ("slice", &["shardmap"]),
     ("reactor", &[]),
     ("ubs-capnp-derive", &[]),

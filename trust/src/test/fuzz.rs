@@ -4,7 +4,7 @@
 //! these parsers are much smaller than those of the protocols.
 
 use super::{HOST, claims, ring};
-use crate::{Identity, KeyRing, PrivateKey, Token, text};
+use crate::{Identity, KeyRing, PrivateKey, Token, saved_text, text};
 use fastrand::Rng;
 use std::time::{Duration, Instant};
 
@@ -78,7 +78,7 @@ fn fuzz_cluster_keys() {
     run_cases(|rng| {
         let damaged = damage_text(rng, "ubskey1", &original);
         if let Ok(ring) = KeyRing::parse(&damaged) {
-            assert_eq!(ring.encode(), damaged.trim());
+            assert_eq!(ring.encode(), saved_text::compact(&damaged));
         }
     });
 }

@@ -19,7 +19,7 @@ impl<B: Bucket, C: Cluster, R: Runtime> CreateJob<'_, B, C, R> {
         backups: &[StoredBackup],
         number_min: u32,
     ) -> Result<(Target, ChosenBase), JobError> {
-        let cipher = &self.repository.cipher;
+        let cipher = &self.repository.cipher.for_next_backup(backups);
         let mut older = all_snapshots(self.cluster, self.prefix.volume).await?;
         older.retain(|snapshot| snapshot.record.generation < own.record.generation);
         let (mut listed, mut base, mut missing) = (Vec::new(), None, None);

@@ -199,6 +199,28 @@ fn encryption_is_dropped_or_changed_only_on_request() {
     }
 }
 
+/// Returns a key as `echo` writes it, and the key of the same file after it has lost its newline.
+fn original_and_saved_key() -> (Cipher, Cipher) {
+    let line = "0123456789abcdef0123456789abcdef\n";
+    let saved = trust::BackupKey::parse(line.trim().as_bytes()).unwrap();
+    (Cipher::with_key(line.as_bytes()), Cipher::from(&saved))
+}
+
+#[test]
+fn a_key_file_that_was_saved_again_continues_the_backups_with_the_original_key() {
+    let (original, saved) = original_and_saved_key();
+    let mut world = world();
+    world.repository.cipher = original.clone();
+    world.back_up();
+    world.repository.cipher = saved;
+    world.cluster.write([5]);
+    let created = world.back_up_keeping(1);
+    assert_eq!(created.base_number, Some(1));
+    assert_eq!(created.pruned.unwrap().numbers, [1]);
+    world.repository.cipher = original;
+    world.verify(created.job).unwrap();
+}
+
 #[test]
 fn a_new_volume_is_not_uploaded_unencrypted_beside_encrypted_ones() {
     let mut world = world();

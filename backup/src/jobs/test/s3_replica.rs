@@ -305,6 +305,22 @@ fn the_key_cannot_change_while_a_backup_is_pinned() {
 }
 
 #[test]
+fn a_key_file_that_was_saved_again_keeps_the_backups_of_snapshots() {
+    let (original, saved) = super::original_and_saved_key();
+    let mut world = s3_world();
+    world.repository.cipher = original.clone();
+    world.user_snapshot("monday", 0..2);
+    world.pin(world.back_up().job);
+    world.repository.cipher = saved;
+    world.cluster.write([5]);
+    let created = world.back_up_keeping(1);
+    assert_eq!(created.base_number, Some(2));
+    assert_eq!(world.numbers(), [1, 2, 3]);
+    world.repository.cipher = original;
+    world.verify(created.job).unwrap();
+}
+
+#[test]
 fn after_damage_all_snapshots_are_uploaded_again() {
     let world = s3_world();
     world.user_snapshot("monday", 0..2);

@@ -2,6 +2,7 @@
 
 use crate::context::{Context, Globals};
 use crate::failure::Failure;
+use crate::output::eprint_line;
 use backup::jobs::{MetadCluster, Repository};
 
 /// The `--bucket` option.
@@ -17,6 +18,7 @@ pub(super) fn open_bucket(name: &str, globals: &Globals) -> Result<Repository, F
         &globals.buckets(),
         name,
         globals.timeout_duration(),
+        |text| eprint_line(&format!("ubsctl: {text}")),
     )?)
 }
 

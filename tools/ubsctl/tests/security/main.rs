@@ -19,6 +19,7 @@ mod test {
     mod roles;
     #[path = "../../../../storaged/tests/processes/test/s3_server.rs"]
     mod s3_server;
+    mod saved_files;
     mod standard_hosts;
     mod test_host;
     mod tools;

@@ -36,6 +36,10 @@ fn lay_out() -> Cluster {
     let files = [
         ("s1.json", inventory(1).to_string()),
         ("s2.json", inventory(2).to_string()),
+        (
+            "windows.json",
+            format!("\u{feff}{:#}", inventory(2)).replace('\n', "\r\n"),
+        ),
         ("copy.json", inventory(2).to_string()),
         ("foreign.json", foreign.to_string()),
         ("cut.json", inventory(2).to_string()[..100].to_owned()),
@@ -64,6 +68,7 @@ fn a_dry_run_and_a_refused_rebuild_write_nothing() {
     let cluster = lay_out();
     let cases = [
         ("s1.json s2.json --dry-run", 0, "volumes recovered: 1"),
+        ("s1.json windows.json --dry-run", 0, "volumes recovered: 1"),
         ("s1.json --partial --accept-stale --dry-run", 0, "WARNING"),
         ("s1.json --dry-run", 1, "has no inventory"),
         ("s1.json --partial", 1, "use --accept-stale"),

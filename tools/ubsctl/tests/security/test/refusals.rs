@@ -325,7 +325,7 @@ fn a_server_heals_a_corrupt_block_from_a_peer_without_a_ticket() {
 }
 
 /// Writes the bucket file `site`, for a new S3 server on loopback.
-fn start_bucket(cluster: &Cluster) {
+pub(super) fn start_bucket(cluster: &Cluster) {
     let (server, bucket) = (
         s3_server::start(&cluster.path("objects")),
         s3_server::BUCKET,
