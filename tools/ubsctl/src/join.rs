@@ -30,7 +30,7 @@ use input::Address;
 use report::Joined;
 use std::io::Read as _;
 use std::path::PathBuf;
-use trust::{Role, Token};
+use trust::{Role, Token, saved_text};
 
 /// The number of bytes that are read from standard input. It exceeds the size of any token.
 const INPUT_BYTES_MAX: u64 = 16 * 1024;
@@ -69,11 +69,13 @@ fn read_tokens(argument: &str) -> Result<Vec<Token>, Failure> {
         let mut stdin = std::io::stdin().take(INPUT_BYTES_MAX);
         let read = stdin.read_to_end(&mut input);
         read.map_err(|error| Failure::error(format!("cannot read standard input: {error}")))?;
-        String::from_utf8_lossy(&input)
+        saved_text::to_string(&input)
     } else {
         argument.into()
     };
-    if text.trim().is_empty() {
+    // A comment may contain a comma.
+    let text = saved_text::compact(&text);
+    if text.is_empty() {
         return Err(Failure::usage(
             "the token is empty; create one with `ubsctl token`",
         ));

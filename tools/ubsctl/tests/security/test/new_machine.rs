@@ -265,11 +265,13 @@ fn a_name_in_use_is_refused_with_a_remedy_for_both_daemons_and_a_missing_store_i
 }
 
 #[test]
-fn a_person_needs_no_option_after_joining() {
+fn a_person_needs_no_option_after_joining_with_a_saved_token() {
     let cluster = Cluster::start(SMALL);
     let token = cluster.run("token admin --for alice");
     assert_eq!(token.stderr, b"", "a pipe needs no instructions");
-    write(cluster.path("token"), token.stdout).unwrap();
+    let (first, second) = str::from_utf8(&token.stdout).unwrap().split_at(72);
+    let saved = format!("\u{feff}# For Alice, by mail\r\n{first}\r\n{second}");
+    write(cluster.path("token"), saved).unwrap();
     let mut join = cluster.command("join -");
     join.stdin(File::open(cluster.path("token")).unwrap());
     assert!(join.env_remove("UBS_IDENTITY").status().unwrap().success());
