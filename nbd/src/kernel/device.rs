@@ -4,10 +4,11 @@
 use super::error::Error;
 use super::netlink::{Attributes, Family};
 use crate::exports::ExportSpec;
-use crate::limits::{CONNECTION_BUFFER_BYTES_MAX, PIECE_BYTES_MAX, RANGE_BYTES_MAX};
+use crate::limits::PIECE_BYTES_MAX;
 use crate::proto::handshake::transmission_flags;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::{Errno, retry_on_intr};
+use rustix::net::sockopt::set_socket_send_buffer_size_force;
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::net::UnixStream;
@@ -30,6 +31,7 @@ const ATTR_DEAD_CONN_TIMEOUT: u16 = 8;
 const ATTR_BACKEND_IDENTIFIER: u16 = 10;
 const SOCK_ITEM: u16 = 1;
 const SOCK_FD: u16 = 1;
+const CFLAG_DESTROY_ON_DISCONNECT: u64 = 1 << 0;
 const CFLAG_DISCONNECT_ON_CLOSE: u64 = 1 << 1;
 
 const SYSFS: &str = "/sys/devices/virtual/block";
@@ -44,9 +46,25 @@ const RESEND_INTERVAL_MS: u32 = 1000;
 const STOP_WAIT: Duration = Duration::from_secs(3);
 const STOP_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
+/// How many unused numbers a creation tries. Another program can take one at the same moment.
+const NUMBER_ATTEMPTS: usize = 8;
+
+/// The send buffer for requests, which holds several large ones.
+const REQUEST_BUFFER_BYTES: usize = 512 << 10;
+/// The send buffer for replies. It holds the replies to all 128 requests of the driver's queue, so that the server
+/// never stops reading because a reply is unread. That would be a deadlock: the driver's receiver can wait for its
+/// timer, the timer for a sender, and the sender for the server. The memory is used only in that situation.
+const REPLY_BUFFER_BYTES: usize = 2 * 128 * PIECE_BYTES_MAX as usize;
+
+/// The kernels whose driver resizes a device without waiting for its requests. Later ones wait while they hold the lock
+/// that a reconnect needs, so a server that died meanwhile would block all devices until a reboot. A probe would run
+/// that same risk.
+const KERNELS_WITH_SAFE_RESIZE: [&str; 2] = ["5.15.", "6.1."];
+
 /// Checks that this process can reach the driver and configure its devices.
 pub fn check_driver() -> Result<(), Error> {
     driver()?;
+    socket_pair()?;
     match rustix::fs::access(SYSFS, rustix::fs::Access::WRITE_OK) {
         // The directory appears with the first device.
         Ok(()) | Err(Errno::NOENT) => Ok(()),
@@ -98,24 +116,35 @@ impl Device {
         Ok(devices)
     }
 
-    /// Creates a device with an unused number. Also returns the server's end of its connection.
+    /// Creates a device, which disappears when it is disconnected. Also returns the server's end of its connection.
+    ///
+    /// The driver's idle devices are left alone, because they keep their permissions and settings from user to user.
     pub fn create(identifier: String, spec: &ExportSpec) -> Result<(Self, OwnedFd), Error> {
         check_driver()?;
         let (ours, kernels) = socket_pair()?;
-        let request = socket_attribute(&kernels)
-            .string(ATTR_BACKEND_IDENTIFIER, &identifier)
-            .u64(ATTR_SIZE_BYTES, spec.size_bytes)
-            .u64(ATTR_BLOCK_SIZE_BYTES, spec.sector_bytes.into())
-            .u64(
-                ATTR_SERVER_FLAGS,
-                transmission_flags(spec.geometry()).into(),
-            )
-            .u64(ATTR_DEAD_CONN_TIMEOUT, RECONNECT_WAIT_S);
-        let _numbers = lock_numbers();
-        let reply = driver()?.call(CMD_CONNECT, &request);
-        let number = reply.and_then(|reply| reply.get_u32(ATTR_INDEX));
-        let number = number.map_err(|errno| Error::call("create an NBD device", errno))?;
-        Ok((Self { number, identifier }, ours))
+        let flags = transmission_flags(spec.geometry());
+        let (driver, _numbers) = (driver()?, lock_numbers());
+        let mut refusal = Errno::BUSY;
+        let unused = (0..u32::MAX).filter(|number| !setting_path(*number, "").exists());
+        for number in unused.take(NUMBER_ATTEMPTS) {
+            let request = socket_attribute(&kernels)
+                .u32(ATTR_INDEX, number)
+                .string(ATTR_BACKEND_IDENTIFIER, &identifier)
+                .u64(ATTR_SIZE_BYTES, spec.size_bytes)
+                .u64(ATTR_BLOCK_SIZE_BYTES, spec.sector_bytes.into())
+                .u64(ATTR_SERVER_FLAGS, flags.into())
+                .u64(ATTR_CLIENT_FLAGS, CFLAG_DESTROY_ON_DISCONNECT)
+                .u64(ATTR_DEAD_CONN_TIMEOUT, RECONNECT_WAIT_S);
+            match driver.call(CMD_CONNECT, &request) {
+                Ok(_) => return Ok((Self { number, identifier }, ours)),
+                Err(errno) => refusal = errno,
+            }
+            // EINVAL means that the previous device with this number is still being removed.
+            if !matches!(refusal, Errno::BUSY | Errno::EXIST | Errno::INVAL) {
+                break;
+            }
+        }
+        Err(Error::call("create an NBD device", refusal))
     }
 
     pub fn path(&self) -> PathBuf {
@@ -131,7 +160,8 @@ impl Device {
     pub fn reconnect(&self) -> Result<OwnedFd, Error> {
         let (ours, kernels) = socket_pair()?;
         // The previous server may have died during a stop, so reset the flags.
-        let request = socket_attribute(&kernels).u64(ATTR_CLIENT_FLAGS, 0);
+        let request =
+            socket_attribute(&kernels).u64(ATTR_CLIENT_FLAGS, CFLAG_DESTROY_ON_DISCONNECT);
         self.reconfigure("reconnect", request)?;
         // If the driver has not noticed the end of the old connection yet, it drops the socket and reports success.
         drop(kernels);
@@ -144,8 +174,8 @@ impl Device {
     }
 
     /// Applies the queue settings that the server relies on, and announces the device to udev.
-    pub fn configure(&self, read_only: bool) -> Result<(), Error> {
-        let mut settings = vec![
+    pub fn configure(&self) -> Result<(), Error> {
+        let settings = [
             ("queue/io_timeout", RESEND_INTERVAL_MS.to_string()),
             // With a scheduler, a request whose transmission a signal interrupts can get another tag, and older drivers
             // then match its reply to the wrong request.
@@ -153,10 +183,6 @@ impl Device {
             // The kernel understands only simple replies, which cannot report an error after their first piece.
             ("queue/max_sectors_kb", (PIECE_BYTES_MAX >> 10).to_string()),
         ];
-        if !read_only {
-            // Older drivers allow merged discards whose length overflows the request's 32 bits.
-            settings.push(("queue/discard_max_bytes", RANGE_BYTES_MAX.to_string()));
-        }
         let mut script = String::new();
         for (name, value) in settings {
             let current = read_setting(self.number, name)?.unwrap_or_default();
@@ -177,8 +203,17 @@ impl Device {
         written.map_err(|cause| self.failure("announce", cause))
     }
 
-    /// Sets the size. Newer drivers first wait for the requests in flight, and accept no other command meanwhile.
     pub fn resize(&self, size_bytes: u64) -> Result<(), Error> {
+        let release = rustix::system::uname()
+            .release()
+            .to_string_lossy()
+            .into_owned();
+        if !KERNELS_WITH_SAFE_RESIZE
+            .iter()
+            .any(|safe| release.starts_with(safe))
+        {
+            return Err(Error::UnsafeResize(release));
+        }
         let request = Attributes::default().u64(ATTR_SIZE_BYTES, size_bytes);
         self.reconfigure("resize", request)
     }
@@ -188,8 +223,9 @@ impl Device {
     /// The driver is told to disconnect at the last close, and the device is then opened and closed once. So the kernel
     /// itself decides whether there is another user, and no program can open the device after that decision.
     pub fn stop(&self) -> Result<(), Error> {
-        let set_flags = |flags| {
-            let request = Attributes::default().u64(ATTR_CLIENT_FLAGS, flags);
+        let set_flags = |flags: u64| {
+            let request =
+                Attributes::default().u64(ATTR_CLIENT_FLAGS, flags | CFLAG_DESTROY_ON_DISCONNECT);
             self.reconfigure("stop", request)
         };
         let waited = set_flags(CFLAG_DISCONNECT_ON_CLOSE).and_then(|()| self.wait_for_last_close());
@@ -216,8 +252,12 @@ impl Device {
         }
         let request = Attributes::default().u32(ATTR_INDEX, self.number);
         let done = driver.call(CMD_DISCONNECT, &request);
-        done.map_err(|errno| self.failure("disconnect", errno))?;
-        self.announce()
+        let done = done.map_err(|errno| self.failure("disconnect", errno));
+        // Both steps fail if the last user has closed the device meanwhile.
+        match done.and_then(|_| self.announce()) {
+            Err(error) if self.exists()? => Err(error),
+            Ok(()) | Err(_) => Ok(()),
+        }
     }
 
     fn exists(&self) -> Result<bool, Error> {
@@ -260,11 +300,12 @@ impl Device {
 fn socket_pair() -> Result<(OwnedFd, OwnedFd), Error> {
     let failure = |cause| Error::call("create the socket pair of an NBD device", cause);
     let (ours, kernels) = UnixStream::pair().map_err(failure)?;
-    for end in [&ours, &kernels] {
-        // The default holds little more than one large request. `net.core.wmem_max` caps this size.
-        let bytes = CONNECTION_BUFFER_BYTES_MAX as usize;
-        let set = rustix::net::sockopt::set_socket_send_buffer_size(end, bytes);
-        set.map_err(|errno| failure(errno.into()))?;
+    for (end, bytes) in [
+        (&ours, REPLY_BUFFER_BYTES),
+        (&kernels, REQUEST_BUFFER_BYTES),
+    ] {
+        set_socket_send_buffer_size_force(end, bytes)
+            .map_err(|errno| Error::BufferRefused(errno.into()))?;
     }
     Ok((ours.into(), kernels.into()))
 }

@@ -23,6 +23,12 @@ pub enum Error {
     Disconnected(u32),
     #[error("/dev/nbd{0} still has its previous connection")]
     StillConnected(u32),
+    #[error("cannot enlarge the socket buffers of an NBD device ({0}); give clientd CAP_NET_ADMIN")]
+    BufferRefused(io::Error),
+    #[error(
+        "Linux {0} cannot safely resize an NBD device that is attached; detach the volume and attach it again"
+    )]
+    UnsafeResize(String),
     #[error("cannot {what}: {cause}; the kernel log may give the reason")]
     Call { what: String, cause: io::Error },
 }

@@ -34,7 +34,8 @@ pub enum Event {
     /// The device could not be created, or has been disconnected.
     Lost(String),
     PauseEnded,
-    Configured,
+    /// An error means that the device was disconnected, because it could not be configured.
+    Configured(Result<(), String>),
     Resized(Result<(), String>),
     Stopped(Result<(), String>),
 }
@@ -100,10 +101,6 @@ impl Lifecycle {
         self.is_stop_wanted = true;
     }
 
-    pub const fn is_waiting_to_grow(&self) -> bool {
-        self.wanted_bytes.is_some()
-    }
-
     pub fn on_event(&mut self, event: Event) -> Option<Report> {
         match event {
             Event::Connected => {
@@ -115,7 +112,10 @@ impl Lifecycle {
                 self.link = Link::Down;
                 self.end.get_or_insert(Report::Failed(reason));
             }
-            Event::Configured => {
+            Event::Configured(Err(reason)) => {
+                (self.operation, self.end) = (None, Some(Report::Failed(reason)))
+            }
+            Event::Configured(Ok(())) => {
                 (self.operation, self.is_configured) = (None, true);
                 return self.end.is_none().then_some(Report::Live);
             }
@@ -142,10 +142,7 @@ impl Lifecycle {
     }
 
     /// Returns the next action, if one is due.
-    ///
-    /// `has_older_requests` says whether requests from before the last [`Self::grow`] are still in progress. A resize
-    /// waits for them here instead of in the driver, where a stalled volume would block the commands for all devices.
-    pub fn next(&mut self, has_older_requests: bool) -> Option<Action> {
+    pub fn next(&mut self) -> Option<Action> {
         if let Some(end) = &self.end {
             let is_idle =
                 self.operation.is_none() && matches!(self.link, Link::Down | Link::Closed);
@@ -163,13 +160,13 @@ impl Lifecycle {
             }
             _ if self.operation.is_some() => None,
             Link::Connecting | Link::Up | Link::Pausing => {
-                self.operation = self.next_operation(has_older_requests);
+                self.operation = self.next_operation();
                 self.operation.clone()
             }
         }
     }
 
-    fn next_operation(&mut self, has_older_requests: bool) -> Option<Action> {
+    fn next_operation(&mut self) -> Option<Action> {
         let is_up = self.link == Link::Up;
         if is_up && !self.is_configured {
             return Some(Action::Configure);
@@ -177,9 +174,7 @@ impl Lifecycle {
         if self.exists && self.is_stop_wanted {
             return Some(Action::Stop);
         }
-        let size_bytes = self
-            .wanted_bytes
-            .take_if(|_| is_up && !has_older_requests)?;
+        let size_bytes = self.wanted_bytes.take_if(|_| is_up)?;
         Some(Action::Resize { size_bytes })
     }
 }

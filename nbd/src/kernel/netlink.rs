@@ -52,10 +52,6 @@ impl Attributes {
         self
     }
 
-    pub(super) fn get_u32(&self, kind: u16) -> Result<u32, Errno> {
-        self.get(kind).map(u32::from_ne_bytes)
-    }
-
     fn get<const N: usize>(&self, kind: u16) -> Result<[u8; N], Errno> {
         let mut at = 0;
         while u16::from_ne_bytes(field(&self.0, at + 2)?) != kind {
@@ -143,8 +139,8 @@ mod test {
     #[test]
     fn an_attribute_is_found_after_padded_ones_and_a_missing_one_is_an_error() {
         let attributes = Attributes::default().string(1, "five!").u64(2, 7).u32(3, 9);
-        assert_eq!(attributes.get_u32(3), Ok(9));
-        assert_eq!(attributes.get_u32(4), Err(Errno::BADMSG));
-        assert_eq!(Attributes(vec![0; 8]).get_u32(1), Err(Errno::BADMSG));
+        assert_eq!(attributes.get(3), Ok(9u32.to_ne_bytes()));
+        assert_eq!(attributes.get::<4>(4), Err(Errno::BADMSG));
+        assert_eq!(Attributes(vec![0; 8]).get::<4>(1), Err(Errno::BADMSG));
     }
 }

@@ -182,6 +182,7 @@ fn the_kernel_needs_no_handshake_has_no_deadline_and_sees_growth() {
         .server
         .serve_kernel(&mut rig.io, export, placeholder.into());
     assert_eq!(served, Ok(()));
+    rig.server.on_iteration_end(&mut rig.io, &mut rig.memory);
     let beyond = write(1, 4096, &[7; 4096]);
     assert_eq!(rig.call(socket, &beyond).error, 28);
     rig.server.grow(export, 8192);

@@ -14,7 +14,6 @@ daemon() { ubsctl dev "$1" --dir "$dir" "$2" > /dev/null 5<&-; }
 now() { cut -d' ' -f1 /proc/uptime | tr -d .; }
 explains() { ubsctl volume explain v | grep -q "$1"; }
 read_block() { dd if="$1" of=/dev/null bs=4k count=1 iflag=direct 2> /dev/null; }
-is_disconnected() { [ ! -e "/sys/block/${1##*/}/pid" ]; }
 has_new_device() { dev=$(ubsctl volume show v -o json | field device) && [ -b "$dev" ] && [ "$dev" != "$old" ]; }
 # Kills clientd while the device is open and has an unflushed write, and starts a read, which waits.
 orphan_device() {
@@ -38,7 +37,7 @@ is_replaced() {
     read_block "$dev" || lose "the new device does not work"
     ! read_block "$old" || lose "the old device works again"
     exec 5<&-
-    wait_for 20 "the release of $old" is_disconnected "$old"
+    wait_for 20 "the removal of $old" test ! -e "$old"
 }
 for name in v plain; do ubsctl volume create $name --size 32MiB --replicas 1 --wait --timeout 60; done
 
@@ -54,13 +53,19 @@ e2fsck -fn /dev/nbd0 > /dev/null || lose "the file system is corrupt"
 
 say "a device beside it, which is not offered on the socket"
 attach v dev
-same "the device" /dev/nbd1 "$dev"
-queue=/sys/block/nbd1/queue
+same "the device" /dev/nbd16 "$dev"
+queue=/sys/block/nbd16/queue
 same "the queue" "4096 write back 1 128" "$(cd $queue && cat logical_block_size write_cache fua max_sectors_kb | xargs)"
 refuses "a second client" nbd-client -unix "$dir/clientd/run/nbd.sock" -N v /dev/nbd5
 head -c 1m /dev/urandom | dd of="$dev" conv=fsync 2> /dev/null
 blkdiscard -f "$dev"
 same "discarded data" "$(head -c 1m /dev/zero | md5sum)" "$(head -c 1m "$dev" | md5sum)"
+
+say "large reads and writes that take longer than the kernel's timer do not deadlock"
+echo 10 > $queue/io_timeout
+fio --name=mixed --thread --filename="$dev" --rw=randrw --rwmixread=80 --bs=128k --direct=1 --ioengine=libaio \
+    --iodepth=64 --numjobs=3 --eta=never > /tmp/verify.out 2>&1 &
+ends $! 0 fio
 
 say "a detach waits for the last user, whose buffered write survives"
 exec 5<> "$dev"
@@ -69,7 +74,7 @@ wait_for 60 "the refusal" explains "$dev is in use"
 echo buffered >&5
 exec 5<&-
 wait_for 90 "the detach" state_is v detached
-is_disconnected "$dev" || lose "$dev is still connected"
+wait_for 20 "the removal of $dev" test ! -e "$dev"
 read_block /dev/nbd0 || lose "the other program's device has failed"
 nbd-client -d /dev/nbd0
 ubsctl volume detach plain --wait --timeout 60

@@ -34,7 +34,7 @@ wait_for 60 "the store" store_is online
 say "attach and IO"
 ubsctl volume create v --size 8MiB --replicas 1 --wait --timeout 60 || lose "create"
 attach v dev
-same "the device" "/dev/${device_prefix}0" "$dev"
+same "the kind of device" "/dev/$device_prefix" "${dev%%[0-9]*}"
 head -c 8m /dev/urandom > /tmp/data
 write_half() { dd if=/tmp/data of="$dev" bs=1M skip="$1" seek="$1" count=4 oflag=direct conv=fsync 2> /dev/null; }
 write_half 0 || lose "write"

@@ -4,38 +4,40 @@ use super::*;
 
 fn live() -> Lifecycle {
     let mut device = Lifecycle::new(1);
-    assert_eq!(device.next(false), Some(Action::Connect));
+    assert_eq!(device.next(), Some(Action::Connect));
     device.on_event(Event::Connected);
-    assert_eq!(device.next(false), Some(Action::Configure));
-    assert_eq!(device.on_event(Event::Configured), Some(Report::Live));
-    assert_eq!(device.next(false), None);
+    assert_eq!(device.next(), Some(Action::Configure));
+    assert_eq!(
+        device.on_event(Event::Configured(Ok(()))),
+        Some(Report::Live)
+    );
+    assert_eq!(device.next(), None);
     device
 }
 
 #[test]
-fn a_resize_waits_for_older_requests_and_is_not_repeated() {
+fn a_resize_is_not_repeated() {
     let mut device = live();
     device.grow(2);
-    assert_eq!(device.next(true), None);
-    assert_eq!(device.next(false), Some(Action::Resize { size_bytes: 2 }));
+    assert_eq!(device.next(), Some(Action::Resize { size_bytes: 2 }));
     device.grow(2);
     assert_eq!(device.on_event(Event::Resized(Ok(()))), Some(Report::Grown));
-    assert_eq!(device.next(false), None);
+    assert_eq!(device.next(), None);
 }
 
 #[test]
 fn a_device_that_its_own_stop_has_disconnected_is_gone_and_has_not_failed() {
     let mut device = live();
     device.stop();
-    assert_eq!(device.next(false), Some(Action::Stop));
+    assert_eq!(device.next(), Some(Action::Stop));
     device.on_event(Event::Closed);
-    assert_eq!(device.next(false), Some(Action::Pause { ms: PAUSE_MS_MIN }));
+    assert_eq!(device.next(), Some(Action::Pause { ms: PAUSE_MS_MIN }));
     device.on_event(Event::PauseEnded);
-    assert_eq!(device.next(false), Some(Action::Connect));
+    assert_eq!(device.next(), Some(Action::Connect));
     device.on_event(Event::Lost("disconnected".to_owned()));
-    assert_eq!(device.next(false), None);
+    assert_eq!(device.next(), None);
     device.on_event(Event::Stopped(Ok(())));
-    assert_eq!(device.next(false), Some(Action::Report(Report::Gone)));
+    assert_eq!(device.next(), Some(Action::Report(Report::Gone)));
 }
 
 /// A lifecycle with the actions that it has in progress.
@@ -52,7 +54,7 @@ fn results_of(action: &Action) -> Vec<Event> {
     match action {
         Action::Connect => vec![Event::Connected, Event::Closed, Event::Lost(String::new())],
         Action::Pause { .. } => vec![Event::PauseEnded],
-        Action::Configure => vec![Event::Configured],
+        Action::Configure => results.map(Event::Configured).into(),
         Action::Resize { .. } => results.map(Event::Resized).into(),
         Action::Stop => results.map(Event::Stopped).into(),
         Action::Report(_) => unreachable!("a report has no result"),
@@ -62,7 +64,7 @@ fn results_of(action: &Action) -> Vec<Event> {
 impl World {
     /// Checks every continuation of up to `depth` events, and returns how many of them end the device.
     fn explore(mut self, depth: u32) -> u32 {
-        while let Some(action) = self.device.next(false) {
+        while let Some(action) = self.device.next() {
             if let Action::Report(_) = action {
                 assert!(self.is_removed && !self.is_connected && self.running.is_empty());
                 return 1;
@@ -112,7 +114,10 @@ impl World {
         let mut next = self.clone();
         next.is_connected =
             event == Event::Connected || (self.is_connected && event != Event::Closed);
-        next.is_removed |= matches!(event, Event::Lost(_) | Event::Stopped(Ok(())));
+        next.is_removed |= matches!(
+            event,
+            Event::Lost(_) | Event::Configured(Err(_)) | Event::Stopped(Ok(()))
+        );
         next.device.on_event(event);
         next
     }

@@ -17,7 +17,8 @@ pub(super) enum Job {
     Reconnect(Device),
     Configure {
         device: Device,
-        read_only: bool,
+        /// The device has no users yet.
+        is_new: bool,
     },
     Resize {
         device: Device,
@@ -43,9 +44,12 @@ impl Job {
             Self::Reconnect(device) => {
                 return Ok(JobResult::Connection(device.clone(), device.reconnect()?));
             }
-            Self::Configure { device, read_only } => {
-                device.configure(*read_only).map(|()| Event::Configured)
-            }
+            Self::Configure { device, is_new } => match device.configure() {
+                Err(error) if *is_new => device
+                    .disconnect()
+                    .map(|()| Event::Configured(Err(error.to_string()))),
+                done => done.map(|()| Event::Configured(Ok(()))),
+            },
             Self::Resize { device, size_bytes } => {
                 device.resize(*size_bytes).map(|()| Event::Resized(Ok(())))
             }
@@ -64,8 +68,8 @@ impl Job {
                 Event::Closed
             }
             (Self::Configure { .. }, _) => {
-                tracing::error!(%error, "the device keeps the kernel's default queue settings");
-                Event::Configured
+                tracing::error!(%error, "the device keeps its present queue settings");
+                Event::Configured(Ok(()))
             }
             (Self::Resize { .. }, _) => Event::Resized(Err(error.to_string())),
             (Self::Stop(_), _) => Event::Stopped(Err(error.to_string())),

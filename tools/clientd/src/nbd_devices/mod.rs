@@ -21,8 +21,6 @@ use volume::VolumeEvent;
 
 /// The token of the jobs' doorbell, and of the pauses between connections.
 const JOBS_TOKEN: Token = Token::of(OWNER_NBD_DEVICE_JOBS);
-/// Set in the ID of a request that was submitted while its device was waiting to grow. No piece has this bit.
-const AFTER_GROW: u64 = 1 << 63;
 
 /// What is known about a volume's device before it is created or taken over.
 #[derive(Debug)]
@@ -41,8 +39,7 @@ struct Disk {
     /// `None` until the kernel has created it.
     device: Option<Device>,
     lifecycle: Lifecycle,
-    /// The number of requests in progress without [`AFTER_GROW`].
-    older_requests: u32,
+    is_takeover: bool,
 }
 
 impl Disk {
@@ -129,14 +126,14 @@ impl NbdDevices {
     /// Starts the actions that are due for a volume.
     fn advance(&mut self, io: &mut dyn Driver, volume: VolumeId) {
         while let Some(disk) = self.table.disks.get_mut(&volume)
-            && let Some(action) = disk.lifecycle.next(disk.older_requests > 0)
+            && let Some(action) = disk.lifecycle.next()
         {
             let start = |job| self.jobs.start(volume, job);
             match action {
                 Action::Connect => start(disk.connect_job()),
                 Action::Configure => start(Job::Configure {
                     device: disk.device(),
-                    read_only: disk.spec.read_only,
+                    is_new: !disk.is_takeover,
                 }),
                 Action::Resize { size_bytes } => start(Job::Resize {
                     device: disk.device(),
@@ -205,12 +202,7 @@ impl nbd::Backend for Backend<'_> {
         piece: Piece,
     ) -> Result<(), Fault> {
         let volume = self.table.volumes[&export];
-        let disk = self.table.disk(volume);
-        let is_older = !disk.lifecycle.is_waiting_to_grow();
-        let id = if is_older { id.0 } else { id.0 | AFTER_GROW };
-        nbd_pieces::submit(io, self.gate, volume, id, piece)?;
-        disk.older_requests += u32::from(is_older);
-        Ok(())
+        nbd_pieces::submit(io, self.gate, volume, id.0, piece)
     }
 
     fn admit(&mut self, _: ExportId) -> Result<(), String> {
@@ -279,8 +271,8 @@ impl FrontEnd for NbdDevices {
             lifecycle: Lifecycle::new(device_bytes.unwrap_or(spec.size_bytes)),
             identifier,
             spec,
+            is_takeover: device.is_some(),
             device,
-            older_requests: 0,
         };
         self.table.volumes.insert(disk.export, volume);
         self.table.disks.insert(volume, disk);
@@ -316,18 +308,10 @@ impl FrontEnd for NbdDevices {
 
     fn on_event(&mut self, _: &mut dyn Driver, event: VolumeEvent) -> Option<Infallible> {
         if let VolumeEvent::HostDone {
-            volume,
-            id,
-            result,
-            buffer,
+            id, result, buffer, ..
         } = event
         {
-            nbd_pieces::complete(&mut self.server, PieceId(id & !AFTER_GROW), result, buffer);
-            let disk = self.table.disk(volume);
-            disk.older_requests -= u32::from(id & AFTER_GROW == 0);
-            if disk.lifecycle.is_waiting_to_grow() {
-                self.table.changed.insert(volume);
-            }
+            nbd_pieces::complete(&mut self.server, PieceId(id), result, buffer);
         } else if let VolumeEvent::SaveTakeoverState {
             volume,
             epoch,
