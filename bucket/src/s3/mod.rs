@@ -7,6 +7,7 @@ mod credentials;
 mod errors;
 mod listing;
 mod range;
+mod resolver;
 mod sdk;
 mod stall;
 #[cfg(test)]

@@ -1,5 +1,6 @@
 //! The SDK's HTTP client, with a limit on the size of responses and a timeout for stalled requests.
 
+use super::resolver::Resolver;
 use super::stall::{HALVINGS_MAX, Sample, Watchdog, unacknowledged_bytes};
 use super::tls;
 use crate::OBJECT_BYTES_MAX;
@@ -30,6 +31,7 @@ const CHUNK_BYTES: usize = 64 << 10;
 #[derive(Clone, Debug)]
 pub(super) struct Transport {
     connector: Arc<Connector>,
+    resolver: Resolver,
     tick: Duration,
     /// Grows when an upload times out after the peer has acknowledged all of it. The peer may be a proxy that buffers
     /// whole requests for a slow line, so later uploads get more time.
@@ -43,13 +45,18 @@ impl Transport {
                 .map_err(|_| io::Error::other("`proxy` in the bucket file is not a valid URL"))?,
             None => ProxyConfig::disabled(),
         };
+        let resolver = Resolver::default();
+        if let Some(url) = &config.proxy {
+            resolver.record_port(url.reveal());
+        }
         let connector = Connector::builder()
             .proxy_config(proxy)
             .tls_provider(Provider::Rustls(CryptoMode::Ring))
             .tls_context(tls::context(config)?)
-            .build();
+            .build_with_resolver(resolver.clone());
         Ok(Self {
             connector: Arc::new(connector),
+            resolver,
             tick,
             halvings: Arc::default(),
         })
@@ -60,6 +67,7 @@ impl Transport {
         &self,
         mut request: HttpRequest,
     ) -> Result<HttpResponse, ConnectorError> {
+        self.resolver.record_port(request.uri());
         let progress = Progress::default();
         let connection = CaptureSmithyConnection::new();
         request.add_extension(connection.clone());
