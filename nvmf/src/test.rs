@@ -9,6 +9,8 @@ mod fuzz_initiator;
 mod fuzz_target;
 mod handshakes;
 mod limits;
+mod path_probe;
+mod queue_budget;
 mod rig;
 mod sockets;
 mod wire;

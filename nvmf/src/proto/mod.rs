@@ -10,6 +10,7 @@ pub mod fabrics;
 pub mod host;
 pub mod identify;
 pub mod log;
+pub mod path_probe;
 pub mod pdu;
 pub mod receive;
 pub mod sqe;

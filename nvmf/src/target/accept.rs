@@ -8,8 +8,8 @@
 //! until that one has closed. Further connections wait in the kernel's backlog in the meantime.
 
 use super::limits::{
-    ACCEPT_RETRY_NS, HEADER_PAGE_BYTES, STAGING_BYTES, UNADMITTED_GRACE_NS, UNADMITTED_MAX,
-    UNADMITTED_MIN, UNADMITTED_SHARE,
+    ACCEPT_RETRY_NS, FULL_REMEDY, HEADER_PAGE_BYTES, STAGING_BYTES, UNADMITTED_GRACE_NS,
+    UNADMITTED_MAX, UNADMITTED_MIN, UNADMITTED_SHARE,
 };
 use super::link::Link;
 use super::purpose::Purpose;
@@ -54,6 +54,12 @@ impl Target {
             Ok(Done::Socket { handle, peer }) if !self.stopping => {
                 self.parked = Some((handle, peer));
                 self.open_parked(io, namespaces);
+                if self.parked.is_some()
+                    && self.unadmitted().next().is_none()
+                    && self.log_limit.allows(io.now_ns())
+                {
+                    tracing::warn!(%peer, "all {CONNECTIONS_MAX} connections are in use, so new ones wait; {FULL_REMEDY}");
+                }
                 self.accept(io);
             }
             Ok(Done::Socket { handle, .. }) => {

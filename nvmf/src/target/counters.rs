@@ -5,7 +5,8 @@ use crate::proto::pdu::{FatalError, Fes};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TargetCounters {
     pub connections_accepted: u64,
-    /// Connections that were closed immediately because no buffers were available.
+    /// Connections that were closed immediately because no buffers were available, and hosts that were refused
+    /// because too many are connected.
     pub connections_refused: u64,
     /// Connections of peers that were not admitted hosts, closed in favour of a newer connection.
     pub connections_evicted: u64,

@@ -3,6 +3,7 @@
 
 use super::buffers::{Waiter, is_large, large_slots_are_scarce};
 use super::command::kind_of;
+use super::limits::FULL_REMEDY;
 use super::link::Link;
 use super::sender::Payload;
 use super::shares::SlotCounts;
@@ -14,6 +15,7 @@ use crate::proto::controller::{
 };
 use crate::proto::fabrics::{ConnectData, nqn};
 use crate::proto::identify::{IDENTIFY_BYTES, IdentifyNamespace, active_list, descriptors};
+use crate::proto::path_probe::is_probe;
 use crate::proto::pdu::{FatalError, Header};
 use crate::proto::status::Status;
 use reactor::{BufMut, Driver};
@@ -65,9 +67,7 @@ impl Target {
                 connection,
                 bytes,
                 fatal,
-            } => {
-                self.terminate(io, connection, bytes, fatal);
-            }
+            } => self.terminate(io, connection, bytes, fatal),
             Effect::TakeBuffer {
                 connection,
                 slot,
@@ -93,6 +93,10 @@ impl Target {
                 connection,
                 failure,
             } => self.on_authentication_failed(io, connection, failure),
+            Effect::TargetFull {
+                connection,
+                host_nqn,
+            } => self.on_full(io, connection, &host_nqn),
             Effect::ReadConnectData { .. }
             | Effect::ReadAuthData { .. }
             | Effect::Identify { .. }
@@ -103,9 +107,7 @@ impl Target {
                 connection,
                 reset,
                 reason,
-            } => {
-                self.close_with_reason(io, connection, reset, reason);
-            }
+            } => self.close_with_reason(io, connection, reset, reason),
             Effect::AssociationStarted { association, proof } => {
                 self.on_association_started(namespaces, association, proof)
             }
@@ -182,6 +184,7 @@ impl Target {
             | Effect::ReleaseBuffer { .. }
             | Effect::Close { .. }
             | Effect::AuthenticationFailed { .. }
+            | Effect::TargetFull { .. }
             | Effect::AssociationStarted { .. }
             | Effect::AssociationEnded { .. } => {
                 unreachable!("{effect:?} is not a call to the backend")
@@ -248,6 +251,14 @@ impl Target {
             let peer = self.link_mut(connection).peer;
             let host = self.core.challenged_host(connection).unwrap_or_default();
             tracing::info!(%peer, %host, "authentication failed: {failure}");
+        }
+    }
+
+    fn on_full(&mut self, io: &dyn Driver, connection: u32, host: &str) {
+        self.counters.connections_refused += 1;
+        if self.may_log(io, connection) {
+            let peer = self.link_mut(connection).peer;
+            tracing::warn!(%peer, %host, "host refused: too many hosts are connected; {FULL_REMEDY}");
         }
     }
 
@@ -343,6 +354,8 @@ impl Target {
         let peer = self.link_mut(connection).identity;
         let admission = ConnectData::ref_from_bytes(buffer.bytes())
             .ok()
+            // A probe needs no admission, and the backend would log it as a refused host.
+            .filter(|data| !is_probe(data))
             .and_then(|data| nqn(&data.hostnqn))
             .map_or(Admission::Refuse, |host| namespaces.admission(host, peer));
         let large_capsules = self.config.large_capsules && !large_slots_are_scarce(io.arena());

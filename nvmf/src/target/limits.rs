@@ -72,6 +72,10 @@ pub const STALL_NS: u64 = 30_000_000_000;
 /// [`STALL_NS`].
 pub const SUSPENDED_NS: u64 = 1_000_000_000;
 
+/// What the operator can do when the target has no connections left.
+pub(super) const FULL_REMEDY: &str =
+    "disconnect unused hosts, or connect standard hosts with `--nr-io-queues 1`";
+
 /// The most header page space that one PDU needs: its header, both digests, and small data.
 pub(super) const ITEM_BYTES_MAX: u32 = 256;
 

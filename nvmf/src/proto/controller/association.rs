@@ -53,7 +53,7 @@ pub(super) struct Association {
     pub(super) admin: u32,
     /// Connections of the IO queues, by qid.
     pub(super) queues: BTreeMap<u16, u32>,
-    /// The number of IO queues granted by Set Features.
+    /// The number of IO queues that the host may connect. Set Features reports it.
     pub(super) queues_granted: u16,
     /// The controller configuration (CC) and status (CSTS) properties.
     pub(super) cc: u32,

@@ -25,6 +25,8 @@ type ConnectError = (Status, u64);
 
 /// The rejection of a host. It is retryable, because the host may be admitted later.
 const INVALID_HOST: ConnectError = (Status::CONNECT_INVALID_HOST.retryable(), 0);
+/// The rejection at a limit of the target. It is retryable.
+const BUSY: ConnectError = (Status::CONNECT_CONTROLLER_BUSY, 0);
 
 /// Builds the rejection for an invalid parameter at this offset of the command.
 fn in_command(offset: u16) -> ConnectError {
@@ -171,10 +173,15 @@ impl Core {
     ) -> Result<(), ConnectError> {
         let qid = request.command.qid.get();
         let association = if qid == 0 {
-            if let Some(other) = self.check_capacity(request)? {
-                self.detach_and_reset(other, CloseReason::Evicted, out);
+            let queues = self.reserve_association(connection, request, out);
+            if queues.is_err() && !request.discovery {
+                let host_nqn = request.host_nqn.clone();
+                out.push(Effect::TargetFull {
+                    connection,
+                    host_nqn,
+                });
             }
-            self.begin_association(connection, request, out)
+            self.begin_association(connection, request, queues?, out)
         } else {
             let index = self.check_io_queue(request)?;
             let joined = self.association_mut(index);
@@ -190,6 +197,23 @@ impl Core {
         this.slots.grow(queue_depth * limits::SLOTS_PER_ENTRY);
         this.deadline_ns = None;
         Ok(())
+    }
+
+    /// Finds capacity for a new association, and returns the number of IO queues that it may have.
+    fn reserve_association(
+        &mut self,
+        connection: u32,
+        request: &ConnectRequest,
+        out: &mut Vec<Effect>,
+    ) -> Result<u16, ConnectError> {
+        if let Some(other) = self.check_capacity(request)? {
+            self.detach_and_reset(other, CloseReason::Evicted, out);
+        }
+        if request.discovery {
+            return Ok(0);
+        }
+        self.queues_available(&request.host_nqn, connection)
+            .ok_or(BUSY)
     }
 
     /// Checks the limit on the associations of one subsystem. At the limit, a known host replaces the oldest discovery
@@ -213,9 +237,7 @@ impl Core {
         let oldest = existing()
             .filter(|a| request.host_allowed && !a.host_allowed)
             .min_by_key(|a| a.id);
-        Ok(Some(
-            oldest.ok_or((Status::CONNECT_CONTROLLER_BUSY, 0))?.admin,
-        ))
+        Ok(Some(oldest.ok_or(BUSY)?.admin))
     }
 
     /// Returns the index of the association that an IO queue may join.
@@ -253,6 +275,7 @@ impl Core {
         &mut self,
         connection: u32,
         request: &ConnectRequest,
+        queues_granted: u16,
         out: &mut Vec<Effect>,
     ) -> usize {
         self.associations_begun += 1;
@@ -275,7 +298,7 @@ impl Core {
             in_capsule_bytes_max,
             admin: connection,
             queues: BTreeMap::new(),
-            queues_granted: limits::IO_QUEUES_MAX,
+            queues_granted,
             cc: 0,
             csts: 0,
             kato_ms: request.command.kato_ms.get(),

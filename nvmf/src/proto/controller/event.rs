@@ -185,6 +185,8 @@ pub enum Effect {
         connection: u32,
         failure: ChapFailure,
     },
+    /// Count and log that an admitted host was refused, because no association or connection is left for it.
+    TargetFull { connection: u32, host_nqn: String },
     /// Answer an Identify immediately from the backend's metadata, with [`Event::Replied`].
     Identify {
         connection: u32,

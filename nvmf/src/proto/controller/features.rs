@@ -34,9 +34,15 @@ impl Core {
                 if !this.queues.is_empty() {
                     return Err(Status::COMMAND_SEQUENCE);
                 }
-                let granted = (submission.min(completion) + 1).min(limits::IO_QUEUES_MAX.into());
-                this.queues_granted = u16::try_from(granted).expect("at most IO_QUEUES_MAX");
-                Ok(queue_counts(this.queues_granted))
+                let this = self.association(association);
+                // Connect has reserved at least one queue.
+                let available = self
+                    .queues_available(&this.host_nqn, this.admin)
+                    .unwrap_or(1);
+                let granted = (submission.min(completion) + 1).min(available.into());
+                let granted = u16::try_from(granted).expect("at most IO_QUEUES_MAX");
+                self.association_mut(association).queues_granted = granted;
+                Ok(queue_counts(granted))
             }
             fid::EVENTS => {
                 this.event_config = value;

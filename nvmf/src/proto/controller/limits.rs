@@ -3,6 +3,8 @@
 /// The maximum number of concurrent connections. Each holds a staging slot and a header slot of the
 /// arena.
 pub const CONNECTIONS_MAX: usize = 512;
+/// The connections that standard hosts must leave to the cluster's own programs, which need two per association.
+pub const OWN_CONNECTIONS_RESERVED: usize = 128;
 /// The maximum number of concurrent associations with the IO subsystem. A clientd has one per reactor, and a standard
 /// host has one per subsystem.
 pub const ASSOCIATIONS_MAX: usize = 256;

@@ -35,6 +35,7 @@ mod features;
 pub mod limits;
 mod nvm;
 mod properties;
+mod queue_budget;
 mod slots;
 mod timing;
 

@@ -176,7 +176,7 @@ impl Bench {
                 Effect::ReleaseBuffer { connection, slot } => {
                     assert!(self.buffers.remove(&(connection, slot)).is_some());
                 }
-                Effect::AssociationStarted { .. } => {}
+                Effect::AssociationStarted { .. } | Effect::TargetFull { .. } => {}
                 Effect::ReadAuthData { .. } | Effect::AuthenticationFailed { .. } => {
                     unreachable!("no host is challenged")
                 }

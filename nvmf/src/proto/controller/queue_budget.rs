@@ -1,0 +1,35 @@
+//! Shares the target's connections among the hosts. Each queue is a connection, and a standard host asks for one per
+//! CPU core, so later hosts get fewer queues, and some connections are reserved for the cluster's own programs.
+
+use super::association::Association;
+use super::{Core, limits};
+use slice::wire::OWN_NQN_PREFIX;
+
+/// The IO queues of a standard host, by the number of connections that must still be available to standard hosts.
+const GRANTS: [(usize, u16); 3] = [(256, limits::IO_QUEUES_MAX), (160, 4), (2, 1)];
+
+impl Core {
+    /// Returns how many IO queues a host may have, or `None` if no connections are left for it. `admin` is the
+    /// connection of its admin queue.
+    pub(super) fn queues_available(&self, host_nqn: &str, admin: u32) -> Option<u16> {
+        if host_nqn.starts_with(OWN_NQN_PREFIX) {
+            return Some(limits::IO_QUEUES_MAX);
+        }
+        let is_other = |a: &&Association| !a.discovery && a.admin != admin;
+        let (mut own, mut standard) = (0, 0);
+        for other in self.associations.iter().flatten().filter(is_other) {
+            if other.host_nqn.starts_with(OWN_NQN_PREFIX) {
+                own += 1 + other.queues.len().max(1);
+            } else {
+                // Granted queues count before they connect, because many hosts may be connecting at once.
+                standard += 1 + usize::from(other.queues_granted);
+            }
+        }
+        let taken = standard + own.max(limits::OWN_CONNECTIONS_RESERVED);
+        let available = limits::CONNECTIONS_MAX.saturating_sub(taken);
+        let (_, queues) = GRANTS
+            .into_iter()
+            .find(|(needed, _)| available >= *needed)?;
+        Some(queues)
+    }
+}
