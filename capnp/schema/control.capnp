@@ -576,6 +576,7 @@ struct Report {
   resilvers @6 :List(ResilverReport);
   client @7 :Uuid;           # the client ID with which the process sends commands; nil: not reported
   dataPath @8 :Security.DataPathReport;
+  bootId @9 :Uuid;           # identifies the machine until it reboots; nil: not reported
 }
 
 # ---- views -------------------------------------------------------------------------------------
@@ -602,6 +603,7 @@ struct MemberStatus {
   start @16 :UInt64;
   lastIndex @17 :UInt64;
   doubt @18 :MemberFacts.Doubt;
+  bootId @19 :Uuid;          # identifies the machine until it reboots; nil: not reported
 }
 
 struct MemberView {
@@ -654,6 +656,7 @@ struct ServerView {
   liveness @7 :Liveness;
   stores @8 :UInt32;
   pausedUntilUnixMs @9 :UInt64;  # when maintenance mode expires; 0: not in maintenance mode
+  bootId @10 :Uuid;          # from its last report to this leader; nil: not known
 }
 
 struct StoreView {

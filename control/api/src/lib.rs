@@ -5,6 +5,7 @@
 #[path = "../../state/src/test/commands.rs"]
 mod any_command;
 pub mod client;
+pub mod connection_errors;
 mod credentials;
 mod flatten;
 pub mod health;
@@ -13,7 +14,9 @@ pub mod identity_file;
 pub mod incremental_updates;
 pub mod key_files;
 pub mod link;
+pub mod machine;
 mod question;
+pub mod resolver;
 mod s3_replica;
 mod security;
 mod upgrade;
@@ -144,6 +147,9 @@ pub struct MemberStatus {
     #[wire(name = knows, by = wire::knows)]
     #[serde(rename = "knows")]
     pub max_level: Level,
+    /// The [boot ID](machine::boot_id) of its machine. Releases up to 0.3 report nil.
+    #[serde(skip)]
+    pub boot_id: Uuid,
 }
 
 /// A member of metad as the leader sees it.
@@ -358,6 +364,8 @@ pub struct Report {
     /// `Normal` for a heartbeat, which confirms that the contents of this version are still current.
     #[wire(flag = contents, flat(stores, volumes, resilvers, data_path))]
     pub contents: Option<ReportContents>,
+    /// The [boot ID](machine::boot_id) of the daemon's machine. Releases up to 0.3 report nil.
+    pub boot_id: Uuid,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Wire)]
@@ -407,6 +415,9 @@ pub struct ServerView {
     #[serde(rename = "paused_until_unix_ms")]
     #[wire(name = paused_until_unix_ms)]
     pub maintenance_until_unix_ms: u64,
+    /// The [boot ID](machine::boot_id) in its last report to this leader, or nil.
+    #[serde(skip)]
+    pub boot_id: Uuid,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Wire)]

@@ -2,6 +2,7 @@
 //! limits and TCP options. Dropping a link closes the connection.
 
 use crate::credentials::Credentials;
+use crate::resolver::RESOLVER;
 use capnp::message::ReaderOptions;
 use capnp_rpc::rpc_twoparty_capnp::Side;
 use capnp_rpc::{RpcSystem, twoparty};
@@ -85,7 +86,7 @@ impl<R: AsyncRead + Unpin> AsyncRead for PlainEof<R> {
 }
 
 async fn dial(address: &str) -> io::Result<(TcpStream, SocketAddr)> {
-    let stream = TcpStream::connect(address).await?;
+    let stream = RESOLVER.connect(address).await?;
     set_socket_options(&stream)?;
     let socket = stream.peer_addr()?;
     Ok((stream, socket))
@@ -121,9 +122,11 @@ impl Link {
         credentials: Option<&Credentials>,
         timeout: Duration,
     ) -> io::Result<Self> {
-        let late = |_| io::Error::new(io::ErrorKind::TimedOut, "connection timed out");
+        let late = || io::Error::new(io::ErrorKind::TimedOut, "connection timed out");
         let connected = tokio::time::timeout(timeout, Self::open(address, credentials));
-        connected.await.map_err(late)?
+        connected
+            .await
+            .map_err(|_| RESOLVER.explain(address, late()))?
     }
 
     async fn open(address: &str, credentials: Option<&Credentials>) -> io::Result<Self> {

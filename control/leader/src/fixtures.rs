@@ -21,6 +21,7 @@ pub(crate) const fn first_report(from: Reporter, contents: ReportContents) -> Re
         from,
         run: Uuid::nil(),
         client: None,
+        boot_id: Uuid::nil(),
         version: 1,
         contents: Some(contents),
     }

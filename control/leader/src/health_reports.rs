@@ -17,6 +17,7 @@ use uuid::Uuid;
 
 #[derive(Debug)]
 struct LastReport {
+    boot_id: Uuid,
     run: Uuid,
     /// When this process first reported.
     began: Moment,
@@ -190,6 +191,12 @@ impl HealthReports {
         self.programs.get(&of).map(Rc::as_ref)
     }
 
+    /// Returns the boot ID in a server's last report, or nil.
+    pub(crate) fn boot_id(&self, server: ServerId) -> Uuid {
+        let last = self.reports.get(&Reporter::Server(server));
+        last.map_or(Uuid::nil(), |last| last.boot_id)
+    }
+
     /// Returns the unauthenticated peers in a server's last report.
     pub(crate) fn plaintext_peers(&self, server: ServerId) -> &[DataPathPeer] {
         let last = self.reports.get(&Reporter::Server(server));
@@ -289,6 +296,7 @@ impl HealthReports {
             client,
             version,
             contents,
+            boot_id,
         } = report;
         let mut events = Vec::new();
         let Some(mut contents) = contents else {
@@ -332,6 +340,7 @@ impl HealthReports {
         self.reports.insert(
             from,
             LastReport {
+                boot_id,
                 run,
                 began,
                 client,
@@ -570,6 +579,7 @@ mod test {
             from: A,
             run: Uuid::from_u128(1),
             client: Some(FIRST),
+            boot_id: Uuid::nil(),
             version,
             contents,
         }

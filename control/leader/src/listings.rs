@@ -115,6 +115,7 @@ impl LeaderView<'_> {
             liveness: self.server_liveness(id),
             stores: stores.get(&id).copied().unwrap_or(0),
             maintenance_until_unix_ms: s.maintenance_until_unix_ms,
+            boot_id: self.health.boot_id(id),
         });
         Some((views.collect(), next))
     }

@@ -76,6 +76,7 @@ impl Control {
         reactors: Reactors,
         from_reactors: ControlReceiver,
     ) -> Result<Self> {
+        control_api::resolver::save_addresses_in(&config.data_dir);
         let members = config.metad.iter().map(ToString::to_string).collect();
         let mut client_config =
             ClientConfig::new(members, concat!("clientd/", env!("CARGO_PKG_VERSION")));

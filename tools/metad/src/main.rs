@@ -181,6 +181,7 @@ async fn run(
 ) -> Result<(), Failure> {
     let at = config.listen;
     let listener = listen(at).map_err(|source| Failure::Listen { at, source })?;
+    control_api::resolver::save_addresses_in(&config.data_dir);
     let node = Node::start(config.node(), listener).await?;
     if !at.ip().is_loopback() && node.accepts_plaintext() {
         tracing::warn!(%at, "the RPC is not encrypted (allow_plaintext_network)");

@@ -23,6 +23,7 @@ pub(crate) fn read_certificate(
 }
 
 pub(crate) fn new(config: &StoragedConfig, certificate: &IdentityFile) -> MetadClient {
+    control_api::resolver::save_addresses_in(&config.data_dir);
     let members = config.metad.iter().map(ToString::to_string).collect();
     MetadClient::new(ClientConfig {
         credentials: certificate.credentials(),

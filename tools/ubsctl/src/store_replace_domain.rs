@@ -120,6 +120,7 @@ mod test {
             liveness: Liveness::Online,
             stores: 1,
             maintenance_until_unix_ms: 0,
+            boot_id: uuid::Uuid::nil(),
         };
         (1..).zip(racks).map(server).collect()
     }

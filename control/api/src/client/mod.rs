@@ -20,7 +20,8 @@ pub use shardmap::grant::{IsrResponse, MembershipRequest};
 pub use typed::Outcome;
 
 use crate::link::{ACCESS_DENIED, Link};
-use crate::{Answer, MemberStatus, Question};
+use crate::resolver::RESOLVER;
+use crate::{Answer, MemberAddress, MemberStatus, Question};
 use control_state::{ClientId, Command, Refusal, RefusalCode, Reply, Sequence, limits};
 use shardmap::level::Level;
 use std::cell::{Cell, RefCell};
@@ -106,6 +107,8 @@ struct Shared {
     leader: RefCell<Option<String>>,
     /// Addresses learned from members that are not in the configuration, the newest last.
     learned_addresses: RefCell<VecDeque<String>>,
+    /// The members as the leader last listed them. A redirect uses these addresses.
+    listed_members: RefCell<Vec<MemberAddress>>,
     next_member: Cell<usize>,
     /// Members that timed out. Each is skipped once in the search for the leader.
     timed_out: RefCell<BTreeSet<String>>,
@@ -227,6 +230,7 @@ impl MetadClient {
             link: RefCell::new(None),
             leader: RefCell::new(None),
             learned_addresses: RefCell::default(),
+            listed_members: RefCell::default(),
             next_member: Cell::new(0),
             timed_out: RefCell::default(),
             has_reached: Cell::new(false),
@@ -388,6 +392,7 @@ impl MetadClient {
         question: &Question,
         timeout: Option<Duration>,
     ) -> Result<Answer, AttemptError> {
+        self.refresh_addresses();
         let link = self.link().await?;
         let config = &self.0.config;
         let asked = ask_on_link(&link, question, &config.program, config.max_level);
@@ -430,6 +435,9 @@ impl MetadClient {
             }
             Ok(answer) => {
                 self.0.is_retrying.set(false);
+                if let Answer::Cluster(cluster) = &answer {
+                    self.0.listed_members.replace(cluster.members.clone());
+                }
                 if self.is_current(&link) && !self.0.link_has_answered.replace(true) {
                     self.0.leader_found.notify_waiters();
                 }
@@ -440,6 +448,16 @@ impl MetadClient {
                 self.discard(&link);
                 Err(AttemptError::of_request(&link.address, &e))
             }
+        }
+    }
+
+    /// Keeps the addresses of all members current, because the name server may fail together with the leader. A
+    /// daemon's heartbeats call this, so it needs no timer.
+    fn refresh_addresses(&self) {
+        let (listed, now) = (self.0.listed_members.borrow(), Instant::now().into());
+        let listed = listed.iter().map(|member| &member.address);
+        for address in self.0.config.members.iter().chain(listed) {
+            RESOLVER.refresh(address, now);
         }
     }
 

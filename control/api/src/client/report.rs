@@ -80,6 +80,7 @@ async fn run(client: MetadClient, from: Reporter, shared: Rc<Shared>) {
             client: Some(client.0.id),
             version,
             contents,
+            boot_id: crate::machine::boot_id(),
         });
         match client.ask(&question).await {
             Ok(Answer::Reported(true)) => known_version = version,

@@ -70,6 +70,7 @@ fn report(from: Reporter, stores: &[u32]) -> Report {
         from,
         run: Uuid::nil(),
         client: None,
+        boot_id: Uuid::nil(),
         version: 1,
         contents: Some(ReportContents {
             stores: stores.iter().map(store).collect(),

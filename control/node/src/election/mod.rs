@@ -87,7 +87,7 @@ pub(crate) struct Reached {
 pub(crate) struct Route {
     /// The replicated or the configured address.
     pub(crate) address: String,
-    /// What that address resolved to. Later probes use it, so that a DNS outage does not depose the leader.
+    /// What that address resolved to. Later probes use it, so that an idle member makes no DNS lookups.
     pub(crate) socket: SocketAddr,
 }
 

@@ -265,6 +265,7 @@ impl Node {
             applied_index: self.machine.state().applied_index,
             log_fill_percent: self.log_fill_percent(),
             max_level: *self.config.levels.end(),
+            boot_id: control_api::machine::boot_id(),
             ..MemberStatus::default()
         };
         let Some(raft) = self.raft() else {

@@ -116,6 +116,7 @@ impl Sim {
             from,
             run: Uuid::from_u64_pair(0, id),
             client: Some(client),
+            boot_id: Uuid::nil(),
             version,
             contents: is_new.then(|| reporting.contents.clone()),
         };

@@ -116,6 +116,7 @@ impl Sim {
             from: Reporter::Host(host),
             run: uuid,
             client: None,
+            boot_id: Uuid::nil(),
             version: 1,
             contents: Some(ReportContents::default()),
         };

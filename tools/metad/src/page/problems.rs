@@ -208,6 +208,7 @@ pub(crate) mod test {
             liveness,
             stores: 1,
             maintenance_until_unix_ms: 0,
+            boot_id: uuid::Uuid::nil(),
         }
     }
 

@@ -48,6 +48,7 @@ impl Sim {
             from: Reporter::Server(server.id.expect("it was registered")),
             run: Uuid::from_u128(now_ns.into()),
             client: None,
+            boot_id: Uuid::nil(),
             version: 1,
             contents: Some(ReportContents {
                 stores: stores.collect(),
