@@ -1,6 +1,8 @@
 //! `ubsctl server can-stop` and `maintenance`: check that volumes stay available and metad keeps its quorum if a set of
 //! servers is stopped, and put servers in maintenance mode.
 
+mod quorum;
+
 use crate::complete;
 use crate::context::Context;
 use crate::explain::{least_in_sync, least_usable, some_names};
@@ -9,15 +11,19 @@ use crate::lookup::named;
 use crate::output::{Format, document, print_line, time};
 use crate::volume::parse_seconds;
 use clap::Args;
+use control_api::resolver::resolve;
 use control_api::wall_clock::unix_ms;
-use control_api::{MemberStatus, ServerView, VolumeView};
+use control_api::{ServerView, VolumeView};
 use control_state::{Command, Phase};
 use serde_json::json;
 use shardmap::units::ServerId;
-use std::net::{IpAddr, ToSocketAddrs as _};
+use std::net::SocketAddr;
+use std::time::Duration;
 
 /// The maximum number of reasons that are listed. Further reasons are only counted.
 const LISTED_MAX: usize = 5;
+/// A member whose name does not resolve in this time is identified only by its boot ID.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The arguments of `server maintenance`.
 #[derive(Args)]
@@ -31,6 +37,15 @@ pub(crate) struct Maintenance {
     /// End maintenance mode.
     #[arg(long, conflicts_with = "for_s")]
     end: bool,
+    #[command(flatten)]
+    quorum: QuorumOptions,
+}
+
+#[derive(Args)]
+pub(crate) struct QuorumOptions {
+    /// Assume that the members of metad whose machine is unknown do not run on the machines that stop.
+    #[arg(long)]
+    assume_separate_metad: bool,
 }
 
 pub(crate) async fn set_maintenance(context: &Context, args: &Maintenance) -> Result<(), Failure> {
@@ -47,9 +62,7 @@ pub(crate) async fn set_maintenance(context: &Context, args: &Maintenance) -> Re
             .iter()
             .chain(servers.iter().filter(|s| s.maintenance_until_unix_ms > 0));
         let ids: Vec<ServerId> = ids.map(|s| s.id).collect();
-        if let Some(reason) =
-            quorum_objection(&answering(context).await, &machines_of(&ids, &servers))
-        {
+        if let Some(reason) = quorum_objection(context, &servers, &ids, &args.quorum).await {
             return Err(Failure::Unsafe(format!("{reason}; nothing was changed")));
         }
     }
@@ -73,19 +86,40 @@ pub(crate) async fn set_maintenance(context: &Context, args: &Maintenance) -> Re
     context.run_all(steps.collect()).await
 }
 
-async fn answering(context: &Context) -> Vec<MemberStatus> {
-    let members = context.client.member_statuses().await;
-    members.into_iter().filter_map(|(_, s)| s.ok()).collect()
+async fn quorum_objection(
+    context: &Context,
+    servers: &[ServerView],
+    stopped: &[ServerId],
+    options: &QuorumOptions,
+) -> Option<String> {
+    let mut members = Vec::new();
+    let replies = context.client.member_statuses().await;
+    for status in replies.into_iter().flat_map(|(_, status)| status) {
+        let sockets = match status.members.iter().find(|m| m.id == status.info.id) {
+            Some(own) => resolve(&own.address, LOOKUP_TIMEOUT).await,
+            None => Vec::new(),
+        };
+        let addresses = sockets.iter().map(SocketAddr::ip).collect();
+        members.push(quorum::Member { status, addresses });
+    }
+    let servers: Vec<_> = servers
+        .iter()
+        .map(|s| quorum::Server::of(s, stopped))
+        .collect();
+    quorum::objection(&members, &servers, options.assume_separate_metad)
 }
 
-pub(crate) async fn can_stop(context: &Context, names: &[String]) -> Result<(), Failure> {
+pub(crate) async fn can_stop(
+    context: &Context,
+    names: &[String],
+    options: &QuorumOptions,
+) -> Result<(), Failure> {
     let mut stopped = Vec::new();
     for name in names {
         stopped.push(context.server(name).await?);
     }
     let servers = context.client.servers(named("")).await?.list;
     let volumes = context.client.volumes(named("")).await?.list;
-    let members = answering(context).await;
 
     let ids: Vec<ServerId> = stopped.iter().map(|s| s.id).collect();
     let paused = servers.iter().filter(|s| s.maintenance_until_unix_ms > 0);
@@ -97,10 +131,7 @@ pub(crate) async fn can_stop(context: &Context, names: &[String]) -> Result<(), 
         .clone()
         .filter_map(|v| volume_objection(v, &unavailable))
         .collect();
-    objections.extend(quorum_objection(
-        &members,
-        &machines_of(&unavailable, &servers),
-    ));
+    objections.extend(quorum_objection(context, &servers, &unavailable, options).await);
     if objections.is_empty() {
         let single: Vec<&VolumeView> = concerned
             .filter(|v| keeps_one_copy(v, &unavailable))
@@ -148,45 +179,10 @@ fn volume_objection(v: &VolumeView, stopped: &[ServerId]) -> Option<String> {
     })
 }
 
-/// Returns the IP addresses at which all servers are stopped. The metad members at those addresses are assumed to stop
-/// too. If several servers share a machine, as in a development cluster, one of them can stop while the machine keeps
-/// running.
-fn machines_of(stopped: &[ServerId], servers: &[ServerView]) -> Vec<IpAddr> {
-    let of = |is_stopped: bool| {
-        let servers = servers.iter();
-        servers
-            .filter(move |s| stopped.contains(&s.id) == is_stopped)
-            .map(|s| s.address.ip())
-    };
-    of(true)
-        .filter(|ip| !of(false).any(|other| other == *ip))
-        .collect()
-}
-
-fn quorum_objection(members: &[MemberStatus], stopped: &[IpAddr]) -> Option<String> {
-    let leader = members
-        .iter()
-        .filter(|s| s.role == "leader")
-        .max_by_key(|s| s.term)?;
-    let voters = leader.voters.len();
-    let stays = |s: &&MemberStatus| {
-        let known = leader.members.iter().find(|m| m.id == s.info.id);
-        let address = known.and_then(|m| m.address.to_socket_addrs().ok()?.next());
-        // A member with an empty or outdated data directory also answers, but does not count towards the quorum.
-        let votes = leader.voters.contains(&s.info.id)
-            && (s.leader, s.term) == (leader.leader, leader.term);
-        votes && address.is_none_or(|a| !stopped.contains(&a.ip()))
-    };
-    let left = members.iter().filter(stays).count();
-    (left < voters / 2 + 1)
-        .then(|| format!("metad would lose its quorum, with only {left} of {voters} members left"))
-}
-
 #[cfg(test)]
 mod test {
     use super::*;
     use crate::explain::test::volume;
-    use control_api::{MemberAddress, MemberInfo};
 
     #[test]
     fn a_volume_must_keep_its_minimum_without_the_stopped_servers() {
@@ -216,39 +212,5 @@ mod test {
         v.slices[2].restore_blocked = true;
         assert!(keeps_one_copy(&v, &one) && volume_objection(&v, &one).is_none());
         assert!(volume_objection(&v, &two).is_some());
-    }
-
-    #[test]
-    fn metad_must_keep_its_quorum_without_the_stopped_machines() {
-        let address = |id: u64| format!("127.0.0.{id}:7700");
-        let all = [1, 2, 3].map(|id| MemberAddress {
-            id,
-            address: address(id),
-        });
-        let member = |id: u64| MemberStatus {
-            role: if id == 1 { "leader" } else { "follower" }.into(),
-            leader: 1,
-            info: MemberInfo {
-                id,
-                ..MemberInfo::default()
-            },
-            members: all.to_vec(),
-            voters: vec![1, 2, 3],
-            ..MemberStatus::default()
-        };
-        let ip = |id: u8| IpAddr::from([127, 0, 0, id]);
-        let three = [1, 2, 3].map(member);
-        assert_eq!(quorum_objection(&three, &[ip(1)]), None);
-        assert_eq!(quorum_objection(&three, &[ip(9)]), None);
-        let reason = "metad would lose its quorum, with only 1 of 3 members left";
-        assert_eq!(quorum_objection(&three, &[ip(1), ip(2)]).unwrap(), reason);
-        let mut empty = three.clone();
-        empty[2].leader = 0;
-        assert_eq!(quorum_objection(&empty, &[ip(2)]).unwrap(), reason);
-        assert_eq!(
-            quorum_objection(&three[..2], &[ip(1)]).unwrap(),
-            reason,
-            "one member is already offline"
-        );
     }
 }

@@ -62,6 +62,8 @@ pub(crate) enum Verb {
         /// Names, IDs or UUIDs of the servers.
         #[arg(required = true, value_name = "SERVER", add = complete::servers())]
         servers: Vec<String>,
+        #[command(flatten)]
+        quorum: maintenance_mode::QuorumOptions,
     },
     /// Put servers in maintenance mode, so that they can be offline without their replicas being rebuilt elsewhere. The
     /// command is refused if the cluster cannot run without them, and it does not stop them.
@@ -97,7 +99,9 @@ pub(crate) async fn run(verb: Verb, context: &Context) -> Result<(), Failure> {
             )
             .await
         }
-        Verb::CanStop { servers } => maintenance_mode::can_stop(context, &servers).await,
+        Verb::CanStop { servers, quorum } => {
+            maintenance_mode::can_stop(context, &servers, &quorum).await
+        }
         Verb::Maintenance(args) => maintenance_mode::set_maintenance(context, &args).await,
         Verb::Rm { servers } => rm(context, &servers).await,
     }
