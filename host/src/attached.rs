@@ -8,7 +8,7 @@
 //! A device that is still in use returns to `Device`. A device that is lost, or was never created, goes on to
 //! `Detaching`.
 
-use crate::core::{Request, VolumeEvent as HostEvent};
+use crate::core::{OutOfSync, Request, VolumeEvent as HostEvent};
 use crate::front_end::{DeviceEvent, FrontEnd};
 use crate::gate::Gate;
 use reactor::{Completion, Driver};
@@ -144,7 +144,7 @@ impl<F: FrontEnd> AttachedVolumes<F> {
             self.process_events(io);
             self.gate.on_iteration_end(io, &mut self.events);
             if self.events.is_empty() {
-                return;
+                return self.notify_connection_errors();
             }
             self.process_events(io);
         }
@@ -374,15 +374,41 @@ impl<F: FrontEnd> AttachedVolumes<F> {
         }
     }
 
+    /// Reports the status of the degraded volumes again if the errors of their connections may have changed.
+    fn notify_connection_errors(&mut self) {
+        if !self.volumes_mut().take_connection_errors_changed() {
+            return;
+        }
+        let is_degraded = |volume: &VolumeId| {
+            let status = self.volumes().status(*volume);
+            status.is_some_and(|s| s.stores.values().any(|s| s.state != StoreState::InSync))
+        };
+        let live = self
+            .attached
+            .iter()
+            .filter(|(_, a)| a.stage == Stage::Device && a.is_live);
+        let degraded: Vec<VolumeId> = live.map(|(id, _)| *id).filter(is_degraded).collect();
+        for volume in degraded {
+            self.notify_status(volume);
+        }
+    }
+
     fn notify_status(&mut self, volume: VolumeId) {
         let Some(status) = self.volumes().status(volume) else {
             return;
         };
         let stores = status.stores.iter();
         let out = stores.filter(|(_, store)| store.state != StoreState::InSync);
+        let out = out.map(|(&store, _)| {
+            let error = self.volumes().connection_error(volume, store);
+            OutOfSync {
+                store,
+                connection_error: error.map(|(server, reason)| (server, reason.to_string())),
+            }
+        });
         let event = HostEvent::Status {
             serving: status.serving,
-            out_of_sync: out.map(|(id, _)| *id).collect(),
+            out_of_sync: out.collect(),
             to_reconcile: status.regions_to_reconcile,
         };
         self.notify(volume, event);

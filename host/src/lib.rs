@@ -18,7 +18,8 @@ mod front_end;
 mod gate;
 
 pub use self::core::{
-    Effect, Event, Host, Readiness, Request, STOP_TIMEOUT_MS, TakeoverState, VolumeEvent, trusted,
+    Effect, Event, Host, OutOfSync, Readiness, Request, STOP_TIMEOUT_MS, TakeoverState,
+    VolumeEvent, trusted,
 };
 pub use attached::{AttachedVolumes, Notice};
 pub use core::front_end_choice::{FrontEndKind, FrontEndPolicy, KernelDevices};

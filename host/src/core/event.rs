@@ -5,6 +5,7 @@ use control_state::{DataPathPolicy, DesiredAttachment};
 use shardmap::generations::VolumeGenerations;
 use shardmap::grant::{AttachGrant, SliceAddress};
 use shardmap::units::{Epoch, StoreId, VolumeId};
+use std::net::SocketAddr;
 use volume::PathPolicy;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -54,10 +55,18 @@ pub enum VolumeEvent {
     Failed(String),
     Status {
         serving: bool,
-        out_of_sync: Vec<StoreId>,
+        out_of_sync: Vec<OutOfSync>,
         /// The number of regions that must be reconciled before stores are resilvered.
         to_reconcile: u64,
     },
+}
+
+/// A store whose replica is not in sync.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct OutOfSync {
+    pub store: StoreId,
+    /// The store's address and the last error of the connection to it, unless that works.
+    pub connection_error: Option<(SocketAddr, String)>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]

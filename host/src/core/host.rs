@@ -1,12 +1,12 @@
 //! The host's state machine. It compares metad's desired state with the volumes that are attached, and decides when to
 //! attach, retry, take over and detach.
 
-use super::event::{Effect, Event, Request, VolumeEvent};
+use super::event::{Effect, Event, OutOfSync, Request, VolumeEvent};
 use super::placement;
 use super::planned_stop::PlannedStop;
 use super::security::Security;
 use super::volume_state::{Attachment, Stage, VolumeState};
-use control_api::{VolumeHealth, VolumeReport};
+use control_api::{VolumeHealth, VolumeReport, connection_errors};
 use control_state::DesiredAttachment;
 use shardmap::grant::AttachGrant;
 use shardmap::units::{Epoch, Moment, StoreId, VolumeId};
@@ -445,8 +445,10 @@ impl Host {
                     let slices = slices.unwrap_or_default();
                     let joins =
                         |store: &StoreId| slices.iter().any(|s| s.store == *store && s.joining);
-                    let missing: Vec<StoreId> =
-                        out_of_sync.into_iter().filter(|s| !joins(s)).collect();
+                    let missing: Vec<OutOfSync> = out_of_sync
+                        .into_iter()
+                        .filter(|s| !joins(&s.store))
+                        .collect();
                     (state.health, state.note) = health_of(serving, &missing);
                     if serving && to_reconcile > 0 {
                         state.note = format!(
@@ -563,16 +565,17 @@ impl Host {
 }
 
 /// Returns the health and the note to report for a volume.
-fn health_of(serving: bool, out_of_sync: &[StoreId]) -> (VolumeHealth, String) {
+fn health_of(serving: bool, out_of_sync: &[OutOfSync]) -> (VolumeHealth, String) {
     if !serving {
         return (VolumeHealth::Attaching, String::new());
     }
     if out_of_sync.is_empty() {
         return (VolumeHealth::Online, String::new());
     }
-    let out: Vec<String> = out_of_sync.iter().map(ToString::to_string).collect();
-    (
-        VolumeHealth::Degraded,
-        format!("not in sync: {}", out.join(", ")),
-    )
+    let out: Vec<String> = out_of_sync.iter().map(|s| s.store.to_string()).collect();
+    let mut note = format!("not in sync: {}", out.join(", "));
+    for (server, error) in out_of_sync.iter().flat_map(|s| &s.connection_error) {
+        connection_errors::append(&mut note, *server, error);
+    }
+    (VolumeHealth::Degraded, note)
 }

@@ -15,7 +15,7 @@ mod takeover;
 mod test;
 mod volume_state;
 
-pub use event::{Effect, Event, Request, VolumeEvent};
+pub use event::{Effect, Event, OutOfSync, Request, VolumeEvent};
 pub use host::Host;
 pub use planned_stop::STOP_TIMEOUT_MS;
 pub use readiness::Readiness;

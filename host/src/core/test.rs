@@ -440,6 +440,24 @@ fn the_reason_for_a_missing_device_is_reported_until_the_next_attempt() {
 }
 
 #[test]
+fn the_connection_error_of_a_store_that_is_out_of_sync_is_reported() {
+    let mut fixture = Fixture::serving();
+    let connection_error = Some((([127, 0, 0, 3], 4420).into(), "timeout".into()));
+    fixture.on(VolumeEvent::Status {
+        serving: true,
+        out_of_sync: vec![OutOfSync {
+            store: StoreId(3),
+            connection_error,
+        }],
+        to_reconcile: 0,
+    });
+    assert_eq!(
+        fixture.note(),
+        "not in sync: store-3; last error of 127.0.0.3:4420: timeout"
+    );
+}
+
+#[test]
 fn a_new_size_is_passed_to_the_volume_once() {
     let mut fixture = Fixture::serving();
     fixture.desired.size_blocks = 2048;
@@ -455,7 +473,13 @@ fn a_failed_resize_is_reported_whenever_there_is_no_other_note() {
     assert_eq!(fixture.note(), message);
     for (out_of_sync, note) in [
         (vec![], message),
-        (vec![StoreId(1)], "not in sync: store-1"),
+        (
+            vec![OutOfSync {
+                store: StoreId(1),
+                connection_error: None,
+            }],
+            "not in sync: store-1",
+        ),
         (vec![], message),
     ] {
         fixture.on(VolumeEvent::Status {

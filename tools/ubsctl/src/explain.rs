@@ -13,7 +13,9 @@ use crate::recovery::{how_to_delete, verification_problems};
 use crate::s3_replica;
 use crate::volume::{flatten, is_import_host, is_restore_host};
 use control_api::health::{assess, awaits_acceptance, blocking_growth, in_sync_replicas};
-use control_api::{Liveness, SliceView, StoreHealth, StoreView, VolumeHealth, VolumeView};
+use control_api::{
+    Liveness, SliceView, StoreHealth, StoreView, VolumeHealth, VolumeView, connection_errors,
+};
 use control_state::Phase;
 use documents::volume::{add_health, state};
 use serde_json::{Value, json};
@@ -599,6 +601,10 @@ pub(crate) fn out_of_sync(v: &VolumeView, s: &SliceView, cluster: ClusterContext
     if let Some(room) = lacks_space(v, s, cluster) {
         return Problem::new(who, room);
     }
+    let is_copying = running.is_some_and(|r| r.report.done_bytes > 0);
+    if !is_copying && let Some(problem) = failing_connection(v, s, &who) {
+        return problem;
+    }
     if let Some(r) = running {
         let percent = r.report.done_bytes * 100 / r.report.total_bytes.max(1);
         return Problem::new(who, format!("its resilver is at {percent} %"));
@@ -625,6 +631,18 @@ pub(crate) fn out_of_sync(v: &VolumeView, s: &SliceView, cluster: ClusterContext
             ),
         ),
     }
+}
+
+/// Describes a store that reports to metad, but that the volume's host cannot use.
+fn failing_connection(v: &VolumeView, s: &SliceView, what: &str) -> Option<Problem> {
+    let error = connection_errors::find(&v.report.as_ref()?.note, s.address)?;
+    (s.liveness == Liveness::Online && v.holder_liveness == Liveness::Online).then(|| {
+        let (host, address) = (&v.held_by, s.address);
+        Problem::new(
+            format!("{what}, and the connection from {host} to {address} has failed ({error})"),
+            format!("{host} keeps retrying; if this lasts, run `ubsctl doctor` there, and check routes, firewalls and the MTU"),
+        )
+    })
 }
 
 /// Lists the servers that can be stopped while every shard keeps enough in-sync replicas, and those that cannot.

@@ -122,6 +122,9 @@ pub(super) struct Server {
     pub(super) protection: Protection,
     /// Why the last attempt to connect failed, if it did.
     pub(super) connect_failure: Option<LostReason>,
+    /// The timeout that ended an association, until the server answers a write. A network that drops large packets to
+    /// the server lets every reconnect succeed.
+    pub(super) timeout: Option<LostReason>,
     /// The stores that are used here, by the volume's slot and the store's position in the volume.
     pub(super) users: BTreeMap<(u32, Position), StoreId>,
     /// One lane per store that is in use or still has outstanding commands. There are few.
@@ -149,6 +152,7 @@ impl Server {
             link: Link::Down,
             protection: Protection::default(),
             connect_failure: None,
+            timeout: None,
             users: BTreeMap::new(),
             stores: Vec::new(),
             waiting: 0,
@@ -162,6 +166,10 @@ impl Server {
     pub(super) fn is_unused(&self) -> bool {
         let idle = self.stores.iter().all(StoreQueues::is_idle) && self.orphaned.is_empty();
         self.link == Link::Down && self.users.is_empty() && idle
+    }
+
+    pub(super) fn last_error(&self) -> Option<LostReason> {
+        self.connect_failure.or(self.timeout)
     }
 
     pub(super) fn association(&self) -> Option<AssociationId> {
@@ -289,6 +297,9 @@ impl Server {
         let queues = &mut self.stores[index];
         queues.in_flight[CommandClass::of(request) as usize] -= 1;
         queues.answered_ns = answered_ns.or(queues.answered_ns);
+        if answered_ns.is_some() && matches!(request, Request::Write { .. }) {
+            self.timeout = None;
+        }
     }
 
     /// Removes and returns the queued commands for which `matches` returns true.

@@ -116,6 +116,7 @@ pub struct Volumes {
     replacement: Option<Replacement>,
     renewals: u64,
     tickets_refused: u64,
+    connection_errors_changed: bool,
 }
 
 impl Volumes {
@@ -145,6 +146,7 @@ impl Volumes {
             renewal_timer: None,
             replacement: None,
             renewals: 0,
+            connection_errors_changed: false,
             tickets_refused: 0,
         }
     }

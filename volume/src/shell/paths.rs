@@ -9,8 +9,9 @@ use nvmf::initiator::{AssociationId, Failure};
 use nvmf::proto::host::{LostReason, QueueId};
 use reactor::{Driver, Token};
 use shardmap::map::{FREE_SLOT, VolumeMap};
-use shardmap::units::{Nsid, StoreId};
+use shardmap::units::{Nsid, StoreId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 
 impl Volumes {
     /// Returns the paths to a volume's slices, by replica slot.
@@ -98,6 +99,25 @@ impl Volumes {
         }
     }
 
+    /// Returns the address and the last error of the connection to a volume's store, unless it has worked since.
+    pub fn connection_error(
+        &self,
+        volume: VolumeId,
+        store: StoreId,
+    ) -> Option<(SocketAddr, LostReason)> {
+        let entry = self.slots[*self.by_id.get(&volume)? as usize]
+            .entry
+            .as_ref()?;
+        let path = entry.paths.iter().find(|path| path.store == store)?;
+        let server = self.servers.get(path.server)?;
+        Some((server.address, server.last_error()?))
+    }
+
+    /// Returns whether a connection has failed in a new way, or has been reestablished, since the last call.
+    pub fn take_connection_errors_changed(&mut self) -> bool {
+        std::mem::take(&mut self.connection_errors_changed)
+    }
+
     fn server_by(&self, association: AssociationId) -> Option<usize> {
         self.servers
             .iter()
@@ -114,6 +134,7 @@ impl Volumes {
         if self.renewal.forbids(server.protection) {
             return self.close_forbidden(io, index);
         }
+        self.connection_errors_changed |= server.connect_failure.is_some();
         server.on_ready(association);
         let wanted: Vec<_> = server.users.keys().copied().collect();
         for (slot, at) in wanted {
@@ -145,9 +166,13 @@ impl Volumes {
         };
         let server = &mut self.servers[index];
         let was_ready = matches!(server.link, Link::Ready(_));
+        let last_error = server.last_error();
         if !was_ready && *reason != LostReason::Aborted {
             server.connect_failure = Some(*reason);
+        } else if matches!(reason, LostReason::Deadline { .. }) {
+            server.timeout = Some(*reason);
         }
+        self.connection_errors_changed |= server.last_error() != last_error;
         server.link = Link::Down;
         for (user, request) in server.take_waiting(|_| true) {
             let pending = self.commands.remove(&user).expect("it was queued");

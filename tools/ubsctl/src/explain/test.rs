@@ -478,3 +478,22 @@ fn the_cause_of_an_unverified_volume_is_stated_once() {
     assert!(text.matches("not been verified").count() <= 1, "{text}");
     assert!(text.contains("needs store-2 on s2"), "{text}");
 }
+
+#[test]
+fn an_online_store_that_the_host_cannot_use_points_at_the_network() {
+    let mut v = volume([true, true, false]);
+    connection_errors::append(
+        &mut v.report.as_mut().unwrap().note,
+        v.slices[2].address,
+        "timeout",
+    );
+    let text = |v: &VolumeView| lines(v, EMPTY_CLUSTER).join("\n");
+    assert!(!text(&v).contains("MTU"), "the server is offline");
+    v.slices[2].liveness = Liveness::Online;
+    let text = text(&v);
+    assert!(
+        text.contains("from h to 127.0.0.1:4420 has failed (timeout)"),
+        "{text}"
+    );
+    assert!(text.contains("MTU") && !text.contains("soon"), "{text}");
+}

@@ -151,3 +151,25 @@ fn a_server_that_changes_its_address_at_each_restart_does_not_grow_the_server_li
     let known = cluster.app.borrow().volumes.servers.len();
     assert!(known <= 4, "{known} servers");
 }
+
+#[test]
+fn the_connection_error_of_a_store_is_known_until_the_store_returns() {
+    let mut cluster = Cluster::attached(7);
+    let app = cluster.app.clone();
+    let [healthy, lost] = [0, MOVED].map(|position| cluster.locate(VOLUME, position).1);
+    let failing = |store| Some(app.borrow().volumes.connection_error(VOLUME, store)?.0);
+    let has_changed = || app.borrow_mut().volumes.take_connection_errors_changed();
+    cluster.world.crash(cluster.servers[MOVED]);
+    cluster.write(0, 16, 2);
+    for is_new in [true, false] {
+        cluster.world.run_for(60_000_000_000);
+        assert_eq!(has_changed(), is_new);
+        assert_eq!(
+            [healthy, lost].map(failing),
+            [None, Some(cluster.address(MOVED))]
+        );
+    }
+    cluster.boot_server(MOVED);
+    cluster.wait_until_in_sync(VOLUME);
+    assert_eq!((has_changed(), failing(lost)), (true, None));
+}

@@ -223,7 +223,7 @@ async fn storaged(client: &MetadClient, i: u16) -> ServerId {
             cluster: None,
             uuid: Uuid::from_u128(u128::from(i)),
             name: format!("s{i}"),
-            address: ([127, 0, 0, 1], 4420 + i).into(),
+            address: closed_address().parse().unwrap(),
             subsystem_nqn: format!("nqn.2026-01.io.ublkstor:storaged:{i}"),
             labels: [].into(),
         })
