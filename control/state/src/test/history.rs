@@ -4,6 +4,8 @@
 //! a released level, including the text of an event or refusal, or how records are encoded there.
 //! Make such a change conditional on the newest level.
 
+mod level_13;
+
 use super::{CLUSTER, any_command, host, requests, server, store, volume};
 use crate::*;
 use proptest::strategy::{Strategy as _, ValueTree as _};
@@ -64,6 +66,12 @@ fn level_11_behaves_and_encodes_like_the_first_release() {
 #[test]
 fn level_12_behaves_and_encodes_like_release_0_2() {
     replay(Level(12), include_bytes!("level-12.histories"));
+}
+
+/// Recorded by the state machine of commit bfe984ac.
+#[test]
+fn level_13_behaves_and_encodes_like_release_0_3() {
+    replay(Level(13), include_bytes!("level-13.histories"));
 }
 
 /// Records command histories of a small cluster. It also plays the daemons, so that operations complete.
@@ -393,10 +401,13 @@ impl Recorder {
 fn record() {
     let mut runner = TestRunner::deterministic();
     let mut kinds = std::collections::BTreeMap::new();
-    let histories: Vec<Recorded> = (0..12)
+    let histories: Vec<Recorded> = (0..14)
         .map(|number| {
             let level = [Level::NEWEST, Level::NEWEST, Level::FIRST][number as usize % 3];
-            let it = Recorder::history(level, number, &mut runner);
+            let it = match number {
+                0..12 => Recorder::history(level, number, &mut runner),
+                _ => Recorder::history_of_level_13(number == 12, &mut runner),
+            };
             for e in &it.state.events {
                 *kinds.entry(e.kind.clone()).or_insert(0) += 1;
             }
