@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Records the data that the programs of this tree store, as the test data of a release: tests/stored/make.sh VERSION
 # Run it on the release commit. The tests of all later releases open this data (docs/internals/formats.md).
-# It needs the Debian package faketime.
+# It needs the Debian packages faketime and qemu-utils.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 version=${1:?usage: tests/stored/make.sh VERSION}

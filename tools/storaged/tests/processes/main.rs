@@ -36,6 +36,7 @@ mod test {
     mod s3_server;
     mod schedules;
     mod sector_size;
+    mod secure_cluster;
     mod security;
     mod snapshot_reader;
     mod snapshots;

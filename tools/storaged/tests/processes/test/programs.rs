@@ -3,8 +3,8 @@
 
 use super::fixtures::{Metad, TIMEOUT};
 use super::s3_server;
-use control_api::StoreView;
 use control_api::client::{ClientConfig, MetadClient};
+use control_api::{Filter, Liveness, StoreView};
 use shardmap::units::StoreId;
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -17,6 +17,8 @@ use store::{PrepareError, Store};
 
 pub(super) const SERVERS: std::ops::RangeInclusive<u16> = 1..=3;
 pub(super) const STORE_BYTES: u64 = 48 << 20;
+/// The name of the host that runs clientd, and of its data directory.
+pub(super) const HOST: &str = "host";
 /// The directory in which the S3 server keeps its objects.
 pub(super) const OBJECTS: &str = "objects";
 /// `ubsctl` looks for bucket files beside its configuration file.
@@ -176,6 +178,37 @@ impl Programs {
             self.store(number).display(),
         );
         self.launch("storaged", &name, &text, &[]);
+    }
+
+    /// Starts a clientd that serves NBD, and waits until it has reported to metad.
+    pub(super) async fn start_clientd(&mut self, runtime_dir: &Path) {
+        let text = format!(
+            "name = \"{HOST}\"\ndata_dir = \"{}\"\nruntime_dir = \"{}\"\nmetad = [\"{}\"]\n\
+             report_interval_ms = 100\nublk.enabled = false\n{}",
+            self.path(HOST).display(),
+            runtime_dir.display(),
+            self.metad.address,
+            io_setting(),
+        );
+        self.launch("clientd", HOST, &text, &[]);
+        let begun = Instant::now();
+        loop {
+            let hosts = self
+                .metad
+                .client
+                .hosts(Filter::default())
+                .await
+                .unwrap()
+                .list;
+            if hosts
+                .iter()
+                .any(|h| h.name == HOST && h.liveness == Liveness::Online)
+            {
+                return;
+            }
+            assert!(begun.elapsed() < TIMEOUT, "clientd does not report");
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
     }
 
     fn launch(&mut self, what: &str, name: &str, config: &str, environment: &[(&str, String)]) {

@@ -37,7 +37,7 @@ fn is_idle(view: &VolumeView) -> bool {
     all_in_sync && view.pending_snapshot.is_empty() && view.resilver_server.is_empty()
 }
 
-fn is_offloaded(view: &VolumeView) -> bool {
+pub(super) fn is_offloaded(view: &VolumeView) -> bool {
     let s3 = s3(view);
     let is_current = s3.state == S3ReplicaState::InSync && s3.offloaded == s3.generation;
     is_idle(view) && is_current && s3.problem.is_empty()

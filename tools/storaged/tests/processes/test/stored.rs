@@ -2,6 +2,7 @@
 
 mod contents;
 mod make;
+mod secure;
 mod with_bucket;
 
 use super::client::{Client, content};
@@ -122,9 +123,14 @@ async fn remove_hosts(it: &Programs) {
     }
 }
 
-/// Raises the cluster to the newest level with one `upgrade finish`.
+/// Finishes the upgrade of a cluster whose hosts no longer run.
 async fn finish_upgrade(it: &Programs) {
     remove_hosts(it).await;
+    raise_level(it).await;
+}
+
+/// Raises the cluster to the newest level with one `upgrade finish`.
+async fn raise_level(it: &Programs) {
     let begun = Instant::now();
     loop {
         let check = it.json("upgrade check").await;

@@ -135,3 +135,28 @@ pub(super) fn recorded(path: &Path) -> Contents {
     text.parse()
         .unwrap_or_else(|e| panic!("{}: {e}", path.display()))
 }
+
+/// Expected digests by kind and name. Their file has one `KIND NAME DIGEST` per line.
+pub(super) struct Digests(BTreeMap<(String, String), u128>);
+
+impl Digests {
+    pub(super) fn load(path: &Path) -> Self {
+        let text = std::fs::read_to_string(path).unwrap();
+        let digests = text.lines().map(|line| {
+            let words: Vec<&str> = line.split(' ').collect();
+            let digest = u128::from_str_radix(words[2], 16).unwrap();
+            ((words[0].to_owned(), words[1].to_owned()), digest)
+        });
+        Self(digests.collect())
+    }
+
+    /// Returns the names and digests of one kind.
+    pub(super) fn of(&self, kind: &str) -> Vec<(&str, u128)> {
+        let of_kind = self.0.iter().filter(|((other, _), _)| other == kind);
+        let found: Vec<_> = of_kind
+            .map(|((_, name), digest)| (name.as_str(), *digest))
+            .collect();
+        assert!(!found.is_empty(), "no digest of the kind {kind} is listed");
+        found
+    }
+}

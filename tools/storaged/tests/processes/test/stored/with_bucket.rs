@@ -6,14 +6,13 @@ mod make;
 
 use super::super::fixtures::run;
 use super::super::programs::Programs;
-use super::contents::{Content, digest};
+use super::contents::{Content, Digests, digest};
 use super::{
     check_stores, check_usable, exported, finish_upgrade, is_idle, releases, remove_hosts,
     unpack_archive,
 };
 use control_api::VolumeView;
 use shardmap::units::Generation;
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 const ARCHIVE: &str = "with-bucket.tar.xz";
@@ -28,8 +27,8 @@ const KEY_FILE: &str = "backups.key";
 /// A cluster unpacked from the archive of a release.
 struct Stored {
     programs: Programs,
-    /// By kind and name. The kind is `volume`, `snapshot`, or the bucket file of a backup.
-    digests: BTreeMap<(String, String), u128>,
+    /// The kind is `volume`, `snapshot`, or the bucket file of a backup.
+    digests: Digests,
 }
 
 impl Stored {
@@ -37,26 +36,8 @@ impl Stored {
         let mut programs = Programs::new(&unpack_archive(release, ARCHIVE, &[], dir));
         add_buckets(&programs);
         programs.metad_bucket = Some(PLAIN);
-        let text = std::fs::read_to_string(release.join(DIGESTS)).unwrap();
-        let digests = text.lines().map(|line| {
-            let words: Vec<&str> = line.split(' ').collect();
-            let digest = u128::from_str_radix(words[2], 16).unwrap();
-            ((words[0].to_owned(), words[1].to_owned()), digest)
-        });
-        Self {
-            programs,
-            digests: digests.collect(),
-        }
-    }
-
-    /// Returns the names and digests of one kind.
-    fn expected(&self, kind: &str) -> Vec<(&str, u128)> {
-        let of_kind = self.digests.iter().filter(|((other, _), _)| other == kind);
-        let found: Vec<_> = of_kind
-            .map(|((_, name), digest)| (name.as_str(), *digest))
-            .collect();
-        assert!(!found.is_empty(), "{DIGESTS} lists no {kind}");
-        found
+        let digests = Digests::load(&release.join(DIGESTS));
+        Self { programs, digests }
     }
 
     /// Restores the volume in the trash, checks all volumes and snapshots, and writes to each volume.
@@ -69,7 +50,7 @@ impl Stored {
         let moved = it.metad.one_until("moved", "listed", |_| true).await;
         let schedule = moved.backups.iter().find(|b| b.bucket == PLAIN).unwrap();
         assert_eq!((schedule.every_s, schedule.keep), (86_400, 7));
-        for (name, expected) in self.expected("volume") {
+        for (name, expected) in self.digests.of("volume") {
             let held = read_volume(it, name).await;
             assert_eq!(digest(&held), expected, "{name}");
             let head = Content {
@@ -79,7 +60,7 @@ impl Stored {
             };
             check_usable(it, &head, held).await;
         }
-        for (name, expected) in self.expected("snapshot") {
+        for (name, expected) in self.digests.of("snapshot") {
             assert_eq!(digest(&exported(it, name).await), expected, "{name}");
             it.ctl(&format!("snapshot compare {name}")).await;
         }
@@ -107,19 +88,22 @@ fn releases_with_bucket() -> Vec<PathBuf> {
 }
 
 /// Returns the current content of a detached volume, after checking that its replicas are equal.
-async fn read_volume(it: &Programs, name: &str) -> Vec<u8> {
+pub(super) async fn read_volume(it: &Programs, name: &str) -> Vec<u8> {
     let is_complete =
         |v: &VolumeView| is_idle(v) && v.restores_from.is_empty() && v.unverified.is_none();
-    it.metad
+    let view = it
+        .metad
         .one_until(name, "complete and idle", is_complete)
         .await;
     it.ctl(&format!("snapshot create {name}@read")).await;
-    it.ctl(&format!("snapshot compare {name}@read")).await;
+    if view.map.shape.replicas > 1 {
+        it.ctl(&format!("snapshot compare {name}@read")).await;
+    }
     exported(it, &format!("{name}@read")).await
 }
 
 /// Returns the content of a backup without using the cluster.
-async fn read_backup(it: &Programs, bucket: &str, backup: &str) -> Vec<u8> {
+pub(super) async fn read_backup(it: &Programs, bucket: &str, backup: &str) -> Vec<u8> {
     let image = it.path("backup.img");
     let to = image.display();
     it.ctl(&format!(
@@ -162,7 +146,7 @@ fn every_backup_is_exported_and_restored() {
             stored.programs.start().await;
             let it = &stored.programs;
             for (bucket, options) in [(PLAIN, ""), (ENCRYPTED, " --instant")] {
-                for (backup, expected) in stored.expected(bucket) {
+                for (backup, expected) in stored.digests.of(bucket) {
                     let name = format!("{bucket}-{}", backup.replace('@', "-"));
                     assert_eq!(
                         digest(&read_backup(it, bucket, backup).await),
