@@ -13,3 +13,4 @@ trap 'rm -f "$rendered"' EXIT
     --set metad.restore.enabled=true > "$rendered"
 tests/kubernetes/manifests.sh "$rendered"
 PYTHONPATH=${CARGO_TARGET_DIR:-target}/kubernetes-validate python3 tests/kubernetes/chart.py
+python3 tests/interface/helm_values.py

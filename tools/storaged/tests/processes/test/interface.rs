@@ -5,6 +5,8 @@ use super::client::{CHUNK_BLOCKS, Client};
 use super::fixtures::{TIMEOUT, run};
 use super::healing::{corrupt, flipped};
 use super::programs::{Programs, program};
+use super::s3_replica::is_offloaded;
+use super::secure_cluster::SecureCluster;
 use bucket::config::BucketConfig;
 use control_api::client::{ClientConfig, MetadClient, ReportHandle};
 use control_api::{
@@ -303,6 +305,82 @@ fn documents_of_backups_have_all_keys() {
         reader.it.wait_for_metadata_backup().await;
         reader.read(2, "meta images --bucket site").await;
         assert_compatible("documents-backups.txt", &reader.there);
+    });
+}
+
+#[test]
+fn documents_of_schedules_images_and_s3_replicas_have_all_keys() {
+    run(async |dir| {
+        let mut it = Programs::new(dir);
+        it.write_bucket_file("site", it.start_s3_server(), None);
+        it.start().await;
+        let [from, to] = ["from", "to"].map(|name| it.path(name).display().to_string());
+        std::fs::write(&from, vec![7; 4 << 20]).unwrap();
+        let mut reader = Reader {
+            it,
+            there: Lines::new(),
+        };
+        reader
+            .all(&[
+                &format!("volume import data --from {from} --shard 4MiB --replicas 1"),
+                &format!("volume export data --to {to}"),
+                "schedule create nightly --volume data --bucket site --at 02:30 --keep-daily 7",
+                "schedule create hourly --all-volumes --snapshots --every 1h --keep-last 2",
+                "schedule set hourly --keep-last 3",
+                "schedule run nightly",
+                "schedule run hourly",
+                "schedule ls",
+                "schedule show nightly",
+            ])
+            .await;
+        reader.it.ctl("volume set data --s3-replica site").await;
+        reader.it.ctl("backup create data --bucket site").await;
+        reader
+            .it
+            .metad
+            .one_until("data", "offloaded", is_offloaded)
+            .await;
+        let shown = keys("volume show", &reader.it.json("volume show data").await);
+        reader
+            .there
+            .extend(shown.into_iter().filter(|line| line.contains(".s3Replica")));
+        assert_compatible("documents-schedules.txt", &reader.there);
+    });
+}
+
+#[test]
+fn documents_of_security_have_all_keys() {
+    run(async |dir| {
+        let cluster = SecureCluster::create(dir).await;
+        let mut reader = Reader {
+            it: cluster.programs,
+            there: Lines::new(),
+        };
+        reader.read(1, "token admin --for alice").await;
+        let token = reader.it.ctl("token viewer --for bob").await;
+        reader
+            .read(
+                1,
+                &format!(
+                    "join {} --identity {}",
+                    token.trim(),
+                    dir.join("bob").display()
+                ),
+            )
+            .await;
+        reader.it.ctl("host add web1 --nqn nqn.2014-08.org.nvmexpress:uuid:00000000-0000-4000-8000-000000000001").await;
+        let renew = format!("security renew --identity {}", dir.join("bob").display());
+        reader
+            .all(&[
+                "security",
+                "host secret web1",
+                "security key",
+                "security rekey",
+                &renew,
+            ])
+            .await;
+        reader.read(2, "token storage,client --for node4").await;
+        assert_compatible("documents-security.txt", &reader.there);
     });
 }
 
