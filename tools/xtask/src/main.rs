@@ -4,6 +4,7 @@
 mod cores;
 mod cycles;
 mod edges;
+mod features;
 mod finding;
 mod lexer;
 #[cfg(test)]
@@ -35,7 +36,8 @@ struct Cli {
 #[derive(Debug, Subcommand)]
 enum Task {
     /// Check that imports follow the layers and form no large cycle, cores do no IO, unsafe code stays where it is
-    /// allowed, and files are short and contain no retired words and no machine-specific paths or hosts.
+    /// allowed, each package has the features that it needs to install alone, and files are short and contain no
+    /// retired words and no machine-specific paths or hosts.
     Layers,
     /// Model-check the configurations of `tla/checks.txt`.
     Tla(tla::TlaArgs),
@@ -87,6 +89,7 @@ fn layers(metadata: &Metadata) -> Result<Vec<Finding>> {
     let read = |file: &'static str| std::fs::read_to_string(root.join(file)).context(file);
     let mut findings = edges::check(&edges::workspace_crates(metadata));
     findings.extend(edges::check_lock(&read("Cargo.lock")?));
+    findings.extend(features::check(metadata));
     let (retired, allowed) = (read(words::RETIRED_FILE)?, read(words::ALLOWED_FILE)?);
     let mut words = words::WordCheck::new(&retired, &allowed)?;
     let mut sources = modules::Sources::new();
