@@ -633,6 +633,10 @@ const COMMANDS_AT_11: u8 = 35;
 const COMMANDS_AT_12: u8 = 45;
 /// The number of [`VolumeChange`] variants at level 12.
 const VOLUME_CHANGES_AT_12: u8 = 19;
+/// The numbers of variants of [`Command`], [`VolumeChange`] and [`SecurityChange`] at level 13.
+const COMMANDS_AT_13: u8 = 50;
+const VOLUME_CHANGES_AT_13: u8 = 35;
+const SECURITY_CHANGES_AT_13: u8 = 13;
 
 /// Returns the index of an enum's variant, which is the first byte of its encoding. Returns `None` if a field has a
 /// value that cannot be encoded at this level.
@@ -657,7 +661,14 @@ impl Command {
                 variant_at(level, change).is_some_and(|change| change < VOLUME_CHANGES_AT_12)
             }
             (12, _) => variant < COMMANDS_AT_12,
-            (13.., _) => true,
+            (13, Self::ChangeVolume { change, .. }) => {
+                variant_at(level, change).is_some_and(|change| change < VOLUME_CHANGES_AT_13)
+            }
+            (13, Self::Security(change)) => {
+                variant_at(level, change).is_some_and(|change| change < SECURITY_CHANGES_AT_13)
+            }
+            (13, _) => variant < COMMANDS_AT_13,
+            (14.., _) => true,
         }
     }
 
