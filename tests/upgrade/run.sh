@@ -2,7 +2,8 @@
 # Upgrades a cluster from an earlier release to this tree, rolls it back, and upgrades it again, one daemon at a time
 # and under a load that verifies what it reads. Then it raises the level and checks that the old programs are refused.
 # Finally it enables security under load, and prints the longest pause.
-#   tests/upgrade/run.sh [0.1 | 0.2]      [default: both]
+#   tests/upgrade/run.sh [0.1 | 0.2 | 0.3 [plain | secure]]      [default: all]
+# From 0.3, a clientd is upgraded too. With `secure`, the old release has already enabled security.
 # PROFILE: cargo profile of the programs of this tree.
 # The old programs are built once and cached in target/upgrade/COMMIT.
 set -euo pipefail
@@ -10,16 +11,24 @@ cd "$(dirname "$0")/../.."
 case $* in
     0.1) old_level=11 ;;
     0.2) old_level=12 ;;
+    '0.3 plain' | '0.3 secure') old_level=13 ;;
+    0.3)
+        tests/upgrade/run.sh 0.3 secure
+        exec tests/upgrade/run.sh 0.3 plain
+        ;;
     '')
+        tests/upgrade/run.sh 0.3
         tests/upgrade/run.sh 0.2
         exec tests/upgrade/run.sh 0.1
         ;;
     *)
-        echo "upgrade: '$*' is not a release; use 0.1, 0.2, or no argument for both" >&2
+        echo "upgrade: '$*' is not a release; use 0.1, 0.2, 0.3, or no argument for all" >&2
         exit 2
         ;;
 esac
-from=$1
+from=$1 security=${2:-plain}
+clientds=()
+[ "$old_level" -lt 13 ] || clientds=(clientd)
 cargo=${CARGO:-cargo}
 profile=${PROFILE:-dev}
 work=${CARGO_TARGET_DIR:-target}/upgrade
@@ -45,13 +54,14 @@ new=$(cd "${CARGO_TARGET_DIR:-target}/$([ "$profile" = dev ] && echo debug || ec
 
 # ---- the cluster -------------------------------------------------------------------------------
 
-load='' fio='' clientd='' host_dir=''
+load='' served='' fio='' clientd='' host_dir=''
 finish() { # stops every process that this script started
     code=$?
     trap - EXIT INT TERM
     touch "$work/stop"
     [ -z "$load" ] || wait "$load" || true
     for pid in $fio $clientd; do { kill "$pid" && wait "$pid"; } 2> /dev/null || true; done
+    [ -z "$served" ] || "$new/ubsctl" volume detach served --wait --timeout 30 || true
     [ -z "$host_dir" ] || rm -rf "$host_dir"
     [ ! -e "$cluster/cluster.json" ] || "$new/ubsctl" dev down --dir "$cluster" --wipe > "$work/down.log" 2>&1 ||
         cat "$work/down.log" >&2
@@ -72,6 +82,7 @@ wait_for() { # wait_for SECONDS WHAT COMMAND...
 is_whole() { # every in-sync set is complete
     local shown
     shown=$(ctl volume show load -o json && ctl volume show still -o json) || return 1
+    [ -z "$served" ] || shown+=$(ctl volume show served -o json) || return 1
     ! grep -q '"inSync": false' <<< "$shown"
 }
 has_metads() { [ "$(ctl cluster status -o json | grep -c '"role": "\(leader\|follower\)"')" = 3 ]; }
@@ -87,8 +98,18 @@ exchange() { # exchange DAEMON old|new: restarts the daemon with the program of 
     ctl dev start --dir "$cluster" "$1" | sed "s/\$/, the $2 program/"
     case $1 in
         metad*) wait_for 60 "three members of metad" has_metads ;;
+        clientd) wait_for 60 "clientd to serve its volume" quietly qemu-img info -f raw "$served" ;;
         *) wait_for 120 "all replicas to be in sync" is_whole ;;
     esac
+    use_served
+}
+quietly() { "$@" > /dev/null 2>&1; }
+round=0
+use_served() { # through clientd, if there is one: verifies the pattern of the previous call, and writes the next one
+    [ -n "$served" ] || return 0
+    timeout 120 qemu-io -f raw -c "read -q -P $round 512 1M" -c "write -q -P $((round + 1)) 512 1M" "$served" ||
+        fail "the volume of clientd failed in round $round"
+    round=$((round + 1))
 }
 same() { # same RELEASE WHEN: an export must contain the data that was written at the start
     "$1/ubsctl" snapshot export still@was --to "$work/export" --timeout 120 > "$work/export.log" 2>&1 ||
@@ -109,15 +130,30 @@ refused() { # refused WORDS COMMAND...: exit code 3, and an error message that c
 
 rm -rf "$cluster" "$bin" "$work"/{stop,ledger,load.log,load.failed,export,image,image.was}
 mkdir -p "$bin"
-for program in "${programs[@]}"; do ln -s "$old/$program" "$bin/"; done
-say "a cluster of release $from"
-"$old/ubsctl" dev up --dir "$cluster" --programs "$bin" --no-clientd --store-bytes 1073741824 --timeout 120
+for program in "${programs[@]}" "${clientds[@]}"; do ln -s "$old/$program" "$bin/"; done
+say "a $security cluster of release $from"
+options=() identity=()
+[ ${#clientds[@]} != 0 ] || options+=(--no-clientd)
+[ "$security" = plain ] || options+=(--secure)
+"$old/ubsctl" dev up --dir "$cluster" --programs "$bin" "${options[@]}" --store-bytes 1073741824 --timeout 120
 UBS_METAD=$(sed -n 's/^address = "\(.*\)"/\1/p' "$cluster/metad1.toml" | paste -s -d, -)
 export UBS_METAD UBS_IDENTITY=none
+if [ "$security" = secure ]; then
+    UBS_IDENTITY=$cluster/metad1/cluster.key
+    identity=(--identity "$UBS_IDENTITY")
+    token=$("$old/ubsctl" token viewer --for late --hours 24)
+    "$old/ubsctl" join "$("$old/ubsctl" token admin --for operator)" --identity "$cluster/operator.pem"
+    UBS_IDENTITY=$cluster/operator.pem
+fi
+if [ ${#clientds[@]} != 0 ]; then
+    "$old/ubsctl" volume create served --size 32MiB --sector-size 512 --wait
+    served=$("$old/ubsctl" volume attach served --on dev --via nbd --wait)
+    use_served
+fi
 
 "$old/ubsctl" volume create still --size 32MiB --wait
 ctl volume create load --size 64MiB --wait # the new ubsctl, the old metad
-"$old/ubs-bench" volume --metad "$UBS_METAD" --volume still --host before --rw write --bs 128k --once > /dev/null
+"$old/ubs-bench" volume "${identity[@]}" --metad "$UBS_METAD" --volume still --host before --rw write --bs 128k --once > /dev/null
 "$old/ubsctl" snapshot create still@was
 same "$old" "at first"
 ctl upgrade check
@@ -125,7 +161,7 @@ ctl upgrade check
 new_level=$(level goal)
 [ "$new_level" -gt "$old_level" ] || fail "this tree has no level after $old_level"
 
-judged=("$new/ubs-bench" volume --metad "$UBS_METAD" --volume load --verify "$work/ledger" --bs 16k --iodepth 8)
+judged=("$new/ubs-bench" volume "${identity[@]}" --metad "$UBS_METAD" --volume load --verify "$work/ledger" --bs 16k --iodepth 8)
 "${judged[@]}" --rw write --once > "$work/load.log" # this registers the host with the servers
 under_load() { # attaches, reads and writes, detaches, until it is told to stop
     until [ -e "$work/stop" ]; do
@@ -144,23 +180,23 @@ load=$!
 metads=(metad1 metad2 metad3) storageds=(storaged1 storaged2 storaged3)
 say "upgrade"
 # An old metad would ignore the option, so ubsctl has to refuse it.
-refused "ubsctl upgrade finish" ctl volume create small --size 32MiB --sector-size 512
+[ "$old_level" -ge 13 ] || refused "ubsctl upgrade finish" ctl volume create small --size 32MiB --sector-size 512
 for daemon in "${metads[@]}"; do exchange "$daemon" new; done
 refused "server storaged1 (storaged/.*) supports level $old_level" ctl upgrade finish
-for daemon in "${storageds[@]}"; do exchange "$daemon" new; done
+for daemon in "${storageds[@]}" "${clientds[@]}"; do exchange "$daemon" new; done
 same "$old" "with the old ubsctl and new servers"
 "$old/ubsctl" volume create by-old --size 32MiB --wait
-"$old/ubs-bench" volume --metad "$UBS_METAD" --volume by-old --host before --rw randrw --runtime 1 > /dev/null
+"$old/ubs-bench" volume "${identity[@]}" --metad "$UBS_METAD" --volume by-old --host before --rw randrw --runtime 1 > /dev/null
 "$old/ubsctl" volume delete by-old --yes --wait
 
 say "rollback"
-for daemon in "${storageds[@]}" "${metads[@]}"; do exchange "$daemon" old; done
+for daemon in "${clientds[@]}" "${storageds[@]}" "${metads[@]}"; do exchange "$daemon" old; done
 same "$new" "with the new ubsctl and old servers"
 refused "not \(know \)\?level $new_level" ctl upgrade finish
 [ "$(level level)" = "$old_level" ] || fail "a refused upgrade changed the level"
 
 say "second upgrade"
-for daemon in "${storageds[@]}" "${metads[@]}"; do exchange "$daemon" new; done
+for daemon in "${clientds[@]}" "${storageds[@]}" "${metads[@]}"; do exchange "$daemon" new; done
 refused "host before" ctl upgrade finish
 ctl host rm before
 is_ready() { ctl upgrade check -o json | grep -q '"ready": true'; }
@@ -196,6 +232,19 @@ ctl snapshot create load@end
 ctl snapshot compare load@end
 ctl snapshot compare still@was
 same "$new" "after the upgrade"
+use_served
+[ -z "$served" ] || ctl volume detach served --wait
+served=
+
+if [ "$security" = secure ]; then
+    say "security is still required, and a token of release $from is valid"
+    if quietly ctl volume ls --identity none; then fail "the cluster accepts plaintext"; fi
+    ctl join "$token" --identity "$cluster/late.pem"
+    ctl volume ls --identity "$cluster/late.pem"
+    ctl meta fsck
+    echo "upgrade from $from, secure: ok"
+    exit
+fi
 
 say "security is enabled under load"
 ctl host rm ubs-bench # it has no certificate
@@ -211,7 +260,6 @@ ublk.enabled = false
 END
 "$new/clientd" --config "$host_dir/clientd.toml" 2> "$cluster/clientd.log" &
 clientd=$!
-quietly() { "$@" > /dev/null 2>&1; }
 has_metric() { curl -fsS "http://$metrics/metrics" | grep -x "$1" > /dev/null; }
 has_associations() { has_metric "ubs_host_associations{kind=\"$1\"} 3"; }
 has_host() { ctl host ls -o name | grep -qx host; }
