@@ -116,6 +116,8 @@ impl DeviceCounters {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ScrubCounters {
     pub passes: u64,
+    /// Whether a pass takes much longer than the scrub's period.
+    pub overdue: bool,
     /// Blocks read in the current pass.
     pub pass_blocks: u64,
     pub blocks: u64,

@@ -33,6 +33,7 @@ mod offline;
 pub mod prepare;
 mod signature;
 mod store;
+mod sysfs_entry;
 #[cfg(test)]
 mod test;
 
@@ -53,3 +54,4 @@ pub use counters::{Counters, DeviceCounters, ScrubCounters};
 pub use offline::{BlockState, OfflineStore, Verified};
 pub use prepare::PrepareError;
 pub use store::{ScrubPace, Store};
+pub use sysfs_entry::SysfsEntry;

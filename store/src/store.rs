@@ -25,6 +25,7 @@ use crate::core::{Core, CoreConfig};
 use crate::counters::{Counters, OpKind};
 use crate::hash::block_checksum;
 use crate::limits::COMMANDS_MAX;
+use crate::sysfs_entry::SysfsEntry;
 use reactor::{Buf, BufMut, Completion, Driver, Event, FileInfo, FileKind, Handle, Op};
 use reactor::{OpenFile, Token};
 use shardmap::generations::VolumeGenerations;
@@ -110,6 +111,7 @@ pub struct Store {
     pub(crate) index: u32,
     pub(crate) file: Handle,
     file_info: FileInfo,
+    pub(crate) sysfs_entry: Option<SysfsEntry>,
     slots: Vec<Option<Slot>>,
     free: Vec<u32>,
     pub(crate) contexts: Vec<Option<OpContext>>,
@@ -214,6 +216,7 @@ impl Store {
             token_owner,
             index,
             file,
+            sysfs_entry: SysfsEntry::of(file_info.device_number),
             file_info,
             slots: Vec::new(),
             free: Vec::new(),
@@ -481,6 +484,11 @@ impl Store {
             out.extend(self.ending.take().map(StoreEvent::from));
             return;
         }
+        let result = full_length(&op, result);
+        if result.is_err() {
+            // The errors of a removed device must not count as corrupt blocks.
+            self.check_device(io, out);
+        }
         if self.poisoned.is_some() {
             return; // dropping the operation releases its buffers
         }
@@ -490,8 +498,18 @@ impl Store {
         let context = self.contexts[id.0 as usize]
             .take()
             .expect("an op ends once");
-        let result = full_length(&op, result);
-        match (context, op) {
+        self.on_op_done(io, id, (context, op), result, out);
+    }
+
+    fn on_op_done(
+        &mut self,
+        io: &mut dyn Driver,
+        id: IoId,
+        done: (OpContext, Op),
+        result: Result<(), i32>,
+        out: &mut Vec<StoreEvent>,
+    ) {
+        match done {
             (OpContext::ReadPart { command, part }, Op::Read { into, .. }) => {
                 let sums = self.sums_of(result, into.bytes());
                 self.parts(command)[part] = Some(into);

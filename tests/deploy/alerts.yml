@@ -23,6 +23,7 @@ tests:
       - {series: 'ubs_store_bytes{kind="free",store="s"}', values: 20x130}
       - {series: 'ubs_store_bytes{kind="capacity",store="s"}', values: 100x130}
       - {series: 'ubs_store_spoiled_blocks{store="s"}', values: 0x130}
+      - {series: 'ubs_store_scrub_overdue{store="s"}', values: 0x130}
       - {series: 'ubs_store_scrub_blocks_total{kind="rotten",store="s"}', values: 1x130}
       - {series: 'ubs_store_scrub_blocks_total{kind="read",store="s"}', values: 0+9x130}
       - {series: 'ubs_target_events_total{kind="breaches"}', values: 2x130}
@@ -48,6 +49,7 @@ tests:
       - {series: 'ubs_store_bytes{kind="free",store="s"}', values: 2x90}
       - {series: 'ubs_store_bytes{kind="capacity",store="s"}', values: 100x90}
       - {series: 'ubs_store_spoiled_blocks{store="s"}', values: 1x90}
+      - {series: 'ubs_store_scrub_overdue{store="s"}', values: 1x90}
       - {series: 'ubs_store_scrub_blocks_total{kind="unreadable",store="s"}', values: 0+1x90}
       - {series: 'ubs_target_events_total{kind="breaches"}', values: 0+1x90}
     promql_expr_test:
@@ -83,6 +85,7 @@ tests:
           - {labels: '{alertname="UblkstorStoreFilling"}', value: 1}
           - {labels: '{alertname="UblkstorStoreFull"}', value: 1}
           - {labels: '{alertname="UblkstorStoreSpoiled"}', value: 1}
+          - {labels: '{alertname="UblkstorScrubOverdue"}', value: 1}
           - {labels: '{alertname="UblkstorDiskRots"}', value: 1}
           - {labels: '{alertname="UblkstorProtocolBreached"}', value: 1}
 

@@ -174,6 +174,7 @@ impl Storaged {
                 self.slices.submit_restore(io, restore_request)
             }
             ReactorRequest::BackupRead(answer) => self.slices.on_backup_read(io, answer),
+            ReactorRequest::CheckDevice(store_index) => self.slices.check_device(io, store_index),
             ReactorRequest::CacheEnabled(store_index) => {
                 let path = &self.paths[store_index];
                 self.slices.on_cache_enabled(io, store_index, path);

@@ -40,6 +40,8 @@ pub enum ReactorRequest {
     BackupRead(BackupReadAnswer),
     /// The write-through device of the store with this index now reports a volatile write cache.
     CacheEnabled(usize),
+    /// Take the store with this index out of service if its device was removed.
+    CheckDevice(usize),
     /// Run a callback that inspects the reactor's state.
     Inspect(Inspect),
     /// Stop cleanly: accept no new commands, flush the stores and mark them clean.
@@ -67,7 +69,9 @@ impl ReactorRequest {
             Self::BackupRead(ref answer) => {
                 vec![(reactor_of(answer.id.store_index, reactors), self)]
             }
-            Self::CacheEnabled(store) => vec![(reactor_of(store, reactors), self)],
+            Self::CacheEnabled(store) | Self::CheckDevice(store) => {
+                vec![(reactor_of(store, reactors), self)]
+            }
             Self::Stop => all(&|| Self::Stop),
             Self::Attach(..)
             | Self::Detach(_)

@@ -1,6 +1,6 @@
 //! The usage and scrub statistics of a store, which the reactor shares with the control thread.
 
-use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use store::{ScrubCounters, StoreUsage};
 
 /// A store's usage statistics. The reactor publishes them as they change, and the control thread reads them for its
@@ -23,6 +23,7 @@ struct ScrubStats {
     passes: AtomicU64,
     pass_blocks: AtomicU64,
     bad_blocks: AtomicU64,
+    overdue: AtomicBool,
 }
 
 impl StoreStats {
@@ -73,6 +74,11 @@ impl StoreStats {
             .pass_blocks
             .store(scrub.pass_blocks, Ordering::Relaxed);
         self.scrub.bad_blocks.store(bad, Ordering::Relaxed);
+        self.scrub.overdue.store(scrub.overdue, Ordering::Relaxed);
+    }
+
+    pub fn is_scrub_overdue(&self) -> bool {
+        self.scrub.overdue.load(Ordering::Relaxed)
     }
 
     /// Returns the number of completed scrub passes, of blocks read in the current pass, and of bad blocks found.

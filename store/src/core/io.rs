@@ -90,6 +90,10 @@ pub enum Event<'a> {
     },
     /// The device, which was write-through, now has a volatile write cache.
     CacheEnabled,
+    /// The kernel has removed the device. Requests fail with this error number.
+    DeviceRemoved {
+        errno: i32,
+    },
     Stop,
 }
 

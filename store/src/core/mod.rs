@@ -166,6 +166,9 @@ impl Core {
             Event::DataDone { io, sums } => self.on_io_done(io, Ok(sums), out),
             Event::MetaRead { io, bytes } => self.on_meta_read(io, bytes, out),
             Event::CacheEnabled => self.on_cache_enabled(),
+            Event::DeviceRemoved { errno } => {
+                self.poison("access to the removed device", errno, out)
+            }
             Event::Stop => self.begin_stop(out),
         }
         self.pump(out);

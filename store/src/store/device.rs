@@ -2,8 +2,10 @@
 //! dedicated buffers.
 
 use super::Store;
-use crate::core::io::{CommandId, IoId};
+use crate::api::StoreEvent;
+use crate::core::io::{CommandId, Event as CoreEvent, IoId};
 use crate::limits::DEVICE_OPS_MAX;
+use crate::sysfs_entry::SysfsEntry;
 use reactor::{Buf, BufMut, Done, Driver, Op, Token};
 
 const EIO: i32 = 5;
@@ -69,6 +71,14 @@ impl MetaJob {
 }
 
 impl Store {
+    /// Takes the store out of service if the kernel has removed its device. [`StoreEvent::Poisoned`] then follows.
+    pub fn check_device(&mut self, io: &mut dyn Driver, out: &mut Vec<StoreEvent>) {
+        if self.is_serving() && self.sysfs_entry.as_ref().and_then(SysfsEntry::bytes) == Some(0) {
+            let errno = rustix::io::Errno::NODEV.raw_os_error();
+            self.step(io, CoreEvent::DeviceRemoved { errno }, out);
+        }
+    }
+
     pub(crate) fn start(&mut self, io: &mut dyn Driver, id: IoId, context: OpContext, op: Op) {
         let index = id.0 as usize;
         if self.contexts.len() <= index {

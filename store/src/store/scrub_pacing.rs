@@ -14,13 +14,19 @@ use std::time::Duration;
 
 /// `Token::value` of the timer.
 const SCRUB: u64 = u64::MAX - 1;
+/// A rate that is a small fraction of any disk's throughput. It covers 4.6 TiB in a week.
+const LOW_BYTES_PER_S: u64 = 8 << 20;
+const WEEK_S: u64 = 7 * 24 * 3600;
+/// A pass is overdue after one and a half periods plus this time, which covers the pauses of a very short period.
+const OVERDUE_GRACE: Duration = Duration::from_secs(600);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ScrubPace {
     /// The target duration of one pass over all data.
     pub period: Duration,
-    /// The rate limit in bytes per second. It applies even if a pass then takes longer than `period`.
-    pub bytes_per_s_max: u64,
+    /// The rate limit in bytes per second. It applies even if a pass then takes longer than `period`. The default
+    /// is the rate that reads the store's data in a week, and at least 8 MiB/s.
+    pub bytes_per_s_max: Option<u64>,
 }
 
 #[derive(Debug, Default)]
@@ -32,15 +38,35 @@ pub(crate) struct Scrub {
     running: bool,
     /// The next extent is to be read.
     wanted: bool,
+    /// When the last pause ended.
+    resumed_ns: u64,
+    /// When the current pass began, or the store opened.
+    pass_began_ns: u64,
+    last_pass: Duration,
 }
 
 impl ScrubPace {
-    /// Returns the pause after reading `bytes`, in a store with `used_bytes` in use.
-    fn pause(self, bytes: u64, used_bytes: u64) -> Duration {
+    fn limit(self, used_bytes: u64) -> u64 {
+        let default = (used_bytes / WEEK_S).max(LOW_BYTES_PER_S);
+        self.bytes_per_s_max.unwrap_or(default).max(1)
+    }
+
+    /// Returns the pause after reading `bytes` in the time `busy`, in a store with `used_bytes` in use.
+    fn pause(self, bytes: u64, busy: Duration, used_bytes: u64) -> Duration {
         let period_s = self.period.as_secs().max(1);
-        let rate = (used_bytes / period_s).clamp(1, self.bytes_per_s_max.max(1));
-        let pause = Duration::from_nanos(bytes.saturating_mul(1_000_000_000) / rate);
-        pause.min(SCRUB_PAUSE_MAX)
+        let rate = (used_bytes / period_s).clamp(1, self.limit(used_bytes));
+        let interval = Duration::from_nanos(bytes.saturating_mul(1_000_000_000) / rate);
+        if rate <= LOW_BYTES_PER_S {
+            return interval.min(SCRUB_PAUSE_MAX);
+        }
+        // At higher rates the reads take a large part of the interval. A disk that cannot keep up still gets pauses.
+        interval.saturating_sub(busy).max(interval / 2)
+    }
+
+    /// Returns whether a pass has taken too long, or is bound to because of the rate limit.
+    fn is_overdue(self, taken: Duration, used_bytes: u64) -> bool {
+        let at_limit = Duration::from_secs(used_bytes / self.limit(used_bytes));
+        taken.max(at_limit) > self.period + self.period / 2 + OVERDUE_GRACE
     }
 }
 
@@ -49,6 +75,7 @@ impl Store {
     pub fn scrub(&mut self, io: &mut dyn Driver, pace: ScrubPace) {
         self.scrub.pace = Some(pace);
         if self.scrub.timer.is_none() && !self.scrub.running {
+            (self.scrub.resumed_ns, self.scrub.pass_began_ns) = (io.now_ns(), io.now_ns());
             self.pause_scrub(io, u64::from(SCRUB_EXTENTS_AT_ONCE * EXTENT_BYTES));
         }
     }
@@ -63,7 +90,10 @@ impl Store {
         };
         let usage = self.usage();
         let used_bytes = usage.capacity_bytes - usage.free_bytes;
-        let pause = u64::try_from(pace.pause(bytes, used_bytes).as_nanos()).unwrap_or(u64::MAX);
+        let taken = since(io, self.scrub.pass_began_ns).max(self.scrub.last_pass);
+        self.counters.scrub.overdue = pace.is_overdue(taken, used_bytes);
+        let pause = pace.pause(bytes, since(io, self.scrub.resumed_ns), used_bytes);
+        let pause = u64::try_from(pause.as_nanos()).unwrap_or(u64::MAX);
         let token = Token {
             owner: self.token_owner,
             index: self.index,
@@ -90,6 +120,7 @@ impl Store {
             return;
         }
         self.scrub.timer = None;
+        self.scrub.resumed_ns = io.now_ns();
         if self.scrub.pace.is_some() && !self.scrub.running {
             self.scrub.left = SCRUB_EXTENTS_AT_ONCE;
             self.scrub.wanted = true;
@@ -140,6 +171,8 @@ impl Store {
         let Some(totals) = totals else {
             self.counters.scrub.passes += 1;
             self.counters.scrub.pass_blocks = 0;
+            self.scrub.last_pass = since(io, self.scrub.pass_began_ns);
+            self.scrub.pass_began_ns = io.now_ns();
             return self.pause_scrub(io, EXTENT_BYTES.into());
         };
         self.note_scrubbed(&totals, out);
@@ -172,6 +205,10 @@ impl Store {
     }
 }
 
+fn since(io: &dyn Driver, then_ns: u64) -> Duration {
+    Duration::from_nanos(io.now_ns().saturating_sub(then_ns))
+}
+
 #[cfg(test)]
 mod test {
     use super::*;
@@ -180,12 +217,55 @@ mod test {
     fn a_pass_takes_its_period_unless_that_exceeds_the_rate_limit() {
         let pace = ScrubPace {
             period: Duration::from_secs(1000),
-            bytes_per_s_max: 4 << 20,
+            bytes_per_s_max: Some(4 << 20),
         };
         let mib = |n: u64| n << 20;
         // 1000 MiB in 1000 s.
-        assert_eq!(pace.pause(mib(1), mib(1000)), Duration::from_secs(1));
-        assert_eq!(pace.pause(mib(1), mib(100_000)), Duration::from_millis(250));
-        assert_eq!(pace.pause(mib(1), 0), SCRUB_PAUSE_MAX);
+        assert_eq!(
+            pace.pause(mib(1), Duration::ZERO, mib(1000)),
+            Duration::from_secs(1)
+        );
+        assert_eq!(
+            pace.pause(mib(1), Duration::ZERO, mib(100_000)),
+            Duration::from_millis(250)
+        );
+        assert_eq!(pace.pause(mib(1), Duration::ZERO, 0), SCRUB_PAUSE_MAX);
+    }
+
+    const WEEKLY: ScrubPace = ScrubPace {
+        period: Duration::from_secs(WEEK_S),
+        bytes_per_s_max: None,
+    };
+
+    /// Returns the duration of a pass over `tib` TiB in days, on a disk that reads 1 MiB in 4 ms.
+    fn days(pace: ScrubPace, tib: u32) -> f64 {
+        let busy = Duration::from_millis(4);
+        let per_mib = busy + pace.pause(1 << 20, busy, u64::from(tib) << 40);
+        (per_mib * (tib << 20)).as_secs_f64() / 86_400.0
+    }
+
+    #[test]
+    fn by_default_a_pass_takes_a_week_on_small_and_large_stores() {
+        for tib in [1, 4, 5, 30, 60] {
+            assert!((6.9..7.3).contains(&days(WEEKLY, tib)), "{tib} TiB");
+            assert!(!WEEKLY.is_overdue(WEEKLY.period, u64::from(tib) << 40));
+        }
+    }
+
+    #[test]
+    fn an_explicit_limit_holds_and_the_scrub_is_overdue_from_the_start() {
+        let limited = ScrubPace {
+            bytes_per_s_max: Some(16 << 20),
+            ..WEEKLY
+        };
+        assert!((22.7..22.8).contains(&days(limited, 30)));
+        assert!(limited.is_overdue(Duration::ZERO, 30 << 40));
+        assert!(!limited.is_overdue(Duration::ZERO, 9 << 40));
+    }
+
+    #[test]
+    fn a_slow_disk_gets_pauses_and_its_scrub_becomes_overdue() {
+        assert!(WEEKLY.pause(1 << 20, Duration::from_secs(1), 30 << 40) > Duration::from_millis(9));
+        assert!(WEEKLY.is_overdue(2 * WEEKLY.period, 30 << 40));
     }
 }

@@ -196,7 +196,7 @@ fn a_scrub_finds_corruption_that_no_client_reads() {
     flip_bit(&path, &rig, 20);
     let pace = crate::ScrubPace {
         period: std::time::Duration::from_millis(1),
-        bytes_per_s_max: 64 << 20,
+        bytes_per_s_max: Some(64 << 20),
     };
     rig.store.scrub(&mut rig.io, pace);
     let event = rig.until(|e| matches!(e, StoreEvent::Corrupt { .. }));
@@ -244,4 +244,32 @@ fn data_from_another_replica_heals_a_block_only_if_its_checksum_matches() {
     assert!(read(&mut rig).is_ok());
     assert!(rig.read(4, 20, 1).unwrap() == pattern(20, 5));
     rig.stop();
+}
+
+#[test]
+fn a_failed_read_is_a_medium_error_only_while_the_device_exists() {
+    for (sectors, is_removed) in [(Some("65536\n"), false), (Some("0\n"), true), (None, true)] {
+        let dir = tempfile::tempdir().unwrap();
+        let (path, entry) = (prepared(dir.path()), dir.path().join("size"));
+        let mut rig = opened(&path, 1);
+        let write = rig.write_op(0, 32, 5, true);
+        rig.run(4, write).unwrap();
+        if let Some(text) = sectors {
+            std::fs::write(&entry, text).unwrap();
+        }
+        rig.store.sysfs_entry = Some(crate::SysfsEntry(entry));
+        std::fs::write(&path, "").unwrap();
+        let fault = rig.read(4, 0, 1).unwrap_err();
+        if is_removed {
+            assert!(fault.to_string().contains("removed device"), "{fault}");
+            rig.until(|e| matches!(e, StoreEvent::Released));
+        } else {
+            assert!(matches!(fault, StoreFault::Medium { .. }), "{fault}");
+        }
+    }
+}
+
+#[test]
+fn a_device_that_sysfs_never_listed_does_not_count_as_removed() {
+    assert!(crate::SysfsEntry::of(u64::MAX).is_none());
 }

@@ -56,12 +56,10 @@ pub(crate) struct StoragedConfig {
     /// the scrub.
     #[serde(default = "scrub_days_default")]
     pub(crate) scrub_days: f64,
-    /// The scrub's rate limit for each store, at least 64 KiB. It takes precedence over `scrub_days`.
-    #[serde(
-        default = "scrub_bytes_per_s_max_default",
-        deserialize_with = "input::size::deserialize"
-    )]
-    pub(crate) scrub_bytes_per_s_max: u64,
+    /// The scrub's rate limit for each store, at least 64 KiB. It takes precedence over `scrub_days`. Without it, the
+    /// limit is the rate that reads the store's data in a week, and at least 8 MiB.
+    #[serde(default, deserialize_with = "input::size::deserialize_some")]
+    pub(crate) scrub_bytes_per_s_max: Option<u64>,
     /// `"uring"`, or `"poll"` for a [host without io_uring](../install.md#hosts-without-io_uring), which is slower and
     /// ignores `spin_us`.
     #[serde(default)]
@@ -127,11 +125,6 @@ const fn scrub_days_default() -> f64 {
 
 /// A longer period would rarely find corruption in time.
 const SCRUB_DAYS_MAX: f64 = 3_650.0;
-
-/// This rate is a small fraction of any disk's throughput, and covers 4.6 TiB in a week.
-const fn scrub_bytes_per_s_max_default() -> u64 {
-    8 << 20
-}
 
 /// A slower scrub would practically never finish.
 const SCRUB_BYTES_PER_S_MIN: u64 = 64 << 10;
@@ -349,8 +342,10 @@ impl Config for StoragedConfig {
                 "use 0 for no scrub, or at most 3650 days",
             ));
         }
-        let rate = self.scrub_bytes_per_s_max;
-        if self.scrub_days > 0.0 && rate < SCRUB_BYTES_PER_S_MIN {
+        if let Some(rate) = self.scrub_bytes_per_s_max
+            && self.scrub_days > 0.0
+            && rate < SCRUB_BYTES_PER_S_MIN
+        {
             return Err(InvalidValue::new(
                 "scrub_bytes_per_s_max",
                 rate,
@@ -450,7 +445,7 @@ mod test {
         let config = parse(&text);
         config.check().unwrap();
         assert_eq!(config.metad[0].to_string(), "meta1:7700");
-        assert_eq!(config.scrub_bytes_per_s_max, 1 << 20);
+        assert_eq!(config.scrub_bytes_per_s_max, Some(1 << 20));
         assert_eq!(config.stores[0].create_bytes, Some(1_500_000_000));
         let wrong = toml::from_str::<StoragedConfig>(&GOOD.replace("127.0.0.1:7001", "meta1"));
         assert!(wrong.unwrap_err().to_string().contains("use host:port"));

@@ -378,7 +378,9 @@ impl Control {
                 },
                 () = &mut report_due => {
                     report_due.set(ticks.next());
-                    self.reports.refresh();
+                    for index in self.reports.refresh() {
+                        self.reactors.send(ReactorRequest::CheckDevice(index)).await;
+                    }
                 }
             }
             self.report(&reporter, &resilver_control);

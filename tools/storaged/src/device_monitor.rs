@@ -1,21 +1,19 @@
 //! Examines the file or device of an open store, so that [`Integrity`] can detect that it was truncated or deleted.
+//! It also notices a removed device, which an idle store would not.
 
 use std::fs::{self, Metadata};
 use std::io::ErrorKind;
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use storaged_core::integrity::{Integrity, Observation};
-use store::Store;
-
-/// The unit of a block device's size in sysfs.
-const SECTOR_BYTES: u64 = 512;
+use store::{Store, SysfsEntry};
 
 #[derive(Debug)]
 enum Medium {
     /// The numbers of its file system and inode; `None` if it was already gone.
     File(Option<(u64, u64)>),
-    /// The sysfs file with its size. The name of a device may change while it is in use.
-    Block(PathBuf),
+    /// `None` if sysfs did not list the device when the store opened.
+    Block(Option<SysfsEntry>),
 }
 
 /// Watches one opening of a store.
@@ -31,11 +29,7 @@ impl DeviceMonitor {
     pub(crate) fn new(path: &Path, capacity_bytes: u64) -> Self {
         let medium = match fs::metadata(path) {
             Ok(found) if found.file_type().is_block_device() => {
-                let (major, minor) = (
-                    rustix::fs::major(found.rdev()),
-                    rustix::fs::minor(found.rdev()),
-                );
-                Medium::Block(format!("/sys/dev/block/{major}:{minor}/size").into())
+                Medium::Block(SysfsEntry::of(found.rdev()))
             }
             found => Medium::File(found.ok().as_ref().map(inode)),
         };
@@ -52,11 +46,20 @@ impl DeviceMonitor {
         &self.integrity
     }
 
-    /// Examines the file or device, unless the store is already faulted.
-    pub(crate) fn check(&mut self) {
-        if self.integrity.fault().is_some() || !self.integrity.observe(self.observe()) {
-            return;
+    /// Examines the file or device. Returns true if the device was removed, which the store itself must handle.
+    pub(crate) fn check(&mut self) -> bool {
+        let observation = self.observe();
+        let is_removed = matches!(
+            (&self.medium, observation),
+            (Medium::Block(_), Observation::Size(0))
+        );
+        if !is_removed && self.integrity.fault().is_none() && self.integrity.observe(observation) {
+            self.on_size_decreased();
         }
+        is_removed
+    }
+
+    fn on_size_decreased(&mut self) {
         let device_bytes = Store::inspect(&self.path)
             .ok()
             .map(|info| info.device_bytes);
@@ -68,9 +71,10 @@ impl DeviceMonitor {
 
     fn observe(&self) -> Observation {
         match &self.medium {
-            Medium::Block(size) => {
-                block_device_bytes(size).map_or(Observation::Unknown, Observation::Size)
-            }
+            Medium::Block(entry) => entry
+                .as_ref()
+                .and_then(SysfsEntry::bytes)
+                .map_or(Observation::Unknown, Observation::Size),
             Medium::File(opened) => match fs::metadata(&self.path) {
                 Ok(found) if opened.is_none_or(|ours| ours == inode(&found)) => {
                     Observation::Size(found.len())
@@ -80,11 +84,6 @@ impl DeviceMonitor {
             },
         }
     }
-}
-
-fn block_device_bytes(sysfs_size: &Path) -> Option<u64> {
-    let sectors: u64 = fs::read_to_string(sysfs_size).ok()?.trim().parse().ok()?;
-    Some(sectors * SECTOR_BYTES)
 }
 
 fn inode(of: &Metadata) -> (u64, u64) {

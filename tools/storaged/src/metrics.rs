@@ -37,6 +37,7 @@ pub(crate) struct Scrape {
     store_events: Family<StoreKind, Counter>,
     volatile_cache: OfStore<Gauge>,
     scrub_passes: OfStore<Counter>,
+    scrub_overdue: OfStore<Gauge>,
     scrub_blocks: Family<StoreKind, Counter>,
     corrupt_blocks: OfStore<Gauge>,
     healing_events: Kinds,
@@ -135,6 +136,8 @@ impl Scrape {
         let c = store.scrub_counters();
         let passes = self.scrub_passes.get_or_create(&[("store", name.clone())]);
         passes.inc_by(c.passes);
+        let overdue = self.scrub_overdue.get_or_create(&[("store", name.clone())]);
+        overdue.set(c.overdue.into());
         for (kind, value) in [
             ("read", c.blocks),
             ("unknown", c.unknown),
@@ -189,9 +192,29 @@ impl Scrape {
         );
     }
 
+    fn register_scrub(&self, registry: &mut Registry) {
+        registry.register(
+            "store_scrub_passes",
+            "Completed scrub passes of a store",
+            self.scrub_passes.clone(),
+        );
+        registry.register(
+            "store_scrub_overdue",
+            "1 if a scrub pass of a store takes much longer than scrub_days",
+            self.scrub_overdue.clone(),
+        );
+        registry.register(
+            "store_scrub_blocks",
+            "Blocks that the scrub of a store read, and those of them that had no known checksum, \
+             were unreadable or were corrupt",
+            self.scrub_blocks.clone(),
+        );
+    }
+
     /// Registers all metrics with their names and help texts.
     pub(crate) fn registry(self) -> Registry {
         let mut registry = new_registry();
+        self.register_scrub(&mut registry);
         registry.register(
             "store_bytes",
             "Space of a store, in bytes",
@@ -206,17 +229,6 @@ impl Scrape {
             "store_volatile_cache",
             "1 if a store flushes its device, 0 if the device is write-through",
             self.volatile_cache,
-        );
-        registry.register(
-            "store_scrub_passes",
-            "Completed scrub passes of a store",
-            self.scrub_passes,
-        );
-        registry.register(
-            "store_scrub_blocks",
-            "Blocks that the scrub of a store read, and those of them that had no known checksum, \
-             were unreadable or were corrupt",
-            self.scrub_blocks,
         );
         registry.register(
             "store_spoiled_blocks",

@@ -20,6 +20,8 @@ use store::OpenStatus;
 const NOTE_BYTES_MAX: usize = 512;
 /// The maximum number of volumes unknown to metad that a store's report lists.
 const UNKNOWN_VOLUMES_MAX: usize = 8;
+const SCRUB_OVERDUE: &str = "the scrub is overdue: a pass takes much longer than scrub_days; raise \
+    scrub_bytes_per_s_max or scrub_days in storaged.toml, or check whether the disk is slow";
 
 /// The number of completed scrub passes of a store, and when the end of the last one was observed.
 #[derive(Clone, Copy, Debug, Default)]
@@ -100,11 +102,13 @@ impl Reports {
     }
 
     /// Checks that the devices of the open stores are still complete, and lists the bucket files. Called with each
-    /// periodic report.
-    pub(crate) fn refresh(&mut self) {
+    /// periodic report. Returns the indexes of the stores whose devices were removed.
+    pub(crate) fn refresh(&mut self) -> Vec<usize> {
         self.buckets = bucket_names(&self.bucket_dir);
-        let open = self.devices.iter_mut().filter_map(|d| d.monitor.as_mut());
-        open.for_each(|(_, monitor)| monitor.check());
+        let devices = self.devices.iter_mut().enumerate();
+        devices
+            .filter_map(|(index, device)| device.monitor.as_mut()?.1.check().then_some(index))
+            .collect()
     }
 
     /// One for each store that metad knows.
@@ -117,6 +121,7 @@ impl Reports {
                 n => format!("corrupt blocks that are not healed yet: {n}"),
             };
             let refused = server.refusal_on(store).filter(|_| corrupt.is_empty());
+            let overdue = stats.is_scrub_overdue() && corrupt.is_empty();
             let duplicate = server.duplicate_warning(index);
             let unknown = server.unknown_slices(index);
             let device = &mut self.devices[index];
@@ -140,6 +145,7 @@ impl Reports {
                         .or(warning)
                         .or(duplicate)
                         .or(refused)
+                        .or(overdue.then_some(SCRUB_OVERDUE))
                         .unwrap_or(&corrupt),
                 ),
                 scrub: scrub_report(stats, &mut self.passes[index]),

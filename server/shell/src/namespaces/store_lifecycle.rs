@@ -147,6 +147,15 @@ impl Slices {
         self.queue_events(index, events);
     }
 
+    /// Takes a store out of service if its device was removed.
+    pub(crate) fn check_device(&mut self, io: &mut dyn Driver, index: usize) {
+        let mut events = std::mem::take(&mut self.scratch);
+        if let Some(store) = &mut self.stores[index] {
+            store.check_device(io, &mut events);
+        }
+        self.queue_events(index, events);
+    }
+
     /// Sets the scrub pace for stores that open from now on.
     pub(crate) const fn set_scrub_pace(&mut self, pace: Option<ScrubPace>) {
         self.scrub_pace = pace;

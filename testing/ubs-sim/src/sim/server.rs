@@ -230,7 +230,7 @@ impl Sim {
             )
             .with_scrub(Some(ScrubPace {
                 period: std::time::Duration::from_secs(20),
-                bytes_per_s_max: 4 << 20,
+                bytes_per_s_max: Some(4 << 20),
             }));
             let storaged = if heals {
                 storaged.with_healing(uuid)

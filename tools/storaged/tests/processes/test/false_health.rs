@@ -1,7 +1,7 @@
 //! Tests that the cluster does not appear healthy after faults that are easy to miss: a truncated or deleted store
 //! file, or a metad whose data directory was reverted to an old copy.
 
-use super::fixtures::{Metad, Storaged, TIMEOUT, run};
+use super::fixtures::{Metad, Setup, Storaged, TIMEOUT, run};
 use super::programs::{Programs, program};
 use control_api::health::{Cause, assess};
 use control_api::{StoreHealth, StoreView, VolumeView};
@@ -41,6 +41,105 @@ fn a_store_whose_file_is_truncated_is_faulted() {
 fn a_store_whose_file_is_deleted_stays_online_with_a_warning() {
     let delete = |path: &Path| std::fs::remove_file(path).unwrap();
     is_reported_after(delete, StoreHealth::Online, "was deleted");
+}
+
+/// The path of a loop device, which is detached on drop.
+struct LoopDevice(String);
+
+impl LoopDevice {
+    fn losetup(&self, option: &str) {
+        assert!(
+            Command::new("losetup")
+                .args([option, &self.0])
+                .status()
+                .unwrap()
+                .success()
+        );
+    }
+}
+
+impl Drop for LoopDevice {
+    fn drop(&mut self) {
+        self.losetup("--detach");
+    }
+}
+
+/// An open loop device cannot be removed, but it can get the size zero, with which a removal begins.
+#[test]
+fn an_idle_store_is_faulted_while_its_device_is_removed() {
+    run(async |dir| {
+        let metad = Metad::begin(dir).await;
+        let (image, saved) = (dir.join("disk"), dir.join("saved"));
+        std::fs::File::create(&image)
+            .unwrap()
+            .set_len(32 << 20)
+            .unwrap();
+        let device = match Command::new("losetup")
+            .args(["--find", "--show"])
+            .arg(&image)
+            .output()
+        {
+            Ok(made) if made.status.success() => {
+                LoopDevice(String::from_utf8(made.stdout).unwrap().trim().into())
+            }
+            other => return println!("skipped: cannot create a loop device: {other:?}"),
+        };
+        let prepared = metad
+            .ubsctl(&["store", "prepare", &device.0])
+            .await
+            .unwrap();
+        assert!(prepared.status.success(), "{prepared:?}");
+        let storaged = Storaged::start(dir, &metad.address, &[Path::new(&device.0)]);
+        let is_online = |s: &[StoreView]| note_if(StoreHealth::Online, s) == Some("");
+        metad.stores_until(is_online).await;
+
+        std::fs::copy(&image, &saved).unwrap();
+        std::fs::write(&image, "").unwrap();
+        device.losetup("--set-capacity");
+        storaged
+            .log_until("access to the removed device failed")
+            .await;
+        metad
+            .stores_until(|s| note_if(StoreHealth::Faulted, s).is_some())
+            .await;
+
+        std::fs::copy(&saved, &image).unwrap();
+        device.losetup("--set-capacity");
+        metad.stores_until(is_online).await;
+    });
+}
+
+#[test]
+fn a_scrub_that_its_limit_makes_too_slow_is_reported() {
+    run(async |dir| {
+        let metad = Metad::begin(dir).await;
+        let setup = Setup {
+            name: "s1",
+            listen: "127.0.0.1:0",
+            more: "scrub_days = 0.00001\nscrub_bytes_per_s_max = 65536",
+            tables: &format!(
+                "[[store]]\npath = {:?}\ncreate_bytes = \"128MiB\"\n",
+                dir.join("s1.img")
+            ),
+        };
+        let storaged = Storaged::launch(dir, &metad.address, &setup);
+        metad
+            .stores_until(|s| note_if(StoreHealth::Online, s) == Some(""))
+            .await;
+        let image = dir.join("image").display().to_string();
+        std::fs::write(&image, vec![1; 40 << 20]).unwrap();
+        let import = metad.ubsctl(&["volume", "import", "v", "--replicas", "1", "--from", &image]);
+        let import = import.await.unwrap();
+        assert!(import.status.success(), "{import:?}");
+        // The restart ends the scrub's long pause on the empty store.
+        storaged.stop();
+        let _storaged = Storaged::launch(dir, &metad.address, &setup);
+        metad
+            .stores_until(|s| {
+                note_if(StoreHealth::Online, s).is_some_and(|n| n.contains("scrub is overdue"))
+            })
+            .await;
+    });
 }
 
 /// Starts a cluster with the volume `v`, and keeps a copy of metad's directory.
