@@ -1,12 +1,12 @@
 //! Decides which empty disks of a reinstalled server replace its missing stores. Performs no IO.
 //!
-//! The operator has not named the stores, so the rules are stricter than those of `ubsctl store replace`.
+//! The operator has not named the stores, so every volume must be readable without them.
 
 use crate::explain::some_names;
 use crate::failure::Failure;
 use crate::store_replace::check_size;
 use control_api::health::{Cause, assess};
-use control_api::{Liveness, StoreView, VolumeView};
+use control_api::{Liveness, StoreHealth, StoreView, VolumeView};
 use std::cmp::Reverse;
 use std::path::Path;
 
@@ -27,6 +27,9 @@ pub(super) fn choose<'a>(
              one, or after `ubsctl store prepare DEVICE` for an additional one"
         ))
     };
+    if let Some(store) = missing.iter().find(|store| is_served(store)) {
+        return Err(refuse(format!("{} is still online", store.id)));
+    }
     if missing.iter().filter(|store| store.slices > 0).count() > empty.len() {
         return Err(refuse(
             "there are too few empty disks to replace them all".into(),
@@ -52,6 +55,12 @@ pub(super) fn choose<'a>(
     pairs.collect()
 }
 
+/// Two disks must never serve under one identity.
+fn is_served(store: &StoreView) -> bool {
+    let health = store.report.as_ref().map(|report| report.health);
+    store.liveness == Liveness::Online && health != Some(StoreHealth::Faulted)
+}
+
 /// Returns the volume if it uses the missing stores, and the other stores are not known to have all its data.
 fn unreadable_without(mut volume: VolumeView, missing: &[StoreView]) -> Option<VolumeView> {
     let mut is_affected = false;
@@ -64,7 +73,10 @@ fn unreadable_without(mut volume: VolumeView, missing: &[StoreView]) -> Option<V
             slice.liveness = Liveness::Offline;
         }
     }
-    (is_affected && assess(&volume)?.cause == Some(Cause::NoReplica)).then_some(volume)
+    // After a restore of metad, the in-sync set may name stores that lack the newest writes.
+    let is_doubtful =
+        volume.unverified.is_some() || assess(&volume)?.cause == Some(Cause::NoReplica);
+    (is_affected && is_doubtful).then_some(volume)
 }
 
 #[cfg(test)]
@@ -75,6 +87,15 @@ mod test {
 
     /// Returns the pairs for the disks `a` and `b`, and the missing stores 1 and 2, with these sizes.
     fn pairs(disks: &[u64], stores: &[u64], volume: VolumeView) -> Result<String, String> {
+        pairs_while(Liveness::Offline, disks, stores, volume)
+    }
+
+    fn pairs_while(
+        liveness: Liveness,
+        disks: &[u64],
+        stores: &[u64],
+        volume: VolumeView,
+    ) -> Result<String, String> {
         let store = |(id, bytes): (u32, &u64)| StoreView {
             id: StoreId(id),
             uuid: uuid::Uuid::nil(),
@@ -83,7 +104,7 @@ mod test {
             size_bytes: *bytes,
             provisioned_bytes: *bytes,
             slices: 1,
-            liveness: Liveness::Offline,
+            liveness,
             report: None,
             open_id: None,
             admin_state: Default::default(),
@@ -103,6 +124,12 @@ mod test {
     }
 
     #[test]
+    fn a_store_that_is_online_is_not_replaced() {
+        let refusal = pairs_while(Liveness::Online, &[9], &[9], volume([true; 3])).unwrap_err();
+        assert!(refusal.contains("store-1 is still online"), "{refusal}");
+    }
+
+    #[test]
     fn each_missing_store_needs_a_disk_that_is_large_enough() {
         let pairs = |disks, stores| pairs(disks, stores, volume([true; 3]));
         assert_eq!(pairs(&[10, 20], &[20, 10]).unwrap(), "b=store-1 a=store-2");
@@ -117,7 +144,9 @@ mod test {
         assert!(pairs(&[9], &[9], volume([true, true, false])).is_ok());
         let mut unknown = volume([true; 3]);
         unknown.slices[2].liveness = Liveness::Unknown;
-        for volume in [volume([true, true, false]), unknown] {
+        let mut restored = volume([true; 3]);
+        restored.unverified = Some(Default::default());
+        for volume in [volume([true, true, false]), unknown, restored] {
             let refusal = pairs(&[9, 9], &[9, 9], volume).unwrap_err();
             assert!(refusal.contains("no other replica"), "{refusal}");
         }
