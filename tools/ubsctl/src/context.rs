@@ -107,7 +107,9 @@ impl Globals {
 
     /// Returns the file from which the addresses of metad are read, unless that is the machine's default file.
     fn address_file(&self) -> Option<PathBuf> {
-        let personal = personal_config(self).filter(|path| path.exists());
+        // The person's addresses belong to the person's identity, and another identity may be for another cluster.
+        let prefers_machine = self.identity.is_some() && Path::new(CONFIG).exists();
+        let personal = personal_config(self).filter(|path| path.exists() && !prefers_machine);
         personal.or_else(|| self.config.clone())
     }
 

@@ -30,6 +30,12 @@ impl Server {
             stops: stopped.contains(&view.id),
         }
     }
+
+    /// Returns whether the boot IDs prove that the member runs on another machine.
+    fn is_apart_from(&self, member: &Member) -> bool {
+        let theirs = member.status.boot_id;
+        self.is_online && !self.boot_id.is_nil() && !theirs.is_nil() && self.boot_id != theirs
+    }
 }
 
 /// What happens to a member when the servers stop.
@@ -59,7 +65,7 @@ fn outcome(member: &Member, servers: &[Server]) -> Outcome {
     }
     let same_kernel = servers.iter().filter(|s| s.boot_id == boot_id);
     let (stopping, staying): (Vec<_>, Vec<_>) = same_kernel.partition(|s| s.stops);
-    let is_elsewhere = |s: &Server| s.is_online && !s.boot_id.is_nil();
+    let is_elsewhere = |s: &Server| s.is_apart_from(member);
     match (stopping.is_empty(), staying.is_empty()) {
         (false, true) => stops_with(&stopping),
         (true, false) => Outcome::Stays,
@@ -87,7 +93,7 @@ pub(super) fn objection(
     };
     let mut machines: BTreeSet<IpAddr> = servers
         .iter()
-        .filter(|s| s.stops)
+        .filter(|s| s.stops && !members.iter().all(|member| s.is_apart_from(member)))
         .map(|s| s.address)
         .collect();
     let (mut left, mut unknown) = (0, Vec::new());
@@ -205,6 +211,16 @@ mod test {
         }
         let found = answers([(1, 0), (2, 0), (3, 0)], [(1, 0), (5, 0), (6, 0)]);
         assert_eq!(found[0], "yes", "the member of that machine is known");
+    }
+
+    #[test]
+    fn an_offline_server_casts_no_doubt_on_the_machines_of_other_servers() {
+        let mut servers = servers(&[(4, 4), (5, 5)], &[1, 2]);
+        servers[0].is_online = false;
+        assert_eq!(
+            objection(&members(&[(1, 1), (2, 2), (3, 3)]), &servers, false),
+            None
+        );
     }
 
     #[test]
