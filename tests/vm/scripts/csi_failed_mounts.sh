@@ -10,7 +10,7 @@
 . /usr/lib/ubs/csi.sh
 
 modprobe xfs
-modprobe xts
+modprobe -a ecb xts
 modprobe dm-crypt
 # The node plugin's resize2fs fails while /tmp/resize-fails exists.
 mkdir -p /tmp/failing

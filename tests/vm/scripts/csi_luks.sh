@@ -9,7 +9,7 @@
 . /usr/lib/ubs/cluster.sh
 . /usr/lib/ubs/csi.sh
 
-modprobe xts
+modprobe -a ecb xts
 modprobe dm-crypt
 cheap_keys /tmp/bin
 export PATH=/tmp/bin:$PATH

@@ -75,6 +75,7 @@ const MODULES: &[&str] = &[
     "dm-flakey",
     "dm-log-writes",
     "dm-mod",
+    "ecb",
     "loop",
     "nbd",
     "null_blk",
