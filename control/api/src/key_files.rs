@@ -64,7 +64,7 @@ fn read_secret(path: &Path) -> Result<Option<String>, KeyFileError> {
         let path = path.to_owned();
         return Err(KeyFileError::Exposed { path, mode });
     }
-    Ok(Some(String::from_utf8_lossy(&bytes).into_owned()))
+    Ok(Some(trust::saved_text::to_string(&bytes)))
 }
 
 /// Replaces the file atomically and durably, with mode 0600. If root writes it, it gets the owner of its directory, so
@@ -187,6 +187,18 @@ mod test {
     use super::*;
     use std::os::unix::fs::PermissionsExt as _;
     use trust::ClusterKey;
+
+    #[test]
+    fn a_key_that_was_saved_as_utf_16_is_read() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join(CLUSTER_KEY_FILE);
+        let ring = KeyRing::new(ClusterKey::generate());
+        write_key_ring(&path, &ring).unwrap();
+        let text = format!("\u{feff}{}", fs::read_to_string(&path).unwrap());
+        let saved: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        fs::write(&path, saved).unwrap();
+        assert_eq!(read_key_ring(&path).unwrap().unwrap().ids(), ring.ids());
+    }
 
     #[test]
     fn a_key_that_other_users_can_read_is_refused() {
