@@ -71,7 +71,7 @@ start_postgres() {
     # The small cache and log make the server write and read its data files during the load.
     exec_as_user postgres -D mnt/data -c listen_addresses= -c unix_socket_directories="$PGHOST" -c jit=off \
         -c fsync=on -c synchronous_commit=on -c restart_after_crash=off -c recovery_init_sync_method=syncfs \
-        -c shared_buffers=2MB -c min_wal_size=2MB -c max_wal_size=8MB -c checkpoint_warning=0 >> postgres.log 2>&1 &
+        -c shared_buffers=1MB -c min_wal_size=2MB -c max_wal_size=4MB -c checkpoint_warning=0 >> postgres.log 2>&1 &
     server=$!
     wait_for "PostgreSQL to start" has_started $server pg_isready --quiet --timeout=$limit_s
 }
@@ -172,8 +172,7 @@ chown $user:$user mnt/data socket
     fail "initdb failed"
 sync -f mnt/data
 start_postgres
-pgbench --initialize --init-steps=dtGp --scale=1 --quiet
-sql 'CREATE EXTENSION amcheck; CREATE TABLE ledger (client int, number int, delta int, PRIMARY KEY (client, number))'
+sql "$(cat "$here/schema.sql")"
 wait_for "three replicas" state_is online
 : > pgbench.out
 # The rate limits the growth of the ledger on a fast machine.

@@ -1,7 +1,7 @@
 -- A pgbench script. Each transaction changes two balances and adds a numbered row to the ledger.
 -- pgbench prints the number only after the server has acknowledged the commit.
 \set number :number + 1
-\set account random(1, 100000)
+\set account random(1, 5000)
 \set teller random(1, 10)
 \set delta random(-5000, 5000)
 BEGIN;

@@ -5,6 +5,7 @@
 # vm: file=tests/postgres/scenario.sh:/usr/lib/ubs/postgres/scenario.sh
 # vm: file=tests/postgres/ublk.sh:/usr/lib/ubs/postgres/ublk.sh
 # vm: file=tests/postgres/transaction.sql:/usr/lib/ubs/postgres/transaction.sql
+# vm: file=tests/postgres/schema.sql:/usr/lib/ubs/postgres/schema.sql
 . /usr/lib/ubs/prelude.sh
 [ -e /usr/lib/ubs/postgres.tar ] || fail "the guest has no PostgreSQL; run: make test-postgres ON=vm"
 modprobe ublk_drv
