@@ -142,7 +142,7 @@ impl Lifecycle {
     }
 
     /// Returns the next action, if one is due.
-    pub fn next(&mut self) -> Option<Action> {
+    pub fn next_action(&mut self) -> Option<Action> {
         if let Some(end) = &self.end {
             let is_idle =
                 self.operation.is_none() && matches!(self.link, Link::Down | Link::Closed);

@@ -4,14 +4,14 @@ use super::*;
 
 fn live() -> Lifecycle {
     let mut device = Lifecycle::new(1);
-    assert_eq!(device.next(), Some(Action::Connect));
+    assert_eq!(device.next_action(), Some(Action::Connect));
     device.on_event(Event::Connected);
-    assert_eq!(device.next(), Some(Action::Configure));
+    assert_eq!(device.next_action(), Some(Action::Configure));
     assert_eq!(
         device.on_event(Event::Configured(Ok(()))),
         Some(Report::Live)
     );
-    assert_eq!(device.next(), None);
+    assert_eq!(device.next_action(), None);
     device
 }
 
@@ -19,25 +19,28 @@ fn live() -> Lifecycle {
 fn a_resize_is_not_repeated() {
     let mut device = live();
     device.grow(2);
-    assert_eq!(device.next(), Some(Action::Resize { size_bytes: 2 }));
+    assert_eq!(device.next_action(), Some(Action::Resize { size_bytes: 2 }));
     device.grow(2);
     assert_eq!(device.on_event(Event::Resized(Ok(()))), Some(Report::Grown));
-    assert_eq!(device.next(), None);
+    assert_eq!(device.next_action(), None);
 }
 
 #[test]
 fn a_device_that_its_own_stop_has_disconnected_is_gone_and_has_not_failed() {
     let mut device = live();
     device.stop();
-    assert_eq!(device.next(), Some(Action::Stop));
+    assert_eq!(device.next_action(), Some(Action::Stop));
     device.on_event(Event::Closed);
-    assert_eq!(device.next(), Some(Action::Pause { ms: PAUSE_MS_MIN }));
+    assert_eq!(
+        device.next_action(),
+        Some(Action::Pause { ms: PAUSE_MS_MIN })
+    );
     device.on_event(Event::PauseEnded);
-    assert_eq!(device.next(), Some(Action::Connect));
+    assert_eq!(device.next_action(), Some(Action::Connect));
     device.on_event(Event::Lost("disconnected".to_owned()));
-    assert_eq!(device.next(), None);
+    assert_eq!(device.next_action(), None);
     device.on_event(Event::Stopped(Ok(())));
-    assert_eq!(device.next(), Some(Action::Report(Report::Gone)));
+    assert_eq!(device.next_action(), Some(Action::Report(Report::Gone)));
 }
 
 /// A lifecycle with the actions that it has in progress.
@@ -64,7 +67,7 @@ fn results_of(action: &Action) -> Vec<Event> {
 impl World {
     /// Checks every continuation of up to `depth` events, and returns how many of them end the device.
     fn explore(mut self, depth: u32) -> u32 {
-        while let Some(action) = self.device.next() {
+        while let Some(action) = self.device.next_action() {
             if let Action::Report(_) = action {
                 assert!(self.is_removed && !self.is_connected && self.running.is_empty());
                 return 1;

@@ -126,7 +126,7 @@ impl NbdDevices {
     /// Starts the actions that are due for a volume.
     fn advance(&mut self, io: &mut dyn Driver, volume: VolumeId) {
         while let Some(disk) = self.table.disks.get_mut(&volume)
-            && let Some(action) = disk.lifecycle.next()
+            && let Some(action) = disk.lifecycle.next_action()
         {
             let start = |job| self.jobs.start(volume, job);
             match action {
