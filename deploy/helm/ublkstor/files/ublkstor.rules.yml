@@ -180,6 +180,14 @@ groups:
           summary: the disk of store {{ $labels.store }} at {{ $labels.instance }} has corrupt or unreadable blocks
           description: They are repaired from other replicas. Replace the disk if this continues.
 
+      - alert: UblkstorScrubOverdue
+        expr: ubs_store_scrub_overdue > 0
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: the scrub of store {{ $labels.store }} at {{ $labels.instance }} is overdue
+          description: Corrupt blocks are found late. Raise scrub_bytes_per_s_max or scrub_days in storaged.toml, or check whether the disk is slow.
+
       - alert: UblkstorProtocolBreached
         expr: increase(ubs_target_events_total{kind="breaches"}[15m]) > 0
         labels: {severity: warning}
