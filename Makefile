@@ -113,7 +113,7 @@ bench-metad: deps ## Measure metad with thousands of simulated daemons, and data
 	$(or $(CARGO_TARGET_DIR),target)/release/ubs-bench scale $(if $(QUICK),--quick)
 
 .PHONY: bench-nbd
-bench-nbd: deps ## Measure the NBD front end and 512-byte sectors
+bench-nbd: deps ## Measure the NBD front end
 	$(CARGO) build --release --workspace $(PROGRAMS:%=--bin %)
 	UBS_PROGRAMS=$(or $(CARGO_TARGET_DIR),target)/release tests/nbd/bench.sh
 

@@ -49,16 +49,14 @@ dev stop clientd
 sed -i '/^reactors = /d' "$cluster/clientd.toml"
 dev start clientd
 large=$(new_volume large 64MiB)
-small=$(new_volume small 64MiB --sector-size 512)
 new_volume stalled 64MiB > /dev/null
 must ubsctl volume create direct --size 64MiB --wait
 must ubs-bench volume --metad "$UBS_METAD" --volume direct --rw write --bs 128k --iodepth 8 --once
-for uri in "$large" "$small"; do must qemu-io -f raw -c 'write -P 1 0 64M' "$uri"; done
+must qemu-io -f raw -c 'write -P 1 0 64M' "$large"
 
 echo "| 4 KiB, queue depth 32, three replicas | IOPS | baseline | ratio |"
 echo "|---|---|---|---|"
 for rw in randread randwrite; do
     compare "$rw: NBD / \`ubs-bench volume\`" with_fio "$large" $rw -- in_process $rw
-    compare "$rw: 512-byte sectors / 4096-byte sectors" with_fio "$small" $rw -- with_fio "$large" $rw
 done
 compare "randread: beside a client that never reads / alone" beside_a_stalled_client "$large" randread -- with_fio "$large" randread
