@@ -23,33 +23,33 @@ help: ## List the targets
 
 .PHONY: deps
 deps: ## Install the Debian packages that are missing (root or sudo)
-	@tools/deps.sh
+	@tests/ci/deps.sh
 
 .PHONY: build
 build: ## Build all programs (PROFILE=release for optimized ones)
-	@tools/deps.sh --for build
+	@tests/ci/deps.sh --for build
 	$(CARGO) build --workspace --bins --profile $(PROFILE)
 
 .PHONY: packages
 packages: ## Build Debian packages into target/packages (PROFILE=dev for quick ones)
-	@PROFILE=$(if $(filter file,$(origin PROFILE)),release,$(PROFILE)) tools/packages.sh
+	@PROFILE=$(if $(filter file,$(origin PROFILE)),release,$(PROFILE)) deploy/packages.sh
 
 .PHONY: test
 test: deps ## Run the Rust tests, the demo, NBD clients and the simulator; no VM
-	@tools/test.sh
+	@tests/ci/test.sh
 
 .PHONY: test-deep
-test-deep: deps ## Run the tests that take hours; PART="NAME..." for some (tools/test-deep.sh --list)
-	@tools/test-deep.sh $(if $(SECONDS_LEFT),--for $(SECONDS_LEFT)) $(PART)
+test-deep: deps ## Run the tests that take hours; PART="NAME..." for some (tests/ci/test-deep.sh --list)
+	@tests/ci/test-deep.sh $(if $(SECONDS_LEFT),--for $(SECONDS_LEFT)) $(PART)
 
 .PHONY: test-kubernetes
 test-kubernetes: ## Test the Helm chart on real kubelets, in namespaces (root; SCENARIO="NAME..." for some)
-	@tools/deps.sh --for kubernetes
+	@tests/ci/deps.sh --for kubernetes
 	@tests/kubernetes/run.sh $(SCENARIO)
 
 .PHONY: test-kernels
 test-kernels: deps ## Attach, use and detach a volume in a VM on Linux 6.1, 6.12 and the newest
-	@tools/test-deep.sh vm-every_kernel
+	@tests/ci/test-deep.sh vm-every_kernel
 
 .PHONY: test-postgres
 test-postgres: deps ## Run PostgreSQL on a volume while daemons are killed (root; ON=native or ON=vm for one)
@@ -57,12 +57,12 @@ test-postgres: deps ## Run PostgreSQL on a volume while daemons are killed (root
 
 .PHONY: lint
 lint: ## Check the sources: rustfmt, clippy, shellcheck, ruff, mypy, manifests, documentation
-	@tools/deps.sh --for lint
-	@tools/test.sh lint
+	@tests/ci/deps.sh --for lint
+	@tests/ci/test.sh lint
 
 .PHONY: verify
 verify: ## Run test and lint without installing Debian packages
-	@tools/test.sh verify
+	@tests/ci/test.sh verify
 
 .PHONY: fix
 fix: ## Format, and apply clippy's fixes
@@ -71,7 +71,7 @@ fix: ## Format, and apply clippy's fixes
 
 .PHONY: reference
 reference: ## Regenerate the command and configuration reference in docs/reference
-	@tools/deps.sh --for build
+	@tests/ci/deps.sh --for build
 	UBS_REFERENCE=write $(CARGO) test -q --workspace --bins the_reference_
 
 .PHONY: manifests
@@ -84,18 +84,18 @@ vm: deps ## Boot a real kernel and run SCRIPT= in it
 
 .PHONY: vm-long
 vm-long: deps ## Run the scripts of tests/vm/long in sequence, at full length (hours)
-	@tools/test-deep.sh $$(tools/test-deep.sh --list | grep ^long-)
+	@tests/ci/test-deep.sh $$(tests/ci/test-deep.sh --list | grep ^long-)
 
 SEEDS ?= 2000
 FIRST ?= 1
 .PHONY: sim
 sim: deps ## Simulate SEEDS= clusters under faults, from seed FIRST=
 	$(CARGO) build -q --profile sim --workspace --bin ubs-sim
-	@$(or $(CARGO_TARGET_DIR),target)/sim/ubs-sim run --seeds $(SEEDS) --first $(FIRST) --file testing/ubs-sim/seeds.txt
+	@$(or $(CARGO_TARGET_DIR),target)/sim/ubs-sim run --seeds $(SEEDS) --first $(FIRST) --file tests/ubs-sim/seeds.txt
 
 .PHONY: sim-canary
 sim-canary: deps ## Disable one mechanism at a time; the simulator must detect each (NAME= for one)
-	@$(RUN) ubs-sim canary $(or $(NAME),--all) --known testing/ubs-sim/canaries.txt
+	@$(RUN) ubs-sim canary $(or $(NAME),--all) --known tests/ubs-sim/canaries.txt
 
 .PHONY: bench-store
 bench-store: deps ## Measure snapshots, generations and opening of one store into target/bench/store.json
@@ -129,7 +129,7 @@ demo-vm: deps ## Run the demo on a block device, in a VM on each of three kernel
 
 .PHONY: demo
 demo: ## Start a cluster, import a file system, kill servers under load, and verify the data
-	@tools/deps.sh --for demo
+	@tests/ci/deps.sh --for demo
 	@PROFILE=$(if $(filter file,$(origin PROFILE)),quick,$(PROFILE)) tests/demo/run.sh
 
 .PHONY: upgrade

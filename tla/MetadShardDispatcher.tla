@@ -27,8 +27,8 @@
 (*   StartWithout, Ready                                                   *)
 (*   Commit               apply/attach.rs  Step::set_isr                   *)
 (*   Make, Gone           control/state/src/desired_state.rs,              *)
-(*                        store/src/core/clones.rs                         *)
-(*   Fill, Ask            volume/src/core/replica_slots.rs, repair/        *)
+(*                        server/store/src/core/clones.rs                         *)
+(*   Fill, Ask            client/volume/src/core/replica_slots.rs, repair/        *)
 (***************************************************************************)
 EXTENDS Integers, Sequences, FiniteSets, TLC
 

@@ -17,7 +17,7 @@
 (* metad forgets backups, but no generations.                               *)
 (*                                                                          *)
 (*   here                   code                                            *)
-(*   Lookup                 store/src/core/offload.rs, offloaded_blocks     *)
+(*   Lookup                 server/store/src/core/offload.rs, offloaded_blocks     *)
 (*   Put                    write.rs target, zero.rs present_pieces         *)
 (*   MayOffload, Offloaded  check_offload, Generations::offload             *)
 (*   MayDrop                generations.rs check_change                     *)

@@ -8,7 +8,7 @@
 (* its last lines are silent: TLC finds a point at which they fit.             *)
 (*                                                                             *)
 (*   action of the model   event      logged where                             *)
-(*                                    (store/src/core/test/tla_trace.rs)       *)
+(*                                    (server/store/src/core/test/tla_trace.rs)       *)
 (*   StartWrite            write      Effect::WriteData, with the extent       *)
 (*   LandWrite             land       the end of that device operation         *)
 (*   Zero                  zero       the answer to Command::Zero              *)

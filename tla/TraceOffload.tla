@@ -3,7 +3,7 @@
 (* Runs of the real store core with an S3 slice are behaviours of           *)
 (* OffloadedSlice: two blocks of one extent, all generations.               *)
 (*                                                                          *)
-(* store/src/core/test/offload_trace.rs records the runs, and stands in for *)
+(* server/store/src/core/test/offload_trace.rs records the runs, and stands in for *)
 (* the host, metad and the gateway. Backups, pins and the cache are not     *)
 (* part of the store, so the trace omits them.                              *)
 (*                                                                          *)

@@ -4,7 +4,7 @@
 (* running after they were superseded, are behaviours of ReplicatedShard:    *)
 (* one block, two or three stores, epochs, sessions and single commands.     *)
 (* The core runs in its own test world, or with real stores in a simulated   *)
-(* cluster (testing/ubs-sim). There, the trace follows one block of one      *)
+(* cluster (tests/ubs-sim). There, the trace follows one block of one      *)
 (* shard among many (Others).                                                *)
 (*                                                                           *)
 (* TraceData.tla, which is generated, holds Traces: sequences of records.    *)

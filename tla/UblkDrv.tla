@@ -35,7 +35,7 @@
 (*   CopiedOut, Withdrawn     on_copied_out, on_withdrawn                   *)
 (*   phase, L*                ublk/src/lifecycle.rs  Phase, Lifecycle::step *)
 (*   K*                       the driver, and the helper's control commands *)
-(*   Attach                   a new epoch of volume/src/core                *)
+(*   Attach                   a new epoch of client/volume/src/core                *)
 (****************************************************************************)
 EXTENDS Integers, Sequences, FiniteSets, TLC
 

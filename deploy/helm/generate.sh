@@ -9,7 +9,7 @@ case $mode in
     '' | --check) ;;
     *) echo "usage: deploy/helm/generate.sh [--check]" >&2; exit 2 ;;
 esac
-helm=$(../tools/helm.sh)
+helm=$(../tests/ci/helm.sh)
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 mkdir -p "$work/kubernetes" "$work/helm/ublkstor/files"

@@ -3,9 +3,9 @@
 set -uo pipefail
 export LC_ALL=C
 cd "$(dirname "$0")/../.." || exit
-. tools/steps.sh
-. tools/rotation.sh
-table=tools/deep-parts.txt
+. tests/ci/steps.sh
+. tests/ci/plan.sh
+table=tests/ci/deep-parts.txt
 rows=$(table_rows < $table)
 names=$(cut -d' ' -f1 <<< "$rows")
 groups=$(awk '{ print $2 }' <<< "$rows" | sort -u | wc -l)

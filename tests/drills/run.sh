@@ -5,7 +5,7 @@
 # PROFILE: cargo profile of the programs.
 set -uo pipefail
 cd "$(dirname "$0")/../.."
-. tools/steps.sh
+. tests/ci/steps.sh
 profile=${PROFILE:-dev}
 target=${CARGO_TARGET_DIR:-target}
 programs=$target/$([ "$profile" = dev ] && echo debug || echo "$profile")

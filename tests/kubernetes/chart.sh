@@ -2,7 +2,7 @@
 # Tests the Helm chart without a cluster, and checks that the manifests that are generated from it are current.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
-HELM=$(tools/helm.sh)
+HELM=$(tests/ci/helm.sh)
 export HELM
 deploy/helm/generate.sh --check
 "$HELM" lint --quiet --strict --kube-version 1.34.0 deploy/helm/ublkstor --values tests/kubernetes/chart-values.yaml

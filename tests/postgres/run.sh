@@ -5,7 +5,7 @@
 # Exit code 77: this machine cannot run it.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
-. tools/steps.sh
+. tests/ci/steps.sh
 cache=${XDG_CACHE_HOME:-$HOME/.cache}/ublkstor/postgres
 
 cannot_run() { echo "$*"; exit 77; }
@@ -14,7 +14,7 @@ cannot_run() { echo "$*"; exit 77; }
 unpack_postgres() {
     local major draft package
     has apt-get || cannot_run "needs apt-get, to download PostgreSQL"
-    tools/deps.sh --for postgres
+    tests/ci/deps.sh --for postgres
     major=$(apt-cache depends postgresql | sed -n 's/.*Depends: postgresql-\([0-9]*\)$/\1/p') || major=''
     [ -n "$major" ] || { echo "postgres: apt does not know the package postgresql; run apt-get update" >&2; exit 1; }
     postgres=$cache/$major

@@ -1,6 +1,6 @@
 //! Computes the incremental set of a backup: the blocks that differ between its snapshot and the snapshot of its base,
 //! the earlier backup on which it builds. Each store computes its part of the set from its extent map (`read_presence`
-//! in `store/src/core/control.rs`), and unchanged ranges of the volume cost no requests.
+//! in `server/store/src/core/control.rs`), and unchanged ranges of the volume cost no requests.
 //!
 //! [`crate::jobs::create()`] chooses the base, and [`crate::format::upload()`] reads and uploads the blocks.
 

@@ -7,7 +7,7 @@
 # UBS_OLD_UBSCTL: the ubsctl of release 0.2, for `prune_by_0.2` [default: built by tests/upgrade/build.sh].
 set -uo pipefail
 cd "$(dirname "$0")/../../.." || exit
-. tools/steps.sh
+. tests/ci/steps.sh
 here=tests/drills/s3_replicas
 mapfile -t all < <(basename -s .sh $here/*.sh | grep -vxE 'run|common')
 mapfile -t default < <(printf '%s\n' "${all[@]}" | grep -vxF -- "${DRILL_SKIP:-}")

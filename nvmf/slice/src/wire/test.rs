@@ -1,0 +1,409 @@
+//! Tests of the wire format: the exact bytes of commands and responses, the errors for malformed commands, and that the
+//! manual lists the same opcodes and statuses.
+
+use super::*;
+use crate::{Fault, Members, Presence, Response, RollbackCost, SliceSpace, SliceStatus, Stamp};
+use shardmap::generations::{SnapshotState, VolumeGenerations};
+use shardmap::units::{
+    Blocks, Epoch, Generation, Incarnation, Lba, MembershipSeq, RegionIndex, WriteTick,
+};
+
+type TestCommand = Command<(), ()>;
+type TestResponse = Response<Presence>;
+
+fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+fn presence(after: u32, with_parents: bool) -> TestCommand {
+    Command::ReadPresence {
+        from: RegionIndex(3),
+        regions: 16,
+        after: Generation(after),
+        upto: Generation(6),
+        with_parents,
+    }
+}
+
+/// Checks the opcode, CDW11 to CDW14, the data and the maximum response length of every command.
+#[test]
+#[allow(clippy::too_many_lines, reason = "one case per command")]
+fn commands_encode_to_the_expected_bytes() {
+    let range = BlockRange::new(Lba(1 << 33 | 16), Blocks(1024)).unwrap();
+    let stamp = Stamp {
+        seq: MembershipSeq(0x0102_0304_0506),
+        isr: Members(5),
+        members: Members(7),
+    };
+    let stamp_bytes = "0200000000000000060504030201000005000000000000000700000000000000";
+    let clear_marks = Command::ClearMarks {
+        tick: WriteTick(7 << 32 | 8),
+        idle_ticks: 9,
+        keep_max: 10,
+    };
+    let from = RegionIndex(12);
+    let regions = [RegionIndex(4), RegionIndex(70_000)];
+    let epoch = Epoch(0x0a0b);
+    let all: [(TestCommand, u8, [u32; 4], &str, u32); _] = [
+        (
+            Command::OpenSlice { epoch },
+            0xc1,
+            [0; 4],
+            "02000000000000000b0a000000000000",
+            0,
+        ),
+        (Command::SliceState, 0xc2, [0; 4], "", 128),
+        (Command::CloseSlice, 0xc4, [0; 4], "", 0),
+        (Command::Stamp(stamp), 0xc5, [0; 4], stamp_bytes, 0),
+        (Command::ReadMarks { from }, 0xc6, [12, 0, 0, 0], "", 65536),
+        (Command::Tick, 0xc8, [0; 4], "", 0),
+        (
+            Command::AddMarks(regions.into_iter().collect()),
+            0xc9,
+            [0; 4],
+            "3a300000020000000000000001000000180000001a00000004007011",
+            0,
+        ),
+        (presence(5, false), 0xca, [3, 16, 5, 6], "", 65536),
+        (presence(0, false), 0xca, [3, 16, 0, 6], "", 65536),
+        (presence(0, true), 0xd6, [3, 16, 0, 6], "", 65536),
+        (clear_marks, 0xcc, [8, 7, 9, 10], "", 0),
+        (Command::CompleteSlice(stamp), 0xcd, [0; 4], stamp_bytes, 0),
+        (
+            Command::Hash(range, Generation(2)),
+            0xce,
+            [16, 2, 1024, 2],
+            "",
+            512,
+        ),
+        (Command::SetIncomplete, 0xd0, [0; 4], "", 0),
+        (Command::ReadGenerations, 0xd2, [0; 4], "", 8200),
+        (
+            Command::BeginGeneration(Generation(8)),
+            0xd4,
+            [8, 0, 0, 0],
+            "",
+            0,
+        ),
+        (
+            Command::CompleteGeneration(Generation(7)),
+            0xd8,
+            [7, 0, 0, 0],
+            "",
+            0,
+        ),
+        (
+            Command::ReadReplica(Lba(2 << 32 | 1), Generation(3)),
+            0xda,
+            [1, 2, 3, 0],
+            "",
+            4096,
+        ),
+        (
+            Command::MarkLost(Lba(2 << 32 | 1), Generation(3)),
+            0xdc,
+            [1, 2, 3, 0],
+            "",
+            0,
+        ),
+        (
+            Command::ReadSpace { from: 5 << 32 | 6 },
+            0xde,
+            [6, 5, 0, 0],
+            "",
+            65536,
+        ),
+        (
+            Command::ReadCost {
+                from: 5 << 32 | 6,
+                to: Generation(7),
+            },
+            0xe6,
+            [6, 5, 7, 0],
+            "",
+            40,
+        ),
+    ];
+    for (command, opcode, [a, b, c, d], data, reply_len_bytes) in all {
+        let frame = command.frame().unwrap();
+        let sent = hex(frame.data.as_deref().unwrap_or_default());
+        assert_eq!(
+            (frame.opcode, frame.cdw10_15),
+            (opcode, [2, a, b, c, d, 0]),
+            "{command:?}"
+        );
+        assert_eq!(
+            (sent.as_str(), frame.reply_len_bytes),
+            (data, reply_len_bytes),
+            "{command:?}"
+        );
+        assert_eq!(frame.data.is_none(), data.is_empty(), "{command:?}");
+        // NVMe requires bits 1:0 to be 1 for data sent to the store, and 2 for data received from it.
+        let direction = u8::from(!data.is_empty()) | u8::from(reply_len_bytes > 0) << 1;
+        assert_eq!(opcode & 3, direction, "{command:?}");
+        let data = frame.data.unwrap_or_default();
+        assert_eq!(
+            TestCommand::read(opcode, frame.cdw10_15, &data),
+            Ok(command)
+        );
+    }
+    // A clone's parents cannot be included when `after` is set.
+    assert_eq!(presence(5, true).frame(), presence(5, false).frame());
+    assert_eq!(
+        TestCommand::read(0xd6, [2, 3, 16, 5, 6, 0], &[]),
+        Ok(presence(0, true))
+    );
+}
+
+#[test]
+fn open_slice_carries_the_volume_the_ticket_and_the_known_open_ids() {
+    let command: TestCommand = Command::OpenSlice { epoch: Epoch(3) };
+    let mut opener = Opener {
+        volume: VolumeId([7; 16]),
+        ticket: [9; 32],
+        known: None,
+    };
+    let sent = |opener: &Opener| {
+        let mut frame = command.frame().unwrap();
+        opener.add_to(&mut frame);
+        frame.data.unwrap()
+    };
+    let old = "02000000000000000300000000000000".to_owned() + &"07".repeat(16) + &"09".repeat(32);
+    assert_eq!(hex(&sent(&opener)), old);
+    assert_eq!(Opener::read(&sent(&opener)), Ok(opener));
+    assert_eq!(Opener::read(&sent(&opener)[..63]), Err(Malformed::Length));
+    let [from_store, from_metad] = [0x0102, 0x0304].map(OpenId);
+    opener.known = Some(KnownOpenIds {
+        from_store,
+        from_metad,
+    });
+    assert_eq!(
+        hex(&sent(&opener)),
+        old + "02010000000000000403000000000000"
+    );
+    assert_eq!(Opener::read(&sent(&opener)), Ok(opener));
+}
+
+#[test]
+fn each_kind_of_malformed_command_has_its_own_error() {
+    let read =
+        |opcode, version, data: &[u8]| TestCommand::read(opcode, [version, 0, 0, 0, 0, 0], data);
+    assert_eq!(read(opcode::TICK, 1, &[]), Err(Malformed::Version));
+    assert_eq!(read(0xc3, 2, &[]), Err(Malformed::Opcode));
+    assert_eq!(read(opcode::GROW_STORE, 2, &[]), Err(Malformed::Opcode));
+    assert_eq!(
+        read(opcode::STAMP_SLICE, 2, &[0; 31]),
+        Err(Malformed::Length)
+    );
+    assert_eq!(
+        read(opcode::ADD_MARKS, 2, &[1, 2, 3]),
+        Err(Malformed::Field)
+    );
+    assert_eq!(read(opcode::HASH_RANGE, 2, &[]), Err(Malformed::Field));
+}
+
+/// Checks the result value and the data of every response.
+#[test]
+#[allow(clippy::too_many_lines, reason = "one case per response")]
+fn responses_encode_to_the_expected_bytes() {
+    let status = SliceStatus {
+        clean: true,
+        incomplete: true,
+        has_parent: None,
+        incarnation: Incarnation(0x0102),
+        lost_at: Incarnation(0x0203),
+        epoch: Epoch(0x0304),
+        stamp_seq: MembershipSeq(0x0405),
+        stamp_isr: Members(5),
+        stamp_members: Members(7),
+        head: Generation(9),
+        mark_count: u32::MAX,
+        tick: WriteTick(0x0708_090a_0b0c),
+        snapshot_count: 2,
+        open_id: OpenId(0x0809),
+        size_blocks: 0x090a,
+        offloaded: Generation(0x0b0c),
+    };
+    let status_bytes = "0200030000000000020100000000000003020000000000000403000000000000\
+        0504000000000000050000000000000007000000000000000900000\
+        0ffffffff0c0b0a0908070000020000000908000000000000"
+        .to_owned()
+        + "0a09000000000000"
+        + "0c0b0000"
+        + &"00".repeat(32);
+    let regions = || [4, 70_000].map(RegionIndex).into_iter().collect();
+    let regions_bytes = "3a300000020000000000000001000000180000001a00000004007011";
+    let found = Presence {
+        from: RegionIndex(3),
+        blocks: [0, 1, 2, 3, 9000].into_iter().collect(),
+        next: Some(RegionIndex(16)),
+    };
+    let snapshots = [(2, SnapshotState::Complete), (3, SnapshotState::Pending)];
+    let generations = VolumeGenerations::of(4, snapshots);
+    let space = SliceSpace {
+        live_bytes: 1,
+        snapshots_bytes: 2,
+        reclaimable_bytes: 3,
+        exclusive: vec![(Generation(4), 65536), (Generation(5), 131_072)],
+        next: Some(77 << 32),
+    };
+    let cost = RollbackCost {
+        needed_bytes: 1,
+        needed_pages: 2,
+        free_bytes: 3,
+        free_pages: 4,
+        next: Some(9),
+    };
+    let clear_marks = Command::ClearMarks {
+        tick: WriteTick(1),
+        idle_ticks: 0,
+        keep_max: 0,
+    };
+    let marks = || Command::ReadMarks {
+        from: RegionIndex(0),
+    };
+    let two_chunks = BlockRange::new(Lba(16), Blocks(32)).unwrap();
+    let write = || Command::Write {
+        range: two_chunks,
+        from: (),
+        fua: false,
+        generation: Generation(0),
+    };
+    let all: [(TestCommand, TestResponse, u64, &str); _] = [
+        (Command::CloseSlice, Response::Done, 0, ""),
+        (write(), Response::Done, 0, ""),
+        (write(), Response::Durable, 1, ""),
+        (
+            Command::OpenSlice { epoch: Epoch(1) },
+            Response::Opened(Incarnation(0x102)),
+            0x102,
+            "",
+        ),
+        (
+            Command::SliceState,
+            Response::Status(status),
+            0,
+            &status_bytes,
+        ),
+        (
+            Command::Tick,
+            Response::Tick(WriteTick(1 << 40)),
+            1 << 40,
+            "",
+        ),
+        (clear_marks, Response::MarksLeft(12), 12, ""),
+        (marks(), Response::Marks(regions(), None), 0, regions_bytes),
+        (
+            marks(),
+            Response::Marks(regions(), Some(RegionIndex(0))),
+            1,
+            regions_bytes,
+        ),
+        (
+            presence(5, false),
+            Response::Presence(found),
+            17,
+            "3a30000001000000000004001000000000000100020003002823",
+        ),
+        (
+            Command::Hash(two_chunks, Generation(0)),
+            Response::Hashes(vec![1, 2 << 56]),
+            0,
+            "01000000000000000000000000000002",
+        ),
+        (
+            Command::ReadGenerations,
+            Response::Generations(generations),
+            0,
+            "020000000000000003000000010000000400000000000000",
+        ),
+        (
+            Command::ReadSpace { from: 0 },
+            Response::Space(space),
+            77 << 32,
+            "0200000002000000010000000000000002000000000000000300000000000000\
+             0400000000000000000001000000000005000000000000000000020000000000",
+        ),
+        (
+            Command::ReadCost {
+                from: 0,
+                to: Generation(7),
+            },
+            Response::Cost(cost),
+            9,
+            "02000000000000000100000000000000020000000000000003000000000000000400000000000000",
+        ),
+    ];
+    for (command, response, result, bytes) in all {
+        let (encoded_result, mut data) = response.encode();
+        assert_eq!(
+            (encoded_result, hex(&data).as_str()),
+            (result, bytes),
+            "{response:?}"
+        );
+        let has_data = !data.is_empty();
+        data.resize(data.len() + 64, 0);
+        assert_eq!(
+            command.decode_response(result, &data).as_ref(),
+            Ok(&response),
+            "padded"
+        );
+        if has_data {
+            let cut =
+                command.decode_response::<Presence, std::convert::Infallible>(result, &data[..3]);
+            assert!(cut.is_err(), "{response:?}");
+        }
+    }
+    assert!(
+        marks()
+            .decode_response::<Presence, ()>(1 << 33, &[])
+            .is_err()
+    );
+}
+
+/// Parses a hexadecimal number in the manual's notation at the start of a table cell.
+fn parse_hex(cell: &str, digits: usize) -> Option<u16> {
+    let code = cell.split(' ').next()?.strip_suffix('h')?;
+    let number = u16::from_str_radix(code, 16).ok();
+    number.filter(|_| code.len() == digits)
+}
+
+#[test]
+fn the_manual_has_the_same_opcodes_and_statuses() {
+    let manual = include_str!("../../../../docs/internals/protocol.md");
+    let (mut opcodes, mut statuses) = (Vec::new(), 0);
+    for row in manual.lines() {
+        let cells: Vec<_> = row.split('|').map(str::trim).collect();
+        match cells[..] {
+            ["", code, name, _, _, _, _, ""] => {
+                opcodes.extend(parse_hex(code, 2).map(|opcode| (opcode, name.to_lowercase())));
+            }
+            ["", status, dnr, _, meaning, ""] => {
+                let Some(code) = parse_hex(status, 3) else {
+                    continue;
+                };
+                let fault = Fault::of_status(code, dnr == "yes");
+                let words = match fault {
+                    Fault::Fenced => "fenced",
+                    Fault::NotOpen => "open again",
+                    Fault::Medium | Fault::Lost => "medium",
+                    Fault::NoSpace => "no space",
+                    Fault::Incomplete => "incomplete",
+                    Fault::Refused => "refused",
+                    Fault::Transient => "transient",
+                    Fault::NotRestoredYet => "awaited",
+                };
+                assert!(meaning.starts_with(words), "{status}: {fault:?}");
+                statuses += 1;
+            }
+            _ => {}
+        }
+    }
+    let name = |name: &str| name.replace('_', "").to_lowercase();
+    let known = opcode::ALL.iter();
+    let mut known: Vec<_> = known.map(|(code, n)| (u16::from(*code), name(n))).collect();
+    known.sort();
+    opcodes.sort();
+    assert_eq!(opcodes, known);
+    assert!(statuses > 10, "{statuses} statuses");
+}

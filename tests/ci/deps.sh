@@ -1,0 +1,103 @@
+#!/usr/bin/env bash
+# Installs the Debian packages that are missing, and prints their names.
+#   tests/ci/deps.sh [--for SET] [PACKAGE...]
+# SET is one of:
+#   build  the C dependencies of all programs
+#   demo   those of the daemons and ubsctl, and the clients that `make demo` runs
+#   lint   build, and the linters
+#   all    everything that the tests need (the default), except a browser
+#   browser  the C dependencies of the daemons, and Chromium for the test of the dashboard
+#   kubernetes  build, and the programs that start the Kubernetes cluster of the tests
+#   postgres  build, the libraries of PostgreSQL, and the programs that put a block device on an NBD export
+set -euo pipefail
+
+set=all
+if [ "${1:-}" = --for ]; then
+    set=${2:-}
+    shift 2 || true
+fi
+
+packages=(build-essential pkg-config capnproto libcapnp-dev linux-libc-dev "$@")
+installed() { dpkg-query -W -f '${db:Status-Status}\n' "$1" 2> /dev/null | grep -qx installed; }
+# Any package that provides the program will do.
+want_program() { command -v "$1" > /dev/null || packages+=("$2"); }
+
+# bindgen needs it for ubs-rescue, and for the tests that compare ublk's layouts with the kernel's header. Any version
+# will do.
+want_libclang() { installed 'libclang-*-dev' || packages+=(libclang-dev); }
+want_demo() {
+    packages+=(e2fsprogs fio)
+    want_program qemu-img qemu-utils
+}
+want_lint() {
+    want_program shellcheck shellcheck
+    python3 -m pip --version > /dev/null 2>&1 || packages+=(python3-pip)
+    want_libclang
+}
+want_tests() {
+    # The contents of the test guest. Tools whose installation would change this machine (mdadm brings udev and units)
+    # are unpacked by tests/vm instead.
+    packages+=(
+        qemu-system-x86 busybox-static xfsprogs kmod xz-utils dash binutils util-linux
+        nvme-cli iproute2 cryptsetup-bin dmsetup strace libnbd-bin libfaketime libnl-genl-3-200 nftables
+    )
+    want_program java default-jre-headless
+}
+want_kubernetes() {
+    packages+=(binutils curl iproute2 mmdebstrap openssl)
+    want_libclang
+    python3 -m pip --version > /dev/null 2>&1 || packages+=(python3-pip)
+}
+want_postgres() {
+    # tests/postgres/run.sh unpacks PostgreSQL itself, because its packages would start a service.
+    packages+=(e2fsprogs xfsprogs libnbd-bin libpq5 libxml2 libicu-dev libreadline-dev)
+    want_program qemu-storage-daemon qemu-system-common
+    want_program python3 python3
+    want_libclang
+}
+case $set in
+    build) want_libclang ;;
+    demo) want_demo ;;
+    lint) want_lint ;;
+    browser) want_program chromium chromium; want_program python3 python3 ;;
+    kubernetes) want_kubernetes ;;
+    postgres) want_postgres ;;
+    all) want_demo; want_lint; want_tests ;;
+    *) echo "deps: --for '$set': use build, demo, lint, browser, kubernetes, postgres or all" >&2; exit 2 ;;
+esac
+
+command -v cargo > /dev/null || { echo "deps: cargo is missing: install Rust (rustup, or a rustc of at least the version in Cargo.toml)" >&2; exit 2; }
+if ! command -v dpkg-query > /dev/null; then
+    echo "deps: this is not a Debian-like system; install the equivalents of: ${packages[*]}" >&2
+    exit 0
+fi
+
+missing=()
+for package in "${packages[@]}"; do installed "$package" || missing+=("$package"); done
+
+if [ ${#missing[@]} -gt 0 ]; then
+    echo "deps: installing ${missing[*]}"
+    as_root=()
+    if [ "$(id -u)" != 0 ]; then
+        command -v sudo > /dev/null || { echo "deps: run as root or install sudo; missing: ${missing[*]}" >&2; exit 2; }
+        as_root=(sudo)
+    fi
+    "${as_root[@]}" apt-get -q update
+    "${as_root[@]}" env DEBIAN_FRONTEND=noninteractive \
+        apt-get -q -y install --no-install-recommends "${missing[@]}"
+    # To install Debian's emulator, apt removes a qemu-utils that came from backports.
+    if ! installed qemu-utils && [[ " ${missing[*]} " = *" qemu-system-x86 "* ]]; then
+        "${as_root[@]}" env DEBIAN_FRONTEND=noninteractive apt-get -q -y install --no-install-recommends qemu-utils
+    fi
+fi
+
+if [ "$set" = lint ] || [ "$set" = all ]; then
+    for component in rustfmt clippy; do
+        program=cargo-${component/rustfmt/fmt}
+        if ! command -v "$program" > /dev/null && command -v rustup > /dev/null; then
+            echo "deps: adding the Rust component $component"
+            rustup component add "$component"
+        fi
+    done
+fi
+echo "deps: everything is installed"

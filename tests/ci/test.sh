@@ -1,0 +1,54 @@
+#!/usr/bin/env bash
+# The tests that run before every change lands. The long ones are in tests/ci/test-deep.sh.
+#   tests/ci/test.sh         all Rust tests, the demo, NBD clients, and clusters in the simulator
+#   tests/ci/test.sh lint    the checks that only read the sources
+#   tests/ci/test.sh verify  both
+set -uo pipefail
+cd "$(dirname "$0")/../.." || exit
+. tests/ci/steps.sh
+wanted=${1:-test}
+
+# The number of random histories: a quarter of the default of `cargo test`, and a thirtieth of the deep tests.
+export PROPTEST_CASES=${PROPTEST_CASES:-64}
+rust_tests() {
+    # Tests start daemons of other packages, but cargo builds a program only for the tests of its own package.
+    "$cargo" build --workspace --bin metad --bin storaged --bin clientd --bin ubsctl || return
+    if has cargo-nextest; then
+        # Many tests wait for processes, so run more tests than there are cores.
+        "$cargo" nextest run --workspace --no-fail-fast --test-threads $((2 * $(nproc))) -E 'not binary(vm)'
+    else
+        "$cargo" test --workspace --exclude vmtest --lib --bins --tests --no-fail-fast &&
+            "$cargo" test -p vmtest --lib --bins
+    fi
+}
+tests() {
+    step tests rust_tests
+    step demo tests/demo/run.sh
+    step nbd-clients tests/nbd/clients.sh
+    step layers program xtask layers
+    step rotation tests/ci/rotation.sh
+    step units tests/deploy/units.sh
+    step monitoring tests/deploy/monitoring.sh
+    step sim simulate 30 60 --file tests/ubs-sim/seeds.txt
+}
+lint() {
+    if has cargo-fmt; then step fmt "$cargo" fmt --all --check; else skip fmt "rustfmt is not installed"; fi
+    if has cargo-clippy; then
+        step clippy "$cargo" clippy --workspace --all-targets -- -D warnings
+    else
+        skip clippy "clippy is not installed"
+    fi
+    for linter in shellcheck ruff mypy; do step $linter tests/ci/lint-scripts.sh $linter; done
+    step manifests tests/kubernetes/manifests.sh
+    step chart tests/kubernetes/chart.sh
+    step doctests "$cargo" test -q --workspace --doc --no-fail-fast
+    step docs env RUSTDOCFLAGS="-D warnings" "$cargo" doc --workspace --no-deps --document-private-items
+}
+
+case $wanted in
+    test) tests ;;
+    lint) lint ;;
+    verify) tests; lint ;;
+    *) echo "test.sh: '$wanted' is not a mode; use test, lint or verify" >&2; exit 2 ;;
+esac
+report
