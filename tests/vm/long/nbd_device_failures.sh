@@ -67,7 +67,13 @@ fio --name=mixed --thread --filename="$dev" --rw=randrw --rwmixread=80 --bs=128k
     --iodepth=64 --numjobs=3 --eta=never > /tmp/verify.out 2>&1 &
 ends $! 0 fio
 
-say "a detach waits for the last user, whose buffered write survives"
+say "a detach waits for the last user, whose buffered write survives, and the next attach finds a partition"
+{
+    head -c 450 /dev/zero
+    printf '\203\0\0\0\0\1\0\0\0\1\0\0' # a Linux partition of 256 sectors, from sector 256
+    head -c 48 /dev/zero
+    printf '\125\252'
+} > "$dev"
 exec 5<> "$dev"
 ubsctl volume detach v > /dev/null
 wait_for 60 "the refusal" explains "$dev is in use"
@@ -79,6 +85,7 @@ read_block /dev/nbd0 || lose "the other program's device has failed"
 nbd-client -d /dev/nbd0
 ubsctl volume detach plain --wait --timeout 60
 attach v dev
+[ -b "${dev}p1" ] || lose "the partition is missing"
 same "the write" buffered "$(head -n 1 "$dev")"
 
 say "the only replica loses unflushed writes while clientd is down"

@@ -192,6 +192,8 @@ impl Device {
             }
         }
         if !script.is_empty() {
+            // The device is new, and the kernel reads its partition table only at the first open.
+            script += &self.open_command();
             self.run_in_child("configure", &script)?;
         }
         self.announce()
@@ -236,7 +238,7 @@ impl Device {
     }
 
     fn wait_for_last_close(&self) -> Result<(), Error> {
-        self.run_in_child("open", &format!(": < {}", self.path().display()))?;
+        self.run_in_child("open", &self.open_command())?;
         let deadline = Instant::now() + STOP_WAIT;
         while self.exists()? && Instant::now() < deadline {
             std::thread::sleep(STOP_POLL_INTERVAL);
@@ -289,6 +291,11 @@ impl Device {
         }
         let message = String::from_utf8_lossy(output.stderr.trim_ascii());
         Err(self.failure(verb, io::Error::other(message)))
+    }
+
+    /// Returns the shell command that opens and closes the device.
+    fn open_command(&self) -> String {
+        format!(": < {}", self.path().display())
     }
 
     fn failure(&self, verb: &str, cause: impl Into<io::Error>) -> Error {
