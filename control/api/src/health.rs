@@ -102,7 +102,7 @@ impl fmt::Display for Cause {
             Self::S3ReplicaMissing => "its S3 replica is not placed yet, offline or out of sync",
             Self::StoreFull => "a replica is on a full store, where writes that need space fail",
             Self::Restoring => "it is being restored, and some data is still only in the bucket",
-            Self::Unverified => "its replicas have not been verified since metad was restored",
+            Self::Unverified => "its replicas have not been verified since metad was restored, so an attach may wait or fail",
             Self::NotReported => "a server has not reported its store to the leader of metad yet",
         })
     }

@@ -34,7 +34,7 @@ pub enum Denial {
 
 /// Decides whether a caller may send a request. The member has already checked that it accepts the connection.
 pub fn may(who: Caller, state: &State, question: &Question) -> Result<(), Denial> {
-    let rules = Rules { who, state };
+    let rules = Rules::new(who, state);
     if let Caller::Certified(certificate) = who
         && state
             .security()
@@ -98,7 +98,7 @@ pub fn new_csi_volume(who: Caller, state: &State, command: &Command) -> Option<V
         return None;
     };
     let is_new = !state.volumes.contains_key(&id);
-    (Rules { who, state }.has(Role::Csi) && is_new).then_some(id)
+    (Rules::new(who, state).has(Role::Csi) && is_new).then_some(id)
 }
 
 /// Refuses an authenticated server the store of another server, unless the operator has allowed that move. Any server
@@ -112,10 +112,21 @@ pub fn check_store_move(who: Caller, state: &State, command: &Command) -> Result
         return Ok(());
     };
     let is_allowed = state.security().allowed_store_moves.get(id) == Some(&new.server);
-    if known.server == new.server || is_allowed || (Rules { who, state }).is_admin() {
+    if known.server == new.server || is_allowed || Rules::new(who, state).is_admin() {
         return Ok(());
     }
     Err(move_refusal(state, *id, known.server, new.server))
+}
+
+/// Returns the event that tells the operator about a refusal of [`check_store_move`]. The server repeats its request
+/// until the move is allowed, so this returns `None` while the event log still has that event.
+pub fn refused_move_event(state: &State, refusal: &Refusal) -> Option<String> {
+    let text = refusal.to_string();
+    state
+        .events
+        .iter()
+        .all(|event| event.text != text)
+        .then_some(text)
 }
 
 fn move_refusal(state: &State, id: StoreId, from: ServerId, to: ServerId) -> Refusal {
@@ -132,7 +143,7 @@ fn move_refusal(state: &State, id: StoreId, from: ServerId, to: ServerId) -> Ref
 /// Drops the parts of an authenticated daemon's report that describe the stores of other servers. A server may still
 /// list a disk that was moved, so this is no reason to refuse the report.
 pub fn drop_foreign_stores(who: Caller, state: &State, report: &mut Report) {
-    let (from, is_trusted) = (report.from, Rules { who, state }.is_admin());
+    let (from, is_trusted) = (report.from, Rules::new(who, state).is_admin());
     if let Some(contents) = report.contents.as_mut().filter(|_| !is_trusted) {
         contents.stores.retain(|reported| {
             let server = state.store(reported.store).map(|store| store.server);
@@ -161,9 +172,19 @@ impl From<bool> for Verdict {
 struct Rules<'a> {
     who: Caller,
     state: &'a State,
+    /// Decides as if the CSI driver had been given every volume. Only the choice of a remedy sets this.
+    csi_owns_all: bool,
 }
 
-impl Rules<'_> {
+impl<'a> Rules<'a> {
+    const fn new(who: Caller, state: &'a State) -> Self {
+        Self {
+            who,
+            state,
+            csi_owns_all: false,
+        }
+    }
+
     fn question(&self, question: &Question) -> Verdict {
         let is_admin = self.is_admin();
         let is_allowed = match question {
@@ -465,8 +486,17 @@ impl Rules<'_> {
 
     /// Returns whether the caller is the CSI driver, and the volume is its own or does not exist.
     fn is_csi_of(&self, id: VolumeId) -> bool {
-        let is_own = self.state.security().csi_volumes.contains_key(&id);
+        let is_own = self.csi_owns_all || self.state.security().csi_volumes.contains_key(&id);
         self.has(Role::Csi) && (is_own || !self.state.volumes.contains_key(&id))
+    }
+
+    /// Returns whether `ubsctl security give-to-csi` would permit the request.
+    fn needs_only_ownership(&self, question: &Question) -> bool {
+        let as_owner = Self {
+            csi_owns_all: true,
+            ..*self
+        };
+        as_owner.question(question) == Verdict::Allowed
     }
 
     fn is_restored(&self) -> bool {
@@ -508,14 +538,14 @@ impl Rules<'_> {
                         "only root on a member of metad may create a member's token"
                     }
                     Role::Admin => "no client may send it with these values",
-                    Role::Csi => {
+                    Role::Csi if self.needs_only_ownership(question) => {
                         "the CSI driver manages only the volumes that it created, or that an administrator gave it \
                          with `ubsctl security give-to-csi`"
                     }
                     Role::Storage | Role::Client => {
                         "a daemon may act only for itself and for its own volumes"
                     }
-                    Role::Metad | Role::Backup | Role::Viewer => {
+                    Role::Metad | Role::Backup | Role::Viewer | Role::Csi => {
                         "use the identity of an administrator"
                     }
                 };

@@ -81,7 +81,7 @@ fn describe(state: &State, daemon: Reporter) -> String {
     format!(
         "metad was reverted to an old copy and does not serve, because {name} has seen later changes; stop all \
          members, run `metad --recover {cluster}` on one and start it, then start the others with empty data \
-         directories"
+         directories; if this follows `metad --rebuild`, repeat the rebuild with new inventories instead"
     )
 }
 
@@ -112,6 +112,7 @@ mod test {
         watch(&mut check, &state, 2, 1);
         watch(&mut check, &state, 2, 0);
         assert!(check.loss().unwrap().contains("--recover"));
+        assert!(check.loss().unwrap().contains("new inventories"));
     }
 
     #[test]

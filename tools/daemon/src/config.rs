@@ -77,6 +77,11 @@ pub trait Config: DeserializeOwned + Serialize {
 
     /// Checks the constraints that types cannot express: ranges, and relations between keys.
     fn check(&self) -> Result<(), InvalidValue>;
+
+    /// Describes what [`Self::check`] cannot examine as this user. `--check-config` prints it as a warning.
+    fn unchecked(&self) -> Option<String> {
+        None
+    }
 }
 
 /// Loads a configuration from its file alone.
@@ -141,6 +146,9 @@ pub fn load_or_exit<C: Config>(cli: &Cli) -> Result<C, ExitCode> {
         if let Err(error) = crate::service::log_filter(&cli.log) {
             eprintln!("error: {error}");
             return Err(ExitCode::from(EXIT_USAGE));
+        }
+        if let Some(warning) = config.unchecked() {
+            eprintln!("warning: {warning}");
         }
         println!("{}: good", cli.config.display());
         return Err(ExitCode::SUCCESS);

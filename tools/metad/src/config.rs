@@ -179,6 +179,17 @@ impl Config for MetadConfig {
         self.check_timeouts_are_bounded()?;
         self.check_times()
     }
+
+    fn unchecked(&self) -> Option<String> {
+        let path = self.cluster_key_path();
+        let error = path.try_exists().err()?;
+        (self.cluster_key.is_some() || !self.allows_plaintext()).then(|| {
+            format!(
+                "cannot check that the cluster key {} exists: {error}; repeat the check as the user that runs metad",
+                path.display()
+            )
+        })
+    }
 }
 
 impl MetadConfig {
@@ -425,6 +436,9 @@ mod test {
         let example = include_str!("../../../deploy/etc/metad.toml");
         let config = load(&format!("data_dir = {unreadable:?}\n{example}")).unwrap();
         assert!(!config.allows_plaintext());
+        assert!(config.unchecked().unwrap().contains("loop/cluster.key"));
+        let readable = load(&format!("data_dir = {:?}\n{example}", dir.path())).unwrap();
+        assert_eq!(readable.unchecked(), None);
     }
 
     #[test]

@@ -54,8 +54,9 @@ impl Lockout {
 pub(crate) struct Admission {
     /// Whether the cluster has a key.
     pub(crate) is_secure: bool,
-    /// Empty if the caller's role may not read the identities.
     pub(crate) lockouts: Vec<Lockout>,
+    /// The daemons that are not online and may be locked out, if the caller's role may not read the identities.
+    pub(crate) unchecked: Vec<String>,
 }
 
 impl Admission {
@@ -63,15 +64,40 @@ impl Admission {
         let client = &context.client;
         let is_secure = client.cluster().await?.level >= Level(13)
             && client.data_path_policy().await?.mode != SecurityMode::Off;
-        let lockouts = if is_secure {
-            fetch_lockouts(context).await?
-        } else {
-            Vec::new()
-        };
-        Ok(Self {
+        let mut admission = Self {
             is_secure,
-            lockouts,
-        })
+            ..Self::default()
+        };
+        if is_secure {
+            admission.find_lockouts(context).await?;
+        }
+        Ok(admission)
+    }
+
+    async fn find_lockouts(&mut self, context: &Context) -> Result<(), Failure> {
+        let daemons = daemons_not_online(context).await?;
+        if daemons.is_empty() {
+            return Ok(());
+        }
+        match context.client.security().await {
+            Ok(view) => {
+                let lockout = |(role, uuid, name)| Lockout::of(&view, role, uuid, name);
+                self.lockouts = daemons.into_iter().filter_map(lockout).collect();
+            }
+            Err(error) if error.refusal() == Some(RefusalCode::Forbidden) => {
+                self.unchecked = daemons.into_iter().map(|(_, _, name)| name).collect();
+            }
+            Err(error) => return Err(error.into()),
+        }
+        Ok(())
+    }
+
+    /// Returns a clause to put after the advice to start a daemon, if the caller cannot see whether metad refuses it.
+    pub(crate) fn unchecked_advice(&self, name: &str) -> &'static str {
+        if !self.unchecked.iter().any(|unchecked| unchecked == name) {
+            return "";
+        }
+        " (if it is running, metad may refuse its certificate; run this command as an admin or a viewer to check)"
     }
 
     fn find(&self, role: Role, name: &str) -> Option<&Lockout> {
@@ -88,19 +114,19 @@ impl Admission {
     }
 
     /// Returns a clause to put before the remedy for an unavailable store, or nothing in a cluster without a key. metad
-    /// keeps no record of a refused move, so the advice is conditional.
+    /// records a refused move only as an event, so the advice is conditional.
     pub(crate) fn moved_disk_advice(&self, store: &dyn std::fmt::Display) -> String {
         if !self.is_secure {
             return String::new();
         }
         format!(
             "if you moved the disk to another server, confirm that with `ubsctl security allow-move {store} --to \
-             SERVER`; otherwise, "
+             SERVER`, as `ubsctl events` then suggests; otherwise, "
         )
     }
 }
 
-async fn fetch_lockouts(context: &Context) -> Result<Vec<Lockout>, Failure> {
+async fn daemons_not_online(context: &Context) -> Result<Vec<(Role, Uuid, String)>, Failure> {
     let mut not_online = Vec::new();
     for server in context.client.servers(named("")).await?.list {
         if server.liveness != Liveness::Online {
@@ -112,15 +138,5 @@ async fn fetch_lockouts(context: &Context) -> Result<Vec<Lockout>, Failure> {
             not_online.push((Role::Client, host.uuid, host.name));
         }
     }
-    if not_online.is_empty() {
-        return Ok(Vec::new());
-    }
-    let view = match context.client.security().await {
-        Err(error) if error.refusal() == Some(RefusalCode::Forbidden) => return Ok(Vec::new()),
-        view => view?,
-    };
-    let lockouts = not_online
-        .into_iter()
-        .filter_map(|(role, uuid, name)| Lockout::of(&view, role, uuid, name));
-    Ok(lockouts.collect())
+    Ok(not_online)
 }

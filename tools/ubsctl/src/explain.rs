@@ -14,12 +14,14 @@ use crate::s3_replica;
 use crate::volume::{flatten, is_import_host, is_restore_host};
 use control_api::health::{assess, awaits_acceptance, blocking_growth, in_sync_replicas};
 use control_api::{
-    Liveness, SliceView, StoreHealth, StoreView, VolumeHealth, VolumeView, connection_errors,
+    Liveness, MoveStage, MoveView, SliceView, StoreHealth, StoreView, VolumeHealth, VolumeView,
+    connection_errors,
 };
 use control_state::Phase;
 use documents::volume::{add_health, state};
 use serde_json::{Value, json};
 use shardmap::device::Via;
+use shardmap::level::Level;
 use shardmap::units::{BLOCK_BYTES, ServerId, StoreId};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -33,7 +35,14 @@ pub(crate) async fn volumes(context: &Context, names: &[String]) -> Result<(), F
         stores: &stores,
         admission: &admission,
     };
-    let explanations = volumes.iter().map(|v| (v, lines(v, cluster)));
+    let moves = if context.client.cluster().await?.level >= Level(12) {
+        context.client.moves(BTreeSet::new(), false).await?
+    } else {
+        Vec::new()
+    };
+    let explanations = volumes
+        .iter()
+        .map(|v| (v, [lines(v, cluster), stuck_moves(v, &moves)].concat()));
     if context.format == Format::Json {
         let body = |(v, lines): (&VolumeView, Vec<String>)| {
             let mut body = json!({ "name": v.name, "state": state(v), "explanation": lines });
@@ -129,6 +138,14 @@ fn lines(v: &VolumeView, cluster: ClusterContext<'_>) -> Vec<String> {
         lines.extend(safe_to_stop(v));
     }
     lines
+}
+
+/// Describes the replicas that need another store, but that no store can take.
+fn stuck_moves(v: &VolumeView, moves: &[MoveView]) -> Vec<String> {
+    let is_stuck = |m: &&MoveView| m.volume == v.id && m.stage == MoveStage::Stuck;
+    let line = |m: &MoveView| format!("a replica needs another store: {}", m.note);
+    let distinct: BTreeSet<String> = moves.iter().filter(is_stuck).map(line).collect();
+    Vec::from_iter(distinct)
 }
 
 /// Describes how to restore a deleted volume.
@@ -462,7 +479,10 @@ fn attachment(v: &VolumeView, admission: &Admission) -> Option<Problem> {
         ("", "") => None,
         (wanted, "") => Some(Problem::new(
             format!("{wanted} was asked to attach it, but has not done so yet"),
-            format!("make sure that clientd is running on {wanted}, and check its log"),
+            format!(
+                "make sure that clientd is running on {wanted}, and check its log{}",
+                admission.unchecked_advice(wanted)
+            ),
         )),
         ("", held) if is_online => Some(Problem::new(
             format!("{held} was asked to detach it, but has not done so yet"),
@@ -474,8 +494,9 @@ fn attachment(v: &VolumeView, admission: &Admission) -> Option<Problem> {
                  metad"
             ),
             format!(
-                "make sure that clientd is running on {held}; if {held} is permanently lost, run `ubsctl \
+                "make sure that clientd is running on {held}{}; if {held} is permanently lost, run `ubsctl \
                  volume force-detach {}`",
+                admission.unchecked_advice(held),
                 v.name
             ),
         )),
@@ -548,7 +569,10 @@ fn how_to_serve(s: &SliceView, cluster: ClusterContext<'_>) -> String {
             "{if_moved}see the cause with `ubsctl store show {id}`, and if the disk has failed, run `ubsctl store \
              replace {id} DEVICE`"
         ),
-        _ => format!("{if_moved}start storaged there, or see `ubsctl store show {id}`"),
+        _ => format!(
+            "{if_moved}start storaged there{}, or see `ubsctl store show {id}`",
+            cluster.admission.unchecked_advice(&s.server_name)
+        ),
     }
 }
 

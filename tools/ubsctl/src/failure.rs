@@ -2,6 +2,7 @@
 
 use control_api::client::MetadError;
 use control_state::RefusalCode;
+use serde_json::{Value, json};
 
 /// The summary of the exit codes in `--help`.
 pub(crate) const EXIT_CODES: &str = "Exit codes: 0 success; 1 error; 2 wrong usage; 3 refused for safety; 4 timed out or \
@@ -14,6 +15,9 @@ pub(crate) enum Failure {
     Error(String),
     #[error("{0}")]
     Unreachable(String),
+    /// metad does not accept the caller's identity, or its role may not send a request.
+    #[error("{0}")]
+    Forbidden(String),
     /// The command line, or a value in it, is invalid.
     #[error("{0}")]
     Usage(String),
@@ -42,7 +46,7 @@ impl Failure {
 
     pub(crate) const fn exit_code(&self) -> u8 {
         match self {
-            Self::Error(_) | Self::Unreachable(_) => 1,
+            Self::Error(_) | Self::Unreachable(_) | Self::Forbidden(_) => 1,
             Self::Usage(_) => 2,
             Self::Unsafe(_) => 3,
             Self::StillRunning(_) => 4,
@@ -50,10 +54,18 @@ impl Failure {
         }
     }
 
+    /// Returns the body of the error document.
+    pub(crate) fn to_json(&self, message: &str) -> Value {
+        json!({
+            "code": self.code(), "exitCode": self.exit_code(), "message": message,
+            "forbidden": matches!(self, Self::Forbidden(_)),
+        })
+    }
+
     /// Returns a stable name for the kind of failure, for scripts.
-    pub(crate) const fn code(&self) -> &'static str {
+    const fn code(&self) -> &'static str {
         match self {
-            Self::Error(_) => "error",
+            Self::Error(_) | Self::Forbidden(_) => "error",
             Self::Unreachable(_) => "unreachable",
             Self::Usage(_) => "usage",
             Self::Unsafe(_) => "unsafe",
@@ -74,6 +86,7 @@ impl From<MetadError> for Failure {
         };
         match code {
             RefusalCode::NotFound => Self::NotFound(text),
+            RefusalCode::Forbidden => Self::Forbidden(text),
             RefusalCode::Invalid => Self::Usage(text),
             RefusalCode::AttachedElsewhere
             | RefusalCode::StillAttached
@@ -88,7 +101,6 @@ impl From<MetadError> for Failure {
             | RefusalCode::NotReady
             | RefusalCode::NotDesired
             | RefusalCode::Limit
-            | RefusalCode::Forbidden
             | RefusalCode::TooOld => Self::Error(text),
         }
     }
@@ -122,6 +134,16 @@ mod test {
         ];
         let line = |(what, end): (&str, Failure)| format!("{} {what}", end.exit_code());
         interface::assert_compatible("exit-codes.txt", &ends.map(line).into());
+    }
+
+    #[test]
+    fn a_script_can_tell_a_missing_permission_from_other_errors() {
+        for (code, forbidden) in [(RefusalCode::Forbidden, true), (RefusalCode::NoRoom, false)] {
+            let failure = Failure::from(MetadError::Refused(Refusal::new(code, "a", "b")));
+            let expected =
+                json!({ "code": "error", "exitCode": 1, "message": "m", "forbidden": forbidden });
+            assert_eq!(failure.to_json("m"), expected);
+        }
     }
 
     #[test]

@@ -184,13 +184,19 @@ fn main() -> ExitCode {
     if matches!(failure, Failure::Unreachable(_)) {
         message = format!("{message}; {}", globals.address_source());
     }
-    output::print_error(
-        globals.output,
-        failure.code(),
-        failure.exit_code(),
-        &message,
-    );
+    if matches!(failure, Failure::Forbidden(_)) {
+        // metad's refusal names its own request, which the user never typed.
+        let command = command_name(&Cli::command().get_matches());
+        message = format!("`{command}` was refused: {message}");
+    }
+    output::print_error(globals.output, &failure, &message);
     ExitCode::from(failure.exit_code())
+}
+
+/// Returns the command without its arguments, such as `volume delete`.
+fn command_name(matches: &clap::ArgMatches) -> String {
+    let nested = std::iter::successors(matches.subcommand(), |(_, inner)| inner.subcommand());
+    Vec::from_iter(nested.map(|(name, _)| name)).join(" ")
 }
 
 /// Reports an invalid command line, or prints the help or version that was requested.
@@ -199,7 +205,7 @@ fn handle_parse_error(error: &clap::Error) -> ExitCode {
         error.exit()
     };
     let usage = Failure::usage(error.to_string().trim().trim_start_matches("error: "));
-    output::print_error(output, usage.code(), usage.exit_code(), &usage.to_string());
+    output::print_error(output, &usage, &usage.to_string());
     ExitCode::from(usage.exit_code())
 }
 
@@ -266,6 +272,13 @@ mod test {
     #[test]
     fn the_command_line_definition_is_valid() {
         Cli::command().debug_assert();
+    }
+
+    #[test]
+    fn the_name_of_a_command_omits_its_arguments() {
+        let line = "ubsctl -o json volume delete data --yes".split(' ');
+        let matches = Cli::command().try_get_matches_from(line).unwrap();
+        assert_eq!(command_name(&matches), "volume delete");
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! The output formats: tables for people, JSON or YAML documents for scripts, and plain names for pipes.
 
 use crate::colour;
+use crate::failure::Failure;
 use documents::API_VERSION;
 use serde_json::{Value, json};
 use std::io::Write as _;
@@ -124,13 +125,12 @@ fn serialize(document: &Value) -> String {
 }
 
 /// Prints an error on standard error. If the output format is JSON or YAML, the error is a document too.
-pub(crate) fn print_error(output: Output, code: &str, exit_code: u8, message: &str) {
+pub(crate) fn print_error(output: Output, failure: &Failure, message: &str) {
     if Format::from(output) != Format::Json {
         return eprint_line(&format!("ubsctl: {message}"));
     }
     init(output, false);
-    let body = json!({ "code": code, "exitCode": exit_code, "message": message });
-    eprint_line(&serialize(&with_kind("Error", body)));
+    eprint_line(&serialize(&with_kind("Error", failure.to_json(message))));
 }
 
 /// Prints one object as key-value lines, as a document, or as its name.

@@ -66,7 +66,7 @@ pub(crate) fn details(v: &VolumeView) -> Vec<(&'static str, String)> {
         return vec![("S3 replica", "-".into())];
     };
     let summary = format!("{} (bucket {})", state(replica), replica.bucket);
-    let (local, reserved) = (size(replica.local_bytes), size(replica.reserved_bytes));
+    let (local, reserved) = (local_data(replica), size(replica.reserved_bytes));
     let mut pairs = vec![
         ("S3 replica", summary),
         ("S3 local data", format!("{local} ({reserved} reserved)")),
@@ -76,6 +76,14 @@ pub(crate) fn details(v: &VolumeView) -> Vec<(&'static str, String)> {
         pairs.push(("S3 problem", replica.problem.clone()));
     }
     pairs
+}
+
+/// A gateway that has just started counts as changed, with no local data, until it has inspected its slices.
+fn local_data(replica: &S3ReplicaView) -> String {
+    if replica.local_bytes == 0 && replica.changed {
+        return "no data reported yet".into();
+    }
+    size(replica.local_bytes)
 }
 
 fn newest_backup(replica: &S3ReplicaView) -> String {
@@ -99,7 +107,7 @@ pub(crate) fn summary(v: &VolumeView) -> Option<String> {
         format!(
             "its S3 replica ({}) has {} on {gateways}, and older data in bucket {}",
             state(replica),
-            size(replica.local_bytes),
+            local_data(replica),
             replica.bucket
         )
     })

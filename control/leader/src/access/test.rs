@@ -367,3 +367,30 @@ fn a_server_may_report_the_revert_of_a_moved_disk_once_the_move_is_allowed() {
     assert_eq!(it.run(allow), Reply::Done);
     check_commands(&it.state, [(report, "s1 s2")]);
 }
+
+#[test]
+fn a_refused_move_of_a_disk_becomes_one_event() {
+    let (mut it, _) = cluster();
+    let refusal = move_refusal(&it.state, StoreId(2), ServerId(2), ServerId(1));
+    let text = refused_move_event(&it.state, &refusal).unwrap();
+    assert!(text.contains("security allow-move store-2 --to"), "{text}");
+    let subject = Subject::Cluster;
+    assert_eq!(it.run(Command::Note { subject, text }), Reply::Done);
+    assert_eq!(refused_move_event(&it.state, &refusal), None);
+}
+
+#[test]
+fn give_to_csi_is_suggested_only_if_it_would_help() {
+    let (it, _) = cluster();
+    for (command, remedy) in [
+        (requests::delete(VOL, true), "give-to-csi"),
+        // An import registers a temporary host.
+        (fixtures::host(3), "the identity of an administrator"),
+    ] {
+        let denial = may(certified(Role::Csi, 74), &it.state, &ask(command));
+        let Err(Denial::Refused(refusal)) = denial else {
+            panic!("{denial:?}");
+        };
+        assert!(refusal.remedy.contains(remedy), "{refusal}");
+    }
+}

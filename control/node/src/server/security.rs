@@ -6,7 +6,7 @@ use super::keys::{dialer_of, ids_of};
 use super::node::Node;
 use crate::raft::dialer::Dialer;
 use control_api::{Answer, DaemonView, IdentityView, MemberAddress, SecurityView};
-use control_leader::access::{Caller, check_store_move, new_csi_volume};
+use control_leader::access::{Caller, check_store_move, new_csi_volume, refused_move_event};
 use control_state::{
     Command, Identity, KeyId, Refusal, RefusalCode, Reply, SecurityChange, SecurityMode, limits,
     list_names,
@@ -80,7 +80,14 @@ impl Node {
                 .change_security(SecurityChange::GiveToCsi { volume })
                 .await;
         }
-        check_store_move(caller, &self.machine.state(), command)?;
+        let checked = check_store_move(caller, &self.machine.state(), command);
+        if let Err(refusal) = checked {
+            let event = refused_move_event(&self.machine.state(), &refusal);
+            if let Some(text) = event {
+                self.note(text).await;
+            }
+            return Err(refusal.into());
+        }
         let Command::Security(change) = command else {
             return Ok(());
         };

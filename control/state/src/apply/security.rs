@@ -215,7 +215,10 @@ impl Step<'_> {
         identities.retain(|_, identity| identity.key == new || identity.role.is_daemon());
         revoked.retain(|uuid, revocation| revocation.key == new || identities.contains_key(uuid));
         self.on_policy_changed();
-        let text = format!("key {old} was removed, and its certificates are invalid");
+        let mut text = format!("key {old} was removed, and its certificates are invalid");
+        if self.state.level() >= Level(14) && !behind.is_empty() {
+            text += &format!("; locked out: {}", list_names(&behind));
+        }
         self.security_event("KeyRemoved", text);
         Ok(())
     }

@@ -239,7 +239,8 @@ fn host(h: &HostView, admission: &Admission) -> Option<Finding> {
             "host",
             format!("host {} is {}", h.name, liveness(h.liveness)),
             format!(
-                "start clientd on that host; if the host is permanently lost, run `ubsctl host rm {}`",
+                "start clientd on that host{}; if the host is permanently lost, run `ubsctl host rm {}`",
+                admission.unchecked_advice(&h.name),
                 h.name
             ),
         )
@@ -282,6 +283,7 @@ fn servers_summary(servers: &[ServerView]) -> Finding {
 fn server(s: &ServerView, is_empty: bool, admission: &Admission) -> Option<Finding> {
     let name = &s.name;
     let if_moved = admission.moved_disk_advice(&"STORE");
+    let if_running = admission.unchecked_advice(name);
     match (s.liveness, s.admin_state) {
         (Liveness::Offline, Wanted::Draining) if is_empty => Some(Finding::new(
             Level::Warning,
@@ -294,9 +296,9 @@ fn server(s: &ServerView, is_empty: bool, admission: &Admission) -> Option<Findi
             "server",
             format!("server {name} is {}", liveness(s.liveness)),
             format!(
-                "{if_moved}start storaged on {name} and check its log; if the server is permanently lost, its replicas \
-                 are rebuilt elsewhere after the replacement timeout (`ubsctl cluster limits`); to start now, \
-                 run `ubsctl store give-up` for its stores, then `ubsctl server drain {name}`"
+                "{if_moved}start storaged on {name} and check its log{if_running}; if the server is permanently lost, \
+                 its replicas are rebuilt elsewhere after the replacement timeout (`ubsctl cluster limits`); to start \
+                 now, run `ubsctl store give-up` for its stores, then `ubsctl server drain {name}`"
             ),
         )),
         (Liveness::Online | Liveness::Unknown, Wanted::Cordoned) => Some(Finding::new(

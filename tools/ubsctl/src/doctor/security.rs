@@ -24,7 +24,15 @@ pub(super) fn key_files(configs: &Configs) -> Vec<Finding> {
         let path = settings.cluster_key.clone();
         let path = path.unwrap_or_else(|| settings.data_dir.join(file));
         match read_key_or_identity(&path) {
-            Ok(found) => found.map(|_| Finding::ok(CHECK, format!("{} is intact", path.display()))),
+            Ok(found) => found.map(|_| {
+                Finding::ok(
+                    CHECK,
+                    format!(
+                        "{} is intact (whether metad accepts it is not checked here)",
+                        path.display()
+                    ),
+                )
+            }),
             Err(error) if error.is_permission_denied() => None,
             Err(error) => Some(Finding::of_error(Level::Problem, CHECK, &error)),
         }

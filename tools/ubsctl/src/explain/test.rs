@@ -17,6 +17,7 @@ pub(crate) const EMPTY_CLUSTER: ClusterContext<'static> = ClusterContext {
     admission: &Admission {
         is_secure: false,
         lockouts: Vec::new(),
+        unchecked: Vec::new(),
     },
 };
 
@@ -443,6 +444,7 @@ fn a_locked_out_server_or_host_is_not_reported_as_stopped() {
     };
     let admission = Admission {
         is_secure: true,
+        unchecked: Vec::new(),
         lockouts: vec![
             lockout(control_state::Role::Client, "h", true),
             lockout(control_state::Role::Storage, "s2", false),
@@ -468,6 +470,54 @@ fn a_locked_out_server_or_host_is_not_reported_as_stopped() {
 }
 
 #[test]
+fn a_caller_that_cannot_read_identities_learns_that_a_daemon_may_be_locked_out() {
+    let admission = Admission {
+        is_secure: true,
+        lockouts: Vec::new(),
+        unchecked: vec!["h".into(), "s3".into()],
+    };
+    let cluster = ClusterContext {
+        admission: &admission,
+        ..EMPTY_CLUSTER
+    };
+    let mut v = volume([true, true, false]);
+    v.holder_liveness = Liveness::Offline;
+    for (cluster, expected) in [(cluster, 2), (EMPTY_CLUSTER, 0)] {
+        let text = lines(&v, cluster).join("\n");
+        assert_eq!(
+            text.matches("may refuse its certificate").count(),
+            expected,
+            "{text}"
+        );
+    }
+}
+
+#[test]
+fn a_replica_that_no_store_can_take_is_reported_once() {
+    let v = volume([true, true, false]);
+    let stuck = |volume, note: &str| MoveView {
+        volume,
+        volume_name: "v".into(),
+        from: StoreId(3),
+        from_name: "store-3 on s3".into(),
+        to: None,
+        to_name: String::new(),
+        bytes: 0,
+        stage: MoveStage::Stuck,
+        note: note.into(),
+        copied_bytes: 0,
+        total_bytes: 0,
+        bytes_per_s: 0,
+    };
+    let own = stuck(v.id, "add a server");
+    let moves = [own.clone(), stuck(VolumeId([2; 16]), "free space"), own];
+    assert_eq!(
+        stuck_moves(&v, &moves),
+        ["a replica needs another store: add a server"]
+    );
+}
+
+#[test]
 fn the_cause_of_an_unverified_volume_is_stated_once() {
     let mut v = volume([true; 3]);
     v.unverified = Some(control_api::VerificationBlockers {
@@ -477,6 +527,7 @@ fn the_cause_of_an_unverified_volume_is_stated_once() {
     let text = lines(&v, EMPTY_CLUSTER).join("\n");
     assert!(text.matches("not been verified").count() <= 1, "{text}");
     assert!(text.contains("needs store-2 on s2"), "{text}");
+    assert!(text.contains("an attach may wait or fail"), "{text}");
 }
 
 #[test]

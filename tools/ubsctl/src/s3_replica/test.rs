@@ -25,6 +25,14 @@ fn reason(v: &VolumeView) -> String {
 }
 
 #[test]
+fn local_data_is_shown_as_zero_only_when_the_gateway_has_confirmed_it() {
+    let mut v = with_s3_replica(S3ReplicaState::InSync);
+    assert_eq!(details(&v)[1].1, "0 B (0 B reserved)");
+    v.s3_replica.as_mut().unwrap().changed = true;
+    assert_eq!(details(&v)[1].1, "no data reported yet (0 B reserved)");
+}
+
+#[test]
 fn the_first_backup_is_reported_as_not_started_running_or_failed() {
     let mut v = with_s3_replica(S3ReplicaState::WaitingForBackup);
     assert!(reason(&v).contains("no machine has started; if no machine runs backups"));

@@ -191,6 +191,19 @@ fn a_rotation_ends_when_every_identity_uses_the_new_key() {
 }
 
 #[test]
+fn a_forced_rotation_names_the_locked_out_identities_from_level_14() {
+    for (level, ending) in [(13, "are invalid"), (14, "; locked out: viewer alice")] {
+        let mut it = TestCluster::at_level(Level(level), 0);
+        accept(&mut it, SecurityChange::Begin { key: OLD });
+        accept(&mut it, join(Role::Viewer, "alice", 1, None));
+        accept(&mut it, SecurityChange::AddKey { key: NEW });
+        accept(&mut it, SecurityChange::FinishRekey { force: true });
+        let text = &it.state.events.back().unwrap().text;
+        assert!(text.ends_with(ending), "{text}");
+    }
+}
+
+#[test]
 fn the_operator_confirms_that_standard_hosts_have_their_new_secrets() {
     let mut it = begun();
     accept(&mut it, claim(HOST, 1));
