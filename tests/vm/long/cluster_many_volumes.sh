@@ -54,6 +54,16 @@ ubsctl dev start --dir $dir clientd > /dev/null
 holds_its_own
 wait_for 600 "all volumes to be online with one reactor" all_online
 
+say "clientd takes over after all storage servers have restarted without it"
+ubsctl dev kill --dir $dir clientd > /dev/null
+for server in storaged1 storaged2 storaged3; do
+    ubsctl dev kill --dir $dir $server > /dev/null
+    ubsctl dev start --dir $dir $server > /dev/null
+done
+ubsctl dev start --dir $dir clientd > /dev/null
+holds_its_own
+wait_for 600 "all volumes to be online after the restart of the servers" all_online
+
 say "all are detached"
 for i in $(seq "$volumes"); do ubsctl volume detach v$i > /dev/null || lose "detach v$i"; done
 no_devices() { ! ls /dev/ublkb* 2> /dev/null; }
