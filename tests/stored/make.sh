@@ -12,5 +12,5 @@ if [ -e "$into" ]; then
 fi
 cargo=${CARGO:-cargo}
 "$cargo" build --workspace --bins
-UBS_STORED_INTO=$into "$cargo" test -p store -p storaged -p clientd stored_data -- --ignored
+UBS_STORED_INTO=$into "$cargo" test -p store -p storaged -p clientd-front-ends stored_data -- --ignored
 ls -l "$into"

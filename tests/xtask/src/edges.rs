@@ -60,6 +60,10 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "control-state",
         ],
     ),
+    (
+        "clientd-front-ends",
+        &["shardmap", "reactor", "volume", "ublk", "nbd", "host"],
+    ),
     // Only the tests of storaged-core import reactor.
     (
         "storaged-core",
@@ -169,10 +173,10 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "nvmf",
             "volume",
             "ublk",
-            "nbd",
             "control-api",
             "control-state",
             "host",
+            "clientd-front-ends",
             "interface",
         ],
     ),

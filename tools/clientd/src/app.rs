@@ -2,8 +2,8 @@
 //! completions to the attached volumes and their devices, and exchanges messages with the control thread.
 
 use crate::channels::{ControlSender, ToReactor};
-use crate::front_ends::FrontEnds;
 use crate::metrics::ReactorMetrics;
+use clientd_front_ends::FrontEnds;
 use host::AttachedVolumes;
 use reactor::{App, Completion, Driver, Event, Mailbox, Token};
 
@@ -14,16 +14,8 @@ const RETRY_INTERVAL_NS: u64 = 5_000_000;
 pub(crate) const OWNER_VOLUMES: u8 = 1;
 /// The completion owner of the volumes' NVMe/TCP associations.
 pub(crate) const OWNER_INITIATOR: u8 = 2;
-/// The completion owner of the ublk devices. The token's index identifies the device.
-pub(crate) const OWNER_UBLK: u8 = 3;
 /// The completion owner of the control thread's doorbell.
 pub(crate) const OWNER_CONTROL: u8 = 4;
-/// The completion owner of the NBD server.
-pub(crate) const OWNER_NBD: u8 = 5;
-/// The completion owner of the connections of NBD devices.
-pub(crate) const OWNER_NBD_DEVICE_IO: u8 = 6;
-/// The completion owner of the jobs that create, resize and stop NBD devices.
-pub(crate) const OWNER_NBD_DEVICE_JOBS: u8 = 7;
 
 pub(crate) const CONTROL_TOKEN: Token = Token::of(OWNER_CONTROL);
 
@@ -53,7 +45,7 @@ impl Clientd {
     fn on_control(&mut self, io: &mut dyn Driver, message: ToReactor) {
         match message {
             ToReactor::Volume(volume, request) => self.attached.request(io, volume, request),
-            ToReactor::Wanted(volumes) => self.attached.front_end_mut().nbd.set_wanted(&volumes),
+            ToReactor::Wanted(volumes) => self.attached.front_end_mut().set_wanted(&volumes),
             ToReactor::Metad(answer) => self.attached.on_metad(io, answer),
             ToReactor::Policy(policy) => self.attached.volumes_mut().set_path_policy(io, policy),
             ToReactor::Metrics(answer) => {
@@ -82,7 +74,7 @@ impl App for Clientd {
     fn on_completion(&mut self, io: &mut dyn Driver, completion: Completion) {
         match completion.token.owner {
             OWNER_VOLUMES | OWNER_INITIATOR => self.attached.on_completion(io, completion),
-            OWNER_UBLK | OWNER_NBD | OWNER_NBD_DEVICE_IO | OWNER_NBD_DEVICE_JOBS => {
+            owner if clientd_front_ends::OWNERS.contains(&owner) => {
                 self.attached.on_device_completion(io, completion)
             }
             OWNER_CONTROL if matches!(completion.event, Event::Timer(_)) => {

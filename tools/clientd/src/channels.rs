@@ -4,7 +4,7 @@
 //! full. A reactor never waits; it queues the messages that do not fit.
 
 use crate::metrics::{self, ReactorMetrics};
-use crate::nbd_front_end::NbdShared;
+use clientd_front_ends::SharedState;
 use host::{Notice, Request, VolumeEvent};
 use prometheus_client::registry::Registry;
 use reactor::Mailbox;
@@ -41,20 +41,20 @@ pub(crate) enum ToReactor {
 #[derive(Clone, Debug)]
 pub(crate) struct Reactors {
     mailboxes: Arc<[Mailbox<ToReactor>]>,
-    nbd: NbdShared,
+    front_ends: SharedState,
     credentials: Credentials,
 }
 
 impl Reactors {
     pub(crate) fn new(
         mailboxes: Vec<Mailbox<ToReactor>>,
-        nbd: NbdShared,
+        front_ends: SharedState,
         credentials: Credentials,
     ) -> Self {
         let mailboxes = mailboxes.into();
         Self {
             mailboxes,
-            nbd,
+            front_ends,
             credentials,
         }
     }
@@ -81,7 +81,7 @@ impl Reactors {
         }
         // The reactors do not delete the records themselves, because a reactor that lags behind would apply an old list
         // to the new records of another.
-        self.nbd.forget_unwanted(wanted);
+        self.front_ends.forget_unwanted(wanted);
     }
 
     /// Collects the metrics of all reactors, one after another.

@@ -2,6 +2,7 @@
 //!
 //! `make reference` copies the doc comments of the fields to `docs/reference/configuration.md`.
 
+use clientd_front_ends::{NbdSettings, Settings, UblkSettings, machine_name};
 use control_state::check_name;
 use daemon::config::{
     ArenaConfig, Config, InvalidValue, IoDriver, check_metrics_listen, check_spin,
@@ -116,12 +117,19 @@ impl ClientdConfig {
         let socket = self.nbd.socket.clone();
         socket.unwrap_or_else(|| self.runtime_dir.join("nbd.sock"))
     }
-}
 
-/// Returns the machine's hostname. If it has none, returns an empty name, which validation refuses.
-pub(crate) fn machine_name() -> String {
-    let name = std::fs::read_to_string("/proc/sys/kernel/hostname");
-    name.map_or_else(|_| String::new(), |name| name.trim().to_owned())
+    pub(crate) fn front_ends(&self) -> Settings {
+        Settings {
+            runtime_dir: self.runtime_dir.clone(),
+            ublk: self.ublk.settings(),
+            nbd: NbdSettings {
+                devices: self.nbd.devices,
+                socket: self.nbd_socket(),
+                group: self.nbd.group.clone(),
+                listen: self.nbd.listen,
+            },
+        }
+    }
 }
 
 fn runtime_dir_default() -> PathBuf {
@@ -236,6 +244,14 @@ impl Default for UblkConfig {
 }
 
 impl UblkConfig {
+    pub(crate) const fn settings(&self) -> UblkSettings {
+        UblkSettings {
+            enabled: self.enabled,
+            queue_count: self.queue_count,
+            queue_depth: self.queue_depth,
+        }
+    }
+
     fn check(&self) -> Result<(), InvalidValue> {
         let [count_max, depth_max] = [ublk::limits::QUEUES_MAX, ublk::limits::QUEUE_DEPTH_MAX];
         if !(1..=count_max).contains(&self.queue_count) {

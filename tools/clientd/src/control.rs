@@ -4,11 +4,9 @@
 
 use crate::channels::{ControlReceiver, Reactors, ToReactor};
 use crate::config::ClientdConfig;
-use crate::device_numbers::{DeviceNumbers, NumberWriter, number_of};
-use crate::leftovers::Leftovers;
 use crate::security::Security;
-use crate::ublk_front_end::devices_max;
 use anyhow::{Context, Result};
+use clientd_front_ends::{DeviceNumbers, Leftovers, NumberWriter, devices_max, number_of};
 use control_api::client::{
     ClientConfig, MembershipRequest, MetadClient, MetadError, ReportHandle, ResilverLog,
 };
@@ -84,7 +82,7 @@ impl Control {
         client_config.credentials = certificate.credentials();
         let client = MetadClient::new(client_config);
         certificate.spawn_renewal(&client);
-        let leftovers = Leftovers::open(&config, identity.uuid)?;
+        let leftovers = Leftovers::open(&config.front_ends(), identity.uuid)?;
         let leftover = leftovers.volumes().unwrap_or_else(|error| {
             tracing::error!(
                 %error,
@@ -188,7 +186,7 @@ impl Control {
         self.published.send_modify(|published| {
             published.name.clone_from(&self.config.name);
             published.cluster = cluster;
-            published.devices_max = devices_max(&self.config.ublk);
+            published.devices_max = devices_max(&self.config.ublk.settings());
         });
         let (recreate_requests, receiver) = mpsc::channel(RECREATE_REQUESTS_MAX);
         let server = HostServer {

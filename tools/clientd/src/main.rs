@@ -5,32 +5,19 @@ mod app;
 mod channels;
 mod config;
 mod control;
-mod device_numbers;
-mod device_table;
 mod earlier_installation;
-mod front_ends;
-mod leftovers;
 mod metrics;
-mod nbd_devices;
-mod nbd_front_end;
-mod nbd_pieces;
 mod reactors;
 mod security;
 mod shutdown;
-mod takeover_state;
-mod ublk_front_end;
-mod ublk_leftovers;
-mod udev;
 
 use crate::channels::{ControlReceiver, Reactors, TO_CONTROL_MAX};
 use crate::config::ClientdConfig;
 use crate::control::Control;
-use crate::device_numbers::DeviceNumbers;
-use crate::device_table::DeviceTable;
-use crate::nbd_front_end::NbdShared;
 use crate::reactors::ReactorSetup;
 use anyhow::{Context, Result};
 use clap::Parser as _;
+use clientd_front_ends::{DeviceNumbers, SharedState};
 use control_api::identity_file::IdentityFile;
 use daemon::dir_lock::DirLock;
 use daemon::identity::Identity;
@@ -100,20 +87,19 @@ fn serve(config: ClientdConfig) -> Result<()> {
     };
     let certificate = IdentityFile::of_daemon(&config.data_dir, name)?;
     let numbers = DeviceNumbers::load(&config.data_dir)?;
-    let (nbd, listeners) = NbdShared::open(&config)?;
+    let (front_ends, listeners) =
+        SharedState::open(config.front_ends(), identity.uuid, policy, numbers.clone())?;
     let (to_control, from_reactors) = mpsc::channel(TO_CONTROL_MAX);
     let credentials = Credentials::new();
     let setup = ReactorSetup {
         credentials: credentials.clone(),
         config: config.clone(),
         host: identity.uuid,
-        devices: DeviceTable::new(numbers.clone()),
-        nbd: nbd.clone(),
-        policy,
+        front_ends: front_ends.clone(),
         to_control,
     };
     let (first_reactor, mailboxes) = setup.start(listeners)?;
-    let reactors = Reactors::new(mailboxes, nbd, credentials);
+    let reactors = Reactors::new(mailboxes, front_ends, credentials);
     let control = thread::Builder::new()
         .name("control".to_owned())
         .spawn(move || {

@@ -6,18 +6,12 @@
 //!
 //! A panic on any reactor aborts the process, and the next clientd takes over the devices of all reactors.
 
-use crate::app::{CONTROL_TOKEN, Clientd, OWNER_INITIATOR, OWNER_NBD, OWNER_UBLK, OWNER_VOLUMES};
+use crate::app::{CONTROL_TOKEN, Clientd, OWNER_INITIATOR, OWNER_VOLUMES};
 use crate::channels::{ControlSender, TO_REACTOR_MAX, ToReactor};
 use crate::config::ClientdConfig;
-use crate::device_table::{DeviceTable, REQUESTS_MAX};
-use crate::front_ends::FrontEnds;
-use crate::nbd_devices::{NbdDevices, Registry};
-use crate::nbd_front_end::{Listeners, NbdFrontEnd, NbdShared};
-use crate::takeover_state::TakeoverStore;
-use crate::ublk_front_end::UblkFrontEnd;
-use crate::udev::Udev;
 use anyhow::{Context as _, Result};
-use host::{AttachedVolumes, FrontEndPolicy, Notice};
+use clientd_front_ends::{FrontEnds, Listeners, SharedState};
+use host::{AttachedVolumes, Notice};
 use nvmf::initiator::Config as InitiatorConfig;
 use reactor::{AnyDriver, Driver, Mailbox, UringConfig};
 use reactor_tls::{Credentials, Secured};
@@ -36,9 +30,7 @@ pub(crate) struct ReactorSetup {
     pub(crate) config: ClientdConfig,
     pub(crate) host: Uuid,
     pub(crate) credentials: Credentials,
-    pub(crate) devices: DeviceTable,
-    pub(crate) nbd: NbdShared,
-    pub(crate) policy: FrontEndPolicy,
+    pub(crate) front_ends: SharedState,
     pub(crate) to_control: mpsc::Sender<Notice>,
 }
 
@@ -94,8 +86,7 @@ impl ReactorSetup {
         let mut driver = AnyDriver::new(
             config.io.to_reactor(),
             UringConfig {
-                // Any reactor may have all devices of the host. It has one NBD server for exports and one for devices.
-                ops_max: REQUESTS_MAX + 2 * nbd::limits::OPS_MAX + OTHER_OPS_MAX,
+                ops_max: clientd_front_ends::OPS_MAX + OTHER_OPS_MAX,
                 spin_us: config.spin_us,
                 arena: config.arena.to_reactor(),
                 ..UringConfig::default()
@@ -108,18 +99,7 @@ impl ReactorSetup {
             initiator: self.initiator(),
             seed: seed ^ (index as u64) << 32,
         };
-        let disks = UblkFrontEnd::new(
-            OWNER_UBLK,
-            self.host,
-            config.ublk.clone(),
-            self.devices.clone(),
-            Udev::new(&config.runtime_dir),
-            TakeoverStore::new(&config.runtime_dir),
-        );
-        let exports = NbdFrontEnd::new(&mut driver, OWNER_NBD, self.nbd.clone(), listeners)?;
-        let nbd_devices =
-            NbdDevices::new(&mut driver, Registry::open(&config.runtime_dir, self.host)?)?;
-        let front_ends = FrontEnds::new(disks, exports, nbd_devices, self.policy.clone());
+        let front_ends = FrontEnds::new(&mut driver, self.front_ends.clone(), listeners)?;
         let attached = AttachedVolumes::new(volumes, config.volume.options(), front_ends);
         let control = ControlSender::new(self.to_control.clone());
         let app = Clientd::new(mailbox.clone(), control, attached);

@@ -5,8 +5,8 @@
 //! hang forever.
 
 use crate::config::ClientdConfig;
-use crate::leftovers::Leftovers;
 use anyhow::{Context, Result};
+use clientd_front_ends::Leftovers;
 use daemon::identity::Identity;
 use std::process::Command;
 
@@ -16,7 +16,7 @@ pub(crate) fn after_stop(config: &ClientdConfig) -> Result<()> {
         return Ok(());
     }
     let host = Identity::load_or_create(&config.data_dir)?.uuid;
-    let leftovers = Leftovers::open(config, host)?;
+    let leftovers = Leftovers::open(&config.front_ends(), host)?;
     for volume in leftovers.volumes()? {
         if let Err(reason) = leftovers.fail(volume) {
             tracing::error!(%volume, why = reason, "cannot stop the device; it may block the shutdown");

@@ -1,16 +1,16 @@
 //! Lists and removes the block devices that an earlier clientd left in the kernel, whichever driver they use.
 
-use crate::config::ClientdConfig;
+use crate::error::Error;
 use crate::nbd_devices::Registry;
+use crate::settings::Settings;
 use crate::takeover_state::TakeoverStore;
 use crate::ublk_front_end::owner_tag_of;
 use crate::ublk_leftovers;
-use anyhow::Result;
 use shardmap::units::VolumeId;
 use uuid::Uuid;
 
 #[derive(Clone, Debug)]
-pub(crate) struct Leftovers {
+pub struct Leftovers {
     host: Uuid,
     /// If false, clientd may lack the permission to use the ublk driver.
     is_ublk_enabled: bool,
@@ -21,18 +21,18 @@ pub(crate) struct Leftovers {
 }
 
 impl Leftovers {
-    pub(crate) fn open(config: &ClientdConfig, host: Uuid) -> Result<Self> {
+    pub fn open(settings: &Settings, host: Uuid) -> Result<Self, Error> {
         Ok(Self {
             host,
-            is_ublk_enabled: config.ublk.enabled,
-            has_nbd_devices: config.nbd.devices,
-            ublk: TakeoverStore::new(&config.runtime_dir),
-            nbd: Registry::open(&config.runtime_dir, host)?,
+            is_ublk_enabled: settings.ublk.enabled,
+            has_nbd_devices: settings.nbd.devices,
+            ublk: TakeoverStore::new(&settings.runtime_dir),
+            nbd: Registry::open(&settings.runtime_dir, host)?,
         })
     }
 
     /// Returns the volumes that may have a device.
-    pub(crate) fn volumes(&self) -> Result<Vec<VolumeId>> {
+    pub fn volumes(&self) -> Result<Vec<VolumeId>, Error> {
         let mut volumes = [self.ublk.volumes()?, self.nbd.volumes()?].concat();
         volumes.sort();
         volumes.dedup();
@@ -40,7 +40,7 @@ impl Leftovers {
     }
 
     /// Removes a volume's devices and their takeover state. Blocks until the drivers have finished.
-    pub(crate) fn remove(&self, volume: VolumeId) -> Result<(), String> {
+    pub fn remove(&self, volume: VolumeId) -> Result<(), String> {
         self.nbd.remove(volume).map_err(|error| error.to_string())?;
         let is_replaced =
             self.has_nbd_devices && !self.ublk.has(volume) && ublk::Control::open().is_err();
@@ -52,7 +52,7 @@ impl Leftovers {
     }
 
     /// Makes a volume's devices return IO errors, without waiting for their users.
-    pub(crate) fn fail(&self, volume: VolumeId) -> Result<(), String> {
+    pub fn fail(&self, volume: VolumeId) -> Result<(), String> {
         self.nbd.remove(volume).map_err(|error| error.to_string())?;
         if self.ublk.has(volume) {
             ublk_leftovers::fail(owner_tag_of(self.host, volume))?;

@@ -6,8 +6,8 @@ mod registry;
 
 pub(crate) use registry::Registry;
 
-use crate::app::{OWNER_NBD_DEVICE_IO, OWNER_NBD_DEVICE_JOBS};
 use crate::nbd_pieces::{self, BLOCK};
+use crate::owners::{OWNER_NBD_DEVICE_IO, OWNER_NBD_DEVICE_JOBS};
 use host::{DeviceEvent, FrontEnd, Gate};
 use jobs::{Job, JobResult, Jobs};
 use nbd::kernel::{Action, Device, Event, Lifecycle, Report};

@@ -1,8 +1,8 @@
 //! Opens the sockets on which clientd's NBD server listens, and builds the URIs that NBD clients use to connect to an
 //! exported volume.
 
-use crate::config::{ClientdConfig, machine_name};
-use anyhow::{Context as _, Result, bail};
+use crate::error::{Error, cannot};
+use crate::settings::{Settings, machine_name};
 use nbd::{Server, Transport};
 use reactor::Driver;
 use rustix::io::Errno;
@@ -28,11 +28,11 @@ const UNACKNOWLEDGED_MS: u32 = 30_000;
 
 /// The listening sockets, before a reactor accepts connections on them.
 #[derive(Debug)]
-pub(crate) struct Listeners(Vec<(OwnedFd, Transport)>);
+pub struct Listeners(Vec<(OwnedFd, Transport)>);
 
 impl Listeners {
     /// Makes the server accept connections on these sockets.
-    pub(super) fn accept_on(self, io: &mut dyn Driver, server: &mut Server) -> Result<()> {
+    pub(super) fn accept_on(self, io: &mut dyn Driver, server: &mut Server) -> Result<(), Error> {
         for (socket, transport) in self.0 {
             let listener = io.adopt(socket)?;
             server.listen(io, listener, transport);
@@ -49,21 +49,21 @@ pub(super) struct Addresses {
 
 impl Addresses {
     /// Opens the configured sockets.
-    pub(super) fn listen(config: &ClientdConfig) -> Result<(Self, Listeners)> {
-        let socket = std::path::absolute(config.nbd_socket())?;
-        let unix = once_free(|| listen_unix(&socket, config.nbd.group.as_deref()));
-        let unix = unix.with_context(|| {
-            format!(
-                "cannot listen for NBD clients at {} (nbd.socket)",
-                socket.display()
-            )
+    pub(super) fn listen(settings: &Settings) -> Result<(Self, Listeners), Error> {
+        let socket = std::path::absolute(&settings.nbd.socket)?;
+        let unix = once_free(|| listen_unix(&socket, settings.nbd.group.as_deref()));
+        let unix = unix.map_err(|error| Error::UnixListener {
+            path: socket.clone(),
+            source: error.into(),
         })?;
         let mut listeners = vec![(unix, Transport::Unix)];
         let mut tcp = None;
-        if let Some(address) = config.nbd.listen {
-            let listener = once_free(|| listen_tcp(address)).with_context(|| {
-                format!("cannot listen for NBD clients on {address} (nbd.listen)")
-            })?;
+        if let Some(address) = settings.nbd.listen {
+            let listener =
+                once_free(|| listen_tcp(address)).map_err(|error| Error::TcpListener {
+                    address,
+                    source: error.into(),
+                })?;
             tcp = Some(listener.local_addr()?);
             listeners.push((listener.into(), Transport::Tcp));
         }
@@ -88,17 +88,12 @@ impl Addresses {
 
 /// Retries `listen` while the address is in use, up to a timeout. The kernel closes the listeners of the previous
 /// clientd some time after that process has ended, because they belong to its ring.
-fn once_free<T>(listen: impl Fn() -> Result<T>) -> Result<T> {
+fn once_free<T>(listen: impl Fn() -> Result<T, Error>) -> Result<T, Error> {
     let deadline = Instant::now() + PREDECESSOR_WAIT;
     loop {
         let listening = listen();
-        let cause = listening
-            .as_ref()
-            .err()
-            .and_then(|error| error.downcast_ref::<std::io::Error>());
-        if cause.is_none_or(|cause| cause.kind() != ErrorKind::AddrInUse)
-            || Instant::now() >= deadline
-        {
+        let is_in_use = matches!(&listening, Err(Error::Io(e)) if e.kind() == ErrorKind::AddrInUse);
+        if !is_in_use || Instant::now() >= deadline {
             return listening;
         }
         std::thread::sleep(PREDECESSOR_STEP);
@@ -116,38 +111,29 @@ fn escape(path: &Path) -> String {
 }
 
 /// Listens on a Unix socket. The mode and the group are set before the socket accepts connections.
-fn listen_unix(path: &Path, group: Option<&str>) -> Result<OwnedFd> {
-    let address =
-        SocketAddrUnix::new(path).context("the path of a socket may have 107 bytes at most")?;
+fn listen_unix(path: &Path, group: Option<&str>) -> Result<OwnedFd, Error> {
+    let address = SocketAddrUnix::new(path).map_err(Error::SocketPath)?;
     remove_stale_socket(path, &address)?;
     let socket = unix_socket(SocketFlags::empty())?;
     rustix::net::bind(&socket, &address)?;
     std::fs::set_permissions(path, Permissions::from_mode(0o660))?;
     if let Some(group) = group {
-        let groups = std::fs::read_to_string("/etc/group").context("cannot read /etc/group")?;
-        let id = group_id(group, &groups).with_context(|| {
-            format!(
-                "nbd.group = {group:?} is not in /etc/group; create the group, or give its number"
-            )
-        })?;
-        std::os::unix::fs::chown(path, None, Some(id)).with_context(|| {
-            format!(
-                "cannot give the socket to group {group}; clientd must be a member \
-                 (SupplementaryGroups={group} in its unit)"
-            )
+        let groups = std::fs::read_to_string("/etc/group").map_err(cannot("read", "/etc/group"))?;
+        let id = group_id(group, &groups).ok_or_else(|| Error::UnknownGroup(group.to_owned()))?;
+        std::os::unix::fs::chown(path, None, Some(id)).map_err(|source| Error::SocketGroup {
+            group: group.to_owned(),
+            source,
         })?;
     }
     rustix::net::listen(&socket, BACKLOG)?;
     Ok(socket)
 }
 
-fn remove_stale_socket(path: &Path, address: &SocketAddrUnix) -> Result<()> {
+fn remove_stale_socket(path: &Path, address: &SocketAddrUnix) -> Result<(), Error> {
     match std::fs::symlink_metadata(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
         Err(error) => Err(error.into()),
-        Ok(found) if !found.file_type().is_socket() => {
-            bail!("it exists and is not a socket; choose another path")
-        }
+        Ok(found) if !found.file_type().is_socket() => Err(Error::NotASocket),
         Ok(_) => match rustix::net::connect(unix_socket(SocketFlags::NONBLOCK)?, address) {
             Ok(()) | Err(Errno::AGAIN) => {
                 let reason = "another process listens there; stop it, or choose another path";
@@ -179,7 +165,7 @@ fn group_id(group: &str, etc_group: &str) -> Option<u32> {
 }
 
 /// Listens on a TCP address. Accepted sockets inherit the keep-alive settings.
-fn listen_tcp(address: SocketAddr) -> Result<TcpListener> {
+fn listen_tcp(address: SocketAddr) -> Result<TcpListener, Error> {
     let listener = TcpListener::bind(address)?;
     sockopt::set_socket_keepalive(&listener, true)?;
     sockopt::set_tcp_keepidle(&listener, KEEP_ALIVE_IDLE)?;

@@ -4,11 +4,11 @@
 mod listeners;
 mod records;
 
-pub(crate) use listeners::Listeners;
+pub use listeners::Listeners;
 
-use crate::config::ClientdConfig;
+use crate::error::{Error, cannot};
 use crate::nbd_pieces::{self, BLOCK};
-use anyhow::Context as _;
+use crate::settings::Settings;
 use host::{DeviceEvent, DeviceOp, FrontEnd, Gate};
 use listeners::Addresses;
 use nbd::{ExportId, ExportSpec, Fault, Piece, PieceId, Server, SharedExports, Transport};
@@ -71,11 +71,10 @@ pub(crate) struct NbdShared {
 
 impl NbdShared {
     /// Loads the records of an earlier clientd, and opens the listening sockets.
-    pub(crate) fn open(config: &ClientdConfig) -> anyhow::Result<(Self, Listeners)> {
-        let dir = &config.runtime_dir;
-        let records = Records::load(dir, boot_id()?)
-            .with_context(|| format!("cannot read {}/nbd", dir.display()))?;
-        let (addresses, listeners) = Addresses::listen(config)?;
+    pub(crate) fn open(settings: &Settings) -> Result<(Self, Listeners), Error> {
+        let dir = &settings.runtime_dir;
+        let records = Records::load(dir, boot_id()?).map_err(cannot("read", dir.join("nbd")))?;
+        let (addresses, listeners) = Addresses::listen(settings)?;
         let shared = Self {
             addresses,
             exports: SharedExports::default(),
@@ -114,7 +113,7 @@ impl NbdFrontEnd {
         owner: u8,
         shared: NbdShared,
         listeners: Option<Listeners>,
-    ) -> anyhow::Result<Self> {
+    ) -> Result<Self, Error> {
         let mut server = Server::new(owner);
         server.share_exports(io, shared.exports)?;
         if let Some(listeners) = listeners {
@@ -361,8 +360,8 @@ impl FrontEnd for NbdFrontEnd {
     }
 }
 
-fn boot_id() -> anyhow::Result<String> {
+fn boot_id() -> Result<String, Error> {
     const PATH: &str = "/proc/sys/kernel/random/boot_id";
-    let id = std::fs::read_to_string(PATH).with_context(|| format!("cannot read {PATH}"))?;
+    let id = std::fs::read_to_string(PATH).map_err(cannot("read", PATH))?;
     Ok(id.trim().to_owned())
 }

@@ -4,9 +4,9 @@
 //! A device's identifier names the host, the volume and the epoch of its creation. A disconnected device keeps it for
 //! as long as a program has the device open, so the epoch distinguishes that device from its successor.
 
+use crate::error::cannot;
 use crate::takeover_state::TakeoverStore;
 use crate::udev::Udev;
-use anyhow::Context as _;
 use nbd::kernel::{Device, Error};
 use shardmap::units::{Epoch, VolumeId};
 use std::path::Path;
@@ -21,10 +21,9 @@ pub(crate) struct Registry {
 }
 
 impl Registry {
-    pub(crate) fn open(runtime_dir: &Path, host: Uuid) -> anyhow::Result<Self> {
+    pub(crate) fn open(runtime_dir: &Path, host: Uuid) -> Result<Self, crate::Error> {
         let dir = runtime_dir.join("nbd-devices");
-        std::fs::create_dir_all(&dir)
-            .with_context(|| format!("cannot create {}", dir.display()))?;
+        std::fs::create_dir_all(&dir).map_err(cannot("create", &dir))?;
         Ok(Self {
             prefix: format!("ublkstor:{host}:"),
             takeover: TakeoverStore::new(&dir),

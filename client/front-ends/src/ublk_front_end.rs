@@ -1,8 +1,8 @@
 //! Serves attached volumes as ublk block devices. This is the start of the ublk request path: each request of the
 //! kernel is submitted to the *gate*, which converts sectors to 4 KiB blocks, and is completed when the volume answers.
 
-use crate::config::UblkConfig;
 use crate::device_table::{DeviceTable, REQUESTS_MAX};
+use crate::settings::UblkSettings;
 use crate::takeover_state::TakeoverStore;
 use crate::ublk_leftovers;
 use crate::udev::Udev;
@@ -36,11 +36,11 @@ const _: () =
     assert!(ublk::limits::RANGE_BYTES_MAX == volume::limits::ZERO_BLOCKS_MAX * BLOCK_BYTES);
 
 /// Returns how many new devices fit on this host.
-pub(crate) fn devices_max(settings: &UblkConfig) -> u32 {
+pub fn devices_max(settings: &UblkSettings) -> u32 {
     REQUESTS_MAX / requests_of_new(settings)
 }
 
-fn requests_of_new(settings: &UblkConfig) -> u32 {
+fn requests_of_new(settings: &UblkSettings) -> u32 {
     let queues = settings.queue_count.min(ublk::queues_max());
     u32::from(queues) * u32::from(settings.queue_depth)
 }
@@ -67,7 +67,7 @@ struct Reserved {
 pub(crate) struct UblkFrontEnd {
     owner: u8,
     host: Uuid,
-    settings: UblkConfig,
+    settings: UblkSettings,
     table: DeviceTable,
     udev: Udev,
     takeover: TakeoverStore,
@@ -85,7 +85,7 @@ impl UblkFrontEnd {
     pub(crate) fn new(
         owner: u8,
         host: Uuid,
-        settings: UblkConfig,
+        settings: UblkSettings,
         table: DeviceTable,
         udev: Udev,
         takeover: TakeoverStore,
@@ -506,7 +506,11 @@ mod test {
 
     #[test]
     fn the_reported_device_limit_is_the_number_that_fits() {
-        let settings = UblkConfig::default();
+        let settings = UblkSettings {
+            enabled: true,
+            queue_count: 1,
+            queue_depth: 128,
+        };
         let most = u128::from(devices_max(&settings));
         let table = DeviceTable::new(DeviceNumbers::default());
         let reserve = |nth: u128| {

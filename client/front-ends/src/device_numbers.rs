@@ -1,7 +1,7 @@
 //! Stable device numbers: the N of each volume's `/dev/ublkbN`. A volume keeps its number across reboots for as long as
 //! it is attached to this host, because users mount devices by that path.
 
-use anyhow::{Context, Result};
+use crate::error::{Error, cannot};
 use shardmap::units::VolumeId;
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -14,15 +14,15 @@ use uuid::Uuid;
 const FILE: &str = "devices";
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct DeviceNumbers(BTreeMap<VolumeId, u32>);
+pub struct DeviceNumbers(BTreeMap<VolumeId, u32>);
 
 impl DeviceNumbers {
     /// Loads the numbers that the previous clientd saved. There are none before the first start.
-    pub(crate) fn load(data_dir: &Path) -> Result<Self> {
+    pub fn load(data_dir: &Path) -> Result<Self, Error> {
         let path = data_dir.join(FILE);
         let text = match std::fs::read_to_string(&path) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Self::default()),
-            text => text.with_context(|| format!("cannot read {}", path.display()))?,
+            text => text.map_err(cannot("read", &path))?,
         };
         let line = |line: &str| {
             let (volume, number) = line.split_once(' ')?;
@@ -32,7 +32,7 @@ impl DeviceNumbers {
         Ok(Self(text.lines().filter_map(line).collect()))
     }
 
-    fn save(&self, data_dir: &Path) -> Result<()> {
+    fn save(&self, data_dir: &Path) -> Result<(), String> {
         let (path, draft) = (data_dir.join(FILE), data_dir.join("devices.new"));
         let lines = self.0.iter().map(|(volume, n)| format!("{volume} {n}\n"));
         let write = || {
@@ -41,7 +41,7 @@ impl DeviceNumbers {
             file.sync_all()?;
             std::fs::rename(&draft, &path)
         };
-        write().with_context(|| format!("cannot write {}", path.display()))
+        write().map_err(|error| format!("cannot write {}: {error}", path.display()))
     }
 
     /// Chooses the number for a new device: the volume's previous number if it is free, or else the first free number
@@ -56,12 +56,12 @@ impl DeviceNumbers {
     }
 
     /// Records a volume's number. Returns false if it is unchanged.
-    pub(crate) fn set(&mut self, volume: VolumeId, number: u32) -> bool {
+    pub fn set(&mut self, volume: VolumeId, number: u32) -> bool {
         self.0.insert(volume, number) != Some(number)
     }
 
     /// Forgets the volumes that are no longer wanted. Returns false if there were none.
-    pub(crate) fn retain(&mut self, wanted: impl Fn(VolumeId) -> bool) -> bool {
+    pub fn retain(&mut self, wanted: impl Fn(VolumeId) -> bool) -> bool {
         let before = self.0.len();
         self.0.retain(|volume, _| wanted(*volume));
         self.0.len() != before
@@ -71,17 +71,17 @@ impl DeviceNumbers {
 /// Saves the numbers to the data directory on a thread of its own, because code that serves volumes must never wait for
 /// the system disk. The newest numbers are written last.
 #[derive(Debug)]
-pub(crate) struct NumberWriter(Sender<DeviceNumbers>);
+pub struct NumberWriter(Sender<DeviceNumbers>);
 
 impl NumberWriter {
-    pub(crate) fn start(data_dir: PathBuf) -> std::io::Result<Self> {
+    pub fn start(data_dir: PathBuf) -> std::io::Result<Self> {
         let (to_keep, numbers) = mpsc::channel::<DeviceNumbers>();
         let keep = move || {
             while let Ok(next) = numbers.recv() {
                 let newest = numbers.try_iter().last().unwrap_or(next);
                 if let Err(error) = newest.save(&data_dir) {
                     tracing::warn!(
-                        error = format!("{error:#}"),
+                        error,
                         "cannot save the device numbers; they may change after a reboot"
                     );
                 }
@@ -93,14 +93,14 @@ impl NumberWriter {
         Ok(Self(to_keep))
     }
 
-    pub(crate) fn save(&self, numbers: &DeviceNumbers) {
+    pub fn save(&self, numbers: &DeviceNumbers) {
         // The thread ends only with the process.
         drop(self.0.send(numbers.clone()));
     }
 }
 
 /// Returns the N of `/dev/ublkbN`.
-pub(crate) fn number_of(device: &str) -> Option<u32> {
+pub fn number_of(device: &str) -> Option<u32> {
     device.strip_prefix("/dev/ublkb")?.parse().ok()
 }
 

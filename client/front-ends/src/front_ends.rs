@@ -1,23 +1,70 @@
 //! Routes each attached volume to the front end that presents it to applications: ublk or the kernel's NBD client for a
 //! block device, or the NBD server for an export.
 
-use crate::app::{OWNER_NBD, OWNER_UBLK};
-use crate::nbd_devices::NbdDevices;
-use crate::nbd_front_end::NbdFrontEnd;
+use crate::device_numbers::DeviceNumbers;
+use crate::device_table::{DeviceTable, REQUESTS_MAX};
+use crate::error::Error;
+use crate::nbd_devices::{NbdDevices, Registry};
+use crate::nbd_front_end::{Listeners, NbdFrontEnd, NbdShared};
+use crate::owners::{OWNER_NBD, OWNER_UBLK};
+use crate::settings::Settings;
+use crate::takeover_state::TakeoverStore;
 use crate::ublk_front_end::UblkFrontEnd;
+use crate::udev::Udev;
 use host::{DeviceEvent, FrontEnd, FrontEndKind, FrontEndPolicy, Gate, KernelDevices};
 use reactor::{Completion, Driver};
 use shardmap::device::SectorSize;
 use shardmap::grant::AttachGrant;
 use shardmap::units::{Incarnation, StoreId, VolumeId};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
+use uuid::Uuid;
 use volume::VolumeEvent;
 
+/// The maximum number of operations that the front ends have in flight on one reactor. Any reactor may have all devices
+/// of the host. It has one NBD server for exports and one for devices.
+pub const OPS_MAX: u32 = REQUESTS_MAX + 2 * nbd::limits::OPS_MAX;
+
+/// The settings and the state that the front ends of all reactors share.
+#[derive(Clone, Debug)]
+pub struct SharedState {
+    settings: Settings,
+    host: Uuid,
+    policy: FrontEndPolicy,
+    devices: DeviceTable,
+    nbd: NbdShared,
+}
+
+impl SharedState {
+    /// Loads the export records of an earlier clientd, and opens the listening sockets.
+    pub fn open(
+        settings: Settings,
+        host: Uuid,
+        policy: FrontEndPolicy,
+        numbers: DeviceNumbers,
+    ) -> Result<(Self, Listeners), Error> {
+        let (nbd, listeners) = NbdShared::open(&settings)?;
+        let shared = Self {
+            settings,
+            host,
+            policy,
+            devices: DeviceTable::new(numbers),
+            nbd,
+        };
+        Ok((shared, listeners))
+    }
+
+    /// Deletes the export records of the volumes that are neither wanted on this host nor exported.
+    pub fn forget_unwanted(&self, wanted: &BTreeSet<VolumeId>) {
+        self.nbd.forget_unwanted(wanted);
+    }
+}
+
+/// The front ends of one reactor.
 #[derive(Debug)]
-pub(crate) struct FrontEnds {
+pub struct FrontEnds {
     ublk: UblkFrontEnd,
-    pub(crate) nbd: NbdFrontEnd,
+    nbd: NbdFrontEnd,
     nbd_devices: NbdDevices,
     policy: FrontEndPolicy,
     /// The front end at which each volume is reserved.
@@ -25,19 +72,32 @@ pub(crate) struct FrontEnds {
 }
 
 impl FrontEnds {
-    pub(crate) const fn new(
-        ublk: UblkFrontEnd,
-        nbd: NbdFrontEnd,
-        nbd_devices: NbdDevices,
-        policy: FrontEndPolicy,
-    ) -> Self {
-        Self {
-            ublk,
-            nbd,
-            nbd_devices,
-            policy,
+    /// Creates the front ends of one reactor. The reactor that gets the listeners accepts all NBD connections.
+    pub fn new(
+        io: &mut dyn Driver,
+        shared: SharedState,
+        listeners: Option<Listeners>,
+    ) -> Result<Self, Error> {
+        let runtime_dir = &shared.settings.runtime_dir;
+        Ok(Self {
+            ublk: UblkFrontEnd::new(
+                OWNER_UBLK,
+                shared.host,
+                shared.settings.ublk,
+                shared.devices,
+                Udev::new(runtime_dir),
+                TakeoverStore::new(runtime_dir),
+            ),
+            nbd: NbdFrontEnd::new(io, OWNER_NBD, shared.nbd, listeners)?,
+            nbd_devices: NbdDevices::new(io, Registry::open(runtime_dir, shared.host)?)?,
+            policy: shared.policy,
             kinds: BTreeMap::new(),
-        }
+        })
+    }
+
+    /// Sets the volumes that are wanted on this host. The exports of other volumes accept no new clients.
+    pub fn set_wanted(&mut self, wanted: &BTreeSet<VolumeId>) {
+        self.nbd.set_wanted(wanted);
     }
 
     fn of(&mut self, volume: VolumeId) -> &mut dyn FrontEnd<Observed = Infallible> {

@@ -1,0 +1,29 @@
+//! The front ends of clientd, which present attached volumes as `/dev/ublkbN`, as `/dev/nbdN` or as NBD exports, and
+//! take them over from the previous process after a restart.
+//!
+//! A process opens one [`SharedState`], and builds one [`FrontEnds`] from it for each reactor. [`Leftovers`] removes the
+//! devices that are not taken over.
+
+mod device_numbers;
+mod device_table;
+mod error;
+mod front_ends;
+mod leftovers;
+mod nbd_devices;
+mod nbd_front_end;
+mod nbd_pieces;
+mod owners;
+mod settings;
+mod takeover_state;
+mod ublk_front_end;
+mod ublk_leftovers;
+mod udev;
+
+pub use device_numbers::{DeviceNumbers, NumberWriter, number_of};
+pub use error::Error;
+pub use front_ends::{FrontEnds, OPS_MAX, SharedState};
+pub use leftovers::Leftovers;
+pub use nbd_front_end::Listeners;
+pub use owners::OWNERS;
+pub use settings::{NbdSettings, Settings, UblkSettings, machine_name};
+pub use ublk_front_end::devices_max;
