@@ -106,6 +106,20 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "storaged-core",
         ],
     ),
+    (
+        "transfer",
+        &[
+            "trust",
+            "shardmap",
+            "slice",
+            "reactor",
+            "nvmf",
+            "volume",
+            "control-api",
+            "control-state",
+            "backup",
+        ],
+    ),
     // Only the tests of rescue import reactor.
     (
         "rescue",
@@ -206,6 +220,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "devcluster",
             "documents",
             "backup",
+            "transfer",
             "shardmap",
             "slice",
             "reactor",

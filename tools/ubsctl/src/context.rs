@@ -4,12 +4,14 @@ use crate::failure::Failure;
 use crate::identity;
 use crate::interrupt::Interrupts;
 use crate::output::{Format, Output, eprint_line};
+use crate::progress::StandardError;
 use control_api::client::{ClientConfig, MetadClient};
 use control_api::identity_file::IdentityFile;
 use input::{Address, read_toml};
 use serde::Deserialize;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use transfer::Cluster;
 
 const CONFIG: &str = "/etc/ublkstor/ubsctl.toml";
 const METAD_DEFAULT: &str = "127.0.0.1:7700";
@@ -198,6 +200,14 @@ pub(crate) struct Context {
 impl Context {
     pub(crate) fn new(globals: &Globals) -> Result<Self, Failure> {
         Self::with_members(globals, Self::members(globals)?)
+    }
+
+    pub(crate) const fn cluster(&self) -> Cluster<'_> {
+        Cluster {
+            client: &self.client,
+            timeout: self.timeout,
+            observer: &StandardError,
+        }
     }
 
     /// Returns the addresses of metad from the command line or the environment, or else from the configuration file.

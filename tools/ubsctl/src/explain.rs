@@ -11,7 +11,7 @@ use crate::output::{Format, document, print_line, size, time};
 use crate::problem::Problem;
 use crate::recovery::{how_to_delete, verification_problems};
 use crate::s3_replica;
-use crate::volume::{flatten, is_import_host, is_restore_host};
+use crate::volume::flatten;
 use control_api::health::{assess, awaits_acceptance, blocking_growth, in_sync_replicas};
 use control_api::{
     Liveness, MoveStage, MoveView, SliceView, StoreHealth, StoreView, VolumeHealth, VolumeView,
@@ -24,6 +24,7 @@ use shardmap::device::Via;
 use shardmap::level::Level;
 use shardmap::units::{BLOCK_BYTES, ServerId, StoreId};
 use std::collections::{BTreeMap, BTreeSet};
+use transfer::temporary_host::{is_import_host, is_restore_host};
 
 pub(crate) async fn volumes(context: &Context, names: &[String]) -> Result<(), Failure> {
     let volumes = context.volumes(names).await?;

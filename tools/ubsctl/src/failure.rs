@@ -41,7 +41,7 @@ impl Failure {
     }
 
     pub(crate) fn not_found(kind: &str, name: &str) -> Self {
-        Self::NotFound(format!("there is no {kind} {name}; see `ubsctl {kind} ls`"))
+        transfer::not_found(kind, name).into()
     }
 
     pub(crate) const fn exit_code(&self) -> u8 {

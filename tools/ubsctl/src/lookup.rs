@@ -6,18 +6,11 @@ use control_api::client::MetadError;
 use control_api::{Filter, HostView, ServerView, SnapshotView, StoreView, Versioned, VolumeView};
 use control_state::Phase;
 use shardmap::units::VolumeId;
+pub(crate) use transfer::named;
 use uuid::Uuid;
 
 /// The shortest accepted UUID prefix, which is the first group of a UUID. A shorter one could be meant as a name.
 const UUID_DIGITS_MIN: usize = 8;
-
-/// Returns a filter that selects the objects with this name, or all if it is empty, without waiting for a change.
-pub(crate) fn named(name: &str) -> Filter {
-    Filter {
-        name: name.to_owned(),
-        version: 0,
-    }
-}
 
 /// Returns the volume that a command waits for, or fails if another command has deleted it permanently.
 pub(crate) fn not_deleted<'v>(

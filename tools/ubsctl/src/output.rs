@@ -9,6 +9,7 @@ use std::sync::OnceLock;
 use tabled::builder::Builder;
 use tabled::settings::peaker::PriorityMax;
 use tabled::settings::{Padding, Style, Width};
+pub(crate) use transfer::size;
 
 /// The values of `--output`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -236,11 +237,6 @@ fn try_print_line(line: &str) -> bool {
 /// Prints a line on standard error, and ignores write errors.
 pub(crate) fn eprint_line(line: &str) {
     drop(writeln!(std::io::stderr(), "{line}"));
-}
-
-/// Formats a size in binary units, such as `1.5 GiB`.
-pub(crate) fn size(bytes: u64) -> String {
-    bytesize::ByteSize::b(bytes).display().iec().to_string()
 }
 
 /// Formats a Unix time in milliseconds as a UTC timestamp.

@@ -1,7 +1,6 @@
 //! Runs paginated queries on many storage servers about their slices (the part of one volume on one store), such as
 //! queries for space usage. Each server has one request in flight at a time.
 
-use crate::storaged_pool::{Query, SERVERS_MAX, SliceCommand, Storaged, StoragedPool};
 use backup::snapshot_reader::Connector;
 use futures::stream::{StreamExt as _, iter};
 use nvmf::initiator::{OneShotError, Reply};
@@ -10,6 +9,7 @@ use shardmap::units::Nsid;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
+use transfer::storaged_pool::{Query, SERVERS_MAX, SliceCommand, Storaged, StoragedPool};
 
 pub(crate) type SliceAnswer = slice::Response;
 

@@ -1,15 +1,11 @@
 //! `ubsctl snapshot …`: creates, lists and deletes copy-on-write snapshots, and creates views and clones of them.
 
 mod compare;
-mod compare_digests;
-mod compare_findings;
 mod export;
-pub(crate) mod import;
+mod import;
 mod name;
 pub(crate) mod owner;
-mod progress_bar;
 mod rollback;
-pub(crate) mod stream;
 
 use crate::complete;
 use crate::context::Context;
@@ -20,12 +16,12 @@ use clap::Subcommand;
 use control_api::{SnapshotView, VolumeView};
 use control_state::{Command, Origin};
 pub(crate) use name::SnapshotName;
-use name::{full_name, snapshot};
-pub(crate) use progress_bar::progress;
+use name::snapshot;
 use serde_json::{Value, json};
 use shardmap::units::VolumeId;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
+use transfer::full_name;
 use uuid::Uuid;
 
 #[derive(Subcommand)]
@@ -240,10 +236,7 @@ pub(crate) async fn run(verb: Verb, context: &Context) -> Result<(), Failure> {
             from,
             to,
             overwrite,
-        } => {
-            import::target_name::refuse_volume(context, &to).await?;
-            import::run(&from, &to, overwrite, context.format)
-        }
+        } => import::run(context, &from, &to, overwrite).await,
         Verb::Rm { snapshots, yes: _ } => rm(context, &snapshots).await,
     }
 }

@@ -6,21 +6,17 @@ mod attach;
 mod create;
 mod delete;
 mod earlier_users;
-pub(crate) mod export;
+mod export;
 pub(crate) mod flatten;
 mod import;
 mod list;
 mod set;
 mod show;
-pub(crate) mod staging;
-mod temporary_host;
 mod timeout;
-pub(crate) mod transfer;
 
 pub(crate) use create::{Options, print_plan, until_ready};
 pub(crate) use delete::{parse_seconds, seconds};
 pub(crate) use show::to_json;
-pub(crate) use temporary_host::{is_import_host, is_restore_host};
 
 use crate::complete;
 use crate::context::Context;

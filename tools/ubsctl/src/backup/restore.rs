@@ -6,8 +6,7 @@ use super::terminal::{Terminal, with_backup_hold};
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::output::{eprint_line, print_detail, size, whole_blocks};
-use crate::snapshot::progress;
-use crate::volume::staging::{Purpose, Staging};
+use crate::progress::progress;
 use crate::volume::{Options, print_plan, until_ready};
 use backup::format::{BackupAddress, BackupReader};
 use backup::jobs::find::{self, BackupName, full_name};
@@ -17,6 +16,7 @@ use control_api::Filter;
 use control_state::check_name;
 use input::size::parse;
 use serde_json::json;
+use transfer::staging::{Purpose, Staging};
 
 /// The arguments of `backup restore`.
 #[derive(clap::Args)]
@@ -88,7 +88,7 @@ pub(super) async fn run(
     };
     let staging = Staging::new(Purpose::Restore, &name);
     if !args.dry_run && !args.instant {
-        staging.remove_leftovers(context).await?;
+        staging.remove_leftovers(context.cluster()).await?;
     }
     let terminal = Terminal::default();
     let work = async {
@@ -147,10 +147,10 @@ async fn full(
         let filled = restore::fill(client, reader, plan, writer, &terminal, show_progress(&bar));
         let filled = filled.await;
         bar.finish_and_clear();
-        Ok(filled?)
+        filled
     };
     let (volume, labels) = (&plan.volume, plan.labels.clone());
-    let data_bytes = staging.run(context, volume, labels, fill).await?;
+    let data_bytes = staging.run(context.cluster(), volume, labels, fill).await?;
     let pairs = [
         ("volume", volume.name.clone()),
         ("backup", from.to_owned()),

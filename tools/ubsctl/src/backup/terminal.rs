@@ -2,7 +2,7 @@
 
 use crate::failure::Failure;
 use crate::output::{eprint_line, size};
-use crate::snapshot::progress;
+use crate::progress::progress;
 use backup::format::{Job, VolumePrefix};
 use backup::jobs::{Observer, Process, Progress, Repository, with_hold};
 use indicatif::ProgressBar;

@@ -1,91 +1,42 @@
 //! `ubsctl snapshot diff` and `export`: list the blocks that changed between two snapshots, or write them as a full or
 //! incremental stream.
 
-use super::stream::{Header, StreamWriter, Totals, pieces};
-use super::{SnapshotName, full_name, progress, snapshot};
+use super::{SnapshotName, full_name, snapshot};
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::output::{Format, document, eprint_line, print_detail, print_line, size};
-use crate::read_access;
-use crate::volume::export::check_still_exists;
-use crate::volume::export::partial_file::PartialFile;
-use backup::snapshot_reader::{ChangedBlocks, READS_MAX, SnapshotReader, runs};
-use control_api::{SnapshotView, VolumeView};
-use futures::stream::{TryStreamExt as _, iter};
+use crate::progress::{StandardError, progress};
+use backup::snapshot_reader::{ChangedBlocks, runs};
+use futures::stream::TryStreamExt as _;
 use indicatif::ProgressDrawTarget;
 use serde_json::json;
-use shardmap::units::{BLOCK_BYTES, Generation, Lba};
-use std::fs::File;
-use std::io::{BufWriter, IsTerminal as _, Write};
+use shardmap::units::BLOCK_BYTES;
+use std::io::IsTerminal as _;
 use std::path::Path;
-use uuid::Uuid;
+use transfer::stream_export::{self, Output, Pair};
+use transfer::{Header, Summary, Totals};
 
 /// The width of the OFFSET column, which is enough for 16 PiB.
 const OFFSET_DIGITS: usize = 17;
 
-/// A snapshot (`of`), its optional base snapshot (`since`), and a reader for their volume.
-struct Pair {
-    volume: VolumeView,
-    of: SnapshotView,
-    since: Option<SnapshotView>,
-    reader: SnapshotReader,
-}
-
-impl Pair {
-    async fn open(
-        context: &Context,
-        of: &SnapshotName,
-        since: Option<&str>,
-    ) -> Result<Self, Failure> {
-        let of = complete(snapshot(context, of).await?)?;
-        let volume = context.volume(&of.volume.to_string()).await?;
-        let since = match since {
-            None => None,
-            Some(name) => {
-                let which = SnapshotName {
-                    volume: of.volume.to_string(),
-                    name: name.to_owned(),
-                };
-                let since = complete(snapshot(context, &which).await?)?;
-                if since.generation >= of.generation {
-                    return Err(Failure::usage(format!(
-                        "{} is not earlier than {}; swap the two snapshots",
-                        full_name(&since),
-                        full_name(&of)
-                    )));
-                }
-                Some(since)
-            }
-        };
-        read_access::check(context, &volume, of.generation).await?;
-        let reader = SnapshotReader::open(&context.client, context.timeout, &volume, &of).await?;
-        Ok(Self {
-            volume,
-            of,
-            since,
-            reader,
-        })
-    }
-
-    fn after(&self) -> Generation {
-        self.since.as_ref().map_or(Generation(0), |s| s.generation)
-    }
-
-    /// Returns the changed blocks, in ascending order.
-    fn changes(&self) -> impl futures::Stream<Item = Result<ChangedBlocks, Failure>> {
-        let changes = self.reader.changed_blocks(self.after(), Lba(0));
-        changes.map_err(Failure::from)
-    }
-}
-
-pub(super) fn complete(snapshot: SnapshotView) -> Result<SnapshotView, Failure> {
-    if snapshot.pending {
-        return Err(Failure::error(format!(
-            "{} is pending and may still change; wait until `ubsctl snapshot show` reports it as complete",
-            full_name(&snapshot)
-        )));
-    }
-    Ok(snapshot)
+async fn open_pair(
+    context: &Context,
+    of: &SnapshotName,
+    since: Option<&str>,
+) -> Result<Pair, Failure> {
+    let of = snapshot(context, of).await?;
+    transfer::check_complete(&of)?;
+    let since = match since {
+        None => None,
+        Some(name) => {
+            let base = SnapshotName {
+                volume: of.volume.to_string(),
+                name: name.to_owned(),
+            };
+            Some(snapshot(context, &base).await?)
+        }
+    };
+    Ok(Pair::open(context.cluster(), of, since).await?)
 }
 
 pub(super) async fn diff(
@@ -93,7 +44,7 @@ pub(super) async fn diff(
     of: &SnapshotName,
     since: Option<&str>,
 ) -> Result<(), Failure> {
-    let pair = Pair::open(context, of, since).await?;
+    let pair = open_pair(context, of, since).await?;
     let mut ranges = Ranges::begin(context.format);
     let bar = progress(full_name(&pair.of), pair.volume.map.size_blocks);
     if std::io::stdout().is_terminal() {
@@ -180,114 +131,17 @@ impl Ranges {
     }
 }
 
-/// The destination of a stream: standard output, or a file that gets its final name only when it is complete.
-enum Out {
-    Stdout(std::io::Stdout),
-    File(File, PartialFile),
-}
-
-impl Out {
-    fn open(to: &Path) -> Result<Self, Failure> {
-        if to == Path::new("-") {
-            let stdout = std::io::stdout();
-            if stdout.is_terminal() {
-                return Err(Failure::usage(
-                    "the stream would go to the terminal; name a file with --to, or use a pipe",
-                ));
-            }
-            return Ok(Self::Stdout(stdout));
-        }
-        if to.exists() {
-            return Err(Failure::usage(format!(
-                "{} exists; name a new file, or remove it",
-                to.display()
-            )));
-        }
-        let (part, file) = PartialFile::create(to)?;
-        Ok(Self::File(file, part))
-    }
-
-    fn finish(self, to: &Path) -> Result<(), Failure> {
-        match self {
-            Self::Stdout(_) => Ok(()),
-            Self::File(file, part) => {
-                file.sync_all().map_err(|e| cannot("write", to, &e))?;
-                part.commit()
-            }
-        }
-    }
-}
-
-fn cannot(what: &str, path: &Path, error: &std::io::Error) -> Failure {
-    Failure::error(format!("cannot {what} {}: {error}", path.display()))
-}
-
-impl Write for Out {
-    fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
-        match self {
-            Self::Stdout(out) => out.write(bytes),
-            Self::File(out, _) => out.write(bytes),
-        }
-    }
-
-    fn flush(&mut self) -> std::io::Result<()> {
-        match self {
-            Self::Stdout(out) => out.flush(),
-            Self::File(out, _) => out.flush(),
-        }
-    }
-}
-
 pub(super) async fn export(
     context: &Context,
     of: &SnapshotName,
     since: Option<&str>,
     to: &Path,
 ) -> Result<(), Failure> {
-    let out = Out::open(to)?;
-    let pair = Pair::open(context, of, since).await?;
-    let begin = Header {
-        volume: Uuid::from_bytes(pair.volume.id.0),
-        size_blocks: pair.volume.map.size_blocks,
-        since: pair.after().0,
-        generation: pair.of.generation.0,
-        created_unix_ms: pair.of.created_unix_ms,
-        volume_name: pair.volume.name.clone(),
-        name: pair.of.name.clone(),
-        since_name: pair
-            .since
-            .as_ref()
-            .map_or(String::new(), |s| s.name.clone()),
-    };
-    let broken = |e: std::io::Error| cannot("write", to, &e);
-    let mut sink = StreamWriter::new(BufWriter::new(out), &begin).map_err(broken)?;
-    let bar = progress(full_name(&pair.of), pair.volume.map.size_blocks);
-    let pieces_of = |changes: ChangedBlocks| {
-        let all = runs(&changes.blocks).into_iter();
-        iter(
-            all.flat_map(|(start, count)| pieces(start, count))
-                .map(Ok::<_, Failure>),
-        )
-    };
-    let reader = &pair.reader;
-    let read = |range| async move { Ok((range, reader.read(range).await?)) };
-    let blocks = pair.changes().map_ok(pieces_of).try_flatten();
-    let mut blocks = std::pin::pin!(blocks.map_ok(read).try_buffered(READS_MAX));
-    let mut moved = 0;
-    while let Some((range, bytes)) = blocks.try_next().await? {
-        sink.blocks(range, &bytes).map_err(broken)?;
-        moved += bytes.len() as u64;
-        bar.set_position(range.end().0);
-        bar.set_message(size(moved));
-    }
-    bar.finish_and_clear();
-    // Check before the final frame is written, so that an import rejects the stream too.
-    check_still_exists(context, &pair.of).await?;
-    let (out, totals) = sink.end().map_err(broken)?;
-    let out = out.into_inner().map_err(|e| broken(e.into_error()))?;
-    let streamed = matches!(out, Out::Stdout(_));
-    out.finish(to)?;
-    print_result(context, &begin, totals, streamed, to);
+    let out = Output::open(to, &StandardError)?;
+    let pair = open_pair(context, of, since).await?;
+    let streamed = out.is_stdout();
+    let Summary { header, totals } = stream_export::run(context.cluster(), &pair, out).await?;
+    print_result(context, &header, totals, streamed, to);
     Ok(())
 }
 

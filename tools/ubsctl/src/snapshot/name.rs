@@ -55,7 +55,3 @@ pub(super) async fn snapshot(
         .await?
         .ok_or_else(none)
 }
-
-pub(super) fn full_name(s: &SnapshotView) -> String {
-    format!("{}@{}", s.volume_name, s.name)
-}

@@ -9,7 +9,6 @@ use crate::context::Context;
 use crate::failure::Failure;
 use crate::lookup::named;
 use crate::output::{Format, Row, print_detail, print_line, print_list, size, table};
-use crate::storaged_pool::locate;
 use backup::snapshot_reader::Connector;
 use control_api::{SliceView, StoreView, VolumeView};
 use control_state::Phase;
@@ -18,6 +17,7 @@ use serde_json::{Value, json};
 use shardmap::units::{Generation, StoreId, VolumeId};
 use slice::SliceSpace;
 use std::collections::BTreeMap;
+use transfer::storaged_pool::locate;
 
 /// Space usage, in bytes. The first three fields add up to the allocated space.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -91,7 +91,7 @@ impl<'a> SliceUsages<'a> {
             .filter(|v| v.shows.is_empty() && v.phase != Phase::Deleting);
         let slices = real.flat_map(|v| v.slices.iter().map(move |s| (v, s)));
         let slices: Vec<_> = slices.filter(|(_, s)| s.confirmed && wanted(s)).collect();
-        let locations = locate(context, slices.iter().map(|(_, s)| *s)).await?;
+        let locations = locate(context.cluster(), slices.iter().map(|(_, s)| *s)).await?;
         let connector = Connector::for_reader(&context.client).await?;
         let answers = query::query_space(connector, locations, context.timeout).await;
         Ok(Self {

@@ -2,10 +2,10 @@
 
 use super::Space;
 use crate::paged_query::{self, PagedQuery, SliceAnswer};
-use crate::storaged_pool::{SliceCommand, Storaged};
 use backup::snapshot_reader::Connector;
 use shardmap::units::Nsid;
 use std::time::Duration;
+use transfer::storaged_pool::{SliceCommand, Storaged};
 
 /// The space usage of a slice, or an error message.
 pub(super) type Answer = Result<Space, String>;

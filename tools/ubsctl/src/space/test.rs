@@ -2,7 +2,6 @@
 
 use super::query::query_space;
 use super::*;
-use crate::storaged_pool::{SliceCommand, Storaged};
 use backup::snapshot_reader::Connector;
 use nvmf::proto::status::Status;
 use nvmf::target::{
@@ -13,6 +12,7 @@ use reactor::{App, Completion, Driver};
 use shardmap::units::Nsid;
 use std::net::SocketAddr;
 use std::time::Duration;
+use transfer::storaged_pool::{SliceCommand, Storaged};
 
 const NQN: &str = "nqn.2026-01.io.ublkstor:storaged:mock";
 

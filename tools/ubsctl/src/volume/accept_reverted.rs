@@ -6,13 +6,11 @@
 //! replica lacks, and advances the replica to the volume's generation. It changes no data, and can be repeated after an
 //! interruption. metad reports the volume as unavailable until the last step.
 
-use super::temporary_host::{RunNames, RunState, TemporaryHost, run_state};
-use super::transfer::{Signals, poll, with_timeout};
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::lookup::named;
 use crate::output::print_success;
-use crate::storaged_pool::{Query, SliceCommand, Storaged, StoragedPool, locate};
+use backup::jobs::JobError;
 use backup::snapshot_reader::Connector;
 use control_api::{Liveness, VolumeView};
 use control_state::{Command, VolumeChange};
@@ -22,6 +20,9 @@ use shardmap::units::{Generation, Nsid};
 use slice::Response;
 use slice::wire::Opener;
 use std::collections::{BTreeMap, BTreeSet};
+use transfer::Signals;
+use transfer::storaged_pool::{Query, SliceCommand, Storaged, StoragedPool, locate};
+use transfer::temporary_host::{RunNames, RunState, TemporaryHost, run_state};
 use uuid::Uuid;
 
 /// An in-sync slice, and the generations that its store has.
@@ -199,7 +200,7 @@ async fn release_earlier_run(context: &Context, volume: &VolumeView) -> Result<(
     let Some(host) = earlier_run(volume) else {
         return Ok(());
     };
-    match run_state(context, host).await? {
+    match run_state(context.cluster(), host).await? {
         RunState::Running => Err(Failure::error(format!(
             "another `ubsctl volume accept-reverted {}` is running ({host}); wait until it has finished",
             volume.name
@@ -224,7 +225,7 @@ fn is_lost(snapshot: Generation, replicas: &[Replica]) -> bool {
 async fn as_temporary_host(context: &Context, volume: &VolumeView) -> Result<(), Failure> {
     let mut signals = Signals::catch()?;
     let (names, uuid) = (run_names(volume), Uuid::new_v4());
-    let host = TemporaryHost::register(context, uuid, names.name(uuid)).await?;
+    let host = TemporaryHost::register(context.cluster(), uuid, names.name(uuid)).await?;
     let mut result = context
         .client
         .request_attach(volume.id, host.id)
@@ -240,7 +241,7 @@ async fn as_temporary_host(context: &Context, volume: &VolumeView) -> Result<(),
     }
     host.remove().await?;
     result?;
-    names.remove_dead_hosts(context).await
+    Ok(names.remove_dead_hosts(context.cluster()).await?)
 }
 
 async fn start_pool(connector: Connector) -> Result<StoragedPool, Failure> {
@@ -276,18 +277,16 @@ async fn advance(
                 pool.disconnect(&storaged);
                 Ok(None)
             }
-            Err(fault @ OneShotError::Refused(_)) => Err(Failure::error(format!(
+            Err(fault @ OneShotError::Refused(_)) => Err(JobError::Failed(format!(
                 "{nsid} at {} {}",
                 storaged.address,
                 pool.explain(fault)
             ))),
         };
-        poll(
-            context,
-            &format!("{} to admit this command", storaged.address),
-            open,
-        )
-        .await?;
+        context
+            .cluster()
+            .poll(&format!("{} to admit this command", storaged.address), open)
+            .await?;
     }
     let replicas = read_replicas(context, pool, volume).await?;
     let known = &grant.generations;
@@ -329,7 +328,11 @@ async fn locate_in_sync(
     context: &Context,
     volume: &VolumeView,
 ) -> Result<Vec<(Storaged, Nsid)>, Failure> {
-    locate(context, volume.slices.iter().filter(|s| s.in_sync)).await
+    Ok(locate(
+        context.cluster(),
+        volume.slices.iter().filter(|s| s.in_sync),
+    )
+    .await?)
 }
 
 async fn read_replicas(
@@ -381,11 +384,14 @@ async fn ask(
         let reply = pool
             .request(storaged, Query::Slice(nsid, command.clone()))
             .await;
-        reply
-            .map_err(|fault| Failure::error(format!("{nsid} at {address} {}", pool.explain(fault))))
+        reply.map_err(|fault| {
+            JobError::Failed(format!("{nsid} at {address} {}", pool.explain(fault)))
+        })
     };
-    let Reply { result, data } =
-        with_timeout(context, &format!("the storaged at {address}"), reply).await?;
+    let Reply { result, data } = context
+        .cluster()
+        .with_timeout(&format!("the storaged at {address}"), reply)
+        .await?;
     command
         .decode_response(result, &data)
         .map_err(|_| invalid_answer(storaged))

@@ -1,36 +1,17 @@
 //! `ubsctl volume import`: creates a volume from a raw disk image.
 
-mod format;
-mod length;
-mod sectors;
-mod source;
-
 use super::create::{self, Create};
-use super::staging::{Purpose, Staging, find_live};
-use super::transfer::{QUEUE_LENGTH, in_thread, with_timeout};
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::output::{Format, eprint_line, print_detail, size, whole_blocks};
-use crate::snapshot::progress;
-use backup::restore::VolumeWriter;
-use bytes::Bytes;
 use control_state::check_name;
 use control_state::limits::VOLUME_BYTES_MIN;
-use futures::stream::{StreamExt as _, TryStreamExt as _, poll_fn};
-use indicatif::ProgressBar;
-use length::RecordedLength;
-use sectors::Detected;
 use serde_json::json;
-use shardmap::device::SectorSize;
-use shardmap::level::Level;
-use shardmap::units::{BlockRange, VolumeId};
-use source::{Sink, Source};
+use shardmap::units::VolumeId;
 use std::path::PathBuf;
-use tokio::sync::mpsc;
+use transfer::import::{Copied, Image, ImageOptions};
+use transfer::staging::find_live;
 use uuid::Uuid;
-
-/// The maximum number of writes to the volume that are in flight.
-const WRITES_MAX: usize = 16;
 
 /// The arguments of `volume import`.
 #[derive(clap::Args)]
@@ -64,18 +45,12 @@ pub(crate) struct Import {
     allow_short_input: bool,
 }
 
-/// The amounts that an import has copied, in bytes.
-struct Copied {
-    image_bytes: u64,
-    data_bytes: u64,
-}
-
 pub(super) async fn run(context: &Context, import: Import) -> Result<(), Failure> {
-    let source = open_source(&import)?;
+    let image = open_image(&import)?;
     let mut create = import.create;
-    create.size = volume_bytes(create.size.max(source.length()));
+    create.size = volume_bytes(create.size.max(image.length()));
     let name = create.name.clone();
-    if find_live(context, &name).await?.is_some() {
+    if find_live(context.cluster(), &name).await?.is_some() {
         if create.if_not_exists {
             let id =
                 create::check_existing(context, &name, create.size, create.options.sector_size)
@@ -86,17 +61,9 @@ pub(super) async fn run(context: &Context, import: Import) -> Result<(), Failure
             "volume {name} already exists; choose another name, or delete that volume first"
         )));
     }
-    let level = context.client.cluster().await?.level;
-    if level < Level(12) {
-        return Err(Failure::Unsafe(
-            "importing needs cluster level 12; finish the upgrade first (`ubsctl upgrade check`)"
-                .into(),
-        ));
-    }
-    if create.options.sector_size.is_none()
-        && let Some(detected) = sectors::detect(source.head())
-    {
-        create.options.sector_size = Some(adopt(detected, level)?);
+    let chosen = create.options.sector_size;
+    if let Some(detected) = image.plan(context.cluster(), chosen).await? {
+        create.options.sector_size = Some(detected.sector_size);
         if context.format == Format::Table {
             eprint_line(&format!(
                 "ubsctl: using {}-byte sectors, because the image contains {}; --sector-size \
@@ -108,56 +75,15 @@ pub(super) async fn run(context: &Context, import: Import) -> Result<(), Failure
     if create.dry_run {
         return create::run(context, create).await;
     }
-    let staging = Staging::new(Purpose::Import, &name);
-    staging.remove_leftovers(context).await?;
     let id = VolumeId(Uuid::new_v4().into_bytes());
     let new = create.volume(id, create.size);
-    // Reports bad options and a lack of capacity under the name that the operator chose.
-    context.client.plan_volume(new.clone()).await?;
-    let has_gpt = sectors::has_gpt(source.head());
-    let recorded = RecordedLength::detect(source.head());
     let labels = create.options.labels.into_iter().collect();
-    let fill = async |writer: &VolumeWriter| {
-        let bar = progress(name.clone(), source.length());
-        let copied = copy(context, writer, source, bar).await?;
-        // With --allow-short-input, the length of a pipe is known only now.
-        if let Some(recorded) = recorded.filter(|_| !import.raw) {
-            recorded.check("the input", copied.image_bytes)?;
-        }
-        Ok(copied)
-    };
-    let copied = staging.run(context, &new, labels, fill).await?;
-    if let Some(notice) = length_notice(recorded, has_gpt, copied.image_bytes, create.size) {
-        eprint_line(&format!("ubsctl: volume {name} {notice}"));
-    }
+    let copied = image.import(context.cluster(), &new, labels).await?;
     report(context, id, Some(copied)).await
 }
 
-/// Returns what the operator should know about the length of an imported image. It completes "volume NAME".
-fn length_notice(
-    recorded: Option<RecordedLength>,
-    has_gpt: bool,
-    image_bytes: u64,
-    volume_bytes: u64,
-) -> Option<String> {
-    match recorded {
-        Some(recorded) if image_bytes < recorded.bytes => Some(format!(
-            "holds a truncated image: {image_bytes} of {} bytes", recorded.bytes
-        )),
-        _ if has_gpt && image_bytes < volume_bytes => Some(
-            "is larger than the image, so the backup GPT is no longer at the end; to move it, attach the volume as a \
-             block device and run `sgdisk -e DEVICE`".to_owned()
-        ),
-        None if !image_bytes.is_multiple_of(512) => Some(format!(
-            "may not hold a complete disk image: the input has no known partition table or file system, and its \
-             {image_bytes} bytes are not a multiple of 512; check the volume before you delete the source"
-        )),
-        Some(_) | None => None,
-    }
-}
-
 /// Checks everything that can be checked without the cluster.
-fn open_source(import: &Import) -> Result<Source, Failure> {
+fn open_image(import: &Import) -> Result<Image, Failure> {
     let create = &import.create;
     check_name("volume", &create.name).map_err(|reason| Failure::usage(reason.to_string()))?;
     create.check_labels()?;
@@ -174,31 +100,12 @@ fn open_source(import: &Import) -> Result<Source, Failure> {
             create.name
         )));
     }
-    let size = Some(create.size).filter(|size| *size > 0);
-    let source = Source::open(&import.from, size, import.allow_short_input)?;
-    if import.raw {
-        return Ok(source);
-    }
-    if let Some(found) = format::detect(source.head()) {
-        let advice = format::advice(found, source.seekable_path(), &create.name);
-        return Err(Failure::usage(advice));
-    }
-    if let Some(recorded) = RecordedLength::detect(source.head()) {
-        recorded.check(&source.length_origin(), source.length())?;
-    }
-    Ok(source)
-}
-
-/// Returns the detected sector size, if a cluster at this level supports it.
-fn adopt(detected: Detected, level: Level) -> Result<SectorSize, Failure> {
-    if detected.sector_size == SectorSize::Bytes512 && level < Level(13) {
-        return Err(Failure::Unsafe(format!(
-            "the image contains {} and needs 512-byte sectors, which need cluster level 13; finish \
-             the upgrade (`ubsctl upgrade check`), or add --sector-size 4096 to import it anyway",
-            detected.evidence
-        )));
-    }
-    Ok(detected.sector_size)
+    let options = ImageOptions {
+        size: Some(create.size).filter(|size| *size > 0),
+        allow_short_input: import.allow_short_input,
+        raw: import.raw,
+    };
+    Ok(Image::open(&import.from, &create.name, options)?)
 }
 
 /// Rounds up to a valid volume size, and prints a notice if that changes it.
@@ -211,67 +118,6 @@ fn volume_bytes(wanted: u64) -> u64 {
         size(VOLUME_BYTES_MIN)
     ));
     VOLUME_BYTES_MIN
-}
-
-/// Copies the image to the volume durably.
-async fn copy(
-    context: &Context,
-    writer: &VolumeWriter,
-    source: Source,
-    bar: ProgressBar,
-) -> Result<Copied, Failure> {
-    let _clear = ClearOnDrop(bar.clone());
-    let (sender, mut receiver) = mpsc::channel(QUEUE_LENGTH);
-    let mut queue = Queue {
-        sender,
-        bar,
-        data_bytes: 0,
-    };
-    let read = in_thread(move || {
-        Ok(Copied {
-            image_bytes: source.copy_to(&mut queue)?,
-            data_bytes: queue.data_bytes,
-        })
-    });
-    let write = poll_fn(|task| receiver.poll_recv(task))
-        .map(Ok)
-        .try_for_each_concurrent(WRITES_MAX, |(range, bytes)| {
-            with_timeout(context, "a write to the volume", writer.write(range, bytes))
-        });
-    let (copied, ()) = tokio::try_join!(read, write)?;
-    with_timeout(context, "the flush of the volume", writer.flush()).await?;
-    Ok(copied)
-}
-
-/// Removes the progress bar even if the thread that reads the image still has a handle to it.
-struct ClearOnDrop(ProgressBar);
-
-impl Drop for ClearOnDrop {
-    fn drop(&mut self) {
-        self.0.finish_and_clear();
-    }
-}
-
-/// Carries data from the thread that reads the image to the task that writes the volume.
-struct Queue {
-    sender: mpsc::Sender<(BlockRange, Bytes)>,
-    bar: ProgressBar,
-    data_bytes: u64,
-}
-
-impl Sink for Queue {
-    fn data(&mut self, range: BlockRange, bytes: &[u8]) -> Result<(), Failure> {
-        self.data_bytes += range.len_bytes();
-        self.bar.set_message(size(self.data_bytes));
-        let sent = self
-            .sender
-            .blocking_send((range, Bytes::copy_from_slice(bytes)));
-        sent.map_err(|_| Failure::error("the import was cancelled"))
-    }
-
-    fn progress(&mut self, offset: u64) {
-        self.bar.set_position(offset);
-    }
 }
 
 /// Prints the result. `copied` is `None` if `--if-not-exists` found the volume.
@@ -299,23 +145,4 @@ async fn report(context: &Context, id: VolumeId, copied: Option<Copied>) -> Resu
     });
     print_detail(context.format, "VolumeImport", name, &pairs, json);
     Ok(())
-}
-
-#[cfg(test)]
-mod test {
-    use super::*;
-
-    #[test]
-    fn detected_512_byte_sectors_are_refused_below_level_13() {
-        let adopt = |sector_size, level| {
-            let detected = Detected {
-                sector_size,
-                evidence: "a GPT",
-            };
-            adopt(detected, Level(level)).map_err(|failure| failure.exit_code())
-        };
-        assert_eq!(adopt(SectorSize::Bytes512, 12), Err(3));
-        assert_eq!(adopt(SectorSize::Bytes512, 13), Ok(SectorSize::Bytes512));
-        assert_eq!(adopt(SectorSize::Bytes4096, 12), Ok(SectorSize::Bytes4096));
-    }
 }

@@ -6,13 +6,13 @@ use crate::failure::Failure;
 use crate::output::{eprint_line, size};
 use crate::paged_query::{self, PagedQuery, SliceAnswer};
 use crate::snapshot::full_name;
-use crate::storaged_pool::{SliceCommand, locate};
 use backup::snapshot_reader::Connector;
 use control_api::{Liveness, SliceView, SnapshotView};
 use control_state::Phase;
 use shardmap::units::{Generation, StoreId};
 use slice::RollbackCost;
 use std::collections::BTreeMap;
+use transfer::storaged_pool::{SliceCommand, locate};
 
 struct CostQuery(Generation);
 
@@ -38,7 +38,7 @@ pub(super) async fn check(context: &Context, to: &SnapshotView) -> Result<(), Fa
     // An S3 slice that lacks space leaves the in-sync set, so it does not stall the rollback.
     let answers = |s: &&SliceView| s.in_sync && s.liveness < Liveness::Suspect && !s.layer.is_s3();
     let slices: Vec<&SliceView> = volume.slices.iter().filter(answers).collect();
-    let locations = locate(context, slices.iter().copied()).await?;
+    let locations = locate(context.cluster(), slices.iter().copied()).await?;
     let connector = Connector::for_reader(&context.client).await?;
     let costs = paged_query::query_slices(
         connector,

@@ -3,11 +3,8 @@
 //! It lets ubsctl attach a volume. Its heartbeats also show other processes, on any machine,
 //! whether the command is still running.
 
-use super::transfer::{poll, with_timeout};
-use crate::context::Context;
-use crate::failure::Failure;
-use crate::lookup::named;
-use crate::output::eprint_line;
+use crate::cluster::{Cluster, named, not_found};
+use backup::jobs::JobError;
 use control_api::client::{MetadClient, ReportHandle};
 use control_api::{HostView, Liveness, Reporter};
 use control_state::{CLIENTD_NQN_PREFIX, HostId, NewHost, RefusalCode};
@@ -16,22 +13,23 @@ use uuid::Uuid;
 
 const LIVENESS_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-pub(crate) struct TemporaryHost {
-    pub(crate) id: HostId,
-    pub(crate) uuid: Uuid,
-    pub(crate) name: String,
-    pub(crate) nqn: String,
+#[derive(Debug)]
+pub struct TemporaryHost {
+    pub id: HostId,
+    pub uuid: Uuid,
+    pub name: String,
+    pub nqn: String,
     client: MetadClient,
     _heartbeats: ReportHandle,
 }
 
 impl TemporaryHost {
-    pub(crate) async fn register(
-        context: &Context,
+    pub async fn register(
+        cluster: Cluster<'_>,
         uuid: Uuid,
         name: String,
-    ) -> Result<Self, Failure> {
-        let client = context.client.clone();
+    ) -> Result<Self, JobError> {
+        let client = cluster.client.clone();
         let nqn = format!("{CLIENTD_NQN_PREFIX}{uuid}");
         let new = NewHost {
             uuid,
@@ -51,20 +49,21 @@ impl TemporaryHost {
 
     /// Waits for the first heartbeat. Until then metad reports the host as offline, so the command
     /// must not create anything that another process could take for a leftover.
-    pub(super) async fn until_online(&self, context: &Context) -> Result<(), Failure> {
+    pub(crate) async fn until_online(&self, cluster: Cluster<'_>) -> Result<(), JobError> {
         let online = async || {
-            let host = context.host(&self.name).await?;
+            let found = cluster.client.hosts(named(&self.name)).await?.list;
+            let host = found.first().ok_or_else(|| not_found("host", &self.name))?;
             Ok((host.liveness == Liveness::Online).then_some(()))
         };
-        poll(context, "metad to receive a heartbeat", online).await
+        cluster.poll("metad to receive a heartbeat", online).await
     }
 
-    pub(crate) async fn remove(self) -> Result<(), Failure> {
+    pub async fn remove(self) -> Result<(), JobError> {
         remove(&self.client, self.id).await
     }
 }
 
-async fn remove(client: &MetadClient, host: HostId) -> Result<(), Failure> {
+async fn remove(client: &MetadClient, host: HostId) -> Result<(), JobError> {
     match client.remove_host(host).await {
         Err(error) if error.refusal() != Some(RefusalCode::NotFound) => Err(error.into()),
         _ => Ok(()),
@@ -72,17 +71,18 @@ async fn remove(client: &MetadClient, host: HostId) -> Result<(), Failure> {
 }
 
 /// The host names of all runs of one command on one volume: `COMMAND-CHECKSUM-UUID`.
-pub(super) struct RunNames {
+#[derive(Debug)]
+pub struct RunNames {
     prefix: String,
 }
 
 /// Returns whether this is the name of the temporary host of an import.
-pub(crate) fn is_import_host(name: &str) -> bool {
+pub fn is_import_host(name: &str) -> bool {
     is_host_of("import-", name)
 }
 
 /// Returns whether this is the name of the temporary host of a restore.
-pub(crate) fn is_restore_host(name: &str) -> bool {
+pub fn is_restore_host(name: &str) -> bool {
     is_host_of("restore-", name)
 }
 
@@ -95,7 +95,7 @@ fn is_host_of(prefix: &str, name: &str) -> bool {
 
 /// Whether a run of a command is still alive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum RunState {
+pub enum RunState {
     Running,
     /// metad has declared its host offline.
     Dead,
@@ -104,29 +104,29 @@ pub(super) enum RunState {
 }
 
 impl RunNames {
-    pub(super) fn new(command: &str, volume: &str) -> Self {
+    pub fn new(command: &str, volume: &str) -> Self {
         let checksum = crc32c::crc32c(volume.as_bytes());
         Self {
             prefix: format!("{command}-{checksum:08x}-"),
         }
     }
 
-    pub(super) fn name(&self, run: Uuid) -> String {
+    pub fn name(&self, run: Uuid) -> String {
         format!("{}{}", self.prefix, run.simple())
     }
 
-    pub(super) fn contains(&self, name: &str) -> bool {
+    pub fn contains(&self, name: &str) -> bool {
         let run = name.strip_prefix(&self.prefix).map(Uuid::try_parse);
         matches!(run, Some(Ok(run)) if self.name(run) == name)
     }
 
     /// Removes the hosts of dead runs. Delete what they created first.
-    pub(super) async fn remove_dead_hosts(&self, context: &Context) -> Result<(), Failure> {
-        let mut hosts = context.client.hosts(named("")).await?.list;
+    pub async fn remove_dead_hosts(&self, cluster: Cluster<'_>) -> Result<(), JobError> {
+        let mut hosts = cluster.client.hosts(named("")).await?.list;
         hosts.retain(|host| self.contains(&host.name) && host.liveness == Liveness::Offline);
         for host in hosts {
-            if run_state(context, &host.name).await? == RunState::Dead {
-                remove(&context.client, host.id).await?;
+            if run_state(cluster, &host.name).await? == RunState::Dead {
+                remove(cluster.client, host.id).await?;
             }
         }
         Ok(())
@@ -135,19 +135,19 @@ impl RunNames {
 
 /// Finds out whether the run with this host name is alive. A lost connection does not prove that it
 /// is dead, so this waits until its heartbeats resume or metad declares it offline.
-pub(super) async fn run_state(context: &Context, host: &str) -> Result<RunState, Failure> {
+pub async fn run_state(cluster: Cluster<'_>, host: &str) -> Result<RunState, JobError> {
     let watch = async {
         let (mut previous, mut announced) = (None, false);
         loop {
-            let found = context.client.hosts(named(host)).await?.list;
+            let found = cluster.client.hosts(named(host)).await?.list;
             let current = found.first().map(|host: &HostView| host.liveness);
             if let Some(state) = decide(previous, current) {
-                return Ok::<_, Failure>(state);
+                return Ok::<_, JobError>(state);
             }
             if current != Some(Liveness::Offline) && !announced {
                 announced = true;
-                eprint_line(&format!(
-                    "ubsctl: an earlier run ({host}) has stopped responding; waiting until metad \
+                cluster.observer.notice(&format!(
+                    "an earlier run ({host}) has stopped responding; waiting until metad \
                      declares it offline, which takes 30 s by default"
                 ));
             }
@@ -156,7 +156,7 @@ pub(super) async fn run_state(context: &Context, host: &str) -> Result<RunState,
         }
     };
     let what = format!("metad to declare host {host} offline");
-    with_timeout(context, &what, watch).await
+    cluster.with_timeout(&what, watch).await
 }
 
 /// Evaluates two consecutive polls. One "offline" is not enough, because a host is also offline

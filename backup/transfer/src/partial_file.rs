@@ -2,25 +2,29 @@
 //!
 //! A running export holds a lock on the partial file. An unlocked one was left by a killed export.
 
-use super::destination::is_same_file;
-use crate::failure::Failure;
-use crate::output::eprint_line;
-use crate::volume::transfer::cannot;
+use crate::file_io::{cannot, is_same_file};
+use crate::observer::Observer;
+use backup::jobs::JobError;
 use std::fs::{File, Metadata, TryLockError};
 use std::io::ErrorKind;
 use std::os::unix::fs::{MetadataExt as _, fchown};
 use std::path::{Path, PathBuf};
 
 /// Deletes the partial file when it is dropped without [`Self::commit`].
+#[derive(Debug)]
 pub(crate) struct PartialFile {
     file: File,
     path: PathBuf,
     target: PathBuf,
+    observer: &'static dyn Observer,
 }
 
 impl PartialFile {
     /// Returns the guard and a handle for writing. `target` must be absent or an empty file.
-    pub(crate) fn create(target: &Path) -> Result<(Self, File), Failure> {
+    pub(crate) fn create(
+        target: &Path,
+        observer: &'static dyn Observer,
+    ) -> Result<(Self, File), JobError> {
         let target = resolve(target)?;
         let existing = check_replaceable(&target)?;
         let mut path = target.clone().into_os_string();
@@ -29,7 +33,12 @@ impl PartialFile {
         remove_stale(&path)?;
         let file = File::create_new(&path).map_err(|e| cannot("create", &path, e))?;
         lock(&file, &path)?;
-        let partial = Self { file, path, target };
+        let partial = Self {
+            file,
+            path,
+            target,
+            observer,
+        };
         let failed = |error| cannot("create", &partial.path, error);
         // For example a private file from mktemp.
         if let Some(existing) = existing {
@@ -43,7 +52,7 @@ impl PartialFile {
         Ok((partial, writer))
     }
 
-    fn copy_owner(&self, existing: &Metadata) -> Result<(), Failure> {
+    fn copy_owner(&self, existing: &Metadata) -> Result<(), JobError> {
         let ours = self
             .file
             .metadata()
@@ -53,7 +62,7 @@ impl PartialFile {
             return Ok(());
         }
         fchown(&self.file, Some(user), Some(group)).map_err(|error| {
-            Failure::error(format!(
+            JobError::Failed(format!(
                 "cannot keep the owner and group ({user}:{group}) of {}: {error}; run the export as \
                  root, or use `--to -` and redirect standard output to the file",
                 self.target.display()
@@ -62,9 +71,9 @@ impl PartialFile {
     }
 
     /// Gives the file its final name, durably. Its data must have been synced.
-    pub(crate) fn commit(self) -> Result<(), Failure> {
+    pub(crate) fn commit(self) -> Result<(), JobError> {
         if !is_at(&self.file, &self.path) {
-            return Err(Failure::error(format!(
+            return Err(JobError::Failed(format!(
                 "{} was deleted or replaced during the export; run the export again",
                 self.path.display()
             )));
@@ -82,20 +91,21 @@ impl Drop for PartialFile {
         if is_at(&self.file, &self.path)
             && let Err(error) = std::fs::remove_file(&self.path)
         {
-            eprint_line(&format!("ubsctl: {}", cannot("delete", &self.path, error)));
+            self.observer
+                .notice(&cannot("delete", &self.path, error).to_string());
         }
     }
 }
 
 /// Returns the absolute path, after following a symbolic link so that the rename keeps the link.
-fn resolve(target: &Path) -> Result<PathBuf, Failure> {
+fn resolve(target: &Path) -> Result<PathBuf, JobError> {
     if target.symlink_metadata().is_ok() {
         return target.canonicalize().map_err(|e| cannot("open", target, e));
     }
     let absolute = std::path::absolute(target).map_err(|e| cannot("open", target, e))?;
     if absolute.parent() == Some(Path::new("/dev")) {
         let target = target.display();
-        return Err(Failure::usage(format!(
+        return Err(JobError::Usage(format!(
             "there is no device {target}; see `lsblk`"
         )));
     }
@@ -103,19 +113,19 @@ fn resolve(target: &Path) -> Result<PathBuf, Failure> {
 }
 
 /// Returns the metadata of an empty file, and `None` if there is no file.
-fn check_replaceable(target: &Path) -> Result<Option<Metadata>, Failure> {
+fn check_replaceable(target: &Path) -> Result<Option<Metadata>, JobError> {
     match target.symlink_metadata() {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
         Err(error) => Err(cannot("examine", target, error)),
         Ok(found) if found.is_file() && found.len() == 0 => Ok(Some(found)),
-        Ok(_) => Err(Failure::Unsafe(format!(
+        Ok(_) => Err(JobError::Unsafe(format!(
             "{} exists and is not empty; delete it, or name another file",
             target.display()
         ))),
     }
 }
 
-fn remove_stale(path: &Path) -> Result<(), Failure> {
+fn remove_stale(path: &Path) -> Result<(), JobError> {
     // NFS grants an exclusive lock only on a file that is open for writing.
     let stale = match File::options().read(true).write(true).open(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
@@ -125,10 +135,10 @@ fn remove_stale(path: &Path) -> Result<(), Failure> {
     std::fs::remove_file(path).map_err(|e| cannot("delete", path, e))
 }
 
-fn lock(file: &File, path: &Path) -> Result<(), Failure> {
+fn lock(file: &File, path: &Path) -> Result<(), JobError> {
     match file.try_lock() {
         Ok(()) if is_at(file, path) => Ok(()),
-        Ok(()) | Err(TryLockError::WouldBlock) => Err(Failure::Unsafe(format!(
+        Ok(()) | Err(TryLockError::WouldBlock) => Err(JobError::Unsafe(format!(
             "another export is writing to {}; wait for it to finish, or name another file",
             path.display()
         ))),
@@ -144,6 +154,7 @@ fn is_at(file: &File, path: &Path) -> bool {
 #[cfg(test)]
 mod test {
     use super::*;
+    use crate::observer::test::Silent;
     use std::io::Write as _;
     use std::os::unix::fs::PermissionsExt as _;
 
@@ -159,11 +170,11 @@ mod test {
         let dir = tempfile::tempdir().unwrap();
         let target = dir.path().join("disk");
         std::fs::write(dir.path().join("disk.ubsctl-partial"), "old data").unwrap();
-        let (partial, mut file) = PartialFile::create(&target).unwrap();
+        let (partial, mut file) = PartialFile::create(&target, &Silent).unwrap();
         file.write_all(b"new").unwrap();
         assert!(matches!(
-            PartialFile::create(&target),
-            Err(Failure::Unsafe(_))
+            PartialFile::create(&target, &Silent),
+            Err(JobError::Unsafe(_))
         ));
         assert_eq!(names(dir.path()), ["disk.ubsctl-partial"]);
         partial.commit().unwrap();
@@ -175,9 +186,9 @@ mod test {
     fn a_file_that_appears_during_the_export_is_kept() {
         let dir = tempfile::tempdir().unwrap();
         let target = dir.path().join("disk");
-        let (partial, _) = PartialFile::create(&target).unwrap();
+        let (partial, _) = PartialFile::create(&target, &Silent).unwrap();
         std::fs::write(&target, "precious").unwrap();
-        assert!(matches!(partial.commit(), Err(Failure::Unsafe(_))));
+        assert!(matches!(partial.commit(), Err(JobError::Unsafe(_))));
         assert_eq!(names(dir.path()), ["disk"]);
         assert_eq!(std::fs::read(&target).unwrap(), b"precious");
     }
@@ -192,7 +203,7 @@ mod test {
             .set_permissions(private)
             .unwrap();
         std::os::unix::fs::symlink(&target, &link).unwrap();
-        let (partial, mut file) = PartialFile::create(&link).unwrap();
+        let (partial, mut file) = PartialFile::create(&link, &Silent).unwrap();
         file.write_all(b"new").unwrap();
         partial.commit().unwrap();
         assert!(link.is_symlink());
@@ -215,7 +226,11 @@ mod test {
         let dir = tempfile::tempdir().unwrap();
         let target = dir.path().join("disk");
         fchown(File::create(&target).unwrap(), Some(user), Some(group)).unwrap();
-        PartialFile::create(&target).unwrap().0.commit().unwrap();
+        PartialFile::create(&target, &Silent)
+            .unwrap()
+            .0
+            .commit()
+            .unwrap();
         let found = target.metadata().unwrap();
         assert_eq!((found.uid(), found.gid()), (user, group));
     }

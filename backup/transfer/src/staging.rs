@@ -5,12 +5,10 @@
 //! in metad first, named after the name and the ID of the volume, and then creates the volume. A volume is a staging
 //! volume exactly if that host exists, and there is no moment at which it exists without this proof.
 
-use crate::context::Context;
-use crate::failure::Failure;
-use crate::lookup::named;
-use crate::output::eprint_line;
-use crate::volume::temporary_host::{RunNames, RunState, TemporaryHost, run_state};
-use crate::volume::transfer::{Signals, poll, with_timeout};
+use crate::cluster::{Cluster, named};
+use crate::signals::Signals;
+use crate::temporary_host::{RunNames, RunState, TemporaryHost, run_state};
+use backup::jobs::JobError;
 use backup::restore::{HostIdentity, VolumeWriter, check_labels};
 use control_api::VolumeView;
 use control_state::limits::NAME_BYTES_MAX;
@@ -23,13 +21,14 @@ use uuid::Uuid;
 /// How long to wait for a deleted staging volume to release its capacity.
 const RELEASE_WAIT: Duration = Duration::from_secs(10);
 
-#[derive(Clone, Copy)]
-pub(crate) enum Purpose {
+#[derive(Clone, Copy, Debug)]
+pub enum Purpose {
     Import,
     Restore,
 }
 
-pub(crate) struct Staging {
+#[derive(Debug)]
+pub struct Staging {
     name: String,
     /// `import` or `restore`.
     command: &'static str,
@@ -38,7 +37,7 @@ pub(crate) struct Staging {
 
 impl Staging {
     /// Derives the staging name from `volume`, which must be a valid volume name.
-    pub(crate) fn new(purpose: Purpose, volume: &str) -> Self {
+    pub fn new(purpose: Purpose, volume: &str) -> Self {
         let (command, mut name) = match purpose {
             Purpose::Import => ("import", format!("importing-{volume}")),
             Purpose::Restore => ("restore", format!("restoring-{volume}")),
@@ -58,25 +57,25 @@ impl Staging {
 
     /// Creates the staging volume and lets `fill` write and flush it. Then the volume gets its labels and the name in
     /// `new`. After an error or a signal it is deleted.
-    pub(crate) async fn run<T>(
+    pub async fn run<T>(
         &self,
-        context: &Context,
+        cluster: Cluster<'_>,
         new: &NewVolume,
         mut labels: BTreeMap<String, String>,
-        fill: impl AsyncFnOnce(&VolumeWriter) -> Result<T, Failure>,
-    ) -> Result<T, Failure> {
+        fill: impl AsyncFnOnce(&VolumeWriter) -> Result<T, JobError>,
+    ) -> Result<T, JobError> {
         labels.retain(|_, value| !value.is_empty());
         check_labels(&labels)?;
         let mut signals = Signals::catch()?;
         let uuid = Uuid::from_bytes(new.id.0);
-        let host = TemporaryHost::register(context, uuid, self.host_name(new.id)).await?;
-        let result = match self.stage(context, &mut signals, &host, new, fill).await {
-            Ok(filled) => self.publish(context, new, labels).await.map(|()| filled),
+        let host = TemporaryHost::register(cluster, uuid, self.host_name(new.id)).await?;
+        let result = match self.stage(cluster, &mut signals, &host, new, fill).await {
+            Ok(filled) => self.publish(cluster, new, labels).await.map(|()| filled),
             Err(failure) => {
-                if let Err(reason) = signals.clean_up(self.delete(context, new.id)).await {
+                if let Err(reason) = signals.clean_up(self.delete(cluster, new.id)).await {
                     // The host stays, because it marks the volume as unfinished.
-                    eprint_line(&format!(
-                        "ubsctl: cannot delete the incomplete volume {}: {reason}; the next {} of {} deletes it",
+                    cluster.observer.notice(&format!(
+                        "cannot delete the incomplete volume {}: {reason}; the next {} of {} deletes it",
                         self.name, self.command, new.name
                     ));
                     return Err(failure);
@@ -86,8 +85,8 @@ impl Staging {
         };
         let host_name = host.name.clone();
         if let Err(reason) = signals.clean_up(host.remove()).await {
-            eprint_line(&format!(
-                "ubsctl: cannot remove the temporary host: {reason}; run `ubsctl host rm {host_name}`"
+            cluster.observer.notice(&format!(
+                "cannot remove the temporary host: {reason}; run `ubsctl host rm {host_name}`"
             ));
         }
         result
@@ -95,23 +94,23 @@ impl Staging {
 
     async fn stage<T>(
         &self,
-        context: &Context,
+        cluster: Cluster<'_>,
         signals: &mut Signals,
         host: &TemporaryHost,
         new: &NewVolume,
-        fill: impl AsyncFnOnce(&VolumeWriter) -> Result<T, Failure>,
-    ) -> Result<T, Failure> {
-        signals.interruptible(host.until_online(context)).await?;
+        fill: impl AsyncFnOnce(&VolumeWriter) -> Result<T, JobError>,
+    ) -> Result<T, JobError> {
+        signals.interruptible(host.until_online(cluster)).await?;
         let staged = NewVolume {
             name: self.name.clone(),
             ..new.clone()
         };
-        match context.client.create_volume(staged).await {
+        match cluster.client.create_volume(staged).await {
             Err(e) if e.refusal() == Some(RefusalCode::NameTaken) => return Err(self.busy()),
             created => created?,
         };
         let ready = async || {
-            let volume = context.volume(&new.id.to_string()).await?;
+            let volume = cluster.volume(new.id).await?;
             Ok((volume.phase == Phase::Ready).then_some(()))
         };
         let identity = HostIdentity {
@@ -120,11 +119,15 @@ impl Staging {
             nqn: host.nqn.clone(),
         };
         let work = async {
-            poll(context, "the storage servers to create the volume", ready).await?;
-            let (client, timeout) = (&context.client, context.timeout);
+            cluster
+                .poll("the storage servers to create the volume", ready)
+                .await?;
+            let (client, timeout) = (cluster.client, cluster.timeout);
             let writer = VolumeWriter::attach(client, new.id, &identity, timeout).await?;
             let filled = fill(&writer).await?;
-            with_timeout(context, "the volume to detach", writer.detach()).await?;
+            cluster
+                .with_timeout("the volume to detach", writer.detach())
+                .await?;
             Ok(filled)
         };
         signals.interruptible(work).await
@@ -135,11 +138,11 @@ impl Staging {
     /// cannot be read again.
     async fn publish(
         &self,
-        context: &Context,
+        cluster: Cluster<'_>,
         new: &NewVolume,
         labels: BTreeMap<String, String>,
-    ) -> Result<(), Failure> {
-        let (client, name, staged) = (&context.client, &new.name, &self.name);
+    ) -> Result<(), JobError> {
+        let (client, name, staged) = (cluster.client, &new.name, &self.name);
         let rename = VolumeChange::Rename(name.clone());
         if let Err(reason) = client.change_volume(new.id, rename).await {
             let message = format!(
@@ -147,8 +150,8 @@ impl Staging {
                  keep the copy, run `ubsctl volume rename {staged} NAME`"
             );
             return Err(match reason.refusal() {
-                Some(RefusalCode::NameTaken) => Failure::Unsafe(message),
-                _ => Failure::Error(message),
+                Some(RefusalCode::NameTaken) => JobError::Unsafe(message),
+                _ => JobError::Failed(message),
             });
         }
         if !labels.is_empty()
@@ -156,14 +159,14 @@ impl Staging {
                 .change_volume(new.id, VolumeChange::Label(labels))
                 .await
         {
-            return Err(Failure::error(format!(
+            return Err(JobError::Failed(format!(
                 "volume {name} is complete, but its labels were not set: {reason}; set them with `ubsctl volume label`"
             )));
         }
-        let volume = context.volume(&new.id.to_string()).await?;
+        let volume = cluster.volume(new.id).await?;
         if volume.slices.iter().any(|slice| !slice.in_sync) {
-            eprint_line(&format!(
-                "ubsctl: warning: volume {name} is degraded, because a store is full or offline; see \
+            cluster.observer.notice(&format!(
+                "warning: volume {name} is degraded, because a store is full or offline; see \
                  `ubsctl volume explain {name}`"
             ));
         }
@@ -176,31 +179,31 @@ impl Staging {
     }
 
     /// Deletes what a dead run of this name left behind. Fails if the name is in use otherwise.
-    pub(crate) async fn remove_leftovers(&self, context: &Context) -> Result<(), Failure> {
+    pub async fn remove_leftovers(&self, cluster: Cluster<'_>) -> Result<(), JobError> {
         let (name, command) = (&self.name, self.command);
-        if let Some(volume) = find_live(context, name).await? {
-            match run_state(context, &self.host_name(volume.id)).await? {
+        if let Some(volume) = find_live(cluster, name).await? {
+            match run_state(cluster, &self.host_name(volume.id)).await? {
                 RunState::Running => return Err(self.busy()),
                 RunState::Unregistered => {
-                    return Err(Failure::Unsafe(format!(
+                    return Err(JobError::Unsafe(format!(
                         "the {command} needs the name {name}, which belongs to a volume that is not \
                          an unfinished {command}; rename or delete that volume, or choose another name"
                     )));
                 }
                 RunState::Dead => {
-                    eprint_line(&format!(
-                        "ubsctl: deleting {name}, left by an earlier {command} that did not finish"
+                    cluster.observer.notice(&format!(
+                        "deleting {name}, left by an earlier {command} that did not finish"
                     ));
-                    self.delete(context, volume.id).await?;
+                    self.delete(cluster, volume.id).await?;
                 }
             }
         }
-        self.runs.remove_dead_hosts(context).await?;
-        self.wait_for_capacity(context).await
+        self.runs.remove_dead_hosts(cluster).await?;
+        self.wait_for_capacity(cluster).await
     }
 
-    fn busy(&self) -> Failure {
-        Failure::Unsafe(format!(
+    fn busy(&self) -> JobError {
+        JobError::Unsafe(format!(
             "another {} is writing to {}; wait for it to finish, or stop it",
             self.command, self.name
         ))
@@ -208,38 +211,37 @@ impl Staging {
 
     /// Deletes the staging volume with this ID, bypassing the trash. A volume that the operator has
     /// renamed, attached elsewhere or taken a snapshot of is kept.
-    async fn delete(&self, context: &Context, id: VolumeId) -> Result<(), Failure> {
-        let volume = find_live(context, &self.name).await?;
+    async fn delete(&self, cluster: Cluster<'_>, id: VolumeId) -> Result<(), JobError> {
+        let volume = find_live(cluster, &self.name).await?;
         let Some(volume) = volume.filter(|volume| volume.id == id) else {
             return Ok(());
         };
         let host = self.host_name(id);
         if volume.held_by == host || volume.desired_on == host {
-            context.client.force_detach(id).await?;
+            cluster.client.force_detach(id).await?;
         }
-        Ok(context.client.delete_volume(id, false).await?)
+        Ok(cluster.client.delete_volume(id, false).await?)
     }
 
     /// Waits briefly for a deleted staging volume to disappear. Until then it still counts against the capacity of its
     /// stores.
-    async fn wait_for_capacity(&self, context: &Context) -> Result<(), Failure> {
-        let deadline = tokio::time::Instant::now() + RELEASE_WAIT.min(context.timeout / 2);
+    async fn wait_for_capacity(&self, cluster: Cluster<'_>) -> Result<(), JobError> {
+        let deadline = tokio::time::Instant::now() + RELEASE_WAIT.min(cluster.timeout / 2);
         let released = async || {
-            let volumes = context.client.volumes(named(&self.name)).await?.list;
+            let volumes = cluster.client.volumes(named(&self.name)).await?.list;
             let gone = volumes.iter().all(|volume| volume.phase != Phase::Deleting);
             // An offline server delays the deletion indefinitely, and the new volume may fit anyway.
             Ok((gone || tokio::time::Instant::now() >= deadline).then_some(()))
         };
-        poll(context, "the deletion of an incomplete volume", released).await
+        cluster
+            .poll("the deletion of an incomplete volume", released)
+            .await
     }
 }
 
 /// Returns the volume that has this name now. Volumes in the trash do not reserve their names.
-pub(super) async fn find_live(
-    context: &Context,
-    name: &str,
-) -> Result<Option<VolumeView>, Failure> {
-    let volumes = context.client.volumes(named(name)).await?.list;
+pub async fn find_live(cluster: Cluster<'_>, name: &str) -> Result<Option<VolumeView>, JobError> {
+    let volumes = cluster.client.volumes(named(name)).await?.list;
     Ok(volumes.into_iter().find(|volume| !volume.is_deleted()))
 }
 

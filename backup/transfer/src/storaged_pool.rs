@@ -2,9 +2,8 @@
 //! server, from an event loop on a separate thread. Nothing is retried: after the connection to a server is lost,
 //! further requests to it fail.
 
-use crate::context::Context;
-use crate::failure::Failure;
-use crate::lookup::named;
+use crate::cluster::{Cluster, named, not_found};
+use backup::jobs::JobError;
 use backup::snapshot_reader::{Connector, ring};
 use control_api::SliceView;
 use nvmf::initiator::{
@@ -24,27 +23,27 @@ use uuid::Uuid;
 const OWNER_INITIATOR: u8 = 1;
 const DOORBELL: Token = Token::of(2);
 /// The maximum number of requests in flight. Callers must respect this limit.
-pub(crate) const REQUESTS_MAX: usize = 256;
+pub const REQUESTS_MAX: usize = 256;
 /// The maximum number of servers that are queried at once. Callers must respect this limit, because each server needs
 /// two connections, whose buffers come from the arena.
-pub(crate) const SERVERS_MAX: usize = 32;
+pub const SERVERS_MAX: usize = 32;
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Storaged {
-    pub(crate) address: SocketAddr,
-    pub(crate) subsystem_nqn: String,
+pub struct Storaged {
+    pub address: SocketAddr,
+    pub subsystem_nqn: String,
 }
 
 /// Returns, for each slice, the storaged that serves it and its namespace ID there.
-pub(crate) async fn locate(
-    context: &Context,
+pub async fn locate(
+    cluster: Cluster<'_>,
     slices: impl IntoIterator<Item = &SliceView>,
-) -> Result<Vec<(Storaged, Nsid)>, Failure> {
-    let servers = context.client.servers(named("")).await?.list;
+) -> Result<Vec<(Storaged, Nsid)>, JobError> {
+    let servers = cluster.client.servers(named("")).await?.list;
     let nqns: BTreeMap<_, _> = servers.iter().map(|s| (s.id, &s.subsystem_nqn)).collect();
     let location = |slice: &SliceView| {
         let nqn = nqns.get(&slice.server);
-        let nqn = nqn.ok_or_else(|| Failure::not_found("server", &slice.server_name))?;
+        let nqn = nqn.ok_or_else(|| not_found("server", &slice.server_name))?;
         let storaged = Storaged {
             address: slice.address,
             subsystem_nqn: (*nqn).clone(),
@@ -55,10 +54,10 @@ pub(crate) async fn locate(
 }
 
 /// A command to a slice that carries no block data.
-pub(crate) type SliceCommand = slice::Command<Infallible, Infallible>;
+pub type SliceCommand = slice::Command<Infallible, Infallible>;
 
 #[derive(Clone, Debug)]
-pub(crate) enum Query {
+pub enum Query {
     /// Sends a command to a slice.
     Slice(Nsid, SliceCommand),
     /// Begins a session on a slice, for a command that has attached its volume.
@@ -110,7 +109,8 @@ enum Message {
     End,
 }
 
-pub(crate) struct StoragedPool {
+#[derive(Debug)]
+pub struct StoragedPool {
     mailbox: Mailbox<Message>,
     thread: Option<JoinHandle<()>>,
     connector: Connector,
@@ -118,7 +118,7 @@ pub(crate) struct StoragedPool {
 
 impl StoragedPool {
     /// Starts the reactor thread, without connecting to any server yet.
-    pub(crate) async fn start(connector: Connector) -> Result<Self, String> {
+    pub async fn start(connector: Connector) -> Result<Self, String> {
         let (started, mailbox) = oneshot::channel();
         let shared = connector.clone();
         let thread = std::thread::spawn(move || run(&shared, started));
@@ -131,23 +131,19 @@ impl StoragedPool {
     }
 
     /// Sends a request to a storaged and returns its reply. Connects first if necessary.
-    pub(crate) async fn request(
-        &self,
-        storaged: &Storaged,
-        query: Query,
-    ) -> Result<Reply, OneShotError> {
+    pub async fn request(&self, storaged: &Storaged, query: Query) -> Result<Reply, OneShotError> {
         let (sender, receiver) = oneshot::channel();
         self.send(Message::Request(storaged.clone(), query, sender));
         receiver.await.expect("the thread answers every request")
     }
 
     /// Describes a failed request, as the predicate of a sentence about the storaged.
-    pub(crate) fn explain(&self, error: OneShotError) -> String {
+    pub fn explain(&self, error: OneShotError) -> String {
         self.connector.explain(error)
     }
 
     /// Closes the association with a storaged. A later request connects again.
-    pub(crate) fn disconnect(&self, storaged: &Storaged) {
+    pub fn disconnect(&self, storaged: &Storaged) {
         self.send(Message::Disconnect(storaged.clone()));
     }
 

@@ -5,7 +5,7 @@
 //! begin, (data | zeroes)…, end          each a frame with a number and a checksum
 //! ```
 
-use crate::failure::Failure;
+use backup::jobs::JobError;
 use shardmap::units::{BLOCK_BYTES, BlockRange, Blocks, Lba};
 use std::io::{Read, Write};
 use uuid::Uuid;
@@ -13,7 +13,7 @@ use uuid::Uuid;
 const MAGIC: [u8; 8] = *b"UBSDELTA";
 const VERSION: u16 = 1;
 const HEADER_BYTES: usize = 16;
-pub(super) const DATA_BLOCKS_MAX: u32 = 32;
+pub(crate) const DATA_BLOCKS_MAX: u32 = 32;
 /// The maximum length of a frame without its header. Data frames are the longest.
 const BODY_BYTES_MAX: usize = 8 + DATA_BLOCKS_MAX as usize * BLOCK_BYTES as usize;
 const FIXED_BYTES: usize = 56;
@@ -30,34 +30,41 @@ pub(crate) fn is_stream(head: &[u8]) -> bool {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Header {
-    pub(crate) volume: Uuid,
-    pub(crate) size_blocks: u64,
+pub struct Header {
+    pub volume: Uuid,
+    pub size_blocks: u64,
     /// The generation of the base snapshot, or 0 for a full stream.
-    pub(crate) since: u32,
-    pub(crate) generation: u32,
-    pub(crate) created_unix_ms: u64,
-    pub(crate) volume_name: String,
-    pub(crate) name: String,
+    pub since: u32,
+    pub generation: u32,
+    pub created_unix_ms: u64,
+    pub volume_name: String,
+    pub name: String,
     /// The name of the base snapshot. Empty for a full stream.
-    pub(crate) since_name: String,
+    pub since_name: String,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Totals {
-    pub(super) data_blocks: u64,
-    pub(super) zero_blocks: u64,
+pub struct Totals {
+    pub data_blocks: u64,
+    pub zero_blocks: u64,
+}
+
+/// What a complete stream contained.
+#[derive(Debug)]
+pub struct Summary {
+    pub header: Header,
+    pub totals: Totals,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Frame {
+pub(crate) enum Frame {
     Begin(Header),
     Data(Lba, Vec<u8>),
     Zeroes(Lba, u64),
     End(Totals),
 }
 
-pub(super) struct StreamWriter<W> {
+pub(crate) struct StreamWriter<W> {
     out: W,
     number: u32,
     totals: Totals,
@@ -66,7 +73,7 @@ pub(super) struct StreamWriter<W> {
 }
 
 impl<W: Write> StreamWriter<W> {
-    pub(super) fn new(out: W, begin: &Header) -> std::io::Result<Self> {
+    pub(crate) fn new(out: W, begin: &Header) -> std::io::Result<Self> {
         let mut sink = Self {
             out,
             number: 0,
@@ -91,7 +98,7 @@ impl<W: Write> StreamWriter<W> {
     }
 
     /// Appends whole blocks, which must come in ascending order. Zero blocks are written as runs without data.
-    pub(super) fn blocks(&mut self, range: BlockRange, bytes: &[u8]) -> std::io::Result<()> {
+    pub(crate) fn blocks(&mut self, range: BlockRange, bytes: &[u8]) -> std::io::Result<()> {
         let block_bytes = BLOCK_BYTES as usize;
         assert_eq!(bytes.len(), range.blocks().0 as usize * block_bytes);
         let is_zero = |block: &[u8]| block.iter().all(|b| *b == 0);
@@ -137,7 +144,7 @@ impl<W: Write> StreamWriter<W> {
     }
 
     /// Writes the end frame. Without it, a reader treats the stream as truncated.
-    pub(super) fn end(mut self) -> std::io::Result<(W, Totals)> {
+    pub(crate) fn end(mut self) -> std::io::Result<(W, Totals)> {
         self.end_zeroes()?;
         let totals = self.totals;
         let counts = [totals.data_blocks, totals.zero_blocks].map(u64::to_le_bytes);
@@ -166,7 +173,7 @@ impl<W: Write> StreamWriter<W> {
 }
 
 /// Reads a stream as untrusted input, and validates every frame.
-pub(super) struct StreamReader<R> {
+pub(crate) struct StreamReader<R> {
     input: R,
     number: u32,
     totals: Totals,
@@ -175,15 +182,15 @@ pub(super) struct StreamReader<R> {
     size_blocks: u64,
 }
 
-fn corrupt(what: impl std::fmt::Display) -> Failure {
-    Failure::error(format!(
+fn corrupt(what: impl std::fmt::Display) -> JobError {
+    JobError::Failed(format!(
         "the stream is corrupt: {what}; nothing after that point was written; export the snapshot again"
     ))
 }
 
 impl<R: Read> StreamReader<R> {
     /// Reads the first frame, which describes the stream.
-    pub(super) fn new(input: R) -> Result<(Self, Header), Failure> {
+    pub(crate) fn new(input: R) -> Result<(Self, Header), JobError> {
         let mut source = Self {
             input,
             number: 0,
@@ -192,8 +199,8 @@ impl<R: Read> StreamReader<R> {
             size_blocks: 0,
         };
         let Frame::Begin(begin) = source.next()? else {
-            return Err(Failure::error(
-                "the input is not a stream from `ubsctl snapshot export`",
+            return Err(JobError::Failed(
+                "the input is not a stream from `ubsctl snapshot export`".into(),
             ));
         };
         source.size_blocks = begin.size_blocks;
@@ -201,7 +208,7 @@ impl<R: Read> StreamReader<R> {
     }
 
     /// Reads the next frame. Do not call this after [`Frame::End`].
-    pub(super) fn next(&mut self) -> Result<Frame, Failure> {
+    pub(crate) fn next(&mut self) -> Result<Frame, JobError> {
         let mut header = [0; HEADER_BYTES];
         self.fill(&mut header)?;
         let word = |at: usize| {
@@ -214,8 +221,8 @@ impl<R: Read> StreamReader<R> {
         let half = |at: usize| u16::from_le_bytes([header[at], header[at + 1]]);
         let (kind, version, number, len) = (half(4), half(6), word(8), word(12) as usize);
         if self.number == 0 && (kind != BEGIN || number != 0 || len > BODY_BYTES_MAX) {
-            return Err(Failure::error(
-                "the input is not a stream from `ubsctl snapshot export`",
+            return Err(JobError::Failed(
+                "the input is not a stream from `ubsctl snapshot export`".into(),
             ));
         }
         if len > BODY_BYTES_MAX {
@@ -240,7 +247,7 @@ impl<R: Read> StreamReader<R> {
             )));
         }
         if version != VERSION {
-            return Err(Failure::error(format!(
+            return Err(JobError::Failed(format!(
                 "the stream has version {version}, but this ubsctl supports version {VERSION}; use a newer ubsctl"
             )));
         }
@@ -249,12 +256,12 @@ impl<R: Read> StreamReader<R> {
         frame.ok_or_else(|| corrupt(format!("frame {number} is invalid")))
     }
 
-    fn fill(&mut self, into: &mut [u8]) -> Result<(), Failure> {
+    fn fill(&mut self, into: &mut [u8]) -> Result<(), JobError> {
         self.input.read_exact(into).map_err(|error| {
             if error.kind() == std::io::ErrorKind::UnexpectedEof {
                 corrupt("it is truncated")
             } else {
-                Failure::error(format!("cannot read the stream: {error}"))
+                JobError::Failed(format!("cannot read the stream: {error}"))
             }
         })
     }
@@ -349,7 +356,7 @@ fn parse_header(body: &[u8]) -> Option<Header> {
 }
 
 /// Splits a range into pieces that each fit into one data frame.
-pub(super) fn pieces(start: Lba, blocks: u32) -> impl Iterator<Item = BlockRange> {
+pub(crate) fn pieces(start: Lba, blocks: u32) -> impl Iterator<Item = BlockRange> {
     let range = BlockRange::new(start, Blocks(blocks));
     range
         .into_iter()
@@ -390,7 +397,7 @@ mod test {
         bytes
     }
 
-    fn frames(bytes: &[u8]) -> Result<Vec<Frame>, Failure> {
+    fn frames(bytes: &[u8]) -> Result<Vec<Frame>, JobError> {
         let (mut source, begun) = StreamReader::new(bytes)?;
         let mut frames = vec![Frame::Begin(begun)];
         while !matches!(frames.last(), Some(Frame::End(_))) {

@@ -2,9 +2,9 @@
 //!
 //! The reader treats a refusal like an offline store, and retries until its timeout.
 
-use crate::context::Context;
-use crate::failure::Failure;
+use crate::cluster::Cluster;
 use crate::storaged_pool::{Query, SERVERS_MAX, SliceCommand, StoragedPool, locate};
+use backup::jobs::JobError;
 use backup::snapshot_reader::Connector;
 use control_api::{Liveness, SliceView, VolumeView};
 use nvmf::initiator::OneShotError;
@@ -20,11 +20,11 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Fails if the online servers of the volume all refuse to describe the snapshot to this identity.
 pub(crate) async fn check(
-    context: &Context,
+    cluster: Cluster<'_>,
     volume: &VolumeView,
     generation: Generation,
-) -> Result<(), Failure> {
-    let role = context.client.identity().map(|own| own.name().role);
+) -> Result<(), JobError> {
+    let role = cluster.client.identity().map(|own| own.name().role);
     let Some(role) = role.filter(|role| !matches!(role, Role::Admin | Role::Backup)) else {
         return Ok(());
     };
@@ -39,11 +39,11 @@ pub(crate) async fn check(
     if slices.is_empty() {
         return Ok(());
     }
-    let connector = Connector::for_reader(&context.client).await?;
+    let connector = Connector::for_reader(cluster.client).await?;
     let pool = StoragedPool::start(connector)
         .await
-        .map_err(Failure::Error)?;
-    for (storaged, nsid) in locate(context, slices).await? {
+        .map_err(JobError::Failed)?;
+    for (storaged, nsid) in locate(cluster, slices).await? {
         let command = SliceCommand::ReadPresence {
             from: RegionIndex(0),
             regions: 1,
@@ -68,5 +68,5 @@ pub(crate) async fn check(
     if role == Role::Csi {
         message += &format!(", or run `ubsctl security give-to-csi {name}` as an administrator");
     }
-    Err(Failure::Error(message))
+    Err(JobError::Failed(message))
 }

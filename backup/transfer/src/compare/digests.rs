@@ -1,10 +1,10 @@
 //! Fetches digests of a snapshot's data from each replica, for `ubsctl snapshot compare`. A snapshot never changes once
 //! all in-sync replicas have completed it, so this needs no coordination with the host that has the volume attached.
 
-use super::compare_findings::ChunkState;
-use crate::context::Context;
-use crate::failure::Failure;
+use super::findings::ChunkState;
+use crate::cluster::Cluster;
 use crate::storaged_pool::{Query, SliceCommand, Storaged, StoragedPool, locate};
+use backup::jobs::JobError;
 use backup::snapshot_reader::Connector;
 use control_api::{SliceView, VolumeView};
 use futures::future::join_all;
@@ -65,12 +65,12 @@ type Piece = (BlockRange, Vec<(StoreId, Vec<ChunkState>)>);
 impl<'a> Replicas<'a> {
     /// Prepares the comparison without contacting any store. `bytes_per_s_max` applies to each store.
     pub(super) async fn begin(
-        context: &Context,
+        cluster: Cluster<'_>,
         volume: &'a VolumeView,
         generation: Generation,
         bytes_per_s_max: Option<u64>,
-    ) -> Result<Self, Failure> {
-        let locations = locate(context, &volume.slices).await?;
+    ) -> Result<Self, JobError> {
+        let locations = locate(cluster, &volume.slices).await?;
         let replica = |(slice, (storaged, nsid)): (&'a SliceView, _)| Replica {
             slice,
             storaged,
@@ -87,15 +87,15 @@ impl<'a> Replicas<'a> {
                 OnceCell::from("out of sync".to_owned())
             },
         };
-        let connector = Connector::for_reader(&context.client).await?;
+        let connector = Connector::for_reader(cluster.client).await?;
         Ok(Self {
             volume,
             generation,
             bytes_per_s_max,
-            timeout: context.timeout,
+            timeout: cluster.timeout,
             pool: StoragedPool::start(connector)
                 .await
-                .map_err(Failure::Error)?,
+                .map_err(JobError::Failed)?,
             all: volume.slices.iter().zip(locations).map(replica).collect(),
         })
     }

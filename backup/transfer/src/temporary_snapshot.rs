@@ -4,12 +4,10 @@
 //! Each export registers a temporary host in metad and names its snapshot after it. The heartbeats of that host show
 //! whether the export is still running.
 
-use crate::context::Context;
-use crate::failure::Failure;
-use crate::lookup::named;
-use crate::output::eprint_line;
-use crate::volume::temporary_host::{RunNames, RunState, TemporaryHost, run_state};
-use crate::volume::transfer::{Signals, poll};
+use crate::cluster::{Cluster, named};
+use crate::signals::Signals;
+use crate::temporary_host::{RunNames, RunState, TemporaryHost, run_state};
+use backup::jobs::JobError;
 use control_api::{Liveness, SnapshotView, VolumeView};
 use control_state::RefusalCode;
 use shardmap::units::VolumeId;
@@ -22,7 +20,7 @@ const CREATE_ATTEMPTS_MAX: u32 = 16;
 /// How long the cleanup waits for a pending snapshot before it leaves it to the next export.
 const PENDING_WAIT: Duration = Duration::from_secs(10);
 
-pub(super) struct TemporarySnapshot {
+pub(crate) struct TemporarySnapshot {
     volume: VolumeId,
     host: TemporaryHost,
     /// When the wait for the snapshot times out. The cleanup does not wait beyond it.
@@ -31,9 +29,9 @@ pub(super) struct TemporarySnapshot {
 
 impl TemporarySnapshot {
     /// Registers the host. Call [`Self::delete`] afterwards, whether or not [`Self::create`] succeeds.
-    pub(super) async fn prepare(context: &Context, volume: VolumeId) -> Result<Self, Failure> {
+    pub(crate) async fn prepare(cluster: Cluster<'_>, volume: VolumeId) -> Result<Self, JobError> {
         let run = Uuid::new_v4();
-        let host = TemporaryHost::register(context, run, run_names(volume).name(run)).await?;
+        let host = TemporaryHost::register(cluster, run, run_names(volume).name(run)).await?;
         Ok(Self {
             volume,
             host,
@@ -41,20 +39,20 @@ impl TemporarySnapshot {
         })
     }
 
-    pub(super) async fn create(
+    pub(crate) async fn create(
         &mut self,
-        context: &Context,
+        cluster: Cluster<'_>,
         signals: &mut Signals,
-    ) -> Result<SnapshotView, Failure> {
+    ) -> Result<SnapshotView, JobError> {
         let (volume, name) = (self.volume, &self.host.name);
         signals
-            .interruptible(self.host.until_online(context))
+            .interruptible(self.host.until_online(cluster))
             .await?;
         for attempt in 1.. {
             signals
-                .interruptible(until_none_pending(context, volume))
+                .interruptible(until_none_pending(cluster, volume))
                 .await?;
-            match context
+            match cluster
                 .client
                 .create_snapshot([volume].into(), name.clone())
                 .await
@@ -66,15 +64,15 @@ impl TemporarySnapshot {
                 Err(error) => return Err(error.into()),
             }
         }
-        let complete = async || match find(context, volume, name).await? {
+        let complete = async || match cluster.snapshot(volume, name).await? {
             Some(snapshot) => Ok(Some(snapshot).filter(|snapshot| !snapshot.pending)),
-            None => Err(Failure::error(format!(
+            None => Err(JobError::Failed(format!(
                 "the temporary snapshot {name} was deleted; run the export again"
             ))),
         };
-        self.deadline = Some(Instant::now() + context.timeout);
+        self.deadline = Some(Instant::now() + cluster.timeout);
         let wait = poll_snapshot(
-            context,
+            cluster,
             volume,
             "the temporary snapshot to complete",
             complete,
@@ -83,10 +81,10 @@ impl TemporarySnapshot {
     }
 
     /// Deletes the snapshot, if it exists, and removes the host.
-    pub(super) async fn delete(self, context: &Context) -> Result<(), Failure> {
+    pub(crate) async fn delete(self, cluster: Cluster<'_>) -> Result<(), JobError> {
         let limit = Instant::now() + PENDING_WAIT;
         let deadline = self.deadline.map_or(limit, |deadline| deadline.min(limit));
-        let deleted = delete(context, self.volume, &self.host.name, deadline).await;
+        let deleted = delete(cluster, self.volume, &self.host.name, deadline).await;
         // A snapshot that remains is recognized by its name, so it does not need the host.
         let removed = self.host.remove().await;
         deleted.and(removed)
@@ -97,26 +95,14 @@ fn run_names(volume: VolumeId) -> RunNames {
     RunNames::new("export", &volume.to_string())
 }
 
-pub(super) async fn find(
-    context: &Context,
-    volume: VolumeId,
-    name: &str,
-) -> Result<Option<SnapshotView>, Failure> {
-    let found = context
-        .client
-        .snapshots(named(&format!("{volume}@{name}")))
-        .await?;
-    Ok(found.list.into_iter().next())
-}
-
 /// Waits until the volume has no pending snapshot, because it can have only one.
-async fn until_none_pending(context: &Context, volume: VolumeId) -> Result<(), Failure> {
+async fn until_none_pending(cluster: Cluster<'_>, volume: VolumeId) -> Result<(), JobError> {
     let idle = async || {
-        let volume = context.volume(&volume.to_string()).await?;
+        let volume = cluster.volume(volume).await?;
         Ok(volume.pending_snapshot.is_empty().then_some(()))
     };
     poll_snapshot(
-        context,
+        cluster,
         volume,
         "a pending snapshot of the volume to complete",
         idle,
@@ -126,22 +112,22 @@ async fn until_none_pending(context: &Context, volume: VolumeId) -> Result<(), F
 
 /// Calls [`poll`], and adds to a timeout error why the snapshot cannot complete, if that is known.
 async fn poll_snapshot<T>(
-    context: &Context,
+    cluster: Cluster<'_>,
     volume: VolumeId,
     what: &str,
-    mut check: impl AsyncFnMut() -> Result<Option<T>, Failure>,
-) -> Result<T, Failure> {
+    mut check: impl AsyncFnMut() -> Result<Option<T>, JobError>,
+) -> Result<T, JobError> {
     let mut cause = None;
     let check = async || {
         let ended = check().await.transpose();
         if ended.is_none() {
-            cause = why_pending(&context.volume(&volume.to_string()).await?);
+            cause = why_pending(&cluster.volume(volume).await?);
         }
         Ok(ended)
     };
-    let ended = poll(context, what, check).await;
+    let ended = cluster.poll(what, check).await;
     ended.map_err(|failure| match cause {
-        Some(cause) => Failure::error(format!("{failure}. {cause}")),
+        Some(cause) => JobError::Failed(format!("{failure}. {cause}")),
         None => failure,
     })?
 }
@@ -165,22 +151,22 @@ fn why_pending(volume: &VolumeView) -> Option<String> {
 
 /// Deletes the snapshot. metad refuses to delete a pending snapshot, so this waits for its completion until `deadline`.
 async fn delete(
-    context: &Context,
+    cluster: Cluster<'_>,
     volume: VolumeId,
     name: &str,
     deadline: Instant,
-) -> Result<(), Failure> {
-    let settled = async || match find(context, volume, name).await? {
+) -> Result<(), JobError> {
+    let settled = async || match cluster.snapshot(volume, name).await? {
         Some(found) if found.pending && Instant::now() < deadline => Ok(None),
         found => Ok(Some(found)),
     };
-    let Some(snapshot) = poll(context, "the snapshot to complete", settled).await? else {
+    let Some(snapshot) = cluster.poll("the snapshot to complete", settled).await? else {
         return Ok(());
     };
     if snapshot.pending {
-        return Err(Failure::error(format!("{name} is still pending")));
+        return Err(JobError::Failed(format!("{name} is still pending")));
     }
-    match context
+    match cluster
         .client
         .delete_snapshot(volume, snapshot.generation)
         .await
@@ -191,12 +177,12 @@ async fn delete(
 }
 
 /// Deletes the completed snapshots and the hosts of dead exports of this volume.
-pub(super) async fn remove_leftovers(
-    context: &Context,
+pub(crate) async fn remove_leftovers(
+    cluster: Cluster<'_>,
     volume: &VolumeView,
-) -> Result<(), Failure> {
+) -> Result<(), JobError> {
     let names = run_names(volume.id);
-    let snapshots = context
+    let snapshots = cluster
         .client
         .snapshots(named(&volume.id.to_string()))
         .await?;
@@ -205,13 +191,13 @@ pub(super) async fn remove_leftovers(
         .iter()
         .filter(|s| !s.pending && names.contains(&s.name))
     {
-        if run_state(context, &snapshot.name).await? != RunState::Running {
-            eprint_line(&format!(
-                "ubsctl: deleting snapshot {}@{}, left by an export that did not finish",
+        if run_state(cluster, &snapshot.name).await? != RunState::Running {
+            cluster.observer.notice(&format!(
+                "deleting snapshot {}@{}, left by an export that did not finish",
                 volume.name, snapshot.name
             ));
-            delete(context, volume.id, &snapshot.name, Instant::now()).await?;
+            delete(cluster, volume.id, &snapshot.name, Instant::now()).await?;
         }
     }
-    names.remove_dead_hosts(context).await
+    names.remove_dead_hosts(cluster).await
 }

@@ -18,7 +18,7 @@ pub(super) enum ChunkState {
 
 /// A problem that the comparison has found in a range.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Finding {
+pub enum Finding {
     /// The replicas differ. The stores are grouped by their content, the largest group first.
     Differs(Vec<Vec<StoreId>>),
     Unreadable(StoreId),
@@ -26,7 +26,7 @@ pub(super) enum Finding {
 
 impl Finding {
     /// Returns the stores that differ from the majority, or none if there is no majority.
-    pub(super) fn minority(&self) -> Vec<StoreId> {
+    pub fn minority(&self) -> Vec<StoreId> {
         let Self::Differs(groups) = self else {
             return Vec::new();
         };
@@ -61,23 +61,23 @@ fn names(stores: &[StoreId]) -> String {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Found {
-    pub(super) start: Lba,
-    pub(super) blocks: u64,
-    pub(super) what: Finding,
+pub struct Found {
+    pub start: Lba,
+    pub blocks: u64,
+    pub what: Finding,
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Findings {
+pub struct Findings {
     /// The number of blocks for which at least two stores answered.
-    pub(super) compared_blocks: u64,
+    pub compared_blocks: u64,
     /// The number of blocks for which only one store answered, or none.
-    pub(super) uncompared_blocks: u64,
-    pub(super) differing_blocks: u64,
+    pub uncompared_blocks: u64,
+    pub differing_blocks: u64,
     /// The number of unreadable blocks, summed over all stores.
-    pub(super) unreadable_blocks: u64,
-    pub(super) listed: Vec<Found>,
-    pub(super) unlisted: u64,
+    pub unreadable_blocks: u64,
+    pub listed: Vec<Found>,
+    pub unlisted: u64,
 }
 
 impl Findings {

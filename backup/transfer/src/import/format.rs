@@ -1,7 +1,7 @@
 //! Recognizes input that is not a raw disk image, and explains how to import it.
 
 use super::sectors::{field, has};
-use crate::snapshot::stream::is_stream;
+use crate::stream::is_stream;
 use std::path::Path;
 use trust::saved_text;
 

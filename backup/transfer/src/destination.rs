@@ -1,18 +1,20 @@
 //! Writes an exported image to a sparse file, a block device or a stream.
 
-use super::partial_file::PartialFile;
-use crate::failure::Failure;
-use crate::snapshot::import::Target;
-use crate::snapshot::import::target_name::refuse_missing_device;
-use crate::volume::transfer::cannot;
+use crate::file_io::{cannot, is_same_file};
+use crate::observer::Observer;
+use crate::partial_file::PartialFile;
+use crate::target::Target;
+use crate::target_name::refuse_missing_device;
+use backup::jobs::JobError;
 use rustix::fs::{Mode, OFlags, SeekFrom, seek};
 use rustix::io::Errno;
 use shardmap::units::BLOCK_BYTES;
-use std::fs::{File, Metadata};
+use std::fs::File;
 use std::io::{ErrorKind, IsTerminal as _, Write as _};
 use std::os::fd::AsFd as _;
-use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
+use std::os::unix::fs::FileTypeExt as _;
 use std::path::{Path, PathBuf};
+use tokio::sync::mpsc;
 use volume::is_zero;
 
 const BLOCK: usize = BLOCK_BYTES as usize;
@@ -24,6 +26,31 @@ static ZEROES: [u8; 128 << 10] = [0; 128 << 10];
 pub(crate) struct Piece {
     pub(crate) offset: u64,
     pub(crate) bytes: Vec<u8>,
+}
+
+pub(crate) async fn send(queue: &mpsc::Sender<Piece>, offset: u64, bytes: Vec<u8>) {
+    if queue.send(Piece { offset, bytes }).await.is_err() {
+        // The writer has failed. Its error ends the export, and must not be masked by one from here.
+        std::future::pending::<()>().await;
+    }
+}
+
+/// Yields pieces up to the empty one at `size_bytes`, or an error if the reader stops before it.
+pub(crate) fn receive(
+    mut queue: mpsc::Receiver<Piece>,
+    size_bytes: u64,
+) -> impl Iterator<Item = Result<Piece, JobError>> {
+    let mut finished = false;
+    std::iter::from_fn(move || {
+        if finished {
+            return None;
+        }
+        let piece = queue.blocking_recv();
+        finished = piece
+            .as_ref()
+            .is_none_or(|piece| piece.offset == size_bytes);
+        Some(piece.ok_or_else(|| JobError::Failed("the export was cancelled".into())))
+    })
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -49,7 +76,12 @@ pub(crate) struct Opened {
 }
 
 /// Checks and opens `--to`. A device is not modified yet.
-pub(crate) fn open(to: &Path, size_bytes: u64, confirmed: bool) -> Result<Opened, Failure> {
+pub(crate) fn open(
+    to: &Path,
+    size_bytes: u64,
+    confirmed: bool,
+    observer: &'static dyn Observer,
+) -> Result<Opened, JobError> {
     let name = Path::new("standard output");
     let stdout = std::io::stdout().as_fd().try_clone_to_owned();
     let stdout = File::from(stdout.map_err(|e| cannot("open", name, e))?);
@@ -69,7 +101,7 @@ pub(crate) fn open(to: &Path, size_bytes: u64, confirmed: bool) -> Result<Opened
         }
         Ok(found) if found.is_dir() => {
             let to = to.display();
-            return Err(Failure::usage(format!(
+            return Err(JobError::Usage(format!(
                 "{to} is a directory; name a file in it"
             )));
         }
@@ -80,13 +112,13 @@ pub(crate) fn open(to: &Path, size_bytes: u64, confirmed: bool) -> Result<Opened
         Err(error) if error.kind() != ErrorKind::NotFound => return Err(cannot("open", to, error)),
         Ok(_) | Err(_) => {
             refuse_missing_device(to)?;
-            let (created, file) = PartialFile::create(to)?;
+            let (created, file) = PartialFile::create(to, observer)?;
             partial = Some(created);
             (file, to, Kind::File)
         }
     };
     if file.is_terminal() {
-        return Err(Failure::usage(format!(
+        return Err(JobError::Usage(format!(
             "{} is a terminal, and the image is binary data; redirect it, or name a file with --to",
             path.display()
         )));
@@ -101,22 +133,17 @@ pub(crate) fn open(to: &Path, size_bytes: u64, confirmed: bool) -> Result<Opened
     })
 }
 
-pub(super) fn is_same_file(file: &File, other: &Metadata) -> bool {
-    let same = |ours: Metadata| (ours.dev(), ours.ino()) == (other.dev(), other.ino());
-    file.metadata().is_ok_and(same)
-}
-
-fn open_device(path: &Path, confirmed: bool) -> Result<File, Failure> {
+fn open_device(path: &Path, confirmed: bool) -> Result<File, JobError> {
     let shown = path.display();
     if !confirmed {
-        return Err(Failure::Unsafe(format!(
+        return Err(JobError::Unsafe(format!(
             "exporting to {shown} overwrites the data on that device; add --yes to confirm"
         )));
     }
     let flags = OFlags::WRONLY | OFlags::EXCL | OFlags::CLOEXEC;
     match rustix::fs::open(path, flags, Mode::empty()) {
         Ok(device) => Ok(device.into()),
-        Err(Errno::BUSY) => Err(Failure::Unsafe(format!(
+        Err(Errno::BUSY) => Err(JobError::Unsafe(format!(
             "{shown} is in use; unmount it, or stop the program or RAID or LVM device that holds it"
         ))),
         Err(error) => Err(cannot("open", path, error)),
@@ -125,7 +152,7 @@ fn open_device(path: &Path, confirmed: bool) -> Result<File, Failure> {
 
 impl Destination {
     /// Makes sure that an image of this size fits.
-    fn reserve(&self, size_bytes: u64) -> Result<(), Failure> {
+    fn reserve(&self, size_bytes: u64) -> Result<(), JobError> {
         let path = &self.path;
         match self.kind {
             Kind::Stream => Ok(()),
@@ -139,7 +166,7 @@ impl Destination {
                 if length >= size_bytes {
                     return Ok(());
                 }
-                Err(Failure::usage(format!(
+                Err(JobError::Usage(format!(
                     "{} has {length} bytes, but the volume has {size_bytes}; use a larger device",
                     path.display()
                 )))
@@ -151,8 +178,8 @@ impl Destination {
     pub(crate) fn write(
         self,
         size_bytes: u64,
-        pieces: impl Iterator<Item = Result<Piece, Failure>>,
-    ) -> Result<(), Failure> {
+        pieces: impl Iterator<Item = Result<Piece, JobError>>,
+    ) -> Result<(), JobError> {
         // The volume may have grown since the destination was opened.
         self.reserve(size_bytes)?;
         let Self { file, path, kind } = self;
@@ -167,8 +194,8 @@ impl Destination {
 /// Writes the pieces to a file, and leaves a hole for every zero block.
 fn write_file(
     file: &Target,
-    pieces: impl Iterator<Item = Result<Piece, Failure>>,
-) -> Result<(), Failure> {
+    pieces: impl Iterator<Item = Result<Piece, JobError>>,
+) -> Result<(), JobError> {
     for piece in pieces {
         let Piece { offset, bytes } = piece?;
         let zero: Vec<bool> = bytes.chunks(BLOCK).map(is_zero).collect();
@@ -189,8 +216,8 @@ fn write_file(
 fn write_device(
     device: &Target,
     size_bytes: u64,
-    pieces: impl Iterator<Item = Result<Piece, Failure>>,
-) -> Result<(), Failure> {
+    pieces: impl Iterator<Item = Result<Piece, JobError>>,
+) -> Result<(), JobError> {
     let mut position = DEVICE_HEAD_BYTES.min(size_bytes);
     device.zero(0, position)?;
     device.sync()?;
@@ -215,8 +242,8 @@ fn write_device(
 fn write_stream(
     mut stream: &File,
     path: &Path,
-    pieces: impl Iterator<Item = Result<Piece, Failure>>,
-) -> Result<(), Failure> {
+    pieces: impl Iterator<Item = Result<Piece, JobError>>,
+) -> Result<(), JobError> {
     let failed = |error| cannot("write to", path, error);
     let mut position = 0;
     for piece in pieces {
@@ -244,7 +271,7 @@ mod test {
 
     const MIB: usize = 1 << 20;
 
-    fn piece(offset: usize, fill: u8, length: usize) -> Result<Piece, Failure> {
+    fn piece(offset: usize, fill: u8, length: usize) -> Result<Piece, JobError> {
         Ok(Piece {
             offset: offset as u64,
             bytes: vec![fill; length],
@@ -252,7 +279,7 @@ mod test {
     }
 
     /// Exports a 3 MiB volume to a file of 4 MiB that stands in for a device with old data.
-    fn device_after(last: Result<Piece, Failure>) -> (Result<(), Failure>, Vec<u8>) {
+    fn device_after(last: Result<Piece, JobError>) -> (Result<(), JobError>, Vec<u8>) {
         let device = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&device, vec![9; 4 * MIB]).unwrap();
         let target = Target::new(device.reopen().unwrap(), device.path());
@@ -264,7 +291,7 @@ mod test {
     #[test]
     fn a_device_gets_zeroes_for_holes_and_keeps_what_lies_beyond_the_volume() {
         let (result, content) = device_after(piece(3 * MIB, 0, 0));
-        assert_eq!(result, Ok(()));
+        result.unwrap();
         let mut expected = vec![0; 4 * MIB];
         expected[..BLOCK].fill(1);
         expected[2 * MIB..][..BLOCK].fill(2);
@@ -274,7 +301,7 @@ mod test {
 
     #[test]
     fn a_failed_export_leaves_the_start_of_a_device_blank() {
-        let (result, content) = device_after(Err(Failure::error("cancelled")));
+        let (result, content) = device_after(Err(JobError::Failed("cancelled".into())));
         assert!(result.is_err());
         assert!(is_zero(&content[..MIB]));
     }

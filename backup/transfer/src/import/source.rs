@@ -1,7 +1,7 @@
 //! Reads the image to import, and skips its holes and zero blocks.
 
-use crate::failure::Failure;
-use crate::volume::transfer::{REQUEST_BLOCKS_MAX, cannot};
+use crate::file_io::{REQUEST_BLOCKS_MAX, cannot};
+use backup::jobs::JobError;
 use rustix::fs::{Mode, OFlags, SeekFrom, seek};
 use rustix::io::Errno;
 use shardmap::units::{BLOCK_BYTES, BlockRange, Blocks, Lba};
@@ -21,11 +21,12 @@ const CHUNK_BYTES: u64 = REQUEST_BLOCKS_MAX as u64 * BLOCK;
 /// Receives the image in ascending order.
 pub(super) trait Sink {
     /// Receives whole blocks, none of which is zero.
-    fn data(&mut self, range: BlockRange, bytes: &[u8]) -> Result<(), Failure>;
+    fn data(&mut self, range: BlockRange, bytes: &[u8]) -> Result<(), JobError>;
     /// Reports that the input has been read up to this byte.
     fn progress(&mut self, offset: u64);
 }
 
+#[derive(Debug)]
 pub(super) struct Source {
     file: File,
     /// The name of the input, for messages.
@@ -38,7 +39,7 @@ pub(super) struct Source {
     head: Vec<u8>,
 }
 
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Debug)]
 enum Kind {
     File { modified: SystemTime },
     Device,
@@ -47,7 +48,11 @@ enum Kind {
 
 impl Source {
     /// Opens a file, a block device, a pipe, or `-` for standard input. `size` is `--size`.
-    pub(super) fn open(from: &Path, size: Option<u64>, allow_short: bool) -> Result<Self, Failure> {
+    pub(super) fn open(
+        from: &Path,
+        size: Option<u64>,
+        allow_short: bool,
+    ) -> Result<Self, JobError> {
         let stream = Kind::Stream { allow_short };
         let is_stdin = from == Path::new("-");
         let (file, path, kind) = if is_stdin {
@@ -61,7 +66,7 @@ impl Source {
             (file, from, kind.unwrap_or(stream))
         };
         if file.is_terminal() {
-            return Err(Failure::usage(format!(
+            return Err(JobError::Usage(format!(
                 "{} is a terminal; pipe the image into ubsctl, or name a file with --from",
                 path.display()
             )));
@@ -81,7 +86,7 @@ impl Source {
         source.head = source.read_next_chunk()?;
         if source.head.is_empty() {
             let path = path.display();
-            return Err(Failure::usage(format!(
+            return Err(JobError::Usage(format!(
                 "{path} is empty; there is nothing to import"
             )));
         }
@@ -110,7 +115,7 @@ impl Source {
     }
 
     /// Passes all non-zero blocks to `sink`, and returns the length of the image in bytes.
-    pub(super) fn copy_to(mut self, sink: &mut impl Sink) -> Result<u64, Failure> {
+    pub(super) fn copy_to(mut self, sink: &mut impl Sink) -> Result<u64, JobError> {
         match self.kind {
             Kind::Stream { allow_short } => return self.copy_stream(allow_short, sink),
             Kind::Device => self.copy_extent(0..self.length, sink)?,
@@ -127,21 +132,21 @@ impl Source {
     }
 
     /// Returns a full chunk unless the input ends.
-    fn read_next_chunk(&self) -> Result<Vec<u8>, Failure> {
+    fn read_next_chunk(&self) -> Result<Vec<u8>, JobError> {
         let mut chunk = Vec::with_capacity(as_index(CHUNK_BYTES));
         let read = (&self.file).take(CHUNK_BYTES).read_to_end(&mut chunk);
         read.map_err(|e| cannot("read", &self.path, e))?;
         Ok(chunk)
     }
 
-    fn copy_stream(&mut self, allow_short: bool, sink: &mut impl Sink) -> Result<u64, Failure> {
+    fn copy_stream(&mut self, allow_short: bool, sink: &mut impl Sink) -> Result<u64, JobError> {
         let mut chunk = std::mem::take(&mut self.head);
         let (path, expected) = (self.path.display(), self.length);
         let mut offset = 0;
         loop {
             let length = chunk.len() as u64;
             if offset + length > expected {
-                return Err(Failure::error(format!(
+                return Err(JobError::Failed(format!(
                     "{path} is longer than --size ({expected} bytes); give the size of the image"
                 )));
             }
@@ -153,7 +158,7 @@ impl Source {
             chunk = self.read_next_chunk()?;
         }
         if offset < expected && !allow_short {
-            return Err(Failure::error(format!(
+            return Err(JobError::Failed(format!(
                 "{path} ended after {offset} of {expected} bytes, so the image may be truncated; \
                  if it is complete, use --size {offset} or --allow-short-input"
             )));
@@ -162,7 +167,7 @@ impl Source {
     }
 
     /// Returns the next range at or after `offset` that is not a hole, widened to block boundaries.
-    fn next_extent(&self, offset: u64) -> Result<Option<Range<u64>>, Failure> {
+    fn next_extent(&self, offset: u64) -> Result<Option<Range<u64>>, JobError> {
         if offset >= self.length {
             return Ok(None);
         }
@@ -179,7 +184,7 @@ impl Source {
         Ok(Some(start / BLOCK * BLOCK..end))
     }
 
-    fn copy_extent(&self, extent: Range<u64>, sink: &mut impl Sink) -> Result<(), Failure> {
+    fn copy_extent(&self, extent: Range<u64>, sink: &mut impl Sink) -> Result<(), JobError> {
         let mut offset = extent.start;
         while offset < extent.end {
             let end = (offset + 1).next_multiple_of(CHUNK_BYTES).min(extent.end);
@@ -194,7 +199,7 @@ impl Source {
 
     /// Fails if the file was modified during the import, for example by a running VM, because the copy would be
     /// inconsistent.
-    fn check_unchanged(&self, modified: SystemTime) -> Result<(), Failure> {
+    fn check_unchanged(&self, modified: SystemTime) -> Result<(), JobError> {
         let now = self
             .file
             .metadata()
@@ -202,7 +207,7 @@ impl Source {
         if now.map_err(|e| cannot("examine", &self.path, e))? == (self.length, modified) {
             return Ok(());
         }
-        Err(Failure::error(format!(
+        Err(JobError::Failed(format!(
             "{} was modified during the import; stop the program that writes to it and try again",
             self.path.display()
         )))
@@ -222,11 +227,11 @@ fn redirected_file(file: &File) -> std::io::Result<Option<Kind>> {
 }
 
 /// Returns the kind of a file or block device, and `None` for a stream.
-fn open_path(path: &Path, size: Option<u64>) -> Result<(File, Option<Kind>), Failure> {
+fn open_path(path: &Path, size: Option<u64>) -> Result<(File, Option<Kind>), JobError> {
     let metadata = std::fs::metadata(path).map_err(|e| cannot("open", path, e))?;
     let (flags, kind) = if metadata.is_dir() {
         let path = path.display();
-        return Err(Failure::usage(format!(
+        return Err(JobError::Usage(format!(
             "{path} is a directory; name an image file, a block device or a pipe"
         )));
     } else if metadata.is_file() {
@@ -248,7 +253,7 @@ fn open_path(path: &Path, size: Option<u64>) -> Result<(File, Option<Kind>), Fai
         Mode::empty(),
     ) {
         Ok(file) => Ok((file.into(), kind)),
-        Err(Errno::BUSY) => Err(Failure::Unsafe(format!(
+        Err(Errno::BUSY) => Err(JobError::Unsafe(format!(
             "{} is in use, so a copy of it would be inconsistent; unmount it first",
             path.display()
         ))),
@@ -256,18 +261,18 @@ fn open_path(path: &Path, size: Option<u64>) -> Result<(File, Option<Kind>), Fai
     }
 }
 
-fn size_needed(path: &Path) -> Failure {
-    Failure::usage(format!(
+fn size_needed(path: &Path) -> JobError {
+    JobError::Usage(format!(
         "the length of {} is not known in advance; give the size of the image with --size",
         path.display()
     ))
 }
 
-fn seekable_length(file: &File, path: &Path, size: Option<u64>) -> Result<u64, Failure> {
+fn seekable_length(file: &File, path: &Path, size: Option<u64>) -> Result<u64, JobError> {
     let length = seek(file, SeekFrom::End(0)).map_err(|e| cannot("examine", path, e))?;
     seek(file, SeekFrom::Start(0)).map_err(|e| cannot("examine", path, e))?;
     match size {
-        Some(size) if size < length => Err(Failure::usage(format!(
+        Some(size) if size < length => Err(JobError::Usage(format!(
             "{} has {length} bytes, more than --size ({size} bytes); raise --size or omit it",
             path.display()
         ))),
@@ -280,7 +285,7 @@ fn as_index(bytes: u64) -> usize {
 }
 
 /// Passes the runs of non-zero blocks of a chunk to `sink`. A partial last block is padded.
-fn emit(offset: u64, mut chunk: Vec<u8>, sink: &mut impl Sink) -> Result<(), Failure> {
+fn emit(offset: u64, mut chunk: Vec<u8>, sink: &mut impl Sink) -> Result<(), JobError> {
     assert!(offset.is_multiple_of(BLOCK));
     let (end, block) = (offset + chunk.len() as u64, as_index(BLOCK));
     chunk.resize(chunk.len().next_multiple_of(block), 0);
@@ -311,7 +316,7 @@ mod test {
     }
 
     impl Sink for Recorder {
-        fn data(&mut self, range: BlockRange, bytes: &[u8]) -> Result<(), Failure> {
+        fn data(&mut self, range: BlockRange, bytes: &[u8]) -> Result<(), JobError> {
             assert_eq!(range.len_bytes(), bytes.len() as u64);
             self.runs.push((range.start().0, range.blocks().0));
             Ok(())
@@ -333,7 +338,7 @@ mod test {
         write(&[1; 3], 1 << 30);
         let mut recorder = Recorder::default();
         let source = Source::open(image.path(), None, false).unwrap();
-        assert_eq!(source.copy_to(&mut recorder), Ok((1 << 30) + 3));
+        assert_eq!(source.copy_to(&mut recorder).unwrap(), (1 << 30) + 3);
         assert_eq!(
             recorder.runs,
             [(1, 2), (4, 1), (31, 1), (32, 1), (1 << 18, 1)]

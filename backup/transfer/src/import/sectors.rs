@@ -7,10 +7,10 @@ use shardmap::device::SectorSize;
 
 /// A sector size, and the structure in the image that calls for it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Detected {
-    pub(super) sector_size: SectorSize,
+pub struct Detected {
+    pub sector_size: SectorSize,
     /// Completes "the image contains".
-    pub(super) evidence: &'static str,
+    pub evidence: &'static str,
 }
 
 /// Examines the first bytes of an image. Returns `None` if nothing in them depends on the sector size.

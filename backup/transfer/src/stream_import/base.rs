@@ -3,10 +3,10 @@
 //! An image file cannot say which snapshot it holds, so each import records that in `IMAGE.ubs-import`, together with
 //! the size and the modification time of the image. A block device has no record.
 
-use super::cannot;
-use crate::failure::Failure;
-use crate::output::eprint_line;
-use crate::snapshot::stream::Header;
+use crate::file_io::cannot;
+use crate::observer::Observer;
+use crate::stream::Header;
+use backup::jobs::JobError;
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
 use std::io::{Read as _, Write as _};
@@ -76,7 +76,12 @@ fn compare(stream: &Header, record: Option<Record>, image: Option<Fingerprint>) 
 }
 
 /// Refuses an incremental stream unless an image file is known to hold its base, or the operator vouches for it.
-pub(super) fn check(target: &Path, stream: &Header, overwrite: bool) -> Result<(), Failure> {
+pub(super) fn check(
+    target: &Path,
+    stream: &Header,
+    overwrite: bool,
+    observer: &dyn Observer,
+) -> Result<(), JobError> {
     let (shown, base) = (
         target.display(),
         format!("{}@{}", stream.volume_name, stream.since_name),
@@ -84,18 +89,18 @@ pub(super) fn check(target: &Path, stream: &Header, overwrite: bool) -> Result<(
     let image = Fingerprint::of(target);
     match compare(stream, read(target), image) {
         Base::Right => Ok(()),
-        Base::Wrong(holds) => Err(Failure::Unsafe(format!(
+        Base::Wrong(holds) => Err(JobError::Unsafe(format!(
             "{shown} holds {holds}, but the stream contains the changes since {base}; import the streams in order, \
              up to {base} first"
         ))),
         // A block device can never be verified, and scripts written for release 0.2 pass no option.
         Base::Unknown(reason) if overwrite || image.is_none() => {
-            eprint_line(&format!(
-                "ubsctl: assuming that {shown} holds {base}; this cannot be verified, because {reason}"
+            observer.notice(&format!(
+                "assuming that {shown} holds {base}; this cannot be verified, because {reason}"
             ));
             Ok(())
         }
-        Base::Unknown(reason) => Err(Failure::Unsafe(format!(
+        Base::Unknown(reason) => Err(JobError::Unsafe(format!(
             "cannot verify that {shown} holds {base}, because {reason}; if you are sure that it does, add --overwrite"
         ))),
     }
@@ -103,23 +108,23 @@ pub(super) fn check(target: &Path, stream: &Header, overwrite: bool) -> Result<(
 
 /// Records that an import has started. Call this before the first write. If the record cannot be written, an older one
 /// no longer matches the image's modification time, so it does no harm.
-pub(super) fn record_start(target: &Path, stream: &Header) {
+pub(super) fn record_start(target: &Path, stream: &Header, observer: &dyn Observer) {
     if Fingerprint::of(target).is_some()
         && let Err(failure) = write(target, stream, None)
     {
-        eprint_line(&format!(
-            "ubsctl: {failure}; if this import is interrupted, repeating it needs --overwrite"
+        observer.notice(&format!(
+            "{failure}; if this import is interrupted, repeating it needs --overwrite"
         ));
     }
 }
 
 /// Records that the import is complete. Call this after the target is synced.
-pub(super) fn record_end(target: &Path, stream: &Header) {
+pub(super) fn record_end(target: &Path, stream: &Header, observer: &dyn Observer) {
     if let Some(image) = Fingerprint::of(target)
         && let Err(failure) = write(target, stream, Some(image))
     {
-        eprint_line(&format!(
-            "ubsctl: {failure}; the next incremental import needs --overwrite"
+        observer.notice(&format!(
+            "{failure}; the next incremental import needs --overwrite"
         ));
     }
 }
@@ -134,7 +139,7 @@ fn read(target: &Path) -> Option<Record> {
     serde_json::from_reader(file.take(RECORD_BYTES_MAX)).ok()
 }
 
-fn write(target: &Path, stream: &Header, image: Option<Fingerprint>) -> Result<(), Failure> {
+fn write(target: &Path, stream: &Header, image: Option<Fingerprint>) -> Result<(), JobError> {
     let record = Record {
         volume: stream.volume,
         since: stream.since,
@@ -147,5 +152,5 @@ fn write(target: &Path, stream: &Header, image: Option<Fingerprint>) -> Result<(
         file.write_all(&serde_json::to_vec(&record)?)?;
         file.sync_all()
     });
-    written.map_err(|e| cannot("write", &path, &e))
+    written.map_err(|e| cannot("write", &path, e))
 }

@@ -1,7 +1,7 @@
 //! Detects a truncated image, by the length that its partition table or file system records.
 
 use super::sectors::{field, has, mbr_partitions, sector_field};
-use crate::failure::Failure;
+use backup::jobs::JobError;
 
 /// The length that an image must have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,12 +35,12 @@ impl RecordedLength {
     }
 
     /// Fails if `length` is too short. `subject` names the input or the option that has this length.
-    pub(super) fn check(self, subject: &str, length: u64) -> Result<(), Failure> {
+    pub(super) fn check(self, subject: &str, length: u64) -> Result<(), JobError> {
         let Self { bytes, structure } = self;
         if length >= bytes {
             return Ok(());
         }
-        Err(Failure::usage(format!(
+        Err(JobError::Usage(format!(
             "the image is truncated: its {structure} needs {bytes} bytes, but {subject} has only {length}. Copy or \
              download it again.\nIf it was shortened on purpose, add --raw."
         )))
