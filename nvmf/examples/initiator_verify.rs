@@ -11,6 +11,7 @@
 
 use nvmf::initiator::{AssociationId, Config, Failure, Initiator, InitiatorEvent, Reply, Request};
 use nvmf::proto::identify::{IdentifyNamespace, cns};
+use reactor::sim::Prng;
 use reactor::uring::{UringConfig, UringDriver};
 use reactor::{App, Completion, Driver, Event, Token};
 use std::collections::BTreeMap;
@@ -107,7 +108,7 @@ struct Verify {
     initiator: Initiator,
     association: Option<AssociationId>,
     stage: Stage,
-    random: u64,
+    random: Prng,
     /// The last version written to each block, or `None` if its content is unknown.
     versions: Vec<Option<u64>>,
     version: u64,
@@ -145,7 +146,7 @@ impl Verify {
             initiator: Initiator::new(config),
             association: None,
             stage: Stage::Connecting,
-            random: options.seed,
+            random: Prng::new(options.seed),
             versions: Vec::new(),
             version: 0,
             busy: BTreeMap::new(),
@@ -158,14 +159,6 @@ impl Verify {
             ended_ns: 0,
             options,
         }
-    }
-
-    fn below(&mut self, n: u64) -> u64 {
-        self.random = self
-            .random
-            .wrapping_mul(6_364_136_223_846_793_005)
-            .wrapping_add(1_442_695_040_888_963_407);
-        (self.random >> 33) % n
     }
 
     fn problem(&mut self, io: &mut dyn Driver, text: String) {
@@ -306,15 +299,15 @@ impl Verify {
     /// Builds a random request for an idle cell.
     fn request(&mut self, io: &dyn Driver, cell: u64) -> Option<(Request, Option<u64>)> {
         let nsid = self.options.nsid;
-        let first = self.below(CELL_BLOCKS);
-        let count = self.below(CELL_BLOCKS - first) + 1;
+        let first = self.random.below(CELL_BLOCKS);
+        let count = self.random.below(CELL_BLOCKS - first) + 1;
         // Make half of the requests a single block.
-        let count = if self.below(2) == 0 { 1 } else { count };
+        let count = if self.random.below(2) == 0 { 1 } else { count };
         let slba = cell * CELL_BLOCKS + first;
         let blocks = u32::try_from(count).expect("at most 32");
-        let fua = self.below(8) == 0;
+        let fua = self.random.below(8) == 0;
         let info = *self.initiator.info(self.association?)?;
-        match self.below(100) {
+        match self.random.below(100) {
             0..45 => {
                 let mut data = io.arena().take(blocks * 4096)?;
                 self.version += 1;
@@ -332,7 +325,7 @@ impl Verify {
                 Some((request, Some(self.version)))
             }
             45..47 if info.write_zeroes => {
-                let deallocate = self.below(2) == 0;
+                let deallocate = self.random.below(2) == 0;
                 let request = Request::WriteZeroes {
                     nsid,
                     slba,
@@ -370,7 +363,7 @@ impl Verify {
         while self.initiator.has_capacity(association) {
             let (cell, made) = match self.stage {
                 Stage::Working => {
-                    let mut cell = self.below(cells);
+                    let mut cell = self.random.below(cells);
                     while self.busy.contains_key(&cell) {
                         cell = (cell + 1) % cells;
                     }

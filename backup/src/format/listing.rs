@@ -7,6 +7,7 @@ use super::BackupError;
 use crate::mechanism::{Mechanism, enabled};
 use bucket::{Bucket, Fault, Page, Part};
 use bytes::Bytes;
+use crc_fast::{CrcAlgorithm, Digest};
 
 /// The maximum number of requests for a page of a listing that is empty but is not the last page.
 const EMPTY_PAGES_MAX: u32 = 32;
@@ -38,16 +39,17 @@ pub(super) async fn exists(bucket: &impl Bucket, name: &str) -> Result<bool, Fau
 
 /// Returns a checksum of the names below a prefix.
 pub(super) async fn fingerprint(bucket: &impl Bucket, prefix: &str) -> Result<u32, Fault> {
-    let (mut checksum, mut after) = (0, String::new());
+    let mut checksum = Digest::new(CrcAlgorithm::Crc32Iscsi);
+    let mut after = String::new();
     loop {
         let page = next_page(bucket, prefix, &after).await?;
         let is_last = !page.has_more || page.objects.is_empty();
         for found in page.objects {
-            checksum = crc32c::crc32c_append(checksum, found.name.as_bytes());
+            checksum.update(found.name.as_bytes());
             after = found.name;
         }
         if is_last {
-            return Ok(checksum);
+            return Ok(u32::try_from(checksum.finalize()).expect("the CRC has 32 bits"));
         }
     }
 }

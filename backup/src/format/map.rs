@@ -195,7 +195,7 @@ impl MapWriter {
             last_page,
             directory_offset: to_u32(offset),
             directory_bytes: to_u32(directory.len()),
-            directory_crc: crc32c::crc32c(&directory),
+            directory_crc: crc_fast::crc32_iscsi(&directory),
             packs: runs.collect(),
         };
         Some((frame::finish(object), map))
@@ -217,7 +217,7 @@ impl MapWriter {
             offset: to_u32(offset).into(),
             length: to_u32(bytes.len()).into(),
             entries: to_u32(entries.len()).into(),
-            checksum: crc32c::crc32c(&bytes).into(),
+            checksum: crc_fast::crc32_iscsi(&bytes).into(),
             codec: (codec as u16).into(),
             reserved: 0.into(),
         }
@@ -249,7 +249,7 @@ impl Map {
         bytes: &[u8],
         object_cipher: &ObjectCipher,
     ) -> Result<Directory, &'static str> {
-        if crc32c::crc32c(bytes) != self.directory_crc {
+        if crc_fast::crc32_iscsi(bytes) != self.directory_crc {
             return Err("its directory has a wrong checksum");
         }
         let bytes = object_cipher.decrypt(self.directory_offset.into(), bytes);
@@ -308,7 +308,7 @@ impl Directory {
         bytes: &[u8],
         object_cipher: &ObjectCipher,
     ) -> Result<Vec<Entry>, &'static str> {
-        if crc32c::crc32c(bytes) != record.checksum.get() {
+        if crc_fast::crc32_iscsi(bytes) != record.checksum.get() {
             return Err("a page has a wrong checksum");
         }
         let count = record.entries.get() as usize;

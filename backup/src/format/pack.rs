@@ -95,9 +95,8 @@ pub(super) fn digest(blocks: &[u8]) -> u32 {
     let sums = blocks
         .chunks(BLOCK_BYTES as usize)
         .map(crc_fast::crc32_iscsi);
-    sums.fold(0, |digest, sum| {
-        crc32c::crc32c_append(digest, &sum.to_le_bytes())
-    })
+    let sums: Vec<u8> = sums.flat_map(u32::to_le_bytes).collect();
+    crc_fast::crc32_iscsi(&sums)
 }
 
 /// Writes a frame at the end of a pack.
@@ -311,7 +310,7 @@ mod test {
         frame.extend(7_u64.to_le_bytes());
         frame.extend([1, 0, 0, 0, 0, 0, 0, 0]);
         frame.extend(body);
-        let checksum = crc32c::crc32c(&frame[4..]);
+        let checksum = crc_fast::crc32_iscsi(&frame[4..]);
         frame[..4].copy_from_slice(&checksum.to_le_bytes());
         let expected = append(&mut Vec::new(), &object_cipher, 7, 1, &data);
         assert_eq!(read(&frame, &object_cipher, &expected).unwrap(), data);

@@ -43,7 +43,7 @@ impl Staging {
             Purpose::Restore => ("restore", format!("restoring-{volume}")),
         };
         if name.len() > NAME_BYTES_MAX {
-            let suffix = format!("-{:08x}", crc32c::crc32c(volume.as_bytes()));
+            let suffix = format!("-{:08x}", crc_fast::crc32_iscsi(volume.as_bytes()));
             name.truncate(NAME_BYTES_MAX - suffix.len());
             name.push_str(&suffix);
         }

@@ -6,6 +6,7 @@
 //! ```
 
 use backup::jobs::JobError;
+use crc_fast::{CrcAlgorithm, Digest};
 use shardmap::units::{BLOCK_BYTES, BlockRange, Blocks, Lba};
 use std::io::{Read, Write};
 use uuid::Uuid;
@@ -162,9 +163,7 @@ impl<W: Write> StreamWriter<W> {
         header[8..12].copy_from_slice(&self.number.to_le_bytes());
         let len = u32::try_from(len).expect("the length was checked above");
         header[12..16].copy_from_slice(&len.to_le_bytes());
-        let checksum = body.iter().fold(crc32c::crc32c(&header[4..]), |sum, part| {
-            crc32c::crc32c_append(sum, part)
-        });
+        let checksum = checksum(&header, body);
         header[..4].copy_from_slice(&checksum.to_le_bytes());
         self.number = self.number.wrapping_add(1);
         self.out.write_all(&header)?;
@@ -233,8 +232,7 @@ impl<R: Read> StreamReader<R> {
         }
         let mut body = vec![0; len];
         self.fill(&mut body)?;
-        let checksum = crc32c::crc32c_append(crc32c::crc32c(&header[4..]), &body);
-        if checksum != word(0) {
+        if checksum(&header, &[&body]) != word(0) {
             return Err(corrupt(format!(
                 "frame {} has a wrong checksum",
                 self.number
@@ -363,6 +361,16 @@ pub(crate) fn pieces(start: Lba, blocks: u32) -> impl Iterator<Item = BlockRange
         .flat_map(|r| r.split_at_multiples(DATA_BLOCKS_MAX))
 }
 
+/// Returns the CRC-32C of a frame. It covers everything after the checksum field.
+fn checksum(header: &[u8], body: &[&[u8]]) -> u32 {
+    let mut crc = Digest::new(CrcAlgorithm::Crc32Iscsi);
+    crc.update(&header[4..]);
+    for part in body {
+        crc.update(part);
+    }
+    u32::try_from(crc.finalize()).expect("the CRC has 32 bits")
+}
+
 #[cfg(test)]
 mod test {
     use super::*;
@@ -404,6 +412,11 @@ mod test {
             frames.push(source.next()?);
         }
         Ok(frames)
+    }
+
+    #[test]
+    fn the_checksum_of_a_frame_in_parts_is_the_standard_crc32c() {
+        assert_eq!(checksum(b"skip123", &[b"45", b"", b"6789"]), 0xe306_9283);
     }
 
     #[test]

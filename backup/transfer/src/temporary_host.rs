@@ -105,7 +105,7 @@ pub enum RunState {
 
 impl RunNames {
     pub fn new(command: &str, volume: &str) -> Self {
-        let checksum = crc32c::crc32c(volume.as_bytes());
+        let checksum = crc_fast::crc32_iscsi(volume.as_bytes());
         Self {
             prefix: format!("{command}-{checksum:08x}-"),
         }

@@ -228,13 +228,6 @@ mod test {
     use super::*;
     use std::collections::BTreeMap;
 
-    fn random(state: &mut u64, below: u64) -> u64 {
-        *state ^= *state << 13;
-        *state ^= *state >> 7;
-        *state ^= *state << 17;
-        *state % below
-    }
-
     fn longest_chain(map: &IdMap<u64, ()>) -> usize {
         let slot = |at: u32| map.slots.get(at as usize);
         let length = |first: &u32| std::iter::successors(slot(*first), |s| slot(s.chain)).count();
@@ -244,13 +237,14 @@ mod test {
     /// The model stores each value with the step that first inserted its key, which gives the order of insertion.
     #[test]
     fn random_operations_agree_with_a_btree_map() {
-        for (mut state, keys) in [(1, 3), (2, 40), (3, 700)] {
+        for (seed, keys) in [(1, 3), (2, 40), (3, 700)] {
+            let mut random = fastrand::Rng::with_seed(seed);
             let (mut map, mut model) = (IdMap::default(), BTreeMap::<u64, (u64, u64)>::new());
             for step in 0..20_000 {
-                let key = random(&mut state, keys).pow(5);
-                match random(&mut state, 1000) {
+                let key = random.u64(..keys).pow(5);
+                match random.u64(..1000) {
                     0 => {
-                        let divisor = 1 + random(&mut state, 2);
+                        let divisor = 1 + random.u64(..2);
                         let matches = |value: &u64| value.is_multiple_of(divisor);
                         let removed = model.extract_if(.., |_, (_, value)| matches(value));
                         let removed: BTreeMap<_, _> = removed.map(|(_, entry)| entry).collect();

@@ -241,13 +241,8 @@ fn pattern(lba: u64, seed: u64) -> [u8; 4096] {
 
 /// Runs random, non-overlapping writes and zeroes at queue depth 16.
 fn churn(rig: &mut Rig, nsid: u32, model: &mut BTreeMap<u64, u64>, rounds: u64) {
-    let mut state = rounds | 1;
-    let mut random = move |below: u64| {
-        state ^= state << 13;
-        state ^= state >> 7;
-        state ^= state << 17;
-        state % below
-    };
+    let mut prng = reactor::sim::Prng::new(rounds);
+    let mut random = |bound| prng.below(bound);
     for round in 0..rounds {
         let mut ids = Vec::new();
         for lane in 0..16u64 {

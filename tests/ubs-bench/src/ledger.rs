@@ -2,8 +2,8 @@
 //!
 //! The device is divided into aligned *ranges* of the size of one request.
 
-use crate::pattern::splitmix64;
 use anyhow::{Context, Result, bail};
+use reactor::sim::Prng;
 use std::path::{Path, PathBuf};
 
 const WORD_BYTES: usize = 8;
@@ -132,10 +132,10 @@ fn verify_unconfirmed(lba: u64, newest: u32, data: &[u8]) -> Option<String> {
 /// Returns the contents of a range after `version` writes, as 64-bit words.
 fn content(lba: u64, version: u32) -> impl Iterator<Item = u64> {
     // Invert the seed, so that it differs from the small seeds that loads without `--verify` use for their data.
-    let mut state = !(lba << 32 | u64::from(version));
+    let mut random = Prng::new(!(lba << 32 | u64::from(version)));
     std::iter::repeat_with(move || match version {
         0 => 0,
-        _ => splitmix64(&mut state),
+        _ => random.next_u64(),
     })
 }
 

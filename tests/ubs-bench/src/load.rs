@@ -6,9 +6,10 @@ use crate::identity::Protection;
 use crate::ledger::Ledger;
 use crate::options::LoadOptions;
 use crate::outcome::{Counters, Outcome, Stats};
-use crate::pattern::{Direction, Pattern, splitmix64};
+use crate::pattern::{Direction, Pattern};
 use crate::store_metrics::StoreMetrics;
 use anyhow::{Context, Result, bail};
+use reactor::sim::Prng;
 use reactor::{App, ArenaConfig, Completion, Driver, Event, Token, UringConfig, UringDriver};
 use reactor_tls::Secured;
 use signal_hook::consts::{SIGINT, SIGTERM};
@@ -366,7 +367,7 @@ impl<E: Engine> Load<E> {
                 .take_unreserved(options.bs)
                 .ok_or("the buffer arena is too small")
         };
-        let mut state = options.seed;
+        let mut random = Prng::new(options.seed);
         for _ in 0..options.iodepth {
             let mut slot = Slot::default();
             if reads {
@@ -375,7 +376,7 @@ impl<E: Engine> Load<E> {
             if writes {
                 let mut data = take()?;
                 for word in data.bytes_mut().chunks_exact_mut(8) {
-                    word.copy_from_slice(&splitmix64(&mut state).to_le_bytes());
+                    word.copy_from_slice(&random.next_u64().to_le_bytes());
                 }
                 slot.write = Some(Payload::Write(data.freeze()));
             }

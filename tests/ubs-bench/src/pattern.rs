@@ -1,6 +1,7 @@
 //! Generates the direction and offset of each request. The generator is seeded, so that runs can be repeated.
 
 use clap::ValueEnum;
+use reactor::sim::Prng;
 use serde::{Deserialize, Serialize};
 
 /// The IO patterns, with fio's names.
@@ -58,7 +59,7 @@ pub(crate) struct Pattern {
     next_index: u64,
     /// The number of requests that remain in the sequential pass that precedes the pattern.
     warm_up_left: u64,
-    state: u64,
+    random: Prng,
 }
 
 impl Pattern {
@@ -82,7 +83,7 @@ impl Pattern {
             step: (!rw.is_random()).then_some(1),
             next_index: 0,
             warm_up_left: 0,
-            state: seed,
+            random: Prng::new(seed),
         })
     }
 
@@ -154,7 +155,7 @@ impl Pattern {
 
     /// Returns a random number below `n`. Multiply-shift has a negligible bias.
     fn below(&mut self, n: u64) -> u64 {
-        let random = splitmix64(&mut self.state);
+        let random = self.random.next_u64();
         u64::try_from((u128::from(random) * u128::from(n)) >> 64).expect("below n")
     }
 }
@@ -167,15 +168,6 @@ fn scale(n: u64, numerator: u64, denominator: u64) -> u64 {
 
 const fn gcd(a: u64, b: u64) -> u64 {
     if b == 0 { a } else { gcd(b, a % b) }
-}
-
-/// Returns the next number of the splitmix64 generator, which works well with any seed.
-pub(crate) fn splitmix64(state: &mut u64) -> u64 {
-    *state = state.wrapping_add(0x9e37_79b9_7f4a_7c15);
-    let mut z = *state;
-    z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    z ^ (z >> 31)
 }
 
 #[cfg(test)]

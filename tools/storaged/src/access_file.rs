@@ -110,7 +110,10 @@ impl Contents {
 }
 
 fn header(cluster: Uuid, body: &str) -> String {
-    format!("{FORMAT} {cluster} {:08x}", crc32c::crc32c(body.as_bytes()))
+    format!(
+        "{FORMAT} {cluster} {:08x}",
+        crc_fast::crc32_iscsi(body.as_bytes())
+    )
 }
 
 fn encode(cluster: Uuid, rules: &AccessRules) -> String {

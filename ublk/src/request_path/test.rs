@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::limits::BLOCK_BYTES;
+use reactor::sim::Prng;
 
 const SIZE_BLOCKS: u64 = 1000;
 const READ: Request = Request::Read {
@@ -347,7 +348,7 @@ fn a_grown_device_serves_its_new_blocks() {
 /// in any order that the state machine allows, until the driver withdraws all tags.
 struct World {
     rig: Rig,
-    random: u64,
+    random: Prng,
     /// Events that the environment has yet to deliver.
     pending: Vec<TagEvent>,
     offered: u32,
@@ -357,11 +358,7 @@ struct World {
 
 impl World {
     fn draw(&mut self, below: usize) -> usize {
-        self.random = self
-            .random
-            .wrapping_mul(6_364_136_223_846_793_005)
-            .wrapping_add(0x1405_7b7e_f767_814f);
-        usize::try_from(self.random >> 33).unwrap() % below
+        usize::try_from(self.random.below(below as u64)).unwrap()
     }
 
     fn choose(&mut self, is_closing: bool) -> TagEvent {
@@ -430,7 +427,7 @@ fn each_offered_request_is_committed_exactly_once_in_any_event_order() {
     for seed in 1..=200u64 {
         let mut world = World {
             rig: Rig::new(4),
-            random: seed,
+            random: Prng::new(seed),
             pending: Vec::new(),
             offered: 0,
             committed: 0,

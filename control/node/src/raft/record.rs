@@ -48,7 +48,7 @@ fn frame(level: Level, kind: Kind, body: &[u8]) -> Vec<u8> {
     record.extend_from_slice(&level.0.to_le_bytes());
     record.extend_from_slice(&(kind as u16).to_le_bytes());
     record.extend_from_slice(body);
-    let crc = crc32c::crc32c(&record[4..]);
+    let crc = crc_fast::crc32_iscsi(&record[4..]);
     record[..4].copy_from_slice(&crc.to_le_bytes());
     record
 }
@@ -64,7 +64,7 @@ fn unframe(kind: Kind, record: &[u8]) -> io::Result<Framed<'_>> {
         return Err(damaged(format!("a record of {} bytes", record.len())));
     };
     let crc = u32::from_le_bytes([header[0], header[1], header[2], header[3]]);
-    if crc != crc32c::crc32c(&record[4..]) {
+    if crc != crc_fast::crc32_iscsi(&record[4..]) {
         return Err(damaged(format!("a {kind:?} record with a wrong checksum")));
     }
     let level = Level(u16::from_le_bytes([header[4], header[5]]));

@@ -30,8 +30,7 @@ fn read(record: &[u8]) -> Envelope {
 }
 
 fn digest(state: &State, reply: &Reply) -> u32 {
-    let of_reply = crc32c::crc32c(&write(state.level(), reply));
-    crc32c::crc32c_append(of_reply, &write(state.level(), state))
+    crc_fast::crc32_iscsi(&[write(state.level(), reply), write(state.level(), state)].concat())
 }
 
 fn replay(level: Level, histories: &[u8]) {

@@ -15,7 +15,10 @@ use std::path::Path;
 #[test]
 fn the_frozen_templates_are_unchanged() {
     let frozen: Vec<&str> = TEMPLATES.iter().map(|(_, frozen)| *frozen).collect();
-    assert_eq!(crc32c::crc32c(frozen.join("\n").as_bytes()), 0xba4e_a262);
+    assert_eq!(
+        crc_fast::crc32_iscsi(frozen.join("\n").as_bytes()),
+        0xba4e_a262
+    );
 }
 
 fn placeholders(template: &str) -> BTreeSet<&str> {

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::proto::sqe::{CDW12_DEALLOCATE, CDW12_FUA};
+use reactor::sim::Prng;
 use slice::wire::Frame;
 
 fn with_digests(header_digest: bool, data_digest: bool) -> Config {
@@ -23,19 +24,13 @@ fn verify(config: Config, knobs: MockOptions) {
 fn work(world: &mut World, id: AssociationId) {
     const BLOCKS: u64 = 512;
     let mut seeds = BTreeMap::new();
-    let mut random = 1u64;
-    let mut below = |n: u64| {
-        random = random
-            .wrapping_mul(6_364_136_223_846_793_005)
-            .wrapping_add(1);
-        (random >> 33) % n
-    };
+    let mut random = Prng::new(1);
     for round in 1..6 {
         // Walk through the blocks in order, so that the writes of one round do not overlap.
         let mut at = 0;
         while at < BLOCKS {
-            let blocks = u32::try_from((below(32) + 1).min(BLOCKS - at)).unwrap();
-            if below(3) > 0 {
+            let blocks = u32::try_from((random.below(32) + 1).min(BLOCKS - at)).unwrap();
+            if random.below(3) > 0 {
                 let mut request = world.write(at, blocks, round);
                 while let Err(back) = world.try_submit(id, at, request) {
                     request = back;
@@ -48,7 +43,7 @@ fn work(world: &mut World, id: AssociationId) {
         world.complete_all(id, &seeds);
         let mut at = 0;
         while at < BLOCKS {
-            let blocks = u32::try_from((below(32) + 1).min(BLOCKS - at)).unwrap();
+            let blocks = u32::try_from((random.below(32) + 1).min(BLOCKS - at)).unwrap();
             let mut request = world.read(at, blocks);
             while let Err(back) = world.try_submit(id, at, request) {
                 request = back;

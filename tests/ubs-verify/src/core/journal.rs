@@ -150,7 +150,7 @@ pub fn encode(record: &Record, out: &mut Vec<u8>) {
     let length = u8::try_from(body.len()).expect("a record is short");
     out.push(length);
     out.extend_from_slice(&body);
-    let crc = crc32c::crc32c(&out[start..]);
+    let crc = crc_fast::crc32_iscsi(&out[start..]);
     out.extend_from_slice(&crc.to_le_bytes());
     assert!(out.len() - start <= RECORD_BYTES_MAX, "a record is short");
 }
@@ -178,7 +178,7 @@ fn decode_one(bytes: &[u8], at: usize) -> Option<(Record, usize)> {
     let crc_at = at + 1 + length;
     let next = crc_at + CRC_BYTES;
     let stored = bytes.get(crc_at..next)?;
-    if length == 0 || crc32c::crc32c(&bytes[at..crc_at]).to_le_bytes() != stored {
+    if length == 0 || crc_fast::crc32_iscsi(&bytes[at..crc_at]).to_le_bytes() != stored {
         return None;
     }
     let (record, rest) = postcard::take_from_bytes(&bytes[at + 1..crc_at]).ok()?;

@@ -96,7 +96,7 @@ impl Stamp {
                 word.copy_from_slice(&(state ^ state >> 29).to_le_bytes());
             }
         }
-        let crc = crc32c::crc32c(block);
+        let crc = crc_fast::crc32_iscsi(block);
         for sector in block.chunks_exact_mut(SECTOR_BYTES) {
             set_crc(sector, crc);
         }
