@@ -1,8 +1,10 @@
 //! Checks that the *cores*, the pure state machines of the workspace, do no IO, read no clock and start no thread, and
 //! that they refer to data buffers by handles (tokens) instead of holding them.
 
+use anyhow::Result;
+
 use crate::finding::Finding;
-use crate::lexer::{PathUse, Token, path_uses, without_tests};
+use crate::outline::{Outline, PathUse};
 
 /// The directory of each core, and the modules of its own crate that it may import. `None` allows all of them.
 const CORES: &[(&str, Option<&[&str]>)] = &[
@@ -117,16 +119,16 @@ const FORBIDDEN_WORDS: &[(&str, &str)] = &[
 ];
 
 /// Reports the forbidden paths in a source file of a core. Other files and test code are not checked.
-pub(crate) fn check(file: &str, tokens: &[Token]) -> Vec<Finding> {
+pub(crate) fn check(file: &str, text: &str) -> Result<Vec<Finding>> {
     let Some((core, own)) = core_of(file) else {
-        return Vec::new();
+        return Ok(Vec::new());
     };
     if is_test_file(file) {
-        return Vec::new();
+        return Ok(Vec::new());
     }
     let module = module_of(file);
     let mut findings = Vec::new();
-    for path_use in path_uses(&without_tests(tokens)) {
+    for path_use in Outline::parse(file, text)?.mentions {
         let reason = forbidden_reason(&path_use)
             .or_else(|| own.and_then(|own| import_outside_core(&path_use, &module, own)));
         if let Some(reason) = reason {
@@ -139,7 +141,7 @@ pub(crate) fn check(file: &str, tokens: &[Token]) -> Vec<Finding> {
             });
         }
     }
-    findings
+    Ok(findings)
 }
 
 type Core = (&'static str, Option<&'static [&'static str]>);
@@ -223,10 +225,9 @@ fn resolve(segments: &[String], module: &[String]) -> Option<Vec<String>> {
 #[cfg(test)]
 mod test {
     use super::*;
-    use crate::lexer::tokens;
 
     fn found(file: &str, text: &str) -> usize {
-        check(file, &tokens(text)).len()
+        check(file, &format!("fn f() {{ {text} }}")).unwrap().len()
     }
 
     #[test]
@@ -244,6 +245,10 @@ mod test {
             "tracing::info!(\"x\");",
             "use reactor::Buf;",
             "async fn f() {}",
+            "f(async {});",
+            "f(async || 1);",
+            "f.await;",
+            "assert!(std::fs::exists(path));",
             "std::thread::spawn(f);",
         ] {
             assert_eq!(found("server/store/src/core/map.rs", text), 1, "{text}");

@@ -35,11 +35,12 @@ fn dependencies(tree: &ModuleTree) -> Graph<'_> {
     let mut graph = Graph::new();
     for (id, module) in tree.modules.iter().enumerate() {
         let implemented: Vec<_> = module
+            .outline
             .implemented
             .iter()
             .map(|path| tree.resolve(id, path))
             .collect();
-        for path in &module.references {
+        for path in &module.outline.references {
             let target = tree.resolve(id, path);
             let Target::Item(owner, name) = &target else {
                 continue;
@@ -232,7 +233,7 @@ mod test {
         for text in [
             "#[cfg(test)] mod test { use crate::a::A; }",
             "#[cfg(test)] mod test;",
-            "/// See [`crate::a::A`].",
+            "/// See [`crate::a::A`].\nstruct S;",
             "use crate::a::*;",
             "use other::a::A;",
         ] {

@@ -8,7 +8,7 @@ use crate::finding::Finding;
 /// The feature without which a program refuses every bucket at run time.
 const S3: &str = "bucket/s3";
 /// The crates through which a program can reach a bucket.
-const BUCKET_CRATES: [&str; 2] = ["bucket", "backup"];
+const BUCKET_CRATES: [&str; 3] = ["bucket", "backup", "transfer"];
 /// The programs that import one of those crates, but never contact an S3 server.
 const WITHOUT_S3: [&str; 2] = ["ubs-csi", "ubs-sim"];
 

@@ -6,10 +6,10 @@ mod cycles;
 mod edges;
 mod features;
 mod finding;
-mod lexer;
 #[cfg(test)]
 mod mechanisms;
 mod modules;
+mod outline;
 #[cfg(test)]
 mod rules;
 mod tla;
@@ -101,9 +101,8 @@ fn layers(metadata: &Metadata) -> Result<Vec<Finding>> {
         };
         findings.extend(tree::check(&file, &text));
         if file.ends_with(".rs") {
-            let tokens = lexer::tokens(&text);
-            findings.extend(cores::check(&file, &tokens));
-            findings.extend(unsafe_code::check(&file, &tokens));
+            findings.extend(cores::check(&file, &text)?);
+            findings.extend(unsafe_code::check(&file, &text)?);
             sources.insert(file, text);
         }
     }
