@@ -197,7 +197,7 @@ mod test {
         let dir = tempfile::tempdir().unwrap();
         let changes = File::open(stream(dir.path(), "b", 1, &[(7, 1)])).unwrap();
         let (_, begin) = StreamReader::new(changes).unwrap();
-        base::check(Path::new("/dev/null"), &begin, false).unwrap();
+        base::check(Path::new("/dev/null"), &begin, false, &Silent).unwrap();
     }
 
     #[test]
