@@ -96,26 +96,42 @@ fn sections(command: &Command) -> String {
     }
     let usage = command.clone().render_usage().to_string();
     let usage = usage.trim_start_matches("Usage: ").to_owned();
-    let mut lines = vec![sentences(command.get_long_about().or(command.get_about()))];
-    // The text after the options consists of examples, which only `--help` shows, and of notes.
+    let about = sentences(command.get_long_about().or(command.get_about()));
     let after = command.get_after_help().map(StyledStr::to_string);
-    let notes = after.iter().flat_map(|text| text.lines());
-    let notes = notes
-        .filter(|line| !line.is_empty() && !line.starts_with("Example") && !line.starts_with(' '));
-    lines.extend(notes.map(escape));
-    lines.extend(
-        command
-            .get_visible_aliases()
-            .map(|alias| format!("Alias: `{alias}`.")),
-    );
+    let mut notes = after.unwrap_or_default();
+    for alias in command.get_visible_aliases() {
+        notes += &format!("\nAlias: `{alias}`.");
+    }
     let mut text = format!(
         "\n## {}\n\n`{usage}`\n\n{}\n",
         full_name(command),
-        lines.join(" ")
+        with_notes(about, &notes)
     );
     let arguments = arguments(command, |arg| !arg.is_global_set());
     if !arguments.is_empty() {
         text += &format!("\n{arguments}");
+    }
+    text
+}
+
+/// Appends the text that follows the options in the help. An indented list becomes a code block, which keeps its columns.
+/// Examples are omitted, because only `--help` shows them.
+fn with_notes(mut text: String, notes: &str) -> String {
+    let lines = Vec::from_iter(notes.lines().filter(|line| !line.is_empty()));
+    let mut separator = " ";
+    // Each group is a line and the indented lines below it.
+    for group in lines.chunk_by(|_, next| next.starts_with(' ')) {
+        if group[0].starts_with("Example") {
+            continue;
+        }
+        text += separator;
+        text += &escape(group[0]);
+        separator = " ";
+        if group.len() > 1 {
+            let list = Vec::from_iter(group[1..].iter().map(|line| line.trim_start()));
+            text += &format!("\n\n```text\n{}\n```", list.join("\n"));
+            separator = "\n\n";
+        }
     }
     text
 }
@@ -196,6 +212,16 @@ fn escape(text: &str) -> String {
 mod test {
     use super::*;
     use clap::arg;
+
+    #[test]
+    fn lists_are_kept_and_examples_are_not() {
+        let notes =
+            "Roles:\n  a  first\n  b  second\n\nIt is secret.\nExamples:\n  x a\nIt expires.";
+        assert_eq!(
+            with_notes("Create.".into(), notes),
+            "Create. Roles:\n\n```text\na  first\nb  second\n```\n\nIt is secret. It expires."
+        );
+    }
 
     #[test]
     fn a_section_has_usage_notes_arguments_and_defaults() {
