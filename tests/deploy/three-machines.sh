@@ -164,6 +164,7 @@ expect 1 "$init" 3 'node2:7700 accepts connections'
 expect 1 'ubsctl --metad node2:7700 volume ls' 1 'this machine has no cluster key'
 wait_for "the other stores to report" has_two_replicas 2
 expect 1 "ubsctl join $(on 2 'ubsctl token metad --for 3')" 2 'does not belong to this machine'
+grep -qF 'used up the token' "$work/said" || fail "the refusal does not say that the token is used up"
 ! key_of 1 2> /dev/null || fail "node1 stored the key that was meant for node3"
 expect 1 "ubsctl join $(on 2 'ubsctl token metad --for 1') --store /dev/sdb" 0 'to replace the missing store-1'
 wait_for "the resilver" has_health 1 healthy
@@ -181,6 +182,24 @@ expect 2 "$join" 0 'kept /dev/sdb'
 wait_for "a healthy volume" has_health 1 healthy
 wait_for "three stores and three hosts" is_serving
 has_three_voters || fail "the reinstalled members do not vote"
+check_data
+
+echo "== node3 is reinstalled and joins without --store, and the operator follows each remedy"
+reinstall 3
+wait_for "node3 to be offline" on 1 'ubsctl token storage,client --for node3'
+join="ubsctl join $(on 1 'ubsctl token metad --for 3' | fold -w 70 | tr '\n' ' ')"
+remedy='ubsctl token storage,client --for node3 | ubsctl join - --store'
+expect 3 "$join" 0 "$remedy DEVICE"
+expect 3 "$join --store /dev/sdc" 3 "$remedy DEVICE"
+expect 3 "$remedy /dev/sdc" 0 'kept /dev/sdc'
+on 3 'truncate -s 256M /dev/sdd'
+join='ubsctl token storage | ubsctl join - --store /dev/sdc --store /dev/sdd'
+expect 3 "$join" 2 'ubsctl store prepare DEVICE'
+on 3 'rm /etc/ublkstor/storaged.toml'
+expect 3 "$join" 3 'ubsctl token storage --for NAME'
+on 3 'systemctl stop storaged'
+wait_for "storaged to be offline" on 3 'ubsctl token storage --for node3'
+expect 3 "${join/storage/storage --for node3} --again" 0 'prepared /dev/sdd as a store'
 check_data
 
 echo "== mistakes and failures of init"

@@ -9,6 +9,7 @@ mod machine;
 mod member;
 mod metad_setup;
 mod network;
+mod remedy;
 mod replacement;
 mod report;
 mod request;
@@ -17,6 +18,7 @@ mod stable_path;
 mod stores;
 mod unit;
 mod wait;
+pub(crate) mod wrapped_token;
 
 pub(crate) use request::Request;
 
@@ -160,7 +162,7 @@ async fn join_file(token: Token, args: &Args, globals: &Globals) -> Result<Joine
     let role = token.claims().role;
     let path = file_destination(args, globals, role)?;
     let name = choose_name(args, &token, None)?;
-    check_absent(&path, args.again)?;
+    check_absent(&path, args.again, remedy::REPLACE)?;
     let used = members(&token, Vec::new(), globals)?;
     let members = all_members(&used, &token);
     let identity = Request::new(token, globals.client_config(used))

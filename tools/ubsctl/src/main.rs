@@ -168,7 +168,8 @@ fn main() -> ExitCode {
     CompleteEnv::with_factory(Cli::command)
         .var(completions::VARIABLE)
         .complete();
-    let cli = match Cli::try_parse() {
+    let arguments = join::wrapped_token::reassemble(std::env::args_os());
+    let cli = match Cli::try_parse_from(&arguments) {
         Ok(cli) => cli,
         Err(error) => return handle_parse_error(&error),
     };
@@ -185,7 +186,7 @@ fn main() -> ExitCode {
     }
     if matches!(failure, Failure::Forbidden(_)) {
         // metad's refusal names its own request, which the user never typed.
-        let command = command_name(&Cli::command().get_matches());
+        let command = command_name(&Cli::command().get_matches_from(&arguments));
         message = format!("`{command}` was refused: {message}");
     }
     output::print_error(globals.output, &failure, &message);

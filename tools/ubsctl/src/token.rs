@@ -40,7 +40,7 @@ pub(crate) struct Args {
     #[arg(required = true, value_name = "ROLE", value_delimiter = ',', value_parser = role_parser())]
     roles: Vec<Role>,
     /// Allow only this name to join, and only once. If the name has an identity of this role, the new one replaces it.
-    /// For the role metad, give the member's ID
+    /// The roles admin and viewer need this option. For the role metad, give the member's ID
     #[arg(long = "for", value_name = "NAME")]
     name: Option<String>,
     /// Let the token expire after this many hours. A token for metad always expires after 10 minutes [default: 1]

@@ -101,12 +101,10 @@ pub(super) fn all_members(used: &[String], token: &Token) -> Vec<String> {
     used.iter().chain(others).cloned().collect()
 }
 
-pub(super) fn check_absent(path: &Path, again: bool) -> Result<(), Failure> {
+pub(super) fn check_absent(path: &Path, again: bool, remedy: &str) -> Result<(), Failure> {
     if path.exists() && !again {
         let path = path.display();
-        return Err(Failure::Unsafe(format!(
-            "{path} already exists; add --again to replace it"
-        )));
+        return Err(Failure::Unsafe(format!("{path} already exists; {remedy}")));
     }
     Ok(())
 }

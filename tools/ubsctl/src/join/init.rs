@@ -44,6 +44,7 @@ pub(crate) struct InitArgs {
 }
 
 fn parse_member(text: &str) -> Result<String, String> {
+    let text = text.trim();
     let address = match text.trim_matches(['[', ']']).parse::<IpAddr>() {
         Ok(ip) => SocketAddr::new(ip, network::METAD_PORT).to_string(),
         Err(_) if text.contains(':') => text.to_owned(),
@@ -209,6 +210,7 @@ mod test {
         for (given, address) in [
             ("node1", "node1:7700"),
             ("node1:9", "node1:9"),
+            (" node2 ", "node2:7700"),
             ("192.0.2.1", "192.0.2.1:7700"),
             ("2001:db8::1", "[2001:db8::1]:7700"),
             ("[2001:db8::1]", "[2001:db8::1]:7700"),

@@ -10,7 +10,7 @@ use super::request::{Request, STATE_DIR};
 use super::stable_path::is_same;
 use super::stores::{self, Outcome};
 use super::unit::{self, Unit};
-use super::{settings, wait};
+use super::{remedy, settings, wait};
 use crate::context::{Context, Globals};
 use crate::failure::Failure;
 use crate::identity::DaemonConfig;
@@ -45,25 +45,53 @@ fn read_config(path: &Path) -> Result<Option<DaemonConfig>, Failure> {
     Ok(config.filter(|_| identity.is_some_and(|identity| identity.cluster.is_some())))
 }
 
+/// Returns true if the daemon has an identity from a join that has finished.
+fn has_joined(data_dir: &Path) -> bool {
+    data_dir.join(IDENTITY_FILE).exists() && !data_dir.join(UNFINISHED_FILE).exists()
+}
+
+/// Returns true if the daemon with this configuration file has joined.
+pub(super) fn is_set_up(path: &Path) -> bool {
+    // The answer only selects a hint, so an invalid file is not an error here.
+    let config = DaemonConfig::read(path).ok().flatten();
+    config
+        .and_then(|c| c.data_dir)
+        .is_some_and(|dir| has_joined(&dir))
+}
+
 /// Refuses options that contradict the operator's configuration, which is never changed.
 fn check_options(args: &Args, config: &DaemonConfig, path: &Path) -> Result<(), Failure> {
-    let path = path.display();
+    let shown = path.display();
+    let data_dir = args.data_dir.as_deref().or(config.data_dir.as_deref());
+    let can_repeat = args.again || !data_dir.is_some_and(has_joined);
     if args
         .machine
         .listen
         .is_some_and(|listen| config.listen != Some(listen.to_string()))
     {
+        let next = if can_repeat {
+            "omit --listen"
+        } else {
+            "restart storaged"
+        };
         return Err(Failure::usage(format!(
-            "{path} already exists; set `listen` there, and omit --listen"
+            "{shown} already exists; set `listen` there, and {next}"
         )));
     }
     let is_listed = |store: &&PathBuf| config.store_paths().any(|p| is_same(p, store));
-    args.machine.stores.iter().find(|s| !is_listed(s)).map_or(Ok(()), |store| {
-        Err(Failure::usage(format!(
-            "{path} already exists and does not list {}; add a [[store]] with that path, or delete the file",
-            store.display()
-        )))
-    })
+    let Some(store) = args.machine.stores.iter().find(|s| !is_listed(s)) else {
+        return Ok(());
+    };
+    let next = match can_repeat {
+        true => {
+            "add a [[store]] with that path or delete the file, and repeat the command".to_owned()
+        }
+        false => remedy::add_disk(path),
+    };
+    Err(Failure::usage(format!(
+        "{shown} already exists and does not list {}; {next}",
+        store.display()
+    )))
 }
 
 /// Refuses a name under which the daemon would not register, because its configuration gives it another one.
@@ -102,7 +130,7 @@ pub(super) async fn join(
     let roles = Vec::from_iter(tokens.iter().map(|token| token.claims().role.name())).join(",");
     let plans = tokens
         .into_iter()
-        .map(|token| Plan::new(token, known, args, globals));
+        .map(|token| Plan::new(token, &roles, known, args, globals));
     let plans: Vec<Plan> = plans.collect::<Result<_, _>>()?;
     let mut all = Vec::new();
     for plan in &plans {
@@ -117,6 +145,7 @@ pub(super) async fn join(
 impl Plan {
     fn new(
         token: Token,
+        roles: &str,
         known: &[String],
         args: &Args,
         globals: &Globals,
@@ -157,7 +186,12 @@ impl Plan {
             Failure::usage(format!("{} has no `data_dir`; add it", path.display()))
         })?)?;
         let is_resumed = is_unfinished(&data_dir, &name, &token, args.again);
-        check_absent(&data_dir.join(IDENTITY_FILE), args.again || is_resumed)?;
+        let mut next = remedy::join_again(roles);
+        if !is_new && !stores.is_empty() {
+            next = format!("{}; {next}", remedy::add_disk(&path));
+        }
+        let identity = data_dir.join(IDENTITY_FILE);
+        check_absent(&identity, args.again || is_resumed, &next)?;
         let members = match known {
             [] => members(&token, config.metad, globals)?,
             known => known.to_vec(),
@@ -239,5 +273,35 @@ impl Plan {
             return Ok(());
         }
         wait::for_stores(context, &Vec::from_iter(disks.iter().map(|disk| disk.uuid))).await
+    }
+}
+
+#[cfg(test)]
+mod test {
+    use super::super::args::MachineArgs;
+    use super::*;
+
+    #[test]
+    fn only_a_join_that_can_be_repeated_suggests_deleting_the_configuration() {
+        let dir = tempfile::tempdir().unwrap();
+        let refusal = |again| {
+            let args = Args {
+                data_dir: Some(dir.path().to_owned()),
+                again,
+                machine: MachineArgs {
+                    stores: vec!["new.img".into()],
+                    ..MachineArgs::default()
+                },
+            };
+            let checked =
+                check_options(&args, &DaemonConfig::default(), Path::new("storaged.toml"));
+            checked.unwrap_err().to_string()
+        };
+        assert!(refusal(false).contains("delete the file"));
+        std::fs::write(dir.path().join(IDENTITY_FILE), "").unwrap();
+        assert!(refusal(false).contains("store prepare") && !refusal(false).contains("delete"));
+        assert!(refusal(true).contains("delete the file"));
+        std::fs::write(dir.path().join(UNFINISHED_FILE), "").unwrap();
+        assert!(refusal(false).contains("delete the file"));
     }
 }

@@ -5,7 +5,7 @@ use super::args::{Args, check_absent};
 use super::metad_setup::{self, NewMember};
 use super::report::Joined;
 use super::request::{Request, create_parent, delete_drafts};
-use super::{config_file, network, unit, wait};
+use super::{config_file, network, remedy, unit, wait};
 use crate::context::{Context, Globals};
 use crate::failure::Failure;
 use crate::identity::{METAD_DATA_DIR, Member};
@@ -88,7 +88,7 @@ pub(super) async fn join(
     // The first reply is that of the member that created the token.
     let (address, status) = client.member_statuses().await.swap_remove(0);
     let status = status?;
-    check_cluster(&address, status.info.cluster, local.cluster)?;
+    check_cluster(&address, status.info.cluster, local.cluster).map_err(note_used_token)?;
 
     let mut joined = Joined::new(Role::Metad, id.to_string(), None, local.key.clone());
     if needs_only_key {
@@ -111,7 +111,7 @@ pub(super) async fn join(
     let cluster_name = client.cluster().await?.name;
     let new =
         (!local.is_configured).then(|| NewMember::new(id, &members, &cluster_name, &args.machine));
-    let new = new.transpose()?;
+    let new = new.transpose().map_err(note_used_token)?;
     config_file::write(&local.marker(), "")?;
     write_key_ring(&local.key, &ring)?;
     if let Some(new) = new {
@@ -129,13 +129,39 @@ pub(super) async fn join(
     Ok(all)
 }
 
+/// Extends a refusal that is possible only after the token has been exchanged for the key.
+fn note_used_token(refusal: Failure) -> Failure {
+    Failure::usage(format!(
+        "{refusal}. This attempt has used up the token; `ubsctl token metad --for ID` on a running member creates a \
+         new one"
+    ))
+}
+
+/// Refuses to replace a key without `--again`. A member that has the right key needs no token for metad to add a store.
+async fn check_has_no_key(
+    token: &Token,
+    path: &Path,
+    args: &Args,
+    globals: &Globals,
+) -> Result<(), Failure> {
+    let has_joined =
+        matches!(read_key_ring(path), Ok(Some(ring)) if ring.verify_token(token).is_ok());
+    let next = if has_joined && !args.again && !args.machine.stores.is_empty() {
+        let context = metad_setup::connect(path, token.claims().members.clone(), globals)?;
+        metad_setup::store_advice(&context, &args.machine, globals).await?
+    } else {
+        remedy::REPLACE.to_owned()
+    };
+    check_absent(path, args.again, &next)
+}
+
 async fn fetch_key(
     token: &Token,
     path: &Path,
     args: &Args,
     globals: &Globals,
 ) -> Result<KeyRing, Failure> {
-    check_absent(path, args.again)?;
+    check_has_no_key(token, path, args, globals).await?;
     create_parent(path)?;
     // The token works only once, so find out first whether the key can be stored.
     rustix::fs::access(path.with_file_name("."), rustix::fs::Access::WRITE_OK).map_err(

@@ -1,10 +1,10 @@
 //! The steps that `ubsctl init` and `ubsctl join` share on a member of metad: its configuration, its start, and the
 //! other daemons of its machine.
 
-use super::args::{Args, MachineArgs};
+use super::args::{Args, MachineArgs, hostname};
 use super::report::Joined;
 use super::unit::{self, Unit};
-use super::{config_file, machine, network, stores};
+use super::{config_file, machine, network, remedy, stores};
 use crate::context::{Context, Globals};
 use crate::failure::Failure;
 use crate::identity::{Member, MetadConfig};
@@ -145,14 +145,37 @@ pub(super) async fn complete_machine(
         .notes
         .extend(config_file::save_addresses(&members, globals));
     if args.machine.stores.is_empty() {
-        let command = "ubsctl token storage,client | ubsctl join - --store DEVICE";
-        member.notes.push(format!(
-            "to set up storaged and clientd too, run `{command}`"
-        ));
+        member
+            .notes
+            .push(store_advice(context, &args.machine, globals).await?);
         return Ok(vec![member]);
     }
     let daemons = join_daemons(context, &members, args, globals).await?;
     Ok([member].into_iter().chain(daemons).collect())
+}
+
+/// Explains how to add a store to the machine of a member that has joined.
+pub(super) async fn store_advice(
+    context: &Context,
+    args: &MachineArgs,
+    globals: &Globals,
+) -> Result<String, Failure> {
+    let config = globals.daemon_config("storaged");
+    if machine::is_set_up(&config) {
+        return Ok(remedy::add_disk(&config));
+    }
+    let name = args.name.clone().unwrap_or_else(hostname);
+    let earlier = had_server(context, &name).await?.then_some(name.as_str());
+    Ok(remedy::add_daemons(args.name.as_deref(), earlier))
+}
+
+/// Returns true if a server of this name is registered at an address of this machine. Only a reinstalled machine takes
+/// over the name, and not another one that has the same hostname.
+async fn had_server(context: &Context, name: &str) -> Result<bool, Failure> {
+    let servers = context.client.servers(named(name)).await?.list;
+    Ok(servers
+        .iter()
+        .any(|s| s.name == name && is_local(s.address.ip())))
 }
 
 /// Sets up storaged and clientd, with tokens that the cluster key yields.
@@ -163,11 +186,7 @@ async fn join_daemons(
     globals: &Globals,
 ) -> Result<Vec<Joined>, Failure> {
     let name = args.machine.name_or_hostname()?;
-    // Only a reinstalled machine takes over the name, and not another one that has the same hostname.
-    let servers = context.client.servers(named(&name)).await?.list;
-    let was_here = servers
-        .iter()
-        .any(|s| s.name == name && is_local(s.address.ip()));
+    let was_here = had_server(context, &name).await?;
     let client = (!args.machine.no_client).then_some(Role::Client);
     let mut tokens = Vec::new();
     for role in [Role::Storage].into_iter().chain(client) {

@@ -1,5 +1,6 @@
 //! Presents a token to metad, and stores the identity that it issues.
 
+use super::remedy;
 use crate::failure::Failure;
 use crate::token;
 use control_api::client::{ClientConfig, Credentials, MetadClient, MetadError};
@@ -47,14 +48,14 @@ impl Request {
         match error {
             // The addresses may come from the token, so the usual remark about their source would be wrong.
             MetadError::Unreachable { .. } => Failure::error(error.to_string()),
-            // metad's remedy names only one role, which would leave out the machine's other daemon.
             MetadError::Refused(refusal) if refusal.code == RefusalCode::NameTaken => {
-                let command = |roles: &str| format!("ubsctl token {roles} ");
-                Failure::error(
-                    refusal
-                        .to_string()
-                        .replace(&command(claims.role.name()), &command(&self.roles)),
-                )
+                let (role, allows_any_name) = (claims.role.name(), claims.name.is_empty());
+                Failure::error(remedy::name_taken(
+                    &refusal,
+                    role,
+                    &self.roles,
+                    allows_any_name,
+                ))
             }
             _ if error.refusal() == Some(RefusalCode::Forbidden) => {
                 Failure::usage(error.to_string())
