@@ -1,9 +1,12 @@
 //! Recognizes input that is not a raw disk image, and explains how to import it.
 
+use super::length::RecordedLength;
 use super::sectors::{field, has};
 use crate::stream::is_stream;
 use std::path::Path;
 use trust::saved_text;
+
+const WRONG_FILE: &str = "Check that you have named the right file.";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Format {
@@ -33,6 +36,13 @@ pub(super) enum Format {
 /// Returns the format that the first bytes of the input identify, or `None` for a raw image.
 pub(super) fn detect(head: &[u8]) -> Option<Format> {
     let probes = [container, archive, compressed, backup, document];
+    let found = probes.iter().find_map(|probe| probe(head));
+    // A disk may begin with boot code or with the remains of earlier content, so a partition table or a file system
+    // overrules the remaining signs.
+    if found.is_some() || RecordedLength::detect(head).is_some() {
+        return found;
+    }
+    let probes = [unix_archive, other_file, text_file];
     probes.iter().find_map(|probe| probe(head))
 }
 
@@ -79,6 +89,28 @@ fn archive(head: &[u8]) -> Option<Format> {
         .into_iter()
         .find(|(offset, magic, ..)| has(head, *offset, magic));
     found.map(|(_, _, name, extract)| Format::Archive { name, extract })
+}
+
+fn unix_archive(head: &[u8]) -> Option<Format> {
+    let (name, extract) = if has(head, 0, b"!<arch>\n") {
+        ("Unix ar", "ar x")
+    } else if has(head, 0, b"070701") || has(head, 0, b"070702") {
+        ("cpio", "cpio -idF")
+    } else if field::<512>(head, 0).is_some_and(|header| has_tar_checksum(&header)) {
+        ("tar", "tar -xf")
+    } else {
+        return None;
+    };
+    Some(Format::Archive { name, extract })
+}
+
+/// A tar header in the v7 format has no magic number. Its checksum is the octal sum of its bytes, with spaces in place of
+/// the checksum itself.
+fn has_tar_checksum(header: &[u8; 512]) -> bool {
+    let summed = header[..148].iter().chain(&[b' '; 8]).chain(&header[156..]);
+    let sum: u32 = summed.copied().map(u32::from).sum();
+    let recorded = String::from_utf8_lossy(&header[148..156]);
+    u32::from_str_radix(recorded.trim_matches([' ', '\0']), 8) == Ok(sum)
 }
 
 fn compressed(head: &[u8]) -> Option<Format> {
@@ -128,11 +160,57 @@ fn backup(head: &[u8]) -> Option<Format> {
     Some(Format::Other { name, remedy })
 }
 
+/// Recognizes an image that is encrypted or follows HTTP headers, and common files that hold no disk.
+fn other_file(head: &[u8]) -> Option<Format> {
+    let http = "Download the image again without the headers, which `curl -i` and `wget --save-headers` add.";
+    let decrypt = "Decrypt it first.";
+    let files: [(&[u8], &str, &str); 11] = [
+        (b"HTTP/1.", "an HTTP response", http),
+        (b"HTTP/2 ", "an HTTP response", http),
+        (b"HTTP/3 ", "an HTTP response", http),
+        (b"Salted__", "the output of `openssl enc`", decrypt),
+        (b"U2FsdGVkX1", "the output of `openssl enc -a`", decrypt),
+        (b"age-encryption.org/", "the output of `age`", decrypt),
+        (b"-----BEGIN ", "a PEM or PGP file", WRONG_FILE),
+        (b"\x7fELF", "an ELF program", WRONG_FILE),
+        (b"\xed\xab\xee\xdb", "an RPM package", WRONG_FILE),
+        (b"%PDF-", "a PDF document", WRONG_FILE),
+        (b"\x89PNG\r\n", "a PNG picture", WRONG_FILE),
+    ];
+    let found = files
+        .into_iter()
+        .find(|(magic, ..)| head.starts_with(magic));
+    found.map(|(_, name, remedy)| Format::Other { name, remedy })
+}
+
+/// Recognizes a list of checksums, and short text that ends within a sector. Other text may be a disk that is filled with
+/// a test pattern. `head` consists of whole sectors unless it is the entire input.
+fn text_file(head: &[u8]) -> Option<Format> {
+    let bytes = saved_text::to_utf8(head);
+    let text = str::from_utf8(&bytes).ok()?;
+    let is_text = text
+        .chars()
+        .all(|c| !c.is_control() || c.is_ascii_whitespace());
+    let lists_checksums = text.split_once(' ').is_some_and(|(digest, rest)| {
+        matches!(digest.len(), 32 | 40 | 64 | 128)
+            && digest.bytes().all(|byte| byte.is_ascii_hexdigit())
+            && rest.starts_with([' ', '*'])
+    });
+    let found = is_text && (lists_checksums || !head.len().is_multiple_of(512));
+    found.then_some(Format::Other {
+        name: "text",
+        remedy: "Read it: it may be the wrong file, or the error message of a failed download.",
+    })
+}
+
 /// Recognizes what a failed download leaves in place of the image.
 fn document(head: &[u8]) -> Option<Format> {
     let starts = [
         ("<!doctype html", "an HTML page"),
         ("<html", "an HTML page"),
+        ("<head>", "an HTML page"),
+        ("<body", "an HTML page"),
+        ("<!--", "an HTML or XML document"),
         ("<?xml", "an XML document"),
         ("<error>", "an XML document"),
         ("{\"", "a JSON document"),
@@ -198,6 +276,7 @@ fn quote(word: &str) -> String {
 
 #[cfg(test)]
 mod test {
+    use super::super::sectors::test::{LINUX, SIGNATURE};
     use super::*;
 
     fn head(parts: &[(usize, &[u8])]) -> Vec<u8> {
@@ -243,7 +322,13 @@ mod test {
         ] {
             assert_eq!(detect(head), Some(Format::Compressed(program)));
         }
-        for raw in [&b""[..], b"QFI", b"\x1f\x8b\0", b"\xeb\x63\x90", &[0; 512]] {
+        for raw in [
+            &b""[..],
+            b"QFI\0",
+            b"\x1f\x8b\0",
+            b"\xeb\x63\x90",
+            &[0; 512],
+        ] {
             assert_eq!(detect(raw), None);
         }
     }
@@ -252,6 +337,8 @@ mod test {
     fn failed_downloads_are_recognized_and_similar_raw_data_is_not() {
         for (text, name) in [
             ("\u{feff}\r\n<!DOCTYPE HTML PUBLIC", "HTML"),
+            ("<!-- proxy -->\n<html>", "HTML"),
+            ("404: Not Found", "is text"),
             ("<html><head><title>404", "HTML"),
             ("<?xml version=\"1.0\"?><Error>", "XML"),
             ("{\n  \"message\": \"Not Found\"}", "JSON"),
@@ -266,6 +353,39 @@ mod test {
         for start in [&b"{\""[..], b"<html", b"\x5d", b"\x5d\0\0\x80"] {
             assert_eq!(detect(&head(&[(0, start)])), None);
         }
+    }
+
+    #[test]
+    fn other_files_are_recognized_unless_they_have_a_partition_table() {
+        for (start, name) in [
+            (&b"\x7fELF\x02"[..], "ELF"),
+            (b"!<arch>\n", "ar x"),
+            (b"Salted__", "openssl enc"),
+            (b"HTTP/1.1 200 OK\r\n", "curl -i"),
+            (b"HTTP/2 200\r\n", "curl -i"),
+        ] {
+            let message = advice(detect(&head(&[(0, start)])).unwrap(), None, "v");
+            assert!(message.contains(name), "{message}");
+            assert_eq!(detect(&head(&[(0, start), LINUX, SIGNATURE])), None);
+        }
+    }
+
+    #[test]
+    fn a_v7_tar_archive_is_recognized_by_its_checksum() {
+        let named = |name: &[u8]| detect(&head(&[(0, name), (148, b"000541\0 ")]));
+        assert!(matches!(
+            named(b"a"),
+            Some(Format::Archive { name: "tar", .. })
+        ));
+        assert_eq!(named(b"b"), None);
+    }
+
+    #[test]
+    fn whole_sectors_of_text_are_an_image_unless_they_list_checksums() {
+        assert_eq!(detect(&b"data".repeat(128)), None);
+        assert!(detect(&b"data".repeat(127)).is_some());
+        let sums = format!("{}  disk.raw\n", "0f".repeat(32)).repeat(512);
+        assert!(detect(sums.as_bytes()).is_some());
     }
 
     #[test]

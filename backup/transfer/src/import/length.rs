@@ -17,7 +17,7 @@ impl RecordedLength {
         type Probe = fn(&[u8]) -> Option<u64>;
         // The boot sector of a file system may hold a copy of its disk's partition table, so file systems precede the
         // MBR. The MBR of a bootable ISO image covers more than its file system.
-        let probes: [(Probe, _); 10] = [
+        let probes: [(Probe, _); 11] = [
             (gpt, "GPT"),
             (exfat, "exFAT file system"),
             (ntfs, "NTFS file system"),
@@ -27,6 +27,7 @@ impl RecordedLength {
             (ext, "ext file system"),
             (btrfs, "Btrfs file system"),
             (mbr, "MBR partition table"),
+            (protective_mbr, "protective MBR"),
             (iso9660, "ISO 9660 file system"),
         ];
         let found =
@@ -69,6 +70,24 @@ fn gpt(head: &[u8]) -> Option<u64> {
     sectors
         .checked_mul(sector_bytes as u64)
         .filter(|_| is_protected)
+}
+
+/// Covers an image that ends before its GPT header. Some programs record the largest possible length in the protective
+/// entry, so it is ignored in an image that is long enough for that header.
+fn protective_mbr(head: &[u8]) -> Option<u64> {
+    /// The MBR, and two copies of a header and a table of the usual size.
+    const GPT_SECTORS: u64 = 67;
+    if head.len() >= 2 * 4096 || !has(head, 510, b"\x55\xaa") {
+        return None;
+    }
+    let entry = (446..510)
+        .step_by(16)
+        .find(|at: &usize| has(head, at + 4, b"\xee"))?;
+    let sectors = match le32(head, entry + 12)? {
+        0xffff_ffff => GPT_SECTORS,
+        count => count + 1,
+    };
+    Some(sectors * 512)
 }
 
 /// An MBR does not record its sector size, so this assumes the smallest.
@@ -180,6 +199,23 @@ mod test {
             assert!(found.check("x", length).is_ok(), "{found:?}");
             assert!(found.check("x", length - 1).is_err(), "{found:?}");
         }
+    }
+
+    #[test]
+    fn an_image_that_ends_before_its_gpt_header_is_truncated() {
+        let cut = |parts: &[Part], length: usize| {
+            RecordedLength::detect(&image(parts)[..length])
+                .unwrap()
+                .bytes
+        };
+        for length in [512, 520, 4096] {
+            assert_eq!(cut(&[SIGNATURE, PROTECTIVE], length), 2049 * 512);
+        }
+        assert_eq!(
+            cut(&[SIGNATURE, PROTECTIVE, (458, &[0xff; 4])], 512),
+            67 * 512
+        );
+        assert_eq!(bytes(&[SIGNATURE, PROTECTIVE]), None);
     }
 
     #[test]
