@@ -69,6 +69,7 @@ wait_for 3 "the status of the cluster" answers
 grep 'required.*encrypted' /var/tmp/security || fail "the new cluster is not secure"
 manual 'ubsctl volume create data --size 100GiB --wait'
 manual 'ubsctl volume attach data --on node1 --wait'
+manual 'udevadm settle'
 manual 'mkfs.ext4 /dev/ublkstor/data'
 manual 'mount /dev/ublkstor/data /mnt'
 echo first > /mnt/day
