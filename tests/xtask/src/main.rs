@@ -6,6 +6,7 @@ mod cycles;
 mod edges;
 mod features;
 mod finding;
+mod manual;
 #[cfg(test)]
 mod mechanisms;
 mod modules;
@@ -37,7 +38,8 @@ struct Cli {
 enum Task {
     /// Check that imports follow the layers and form no large cycle, cores do no IO, unsafe code stays where it is
     /// allowed, each package has the features that it needs to install alone, and files are short and contain no
-    /// retired words and no machine-specific paths or hosts.
+    /// retired words and no machine-specific paths or hosts. Users' pages must name no level numbers, rules, seeds or
+    /// benchmark keys.
     Layers,
     /// Model-check the configurations of `tla/checks.txt`.
     Tla(tla::TlaArgs),
@@ -100,6 +102,7 @@ fn layers(metadata: &Metadata) -> Result<Vec<Finding>> {
             continue;
         };
         findings.extend(tree::check(&file, &text));
+        findings.extend(manual::check(&file, &text));
         if file.ends_with(".rs") {
             findings.extend(cores::check(&file, &text)?);
             findings.extend(unsafe_code::check(&file, &text)?);
