@@ -147,7 +147,7 @@ pub(crate) enum Verb {
         resize2fs /dev/ublkb0      # ext4, mounted or not\n  \
         xfs_growfs /mnt/data       # xfs, mounted\n\
         The volume has its new size when each store has grown its part of it. With Linux 6.16 or \
-        later, an attached device grows at once; on earlier kernels, detach and attach the volume."
+        later, a ublk device grows at once; on earlier kernels, detach and attach the volume."
     )]
     Grow {
         /// Name or UUID of the volume.
