@@ -199,7 +199,7 @@ for name in "$@"; do
             # missing buckets.
             s3s) but=(--skip in_parts_until_it_is_deleted --skip wrong_keys_and_buckets) ;;
         esac
-        "$cargo" test -q --workspace --test servers --test restores -- --ignored "${but[@]}"
+        "$cargo" test -q --workspace --test servers --test processes -- --ignored needs_s3_server "${but[@]}"
         "$cargo" build -q --workspace --bin metad --bin storaged --bin clientd --bin ubsctl --bin ubs-bench
         tests/conform/backups.sh
     )

@@ -1,7 +1,7 @@
 //! Enforces the layering of the workspace: checks each crate's dependencies against a table of the crates that it may
 //! import.
 
-use cargo_metadata::Metadata;
+use cargo_metadata::{DependencyKind, Metadata};
 
 use crate::finding::Finding;
 
@@ -295,6 +295,19 @@ const ALLOWED: &[(&str, &[&str])] = &[
     // For tests of programs only.
     ("xtask", &[]),
     ("vmtest", &[]),
+    // Every crate may have it as a dev-dependency.
+    (
+        "testcluster",
+        &[
+            "shardmap",
+            "trust",
+            "store",
+            "control-api",
+            "control-node",
+            "control-state",
+            "devcluster",
+        ],
+    ),
 ];
 
 /// Crates of the data path: no runtime, no consensus, no RPC.
@@ -367,7 +380,12 @@ pub(crate) fn workspace_crates(metadata: &Metadata) -> Vec<Crate> {
                 .iter()
                 .any(|folder| manifest.starts_with(folder)),
             manifest,
-            imports: p.dependencies.iter().map(|d| d.name.clone()).collect(),
+            imports: p
+                .dependencies
+                .iter()
+                .filter(|d| d.name != "testcluster" || d.kind != DependencyKind::Development)
+                .map(|d| d.name.clone())
+                .collect(),
         }
     };
     metadata.packages.iter().map(of_package).collect()

@@ -2,9 +2,10 @@
 
 use crate::plan::{Daemon, FrontEnd, Kind, Plan};
 use crate::{Fault, with_context};
+use std::ffi::OsString;
 use std::fmt::Write as _;
 use std::io::ErrorKind;
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
@@ -16,12 +17,30 @@ const PORTS: Range<u16> = 10_000..32_000;
 /// How far apart two processes begin their search, so that clusters which are created at the same time do not collide.
 const PORTS_PER_PROCESS: usize = 32;
 
+/// The environment variable that gives a new cluster a loopback address other than 127.0.0.1. Clusters at different
+/// addresses cannot take each other's ports.
+pub const LOOPBACK_VARIABLE: &str = "UBS_DEV_LOOPBACK";
+
+/// Returns the address that this value of [`LOOPBACK_VARIABLE`] selects.
+fn loopback_address(value: Option<OsString>) -> Result<IpAddr, Fault> {
+    let Some(value) = value else {
+        return Ok(Ipv4Addr::LOCALHOST.into());
+    };
+    let value = value.to_string_lossy();
+    let ip = value.parse().ok().filter(Ipv4Addr::is_loopback);
+    let invalid = || std::io::Error::other("it must be an address in 127.0.0.0/8");
+    with_context(
+        format!("use {LOOPBACK_VARIABLE}={value}"),
+        ip.map(IpAddr::V4).ok_or_else(invalid),
+    )
+}
+
 /// Finds ports that are free now and are not `taken` by daemons that may be stopped. A daemon keeps its ports
 /// permanently, because it must be reachable at the same address after a restart.
-fn free_ports(count: usize, taken: &[SocketAddr]) -> Result<Vec<SocketAddr>, Fault> {
+fn free_ports(ip: IpAddr, count: usize, taken: &[SocketAddr]) -> Result<Vec<SocketAddr>, Fault> {
     let first = std::process::id() as usize * PORTS_PER_PROCESS % PORTS.len();
     let ports = PORTS.cycle().skip(first).take(PORTS.len());
-    let addresses = ports.map(|port| SocketAddr::from((Ipv4Addr::LOCALHOST, port)));
+    let addresses = ports.map(|port| SocketAddr::from((ip, port)));
     let is_free = |at: &SocketAddr| !taken.contains(at) && TcpListener::bind(at).is_ok();
     let free: Vec<SocketAddr> = addresses.filter(is_free).take(count).collect();
     let enough = (free.len() == count)
@@ -38,7 +57,8 @@ pub(crate) fn lay_out(dir: &Path, plan: &Plan) -> Result<Vec<Daemon>, Fault> {
     let count = usize::from(plan.metads)
         + usize::from(plan.storageds)
         + usize::from(plan.clientd.is_some());
-    let ports = free_ports(2 * count, &[])?;
+    let ip = loopback_address(std::env::var_os(LOOPBACK_VARIABLE))?;
+    let ports = free_ports(ip, 2 * count, &[])?;
     let mut ports = ports.chunks(2).map(|pair| (pair[0], pair[1]));
     let mut take = || ports.next().expect("two ports per daemon");
     let metads: Vec<Daemon> = (1..=plan.metads)
@@ -84,7 +104,10 @@ pub(crate) fn lay_out_more(
     let members: Vec<SocketAddr> = of(Kind::Metad).map(|d| d.address).collect();
     let taken: Vec<SocketAddr> = there.iter().flat_map(|d| [d.address, d.metrics]).collect();
     let new = of(Kind::Storaged).count() + 1..=usize::from(plan.storageds);
-    let ports = free_ports(2 * new.clone().count(), &taken)?;
+    let ip = members
+        .first()
+        .map_or(Ipv4Addr::LOCALHOST.into(), SocketAddr::ip);
+    let ports = free_ports(ip, 2 * new.clone().count(), &taken)?;
     let ports = ports.chunks(2).map(|pair| (pair[0], pair[1]));
     let add = |(i, ports): (usize, _)| {
         let daemon = daemon(dir, plan, Kind::Storaged, &format!("storaged{i}"), ports);
@@ -267,6 +290,17 @@ mod test {
         assert!(nbd.contains("\nreactors = 2\n"));
         let ublk = clientd_toml(clientd, dir.path(), &[], FrontEnd::Ublk, &plan);
         assert!(ublk.contains(&listen) && !ublk.contains("enabled"));
+    }
+
+    #[test]
+    fn only_a_loopback_address_can_be_selected() {
+        assert_eq!(loopback_address(None).unwrap(), Ipv4Addr::LOCALHOST);
+        let selected = loopback_address(Some("127.1.2.3".into())).unwrap();
+        assert_eq!(selected, Ipv4Addr::new(127, 1, 2, 3));
+        for value in ["0.0.0.0", "192.0.2.1", "localhost"] {
+            let error = loopback_address(Some(value.into())).unwrap_err();
+            assert!(error.to_string().contains(value), "{error}");
+        }
     }
 
     #[test]

@@ -7,6 +7,7 @@ mod error;
 mod plan;
 mod process;
 
+pub use daemons::LOOPBACK_VARIABLE;
 pub use error::Fault;
 pub use plan::{Daemon, FrontEnd, Kind, Plan};
 pub use process::ProcessIdentity;

@@ -3,6 +3,5 @@
 
 #[cfg(test)]
 mod test {
-    mod conformance;
-    mod proxy;
+    mod needs_s3_server;
 }

@@ -4,17 +4,13 @@ use super::disks::Disks;
 use control_api::client::{ClientConfig, Credentials, MetadClient, MetadError};
 use control_api::host::{HeldVolume, HostServer, HostState, SOCKET};
 use control_api::key_files::{CLUSTER_KEY_FILE, write_key_ring};
-use control_api::{
-    Filter, HostView, Liveness, MemberAddress, Reporter, Versioned, VolumeHealth, VolumeReport,
-};
-use control_node::{Node, NodeConfig};
-use control_state::{Content, DesiredAttachment, HostId, NewHost, NewServer, NewStore};
-use shardmap::generations::VolumeGenerations;
-use shardmap::units::{Epoch, ServerId, VolumeId};
+use control_api::{Filter, Versioned, VolumeHealth, VolumeReport};
+use control_state::{Content, DesiredAttachment};
 use std::collections::BTreeMap;
 use std::path::Path;
 use tempfile::TempDir;
-use tokio::net::TcpListener;
+use testcluster::metad::Metad;
+use testcluster::mock::{self, HostEvent, HostObserver};
 use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinHandle, spawn_local};
 use tonic::transport::{Channel, Endpoint};
@@ -47,7 +43,6 @@ pub(super) async fn until<V>(
 }
 
 pub(super) const GIB: i64 = 1 << 30;
-const STORE_BYTES: u64 = 64 << 30;
 /// A daemon that has not reported for this long becomes suspect.
 const SILENCE_MS: u64 = 3_000;
 const CONTROLLER: Name = Name {
@@ -81,14 +76,10 @@ pub(super) fn with_disks(test: impl AsyncFnOnce(&mut Lab)) {
 }
 
 fn run(test: impl AsyncFnOnce(&mut Lab), has_disks: bool) {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .unwrap();
-    tokio::task::LocalSet::new().block_on(&runtime, async {
+    testcluster::block_on(Box::pin(async {
         let mut lab = Lab::begin(has_disks).await;
         test(&mut lab).await;
-    });
+    }));
 }
 
 fn client(address: &str, ring: &KeyRing, name: Name) -> MetadClient {
@@ -114,34 +105,15 @@ pub(super) async fn program(socket: &Path, services: tonic::transport::server::R
 impl Lab {
     async fn begin(has_disks: bool) -> Self {
         let dir = TempDir::new().unwrap();
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = listener.local_addr().unwrap().to_string();
-        let members = vec![MemberAddress {
-            id: 1,
-            address: address.clone(),
-        }];
-        let config = NodeConfig {
-            heartbeat_ms: 50,
-            election_min_ms: 150,
-            election_max_ms: 300,
-            log_map_bytes: 64 << 20,
-            state_map_bytes: 64 << 20,
-            suspect_after_ms: SILENCE_MS,
-            ..NodeConfig::new(1, dir.path().join("metad"), members)
-        };
         // metad requires certificates, so that every test also shows that the role csi is sufficient.
         let ring = KeyRing::new(ClusterKey::generate());
         std::fs::create_dir(dir.path().join("metad")).unwrap();
         write_key_ring(&dir.path().join("metad").join(CLUSTER_KEY_FILE), &ring).unwrap();
-        let member = Node::start(config, listener).await.unwrap();
-        spawn_local(async move {
-            std::future::pending::<()>().await;
-            drop(member);
-        });
+        let Metad { address, .. } =
+            Metad::with(dir.path(), |config| config.suspect_after_ms = SILENCE_MS).await;
         let metad = client(&address, &ring, Name::ROOT);
-        for i in 1..=3 {
-            let server = register_server(&metad, i).await;
-            spawn_local(storaged(client(&address, &ring, Name::ROOT), server));
+        for number in 1..=3 {
+            mock::start_storaged(client(&address, &ring, Name::ROOT), number, None).await;
         }
         let controller = ubs_csi::controller::services(client(&address, &ring, CONTROLLER));
         let controller = program(&dir.path().join("controller.sock"), controller).await;
@@ -170,12 +142,7 @@ impl Lab {
         let client = client(&self.address, &self.ring, Name::ROOT);
         // Names with the same digit, such as `h2` and `h2-renamed`, belong to the same machine.
         let number = u128::from(name.as_bytes()[1]);
-        let new = NewHost {
-            uuid: Uuid::from_u128(number),
-            name: name.into(),
-            host_nqn: format!("{}{number}", control_state::CLIENTD_NQN_PREFIX),
-        };
-        let id = client.register_host(new).await.unwrap();
+        let id = mock::register_host(&client, number, name).await;
         let cluster = client.cluster().await.unwrap().uuid;
         let shown = watch::Sender::new(HostState {
             version: 1,
@@ -192,19 +159,13 @@ impl Lab {
             };
             server.listen(&self.dir.path().join(SOCKET)).unwrap();
         }
-        let heard = client.reporter(Reporter::Host(id));
         let disks = (self.has_disks && name == "h1").then(|| Disks {
             dir: self.dir.path().to_owned(),
             open: BTreeMap::new(),
         });
-        let task = spawn_local(async move {
-            clientd(&client, id, &shown, disks).await;
-            drop(heard);
-        });
+        let task = mock::start_clientd(client, id, publish_state(shown, disks));
         self.hosts.insert(name.to_owned(), task);
-        let is_alive = |h: &HostView| h.name == name && h.liveness == Liveness::Online;
-        let observe = |filter| self.metad.hosts(filter);
-        until(observe, |hosts| hosts.iter().any(is_alive)).await;
+        mock::until_host_is_online(&self.metad, name).await;
     }
 
     /// Takes a host offline without detaching its volumes.
@@ -341,95 +302,15 @@ pub(super) fn refused<T: std::fmt::Debug>(
     }
 }
 
-async fn register_server(client: &MetadClient, i: u16) -> ServerId {
-    let server = client.register_server(NewServer {
-        cluster: None,
-        uuid: Uuid::from_u128(u128::from(i)),
-        name: format!("s{i}"),
-        address: ([127, 0, 0, 1], 4420 + i).into(),
-        subsystem_nqn: format!("nqn.2026-01.io.ublkstor:storaged:{i}"),
-        labels: [].into(),
-    });
-    let server = server.await.unwrap();
-    let store = NewStore {
-        cluster: client.cluster().await.unwrap().uuid,
-        server,
-        uuid: Uuid::from_u128(100 + u128::from(i)),
-        size_bytes: STORE_BYTES,
-        address: None,
-    };
-    client.register_store(store).await.unwrap();
-    server
-}
-
-/// Simulates storaged: creates and removes slices, and completes the snapshots of detached volumes.
-async fn storaged(client: MetadClient, server: ServerId) {
-    let _alive = client.reporter(Reporter::Server(server));
-    let mut after = 0;
-    let mut ours: BTreeMap<VolumeId, Epoch> = BTreeMap::new();
-    loop {
-        let desire = client.watch_slices(server, after).await.unwrap();
-        after = desire.index;
-        for m in desire.offline_resilvers {
-            let epoch = match ours.remove(&m.volume) {
-                Some(epoch) => epoch,
-                None => match client.begin_offline_resilver(m.volume, server).await {
-                    Ok(grant) => grant.epoch,
-                    Err(_) => continue, // a host may be attaching it by now
-                },
-            };
-            go_on(&client, m.volume, epoch, &m.generations).await;
-            if m.generations.hold {
-                ours.insert(m.volume, epoch);
-            } else {
-                client.detach(m.volume, epoch).await.unwrap();
-            }
+/// Provides the devices of a mock clientd, and publishes its state to the programs on its host.
+fn publish_state(shown: watch::Sender<HostState>, mut disks: Option<Disks>) -> HostObserver {
+    Box::new(move |event, _| {
+        if let (HostEvent::Detaching(volume), Some(disks)) = (&event, &mut disks) {
+            disks.close(*volume);
         }
-        for s in desire.slices {
-            if s.remove {
-                client.confirm_slice_gone(s.store, s.nsid).await.unwrap();
-            } else if !s.confirmed || s.has_blocks < s.size_blocks {
-                // The slice may be being deleted by now, and then needs no confirmation.
-                drop(client.confirm_slice(s.store, s.nsid, s.size_blocks).await);
-            }
-        }
-    }
-}
-
-/// Advances the volume's pending snapshot, as the holder of the volume does.
-async fn go_on(client: &MetadClient, volume: VolumeId, epoch: Epoch, now: &VolumeGenerations) {
-    let Some(pending) = now.pending() else { return };
-    if now.hold {
-        drop(client.hold_snapshot(volume, epoch, pending).await);
-    } else {
-        drop(client.complete_snapshot(volume, epoch, pending, true).await);
-    }
-}
-
-/// Simulates clientd: attaches the desired volumes, and publishes their state to the programs on its host.
-async fn clientd(
-    client: &MetadClient,
-    host: HostId,
-    shown: &watch::Sender<HostState>,
-    mut disks: Option<Disks>,
-) {
-    let mut after = 0;
-    loop {
-        let desire = client.watch_attachments(host, after).await.unwrap();
-        after = desire.index;
-        for v in &desire.volumes {
-            match (v.wanted && v.ready, v.epoch) {
-                (true, None) => drop(client.attach(v.volume, host).await),
-                (false, Some(epoch)) => {
-                    if let Some(disks) = &mut disks {
-                        disks.close(v.volume);
-                    }
-                    drop(client.detach(v.volume, epoch).await);
-                }
-                (true, Some(epoch)) => go_on(client, v.volume, epoch, &v.generations).await,
-                (false, None) => {}
-            }
-        }
+        let HostEvent::Followed(volumes) = event else {
+            return;
+        };
         let mut device = |v: &DesiredAttachment| {
             let disks = disks.as_mut().filter(|_| v.wanted && v.epoch.is_some());
             disks.map_or(String::new(), |disks| disks.device(v.volume, v.size_blocks))
@@ -447,7 +328,7 @@ async fn clientd(
         };
         shown.send_modify(|shown| {
             shown.version += 1;
-            shown.volumes = desire.volumes.iter().map(held).collect();
+            shown.volumes = volumes.iter().map(held).collect();
         });
-    }
+    })
 }

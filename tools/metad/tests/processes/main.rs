@@ -3,9 +3,9 @@
 #[cfg(test)]
 mod test {
     mod bucket_file;
-    mod lab;
     mod lifecycle;
     mod members;
+    mod needs_s3_server;
     mod rebuild;
     mod security;
 }

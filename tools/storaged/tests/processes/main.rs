@@ -9,7 +9,6 @@ mod test {
     mod compare;
     mod drains;
     mod false_health;
-    mod fixtures;
     mod flatten;
     mod groups;
     mod growth;
@@ -18,10 +17,8 @@ mod test {
     mod many_slices;
     mod metad_restore;
     mod offline_resilver;
-    mod pod_cluster;
     mod prepare_stores;
     mod probes;
-    mod programs;
     mod reactors;
     mod rebuild;
     mod reinstalled_host;
@@ -33,7 +30,6 @@ mod test {
     mod reverted;
     mod rollback;
     mod s3_replica;
-    mod s3_server;
     mod schedules;
     mod sector_size;
     mod secure_cluster;

@@ -4,12 +4,11 @@ mod credentials;
 mod listings;
 mod network;
 mod objects;
-mod server;
 
 use super::S3;
 use crate::Fault;
 use crate::config::BucketConfig;
-use server::{Reply, Request, Server};
+use testcluster::s3::{Reply, Request, Server};
 
 const KEYS: &str = "access_key_id = 'operator'\nsecret_access_key = 'hush'\n";
 

@@ -1,12 +1,12 @@
 //! Tests of broken and stalled connections, TLS and proxies.
 
-use super::server::CERTIFICATE;
 use super::{KEYS, Reply, S3, Server, assert_refused, assert_retried, config, run, with};
 use crate::{Bucket as _, Part, Retrying};
 use bytes::Bytes;
 use futures::future::join_all;
 use std::time::Duration;
 use tempfile::NamedTempFile;
+use testcluster::s3::CERTIFICATE;
 
 fn file(text: &str) -> NamedTempFile {
     let file = NamedTempFile::new().unwrap();

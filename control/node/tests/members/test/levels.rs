@@ -1,6 +1,6 @@
 //! Tests of clusters with members of two releases, and of upgrading from one to the next.
 
-use super::lab::{Cluster, host, run, server, volume};
+use super::lab::{host, volume};
 use control_api::client::MetadClient;
 use control_api::{Answer, Filter, Question, Reporter};
 use control_node::StartError;
@@ -10,6 +10,9 @@ use shardmap::level::Level;
 use shardmap::units::ServerId;
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
+use testcluster::members::Cluster;
+use testcluster::mock::register_server;
+use testcluster::run;
 use uuid::Uuid;
 
 const FIRST_RELEASE: RangeInclusive<Level> = Level::FIRST..=Level::FIRST;
@@ -20,7 +23,7 @@ const NEXT_RELEASE: RangeInclusive<Level> = Level(12)..=Level::NEWEST.next();
 
 /// Starts one member for each range of supported levels.
 async fn begin(levels: &[&RangeInclusive<Level>]) -> Cluster {
-    let (mut it, listeners) = Cluster::prepare(levels.len() as u64).await;
+    let (mut it, listeners) = Cluster::prepare(levels.len() as u64);
     for (i, listener) in listeners.into_iter().enumerate() {
         it.members[i].config.levels = levels[i].clone();
         it.start(i, listener).await;
@@ -84,7 +87,7 @@ fn members_are_upgraded_downgraded_and_upgraded_again() {
     run(async {
         let mut cluster = begin(&[&FIRST_RELEASE; 3]).await;
         let client = cluster.client();
-        server(&client, 1).await;
+        register_server(&client, 1).await;
         let mut noted = Vec::new();
         for levels in [THIS_RELEASE, FIRST_RELEASE, THIS_RELEASE] {
             for i in 0..3 {
@@ -115,8 +118,8 @@ fn the_level_is_raised_only_when_every_daemon_supports_it() {
     run(async {
         let mut cluster = begin(&[&THIS_RELEASE, &FIRST_RELEASE, &THIS_RELEASE]).await;
         let client = cluster.client();
-        let (s1, _) = server(&client, 1).await;
-        let (s2, _) = server(&client, 2).await;
+        let (s1, _) = register_server(&client, 1).await;
+        let (s2, _) = register_server(&client, 2).await;
         let h = host(&client).await;
         let old_storaged = cluster.client_of(Level::FIRST);
         let old_reports = old_storaged.reporter(Reporter::Server(s1));
@@ -296,7 +299,7 @@ fn a_new_leader_waits_for_reports_before_it_lists_the_levels_of_daemons() {
     run(async {
         let mut cluster = Cluster::begin(3).await;
         let client = cluster.client();
-        let (s1, _) = server(&client, 1).await;
+        let (s1, _) = register_server(&client, 1).await;
         let reports = client.reporter(Reporter::Server(s1));
         for _ in 0..3 {
             let leader = cluster.leader(&client).await;
@@ -323,7 +326,7 @@ fn level_13_is_refused_until_no_member_is_of_release_0_2() {
     run(async {
         let mut cluster = begin(&[&THIS_RELEASE, &THIS_RELEASE, &RELEASE_0_2]).await;
         let client = cluster.client();
-        let (s1, _) = server(&client, 1).await;
+        let (s1, _) = register_server(&client, 1).await;
         let reports = client.reporter(Reporter::Server(s1));
         let raise = || client.set_level(Level(13), BTreeSet::new(), BTreeSet::new());
         let refused = raise().await.unwrap_err().to_string();
@@ -367,7 +370,7 @@ fn a_clientd_of_release_0_2_gets_no_grant_at_level_13() {
     run(async {
         let cluster = begin(&[&THIS_RELEASE]).await;
         let client = cluster.client();
-        server(&client, 1).await;
+        register_server(&client, 1).await;
         let h = host(&client).await;
         let id = client.create_volume(small_sectors()).await.unwrap();
         client.request_attach(id, h).await.unwrap();

@@ -1,6 +1,6 @@
 //! Tests of elections, bootstrap, membership changes, recovery, clients and reports.
 
-use super::lab::{Cluster, VOLUME, confirm_all, host, run, server, volume};
+use super::lab::{VOLUME, confirm_all, host, volume};
 use control_api::client::{ClientConfig, IsrResponse, MetadClient, MetadError};
 use control_api::{
     Filter, Liveness, MemberAddress, ReportContents, Reporter, Stage, StoreReport, VolumeHealth,
@@ -13,6 +13,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
+use testcluster::members::Cluster;
+use testcluster::metad::start_node;
+use testcluster::mock::register_server;
+use testcluster::{listen, run};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
@@ -25,7 +29,7 @@ fn a_volume_is_created_attached_detached_and_deleted() {
         let client = cluster.client();
         let mut servers = Vec::new();
         for i in 1..=3 {
-            servers.push(server(&client, i).await);
+            servers.push(register_server(&client, i).await);
         }
         let host = host(&client).await;
         assert_eq!(client.create_volume(volume(3)).await.unwrap(), VOLUME);
@@ -78,7 +82,7 @@ fn a_watch_answers_when_something_changes_and_not_before() {
     run(async {
         let cluster = Cluster::begin(1).await;
         let client = cluster.client();
-        let (s1, _) = server(&client, 1).await;
+        let (s1, _) = register_server(&client, 1).await;
         let first = client.watch_slices(s1, 0).await.unwrap();
         let watcher = client.clone();
         let index = first.index;
@@ -108,7 +112,7 @@ fn the_leader_dies_and_nothing_committed_is_lost() {
         let client = cluster.client();
         let mut servers = Vec::new();
         for i in 1..=3 {
-            servers.push(server(&client, i).await);
+            servers.push(register_server(&client, i).await);
         }
         let index = client.watch_slices(servers[0].0, 0).await.unwrap().index;
         let (watcher, s0) = (client.clone(), servers[0].0);
@@ -191,7 +195,7 @@ fn everything_is_there_after_all_members_restart() {
     run(async {
         let mut cluster = Cluster::begin(3).await;
         let client = cluster.client();
-        server(&client, 1).await;
+        register_server(&client, 1).await;
         let uuid = client.cluster().await.unwrap().uuid;
         // Enough for a snapshot and a purge.
         for i in 0..120 {
@@ -218,7 +222,7 @@ fn everything_is_there_after_all_members_restart() {
 #[test]
 fn a_cluster_bootstraps_only_when_every_member_is_running() {
     run(async {
-        let (mut cluster, mut listeners) = Cluster::prepare(3).await;
+        let (mut cluster, mut listeners) = Cluster::prepare(3);
         let last = listeners.pop().unwrap();
         for (i, listener) in listeners.into_iter().enumerate() {
             cluster.start(i, listener).await;
@@ -281,7 +285,7 @@ fn a_member_that_lost_its_data_neither_votes_nor_bootstraps_a_new_cluster() {
 
 /// Starts three members with a short delay before an emptied member is admitted.
 pub(super) async fn begin_with_short_rejoin() -> (Cluster, MetadClient, Uuid) {
-    let (mut cluster, listeners) = Cluster::prepare(3).await;
+    let (mut cluster, listeners) = Cluster::prepare(3);
     for (i, listener) in listeners.into_iter().enumerate() {
         cluster.members[i].config.rejoin_after_ms = 600;
         cluster.start(i, listener).await;
@@ -311,7 +315,7 @@ fn a_member_that_lost_its_data_is_admitted_again_and_its_vote_counts() {
         // Without the member that was never emptied, the other two are a quorum and have all data.
         cluster.stop(1).await;
         assert_eq!(client.cluster().await.unwrap().uuid, uuid);
-        server(&client, 9).await;
+        register_server(&client, 9).await;
         cluster.restart(1).await;
 
         // The old directory of an incarnation that no longer votes is restored.
@@ -336,7 +340,7 @@ fn a_member_that_lost_its_data_is_admitted_again_and_its_vote_counts() {
 fn the_last_member_recovers_alone_and_admits_the_others_again() {
     run(async {
         let (mut cluster, client, uuid) = begin_with_short_rejoin().await;
-        let (server, _) = server(&client, 1).await;
+        let (server, _) = register_server(&client, 1).await;
         let config = cluster.members[1].config.clone();
         cluster.stop(1).await;
         let refused = recover(&config, "ublkstor", false).await.unwrap_err();
@@ -469,7 +473,7 @@ fn a_member_that_was_removed_says_where_the_cluster_is() {
         let began = Instant::now();
         while !cluster.node(3).status().note.contains("was removed") {
             let status = cluster.node(3).status();
-            assert!(began.elapsed().as_secs() < 20, "{status:?}");
+            assert!(began.elapsed() < testcluster::TIMEOUT, "{status:?}");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
         let late = MetadClient::new(named(&cluster.addresses[3]));
@@ -513,14 +517,14 @@ pub(super) fn copy_all(from: &Path, to: &Path) {
 
 /// Starts the member with this directory on a new port.
 async fn start_elsewhere(config: &NodeConfig, data_dir: &Path) -> (Rc<Node>, String) {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let listener = listen();
     let address = listener.local_addr().unwrap().to_string();
     let mut config = config.clone();
     config.data_dir = data_dir.into();
     let mut members = config.members.iter_mut();
     let us = members.find(|m| m.id == config.id).unwrap();
     us.address.clone_from(&address);
-    (Node::start(config, listener).await.unwrap(), address)
+    (start_node(config, listener).await.unwrap(), address)
 }
 
 #[test]
@@ -585,8 +589,8 @@ fn a_directory_of_another_member_is_refused() {
         cluster.stop(0).await;
         let mut config = cluster.members[0].config.clone();
         config.id = 2;
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let refused = Node::start(config, listener).await.unwrap_err();
+        let listener = listen();
+        let refused = start_node(config, listener).await.unwrap_err();
         assert!(matches!(
             refused,
             StartError::OtherMember {
@@ -603,7 +607,7 @@ fn reports_are_seen_and_a_new_leader_asks_for_them_again() {
     run(async {
         let mut cluster = Cluster::begin(3).await;
         let client = cluster.client();
-        let (s1, store) = server(&client, 1).await;
+        let (s1, store) = register_server(&client, 1).await;
         let h = host(&client).await;
         let storaged = cluster.client();
         let clientd = cluster.client();
@@ -659,7 +663,7 @@ fn a_server_that_stops_reporting_is_detected_and_gets_no_new_slices() {
     run(async {
         let cluster = Cluster::begin(1).await;
         let client = cluster.client();
-        let (s1, _) = server(&client, 1).await;
+        let (s1, _) = register_server(&client, 1).await;
         let storaged = cluster.client();
         let reports = storaged.reporter(Reporter::Server(s1));
         until_server_is(&client, Liveness::Online).await;
@@ -699,12 +703,16 @@ fn a_copy_of_a_machine_waits_until_the_original_is_gone() {
         let cluster = Cluster::begin(1).await;
         let (watcher, original, copy) = (cluster.client(), cluster.client(), cluster.client());
         let h = host(&original).await;
-        let (s1, _) = server(&original, 1).await;
+        let (s1, _) = register_server(&original, 1).await;
         let reports = [Reporter::Host(h), Reporter::Server(s1)].map(|r| original.reporter(r));
         until_server_is(&watcher, Liveness::Online).await;
         let soon = Duration::from_millis(500);
         assert!(tokio::time::timeout(soon, host(&copy)).await.is_err());
-        assert!(tokio::time::timeout(soon, server(&copy, 1)).await.is_err());
+        assert!(
+            tokio::time::timeout(soon, register_server(&copy, 1))
+                .await
+                .is_err()
+        );
         assert_eq!(
             host(&original).await,
             h,
@@ -756,7 +764,7 @@ fn a_malformed_message_closes_only_its_own_connection() {
         stream.shutdown().await.unwrap();
         drop(stream.read_to_end(&mut Vec::new()).await);
         assert!(!watch.is_finished(), "the other connection lives");
-        server(&client, 1).await;
+        register_server(&client, 1).await;
         assert!(!watch.await.unwrap().unwrap().is_empty());
         cluster.stop_all().await;
     });
@@ -800,7 +808,7 @@ fn a_member_that_closes_connections_is_retried_after_a_delay() {
 #[test]
 fn a_client_that_reaches_no_member_lists_the_addresses_it_tried() {
     run(async {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let listener = listen();
         let address = listener.local_addr().unwrap().to_string();
         drop(listener);
         let client = MetadClient::new(ClientConfig {
@@ -817,7 +825,7 @@ fn a_client_that_reaches_no_member_lists_the_addresses_it_tried() {
 #[test]
 fn a_daemon_that_starts_before_the_bootstrap_is_served_afterwards() {
     run(async {
-        let (mut cluster, listeners) = Cluster::prepare(1).await;
+        let (mut cluster, listeners) = Cluster::prepare(1);
         let client = cluster.client();
         let early = tokio::task::spawn_local(async move { host(&client).await });
         for listener in listeners {
@@ -833,7 +841,7 @@ fn a_watch_of_a_volume_reports_that_it_is_ready() {
     run(async {
         let cluster = Cluster::begin(1).await;
         let client = cluster.client();
-        let (s1, _) = server(&client, 1).await;
+        let (s1, _) = register_server(&client, 1).await;
         client.create_volume(volume(1)).await.unwrap();
         let creating = client.volumes(Filter::default()).await.unwrap();
         assert_eq!(creating.list[0].phase, Phase::Creating);

@@ -1,10 +1,11 @@
 //! Tests that metad members find each other and record their new network addresses after the operator has changed all
 //! addresses in the configuration files.
 
-use super::lab::{Cluster, host, run};
+use super::lab::host;
 use control_api::MemberAddress;
 use std::time::Duration;
-use tokio::net::TcpListener;
+use testcluster::members::Cluster;
+use testcluster::{listen, run};
 
 #[test]
 fn renumbered_members_find_each_other_and_record_their_new_addresses() {
@@ -14,7 +15,7 @@ fn renumbered_members_find_each_other_and_record_their_new_addresses() {
         // The new ports are taken while the old ones are in use, so that they differ.
         let (mut listeners, mut members) = (Vec::new(), Vec::new());
         for id in 1..=3 {
-            let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let listener = listen();
             let address = listener.local_addr().unwrap().to_string();
             members.push(MemberAddress { id, address });
             listeners.push(listener);

@@ -1,10 +1,12 @@
 //! Tests of restoring from a metadata backup after all members are lost.
 
-use super::lab::{Cluster, run, server};
 use super::members::begin_with_short_rejoin;
 use control_api::{Filter, Stage};
 use control_node::{MetadataBackup, Restore, RestoreError};
 use shardmap::level::Level;
+use testcluster::members::Cluster;
+use testcluster::mock::register_server;
+use testcluster::run;
 
 /// Destroys all members, and returns the last metadata backup of their state.
 async fn lose_all(cluster: &mut Cluster) -> MetadataBackup {
@@ -22,7 +24,7 @@ async fn lose_all(cluster: &mut Cluster) -> MetadataBackup {
 fn an_empty_member_is_restored_from_a_backup_and_admits_the_others() {
     run(async {
         let (mut cluster, client, uuid) = begin_with_short_rejoin().await;
-        let (server, _) = server(&client, 1).await;
+        let (server, _) = register_server(&client, 1).await;
         let image = lose_all(&mut cluster).await;
         assert_eq!(
             (image.summary().cluster, image.summary().volumes),
@@ -64,7 +66,7 @@ fn an_empty_member_is_restored_from_a_backup_and_admits_the_others() {
 #[test]
 fn a_cluster_is_not_bootstrapped_until_that_is_allowed() {
     run(async {
-        let (mut cluster, listeners) = Cluster::prepare(1).await;
+        let (mut cluster, listeners) = Cluster::prepare(1);
         cluster.members[0].config.bootstrap_needs_permission = true;
         for listener in listeners {
             cluster.start(0, listener).await;

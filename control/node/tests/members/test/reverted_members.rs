@@ -1,12 +1,14 @@
 //! Tests of a member whose directory is reverted to an old image, as when a VM snapshot is restored.
 
-use super::lab::{Cluster, run, server};
 use super::members::{begin_with_short_rejoin, copy_all, until_it_votes};
 use control_api::Filter;
 use control_api::client::MetadClient;
 use control_node::recover;
 use shardmap::units::ServerId;
 use std::path::{Path, PathBuf};
+use testcluster::members::Cluster;
+use testcluster::mock::register_server;
+use testcluster::run;
 use uuid::Uuid;
 
 /// Three members, and an old copy of the directory of one of them (the victim).
@@ -44,7 +46,7 @@ impl Copied {
 
     /// Commits an entry that the victim has and its old copy lacks.
     async fn commit(&self) -> ServerId {
-        let (known, _) = server(&self.client, 1).await;
+        let (known, _) = register_server(&self.client, 1).await;
         until_caught_up(&self.cluster, &self.client, self.victim).await;
         known
     }
@@ -149,7 +151,7 @@ fn a_reverted_leader_does_not_resume_leading_without_an_election() {
         for member in all {
             cluster.restart(member).await;
         }
-        let (known, _) = server(&client, 1).await;
+        let (known, _) = register_server(&client, 1).await;
         for member in all {
             until_caught_up(&cluster, &client, member).await;
         }
@@ -176,7 +178,9 @@ fn a_running_member_stops_when_it_learns_that_it_was_reverted() {
         let victim = it.victim;
         let usual = it.cluster.members[victim].config.clone();
         let ours = &mut it.cluster.members[victim].config.members[victim].address;
-        *ours = ours.replace("127.0.0.1", "localhost");
+        // Another name for the same address: the resolver accepts an IP address as a single number.
+        let address: std::net::SocketAddrV4 = ours.parse().unwrap();
+        *ours = format!("{}:{}", address.ip().to_bits(), address.port());
         it.cluster.restart(victim).await;
         let reason = it.cluster.node(victim).failed().await;
         assert!(reason.contains("is an older copy"), "{reason}");
@@ -232,7 +236,7 @@ fn a_diverged_member_reports_its_lost_entries_and_can_recover_alone() {
 fn a_leader_without_a_majority_does_not_conclude_that_metad_was_reverted() {
     run(async {
         let (mut cluster, client, _) = begin_with_short_rejoin().await;
-        let (server, _) = server(&client, 1).await;
+        let (server, _) = register_server(&client, 1).await;
         let seen = client.watch_slices(server, 0).await.unwrap().index;
         let leader = cluster.leader(&client).await;
         for other in [(leader + 1) % 3, (leader + 2) % 3] {

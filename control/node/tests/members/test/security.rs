@@ -6,7 +6,7 @@ mod first_key;
 mod limits;
 mod migration;
 
-use super::lab::{Cluster, VOLUME, confirm_all, run, server, volume};
+use super::lab::{VOLUME, confirm_all, volume};
 use control_api::client::{ClientConfig, Credentials, MetadClient, MetadError, ask_on_link};
 use control_api::key_files::{read_key_ring, write_key_ring};
 use control_api::link::Link;
@@ -17,6 +17,9 @@ use control_state::{
 use shardmap::level::Level;
 use shardmap::units::VolumeId;
 use std::time::{Duration, Instant};
+use testcluster::members::Cluster;
+use testcluster::mock::register_server;
+use testcluster::run;
 use trust::{Claims, ClusterKey, Identity, KeyRing, Name, PrivateKey, Token, tls};
 use uuid::Uuid;
 
@@ -39,7 +42,7 @@ fn stored_key(cluster: &Cluster, i: usize) -> KeyRing {
 
 /// Starts a cluster whose members all have the key, and returns a client that has it too.
 async fn begin_secure(count: u64) -> (Cluster, KeyRing, MetadClient) {
-    let ((mut cluster, listeners), ring) = (Cluster::prepare(count).await, new_ring());
+    let ((mut cluster, listeners), ring) = (Cluster::prepare(count), new_ring());
     for (i, listener) in listeners.into_iter().enumerate() {
         give_key(&cluster, i, &ring);
         cluster.start(i, listener).await;
@@ -128,9 +131,7 @@ fn assert_forbidden<T>(result: Result<T, MetadError>, part: &str) {
 }
 
 async fn until(is_done: impl Fn() -> bool) {
-    while !is_done() {
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+    testcluster::until_async("the members are in the expected state", async || is_done()).await;
 }
 
 /// Opens a connection to every member, and checks that each serves it.
@@ -188,7 +189,7 @@ fn a_cluster_that_starts_with_a_key_serves_only_its_own_certificates() {
 
         let leader = cluster.leader(&root).await;
         cluster.stop(leader).await;
-        server(&root, 1).await;
+        register_server(&root, 1).await;
         cluster.restart(leader).await;
         assert!(!cluster.node(leader).accepts_plaintext());
         cluster.stop_all().await;
@@ -256,7 +257,7 @@ fn a_token_is_good_only_for_what_it_says() {
 fn the_certificate_determines_the_rights() {
     run(async {
         let (cluster, _, root) = begin_secure(1).await;
-        let (server, _) = server(&root, 1).await;
+        let (server, _) = register_server(&root, 1).await;
         root.create_volume(volume(1)).await.unwrap();
         let viewer = client_as(&cluster, &join(&root, Role::Viewer, "vera").await);
         assert_eq!(
@@ -378,7 +379,7 @@ fn the_key_is_rotated_without_a_restart() {
             client_as(&cluster, &identity).cluster().await,
             "no cluster key in common",
         );
-        server(&alice, 1).await;
+        register_server(&alice, 1).await;
         until(|| (0..3).all(|i| stored_key(&cluster, i).ids() == [both.newest()])).await;
         assert_eq!(root.security().await.unwrap().members_without_key, []);
         cluster.stop_all().await;

@@ -1,8 +1,9 @@
 //! Tests that metad keeps serving and raises an event if it cannot use the file that configures the S3 bucket for its
 //! metadata backups.
 
-use super::lab::{Cluster, metad, note, run};
 use std::time::Duration;
+use testcluster::metad_processes::{Cluster, metad, note};
+use testcluster::run;
 
 #[test]
 fn metad_serves_without_its_bucket_file_and_raises_an_event() {

@@ -1,10 +1,9 @@
 //! Tests the lifecycle of a metad process: kill -9, restarts, clean stops, the dashboard and configuration errors.
 
-use super::lab::{Cluster, get, metad, note, run};
-use std::net::TcpListener;
 use std::path::Path;
-use std::process::Command;
 use tempfile::TempDir;
+use testcluster::metad_processes::{Cluster, metad, note};
+use testcluster::{free_address, http_get, run};
 
 fn begin(count: usize) -> Cluster {
     let mut cluster = Cluster::lay_out(count, "");
@@ -17,7 +16,7 @@ fn every_member_serves_the_dashboard() {
     let mut cluster = begin(3);
     run(async { note(&cluster.client(), "<b>seen</b>").await });
     for at in &cluster.pages {
-        let (head, page) = get(at, "/");
+        let (head, page) = http_get(at, "/");
         assert!(
             head.contains("text/html") && head.contains("default-src 'self'"),
             "{head}"
@@ -25,14 +24,14 @@ fn every_member_serves_the_dashboard() {
         // The member serves every file that the page refers to.
         for part in ["page.css", "page.js"] {
             assert!(page.contains(&format!("\"{part}\"")));
-            let (head, text) = get(at, &format!("/{part}"));
+            let (head, text) = http_get(at, &format!("/{part}"));
             assert!(
                 head.starts_with("HTTP/1.1 200") && !text.contains("http"),
                 "{head}"
             );
             assert!(!text.contains("innerHTML"));
         }
-        let (head, status) = get(at, "/status.json");
+        let (head, status) = http_get(at, "/status.json");
         assert!(head.contains("application/json"), "{head}");
         let status: serde_json::Value = serde_json::from_str(&status).unwrap();
         assert_eq!(status["cluster"]["name"], "lab");
@@ -40,16 +39,16 @@ fn every_member_serves_the_dashboard() {
         assert_eq!(members.iter().filter(|m| m["role"] == "leader").count(), 1);
         assert_eq!(status["events"][0]["text"], "<b>seen</b>");
         let overview: serde_json::Value =
-            serde_json::from_str(&get(at, "/overview.json").1).unwrap();
+            serde_json::from_str(&http_get(at, "/overview.json").1).unwrap();
         assert_eq!(overview["level"], "attention");
         assert_eq!(overview["problems"][0]["text"], "No server has registered.");
-        let unknown = get(at, "/volume/00000000-0000-0000-0000-000000000001.json");
+        let unknown = http_get(at, "/volume/00000000-0000-0000-0000-000000000001.json");
         assert_eq!(unknown.1, r#"{"volume":null}"#);
-        assert!(get(at, "/metrics").1.contains("ubs_metad_members 3"));
+        assert!(http_get(at, "/metrics").1.contains("ubs_metad_members 3"));
     }
     cluster.kill_9(0);
     cluster.kill_9(1);
-    let (head, fault) = get(&cluster.pages[2], "/status.json");
+    let (head, fault) = http_get(&cluster.pages[2], "/status.json");
     assert!(head.starts_with("HTTP/1.1 503"), "{head}");
     let fault: serde_json::Value = serde_json::from_str(&fault).unwrap();
     assert!(
@@ -112,20 +111,11 @@ fn committed_commands_are_visible_after_all_members_were_killed() {
     });
 }
 
-/// Stops a member with SIGTERM, as the service manager does, and checks that it exits with 0.
-pub(super) fn stop(cluster: &mut Cluster, i: usize) {
-    let mut child = cluster.children[i].take().unwrap();
-    let pid = child.id().to_string();
-    let asked = Command::new("kill").args(["-TERM", &pid]).status();
-    assert!(asked.unwrap().success());
-    assert_eq!(child.wait().unwrap().code(), Some(0));
-}
-
 #[test]
 fn sigterm_is_a_clean_stop() {
     let mut cluster = begin(1);
     run(async { cluster.client().cluster().await.unwrap() });
-    stop(&mut cluster, 0);
+    cluster.stop(0);
 }
 
 fn check(path: &Path) -> (Option<i32>, String) {
@@ -165,11 +155,7 @@ fn an_invalid_configuration_exits_with_2_and_names_the_key() {
 fn a_second_metad_on_the_directory_is_refused() {
     let cluster = begin(1);
     run(async { cluster.client().cluster().await.unwrap() });
-    let other = TcpListener::bind("127.0.0.1:0")
-        .unwrap()
-        .local_addr()
-        .unwrap()
-        .to_string();
+    let other = free_address();
     let text = cluster.text(0).replacen(&cluster.addresses[0], &other, 1);
     let path = cluster.dir.path().join("second.toml");
     std::fs::write(&path, text).unwrap();

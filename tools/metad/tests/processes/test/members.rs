@@ -1,14 +1,13 @@
 //! Tests changes of metad's Raft membership under load: members are wiped, replaced and removed, and leadership is
 //! transferred.
 
-use super::lab::{Cluster, note, run};
-use super::lifecycle::stop;
 use control_api::MemberView;
 use control_api::client::{ClientConfig, MetadClient};
 use std::cell::Cell;
-use std::net::TcpListener;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
+use testcluster::metad_processes::{Cluster, note};
+use testcluster::{free_address, run};
 
 /// `election_min_ms` and `election_max_ms`. They exceed the stalls of a busy machine.
 const ELECTION_MS: [u64; 2] = [1_000, 2_000];
@@ -128,8 +127,7 @@ fn members_are_replaced_and_removed_under_load() {
         );
 
         // Replace the member with one at another address, while the old one still runs.
-        let held = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
-        let [new, page] = held.map(|l| l.local_addr().unwrap().to_string());
+        let (new, page) = (free_address(), free_address());
         let text = text(&cluster, 2).replace(&third, &new);
         let text = text.replace(&cluster.pages[2], &page);
         let text = text.replace("member-3\"", "member-3-new\"");
@@ -137,7 +135,7 @@ fn members_are_replaced_and_removed_under_load() {
         client.set_member(3, new.clone()).await.unwrap();
         until(&client, |m| votes(m, 3, &new)).await;
         says(&third, &format!("is registered at {new}")).await;
-        stop(&mut cluster, 2);
+        cluster.stop(2);
 
         // The replacement counts towards the quorum: with it, two of the three members are up.
         cluster.kill_9(1);
@@ -195,7 +193,7 @@ async fn transfer_leadership(cluster: &mut Cluster, client: &MetadClient, writer
 
     writer.longest().await;
     let leader = usize::try_from(to).unwrap() - 1;
-    stop(cluster, leader);
+    cluster.stop(leader);
     let longest = writer.longest().await;
     assert!(longest < ELECTION, "there was no leader for {longest:?}");
     cluster.start(leader);

@@ -1,10 +1,11 @@
 //! Tests `metad --rebuild` on a cluster of three members, with inventories that no real store has produced.
 
-use super::lab::{Cluster, metad, note, run};
 use control_api::{Filter, MemberView};
 use control_state::{Command, SecurityMode};
 use serde_json::{Value, json};
 use std::time::Duration;
+use testcluster::metad_processes::{Cluster, metad, note};
+use testcluster::run;
 use trust::{ClusterKey, KeyRing, Name};
 use uuid::Uuid;
 

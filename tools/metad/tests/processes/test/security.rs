@@ -1,9 +1,10 @@
 //! Tests a metad process that has a cluster key: its key file, its audit log and its dashboard.
 
-use super::lab::{Cluster, get, metad, note, run};
 use control_api::client::{ClientConfig, Credentials, MetadClient};
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
+use testcluster::metad_processes::{Cluster, metad, note};
+use testcluster::{http_get, run};
 use trust::{ClusterKey, KeyRing, Name, Role, tls};
 use uuid::Uuid;
 
@@ -37,10 +38,11 @@ fn a_key_file_that_is_exposed_or_damaged_stops_the_start() {
 #[test]
 fn a_restore_without_the_key_names_the_option_for_a_lost_key() {
     let cluster = Cluster::lay_out(1, "");
+    let (ip, _) = cluster.addresses[0].split_once(':').unwrap();
     let loopback = format!("listen = \"{}\"", cluster.addresses[0]);
     let text = cluster
         .text(0)
-        .replace(&loopback, &loopback.replace("127.0.0.1", "0.0.0.0"));
+        .replace(&loopback, &loopback.replace(ip, "0.0.0.0"));
     fs::write(cluster.config(0), text).unwrap();
     let mut command = metad();
     command.arg("--config").arg(cluster.config(0));
@@ -80,7 +82,7 @@ fn commands_and_refusals_are_logged() {
             MetadClient::new(config).cluster().await.unwrap_err();
         }
     });
-    let (head, body) = get(&cluster.pages[0], "/status.json");
+    let (head, body) = http_get(&cluster.pages[0], "/status.json");
     assert!(
         head.contains("200 OK") && body.contains("SecurityRequired"),
         "{body}"

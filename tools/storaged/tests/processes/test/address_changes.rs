@@ -2,14 +2,14 @@
 //! server, for attached and detached volumes.
 
 use super::client::Client;
-use super::fixtures::run;
 use super::offline_resilver::{Cluster, VOLUME, in_sync};
 use shardmap::units::StoreId;
+use testcluster::run_in_dir;
 
 #[test]
 fn a_server_that_returns_at_another_address_is_resilvered() {
     for attached in [true, false] {
-        run(async |dir| {
+        run_in_dir(async |dir| {
             let mut it = Cluster::begin(dir, "").await;
             let mut client = Client::attach(&it.metad, VOLUME, "h1").await;
             client.follow_snapshots();
@@ -32,7 +32,7 @@ fn a_server_that_returns_at_another_address_is_resilvered() {
 
 #[test]
 fn a_disk_that_returns_in_another_server_is_resilvered() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         let mut it = Cluster::begin(dir, "").await;
         let mut client = Client::attach(&it.metad, VOLUME, "h1").await;
         client.follow_snapshots();

@@ -1,7 +1,6 @@
 //! Tests storaged with unusable stores, malformed NVMe/TCP PDUs and invalid configurations. It must report the problem,
 //! keep serving the rest and modify nothing.
 
-use super::fixtures::{Metad, Storaged, TIMEOUT, command, run};
 use control_api::{Filter, StoreHealth, StoreView};
 use std::fs::File;
 use std::io::{Read as _, Write as _};
@@ -10,6 +9,9 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use store::{PrepareOptions, Store};
 use tempfile::TempDir;
+use testcluster::metad::Metad;
+use testcluster::storaged::{Storaged, command};
+use testcluster::{TIMEOUT, run_in_dir};
 use uuid::Uuid;
 
 fn prepared(path: &Path, cluster: Uuid) -> Uuid {
@@ -26,7 +28,7 @@ fn report(s: &StoreView) -> Option<(StoreHealth, String)> {
 
 #[test]
 fn unusable_stores_are_logged_and_left_untouched_while_the_others_serve() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         let metad = Metad::begin(dir).await;
         let cluster = metad.client.cluster().await.unwrap().uuid;
         let other = Uuid::from_u128(0xbad);
@@ -86,7 +88,7 @@ fn unusable_stores_are_logged_and_left_untouched_while_the_others_serve() {
 
 #[test]
 fn a_store_that_does_not_open_after_a_restart_is_faulted_at_metad() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         let metad = Metad::begin(dir).await;
         let cluster = metad.client.cluster().await.unwrap().uuid;
         let (first, second) = (dir.join("first"), dir.join("second"));
@@ -132,7 +134,7 @@ fn a_store_that_does_not_open_after_a_restart_is_faulted_at_metad() {
 /// A malformed PDU ends only its own connection.
 #[test]
 fn malformed_pdus_do_not_affect_other_connections() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         let metad = Metad::begin(dir).await;
         let cluster = metad.client.cluster().await.unwrap().uuid;
         let path = dir.join("good");
@@ -186,7 +188,7 @@ fn malformed_pdus_do_not_affect_other_connections() {
 
 #[test]
 fn a_peer_that_is_not_admitted_cannot_flood_the_log() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         let metad = Metad::begin(dir).await;
         let storaged = Storaged::with_store(dir, &metad, 64 << 20);
         metad

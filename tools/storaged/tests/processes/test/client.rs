@@ -1,7 +1,6 @@
 //! Lets tests attach and write a volume without clientd or a block device. This test client runs the real replication
 //! code of the `volume` crate on its own IO thread.
 
-use super::fixtures::{Metad, TIMEOUT};
 use super::offline_resilver::VOLUME;
 use control_api::client::MetadClient;
 use control_state::{CLIENTD_NQN_PREFIX, HostId, NewHost};
@@ -12,6 +11,8 @@ use shardmap::grant::{MembershipRequest, SliceAddress};
 use shardmap::units::{BlockRange, Blocks, Epoch, Generation, Lba, StoreId, VolumeId};
 use std::collections::BTreeSet;
 use std::thread::JoinHandle;
+use testcluster::TIMEOUT;
+use testcluster::metad::Metad;
 use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
 use ubs_verify::{Stamp, WriterId};

@@ -2,12 +2,12 @@
 //! resilvered, and deleting the last clone frees the space of the deleted snapshot.
 
 use super::client::Client;
-use super::fixtures::run;
 use super::offline_resilver::{CHUNKS, Cluster, VOLUME, check_chunks, used_bytes};
 use control_api::{StoreView, VolumeView};
 use control_state::{Origin, Phase};
 use shardmap::units::{Generation, StoreId, VolumeId};
 use std::collections::BTreeMap;
+use testcluster::run_in_dir;
 
 pub(super) const CLONE: VolumeId = VolumeId([9; 16]);
 
@@ -77,7 +77,7 @@ fn check(it: &mut Cluster, cloned: &BTreeMap<u64, u64>) {
 
 #[test]
 fn a_clone_and_its_parent_diverge_and_both_are_resilvered_to_a_blank_store() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         let mut it = with_clone(dir).await;
         let mut cloned = it.written.clone();
         // The snapshot is deleted, but its data is retained for the clone.
@@ -104,7 +104,7 @@ fn a_clone_and_its_parent_diverge_and_both_are_resilvered_to_a_blank_store() {
 
 #[test]
 fn deleting_the_last_clone_frees_the_retained_snapshot() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         let mut it = with_clone(dir).await;
         let metad = it.metad.client.clone();
         let mut host = Client::attach(&it.metad, VOLUME, "h2").await;

@@ -2,11 +2,11 @@
 //! use.
 
 use super::client::{CHUNK_BLOCKS, Client};
-use super::fixtures::run;
-use super::healing::{corrupt, flipped, healed, until};
+use super::healing::{corrupt, flipped, healed};
 use super::offline_resilver::{CHUNKS, Cluster, VOLUME};
 use control_api::VolumeView;
 use shardmap::units::StoreId;
+use testcluster::{run_in_dir, until_async};
 
 /// The exit code, standard output and standard error.
 type Comparison = (Option<i32>, String, String);
@@ -38,7 +38,7 @@ fn ranges((_, out, _): &Comparison) -> Vec<String> {
 
 #[test]
 fn a_comparison_names_the_ranges_and_the_store_that_differ_while_the_volume_is_written() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         let mut it = Cluster::begin(dir, "scrub_days = 0").await;
         let mut client = Client::attach(&it.metad, VOLUME, "h1").await;
         client.follow_snapshots();
@@ -90,7 +90,7 @@ fn a_comparison_names_the_ranges_and_the_store_that_differ_while_the_volume_is_w
             comparison.2
         );
         // The failed reads trigger the healing of the blocks.
-        until("healed", &it, |it| healed(it, 2) == 2).await;
+        until_async("the blocks are healed", async || healed(&it, 2) == 2).await;
         let comparison = compare(&mut it, &mut client).await;
         assert_eq!(
             (comparison.0, ranges(&comparison)),

@@ -2,12 +2,12 @@
 //! or lost.
 
 use super::client::{CHUNK_BLOCKS, Client};
-use super::fixtures::run;
 use super::offline_resilver::{CHUNKS, Cluster, VOLUME, check_chunk, check_chunks, in_sync, store};
 use control_api::{Filter, Liveness, SliceView, StoreView, VolumeView};
 use shardmap::units::{Lba, StoreId, VolumeId};
 use std::path::Path;
 use store::OfflineStore;
+use testcluster::run_in_dir;
 
 async fn ubsctl(it: &Cluster, args: &[&str], code: i32) {
     let done = it.metad.ubsctl(args).await.unwrap();
@@ -49,7 +49,7 @@ async fn lose(it: &mut Cluster) {
 
 #[test]
 fn a_lost_server_is_replaced_automatically() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         let (mut it, mut client) = begin(dir).await;
         client.meanwhile(lose(&mut it)).await;
         it.write(&mut client, 0..4, 2).await;
@@ -60,7 +60,7 @@ fn a_lost_server_is_replaced_automatically() {
 
 #[test]
 fn a_lost_server_is_replaced_for_a_detached_volume() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         let (mut it, client) = begin(dir).await;
         client.detach().await;
         lose(&mut it).await;
@@ -70,7 +70,7 @@ fn a_lost_server_is_replaced_for_a_detached_volume() {
 
 #[test]
 fn a_rebalance_moves_slices_to_a_new_server() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         let mut it = Cluster::begin(dir, "").await;
         it.create_volume(VolumeId([8; 16]), "w").await;
         it.start(4);
@@ -96,7 +96,7 @@ fn check(mut it: Cluster, dir: &Path) {
 
 #[test]
 fn an_attached_volume_moves_off_a_draining_server() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         let (mut it, mut client) = begin(dir).await;
         ubsctl(&it, &["server", "drain", "s2"], 0).await;
         it.write(&mut client, 0..CHUNKS / 4, 2).await;
@@ -111,7 +111,7 @@ fn an_attached_volume_moves_off_a_draining_server() {
 
 #[test]
 fn a_detached_volume_moves_off_a_draining_server() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         let (mut it, client) = begin(dir).await;
         client.detach().await;
         ubsctl(&it, &["server", "drain", "s2", "--wait"], 0).await;
@@ -122,7 +122,7 @@ fn a_detached_volume_moves_off_a_draining_server() {
 
 #[test]
 fn store_replace_refuses_the_last_replica_and_a_disk_that_is_too_small() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         let mut it = Cluster::begin(dir, "").await;
         it.create_with_replicas(VolumeId([8; 16]), "single", 1)
             .await;
@@ -159,7 +159,7 @@ fn store_replace_refuses_the_last_replica_and_a_disk_that_is_too_small() {
 
 /// Tests a volume that spans all four servers, so that no single server can take over the slice of the one that leaves.
 fn leaves_in_pieces(leave: impl AsyncFnOnce(&mut Cluster)) {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         let mut it = Cluster::begin(dir, "").await;
         it.start(4);
         it.metad.stores_until(|stores| stores.len() == 4).await;

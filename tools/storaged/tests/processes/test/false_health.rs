@@ -1,13 +1,14 @@
 //! Tests that the cluster does not appear healthy after faults that are easy to miss: a truncated or deleted store
 //! file, or a metad whose data directory was reverted to an old copy.
 
-use super::fixtures::{Metad, Setup, Storaged, TIMEOUT, run};
-use super::programs::{Programs, program};
 use control_api::health::{Cause, assess};
 use control_api::{StoreHealth, StoreView, VolumeView};
 use std::path::Path;
 use std::process::Command;
-use std::time::{Duration, Instant};
+use testcluster::metad::Metad;
+use testcluster::programs::Programs;
+use testcluster::storaged::{Setup, Storaged};
+use testcluster::{program, reserve_ip, run_in_dir, until_async};
 
 fn note_if(health: StoreHealth, stores: &[StoreView]) -> Option<&str> {
     let report = stores.first()?.report.as_ref()?;
@@ -15,7 +16,7 @@ fn note_if(health: StoreHealth, stores: &[StoreView]) -> Option<&str> {
 }
 
 fn is_reported_after(damage: fn(&Path), health: StoreHealth, expected: &str) {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         let metad = Metad::begin(dir).await;
         let _storaged = Storaged::with_store(dir, &metad, 64 << 20);
         metad
@@ -67,7 +68,7 @@ impl Drop for LoopDevice {
 /// An open loop device cannot be removed, but it can get the size zero, with which a removal begins.
 #[test]
 fn an_idle_store_is_faulted_while_its_device_is_removed() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         let metad = Metad::begin(dir).await;
         let (image, saved) = (dir.join("disk"), dir.join("saved"));
         std::fs::File::create(&image)
@@ -111,11 +112,11 @@ fn an_idle_store_is_faulted_while_its_device_is_removed() {
 
 #[test]
 fn a_scrub_that_its_limit_makes_too_slow_is_reported() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         let metad = Metad::begin(dir).await;
         let setup = Setup {
             name: "s1",
-            listen: "127.0.0.1:0",
+            listen: &format!("{}:0", reserve_ip()),
             more: "scrub_days = 0.00001\nscrub_bytes_per_s_max = 65536",
             tables: &format!(
                 "[[store]]\npath = {:?}\ncreate_bytes = \"128MiB\"\n",
@@ -173,20 +174,16 @@ fn recover(it: &mut Programs) {
 }
 
 async fn until_metad_asks_for_recovery(it: &Programs) {
-    let began = Instant::now();
-    loop {
+    until_async("metad asks for a recovery", async || {
         let (_, status) = it.metad.client.member_statuses().await.remove(0);
-        if status.is_ok_and(|status| status.note.contains("--recover ublkstor")) {
-            return;
-        }
-        assert!(began.elapsed() < TIMEOUT, "metad has noticed nothing");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+        status.is_ok_and(|status| status.note.contains("--recover ublkstor"))
+    })
+    .await;
 }
 
 #[test]
 fn a_reverted_metad_stops_serving_even_if_the_servers_restart() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         let mut it = start_with_copy(dir).await;
         it.ctl("volume grow v --size 16MiB --wait").await;
         let grown = it
@@ -213,7 +210,7 @@ fn a_reverted_metad_stops_serving_even_if_the_servers_restart() {
 
 #[test]
 fn a_volume_that_cannot_be_verified_after_a_recovery_is_unavailable() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         let mut it = start_with_copy(dir).await;
         let before = it.metad.one_until("v", "listed", |_| true).await;
         let server = &before.slices[0].server_name;

@@ -3,13 +3,13 @@
 
 use super::client::Client;
 use super::clones::{CLONE, with_clone, write};
-use super::fixtures::run;
 use super::offline_resilver::{CHUNKS, Cluster, VOLUME, check_chunks};
-use super::programs::Programs;
 use super::rebuild::{content, settled};
 use control_api::{StoreView, VolumeView};
 use shardmap::units::{Generation, StoreId, VolumeId};
 use std::collections::BTreeMap;
+use testcluster::programs::Programs;
+use testcluster::run_in_dir;
 
 /// Runs `ubsctl`, expects this exit code, and returns all its output.
 async fn ctl(it: &Cluster, line: &str, code: i32) -> String {
@@ -38,7 +38,7 @@ async fn check_alone(it: &mut Cluster, volume: VolumeId, all: &[(u32, &BTreeMap<
 
 #[test]
 fn a_clone_is_flattened_under_writes_and_outlives_its_source() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         let mut it = with_clone(dir).await;
         let mut cloned = it.written.clone();
         let mut host = Client::attach(&it.metad, CLONE, "h2").await;
@@ -71,7 +71,7 @@ fn a_clone_is_flattened_under_writes_and_outlives_its_source() {
 /// Store 3 returns with a slice that still has its parent, and store 2 returns blank.
 #[test]
 fn stores_that_missed_a_flatten_get_all_data_after_the_source_is_deleted() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         let mut it = with_clone(dir).await;
         let mut cloned = it.written.clone();
         let mut host = Client::attach(&it.metad, CLONE, "h2").await;
@@ -95,7 +95,7 @@ fn stores_that_missed_a_flatten_get_all_data_after_the_source_is_deleted() {
 
 #[test]
 fn a_flatten_waits_for_an_offline_store_and_explains_that() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         let mut it = with_clone(dir).await;
         it.kill(3);
         ctl(&it, "volume flatten c", 0).await;
@@ -122,7 +122,7 @@ fn a_flatten_waits_for_an_offline_store_and_explains_that() {
 
 #[test]
 fn a_chain_of_ten_clones_is_possible_with_a_flatten() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         let mut it = with_clone(dir).await;
         ctl(&it, "cluster limits --overcommit-percent 1000", 0).await;
         let mut cloned = it.written.clone();
@@ -165,7 +165,7 @@ fn a_chain_of_ten_clones_is_possible_with_a_flatten() {
 /// The snapshot of clone `a` still exists after the flatten, and that of clone `b` does not.
 #[test]
 fn a_metad_that_is_restored_from_before_a_flatten_keeps_the_volume() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         let mut it = Programs::new(dir);
         it.write_bucket_file("site", it.start_s3_server(), None);
         it.metad_bucket = Some("site");

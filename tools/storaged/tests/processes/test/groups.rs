@@ -1,7 +1,6 @@
 //! Tests that a group snapshot, which covers several volumes at one moment, is crash-consistent across them (ADR 0012).
 
 use super::client::Client;
-use super::fixtures::{TIMEOUT, run};
 use super::offline_resilver::{Cluster, VOLUME};
 use control_api::client::MetadClient;
 use control_api::{Filter, SnapshotView};
@@ -11,6 +10,7 @@ use std::path::Path;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 use store::OfflineStore;
+use testcluster::{TIMEOUT, run_in_dir};
 use ubs_verify::Content;
 
 const SECOND: VolumeId = VolumeId([8; 16]);
@@ -59,7 +59,7 @@ fn version_in(examined: &OfflineStore, volume: VolumeId, generation: u32) -> u64
 /// The writes alternate between two volumes, and each starts only after the previous one was acknowledged.
 #[test]
 fn a_group_snapshot_preserves_the_order_of_writes_across_volumes() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         let mut it = with_volumes(dir).await;
         let metad = it.metad.client.clone();
         let mut first = Client::attach(&it.metad, VOLUME, "h1").await;
@@ -115,7 +115,7 @@ fn a_group_snapshot_preserves_the_order_of_writes_across_volumes() {
 
 #[test]
 fn an_unresponsive_holder_delays_the_others_only_until_the_deadline() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         let mut it = with_volumes(dir).await;
         let metad = it.metad.client.clone();
         let mut first = Client::attach(&it.metad, VOLUME, "h1").await;
@@ -168,7 +168,7 @@ fn an_unresponsive_holder_delays_the_others_only_until_the_deadline() {
 /// With six volumes on three servers, some volumes are assigned to the same storaged.
 #[test]
 fn detached_volumes_of_a_group_do_not_block_each_other() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         let mut it = Cluster::begin(dir, "").await;
         let mut volumes = vec![VOLUME];
         for number in 10..15 {

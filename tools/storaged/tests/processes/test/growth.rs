@@ -1,7 +1,6 @@
 //! Tests that a store can grow while it is in use, after its backing file was enlarged (ADR 0014).
 
 use super::client::{CHUNK_BLOCKS, Client};
-use super::fixtures::{Metad, Storaged, run};
 use super::offline_resilver::{VOLUME, check_chunks};
 use control_api::{Filter, Liveness, StoreView, VolumeView};
 use control_state::{NewVolume, reader_host_nqn};
@@ -14,6 +13,9 @@ use slice::wire::{Frame, Opener};
 use std::collections::BTreeMap;
 use std::fs::OpenOptions;
 use store::{OfflineStore, Store};
+use testcluster::metad::Metad;
+use testcluster::run_in_dir;
+use testcluster::storaged::Storaged;
 use uuid::Uuid;
 
 const MIB: u64 = 1 << 20;
@@ -93,7 +95,7 @@ fn is_full(stores: &[StoreView]) -> bool {
 
 #[test]
 fn a_store_grows_into_its_enlarged_file_while_a_host_uses_it() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         let metad = Metad::begin(dir).await;
         let server = Storaged::with_store(dir, &metad, BEFORE);
         let stores = metad.stores_until(|stores| stores.len() == 1).await;

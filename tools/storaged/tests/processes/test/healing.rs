@@ -1,13 +1,12 @@
 //! Tests that the scrub finds corrupt blocks, and that they are repaired from replicas on other servers (ADR 0011).
 
 use super::client::{CHUNK_BLOCKS, Client, content};
-use super::fixtures::{TIMEOUT, run};
 use super::offline_resilver::{Cluster, VOLUME, store};
 use control_api::{StoreReport, StoreView};
 use std::fs::OpenOptions;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
-use std::time::{Duration, Instant};
+use testcluster::{run_in_dir, until_async};
 
 /// Settings that make the scrub run continuously and fast.
 const SCRUB: &str = "scrub_days = 0.00001\nscrub_bytes_per_s_max = 268435456";
@@ -33,19 +32,6 @@ pub(super) fn healed(it: &Cluster, number: usize) -> usize {
     log.matches("healed a block from another replica").count()
 }
 
-/// Waits for a condition. The timeout is long because the scrub checks an empty store only once a minute.
-pub(super) async fn until(what: &str, it: &Cluster, done: impl Fn(&Cluster) -> bool) {
-    let begun = Instant::now();
-    while !done(it) {
-        assert!(
-            begun.elapsed() < TIMEOUT * 3,
-            "{what}: not in time\n{}",
-            it.log(3)
-        );
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
-}
-
 /// Waits until a store has reported a completed scrub pass and at least this many bad blocks to metad.
 async fn scrub_is_reported(it: &Cluster, bad_blocks: u64) {
     let status = |r: &StoreReport| r.scrub.bad_blocks >= bad_blocks && r.scrub.passed_unix_ms > 0;
@@ -62,7 +48,7 @@ pub(super) fn flipped(lba: u64, version: u64) -> [u8; 4096] {
 
 #[test]
 fn corrupt_blocks_of_head_and_snapshots_are_healed_whether_attached_or_not() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         let mut it = Cluster::begin(dir, SCRUB).await;
         let mut client = Client::attach(&it.metad, VOLUME, "h1").await;
         it.write(&mut client, 0..12, 1).await;
@@ -78,8 +64,8 @@ fn corrupt_blocks_of_head_and_snapshots_are_healed_whether_attached_or_not() {
         for number in [2, 3] {
             corrupt(dir, number, (of(6) + 1, 1), &content(of(6) + 2, 1));
         }
-        until("healed while attached", &it, |it| {
-            (healed(it, 2), healed(it, 3)) == (1, 3)
+        until_async("the blocks are healed while attached", async || {
+            (healed(&it, 2), healed(&it, 3)) == (1, 3)
         })
         .await;
         scrub_is_reported(&it, 3).await;
@@ -92,7 +78,10 @@ fn corrupt_blocks_of_head_and_snapshots_are_healed_whether_attached_or_not() {
         }
         corrupt(dir, 3, (of(7), 1), &flipped(of(8), 1));
         it.start(3);
-        until("healed while detached", &it, |it| healed(it, 3) == 3 + 21).await;
+        until_async("the blocks are healed while detached", async || {
+            healed(&it, 3) == 3 + 21
+        })
+        .await;
         assert!(!it.log(3).contains("cannot be healed yet"), "{}", it.log(3));
         assert_eq!(healed(&it, 1), 0);
         let head = it.written.clone();

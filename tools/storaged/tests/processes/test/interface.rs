@@ -2,9 +2,7 @@
 //! documents of `ubsctl`, the metrics and the configuration keys.
 
 use super::client::{CHUNK_BLOCKS, Client};
-use super::fixtures::{TIMEOUT, run};
 use super::healing::{corrupt, flipped};
-use super::programs::{Programs, program};
 use super::s3_replica::is_offloaded;
 use super::secure_cluster::SecureCluster;
 use bucket::config::BucketConfig;
@@ -18,6 +16,8 @@ use std::io::{BufRead as _, BufReader};
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Instant;
+use testcluster::programs::Programs;
+use testcluster::{TIMEOUT, program, run_in_dir};
 
 #[test]
 fn daemons_accept_configurations_with_all_keys() {
@@ -38,7 +38,7 @@ fn daemons_accept_configurations_with_all_keys() {
 
 #[test]
 fn a_bucket_file_with_all_keys_is_accepted() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         let text = include_str!("../../../../../tests/interface/bucket.toml");
         Programs::new(dir).write_private("site.toml", text);
         let config = BucketConfig::load(dir, "site").unwrap();
@@ -164,7 +164,7 @@ async fn populated(dir: &Path) -> (Reader, Client, ReportHandle) {
 
 #[test]
 fn documents_have_all_keys() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         let (mut reader, host, _reports) = populated(dir).await;
         reader.read(1, "status").await;
         reader.read(1, "version").await;
@@ -214,7 +214,7 @@ fn documents_have_all_keys() {
 
 #[test]
 fn documents_of_cluster_operations_have_all_keys() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         let mut it = Programs::new(dir);
         it.start().await;
         for name in ["a", "b"] {
@@ -273,7 +273,7 @@ fn documents_of_cluster_operations_have_all_keys() {
 
 #[test]
 fn documents_of_backups_have_all_keys() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         let mut it = Programs::new(dir);
         it.write_bucket_file("site", it.start_s3_server(), None);
         it.metad_bucket = Some("site");
@@ -310,7 +310,7 @@ fn documents_of_backups_have_all_keys() {
 
 #[test]
 fn documents_of_schedules_images_and_s3_replicas_have_all_keys() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         let mut it = Programs::new(dir);
         it.write_bucket_file("site", it.start_s3_server(), None);
         it.start().await;
@@ -350,7 +350,7 @@ fn documents_of_schedules_images_and_s3_replicas_have_all_keys() {
 
 #[test]
 fn documents_of_security_have_all_keys() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         let cluster = SecureCluster::create(dir).await;
         let mut reader = Reader {
             it: cluster.programs,
@@ -386,7 +386,7 @@ fn documents_of_security_have_all_keys() {
 
 #[test]
 fn metrics_have_all_names_and_labels() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         let mut it = Programs::new(dir);
         // The resilver must be slow enough to be observed.
         it.more = "resilver_bytes_per_s_max = 1048576".into();

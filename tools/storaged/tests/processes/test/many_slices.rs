@@ -1,7 +1,6 @@
 //! Tests that storaged restarts and serves IO when it holds more slices (parts of volumes) than its internal message
 //! queues have entries.
 
-use super::fixtures::{Metad, Storaged, run};
 use control_api::{Filter, StoreHealth};
 use control_state::{Command, NewVolume, Phase, RefusalCode};
 use shardmap::units::VolumeId;
@@ -9,6 +8,9 @@ use std::fs::File;
 use std::path::Path;
 use std::time::{Duration, Instant};
 use store::{PrepareOptions, Store};
+use testcluster::metad::Metad;
+use testcluster::run_in_dir;
+use testcluster::storaged::Storaged;
 use uuid::Uuid;
 
 /// Each slice takes a metadata page, of which larger stores have more.
@@ -43,7 +45,7 @@ fn volume(number: u32) -> Command {
 
 #[test]
 fn a_server_with_more_slices_than_messages_in_a_queue_starts_again_and_serves() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         let metad = Metad::begin(dir).await;
         prepare_store(dir, &metad).await;
         let storaged = Storaged::with_store(dir, &metad, STORE_BYTES);
@@ -83,11 +85,7 @@ fn a_server_with_more_slices_than_messages_in_a_queue_starts_again_and_serves() 
         }
         while ready(&metad).await <= volumes as usize {
             assert!(storaged.is_alive(), "{}", storaged.log());
-            assert!(
-                since.elapsed() < Duration::from_secs(60),
-                "{}",
-                storaged.log()
-            );
+            assert!(since.elapsed() < testcluster::TIMEOUT, "{}", storaged.log());
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
         println!(

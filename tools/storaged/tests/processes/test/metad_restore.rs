@@ -1,7 +1,7 @@
 //! Tests `metad --restore --if-empty`, which a Kubernetes Job may run more than once.
 
-use super::fixtures::run;
-use super::programs::Programs;
+use testcluster::programs::Programs;
+use testcluster::run_in_dir;
 
 fn restore(it: &Programs) -> String {
     let output = it.try_restore_metad(&["--if-empty"]);
@@ -11,7 +11,7 @@ fn restore(it: &Programs) -> String {
 
 #[test]
 fn a_repeated_restore_changes_nothing_and_another_cluster_is_refused() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         let mut it = Programs::new(dir);
         it.write_bucket_file("site", it.start_s3_server(), None);
         it.metad_bucket = Some("site");

@@ -2,7 +2,6 @@
 //! (ADR 0006).
 
 use super::client::{CHUNK_BLOCKS, Client, stamp};
-use super::fixtures::{Metad, Setup, Storaged, TIMEOUT, run};
 use control_api::{
     Filter, Liveness, ResilverOutcome, ResilverReport, Resilvers, StoreView, VolumeView,
 };
@@ -13,6 +12,9 @@ use shardmap::units::{
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use store::{OfflineStore, PrepareOptions, Store};
+use testcluster::metad::{Metad, short_liveness};
+use testcluster::storaged::{Setup, Storaged};
+use testcluster::{TIMEOUT, free_address, run_in_dir, until_async};
 use ubs_verify::Content;
 
 pub(super) const VOLUME: VolumeId = VolumeId([7; 16]);
@@ -37,10 +39,7 @@ pub(super) fn store(dir: &Path, number: usize) -> PathBuf {
 
 impl Cluster {
     pub(super) async fn begin(dir: &Path, more: &str) -> Self {
-        let metad = Metad::with(dir, |config| {
-            config.suspect_after_ms = 3_000;
-            config.offline_after_ms = 6_000;
-        });
+        let metad = Metad::with(dir, short_liveness);
         let mut it = Self {
             dir: dir.to_owned(),
             metad: metad.await,
@@ -52,18 +51,12 @@ impl Cluster {
         for number in 1..=3 {
             it.start(number);
             // Wait for each server, so that IDs are assigned in the order of the names.
-            it.metad.stores_until(|stores| stores.len() == number).await;
-        }
-        for server in it
-            .metad
-            .client
-            .servers(Filter::default())
-            .await
-            .unwrap()
-            .list
-        {
-            let number = server.name[1..].parse().unwrap();
-            it.listen.insert(number, server.address.to_string());
+            let has_reported = |stores: &[StoreView]| {
+                stores
+                    .get(number - 1)
+                    .is_some_and(|store| store.report.is_some())
+            };
+            it.metad.stores_until(has_reported).await;
         }
         it.create_volume(VOLUME, "v").await;
         it
@@ -95,7 +88,7 @@ impl Cluster {
 
     /// Starts a server with the disks of the servers listed in `disks`.
     pub(super) fn start_with(&mut self, number: usize, disks: &[usize]) {
-        let listen = self.listen.get(&number).map_or("127.0.0.1:0", |l| l);
+        let listen = self.listen.entry(number).or_insert_with(free_address);
         let table = |disk: &usize| {
             let path = store(&self.dir, *disk).display().to_string();
             format!(
@@ -115,13 +108,8 @@ impl Cluster {
 
     /// Waits for an event of this kind.
     pub(super) async fn wait_for_event(&self, kind: &str) {
-        let heard = async {
-            while !self.events().await.iter().any(|k| k == kind) {
-                tokio::time::sleep(std::time::Duration::from_millis(50)).await;
-            }
-        };
-        let heard = tokio::time::timeout(TIMEOUT, heard).await;
-        heard.unwrap_or_else(|_| panic!("no {kind}:\n{}", self.log(1)));
+        let is_raised = async || self.events().await.iter().any(|k| k == kind);
+        until_async(&format!("metad raises {kind}"), is_raised).await;
     }
 
     /// Replaces the disk of a stopped server with `ubsctl store replace`, as an operator would.
@@ -312,7 +300,7 @@ fn find(events: &[String], kind: &str, from: usize) -> usize {
 
 #[test]
 fn a_store_that_missed_writes_is_resilvered_while_the_volume_is_detached() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         let missed = 24;
         let mut it = Cluster::behind(dir, "", missed).await;
         it.start(3);
@@ -349,7 +337,7 @@ async fn half_written(dir: &Path) -> Cluster {
 
 #[test]
 fn a_replaced_disk_is_resilvered_while_the_volume_is_detached() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         let mut it = half_written(dir).await;
         it.kill(2);
         it.blank(2);
@@ -375,7 +363,7 @@ fn a_replaced_disk_is_resilvered_while_the_volume_is_detached() {
 
 #[test]
 fn a_lost_disk_is_replaced_by_one_command() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         let mut it = half_written(dir).await;
         it.kill(2);
         it.replace(2).await;
@@ -416,17 +404,17 @@ async fn revert_disk(dir: &Path, servers: &[usize], with_directory: bool) -> Clu
 
 #[test]
 fn a_reverted_disk_is_resilvered() {
-    run(async |dir| revert_disk(dir, &[2], false).await.check_replicas());
+    run_in_dir(async |dir| revert_disk(dir, &[2], false).await.check_replicas());
 }
 
 #[test]
 fn metad_detects_a_server_whose_disk_and_directory_were_reverted() {
-    run(async |dir| revert_disk(dir, &[2], true).await.check_replicas());
+    run_in_dir(async |dir| revert_disk(dir, &[2], true).await.check_replicas());
 }
 
 #[test]
 fn one_replica_is_kept_if_all_were_reverted() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         let mut it = revert_disk(dir, &[1, 2, 3], false).await;
         it.written.values_mut().for_each(|version| *version = 1);
         it.check_replicas();
@@ -435,7 +423,7 @@ fn one_replica_is_kept_if_all_were_reverted() {
 
 #[test]
 fn a_host_that_attaches_takes_over_and_nothing_is_lost() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         // The resilver must be slow enough to be observed.
         let slow = "resilver_bytes_per_s_max = 1048576";
         let mut it = Cluster::behind(dir, slow, CHUNKS / 2).await;
@@ -465,7 +453,7 @@ fn a_host_that_attaches_takes_over_and_nothing_is_lost() {
 
 #[test]
 fn another_server_takes_over_an_offline_resilver_when_its_server_dies() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         let slow = "resilver_bytes_per_s_max = 2097152";
         let mut it = Cluster::behind(dir, slow, CHUNKS / 4).await;
         it.start(3);
@@ -500,7 +488,7 @@ pub(super) fn used_bytes(stores: &[StoreView]) -> u64 {
 
 #[test]
 fn a_snapshot_of_a_detached_volume_completes_and_its_deletion_frees_space() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         let mut it = Cluster::begin(dir, "").await;
         let client = it.metad.client.clone();
         let mut host = Client::attach(&it.metad, VOLUME, "h1").await;

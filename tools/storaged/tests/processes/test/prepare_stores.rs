@@ -1,10 +1,10 @@
 //! Tests `storaged --prepare-stores`.
 
-use super::pod_cluster::{METADS, PodCluster, STORAGEDS};
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use store::{PrepareOptions, Store};
+use testcluster::pods::{METADS, PodCluster, STORAGEDS};
 use uuid::Uuid;
 
 const SERVER: &str = STORAGEDS[0];

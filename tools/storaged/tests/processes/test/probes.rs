@@ -1,6 +1,6 @@
 //! Tests `/livez` and `/readyz` of all three daemons, with settings from the environment.
 
-use super::pod_cluster::{CLIENTD, METADS, PodCluster, STORAGEDS};
+use testcluster::pods::{CLIENTD, METADS, PodCluster, STORAGEDS};
 
 const ATTACH: &str = "volume attach v --on clientd-0 --wait";
 

@@ -1,13 +1,15 @@
 //! Tests a storaged with two reactors (IO threads): each store must be served at the network address of its reactor.
 
 use super::client::Client;
-use super::fixtures::{Metad, Setup, Storaged, run};
 use super::offline_resilver::{VOLUME, store};
 use control_api::{Filter, StoreHealth, StoreView, VolumeView};
 use control_state::{Domain, NewVolume};
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::Path;
+use testcluster::metad::Metad;
+use testcluster::storaged::{Setup, Storaged};
+use testcluster::{reserve_ip, run_in_dir};
 
 const STORE_BYTES: u64 = 128 << 20;
 
@@ -18,7 +20,7 @@ fn start(dir: &Path, metad: &Metad, reactors: usize) -> Storaged {
     };
     let setup = Setup {
         name: "s1",
-        listen: "127.0.0.1:0",
+        listen: &format!("{}:0", reserve_ip()),
         more: &format!("reactors = {reactors}"),
         tables: &[1, 2].map(table).concat(),
     };
@@ -56,7 +58,7 @@ async fn write_all(metad: &Metad, host: &str, version: u64) {
 
 #[test]
 fn each_store_is_served_at_the_address_of_its_reactor() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         let metad = Metad::begin(dir).await;
         let server = start(dir, &metad, 2);
         served_at(&metad, 2).await;

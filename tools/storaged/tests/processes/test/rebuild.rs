@@ -1,14 +1,14 @@
 //! Tests `ubs-rescue inventory` and `metad --rebuild` against real daemons, after metad has lost all its data.
 
 use super::client::Client;
-use super::fixtures::run;
-use super::programs::{Programs, SERVERS, program};
 use control_api::health::{Health, assess};
 use control_api::{Filter, Liveness, StoreView, VolumeView};
 use control_state::{Command as MetadCommand, Content, VolumeChange};
 use shardmap::units::{BlockRange, Blocks, Lba, StoreId, VolumeId};
 use std::process::{Command, Output};
 use store::OfflineStore;
+use testcluster::programs::{Programs, SERVERS};
+use testcluster::{program, run_in_dir};
 
 /// Runs a program in the cluster's directory, and checks its exit code.
 fn execute(it: &Programs, name: &str, arguments: &str, code: i32) -> Output {
@@ -133,7 +133,7 @@ fn check_replica(it: &Programs, number: u16, volume: VolumeId, expected: &[u8]) 
 
 #[test]
 fn a_rebuilt_cluster_has_all_data_and_works_normally() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         let mut it = Programs::new(dir);
         it.start().await;
         let [moved, wide] = moved_and_widened(&it).await;
@@ -201,7 +201,7 @@ fn a_rebuilt_cluster_has_all_data_and_works_normally() {
 
 #[test]
 fn a_volume_that_was_left_out_keeps_its_slices_for_a_second_rebuild() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         let mut it = Programs::new(dir);
         it.start().await;
         let striped = create(&it, "striped", "--replicas 1 --stride 3").await;
@@ -245,7 +245,7 @@ fn a_volume_that_was_left_out_keeps_its_slices_for_a_second_rebuild() {
 
 #[test]
 fn an_inventory_refuses_running_reverted_foreign_and_missing_disks() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         let mut it = Programs::new(dir);
         it.start().await;
         let refused = |it: &Programs, more: &str, code: i32, part: &str| {

@@ -1,8 +1,7 @@
 //! Tests `replace_offline_host`, with which a reinstalled machine takes over its name.
 
-use super::fixtures::TIMEOUT;
-use super::pod_cluster::{CLIENTD, METADS, PodCluster, STORAGEDS};
-use std::time::{Duration, Instant};
+use testcluster::pods::{CLIENTD, METADS, PodCluster, STORAGEDS};
+use testcluster::until;
 
 fn append(it: &PodCluster, file: &str, lines: &str) {
     let text = std::fs::read_to_string(it.path(file)).unwrap();
@@ -10,15 +9,10 @@ fn append(it: &PodCluster, file: &str, lines: &str) {
 }
 
 fn wait_for_log(it: &PodCluster, words: &str) {
-    let begun = Instant::now();
-    loop {
-        let log = std::fs::read_to_string(it.path(&format!("{CLIENTD}.log"))).unwrap();
-        if log.contains(words) {
-            return;
-        }
-        assert!(begun.elapsed() < TIMEOUT, "{words:?} is not in:\n{log}");
-        std::thread::sleep(Duration::from_millis(50));
-    }
+    let log = it.path(&format!("{CLIENTD}.log"));
+    until(&format!("clientd logs {words:?}"), || {
+        std::fs::read_to_string(&log).unwrap().contains(words)
+    });
 }
 
 #[test]

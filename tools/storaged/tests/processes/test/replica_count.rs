@@ -2,12 +2,12 @@
 //! the stride (the number of stores that a volume is spread over).
 
 use super::client::{CHUNK_BLOCKS, Client};
-use super::fixtures::run;
 use super::offline_resilver::{CHUNKS, Cluster, check_chunk};
 use control_api::VolumeView;
 use shardmap::units::{Lba, Nsid, ServerId, VolumeId};
 use std::collections::BTreeSet;
 use std::path::Path;
+use testcluster::run_in_dir;
 
 const VOLUME: VolumeId = VolumeId([8; 16]);
 
@@ -63,7 +63,7 @@ async fn check(mut it: Cluster, replicas: usize) {
 
 #[test]
 fn an_attached_volume_gains_a_third_replica() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         let (mut it, mut client) = begin(dir).await;
         set(&it, "4", 1, &[]).await;
         set(&it, "3", 0, &["--dry-run"]).await;
@@ -78,7 +78,7 @@ fn an_attached_volume_gains_a_third_replica() {
 
 #[test]
 fn an_attached_volume_drops_its_third_replica() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         let (mut it, mut client) = begin(dir).await;
         client.meanwhile(set(&it, "3", 0, &["--wait"])).await;
         it.write(&mut client, 0..CHUNKS / 4, 2).await;
@@ -93,7 +93,7 @@ fn an_attached_volume_drops_its_third_replica() {
 
 #[test]
 fn a_detached_volume_gains_and_drops_a_third_replica() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         let (mut it, mut client) = begin(dir).await;
         client.flush().await;
         client.detach().await;
@@ -112,7 +112,7 @@ fn a_detached_volume_gains_and_drops_a_third_replica() {
 /// replica.
 #[test]
 fn an_attached_volume_spreads_over_all_servers_and_back() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         let (mut it, mut client) = begin_with(dir, 1).await;
         set_to(&it, &["--stride", "4"], 1, &[]).await;
         let three = ["--stride", "3"];

@@ -1,9 +1,7 @@
 //! Tests `ubs-rescue` on the disks of a real cluster whose daemons were killed.
 
 use super::client::{CHUNK_BLOCKS, Client, content};
-use super::fixtures::run;
 use super::healing::{corrupt, flipped};
-use super::programs::{Programs, SERVERS, program};
 use control_api::VolumeView;
 use control_state::Phase;
 use serde_json::{Value, json};
@@ -12,6 +10,8 @@ use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::process::Command;
 use store::{PrepareOptions, Store};
+use testcluster::programs::{Programs, SERVERS};
+use testcluster::{program, run_in_dir};
 use uuid::Uuid;
 use xxhash_rust::xxh3::xxh3_128;
 
@@ -106,7 +106,7 @@ async fn crash(it: &mut Programs) -> [(String, Vec<u8>); 3] {
 
 #[test]
 fn head_snapshot_and_clone_are_rescued_despite_a_stale_and_a_corrupt_replica() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         let mut it = Programs::new(dir);
         let all = crash(&mut it).await;
         let [(volume, head), (snapshot, taken), (clone, _)] = &all;
@@ -169,7 +169,7 @@ fn head_snapshot_and_clone_are_rescued_despite_a_stale_and_a_corrupt_replica() {
 
 #[test]
 fn an_image_is_completed_server_by_server() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         let mut it = Programs::new(dir);
         it.start().await;
         it.ctl("volume create v --size 24MiB --shard 4MiB --replicas 2 --stride 3")
@@ -263,7 +263,7 @@ fn assert_exports_are_refused(dir: &Path, volume: VolumeId) {
 
 #[test]
 fn each_refusal_names_the_disk_or_file() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         let mut it = Programs::new(dir);
         it.start().await;
         it.ctl("volume create v --size 4MiB").await;

@@ -2,9 +2,9 @@
 //! by scheduled backups.
 
 use super::client::Client;
-use super::fixtures::{TIMEOUT, run};
 use super::offline_resilver::{CHUNKS, Cluster, VOLUME, in_sync};
 use control_api::{Filter, VolumeView};
+use testcluster::{TIMEOUT, run_in_dir};
 
 async fn ubsctl(it: &Cluster, args: &[&str]) {
     let done = it.metad.ubsctl(args).await.unwrap();
@@ -14,7 +14,7 @@ async fn ubsctl(it: &Cluster, args: &[&str]) {
 /// Comparing all of the volume's data takes far longer than any one snapshot exists.
 #[test]
 fn a_copy_ends_although_each_snapshot_is_deleted_as_soon_as_there_is_the_next() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         let mut it = Cluster::begin(dir, "resilver_bytes_per_s_max = 2097152").await;
         let mut client = Client::attach(&it.metad, VOLUME, "h1").await;
         it.write(&mut client, 0..CHUNKS / 2, 1).await;

@@ -1,12 +1,14 @@
 //! Tests restarts of storaged. It waits for a store that the previous process still holds, and registers again with a
 //! metad that was restored. If it finds both a disk and a copy of that disk, it serves the one that it served last.
 
-use super::fixtures::{Metad, Storaged, run};
 use control_api::{Filter, Liveness, StoreHealth, StoreView};
 use control_node::NodeConfig;
 use control_state::{Command, NewServer, NewStore, RefusalCode};
 use std::fs::File;
 use std::time::Duration;
+use testcluster::metad::Metad;
+use testcluster::run_in_dir;
+use testcluster::storaged::Storaged;
 
 const STORE_BYTES: u64 = 64 << 20;
 
@@ -21,7 +23,7 @@ fn is_served(stores: &[StoreView]) -> bool {
 
 #[test]
 fn storaged_waits_for_a_store_that_another_process_holds() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         let metad = Metad::begin(dir).await;
         let path = dir.join("s1.img");
         let storaged = Storaged::with_store(dir, &metad, STORE_BYTES);
@@ -50,7 +52,7 @@ fn storaged_waits_for_a_store_that_another_process_holds() {
 
 #[test]
 fn servers_and_stores_register_again_with_a_restored_metad() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         // With this timeout the storaged is suspect between its reports, so the test can register in its name.
         let soon_suspect = |config: &mut NodeConfig| config.suspect_after_ms = 50;
         let metad = Metad::with(dir, soon_suspect).await;
@@ -101,7 +103,7 @@ fn servers_and_stores_register_again_with_a_restored_metad() {
 
 #[test]
 fn of_a_disk_and_its_copy_the_one_that_served_last_is_served() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         let metad = Metad::begin(dir).await;
         let (disk, copy) = (dir.join("s1.img"), dir.join("copy.img"));
         let storaged = Storaged::with_store(dir, &metad, STORE_BYTES);

@@ -1,9 +1,9 @@
 //! Tests `ubsctl backup restore` and `backup export` against real daemons.
 
-use super::fixtures::run;
-use super::programs::Programs;
 use serde_json::Value;
 use std::path::Path;
+use testcluster::programs::Programs;
+use testcluster::run_in_dir;
 
 const MODES: [&str; 2] = ["", " --instant"];
 
@@ -46,7 +46,7 @@ async fn content(it: &Programs, volume: &str) -> Vec<u8> {
 
 #[test]
 fn a_restore_has_the_options_and_labels_of_the_backup_unless_they_are_overridden() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         let options = " --replicas 2 --min-in-sync 2 --stride 2 --layout block --domain rack --shard 4MiB --label app=db";
         let (it, image) = start(dir, 4, options).await;
         let original = options_of(&it, "v").await;
@@ -71,7 +71,7 @@ fn a_restore_has_the_options_and_labels_of_the_backup_unless_they_are_overridden
 
 #[test]
 fn a_restore_that_does_not_fit_is_refused_and_leaves_nothing() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         let (it, _) = start(dir, 28, " --shard 4MiB").await;
         let is_reported = |stores: &[control_api::StoreView]| {
             let mut reports = stores.iter().map(|store| store.report.as_ref());
@@ -93,7 +93,7 @@ fn a_restore_that_does_not_fit_is_refused_and_leaves_nothing() {
 
 #[test]
 fn an_export_goes_to_standard_output_and_a_failed_one_leaves_no_file() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         let (it, image) = start(dir, 4, "").await;
         let output = it
             .try_ctl("backup export v --bucket site --to - -o json")
@@ -101,7 +101,7 @@ fn an_export_goes_to_standard_output_and_a_failed_one_leaves_no_file() {
         assert!(output.status.success() && output.stdout == image);
         assert!(!Path::new("-").exists());
 
-        remove_packs(&it.path(super::programs::OBJECTS));
+        remove_packs(&it.path(testcluster::programs::OBJECTS));
         let to = it.path("exported");
         let line = format!("backup export v --bucket site --to {}", to.display());
         assert_eq!(it.try_ctl(&line).await.status.code(), Some(1));

@@ -2,7 +2,6 @@
 //! report the problem, and `ubsctl volume accept-reverted` must make the volume usable again.
 
 use super::client::Client;
-use super::fixtures::{Metad, Storaged, run};
 use super::growth::ask_reader;
 use super::offline_resilver::{Cluster, store};
 use control_api::{Filter, VolumeView};
@@ -12,6 +11,9 @@ use nvmf::proto::status::Status;
 use shardmap::units::{Epoch, OpenId, VolumeId};
 use slice::wire::{KnownOpenIds, Opener};
 use std::path::Path;
+use testcluster::metad::Metad;
+use testcluster::run_in_dir;
+use testcluster::storaged::Storaged;
 
 const SINGLE: VolumeId = VolumeId([8; 16]);
 
@@ -56,7 +58,7 @@ async fn interrupt_acceptance(it: &Cluster) {
 /// The volume is spread over two stores, of which one is reverted.
 #[test]
 fn a_reverted_replica_is_reported_and_can_be_accepted() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         let mut it = Cluster::begin(dir, "").await;
         let new = NewVolume {
             replicas: 1,
@@ -128,7 +130,7 @@ fn a_reverted_replica_is_reported_and_can_be_accepted() {
 
 #[test]
 fn a_host_cannot_make_the_open_ids_of_a_store_overflow() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         let metad = Metad::begin(dir).await;
         let server = Storaged::with_store(dir, &metad, 80 << 20);
         metad.stores_until(|stores| stores.len() == 1).await;

@@ -2,12 +2,12 @@
 //! (ADR 0015).
 
 use super::client::Client;
-use super::fixtures::run;
 use super::offline_resilver::{CHUNKS, Cluster, VOLUME};
 use control_api::VolumeView;
 use control_state::Phase;
 use shardmap::units::Generation;
 use std::collections::BTreeMap;
+use testcluster::run_in_dir;
 
 const MON: Generation = Generation(1);
 
@@ -51,7 +51,7 @@ async fn roll_back(it: &Cluster) -> VolumeView {
 
 #[test]
 fn a_rollback_also_reaches_a_store_that_was_offline() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         let (mut it, monday) = written_since(dir).await;
         let bad = it.written.clone();
         it.kill(3);
@@ -66,7 +66,7 @@ fn a_rollback_also_reaches_a_store_that_was_offline() {
 
 #[test]
 fn a_rollback_completes_after_its_storaged_is_killed() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         let (mut it, monday) = written_since(dir).await;
         let bad = it.written.clone();
         let is_resilvering = roll_back(&it).await.resilver_server;

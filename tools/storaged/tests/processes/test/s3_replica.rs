@@ -1,16 +1,15 @@
 //! Tests a volume with one full replica and an S3 replica, with real servers and an S3 bucket.
 
 use super::client::{CHUNK_BLOCKS, Client, content};
-use super::fixtures::{TIMEOUT, run};
-use super::programs::{OBJECTS, Programs, SERVERS};
-use super::s3_server::READ_ONLY_KEY;
 use control_api::{S3ReplicaState, S3ReplicaView, VolumeView};
 use shardmap::units::{BlockRange, Blocks, Lba, VolumeId};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
 use store::{PrepareOptions, Store};
+use testcluster::programs::{OBJECTS, Programs, SERVERS};
+use testcluster::s3::READ_ONLY_KEY;
+use testcluster::{run_in_dir, until_async};
 
 const SIZE_BLOCKS: u64 = 4096;
 const KEY: &str = "key";
@@ -214,15 +213,8 @@ impl Cluster {
     }
 
     async fn until_pinned(&self, expected: &[u64]) {
-        let began = Instant::now();
-        loop {
-            let pinned = self.pinned().await;
-            if pinned == expected {
-                return;
-            }
-            assert!(began.elapsed() < TIMEOUT, "{pinned:?} are pinned");
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
+        let what = format!("exactly {expected:?} are pinned");
+        until_async(&what, async || self.pinned().await == expected).await;
     }
 
     /// Runs `ubsctl`, which must exit with code 3, and returns its message.
@@ -237,7 +229,7 @@ const READS: &str = "ubs_s3_events_total{kind=\"reads\"}";
 
 #[test]
 fn a_wiped_full_replica_is_rebuilt_from_the_s3_replica_with_its_snapshots() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         let mut it = Cluster::offloaded(dir).await;
         let (full, gateway) = it.servers().await;
         // These writes are only on the disks, between blocks that are only in the bucket.
@@ -268,7 +260,7 @@ fn a_wiped_full_replica_is_rebuilt_from_the_s3_replica_with_its_snapshots() {
 
 #[test]
 fn the_s3_replica_alone_serves_the_volume_even_after_a_restart_without_metad() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         let mut it = Cluster::offloaded(dir).await;
         let (full, gateway) = it.servers().await;
         it.kill(full);
@@ -288,7 +280,7 @@ fn the_s3_replica_alone_serves_the_volume_even_after_a_restart_without_metad() {
 
 #[test]
 fn an_offload_frees_the_local_data_and_the_pins_go_with_the_replica() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         let mut it = Cluster::offloaded(dir).await;
         assert_eq!(it.pinned().await, [1, 2]);
         it.write(chunks(0..1024), 3).await;
@@ -323,7 +315,7 @@ fn an_offload_frees_the_local_data_and_the_pins_go_with_the_replica() {
 
 #[test]
 fn a_rollback_reads_its_snapshot_from_the_s3_replica() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         let mut it = Cluster::offloaded(dir).await;
         let (full, _) = it.servers().await;
         it.kill(full);
@@ -336,7 +328,7 @@ fn a_rollback_reads_its_snapshot_from_the_s3_replica() {
 
 #[test]
 fn a_missing_bucket_file_or_a_wrong_key_is_reported_until_it_is_corrected() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         let mut it = Cluster::offloaded(dir).await;
         let (_, gateway) = it.servers().await;
         std::fs::remove_file(it.programs.path("buckets/site.toml")).unwrap();
@@ -375,7 +367,7 @@ fn a_missing_bucket_file_or_a_wrong_key_is_reported_until_it_is_corrected() {
 
 #[test]
 fn a_gateway_with_a_read_only_key_offloads_nothing_and_says_why() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         let mut it = Cluster::offloaded(dir).await;
         let (_, gateway) = it.servers().await;
         // ubsctl shares the bucket file, so it makes the backup before the key is changed.
@@ -399,7 +391,7 @@ fn a_gateway_with_a_read_only_key_offloads_nothing_and_says_why() {
 
 #[test]
 fn pinned_backups_are_marked_and_only_those_of_a_lost_cluster_can_be_unpinned() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         let mut it = Cluster::offloaded(dir).await;
         let table = it.programs.ctl("backup ls data --bucket site").await;
         let notes = table.lines().map(|line| line.split_whitespace().last());
@@ -434,7 +426,7 @@ fn pinned_backups_are_marked_and_only_those_of_a_lost_cluster_can_be_unpinned() 
 
 #[test]
 fn a_lost_object_fails_the_read_and_the_next_backup_repairs_it() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         let mut it = Cluster::offloaded(dir).await;
         let (full, _) = it.servers().await;
         std::fs::remove_file(&objects(&it.programs.path(OBJECTS), "p0")[0]).unwrap();

@@ -1,9 +1,9 @@
 //! Tests backup schedules (`ubsctl schedule`) with real servers and an S3 bucket: each schedule prunes only its own
 //! backups, and a corrupt backup chain makes the next backup a full one.
 
-use super::fixtures::run;
-use super::programs::{OBJECTS, Programs};
 use std::path::Path;
+use testcluster::programs::{OBJECTS, Programs};
+use testcluster::run_in_dir;
 
 /// Starts a cluster with the bucket `site` and the volume `data`, which has the label `tier=gold`.
 async fn cluster(dir: &Path) -> Programs {
@@ -51,7 +51,7 @@ fn corrupt_packs(dir: &Path) {
 
 #[test]
 fn schedules_and_manual_backups_each_prune_only_their_own() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         let it = cluster(dir).await;
         it.ctl("backup create data --bucket site").await;
         it.ctl(
@@ -91,7 +91,7 @@ fn schedules_and_manual_backups_each_prune_only_their_own() {
 
 #[test]
 fn a_corrupt_chain_fails_the_run_and_the_next_backup_is_full() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         let it = cluster(dir).await;
         it.ctl("schedule create s --all-volumes --bucket site --every 3000d --keep-last 1")
             .await;

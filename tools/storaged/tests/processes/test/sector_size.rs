@@ -1,8 +1,8 @@
 //! Tests that a volume keeps its sector size when it is restored from a backup, and when metad is restored from a
 //! metadata backup.
 
-use super::fixtures::run;
-use super::programs::Programs;
+use testcluster::programs::Programs;
+use testcluster::run_in_dir;
 
 const BUCKET: &str = "site";
 
@@ -22,7 +22,7 @@ async fn sector_size(it: &Programs, volume: &str) -> serde_json::Value {
 
 #[test]
 fn a_restored_volume_has_the_sector_size_of_its_backup() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         let it = start(dir).await;
         let back_up = format!("backup create v --bucket {BUCKET}");
         it.ctl(&back_up).await;
@@ -47,7 +47,7 @@ fn a_restored_volume_has_the_sector_size_of_its_backup() {
 
 #[test]
 fn a_restored_metad_knows_the_sector_size() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         let mut it = start(dir).await;
         it.wait_for_metadata_backup().await;
         it.stop_all();

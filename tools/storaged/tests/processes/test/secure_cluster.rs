@@ -1,11 +1,11 @@
 //! A test cluster that has required certificates and encryption since its creation. It has an encrypted bucket, and a
 //! clientd through which qemu-io uses the volumes.
 
-use super::programs::{HOST, Programs, SERVERS};
 use control_api::identity_file::IdentityFile;
 use std::path::Path;
 use std::process::Command;
 use tempfile::TempDir;
+use testcluster::programs::{HOST, Programs, SERVERS};
 
 pub(super) const BUCKET: &str = "site";
 pub(super) const BUCKET_KEY: &str = "backups.key";

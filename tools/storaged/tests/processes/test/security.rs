@@ -1,17 +1,15 @@
 //! Tests backups, schedules, restores and imports in a cluster that requires certificates and encryption.
 
-use super::fixtures::{TIMEOUT, run};
-use super::programs::Programs;
-use std::time::{Duration, Instant};
+use testcluster::programs::Programs;
+use testcluster::{run_in_dir, until_async};
 
 /// Migrates the cluster to TLS. From then on ubsctl uses the cluster key, which it finds through `metad.toml`.
 async fn require_security(it: &Programs) {
     it.ctl("security begin").await;
-    let begun = Instant::now();
-    while it.json("security").await["withoutCertificate"] != serde_json::json!([]) {
-        assert!(begun.elapsed() < TIMEOUT, "a server has no certificate");
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+    until_async("every server has a certificate", async || {
+        it.json("security").await["withoutCertificate"] == serde_json::json!([])
+    })
+    .await;
     // The test's own client has no certificate.
     it.ctl("security require --force").await;
     it.ctl("security wire encrypted").await;
@@ -26,7 +24,7 @@ async fn join(it: &Programs, role: &str) -> String {
 
 #[test]
 fn the_role_backup_makes_backups_and_an_administrator_restores_them() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         let mut it = Programs::new(dir);
         it.write_bucket_file("site", it.start_s3_server(), None);
         it.start().await;

@@ -2,7 +2,6 @@
 //! and are drained.
 
 use super::client::{CHUNK_BLOCKS, Client, content};
-use super::fixtures::{TIMEOUT, run};
 use super::offline_resilver::{Cluster, VOLUME, in_sync};
 use backup::snapshot_reader::{ChangedBlocks, SnapshotReader, runs};
 use control_api::{Filter, Liveness, StoreView, VolumeView};
@@ -10,6 +9,7 @@ use control_state::NewVolume;
 use futures::stream::TryStreamExt as _;
 use shardmap::units::{BlockRange, Blocks, Generation, Lba, VolumeId};
 use std::path::Path;
+use testcluster::{TIMEOUT, run_in_dir};
 
 const SINGLE: VolumeId = VolumeId([8; 16]);
 
@@ -88,7 +88,7 @@ async fn check_contents(reader: &SnapshotReader) {
 
 #[test]
 fn the_reader_follows_a_volume_that_is_drained_twice() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         let (it, reader, _) = single_replica(dir).await;
         for _ in 0..2 {
             let volume = it.metad.one_until("single", "listed", |_| true).await;
@@ -101,7 +101,7 @@ fn the_reader_follows_a_volume_that_is_drained_twice() {
 
 #[test]
 fn the_reader_waits_for_a_server_that_restarts_at_another_address() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         let (mut it, reader, server) = single_replica(dir).await;
         it.kill(server);
         it.change_address(server);
@@ -111,7 +111,7 @@ fn the_reader_waits_for_a_server_that_restarts_at_another_address() {
 
 #[test]
 fn a_stalled_request_fails_as_soon_as_its_snapshot_is_deleted() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         let (mut it, first, server) = single_replica(dir).await;
         let (second, _) = open(&it, "single", "t").await;
         it.kill(server);
@@ -134,7 +134,7 @@ fn a_stalled_request_fails_as_soon_as_its_snapshot_is_deleted() {
 fn the_changes_of_a_thin_volume_on_several_stores_skip_its_empty_ranges() {
     const THIN: VolumeId = VolumeId([9; 16]);
     const SIZE_BYTES: u64 = 8 << 30;
-    run(async |dir| {
+    run_in_dir(async |dir| {
         let mut it = Cluster::begin(dir, "").await;
         ubsctl(&it, &["cluster", "limits", "--overcommit-percent", "10000"]).await;
         let new = NewVolume {
@@ -163,7 +163,7 @@ fn the_changes_of_a_thin_volume_on_several_stores_skip_its_empty_ranges() {
 /// Each server is offline once, so one round has to move the work away from the offline server.
 #[test]
 fn a_detached_volume_gets_a_snapshot_while_any_one_server_is_offline() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         let mut it = Cluster::begin(dir, "").await;
         write(&mut it, VOLUME, &[0]).await;
         for server in 1..=3 {
@@ -181,7 +181,7 @@ fn a_detached_volume_gets_a_snapshot_while_any_one_server_is_offline() {
 #[test]
 fn a_snapshot_waits_for_an_offline_server_that_the_minimum_of_the_volume_requires() {
     const STRICT: VolumeId = VolumeId([9; 16]);
-    run(async |dir| {
+    run_in_dir(async |dir| {
         let mut it = Cluster::begin(dir, "").await;
         let new = NewVolume {
             replicas: 3,

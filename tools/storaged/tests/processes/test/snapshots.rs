@@ -2,15 +2,15 @@
 //! and must be found again after metad is restored.
 
 use super::client::Client;
-use super::fixtures::run;
 use super::offline_resilver::{CHUNKS, Cluster, VOLUME};
 use control_api::{Filter, Reporter, VolumeView};
 use control_state::Command;
 use shardmap::units::StoreId;
+use testcluster::run_in_dir;
 
 #[test]
 fn snapshots_are_identical_on_all_stores_including_one_that_was_offline() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         let mut it = Cluster::begin(dir, "").await;
         let mut client = Client::attach(&it.metad, VOLUME, "h1").await;
         it.write(&mut client, 0..CHUNKS / 2, 1).await;
@@ -34,7 +34,7 @@ fn snapshots_are_identical_on_all_stores_including_one_that_was_offline() {
 /// metad is restored from a backup that lacks the first snapshot, and no host attaches the volume.
 #[test]
 fn after_a_restore_a_storaged_finds_the_snapshots_and_makes_the_next_one() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         let mut it = Cluster::begin(dir, "").await;
         let mut client = Client::attach(&it.metad, VOLUME, "h1").await;
         it.write(&mut client, 0..CHUNKS / 2, 1).await;

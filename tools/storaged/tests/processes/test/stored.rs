@@ -6,8 +6,6 @@ mod secure;
 mod with_bucket;
 
 use super::client::{Client, content};
-use super::fixtures::{TIMEOUT, run};
-use super::programs::{Programs, SERVERS};
 use contents::{Content, Contents, Stores, digest, known, recorded};
 use control_api::{Filter, VolumeView};
 use control_state::Phase;
@@ -15,7 +13,8 @@ use shardmap::level::Level;
 use shardmap::units::{BLOCK_BYTES, BlockRange, Blocks, Lba};
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::{Duration, Instant};
+use testcluster::programs::{Programs, SERVERS};
+use testcluster::{run_in_dir, until_async};
 
 /// The compressed archive with all files of a release, in that release's directory.
 const ARCHIVE: &str = "cluster.tar.xz";
@@ -131,15 +130,11 @@ async fn finish_upgrade(it: &Programs) {
 
 /// Raises the cluster to the newest level with one `upgrade finish`.
 async fn raise_level(it: &Programs) {
-    let begun = Instant::now();
-    loop {
+    until_async("the cluster is ready to upgrade", async || {
         let check = it.json("upgrade check").await;
-        if check["ready"] == true || check["level"] == Level::NEWEST.0 {
-            break;
-        }
-        assert!(begun.elapsed() < TIMEOUT, "not ready to upgrade: {check}");
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+        check["ready"] == true || check["level"] == Level::NEWEST.0
+    })
+    .await;
     assert_eq!(it.json("upgrade finish").await["level"], Level::NEWEST.0);
     it.ctl("meta fsck").await;
 }
@@ -186,7 +181,7 @@ async fn opens_and_is_usable(release: &Path, state: &str, dir: &Path) {
 
 #[test]
 fn a_killed_cluster_opens_and_remains_usable() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         for release in releases() {
             opens_and_is_usable(&release, "killed", dir).await;
         }
@@ -195,7 +190,7 @@ fn a_killed_cluster_opens_and_remains_usable() {
 
 #[test]
 fn a_stopped_cluster_opens_and_remains_usable() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         for release in releases() {
             opens_and_is_usable(&release, "stopped", dir).await;
         }
@@ -204,7 +199,7 @@ fn a_stopped_cluster_opens_and_remains_usable() {
 
 #[test]
 fn exported_snapshots_are_imported() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         for release in releases() {
             let dir = unpack(&release, &EXPORTS.map(|(name, _)| name), dir);
             let contents = recorded(&release.join(STATES[0]));

@@ -1,9 +1,11 @@
 //! Tests a whole cluster whose processes may not use io_uring, as in a container with the default seccomp profile.
 
-use super::programs::{Programs, program};
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 use tempfile::TempDir;
+use testcluster::dev::LOOPBACK_VARIABLE;
+use testcluster::programs::Programs;
+use testcluster::{program, reserve_ip, temp_dir, until};
 
 const VOLUME_BYTES: usize = 8 << 20;
 
@@ -11,6 +13,7 @@ const VOLUME_BYTES: usize = 8 << 20;
 struct Cluster {
     dir: TempDir,
     metad: String,
+    ip: String,
 }
 
 impl Cluster {
@@ -26,7 +29,7 @@ impl Cluster {
             .args(line.split(' '))
             .stdin(Stdio::null());
         command.env("UBS_METAD", &self.metad).current_dir(&self.dir);
-        command.output().unwrap()
+        command.env(LOOPBACK_VARIABLE, &self.ip).output().unwrap()
     }
 
     fn try_ctl(&self, line: &str) -> Output {
@@ -76,7 +79,8 @@ fn errors(output: &Output) -> String {
 
 fn start() -> Cluster {
     let mut cluster = Cluster {
-        dir: TempDir::new_in(env!("CARGO_TARGET_TMPDIR")).unwrap(),
+        dir: temp_dir(),
+        ip: reserve_ip().to_string(),
         metad: String::new(),
     };
     let files = Programs::new(cluster.dir.path());
@@ -126,14 +130,11 @@ fn daemons_name_the_setting_and_clientd_refuses_ublk() {
     cluster.ctl("dev up --dir c --timeout 120");
     cluster.ctl("volume create v --size 4MiB --replicas 2 --wait");
     cluster.ctl("volume attach v --on dev --via ublk");
-    let began = std::time::Instant::now();
-    while !cluster
-        .ctl("volume explain v")
-        .contains("ublk needs io_uring")
-    {
-        assert!(began.elapsed() < super::fixtures::TIMEOUT, "no reason");
-        std::thread::sleep(std::time::Duration::from_millis(100));
-    }
+    until("clientd reports the reason", || {
+        cluster
+            .ctl("volume explain v")
+            .contains("ublk needs io_uring")
+    });
     let doctor = cluster.try_ctl("doctor --host-only --config-dir c");
     assert!(doctor.status.success(), "{doctor:?}");
 

@@ -25,7 +25,7 @@ async fn storaged(cluster: &Cluster, root: &MetadClient, name: &str) -> (MetadCl
 }
 
 async fn ready_volume_for(root: &MetadClient, host: HostId) {
-    let (server, _) = server(root, 1).await;
+    let (server, _) = register_server(root, 1).await;
     root.create_volume(volume(1)).await.unwrap();
     confirm_all(root, server).await;
     root.request_attach(VOLUME, host).await.unwrap();
@@ -73,7 +73,7 @@ fn a_volume_that_was_attached_before_security_gets_its_ticket_over_tls() {
 #[test]
 fn a_daemon_that_started_below_level_13_learns_of_security_from_its_watch() {
     run(async {
-        let ((mut cluster, mut listeners), ring) = (Cluster::prepare(1).await, new_ring());
+        let ((mut cluster, mut listeners), ring) = (Cluster::prepare(1), new_ring());
         cluster.members[0].config.levels = Level::FIRST..=Level(12);
         cluster.start(0, listeners.remove(0)).await;
         let daemon = client_with(&cluster.addresses, None);
@@ -225,7 +225,7 @@ fn a_revocation_that_a_restore_has_lost_is_recovered_from_a_storaged() {
 fn a_server_gets_the_store_of_another_only_after_the_operator_has_allowed_it() {
     run(async {
         let (cluster, _, root) = begin_secure(1).await;
-        let (first, store) = server(&root, 1).await;
+        let (first, store) = register_server(&root, 1).await;
         let (s2, server) = storaged(&cluster, &root, "s2").await;
         let new = NewStore {
             cluster: root.cluster().await.unwrap().uuid,

@@ -1,8 +1,9 @@
 //! Tests how the members of a cluster that does not allow plaintext get their first key.
 
-use super::super::lab::{Cluster, run};
 use super::{anonymous, client_with, credentials, give_key, stored_key, token, until};
 use control_state::{Role, SecurityMode};
+use testcluster::members::Cluster;
+use testcluster::run;
 use trust::{KeyRing, Name};
 
 fn has_key(cluster: &Cluster, i: usize) -> bool {
@@ -25,7 +26,7 @@ async fn replace_first_disk(cluster: &mut Cluster) {
 #[test]
 fn the_lowest_member_creates_the_key_of_a_new_cluster_and_never_a_second_one() {
     run(async {
-        let (mut cluster, listeners) = Cluster::prepare(3).await;
+        let (mut cluster, listeners) = Cluster::prepare(3);
         drop(listeners);
         for i in 0..3 {
             until(|| {

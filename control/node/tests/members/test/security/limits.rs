@@ -20,7 +20,7 @@ fn unfinished_handshakes_neither_stay_nor_keep_members_out() {
         let admin = credentials(&ring.identity(Name::ROOT));
         let further = Link::connect(address, Some(&admin), Duration::from_secs(1)).await;
         assert_eq!(further.unwrap_err().kind(), std::io::ErrorKind::TimedOut);
-        server(&root, 1).await;
+        register_server(&root, 1).await;
 
         for stream in &mut stalled {
             assert_eq!(stream.read(&mut [0]).await.unwrap_or(0), 0);

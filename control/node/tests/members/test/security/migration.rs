@@ -88,7 +88,7 @@ fn a_running_cluster_changes_to_tls() {
         assert_closed_within_2_s(&open).await;
         let plain = client_with(&cluster.addresses, None);
         assert_forbidden(plain.cluster().await, "accepts only TLS");
-        server(&root, 1).await;
+        register_server(&root, 1).await;
         while root.hosts(Filter::default()).await.unwrap().list[0].liveness != Liveness::Online {
             tokio::task::yield_now().await;
         }
@@ -103,7 +103,7 @@ fn a_running_cluster_changes_to_tls() {
 #[test]
 fn the_members_of_a_new_cluster_wait_for_the_key_and_say_so() {
     run(async {
-        let ((mut cluster, listeners), ring) = (Cluster::prepare(3).await, new_ring());
+        let ((mut cluster, listeners), ring) = (Cluster::prepare(3), new_ring());
         give_key(&cluster, 0, &ring);
         give_key(&cluster, 2, &new_ring());
         for (i, listener) in listeners.into_iter().enumerate() {

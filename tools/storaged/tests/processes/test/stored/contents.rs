@@ -1,7 +1,6 @@
 //! Computes digests of volumes and snapshots for the format compatibility tests, and reads and writes the file that
 //! lists the expected digests next to the data of each release in `tests/stored`.
 
-use super::super::programs::{Programs, SERVERS};
 use control_api::Filter;
 use shardmap::units::{BLOCK_BYTES, BlockRange, Blocks, EXTENT_BLOCKS, Generation, Lba, VolumeId};
 use std::collections::BTreeMap;
@@ -9,6 +8,7 @@ use std::fmt;
 use std::path::Path;
 use std::str::FromStr;
 use store::{OfflineStore, SliceState};
+use testcluster::programs::{Programs, SERVERS};
 use uuid::Uuid;
 use xxhash_rust::xxh3::xxh3_128;
 

@@ -2,14 +2,14 @@
 //! and saving the data that they write. `tests/stored/make.sh VERSION` runs it.
 
 use super::super::client::Client;
-use super::super::fixtures::run;
-use super::super::programs::{Programs, SERVERS, STORE_BYTES};
 use super::contents::{Content, Stores, known};
 use super::{ARCHIVE, EXPORTS, STATES, is_idle};
 use control_api::{Filter, VolumeView};
 use shardmap::units::{BlockRange, Blocks, Lba, VolumeId};
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use testcluster::programs::{Programs, SERVERS, STORE_BYTES};
+use testcluster::run_in_dir;
 
 /// The environment variable that names the output directory.
 const INTO: &str = "UBS_STORED_INTO";
@@ -191,7 +191,7 @@ fn stored_data() {
     empty_directory(DIRECTORY);
     let place = Path::new(DIRECTORY).join("cluster");
     std::fs::create_dir_all(&place).unwrap();
-    run(async |_| {
+    run_in_dir(async |_| {
         let mut it = Programs::new(&place);
         it.start().await;
         it.ctl("volume create data --size 8MiB --shard 4MiB --wait")

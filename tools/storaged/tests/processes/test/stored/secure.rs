@@ -6,8 +6,6 @@
 
 mod make;
 
-use super::super::fixtures::run;
-use super::super::programs::{HOST, Programs, SERVERS};
 use super::super::secure_cluster::{BUCKET, CLUSTER_KEY, SecureCluster};
 use super::contents::{Digests, digest, known};
 use super::with_bucket::{read_backup, read_volume};
@@ -21,6 +19,8 @@ use shardmap::units::{BLOCK_BYTES, BlockRange, Blocks, Generation, Lba};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use store::OfflineStore;
+use testcluster::programs::{HOST, Programs, SERVERS};
+use testcluster::run_in_dir;
 
 const ARCHIVE: &str = "secure.tar.xz";
 /// Lists the expected digests. The kinds are `volume`, `snapshot`, `backup` and `secret`.
@@ -273,7 +273,7 @@ fn secure_releases() -> Vec<PathBuf> {
 
 #[test]
 fn a_cluster_that_crashed_under_writes_opens_and_remains_usable() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         for release in secure_releases() {
             let stored = Stored::unpack(&release, dir);
             check_stores(&stored.cluster.programs).await;
@@ -285,7 +285,7 @@ fn a_cluster_that_crashed_under_writes_opens_and_remains_usable() {
 
 #[test]
 fn metad_is_restored_from_its_signed_backup() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         for release in secure_releases() {
             let stored = Stored::unpack(&release, dir);
             let it = &stored.cluster.programs;
@@ -301,7 +301,7 @@ fn metad_is_restored_from_its_signed_backup() {
 
 #[test]
 fn encrypted_backups_are_exported_and_restored() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         for release in secure_releases() {
             let mut stored = Stored::unpack(&release, dir);
             stored.cluster.start().await;
@@ -326,7 +326,7 @@ fn encrypted_backups_are_exported_and_restored() {
 
 #[test]
 fn the_s3_replica_alone_has_all_data_of_its_volume() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         for release in secure_releases() {
             let mut stored = Stored::unpack(&release, dir);
             stored.cluster.start().await;

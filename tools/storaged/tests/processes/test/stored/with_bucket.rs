@@ -4,8 +4,6 @@
 
 mod make;
 
-use super::super::fixtures::run;
-use super::super::programs::Programs;
 use super::contents::{Content, Digests, digest};
 use super::{
     check_stores, check_usable, exported, finish_upgrade, is_idle, releases, remove_hosts,
@@ -14,6 +12,8 @@ use super::{
 use control_api::VolumeView;
 use shardmap::units::Generation;
 use std::path::{Path, PathBuf};
+use testcluster::programs::Programs;
+use testcluster::run_in_dir;
 
 const ARCHIVE: &str = "with-bucket.tar.xz";
 /// Lists the expected digests, one `KIND NAME DIGEST` per line.
@@ -117,7 +117,7 @@ pub(super) async fn read_backup(it: &Programs, bucket: &str, backup: &str) -> Ve
 
 #[test]
 fn moved_and_trashed_volumes_open_and_get_incremental_backups() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         for release in releases_with_bucket() {
             let mut stored = Stored::unpack(&release, dir);
             check_stores(&stored.programs).await;
@@ -140,7 +140,7 @@ fn moved_and_trashed_volumes_open_and_get_incremental_backups() {
 
 #[test]
 fn every_backup_is_exported_and_restored() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         for release in releases_with_bucket() {
             let mut stored = Stored::unpack(&release, dir);
             stored.programs.start().await;
@@ -167,7 +167,7 @@ fn every_backup_is_exported_and_restored() {
 
 #[test]
 fn metad_is_restored_from_its_backup_in_the_bucket() {
-    run(async |dir| {
+    run_in_dir(async |dir| {
         for release in releases_with_bucket() {
             let mut stored = Stored::unpack(&release, dir);
             std::fs::remove_dir_all(stored.programs.path("metad")).unwrap();

@@ -1,8 +1,6 @@
 //! Generates the secure cluster of a release, for `tests/stored/make.sh VERSION`. The expected digests of data are
 //! computed from what the test writes, not from what the programs return.
 
-use super::super::super::fixtures::run;
-use super::super::super::programs::{HOST, OBJECTS, Programs, SERVERS};
 use super::super::super::s3_replica::is_offloaded;
 use super::super::super::secure_cluster::{BUCKET, BUCKET_KEY, SecureCluster};
 use super::super::contents::{digest, known};
@@ -15,6 +13,8 @@ use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader};
 use std::path::Path;
 use std::process::Stdio;
+use testcluster::programs::{HOST, OBJECTS, Programs, SERVERS};
+use testcluster::run_in_dir;
 
 /// The path is recorded in the stored data, so it must be a generic one.
 const DIRECTORY: &str = "/var/tmp/ublkstor-stored-secure";
@@ -172,7 +172,7 @@ impl Recorder {
 fn stored_data() {
     let into = output_directory();
     empty_directory(DIRECTORY);
-    run(async |_| {
+    run_in_dir(async |_| {
         let mut recorder = Recorder {
             cluster: SecureCluster::create(Path::new(DIRECTORY)).await,
             contents: BTreeMap::new(),

@@ -3,8 +3,6 @@
 //! programs return.
 
 use super::super::super::client::content;
-use super::super::super::fixtures::run;
-use super::super::super::programs::{OBJECTS, Programs, SERVERS};
 use super::super::contents::digest;
 use super::super::make::{attach, empty_directory, idle, output_directory, pack, write};
 use super::{ARCHIVE, DIGESTS, ENCRYPTED, KEY_FILE, PLAIN, add_buckets};
@@ -13,6 +11,8 @@ use shardmap::units::BLOCK_BYTES;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::Command;
+use testcluster::programs::{OBJECTS, Programs, SERVERS};
+use testcluster::run_in_dir;
 
 /// The path is recorded in the stored data, so it must be a generic one.
 const DIRECTORY: &str = "/var/tmp/ublkstor-stored-with-bucket";
@@ -156,7 +156,7 @@ fn clock_ahead() -> Vec<(&'static str, String)> {
 fn stored_data() {
     let into = output_directory();
     empty_directory(DIRECTORY);
-    run(async |_| {
+    run_in_dir(async |_| {
         let mut recorder = Recorder {
             it: Programs::new(Path::new(DIRECTORY)),
             volumes: BTreeMap::new(),

@@ -1,0 +1,8 @@
+//! Tests `ubsctl volume import` and `export` by running them as processes, against real daemons on loopback.
+
+mod attached;
+mod bad_input;
+mod cluster;
+mod dev_up;
+mod failures;
+mod round_trips;

@@ -1,0 +1,23 @@
+//! Runs ubsctl as a process, against a single-member metad and mock daemons.
+
+mod attach_reports;
+mod bad_input;
+mod cancelled_waits;
+mod devices;
+mod doctor;
+mod health;
+mod hosts;
+mod lab;
+mod listings;
+mod members;
+mod messages;
+mod moves;
+mod names;
+mod refusals;
+mod rollbacks;
+mod s3_replicas;
+mod schedules;
+mod snapshots;
+mod upgrades;
+mod volumes;
+mod waiting;

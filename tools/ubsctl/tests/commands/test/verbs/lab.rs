@@ -1,0 +1,245 @@
+//! The test cluster: a single-member metad in this process, with mock storageds and a mock clientd.
+
+use control_api::client::{ClientConfig, IsrResponse, MetadClient, ReportHandle};
+use control_api::{Reporter, ResilverOutcome, ResilverReport, VolumeHealth, VolumeReport};
+use control_node::NodeConfig;
+use control_state::Rollback;
+use shardmap::device::Via;
+use shardmap::level::Level;
+use shardmap::units::{Epoch, Generation, MembershipSeq, StoreId, VolumeId};
+use std::process::{Command, Output};
+use tempfile::TempDir;
+use testcluster::metad::{Metad, single_member, start_node, stop_node};
+use testcluster::mock::{self, HostEvent};
+use testcluster::{block_on, free_address};
+use tokio::net::TcpListener;
+use uuid::Uuid;
+
+/// A cluster with three servers and the host `h1`, whose mock daemons follow metad's desired state at once. The host
+/// `absent` is registered, but has no daemon. The third store is 80 % full, and the others are empty.
+pub(super) struct Lab {
+    pub(super) address: String,
+    pub(super) dir: TempDir,
+    stop: Option<tokio::sync::oneshot::Sender<()>>,
+    thread: Option<std::thread::JoinHandle<()>>,
+}
+
+impl Lab {
+    pub(super) fn start() -> Self {
+        Self::start_at(Level::NEWEST)
+    }
+
+    /// Starts a cluster that was created at `level`, and now runs the current metad.
+    pub(super) fn start_at(level: Level) -> Self {
+        Self::start_with(level, false)
+    }
+
+    /// Starts a cluster with a fourth server, `s4`, which sends heartbeats but does no work.
+    pub(super) fn start_with_hung_server() -> Self {
+        Self::start_with(Level::NEWEST, true)
+    }
+
+    fn start_with(level: Level, has_hung_server: bool) -> Self {
+        let dir = TempDir::new().unwrap();
+        let data = dir.path().join("metad");
+        let (sender, address) = std::sync::mpsc::channel();
+        let (stop, stopped) = tokio::sync::oneshot::channel();
+        let thread = std::thread::spawn(move || {
+            block_on(Box::pin(async {
+                // The port stays bound while metad restarts, because binding it again could fail.
+                let bound = std::net::TcpListener::bind(free_address()).unwrap();
+                bound.set_nonblocking(true).unwrap();
+                let listener = || TcpListener::from_std(bound.try_clone().unwrap()).unwrap();
+                let address = bound.local_addr().unwrap().to_string();
+                let config = NodeConfig {
+                    // Otherwise the host `absent` and the store of the hung server go offline during a slow test.
+                    offline_after_ms: 600_000,
+                    ..single_member(&data, &address)
+                };
+                let client = MetadClient::new(ClientConfig::new(vec![address.clone()], "test"));
+                let first = NodeConfig {
+                    levels: Level::FIRST..=level,
+                    ..config.clone()
+                };
+                let mut node = start_node(first, listener()).await.unwrap();
+                if level < Level::NEWEST {
+                    client.cluster().await.unwrap();
+                    stop_node(&node).await;
+                    node = start_node(config, listener()).await.unwrap();
+                }
+                for (number, used_bytes) in [(1, 0), (2, 0), (3, mock::STORE_BYTES / 5 * 4)] {
+                    mock::start_storaged(client.clone(), number, Some(used_bytes)).await;
+                }
+                let _heartbeats = if has_hung_server {
+                    let (server, _) = mock::register_server(&client, 4).await;
+                    Some(client.reporter(Reporter::Server(server)))
+                } else {
+                    None
+                };
+                mock::register_host(&client, 9, "absent").await;
+                let host = mock::register_host(&client, 8, "h1").await;
+                mock::start_clientd(client.clone(), host, Box::new(report));
+                mock::until_host_is_online(&client, "h1").await;
+                sender.send(address).unwrap();
+                drop(stopped.await);
+                stop_node(&node).await;
+            }));
+        });
+        let address = address.recv().unwrap();
+        Self {
+            address,
+            dir,
+            stop: Some(stop),
+            thread: Some(thread),
+        }
+    }
+
+    pub(super) fn command(&self, args: &[&str]) -> Command {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_ubsctl"));
+        command.env("UBS_METAD", &self.address).args(args);
+        command
+    }
+
+    pub(super) fn ctl(&self, args: &[&str]) -> Output {
+        self.command(args).output().unwrap()
+    }
+
+    pub(super) fn ok(&self, args: &[&str]) -> String {
+        let output = self.ctl(args);
+        let message = String::from_utf8(output.stderr).unwrap();
+        assert_eq!(output.status.code(), Some(0), "{args:?}: {message}");
+        String::from_utf8(output.stdout).unwrap()
+    }
+
+    /// Runs a command that must fail, and returns its exit code and its error message.
+    pub(super) fn fails(&self, args: &[&str]) -> (i32, String) {
+        let output = self.ctl(args);
+        let message = String::from_utf8(output.stderr).unwrap();
+        assert!(output.status.code() != Some(0), "{args:?} did not fail");
+        (output.status.code().unwrap(), message)
+    }
+
+    pub(super) fn json(&self, args: &[&str]) -> serde_json::Value {
+        let mut all = args.to_vec();
+        all.extend(["-o", "json"]);
+        let value: serde_json::Value = serde_json::from_str(&self.ok(&all)).unwrap();
+        assert_eq!(value["apiVersion"], "ublkstor/v1");
+        value
+    }
+}
+
+impl Lab {
+    /// Returns metad's listings, so that a test can check that nothing was lost or changed.
+    pub(super) fn state(&self) -> Vec<serde_json::Value> {
+        let nouns = ["volume", "snapshot", "server", "store", "host"];
+        nouns.map(|noun| self.json(&[noun, "ls"])).into()
+    }
+
+    #[track_caller]
+    pub(super) fn until(&self, done: impl Fn() -> bool) {
+        testcluster::until("the mock daemons have acted", done);
+    }
+
+    /// Removes a store from the volume's in-sync set, as the attached host does when that store fails.
+    pub(super) fn degrade(&self, volume: &str, store: u32) {
+        let shown = self.json(&["volume", "show", volume]);
+        let id: Uuid = shown["id"].as_str().unwrap().parse().unwrap();
+        let number = |key: &str| shown[key].as_u64().unwrap();
+        let slices = shown["slices"].as_array().unwrap().iter();
+        let stores = slices.map(|s| StoreId(s["store"].as_u64().unwrap().try_into().unwrap()));
+        let isr = stores.filter(|s| s.0 != store).collect();
+        self.run(async |client| {
+            let (epoch, seq) = (Epoch(number("epoch")), MembershipSeq(number("seq")));
+            let set = client
+                .set_isr(VolumeId(id.into_bytes()), epoch, seq, isr)
+                .await;
+            assert!(matches!(set.unwrap(), IsrResponse::Set(_)));
+        });
+    }
+
+    pub(super) fn run(&self, work: impl AsyncFnOnce(MetadClient)) {
+        block_on(Box::pin(async {
+            work(Metad::at(self.address.clone()).client).await
+        }));
+    }
+
+    /// Completes a rollback, as the storaged that performs it would.
+    pub(super) fn end_rollback(&self, volume: &str, rollback: Rollback) {
+        let shown = self.json(&["volume", "show", volume]);
+        let id: Uuid = shown["id"].as_str().unwrap().parse().unwrap();
+        let epoch = Epoch(shown["epoch"].as_u64().unwrap());
+        self.run(async |client| {
+            let done = client.complete_rollback(VolumeId(id.into_bytes()), epoch, rollback);
+            assert!(done.await.unwrap(), "fenced");
+        });
+    }
+}
+
+impl Drop for Lab {
+    fn drop(&mut self) {
+        drop(self.stop.take());
+        drop(self.thread.take().unwrap().join());
+    }
+}
+
+const fn half_done(volume: VolumeId, store: StoreId) -> ResilverReport {
+    ResilverReport {
+        volume,
+        store,
+        started_unix_ms: 1_000,
+        done_bytes: 4096,
+        total_bytes: 8192,
+        bytes_per_s: 1,
+        outcome: ResilverOutcome::Running,
+        ended_unix_ms: 0,
+        generation: Generation(0),
+    }
+}
+
+/// Returns the report of a host that has ublk and an NBD socket, but no TCP listener.
+fn served(volume: VolumeId, name: &str, via: Via) -> VolumeReport {
+    let (health, device, note) = match via {
+        Via::Auto | Via::Ublk => (VolumeHealth::Online, "/dev/ublkb0".into(), ""),
+        Via::Nbd => {
+            let uri = format!("nbd+unix:///{name}?socket=/run/ublkstor/clientd/nbd.sock");
+            (VolumeHealth::Online, uri, "")
+        }
+        Via::NbdTcp => (
+            VolumeHealth::Attaching,
+            String::new(),
+            "nbd.listen is not set",
+        ),
+    };
+    VolumeReport {
+        volume,
+        health,
+        device,
+        note: note.into(),
+    }
+}
+
+/// Reports the attached volumes, and a resilver of the first volume until that volume is detached.
+fn report(event: HostEvent<'_>, reports: &ReportHandle) {
+    match event {
+        HostEvent::Attached {
+            attachment,
+            via,
+            first_store,
+        } => reports.change(|c| {
+            c.volumes
+                .push(served(attachment.volume, &attachment.name, via));
+            if c.resilvers.is_empty() {
+                c.resilvers = vec![half_done(attachment.volume, first_store)];
+            }
+        }),
+        HostEvent::Detached(volume) => reports.change(|c| {
+            c.volumes.retain(|other| other.volume != volume);
+            for resilver in c.resilvers.iter_mut().filter(|r| r.volume == volume) {
+                resilver.done_bytes = resilver.total_bytes;
+                resilver.outcome = ResilverOutcome::Complete;
+                resilver.ended_unix_ms = 2_000;
+            }
+        }),
+        HostEvent::Detaching(_) | HostEvent::Followed(_) => {}
+    }
+}
