@@ -2,12 +2,12 @@
 
 /// Makes two tests of each function, one for each driver.
 macro_rules! on_both_drivers {
-    ($($test:ident,)+) => {
+    ($($(#[$attribute:meta])* $test:ident,)+) => {
         mod uring {
-            $(#[test] fn $test() { super::$test(crate::DriverKind::Uring); })+
+            $(#[test] $(#[$attribute])* fn $test() { super::$test(crate::DriverKind::Uring); })+
         }
         mod poll {
-            $(#[test] fn $test() { super::$test(crate::DriverKind::Poll); })+
+            $(#[test] $(#[$attribute])* fn $test() { super::$test(crate::DriverKind::Poll); })+
         }
     };
 }

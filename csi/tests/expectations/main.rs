@@ -9,8 +9,8 @@ mod test {
     mod invalid_calls;
     mod lab;
     mod mounts;
+    mod needs_csi_sanity;
     mod node;
-    mod sanity;
     mod snapshots;
     mod volumes;
 }

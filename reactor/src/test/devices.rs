@@ -4,8 +4,6 @@ use super::*;
 use std::path::PathBuf;
 use std::process::Command;
 
-on_both_drivers!(a_block_device_is_claimed_written_discarded_and_released,);
-
 const RW: OpenFile = OpenFile {
     exclusive: true,
     writable: true,
@@ -20,9 +18,7 @@ struct Loop {
 }
 
 impl Loop {
-    /// Creates the device. If the machine does not allow that, prints the reason and returns
-    /// `None`.
-    fn new(bytes: u64) -> Option<Self> {
+    fn new(bytes: u64) -> Self {
         let binary = std::env::current_exe().unwrap();
         let folder = tempfile::tempdir_in(binary.parent().unwrap()).unwrap();
         let file = folder.path().join("image");
@@ -33,19 +29,15 @@ impl Loop {
         let made = Command::new("losetup")
             .args(["--find", "--show"])
             .arg(&file)
-            .output();
-        match made {
-            Ok(made) if made.status.success() => {
-                let path = String::from_utf8(made.stdout).unwrap().trim().into();
-                Some(Self {
-                    path,
-                    _folder: folder,
-                })
-            }
-            other => {
-                println!("skipped: cannot create a loop device: {other:?}");
-                None
-            }
+            .output()
+            .unwrap();
+        assert!(
+            made.status.success(),
+            "cannot create a loop device: {made:?}"
+        );
+        Self {
+            path: String::from_utf8(made.stdout).unwrap().trim().into(),
+            _folder: folder,
         }
     }
 }
@@ -117,9 +109,7 @@ fn predates_discard_command() -> bool {
 
 pub(crate) fn through_a_block_device(kind: DriverKind, after_open: fn(&mut Bench, Handle)) {
     let mut bench = Bench::new(kind);
-    let Some(device) = Loop::new(1 << 20) else {
-        return;
-    };
+    let device = Loop::new(1 << 20);
     let (file, info) = bench.io.open(&device.path, RW).unwrap();
     assert_eq!(
         (info.kind, info.size_bytes),
@@ -142,6 +132,15 @@ pub(crate) fn through_a_block_device(kind: DriverKind, after_open: fn(&mut Bench
     other.run(Op::close(file)).1.unwrap();
 }
 
-fn a_block_device_is_claimed_written_discarded_and_released(kind: DriverKind) {
-    through_a_block_device(kind, |_, _| {});
+mod as_root {
+    use super::*;
+
+    on_both_drivers!(
+        #[ignore = "needs root"]
+        a_block_device_is_claimed_written_discarded_and_released,
+    );
+
+    fn a_block_device_is_claimed_written_discarded_and_released(kind: DriverKind) {
+        through_a_block_device(kind, |_, _| {});
+    }
 }

@@ -178,15 +178,6 @@ fn the_running_kernel_has_all_required_features() {
 }
 
 #[test]
-fn a_block_device_is_discarded_by_fallocate_where_the_command_is_missing() {
-    through_a_block_device(URING, |bench, device| {
-        uring(bench).handles.get_mut(device).unwrap().kind = Kind::BlockDevice {
-            discard_command: false,
-        };
-    });
-}
-
-#[test]
 fn a_file_without_the_discard_command_fails_the_probe_and_ops_keep_their_completions() {
     let mut bench = Bench::new(URING);
     let (near, _far) = bench.pair();
@@ -213,4 +204,18 @@ fn a_closed_socket_is_released_while_an_older_accept_waits() {
     peer.set_read_timeout(Some(hang_limit)).unwrap();
     let rest = std::io::Read::read_to_end(&mut peer, &mut Vec::new());
     assert_eq!(rest.unwrap(), 0);
+}
+
+mod as_root {
+    use super::*;
+
+    #[test]
+    #[ignore = "needs root"]
+    fn a_block_device_is_discarded_by_fallocate_where_the_command_is_missing() {
+        through_a_block_device(URING, |bench, device| {
+            uring(bench).handles.get_mut(device).unwrap().kind = Kind::BlockDevice {
+                discard_command: false,
+            };
+        });
+    }
 }

@@ -16,6 +16,7 @@
 //! boxed futures, so that Raft and the RPC server are compiled here only.
 
 pub mod dev;
+mod loop_device;
 mod loopback;
 pub mod members;
 pub mod metad;
@@ -28,6 +29,7 @@ pub mod s3;
 pub mod storaged;
 mod wait;
 
+pub use loop_device::LoopDevice;
 pub use loopback::{free_address, http_get, listen, reserve_ip};
 pub use process::{Process, program, temp_dir};
 pub use wait::{TIMEOUT, block_on, run, run_in_dir, until, until_async};

@@ -17,7 +17,7 @@ use uuid::Uuid;
 pub const STORE_BYTES: u64 = 64 << 30;
 
 /// Returns the address of a mock server, which refuses connections. It is constant, so a registration can be repeated.
-fn server_address(number: u16) -> SocketAddr {
+pub fn server_address(number: u16) -> SocketAddr {
     static IP: LazyLock<Ipv4Addr> = LazyLock::new(reserve_ip);
     (*IP, 14_420 + number).into()
 }

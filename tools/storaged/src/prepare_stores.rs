@@ -263,28 +263,32 @@ mod test {
         }
     }
 
-    #[test]
-    #[ignore = "needs root and loop devices"]
-    fn a_store_protects_its_disk_and_the_partitions_within_it() {
-        let file = tempfile::NamedTempFile::new().unwrap();
-        file.as_file().set_len(128 << 20).unwrap();
-        let image = file.path().to_str().unwrap();
-        let options = ["--find", "--show", "--partscan", image];
-        let device = LoopDevice(output_of("losetup", &options));
-        // Two partitions of 48 MiB each.
-        output_of("addpart", &[&device.0, "1", "4096", "98304"]);
-        output_of("addpart", &[&device.0, "2", "102400", "98304"]);
-        let [disk, first, second] =
-            ["", "p1", "p2"].map(|suffix| PathBuf::from(format!("{}{suffix}", device.0)));
-        assert_eq!(examine(&disk, CLUSTER), Content::Blank);
+    mod as_root {
+        use super::*;
 
-        prepare(&first, None);
-        assert_eq!(examine(&first, CLUSTER), Content::OwnStore);
-        assert_eq!(examine(&second, CLUSTER), Content::Blank);
-        assert!(overlaps_store(Some(examine(&disk, CLUSTER))));
+        #[test]
+        #[ignore = "needs root and loop devices"]
+        fn a_store_protects_its_disk_and_the_partitions_within_it() {
+            let file = tempfile::NamedTempFile::new().unwrap();
+            file.as_file().set_len(128 << 20).unwrap();
+            let image = file.path().to_str().unwrap();
+            let options = ["--find", "--show", "--partscan", image];
+            let device = LoopDevice(output_of("losetup", &options));
+            // Two partitions of 48 MiB each.
+            output_of("addpart", &[&device.0, "1", "4096", "98304"]);
+            output_of("addpart", &[&device.0, "2", "102400", "98304"]);
+            let [disk, first, second] =
+                ["", "p1", "p2"].map(|suffix| PathBuf::from(format!("{}{suffix}", device.0)));
+            assert_eq!(examine(&disk, CLUSTER), Content::Blank);
 
-        prepare(&disk, None);
-        assert_eq!(examine(&disk, CLUSTER), Content::OwnStore);
-        assert!(overlaps_store(Some(examine(&second, CLUSTER))));
+            prepare(&first, None);
+            assert_eq!(examine(&first, CLUSTER), Content::OwnStore);
+            assert_eq!(examine(&second, CLUSTER), Content::Blank);
+            assert!(overlaps_store(Some(examine(&disk, CLUSTER))));
+
+            prepare(&disk, None);
+            assert_eq!(examine(&disk, CLUSTER), Content::OwnStore);
+            assert!(overlaps_store(Some(examine(&second, CLUSTER))));
+        }
     }
 }

@@ -2,23 +2,15 @@
 
 use shardmap::units::{BLOCK_BYTES, VolumeId};
 use std::collections::BTreeMap;
-use std::ffi::OsStr;
 use std::fs::File;
 use std::path::PathBuf;
-use std::process::Command;
+use testcluster::LoopDevice;
 
 /// One loop device for each volume that is attached to a host.
 #[derive(Debug)]
 pub(super) struct Disks {
     pub(super) dir: PathBuf,
-    pub(super) open: BTreeMap<VolumeId, String>,
-}
-
-fn losetup(args: &[&OsStr]) -> String {
-    let ended = Command::new("losetup").args(args).output().unwrap();
-    let reason = String::from_utf8_lossy(&ended.stderr);
-    assert!(ended.status.success(), "losetup {args:?}: {reason}");
-    String::from_utf8(ended.stdout).unwrap().trim().to_owned()
+    pub(super) open: BTreeMap<VolumeId, LoopDevice>,
 }
 
 impl Disks {
@@ -29,29 +21,17 @@ impl Disks {
         let bytes = size_blocks * u64::from(BLOCK_BYTES);
         let grows = file.metadata().unwrap().len() < bytes;
         file.set_len(bytes).unwrap();
-        if let Some(device) = self.open.get(&volume) {
-            if grows {
-                losetup(&["--set-capacity".as_ref(), device.as_ref()]);
-            }
-            return device.clone();
+        let device = self
+            .open
+            .entry(volume)
+            .or_insert_with(|| LoopDevice::over(&path));
+        if grows {
+            device.resize();
         }
-        let device = losetup(&["--find".as_ref(), "--show".as_ref(), path.as_os_str()]);
-        self.open.insert(volume, device.clone());
-        device
+        device.0.clone()
     }
 
     pub(super) fn close(&mut self, volume: VolumeId) {
-        if let Some(device) = self.open.remove(&volume) {
-            losetup(&["--detach".as_ref(), device.as_ref()]);
-        }
-    }
-}
-
-impl Drop for Disks {
-    fn drop(&mut self) {
-        while let Some((volume, _)) = self.open.first_key_value() {
-            let volume = *volume;
-            self.close(volume);
-        }
+        self.open.remove(&volume);
     }
 }

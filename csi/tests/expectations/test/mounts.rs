@@ -34,75 +34,79 @@ async fn unstage(lab: &mut Lab, stage: &NodeStageVolumeRequest) {
     lab.node.node_unstage_volume(unstage).await.unwrap();
 }
 
-#[test]
-#[ignore = "needs root"]
-fn an_error_is_final_only_if_nothing_stays_mounted() {
-    with_disks(async |lab| {
-        let mut stage = stage_new_volume(lab).await;
-        let target_path = lab.dir.path().join("pod").display().to_string();
-        let mut publish = NodePublishVolumeRequest {
-            volume_id: stage.volume_id.clone(),
-            staging_target_path: stage.staging_target_path.clone(),
-            target_path: target_path.clone(),
-            volume_capability: stage.volume_capability.clone(),
-            ..Default::default()
-        };
-        lab.node.node_publish_volume(publish.clone()).await.unwrap();
+mod as_root {
+    use super::*;
 
-        // kubelet restarts and repeats its calls, with a Secret that has become invalid.
-        stage.secrets = [("passphrase".into(), String::new())].into();
-        publish.secrets = stage.secrets.clone();
-        let staged = lab.node.node_stage_volume(stage.clone()).await;
-        refused(staged, Code::Aborted, &["is empty", &target_path]);
-        let published = lab.node.node_publish_volume(publish.clone()).await;
-        refused(published, Code::Aborted, &["is empty"]);
-        assert!(is_mounted(&target_path) && is_mounted(&stage.staging_target_path));
+    #[test]
+    #[ignore = "needs root"]
+    fn an_error_is_final_only_if_nothing_stays_mounted() {
+        with_disks(async |lab| {
+            let mut stage = stage_new_volume(lab).await;
+            let target_path = lab.dir.path().join("pod").display().to_string();
+            let mut publish = NodePublishVolumeRequest {
+                volume_id: stage.volume_id.clone(),
+                staging_target_path: stage.staging_target_path.clone(),
+                target_path: target_path.clone(),
+                volume_capability: stage.volume_capability.clone(),
+                ..Default::default()
+            };
+            lab.node.node_publish_volume(publish.clone()).await.unwrap();
 
-        let unpublish = NodeUnpublishVolumeRequest {
-            volume_id: stage.volume_id.clone(),
-            target_path,
-        };
-        lab.node.node_unpublish_volume(unpublish).await.unwrap();
-        let published = lab.node.node_publish_volume(publish).await;
-        refused(published, Code::InvalidArgument, &["is empty"]);
-        let staged = lab.node.node_stage_volume(stage.clone()).await;
-        refused(staged, Code::InvalidArgument, &["is empty"]);
-        assert!(!is_mounted(&stage.staging_target_path));
-    });
-}
+            // kubelet restarts and repeats its calls, with a Secret that has become invalid.
+            stage.secrets = [("passphrase".into(), String::new())].into();
+            publish.secrets = stage.secrets.clone();
+            let staged = lab.node.node_stage_volume(stage.clone()).await;
+            refused(staged, Code::Aborted, &["is empty", &target_path]);
+            let published = lab.node.node_publish_volume(publish.clone()).await;
+            refused(published, Code::Aborted, &["is empty"]);
+            assert!(is_mounted(&target_path) && is_mounted(&stage.staging_target_path));
 
-#[test]
-#[ignore = "needs root"]
-fn a_volume_that_has_grown_can_be_mounted_read_only() {
-    with_disks(async |lab| {
-        let mut stage = stage_new_volume(lab).await;
-        unstage(lab, &stage).await;
-        let expand = ControllerExpandVolumeRequest {
-            volume_id: stage.volume_id.clone(),
-            capacity_range: size(2 * GIB, 0),
-            ..Default::default()
-        };
-        lab.controller
-            .controller_expand_volume(expand)
-            .await
-            .unwrap();
-        lab.unpublish(&stage.volume_id, "h1").await.unwrap();
-        lab.publish(&stage.volume_id, "h1").await.unwrap();
+            let unpublish = NodeUnpublishVolumeRequest {
+                volume_id: stage.volume_id.clone(),
+                target_path,
+            };
+            lab.node.node_unpublish_volume(unpublish).await.unwrap();
+            let published = lab.node.node_publish_volume(publish).await;
+            refused(published, Code::InvalidArgument, &["is empty"]);
+            let staged = lab.node.node_stage_volume(stage.clone()).await;
+            refused(staged, Code::InvalidArgument, &["is empty"]);
+            assert!(!is_mounted(&stage.staging_target_path));
+        });
+    }
 
-        let mount = MountVolume {
-            mount_flags: vec!["ro".into()],
-            ..Default::default()
-        };
-        stage.volume_capability.as_mut().unwrap().access_type = Some(AccessType::Mount(mount));
-        lab.node.node_stage_volume(stage.clone()).await.unwrap();
-        let expand = NodeExpandVolumeRequest {
-            volume_id: stage.volume_id.clone(),
-            volume_path: stage.staging_target_path.clone(),
-            capacity_range: size(2 * GIB, 0),
-            ..Default::default()
-        };
-        let expanded = lab.node.node_expand_volume(expand).await;
-        refused(expanded, Code::FailedPrecondition, &["read-only"]);
-        unstage(lab, &stage).await;
-    });
+    #[test]
+    #[ignore = "needs root"]
+    fn a_volume_that_has_grown_can_be_mounted_read_only() {
+        with_disks(async |lab| {
+            let mut stage = stage_new_volume(lab).await;
+            unstage(lab, &stage).await;
+            let expand = ControllerExpandVolumeRequest {
+                volume_id: stage.volume_id.clone(),
+                capacity_range: size(2 * GIB, 0),
+                ..Default::default()
+            };
+            lab.controller
+                .controller_expand_volume(expand)
+                .await
+                .unwrap();
+            lab.unpublish(&stage.volume_id, "h1").await.unwrap();
+            lab.publish(&stage.volume_id, "h1").await.unwrap();
+
+            let mount = MountVolume {
+                mount_flags: vec!["ro".into()],
+                ..Default::default()
+            };
+            stage.volume_capability.as_mut().unwrap().access_type = Some(AccessType::Mount(mount));
+            lab.node.node_stage_volume(stage.clone()).await.unwrap();
+            let expand = NodeExpandVolumeRequest {
+                volume_id: stage.volume_id.clone(),
+                volume_path: stage.staging_target_path.clone(),
+                capacity_range: size(2 * GIB, 0),
+                ..Default::default()
+            };
+            let expanded = lab.node.node_expand_volume(expand).await;
+            refused(expanded, Code::FailedPrecondition, &["read-only"]);
+            unstage(lab, &stage).await;
+        });
+    }
 }

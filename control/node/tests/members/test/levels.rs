@@ -169,7 +169,7 @@ async fn old_daemons_are_refused(cluster: &Cluster, s2: ServerId) {
         cluster: None,
         uuid: Uuid::from_u128(2),
         name: "s2".into(),
-        address: ([127, 0, 0, 1], 4422).into(),
+        address: testcluster::mock::server_address(2),
         subsystem_nqn: "nqn.2026-01.io.ublkstor:storaged:2".into(),
         labels: [].into(),
     };

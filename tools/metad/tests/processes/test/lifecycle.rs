@@ -3,7 +3,7 @@
 use std::path::Path;
 use tempfile::TempDir;
 use testcluster::metad_processes::{Cluster, metad, note};
-use testcluster::{free_address, http_get, run};
+use testcluster::{free_address, http_get, run, until};
 
 fn begin(count: usize) -> Cluster {
     let mut cluster = Cluster::lay_out(count, "");
@@ -44,7 +44,9 @@ fn every_member_serves_the_dashboard() {
         assert_eq!(overview["problems"][0]["text"], "No server has registered.");
         let unknown = http_get(at, "/volume/00000000-0000-0000-0000-000000000001.json");
         assert_eq!(unknown.1, r#"{"volume":null}"#);
-        assert!(http_get(at, "/metrics").1.contains("ubs_metad_members 3"));
+        until("the member knows all members", || {
+            http_get(at, "/metrics").1.contains("ubs_metad_members 3")
+        });
     }
     cluster.kill_9(0);
     cluster.kill_9(1);

@@ -44,72 +44,6 @@ fn a_store_whose_file_is_deleted_stays_online_with_a_warning() {
     is_reported_after(delete, StoreHealth::Online, "was deleted");
 }
 
-/// The path of a loop device, which is detached on drop.
-struct LoopDevice(String);
-
-impl LoopDevice {
-    fn losetup(&self, option: &str) {
-        assert!(
-            Command::new("losetup")
-                .args([option, &self.0])
-                .status()
-                .unwrap()
-                .success()
-        );
-    }
-}
-
-impl Drop for LoopDevice {
-    fn drop(&mut self) {
-        self.losetup("--detach");
-    }
-}
-
-/// An open loop device cannot be removed, but it can get the size zero, with which a removal begins.
-#[test]
-fn an_idle_store_is_faulted_while_its_device_is_removed() {
-    run_in_dir(async |dir| {
-        let metad = Metad::begin(dir).await;
-        let (image, saved) = (dir.join("disk"), dir.join("saved"));
-        std::fs::File::create(&image)
-            .unwrap()
-            .set_len(32 << 20)
-            .unwrap();
-        let device = match Command::new("losetup")
-            .args(["--find", "--show"])
-            .arg(&image)
-            .output()
-        {
-            Ok(made) if made.status.success() => {
-                LoopDevice(String::from_utf8(made.stdout).unwrap().trim().into())
-            }
-            other => return println!("skipped: cannot create a loop device: {other:?}"),
-        };
-        let prepared = metad
-            .ubsctl(&["store", "prepare", &device.0])
-            .await
-            .unwrap();
-        assert!(prepared.status.success(), "{prepared:?}");
-        let storaged = Storaged::start(dir, &metad.address, &[Path::new(&device.0)]);
-        let is_online = |s: &[StoreView]| note_if(StoreHealth::Online, s) == Some("");
-        metad.stores_until(is_online).await;
-
-        std::fs::copy(&image, &saved).unwrap();
-        std::fs::write(&image, "").unwrap();
-        device.losetup("--set-capacity");
-        storaged
-            .log_until("access to the removed device failed")
-            .await;
-        metad
-            .stores_until(|s| note_if(StoreHealth::Faulted, s).is_some())
-            .await;
-
-        std::fs::copy(&saved, &image).unwrap();
-        device.losetup("--set-capacity");
-        metad.stores_until(is_online).await;
-    });
-}
-
 #[test]
 fn a_scrub_that_its_limit_makes_too_slow_is_reported() {
     run_in_dir(async |dir| {
@@ -227,4 +161,45 @@ fn a_volume_that_cannot_be_verified_after_a_recovery_is_unavailable() {
             "{found}"
         );
     });
+}
+
+mod as_root {
+    use super::*;
+
+    /// An open loop device cannot be removed, but it can get the size zero, with which a removal begins.
+    #[test]
+    #[ignore = "needs root"]
+    fn an_idle_store_is_faulted_while_its_device_is_removed() {
+        run_in_dir(async |dir| {
+            let metad = Metad::begin(dir).await;
+            let (image, saved) = (dir.join("disk"), dir.join("saved"));
+            std::fs::File::create(&image)
+                .unwrap()
+                .set_len(32 << 20)
+                .unwrap();
+            let device = testcluster::LoopDevice::over(&image);
+            let prepared = metad
+                .ubsctl(&["store", "prepare", &device.0])
+                .await
+                .unwrap();
+            assert!(prepared.status.success(), "{prepared:?}");
+            let storaged = Storaged::start(dir, &metad.address, &[Path::new(&device.0)]);
+            let is_online = |s: &[StoreView]| note_if(StoreHealth::Online, s) == Some("");
+            metad.stores_until(is_online).await;
+
+            std::fs::copy(&image, &saved).unwrap();
+            std::fs::write(&image, "").unwrap();
+            device.resize();
+            storaged
+                .log_until("access to the removed device failed")
+                .await;
+            metad
+                .stores_until(|s| note_if(StoreHealth::Faulted, s).is_some())
+                .await;
+
+            std::fs::copy(&saved, &image).unwrap();
+            device.resize();
+            metad.stores_until(is_online).await;
+        });
+    }
 }

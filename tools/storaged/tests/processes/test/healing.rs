@@ -2,7 +2,7 @@
 
 use super::client::{CHUNK_BLOCKS, Client, content};
 use super::offline_resilver::{Cluster, VOLUME, store};
-use control_api::{StoreReport, StoreView};
+use control_api::{Liveness, StoreHealth, StoreReport, StoreView};
 use std::fs::OpenOptions;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
@@ -40,6 +40,21 @@ async fn scrub_is_reported(it: &Cluster, bad_blocks: u64) {
     it.metad.stores_until(reports).await;
 }
 
+/// Ends the pause of a minute that the scrub takes after it has found a store empty.
+async fn restart_servers(it: &mut Cluster) {
+    for number in 1..=3 {
+        let is_served = |stores: &[StoreView]| {
+            let store = &stores[number - 1];
+            let health = store.report.as_ref().map(|report| report.health);
+            store.liveness == Liveness::Online && health == Some(StoreHealth::Online)
+        };
+        it.stop_one(number);
+        it.metad.stores_until(|stores| !is_served(stores)).await;
+        it.start(number);
+        it.metad.stores_until(is_served).await;
+    }
+}
+
 pub(super) fn flipped(lba: u64, version: u64) -> [u8; 4096] {
     let mut block = content(lba, version);
     block[1000] ^= 0x20;
@@ -52,6 +67,9 @@ fn corrupt_blocks_of_head_and_snapshots_are_healed_whether_attached_or_not() {
         let mut it = Cluster::begin(dir, SCRUB).await;
         let mut client = Client::attach(&it.metad, VOLUME, "h1").await;
         it.write(&mut client, 0..12, 1).await;
+        client.detach().await;
+        restart_servers(&mut it).await;
+        let mut client = Client::attach(&it.metad, VOLUME, "h2").await;
         client.snapshot(1).await;
         let snapshot = it.written.clone();
         it.write(&mut client, 0..4, 2).await;

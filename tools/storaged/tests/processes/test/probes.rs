@@ -86,33 +86,6 @@ fn clientd_is_ready_only_when_it_has_recovered_its_volumes() {
 }
 
 #[test]
-fn names_of_metad_may_resolve_late_and_to_new_addresses() {
-    let mut it = PodCluster::new(true);
-    if !it.can_launch() {
-        return eprintln!("skipped: needs `unshare` and user namespaces");
-    }
-    let all = [&METADS[..], &STORAGEDS, &[CLIENTD]].concat();
-    it.start(&all);
-    it.wait_for(&METADS[..1], 503, "failed to lookup address");
-    it.wait_for(&all, 503, "not ready: ");
-    it.publish_names();
-    it.wait_until_ready(&all);
-    // The members get new addresses one after another, as in a rolling update. The names follow with a delay.
-    for pod in METADS {
-        it.kill(&[pod]);
-        it.renumber(pod);
-        it.start(&[pod]);
-        it.wait_for(&[pod], 503, "hears no leader");
-        it.publish_names();
-        it.wait_until_ready(&METADS);
-    }
-    // These commands complete only if the running servers and the host have found metad again.
-    it.wait_for(&STORAGEDS, 200, "of this server\n");
-    it.ctl("volume create v --size 8MiB --wait");
-    it.ctl(ATTACH);
-}
-
-#[test]
 fn an_invalid_variable_is_a_usage_error_that_names_it() {
     let it = PodCluster::new(false);
     for (pod, name, value) in [
@@ -133,5 +106,35 @@ fn an_invalid_variable_is_a_usage_error_that_names_it() {
         assert_eq!(output.status.code(), Some(2), "{output:?}");
         let message = String::from_utf8(output.stderr).unwrap();
         assert!(message.contains(&format!("variable {name}: ")), "{message}");
+    }
+}
+
+mod needs_user_namespaces {
+    use super::*;
+
+    #[test]
+    #[ignore = "needs user namespaces"]
+    fn names_of_metad_may_resolve_late_and_to_new_addresses() {
+        let mut it = PodCluster::new(true);
+        assert!(it.can_launch(), "needs `unshare` and user namespaces");
+        let all = [&METADS[..], &STORAGEDS, &[CLIENTD]].concat();
+        it.start(&all);
+        it.wait_for(&METADS[..1], 503, "failed to lookup address");
+        it.wait_for(&all, 503, "not ready: ");
+        it.publish_names();
+        it.wait_until_ready(&all);
+        // The members get new addresses one after another, as in a rolling update. The names follow with a delay.
+        for pod in METADS {
+            it.kill(&[pod]);
+            it.renumber(pod);
+            it.start(&[pod]);
+            it.wait_for(&[pod], 503, "hears no leader");
+            it.publish_names();
+            it.wait_until_ready(&METADS);
+        }
+        // These commands complete only if the running servers and the host have found metad again.
+        it.wait_for(&STORAGEDS, 200, "of this server\n");
+        it.ctl("volume create v --size 8MiB --wait");
+        it.ctl(ATTACH);
     }
 }

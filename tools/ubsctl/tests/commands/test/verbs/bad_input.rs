@@ -5,7 +5,7 @@ use std::fs::{File, OpenOptions};
 use std::io::Write as _;
 use std::net::TcpStream;
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Command;
 
 /// A command line, its exit code, a part of the message that names the problem, and a part that gives the remedy.
@@ -201,63 +201,46 @@ fn a_device_that_contains_data_is_not_overwritten() {
     );
 }
 
-/// A loop device that is detached when this value is dropped.
-struct Loop(String);
-
-impl Loop {
-    /// Creates a loop device over a file. Returns `None` if that fails, for example without root.
-    fn over(path: &Path) -> Option<Self> {
-        let made = Command::new("losetup")
-            .arg("-f")
-            .arg("--show")
-            .arg(path)
-            .output()
-            .ok()?;
-        let device = String::from_utf8(made.stdout).ok()?.trim().to_owned();
-        made.status.success().then_some(Self(device))
-    }
-}
-
-impl Drop for Loop {
-    fn drop(&mut self) {
-        drop(Command::new("losetup").args(["-d", &self.0]).status());
-    }
+fn assert_in_use(lab: &Lab, path: &str) {
+    let plain = format!("store prepare {path}");
+    let wipe = format!("{plain} --wipe");
+    refuse_all(
+        lab,
+        &[
+            (&plain, 3, "in use", "release it first"),
+            (&wipe, 3, "in use", "release it first"),
+        ],
+    );
 }
 
 #[test]
-fn a_device_that_is_in_use_is_refused_even_with_wipe() {
+fn a_file_that_is_in_use_is_refused_even_with_wipe() {
     let lab = Lab::start();
     let path = image(&lab, "disk", None);
-    let file = path.to_str().unwrap();
-    let prepare = |what: &str| {
-        let plain = format!("store prepare {what}");
-        let wipe = format!("{plain} --wipe");
-        refuse_all(
-            &lab,
-            &[
-                (&plain, 3, "in use", "release it first"),
-                (&wipe, 3, "in use", "release it first"),
-            ],
-        );
-    };
     let holder = File::open(&path).unwrap();
     holder.lock().unwrap();
-    prepare(file);
-    drop(holder);
-    let Some(device) = Loop::over(&path) else {
-        println!("skipped: loop devices need root and losetup");
-        return;
-    };
-    // A mount opens its device like this.
-    let exclusive = 0o200;
-    let holder = OpenOptions::new()
-        .read(true)
-        .custom_flags(exclusive)
-        .open(&device.0)
-        .unwrap();
-    prepare(&device.0);
-    drop(holder);
-    lab.ok(&["store", "prepare", &device.0]);
+    assert_in_use(&lab, path.to_str().unwrap());
+}
+
+mod as_root {
+    use super::*;
+
+    #[test]
+    #[ignore = "needs root"]
+    fn a_device_that_is_in_use_is_refused_even_with_wipe() {
+        let lab = Lab::start();
+        let device = testcluster::LoopDevice::over(&image(&lab, "disk", None));
+        // A mount opens its device like this.
+        let exclusive = 0o200;
+        let holder = OpenOptions::new()
+            .read(true)
+            .custom_flags(exclusive)
+            .open(&device.0)
+            .unwrap();
+        assert_in_use(&lab, &device.0);
+        drop(holder);
+        lab.ok(&["store", "prepare", &device.0]);
+    }
 }
 
 /// A truncated or malformed message affects only its own connection to metad.
