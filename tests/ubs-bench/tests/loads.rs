@@ -86,8 +86,8 @@ mod test {
         let path = path.to_str().unwrap();
         let server = Server::start(&["--backing", "store", "--path", path]);
         let mixed = ["--rw", "randrw", "--iodepth", "8", "--connections", "4"];
-        let times = ["--runtime", "0.2", "--ramp-time", "0", "--hdgst", "--ddgst"];
-        let seen = report(&server.load(&[&mixed[..], &times[..]].concat()));
+        let options = ["--once", "--hdgst", "--ddgst"];
+        let seen = report(&server.load(&[&mixed[..], &options[..]].concat()));
         assert!(seen["read_us"]["count"].as_u64().unwrap() > 0);
         assert!(seen["write_us"]["count"].as_u64().unwrap() > 0);
         assert_eq!(
@@ -102,7 +102,7 @@ mod test {
     #[test]
     fn requests_beyond_the_queue_depth_wait_for_a_free_slot() {
         let server = Server::start(&["--backing", "ram"]);
-        let options = ["--iodepth", "500", "--runtime", "0.2", "--ramp-time", "0"];
+        let options = ["--iodepth", "500", "--once"];
         let seen = report(&server.load(&options));
         assert!(seen["ios"].as_u64().unwrap() >= 500, "{seen}");
         server.end();
