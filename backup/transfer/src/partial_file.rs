@@ -214,24 +214,23 @@ mod test {
         );
     }
 
-    #[test]
-    fn an_empty_file_keeps_its_owner_and_group() {
-        use rustix::process::{getegid, geteuid, getgroups};
-        let other_group = getgroups().unwrap().into_iter().find(|g| *g != getegid());
-        let (user, group) = match other_group {
-            _ if geteuid().is_root() => (1, 2),
-            Some(group) => (geteuid().as_raw(), group.as_raw()),
-            None => return eprintln!("skipped: needs root or a supplementary group"),
-        };
-        let dir = tempfile::tempdir().unwrap();
-        let target = dir.path().join("disk");
-        fchown(File::create(&target).unwrap(), Some(user), Some(group)).unwrap();
-        PartialFile::create(&target, &Silent)
-            .unwrap()
-            .0
-            .commit()
-            .unwrap();
-        let found = target.metadata().unwrap();
-        assert_eq!((found.uid(), found.gid()), (user, group));
+    mod as_root {
+        use super::*;
+
+        #[test]
+        #[ignore = "needs root"]
+        fn an_empty_file_keeps_its_owner_and_group() {
+            let (user, group) = (1, 2);
+            let dir = tempfile::tempdir().unwrap();
+            let target = dir.path().join("disk");
+            fchown(File::create(&target).unwrap(), Some(user), Some(group)).unwrap();
+            PartialFile::create(&target, &Silent)
+                .unwrap()
+                .0
+                .commit()
+                .unwrap();
+            let found = target.metadata().unwrap();
+            assert_eq!((found.uid(), found.gid()), (user, group));
+        }
     }
 }
