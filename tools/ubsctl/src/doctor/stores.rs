@@ -3,7 +3,6 @@
 
 use super::configs::{Configured, StorePath};
 use super::finding::{Finding, Level};
-use super::host::is_root;
 use crate::output::size;
 use ::store::{PrepareError, Store};
 use uuid::Uuid;
@@ -109,7 +108,7 @@ fn is_visible(configured: &StorePath) -> bool {
 fn open_failure(configured: &StorePath, error: &PrepareError) -> Finding {
     let denied = matches!(error, PrepareError::Io { source, .. }
         if source.kind() == std::io::ErrorKind::PermissionDenied);
-    if denied && !is_root() {
+    if denied && !rustix::process::geteuid().is_root() {
         let text = format!("{} is not readable by this user", configured.path.display());
         return Finding::new(Level::Hint, CHECK, text, "run the doctor as root");
     }
